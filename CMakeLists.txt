@@ -5,6 +5,7 @@ project(theseus VERSION 0.1.0 LANGUAGES CXX)
 
 option(THESEUS_TESTS "Build the C++ tests (needs GoogleTest; left out with a message where it is missing)" ON)
 option(THESEUS_BINDINGS "Build the Python extensions (needs pybind11; left out with a message where it is missing)" ON)
+option(THESEUS_UNITY "Compile a folder as one unit: the faster first build; OFF for the faster rebuild of one file" ON)
 option(THESEUS_WERROR "Turn compiler warnings into errors" OFF)
 set(THESEUS_SANITIZE "" CACHE STRING "Sanitizers for everything, as -fsanitize takes them: 'address,undefined' or 'thread'")
 

@@ -11,6 +11,11 @@ set(CMAKE_POSITION_INDEPENDENT_CODE ON)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 set(CMAKE_CXX_FLAGS_RELEASE "-O3 -DNDEBUG")
 
+# Most of a file's time goes into headers and templates that its neighbours need as well. A whole folder, not batches, so
+# that two files with the same private name clash at once, and not when a third one moves the border between batches.
+set(CMAKE_UNITY_BUILD ${THESEUS_UNITY})
+set(CMAKE_UNITY_BUILD_BATCH_SIZE 0)
+
 # The libraries find each other beside themselves, wherever the package lands, in the build tree as after an install.
 set(CMAKE_BUILD_WITH_INSTALL_RPATH ON)
 set(CMAKE_LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/lib")
@@ -44,8 +49,7 @@ endif()
 
 find_program(THESEUS_CCACHE ccache)
 if(THESEUS_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
-  # Without this it keeps nothing that is compiled with a precompiled header.
-  set(CMAKE_CXX_COMPILER_LAUNCHER "${CMAKE_COMMAND}" -E env CCACHE_SLOPPINESS=pch_defines,time_macros "${THESEUS_CCACHE}")
+  set(CMAKE_CXX_COMPILER_LAUNCHER "${THESEUS_CCACHE}")
 endif()
 
 set(THREADS_PREFER_PTHREAD_FLAG ON)

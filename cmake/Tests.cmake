@@ -20,17 +20,21 @@ file(CONFIGURE OUTPUT "${CMAKE_BINARY_DIR}/tests/sources.cc" CONTENT
 add_library(theseus_tests_folder STATIC "${CMAKE_BINARY_DIR}/tests/sources.cc")
 target_include_directories(theseus_tests_folder PRIVATE "${PROJECT_SOURCE_DIR}/tests")
 
-# Tests are compiled more often than they are run, so little optimising and one precompiled GoogleTest for all save a third
-# of the time. Not where tests hold GPU kernels, which take long to run.
-function(theseus_compile_fast target)
-  target_compile_options(${target} PRIVATE $<$<CONFIG:Release>:-O1>)
-  get_property(first GLOBAL PROPERTY THESEUS_FIRST_TEST)
-  if(first)
-    target_precompile_headers(${target} REUSE_FROM ${first})
+# theseus_test_program(NAME SOURCES...): build/tests/test_NAME, which is the test NAME to ctest.
+function(theseus_test_program name)
+  add_executable(test_${name} ${ARGN})
+  target_include_directories(test_${name} PRIVATE "${PROJECT_SOURCE_DIR}/tests")
+  set_target_properties(test_${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests")
+  # Tests take longer to compile than to run, but for those that compute: kernels, references, simulations.
+  if(name MATCHES "^(device|executor|context|compiler)$")
+    target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-O1>)
   else()
-    target_precompile_headers(${target} PRIVATE <gtest/gtest.h>)
-    set_property(GLOBAL PROPERTY THESEUS_FIRST_TEST ${target})
+    target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-Og>)
   endif()
+  add_dependencies(theseus_tests test_${name})
+  add_test(NAME ${name} COMMAND test_${name})
+  set_tests_properties(${name} PROPERTIES TIMEOUT 1200
+    ENVIRONMENT "UBSAN_OPTIONS=print_stacktrace=1;TSAN_OPTIONS=second_deadlock_stack=1")
 endfunction()
 
 foreach(layer IN LISTS THESEUS_LAYERS THESEUS_SIDE_LAYERS)
@@ -43,33 +47,19 @@ foreach(layer IN LISTS THESEUS_LAYERS THESEUS_SIDE_LAYERS)
   if(NOT sources OR NOT TARGET theseus_${layer})
     continue()
   endif()
-  add_executable(test_${layer} ${sources})
-  target_include_directories(test_${layer} PRIVATE "${PROJECT_SOURCE_DIR}/tests")
+  theseus_test_program(${layer} ${sources})
   target_link_libraries(test_${layer} PRIVATE theseus_${layer} theseus_tests_folder GTest::gtest GTest::gtest_main)
-  set_target_properties(test_${layer} PROPERTIES RUNTIME_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests")
-  if(NOT layer MATCHES "^(device|executor)$")
-    theseus_compile_fast(test_${layer})
-  endif()
-  add_dependencies(theseus_tests test_${layer})
-  add_test(NAME ${layer} COMMAND test_${layer})
-  set_tests_properties(${layer} PROPERTIES TIMEOUT 600
-    ENVIRONMENT "UBSAN_OPTIONS=print_stacktrace=1;TSAN_OPTIONS=second_deadlock_stack=1")
 endforeach()
 
 file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/emu/*.cc")
 if(sources)
-  add_executable(test_emu ${sources})
-  target_include_directories(test_emu PRIVATE "${PROJECT_SOURCE_DIR}/tests" "${PROJECT_SOURCE_DIR}/tests/unit/runtime")
+  theseus_test_program(emu ${sources})
+  target_include_directories(test_emu PRIVATE "${PROJECT_SOURCE_DIR}/tests/unit/runtime")
   target_link_libraries(test_emu PRIVATE theseus_runtime GTest::gtest)
-  set_target_properties(test_emu PROPERTIES RUNTIME_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests")
-  theseus_compile_fast(test_emu)
-  add_dependencies(theseus_tests test_emu)
-  add_test(NAME emu COMMAND test_emu)
   # Emulated kernels are loaded with variables of their own for each thread, in which LeakSanitizer loses its way (and ends
   # the process) where it looks for pointers.
-  set_tests_properties(emu PROPERTIES TIMEOUT 600
-    ENVIRONMENT "UBSAN_OPTIONS=print_stacktrace=1;TSAN_OPTIONS=second_deadlock_stack=1\
-;LSAN_OPTIONS=use_tls=0:suppressions=${PROJECT_SOURCE_DIR}/tests/emu/no_leaks.txt")
+  set_property(TEST emu APPEND PROPERTY
+    ENVIRONMENT "LSAN_OPTIONS=use_tls=0:suppressions=${PROJECT_SOURCE_DIR}/tests/emu/no_leaks.txt")
 endif()
 
 # A program that uses verbs, linked to them and opening them itself, and the emulator as its libibverbs.so.1.

@@ -65,7 +65,7 @@ std::vector<std::pair<std::string, std::vector<std::string>>> local_rails() {
   std::vector<std::pair<std::string, std::vector<std::string>>> rails;
   for (const Nic& nic : take(local_nics())) {
     std::vector<std::string> addresses;
-    for (const Address& address : nic.addresses) addresses.push_back(address.to_string());
+    for (const auto& address : nic.addresses) addresses.push_back(address.to_string());
     rails.emplace_back(nic.name, std::move(addresses));
   }
   return rails;

@@ -20,7 +20,7 @@ History::History(const PlanGraph& graph, const Run& run)
   for (size_t e = 0; e + 1 < first_taken_.size(); ++e) first_taken_[e + 1] += first_taken_[e];
   taken_.resize(static_cast<size_t>(first_taken_.back()));
   std::vector<int32_t> sent{0};  // by link: the number of its next message
-  for (const Link& link : graph.links()) sent.push_back(sent.back() + link.messages);
+  for (const PlanLink& link : graph.links()) sent.push_back(sent.back() + link.messages);
   sender_.resize(static_cast<size_t>(sent.back()));
   receiver_.resize(static_cast<size_t>(sent.back()));
   std::vector<int32_t> received = sent;

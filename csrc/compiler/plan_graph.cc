@@ -220,7 +220,7 @@ std::optional<Refusal> PlanGraph::take_ends() {
 std::optional<Refusal> PlanGraph::take_end(int32_t program, int32_t step, int16_t id, bool again) {
   const Program& here = programs_[static_cast<size_t>(program)];
   const bool outgoing = plan_->rank_plans[static_cast<size_t>(here.rank)].connections[static_cast<size_t>(id)].outgoing;
-  Link& link = links_[static_cast<size_t>(link_of(here.rank, id))];
+  PlanLink& link = links_[static_cast<size_t>(link_of(here.rank, id))];
   int32_t& owner = outgoing ? link.sender : link.receiver;
   if (again || (owner >= 0 && owner != program)) {
     const Instruction& i = here.instructions[step];
@@ -256,7 +256,7 @@ std::optional<Refusal> PlanGraph::check_dependencies() const {
 
 std::optional<Refusal> PlanGraph::check_counts() const {
   for (size_t l = 0; l < links_.size(); ++l) {
-    const Link& link = links_[l];
+    const PlanLink& link = links_[l];
     if (link.messages == link.expected) continue;
     std::string why = "connection from " + describe_link(*this, static_cast<int32_t>(l)) + ": " +
                       std::to_string(link.messages) + " messages are sent and " + std::to_string(link.expected) +

@@ -24,7 +24,7 @@ struct Program {
 };
 
 // A connection with both its ends. Each end is used by one TB, or by none and then both are.
-struct Link {
+struct PlanLink {
   int32_t sender = -1;  // programs
   int32_t receiver = -1;
   int32_t messages = 0;  // of a micro-batch, as the sender counts
@@ -42,8 +42,8 @@ class PlanGraph {
   const Plan& plan() const { return *plan_; }
   const std::vector<Program>& programs() const { return programs_; }
   const Program& program(int32_t index) const { return programs_[static_cast<size_t>(index)]; }
-  const std::vector<Link>& links() const { return links_; }
-  const Link& link(int32_t index) const { return links_[static_cast<size_t>(index)]; }
+  const std::vector<PlanLink>& links() const { return links_; }
+  const PlanLink& link(int32_t index) const { return links_[static_cast<size_t>(index)]; }
   Event events() const { return events_; }
   // Programs of `rank`: [first_program(rank), first_program(rank + 1)).
   int32_t first_program(int rank) const { return first_program_[static_cast<size_t>(rank)]; }
@@ -79,7 +79,7 @@ class PlanGraph {
   std::vector<int32_t> first_program_;
   std::vector<int32_t> first_end_;  // of each rank, in link_of_end_
   std::vector<int32_t> link_of_end_;
-  std::vector<Link> links_;
+  std::vector<PlanLink> links_;
 };
 
 // "rank 1 to rank 2 on rail 0, channel 0"

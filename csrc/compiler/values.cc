@@ -109,7 +109,7 @@ SymbolicMemory::SymbolicMemory(const PlanGraph& graph, const VerifyOptions& opti
       received_(graph.links().size(), 0),
       final_tree_(static_cast<size_t>(cells_.space().chunks()), Trees::kNothing) {
   first_message_.reserve(graph.links().size() + 1);
-  for (const Link& link : graph.links()) {
+  for (const PlanLink& link : graph.links()) {
     first_message_.push_back(first_message_.back() + std::min(std::max(slots, 1), link.messages));
   }
   messages_.resize(static_cast<size_t>(first_message_.back()));

@@ -10,10 +10,6 @@
 namespace theseus {
 namespace {
 
-template <class T>
-const T& part_at(const Parts& parts, Layer layer) {
-  return static_cast<const T&>(*parts[static_cast<size_t>(layer)]);
-}
 
 // Who only moves elements moves them by their width, so that fewer kernels are made.
 DataType moved_as(DataType type) {

@@ -3,14 +3,6 @@
 #include <utility>
 
 namespace theseus {
-namespace {
-
-template <class T>
-const T& part_at(const Parts& parts, Layer layer) {
-  return static_cast<const T&>(*parts[static_cast<size_t>(layer)]);
-}
-
-}  // namespace
 
 class HostBuilder::Counting final : public PortSource {
  public:

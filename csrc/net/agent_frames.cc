@@ -16,7 +16,7 @@ constexpr size_t kLongest = 64u << 20;
 constexpr uint32_t kWithDescriptor = 0x80000000u;
 constexpr size_t kMostDescriptors = 8;
 
-struct Header {
+struct AgentHeader {
   uint32_t length;
   uint32_t kind;
 };
@@ -54,7 +54,7 @@ Status AgentSocket::send(uint32_t kind, std::string_view payload, int descriptor
     if (!frame.descriptor) return descriptor_error("cannot pass a descriptor to the node's agent", errno);
     kind |= kWithDescriptor;
   }
-  const Header header{static_cast<uint32_t>(payload.size()), kind};
+  const AgentHeader header{static_cast<uint32_t>(payload.size()), kind};
   frame.bytes.append(reinterpret_cast<const char*>(&header), sizeof header);
   frame.bytes.append(payload);
   outbound_.push_back(std::move(frame));
@@ -125,8 +125,8 @@ Status AgentSocket::receive(std::vector<AgentFrame>& frames) {
 
 Status AgentSocket::cut(std::vector<AgentFrame>& frames) {
   size_t offset = 0;
-  while (inbound_.size() - offset >= sizeof(Header)) {
-    Header header;
+  while (inbound_.size() - offset >= sizeof(AgentHeader)) {
+    AgentHeader header;
     std::memcpy(&header, inbound_.data() + offset, sizeof header);
     if (header.length > kLongest) return gone("sent a message that is too long");
     if (inbound_.size() - offset - sizeof header < header.length) break;

@@ -20,7 +20,7 @@
 namespace theseus {
 namespace {
 
-constexpr size_t kMaxQueued = size_t{1} << 30;
+constexpr size_t kMaxQueuedToHub = size_t{1} << 30;
 
 size_t largest_frame(int ranks) { return 64 + static_cast<size_t>(ranks) * (kMaxGatherBlob + 4); }
 
@@ -95,8 +95,8 @@ void Star::Leaf::start(Socket socket) {
     callbacks.on_close = [weak](const std::string& why) {
       if (const auto leaf = weak.lock()) leaf->on_hub_lost("ended (" + why + ")");
     };
-    self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks), kMaxQueued,
-                                             std::move(callbacks));
+    self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks),
+                                             kMaxQueuedToHub, std::move(callbacks));
     self->clock.tick();
     self->timer = self->loop.add_timer(heartbeat_period(self->timeout), [self] { self->tick(); });
   });

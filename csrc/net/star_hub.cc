@@ -14,7 +14,7 @@ namespace theseus {
 namespace {
 
 constexpr size_t kMaxFrame = kMaxGatherBlob + 4096;
-constexpr size_t kMaxQueued = size_t{1} << 30;
+constexpr size_t kMaxQueuedToRank = size_t{1} << 30;
 // A rank runs one gather at a time; more than this many open ones are those that their callers gave up on.
 constexpr size_t kMaxOpenGathers = 16;
 constexpr size_t kMaxFailures = 64;
@@ -75,7 +75,7 @@ void StarHub::accept(int rank, Socket socket) {
     if (const auto self = weak.lock()) self->dead(rank, "ended (" + why + ")");
   };
   member.connection =
-      FrameConnection::open(server_->loop(), std::move(socket), kMaxFrame, kMaxQueued, std::move(callbacks));
+      FrameConnection::open(server_->loop(), std::move(socket), kMaxFrame, kMaxQueuedToRank, std::move(callbacks));
 }
 
 void StarHub::on_frame(int rank, const Frame& frame) {

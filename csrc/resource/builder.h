@@ -55,6 +55,12 @@ class Part {
 // By layer; null from the one on that is being made.
 using Parts = std::array<std::shared_ptr<Part>, kLayers>;
 
+// The part of a layer, as what its builder made it.
+template <class T>
+const T& part_at(const Parts& parts, Layer layer) {
+  return static_cast<const T&>(*parts[static_cast<size_t>(layer)]);
+}
+
 // How much of a part was made, and how much taken over from what was there.
 struct Delta {
   uint64_t made = 0;    // thread blocks

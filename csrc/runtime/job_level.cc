@@ -22,9 +22,9 @@
 namespace theseus {
 namespace {
 
-constexpr uint32_t kVersion = 1;
+constexpr uint32_t kLevellerVersion = 1;
 enum Kind : uint32_t { kHello = 1, kLevel = 2, kConnections = 3 };
-constexpr double kTickSeconds = 0.25;
+constexpr double kLevellerTickSeconds = 0.25;
 constexpr int kTicksBetweenTries = 4;
 constexpr uint32_t kMostLevels = 64;
 // What fits into an empty socket; the agent marks the rest by itself.
@@ -44,7 +44,7 @@ class Client {
   Client(EventLoop& loop, std::string name, std::string job)
       : loop_(loop), name_(std::move(name)), job_(std::move(job)) {
     ClassedConnections::begin();
-    loop_.add_timer(kTickSeconds, [this] { tick(); });
+    loop_.add_timer(kLevellerTickSeconds, [this] { tick(); });
     tick();
   }
 
@@ -62,7 +62,7 @@ class Client {
     said_ = ~ClassedConnections::version();
     loop_.watch(socket_.fd(), EPOLLIN, [this](uint32_t) { receive(); });
     WireWriter hello;
-    hello.number(kVersion).number(static_cast<uint32_t>(getpid())).text(job_);
+    hello.number(kLevellerVersion).number(static_cast<uint32_t>(getpid())).text(job_);
     send(kHello, hello.number(uint32_t{0}).number(uint32_t{0}).text(host_identity()).take());
   }
 

@@ -17,7 +17,7 @@ namespace {
 // what is new, and seldom in a process that makes none: 0.3 % of a core, and 0.1 %.
 constexpr double kPollSeconds = 0.005;
 constexpr double kIdlePollSeconds = 0.020;
-constexpr int kLooks = 400;  // often, after an agreement
+constexpr int kQuickLooks = 400;  // often, after an agreement
 
 }  // namespace
 
@@ -52,7 +52,7 @@ void JobLog::poll_every(EventLoop& loop, double seconds) {
   period_ = seconds;
   timer_ = loop.add_timer(seconds, [this, &loop] {
     poll();
-    looks_ = asked_.exchange(false, std::memory_order_relaxed) ? kLooks : std::max(0, looks_ - 1);
+    looks_ = asked_.exchange(false, std::memory_order_relaxed) ? kQuickLooks : std::max(0, looks_ - 1);
     const double wanted = looks_ > 0 ? kPollSeconds : kIdlePollSeconds;
     if (wanted == period_) return;
     loop.remove_timer(timer_);

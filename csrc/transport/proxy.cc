@@ -15,8 +15,8 @@ namespace {
 // connection that a message is awaited on.
 constexpr int kLooks = 40;
 // Sockets end a sleep, kernels do not: it sleeps for as long as it has waited already, within these bounds.
-constexpr uint64_t kShortestSleepNs = 20'000;
-constexpr uint64_t kLongestSleepNs = 1'000'000;
+constexpr uint64_t kShortestRestNs = 20'000;
+constexpr uint64_t kLongestRestNs = 1'000'000;
 // How often a wait looks at its deadline.
 constexpr auto kFlushLook = std::chrono::milliseconds(20);
 
@@ -189,7 +189,7 @@ Result<bool> Proxy::pump() {
     }
     const uint64_t now = now_ns();
     if (looks == kLooks) since = now;
-    links_->wait(static_cast<long>(std::clamp(now - since, kShortestSleepNs, kLongestSleepNs)));
+    links_->wait(static_cast<long>(std::clamp(now - since, kShortestRestNs, kLongestRestNs)));
   }
   return false;
 }

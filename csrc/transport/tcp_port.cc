@@ -16,8 +16,8 @@ namespace theseus {
 namespace {
 
 // Paced: little may sit in the socket, or the last piece sticks on a slow NIC. Else as much as keeps both ends busy.
-constexpr int kPacedBuffer = 64 << 10;
-constexpr int kBuffer = 512 << 10;
+constexpr int kPacedSendBuffer = 64 << 10;
+constexpr int kSendBuffer = 512 << 10;
 constexpr size_t kKept = 256;  // messages kept at most, a power of two
 constexpr int kBatch = 16;     // messages in one system call
 constexpr uint64_t kSilenceCheckNs = 1'000'000'000;
@@ -44,7 +44,8 @@ TcpSendPort::TcpSendPort(TcpRoute route, const Hello& hello, const Options& opti
       options_(options),
       ring_(options.aided ? kKept : std::bit_ceil(static_cast<size_t>(options.slots))),
       meter_(flow_counters(route_.identity, route_.rail, route_.host)) {
-  connector_.emplace(route_, hello, settings::heartbeat_timeout(), options.pacing == nullptr ? kBuffer : kPacedBuffer);
+  connector_.emplace(route_, hello, settings::heartbeat_timeout(),
+                     options.pacing == nullptr ? kSendBuffer : kPacedSendBuffer);
   connect_some();
 }
 

@@ -13,10 +13,10 @@
 namespace theseus {
 namespace {
 
-constexpr int kPacedBuffer = 256 << 10;
-constexpr int kBuffer = 512 << 10;
+constexpr int kPacedRecvBuffer = 256 << 10;
+constexpr int kRecvBuffer = 512 << 10;
 constexpr size_t kStagingBytes = 8 << 10;
-constexpr int kMaxSlots = 4;
+constexpr int kMaxRecvSlots = 4;
 constexpr uint64_t kFarthest = 1 << 20;  // messages ahead
 constexpr size_t kMostEver = 4096;       // messages that wait for one before them
 // Sockets that wait for a port; beyond this someone misbehaves.
@@ -69,7 +69,7 @@ TcpRecvPort::TcpRecvPort(TcpRoute route, std::shared_ptr<TcpInbox> inbox, size_t
     : route_(std::move(route)),
       inbox_(std::move(inbox)),
       slot_bytes_(slot_bytes),
-      slots_(static_cast<size_t>(std::min(slots, kMaxSlots))),
+      slots_(static_cast<size_t>(std::min(slots, kMaxRecvSlots))),
       pacing_(pacing) {}
 
 const Message* TcpRecvPort::peek() {
@@ -114,7 +114,7 @@ bool TcpRecvPort::find_socket() {
   if (!inbox_->changed(&inbox_seen_)) return false;
   socket_ = inbox_->take(route_.peer, route_.rail, route_.channel);
   if (!socket_.valid()) return false;
-  socket_.set_data_options(pacing_ == nullptr ? kBuffer : kPacedBuffer);
+  socket_.set_data_options(pacing_ == nullptr ? kRecvBuffer : kPacedRecvBuffer);
   traffic_class_.join(socket_.fd());
   staging_.resize(kStagingBytes);
   return true;

@@ -14,10 +14,10 @@ namespace theseus {
 namespace {
 
 // Little may sit in the socket: another rail may take the next message sooner.
-constexpr int kBuffer = 64 << 10;
-constexpr uint64_t kSampleNs = 1'000'000;
+constexpr int kSpareBuffer = 64 << 10;
+constexpr uint64_t kSpareSampleNs = 1'000'000;
 constexpr uint64_t kReadNs = 300'000;
-constexpr uint64_t kSilenceCheckNs = 1'000'000'000;
+constexpr uint64_t kSpareSilenceCheckNs = 1'000'000'000;
 
 }  // namespace
 
@@ -26,7 +26,7 @@ SpareSender::SpareSender(TcpRoute route, const Hello& hello, size_t slot_bytes, 
       slot_bytes_(slot_bytes),
       pacing_(pacing),
       meter_(flow_counters(route_.identity, route_.rail, route_.host)) {
-  connector_.emplace(route_, hello, settings::heartbeat_timeout(), kBuffer);
+  connector_.emplace(route_, hello, settings::heartbeat_timeout(), kSpareBuffer);
   connect_some();
 }
 
@@ -82,7 +82,7 @@ void SpareSender::progress(uint64_t now, bool heard_elsewhere, const OnReceipt& 
   }
   if (socket_.valid() && now >= sample_at_ns_ && (under_way() > 0 || meter_.backlogged())) sample(now);
   if (socket_.valid() && now >= silence_check_ns_) {
-    silence_check_ns_ = now + kSilenceCheckNs;
+    silence_check_ns_ = now + kSpareSilenceCheckNs;
     if (!heard_elsewhere && silent_seconds(socket_.fd()) > settings::heartbeat_timeout()) lose();
   }
 }
@@ -130,7 +130,7 @@ void SpareSender::read_receipts(const OnReceipt& on_receipt) {
 }
 
 void SpareSender::sample(uint64_t now) {
-  sample_at_ns_ = now + kSampleNs;
+  sample_at_ns_ = now + kSpareSampleNs;
   const std::optional<uint64_t> unacknowledged = unacknowledged_bytes(socket_.fd());
   if (!unacknowledged.has_value()) return;
   meter_.sample(now, *unacknowledged, 0, loaded_);
@@ -187,7 +187,7 @@ uint64_t SpareSender::wait_until_ns() const {
 
 SpareReceiver::SpareReceiver(int rail, Socket socket, size_t slot_bytes, Pacing* pacing)
     : rail_(rail), slot_bytes_(slot_bytes), pacing_(pacing), socket_(std::move(socket)) {
-  socket_.set_data_options(kBuffer * 4);
+  socket_.set_data_options(kSpareBuffer * 4);
 }
 
 Status SpareReceiver::progress(const Deliver& deliver) {

@@ -14,7 +14,7 @@ namespace {
 constexpr double kPeriodSeconds = 0.02;
 constexpr int kIdleTicks = 50;  // before the timer stops
 
-struct Registry {
+struct WatchRegistry {
   std::mutex mutex;  // guards `all`, and whoever is being tended
   std::set<Tended*> all;
   std::atomic<bool> running{false};
@@ -23,8 +23,8 @@ struct Registry {
   int idle = 0;
 };
 
-Registry& registry() {
-  static auto* instance = new Registry;
+WatchRegistry& watch_registry() {
+  static auto* instance = new WatchRegistry;
   return *instance;
 }
 
@@ -51,19 +51,19 @@ bool Tended::try_borrow() {
 }
 
 void TcpWatch::add(Tended* tended) {
-  const std::lock_guard lock(registry().mutex);
-  registry().all.insert(tended);
+  const std::lock_guard lock(watch_registry().mutex);
+  watch_registry().all.insert(tended);
 }
 
 void TcpWatch::remove(Tended* tended) {
-  const std::lock_guard lock(registry().mutex);
-  registry().all.erase(tended);
+  const std::lock_guard lock(watch_registry().mutex);
+  watch_registry().all.erase(tended);
 }
 
 // Sequentially consistent on both sides: either the stopping timer sees what was just lent, or who lends sees that the
 // timer has stopped.
 void TcpWatch::rouse(EventLoop& loop) {
-  Registry& watch = registry();
+  WatchRegistry& watch = watch_registry();
   if (watch.running.load() || watch.running.exchange(true)) return;
   loop.post([&watch, &loop] {
     watch.idle = 0;
@@ -79,9 +79,9 @@ void TcpWatch::rouse(EventLoop& loop) {
 
 // Whether anything is left to watch.
 bool TcpWatch::tick() {
-  const std::lock_guard lock(registry().mutex);
+  const std::lock_guard lock(watch_registry().mutex);
   bool busy = false;
-  for (Tended* tended : registry().all) {
+  for (Tended* tended : watch_registry().all) {
     if (!tended->try_borrow()) continue;
     const bool settled = tended->tend(now_ns());
     tended->state_.store(settled ? Tended::kSettled : Tended::kLent, std::memory_order_release);

@@ -13,15 +13,15 @@ namespace theseus {
 namespace {
 
 // Never destroyed: connections may outlive main().
-struct Registry {
+struct ClassRegistry {
   std::atomic<bool> asked{false};
   std::atomic<uint64_t> version{0};
   std::mutex mutex;  // guards `all`
   std::set<ConnectionName> all;
 };
 
-Registry& registry() {
-  static auto* instance = new Registry;
+ClassRegistry& class_registry() {
+  static auto* instance = new ClassRegistry;
   return *instance;
 }
 
@@ -44,7 +44,7 @@ void read(const sockaddr_storage& from, std::array<uint8_t, 16>& address, uint16
 void TrafficClass::join(int fd) {
   leave();
   fd_ = fd;
-  if (!registry().asked.load(std::memory_order_relaxed)) return;
+  if (!class_registry().asked.load(std::memory_order_relaxed)) return;
   sockaddr_storage own{}, other{};
   socklen_t length = sizeof own;
   if (getsockname(fd, reinterpret_cast<sockaddr*>(&own), &length) != 0) return;
@@ -52,18 +52,18 @@ void TrafficClass::join(int fd) {
   if (getpeername(fd, reinterpret_cast<sockaddr*>(&other), &length) != 0) return;
   read(own, name_.source, name_.source_port);
   read(other, name_.destination, name_.destination_port);
-  const std::lock_guard lock(registry().mutex);
-  registry().all.insert(name_);
-  registry().version.fetch_add(1, std::memory_order_relaxed);
+  const std::lock_guard lock(class_registry().mutex);
+  class_registry().all.insert(name_);
+  class_registry().version.fetch_add(1, std::memory_order_relaxed);
 }
 
 void TrafficClass::leave() {
   fd_ = -1;
   dscp_ = 0;
   if (name_.source_port == 0) return;
-  const std::lock_guard lock(registry().mutex);
-  registry().all.erase(name_);
-  registry().version.fetch_add(1, std::memory_order_relaxed);
+  const std::lock_guard lock(class_registry().mutex);
+  class_registry().all.erase(name_);
+  class_registry().version.fetch_add(1, std::memory_order_relaxed);
   name_ = {};
 }
 
@@ -81,13 +81,13 @@ void TrafficClass::change(uint8_t dscp) {
   }
 }
 
-void ClassedConnections::begin() { registry().asked.store(true, std::memory_order_relaxed); }
+void ClassedConnections::begin() { class_registry().asked.store(true, std::memory_order_relaxed); }
 
-uint64_t ClassedConnections::version() { return registry().version.load(std::memory_order_relaxed); }
+uint64_t ClassedConnections::version() { return class_registry().version.load(std::memory_order_relaxed); }
 
 std::vector<ConnectionName> ClassedConnections::list() {
-  const std::lock_guard lock(registry().mutex);
-  return {registry().all.begin(), registry().all.end()};
+  const std::lock_guard lock(class_registry().mutex);
+  return {class_registry().all.begin(), class_registry().all.end()};
 }
 
 }  // namespace theseus

@@ -3,7 +3,7 @@
 
 #include "gpu_ranks.h"
 
-namespace theseus {
+namespace theseus::collectives_test {
 namespace {
 
 using testing::CollectiveCase;
@@ -116,4 +116,4 @@ INSTANTIATE_TEST_SUITE_P(Placed, GpuCollectives,
                                            std::vector<int>{0, 0, 1, 1}));
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::collectives_test

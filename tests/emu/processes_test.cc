@@ -5,7 +5,7 @@
 #include "gpu_ranks.h"
 #include "unit/runtime/rank_processes.h"
 
-namespace theseus {
+namespace theseus::processes_test {
 namespace {
 
 using testing::CollectiveCase;
@@ -68,4 +68,4 @@ TEST(GpuProcesses, ADeadPeerEndsTheKernelThatWaits) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::processes_test

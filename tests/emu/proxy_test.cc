@@ -20,7 +20,7 @@
 #include "transport/pacing.h"
 #include "unit/runtime/rank_processes.h"
 
-namespace theseus {
+namespace theseus::proxy_test {
 namespace {
 
 using testing::CollectiveCase;
@@ -375,4 +375,4 @@ TEST(GpuHostProcesses, ADeadPeerEndsTheKernelThatWaits) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::proxy_test

@@ -8,7 +8,7 @@
 #include "drivers/cuda/emu.h"
 #include "gpu_ranks.h"
 
-namespace theseus {
+namespace theseus::residency_test {
 namespace {
 
 using testing::driver;
@@ -105,4 +105,4 @@ TEST_F(GpuResidency, CallsReturnWhereTheirTurnIsNotYet) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::residency_test

@@ -10,7 +10,7 @@
 #include "mail.h"
 #include "unit/runtime/rank_processes.h"
 
-namespace theseus {
+namespace theseus::sendrecv_far_test {
 namespace {
 
 using testing::Bytes;
@@ -285,4 +285,4 @@ TEST(GpuSendRecvProcesses, ADeadPeerEndsTheKernelThatWaits) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::sendrecv_far_test

@@ -20,7 +20,6 @@ constexpr std::array kSchedulingNames = {"per_connection",  "hpds",        "roun
                                          "algorithm_level", "stage_level", "hpds_improved"};
 constexpr std::array kAllocationNames = {"per_connection", "per_connection_and_stage", "state_based",
                                          "state_based_even", "state_based_apart"};
-constexpr std::array kLoopNames = {"micro_batches", "sub_pipelines"};
 // A name that is missing would be a null pointer.
 static_assert(kSchedulingNames.size() == kSchedulings && kAllocationNames.size() == kTbAllocations &&
               kLoopNames.size() == kLoopOrders);
@@ -94,7 +93,7 @@ py::array_t<int32_t> array_of_links(const std::vector<Link>& links) {
   return rows;
 }
 
-py::dict dict_of(const TaskGraph& graph, const Pipeline& pipeline, const std::vector<int32_t>& stages) {
+py::dict dict_of_pipeline(const TaskGraph& graph, const Pipeline& pipeline, const std::vector<int32_t>& stages) {
   py::dict dict;
   dict["transfers"] = array_of_transfers(graph.transfers);
   dict["first_transfer"] = array_of(graph.first_transfer);
@@ -134,7 +133,7 @@ py::dict analyse(const py::dict& algorithm_dict, const py::dict& topology_dict, 
     }
   }
   check(status);
-  return dict_of(*graph, *pipeline, stages);
+  return dict_of_pipeline(*graph, *pipeline, stages);
 }
 
 }  // namespace

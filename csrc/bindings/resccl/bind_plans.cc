@@ -13,7 +13,6 @@ namespace py = pybind11;
 namespace theseus::resccl {
 namespace {
 
-constexpr std::array kLoopNames = {"micro_batches", "sub_pipelines"};
 static_assert(kLoopNames.size() == kLoopOrders);
 constexpr std::array kBufferNames = {"none", "input", "output", "scratch"};
 

@@ -4,6 +4,7 @@
 #include <pybind11/numpy.h>
 #include <pybind11/pybind11.h>
 
+#include <array>
 #include <string>
 #include <vector>
 
@@ -13,6 +14,8 @@
 #include "schedule/topology.h"
 
 namespace theseus::resccl {
+
+inline constexpr std::array kLoopNames = {"micro_batches", "sub_pipelines"};
 
 void bind_errors(pybind11::module_& module);
 void bind_plans(pybind11::module_& module);

@@ -18,11 +18,14 @@
 #include <cstddef>
 #include <cstdint>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "base/result.h"
 
 namespace theseus::cuda {
+
+inline Status cuda_error(std::string message) { return {Code::UnhandledCudaError, std::move(message)}; }
 
 // The driver's own handles. With the real driver a Stream is a CUstream, so that a user's cudaStream_t is one.
 using Stream = struct StreamObject*;

@@ -12,8 +12,6 @@ namespace {
 
 thread_local int chosen_device = 0;
 
-Status cuda_error(std::string message) { return {Code::UnhandledCudaError, std::move(message)}; }
-
 }  // namespace
 
 EmulatorOptions EmulatorOptions::from_settings() {

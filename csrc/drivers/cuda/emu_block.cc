@@ -14,7 +14,7 @@
 namespace theseus::cuda {
 namespace {
 
-constexpr int kPoison = 0xCD;
+constexpr int kSharedPoison = 0xCD;
 constexpr int kYieldsBeforeSleep = 64;
 
 class Barrier {
@@ -44,7 +44,7 @@ class Block {
  public:
   explicit Block(const EmuGrid& grid)
       : barriers_(emu::kNamedBarriers + (grid.threads + emu::kWarp - 1) / emu::kWarp),
-        dynamic_(grid.shared_bytes, kPoison),
+        dynamic_(grid.shared_bytes, kSharedPoison),
         exchange_(grid.threads) {}
 
   emu::Thread thread(const EmuGrid& grid, uint32_t block, uint32_t index) {
@@ -63,7 +63,7 @@ class Block {
     std::vector<Line>& memory = block.variables_[key];
     if (memory.empty()) {
       memory.resize((bytes + sizeof(Line) - 1) / sizeof(Line));
-      for (Line& line : memory) std::memset(&line, kPoison, sizeof line);
+      for (Line& line : memory) std::memset(&line, kSharedPoison, sizeof line);
     }
     return memory.data();
   }

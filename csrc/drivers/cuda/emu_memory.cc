@@ -37,8 +37,6 @@ WireHandle decode(const IpcHandle& handle) {
   return wire;
 }
 
-Status cuda_error(std::string message) { return {Code::UnhandledCudaError, std::move(message)}; }
-
 std::string hex(const void* pointer) {
   char text[32];
   std::snprintf(text, sizeof text, "%p", pointer);

@@ -12,8 +12,6 @@
 namespace theseus::cuda {
 namespace {
 
-Status cuda_error(std::string message) { return {Code::UnhandledCudaError, std::move(message)}; }
-
 struct Parameters {
   alignas(64) unsigned char bytes[kMaxParameterBytes];
 };

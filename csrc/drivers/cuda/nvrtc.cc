@@ -15,8 +15,6 @@ namespace {
 
 namespace fs = std::filesystem;
 
-Status cuda_error(std::string message) { return {Code::UnhandledCudaError, std::move(message)}; }
-
 // NVRTC opens its builtins by their bare name, which only finds them where they are loaded already.
 void load_builtins(const fs::path& library) {
   std::error_code error;

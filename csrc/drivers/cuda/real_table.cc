@@ -10,7 +10,7 @@ namespace {
 constexpr const char* kWayOut = "; THESEUS_DEVICE=host works on host memory, THESEUS_DEVICE=cuda-emu on emulated GPUs";
 constexpr unsigned long long kLegacyStream = 1;  // cuGetProcAddress: a null stream is the legacy one
 
-Status cuda_error(std::string message) { return {Code::UnhandledCudaError, std::move(message) + kWayOut}; }
+Status no_driver(std::string message) { return {Code::UnhandledCudaError, std::move(message) + kWayOut}; }
 
 std::string version_text(int version) {
   return std::to_string(version / 1000) + "." + std::to_string(version % 1000 / 10);
@@ -48,11 +48,11 @@ class Symbols {
 Status initialise(const Symbols& symbols, const std::string& library, DriverTable& table) {
   const auto version = reinterpret_cast<CUresult (*)(int*)>(symbols.plain("cuDriverGetVersion"));
   const auto init = reinterpret_cast<CUresult (*)(unsigned)>(symbols.plain("cuInit"));
-  if (version == nullptr || init == nullptr) return cuda_error(library + " is no CUDA driver: it has no cuInit");
+  if (version == nullptr || init == nullptr) return no_driver(library + " is no CUDA driver: it has no cuInit");
   if (version(&table.version) != kCudaSuccess) table.version = 0;
   if (table.version != 0 && table.version < kDriverVersion) {
-    return cuda_error("the NVIDIA driver is too old: it supports CUDA " + version_text(table.version) +
-                      ", 11.4 is needed (driver 470); update the driver");
+    return no_driver("the NVIDIA driver is too old: it supports CUDA " + version_text(table.version) +
+                     ", 11.4 is needed (driver 470); update the driver");
   }
 #define DRIVER_FUNCTION(name, symbol, arguments) \
   table.name = reinterpret_cast<CUresult(*) arguments>(symbols.find(#name, #symbol));
@@ -60,13 +60,13 @@ Status initialise(const Symbols& symbols, const std::string& library, DriverTabl
   const CUresult result = init(0);
   if (result == kCudaSuccess) return {};
   if (result == kCudaNoDevice)
-    return cuda_error(
+    return no_driver(
         "no NVIDIA GPU is visible: check nvidia-smi, CUDA_VISIBLE_DEVICES, and what the container is given");
   if (result == kCudaStubLibrary)
-    return cuda_error(library + " is the stub for linking, no driver: take it off LD_LIBRARY_PATH");
+    return no_driver(library + " is the stub for linking, no driver: take it off LD_LIBRARY_PATH");
   if (table.cuGetErrorString == nullptr || table.cuGetErrorName == nullptr)
-    return cuda_error("the NVIDIA driver cannot start: error " + std::to_string(result));
-  return cuda_error(table.error("the NVIDIA driver cannot start", result).message());
+    return no_driver("the NVIDIA driver cannot start: error " + std::to_string(result));
+  return no_driver(table.error("the NVIDIA driver cannot start", result).message());
 }
 
 }  // namespace
@@ -84,14 +84,14 @@ Result<DriverTable> load_driver(const std::string& library) {
   void* handle = dlopen(library.c_str(), RTLD_NOW | RTLD_LOCAL);
   if (handle == nullptr) {
     const char* why = dlerror();
-    return cuda_error("no NVIDIA driver on this machine: " + std::string(why == nullptr ? library : why) +
-                      " (install the driver; in a container, give it the GPUs)");
+    return no_driver("no NVIDIA driver on this machine: " + std::string(why == nullptr ? library : why) +
+                     " (install the driver; in a container, give it the GPUs)");
   }
   DriverTable table;
   THESEUS_TRY(initialise(Symbols(handle), library, table));
-#define DRIVER_FUNCTION(name, symbol, arguments) \
-  if (table.name == nullptr)                     \
-    return cuda_error("the NVIDIA driver is too old: it has no " #symbol "; update the driver");
+#define DRIVER_FUNCTION(name, symbol, arguments)                                                                 \
+  if (table.name == nullptr) return no_driver("the NVIDIA driver is too old: it has no " #symbol "; update the " \
+                                                                                                 "driver");
 #include "drivers/cuda/real_functions.def"
   return table;
 }

@@ -9,7 +9,7 @@
 #include "schedule/check.h"
 #include "unit/compiler/simulator.h"
 
-namespace theseus {
+namespace theseus::built_in_test {
 namespace {
 
 using testing::RunOptions;
@@ -248,4 +248,4 @@ TEST(Registry, RefusalsNameWhatThereIs) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::built_in_test

@@ -14,7 +14,7 @@
 #include "schedule/check.h"
 #include "unit/compiler/simulator.h"
 
-namespace theseus {
+namespace theseus::compile_test {
 namespace {
 
 using testing::RunOptions;
@@ -428,4 +428,4 @@ TB2 | 0 RecvReduceCopy in0 <c2 out0 | 1 RecvReduceCopy in2 <c2 scratch0 after 1.
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::compile_test

@@ -47,7 +47,7 @@ T take(Result<T> result) {
   return result.ok() ? std::move(*result) : T();
 }
 
-class OnEachDriver : public testing::TestWithParam<std::string> {
+class OnEachDriver : public ::testing::TestWithParam<std::string> {
  protected:
   void SetUp() override {
     std::string why;
@@ -90,7 +90,7 @@ class OnEachDriver : public testing::TestWithParam<std::string> {
 
 // The real driver over a fake libcuda ("fake") has no kernels.
 #define ON_DRIVERS(suite, ...)                                           \
-  INSTANTIATE_TEST_SUITE_P(Drivers, suite, testing::Values(__VA_ARGS__), \
+  INSTANTIATE_TEST_SUITE_P(Drivers, suite, ::testing::Values(__VA_ARGS__), \
                            [](const auto& info) { return std::string(info.param); })
 
 // Work that a test lets go on: queued on a stream, it waits until open().

@@ -7,7 +7,7 @@
 #include "device_run.h"
 #include "transfer_world.h"
 
-namespace theseus {
+namespace theseus::device_transfer_test {
 namespace {
 
 using namespace theseus::device;
@@ -114,4 +114,4 @@ TEST(DeviceTransfer, AnAbortEndsIt) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::device_transfer_test

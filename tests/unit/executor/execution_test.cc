@@ -7,7 +7,7 @@
 
 #include "bench.h"
 
-namespace theseus {
+namespace theseus::execution_test {
 namespace {
 
 using testing::after;
@@ -352,4 +352,4 @@ TEST(Program, NamesWhatIsMissing) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::execution_test

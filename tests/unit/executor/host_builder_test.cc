@@ -9,7 +9,7 @@
 #include "bench.h"
 #include "request.h"
 
-namespace theseus {
+namespace theseus::host_builder_test {
 namespace {
 
 using testing::after;
@@ -320,4 +320,4 @@ TEST_F(HostDelta, AsksForAPlanOnce) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::host_builder_test

@@ -7,7 +7,7 @@
 #include "compiler/registry.h"
 #include "request.h"
 
-namespace theseus {
+namespace theseus::loop_order_test {
 namespace {
 
 using testing::after;
@@ -209,4 +209,4 @@ TEST(LoopOrders, CompiledPlansRunInBothOrders) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::loop_order_test

@@ -30,7 +30,7 @@
 #include "net/process_server.h"
 #include "net/wire.h"
 
-namespace theseus {
+namespace theseus::agent_client_test {
 namespace {
 
 constexpr double kPatience = 60;  // bounds what must come; nothing is measured
@@ -398,4 +398,4 @@ TEST(AgentStart, NamesDependOnJobAndHost) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::agent_client_test

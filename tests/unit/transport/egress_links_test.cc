@@ -16,7 +16,7 @@
 #include "transport/flow_counters.h"
 #include "transport/flow_page.h"
 
-namespace theseus {
+namespace theseus::egress_links_test {
 namespace {
 
 const Urgency kUrgent{.job = 7, .key = coflow_key({.type = CoflowType::Ep})};
@@ -197,4 +197,4 @@ TEST(EgressLinks, WithoutUrgencyAllShare) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::egress_links_test

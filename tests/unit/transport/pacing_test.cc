@@ -16,7 +16,7 @@
 #include "base/ids.h"
 #include "tcp_testing.h"
 
-namespace theseus {
+namespace theseus::pacing_test {
 namespace {
 
 constexpr uint64_t kRate = 25'000'000;
@@ -304,4 +304,4 @@ TEST(Pacing, BoundsWhatLinksSend) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::pacing_test

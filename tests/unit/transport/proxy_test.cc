@@ -13,7 +13,7 @@
 #include "drivers/cuda/emu.h"
 #include "tcp_testing.h"
 
-namespace theseus {
+namespace theseus::proxy_test {
 namespace {
 
 using testing::TcpWorld;
@@ -221,4 +221,4 @@ TEST(Proxy, RefusesAConnectionToNobody) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::proxy_test

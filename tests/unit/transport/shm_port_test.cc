@@ -10,7 +10,7 @@
 #include "transport/shared_memory.h"
 #include "unit/transport/shm_testing.h"
 
-namespace theseus {
+namespace theseus::shm_port_test {
 namespace {
 
 using testing::geometry_of;
@@ -377,4 +377,4 @@ TEST(Doorbell, RingsTheOtherEnd) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::shm_port_test

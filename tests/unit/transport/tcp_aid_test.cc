@@ -21,7 +21,7 @@
 #include "transport/flow_counters.h"
 #include "transport/pacing.h"
 
-namespace theseus {
+namespace theseus::tcp_aid_test {
 namespace {
 
 using State = LaneHealth::State;
@@ -394,4 +394,4 @@ TEST(TcpAid, NothingIsBackloggedWhenAllIsDone) {
 }
 
 }  // namespace
-}  // namespace theseus
+}  // namespace theseus::tcp_aid_test
