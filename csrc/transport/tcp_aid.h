@@ -71,7 +71,8 @@ class TcpAid {
   struct Links {
     std::function<int(int peer)> rails_to;
     std::function<std::unique_ptr<SpareSender>(int peer, int rail)> open_spare;  // null: impossible
-    std::function<TcpRecvPort*(int peer, int rail, int channel)> receiver;       // null: there cannot be one
+    // Opens it if need be: a sender may be ahead, and does not send again what our kernel has acknowledged.
+    std::function<Result<TcpRecvPort*>(int peer, int rail, int channel)> receiver;
     std::shared_ptr<TcpInbox> inbox;
     size_t slot_bytes = 0;
     Pacing* pacing = nullptr;

@@ -18,6 +18,7 @@ void TcpAid::add_receiver(TcpRecvPort* port) {
   peer.recv_ports.push_back(port);
   if (peer.recv_ports.size() == 1) {
     peer.expect_until_ns = now_ns() + static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
+    take_spares(port->route().peer, peer);  // receive() has passed over those that came before the peer was known
   }
   if (links_.pacing != nullptr) {
     peer.aided[port];  // all are told of, always
@@ -65,14 +66,15 @@ void TcpAid::take_spares(int number, Peer& peer) {
 
 Status TcpAid::deliver(int number, Peer& peer, SpareReceiver& receiver, TcpSlot message) {
   const TcpHeader& header = *message.header();
-  TcpRecvPort* port = header.rail < peer.lanes.size() ? links_.receiver(number, header.rail, header.channel) : nullptr;
-  if (port == nullptr) return {};
-  Aided& aided = peer.aided[port];
+  if (header.rail >= peer.lanes.size()) return {};
+  const Result<TcpRecvPort*> port = links_.receiver(number, header.rail, header.channel);
+  if (!port.ok()) return port.status();
+  Aided& aided = peer.aided[*port];
   aided.by = &receiver;
   aided.owed = true;
   if (header.kind == TcpHeader::kQuestion) return {};
   aided.highest = std::max(aided.highest, header.sequence);
-  return port->accept(std::move(message));
+  return (*port)->accept(std::move(message));
 }
 
 void TcpAid::say_all() {

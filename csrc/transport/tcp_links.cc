@@ -79,6 +79,7 @@ struct TcpLinks::Impl final : Tended {
   }
   void check_way(TcpSendPort& port);
   Result<TcpRoute> route_to(int peer, int rail, int channel) const;
+  Result<TcpRecvPort*> recv_port(int peer, int rail, int channel);
   Rail& rail_of(int rail);
   template <class Port, class Serve>
   static void in_service_order(const std::vector<Port*>& ports, size_t& next, Serve&& serve);
@@ -155,6 +156,19 @@ Hello TcpLinks::Impl::hello_to(const TcpRoute& route) const {
   return hello;
 }
 
+Result<TcpRecvPort*> TcpLinks::Impl::recv_port(int peer, int rail, int channel) {
+  Result<TcpRoute> route = route_to(peer, rail, channel);
+  if (!route.ok()) return route.status();
+  rail = route->rail;
+  std::unique_ptr<TcpRecvPort>& port = recv_ports[port_key(peer, rail, channel)];
+  if (port == nullptr) {
+    port = std::make_unique<TcpRecvPort>(std::move(*route), inbox, slot_bytes, slots, pacing);
+    rail_of(rail).receivers.push_back(port.get());
+    if (aid != nullptr && rails_to(peer) > 1) aid->add_receiver(port.get());
+  }
+  return port.get();
+}
+
 void TcpLinks::Impl::start_aid() {
   TcpAid::Links links;
   links.rails_to = [this](int peer) { return rails_to(peer); };
@@ -165,10 +179,7 @@ void TcpLinks::Impl::start_aid() {
     const Hello hello = hello_to(*route);
     return std::make_unique<SpareSender>(std::move(*route), hello, slot_bytes, pacing);
   };
-  links.receiver = [this](int peer, int rail, int channel) -> TcpRecvPort* {
-    const auto found = recv_ports.find(port_key(peer, rail, channel));
-    return found == recv_ports.end() ? nullptr : found->second.get();
-  };
+  links.receiver = [this](int peer, int rail, int channel) { return recv_port(peer, rail, channel); };
   links.inbox = inbox;
   links.slot_bytes = slot_bytes;
   links.pacing = pacing;
@@ -345,17 +356,9 @@ Result<SendPort*> TcpLinks::send_port(int peer, int rail, int channel) {
 
 Result<RecvPort*> TcpLinks::recv_port(int peer, int rail, int channel) {
   impl_->enter();
-  Result<TcpRoute> route = impl_->route_to(peer, rail, channel);
-  if (!route.ok()) return route.status();
-  rail = route->rail;
-  std::unique_ptr<TcpRecvPort>& port = impl_->recv_ports[port_key(peer, rail, channel)];
-  if (port == nullptr) {
-    port =
-        std::make_unique<TcpRecvPort>(std::move(*route), impl_->inbox, impl_->slot_bytes, impl_->slots, impl_->pacing);
-    impl_->rail_of(rail).receivers.push_back(port.get());
-    if (impl_->aid != nullptr && impl_->rails_to(peer) > 1) impl_->aid->add_receiver(port.get());
-  }
-  return port.get();
+  Result<TcpRecvPort*> port = impl_->recv_port(peer, rail, channel);
+  if (!port.ok()) return port.status();
+  return *port;
 }
 
 void TcpLinks::set_urgency(const Urgency& urgency) {

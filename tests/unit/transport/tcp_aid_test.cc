@@ -345,6 +345,35 @@ TEST(TcpAid, ToldOfAPeerThatIsGone) {
   EXPECT_NE(failure.message().find("rank 0 (host0)"), std::string::npos) << failure.message();
 }
 
+// Rank 0 is ahead: it sends a message of rail 1 over the spare connection of rail 0, and rank 1 is busy with other
+// things for a while before it opens the port for it.
+void expect_what_came_early(testing::TcpWorld& world) {
+  const Socket spare = world.impersonate(0, 1, 0, kSpareChannel);
+  TcpHeader header;
+  header.rail = 1;
+  header.signature_hash = 4711;
+  ASSERT_EQ(send(spare.fd(), &header, sizeof header, 0), ssize_t{sizeof header});
+  TcpLinks& late = *world.links[1];
+  for (int look = 0; look < 100; ++look) {
+    ASSERT_TRUE(late.progress().ok());
+    std::this_thread::sleep_for(std::chrono::milliseconds(2));
+  }
+  const Result<const Message*> message = testing::await_message(late, **late.recv_port(0, 1, 0));
+  ASSERT_TRUE(message.ok()) << message.status().message();
+  EXPECT_EQ((*message)->signature_hash, 4711u);
+}
+
+TEST(TcpAid, FindsASpareConnectionThatCameBeforeItsPeerWasNeeded) {
+  testing::TcpWorld world(2, 2, kSlotBytes, 8);
+  expect_what_came_early(world);
+}
+
+TEST(TcpAid, KeepsAMessageThatCameBeforeItsPortWasOpened) {
+  testing::TcpWorld world(2, 2, kSlotBytes, 8);
+  ASSERT_TRUE(world.links[1]->recv_port(0, 0, 0).ok());
+  expect_what_came_early(world);
+}
+
 // Whatever happens to all but one rail, in whatever order.
 class TcpAidProperty : public ::testing::TestWithParam<uint64_t> {};
 
