@@ -1,0 +1,17 @@
+// Threads of the library's own.
+#pragma once
+
+#include <pthread.h>
+#include <signal.h>
+
+namespace theseus {
+
+// The first thing that such a thread does: the application's signals are not for it. `name`: at most 15 characters.
+inline void become_library_thread(const char* name) {
+  sigset_t all;
+  sigfillset(&all);
+  pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  pthread_setname_np(pthread_self(), name);
+}
+
+}  // namespace theseus
