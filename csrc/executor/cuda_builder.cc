@@ -10,7 +10,6 @@
 namespace theseus {
 namespace {
 
-
 // Who only moves elements moves them by their width, so that fewer kernels are made.
 DataType moved_as(DataType type) {
   switch (size_of(type)) {
@@ -159,7 +158,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::range_part(const ResourceRequest& req
   part->interpreter = *kernel;
   THESEUS_TRY(check_resident(schedule, **kernel));
   if (device_.generates() && instructions_of(*schedule.part) <= kMostGeneratedInstructions) {
-    part->generated = generate(schedule, {type, op, out.protocol, /*scales=*/false});
+    part->generated = generate(schedule, {type, op, out.protocol, HostBuilder::scales(request.range)});
   }
   return std::shared_ptr<Part>(std::move(part));
 }
@@ -169,7 +168,7 @@ std::shared_ptr<const CudaKernels::Generated> CudaBuilder::generate(const CudaSc
   const std::string name = schedule.name + ", " + name_of(schedule.plan->collective) + ", rank " +
                            std::to_string(rank_) + ", " + std::to_string(digest(*schedule.plan)) + ", " +
                            name_of(kernel.type) + ", " + name_of(kernel.op) + ", " +
-                           std::to_string(static_cast<int>(kernel.protocol));
+                           std::to_string(static_cast<int>(kernel.protocol)) + (kernel.scales ? ", scaling" : "");
   return kernels_.generate(
       name, [plan = schedule.plan, part = schedule.part, kernel] { return plan_text(*plan, *part, kernel); });
 }

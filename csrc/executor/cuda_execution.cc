@@ -35,6 +35,16 @@ void CudaExecution::let_go(const UnderWay& request) {
   for (int i = 0; i < request.launches; ++i) device_.retired().end_work();
 }
 
+// What it held goes back outside the lock, since that may wait for the device.
+void CudaExecution::let_go_of_oldest() {
+  std::unique_lock lock(under_way_mutex_);
+  const UnderWay request = std::move(under_way_.front());
+  under_way_.pop_front();
+  lock.unlock();
+  let_go(request);
+  free_.push_back(request.done);
+}
+
 Status CudaExecution::begin(cuda::Stream stream) {
   Result<cuda::Capture> capture = device_.driver().capture(device_.ordinal(), stream);
   if (!capture.ok()) return capture.status();
@@ -46,14 +56,15 @@ Status CudaExecution::begin(cuda::Stream stream) {
   return device_.driver().wait(device_.ordinal(), stream, under_way_.back().done);
 }
 
-Status CudaExecution::end(cuda::Stream stream, ResourceTree::Lease lease, const CudaSchedule& schedule) {
+Status CudaExecution::end(cuda::Stream stream, ResourceTree::Lease lease, const CudaSchedule& schedule,
+                          const SignatureTag& tag) {
   {
     const std::lock_guard lock(newest_mutex_);
     newest_plan_ = schedule.name;
     newest_peers_.clear();
     for (const Connection& connection : schedule.part->connections) newest_peers_.push_back(connection.peer);
   }
-  return end(stream, UnderWay{nullptr, std::move(lease), nullptr, 0});
+  return end(stream, UnderWay{nullptr, std::move(lease), nullptr, 0, {.tag = tag}});
 }
 
 Status CudaExecution::end(cuda::Stream stream, std::shared_ptr<void> held) {
@@ -74,7 +85,11 @@ Status CudaExecution::end(cuda::Stream stream, UnderWay request) {
     return recorded;
   }
   request.done = *done;
-  under_way_.push_back(std::move(request));
+  request.which.number = ++requests_;
+  {
+    const std::lock_guard lock(under_way_mutex_);
+    under_way_.push_back(std::move(request));
+  }
   device_.residency().launched(*done);
   last_stream_ = stream;
   return {};
@@ -101,8 +116,7 @@ Status CudaExecution::launch(const CudaCall& call, cuda::Stream stream) {
     request.scalar_at = call.scalar_at;
   }
   const CudaKernel* generated = range.generated != nullptr ? range.generated->get() : nullptr;
-  if (generated != nullptr && (request.scaling != device::Scaling::None ||
-                               !device_.residency().fits(call.resources.schedule->blocks, generated->resident))) {
+  if (generated != nullptr && !device_.residency().fits(call.resources.schedule->blocks, generated->resident)) {
     generated = nullptr;
   }
   const CudaKernel& kernel = generated != nullptr ? *generated : *range.interpreter;
@@ -143,9 +157,7 @@ Status CudaExecution::collect() {
     Result<bool> done = device_.driver().query(device_.ordinal(), under_way_.front().done);
     if (!done.ok()) return done.status();
     if (!*done) return {};
-    let_go(under_way_.front());
-    free_.push_back(under_way_.front().done);
-    under_way_.pop_front();
+    let_go_of_oldest();
   }
   return {};
 }
@@ -155,16 +167,22 @@ Result<bool> CudaExecution::idle() {
   return under_way_.empty();
 }
 
+Result<CudaExecution::Unfinished> CudaExecution::oldest_unfinished() const {
+  const std::lock_guard lock(under_way_mutex_);
+  for (const UnderWay& request : under_way_) {
+    Result<bool> done = device_.driver().query(device_.ordinal(), request.done);
+    if (!done.ok()) return done.status();
+    if (!*done) return request.which;
+  }
+  return Unfinished{};
+}
+
 Status CudaExecution::settle() {
   Status status;
   if (!under_way_.empty()) status = device_.driver().synchronize(device_.ordinal(), under_way_.back().done);
-  for (const UnderWay& request : under_way_) {
-    let_go(request);
-    free_.push_back(request.done);
-  }
+  while (!under_way_.empty()) let_go_of_oldest();
   for (const UnderWay& request : captured_) let_go(request);
   device_.residency().forget_captured();
-  under_way_.clear();
   captured_.clear();
   return status;
 }

@@ -35,7 +35,7 @@ class CudaExecution {
 
   // Between these two a request may queue any work on `stream`.
   Status begin(cuda::Stream stream);
-  Status end(cuda::Stream stream, ResourceTree::Lease lease, const CudaSchedule& schedule);
+  Status end(cuda::Stream stream, ResourceTree::Lease lease, const CudaSchedule& schedule, const SignatureTag& tag);
   // The same for a request without a plan; `held` is what it works with.
   Status end(cuda::Stream stream, std::shared_ptr<void> held);
   // Before a launch whose TBs wait for those of other ranks: see Residency.
@@ -50,6 +50,13 @@ class CudaExecution {
   // Whether all that was launched is done.
   Result<bool> idle();
 
+  // The oldest request that is not done; what graphs replay is not known here. From any thread.
+  struct Unfinished {
+    uint64_t number = 0;              // counts requests from 1; 0: there is none
+    std::optional<SignatureTag> tag;  // of a collective
+  };
+  Result<Unfinished> oldest_unfinished() const;
+
   // What a kernel found wrong, in words; ok where `word` (CudaDevice::fault) is 0.
   Status fault(uint64_t word) const;
 
@@ -59,16 +66,20 @@ class CudaExecution {
     ResourceTree::Lease lease;
     std::shared_ptr<void> held;
     int launches;  // of those that wait for other ranks
+    Unfinished which = {};
   };
   Result<cuda::Event> take_event();
   Status end(cuda::Stream stream, UnderWay request);
   // The kernels of a request are done.
   void let_go(const UnderWay& request);
+  void let_go_of_oldest();
 
   CudaDevice& device_;
   CudaKernels& kernels_;
-  std::deque<UnderWay> under_way_;  // in order
-  std::vector<UnderWay> captured_;  // graphs may run them again and again, so these stay
+  uint64_t requests_ = 0;
+  mutable std::mutex under_way_mutex_;  // to change the list, and for other threads to read it
+  std::deque<UnderWay> under_way_;      // in order
+  std::vector<UnderWay> captured_;      // graphs may run them again and again, so these stay
   std::vector<cuda::Event> free_;
   std::optional<cuda::Stream> last_stream_;  // of the newest request that is under way
   bool capturing_ = false;                   // between begin() and end()

@@ -1,12 +1,11 @@
 #include "executor/cuda_kernels.h"
 
-#include <pthread.h>
-#include <signal.h>
-
 #include <algorithm>
 #include <utility>
 
+#include "base/exit.h"
 #include "base/log.h"
+#include "base/thread.h"
 
 namespace theseus {
 
@@ -146,11 +145,22 @@ void CudaKernels::settle() {
   changed_.wait(lock, [this] { return jobs_.empty() && !busy_; });
 }
 
+// Whoever runs the plan goes on with the interpreting kernel where nothing comes of this.
+void CudaKernels::finish(const Job& job) {
+  const ExitDelay delay;
+  if (!delay.granted()) return;
+  Result<const CudaKernel*> made = take("generated " + job.name, job.text);
+  if (made.ok()) {
+    job.target->kernel_.store(*made, std::memory_order_release);
+    loaded_.fetch_add(1, std::memory_order_relaxed);
+  } else {
+    THESEUS_WARN("no kernel for %s, which goes on with the interpreting one: %s", job.name.c_str(),
+                 made.status().message().c_str());
+  }
+}
+
 void CudaKernels::work() {
-  sigset_t all;
-  sigfillset(&all);
-  pthread_sigmask(SIG_BLOCK, &all, nullptr);
-  pthread_setname_np(pthread_self(), "theseus-kernels");
+  become_library_thread("theseus-kernels");
   std::unique_lock lock(mutex_);
   for (;;) {
     changed_.wait(lock, [this] { return stopping_ || !jobs_.empty(); });
@@ -159,15 +169,7 @@ void CudaKernels::work() {
     jobs_.pop_front();
     busy_ = true;
     lock.unlock();
-    // Whoever runs the plan goes on with the interpreting kernel where this fails.
-    Result<const CudaKernel*> made = take("generated " + job.name, job.text);
-    if (made.ok()) {
-      job.target->kernel_.store(*made, std::memory_order_release);
-      loaded_.fetch_add(1, std::memory_order_relaxed);
-    } else {
-      THESEUS_WARN("no kernel for %s, which goes on with the interpreting one: %s", job.name.c_str(),
-                   made.status().message().c_str());
-    }
+    finish(job);
     lock.lock();
     busy_ = false;
     changed_.notify_all();

@@ -84,6 +84,7 @@ class CudaKernels {
   Result<const CudaKernel*> take(const std::string& name, const std::function<KernelText()>& text);
   Status make(const KernelText& text, CudaKernel& kernel);
   Result<cuda::KernelImage> image_of(const KernelText& text);
+  void finish(const Job& job);
   void work();
 
   cuda::Driver& driver_;

@@ -29,12 +29,14 @@ class HostBuilder::Counting final : public PortSource {
 HostBuilder::HostBuilder(int rank, PortSource& ports, ScheduleSource& schedules)
     : rank_(rank), ports_(ports), schedules_(schedules) {}
 
-RangeKey HostBuilder::range_of(size_t count, DataType type, RedOp op) {
-  return {0, count, static_cast<uint64_t>(type) << 8 | static_cast<uint64_t>(op)};
+RangeKey HostBuilder::range_of(size_t count, DataType type, RedOp op, bool scales) {
+  return {0, count, uint64_t{scales} << 16 | static_cast<uint64_t>(type) << 8 | static_cast<uint64_t>(op)};
 }
 
+bool HostBuilder::scales(const RangeKey& range) { return range.form >> 16 != 0; }
+
 ShapeKey HostBuilder::shape_key_of(const RangeKey& range) {
-  return {range.length, 0, static_cast<DataType>(range.form >> 8), static_cast<RedOp>(range.form & 0xff)};
+  return {range.length, 0, static_cast<DataType>(range.form >> 8 & 0xff), static_cast<RedOp>(range.form & 0xff)};
 }
 
 Result<std::shared_ptr<Part>> HostBuilder::build(Layer layer, const ResourceRequest& request, const Parts& above,

@@ -67,8 +67,10 @@ class HostBuilder final : public Builder {
   // `ports` and `schedules` outlive it.
   HostBuilder(int rank, PortSource& ports, ScheduleSource& schedules);
 
-  // The key of a request's range, and back; piece_bytes stays 0 there.
-  static RangeKey range_of(size_t count, DataType type, RedOp op);
+  // The key of a request's range, and back; piece_bytes stays 0 there. `scales`: the input is multiplied first (Avg,
+  // PreMulSum).
+  static RangeKey range_of(size_t count, DataType type, RedOp op, bool scales = false);
+  static bool scales(const RangeKey& range);
   static ShapeKey shape_key_of(const RangeKey& range);
 
   Result<std::shared_ptr<Part>> build(Layer layer, const ResourceRequest& request, const Parts& above,

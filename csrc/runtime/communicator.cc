@@ -317,12 +317,11 @@ Status Communicator::Impl::check_all_to_all_v(const AllToAllVCall& call) const {
     if (call.recv_counts[rank] > 0 && call.recv == nullptr)
       return Status::argument("recvbuff is NULL, but there is something to receive");
   }
-  if (device == nullptr) return {};
   const auto any = [this](const size_t* counts) {
     return std::any_of(counts, counts + self->ranks(), [](size_t c) { return c > 0; });
   };
-  if (any(call.send_counts)) THESEUS_TRY(device->check_buffer("sendbuff", call.send));
-  return any(call.recv_counts) ? device->check_buffer("recvbuff", call.recv) : Status();
+  if (any(call.send_counts)) THESEUS_TRY(check_buffer("sendbuff", call.send));
+  return any(call.recv_counts) ? check_buffer("recvbuff", call.recv) : Status();
 }
 
 Status Communicator::all_to_all_v(const AllToAllVCall& call) {
@@ -363,7 +362,7 @@ Status Communicator::Impl::check_point_to_point(const PointToPoint& operation) c
   }
   if (operation.count == 0) return {};
   if (operation.data == nullptr) return Status::argument("the buffer is NULL, but count is not 0");
-  return device == nullptr ? Status() : device->check_buffer(operation.sends ? "sendbuff" : "recvbuff", operation.data);
+  return check_buffer(operation.sends ? "sendbuff" : "recvbuff", operation.data);
 }
 
 namespace {

@@ -116,12 +116,6 @@ Status DeviceRank::check_buffer(const char* name, const void* pointer) const {
                           "memory");
 }
 
-Status DeviceRank::check_buffers(const CollectiveCall& call, const BufferShape& shape) const {
-  if (shape.input_blocks > 0) THESEUS_TRY(check_buffer("sendbuff", call.send));
-  if (shape.output_blocks > 0) THESEUS_TRY(check_buffer("recvbuff", call.recv));
-  return {};
-}
-
 Status DeviceRank::make_ready(const Request& request) {
   if (!request.op.divide || request.output_bytes == 0) return {};
   return kernels_->division(request.binding.type).status();
@@ -145,7 +139,7 @@ Status DeviceRank::launch(Request& request, ResourceTree::Lease lease, void* str
   Status status = execution_->launch(call, queue);
   if (status.ok() && padded) status = leave(request, call.binding, queue);
   // Whatever was queued uses the lease.
-  const Status ended = execution_->end(queue, std::move(lease), schedule);
+  const Status ended = execution_->end(queue, std::move(lease), schedule, request.binding.tag);
   return status.ok() ? ended : status;
 }
 

@@ -1,5 +1,5 @@
 // One rank's side of a communicator whose buffers are a GPU's: opened when the ranks have met, null on the host.
-// Used under the communicator's lock, but for abort() and fault().
+// Used under the communicator's lock, but for abort(), fault() and oldest_unfinished().
 #pragma once
 
 #include <functional>
@@ -39,8 +39,7 @@ class DeviceRank {
   CudaDevice& device() { return *device_; }
   CudaKernels& kernels() { return *kernels_; }
 
-  // Whether kernels may follow a call's pointers. From any thread.
-  Status check_buffers(const CollectiveCall& call, const BufferShape& shape) const;
+  // Whether kernels may follow a pointer. From any thread.
   Status check_buffer(const char* name, const void* pointer) const;
   // What a launch would have to wait for otherwise.
   Status make_ready(const Request& request);
@@ -52,6 +51,7 @@ class DeviceRank {
 
   // Whether all that was launched is done.
   Result<bool> idle() { return execution_->idle(); }
+  Result<CudaExecution::Unfinished> oldest_unfinished() const { return execution_->oldest_unfinished(); }
   // What kernels that are done sent to other hosts is on its way.
   Status flush(const Deadline& deadline);
   // Waits for kernels: with abort() before it, without peers. Nobody hears of failures any more.

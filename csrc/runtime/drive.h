@@ -33,7 +33,7 @@ class Patience {
  public:
   explicit Patience(Communicator::Impl& impl) : impl_(impl) {}
   ~Patience() {
-    if (reported_) impl_.report_waiting(false);
+    if (reported_) impl_.report_waiting(nullptr);
   }
   Patience(const Patience&) = delete;
   Patience& operator=(const Patience&) = delete;
@@ -59,12 +59,9 @@ class Patience {
     }
     if (!reported_ && now - waiting_since_ > kLongWaitNs) {
       reported_ = true;
-      impl_.report_waiting(true);
+      impl_.report_waiting(impl_.running_tag);
     }
-    const double timeout = impl_.timeout.load(std::memory_order_relaxed);
-    if (timeout > 0 && static_cast<double>(now - waiting_since_) > timeout * 1e9) {
-      return Status::timeout("no end after " + std::to_string(timeout) + " s (THESEUS_TIMEOUT)");
-    }
+    THESEUS_TRY(impl_.check_timeout(now - waiting_since_));
     if (now - yielding_since_ < (impl_.crowded ? kCrowdedYieldNs : kYieldNs) && !network()) {
       sched_yield();
     } else if (impl_.links != nullptr) {

@@ -33,10 +33,16 @@ Status Communicator::Impl::usable() const {
   return Status::usage("this communicator was finalized");
 }
 
-void Communicator::Impl::report_waiting(bool waits) {
+void Communicator::Impl::report_waiting(const SignatureTag* tag) {
   if (star == nullptr) return;
-  if (!waits || running_tag == nullptr) return star->set_progress(0, 0);
-  star->set_progress(running_tag->signature.request, running_tag->hash, describe(running_tag->signature));
+  if (tag == nullptr) return star->set_progress(0, 0);
+  star->set_progress(tag->signature.request, tag->hash, describe(tag->signature));
+}
+
+Status Communicator::Impl::check_timeout(uint64_t waited_ns) const {
+  const double limit = timeout.load(std::memory_order_relaxed);
+  if (limit <= 0 || static_cast<double>(waited_ns) <= limit * 1e9) return {};
+  return Status::timeout("no end after " + std::to_string(limit) + " s (THESEUS_TIMEOUT)");
 }
 
 Status Communicator::Impl::check_device() {

@@ -10,6 +10,7 @@
 
 #include "base/clock.h"
 #include "base/owned_mutex.h"
+#include "drivers/cuda/real.h"
 #include "executor/shared_execution.h"
 #include "executor/transfer.h"
 #include "net/star.h"
@@ -20,6 +21,7 @@
 #include "runtime/coflow.h"
 #include "runtime/communicator.h"
 #include "runtime/device_rank.h"
+#include "runtime/device_watch.h"
 #include "runtime/links.h"
 #include "runtime/plan_cache.h"
 #include "runtime/progress_thread.h"
@@ -54,6 +56,7 @@ struct Communicator::Impl {
   explicit Impl(Communicator* owner) : self(owner) {}
   // The watch thread may hold the adaptation a moment longer than its links live.
   ~Impl() {
+    device_watch.reset();
     if (report != nullptr) report->stop();
     if (adaptation != nullptr) adaptation->close();
     if (star != nullptr) star->close();  // from here on nobody reports a failure
@@ -73,6 +76,8 @@ struct Communicator::Impl {
   std::unique_ptr<DeviceRank> device;           // null: host memory
   bool forwards = false;                        // to the real NCCL, all of it (THESEUS_NET)
   std::atomic<DeviceRank*> abortable{nullptr};  // the same, for whoever reports a failure
+  std::unique_ptr<DeviceWatch> device_watch;    // null on host memory, and with one rank
+  const cuda::ProgramsGpus programs_gpus;       // whose memory is refused, on the host
   std::unique_ptr<PlanCache> plans;
   std::unique_ptr<SharedExecution> shared;  // null unless all ranks share one host
 
@@ -126,13 +131,16 @@ struct Communicator::Impl {
   void set_failure(const Status& status);  // first one wins
   Status fail(const Status& status);       // set_failure, and tell the other ranks; returns the failure
   Status failure_status() const;
-  Status usable() const;            // ok, or why no request may start
-  void report_waiting(bool waits);  // so that ranks that wait for ever in different calls find out
-  Status check_device();            // what kernels found wrong; ok on the host
-  Status check_alive();             // slow path of waiting: local deaths, aborts, failures
+  Status usable() const;  // ok, or why no request may start
+  Status check_device();  // what kernels found wrong; ok on the host
+  Status check_alive();   // slow path of waiting: local deaths, aborts, failures
+  Status check_timeout(uint64_t waited_ns) const;
+  // So that ranks that wait for ever in different calls find out. Null: this one waits no longer.
+  void report_waiting(const SignatureTag* tag);
 
   // --- requests (request.cc)
   Result<ResolvedOp> check(const CollectiveCall& call);  // arguments; captures the reduction
+  Status check_buffer(const char* name, const void* pointer) const;
   Result<ResolvedOp> resolve(int op, DataType type);
   Result<PreparedRequest> prepare(const CollectiveCall& call, const ResolvedOp& op);
   Request bind(const CollectiveCall& call, const PlanCache::Selection& selection);

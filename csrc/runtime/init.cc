@@ -225,6 +225,7 @@ Status Communicator::Impl::become_ready() {
   }
   if (links != nullptr) JobLevelClient::start();
   timeout = settings::timeout();
+  if (device != nullptr && star != nullptr) device_watch = std::make_unique<DeviceWatch>(*this);
   trace = Trace::open(self->rank(), self->config().name.empty() ? id.to_string().substr(0, 8) : self->config().name);
   // With more ranks than cores, whoever spins keeps the one it waits for from running.
   crowded = links != nullptr && links->crowded();

@@ -163,8 +163,8 @@ Result<PlanCache::Selected> PlanCache::select(const CollectiveCall& call, const 
 
 Status PlanCache::walk(const CollectiveCall& call, Selected& selected, Selection& selection) {
   const size_t count = selection.padded_count != 0 ? selection.padded_count : call.count;
-  Result<ResourceTree::Lease> walked = tree_.walk(
-      {selection.plan->family, selection.plan->tag, {}, HostBuilder::range_of(count, call.type, selection.op.op)});
+  const RangeKey range = HostBuilder::range_of(count, call.type, selection.op.op, selection.op.scaled);
+  Result<ResourceTree::Lease> walked = tree_.walk({selection.plan->family, selection.plan->tag, {}, range});
   if (!walked.ok()) return walked.status();
   selected.lease = std::move(*walked);
   selection.trail = selected.lease.trail();

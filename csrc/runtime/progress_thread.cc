@@ -1,10 +1,8 @@
 #include "runtime/progress_thread.h"
 
-#include <pthread.h>
-#include <signal.h>
-
 #include <chrono>
 
+#include "base/thread.h"
 #include "runtime/coflow.h"
 
 namespace theseus {
@@ -92,10 +90,7 @@ void ProgressThread::stop() {
 }
 
 void ProgressThread::main() {
-  sigset_t all;
-  sigfillset(&all);
-  pthread_sigmask(SIG_BLOCK, &all, nullptr);
-  pthread_setname_np(pthread_self(), "theseus-work");
+  become_library_thread("theseus-work");
   for (;;) {
     std::shared_ptr<QueuedWork> work;
     {

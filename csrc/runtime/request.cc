@@ -143,13 +143,23 @@ Result<ResolvedOp> Communicator::Impl::resolve(int op, DataType type) {
   return resolved;
 }
 
+Status Communicator::Impl::check_buffer(const char* name, const void* pointer) const {
+  if (device != nullptr) return device->check_buffer(name, pointer);
+  if (!programs_gpus.hold(pointer)) return {};
+  // A communicator that is still joining has no device yet.
+  if (const Result<cuda::Driver*> driver = device_driver(); !driver.ok() || *driver != nullptr) return driver.status();
+  return Status::argument(std::string(name) +
+                          " is memory of a GPU, but this communicator works on host memory: set THESEUS_DEVICE=cuda");
+}
+
 Result<ResolvedOp> Communicator::Impl::check(const CollectiveCall& call) {
   const int rank = self->rank();
   const int ranks = self->ranks();
   const BufferShape shape = buffer_shape(call.collective, ranks, call.root, rank);
   THESEUS_TRY(check_call(call, rank, ranks, shape));
   Result<ResolvedOp> op = reduces(call.collective) ? resolve(call.op, call.type) : ResolvedOp{};
-  if (device != nullptr && call.count > 0) THESEUS_TRY(device->check_buffers(call, shape));
+  if (call.count > 0 && shape.input_blocks > 0) THESEUS_TRY(check_buffer("sendbuff", call.send));
+  if (call.count > 0 && shape.output_blocks > 0) THESEUS_TRY(check_buffer("recvbuff", call.recv));
   // Its calls are queued by a thread of ours, whose default stream is another one.
   if (device != nullptr && !self->blocking() && call.stream == cuda::per_thread_stream()) {
     return Status::usage(

@@ -1,12 +1,11 @@
 #include "transport/proxy.h"
 
-#include <pthread.h>
 #include <sched.h>
-#include <signal.h>
 
 #include <algorithm>
 #include <chrono>
 #include <utility>
+#include "base/thread.h"
 
 namespace theseus {
 namespace {
@@ -98,10 +97,7 @@ void Proxy::stop() {
 }
 
 void Proxy::work() {
-  sigset_t all;
-  sigfillset(&all);
-  pthread_sigmask(SIG_BLOCK, &all, nullptr);
-  pthread_setname_np(pthread_self(), "theseus-proxy");
+  become_library_thread("theseus-proxy");
   std::unique_lock lock(mutex_);
   for (;;) {
     changed_.wait(lock, [this] { return stopping_ || !wanted_.empty() || (busy_ && status_.ok()); });

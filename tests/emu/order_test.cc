@@ -177,6 +177,38 @@ TEST(GpuFailure, MismatchedCallsAreNamed) {
   for (int rank = 0; rank < 2; ++rank) EXPECT_OK(Communicator::abort(ranks.take(rank)));
 }
 
+// Calls of two protocols never see each other's messages, and their program waits for its streams, asking us nothing.
+TEST(GpuFailure, MismatchedCallsThatNeverMeetEnd) {
+  GpuRanks ranks({0, 0});
+  std::vector<int32_t> ones(100'000, 1);
+  GpuMemory memory[2] = {{0, ones.data(), 400'000}, {0, ones.data(), 400'000}};
+  on_threads(2, [&](int rank) {
+    EXPECT_OK(ranks[rank].submit(sum_of(memory[rank], rank == 0 ? 17 : 99'999, ranks.stream(rank).get())));
+    EXPECT_OK(ranks.stream(rank).wait());
+    const std::string said = ranks[rank].async_error().message();
+    for (const char* word : {"mismatched calls", "17", "99999"}) EXPECT_NE(said.find(word), std::string::npos) << said;
+  });
+  for (int rank = 0; rank < 2; ++rank) EXPECT_OK(Communicator::abort(ranks.take(rank)));
+}
+
+// The timeout ends a kernel whose peer never comes, and leaves alone a communicator that has nothing to do.
+TEST(GpuFailure, TheTimeoutEndsAKernel) {
+  GpuRanks ranks({0, 0});
+  std::vector<int32_t> ones(10, 1);
+  GpuMemory memory[2] = {{0, ones.data(), 40}, {0, ones.data(), 40}};
+  const auto sum = [&](int rank) {
+    EXPECT_OK(ranks[rank].submit(sum_of(memory[rank], 10, ranks.stream(rank).get())));
+    EXPECT_OK(ranks.stream(rank).wait());
+  };
+  on_threads(2, sum);
+  ranks[0].set_timeout(0.15);
+  std::this_thread::sleep_for(std::chrono::milliseconds(500));
+  EXPECT_OK(ranks[0].async_error());
+  sum(0);
+  EXPECT_EQ(ranks[0].async_error().code(), Code::Timeout);
+  for (int rank = 0; rank < 2; ++rank) EXPECT_OK(Communicator::abort(ranks.take(rank)));
+}
+
 // A plan whose thread blocks cannot all run at once would wait for itself: it is refused before it is launched.
 TEST(GpuFailure, TooManyThreadBlocksAreRefused) {
   constexpr int kRanks = 7;  // on one GPU, with six peers each

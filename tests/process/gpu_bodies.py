@@ -212,6 +212,24 @@ def pinned() -> None:
     pair(body)
 
 
+def _reduce_alone(op: str) -> None:
+    with Communicator.init(create_unique_id(), ranks=1, rank=0, device=0) as communicator:
+        data, result = device.from_numpy(np.ones(4, np.float32)), device.empty(4)
+        communicator.all_reduce(data, result, op=op)
+        assert (result.numpy() == 1).all()
+
+
+def averages_are_generated() -> None:
+    """A kernel that does not scale would refuse an average, so that has one of its own."""
+    for op, kernels in (("sum", 1), ("avg", 2), ("avg", 2)):
+        _reduce_alone(op)
+        assert _core.settle_kernels(device.driver(), 0)["generated"] == kernels
+
+
+def ends_while_compiling() -> None:
+    _reduce_alone("sum")
+
+
 def main() -> None:
     globals()[sys.argv[1]]()
 

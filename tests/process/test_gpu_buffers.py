@@ -27,20 +27,36 @@ BODIES = [
 ]
 
 
-@pytest.mark.parametrize("body", BODIES)
-def test_on_emulated_gpus(body: str) -> None:
-    """Each body of gpu_bodies.py in a process of its own."""
+def run_body(body: str, **settings: str) -> None:
+    """Run a body of gpu_bodies.py in a process of its own."""
     path = os.pathsep.join([str(TESTS), *sys.path])
     environment = {**os.environ, "THESEUS_DEVICE": "cuda-emu", "PYTHONPATH": path, "THESEUS_KERNEL_CACHE": str(KERNELS)}
     done = subprocess.run(
         [sys.executable, "-m", "process.gpu_bodies", body],
-        env={**environment, "THESEUS_EMU_MEMORY": "256M"},
+        env={**environment, "THESEUS_EMU_MEMORY": "256M", **settings},
         capture_output=True,
         text=True,
         timeout=250,
         check=False,
     )
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("body", BODIES)
+def test_on_emulated_gpus(body: str) -> None:
+    """Each body keeps what it says."""
+    run_body(body)
+
+
+def test_averages_run_on_generated_kernels() -> None:
+    """FSDP's gradients are averages: they do not stay with the interpreting kernel."""
+    run_body("averages_are_generated", THESEUS_KERNELS="generated")
+
+
+def test_a_program_that_ends_first_leaves_no_compiler_behind(tmp_path: Path) -> None:
+    """The kernel that is being made in the background is finished, and the compiler's folder taken away."""
+    run_body("ends_while_compiling", THESEUS_KERNELS="generated", THESEUS_KERNEL_CACHE="off", TMPDIR=str(tmp_path))
+    assert not list(tmp_path.iterdir())
 
 
 class OnGpu:

@@ -89,9 +89,11 @@ Result<DriverTable> load_driver(const std::string& library) {
   }
   DriverTable table;
   THESEUS_TRY(initialise(Symbols(handle), library, table));
-#define DRIVER_FUNCTION(name, symbol, arguments)                                                                 \
-  if (table.name == nullptr) return no_driver("the NVIDIA driver is too old: it has no " #symbol "; update the " \
-                                                                                                 "driver");
+#define DRIVER_FUNCTION(name, symbol, arguments)                        \
+  if (table.name == nullptr)                                            \
+    return no_driver("the NVIDIA driver is too old: it has no " #symbol \
+                     "; update the "                                    \
+                     "driver");
 #include "drivers/cuda/real_functions.def"
   return table;
 }
