@@ -8,6 +8,7 @@
         communicator.all_reduce(data)
 
 Names are loaded on first use: importing this package, as torch does for its entry points, costs next to nothing.
+With THESEUS_DEVICE=cuda, an import before torch or CuPy makes Theseus their NCCL (`replace_nccl`).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from theseus_py.communicator import create_unique_id as create_unique_id
     from theseus_py.communicator import group as group
     from theseus_py.communicator import init_all as init_all
+    from theseus_py.drop_in import replace_nccl as replace_nccl
     from theseus_py.dtypes import DataType as DataType
     from theseus_py.dtypes import RedOp as RedOp
     from theseus_py.errors import TheseusError as TheseusError
@@ -41,6 +43,10 @@ __version__ = "0.1.0"
 _PYTHON = [sys.executable, "-P"] if sys.version_info >= (3, 11) else [sys.executable]
 AGENT_COMMAND = shlex.join([*_PYTHON, "-m", "theseus_py.agent"])
 os.environ.setdefault("THESEUS_AGENT", AGENT_COMMAND)
+
+# Only where GPUs are asked for: a job that imports this package for something else keeps the NCCL that it has.
+if os.environ.get("THESEUS_DEVICE") in ("cuda", "cuda-emu"):
+    importlib.import_module("theseus_py.drop_in").replace_nccl()
 
 _WHERE = {
     "Candidate": "communicator",
@@ -56,6 +62,7 @@ _WHERE = {
     "empty": "buffers",
     "group": "communicator",
     "init_all": "communicator",
+    "replace_nccl": "drop_in",
     "step": "progress",
 }
 _SUBMODULES = ("buffers", "communicator", "device", "dtypes", "errors", "launch")
@@ -74,6 +81,7 @@ __all__ = [
     "empty",
     "group",
     "init_all",
+    "replace_nccl",
     "step",
 ]
 

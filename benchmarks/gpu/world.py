@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -101,7 +102,7 @@ class NcclWorld:
 
     def __init__(self, devices: Sequence[int]) -> None:
         self.path, self.version = _core.find_nccl()
-        self._nccl = ctypes.CDLL(self.path)
+        self._nccl = ctypes.CDLL(self.path, os.RTLD_DEEPBIND)  # its calls to itself must not come to ours
         self._nccl.ncclGetErrorString.restype = ctypes.c_char_p
         if hasattr(self._nccl, "ncclGetLastError"):
             self._nccl.ncclGetLastError.restype = ctypes.c_char_p

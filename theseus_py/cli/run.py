@@ -13,8 +13,7 @@ import typer
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.cli.console import Failure, out
-
-_LIBRARY = "libnccl.so.2"
+from theseus_py.drop_in import library_path
 
 
 def register(app: typer.Typer) -> None:
@@ -48,13 +47,10 @@ def run(
 
 def find_library() -> Path:
     """Our libnccl.so.2, as installed with the package. Failure where it was not built."""
-    import theseus_py
-
-    for folder in theseus_py.__path__:
-        path = Path(folder) / "lib" / _LIBRARY
-        if path.exists():
-            return path
-    raise Failure(f"{_LIBRARY} is not there: build it with `pip install .`, or `make build` in the sources")
+    try:
+        return library_path()
+    except FileNotFoundError as error:
+        raise Failure(str(error)) from error
 
 
 def settings_for(environment: Mapping[str, str], library: Path, job: str | None) -> dict[str, str]:

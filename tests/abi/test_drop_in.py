@@ -1,0 +1,67 @@
+"""A program that was built for NCCL comes to Theseus by an import, and is told where its buffers cannot be used."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from abi.binding import VERSION
+from abi.test_fallback import compile_driver, compile_fake
+
+pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler (cc) is installed")
+
+OTHER = 23007
+USER = "int ncclGetVersion(int*); int version(void) { int v; ncclGetVersion(&v); return v; }"
+LOAD = "user = ctypes.CDLL('./user.so')"
+
+
+def python(folder: Path, program: str, *arguments: str, **settings: str) -> str:
+    command = [sys.executable, "-c", program, *arguments]
+    done = subprocess.run(command, cwd=folder, env=os.environ | settings, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+@pytest.mark.parametrize(
+    ("device", "steps", "version"),
+    [
+        ("cuda", f"import theseus_py; {LOAD}; assert theseus_py.replace_nccl()", VERSION),
+        ("cuda", f"{LOAD}; import theseus_py; assert not theseus_py.replace_nccl()", OTHER),
+        ("auto", f"import theseus_py; {LOAD}", OTHER),
+        ("auto", f"import theseus_py; assert theseus_py.replace_nccl(); {LOAD}", VERSION),
+    ],
+    ids=["first", "too late", "no GPUs asked for", "by hand"],
+)
+def test_import_takes_the_place_of_nccl(tmp_path: Path, device: str, steps: str, version: int) -> None:
+    """Also for a library that names its own NCCL by RPATH, as PyTorch does."""
+    other = compile_fake(tmp_path / "other", OTHER)
+    (tmp_path / "user.c").write_text(USER)
+    link = [str(other), f"-Wl,--disable-new-dtags,-rpath,{other.parent}"]
+    subprocess.run(["cc", "-shared", "-fPIC", "user.c", *link, "-o", "user.so"], cwd=tmp_path, check=True)
+    program = f"import ctypes; {steps}; print(user.version())"
+    assert python(tmp_path, program, THESEUS_DEVICE=device, FAKE_NCCL_LOG=os.devnull) == str(version)
+
+
+REFUSALS = """
+import ctypes, sys
+from pathlib import Path
+from abi.binding import SUM, Nccl, size
+cuda, nccl = ctypes.CDLL(sys.argv[1]), Nccl(Path(sys.argv[2]))
+gpu, pinned = ctypes.c_void_p(), ctypes.c_void_p()
+assert cuda.cuMemAlloc_v2(ctypes.byref(gpu), size(8)) == cuda.cuMemHostAlloc(ctypes.byref(pinned), size(8), 0) == 0
+comm, BYTES, INVALID = nccl.join(nccl.unique_id(), 1, 0), 1, 4
+for buffers, name in (((gpu, pinned), "sendbuff"), ((pinned, gpu), "recvbuff")):
+    nccl.refused(nccl.ncclAllReduce(*buffers, size(8), BYTES, SUM, comm, None), INVALID, name, "THESEUS_DEVICE=cuda")
+nccl.refused(nccl.ncclSend(gpu, size(8), BYTES, 0, comm, None), INVALID, "sendbuff", "THESEUS_DEVICE=cuda")
+nccl.check(nccl.ncclAllReduce(pinned, pinned, size(8), BYTES, SUM, comm, None))
+"""
+
+
+def test_memory_of_a_gpu_is_refused_on_the_host(folder: Path, tmp_path: Path) -> None:
+    """Who preloads the library under a GPU job and forgets THESEUS_DEVICE gets a sentence, not a segmentation fault."""
+    driver = compile_driver(tmp_path) / "libcuda.so.1"
+    python(Path(__file__).parents[1], REFUSALS, str(driver), str(folder.resolve()))

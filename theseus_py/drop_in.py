@@ -1,0 +1,41 @@
+"""Our libnccl.so.2 in place of NVIDIA's, without LD_PRELOAD: the loader takes the one of that name that it has."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from pathlib import Path
+
+import theseus_py
+
+_LIBRARY = "libnccl.so.2"
+
+
+def library_path() -> Path:
+    """Return our libnccl.so.2, as installed with the package. FileNotFoundError where it was not built."""
+    for folder in theseus_py.__path__:
+        path = Path(folder) / "lib" / _LIBRARY
+        if path.exists():
+            return path
+    raise FileNotFoundError(f"{_LIBRARY} is not there: build it with `pip install .`, or `make build` in the sources")
+
+
+def replace_nccl() -> bool:
+    """Make Theseus the NCCL of whatever this process loads from now on: PyTorch, CuPy.
+
+    Returns False, and changes nothing, where another NCCL came first: its users would hand us its handles.
+    Raises FileNotFoundError where the library was not built.
+    """
+    ours = str(library_path())
+    first = _handle_if_loaded(_LIBRARY)
+    if first is not None and first != _handle_if_loaded(ours):
+        return False
+    ctypes.CDLL(ours, os.RTLD_GLOBAL)
+    return True
+
+
+def _handle_if_loaded(name: str) -> int | None:
+    try:
+        return ctypes.CDLL(name, os.RTLD_NOLOAD)._handle
+    except OSError:
+        return None
