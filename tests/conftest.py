@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import subprocess
+import sysconfig
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -91,7 +92,7 @@ def run_program(program: Path, tests: Iterable[str]) -> dict[str, tuple[str, str
             text=True,
             errors="replace",
             timeout=PROGRAM_LIMIT,
-            env=settings_free(os.environ),
+            env=with_nvrtc(settings_free(os.environ)),
         )
         text, ending = done.stdout, describe_exit(done.returncode)
     except subprocess.TimeoutExpired as late:
@@ -104,6 +105,12 @@ def run_program(program: Path, tests: Iterable[str]) -> dict[str, tuple[str, str
 def settings_free(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the library's settings, which Python tests may have changed for themselves."""
     return {name: value for name, value in environment.items() if not name.startswith(("THESEUS_", "NCCL_"))}
+
+
+def with_nvrtc(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment in which a program that is no Python finds the NVRTC of this one."""
+    folders = [environment.get("LD_LIBRARY_PATH"), f"{sysconfig.get_path('platlib')}/nvidia/cuda_nvrtc/lib"]
+    return {**environment, "LD_LIBRARY_PATH": os.pathsep.join(filter(None, folders))}
 
 
 def describe_exit(code: int) -> str:

@@ -42,14 +42,14 @@ def plans() -> Iterator[tuple[str, int, bytes]]:
             yield f"{collective} by {name}, {ranks} ranks", ranks, plan
 
 
-def plan_kernel(plan: bytes, rank: int, name: str, type_: str, reduction: str, low_latency: bool) -> Kernel | None:
-    """Return the kernel of a rank's part; None where the plan is too large and the interpreting kernel does it."""
-    made = _core.plan_kernel(plan, rank, type_, reduction, low_latency)
-    if made is None:
-        return None
-    protocol = "LL" if low_latency else "Simple"
-    full = f"{name}, rank {rank}: {type_} {reduction} {protocol}"
-    return Kernel(full, made.text, made.headers, type_, reduction, low_latency, scales=False)
+def rank_kernels(plan: bytes, rank: int, name: str, type_: str, reduction: str, low_latency: bool) -> Iterator[Kernel]:
+    """Return the kernel of a rank's part, and of a sum the one that scales (Avg); none where the plan is too large."""
+    for scales in (False, True) if reduction == "sum" else (False,):
+        made = _core.plan_kernel(plan, rank, type_, reduction, low_latency, scales)
+        if made is not None:
+            how = ("LL" if low_latency else "Simple") + (", scaling" if scales else "")
+            full = f"{name}, rank {rank}: {type_} {reduction} {how}"
+            yield Kernel(full, made.text, made.headers, type_, reduction, low_latency, scales)
 
 
 def plan_kernels(every: bool) -> Iterator[Kernel]:
@@ -57,7 +57,8 @@ def plan_kernels(every: bool) -> Iterator[Kernel]:
 
     `every`: of each rank, under both protocols; else one a plan, ranks and protocols in turn.
     """
-    pairs = cycle(product(TYPES, REDUCTIONS))
+    # A turn for each protocol: with one for both, each would meet every other reduction alone.
+    pairs = {False: cycle(product(TYPES, REDUCTIONS)), True: cycle(product(reversed(TYPES), REDUCTIONS))}
     protocols = cycle([False, True])
     for index, (name, ranks, plan) in enumerate(plans()):
         chosen = (
@@ -66,10 +67,7 @@ def plan_kernels(every: bool) -> Iterator[Kernel]:
             else [(index % ranks, next(protocols))]
         )  # fmt: skip
         for rank, low_latency in chosen:
-            type_, reduction = next(pairs)
-            kernel = plan_kernel(plan, rank, name, type_, reduction, low_latency)
-            if kernel is not None:
-                yield kernel
+            yield from rank_kernels(plan, rank, name, *next(pairs[low_latency]), low_latency)
 
 
 def interpreting_kernels() -> Iterator[Kernel]:

@@ -1,23 +1,26 @@
 """Kernel text under NVIDIA's compilers: it compiles, keeps its registers, spills nothing, and is what we meant.
 
-Needs NVRTC and ptxas, from the system or NVIDIA's wheels (nvidia-cuda-nvrtc-cu12, nvidia-cuda-nvcc-cu12), and no GPU;
-the package filecheck for what the PTX must hold. Of the built-in set one kernel a plan is checked, and each
-architecture has a third of them; KERNEL_GATES=all checks every kernel, of each rank and protocol, for all three.
+Needs NVRTC, whose ptxas makes the cubins that users run, and no GPU. Of the built-in set one kernel a plan is checked,
+and each architecture has a third of them; KERNEL_GATES=all checks those of each rank and protocol, for all three.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr, redirect_stdout
 from functools import cache
 from pathlib import Path
 
 import pytest
 from device.kernels import Kernel, interpreting_kernels, plan_kernels
-from device.nvrtc import Nvrtc, assemble, filecheck, find_nvrtc, find_ptxas, has_filecheck
+from device.nvrtc import Compiled, Nvrtc
+from filecheck.matcher import Matcher
+from filecheck.options import parse_argv_options
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 GOLDEN = REPOSITORY / "tests" / "golden" / "kernels"
@@ -35,22 +38,12 @@ REGISTERS_LL = 64
 REGISTERS_OF_SCALING = 24  # more
 
 
-@pytest.fixture(scope="module")
-def nvrtc() -> Nvrtc:
-    """Return NVRTC, or skip."""
-    library = find_nvrtc()
-    if library is None:
-        pytest.skip("no NVRTC: pip install nvidia-cuda-nvrtc-cu12, or name the library in NVRTC_LIBRARY")
-    return Nvrtc(library)
-
-
-@pytest.fixture(scope="module")
-def ptxas() -> str:
-    """Return the path of ptxas, or skip."""
-    path = find_ptxas()
-    if path is None:
-        pytest.skip("no ptxas on PATH: pip install nvidia-cuda-nvcc-cu12")
-    return path
+def filecheck(text: Path, patterns: Path, prefix: str = "CHECK") -> str:
+    """Check a file against the lines of `patterns` that have this prefix; return what is wrong, or nothing."""
+    options = parse_argv_options(["filecheck", "--input-file", str(text), "--check-prefix", prefix, str(patterns)])
+    with redirect_stdout(io.StringIO()) as said, redirect_stderr(said):
+        failed = Matcher.from_opts(options).run()
+    return f"{patterns.name}, {prefix}: {said.getvalue()}" if failed else ""
 
 
 def units_of(kernel: Kernel) -> int:
@@ -78,8 +71,6 @@ def complaints_about(kernel: Kernel, ptx: str, folder: Path) -> list[str]:
     # No order by other means: such would cost time, or hide that a flag lacks its own.
     found = [word for word in (".local", "membar", "fence.", ".volatile") if word in ptx]
     complaints = [f"PTX has {word}" for word in found]
-    if not has_filecheck():
-        return complaints
     file = folder / "checked.ptx"
     file.write_text(ptx)
     checks = [("ll.check", prefix) for prefix in directions_of(kernel)]
@@ -92,23 +83,22 @@ def complaints_about(kernel: Kernel, ptx: str, folder: Path) -> list[str]:
     return complaints + [said for name, prefix in checks if (said := filecheck(file, PATTERNS / name, prefix))]
 
 
-def check(nvrtc: Nvrtc, ptxas: str, kernel: Kernel, sm: int) -> list[str]:
+def check(kernel: Kernel, compiled: Compiled, sm: int) -> list[str]:
     """Return what is wrong with a kernel."""
     with tempfile.TemporaryDirectory() as name:
-        ptx = nvrtc.ptx(kernel.text, kernel.headers, sm)
-        usage = assemble(ptxas, ptx, sm, Path(name))
-        complaints = complaints_about(kernel, ptx, Path(name))
-    if usage.spill_bytes or usage.stack_bytes:
-        complaints.append(f"{usage.spill_bytes} bytes spilled, {usage.stack_bytes} of stack")
-    if usage.registers > registers_of(kernel):
-        complaints.append(f"{usage.registers} registers, above {registers_of(kernel)}")
+        complaints = complaints_about(kernel, compiled.ptx, Path(name))
+    if compiled.spill_bytes or compiled.stack_bytes:
+        complaints.append(f"{compiled.spill_bytes} bytes spilled, {compiled.stack_bytes} of stack")
+    if compiled.registers > registers_of(kernel):
+        complaints.append(f"{compiled.registers} registers, above {registers_of(kernel)}")
     return [f"{kernel.name}, sm_{sm}: {complaint}" for complaint in complaints]
 
 
-def check_all(nvrtc: Nvrtc, ptxas: str, kernels: Iterable[Kernel], sm: int) -> None:
+def check_all(nvrtc: Nvrtc, kernels: Sequence[Kernel], sm: int) -> None:
     """Fail with all complaints. The compilers run side by side."""
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        complaints = list(pool.map(lambda kernel: check(nvrtc, ptxas, kernel, sm), kernels))
+        compiled = pool.map(lambda kernel: nvrtc.compile(kernel.text, kernel.headers, sm), kernels)
+        complaints = [check(kernel, made, sm) for kernel, made in zip(kernels, compiled, strict=True)]
     assert complaints, "nothing was checked"
     assert not (lines := [line for each in complaints for line in each]), "\n".join(lines)
 
@@ -131,10 +121,10 @@ def share_of(kernels: list[Kernel], sm: int) -> list[Kernel]:
 
 
 def test_the_built_in_set_is_covered() -> None:
-    """Each type with each reduction, and each protocol, is among the kernels that are checked."""
+    """Each type with each reduction, and each protocol with and without scaling, is among those checked."""
     kernels = generated()
     assert len({(kernel.type, kernel.reduction) for kernel in kernels}) == 48
-    assert {kernel.low_latency for kernel in kernels} == {False, True}
+    assert len({(kernel.low_latency, kernel.scales) for kernel in kernels}) == 4
 
 
 @pytest.mark.timeout(3600)
@@ -142,15 +132,15 @@ def test_the_built_in_set_is_covered() -> None:
 class TestGates:
     """No spill, no stack, no more registers than the budget; flags and vectors as the protocols need them."""
 
-    def test_generated_kernels(self, nvrtc: Nvrtc, ptxas: str, sm: int) -> None:
+    def test_generated_kernels(self, nvrtc: Nvrtc, sm: int) -> None:
         """Of the built-in set."""
-        check_all(nvrtc, ptxas, share_of(generated(), sm), sm)
+        check_all(nvrtc, share_of(generated(), sm), sm)
 
-    def test_interpreting_kernels(self, nvrtc: Nvrtc, ptxas: str, sm: int) -> None:
+    def test_interpreting_kernels(self, nvrtc: Nvrtc, sm: int) -> None:
         """Every type, reduction and protocol."""
-        check_all(nvrtc, ptxas, share_of(interpreting(), sm), sm)
+        check_all(nvrtc, share_of(interpreting(), sm), sm)
 
-    def test_golden_kernels(self, nvrtc: Nvrtc, ptxas: str, sm: int) -> None:
+    def test_golden_kernels(self, nvrtc: Nvrtc, sm: int) -> None:
         """The texts in tests/golden are kernels."""
         headers = interpreting()[0].headers
         ring, fold = ((GOLDEN / name).read_text() for name in ("ring_all_reduce_3.cu", "one_shot_all_reduce_3_ll.cu"))
@@ -158,10 +148,15 @@ class TestGates:
             Kernel("ring", ring, headers, "float32", "sum", low_latency=False, scales=False),
             Kernel("fold", fold, headers, "bfloat16", "max", low_latency=True, scales=True),
         ]
-        check_all(nvrtc, ptxas, texts, sm)
+        check_all(nvrtc, texts, sm)
 
 
-@pytest.mark.skipif(not has_filecheck(), reason="no filecheck: pip install filecheck")
+def test_local_memory_is_seen(nvrtc: Nvrtc) -> None:
+    """An array that registers cannot hold shows in what the gates look at."""
+    text = "__global__ void k(int* p) { int a[64] = {}; for (int i = 0; i < *p; ++i) ++a[p[i]]; *p = a[*p]; }"
+    assert nvrtc.compile(text, {}, 90).stack_bytes >= 256
+
+
 def test_patterns_can_fail(tmp_path: Path) -> None:
     """A kernel with one load too few, or a flag without its order, is refused."""
     vector = "ld.global.v4.u32\nst.global.v4.u32\n"

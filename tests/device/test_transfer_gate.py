@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from device.nvrtc import Nvrtc, assemble, find_nvrtc, find_ptxas
+from device.nvrtc import Nvrtc
 
 DEVICE = Path(__file__).resolve().parents[2] / "csrc" / "device"
 HEADERS = {f"device/{path.name}": path.read_text() for path in [DEVICE / "kernel_abi.h", *sorted(DEVICE.glob("*.cuh"))]}
@@ -21,16 +21,12 @@ REGISTERS = 56
 
 
 @pytest.mark.parametrize("sm", [80, 90, 100])
-def test_transfers_keep_to_registers(tmp_path: Path, sm: int) -> None:
+def test_transfers_keep_to_registers(nvrtc: Nvrtc, sm: int) -> None:
     """No spill, no stack, no copied parameters, 16-byte accesses, and no order but that of the flags themselves."""
-    library, ptxas = find_nvrtc(), find_ptxas()
-    if library is None or ptxas is None:
-        pytest.skip("no NVRTC or no ptxas: pip install nvidia-cuda-nvrtc-cu12 nvidia-cuda-nvcc-cu12")
-    ptx = Nvrtc(library).ptx(KERNEL, HEADERS, sm)
-    usage = assemble(ptxas, ptx, sm, tmp_path)
-    assert usage.spill_bytes == 0
-    assert usage.stack_bytes == 0
-    assert usage.registers <= REGISTERS
+    compiled = nvrtc.compile(KERNEL, HEADERS, sm)
+    assert compiled.spill_bytes == 0
+    assert compiled.stack_bytes == 0
+    assert compiled.registers <= REGISTERS
     for wanted in (
         "ld.global.v4.u32",
         "st.global.v4.u32",
@@ -38,6 +34,6 @@ def test_transfers_keep_to_registers(tmp_path: Path, sm: int) -> None:
         "st.release.sys",
         "ld.relaxed.sys.global.v2",
     ):
-        assert wanted in ptx
+        assert wanted in compiled.ptx
     for unwanted in (".local", "membar", "fence.", ".volatile"):
-        assert unwanted not in ptx
+        assert unwanted not in compiled.ptx

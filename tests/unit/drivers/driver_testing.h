@@ -89,7 +89,7 @@ class OnEachDriver : public ::testing::TestWithParam<std::string> {
 };
 
 // The real driver over a fake libcuda ("fake") has no kernels.
-#define ON_DRIVERS(suite, ...)                                           \
+#define ON_DRIVERS(suite, ...)                                             \
   INSTANTIATE_TEST_SUITE_P(Drivers, suite, ::testing::Values(__VA_ARGS__), \
                            [](const auto& info) { return std::string(info.param); })
 

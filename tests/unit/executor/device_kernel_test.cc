@@ -1,13 +1,9 @@
 // Kernels generated for a plan, compiled by g++ from their text and run with an OS thread for each CUDA thread, against
 // the host executor: bit for bit. A sample of plans, types and operations, since each takes seconds to compile: drawn
 // until it has everything that a kernel can be made of.
-#include <dlfcn.h>
 #include <gtest/gtest.h>
-#include <stdlib.h>
 
 #include <atomic>
-#include <filesystem>
-#include <fstream>
 #include <random>
 #include <set>
 #include <string>
@@ -16,7 +12,9 @@
 #include "compiler/compile.h"
 #include "compiler/kernel_text.h"
 #include "device_world.h"
-#include "drivers/cuda/texts.h"
+#include "drivers/cuda/emu_compiler.h"
+#include "drivers/cuda/emu_module.h"
+#include "executor/cuda_kernels.h"
 #include "request.h"
 #include "schedule/check.h"
 #include "schedule/places.h"
@@ -38,51 +36,23 @@ void replace(std::string& text, const std::string& from, const std::string& to) 
     text.replace(at, from.size(), to);
 }
 
-// The kernels of all ranks of a plan, as one shared object.
-class Module {
- public:
-  // Each kernel has its rank behind its name.
-  Module(const Plan& plan, const PlanKernel& kernel) {
-    char folder[] = "/tmp/theseus-kernels-XXXXXX";
-    EXPECT_NE(mkdtemp(folder), nullptr);
-    folder_ = folder;
-    std::ofstream source(folder_ / "kernel.cc");
-    for (const RankPlan& part : plan.rank_plans) {
-      const KernelText text = plan_text(plan, part, kernel);
-      std::string body = text.text;
-      replace(body, text.kernel, text.kernel + "_" + std::to_string(part.rank));
-      source << body;
-      for (const auto& [name, header] : text.headers) write(name, header);
-    }
-    source.close();
-    for (const cuda::SourceText& header : cuda::emulator_headers()) write(header.name, header.text);
-    const std::string command = "c++ -std=c++17 -O1 -shared -fPIC -fvisibility=hidden -ffp-contract=off -pthread -I" +
-                                folder_.string() + " " + (folder_ / "kernel.cc").string() + " -o " +
-                                (folder_ / "kernel.so").string();
-    EXPECT_EQ(std::system(command.c_str()), 0);
-    handle_ = dlopen((folder_ / "kernel.so").c_str(), RTLD_NOW | RTLD_LOCAL);
-    EXPECT_NE(handle_, nullptr) << dlerror();
-  }
-  ~Module() {
-    if (handle_ != nullptr) dlclose(handle_);
-    std::filesystem::remove_all(folder_);
-  }
-  Module(const Module&) = delete;
-  Module& operator=(const Module&) = delete;
+using Module = std::shared_ptr<cuda::EmuModule>;
 
-  emu::Entry entry(int rank) const {
-    return reinterpret_cast<emu::Entry>(dlsym(handle_, ("theseus_plan_" + std::to_string(rank)).c_str()));
+// The kernels of all ranks of a plan, each with its rank behind its name. By the emulator's compiler, which puts them
+// under the sanitizer that this program is under. Null where that fails.
+Module module_of(cuda::EmuCompiler& compiler, const Plan& plan, const PlanKernel& kernel) {
+  KernelText all;
+  for (const RankPlan& part : plan.rank_plans) {
+    KernelText text = plan_text(plan, part, kernel);
+    replace(text.text, text.kernel, text.kernel + "_" + std::to_string(part.rank));
+    text.text += all.text;
+    all = std::move(text);
   }
-
- private:
-  void write(const std::string& name, const std::string& text) const {
-    std::filesystem::create_directories((folder_ / name).parent_path());
-    std::ofstream(folder_ / name) << text;
-  }
-
-  std::filesystem::path folder_;
-  void* handle_ = nullptr;
-};
+  const Result<cuda::KernelImage> image = compiler.compile(source_of(all), {});
+  const Result<Module> module = image.ok() ? cuda::EmuModule::load(0, *image) : image.status();
+  EXPECT_TRUE(module.ok()) << module.status().message();
+  return module.ok() ? *module : nullptr;
+}
 
 // ---- The sample ----
 
@@ -240,8 +210,9 @@ std::string difference(const Sample& sample, const Module& module) {
     for (device::Request& request : world.requests(test)) request.program = nullptr;
     std::vector<KernelLaunch> launches = world.launches(nullptr, 2);
     for (size_t rank = 0; rank < launches.size(); ++rank) {
-      launches[rank].entry = module.entry(static_cast<int>(rank));
-      if (launches[rank].entry == nullptr) return "no kernel for rank " + std::to_string(rank);
+      const Result<cuda::EmuFunction> kernel = cuda::EmuModule::find(module, "theseus_plan_" + std::to_string(rank));
+      if (!kernel.ok()) return kernel.status().message();
+      launches[rank].entry = kernel->entry;
     }
     testing::run_in_threads(launches);
     for (int rank = 0; rank < plan.ranks; ++rank) {
@@ -262,23 +233,22 @@ TEST(GeneratedKernels, SampleHasAllThatKernelsAreMadeOf) {
 }
 
 TEST(GeneratedKernels, GiveTheHostsBits) {
-#if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
-  GTEST_SKIP() << "the kernels would be compiled without the sanitizer; the interpreting one is tested with it";
-#endif
-  if (std::system("c++ --version >/dev/null 2>&1") != 0) GTEST_SKIP() << "no C++ compiler as c++ on PATH";
+  const auto compiler = cuda::EmuCompiler::make("", "");
+  if (!compiler.ok()) GTEST_SKIP() << compiler.status().message();
   std::set<std::string> missing = all_features();
   const std::vector<Sample> samples = draw_samples(missing);
-  std::vector<std::unique_ptr<Module>> modules(samples.size());
+  std::vector<Module> modules(samples.size());
   std::atomic<size_t> next{0};
   const auto compile_some = [&] {
     for (size_t i; (i = next.fetch_add(1)) < samples.size();) {
-      modules[i] = std::make_unique<Module>(samples[i].plan, samples[i].kernel);
+      modules[i] = module_of(**compiler, samples[i].plan, samples[i].kernel);
     }
   };
   std::thread other(compile_some);
   compile_some();
   other.join();
-  for (size_t i = 0; i < samples.size(); ++i) EXPECT_EQ(difference(samples[i], *modules[i]), "") << samples[i].name;
+  ASSERT_FALSE(HasFailure());
+  for (size_t i = 0; i < samples.size(); ++i) EXPECT_EQ(difference(samples[i], modules[i]), "") << samples[i].name;
 }
 
 }  // namespace
