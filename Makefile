@@ -10,6 +10,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 BUILD := build
+CUDA_VENV := $(BUILD)/cuda-venv
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 # $(call pip_install,ARGUMENTS): pip speaks only if it fails.
 define pip_install
@@ -28,7 +29,7 @@ SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED))
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo test lint format tidy build gtest tests-build bench wheel asan tsan sanitized clean distclean
+.PHONY: help demo test test-cuda lint format tidy build gtest tests-build bench wheel asan tsan sanitized clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -39,6 +40,11 @@ demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a jo
 # The closing line is pytest's: it counts the C++ tests too (tests/conftest.py).
 test: $(VENV)/.dev tests-build  ## set up, build and run all tests
 	@$(BIN)/python -m pytest -q $(PYTEST_ARGS)
+
+# What `make test` leaves out of the CUDA path for its size or time. None of it needs a GPU.
+test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on every kernel
+	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python KERNEL_GATES=all \
+	  $(BIN)/python -m pytest -q tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py tests/device $(PYTEST_ARGS)
 
 # Every tool speaks before the verdict, so that one run shows all there is to mend.
 lint: $(VENV)/.dev  ## check style, types, layers and complexity
@@ -78,7 +84,7 @@ gtest:
 	    >$(BUILD)/apt.log 2>&1 || { tail -3 $(BUILD)/apt.log; echo "$$missing could not be installed"; }; \
 	fi
 
-tests-build: build gtest
+tests-build: gtest build
 	@$(BIN)/cmake $(BUILD) >$(BUILD)/configure.log 2>&1 || { cat $(BUILD)/configure.log; exit 1; }
 	@grep 'left out' $(BUILD)/configure.log || true
 	@$(BIN)/cmake --build $(BUILD) --target theseus_tests --parallel $(JOBS) >$(BUILD)/tests.log 2>&1 || { cat $(BUILD)/tests.log; exit 1; }
@@ -104,7 +110,7 @@ sanitized: $(VENV)/.tools gtest
 	  -DTHESEUS_SANITIZE=$(SANITIZED) >/dev/null
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(if $(strip $(SANITIZED_TESTS)),$(addprefix test_,$(SANITIZED_TESTS)),theseus_tests)
-	@$(BIN)/ctest --test-dir $(SANITIZED_BUILD) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
+	@$(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
 
 clean:  ## remove what was built; .venv stays
 	@rm -rf $(BUILD) dist out theseus-demo theseus_py/lib theseus_py/include leveller/lib $(addsuffix /_core*.so,$(PACKAGES)) ./*.egg-info
@@ -129,4 +135,13 @@ $(VENV)/.demo: $(VENV)/.tools pyproject.toml setup.py
 $(VENV)/.dev: $(VENV)/.demo
 	@echo "installing the test and lint tools"
 	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)dev]')
+	@touch $@
+
+# The CUDA build of PyTorch without NVIDIA's libraries, for which tests/abi/fake_cuda stands in.
+$(CUDA_VENV)/.made:
+	@echo "installing PyTorch's CUDA build and CuPy into $(CUDA_VENV): 1.5 GB"
+	@$(PYTHON) -m venv $(CUDA_VENV)
+	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt \
+	  cupy-cuda12x==14.2.0 filelock fsspec jinja2 networkx numpy sympy typing-extensions
+	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q --no-deps torch==2.14.1
 	@touch $@

@@ -180,9 +180,9 @@ def asynchronous(me: Rank) -> None:
     buffers = [me.mine(1000, salt=salt) for salt in range(20)]
     works = [dist.all_reduce(buffer, async_op=True) for buffer in buffers]
     for salt, (work, buffer) in enumerate(zip(works, buffers, strict=True)):
-        work.wait()
-        assert work.is_completed()
+        work.wait()  # the stream does, not the caller
         check(buffer, me.all(1000, salt=salt).sum(0))
+        assert work.is_completed()
     future = dist.all_reduce(buffer := me.mine(10), async_op=True).get_future()
     check(future.wait()[0], me.all(10).sum(0))
     assert buffer is not None
@@ -355,7 +355,7 @@ def fails(me: Rank, *words: str, what: str = "collective") -> None:
     """One all_reduce, or one batch of point-to-point calls, which raises an error that holds these words."""
     try:
         if what == "collective":
-            dist.all_reduce(me.mine(1000))
+            dist.all_reduce(me.mine(1000), async_op=True).wait()
         else:
             exchange(me)
         torch.cuda.synchronize()
@@ -433,6 +433,21 @@ def case_watchdog_frees_a_waiting_call(me: Rank) -> None:
     leave()
 
 
+def case_kernel_is_aborted(me: Rank, who: str) -> None:
+    """The call has returned long since; the stream ends only if the abort reaches our kernel."""
+    backend = used(me)
+    if me.rank == 1:
+        sys.stdin.read()
+        leave()
+    backend._set_default_timeout(timedelta(seconds=2 if who == "watchdog" else 3600))
+    work = dist.all_reduce(me.mine(10), async_op=True)
+    if who == "caller":
+        assert not work.is_completed()
+        backend.abort()
+    torch.cuda.synchronize()
+    leave()
+
+
 def case_killed(me: Rank) -> None:
     """The last rank is killed; the others are told that it was it."""
     used(me)
@@ -442,13 +457,13 @@ def case_killed(me: Rank) -> None:
     leave()
 
 
-def case_mismatch(me: Rank) -> None:
-    """Different counts: an error that names both, not a hang."""
+def case_mismatch(me: Rank, other: str, *words: str) -> None:
+    """Different counts: an error that holds these words, not a hang."""
     used(me)
     try:
-        dist.all_reduce(me.mine(1000 + me.rank))
+        dist.all_reduce(me.mine(1000 if me.rank == 0 else int(other)), async_op=True).wait()
     except dist.DistBackendError as error:
-        assert "1000" in str(error) and "1001" in str(error), error
+        assert all(word in str(error) for word in words), error
     else:
         raise AssertionError("all_reduce did not fail")
     leave()

@@ -1,14 +1,10 @@
 """PyTorch's own ProcessGroupNCCL, unchanged, over our libnccl.so.2, on a machine without a GPU.
 
-Needs a PyTorch that was built with CUDA, in an environment of its own: the project's may be the CPU build. Without
-NVIDIA's libraries it is 1 GB:
+Needs a PyTorch that was built with CUDA, in an environment of its own, since the project's may be the CPU build:
+`make test-cuda` makes one (1 GB, without NVIDIA's libraries) and names it in THESEUS_TEST_TORCH_CUDA_PYTHON.
 
-    python3 -m venv cudatorch
-    cudatorch/bin/pip install --no-deps torch==2.14.1  # the CUDA build of PyPI
-    cudatorch/bin/pip install filelock typing-extensions sympy networkx jinja2 fsspec numpy
-    THESEUS_TEST_TORCH_CUDA_PYTHON=cudatorch/bin/python .venv/bin/python -m pytest tests/abi/test_process_group_nccl.py
-
-CUDA itself is a fake on host memory (fake_cuda/), so our library runs there as THESEUS_DEVICE=host.
+CUDA itself is a fake (fake_cuda/), in two ways. On `host` its streams do everything at once. On `cuda-emu` they are the
+emulator's: calls return before our kernels have run, and failures reach PyTorch by ncclCommGetAsyncError.
 """
 
 from __future__ import annotations
@@ -24,6 +20,9 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from process.test_gpu_buffers import KERNELS
+
+import theseus_py
 
 SCRIPT = Path(__file__).with_name("process_group_nccl.py")
 SETTING = "THESEUS_TEST_TORCH_CUDA_PYTHON"
@@ -56,8 +55,18 @@ def python() -> str:
     return found
 
 
+@pytest.fixture(scope="session", params=["host", "cuda-emu"])
+def device(request: pytest.FixtureRequest) -> str:
+    """THESEUS_DEVICE."""
+    return str(request.param)
+
+
+def only_on(device: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("device", [device], indirect=True)
+
+
 @pytest.fixture(scope="session")
-def environment(python: str, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def environment(python: str, device: str, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Put the fake CUDA and our library in front of PyTorch."""
     if any(shutil.which(tool) is None for tool in ("cc", "nm", "readelf")):
         pytest.skip("a C compiler (cc) and binutils (nm, readelf) build the fake CUDA, and are not installed")
@@ -65,12 +74,14 @@ def environment(python: str, folder: Path, tmp_path_factory: pytest.TempPathFact
     torch = Path(subprocess.run([python, "-c", find], capture_output=True, text=True, check=True).stdout.strip())
     if not (torch / "lib" / "libtorch_cuda.so").exists():
         pytest.skip(f"the PyTorch in {torch} is built without CUDA")
-    fake = _load_builder().build(torch, tmp_path_factory.mktemp("fake_cuda"))
+    emulator = (folder / "libtheseus.so.0").resolve() if device == "cuda-emu" else None
+    fake = _load_builder().build(torch, tmp_path_factory.mktemp("fake_cuda"), emulator)
     fake["LD_PRELOAD"] += f":{(folder / 'libnccl.so.2').resolve()}"
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith(DROPPED)},
         **fake,
-        "THESEUS_DEVICE": "host",
+        "THESEUS_DEVICE": device,
+        "THESEUS_KERNEL_CACHE": str(KERNELS),
         "OMP_NUM_THREADS": "1",
         "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "false",
     }
@@ -139,6 +150,12 @@ def run(python: str, environment: dict[str, str], tmp_path: Path) -> Runner:
     return Runner(python, environment, tmp_path)
 
 
+@pytest.fixture
+def raises(device: str) -> dict[str, str]:
+    """Settings under which PyTorch raises a failure in the caller's thread, also one that comes after the call."""
+    return {} if device == "host" else {"TORCH_NCCL_BLOCKING_WAIT": "1"}
+
+
 @pytest.mark.parametrize("mode", ["eager", "lazy"])
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_every_collective(run: Runner, ranks: int, mode: str) -> None:
@@ -164,35 +181,63 @@ def test_batches_between_collectives(run: Runner, ranks: int) -> None:
 
 
 @pytest.mark.parametrize("what", ["collective", "batch"])
-def test_a_rank_never_comes(run: Runner, what: str) -> None:
+def test_a_rank_never_comes(run: Runner, raises: dict[str, str], what: str) -> None:
     """With THESEUS_TIMEOUT a call gives up, and PyTorch raises what we say."""
-    run(2, "never_comes", what, stays=1, THESEUS_TIMEOUT="2")
+    run(2, "never_comes", what, stays=1, THESEUS_TIMEOUT="2", **raises)
 
 
+@only_on("host")
 @pytest.mark.parametrize("what", ["collective", "batch"])
 def test_abort_frees_a_waiting_call(run: Runner, what: str) -> None:
     """PyTorch's abort, from another thread."""
     run(2, "abort", what, stays=1)
 
 
+@only_on("host")
 def test_the_watchdog_ends_a_wait(run: Runner) -> None:
     """PyTorch's watchdog takes a kernel that does not end for a timeout, and aborts our communicator."""
     run(2, "watchdog_wait", stays=1, TORCH_NCCL_BLOCKING_WAIT="1")
 
 
+@only_on("host")
 def test_the_watchdog_frees_a_waiting_call(run: Runner) -> None:
     """The same, while the caller's thread waits inside a call of ours. 2: PyTorch aborts, and lets the process live."""
     run(2, "watchdog_frees_a_waiting_call", stays=1, TORCH_NCCL_ASYNC_ERROR_HANDLING="2")
 
 
-def test_a_rank_is_killed(run: Runner) -> None:
+@only_on("cuda-emu")
+@pytest.mark.parametrize("who", ["caller", "watchdog"])
+def test_abort_ends_a_kernel(run: Runner, who: str) -> None:
+    """A kernel that waits for a rank that does not come leaves. 2: PyTorch aborts, and lets the process live."""
+    run(2, "kernel_is_aborted", who, stays=1, TORCH_NCCL_ASYNC_ERROR_HANDLING="2")
+
+
+@only_on("cuda-emu")
+def test_an_import_is_enough(run: Runner, tmp_path: Path) -> None:
+    """`import theseus_py` before torch, and nothing of ours preloaded."""
+    (tmp_path / "sitecustomize.py").write_text("import theseus_py")
+    path = os.pathsep.join([str(tmp_path), str(Path(theseus_py.__path__[0]).parent)])
+    fakes = run.environment["LD_PRELOAD"].rpartition(":")[0]
+    run(2, "training", LD_PRELOAD=fakes, PYTHONPATH=path, THESEUS_AGENT="off")
+
+
+def test_a_rank_is_killed(run: Runner, raises: dict[str, str]) -> None:
     """The survivors are told which."""
-    run(3, "killed", killed=2)
+    run(3, "killed", killed=2, **raises)
 
 
-def test_different_calls(run: Runner) -> None:
-    """An error that names both counts, not a hang."""
-    run(2, "mismatch")
+@pytest.mark.parametrize(
+    ("device", "other", "words"),
+    [
+        ("host", "1001", ["1000", "1001"]),
+        ("cuda-emu", "1001", ["mismatched calls: rank"]),  # found by a kernel, which sees only hashes
+        ("cuda-emu", "77777", ["1000", "77777"]),
+    ],
+    indirect=["device"],
+)
+def test_different_calls(run: Runner, raises: dict[str, str], other: str, words: list[str]) -> None:
+    """An error that says what differs, not a hang."""
+    run(2, "mismatch", other, *words, **raises)
 
 
 def test_shrink(run: Runner) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
+CSRC = HERE.parents[2] / "csrc"
 NOT_SUPPORTED = 801  # cudaErrorNotSupported, and the driver's error of that number
 STUB_ERROR = 1
 DRIVER = "libcuda.so.1"
@@ -69,7 +70,7 @@ def _compile(out: Path, soname: str, version: str | None, sources: Iterable[Path
     script = out / f"{soname}.map"
     script.write_text(f"{version or ''} {{ global: *; }};\n")
     link = ["-shared", "-ldl", f"-Wl,-soname,{soname}", f"-Wl,--version-script={script}"]
-    _run("cc", "-O1", "-fPIC", "-pthread", *flags, *sources, *link, "-o", out / soname)
+    _run("cc", "-O1", "-fPIC", "-pthread", *sources, *flags, *link, "-o", out / soname)
 
 
 def _stubs(out: Path, soname: str, names: Iterable[str], result: int) -> Path:
@@ -82,8 +83,10 @@ def _defined_in(source: Path) -> set[str]:
     return set(re.findall(r"\b(__cuda\w+|cu\w+)\(", source.read_text()))
 
 
-def build(torch: Path, out: Path) -> dict[str, str]:
+def build(torch: Path, out: Path, emulator: Path | None = None) -> dict[str, str]:
     """Build for the PyTorch in a folder; return what its environment needs besides our libnccl.so.2 at the end.
+
+    `emulator`: the libtheseus.so.0 whose emulated GPUs are the runtime's; None: host memory.
 
     Raises:
         OSError, subprocess.CalledProcessError: no compiler, no binutils, or a PyTorch without CUDA.
@@ -92,9 +95,13 @@ def build(torch: Path, out: Path) -> dict[str, str]:
     wanted = Wanted(torch / "lib")
     major = wanted.runtime.rpartition(".")[2]
     installed = {path.name for path in torch.parent.glob("nvidia/*/lib/*.so.*")}
-    for soname, own in ((wanted.runtime, HERE / "cudart.c"), (DRIVER, HERE / "cuda.c")):
-        rest = _stubs(out, soname, wanted.names[soname] - _defined_in(own), NOT_SUPPORTED)
-        _compile(out, soname, wanted.version.get(soname), [own, rest], f"-DFAKE_CUDA_MAJOR={major}")
+    runtime, flags = [HERE / "cudart.c", HERE / "immediate.c"], []
+    if emulator is not None:
+        runtime[1] = HERE / "emulated.cc"
+        flags = ["-std=c++20", f"-I{CSRC}", str(emulator), f"-Wl,-rpath,{emulator.parent}", "-lstdc++"]
+    for soname, own, more in ((wanted.runtime, runtime, flags), (DRIVER, [HERE / "cuda.c"], [])):
+        rest = _stubs(out, soname, wanted.names[soname].difference(*map(_defined_in, own)), NOT_SUPPORTED)
+        _compile(out, soname, wanted.version.get(soname), [*own, rest], f"-DFAKE_CUDA_MAJOR={major}", *more)
     for soname in wanted.sonames - installed - {wanted.runtime, DRIVER}:
         _compile(out, soname, wanted.version.get(soname), [_stubs(out, soname, wanted.names[soname], STUB_ERROR)])
     preload = f"{out / wanted.runtime}:{out / DRIVER}"

@@ -3,7 +3,7 @@
  * return CUDA_ERROR_NOT_SUPPORTED; build.py makes them. */
 #include <stddef.h>
 
-enum { kSuccess = 0, kDevices = 8 };
+#include "runtime.h"
 
 static int context;
 static _Thread_local void* current = &context;

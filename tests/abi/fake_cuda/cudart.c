@@ -1,45 +1,32 @@
-/* A CUDA runtime for tests on machines without a GPU: what PyTorch's NCCL path needs of libcudart, on host memory.
+/* A CUDA runtime for tests on machines without a GPU: what PyTorch's NCCL path needs of libcudart. Memory, streams and
+ * events come from one of two files: immediate.c or emulated.cc.
  *
- * Device memory is anonymous memory of this process, filled with 0xA5 so that nothing is right by luck. Streams run
- * everything at once, in the calling thread. Kernels do not run: a launch is counted and succeeds, and tests assert that
- * the count did not move (fake_cuda_launches), so no result depends on one. What is not here returns
- * cudaErrorNotSupported; build.py makes those from what the installed torch needs.
- *
- * fake_cuda_hold(1) stands for a kernel that does not end: events recorded from then on are not complete until
- * fake_cuda_hold(0).
+ * PyTorch's kernels do not run: a launch is counted and succeeds, and tests assert that the count did not move
+ * (fake_cuda_launches), so no result depends on one. What is not here returns cudaErrorNotSupported; build.py makes
+ * those from what the installed torch needs.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
-#include <pthread.h>
 #include <stdatomic.h>
 #include <stddef.h>
-#include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
-#include <time.h>
-#include <unistd.h>
 
-enum { kSuccess = 0, kInvalidValue = 1, kOutOfMemory = 2, kInvalidDevice = 101, kNotReady = 600, kNotSupported = 801 };
-enum { kDevices = 8, kPoison = 0xA5, kMemoryHost = 1, kMemoryDevice = 2 };
+#include "runtime.h"
 
-typedef int Error;
 typedef struct { unsigned x, y, z; } Dim3;
 
-static _Thread_local int current_device;
 static _Thread_local Error last_error;
 static atomic_long launches;
-static atomic_int holding;
 
-static Error note(Error error) {
+Error note(Error error) {
   if (error != kSuccess) last_error = error;
   return error;
 }
 
-/* ---- What tests ask and set */
+/* ---- What tests ask */
 
 long fake_cuda_launches(void) { return atomic_load(&launches); }
-void fake_cuda_hold(int hold) { atomic_store(&holding, hold); }
 
 /* ---- Errors and versions */
 
@@ -109,12 +96,6 @@ Error cudaGetDeviceProperties(Properties* out, int device) {
   return kSuccess;
 }
 Error cudaGetDeviceCount(int* count) { return *count = kDevices, kSuccess; }
-Error cudaGetDevice(int* device) { return *device = current_device, kSuccess; }
-Error cudaSetDevice(int device) {
-  if (device < 0 || device >= kDevices) return note(kInvalidDevice);
-  current_device = device;
-  return kSuccess;
-}
 Error cudaDeviceGetAttribute(int* value, int attribute, int device) {
   enum { kMultiprocessors = 16, kMajor = 75 };
   (void)device;
@@ -130,125 +111,14 @@ Error cudaDeviceGetPCIBusId(char* out, int length, int device) {
 }
 Error cudaDeviceCanAccessPeer(int* can, int device, int peer) { return *can = device != peer, kSuccess; }
 Error cudaDeviceEnablePeerAccess(int peer, unsigned flags) { return (void)peer, (void)flags, kSuccess; }
-Error cudaDeviceSynchronize(void) { return kSuccess; }
 Error cudaDeviceGetStreamPriorityRange(int* least, int* greatest) { return *least = 0, *greatest = -5, kSuccess; }
 Error cudaMemGetInfo(size_t* available, size_t* total) {
   *available = *total = (size_t)4 << 30;
   return kSuccess;
 }
 
-/* ---- Memory */
+/* ---- Streams: all alike, and none is captured */
 
-typedef struct Block {
-  struct Block* next;
-  char* start;
-  size_t bytes;
-  int kind;
-  int device;
-} Block;
-
-static pthread_mutex_t blocks_mutex = PTHREAD_MUTEX_INITIALIZER;
-static Block* blocks;
-
-static Error allocate(void** out, size_t bytes, int kind) {
-  *out = NULL;
-  if (bytes == 0) return kSuccess;
-  void* start = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-  Block* block = malloc(sizeof(Block));
-  if (start == MAP_FAILED || block == NULL) return free(block), note(kOutOfMemory);
-  memset(start, kPoison, bytes);
-  pthread_mutex_lock(&blocks_mutex);
-  *block = (Block){blocks, start, bytes, kind, current_device};
-  blocks = block;
-  pthread_mutex_unlock(&blocks_mutex);
-  *out = start;
-  return kSuccess;
-}
-
-static Error release(void* start) {
-  if (start == NULL) return kSuccess;
-  pthread_mutex_lock(&blocks_mutex);
-  Block** link = &blocks;
-  while (*link != NULL && (*link)->start != start) link = &(*link)->next;
-  Block* block = *link;
-  if (block != NULL) *link = block->next;
-  pthread_mutex_unlock(&blocks_mutex);
-  if (block == NULL) return note(kInvalidValue);
-  munmap(block->start, block->bytes);
-  free(block);
-  return kSuccess;
-}
-
-Error cudaMalloc(void** out, size_t bytes) { return allocate(out, bytes, kMemoryDevice); }
-Error cudaFree(void* start) { return release(start); }
-Error cudaMallocAsync(void** out, size_t bytes, void* stream) { return (void)stream, cudaMalloc(out, bytes); }
-Error cudaFreeAsync(void* start, void* stream) { return (void)stream, cudaFree(start); }
-Error cudaHostAlloc(void** out, size_t bytes, unsigned flags) { return (void)flags, allocate(out, bytes, kMemoryHost); }
-Error cudaFreeHost(void* start) { return release(start); }
-Error cudaHostRegister(void* start, size_t bytes, unsigned flags) {
-  return (void)start, (void)bytes, (void)flags, kSuccess;
-}
-Error cudaHostUnregister(void* start) { return (void)start, kSuccess; }
-
-typedef struct {
-  int kind;
-  int device;
-  void* device_pointer;
-  void* host_pointer;
-  long reserved[8];
-} PointerAttributes;
-
-Error cudaPointerGetAttributes(PointerAttributes* out, const void* pointer) {
-  memset(out, 0, sizeof(*out));
-  out->host_pointer = (void*)pointer;
-  pthread_mutex_lock(&blocks_mutex);
-  for (const Block* block = blocks; block != NULL; block = block->next) {
-    if ((const char*)pointer < block->start || (const char*)pointer >= block->start + block->bytes) continue;
-    out->kind = block->kind;
-    out->device = block->device;
-    out->device_pointer = (void*)pointer;
-  }
-  pthread_mutex_unlock(&blocks_mutex);
-  return kSuccess;
-}
-
-Error cudaMemcpy(void* to, const void* from, size_t bytes, int kind) {
-  (void)kind;
-  memmove(to, from, bytes);
-  return kSuccess;
-}
-Error cudaMemcpyAsync(void* to, const void* from, size_t bytes, int kind, void* stream) {
-  return (void)stream, cudaMemcpy(to, from, bytes, kind);
-}
-Error cudaMemcpyPeerAsync(void* to, int to_device, const void* from, int from_device, size_t bytes, void* stream) {
-  return (void)to_device, (void)from_device, (void)stream, cudaMemcpy(to, from, bytes, 0);
-}
-Error cudaMemcpy2DAsync(void* to, size_t to_pitch, const void* from, size_t from_pitch, size_t width, size_t height,
-                        int kind, void* stream) {
-  (void)stream;
-  for (size_t row = 0; row < height; ++row) {
-    cudaMemcpy((char*)to + row * to_pitch, (const char*)from + row * from_pitch, width, kind);
-  }
-  return kSuccess;
-}
-Error cudaMemset(void* start, int value, size_t bytes) { return memset(start, value, bytes), kSuccess; }
-Error cudaMemsetAsync(void* start, int value, size_t bytes, void* stream) {
-  return (void)stream, cudaMemset(start, value, bytes);
-}
-
-/* ---- Streams: all done when the call returns */
-
-Error cudaStreamCreate(void** stream) { return *stream = malloc(1), kSuccess; }
-Error cudaStreamCreateWithFlags(void** stream, unsigned flags) { return (void)flags, cudaStreamCreate(stream); }
-Error cudaStreamCreateWithPriority(void** stream, unsigned flags, int priority) {
-  return (void)flags, (void)priority, cudaStreamCreate(stream);
-}
-Error cudaStreamDestroy(void* stream) { return free(stream), kSuccess; }
-Error cudaStreamQuery(void* stream) { return (void)stream, atomic_load(&holding) ? kNotReady : kSuccess; }
-Error cudaStreamSynchronize(void* stream) { return (void)stream, kSuccess; }
-Error cudaStreamWaitEvent(void* stream, void* event, unsigned flags) {
-  return (void)stream, (void)event, (void)flags, kSuccess;
-}
 Error cudaStreamGetPriority(void* stream, int* priority) { return (void)stream, *priority = 0, kSuccess; }
 Error cudaStreamIsCapturing(void* stream, int* status) { return (void)stream, *status = 0, kSuccess; }
 Error cudaStreamGetCaptureInfo(void* stream, int* status, unsigned long long* id, void** graph, void** dependencies,
@@ -258,50 +128,6 @@ Error cudaStreamGetCaptureInfo(void* stream, int* status, unsigned long long* id
   return kSuccess;
 }
 Error cudaThreadExchangeStreamCaptureMode(int* mode) { return (void)mode, kSuccess; }
-Error cudaLaunchHostFunc(void* stream, void (*function)(void*), void* data) {
-  (void)stream;
-  function(data);
-  return kSuccess;
-}
-Error cudaStreamAddCallback(void* stream, void (*function)(void*, Error, void*), void* data, unsigned flags) {
-  (void)flags;
-  function(stream, kSuccess, data);
-  return kSuccess;
-}
-
-/* ---- Events */
-
-typedef struct {
-  struct timespec recorded;
-  atomic_int held; /* recorded while events were held, and so not complete before they are let go */
-} Event;
-
-Error cudaEventCreateWithFlags(Event** event, unsigned flags) {
-  (void)flags;
-  *event = calloc(1, sizeof(Event));
-  return *event == NULL ? note(kOutOfMemory) : kSuccess;
-}
-Error cudaEventCreate(Event** event) { return cudaEventCreateWithFlags(event, 0); }
-Error cudaEventDestroy(Event* event) { return free(event), kSuccess; }
-Error cudaEventRecordWithFlags(Event* event, void* stream, unsigned flags) {
-  (void)stream, (void)flags;
-  clock_gettime(CLOCK_MONOTONIC, &event->recorded);
-  atomic_store(&event->held, atomic_load(&holding));
-  return kSuccess;
-}
-Error cudaEventRecord(Event* event, void* stream) { return cudaEventRecordWithFlags(event, stream, 0); }
-Error cudaEventQuery(Event* event) {
-  return atomic_load(&event->held) && atomic_load(&holding) ? kNotReady : kSuccess;
-}
-Error cudaEventSynchronize(Event* event) {
-  while (cudaEventQuery(event) == kNotReady) usleep(1000);
-  return kSuccess;
-}
-Error cudaEventElapsedTime(float* milliseconds, const Event* start, const Event* end) {
-  *milliseconds = 1e3f * (float)(end->recorded.tv_sec - start->recorded.tv_sec) +
-                  1e-6f * (float)(end->recorded.tv_nsec - start->recorded.tv_nsec);
-  return kSuccess;
-}
 
 /* ---- Kernels: registered, launched, never run */
 
