@@ -110,7 +110,7 @@ sanitized: $(VENV)/.tools gtest
 	  -DTHESEUS_SANITIZE=$(SANITIZED) >/dev/null
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(if $(strip $(SANITIZED_TESTS)),$(addprefix test_,$(SANITIZED_TESTS)),theseus_tests)
-	@$(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
+	@$(BIN)/ctest --test-dir $(SANITIZED_BUILD) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
 
 clean:  ## remove what was built; .venv stays
 	@rm -rf $(BUILD) dist out theseus-demo theseus_py/lib theseus_py/include leveller/lib $(addsuffix /_core*.so,$(PACKAGES)) ./*.egg-info

@@ -4,7 +4,6 @@
 #include <netinet/ip.h>
 #include <sys/socket.h>
 
-#include <algorithm>
 #include <cstdlib>
 #include <cstring>
 
@@ -84,7 +83,8 @@ class Stream {
     while (const Message* message = recv_->peek()) {
       const auto* bytes = static_cast<const uint8_t*>(message->data);
       EXPECT_EQ(message->bytes, kSlotBytes);
-      EXPECT_TRUE(std::all_of(bytes, bytes + kSlotBytes, [this](uint8_t byte) { return byte == received % 251; }));
+      // Not byte by byte: under a sanitizer that is slower than the rail, and then nothing waits for the rail.
+      EXPECT_TRUE(bytes[0] == received % 251 && std::memcmp(bytes, bytes + 1, kSlotBytes - 1) == 0);
       recv_->release();
       ++received;
     }
@@ -110,7 +110,7 @@ uint64_t most_in_spite(uint64_t since) { return (now_ns() - since) / longest_hol
 // An urgent transfer that comes while a large one is under way gets the rail, but for what ageing gives the other; then
 // the other goes on. All arrives whole and in order.
 TEST(EgressLinks, UrgentMessagesOvertakeALargeTransfer) {
-  TwoCommunicators world("160Mbit");
+  TwoCommunicators world("40Mbit");
   for (auto& links : world.urgent->links) links->set_urgency(kUrgent);
   for (auto& links : world.patient->links) links->set_urgency(kPatient);
   Stream large(*world.patient), small(*world.urgent);
@@ -128,7 +128,7 @@ TEST(EgressLinks, UrgentMessagesOvertakeALargeTransfer) {
 
 // Held messages are no sick NIC: the time does not count as backlogged, and no other rail takes them over.
 TEST(EgressLinks, WhatIsHeldIsNoSickNic) {
-  TwoCommunicators world("80Mbit", 2);
+  TwoCommunicators world("40Mbit", 2);
   for (auto& links : world.urgent->links) links->set_urgency(kUrgent);
   for (auto& links : world.patient->links) links->set_urgency(kPatient);
   // The urgent ones have rail 0 alone, so that rail 1 shows what it could do.
@@ -139,7 +139,7 @@ TEST(EgressLinks, WhatIsHeldIsNoSickNic) {
     return messages;
   };
   const uint64_t before = rescued(), since = now_ns();
-  constexpr uint64_t kMessages = 64;  // 0.4 s
+  constexpr uint64_t kMessages = 32;  // 0.4 s
   while (urgent.received < kMessages) {
     urgent.step(kMessages);
     held.step(kMessages);
