@@ -65,9 +65,10 @@ format: $(VENV)/.dev  ## rewrite the sources in the house style
 	@$(BIN)/ruff check --quiet --fix . ; $(BIN)/ruff format --quiet .
 	@files=$$($(CPP_FILES)); [ -z "$$files" ] || $(BIN)/clang-format -i $$files
 
-tidy: $(VENV)/.dev tests-build  ## run clang-tidy over csrc (slow; advice, no gate)
+tidy: $(VENV)/.dev gtest  ## run clang-tidy over csrc (slow; advice, no gate)
 	@$(call pip_install,clang-tidy)
-	@find csrc -name '*.cc' -not -path 'csrc/bindings/*' | sort | xargs -P $(JOBS) -n 4 $(BIN)/clang-tidy --quiet -p $(BUILD)
+	@$(BIN)/cmake -S . -B $(BUILD)/tidy -DTHESEUS_UNITY=OFF >/dev/null
+	@find csrc -name '*.cc' -not -path 'csrc/bindings/*' | sort | xargs -P $(JOBS) -n 4 $(BIN)/clang-tidy --quiet -p $(BUILD)/tidy
 
 build: $(VENV)/.tools  ## build the libraries and the Python extensions into the packages
 	@mkdir -p $(BUILD)
@@ -139,7 +140,7 @@ $(VENV)/.dev: $(VENV)/.demo
 
 # The CUDA build of PyTorch without NVIDIA's libraries, for which tests/abi/fake_cuda stands in.
 $(CUDA_VENV)/.made:
-	@echo "installing PyTorch's CUDA build and CuPy into $(CUDA_VENV): 1.5 GB"
+	@echo "installing PyTorch's CUDA build and CuPy into $(CUDA_VENV): 1.7 GB"
 	@$(PYTHON) -m venv $(CUDA_VENV)
 	@$(CUDA_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt \
 	  cupy-cuda12x==14.2.0 filelock fsspec jinja2 networkx numpy sympy typing-extensions

@@ -58,7 +58,7 @@ if(sources)
   target_link_libraries(test_emu PRIVATE theseus_runtime GTest::gtest)
   # Emulated kernels are loaded with variables of their own for each thread, in which LeakSanitizer loses its way (and ends
   # the process) where it looks for pointers.
-  set_property(TEST emu APPEND PROPERTY
+  set_property(TEST emu executor APPEND PROPERTY
     ENVIRONMENT "LSAN_OPTIONS=use_tls=0:suppressions=${PROJECT_SOURCE_DIR}/tests/emu/no_leaks.txt")
 endif()
 

@@ -1,7 +1,7 @@
 """PyTorch's own ProcessGroupNCCL, unchanged, over our libnccl.so.2, on a machine without a GPU.
 
 Needs a PyTorch that was built with CUDA, in an environment of its own, since the project's may be the CPU build:
-`make test-cuda` makes one (1 GB, without NVIDIA's libraries) and names it in THESEUS_TEST_TORCH_CUDA_PYTHON.
+`make test-cuda` makes one (without NVIDIA's libraries) and names it in THESEUS_TEST_TORCH_CUDA_PYTHON.
 
 CUDA itself is a fake (fake_cuda/), in two ways. On `host` its streams do everything at once. On `cuda-emu` they are the
 emulator's: calls return before our kernels have run, and failures reach PyTorch by ncclCommGetAsyncError.
