@@ -17,6 +17,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import numpy  # noqa: F401  # NVRTC's wheel is looked for beside what is loaded, and an editable install lies elsewhere
+
 if not __package__:
     sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
