@@ -210,7 +210,7 @@ struct Request {
   Protocol protocol;
 };
 
-// What went wrong first, as far as a kernel sees. After a fault, or an abort, all TBs of the launch leave, with
+// What went wrong, as far as a kernel sees. After a fault, or an abort, all TBs of the launch leave, with
 // messages and counters in no known state: the communicator has failed.
 enum class Fault : U8 {
   None,

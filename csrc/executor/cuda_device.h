@@ -113,7 +113,7 @@ class CudaDevice {
     __atomic_store_n(&control_->abort, 1u, __ATOMIC_RELEASE);
     if (proxy_ != nullptr) proxy_->abort();
   }
-  // What a kernel reported first; 0: nothing.
+  // What a kernel reported last; 0: nothing.
   uint64_t fault() const { return __atomic_load_n(&control_->fault, __ATOMIC_ACQUIRE); }
 
  private:

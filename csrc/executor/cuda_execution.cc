@@ -56,14 +56,7 @@ Status CudaExecution::begin(cuda::Stream stream) {
   return device_.driver().wait(device_.ordinal(), stream, under_way_.back().done);
 }
 
-Status CudaExecution::end(cuda::Stream stream, ResourceTree::Lease lease, const CudaSchedule& schedule,
-                          const SignatureTag& tag) {
-  {
-    const std::lock_guard lock(newest_mutex_);
-    newest_plan_ = schedule.name;
-    newest_peers_.clear();
-    for (const Connection& connection : schedule.part->connections) newest_peers_.push_back(connection.peer);
-  }
+Status CudaExecution::end(cuda::Stream stream, ResourceTree::Lease lease, const SignatureTag& tag) {
   return end(stream, UnderWay{nullptr, std::move(lease), nullptr, 0, {.tag = tag}});
 }
 
@@ -170,9 +163,11 @@ Result<bool> CudaExecution::idle() {
 Result<CudaExecution::Unfinished> CudaExecution::oldest_unfinished() const {
   const std::lock_guard lock(under_way_mutex_);
   for (const UnderWay& request : under_way_) {
+    if (request.which.number <= seen_done_) continue;
     Result<bool> done = device_.driver().query(device_.ordinal(), request.done);
     if (!done.ok()) return done.status();
     if (!*done) return request.which;
+    seen_done_ = request.which.number;
   }
   return Unfinished{};
 }
@@ -185,26 +180,6 @@ Status CudaExecution::settle() {
   device_.residency().forget_captured();
   captured_.clear();
   return status;
-}
-
-Status CudaExecution::fault(uint64_t word) const {
-  if (word == 0) return {};
-  const std::lock_guard lock(newest_mutex_);
-  const uint32_t link = device::fault_link(word);
-  const std::string peer =
-      link < newest_peers_.size() ? "rank " + std::to_string(newest_peers_[link]) : std::string("a peer");
-  const std::string where =
-      " (plan '" + newest_plan_ + "', thread block " + std::to_string(device::fault_block(word)) + ")";
-  switch (device::fault_of(word)) {
-    case device::Fault::WrongKernel: return Status::internal("a kernel was given a request of another kind" + where);
-    case device::Fault::OtherCall:
-      return Status::usage("mismatched calls: " + peer +
-                           " is in another collective, or in one of another count, type, "
-                           "operation or root" +
-                           where);
-    default:
-      return Status::usage("mismatched calls: " + peer + " sent a message of a length that does not fit" + where);
-  }
 }
 
 }  // namespace theseus

@@ -8,7 +8,6 @@
 #include <memory>
 #include <mutex>
 #include <optional>
-#include <string>
 #include <vector>
 
 #include "executor/cuda_builder.h"
@@ -35,9 +34,11 @@ class CudaExecution {
 
   // Between these two a request may queue any work on `stream`.
   Status begin(cuda::Stream stream);
-  Status end(cuda::Stream stream, ResourceTree::Lease lease, const CudaSchedule& schedule, const SignatureTag& tag);
+  Status end(cuda::Stream stream, ResourceTree::Lease lease, const SignatureTag& tag);
   // The same for a request without a plan; `held` is what it works with.
   Status end(cuda::Stream stream, std::shared_ptr<void> held);
+  // Between them: whether the work goes into a CUDA graph.
+  bool capturing() const { return capturing_; }
   // Before a launch whose TBs wait for those of other ranks: see Residency.
   Status admit(uint64_t blocks, uint64_t resident, cuda::Stream stream);
   // Queues the kernels of a request.
@@ -56,9 +57,6 @@ class CudaExecution {
     std::optional<SignatureTag> tag;  // of a collective
   };
   Result<Unfinished> oldest_unfinished() const;
-
-  // What a kernel found wrong, in words; ok where `word` (CudaDevice::fault) is 0.
-  Status fault(uint64_t word) const;
 
  private:
   struct UnderWay {
@@ -79,14 +77,12 @@ class CudaExecution {
   uint64_t requests_ = 0;
   mutable std::mutex under_way_mutex_;  // to change the list, and for other threads to read it
   std::deque<UnderWay> under_way_;      // in order
+  mutable uint64_t seen_done_ = 0;      // the newest that oldest_unfinished() found done; under the same mutex
   std::vector<UnderWay> captured_;      // graphs may run them again and again, so these stay
   std::vector<cuda::Event> free_;
   std::optional<cuda::Stream> last_stream_;  // of the newest request that is under way
   bool capturing_ = false;                   // between begin() and end()
   int launches_ = 0;                         // likewise
-  mutable std::mutex newest_mutex_;          // of what follows: fault() is called from any thread
-  std::string newest_plan_;
-  std::vector<int> newest_peers_;  // by connection
 };
 
 }  // namespace theseus

@@ -77,6 +77,7 @@ struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
 
   // The watch thread alone touches what follows.
   std::shared_ptr<FrameConnection> connection;
+  std::function<void(const std::string&)> on_calls;
   SilenceClock clock;
   double silent = 0;
   bool rank0_left = false;
@@ -136,6 +137,12 @@ void Star::Leaf::on_frame(const Frame& frame) {
       std::lock_guard lock(mutex);
       if (rank >= 0 && rank < ranks) gone.insert(rank);
       return;
+    }
+    case kStarCalls: {
+      std::unique_lock lock(mutex);
+      if (left || !on_calls) return;
+      lock.unlock();
+      return on_calls(frame.payload);
     }
     default: return;
   }
@@ -366,6 +373,20 @@ void Star::set_progress(uint64_t request, uint32_t signature_hash, std::string d
   leaf_->description = std::move(description);
   leaf_->request.store(request, std::memory_order_relaxed);
   leaf_->signature_hash.store(signature_hash, std::memory_order_relaxed);
+}
+
+Status Star::show_calls(const std::string& calls, double timeout_s) {
+  THESEUS_TRY(check_not_forked());
+  std::unique_lock lock(leaf_->mutex);
+  const auto settled = [this] { return leaf_->left || !leaf_->failure.ok(); };
+  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->connection->send(kStarCalls, calls); });
+  leaf_->changed.wait_for(lock, std::chrono::duration<double>(timeout_s), settled);
+  return leaf_->failure;
+}
+
+void Star::on_calls(std::function<void(const std::string&)> callback) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, callback = std::move(callback)] { leaf->on_calls = callback; });
 }
 
 Progress Star::slowest() const {

@@ -60,6 +60,11 @@ class Star {
   // `description`: not empty where this rank has waited in that request for long. Two ranks that wait in the same
   // request with different hashes will wait for ever: the hub fails the communicator, naming both. Request 0: none.
   void set_progress(uint64_t request, uint32_t signature_hash, std::string description = {});
+  // For a rank that knows of mismatched calls, but not which: `calls` (<= kMaxGatherBlob) go to the on_calls() callback
+  // of all others, where one that differs is to fail(). Returns status() once that is not ok, or after `timeout_s`.
+  Status show_calls(const std::string& calls, double timeout_s);
+  // Under the rules of on_failure().
+  void on_calls(std::function<void(const std::string&)> callback);
   // The rank that is furthest behind, as of the hub's last heartbeat; rank -1 before the first.
   Progress slowest() const;
 

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cstdio>
+#include <utility>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -102,6 +103,10 @@ void StarHub::on_frame(int rank, const Frame& frame) {
       const std::string message = reader.text();
       return failed(rank, -1, Status(static_cast<Code>(code), message));
     }
+    case kStarCalls:
+      // Where two ranks differ, one of them differs from any third: the first rank's calls are enough.
+      if (!std::exchange(showed_calls_, true)) broadcast(kStarCalls, frame.payload, rank);
+      return;
     case kStarGoodbye: return goodbye(rank);
     default: return dead(rank, "sent something that is no message of the control star");
   }

@@ -25,6 +25,7 @@ enum StarFrame : uint32_t {
   kStarGatherFailed,   // hub: {sequence, code, message}
   kStarFail,           // leaf: {-1, code, message}; hub: {dead rank or -1, code, message}
   kStarGoodbye,        // leaf: {}; hub: {rank}
+  kStarCalls,          // leaf, and hub to all others: a rank's calls, see Star::show_calls
 };
 
 // "host h, pid p".
@@ -93,6 +94,7 @@ class StarHub : public std::enable_shared_from_this<StarHub> {
   SilenceClock clock_;
   EventLoop::TimerId timer_ = 0;
   bool ended_ = false;
+  bool showed_calls_ = false;
   bool reported_mismatch_ = false;
 };
 

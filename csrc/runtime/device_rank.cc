@@ -75,6 +75,7 @@ Result<std::unique_ptr<DeviceRank>> DeviceRank::open(const CommId& communicator,
       CudaDevice::open(**driver, ordinal, geometry, std::move(links), sharers_of(communicator, peers, topology, rank));
   if (!device.ok()) return device.status();
   auto made = std::make_unique<DeviceRank>();
+  made->rank_ = rank;
   made->device_ = std::move(*device);
   made->kernels_ = &CudaKernels::of(**driver, made->device_->info());
   made->execution_ = std::make_unique<CudaExecution>(*made->device_, *made->kernels_);
@@ -103,7 +104,22 @@ Status DeviceRank::flush(const Deadline& deadline) {
 
 void DeviceRank::close() {
   (void)execution_->settle();
+  trace_.reset();
   if (device_->proxy() != nullptr) device_->proxy()->stop();
+}
+
+DeviceRank::Fault DeviceRank::fault() const {
+  const uint64_t word = device_->fault();  // read once: a kernel may report between two looks
+  switch (device::fault_of(word)) {
+    case device::Fault::None: return {};
+    case device::Fault::WrongKernel: return {Status::internal("a kernel was given a request of another kind")};
+    case device::Fault::OtherTransfer: return {transfers_->fault(word)};
+    default:
+      return {Status::usage("mismatched calls: rank " + std::to_string(rank_) +
+                            " got a message of another call: all ranks must make the same calls, and replay CUDA "
+                            "graphs, in the same order"),
+              true};
+  }
 }
 
 // A kernel that follows a pointer into ordinary memory takes the whole process down with it.
@@ -125,6 +141,8 @@ Status DeviceRank::launch(Request& request, ResourceTree::Lease lease, void* str
   auto* const queue = static_cast<cuda::Stream>(stream);
   THESEUS_TRY(execution_->collect());
   THESEUS_TRY(execution_->begin(queue));
+  const bool traced = trace_ != nullptr && !execution_->capturing();
+  if (traced) trace_->begin(queue, request.binding.tag.signature, request.bytes(), request.plan->name);
   CudaCall call;
   call.resources = cuda_resources(lease);
   call.binding = request.binding;
@@ -135,11 +153,11 @@ Status DeviceRank::launch(Request& request, ResourceTree::Lease lease, void* str
   if (padded) THESEUS_TRY(enter(request, call.binding, queue));
   call.output_elements = request.output_bytes / size_of(request.binding.type) / (padded ? request.binding.count : 1) *
                          (padded ? request.padded_count : 1);
-  const CudaSchedule& schedule = *call.resources.schedule;
   Status status = execution_->launch(call, queue);
   if (status.ok() && padded) status = leave(request, call.binding, queue);
+  if (traced) trace_->end(queue);
   // Whatever was queued uses the lease.
-  const Status ended = execution_->end(queue, std::move(lease), schedule, request.binding.tag);
+  const Status ended = execution_->end(queue, std::move(lease), request.binding.tag);
   return status.ok() ? ended : status;
 }
 

@@ -9,6 +9,7 @@
 #include "executor/cuda_execution.h"
 #include "executor/cuda_transfer.h"
 #include "runtime/communicator.h"
+#include "runtime/device_trace.h"
 #include "runtime/peer.h"
 #include "schedule/topology.h"
 
@@ -33,6 +34,8 @@ class DeviceRank {
   // own, until close().
   void use_network(std::unique_ptr<TcpLinks> network, std::function<void(const Status&)> on_failure);
 
+  // Until close().
+  void trace_into(Trace& trace) { trace_ = std::make_unique<DeviceTrace>(*device_, trace); }
   // See TcpLinks::set_urgency.
   void set_urgency(const Urgency& urgency);
 
@@ -58,11 +61,12 @@ class DeviceRank {
   void close();
   // From any thread: kernels that wait for peers leave.
   void abort() { device_->abort(); }
-  Status fault() const {
-    const uint64_t word = device_->fault();  // read once: a kernel may report between two looks
-    Status transfers = transfers_->fault(word);
-    return transfers.ok() ? execution_->fault(word) : transfers;
-  }
+  // What a kernel found wrong.
+  struct Fault {
+    Status status;         // ok: nothing
+    bool unnamed = false;  // calls do not match, and the kernel cannot tell which: see CallHistory
+  };
+  Fault fault() const;
 
   // One byte in the GPU's memory, for a barrier.
   void* barrier_byte() const { return barrier_.get(); }
@@ -73,10 +77,12 @@ class DeviceRank {
   Status leave(const Request& request, const Binding& staged, cuda::Stream stream);
   Status copy_blocks(const Request& request, const Binding& staged, bool in, cuda::Stream stream);
 
+  int rank_ = 0;
   std::unique_ptr<CudaDevice> device_;
   CudaKernels* kernels_ = nullptr;
   std::unique_ptr<CudaExecution> execution_;
   std::unique_ptr<CudaTransfers> transfers_;
+  std::unique_ptr<DeviceTrace> trace_;  // null: none is kept
   DeviceMemory barrier_;
   std::vector<DeviceMemory> staging_;  // the last one is in use, the others may still be
 };

@@ -23,13 +23,12 @@ void DeviceWatch::main() {
   std::unique_lock lock(mutex_);
   while (!stop_.wait_for(lock, kBetweenLooks, [this] { return stopping_; })) {
     const ExitDelay delay;  // a driver that is shutting down is no failure
-    if (!delay.granted() || impl_.failed.load(std::memory_order_acquire)) return;
+    if (!delay.granted() || impl_.failed.load(std::memory_order_acquire) || !impl_.check_device().ok()) return;
     if (const Status status = look(now_ns()); !status.ok()) (void)impl_.fail(status);
   }
 }
 
 Status DeviceWatch::look(uint64_t now) {
-  THESEUS_TRY(impl_.device->fault());
   const Result<CudaExecution::Unfinished> oldest = impl_.device->oldest_unfinished();
   if (!oldest.ok()) return oldest.status();
   if (oldest->number != oldest_) {

@@ -39,16 +39,24 @@ void Communicator::Impl::report_waiting(const SignatureTag* tag) {
   star->set_progress(tag->signature.request, tag->hash, describe(tag->signature));
 }
 
-Status Communicator::Impl::check_timeout(uint64_t waited_ns) const {
+Status Communicator::Impl::check_timeout(uint64_t waited_ns, const char* awaited) const {
   const double limit = timeout.load(std::memory_order_relaxed);
   if (limit <= 0 || static_cast<double>(waited_ns) <= limit * 1e9) return {};
-  return Status::timeout("no end after " + std::to_string(limit) + " s (THESEUS_TIMEOUT)");
+  return Status::timeout(std::string("no ") + awaited + " after " + std::to_string(limit) + " s (THESEUS_TIMEOUT)");
 }
 
 Status Communicator::Impl::check_device() {
   if (device == nullptr) return {};
-  Status fault = device->fault();
-  return fault.ok() ? fault : fail(fault);
+  const DeviceRank::Fault fault = device->fault();
+  if (fault.status.ok()) return {};
+  if (fault.unnamed && star != nullptr) {
+    constexpr double kAnswerSeconds = 2;
+    if (const Status named = star->show_calls(history.encode(), kAnswerSeconds); !named.ok()) {
+      set_failure(named);
+      return failure_status();
+    }
+  }
+  return fail(fault.status);
 }
 
 // Called between looks while a request waits: the watch thread sets `failed` for all that the control star knows.

@@ -1,6 +1,7 @@
 // Inside of Communicator. Private to csrc/runtime.
 #pragma once
 
+#include <algorithm>
 #include <atomic>
 #include <deque>
 #include <map>
@@ -18,6 +19,7 @@
 #include "observe/trace.h"
 #include "observe/tte.h"
 #include "runtime/adaptation.h"
+#include "runtime/call_history.h"
 #include "runtime/coflow.h"
 #include "runtime/communicator.h"
 #include "runtime/device_rank.h"
@@ -44,6 +46,8 @@ struct Request {
   size_t padded_count = 0;  // not 0: see Staging
   void* stream = nullptr;   // see CollectiveCall
   uint64_t begun_ns = 0;    // where a trace is kept
+
+  size_t bytes() const { return std::max(input_bytes, output_bytes); }
 };
 
 // With what keeps its resources until it is complete; given back under `running`.
@@ -77,6 +81,7 @@ struct Communicator::Impl {
   bool forwards = false;                        // to the real NCCL, all of it (THESEUS_NET)
   std::atomic<DeviceRank*> abortable{nullptr};  // the same, for whoever reports a failure
   std::unique_ptr<DeviceWatch> device_watch;    // null on host memory, and with one rank
+  CallHistory history;                          // empty on host memory, where messages bear their signatures
   const cuda::ProgramsGpus programs_gpus;       // whose memory is refused, on the host
   std::unique_ptr<PlanCache> plans;
   std::unique_ptr<SharedExecution> shared;  // null unless all ranks share one host
@@ -134,7 +139,7 @@ struct Communicator::Impl {
   Status usable() const;  // ok, or why no request may start
   Status check_device();  // what kernels found wrong; ok on the host
   Status check_alive();   // slow path of waiting: local deaths, aborts, failures
-  Status check_timeout(uint64_t waited_ns) const;
+  Status check_timeout(uint64_t waited_ns, const char* awaited = "end") const;
   // So that ranks that wait for ever in different calls find out. Null: this one waits no longer.
   void report_waiting(const SignatureTag* tag);
 

@@ -166,6 +166,9 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
   if (!connected.ok()) return connected.status();
   star = std::move(*connected);
   star->on_failure([this](const Status& status) { set_failure(status); });
+  star->on_calls([this](const std::string& others) {
+    if (const Status compared = history.compare(others); !compared.ok()) star->fail(compared);
+  });
   Result<std::unique_ptr<Links>> built = Links::build(id, rank, peers, topology, deadline);
   if (!built.ok()) {
     star->fail(built.status());
@@ -227,6 +230,7 @@ Status Communicator::Impl::become_ready() {
   timeout = settings::timeout();
   if (device != nullptr && star != nullptr) device_watch = std::make_unique<DeviceWatch>(*this);
   trace = Trace::open(self->rank(), self->config().name.empty() ? id.to_string().substr(0, 8) : self->config().name);
+  if (device != nullptr && trace != nullptr) device->trace_into(*trace);
   // With more ranks than cores, whoever spins keeps the one it waits for from running.
   crowded = links != nullptr && links->crowded();
   spins = static_cast<int>(crowded ? std::min<int64_t>(settings::spin(), 20) : settings::spin());

@@ -181,7 +181,15 @@ Result<PreparedRequest> Communicator::Impl::prepare(const CollectiveCall& call, 
   if (!rooted(call.collective)) own.root = 0;
   if (!reduces(call.collective)) own.op = 0;
   if (own.count == 0) {
-    ++next_request;
+    const auto id = static_cast<uint32_t>(next_request++);
+    if (device != nullptr) {
+      history.add({.request = id,
+                   .root = own.root,
+                   .collective = own.collective,
+                   .type = own.type,
+                   .op = op.announced,
+                   .rank = static_cast<int16_t>(self->rank())});
+    }
     return PreparedRequest{};
   }
   note(TteEvent::Selection);
@@ -192,6 +200,7 @@ Result<PreparedRequest> Communicator::Impl::prepare(const CollectiveCall& call, 
   if (selected->migrated) note(TteEvent::Migration);
   PreparedRequest prepared{bind(own, *selected->selection), std::move(selected->lease)};
   if (device != nullptr) {
+    history.add(prepared.request.binding.tag.signature);
     THESEUS_TRY(device->make_ready(prepared.request));
     THESEUS_TRY(check_device());
   }
@@ -259,14 +268,10 @@ Status Communicator::Impl::adapt() {
 }
 
 Status Communicator::Impl::arrive() {
-  const double limit = timeout.load(std::memory_order_relaxed);
   const uint64_t since = now_ns();
   Result<Arrival> arrival = adaptation->arrive(next_request, [&]() -> Status {
     THESEUS_TRY(check_alive());
-    if (limit > 0 && static_cast<double>(now_ns() - since) > limit * 1e9) {
-      return Status::timeout("no agreement after " + std::to_string(limit) + " s (THESEUS_TIMEOUT)");
-    }
-    return {};
+    return check_timeout(now_ns() - since, "agreement");
   });
   if (!arrival.ok()) return fail(arrival.status());
   note(TteEvent::Agreement);
@@ -308,7 +313,7 @@ Status Communicator::Impl::launch(PreparedRequest& prepared) {
     counters.count_failure(collective);
     return fail(status);
   }
-  counters.count(collective, std::max(request.input_bytes, request.output_bytes));
+  counters.count(collective, request.bytes());
   return {};
 }
 
@@ -327,11 +332,11 @@ Status Communicator::Impl::execute(Request& request) {
 }
 
 void Communicator::Impl::complete(Request& request) {
-  counters.count(request.binding.tag.signature.collective, std::max(request.input_bytes, request.output_bytes));
+  counters.count(request.binding.tag.signature.collective, request.bytes());
   if (trace != nullptr) [[unlikely]] {
     const RequestSignature& signature = request.binding.tag.signature;
-    trace->request(request.begun_ns, now_ns(), signature.collective,
-                   std::max(request.input_bytes, request.output_bytes), signature.request, request.plan->name);
+    trace->request(request.begun_ns, now_ns(), signature.collective, request.bytes(), signature.request,
+                   request.plan->name);
   }
   if (request.padded_count != 0) [[unlikely]]
     request.plan->staging->leave(request.binding, request.padded_count, *request.held.staging);

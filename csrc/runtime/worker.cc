@@ -1,9 +1,8 @@
 #include "runtime/worker.h"
 
-#include <pthread.h>
-
-#include <csignal>
 #include <thread>
+
+#include "base/thread.h"
 
 namespace theseus {
 
@@ -24,18 +23,14 @@ void Worker::post(std::function<void()> function) {
     queue_.push_back(std::move(function));
     if (!started_) {
       started_ = true;
-      // The application's signals are not for this thread.
-      sigset_t all, before;
-      sigfillset(&all);
-      pthread_sigmask(SIG_SETMASK, &all, &before);
       std::thread([this] { main(); }).detach();
-      pthread_sigmask(SIG_SETMASK, &before, nullptr);
     }
   }
   posted_.notify_one();
 }
 
 void Worker::main() {
+  become_library_thread("theseus-adapt");
   for (;;) {
     std::function<void()> next;
     {

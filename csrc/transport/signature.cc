@@ -14,6 +14,8 @@ uint32_t base_hash(const RequestSignature& s) {
 }
 
 std::string describe(const RequestSignature& s) {
+  // A peer's may be any bytes.
+  if (int(s.collective) >= kCollectives || int(s.type) >= kDataTypes || int(s.op) >= kRedOps) return "an unknown call";
   std::string text = name_of(s.collective);
   text += " of " + std::to_string(s.count) + " " + name_of(s.type);
   if (s.collective == Collective::AllReduce || s.collective == Collective::ReduceScatter ||

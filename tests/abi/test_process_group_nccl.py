@@ -230,7 +230,7 @@ def test_a_rank_is_killed(run: Runner, raises: dict[str, str]) -> None:
     ("device", "other", "words"),
     [
         ("host", "1001", ["1000", "1001"]),
-        ("cuda-emu", "1001", ["mismatched calls: rank"]),  # found by a kernel, which sees only hashes
+        ("cuda-emu", "1001", ["1000", "1001"]),  # found by a kernel
         ("cuda-emu", "77777", ["1000", "77777"]),
     ],
     indirect=["device"],

@@ -160,23 +160,6 @@ TEST(GpuFailure, AbortEndsAKernelThatWaits) {
   EXPECT_OK(Communicator::abort(ranks.take(1)));
 }
 
-// Ranks in different calls find out, and say so.
-TEST(GpuFailure, MismatchedCallsAreNamed) {
-  GpuRanks ranks({0, 0});
-  std::vector<int32_t> ones(1000, 1);
-  GpuMemory memory[2] = {{0, ones.data(), 4000}, {0, ones.data(), 4000}};
-  on_threads(2, [&](int rank) {
-    const size_t count = rank == 0 ? 10 : 12;
-    EXPECT_OK(ranks[rank].submit(sum_of(memory[rank], count, ranks.stream(rank).get())));
-  });
-  Status first;
-  while (first.ok()) {
-    for (int rank = 0; rank < 2 && first.ok(); ++rank) first = ranks[rank].async_error();
-  }
-  EXPECT_NE(first.message().find("mismatched calls"), std::string::npos) << first.message();
-  for (int rank = 0; rank < 2; ++rank) EXPECT_OK(Communicator::abort(ranks.take(rank)));
-}
-
 // Calls of two protocols never see each other's messages, and their program waits for its streams, asking us nothing.
 TEST(GpuFailure, MismatchedCallsThatNeverMeetEnd) {
   GpuRanks ranks({0, 0});

@@ -295,7 +295,9 @@ TEST_F(GpuHosts, MismatchedCallsAreNamed) {
   while (first.ok()) {
     for (int rank = 0; rank < 2 && first.ok(); ++rank) first = ranks[rank].async_error();
   }
-  EXPECT_NE(first.message().find("mismatched calls"), std::string::npos) << first.message();
+  for (const char* word : {"rank 0 runs AllReduce of 10 int32", "rank 1 runs AllReduce of 12 int32"}) {
+    EXPECT_NE(first.message().find(word), std::string::npos) << first.message();
+  }
   for (int rank = 0; rank < 2; ++rank) EXPECT_OK(Communicator::abort(ranks.take(rank)));
 }
 

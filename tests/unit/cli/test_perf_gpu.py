@@ -69,6 +69,36 @@ def test_ranks_of_one_process_share_a_gpu(tmp_path: Path) -> None:
     assert [each["device"] for each in found["devices"]] == [0, 0, 0]
 
 
+TRACED = """
+import time
+import numpy as np
+from benchmarks.gpu.contract_work import held
+from theseus_py import device, init_all
+
+(communicator,) = init_all(1, [0])
+stream, data = device.Stream(0), device.from_numpy(np.ones(100, np.float32), 0)
+communicator.all_reduce(data, stream=stream)
+stream.synchronize()
+with held(device.driver(), stream.handle):
+    communicator.all_reduce(data, stream=stream)
+    communicator.all_reduce(data[:10], stream=stream)
+    time.sleep(0.01)
+    print(time.monotonic_ns() / 1000)
+stream.synchronize()
+communicator.destroy()
+"""
+
+
+def test_the_trace_shows_when_requests_ran(tmp_path: Path) -> None:
+    """In order and on the host's clock; those that their stream held up, after that and not at their call."""
+    done = emulated(["-c", TRACED], THESEUS_TRACE=str(tmp_path / "trace.json"))
+    assert done.returncode == 0, done.stderr
+    bars = [event for event in json.loads((tmp_path / "trace.json").read_text())["traceEvents"] if event["ph"] == "X"]
+    assert [(bar["args"]["request"], bar["args"]["bytes"]) for bar in bars] == [(1, 400), (2, 400), (3, 40)]
+    assert bars[0]["ts"] < bars[1]["ts"] < bars[2]["ts"]
+    assert bars[1]["ts"] > float(done.stdout)
+
+
 CHECK = str(ROOT / "benchmarks" / "gpu_check.py")
 
 
