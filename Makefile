@@ -42,7 +42,7 @@ test: $(VENV)/.dev tests-build  ## set up, build and run all tests
 	@$(BIN)/python -m pytest -q $(PYTEST_ARGS)
 
 # What `make test` leaves out of the CUDA path for its size or time. None of it needs a GPU.
-test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on every kernel
+test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on every kernel, their PTX run
 	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python KERNEL_GATES=all \
 	  $(BIN)/python -m pytest -q tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py tests/device $(PYTEST_ARGS)
 
@@ -62,7 +62,7 @@ lint: $(VENV)/.dev  ## check style, types, layers and complexity
 	exit $$status
 
 format: $(VENV)/.dev  ## rewrite the sources in the house style
-	@$(BIN)/ruff check --quiet --fix . ; $(BIN)/ruff format --quiet .
+	@$(BIN)/ruff check --quiet --fix-only . ; $(BIN)/ruff format --quiet .
 	@files=$$($(CPP_FILES)); [ -z "$$files" ] || $(BIN)/clang-format -i $$files
 
 tidy: $(VENV)/.dev gtest  ## run clang-tidy over csrc (slow; advice, no gate)

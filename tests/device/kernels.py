@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import cycle, product
@@ -9,6 +10,8 @@ from itertools import cycle, product
 from resccl import _core as resccl
 from theseus_py import _core
 
+ARCHITECTURES = (80, 90, 100)
+EVERY = os.environ.get("KERNEL_GATES") == "all"
 RANKS = (2, 4, 8)
 REDUCTIONS = ("sum", "prod", "max", "min")
 TYPES = (

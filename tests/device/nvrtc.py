@@ -6,6 +6,7 @@ import ctypes
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 OLDEST = 12090  # that knows sm_100 and --no-cache
 # The library's own (drivers/cuda/nvrtc.cc), and a report of ptxas, which a cached kernel would not have.
@@ -36,6 +37,10 @@ class Nvrtc:
     """The runtime compiler."""
 
     def __init__(self, library: str) -> None:
+        self.path = library
+        # From 13.0 on it finds its builtins only where they are loaded already.
+        for builtins in Path(library).parent.glob("libnvrtc-builtins.so*"):
+            ctypes.CDLL(str(builtins))
         self._library = ctypes.CDLL(library)
 
     def compile(self, text: str, headers: Mapping[str, str], sm: int) -> Compiled:

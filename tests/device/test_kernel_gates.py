@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from device.kernels import Kernel, interpreting_kernels, plan_kernels
+from device.kernels import ARCHITECTURES, EVERY, Kernel, interpreting_kernels, plan_kernels
 from device.nvrtc import Compiled, Nvrtc
 from filecheck.matcher import Matcher
 from filecheck.options import parse_argv_options
@@ -25,8 +25,6 @@ from filecheck.options import parse_argv_options
 REPOSITORY = Path(__file__).resolve().parents[2]
 GOLDEN = REPOSITORY / "tests" / "golden" / "kernels"
 PATTERNS = Path(__file__).resolve().parent / "patterns"
-ARCHITECTURES = (80, 90, 100)
-EVERY = os.environ.get("KERNEL_GATES") == "all"
 
 # Vectors that a thread has in flight of one source (Units in device/simple.cuh), by the type's name without its width.
 UNITS = {"float16": 1, "bfloat16": 1, "float8_e4m3": 1, "float8_e5m2": 1, "int8": 2, "uint8": 2}

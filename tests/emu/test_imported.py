@@ -6,21 +6,18 @@ The comparison with the host executor is `DISABLED_GpuLoadedPlans.OfAFolder` of 
 from __future__ import annotations
 
 import os
-import subprocess
 from pathlib import Path
 
 import pytest
+from emu.program import REPOSITORY, run_emulated
 from unit.resccl.formats_inputs import ring_allreduce
 
 resccl_core = pytest.importorskip("resccl._core", reason="the compiler's extension is not built")
 
 from resccl.formats import Imported, load, load_bytes  # noqa: E402
 
-REPOSITORY = Path(__file__).resolve().parents[2]
-PROGRAM = Path(os.environ.get("THESEUS_BUILD_DIR", REPOSITORY / "build")) / "tests" / "test_emu"
 DATA = REPOSITORY / "tests" / "unit" / "resccl" / "data"
 FOLDER = Path(os.environ.get("THESEUS_SCHEDULES", "/nonexistent"))
-LIMIT = 600  # seconds, for all plans of a folder
 
 
 def plan_file(found: Imported) -> bytes:
@@ -34,19 +31,8 @@ def plan_file(found: Imported) -> bytes:
 
 def run_plans(folder: Path) -> list[str]:
     """Run all plans of a folder on emulated GPUs; one line each, of those that ran as on the host."""
-    if not PROGRAM.exists():
-        pytest.skip(f"{PROGRAM} is not built: install GoogleTest (libgtest-dev), then run make test")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("THESEUS_", "NCCL_"))}
-    command = [PROGRAM, "--gtest_filter=DISABLED_GpuLoadedPlans.OfAFolder", "--gtest_also_run_disabled_tests"]
-    done = subprocess.run(
-        command,
-        env={**environment, "PLANS_OF_TEST": str(folder), "THESEUS_EMU_DEVICES": "8"},
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-    )
-    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
-    return [line for line in done.stdout.splitlines() if line.endswith(" equal")]
+    said = run_emulated("DISABLED_GpuLoadedPlans.OfAFolder", {"PLANS_OF_TEST": str(folder), "THESEUS_EMU_DEVICES": "8"})
+    return [line for line in said.splitlines() if line.endswith(" equal")]
 
 
 def test_imported_schedules_run_on_gpus(tmp_path: Path) -> None:
