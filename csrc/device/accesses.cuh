@@ -63,6 +63,7 @@ THESEUS_INLINE void store_vector(const Vector& pack, Cursor& cursor) {
                : "memory")
 template <int kBytes>
 THESEUS_INLINE void load_element(Vector& pack, Cursor& cursor) {
+  if constexpr (kBytes == kVectorBytes) load_vector(pack, cursor);
   if constexpr (kBytes == 1) THESEUS_LOAD("u8");
   if constexpr (kBytes == 2) THESEUS_LOAD("u16");
   if constexpr (kBytes == 4) THESEUS_LOAD("u32");
@@ -77,6 +78,7 @@ THESEUS_INLINE void load_element(Vector& pack, Cursor& cursor) {
 }
 template <int kBytes>
 THESEUS_INLINE void store_element(const Vector& pack, Cursor& cursor) {
+  if constexpr (kBytes == kVectorBytes) store_vector(pack, cursor);
   if constexpr (kBytes == 1) THESEUS_STORE("u8");
   if constexpr (kBytes == 2) THESEUS_STORE("u16");
   if constexpr (kBytes == 4) THESEUS_STORE("u32");

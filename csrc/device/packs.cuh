@@ -4,6 +4,7 @@
 
 #include "device/accesses.cuh"
 #include "device/numbers.cuh"
+#include "device/pairs.cuh"
 
 namespace theseus::device {
 
@@ -20,6 +21,7 @@ template <class Numbers>
 struct Cells {
   using Code = typename Numbers::Code;
   using Cell = typename CellOf<sizeof(Code)>::Cell;
+  using Pair = Pairs<Numbers::kType>;
   static constexpr int kWords = sizeof(Cell) / 4;
   static constexpr int kEach = sizeof(Cell) / sizeof(Code);
 
@@ -38,11 +40,13 @@ struct Cells {
   }
 
   THESEUS_INLINE static Cell combine(Cell left, Cell right) {
+    if constexpr (Pair::kExist) return Pair::template combine<Numbers::kReduction>(left, right);
     if constexpr (Numbers::kConverts) return call_combine(left, right);
     return each(left,
                 [right](Code code, int shift) { return Numbers::combine(code, static_cast<Code>(right >> shift)); });
   }
   THESEUS_INLINE static Cell scale(Cell cell, Code factor) {
+    if constexpr (Pair::kExist) return Pair::template combine<Reduction::Prod>(cell, factor * 0x10001u);
     if constexpr (Numbers::kConverts) return call_scale(cell, factor);
     return each(cell, [factor](Code code, int) { return Numbers::scale(code, factor); });
   }

@@ -16,7 +16,7 @@ template <class Numbers>
 struct Units {
   using Code = typename Numbers::Code;
   // Elements whose conversion takes many instructions keep the arithmetic busy with fewer.
-  static constexpr int kUnits = sizeof(Code) >= 4 ? 4 : Numbers::kNarrowFloat ? 1 : 2;
+  static constexpr int kUnits = sizeof(Code) >= 4 || Pairs<Numbers::kType>::kExist ? 4 : Numbers::kNarrowFloat ? 1 : 2;
   static constexpr int kCells = kCellsOf<Numbers, 4>;
   Vector unit[kUnits];
 

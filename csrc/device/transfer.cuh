@@ -34,69 +34,33 @@ struct TransferJob {
 
 // ---- Moving the data ----
 
-struct Vectors {
-  using Held = Vector;
-  static constexpr U32 kBytes = kVectorBytes;
-  THESEUS_INLINE static Held load(const U8* at) {
-    Held held;
-#if defined(__CUDACC__)
-    asm volatile("ld.global.v4.u32 {%0, %1, %2, %3}, [%4];"
-                 : "=r"(held.word[0]), "=r"(held.word[1]), "=r"(held.word[2]), "=r"(held.word[3])
-                 : "l"(__cvta_generic_to_global(at))
-                 : "memory");
-#else
-    __builtin_memcpy(&held, __builtin_assume_aligned(at, kVectorBytes), sizeof held);
-#endif
-    return held;
-  }
-  THESEUS_INLINE static void store(U8* at, const Held& held) {
-#if defined(__CUDACC__)
-    asm volatile("st.global.v4.u32 [%0], {%1, %2, %3, %4};" ::"l"(__cvta_generic_to_global(at)), "r"(held.word[0]),
-                 "r"(held.word[1]), "r"(held.word[2]), "r"(held.word[3])
-                 : "memory");
-#else
-    __builtin_memcpy(__builtin_assume_aligned(at, kVectorBytes), &held, sizeof held);
-#endif
-  }
-};
-
-template <class Word>
-struct Words {
-  using Held = Word;
-  static constexpr U32 kBytes = sizeof(Word);
-  THESEUS_INLINE static Held load(const U8* at) { return *reinterpret_cast<const Word*>(at); }
-  THESEUS_INLINE static void store(U8* at, Held held) { *reinterpret_cast<Word*>(at) = held; }
-};
-
-// From `at` on, as far as whole units go; returns how far that is.
-template <class Unit>
+// In units of kBytes, from `at` on, as far as whole ones go; returns how far that is.
+template <U32 kBytes>
 THESEUS_INLINE U32 copy_units(const TransferJob& job, U64 bits, U32 at) {
   constexpr int kUnits = 4;  // in flight at once, to cover the latency of memory
-  if (bits % Unit::kBytes != 0) return at;
-  const U32 end = job.bytes / Unit::kBytes * Unit::kBytes;
-  const U32 stride = Tb::threads() * Unit::kBytes;
-  U32 i = at + Tb::thread() * Unit::kBytes;
+  if (bits % kBytes != 0) return at;
+  const U32 end = job.bytes / kBytes * kBytes;
+  const U32 stride = Tb::threads() * kBytes;
   THESEUS_ROLL
-  for (; i + (kUnits - 1) * stride < end; i += kUnits * stride) {
-    typename Unit::Held held[kUnits];
+  for (U32 i = at + Tb::thread() * kBytes; i < end; i += kUnits * stride) {
+    Cursor from = cursor_at(job.from + i, job.from + end, stride), to = cursor_at(job.to + i, job.to + end, stride);
+    Vector held[kUnits];
     THESEUS_UNROLL
-    for (int unit = 0; unit < kUnits; ++unit) held[unit] = Unit::load(job.from + i + unit * stride);
+    for (Vector& unit : held) load_element<kBytes>(unit, from);
     THESEUS_UNROLL
-    for (int unit = 0; unit < kUnits; ++unit) Unit::store(job.to + i + unit * stride, held[unit]);
+    for (const Vector& unit : held) store_element<kBytes>(unit, to);
   }
-  THESEUS_ROLL
-  for (; i < end; i += stride) Unit::store(job.to + i, Unit::load(job.from + i));
   return end;
 }
 
 // The widest units that both addresses allow, then narrower ones for what is left.
 THESEUS_INLINE void copy_memory(const TransferJob& job) {
   const U64 bits = reinterpret_cast<U64>(job.from) | reinterpret_cast<U64>(job.to);
-  U32 at = copy_units<Vectors>(job, bits, 0);
-  at = copy_units<Words<U64>>(job, bits, at);
-  at = copy_units<Words<U32>>(job, bits, at);
-  at = copy_units<Words<U16>>(job, bits, at);
-  copy_units<Words<U8>>(job, bits, at);
+  U32 at = copy_units<kVectorBytes>(job, bits, 0);
+  at = copy_units<8>(job, bits, at);
+  at = copy_units<4>(job, bits, at);
+  at = copy_units<2>(job, bits, at);
+  copy_units<1>(job, bits, at);
 }
 
 THESEUS_INLINE void copy_to_lines(const TransferJob& job) {

@@ -27,7 +27,7 @@ GOLDEN = REPOSITORY / "tests" / "golden" / "kernels"
 PATTERNS = Path(__file__).resolve().parent / "patterns"
 
 # Vectors that a thread has in flight of one source (Units in device/simple.cuh), by the type's name without its width.
-UNITS = {"float16": 1, "bfloat16": 1, "float8_e4m3": 1, "float8_e5m2": 1, "int8": 2, "uint8": 2}
+UNITS = {"float8_e4m3": 1, "float8_e5m2": 1, "int8": 2, "uint8": 2}
 UNITS_OF_WIDE_TYPES = 4
 # Registers of a thread, of 128 that each of 512 threads may have: the most of the whole built-in set (KERNEL_GATES=all)
 # as measured, rounded up to 8. Raise one only where a measured gain pays for it.
