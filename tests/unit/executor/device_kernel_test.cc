@@ -3,6 +3,7 @@
 // until it has everything that a kernel can be made of.
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <atomic>
 #include <random>
 #include <set>
@@ -173,25 +174,26 @@ size_t instructions_of(const Sample& sample) {
   return instructions;
 }
 
-// Draws until nothing is missing, and takes the draw that adds most, or of equals the shortest.
+// Of some hundred draws, takes the one that adds most, or of equals the shortest, until none adds anything.
+void add_samples(std::vector<Sample>& samples, std::set<std::string>& missing, std::mt19937_64& random) {
+  std::vector<Sample> drawn(400);
+  for (Sample& sample : drawn) sample = draw(random);
+  std::ranges::stable_sort(drawn, {}, [](const Sample& sample) { return instructions_of(sample); });
+  std::vector<std::set<std::string>> adds;
+  for (const Sample& sample : drawn) adds.push_back(features_of(sample));
+  for (;;) {
+    for (auto& features : adds) std::erase_if(features, [&](const auto& each) { return !missing.contains(each); });
+    const auto best = std::ranges::max_element(adds, {}, std::ranges::size);
+    if (best->empty()) return;
+    for (const std::string& feature : *best) missing.erase(feature);
+    samples.push_back(drawn[static_cast<size_t>(best - adds.begin())]);
+  }
+}
+
 std::vector<Sample> draw_samples(std::set<std::string>& missing) {
   std::mt19937_64 random(4);
   std::vector<Sample> samples;
-  while (!missing.empty() && samples.size() < 40) {
-    Sample best;
-    size_t gain = 0;
-    for (int i = 0; i < 100; ++i) {
-      Sample other = draw(random);
-      size_t adds = 0;
-      for (const std::string& feature : features_of(other)) adds += missing.count(feature);
-      if (adds < gain || adds == 0 || (adds == gain && instructions_of(other) >= instructions_of(best))) continue;
-      best = std::move(other);
-      gain = adds;
-    }
-    if (gain == 0) continue;
-    for (const std::string& feature : features_of(best)) missing.erase(feature);
-    samples.push_back(std::move(best));
-  }
+  for (int round = 0; round < 20 && !missing.empty(); ++round) add_samples(samples, missing, random);
   return samples;
 }
 
