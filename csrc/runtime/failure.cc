@@ -49,6 +49,7 @@ Status Communicator::Impl::check_device() {
   if (device == nullptr) return {};
   const DeviceRank::Fault fault = device->fault();
   if (fault.status.ok()) return {};
+  const std::shared_lock alive(naming);
   if (fault.unnamed && star != nullptr) {
     constexpr double kAnswerSeconds = 2;
     if (const Status named = star->show_calls(history.encode(), kAnswerSeconds); !named.ok()) {

@@ -7,6 +7,7 @@
 #include <map>
 #include <mutex>
 #include <optional>
+#include <shared_mutex>
 #include <thread>
 
 #include "base/clock.h"
@@ -61,6 +62,7 @@ struct Communicator::Impl {
   // The watch thread may hold the adaptation a moment longer than its links live.
   ~Impl() {
     device_watch.reset();
+    const std::lock_guard alone(naming);
     if (report != nullptr) report->stop();
     if (adaptation != nullptr) adaptation->close();
     if (star != nullptr) star->close();  // from here on nobody reports a failure
@@ -92,6 +94,8 @@ struct Communicator::Impl {
   std::atomic<bool> failed{false};
   mutable std::mutex failure_mutex;
   Status failure;
+  // Shared by threads that wait for a mismatch to be named, so that an abort meanwhile frees nothing under them.
+  std::shared_mutex naming;
 
   uint64_t next_request = 1;  // by whoever holds `running`
   // The request id before which adapt() is to be called; by whoever holds `running`.
