@@ -169,9 +169,11 @@ struct Program {
 // instructions in its low kLaunchShift bits, the launch above them, and so never falls from launch to launch.
 struct Progress {
   U64 launch;
-  U64 leaving;    // TBs that have left the launch under way; the last one clears it
+  U64 leaving;  // TBs that have left the launch under way, and kLeftEarly for each that failed; the last one clears it
   U64* finished;  // kFinishedStride words for each TB of the largest grid
+  U64 failed;     // 1: a TB of an earlier launch left early; set by the last one to leave it
 };
+inline constexpr U64 kLeftEarly = U64{1} << 32;
 inline constexpr U32 kFinishedStride = 4;  // a sector of the L2 cache each
 inline constexpr U32 kLaunchShift = 40;
 
@@ -211,7 +213,7 @@ struct Request {
 };
 
 // What went wrong, as far as a kernel sees. After a fault, or an abort, all TBs of the launch leave, with
-// messages and counters in no known state: the communicator has failed.
+// messages and counters in no known state: the communicator has failed, and collectives queued behind do nothing.
 enum class Fault : U8 {
   None,
   WrongKernel,    // made for another type, reduction or protocol than the request

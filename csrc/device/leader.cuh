@@ -66,7 +66,7 @@ struct Leader {
     frame.launched = request.progress->launch << kLaunchShift;
     const bool right = (request.type == Numbers::kType) & (request.reduction == Numbers::kReduction) &
                        (request.protocol == kProtocol) & (kScaling | (request.scaling == Scaling::None));
-    frame.stop = right ? 0 : kWrongKernel;
+    frame.stop = request.progress->failed != 0 ? kAborted : right ? 0 : kWrongKernel;
     if constexpr (kScaling) {
       if (request.scaling == Scaling::Immediate) frame.factor = request.scalar;
       if (request.scaling == Scaling::Pointed) frame.factor = *static_cast<const Code*>(request.scalar_at);
@@ -203,9 +203,13 @@ struct Leader {
   }
 
   THESEUS_INLINE static void leave(const Request& request, Frame& frame) {
-    if ((frame.stop & ~kDone) != 0) return report(request, frame);
+    const bool early = (frame.stop & ~kDone) != 0;
+    if (early) report(request, frame);
     Progress& progress = *request.progress;
-    if (add_device(&progress.leaving, 1) + 1 < Tb::count()) return;
+    const U64 own = early ? kLeftEarly + 1 : 1;
+    const U64 left = add_device(&progress.leaving, own) + own;
+    if (left % kLeftEarly < Tb::count()) return;
+    progress.failed = left >= kLeftEarly;
     progress.leaving = 0;
     ++progress.launch;
   }

@@ -282,6 +282,9 @@ struct TransferLeader {
         own.collective == other.collective) {
       return true;
     }
+    // Behind a fault nothing matches any more; what was found first stays, as the host may be reading it.
+    job.stop = 1;
+    if (load_acquire_system(request.fault) != 0) return false;
     request.found[Tb::index()] = {own, other};
     return fail(request, job, Fault::OtherTransfer);
   }

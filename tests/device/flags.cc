@@ -80,7 +80,7 @@ struct alignas(16) Rank {
   U8 scratch[kPiece * 4] = {};
   U32 scratch_lengths[1] = {};
   U64 finished[2 * kFinishedStride] = {};
-  Progress progress = {0, 0, finished};
+  Progress progress = {0, 0, finished, 0};
   U32 abort = 0;
   U64 fault = 0;
   Link ends[2];

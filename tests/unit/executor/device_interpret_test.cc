@@ -208,6 +208,21 @@ TEST(DeviceFaults, NameWhatIsWrong) {
   }
 }
 
+// Counters are in no known state by then: it would pass its waits early, and send wrong data under the right tag.
+TEST(DeviceFaults, WhatIsQueuedBehindOneDoesNothing) {
+  const Plan plan = ring_of(2);
+  DeviceWorld world(plan, {});
+  const DeviceCase test = case_of(kFloatSum, {Collective::AllReduce, 2, 60}, 2);
+  for (device::Request& request : world.requests(test)) request.type = device::Type::Int32;
+  testing::run_in_threads(world.launches(kFloatSum.entry, 2));
+  for (int behind = 0; behind < 2; ++behind) {
+    world.requests(test);
+    const auto before = world.memory();
+    testing::run_in_threads(world.launches(kFloatSum.entry, 2));
+    EXPECT_EQ(world.memory(), before);
+  }
+}
+
 // The same with an OS thread for each CUDA thread, where a sanitizer looks for races.
 TEST(DeviceThreads, GiveTheHostsBits) {
   ShmWorld host(geometry_of(3, kMaxSlots, 4096));
