@@ -14,6 +14,8 @@ from typing import Annotated
 
 import msgspec
 
+from leveller.core.owners import LONGEST_NAME, NAME_PATTERN
+
 __all__ = [
     "LONGEST",
     "SILENCE",
@@ -38,17 +40,22 @@ __all__ = [
 VERSION = 1
 LONGEST = 16 << 20
 MOST_FLOWS = 1 << 18
+MOST_JOBS = 4096
+MOST_SECONDS = 1e12
+LONGEST_REASON = 500
 #: Seconds after which an agent or a controller that says nothing is taken for gone: a host without power, a process
 #: that hangs. Questions and answers come several times as often.
 SILENCE = 30.0
 
-Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128, pattern=r"^[\x21-\x7e]+$")]
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=LONGEST_NAME, pattern=NAME_PATTERN)]
 Address = Annotated[str, msgspec.Meta(max_length=45, pattern=r"^[0-9a-fA-F:.]+$")]
 Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 Link = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
-Positive = Annotated[float, msgspec.Meta(gt=0, le=1e12)]
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=MOST_SECONDS)]
+Positive = Annotated[float, msgspec.Meta(gt=0, le=MOST_SECONDS)]
+Gpus = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
+Reason = Annotated[str, msgspec.Meta(max_length=LONGEST_REASON)]
 
 
 class BadMessage(Exception):
@@ -77,7 +84,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """A job as one host sees it.
 
     completed: iterations since `elapsed` seconds ago; `ideal`: seconds of one alone, None where not measured here, as a
-    median of `measured` ones; `rate`: R over the agent's window, where it has one. The rest is as the jobs file says.
+    median of `measured` ones; `rate`: R over the agent's window, where it has one; `user`: who runs it; `claimed`: the
+    name that it asks for, where `id` differs; `problem`: why no iteration is counted. The rest is from the jobs file.
     """
 
     id: Name
@@ -87,10 +95,13 @@ class JobReport(msgspec.Struct, frozen=True):
     measured: Count = 0
     rate: Seconds | None = None
     weight: Positive = 1.0
-    gpus: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)] = 1
+    gpus: Gpus = 1
     compute: Seconds | None = None
     communicate: Seconds | None = None
     flows: Annotated[list[FlowReport], msgspec.Meta(max_length=MOST_FLOWS)] = []
+    user: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    claimed: Name | None = None
+    problem: Reason = ""
 
 
 class Report(msgspec.Struct, tag="report", frozen=True):
@@ -98,7 +109,7 @@ class Report(msgspec.Struct, tag="report", frozen=True):
 
     number: Count
     round: Count
-    jobs: Annotated[list[JobReport], msgspec.Meta(max_length=4096)]
+    jobs: Annotated[list[JobReport], msgspec.Meta(max_length=MOST_JOBS)]
 
 
 class Ask(msgspec.Struct, tag="ask", frozen=True):
@@ -113,7 +124,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
     number: Count
     count: Annotated[int, msgspec.Meta(ge=1, le=64)]
     levels: Annotated[list[Annotated[int, msgspec.Meta(ge=0, le=63)]], msgspec.Meta(max_length=MOST_FLOWS)]
-    profiling: Annotated[list[Name], msgspec.Meta(max_length=4096)] = []
+    profiling: Annotated[list[Name], msgspec.Meta(max_length=MOST_JOBS)] = []
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -122,7 +133,7 @@ class Refusal(msgspec.Struct, frozen=True):
     flow: FlowReport
     requested: int
     effective: int | None
-    reason: Annotated[str, msgspec.Meta(max_length=500)]
+    reason: Reason
 
 
 class Marked(msgspec.Struct, tag="marked", frozen=True):
@@ -167,5 +178,5 @@ def decode(data: bytes) -> Message:
     """Returns the message. BadMessage: it is none, or something in it is out of bounds."""
     try:
         return _decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadMessage(f"not a message of version {VERSION}: {error}") from None

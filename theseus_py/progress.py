@@ -7,12 +7,15 @@ import socket
 import struct
 import threading
 import time
+import warnings
 
 __all__ = ["step"]
 
 _NAME = "\0theseus-leveller"
 _HELLO, _STEP, _VERSION = 1, 4, 1
 _RETRY_SECONDS = 2.0
+#: The agent takes a longer stride for a jump (leveller/core/pace.py).
+_MOST_AT_ONCE = 10**6
 
 
 class _Progress:
@@ -76,9 +79,13 @@ def _job() -> str:
 
 def _hello(job: str) -> bytes:
     def text(value: str) -> bytes:
-        return struct.pack("<I", len(value.encode())) + value.encode()
+        return struct.pack("<I", len(os.fsencode(value))) + os.fsencode(value)
 
-    rank, ranks = (int(os.environ.get(name) or default) for name, default in (("RANK", 0), ("WORLD_SIZE", 1)))
+    def number(name: str, default: int) -> int:
+        value = os.environ.get(name, "")
+        return int(value) if value.isdecimal() and len(value) < 10 else default
+
+    rank, ranks = number("RANK", 0), number("WORLD_SIZE", 1)
     payload = struct.pack("<II", _VERSION, os.getpid()) + text(job) + struct.pack("<II", rank, ranks) + text("")
     return struct.pack("<II", len(payload), _HELLO) + payload
 
@@ -91,8 +98,16 @@ def step(count: int = 1) -> None:
 
     LEVELLER's agent then needs no log to know how the job does; ranks of a job may all say it, or one. Where no agent
     listens it costs a look at the clock. A process without LEVELLER_JOB, THESEUS_JOB_ID or
-    MASTER_ADDR belongs to no job, and says nothing. Raises ValueError where `count` is below 1.
+    MASTER_ADDR belongs to no job, and says nothing. Raises ValueError where `count` is below 1. A count above
+    a million (a time, a number of tokens) gets a warning, and counts as one iteration.
     """
     if count < 1:
         raise ValueError(f"iterations that are complete are 1 or more, not {count}")
-    _progress.step(count)
+    if not count <= _MOST_AT_ONCE:
+        warnings.warn(
+            f"step() takes the iterations since its last call, at most {_MOST_AT_ONCE}: this call counts as one",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        count = 1
+    _progress.step(int(count))

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from leveller.agent.config import Config
-from leveller.agent.jobs import AgentJobs
+from leveller.agent.jobs import AgentJobs, fair_limit
+from leveller.agent.logs import JobLogs
 from leveller.agent.peers import Peers
 from leveller.channel import Channel, Refused, connect
 from leveller.core.marking import Marking
 from leveller.core.model import FiveTuple
+from leveller.core.owners import LONGEST_NAME, Claim, JobNames
+from leveller.core.pace import DISCARD
 from leveller.enforce.effective import Effective, Enforcer
+from leveller.jobs.outputs import OutputFinder
 from leveller.jobs.pairs import QueuePairs
-from leveller.jobs.processes import JobProcesses, Process
+from leveller.jobs.processes import JobProcesses
 from leveller.jobs.sockets import connections, connections_of
 from leveller.jobs.theseus import TheseusJobs
 from leveller.probe.topology import Paths
-from leveller.tracker.source import Tracker
-from leveller.wire import SILENCE, VERSION, Ask, FlowReport, Hello, Levels, Marked, Refusal
+from leveller.wire import LONGEST_REASON, MOST_JOBS, SILENCE, VERSION, Ask, FlowReport, Hello, Levels, Marked, Refusal
 
 __all__ = ["Agent", "AgentOptions"]
 
@@ -34,6 +35,8 @@ _READ_SECONDS = 0.05
 _LONGEST_RETRY = 5.0
 _GATHER_SECONDS = 0.1
 _MOST_REFUSALS = 32
+#: Seconds that a job has to show an iteration before the log of the agent warns.
+_STARTUP_SECONDS = 30.0
 
 
 @dataclass(frozen=True)
@@ -72,7 +75,11 @@ class Agent:
         self._enforcer = enforcer
         self._processes = JobProcesses(config.rules())
         self.jobs = AgentJobs(config.facts(), marking or Marking(), options.fallback, options.window)
-        self._trackers: dict[str, tuple[Process | None, Tracker]] = {}
+        self._names = JobNames(config.users())
+        self._job_of: dict[int, str] = {}
+        self._logs: dict[str, JobLogs] = {}
+        self._found_at: dict[str, float] = {}
+        self._warned: set[str] = set()
         self._channel: Channel | None = None
         self._heard = 0.0
         self._retry = 0.1
@@ -82,6 +89,7 @@ class Agent:
         self._telling = False
         self._stepping: set[str] = set()
         self._steps: dict[str, int] = {}
+        self._early_steps: dict[int, tuple[int, float]] = {}
 
     async def run(self) -> None:
         """All loops at once; where one fails, all end. OSError: another agent runs in this network namespace."""
@@ -102,8 +110,8 @@ class Agent:
         self._said.close()
         if self._peers is not None:
             self._peers.close()
-        for _, tracker in self._trackers.values():
-            tracker.close()
+        for logs in self._logs.values():
+            logs.close()
         if self._channel is not None:
             self._channel.close()
 
@@ -117,50 +125,96 @@ class Agent:
 
     def look(self) -> bool:
         """Looks for jobs, their flows and logs once. Returns whether flows came or went."""
-        found = self._processes.scan()
-        for pid, job in self._said.processes.items():
-            if all(pid != each.pid for each in found.setdefault(job, [])):
-                found[job].append(Process(pid, 0))
+        found = self._find_jobs()
+        self._names.keep(found.keys())
+        claims = {self._names.name_of(claim): claim for claim in found}
+        self._job_of = {pid: job for job, claim in claims.items() for pid in found[claim]}
         try:
             known = connections() if found else []
         except OSError as error:
             _log.warning("connections cannot be listed: %s", error)
             known = []
         flows: dict[str, dict[FiveTuple, tuple[str, ...]]] = {}
-        for job, processes in found.items():
-            pids = [process.pid for process in processes]
-            mine = [each.flow for each in connections_of(pids, known)] + list(self._pairs.flows_of(pids))
+        outputs = OutputFinder()
+        for job, claim in claims.items():
+            mine = [each.flow for each in connections_of(found[claim], known)] + list(
+                self._pairs.flows_of(found[claim])
+            )
             flows[job] = {flow: self._paths.path_of(flow) if self._paths else () for flow in sorted(mine)}
-            self._find_log(job, processes)
-        for job in self._trackers.keys() - found.keys():
-            self._trackers.pop(job)[1].close()
-        self._stepping &= found.keys()
-        for job in self._steps.keys() - set(self._said.processes.values()):
-            del self._steps[job]  # whoever speaks next for the job counts anew
-        return self.jobs.flows(flows)
+            if (logs := self._logs_of(job)).named is None:
+                logs.follow({} if job in self._stepping else outputs.files_of(found[claim]))
+        self._forget_all_but(claims.keys())
+        changed = self.jobs.flows(flows)
+        early, self._early_steps = self._early_steps, {}
+        for pid in early.keys() & self._job_of.keys():
+            self._step(pid, *early[pid])
+        self._describe(claims)
+        return changed
 
-    def _find_log(self, job: str, processes: Sequence[Process]) -> None:
-        """The file that the jobs file names, else what the job's first process writes its output to."""
-        if job in self._trackers:
-            writer, tracker = self._trackers[job]
-            if writer is None or writer in processes:
-                return
-            tracker.close()
-            del self._trackers[job]
-        entry = self._config.jobs.get(job)
-        log_format = entry.format if entry is not None else "auto"
-        if entry is not None and entry.log is not None:
-            self._trackers[job] = (None, Tracker(Path(entry.log), log_format))
-            return
-        for each in sorted(processes, key=lambda process: process.pid):
-            if (path := _output_of(each.pid)) is not None:
-                self._trackers[job] = (each, Tracker(path, log_format))
-                return
+    def _find_jobs(self) -> dict[Claim, list[int]]:
+        """The pids of each job, the oldest job first. Where a report cannot hold all, users with most lose some."""
+        found: dict[Claim, list[int]] = {}
+        for name, processes in self._processes.scan().items():
+            for each in processes:
+                found.setdefault(Claim(name, each.user), []).append(each.pid)
+        scanned = {pid for pids in found.values() for pid in pids}
+        for pid, claim in self._said.processes.items():
+            if pid not in scanned:
+                found.setdefault(claim, []).append(pid)
+        of_user: dict[str, list[Claim]] = {}
+        for claim in found:
+            of_user.setdefault(claim.user, []).append(claim)
+        limit = fair_limit(map(len, of_user.values()), MOST_JOBS)
+        for user, claims in of_user.items():
+            for claim in claims[limit:]:
+                self._warn_once(f"user {user} has more jobs than a host can report: the newest are left out")
+                del found[claim]
+        return found
+
+    def _logs_of(self, job: str) -> JobLogs:
+        if job not in self._logs:
+            entry = self._config.jobs.get(job)
+            named = Path(entry.log) if entry is not None and entry.log is not None else None
+            self._logs[job] = JobLogs(named, entry.format if entry is not None else "auto")
+            self._found_at[job] = time.monotonic()
+        return self._logs[job]
+
+    def _forget_all_but(self, jobs: Collection[str]) -> None:
+        for job in self._logs.keys() - jobs:
+            self._logs.pop(job).close()
+            self._stepping.discard(job)
+            del self._found_at[job]
+        for job in self._steps.keys() - {self._job_of.get(pid) for pid in self._said.processes}:
+            del self._steps[job]  # whoever speaks next for the job counts anew
+
+    def _describe(self, claims: Mapping[str, Claim]) -> None:
+        """Tells the controller, and the operator once, what keeps a job from being counted as it expects."""
+        about = {
+            job: (claim, "" if job in self._stepping else self._logs[job].problem) for job, claim in claims.items()
+        }
+        self.jobs.describe(about)
+        for job, (claim, problem) in about.items():
+            if job != claim.name:
+                self._warn_once(f"the name {claim.name} is another user's: the job of {claim.user} is called {job}")
+            if problem and time.monotonic() - self._found_at[job] > _STARTUP_SECONDS:
+                self._warn_once(f"job {job} has no rate from this host: {problem}")
+        for name in self._processes.invalid:
+            rule = f"a name has at most {LONGEST_NAME} characters, and no control characters"
+            self._warn_once(f"processes with LEVELLER_JOB={name[:LONGEST_NAME]!r} are left out: {rule}")
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            if len(self._warned) > 4 * MOST_JOBS:
+                self._warned.clear()
+            self._warned.add(text)
+            _log.warning("%s", text)
 
     async def _read(self) -> None:
         while True:
             now = time.monotonic()
-            self.read(now)
+            for job in list(self._logs):
+                self._read_logs(job, time.monotonic())
+                await asyncio.sleep(0)  # jobs that flood their logs must not keep the controller waiting
             if self._channel is not None and now - self._heard > SILENCE:
                 self._channel.drop()  # whoever listens to it finds the end
             if self._channel is None and self.jobs.alone(now):
@@ -170,14 +224,23 @@ class Agent:
 
     def read(self, now: float) -> None:
         """Reads what came to the logs, once."""
-        for job, (_, tracker) in self._trackers.items():
-            for each in tracker.poll(now):
-                if job not in self._stepping:
-                    self.jobs.iteration(job, each.step, each.time)
+        for job in self._logs:
+            self._read_logs(job, now)
 
-    def _step(self, job: str, step: int, seconds: float) -> None:
+    def _read_logs(self, job: str, now: float) -> None:
+        for each in self._logs[job].poll(now) if job in self._logs else ():
+            if job not in self._stepping:
+                self.jobs.iteration(job, each.step, each.time)
+
+    def _step(self, pid: int, step: int, seconds: float) -> None:
         """A process says itself how far it is, which is better than its log. The first rank that says a step counts."""
-        self._stepping.add(job)
+        job = self._job_of.get(pid)
+        if job is None:  # the next look tells whose the process is
+            self._early_steps.setdefault(pid, (step, seconds))
+            return
+        if job not in self._stepping:
+            self._stepping.add(job)
+            self.jobs.iteration(job, DISCARD, seconds)  # its log may count otherwise
         if step > self._steps.get(job, 0):
             self._steps[job] = step
             self.jobs.iteration(job, step, seconds)
@@ -222,10 +285,13 @@ class Agent:
     def _enforce(self) -> Mapping[FiveTuple, Effective]:
         """Processes on Theseus mark their own connections, as they are told; the kernel marks the other sockets."""
         marks, pairs = self.jobs.marks, self._pairs.flows if self._peers is not None else set()
-        own = self._said.tell(self.jobs.ranked, self.jobs.count) if self._options.tell else set()
+        own = self._said.tell(self.jobs.ranked, self.jobs.count, self._flows_of) if self._options.tell else set()
         of_sockets = self._enforcer.apply({flow: dscp for flow, dscp in marks.items() if flow not in pairs | own})
         of_pairs = self._pairs.apply({flow: dscp for flow, dscp in marks.items() if flow in pairs})
         return {**of_sockets, **of_pairs, **{flow: Effective(marks[flow], marks[flow]) for flow in own}}
+
+    def _flows_of(self, pid: int) -> Collection[FiveTuple]:
+        return self.jobs.flows_of(self._job_of.get(pid, ""))
 
     def _pair_changed(self) -> None:
         """A queue pair has its class, or will not get it. Many say so at once, and the controller hears it once."""
@@ -243,17 +309,7 @@ class Agent:
 def _told(effective: Mapping[FiveTuple, Effective]) -> Marked:
     refused = [(flow, each) for flow, each in effective.items() if each.effective != each.requested]
     some = [
-        Refusal(FlowReport(*flow), each.requested, each.effective, each.reason[:500])
+        Refusal(FlowReport(*flow), each.requested, each.effective, each.reason[:LONGEST_REASON])
         for flow, each in refused[:_MOST_REFUSALS]
     ]
     return Marked(len(effective) - len(refused), len(refused), some)
-
-
-def _output_of(pid: int) -> Path | None:
-    """The file that a process writes its output to, if it is one: as the process has it, whatever its name is now."""
-    for descriptor in (1, 2):
-        with suppress(OSError):
-            entry = Path(f"/proc/{pid}/fd/{descriptor}")
-            if stat.S_ISREG(os.stat(entry).st_mode):
-                return entry
-    return None

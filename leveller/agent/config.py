@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
 
@@ -17,7 +16,7 @@ else:
 from leveller.agent.jobs import JobFacts
 from leveller.jobs.processes import Rule
 from leveller.tracker.source import format_of
-from leveller.wire import Name, Positive, Seconds
+from leveller.wire import Gpus, Name, Positive, Seconds
 
 __all__ = ["Config", "JobEntry", "read_config"]
 
@@ -35,10 +34,11 @@ class JobEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pid: int | None = None
     port: int | None = None
     weight: Positive = 1.0
-    gpus: Annotated[int, msgspec.Meta(ge=1)] = 1
+    gpus: Gpus = 1
     compute: Seconds | None = None
     communicate: Seconds | None = None
     ideal: Positive | None = None
+    user: str | None = None
 
 
 class _File(msgspec.Struct, forbid_unknown_fields=True):
@@ -58,6 +58,10 @@ class Config:
             for each in self.jobs.values()
             if (each.command, each.cgroup, each.pid, each.port) != (None,) * 4
         ]
+
+    def users(self) -> dict[str, str]:
+        """Returns the names of jobs that are reserved, each with its user."""
+        return {each.name: each.user for each in self.jobs.values() if each.user is not None}
 
     def facts(self) -> dict[str, JobFacts]:
         """Returns what is known of jobs beforehand."""

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 from leveller.core.ideal import IdealTime
 from leveller.core.marking import Marking
 from leveller.core.model import FiveTuple
+from leveller.core.owners import Claim
+from leveller.core.pace import DISCARD, Pace
 from leveller.core.rate import Progress
-from leveller.wire import FlowReport, JobReport, Levels, Report
+from leveller.wire import LONGEST, LONGEST_REASON, MOST_FLOWS, MOST_SECONDS, FlowReport, JobReport, Levels, Report
 
-__all__ = ["AgentJobs", "JobFacts"]
+__all__ = ["AgentJobs", "JobFacts", "fair_limit"]
 
 #: Durations that make an ideal time.
 _ENOUGH = 2
+#: Bytes of a report that flows may fill, and those of a flow beside its addresses and links.
+_FLOWS_BYTES = LONGEST * 3 // 4
+_FLOW_BYTES = 24
+
+
+def fair_limit(wanted: Iterable[int], room: int) -> int:
+    """Returns how much each may have so that all fit into `room`: only those who want most are cut."""
+    amounts = sorted(wanted)
+    for served, amount in enumerate(amounts):
+        if amount > (share := room // (len(amounts) - served)):
+            return share
+        room -= amount
+    return amounts[-1] if amounts else 0
 
 
 @dataclass(frozen=True)
@@ -35,7 +51,7 @@ class _Job:
     measuring: IdealTime = field(default_factory=IdealTime)
     profiled: bool = False
     measured: int = 0
-    started: bool = False
+    pace: Pace | None = None
 
 
 class AgentJobs:
@@ -55,7 +71,7 @@ class AgentJobs:
         self._jobs: dict[str, _Job] = {}
         self._flows: dict[str, dict[FiveTuple, tuple[str, ...]]] = {}
         self._number = 0
-        self._reported: list[FiveTuple] = []
+        self._about: dict[str, tuple[Claim, str]] = {}
         self._earlier: dict[int, list[FiveTuple]] = {}
         self.ranked: dict[FiveTuple, int] = {}
         self.count = 1
@@ -67,19 +83,26 @@ class AgentJobs:
         return {flow: self._marking.dscp(level, self.count) for flow, level in self.ranked.items()}
 
     def iteration(self, job: str, step: int, time: float) -> None:
-        """Iteration `step` of a job is complete."""
+        """Iteration `step` of a job is complete. A number that jumps counts nothing; DISCARD begins the job anew."""
+        if step == DISCARD:
+            self._jobs.pop(job, None)
+            self._job(job)
+            return
         known = self._job(job)
-        if not known.started:
-            known.started = True
-            known.progress.begin_at(step, time)
+        if known.pace is not None and known.pace.began_with_jump(step, time):
+            _begin(known, known.pace.step, known.pace.time)
+        if known.pace is None:
+            _begin(known, step, time)
+        elif trained := known.pace.advance(step, time):
+            known.progress.record(known.progress.completed + trained, time)
         else:
-            known.progress.record(step, time)
+            return
         if known.profiled:
-            known.measuring.record(step, time)
+            known.measuring.record(known.progress.completed, time)
 
     def flows(self, now: Mapping[str, Mapping[FiveTuple, tuple[str, ...]]]) -> bool:
         """These are the jobs with their flows and paths from now on. Returns whether any came or went."""
-        before, self._flows = self._flows, {job: dict(flows) for job, flows in now.items()}
+        before, self._flows = self._flows, _fitting(now)
         for job in self._jobs.keys() - now.keys():
             del self._jobs[job]
         for job in now:
@@ -87,6 +110,14 @@ class AgentJobs:
         alive = {flow for flows in self._flows.values() for flow in flows}
         self.ranked = {flow: level for flow, level in self.ranked.items() if flow in alive}
         return before != self._flows
+
+    def flows_of(self, job: str) -> Collection[FiveTuple]:
+        """Returns the flows that a job's processes hold."""
+        return self._flows.get(job, {}).keys()
+
+    def describe(self, about: Mapping[str, tuple[Claim, str]]) -> None:
+        """Takes, for each job, whose it is and why no iteration of it is counted (empty if some are)."""
+        self._about = dict(about)
 
     def report(self, round: int, now: float) -> Report:
         """Returns what to tell the controller."""
@@ -147,16 +178,38 @@ class AgentJobs:
             FlowReport(flow.protocol, flow.source, flow.source_port, flow.destination, flow.destination_port, path)
             for flow, path in self._flows[name].items()
         ]
+        claim, problem = self._about.get(name, (Claim(name, ""), ""))
+        rate = job.progress.rate(now) if self._window is not None and job.pace is not None else None
         return JobReport(
             name,
             completed=job.progress.completed,
-            elapsed=max(0.0, now - job.progress.started) if job.started else 0.0,
+            elapsed=max(0.0, now - job.progress.started) if job.pace is not None else 0.0,
             ideal=job.progress.ideal,
             measured=job.measured,
-            rate=job.progress.rate(now) if self._window is not None and job.started else None,
+            rate=None if rate is None else min(rate, MOST_SECONDS),
             weight=facts.weight,
             gpus=facts.gpus,
             compute=facts.compute,
             communicate=facts.communicate,
             flows=flows,
+            user=claim.user,
+            claimed=claim.name if claim.name != name else None,
+            problem=problem[:LONGEST_REASON],
         )
+
+
+def _begin(job: _Job, step: int, time: float) -> None:
+    job.pace = Pace(step, time)
+    job.progress.begin_at(0, time)
+    job.measuring.restart()
+
+
+def _fitting(jobs: Mapping[str, Mapping[FiveTuple, tuple[str, ...]]]) -> dict[str, dict[FiveTuple, tuple[str, ...]]]:
+    """The flows that fit into a report. The controller refuses a longer one, and with it all jobs of the host."""
+    sizes = (
+        _FLOW_BYTES + len(flow.source) + len(flow.destination) + sum(len(link.encode()) + 3 for link in path)
+        for flows in jobs.values()
+        for flow, path in flows.items()
+    )
+    limit = fair_limit(map(len, jobs.values()), min(MOST_FLOWS, _FLOWS_BYTES // max(sizes, default=1)))
+    return {job: dict(islice(flows.items(), limit)) for job, flows in jobs.items()}

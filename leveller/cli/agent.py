@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import resource
 import socket
 from pathlib import Path
 from typing import Annotated
@@ -41,6 +42,11 @@ def agent(
 
     logging.basicConfig(format="leveller agent: %(message)s", level=logging.INFO)
     name, where = host or socket.gethostname(), address_of(controller)
+    if len(name) > 128:
+        raise ValueError(f"--host has at most 128 characters, not {len(name)}")
+    # Each process of a job holds a connection, each log a descriptor: one user's must leave room for the others'.
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     # Agents meet each other next to the controller's port, which all of them know.
     peers = where[1] % 65535 + 1 if mark else None
     options = AgentOptions(name, where, scan, fallback, window or None, tell=mark, peers=peers)

@@ -27,7 +27,12 @@ def controller(
     profile: Annotated[bool, typer.Option(help="Let new jobs run alone at the top for their ideal time.")] = True,
     profile_iterations: Annotated[int, typer.Option(help="Iterations of a profile.", min=2)] = 5,
     profile_interval: Annotated[float, typer.Option(help="Seconds to a job's next profile, about.", min=1.0)] = 600,
-    metrics_port: Annotated[int, typer.Option(help="Figures for Prometheus on this port; 0: none.")] = 0,
+    metrics_port: Annotated[
+        int, typer.Option(help="Figures for Prometheus on this port; 0: none.", min=0, max=65535)
+    ] = 0,
+    metrics_address: Annotated[
+        str, typer.Option(help="Address of that port; 0.0.0.0 opens it to other hosts.", metavar="HOST")
+    ] = "127.0.0.1",
 ) -> None:
     """Give every flow a level, by how its job does."""
     from leveller.channel import read_secret
@@ -56,7 +61,10 @@ def controller(
         if metrics_port:
             from leveller.controller.metrics import publish
 
-            publish(server, metrics_port)
+            try:
+                publish(server, metrics_port, metrics_address)
+            except OSError as error:
+                raise Failure(f"cannot serve metrics at {metrics_address}:{metrics_port}: {error.strerror}") from None
         try:
             await server.run()
         finally:

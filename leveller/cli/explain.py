@@ -32,6 +32,8 @@ def explain(
     ideal = "not measured yet" if found["ideal"] is None else f"{found['ideal']:.3g} s"
     say(f"{found['job']}: R {rate}, ideal iteration time {ideal}")
     say(f"{found['job']}: {found['why']}")
+    if found.get("problem"):
+        say(f"{found['job']}: {found['problem']}")
     table = table_of("flow", "level", "path", "meets (their level)", numbers=["level"])
     for flow in found["flows"]:
         meets = ", ".join(f"{name} ({level})" for name, level in flow["meets"].items())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Annotated
 import typer
 
 from leveller.cli.console import Failure, say
+from leveller.core.owners import LONGEST_NAME, is_job_name
 
 _LIBRARY = Path(__file__).resolve().parents[1] / "lib" / "libleveller_rdma.so"
 
@@ -35,7 +37,7 @@ def run(
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
     changes = settings_for(os.environ, job, _LIBRARY)
     if dry_run:
-        say(" ".join([*(f"{name}={value}" for name, value in changes.items()), *command]))
+        say(" ".join([*(f"{name}={shlex.quote(value)}" for name, value in changes.items()), shlex.join(command)]))
         return
     try:
         os.execvpe(command[0], command, {**os.environ, **changes})
@@ -48,6 +50,8 @@ def settings_for(environment: Mapping[str, str], job: str, library: Path) -> dic
     name = job or environment.get("LEVELLER_JOB", "")
     if not name:
         raise Failure("which job? say --job NAME, or set LEVELLER_JOB")
+    if not is_job_name(name):
+        raise Failure(f"invalid job name {name!r}: expected at most {LONGEST_NAME} characters, no control characters")
     if not library.exists():
         raise Failure(
             f"{library.name} is not there: it is built where there are headers of verbs (Debian, Ubuntu: "

@@ -34,6 +34,9 @@ def status(
     elif not watch:
         out.print(jobs_table(found))
         out.print(hosts_table(found))
+        for job in found["jobs"]:
+            if job.get("problem"):
+                say(f"{job['job']} has no rate: {job['problem']}")
     else:
         with Live(jobs_table(found), console=out, auto_refresh=False) as live:
             while True:

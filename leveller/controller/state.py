@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from leveller.core.levels import order_of
 from leveller.core.model import ClusterView, FiveTuple, Flow, JobView, LevelPolicy, Levels
+from leveller.core.owners import Claim, JobNames
 from leveller.core.profiling import Profiler
 from leveller.wire import FlowReport, JobReport, Marked, Report
 from leveller.wire import Levels as LevelsMessage
@@ -25,18 +28,20 @@ def flow_of(report: FlowReport) -> FiveTuple:
 
 @dataclass
 class Host:
-    """An agent and what it said last."""
+    """An agent and what it said last, with the cluster's names of jobs. `local_names`: the agent's, by those."""
 
     report: Report | None = None
     heard: float = 0.0
     marked: Marked = field(default_factory=lambda: Marked(0, 0))
     pushed: LevelsMessage | None = None
+    local_names: dict[str, str] = field(default_factory=dict)
 
 
 class ControllerState:
     """Merges what agents report, and gives levels by a policy.
 
     A job has processes on several hosts: the one that counted most iterations tells how it does, all tell its flows.
+    Processes of another user are another job, whatever name they ask for.
     """
 
     def __init__(self, policy: LevelPolicy, profiler: Profiler | None = None) -> None:
@@ -44,6 +49,8 @@ class ControllerState:
         self._profiler = profiler
         self.hosts: dict[str, Host] = {}
         self.rounds = 0
+        self._names = JobNames()
+        self._problems: dict[str, str] = {}
         self._view = ClusterView(0.0, {}, [])
         self._levels = Levels(1, {})
 
@@ -63,8 +70,16 @@ class ControllerState:
     def report(self, host: str, report: Report, now: float) -> bool:
         """Takes a report, and returns whether flows or jobs came or went since the last one."""
         before = self.hosts[host].report
+        local_names = [job.id for job in report.jobs]
+        report = replace(report, jobs=[self._renamed(job) for job in report.jobs])
+        self.hosts[host].local_names = {job.id: name for job, name in zip(report.jobs, local_names, strict=True)}
         self.hosts[host].report, self.hosts[host].heard = report, now
         return before is None or _shape(before) != _shape(report)
+
+    def _renamed(self, job: JobReport) -> JobReport:
+        claim = _claim_of(job)
+        # A job that its agent had to rename does not get the plain name here: the jobs file may reserve that.
+        return replace(job, id=self._names.name_of(claim, job.id), claimed=claim.name)
 
     def marked(self, host: str, marked: Marked) -> None:
         """Takes note of what could be enforced."""
@@ -73,7 +88,11 @@ class ControllerState:
     def rank(self, now: float) -> dict[str, LevelsMessage]:
         """Gives levels, and returns what is new for each host."""
         self.rounds += 1
+        reports = [job for host in self.hosts.values() if host.report is not None for job in host.report.jobs]
+        self._names.keep({_claim_of(job) for job in reports})
         merged = self._merge()
+        counted = {job.id for job in reports if not job.problem}
+        self._problems = {job.id: job.problem for job in reports if job.id not in counted}
         flows = [
             Flow(flow_of(flow), job.id, flow.path)
             for host in self.hosts.values()
@@ -93,7 +112,8 @@ class ControllerState:
             if host.report is None:
                 continue
             levels = [self._levels.of.get(flow_of(flow), 0) for job in host.report.jobs for flow in job.flows]
-            message = LevelsMessage(host.report.number, self._levels.count, levels, profiling)
+            profiled = [host.local_names[job] for job in profiling if job in host.local_names]
+            message = LevelsMessage(host.report.number, self._levels.count, levels, profiled)
             if message != host.pushed:
                 host.pushed = news[name] = message
         return news
@@ -152,6 +172,7 @@ class ControllerState:
                     "flows": len(levels[name]),
                     "levels": sorted(set(levels[name])),
                     "hosts": on_hosts[name],
+                    "problem": self._problems.get(name, ""),
                 }
             )
         hosts = [
@@ -197,6 +218,7 @@ class ControllerState:
             "ideal": view.ideal,
             "profiling": view.profiling,
             "why": self._why(view, {name for flow in flows for name in flow["meets"]}),  # type: ignore[attr-defined]
+            "problem": self._problems.get(job, ""),
             "flows": flows,
             "refused": refused,
         }
@@ -214,15 +236,16 @@ class ControllerState:
         return f"{own}; of the {len(met)} jobs that it meets {ahead} are further behind and go before it"
 
 
+def _claim_of(job: JobReport) -> Claim:
+    return Claim(job.claimed or job.id, job.user)
+
+
 def _shape(report: Report) -> list[tuple[str, list[FlowReport]]]:
     return [(job.id, job.flows) for job in report.jobs]
 
 
 def _with_ideal(job: JobReport, measured: JobReport) -> JobReport:
-    return JobReport(
-        job.id, job.completed, job.elapsed, measured.ideal, measured.measured, None, job.weight, job.gpus,
-        job.compute, job.communicate, job.flows,
-    )  # fmt: skip
+    return replace(job, ideal=measured.ideal, measured=measured.measured, rate=None)
 
 
 def _view_of(job: JobReport, profiling: bool) -> JobView:

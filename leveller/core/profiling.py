@@ -14,6 +14,7 @@ class _Job:
     due: float
     since: float | None = None  # on trial
     iterations: int = 0
+    completed: int = 0
 
 
 class Profiler:
@@ -49,11 +50,12 @@ class Profiler:
         measured: jobs whose ideal time is known already, which makes a new one due later, not at once
         meets: jobs that share a link with one
         """
-        for name in self._jobs.keys() - completed.keys():
-            del self._jobs[name]
+        # A job whose count went back has begun anew: what was measured so far was not its training.
+        self._jobs = {name: job for name, job in self._jobs.items() if completed.get(name, -1) >= job.completed}
         for name in sorted(completed.keys() - self._jobs.keys()):
             self._jobs[name] = _Job(due=self._next(now) if name in measured else now)
         for name, job in self._jobs.items():
+            job.completed = completed[name]
             self._end_if_over(name, job, now, completed[name])
         for name, job in sorted(self._jobs.items(), key=lambda item: (item[1].due, item[0])):
             if job.since is None and job.due <= now and not self.profiling & set(meets.get(name, ())):

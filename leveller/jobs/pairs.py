@@ -21,6 +21,7 @@ import errno
 import ipaddress
 import os
 import struct
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -40,7 +41,7 @@ _MARK = struct.Struct("<16sII")
 _MARKED = struct.Struct("<16sIII")
 _PEER = struct.Struct("<16s16sIII16x")
 _ROCE_PORT = 4791
-_MOST_PAIRS = 1 << 16
+_MOST_PAIRS_A_USER = 1 << 16
 _MOST_UNREAD = 16 << 20
 #: What may go better later. Each try can hold a program up for half a second, so they become rare.
 _PASSING = (errno.ETIMEDOUT, errno.EHOSTUNREACH)
@@ -70,6 +71,7 @@ class _Pair:
     """
 
     pid: int
+    uid: int
     peer: End
     flow: FiveTuple
     writer: asyncio.StreamWriter
@@ -97,6 +99,7 @@ class QueuePairs:
         self._on_change = on_change
         self._tell = tell
         self._pairs: dict[End, _Pair] = {}
+        self._of_user: Counter[int] = Counter()
 
     def flows_of(self, pids: Iterable[int]) -> set[FiveTuple]:
         """Returns the flows of some processes."""
@@ -133,25 +136,34 @@ class QueuePairs:
             _send(pair.writer, PEER, message)
 
     async def serve(
-        self, pid: int, greeting: bytes, frame: Callable[[], Awaitable[tuple[int, bytes]]], writer: asyncio.StreamWriter
+        self,
+        pid: int,
+        greeting: bytes,
+        frame: Callable[[], Awaitable[tuple[int, bytes]]],
+        writer: asyncio.StreamWriter,
+        uid: int = 0,
     ) -> None:
-        """Hears a process until it ends. ValueError, struct.error: it says what it must not."""
+        """Hears a process of the user `uid` until it ends. ValueError, struct.error: it says what it must not."""
         if greeting != struct.pack("<I", VERSION):
             raise ValueError("another version")
         try:
             while True:
                 kind, payload = await frame()
-                self._take(pid, kind, payload, writer)
+                self._take(pid, uid, kind, payload, writer)
         finally:
             gone = [end for end, pair in self._pairs.items() if pair.writer is writer]
             for end in gone:
-                del self._pairs[end]
+                self._remove(end)
 
-    def _take(self, pid: int, kind: int, payload: bytes, writer: asyncio.StreamWriter) -> None:
+    def _remove(self, end: End) -> None:
+        if (pair := self._pairs.pop(end, None)) is not None:
+            self._of_user[pair.uid] -= 1
+
+    def _take(self, pid: int, uid: int, kind: int, payload: bytes, writer: asyncio.StreamWriter) -> None:
         if kind == PAIR:
-            self._add(pid, payload, writer)
+            self._add(pid, uid, payload, writer)
         elif kind == GONE:
-            self._pairs.pop(self._own(_END.unpack(payload), writer), None)
+            self._remove(self._own(_END.unpack(payload), writer))
         elif kind == MARKED:
             gid, number, traffic_class, error = _MARKED.unpack(payload)
             end = self._own((gid, number), writer)
@@ -174,19 +186,25 @@ class QueuePairs:
             raise ValueError("a process speaks for another's queue pair")
         return End(*end)
 
-    def _add(self, pid: int, payload: bytes, writer: asyncio.StreamWriter) -> None:
+    def _add(self, pid: int, uid: int, payload: bytes, writer: asyncio.StreamWriter) -> None:
         gid, number, peer_gid, peer, port, now, own, refusal = _PAIR.unpack(payload)
-        if len(self._pairs) >= _MOST_PAIRS or port > 0xFFFF or now > 0xFF or own > 0xFF:
-            raise ValueError("no queue pair")
+        if port > 0xFFFF or now > 0xFF or own > 0xFF:
+            raise ValueError("malformed queue pair")
+        if self._of_user[uid] >= _MOST_PAIRS_A_USER:
+            raise ValueError(f"a user has at most {_MOST_PAIRS_A_USER} queue pairs")
         flow = FiveTuple("udp", address_of_gid(gid), port, address_of_gid(peer_gid), _ROCE_PORT)
         end = self._own((gid, number), writer)
-        self._pairs[end] = _Pair(pid, End(peer_gid, peer), flow, writer, own >> 2, now >> 2, now >> 2, refusal)
+        self._remove(end)
+        self._of_user[uid] += 1
+        self._pairs[end] = _Pair(pid, uid, End(peer_gid, peer), flow, writer, own >> 2, now >> 2, now >> 2, refusal)
 
     def _marked(self, end: End, pair: _Pair, effective: int, error: int) -> None:
+        if effective > 0x3F:
+            raise ValueError("malformed traffic class")
         pair.effective, pair.error = effective, error
         if error in _PASSING:
             pair.failed += 1
-            seconds = min(_LONGEST_RETRY, 0.5 * 2**pair.failed)
+            seconds = min(_LONGEST_RETRY, 0.5 * 2 ** min(pair.failed, 16))
             asyncio.get_running_loop().call_later(seconds, self._again, end, pair, pair.wanted)
         self._on_change()
 
@@ -200,7 +218,10 @@ def _reason(pair: _Pair) -> str:
         return ""
     if not pair.error:
         return "the queue pair is being changed"
-    return _REASONS.get(pair.error, os.strerror(pair.error))
+    # The number is the process's own word, and os.strerror raises for one beyond a C int.
+    return _REASONS.get(pair.error) or (
+        os.strerror(pair.error) if pair.error in errno.errorcode else f"error {pair.error}"
+    )
 
 
 def _send(writer: asyncio.StreamWriter, kind: int, payload: bytes) -> None:

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import os
+import pwd
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 
+from leveller.core.owners import is_job_name
 from leveller.jobs.sockets import inodes_at_port, socket_inodes
 
-__all__ = ["JobProcesses", "Process", "Rule"]
+__all__ = ["JobProcesses", "Process", "Rule", "user_name"]
 
 #: A process with this in its environment says itself whose it is.
 VARIABLE = b"LEVELLER_JOB="
 _MOST_ENVIRONMENT = 1 << 20
-_NAME = re.compile(r"[\x21-\x7e]{1,128}")
+_REAL_USER = re.compile(rb"^Uid:\s+(\d+)", re.MULTILINE)
 #: A process that is nobody's is looked at again every so many scans: it may have been moved into a cgroup.
 _TURNS = 16
 #: No line of ancestors is longer; one that seems to be was read while it changed.
@@ -25,10 +28,24 @@ _MOST_ANCESTORS = 64
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process; `started`, in ticks since boot, tells it from a later one of the same number."""
+    """A process; `started`, in ticks since boot, tells it from a later one of the same number.
+
+    user: on whose behalf it runs: the user of the topmost of its ancestors that belong to the same job
+    """
 
     pid: int
     started: int
+    user: str = field(default="", compare=False)
+
+
+@lru_cache(maxsize=4096)
+def user_name(uid: int) -> str:
+    """Returns a user's name, which hosts agree on more often than on the number; the number where there is none."""
+    with suppress(KeyError):
+        name = pwd.getpwuid(uid).pw_name
+        if len(name) <= 64 and name.isprintable():
+            return name
+    return str(uid)
 
 
 @dataclass(frozen=True)
@@ -69,6 +86,7 @@ class _Known:
     said: the job that its environment or a rule says
     job: `said`, else its ancestors'; stays when these end
     away: the job that it says it is of, in another network namespace
+    invalid: its LEVELLER_JOB, if no job can have that name
     """
 
     process: Process
@@ -77,13 +95,15 @@ class _Known:
     said: str | None = None
     job: str | None = None
     away: str | None = None
+    invalid: str | None = None
 
 
 class JobProcesses:
     """Looks through /proc for processes of this network namespace. Whose one is, once found, stays.
 
     Processes of other network namespaces are for the agent there: their connections cannot be seen, and are not marked,
-    from here. `elsewhere` has those of them that say whose they are.
+    from here. `elsewhere` has those of them that say whose they are; `invalid` the values of LEVELLER_JOB that no
+    job can have as its name.
     A scan reads one file a process; environment, command line and cgroup are read again only after an execve, and for
     processes that are nobody's in every sixteenth scan.
     """
@@ -96,6 +116,7 @@ class JobProcesses:
         self._first: dict[Rule, Process] = {}
         self._turn = 0
         self.elsewhere: dict[str, list[Process]] = {}
+        self.invalid: set[str] = set()
 
     def scan(self) -> dict[str, list[Process]]:
         """Returns the jobs that have processes here. Those of other users are left out where we may not look."""
@@ -108,13 +129,28 @@ class JobProcesses:
         self._known = seen
         jobs: dict[str, list[Process]] = {}
         self.elsewhere = {}
-        for known in seen.values():
-            known.job = _job_of(known, seen)
-            if known.job is not None:
+        self.invalid = {known.invalid for known in seen.values() if known.invalid is not None}
+        for known in sorted(seen.values(), key=lambda each: (each.process.started, each.process.pid)):  # parents first
+            job = _job_of(known, seen)
+            if job is not None and (job != known.job or not known.process.user):
+                known.process = Process(known.process.pid, known.process.started, self._user_of(known, job))
+            known.job = job
+            if known.job is not None and known.process.user:
                 jobs.setdefault(known.job, []).append(known.process)
             if known.away is not None:
                 self.elsewhere.setdefault(known.away, []).append(known.process)
         return jobs
+
+    def _user_of(self, known: _Known, job: str) -> str:
+        """The parent's, where that is in the job: a launcher may run as root and its ranks not. Empty: it has ended."""
+        parent = self._known.get(known.parent)
+        if parent is not None and parent.job == job and parent.process.user:
+            return parent.process.user
+        try:
+            uid = _REAL_USER.search(_head(f"{self._proc}/{known.process.pid}/status", 4096))
+        except OSError:
+            return ""
+        return user_name(int(uid[1])) if uid is not None else ""
 
     def _compared(self, found: _Known, at_port: Mapping[int, set[int]]) -> _Known:
         """Tells whose a process is by what was known of it, where nothing has changed."""
@@ -124,13 +160,15 @@ class JobProcesses:
             if before.image == found.image and not due and not (at_port and before.said is None):
                 before.parent = found.parent
                 return before
-            found.job = before.job
+            found.process, found.job = before.process, before.job
         folder = f"{self._proc}/{found.process.pid}"
         network = _network_of(folder)
         if network == self._network:
             found.said = self._said_of(found.process, folder, at_port)
         elif network is not None:
             found.away = _job_in_environment(folder)
+        if found.said is not None and not is_job_name(found.said):
+            found.said, found.invalid = None, found.said
         return found
 
     def _said_of(self, process: Process, folder: str, at_port: Mapping[int, set[int]]) -> str | None:
@@ -196,8 +234,7 @@ def _job_in_environment(folder: str) -> str | None:
         return None  # another user's
     for each in variables:
         if each.startswith(VARIABLE):
-            name = each[len(VARIABLE) :].decode(errors="replace")
-            return name if _NAME.fullmatch(name) else None
+            return each[len(VARIABLE) :].decode(errors="replace") or None
     return None
 
 

@@ -13,22 +13,26 @@ Another greeting, and what follows it, is that of a process whose RDMA queue pai
 The library (csrc/runtime/job_level.cc) says which connections it marks by the levels it is told;
 `theseus_py.step()` says steps, over a connection of its own. The socket is one a network namespace. Who connects is
 known by the kernel's word (SO_PEERCRED), so that its connections are the job's as well; the `pid` it says itself is not
-believed.
+believed, and the job that it names is one of its own user's.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
-import re
+import logging
 import socket
 import struct
+import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from leveller.core.model import FiveTuple
+from leveller.core.owners import LONGEST_NAME, Claim, is_job_name
 from leveller.jobs import pairs
+from leveller.jobs.processes import user_name
 
 __all__ = ["NAME", "BadFrame", "TheseusJobs", "parse_connections", "parse_hello"]
 
@@ -39,9 +43,11 @@ _HEAD = struct.Struct("<II")
 _STEP = struct.Struct("<QQ")
 _CONNECTION = struct.Struct("<16s16sHH")
 _LONGEST = 1 << 17
-_MOST_PROCESSES = 4096
+_MOST_CONNECTIONS_A_USER = 2048
+#: Seconds by which a step may be older than its arrival. A process in a time namespace has another clock.
+_MOST_DELAY = 60.0
 _GREETING_SECONDS = 5.0
-_JOB = re.compile(r"[\x21-\x7e]{1,128}")
+_log = logging.getLogger("leveller.agent")
 
 
 class BadFrame(Exception):
@@ -51,11 +57,11 @@ class BadFrame(Exception):
 def parse_hello(payload: bytes) -> str:
     """Returns the job that a process says it belongs to. BadFrame: that is no greeting of this version."""
     if len(payload) < 12 or struct.unpack_from("<I", payload)[0] != VERSION:
-        raise BadFrame("another version")
+        raise BadFrame(f"its greeting is not of version {VERSION}")
     (length,) = struct.unpack_from("<I", payload, 8)
     job = payload[12 : 12 + length].decode(errors="replace")
-    if len(payload) < 12 + length or not _JOB.fullmatch(job):
-        raise BadFrame("no name of a job")
+    if len(payload) < 12 + length or not is_job_name(job):
+        raise BadFrame(f"invalid job name {job[:40]!r}: expected 1 to {LONGEST_NAME} characters, no control characters")
     return job
 
 
@@ -79,26 +85,28 @@ class _Process:
     """marks: the connections that it marks itself; none of `theseus_py.step()`. told: its level, and of how many."""
 
     pid: int
-    job: str
+    claim: Claim
     writer: asyncio.StreamWriter
     marks: Collection[FiveTuple] = field(default_factory=frozenset)
     told: tuple[int, int] = (0, 1)
 
 
 class TheseusJobs:
-    """Listens for processes, and tells `on_step(job, step, seconds)` what they say; `queue_pairs` hears the others."""
+    """Listens for processes, and tells `on_step(pid, step, seconds)` what they say; `queue_pairs` hears the others."""
 
-    def __init__(self, on_step: Callable[[str, int, float], None], queue_pairs: pairs.QueuePairs | None = None) -> None:
+    def __init__(self, on_step: Callable[[int, int, float], None], queue_pairs: pairs.QueuePairs | None = None) -> None:
         self._on_step = on_step
         self._queue_pairs = queue_pairs
         self._server: asyncio.AbstractServer | None = None
         self._processes: set[_Process] = set()
+        self._connections: Counter[int] = Counter()
+        self._last_warning: dict[int, str] = {}
         self._news = False
 
     @property
-    def processes(self) -> dict[int, str]:
-        """The job of each connected process, by its pid."""
-        return {each.pid: each.job for each in self._processes}
+    def processes(self) -> dict[int, Claim]:
+        """The job that each connected process names, with the process's user, by its pid."""
+        return {each.pid: each.claim for each in self._processes}
 
     async def listen(self) -> None:
         """Opens the socket. OSError: another agent of this network namespace has it."""
@@ -122,15 +130,19 @@ class TheseusJobs:
         before, self._news = self._news, False
         return before
 
-    def tell(self, wanted: Mapping[FiveTuple, int], levels: int) -> set[FiveTuple]:
+    def tell(
+        self, wanted: Mapping[FiveTuple, int], levels: int, flows_of: Callable[[int], Collection[FiveTuple]]
+    ) -> set[FiveTuple]:
         """Tells processes the levels of their connections; returns the flows that they see to.
 
         wanted: the level of each flow, 0 to `levels` - 1. A process has one level, the highest of its connections:
         those that are to have another are left to the caller.
+        flows_of: the flows of the job that a pid belongs to; a process has no say about any other
         """
         seen_to: set[FiveTuple] = set()
         for each in self._processes:
-            mine = [flow for flow in each.marks if flow in wanted]
+            held = flows_of(each.pid)
+            mine = [flow for flow in each.marks if flow in wanted and flow in held]
             level = max((wanted[flow] for flow in mine), default=0)
             self._say(each, (level, levels) if mine else (0, 1))
             seen_to.update(flow for flow in mine if wanted[flow] == level)
@@ -145,45 +157,48 @@ class TheseusJobs:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-        pid = struct.unpack("3i", credentials)[0]
-        process: _Process | None = None
+        pid, uid, _ = struct.unpack("iII", credentials)
+        self._connections[uid] += 1
         try:
-            if len(self._processes) >= _MOST_PROCESSES:
-                return
+            if self._connections[uid] > _MOST_CONNECTIONS_A_USER:
+                raise BadFrame(f"a user has at most {_MOST_CONNECTIONS_A_USER} connections")
             kind, payload = await asyncio.wait_for(_frame(reader), _GREETING_SECONDS)
             if kind == pairs.HELLO and self._queue_pairs is not None:
-                return await self._queue_pairs.serve(pid, payload, lambda: _frame(reader), writer)
-            if kind != HELLO:
-                raise BadFrame("no greeting")
-            process = _Process(pid, parse_hello(payload), writer)
-            self._processes.add(process)
+                await self._queue_pairs.serve(pid, payload, lambda: _frame(reader), writer, uid)
+            elif kind == HELLO:
+                await self._hear(_Process(pid, Claim(parse_hello(payload), user_name(uid)), writer), reader)
+            else:
+                raise BadFrame("its first frame is no greeting")
+        except (BadFrame, ValueError, struct.error) as error:
+            if self._last_warning.get(uid) != str(error):  # a refused process tries again every few seconds
+                self._last_warning[uid] = str(error)
+                _log.warning("process %d of user %s is refused: %s", pid, user_name(uid), error)
+        except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError, asyncio.CancelledError):
+            pass  # the process has ended, or the agent does
+        finally:
+            self._connections[uid] -= 1
+            with suppress(OSError, RuntimeError):
+                writer.close()
+
+    async def _hear(self, process: _Process, reader: asyncio.StreamReader) -> None:
+        self._processes.add(process)
+        try:
             while True:
                 kind, payload = await _frame(reader)
                 if kind == STEP and len(payload) == _STEP.size:
                     step, nanoseconds = _STEP.unpack(payload)
-                    self._on_step(process.job, step, nanoseconds * 1e-9)
+                    said, now = nanoseconds * 1e-9, time.monotonic()
+                    self._on_step(process.pid, step, said if now - _MOST_DELAY <= said <= now else now)
                 elif kind == CONNECTIONS:
                     process.marks = parse_connections(payload)
                     self._news = True
-        except (
-            OSError,
-            BadFrame,
-            ValueError,
-            struct.error,
-            asyncio.IncompleteReadError,
-            asyncio.TimeoutError,
-            asyncio.CancelledError,
-        ):
-            pass  # it is gone, or had better be
         finally:
-            if process is not None:
-                self._processes.discard(process)
-            with suppress(OSError, RuntimeError):
-                writer.close()
+            self._processes.discard(process)
 
 
 async def _frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     length, kind = _HEAD.unpack(await reader.readexactly(_HEAD.size))
     if length > _LONGEST:
-        raise BadFrame("a message is too long")
+        raise BadFrame(f"a frame has at most {_LONGEST} bytes")
+    await asyncio.sleep(0)  # buffered frames are read without a wait, so a flood would hold up all other jobs
     return kind, await reader.readexactly(length)

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import IntEnum
 
-__all__ = ["FORMATS", "Format", "Position", "user_format"]
+__all__ = ["FORMATS", "Evidence", "Format", "Position", "user_format"]
 
 _LONGEST_PATTERN = 500
 _MOST_DIGITS = 15
+
+
+class Evidence(IntEnum):
+    """How sure it is that a line counts the training, and not a download or an evaluation."""
+
+    ANY_BAR = 0
+    TRAINING_BAR = 1
+    TRAINING_LINE = 2
 
 
 @dataclass(frozen=True)
@@ -19,6 +28,7 @@ class Position:
     step: int
     total: int | None = None
     epoch: int | None = None
+    evidence: Evidence = Evidence.TRAINING_LINE
 
 
 @dataclass(frozen=True)
@@ -35,19 +45,16 @@ def _number(text: str | None) -> int | None:
     return int(digits) if digits.isdecimal() and len(digits) <= _MOST_DIGITS else None
 
 
+def _position(found: re.Match[str] | None) -> Position | None:
+    groups = found.groupdict() if found is not None else {}
+    step = _number(groups.get("step"))
+    return None if step is None else Position(step, _number(groups.get("total")), _number(groups.get("epoch")))
+
+
 def _by(name: str, pattern: str) -> Format:
     """A format by groups `step`, and where there are any `total` and `epoch`."""
     compiled = re.compile(pattern)
-
-    def find(line: str) -> Position | None:
-        found = compiled.search(line)
-        if found is None:
-            return None
-        groups = found.groupdict()
-        step = _number(groups["step"])
-        return None if step is None else Position(step, _number(groups.get("total")), _number(groups.get("epoch")))
-
-    return Format(name, find)
+    return Format(name, lambda line: _position(compiled.search(line)))
 
 
 def user_format(pattern: str) -> Format:
@@ -66,21 +73,69 @@ def user_format(pattern: str) -> Format:
     return _by("pattern", pattern)
 
 
+# Jobs write these lines, so every repetition is bounded: no line makes a search slow.
+_COUNT = r"\d[\d,]{0,20}"
+# tqdm: "NAME:  8%|####  | 1999/24128 [1:52:09<20:27:23,  3.33s/it]"; with no total "| 5/? [00:17..." or "5it [00:17..."
+_BAR = re.compile(
+    rf"(?:(?:\d{{1,3}}%)?\|[^|]{{0,400}}\| ?|(?<![\w/.,])(?=\d{{1,20}}it \[))(?P<step>{_COUNT})"
+    rf"(?:/(?P<total>{_COUNT}|\?)|it) ?\[(?P<timing>[^\]]{{0,60}})"
+)
+_UNIT = re.compile(r"[\d?] ?(?:s/ ?([A-Za-z]{1,20})|([A-Za-z]{1,20})/s)\b")
+_ITERATION_UNIT = re.compile(r"it|iter|iteration|step|update|batch", re.IGNORECASE)
+_EPOCH = re.compile(r"\bepoch:? ?\[?(\d{1,9})", re.IGNORECASE)
+_TRAINING = re.compile(r"\b(?:train(?:ing)?|steps?|iter(?:ation)?s?|updates?|fine-?tuning)\b", re.IGNORECASE)
+_OTHER_WORK = re.compile(
+    r"\b(?:eval|val(?:id|\b)|test|sanity|predict|infer|generat|sampling|(?:down|up)?load|fetch|resolv|extract|map\b"
+    r"|filter|tokeni[sz]|(?:pre)?process|pars|pack|cach|sav|writ|convert|captur|epochs?$)",
+    re.IGNORECASE,
+)
+
+
+def _bar(line: str) -> tuple[str, Position] | None:
+    """The name and position of a tqdm bar, unless its name or its unit shows that it counts other work."""
+    found = _BAR.search(line) if "[" in line else None
+    position = _position(found)
+    if found is None or position is None:
+        return None
+    before = line[: found.start()].rstrip()
+    name = before[:-1][-100:] if before.endswith(":") else ""
+    unit = _UNIT.search(found["timing"])
+    if unit is not None and not _ITERATION_UNIT.fullmatch((unit[1] or unit[2]).removesuffix("es").removesuffix("s")):
+        return None
+    # A name may carry figures, as in "Epoch 3 val_loss=0.5": those do not tell what the bar counts.
+    return None if _OTHER_WORK.search(re.sub(r"(?:\w+[ _])?(?:loss|acc)\b.*", "", name)) else (name, position)
+
+
+def _epoch_bar(line: str) -> Position | None:
+    name, position = _bar(line) or ("", None)
+    epoch = _EPOCH.search(name)
+    return None if position is None or epoch is None else replace(position, epoch=int(epoch[1]))
+
+
+def _plain_bar(line: str) -> Position | None:
+    name, position = _bar(line) or ("", None)
+    evidence = Evidence.TRAINING_BAR if _TRAINING.search(name) else Evidence.ANY_BAR
+    return None if position is None else replace(position, evidence=evidence)
+
+
 #: In the order in which they are tried: the more particular ones first.
 FORMATS = {
     each.name: each
     for each in (
         # "[time] iteration       10/    1000 | consumed samples: ..."; skipped iterations are iterations, too
-        _by("megatron", r"\biteration:?\s+(?P<step>\d[\d,]*)\s*/\s*(?P<total>\d[\d,]*)\s*\|"),
+        _by(
+            "megatron",
+            rf"\biteration:?\s{{1,20}}(?P<step>{_COUNT})\s{{0,20}}/\s{{0,20}}(?:{_COUNT}|inf\w{{0,5}}|None) ?\|",
+        ),
         # "... epoch=0/micro_step=10/global_step=10, ..." and "... step=10, skipped=10, lr=..."
         _by("deepspeed", r"(?:\bglobal_step=(?=\d+,)|(?<!\w)step=(?=\d+, skipped=))(?P<step>\d+)"),
-        # "[titan] 2025-... - INFO - step: 200  loss:  6.1384 ..."
-        _by("torchtitan", r"\bstep:\s*(?P<step>\d[\d,]*)\s+loss:"),
+        # "[titan] 2025-... - INFO - step: 200  loss:  6.1384 ..."; "validate step: 200  loss: ..." is an evaluation
+        _by("torchtitan", rf"(?<!validate )\bstep:\s{{0,20}}(?P<step>{_COUNT})\s{{1,20}}loss:"),
         # "iter 10: loss 3.2202, time 893.76ms, mfu 16.68%"; "step 250: train loss ..." is an evaluation
-        _by("nanogpt", r"^iter (?P<step>\d+): loss\b"),
+        _by("nanogpt", r"(?<!eval )(?<!val )\biter (?P<step>\d{1,20}): loss\b"),
         # "Epoch 0:  22%|##2       | 4/18 [00:17<01:02,  4.47s/it, ...]": counts anew in each epoch
-        _by("lightning", r"^Epoch (?P<epoch>\d+):.*?\|\s*(?P<step>\d+)/(?P<total>\d+)\s*\["),
+        Format("lightning", _epoch_bar),
         # "  8%|########      | 1999/24128 [1:52:09<20:27:23,  3.33s/it]", and whatever follows on the line
-        _by("huggingface", r"^\s*\d+%\|.*?\|\s*(?P<step>\d[\d,]*)/(?P<total>\d[\d,]*)\s*\["),
+        Format("huggingface", _plain_bar),
     )
 }

@@ -1,123 +1,171 @@
-"""From the bytes of a log to iterations. Pure: bytes and their time of arrival in, iterations out."""
+"""From the bytes of a job's logs to iterations. Pure: bytes and their time of arrival in, iterations out."""
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
-from leveller.tracker.formats import FORMATS, Format, Position
+from leveller.core.pace import DISCARD
+from leveller.tracker.formats import FORMATS, Evidence, Format, Position
+from leveller.tracker.lines import LineSplitter, Writer, without_prefix
 
 __all__ = ["Iteration", "LineParser"]
 
-_ANSI = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
-# What launchers put before a rank's lines: torchrun "[rank3]:" and "[default3]:", mpirun "[1,3]<stdout>:", srun "3: ".
-_RANK = re.compile(r"\s*(?:\[(?:rank|default)(\d{1,9})\]:|\[\d+,(\d{1,9})\]<std\w+>:|(\d{1,9}): )")
-_END_OF_LINE = re.compile(rb"[\r\n]+")
-_LONGEST_LINE = 1 << 16
-_LONGEST_SEARCHED = 1 << 12
+_MOST_COUNTERS = 64
+#: A bar that erases itself may never show its last step.
+_NEARLY_ALL = 0.9
+#: Seconds for which another counter must advance alone to replace one that has finished, or a more credible one.
+_AFTER_FINISHED = 30.0
+_AFTER_CREDIBLE = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Iteration:
-    """Iteration `step`, counted as the log counts, was complete at `time`. Goes back where a job restarted."""
+    """Iteration `step`, counted as the log counts, was complete at `time`. Goes back where a job restarted.
+
+    The step DISCARD withdraws all earlier ones: they turned out to count other work than the training.
+    """
 
     step: int
     time: float
 
 
+class _Counter:
+    """One rising number in a log: a progress bar, or the lines of one format.
+
+    first, last: its iterations; `alone_since`: when it began to advance while the followed counter stood still
+    paused: it was followed, and had not finished when another took its place
+    confirmed: it went on after other work, as a training does after an evaluation
+    """
+
+    def __init__(self, format: Format, position: Position) -> None:
+        self.format = format
+        self.evidence = position.evidence
+        self.total = position.total if position.epoch is None else None
+        self.first: Iteration | None = None
+        self.last: Iteration | None = None
+        self.alone_since: float | None = None
+        self.was_followed = False
+        self.paused = False
+        self.confirmed = False
+        self.lowest_writer: tuple[int, Writer] | None = None
+        self._back: Iteration | None = None
+        self._epoch = 0
+        self._epoch_length = 0
+        self._before = 0  # iterations of earlier epochs
+
+    @property
+    def finished(self) -> bool:
+        return self.total is not None and self.last is not None and self.last.step >= _NEARLY_ALL * self.total
+
+    @property
+    def seconds(self) -> float:
+        return self.last.time - self.first.time if self.first is not None and self.last is not None else 0.0
+
+    def advance(self, position: Position, writer: tuple[int, Writer], now: float) -> list[Iteration]:
+        """Returns what is new. Only the lowest rank is believed when it goes back; the others may just be late."""
+        if self.lowest_writer is None or (writer < self.lowest_writer and writer[1]):
+            self.lowest_writer = writer
+        believed = writer <= self.lowest_writer
+        if position.epoch is not None and not believed:
+            return []
+        reached = Iteration(self._over_epochs(position), now)
+        if self.last is None or reached.step > self.last.step:
+            self.first, self.last, self._back = self.first or reached, reached, None
+            return [reached]
+        return self._went_back(reached) if believed and reached.step < self.last.step else []
+
+    def _went_back(self, reached: Iteration) -> list[Iteration]:
+        """A rank that is late repeats old numbers; a job that restarted goes on from one. The second number tells."""
+        if self._back is None or reached.step <= self._back.step:
+            self._back = reached
+            return []
+        restarted = [self._back, reached]
+        self.first, self.last, self._back = self._back, reached, None
+        self.paused = False
+        return restarted
+
+    def _over_epochs(self, position: Position) -> int:
+        if position.epoch is None:
+            return position.step
+        if position.epoch != self._epoch:
+            length = self._epoch_length or position.total or 0
+            self._before = max(0, self._before + length * (position.epoch - self._epoch))
+            self._epoch, self._epoch_length = position.epoch, 0
+        self._epoch_length = position.total or max(self._epoch_length, position.step)
+        return self._before + position.step
+
+
 class LineParser:
-    """Reads one job's log.
+    """Reads one job's logs.
 
     Iterations follow from the difference of step numbers, never from the number of lines: a log may speak every tenth
-    iteration, or once from each rank. `given`: the format; None finds it out, and keeps the first that fits.
+    iteration, or once from each rank. A log holds several counters (downloads, tokenising, the training, evaluations),
+    of which one is followed. `given`: the format; None tries all.
     """
 
     def __init__(self, given: Format | None = None) -> None:
         self.format = given
-        self._rest = b""
-        self._skipping = False
-        self._bar: int | None = None
-        self._bar_is_full = False
-        self._epoch = 0
-        self._before = 0  # iterations of earlier epochs
-        self._last: int | None = None
-        self._last_in_epoch = 0
-        self._back: Iteration | None = None
-        self._rank: int | None = None  # the lowest that spoke
+        self._formats = [given] if given is not None else list(FORMATS.values())
+        self._splitters: dict[int, LineSplitter] = {}
+        self._counters: dict[tuple[str, Evidence, int | None], _Counter] = {}
+        self._followed: _Counter | None = None
 
-    def feed(self, data: bytes, now: float) -> list[Iteration]:
-        """Takes what was read at `now`, and returns what is new. The last line may come in pieces."""
-        *lines, self._rest = _END_OF_LINE.split(self._rest + data)
-        if self._skipping and lines:
-            lines[0], self._skipping = b"", False
-        if len(self._rest) > _LONGEST_LINE:
-            lines.append(self._rest)
-            self._rest, self._skipping = b"", True
-        found: list[Iteration] = []
-        for line in lines:
-            found += self._read(line, now)
-        return found
+    def feed(self, data: bytes, now: float, source: int = 0) -> list[Iteration]:
+        """Takes what was read at `now` from the job's log number `source`, and returns what is new."""
+        lines = self._splitters.setdefault(source, LineSplitter()).feed(data)
+        return [each for line in lines for each in self._read(line, now, source)]
 
-    def _read(self, raw: bytes, now: float) -> list[Iteration]:
-        line = _ANSI.sub("", raw[:_LONGEST_SEARCHED].decode(errors="replace"))
-        rank = _RANK.match(line)
-        position = self._position(line[rank.end() :].lstrip() if rank is not None else line)
-        if position is None:
+    def end(self, source: int) -> None:
+        """Forgets a log that is not written any more."""
+        self._splitters.pop(source, None)
+        for counter in self._counters.values():
+            if counter.lowest_writer is not None and counter.lowest_writer[0] == source:
+                counter.lowest_writer = None
+
+    def _read(self, line: str, now: float, source: int) -> list[Iteration]:
+        writer, text = without_prefix(line)
+        for each in self._formats:
+            # A user's pattern may describe the prefix, too.
+            position = each.find(text) or (each.find(line) if each.name == "pattern" else None)
+            if position is not None:
+                counter = self._counter(each, position)
+                return self._choose(counter, counter.advance(position, (source, writer), now), now)
+        return []
+
+    def _counter(self, format: Format, position: Position) -> _Counter:
+        made = _Counter(format, position)
+        key = (format.name, made.evidence, made.total)
+        if key not in self._counters and len(self._counters) >= _MOST_COUNTERS:
+            del self._counters[next(key for key, each in self._counters.items() if each is not self._followed)]
+        return self._counters.setdefault(key, made)
+
+    def _choose(self, counter: _Counter, new: list[Iteration], now: float) -> list[Iteration]:
+        """Returns `new` if it is of the counter to follow, which may change."""
+        followed = self._followed
+        if not new:
             return []
-        if not (speaks := self._speaks_for_all(rank)) and position.epoch is not None:
-            return []
-        step = self._step(position)
-        if step is None or step == self._last:
-            return []
-        if self._last is None or step > self._last:
-            self._last, self._back = step, None
-            return [Iteration(step, now)]
-        return self._went_back(step, now) if speaks else []
+        if followed is not None and counter is not followed:
+            resumes = counter.paused and counter.evidence >= followed.evidence and not followed.confirmed
+            if not resumes and not _replaces(counter, followed, now):
+                counter.alone_since = now if counter.alone_since is None else counter.alone_since
+                return []
+            counter.confirmed = resumes or (counter.was_followed and (counter.total or 0) > (followed.total or 0))
+            followed.paused = not followed.finished
+            assert counter.first is not None
+            new = [Iteration(DISCARD, now), *dict.fromkeys([counter.first, new[-1]])]
+        self._followed, self.format, counter.was_followed = counter, counter.format, True
+        for each in self._counters.values():
+            each.alone_since = None
+        return new
 
-    def _speaks_for_all(self, rank: re.Match[str] | None) -> bool:
-        """The lowest rank that spoke is believed when it goes back; the others may just be late."""
-        if rank is None:
-            return True
-        number = int(next(filter(None, rank.groups())))
-        if self._rank is None or number < self._rank:
-            self._rank = number
-        return number == self._rank
 
-    def _went_back(self, step: int, now: float) -> list[Iteration]:
-        """A rank that is late repeats old numbers; a job that restarted goes on from one. The second number tells."""
-        if self._back is None or step <= self._back.step:
-            self._back = Iteration(step, now)
-            return []
-        restarted = [self._back, Iteration(step, now)]
-        self._last, self._back = step, None
-        return restarted
-
-    def _position(self, line: str) -> Position | None:
-        if self.format is not None:
-            return self.format.find(line)
-        for each in FORMATS.values():
-            if (position := each.find(line)) is not None:
-                self.format = each
-                return position
-        return None
-
-    def _step(self, position: Position) -> int | None:
-        if position.epoch is not None:
-            return self._step_over_epochs(position)
-        # Bars of evaluations have a total of their own. The training's is there first, but for short ones before it.
-        if position.total is not None:
-            if self._bar is None or (self._bar_is_full and position.total > self._bar):
-                self._bar = position.total
-            if position.total != self._bar:
-                return None
-            self._bar_is_full = position.step >= position.total
-        return position.step
-
-    def _step_over_epochs(self, position: Position) -> int:
-        assert position.epoch is not None
-        if position.epoch > self._epoch:
-            self._before += (position.total or 0) * (position.epoch - self._epoch)
-        elif position.epoch < self._epoch:
-            self._before = max(0, self._before - (position.total or 0) * (self._epoch - position.epoch))
-        self._epoch = position.epoch
-        return self._before + position.step
+def _replaces(other: _Counter, followed: _Counter, now: float) -> bool:
+    """Whether `other`, which advances, is the training rather than `followed`, which stands still."""
+    if other.evidence > followed.evidence:
+        return followed.finished or other.alone_since is not None
+    alone = 0.0 if other.alone_since is None else now - other.alone_since
+    if other.evidence < followed.evidence or followed.confirmed:
+        return alone > max(followed.seconds, _AFTER_CREDIBLE)
+    if followed.finished:
+        return (other.total or 0) > (followed.total or 0) or alone > min(followed.seconds, _AFTER_FINISHED)
+    return alone > followed.seconds

@@ -16,7 +16,7 @@ from leveller.tracker.parse import Iteration, LineParser
 __all__ = ["Follower", "Tracker", "format_of"]
 
 _AT_ONCE = 1 << 16
-_MOST_AT_ONCE = 1 << 20
+_MOST_AT_ONCE = 1 << 18
 
 
 def format_of(name: str) -> Format | None:
@@ -31,10 +31,14 @@ def format_of(name: str) -> Format | None:
 
 
 class Follower:
-    """What is new in a log, whenever it is asked. What stood in it before the first look is passed over."""
+    """What is new in a log, whenever it is asked. What stood in it before the first look is passed over.
+
+    error: why it cannot be read at present; empty if it can
+    """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
+        self.error = ""
         self._descriptor: int | None = None
         self._from_end = True
 
@@ -46,7 +50,8 @@ class Follower:
                 self._open()
                 return rest + self._take()
             return self._take()
-        except OSError:  # a file server that is away, or has forgotten the file
+        except OSError as error:  # a file server that is away, or has forgotten the file
+            self.error = error.strerror or str(error)
             self.close()
             self._from_end = True  # what it held was read already
             return b""
@@ -60,14 +65,17 @@ class Follower:
         self.close()
         try:
             # A pipe without a writer must not hold us up.
-            self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            self._descriptor = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
+            self.error = "it does not exist"
             self._from_end = False  # what comes is new from its first byte on
             return
         mode = os.fstat(self._descriptor).st_mode
         if not (stat.S_ISREG(mode) or stat.S_ISFIFO(mode)):
+            self.error = "it is neither a file nor a named pipe"
             self.close()
             return
+        self.error = ""
         if self._from_end and stat.S_ISREG(mode):
             os.lseek(self._descriptor, 0, os.SEEK_END)
         self._from_end = False
@@ -78,7 +86,7 @@ class Follower:
         if not stat.S_ISREG(held.st_mode):
             return False
         try:
-            there = os.stat(self._path)
+            there = os.stat(self.path)
         except OSError:
             return False  # moved away; the new one comes
         shorter = held.st_size < os.lseek(self._descriptor, 0, os.SEEK_CUR)
@@ -87,6 +95,9 @@ class Follower:
     def _take(self) -> bytes:
         if self._descriptor is None:
             return b""
+        held = os.fstat(self._descriptor)
+        if stat.S_ISREG(held.st_mode) and held.st_size - os.lseek(self._descriptor, 0, os.SEEK_CUR) > _MOST_AT_ONCE:
+            os.lseek(self._descriptor, -_MOST_AT_ONCE, os.SEEK_END)  # the newest lines tell how far the job is
         parts: list[bytes] = []
         with suppress(BlockingIOError):
             while sum(map(len, parts)) < _MOST_AT_ONCE and (part := os.read(self._descriptor, _AT_ONCE)):

@@ -64,10 +64,11 @@ def test_a_job_goes_on_writing_to_the_log_that_was_moved_away(agent: Agent, tmp_
 def test_a_job_that_starts_anew_says_its_steps_from_the_first_on(agent: Agent, tmp_path: Path) -> None:
     """They count, though its last run had come further."""
     with started(tmp_path / "log") as process:
+        agent.look()
         for step in (1, 500):
-            agent._step(JOB, step, step * 1.0)
+            agent._step(process.pid, step, step * 1.0)
         assert completed(agent) == 499
         for step in (1, 2, 3):
-            agent._step(JOB, step, 500.0 + step)
+            agent._step(process.pid, step, 500.0 + step)
         assert completed(agent) == 501
         process.kill()

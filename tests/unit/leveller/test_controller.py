@@ -198,7 +198,7 @@ class TestWire:
         "message",
         [
             JobReport("", 1),
-            JobReport("a b", 1),
+            JobReport("a\nb", 1),
             JobReport("a", -1),
             JobReport("a", ideal=0.0),
             JobReport("a", flows=[FlowReport("tcp", "10.0.0.1; drop", 1, "10.0.0.2", 2)]),

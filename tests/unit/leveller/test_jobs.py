@@ -61,6 +61,7 @@ def proc_of(folder: Path, started: dict[int, int]) -> Path:
     for pid, ticks in started.items():
         (folder / str(pid) / "ns").mkdir(parents=True, exist_ok=True)
         (folder / str(pid) / "stat").write_text(f"{pid} (a ) b) S 0 {'0 ' * 17}{ticks} {'0 ' * 30}\n")
+        (folder / str(pid) / "status").write_text("Name:\ta\nUid:\t0\t0\t0\t0\n")
         if not (folder / str(pid) / "ns/net").is_symlink():
             (folder / str(pid) / "ns/net").symlink_to("net:[1]")
     (folder / "self/ns").mkdir(parents=True, exist_ok=True)

@@ -12,7 +12,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from leveller.core.model import FiveTuple
+from leveller.core.owners import Claim
 from leveller.jobs import theseus
+from leveller.jobs.processes import user_name
 from leveller.jobs.theseus import BadFrame, TheseusJobs, parse_connections, parse_hello
 from theseus_py import progress
 
@@ -28,9 +30,9 @@ def name(monkeypatch: pytest.MonkeyPatch) -> str:
     return made
 
 
-def listening(body: Callable[[TheseusJobs, list[tuple[str, int, float]]], Awaitable[None]]) -> None:
+def listening(body: Callable[[TheseusJobs, list[tuple[int, int, float]]], Awaitable[None]]) -> None:
     async def main() -> None:
-        said: list[tuple[str, int, float]] = []
+        said: list[tuple[int, int, float]] = []
         jobs = TheseusJobs(lambda *each: said.append(each))
         await jobs.listen()
         try:
@@ -50,13 +52,13 @@ async def until(true: Callable[[], object]) -> None:
 def test_steps_are_heard() -> None:
     """With job, count, time and process; several at once are one."""
 
-    async def body(jobs: TheseusJobs, said: list[tuple[str, int, float]]) -> None:
+    async def body(jobs: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
         progress.step()
         progress.step(3)
         await until(lambda: len(said) == 2)
-        assert [each[:2] for each in said] == [("llama", 1), ("llama", 4)]
+        assert [each[:2] for each in said] == [(os.getpid(), 1), (os.getpid(), 4)]
         assert said[0][2] == pytest.approx(time.monotonic(), abs=10)
-        assert jobs.processes == {os.getpid(): "llama"}
+        assert jobs.processes == {os.getpid(): Claim("llama", user_name(os.geteuid()))}
 
     listening(body)
 
@@ -66,11 +68,11 @@ def test_steps_before_an_agent_came_are_counted() -> None:
     """Nobody hears the first two; the third says three."""
     progress.step(2)
 
-    async def body(_: TheseusJobs, said: list[tuple[str, int, float]]) -> None:
+    async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
         progress._progress._try_at = 0.0
         progress.step()
         await until(lambda: said)
-        assert said[0][:2] == ("llama", 3)
+        assert said[0][:2] == (os.getpid(), 3)
 
     listening(body)
 
@@ -82,11 +84,11 @@ def test_an_agent_that_is_gone_disturbs_nobody() -> None:
     for _ in range(3):
         progress.step()
 
-    async def body(_: TheseusJobs, said: list[tuple[str, int, float]]) -> None:
+    async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
         progress._progress._try_at = 0.0
         progress.step()
         await until(lambda: said)
-        assert said[-1][:2] == ("llama", 4)
+        assert said[-1][:2] == (os.getpid(), 4)
 
     listening(body)
 
@@ -104,7 +106,7 @@ def test_an_agent_that_is_gone_disturbs_nobody() -> None:
 def test_strangers_are_dropped(name: str, junk: bytes) -> None:
     """Others are heard all the same."""
 
-    async def body(_: TheseusJobs, said: list[tuple[str, int, float]]) -> None:
+    async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
         stranger = socket.socket(socket.AF_UNIX)
         stranger.connect(name)
         stranger.sendall(junk)
@@ -118,7 +120,7 @@ def test_strangers_are_dropped(name: str, junk: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "payload", [b"", bytes(12), struct.pack("<III", 1, 1, 900) + b"a", struct.pack("<III", 1, 1, 3) + b"a b"]
+    "payload", [b"", bytes(12), struct.pack("<III", 1, 1, 900) + b"a", struct.pack("<III", 1, 1, 3) + b"a\nb"]
 )
 def test_a_greeting_has_a_version_and_a_name(payload: bytes) -> None:
     """Else it is none."""
@@ -147,7 +149,7 @@ def said_connections(*flows: FiveTuple) -> bytes:
 def test_processes_mark_their_own_connections(name: str) -> None:
     """They are told the highest level of these, when it changes; what else is to be marked is left to the caller."""
 
-    async def body(jobs: TheseusJobs, _: list[tuple[str, int, float]]) -> None:
+    async def body(jobs: TheseusJobs, _: list[tuple[int, int, float]]) -> None:
         progress.step()  # says steps alone, and is told nothing
         process = socket.socket(socket.AF_UNIX)
         process.connect(name)
@@ -160,12 +162,18 @@ def test_processes_mark_their_own_connections(name: str) -> None:
             data = await asyncio.get_running_loop().sock_recv(process, 100)
             return struct.unpack("<4I", data)
 
-        assert jobs.tell({IPV4: 2, IPV6: 2, FOREIGN: 5}, 6) == {IPV4, IPV6}
+        def held(_: int) -> set[FiveTuple]:
+            return {IPV4, IPV6}
+
+        assert jobs.tell({IPV4: 2, IPV6: 2}, 6, lambda _: set()) == set(), (
+            "connections of another job are not its to mark"
+        )
+        assert jobs.tell({IPV4: 2, IPV6: 2, FOREIGN: 5}, 6, held) == {IPV4, IPV6}
         assert await heard() == (8, theseus.LEVEL, 2, 6)
-        assert jobs.tell({IPV4: 1, IPV6: 4, FOREIGN: 5}, 6) == {IPV6}
+        assert jobs.tell({IPV4: 1, IPV6: 4, FOREIGN: 5}, 6, held) == {IPV6}
         assert await heard() == (8, theseus.LEVEL, 4, 6)
-        assert jobs.tell({IPV6: 4, FOREIGN: 0}, 6) == {IPV6}
-        assert jobs.tell({}, 6) == set()
+        assert jobs.tell({IPV6: 4, FOREIGN: 0}, 6, held) == {IPV6}
+        assert jobs.tell({}, 6, held) == set()
         assert await heard() == (8, theseus.LEVEL, 0, 1), "nobody ranks it any more"
         process.close()
 

@@ -1,0 +1,63 @@
+"""Follows the logs of one job: the file that the jobs file names, or else all that its output goes to."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import count, islice
+from pathlib import Path
+
+from leveller.jobs.outputs import FileId
+from leveller.tracker.parse import Iteration, LineParser
+from leveller.tracker.source import Follower, format_of
+
+__all__ = ["JobLogs"]
+
+_MOST_FILES = 32
+_WAY_OUT = "name its log and format in the jobs file, or call theseus_py.step() once an iteration"
+
+
+class JobLogs:
+    """`named`: the log of the jobs file, if it has one; `format`: as `format_of` has it."""
+
+    def __init__(self, named: Path | None, format: str) -> None:
+        self.named = named
+        self._parser = LineParser(format_of(format))
+        self._numbers = count()
+        self._followers: dict[FileId, tuple[int, Follower]] = {}
+        self._counted = False
+        if named is not None:
+            self.follow({(0, 0): named})
+
+    def follow(self, files: Mapping[FileId, Path]) -> None:
+        """These are the job's logs from now on."""
+        for key in self._followers.keys() - files.keys():
+            number, follower = self._followers.pop(key)
+            follower.close()
+            self._parser.end(number)
+        for key, path in islice(files.items(), _MOST_FILES):
+            if key in self._followers:
+                self._followers[key][1].path = path  # the process that it was found by may have ended
+            elif len(self._followers) < _MOST_FILES:
+                self._followers[key] = (next(self._numbers), Follower(path))
+
+    def poll(self, now: float) -> list[Iteration]:
+        """Returns the iterations that were logged since the last call."""
+        found = [
+            each for number, log in self._followers.values() for each in self._parser.feed(log.read(), now, number)
+        ]
+        self._counted |= bool(found)
+        return found
+
+    @property
+    def problem(self) -> str:
+        """Why no iteration was found so far; empty once one was."""
+        if self._counted:
+            return ""
+        if not self._followers:
+            return f"no log was found, as its output goes to no file: redirect the output to one, {_WAY_OUT}"
+        if self.named is not None and (error := self._followers[0, 0][1].error):
+            return f"its log {self.named} cannot be read: {error}"
+        return f"its log has shown no iteration yet: if it trains, unbuffer its output (python -u), {_WAY_OUT}"
+
+    def close(self) -> None:
+        self.follow({})
