@@ -32,6 +32,8 @@ __all__ = ["Agent", "AgentOptions"]
 
 _log = logging.getLogger("leveller.agent")
 _READ_SECONDS = 0.05
+#: An ideal time rests on a few iterations, so their ends must be seen more exactly.
+_READ_SECONDS_PROFILING = 0.01
 _LONGEST_RETRY = 5.0
 _GATHER_SECONDS = 0.1
 _MOST_REFUSALS = 32
@@ -220,7 +222,7 @@ class Agent:
             if self._channel is None and self.jobs.alone(now):
                 _log.warning("no controller for %g s: marks are taken away", self._options.fallback)
                 self._enforce()
-            await asyncio.sleep(_READ_SECONDS)
+            await asyncio.sleep(_READ_SECONDS_PROFILING if self.jobs.profiling else _READ_SECONDS)
 
     def read(self, now: float) -> None:
         """Reads what came to the logs, once."""

@@ -82,6 +82,11 @@ class AgentJobs:
         """The DSCP that each flow is to have, by its level in `ranked`, of `count`."""
         return {flow: self._marking.dscp(level, self.count) for flow, level in self.ranked.items()}
 
+    @property
+    def profiling(self) -> bool:
+        """Whether the ideal time of a job is being measured."""
+        return any(job.profiled for job in self._jobs.values())
+
     def iteration(self, job: str, step: int, time: float) -> None:
         """Iteration `step` of a job is complete. A number that jumps counts nothing; DISCARD begins the job anew."""
         if step == DISCARD:
