@@ -23,7 +23,7 @@ namespace theseus {
 namespace {
 
 constexpr uint32_t kVersion = 2;
-enum Kind : uint32_t { kHello = 1, kWelcome = 2, kMembers = 3, kAppend = 4, kResult = 5, kReport = 8 };
+enum Kind : uint32_t { kHello = 1, kWelcome = 2, kMembers = 3, kAppend = 4, kResult = 5, kReport = 8, kFolder = 9 };
 constexpr uint32_t kRankRole = 0;
 
 constexpr double kTickSeconds = 0.1;
@@ -55,6 +55,7 @@ struct AgentClient::Impl {
   uint64_t log_id = 0;
   std::string address;
   std::string folder;
+  Fd open_folder;  // the same folder, for a rank in a container that does not see the agent's files
   Fd log;
 
   // The watch thread's own.
@@ -178,6 +179,11 @@ void AgentClient::Impl::lose(const std::string& why) {
 void AgentClient::Impl::take(AgentFrame frame) {
   if (frame.kind == kWelcome) return welcome(std::move(frame));
   if (frame.kind == kResult) return result(frame);
+  if (frame.kind == kFolder) {
+    const std::lock_guard lock(mutex);
+    open_folder = std::move(frame.descriptor);
+    return;
+  }
   lose("it sent a message of an unknown kind");
 }
 
@@ -291,7 +297,7 @@ std::string AgentClient::raft_address() const {
 
 std::string AgentClient::body_folder() const {
   const std::lock_guard lock(impl_->mutex);
-  return impl_->folder;
+  return impl_->open_folder.valid() ? "/proc/self/fd/" + std::to_string(impl_->open_folder.get()) : impl_->folder;
 }
 
 std::unique_ptr<SharedLogReader> AgentClient::open_log() const {

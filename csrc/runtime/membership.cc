@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/env.h"
+#include "base/random.h"
 #include "net/agent_client.h"
 #include "net/process_server.h"
 #include "net/wire.h"
@@ -15,6 +16,7 @@ constexpr double kTickSeconds = 0.25;
 constexpr int kStartTicks = 4;  // a job that ends sooner never sees an agent
 constexpr uint8_t kAddress = 1;
 constexpr uint8_t kList = 2;
+constexpr size_t kAgentSecretBytes = 32;
 
 }  // namespace
 
@@ -24,7 +26,6 @@ std::shared_ptr<Membership> Membership::start(const CommId& communicator, int ra
   if (!server.ok()) return nullptr;
   std::shared_ptr<Membership> own(new Membership);
   own->loop_ = &(*server)->loop();
-  own->communicator_ = communicator;
   own->rank_ = rank;
   own->job_ = settings::job_id().empty() ? communicator.to_string() : settings::job_id();
   own->send_ = std::move(send);
@@ -72,8 +73,10 @@ void Membership::receive(int from, const std::string& bytes) {
 void Membership::add(const std::string& host, const std::string& address) {
   agents_[host] = address;
   if (agents_.size() < leaders_.size()) return;
+  std::string secret(kAgentSecretBytes, '\0');
+  fill_random(secret.data(), secret.size());
   WireWriter out;
-  out.number(kList).number(static_cast<uint32_t>(leaders_.size()));
+  out.number(kList).text(secret).number(static_cast<uint32_t>(leaders_.size()));
   // In the order in which schedules number hosts: by first rank.
   for (const int leader : leaders_) {
     const std::string& host = hosts_[static_cast<size_t>(leader)];
@@ -90,6 +93,7 @@ void Membership::add(const std::string& host, const std::string& address) {
 void Membership::take_list(const std::string& bytes) {
   WireReader in(bytes);
   (void)in.number<uint8_t>();
+  const std::string secret = in.text();
   const auto count = in.number<uint32_t>();
   std::vector<std::pair<std::string, std::string>> members;
   for (uint32_t i = 0; i < count && in.ok(); ++i) {
@@ -97,7 +101,7 @@ void Membership::take_list(const std::string& bytes) {
     std::string address = in.text();
     members.emplace_back(std::move(host), std::move(address));
   }
-  if (in.at_end()) AgentClient::instance().set_members(communicator_.to_string(), std::move(members));
+  if (in.at_end()) AgentClient::instance().set_members(secret, std::move(members));
 }
 
 }  // namespace theseus

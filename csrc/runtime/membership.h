@@ -1,6 +1,6 @@
 // How the agents of a job's hosts find each other: the first rank of each host starts its agent and tells rank 0 where
-// that listens; rank 0 tells all of them the whole list. It travels with the agreements' messages, long after the
-// communicator is ready.
+// that listens; rank 0 tells all of them the whole list, and a random secret for the agents. It travels with the
+// agreements' messages, long after the communicator is ready.
 #pragma once
 
 #include <functional>
@@ -21,7 +21,7 @@ class Membership : public std::enable_shared_from_this<Membership> {
  public:
   using Send = std::function<void(int to, std::string bytes)>;
 
-  // `send` may be called until stop(). The communicator's id is the secret that its hosts' agents share.
+  // `send` may be called until stop().
   static std::shared_ptr<Membership> start(const CommId& communicator, int rank, const std::vector<Peer>& peers,
                                            const Topology& topology, Send send);
   void stop();
@@ -36,7 +36,6 @@ class Membership : public std::enable_shared_from_this<Membership> {
 
   EventLoop* loop_ = nullptr;
   EventLoop::TimerId timer_ = 0;
-  CommId communicator_;
   int rank_ = 0;
   std::string job_;
   std::vector<std::string> hosts_;  // identity, by rank

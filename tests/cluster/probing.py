@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from theseus_py.agent.agent import Agent, Life
-from theseus_py.agent.channel import Address, listen_socket
+from theseus_py.agent.channel import Address, listen_sockets
 from theseus_py.agent.members import Members
 from theseus_py.agent.server import bind
 from theseus_py.agent.state import StateFolder
@@ -48,7 +48,7 @@ async def serve(folder: Path, host: int, rows: list[tuple[str, str]]) -> None:
     state = StateFolder(folder, "probing", name)
     agent = Agent("probing", name, state, address, life=Life(stay=True), make_monitor=Wants)
     asyncio.get_running_loop().call_soon(agent._join, Members.of(b"s" * 32, rows))
-    await agent.run(bind("\0probing"), listen_socket(PORT))
+    await agent.run(bind("\0probing"), *listen_sockets(Address.parse(address).addresses, PORT))
 
 
 if __name__ == "__main__":

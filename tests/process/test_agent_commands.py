@@ -152,7 +152,7 @@ def test_strangers_get_nothing(cluster: Make) -> None:
     open_ones = [socket.create_connection(where) for _ in range(100)]
     for index, stranger in enumerate(open_ones):
         stranger.sendall(
-            [b"", b"GET / HTTP/1.1\r\n\r\n" * 10, bytes(44), b"THSAGENT\1\0\0\0" + bytes(32) * 4][index % 4]
+            [b"", b"GET / HTTP/1.1\r\n\r\n" * 10, bytes(44), b"THSAGENT\2\0\0\0" + bytes(32) * 4][index % 4]
         )
     job.ranks["h0"].append(attribute("x"))
     job.agree(job.hosts, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import secrets
@@ -99,9 +100,9 @@ class Agent:
 
     # --- Life.
 
-    async def run(self, listener: Any, channel_listener: Any) -> None:
+    async def run(self, listener: Any, *channel_listeners: Any) -> None:
         """Serves until it is over: the last rank gone, or `stop` called. The folder goes, too, where none needs it."""
-        await self.channel.serve(channel_listener)
+        await self.channel.serve(*channel_listeners)
         self._server = Server(listener, self)
         self._end_at = None if self._life.stay else time.monotonic() + self._life.patience
         kept = Members.from_saved(self._state.load("members.json"))
@@ -249,7 +250,7 @@ class Agent:
             elif kind == Kind.PROBED:
                 self.prober.on_probed(host, payload)
         except (ValueError, struct.error) as error:
-            _log.warning("%s sent what cannot be: %s", host, error)
+            _log.warning("malformed frame from %s: %s", host, error)
         except Exception as error:
             self._fail(error)
 
@@ -281,9 +282,9 @@ class Agent:
             _log.warning("a record of the monitor was refused: %s", sentence)
 
     def rank_flow_pages(self) -> list[tuple[int, int]]:
-        """Returns process id and flow page descriptor of each local rank's process that has one."""
+        """Returns a key and the flow page descriptor of each local rank's process that has one."""
         ranks = [] if self._server is None else self._server.ranks
-        return [(client.pid, client.flow_page) for client in ranks if client.flow_page is not None]
+        return [(client.nonce, client.flow_page) for client in ranks if client.flow_page is not None]
 
     def rank_reports(self) -> list[tuple[float, RankReport]]:
         """Returns what the local ranks last said of their communicators, and when (time.monotonic)."""
@@ -329,6 +330,13 @@ class Agent:
             self._state.save_ranks(client.pid for client in self._server.ranks)
 
     def _welcome(self, client: Client) -> None:
+        if client.role == Role.RANK:
+            with contextlib.suppress(OSError):  # the rank then opens the folder by its path
+                folder = os.open(self._state.bodies, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+                try:
+                    client.send(Frame.FOLDER, b"", folder)
+                finally:
+                    os.close(folder)
         payload = Packer().u32(VERSION).u64(0 if self.log.writer is None else self.log.log_id).text(self.address)
         payload.text(self.job).text(self.host).text(str(self._state.bodies))
         client.send(Frame.WELCOME, payload.take(), None if self.log.writer is None else self.log.writer.fileno())

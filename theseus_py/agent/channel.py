@@ -25,15 +25,15 @@ import os
 import random
 import socket
 import struct
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 
-__all__ = ["LONGEST_FRAME", "Address", "Channel", "Kind", "ProbeEnd", "key_of", "listen_socket"]
+__all__ = ["LONGEST_FRAME", "Address", "Channel", "Kind", "ProbeEnd", "key_of", "listen_sockets"]
 
 LONGEST_FRAME = 8 << 20
 _MOST_BACKLOG = 64 << 20  # a peer that reads nothing is dropped
 _MAGIC = b"THSAGENT"
-_VERSION = 1
+_VERSION = 2
 _HELLO = struct.Struct("<8sI32s")
 _HEAD = struct.Struct("<IB")
 _TAG = 16
@@ -44,6 +44,7 @@ _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
 _RETRY_SECONDS = 0.25
 _MOST_STRANGERS = 64
+_PORT_ATTEMPTS = 16
 
 
 class Kind(enum.IntEnum):
@@ -91,24 +92,25 @@ def key_of(job: str, secret: bytes) -> bytes:
     return hmac.digest(secret, b"theseus agent\0" + job.encode(), "sha256")
 
 
-def listen_socket(port: int) -> socket.socket:
-    """Returns a listener on all addresses, at a port that the system picks where `port` is 0. OSError: taken."""
-    try:
-        listener = socket.socket(socket.AF_INET6)
-        listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        any_address: tuple[str, int] = ("::", port)
-    except OSError:
-        listener = socket.socket(socket.AF_INET)
-        any_address = ("0.0.0.0", port)
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(any_address)
-        listener.listen(64)
-        listener.setblocking(False)
-    except OSError:
-        listener.close()
-        raise
-    return listener
+def listen_sockets(addresses: Sequence[str], port: int) -> list[socket.socket]:
+    """Returns a listener on each address, all at one port, which the system picks where `port` is 0. OSError: taken."""
+    for _ in range(_PORT_ATTEMPTS - 1 if port == 0 else 0):
+        with contextlib.suppress(OSError):  # the port that the first address got is taken on another one
+            return _listen_all(addresses, port)
+    return _listen_all(addresses, port)
+
+
+def _listen_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
+    listeners = []
+    with contextlib.ExitStack() as opened:
+        for address in dict.fromkeys(addresses):
+            family, _, _, _, where = socket.getaddrinfo(address, port, flags=socket.AI_NUMERICHOST)[0]
+            listener = opened.enter_context(socket.create_server(where, family=family, backlog=64))
+            listener.setblocking(False)
+            listeners.append(listener)
+            port = listener.getsockname()[1]
+        opened.pop_all()
+    return listeners
 
 
 class _Link:
@@ -179,12 +181,13 @@ class Channel:
         self._key: bytes | None = None
         self._members: frozenset[str] = frozenset()
         self._links: dict[str, _Link] = {}
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._strangers = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def serve(self, listener: socket.socket) -> None:
-        self._server = await asyncio.start_server(self._accept, sock=listener, limit=2 * LONGEST_FRAME)
+    async def serve(self, *listeners: socket.socket) -> None:
+        for listener in listeners:
+            self._servers.append(await asyncio.start_server(self._accept, sock=listener, limit=2 * LONGEST_FRAME))
 
     def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address]) -> None:
         """Takes connections of members from now on, and keeps one to each of `dial`. Once."""
@@ -205,8 +208,8 @@ class Channel:
 
     async def close(self) -> None:
         await self.leave()
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
 
     def send(self, host: str, kind: int, payload: bytes) -> bool:
         """Sends if there is a connection, and says so."""

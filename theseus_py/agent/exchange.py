@@ -45,8 +45,13 @@ class Exchange:
 
     def receive(self, host: str, payload: bytes) -> None:
         """Takes another agent's rows. ValueError: they are none."""
-        rows = json.loads(payload)
-        if len(payload) > _LONGEST_ROWS or not isinstance(rows, dict):
+        if len(payload) > _LONGEST_ROWS:
+            raise ValueError(f"rows of {len(payload)} bytes are too long")
+        try:
+            rows = json.loads(payload)
+        except RecursionError:
+            raise ValueError("rows are nested too deeply") from None
+        if not isinstance(rows, dict):
             raise ValueError("rows are a dict")
         self.rows[host] = rows
 

@@ -36,13 +36,13 @@ class FlowSums:
         self.identity = ""
 
     def read(self, pages: Iterable[tuple[int, int]]) -> None:
-        """Takes in what has been counted since the last call. `pages`: process id and descriptor of ranks' pages."""
+        """Takes in what has been counted since the last call. `pages`: key and descriptor of each process's page."""
         added: dict[tuple[str, int], list[int]] = {}
         self._suspect = {}
         present = set()
-        for pid, descriptor in pages:
-            present.add(pid)
-            process = self._process(pid, descriptor)
+        for key, descriptor in pages:
+            present.add(key)
+            process = self._process(key, descriptor)
             if process is None:
                 continue
             self.identity = process.identity
@@ -58,22 +58,22 @@ class FlowSums:
                 sums[2] += max(0, rescued - rescued_before)
                 if row["suspect"]:
                     self._suspect[flow] = self._suspect.get(flow, 0) + int(row["suspect"])
-        for pid in self._processes.keys() - present:
-            del self._processes[pid]
+        for key in self._processes.keys() - present:
+            del self._processes[key]
         for flow, more in added.items():
             sums = self._sums.setdefault(flow, [0, 0, 0])
             for number, value in enumerate(more):
                 sums[number] += value
 
-    def _process(self, pid: int, descriptor: int) -> _Process | None:
-        if pid not in self._processes:
+    def _process(self, key: int, descriptor: int) -> _Process | None:
+        if key not in self._processes:
             try:
                 process = _Process(descriptor)
                 self._rates = [int(rate) for rate in process.page.head()["rates"]] or self._rates
             except TheseusError:
                 process = None  # of another build: its flows stay unknown
-            self._processes[pid] = process
-        return self._processes[pid]
+            self._processes[key] = process
+        return self._processes[key]
 
     def rows(self) -> dict[str, Any]:
         """Returns the sums for another agent, with the time at which they hold (this host's clock, ns)."""

@@ -11,7 +11,7 @@ import copy
 import logging
 import time
 from collections import deque
-from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from theseus_py import _core
 from theseus_py.agent.flows import FlowSums
-from theseus_py.agent.worker import make_worker
+from theseus_py.agent.worker import Worker
 from theseus_py.errors import TheseusError
 from theseus_py.healing.blame import Flow, Observation
 from theseus_py.healing.health import Monitor
@@ -88,6 +88,21 @@ class Observer:
         return seen
 
 
+@dataclass(frozen=True)
+class _PlanRequest:
+    """The arguments of `decide`, for the planner's process. Of the two rules one is given."""
+
+    published: Published
+    health: list[list[float]]
+    cluster: Cluster
+    gain: GainRule | None
+    theta: ThetaRule | None
+
+
+def _plan(request: _PlanRequest) -> list[Record]:
+    return decide(request.published, request.health, request.cluster, request.gain or request.theta)
+
+
 class HealingMonitor:
     """What the agent calls every 20 ms (agent.Monitor)."""
 
@@ -102,7 +117,9 @@ class HealingMonitor:
         self._reader: _core.SharedLogReader | None = None
         self._deciding: asyncio.Future[list[Record]] | None = None
         self._detected = 0
-        self._pool: ProcessPoolExecutor | None = None
+        # A process of its own plans, since the agent has to answer meanwhile, in time for Raft.
+        self._planner = Worker(_plan)
+        self._warming: asyncio.Future[list[Record]] | None = None
         self._learned_at = time.monotonic()
         self._due = False  # health has changed since the last decision began
         # Of the last decisions: when it was detected, planned and in the log (this host's monotonic clock, ns).
@@ -140,7 +157,7 @@ class HealingMonitor:
             return
         capacity = _capacity(rows, hosts, rails)
         if self._observer is None or self._monitor is None:
-            self._planner(Cluster(len(hosts), rails))
+            self._warm_up(Cluster(len(hosts), rails))
             self._observer = Observer(hosts)
             # Where another agent judged before, it goes on from there.
             known = {divmod(index, rails): value for index, value in self._published.health.items()}
@@ -176,23 +193,27 @@ class HealingMonitor:
             if reference is not None:
                 self._agent.prober.want(hosts[src], hosts[dst], rail, reference)
 
-    def _planner(self, cluster: Cluster) -> ProcessPoolExecutor:
-        """A process of its own plans, since the agent has to answer meanwhile, in time for Raft.
+    def _submit(
+        self, published: Published, health: NDArray[np.float64], cluster: Cluster
+    ) -> asyncio.Future[list[Record]]:
+        rules = (self._rule, None) if isinstance(self._rule, GainRule) else (None, self._rule)
+        return asyncio.ensure_future(self._planner.call(_PlanRequest(published, health.tolist(), cluster, *rules)))
 
-        It plans once for nothing, so that the solver is there when it is needed.
-        """
-        if self._pool is None:
-            self._pool = make_worker()
+    def _warm_up(self, cluster: Cluster) -> None:
+        """Plans once for nothing, so that the solver is there when it is needed."""
+        if self._warming is None:
             health = np.ones((cluster.hosts, cluster.rails))
             health[0, 0] = 0.25
-            self._pool.submit(decide, Published(), health, cluster, self._rule)
-        return self._pool
+            self._warming = self._submit(Published(), health, cluster)
+            # A failure shows again, and is logged, when a plan is needed.
+            self._warming.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def close(self) -> None:
         """Ends the planner."""
-        if self._pool is not None:
-            self._pool.shutdown(wait=False, cancel_futures=True)
-            self._pool = None
+        for call in (self._warming, self._deciding):
+            if call is not None:
+                call.cancel()
+        self._planner.close()
 
     def _read_log(self) -> None:
         path = self._agent.log_path
@@ -213,11 +234,7 @@ class HealingMonitor:
         """Plans, then proposes what came of it."""
         assert self._monitor is not None
         self._due = False
-        health = self._monitor.health
-        published = copy.deepcopy(self._published)
-        loop = asyncio.get_running_loop()
-        planner = self._planner(cluster)
-        self._deciding = loop.run_in_executor(planner, decide, published, health, cluster, self._rule)
+        self._deciding = self._submit(copy.deepcopy(self._published), self._monitor.health, cluster)
         self._deciding.add_done_callback(self._propose)
 
     def _propose(self, decided: asyncio.Future[list[Record]]) -> None:

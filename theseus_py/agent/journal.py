@@ -11,18 +11,25 @@ their place drops them for good, and `settle` puts back what nobody contradicted
 
 from __future__ import annotations
 
-import json
 import os
 import struct
 import zlib
 from pathlib import Path
-from typing import Any, TypeAlias, overload
+from typing import Annotated, TypeAlias, overload
+
+import msgspec
 
 __all__ = ["Entry", "FileJournal"]
 
 Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term
 
 _HEADER = struct.Struct("<IIQQ")  # length, CRC-32 of the rest, index, term
+
+
+class _Meta(msgspec.Struct):
+    term: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)] = 0
+    vote: str | None = None
+    commit: int = 1
 
 
 class FileJournal:
@@ -37,11 +44,11 @@ class FileJournal:
         self._aside: list[Entry] = []  # behind the entries, in the file, too
         self._load()
         meta = self._load_meta()
-        self._term: int = meta.get("term", 0)
-        self._vote: str | None = meta.get("vote")
+        self._term: int = meta.term
+        self._vote: str | None = meta.vote
         # Committed entries beyond the file's end would be waited for in vain.
         last = self._entries[-1][1] if self._entries else 1
-        self._commit: int = max(1, min(int(meta.get("commit", 1)), last))
+        self._commit: int = max(1, min(meta.commit, last))
         self._saved = True
 
     def _load(self) -> None:
@@ -57,21 +64,20 @@ class FileJournal:
             offset = end
         os.ftruncate(self._file, offset)
 
-    def _load_meta(self) -> dict[str, Any]:
+    def _load_meta(self) -> _Meta:
         try:
-            meta = json.loads(self._meta_path.read_text())
-        except (OSError, ValueError):
-            return {}
-        return meta if isinstance(meta, dict) else {}
+            return msgspec.json.decode(self._meta_path.read_bytes(), type=_Meta)
+        except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+            return _Meta()
 
     def _end(self) -> int:
         return self._ends[-1] if self._ends else 0
 
     def _save_meta(self) -> None:
         temporary = self._meta_path.with_suffix(".new")
-        meta = json.dumps({"term": self._term, "vote": self._vote, "commit": self._commit})
+        meta = msgspec.json.encode(_Meta(self._term, self._vote, self._commit))
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with os.fdopen(descriptor, "w") as file:
+        with os.fdopen(descriptor, "wb") as file:
             file.write(meta)
         temporary.replace(self._meta_path)
         self._saved = True

@@ -83,8 +83,9 @@ async def _serve(
 
     if not state.belongs_to_living():
         state.forget()  # of a job that is over
-    channel_listener = _listen(state, options.port)
-    address = Address(_local_addresses(), channel_listener.getsockname()[1])
+    addresses = _local_addresses()
+    channel_listeners = _listen(state, addresses, options.port)
+    address = Address(addresses, channel_listeners[0].getsockname()[1])
     agent = Agent(
         options.job,
         options.host,
@@ -97,7 +98,7 @@ async def _serve(
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, agent.stop)
     with _metrics(agent, options):
-        await agent.run(listener, channel_listener)
+        await agent.run(listener, *channel_listeners)
 
 
 def _metrics(agent: Agent, options: Options) -> contextlib.AbstractContextManager[object]:
@@ -109,20 +110,21 @@ def _metrics(agent: Agent, options: Options) -> contextlib.AbstractContextManage
     return serve(agent, port)
 
 
-def _listen(state: StateFolder, port: int) -> socket.socket:
-    """Returns the channel's listener, at the port that the other agents may know already."""
-    from theseus_py.agent.channel import listen_socket
+def _listen(state: StateFolder, addresses: list[str], port: int) -> list[socket.socket]:
+    """Returns the channel's listeners, at the port that the other agents may know already."""
+    from theseus_py.agent.channel import listen_sockets
 
     kept = state.load("port")
     wanted = port or (int(kept) if isinstance(kept, int) and 0 < kept < 65536 else 0)
     try:
-        listener = listen_socket(wanted)
-    except OSError:
-        if port:
-            raise RuntimeError(f"the agent cannot listen at port {port}: it is taken") from None
-        listener = listen_socket(0)
-    state.save("port", listener.getsockname()[1])
-    return listener
+        listeners = listen_sockets(addresses, wanted)
+    except OSError as error:
+        if port or not wanted:
+            raise RuntimeError(f"the agent cannot listen at port {wanted} of {', '.join(addresses)}: {error}") from None
+        state.save("port", 0)
+        return _listen(state, addresses, 0)
+    state.save("port", listeners[0].getsockname()[1])
+    return listeners
 
 
 def _local_addresses() -> list[str]:

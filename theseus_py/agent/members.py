@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -18,7 +18,7 @@ _SHORTEST_SECRET = 16
 class Members:
     """The same on every host, in the same order: the first ones vote."""
 
-    secret: bytes
+    secret: bytes = field(repr=False)
     rows: tuple[tuple[str, str], ...]  # host, address
 
     @classmethod
@@ -37,7 +37,7 @@ class Members:
         """Returns what `to_save` gave; None for anything else."""
         try:
             return cls.of(bytes.fromhex(saved["secret"]), [(host, address) for host, address in saved["rows"]])
-        except (TypeError, KeyError, ValueError):
+        except (TypeError, KeyError, ValueError, AttributeError):
             return None
 
     def to_save(self) -> dict[str, Any]:

@@ -329,7 +329,7 @@ class Prober:
         head = await asyncio.wait_for(end.reader.readexactly(_BUDGET.size), PROBE_SECONDS)
         seconds = min(_BUDGET.unpack(head)[0] / 1e3, PROBE_SECONDS)
         arrivals = [(time.monotonic_ns(), 0)]
-        meter = _Meter(lambda: self._traffic(_plain(raw.getsockname()[0])), 1)
+        meter = _Meter(lambda: self._traffic(raw.getsockname()[0]), 1)
         with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
             await asyncio.wait_for(_collect(end.reader, arrivals), seconds)
         own = arrivals[-1][1]
@@ -350,11 +350,6 @@ async def _collect(reader: asyncio.StreamReader, arrivals: list[tuple[int, int]]
     """Notes what comes in until it is `most` in all, or the end."""
     while (total := arrivals[-1][1]) < most and (data := await reader.read(min(len(_CHUNK), most - total))):
         arrivals.append((time.monotonic_ns(), total + len(data)))
-
-
-def _plain(address: str) -> str:
-    """Returns an IPv4 address as such that came to a socket of IPv6."""
-    return address.removeprefix("::ffff:")
 
 
 def _tag(end: ProbeEnd, payload: bytes) -> bytes:

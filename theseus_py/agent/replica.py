@@ -1,8 +1,8 @@
 """Raft among the agents, by pysyncobj.
 
-pysyncobj thinks, and does nothing else: its messages go over our own channel (`channel`), which knows who is who before
-a byte is unpickled; its entries go to our own journal; its clock is our event loop, one call of `tick` at a time. At
-most five agents vote; the others follow read-only, and pass what they propose to the leader.
+pysyncobj thinks, and does nothing else: its messages go over our own channel (`channel`), as plain data (`raft_wire`);
+its entries are bytes that are never unpickled, and go to our own journal; its clock is our event loop, one call of
+`tick` at a time. At most five agents vote; the others follow read-only, and pass what they propose to the leader.
 
 pysyncobj by itself leaves a proposal until the next heartbeat, what followers acknowledge until the next tick, and what
 is committed until the heartbeat after. Here all that is done at once, where there is something to do: an entry takes
@@ -13,18 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
-import pickle
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pysyncobj.syncobj
-from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
+from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from theseus_py.agent.journal import FileJournal
+from theseus_py.agent.raft_wire import LONGEST_COMMAND, decode_message, encode_message
 
 __all__ = ["MOST_VOTERS", "RETRY_REASONS", "Replica", "voters_of"]
 
@@ -50,18 +49,12 @@ _FALLBACK = 4.0
 _FOR_EVER = 10.0**9
 _ACKNOWLEDGEMENT = "next_node_idx"
 _PROPOSAL = "apply_command"
+_REGULAR = b"\0"  # first byte of a command of ours; pysyncobj itself appends no-ops
 
 
 def voters_of(hosts: Sequence[str]) -> list[str]:
     """Returns the hosts whose agents vote: the first ones."""
     return list(hosts[: min(len(hosts), MOST_VOTERS)])
-
-
-class _PlainUnpickler(pickle.Unpickler):
-    """Numbers, text, bytes, lists and dicts: raft's messages hold nothing else."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        raise pickle.UnpicklingError(f"{module}.{name} has no place in a message of raft")
 
 
 class _ChannelTransport(Transport):  # type: ignore[misc]
@@ -77,7 +70,7 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
     def send(self, node: Node, message: Any) -> bool:
         if message["type"] == _ACKNOWLEDGEMENT:
             message = {**message, "term": self.term()}
-        return self._send(node.id, pickle.dumps(message, protocol=4))
+        return self._send(node.id, encode_message(message))
 
     def connected(self, host: str) -> None:
         if host in self._voters:
@@ -95,7 +88,7 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
     def received(self, host: str, payload: bytes, machine: _Machine) -> str:
         """Hands a message on and returns its type."""
         node = self._voters.get(host) or self._followers.get(host)
-        message = _PlainUnpickler(io.BytesIO(payload)).load()
+        message = decode_message(payload)
         kind = str(message["type"])
         acknowledges = kind == _ACKNOWLEDGEMENT
         # pysyncobj believes what a follower acknowledged to an earlier leader, of a log that may have changed since.
@@ -107,15 +100,19 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
 
 
 class _Machine(SyncObj):  # type: ignore[misc]
-    """What is replicated: one method, whose argument every agent gets in the same order."""
+    """What is replicated: byte strings, which every agent gets in the same order."""
 
     def __init__(self, apply: Callable[[bytes], None], *arguments: Any, **keywords: Any) -> None:
         self._apply = apply
         super().__init__(*arguments, **keywords)
 
-    @replicated  # type: ignore[untyped-decorator]
-    def entry(self, data: bytes) -> None:
-        self._apply(data)
+    def propose(self, data: bytes, done: Callable[[object, int], None]) -> None:
+        self._applyCommand(_REGULAR + data, done)
+
+    def _SyncObj__doApplyCommand(self, command: bytes) -> None:
+        """Replaces pysyncobj's own, which unpickles the command."""
+        if command.startswith(_REGULAR):
+            self._apply(command[len(_REGULAR) :])
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -174,7 +171,7 @@ class Replica:
             raftMaxTimeout=_LONGEST_TIMEOUT,
             leaderFallbackTimeout=_FALLBACK,
             # An entry never comes in parts: pysyncobj ends a series of them too early where sizes meet its limit.
-            appendEntriesBatchSizeBytes=4 << 20,
+            appendEntriesBatchSizeBytes=2 * LONGEST_COMMAND,
             # Ids follow from positions, so nothing is ever compacted.
             logCompactionMinEntries=10**9,
             logCompactionMinTime=_FOR_EVER,
@@ -223,7 +220,9 @@ class Replica:
             if reason != FAIL_REASON.SUCCESS:
                 failed(RETRY_REASONS.get(reason, f"error {reason}"))
 
-        self._machine.entry(data, callback=done)
+        if len(_REGULAR + data) > LONGEST_COMMAND:
+            raise ValueError(f"an entry of {len(data)} bytes is too long for the job's log")
+        self._machine.propose(data, done)
         self._hurry()
 
     def connected(self, host: str) -> None:
@@ -233,7 +232,7 @@ class Replica:
         self._transport.lost(host)
 
     def received(self, host: str, payload: bytes) -> None:
-        """Takes a message. pickle.UnpicklingError, KeyError...: it was none; OSError: no room for the journal."""
+        """Takes a message. ValueError: it is malformed; OSError: no room for the journal."""
         try:
             kind = self._transport.received(host, payload, self._machine)
         finally:

@@ -24,6 +24,7 @@ from theseus_py.agent.wire import (
     Unpacker,
     encode_frame,
     peer_is_same_user,
+    peer_pid,
 )
 
 __all__ = ["Client", "Handler", "Server", "bind"]
@@ -42,7 +43,7 @@ class Client:
         self._loop = asyncio.get_running_loop()
         self._writing = False
         self.role = Role.COMMAND
-        self.pid = 0
+        self.pid = peer_pid(connection)  # the one in its hello may be of another pid namespace
         self.nonce = 0
         self.greeted = False
         self.flow_page: int | None = None
@@ -224,7 +225,7 @@ class Server:
 
     def _hello(self, client: Client, frame: Frame) -> None:
         reader = Unpacker(frame.payload)
-        version, client.pid, role, client.nonce = reader.u32(), reader.u32(), reader.u32(), reader.u64()
+        version, _, role, client.nonce = reader.u32(), reader.u32(), reader.u32(), reader.u64()
         job, host = reader.text(), reader.text()
         reader.end()
         if version != VERSION or role not in list(Role) or not self._handler.accepts(job, host):

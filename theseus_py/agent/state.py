@@ -70,7 +70,7 @@ class StateFolder:
         """Returns what `save` put there; None where nothing is, or nothing that can be read."""
         try:
             return json.loads((self.path / name).read_text())
-        except (OSError, ValueError):
+        except (OSError, ValueError, RecursionError):
             return None
 
     def save(self, name: str, value: Any) -> None:
@@ -106,7 +106,7 @@ class StateFolder:
         """Returns whether a process that an earlier agent served here still runs."""
         ranks = self.load("ranks.json")
         return isinstance(ranks, dict) and any(
-            pid.isdigit() and is_alive(int(pid), started) for pid, started in ranks.items()
+            pid.isdecimal() and len(pid) < 10 and is_alive(int(pid), started) for pid, started in ranks.items()
         )
 
 

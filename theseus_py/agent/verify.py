@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-
-from theseus_py.agent.worker import make_worker
+from theseus_py.agent.worker import Worker, WorkerDied
 
 __all__ = ["Verifier", "fault_of"]
 
@@ -35,24 +32,22 @@ def fault_of(body: bytes, collective: str, root: int) -> str | None:
         return f"the file is no plan: {error}"
 
 
+def _verify(request: tuple[bytes, str, int]) -> str | None:
+    return fault_of(*request)
+
+
 class Verifier:
     """One worker process, started when it is first needed."""
 
     def __init__(self) -> None:
-        self._pool: concurrent.futures.ProcessPoolExecutor | None = None
+        self._worker = Worker(_verify, niceness=10)
 
     async def fault_of(self, body: bytes, collective: str, root: int) -> str | None:
         """Does the same there. A plan that kills the worker is refused, and the next one gets a new worker."""
-        if self._pool is None:
-            self._pool = make_worker(niceness=10)
-        loop = asyncio.get_running_loop()
         try:
-            return await loop.run_in_executor(self._pool, fault_of, body, collective, root)
-        except concurrent.futures.process.BrokenProcessPool:
-            self.close()
+            return await self._worker.call((body, collective, root))
+        except WorkerDied:
             return "the verifier died of the plan"
 
     def close(self) -> None:
-        if self._pool is not None:
-            self._pool.shutdown(wait=False, cancel_futures=True)
-            self._pool = None
+        self._worker.close()

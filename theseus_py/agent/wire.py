@@ -8,6 +8,7 @@ Both sides look at the other's user id (SO_PEERCRED) before anything else.
                  there is one. Nonce and ticket name an append for good: whoever asks again is not served twice.
     WELCOME  <-  u32 version, u64 log id (0: none yet), text address, text job, text host, text folder of the plans;
                  with the log's descriptor where there is a log. Comes again whenever any of this changes.
+    FOLDER   <-  to ranks, before each WELCOME: the descriptor of that folder, whose path a container may not have
     MEMBERS  ->  text secret, u32 number, number x (text host, text address); the same on every host
     APPEND   ->  u64 ticket, text record; with the plan's descriptor where the record names a hash
     RESULT   <-  u64 ticket, u32 code (csrc/base/result.h), text sentence
@@ -38,6 +39,7 @@ __all__ = [
     "encode_frame",
     "name_hash",
     "peer_is_same_user",
+    "peer_pid",
     "socket_name",
 ]
 
@@ -61,6 +63,7 @@ class Kind(enum.IntEnum):
     QUERY = 6
     ANSWER = 7
     REPORT = 8
+    FOLDER = 9
 
 
 class Role(enum.IntEnum):
@@ -96,10 +99,18 @@ def socket_name(job: str, host: str) -> str:
     return f"\0{_NAME_PREFIX}-{os.getuid()}-{name_hash(job, host):016x}"
 
 
+def _peer_credentials(connection: socket.socket) -> tuple[int, ...]:
+    return struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII")))
+
+
 def peer_is_same_user(connection: socket.socket) -> bool:
     """Returns whether the process at the other end of a Unix socket runs as this user."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    return bool(struct.unpack("3i", credentials)[1] == os.geteuid())
+    return _peer_credentials(connection)[1] == os.geteuid()
+
+
+def peer_pid(connection: socket.socket) -> int:
+    """Returns that process's id in this pid namespace; 0 where it has none here."""
+    return _peer_credentials(connection)[0]
 
 
 class Packer:

@@ -1,27 +1,120 @@
-"""A process beside the agent for what takes long: it ends with the agent, however that ends."""
+"""A process beside the agent for what takes long: it ends with the agent, however that ends.
+
+Requests and answers are MessagePack of the types that the worker's function declares, each after its u32 length. The
+agent decodes nothing else from a worker, which reads plans from outside.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import multiprocessing
 import os
 import signal
-from concurrent.futures import ProcessPoolExecutor
+import socket
+import struct
+import typing
+from collections.abc import Callable
+from multiprocessing.process import BaseProcess
+from typing import Any, Generic, TypeVar
 
-__all__ = ["make_worker"]
+import msgspec
+
+__all__ = ["Worker", "WorkerDied", "WorkerError"]
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
+_HEADER = struct.Struct("<I?")  # length; whether the payload is the text of an exception
+_LONGEST_ANSWER = 64 << 20
+_Request = TypeVar("_Request")
+_Answer = TypeVar("_Answer")
 
 
-def _begin(parent: int, niceness: int) -> None:
+class WorkerError(Exception):
+    """The worker's function raised an exception; the worker goes on."""
+
+
+class WorkerDied(WorkerError):
+    """The worker ended, or sent a malformed answer. The next call starts a new one."""
+
+
+class Worker(Generic[_Request, _Answer]):
+    """Runs one function in a process of its own, started at the first call; calls take turns."""
+
+    def __init__(self, function: Callable[[_Request], _Answer], niceness: int = 0) -> None:
+        """`function` stands at the top of its module, and has annotations that msgspec understands."""
+        self._function = function
+        self._niceness = niceness
+        self._answers = msgspec.msgpack.Decoder(_types_of(function)[1])
+        self._turn = asyncio.Lock()
+        self._running: tuple[BaseProcess, asyncio.StreamReader, asyncio.StreamWriter] | None = None
+
+    async def call(self, request: _Request) -> _Answer:
+        """Returns what the function returns for `request`. WorkerError: it did not return."""
+        payload = msgspec.msgpack.encode(request)
+        async with self._turn:
+            try:
+                failed, answer = await self._exchange(payload)
+                if not failed:
+                    return typing.cast(_Answer, self._answers.decode(answer))
+            except (OSError, EOFError, ValueError, msgspec.DecodeError, RecursionError) as error:
+                self.close()
+                raise WorkerDied(f"the worker process of {self._function.__name__} ended: {error!r}") from None
+            except asyncio.CancelledError:
+                self.close()  # or the next call would get this one's answer
+                raise
+        raise WorkerError(answer.decode(errors="replace"))
+
+    def close(self) -> None:
+        """Ends the process, if it runs."""
+        if self._running is not None:
+            (process, _, writer), self._running = self._running, None
+            writer.transport.abort()
+            process.kill()
+            process.join()
+
+    async def _exchange(self, payload: bytes) -> tuple[bool, bytes]:
+        if self._running is not None and not self._running[0].is_alive():
+            self.close()
+        if self._running is None:
+            self._running = await self._start()
+        _, reader, writer = self._running
+        writer.write(_HEADER.pack(len(payload), False) + payload)
+        length, failed = _HEADER.unpack(await reader.readexactly(_HEADER.size))
+        if length > _LONGEST_ANSWER:
+            raise ValueError(f"an answer of {length} bytes is too long")
+        return failed, await reader.readexactly(length)
+
+    async def _start(self) -> tuple[BaseProcess, asyncio.StreamReader, asyncio.StreamWriter]:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            reader, writer = await asyncio.open_connection(sock=ours)
+            arguments = (self._function, theirs, os.getpid(), self._niceness)
+            process = multiprocessing.get_context("spawn").Process(target=_serve, args=arguments, daemon=True)
+            try:
+                process.start()
+            except OSError:
+                writer.transport.abort()
+                raise
+        return process, reader, writer
+
+
+def _types_of(function: Callable[[Any], Any]) -> tuple[Any, Any]:
+    request, answer = typing.get_type_hints(function).values()
+    return request, answer
+
+
+def _serve(function: Callable[[Any], Any], connection: socket.socket, parent: int, niceness: int) -> None:
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:  # it ended before the call above
-        os._exit(1)
+        return
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.nice(niceness)
-
-
-def make_worker(niceness: int = 0) -> ProcessPoolExecutor:
-    """Returns a pool of one process, started when it is first needed."""
-    context = multiprocessing.get_context("spawn")
-    return ProcessPoolExecutor(1, context, initializer=_begin, initargs=(os.getpid(), niceness))
+    requests = msgspec.msgpack.Decoder(_types_of(function)[0])
+    with connection, connection.makefile("rb") as stream:
+        while len(header := stream.read(_HEADER.size)) == _HEADER.size:
+            payload = stream.read(_HEADER.unpack(header)[0])
+            try:
+                answer, failed = msgspec.msgpack.encode(function(requests.decode(payload))), False
+            except Exception as error:
+                answer, failed = repr(error).encode(errors="replace"), True
+            connection.sendall(_HEADER.pack(len(answer), failed) + answer)

@@ -11,7 +11,7 @@ import pytest
 
 from theseus_py import _core
 from theseus_py.agent.bodies import Bodies
-from theseus_py.agent.channel import LONGEST_FRAME, Address, Channel, Kind, key_of, listen_socket
+from theseus_py.agent.channel import LONGEST_FRAME, Address, Channel, Kind, key_of, listen_sockets
 from theseus_py.agent.exchange import Exchange
 
 PATIENCE = 60.0
@@ -29,7 +29,7 @@ class End:
             lambda other: self.events.append(("down", other)),
             on_frame or (lambda *frame: self.frames.append(frame)),
         )
-        self.listener = listen_socket(0)
+        (self.listener,) = listen_sockets(["127.0.0.1"], 0)
         self.address = Address(["127.0.0.1"], self.listener.getsockname()[1])
 
 

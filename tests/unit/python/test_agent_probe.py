@@ -266,7 +266,7 @@ def test_a_stranger_hears_the_handshake_alone() -> None:
     async def scenario() -> None:
         async with Pair() as pair:
             reader, writer = await asyncio.open_connection(THERE[FINE], pair.port)
-            writer.write(b"THSAGENT" + (1).to_bytes(4, "little") + bytes(32))
+            writer.write(b"THSAGENT" + (2).to_bytes(4, "little") + bytes(32))
             await reader.readexactly(44 + 32)
             writer.write(bytes(32) + b"\1\0a" + bytes(1 << 20))
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)) as ended:
