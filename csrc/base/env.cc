@@ -313,7 +313,9 @@ std::vector<SettingDescription> describe_settings() {
   std::vector<SettingDescription> all;
   for (int i = 0; i < kSettings; ++i) {
     const Value& value = table().values[i];
-    all.push_back({kRows[i].name, value.text, kRows[i].default_text, value.source, kRows[i].documentation});
+    const bool hidden = std::strstr(kRows[i].name, "SECRET") != nullptr && !value.text.empty();
+    all.push_back(
+        {kRows[i].name, hidden ? "(hidden)" : value.text, kRows[i].default_text, value.source, kRows[i].documentation});
   }
   return all;
 }

@@ -3,6 +3,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cerrno>
 
 #include "base/fork.h"
@@ -34,14 +35,25 @@ int Fd::release() {
   return descriptor;
 }
 
+void raise_descriptor_limit() {
+  // Containers have hard limits of a billion, and some programs close every possible descriptor before they exec.
+  constexpr rlim_t kEnough = rlim_t{1} << 20;
+  rlimit limit{};
+  if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= std::min(limit.rlim_max, kEnough)) return;
+  limit.rlim_cur = std::min(limit.rlim_max, kEnough);
+  setrlimit(RLIMIT_NOFILE, &limit);  // where it fails, descriptor_error() names the limit once it is met
+}
+
 Status descriptor_error(const std::string& what, int error) {
   if (error != EMFILE && error != ENFILE) return Status::from_errno(what, error);
   if (error == ENFILE) return Status::system(what + ": the whole machine is out of file descriptors (fs.file-max)");
   rlimit limit{};
   getrlimit(RLIMIT_NOFILE, &limit);
+  const std::string advice = limit.rlim_cur < limit.rlim_max
+                                 ? "raise it with 'ulimit -n', up to " + std::to_string(limit.rlim_max)
+                                 : "raise the hard limit, 'ulimit -n -H', in limits.conf or the container's settings";
   return Status::system(what + ": this process has all the file descriptors that its limit allows, " +
-                        std::to_string(limit.rlim_cur) + " (raise it with 'ulimit -n', up to " +
-                        std::to_string(limit.rlim_max) + ")");
+                        std::to_string(limit.rlim_cur) + " (" + advice + ")");
 }
 
 }  // namespace theseus

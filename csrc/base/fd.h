@@ -32,6 +32,9 @@ class Fd {
   uint32_t generation_ = 0;
 };
 
+// Raises the soft limit of open files to the hard one, as NCCL does: a rank has several sockets for each peer and rail.
+void raise_descriptor_limit();
+
 // SystemError of errno for a call that makes descriptors; EMFILE and ENFILE name the limit and how to raise it.
 Status descriptor_error(const std::string& what, int error);
 

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <atomic>
+#include <memory>
 #include <mutex>
 #include <set>
 
@@ -11,6 +12,7 @@ namespace theseus {
 namespace {
 
 std::atomic<uint32_t> generation{0};
+std::atomic<bool> armed{false};
 std::atomic<bool> forked{false};
 
 // Never destroyed: descriptors are closed by threads that outlive static destructors.
@@ -28,17 +30,23 @@ void before_fork() { registry().mutex.lock(); }
 void after_fork_in_parent() { registry().mutex.unlock(); }
 void after_fork_in_child() {
   for (const int descriptor : registry().descriptors) close(descriptor);
-  forked.store(true, std::memory_order_release);
+  // Emptied without freeing, which could meet an allocator lock held by a thread that is gone.
+  std::construct_at(&registry().descriptors);
+  forked.store(armed.load(std::memory_order_acquire), std::memory_order_release);
   generation.fetch_add(1, std::memory_order_acq_rel);
-  // The set is left as it is: freeing memory here could meet an allocator lock held by a thread that is gone.
   registry().mutex.unlock();
 }
 
 }  // namespace
 
+void watch_forks() {
+  static const int registered = pthread_atfork(before_fork, after_fork_in_parent, after_fork_in_child);
+  static_cast<void>(registered);
+}
+
 void arm_fork_guard() {
-  static const int armed = pthread_atfork(before_fork, after_fork_in_parent, after_fork_in_child);
-  static_cast<void>(armed);
+  watch_forks();
+  armed.store(true, std::memory_order_release);
 }
 
 bool is_forked_child() { return forked.load(std::memory_order_acquire); }

@@ -1,27 +1,29 @@
 #include "base/ids.h"
 
 #include <cstdio>
+#include <cstring>
 
 #include "base/random.h"
+#include "base/sha256.h"
 
 namespace theseus {
 namespace {
 
-// The finaliser of MurmurHash3: every input bit reaches every output bit.
-uint64_t mix(uint64_t value) {
-  value ^= value >> 33;
-  value *= 0xff51afd7ed558ccdu;
-  value ^= value >> 33;
-  value *= 0xc4ceb9fe1a85ec53u;
-  return value ^ (value >> 33);
+Id128 keyed_hash(const Id128& key, std::string_view message) {
+  const std::string digest = hmac_sha256({reinterpret_cast<const char*>(&key), sizeof key}, message);
+  Id128 id;
+  std::memcpy(&id.high, digest.data(), sizeof id.high);
+  std::memcpy(&id.low, digest.data() + sizeof id.high, sizeof id.low);
+  return id;
 }
 
 }  // namespace
 
 std::string Id128::to_string() const {
+  const Id128 label = keyed_hash(*this, "label");
   char text[33];
-  std::snprintf(text, sizeof text, "%016llx%016llx", static_cast<unsigned long long>(high),
-                static_cast<unsigned long long>(low));
+  std::snprintf(text, sizeof text, "%016llx%016llx", static_cast<unsigned long long>(label.high),
+                static_cast<unsigned long long>(label.low));
   return text;
 }
 
@@ -32,15 +34,9 @@ Id128 random_id() {
 }
 
 Id128 derive_id(const Id128& parent, std::string_view label) {
-  uint64_t first = mix(parent.high ^ 0x243f6a8885a308d3u);
-  uint64_t second = mix(parent.low ^ 0x13198a2e03707344u);
-  for (const char character : label) {
-    first = mix(first * 31 + static_cast<unsigned char>(character) + second);
-    second = mix(second ^ (first + 0x9e3779b97f4a7c15u));
-  }
-  second = mix(second ^ label.size());
-  first = mix(first ^ second);
-  return {first, second | 1};  // never zero
+  Id128 id = keyed_hash(parent, std::string("derive ").append(label));
+  id.low |= 1;  // never zero
+  return id;
 }
 
 }  // namespace theseus

@@ -15,7 +15,8 @@ struct Id128 {
 
   bool operator==(const Id128&) const = default;
   bool is_zero() const { return high == 0 && low == 0; }
-  // 32 hexadecimal digits.
+  // The id's public label: 32 hexadecimal digits of a one-way hash. The id itself has no text form, since it may be a
+  // secret.
   std::string to_string() const;
 };
 
@@ -25,8 +26,8 @@ using CommId = Id128;
 // A fresh, unguessable id.
 Id128 random_id();
 
-// The id that every rank derives alike from `parent` and a label ("split 3 color 1"): not secret-preserving against
-// someone who knows the parent, which no stranger does.
+// The id that every rank derives alike from `parent` and a label ("split 3 color 1"). It is a keyed hash, so it reveals
+// neither the parent nor other ids derived from it.
 Id128 derive_id(const Id128& parent, std::string_view label);
 
 // 128 opaque bytes that name one communicator to be: where its rendezvous listens, and the secret that proves

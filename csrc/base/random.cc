@@ -1,31 +1,28 @@
 #include "base/random.h"
 
+#include <fcntl.h>
 #include <sys/random.h>
 #include <unistd.h>
 
 #include <cerrno>
-
-#include "base/clock.h"
+#include <cstdio>
+#include <cstdlib>
 
 namespace theseus {
 
 void fill_random(void* data, size_t bytes) {
   auto* out = static_cast<unsigned char*>(data);
-  size_t done = 0;
-  while (done < bytes) {
-    const ssize_t got = getrandom(out + done, bytes - done, 0);
-    if (got > 0) {
-      done += static_cast<size_t>(got);
-    } else if (errno != EINTR) {
-      break;
-    }
+  int device = -1;  // only where a seccomp filter forbids getrandom
+  for (size_t done = 0; done < bytes;) {
+    const ssize_t got = device < 0 ? getrandom(out + done, bytes - done, 0) : read(device, out + done, bytes - done);
+    if (got > 0) done += static_cast<size_t>(got);
+    if (got > 0 || (got < 0 && errno == EINTR)) continue;
+    device = device < 0 ? open("/dev/urandom", O_RDONLY | O_CLOEXEC) : -1;
+    if (device >= 0) continue;
+    (void)std::fputs("Theseus needs random bytes, but neither getrandom() nor /dev/urandom is available\n", stderr);
+    std::abort();
   }
-  // Only where a seccomp filter forbids getrandom: unique, though not secret.
-  uint64_t state = now_ns() ^ (static_cast<uint64_t>(getpid()) << 32);
-  for (; done < bytes; ++done) {
-    state = state * 6364136223846793005u + 1442695040888963407u;
-    out[done] = static_cast<unsigned char>(state >> 56);
-  }
+  if (device >= 0) close(device);
 }
 
 uint64_t random_u64() {

@@ -6,7 +6,8 @@
 
 namespace theseus {
 
-// Fills `bytes` bytes at `data`. Cannot fail: where getrandom is missing, clock and process id are mixed instead.
+// Fills `bytes` bytes at `data`. Secrets are made of them, so there is no guessable fallback: where neither getrandom
+// nor /dev/urandom works, the process ends with a message.
 void fill_random(void* data, size_t bytes);
 uint64_t random_u64();
 

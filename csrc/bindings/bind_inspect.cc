@@ -102,6 +102,7 @@ std::string runtime_path() {
 
 void bind_inspect(py::module_& module) {
   module.def("describe_settings", &settings_list);
+  module.def("join_secret", [] { return py::bytes(settings::join_secret()); });
   module.def("counters", &counters);
   module.def("settings_warnings", &settings_warnings);
   module.def("reload_settings", &reload_settings);

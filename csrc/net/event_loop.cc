@@ -24,7 +24,7 @@ thread_local const EventLoop* current_loop = nullptr;
 
 Result<EventLoop*> EventLoop::start() {
   THESEUS_TRY(check_not_forked());
-  arm_fork_guard();
+  watch_forks();
   // Lives as long as the process: its thread uses it until the very end.
   std::unique_ptr<EventLoop> loop(new EventLoop);
   loop->epoll_ = Fd(epoll_create1(EPOLL_CLOEXEC));

@@ -105,6 +105,27 @@ bool pattern_matches(const Pattern& pattern, const Interface& interface) {
   return listed != pattern.negated;
 }
 
+// An interface that a list names by address or subnet alone keeps only the addresses named: the routable address of a
+// host may be the second one of lo.
+std::vector<Interface> narrowed(std::vector<Interface> interfaces, const Pattern& pattern) {
+  if (pattern.negated || pattern.entries.empty()) return interfaces;
+  for (Interface& interface : interfaces) {
+    if (!pattern_matches(pattern, interface)) continue;
+    std::erase_if(interface.addresses,
+                  [&](const InterfaceAddress& own) { return !pattern_matches(pattern, {interface.name, {own}}); });
+  }
+  return interfaces;
+}
+
+// Each interface with only its addresses in the subnet of `root`.
+std::vector<Interface> towards(std::vector<Interface> interfaces, const Address& root) {
+  for (Interface& interface : interfaces) {
+    std::erase_if(interface.addresses,
+                  [&](const InterfaceAddress& own) { return !root.in_subnet(own.address, own.prefix_length); });
+  }
+  return interfaces;
+}
+
 template <class Predicate>
 std::vector<Nic> collect(const std::vector<Interface>& interfaces, const std::string& family, bool allow_loopback6,
                          Predicate wanted) {
@@ -126,11 +147,8 @@ std::vector<Nic> choose_by_default(const std::vector<Interface>& interfaces, con
   };
   std::vector<Nic> nics = by_pattern("ib");
   if (nics.empty() && rules.root) {
-    nics = collect(interfaces, rules.family, allow_loopback6, [&](const Interface& interface) {
-      return std::any_of(interface.addresses.begin(), interface.addresses.end(), [&](const InterfaceAddress& own) {
-        return rules.root->in_subnet(own.address, own.prefix_length);
-      });
-    });
+    nics =
+        collect(towards(interfaces, *rules.root), rules.family, allow_loopback6, [](const Interface&) { return true; });
   }
   for (const char* pattern : {"^docker,lo,virbr", "docker", "lo", "virbr"}) {
     if (nics.empty()) nics = by_pattern(pattern);
@@ -182,9 +200,35 @@ Result<Nic> resolve_nic(const std::vector<Interface>& interfaces, const std::str
 InterfaceRules rules_from_settings() {
   InterfaceRules rules{settings::socket_ifname(), settings::socket_family(), std::nullopt};
   if (const std::string root = settings::comm_id(); !root.empty()) {
-    if (const auto addresses = Address::resolve(root); addresses.ok()) rules.root = addresses->front();
+    // A host that resolves its own name to 127.0.1.1 is still reached by others over a real interface.
+    const bool local = Address::parse(root).ok() || root.starts_with("localhost");
+    const auto addresses = Address::resolve(root);
+    if (addresses.ok() && (local || !addresses->front().is_loopback())) rules.root = addresses->front();
   }
+  if (!settings::host().empty() && rules.ifname.empty()) rules.ifname = "=lo";
   return rules;
+}
+
+bool is_routable(const Nic& nic) {
+  return !nic.addresses.front().is_loopback() && !nic.addresses.front().is_link_local();
+}
+
+std::string network_namespace() {
+  std::string boot;
+  std::ifstream("/proc/sys/kernel/random/boot_id") >> boot;
+  struct stat network{};
+  stat("/proc/self/ns/net", &network);
+  return boot + ":" + std::to_string(network.st_ino);
+}
+
+// The effective user id as the parent of this user namespace has it: root in two containers may be two users.
+uint64_t outer_user() {
+  const uint64_t own = geteuid();
+  std::ifstream map("/proc/self/uid_map");
+  for (uint64_t inside = 0, outside = 0, count = 0; map >> inside >> outside >> count;) {
+    if (own >= inside && own - inside < count) return outside + own - inside;
+  }
+  return own;
 }
 
 }  // namespace
@@ -225,11 +269,11 @@ Result<std::vector<Nic>> choose_interfaces(const std::vector<Interface>& interfa
   const Pattern pattern = parse_pattern(rules.ifname);
   for (const bool allow_loopback6 : {false, true}) {
     // "", "^" and "=" name nothing, and so choose nothing: as if unset.
-    std::vector<Nic> nics = pattern.entries.empty()
-                                ? choose_by_default(interfaces, rules, allow_loopback6)
-                                : collect(interfaces, rules.family, allow_loopback6, [&](const Interface& interface) {
-                                    return pattern_matches(pattern, interface);
-                                  });
+    std::vector<Nic> nics =
+        pattern.entries.empty()
+            ? choose_by_default(interfaces, rules, allow_loopback6)
+            : collect(narrowed(interfaces, pattern), rules.family, allow_loopback6,
+                      [&](const Interface& interface) { return pattern_matches(pattern, interface); });
     if (!nics.empty()) return nics;
   }
   return no_match(interfaces, rules, pattern);
@@ -253,30 +297,29 @@ Result<std::vector<Nic>> local_nics() {
   if (const std::string list = settings::nics(); !list.empty()) {
     return resolve_nics(interfaces.value(), list, settings::socket_family());
   }
-  InterfaceRules rules = rules_from_settings();
-  if (!settings::host().empty() && rules.ifname.empty()) rules.ifname = "=lo";
-  return choose_interfaces(interfaces.value(), rules);
+  return choose_interfaces(interfaces.value(), rules_from_settings());
 }
 
 Result<std::vector<Address>> control_addresses() {
   auto interfaces = list_interfaces();
   if (!interfaces.ok()) return interfaces.status();
-  InterfaceRules rules = rules_from_settings();
-  if (!settings::host().empty() && rules.ifname.empty()) rules.ifname = "=lo";
-  auto nics = choose_interfaces(interfaces.value(), rules);
+  auto nics = choose_interfaces(interfaces.value(), rules_from_settings());
   if (!nics.ok()) return nics.status();
+  if (!is_routable(nics->front()) && !settings::nics().empty()) {
+    // No other host can reach that address; the first rail's may do. A bad THESEUS_NICS is reported with the rails.
+    const auto rails = resolve_nics(interfaces.value(), settings::nics(), settings::socket_family());
+    if (rails.ok() && is_routable(rails->front())) return rails->front().addresses;
+  }
   return nics->front().addresses;
 }
 
 std::string host_identity() {
   if (std::string name = settings::host(); !name.empty()) return "virtual:" + name;
   if (std::string name = settings::host_id(); !name.empty()) return "named:" + name;
-  std::string boot;
-  std::ifstream("/proc/sys/kernel/random/boot_id") >> boot;
-  struct stat network{};
-  stat("/proc/self/ns/net", &network);
-  return boot + ":" + std::to_string(network.st_ino);
+  return network_namespace();
 }
+
+std::string sharing_domain() { return network_namespace() + ":" + std::to_string(outer_user()); }
 
 std::string host_name() {
   char name[256] = "";

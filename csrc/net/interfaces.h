@@ -37,7 +37,8 @@ struct InterfaceRules {
 };
 
 // NCCL's choice, in order. ifname: optional ^, optional =, comma list of prefixes (= : whole names); blanks are
-// trimmed; IP addresses and subnets (10.0.0.0/8) are accepted too; ":port" after a name is ignored, as NCCL does.
+// trimmed; IP addresses and subnets (10.0.0.0/8) are accepted too, and choose that address of the interface;
+// ":port" after a name is ignored, as NCCL does.
 // Without a list: ib*, the root's subnet, all but docker*, lo*, virbr*, then docker*, lo*, virbr*. ::1 counts only
 // where nothing else is there. SystemError without a match: lists the candidates and why each was passed over.
 Result<std::vector<Nic>> choose_interfaces(const std::vector<Interface>& interfaces, const InterfaceRules& rules);
@@ -51,11 +52,13 @@ Result<std::vector<Nic>> resolve_nics(const std::vector<Interface>& interfaces, 
 Result<std::vector<Nic>> local_nics();
 
 // Where peers reach this process's server: addresses of the first NIC chosen, IPv4 first, port 0. Virtual hosts:
-// loopback.
+// loopback. Where that address is not routable and the first of THESEUS_NICS is, the latter.
 Result<std::vector<Address>> control_addresses();
 
 // Who shares memory with whom: THESEUS_HOST, else NCCL_HOSTID, else boot id and network namespace.
 std::string host_identity();
+// Equal in processes that can pass descriptors to each other: one kernel, network namespace and user.
+std::string sharing_domain();
 // gethostname(), or "localhost".
 std::string host_name();
 

@@ -10,7 +10,6 @@
 #include <mutex>
 
 #include "base/log.h"
-#include "base/random.h"
 #include "net/interfaces.h"
 
 namespace theseus {
@@ -34,11 +33,16 @@ ProcessServer::Key ProcessServer::key_of(const CommId& communicator, Purpose pur
 }
 
 Result<ProcessServer*> ProcessServer::get() {
+  arm_fork_guard();
+  return get_forkable();
+}
+
+Result<ProcessServer*> ProcessServer::get_forkable() {
   THESEUS_TRY(check_not_forked());
   static auto* mutex = new std::mutex;
   static ProcessServer* server = nullptr;
   std::lock_guard lock(*mutex);
-  if (server == nullptr) {
+  if (server == nullptr || server->generation_ != fork_generation()) {
     auto created = create();
     if (!created.ok()) return created;
     server = created.value();
@@ -47,14 +51,8 @@ Result<ProcessServer*> ProcessServer::get() {
 }
 
 Result<ProcessServer*> ProcessServer::create() {
+  raise_descriptor_limit();
   std::unique_ptr<ProcessServer> server(new ProcessServer);
-  // A kernel without IPv6 refuses the socket itself, one with IPv6 switched off the binding.
-  auto listener = Socket::listen(Address::any(AF_INET6, 0));
-  server->dual_stack_ = listener.ok();
-  if (!listener.ok()) listener = Socket::listen(Address::any(AF_INET, 0));
-  if (!listener.ok()) return listener.status();
-  server->port_ = listener->local_address().port();
-
   server->unix_name_ = "theseus-" + std::to_string(getpid()) + "-" + random_id().to_string();
   auto unix_listener = Socket::listen_unix(server->unix_name_);
   if (!unix_listener.ok()) return unix_listener.status();
@@ -63,10 +61,9 @@ Result<ProcessServer*> ProcessServer::create() {
   if (!loop.ok()) return loop.status();
   server->loop_ = loop.value();
   ProcessServer* self = server.release();  // for the life of the process, like the loop
-  self->serve(std::make_shared<Socket>(std::move(listener).value()), false);
   self->serve(std::make_shared<Socket>(std::move(unix_listener).value()), true);
   self->loop_->add_timer(0.5, [self] { self->expire(); });
-  THESEUS_INFO(kLogBootstrap, "process server at port %d, Unix socket @%s", self->port_, self->unix_name_.c_str());
+  THESEUS_INFO(kLogBootstrap, "listening at the Unix socket @%s", self->unix_name_.c_str());
   return self;
 }
 
@@ -196,33 +193,37 @@ void ProcessServer::register_fallback(Purpose purpose, Handler handler) {
   });
 }
 
-Result<std::vector<Address>> ProcessServer::addresses() const {
+Result<std::vector<Address>> ProcessServer::addresses() {
   auto addresses = control_addresses();
   if (!addresses.ok()) return addresses;
   std::vector<Address> reachable;
+  Status failure;
   for (const Address& address : addresses.value()) {
-    if (address.family() == AF_INET6 && !dual_stack_) continue;
-    reachable.push_back(address.with_port(port_));
+    // One family is enough: an IPv6 address cannot be bound while it is tentative.
+    const Result<Address> bound = listen_at(address);
+    if (bound.ok()) reachable.push_back(*bound);
+    if (failure.ok()) failure = bound.status();
   }
-  if (reachable.empty()) {
-    return Status::system(
-        "the network interface chosen has IPv6 addresses only, but this kernel offers no IPv6 socket");
-  }
+  if (reachable.empty()) return failure;
   return reachable;
 }
 
-Status ProcessServer::listen_also(const Address& address) {
-  Status outcome;
+Result<Address> ProcessServer::listen_at(const Address& address) {
+  THESEUS_TRY(check_not_forked());
+  Result<Address> outcome = address;
   loop_->run([this, &address, &outcome] {
-    if (extra_listeners_.count(address.to_string()) != 0) return;
+    if (const auto found = listening_.find(address.to_string()); found != listening_.end()) {
+      outcome = found->second;
+      return;
+    }
     auto listener = Socket::listen(address);
     if (!listener.ok()) {
       outcome = listener.status();
       return;
     }
-    auto shared = std::make_shared<Socket>(std::move(listener).value());
-    extra_listeners_[address.to_string()] = shared;
-    serve(shared, false);
+    outcome = listening_[address.to_string()] = address.with_port(listener->local_address().port());
+    THESEUS_INFO(kLogBootstrap, "listening at %s", outcome->to_string().c_str());
+    serve(std::make_shared<Socket>(std::move(listener).value()), false);
   });
   return outcome;
 }

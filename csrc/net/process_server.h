@@ -1,8 +1,9 @@
-// The one door of this process: a TCP listener and an abstract Unix listener, served by the watch thread.
+// The process's listeners: an abstract Unix socket, and a TCP socket on each address that it advertises (never on all
+// addresses). The watch thread serves them.
 //
-// Whoever connects says a fixed-size hello first; a connection goes to the handler registered for the hello's
-// (communicator, purpose, destination rank). A stranger (wrong magic, short, silent, too many) is dropped and delays
-// nobody. Connections that come before their handler wait for it, bounded in number and time.
+// A connection begins with a fixed-size hello, and goes to the handler registered for the hello's (communicator,
+// purpose, destination rank). One that sends no valid hello in time is dropped and delays no other. Connections that
+// come before their handler wait for it, bounded in number and time.
 #pragma once
 
 #include <cstdint>
@@ -36,7 +37,7 @@ enum class Purpose : uint32_t {
 // First bytes on every connection between processes. Little-endian, as all of our wire formats.
 struct Hello {
   static constexpr uint32_t kMagic = 0x53454854;  // "THES"
-  static constexpr uint32_t kVersion = 1;
+  static constexpr uint32_t kVersion = 2;
 
   uint32_t magic = kMagic;
   uint32_t version = kVersion;
@@ -56,8 +57,11 @@ class ProcessServer {
   // Called on the watch thread; must not block. The socket is non-blocking, right after the hello.
   using Handler = std::function<void(const Hello&, Socket)>;
 
-  // Starts listeners and watch thread at first use. InvalidUsage in a forked child; SystemError else.
+  // Starts the Unix listener and the watch thread at first use; children of fork() are inert from then on.
+  // InvalidUsage in a forked child; SystemError else.
   static Result<ProcessServer*> get();
+  // The same server, for a caller that keeps nothing of it across fork(): a child then starts a server of its own.
+  static Result<ProcessServer*> get_forkable();
 
   EventLoop& loop() { return *loop_; }
 
@@ -68,14 +72,14 @@ class ProcessServer {
   // Where no such handler is registered: takes all of `purpose` instead of parking.
   void register_fallback(Purpose purpose, Handler handler);
 
-  // Where peers reach this process: control_addresses() with the listener's port.
-  Result<std::vector<Address>> addresses() const;
-  uint16_t port() const { return port_; }
+  // Listens on control_addresses(), and returns them with their ports: where peers reach this process.
+  Result<std::vector<Address>> addresses();
   // Name of the abstract Unix listener, for processes of this host and user.
   const std::string& unix_name() const { return unix_name_; }
 
-  // A further TCP listener, kept for the life of the process (NCCL_COMM_ID). Idempotent per address.
-  Status listen_also(const Address& address);
+  // Listens at `address` for the life of the process, and returns it with its port; the system picks one for port 0.
+  // Idempotent per address.
+  Result<Address> listen_at(const Address& address);
 
   // Connects and says hello.
   static Result<Socket> connect(const std::vector<Address>& to, const Hello& hello, const Deadline& deadline,
@@ -109,15 +113,14 @@ class ProcessServer {
   void expire();
 
   EventLoop* loop_ = nullptr;
-  uint16_t port_ = 0;
-  bool dual_stack_ = false;
+  uint32_t generation_ = fork_generation();
   std::string unix_name_;
   // The watch thread alone touches what follows.
   std::map<Key, std::shared_ptr<Handler>> handlers_;
   std::map<uint32_t, std::shared_ptr<Handler>> fallbacks_;
   std::list<std::shared_ptr<Greeting>> greetings_;  // oldest first
   std::multimap<Key, Parked> parked_;
-  std::map<std::string, std::shared_ptr<Socket>> extra_listeners_;
+  std::map<std::string, Address> listening_;  // by the address asked for
 };
 
 }  // namespace theseus

@@ -1,102 +1,29 @@
 #include "net/rendezvous.h"
 
-#include <time.h>
 #include <unistd.h>
 
 #include <algorithm>
-#include <cstring>
+#include <chrono>
+#include <thread>
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/sha256.h"
 #include "net/interfaces.h"
 #include "net/rendezvous_service.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {
 
-constexpr uint32_t kIdMagic = 0x49554854;  // "THUI"
-constexpr uint32_t kIdVersion = 1;
-constexpr size_t kIdAddresses = 2;
-constexpr double kReplySeconds = 2;  // beyond the deadline, for the answer that names the missing ranks
-
-enum IdFlags : uint32_t {
-  kIdDerived = 1,      // whoever joins opens it, and who serves may come late
-  kIdOwnListener = 2,  // rank 0 listens at the id's address (NCCL_COMM_ID)
-};
-
-// What the 128 bytes hold.
-struct IdContent {
-  Id128 nonce;
-  uint32_t flags = 0;
-  std::vector<Address> addresses;
-
-  bool patient() const { return (flags & kIdDerived) != 0; }
-};
-
-UniqueId encode(const IdContent& content) {
-  WireWriter writer;
-  writer.number(kIdMagic).number(kIdVersion).number(content.nonce.high).number(content.nonce.low).number(content.flags);
-  const size_t count = std::min(content.addresses.size(), kIdAddresses);
-  writer.text(encode_addresses({content.addresses.begin(), content.addresses.begin() + static_cast<long>(count)}));
-  const std::string bytes = writer.take();
-  static_assert(4 + 4 + 16 + 4 + 4 + kIdAddresses * Address::kWireBytes <= sizeof(UniqueId));
-  UniqueId id{};
-  std::memcpy(id.bytes, bytes.data(), bytes.size());
-  return id;
-}
-
-Result<IdContent> decode(const UniqueId& id) {
-  if (std::all_of(std::begin(id.bytes), std::end(id.bytes), [](char byte) { return byte == 0; })) {
-    return Status::argument(
-        "the unique id is all zero: one process has to get it from ncclGetUniqueId and send it to the others");
-  }
-  WireReader reader(std::string_view(id.bytes, sizeof id.bytes));
-  if (reader.number<uint32_t>() != kIdMagic || reader.number<uint32_t>() != kIdVersion) {
-    return Status::argument(
-        "the unique id is not one of this library's (it comes from another NCCL, or was damaged on its way)");
-  }
-  IdContent content;
-  content.nonce.high = reader.number<uint64_t>();
-  content.nonce.low = reader.number<uint64_t>();
-  content.flags = reader.number<uint32_t>();
-  auto addresses = decode_addresses(reader.text());
-  if (!reader.ok() || !addresses.ok() || addresses->empty())
-    return Status::argument("the unique id was damaged on its way");
-  content.addresses = std::move(addresses).value();
-  return content;
-}
+constexpr double kReplySeconds = 2;           // beyond the deadline, for the answer that names the missing ranks
+constexpr double kReportSeconds = 3;          // how long a rank that cannot start tries to tell the others
+constexpr double kForeignServerSeconds = 10;  // a process that holds rank 0's port has this long to prove it is ours
+constexpr int kQuickAttempts = 4;
 
 std::string text_of(const std::vector<Address>& addresses) {
   std::string text;
   for (const Address& address : addresses) text += (text.empty() ? "" : " or ") + address.to_string();
   return text;
-}
-
-void sleep_milliseconds(long milliseconds) {
-  const timespec pause{0, milliseconds * 1000000};
-  nanosleep(&pause, nullptr);
-}
-
-// The serving process of a fresh id listens before the id exists, so a refusal is final, but for a moment's overload.
-// That of a derived id may come later than we.
-Result<Socket> reach(const IdContent& id, const Hello& hello, const Deadline& deadline) {
-  for (int attempt = 1;; ++attempt) {
-    auto socket = ProcessServer::connect(id.addresses, hello, deadline);
-    if (socket.ok() || deadline.cancelled()) return socket;
-    const bool worth_waiting = socket.status().code() == Code::RemoteError && (id.patient() || attempt < 4);
-    if (worth_waiting && !deadline.expired()) {
-      sleep_milliseconds(std::min(5L * attempt, 50L));
-      continue;
-    }
-    if (socket.status().code() == Code::RemoteError || socket.status().code() == Code::Timeout) {
-      const std::string who =
-          id.patient() ? "the process that serves this communicator's start" : "the process that made this unique id";
-      return Status(socket.status().code(),
-                    who + " does not answer at " + text_of(id.addresses) + ": " + socket.status().message());
-    }
-    return socket;
-  }
 }
 
 Status check_arguments(int rank, int ranks, const std::string& blob, const std::string& must_agree) {
@@ -114,103 +41,163 @@ Status check_arguments(int rank, int ranks, const std::string& blob, const std::
   return {};
 }
 
-Result<RendezvousResult> read_answer(const Frame& answer, int ranks) {
-  WireReader reader(answer.payload);
-  if (answer.type == kRendezvousError) {
-    const auto code = reader.number<int32_t>();
-    const std::string message = reader.text();
-    const bool known = reader.ok() && code >= 1 && code <= static_cast<int32_t>(Code::Timeout);
-    return Status(known ? static_cast<Code>(code) : Code::InternalError, message);
+// Rank 0 of NCCL_COMM_ID. Many hosts resolve their own name to 127.0.1.1, while other hosts get its real address.
+Status listen_at_comm_id(const Address& address) {
+  Result<ProcessServer*> server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  THESEUS_TRY((*server)->listen_at(address).status());
+  const std::string given = settings::comm_id();
+  if (!address.is_loopback() || given.empty() || Address::parse(given).ok() || given.starts_with("localhost"))
+    return {};
+  if (const auto own = control_addresses(); own.ok()) {
+    for (const Address& each : *own) (void)(*server)->listen_at(each.with_port(address.port())).ok();
   }
-  RendezvousResult result;
-  result.communicator.high = reader.number<uint64_t>();
-  result.communicator.low = reader.number<uint64_t>();
-  const bool complete = reader.number<uint32_t>() == static_cast<uint32_t>(ranks);
-  for (int i = 0; i < ranks && reader.ok(); ++i) result.blobs.push_back(reader.text());
-  if (answer.type != kRendezvousTable || !complete || !reader.at_end()) {
-    return Status::internal("the rendezvous answered with a malformed table");
+  return {};
+}
+
+// A connection to the service, after its challenge.
+struct ServiceConnection {
+  Socket socket;
+  JoinChallenge challenge;
+};
+
+Result<ServiceConnection> connect_to_service(const IdContent& id, int rank, const Deadline& deadline) {
+  Hello hello;
+  hello.communicator = id.nonce;
+  hello.purpose = Purpose::Rendezvous;
+  hello.source = rank;
+  Result<Socket> socket = ProcessServer::connect(id.addresses, hello, deadline);
+  if (!socket.ok()) return socket.status();
+  Result<Frame> frame = recv_frame(*socket, 2 * kMaxRendezvousText, deadline.plus(kReplySeconds));
+  if (!frame.ok()) return frame.status();
+  Result<JoinChallenge> challenge = JoinChallenge::decode(frame->payload);
+  if (frame->type != kRendezvousChallenge || !challenge.ok()) return Status::remote("another program listens there");
+  return ServiceConnection{std::move(*socket), std::move(*challenge)};
+}
+
+Status unreachable(const IdContent& id, const Status& cause) {
+  if (cause.code() != Code::RemoteError && cause.code() != Code::Timeout) return cause;
+  const std::string who = id.kind == IdKind::Fresh     ? "the process that made this unique id"
+                          : id.kind == IdKind::Derived ? "the process that serves this communicator's start"
+                                                       : "rank 0 (NCCL_COMM_ID)";
+  const bool hint = id.kind == IdKind::Fresh && id.addresses.front().is_loopback();
+  return {cause.code(),
+          who + " does not answer at " + text_of(id.addresses) + ": " + cause.message() +
+              (hint ? "; if it runs on another host, name a routable interface in NCCL_SOCKET_IFNAME" : "")};
+}
+
+// The serving process of a fresh id listens before the id exists, so a refusal is final, but for a moment's overload.
+// That of another id may come later than this rank.
+Result<ServiceConnection> reach(const IdContent& id, int rank, const Deadline& deadline) {
+  Status cause;
+  for (int attempt = 1;; ++attempt) {
+    // Where the port is taken, an earlier rank 0 in another process may still listen there, and serves as well.
+    const Status listening = id.kind == IdKind::Fixed && rank == 0 ? listen_at_comm_id(id.addresses.front()) : Status();
+    auto connection = connect_to_service(id, rank, listening.ok() ? deadline : deadline.at_most(kForeignServerSeconds));
+    if (connection.ok() || deadline.cancelled()) return connection;
+    const Code code = connection.status().code();
+    if (cause.ok() || code != Code::Timeout) cause = connection.status();
+    const bool may_come = id.kind != IdKind::Fresh && listening.ok();
+    if (code != Code::RemoteError || deadline.expired() || (!may_come && attempt >= kQuickAttempts)) {
+      if (listening.ok()) return unreachable(id, cause);
+      return Status::system("NCCL_COMM_ID must name a free port on the host of rank 0: " + listening.message());
+    }
+    std::this_thread::sleep_for(std::chrono::milliseconds(std::min(5 * attempt, 50)));
   }
-  return result;
+}
+
+Result<RendezvousResult> read_answer(const Frame& answer, const Id128& nonce, const JoinRequest& request) {
+  if (answer.type == kRendezvousError) return decode_rendezvous_error(answer.payload);
+  if (answer.type != kRendezvousTable ||
+      !has_valid_signature(kRendezvousTable, nonce, request.random, answer.payload)) {
+    return Status::usage("the process that serves this communicator's start does not have this THESEUS_JOIN_SECRET");
+  }
+  Result<RendezvousTable> table = RendezvousTable::decode(signed_message(answer.payload), request.ranks);
+  if (!table.ok()) return table.status();
+  // With the secret in it, a process that relays the rendezvous does not learn the id.
+  return RendezvousResult{derive_id(table->seed, settings::join_secret()), std::move(table->blobs)};
+}
+
+// Sends `request`, with what this process knows of itself, and waits for the answer. `deadline` bounds the wait here;
+// request.allowed is how long the other ranks are waited for.
+Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest request, const Deadline& deadline) {
+  const Deadline others = Deadline::after(request.allowed);
+  THESEUS_TRY(check_not_forked());
+  THESEUS_TRY(check_arguments(request.rank, request.ranks, request.blob, request.must_agree));
+  const Result<IdContent> id = decode_unique_id(unique_id);
+  if (!id.ok()) return id.status();
+  THESEUS_TRY(start_rendezvous_service());
+  Result<ServiceConnection> service = reach(*id, request.rank, deadline);
+  if (!service.ok()) return service.status();
+
+  request.kind = id->kind;
+  request.random = random_id();
+  request.has_secret = !settings::join_secret().empty();
+  request.timeout = others.remaining();
+  request.label = "host " + host_name() + ", pid " + std::to_string(getpid());
+  request.job = job_name();
+  const std::string message = request.encode();
+  const std::string signature =
+      rendezvous_signature(kRendezvousJoin, id->nonce, service->challenge.random, sha256(message));
+  const Deadline answer_deadline = deadline.plus(kReplySeconds);
+  Status status = send_frame(service->socket, kRendezvousJoin, signature + message, answer_deadline);
+  if (status.ok()) {
+    const size_t limit = 64 + static_cast<size_t>(request.ranks) * (kMaxRendezvousBlob + 4);
+    auto answer = recv_frame(service->socket, std::min(limit, size_t{UINT32_MAX}), answer_deadline);
+    if (answer.ok()) return read_answer(*answer, id->nonce, request);
+    status = answer.status();
+  }
+  if (deadline.cancelled()) return deadline.status("waiting for the other ranks");
+  if (status.code() != Code::RemoteError) return status;
+  const bool foreign = id->kind == IdKind::Fixed && service->challenge.job != request.job;
+  return Status::remote("the process at " + text_of(id->addresses) +
+                        ", which serves this communicator's start, ended: " + status.message() +
+                        (foreign ? "; " + other_job_note(service->challenge.job, request.job) : ""));
 }
 
 }  // namespace
 
 Result<UniqueId> create_unique_id() {
-  IdContent content;
-  if (const std::string fixed = settings::comm_id(); !fixed.empty()) {
-    auto addresses = Address::resolve(fixed);
-    if (!addresses.ok() || addresses->front().port() == 0) {
-      return Status::argument("NCCL_COMM_ID=" + fixed + " is not host:port" +
-                              (addresses.ok() ? "" : ": " + addresses.status().message()));
-    }
-    // Every process makes the same id by itself.
-    content.nonce = derive_id(Id128{1, 1}, fixed);
-    content.flags = kIdDerived | kIdOwnListener;
-    content.addresses = std::move(addresses).value();
-    return encode(content);
-  }
+  if (settings::comm_id().empty()) return create_fresh_unique_id();
+  const Result<IdContent> content = fixed_id();
+  if (!content.ok()) return content.status();
+  return encode_unique_id(*content);
+}
+
+Result<UniqueId> create_fresh_unique_id() {
   auto service = RendezvousService::get();
   if (!service.ok()) return service.status();
-  auto server = ProcessServer::get();
-  if (!server.ok()) return server.status();
-  auto addresses = server.value()->addresses();
+  auto addresses = (*service)->server().addresses();
   if (!addresses.ok()) return addresses.status();
-  content.nonce = random_id();
-  content.addresses = std::move(addresses).value();
-  service.value()->expect(content.nonce);
-  return encode(content);
+  const Id128 nonce = random_id();
+  (*service)->expect(nonce);
+  return encode_unique_id({nonce, IdKind::Fresh, std::move(*addresses)});
 }
 
 UniqueId derive_unique_id(const Id128& nonce, const std::vector<Address>& addresses) {
-  return encode({nonce, kIdDerived, addresses});
+  return encode_unique_id({nonce, IdKind::Derived, addresses});
 }
 
 Status start_rendezvous_service() { return RendezvousService::get().status(); }
 
 Result<RendezvousResult> rendezvous(const UniqueId& id, int rank, int ranks, const std::string& blob,
                                     const Deadline& deadline, const std::string& must_agree) {
-  const double allowed = deadline.remaining();
-  THESEUS_TRY(check_not_forked());
-  THESEUS_TRY(check_arguments(rank, ranks, blob, must_agree));
-  auto content = decode(id);
-  if (!content.ok()) return content.status();
-  THESEUS_TRY(start_rendezvous_service());
-  if ((content->flags & kIdOwnListener) != 0 && rank == 0) {
-    const Status listening = ProcessServer::get().value()->listen_also(content->addresses.front());
-    // An earlier rank 0 in another process may listen there still, and serves as well.
-    if (!listening.ok()) THESEUS_WARN("NCCL_COMM_ID: " + listening.message());
-  }
-
-  Hello hello;
-  hello.communicator = content->nonce;
-  hello.purpose = Purpose::Rendezvous;
-  hello.source = rank;
-  auto socket = reach(content.value(), hello, deadline);
-  if (!socket.ok()) return socket.status();
-
   JoinRequest request;
   request.rank = rank;
   request.ranks = ranks;
-  request.derived = content->patient();
-  request.timeout = deadline.remaining();
-  request.allowed = allowed;
-  request.label = "host " + host_name() + ", pid " + std::to_string(getpid());
+  request.allowed = deadline.remaining();
   request.must_agree = must_agree;
   request.blob = blob;
-  const Deadline answer_deadline = deadline.plus(kReplySeconds);
-  Status status = send_frame(socket.value(), kRendezvousJoin, request.encode(), answer_deadline);
-  if (status.ok()) {
-    const size_t limit = 64 + static_cast<size_t>(ranks) * (kMaxRendezvousBlob + 4);
-    auto answer = recv_frame(socket.value(), std::min(limit, size_t{UINT32_MAX}), answer_deadline);
-    if (answer.ok()) return read_answer(answer.value(), ranks);
-    status = answer.status();
-  }
-  if (deadline.cancelled()) return deadline.status("waiting for the other ranks");
-  if (status.code() == Code::RemoteError) {
-    return Status::remote("the process at " + text_of(content->addresses) +
-                          ", which serves this communicator's start, ended: " + status.message());
-  }
-  return status;
+  return send_join(id, std::move(request), deadline);
+}
+
+void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& failure, const Deadline& deadline) {
+  JoinRequest request;
+  request.rank = rank;
+  request.ranks = ranks;
+  request.allowed = deadline.remaining();
+  request.failure = failure;
+  (void)send_join(id, std::move(request), deadline.at_most(kReportSeconds)).ok();
 }
 
 }  // namespace theseus

@@ -3,7 +3,8 @@
 // A unique id holds addresses and a 128-bit nonce. The process that created it serves it on its watch thread: every
 // rank sends its blob, and when all are in, everyone gets all blobs, in rank order, and the communicator's id. Whatever
 // goes wrong (a rank twice, another number of ranks, a used id, ranks that never come, a rank that dies) reaches
-// everyone who joined, in bounded time, as a sentence that names the ranks.
+// everyone who joined, in bounded time, as a sentence that names the ranks. Where THESEUS_JOIN_SECRET is set, rank and
+// serving process prove to each other that they have it (net/rendezvous_wire.h).
 #pragma once
 
 #include <string>
@@ -13,13 +14,13 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "net/address.h"
+#include "net/rendezvous_wire.h"
 
 namespace theseus {
 
-inline constexpr size_t kMaxRendezvousBlob = 64 * 1024;
-inline constexpr int kMaxRanks = 65536;
-
-// A fresh id, served by this process. With NCCL_COMM_ID set: the id of that address, which rank 0 serves.
+// A fresh id, served by this process, whatever NCCL_COMM_ID is: for callers that pass the id on themselves.
+Result<UniqueId> create_fresh_unique_id();
+// The same; but with NCCL_COMM_ID set, the id of that address and this job, which rank 0 serves.
 Result<UniqueId> create_unique_id();
 
 // The id that every rank derives alike, from a nonce they share and the server addresses (ProcessServer::addresses())
@@ -42,5 +43,9 @@ struct RendezvousResult {
 // differ, aborted. RemoteError: the serving process or a rank is gone. Timeout: names the ranks that did not join.
 Result<RendezvousResult> rendezvous(const UniqueId& id, int rank, int ranks, const std::string& blob,
                                     const Deadline& deadline, const std::string& must_agree = "");
+
+// Instead of rendezvous(), for a rank that cannot start: the others get `failure` and do not wait for it. Best effort,
+// for a few seconds at most.
+void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& failure, const Deadline& deadline);
 
 }  // namespace theseus

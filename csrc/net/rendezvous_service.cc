@@ -4,9 +4,9 @@
 #include <cstdio>
 #include <mutex>
 
+#include "base/env.h"
 #include "base/log.h"
-#include "net/rendezvous.h"
-#include "net/wire.h"
+#include "base/sha256.h"
 
 namespace theseus {
 namespace {
@@ -16,11 +16,18 @@ constexpr size_t kMaxJoinBytes = 2 * kMaxRendezvousBlob;
 constexpr size_t kMaxQueuedBytes = size_t{1} << 30;
 constexpr size_t kMaxRemembered = 65536;
 constexpr size_t kMaxDerivedSessions = 4096;
+constexpr size_t kMaxNotes = 16;
+constexpr double kMaxWaitSeconds = 1e9;
 
 void send_error(const std::shared_ptr<FrameConnection>& connection, const Status& status) {
-  connection->send(kRendezvousError,
-                   WireWriter().number(static_cast<int32_t>(status.code())).text(status.message()).take());
+  connection->send(kRendezvousError, encode_rendezvous_error(status));
   connection->close_after_send();
+}
+
+std::string secret_mismatch(bool joiner_has_secret) {
+  if (settings::join_secret().empty()) return "it has THESEUS_JOIN_SECRET set, but the process that it joins has not";
+  return joiner_has_secret ? "its THESEUS_JOIN_SECRET differs from that of the process that it joins"
+                           : "it has no THESEUS_JOIN_SECRET, but the process that it joins requires it";
 }
 
 std::string name_of(const JoinRequest& request) {
@@ -42,43 +49,19 @@ std::pair<std::string, std::string> first_difference(const std::string& left, co
 
 }  // namespace
 
-std::string JoinRequest::encode() const {
-  return WireWriter()
-      .number(rank)
-      .number(ranks)
-      .number(static_cast<uint32_t>(derived))
-      .number(timeout)
-      .number(allowed)
-      .text(label)
-      .text(must_agree)
-      .text(blob)
-      .take();
-}
-
-Result<JoinRequest> JoinRequest::decode(std::string_view bytes) {
-  WireReader reader(bytes);
-  JoinRequest request;
-  request.rank = reader.number<int32_t>();
-  request.ranks = reader.number<int32_t>();
-  request.derived = reader.number<uint32_t>() != 0;
-  request.timeout = reader.number<double>();
-  request.allowed = reader.number<double>();
-  request.label = reader.text();
-  request.must_agree = reader.text();
-  request.blob = reader.text();
-  const bool sane = reader.at_end() && request.ranks >= 1 && request.ranks <= kMaxRanks && request.rank >= 0 &&
-                    request.rank < request.ranks && request.blob.size() <= kMaxRendezvousBlob && request.timeout >= 0;
-  if (!sane) return Status::argument("malformed request to join a communicator");
-  return request;
+std::string other_job_note(const std::string& other, const std::string& own) {
+  const auto named = [](const std::string& job) { return job.empty() ? std::string("no name") : job; };
+  return "another job (" + named(other) + ") uses the same NCCL_COMM_ID as this one (" + named(own) +
+         "): give each job its own port, and all ranks of one job the same THESEUS_JOB_ID";
 }
 
 Result<RendezvousService*> RendezvousService::get() {
-  auto server = ProcessServer::get();
+  auto server = ProcessServer::get_forkable();
   if (!server.ok()) return server.status();
   static auto* mutex = new std::mutex;
   static RendezvousService* service = nullptr;
   std::lock_guard lock(*mutex);
-  if (service == nullptr) {
+  if (service == nullptr || service->server_ != server.value()) {  // a forked child has a server of its own
     service = new RendezvousService(server.value());
     server.value()->register_fallback(Purpose::Rendezvous, [self = service](const Hello& hello, Socket socket) {
       self->accept(hello, std::move(socket));
@@ -106,14 +89,13 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
   const auto connection = std::make_shared<std::weak_ptr<FrameConnection>>();
   FrameConnection::Callbacks callbacks;
   const Id128 nonce = hello.communicator;
-  callbacks.on_frame = [this, &loop, nonce, timer, connection](Frame frame) {
+  const JoinChallenge challenge{random_id(), job_name()};
+  callbacks.on_frame = [this, &loop, nonce, random = challenge.random, timer, connection](const Frame& frame) {
     const auto open = connection->lock();
     if (open == nullptr || *timer == 0) return;  // only the first frame counts
     loop.remove_timer(*timer);
     *timer = 0;
-    auto request = JoinRequest::decode(frame.payload);
-    if (frame.type != kRendezvousJoin || !request.ok()) return open->close();
-    join(nonce, open, std::move(request).value());
+    admit(nonce, random, open, frame);
   };
   // Before the join nobody knows of this connection; afterwards the table below has it.
   callbacks.on_close = [this, &loop, nonce, timer, connection](const std::string&) {
@@ -133,11 +115,38 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
     *timer = 0;
     if (const auto silent = connection->lock()) silent->close();
   });
+  open->send(kRendezvousChallenge, challenge.encode());
 }
 
-RendezvousService::SessionPointer RendezvousService::find_session(const Id128& nonce, bool derived) {
-  if (const auto found = sessions_.find(nonce); found != sessions_.end()) return found->second;
-  if (!derived || derived_sessions_ >= kMaxDerivedSessions) return nullptr;
+// A refusal leaves the session as it is: a process without the secret must not be able to fail a start.
+void RendezvousService::admit(const Id128& nonce, const Id128& challenge,
+                              const std::shared_ptr<FrameConnection>& connection, const Frame& frame) {
+  auto request = JoinRequest::decode(signed_message(frame.payload));
+  if (frame.type != kRendezvousJoin || !request.ok()) return connection->close();
+  if (!has_valid_signature(kRendezvousJoin, nonce, challenge, frame.payload)) {
+    const std::string reason = "rank " + std::to_string(request->rank) + " at " + connection->peer() +
+                               " was refused: " + secret_mismatch(request->has_secret) +
+                               "; give all ranks of a job the same value";
+    THESEUS_WARN(reason);
+    refusals_.push_back({nonce, reason});
+    if (refusals_.size() > kMaxNotes) refusals_.pop_front();
+    return send_error(connection, Status::usage(reason));
+  }
+  if (request->kind == IdKind::Fixed && std::find(jobs_.begin(), jobs_.end(), request->job) == jobs_.end()) {
+    if (!jobs_.empty()) THESEUS_WARN(other_job_note(request->job, jobs_.front()));
+    jobs_.push_back(request->job);
+    if (jobs_.size() > kMaxNotes) jobs_.pop_front();
+  }
+  join(nonce, connection, std::move(request).value());
+}
+
+RendezvousService::SessionPointer RendezvousService::find_session(const Id128& nonce, const JoinRequest& request) {
+  if (const auto found = sessions_.find(nonce); found != sessions_.end()) {
+    SessionPointer session = found->second;
+    if (!session->derived || !session->told.contains(request.rank)) return session;
+    forget(nonce, session);  // this rank knows of the failure, and begins another attempt
+  }
+  if (request.kind == IdKind::Fresh || derived_sessions_ >= kMaxDerivedSessions) return nullptr;
   auto session = std::make_shared<Session>();
   session->derived = true;
   ++derived_sessions_;
@@ -169,7 +178,7 @@ Status RendezvousService::check_join(const Session& session, const JoinRequest& 
 
 void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameConnection>& connection,
                              JoinRequest request) {
-  const SessionPointer session = find_session(nonce, request.derived);
+  const SessionPointer session = find_session(nonce, request);
   if (session == nullptr) {
     return send_error(connection, Status::usage("the process that answers for this unique id does not know it: it is "
                                                 "stale, of another job; get a new one with ncclGetUniqueId"));
@@ -180,10 +189,17 @@ void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameConn
                                     "from ncclGetUniqueId"));
   }
   if (session->state == State::Failed) {
+    session->told.insert(request.rank);
     return send_error(connection, Status(session->failure.code(),
                                          "the communicator of this unique id could not be "
                                          "built: " +
                                              session->failure.message()));
+  }
+  if (!request.failure.ok()) {
+    session->told.insert(request.rank);
+    fail(nonce, session, Status::remote(name_of(request) + " could not start: " + request.failure.message()));
+    keep_failure(nonce, session, request.timeout);
+    return send_error(connection, request.failure);
   }
   if (const Status wrong = check_join(*session, request); !wrong.ok()) {
     send_error(connection, wrong);
@@ -201,39 +217,48 @@ void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameConn
 
 // The most impatient joiner's timeout counts.
 void RendezvousService::limit_time(const Id128& nonce, const SessionPointer& session, double timeout, double allowed) {
-  const double bounded = std::min(timeout, 1e9);
+  const double bounded = std::min(timeout, kMaxWaitSeconds);
   const uint64_t deadline = now_ns() + static_cast<uint64_t>(bounded * 1e9);
   if (deadline >= session->deadline_ns) return;
   session->deadline_ns = deadline;
   EventLoop& loop = server_->loop();
   if (session->timer != 0) loop.remove_timer(session->timer);
-  session->timer = loop.add_timer(bounded, [this, nonce, session, allowed] {
-    const int ranks = session->joiners.begin()->second.request.ranks;
-    std::string missing;
-    int count = 0;
-    for (int rank = 0; rank < ranks; ++rank) {
-      if (session->joiners.count(rank) != 0) continue;
-      if (++count <= 16) missing += (count == 1 ? "" : ", ") + std::to_string(rank);
-    }
-    if (count > 16) missing += " and " + std::to_string(count - 16) + " more";
-    char seconds[32];
-    std::snprintf(seconds, sizeof seconds, "%.3g", allowed);
-    fail(nonce, session,
-         Status::timeout((count == 1 ? "rank " : "ranks ") + missing + " of " + std::to_string(ranks) +
-                         " did not join within " + seconds + " s (THESEUS_INIT_TIMEOUT)"));
-  });
+  session->timer = loop.add_timer(
+      bounded, [this, nonce, session, allowed] { fail(nonce, session, timeout_of(nonce, *session, allowed)); });
+}
+
+// Names the missing ranks, and what may have kept them out.
+Status RendezvousService::timeout_of(const Id128& nonce, const Session& session, double allowed) const {
+  const JoinRequest& first = session.joiners.begin()->second.request;
+  std::string missing;
+  int count = 0;
+  for (int rank = 0; rank < first.ranks; ++rank) {
+    if (session.joiners.contains(rank)) continue;
+    if (++count <= 16) missing += (count == 1 ? "" : ", ") + std::to_string(rank);
+  }
+  if (count > 16) missing += " and " + std::to_string(count - 16) + " more";
+  char seconds[32];
+  std::snprintf(seconds, sizeof seconds, allowed < 100 ? "%.3g" : "%.0f", allowed);
+  std::string message = (count == 1 ? "rank " : "ranks ") + missing + " of " + std::to_string(first.ranks) +
+                        " did not join within " + seconds + " s (THESEUS_INIT_TIMEOUT, or the caller's own timeout)";
+  const auto refusal =
+      std::find_if(refusals_.rbegin(), refusals_.rend(), [&](const Refusal& each) { return each.nonce == nonce; });
+  if (refusal != refusals_.rend()) message += "; " + refusal->reason;
+  const auto other = std::find_if(jobs_.rbegin(), jobs_.rend(), [&](const auto& job) { return job != first.job; });
+  if (first.kind == IdKind::Fixed && other != jobs_.rend()) message += "; " + other_job_note(*other, first.job);
+  return Status::timeout(message);
 }
 
 void RendezvousService::complete(const Id128& nonce, const SessionPointer& session) {
-  const CommId communicator = random_id();
-  WireWriter table;
-  table.number(communicator.high).number(communicator.low).number(static_cast<uint32_t>(session->joiners.size()));
-  for (const auto& [rank, joiner] : session->joiners) table.text(joiner.request.blob);
-  const std::string bytes = table.take();
+  RendezvousTable table{random_id(), {}};
+  for (const auto& [rank, joiner] : session->joiners) table.blobs.push_back(joiner.request.blob);
+  const std::string bytes = table.encode();
+  const std::string digest = sha256(bytes);
   const auto joiners = std::move(session->joiners);
   end(nonce, session, State::Done);
   for (const auto& [rank, joiner] : joiners) {
-    joiner.connection->send(kRendezvousTable, bytes);
+    joiner.connection->send(kRendezvousTable,
+                            rendezvous_signature(kRendezvousTable, nonce, joiner.request.random, digest) + bytes);
     joiner.connection->close_after_send();
   }
 }
@@ -243,7 +268,28 @@ void RendezvousService::fail(const Id128& nonce, const SessionPointer& session, 
   session->failure = failure;
   const auto joiners = std::move(session->joiners);
   end(nonce, session, State::Failed);
-  for (const auto& [rank, joiner] : joiners) send_error(joiner.connection, failure);
+  for (const auto& [rank, joiner] : joiners) {
+    session->told.insert(rank);
+    send_error(joiner.connection, failure);
+  }
+}
+
+// A derived id is forgotten when it fails, but ranks that come within `seconds` are still to hear why.
+void RendezvousService::keep_failure(const Id128& nonce, const SessionPointer& session, double seconds) {
+  if (!session->derived) return;
+  sessions_[nonce] = session;
+  ++derived_sessions_;
+  session->timer =
+      server_->loop().add_timer(std::min(seconds, kMaxWaitSeconds), [this, nonce, session] { forget(nonce, session); });
+}
+
+// Stops the session's timer. A derived id may be used again from then on.
+void RendezvousService::forget(const Id128& nonce, const SessionPointer& session) {
+  if (session->timer != 0) server_->loop().remove_timer(session->timer);
+  session->timer = 0;
+  if (!session->derived) return;
+  sessions_.erase(nonce);
+  --derived_sessions_;
 }
 
 void RendezvousService::left(const Id128& nonce, const SessionPointer& session, int rank) {
@@ -255,11 +301,7 @@ void RendezvousService::left(const Id128& nonce, const SessionPointer& session, 
 void RendezvousService::end(const Id128& nonce, const SessionPointer& session, State state) {
   session->state = state;
   session->joiners.clear();
-  if (session->timer != 0) server_->loop().remove_timer(session->timer);
-  session->timer = 0;
-  if (!session->derived) return;
-  sessions_.erase(nonce);  // may be used again
-  --derived_sessions_;
+  forget(nonce, session);
 }
 
 }  // namespace theseus

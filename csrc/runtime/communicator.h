@@ -27,7 +27,8 @@ struct CommConfig {
   int traffic_class = -1;
   bool split_share = false;
   bool shrink_share = false;
-  int device = -1;  // GPU of this rank, where buffers are on GPUs; -1: the calling thread's
+  int device = -1;          // GPU of this rank, where buffers are on GPUs; -1: the calling thread's
+  double init_timeout = 0;  // seconds that init, split or shrink waits for the other ranks; <= 0: THESEUS_INIT_TIMEOUT
 };
 
 // A collective of this rank. Pointers are host memory, or the rank's GPU's (THESEUS_DEVICE); `count` as NCCL defines it

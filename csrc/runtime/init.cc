@@ -69,15 +69,34 @@ class BufferOwners {
   std::map<uint32_t, std::string> unix_names_;  // by memory tag
 };
 
+Deadline join_deadline(const CommConfig& config) {
+  return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
+}
+
+// Exchanges the ranks' Peer records. A rank that cannot describe itself tells the others why.
+Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int ranks, int device,
+                                        const Deadline& deadline) {
+  const Status serving = BufferOwners::instance().serve();
+  const Result<Peer> own = serving.ok() ? describe_self(device) : serving;
+  if (!own.ok()) {
+    report_failed_start(unique_id, rank, ranks, own.status(), deadline);
+    return own.status();
+  }
+  const std::string must_agree = "THESEUS_ALGO=" + settings::algo() + ";THESEUS_SCHEDULING=" + settings::scheduling() +
+                                 ";THESEUS_FALLBACK=" + settings::fallback();
+  return rendezvous(unique_id, rank, ranks, encode(*own), deadline, must_agree);
+}
+
 }  // namespace
 
 Status Communicator::Impl::join(const UniqueId& unique_id) {
-  return meet(unique_id, Deadline::after(settings::init_timeout()).with_cancel(&aborted));
+  return meet(unique_id, join_deadline(self->config()).with_cancel(&aborted));
 }
 
 // Everybody's color and key over the parent's star, then the ranks of one color meet like any others, under an id that
 // they derive alike.
 Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int key) {
+  const Deadline deadline = join_deadline(self->config());
   // Not held while the members meet, which may take long: an abort of the parent waits for this lock.
   std::unique_lock lock(parent.running);
   THESEUS_TRY(parent.usable());
@@ -89,8 +108,8 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
   if (parent.star == nullptr) {
     blobs[0] = own.take();
   } else {
-    const Deadline deadline = Deadline::after(settings::init_timeout()).with_cancel(&parent.aborted);
-    Result<std::vector<std::string>> gathered = parent.star->all_gather(own.take(), deadline);
+    Result<std::vector<std::string>> gathered =
+        parent.star->all_gather(own.take(), deadline.with_cancel(&parent.aborted));
     if (!gathered.ok()) return gathered.status();
     blobs = std::move(*gathered);
   }
@@ -113,7 +132,7 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
     unique_id = derive_unique_id(nonce, parent.peers[members.front().second].server);
   }
   lock.unlock();
-  return join(unique_id);
+  return meet(unique_id, deadline.with_cancel(&aborted));
 }
 
 Status Communicator::Impl::join_shrink(const Communicator::Impl& parent, const std::vector<int>& survivors,
@@ -137,12 +156,7 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
     THESEUS_TRY(open_device());
     return become_ready();
   }
-  THESEUS_TRY(BufferOwners::instance().serve());
-  Result<Peer> own = describe_self(ordinal);
-  if (!own.ok()) return own.status();
-  const std::string must_agree = "THESEUS_ALGO=" + settings::algo() + ";THESEUS_SCHEDULING=" + settings::scheduling() +
-                                 ";THESEUS_FALLBACK=" + settings::fallback();
-  Result<RendezvousResult> met = rendezvous(unique_id, rank, ranks, encode(*own), deadline, must_agree);
+  Result<RendezvousResult> met = exchange_peers(unique_id, rank, ranks, ordinal, deadline);
   if (!met.ok()) return met.status();
   id = met->communicator;
   for (const std::string& blob : met->blobs) {
@@ -150,6 +164,7 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
     if (!peer.ok()) return peer.status();
     peers.push_back(std::move(*peer));
   }
+  separate_domains(peers);
   BufferOwners::instance().learn(peers);
   topology = topology_of(peers);
   forwards = summary_of(topology).hosts > 1 &&
@@ -169,11 +184,9 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
   star->on_calls([this](const std::string& others) {
     if (const Status compared = history.compare(others); !compared.ok()) star->fail(compared);
   });
-  Result<std::unique_ptr<Links>> built = Links::build(id, rank, peers, topology, deadline);
-  if (!built.ok()) {
-    star->fail(built.status());
-    return built.status();
-  }
+  // Another rank's failure ends the wait for it, and is the cause that this rank reports.
+  Result<std::unique_ptr<Links>> built = Links::build(id, rank, peers, topology, deadline.with_cancel(&failed));
+  if (!built.ok()) return fail(built.status());
   links = std::move(*built);
   if (Status opened = open_device(); !opened.ok()) {
     star->fail(opened);

@@ -49,6 +49,7 @@ bool wants_real_nccl(const cuda::Driver& driver) {
 std::string encode(const Peer& peer) {
   WireWriter out;
   out.text(peer.host);
+  out.text(peer.domain);
   out.text(peer.host_name);
   out.number(peer.process.high);
   out.number(peer.process.low);
@@ -75,6 +76,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   WireReader in(bytes);
   Peer peer;
   peer.host = in.text();
+  peer.domain = in.text();
   peer.host_name = in.text();
   peer.process.high = in.number<uint64_t>();
   peer.process.low = in.number<uint64_t>();
@@ -111,13 +113,16 @@ Result<Peer> describe_self(int device) {
   if (!nics.ok()) return nics.status();
   Peer self;
   self.host = host_identity();
+  self.domain = sharing_domain();
   self.host_name = host_name();
   self.process = process_id();
   self.pid = getpid();
   self.unix_name = (*server)->unix_name();
   self.server = *addresses;
   for (const Nic& nic : *nics) {
-    if (!nic.addresses.empty()) self.rails.push_back(nic.addresses.front().with_port((*server)->port()));
+    const Result<Address> rail = (*server)->listen_at(nic.addresses.front());
+    if (!rail.ok()) return rail.status();
+    self.rails.push_back(*rail);
   }
   self.memory_tag = SharedMemory::process_tag();
   self.slot_bytes = static_cast<uint32_t>(std::clamp<int64_t>(settings::slot_bytes(), 0, 64 << 20));
@@ -138,6 +143,16 @@ Result<Peer> describe_self(int device) {
     self.real_nccl = wants_real_nccl(**driver);
   }
   return self;
+}
+
+void separate_domains(std::vector<Peer>& peers) {
+  std::map<std::string, std::string> first_domain;  // by host
+  for (Peer& peer : peers) {
+    if (first_domain.try_emplace(peer.host, peer.domain).first->second == peer.domain) continue;
+    THESEUS_INFO(kLogInit, "process %d on %s has another user or network namespace than other ranks there: using TCP",
+                 peer.pid, peer.host_name.c_str());
+    peer.host += "#" + derive_id({}, peer.domain).to_string().substr(0, 8);
+  }
 }
 
 Topology topology_of(const std::vector<Peer>& peers) {

@@ -14,12 +14,13 @@ namespace theseus {
 
 struct Peer {
   std::string host;       // host_identity(): who shares memory with whom
+  std::string domain;     // sharing_domain()
   std::string host_name;  // for messages
   Id128 process;          // random, one a process
   int32_t pid = 0;
   std::string unix_name;        // its ProcessServer's Unix listener
   std::vector<Address> server;  // its ProcessServer's addresses
-  std::vector<Address> rails;   // the same port, by rail
+  std::vector<Address> rails;   // where it listens on each rail
   uint32_t memory_tag = 0;      // high half of the ids of its shared allocations
   uint32_t slot_bytes = 0;      // what its settings ask for; the smallest wins
   uint32_t slots = 0;
@@ -40,6 +41,9 @@ std::string encode(const Peer& peer);
 Result<Peer> decode_peer(const std::string& bytes);
 // This process, as the others are to see it, with the GPU `device` (-1: host memory).
 Result<Peer> describe_self(int device);
+// Renames the host of ranks that cannot share memory with the first rank of that host (another user, or a container
+// with its own network), so that they use TCP.
+void separate_domains(std::vector<Peer>& peers);
 // Host of each rank (ranks that may not share memory count as hosts of their own), and the rails they all have.
 Topology topology_of(const std::vector<Peer>& peers);
 

@@ -49,7 +49,12 @@ TEST(Ids, DerivedIdsDependOnEverythingAndNothingElse) {
   seen.insert(derive_id(parent, "").to_string());
   EXPECT_EQ(seen.size(), 1003u);
   EXPECT_FALSE(random_id() == random_id());
-  EXPECT_EQ((Id128{1, 0xab}).to_string(), "000000000000000100000000000000ab");
+}
+
+// Ids admit connections, and their text goes to logs, metrics and command lines.
+TEST(Ids, TheTextOfAnIdIsAOneWayLabel) {
+  // hmac.digest(struct.pack("<QQ", 1, 0xAB), b"label", "sha256") in Python, its first two little-endian words.
+  EXPECT_EQ((Id128{1, 0xab}).to_string(), "725ed3f0114b3089a1453ab1ed9c401e");
 }
 
 // Ranks that a launcher binds to a core each have as many cores together as there are ranks.

@@ -160,5 +160,19 @@ TEST(Interfaces, VirtualHostsUseLoopbackAndOthersNeverAdvertiseIt) {
   EXPECT_FALSE(has_other && addresses->front().is_loopback());
 }
 
+TEST(Interfaces, AnAddressInTheListChoosesThatAddressOfItsInterface) {
+  const auto at = [](const char* text, int bits) { return InterfaceAddress{Address::parse(text).value(), bits}; };
+  const std::vector<Interface> host = {{"lo", {at("127.0.0.1", 8), at("10.77.0.1", 32), at("::1", 128)}},
+                                       {"eth0", {at("192.168.0.5", 24), at("10.9.0.5", 16)}}};
+  const auto chosen = [&](const InterfaceRules& rules) {
+    return choose_interfaces(host, rules)->front().addresses.front().ip_string();
+  };
+  EXPECT_EQ(chosen({"10.77.0.1", "", std::nullopt}), "10.77.0.1");
+  EXPECT_EQ(chosen({"10.77.0.0/24", "", std::nullopt}), "10.77.0.1");
+  EXPECT_EQ(chosen({"10.9.0.0/16", "", std::nullopt}), "10.9.0.5");
+  EXPECT_EQ(chosen({"", "", Address::parse("10.9.3.3:4000").value()}), "10.9.0.5");
+  EXPECT_EQ(chosen({"lo", "", std::nullopt}), "127.0.0.1");
+}
+
 }  // namespace
 }  // namespace theseus

@@ -230,10 +230,10 @@ TEST(Rendezvous, StrangersDoNoHarm) {
   JoinRequest request;
   request.rank = 0;
   request.ranks = 1;
-  const std::string join = request.encode();
+  const std::string join = std::string(kSignatureBytes, 'x') + request.encode();
   const auto length = static_cast<uint32_t>(join.size());
   std::string frame(reinterpret_cast<const char*>(&length), 4);
-  stranger(greeting + frame + std::string("\x01\0\0\0", 4) + join);  // a nonce that nobody knows
+  stranger(greeting + frame + std::string("\x01\0\0\0", 4) + join);  // a wrong signature
   expect_all_together(join_all(id, all_of(4), 30));
 }
 

@@ -26,7 +26,7 @@ class TcpWorld {
       TcpPeer peer;
       peer.rank = rank;
       peer.host = "host" + std::to_string(rank);
-      for (const Nic& nic : nics) peer.rails.push_back(nic.addresses[0].with_port((*server)->port()));
+      for (const Nic& nic : nics) peer.rails.push_back((*server)->listen_at(nic.addresses[0]).value());
       peers.push_back(peer);
     }
     for (int rank = 0; rank < ranks; ++rank) {
