@@ -134,6 +134,11 @@ def _wrap(work: _core.Work | None) -> Work | None:
     return None if work is None else Work(work)
 
 
+def _check_placement(function: str, host_memory: bool, *, names_gpu: bool) -> None:
+    if host_memory and names_gpu:
+        raise InvalidArgument(f"{function}: a GPU is named, but host_memory is true; leave one of the two out")
+
+
 def create_unique_id() -> bytes:
     """Return the 128 bytes that name one communicator to be. One rank makes them and hands them to the others."""
     return _core.create_unique_id()
@@ -174,15 +179,18 @@ class Communicator:
         blocking: bool = True,
         name: str = "",
         device: int | None = None,
+        host_memory: bool = False,
     ) -> Communicator:
         """Join the communicator that `unique_id` names, as `rank` of `ranks`.
 
         Waits for the other ranks. With `blocking=False` it returns at once, and calls on it too: it is ready when
         `in_progress` is false and `async_error` is None. `device`: the GPU of this rank, under THESEUS_DEVICE=cuda;
-        None: the calling thread's current one. Raises InvalidArgument, RemoteError or Timeout.
+        None: the calling thread's current one. `host_memory=True`: this communicator and those derived from it work on
+        host memory whatever THESEUS_DEVICE says. Raises InvalidArgument, RemoteError or Timeout.
         """
+        _check_placement("init", host_memory, names_gpu=device is not None)
         ordinal = -1 if device is None else device
-        return cls(_core.Communicator.init(bytes(unique_id), ranks, rank, blocking, name, ordinal))
+        return cls(_core.Communicator.init(bytes(unique_id), ranks, rank, blocking, name, ordinal, host_memory))
 
     @classmethod
     def from_env(
@@ -192,6 +200,7 @@ class Communicator:
         blocking: bool = True,
         name: str = "",
         device: int | None = None,
+        host_memory: bool = False,
     ) -> Communicator:
         """Join the communicator of all ranks that torchrun, mpirun or srun started.
 
@@ -200,7 +209,9 @@ class Communicator:
         """
         place = launch.discover(os.environ if environ is None else environ)
         unique_id = launch.exchange_unique_id(place, create_unique_id)
-        return cls.init(unique_id, place.ranks, place.rank, blocking=blocking, name=name, device=device)
+        return cls.init(
+            unique_id, place.ranks, place.rank, blocking=blocking, name=name, device=device, host_memory=host_memory
+        )
 
     def split(self, color: int | None, key: int = 0, *, name: str | None = None) -> Communicator | None:
         """Make a communicator of the ranks with the same color, ordered by key, then by rank here.
@@ -449,12 +460,14 @@ class Communicator:
         return _wrap(self._core.barrier(async_op))
 
 
-def init_all(ranks: int, devices: Sequence[int] | None = None) -> list[Communicator]:
+def init_all(ranks: int, devices: Sequence[int] | None = None, *, host_memory: bool = False) -> list[Communicator]:
     """Return `ranks` communicators of this process that talk to each other: one thread drives them inside `group()`.
 
     `devices`: the GPU of each, under THESEUS_DEVICE=cuda, several ranks on one allowed; None: 0, 1, 2, ...
+    `host_memory`: see Communicator.init.
     """
-    return [Communicator(core) for core in _core.init_all(ranks, [] if devices is None else list(devices))]
+    _check_placement("init_all", host_memory, names_gpu=devices is not None)
+    return [Communicator(core) for core in _core.init_all(ranks, [] if devices is None else list(devices), host_memory)]
 
 
 @contextlib.contextmanager

@@ -68,16 +68,17 @@ std::unique_ptr<Handle> make(Call call) {
 }
 
 std::unique_ptr<Handle> init(const py::bytes& unique_id, int ranks, int rank, bool blocking, std::string name,
-                             int device) {
+                             int device, bool host_memory) {
   UniqueId id = unique_id_of(unique_id);
   CommConfig config;
   config.blocking = blocking;
   config.name = std::move(name);
   config.device = device;
+  config.host_memory = host_memory;
   return make([&] { return Communicator::init(id, ranks, rank, config); });
 }
 
-py::list init_all(int ranks, const std::vector<int>& devices) {
+py::list init_all(int ranks, const std::vector<int>& devices, bool host_memory) {
   if (!devices.empty() && devices.size() != static_cast<size_t>(ranks)) {
     throw StatusError(Status::argument("init_all: " + std::to_string(devices.size()) + " devices for " +
                                        std::to_string(ranks) + " ranks; each needs one"));
@@ -86,7 +87,7 @@ py::list init_all(int ranks, const std::vector<int>& devices) {
   Status status;
   {
     py::gil_scoped_release release;
-    Result<std::vector<Communicator*>> result = Communicator::init_all(ranks, devices);
+    Result<std::vector<Communicator*>> result = Communicator::init_all(ranks, devices, host_memory);
     if (result.ok()) {
       communicators = std::move(result).value();
     } else {
@@ -182,8 +183,9 @@ void bind_communicator(py::module_& module) {
   });
   py::class_<Handle> communicator(module, "Communicator");
   communicator.def_static("init", &init, py::arg("unique_id"), py::arg("ranks"), py::arg("rank"), py::arg("blocking"),
-                          py::arg("name"), py::arg("device") = -1);
-  module.def("init_all", &init_all, py::arg("ranks"), py::arg("devices") = std::vector<int>());
+                          py::arg("name"), py::arg("device") = -1, py::arg("host_memory") = false);
+  module.def("init_all", &init_all, py::arg("ranks"), py::arg("devices") = std::vector<int>(),
+             py::arg("host_memory") = false);
   communicator.def_property_readonly("rank", [](const Handle& h) { return h.get()->rank(); })
       .def_property_readonly("ranks", [](const Handle& h) { return h.get()->ranks(); })
       // The GPU that buffers are on; -1: host memory.

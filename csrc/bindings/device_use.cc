@@ -78,15 +78,15 @@ void check_place(const Role& role, const Buffer& buffer, cuda::Driver* driver) {
   if (driver == nullptr) {
     if (!buffer.on_device()) return;
     refuse(role,
-           "lies in GPU memory, but this communicator works on host memory: set THESEUS_DEVICE=cuda before it is made, "
-           "or pass a host array");
+           "lies in GPU memory, but this communicator works on host memory: set THESEUS_DEVICE=cuda before it is made "
+           "(without host_memory=True), or pass a host array");
   }
   if (buffer.on_device() || buffer.elements() == 0) return;
   // Pinned and managed memory can be reached from GPUs.
   if (take(driver->pointer_info(buffer.data())).kind != cuda::PointerKind::Unregistered) return;
   refuse(role, "lies in host memory, but THESEUS_DEVICE=" + settings::device() +
                    " has this communicator work on GPUs: pass an array of theseus_py.device, CuPy or numba or a torch "
-                   "CUDA tensor, or set THESEUS_DEVICE=host");
+                   "CUDA tensor, make a communicator with host_memory=True, or set THESEUS_DEVICE=host");
 }
 
 Result<std::shared_ptr<Work>> work_of_stream(cuda::Driver& driver, int device, void* stream) {

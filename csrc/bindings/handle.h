@@ -14,7 +14,8 @@ namespace theseus::bindings {
 
 class Handle {
  public:
-  explicit Handle(Communicator* communicator) : communicator_(communicator), gpu_(gpu_driver()) {}
+  explicit Handle(Communicator* communicator)
+      : communicator_(communicator), gpu_(communicator->config().host_memory ? nullptr : gpu_driver()) {}
   Handle(const Handle&) = delete;
   Handle& operator=(const Handle&) = delete;
   ~Handle();

@@ -100,7 +100,8 @@ Result<Communicator*> begin(Communicator* communicator, std::function<Status()> 
 
 // With the GPU that the calling thread is on, where none is named: others may do the joining.
 static Result<CommConfig> on_device(CommConfig config) {
-  if (config.device >= 0) return config;
+  if (config.host_memory) config.device = -1;
+  if (config.host_memory || config.device >= 0) return config;
   Result<int> device = device_of_thread();
   if (!device.ok()) return device.status();
   config.device = *device;
@@ -122,7 +123,8 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
   return begin(communicator, [&impl, id] { return impl.join(id); });
 }
 
-Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices) {
+Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices,
+                                                          bool host_memory) {
   if (ranks < 1)
     return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
   UniqueId id{};
@@ -134,7 +136,8 @@ Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::
   std::vector<Communicator*> communicators;
   for (int rank = 0; rank < ranks; ++rank) {
     CommConfig config;
-    config.device = devices.empty() ? rank : devices[static_cast<size_t>(rank)];
+    config.host_memory = host_memory;
+    if (!host_memory) config.device = devices.empty() ? rank : devices[static_cast<size_t>(rank)];
     communicators.push_back(CommunicatorAccess::make(ranks, rank, config));
   }
   std::vector<Status> results(static_cast<size_t>(ranks));
@@ -151,10 +154,11 @@ Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::
   return communicators;
 }
 
-// A child is on the same GPU, whatever thread makes it.
+// A child works on the same memory as its parent, whatever thread makes it.
 CommConfig Communicator::child_config(const CommConfig* config) const {
   CommConfig own = config != nullptr ? *config : config_;
   own.device = config_.device;
+  own.host_memory = config_.host_memory;
   return own;
 }
 

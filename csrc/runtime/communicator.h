@@ -27,8 +27,9 @@ struct CommConfig {
   int traffic_class = -1;
   bool split_share = false;
   bool shrink_share = false;
-  int device = -1;          // GPU of this rank, where buffers are on GPUs; -1: the calling thread's
-  double init_timeout = 0;  // seconds that init, split or shrink waits for the other ranks; <= 0: THESEUS_INIT_TIMEOUT
+  int device = -1;           // GPU of this rank, where buffers are on GPUs; -1: the calling thread's
+  bool host_memory = false;  // true: buffers are host memory whatever THESEUS_DEVICE says; children inherit it
+  double init_timeout = 0;   // seconds that init, split or shrink waits for the other ranks; <= 0: THESEUS_INIT_TIMEOUT
 };
 
 // A collective of this rank. Pointers are host memory, or the rank's GPU's (THESEUS_DEVICE); `count` as NCCL defines it
@@ -125,7 +126,8 @@ class Communicator {
   static Result<Communicator*> init(const UniqueId& id, int ranks, int rank, const CommConfig& config);
   // One process, one thread, `ranks` communicators that talk to each other (ncclCommInitAll).
   // `devices`: the GPU of each, where buffers are on GPUs; empty: 0, 1, 2, ...
-  static Result<std::vector<Communicator*>> init_all(int ranks, const std::vector<int>& devices = {});
+  static Result<std::vector<Communicator*>> init_all(int ranks, const std::vector<int>& devices = {},
+                                                     bool host_memory = false);
   // True for handles that init/split/shrink returned and destroy/abort has not yet taken back.
   static bool is_live(const void* handle);
 

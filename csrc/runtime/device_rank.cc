@@ -13,6 +13,11 @@ Result<cuda::Driver*> device_driver() {
   return cuda::driver();
 }
 
+Result<cuda::Driver*> device_driver(const CommConfig& config) {
+  if (config.host_memory) return static_cast<cuda::Driver*>(nullptr);
+  return device_driver();
+}
+
 Result<int> device_of_thread() {
   Result<cuda::Driver*> driver = device_driver();
   if (!driver.ok()) return driver.status();
@@ -41,7 +46,8 @@ Status check_kinds(const std::vector<Peer>& peers, int rank) {
   for (size_t other = 0; other < peers.size(); ++other) {
     if (peers[other].device == own) continue;
     return Status::usage("rank " + std::to_string(other) + " works on " + peers[other].device + ", rank " +
-                         std::to_string(rank) + " on " + own + ": THESEUS_DEVICE must be the same on all ranks");
+                         std::to_string(rank) + " on " + own +
+                         ": THESEUS_DEVICE must be the same on all ranks, and so must host_memory");
   }
   return {};
 }
@@ -50,11 +56,12 @@ Status check_kinds(const std::vector<Peer>& peers, int rank) {
 
 Result<std::unique_ptr<DeviceRank>> DeviceRank::open(const CommId& communicator, int rank,
                                                      const std::vector<Peer>& peers, const Topology& topology,
-                                                     int ordinal, size_t slot_bytes) {
+                                                     const CommConfig& config, size_t slot_bytes) {
   if (!peers.empty()) THESEUS_TRY(check_kinds(peers, rank));
-  Result<cuda::Driver*> driver = device_driver();
+  Result<cuda::Driver*> driver = device_driver(config);
   if (!driver.ok()) return driver.status();
   if (*driver == nullptr) return std::unique_ptr<DeviceRank>();
+  const int ordinal = config.device;
   CudaGeometry geometry;
   if (slot_bytes != 0) geometry.slot_bytes = static_cast<uint32_t>(slot_bytes);
   // Both ends of a connection speak one protocol, and the proxy's only knows slots.

@@ -20,14 +20,17 @@ struct Request;
 // The driver that THESEUS_DEVICE asks for: cuda, or cuda-emu; null where it says host, or auto, which is the host in
 // this release.
 Result<cuda::Driver*> device_driver();
+// The same for one communicator: null where it asks for host memory.
+Result<cuda::Driver*> device_driver(const CommConfig& config);
 // The GPU of the calling thread, as a communicator made there would use it; -1 on the host.
 Result<int> device_of_thread();
 
 class DeviceRank {
  public:
-  // `ordinal`: of the GPU. `peers` by rank; empty with one rank. `slot_bytes`: equal on all ranks.
+  // `config` names the GPU. `peers` by rank; empty with one rank. `slot_bytes`: equal on all ranks.
   static Result<std::unique_ptr<DeviceRank>> open(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                                  const Topology& topology, int ordinal, size_t slot_bytes);
+                                                  const Topology& topology, const CommConfig& config,
+                                                  size_t slot_bytes);
   // Every kernel is done.
   ~DeviceRank();
   // Connections to other hosts, which are this rank's from here on, and whom to tell when they fail: on a thread of its

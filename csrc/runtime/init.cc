@@ -74,10 +74,10 @@ Deadline join_deadline(const CommConfig& config) {
 }
 
 // Exchanges the ranks' Peer records. A rank that cannot describe itself tells the others why.
-Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int ranks, int device,
+Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int ranks, const CommConfig& config,
                                         const Deadline& deadline) {
   const Status serving = BufferOwners::instance().serve();
-  const Result<Peer> own = serving.ok() ? describe_self(device) : serving;
+  const Result<Peer> own = serving.ok() ? describe_self(config) : serving;
   if (!own.ok()) {
     report_failed_start(unique_id, rank, ranks, own.status(), deadline);
     return own.status();
@@ -156,7 +156,7 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
     THESEUS_TRY(open_device());
     return become_ready();
   }
-  Result<RendezvousResult> met = exchange_peers(unique_id, rank, ranks, ordinal, deadline);
+  Result<RendezvousResult> met = exchange_peers(unique_id, rank, ranks, self->config(), deadline);
   if (!met.ok()) return met.status();
   id = met->communicator;
   for (const std::string& blob : met->blobs) {
@@ -202,7 +202,7 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
 // Before this rank says that it is ready, since peers may ask for its memory from then on.
 Status Communicator::Impl::open_device() {
   Result<std::unique_ptr<DeviceRank>> opened =
-      DeviceRank::open(id, self->rank(), peers, topology, ordinal, links == nullptr ? 0 : links->slot_bytes());
+      DeviceRank::open(id, self->rank(), peers, topology, self->config(), links == nullptr ? 0 : links->slot_bytes());
   if (!opened.ok()) return opened.status();
   device = std::move(*opened);
   if (std::unique_ptr<TcpLinks> network; device != nullptr && links != nullptr) {

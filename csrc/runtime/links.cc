@@ -17,6 +17,16 @@
 namespace theseus {
 namespace {
 
+// A pid names the peer only inside the peer's pid namespace; elsewhere it may name any process, this one included. So
+// the read must also return what only the peer holds: its random process id.
+bool can_read_memory(const Peer& own, const Peer& peer) {
+  if (peer.pid_namespace != own.pid_namespace) return false;
+  Id128 value;
+  const iovec local{&value, sizeof value};
+  const iovec remote{reinterpret_cast<void*>(peer.probe), sizeof value};
+  return process_vm_readv(peer.pid, &local, 1, &remote, 1, 0) == sizeof value && value == peer.process;
+}
+
 // Slots shrink as local ranks grow in number, so that a busy communicator stays small: n*n connections exist.
 size_t default_slot_bytes(int ranks) {
   if (ranks <= 8) return 128 << 10;
@@ -157,18 +167,13 @@ Status Links::fetch_segment(const CommId& communicator, int leader, const Peer& 
 }
 
 bool Links::can_fetch() const {
+  const Peer& own = peers_[rank_];
   for (size_t other = 0; other < peers_.size(); ++other) {
     const Peer& peer = peers_[other];
-    if (!is_local(static_cast<int>(other)) || peer.process == peers_[rank_].process) continue;
-    uint64_t value = 0;
-    const iovec local{&value, sizeof value};
-    const iovec remote{reinterpret_cast<void*>(peer.probe), sizeof value};
-    if (!peer.cross_memory || process_vm_readv(peer.pid, &local, 1, &remote, 1, 0) != sizeof value ||
-        value != kProbeValue) {
-      return false;
-    }
+    if (!is_local(static_cast<int>(other)) || peer.process == own.process) continue;
+    if (!peer.cross_memory || !can_read_memory(own, peer)) return false;
   }
-  return peers_[rank_].cross_memory;
+  return own.cross_memory;
 }
 
 // A core for every rank: above this, both ends copying through the slots overtake one end copying alone. Fewer cores:
@@ -235,6 +240,7 @@ int Links::dead_local_peer() const {
   if (segment_ == nullptr) return -1;
   for (size_t other = 0; other < peers_.size(); ++other) {
     if (!is_local(static_cast<int>(other)) || static_cast<int>(other) == rank_) continue;
+    if (peers_[other].pid_namespace != peers_[rank_].pid_namespace) continue;
     const int32_t pid = segment_->rank_page(local_index_[other]).pid.load(std::memory_order_acquire);
     if (pid > 0 && kill(pid, 0) != 0 && errno == ESRCH) return static_cast<int>(other);
   }

@@ -1,5 +1,6 @@
 #include "runtime/peer.h"
 
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -27,8 +28,10 @@ const Id128& process_id() {
   return id;
 }
 
-// What peers try to read. Volatile, so that it has an address and keeps its value there.
-const volatile uint64_t probe_value = kProbeValue;
+uint64_t pid_namespace() {
+  struct stat info{};
+  return stat("/proc/self/ns/pid", &info) == 0 ? info.st_ino : 0;
+}
 
 // Our own transport to other hosts is TCP, which RDMA outruns by far.
 bool wants_real_nccl(const cuda::Driver& driver) {
@@ -54,6 +57,7 @@ std::string encode(const Peer& peer) {
   out.number(peer.process.high);
   out.number(peer.process.low);
   out.number(peer.pid);
+  out.number(peer.pid_namespace);
   out.text(peer.unix_name);
   out.text(encode_addresses(peer.server));
   out.text(encode_addresses(peer.rails));
@@ -81,6 +85,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.process.high = in.number<uint64_t>();
   peer.process.low = in.number<uint64_t>();
   peer.pid = in.number<int32_t>();
+  peer.pid_namespace = in.number<uint64_t>();
   peer.unix_name = in.text();
   Result<std::vector<Address>> server = decode_addresses(in.text());
   Result<std::vector<Address>> rails = decode_addresses(in.text());
@@ -104,7 +109,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   return peer;
 }
 
-Result<Peer> describe_self(int device) {
+Result<Peer> describe_self(const CommConfig& config) {
   Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
   Result<std::vector<Address>> addresses = (*server)->addresses();
@@ -117,6 +122,7 @@ Result<Peer> describe_self(int device) {
   self.host_name = host_name();
   self.process = process_id();
   self.pid = getpid();
+  self.pid_namespace = pid_namespace();
   self.unix_name = (*server)->unix_name();
   self.server = *addresses;
   for (const Nic& nic : *nics) {
@@ -131,15 +137,17 @@ Result<Peer> describe_self(int device) {
   self.cross_memory = settings::cma() != "0";
   self.core_mask = core_mask();
   self.core_quota = core_quota();
-  self.probe = reinterpret_cast<uint64_t>(&probe_value);
+  self.probe = reinterpret_cast<uint64_t>(&process_id());
   self.adapts = JobLog::wanted();
-  Result<cuda::Driver*> driver = device_driver();
+  Result<cuda::Driver*> driver = device_driver(config);
   if (!driver.ok()) return driver.status();
   if (*driver != nullptr) {
-    Result<cuda::DeviceInfo> info = (*driver)->device_info(device);
+    Result<cuda::DeviceInfo> info = (*driver)->device_info(config.device);
     if (!info.ok()) return info.status();
     self.device = (*driver)->emulated() ? "cuda-emu" : "cuda";
     self.device_uuid.assign(info->uuid.begin(), info->uuid.end());
+    // IPC handles of GPU memory name their process by its pid.
+    self.domain += " pids " + std::to_string(self.pid_namespace);
     self.real_nccl = wants_real_nccl(**driver);
   }
   return self;
@@ -149,8 +157,8 @@ void separate_domains(std::vector<Peer>& peers) {
   std::map<std::string, std::string> first_domain;  // by host
   for (Peer& peer : peers) {
     if (first_domain.try_emplace(peer.host, peer.domain).first->second == peer.domain) continue;
-    THESEUS_INFO(kLogInit, "process %d on %s has another user or network namespace than other ranks there: using TCP",
-                 peer.pid, peer.host_name.c_str());
+    THESEUS_INFO(kLogInit, "process %d on %s has another user or namespace than other ranks there: using TCP", peer.pid,
+                 peer.host_name.c_str());
     peer.host += "#" + derive_id({}, peer.domain).to_string().substr(0, 8);
   }
 }

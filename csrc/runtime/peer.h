@@ -12,12 +12,15 @@
 
 namespace theseus {
 
+struct CommConfig;
+
 struct Peer {
-  std::string host;       // host_identity(): who shares memory with whom
-  std::string domain;     // sharing_domain()
-  std::string host_name;  // for messages
-  Id128 process;          // random, one a process
-  int32_t pid = 0;
+  std::string host;             // host_identity(): who shares memory with whom
+  std::string domain;           // sharing_domain()
+  std::string host_name;        // for messages
+  Id128 process;                // random, one a process
+  int32_t pid = 0;              // means nothing outside `pid_namespace`
+  uint64_t pid_namespace = 0;   // its inode; 0: unknown
   std::string unix_name;        // its ProcessServer's Unix listener
   std::vector<Address> server;  // its ProcessServer's addresses
   std::vector<Address> rails;   // where it listens on each rail
@@ -28,19 +31,17 @@ struct Peer {
   bool cross_memory = true;     // false: THESEUS_CMA=0
   std::string core_mask;        // cores it may run on
   int32_t core_quota = 0;       // cores that it may use at a time; 0: no limit
-  uint64_t probe = 0;           // address there of kProbeValue, to find out whether its memory may be read
+  uint64_t probe = 0;           // address there of `process`, to find out whether its memory may be read
   std::string device = "host";  // where its buffers are: host, cuda or cuda-emu
   std::string device_uuid;      // of its GPU; empty on the host
   bool adapts = false;          // THESEUS_ADAPT; a communicator agrees on contexts where all its ranks do
   bool real_nccl = false;  // THESEUS_NET: communicators of several hosts are for the real NCCL, where all ranks say so
 };
 
-inline constexpr uint64_t kProbeValue = 0x70726f6265546865;
-
 std::string encode(const Peer& peer);
 Result<Peer> decode_peer(const std::string& bytes);
-// This process, as the others are to see it, with the GPU `device` (-1: host memory).
-Result<Peer> describe_self(int device);
+// This process, as the others are to see it, as a rank with this configuration.
+Result<Peer> describe_self(const CommConfig& config);
 // Renames the host of ranks that cannot share memory with the first rank of that host (another user, or a container
 // with its own network), so that they use TCP.
 void separate_domains(std::vector<Peer>& peers);

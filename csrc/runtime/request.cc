@@ -146,6 +146,9 @@ Result<ResolvedOp> Communicator::Impl::resolve(int op, DataType type) {
 Status Communicator::Impl::check_buffer(const char* name, const void* pointer) const {
   if (device != nullptr) return device->check_buffer(name, pointer);
   if (!programs_gpus.hold(pointer)) return {};
+  if (self->config().host_memory) {
+    return Status::argument(std::string(name) + " is memory of a GPU, but this communicator was made with host_memory");
+  }
   // A communicator that is still joining has no device yet.
   if (const Result<cuda::Driver*> driver = device_driver(); !driver.ok() || *driver != nullptr) return driver.status();
   return Status::argument(std::string(name) +

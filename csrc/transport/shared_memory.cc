@@ -2,7 +2,6 @@
 
 #include <fcntl.h>
 #include <sys/mman.h>
-#include <sys/random.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -11,6 +10,8 @@
 #include <mutex>
 #include <string>
 #include <unordered_map>
+
+#include "base/ids.h"
 
 namespace theseus {
 namespace {
@@ -42,9 +43,7 @@ Registry& registry() {
 }
 
 uint32_t tag_of(Registry& r) {
-  while (r.process_tag == 0) {
-    if (getrandom(&r.process_tag, sizeof r.process_tag, 0) != sizeof r.process_tag) r.process_tag = getpid();
-  }
+  while (r.process_tag == 0) r.process_tag = static_cast<uint32_t>(random_id().low);
   return r.process_tag;
 }
 

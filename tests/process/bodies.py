@@ -407,11 +407,11 @@ def _one_exact_call(communicator: Communicator, draw: np.random.Generator) -> No
             assert np.array_equal(data, base + root)
 
 
-def main() -> None:
-    """Run one body."""
+def main(bodies: dict[str, Any]) -> None:
+    """Run one of the bodies."""
     name, rank, ranks, arguments = sys.argv[1:]
     try:
-        globals()[name](int(rank), int(ranks), **json.loads(arguments))
+        bodies[name](int(rank), int(ranks), **json.loads(arguments))
     except BaseException as error:
         if not isinstance(error, SystemExit):
             with contextlib.suppress(OSError):
@@ -420,4 +420,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(globals())

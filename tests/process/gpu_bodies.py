@@ -196,6 +196,24 @@ def refusals() -> None:
     pair(body)
 
 
+def host_memory() -> None:
+    """Communicators on host memory work beside those on GPUs, and so do their children."""
+    ranks = init_all(2, host_memory=True)
+    arrays = [np.full(4, rank + 1, np.float32) for rank in range(2)]
+    with group():
+        for communicator, array in zip(ranks, arrays, strict=True):
+            communicator.all_reduce(array)
+    assert (np.array(arrays) == 3).all()
+    child = ranks[0].shrink([1])
+    assert [each.device for each in (*ranks, child)] == [None] * 3
+    child.all_reduce(arrays[0])
+    refused(lambda: child.all_reduce(device.from_numpy(arrays[0])), errors.InvalidArgument, "GPU memory", "host_memory")
+    assert Communicator.init(create_unique_id(), 1, 0).device == 0
+    refused(
+        lambda: Communicator.init(create_unique_id(), 1, 0, device=0, host_memory=True), errors.InvalidArgument, "GPU"
+    )
+
+
 def pinned() -> None:
     """Host memory that GPUs reach is taken."""
 

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -33,15 +33,25 @@ def one_host(rank: int) -> dict[str, str]:
 
 
 class RankProcess:
-    """One rank, running a function of bodies.py."""
+    """One rank, running a function of bodies.py, or with "module.name" one of another module of this folder."""
 
-    def __init__(self, body: str, rank: int, ranks: int, arguments: Mapping[str, Any], environment: Mapping[str, str]):
+    def __init__(
+        self,
+        body: str,
+        rank: int,
+        ranks: int,
+        arguments: Mapping[str, Any],
+        environment: Mapping[str, str],
+        launcher: Sequence[str] = (),
+    ):
         self.rank = rank
         self.seen: list[Report] = []
         self._passed_over: list[Report] = []
         self._reports: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
         self._errors: list[str] = []
-        command = [sys.executable, "-u", str(Path(__file__).with_name("bodies.py")), body, str(rank), str(ranks)]
+        module, _, name = body.rpartition(".")
+        program = Path(__file__).with_name(f"{module or 'bodies'}.py")
+        command = [*launcher, sys.executable, "-u", str(program), name, str(rank), str(ranks)]
         self.process = subprocess.Popen(
             [*command, json.dumps(arguments)],
             stdin=subprocess.PIPE,
@@ -125,7 +135,7 @@ def _python_path() -> str:
 class Ranks:
     """All ranks of one communicator, each a process that runs `body`; leaving the block ends what still runs.
 
-    Rank 0 makes the unique id, and the others get it through here.
+    Rank 0 makes the unique id, and the others get it through here. `launcher`: a command that starts each rank.
     """
 
     def __init__(
@@ -134,10 +144,12 @@ class Ranks:
         ranks: int,
         place: Callable[[int], Mapping[str, str]] = one_host,
         environment: Mapping[str, str] | None = None,
+        launcher: Sequence[str] = (),
         **arguments: Any,
     ) -> None:
         self.all = [
-            RankProcess(body, rank, ranks, arguments, {**place(rank), **(environment or {})}) for rank in range(ranks)
+            RankProcess(body, rank, ranks, arguments, {**place(rank), **(environment or {})}, launcher)
+            for rank in range(ranks)
         ]
 
     def __enter__(self) -> Ranks:

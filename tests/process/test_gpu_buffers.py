@@ -24,6 +24,7 @@ BODIES = [
     "stream_order",
     "refusals",
     "pinned",
+    "host_memory",
 ]
 
 

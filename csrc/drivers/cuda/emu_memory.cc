@@ -7,9 +7,13 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <charconv>
 #include <cstring>
 #include <string>
 #include <utility>
+
+#include "base/fork.h"
+#include "base/ids.h"
 
 namespace theseus::cuda {
 namespace {
@@ -22,14 +26,30 @@ constexpr int kPoison = 0xCD;
 struct WireHandle {
   static constexpr uint32_t kMagic = 0x54454d55;  // "UMET"
   uint32_t magic;
-  int32_t process;
+  int32_t process;  // as /proc numbers it
   int32_t descriptor;
   int32_t device;
   uint64_t inode;
   uint64_t bytes;
   uint64_t mapped;
+  uint64_t exporter;  // process_token()
 };
 static_assert(sizeof(WireHandle) <= sizeof(IpcHandle::bytes));
+
+// Tells processes apart where pids do not: two containers may each have a process 1.
+uint64_t process_token() {
+  static const uint64_t token = random_id().low;
+  return token + fork_generation();
+}
+
+// /proc may be that of an outer pid namespace, in which getpid() names another process.
+int32_t number_in_proc() {
+  char text[16] = {};
+  int32_t number = 0;
+  const ssize_t length = readlink("/proc/self", text, sizeof text);
+  if (length > 0) std::from_chars(text, text + length, number);
+  return number > 0 ? number : getpid();
+}
 
 WireHandle decode(const IpcHandle& handle) {
   WireHandle wire;
@@ -171,8 +191,8 @@ Result<IpcHandle> EmuMemory::export_memory(const void* pointer) {
                             " with other processes: it is not device memory that this process allocated");
   }
   const Allocation& allocation = found->second;
-  const WireHandle wire{WireHandle::kMagic, getpid(),         allocation.file.get(), allocation.device,
-                        allocation.inode,   allocation.bytes, allocation.mapped};
+  const WireHandle wire{WireHandle::kMagic, number_in_proc(), allocation.file.get(), allocation.device,
+                        allocation.inode,   allocation.bytes, allocation.mapped,     process_token()};
   IpcHandle handle;
   std::memcpy(handle.bytes.data(), &wire, sizeof wire);
   return handle;
@@ -189,7 +209,7 @@ Result<int> EmuMemory::exporter_device(const IpcHandle& handle) {
 Result<void*> EmuMemory::import_memory(int device, const IpcHandle& handle) {
   if (Result<int> exporter = exporter_device(handle); !exporter) return exporter.status();
   const WireHandle wire = decode(handle);
-  if (wire.process == getpid())
+  if (wire.exporter == process_token())
     return Status::usage("device memory of this very process needs no import: use its pointer");
   std::lock_guard lock(mutex_);
   for (auto& [base, allocation] : allocations_) {

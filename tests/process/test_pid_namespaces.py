@@ -1,0 +1,26 @@
+"""Ranks of one host in pid namespaces of their own, as in containers: each is process 1, and no pid names a peer."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+
+import pytest
+from process.processes import Ranks
+from process.test_gpu_buffers import KERNELS
+
+# Without address randomisation a rank that reads itself by mistake finds memory at its peer's addresses.
+CONTAINER = ["unshare", "--pid", "--fork", "--kill-child", *(["-Ur"] if os.getuid() else []), "setarch", "-R"]
+
+
+@pytest.mark.parametrize("memory", ["private", "shared", "gpu"])
+def test_ranks_that_are_all_process_one_exchange_the_right_data(memory: str) -> None:
+    try:
+        subprocess.run([*CONTAINER, "true"], check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("pid namespaces cannot be made here")
+    environment = {"THESEUS_AGENT": "off"}
+    if memory == "gpu":
+        environment |= {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
+    with Ranks("namespace_bodies.exchange", 2, environment=environment, launcher=CONTAINER, memory=memory) as ranks:
+        assert [(each["pid"], each["values"]) for each in ranks.wait_for("result")] == [(1, [22.0])] * 2
