@@ -17,10 +17,16 @@ event after the other. `flowsim.topology` builds stars, fat trees and clusters o
 
 from __future__ import annotations
 
-from flowsim.live import Live
-from flowsim.network import Flow, Network, Task
-from flowsim.result import Result, Timeline
-from flowsim.topology import Cluster, FatTree, Star, cluster, fat_tree, star
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from flowsim.live import Live
+    from flowsim.network import Flow, Network, Task
+    from flowsim.result import Result, Timeline
+    from flowsim.topology import Cluster, FatTree, Star, cluster, fat_tree, star
+
+_MODULES = ("result", "live", "network", "topology")
 
 __all__ = [
     "Cluster",
@@ -36,3 +42,18 @@ __all__ = [
     "fat_tree",
     "star",
 ]
+
+
+def __getattr__(name: str) -> object:
+    """Loads the engine at first use: all commands import flowsim._support, and most need neither it nor NumPy."""
+    if name in (*_MODULES, "_core"):
+        return import_module(f"{__name__}.{name}")
+    for module in _MODULES if name in __all__ else ():
+        if (found := getattr(import_module(f"{__name__}.{module}"), name, None)) is not None:
+            globals()[name] = found
+            return found
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

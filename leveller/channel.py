@@ -21,6 +21,7 @@ import struct
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from flowsim._support.files import naming, read_limited
 from leveller.core.marking import Marking
 from leveller.wire import LONGEST, BadMessage, Message, decode, encode
 
@@ -51,7 +52,8 @@ def read_secret(path: Path | None) -> bytes:
         mode = path.stat().st_mode
         if mode & (stat.S_IRWXG | stat.S_IRWXO):
             raise ValueError(f"{path} can be read by others: chmod 600 {path}")
-        secret = path.read_bytes().strip()
+        with naming(path):
+            secret = read_limited(path, 1 << 20).strip()
     if len(secret) < 16:
         raise ValueError("the secret has fewer than 16 bytes: make one with 'openssl rand -hex 32'")
     return secret

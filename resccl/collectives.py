@@ -10,14 +10,24 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from flowsim._support.collectives import PLANNED, collective_named
+from resccl.errors import LimitError
+
 Integers = NDArray[np.int64]
 
-COLLECTIVES = (
-    "AllReduce", "AllGather", "ReduceScatter", "Broadcast", "Reduce", "AllToAll", "Gather", "Scatter",
-)  # fmt: skip
+COLLECTIVES = PLANNED
+MAX_TRANSFERS = 1 << 25
 REDUCING = frozenset({"AllReduce", "ReduceScatter", "Reduce"})
 ROOTED = frozenset({"Broadcast", "Reduce", "Gather", "Scatter"})
 _BLOCK_A_RANK = frozenset({"AllGather", "ReduceScatter", "Gather", "Scatter"})
+
+
+def check_transfers(count: int, what: str) -> None:
+    """Refuse an algorithm before it is built, where it would not fit into memory. Raises LimitError."""
+    if count > MAX_TRANSFERS:
+        raise LimitError(
+            f"{what} needs about {count:,} transfers, and the limit is {MAX_TRANSFERS:,}: use fewer ranks or chunks"
+        )
 
 
 @dataclass(frozen=True)
@@ -30,8 +40,7 @@ class ChunkSpace:
     root: int = 0
 
     def __post_init__(self) -> None:
-        if self.collective not in COLLECTIVES:
-            raise ValueError(f"there is no collective '{self.collective}'; there are {', '.join(COLLECTIVES)}")
+        object.__setattr__(self, "collective", collective_named(self.collective, COLLECTIVES))
         if not 1 <= self.ranks <= 1 << 15:
             raise ValueError(f"an algorithm has 1 to 32768 ranks, not {self.ranks}")
         if not 0 <= self.root < self.ranks:
@@ -51,6 +60,11 @@ class ChunkSpace:
     @property
     def per_block(self) -> int:
         return self.chunks // self.blocks
+
+    @property
+    def least_transfers(self) -> int:
+        """About how many transfers any algorithm needs: each chunk reaches its one target, or all other ranks."""
+        return self.chunks * (1 if self.collective in ("AllToAll", "Gather", "Scatter") else self.ranks - 1)
 
     @property
     def reducing(self) -> bool:

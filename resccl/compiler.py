@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import gcd
 from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+from flowsim._support.collectives import PLANNED, collective_named
 from resccl import _core
 from resccl.check import find_fault
+from resccl.collectives import ROOTED, check_transfers
 from resccl.errors import AlgorithmError, VerificationError
 from resccl.lang import Algorithm
 from resccl.plan import Plan
@@ -89,7 +92,23 @@ def _blame_line(algorithm: Algorithm, error: ValueError) -> None:
 def built_in(name: str, collective: str, topology: Topology | str, root: int = 0) -> Algorithm:
     """Return a built-in algorithm (`ring`, `hierarchical`, ...). ValueError lists those that make the collective."""
     where = Topology.parse(topology) if isinstance(topology, str) else topology
+    collective = collective_named(collective, PLANNED)
+    check_transfers(_estimated_transfers(name, collective, where), f"{collective} by '{name}' over {where}")
     return Algorithm.from_dict(_core.built_in(name, collective, where.to_dict(), root))
+
+
+def _estimated_transfers(name: str, collective: str, topology: Topology) -> int:
+    """Most built-in algorithms send a chunk of each rank to every other, in a piece for each rail."""
+    ranks, pieces = topology.ranks, topology.rails if topology.hosts > 1 else 1
+    if name == "tree" or (name, collective) == ("doubling", "AllReduce") or name.startswith("healed"):
+        return ranks  # few; or, for healed schedules, checked where they are made
+    if name in ("hierarchical", "hm") or collective == "AllToAll":
+        pieces //= gcd(pieces, ranks // topology.hosts)
+    elif collective in ROOTED:
+        return ranks * pieces
+    elif name not in ("ring", "direct"):
+        pieces = 1
+    return ranks * (ranks - 1) * pieces * (2 if collective == "AllReduce" else 1)
 
 
 def built_in_names() -> list[tuple[str, str, list[str]]]:

@@ -27,8 +27,9 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from flowsim._support.collectives import PLANNED, collective_named
 from resccl.check import Fault, find_fault
-from resccl.collectives import ChunkSpace
+from resccl.collectives import ChunkSpace, check_transfers
 from resccl.errors import AlgorithmError
 
 _COLUMNS = ("src", "dst", "step", "chunk", "op", "rail")
@@ -126,9 +127,11 @@ class Algorithm:
     """
 
     def __init__(self, name: str, collective: str, ranks: int, chunks: int | None = None, root: int = 0) -> None:
+        collective = collective_named(collective, PLANNED)
         if chunks is None:
             chunks = ranks if collective == "AllReduce" else ChunkSpace(collective, ranks, ranks**2, root).blocks
         self.space = ChunkSpace(collective, ranks, chunks, root)
+        check_transfers(self.space.least_transfers, f"{collective} of {chunks} chunks over {ranks} ranks")
         self.name = name
         self.phases: list[Phase] = []
         self._whole = Phase(self, "", 0)

@@ -8,6 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from flowsim._support.files import decode_text, naming, parse_json, read_limited, unicode_encoding
 from resccl import _core
 from resccl.errors import LimitError
 
@@ -15,6 +16,7 @@ _MAGIC = b"THSPLAN\0"
 _FORMAT = "theseus plan"
 _VERSION = 2
 _MOST_BYTES = 1 << 32
+_MOST_PIPED_BYTES = 64 << 20
 
 
 class Plan:
@@ -43,14 +45,14 @@ class Plan:
     @classmethod
     def from_json(cls, text: str) -> Plan:
         """Return the plan of to_json's text. ValueError says what is wrong with it."""
-        try:
-            fields = json.loads(text, object_pairs_hook=_unique)
-        except RecursionError as error:
-            raise ValueError("plan: the JSON is nested too deeply") from error
+        with naming("plan"):
+            fields = parse_json(text.lstrip("\ufeff"))
         if not isinstance(fields, dict):
             raise ValueError("plan: the JSON holds no object")
-        if fields.pop("format", _FORMAT) != _FORMAT or fields.pop("version", _VERSION) != _VERSION:
-            raise ValueError(f"plan: the JSON is no '{_FORMAT}' of version {_VERSION}")
+        if fields.pop("format", _FORMAT) != _FORMAT:
+            raise ValueError(f"plan: the JSON is no '{_FORMAT}'")
+        if (version := fields.pop("version", _VERSION)) != _VERSION:
+            raise ValueError(f"plan: the JSON is of version {version!r:.20}, and this release reads version {_VERSION}")
         return cls.from_dict(fields)
 
     @classmethod
@@ -59,17 +61,13 @@ class Plan:
         file = Path(path)
         if file.stat().st_size > _MOST_BYTES:
             raise LimitError(f"{file} has more than {_MOST_BYTES} bytes; no plan is that large")
-        data = file.read_bytes()
-        try:
+        with naming(file):
+            data = read_limited(file, _MOST_BYTES if file.is_file() else _MOST_PIPED_BYTES)
             if data.startswith(_MAGIC):
                 return cls.from_bytes(data)
-            return cls.from_json(data.decode())
-        except UnicodeDecodeError as error:
-            raise ValueError(f"{file}: neither a plan file nor JSON") from error
-        except json.JSONDecodeError as error:
-            raise ValueError(f"{file}: neither a plan file nor JSON ({error})") from error
-        except ValueError as error:
-            raise ValueError(f"{file}: {error}") from error
+            if not data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip().startswith(("{", "[")):
+                raise ValueError("neither a plan file nor JSON")
+            return cls.from_json(decode_text(data))
 
     def save(self, path: Path | str) -> None:
         """Write the plan: as JSON if the name ends in .json, else as a plan file."""
@@ -148,15 +146,6 @@ class Plan:
 
     def __repr__(self) -> str:
         return f"Plan({self.name!r}, {self.collective}, {self.ranks} ranks, {self.thread_blocks} TBs)"
-
-
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Refuse a field that is there twice: which one counts would be anybody's guess."""
-    fields = dict(pairs)
-    if len(fields) != len(pairs):
-        names = [name for name, _ in pairs]
-        raise ValueError(f"plan: the field '{next(name for name in names if names.count(name) > 1)}' is there twice")
-    return fields
 
 
 def _part_text(part: dict[str, Any]) -> str:

@@ -3,7 +3,7 @@
     from theseus_py import context
 
     context.new_attr("skew")
-    context.new_sched("balanced", "all_to_all", algorithm="pairwise", usable="skew > 1.4")
+    context.new_sched("balanced", "AllToAll", algorithm="pairwise", usable="skew > 1.4")
     context.set_exo("skew", 2.2)
 
 Each call returns a handle at once and never holds up a request; ``handle.wait()`` says whether the job's log has taken
@@ -74,7 +74,7 @@ def new_sched(
     if (plan is None) == (not algorithm):
         raise ValueError("a schedule is either a built-in algorithm or a plan: give one of both")
     body = b"" if plan is None else plan if isinstance(plan, bytes) else plan.to_bytes()
-    number = int(Collective[collective.upper()] if isinstance(collective, str) else collective)
+    number = int(Collective.of(collective))
     return Work(_core.publish_schedule(name, number, root, algorithm, body, usable, score, replaces))
 
 

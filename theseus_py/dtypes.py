@@ -6,6 +6,7 @@ import importlib
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
+from flowsim._support.collectives import COLLECTIVES, collective_named
 from theseus_py.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -55,6 +56,14 @@ class Collective(IntEnum):
     ALL_TO_ALL_V = 8
     SEND_RECV = 9
     BARRIER = 10
+
+    @classmethod
+    def of(cls, collective: Collective | int | str) -> Collective:
+        """Returns a collective by number, or by name in any spelling: AllReduce, all_reduce. Raises InvalidArgument."""
+        try:
+            return cls(COLLECTIVES.index(collective_named(collective)) if isinstance(collective, str) else collective)
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from None
 
 
 _SIZES = (1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1)

@@ -11,6 +11,9 @@ import typer
 from hermod.cli.console import out, say
 from hermod.cli.job import Job, of_job
 
+#: Up to this size --rank shows the whole graph's numbers; beyond it, those of one rank of each stage.
+_QUICK_ACTIVITIES = 100_000
+
 
 def register(app: typer.Typer) -> None:
     """Adds the command."""
@@ -28,18 +31,22 @@ def graph(
 ) -> None:
     """Show a job's training graph: computation, coflows, what waits for what, and where coflows meet."""
     from hermod.graph import text
-    from hermod.graph.build import build
-    from hermod.graph.layout import alike
+    from hermod.graph.build import build, count_activities
+    from hermod.graph.layout import alike, check
     from hermod.graph.overlap import meetings
     from hermod.graph.timeline import timeline
 
-    made = build(job.model, job.layout, job.gpu, representatives=not whole and rank is None and alike(job.layout))
+    check(job.model, job.layout)
+    if rank is not None and not 0 <= rank < job.layout.ranks:
+        raise ValueError(f"there is no rank {rank}: choose 0 to {job.layout.ranks - 1}")
+    whole |= rank is not None and count_activities(job.model, job.layout) <= _QUICK_ACTIVITIES
+    made = build(job.model, job.layout, job.gpu, representatives=not whole and alike(job.layout))
     times = timeline(made, gbps * 1e9 / 8)
     found = meetings(times) if rank is None or png is not None or as_json is not None else []
     for line in text.about(made, gbps):
         say(line)
     if rank is not None:
-        out.print(text.waits(times, rank))
+        say(text.waits(times, rank))
     else:
         out.print(text.traffic(made))
         out.print(text.drawn(times, out.width), no_wrap=True, crop=True)

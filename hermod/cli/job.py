@@ -10,6 +10,7 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
+from hermod.cli.console import warn
 from hermod.graph.builtin import CONFIGS, builtin_model
 from hermod.graph.config import read_model
 from hermod.graph.model import Gpu, Layout, Model
@@ -53,7 +54,10 @@ def of_job(command: Callable[..., None]) -> Callable[..., None]:
         layout = {name: options.pop(name) for name in _LAYOUT}
         layout["split"] = _split(layout["split"])
         gpu = _gpu(options.pop("peak_tflops"), options.pop("efficiency"))
-        command(Job(model_named(model), Layout(**layout), gpu), **options)
+        found = model_named(model)
+        for warning in found.warnings:
+            warn(f"{model}: {warning}")
+        command(Job(found, Layout(**layout), gpu), **options)
 
     argument = Annotated[str, typer.Argument(help=f"A config.json, or one of {', '.join(CONFIGS)}.", metavar="MODEL")]
     parameters = [inspect.Parameter("model", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=argument)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
+from math import inf
 from typing import NamedTuple
 
 from hermod.graph import sizes
@@ -13,6 +14,7 @@ from hermod.graph.schedule import Step, steps_of
 from hermod.graph.traffic import Exchange, Traffic
 
 _MOST_ACTIVITIES = 3_000_000
+_MOST_FLOWS = 20_000_000
 
 Ready = list[tuple[int, ...]]  # for each worker of a stage: the activities that its next computation waits for
 
@@ -29,11 +31,29 @@ def build(
     if representatives:
         check_alike(layout)
     gpu = gpu or Gpu()
-    if not (gpu.peak_flops > 0 and 0 < gpu.efficiency <= 1):
+    if not (0 < gpu.peak_flops < inf and 0 < gpu.efficiency <= 1):
         raise ValueError("a GPU needs a speed above 0 and an efficiency above 0 and up to 1")
+    _check_size(model, layout, iterations, representatives)
     builder = _Builder(model, layout, gpu, Traffic(layout, representatives))
     builder.run(iterations)
     return TrainingGraph(tuple(builder.activities), layout, model, gpu, iterations, representatives)
+
+
+def count_activities(model: Model, layout: Layout, iterations: int = 1, representatives: bool = False) -> int:
+    """Returns about how many activities `build` makes, without making them."""
+    workers, groups = (1, 1) if representatives else (layout.ep * layout.dp, layout.dp)
+    moe = sum(model.moe)
+    a_pass = workers * (model.layers + moe + layout.pp * layout.virtual_stages)
+    a_pass += 2 * groups * moe * (layout.ep > 1) + model.layers * (layout.zero == 3)
+    return a_pass * (2 * layout.micro_batches * iterations + 1)
+
+
+def _check_size(model: Model, layout: Layout, iterations: int, representatives: bool) -> None:
+    way_out = "use fewer micro-batches" if representatives else "build one rank of each stage, or fewer micro-batches"
+    if (count := count_activities(model, layout, iterations, representatives)) > _MOST_ACTIVITIES:
+        raise ValueError(f"the graph would have {count:,} activities, more than {_MOST_ACTIVITIES:,}: {way_out}")
+    if (flows := layout.ranks * layout.ep // (layout.dp if representatives else 1)) > _MOST_FLOWS:
+        raise ValueError(f"its all-to-alls would have {flows:,} flows, more than {_MOST_FLOWS:,}: use a smaller ep")
 
 
 class _Pass(NamedTuple):
@@ -156,7 +176,8 @@ class _Builder:
     def _exchange_tokens(self, here: _Pass, layer: int, what: str, ready: Ready) -> None:
         if self._layout.ep == 1:
             return
-        for exchange in self._traffic.expert_exchanges(here.stage, self._token_bytes * self._model.top_k):
+        copies = self._model.top_k * (self._model.expert_hidden or self._model.hidden) / self._model.hidden
+        for exchange in self._traffic.expert_exchanges(here.stage, self._token_bytes * copies):
             index = self._coflow(Kind.EP, f"{what} {here.label} L{layer}", exchange, here, layer, ready)
             for place in exchange.workers:
                 ready[place] = (index,)
@@ -210,7 +231,5 @@ class _Builder:
         )
 
     def _add(self, activity: Activity) -> int:
-        if len(self.activities) == _MOST_ACTIVITIES:
-            raise ValueError(f"the graph has more than {_MOST_ACTIVITIES:,} activities: build one rank of each stage")
         self.activities.append(activity)
         return len(self.activities) - 1

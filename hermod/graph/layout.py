@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from hermod.graph.model import Layout, Model
 
+_LARGEST = 1 << 32
+_MOST_RANKS = 1 << 20
+
 
 def pieces(model: Model, layout: Layout) -> tuple[range, ...]:
     """Returns the layers of each piece, in the model's order: piece g is on stage g % pp.
@@ -18,9 +21,22 @@ def pieces(model: Model, layout: Layout) -> tuple[range, ...]:
 
 def check(model: Model, layout: Layout) -> None:
     """ValueError: no job could run like this; it names the option and the way out."""
-    for name in ("dp", "pp", "ep", "tp", "micro_batches", "micro_batch_size", "sequence", "virtual_stages"):
-        if getattr(layout, name) < 1:
-            raise ValueError(f"{name} is {getattr(layout, name)}: it must be 1 or more")
+    for name in (
+        "dp",
+        "pp",
+        "ep",
+        "tp",
+        "micro_batches",
+        "micro_batch_size",
+        "sequence",
+        "virtual_stages",
+        "value_bytes",
+        "gradient_bytes",
+    ):
+        if not 1 <= getattr(layout, name) <= _LARGEST:
+            raise ValueError(f"{name} is {getattr(layout, name)}: it must be 1 or more, and at most {_LARGEST:,}")
+    if layout.ranks > _MOST_RANKS:
+        raise ValueError(f"tp * ep * dp * pp is {layout.ranks:,} ranks: at most {_MOST_RANKS:,} are possible")
     if not 0 <= layout.zero <= 3:
         raise ValueError(f"there is no ZeRO stage {layout.zero}: choose 0 to 3")
     _check_tensor_parallel(model, layout)

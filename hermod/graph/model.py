@@ -90,6 +90,11 @@ class Model:
     latent: LatentAttention | None = None
     tied_embeddings: bool = False
     extra_layers: int = 0  # layers that predict further tokens (MTP): named, and not in the graph
+    gated_attention: bool = False  # the query's projection has a gate of the same size
+    mixers: tuple[int | None, ...] = ()  # for each layer: parameters of what it has in place of attention; (): no layer
+    without_ffn: tuple[int, ...] = ()  # layers that are a mixer alone
+    expert_hidden: int = 0  # width of a token on its way to the experts, where it is projected down first
+    warnings: tuple[str, ...] = field(default=(), compare=False)  # why these sizes may be wrong
 
     @property
     def layers(self) -> int:

@@ -12,7 +12,7 @@ from hermod.graph.model import Layout, Model
 class LayerSizes:
     """Parameters of one layer."""
 
-    attention: int
+    attention: int  # or the mixer in its place
     plain: int  # FFN, or shared experts and router: what every token passes
     expert: int  # one routed expert
 
@@ -20,15 +20,21 @@ class LayerSizes:
 def layer_sizes(model: Model, layer: int) -> LayerSizes:
     """Returns the parameters of a layer."""
     matrices = 3 if model.gated else 2
+    mixer = _mixer(model, layer)
+    attention = _attention(model) if mixer is None else mixer
     if not model.moe[layer]:
-        return LayerSizes(_attention(model), matrices * model.hidden * model.ffn, 0)
-    shared = matrices * model.hidden * model.shared_ffn + model.hidden * model.experts
-    return LayerSizes(_attention(model), shared, matrices * model.hidden * model.expert_ffn)
+        return LayerSizes(attention, 0 if layer in model.without_ffn else matrices * model.hidden * model.ffn, 0)
+    shared = model.hidden * (matrices * model.shared_ffn + model.experts + 2 * model.expert_hidden)
+    return LayerSizes(attention, shared, matrices * (model.expert_hidden or model.hidden) * model.expert_ffn)
+
+
+def _mixer(model: Model, layer: int) -> int | None:
+    return model.mixers[layer] if model.mixers else None
 
 
 def _attention(model: Model) -> int:
     if model.latent is None:
-        return model.hidden * model.head_dim * 2 * (model.heads + model.kv_heads)
+        return model.hidden * model.head_dim * ((2 + model.gated_attention) * model.heads + 2 * model.kv_heads)
     latent, heads = model.latent, model.heads
     query = heads * (latent.plain_dim + latent.rotary_dim)
     queries = latent.query_rank * (model.hidden + query) if latent.query_rank else model.hidden * query
@@ -61,7 +67,8 @@ def attention_flops(model: Model, layer: int, sequence: int) -> float:
     sizes = layer_sizes(model, layer)
     latent = model.latent
     widths = 2 * model.head_dim if latent is None else latent.plain_dim + latent.rotary_dim + latent.value_dim
-    return 2.0 * (sizes.attention + sizes.plain) + float(sequence) * model.heads * widths
+    scores = float(sequence) * model.heads * widths if _mixer(model, layer) is None else 0.0
+    return 2.0 * (sizes.attention + sizes.plain) + scores
 
 
 def expert_flops(model: Model, layer: int) -> float:

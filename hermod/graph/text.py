@@ -148,23 +148,25 @@ def cases(times: Timeline, found: list[Meeting]) -> RenderableType:
     return _titled("coflows that meet on a network card", table)
 
 
-def waits(times: Timeline, rank: int) -> RenderableType:
+def waits(times: Timeline, rank: int) -> str:
     """Returns the graph around one rank: what it takes part in, and what each of it waits for.
 
     ValueError: the graph has no such rank.
     """
-    indices = [index for index, each in enumerate(times.graph.activities) if rank in each.ranks]
-    if not indices:
-        raise ValueError(f"there is no rank {rank}: choose 0 to {times.graph.layout.ranks - 1}")
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    for heading in ("#", "at ms", "type", "what"):
-        table.add_column(heading, justify="right" if heading in ("#", "at ms") else "left")
-    table.add_column("takes", justify="right")
-    table.add_column("waits for")
-    for index in indices:
-        each = times.graph.activities[index]
-        size = f"{each.seconds * 1e3:.2f} ms" if each.kind is Kind.COMPUTE else _size(each.bytes)
-        names = ", ".join(f"#{other}" for other in each.after)
-        mark = "'" * each.iteration
-        table.add_row(str(index), f"{times.starts[index] * 1e3:.2f}", each.kind.value, each.name + mark, size, names)
-    return _titled(f"rank {rank}", table)
+    graph, title = times.graph, f"rank {rank}"
+    if not 0 <= rank < graph.layout.ranks:
+        raise ValueError(f"there is no rank {rank}: choose 0 to {graph.layout.ranks - 1}")
+    if graph.representatives:
+        rank -= rank % graph.layout.stage_ranks
+        title += f", as all ranks of stage {graph.layout.stage_of(rank)} (bytes are one rank's)"
+    rows = [("#", "at ms", "type", "what", "takes", "waits for")]
+    for index, each in enumerate(graph.activities):
+        if rank in each.ranks:
+            size = f"{each.seconds * 1e3:.2f} ms" if each.kind is Kind.COMPUTE else _size(each.bytes)
+            names = ", ".join(f"#{other}" for other in each.after)
+            name = each.name + "'" * each.iteration
+            rows.append((str(index), f"{times.starts[index] * 1e3:.2f}", each.kind.value, name, size, names))
+    # Laid out here: rich's Table takes a millisecond a row, and a rank has thousands.
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    line = "   ".join(f"{{:{side}{width}}}" for side, width in zip(">><<><", widths, strict=True))
+    return "\n".join([f"\n{title}:", *(f" {line.format(*row)}".rstrip() for row in rows), ""])

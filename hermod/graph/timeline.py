@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
 
-from hermod.graph.model import Activity, Flow, Kind, TrainingGraph
+from hermod.graph.model import Activity, Kind, TrainingGraph
 
 Card = tuple[int, bool]  # rank, and whether the card's sending side is meant
 
@@ -55,19 +55,19 @@ def timeline(graph: TrainingGraph, link_bytes: float) -> Timeline:
 
     ValueError: the cards carry nothing.
     """
-    if not link_bytes > 0:
-        raise ValueError("a network card must carry more than nothing")
+    if not 0 < link_bytes < inf:
+        raise ValueError("a network card must carry more than nothing, and a finite amount")
     starts: list[float] = []
     ends: list[float] = []
     needed = [inf] * len(graph.activities)
-    seconds: dict[tuple[Flow, ...], float] = {}  # the coflows of a layer repeat in every micro-batch
+    seconds: dict[int, float] = {}  # the coflows of a layer share one tuple of flows, which is long to hash
     for each in graph.activities:
         start = max((ends[index] for index in each.after), default=0.0)
         length = each.seconds
         if each.flows:
-            if each.flows not in seconds:
-                seconds[each.flows] = max(load for _, load in cards_of(each)) / link_bytes
-            length = seconds[each.flows]
+            if id(each.flows) not in seconds:
+                seconds[id(each.flows)] = max(load for _, load in cards_of(each)) / link_bytes
+            length = seconds[id(each.flows)]
         starts.append(start)
         ends.append(start + length)
         for index in each.after:

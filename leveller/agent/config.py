@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
+from flowsim._support.files import naming, read_toml
 from leveller.agent.jobs import JobFacts
 from leveller.jobs.processes import Rule
 from leveller.tracker.source import format_of
@@ -75,20 +70,11 @@ def read_config(file: Path | None) -> Config:
     """Reads a jobs file; without one there is nothing in it. ValueError names what is wrong, OSError the file."""
     if file is None:
         return Config()
-    data = file.read_bytes()
-    if len(data) > _MOST_BYTES:
-        raise ValueError(f"{file} has more than {_MOST_BYTES >> 20} MiB")
-    try:
-        entries = msgspec.convert(tomllib.loads(data.decode()), _File).job
-        for each in entries:
+    with naming(file):
+        config = Config()
+        for each in read_toml(file, _File, _MOST_BYTES).job:
             format_of(each.format)
-    except ValueError as error:
-        raise ValueError(f"{file}: {error}") from None
-    config = Config({each.name: each for each in entries})
-    if len(config.jobs) < len(entries):
-        raise ValueError(f"{file}: two jobs have one name")
-    try:
+            if config.jobs.setdefault(each.name, each) is not each:
+                raise ValueError(f"two jobs have one name: {each.name}")
         config.rules()
-    except ValueError as error:
-        raise ValueError(f"{file}: {error}") from None
     return config

@@ -7,7 +7,6 @@ import json
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from leveller.cli.console import out, say, table_of
 from leveller.cli.options import ControllerOption, SecretOption, ask
@@ -37,7 +36,7 @@ def explain(
     table = table_of("flow", "level", "path", "meets (their level)", numbers=["level"])
     for flow in found["flows"]:
         meets = ", ".join(f"{name} ({level})" for name, level in flow["meets"].items())
-        table.add_row(escape(flow["flow"]), str(flow["level"]), escape(", ".join(flow["path"]) or "?"), escape(meets))
+        table.add_row(flow["flow"], str(flow["level"]), ", ".join(flow["path"]) or "?", meets)
     out.print(table)
     for each in found["refused"]:
         say(f"not marked on {each['host']}: {each['flow']}, asked for DSCP {each['requested']}: {each['reason']}")

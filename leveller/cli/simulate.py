@@ -3,37 +3,36 @@
 from __future__ import annotations
 
 import json
-import sys
+from collections import Counter
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import typer
-from rich.markup import escape
 
+from flowsim._support.files import naming, read_toml
 from leveller.cli.console import Failure, out, say, table_of
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 EXAMPLES = ("two", "three", "cluster")
 _MOST_BYTES = 4 << 20
+_MOST_EVENTS = 10**7
+
+#: Not negative, and finite: TOML can say nan and inf.
+Amount = Annotated[float, msgspec.Meta(ge=0, le=1e30)]
 
 
 class Transfer(msgspec.Struct, forbid_unknown_fields=True):
     """Bytes over named links."""
 
     path: list[str]
-    bytes: float
+    bytes: Amount
 
 
 class Phase(msgspec.Struct, forbid_unknown_fields=True):
     """Computing, then transfers with computing beside them."""
 
-    compute: float = 0.0
-    beside: float = 0.0
+    compute: Amount = 0.0
+    beside: Amount = 0.0
     transfers: list[Transfer] = []
 
 
@@ -42,15 +41,15 @@ class Job(msgspec.Struct, forbid_unknown_fields=True):
 
     name: str
     phases: list[Phase]
-    start: float = 0.0
-    weight: float = 1.0
+    start: Amount = 0.0
+    weight: Amount = 1.0
     gpus: int = 1
 
 
 class Scenario(msgspec.Struct, forbid_unknown_fields=True):
     """The file: capacities of links in bytes a second, and jobs."""
 
-    links: dict[str, float]
+    links: dict[str, Amount]
     job: list[Job]
 
 
@@ -86,6 +85,12 @@ def simulate(
     longest = max(ideal_time(job, capacities) for job in jobs)
     policies: list[LevelPolicy] = [FairShare(), Crux(levels), Cassini(), LowestRateFirst(levels)]
     length = duration or 300 * longest
+    shortest = min(ideal_time(job, capacities) for job in jobs)
+    for what, seconds in (("the shortest iteration", shortest), ("--period", period or shortest)):
+        if not length <= _MOST_EVENTS * seconds:
+            raise ValueError(
+                f"{length:g} s are more than {_MOST_EVENTS:,} times {what} ({seconds:g} s): choose a shorter --duration"
+            )
     outcomes = {
         each.name: run(jobs, capacities, each, length, period=period, slack=slack, timeline=png is not None)
         for each in policies
@@ -101,7 +106,7 @@ def simulate(
         )
     table = table_of("job", *outcomes, numbers=list(outcomes))
     for job in jobs if len(jobs) <= 20 else []:
-        table.add_row(escape(job.id), *(f"{each.rates[job.id]:.3f}" for each in outcomes.values()))
+        table.add_row(job.id, *(f"{each.rates[job.id]:.3f}" for each in outcomes.values()))
     table.add_row("lowest R", *(f"{each.least:.3f}" for each in outcomes.values()), style="bold")
     table.add_row("average R", *(f"{each.mean:.3f}" for each in outcomes.values()))
     out.print(table)
@@ -127,13 +132,12 @@ def _scenario(file: Path | None, example: str, seed: int) -> tuple[list[Any], di
 def _read(file: Path) -> tuple[list[Any], dict[str, float]]:
     from leveller import sim
 
-    data = file.read_bytes()
-    if len(data) > _MOST_BYTES:
-        raise Failure(f"{file} has more than {_MOST_BYTES >> 20} MiB", exit_code=2)
-    try:
-        said = msgspec.convert(tomllib.loads(data.decode()), Scenario)
+    with naming(file):
+        said = read_toml(file, Scenario, _MOST_BYTES)
         if not said.job:
             raise ValueError("there is no [[job]]")
+        if twice := [name for name, count in Counter(each.name for each in said.job).items() if count > 1]:
+            raise ValueError(f"two jobs have one name: {twice[0]}")
         if bad := [name for name, capacity in said.links.items() if not capacity > 0]:
             raise ValueError(f"link {bad[0]} carries nothing")
         jobs = [
@@ -156,6 +160,4 @@ def _read(file: Path) -> tuple[list[Any], dict[str, float]]:
         for job in jobs:
             if missing := {link for path in job.paths() for link in path} - said.links.keys():
                 raise ValueError(f"job {job.id} crosses link {min(missing)}, which is not among the links")
-    except ValueError as error:
-        raise Failure(f"{file}: {error}", exit_code=2) from None
     return jobs, said.links

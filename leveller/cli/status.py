@@ -9,7 +9,6 @@ from typing import Annotated, Any
 
 import typer
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Table
 
 from leveller.cli.console import out, say, table_of
@@ -51,13 +50,13 @@ def jobs_table(found: dict[str, Any]) -> Table:
     table.title = f"{found['policy']}, {found['levels']} levels, round {found['rounds']}"
     for job in sorted(found["jobs"], key=lambda job: (job["rate"] is None, job["rate"])):
         table.add_row(
-            escape(job["job"]),
+            job["job"],
             "?" if job["rate"] is None else f"{job['rate']:.3f}",
             "?" if job["ideal"] is None else f"{job['ideal']:.3g} s",
             str(job["flows"]),
             f"{job['weight']:g}",
             ("alone at the top: " if job["profiling"] else "") + ", ".join(map(str, job["levels"])),
-            escape(", ".join(job["hosts"])),
+            ", ".join(job["hosts"]),
         )
     return table
 
@@ -67,5 +66,5 @@ def hosts_table(found: dict[str, Any]) -> Table:
     table = table_of("host", "marked", "refused", "heard", numbers=["marked", "refused", "heard"])
     for host in found["hosts"]:
         refused = str(host["refused"])
-        table.add_row(escape(host["host"]), str(host["marked"]), refused, f"{host['heard']:.1f} s ago")
+        table.add_row(host["host"], str(host["marked"]), refused, f"{host['heard']:.1f} s ago")
     return table

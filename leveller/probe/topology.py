@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
-import sys
 from pathlib import Path
 from typing import Annotated, Protocol
 
 import msgspec
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
+from flowsim._support.files import naming, read_toml
 from leveller.core.model import FiveTuple
 
 __all__ = ["Paths", "TopologyFile"]
@@ -52,17 +47,12 @@ class TopologyFile:
     """
 
     def __init__(self, file: Path) -> None:
-        data = file.read_bytes()
-        if len(data) > _MOST_BYTES:
-            raise ValueError(f"{file} has more than {_MOST_BYTES >> 20} MiB")
-        try:
-            entries = msgspec.convert(tomllib.loads(data.decode()), _File).path
+        with naming(file):
+            entries = read_toml(file, _File, _MOST_BYTES).path
             self._paths = [
                 (ipaddress.ip_network(each.source), ipaddress.ip_network(each.destination), tuple(each.links))
                 for each in entries
             ]
-        except ValueError as error:
-            raise ValueError(f"{file}: {error}") from None
         self._paths.sort(key=lambda each: -(each[0].prefixlen + each[1].prefixlen))
 
     def path_of(self, flow: FiveTuple) -> tuple[str, ...]:

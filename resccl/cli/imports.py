@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from resccl.cli.console import Failure, out, say, table_of
 
@@ -42,21 +43,31 @@ def import_files(
     table = table_of("file", "format", "collective", "ranks", "TBs", "verdict", numbers=["ranks", "TBs"])
     notes: list[str] = []
     refused = 0
-    for file in _expanded(files):
+    sources = _expanded(files)
+    targets = _targets(sources, output, several) if output is not None else {}
+    names = Counter(file.name for file in sources)
+    for file in sources:
+        name = file.name if names[file.name] == 1 else str(file)
         try:
             loaded = load_plan(file, where)
             if verified:
                 loaded.plan.verify()
         except (ResCCLError, ValueError, OSError) as error:
             refused += 1
-            table.add_row(escape(file.name), "", "", "", "", escape(f"refused: {error}"))
+            table.add_row(name, "", "", "", "", f"refused: {error}")
             continue
         plan = loaded.plan
-        notes += [f"{file.name}: {note}" for note in loaded.notes]
+        notes += [f"{name}: {note}" for note in loaded.notes]
         row = (loaded.format, plan.collective, str(plan.ranks), str(plan.thread_blocks))
-        table.add_row(escape(file.name), *row, "right" if verified else "not verified")
-        if output is not None:
-            write_plan(loaded, _target(output, file, several))
+        table.add_row(name, *row, "right" if verified else "not verified")
+        if file in targets:
+            if several:
+                targets[file].parent.mkdir(parents=True, exist_ok=True)
+            write_plan(loaded, targets[file])
+            if several and targets[file].stem != file.stem:
+                notes.append(f"{name}: written as {targets[file]}, since another file has the same name")
+            if targets[file].suffix != ".xml" and (sizes := loaded.size_policy):
+                notes.append(f"{name}: a plan holds no range of sizes: publish it with --policy '{sizes}'")
     out.print(table)
     for note in notes:
         say(f"note: {note}")
@@ -74,11 +85,26 @@ def _expanded(files: list[Path]) -> list[Path]:
         ]
     if not found:
         raise ValueError(f"{files[0]}: there is no file in it")
-    return found
+    return list({file.resolve(): file for file in found}.values())
 
 
-def _target(output: Path, file: Path, several: bool) -> Path:
+def _targets(files: list[Path], output: Path, several: bool) -> dict[Path, Path]:
+    """Return where each plan goes. Files of one stem are told apart by their paths: ndv4-ring.xml.plan."""
     if not several:
-        return output
-    output.mkdir(parents=True, exist_ok=True)
-    return output / f"{file.stem}.plan"
+        return {files[0]: output}
+    alike: dict[str, list[Path]] = {}
+    for file in files:
+        alike.setdefault(file.stem.casefold(), []).append(file)
+    targets: dict[Path, Path] = {}
+    for group in alike.values():
+        common = os.path.commonpath([os.path.abspath(file.parent) for file in group])
+        for file in group:
+            stem = file.stem if len(group) == 1 else os.path.relpath(file, common).replace(os.sep, "-")
+            targets[file] = output / f"{stem}.plan"
+    owner = {file.resolve(): file for file in files}
+    for file, target in targets.items():
+        if (other := owner.setdefault(target.resolve(), file)) != file:
+            raise ValueError(
+                f"the plan of {file} would overwrite {other} or its plan: rename one, or choose another -o"
+            )
+    return targets

@@ -34,6 +34,14 @@ class LoadedPlan:
     notes: list[str] = field(default_factory=list)
     meta: dict[str, Any] = field(default_factory=dict)
 
+    @property
+    def size_policy(self) -> str:
+        """The sizes that its file says it is for, as a policy; empty where it is for all."""
+        from resccl.formats import NO_LIMIT
+
+        least, most = self.meta.get("min_bytes", 0), self.meta.get("max_bytes", NO_LIMIT)
+        return " and ".join([f"bytes >= {least}"] * (least > 0) + [f"bytes <= {most}"] * (most < NO_LIMIT // 2))
+
 
 def load_algorithm(
     source: str, topology: Topology, collective: str | None = None, root: int = 0, settings: Sequence[str] = ()
@@ -93,6 +101,8 @@ def check_output(output: Path) -> None:
 
 def _built_in(name: str, topology: Topology, collective: str | None, root: int) -> Algorithm:
     names = [each for each, _, _ in built_in_names()]
+    if name.endswith(PLAN_FILES) and not Path(name).exists():
+        raise ValueError(f"{name}: there is no such file")
     if name not in names:
         raise ValueError(
             f"'{name}' is neither a Python file (FILE.py:function), nor MODULE:function, nor a built-in algorithm "

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from resccl.cli.console import err, out, say, table_of
 
@@ -41,7 +40,7 @@ def _rows_of_files(files: list[Path], topology: str | None) -> list[dict[str, ob
     rows = [_row_of_file(file, topology) for file in files]
     table = table_of("file", "collective", "ranks", "as given", "ours", numbers=["ranks", "as given", "ours"])
     for row in rows:
-        table.add_row(*(escape(str(cell)) for cell in row.values()))
+        table.add_row(*(str(cell) for cell in row.values()))
     out.print(table)
     return rows
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from flowsim._support.collectives import PLANNED, find_collective
 from resccl.errors import ResCCLError
 
 NO_LIMIT = (1 << 64) - 1
@@ -23,17 +26,6 @@ MAX_INSTRUCTIONS = 1 << 20
 FEW_SLOTS = 2
 """The fewest messages that a connection can be set to hold."""
 
-COLLECTIVES = {
-    "allreduce": "AllReduce",
-    "allgather": "AllGather",
-    "reducescatter": "ReduceScatter",
-    "broadcast": "Broadcast",
-    "reduce": "Reduce",
-    "alltoall": "AllToAll",
-    "gather": "Gather",
-    "scatter": "Scatter",
-}
-
 _INTEGER = re.compile(r"\s*[+-]?[0-9]{1,40}\s*")
 
 
@@ -42,6 +34,15 @@ class FormatError(ResCCLError, ValueError):
 
     The message names the file, the place in it (gpu, tb, step, operation, line) and the reason.
     """
+
+
+@contextmanager
+def refusing(name: object) -> Iterator[None]:
+    """Turns a ValueError into a FormatError about the file `name`."""
+    try:
+        yield
+    except ValueError as error:
+        raise FormatError(f"{name}: {error}") from None
 
 
 @dataclass
@@ -73,7 +74,7 @@ def saturated(value: int) -> int:
 
 def collective_of(name: str) -> str | None:
     """The collective that a file calls `name`, whatever its case, dashes and underscores."""
-    return COLLECTIVES.get(name.strip().lower().replace("_", "").replace("-", ""))
+    return find_collective(name, PLANNED)
 
 
 def shortened(text: str, limit: int = 120) -> str:

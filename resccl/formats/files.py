@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flowsim._support.files import decode_text, read_limited, unicode_encoding
 from resccl.errors import ResCCLError
-from resccl.formats.common import MAX_FILE_BYTES, FormatError, Imported
+from resccl.formats.common import MAX_FILE_BYTES, FormatError, Imported, refusing
+from resccl.formats.json_tree import read_json
 from resccl.formats.msccl_plan import import_msccl_xml
 from resccl.formats.mscclpp_plan import import_mscclpp_json
 from resccl.formats.teccl_json import import_teccl_json
@@ -15,6 +17,10 @@ from resccl.plan import Plan
 
 MAX_FILES = 10_000
 _SUFFIXES = (".xml", ".json", ".plan")
+_UNKNOWN = "it is neither MSCCL XML, nor MSCCL++ or TE-CCL JSON, nor a plan"
+_PLAN_KEY = re.compile(r'"rank_plans"\s*:')
+_GPUS_KEY = re.compile(r'"(?i:gpus)"\s*:\s*\[')
+_FLOWS_KEY = re.compile(r'[-" _](?i:flows)"\s*:')
 
 
 @dataclass
@@ -33,48 +39,33 @@ def load(path: Path | str) -> Imported:
     file = Path(path)
     if not file.is_file():
         raise FormatError(f"{file}: there is no such file" if not file.exists() else f"{file}: it is no file")
-    with file.open("rb") as stream:
-        data = stream.read(MAX_FILE_BYTES + 1)
-    if len(data) > MAX_FILE_BYTES:
-        raise FormatError(f"{file}: it is larger than {MAX_FILE_BYTES >> 20} MB, which no schedule is")
+    with refusing(file):
+        data = read_limited(file, MAX_FILE_BYTES)
     return load_bytes(data, file.name)
 
 
 def load_bytes(data: bytes, name: str) -> Imported:
     """The schedule in `data`, as load() tells it; `name` stands for the file in messages."""
-    reader = _reader_of(data)
-    if reader is None:
-        raise FormatError(f"{name}: it is neither MSCCL XML, nor MSCCL++ or TE-CCL JSON, nor a plan")
-    return reader(data, name)
-
-
-def _reader_of(data: bytes) -> Callable[[bytes, str], Imported] | None:
     if data.startswith(b"THSPLAN\0"):
-        return _plan_file
-    text = data.removeprefix(b"\xef\xbb\xbf").lstrip()
-    if text.startswith(b"<"):
-        return import_msccl_xml
-    if not text.startswith(b"{"):
-        return None
-    if b'"rank_plans"' in text:
-        return _plan_json
-    if b'"gpus"' in text:
-        return import_mscclpp_json
-    return import_teccl_json if b'-Flows"' in text else None
-
-
-def _plan_file(data: bytes, name: str) -> Imported:
-    try:
-        return _own(Plan.from_bytes(data))
-    except ValueError as error:
-        raise FormatError(f"{name}: {error}") from None
-
-
-def _plan_json(data: bytes, name: str) -> Imported:
-    try:
-        return _own(Plan.from_json(data.decode()))
-    except ValueError as error:
-        raise FormatError(f"{name}: {error}") from None
+        with refusing(name):
+            return _own(Plan.from_bytes(data))
+    # XML may declare another encoding, which its reader obeys.
+    if data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip().startswith("<"):
+        return import_msccl_xml(data, name)
+    with refusing(name):
+        text = decode_text(data)
+        if _PLAN_KEY.search(text):
+            return _own(Plan.from_json(text))
+        if not text.lstrip().startswith("{"):
+            raise ValueError(_UNKNOWN if text.strip() else "it is empty")
+    if _GPUS_KEY.search(text):
+        return import_mscclpp_json(data, name)
+    if _FLOWS_KEY.search(text):
+        return import_teccl_json(data, name)
+    document = read_json(data, name)  # a file that was cut off before the key is refused for that
+    if "msccl_type" in document or "sccl_type" in document:
+        raise FormatError(f"{name}: it is an algorithm of msccl-tools: convert it to XML with 'msccl ncclize'")
+    raise FormatError(f"{name}: {_UNKNOWN}: it has none of the keys 'gpus', '7-Flows' and 'rank_plans'")
 
 
 def _own(plan: Plan) -> Imported:

@@ -1,48 +1,17 @@
-"""JSON from strangers: no duplicate keys, no NaN, bounded depth; fields that name themselves when they are wrong."""
+"""JSON of other tools, and fields that name themselves when they are wrong."""
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
-from resccl.formats.common import FormatError, shortened
-
-MAX_DEPTH = 16
+from flowsim._support.files import decode_text, parse_json
+from resccl.formats.common import FormatError, refusing, shortened
 
 
 def read_json(data: bytes, name: str) -> Any:
     """The value of the JSON document `data`; `name` stands for it in messages. FormatError: why it is none."""
-
-    def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) != len(pairs):
-            keys = [key for key, _ in pairs]
-            twice = next(key for key in keys if keys.count(key) > 1)
-            raise FormatError(f"{name}: the key {shortened(twice)!r} is there twice in one object")
-        return found
-
-    def constant(text: str) -> Any:
-        raise FormatError(f"{name}: {text} is no number")
-
-    _check_depth(data, name)
-    try:
-        return json.loads(data, object_pairs_hook=unique, parse_constant=constant)
-    except FormatError:
-        raise
-    except ValueError as error:
-        raise FormatError(f"{name}: it is no JSON: {error}") from None
-
-
-def _check_depth(data: bytes, name: str) -> None:
-    """Brackets inside of strings count as well, which costs nothing: schedules have none there."""
-    depth = 0
-    for byte in data.translate(None, _NO_BRACKETS):
-        depth += 1 if byte in b"[{" else -1
-        if depth > MAX_DEPTH:
-            raise FormatError(f"{name}: its objects and lists nest deeper than {MAX_DEPTH}")
-
-
-_NO_BRACKETS = bytes(b for b in range(256) if b not in b"[]{}")
+    with refusing(name):
+        return parse_json(decode_text(data))
 
 
 class Fields:
@@ -54,9 +23,18 @@ class Fields:
         self.value = value
         self.where = where
 
+    def _get(self, key: str, default: Any) -> Any:
+        """Refuses a key that differs in letter case alone: its value would give way to the default in silence."""
+        if key in self.value:
+            return self.value[key]
+        for other in self.value:
+            if other.lower() == key:
+                raise FormatError(f"{self.where}: the key {shortened(other)!r} must be written '{key}'")
+        return default
+
     def integer(self, key: str, low: int, high: int, default: int | None = None) -> int:
         """A whole number between `low` and `high`; without a default it must be there."""
-        value = self.value.get(key, default)
+        value = self._get(key, default)
         if value is None:
             raise FormatError(f"{self.where} has no '{key}'")
         if isinstance(value, bool) or not isinstance(value, int):
@@ -66,7 +44,7 @@ class Fields:
         return value
 
     def text(self, key: str, default: str | None = None) -> str:
-        value = self.value.get(key, default)
+        value = self._get(key, default)
         if value is None:
             raise FormatError(f"{self.where} has no '{key}'")
         if not isinstance(value, str):
@@ -74,14 +52,14 @@ class Fields:
         return value
 
     def flag(self, key: str, default: bool) -> bool:
-        value = self.value.get(key, default)
+        value = self._get(key, default)
         if not isinstance(value, bool):
             raise FormatError(f"{self.where}: '{key}' is neither true nor false")
         return value
 
     def items(self, key: str) -> list[Any]:
         """A list; empty where it is not there."""
-        value = self.value.get(key, [])
+        value = self._get(key, [])
         if not isinstance(value, list):
             raise FormatError(f"{self.where}: '{key}' is no list")
         return value

@@ -137,7 +137,13 @@ class _Parser:
             raise self.refuse(where, f"more than {MAX_INSTRUCTIONS} chunk moves in all")
 
     def know(self, element: Element, known: set[str]) -> None:
-        self.unknown.update(f"{element.tag}.{a}" for a in element.attributes if a not in known)
+        for attribute in element.attributes.keys() - known:
+            # Taken for unknown, its value would give way to a default.
+            meant = next((each for each in known if each.lower() == attribute.lower()), None)
+            if meant is None:
+                self.unknown.add(f"{element.tag}.{attribute}")
+            elif element.attributes.setdefault(meant, element.attributes[attribute]) != element.attributes[attribute]:
+                raise self.refuse("", f"<{element.tag}> at line {element.line} has both {meant} and {attribute}")
 
     def flag(self, root: Element, key: str) -> bool | None:
         value = self.number(root, key, "", -1, 1, -1)
@@ -148,9 +154,11 @@ class _Parser:
             raise self.refuse("", f"its root is <{shortened(root.tag)}>, an MSCCL schedule's is <algo>")
         self.know(root, _ALGO)
         text = root.attributes.get("coll")
-        collective = None if text is None else collective_of(text)
+        if text is None:
+            raise self.refuse("", 'it names no collective, as files of early MSCCL do: add coll="..." to <algo>')
+        collective = collective_of(text)
         if collective is None:
-            raise self.refuse("", f"coll={shortened(text or '')!r} is no collective that plans can express")
+            raise self.refuse("", f"coll={shortened(text)!r} is no collective that plans can express")
         gpus = self.gpus(root)
         notes = []
         ranks = len(gpus)
@@ -181,10 +189,13 @@ class _Parser:
     def meta(self, root: Element) -> dict[str, object]:
         bounds = (-(1 << 130), 1 << 130)
         largest = saturated(self.number(root, "maxBytes", "", *bounds, 0))
+        smallest = saturated(self.number(root, "minBytes", "", *bounds, 0))
+        if 0 < largest < smallest:
+            raise self.refuse("", f"minBytes={smallest} is above maxBytes={largest}, so it is for no size")
         return {
             "protocol": shortened(root.attributes.get("proto", "Simple"), 32),
             "channels": self.number(root, "nchannels", "", 0, MAX_CHANNEL + 1, 0),
-            "min_bytes": saturated(self.number(root, "minBytes", "", *bounds, 0)),
+            "min_bytes": smallest,
             "max_bytes": largest or NO_LIMIT,
         }
 

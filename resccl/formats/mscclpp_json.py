@@ -263,6 +263,7 @@ def parse_mscclpp(data: bytes, name: str) -> MscclppPlan:
     Raises FormatError naming file, gpu, threadblock and operation for everything that is not as the format wants it.
     """
     head = Fields(read_json(data, name), name)
+    _refuse_older_layout(head)
     text = head.text("collective")
     collective = collective_of(text)
     if collective is None or collective in ROOTED:
@@ -303,6 +304,21 @@ def parse_mscclpp(data: bytes, name: str) -> MscclppPlan:
         meta,
         notes,
     )
+
+
+def _refuse_older_layout(head: Fields) -> None:
+    """Plans of msccl-tools and of MSCCL++'s first DSL would seem to have no chunks."""
+    for gpu in head.items("gpus")[:1]:
+        older = sorted(
+            {"inputChunks", "outputChunks", "scratchChunks", "chunkGroups"}.intersection(
+                Fields(gpu, f"{head.where}, gpus[0]").value
+            )
+        )
+        if older:
+            raise FormatError(
+                f"{head.where}: it is in the older format of MSCCL++ plans (its gpus have '{older[0]}'), which is not "
+                "supported: generate it again with a current MSCCL++ DSL"
+            )
 
 
 def _pieces(collective: str, gpus: list[_Gpu], name: str) -> int:

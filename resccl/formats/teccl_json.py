@@ -31,9 +31,10 @@ MAX_SHARES = 64
 
 _FLOW = re.compile(
     r"Chunk (\d{1,9}) from (\d{1,9}) traveled over (\d{1,9})->(\d{1,9})(?: with volume ([0-9.eE+-]{1,40}))?"
-    r" in epoch (\d{1,9})(?: via switches .*)?"
+    r" in epoch (\d{1,9})(?: via switches .*)?",
+    re.IGNORECASE,
 )
-_DEMAND = re.compile(r"Demand at (\d{1,9}) for chunk (\d{1,9}) from (\d{1,9})\b.*")
+_DEMAND = re.compile(r"Demand at (\d{1,9}) for chunk (\d{1,9}) from (\d{1,9})\b.*", re.IGNORECASE)
 
 _Commodity = tuple[int, int]  # (source, chunk) in the file's numbers
 
@@ -56,9 +57,12 @@ def import_teccl_json(data: bytes, name: str = "schedule.json") -> Imported:
     return _Reader(Fields(read_json(data, name), name), name).go()
 
 
-def flows_key(document: dict[str, Any]) -> str | None:
-    """The key of a TE-CCL document's flows; None if it is none."""
-    return next((k for k in document if re.fullmatch(r"\d+[a-z]?-Flows", k)), None)
+def _key_of(head: Fields, title: str) -> str | None:
+    """The key with this title. Its number and letter case differ between TE-CCL's solvers and versions."""
+    keys = [key for key in head.value if re.sub(r"^\d+[a-z]?-", "", key.lower()).replace("_", " ") == title]
+    if len(keys) > 1:
+        raise FormatError(f"{head.where}: it has both {shortened(keys[0])!r} and {shortened(keys[1])!r}: keep one")
+    return keys[0] if keys else None
 
 
 class _Reader:
@@ -66,7 +70,7 @@ class _Reader:
         self.name = name
         self.head = head
         self.notes: list[str] = []
-        key = flows_key(head.value)
+        key = _key_of(head, "flows")
         if key is None:
             raise FormatError(f"{name}: it has no flows, so it is no schedule of TE-CCL")
         texts = head.items(key)
@@ -89,7 +93,7 @@ class _Reader:
             raise FormatError(f"{self.name}, flow {number}: {shortened(repr(text))} is not of the known shape")
         chunk, origin, source, target, volume, epoch = found.groups()
         try:
-            share = Fraction(volume or "1").limit_denominator(MAX_SHARES)
+            share = Fraction(float(volume or "1")).limit_denominator(MAX_SHARES)
             exact = abs(float(share) - float(volume or "1")) < 1e-6
         except (ValueError, ZeroDivisionError, OverflowError):
             raise FormatError(f"{self.name}, flow {number}: volume {volume} is no number") from None
@@ -101,9 +105,11 @@ class _Reader:
 
     def demands(self) -> dict[_Commodity, set[int]]:
         found: dict[_Commodity, set[int]] = defaultdict(set)
-        key = next((k for k in self.head.value if re.fullmatch(r"\d+[a-z]?-Chunk paths", k)), None)
-        paths = self.head.value.get(key) if key is not None else None
-        for text in paths if isinstance(paths, dict) else ():
+        key = _key_of(self.head, "chunk paths")
+        paths = self.head.value[key] if key is not None else None
+        if not isinstance(paths, (dict, type(None))) and paths != []:
+            raise FormatError(f"{self.name}: '{key}' is no object with the demands as its keys")
+        for text in paths or ():
             match = _DEMAND.fullmatch(text)
             if match is None:
                 raise FormatError(f"{self.name}: the demand {shortened(text)!r} is not of the known shape")
@@ -181,10 +187,10 @@ class _Reader:
             "min_bytes": 0,
             "max_bytes": NO_LIMIT,
         }
-        known = {"1-Epoch_Duration": "epoch_seconds", "4-Collective_Finish_Time": "finish_seconds"}
-        for key, ours in known.items():
-            value = self.head.value.get(key)
-            if isinstance(value, (int, float)) and not isinstance(value, bool):
+        known = {"epoch duration": "epoch_seconds", "collective finish time": "finish_seconds"}
+        for title, ours in known.items():
+            value = self.head.value.get(_key_of(self.head, title) or "")
+            if isinstance(value, (int, float)) and not isinstance(value, bool) and abs(value) < 1e300:
                 meta[ours] = float(value)
         return meta
 

@@ -6,13 +6,16 @@ that read other files, external DTDs) needs a document type, and a document that
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from xml.parsers import expat
 
+from flowsim._support.files import decode_text
 from resccl.formats.common import FormatError, shortened
 
 MAX_DEPTH = 8
 MAX_ELEMENTS = 500_000
+_DECLARES_CODE_PAGE = re.compile(rb"""<\?xml[^>]{0,100}encoding=["'](?!(?i:utf))""")
 
 
 @dataclass(slots=True)
@@ -73,8 +76,20 @@ class _Reader:
 def read_xml(data: bytes, name: str) -> Element:
     """The root element of the XML document `data`. FormatError names `name`, the line and what is wrong."""
     reader = _Reader(name)
+    document: str | bytes
     try:
-        reader.parser.Parse(data, True)
+        document = decode_text(data)  # whatever it declares: editors change the encoding and leave the declaration
+    except ValueError as error:
+        if not _DECLARES_CODE_PAGE.match(data):
+            raise FormatError(f"{name}: {error}") from None
+        document = data
+    if (
+        isinstance(document, str)
+        and document.count("<") - document.count("</") - document.count("<!") > MAX_ELEMENTS + 1
+    ):
+        raise FormatError(f"{name}: it has more than {MAX_ELEMENTS} elements")  # parsing that many takes seconds
+    try:
+        reader.parser.Parse(document, True)
     except expat.ExpatError as error:
         raise FormatError(f"{name}, line {error.lineno}: it is no XML: {expat.ErrorString(error.code)}") from None
     except (LookupError, ValueError) as error:

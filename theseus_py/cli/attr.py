@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from theseus_py.cli.console import Failure, out
+from theseus_py.cli.console import Failure, out, say
 from theseus_py.cli.jobs import JobOption, agent_of
 
 _MOST_SHOWN = 16
@@ -45,7 +45,7 @@ def new(
     fields = {"kind": "attribute", "name": name, "length": length, "initial": initial, "hook": hook}
     with agent_of(job) as agent:
         agent.append({**fields, "source": source, "first": first, "second": second})
-    out.print(f"attribute '{name}' is defined")
+    say(f"attribute '{name}' is defined")
 
 
 def set_(
@@ -60,7 +60,7 @@ def set_(
         if name not in known:
             agent.append({"kind": "attribute", "name": name, "length": max(index for index, _ in elements) + 1})
         agent.append({"kind": "update", "name": name, "elements": elements})
-    out.print(f"{name} = {', '.join(values)}")
+    say(f"{name} = {', '.join(values)}")
 
 
 def parse_element(position: int, text: str) -> tuple[int, float]:
@@ -95,4 +95,4 @@ def value_of(values: list[float]) -> str:
         return texts[0]
     if len(texts) > _MOST_SHOWN:
         texts = [*texts[:8], f"... {len(texts) - 12} more ...", *texts[-4:]]
-    return f"[{', '.join(texts)}]".replace("[", "\\[", 1)
+    return f"[{', '.join(texts)}]"

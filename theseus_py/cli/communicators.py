@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
+
+from theseus_py.cli.console import styled
 
 _SILENT_SECONDS = 5.0  # ranks report once a second
 
 
-def parts_of(communicators: list[dict[str, Any]]) -> list[Table | str]:
+def parts_of(communicators: list[dict[str, Any]]) -> list[Table | Text]:
     """Returns a table of communicators, a row each, what is odd about their ranks, and the schedules in use.
 
     Nothing where no rank told.
     """
     if not communicators:
         return []
-    parts: list[Table | str] = [_context_table(communicators)]
+    parts: list[Table | Text] = [_context_table(communicators)]
     parts += [line for each in communicators for line in _oddities(each)]
     if any(each["schedules"] for each in communicators):
         parts.append(_schedule_table(communicators))
@@ -52,22 +54,22 @@ def _schedule_table(communicators: list[dict[str, Any]]) -> Table:
             sizes = f"{size_text(row['from_bytes'])} to {size_text(row['to_bytes'] + 1)}"
             schedule = row["schedule"] + (", or shared buffers" if row["may_share"] else "")
             cells = (row["collective"], sizes, schedule, row["origin"])
-            table.add_row(_name_of(each), *(escape(cell) for cell in cells), str(row["since"]))
+            table.add_row(_name_of(each), *cells, str(row["since"]))
     return table
 
 
 def _name_of(communicator: dict[str, Any]) -> str:
-    return escape(communicator["name"] or communicator["id"][:8])
+    return str(communicator["name"] or communicator["id"][:8])
 
 
-def _oddities(communicator: dict[str, Any]) -> list[str]:
+def _oddities(communicator: dict[str, Any]) -> list[Text]:
     """Ranks that are silent, or keep the others from what is new."""
     local = communicator["local"]
     silent = [rank["rank"] for rank in local if rank["age"] > _SILENT_SECONDS]
     holding = sorted({rank["held_back_by"] for rank in local} - {None})
     lines = [f"silent: rank {_list(silent)}"] if silent else []
     lines += [f"the newest context waits for rank {_list(holding)}"] if holding else []
-    return [f"[yellow]{_name_of(communicator)}: {line}[/yellow]" for line in lines]
+    return [styled((f"{_name_of(communicator)}: {line}", "yellow")) for line in lines]
 
 
 def _list(ranks: list[int]) -> str:

@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.markup import escape
 
-from theseus_py.cli.console import Failure, core, out
+from theseus_py.cli.console import Failure, core, out, styled
 
 if TYPE_CHECKING:
     from theseus_py.demo.healing.run import Outcome
@@ -71,7 +70,9 @@ def _basics(quick: bool, with_torch: bool) -> Results:
     from theseus_py.demo.run import LAYOUT, run
     from theseus_py.spawn import RankFailed
 
-    out.print(f"[bold]1. Collectives and training[/bold]: {LAYOUT.describe()}, over loopback TCP between the hosts")
+    out.print(
+        styled(("1. Collectives and training", "bold"), f": {LAYOUT.describe()}, over loopback TCP between the hosts")
+    )
     try:
         with StageProgress(out) as progress:
             results = run(quick, progress.update, with_torch=with_torch)
@@ -87,7 +88,7 @@ def _healing(quick: bool) -> Outcome:
     from theseus_py.demo.healing.screen import Screen
     from theseus_py.spawn import RankFailed
 
-    out.print(f"\n[bold]2. A job that heals itself[/bold]: {escape(report.setup_text())}")
+    out.print(styled(("\n2. A job that heals itself", "bold"), f": {report.setup_text()}"))
     try:
         with Screen(out) as screen:
             outcome = run(QUICK if quick else Timeline(), screen.look)

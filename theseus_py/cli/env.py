@@ -6,10 +6,9 @@ from typing import Annotated
 
 import typer
 from rich import box
-from rich.markup import escape
 from rich.table import Table
 
-from theseus_py.cli.console import core, err, out
+from theseus_py.cli.console import core, out, warn
 
 _INTRODUCTION = """# Settings
 
@@ -41,10 +40,10 @@ def env(
         if changed and not is_changed:
             continue
         style = "bold" if is_changed else None
-        table.add_row(*(escape(cell) for cell in (name, value, default, source, documentation)), style=style)
+        table.add_row(name, value, default, source, documentation, style=style)
     out.print(table)
     for warning in core().settings_warnings():
-        err.print(f"[yellow]warning:[/yellow] {escape(warning)}")
+        warn(warning)
 
 
 def _markdown(settings: list[tuple[str, str, str, str, str]]) -> str:

@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 from rich import box
-from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
@@ -20,7 +19,7 @@ def register(app: typer.Typer) -> None:
 
 
 def explain(
-    collective: Annotated[str, typer.Argument(help="all_reduce, all_gather, reduce_scatter, broadcast...")],
+    collective: Annotated[str, typer.Argument(help="AllReduce, AllGather, ReduceScatter, Broadcast...")],
     size: Annotated[
         str, typer.Option("--bytes", "-b", help="Size of the request, as in theseus perf.", metavar="SIZE")
     ] = "1M",
@@ -32,14 +31,14 @@ def explain(
     ] = None,
 ) -> None:
     """Say which algorithm a request would run on, what else was considered, and why."""
-    from theseus_py.cli.names import collective_of
+    from flowsim._support.collectives import collective_named
     from theseus_py.dtypes import Collective
     from theseus_py.perf.options import parse_size
     from theseus_py.spawn import Layout
 
     layout = Layout(ranks, hosts, rails)
-    name = collective_of(collective)
-    number = Collective[{"alltoall": "ALL_TO_ALL", "sendrecv": "SEND_RECV"}.get(name, name.upper())]
+    name = collective_named(collective.removesuffix("_perf"))
+    number = Collective.of(name)
     wanted = algo if algo is not None else os.environ.get("THESEUS_ALGO", os.environ.get("NCCL_ALGO", ""))
     bytes_asked = parse_size(size)
     found = core().explain(int(number), bytes_asked, layout.ranks, layout.hosts, layout.rails, wanted)
@@ -47,7 +46,7 @@ def explain(
     out.print(f"{name}, {size}, {layout.describe()}")
     chosen = found["chosen"]
     if not chosen:
-        out.print(found["reason"], markup=False)
+        out.print(found["reason"])
         return
     out.print(Text.assemble("chosen: ", (chosen, "bold green"), f" ({found['reason']})"))
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
@@ -56,7 +55,7 @@ def explain(
     table.add_column("why")
     for algorithm, usable, score, reason in sorted(found["candidates"], key=lambda each: (not each[1], each[2])):
         predicted = _time_text(score) if usable else "not usable"
-        table.add_row(algorithm, predicted, escape(reason), style="bold" if algorithm == chosen else None)
+        table.add_row(algorithm, predicted, reason, style="bold" if algorithm == chosen else None)
     out.print(table)
 
 

@@ -13,7 +13,6 @@ from types import ModuleType
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 from rich.table import Table
 
 from theseus_py.cli.console import Failure, core, out
@@ -51,7 +50,7 @@ def info(
     table.add_column(overflow="fold")
     for section in (_versions(native), _machine(native), _limits(), _peers()):
         for name, value in section:
-            table.add_row(name, escape(value))
+            table.add_row(name, value)
         table.add_row("", "")
     out.print(table)
 

@@ -118,21 +118,16 @@ def load_source(
     source: str, ranks: int | None, shape: tuple[int, int], collective: str | None, scheduling: str
 ) -> tuple[Plan, Layout]:
     """The plan that `source` stands for, and the ranks to run it. ValueError, Failure: what is wrong with it."""
-    from resccl.cli.console import Failure as SourceFailure
     from resccl.cli.source import load_plan
 
     path = Path(source)
-    is_program = path.suffix == ".py" or ":" in source or not path.exists()
-    try:
-        if is_program:
-            layout, topology = _places(_DEFAULT_RANKS if ranks is None else ranks, shape)
-            return _compile(source, topology, collective, scheduling), layout
-        if path.is_dir():
-            raise ValueError(f"{source} is a folder: give one file of it")
-        # An algorithm of a file knows its ranks, and so does a plan; a plan does not mind the topology.
-        plan = load_plan(path, None if ranks is None else _places(ranks, shape)[1]).plan
-    except SourceFailure as failure:
-        raise Failure(str(failure), exit_code=failure.exit_code) from failure
+    if path.suffix == ".py" or not path.exists():
+        layout, topology = _places(_DEFAULT_RANKS if ranks is None else ranks, shape)
+        return _compile(source, topology, collective, scheduling), layout
+    if path.is_dir():
+        raise ValueError(f"{source} is a folder: give one file of it")
+    # An algorithm of a file knows its ranks, and so does a plan; a plan does not mind the topology.
+    plan = load_plan(path, None if ranks is None else _places(ranks, shape)[1]).plan
     if ranks is not None and ranks != plan.ranks:
         raise ValueError(f"{source} is for {plan.ranks} ranks, not {ranks}")
     return plan, _places(plan.ranks, shape)[0]

@@ -7,9 +7,9 @@ from typing import Annotated, Any
 
 import typer
 
-from theseus_py.cli.console import Failure, core, out
+from flowsim._support.collectives import PLANNED, collective_named
+from theseus_py.cli.console import Failure, core, out, say
 from theseus_py.cli.jobs import JobOption, agent_of
-from theseus_py.cli.names import collective_of
 
 
 def add(  # lizard forgives: its parameters are the command's options
@@ -54,7 +54,7 @@ def add(  # lizard forgives: its parameters are the command's options
     fields |= {"kind": "schedule", "name": name, "usable": usable, "score": score, "replaces": replaces}
     with agent_of(job) as agent:
         agent.append(fields, body)
-        out.print(f"schedule '{name}' is part of job '{agent.job}'")
+        say(f"schedule '{name}' is part of job '{agent.job}'")
 
 
 def remove(
@@ -64,7 +64,7 @@ def remove(
     """Take a schedule away from a running job. Requests that run it end undisturbed."""
     with agent_of(job) as agent:
         agent.append({"kind": "removal", "name": name})
-        out.print(f"schedule '{name}' is removed from job '{agent.job}'")
+        say(f"schedule '{name}' is removed from job '{agent.job}'")
 
 
 def list_(job: JobOption = "") -> None:
@@ -85,8 +85,7 @@ def is_built_in(source: str) -> bool:
 def _collective_name(text: str) -> str:
     if not text:
         raise Failure("which collective? say --collective, as a built-in algorithm serves several", exit_code=2)
-    plain = collective_of(text)
-    return "".join(part.capitalize() for part in plain.split("_"))
+    return collective_named(text, PLANNED)
 
 
 def _plan_of(source: str, ranks: int | None, shape: tuple[int, int], collective: str | None) -> Any:

@@ -6,12 +6,11 @@ import json
 from typing import Annotated, Any
 
 import typer
-from rich.markup import escape
 from rich.table import Table
 
 from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
-from theseus_py.cli.console import Failure, out
+from theseus_py.cli.console import Failure, out, styled
 from theseus_py.cli.jobs import JobOption
 
 
@@ -48,9 +47,9 @@ def status(
 
 def show(found: dict[str, Any], *, with_log: bool) -> None:
     """Prints one agent's status; schedules and attributes once a job, as all its agents have the same."""
-    out.print(f"[bold]job {escape(found['job'])}[/bold] on host {escape(found['host'])}: {summary_of(found)}")
+    out.print(styled((f"job {found['job']}", "bold"), f" on host {found['host']}: {summary_of(found)}"))
     if found["frozen"]:
-        out.print(f"  [bold yellow]frozen:[/bold yellow] {escape(found['frozen'])}")
+        out.print(styled(("  frozen:", "bold yellow"), f" {found['frozen']}"))
     if found["missing_plans"]:
         out.print(f"  waits for plans: {', '.join(found['missing_plans'])}")
     for part in parts_of(found["communicators"]):
@@ -96,5 +95,5 @@ def schedules_of(schedules: list[dict[str, Any]]) -> Table:
             continue
         what = each["algorithm"] or f"plan {each['plan_hash']:016x}"
         cells = (each["name"], each["collective"], what, each["usable"] or "always", each["score"] or "0")
-        table.add_row(str(each["id"]), *(escape(cell) for cell in cells), escape(each["replaces"]))
+        table.add_row(str(each["id"]), *cells, each["replaces"])
     return table

@@ -9,11 +9,11 @@ from typing import Annotated, Any
 import typer
 from rich.console import Group
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 from theseus_py.cli.communicators import parts_of
-from theseus_py.cli.console import out
+from theseus_py.cli.console import out, styled
 from theseus_py.cli.jobs import JobOption, agent_of
 
 _BAR = 8  # characters of a full bar
@@ -70,10 +70,11 @@ class Rates:
 def picture(status: dict[str, Any], rates: Rates) -> Group:
     """Returns what one refresh shows of a status."""
     monitor = status["monitor"] or {}
-    head = (
-        f"[bold]job {escape(status['job'])}[/bold], log at {status['position']}, "
-        f"{'quorum' if status['has_quorum'] else '[bold red]no quorum[/bold red]'}; "
-        + (f"healing map {monitor.get('map')}" if monitor.get("map") else "no healing: normal schedules")
+    head = styled(
+        (f"job {status['job']}", "bold"),
+        f", log at {status['position']}, ",
+        "quorum" if status["has_quorum"] else ("no quorum", "bold red"),
+        f"; healing map {monitor.get('map')}" if monitor.get("map") else "; no healing: normal schedules",
     )
     parts: list[Any] = [head]
     if (health := _health_of(status)) is not None:
@@ -101,16 +102,16 @@ def _health_table(health: list[list[float]]) -> Table:
     return table
 
 
-def _bar(value: float) -> str:
+def _bar(value: float) -> Text:
     full = round(value * _BAR)
     color = "green" if value > 0.9 else "yellow" if value >= 0.5 else "red"
-    return f"[{color}]{'█' * full}{'·' * (_BAR - full)}[/{color}] {value:.2f}"
+    return styled(("█" * full + "·" * (_BAR - full), color), f" {value:.2f}")
 
 
 def _flows_table(rates: dict[tuple[str, int], tuple[float, float]]) -> Table:
     table = Table("to host", "NIC", "goodput while data waits", "waited", title="from this host")
     for (peer, rail), (goodput, share) in sorted(rates.items()):
-        table.add_row(escape(peer), str(rail), f"{goodput / 1e6:.1f} MB/s", f"{100 * share:.0f} %")
+        table.add_row(peer, str(rail), f"{goodput / 1e6:.1f} MB/s", f"{100 * share:.0f} %")
     return table
 
 

@@ -28,8 +28,8 @@ class Shape:
 class CollectiveKind:
     """What tells one collective from another in a sweep."""
 
-    name: str
-    title: str  # as nccl-tests prints it
+    name: str  # of its program in nccl-tests
+    title: str  # as all commands print it
     reduces: bool = False
     rooted: bool = False
     in_place: bool = True
@@ -66,7 +66,7 @@ COLLECTIVES = {
         CollectiveKind("reduce_scatter", "ReduceScatter", reduces=True),
         CollectiveKind("broadcast", "Broadcast", rooted=True),
         CollectiveKind("reduce", "Reduce", reduces=True, rooted=True),
-        CollectiveKind("alltoall", "AlltoAll", in_place=False),
+        CollectiveKind("alltoall", "AllToAll", in_place=False),
         CollectiveKind("gather", "Gather", rooted=True),
         CollectiveKind("scatter", "Scatter", rooted=True),
         CollectiveKind("sendrecv", "SendRecv", in_place=False),

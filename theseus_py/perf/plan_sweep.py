@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from flowsim._support.collectives import find_collective
 from theseus_py.perf.collectives import COLLECTIVES, CollectiveKind
 from theseus_py.perf.options import OPERATIONS, SweepOptions
 from theseus_py.perf.report import Timing
@@ -56,7 +57,7 @@ class PlanRow:
 def kind_of(collective: str) -> CollectiveKind:
     """The shape of the collective that a plan calls "AllReduce", "AllToAll"... ValueError: there is none."""
     for kind in COLLECTIVES.values():
-        if kind.title.lower() == collective.lower():
+        if kind.title == find_collective(collective):
             return kind
     raise ValueError(f"there is no collective '{collective}' to run")
 

@@ -41,7 +41,7 @@ def native() -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ("perf allreduc", "did you mean all_reduce?"),
+        ("perf allreduc", "did you mean AllReduce?"),
         ("perf all_reduce -b 8X", "'8X' is no size"),
         ("perf all_reduce -b 1M -e 1K", "-e 1024"),
         ("perf all_reduce -d fp32", "unknown data type 'fp32'"),

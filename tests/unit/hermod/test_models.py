@@ -94,7 +94,7 @@ def test_other_patterns_are_refused(text: object) -> None:
     [
         ({"num_experts_per_tok": 61}, "num_experts_per_tok is 61, but there are 60 experts"),
         ({"num_experts_per_tok": None}, "num_experts_per_tok or .* is missing"),
-        ({"hidden_size": None}, "hidden_size or n_embd is missing"),
+        ({"hidden_size": None}, "hidden_size or n_embd .* is missing"),
         ({"hidden_size": "2048"}, "hidden_size is '2048': it must be a whole number"),
         ({"num_hidden_layers": 10**9}, "num_hidden_layers is '1000000000'"),
         ({"mlp_only_layers": "all"}, "mlp_only_layers"),

@@ -162,8 +162,8 @@ def test_export_and_import(resccl: Resccl, folder: Path) -> None:
     said = resccl("import files -o plans", code=1)
     assert "1 file refused" in said and "bad.xml" in said and "note.md" not in said
     assert said.count("right") == 2
-    assert sorted(path.name for path in (folder / "plans").iterdir()) == ["ar.plan"]
-    Plan.load(folder / "plans" / "ar.plan").verify()
+    assert sorted(path.name for path in (folder / "plans").iterdir()) == ["ar.json.plan", "ar.xml.plan"]
+    Plan.load(folder / "plans" / "ar.xml.plan").verify()
 
 
 def test_json_says_the_same(resccl: Resccl, folder: Path) -> None:

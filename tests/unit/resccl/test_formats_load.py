@@ -84,7 +84,7 @@ def test_a_folder_with_bad_files_loads_the_good_ones_and_says_which_it_skipped(t
     assert sorted(found.loaded) == ["also.json", "good.xml"]
     reasons = {
         "cut.xml": "no XML",
-        "empty.xml": "neither",
+        "empty.xml": "it is empty",
         "no_gpus.xml": "0 gpus",
         "README": "name",
         ".hidden.xml": "dot",

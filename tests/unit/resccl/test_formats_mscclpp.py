@@ -255,8 +255,8 @@ def test_what_is_wrong_is_named(change: Any, said: str) -> None:
         (b'{"a": 1, "a": 2}', "twice"),
         (b"[" * 100_000, "deeper"),
         (b'{"gpus": [}', "no JSON"),
-        (b'{"a": ' + b"9" * 5000 + b"}", "no JSON"),
-        (b'{"a": "\xff"}', "no JSON"),
+        (b'{"a": ' + b"9" * 5000 + b"}", "5000 digits$"),
+        (b'{"a": "\xff"}', "line 1 is not valid UTF-8"),
         (b"[]", "no object"),
     ],
 )

@@ -220,9 +220,9 @@ def test_the_stub_names_what_is_there() -> None:
     [
         ("[]", "no object"),
         ('{"name": "a", "name": "b"}', "'name' is there twice"),
-        ("[" * 100_000, "nested too deeply"),
+        ("[" * 100_000, "nest deeper than 16"),
         ('{"format": "other"}', "no 'theseus plan'"),
-        ('{"version": 1}', "of version 2"),
+        ('{"version": 1}', "of version 1, and this release reads version 2"),
     ],
 )
 def test_bad_json(text: str, said: str) -> None:

@@ -7,7 +7,6 @@ import time
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
@@ -73,7 +72,7 @@ def _line(story: Story, phase: str) -> str:
         return f"    ... {phase}"
     last = story.steps[0][-1]
     return (
-        f"    ... {escape(_PHASES.get(phase, phase))}: iteration {last.step + 1} took {last.seconds * 1e3:.0f} ms, "
+        f"    ... {_PHASES.get(phase, phase)}: iteration {last.step + 1} took {last.seconds * 1e3:.0f} ms, "
         f"all-reduce {last.network * 1e3:.0f} ms on {last.schedule}"
     )
 

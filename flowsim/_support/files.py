@@ -1,0 +1,142 @@
+"""The one way to read a user's text file: any Unicode encoding, within limits of size and nesting.
+
+Every function raises ValueError for what it refuses, and checks its limits before the work that they bound.
+docs/reference/files.md lists the limits of each reader.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+__all__ = ["MAX_DEPTH", "decode_text", "naming", "parse_json", "read_limited", "read_toml", "unicode_encoding"]
+
+T = TypeVar("T")
+
+#: Levels of lists, objects and tables.
+MAX_DEPTH = 16
+
+# UTF-32 first: its little-endian mark begins with UTF-16's. Without a mark, zero bytes beside the first character tell.
+_ENCODINGS = (
+    (re.compile(b"%s|%s" % (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)), "utf-32"),
+    (re.compile(b"%s|%s" % (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)), "utf-16"),
+    (re.compile(rb"[\t-~]\0\0\0"), "utf-32-le"),
+    (re.compile(rb"\0\0\0[\t-~]"), "utf-32-be"),
+    (re.compile(rb"[\t-~]\0"), "utf-16-le"),
+    (re.compile(rb"\0[\t-~]"), "utf-16-be"),
+)
+_OTHER_CONTENT = {
+    b"\x1f\x8b": "it is compressed with gzip: unpack it first",
+    b"PK\x03\x04": "it is a ZIP archive: unpack it first",
+    b"version https://git-lfs": "it is a Git LFS pointer: fetch the file with 'git lfs pull'",
+}
+_ONE_KIND_OF_BRACKET = bytes.maketrans(b"{}", b"[]")
+_NO_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
+# Each alternative matches to the end of the text at the latest, so that an unclosed string is not searched again.
+_TOML_TEXT = re.compile(
+    r'''"""(?:[^"\\]+|\\.?|"(?!""))*(?:"{3,5})?|\'\'\'(?:[^']+|'(?!\'\'))*(?:\'{3,5})?'''
+    r"""|"(?:[^"\\\n]+|\\.?)*"?|'[^'\n]*'?|\#[^\n]*""",
+    re.DOTALL,
+)
+_TOML_DEEP_KEY = re.compile(rf"(?:\.[^.=,\n]*){{{MAX_DEPTH}}}")
+
+
+@contextmanager
+def naming(file: object) -> Iterator[None]:
+    """Puts the file's name before the message of a ValueError."""
+    try:
+        yield
+    except ValueError as error:
+        raise ValueError(f"{file}: {error}") from None
+
+
+def read_limited(file: Path, max_bytes: int) -> bytes:
+    """Returns a file's bytes. The limit holds for pipes and devices too, which tell no size. OSError: as open()."""
+    with file.open("rb") as stream:
+        size = os.fstat(stream.fileno()).st_size
+        data = stream.read(size or max_bytes + 1) if size <= max_bytes else b""
+    if max(size, len(data)) > max_bytes:
+        raise ValueError(f"it is larger than the limit of {max_bytes / (1 << 20):g} MiB")
+    return data
+
+
+def unicode_encoding(data: bytes) -> str:
+    """Returns the codec that the first bytes indicate."""
+    return next((name for start, name in _ENCODINGS if start.match(data)), "utf-8-sig")
+
+
+def decode_text(data: bytes) -> str:
+    """Returns the text in UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Code pages are not guessed."""
+    for start, refusal in _OTHER_CONTENT.items():
+        if data.startswith(start):
+            raise ValueError(refusal)
+    encoding = unicode_encoding(data)
+    try:
+        return data.decode(encoding).lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        name = encoding.removesuffix("-sig").upper()
+        raise ValueError(f"line {line} is not valid {name} text: save the file as UTF-8") from None
+
+
+def parse_json(text: str, *, non_finite: bool = False) -> Any:
+    """Returns the value of a JSON document. A key that an object has twice is refused: one value would be lost.
+
+    non_finite: accept NaN and Infinity, which Python programs write
+    """
+
+    def refuse(constant: str) -> None:
+        raise ValueError(f"{constant} is no number")
+
+    plain = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
+    structure = plain.translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE).replace(b'""', b"")
+    _check_depth(b"".join(structure.split(b'"')[::2]))
+    try:
+        return json.loads(text, object_pairs_hook=_unique, parse_constant=None if non_finite else refuse)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"it is no JSON: {error}" if text.strip() else "it is empty") from None
+    except ValueError as error:  # Python's own refusal of a huge integer goes on with advice for programmers
+        raise ValueError(str(error).partition("; use sys.")[0]) from None
+
+
+def read_toml(file: Path, shape: type[T], max_bytes: int) -> T:
+    """Returns a TOML file as `shape`, a msgspec Struct. OSError: as open()."""
+    import msgspec
+
+    text = decode_text(read_limited(file, max_bytes))
+    bare = _TOML_TEXT.sub("", text)
+    _check_depth(bare.encode().translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE))
+    if _TOML_DEEP_KEY.search(bare):
+        raise ValueError(f"a dotted key nests deeper than {MAX_DEPTH} levels")
+    return msgspec.convert(tomllib.loads(text), shape)
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        seen: set[str] = set()
+        for key, _ in pairs:
+            if key in seen:
+                raise ValueError(f"the key {key[:120]!r} is there twice in one object")
+            seen.add(key)
+    return found
+
+
+def _check_depth(brackets: bytes) -> None:
+    """Each pass takes away the innermost pairs; bytes methods do that a hundred times as fast as a loop in Python."""
+    for passes in range(MAX_DEPTH + 1):
+        if b"[" * (MAX_DEPTH + 1) in brackets or (passes == MAX_DEPTH and b"[]" in brackets):
+            raise ValueError(f"its lists and objects nest deeper than {MAX_DEPTH} levels")
+        brackets = brackets.replace(b"[]", b"")

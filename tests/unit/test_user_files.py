@@ -1,0 +1,180 @@
+"""Files are read as people save them, or refused with the true cause; absurd sizes are refused before any work."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import hermod.cli
+import leveller.cli
+import resccl
+import resccl.cli
+from flowsim._support.files import MAX_DEPTH, parse_json, read_limited
+from hermod.graph.builtin import CONFIGS
+from hermod.graph.config import read_model
+from leveller.agent.config import read_config
+from leveller.cli.simulate import _read as read_scenario
+from leveller.probe.topology import TopologyFile
+from resccl.formats import load
+
+DATA = Path(__file__).parent / "resccl" / "data"
+XML, MSCCLPP, TECCL = (
+    (DATA / name).read_text() for name in ("allgather_ring.xml", "allreduce_packets.json", "alltoall_flows.json")
+)
+SCENARIO = '[links]\na = 1.0\n[[job]]\nname = "ü"\n[[job.phases]]\ncompute = 1.0\n'
+
+
+def schedule(file: Path) -> str:
+    return repr(load(file))
+
+
+READERS: dict[str, tuple[Callable[[Path], object], str]] = {
+    "jobs.toml": (read_config, '[[job]]\nname = "ü" # [[[[[[[[[[[[[[[[[[\nlog = "' + "a." * 20 + '"\n'),
+    "paths.toml": (
+        lambda file: vars(TopologyFile(file)),
+        '[[path]]\nfrom = "10.0.1.0/24"\nto = "::/0"\nlinks = ["a"]\n',
+    ),
+    "scenario.toml": (read_scenario, SCENARIO),
+    "config.json": (read_model, json.dumps({**CONFIGS["mixtral-8x7b"], "template": '\\"' + "{" * 40}, indent=1)),
+    "plan.json": (
+        resccl.Plan.load,
+        resccl.compile(resccl.compiler.built_in("ring", "AllGather", "1x2"), "1x2").to_json(),
+    ),
+    "msccl.xml": (schedule, XML),
+    "mscclpp.json": (schedule, MSCCLPP),
+    "teccl.json": (schedule, TECCL),
+}
+every_reader = pytest.mark.parametrize("name", READERS)
+
+
+@every_reader
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_windows_encodings_and_line_ends_change_nothing(name: str, encoding: str, tmp_path: Path) -> None:
+    (read, text), file = READERS[name], tmp_path / name
+    file.write_text(text, encoding="utf-8")
+    expected = read(file)
+    file.write_text(text, encoding=encoding, newline="\r\n")
+    assert read(file) == expected
+
+
+@every_reader
+def test_a_refusal_names_the_file_and_the_cause(name: str, tmp_path: Path) -> None:
+    (read, text), file = READERS[name], tmp_path / name
+    deep = "x = " + "[" * 9999 if name.endswith("toml") else "<a>" * 9999 if name.endswith("xml") else '{"a":' * 9999
+    cases = {"line 2 is not valid UTF-8": text[:1].encode() + b"\n\xe9", "deeper than": deep.encode()}
+    if name != "plan.json":
+        cases["gzip"] = gzip.compress(text.encode())
+    for cause, data in cases.items():
+        file.write_bytes(data)
+        with pytest.raises(ValueError, match=f"{name}.*{cause}"):
+            read(file)
+    with file.open("wb") as sparse:
+        sparse.truncate(5 << 30)
+    with pytest.raises((ValueError, resccl.LimitError), match=r"larger than the limit|has more than"):
+        read(file)
+
+
+def test_an_endless_device_and_an_endless_key_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="limit of 1 MiB"):
+        read_limited(Path("/dev/zero"), 1 << 20)
+    (tmp_path / "jobs.toml").write_text("a." * 400_000 + "a = 1")
+    with pytest.raises(ValueError, match="dotted key nests deeper"):
+        read_config(tmp_path / "jobs.toml")
+
+
+@settings(derandomize=True, deadline=None, max_examples=60)
+@given(st.lists(st.text('[]{}"\\a', max_size=40), min_size=MAX_DEPTH - 1, max_size=MAX_DEPTH + 2))
+def test_depth_is_that_of_the_structure_and_not_of_strings(texts: list[str]) -> None:
+    value: object = 0
+    for level, text in enumerate(texts):
+        value = {text: value} if level % 2 else [[] if level else 0, text, value]
+    if len(texts) <= MAX_DEPTH:
+        assert parse_json(json.dumps(value)) == value
+    else:
+        with pytest.raises(ValueError, match="deeper"):
+            parse_json(json.dumps(value))
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (MSCCLPP.replace("input_chunks", "inputChunks"), "older format"),
+        (MSCCLPP.replace('"inplace"', '"InPlace"'), "'InPlace' must be written 'inplace'"),
+        (MSCCLPP[:30], "no JSON"),
+        (XML.replace(" coll=", " x="), "names no collective"),
+        ('{"msccl_type": "algorithm"}', "msccl ncclize"),
+        (
+            '{"7-Flows": ["Chunk 0 from 0 traveled over 0->1 with volume 1e-999999999 in epoch 0"]}',
+            "no simple fraction",
+        ),
+        ('{"7-Flows": ["Chunk 0 from 0 traveled over 0->1 with volume 1e999999999 in epoch 0"]}', "no number"),
+        ('{"gpus": [], ' + "".join(f'"{n}": 1, ' for n in range(200_000)) + '"199999": 2}', "'199999' is there twice"),
+    ],
+    ids=range(8),
+)
+def test_schedules_are_refused_for_their_true_cause(text: str, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause):
+        resccl.formats.load_bytes(text.encode(), "file")
+
+
+def test_letter_case_loses_no_value() -> None:
+    def loaded(text: str) -> str:
+        return repr(resccl.formats.load_bytes(text.encode(), "file"))
+
+    assert loaded(TECCL.lower()) == loaded(TECCL)
+    assert loaded(XML.replace("maxBytes", "MAXBYTES").replace("cnt=", "Cnt=")) == loaded(XML)
+
+
+def run(main: Callable[[list[str]], None], *words: object) -> object:
+    with pytest.raises(SystemExit) as ended:
+        main([str(word) for word in words])
+    return ended.value.code
+
+
+def test_import_overwrites_neither_a_plan_nor_a_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for folder, text in (("a", XML), ("b", TECCL)):
+        Path(folder).mkdir()
+        Path(folder, "ring.xml").write_text(text)
+    assert run(resccl.cli.main, "import", "a", "b", "a/ring.xml", "-o", "plans") == 0
+    plans = {file.name: resccl.Plan.load(file).collective for file in Path("plans").iterdir()}
+    assert plans == {"a-ring.xml.plan": "AllGather", "b-ring.xml.plan": "AllToAll"}
+    Path("a-ring.xml.xml").write_text(XML)
+    assert run(resccl.cli.main, "import", "a", "b", "a-ring.xml.xml", "-o", "others") == 2
+    assert not Path("others").exists()
+
+
+@pytest.mark.parametrize(
+    ("main", "words", "cause"),
+    [
+        (resccl.cli.main, "compile ring -c AllReduce -t 2048x8x8", "transfers, and the limit is"),
+        (resccl.cli.main, "compile resccl.examples.hm:all_reduce -t 2048x8", "transfers, and the limit is"),
+        (hermod.cli.main, "graph mixtral-8x7b --micro-batches 1000000", "activities, more than"),
+        (hermod.cli.main, "simulate mixtral-8x7b --dp 999999999", "ranks: at most"),
+        (hermod.cli.main, f"graph mixtral-8x7b --sequence {10**400}", "at most"),
+        (leveller.cli.main, "simulate --example two --duration 1e18", "shorter --duration"),
+        (leveller.cli.main, "simulate --example two --period 1e-12", "--period"),
+    ],
+    ids=range(7),
+)
+def test_absurd_arguments_are_refused(
+    main: Callable[[list[str]], None], words: str, cause: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(main, *words.split()) in (1, 2)
+    assert cause in capsys.readouterr().err
+
+
+def test_names_stay_text_in_tables_lines_and_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    name, shown = "[/x][red]:cat:\\u001b\\\\", "[/x][red]:cat:\\x1b\\"
+    (tmp_path / "s.toml").write_text(SCENARIO.replace("ü", name))
+    assert run(leveller.cli.main, "simulate", tmp_path / "s.toml") == 0
+    assert shown in capsys.readouterr().out
+    for main, words in ((resccl.cli.main, "verify"), (hermod.cli.main, "graph")):
+        assert run(main, words, json.loads(f'"{name}"')) == 2
+        assert shown in capsys.readouterr().err
