@@ -13,11 +13,12 @@ from typing import Any
 import pytest
 from process.agents import Cluster, attribute, eventually
 
+from flowsim._support.command import run_app
 from resccl import Plan, Topology, built_in, compile
 from theseus_py import _core
 from theseus_py.agent.channel import Address
 from theseus_py.agent.client import connect
-from theseus_py.cli import _run
+from theseus_py.cli import app
 from theseus_py.cli.attr import parse_element, value_of
 from theseus_py.cli.console import Failure
 from theseus_py.errors import InvalidArgument, InvalidUsage, TheseusError
@@ -37,7 +38,7 @@ def schedule(plan: Plan, name: str, **others: Any) -> dict[str, Any]:
 
 
 def theseus(*arguments: str) -> int:
-    return _run(list(arguments))
+    return run_app(app, arguments)
 
 
 def test_a_plan_reaches_every_host(cluster: Make) -> None:
