@@ -9,6 +9,8 @@
 #include <cstddef>
 #include <cstring>
 
+#include "base/peer_user.h"
+
 namespace theseus {
 namespace {
 
@@ -22,12 +24,6 @@ struct AgentHeader {
 };
 
 Status gone(const std::string& why) { return Status::remote("the node's agent " + why); }
-
-bool runs_as_this_user(int fd) {
-  ucred credentials{};
-  socklen_t size = sizeof credentials;
-  return getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &credentials, &size) == 0 && credentials.uid == geteuid();
-}
 
 }  // namespace
 
@@ -43,7 +39,7 @@ Result<AgentSocket> AgentSocket::connect(const std::string& name) {
   if (::connect(socket.fd(), reinterpret_cast<const sockaddr*>(&address), size) != 0) {
     return gone(std::string("cannot be reached: ") + std::strerror(errno));
   }
-  if (!runs_as_this_user(socket.fd())) return gone("is another user's");
+  if (!peer_runs_as_this_user(socket.fd())) return gone("is another user's");
   return socket;
 }
 

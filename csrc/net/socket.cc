@@ -12,6 +12,8 @@
 #include <cstring>
 #include <ctime>
 
+#include "base/peer_user.h"
+
 namespace theseus {
 namespace {
 
@@ -308,10 +310,6 @@ bool Socket::ended() const {
   return poll(&waiting, 1, 0) > 0 && (waiting.revents & (POLLRDHUP | POLLHUP | POLLERR | POLLNVAL)) != 0;
 }
 
-bool Socket::peer_is_same_user() const {
-  ucred peer{};
-  socklen_t length = sizeof peer;
-  return getsockopt(fd(), SOL_SOCKET, SO_PEERCRED, &peer, &length) == 0 && peer.uid == geteuid();
-}
+bool Socket::peer_is_same_user() const { return peer_runs_as_this_user(fd()); }
 
 }  // namespace theseus

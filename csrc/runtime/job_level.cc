@@ -13,6 +13,7 @@
 #include "base/env.h"
 #include "base/fork.h"
 #include "base/log.h"
+#include "base/peer_user.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
 #include "net/wire.h"
@@ -29,14 +30,6 @@ constexpr int kTicksBetweenTries = 4;
 constexpr uint32_t kMostLevels = 64;
 // What fits into an empty socket; the agent marks the rest by itself.
 constexpr size_t kMostConnections = 2000;
-
-// Root's or our own: another user's process could only pretend to be an agent.
-bool may_rule(const Socket& socket) {
-  ucred peer{};
-  socklen_t length = sizeof peer;
-  return getsockopt(socket.fd(), SOL_SOCKET, SO_PEERCRED, &peer, &length) == 0 &&
-         (peer.uid == 0 || peer.uid == geteuid());
-}
 
 // For the life of the process, like the watch thread, which alone touches it.
 class Client {
@@ -56,7 +49,7 @@ class Client {
 
   void connect() {
     Result<Socket> agent = Socket::connect_unix(name_, Deadline::after(0));
-    if (!agent.ok() || !may_rule(*agent)) return;
+    if (!agent.ok() || !peer_runs_as_this_user_or_root(agent->fd())) return;
     socket_ = std::move(*agent);
     received_.clear();
     said_ = ~ClassedConnections::version();

@@ -9,6 +9,8 @@
 #include <cstring>
 #include <string_view>
 
+#include "base/peer_user.h"
+
 namespace theseus::rdma {
 namespace {
 
@@ -29,7 +31,8 @@ bool AgentLink::connect() {
   std::memcpy(address.sun_path + 1, name.data(), length);
   socket_ = Fd(::socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
   const auto size = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
-  if (!socket_ || ::connect(socket_.get(), reinterpret_cast<const sockaddr*>(&address), size) != 0) {
+  if (!socket_ || ::connect(socket_.get(), reinterpret_cast<const sockaddr*>(&address), size) != 0 ||
+      !peer_runs_as_this_user_or_root(socket_.get())) {
     socket_.reset();
     return false;
   }

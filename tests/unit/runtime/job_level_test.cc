@@ -8,6 +8,7 @@
 
 #include "base/env.h"
 #include "base/ids.h"
+#include "malformed.h"
 #include "net/socket.h"
 #include "net/wire.h"
 #include "runtime/coflow.h"
@@ -78,7 +79,15 @@ TEST(JobLevel, IsWhatTheAgentSays) {
   ASSERT_TRUE(again.ok()) << "it looks for the next agent";
   EXPECT_EQ(receive(*again).kind, 1u);
   say_level(*again, 7, 6);  // there is no such level
-  EXPECT_TRUE(listener->accept(Deadline::after(kPatience)).ok()) << "and leaves one that makes no sense";
+  Result<Socket> third = listener->accept(Deadline::after(kPatience));
+  ASSERT_TRUE(third.ok()) << "and leaves one that makes no sense";
+  say_level(*third, 2, 6);
+  EXPECT_TRUE(await_level(2));
+  // One stream of them all, since each new connection takes a second.
+  for (const std::string& bytes : testing::malformed_variants(std::string("\x08\0\0\0\2\0\0\0\2\0\0\0\6\0\0\0", 16))) {
+    if (!third->send_all(bytes.data(), bytes.size(), Deadline::after(kPatience)).ok()) break;
+  }
+  EXPECT_TRUE(await_level(0)) << "garbage ends the connection, and the level with it";
   unsetenv("LEVELLER_JOB");
   reload_settings();
 }
