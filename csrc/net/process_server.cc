@@ -18,6 +18,7 @@ namespace {
 constexpr double kGreetingSeconds = 10;
 constexpr size_t kMaxGreetings = 512;
 constexpr double kParkedSeconds = 300;
+constexpr double kAcceptFailureSeconds = 5;
 constexpr size_t kMaxParked = 4096;
 
 uint64_t seconds_from_now(double seconds) { return now_ns() + static_cast<uint64_t>(seconds * 1e9); }
@@ -79,9 +80,12 @@ void ProcessServer::accept_all(const std::shared_ptr<Socket>& listener, bool is_
       if (accepted.status().code() != Code::Timeout) {
         THESEUS_WARN(accepted.status().message());
         pause(listener, is_unix);
+        if (report_accept_failure_ns_ == 0) report_accept_failure_ns_ = seconds_from_now(kAcceptFailureSeconds);
+        if (now_ns() >= report_accept_failure_ns_ && on_accept_failure_) on_accept_failure_(accepted.status());
       }
       return;
     }
+    report_accept_failure_ns_ = 0;
     if (is_unix && !accepted->peer_is_same_user()) continue;
     greet(std::move(accepted).value());
   }
@@ -191,6 +195,10 @@ void ProcessServer::register_fallback(Purpose purpose, Handler handler) {
     }
     for (Parked& parked : waiting) (*shared)(parked.hello, std::move(parked.socket));
   });
+}
+
+void ProcessServer::on_accept_failure(std::function<void(const Status&)> callback) {
+  loop_->run([&] { on_accept_failure_ = std::move(callback); });
 }
 
 Result<std::vector<Address>> ProcessServer::addresses() {

@@ -72,6 +72,10 @@ class ProcessServer {
   // Where no such handler is registered: takes all of `purpose` instead of parking.
   void register_fallback(Purpose purpose, Handler handler);
 
+  // `callback` is called on the watch thread when no connection could be accepted for some seconds, as a rule for lack
+  // of descriptors. Replaces an older one.
+  void on_accept_failure(std::function<void(const Status&)> callback);
+
   // Listens on control_addresses(), and returns them with their ports: where peers reach this process.
   Result<std::vector<Address>> addresses();
   // Name of the abstract Unix listener, for processes of this host and user.
@@ -120,6 +124,8 @@ class ProcessServer {
   std::map<uint32_t, std::shared_ptr<Handler>> fallbacks_;
   std::list<std::shared_ptr<Greeting>> greetings_;  // oldest first
   std::multimap<Key, Parked> parked_;
+  std::function<void(const Status&)> on_accept_failure_;
+  uint64_t report_accept_failure_ns_ = 0;     // 0: the last accept succeeded
   std::map<std::string, Address> listening_;  // by the address asked for
 };
 

@@ -118,8 +118,18 @@ Result<RendezvousResult> read_answer(const Frame& answer, const Id128& nonce, co
   return RendezvousResult{derive_id(table->seed, settings::join_secret()), std::move(table->blobs)};
 }
 
-// Sends `request`, with what this process knows of itself, and waits for the answer. `deadline` bounds the wait here;
-// request.allowed is how long the other ranks are waited for.
+// Signs and sends the request, and waits for the answer.
+Result<Frame> ask_service(const ServiceConnection& service, const Id128& nonce, const JoinRequest& request,
+                          const Deadline& deadline) {
+  const std::string message = request.encode();
+  const std::string signature = rendezvous_signature(kRendezvousJoin, nonce, service.challenge.random, sha256(message));
+  THESEUS_TRY(send_frame(service.socket, kRendezvousJoin, signature + message, deadline));
+  const size_t limit = 64 + static_cast<size_t>(request.ranks) * (kMaxRendezvousBlob + 4);
+  return recv_frame(service.socket, std::min(limit, size_t{UINT32_MAX}), deadline);
+}
+
+// Joins with `request` and what this process knows of itself. `deadline` bounds the wait here; request.allowed is how
+// long the service waits for the other ranks.
 Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest request, const Deadline& deadline) {
   const Deadline others = Deadline::after(request.allowed);
   THESEUS_TRY(check_not_forked());
@@ -127,32 +137,28 @@ Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest reques
   const Result<IdContent> id = decode_unique_id(unique_id);
   if (!id.ok()) return id.status();
   THESEUS_TRY(start_rendezvous_service());
-  Result<ServiceConnection> service = reach(*id, request.rank, deadline);
-  if (!service.ok()) return service.status();
-
   request.kind = id->kind;
   request.random = random_id();
   request.has_secret = !settings::join_secret().empty();
-  request.timeout = others.remaining();
   request.label = "host " + host_name() + ", pid " + std::to_string(getpid());
   request.job = job_name();
-  const std::string message = request.encode();
-  const std::string signature =
-      rendezvous_signature(kRendezvousJoin, id->nonce, service->challenge.random, sha256(message));
-  const Deadline answer_deadline = deadline.plus(kReplySeconds);
-  Status status = send_frame(service->socket, kRendezvousJoin, signature + message, answer_deadline);
-  if (status.ok()) {
-    const size_t limit = 64 + static_cast<size_t>(request.ranks) * (kMaxRendezvousBlob + 4);
-    auto answer = recv_frame(service->socket, std::min(limit, size_t{UINT32_MAX}), answer_deadline);
+  std::string note;
+  while (true) {
+    const Result<ServiceConnection> service = reach(*id, request.rank, deadline);
+    if (!service.ok()) return Status(service.status().code(), service.status().message() + note);
+    request.timeout = others.remaining();
+    const Result<Frame> answer = ask_service(*service, id->nonce, request, deadline.plus(kReplySeconds));
     if (answer.ok()) return read_answer(*answer, id->nonce, request);
-    status = answer.status();
+    if (deadline.cancelled()) return deadline.status("waiting for the other ranks");
+    if (answer.status().code() != Code::RemoteError) return answer.status();
+    const Status ended =
+        Status::remote("the process at " + text_of(id->addresses) +
+                       ", which serves this communicator's start, ended: " + answer.status().message());
+    if (id->kind != IdKind::Fixed || service->challenge.job == request.job) return ended;
+    // That process was another job's, so this job's rank 0 can have the port now.
+    note = "; " + other_job_note(service->challenge.job, request.job);
+    if (deadline.expired()) return Status::remote(ended.message() + note);
   }
-  if (deadline.cancelled()) return deadline.status("waiting for the other ranks");
-  if (status.code() != Code::RemoteError) return status;
-  const bool foreign = id->kind == IdKind::Fixed && service->challenge.job != request.job;
-  return Status::remote("the process at " + text_of(id->addresses) +
-                        ", which serves this communicator's start, ended: " + status.message() +
-                        (foreign ? "; " + other_job_note(service->challenge.job, request.job) : ""));
 }
 
 }  // namespace
@@ -197,7 +203,14 @@ void report_failed_start(const UniqueId& id, int rank, int ranks, const Status& 
   request.ranks = ranks;
   request.allowed = deadline.remaining();
   request.failure = failure;
-  (void)send_join(id, std::move(request), deadline.at_most(kReportSeconds)).ok();
+  const Deadline soon = deadline.at_most(kReportSeconds);
+  (void)send_join(id, std::move(request), soon).ok();
+  // Where this process serves the id, the cause would be lost with it.
+  const Result<IdContent> content = decode_unique_id(id);
+  const Result<RendezvousService*> service = RendezvousService::get();
+  while (content.ok() && service.ok() && !soon.expired() && (*service)->has_ranks_to_tell(content->nonce, ranks)) {
+    std::this_thread::sleep_for(std::chrono::milliseconds(10));
+  }
 }
 
 }  // namespace theseus

@@ -1,5 +1,7 @@
 #include "net/rendezvous_service.h"
 
+#include <unistd.h>
+
 #include <algorithm>
 #include <cstdio>
 #include <mutex>
@@ -66,6 +68,7 @@ Result<RendezvousService*> RendezvousService::get() {
     server.value()->register_fallback(Purpose::Rendezvous, [self = service](const Hello& hello, Socket socket) {
       self->accept(hello, std::move(socket));
     });
+    server.value()->on_accept_failure([self = service](const Status& cause) { self->fail_waiting_sessions(cause); });
   }
   return service;
 }
@@ -80,6 +83,16 @@ void RendezvousService::expect(const Id128& nonce) {
     }
     expected_.pop_front();
   });
+}
+
+bool RendezvousService::has_ranks_to_tell(const Id128& nonce, int ranks) {
+  bool some = false;
+  server_->loop().run([&] {
+    const auto found = sessions_.find(nonce);
+    some = found != sessions_.end() && found->second->state == State::Failed &&
+           found->second->told.size() < static_cast<size_t>(ranks);
+  });
+  return some;
 }
 
 void RendezvousService::accept(const Hello& hello, Socket socket) {
@@ -124,9 +137,10 @@ void RendezvousService::admit(const Id128& nonce, const Id128& challenge,
   auto request = JoinRequest::decode(signed_message(frame.payload));
   if (frame.type != kRendezvousJoin || !request.ok()) return connection->close();
   if (!has_valid_signature(kRendezvousJoin, nonce, challenge, frame.payload)) {
-    const std::string reason = "rank " + std::to_string(request->rank) + " at " + connection->peer() +
-                               " was refused: " + secret_mismatch(request->has_secret) +
-                               "; give all ranks of a job the same value";
+    const std::string reason =
+        "rank " + std::to_string(request->rank) + " at " + connection->peer() +
+        " was refused: " + secret_mismatch(request->has_secret) + "; give all ranks of a job the same value" +
+        (request->kind == IdKind::Fixed && request->job != job_name() ? ", and each job its own NCCL_COMM_ID" : "");
     THESEUS_WARN(reason);
     refusals_.push_back({nonce, reason});
     if (refusals_.size() > kMaxNotes) refusals_.pop_front();
@@ -197,13 +211,14 @@ void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameConn
   }
   if (!request.failure.ok()) {
     session->told.insert(request.rank);
-    fail(nonce, session, Status::remote(name_of(request) + " could not start: " + request.failure.message()));
-    keep_failure(nonce, session, request.timeout);
+    const Status failure = Status::remote(name_of(request) + " could not start: " + request.failure.message());
+    fail_and_remember(nonce, session, failure, request.timeout);
     return send_error(connection, request.failure);
   }
   if (const Status wrong = check_join(*session, request); !wrong.ok()) {
     send_error(connection, wrong);
-    return fail(nonce, session, wrong);
+    session->told.insert(request.rank);
+    return fail_and_remember(nonce, session, wrong, request.timeout);
   }
   THESEUS_INFO(kLogBootstrap, "%s of %d joined", name_of(request).c_str(), request.ranks);
   const double timeout = request.timeout;
@@ -275,12 +290,25 @@ void RendezvousService::fail(const Id128& nonce, const SessionPointer& session, 
 }
 
 // A derived id is forgotten when it fails, but ranks that come within `seconds` are still to hear why.
-void RendezvousService::keep_failure(const Id128& nonce, const SessionPointer& session, double seconds) {
+void RendezvousService::fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure,
+                                          double seconds) {
+  fail(nonce, session, failure);
   if (!session->derived) return;
   sessions_[nonce] = session;
   ++derived_sessions_;
   session->timer =
       server_->loop().add_timer(std::min(seconds, kMaxWaitSeconds), [this, nonce, session] { forget(nonce, session); });
+}
+
+// The missing ranks cannot get in. They do once these connections are closed, and then hear why.
+void RendezvousService::fail_waiting_sessions(const Status& cause) {
+  const Status failure(cause.code(), "the process that serves this communicator's start (pid " +
+                                         std::to_string(getpid()) + "): " + cause.message());
+  const auto sessions = sessions_;  // failing changes the table
+  for (const auto& [nonce, session] : sessions) {
+    if (session->joiners.empty()) continue;
+    fail_and_remember(nonce, session, failure, session->joiners.begin()->second.request.timeout);
+  }
 }
 
 // Stops the session's timer. A derived id may be used again from then on.

@@ -30,6 +30,8 @@ class RendezvousService {
 
   // From now on ranks may join under `nonce`, once.
   void expect(const Id128& nonce);
+  // Whether the start under `nonce` has failed here, and some of its `ranks` have not been told yet.
+  bool has_ranks_to_tell(const Id128& nonce, int ranks);
 
  private:
   struct Joiner {
@@ -63,7 +65,8 @@ class RendezvousService {
   Status timeout_of(const Id128& nonce, const Session& session, double allowed) const;
   void complete(const Id128& nonce, const SessionPointer& session);
   void fail(const Id128& nonce, const SessionPointer& session, const Status& failure);
-  void keep_failure(const Id128& nonce, const SessionPointer& session, double seconds);
+  void fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure, double seconds);
+  void fail_waiting_sessions(const Status& cause);
   void forget(const Id128& nonce, const SessionPointer& session);
   void left(const Id128& nonce, const SessionPointer& session, int rank);
   void end(const Id128& nonce, const SessionPointer& session, State state);

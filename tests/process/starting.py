@@ -46,6 +46,13 @@ def with_few_files() -> int:
     return by_comm_id()
 
 
+def out_of_files() -> int:
+    unique_id = theseus_py.create_unique_id()
+    limit = len(os.listdir("/proc/self/fd")) + 9
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    return join(unique_id, 0)
+
+
 def forks_its_ranks() -> list[int]:
     """Its children join under an id made before the fork, and then one of them with this process."""
     sums = []

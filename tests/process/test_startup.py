@@ -108,6 +108,24 @@ def test_a_rank_that_cannot_start_tells_the_others_why(start: Start, way: str) -
     assert all("THESEUS_NICS names 'nosuch0'" in said(rank) for rank in ranks)
 
 
+def test_a_job_takes_over_the_port_when_the_other_job_ends(start: Start, tmp_path: Path) -> None:
+    other = start("by_comm_id", 0, THESEUS_JOB_ID="other", NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=str(tmp_path / "log"))
+    eventually(lambda: listeners(other.pid), "the other job listens")
+    ranks = [start("by_comm_id", 0, THESEUS_JOB_ID="own")]
+    eventually(lambda: f"pid {ranks[0].pid}) of 2 joined" in (tmp_path / "log").read_text(), "it serves this job")
+    other.kill()
+    other.wait()
+    ranks.append(start("by_comm_id", 1, THESEUS_JOB_ID="own"))
+    assert [said(rank) for rank in ranks] == ["2"] * 2
+
+
+def test_a_rank_0_that_cannot_accept_all_ranks_names_the_limit(start: Start) -> None:
+    first = start("out_of_files", 0, 8)
+    for rank in range(1, 8):
+        start("by_comm_id", rank, 8)
+    assert "ulimit -n" in said(first)
+
+
 def test_rank_0_on_the_wrong_host_is_told_at_once(start: Start) -> None:
     with socket.socket() as bound:  # taken, and nothing listens
         bound.bind(("127.0.0.1", 0))

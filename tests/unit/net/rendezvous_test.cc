@@ -177,6 +177,17 @@ TEST(Rendezvous, DerivedIdsNeedNoRegistrationAndMayBeUsedAgain) {
   EXPECT_FALSE(first[0]->communicator == second[0]->communicator);
 }
 
+TEST(Rendezvous, ALateRankHearsWhyADerivedIdFailedAndASecondAttemptSucceeds) {
+  const UniqueId id = derive_unique_id(random_id(), ProcessServer::get().value()->addresses().value());
+  const Id128 nonce = decode_unique_id(id)->nonce;
+  run_ranks(2, [&](int rank) {
+    if (rank == 0) return report_failed_start(id, 0, 2, Status::system("no such NIC"), Deadline::after(60));
+    ASSERT_TRUE(eventually([&] { return RendezvousService::get().value()->has_ranks_to_tell(nonce, 2); }));
+    expect_failure(rendezvous(id, 1, 2, "", Deadline::after(60)), Code::RemoteError, "could not start: no such NIC");
+  });
+  expect_all_together(join_all(id, all_of(2), 30));
+}
+
 TEST(Rendezvous, CommIdNamesWhereRankZeroListensHoweverLate) {
   auto listener = Socket::listen(Address::loopback(AF_INET, 0));
   ASSERT_TRUE(listener.ok());
