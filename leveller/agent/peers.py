@@ -7,7 +7,9 @@ as the controller's are. What cannot be delivered is lost: the ends ask again, o
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import logging
+import socket
 from contextlib import suppress
 
 from leveller.channel import Channel, Refused, connect, serve
@@ -19,10 +21,27 @@ __all__ = ["Peers"]
 _log = logging.getLogger("leveller.agent")
 _RETRY_SECONDS = 2.0
 _MOST_WAITING = 4096
+_MOST_LISTENERS = 256
+
+
+def _is_local(address: str) -> bool:
+    """Whether `address` is this host's. Any process can name one, and must not use up the listeners with 127/8."""
+    parsed = ipaddress.ip_address(address)
+    if parsed.is_unspecified or parsed.is_multicast or (parsed.is_loopback and address != "127.0.0.1"):
+        return False
+    try:
+        with socket.socket(socket.AF_INET if parsed.version == 4 else socket.AF_INET6) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
+    return True
 
 
 class Peers:
-    """The agents of other hosts. `port` is the same on all of them; `address`: where to listen, None for everywhere."""
+    """The agents of other hosts. `port` is the same on all of them.
+
+    `address`: where to listen; None: on the addresses that this host's queue pairs use, as they appear.
+    """
 
     def __init__(self, port: int, secret: bytes, address: str | None = None) -> None:
         self._port = port
@@ -31,11 +50,21 @@ class Peers:
         self._channels: dict[str, Channel] = {}
         self._waiting: dict[str, list[bytes]] = {}
         self._connecting: set[asyncio.Task[None]] = set()
-        self._server: asyncio.Server | None = None
+        self._listening: dict[str, asyncio.Task[None]] = {}  # by address
+        self._servers: list[asyncio.Server] = []
 
     async def listen(self, pairs: QueuePairs) -> None:
-        """Opens the door. Where it is taken, pairs with other hosts keep their class, and the log says so."""
+        """Starts to listen. Where the port is taken, pairs with other hosts keep their class, and the log says so."""
+        if self._address is not None:
+            return await self._listen_at(self._address, pairs)
 
+        def on_address(address: str) -> None:
+            if address not in self._listening and len(self._listening) < _MOST_LISTENERS and _is_local(address):
+                self._listening[address] = asyncio.ensure_future(self._listen_at(address, pairs))
+
+        pairs.on_address = on_address
+
+    async def _listen_at(self, address: str, pairs: QueuePairs) -> None:
         async def hear(channel: Channel) -> None:
             while True:
                 message = await channel.receive()
@@ -44,7 +73,7 @@ class Peers:
                 pairs.deliver(message.message)
 
         try:
-            self._server = await serve(self._address, self._port, self._secret, hear)
+            self._servers.append(await serve(address, self._port, self._secret, hear))
         except OSError as error:
             _log.warning("port %d for other agents: %s; queue pairs keep their class", self._port, error.strerror)
 
@@ -86,9 +115,9 @@ class Peers:
 
     def close(self) -> None:
         """Hangs up."""
-        if self._server is not None:
-            self._server.close()
-        for task in self._connecting:
+        for server in self._servers:
+            server.close()
+        for task in (*self._connecting, *self._listening.values()):
             task.cancel()
         for channel in self._channels.values():
             channel.close()

@@ -98,6 +98,7 @@ class QueuePairs:
     def __init__(self, on_change: Callable[[], None], tell: Callable[[str, bytes], None]) -> None:
         self._on_change = on_change
         self._tell = tell
+        self.on_address: Callable[[str], None] = lambda _: None  # gets the local address of each new pair
         self._pairs: dict[End, _Pair] = {}
         self._of_user: Counter[int] = Counter()
 
@@ -197,6 +198,7 @@ class QueuePairs:
         self._remove(end)
         self._of_user[uid] += 1
         self._pairs[end] = _Pair(pid, uid, End(peer_gid, peer), flow, writer, own >> 2, now >> 2, now >> 2, refusal)
+        self.on_address(address_of_gid(gid))
 
     def _marked(self, end: End, pair: _Pair, effective: int, error: int) -> None:
         if effective > 0x3F:

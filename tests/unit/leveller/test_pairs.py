@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import socket
 import struct
 import time
 from collections.abc import Awaitable, Callable
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from leveller.agent.peers import Peers
 from leveller.cli.console import Failure
 from leveller.cli.run import settings_for
 from leveller.core.model import FiveTuple
@@ -146,3 +148,27 @@ def test_run_sets_the_job_and_the_library(tmp_path: Path) -> None:
     }
     with pytest.raises(Failure, match="which job"):
         settings_for({}, "", library)
+
+
+def test_the_port_for_other_agents_is_open_only_on_addresses_of_queue_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+
+    def is_open(address: str) -> bool:
+        with socket.socket() as connection:
+            return connection.connect_ex((address, port)) == 0
+
+    async def body(pairs: QueuePairs, _: list[tuple[str, bytes]]) -> None:
+        peers = Peers(port, b"s" * 32)
+        await peers.listen(pairs)
+        assert not is_open("127.0.0.1")
+        process = await Process().greet()
+        for address in ("0.0.0.0", "127.0.0.2", "127.0.0.1"):
+            gid = ONE[:12] + socket.inet_aton(address)
+            process.say(PAIR, struct.pack("<16sI16sIIIII", gid, 5, TWO, 6, 50000, 2, 2, 0))
+        while not is_open("127.0.0.1"):
+            await asyncio.sleep(0.01)
+        assert not is_open("127.0.0.2")
+        peers.close()
+
+    with_agent(monkeypatch, body)
