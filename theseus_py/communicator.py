@@ -150,7 +150,7 @@ class Communicator:
     Every collective must be called by all ranks, in the same order. A call returns when its result is there; with
     `async_op=True` it returns a Work at once. Inside `group()` calls are queued and run when the group ends.
     `op` is "sum", "prod", "max", "min", "avg", or what premulsum() returned. `plan` is what load_plan() returned;
-    without it, the policy picks one.
+    without it, the policy picks one. Ctrl-C interrupts a call that waits, which fails the communicator on this rank.
 
     On GPUs a call returns when it is queued on `stream`: an int, a stream of theseus_py.device, torch or CuPy, or what
     has `__cuda_stream__`. None is the stream that the array names (CuPy's current one), else the default stream. The
@@ -243,7 +243,7 @@ class Communicator:
         self._core.abort()
 
     def revoke(self) -> None:
-        """Make outstanding and later calls fail with InvalidUsage, here; `shrink` still works."""
+        """Make outstanding and later calls fail with InvalidUsage, on all ranks; `split` and `shrink` still work."""
         self._core.revoke()
 
     def __enter__(self) -> Communicator:
@@ -252,7 +252,7 @@ class Communicator:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is None:
+        if kind is None or (isinstance(error, SystemExit) and error.code in (None, 0)):
             self.destroy()
         else:
             self.abort()
@@ -271,7 +271,7 @@ class Communicator:
 
     @property
     def async_error(self) -> TheseusError | None:
-        """Why this communicator is dead, or None."""
+        """Why this communicator has failed, or which of its ranks has ended abnormally; else None."""
         return self._core.async_error()
 
     def set_timeout(self, seconds: float | None) -> None:

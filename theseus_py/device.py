@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -95,6 +97,14 @@ def handle_of(stream: Any) -> int:
     return 0 if number == 1 else number
 
 
+def _wait_for(found: _core.Driver, device: int, stream: int) -> None:
+    """Wait for a stream by polling: it may wait for other ranks, and Ctrl-C does not reach a thread inside CUDA."""
+    pause = 10e-6
+    while not found.query_stream(device, stream):
+        time.sleep(pause)
+        pause = min(2 * pause, 500e-6)
+
+
 class Stream:
     """Work of a GPU in order, apart from other streams. Given back when it is collected; what is queued still runs."""
 
@@ -111,7 +121,7 @@ class Stream:
 
     def synchronize(self) -> None:
         """Wait until all work queued so far is done."""
-        self._driver.synchronize_stream(self.device, self.handle)
+        _wait_for(self._driver, self.device, self.handle)
 
     def done(self) -> bool:
         """Whether all work queued so far is done. Never waits."""
@@ -138,7 +148,8 @@ class _Memory:
 
     def __del__(self) -> None:
         with contextlib.suppress(Exception):
-            if self.at:
+            # A release waits for kernels, which would keep an interrupted program from ending.
+            if self.at and not sys.is_finalizing():
                 self.driver.release(self.device, self.at)
 
 
@@ -240,6 +251,7 @@ class Array:
         return self
 
     def _copy(self, to: int, source: int, stream: int) -> None:
+        _wait_for(self._memory.driver, self.device, stream)  # first: a queued copy could outlive its host array
         if self.nbytes:
             self._memory.driver.copy(self.device, to, source, self.nbytes, stream)
         self._memory.driver.synchronize_stream(self.device, stream)

@@ -20,10 +20,10 @@ using std::to_string;
 
 // What a GPU's stream has to do for `now`.
 template <class Now>
-std::shared_ptr<Work> queue(Handle& handle, void* stream, Now now) {
+std::shared_ptr<Work> queue(cuda::Driver& driver, int device, void* stream, Now now) {
   Status status = now();
   if (status.ok()) {
-    Result<std::shared_ptr<Work>> work = work_of_stream(*handle.gpu(), handle.get()->config().device, stream);
+    Result<std::shared_ptr<Work>> work = work_of_stream(driver, device, stream);
     if (work.ok()) return *work;
     status = work.status();
   }
@@ -41,21 +41,22 @@ py::object run(Handle& handle, bool asynchronous, std::optional<void*> stream, B
       throw StatusError(
           Status::usage("async_op=True inside group(): a group runs when it ends; leave one of the two out"));
     }
+    const bool on_stream = handle.gpu() != nullptr && stream.has_value();
+    const int device = handle.get()->config().device;
     std::shared_ptr<Work> work;
-    {
+    if (on_stream) {
+      work = handle.wait_in([&] { return queue(*handle.gpu(), device, *stream, now); });
+    } else {
       py::gil_scoped_release release;
-      work = handle.gpu() == nullptr || !stream ? later() : queue(handle, *stream, now);
+      work = later();
     }
     std::vector<Buffer> buffers;
     buffers.push_back(std::move(first));
     buffers.push_back(std::move(second));
-    return py::cast(std::make_unique<WorkHandle>(std::move(work), std::move(buffers)));
+    return py::cast(
+        std::make_unique<WorkHandle>(std::move(work), std::move(buffers), on_stream ? handle.outcome() : nullptr));
   }
-  Status status;
-  {
-    py::gil_scoped_release release;
-    status = now();
-  }
+  const Status status = handle.wait_in(now);
   if (group_depth() > 0) {
     hold_for_group(std::move(first));
     hold_for_group(std::move(second));

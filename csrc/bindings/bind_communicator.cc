@@ -2,9 +2,7 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
-#include <chrono>
 #include <cstring>
-#include <thread>
 
 #include "base/clock.h"
 #include "base/env.h"
@@ -28,12 +26,33 @@ Handle::~Handle() {
   py::gil_scoped_release release;
   // What is outstanding may end; where peers never come, nobody could end the wait: the last reference is gone.
   const Deadline patience = Deadline::after(settings::heartbeat_timeout());
-  while (communicator->in_progress() && !patience.expired()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
-  (void)(communicator->in_progress() ? Communicator::abort(communicator) : Communicator::destroy(communicator));
+  const InterruptScope bounded([&patience] { return patience.expired(); });
+  (void)Communicator::destroy(communicator);
 }
 
-void Handle::refuse_use() {
-  throw StatusError(Status::usage("this communicator has been destroyed or aborted; make a new one"));
+void Handle::refuse_use() const {
+  throw StatusError(Status::usage(communicator_ == nullptr
+                                      ? "this communicator has been destroyed or aborted; make a new one"
+                                      : "a signal handler cannot use a communicator while one of its calls waits, "
+                                        "except to abort or revoke it: set a flag, and act on it after the call"));
+}
+
+Communicator* Handle::take() {
+  *outcome_ = {nullptr, gpu_ == nullptr ? Status() : communicator_->failure()};
+  return std::exchange(communicator_, nullptr);
+}
+
+void Handle::end(bool abort) {
+  if (!is_open()) return;
+  const bool deferred = BlockingCall::inside_call_of(communicator_);
+  Communicator* const communicator = take();
+  const std::shared_ptr<Outcome> outcome = outcome_;
+  if ((abort || deferred) && outcome->last.ok()) outcome->last = Status::usage("this communicator was aborted");
+  if (deferred) return BlockingCall::abort_after_call(communicator);
+  const Status status = BlockingCall::run(
+      {}, [&] { return abort ? Communicator::abort(communicator) : Communicator::destroy(communicator); });
+  if (outcome->last.ok()) outcome->last = status;
+  check(status);
 }
 
 namespace {
@@ -49,21 +68,9 @@ UniqueId unique_id_of(const py::bytes& bytes) {
   return id;
 }
 
-// Runs `call` without the GIL and wraps the communicator it returns; null becomes None.
-template <class Call>
-std::unique_ptr<Handle> make(Call call) {
-  Communicator* communicator = nullptr;
-  Status status;
-  {
-    py::gil_scoped_release release;
-    Result<Communicator*> result = call();
-    if (result.ok()) {
-      communicator = result.value();
-    } else {
-      status = result.status();
-    }
-  }
-  check(status);
+// Null becomes None.
+std::unique_ptr<Handle> handle_of(Result<Communicator*> made) {
+  Communicator* const communicator = take(std::move(made));
   return communicator == nullptr ? nullptr : std::make_unique<Handle>(communicator);
 }
 
@@ -75,7 +82,7 @@ std::unique_ptr<Handle> init(const py::bytes& unique_id, int ranks, int rank, bo
   config.name = std::move(name);
   config.device = device;
   config.host_memory = host_memory;
-  return make([&] { return Communicator::init(id, ranks, rank, config); });
+  return handle_of(BlockingCall::run({}, [&] { return Communicator::init(id, ranks, rank, config); }));
 }
 
 py::list init_all(int ranks, const std::vector<int>& devices, bool host_memory) {
@@ -83,18 +90,8 @@ py::list init_all(int ranks, const std::vector<int>& devices, bool host_memory) 
     throw StatusError(Status::argument("init_all: " + std::to_string(devices.size()) + " devices for " +
                                        std::to_string(ranks) + " ranks; each needs one"));
   }
-  std::vector<Communicator*> communicators;
-  Status status;
-  {
-    py::gil_scoped_release release;
-    Result<std::vector<Communicator*>> result = Communicator::init_all(ranks, devices, host_memory);
-    if (result.ok()) {
-      communicators = std::move(result).value();
-    } else {
-      status = result.status();
-    }
-  }
-  check(status);
+  const std::vector<Communicator*> communicators =
+      take(BlockingCall::run({}, [&] { return Communicator::init_all(ranks, devices, host_memory); }));
   py::list handles;
   for (Communicator* communicator : communicators) handles.append(std::make_unique<Handle>(communicator));
   return handles;
@@ -104,23 +101,12 @@ std::unique_ptr<Handle> split(Handle& handle, int color, int key, std::optional<
   Communicator* parent = handle.get();
   CommConfig config = parent->config();
   if (name) config.name = *name;
-  return make([&] { return parent->split(color, key, name ? &config : nullptr); });
+  return handle_of(handle.wait_in([&] { return parent->split(color, key, name ? &config : nullptr); }));
 }
 
 std::unique_ptr<Handle> shrink(Handle& handle, const std::vector<int>& excluded, bool abort) {
   Communicator* parent = handle.get();
-  return make([&] { return parent->shrink(excluded, nullptr, abort); });
-}
-
-void end(Handle& handle, Status (*how)(Communicator*)) {
-  if (!handle.is_open()) return;
-  Communicator* communicator = handle.take();
-  Status status;
-  {
-    py::gil_scoped_release release;
-    status = how(communicator);
-  }
-  check(status);
+  return handle_of(handle.wait_in([&] { return parent->shrink(excluded, nullptr, abort); }));
 }
 
 py::dict explain(const Handle& handle, int collective, size_t count, int type, int root) {
@@ -165,10 +151,7 @@ void bind_coflow(Handle& handle, const std::optional<std::string>& type) {
 py::tuple load_plan(Handle& handle, const py::bytes& file) {
   Communicator* communicator = handle.get();
   std::string bytes = file;
-  const LoadedPlan plan = take([&] {
-    py::gil_scoped_release release;
-    return communicator->load_plan(bytes);
-  }());
+  const LoadedPlan plan = take(handle.wait_in([&] { return communicator->load_plan(bytes); }));
   return py::make_tuple(plan.id, plan.name, static_cast<int>(plan.collective), plan.root, plan.chunks_per_block,
                         plan.in_place, plan.out_of_place, plan.any_count, plan.scales, plan.thread_blocks,
                         plan.connections);
@@ -197,7 +180,7 @@ void bind_communicator(py::module_& module) {
       .def("in_progress", &Handle::in_progress)
       .def("async_error",
            [](const Handle& h) {
-             Status status = h.get()->async_error();
+             Status status = h.peek()->async_error();
              return status.code() == Code::InProgress ? py::object(py::none()) : error_of(status);
            })
       .def(
@@ -208,16 +191,11 @@ void bind_communicator(py::module_& module) {
       .def("finalize",
            [](Handle& h) {
              Communicator* c = h.get();
-             Status status;
-             {
-               py::gil_scoped_release release;
-               status = c->finalize();
-             }
-             h.check_call(status);
+             h.check_call(h.wait_in([c] { return c->finalize(); }));
            })
-      .def("revoke", [](Handle& h) { check(h.get()->revoke()); })
-      .def("destroy", [](Handle& h) { end(h, &Communicator::destroy); })
-      .def("abort", [](Handle& h) { end(h, &Communicator::abort); })
+      .def("revoke", [](Handle& h) { check(h.peek()->revoke()); })
+      .def("destroy", [](Handle& h) { h.end(/*abort=*/false); })
+      .def("abort", [](Handle& h) { h.end(/*abort=*/true); })
       .def("load_plan", &load_plan)
       .def("explain", &explain, py::arg("collective"), py::arg("count"), py::arg("dtype"), py::arg("root"))
       .def(

@@ -17,12 +17,9 @@ std::vector<Buffer>& held() {
 }
 
 void end_group() {
-  Status status;
-  {
-    py::gil_scoped_release release;
-    status = group_end();
-  }
-  if (group_depth() == 0) held().clear();
+  // Kept until the calls have ended, by an exception too.
+  const std::vector<Buffer> buffers = group_depth() == 1 ? std::exchange(held(), {}) : std::vector<Buffer>();
+  const Status status = BlockingCall::run({.any = true}, group_end);
   if (status.code() != Code::InProgress) check(status);
 }
 

@@ -31,12 +31,7 @@ CollectiveCall call_of(int collective, Address send, Address recv, size_t count,
 
 template <class Now>
 void now(Handle& handle, Now call) {
-  Status status;
-  {
-    py::gil_scoped_release release;
-    status = call();
-  }
-  handle.check_call(status);
+  handle.check_call(handle.wait_in(call));
 }
 
 template <class Later>

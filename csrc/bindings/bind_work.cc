@@ -1,8 +1,7 @@
 // _core.Work: asynchronous work and the memory it uses.
 #include <pybind11/pybind11.h>
 
-#include <algorithm>
-#include <cmath>
+#include <utility>
 
 #include "bindings/handle.h"
 #include "bindings/module.h"
@@ -30,8 +29,9 @@ void clear_finished_orphans() {
 
 }  // namespace
 
-WorkHandle::WorkHandle(std::shared_ptr<Work> work, std::vector<Buffer> buffers)
-    : work_(std::move(work)), buffers_(std::move(buffers)) {
+WorkHandle::WorkHandle(std::shared_ptr<Work> work, std::vector<Buffer> buffers,
+                       std::shared_ptr<Handle::Outcome> outcome)
+    : work_(std::move(work)), outcome_(std::move(outcome)), buffers_(std::move(buffers)) {
   if (!orphans().empty()) clear_finished_orphans();
 }
 
@@ -40,33 +40,20 @@ WorkHandle::~WorkHandle() {
 }
 
 bool WorkHandle::done() {
+  if (result_.has_value()) return true;
   if (!work_->done()) return false;
+  result_ = work_->status();
+  if (result_->ok() && outcome_ != nullptr) result_ = outcome_->status();
   buffers_.clear();
   return true;
 }
 
 void WorkHandle::wait(double seconds) {
-  constexpr double kSlice = 0.2;  // how late Ctrl-C may be noticed
-  const bool endless = seconds < 0;
-  for (;;) {
-    const double slice = endless ? kSlice : std::min(seconds, kSlice);
-    Status status;
-    {
-      py::gil_scoped_release release;
-      status = work_->wait(slice);
-    }
-    if (done()) return check(work_->status());
-    if (status.code() != Code::Timeout) check(status);
-    seconds -= slice;
-    if (!endless && seconds <= 0) {
-      check(status.ok() ? Status::timeout("the work was not done within the time given to wait(); it is still running")
-                        : status);
-    }
-    if (PyErr_CheckSignals() != 0) throw py::error_already_set();
-  }
+  const Status waited = BlockingCall::run({}, [&] { return work_->wait(seconds); });
+  check(done() ? *result_ : waited);
 }
 
-py::object WorkHandle::exception() { return done() ? error_of(work_->status()) : py::object(py::none()); }
+py::object WorkHandle::exception() { return done() ? error_of(*result_) : py::object(py::none()); }
 
 void bind_work(py::module_& module) {
   py::class_<WorkHandle>(module, "Work")

@@ -6,6 +6,7 @@
 
 #include "base/clock.h"
 #include "base/env.h"
+#include "base/interrupt.h"
 #include "bindings/errors.h"
 #include "runtime/device_rank.h"
 
@@ -46,6 +47,7 @@ class StreamWork final : public Work {
     const Deadline deadline = Deadline::after(seconds);
     while (!done()) {
       if (deadline.expired()) return Status::timeout("the stream has not come to this call within the time given");
+      if (poll_interrupt()) return interrupted_status();
       std::this_thread::sleep_for(kPause);
     }
     return status();

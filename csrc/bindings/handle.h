@@ -2,9 +2,11 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
+#include "bindings/blocking_call.h"
 #include "bindings/buffer.h"
 #include "bindings/device_use.h"
 #include "bindings/errors.h"
@@ -20,11 +22,21 @@ class Handle {
   Handle& operator=(const Handle&) = delete;
   ~Handle();
 
-  // Throws InvalidUsage after destroy or abort.
+  // Throws InvalidUsage after destroy or abort, and in a signal handler that runs inside one of its calls.
   Communicator* get() const {
-    if (communicator_ == nullptr) [[unlikely]]
+    if (communicator_ == nullptr || BlockingCall::inside_call_of(communicator_)) [[unlikely]]
       refuse_use();
     return communicator_;
+  }
+  // For what takes no lock, and so may be used in such a handler.
+  Communicator* peek() const {
+    if (communicator_ == nullptr) refuse_use();
+    return communicator_;
+  }
+  // Runs a call of this communicator that may wait.
+  template <class Call>
+  auto wait_in(Call&& call) const {
+    return BlockingCall::run({.one = get()}, call);
   }
   bool is_open() const { return communicator_ != nullptr; }
   // The driver of the GPU that buffers are on; null: host memory.
@@ -36,7 +48,15 @@ class Handle {
       check_place(role, buffer, gpu_);
     return buffer;
   }
-  Communicator* take() { return std::exchange(communicator_, nullptr); }
+  // What the kernels of its calls on a GPU came to, also once it has ended. Work keeps this.
+  struct Outcome {
+    const Communicator* communicator;
+    Status last;  // where that is null
+    Status status() const { return communicator != nullptr ? communicator->failure() : last; }
+  };
+  const std::shared_ptr<Outcome>& outcome() const { return outcome_; }
+  // Destroys or aborts it; nothing where it has ended before. Throws what that fails with.
+  void end(bool abort);
 
   // Memory that calls of a non-blocking communicator still use; let go when none is outstanding.
   void hold(Buffer&& buffer) { held_.push_back(std::move(buffer)); }
@@ -55,10 +75,12 @@ class Handle {
   }
 
  private:
-  [[noreturn]] static void refuse_use();
+  [[noreturn]] void refuse_use() const;
+  Communicator* take();
 
   Communicator* communicator_;
   cuda::Driver* gpu_;
+  std::shared_ptr<Outcome> outcome_ = std::make_shared<Outcome>(Outcome{communicator_, {}});
   std::vector<Buffer> held_;
 };
 
@@ -66,7 +88,9 @@ class Handle {
 // both to a list that later calls clear, so that memory in use is never freed.
 class WorkHandle {
  public:
-  WorkHandle(std::shared_ptr<Work> work, std::vector<Buffer> buffers);
+  // `outcome`: for work on a GPU, whose stream goes on whether or not its kernel has succeeded.
+  WorkHandle(std::shared_ptr<Work> work, std::vector<Buffer> buffers,
+             std::shared_ptr<Handle::Outcome> outcome = nullptr);
   WorkHandle(const WorkHandle&) = delete;
   WorkHandle& operator=(const WorkHandle&) = delete;
   ~WorkHandle();
@@ -79,6 +103,8 @@ class WorkHandle {
 
  private:
   std::shared_ptr<Work> work_;
+  std::shared_ptr<Handle::Outcome> outcome_;
+  std::optional<Status> result_;  // once it was seen to be done
   std::vector<Buffer> buffers_;
 };
 

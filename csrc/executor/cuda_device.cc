@@ -174,7 +174,14 @@ Result<device::Link*> CudaDevice::link(const Connection& connection, bool& fresh
   THESEUS_TRY(copy_now(link, &*description, sizeof *description));
   ++links_used_;
   known_[connector] = link;
+  const std::lock_guard lock(ends_mutex_);
+  ends_.push_back({connection.peer, connection.outgoing, *description});
   return link;
+}
+
+std::vector<CudaDevice::End> CudaDevice::ends() const {
+  const std::lock_guard lock(ends_mutex_);
+  return ends_;
 }
 
 }  // namespace theseus

@@ -9,6 +9,7 @@
 #include <deque>
 #include <map>
 #include <memory>
+#include <mutex>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -93,6 +94,13 @@ class CudaDevice {
   Result<device::Link*> link(const Connection& connection, bool& fresh);
   // The same end where the peer is on another host, else null. After link().
   ProxyEnd* proxy_end(const Connection& connection) const;
+  // All ends so far, in the order in which they were made. From any thread.
+  struct End {
+    int peer;
+    bool outgoing;
+    device::Link link;  // as it was made: its counters lie on the GPU
+  };
+  std::vector<End> ends() const;
   // To be called before each launch on `stream` that moves messages over such ends; graphs call it anew when they run.
   Status announce(const std::vector<ProxyUse>& uses, uint64_t micro_batches, cuda::Stream stream);
 
@@ -153,6 +161,8 @@ class CudaDevice {
   size_t links_used_ = 0;
   std::map<Connector, device::Link*> known_;
   std::map<Connector, ProxyEnd*> far_;
+  mutable std::mutex ends_mutex_;
+  std::vector<End> ends_;
   struct Announcement {
     Proxy* proxy;
     std::vector<ProxyUse> uses;

@@ -67,6 +67,7 @@ Status CudaExecution::end(cuda::Stream stream, std::shared_ptr<void> held) {
 Status CudaExecution::end(cuda::Stream stream, UnderWay request) {
   request.launches = std::exchange(launches_, 0);
   if (capturing_) {
+    has_captured_.store(true, std::memory_order_release);
     captured_.push_back(std::move(request));
     return {};
   }

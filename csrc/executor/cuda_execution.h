@@ -4,6 +4,7 @@
 // What a request works with is held (`Hold`) until its kernels are done; collect() lets go of that.
 #pragma once
 
+#include <atomic>
 #include <deque>
 #include <memory>
 #include <mutex>
@@ -57,6 +58,8 @@ class CudaExecution {
     std::optional<SignatureTag> tag;  // of a collective
   };
   Result<Unfinished> oldest_unfinished() const;
+  // Whether a request has gone into a graph. From any thread.
+  bool has_captured() const { return has_captured_.load(std::memory_order_acquire); }
 
  private:
   struct UnderWay {
@@ -79,6 +82,7 @@ class CudaExecution {
   std::deque<UnderWay> under_way_;      // in order
   mutable uint64_t seen_done_ = 0;      // the newest that oldest_unfinished() found done; under the same mutex
   std::vector<UnderWay> captured_;      // graphs may run them again and again, so these stay
+  std::atomic<bool> has_captured_{false};
   std::vector<cuda::Event> free_;
   std::optional<cuda::Stream> last_stream_;  // of the newest request that is under way
   bool capturing_ = false;                   // between begin() and end()

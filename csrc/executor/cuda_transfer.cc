@@ -4,6 +4,8 @@
 #include <cstring>
 #include <new>
 
+#include "transport/end_marker.h"
+
 namespace theseus {
 namespace {
 
@@ -254,6 +256,13 @@ Status CudaTransfers::launch(const std::vector<CudaTransfer>& transfers, const s
   // Whatever was queued uses the lists.
   const Status ended = execution_.end(home, std::move(filled.lists));
   return status.ok() ? ended : status;
+}
+
+int CudaTransfers::missed_rank(uint64_t word) const {
+  const uint32_t block = device::fault_block(word);
+  if (device::fault_of(word) != device::Fault::OtherTransfer || found_ == nullptr || block >= kMostCudaBlocks)
+    return -1;
+  return is_end_marker(found_[block].other) ? found_[block].other.rank : -1;
 }
 
 Status CudaTransfers::fault(uint64_t word) const {

@@ -55,6 +55,8 @@ class CudaTransfers {
   // What a kernel of transfers found wrong, in words; ok where `word` (CudaDevice::fault) is none of theirs. From any
   // thread.
   Status fault(uint64_t word) const;
+  // The rank whose end marker (transport/end_marker.h) that kernel found; -1: it found something else.
+  int missed_rank(uint64_t word) const;
 
  private:
   struct Pinned;   // memory that a launch's lists lie in

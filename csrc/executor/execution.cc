@@ -84,6 +84,25 @@ Advance Execution::advance() {
   return progressed ? Advance::Progressed : Advance::Blocked;
 }
 
+void Execution::list_awaited(Awaited& awaited) {
+  for (size_t index = 0; index < states_.size(); ++index) {
+    BlockState& state = states_[index];
+    if (state.over) continue;
+    finished(state);
+    if (state.out > 0) awaited.ranks.push_back(references_[index][state.oldest].port->peer());
+    if (state.micro_batch == shape_->micro_batches) continue;
+    const Step& step = program_->blocks()[index].steps[state.position];
+    const auto expect = [&awaited](RecvPort* port) {
+      if (port != nullptr && port->peek() == nullptr) awaited.messages.push_back(port);
+    };
+    const size_t before = awaited.messages.size();
+    expect(step.recv);
+    std::for_each(step.fold.begin(), step.fold.end(), expect);
+    const bool ready = awaited.messages.size() == before && satisfied(step, state.micro_batch);
+    if (ready && step.send != nullptr) step.send->list_blockers(awaited.ranks);
+  }
+}
+
 // Runs one thread block until it blocks; true if anything moved.
 bool Execution::run_block(size_t index) {
   const Program::Block& block = program_->blocks()[index];
@@ -225,6 +244,7 @@ bool Execution::receive(const Step& step, BlockState& state) {
       shape_->reduce(destination, own, other, length);
     }
   }
+  if (!intact(*step.recv, *message)) return false;
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = length;
   step.recv->release();
   return true;
@@ -261,6 +281,7 @@ bool Execution::receive_send(const Step& step, BlockState& state) {
     }
     if (target != slot) copy_bytes(slot, target, bytes);
   }
+  if (!intact(*step.recv, *message)) return false;
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = length;
   step.send->commit(bytes);
   step.recv->release();
@@ -268,30 +289,31 @@ bool Execution::receive_send(const Step& step, BlockState& state) {
 }
 
 bool Execution::fold(const Step& step, BlockState& state) {
-  for (RecvPort* port : step.fold) {
-    if (port != nullptr && arrived(*port) == nullptr) return false;
-  }
   const Range range = range_of(step.dst, state.micro_batch);
   size_t length = range.length;
-  if (step.dst.buffer == Buffer::Scratch) {  // as long as what is put there
-    for (RecvPort* port : step.fold) {
-      if (port != nullptr) length = port->peek()->bytes / shape_->element;
-    }
+  const size_t count = step.fold.size();
+  std::array<const Message*, kMostOperands> messages;
+  for (size_t i = 0; i < count; ++i) {
+    if (step.fold[i] == nullptr) continue;
+    messages[i] = arrived(*step.fold[i]);
+    if (messages[i] == nullptr) return false;
+    // Scratch is as long as what is put there.
+    if (step.dst.buffer == Buffer::Scratch) length = messages[i]->bytes / shape_->element;
   }
   std::array<const void*, kMostOperands> operands;
-  size_t count = 0;
-  for (RecvPort* port : step.fold) {
-    if (port == nullptr) {
-      operands[count] = operand(step.src, {range_of(step.src, state.micro_batch).offset, length}, count);
+  for (size_t i = 0; i < count; ++i) {
+    if (RecvPort* const port = step.fold[i]; port == nullptr) {
+      operands[i] = operand(step.src, {range_of(step.src, state.micro_batch).offset, length}, i);
     } else {
-      const Message* message = port->peek();
-      if (message->bytes != length * shape_->element) return mismatch(*port), false;
-      operands[count] = contents(*port, *message, count);
-      if (operands[count] == nullptr) return false;
+      if (messages[i]->bytes != length * shape_->element) return mismatch(*port), false;
+      operands[i] = contents(*port, *messages[i], i);
+      if (operands[i] == nullptr) return false;
     }
-    ++count;
   }
   shape_->fold(address(step.dst, range.offset), operands.data(), static_cast<int>(count), length);
+  for (size_t i = 0; i < count; ++i) {
+    if (step.fold[i] != nullptr && !intact(*step.fold[i], *messages[i])) return false;
+  }
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = length;
   for (RecvPort* port : step.fold) {
     if (port != nullptr) port->release();

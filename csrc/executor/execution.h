@@ -43,6 +43,8 @@ class Execution {
   // The same with the constructor's program.
   void start(const Binding& binding);
   Advance advance();
+  // After Blocked: adds what its thread blocks wait for.
+  void list_awaited(Awaited& awaited);
   const Status& status() const { return status_; }
 
   // Memory for Scratch, used by one request after the other; start() makes it larger where it has to. Not while a
@@ -107,6 +109,10 @@ class Execution {
   uint8_t* address(const Location& location, size_t offset);
   const void* operand(const Location& location, const Range& range, size_t lane);
   const Message* arrived(RecvPort& port);
+  // After a message was read: false where its sender has withdrawn it meanwhile (RecvPort::peek).
+  static bool intact(RecvPort& port, const Message& message) {
+    return message.kind == MessageKind::Copied || port.peek() != nullptr;
+  }
   const void* contents(RecvPort& port, const Message& message, size_t lane);
   uint8_t* bounce(size_t lane);
   void mismatch(RecvPort& port);

@@ -92,11 +92,34 @@ bool SharedExecution::agrees(const BufferBoard& other) {
   return false;
 }
 
+bool SharedExecution::reached_stage(const BufferBoard& board) const {
+  switch (stage_) {
+    case Stage::Posted: return board.posted.load(std::memory_order_acquire) == exchange_;
+    case Stage::Mapped: return board.mapped.load(std::memory_order_acquire) >> 1 == exchange_;
+    case Stage::Working: return board.finished.load(std::memory_order_acquire) == exchange_;
+  }
+  return false;
+}
+
+bool SharedExecution::any_withdrawn() const {
+  for (int rank = 0; rank < ranks_; ++rank) {
+    if (withdrawn(rank)) return true;
+  }
+  return false;
+}
+
+void SharedExecution::list_awaited(Awaited& awaited) const {
+  for (int rank = 0; rank < ranks_; ++rank) {
+    if (rank == rank_) continue;
+    const bool lacks_buffers = stage_ == Stage::Mapped && withdrawn(rank);
+    if (lacks_buffers || !reached_stage(board(rank))) awaited.ranks.push_back(rank);
+  }
+}
+
 Advance SharedExecution::advance() {
+  const auto reached = [this](const BufferBoard& b) { return reached_stage(b); };
   if (stage_ == Stage::Posted) {
-    if (!all([this](const BufferBoard& b) { return b.posted.load(std::memory_order_acquire) == exchange_; })) {
-      return Advance::Blocked;
-    }
+    if (!all(reached)) return Advance::Blocked;
     if (!all([this](const BufferBoard& b) { return agrees(b); })) return Advance::Failed;
     if (!all_shared()) return give_up();
     board(rank_).mapped.store(2 * exchange_ + (map_all() ? 1 : 0), std::memory_order_release);
@@ -104,23 +127,21 @@ Advance SharedExecution::advance() {
     stage_ = Stage::Mapped;
   }
   if (stage_ == Stage::Mapped) {
-    if (!all([this](const BufferBoard& b) { return b.mapped.load(std::memory_order_acquire) >> 1 == exchange_; })) {
-      return Advance::Blocked;
-    }
+    if (!all(reached)) return Advance::Blocked;
     if (!all([](const BufferBoard& b) { return (b.mapped.load(std::memory_order_relaxed) & 1) != 0; })) {
       return give_up();
     }
     record_->skips = 1;
+    // The buffers of a rank whose call has failed are its program's again: they may hold anything by now.
+    if (any_withdrawn()) return Advance::Blocked;
     work();
+    if (any_withdrawn()) return Advance::Blocked;
     served_ = true;
     board(rank_).finished.store(exchange_, std::memory_order_release);
     ring_all();
     stage_ = Stage::Working;
   }
-  if (!all([this](const BufferBoard& b) { return b.finished.load(std::memory_order_acquire) == exchange_; })) {
-    return Advance::Blocked;
-  }
-  return Advance::Done;
+  return all(reached) ? Advance::Done : Advance::Blocked;
 }
 
 // All ranks come here for the same request, so all skip the same ones after it.

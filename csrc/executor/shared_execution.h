@@ -45,6 +45,8 @@ class SharedExecution {
   };
   void start(const Call& call);
   Advance advance();
+  // After Blocked: adds the ranks that it waits for.
+  void list_awaited(Awaited& awaited) const;
   // After Done: false where the buffers are private, so that the request is still to be run by its plan.
   bool served() const { return served_; }
   const Status& status() const { return status_; }
@@ -67,6 +69,9 @@ class SharedExecution {
   BufferBoard& board(int rank) const { return segment_.rank_page(rank).boards[exchange_ & 1]; }
   template <class Reached>
   bool all(Reached&& reached) const;
+  bool reached_stage(const BufferBoard& board) const;
+  bool withdrawn(int rank) const { return segment_.rank_page(rank).withdrawn.load() != 0; }
+  bool any_withdrawn() const;
   void post();
   bool agrees(const BufferBoard& other);
   Advance give_up();

@@ -42,6 +42,10 @@ Advance SendTransfer::advance() {
   return Advance::Done;
 }
 
+void SendTransfer::list_awaited(Awaited& awaited) const {
+  if (!posted_all() || ports_[0]->released() < ticket_) awaited.ranks.push_back(ports_[0]->peer());
+}
+
 RecvTransfer::RecvTransfer(std::vector<RecvPort*> ports, void* data, size_t bytes, size_t piece_bytes,
                            const SignatureTag& tag)
     : ports_(std::move(ports)),
@@ -56,7 +60,7 @@ Advance RecvTransfer::advance() {
     RecvPort& port = *ports_[turn_];
     const Message* message = port.peek();
     if (message == nullptr) return progressed ? Advance::Progressed : Advance::Blocked;
-    if (!take(port, *message)) return Advance::Failed;
+    if (!take(port, *message)) return status_.ok() ? Advance::Blocked : Advance::Failed;
     turn_ = (turn_ + 1) % ports_.size();
     begun_ = true;
     progressed = true;
@@ -77,6 +81,7 @@ bool RecvTransfer::take(RecvPort& port, const Message& message) {
     status_ = port.fetch(data_ + offset_, 0, message.bytes);
     if (!status_.ok()) return false;
   }
+  if (whole && port.peek() == nullptr) return false;
   offset_ += message.bytes;
   port.release();
   return true;

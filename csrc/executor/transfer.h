@@ -20,6 +20,8 @@ class SendTransfer {
   SendTransfer(std::vector<SendPort*> ports, const void* data, size_t bytes, size_t piece_bytes,
                const SignatureTag& tag);
   Advance advance();
+  // After Blocked: adds what it waits for.
+  void list_awaited(Awaited& awaited) const;
 
  private:
   bool posted_all() const { return begun_ && offset_ == bytes_; }
@@ -39,9 +41,12 @@ class RecvTransfer {
  public:
   RecvTransfer(std::vector<RecvPort*> ports, void* data, size_t bytes, size_t piece_bytes, const SignatureTag& tag);
   Advance advance();
+  // After Blocked: adds what it waits for.
+  void list_awaited(Awaited& awaited) const { awaited.messages.push_back(ports_[turn_]); }
   const Status& status() const { return status_; }
 
  private:
+  // False: the message does not fit (see status()), or was withdrawn.
   bool take(RecvPort& port, const Message& message);
 
   std::vector<RecvPort*> ports_;

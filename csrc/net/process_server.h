@@ -31,7 +31,8 @@ enum class Purpose : uint32_t {
   Rendezvous = 4,
   Buffer = 5,
   Agreement = 6,
-  DeviceMemory = 7
+  DeviceMemory = 7,
+  Monitor = 8
 };
 
 // First bytes on every connection between processes. Little-endian, as all of our wire formats.

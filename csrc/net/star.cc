@@ -7,11 +7,11 @@
 #include <cstdio>
 #include <mutex>
 #include <optional>
-#include <set>
 #include <utility>
 
 #include "base/env.h"
 #include "base/fork.h"
+#include "base/interrupt.h"
 #include "net/frames.h"
 #include "net/process_server.h"
 #include "net/star_hub.h"
@@ -24,46 +24,54 @@ constexpr size_t kMaxQueuedToHub = size_t{1} << 30;
 
 size_t largest_frame(int ranks) { return 64 + static_cast<size_t>(ranks) * (kMaxGatherBlob + 4); }
 
-Code code_of(int32_t number) {
-  return number >= 1 && number <= static_cast<int32_t>(Code::Timeout) ? static_cast<Code>(number) : Code::RemoteError;
-}
-
 }  // namespace
+
+std::string own_rank_name(int rank) { return "rank " + std::to_string(rank) + " (" + process_label() + ")"; }
 
 // One rank's end. Shared by its Star and the watch thread's callbacks; the mutex guards what both touch.
 struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
   using Table = std::vector<std::string>;
 
   // `own_hub`: of rank 0, whose process holds the hub; null elsewhere.
-  Leaf(EventLoop& event_loop, int ranks_, std::string hub_label_, std::shared_ptr<StarHub> own_hub)
+  Leaf(EventLoop& event_loop, int rank_, int ranks_, const std::string& hub_label, std::shared_ptr<StarHub> own_hub)
       : loop(event_loop),
+        rank(rank_),
         ranks(ranks_),
-        hub_label(std::move(hub_label_)),
+        hub_name("rank 0 (" + hub_label + ")"),
+        departures(std::make_shared<Departures>(ranks_)),
         hub(std::move(own_hub)),
         timeout(settings::heartbeat_timeout()),
         clock(heartbeat_period(timeout)) {}
 
   void start(Socket socket);
+  void send(uint32_t type, std::string payload);
   void on_frame(const Frame& frame);
-  void on_hub_lost(const std::string& what);
+  // False: the frame is malformed.
+  bool dispatch(const Frame& frame);
+  void on_hub_lost(const Departure& departure);
+  void give_up_on_hub(const std::string& what);
   void tick();
   // On the watch thread: records the failure, and tells whoever waits for one.
-  void record(const Status& failure, int dead_rank);
-  Result<Table> gather(const std::string& blob, const Deadline& deadline);
+  void record(const Status& failure, bool revocation = false);
+  // Under the mutex.
+  void set_failure(const Status& status, bool revocation);
+  Result<Table> gather(const std::string& blob, const Deadline& deadline, bool despite_failure);
   void finish_gather(uint64_t sequence, Result<Table> outcome);
-  void stop(bool goodbye);
+  // Null: without a word.
+  void stop(const Departure* departure);
 
   EventLoop& loop;
+  const int rank;
   const int ranks;
-  const std::string hub_label;
+  const std::string hub_name;
+  const std::shared_ptr<Departures> departures;
   const std::shared_ptr<StarHub> hub;
   const double timeout;
 
   std::mutex mutex;
   std::condition_variable changed;
   Status failure;
-  std::set<int> dead;
-  std::set<int> gone;                     // said goodbye
+  bool revoked = false;
   uint64_t sequence = 0;                  // of the last gather
   std::optional<Result<Table>> gathered;  // its outcome
   std::vector<std::function<void(const Status&)>> callbacks;
@@ -71,6 +79,7 @@ struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
   bool left = false;
 
   std::atomic<bool> has_failed{false};
+  std::atomic<bool> hub_lost{false};
   std::atomic<uint64_t> request{0};
   std::atomic<uint32_t> signature_hash{0};
   std::string description;  // of that request; guarded by the mutex
@@ -80,7 +89,7 @@ struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
   std::function<void(const std::string&)> on_calls;
   SilenceClock clock;
   double silent = 0;
-  bool rank0_left = false;
+  std::optional<Departure> hub_exit;  // what rank 0 announced for the end of its process
   EventLoop::TimerId timer = 0;
 };
 
@@ -93,8 +102,9 @@ void Star::Leaf::start(Socket socket) {
     callbacks.on_frame = [weak](Frame frame) {
       if (const auto leaf = weak.lock()) leaf->on_frame(frame);
     };
-    callbacks.on_close = [weak](const std::string& why) {
-      if (const auto leaf = weak.lock()) leaf->on_hub_lost("ended (" + why + ")");
+    callbacks.on_close = [weak](const std::string&) {
+      const auto leaf = weak.lock();
+      if (leaf != nullptr) leaf->on_hub_lost(leaf->hub_exit.value_or(Departure::abrupt(leaf->hub_name)));
     };
     self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks),
                                              kMaxQueuedToHub, std::move(callbacks));
@@ -103,8 +113,17 @@ void Star::Leaf::start(Socket socket) {
   });
 }
 
+void Star::Leaf::send(uint32_t type, std::string payload) {
+  if (hub != nullptr && connection->is_open()) return hub->on_frame(0, {type, std::move(payload)});
+  connection->send(type, payload);
+}
+
 void Star::Leaf::on_frame(const Frame& frame) {
   silent = 0;
+  if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control star");
+}
+
+bool Star::Leaf::dispatch(const Frame& frame) {
   WireReader reader(frame.payload);
   switch (frame.type) {
     case kStarHeartbeat: {
@@ -112,63 +131,74 @@ void Star::Leaf::on_frame(const Frame& frame) {
       slowest.rank = reader.number<int32_t>();
       slowest.request = reader.number<uint64_t>();
       slowest.signature_hash = reader.number<uint32_t>();
-      return;
+      break;
     }
     case kStarTable: {
       const auto number = reader.number<uint64_t>();
       Table table;
       for (int i = 0; i < ranks && reader.ok(); ++i) table.push_back(reader.text());
-      if (!reader.at_end()) return finish_gather(number, Status::internal("malformed table on the control star"));
-      return finish_gather(number, std::move(table));
+      if (reader.at_end()) finish_gather(number, std::move(table));
+      break;
     }
     case kStarGatherFailed: {
       const auto number = reader.number<uint64_t>();
-      const Code code = code_of(reader.number<int32_t>());
-      return finish_gather(number, Status(code, reader.text()));
+      const Status why = read_failure(reader);
+      if (reader.at_end()) finish_gather(number, why);
+      break;
     }
     case kStarFail: {
-      const auto rank = reader.number<int32_t>();
-      const Code code = code_of(reader.number<int32_t>());
-      return record(Status(code, reader.text()), rank);
+      const bool revocation = reader.number<uint8_t>() != 0;
+      const Status why = read_failure(reader);
+      if (reader.at_end()) record(why, revocation);
+      break;
     }
     case kStarGoodbye: {
-      const auto rank = reader.number<int32_t>();
-      rank0_left = rank0_left || rank == 0;
-      std::lock_guard lock(mutex);
-      if (rank >= 0 && rank < ranks) gone.insert(rank);
-      return;
+      const auto who = reader.number<int32_t>();
+      Departure departure = Departure::read(reader);
+      if (who < 0 || who >= ranks || who == rank) return false;
+      if (reader.at_end()) departures->add(who, std::move(departure));
+      break;
     }
+    case kStarExiting: hub_exit = Departure::read(reader); break;
     case kStarCalls: {
       std::unique_lock lock(mutex);
-      if (left || !on_calls) return;
+      if (left || !on_calls) return true;
       lock.unlock();
-      return on_calls(frame.payload);
+      on_calls(frame.payload);
+      return true;
     }
-    default: return;
+    default: return false;
   }
+  return reader.at_end();
 }
 
-// The end of the hub is the end of rank 0's process. Once rank 0 has left, that is its right: the others go on
-// unwatched.
-void Star::Leaf::on_hub_lost(const std::string& what) {
+// The end of the hub is the end of rank 0's process, which may have left the communicator before.
+void Star::Leaf::on_hub_lost(const Departure& departure) {
   loop.remove_timer(timer);
-  const Status lost = Status::remote("rank 0 (" + hub_label + ") " + what);
+  hub_lost.store(true, std::memory_order_release);
+  departures->add(0, departure);
   uint64_t waiting;
   {
     std::lock_guard lock(mutex);
     waiting = sequence;
   }
-  if (!rank0_left) record(lost, 0);
-  finish_gather(waiting, lost);
+  finish_gather(waiting, Status::remote(departures->find(0)->message));
+}
+
+// As StarHub::expel. After rank 0 has left, the others do not depend on its process.
+void Star::Leaf::give_up_on_hub(const std::string& what) {
+  connection->close();
+  const std::string message = hub_name + " " + what;
+  if (!departures->find(0).has_value()) record(Status::remote(message));
+  on_hub_lost({Departure::Kind::Abnormal, message});
 }
 
 void Star::Leaf::tick() {
   silent += clock.tick();
   if (silent > timeout) {
-    connection->close();
     char text[64];
     std::snprintf(text, sizeof text, "gave no sign of life for %.3g s", timeout);
-    return on_hub_lost(text);
+    return give_up_on_hub(text);
   }
   std::string progress;
   {
@@ -179,20 +209,23 @@ void Star::Leaf::tick() {
                    .text(description)
                    .take();
   }
-  connection->send(kStarHeartbeat, progress);
+  send(kStarHeartbeat, std::move(progress));
 }
 
-void Star::Leaf::record(const Status& status, int dead_rank) {
+void Star::Leaf::set_failure(const Status& status, bool revocation) {
+  if (!failure.ok()) return;
+  failure = status;
+  revoked = revocation;
+  has_failed.store(true, std::memory_order_release);
+}
+
+void Star::Leaf::record(const Status& status, bool revocation) {
   std::vector<std::function<void(const Status&)>> waiting;
   Status first;
   {
     std::lock_guard lock(mutex);
     if (left) return;
-    if (dead_rank >= 0) dead.insert(dead_rank);
-    if (failure.ok()) {
-      failure = status;
-      has_failed.store(true, std::memory_order_release);
-    }
+    set_failure(status, revocation);
     first = failure;
     waiting.swap(callbacks);
     changed.notify_all();
@@ -200,26 +233,28 @@ void Star::Leaf::record(const Status& status, int dead_rank) {
   for (const auto& callback : waiting) callback(first);
 }
 
-Result<Star::Leaf::Table> Star::Leaf::gather(const std::string& blob, const Deadline& deadline) {
+Result<Star::Leaf::Table> Star::Leaf::gather(const std::string& blob, const Deadline& deadline, bool despite_failure) {
   if (blob.size() > kMaxGatherBlob) return Status::argument("an exchange between ranks is limited to 1 MiB a rank");
   std::unique_lock lock(mutex);
   if (left) return Status::usage("this rank has left the communicator");
-  if (!failure.ok()) return failure;
+  if (!failure.ok() && !despite_failure) return failure;
   const uint64_t number = ++sequence;
   gathered.reset();
   loop.post([self = shared_from_this(), number, blob] {
-    if (self->connection == nullptr || !self->connection->is_open()) {
-      return self->finish_gather(number, Status::remote("rank 0, which connects the ranks, has left the communicator"));
+    if (self->hub_lost.load(std::memory_order_acquire)) {
+      return self->finish_gather(number, Status::remote(self->departures->find(0)->message));
     }
-    self->connection->send(kStarGather, WireWriter().number(number).text(blob).take());
+    self->send(kStarGather, WireWriter().number(number).text(blob).take());
   });
   while (true) {
     if (gathered.has_value()) return *std::exchange(gathered, std::nullopt);
-    if (!failure.ok()) return failure;
+    if (!failure.ok() && !despite_failure) return failure;
     if (left) return Status::usage("this rank has left the communicator");
     if (deadline.expired()) return deadline.status("the exchange between all ranks");
-    const int wait = deadline.poll_milliseconds();
-    changed.wait_for(lock, std::chrono::milliseconds(wait < 0 ? 1000 : wait));
+    changed.wait_for(lock, std::chrono::milliseconds(deadline.at_most(kInterruptPollMs * 1e-3).poll_milliseconds()));
+    lock.unlock();
+    if (poll_interrupt()) return interrupted_status();
+    lock.lock();
   }
 }
 
@@ -232,24 +267,17 @@ void Star::Leaf::finish_gather(uint64_t number, Result<Table> outcome) {
   changed.notify_all();
 }
 
-void Star::Leaf::stop(bool goodbye) {
+void Star::Leaf::stop(const Departure* departure) {
   {
     std::lock_guard lock(mutex);
-    if (left) return;
     left = true;
     changed.notify_all();
   }
   // After this nothing runs on the watch thread for this rank: run() comes behind whatever runs there now.
-  loop.run([this, goodbye] {
+  loop.run([this, departure] {
     loop.remove_timer(timer);
-    if (goodbye && hub != nullptr && !has_failed.load(std::memory_order_acquire)) {
-      // Not through the socket: this process may end as soon as this returns, and the others must have heard by then.
-      connection->close();
-      hub->goodbye(0);
-    } else {
-      if (goodbye) connection->send(kStarGoodbye, "");
-      goodbye ? connection->close_after_send() : connection->close();
-    }
+    if (departure != nullptr) send(kStarGoodbye, departure->encode());
+    connection->close_after_send();
     std::lock_guard lock(mutex);
     callbacks.clear();
   });
@@ -289,8 +317,8 @@ Result<std::unique_ptr<Star>> Star::connect(const CommId& communicator, int rank
     return Status(welcome.status().code(), "rank 0 does not answer on the control star: " + welcome.status().message());
   }
   if (welcome->type != kStarWelcome) return Status::internal("rank 0 answered with something that is no welcome");
-  auto leaf =
-      std::make_shared<Leaf>(server.value()->loop(), ranks, WireReader(welcome->payload).text(), std::move(own_hub));
+  auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
+                                     std::move(own_hub));
   leaf->start(std::move(socket).value());
   return std::unique_ptr<Star>(new Star(std::move(leaf)));
 }
@@ -303,33 +331,36 @@ Star::~Star() {
     new std::shared_ptr<Leaf>(std::move(leaf_));
     return;
   }
-  leave(true);
+  close();
 }
 
 Result<std::vector<std::string>> Star::all_gather(const std::string& blob, double timeout_s) {
   return all_gather(blob, Deadline::after(timeout_s));
 }
 
-Result<std::vector<std::string>> Star::all_gather(const std::string& blob, const Deadline& deadline) {
+Result<std::vector<std::string>> Star::all_gather(const std::string& blob, const Deadline& deadline,
+                                                  bool despite_failure) {
   THESEUS_TRY(check_not_forked());
-  return leaf_->gather(blob, deadline);
+  return leaf_->gather(blob, deadline, despite_failure);
 }
 
-void Star::fail(const Status& status) {
+void Star::fail(const Status& status, bool revocation) {
   if (is_forked_child() || status.ok()) return;
   {
     std::lock_guard lock(leaf_->mutex);
     if (leaf_->left) return;
-    if (leaf_->failure.ok()) {
-      leaf_->failure = status;
-      leaf_->has_failed.store(true, std::memory_order_release);
-    }
+    leaf_->set_failure(status, revocation);
   }
-  leaf_->loop.post([leaf = leaf_, status] {
-    leaf->connection->send(
-        kStarFail, WireWriter().number(-1).number(static_cast<int32_t>(status.code())).text(status.message()).take());
-    leaf->record(status, -1);
+  leaf_->loop.post([leaf = leaf_, status, revocation] {
+    leaf->send(kStarFail, encode_failure(status, revocation));
+    leaf->record(status, revocation);
   });
+}
+
+bool Star::revoked() const {
+  if (is_forked_child()) return false;
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->revoked;
 }
 
 Status Star::status() const {
@@ -341,17 +372,9 @@ Status Star::status() const {
 
 bool Star::failed() const { return leaf_->has_failed.load(std::memory_order_acquire); }
 
-std::vector<int> Star::dead_ranks() const {
-  if (is_forked_child()) return {};
-  std::lock_guard lock(leaf_->mutex);
-  return {leaf_->dead.begin(), leaf_->dead.end()};
-}
+const std::shared_ptr<Departures>& Star::departures() const { return leaf_->departures; }
 
-std::vector<int> Star::left_ranks() const {
-  if (is_forked_child()) return {};
-  std::lock_guard lock(leaf_->mutex);
-  return {leaf_->gone.begin(), leaf_->gone.end()};
-}
+bool Star::hub_lost() const { return leaf_->hub_lost.load(std::memory_order_acquire); }
 
 void Star::on_failure(std::function<void(const Status&)> callback) {
   if (is_forked_child()) return;
@@ -379,7 +402,7 @@ Status Star::show_calls(const std::string& calls, double timeout_s) {
   THESEUS_TRY(check_not_forked());
   std::unique_lock lock(leaf_->mutex);
   const auto settled = [this] { return leaf_->left || !leaf_->failure.ok(); };
-  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->connection->send(kStarCalls, calls); });
+  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->send(kStarCalls, calls); });
   leaf_->changed.wait_for(lock, std::chrono::duration<double>(timeout_s), settled);
   return leaf_->failure;
 }
@@ -395,12 +418,16 @@ Progress Star::slowest() const {
   return leaf_->slowest;
 }
 
-void Star::close() { leave(true); }
-void Star::drop() { leave(false); }
+void Star::leave(const Departure& departure) {
+  if (!is_forked_child()) leaf_->stop(&departure);
+}
 
-void Star::leave(bool goodbye) {
-  if (is_forked_child()) return;
-  leaf_->stop(goodbye);
+void Star::close() { leave({Departure::Kind::Orderly, own_rank_name(leaf_->rank) + " has left the communicator"}); }
+
+void Star::announce_exit(const Departure& departure) { leaf_->send(kStarExiting, departure.encode()); }
+
+void Star::drop() {
+  if (!is_forked_child()) leaf_->stop(nullptr);
 }
 
 }  // namespace theseus

@@ -18,10 +18,12 @@ constexpr size_t kMaxFrame = kMaxGatherBlob + 4096;
 constexpr size_t kMaxQueuedToRank = size_t{1} << 30;
 // A rank runs one gather at a time; more than this many open ones are those that their callers gave up on.
 constexpr size_t kMaxOpenGathers = 16;
-constexpr size_t kMaxFailures = 64;
+// Of texts that the hub keeps or passes on.
+constexpr size_t kMaxLabel = 512;
+constexpr size_t kMaxFailureMessage = 16 << 10;
 
-std::string encode_failure(int dead_rank, const Status& failure) {
-  return WireWriter().number(dead_rank).number(static_cast<int32_t>(failure.code())).text(failure.message()).take();
+std::string encode_departure(int rank, const Departure& departure) {
+  return WireWriter().number(rank).take() + departure.encode();
 }
 
 std::string seconds_text(double seconds) {
@@ -31,6 +33,20 @@ std::string seconds_text(double seconds) {
 }
 
 }  // namespace
+
+std::string encode_failure(const Status& failure, bool revocation) {
+  return WireWriter()
+      .number(static_cast<uint8_t>(revocation))
+      .number(static_cast<int32_t>(failure.code()))
+      .text(std::string_view(failure.message()).substr(0, kMaxFailureMessage))
+      .take();
+}
+
+Status read_failure(WireReader& in) {
+  const auto code = static_cast<Code>(in.number<int32_t>());
+  const bool known = code > Code::Success && code <= Code::Timeout && code != Code::InProgress;
+  return {known ? code : Code::RemoteError, in.text().substr(0, kMaxFailureMessage)};
+}
 
 std::string process_label() { return "host " + host_name() + ", pid " + std::to_string(getpid()); }
 
@@ -72,8 +88,8 @@ void StarHub::accept(int rank, Socket socket) {
   callbacks.on_frame = [weak, rank](Frame frame) {
     if (const auto self = weak.lock()) self->on_frame(rank, frame);
   };
-  callbacks.on_close = [weak, rank](const std::string& why) {
-    if (const auto self = weak.lock()) self->dead(rank, "ended (" + why + ")");
+  callbacks.on_close = [weak, rank](const std::string&) {
+    if (const auto self = weak.lock()) self->connection_ended(rank);
   };
   member.connection =
       FrameConnection::open(server_->loop(), std::move(socket), kMaxFrame, kMaxQueuedToRank, std::move(callbacks));
@@ -81,35 +97,57 @@ void StarHub::accept(int rank, Socket socket) {
 
 void StarHub::on_frame(int rank, const Frame& frame) {
   Member& member = members_[static_cast<size_t>(rank)];
-  if (ended_ || member.state == State::Left || member.state == State::Dead) return;
+  if (ended_ || member.state == State::Gone) return;
   member.silent = 0;
+  const bool in_order = (member.state == State::Absent) == (frame.type == kStarIntroduce);
+  if (!in_order || !dispatch(rank, frame)) expel(rank, "sent a malformed message on the control star");
+}
+
+bool StarHub::dispatch(int rank, const Frame& frame) {
+  Member& member = members_[static_cast<size_t>(rank)];
   WireReader reader(frame.payload);
   switch (frame.type) {
-    case kStarIntroduce: return introduce(rank, reader.text());
+    case kStarIntroduce: {
+      const std::string label = reader.text().substr(0, kMaxLabel);
+      if (reader.at_end()) introduce(rank, label);
+      break;
+    }
     case kStarHeartbeat:
       member.progress.request = reader.number<uint64_t>();
       member.progress.signature_hash = reader.number<uint32_t>();
-      member.waits_in = reader.text();
-      return compare_waiting(rank);
+      member.waits_in = reader.text().substr(0, kMaxLabel);
+      if (reader.at_end()) compare_waiting(rank);
+      break;
     case kStarGather: {
       const auto sequence = reader.number<uint64_t>();
       std::string blob = reader.text();
-      if (reader.ok()) contribute(rank, sequence, std::move(blob));
-      return;
+      if (blob.size() > kMaxGatherBlob) return false;
+      if (reader.at_end()) contribute(rank, sequence, std::move(blob));
+      break;
     }
     case kStarFail: {
-      reader.number<int32_t>();
-      const auto code = std::clamp(reader.number<int32_t>(), 1, static_cast<int32_t>(Code::Timeout));
-      const std::string message = reader.text();
-      return failed(rank, -1, Status(static_cast<Code>(code), message));
+      const bool revocation = reader.number<uint8_t>() != 0;
+      const Status failure = read_failure(reader);
+      if (reader.at_end()) failed(rank, failure, revocation);
+      break;
     }
     case kStarCalls:
       // Where two ranks differ, one of them differs from any third: the first rank's calls are enough.
       if (!std::exchange(showed_calls_, true)) broadcast(kStarCalls, frame.payload, rank);
-      return;
-    case kStarGoodbye: return goodbye(rank);
-    default: return dead(rank, "sent something that is no message of the control star");
+      return true;
+    case kStarGoodbye: {
+      const Departure departure = Departure::read(reader);
+      if (reader.at_end()) depart(rank, departure);
+      break;
+    }
+    case kStarExiting:
+      member.departure = Departure::read(reader);
+      // The hub ends with rank 0's process, and cannot pass this on afterwards.
+      if (reader.at_end() && rank == 0) broadcast(kStarExiting, frame.payload, rank);
+      break;
+    default: return false;
   }
+  return reader.at_end();
 }
 
 // Ranks that wait in the same request, and mean different things by it, wait for what nobody sends.
@@ -123,24 +161,22 @@ void StarHub::compare_waiting(int rank) {
       continue;
     }
     reported_mismatch_ = true;
-    return failed(-1, -1,
-                  Status::usage("mismatched calls: rank " + std::to_string(i) + " runs " + other.waits_in +
-                                ", but rank " + std::to_string(rank) + " runs " + one.waits_in));
+    return failed(-1, Status::usage("mismatched calls: rank " + std::to_string(i) + " runs " + other.waits_in +
+                                    ", but rank " + std::to_string(rank) + " runs " + one.waits_in));
   }
 }
 
 void StarHub::introduce(int rank, const std::string& label) {
   Member& member = members_[static_cast<size_t>(rank)];
-  if (member.state != State::Absent) return;
   member.state = State::Present;
   member.label = label;
   member.progress.rank = rank;
   member.connection->send(kStarWelcome, WireWriter().text(process_label()).take());
-  for (const std::string& failure : failures_) member.connection->send(kStarFail, failure);
+  if (!first_failure_.empty()) member.connection->send(kStarFail, first_failure_);
   // Who left before this one came, it has to know too: rank 0's absence changes what the end of the hub means.
   for (size_t other = 0; other < members_.size(); ++other) {
-    if (members_[other].state != State::Left) continue;
-    member.connection->send(kStarGoodbye, WireWriter().number(static_cast<int32_t>(other)).take());
+    if (members_[other].state != State::Gone) continue;
+    member.connection->send(kStarGoodbye, encode_departure(static_cast<int>(other), *members_[other].departure));
   }
 }
 
@@ -173,51 +209,54 @@ void StarHub::review_gathers() {
   std::map<uint64_t, Status> hopeless;
   for (const auto& [sequence, gather] : gathers_) {
     for (size_t rank = 0; rank < members_.size(); ++rank) {
-      const State state = members_[rank].state;
-      if (gather.blobs[rank].has_value() || (state != State::Left && state != State::Dead)) continue;
-      hopeless[sequence] = Status::remote(name_of(static_cast<int>(rank)) + " has left the communicator");
+      if (gather.blobs[rank].has_value() || members_[rank].state != State::Gone) continue;
+      hopeless[sequence] = Status::remote(members_[rank].departure->message);
       break;
     }
   }
   for (const auto& [sequence, failure] : hopeless) fail_gather(sequence, failure);
 }
 
-void StarHub::goodbye(int rank) {
+void StarHub::connection_ended(int rank) {
+  const Member& member = members_[static_cast<size_t>(rank)];
+  if (ended_ || member.state == State::Gone) return;
+  const Departure departure = member.departure.value_or(Departure::abrupt(name_of(rank)));
+  if (departure.kind != Departure::Kind::Orderly) THESEUS_WARN(departure.message);
+  depart(rank, departure);
+}
+
+void StarHub::depart(int rank, const Departure& departure) {
   Member& member = members_[static_cast<size_t>(rank)];
-  if (ended_ || member.state == State::Left || member.state == State::Dead) return;
-  member.state = State::Left;
-  member.connection->close();
-  broadcast(kStarGoodbye, WireWriter().number(rank).take(), rank);
+  if (member.state == State::Gone) return;
+  member.state = State::Gone;
+  member.departure = departure;
+  if (member.connection != nullptr) member.connection->close_after_send();
+  broadcast(kStarGoodbye, encode_departure(rank, departure), rank);
   review_gathers();
   end_if_empty();
 }
 
-void StarHub::dead(int rank, const std::string& what) {
-  Member& member = members_[static_cast<size_t>(rank)];
-  if (ended_ || member.state == State::Left || member.state == State::Dead) return;
+// A rank that is silent or malformed may still run, so its end is a failure: should it listen, it is told as well.
+void StarHub::expel(int rank, const std::string& what) {
   const Status failure = Status::remote(name_of(rank) + " " + what);
-  member.state = State::Dead;
-  // Should it live after all, cut off or stopped, it gets to know as well.
-  if (member.connection != nullptr) {
-    member.connection->send(kStarFail, encode_failure(rank, failure));
-    member.connection->close_after_send();
-  }
-  failed(rank, rank, failure);
-  review_gathers();
-  end_if_empty();
+  const Member& member = members_[static_cast<size_t>(rank)];
+  if (member.connection != nullptr) member.connection->send(kStarFail, encode_failure(failure));
+  failed(rank, failure);
+  depart(rank, {Departure::Kind::Abnormal, failure.message()});
 }
 
-void StarHub::failed(int source, int dead_rank, const Status& failure) {
+// Every rank keeps its first failure, so later ones need not travel.
+void StarHub::failed(int source, const Status& failure, bool revocation) {
+  if (!first_failure_.empty()) return;
   THESEUS_WARN(failure.message());
-  const std::string payload = encode_failure(dead_rank, failure);
-  if (failures_.size() < kMaxFailures) failures_.push_back(payload);
-  broadcast(kStarFail, payload, source);
+  first_failure_ = encode_failure(failure, revocation);
+  broadcast(kStarFail, first_failure_, source);
 }
 
 void StarHub::broadcast(uint32_t type, const std::string& payload, int except) {
   for (size_t rank = 0; rank < members_.size(); ++rank) {
     if (members_[rank].state == State::Present && static_cast<int>(rank) != except) {
-      // A send that finds the peer gone may call dead(), which changes states but never the vector.
+      // A send that finds the peer gone may call connection_ended(), which changes states but never the vector.
       members_[rank].connection->send(type, payload);
     }
   }
@@ -228,12 +267,12 @@ void StarHub::tick() {
   const double heard = clock_.tick();
   for (size_t i = 0; i < members_.size(); ++i) {
     Member& member = members_[i];
-    if (member.state == State::Left || member.state == State::Dead) continue;
+    if (member.state == State::Gone) continue;
     member.silent += heard;
     if (member.silent <= timeout_) continue;
-    dead(static_cast<int>(i), member.state == State::Absent
-                                  ? "did not come to the communicator's control star within " + seconds_text(timeout_)
-                                  : "gave no sign of life for " + seconds_text(timeout_));
+    expel(static_cast<int>(i), member.state == State::Absent
+                                   ? "did not come to the communicator's control star within " + seconds_text(timeout_)
+                                   : "gave no sign of life for " + seconds_text(timeout_));
   }
   broadcast(kStarHeartbeat, slowest(), -1);
 }

@@ -23,10 +23,15 @@ enum StarFrame : uint32_t {
   kStarGather,         // leaf: {sequence, blob}
   kStarTable,          // hub: {sequence, blobs...}
   kStarGatherFailed,   // hub: {sequence, code, message}
-  kStarFail,           // leaf: {-1, code, message}; hub: {dead rank or -1, code, message}
-  kStarGoodbye,        // leaf: {}; hub: {rank}
+  kStarFail,           // leaf, and hub to all others: {revocation, code, message}
+  kStarGoodbye,        // leaf: {departure}; hub: {rank, departure}
   kStarCalls,          // leaf, and hub to all others: a rank's calls, see Star::show_calls
+  kStarExiting,        // leaf, and hub for rank 0: {departure} that holds once the connection ends
 };
+
+std::string encode_failure(const Status& failure, bool revocation = false);
+// {code, message}; the reader says whether it was one.
+Status read_failure(WireReader& in);
 
 // "host h, pid p".
 std::string process_label();
@@ -53,16 +58,18 @@ class StarHub : public std::enable_shared_from_this<StarHub> {
   void open();
   // Takes a rank's connection, on the watch thread.
   void accept(int rank, Socket socket);
-  // A rank leaves in good order, on the watch thread: the others are told, or it has left before.
-  void goodbye(int rank);
+  // Takes a rank's message, on the watch thread. Rank 0 calls it directly: its process may end at any moment, and what
+  // lay in its socket to the hub would never be passed on.
+  void on_frame(int rank, const Frame& frame);
 
  private:
-  enum class State { Absent, Present, Left, Dead };
+  enum class State { Absent, Present, Gone };
   struct Member {
     State state = State::Absent;
     std::shared_ptr<FrameConnection> connection;
     std::string label;
-    double silent = 0;  // seconds
+    std::optional<Departure> departure;  // Gone: how; else what it announced for its exit
+    double silent = 0;                   // seconds
     Progress progress;
     std::string waits_in;  // what it has waited in for long; empty: it does not
   };
@@ -71,14 +78,17 @@ class StarHub : public std::enable_shared_from_this<StarHub> {
     int count = 0;
   };
 
-  void on_frame(int rank, const Frame& frame);
+  // False: the frame is malformed.
+  bool dispatch(int rank, const Frame& frame);
   void compare_waiting(int rank);
   void introduce(int rank, const std::string& label);
   void contribute(int rank, uint64_t sequence, std::string blob);
   void fail_gather(uint64_t sequence, const Status& failure);
   void review_gathers();
-  void dead(int rank, const std::string& what);
-  void failed(int source, int dead_rank, const Status& failure);
+  void connection_ended(int rank);
+  void depart(int rank, const Departure& departure);
+  void expel(int rank, const std::string& what);
+  void failed(int source, const Status& failure, bool revocation = false);
   void broadcast(uint32_t type, const std::string& payload, int except);
   void tick();
   void end_if_empty();
@@ -89,7 +99,7 @@ class StarHub : public std::enable_shared_from_this<StarHub> {
   CommId communicator_;
   std::vector<Member> members_;
   std::map<uint64_t, Gather> gathers_;
-  std::vector<std::string> failures_;  // encoded kStarFail frames, for those who come later
+  std::string first_failure_;  // payload of kStarFail, for those who come later; empty: none
   double timeout_;
   SilenceClock clock_;
   EventLoop::TimerId timer_ = 0;

@@ -65,11 +65,11 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
                            });
   if (!links.ok()) return links.status();
   own->links_ = std::move(*links);
+  const AgreementTree tree = agreement_trees(topology.host_of_rank)[static_cast<size_t>(rank)];
+  own->neighbours_ = tree.children;
+  if (tree.parent >= 0) own->neighbours_.push_back(tree.parent);
   if (data_links.local_ranks() == static_cast<int>(peers.size())) {
-    const AgreementTree tree = agreement_trees(topology.host_of_rank)[static_cast<size_t>(rank)];
-    std::vector<int> neighbours = tree.children;
-    if (tree.parent >= 0) neighbours.push_back(tree.parent);
-    Result<Mailboxes> opened = Mailboxes::open(data_links, neighbours);
+    Result<Mailboxes> opened = Mailboxes::open(data_links, own->neighbours_);
     if (!opened.ok()) return opened.status();
     own->mailboxes_ = std::move(*opened);
   }
@@ -208,6 +208,11 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
   }
 }
 
+void Adaptation::hand_over(std::unique_lock<std::mutex>& lock) {
+  lock.unlock();
+  if (mailboxes_.peers().empty()) links_->flush();
+}
+
 uint64_t Adaptation::event_after(uint64_t request) const {
   const uint64_t event = machine_->next_event();
   if (mailboxes_.peers().empty() || !machine_->under_way() || event <= request) return event;
@@ -224,11 +229,13 @@ Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status(
   arrival.waited = machine_->must_wait(request);
   if (arrival.waited) THESEUS_TRY(wait(lock, [&] { return !machine_->must_wait(request); }, pause));
   if (!broken_.ok()) return broken_;
-  if (const std::unique_ptr<Decision> decision = machine_->take(request); decision != nullptr) {
+  const std::unique_ptr<Decision> decision = machine_->take(request);
+  if (decision != nullptr) {
     arrival.changed = install(*decision);
     if (!broken_.ok()) return broken_;
   }
   next_event_ = event_after(request);
+  if (decision != nullptr) hand_over(lock);
   return arrival;
 }
 
@@ -293,7 +300,9 @@ std::vector<ScheduleVerdict> Adaptation::explain(const PolicyRequest& request, u
 
 Status Adaptation::finish(const std::function<Status()>& pause) {
   std::unique_lock lock(mutex_);
-  return wait(lock, [&] { return !machine_->under_way(); }, pause);
+  THESEUS_TRY(wait(lock, [&] { return !machine_->under_way(); }, pause));
+  hand_over(lock);
+  return {};
 }
 
 ContextState Adaptation::state() const {

@@ -55,6 +55,8 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   void close();
 
   ContextState state() const;
+  // The ranks that this one exchanges messages of agreements with.
+  const std::vector<int>& neighbours() const { return neighbours_; }
 
  private:
   Adaptation(const CommId& communicator, int rank, const std::vector<Peer>& peers, const Topology& topology);
@@ -76,6 +78,8 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   void receive(int from, AgreementLinks::Kind kind, const std::string& bytes);
   Status wait(std::unique_lock<std::mutex>& lock, const std::function<bool()>& over,
               const std::function<Status()>& pause);
+  // Releases the lock. Other ranks need what this one sent for a decision, and its process may end at any moment.
+  void hand_over(std::unique_lock<std::mutex>& lock);
   // The next request before which this rank has something to do, or wants to look.
   uint64_t event_after(uint64_t request) const;
   bool install(const Decision& decision);
@@ -87,6 +91,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   const CommId communicator_;
   const int rank_;
   const std::shared_ptr<Schedules> schedules_;
+  std::vector<int> neighbours_;
   std::unique_ptr<AgreementLinks> links_;
   Mailboxes mailboxes_;                     // empty unless all ranks share one host
   std::shared_ptr<Membership> membership_;  // null where no agent is to be asked

@@ -1,6 +1,10 @@
 #include "runtime/agreement_links.h"
 
+#include <algorithm>
+#include <atomic>
+#include <chrono>
 #include <map>
+#include <thread>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -29,6 +33,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   struct Outgoing {
     std::vector<Path> paths;
     uint64_t next = 0;
+    size_t unsent = 0;  // messages that no path has taken yet
   };
   struct Incoming {
     uint64_t next = 0;
@@ -45,10 +50,12 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   std::map<int, Outgoing> outgoing;
   std::map<int, Incoming> incoming;
   bool closed = false;
+  std::atomic<size_t> unsent{0};  // of all peers, and those still posted to the watch thread
 
   void accept(int from, Socket socket);
   void take(int from, Frame frame);
   void send(int to, Kind kind, std::string bytes);
+  void settle(Outgoing& peer);
   void connect(int to, size_t path);
   void connected(int to, size_t path, Socket socket);
   void close();
@@ -102,6 +109,16 @@ void AgreementLinks::State::send(int to, Kind kind, std::string bytes) {
       path.connection->send(static_cast<uint32_t>(kind), payload);
     }
   }
+  ++peer.unsent;
+  settle(peer);
+}
+
+void AgreementLinks::State::settle(Outgoing& peer) {
+  const auto open = [](const Path& path) { return !path.failed && path.connection != nullptr; };
+  const auto failed = [](const Path& path) { return path.failed; };
+  if (std::ranges::any_of(peer.paths, open) || std::ranges::all_of(peer.paths, failed)) {
+    unsent -= std::exchange(peer.unsent, 0);
+  }
 }
 
 void AgreementLinks::State::connect(int to, size_t path) {
@@ -139,7 +156,7 @@ void AgreementLinks::State::connected(int to, size_t path, Socket socket) {
   if (!socket.valid()) {
     own.failed = true;
     own.waiting.clear();
-    return;
+    return settle(outgoing[to]);
   }
   FrameConnection::Callbacks callbacks;
   callbacks.on_frame = [](const Frame&) {};
@@ -152,6 +169,7 @@ void AgreementLinks::State::connected(int to, size_t path, Socket socket) {
     own.connection->send(static_cast<uint32_t>(message[0]), std::string_view(message).substr(1));
   }
   own.waiting.clear();
+  settle(outgoing[to]);
 }
 
 // What was sent is still on its way: a peer may need it for its last agreement.
@@ -193,7 +211,15 @@ void AgreementLinks::close() {
   state_->server->loop().run([this] { state_->close(); });
 }
 
+void AgreementLinks::flush() {
+  constexpr auto kPause = std::chrono::microseconds(50);
+  for (const Deadline deadline = Deadline::after(1); state_->unsent > 0 && !deadline.expired();) {
+    std::this_thread::sleep_for(kPause);
+  }
+}
+
 void AgreementLinks::send(int to, Kind kind, std::string bytes) {
+  ++state_->unsent;
   state_->server->loop().post(
       [state = state_, to, kind, bytes = std::move(bytes)]() mutable { state->send(to, kind, std::move(bytes)); });
 }

@@ -33,6 +33,8 @@ class AgreementLinks {
 
   // From any thread. What cannot be delivered is dropped: who waits for it notices by the control star.
   void send(int to, Kind kind, std::string bytes);
+  // Waits, for a second at most, until the kernel has what was sent so far. Not on the watch thread.
+  void flush();
 
  private:
   struct State;

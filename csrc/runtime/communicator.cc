@@ -2,280 +2,47 @@
 
 #include <algorithm>
 #include <cstring>
-#include <thread>
-#include <unordered_set>
 
-#include "base/env.h"
-#include "base/fork.h"
 #include "drivers/cuda/retired.h"
-#include "net/rendezvous.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
 #include "transport/shared_memory.h"
 
 namespace theseus {
-namespace {
-
-struct LiveHandles {
-  std::mutex mutex;
-  std::unordered_set<const void*> handles;
-};
-
-// Never destroyed: handles may be used by other static destructors.
-LiveHandles& live() {
-  static LiveHandles& instance = *new LiveHandles;
-  return instance;
-}
-
-Status in_progress_status() { return {Code::InProgress, "operation in progress"}; }
-
-}  // namespace
-
-Communicator::Communicator(int ranks, int rank, CommConfig config)
-    : rank_(rank), ranks_(ranks), config_(std::move(config)), impl_(std::make_unique<Impl>(this)) {}
-
-Communicator::~Communicator() { magic_ = 0; }
-
-Communicator* CommunicatorAccess::make(int ranks, int rank, const CommConfig& config) {
-  auto* communicator = new Communicator(ranks, rank, config);
-  const std::lock_guard lock(live().mutex);
-  live().handles.insert(communicator);
-  return communicator;
-}
-
-void CommunicatorAccess::set_shape(Communicator& communicator, int ranks, int rank) {
-  communicator.ranks_ = ranks;
-  communicator.rank_ = rank;
-}
-
-bool CommunicatorAccess::forget(Communicator* communicator) {
-  const std::lock_guard lock(live().mutex);
-  return live().handles.erase(communicator) > 0;
-}
-
-void CommunicatorAccess::remove(Communicator* communicator) {
-  forget(communicator);
-  delete communicator;
-}
-
-bool Communicator::is_live(const void* handle) {
-  const std::lock_guard lock(live().mutex);
-  return live().handles.contains(handle);
-}
-
-Result<UniqueId> Communicator::create_unique_id() {
-  THESEUS_TRY(check_not_forked());
-  return theseus::create_unique_id();
-}
-
-namespace {
-
-// Runs `join` for a new handle: at once, at the end of the group, or on the communicator's own thread.
-Result<Communicator*> begin(Communicator* communicator, std::function<Status()> join) {
-  Communicator::Impl& impl = CommunicatorAccess::impl(*communicator);
-  const auto noted = [&impl, join = std::move(join)] {
-    Status status = join();
-    if (!status.ok()) impl.set_failure(status);
-    return status;
-  };
-  if (!communicator->blocking()) {
-    impl.progress.submit(noted);
-    return communicator;
-  }
-  if (group_depth() > 0) {
-    GroupItem item{};
-    item.communicator = communicator;
-    item.kind = GroupItem::Kind::Join;
-    item.join = noted;
-    group_add(std::move(item));
-    return communicator;
-  }
-  Status status = noted();
-  if (status.ok()) return communicator;
-  CommunicatorAccess::remove(communicator);
-  return status;
-}
-
-}  // namespace
-
-// With the GPU that the calling thread is on, where none is named: others may do the joining.
-static Result<CommConfig> on_device(CommConfig config) {
-  if (config.host_memory) config.device = -1;
-  if (config.host_memory || config.device >= 0) return config;
-  Result<int> device = device_of_thread();
-  if (!device.ok()) return device.status();
-  config.device = *device;
-  return config;
-}
-
-Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank, const CommConfig& config) {
-  if (ranks < 1)
-    return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
-  if (rank < 0 || rank >= ranks) {
-    return Status::argument("rank " + std::to_string(rank) + " is out of range: there are " + std::to_string(ranks) +
-                            " ranks, counted from 0");
-  }
-  THESEUS_TRY(check_not_forked());
-  Result<CommConfig> placed = on_device(config);
-  if (!placed.ok()) return placed.status();
-  Communicator* communicator = CommunicatorAccess::make(ranks, rank, *placed);
-  Impl& impl = CommunicatorAccess::impl(*communicator);
-  return begin(communicator, [&impl, id] { return impl.join(id); });
-}
-
-Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices,
-                                                          bool host_memory) {
-  if (ranks < 1)
-    return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
-  UniqueId id{};
-  if (ranks > 1) {
-    Result<UniqueId> created = create_unique_id();
-    if (!created.ok()) return created.status();
-    id = *created;
-  }
-  std::vector<Communicator*> communicators;
-  for (int rank = 0; rank < ranks; ++rank) {
-    CommConfig config;
-    config.host_memory = host_memory;
-    if (!host_memory) config.device = devices.empty() ? rank : devices[static_cast<size_t>(rank)];
-    communicators.push_back(CommunicatorAccess::make(ranks, rank, config));
-  }
-  std::vector<Status> results(static_cast<size_t>(ranks));
-  std::vector<std::thread> threads;
-  for (int rank = 0; rank < ranks; ++rank) {
-    threads.emplace_back([&, rank] { results[rank] = CommunicatorAccess::impl(*communicators[rank]).join(id); });
-  }
-  for (std::thread& thread : threads) thread.join();
-  for (const Status& status : results) {
-    if (status.ok()) continue;
-    for (Communicator* communicator : communicators) CommunicatorAccess::remove(communicator);
-    return status;
-  }
-  return communicators;
-}
-
-// A child works on the same memory as its parent, whatever thread makes it.
-CommConfig Communicator::child_config(const CommConfig* config) const {
-  CommConfig own = config != nullptr ? *config : config_;
-  own.device = config_.device;
-  own.host_memory = config_.host_memory;
-  return own;
-}
-
-Result<Communicator*> Communicator::split(int color, int key, const CommConfig* config) {
-  if (color < -1) {
-    return Status::argument("split color " + std::to_string(color) +
-                            " is negative: use NCCL_SPLIT_NOCOLOR (-1) to stay out");
-  }
-  THESEUS_TRY(impl_->usable());
-  Communicator* child = CommunicatorAccess::make(1, 0, child_config(config));
-  Impl& parent = *impl_;
-  Impl& impl = CommunicatorAccess::impl(*child);
-  const auto join = [&parent, &impl, color, key] { return impl.join_split(parent, color, key); };
-  if (color >= 0) return begin(child, join);
-  // Takes part in the exchange, and gets nothing.
-  if (blocking() && group_depth() > 0) {
-    GroupItem item{};
-    item.communicator = child;
-    item.kind = GroupItem::Kind::Join;
-    item.join = [join, child] {
-      Status status = join();
-      CommunicatorAccess::remove(child);
-      return status;
-    };
-    group_add(std::move(item));
-    return nullptr;
-  }
-  Status status = join();
-  CommunicatorAccess::remove(child);
-  if (!status.ok()) return status;
-  return nullptr;
-}
-
-Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, const CommConfig* config, bool abort) {
-  std::unordered_set<int> out;
-  for (const int rank : excluded) {
-    if (rank < 0 || rank >= ranks_)
-      return Status::argument("rank " + std::to_string(rank) + " to exclude does not exist");
-    if (!out.insert(rank).second) return Status::argument("rank " + std::to_string(rank) + " is excluded twice");
-  }
-  if (out.contains(rank_))
-    return Status::argument("an excluded rank must not call shrink (this is rank " + std::to_string(rank_) + ")");
-  if (abort) {
-    impl_->set_failure(Status::usage("this communicator was shrunk with abort"));
-  } else {
-    THESEUS_TRY(impl_->usable());
-  }
-  std::vector<int> survivors;
-  int own = 0;
-  for (int rank = 0; rank < ranks_; ++rank) {
-    if (rank == rank_) own = static_cast<int>(survivors.size());
-    if (!out.contains(rank)) survivors.push_back(rank);
-  }
-  const int generation = impl_->shrinks++;
-  Communicator* child = CommunicatorAccess::make(static_cast<int>(survivors.size()), own, child_config(config));
-  Impl& parent = *impl_;
-  Impl& impl = CommunicatorAccess::impl(*child);
-  return begin(child,
-               [&parent, &impl, survivors, generation] { return impl.join_shrink(parent, survivors, generation); });
-}
-
-Status Communicator::finalize() {
-  const Phase phase = impl_->phase.load();
-  if (phase == Phase::Finalized) return Status::usage("this communicator was finalized before");
-  return impl_->leave();
-}
-
-Status Communicator::destroy(Communicator* communicator) {
-  if (communicator == nullptr) return {};
-  if (!CommunicatorAccess::forget(communicator)) {
-    return Status::argument("this communicator was destroyed before, or never was one");
-  }
-  Status status;
-  if (!is_forked_child()) {
-    Impl& impl = CommunicatorAccess::impl(*communicator);
-    const bool failed_before = impl.failed.load();
-    if (impl.phase.load() != Phase::Finalized) status = impl.leave();
-    if (failed_before) status = {};  // was reported when it happened
-    impl.progress.stop();
-    delete communicator;
-  }
-  return status;
-}
-
-Status Communicator::abort(Communicator* communicator) {
-  if (communicator == nullptr) return {};
-  if (!CommunicatorAccess::forget(communicator)) {
-    return Status::argument("this communicator was destroyed before, or never was one");
-  }
-  if (is_forked_child()) return {};
-  Impl& impl = CommunicatorAccess::impl(*communicator);
-  impl.aborted.store(true, std::memory_order_release);
-  impl.set_failure(Status::usage("this communicator was aborted"));
-  impl.progress.stop();
-  {
-    const std::lock_guard lock(impl.running);  // whoever waits for peers sees `failed` and leaves
-  }
-  if (impl.star != nullptr) impl.star->drop();
-  delete communicator;
-  return {};
-}
-
-Status Communicator::revoke() {
-  if (impl_->phase.load() == Phase::Finalized) return Status::argument("this communicator was finalized");
-  if (impl_->failed.load()) return Status::argument("this communicator has failed or was revoked before");
-  const Status revoked = Status::usage("this communicator was revoked by rank " + std::to_string(rank_));
-  (void)impl_->fail(revoked);
-  return {};
-}
 
 bool Communicator::in_progress() const { return !impl_->progress.idle(); }
 
+Status Communicator::failure() const {
+  return impl_->failed.load(std::memory_order_acquire) ? impl_->failure_status() : impl_->check_device();
+}
+
 Status Communicator::async_error() const {
-  if (impl_->failed.load(std::memory_order_acquire)) return impl_->failure_status();
-  THESEUS_TRY(impl_->check_device());
-  if (!blocking() && in_progress()) return in_progress_status();
-  return {};
+  const bool busy = !blocking() && in_progress();  // first: a call fails before it ends
+  THESEUS_TRY(failure());
+  if (busy) return in_progress_status();
+  THESEUS_TRY(impl_->check_lost_ranks());
+  return failure();  // of a kernel that has ended meanwhile
+}
+
+Status Communicator::Impl::conclude(Work& work) {
+  if (!self->blocking()) {
+    outcome_due = true;
+    return in_progress_status();
+  }
+  (void)work.wait(-1);
+  if (work.done()) return work.status();
+  Status status = interrupt();
+  (void)work.wait(-1);  // it uses the caller's buffers until it has failed
+  close_links();
+  return status;
+}
+
+Status Communicator::Impl::drain() {
+  if (progress.drain()) return {};
+  Status status = interrupt();
+  progress.drain();
+  close_links();
+  return status;
 }
 
 Status Communicator::submit(const CollectiveCall& call) {
@@ -295,8 +62,7 @@ Status Communicator::submit(const CollectiveCall& call) {
     group_add(std::move(item));
     return {};
   }
-  std::shared_ptr<Work> work = submit_async(call);
-  return blocking() ? work->wait(-1) : in_progress_status();
+  return impl.conclude(*submit_async(call));
 }
 
 std::shared_ptr<Work> Communicator::submit_async(const CollectiveCall& call) {
@@ -336,8 +102,7 @@ Status Communicator::all_to_all_v(const AllToAllVCall& call) {
     const std::lock_guard lock(impl.running);
     return impl.run_all_to_all_v(call);
   }
-  std::shared_ptr<Work> work = all_to_all_v_async(call);
-  return blocking() ? work->wait(-1) : in_progress_status();
+  return impl.conclude(*all_to_all_v_async(call));
 }
 
 std::shared_ptr<Work> Communicator::all_to_all_v_async(const AllToAllVCall& call) {
@@ -398,8 +163,7 @@ class PointToPointEntry {
       const std::lock_guard lock(impl.running);
       return impl.run_point_to_point(operation);
     }
-    std::shared_ptr<Work> work = enqueue(communicator, operation);
-    return communicator.blocking() ? work->wait(-1) : in_progress_status();
+    return impl.conclude(*enqueue(communicator, operation));
   }
 
   static std::shared_ptr<Work> enqueue(Communicator& communicator, const Communicator::Impl::PointToPoint& operation) {
@@ -435,8 +199,7 @@ Status Communicator::barrier() {
     const std::lock_guard lock(impl.running);
     return impl.run_barrier();
   }
-  std::shared_ptr<Work> work = barrier_async();
-  return blocking() ? work->wait(-1) : in_progress_status();
+  return impl.conclude(*barrier_async());
 }
 
 std::shared_ptr<Work> Communicator::barrier_async() {

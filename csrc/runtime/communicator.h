@@ -4,6 +4,8 @@
 // when its result is there; inside a group, at the outermost group_end(); as asynchronous work, when Work says so. On a
 // GPU (THESEUS_DEVICE) it returns when it is queued on the caller's stream.
 // All calls of one communicator are serialised by it, from whichever thread they come.
+// What the end of a rank means for the others: docs/reference/rank-endings.md. Calls that wait can be interrupted
+// (base/interrupt.h), which fails the communicator on this rank.
 #pragma once
 
 #include <cstddef>
@@ -65,7 +67,7 @@ class Work {
  public:
   virtual ~Work() = default;
   virtual bool done() const = 0;
-  // Waits at most `seconds` (negative: for ever). Timeout leaves the work running.
+  // Waits at most `seconds` (negative: for ever). Timeout, and an interrupt, leave the work running.
   virtual Status wait(double seconds) = 0;
   // InProgress until done, then the outcome.
   virtual Status status() const = 0;
@@ -140,7 +142,7 @@ class Communicator {
   Status finalize();                                  // flushes outstanding work; later calls are InvalidUsage
   static Status destroy(Communicator* communicator);  // finalize if need be, then frees
   static Status abort(Communicator* communicator);    // never waits for peers, then frees
-  Status revoke();                                    // outstanding and later collectives fail with InvalidUsage
+  Status revoke();                                    // outstanding and later calls fail; split and shrink work
 
   int rank() const { return rank_; }
   int ranks() const { return ranks_; }
@@ -153,8 +155,11 @@ class Communicator {
   bool blocking() const { return config_.blocking; }
   const CommConfig& config() const { return config_; }
 
-  bool in_progress() const;    // init or calls outstanding (non-blocking)
-  Status async_error() const;  // ok, or why this communicator is dead
+  bool in_progress() const;  // init or calls outstanding (non-blocking)
+  Status failure() const;    // ok, or why every call of this communicator fails
+  // failure(); else InProgress while non-blocking calls are outstanding; else RemoteError where a rank has ended
+  // abnormally, but for the first poll after a call that had returned before its end: that one reports the call.
+  Status async_error() const;
 
   // Checks arguments, then: outside a group runs to completion (or enqueues, non-blocking: InProgress);
   // inside a group queues.

@@ -29,6 +29,7 @@ Status DeviceBatch::add(const Communicator::Impl::PointToPoint& operation) {
     own.push_back(operation);
     return {};
   }
+  if (operation.sends) THESEUS_TRY(impl_.check_receiver(operation.peer));
   const SignatureTag tag = transfer_tag(rank, Collective::SendRecv, operation.count, operation.type, 0);
   return operation.sends ? add_send(operation.peer, operation.data, operation.bytes, kPointToPointChannel, tag)
                          : add_recv(operation.peer, operation.data, operation.bytes, kPointToPointChannel, tag);
@@ -46,6 +47,7 @@ Status DeviceBatch::make_ready() {
 
 Status DeviceBatch::launch() {
   if (empty()) return {};
+  impl_.outcome_due.store(true, std::memory_order_relaxed);
   Status launched = impl_.device->transfers().launch(transfers_, copies_, streams_);
   return launched.ok() ? launched : impl_.fail(launched);
 }

@@ -56,7 +56,8 @@ Status check_kinds(const std::vector<Peer>& peers, int rank) {
 
 Result<std::unique_ptr<DeviceRank>> DeviceRank::open(const CommId& communicator, int rank,
                                                      const std::vector<Peer>& peers, const Topology& topology,
-                                                     const CommConfig& config, size_t slot_bytes) {
+                                                     const CommConfig& config, size_t slot_bytes,
+                                                     std::shared_ptr<Departures> departures) {
   if (!peers.empty()) THESEUS_TRY(check_kinds(peers, rank));
   Result<cuda::Driver*> driver = device_driver(config);
   if (!driver.ok()) return driver.status();
@@ -74,7 +75,7 @@ Result<std::unique_ptr<DeviceRank>> DeviceRank::open(const CommId& communicator,
       others.push_back({peers[other].process, peers[other].host_name, peers[other].unix_name, here});
     }
     Result<std::unique_ptr<P2pLinks>> opened =
-        P2pLinks::open(communicator, rank, **driver, ordinal, std::move(others), geometry.block_bytes());
+        P2pLinks::open(communicator, rank, **driver, ordinal, std::move(others), geometry.block_bytes(), departures);
     if (!opened.ok()) return opened.status();
     links = std::move(*opened);
   }
@@ -84,6 +85,8 @@ Result<std::unique_ptr<DeviceRank>> DeviceRank::open(const CommId& communicator,
   auto made = std::make_unique<DeviceRank>();
   made->rank_ = rank;
   made->device_ = std::move(*device);
+  made->departures_ = std::move(departures);
+  made->stuck_kernels_ = std::make_unique<CudaDepartures>(*made->device_);
   made->kernels_ = &CudaKernels::of(**driver, made->device_->info());
   made->execution_ = std::make_unique<CudaExecution>(*made->device_, *made->kernels_);
   made->transfers_ = std::make_unique<CudaTransfers>(*made->device_, *made->kernels_, *made->execution_,
@@ -99,6 +102,7 @@ DeviceRank::~DeviceRank() = default;
 void DeviceRank::use_network(std::unique_ptr<TcpLinks> network, std::function<void(const Status&)> on_failure) {
   device_->use_proxy(std::make_unique<Proxy>(device_->driver(), device_->ordinal(), std::move(network),
                                              device_->geometry().slot_bytes, std::move(on_failure)));
+  device_->proxy()->follow(departures_);
 }
 
 void DeviceRank::set_urgency(const Urgency& urgency) {
@@ -107,6 +111,14 @@ void DeviceRank::set_urgency(const Urgency& urgency) {
 
 Status DeviceRank::flush(const Deadline& deadline) {
   return device_->proxy() == nullptr ? Status() : device_->proxy()->flush(deadline);
+}
+
+void DeviceRank::drain(const Deadline& deadline) {
+  if (device_->proxy() != nullptr) device_->proxy()->drain(deadline);
+}
+
+void DeviceRank::close_network() {
+  if (device_->proxy() != nullptr) device_->proxy()->abort();
 }
 
 void DeviceRank::close() {
@@ -120,12 +132,12 @@ DeviceRank::Fault DeviceRank::fault() const {
   switch (device::fault_of(word)) {
     case device::Fault::None: return {};
     case device::Fault::WrongKernel: return {Status::internal("a kernel was given a request of another kind")};
-    case device::Fault::OtherTransfer: return {transfers_->fault(word)};
+    case device::Fault::OtherTransfer: return {transfers_->fault(word), false, transfers_->missed_rank(word)};
     default:
       return {Status::usage("mismatched calls: rank " + std::to_string(rank_) +
                             " got a message of another call: all ranks must make the same calls, and replay CUDA "
                             "graphs, in the same order"),
-              true};
+              true, stuck_kernels_->marked()};
   }
 }
 

@@ -1,11 +1,12 @@
 // One rank's side of a communicator whose buffers are a GPU's: opened when the ranks have met, null on the host.
-// Used under the communicator's lock, but for abort(), fault() and oldest_unfinished().
+// Used under the communicator's lock, but for abort(), drain(), fault(), oldest_unfinished() and release_kernels().
 #pragma once
 
 #include <functional>
 #include <memory>
 #include <vector>
 
+#include "executor/cuda_departures.h"
 #include "executor/cuda_execution.h"
 #include "executor/cuda_transfer.h"
 #include "runtime/communicator.h"
@@ -29,8 +30,8 @@ class DeviceRank {
  public:
   // `config` names the GPU. `peers` by rank; empty with one rank. `slot_bytes`: equal on all ranks.
   static Result<std::unique_ptr<DeviceRank>> open(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                                  const Topology& topology, const CommConfig& config,
-                                                  size_t slot_bytes);
+                                                  const Topology& topology, const CommConfig& config, size_t slot_bytes,
+                                                  std::shared_ptr<Departures> departures);
   // Every kernel is done.
   ~DeviceRank();
   // Connections to other hosts, which are this rank's from here on, and whom to tell when they fail: on a thread of its
@@ -58,8 +59,16 @@ class DeviceRank {
   // Whether all that was launched is done.
   Result<bool> idle() { return execution_->idle(); }
   Result<CudaExecution::Unfinished> oldest_unfinished() const { return execution_->oldest_unfinished(); }
+  bool has_captured() const { return execution_->has_captured(); }
+  bool has_backlog() const { return device_->proxy() != nullptr && device_->proxy()->backlogged(); }
   // What kernels that are done sent to other hosts is on its way.
   Status flush(const Deadline& deadline);
+  // The same for what they have sent so far, though later ones may still run; gives up at the deadline.
+  void drain(const Deadline& deadline);
+  // The peers on other hosts see this rank's connections end.
+  void close_network();
+  // See CudaDepartures::inspect. By one thread.
+  Result<int> release_kernels() { return stuck_kernels_->inspect(*departures_); }
   // Waits for kernels: with abort() before it, without peers. Nobody hears of failures any more.
   void close();
   // From any thread: kernels that wait for peers leave.
@@ -68,6 +77,7 @@ class DeviceRank {
   struct Fault {
     Status status;         // ok: nothing
     bool unnamed = false;  // calls do not match, and the kernel cannot tell which: see CallHistory
+    int missed_rank = -1;  // the kernel needed a message of this rank, which has left
   };
   Fault fault() const;
 
@@ -85,6 +95,8 @@ class DeviceRank {
   CudaKernels* kernels_ = nullptr;
   std::unique_ptr<CudaExecution> execution_;
   std::unique_ptr<CudaTransfers> transfers_;
+  std::shared_ptr<Departures> departures_;  // null with one rank
+  std::unique_ptr<CudaDepartures> stuck_kernels_;
   std::unique_ptr<DeviceTrace> trace_;  // null: none is kept
   DeviceMemory barrier_;
   std::vector<DeviceMemory> staging_;  // the last one is in use, the others may still be

@@ -2,15 +2,18 @@
 //
 // A call on a GPU returns at once, and its program then waits inside CUDA, where nothing of ours runs. So a thread
 // looks at what was launched: it passes on what kernels found wrong, tells the other ranks which request does not end,
-// and keeps the timeout. Not the process's watch thread: a call of the driver may block, and heartbeats must not.
+// releases kernels that wait for ranks that have left, and keeps the timeout. Not the process's watch thread: a call of
+// the driver may block, and heartbeats must not.
 #pragma once
 
 #include <condition_variable>
 #include <cstdint>
 #include <mutex>
+#include <optional>
 #include <thread>
 
 #include "runtime/communicator.h"
+#include "transport/port.h"
 
 namespace theseus {
 
@@ -26,6 +29,8 @@ class DeviceWatch {
   void main();
   // Not ok: the communicator is to fail.
   Status look(uint64_t now);
+  // `stalled`: the request that has not ended since the last look, if any.
+  Status check_departures(const std::optional<SignatureTag>& stalled);
 
   Communicator::Impl& impl_;
   uint64_t oldest_ = 0;    // CudaExecution::Unfinished::number at the last look

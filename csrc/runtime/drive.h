@@ -43,9 +43,9 @@ class Patience {
     yielding_since_ = 0;
   }
 
-  // Called after each look in vain; not ok ends the wait.
-  template <class Ready>
-  Status pause(Ready&& ready) {
+  // Called after each look in vain; not ok ends the wait. `check_peers` gets the time waited so far.
+  template <class Ready, class CheckPeers>
+  Status pause(Ready&& ready, CheckPeers&& check_peers) {
     ++idle_;
     if (idle_ < (network() ? std::min(impl_.spins, kNetworkLooks) : impl_.spins)) {
       if (idle_ > kEagerLooks) relax();
@@ -61,6 +61,7 @@ class Patience {
       reported_ = true;
       impl_.report_waiting(impl_.running_tag);
     }
+    THESEUS_TRY(check_peers(now - waiting_since_));
     THESEUS_TRY(impl_.check_timeout(now - waiting_since_));
     if (now - yielding_since_ < (impl_.crowded ? kCrowdedYieldNs : kYieldNs) && !network()) {
       sched_yield();
@@ -82,31 +83,42 @@ class Patience {
   bool reported_ = false;
 };
 
-// Advances until Done. `advance` returns Advance; after Failed, `why` gives the Status.
-template <class AdvanceFunction, class WhyFunction>
-Status drive(Communicator::Impl& impl, AdvanceFunction&& advance, WhyFunction&& why) {
+// Whether the ranks that `waiter` waits for can still do their part.
+template <class Waiter>
+Status check_peers_of(Communicator::Impl& impl, Waiter& waiter, uint64_t waited_ns) {
+  if (!impl.someone_left.load(std::memory_order_acquire)) return {};
+  return impl.check_awaited([&waiter](Awaited& awaited) { waiter.list_awaited(awaited); }, waited_ns);
+}
+
+// Until the kernel has all that a request sent: from then on it arrives, whatever becomes of this process.
+inline Status hand_over(Communicator::Impl& impl, Patience& patience) {
+  Links& links = *impl.links;
+  while (links.pending()) {
+    THESEUS_TRY(links.progress());
+    if (!links.pending()) break;
+    THESEUS_TRY(
+        patience.pause([] { return false; }, [&](uint64_t waited) { return check_peers_of(impl, links, waited); }));
+  }
+  return links.flush(Deadline::never());
+}
+
+// Advances `run` until Done. It has advance(), status() for after Failed, and list_awaited() for after Blocked.
+template <class Run>
+Status drive(Communicator::Impl& impl, Run& run) {
   Patience patience(impl);
   const bool network = impl.links != nullptr && impl.links->uses_network();
-  for (;;) {
-    Advance state = advance();
-    if (state == Advance::Done)
-      return network ? impl.links->flush(Deadline::never().with_cancel(&impl.failed)) : Status();
-    if (state == Advance::Failed) return why();
+  for (Advance state = run.advance();;) {
+    if (state == Advance::Done) return network ? hand_over(impl, patience) : Status();
+    if (state == Advance::Failed) return run.status();
     if (network) THESEUS_TRY(impl.links->progress());
     if (state == Advance::Progressed) {
       patience.progressed();
-      continue;
+    } else {
+      THESEUS_TRY(patience.pause([&] { return (state = run.advance()) != Advance::Blocked; },
+                                 [&](uint64_t waited) { return check_peers_of(impl, run, waited); }));
+      if (state != Advance::Blocked) continue;
     }
-    bool moved = false;
-    THESEUS_TRY(patience.pause([&] {
-      state = advance();
-      return moved = state != Advance::Blocked;
-    }));
-    if (!moved) continue;
-    if (state == Advance::Done)
-      return network ? impl.links->flush(Deadline::never().with_cancel(&impl.failed)) : Status();
-    if (state == Advance::Failed) return why();
-    patience.progressed();
+    state = run.advance();
   }
 }
 

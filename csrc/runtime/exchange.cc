@@ -1,20 +1,26 @@
 // Small messages among all ranks over the control plane, whatever the device.
 #include "base/env.h"
+#include "base/interrupt.h"
 #include "runtime/impl.h"
 
 namespace theseus {
 
+// A rank that does not answer leaves the star out of step, so that the communicator is done for.
+Result<std::vector<std::string>> Communicator::Impl::exchange(const std::string& blob, const Deadline& deadline) {
+  if (star == nullptr) return std::vector<std::string>{blob};
+  Result<std::vector<std::string>> all = star->all_gather(blob, deadline.with_cancel(&failed));
+  if (all.ok()) return all;
+  if (was_interrupted()) return abandon(interrupt());
+  const bool departed = all.status().code() == Code::RemoteError && departures->count() > 0;
+  return abandon(departed ? stop(all.status().message(), all.status()) : all.status());
+}
+
 Result<std::vector<std::string>> Communicator::exchange(const std::string& blob) {
   if (group_depth() > 0) return Status::usage("an exchange cannot be part of a group");
-  impl_->progress.drain();
+  THESEUS_TRY(impl_->drain());
   const std::lock_guard lock(impl_->running);
   THESEUS_TRY(impl_->usable());
-  if (impl_->star == nullptr) return std::vector<std::string>{blob};
-  const Deadline deadline = Deadline::after(settings::init_timeout()).with_cancel(&impl_->failed);
-  Result<std::vector<std::string>> all = impl_->star->all_gather(blob, deadline);
-  // A rank that does not answer leaves the star out of step, so that the communicator is done for.
-  if (!all.ok()) return impl_->fail(all.status());
-  return all;
+  return impl_->exchange(blob, Deadline::after(settings::init_timeout()));
 }
 
 }  // namespace theseus

@@ -1,5 +1,6 @@
 // How a communicator learns of failure, and passes it on.
 #include "base/fork.h"
+#include "base/interrupt.h"
 #include "runtime/impl.h"
 
 namespace theseus {
@@ -33,6 +34,13 @@ Status Communicator::Impl::usable() const {
   return Status::usage("this communicator was finalized");
 }
 
+bool Communicator::Impl::is_revoked() const {
+  if (phase.load(std::memory_order_acquire) != Phase::Ready) return false;
+  return revoked.load() || (star != nullptr && star->revoked());
+}
+
+Status Communicator::Impl::derivable() const { return is_revoked() ? check_not_forked() : usable(); }
+
 void Communicator::Impl::report_waiting(const SignatureTag* tag) {
   if (star == nullptr) return;
   if (tag == nullptr) return star->set_progress(0, 0);
@@ -50,6 +58,9 @@ Status Communicator::Impl::check_device() {
   const DeviceRank::Fault fault = device->fault();
   if (fault.status.ok()) return {};
   const std::shared_lock alive(naming);
+  if (const auto gone = departures == nullptr ? std::nullopt : departures->find(fault.missed_rank); gone.has_value()) {
+    return stop_for(*gone);
+  }
   if (fault.unnamed && star != nullptr) {
     constexpr double kAnswerSeconds = 2;
     if (const Status named = star->show_calls(history.encode(), kAnswerSeconds); !named.ok()) {
@@ -61,18 +72,9 @@ Status Communicator::Impl::check_device() {
 }
 
 // Called between looks while a request waits: the watch thread sets `failed` for all that the control star knows.
-// Only when the star has nobody left to speak for a rank (rank 0's process ended after its goodbye) does a local look
-// at the processes find the dead.
 Status Communicator::Impl::check_alive() {
   if (failed.load(std::memory_order_acquire)) return failure_status();
-  if (links == nullptr) return {};
-  const uint64_t now = now_ns();
-  if (now < next_local_check) return {};
-  next_local_check = now + 500'000'000;
-  const int dead = links->dead_local_peer();
-  if (dead < 0) return {};
-  return Status::remote("rank " + std::to_string(dead) + " ended (process " + std::to_string(peers[dead].pid) + " on " +
-                        peers[dead].host_name + ")");
+  return poll_interrupt() ? interrupt() : Status();
 }
 
 }  // namespace theseus

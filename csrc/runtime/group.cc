@@ -3,11 +3,11 @@
 #include <algorithm>
 #include <map>
 #include <set>
-#include <thread>
 #include <tuple>
 
 #include "runtime/device_batch.h"
 #include "runtime/drive.h"
+#include "runtime/joins.h"
 #include "runtime/point_to_point.h"
 #include "runtime/request_run.h"
 
@@ -65,6 +65,11 @@ class CommunicatorJob {
     return collectives == Advance::Blocked && transfers == Advance::Blocked ? Advance::Blocked : Advance::Progressed;
   }
 
+  void list_awaited(Awaited& awaited) {
+    if (run_.has_value()) run_->list_awaited(awaited);
+    batch_.list_awaited(awaited);
+  }
+
   const Status& status() const { return status_; }
 
   // The streams of its requests on a GPU; empty on the host.
@@ -114,69 +119,85 @@ class CommunicatorJob {
   Status status_;
 };
 
-Status run_joins(const std::vector<GroupItem>& items) {
-  std::vector<const GroupItem*> joins;
+std::vector<Join> joins_of(const std::vector<GroupItem>& items) {
+  std::vector<Join> joins;
   for (const GroupItem& item : items) {
-    if (item.kind == GroupItem::Kind::Join) joins.push_back(&item);
+    if (item.kind == GroupItem::Kind::Join) joins.push_back({&CommunicatorAccess::impl(*item.communicator), item.join});
   }
-  std::vector<Status> results(joins.size());
-  std::vector<std::thread> threads;
-  for (size_t i = 0; i < joins.size(); ++i) threads.emplace_back([&, i] { results[i] = joins[i]->join(); });
-  for (std::thread& thread : threads) thread.join();
-  for (const Status& status : results) THESEUS_TRY(status);
-  return {};
+  return joins;
 }
 
 // All jobs at once, since one thread may hold several ranks of one communicator.
-Status run_jobs(std::deque<CommunicatorJob>& jobs) {
-  std::vector<bool> done(jobs.size(), false);
-  CommunicatorJob* failed = nullptr;
-  const auto advance = [&] {
-    bool open = false;
-    bool progressed = false;
-    for (size_t i = 0; i < jobs.size(); ++i) {
-      if (done[i]) continue;
-      Advance state = jobs[i].advance();
-      if (state == Advance::Failed) {
-        failed = &jobs[i];
-        return state;
-      }
-      done[i] = state == Advance::Done;
-      open |= !done[i];
-      progressed |= state != Advance::Blocked;
+class GroupRun {
+ public:
+  explicit GroupRun(std::deque<CommunicatorJob>& jobs) : jobs_(jobs), patience_(jobs.front().impl()) {
+    for (CommunicatorJob& job : jobs) open_.push_back(&job);
+  }
+
+  Status run() {
+    Status status = advance_all();
+    // A request that is left half done cannot be taken up again.
+    for (CommunicatorJob* job : open_) {
+      Communicator::Impl& impl = job->impl();
+      const std::string why = own_rank_name(impl.self->rank()) + " gave up a group of calls: " + status.message();
+      (void)impl.abandon(impl.failed ? status : impl.stop(why, status));
     }
-    if (!open) return Advance::Done;
-    return progressed ? Advance::Progressed : Advance::Blocked;
-  };
-  const auto move_network = [&]() -> Status {
-    for (CommunicatorJob& job : jobs) {
-      if (job.impl().links != nullptr) THESEUS_TRY(job.impl().links->progress());
+    THESEUS_TRY(status);
+    for (CommunicatorJob& job : jobs_) {
+      Communicator::Impl& impl = job.impl();
+      if (impl.links == nullptr || !impl.links->uses_network()) continue;
+      Patience patience(impl);
+      if (Status handed = hand_over(impl, patience); !handed.ok()) {
+        handed = impl.abandon(handed);
+        if (status.ok()) status = std::move(handed);
+      }
+    }
+    return status;
+  }
+
+ private:
+  Status advance_all() {
+    while (!open_.empty()) {
+      bool progressed = false;
+      for (auto job = open_.begin(); job != open_.end();) {
+        const Advance state = (*job)->advance();
+        if (state == Advance::Failed) return (*job)->impl().abandon((*job)->status());
+        progressed |= state != Advance::Blocked;
+        job = state == Advance::Done ? open_.erase(job) : job + 1;
+      }
+      THESEUS_TRY(move_network());
+      if (progressed) {
+        patience_.progressed();
+        continue;
+      }
+      Status of_peers;
+      const Status paused =
+          patience_.pause([] { return false; }, [&](uint64_t waited) { return of_peers = check_peers(waited); });
+      if (!paused.ok()) return of_peers.ok() ? jobs_.front().impl().abandon(paused) : paused;
     }
     return {};
-  };
-  Patience patience(jobs.front().impl());
-  for (;;) {
-    const Advance state = advance();
-    if (state == Advance::Failed) return failed->impl().fail(failed->status());
-    if (Status moved = move_network(); !moved.ok()) return jobs.front().impl().fail(moved);
-    if (state == Advance::Done) break;
-    if (state == Advance::Progressed) {
-      patience.progressed();
-      continue;
-    }
-    for (CommunicatorJob& job : jobs) {
-      if (job.impl().failed.load(std::memory_order_acquire)) return job.impl().failure_status();
-    }
-    if (Status status = patience.pause([] { return false; }); !status.ok()) {
-      return jobs.front().impl().fail(status);
-    }
   }
-  for (CommunicatorJob& job : jobs) {
-    Communicator::Impl& impl = job.impl();
-    if (impl.links != nullptr) THESEUS_TRY(impl.links->flush(Deadline::never().with_cancel(&impl.failed)));
+
+  Status move_network() {
+    for (CommunicatorJob& job : jobs_) {
+      if (job.impl().links == nullptr) continue;
+      if (const Status moved = job.impl().links->progress(); !moved.ok()) return job.impl().abandon(moved);
+    }
+    return {};
   }
-  return {};
-}
+
+  Status check_peers(uint64_t waited_ns) {
+    for (CommunicatorJob* job : open_) {
+      if (job->impl().failed.load(std::memory_order_acquire)) return job->impl().failure_status();
+      THESEUS_TRY(check_peers_of(job->impl(), *job, waited_ns));
+    }
+    return {};
+  }
+
+  std::deque<CommunicatorJob>& jobs_;
+  std::vector<CommunicatorJob*> open_;  // those that are not done
+  Patience patience_;
+};
 
 // Two ranks of one communicator on one stream: the kernel of the first would wait for that of the second, which is
 // behind it.
@@ -222,11 +243,11 @@ Status run_items(const std::vector<GroupItem>& items, const std::vector<Communic
   }
   THESEUS_TRY(check_streams(jobs));
   for (CommunicatorJob& job : jobs) THESEUS_TRY(job.begin());
-  return jobs.empty() ? Status() : run_jobs(jobs);
+  return jobs.empty() ? Status() : GroupRun(jobs).run();
 }
 
 Status run_group(std::vector<GroupItem> items) {
-  THESEUS_TRY(run_joins(items));
+  THESEUS_TRY(run_joins(joins_of(items)));
   std::vector<Communicator*> blocking;
   std::vector<Communicator*> non_blocking;
   for (const GroupItem& item : items) {
@@ -237,16 +258,16 @@ Status run_group(std::vector<GroupItem> items) {
   std::sort(blocking.begin(), blocking.end());
   for (Communicator* communicator : non_blocking) {
     Communicator::Impl& impl = CommunicatorAccess::impl(*communicator);
+    impl.outcome_due = true;
     impl.progress.submit([items, communicator, &impl] {
       Status status = run_items(items, {communicator});
       if (!status.ok()) impl.set_failure(status);
       return status;
     });
   }
-  for (Communicator* communicator : blocking) CommunicatorAccess::impl(*communicator).progress.drain();
+  for (Communicator* communicator : blocking) THESEUS_TRY(CommunicatorAccess::impl(*communicator).drain());
   THESEUS_TRY(run_items(items, blocking));
-  if (!non_blocking.empty()) return {Code::InProgress, "operation in progress"};
-  return {};
+  return non_blocking.empty() ? Status() : in_progress_status();
 }
 
 }  // namespace

@@ -12,6 +12,7 @@ namespace theseus {
 struct GroupItem {
   Communicator* communicator;
   enum class Kind { Join, Collective, PointToPoint, AllToAllV, Barrier } kind;
+  std::shared_ptr<Communicator> keep;  // Join: of a rank that gets no communicator; goes with the item
   std::function<Status()> join;
   CollectiveCall collective;
   ResolvedOp op;

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <atomic>
 #include <deque>
+#include <functional>
 #include <map>
 #include <mutex>
 #include <optional>
@@ -26,6 +27,7 @@
 #include "runtime/device_rank.h"
 #include "runtime/device_watch.h"
 #include "runtime/links.h"
+#include "runtime/peer_monitor.h"
 #include "runtime/plan_cache.h"
 #include "runtime/progress_thread.h"
 #include "runtime/rank_report.h"
@@ -57,6 +59,8 @@ struct PreparedRequest {
   ResourceTree::Lease lease;
 };
 
+inline Status in_progress_status() { return {Code::InProgress, "operation in progress"}; }
+
 struct Communicator::Impl {
   explicit Impl(Communicator* owner) : self(owner) {}
   // The watch thread may hold the adaptation a moment longer than its links live.
@@ -66,8 +70,10 @@ struct Communicator::Impl {
     if (report != nullptr) report->stop();
     if (adaptation != nullptr) adaptation->close();
     if (star != nullptr) star->close();  // from here on nobody reports a failure
+    if (departures != nullptr) departures->listen(nullptr);
     // What requests hold goes back before the plans do.
     if (device != nullptr) device->close();
+    monitor.reset();
   }
 
   Communicator* self;
@@ -76,6 +82,8 @@ struct Communicator::Impl {
   Topology topology;
   std::unique_ptr<Links> links;                 // null with one rank
   std::unique_ptr<Star> star;                   // null with one rank
+  std::shared_ptr<Departures> departures;       // the star's
+  std::unique_ptr<PeerMonitor> monitor;         // null with one rank
   std::shared_ptr<Adaptation> adaptation;       // null where schedules do not change (THESEUS_ADAPT, one rank)
   std::shared_ptr<RankReport> report;           // null where no agent is to be told
   int ordinal = -1;                             // of the GPU that buffers are on; -1: host memory
@@ -90,14 +98,23 @@ struct Communicator::Impl {
 
   OwnedMutex running;  // held by whoever runs requests of this communicator
   std::atomic<Phase> phase{Phase::Joining};
+  std::atomic<bool> introduced{false};  // the rendezvous is over
   std::atomic<bool> aborted{false};
   std::atomic<bool> failed{false};
+  std::atomic<bool> revoked{false};       // by this rank
+  std::atomic<bool> someone_left{false};  // `departures` is not empty
+  std::atomic<bool> outcome_due{false};   // a call has returned before its end: see check_lost_ranks()
   mutable std::mutex failure_mutex;
   Status failure;
   // Shared by threads that wait for a mismatch to be named, so that an abort meanwhile frees nothing under them.
   std::shared_mutex naming;
 
-  uint64_t next_request = 1;  // by whoever holds `running`
+  std::atomic<uint64_t> next_request{1};  // written by whoever holds `running`, read by the monitor as well
+  uint32_t take_request_id() {
+    const uint64_t request = next_request.load(std::memory_order_relaxed);
+    next_request.store(request + 1, std::memory_order_relaxed);  // no locked instruction
+    return static_cast<uint32_t>(request);
+  }
   // The request id before which adapt() is to be called; by whoever holds `running`.
   uint64_t next_event = UINT64_MAX;
   int splits = 0;
@@ -110,7 +127,6 @@ struct Communicator::Impl {
   std::unique_ptr<Trace> trace;               // null: THESEUS_TRACE is empty; by whoever holds `running`
   RequestCounters counters;                   // by whoever holds `running`
   const SignatureTag* running_tag = nullptr;  // of the collective under way; by whoever holds `running`
-  uint64_t next_local_check = 0;              // ns; by whoever holds `running`
 
   std::atomic<CoflowType> coflow_type{CoflowType::None};  // see Communicator::bind_coflow
   Ranking ranking;                                        // of requests, as of the last one
@@ -131,18 +147,62 @@ struct Communicator::Impl {
   Status join(const UniqueId& unique_id);
   Status join_split(Communicator::Impl& parent, int color, int key);
   Status join_shrink(const Communicator::Impl& parent, const std::vector<int>& survivors, int generation);
+  // `members`: their ranks in the parent, whose `departures` may be null.
+  Status meet_members(const UniqueId& unique_id, const Deadline& deadline, const std::shared_ptr<Departures>& of_parent,
+                      const std::vector<int>& members);
   Status meet(const UniqueId& unique_id, const Deadline& deadline);
   Status open_device();
   Status become_ready();
-  Status leave();
+  Status leave(const char* how);
+  Status flush_before_leaving();
+
+  // --- calls on the progress thread (communicator.cc); an interrupt fails the communicator
+  Status conclude(Work& work);  // waits for it; InProgress on a non-blocking communicator
+  Status drain();               // waits for all
+
+  // --- the control plane (exchange.cc); the caller holds `running`
+  Result<std::vector<std::string>> exchange(const std::string& blob, const Deadline& deadline);
+
+  // --- ranks that leave (endings.cc)
+  Status watch_peers();        // once the star is there
+  void tolerate_departures();  // once the links are, before this rank says that it is ready
+  Departure own_departure(Departure::Kind kind, const std::string& how) const;
+  void announce_departure(const Departure& departure);  // the first one counts
+  void announce_exit(int status);
+  // Fail the communicator on this rank alone, and return the failure. Ranks that wait for this one get `message`.
+  Status stop(const std::string& message, const Status& status);
+  Status stop_for(const Departure& cause);
+  Status interrupt();
+  // fail(), and close the links: for a request that ends unfinished. The caller holds `running`.
+  Status abandon(const Status& status);
+  void close_links() {
+    const std::lock_guard lock(running);
+    if (phase.load() != Phase::Joining && links != nullptr) links->close();
+  }
+  // The next four only where `someone_left`.
+  Departures::Entry main_departure() const;  // the first abnormal one, else the first
+  bool lacks_a_rank(const RequestSignature& request) const;
+  // Stops this rank where a blocked request waits for what will never come.
+  Status check_awaited(const std::function<void(Awaited&)>& list_awaited, uint64_t waited_ns);
+  // Stops it where a call's data is for a rank that has left. The caller holds `running`.
+  Status check_receivers(const CollectiveCall& call);
+  Status check_receiver(int peer);
+  struct AgreementWait {
+    uint64_t since_ns = now_ns();
+    bool overdue = false;
+  };
+  std::optional<Departures::Entry> blocks_agreement(AgreementWait& wait) const;
+  Status check_lost_ranks();  // see Communicator::async_error
 
   // --- failure (failure.cc)
   void set_failure(const Status& status);  // first one wins
   Status fail(const Status& status);       // set_failure, and tell the other ranks; returns the failure
   Status failure_status() const;
-  Status usable() const;  // ok, or why no request may start
-  Status check_device();  // what kernels found wrong; ok on the host
-  Status check_alive();   // slow path of waiting: local deaths, aborts, failures
+  Status usable() const;     // ok, or why no request may start
+  bool is_revoked() const;   // by any rank
+  Status derivable() const;  // usable(), or revoked: may be split and shrunk
+  Status check_device();     // what kernels found wrong; ok on the host
+  Status check_alive();      // slow path of waiting: failures, aborts, interrupts
   Status check_timeout(uint64_t waited_ns, const char* awaited = "end") const;
   // So that ranks that wait for ever in different calls find out. Null: this one waits no longer.
   void report_waiting(const SignatureTag* tag);

@@ -5,12 +5,14 @@
 
 #include "base/env.h"
 #include "base/fork.h"
+#include "base/interrupt.h"
 #include "base/log.h"
 #include "net/process_server.h"
 #include "net/rendezvous.h"
 #include "net/wire.h"
 #include "runtime/impl.h"
 #include "runtime/job_level.h"
+#include "runtime/joins.h"
 #include "transport/shared_memory.h"
 
 namespace theseus {
@@ -90,7 +92,22 @@ Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int
 }  // namespace
 
 Status Communicator::Impl::join(const UniqueId& unique_id) {
-  return meet(unique_id, join_deadline(self->config()).with_cancel(&aborted));
+  return meet_members(unique_id, join_deadline(self->config()), nullptr, {});
+}
+
+Status Communicator::Impl::meet_members(const UniqueId& unique_id, const Deadline& deadline,
+                                        const std::shared_ptr<Departures>& of_parent, const std::vector<int>& members) {
+  const auto run = [&] { return meet(unique_id, deadline.with_cancel(&aborted)); };
+  if (self->ranks() == 1 || (of_parent == nullptr && !interruptible())) return run();
+  // The rendezvous knows nothing of a member that never comes, but the parent may.
+  return run_joins({{this, run}}, [&]() -> Status {
+    for (const int member : members) {
+      const std::optional<Departures::Entry> gone = of_parent->find(member);
+      if (gone.has_value() && gone->kind != Departure::Kind::Stopped && !introduced)
+        return Status::remote(gone->message);
+    }
+    return {};
+  });
 }
 
 // Everybody's color and key over the parent's star, then the ranks of one color meet like any others, under an id that
@@ -99,7 +116,7 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
   const Deadline deadline = join_deadline(self->config());
   // Not held while the members meet, which may take long: an abort of the parent waits for this lock.
   std::unique_lock lock(parent.running);
-  THESEUS_TRY(parent.usable());
+  THESEUS_TRY(parent.derivable());
   const int generation = parent.splits++;
   std::vector<std::string> blobs(1);
   WireWriter own;
@@ -109,8 +126,8 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
     blobs[0] = own.take();
   } else {
     Result<std::vector<std::string>> gathered =
-        parent.star->all_gather(own.take(), deadline.with_cancel(&parent.aborted));
-    if (!gathered.ok()) return gathered.status();
+        parent.star->all_gather(own.take(), deadline.with_cancel(&aborted), parent.is_revoked());
+    if (!gathered.ok()) return was_interrupted() ? parent.abandon(parent.interrupt()) : gathered.status();
     blobs = std::move(*gathered);
   }
   if (color < 0) return {};
@@ -131,8 +148,11 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
     const Id128 nonce = derive_id(parent.id, "split " + std::to_string(generation) + " color " + std::to_string(color));
     unique_id = derive_unique_id(nonce, parent.peers[members.front().second].server);
   }
+  std::vector<int> parent_ranks;
+  for (const auto& [its_key, rank] : members) parent_ranks.push_back(rank);
+  const std::shared_ptr<Departures> of_parent = parent.departures;
   lock.unlock();
-  return meet(unique_id, deadline.with_cancel(&aborted));
+  return meet_members(unique_id, deadline, of_parent, parent_ranks);
 }
 
 Status Communicator::Impl::join_shrink(const Communicator::Impl& parent, const std::vector<int>& survivors,
@@ -143,7 +163,7 @@ Status Communicator::Impl::join_shrink(const Communicator::Impl& parent, const s
     for (const int rank : survivors) label += " " + std::to_string(rank);
     unique_id = derive_unique_id(derive_id(parent.id, label), parent.peers[survivors.front()].server);
   }
-  return join(unique_id);
+  return meet_members(unique_id, join_deadline(self->config()), std::shared_ptr(parent.departures), survivors);
 }
 
 Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadline) {
@@ -158,6 +178,7 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
   }
   Result<RendezvousResult> met = exchange_peers(unique_id, rank, ranks, self->config(), deadline);
   if (!met.ok()) return met.status();
+  introduced = true;
   id = met->communicator;
   for (const std::string& blob : met->blobs) {
     Result<Peer> peer = decode_peer(blob);
@@ -180,18 +201,20 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
   Result<std::unique_ptr<Star>> connected = Star::connect(id, rank, ranks, peers[0].server, deadline);
   if (!connected.ok()) return connected.status();
   star = std::move(*connected);
-  star->on_failure([this](const Status& status) { set_failure(status); });
+  THESEUS_TRY(watch_peers());
   star->on_calls([this](const std::string& others) {
     if (const Status compared = history.compare(others); !compared.ok()) star->fail(compared);
   });
   // Another rank's failure ends the wait for it, and is the cause that this rank reports.
-  Result<std::unique_ptr<Links>> built = Links::build(id, rank, peers, topology, deadline.with_cancel(&failed));
+  Result<std::unique_ptr<Links>> built =
+      Links::build(id, rank, peers, topology, departures, deadline.with_cancel(&failed));
   if (!built.ok()) return fail(built.status());
   links = std::move(*built);
   if (Status opened = open_device(); !opened.ok()) {
     star->fail(opened);
     return opened;
   }
+  tolerate_departures();
   // Ready means that everybody is: a rank that could not map memory or open a port has told the star by now.
   Result<std::vector<std::string>> all = star->all_gather(links->can_fetch() ? "1" : "0", deadline);
   if (!all.ok()) return all.status();
@@ -201,8 +224,8 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
 
 // Before this rank says that it is ready, since peers may ask for its memory from then on.
 Status Communicator::Impl::open_device() {
-  Result<std::unique_ptr<DeviceRank>> opened =
-      DeviceRank::open(id, self->rank(), peers, topology, self->config(), links == nullptr ? 0 : links->slot_bytes());
+  Result<std::unique_ptr<DeviceRank>> opened = DeviceRank::open(id, self->rank(), peers, topology, self->config(),
+                                                                links == nullptr ? 0 : links->slot_bytes(), departures);
   if (!opened.ok()) return opened.status();
   device = std::move(*opened);
   if (std::unique_ptr<TcpLinks> network; device != nullptr && links != nullptr) {
@@ -254,24 +277,34 @@ Status Communicator::Impl::become_ready() {
   return {};
 }
 
+Status Communicator::Impl::flush_before_leaving() {
+  if (adaptation != nullptr) {
+    const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
+    AgreementWait wait;
+    (void)adaptation->finish(
+        [&] { return deadline.expired() || blocks_agreement(wait).has_value() ? Status::timeout("") : check_alive(); });
+  }
+  if (links != nullptr) THESEUS_TRY(links->flush(Deadline::after(settings::heartbeat_timeout()).with_cancel(&failed)));
+  // As a send on host memory does, the proxy waits for a receiver that is late.
+  for (const uint64_t since = now_ns(); device != nullptr;) {
+    const Status flushed = device->flush(Deadline::after(kInterruptPollMs * 1e-3));
+    if (flushed.ok()) break;
+    THESEUS_TRY(check_alive());
+    THESEUS_TRY(flushed.code() == Code::Timeout ? check_timeout(now_ns() - since) : flushed);
+  }
+  return {};
+}
+
 // In good order: what was asked for is done, what was sent is on its way, and the others know that this rank leaves.
-Status Communicator::Impl::leave() {
-  progress.drain();
+Status Communicator::Impl::leave(const char* how) {
+  (void)drain();  // an interrupt is the failure below
   const std::lock_guard lock(running);
   if (device != nullptr) (void)wait_for_device().ok();
-  const Status outcome = failed.load(std::memory_order_acquire) ? failure_status() : Status();
-  if (adaptation != nullptr && outcome.ok()) {
-    const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
-    (void)adaptation->finish([&] { return deadline.expired() ? Status::timeout("") : check_alive(); });
-  }
-  if (links != nullptr && outcome.ok()) {
-    const Deadline deadline = Deadline::after(settings::heartbeat_timeout()).with_cancel(&failed);
-    THESEUS_TRY(links->flush(deadline));
-    if (device != nullptr) THESEUS_TRY(device->flush(deadline));
-  }
+  Status outcome = failed.load(std::memory_order_acquire) ? failure_status() : flush_before_leaving();
   phase.store(Phase::Finalized, std::memory_order_release);
-  if (links != nullptr) links->leave();
-  if (star != nullptr) star->close();
+  announce_departure(own_departure(Departure::Kind::Orderly, how));
+  if (links != nullptr) links->close();
+  if (device != nullptr) device->close_network();
   return outcome;
 }
 

@@ -1,11 +1,9 @@
 #include "runtime/links.h"
 
-#include <signal.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
 #include <algorithm>
-#include <cerrno>
 #include <condition_variable>
 #include <mutex>
 
@@ -68,7 +66,8 @@ Links::Links(int rank, const std::vector<Peer>& peers, const Topology& topology)
 Links::~Links() = default;
 
 Result<std::unique_ptr<Links>> Links::build(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                            const Topology& topology, const Deadline& deadline) {
+                                            const Topology& topology, const std::shared_ptr<Departures>& departures,
+                                            const Deadline& deadline) {
   auto links = std::unique_ptr<Links>(new Links(rank, peers, topology));
   THESEUS_TRY(links->build_segment(communicator, peers, deadline));
   if (links->local_ranks_ < static_cast<int>(peers.size())) {
@@ -80,6 +79,7 @@ Result<std::unique_ptr<Links>> Links::build(const CommId& communicator, int rank
     if (!nics.ok()) return nics.status();
     links->tcp_ =
         std::make_unique<TcpLinks>(communicator, rank, std::move(remote), *nics, links->slot_bytes_, kMaxSlots);
+    links->tcp_->follow(departures);
     THESEUS_TRY(links->tcp_->open());
   }
   return links;
@@ -206,6 +206,7 @@ Result<SendPort*> Links::send_port(int peer, int rail, int channel) {
     THESEUS_TRY(segment_->open_channel(channel));
     port =
         std::make_unique<ShmSendPort>(*segment_, channel, local_index_[rank_], local_index_[peer], references_to(peer));
+    port->set_peer(peer);
   }
   return port.get();
 }
@@ -220,6 +221,7 @@ Result<RecvPort*> Links::recv_port(int peer, int rail, int channel) {
   if (port == nullptr) {
     THESEUS_TRY(segment_->open_channel(channel));
     port = std::make_unique<ShmRecvPort>(*segment_, channel, local_index_[peer], local_index_[rank_]);
+    port->set_peer(peer);
   }
   return port.get();
 }
@@ -236,15 +238,13 @@ const char* Links::transport_to(int peer) const {
   return references_to(peer).same_process ? "shm (same process)" : "shm";
 }
 
-int Links::dead_local_peer() const {
-  if (segment_ == nullptr) return -1;
-  for (size_t other = 0; other < peers_.size(); ++other) {
-    if (!is_local(static_cast<int>(other)) || static_cast<int>(other) == rank_) continue;
-    if (peers_[other].pid_namespace != peers_[rank_].pid_namespace) continue;
-    const int32_t pid = segment_->rank_page(local_index_[other]).pid.load(std::memory_order_acquire);
-    if (pid > 0 && kill(pid, 0) != 0 && errno == ESRCH) return static_cast<int>(other);
-  }
-  return -1;
+void Links::withdraw_references(int rank) {
+  if (segment_ != nullptr && is_local(rank)) segment_->rank_page(local_index_[rank]).withdrawn.store(1);
+}
+
+void Links::close() {
+  withdraw_references(rank_);
+  if (tcp_ != nullptr) tcp_->shut_down();
 }
 
 }  // namespace theseus

@@ -40,7 +40,8 @@ class Links final : public PortSource {
  public:
   // `peers` by rank. Builds the host's segment together with the other local ranks (collective among them).
   static Result<std::unique_ptr<Links>> build(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                              const Topology& topology, const Deadline& deadline);
+                                              const Topology& topology, const std::shared_ptr<Departures>& departures,
+                                              const Deadline& deadline);
   ~Links() override;
 
   Result<SendPort*> send_port(int peer, int rail, int channel) override;
@@ -86,12 +87,16 @@ class Links final : public PortSource {
   // Of what is sent to other hosts from here on (TcpLinks). Follows the job's level, also while it is being sent.
   void set_urgency(const Urgency& urgency);
   Status flush(const Deadline& deadline) { return tcp_in_use_ ? tcp_->flush(deadline) : Status(); }
-  // From here on the end of this process is no failure to the local peers.
-  void leave() {
-    if (segment_ != nullptr) segment_->rank_page(local_index_[rank_]).pid.store(0, std::memory_order_release);
-  }
-  // A local peer whose process is gone without leave(), or -1. For when the control star can no longer tell.
-  int dead_local_peer() const;
+  // Whether the kernel has yet to take something that was sent, and the ranks that this is for.
+  bool pending() const { return tcp_in_use_ && tcp_->pending(); }
+  void list_awaited(Awaited& awaited) const { tcp_->list_pending(awaited.ranks); }
+
+  // Whether all that the peer of `port`, which has left, sent there has been taken.
+  bool exhausted(RecvPort& port) { return is_local(port.peer()) ? port.peek() == nullptr : tcp_->exhausted(port); }
+  // Buffers that `rank` passed by reference are not read any more (RecvPort::peek). From any thread.
+  void withdraw_references(int rank);
+  // This rank sends no more, and its buffers are its program's again. What it has sent otherwise still arrives.
+  void close();
 
  private:
   size_t largest_fetch() const;

@@ -85,17 +85,10 @@ Status compare_offers(const std::vector<std::string>& offers) {
 
 Result<LoadedPlan> Communicator::Impl::load_plan(const std::string& file) {
   THESEUS_TRY(usable());
-  const Deadline deadline = Deadline::after(settings::init_timeout()).with_cancel(&failed);
-  // A rank that does not answer leaves the star out of step, so that the communicator is done for.
-  const auto exchange = [&](const std::string& blob) -> Result<std::vector<std::string>> {
-    if (star == nullptr) return std::vector<std::string>{blob};
-    Result<std::vector<std::string>> all = star->all_gather(blob, deadline);
-    if (!all.ok()) return fail(all.status());
-    return all;
-  };
+  const Deadline deadline = Deadline::after(settings::init_timeout());
   WireWriter offer;
   offer.number(kOffer).number(static_cast<uint64_t>(file.size())).number(hash_bytes(file.data(), file.size()));
-  Result<std::vector<std::string>> offers = exchange(offer.take());
+  Result<std::vector<std::string>> offers = exchange(offer.take(), deadline);
   if (!offers.ok()) return offers.status();
   THESEUS_TRY(compare_offers(*offers));
 
@@ -104,7 +97,7 @@ Result<LoadedPlan> Communicator::Impl::load_plan(const std::string& file) {
   Plan part;
   own.status = take_part(file, description, part);
   if (own.status.ok() && is_first_of_host(topology, self->rank())) own = verdict_on(file, dependable_slots(peers));
-  Result<std::vector<std::string>> verdicts = exchange(encode(own));
+  Result<std::vector<std::string>> verdicts = exchange(encode(own), deadline);
   if (!verdicts.ok()) return verdicts.status();
   for (size_t rank = 0; rank < verdicts->size(); ++rank) {
     const Status status = decode((*verdicts)[rank]).status;
@@ -145,7 +138,7 @@ Status Communicator::Impl::take_part(const std::string& file, LoadedPlan& descri
 
 Result<LoadedPlan> Communicator::load_plan(const std::string& file) {
   if (group_depth() > 0) return Status::usage("load_plan cannot be part of a group");
-  impl_->progress.drain();
+  THESEUS_TRY(impl_->drain());
   const std::lock_guard lock(impl_->running);
   return impl_->load_plan(file);
 }

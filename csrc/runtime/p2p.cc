@@ -60,6 +60,7 @@ Status PointToPointBatch::add(const Communicator::Impl::PointToPoint& operation)
     own.push_back(operation);
     return {};
   }
+  if (operation.sends) THESEUS_TRY(impl_.check_receiver(operation.peer));
   const SignatureTag tag = transfer_tag(impl_.self->rank(), Collective::SendRecv, operation.count, operation.type, 0);
   return operation.sends ? add_send(operation.peer, operation.data, operation.bytes, kPointToPointChannel, tag)
                          : add_recv(operation.peer, operation.data, operation.bytes, kPointToPointChannel, tag);
@@ -119,6 +120,15 @@ Advance PointToPointBatch::advance() {
   return progressed ? Advance::Progressed : Advance::Blocked;
 }
 
+void PointToPointBatch::list_awaited(Awaited& awaited) const {
+  for (const auto& [peer, queue] : sends_) {
+    if (!queue.empty()) queue.front().list_awaited(awaited);
+  }
+  for (const auto& [peer, queue] : recvs_) {
+    if (!queue.empty()) queue.front().list_awaited(awaited);
+  }
+}
+
 Status Communicator::Impl::run_point_to_point(const PointToPoint& operation) {
   THESEUS_TRY(usable());
   announce_call();
@@ -132,8 +142,8 @@ Status Communicator::Impl::run_point_to_point(const PointToPoint& operation) {
   THESEUS_TRY(batch.add(operation));
   THESEUS_TRY(batch.copy_to_self());
   if (links == nullptr) return {};
-  Status status = drive(*this, [&] { return batch.advance(); }, [&] { return batch.status(); });
-  return status.ok() ? status : fail(status);
+  Status status = drive(*this, batch);
+  return status.ok() ? status : abandon(status);
 }
 
 namespace {
@@ -168,7 +178,7 @@ Status Communicator::Impl::run_all_to_all_v(const AllToAllVCall& call) {
     return Status::argument("all-to-all: this rank sends itself " + std::to_string(call.send_counts[rank]) +
                             " elements and receives " + std::to_string(call.recv_counts[rank]));
   }
-  const auto id = static_cast<uint32_t>(next_request++);
+  const uint32_t id = take_request_id();
   const auto* own_from = static_cast<const uint8_t*>(call.send) + call.send_offsets[rank] * element;
   auto* own_to = static_cast<uint8_t*>(call.recv) + call.recv_offsets[rank] * element;
   const size_t own_bytes = call.send_counts[rank] * element;
@@ -184,8 +194,8 @@ Status Communicator::Impl::run_all_to_all_v(const AllToAllVCall& call) {
   THESEUS_TRY(add_all_to_all(batch, call, rank, ranks, id));
   if (own_bytes > 0) std::memmove(own_to, own_from, own_bytes);
   if (links == nullptr) return {};
-  Status status = drive(*this, [&] { return batch.advance(); }, [&] { return batch.status(); });
-  return status.ok() ? status : fail(status);
+  Status status = drive(*this, batch);
+  return status.ok() ? status : abandon(status);
 }
 
 }  // namespace theseus

@@ -31,6 +31,7 @@ class PointToPointBatch {
   // The part that needs no peer; call once, before advance().
   Status copy_to_self();
   Advance advance();
+  void list_awaited(Awaited& awaited) const;
   const Status& status() const { return status_; }
 
  private:

@@ -2,10 +2,30 @@
 
 #include <chrono>
 
+#include "base/clock.h"
+#include "base/interrupt.h"
 #include "base/thread.h"
 #include "runtime/coflow.h"
 
 namespace theseus {
+namespace {
+
+// Until `over` holds, the deadline has passed, or the thread is interrupted, which alone returns false.
+template <class Over>
+bool wait_interruptibly(std::mutex& mutex, std::condition_variable& changed, const Deadline& deadline, Over over) {
+  constexpr double kLongestSliceSeconds = 3600;
+  for (;;) {
+    const double slice =
+        std::min(deadline.remaining(), interruptible() ? kInterruptPollMs * 1e-3 : kLongestSliceSeconds);
+    std::unique_lock lock(mutex);
+    if (changed.wait_for(lock, std::chrono::duration<double>(slice), over)) return true;
+    lock.unlock();
+    if (poll_interrupt()) return false;
+    if (deadline.expired()) return true;
+  }
+}
+
+}  // namespace
 
 class ProgressThread::QueuedWork final : public Work {
  public:
@@ -16,14 +36,10 @@ class ProgressThread::QueuedWork final : public Work {
 
   Status wait(double seconds) override {
     if (done()) return status();
-    std::unique_lock lock(mutex_);
-    const auto over = [this] { return done(); };
-    if (seconds < 0) {
-      finished_.wait(lock, over);
-    } else if (!finished_.wait_for(lock, std::chrono::duration<double>(std::min(seconds, 1e9)), over)) {
-      return Status::timeout("the work is not done after " + std::to_string(seconds) + " s");
+    if (!wait_interruptibly(mutex_, finished_, Deadline::after(seconds), [this] { return done(); })) {
+      return interrupted_status();
     }
-    return status_;
+    return done() ? status_ : Status::timeout("the work is not done after " + std::to_string(seconds) + " s");
   }
 
   Status status() const override {
@@ -71,9 +87,8 @@ std::shared_ptr<Work> ProgressThread::submit(std::function<Status()> run) {
   return work;
 }
 
-void ProgressThread::drain() {
-  std::unique_lock lock(mutex_);
-  changed_.wait(lock, [this] { return idle(); });
+bool ProgressThread::drain() {
+  return idle() || wait_interruptibly(mutex_, changed_, Deadline::never(), [this] { return idle(); });
 }
 
 void ProgressThread::stop() {

@@ -179,12 +179,13 @@ Result<ResolvedOp> Communicator::Impl::check(const CollectiveCall& call) {
 // The caller holds `running`. Gives the request its id: from here on it counts, whatever becomes of it.
 Result<PreparedRequest> Communicator::Impl::prepare(const CollectiveCall& call, const ResolvedOp& op) {
   THESEUS_TRY(usable());
+  if (someone_left && call.count > 0) THESEUS_TRY(check_receivers(call));
   if (next_request >= next_event) THESEUS_TRY(adapt());
   CollectiveCall own = call;
   if (!rooted(call.collective)) own.root = 0;
   if (!reduces(call.collective)) own.op = 0;
   if (own.count == 0) {
-    const auto id = static_cast<uint32_t>(next_request++);
+    const uint32_t id = take_request_id();
     if (device != nullptr) {
       history.add({.request = id,
                    .root = own.root,
@@ -212,7 +213,7 @@ Result<PreparedRequest> Communicator::Impl::prepare(const CollectiveCall& call, 
 
 // One initialiser for all: cleared first and filled then, a Request takes longer than a small message.
 Request Communicator::Impl::bind(const CollectiveCall& call, const PlanCache::Selection& selection) {
-  const auto id = static_cast<uint32_t>(next_request++);
+  const auto id = take_request_id();
   SignatureTag tag = selection.tag;
   tag.signature.request = id;
   tag.hash = request_hash(tag.base, id);
@@ -239,7 +240,7 @@ Request Communicator::Impl::bind(const CollectiveCall& call, const PlanCache::Se
 // The whole way of a call outside groups. The caller holds `running`. A call like one before skips all checks but those
 // of its pointers.
 Status Communicator::Impl::run(const CollectiveCall& call) {
-  if (plans != nullptr && device == nullptr) {
+  if (plans != nullptr && device == nullptr && !someone_left.load(std::memory_order_relaxed)) {
     if (tte != nullptr) [[unlikely]] {
       timed = true;
       tte->begin();
@@ -271,12 +272,13 @@ Status Communicator::Impl::adapt() {
 }
 
 Status Communicator::Impl::arrive() {
-  const uint64_t since = now_ns();
+  AgreementWait wait;
   Result<Arrival> arrival = adaptation->arrive(next_request, [&]() -> Status {
     THESEUS_TRY(check_alive());
-    return check_timeout(now_ns() - since, "agreement");
+    if (const auto gone = blocks_agreement(wait); gone.has_value()) return stop_for(*gone);
+    return check_timeout(now_ns() - wait.since_ns, "agreement");
   });
-  if (!arrival.ok()) return fail(arrival.status());
+  if (!arrival.ok()) return abandon(arrival.status());
   note(TteEvent::Agreement);
   if (arrival->waited) note(TteEvent::Wait);
   if (!arrival->changed) return {};
@@ -311,6 +313,7 @@ Status Communicator::Impl::launch(PreparedRequest& prepared) {
   if (timed) [[unlikely]]
     first_instruction(request);
   const Collective collective = request.binding.tag.signature.collective;
+  outcome_due.store(true, std::memory_order_relaxed);
   Status status = device->launch(request, std::move(prepared.lease), request.stream, self->ranks());
   if (!status.ok()) {
     counters.count_failure(collective);
@@ -325,10 +328,10 @@ Status Communicator::Impl::execute(Request& request) {
   if (timed) [[unlikely]]
     first_instruction(request);
   RequestRun run(*this, request);
-  Status status = drive(*this, [&] { return run.advance(); }, [&] { return run.status(); });
+  Status status = drive(*this, run);
   if (!status.ok()) {
     counters.count_failure(request.binding.tag.signature.collective);
-    return fail(status);
+    return abandon(status);
   }
   complete(request);
   return {};
@@ -369,7 +372,9 @@ Status Communicator::Impl::wait_for_device() {
     if (!idle.ok()) return fail(idle.status());
     THESEUS_TRY(check_device());
     if (*idle) return {};
-    if (Status status = patience.pause([] { return false; }); !status.ok()) return fail(status);
+    // DeviceWatch sees to ranks that have left.
+    const Status paused = patience.pause([] { return false; }, [](uint64_t) { return Status(); });
+    if (!paused.ok()) return fail(paused);
   }
 }
 

@@ -39,6 +39,10 @@ class RequestRun {
     return request_.held.execution->advance();
   }
 
+  void list_awaited(Awaited& awaited) {
+    sharing_ ? impl_.shared->list_awaited(awaited) : request_.held.execution->list_awaited(awaited);
+  }
+
   const Status& status() const { return sharing_ ? impl_.shared->status() : request_.held.execution->status(); }
 
  private:

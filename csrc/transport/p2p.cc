@@ -1,5 +1,7 @@
 #include "transport/p2p.h"
 
+#include <poll.h>
+
 #include <algorithm>
 #include <cstring>
 #include <functional>
@@ -21,6 +23,7 @@ struct Answer {
   uint64_t block_bytes = 0;
 };
 constexpr uint32_t kLongestMessage = 4096;
+constexpr int kDeparturePollMs = 10;
 
 }  // namespace
 
@@ -167,9 +170,11 @@ P2pLinks::P2pLinks(const CommId& communicator, int rank, cuda::Driver& driver, i
       block_bytes_(block_bytes) {}
 
 Result<std::unique_ptr<P2pLinks>> P2pLinks::open(const CommId& communicator, int rank, cuda::Driver& driver, int device,
-                                                 std::vector<P2pPeer> peers, size_t block_bytes) {
+                                                 std::vector<P2pPeer> peers, size_t block_bytes,
+                                                 std::shared_ptr<Departures> departures) {
   auto links =
       std::unique_ptr<P2pLinks>(new P2pLinks(communicator, rank, driver, device, std::move(peers), block_bytes));
+  links->departures_ = std::move(departures);
   links->inbox_ = std::make_shared<Inbox>(driver, device, rank, static_cast<int>(links->peers_.size()), block_bytes);
   THESEUS_TRY(links->inbox_->open(links->peers_));
   {
@@ -233,9 +238,32 @@ Result<void*> P2pLinks::peer_block(int peer, int channel) {
   THESEUS_TRY(check(peer));
   if (const auto known = known_.find({peer, channel}); known != known_.end()) return known->second;
   const bool inside = peers_[static_cast<size_t>(peer)].process == peers_[static_cast<size_t>(rank_)].process;
-  Result<void*> block = inside ? take_inside(peer, channel) : take_between(peer, channel);
-  if (block.ok()) known_[{peer, channel}] = *block;
-  return block;
+  if (!has_left(peer, 0)) {
+    Result<void*> block = inside ? take_inside(peer, channel) : take_between(peer, channel);
+    if (block.ok()) known_[{peer, channel}] = *block;
+    if (block.ok() || !has_left(peer, kDepartureNoticeSeconds)) return block;
+  }
+  return own_block(peer, -1 - channel);  // no peer can ask for a negative channel
+}
+
+bool P2pLinks::has_left(int peer, double patience_seconds) const {
+  const Deadline deadline = Deadline::after(patience_seconds);
+  while (!departures_->find(peer).has_value()) {
+    if (deadline.expired()) return false;
+    departures_->probe(peer);
+    poll(nullptr, 0, kDeparturePollMs);
+  }
+  return true;
+}
+
+// A process that lives on after its rank has left accepts the connection, and never answers.
+Status P2pLinks::await_answer(int peer, const Socket& socket, const Deadline& deadline) const {
+  pollfd answer{socket.fd(), POLLIN, 0};
+  while (poll(&answer, 1, kDeparturePollMs) <= 0 && !deadline.expired()) {
+    if (const auto gone = departures_->find(peer); gone.has_value()) return Status::remote(gone->message);
+    departures_->probe(peer);
+  }
+  return {};
 }
 
 Result<void*> P2pLinks::take_inside(int peer, int channel) {
@@ -268,6 +296,7 @@ Result<void*> P2pLinks::take_between(int peer, int channel) {
   if (!socket.ok()) return socket.status();
   if (!socket->peer_is_same_user()) return Status::system(whose + " belongs to a process of another user");
   Answer answer;
+  THESEUS_TRY(await_answer(peer, *socket, deadline));
   THESEUS_TRY(socket->recv_all(&answer, sizeof answer, deadline));
   if (answer.code != 0) {
     std::string message(std::min(answer.message_bytes, kLongestMessage), '\0');

@@ -23,6 +23,7 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "drivers/cuda/api.h"
+#include "net/departures.h"
 #include "net/socket.h"
 
 namespace theseus {
@@ -38,14 +39,16 @@ class P2pLinks {
  public:
   // `peers` by rank, this rank's own too. `block_bytes`: equal on all ranks. From here on peers may ask for blocks.
   static Result<std::unique_ptr<P2pLinks>> open(const CommId& communicator, int rank, cuda::Driver& driver, int device,
-                                                std::vector<P2pPeer> peers, size_t block_bytes);
+                                                std::vector<P2pPeer> peers, size_t block_bytes,
+                                                std::shared_ptr<Departures> departures);
   ~P2pLinks();
   P2pLinks(const P2pLinks&) = delete;
   P2pLinks& operator=(const P2pLinks&) = delete;
 
   // This rank's block for `peer`, zero when it is new. InternalError: a peer on another host.
   Result<void*> own_block(int peer, int channel);
-  // The block that `peer` has for this rank, as this rank's device sees it.
+  // The block that `peer` has for this rank, as this rank's device sees it. Of a peer that has left, a stand-in here:
+  // kernels that take what the peer sent before still need a place to count that.
   Result<void*> peer_block(int peer, int channel);
 
   // Whether `peer` is on this host: the others have no blocks here.
@@ -65,6 +68,8 @@ class P2pLinks {
   P2pLinks(const CommId& communicator, int rank, cuda::Driver& driver, int device, std::vector<P2pPeer> peers,
            size_t block_bytes);
   Status check(int peer) const;
+  bool has_left(int peer, double patience_seconds) const;
+  Status await_answer(int peer, const Socket& socket, const Deadline& deadline) const;
   Result<void*> take_inside(int peer, int channel);
   Result<void*> take_between(int peer, int channel);
 
@@ -74,6 +79,7 @@ class P2pLinks {
   int device_;
   std::vector<P2pPeer> peers_;
   size_t block_bytes_;
+  std::shared_ptr<Departures> departures_;
   std::shared_ptr<Inbox> inbox_;
   std::map<Channel, void*> known_;                       // of peers
   std::map<int, std::shared_ptr<Inbox>> held_;           // of peers in this process

@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <string>
+#include <vector>
 
 #include "base/result.h"
 #include "base/types.h"
@@ -68,7 +69,17 @@ inline constexpr size_t kFetchIfCrowded = SIZE_MAX - 1;  // only with more ranks
 // A message above this that comes in pieces, or goes one way, is quicker through the slots, where both ends copy.
 inline constexpr size_t kLargestPiecewiseFetch = 2 << 20;
 
-class SendPort {
+class Port {
+ public:
+  // The rank at the other end, as whoever made the port set it.
+  int peer() const { return peer_; }
+  void set_peer(int peer) { peer_ = peer; }
+
+ private:
+  int peer_ = -1;
+};
+
+class SendPort : public Port {
  public:
   virtual ~SendPort() = default;
   virtual size_t slot_bytes() const = 0;
@@ -97,14 +108,17 @@ class SendPort {
   // released() >= the value posted() had right after it was posted.
   virtual uint64_t posted() const = 0;
   virtual uint64_t released() = 0;
+  // Adds the ranks that have to receive something before this port has room again.
+  virtual void list_blockers(std::vector<int>& ranks) { ranks.push_back(peer()); }
   // Moves bytes that wait (TCP); a no-op for shared memory. Ok, or why this connection is dead.
   virtual Status progress() = 0;
 };
 
-class RecvPort {
+class RecvPort : public Port {
  public:
   virtual ~RecvPort() = default;
-  // The oldest unreleased message, or null while there is none.
+  // The oldest unreleased message, or null while there is none. A message that is not Copied lies in its sender's
+  // buffer, and vanishes when the sender ends or its call fails: what was read counts only if peek() still finds it.
   virtual const Message* peek() = 0;
   // MessageKind::Remote: copies [offset, offset + bytes) of the sender's buffer to dst.
   virtual Status fetch(void* dst, size_t offset, size_t bytes) = 0;
@@ -113,6 +127,12 @@ class RecvPort {
   // The signature that the peeked message was sent under (slow path, to name a mismatch).
   virtual RequestSignature peer_signature() = 0;
   virtual Status progress() = 0;
+};
+
+// What a blocked request waits for.
+struct Awaited {
+  std::vector<RecvPort*> messages;  // a message at each of these
+  std::vector<int> ranks;           // these ranks to receive, or to do their part
 };
 
 }  // namespace theseus

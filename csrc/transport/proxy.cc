@@ -79,6 +79,16 @@ Status Proxy::flush(const Deadline& deadline) {
   return status_;
 }
 
+void Proxy::drain(const Deadline& deadline) {
+  std::unique_lock lock(mutex_);
+  // The pass under way may have looked at an end before its kernel posted.
+  const uint64_t enough = quiet_passes_.load() + 2;
+  while (busy_ && status_.ok() && !stopping_ && quiet_passes_.load() < enough && stuck_on() < 0 &&
+         !deadline.expired()) {
+    changed_.wait_for(lock, std::chrono::milliseconds(1));
+  }
+}
+
 void Proxy::abort() {
   const std::lock_guard lock(mutex_);
   if (status_.ok()) status_ = Status::usage("the connections of this communicator were aborted");
@@ -99,8 +109,10 @@ void Proxy::stop() {
 void Proxy::work() {
   become_library_thread("theseus-proxy");
   std::unique_lock lock(mutex_);
+  bool shut_down = false;
   for (;;) {
-    changed_.wait(lock, [this] { return stopping_ || !wanted_.empty() || (busy_ && status_.ok()); });
+    changed_.wait(lock, [&] { return stopping_ || !wanted_.empty() || (status_.ok() ? busy_ : !shut_down); });
+    if (!status_.ok() && !std::exchange(shut_down, true)) links_->shut_down();
     interrupted_.store(stopping_, std::memory_order_relaxed);
     attach_wanted();
     if (stopping_) return;
@@ -164,6 +176,21 @@ Result<bool> Proxy::advance_ends() {
   return moved;
 }
 
+void Proxy::handle_departures() {
+  if (departures_ == nullptr || departures_->count() == 0) return;
+  for (const auto& end : ends_) {
+    Awaited awaited;
+    end->list_awaited(awaited);
+    if (&end == &ends_.front()) links_->list_pending(awaited.ranks);
+    for (const int rank : awaited.ranks) {
+      if (departures_->find(rank).has_value()) stuck_on_.store(rank, std::memory_order_release);
+    }
+    if (awaited.messages.empty() || !links_->exhausted(*awaited.messages.front())) continue;
+    marked_.store(awaited.messages.front()->peer(), std::memory_order_release);
+    end->post_end_marker();
+  }
+}
+
 Result<bool> Proxy::pump() {
   int looks = 0;
   uint64_t since = 0;
@@ -175,7 +202,10 @@ Result<bool> Proxy::pump() {
       looks = 0;
       continue;
     }
-    if (settled() && !links_->pending()) {
+    const bool pending = links_->pending();
+    backlogged_.store(pending, std::memory_order_relaxed);
+    if (!pending) quiet_passes_.fetch_add(1, std::memory_order_release);
+    if (settled() && !pending) {
       THESEUS_TRY(links_->flush(Deadline::never()));  // nothing to wait for: lends them to the watch
       return true;
     }
@@ -183,6 +213,7 @@ Result<bool> Proxy::pump() {
       sched_yield();
       continue;
     }
+    handle_departures();
     const uint64_t now = now_ns();
     if (looks == kLooks) since = now;
     links_->wait(static_cast<long>(std::clamp(now - since, kShortestRestNs, kLongestRestNs)));

@@ -52,7 +52,19 @@ class Proxy {
   void set_urgency(const Urgency& urgency);
   // Until what was announced is there, and what was sent is with the system's kernel. Else why not.
   Status flush(const Deadline& deadline);
-  // Nothing moves from here on. From any thread; does not wait.
+  // Until what kernels have posted so far is with the system's kernel, or the deadline; waits for no kernel.
+  void drain(const Deadline& deadline);
+
+  // Whether messages wait for the kernel to take them. From any thread.
+  bool backlogged() const { return backlogged_.load(std::memory_order_relaxed); }
+
+  // For ranks that have left, from any thread: one that a message is stuck for, and the last one behind whose messages
+  // an end marker (transport/end_marker.h) was posted. -1: none.
+  void follow(std::shared_ptr<Departures> departures) { departures_ = std::move(departures); }
+  int stuck_on() const { return stuck_on_.load(std::memory_order_acquire); }
+  int marked() const { return marked_.load(std::memory_order_acquire); }
+
+  // Nothing moves from here on, and the peers see the connections end. From any thread; does not wait.
   void abort();
   // The same; waits for the thread. Ends stay.
   void stop();
@@ -71,6 +83,7 @@ class Proxy {
   // Until nothing is left to move (true), or there is something else to do.
   Result<bool> pump();
   Result<bool> advance_ends();
+  void handle_departures();
   bool settled() const;
 
   cuda::Driver& driver_;
@@ -80,6 +93,11 @@ class Proxy {
   const std::function<void(const Status&)> on_failure_;
   std::atomic<bool> interrupted_{false};         // the thread has something else to do than to move messages
   std::vector<std::unique_ptr<ProxyEnd>> ends_;  // the thread's alone, while there is one
+  std::shared_ptr<Departures> departures_;       // null: no rank ever leaves; set before the first connect()
+  std::atomic<bool> backlogged_{false};
+  std::atomic<int> stuck_on_{-1};
+  std::atomic<int> marked_{-1};
+  std::atomic<uint64_t> quiet_passes_{0};  // over all ends, after which nothing was left to hand over
 
   std::mutex mutex_;  // guards what follows
   std::condition_variable changed_;

@@ -4,6 +4,7 @@
 #include <string>
 
 #include "drivers/cuda/retired.h"
+#include "transport/end_marker.h"
 
 namespace theseus {
 namespace {
@@ -61,7 +62,8 @@ Result<bool> ProxySender::advance() {
                               std::to_string(link().slot_bytes));
     }
     void* const room = port_->acquire(bytes);
-    if (room == nullptr) break;
+    port_full_ = room == nullptr;
+    if (port_full_) break;
     std::memcpy(room, slot(), bytes);
     tag_.hash = static_cast<uint32_t>(posted >> 32) & 0xffff;
     port_->set_tag(tag_);
@@ -70,6 +72,10 @@ Result<bool> ProxySender::advance() {
     moved = true;
   }
   return moved;
+}
+
+void ProxySender::list_awaited(Awaited& awaited) {
+  if (port_full_) port_->list_blockers(awaited.ranks);
 }
 
 Result<std::unique_ptr<ProxyReceiver>> ProxyReceiver::make(cuda::Driver& driver, int device, uint32_t slot_bytes) {
@@ -81,7 +87,7 @@ Result<std::unique_ptr<ProxyReceiver>> ProxyReceiver::make(cuda::Driver& driver,
 Result<bool> ProxyReceiver::advance() {
   bool moved = false;
   for (; !settled(); ++moved_) {
-    if (moved_ >= load_acquire(taken()) + kSlots) break;
+    if (!has_room()) break;
     const Message* const message = port_->peek();
     if (message == nullptr) break;
     if (message->bytes > link().slot_bytes) {
@@ -95,6 +101,19 @@ Result<bool> ProxyReceiver::advance() {
     moved = true;
   }
   return moved;
+}
+
+bool ProxyReceiver::has_room() const { return !ended_ && moved_ < load_acquire(taken()) + kSlots; }
+
+void ProxyReceiver::list_awaited(Awaited& awaited) {
+  if (!settled() && has_room() && port_->peek() == nullptr) awaited.messages.push_back(port_);
+}
+
+void ProxyReceiver::post_end_marker() {
+  const device::TransferHead head = end_marker_head(port_->peer());
+  std::memcpy(slot(), &head, sizeof head);
+  store_release(word(), device::posted_word(moved_ + 1, 0, kEndMarkerBytes));
+  ended_ = true;
 }
 
 }  // namespace theseus

@@ -35,6 +35,10 @@ class ProxyEnd {
 
   // Moves what can move; whether anything did.
   virtual Result<bool> advance() = 0;
+  // Adds what the last advance() stopped for, unless that was the kernel.
+  virtual void list_awaited(Awaited& awaited) = 0;
+  // Of a receiver that awaits a message: posts the end marker (transport/end_marker.h) in its place.
+  virtual void post_end_marker() {}
 
  protected:
   // Pinned memory of one end, cleared.
@@ -65,10 +69,12 @@ class ProxySender final : public ProxyEnd {
   // Before advance(); outlives it.
   void attach(SendPort* port) { port_ = port; }
   Result<bool> advance() override;
+  void list_awaited(Awaited& awaited) override;
 
  private:
   using ProxyEnd::ProxyEnd;
   SendPort* port_ = nullptr;
+  bool port_full_ = false;
   SignatureTag tag_;
 };
 
@@ -78,10 +84,15 @@ class ProxyReceiver final : public ProxyEnd {
   static Result<std::unique_ptr<ProxyReceiver>> make(cuda::Driver& driver, int device, uint32_t slot_bytes);
   void attach(RecvPort* port) { port_ = port; }
   Result<bool> advance() override;
+  void list_awaited(Awaited& awaited) override;
+  void post_end_marker() override;
 
  private:
   using ProxyEnd::ProxyEnd;
+  bool has_room() const;
+
   RecvPort* port_ = nullptr;
+  bool ended_ = false;
 };
 
 }  // namespace theseus

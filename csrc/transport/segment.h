@@ -61,8 +61,10 @@ struct alignas(64) BufferBoard {
 struct alignas(128) RankPage {
   std::atomic<uint32_t> doorbell;  // futex word; bumped by whoever wakes the rank
   std::atomic<uint32_t> sleeping;  // 1 while the rank is, or is about to be, asleep on the doorbell
-  std::atomic<int32_t> pid;
-  std::atomic<uint32_t> ready;
+  std::atomic<int32_t> pid;        // for process_vm_readv, which is used only inside one pid namespace
+  // 1: the buffers that the rank passed by reference are its program's again, as its call failed or it has left.
+  // Whoever learns of the latter sets it, too.
+  std::atomic<uint32_t> withdrawn;
   BufferBoard boards[2];
 };
 

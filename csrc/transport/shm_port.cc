@@ -137,6 +137,13 @@ bool ShmSendPort::unpinned(uint32_t slot) {
   return true;
 }
 
+void ShmSendPort::list_blockers(std::vector<int>& ranks) {
+  ranks.push_back(peer());
+  for (const Pin& pin : pins_[slot_]) {
+    if (pin.port->released() < pin.ticket) ranks.push_back(pin.port->peer());
+  }
+}
+
 ShmRecvPort::ShmRecvPort(Segment& segment, int channel, int src, int dst)
     : segment_(segment),
       control_(segment.control(channel, src, dst)),
@@ -175,7 +182,7 @@ const Message* ShmRecvPort::open(const MessageLine& line) {
     }
   }
   peeked_ = true;
-  return &message_;
+  return withdrawn() ? nullptr : &message_;
 }
 
 Status ShmRecvPort::fetch(void* dst, size_t offset, size_t bytes) {
@@ -185,9 +192,8 @@ Status ShmRecvPort::fetch(void* dst, size_t offset, size_t bytes) {
     const iovec remote{reinterpret_cast<void*>(reference_.address + offset), bytes};
     const ssize_t got = process_vm_readv(pid, &local, 1, &remote, 1, 0);
     if (got < 0 && errno == EINTR) continue;
-    if (got < 0 && errno == ESRCH) {
-      return Status::remote("process " + std::to_string(pid) + " ended while its memory was being read");
-    }
+    if (got < 0 && errno == ESRCH) sender_.withdrawn.store(1);
+    if (got <= 0 && withdrawn()) return {};  // the caller's next peek() finds nothing
     if (got <= 0) {
       return Status::from_errno(
           "cannot read the memory of process " + std::to_string(pid) + " (THESEUS_CMA=0 avoids this)",

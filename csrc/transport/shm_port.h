@@ -57,6 +57,7 @@ class ShmSendPort final : public SendPort {
     released_seen_ = control_.released.load(std::memory_order_acquire);
     return released_seen_;
   }
+  void list_blockers(std::vector<int>& ranks) override;
   Status progress() override { return {}; }
 
  private:
@@ -106,7 +107,7 @@ class ShmRecvPort final : public RecvPort {
   ShmRecvPort(Segment& segment, int channel, int src, int dst);
 
   const Message* peek() override {
-    if (peeked_) return &message_;
+    if (peeked_) return withdrawn() ? nullptr : &message_;
     MessageLine& line = control_.lines[position_];
     if (line.sequence.load(std::memory_order_acquire) != static_cast<uint32_t>(received_ + 1)) {
       if (published_ != received_) publish();
@@ -129,6 +130,11 @@ class ShmRecvPort final : public RecvPort {
   Status progress() override { return {}; }
 
  private:
+  // A reference into the segment itself is a slot, which outlives its sender's call.
+  bool withdrawn() const {
+    return message_.kind != MessageKind::Copied && reference_.allocation != kSegmentAllocation &&
+           sender_.withdrawn.load() != 0;
+  }
   const Message* open(const MessageLine& line);
   const uint8_t* place_of(const MessageLine& line) const;
   void publish() {

@@ -367,6 +367,14 @@ void TcpAid::move(Peer& peer, uint64_t now) {
   }
 }
 
+void TcpAid::shut_down() {
+  for (auto& [number, peer] : peers_) {
+    for (const Lane& lane : peer.lanes) {
+      if (lane.spare != nullptr) lane.spare->shut_down();
+    }
+  }
+}
+
 bool TcpAid::unsettled() const {
   return std::any_of(peers_.begin(), peers_.end(), [this](const auto& each) { return busy(each.second); });
 }

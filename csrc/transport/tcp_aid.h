@@ -90,6 +90,10 @@ class TcpAid {
   bool way_around(int peer, int rail) const;
   // The peer gave a sign of life over another rail than this one, not longer ago than it may be silent.
   bool hears(int peer, int rail, uint64_t now) const;
+  // A spare connection from the peer has not ended yet.
+  bool receives_from(int peer) const;
+  // Ends the streams of all spare connections.
+  void shut_down();
   // Something is under way that nobody may be waiting for.
   bool unsettled() const;
   // When tend() wants to be called next, whatever happens.

@@ -77,6 +77,13 @@ Status TcpAid::deliver(int number, Peer& peer, SpareReceiver& receiver, TcpSlot 
   return (*port)->accept(std::move(message));
 }
 
+bool TcpAid::receives_from(int peer) const {
+  const auto found = peers_.find(peer);
+  if (found == peers_.end()) return false;
+  const auto& receivers = found->second.receivers;
+  return std::any_of(receivers.begin(), receivers.end(), [](const auto& receiver) { return receiver->alive(); });
+}
+
 void TcpAid::say_all() {
   for (auto& [number, peer] : peers_) say_receipts(peer, true);
 }

@@ -13,6 +13,7 @@
 #include "transport/egress.h"
 #include "transport/flow_page.h"
 #include "transport/tcp_aid.h"
+#include "transport/tcp_departures.h"
 #include "transport/tcp_port.h"
 #include "transport/tcp_recv_port.h"
 #include "transport/tcp_watch.h"
@@ -67,6 +68,7 @@ struct TcpLinks::Impl final : Tended {
   std::vector<pollfd> poll_set;
   Status status;                // the first failure, for good
   std::unique_ptr<TcpAid> aid;  // null: switched off, or one rail
+  TcpDepartures departures;
 
   ~Impl() override = default;
   void start_aid();
@@ -74,8 +76,14 @@ struct TcpLinks::Impl final : Tended {
   Hello hello_to(const TcpRoute& route) const;
   bool tend(uint64_t now) override;
   bool unsettled() const;
-  void note(const Status& moved) {
-    if (!moved.ok() && status.ok()) status = moved;
+  // `peer`: at the other end of the connection; -1: none.
+  void note(const Status& moved, int peer) {
+    if (moved.ok() || !status.ok()) return;
+    if (moved.code() != Code::RemoteError || peer < 0 || !departures.excuses(peer)) status = moved;
+  }
+  // What the kernel took before is not sent again to a rank that has left.
+  bool pending(const TcpSendPort& port) const {
+    return port.pending() && (port.unsent() || !departures.has_left(port.peer()));
   }
   void check_way(TcpSendPort& port);
   Result<TcpRoute> route_to(int peer, int rail, int channel) const;
@@ -213,7 +221,7 @@ void TcpLinks::Impl::check_way(TcpSendPort& port) {
 bool TcpLinks::Impl::pending() const {
   for (const Rail& rail : rails) {
     for (const TcpSendPort* port : rail.senders) {
-      if (port->pending()) return true;
+      if (pending(*port)) return true;
     }
   }
   return false;
@@ -226,7 +234,7 @@ Status TcpLinks::Impl::write_all() {
       const uint64_t before = port.bytes_moved();
       (void)port.advance();  // its state says more, once the other rails were looked at
       check_way(port);
-      note(port.state());
+      note(port.state(), port.peer());
       return port.bytes_moved() != before;
     });
   }
@@ -253,7 +261,7 @@ Status TcpLinks::Impl::read_ahead(uint64_t now) {
   for (Rail& rail : rails) {
     in_service_order(rail.receivers, rail.next_receiver, [this](TcpRecvPort& port) {
       const uint64_t before = port.bytes_moved();
-      note(port.progress());
+      note(port.progress(), port.peer());
       return port.bytes_moved() != before;
     });
     for (TcpSendPort* port : rail.senders) {
@@ -261,7 +269,7 @@ Status TcpLinks::Impl::read_ahead(uint64_t now) {
       const bool heard = aid != nullptr && aid->hears(port->route().peer, port->route().rail, now);
       port->watch_over(now, heard);
       check_way(*port);
-      note(port->state());
+      note(port->state(), port->peer());
     }
   }
   read_ahead_at_ns = now + kReadAheadNs + kReadAheadPerPortNs * recv_ports.size();
@@ -332,6 +340,8 @@ Status TcpLinks::open() {
   return {};
 }
 
+void TcpLinks::follow(std::shared_ptr<Departures> departures) { impl_->departures.follow(std::move(departures)); }
+
 Result<SendPort*> TcpLinks::send_port(int peer, int rail, int channel) {
   impl_->enter();
   Result<TcpRoute> route = impl_->route_to(peer, rail, channel);
@@ -375,7 +385,7 @@ Status TcpLinks::progress() {
   const uint64_t now = now_ns();
   if (impl_->aid != nullptr) {
     impl_->aid->tend(now);
-    impl_->note(impl_->aid->receive(now));
+    impl_->note(impl_->aid->receive(now), -1);
   }
   return now < impl_->read_ahead_at_ns ? impl_->status : impl_->read_ahead(now);
 }
@@ -412,6 +422,24 @@ Status TcpLinks::flush(const Deadline& deadline) {
 bool TcpLinks::pending() const {
   impl_->enter();
   return impl_->pending();
+}
+
+void TcpLinks::list_pending(std::vector<int>& ranks) const {
+  impl_->enter();
+  for (const auto& [key, port] : impl_->send_ports) {
+    if (impl_->pending(*port)) ranks.push_back(port->peer());
+  }
+}
+
+bool TcpLinks::exhausted(RecvPort& port) {
+  impl_->enter();
+  return impl_->departures.exhausted(static_cast<TcpRecvPort&>(port), impl_->aid.get(), impl_->server->loop());
+}
+
+void TcpLinks::shut_down() {
+  impl_->enter();
+  for (const auto& [key, port] : impl_->send_ports) port->shut_down();
+  if (impl_->aid != nullptr) impl_->aid->shut_down();
 }
 
 bool TcpLinks::empty() const { return impl_->send_ports.empty() && impl_->recv_ports.empty(); }

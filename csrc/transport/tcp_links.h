@@ -12,6 +12,7 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "net/address.h"
+#include "net/departures.h"
 #include "net/interfaces.h"
 #include "priority/coflow.h"
 #include "transport/port.h"
@@ -35,6 +36,8 @@ class TcpLinks {
 
   // Registers this rank for incoming data connections.
   Status open();
+  // From here on a connection that ends because its rank has left is no failure.
+  void follow(std::shared_ptr<Departures> departures);
   // Made at first use; `rail` is taken modulo the rails both ends have.
   Result<SendPort*> send_port(int peer, int rail, int channel);
   Result<RecvPort*> recv_port(int peer, int rail, int channel);
@@ -52,6 +55,12 @@ class TcpLinks {
   Status flush(const Deadline& deadline);
   // Whether anything that was committed is not handed to the kernel yet.
   bool pending() const;
+  // Adds the ranks that such messages are for.
+  void list_pending(std::vector<int>& ranks) const;
+  // Whether the peer of `port`, which is one of these links', has left, and all that it sent there has been taken.
+  bool exhausted(RecvPort& port);
+  // This rank sends no more: its peers find the end of each connection behind what the kernel has taken.
+  void shut_down();
   // True where no connection was asked for yet.
   bool empty() const;
 

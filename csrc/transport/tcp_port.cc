@@ -44,6 +44,7 @@ TcpSendPort::TcpSendPort(TcpRoute route, const Hello& hello, const Options& opti
       options_(options),
       ring_(options.aided ? kKept : std::bit_ceil(static_cast<size_t>(options.slots))),
       meter_(flow_counters(route_.identity, route_.rail, route_.host)) {
+  set_peer(route_.peer);
   connector_.emplace(route_, hello, settings::heartbeat_timeout(),
                      options.pacing == nullptr ? kSendBuffer : kPacedSendBuffer);
   connect_some();
@@ -239,6 +240,7 @@ void TcpSendPort::settle() {
          ((at(handed_).flags & (kWired | kCarried | kArrived)) != 0 || handed_ < receipt_complete_)) {
     ++handed_;
   }
+  ever_handed_ = std::max(ever_handed_, handed_);
   while (acked_ != handed_) {
     Outgoing& message = at(acked_);
     const bool wired = (message.flags & kWired) != 0;
@@ -294,6 +296,10 @@ uint64_t TcpSendPort::bytes_under_way() const {
     if (at(sequence).flags == 0) bytes += at(sequence).memory.length();
   }
   return bytes;
+}
+
+void TcpSendPort::shut_down() {
+  if (socket_.valid()) shutdown(socket_.fd(), SHUT_WR);
 }
 
 void TcpSendPort::fail(const char* doing, int error) {

@@ -65,6 +65,10 @@ class TcpSendPort final : public SendPort {
   uint64_t bytes_moved() const { return meter_.handed(); }
   // Messages that neither this connection's socket nor another rail's has taken whole.
   bool pending() const { return handed_ != posted_; }
+  // The same without those that are pending again because a connection was lost.
+  bool unsent() const { return ever_handed_ != posted_; }
+  // Ends the stream behind what the socket has taken.
+  void shut_down();
   // Something waits for the rail, and not for a peer that takes nothing.
   bool waits_for_rail(uint64_t now) const;
   // True where progress() could do something, now or later.
@@ -159,10 +163,11 @@ class TcpSendPort final : public SendPort {
   const SignatureTag* tag_ = nullptr;
   // acked_ <= handed_ <= posted_, acked_ <= next_ <= posted_.
   uint64_t posted_ = 0;
-  uint64_t handed_ = 0;  // all below are with a kernel in full
-  uint64_t acked_ = 0;   // all below need no memory any more
-  uint64_t next_ = 0;    // all below this connection is done with
-  size_t offset_ = 0;    // bytes of next_ that the socket has already
+  uint64_t handed_ = 0;       // all below are with a kernel in full
+  uint64_t ever_handed_ = 0;  // the highest handed_ so far
+  uint64_t acked_ = 0;        // all below need no memory any more
+  uint64_t next_ = 0;         // all below this connection is done with
+  size_t offset_ = 0;         // bytes of next_ that the socket has already
   // The rest of a message that arrived another way: the stream must not lack it.
   TcpSlot tail_;
   size_t tail_from_ = 0;

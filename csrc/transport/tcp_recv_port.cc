@@ -70,7 +70,9 @@ TcpRecvPort::TcpRecvPort(TcpRoute route, std::shared_ptr<TcpInbox> inbox, size_t
       inbox_(std::move(inbox)),
       slot_bytes_(slot_bytes),
       slots_(static_cast<size_t>(std::min(slots, kMaxRecvSlots))),
-      pacing_(pacing) {}
+      pacing_(pacing) {
+  set_peer(route_.peer);
+}
 
 const Message* TcpRecvPort::peek() {
   if (complete_ == released_) {

@@ -55,6 +55,8 @@ class TcpRecvPort final : public RecvPort {
   const TcpRoute& route() const { return route_; }
   uint64_t bytes_moved() const { return bytes_moved_; }
   bool connected() const { return socket_.valid(); }
+  // The connection is there, and has not ended.
+  bool open() const { return connected() && !eof_; }
   // What to wait for: this descriptor to become readable (-1: none), or this time (0: none).
   int wait_fd(uint64_t now) const;
   uint64_t wait_until_ns() const;

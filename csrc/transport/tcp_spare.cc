@@ -162,6 +162,10 @@ void SpareSender::put_back() {
   }
 }
 
+void SpareSender::shut_down() {
+  if (socket_.valid()) shutdown(socket_.fd(), SHUT_WR);
+}
+
 void SpareSender::lose() {
   put_back();
   meter_.leave();

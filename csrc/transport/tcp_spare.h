@@ -47,6 +47,8 @@ class SpareSender {
   bool busy() const { return loaded_ || connector_.has_value(); }
   // Gives everything that has not arrived back to its ports. What is under way may still arrive.
   void put_back();
+  // Ends the stream behind what the socket has taken.
+  void shut_down();
   const TcpRoute& route() const { return route_; }
 
   int wait_fd(uint64_t now) const;  // to become writable; -1: none

@@ -256,14 +256,27 @@ Result<float> Emulator::elapsed(int device, Event from, Event to) {
 
 // --- work
 
+// A GPU's copy engine does not tear aligned words, so the host may read and write flags that running kernels poll.
+static void copy_memory(void* to, const void* from, size_t bytes) {
+  constexpr size_t kLargestFlagCopy = 16 << 10;
+  const auto target = reinterpret_cast<uintptr_t>(to), source = reinterpret_cast<uintptr_t>(from);
+  const bool overlap = target < source + bytes && source < target + bytes;
+  if (bytes > kLargestFlagCopy || overlap || (target | source | bytes) % sizeof(uint64_t) != 0) {
+    std::memmove(to, from, bytes);
+    return;
+  }
+  for (size_t word = 0; word < bytes / sizeof(uint64_t); ++word) {
+    const uint64_t value = __atomic_load_n(static_cast<const uint64_t*>(from) + word, __ATOMIC_ACQUIRE);
+    __atomic_store_n(static_cast<uint64_t*>(to) + word, value, __ATOMIC_RELEASE);
+  }
+}
+
 Status Emulator::copy(int device, void* to, const void* from, size_t bytes, Stream stream) {
   Result<std::shared_ptr<EmuStream>> on = find(device, stream);
   if (!on) return on.status();
   THESEUS_TRY(memory_.check_range(to, bytes));
   THESEUS_TRY(memory_.check_range(from, bytes));
-  THESEUS_TRY(submit(*on, [to, from, bytes] {
-    if (bytes > 0) std::memmove(to, from, bytes);  // else the pointers may be null
-  }));
+  THESEUS_TRY(submit(*on, [to, from, bytes] { copy_memory(to, from, bytes); }));
   const bool pageable =
       memory_.find(to).kind == PointerKind::Unregistered || memory_.find(from).kind == PointerKind::Unregistered;
   // The caller may free memory that is not pinned as soon as this returns.

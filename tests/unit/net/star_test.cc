@@ -1,11 +1,10 @@
-// The control star: exchanges, and that every survivor learns of a failure, whose, and how, but of no goodbye.
+// The control star: exchanges, and that every survivor learns of each departure and failure: whose, and how.
 #include "net/star.h"
 
 #include <gtest/gtest.h>
 #include <signal.h>
 #include <stdlib.h>
 
-#include <algorithm>
 #include <atomic>
 
 #include "base/env.h"
@@ -44,6 +43,15 @@ void expect_failed(Star& star, Code code, const std::string& part) {
   ASSERT_TRUE(eventually([&] { return star.failed(); }));
   EXPECT_EQ(star.status().code(), code);
   EXPECT_NE(star.status().message().find(part), std::string::npos) << star.status().message();
+}
+
+void expect_departure(Star& star, int rank, Departure::Kind kind, const std::string& part) {
+  ASSERT_TRUE(eventually([&] { return star.departures()->find(rank).has_value(); }));
+  const Departure departure = *star.departures()->find(rank);
+  EXPECT_EQ(departure.kind, kind);
+  EXPECT_TRUE(departure.message.starts_with("rank " + std::to_string(rank) + " (host ")) << departure.message;
+  EXPECT_NE(departure.message.find(part), std::string::npos) << departure.message;
+  EXPECT_FALSE(star.failed()) << star.status().message();
 }
 
 TEST(Star, AllGatherGivesEverybodyEverything) {
@@ -100,29 +108,20 @@ TEST(Star, GoodbyesInAnyOrderAreNoFailure) {
     const auto gathered = last.all_gather("anybody?", 30);
     EXPECT_EQ(gathered.status().code(), Code::RemoteError);
     EXPECT_NE(gathered.status().message().find("has left"), std::string::npos) << gathered.status().message();
-    EXPECT_FALSE(last.failed());
-    EXPECT_TRUE(last.dead_ranks().empty());
-    std::vector<int> gone{order[0], order[1]};
-    std::sort(gone.begin(), gone.end());
-    EXPECT_TRUE(eventually([&] { return last.left_ranks() == gone; }));
+    for (size_t i = 0; i < 2; ++i) expect_departure(last, order[i], Departure::Kind::Orderly, "has left");
   }
 }
 
 TEST(Star, ALostRankIsNamedToAllOthers) {
   for (const int lost : {0, 2}) {
     Stars stars = connect_all(4);
-    std::atomic<int> calls{0};
-    for (int rank = 0; rank < 4; ++rank) {
-      if (rank != lost) stars[static_cast<size_t>(rank)]->on_failure([&](const Status&) { ++calls; });
-    }
     stars[static_cast<size_t>(lost)]->drop();
     for (int rank = 0; rank < 4; ++rank) {
       if (rank == lost) continue;
-      expect_failed(*stars[static_cast<size_t>(rank)], Code::RemoteError, "rank " + std::to_string(lost) + " (host ");
-      EXPECT_EQ(stars[static_cast<size_t>(rank)]->dead_ranks(), std::vector<int>{lost});
+      expect_departure(*stars[static_cast<size_t>(rank)], lost, Departure::Kind::Abnormal, "ended abruptly");
+      EXPECT_EQ(stars[static_cast<size_t>(rank)]->departures()->count(), 1u);
       EXPECT_EQ(stars[static_cast<size_t>(rank)]->all_gather("", 30).status().code(), Code::RemoteError);
     }
-    EXPECT_TRUE(eventually([&] { return calls == 3; }));
   }
 }
 
@@ -130,7 +129,7 @@ TEST(Star, TheHubWatchesOnAfterRankZeroHasLeft) {
   Stars stars = connect_all(3);
   stars[0]->close();
   stars[2]->drop();
-  expect_failed(*stars[1], Code::RemoteError, "rank 2");
+  expect_departure(*stars[1], 2, Departure::Kind::Abnormal, "ended abruptly");
 }
 
 TEST(Star, AWaitingGatherEndsWhenARankDies) {
@@ -151,10 +150,22 @@ TEST(Star, AFailureOfOneRankReachesAll) {
   stars[1]->fail(Status(Code::InvalidArgument, "rank 1 called with count 3, rank 0 with 4"));
   EXPECT_TRUE(stars[1]->failed());
   for (auto& star : stars) expect_failed(*star, Code::InvalidArgument, "count 3");
-  EXPECT_TRUE(stars[0]->dead_ranks().empty());
+  EXPECT_EQ(stars[0]->departures()->count(), 0u);
+  EXPECT_FALSE(stars[0]->revoked());
   std::atomic<bool> told{false};
   stars[2]->on_failure([&](const Status& status) { told = status.code() == Code::InvalidArgument; });
   EXPECT_TRUE(eventually([&] { return told.load(); }));
+}
+
+TEST(Star, RanksStillExchangeAfterARevocation) {
+  Stars stars = connect_all(3);
+  stars[1]->fail(Status::usage("revoked"), /*revocation=*/true);
+  run_ranks(3, [&](int rank) {
+    Star& star = *stars[static_cast<size_t>(rank)];
+    ASSERT_TRUE(eventually([&] { return star.revoked(); }));
+    EXPECT_EQ(star.all_gather("", 30).status().code(), Code::InvalidUsage);
+    EXPECT_TRUE(star.all_gather("", Deadline::after(30), /*despite_failure=*/true).ok());
+  });
 }
 
 TEST(Star, NoCallbackAfterClose) {
@@ -230,10 +241,11 @@ TEST(StarMember, DISABLED_Run) {
   auto star = join(id_of(member.substr(colon + 1)), std::stoi(member), 3);
   if (!star.ok()) _exit(3);
   // The death may come before this rank has its table.
-  if (!(*star)->all_gather("", 30).ok() && !(*star)->failed()) _exit(5);
+  const auto told = [&] { return (*star)->failed() || (*star)->departures()->first_abnormal().has_value(); };
+  if (!(*star)->all_gather("", 30).ok() && !told()) _exit(5);
   if (getenv(kLeavesVariable) != nullptr) (*star)->close(), _exit(0);
-  for (int i = 0; i < 6000 && !(*star)->failed(); ++i) usleep(10000);
-  _exit((*star)->failed() ? 0 : 4);
+  for (int i = 0; i < 6000 && !told(); ++i) usleep(10000);
+  _exit(told() ? 0 : 4);
 }
 
 pid_t spawn_member(const UniqueId& id, int rank, bool leaves = false) {
@@ -262,7 +274,7 @@ int exit_code_of(pid_t child) {
   return WIFEXITED(status) ? WEXITSTATUS(status) : -WTERMSIG(status);
 }
 
-void kill_one_of_three(int our_rank, int victim_rank, int other_rank, const char* expected) {
+void kill_one_of_three(int our_rank, int victim_rank, int other_rank) {
   const UniqueId id = create_unique_id().value();
   const pid_t victim = spawn_member(id, victim_rank);
   const pid_t other = spawn_member(id, other_rank);
@@ -270,14 +282,13 @@ void kill_one_of_three(int our_rank, int victim_rank, int other_rank, const char
   ASSERT_TRUE(star.ok()) << star.status().message();
   ASSERT_TRUE((*star)->all_gather("", 30).ok());
   kill(victim, SIGKILL);
-  expect_failed(**star, Code::RemoteError, expected);
-  EXPECT_NE((*star)->status().message().find("pid " + std::to_string(victim)), std::string::npos);
+  expect_departure(**star, victim_rank, Departure::Kind::Abnormal, "pid " + std::to_string(victim));
   EXPECT_EQ(exit_code_of(victim), -SIGKILL);
   EXPECT_EQ(exit_code_of(other), 0);  // the other survivor learnt of it too
 }
 
-TEST(Star, AKilledMemberIsNamedWithItsProcess) { kill_one_of_three(0, 2, 1, "rank 2 (host "); }
-TEST(Star, AKilledHubIsNamedWithItsProcess) { kill_one_of_three(1, 0, 2, "rank 0 (host "); }
+TEST(Star, AKilledMemberIsNamedWithItsProcess) { kill_one_of_three(0, 2, 1); }
+TEST(Star, AKilledHubIsNamedWithItsProcess) { kill_one_of_three(1, 0, 2); }
 
 // The goodbye is out when close() returns: the hub's process may end at that moment.
 TEST(Star, RankZeroMayEndItsProcessOnceItHasLeft) {
@@ -290,8 +301,7 @@ TEST(Star, RankZeroMayEndItsProcessOnceItHasLeft) {
     const auto gathered = (*star)->all_gather("", 30);
     ASSERT_TRUE(gathered.ok()) << gathered.status().message();
     EXPECT_EQ(exit_code_of(leaver), 0);
-    EXPECT_TRUE(eventually([&] { return (*star)->left_ranks() == std::vector<int>{0} || (*star)->failed(); }));
-    EXPECT_TRUE((*star)->status().ok()) << (*star)->status().message();
+    expect_departure(**star, 0, Departure::Kind::Orderly, "has left");
     kill(other, SIGKILL);
     exit_code_of(other);
   }
@@ -338,7 +348,7 @@ TEST(Star, AForkedChildIsInert) {
     _exit(0);
   }
   stars[1]->drop();  // the sleeping child must not keep this connection open
-  expect_failed(*stars[0], Code::RemoteError, "rank 1");
+  expect_departure(*stars[0], 1, Departure::Kind::Abnormal, "ended abruptly");
   kill(sleeper, SIGKILL);
   exit_code_of(sleeper);
 }

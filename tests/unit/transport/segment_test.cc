@@ -108,8 +108,8 @@ TEST(Segment, RanksOfOneProcessShareOneMapping) {
   EXPECT_EQ(&segments[2]->rank_page(0), page);
   segments[0].reset();
   segments[1].reset();
-  page->ready.store(7);
-  EXPECT_EQ(segments[2]->rank_page(0).ready.load(), 7u);
+  page->withdrawn.store(7);
+  EXPECT_EQ(segments[2]->rank_page(0).withdrawn.load(), 7u);
   segments[2].reset();
   EXPECT_FALSE(is_mapped(page));
 }
@@ -121,9 +121,9 @@ TEST(Segment, MappingsComeAndGoOnManyThreads) {
     threads.emplace_back([thread] {
       for (int round = 0; round < 20; ++round) {
         std::vector<std::unique_ptr<Segment>> segments = make_segments(geometry_of(2));
-        segments[0]->rank_page(1).ready.store(thread);
+        segments[0]->rank_page(1).withdrawn.store(thread);
         segments[0].reset();
-        EXPECT_EQ(segments[1]->rank_page(1).ready.load(), thread);
+        EXPECT_EQ(segments[1]->rank_page(1).withdrawn.load(), thread);
       }
     });
   }
@@ -135,18 +135,18 @@ TEST(Segment, AnotherProcessSeesTheSameMemory) {
   const SegmentGeometry geometry = geometry_of(2);
   Result<std::unique_ptr<Segment>> segment = Segment::create(geometry);
   ASSERT_TRUE(segment.ok());
-  (*segment)->rank_page(0).ready.store(41);
+  (*segment)->rank_page(0).withdrawn.store(41);
   const pid_t child = fork();
   if (child == 0) {
     Result<std::unique_ptr<Segment>> own = Segment::attach(dup((*segment)->fd()), geometry);
     if (!own.ok()) _exit(2);
-    const uint32_t seen = (*own)->rank_page(0).ready.load();
-    (*own)->rank_page(1).ready.store(seen + 1);
+    const uint32_t seen = (*own)->rank_page(0).withdrawn.load();
+    (*own)->rank_page(1).withdrawn.store(seen + 1);
     (*own)->failed().store(9);
     _exit(0);
   }
   ASSERT_EQ(status_of(child), 0);
-  EXPECT_EQ((*segment)->rank_page(1).ready.load(), 42u);
+  EXPECT_EQ((*segment)->rank_page(1).withdrawn.load(), 42u);
   EXPECT_EQ((*segment)->failed().load(), 9u);
 }
 

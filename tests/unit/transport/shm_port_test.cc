@@ -296,8 +296,8 @@ TEST(ShmConnection, FetchesPrivateMemory) {
   connection.recv.release();
 }
 
-// A process that is gone cannot be read, and the error names it.
-TEST(ShmConnection, NamesTheProcessThatCannotBeRead) {
+// A process that is gone cannot be read: its message vanishes, and the receiver waits as for one that was never sent.
+TEST(ShmConnection, LosesTheReferenceOfAProcessThatIsGone) {
   Connection connection(kMaxSlots, {.cross_memory = true, .largest_remote = SIZE_MAX});
   const pid_t child = fork();
   if (child == 0) _exit(0);
@@ -306,9 +306,19 @@ TEST(ShmConnection, NamesTheProcessThatCannotBeRead) {
   uint8_t byte = 0;
   ASSERT_TRUE(connection.send.post_reference(&byte, 1));
   ASSERT_NE(connection.recv.peek(), nullptr);
-  const Status fetched = connection.recv.fetch(&byte, 0, 1);
-  ASSERT_FALSE(fetched.ok());
-  EXPECT_NE(fetched.message().find(std::to_string(child)), std::string::npos) << fetched.message();
+  EXPECT_TRUE(connection.recv.fetch(&byte, 0, 1).ok());
+  EXPECT_EQ(connection.recv.peek(), nullptr);
+}
+
+TEST(ShmConnection, WithdrawingHidesReferencesButNotCopies) {
+  Connection connection(kMaxSlots, {.same_process = true});
+  const uint8_t byte = 7;
+  ASSERT_TRUE(connection.post({1}));
+  ASSERT_TRUE(connection.send.post_reference(&byte, 1));
+  connection.segments[0]->rank_page(0).withdrawn = 1;
+  ASSERT_NE(connection.recv.peek(), nullptr);
+  connection.recv.release();
+  EXPECT_EQ(connection.recv.peek(), nullptr);
 }
 
 // The receiver can name the request that each message was sent under, whatever came through its slot before.

@@ -1,0 +1,84 @@
+// The ranks that have left a communicator, as far as this rank knows (docs/reference/rank-endings.md).
+//
+// A departure is no failure: it only says that the rank will send and receive nothing more. A request fails when it
+// needs something of such a rank that has not been sent. The control star and the peer monitor add departures; every
+// thread that waits reads them.
+#pragma once
+
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "net/wire.h"
+
+namespace theseus {
+
+// A broken connection may be noticed before its rank's departure is. Errors wait this long for the better explanation.
+inline constexpr double kDepartureNoticeSeconds = 2;
+
+struct Departure {
+  enum class Kind : uint8_t {
+    Orderly,   // by destroy, finalize or exit status 0
+    Abnormal,  // by abort, another exit status, a signal or silence
+    Stopped,   // its communicator has failed, but the rank may still shrink it
+  };
+  Kind kind = Kind::Abnormal;
+  std::string message;  // "rank 1 (host h, pid p) destroyed its communicator"
+
+  std::string encode() const;
+  // The reader says whether it was one. An overlong message is cut.
+  static Departure read(WireReader& in);
+  // Of a process that ended without a notice. `name`: "rank 1 (host h, pid p)".
+  static Departure abrupt(const std::string& name);
+};
+
+class Departures {
+ public:
+  struct Entry : Departure {
+    int rank = 0;
+    size_t order = 0;       // among all departures, from 0
+    uint64_t known_ns = 0;  // when this rank learnt of it
+  };
+
+  explicit Departures(int ranks) : order_of_rank_(static_cast<size_t>(ranks), kPresent) {}
+
+  // The first departure of a rank counts. A rank that does not exist is ignored.
+  void add(int rank, Departure departure);
+  // Calls `listener` for every departure so far, and for later ones on the thread that adds them, under the lock: it
+  // must not block nor use this object. Replaces the listener before, which is not running afterwards.
+  void listen(std::function<void(const Entry&)> listener);
+
+  size_t count() const { return count_.load(std::memory_order_acquire); }
+  std::optional<Entry> find(int rank) const;
+  Entry at(size_t order) const;
+  // The first that was not orderly.
+  std::optional<Entry> first_abnormal() const;
+
+  // Asks for the rank to be monitored directly (runtime/peer_monitor.h), as the hub may be gone. Cheap to repeat.
+  void probe(int rank) const;
+  void set_prober(std::function<void(int)> prober);
+
+  // A rank had not begun the collective `next_request` when a departure was known already. The departed rank cannot
+  // have completed a collective from that one on whose result depends on every rank.
+  void note_position(uint64_t next_request);
+  // Whether such a collective with this id (its low 32 bits) is known to lack a rank.
+  bool lacks_a_rank(uint32_t request) const;
+
+ private:
+  static constexpr size_t kPresent = SIZE_MAX;
+
+  std::atomic<size_t> count_{0};
+  mutable std::mutex mutex_;  // guards what follows
+  std::vector<size_t> order_of_rank_;
+  std::vector<Entry> entries_;
+  std::optional<uint64_t> horizon_;  // the lowest position noted
+  std::function<void(const Entry&)> listener_;
+  std::function<void(int)> prober_;
+};
+
+}  // namespace theseus
