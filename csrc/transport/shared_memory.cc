@@ -33,6 +33,7 @@ struct Registry {
   std::unordered_map<uint64_t, Mapping> peers;  // by allocation id; base null: tried and failed
   SharedMemory::Fetch fetch;
   uint32_t process_tag = 0;
+  pid_t tagged_pid = 0;
   uint32_t next = 1;
 };
 
@@ -42,8 +43,13 @@ Registry& registry() {
   return instance;
 }
 
+// A forked child takes a tag of its own, also for the buffers that it inherited: ranks with one tag would map each
+// other's buffers by the same ids.
 uint32_t tag_of(Registry& r) {
-  while (r.process_tag == 0) r.process_tag = static_cast<uint32_t>(random_id().low);
+  if (r.tagged_pid == getpid()) return r.process_tag;
+  r.tagged_pid = getpid();
+  for (r.process_tag = 0; r.process_tag == 0;) r.process_tag = static_cast<uint32_t>(random_id().low);
+  for (auto& [base, allocation] : r.own) allocation.id = uint64_t{r.process_tag} << 32 | (allocation.id & UINT32_MAX);
   return r.process_tag;
 }
 

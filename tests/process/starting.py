@@ -7,20 +7,19 @@ import os
 import resource
 import sys
 
-import numpy as np
-
 import theseus_py
 from theseus_py import Communicator
 
 
 def total(communicator: Communicator) -> int:
     with communicator:
-        data = np.full(1 << 16, int(os.environ.get("VALUE", "1")), np.int32)
+        data = theseus_py.empty(1 << 20, "int32")
+        data[:] = int(os.environ.get("VALUE", "1"))
         communicator.all_reduce(data)
         if "HOLD" in os.environ:
             print("joined", flush=True)
             sys.stdin.readline()
-        return int(data[-1])
+        return int(data[0]) if (data == data[0]).all() else -1
 
 
 def join(unique_id: bytes, rank: int) -> int:
@@ -37,6 +36,7 @@ def by_launcher() -> int:
 
 def as_another_user() -> int:
     unique_id = theseus_py.create_unique_id()
+    theseus_py.empty(1)  # imports NumPy, which the other user may not be allowed to read
     os.seteuid(65534)
     return join(unique_id, int(os.environ["RANK"]))
 
@@ -54,15 +54,15 @@ def out_of_files() -> int:
 
 
 def forks_its_ranks() -> list[int]:
-    """Its children join under an id made before the fork, and then one of them with this process."""
-    sums = []
+    """Its children join under an id made before the fork, and then two of them with this process."""
+    os.environ["WORLD_SIZE"] = "3"
+    theseus_py.empty(1)  # the ranks' shared buffers must not get the ids that this process would go on with
     first = theseus_py.create_unique_id()
-    with multiprocessing.get_context("fork").Pool(2) as pool:
-        sums += pool.starmap(join, [(first, 0), (first, 1)], chunksize=1)
+    with multiprocessing.get_context("fork").Pool(3) as pool:
+        sums = pool.starmap(join, [(first, rank) for rank in range(3)], chunksize=1)
         second = theseus_py.create_unique_id()
-        other = pool.apply_async(join, (second, 1))
-        sums += [join(second, 0), other.get()]
-    return sums
+        others = pool.starmap_async(join, [(second, 1), (second, 2)], chunksize=1)
+        return [*sums, join(second, 0), *others.get()]
 
 
 if __name__ == "__main__":

@@ -134,7 +134,7 @@ def test_rank_0_on_the_wrong_host_is_told_at_once(start: Start) -> None:
 
 
 def test_ranks_may_be_forked_after_the_id_was_made(start: Start) -> None:
-    assert said(start("forks_its_ranks", 0)) == "[2, 2, 2, 2]"
+    assert said(start("forks_its_ranks", 0)) == str([3] * 6)
 
 
 def test_the_soft_limit_of_open_files_is_raised(start: Start) -> None:
