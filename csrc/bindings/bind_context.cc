@@ -8,6 +8,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/collective_name.h"
 #include "base/shared_log.h"
 #include "bindings/errors.h"
 #include "bindings/module.h"
@@ -59,9 +60,7 @@ Hook hook_of(const std::string& name) {
 }
 
 Collective collective_of(const std::string& name) {
-  for (int i = 0; i < kCollectives; ++i) {
-    if (name == name_of(static_cast<Collective>(i))) return static_cast<Collective>(i);
-  }
+  if (const std::optional<Collective> found = collective_named(name)) return *found;
   throw StatusError(Status::argument("'" + name + "' is no collective"));
 }
 

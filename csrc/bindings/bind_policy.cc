@@ -50,7 +50,7 @@ class GivenValues : public AttributeValues {
 // collective, dtype and op: by the names that policies use.
 int named(const std::string& field, const py::handle& value, policy::Kind kind) {
   const auto text = value.cast<std::string>();
-  const auto word = policy::find_word(text);
+  const auto word = kind == policy::Kind::Collective ? policy::find_collective(text) : policy::find_word(text);
   if (!word || word->role != policy::Word::Role::Constant || word->kind != kind) {
     throw StatusError(Status::argument("evaluate_policy: '" + text + "' is no value of " + field + "; there are " +
                                        policy::names_of(kind)));
@@ -87,7 +87,12 @@ PolicyRequest request_of(const py::dict& given) {
   return request;
 }
 
-std::vector<std::string> check_policy(const std::string& text) { return take(Expression::parse(text)).attributes(); }
+// With `attributes`, also whether the policy fits their names and lengths.
+std::vector<std::string> check_policy(const std::string& text, const std::optional<AttributeMap>& attributes) {
+  Expression expression = take(Expression::parse(text));
+  if (attributes) check(expression.bind(GivenValues(*attributes).attributes));
+  return expression.attributes();
+}
 
 double evaluate_policy(const std::string& text, const py::dict& request, const AttributeMap& attributes) {
   Expression expression = take(Expression::parse(text));
@@ -99,7 +104,7 @@ double evaluate_policy(const std::string& text, const py::dict& request, const A
 }  // namespace
 
 void bind_policy(py::module_& module) {
-  module.def("check_policy", &check_policy, py::arg("text"));
+  module.def("check_policy", &check_policy, py::arg("text"), py::arg("attributes") = py::none());
   module.def("evaluate_policy", &evaluate_policy, py::arg("text"), py::arg("request"), py::arg("attributes"));
 }
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cctype>
 
+#include "base/collective_name.h"
 #include "compiler/registry.h"
 #include "schedule/places.h"
 
@@ -34,8 +35,8 @@ Result<Collective> parse_collective(const std::string& name) {
   for (int i = 0; i < kCollectives; ++i) {
     const auto collective = static_cast<Collective>(i);
     if (!has_plans(collective)) continue;
-    if (name == lowered(name_of(collective))) return collective;
-    known += (known.empty() ? "" : ", ") + lowered(name_of(collective));
+    if (collective_named(name) == collective) return collective;
+    known += (known.empty() ? "" : ", ") + std::string(name_of(collective));
   }
   return Status::argument("THESEUS_ALGO: '" + name + "' is no collective; there are: " + known);
 }
@@ -77,7 +78,7 @@ Result<Forced> parse_algo(const std::string& value) {
     if (colon == std::string::npos) {
       if (!is_first) {
         return Status::argument("THESEUS_ALGO: '" + group +
-                                "' must name its collective, as in 'allreduce:ring'; "
+                                "' must name its collective, as in 'AllReduce:ring'; "
                                 "only the first group holds for all");
       }
       auto list = parse_list(group);

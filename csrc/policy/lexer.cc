@@ -3,6 +3,8 @@
 #include <charconv>
 #include <utility>
 
+#include "base/collective_name.h"
+
 namespace theseus::policy {
 
 namespace {
@@ -63,6 +65,10 @@ Result<Token> Lexer::next() {
   if (!is_letter(c)) return symbol();
   size_t end = at_ + 1;
   while (end < text_.size() && continues_name(text_[end])) ++end;
+  size_t hyphenated = end;
+  while (hyphens_ && hyphenated < text_.size() && (is_letter(text_[hyphenated]) || text_[hyphenated] == '-'))
+    ++hyphenated;
+  if (hyphenated > end && collective_named(text_.substr(at_, hyphenated - at_))) end = hyphenated;
   const std::string_view word = text_.substr(at_, end - at_);
   for (const std::string_view keyword : kKeywords) {
     if (word == keyword) return token(TokenKind::Keyword, word.size());

@@ -37,7 +37,8 @@ std::string quoted(const Token& token);
 // Over a text of at most kLongestPolicy bytes, which outlives the tokens.
 class Lexer {
  public:
-  explicit Lexer(std::string_view text) : text_(text) {}
+  // `hyphens`: all-reduce is one name, and no subtraction.
+  explicit Lexer(std::string_view text, bool hyphens = false) : text_(text), hyphens_(hyphens) {}
   Result<Token> next();
 
  private:
@@ -50,6 +51,7 @@ class Lexer {
   Status check_end(size_t end, double& value, size_t& length) const;
 
   std::string_view text_;
+  bool hyphens_;
   size_t at_ = 0;
 };
 

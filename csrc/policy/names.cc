@@ -1,5 +1,7 @@
 #include "policy/names.h"
 
+#include "base/collective_name.h"
+
 namespace theseus::policy {
 
 namespace {
@@ -89,6 +91,12 @@ std::optional<Word> find_word(std::string_view name) {
   return std::nullopt;
 }
 
+std::optional<Word> find_collective(std::string_view name) {
+  const std::optional<Collective> found = collective_named(name);
+  if (!found) return std::nullopt;
+  return Word{Word::Role::Constant, Field::Bytes, Kind::Collective, static_cast<double>(of(*found))};
+}
+
 const char* describe(Kind kind) {
   switch (kind) {
     case Kind::Number: return "a number";
@@ -104,7 +112,7 @@ std::string names_of(Kind kind) {
   for (const NamedValue& each : kValueNames) {
     if (each.kind != kind || each.is_alias) continue;
     if (!names.empty()) names += ", ";
-    names += each.name;
+    names += kind == Kind::Collective ? name_of(static_cast<Collective>(each.value)) : each.name;
   }
   return names;
 }

@@ -27,7 +27,9 @@ struct Word {
 std::optional<Word> find_word(std::string_view name);
 // "a collective"
 const char* describe(Kind kind);
-// "allreduce, allgather, ...": the names of a kind's values, other spellings left out.
+// A collective in any spelling. Only those that find_word() knows are reserved: the others may name attributes.
+std::optional<Word> find_collective(std::string_view name);
+// "AllReduce, AllGather, ...": the names of a kind's values, other spellings left out.
 std::string names_of(Kind kind);
 
 // A request as policies see it: one double a field. Integers beyond 2^53 are rounded to the nearest double.

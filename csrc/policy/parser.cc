@@ -48,7 +48,7 @@ struct Operand {
 
 class Parser {
  public:
-  explicit Parser(std::string_view text) : lexer_(text) {}
+  Parser(std::string_view text, bool any_spelling) : lexer_(text, any_spelling), any_spelling_(any_spelling) {}
 
   Result<Parsed> run() {
     THESEUS_TRY(advance());
@@ -102,7 +102,7 @@ class Parser {
     if (operand.kind == Kind::Number) return {};
     const std::string name = operand.text.empty() ? "this" : std::string(operand.text);
     return fault_at(operand.column, name + " is " + describe(operand.kind) +
-                                        ", not a number; it goes with == and != only, as in collective == allreduce");
+                                        ", not a number; it goes with == and != only, as in collective == AllReduce");
   }
   Status check_comparable(const Operand& a, const Operand& b, Op op) const {
     if (a.kind == Kind::Number && b.kind == Kind::Number) return {};
@@ -129,6 +129,7 @@ class Parser {
   void move_condition_first(uint16_t begin, uint16_t middle);
 
   Lexer lexer_;
+  bool any_spelling_;  // of collectives
   Token token_;
   int depth_ = 0;
   Parsed parsed_;
@@ -300,7 +301,8 @@ Status Parser::name(Operand& result) {
   const Token token = token_;
   THESEUS_TRY(advance());
   if (token_.is("(")) return call(token, result);
-  const auto word = find_word(token.text);
+  auto word = find_word(token.text);
+  if (!word && any_spelling_) word = find_collective(token.text);
   if (!word) {
     for (const Function& each : kFunctions) {
       if (each.name == token.text) {
@@ -364,7 +366,11 @@ Result<Parsed> parse(std::string_view text) {
     return Status::argument("policy: " + std::to_string(text.size()) + " bytes, at most " +
                             std::to_string(kLongestPolicy) + " are allowed");
   }
-  return Parser(text).run();
+  Result<Parsed> parsed = Parser(text, true).run();
+  if (parsed.ok()) return parsed;
+  // Gather or Barrier may be the name of an attribute; a collective cannot stand where a number does.
+  Result<Parsed> with_attributes = Parser(text, false).run();
+  return with_attributes.ok() ? std::move(with_attributes) : std::move(parsed);
 }
 
 }  // namespace theseus::policy

@@ -2,6 +2,7 @@
 #include <pybind11/numpy.h>
 #include <pybind11/pybind11.h>
 
+#include "base/collective_name.h"
 #include "bindings/resccl/fields.h"
 #include "bindings/resccl/module.h"
 
@@ -40,9 +41,7 @@ void read_transfers(py::handle value, const std::string& who, std::vector<Transf
 }  // namespace
 
 Collective collective_of(const std::string& name) {
-  for (int c = 0; c < kCollectives; ++c) {
-    if (name == name_of(static_cast<Collective>(c))) return static_cast<Collective>(c);
-  }
+  if (const std::optional<Collective> found = collective_named(name)) return *found;
   throw StatusError(Status::argument("there is no collective '" + name + "'; one is called AllReduce"));
 }
 

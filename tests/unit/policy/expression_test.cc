@@ -331,7 +331,7 @@ constexpr Refusal kRefusals[] = {
     {"bytes(1)", 1, "no function"},
     {"len + 1", 1, "function: len(...)"},
     {"1 < ", 5, "found the end"},
-    {"collective == float32", 15, "float32 is not a collective; those are allreduce,"},
+    {"collective == float32", 15, "float32 is not a collective; those are AllReduce,"},
     {"collective == allredcue", 15, "allredcue is not a collective"},
     {"collective == 0", 15, "not a collective"},
     {"bytes == allreduce", 1, "bytes is not a collective"},

@@ -71,7 +71,7 @@ def test_the_guide_names_every_word() -> None:
         row = re.search(rf"^\| `{field}` \| (.*) \|$", table, re.MULTILINE)
         assert row is not None
         listed = re.sub(r"where nothing is reduced|\b(also|and|or)\b", "", row[1])
-        names = re.findall(r"\b[a-z]+\d\w*\b|\b[a-z]{3,}\b", listed)
+        names = re.findall(r"[\w-]{3,}", listed)
         assert len(names) >= 5
         for name in names:
             assert _core.evaluate_policy(f"{field} == {name}", {field: name}, {}) == 1, name
