@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 from collections.abc import Sequence
 
@@ -36,6 +37,8 @@ def new_app(name: str, summary: str) -> typer.Typer:
 def run_app(app: typer.Typer, arguments: Sequence[str] | None) -> int:
     """Runs a command. Returns 0: done, 1: it failed, 2: it was asked for something impossible, 130: interrupted."""
     words = list(sys.argv[1:] if arguments is None else arguments)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # a name that the locale lacks must not end the command
     try:
         code = app(args=words, prog_name=app.info.name, standalone_mode=False)
         return code if isinstance(code, int) else 0

@@ -115,12 +115,18 @@ def read_toml(file: Path, shape: type[T], max_bytes: int) -> T:
     """Returns a TOML file as `shape`, a msgspec Struct. OSError: as open()."""
     import msgspec
 
-    text = decode_text(read_limited(file, max_bytes))
+    text = re.sub(r"\r\n?", "\n", decode_text(read_limited(file, max_bytes)))
     bare = _TOML_TEXT.sub("", text)
     _check_depth(bare.encode().translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE))
     if _TOML_DEEP_KEY.search(bare):
         raise ValueError(f"a dotted key nests deeper than {MAX_DEPTH} levels")
-    return msgspec.convert(tomllib.loads(text), shape)
+    try:
+        return msgspec.convert(tomllib.loads(text), shape)
+    except tomllib.TOMLDecodeError as error:
+        place = re.search(r"at line (\d+)", str(error))
+        # In ASCII, so that a no-break space or a curly quote shows.
+        line = f": {text.split(chr(10))[int(place[1]) - 1][:80]!a}" if place else ""
+        raise ValueError(f"it is no TOML: {error}{line}") from None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

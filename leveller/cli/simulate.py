@@ -17,8 +17,8 @@ EXAMPLES = ("two", "three", "cluster")
 _MOST_BYTES = 4 << 20
 _MOST_EVENTS = 10**7
 
-#: Not negative, and finite: TOML can say nan and inf.
-Amount = Annotated[float, msgspec.Meta(ge=0, le=1e30)]
+#: Finite: TOML can say nan and inf.
+Amount = Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]
 
 
 class Transfer(msgspec.Struct, forbid_unknown_fields=True):

@@ -216,7 +216,8 @@ class _Block:
             mine = self.remote.get(op.text("channel_type", "memory"), [])
             id_ = buffer.integer("buffer_id", 0, MAX_CHUNKS)
             if id_ >= len(mine) or mine[id_] >= len(self.gpu.remote):
-                raise FormatError(f"{where}: there is no remote buffer {id_}")
+                kind = shortened(op.text("channel_type", "memory"), 20)
+                raise FormatError(f"{where}: there is no remote buffer {id_} for channels of type '{kind}'")
             rank, name = self.gpu.remote[mine[id_]]
         else:
             rank, name = self.gpu.id, _buffer(buffer.text("type"), where)

@@ -10,7 +10,8 @@ import pytest
 
 pytest.importorskip("flowsim._core", reason="the native library is not built")
 
-from leveller.cli import _run
+from flowsim._support.command import run_app
+from leveller.cli import app
 from leveller.core.levels import LowestRateFirst
 from leveller.sim import simulate
 from leveller.sim.clusters import generate
@@ -45,7 +46,7 @@ def test_theorem_1(seed: int, levels: int) -> None:
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = _run(["simulate", *arguments])
+    code = run_app(app, ["simulate", *arguments])
     printed = capsys.readouterr()
     return code, printed.out, printed.err
 
