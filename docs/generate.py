@@ -107,7 +107,12 @@ def settings_page() -> str:
         """Environment variables, read once, at first use. A variable counts first; then `NAME=value` lines of the
 file that `NCCL_CONF_FILE` names (else `~/.nccl.conf`) and of `/etc/nccl.conf`; then the default. A value that cannot be
 read gives a warning that names it, and the default counts. A name that starts with `THESEUS_` and is none of these
-gives a warning, too. `theseus env` shows the values in force and where each comes from.""",
+gives a warning, too. Warnings go to standard error, or to the log where `NCCL_DEBUG` turns that on. `theseus env` shows
+the values in force and where each comes from.
+
+Every setting that can be on or off takes `1`, `on`, `true`, `yes`, `enabled` and `0`, `off`, `false`, `no`, `disabled`,
+`none`, in any letter case; for a number, off is 0. In a file a line may begin with `export`, a value may stand in
+quotes, and `#` starts a comment. The file is UTF-8 or UTF-16, of at most 1 MiB.""",
         table(["name", "also honoured", "default", "values", "meaning"], rows),
         "Build, tests and benchmarks read variables of their own, which the library passes over:",
         table(["name", "read by"], tools),

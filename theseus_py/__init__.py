@@ -42,7 +42,7 @@ __version__ = "0.1.0"
 # a job may keep files that are called like modules of ours or Python's.
 _PYTHON = [sys.executable, "-P"] if sys.version_info >= (3, 11) else [sys.executable]
 AGENT_COMMAND = shlex.join([*_PYTHON, "-m", "theseus_py.agent"])
-os.environ.setdefault("THESEUS_AGENT", AGENT_COMMAND)
+os.environ["THESEUS_DEFAULT_AGENT"] = AGENT_COMMAND  # THESEUS_AGENT itself would hide that of a settings file
 
 # Only where GPUs are asked for: a job that imports this package for something else keeps the NCCL that it has.
 if os.environ.get("THESEUS_DEVICE") in ("cuda", "cuda-emu"):

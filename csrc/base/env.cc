@@ -9,14 +9,15 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
-#include <fstream>
 #include <map>
 #include <mutex>
 #include <optional>
 #include <set>
 #include <string_view>
 
+#include "base/env_file.h"
 #include "base/log.h"
+#include "base/notice.h"
 
 extern char** environ;
 
@@ -70,6 +71,30 @@ const Row kRows[kSettings] = {
 #undef SETTING_STRING
 };
 
+struct Words {
+  int index;
+  const char* choices;
+  const char* on;
+  const char* off;
+};
+
+const Words kWords[] = {
+#define SETTING_INT(...)
+#define SETTING_DOUBLE(...)
+#define SETTING_BOOL(...)
+#define SETTING_SIZE(...)
+#define SETTING_RATE(...)
+#define SETTING_STRING(...)
+#define WORDS(identifier, choices, on, off) {k_##identifier, choices, on, off},
+#include "base/env.def"
+#undef SETTING_INT
+#undef SETTING_DOUBLE
+#undef SETTING_BOOL
+#undef SETTING_SIZE
+#undef SETTING_RATE
+#undef SETTING_STRING
+};
+
 // Names that are no settings and yet nobody's mistake.
 const char* const kToolVariables[] = {
 #define SETTING_INT(...)
@@ -108,12 +133,6 @@ struct Table {
   std::vector<std::string> warnings;
 };
 
-std::string trim(const std::string& text) {
-  const size_t first = text.find_first_not_of(" \t\r\n");
-  if (first == std::string::npos) return "";
-  return text.substr(first, text.find_last_not_of(" \t\r\n") - first + 1);
-}
-
 std::string lower(std::string text) {
   for (char& character : text) character = static_cast<char>(std::tolower(static_cast<unsigned char>(character)));
   return text;
@@ -134,18 +153,48 @@ Result<double> parse_double(const std::string& text) {
   return value;
 }
 
+// The one reading of on and off, for every kind of setting. Empty: `text` is neither.
+std::optional<bool> parse_switch(const std::string& text) {
+  const std::string word = lower(unquoted(text));
+  for (const char* on : {"1", "on", "true", "yes", "y", "enable", "enabled"}) {
+    if (word == on) return true;
+  }
+  for (const char* off : {"0", "off", "false", "no", "n", "disable", "disabled", "none"}) {
+    if (word == off) return false;
+  }
+  return std::nullopt;
+}
+
 Result<int64_t> parse_bool(const std::string& text) {
-  const std::string word = lower(text);
-  if (word == "1" || word == "true" || word == "yes" || word == "on") return int64_t{1};
-  if (word == "0" || word == "false" || word == "no" || word == "off") return int64_t{0};
+  if (const std::optional<bool> on = parse_switch(text)) return int64_t{*on ? 1 : 0};
   // NCCL's switches are integers: anything but 0 is on.
   if (const auto number = parse_integer(text); number.ok()) return int64_t{number.value() != 0};
   return Status::argument("neither 0 nor 1");
 }
 
+// Gives the text of a string the one spelling that its readers compare with.
+Status normalize_words(int index, std::string& text) {
+  const auto* words =
+      std::find_if(std::begin(kWords), std::end(kWords), [index](const Words& each) { return each.index == index; });
+  if (words == std::end(kWords)) return {};
+  if (const std::optional<bool> on = parse_switch(text)) {
+    if (const char* meant = *on ? words->on : words->off; meant != nullptr) {
+      text = meant;
+      return {};
+    }
+  }
+  if (*words->choices == '\0') return {};
+  text = text.empty() ? kRows[index].default_text : lower(unquoted(text));
+  std::replace(text.begin(), text.end(), '_', '-');
+  const std::string listed = std::string(", ") + words->choices + ",";
+  if (text.find(',') == std::string::npos && listed.find(", " + text + ",") != std::string::npos) return {};
+  return Status::argument(std::string("none of ") + words->choices);
+}
+
 // Fills value.integer and value.real from `text`; says why not.
-Status parse(const Row& row, const std::string& text, Value* value) {
+Status parse(const Row& row, std::string text, Value* value) {
   if (row.kind == Kind::String) return {};
+  text = parse_switch(text) == false ? "0" : unquoted(text);  // docker's --env-file leaves quotes
   if (row.kind == Kind::Double || row.kind == Kind::Rate) {
     auto real = row.kind == Kind::Double ? parse_double(text) : parse_rate(text);
     if (!real.ok()) return real.status();
@@ -164,35 +213,6 @@ Status parse(const Row& row, const std::string& text, Value* value) {
   return Status::argument(range);
 }
 
-using Variables = std::map<std::string, std::string>;
-
-// NAME=value lines; # starts a comment. Later lines win, as in NCCL.
-bool read_file(const std::string& path, Variables* variables) {
-  std::ifstream file(path);
-  if (!file) return false;
-  for (std::string line; std::getline(file, line);) {
-    line = trim(line.substr(0, line.find('#')));
-    const size_t equal = line.find('=');
-    if (equal == std::string::npos || equal == 0) continue;
-    (*variables)[trim(line.substr(0, equal))] = trim(line.substr(equal + 1));
-  }
-  return true;
-}
-
-Variables read_files(std::vector<std::string>* warnings) {
-  Variables variables;
-  read_file("/etc/nccl.conf", &variables);
-  if (const char* chosen = std::getenv("NCCL_CONF_FILE"); chosen != nullptr && *chosen != '\0') {
-    std::string path = chosen;
-    if (const char* home = std::getenv("HOME"); path.rfind("~/", 0) == 0 && home != nullptr)
-      path = home + path.substr(1);
-    if (!read_file(path, &variables)) warnings->push_back("NCCL_CONF_FILE=" + path + " cannot be read; it is ignored");
-  } else if (const char* home = std::getenv("HOME"); home != nullptr) {
-    read_file(std::string(home) + "/.nccl.conf", &variables);
-  }
-  return variables;
-}
-
 struct Found {
   std::string name;
   std::string text;
@@ -200,15 +220,15 @@ struct Found {
   bool negated;
 };
 
-std::optional<Found> find_name(const std::string& name, const Variables& files) {
+std::optional<Found> find_name(const std::string& name, const SettingsFileValues& files) {
   const bool negated = name[0] == '!';
   const std::string plain = negated ? name.substr(1) : name;
-  if (const char* text = std::getenv(plain.c_str())) return Found{plain, trim(text), "environment", negated};
+  if (const char* text = std::getenv(plain.c_str())) return Found{plain, trimmed(text), "environment", negated};
   if (const auto found = files.find(plain); found != files.end()) return Found{plain, found->second, "file", negated};
   return std::nullopt;
 }
 
-std::optional<Found> find(const Row& row, const Variables& files) {
+std::optional<Found> find(const Row& row, const SettingsFileValues& files) {
   std::string names = std::string(row.name) + " " + row.aliases;
   size_t start = 0;
   while (start < names.size()) {
@@ -221,7 +241,8 @@ std::optional<Found> find(const Row& row, const Variables& files) {
   return std::nullopt;
 }
 
-Value read_setting(const Row& row, const Variables& files, std::vector<std::string>* warnings) {
+Value read_setting(int index, const SettingsFileValues& files, std::vector<std::string>* warnings) {
+  const Row& row = kRows[index];
   Value value;
   value.text = row.default_text;
   static_cast<void>(parse(row, value.text, &value));
@@ -230,24 +251,26 @@ Value read_setting(const Row& row, const Variables& files, std::vector<std::stri
   Value given;
   given.source = found->source;
   given.text = found->text;
-  if (const Status status = parse(row, found->text, &given); !status.ok()) {
+  const Status status = row.kind == Kind::String ? normalize_words(index, given.text) : parse(row, found->text, &given);
+  if (!status.ok()) {
     warnings->push_back(found->name + "=" + found->text + " is " + status.message() + "; using " + row.name + "=" +
                         row.default_text);
     return value;
   }
-  if (found->negated) {
-    given.integer = !given.integer;
-    given.text = given.integer ? "1" : "0";
-  }
+  if (found->negated) given.integer = given.integer == 0 ? 1 : 0;
+  if (row.kind == Kind::Bool || row.kind == Kind::Int) given.text = std::to_string(given.integer);  // Python reads it
   return given;
 }
 
-void warn_of_unknown(std::vector<std::string>* warnings) {
-  std::set<std::string> known;
-  for (const Row& row : kRows) known.insert(row.name);
+void warn_of_unknown(const SettingsFileValues& files, std::vector<std::string>* warnings) {
+  std::set<std::string> names;
+  for (const auto& [name, text] : files) names.insert(name);
   for (char** variable = environ; variable != nullptr && *variable != nullptr; ++variable) {
-    const std::string name(*variable, std::strcspn(*variable, "="));
-    if (name.rfind("THESEUS_", 0) == 0 && known.count(name) == 0 && !belongs_to_tool(name)) {
+    names.emplace(*variable, std::strcspn(*variable, "="));
+  }
+  for (const Row& row : kRows) names.erase(row.name);
+  for (const std::string& name : names) {
+    if (lower(name).starts_with("theseus_") && !belongs_to_tool(name)) {
       warnings->push_back(name + " is no setting of Theseus and has no effect ('theseus env' lists them all)");
     }
   }
@@ -263,14 +286,14 @@ const Table* read_table() {
   static auto* tables = new std::vector<const Table*>;  // keeps old tables reachable; under table_mutex()
   static auto* warned = new std::set<std::string>;
   auto* table = new Table;
-  const Variables files = read_files(&table->warnings);
-  for (int i = 0; i < kSettings; ++i) table->values[i] = read_setting(kRows[i], files, &table->warnings);
-  warn_of_unknown(&table->warnings);
+  const SettingsFileValues files = read_settings_files(table->warnings);
+  for (int i = 0; i < kSettings; ++i) table->values[i] = read_setting(i, files, &table->warnings);
+  warn_of_unknown(files, &table->warnings);
   tables->push_back(table);
   current.store(table, std::memory_order_release);
   reload_log();
   for (const std::string& warning : table->warnings) {
-    if (warned->insert(warning).second) THESEUS_WARN(warning);
+    if (warned->insert(warning).second) warn_of_setting(warning);
   }
   return table;
 }
@@ -328,7 +351,7 @@ void reload_settings() {
 }
 
 Result<double> parse_rate(const std::string& text) {
-  const std::string word = lower(trim(text));
+  const std::string word = lower(trimmed(text));
   char* end = nullptr;
   const double number = std::strtod(word.c_str(), &end);
   if (end == word.c_str() || !std::isfinite(number) || number < 0)
@@ -338,13 +361,13 @@ Result<double> parse_rate(const std::string& text) {
       {"bit", 0.125},  {"kbit", 125.0},   {"mbit", 125e3},   {"gbit", 125e6}, {"bit/s", 0.125},
       {"kbit/s", 125}, {"mbit/s", 125e3}, {"gbit/s", 125e6}, {"kb/s", 1e3},   {"mb/s", 1e6},
       {"gb/s", 1e9},   {"bps", 0.125},    {"kbps", 125},     {"mbps", 125e3}, {"gbps", 125e6}};
-  const auto unit = units.find(trim(end));
+  const auto unit = units.find(trimmed(end));
   if (unit == units.end()) return Status::argument("not a rate such as 200Mbit or 25MB");
   return number * unit->second;
 }
 
 Result<int64_t> parse_size(const std::string& text) {
-  std::string word = lower(trim(text));
+  std::string word = lower(trimmed(text));
   if (word.size() > 1 && word.back() == 'b' && word.rfind("0x", 0) != 0) word.pop_back();
   int shift = 0;
   if (!word.empty() && word.rfind("0x", 0) != 0) {

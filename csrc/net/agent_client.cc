@@ -8,12 +8,13 @@
 #include <map>
 #include <mutex>
 #include <optional>
+#include <utility>
 
 #include "base/clock.h"
-#include "base/env.h"
 #include "base/fork.h"
 #include "base/log.h"
 #include "base/random.h"
+#include "net/agent_absence.h"
 #include "net/agent_frames.h"
 #include "net/agent_start.h"
 #include "net/process_server.h"
@@ -23,7 +24,18 @@ namespace theseus {
 namespace {
 
 constexpr uint32_t kVersion = 2;
-enum Kind : uint32_t { kHello = 1, kWelcome = 2, kMembers = 3, kAppend = 4, kResult = 5, kReport = 8, kFolder = 9 };
+enum Kind : uint32_t {
+  kHello = 1,
+  kWelcome = 2,
+  kMembers = 3,
+  kAppend = 4,
+  kResult = 5,
+  kReport = 8,
+  kFolder = 9,
+  kStanding = 10,
+  kTrouble = 11,
+  kKeptLog = 12
+};
 constexpr uint32_t kRankRole = 0;
 
 constexpr double kTickSeconds = 0.1;
@@ -33,6 +45,7 @@ constexpr double kShortestPause = 5;   // between two starts of this process; do
 constexpr double kLongestPause = 60;
 constexpr double kAnswerSeconds = 10;  // a little longer than an agent takes to find out that it has no quorum
 constexpr double kNobodySeconds = 5;
+constexpr double kStartUpSeconds = 30;  // for agents to start, meet and begin a log, on a busy machine
 
 uint64_t after(double seconds) { return now_ns() + static_cast<uint64_t>(seconds * 1e9); }
 double jitter(double seconds) { return seconds * static_cast<double>(random_u64() % 1000) / 1000; }
@@ -57,6 +70,8 @@ struct AgentClient::Impl {
   std::string folder;
   Fd open_folder;  // the same folder, for a rank in a container that does not see the agent's files
   Fd log;
+  uint64_t log_generation = 0;
+  Trouble trouble;
 
   // The watch thread's own.
   EventLoop* loop = nullptr;
@@ -75,7 +90,18 @@ struct AgentClient::Impl {
   uint64_t claim_ends_ns = 0;
   int starting_pid = -1;
   uint64_t greet_by_ns = 0;  // an agent that accepts and says nothing is stuck
+  std::string standing;      // the payload
+  bool standing_is_new = false;
+  AgentErrors errors;
+  bool awaits_own_agent = false;  // none has said welcome since this process started one
+  uint64_t started_up_ns = 0;     // until then appends wait for the job's first log
+  uint64_t absent_ns = 0;         // from then on the agent counts as missing; 0: it is there
+  std::string why_absent;
+  AgentAbsence absence;
 
+  void expect_agent(double seconds, std::string why_not);
+  void watch_absence();
+  void take_trouble(const AgentFrame& frame);
   void begin();
   void tick();
   void try_connect();
@@ -92,6 +118,9 @@ struct AgentClient::Impl {
 
 void AgentClient::Impl::begin() {
   start_after_ns = after(jitter(kTickSeconds));
+  started_up_ns = after(kStartUpSeconds);
+  expect_agent(kStartUpSeconds, command.empty() ? "no agent runs, and THESEUS_AGENT names no command to start one"
+                                                : "the agent does not answer");
   loop->add_timer(kTickSeconds, [this] { tick(); });
   tick();
 }
@@ -105,7 +134,37 @@ void AgentClient::Impl::tick() {
   } else if (greet_by_ns != 0 && now >= greet_by_ns) {
     lose("says nothing");
   }
+  if (std::exchange(standing_is_new, false)) send(kStanding, standing);
+  watch_absence();
   expire();
+}
+
+// An earlier deadline stays.
+void AgentClient::Impl::expect_agent(double seconds, std::string why_not) {
+  absent_ns = absent_ns == 0 ? after(seconds) : std::min(absent_ns, after(seconds));
+  why_absent = std::move(why_not);
+}
+
+void AgentClient::Impl::watch_absence() {
+  if (errors.read() && awaits_own_agent) {
+    // Not at once: the command may have left the agent to a service manager, or lost the race against another one.
+    const std::string line = errors.last_line();
+    expect_agent(kClaimSeconds, "the agent cannot start: " + (line.empty() ? "'" + command + "' has ended" : line));
+  }
+  if (absent_ns == 0 || now_ns() < absent_ns) return;
+  absence.answer(job, host, why_absent);
+  const std::lock_guard lock(mutex);
+  trouble.lost = why_absent;
+}
+
+void AgentClient::Impl::take_trouble(const AgentFrame& frame) {
+  WireReader in(frame.payload);
+  Trouble told;
+  told.lost = in.text();
+  told.warning = in.text();
+  if (!in.at_end()) return lose("it sent a malformed frame");
+  const std::lock_guard lock(mutex);
+  trouble = std::move(told);
 }
 
 void AgentClient::Impl::try_connect() {
@@ -118,6 +177,8 @@ void AgentClient::Impl::try_connect() {
   WireWriter hello;
   hello.number(kVersion).number(static_cast<uint32_t>(getpid())).number(kRankRole).number(nonce).text(job).text(host);
   send(kHello, hello.take(), flow_page.get());
+  if (log.valid()) send(kKeptLog, "", log.get());  // only this thread changes it
+  if (!standing.empty()) send(kStanding, standing);
   if (!members.empty()) send(kMembers, members);
   for (const auto& [ticket, each] : pending) send(kAppend, each.payload, each.body.get());
 }
@@ -130,12 +191,14 @@ void AgentClient::Impl::start_one() {
   claim_ends_ns = after(kClaimSeconds);
   start_after_ns = after(pause + jitter(pause));
   pause = std::min(2 * pause, kLongestPause);
-  const auto pid = start_agent(command, job, host);
+  awaits_own_agent = true;
+  const auto pid = start_agent(command, job, host, errors.open().get());
   if (pid.ok()) {
     starting_pid = pid.value();
     THESEUS_INFO(kLogInit, "started the agent of job %s on host %s", job.c_str(), host.c_str());
   } else {
-    THESEUS_WARN(pid.status().message());
+    awaits_own_agent = false;
+    expect_agent(kClaimSeconds, pid.status().message());
   }
 }
 
@@ -170,6 +233,7 @@ void AgentClient::Impl::lose(const std::string& why) {
   loop->unwatch(socket->fd());
   socket.reset();
   greet_by_ns = 0;
+  expect_agent(kStartUpSeconds, "the agent is lost, and no other has come: " + why);
   start_after_ns = std::max(start_after_ns, after(kRestartSeconds + jitter(0.5)));
   for (auto& [ticket, each] : pending) each.nobody_ns = after(kNobodySeconds);
   const std::lock_guard lock(mutex);
@@ -179,6 +243,7 @@ void AgentClient::Impl::lose(const std::string& why) {
 void AgentClient::Impl::take(AgentFrame frame) {
   if (frame.kind == kWelcome) return welcome(std::move(frame));
   if (frame.kind == kResult) return result(frame);
+  if (frame.kind == kTrouble) return take_trouble(frame);
   if (frame.kind == kFolder) {
     const std::lock_guard lock(mutex);
     open_folder = std::move(frame.descriptor);
@@ -201,9 +266,13 @@ void AgentClient::Impl::welcome(AgentFrame frame) {
   greet_by_ns = 0;
   claim.reset();
   pause = kShortestPause;
+  awaits_own_agent = false;
+  absent_ns = 0;
+  absence.end();
   bool another = false;
   {
     const std::lock_guard lock(mutex);
+    if (!connected) trouble = {};
     connected = true;
     another = id != log_id && id != 0;
     address = std::move(reached);
@@ -211,9 +280,12 @@ void AgentClient::Impl::welcome(AgentFrame frame) {
     if (id != 0) {
       log_id = id;
       log = std::move(frame.descriptor);
+      ++log_generation;
     }
   }
   if (!another) return;
+  // What has waited for the job's first log gets its full time from now on.
+  for (auto& [ticket, each] : pending) each.give_up_ns = after(kAnswerSeconds);
   const auto callbacks = on_log;  // one may register another
   for (const auto& callback : callbacks) callback();
 }
@@ -233,6 +305,8 @@ void AgentClient::Impl::result(const AgentFrame& frame) {
 
 void AgentClient::Impl::expire() {
   const uint64_t now = now_ns();
+  const bool is_absent = absent_ns != 0 && now >= absent_ns;
+  if (!command.empty() && log_id == 0 && now < started_up_ns && !is_absent) return;
   std::vector<std::pair<std::function<void(Status)>, Status>> late;
   for (auto each = pending.begin(); each != pending.end();) {
     const bool nobody = !socket.has_value() && now >= each->second.nobody_ns;
@@ -240,11 +314,12 @@ void AgentClient::Impl::expire() {
       ++each;
       continue;
     }
-    late.emplace_back(std::move(each->second.done),
-                      nobody ? Status::system("job " + job + " has no agent on host " + host +
-                                              ": set THESEUS_AGENT, or start one with 'theseus agent'")
-                             : Status::timeout("the agent of job " + job +
-                                               " did not answer in time; the record may yet be appended"));
+    late.emplace_back(
+        std::move(each->second.done),
+        nobody
+            ? Status::system("job " + job + " has no agent on host " + host + ": " +
+                             (is_absent ? why_absent : "set THESEUS_AGENT, or start one with 'theseus agent'"))
+            : Status::timeout("the agent of job " + job + " did not answer in time; the record may yet be appended"));
     each = pending.erase(each);
   }
   for (auto& [done, status] : late) done(std::move(status));
@@ -274,7 +349,7 @@ void AgentClient::start(const std::string& job, const std::string& host, int flo
   impl_->loop->post([impl = impl_, job, host, page] {
     impl->job = job;
     impl->host = host;
-    impl->command = settings::agent() == "off" ? "" : settings::agent();
+    impl->command = agent_command();
     impl->flow_page = Fd(page);
     impl->begin();
   });
@@ -288,6 +363,16 @@ bool AgentClient::connected() const {
 uint64_t AgentClient::log_id() const {
   const std::lock_guard lock(impl_->mutex);
   return impl_->log_id;
+}
+
+uint64_t AgentClient::log_generation() const {
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->log_generation;
+}
+
+AgentClient::Trouble AgentClient::trouble() const {
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->trouble;
 }
 
 std::string AgentClient::raft_address() const {
@@ -352,6 +437,15 @@ void AgentClient::set_members(const std::string& secret, std::vector<std::pair<s
   server.value()->loop().post([impl = impl_, payload = out.take()] {
     impl->members = payload;
     impl->send(kMembers, payload);
+  });
+}
+
+void AgentClient::set_standing(std::string payload) {
+  const auto server = ProcessServer::get();
+  if (!server.ok()) return;
+  server.value()->loop().post([impl = impl_, payload = std::move(payload)] {
+    impl->standing = payload;
+    impl->standing_is_new = true;
   });
 }
 

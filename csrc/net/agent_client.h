@@ -2,7 +2,7 @@
 //
 // All of it happens on the watch thread; no request ever waits for it. Where no agent of the job and host listens, one
 // is started by the command of THESEUS_AGENT; where one dies, a process of the host starts another after 2 s. Without
-// a command, an agent that somebody else starts is found.
+// a command, an agent that somebody else starts is found. Where none comes, `theseus status` learns why from here.
 #pragma once
 
 #include <cstdint>
@@ -44,6 +44,17 @@ class AgentClient {
   // How a rank is doing (runtime/rank_report.h). Dropped where no agent has said welcome, or what went before it has
   // not left yet: the next one says it anew.
   void report(std::string payload);
+  // How far this process follows the log (runtime/job_log.h). The newest is sent soon, and again to every later agent.
+  void set_standing(std::string payload);
+  // Counts the logs that came: one that an agent has written anew has the old id, and is another file.
+  uint64_t log_generation() const;
+
+  struct Trouble {
+    std::string lost;     // why this host's ranks get no healing; empty: they do, or may soon
+    std::string warning;  // anything else that the user should know
+  };
+  // What the agent has told, or why there is none.
+  Trouble trouble() const;
 
  private:
   AgentClient();

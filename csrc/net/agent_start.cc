@@ -8,16 +8,21 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <array>
 #include <cerrno>
 #include <cinttypes>
 #include <cstddef>
 #include <cstdio>
 #include <cstring>
 
+#include "base/env.h"
+
 extern char** environ;
 
 namespace theseus {
 namespace {
+
+constexpr size_t kErrorBytesKept = 1000;
 
 uint64_t hash_names(const std::string& job, const std::string& host) {
   uint64_t value = 0xcbf29ce484222325u;  // FNV-1a
@@ -48,12 +53,19 @@ Fd claim_agent_start(const std::string& job, const std::string& host) {
   return claim;
 }
 
-Result<int> start_agent(const std::string& command, const std::string& job, const std::string& host) {
+std::string agent_command() {
+  const std::string set = settings::agent();
+  if (set == "on") return settings::default_agent();
+  return set == "off" ? "" : set;
+}
+
+Result<int> start_agent(const std::string& command, const std::string& job, const std::string& host, int errors) {
   posix_spawn_file_actions_t actions;
   posix_spawn_file_actions_init(&actions);
+  if (errors >= 0) posix_spawn_file_actions_adddup2(&actions, errors, 2);
   posix_spawn_file_actions_addopen(&actions, 0, "/dev/null", O_RDWR, 0);
   posix_spawn_file_actions_adddup2(&actions, 0, 1);
-  posix_spawn_file_actions_adddup2(&actions, 0, 2);
+  if (errors < 0) posix_spawn_file_actions_adddup2(&actions, 0, 2);
 #if __GLIBC_PREREQ(2, 34)
   posix_spawn_file_actions_addclosefrom_np(&actions, 3);
 #endif
@@ -79,6 +91,30 @@ Result<int> start_agent(const std::string& command, const std::string& job, cons
 bool reap_agent_start(int pid) {
   const pid_t reaped = waitpid(pid, nullptr, WNOHANG);
   return reaped == pid || (reaped < 0 && errno == ECHILD);  // ECHILD: the application waits for any child
+}
+
+Fd AgentErrors::open() {
+  tail_.clear();
+  std::array<int, 2> ends{-1, -1};
+  // Neither end blocks: an agent must not wait for a rank that is stopped.
+  if (pipe2(ends.data(), O_CLOEXEC | O_NONBLOCK) != 0) return {};
+  pipe_ = Fd(ends[0]);
+  return Fd(ends[1]);
+}
+
+bool AgentErrors::read() {
+  if (!pipe_.valid()) return false;
+  std::array<char, 4096> bytes{};
+  const ssize_t count = ::read(pipe_.get(), bytes.data(), bytes.size());
+  if (count > 0) tail_.append(bytes.data(), static_cast<size_t>(count));
+  if (tail_.size() > kErrorBytesKept) tail_.erase(0, tail_.size() - kErrorBytesKept);
+  if (count == 0) pipe_.reset();
+  return count == 0;
+}
+
+std::string AgentErrors::last_line() const {
+  const std::string lines = tail_.substr(0, tail_.find_last_not_of(" \r\n") + 1);
+  return lines.substr(lines.rfind('\n') + 1);
 }
 
 }  // namespace theseus

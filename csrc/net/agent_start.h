@@ -14,10 +14,28 @@ std::string agent_socket_name(const std::string& job, const std::string& host);
 // The right to start the agent, while the descriptor lives; invalid where another process of this user has it.
 Fd claim_agent_start(const std::string& job, const std::string& host);
 
+// The command of THESEUS_AGENT; empty: none.
+std::string agent_command();
+
 // Runs `command --job JOB --host HOST` by the shell, in its own session, with no signal blocked, nothing inherited but
 // the environment, and no child left to this process but the short-lived shell, whose process id is returned.
-Result<int> start_agent(const std::string& command, const std::string& job, const std::string& host);
+// `errors` becomes its standard error; -1: /dev/null.
+Result<int> start_agent(const std::string& command, const std::string& job, const std::string& host, int errors = -1);
 // Takes the shell's exit status, if it has ended. Never blocks.
 bool reap_agent_start(int pid);
+
+// The standard error of an agent that this process starts: its last line tells why the agent did not come up.
+class AgentErrors {
+ public:
+  // Returns the end for the agent to write to; invalid where there is no descriptor left.
+  Fd open();
+  // Takes what was written. Never blocks. True once, when all writers have ended.
+  bool read();
+  std::string last_line() const;
+
+ private:
+  Fd pipe_;
+  std::string tail_;
+};
 
 }  // namespace theseus

@@ -6,8 +6,11 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "net/agent_client.h"
+#include "net/agent_start.h"
 #include "net/process_server.h"
+#include "net/wire.h"
 #include "schedule/bytes.h"
 
 namespace theseus {
@@ -18,6 +21,8 @@ namespace {
 constexpr double kPollSeconds = 0.005;
 constexpr double kIdlePollSeconds = 0.020;
 constexpr int kQuickLooks = 400;  // often, after an agreement
+constexpr size_t kMostVerdicts = 512;
+constexpr size_t kLongestRefusal = 500;
 
 }  // namespace
 
@@ -27,11 +32,8 @@ JobLog& JobLog::instance() {
 }
 
 bool JobLog::wanted() {
-  const std::string& text = settings::adapt();
-  if (text == "1" || text == "on") return true;
-  if (text == "0" || text == "off") return false;
-  const std::string& agent = settings::agent();
-  return !settings::job_log().empty() || (!agent.empty() && agent != "off");
+  if (settings::adapt() != "auto") return settings::adapt() == "on";
+  return !settings::job_log().empty() || !agent_command().empty();
 }
 
 void JobLog::start() {
@@ -70,7 +72,7 @@ void JobLog::poll() {
   std::vector<std::weak_ptr<JobLogListener>> listeners;
   {
     const std::lock_guard lock(mutex_);
-    if (damaged_ || !read_some()) return;
+    if (!read_some()) return;
     listeners = listeners_;
   }
   for (const auto& weak : listeners) {
@@ -78,47 +80,83 @@ void JobLog::poll() {
   }
 }
 
-// True where records were read. The caller holds the mutex.
-bool JobLog::read_some() {
-  if (reader_ == nullptr) {
-    if (!file_.empty()) {
-      Result<std::unique_ptr<SharedLogReader>> opened = SharedLogReader::open(file_);
-      if (!opened.ok()) {
-        static bool told = false;  // once: it may come yet, and is looked for again and again
-        if (!told)
-          THESEUS_WARN("THESEUS_JOB_LOG=%s: %s; until it can be read, schedules stay as built in", file_.c_str(),
-                       opened.status().message().c_str());
-        told = true;
-        return false;
-      }
+void JobLog::open_reader() {
+  if (file_.empty()) {
+    const uint64_t generation = AgentClient::instance().log_generation();
+    if (generation == generation_) return;
+    reader_ = AgentClient::instance().open_log();
+    if (reader_ != nullptr) generation_ = generation;
+  } else if (log_ == nullptr) {
+    Result<std::unique_ptr<SharedLogReader>> opened = SharedLogReader::open(file_);
+    if (opened.ok()) {
       reader_ = std::move(*opened);
-    } else {
-      reader_ = AgentClient::instance().open_log();
+    } else if (problem_.empty()) {  // once: it may come yet, and is looked for again and again
+      problem_ = opened.status().message();
+      warn_of_setting("THESEUS_JOB_LOG=" + file_ + ": " + problem_ +
+                      "; until it can be read, schedules stay as built in");
     }
-    if (reader_ == nullptr) return false;
-    if (log_ == nullptr) log_ = std::make_unique<ContextLog>(reader_->log_id());
+  } else {
+    return;
   }
-  if (reader_->count() == reader_->position()) return false;
-  bool grew = false;
+  if (reader_ == nullptr) return;
+  if (log_ == nullptr) log_ = std::make_unique<ContextLog>(reader_->log_id());
+  problem_.clear();
+  if (reader_->log_id() != log_->id()) {
+    problem_ = "the agents have begun a new log, and ranks keep the old one";
+    reader_ = nullptr;
+  }
+  tell_agent();
+}
+
+Status JobLog::take(const std::string& bytes) {
+  const uint64_t hash = hash_bytes(bytes.data(), bytes.size());
+  if (const uint64_t index = reader_->position() - 1; index < hashes_.size()) {
+    return hash == hashes_[index] ? Status() : Status::usage("it was written anew with other records");
+  }
+  Result<Record> record = decode_record(bytes);
+  THESEUS_TRY(record.ok() ? log_->apply(*record) : record.status());
+  hashes_.push_back(hash);
+  return {};
+}
+
+// True where records were read.
+bool JobLog::read_some() {
+  open_reader();
+  if (reader_ == nullptr || reader_->count() == reader_->position()) return false;
+  const uint64_t before = log_->position();
   std::string bytes;
-  for (;;) {
+  while (reader_ != nullptr) {
     Result<bool> next = reader_->next(bytes);
     if (next.ok() && !*next) break;
-    Status status = next.ok() ? Status() : next.status();
-    if (status.ok()) {
-      Result<Record> record = decode_record(bytes);
-      status = record.ok() ? log_->apply(*record) : record.status();
-    }
-    if (!status.ok()) {
+    if (const Status status = next.ok() ? take(bytes) : next.status(); !status.ok()) {
       // What follows cannot be understood the way others do: keep what is known.
-      damaged_ = true;
-      THESEUS_WARN("the job's log cannot be read beyond record %" PRIu64 ": %s; the context stays as it is",
-                   log_->position(), status.message().c_str());
-      break;
+      problem_ =
+          "the job's log cannot be read beyond record " + std::to_string(log_->position()) + ": " + status.message();
+      THESEUS_WARN("%s; the context stays as it is", problem_.c_str());
+      reader_ = nullptr;
     }
-    grew = true;
   }
-  return grew;
+  tell_agent();
+  return log_->position() > before;
+}
+
+void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refusal) {
+  const std::lock_guard lock(mutex_);
+  // Of communicators of one size, one that can run it counts.
+  std::string& kept = verdicts_.try_emplace({schedule, ranks}, refusal.substr(0, kLongestRefusal)).first->second;
+  if (refusal.empty()) kept.clear();
+  if (verdicts_.size() > kMostVerdicts) verdicts_.erase(verdicts_.begin());
+  tell_agent();
+}
+
+// The payload of STANDING, as theseus_py/agent/standing.py reads it.
+void JobLog::tell_agent() const {
+  if (!file_.empty() || log_ == nullptr) return;
+  WireWriter out;
+  out.number(log_->position()).text(problem_).number(static_cast<uint32_t>(verdicts_.size()));
+  for (const auto& [key, refusal] : verdicts_)
+    out.number(key.first).number(static_cast<uint32_t>(key.second)).text(refusal);
+  AgentClient::instance().set_standing(out.take());
 }
 
 uint64_t JobLog::id() const {

@@ -1,8 +1,11 @@
 #include "runtime/membership.h"
 
 #include <algorithm>
+#include <set>
+#include <utility>
 
 #include "base/env.h"
+#include "base/notice.h"
 #include "base/random.h"
 #include "net/agent_client.h"
 #include "net/process_server.h"
@@ -16,6 +19,8 @@ constexpr double kTickSeconds = 0.25;
 constexpr int kStartTicks = 4;  // a job that ends sooner never sees an agent
 constexpr uint8_t kAddress = 1;
 constexpr uint8_t kList = 2;
+constexpr uint8_t kLoss = 3;
+constexpr size_t kLongestLoss = 1000;
 constexpr size_t kAgentSecretBytes = 32;
 
 }  // namespace
@@ -48,6 +53,7 @@ void Membership::tick() {
   AgentClient& agent = AgentClient::instance();
   if (ticks_ == kStartTicks) agent.start(job_, hosts_[static_cast<size_t>(rank_)], flow_page_fd());
   const bool leads = std::find(leaders_.begin(), leaders_.end(), rank_) != leaders_.end();
+  if (is_oldest() && leads) pass_on_trouble();
   if (!leads || told_ || agent.raft_address().empty()) return;
   told_ = true;
   const std::string& host = hosts_[static_cast<size_t>(rank_)];
@@ -58,6 +64,31 @@ void Membership::tick() {
   if (send_) send_(0, out.take());
 }
 
+// The process's oldest communicator speaks for the job; as a rule that is the one of all ranks.
+bool Membership::is_oldest() {
+  static auto& oldest = *new std::weak_ptr<Membership>;
+  if (oldest.expired()) oldest = weak_from_this();
+  return oldest.lock().get() == this;
+}
+
+void Membership::pass_on_trouble() {
+  const AgentClient::Trouble trouble = AgentClient::instance().trouble();
+  static auto& warned = *new std::set<std::string>;
+  if (!trouble.warning.empty() && warned.insert(trouble.warning).second) warn_user(trouble.warning);
+  if (trouble.lost.empty() || std::exchange(told_of_loss_, true)) return;
+  if (rank_ == 0) return warn_of_loss(0, trouble.lost);
+  const std::lock_guard lock(mutex_);
+  if (send_) send_(0, WireWriter().number(kLoss).text(trouble.lost.substr(0, kLongestLoss)).take());
+}
+
+void Membership::warn_of_loss(int rank, const std::string& why) const {
+  static bool warned = false;
+  if (std::exchange(warned, true)) return;
+  const char* lost = settings::healing() == "off" ? "gets no new schedules" : "has lost its healing";
+  warn_user("job '" + job_ + "' " + lost + ": on the host of rank " + std::to_string(rank) + ", " + why +
+            "; collectives go on (see 'theseus status' there)");
+}
+
 void Membership::receive(int from, const std::string& bytes) {
   WireReader in(bytes);
   const auto kind = in.number<uint8_t>();
@@ -65,6 +96,9 @@ void Membership::receive(int from, const std::string& bytes) {
     const std::string host = in.text();
     const std::string address = in.text();
     if (in.at_end() && host == hosts_[static_cast<size_t>(from)]) add(host, address);
+  } else if (kind == kLoss && rank_ == 0) {
+    const std::string why = in.text();
+    if (in.at_end()) warn_of_loss(from, why);
   } else if (kind == kList && from == 0) {
     take_list(bytes);
   }

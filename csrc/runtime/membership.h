@@ -1,6 +1,7 @@
 // How the agents of a job's hosts find each other: the first rank of each host starts its agent and tells rank 0 where
 // that listens; rank 0 tells all of them the whole list, and a random secret for the agents. It travels with the
-// agreements' messages, long after the communicator is ready.
+// agreements' messages, long after the communicator is ready. A host that has lost its healing tells rank 0 the same
+// way, so that the job warns once.
 #pragma once
 
 #include <functional>
@@ -32,6 +33,9 @@ class Membership : public std::enable_shared_from_this<Membership> {
   Membership() = default;
   void tick();
   void add(const std::string& host, const std::string& address);
+  bool is_oldest();
+  void pass_on_trouble();
+  void warn_of_loss(int rank, const std::string& why) const;
   void take_list(const std::string& bytes);
 
   EventLoop* loop_ = nullptr;
@@ -44,6 +48,7 @@ class Membership : public std::enable_shared_from_this<Membership> {
   Send send_;
   // The watch thread alone touches what follows.
   int ticks_ = 0;
+  bool told_of_loss_ = false;
   bool told_ = false;                          // rank 0 knows of our agent
   std::map<std::string, std::string> agents_;  // rank 0: by host
 };

@@ -50,6 +50,10 @@ void Schedules::learn_awaited() {
 
 void Schedules::make_ready(const Schedule& schedule) {
   Result<LoadedSchedule> made = make(schedule);
+  if (made.ok() || made.status().code() != Code::SystemError) {
+    JobLog::instance().note_verdict(schedule.id, static_cast<int>(topology_.host_of_rank.size()),
+                                    made.ok() ? "" : made.status().message());
+  }
   const std::lock_guard lock(mutex_);
   if (made.ok()) {
     loaded_.emplace(schedule.id, std::make_shared<const LoadedSchedule>(std::move(*made)));

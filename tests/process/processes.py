@@ -48,7 +48,7 @@ class RankProcess:
         self.seen: list[Report] = []
         self._passed_over: list[Report] = []
         self._reports: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
-        self._errors: list[str] = []
+        self.errors: list[str] = []
         module, _, name = body.rpartition(".")
         program = Path(__file__).with_name(f"{module or 'bodies'}.py")
         command = [*launcher, sys.executable, "-u", str(program), name, str(rank), str(ranks)]
@@ -72,7 +72,7 @@ class RankProcess:
 
     def _read_errors(self) -> None:
         assert self.process.stderr is not None
-        self._errors.extend(self.process.stderr)
+        self.errors.extend(self.process.stderr)
 
     def wait_for(self, kind: str, seconds: float = PATIENCE) -> Report:
         """The next report of that kind; those of other kinds wait. The test fails where none comes."""
@@ -97,7 +97,7 @@ class RankProcess:
 
     def fail(self, what: str) -> NoReturn:
         """Fail the test, with all that is known of this rank."""
-        said = "".join(self._errors[-12:])
+        said = "".join(self.errors[-12:])
         pytest.fail(f"rank {self.rank} {what}; status {self.process.poll()}; it reported {self.seen}; stderr: {said}")
 
     def tell(self, **values: Any) -> None:

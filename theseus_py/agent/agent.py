@@ -12,30 +12,35 @@ import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from theseus_py import _core
 from theseus_py.agent.bodies import Bodies
 from theseus_py.agent.channel import Address, Channel, Kind, key_of
 from theseus_py.agent.exchange import Exchange
-from theseus_py.agent.job import JobState, Outcome, beginning
+from theseus_py.agent.job import JobState, Outcome
 from theseus_py.agent.members import Members
 from theseus_py.agent.probe import Prober
 from theseus_py.agent.proposals import Proposals
+from theseus_py.agent.recovery import Recovery
 from theseus_py.agent.replica import Replica
 from theseus_py.agent.reports import RankReport
 from theseus_py.agent.server import Client, Server, result_payload
+from theseus_py.agent.standing import Standing
 from theseus_py.agent.state import StateFolder
+from theseus_py.agent.trouble import Trouble
 from theseus_py.agent.wire import VERSION, BadFrame, Packer, Role
 from theseus_py.agent.wire import Kind as Frame
-from theseus_py.errors import InternalError, TheseusError
+from theseus_py.errors import InternalError, SystemError_, TheseusError
 
 __all__ = ["Agent", "Life", "MakeMonitor", "Monitor"]
 
 _log = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
 _IDLE_TICK_SECONDS = 0.030
 _MONITOR_SECONDS = 0.020
 _RETRY_SECONDS = 3.0
+_TROUBLE_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
@@ -50,6 +55,8 @@ class Life:
 
 class Monitor(Protocol):
     """Looks at the ranks' flow pages and decides what is to be proposed. Called about every 20 ms."""
+
+    problem: str  # why it cannot do its work; empty: it can
 
     def tick(self) -> None: ...
 
@@ -86,17 +93,21 @@ class Agent:
         self._state = state
         self._life = life or Life()
         self._believers: set[Client] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._own_nonce, self._own_ticket = secrets.randbits(64), 0
         self._server: Server | None = None
         self._end_at: float | None = None
         self._done = asyncio.Event()
+        self.log_files = 0  # how often a file of the log was opened for the ranks
+        self.watch = Trouble(self)
+        self._monitor_failure = ""
         self._new_job_state()
         self._monitor = None if make_monitor is None else make_monitor(self)
 
     def _new_job_state(self) -> None:
         self.log = JobState(self._state.log, self._welcome_all, self._on_record)
         self.proposals = Proposals(self.log, self.bodies)
+        self._recovery = Recovery()
 
     # --- Life.
 
@@ -107,9 +118,11 @@ class Agent:
         self._end_at = None if self._life.stay else time.monotonic() + self._life.patience
         kept = Members.from_saved(self._state.load("members.json"))
         if kept is not None and kept.address_of(self.host) is not None:
+            self._recovery.keep(lambda: _core.SharedLogReader(str(self._state.log)))
             self._join(kept)
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
+        self._spawn(self._telling_trouble())
         await self._done.wait()
         in_use = bool(self._server.ranks)
         self._server.close()
@@ -128,10 +141,11 @@ class Agent:
     def stop(self) -> None:
         self._done.set()
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
         task = asyncio.ensure_future(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _ticks(self) -> None:
         while True:
@@ -145,8 +159,8 @@ class Agent:
             return
         try:
             self.replica.tick()
-            if self.log.log_id == 0 and self.replica.is_leader and self.replica.caught_up:
-                self.replica.propose(beginning(secrets.randbits(64) | 1), lambda _: None)
+            if self.replica.is_leader and self.replica.caught_up:
+                self._recovery.propose(self.replica, self.log)
             self.log.flush()
             self.exchange.send(self.replica.leader)
         except Exception as error:
@@ -157,8 +171,24 @@ class Agent:
             await asyncio.sleep(_MONITOR_SECONDS)
             try:
                 self._monitor.tick()
-            except Exception:
-                _log.exception("the monitor failed once")
+                self._monitor_failure = ""
+            except Exception as error:
+                if not self._monitor_failure:
+                    _log.exception("the monitor fails")
+                self._monitor_failure = f"the agent's monitor fails: {error!r}"
+
+    @property
+    def monitor_problem(self) -> str:
+        return self._monitor_failure or ("" if self._monitor is None else self._monitor.problem)
+
+    async def _telling_trouble(self) -> None:
+        while self._server is not None:
+            lost, warning = self.watch.lasting(time.monotonic())
+            for client in self._server.ranks:
+                if client.told_trouble != (lost, warning):
+                    client.told_trouble = (lost, warning)
+                    client.send(Frame.TROUBLE, Packer().text(lost).text(warning).take())
+            await asyncio.sleep(_TROUBLE_SECONDS)
 
     # --- Agreement.
 
@@ -265,8 +295,8 @@ class Agent:
         if fields["kind"] == "schedule" and not fields["algorithm"]:
             self.bodies.want(fields["plan_hash"], fields["plan_bytes"])
 
-    def propose(self, fields: dict[str, Any], body: bytes | None = None) -> None:
-        """Proposes a record of this agent's own, for the monitor; what comes of it shows in the log.
+    def propose(self, fields: dict[str, Any], body: bytes | None = None) -> asyncio.Future[Outcome]:
+        """Proposes a record of this agent's own, for the monitor, and returns what will come of it.
 
         TheseusError: the record cannot be.
         """
@@ -274,12 +304,7 @@ class Agent:
         if body is not None:
             self.bodies.store(fields["plan_hash"], body)
         self._own_ticket += 1
-        self._spawn(self._propose(struct.pack("<QQ", self._own_nonce, self._own_ticket), record))
-
-    async def _propose(self, ticket: bytes, record: bytes) -> None:
-        code, sentence = await self.proposals.agree(ticket, record)
-        if code != 0:
-            _log.warning("a record of the monitor was refused: %s", sentence)
+        return self._spawn(self.proposals.agree(struct.pack("<QQ", self._own_nonce, self._own_ticket), record))
 
     def rank_flow_pages(self) -> list[tuple[int, int]]:
         """Returns a key and the flow page descriptor of each local rank's process that has one."""
@@ -290,6 +315,11 @@ class Agent:
         """Returns what the local ranks last said of their communicators, and when (time.monotonic)."""
         ranks = [] if self._server is None else self._server.ranks
         return [each for client in ranks for each in client.reports.newest()]
+
+    def rank_standings(self) -> list[Standing]:
+        """Returns how far each local rank's process follows the log, of those that have told."""
+        ranks = [] if self._server is None else self._server.ranks
+        return [client.standing for client in ranks if client.standing is not None]
 
     def describe_monitor(self) -> dict[str, Any] | None:
         """Returns what the monitor says of itself, for status."""
@@ -342,6 +372,7 @@ class Agent:
         client.send(Frame.WELCOME, payload.take(), None if self.log.writer is None else self.log.writer.fileno())
 
     def _welcome_all(self) -> None:
+        self.log_files += 1
         for client in [] if self._server is None else list(self._server.clients):
             if client.greeted:
                 self._welcome(client)
@@ -366,6 +397,10 @@ class Agent:
         else:
             _log.warning("ranks name different members; the first word counts")
 
+    def kept_log(self, descriptor: int) -> None:
+        if self.log.log_id == 0:
+            self._recovery.keep(lambda: _core.SharedLogReader.from_fd(os.dup(descriptor)))
+
     def append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None:
         self._spawn(self._append(client, ticket, record, descriptor))
 
@@ -375,8 +410,11 @@ class Agent:
         try:
             async with client.turn:
                 await self.proposals.examine(record, descriptor)
+                await self.proposals.log_begun()
                 agreeing = asyncio.ensure_future(self.proposals.agree(global_ticket, record))
             outcome = await agreeing
+            if outcome[0] == 0 and self.log.frozen:
+                outcome = (SystemError_.code, f"the record is agreed on, but ranks cannot read it: {self.log.frozen}")
         except TheseusError as error:
             outcome = (error.code, error.message)
         except Exception as error:

@@ -6,15 +6,15 @@ import contextlib
 import itertools
 import json
 import os
-import re
 import secrets
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from theseus_py import _core
+from theseus_py.agent.absence import find_absences
 from theseus_py.agent.wire import (
     LONGEST_ANSWER,
     VERSION,
@@ -26,6 +26,7 @@ from theseus_py.agent.wire import (
     Role,
     Unpacker,
     encode_frame,
+    listening_names,
     peer_is_same_user,
     socket_name,
 )
@@ -33,8 +34,8 @@ from theseus_py.errors import InvalidUsage, RemoteError, Timeout, from_code
 
 __all__ = ["AgentConnection", "connect", "find"]
 
-_NAME = re.compile(r"@(theseus-agent-(\d+)-[0-9a-f]{16})$")
 _ANSWER_SECONDS = 15.0
+_RESULT_SECONDS = 45.0  # an append may wait for the job to start, and for a plan to be proven
 _HELLO_SECONDS = 5.0
 
 
@@ -128,7 +129,7 @@ class AgentConnection:
 
     def wait_for(self, ticket: int) -> None:
         """Waits until a posted record is appended. Raises why it was not."""
-        reader = Unpacker(self._wait(_answers(Kind.RESULT, ticket), _ANSWER_SECONDS).payload)
+        reader = Unpacker(self._wait(_answers(Kind.RESULT, ticket), _RESULT_SECONDS).payload)
         reader.u64()
         code, sentence = reader.u32(), reader.text()
         if code != 0:
@@ -183,19 +184,10 @@ def _ticket(number: int) -> bytes:
     return number.to_bytes(8, "little")
 
 
-def _names() -> Iterator[str]:
-    """Names of this user's agents in this network namespace."""
-    with contextlib.suppress(OSError), open("/proc/net/unix") as table:
-        for line in table:
-            match = _NAME.search(line.rstrip("\n"))
-            if match is not None and int(match[2]) == os.getuid():
-                yield "\0" + match[1]
-
-
 def find() -> list[AgentConnection]:
     """Returns a connection to every agent of this user on this host, by job and host."""
     found = []
-    for name in sorted(set(_names())):
+    for name in listening_names():
         with contextlib.suppress(RemoteError, Timeout):
             found.append(AgentConnection(name))
     return sorted(found, key=lambda each: (each.job, each.host))
@@ -219,6 +211,9 @@ def connect(job: str = "", host: str = "") -> AgentConnection:
     if chosen is not None:
         return chosen
     if not fitting:
+        for absence in find_absences():
+            if job in ("", absence.job):
+                raise InvalidUsage(f"job '{absence.job}' has no agent on host {absence.host}: {absence.reason}")
         seen = f"; there are agents of: {names}" if names else ""
         raise InvalidUsage(f"no agent of job '{job}' runs here{seen}" if job else f"no agent runs here{seen}")
     raise InvalidUsage(f"agents of several jobs run here: say --job with one of {names}")

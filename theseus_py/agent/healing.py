@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from theseus_py import _core
 from theseus_py.agent.flows import FlowSums
-from theseus_py.agent.worker import Worker
-from theseus_py.errors import TheseusError
+from theseus_py.agent.worker import Worker, WorkerError
+from theseus_py.errors import TheseusError, from_code
 from theseus_py.healing.blame import Flow, Observation
 from theseus_py.healing.health import Monitor
 from theseus_py.healing.publish import HEALING, Cluster, GainRule, Published, Record, ThetaRule, decide, learned
@@ -33,6 +33,9 @@ __all__ = ["HealingMonitor", "Observer"]
 _log = logging.getLogger(__name__)
 _EVENTS_KEPT = 64
 _LEARNED_SECONDS = 2.0  # between two looks at what was learned
+_PLAN_SECONDS = 120.0  # a planner that takes longer hangs, and is replaced
+_LONGEST_BACKOFF = 10.0
+_FAILURES_TO_TELL = 3  # in a row
 _FILLED_BY_A_PROBE = 250e6  # bytes a second that Python can push for certain
 _SHORTEST_WINDOW = 10_000_000  # ns
 _LONGEST_WINDOW = 500_000_000  # a host that was silent for longer begins anew
@@ -115,11 +118,15 @@ class HealingMonitor:
         self._monitor: Monitor | None = None
         self._published = Published()
         self._reader: _core.SharedLogReader | None = None
-        self._deciding: asyncio.Future[list[Record]] | None = None
+        self._files_seen = 0
+        self._deciding: asyncio.Future[None] | None = None
+        self._failures = 0
+        self._retry_at = 0.0
+        self.problem = ""
         self._detected = 0
         # A process of its own plans, since the agent has to answer meanwhile, in time for Raft.
         self._planner = Worker(_plan)
-        self._warming: asyncio.Future[list[Record]] | None = None
+        self._warming: asyncio.Future[None] | None = None
         self._learned_at = time.monotonic()
         self._due = False  # health has changed since the last decision began
         # Of the last decisions: when it was detected, planned and in the log (this host's monotonic clock, ns).
@@ -145,6 +152,7 @@ class HealingMonitor:
         self._read_log()
         if agent.replica is None or agent.members is None or not agent.replica.is_leader:
             self._observer = self._monitor = None  # another one judges
+            self._succeeded()
             return
         hosts = [host for host, _ in agent.members.rows]
         # Of a host that cannot be reached the last ones stay: they hold nothing new.
@@ -156,8 +164,8 @@ class HealingMonitor:
         if rails == 0:
             return
         capacity = _capacity(rows, hosts, rails)
+        self._warm_up(Cluster(len(hosts), rails))
         if self._observer is None or self._monitor is None:
-            self._warm_up(Cluster(len(hosts), rails))
             self._observer = Observer(hosts)
             # Where another agent judged before, it goes on from there.
             known = {divmod(index, rails): value for index, value in self._published.health.items()}
@@ -169,8 +177,15 @@ class HealingMonitor:
         self._ask_for_probes(self._monitor, hosts)
         self._say_what_was_learned(self._monitor)
         ranks = {int(rows[host]["ranks"]) for host in hosts}
-        if self._due and self._deciding is None and len(ranks) == 1:
-            self._decide(Cluster(len(hosts), rails, ranks.pop()))
+        if self._due and len(ranks) > 1:
+            slow = bool((self._monitor.health < 1).any())
+            self.problem = "a NIC is slow, and plans around it need as many ranks on every host" if slow else ""
+        elif self._due and (self._deciding is None or self._deciding.done()) and time.monotonic() >= self._retry_at:
+            self._due = False
+            request = self._request(
+                copy.deepcopy(self._published), self._monitor.health, Cluster(len(hosts), rails, *ranks)
+            )
+            self._deciding = asyncio.ensure_future(self._decide(request))
 
     def _say_what_was_learned(self, monitor: Monitor) -> None:
         """Now and then, and only while nothing is wrong."""
@@ -193,20 +208,37 @@ class HealingMonitor:
             if reference is not None:
                 self._agent.prober.want(hosts[src], hosts[dst], rail, reference)
 
-    def _submit(
-        self, published: Published, health: NDArray[np.float64], cluster: Cluster
-    ) -> asyncio.Future[list[Record]]:
+    def _request(self, published: Published, health: NDArray[np.float64], cluster: Cluster) -> _PlanRequest:
         rules = (self._rule, None) if isinstance(self._rule, GainRule) else (None, self._rule)
-        return asyncio.ensure_future(self._planner.call(_PlanRequest(published, health.tolist(), cluster, *rules)))
+        return _PlanRequest(published, health.tolist(), cluster, *rules)
 
     def _warm_up(self, cluster: Cluster) -> None:
-        """Plans once for nothing, so that the solver is there when it is needed."""
-        if self._warming is None:
+        """Starts the planner, also after it has died, and plans once for nothing: the solver is then there in time."""
+        is_busy = any(call is not None and not call.done() for call in (self._warming, self._deciding))
+        if not is_busy and time.monotonic() >= self._retry_at and not self._planner.is_alive:
             health = np.ones((cluster.hosts, cluster.rails))
             health[0, 0] = 0.25
-            self._warming = self._submit(Published(), health, cluster)
-            # A failure shows again, and is logged, when a plan is needed.
-            self._warming.add_done_callback(lambda done: done.cancelled() or done.exception())
+            self._warming = asyncio.ensure_future(self._try_planner(self._request(Published(), health, cluster)))
+
+    async def _try_planner(self, request: _PlanRequest) -> None:
+        try:
+            await asyncio.wait_for(self._planner.call(request), _PLAN_SECONDS)
+            self._succeeded()
+        except (WorkerError, asyncio.TimeoutError) as error:
+            self._planner.close()  # so that it is tried again
+            self._failed(error)
+
+    def _succeeded(self) -> None:
+        self._failures, self.problem = 0, ""
+
+    def _failed(self, error: Exception) -> None:
+        """Backs off, and tells of failures that go on."""
+        self._failures += 1
+        self._retry_at = time.monotonic() + min(_LONGEST_BACKOFF, 0.1 * 2 ** min(self._failures, 10))
+        why = f"the agent cannot publish schedules around slow NICs: {str(error) or 'its planner does not answer'}"
+        _log.warning("%s", why)
+        if self._failures >= _FAILURES_TO_TELL:
+            self.problem = why
 
     def close(self) -> None:
         """Ends the planner."""
@@ -217,6 +249,8 @@ class HealingMonitor:
 
     def _read_log(self) -> None:
         path = self._agent.log_path
+        if self._files_seen != self._agent.log_files:  # the log has begun anew, or is written anew
+            self._files_seen, self._reader, self._published = self._agent.log_files, None, Published()
         if self._reader is None:
             if not path.exists():
                 return
@@ -230,26 +264,21 @@ class HealingMonitor:
             if self._published.healing != before and self.events and "in_log" not in self.events[-1]:
                 self.events[-1] |= {"in_log": time.monotonic_ns(), "map": self._published.healing}
 
-    def _decide(self, cluster: Cluster) -> None:
-        """Plans, then proposes what came of it."""
-        assert self._monitor is not None
-        self._due = False
-        self._deciding = self._submit(copy.deepcopy(self._published), self._monitor.health, cluster)
-        self._deciding.add_done_callback(self._propose)
-
-    def _propose(self, decided: asyncio.Future[list[Record]]) -> None:
-        self._deciding = None
-        if decided.cancelled():
-            return
+    async def _decide(self, request: _PlanRequest) -> None:
+        """Plans, then proposes what came of it. What fails, or is refused, is decided again."""
+        detected = self._detected
         try:
-            records = decided.result()
-            for record in records:
-                self._agent.propose(record)
+            records = await asyncio.wait_for(self._planner.call(request), _PLAN_SECONDS)
+            outcomes = [self._agent.propose(record) for record in records]
             if any(record["name"] == HEALING for record in records):
-                self.events.append({"detected": self._detected, "planned": time.monotonic_ns()})
-        except Exception:
-            _log.exception("no schedules for the health at hand")
+                self.events.append({"detected": detected, "planned": time.monotonic_ns()})
+            for code, sentence in await asyncio.gather(*outcomes):
+                if code != 0:
+                    raise from_code(code, sentence)
+            self._succeeded()
+        except (WorkerError, TheseusError, asyncio.TimeoutError) as error:
             self._due = True
+            self._failed(error)
 
 
 def _capacity(rows: dict[str, Any], hosts: list[str], rails: int) -> Any:

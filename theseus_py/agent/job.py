@@ -1,7 +1,8 @@
 """What the agents agreed on, in order: applied to the job's log, and written where the ranks read it.
 
 An entry is a byte and its body: `B`, a log id (the first one begins the log, later ones say nothing); `R`, a ticket
-and a record. Every agent applies the same entries to the same log and refuses the same ones; a refused record leaves
+and a record; `S`, a log id, an index and a record that is restored if the log ends just there.
+Every agent applies the same entries to the same log and refuses the same ones; a refused record leaves
 nothing behind but its ticket's result. A ticket that comes twice, because whoever proposed it did not
 hear of its fate, counts once.
 """
@@ -16,9 +17,10 @@ from pathlib import Path
 from theseus_py import _core
 from theseus_py.errors import InvalidUsage, SystemError_, TheseusError
 
-__all__ = ["TICKET_BYTES", "JobState", "Outcome", "beginning", "entry_of"]
+__all__ = ["TICKET_BYTES", "JobState", "Outcome", "beginning", "entry_of", "restored"]
 
 TICKET_BYTES = 16
+_PLACE = struct.Struct("<QQ")
 Outcome = tuple[int, str]  # code (csrc/base/result.h), sentence
 
 
@@ -30,6 +32,11 @@ def beginning(log_id: int) -> bytes:
 def entry_of(ticket: bytes, record: bytes) -> bytes:
     """Returns the entry of a record."""
     return b"R" + ticket + record
+
+
+def restored(log_id: int, index: int, record: bytes) -> bytes:
+    """Returns the entry of a record that the ranks have read, and that the journal has lost."""
+    return b"S" + _PLACE.pack(log_id, index) + record
 
 
 class JobState:
@@ -87,6 +94,8 @@ class JobState:
             ticket, record = body[:TICKET_BYTES], body[TICKET_BYTES:]
             if ticket not in self.outcomes:
                 self._decide(ticket, self._append(record))
+        elif kind == b"S" and body.startswith(_PLACE.pack(self.log_id, self.position)):
+            self._append(body[_PLACE.size :])
 
     def _begin(self, log_id: int) -> None:
         if log_id == 0 or not (self.context is None or self._replays):

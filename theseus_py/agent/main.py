@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from theseus_py.agent.server import bind
 from theseus_py.agent.state import StateFolder, state_root
 from theseus_py.agent.wire import socket_name
+from theseus_py.errors import TheseusError
 
 if TYPE_CHECKING:
     from theseus_py.agent.agent import Agent, MakeMonitor, Monitor
@@ -33,6 +34,7 @@ class Options:
     keep: bool = False
     stay: bool = False
     metrics_port: int | None = None  # None: the setting's
+    metrics_address: str = ""  # empty: the setting's
 
 
 def setting(name: str) -> str:
@@ -69,7 +71,7 @@ def run(options: Options, make_monitor: MakeMonitor | None = None) -> int:
     try:
         state = StateFolder(state_root(setting("THESEUS_STATE_DIR")), options.job, options.host)
         asyncio.run(_serve(options, state, listener, make_monitor or healing_monitor()))
-    except RuntimeError as error:
+    except (RuntimeError, OSError, TheseusError) as error:
         _log.error("%s", error)
         return 1
     return 0
@@ -97,17 +99,22 @@ async def _serve(
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, agent.stop)
-    with _metrics(agent, options):
+    metrics = _serve_metrics(agent, options)
+    try:
         await agent.run(listener, *channel_listeners)
+    finally:
+        if metrics is not None:
+            metrics.cancel()
 
 
-def _metrics(agent: Agent, options: Options) -> contextlib.AbstractContextManager[object]:
+def _serve_metrics(agent: Agent, options: Options) -> asyncio.Future[None] | None:
     port = int(setting("THESEUS_METRICS_PORT")) if options.metrics_port is None else options.metrics_port
     if port == 0:
-        return contextlib.nullcontext()
+        return None
     from theseus_py.agent.metrics import serve
 
-    return serve(agent, port)
+    address = options.metrics_address or setting("THESEUS_METRICS_ADDRESS") or "127.0.0.1"
+    return asyncio.ensure_future(serve(agent, address.strip("[]"), port))
 
 
 def _listen(state: StateFolder, addresses: list[str], port: int) -> list[socket.socket]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterator
+import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from prometheus_client import CollectorRegistry, start_http_server
@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 __all__ = ["families_of", "serve"]
 
+_log = logging.getLogger(__name__)
 _ANSWER_SECONDS = 2.0
+_RETRY_SECONDS = 2.0
 _LONGEST_ARRAY = 1024  # elements of an attribute that are shown one by one
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 
@@ -49,6 +51,7 @@ def families_of(status: dict[str, Any]) -> list[Metric]:
         attributes,
         gauge("theseus_log_readable_records", "Records that the local ranks can read", status["readable"]),
         gauge("theseus_log_frozen", "1 where the local ranks get no new records", float(bool(status["frozen"]))),
+        gauge("theseus_healing_lost", "1 where the job's healing does not work", float(bool(status["healing_lost"]))),
         gauge("theseus_agent_quorum", "1 where a majority of the agents is reached", float(status["has_quorum"])),
         gauge("theseus_agent_leader", "1 at the leader's agent", float(status["leader"] == status["host"])),
         gauge("theseus_agent_members", "Agents of the job", len(members)),
@@ -125,14 +128,24 @@ class _Collector(Collector):
         return families_of(asyncio.run_coroutine_threadsafe(ask(), self._loop).result(_ANSWER_SECONDS))
 
 
-@contextlib.contextmanager
-def serve(agent: Agent, port: int) -> Iterator[None]:
-    """Serves GET /metrics while the context lasts. Only on this host: what is shown is nobody else's business."""
+async def serve(agent: Agent, address: str, port: int) -> None:
+    """Serves GET /metrics until it is cancelled. While the port cannot be had, the agent warns and works without."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(agent, asyncio.get_running_loop()))
-    server, thread = start_http_server(port, addr="127.0.0.1", registry=registry)
+    while True:
+        try:
+            server, thread = start_http_server(port, addr=address, registry=registry)
+            break
+        except (OSError, UnicodeError) as error:
+            warning = f"job '{agent.job}' serves no metrics at {address}:{port} (THESEUS_METRICS_PORT): {error}"
+            if agent.watch.warnings.get("metrics") != warning:
+                _log.warning("%s", warning)
+            agent.watch.warnings["metrics"] = warning
+            await asyncio.sleep(_RETRY_SECONDS)  # another job's agent may have it, and end
+    agent.watch.warnings.pop("metrics", None)
     try:
-        yield
+        await asyncio.Event().wait()
     finally:
         server.shutdown()
+        server.server_close()
         thread.join()

@@ -7,7 +7,7 @@ plan. What depends on the log (names, ranges, cycles) is decided when it is appl
 from __future__ import annotations
 
 import asyncio
-import itertools
+import time
 from typing import Any
 
 from theseus_py import _core
@@ -21,6 +21,8 @@ __all__ = ["ANSWER_SECONDS", "Proposals"]
 
 # How long an append may take to be agreed on; csrc/net/agent_client.cc waits a little longer.
 ANSWER_SECONDS = 6.0
+# A job's first records wait so long after the agent's start for the agents to meet and begin the log.
+_START_UP_SECONDS = 25.0
 # A proposal that nobody speaks of any more is made again.
 _AGAIN_SECONDS = 0.7
 _SOON_SECONDS = 0.05
@@ -34,7 +36,7 @@ class Proposals:
         self._bodies = bodies
         self._verifier = Verifier()
         self._answer_seconds = answer_seconds
-        self._numbers = itertools.count()
+        self._started_up = time.monotonic() + _START_UP_SECONDS
         self.replica: Replica | None = None
 
     def close(self) -> None:
@@ -67,6 +69,11 @@ class Proposals:
             raise InvalidArgument(fault)
         self._bodies.store(body_hash, body)
 
+    async def log_begun(self) -> None:
+        """Waits for the job's log while the job is starting."""
+        while self._job.log_id == 0 and time.monotonic() < self._started_up:
+            await asyncio.sleep(_SOON_SECONDS)
+
     async def agree(self, ticket: bytes, record: bytes) -> Outcome:
         """Proposes a record until its fate is known, for `answer_seconds` at most."""
         decided: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
@@ -77,13 +84,13 @@ class Proposals:
                 decided.set_result(outcome)
 
         self._job.when_decided(ticket, on_outcome)
-        deadline = asyncio.get_running_loop().time() + self._answer_seconds
         try:
+            deadline = time.monotonic() + self._answer_seconds
             while not decided.done():
-                if asyncio.get_running_loop().time() >= deadline:
+                if time.monotonic() >= deadline:
                     return (Timeout.code, self._why_late())
                 again.clear()
-                if self.replica is not None:
+                if self.replica is not None and self._job.log_id != 0:  # before the log's beginning it would be refused
                     self.replica.propose(entry_of(ticket, record), lambda _: again.set())
                 await self._wait(decided, again)
             return decided.result()
@@ -109,11 +116,8 @@ class Proposals:
 
 
 def _check_policy(which: str, text: str) -> None:
-    check = getattr(_core, "check_policy", None)
-    if check is None:
-        return
     try:
-        check(text)
+        _core.check_policy(text)
     except TheseusError as error:
         raise InvalidArgument(f"{which} = {text!r}: {error.message}") from None
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from theseus_py.agent.reports import Reports
+from theseus_py.agent.standing import Standing, read_standing
 from theseus_py.agent.wire import (
     LONGEST_REQUEST,
     VERSION,
@@ -48,6 +49,8 @@ class Client:
         self.greeted = False
         self.flow_page: int | None = None
         self.reports = Reports()
+        self.standing: Standing | None = None
+        self.told_trouble = ("", "")
         self.turn = asyncio.Lock()  # appends of one client keep their order
 
     @property
@@ -127,6 +130,7 @@ class Handler(Protocol):
     def told_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None: ...
     def append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None: ...
     def query(self, client: Client, ticket: int, subject: str) -> None: ...
+    def kept_log(self, descriptor: int) -> None: ...
 
 
 def bind(name: str) -> socket.socket | None:
@@ -154,6 +158,8 @@ class Server:
             Kind.APPEND: self._append,
             Kind.QUERY: self._query,
             Kind.REPORT: self._report,
+            Kind.STANDING: self._standing,
+            Kind.KEPT_LOG: self._kept_log,
         }
         asyncio.get_running_loop().add_reader(listener, self._accept)
 
@@ -261,6 +267,14 @@ class Server:
     def _report(self, client: Client, frame: Frame) -> None:
         if client.role == Role.RANK:
             client.reports.take(frame.payload, time.monotonic())
+
+    def _standing(self, client: Client, frame: Frame) -> None:
+        if client.role == Role.RANK:
+            client.standing = read_standing(frame.payload)
+
+    def _kept_log(self, client: Client, frame: Frame) -> None:
+        if client.role == Role.RANK and frame.descriptor is not None:
+            self._handler.kept_log(frame.descriptor)
 
 
 def result_payload(ticket: int, code: int, sentence: str) -> bytes:

@@ -8,6 +8,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from theseus_py.agent.reports import communicators_of
+from theseus_py.agent.trouble import schedules_of
 
 if TYPE_CHECKING:
     from theseus_py.agent.agent import Agent
@@ -49,7 +50,10 @@ def status_of(agent: Agent) -> dict[str, Any]:
         "position": log.position,
         "readable": log.written,
         "frozen": agent.trouble or log.frozen,
-        "schedules": [] if log.context is None else log.context.schedules(),
+        "healing_lost": agent.watch.lost,
+        "warnings": list(agent.watch.warnings.values()),
+        "following": [{"read": each.read, "problem": each.problem} for each in agent.rank_standings()],
+        "schedules": schedules_of(agent),
         "attributes": [] if log.context is None else log.context.attributes(),
         "communicators": communicators_of(agent.rank_reports(), time.monotonic()),
         "monitor": agent.describe_monitor(),

@@ -8,7 +8,10 @@ __all__ = ["Verifier", "fault_of"]
 
 
 def fault_of(body: bytes, collective: str, root: int) -> str | None:
-    """Returns why a plan file is not to be run for a collective; None where it is right, in place or out of place."""
+    """Returns why a plan file is not to be run for a collective; None where it is right.
+
+    Ranks do not know where each other's buffers lie, so a policy may only choose what is right in and out of place.
+    """
     from resccl import Plan
     from resccl.errors import LimitError, VerificationError
 
@@ -18,14 +21,11 @@ def fault_of(body: bytes, collective: str, root: int) -> str | None:
             return f"the plan is for {plan.collective}, not for {collective}"
         if collective in ("Broadcast", "Reduce", "Gather", "Scatter") and plan.root != root:
             return f"the plan is for root {plan.root}, not for root {root}"
-        first: Exception | None = None
-        for forms in ((True, True), (False, True), (True, False)):
-            try:
-                plan.verify(in_place=forms[0], out_of_place=forms[1], scaled_input=False)
-                return None
-            except VerificationError as error:
-                first = first or error
-        return f"the plan does not verify: {first}"
+        plan.verify(in_place=collective != "AllToAll", out_of_place=True, scaled_input=False)
+        return None
+    except VerificationError as error:
+        form = "in place" if error.in_place else "out of place"
+        return f"the plan does not verify {form}, and a published one must be right in both forms: {error}"
     except LimitError as error:
         return f"the plan is too large to verify: {error}"
     except ValueError as error:

@@ -15,12 +15,17 @@ Both sides look at the other's user id (SO_PEERCRED) before anything else.
     QUERY    ->  u64 ticket, text subject ("status")
     ANSWER   <-  u64 ticket, text JSON
     REPORT   ->  how a rank is doing: reports.py; nobody answers
+    STANDING ->  how far a rank's process follows the log: standing.py
+    KEPT_LOG ->  the descriptor of the log that an earlier agent gave the process: recovery.py
+    TROUBLE  <-  to ranks, when it changes: text why the job has lost its healing, text any other warning; empty: none
 """
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import os
+import re
 import socket
 import struct
 from dataclasses import dataclass, field
@@ -37,6 +42,7 @@ __all__ = [
     "Role",
     "Unpacker",
     "encode_frame",
+    "listening_names",
     "name_hash",
     "peer_is_same_user",
     "peer_pid",
@@ -64,6 +70,9 @@ class Kind(enum.IntEnum):
     ANSWER = 7
     REPORT = 8
     FOLDER = 9
+    STANDING = 10
+    TROUBLE = 11
+    KEPT_LOG = 12
 
 
 class Role(enum.IntEnum):
@@ -92,6 +101,14 @@ def name_hash(job: str, host: str) -> int:
     for byte in job.encode() + b"\0" + host.encode():
         value = ((value ^ byte) * 0x100000001B3) & 0xFFFFFFFFFFFFFFFF
     return value
+
+
+def listening_names(suffix: str = "") -> list[str]:
+    """Returns the names of this user's agents in this network namespace, or those with `suffix` behind them."""
+    pattern = re.compile(rf"@({_NAME_PREFIX}-{os.getuid()}-[0-9a-f]{{16}}{re.escape(suffix)})$", re.MULTILINE)
+    with contextlib.suppress(OSError), open("/proc/net/unix", errors="replace") as table:
+        return sorted({"\0" + name for name in pattern.findall(table.read())})
+    return []
 
 
 def socket_name(job: str, host: str) -> str:

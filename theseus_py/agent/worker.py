@@ -64,6 +64,10 @@ class Worker(Generic[_Request, _Answer]):
                 raise
         raise WorkerError(answer.decode(errors="replace"))
 
+    @property
+    def is_alive(self) -> bool:
+        return self._running is not None and self._running[0].is_alive()
+
     def close(self) -> None:
         """Ends the process, if it runs."""
         if self._running is not None:
@@ -73,7 +77,7 @@ class Worker(Generic[_Request, _Answer]):
             process.join()
 
     async def _exchange(self, payload: bytes) -> tuple[bool, bytes]:
-        if self._running is not None and not self._running[0].is_alive():
+        if not self.is_alive:
             self.close()
         if self._running is None:
             self._running = await self._start()

@@ -21,8 +21,12 @@ def agent(
     port: Annotated[int, typer.Option("--port", help="Where other agents reach this one (0: any port).")] = 0,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the state folder at the end.")] = False,
     metrics_port: Annotated[
-        int | None, typer.Option("--metrics-port", help="Serve Prometheus there (THESEUS_METRICS_PORT).")
+        int | None,
+        typer.Option("--metrics-port", help="Serve Prometheus there (THESEUS_METRICS_PORT).", min=0, max=65535),
     ] = None,
+    metrics_address: Annotated[
+        str, typer.Option("--metrics-address", help="Address of that port (THESEUS_METRICS_ADDRESS).", metavar="HOST")
+    ] = "",
 ) -> None:
     """Run the node's agent of a job, until Ctrl-C.
 
@@ -45,5 +49,5 @@ def agent(
     logging.basicConfig(format="theseus agent: %(message)s", level=logging.INFO)
     logging.getLogger("pysyncobj").setLevel(logging.WARNING)
     err.print(f"agent of job '{job}' on host {host}; Ctrl-C ends it")
-    if run(Options(job, host, port, keep, stay=True, metrics_port=metrics_port)) != 0:
+    if run(Options(job, host, port, keep, stay=True, metrics_port=metrics_port, metrics_address=metrics_address)) != 0:
         raise Failure("the agent could not run")

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import difflib
+import math
 from typing import Annotated, Any
 
 import typer
 from rich.table import Table
 
-from theseus_py.cli.console import Failure, out, say
+from theseus_py.cli.console import Failure, out, say, warn
+from theseus_py.cli.effect import WaitOption, await_effect
 from theseus_py.cli.jobs import JobOption, agent_of
 
 _MOST_SHOWN = 16
@@ -18,7 +22,8 @@ app = typer.Typer(name="attr", help="Attributes of a running job.", no_args_is_h
 def register(parent: typer.Typer) -> None:
     """Adds the command group."""
     app.command("new")(new)
-    app.command("set")(set_)
+    # "-1" is a value, and no option.
+    app.command("set", context_settings={"ignore_unknown_options": True})(set_)
     app.command("list")(list_)
     parent.add_typer(app)
 
@@ -30,7 +35,7 @@ def _group() -> None:
 
 def new(
     name: Annotated[str, typer.Argument(help="Name: letters, digits, . _ - :", metavar="NAME")],
-    length: Annotated[int, typer.Option("--length", help="1: a number; more: an array.")] = 1,
+    length: Annotated[int, typer.Option("--length", help="1: a number; more: an array.", min=1, max=(1 << 31) - 1)] = 1,
     initial: Annotated[float, typer.Option("--initial", help="Value to begin with.")] = 0.0,
     hook: Annotated[
         str,
@@ -40,36 +45,45 @@ def new(
     first: Annotated[float, typer.Option("--first", help="Weight (smooth), low mark (hysteresis), s (dwell).")] = 0.0,
     second: Annotated[float, typer.Option("--second", help="High mark (hysteresis).")] = 0.0,
     job: JobOption = "",
+    wait: WaitOption = True,
 ) -> None:
     """Define an attribute."""
     fields = {"kind": "attribute", "name": name, "length": length, "initial": initial, "hook": hook}
     with agent_of(job) as agent:
         agent.append({**fields, "source": source, "first": first, "second": second})
-    say(f"attribute '{name}' is defined")
+        remark = await_effect(agent) if wait else ""
+    say(f"attribute '{name}' is defined{remark}")
 
 
 def set_(
     name: Annotated[str, typer.Argument(help="The attribute.", metavar="NAME")],
     values: Annotated[list[str], typer.Argument(help="VALUE, or INDEX=VALUE for elements.", metavar="VALUE...")],
     job: JobOption = "",
+    wait: WaitOption = True,
 ) -> None:
     """Set an exogenous attribute, or elements of one. One that nobody defined becomes a number (or array) first."""
+    if name.startswith("--"):
+        raise Failure(f"No such option: {name}; see: theseus attr set --help", exit_code=2)
     elements = [parse_element(position, text) for position, text in enumerate(values)]
     with agent_of(job) as agent:
         known = {attribute["name"] for attribute in agent.status()["attributes"]}
         if name not in known:
+            close = "".join(f"; did you mean '{each}'?" for each in difflib.get_close_matches(name, known, 1))
+            warn(f"attribute '{name}' is new{close}")
             agent.append({"kind": "attribute", "name": name, "length": max(index for index, _ in elements) + 1})
         agent.append({"kind": "update", "name": name, "elements": elements})
-    say(f"{name} = {', '.join(values)}")
+        remark = await_effect(agent) if wait else ""
+    say(f"{name} = {', '.join(values)}{remark}")
 
 
 def parse_element(position: int, text: str) -> tuple[int, float]:
     """Reads "0.5" as the element at its position, "3=0.5" as element 3. Failure: neither."""
     index, separator, value = text.rpartition("=")
-    try:
-        return (int(index) if separator else position, float(value))
-    except ValueError:
-        raise Failure(f"'{text}' is no value: say a number, or INDEX=NUMBER", exit_code=2) from None
+    with contextlib.suppress(ValueError):
+        element = (int(index) if separator else position, float(value))
+        if 0 <= element[0] < 1 << 31 and math.isfinite(element[1]):
+            return element
+    raise Failure(f"'{text}' is no value: say a finite number, or INDEX=NUMBER with an index from 0", exit_code=2)
 
 
 def list_(job: JobOption = "") -> None:

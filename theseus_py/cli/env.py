@@ -8,7 +8,7 @@ import typer
 from rich import box
 from rich.table import Table
 
-from theseus_py.cli.console import core, out, warn
+from theseus_py.cli.console import core, out
 
 _INTRODUCTION = """# Settings
 
@@ -42,8 +42,6 @@ def env(
         style = "bold" if is_changed else None
         table.add_row(name, value, default, source, documentation, style=style)
     out.print(table)
-    for warning in core().settings_warnings():
-        warn(warning)
 
 
 def _markdown(settings: list[tuple[str, str, str, str, str]]) -> str:

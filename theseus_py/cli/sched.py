@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from theseus_py.cli import sched_job
-from theseus_py.cli.console import Failure
+from theseus_py.cli.console import Failure, say
 
 if TYPE_CHECKING:
     from resccl import Plan, Topology
+    from resccl.cli.source import LoadedPlan
     from theseus_py.perf.plan_sweep import PlanOptions, PlanRow
     from theseus_py.spawn import Layout
 
@@ -83,8 +84,9 @@ def run(  # lizard forgives: its parameters are the command's options
         forms=FORMS if in_place is None else (FORMS[int(in_place)],),
         iterations=iterations,
     )
-    plan, layout = load_source(source, ranks, (hosts, rails), collective, _COMPILE[compilation])
-    print(f"# {plan.collective} by '{plan.name}', at most {plan.thread_blocks} TBs a rank; {layout.describe()}")
+    loaded, layout = load_source(source, ranks, (hosts, rails), collective, _COMPILE[compilation])
+    plan = loaded.plan
+    say(f"# {plan.collective} by '{plan.name}', at most {plan.thread_blocks} TBs a rank; {layout.describe()}")
     wrong = _run_and_show(plan, options, layout, chosen=in_place is not None)
     if wrong:
         first = wrong[0]
@@ -116,21 +118,22 @@ def _run_and_show(plan: Plan, options: PlanOptions, layout: Layout, chosen: bool
 
 def load_source(
     source: str, ranks: int | None, shape: tuple[int, int], collective: str | None, scheduling: str
-) -> tuple[Plan, Layout]:
+) -> tuple[LoadedPlan, Layout]:
     """The plan that `source` stands for, and the ranks to run it. ValueError, Failure: what is wrong with it."""
-    from resccl.cli.source import load_plan
+    from resccl.cli.source import LoadedPlan, load_plan
 
     path = Path(source)
     if path.suffix == ".py" or not path.exists():
         layout, topology = _places(_DEFAULT_RANKS if ranks is None else ranks, shape)
-        return _compile(source, topology, collective, scheduling), layout
+        return LoadedPlan(_compile(source, topology, collective, scheduling)), layout
     if path.is_dir():
         raise ValueError(f"{source} is a folder: give one file of it")
     # An algorithm of a file knows its ranks, and so does a plan; a plan does not mind the topology.
-    plan = load_plan(path, None if ranks is None else _places(ranks, shape)[1]).plan
+    loaded = load_plan(path, None if ranks is None else _places(ranks, shape)[1])
+    plan = loaded.plan
     if ranks is not None and ranks != plan.ranks:
         raise ValueError(f"{source} is for {plan.ranks} ranks, not {ranks}")
-    return plan, _places(plan.ranks, shape)[0]
+    return loaded, _places(plan.ranks, shape)[0]
 
 
 def _places(ranks: int, shape: tuple[int, int]) -> tuple[Layout, Topology]:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from flowsim._support.collectives import PLANNED, collective_named
-from theseus_py.cli.console import Failure, core, out, say
+from theseus_py.cli.console import Failure, core, say, warn
+from theseus_py.cli.effect import Refused, WaitOption, await_effect
 from theseus_py.cli.jobs import JobOption, agent_of
+
+if TYPE_CHECKING:
+    from resccl.cli.source import LoadedPlan
 
 
 def add(  # lizard forgives: its parameters are the command's options
@@ -37,6 +41,11 @@ def add(  # lizard forgives: its parameters are the command's options
     hosts: Annotated[int, typer.Option("--hosts", help="Hosts they are spread over.")] = 1,
     rails: Annotated[int, typer.Option("--rails", help="Network rails per host.")] = 1,
     job: JobOption = "",
+    wait: WaitOption = True,
+    file_sizes: Annotated[
+        bool,
+        typer.Option("--file-sizes/--all-sizes", help="Keep to the sizes that the file names (minBytes, maxBytes)."),
+    ] = True,
 ) -> None:
     """Publish a schedule to a running job. It is verified first; ranks switch at their next agreements."""
     fields: dict[str, Any]
@@ -45,7 +54,13 @@ def add(  # lizard forgives: its parameters are the command's options
         fields = {"algorithm": source, "collective": _collective_name(collective), "root": root}
         name = name or source.replace(":", "-")
     else:
-        plan = _plan_of(source, ranks, (hosts, rails), collective or None)
+        loaded = _plan_of(source, ranks, (hosts, rails), collective or None)
+        plan = loaded.plan
+        if collective and _collective_name(collective) != plan.collective:
+            raise ValueError(f"{source} is a schedule for {plan.collective}, not for {_collective_name(collective)}")
+        if file_sizes and loaded.size_policy:
+            usable = f"{loaded.size_policy} and ({usable})" if usable else loaded.size_policy
+            say(f"{source} names its sizes, so it is usable where {usable} (--all-sizes lifts that)")
         body = plan.to_bytes()
         rooted = plan.collective in ("Broadcast", "Reduce", "Gather", "Scatter")
         fields = {"collective": plan.collective, "root": plan.root if rooted else -1}
@@ -53,26 +68,45 @@ def add(  # lizard forgives: its parameters are the command's options
         name = name or plan.name
     fields |= {"kind": "schedule", "name": name, "usable": usable, "score": score, "replaces": replaces}
     with agent_of(job) as agent:
+        if wait:
+            _check_policies(fields, agent.status()["attributes"])
         agent.append(fields, body)
-        say(f"schedule '{name}' is part of job '{agent.job}'")
+        try:
+            remark = await_effect(agent, name) if wait else ""
+        except Refused:
+            agent.append({"kind": "removal", "name": name})
+            raise
+        say(f"schedule '{name}' is part of job '{agent.job}'{remark}")
+
+
+def _check_policies(schedule: dict[str, Any], attributes: list[dict[str, Any]]) -> None:
+    from theseus_py.agent.trouble import policy_fault
+
+    values = {each["name"]: each["values"] for each in attributes}
+    if fault := policy_fault(schedule, values):
+        raise Failure(f"schedule '{schedule['name']}' could never run: {fault}")
+    read = {name for which in ("usable", "score") if schedule[which] for name in core().check_policy(schedule[which])}
+    for name in sorted(read - values.keys()):
+        warn(f"the schedule is not usable until the agents have published '{name}'")
 
 
 def remove(
     name: Annotated[str, typer.Argument(help="The schedule.", metavar="NAME")],
     job: JobOption = "",
+    wait: WaitOption = True,
 ) -> None:
     """Take a schedule away from a running job. Requests that run it end undisturbed."""
     with agent_of(job) as agent:
         agent.append({"kind": "removal", "name": name})
-        say(f"schedule '{name}' is removed from job '{agent.job}'")
+        say(f"schedule '{name}' is removed from job '{agent.job}'{await_effect(agent) if wait else ''}")
 
 
 def list_(job: JobOption = "") -> None:
     """List the schedules of a running job."""
-    from theseus_py.cli.status import schedules_of
+    from theseus_py.cli.status import show_schedules
 
     with agent_of(job) as agent:
-        out.print(schedules_of(agent.status()["schedules"]))
+        show_schedules(agent.status()["schedules"])
 
 
 def is_built_in(source: str) -> bool:
@@ -88,7 +122,7 @@ def _collective_name(text: str) -> str:
     return collective_named(text, PLANNED)
 
 
-def _plan_of(source: str, ranks: int | None, shape: tuple[int, int], collective: str | None) -> Any:
+def _plan_of(source: str, ranks: int | None, shape: tuple[int, int], collective: str | None) -> LoadedPlan:
     from theseus_py.cli.sched import load_source
 
     return load_source(source, ranks, shape, collective, "hpds")[0]

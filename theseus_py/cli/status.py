@@ -10,7 +10,7 @@ from rich.table import Table
 
 from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
-from theseus_py.cli.console import Failure, out, styled
+from theseus_py.cli.console import Failure, out, say, styled
 from theseus_py.cli.jobs import JobOption
 
 
@@ -24,6 +24,7 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Everything, as JSON, one object an agent.")] = False,
 ) -> None:
     """Show the jobs of this host: agents, quorum, communicators, log, schedules, attributes."""
+    from theseus_py.agent.absence import find_absences
     from theseus_py.agent.client import find
     from theseus_py.errors import TheseusError
 
@@ -41,6 +42,15 @@ def status(
         else:
             show(found, with_log=agent.job not in seen)
         seen.add(agent.job)
+    for absence in find_absences():
+        if job not in ("", absence.job):
+            continue
+        if as_json:
+            out.print_json(json.dumps({"job": absence.job, "host": absence.host, "healing_lost": absence.reason}))
+        else:
+            say(styled((f"job {absence.job}", "bold"), f" on host {absence.host}: no agent"))
+            _show_trouble("no healing:", absence.reason)
+        seen.add(absence.job)
     if not seen:
         raise Failure(f"no agent of job '{job}' runs here" if job else "no agent runs here: no job has started one")
 
@@ -48,8 +58,10 @@ def status(
 def show(found: dict[str, Any], *, with_log: bool) -> None:
     """Prints one agent's status; schedules and attributes once a job, as all its agents have the same."""
     out.print(styled((f"job {found['job']}", "bold"), f" on host {found['host']}: {summary_of(found)}"))
-    if found["frozen"]:
-        out.print(styled(("  frozen:", "bold yellow"), f" {found['frozen']}"))
+    _show_trouble("frozen:", found["frozen"])
+    _show_trouble("no healing:", found.get("healing_lost", ""))  # a job may run an older agent
+    for warning in found.get("warnings", ()):
+        _show_trouble("warning:", warning)
     if found["missing_plans"]:
         out.print(f"  waits for plans: {', '.join(found['missing_plans'])}")
     for part in parts_of(found["communicators"]):
@@ -59,9 +71,21 @@ def show(found: dict[str, Any], *, with_log: bool) -> None:
     if found["members"]:
         out.print(_members_of(found))
     if found["schedules"]:
-        out.print(schedules_of(found["schedules"]))
+        show_schedules(found["schedules"])
     if found["attributes"]:
         out.print(attr.table_of(found["attributes"]))
+
+
+def _show_trouble(label: str, text: str) -> None:
+    if text:
+        say(styled((f"  {label}", "bold yellow"), f" {text}"))
+
+
+def show_schedules(schedules: list[dict[str, Any]]) -> None:
+    """Prints schedules, and why some cannot run."""
+    out.print(schedules_of(schedules))
+    for each in schedules:
+        _show_trouble(f"schedule '{each['name']}' cannot run:", each.get("problem", ""))
 
 
 def summary_of(found: dict[str, Any]) -> str:

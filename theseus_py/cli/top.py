@@ -77,6 +77,8 @@ def picture(status: dict[str, Any], rates: Rates) -> Group:
         f"; healing map {monitor.get('map')}" if monitor.get("map") else "; no healing: normal schedules",
     )
     parts: list[Any] = [head]
+    if status.get("healing_lost"):
+        parts.append(styled(("healing is lost:", "bold red"), f" {status['healing_lost']}"))
     if (health := _health_of(status)) is not None:
         parts.append(_health_table(health))
     parts.append(_flows_table(rates.take(status)))

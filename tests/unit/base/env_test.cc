@@ -114,6 +114,51 @@ TEST_F(Settings, FilesCountBelowTheEnvironment) {
   EXPECT_TRUE(warned(path));
 }
 
+TEST_F(Settings, EverySettingReadsOnAndOffAlike) {
+  for (const char* off : {"off", "OFF", "0", "False", "no", "disabled", "\"off\""}) {
+    for (const char* name : {"HEALING", "ADAPT", "AGENT", "CMA", "TRACE", "KERNEL_CACHE", "SHM", "SPIN"}) {
+      set(std::string("THESEUS_") + name, off);
+    }
+    EXPECT_EQ(settings::healing() + settings::adapt() + settings::agent() + settings::kernel_cache(), "offoffoffoff");
+    EXPECT_EQ(settings::cma() + settings::trace(), "0");
+    EXPECT_FALSE(settings::shm());
+    EXPECT_EQ(settings::spin(), 0);
+    EXPECT_FALSE(warned(off));
+  }
+  set("THESEUS_HEALING", "True");
+  EXPECT_EQ(settings::healing(), "gain");
+  set("THESEUS_HEALING", "Theta");
+  EXPECT_EQ(settings::healing(), "theta");
+}
+
+TEST_F(Settings, AWordThatCannotBeMeantIsNamedOnStandardError) {
+  testing::internal::CaptureStderr();
+  set("THESEUS_HEALING", "of");
+  reload_settings();
+  EXPECT_EQ(testing::internal::GetCapturedStderr(),
+            "theseus: warning: THESEUS_HEALING=of is none of gain, theta, off; using THESEUS_HEALING=gain\n");
+  EXPECT_EQ(settings::healing(), "gain");
+}
+
+TEST_F(Settings, FilesAreReadAsEditorsAndShellsWriteThem) {
+  std::string path = testing::TempDir() + "theseus-conf-XXXXXX";
+  close(mkstemp(path.data()));
+  const std::string text =
+      "export THESEUS_HEALING='off' # why\r\nTHESEUS_JOB_ID=\"a#1\"\rTHESEUS_SLOT=4\nTHESEUS_SHM 0\n";
+  std::string wide = "\xff\xfe";
+  for (const char c : text) wide += {c, '\0'};
+  for (const std::string& bytes : {text, "\xef\xbb\xbf" + text, wide}) {
+    std::ofstream(path) << bytes;
+    set("NCCL_CONF_FILE", path);
+    EXPECT_EQ(settings::healing() + " " + settings::job_id(), "off a#1");
+    EXPECT_TRUE(warned("THESEUS_SLOT is no setting"));
+    EXPECT_TRUE(warned("line 4, is not NAME=value"));
+  }
+  unlink(path.c_str());
+  set("NCCL_CONF_FILE", "/dev/zero");
+  EXPECT_TRUE(warned("limit of 1 MiB"));
+}
+
 TEST_F(Settings, EveryRowIsDocumentedOnce) {
   std::set<std::string> seen;
   for (const auto& setting : describe_settings()) {

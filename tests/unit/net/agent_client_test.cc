@@ -35,7 +35,7 @@ namespace {
 
 constexpr double kPatience = 60;  // bounds what must come; nothing is measured
 constexpr uint32_t kVersion = 2;
-constexpr uint32_t kHello = 1, kWelcome = 2, kMembers = 3, kAppend = 4, kResult = 5, kReport = 8;
+constexpr uint32_t kHello = 1, kWelcome = 2, kMembers = 3, kAppend = 4, kResult = 5, kReport = 8, kKeptLog = 12;
 const char* const kHost = "host of the test";
 
 const std::string& job() {
@@ -79,7 +79,10 @@ class FakeAgent {
     AgentFrame frame{head[1] & 0x7fffffffu, std::string(head[0], '\0'), std::move(descriptor)};
     if (!frame.payload.empty()) read(frame.payload.data(), frame.payload.size());
     EXPECT_EQ((head[1] & 0x80000000u) != 0, frame.descriptor.valid());
-    return frame;
+    if (frame.kind != kKeptLog) return frame;
+    // It comes once any earlier test of the process has given the client a log.
+    EXPECT_TRUE(frame.descriptor.valid());
+    return take();
   }
   void say(uint32_t kind, const std::string& payload, int descriptor = -1) {
     const uint32_t head[2] = {static_cast<uint32_t>(payload.size()), kind | (descriptor < 0 ? 0 : 0x80000000u)};

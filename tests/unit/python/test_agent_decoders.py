@@ -173,6 +173,7 @@ def test_malformed_input_at_the_agents_sockets_costs_only_that_connection(tmp_pa
         FrameKind.APPEND: Packer().u64(1).text(_core.encode_record({"kind": "attribute", "name": "x"})).take(),
         FrameKind.QUERY: Packer().u64(1).text("status").take(),
         FrameKind.REPORT: Packer().u32(1).u32(1).text("c").u32(0).u32(2).take(),
+        FrameKind.STANDING: Packer().u64(1).text("").u32(1).u32(0).u32(2).text("no").take(),
     }
 
     async def scenario() -> None:

@@ -1,0 +1,23 @@
+// The settings files (nccl.conf), read as editors save them and as people write them who know shells.
+#pragma once
+
+#include <map>
+#include <string>
+#include <vector>
+
+namespace theseus {
+
+using SettingsFileValues = std::map<std::string, std::string>;
+
+// Reads /etc/nccl.conf, then NCCL_CONF_FILE or ~/.nccl.conf. Later lines win, as in NCCL.
+//
+// A line is NAME=value, perhaps after "export" and with the value in quotes; # outside quotes starts a comment. A file
+// is UTF-8 or UTF-16, and has at most 1 MiB. What is passed over is added to `warnings`.
+SettingsFileValues read_settings_files(std::vector<std::string>& warnings);
+
+// `text` without blanks at its ends.
+std::string trimmed(const std::string& text);
+// `text` without the pair of quotes that encloses it, if one does.
+std::string unquoted(const std::string& text);
+
+}  // namespace theseus

@@ -1,0 +1,121 @@
+"""What is wrong with a job on this host: for `theseus status` at once, for the ranks to print if it lasts."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from theseus_py import _core
+from theseus_py.agent.standing import verdicts_of
+from theseus_py.errors import TheseusError
+
+if TYPE_CHECKING:
+    from theseus_py.agent.agent import Agent
+
+__all__ = ["MONITORS_ATTRIBUTES", "Trouble", "policy_fault", "schedules_of"]
+
+#: The monitor defines these when it first needs them (theseus_py/healing/publish.py), so a policy may name them before.
+MONITORS_ATTRIBUTES = ("nic_health", "nic_capacity", "healing")
+
+# Seconds that something may last before the ranks hear of it. Agents start, are started again, and elect a leader.
+_START_UP_SECONDS = 35.0
+_ELECTION_SECONDS = 15.0
+_SETTLING_SECONDS = 2.0
+
+
+def policy_fault(schedule: Mapping[str, Any], attributes: Mapping[str, list[float]]) -> str:
+    """Returns why a schedule's policies cannot be evaluated with these attributes; empty where they can."""
+    for which in ("usable", "score"):
+        if not (text := schedule[which]):
+            continue
+        try:
+            names = _core.check_policy(text)
+            for name in names:
+                if name not in attributes and name not in MONITORS_ATTRIBUTES:
+                    close = difflib.get_close_matches(
+                        name, [*attributes, "bytes", "count", "ranks", "hosts", "rails"], 1
+                    )
+                    hint = f"did you mean '{close[0]}'?" if close else "define it first"
+                    return f"{which}: there is no attribute '{name}'; {hint}"
+            if all(name in attributes for name in names):
+                _core.check_policy(text, {name: attributes[name] for name in names})
+        except TheseusError as error:
+            return f"{which}: {error.message}"
+    return ""
+
+
+def schedules_of(agent: Agent) -> list[dict[str, Any]]:
+    """Returns the schedules, each with `verdicts` by size of communicator, and the `problem` why it cannot run."""
+    context = agent.log.context
+    if context is None:
+        return []
+    attributes = {each["name"]: each["values"] for each in context.attributes()}
+    verdicts = verdicts_of(agent.rank_standings())
+    schedules: list[dict[str, Any]] = context.schedules()
+    for each in schedules:
+        refusals = verdicts.get(each["id"], {})
+        refusal = refusals[max(refusals)] if refusals and all(refusals.values()) else ""
+        each["verdicts"] = [{"ranks": ranks, "refusal": text} for ranks, text in sorted(refusals.items())]
+        each["problem"] = "" if each["removed"] else policy_fault(each, attributes) or refusal
+    return schedules
+
+
+class Trouble:
+    """Finds why an agent's job has lost its healing. `warnings`: what else the user should know, by its subject."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._since: dict[str, float] = {}
+        self._has_lasted = False
+        self._seen: object = None
+        self._policy_warning = ""
+        self.warnings: dict[str, str] = {}
+
+    @property
+    def lost(self) -> str:
+        """What a job that is starting lacks counts only once it has lasted."""
+        reason, seconds = self._loss()
+        return "" if seconds == _START_UP_SECONDS and not self._has_lasted else reason
+
+    def lasting(self, now: float) -> tuple[str, str]:
+        """Returns the loss and a warning, each only if it has lasted. To be called regularly."""
+        reason, seconds = self._loss()
+        lost = self._after(seconds, "loss", reason, now)
+        self._has_lasted = bool(lost)
+        policy = self._after(_SETTLING_SECONDS, "policy", self._unusable_policy(), now)
+        return lost, policy or next(iter(self.warnings.values()), "")
+
+    def _after(self, seconds: float, subject: str, text: str, now: float) -> str:
+        if not text:
+            self._since.pop(subject, None)
+        return text if text and now - self._since.setdefault(subject, now) >= seconds else ""
+
+    def _loss(self) -> tuple[str, float]:
+        agent = self._agent
+        ranks = next((each.problem for each in agent.rank_standings() if each.problem), "")
+        if reason := agent.trouble or agent.log.frozen or ranks or agent.monitor_problem:
+            return reason, _SETTLING_SECONDS
+        if agent.members is None:
+            return ("the agents of the job's hosts have not met" if agent.rank_pids else ""), _START_UP_SECONDS
+        seconds = _ELECTION_SECONDS if agent.log.log_id else _START_UP_SECONDS
+        if agent.replica is None or not agent.replica.has_quorum:
+            missing = sorted(agent.members.hosts - {agent.host, *agent.channel.connected})
+            return f"the agents have no quorum; out of reach: {', '.join(missing[:8]) or 'none'}", seconds
+        return ("" if agent.log.log_id else "the agents have not begun a log"), seconds
+
+    def _unusable_policy(self) -> str:
+        """Ranks may publish a schedule before its attributes, so the agent takes it and warns if they do not come."""
+        log = self._agent.log
+        if log.context is not None and self._seen != (log.log_id, log.position):
+            self._seen = (log.log_id, log.position)
+            attributes = {each["name"]: each["values"] for each in log.context.attributes()}
+            faults = (
+                (each["name"], policy_fault(each, attributes))
+                for each in log.context.schedules()
+                if not each["removed"]
+            )
+            self._policy_warning = next(
+                (f"schedule '{name}' cannot run: {fault}" for name, fault in faults if fault), ""
+            )
+        return self._policy_warning

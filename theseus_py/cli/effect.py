@@ -1,0 +1,75 @@
+"""Waits until the ranks have taken what a command has put into the job's log, so that success means an effect."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from theseus_py.cli.console import Failure
+
+if TYPE_CHECKING:
+    from theseus_py.agent.client import AgentConnection
+
+__all__ = ["Refused", "WaitOption", "await_effect"]
+
+WaitOption = Annotated[
+    bool, typer.Option("--wait/--no-wait", help="Check that this host's ranks take it; else only put it into the log.")
+]
+
+_TAKE_SECONDS = 30.0  # ranks prove a plan before they take it
+_INSTALL_SECONDS = 2.5  # ranks report once a second
+_POLL_SECONDS = 0.05
+
+
+class Refused(Failure):
+    """No communicator of this host can run a schedule."""
+
+
+def await_effect(agent: AgentConnection, schedule: str | None = None) -> str:
+    """Waits for all that is in the log now, and for the verdict on `schedule`. Returns a remark for the success line.
+
+    Failure: the ranks do not follow the log.
+    """
+    status = agent.status()
+    if "following" not in status:
+        return "; its agent is of an older release, which does not tell whether the ranks have taken it"
+    position, deadline = status["position"], time.monotonic() + _TAKE_SECONDS
+    while awaited := _awaited(status, position, schedule):
+        if time.monotonic() > deadline:
+            raise Failure(f"it is in the job's log, but {awaited}; see: theseus status")
+        time.sleep(_POLL_SECONDS)
+        status = agent.status()
+    deadline = time.monotonic() + _INSTALL_SECONDS
+    while not _is_installed(status, position):
+        if time.monotonic() > deadline:
+            return "; the ranks hold it, and install it at their next agreement, when they make requests"
+        time.sleep(_POLL_SECONDS)
+        status = agent.status()
+    return ""
+
+
+def _is_installed(status: dict[str, Any], position: int) -> bool:
+    """By one communicator at least: others may be idle for good."""
+    ranks = [each["local"] for each in status["communicators"]]
+    return not status["following"] or any(all(rank["installed"] >= position for rank in local) for local in ranks)
+
+
+def _awaited(status: dict[str, Any], position: int, name: str | None) -> str:
+    """Returns what has yet to happen; nothing where the ranks have taken the log up to `position`."""
+    following = status["following"]
+    if problem := status["frozen"] or next((each["problem"] for each in following if each["problem"]), ""):
+        raise Failure(f"it has no effect on the ranks: {problem}")
+    if any(each["read"] < position for each in following):
+        return "the ranks have not read it yet"
+    schedule = next((each for each in status["schedules"] if each["name"] == name and not each["removed"]), None)
+    if schedule is None or not following:
+        return ""
+    refusals = {each["ranks"]: each["refusal"] for each in schedule["verdicts"]}
+    if not all(refusals.values()):
+        return ""
+    sizes = {each["ranks"] for each in status["communicators"]}
+    if sizes and sizes <= refusals.keys():
+        raise Refused(f"no communicator of this host can run schedule '{name}': {refusals[max(sizes)]}")
+    return "no communicator has made the schedule ready yet"
