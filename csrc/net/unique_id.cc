@@ -8,6 +8,7 @@
 
 #include "base/clock.h"
 #include "base/env.h"
+#include "base/interrupt.h"
 #include "base/log.h"
 #include "net/wire.h"
 
@@ -26,6 +27,7 @@ Result<std::vector<Address>> resolve_with_retries(const std::string& text) {
     auto addresses = Address::resolve(text);
     if (addresses.ok() || addresses.status().code() != Code::SystemError || deadline.expired()) return addresses;
     if (first) THESEUS_WARN("NCCL_COMM_ID: " + addresses.status().message() + "; retrying");
+    if (poll_interrupt()) return interrupted_status();
     std::this_thread::sleep_for(kResolvePause);
   }
 }

@@ -4,6 +4,7 @@
 #include <cstdlib>
 #include <unordered_set>
 
+#include "base/env.h"
 #include "base/fork.h"
 #include "net/rendezvous.h"
 #include "runtime/communicator.h"
@@ -132,7 +133,10 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
   }
   THESEUS_TRY(check_not_forked());
   Result<CommConfig> placed = on_device(config);
-  if (!placed.ok()) return placed.status();
+  if (!placed.ok()) {
+    if (ranks > 1) report_failed_start(id, rank, ranks, placed.status(), Deadline::after(settings::init_timeout()));
+    return placed.status();
+  }
   Communicator* communicator = CommunicatorAccess::make(ranks, rank, *placed);
   Impl& impl = CommunicatorAccess::impl(*communicator);
   return begin(communicator, [&impl, id] { return impl.join(id); });
@@ -144,7 +148,7 @@ Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::
     return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
   UniqueId id{};
   if (ranks > 1) {
-    Result<UniqueId> created = create_unique_id();
+    Result<UniqueId> created = create_fresh_unique_id();
     if (!created.ok()) return created.status();
     id = *created;
   }

@@ -108,6 +108,13 @@ def test_a_rank_that_cannot_start_tells_the_others_why(start: Start, way: str) -
     assert all("THESEUS_NICS names 'nosuch0'" in said(rank) for rank in ranks)
 
 
+def test_a_rank_without_its_gpu_tells_the_others_why(start: Start) -> None:
+    ranks = [start("by_comm_id", 0)]
+    eventually(lambda: listeners(ranks[0].pid), "rank 0 listens")
+    cause = said(start("by_comm_id", 1, THESEUS_DEVICE="cuda", CUDA_VISIBLE_DEVICES="")).partition(": ")[2]
+    assert cause and f"could not start: {cause}" in said(ranks[0])
+
+
 def test_a_job_takes_over_the_port_when_the_other_job_ends(start: Start, tmp_path: Path) -> None:
     other = start("by_comm_id", 0, THESEUS_JOB_ID="other", NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=str(tmp_path / "log"))
     eventually(lambda: listeners(other.pid), "the other job listens")
