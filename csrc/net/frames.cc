@@ -66,7 +66,8 @@ void FrameConnection::read_some() {
   char buffer[32768];
   const ssize_t got = recv(socket_.fd(), buffer, sizeof buffer, 0);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return;
-  if (got <= 0) return fail(got == 0 ? "it closed the connection" : std::strerror(errno));
+  ended_by_peer_ = got <= 0;
+  if (ended_by_peer_) return fail(got == 0 ? "it closed the connection" : std::strerror(errno));
   if (closing_) return;  // nobody listens any more
   inbound_.append(buffer, static_cast<size_t>(got));
   deliver();

@@ -42,6 +42,8 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   void close_after_send();
   void close();
   bool is_open() const { return socket_.valid(); }
+  // For on_close: the connection ended at the peer's side, and was not closed here for breaking the protocol.
+  bool ended_by_peer() const { return ended_by_peer_; }
   const std::string& peer() const { return peer_; }
 
  private:
@@ -64,6 +66,7 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   size_t sent_ = 0;  // of outbound_
   bool waits_to_write_ = false;
   bool closing_ = false;
+  bool ended_by_peer_ = false;
 };
 
 }  // namespace theseus

@@ -102,9 +102,11 @@ void Star::Leaf::start(Socket socket) {
     callbacks.on_frame = [weak](Frame frame) {
       if (const auto leaf = weak.lock()) leaf->on_frame(frame);
     };
-    callbacks.on_close = [weak](const std::string&) {
+    callbacks.on_close = [weak](const std::string& why) {
       const auto leaf = weak.lock();
-      if (leaf != nullptr) leaf->on_hub_lost(leaf->hub_exit.value_or(Departure::abrupt(leaf->hub_name)));
+      if (leaf == nullptr) return;
+      if (!leaf->connection->ended_by_peer()) return leaf->give_up_on_hub("was disconnected: " + why);
+      leaf->on_hub_lost(leaf->hub_exit.value_or(Departure::abrupt(leaf->hub_name)));
     };
     self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks),
                                              kMaxQueuedToHub, std::move(callbacks));

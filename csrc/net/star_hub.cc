@@ -88,8 +88,8 @@ void StarHub::accept(int rank, Socket socket) {
   callbacks.on_frame = [weak, rank](Frame frame) {
     if (const auto self = weak.lock()) self->on_frame(rank, frame);
   };
-  callbacks.on_close = [weak, rank](const std::string&) {
-    if (const auto self = weak.lock()) self->connection_ended(rank);
+  callbacks.on_close = [weak, rank](const std::string& why) {
+    if (const auto self = weak.lock()) self->connection_ended(rank, why);
   };
   member.connection =
       FrameConnection::open(server_->loop(), std::move(socket), kMaxFrame, kMaxQueuedToRank, std::move(callbacks));
@@ -217,9 +217,10 @@ void StarHub::review_gathers() {
   for (const auto& [sequence, failure] : hopeless) fail_gather(sequence, failure);
 }
 
-void StarHub::connection_ended(int rank) {
+void StarHub::connection_ended(int rank, const std::string& why) {
   const Member& member = members_[static_cast<size_t>(rank)];
   if (ended_ || member.state == State::Gone) return;
+  if (!member.connection->ended_by_peer()) return expel(rank, "was disconnected: " + why);
   const Departure departure = member.departure.value_or(Departure::abrupt(name_of(rank)));
   if (departure.kind != Departure::Kind::Orderly) THESEUS_WARN(departure.message);
   depart(rank, departure);

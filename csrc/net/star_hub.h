@@ -85,7 +85,7 @@ class StarHub : public std::enable_shared_from_this<StarHub> {
   void contribute(int rank, uint64_t sequence, std::string blob);
   void fail_gather(uint64_t sequence, const Status& failure);
   void review_gathers();
-  void connection_ended(int rank);
+  void connection_ended(int rank, const std::string& why);
   void depart(int rank, const Departure& departure);
   void expel(int rank, const std::string& what);
   void failed(int source, const Status& failure, bool revocation = false);

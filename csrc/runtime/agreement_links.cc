@@ -63,6 +63,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
 
 void AgreementLinks::State::accept(int from, Socket socket) {
   if (closed || from < 0 || from >= static_cast<int>(peers.size())) return;
+  if (incoming[from].connections.size() >= kMostPaths) return;
   FrameConnection::Callbacks callbacks;
   callbacks.on_frame = [weak = weak_from_this(), from](Frame frame) {
     if (const auto state = weak.lock()) state->take(from, std::move(frame));

@@ -3,12 +3,14 @@
 #include <poll.h>
 
 #include <algorithm>
+#include <climits>
 #include <cstring>
 #include <functional>
 
 #include "base/env.h"
 #include "drivers/cuda/retired.h"
 #include "net/process_server.h"
+#include "transport/port.h"
 
 namespace theseus {
 namespace {
@@ -81,6 +83,10 @@ class P2pLinks::Inbox {
       return refuse(Status::argument("rank " + std::to_string(peer) + ", channel " + std::to_string(channel) +
                                      " is no connection to rank " + std::to_string(rank_)));
     }
+    if (blocks_of(peer) > kMaxUnclaimedChannels) {
+      return refuse(Status::argument("rank " + std::to_string(peer) + " asks for more than " +
+                                     std::to_string(kMaxUnclaimedChannels) + " channels"));
+    }
     Result<Block> found = block(peer, channel);
     if (!found.ok()) return refuse(found.status());
     void* base = static_cast<uint8_t*>(found->at) - found->offset;
@@ -110,6 +116,11 @@ class P2pLinks::Inbox {
   int device() const { return device_; }
 
  private:
+  size_t blocks_of(int peer) const {
+    const std::lock_guard lock(mutex_);
+    return static_cast<size_t>(std::distance(blocks_.lower_bound({peer, 0}), blocks_.lower_bound({peer + 1, INT_MIN})));
+  }
+
   std::function<bool()> held_by(uint64_t allocation) const {
     std::vector<std::shared_ptr<Socket>> sockets;
     for (const auto& [which, socket] : importers_)

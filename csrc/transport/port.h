@@ -15,6 +15,10 @@
 
 namespace theseus {
 
+// Of one peer on one rail, before this rank has asked for them: more than any plan has. A peer that names more is
+// refused.
+inline constexpr size_t kMaxUnclaimedChannels = 256;
+
 // In RequestSignature::plan: a plan that was loaded, and is known by its number.
 inline constexpr uint16_t kLoadedPlan = 0x8000;
 // Together with kLoadedPlan: a schedule of the job's context; the rest is low bits of its id.

@@ -80,7 +80,9 @@ class TcpAid {
   explicit TcpAid(Links links) : links_(std::move(links)) {}
 
   void add_sender(TcpSendPort* port);
+  // A port counts as opened by its peer's messages, which are limited, until the user claims it.
   void add_receiver(TcpRecvPort* port);
+  void claim(TcpRecvPort* port);
 
   // The sending half: judges, rescues, moves. For whoever holds the links, the watch thread included.
   void tend(uint64_t now);
@@ -132,6 +134,8 @@ class TcpAid {
     std::vector<Lane> lanes;
     std::vector<std::unique_ptr<SpareReceiver>> receivers;
     std::vector<TcpRecvPort*> recv_ports;
+    std::map<const TcpRecvPort*, size_t> unclaimed;  // with the messages that each was given
+    size_t unclaimed_messages = 0;
     uint64_t expect_until_ns = 0;  // spare connections of the peer may still be on their way
     std::map<TcpRecvPort*, Aided> aided;
     size_t next_lane = 0;

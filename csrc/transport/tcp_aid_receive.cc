@@ -10,12 +10,17 @@ namespace {
 
 constexpr uint64_t kReceiveNs = 1'000'000;  // nothing is read more often unless the kernel says that there is something
 constexpr uint64_t kSayAfter = 4;           // messages
+// A sender runs a window of messages ahead on each connection of a plan, and opens a spare connection once a rail, or
+// again where its first attempt was cut.
+constexpr size_t kMaxUnclaimedMessages = 4096;
+constexpr size_t kMaxSparesPerRail = 8;
 
 }  // namespace
 
 void TcpAid::add_receiver(TcpRecvPort* port) {
   Peer& peer = peer_of(port->route().peer);
   peer.recv_ports.push_back(port);
+  peer.unclaimed[port] = 0;
   if (peer.recv_ports.size() == 1) {
     peer.expect_until_ns = now_ns() + static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
     take_spares(port->route().peer, peer);  // receive() has passed over those that came before the peer was known
@@ -24,6 +29,12 @@ void TcpAid::add_receiver(TcpRecvPort* port) {
     peer.aided[port];  // all are told of, always
   }
   update_ways(peer);
+}
+
+void TcpAid::claim(TcpRecvPort* port) {
+  const auto peer = peers_.find(port->peer());
+  if (peer == peers_.end()) return;
+  if (const auto node = peer->second.unclaimed.extract(port)) peer->second.unclaimed_messages -= node.mapped();
 }
 
 Status TcpAid::receive(uint64_t now) {
@@ -57,7 +68,7 @@ Status TcpAid::receive(uint64_t now) {
 void TcpAid::take_spares(int number, Peer& peer) {
   for (size_t rail = 0; rail < peer.lanes.size(); ++rail) {
     Socket socket = links_.inbox->take(number, static_cast<int>(rail), kSpareChannel);
-    if (!socket.valid()) continue;
+    if (!socket.valid() || peer.receivers.size() >= kMaxSparesPerRail * peer.lanes.size()) continue;
     peer.receivers.push_back(
         std::make_unique<SpareReceiver>(static_cast<int>(rail), std::move(socket), links_.slot_bytes, links_.pacing));
     update_ways(peer);
@@ -66,9 +77,22 @@ void TcpAid::take_spares(int number, Peer& peer) {
 
 Status TcpAid::deliver(int number, Peer& peer, SpareReceiver& receiver, TcpSlot message) {
   const TcpHeader& header = *message.header();
-  if (header.rail >= peer.lanes.size()) return {};
+  if (header.rail >= peer.lanes.size()) {
+    return Status::internal("rank " + std::to_string(number) +
+                            " sent a malformed message on a spare connection: there is no rail " +
+                            std::to_string(header.rail));
+  }
   const Result<TcpRecvPort*> port = links_.receiver(number, header.rail, header.channel);
   if (!port.ok()) return port.status();
+  if (const auto unclaimed = peer.unclaimed.find(*port); unclaimed != peer.unclaimed.end()) {
+    if (peer.unclaimed.size() > kMaxUnclaimedChannels * peer.lanes.size()) return too_many_channels(number);
+    if (header.kind != TcpHeader::kQuestion) ++unclaimed->second, ++peer.unclaimed_messages;
+    if (peer.unclaimed_messages > kMaxUnclaimedMessages) {
+      return Status::internal("rank " + std::to_string(number) + " sent more than " +
+                              std::to_string(kMaxUnclaimedMessages) +
+                              " messages on channels that this rank does not use");
+    }
+  }
   Aided& aided = peer.aided[*port];
   aided.by = &receiver;
   aided.owed = true;

@@ -32,7 +32,7 @@ bool TcpDepartures::exhausted(TcpRecvPort& port, TcpAid* aid, EventLoop& loop) {
   }
   if (aid != nullptr) {
     aid->expect();
-    if (!aid->receive(now).ok()) return port.peek() == nullptr;
+    if (!aid->receive(now).ok()) return port.peek() == nullptr;  // nothing more can be read from there
   }
   if (port.peek() != nullptr) return false;
   const bool open = port.open() || (aid != nullptr && aid->receives_from(port.peer()));

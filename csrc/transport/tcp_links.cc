@@ -272,6 +272,7 @@ Status TcpLinks::Impl::read_ahead(uint64_t now) {
       note(port->state(), port->peer());
     }
   }
+  note(inbox->status(), -1);
   read_ahead_at_ns = now + kReadAheadNs + kReadAheadPerPortNs * recv_ports.size();
   return status;
 }
@@ -332,11 +333,13 @@ Status TcpLinks::open() {
   if (settings::first_aid() && impl_->nics.size() > 1) impl_->start_aid();
   // The handler may outlive this object by a moment: it owns the inbox.
   const int ranks = static_cast<int>(impl_->peers.size());
-  impl_->server->register_handler(impl_->communicator, Purpose::Data, impl_->rank,
-                                  [inbox = impl_->inbox, ranks](const Hello& hello, Socket socket) {
-                                    if (hello.source < 0 || hello.source >= ranks) return;
-                                    inbox->put(hello, std::move(socket));
-                                  });
+  const int rails = static_cast<int>(impl_->nics.size());
+  impl_->server->register_handler(
+      impl_->communicator, Purpose::Data, impl_->rank,
+      [inbox = impl_->inbox, ranks, rails](const Hello& hello, Socket socket) {
+        if (hello.source < 0 || hello.source >= ranks || hello.rail < 0 || hello.rail >= rails) return;
+        inbox->put(hello, std::move(socket));
+      });
   return {};
 }
 
@@ -368,6 +371,7 @@ Result<RecvPort*> TcpLinks::recv_port(int peer, int rail, int channel) {
   impl_->enter();
   Result<TcpRecvPort*> port = impl_->recv_port(peer, rail, channel);
   if (!port.ok()) return port.status();
+  if (impl_->aid != nullptr) impl_->aid->claim(*port);
   return *port;
 }
 
@@ -381,7 +385,7 @@ void TcpLinks::set_urgency(const Urgency& urgency) {
 
 Status TcpLinks::progress() {
   impl_->enter();
-  THESEUS_TRY(impl_->write_all());
+  THESEUS_TRY(impl_->write_all());  // with any failure before, after which nothing is read any more
   const uint64_t now = now_ns();
   if (impl_->aid != nullptr) {
     impl_->aid->tend(now);

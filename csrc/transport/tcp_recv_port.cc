@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <climits>
 #include <cstring>
 
 #include "base/clock.h"
@@ -19,14 +20,23 @@ constexpr size_t kStagingBytes = 8 << 10;
 constexpr int kMaxRecvSlots = 4;
 constexpr uint64_t kFarthest = 1 << 20;  // messages ahead
 constexpr size_t kMostEver = 4096;       // messages that wait for one before them
-// Sockets that wait for a port; beyond this someone misbehaves.
-constexpr size_t kMostWaiting = 1 << 16;
 
 }  // namespace
 
+Status too_many_channels(int peer) {
+  return Status::internal(
+      "rank " + std::to_string(peer) + " names more than " + std::to_string(kMaxUnclaimedChannels) +
+      " channels on a rail that this rank does not use: it runs another version of the library, or is broken");
+}
+
 void TcpInbox::put(const Hello& hello, Socket socket) {
   const std::lock_guard lock(mutex_);
-  if (sockets_.size() >= kMostWaiting) return;
+  const auto first = sockets_.lower_bound({hello.source, hello.rail, INT_MIN});
+  const auto last = sockets_.upper_bound({hello.source, hello.rail, INT_MAX});
+  if (static_cast<size_t>(std::distance(first, last)) >= kMaxUnclaimedChannels) {
+    flooded_by_.store(hello.source, std::memory_order_release);
+    return;
+  }
   // A sender whose first attempt got lost half way comes again: the newer one counts.
   sockets_[{hello.source, hello.rail, hello.channel}] = std::move(socket);
   arrivals_.fetch_add(1, std::memory_order_release);
@@ -34,6 +44,11 @@ void TcpInbox::put(const Hello& hello, Socket socket) {
     const uint64_t one = 1;
     [[maybe_unused]] const ssize_t written = write(wake_.get(), &one, sizeof one);
   }
+}
+
+Status TcpInbox::status() {
+  const int peer = flooded_by_.load(std::memory_order_acquire);
+  return peer < 0 ? Status() : too_many_channels(peer);
 }
 
 bool TcpInbox::changed(uint64_t* seen) const {
@@ -204,7 +219,7 @@ bool TcpRecvPort::parse_staged() {
 // Gaps are filled by what comes over other rails, and so are never long.
 bool TcpRecvPort::sound(const TcpHeader& header) const {
   return header.magic == TcpHeader::kMagic && header.kind == TcpHeader::kMessage && header.bytes <= slot_bytes_ &&
-         header.sequence < complete_ + kFarthest;
+         (has_failover_ ? header.sequence < complete_ + kFarthest : header.sequence == complete_);
 }
 
 Status TcpRecvPort::refuse() {

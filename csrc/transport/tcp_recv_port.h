@@ -22,11 +22,15 @@
 
 namespace theseus {
 
+Status too_many_channels(int peer);
+
 // Where the watch thread leaves sockets for receive ports to find.
 class TcpInbox {
  public:
   // Called on the watch thread.
   void put(const Hello& hello, Socket socket);
+  // InternalError once a peer has opened more than kMaxUnclaimedChannels connections on a rail.
+  Status status();
   // Whether anything arrived since the caller's `seen` count, which is updated.
   bool changed(uint64_t* seen) const;
   // Invalid where none is there.
@@ -37,6 +41,7 @@ class TcpInbox {
 
  private:
   std::atomic<uint64_t> arrivals_{0};
+  std::atomic<int> flooded_by_{-1};
   std::mutex mutex_;  // guards what follows
   std::map<std::tuple<int, int, int>, Socket> sockets_;
   Fd wake_;
@@ -70,6 +75,7 @@ class TcpRecvPort final : public RecvPort {
   TcpReceipt receipt() const;
   // Whether messages may come another way though this connection has ended. Until it says so, its end is a failure.
   void set_another_way(bool there) {
+    has_failover_ = true;
     another_way_ = there;
     if (!there && status_.ok()) status_ = end_status_;
   }
@@ -106,7 +112,8 @@ class TcpRecvPort final : public RecvPort {
   Socket socket_;
   TrafficClass traffic_class_;  // of what we acknowledge: as the sender has it
   Status status_;
-  Status end_status_;  // how the connection ended, for when there is no other way
+  Status end_status_;          // how the connection ended, for when there is no other way
+  bool has_failover_ = false;  // without it messages come in order, each once
   bool another_way_ = false;
   Message message_;
   uint64_t complete_ = 0;  // messages received whole, without a gap
