@@ -284,13 +284,7 @@ class Communicator:
 
     def explain(self, collective: Collective | str, count: int, dtype: Any = "float32", root: int = 0) -> Explanation:
         """Say which algorithm a request would run on, what else was considered, and why."""
-        if isinstance(collective, str):
-            try:
-                collective = Collective[collective.upper()]
-            except KeyError:
-                known = ", ".join(member.name.lower() for member in Collective)
-                raise InvalidArgument(f"explain: collective {collective!r} is not one of {known}") from None
-        found = self._core.explain(int(collective), count, int(data_type(dtype)), root)
+        found = self._core.explain(int(Collective.of(collective)), count, int(data_type(dtype)), root)
         return Explanation(found["chosen"], found["reason"], tuple(Candidate(*each) for each in found["candidates"]))
 
     def context_state(self) -> dict[str, int] | None:

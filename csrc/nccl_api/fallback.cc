@@ -7,8 +7,10 @@
 #include <string>
 #include <utility>
 
+#include "base/collective_name.h"
 #include "base/env.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "nccl_api/errors.h"
 #include "nccl_api/forward.h"
 #include "nccl_api/real_handles.h"
@@ -32,9 +34,9 @@ std::string lower(std::string text) {
 uint32_t operations_of(const std::string& word) {
   uint32_t found = 0;
   for (const Collective collective : kForwardable)
-    if (lower(word) == "all" || lower(word) == lower(name_of(collective))) found |= 1U << static_cast<int>(collective);
+    if (lower(word) == "all" || collective_named(word) == collective) found |= 1U << static_cast<int>(collective);
   if (found == 0) {
-    THESEUS_WARN("THESEUS_FALLBACK: '%s' is no operation; AllReduce, SendRecv and the like are, or all", word.c_str());
+    warn_of_setting("THESEUS_FALLBACK: '" + word + "' is no operation; AllReduce, SendRecv and the like are, or all");
   }
   return found;
 }

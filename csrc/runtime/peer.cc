@@ -5,7 +5,6 @@
 
 #include <algorithm>
 #include <map>
-#include <mutex>
 
 #include "base/cores.h"
 #include "base/env.h"
@@ -37,11 +36,6 @@ uint64_t pid_namespace() {
 bool wants_real_nccl(const cuda::Driver& driver) {
   const std::string net = settings::net();
   if (net == "tcp" || net == "nccl") return net == "nccl";
-  static std::once_flag told;
-  if (net != "auto") {
-    std::call_once(told,
-                   [&] { THESEUS_WARN("THESEUS_NET=%s is none of tcp, nccl and auto: it is auto", net.c_str()); });
-  }
   if (driver.emulated() || !has_rdma()) return false;
   static const bool installed = nccl::Library::find().ok();
   return installed;

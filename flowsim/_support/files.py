@@ -54,12 +54,12 @@ _TOML_DEEP_KEY = re.compile(rf"(?:\.[^.=,\n]*){{{MAX_DEPTH}}}")
 
 
 @contextmanager
-def naming(file: object) -> Iterator[None]:
-    """Puts the file's name before the message of a ValueError."""
+def naming(file: object, kind: type[ValueError] = ValueError) -> Iterator[None]:
+    """Puts the file's name before the message of a ValueError, and raises that as `kind`."""
     try:
         yield
     except ValueError as error:
-        raise ValueError(f"{file}: {error}") from None
+        raise kind(f"{file}: {error}") from None
 
 
 def read_limited(file: Path, max_bytes: int) -> bytes:

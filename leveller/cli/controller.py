@@ -17,7 +17,7 @@ def register(app: typer.Typer) -> None:
     app.command("controller")(controller)
 
 
-def controller(
+def controller(  # lizard forgives: its parameters are the command's options
     secret: SecretOption = None,
     listen: Annotated[str, typer.Option(help="Where to listen.", metavar="HOST:PORT")] = f"0.0.0.0:{PORT}",
     policy: Annotated[str, typer.Option(help=f"One of {', '.join(POLICIES)}.")] = POLICIES[0],

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,15 +32,6 @@ class FormatError(ResCCLError, ValueError):
 
     The message names the file, the place in it (gpu, tb, step, operation, line) and the reason.
     """
-
-
-@contextmanager
-def refusing(name: object) -> Iterator[None]:
-    """Turns a ValueError into a FormatError about the file `name`."""
-    try:
-        yield
-    except ValueError as error:
-        raise FormatError(f"{name}: {error}") from None
 
 
 @dataclass

@@ -6,9 +6,9 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from flowsim._support.files import decode_text, read_limited, unicode_encoding
+from flowsim._support.files import decode_text, naming, read_limited, unicode_encoding
 from resccl.errors import ResCCLError
-from resccl.formats.common import MAX_FILE_BYTES, FormatError, Imported, refusing
+from resccl.formats.common import MAX_FILE_BYTES, FormatError, Imported
 from resccl.formats.json_tree import read_json
 from resccl.formats.msccl_plan import import_msccl_xml
 from resccl.formats.mscclpp_plan import import_mscclpp_json
@@ -39,7 +39,7 @@ def load(path: Path | str) -> Imported:
     file = Path(path)
     if not file.is_file():
         raise FormatError(f"{file}: there is no such file" if not file.exists() else f"{file}: it is no file")
-    with refusing(file):
+    with naming(file, FormatError):
         data = read_limited(file, MAX_FILE_BYTES)
     return load_bytes(data, file.name)
 
@@ -47,12 +47,12 @@ def load(path: Path | str) -> Imported:
 def load_bytes(data: bytes, name: str) -> Imported:
     """The schedule in `data`, as load() tells it; `name` stands for the file in messages."""
     if data.startswith(b"THSPLAN\0"):
-        with refusing(name):
+        with naming(name, FormatError):
             return _own(Plan.from_bytes(data))
     # XML may declare another encoding, which its reader obeys.
     if data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip().startswith("<"):
         return import_msccl_xml(data, name)
-    with refusing(name):
+    with naming(name, FormatError):
         text = decode_text(data)
         if _PLAN_KEY.search(text):
             return _own(Plan.from_json(text))

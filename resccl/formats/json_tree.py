@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from flowsim._support.files import decode_text, parse_json
-from resccl.formats.common import FormatError, refusing, shortened
+from flowsim._support.files import decode_text, naming, parse_json
+from resccl.formats.common import FormatError, shortened
 
 
 def read_json(data: bytes, name: str) -> Any:
     """The value of the JSON document `data`; `name` stands for it in messages. FormatError: why it is none."""
-    with refusing(name):
+    with naming(name, FormatError):
         return parse_json(decode_text(data))
 
 

@@ -29,7 +29,7 @@ def publish_and_run(rank: int, ranks: int) -> None:
     while True:
         communicator.barrier()
         if not counts.empty():
-            say("chosen", name=communicator.explain("all_reduce", counts.get()).chosen)
+            say("chosen", name=communicator.explain("AllReduce", counts.get()).chosen)
         time.sleep(0.005)
 
 

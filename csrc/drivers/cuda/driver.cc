@@ -16,8 +16,6 @@ Result<Driver*> choose() {
   const std::string device = settings::device();
   if (device == "host") return static_cast<Driver*>(nullptr);
   if (device == "cuda-emu") return static_cast<Driver*>(new Emulator(EmulatorOptions::from_settings()));
-  if (device != "cuda" && device != "auto")
-    THESEUS_WARN("THESEUS_DEVICE=%s is none of host, cuda, cuda-emu and auto; auto it is", device.c_str());
   Result<std::unique_ptr<Driver>> real = open_real_driver();
   if (real) return real->release();
   if (device == "cuda") return real.status();
