@@ -47,7 +47,7 @@ def draw(path: Path, title: str, analysis: Analysis | None, line: Timeline | Non
             layout="constrained",
         )
         axes = list(all_axes[:, 0])
-        figure.suptitle(title)
+        figure.suptitle(title, parse_math=False)
         if analysis is not None:
             _draw_dag(axes[0], analysis)
             _draw_pipelines(axes[1], analysis)

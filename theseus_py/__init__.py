@@ -45,7 +45,7 @@ AGENT_COMMAND = shlex.join([*_PYTHON, "-m", "theseus_py.agent"])
 os.environ["THESEUS_DEFAULT_AGENT"] = AGENT_COMMAND  # THESEUS_AGENT itself would hide that of a settings file
 
 # Only where GPUs are asked for: a job that imports this package for something else keeps the NCCL that it has.
-if os.environ.get("THESEUS_DEVICE") in ("cuda", "cuda-emu"):
+if os.environ.get("THESEUS_DEVICE", "").lower().replace("_", "-") in ("cuda", "cuda-emu"):
     importlib.import_module("theseus_py.drop_in").replace_nccl()
 
 _WHERE = {

@@ -97,7 +97,9 @@ def _draw_stages(axes: Axes, times: Timeline, rows: dict[tuple[int, str], list[i
     _label_rows(axes, [(f"stage {layout.stage_of(rank)}", row) for rank, row in rows])
     axes.set_xlim(0, max(times.ends) * 1e3)
     axes.set_xlabel("ms, if no coflow holds up another")
-    axes.set_title(f"{times.graph.model.name}: the first rank of each stage", loc="left", fontsize=10, pad=14)
+    axes.set_title(
+        f"{times.graph.model.name}: the first rank of each stage", loc="left", fontsize=10, pad=14, parse_math=False
+    )
 
 
 def _number_micro_batches(axes: Axes, times: Timeline, place: int, indices: list[int], colour: str) -> None:

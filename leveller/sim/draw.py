@@ -26,7 +26,9 @@ def draw(file: Path, outcomes: Mapping[str, Outcome], until: float) -> None:
             if each.job in jobs and each.start < until:
                 width = min(each.end, until) - each.start
                 axis.barh(jobs.index(each.job), width, left=each.start, color=_COLOURS[each.kind], edgecolor="white")
-        axis.set_yticks(range(len(jobs)), [f"{job}  R {outcome.rates[job]:.2f}" for job in jobs], fontsize=7)
+        axis.set_yticks(
+            range(len(jobs)), [f"{job}  R {outcome.rates[job]:.2f}" for job in jobs], fontsize=7, parse_math=False
+        )
         axis.set_title(name, fontsize=9, loc="left")
         axis.invert_yaxis()
     axes[-1][0].set_xlabel("seconds")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from process.agents import eventually
+from process.agents import Cluster, eventually
 from process.processes import Ranks
 
 from flowsim._support.command import run_app
@@ -164,3 +164,12 @@ def test_a_planner_is_started_again_and_repeated_deaths_are_named(start: Callabl
     assert len(planners(job)) == 1
     with connect(job.name) as agent:
         assert {each["name"] for each in agent.status()["attributes"]} >= {"skew0", "skew1"}
+
+
+def test_one_agent_out_of_reach_is_a_loss_although_a_quorum_is_left(cluster: Callable[[int], Cluster]) -> None:
+    job = cluster(3)
+    leader = job.leader(job.hosts)
+    eventually(lambda: job.status(leader)["healing_lost"] == "", "the leader reaches all")
+    gone = next(host for host in job.hosts if host != leader)
+    job.kill(gone)
+    eventually(lambda: f"the ranks of {gone}," in job.status(leader)["healing_lost"], "the leader names the host")

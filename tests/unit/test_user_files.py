@@ -178,3 +178,10 @@ def test_names_stay_text_in_tables_lines_and_errors(tmp_path: Path, capsys: pyte
     for main, words in ((resccl.cli.main, "verify"), (hermod.cli.main, "graph")):
         assert run(main, words, json.loads(f'"{name}"')) == 2
         assert shown in capsys.readouterr().err
+
+
+def test_names_stay_text_in_pictures(tmp_path: Path) -> None:
+    """Matplotlib would take what stands between dollar signs for a formula."""
+    pytest.importorskip("matplotlib")
+    (tmp_path / "s.toml").write_text(SCENARIO.replace("ü", "$^$"))
+    assert run(leveller.cli.main, "simulate", tmp_path / "s.toml", "--png", tmp_path / "s.png") == 0

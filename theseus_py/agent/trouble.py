@@ -99,9 +99,12 @@ class Trouble:
         if agent.members is None:
             return ("the agents of the job's hosts have not met" if agent.rank_pids else ""), _START_UP_SECONDS
         seconds = _ELECTION_SECONDS if agent.log.log_id else _START_UP_SECONDS
+        missing = ", ".join(sorted(agent.members.hosts - {agent.host, *agent.channel.connected})[:8])
         if agent.replica is None or not agent.replica.has_quorum:
-            missing = sorted(agent.members.hosts - {agent.host, *agent.channel.connected})
-            return f"the agents have no quorum; out of reach: {', '.join(missing[:8]) or 'none'}", seconds
+            return f"the agents have no quorum; out of reach: {missing or 'none'}", seconds
+        # Only the leader is connected to all. Ranks install only what all of them hold, so one host stops them all.
+        if missing and agent.replica.is_leader:
+            return f"no new schedule reaches the ranks of {missing}, whose agent is out of reach", seconds
         return ("" if agent.log.log_id else "the agents have not begun a log"), seconds
 
     def _unusable_policy(self) -> str:

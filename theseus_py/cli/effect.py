@@ -20,6 +20,8 @@ WaitOption = Annotated[
 
 _TAKE_SECONDS = 30.0  # ranks prove a plan before they take it
 _INSTALL_SECONDS = 2.5  # ranks report once a second
+_HELD_BACK_SECONDS = 10.0
+_BUSY_AGREEMENTS = 5  # ranks that agree so often without installing it are not idle, but held back
 _POLL_SECONDS = 0.05
 
 
@@ -41,13 +43,21 @@ def await_effect(agent: AgentConnection, schedule: str | None = None) -> str:
             raise Failure(f"it is in the job's log, but {awaited}; see: theseus status")
         time.sleep(_POLL_SECONDS)
         status = agent.status()
-    deadline = time.monotonic() + _INSTALL_SECONDS
+    began, agreements = time.monotonic(), _agreements(status)
     while not _is_installed(status, position):
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - began
+        if waited > _INSTALL_SECONDS and _agreements(status) - agreements < _BUSY_AGREEMENTS:
             return "; the ranks hold it, and install it at their next agreement, when they make requests"
+        if waited > _HELD_BACK_SECONDS:
+            why = status["healing_lost"] or "ranks of another host have not got it; see theseus status there"
+            raise Failure(f"it is in the job's log, but the ranks cannot install it: {why}")
         time.sleep(_POLL_SECONDS)
         status = agent.status()
     return ""
+
+
+def _agreements(status: dict[str, Any]) -> int:
+    return max((rank["agreements"] for each in status["communicators"] for rank in each["local"]), default=0)
 
 
 def _is_installed(status: dict[str, Any], position: int) -> bool:
