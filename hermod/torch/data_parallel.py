@@ -2,38 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 
 from hermod import _core
 from hermod.tags import bind
+from hermod.torch.hooks import Hook
 from hermod.torch.layers import Layers
 
 __all__ = ["watch_ddp", "watch_fsdp"]
 
 
-def watch_ddp(model: DistributedDataParallel, layers: Layers) -> None:
+def watch_ddp(model: DistributedDataParallel, layers: Layers, place: Callable[[int | None], None]) -> None:
     """Lets each bucket of gradients say which layer will need it first.
 
-    RuntimeError: the model has a communication hook already, and takes but one.
+    DDP sends a bucket from a hook on the autograd node of the bucket's last gradient, which is that of its lowest
+    layer. `place` is called with a parameter's layer before that hook, and with None after it. The model's one
+    communication hook stays free, and DDP's arithmetic its own.
     """
-    group = model.process_group
-    share = 1.0 / group.size()
-
-    def average(bucket: dist.GradBucket) -> Any:  # type: ignore[name-defined]
-        # The same bits as without a hook: DDP multiplies by the share, and does not divide by the size.
-        gradients = bucket.buffer().mul_(share)
-        with _core.coflow(type="dp", layer=layers.lowest(bucket.parameters())):
-            work = dist.all_reduce(gradients, group=group, async_op=True)
-        return work.get_future().then(lambda done: done.value()[0])
-
-    # A hook with annotations would have to spell them as torch does; this one has none.
-    model.register_comm_hook(None, lambda _, bucket: average(bucket))
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            node = get_gradient_edge(parameter).node
+            node.register_prehook(Hook(partial(place, layers.lowest([parameter])), arguments=False))
+            node.register_hook(Hook(partial(place, None), arguments=False))
 
 
 class _Memory:

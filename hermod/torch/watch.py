@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from hermod import _core
 from hermod.tags import bind
 from hermod.torch.data_parallel import watch_ddp, watch_fsdp
+from hermod.torch.hooks import Hook, hook_module
 from hermod.torch.layers import Layers
 
 __all__ = ["Watch", "watch"]
@@ -51,15 +53,14 @@ class Watch:
         self._iteration = -1
         self._micro_batch = -1
         self._forward = False
-        self._handles = [
-            model.register_forward_pre_hook(self._begin, prepend=True),
-            model.register_forward_hook(self._end, prepend=True, always_call=True),
-        ]
+        self._at = _core.coflow()
+        self._backward_batch: int | None = None
+        self._handles = hook_module(model, self._begin, self._end)
         for layer, number in layers.numbers.items():
-            self._handles += [
-                layer.register_forward_pre_hook(self._entered(number), prepend=True),
-                layer.register_forward_hook(self._left(number), prepend=True),
-            ]
+            self._handles += hook_module(layer, partial(self._enter, number), partial(self._leave, number))
+        for module in model.modules():
+            if isinstance(module, DistributedDataParallel):
+                watch_ddp(module, layers, self._place_bucket)
 
     def remove(self) -> None:
         """Takes the hooks of modules away."""
@@ -77,34 +78,34 @@ class Watch:
         self._forward = False
         self._on_gradients(output, self._layers.last)
 
-    def _entered(self, layer: int) -> Callable[..., None]:
-        def enter(*_: Any) -> None:
-            # A layer that runs while its model does not is computed anew for the backward pass (checkpointing).
-            if self._forward:
-                self._place(self._micro_batch, layer, False)
+    def _enter(self, layer: int, *_: Any) -> None:
+        # A layer that runs while its model does not is computed anew for the backward pass (checkpointing).
+        if self._forward:
+            self._place(self._micro_batch, layer, False)
 
-        return enter
-
-    def _left(self, layer: int) -> Callable[..., None]:
-        def leave(module: nn.Module, _: Any, output: Any) -> None:
-            if self._forward:
-                self._on_gradients(output, layer)
-
-        return leave
+    def _leave(self, layer: int, module: nn.Module, _: Any, output: Any) -> None:
+        if self._forward:
+            self._on_gradients(output, layer)
 
     def _on_gradients(self, output: Any, layer: int) -> None:
         """When the gradient of an output is there, the backward pass of what made it begins."""
-        micro_batch = self._micro_batch
-
-        def begin(_: torch.Tensor) -> None:
-            self._place(micro_batch, layer, True)
-
+        begin = Hook(partial(self._place, self._micro_batch, layer, True), arguments=False)
         for tensor in _tensors(output):
-            if tensor.requires_grad:
+            # The hook of a leaf would stay for ever, and be saved with it.
+            if tensor.grad_fn is not None:
                 tensor.register_hook(begin)  # type: ignore[no-untyped-call]
 
     def _place(self, micro_batch: int, layer: int, backward: bool) -> None:
-        _core.place(_core.coflow(micro_batch=micro_batch, layer=layer, backward=backward))
+        self._at = _core.coflow(micro_batch=micro_batch, layer=layer, backward=backward)
+        self._backward_batch = micro_batch if backward else None
+        _core.place(self._at)
+
+    def _place_bucket(self, layer: int | None) -> None:
+        """At the gradients of `layer`; None: back where the pass was."""
+        if layer is None:
+            _core.place(self._at)
+        else:
+            _core.place(_core.coflow(micro_batch=self._backward_batch, type="dp", layer=layer, backward=True))
 
 
 def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer: int | None = None) -> Watch:
@@ -118,7 +119,7 @@ def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer:
 
     Each forward pass is a micro-batch; the first one after an optimizer's step begins an iteration. (A pipeline's first
     iteration has one more, by which torch learns shapes.) Groups for experts want to be told what they are:
-    `hermod.bind(group, "ep")`. RuntimeError: a DDP model has a communication hook of its own.
+    `hermod.bind(group, "ep")`. Compiled code sets no tags, so watch the result of torch.compile, not its argument.
     """
     if hasattr(model, "submod") and hasattr(model, "stage_index"):
         if model.group is not None:  # else it is the group of all ranks, which others use, too
@@ -130,8 +131,6 @@ def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer:
             first_layer=model.stage_index * count if first_layer is None else first_layer,
         )
     found = Layers(model, layers, first_layer or 0)
-    if isinstance(model, DistributedDataParallel):
-        watch_ddp(model, found)
     watch_fsdp(model, found)
     return Watch(model, found)
 
