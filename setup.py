@@ -67,6 +67,7 @@ class CMakeBuild(build_ext):
         jobs = os.environ.get("THESEUS_JOBS", str(usable_cores()))
         self._call([cmake, "--build", str(build_dir), "--target", "theseus_wheel", "--parallel", jobs])
         self._call([cmake, "--install", str(build_dir), "--component", "wheel", "--prefix", str(self._destination())])
+        self._compile_torch_backend()
 
     def get_outputs(self) -> list[str]:
         """Return the installed native files; for an editable install they lie in the tree and are not recorded."""
@@ -75,6 +76,12 @@ class CMakeBuild(build_ext):
     def get_output_mapping(self) -> dict[str, str]:
         """Return no mapping: CMake installs straight to where the files belong."""
         return {}
+
+    def _compile_torch_backend(self) -> None:
+        """Compile the c10d::Backend where torch is installed already; else its first use will."""
+        # -I: pip's build isolation hides the target environment's packages by PYTHONPATH.
+        script = ROOT / "theseus_py" / "torch" / "extension.py"
+        self._call([sys.executable, "-I", str(script), str(self._destination() / "theseus_py")])
 
     def _in_tree(self) -> bool:
         return bool(self.inplace or getattr(self, "editable_mode", False))

@@ -1,5 +1,9 @@
 # The Python extensions, one `_core` a package: theseus_py, resccl and hermod over libtheseus.so.0, flowsim on its own.
 
+# The c10d::Backend depends on the installed torch, so it ships as source (theseus_py/torch/extension.py compiles it).
+install(DIRECTORY "${PROJECT_SOURCE_DIR}/csrc/bindings/c10d" DESTINATION theseus_py/lib/c10d/bindings COMPONENT wheel)
+install(FILES "${PROJECT_SOURCE_DIR}/csrc/process_group/group.h" DESTINATION theseus_py/lib/c10d/process_group COMPONENT wheel)
+
 if(NOT THESEUS_BINDINGS OR THESEUS_SANITIZE)
   return()
 endif()

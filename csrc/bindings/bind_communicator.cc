@@ -55,8 +55,6 @@ void Handle::end(bool abort) {
   check(status);
 }
 
-namespace {
-
 UniqueId unique_id_of(const py::bytes& bytes) {
   const std::string_view text = bytes;
   UniqueId id;
@@ -67,6 +65,8 @@ UniqueId unique_id_of(const py::bytes& bytes) {
   std::memcpy(id.bytes, text.data(), sizeof(id.bytes));
   return id;
 }
+
+namespace {
 
 // Null becomes None.
 std::unique_ptr<Handle> handle_of(Result<Communicator*> made) {

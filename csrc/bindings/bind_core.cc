@@ -15,6 +15,7 @@ PYBIND11_MODULE(_core, module) {
   bind_communicator(module);
   bind_collectives(module);
   bind_pointers(module);
+  bind_process_group(module);
   bind_inspect(module);
   bind_kernels(module);
   bind_policy(module);

@@ -8,12 +8,8 @@
 namespace py = pybind11;
 
 namespace theseus::bindings {
-namespace {
 
-// Python runs handlers on that thread only; others must not take the GIL, which ends them once Python is finalizing.
 bool on_main_thread() { return syscall(SYS_gettid) == getpid(); }
-
-}  // namespace
 
 bool BlockingCall::run_handlers() {
   if (!on_main_thread()) return false;

@@ -14,6 +14,9 @@
 
 namespace theseus::bindings {
 
+// Python runs handlers on that thread only; others must not take the GIL, which ends them once Python is finalizing.
+bool on_main_thread();
+
 class BlockingCall {
  public:
   // The communicators whose locks the call may hold while it waits.

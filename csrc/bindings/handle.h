@@ -108,6 +108,9 @@ class WorkHandle {
   std::vector<Buffer> buffers_;
 };
 
+// Throws InvalidArgument where the bytes are too few or too many.
+UniqueId unique_id_of(const pybind11::bytes& bytes);
+
 // Buffers of calls queued in this thread's group, until its outermost end.
 void hold_for_group(Buffer&& buffer);
 

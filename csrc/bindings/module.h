@@ -21,6 +21,7 @@ void bind_inspect(pybind11::module_& module);
 void bind_kernels(pybind11::module_& module);
 void bind_memory(pybind11::module_& module);
 void bind_policy(pybind11::module_& module);
+void bind_process_group(pybind11::module_& module);
 void bind_publish(pybind11::module_& module);
 void bind_work(pybind11::module_& module);
 // Each of these adds its methods to the class that bind_communicator makes, so bind_communicator comes first.

@@ -80,18 +80,21 @@ void divide_in_place(DataType type, void* data, size_t count, int ranks) {
   if (!is_floating(type)) kDivides[static_cast<int>(type)](data, count, ranks);
 }
 
-void reciprocal(DataType type, int ranks, void* out) {
-  const double exact = 1.0 / ranks;
-  const float single = static_cast<float>(exact);
+void write_scalar(DataType type, double value, void* out) {
+  const auto single = static_cast<float>(value);
   switch (type) {
-    case DataType::Float64: __builtin_memcpy(out, &exact, sizeof(exact)); return;
+    case DataType::Float64: __builtin_memcpy(out, &value, sizeof(value)); return;
     case DataType::Float32: __builtin_memcpy(out, &single, sizeof(single)); return;
     case DataType::Float16: return write_narrow<Half>(single, out);
     case DataType::Bfloat16: return write_narrow<Brain>(single, out);
     case DataType::Float8e4m3: return write_narrow<Float8E4M3>(single, out);
     case DataType::Float8e5m2: return write_narrow<Float8E5M2>(single, out);
-    default: return;
+    default: const auto whole = static_cast<int64_t>(value); __builtin_memcpy(out, &whole, size_of(type));
   }
+}
+
+void reciprocal(DataType type, int ranks, void* out) {
+  if (is_floating(type)) write_scalar(type, 1.0 / ranks, out);
 }
 
 }  // namespace theseus

@@ -36,6 +36,9 @@ ScaleKernel scale_kernel(DataType type);
 // untouched.
 void divide_in_place(DataType type, void* data, size_t count, int ranks);
 
+// `value` as one element of `type`, written to `out` (size_of(type) bytes): rounded, or truncated for integer types.
+void write_scalar(DataType type, double value, void* out);
+
 // The scalar of a floating Avg, 1/ranks rounded to `type`, written to `out` (size_of(type) bytes).
 // `ranks` is at least 1. Integer types write nothing.
 void reciprocal(DataType type, int ranks, void* out);

@@ -32,6 +32,7 @@ struct CommConfig {
   int device = -1;           // GPU of this rank, where buffers are on GPUs; -1: the calling thread's
   bool host_memory = false;  // true: buffers are host memory whatever THESEUS_DEVICE says; children inherit it
   double init_timeout = 0;   // seconds that init, split or shrink waits for the other ranks; <= 0: THESEUS_INIT_TIMEOUT
+  bool side_links = false;   // also make those of runtime/side_links.h; the same on all ranks
 };
 
 // A collective of this rank. Pointers are host memory, or the rank's GPU's (THESEUS_DEVICE); `count` as NCCL defines it
@@ -143,6 +144,9 @@ class Communicator {
   static Status destroy(Communicator* communicator);  // finalize if need be, then frees
   static Status abort(Communicator* communicator);    // never waits for peers, then frees
   Status revoke();                                    // outstanding and later calls fail; split and shrink work
+  // From any thread: outstanding and later calls of this rank fail with `why`. Ranks that wait for it are told that it
+  // has stopped, and `how` ("rank 3 ... ran into its timeout").
+  void stop(const Status& why, const std::string& how);
 
   int rank() const { return rank_; }
   int ranks() const { return ranks_; }

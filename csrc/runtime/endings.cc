@@ -44,6 +44,7 @@ Status Communicator::Impl::watch_peers() {
 void Communicator::Impl::tolerate_departures() {
   departures->listen([this](const Departures::Entry& gone) {
     links->withdraw_references(gone.rank);
+    if (side_links != nullptr) side_links->withdraw_references(gone.rank);
     someone_left.store(true, std::memory_order_release);
   });
 }
@@ -75,6 +76,10 @@ Status Communicator::Impl::stop(const std::string& message, const Status& status
   set_failure(status);
   announce_departure({Departure::Kind::Stopped, message});
   return failure_status();
+}
+
+void Communicator::stop(const Status& why, const std::string& how) {
+  (void)impl_->stop(own_rank_name(rank_) + " " + how, why).ok();
 }
 
 Status Communicator::Impl::stop_for(const Departure& cause) {

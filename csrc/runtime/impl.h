@@ -81,6 +81,7 @@ struct Communicator::Impl {
   std::vector<Peer> peers;
   Topology topology;
   std::unique_ptr<Links> links;                 // null with one rank
+  std::unique_ptr<Links> side_links;            // null unless CommConfig::side_links
   std::unique_ptr<Star> star;                   // null with one rank
   std::shared_ptr<Departures> departures;       // the star's
   std::unique_ptr<PeerMonitor> monitor;         // null with one rank

@@ -210,6 +210,11 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
       Links::build(id, rank, peers, topology, departures, deadline.with_cancel(&failed));
   if (!built.ok()) return fail(built.status());
   links = std::move(*built);
+  if (self->config().side_links) {
+    built = Links::build(derive_id(id, "side links"), rank, peers, topology, departures, deadline.with_cancel(&failed));
+    if (!built.ok()) return fail(built.status());
+    side_links = std::move(*built);
+  }
   if (Status opened = open_device(); !opened.ok()) {
     star->fail(opened);
     return opened;
@@ -218,7 +223,9 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
   // Ready means that everybody is: a rank that could not map memory or open a port has told the star by now.
   Result<std::vector<std::string>> all = star->all_gather(links->can_fetch() ? "1" : "0", deadline);
   if (!all.ok()) return all.status();
-  links->allow_fetch(std::find(all->begin(), all->end(), "0") == all->end());
+  const bool all_can_fetch = std::find(all->begin(), all->end(), "0") == all->end();
+  links->allow_fetch(all_can_fetch);
+  if (side_links != nullptr) side_links->allow_fetch(all_can_fetch);
   return become_ready();
 }
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.multiprocessing.reductions import StorageWeakRef
 
 NUMBERS = [
     torch.int8,
@@ -156,7 +157,8 @@ def case_complex_is_summed_and_moved() -> None:
         assert gathered[0].tolist() == [1 - 2j, 3 + 1j]
     negative = torch.tensor([1 + 2j, 3 - 1j]).conj().imag
     assert negative.is_neg()
-    dist.all_reduce(negative)
+    # Straight to the backend: torch's dispatcher would hand it a copy, as it does to gloo.
+    dist.group.WORLD._get_backend(torch.device("cpu")).allreduce([negative]).wait()
     assert negative.tolist() == [-2.0 * size, 1.0 * size]
 
 
@@ -421,17 +423,70 @@ def case_messages_to_oneself() -> None:
     same(got, data(rank, 3))
 
 
-def case_any_source_is_refused_or_right() -> None:
+def case_a_barrier_ends_the_calls_before_it() -> None:
     rank, size = me()
-    if size == 2:
-        if rank == 0:
-            dist.send(data(0, 3), 1)
-        else:
-            got = torch.zeros(3)
-            assert dist.recv(got) == 0
-            same(got, data(0, 3))
-    else:
-        refuses(lambda: dist.recv(torch.zeros(3)), "source")
+    outputs = [strided(torch.zeros(3)) for _ in range(size)]
+    seen: list[Any] = []
+    dist.all_gather(outputs, data(rank, 3), async_op=True)
+    dist.all_reduce(torch.ones(1), async_op=True).get_future().then(lambda done: seen.append(done.value()[0].item()))
+    dist.barrier()
+    same(torch.stack(outputs), everyone(3))
+    assert seen == [size]
+
+
+def case_results_arrive_under_inference_mode() -> None:
+    rank, size = me()
+    with torch.inference_mode():
+        outputs = [strided(torch.zeros(3)) for _ in range(size)]
+        dist.all_gather(outputs, data(rank, 3), async_op=True).get_future().wait()
+    same(torch.stack(outputs), everyone(3))
+
+
+def case_callbacks_may_wait_for_further_collectives() -> None:
+    rank, size = me()
+
+    def again(done: Any) -> torch.Tensor:
+        return dist.all_reduce(done.value()[0].clone(), async_op=True).get_future().wait()[0]
+
+    for _ in range(20):
+        first = dist.all_reduce(data(rank, 3), async_op=True).get_future()
+        same(first.then(again).wait(), everyone(3).sum(0) * size)
+
+
+def case_a_list_of_tensors_is_reduced_as_one() -> None:
+    rank, size = me()
+    group: Any = dist.group.WORLD
+    tensors = [data(rank, 3), strided(data(rank + 5, 3))]
+    group.allreduce(tensors).wait()
+    for tensor in tensors:
+        same(tensor, 2 * everyone(3).sum(0) + 5 * size)
+    tensors = [data(rank, 3), data(rank + 5, 3)]
+    options = dist.BroadcastOptions()
+    options.rootRank, options.rootTensor = size - 1, 1
+    group.broadcast(tensors, options).wait()
+    for tensor in tensors:
+        same(tensor, data(size + 4, 3))
+
+
+def case_input_and_output_may_overlap_anywhere() -> None:
+    rank, size = me()
+    whole = data(rank, 2 * size)
+    dist.reduce_scatter_single(whole[:2], whole)
+    same(whole[:2], everyone(2 * size).sum(0)[2 * rank : 2 * rank + 2])
+    whole = data(rank, 2 * size)
+    dist.all_gather_single(whole, whole[:2])
+    same(whole, everyone(2).reshape(-1))
+    whole = data(rank, 2 * size)
+    dist.all_to_all_single(whole, whole)
+    same(whole, everyone(2 * size)[:, 2 * rank : 2 * rank + 2].reshape(-1))
+
+
+def case_tensors_are_released_when_their_call_has_been_waited_for() -> None:
+    tensor = torch.ones(4)
+    storage = StorageWeakRef(tensor.untyped_storage())
+    dist.all_reduce(tensor, async_op=True).wait()
+    del tensor
+    assert storage.expired()
 
 
 def case_objects() -> None:
@@ -537,8 +592,10 @@ def case_direct_calls_of_the_group() -> None:
 def case_bad_tensors_are_refused_on_the_spot() -> None:
     _, size = me()
     refuses(lambda: dist.all_reduce(torch.ones(2, dtype=torch.int16)), "int16")
-    refuses(lambda: dist.all_reduce(torch.eye(2).to_sparse()))
-    refuses(lambda: dist.all_reduce(torch.ones(2, device="meta")), "meta")
+    refuses(lambda: dist.broadcast(torch.eye(2).to_sparse(), 0))
+    freed = torch.ones(2)
+    freed.untyped_storage().resize_(0)
+    refuses(lambda: dist.all_reduce(freed))
     refuses(lambda: dist.broadcast(torch.ones(2), size), str(size))
     refuses(lambda: dist.all_to_all_single(torch.zeros(size + 1), torch.zeros(size)))
     refuses(lambda: dist.reduce_scatter_single(torch.zeros(2), torch.zeros(2 * size + 1)), str(2 * size + 1))

@@ -1,6 +1,6 @@
 """One test of PyTorch's own distributed suite, run by the ranks of a Pool. Used by run_foreign.py.
 
-The suite chooses its CPU cases by the name "gloo"; so it is told that it drives gloo, and gets our groups instead.
+The suite chooses its CPU cases by the name "gloo"; so it asks for gloo, and THESEUS_REPLACE_GLOO gives it our groups.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import datetime
 import os
 import sys
-import types
 import unittest
 import zlib
 from pathlib import Path
@@ -16,17 +15,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
-
-from theseus_py.torch.backend import ProcessGroupTheseus
-
-
-class StandIn(ProcessGroupTheseus):
-    """Made where torch makes a ProcessGroupGloo."""
-
-    def __init__(self, store: Any, rank: int, size: int, timeout: datetime.timedelta) -> None:
-        super().__init__(store, rank, size, timeout, name="foreign")
-        self.options = types.SimpleNamespace(_timeout=timeout)
 
 
 def suite() -> Any:
@@ -66,10 +54,6 @@ def case_run(name: str, folder: str, rank: int) -> str:
     os.environ["MASTER_PORT"] = str(20000 + zlib.crc32(folder.encode()) % 10000)
     if dist.is_initialized():
         dist.destroy_process_group()
-    distributed_c10d.ProcessGroupGloo = StandIn
-    # Events in the profiler are torch's own backends' affair: they are made in C++, with a flag that Python cannot set.
-    module.PROFILING_SUPPORTED_BACKENDS.clear()
-    module.SEND_RECV_PROFILING_SUPPORTED_BACKENDS.clear()
     # In the suite every test has fresh processes, and so the same random numbers on all ranks.
     torch.manual_seed(0)
     test = globals()["ForeignTest"](name)
@@ -83,6 +67,7 @@ def case_run(name: str, folder: str, rank: int) -> str:
         rank=rank,
         timeout=datetime.timedelta(seconds=module.CUSTOM_PG_TIMEOUT.get(name, 30)),
     )
+    assert dist.group.WORLD._get_backend(torch.device("cpu")).name() == "theseus"
     test._barrier()
     try:
         getattr(test, name)()

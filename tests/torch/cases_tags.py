@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import io
+import pickle
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -12,15 +14,22 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 import hermod
 import hermod.torch
-from theseus_py.dtypes import Collective
-from theseus_py.torch.backend import ProcessGroupTheseus
 
 LAYERS, WIDTH = 3, 8
 STEPS, MICRO_BATCHES = 2, 4
+
+CALLS = {
+    "c10d::allreduce_": "ALL_REDUCE",
+    "c10d::_allgather_base_": "ALL_GATHER",
+    "c10d::_reduce_scatter_base_": "REDUCE_SCATTER",
+    "c10d::alltoall_base_": "ALL_TO_ALL",
+    "c10d::send": "SEND",
+}
 
 Seen = list[tuple[str, hermod.Coflow]]
 
@@ -40,25 +49,23 @@ class Model(nn.Module):
         return self.head(hidden)  # type: ignore[no-any-return]
 
 
+class Recorder(TorchDispatchMode):
+    """Notes what the backend is asked for, and the tag of the thread that asks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seen: Seen = []
+
+    def __torch_dispatch__(self, function: Any, types: Any, arguments: Any = (), keywords: Any = None) -> Any:
+        if function.name() in CALLS:
+            self.seen.append((CALLS[function.name()], hermod.current()))
+        return function(*arguments, **(keywords or {}))
+
+
 @contextmanager
 def recorded() -> Iterator[Seen]:
-    """What the backend is asked for inside, and the tag of the thread that asks."""
-    seen: Seen = []
-    issue, send = ProcessGroupTheseus.issue, ProcessGroupTheseus.start_send
-
-    def recording_issue(group: Any, calls: Any, *others: Any) -> Any:
-        seen.append((Collective(calls[0][0]).name, hermod.current()))
-        return issue(group, calls, *others)
-
-    def recording_send(group: Any, *others: Any) -> Any:
-        seen.append(("SEND", hermod.current()))
-        return send(group, *others)
-
-    ProcessGroupTheseus.issue, ProcessGroupTheseus.start_send = recording_issue, recording_send  # type: ignore[method-assign]
-    try:
-        yield seen
-    finally:
-        ProcessGroupTheseus.issue, ProcessGroupTheseus.start_send = issue, send  # type: ignore[method-assign]
+    with Recorder() as recorder:
+        yield recorder.seen
 
 
 def tags(seen: Seen, what: str) -> list[str]:
@@ -93,6 +100,53 @@ def case_ddp() -> None:
     # DDP makes buckets in the order in which gradients came, after the first pass; each goes with its lowest layer.
     last = tags(seen, "ALL_REDUCE")[-LAYERS - 1 :]
     assert last == [f"micro_batch=1, type='dp', layer={layer}, backward=True" for layer in (2, 1, 0, 0)], last
+
+
+def case_ddp_keeps_its_communication_hook() -> None:
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+    results = []
+    for watched in (False, True):
+        model = DistributedDataParallel(Model())
+        if watched:
+            hermod.torch.watch(model)
+        model.register_comm_hook(None, fp16_compress_hook)
+        with recorded() as seen:
+            results.append(train(model))
+    check_equal(*results)
+    assert tags(seen, "ALL_REDUCE")[-1] == "micro_batch=1, type='dp', layer=0, backward=True"
+
+
+def case_a_watched_model_compiles() -> None:
+    plain = train(DistributedDataParallel(Model()))
+    inside = DistributedDataParallel(torch.compile(Model(), backend="aot_eager", fullgraph=True))
+    outside = torch.compile(DistributedDataParallel(Model()), backend="eager")
+    before = Model()
+    hermod.torch.watch(before)
+    for model in (inside, outside):
+        hermod.torch.watch(model)
+    with torch._dynamo.config.patch(error_on_recompile=True):
+        check_equal(train(inside), plain)
+    assert "micro_batch=1" in str(hermod.current())
+    check_equal(train(outside), plain)
+    check_equal(train(DistributedDataParallel(torch.compile(before, backend="eager", fullgraph=True))), plain)
+
+
+def case_a_watched_model_is_copied_saved_scripted_and_exported() -> None:
+    torch.manual_seed(0)
+    model, batch = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 1)), torch.randn(2, 4, requires_grad=True)
+    hermod.torch.watch(model)
+    expected = model(batch)
+    place = hermod.current()
+    saved = io.BytesIO()
+    torch.save(model, saved)
+    assert b"hermod" not in pickle.dumps(model)
+    saved.seek(0)
+    for other in (copy.deepcopy(model), torch.load(saved, weights_only=False), torch.jit.script(model)):
+        assert torch.equal(other(batch), expected)
+        assert hermod.current() == place
+    assert torch.equal(torch.export.export(model, (batch,)).module()(batch), expected)
+    assert torch.allclose(torch.func.vmap(model)(batch), expected)
 
 
 def case_fsdp2() -> None:

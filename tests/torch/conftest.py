@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,37 +26,47 @@ def load_pool() -> Any:
     return sys.modules[name]
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """A test of test_NAME.py that takes `each_case` runs for every case of cases_NAME.py."""
+    if "each_case" in metafunc.fixturenames:
+        path = metafunc.definition.path
+        text = path.with_name(path.name.replace("test_", "cases_")).read_text()
+        metafunc.parametrize("each_case", re.findall(r"^def (case_\w+)\(", text, re.MULTILINE))
+
+
 @pytest.fixture(scope="session")
-def _pools() -> Iterator[dict[int, Any]]:
-    pools: dict[int, Any] = {}
+def _pools() -> Iterator[dict[tuple[int, str], Any]]:
+    pools: dict[tuple[int, str], Any] = {}
     yield pools
     for pool in pools.values():
         pool.close()
 
 
 @pytest.fixture
-def run(_pools: dict[int, Any]) -> Callable[..., list[Any]]:
+def run(_pools: dict[tuple[int, str], Any]) -> Callable[..., list[Any]]:
     """A function that runs a case on the shared ranks of a world size, and returns the results by rank."""
 
-    def run_case(ranks: int, module: str, case: str, *arguments: Any, timeout: float = 90.0) -> list[Any]:
-        if ranks not in _pools:
-            _pools[ranks] = load_pool().Pool(ranks)
+    def run_case(
+        ranks: int, module: str, case: str, *arguments: Any, timeout: float = 90.0, adapter: str = "compiled"
+    ) -> list[Any]:
+        if (ranks, adapter) not in _pools:
+            _pools[ranks, adapter] = load_pool().Pool(ranks, THESEUS_TORCH_ADAPTER=adapter)
         try:
-            return list(_pools[ranks].run(module, case, *arguments, timeout=timeout))
+            return list(_pools[ranks, adapter].run(module, case, *arguments, timeout=timeout))
         except BaseException:
-            _pools.pop(ranks).close(kill=True)
+            _pools.pop((ranks, adapter)).close(kill=True)
             raise
 
     return run_case
 
 
 @pytest.fixture
-def fresh_pool() -> Iterator[Callable[[int], Any]]:
+def fresh_pool() -> Iterator[Callable[..., Any]]:
     """Ranks of the test's own, for what breaks a group."""
     pools: list[Any] = []
 
-    def make(ranks: int) -> Any:
-        pools.append(load_pool().Pool(ranks))
+    def make(ranks: int, **settings: str) -> Any:
+        pools.append(load_pool().Pool(ranks, **settings))
         return pools[-1]
 
     yield make

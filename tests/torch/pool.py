@@ -23,12 +23,12 @@ WORKER = Path(__file__).with_name("worker.py")
 class Pool:
     """`ranks` worker processes in one group, each at the end of a pipe."""
 
-    def __init__(self, ranks: int, timeout: float = 240.0) -> None:
+    def __init__(self, ranks: int, timeout: float = 240.0, **settings: str) -> None:
         self.ranks = ranks
         self._folder = tempfile.TemporaryDirectory()
         address = str(Path(self._folder.name) / "pool")
         self._listener = Listener(address, "AF_UNIX", backlog=ranks)
-        environment = dict(os.environ, OMP_NUM_THREADS="1")
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "THESEUS_TORCH_ADAPTER": "compiled", **settings}
         store = str(Path(self._folder.name) / "store")
         # One folder up, so that `torch` means PyTorch and not this folder.
         command = [sys.executable, str(WORKER), address, store, str(ranks)]

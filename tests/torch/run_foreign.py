@@ -24,11 +24,8 @@ sys.path.remove(str(HERE))
 
 # What is known of the cases that fail, for the page.
 REASONS = {
-    "any_source": "not supported, as with NCCL: a receive names its source (with two ranks it need not)",
-    "sparse": "sparse tensors are refused; convert with to_dense()",
     "mixed_backend_err": "needs a torch that is built with NCCL",
     "op_err": "builds its tensors on a GPU",
-    "logging_data": "compares the backend's name with gloo",
 }
 
 
@@ -43,7 +40,7 @@ def make_pool(ranks: int) -> Any:
     import runpy
 
     os.environ["WORLD_SIZE"] = str(ranks)
-    pool = runpy.run_path(str(HERE / "pool.py"))["Pool"](ranks)
+    pool = runpy.run_path(str(HERE / "pool.py"))["Pool"](ranks, THESEUS_REPLACE_GLOO="1")
     pool.run("cases_foreign", "case_load", timeout=300.0)
     return pool
 
@@ -92,9 +89,8 @@ def markdown(results: dict[str, dict[str, str]], ranks: int) -> str:
         "# PyTorch's own distributed suite on the backend",
         "",
         f"`DistributedTest` of torch {torch.__version__}, {ranks} ranks, CPU tensors. `tests/torch/run_foreign.py",
-        "--markdown` writes this page. The suite picks its CPU cases by the name gloo, so it is told that it drives",
-        "gloo and is given groups of ours. What it asks of the profiler's events is left out: torch's C++ backends",
-        "mark theirs with a flag that Python cannot set.",
+        "--markdown` writes this page. The suite picks its CPU cases by the name gloo, so it runs with",
+        "`THESEUS_REPLACE_GLOO=1`.",
         "",
         "**"
         + ", ".join(f"{len(names)} {words}" for names, words in zip(by_outcome.values(), verbs, strict=True))

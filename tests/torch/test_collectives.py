@@ -1,18 +1,8 @@
 """Every collective that torch.distributed offers, on worlds of 1, 2 and 3 ranks. The cases: cases_collectives.py."""
 
-from __future__ import annotations
-
-import re
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-CASES = re.findall(r"^def (case_\w+)\(", Path(__file__).with_name("cases_collectives.py").read_text(), re.MULTILINE)
 
-
-@pytest.mark.parametrize("ranks", [1, 2, 3])
-@pytest.mark.parametrize("case", CASES)
-def test_case(run: Callable[..., list[Any]], ranks: int, case: str) -> None:
-    run(ranks, "cases_collectives", case)
+@pytest.mark.parametrize(("ranks", "adapter"), [(1, "compiled"), (2, "compiled"), (3, "compiled"), (2, "python")])
+def test_case(run, ranks, adapter, each_case):
+    run(ranks, "cases_collectives", each_case, adapter=adapter)

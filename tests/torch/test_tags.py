@@ -7,12 +7,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 
-
-@pytest.mark.parametrize("case", ["case_ddp", "case_fsdp2", "case_experts", "case_pipeline"])
-def test_two_ranks(run: Callable[..., list[Any]], case: str) -> None:
-    run(2, "cases_tags", case)
+def test_two_ranks(run: Callable[..., list[Any]], each_case: str) -> None:
+    run(2, "cases_tags", each_case)
 
 
 def test_an_average_over_three_ranks_keeps_its_bits(run: Callable[..., list[Any]]) -> None:

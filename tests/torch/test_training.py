@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-CASES = re.findall(r"^def (case_\w+)\(", Path(__file__).with_name("cases_training.py").read_text(), re.MULTILINE)
 
-
-@pytest.mark.parametrize("case", CASES)
-def test_two_ranks(run: Callable[..., list[Any]], case: str) -> None:
-    run(2, "cases_training", case)
+@pytest.mark.parametrize("adapter", ["compiled", "python"])
+def test_two_ranks(run: Callable[..., list[Any]], adapter: str, each_case: str) -> None:
+    run(2, "cases_training", each_case, adapter=adapter)
 
 
 @pytest.mark.parametrize("case", ["case_ddp_equals_gloo", "case_fsdp2_equals_one_process"])

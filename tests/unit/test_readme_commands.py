@@ -93,6 +93,8 @@ def test_command_works(page: Path, command: str, tmp_path: Path, shell: dict[str
         ["sh", "-c", line], cwd=tmp_path, env=shell, capture_output=True, text=True, timeout=200, check=False
     )
     assert done.returncode == 0, f"{line}\n{done.stdout}\n{done.stderr}"
+    if "--replace-gloo" in command:
+        assert done.stderr.count("its CPU tensors go through Theseus") == 1, done.stderr
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -1,9 +1,10 @@
-"""`theseus run -- CMD`: runs a program that calls NCCL on Theseus instead."""
+"""`theseus run -- CMD`: runs a program that calls NCCL, or asks torch for gloo, on Theseus instead."""
 
 from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Annotated
 import typer
 
 from theseus_py import AGENT_COMMAND
-from theseus_py.cli.console import Failure, out
+from theseus_py.cli.console import Failure
 from theseus_py.drop_in import library_path
 
 
@@ -27,6 +28,9 @@ def run(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Print the settings and the command; run nothing.")
     ] = False,
+    replace_gloo: Annotated[
+        bool, typer.Option("--replace-gloo", "--gloo", help="Also take the CPU tensors of PyTorch's gloo groups.")
+    ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
 
@@ -36,13 +40,30 @@ def run(
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
     library = find_library()
     changes = settings_for(os.environ, library, job)
+    if replace_gloo:
+        check_autoload(os.environ)
+        changes["THESEUS_REPLACE_GLOO"] = "1"
     if dry_run:
-        out.print(" ".join([*(f"{name}={value}" for name, value in changes.items()), *command]), soft_wrap=True)
+        print(shell_line(changes, command))
         return
     try:
         os.execvpe(command[0], command, {**os.environ, **changes})
     except OSError as error:
         raise Failure(f"cannot run '{command[0]}': {error.strerror}", exit_code=126) from error
+
+
+def shell_line(settings: Mapping[str, str], command: list[str]) -> str:
+    """The line that a shell reads as these settings and this command."""
+    # Unquoted, a shell would take a program called a=b for one more setting.
+    program = shlex.quote(command[0]) if "=" not in command[0] else "''" + shlex.quote(command[0])
+    assignments = [f"{name}={shlex.quote(value)}" for name, value in settings.items()]
+    return " ".join([*assignments, program, *map(shlex.quote, command[1:])])
+
+
+def check_autoload(environment: Mapping[str, str]) -> None:
+    """Gloo is replaced when torch loads this package by its entry point. Failure where torch is told not to."""
+    if environment.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+        raise Failure("--replace-gloo needs torch to load its extensions: unset TORCH_DEVICE_BACKEND_AUTOLOAD")
 
 
 def find_library() -> Path:

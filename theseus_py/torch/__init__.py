@@ -10,11 +10,8 @@ and torch 2.14 and later finds `register` by name. For older torch, `import thes
 from __future__ import annotations
 
 import importlib.util
-import sys
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from datetime import timedelta
+from datetime import timedelta
+from typing import Any
 
 __all__ = ["autoload", "monitored_barrier", "register"]
 
@@ -22,33 +19,29 @@ __all__ = ["autoload", "monitored_barrier", "register"]
 # whatever comes first, everything above the last line is defined before torch looks for it.
 
 
-def register() -> None:
-    """Make the name "theseus" known to torch.distributed; does nothing where torch has none, or knows it."""
+def register(*, lazily: bool = False) -> None:
+    """Make the name "theseus" known to torch.distributed; does nothing where torch has none, or knows it.
+
+    `lazily`: torch's table of plugins gets its entry only when a group asks for the name.
+    """
     import torch.distributed as dist
 
-    if not dist.is_available() or "THESEUS" in dist.Backend._plugins:
-        return
-    dist.Backend.register_backend("theseus", _create, extended_api=True, devices=["cpu"])
-    _accept_in_monitored_barrier()
+    if dist.is_available():
+        from theseus_py.torch import registration
+
+        registration.declare()
+        if not lazily:
+            registration.add_plugin()
 
 
 def autoload() -> None:
     """Entry point of group torch.backends. Never raises: an import of torch must not fail because of us."""
     try:
-        register()
+        register(lazily=True)
     except Exception as error:
         import warnings
 
         warnings.warn(f"the torch backend 'theseus' is not available: {error}", stacklevel=2)
-
-
-def _create(options: Any, backend_options: Any) -> Any:
-    """Make the process group for torch.distributed; the heavy imports happen here."""
-    from theseus_py.torch.backend import ProcessGroupTheseus
-
-    return ProcessGroupTheseus(
-        options.store, options.group_rank, options.group_size, options.timeout, name=options.group_id or ""
-    )
 
 
 def monitored_barrier(
@@ -61,28 +54,9 @@ def monitored_barrier(
     import torch.distributed as dist
 
     chosen: Any = dist.group.WORLD if group is None else group
-    chosen.monitored_barrier(timeout, wait_all_ranks)
-
-
-def _accept_in_monitored_barrier() -> None:
-    """Let dist.monitored_barrier take groups of ours: torch compares the backend's name with gloo's before it asks."""
-    import functools
-
-    import torch.distributed as dist
-    from torch.distributed import distributed_c10d
-
-    original = distributed_c10d.monitored_barrier
-
-    @functools.wraps(original)
-    def wrapper(group: Any = dist.group.WORLD, timeout: Any = None, wait_all_ranks: bool = False) -> Any:
-        chosen = dist.group.WORLD if group is None else group
-        backend = sys.modules.get("theseus_py.torch.backend")
-        if backend is not None and isinstance(chosen, backend.ProcessGroupTheseus):
-            return monitored_barrier(chosen, timeout, wait_all_ranks)
-        return original(group, timeout, wait_all_ranks)
-
-    distributed_c10d.monitored_barrier = wrapper
-    dist.monitored_barrier = wrapper
+    if timeout is None:
+        timeout = timedelta(milliseconds=-1)  # torch's "unset": the group's applies
+    chosen.monitored_barrier(timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout), wait_all_ranks)
 
 
 # An explicit import without torch is an error; one that torch itself makes must not fail.

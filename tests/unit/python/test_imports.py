@@ -50,7 +50,7 @@ def test_autoload_warns_and_does_not_raise_when_registration_fails() -> None:
     pytest.importorskip("torch")
     program = """
 import warnings, theseus_py.torch as backend
-def broken():
+def broken(**_):
     raise RuntimeError("no such thing")
 backend.register = broken
 with warnings.catch_warnings(record=True) as caught:

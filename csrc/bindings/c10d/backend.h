@@ -1,0 +1,291 @@
+// A process group (process_group/group.h) as a c10d::Backend. Each method only describes its call.
+#pragma once
+
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+
+#include "bindings/c10d/flight_recorder.h"
+#include "bindings/c10d/work.h"
+
+namespace theseus::c10d_adapter {
+
+class Backend final : public c10d::Backend {
+  using Handle = c10::intrusive_ptr<c10d::Work>;
+  using Lists = std::vector<Tensors>;
+  using Operation = pg::Operation;
+  using OpType = c10d::OpType;
+
+ public:
+  // Joins the group of a split: store, rank, size and options of the new one.
+  using Join = c10::intrusive_ptr<c10d::Backend> (*)(const c10::intrusive_ptr<c10d::Store>&, int, int, const Options&);
+
+  // `label`: the backend that the program asked for, which the profiler and the flight recorder show.
+  Backend(std::shared_ptr<pg::Group> group, std::string label, std::vector<uint64_t> global_ranks, Join join)
+      : c10d::Backend(group->rank(), group->size()),
+        group_(std::move(group)),
+        label_(std::move(label)),
+        global_ranks_(std::move(global_ranks)),
+        recorder_(std::make_shared<GroupRecorder>(global_ranks_)),
+        join_(join) {}
+
+  pg::Group& group() const { return *group_; }
+
+  const std::string getBackendName() const override { return "theseus"; }
+
+  c10::intrusive_ptr<Options> getBackendOptions() override {
+    auto options = c10::make_intrusive<Options>(label_, timeout());
+    options->group_name = getGroupUid();
+    options->global_ranks_in_group = global_ranks_;
+    return options;
+  }
+
+  // --- Reductions.
+
+  Handle allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override {
+    if (!tensors.empty() && tensors[0].is_sparse()) return allreduce_sparse(tensors, options);
+    return start(call_of(Operation::AllReduce, options), {OpType::ALLREDUCE, "all_reduce", true}, tensors, tensors);
+  }
+
+  Handle allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override {
+    TORCH_CHECK_VALUE(options.reduceOp.op_ == c10d::ReduceOp::SUM,
+                      "all_reduce: sparse tensors can be reduced by ReduceOp.SUM only");
+    const auto sum = std::make_shared<SparseSum>(tensors);
+    pg::Call call = call_of(Operation::AllGatherVariable, options);
+    call.deliver = [&sum = *sum](const pg::Gathered& gathered) { return sum.write(gathered); };
+    call.owner = sum;
+    const Tensors parts = sum->parts();
+    const Views views = views_of(parts, "all_reduce");
+    call.inputs = views;
+    return submit(std::move(call), {OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce"}, tensors, tensors);
+  }
+
+  Handle allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override {
+    return start(call_of(Operation::AllReduceCoalesced, options),
+                 {OpType::ALLREDUCE_COALESCED, "allreduce_coalesced", true}, tensors, tensors);
+  }
+
+  Handle reduce(Tensors& tensors, const c10d::ReduceOptions& options) override {
+    return start(call_of(Operation::Reduce, options), {OpType::REDUCE, "reduce", true}, tensors, tensors);
+  }
+
+  Handle reduce_scatter(Tensors& outputs, Lists& inputs, const c10d::ReduceScatterOptions& options) override {
+    return start(call_of(Operation::ReduceScatter, options), {OpType::REDUCE_SCATTER, "reduce_scatter"}, joined(inputs),
+                 outputs);
+  }
+
+  Handle _reduce_scatter_base(at::Tensor& output, at::Tensor& input,
+                              const c10d::ReduceScatterOptions& options) override {
+    return start(call_of(Operation::ReduceScatterSingle, options),
+                 {OpType::_REDUCE_SCATTER_BASE, "_reduce_scatter_base"}, {input}, {output});
+  }
+
+  Handle reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+                                         const c10d::ReduceScatterOptions& options) override {
+    return start(call_of(Operation::ReduceScatterSingle, options),
+                 {OpType::COALESCED, "reduce_scatter_tensor_coalesced"}, inputs, outputs);
+  }
+
+  // --- Copies.
+
+  Handle broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override {
+    return start(call_of(Operation::Broadcast, options), {OpType::BROADCAST, "broadcast", true}, tensors, tensors);
+  }
+
+  Handle allgather(Lists& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
+    return start(call_of(Operation::AllGather, options), {OpType::ALLGATHER, "all_gather"}, inputs, joined(outputs));
+  }
+
+  Handle _allgather_base(at::Tensor& output, at::Tensor& input, const c10d::AllgatherOptions& options) override {
+    return start(call_of(Operation::AllGatherSingle, options), {OpType::_ALLGATHER_BASE, "_all_gather_base"}, {input},
+                 {output});
+  }
+
+  // Here the lists are by rank, and then by input.
+  Handle allgather_coalesced(Lists& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
+    Lists by_input(inputs.size());
+    for (const Tensors& of_rank : outputs) {
+      TORCH_CHECK_VALUE(of_rank.size() == inputs.size(), "all_gather_coalesced: a list of ", of_rank.size(),
+                        " outputs for ", inputs.size(), " inputs");
+      for (size_t i = 0; i < inputs.size(); ++i) by_input[i].push_back(of_rank[i]);
+    }
+    return start(call_of(Operation::AllGather, options), {OpType::ALLGATHER_COALESCED, "all_gather"}, inputs,
+                 joined(by_input));
+  }
+
+  Handle allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+                                         const c10d::AllgatherOptions& options) override {
+    return start(call_of(Operation::AllGatherSingle, options), {OpType::COALESCED, "all_gather_into_tensor_coalesced"},
+                 inputs, outputs);
+  }
+
+  Handle gather(Lists& outputs, Tensors& inputs, const c10d::GatherOptions& options) override {
+    return start(call_of(Operation::Gather, options), {OpType::GATHER, "gather"}, inputs, joined(outputs));
+  }
+
+  Handle scatter(Tensors& outputs, Lists& inputs, const c10d::ScatterOptions& options) override {
+    return start(call_of(Operation::Scatter, options), {OpType::SCATTER, "scatter"}, joined(inputs), outputs);
+  }
+
+  Handle alltoall_base(at::Tensor& output, at::Tensor& input, std::vector<int64_t>& output_splits,
+                       std::vector<int64_t>& input_splits, const c10d::AllToAllOptions& options) override {
+    pg::Call call = call_of(Operation::AllToAllSingle, options);
+    call.input_splits = input_splits;
+    call.output_splits = output_splits;
+    return start(std::move(call), {OpType::ALLTOALL_BASE, "all_to_all"}, {input}, {output});
+  }
+
+  Handle alltoall(Tensors& outputs, Tensors& inputs, const c10d::AllToAllOptions& options) override {
+    return start(call_of(Operation::AllToAll, options), {OpType::ALLTOALL, "all_to_all"}, inputs, outputs);
+  }
+
+  // --- Point to point. As with gloo, the tensor is the result of a send as well.
+
+  Handle send(Tensors& tensors, int destination, int tag) override {
+    pg::Call call{.operation = Operation::Send, .peer = destination, .tag = tag};
+    const Views views = views_of(tensors, "send");
+    call.inputs = views;
+    return submit(std::move(call), {OpType::SEND, "send"}, tensors, tensors);
+  }
+
+  Handle recv(Tensors& tensors, int source, int tag) override {
+    TORCH_CHECK_VALUE(source >= 0, "recv: rank ", source, " is not one of the ", size_, " ranks of this group");
+    return start({.operation = Operation::Receive, .peer = source, .tag = tag}, {OpType::RECV, "recv", true}, tensors,
+                 tensors);
+  }
+
+  Handle recvAnysource(Tensors& tensors, int tag) override {
+    return start({.operation = Operation::Receive, .peer = pg::kAnySource, .tag = tag},
+                 {OpType::RECVANYSOURCE, "recvAnySource", true}, tensors, tensors);
+  }
+
+  // --- Barriers and batches.
+
+  Handle barrier(const c10d::BarrierOptions& options) override {
+    return start(call_of(Operation::Barrier, options), {OpType::BARRIER, "barrier"}, {}, {});
+  }
+
+  void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override {
+    raise(group_->monitored_barrier(seconds_of(options.timeout), wait_all_ranks));
+  }
+
+  void startCoalescing() override { group_->begin_batch(); }
+
+  Handle endCoalescing() override {
+    return submit({.operation = Operation::EndBatch}, {OpType::COALESCED, "coalesced"}, {}, {});
+  }
+
+  // --- The group itself.
+
+  void setTimeout(std::chrono::milliseconds time) override { group_->set_timeout(seconds_of(time)); }
+  // torch only asks that all ranks start from the same number.
+  void setSequenceNumberForGroup() override {}
+  uint64_t getSequenceNumberForGroup() override { return collectives_; }
+  void shutdown() override { group_->shutdown(); }
+  void abort() override { group_->abort(); }
+
+  bool supportsSplitting() const override { return true; }
+
+  c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store, const std::vector<int>& ranks,
+                                          const c10::intrusive_ptr<Options>& options) override {
+    Options part(label_, options->timeout);
+    part.group_name = options->group_name;
+    for (const int rank : ranks) {
+      TORCH_CHECK_VALUE(rank >= 0 && rank < size_, "split_group: rank ", rank, " is not one of the ", size_, " ranks");
+      part.global_ranks_in_group.push_back(global_ranks_[rank]);
+    }
+    const auto own = std::find(ranks.begin(), ranks.end(), rank_);
+    if (own == ranks.end()) return {};
+    return join_(store, static_cast<int>(own - ranks.begin()), static_cast<int>(ranks.size()), part);
+  }
+
+ private:
+  // How torch's tools know a call.
+  struct Kind {
+    OpType type;
+    const char* name;
+    bool in_place = false;  // they see the tensors as inputs too
+  };
+
+  // What the group keeps until a call has ended.
+  struct Pending {
+    c10::intrusive_ptr<Work> work;
+    std::shared_ptr<GroupRecorder> recorder;
+    GroupRecorder::Entry entry;
+    std::shared_ptr<void> more;
+  };
+
+  static Tensors joined(const Lists& lists) {
+    Tensors all;
+    for (const Tensors& list : lists) all.insert(all.end(), list.begin(), list.end());
+    return all;
+  }
+
+  template <class CallOptions>
+  static pg::Call call_of(Operation operation, const CallOptions& options) {
+    pg::Call call{.operation = operation, .timeout = seconds_of(options.timeout), .blocking = !options.asyncOp};
+    if constexpr (requires { options.rootRank; }) call.peer = static_cast<int>(options.rootRank);
+    if constexpr (requires { options.rootTensor; }) call.root_tensor = static_cast<int>(options.rootTensor);
+    if constexpr (requires { options.reduceOp; }) {
+      call.reduction = static_cast<pg::Reduction>(options.reduceOp.op_);
+      if (call.reduction == pg::Reduction::PreMulSum) call.factor = factor_of(options.reduceOp);
+    }
+    return call;
+  }
+
+  static double factor_of(const c10d::ReduceOp& reduction) {
+    const auto* given = static_cast<const c10d::NCCLPreMulSumSupplement*>(reduction.supplement_.get());
+    TORCH_CHECK_VALUE(given != nullptr, "ReduceOp.PREMUL_SUM needs its factor");
+    return given->tensor_factor.defined() ? given->tensor_factor.item<double>() : given->double_factor;
+  }
+
+  std::chrono::milliseconds timeout() const { return std::chrono::milliseconds(std::llround(group_->timeout() * 1e3)); }
+
+  Handle start(pg::Call call, const Kind& kind, Tensors inputs, Tensors outputs) {
+    const Views input_views = kind.in_place ? Views() : views_of(inputs, kind.name);
+    const Views output_views = views_of(outputs, kind.name);
+    call.inputs = input_views;
+    call.outputs = output_views;
+    return submit(std::move(call), kind, std::move(inputs), std::move(outputs));
+  }
+
+  // In the words that torch's analyser of the flight recorder parses.
+  std::string recorded_name(const pg::Call& call, std::string title) const {
+    if (call.operation == Operation::Send) return c10::str(title, " ", rank_, "->", call.peer);
+    if (call.operation == Operation::Receive) return c10::str(label_, ":recv ", rank_, "<-", call.peer);
+    return call.operation == Operation::AllGatherVariable ? label_ + ":all_reduce" : std::move(title);
+  }
+
+  Handle submit(pg::Call call, const Kind& kind, Tensors inputs, Tensors outputs) {
+    const bool point_to_point = call.operation == Operation::Send || call.operation == Operation::Receive;
+    const bool counted = call.operation != Operation::EndBatch;
+    const size_t collectives = counted && !point_to_point ? ++collectives_ : collectives_.load();
+    const size_t transfers = point_to_point ? ++transfers_ : transfers_.load();
+    std::string title = label_ + ":" + kind.name;
+    auto work = c10::make_intrusive<Work>(rank_, kind.type, at::hasCallbacks() ? title.c_str() : nullptr,
+                                          std::move(inputs), std::move(outputs), collectives);
+    auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner)});
+    if (counted) {
+      pending->entry = recorder_->begin(getGroupUid(), getGroupDesc(),
+                                        {recorded_name(call, std::move(title)), work->inputs(), work->outputs(),
+                                         point_to_point, collectives, transfers, timeout()});
+    }
+    call.on_end = [&ended = *pending](const pg::Error& error, int source) {
+      ended.recorder->retire(ended.entry);
+      ended.work->end(error, source);
+    };
+    call.owner = std::move(pending);
+    pg::Started started = group_->start(std::move(call));
+    raise(started.error);
+    work->follow(std::move(started.work));
+    return work;
+  }
+
+  std::shared_ptr<pg::Group> group_;
+  const std::string label_;
+  const std::vector<uint64_t> global_ranks_;
+  const std::shared_ptr<GroupRecorder> recorder_;
+  const Join join_;
+  std::atomic<size_t> collectives_{0};
+  std::atomic<size_t> transfers_{0};
+};
+
+}  // namespace theseus::c10d_adapter

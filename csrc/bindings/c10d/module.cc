@@ -1,0 +1,47 @@
+// The Python module of the c10d::Backend. It is no part of the CMake build: its sources are installed with the package,
+// and theseus_py/torch/extension.py compiles them against the installed torch and that torch's pybind11.
+#include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
+
+#include "bindings/c10d/backend.h"
+
+// As torch declares it; its own header for that would double the time to compile.
+PYBIND11_DECLARE_HOLDER_TYPE(T, c10::intrusive_ptr<T>, true)
+
+namespace py = pybind11;
+
+namespace theseus::c10d_adapter {
+namespace {
+
+c10::intrusive_ptr<c10d::Backend> join(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                                       const c10d::Backend::Options& options) {
+  const py::gil_scoped_acquire gil;
+  const py::object create = py::module_::import("theseus_py.torch.factory").attr("create");
+  return create(store, rank, size, seconds_of(options.timeout), options.group_name, options.global_ranks_in_group,
+                options.backend)
+      .cast<c10::intrusive_ptr<c10d::Backend>>();
+}
+
+c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, std::vector<uint64_t> global_ranks) {
+  const auto* group = static_cast<std::shared_ptr<pg::Group>*>(PyCapsule_GetPointer(capsule.ptr(), pg::kGroupCapsule));
+  if (group == nullptr) throw py::error_already_set();
+  return c10::make_intrusive<Backend>(*group, std::move(label), std::move(global_ranks), &join);
+}
+
+}  // namespace
+}  // namespace theseus::c10d_adapter
+
+PYBIND11_MODULE(theseus_c10d, module) {
+  using namespace theseus::c10d_adapter;
+  module.attr("records_flights") = GroupRecorder::kAvailable;
+  py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
+      .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
+      .def("bind_coflow",
+           [](const Backend& backend, const std::optional<std::string>& type) {
+             raise(backend.group().bind_coflow(type.value_or("none")));
+           })
+      // torch's own binding of this name works for its built-in backends alone.
+      .def("_set_default_timeout", [](Backend& backend, const py::object& timeout) {
+        backend.group().set_timeout(timeout.attr("total_seconds")().cast<double>());
+      });
+}

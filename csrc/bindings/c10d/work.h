@@ -1,0 +1,89 @@
+// A call of the group as torch's Work.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <torch/csrc/distributed/c10d/Work.hpp>
+
+#include "bindings/c10d/tensors.h"
+
+namespace theseus::c10d_adapter {
+
+// ValueError for a call that was refused, DistBackendError for one that failed.
+inline std::exception_ptr exception_of(const pg::Error& error) {
+  const c10::SourceLocation here{__func__, __FILE__, __LINE__};
+  switch (error.kind) {
+    case pg::Error::Kind::None: return nullptr;
+    case pg::Error::Kind::Argument: return std::make_exception_ptr(c10::ValueError(here, error.message));
+    default: return std::make_exception_ptr(c10::DistBackendError(here, error.message));
+  }
+}
+
+// For the thread that made the call or waited for it, where a signal handler's exception may be pending.
+inline void raise(const pg::Error& error) {
+  if (!error) return;
+  if (error.kind == pg::Error::Kind::Interrupted) {
+    const pybind11::gil_scoped_acquire gil;
+    if (PyErr_Occurred() != nullptr || PyErr_CheckSignals() != 0) throw pybind11::error_already_set();
+  }
+  std::rethrow_exception(exception_of(error));
+}
+
+inline double seconds_of(std::chrono::milliseconds time) { return std::chrono::duration<double>(time).count(); }
+
+class Work final : public c10d::Work {
+ public:
+  // `title`: of the profiler's event; null: none.
+  Work(int rank, c10d::OpType type, const char* title, Tensors inputs, Tensors outputs, uint64_t sequence)
+      : c10d::Work(rank, type, title, title == nullptr ? std::nullopt : std::optional(inputs)),
+        inputs_(std::move(inputs)),
+        outputs_(std::move(outputs)),
+        sequence_(sequence) {}
+
+  const Tensors& inputs() const { return inputs_; }
+  const Tensors& outputs() const { return outputs_; }
+
+  // Before anybody else has this object. Null: the call has ended.
+  void follow(std::shared_ptr<pg::Work> work) { work_ = std::move(work); }
+  void end(const pg::Error& error, int source) {
+    source_ = source;
+    finish(exception_of(error));
+  }
+
+  bool isCompleted() override { return work_ == nullptr || work_->done(); }
+  int sourceRank() const override { return source_; }
+  uint64_t getSequencenumber() const override { return sequence_; }
+  Tensors result() override { return outputs_; }
+
+  bool wait(std::chrono::milliseconds timeout) override {
+    if (work_ != nullptr) raise(work_->wait(seconds_of(timeout)));
+    synchronize();
+    return true;
+  }
+
+  // Made on demand: most calls are only waited for.
+  c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
+    std::call_once(future_made_, [this] {
+      future_ = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors());
+      // The group keeps this object until the callback has run.
+      if (work_ == nullptr || !work_->then([this] { complete_future(); })) complete_future();
+    });
+    return future_;
+  }
+
+ private:
+  void complete_future() {
+    const std::exception_ptr failure = exception();
+    failure != nullptr ? future_->setError(failure) : future_->markCompleted(c10::IValue(outputs_));
+  }
+
+  const Tensors inputs_;
+  const Tensors outputs_;
+  const uint64_t sequence_;
+  std::shared_ptr<pg::Work> work_;
+  std::atomic<int> source_{-1};
+  std::once_flag future_made_;
+  c10::intrusive_ptr<c10::ivalue::Future> future_;
+};
+
+}  // namespace theseus::c10d_adapter

@@ -1,0 +1,58 @@
+// The part of ending a call that may enter Python, and so must stay off the threads that move data: running its
+// callback, and releasing its tensors.
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <vector>
+
+#include "base/clock.h"
+
+namespace theseus::pg {
+
+// Callbacks run one at a time and in order, so that collectives which they start have the same order on all ranks. A
+// callback may also wait for a future that only a later callback completes (DDP's PowerSGD hook does). So two kinds
+// start at once on a further thread: one that a callback has asked for, and one that has waited for kStalledSeconds.
+class Callbacks : public std::enable_shared_from_this<Callbacks> {
+ public:
+  static constexpr double kStalledSeconds = 1;
+
+  // Whether the calling thread is running a callback, of any group.
+  static bool inside();
+
+  // `nested`: a callback has asked for this one.
+  void run_later(std::function<void()> callback, bool nested);
+  bool idle();
+  // Waits until idle() or the deadline. Inside a callback it returns at once.
+  void drain(const Deadline& deadline);
+  // Threads end when nothing is left to run.
+  void close();
+
+  // Keeps `owner` until the next release_owners(), which callers of the group make on their own threads.
+  void retire(std::shared_ptr<void> owner);
+  void release_owners();
+
+ private:
+  struct Item {
+    std::function<void()> callback;
+    bool nested;
+    Deadline stalled;
+  };
+  void add_thread_if_needed();
+  std::deque<Item>::iterator next_runnable();
+  void serve();
+
+  std::mutex mutex_;
+  std::condition_variable changed_;
+  std::deque<Item> queue_;
+  int threads_ = 0;
+  int running_ = 0;
+  bool closed_ = false;
+  std::vector<std::shared_ptr<void>> retired_;
+};
+
+}  // namespace theseus::pg

@@ -1,0 +1,74 @@
+#include "process_group/job.h"
+
+#include <new>
+
+namespace theseus::pg {
+namespace {
+
+size_t total_bytes(std::span<const Tensor> tensors) {
+  size_t bytes = 0;
+  for (const Tensor& tensor : tensors) bytes += bytes_of(tensor);
+  return bytes;
+}
+
+}  // namespace
+
+Status Job::run(Communicator& communicator) {
+  for (const Step& step : steps_) THESEUS_TRY(step(communicator));
+  copy_results();
+  return {};
+}
+
+void Job::copy_results() const {
+  for (const Copy& copy : copies_) copy.target.write_from(copy.source);
+}
+
+void Job::add(const CollectiveCall& call) {
+  add([call](Communicator& communicator) { return communicator.submit(call); });
+}
+
+std::byte* Job::allocate(size_t bytes) {
+  auto* memory = static_cast<std::byte*>(::operator new(bytes, std::nothrow));
+  if (memory == nullptr) status_ = Status::system("out of memory for a copy of " + std::to_string(bytes) + " bytes");
+  memory_.emplace_back(memory);
+  return memory;
+}
+
+std::byte* Job::readable(const Tensor& tensor) {
+  return is_plain(tensor) ? static_cast<std::byte*>(tensor.data) : flattened({&tensor, 1});
+}
+
+std::byte* Job::flattened(std::span<const Tensor> tensors) {
+  std::byte* const memory = allocate(total_bytes(tensors));
+  if (memory == nullptr) return nullptr;
+  std::byte* at = memory;
+  for (const Tensor& tensor : tensors) {
+    Layout(tensor).read_into(at);
+    at += bytes_of(tensor);
+  }
+  return memory;
+}
+
+std::byte* Job::writable(const Tensor& tensor, bool with_value) {
+  if (is_plain(tensor)) return static_cast<std::byte*>(tensor.data);
+  std::byte* const memory = with_value ? flattened({&tensor, 1}) : allocate(bytes_of(tensor));
+  write_at_end(tensor, memory);
+  return memory;
+}
+
+std::byte* Job::scattered(std::span<const Tensor> tensors) {
+  std::byte* const memory = allocate(total_bytes(tensors));
+  if (memory == nullptr) return nullptr;
+  const std::byte* at = memory;
+  for (const Tensor& tensor : tensors) {
+    write_at_end(tensor, at);
+    at += bytes_of(tensor);
+  }
+  return memory;
+}
+
+void Job::write_at_end(const Tensor& tensor, const std::byte* contiguous) {
+  copies_.push_back({Layout(tensor), contiguous});
+}
+
+}  // namespace theseus::pg

@@ -1,0 +1,319 @@
+#include "process_group/process_group.h"
+
+#include <algorithm>
+
+#include "base/env.h"
+#include "base/fork.h"
+#include "base/interrupt.h"
+#include "base/log.h"
+#include "process_group/checks.h"
+#include "process_group/collectives.h"
+#include "process_group/messenger.h"
+#include "process_group/monitored_barrier.h"
+#include "runtime/progress_thread.h"
+
+namespace theseus::pg {
+namespace {
+
+// Lets signals end the waits of one call.
+class Interruptible {
+ public:
+  Interruptible(bool (*check)(bool), bool locked) {
+    if (check != nullptr) scope_.emplace([check, locked] { return check(locked); });
+  }
+  Error marked(Error error) const {
+    if (scope_.has_value() && scope_->triggered()) return {Error::Kind::Interrupted, interrupted_status().message()};
+    return error;
+  }
+
+ private:
+  std::optional<InterruptScope> scope_;
+};
+
+// The caller's side of a request.
+class InterruptibleWork final : public Work {
+ public:
+  InterruptibleWork(std::shared_ptr<Request> request, bool (*check)(bool))
+      : request_(std::move(request)), check_(check) {}
+
+  bool done() override { return request_->done(); }
+  bool then(std::function<void()> callback) override { return request_->then(std::move(callback)); }
+  Error wait(double seconds) override {
+    const Interruptible signals(check_, false);
+    return signals.marked(request_->wait(seconds));
+  }
+
+ private:
+  std::shared_ptr<Request> request_;
+  bool (*check_)(bool);
+};
+
+class ProcessGroup final : public Group {
+ public:
+  ProcessGroup(Communicator* communicator, const GroupConfig& config)
+      : rank_(communicator->rank()),
+        size_(communicator->ranks()),
+        interrupted_(config.interrupted),
+        timeout_(config.timeout),
+        messenger_(*communicator, timeout_),
+        communicator_(communicator) {}
+
+  int rank() const override { return rank_; }
+  int size() const override { return size_; }
+  void set_timeout(double seconds) override { timeout_ = seconds; }
+  double timeout() const override { return timeout_; }
+
+  Started start(Call call) override {
+    const char* name = name_of(call.operation);
+    if (const Status status = usable(); !status.ok()) return ended(call, failure_of(name, status));
+    callbacks_->release_owners();
+    Job job;
+    std::byte* message = nullptr;
+    if (const Status status = prepare(call, job, message); !status.ok()) {
+      if (status.code() != Code::InvalidArgument) return ended(call, failure_of(name, status));
+      return ended(call, {Error::Kind::Argument, std::string(name) + ": " + status.message()});
+    }
+    const bool point_to_point = call.operation == Operation::Send || call.operation == Operation::Receive;
+    // Inside a theseus_py.group() the communicator would only queue what this thread submits.
+    if (call.blocking && !point_to_point && queue_.idle() && group_depth() == 0) return run_here(call, job);
+    auto request = std::make_shared<Request>(name, call, std::move(job), callbacks_);
+    add_to_batch(request);
+    if (point_to_point) {
+      post(call, message, request);
+    } else {
+      queue_.submit([this, request, timeout = call.timeout] {
+        request->end(run(request->job(), timeout));
+        return Status();
+      });
+    }
+    Started started{std::make_shared<InterruptibleWork>(request, interrupted_), {}};
+    if (call.blocking && call.operation == Operation::Barrier) {
+      started.error = started.work->wait(0);
+      if (!started.error) callbacks_->drain(callback_deadline());
+    }
+    return started;
+  }
+
+  void begin_batch() override {
+    const std::lock_guard lock(state_);
+    batch_.clear();
+    batching_ = true;
+  }
+
+  Error monitored_barrier(double seconds, bool wait_all_ranks) override {
+    const Interruptible signals(interrupted_, false);
+    Status status = usable();
+    if (status.ok()) {
+      const double limit = seconds >= 0 ? seconds : timeout_ > 0 ? timeout_.load() : -1;
+      status = barriers_.pass(messenger_, callbacks_, limit, wait_all_ranks);
+    }
+    return signals.marked(status.ok() ? Error() : Error{Error::Kind::Backend, status.message()});
+  }
+
+  Error bind_coflow(std::string_view name) override {
+    const std::optional<CoflowType> type = coflow_type_of(name);
+    if (!type.has_value()) {
+      return {Error::Kind::Argument,
+              "bind_coflow: there is no type '" + std::string(name) + "'; there are ep, pp, dp and param"};
+    }
+    const std::lock_guard lock(state_);
+    if (communicator_ == nullptr) return failure_of("bind_coflow", why_closed_);
+    messenger_.bind_coflow(*type);
+    return failure_of("bind_coflow", communicator_->bind_coflow(*type));
+  }
+
+  void shutdown() override {
+    if (is_forked_child()) return;
+    if (!settle()) return abort();
+    close(Status::usage("this process group was destroyed"), &Communicator::destroy);
+  }
+
+  void abort() override { abort_because("aborted its process group"); }
+
+  // See settle_all_groups().
+  void prepare_exit(bool failing) {
+    if (!usable().ok()) return;
+    if (failing && (!queue_.idle() || messenger_.sending())) return abort_because("raised an uncaught exception");
+    if (!settle()) return abort();
+    messenger_.cancel_receives(std::nullopt);
+    callbacks_->drain(callback_deadline());
+  }
+
+ private:
+  // Waits for the collectives, sends and callbacks under way. False: the wait was interrupted.
+  bool settle() {
+    const Interruptible signals(interrupted_, true);
+    do {
+      if (!queue_.drain()) return false;
+      callbacks_->drain(callback_deadline());
+    } while (!queue_.idle());  // callbacks may start more calls
+    if (!messenger_.finish_sends() && !was_interrupted()) {
+      THESEUS_WARN("a process group ends with a send that its peer has not received; wait() for every isend");
+    }
+    return !was_interrupted();
+  }
+
+  void abort_because(const std::string& how) {
+    if (is_forked_child()) return;
+    const Status why = Status::usage("this process group was aborted");
+    {
+      const std::lock_guard lock(state_);
+      if (communicator_ != nullptr) communicator_->stop(why, how);
+    }
+    close(why, &Communicator::abort);
+  }
+
+  static Started ended(const Call& call, Error error) {
+    if (call.on_end) call.on_end(error, kAnySource);
+    return {nullptr, std::move(error)};
+  }
+
+  Status usable() const {
+    THESEUS_TRY(check_not_forked());
+    if (!closed_.load(std::memory_order_acquire)) return {};
+    const std::lock_guard lock(state_);
+    return why_closed_;
+  }
+
+  Deadline callback_deadline() const { return Deadline::after(timeout_ > 0 ? timeout_.load() : -1); }
+
+  // `message`: the memory of a send or receive.
+  Status prepare(const Call& call, Job& job, std::byte*& message) {
+    THESEUS_TRY(check(call, rank_, size_));
+    switch (call.operation) {
+      case Operation::Send: message = job.readable(call.inputs[0]); break;
+      // With the value, since a shorter message leaves the rest as it is.
+      case Operation::Receive: message = job.writable(call.outputs[0], true); break;
+      case Operation::EndBatch: await_batch(job); break;
+      default: return plan_collective(call, rank_, size_, job);
+    }
+    return job.status();
+  }
+
+  void post(const Call& call, std::byte* message, std::shared_ptr<Request> request) {
+    const bool sends = call.operation == Operation::Send;
+    const Tensor& tensor = sends ? call.inputs[0] : call.outputs[0];
+    messenger_.post(
+        {sends, call.peer, call.tag, message, bytes_of(tensor), type_name_of(tensor.type), std::move(request)});
+  }
+
+  Started run_here(const Call& call, Job& job) {
+    const Interruptible signals(interrupted_, true);
+    const Status status = run(job, call.timeout);
+    // As with gloo, a barrier also ends the callbacks of the calls before it.
+    if (status.ok() && call.operation == Operation::Barrier) callbacks_->drain(callback_deadline());
+    return ended(call, signals.marked(failure_of(name_of(call.operation), status)));
+  }
+
+  Status run(Job& job, double timeout) {
+    const std::lock_guard lock(running_);
+    THESEUS_TRY(usable());
+    communicator_->set_timeout(timeout > 0 ? timeout : timeout_.load());
+    return job.run(*communicator_);
+  }
+
+  void add_to_batch(const std::shared_ptr<Request>& request) {
+    if (!batching_.load(std::memory_order_relaxed)) return;
+    const std::lock_guard lock(state_);
+    batch_.push_back(request);
+  }
+
+  void await_batch(Job& job) {
+    const std::lock_guard lock(state_);
+    batching_ = false;
+    job.add([batch = std::exchange(batch_, {})](Communicator&) {
+      for (const std::shared_ptr<Request>& request : batch) {
+        request->mark_awaited();
+        THESEUS_TRY(request->wait_for_end(Deadline::never()));
+      }
+      return Status();
+    });
+  }
+
+  void close(const Status& why, Status (*end)(Communicator*)) {
+    {
+      const std::lock_guard lock(state_);
+      if (!closed_.load(std::memory_order_relaxed)) why_closed_ = why;
+      closed_.store(true, std::memory_order_release);
+      batch_.clear();
+    }
+    messenger_.close(why);
+    queue_.drain();
+    {
+      const std::lock_guard running(running_);
+      std::unique_lock lock(state_);
+      Communicator* const communicator = std::exchange(communicator_, nullptr);
+      lock.unlock();
+      (void)end(communicator).ok();  // whatever failed has been reported to its call
+    }
+    callbacks_->drain(Deadline::after(settings::heartbeat_timeout()));
+    callbacks_->close();
+    callbacks_->release_owners();
+  }
+
+  const int rank_;
+  const int size_;
+  bool (*const interrupted_)(bool);
+  std::atomic<double> timeout_;
+  const std::shared_ptr<Callbacks> callbacks_ = std::make_shared<Callbacks>();
+  Messenger messenger_;
+  MonitoredBarriers barriers_;
+
+  std::mutex running_;          // held while a job runs; taken before `state_`
+  mutable std::mutex state_;    // guards what follows
+  Communicator* communicator_;  // null once closed; changed under both locks
+  std::atomic<bool> closed_{false};
+  Status why_closed_;
+  std::atomic<bool> batching_{false};
+  std::vector<std::shared_ptr<Request>> batch_;
+
+  ProgressThread queue_;  // last, so that its thread ends first
+};
+
+struct Registry {
+  std::mutex mutex;
+  std::vector<std::weak_ptr<ProcessGroup>> groups;
+};
+
+// Never destroyed: groups may end while the process does.
+Registry& registry() {
+  static Registry& instance = *new Registry;
+  return instance;
+}
+
+}  // namespace
+
+Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank, const GroupConfig& config) {
+  CommConfig options;
+  options.name = config.name;
+  options.host_memory = true;
+  options.side_links = true;
+  options.init_timeout = config.init_timeout;
+  const Result<Communicator*> communicator = Communicator::init(id, size, rank, options);
+  if (!communicator.ok()) return communicator.status();
+  const auto end = [on_release = config.on_release](ProcessGroup* group) {
+    if (is_forked_child()) return;  // its threads and locks are the parent's
+    const std::function<void()> wait = [group] {
+      group->shutdown();
+      delete group;
+    };
+    on_release != nullptr ? on_release(wait) : wait();
+  };
+  const std::shared_ptr<ProcessGroup> group(new ProcessGroup(*communicator, config), end);
+  const std::lock_guard lock(registry().mutex);
+  std::erase_if(registry().groups, [](const std::weak_ptr<ProcessGroup>& each) { return each.expired(); });
+  registry().groups.push_back(group);
+  return std::shared_ptr<Group>(group);
+}
+
+void settle_all_groups(bool failing) {
+  if (is_forked_child()) return;
+  std::unique_lock lock(registry().mutex);
+  const std::vector<std::weak_ptr<ProcessGroup>> groups = registry().groups;
+  lock.unlock();
+  for (const std::weak_ptr<ProcessGroup>& each : groups) {
+    if (const std::shared_ptr<ProcessGroup> group = each.lock()) group->prepare_exit(failing);
+  }
+}
+
+}  // namespace theseus::pg

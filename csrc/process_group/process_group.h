@@ -1,0 +1,29 @@
+// Makes and ends process groups (process_group/group.h).
+#pragma once
+
+#include "base/ids.h"
+#include "base/result.h"
+#include "process_group/group.h"
+
+namespace theseus::pg {
+
+struct GroupConfig {
+  std::string name;
+  double timeout = 0;       // see Group::set_timeout
+  double init_timeout = 0;  // see CommConfig
+  // The check of an InterruptScope (base/interrupt.h) around every call that waits; null: none is interrupted.
+  // `locked`: the call holds the group's lock, so the check must run no code that may use the group.
+  bool (*interrupted)(bool locked) = nullptr;
+  // Gets what ends the group when its last reference is dropped. That may wait for threads which enter Python.
+  void (*on_release)(const std::function<void()>& end) = nullptr;
+};
+
+// Joins the group `id` as `rank` of `size`, and returns when all ranks have.
+Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank, const GroupConfig& config);
+
+// For the end of the program: lets the collectives, sends and callbacks of every group finish, and cancels its
+// receives. The groups stay usable. `failing`: a group with calls under way is aborted instead, since its peers may
+// never come.
+void settle_all_groups(bool failing);
+
+}  // namespace theseus::pg

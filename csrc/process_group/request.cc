@@ -1,0 +1,94 @@
+#include "process_group/request.h"
+
+#include <algorithm>
+#include <chrono>
+
+#include "base/interrupt.h"
+
+namespace theseus::pg {
+
+Error failure_of(const char* call_name, const Status& status) {
+  if (status.ok()) return {};
+  const char* timeout = status.code() == Code::Timeout ? "the call ran into its timeout or the group's: " : "";
+  return {Error::Kind::Backend, std::string(call_name) + ": " + timeout + status.message()};
+}
+
+Request::Request(const char* name, Call& call, Job job, std::shared_ptr<Callbacks> callbacks)
+    : name_(name),
+      job_(std::move(job)),
+      on_end_(std::move(call.on_end)),
+      owner_(std::move(call.owner)),
+      callbacks_(std::move(callbacks)) {}
+
+bool Request::done() {
+  const State state = state_.load(std::memory_order_acquire);
+  return state == State::Done || (state == State::InCallback && Callbacks::inside());
+}
+
+void Request::mark_awaited() {
+  uint64_t never = 0;
+  awaited_since_ns_.compare_exchange_strong(never, now_ns(), std::memory_order_relaxed);
+}
+
+Status Request::wait_for(State state, const Deadline& deadline) {
+  const auto reached = [&] { return state_.load(std::memory_order_acquire) >= state; };
+  while (!reached()) {
+    if (deadline.expired()) return Status::timeout("it is still running");
+    std::unique_lock lock(mutex_);
+    const std::chrono::duration<double> slice(std::min(deadline.remaining(), kInterruptPollMs * 1e-3));
+    if (changed_.wait_for(lock, slice, reached)) break;
+    lock.unlock();
+    if (poll_interrupt()) return interrupted_status();
+  }
+  return status_;
+}
+
+Status Request::wait_for_end(const Deadline& deadline) { return wait_for(State::InCallback, deadline); }
+
+Error Request::wait(double seconds) {
+  if (seconds <= 0) mark_awaited();
+  const Status status =
+      wait_for(Callbacks::inside() ? State::InCallback : State::Done, Deadline::after(seconds > 0 ? seconds : -1));
+  callbacks_->release_owners();
+  return failure_of(name_, status);
+}
+
+bool Request::then(std::function<void()> callback) {
+  mark_awaited();
+  const std::lock_guard lock(mutex_);
+  if (state_.load(std::memory_order_relaxed) != State::Running) return false;
+  callback_ = std::move(callback);
+  nested_ = Callbacks::inside();
+  return true;
+}
+
+void Request::set_state(State state) {
+  const std::lock_guard lock(mutex_);
+  state_.store(state, std::memory_order_release);
+  changed_.notify_all();
+}
+
+void Request::end(const Status& status, int source) {
+  job_ = Job();
+  if (on_end_) on_end_(failure_of(name_, status), source);
+  on_end_ = nullptr;
+  const std::lock_guard lock(mutex_);
+  status_ = status;
+  if (!callback_) {
+    callbacks_->retire(std::move(owner_));
+    state_.store(State::Done, std::memory_order_release);
+  } else {
+    state_.store(State::InCallback, std::memory_order_release);
+    // The request's own members carry the callback and the owner, so that no copy of them dies on this thread.
+    callbacks_->run_later(
+        [self = shared_from_this()] {
+          std::exchange(self->callback_, nullptr)();
+          self->owner_ = nullptr;
+          self->set_state(State::Done);
+        },
+        nested_);
+  }
+  changed_.notify_all();
+}
+
+}  // namespace theseus::pg

@@ -1,0 +1,22 @@
+// A second set of connections between the ranks of a communicator (CommConfig::side_links), for messages that must
+// neither wait for its collectives nor hold them up. It shares the communicator's control plane, so it costs no
+// further rendezvous and knows the same departures.
+#pragma once
+
+#include <memory>
+
+#include "net/departures.h"
+#include "runtime/communicator.h"
+#include "runtime/links.h"
+
+namespace theseus {
+
+// The communicator owns both. Its user takes the links from one thread at a time, and stops before the communicator
+// ends.
+struct SideLinks {
+  Links* links = nullptr;  // null with one rank, as is the next
+  const Departures* departures = nullptr;
+};
+SideLinks side_links_of(Communicator& communicator);
+
+}  // namespace theseus

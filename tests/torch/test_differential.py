@@ -1,0 +1,41 @@
+"""Gloo is the oracle: drawn programs give the same results on it and on Theseus, and the same ranks fail."""
+
+import importlib
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+FOLDER = Path(__file__).with_name("differential")
+
+
+def test_drawn_programs_agree_with_gloo():
+    command = [sys.executable, FOLDER / "compare.py", "--count", "60"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout.endswith("60 programs agree with gloo, 0 differ\n"), done.stdout + done.stderr
+
+
+@pytest.fixture
+def compare(monkeypatch):
+    monkeypatch.syspath_prepend(FOLDER)
+    return importlib.import_module("compare")
+
+
+def test_the_comparison_sees_wrong_data_and_a_rank_that_does_not_fail(compare):
+    program = next(each for each in map(compare.draw, range(100)) if each.fault and each.fault.ending == "destroy")
+    steps = {rank: window[-1] for rank, window in program.failing_steps().items()}
+
+    def outcomes():
+        made = [compare.Outcome([["a"]] * steps.get(rank, 0), "error", 1) for rank in range(program.size)]
+        made[program.fault.rank] = compare.Outcome([["a"]] * program.fault.step)
+        return made
+
+    rank = max(steps, key=steps.get)
+    assert steps[rank] > 0
+    assert compare.differences(program, outcomes(), outcomes()) == []
+    wrong, passes = outcomes(), outcomes()
+    wrong[rank].results[0] = ["b"]
+    passes[rank] = compare.Outcome([["a"]] * len(program.steps))
+    assert "gloo has ['a'], we ['b']" in compare.differences(program, outcomes(), wrong)[0]
+    assert "it has to fail" in compare.differences(program, outcomes(), passes)[0]

@@ -1,0 +1,171 @@
+"""Whole programs: how groups start, how processes end, and what merely installing Theseus does to other jobs."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+PRELUDE = """
+import os, signal, sys, threading, time
+from datetime import timedelta
+import torch, torch.distributed as dist
+rank, size, folder = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+store = dist.FileStore(folder + "/store", -1)
+def join(backend="theseus", seconds=60):
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timedelta(seconds=seconds))
+def failure_of(call):
+    try:
+        call()
+    except RuntimeError as error:
+        return str(error)
+"""
+
+
+@pytest.fixture
+def run_ranks(tmp_path):
+    """Runs a program on some of `size` ranks; returns (status, output, errors) of each."""
+
+    def run(program, size, ranks=None, **settings):
+        processes = [
+            subprocess.Popen(
+                [sys.executable, "-c", PRELUDE + program, str(rank), str(size), str(tmp_path)],
+                env={**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **settings},
+                cwd=tmp_path,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+            for rank in ranks or range(size)
+        ]
+        try:
+            outputs = [process.communicate(timeout=120) for process in processes]
+        finally:
+            for process in processes:
+                process.kill()
+        return [(each.returncode, out.strip(), err) for each, (out, err) in zip(processes, outputs, strict=True)]
+
+    return run
+
+
+def test_a_gloo_job_is_untouched(run_ranks):
+    program = """
+join("cpu:gloo")
+print(dist.group.WORLD.name(), dist.Backend._plugins, "theseus_py._core" in sys.modules)
+"""
+    assert run_ranks(program, 1) == [(0, "gloo {} False", "")]
+
+
+def test_a_replaced_gloo_keeps_its_name_and_is_announced_once(run_ranks):
+    program = """
+join(None)
+for group in (dist.group.WORLD, dist.new_group(backend="gloo"), dist.new_group(backend="cpu:gloo")):
+    dist.monitored_barrier(group)
+    print(group.name(), group._get_backend(torch.device("cpu")).name(), end=" ")
+print(dist.get_backend(group))
+"""
+    results = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1")
+    assert [out for _, out, _ in results] == ["gloo theseus " * 3 + "cpu:gloo"] * 2, results
+    assert [err.count("theseus: ") for _, _, err in results] == [1, 0]
+
+
+def test_a_join_names_who_is_missing_and_leaves_nothing_stale(run_ranks):
+    """One store serves all attempts, as it does when torchrun restarts a job."""
+    alone = "print(failure_of(lambda: join(seconds=0.5)))"
+    assert "rank 0 did not come within 0.5 s" in run_ranks(alone, 2, [1])[0][1]
+    assert "rank 1" in run_ranks(alone, 2, [0])[0][1]
+    program = """
+for attempt in range(3):
+    if rank == 0:  # the later one, so that rank 1 meets whatever the store still holds
+        store.wait([f"asking {attempt}"])
+    else:
+        store.set(f"asking {attempt}", "")
+    join()
+    tensor = torch.ones(1)
+    dist.all_reduce(tensor)
+    print(tensor.item(), end=" ")
+    dist.destroy_process_group()
+"""
+    assert [out for _, out, _ in run_ranks(program, 2)] == ["2.0 2.0 2.0"] * 2
+
+
+def test_the_last_calls_of_a_program_arrive_and_its_exit_handlers_work(run_ranks):
+    program = """
+import atexit
+atexit.register(lambda: dist.barrier())
+join()
+tensor, large = torch.ones(1), torch.full((1 << 20,), 1.0 + rank)
+if rank == 0:
+    dist.all_reduce(tensor, async_op=True).get_future().then(lambda done: print(done.value()[0].item()))
+    dist.isend(large, 1)
+    dist.irecv(torch.zeros(1), 1)
+    store.set("leaving", "")
+else:
+    store.wait(["leaving"])
+    dist.all_reduce(tensor)
+    dist.recv(large, 0)
+    print(tensor.item(), large[-1].item())
+"""
+    assert run_ranks(program, 2) == [(0, "2.0", ""), (0, "2.0 1.0", "")]
+
+
+def test_an_uncaught_exception_does_not_wait_for_calls_under_way(run_ranks):
+    program = """
+join(seconds=3600)
+if rank == 0:
+    dist.all_reduce(torch.ones(1), async_op=True)
+    raise KeyError("the program's own")
+print(failure_of(lambda: dist.recv(torch.zeros(1), 0)))
+"""
+    first, second = run_ranks(program, 2)
+    assert first[0] == 1
+    assert "rank 0" in second[1] and "uncaught exception" in second[1]
+
+
+def test_the_others_go_on_sending_when_ranks_have_left(run_ranks):
+    program = """
+join(seconds=3600)
+if rank == 0:
+    dist.send(torch.ones(1), 1)
+    os.kill(os.getpid(), signal.SIGKILL)
+gone, got = failure_of(lambda: dist.recv(torch.zeros(1), 0, tag=9)), torch.zeros(1)
+if rank == 2:
+    dist.send(torch.full((1,), 5.0), 1)
+else:
+    received = sorted((dist.recv(got), got.item()) for _ in range(2))
+    print("rank 0" in gone, received, bool(failure_of(lambda: dist.recv(got))))
+"""
+    results = run_ranks(program, 3)
+    assert [status for status, _, _ in results] == [-signal.SIGKILL, 0, 0]
+    assert results[1][1] == "True [(0, 1.0), (2, 5.0)] True"
+
+
+def test_ctrl_c_interrupts_every_wait_and_other_handlers_may_use_the_group(run_ranks):
+    program = """
+join(seconds=3600)
+def signal_soon(number):
+    threading.Timer(0.2, os.kill, (os.getpid(), number)).start()
+groups = [dist.new_group() for _ in range(3)]
+if rank == 1:
+    store.wait(["signalled"])
+    time.sleep(0.4)
+    dist.barrier(), dist.barrier()
+    store.wait(["done"])
+    os._exit(0)
+handled = threading.Event()
+signal.signal(signal.SIGTERM, lambda *_: (dist.barrier(), handled.set()))
+signal_soon(signal.SIGTERM)
+store.set("signalled", "")
+dist.barrier()
+handled.wait()
+waits = dist.barrier, lambda group: dist.recv(torch.zeros(1), 1, group), dist.monitored_barrier
+for call, group in zip(waits, groups):
+    try:
+        signal_soon(signal.SIGINT)
+        call(group)
+    except KeyboardInterrupt:
+        print("interrupted", end=" ")
+store.set("done", "")
+"""
+    assert run_ranks(program, 2)[0][:2] == (0, "interrupted interrupted interrupted")

@@ -1,0 +1,121 @@
+"""Joins a process group, with the unique id passed through torch's store.
+
+A store outlives its ranks: after torchrun restarts a job, or a program makes its groups anew, it still holds the keys
+of the earlier attempt. So no fixed key holds the id. Each rank draws a ticket from a counter, and rank 0 answers
+tickets for as long as it is joining. A new ticket has no old answer.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import sys
+import threading
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+
+from theseus_py import _core
+from theseus_py.errors import TheseusError
+
+_TICKETS = "theseus/tickets"
+_ID, _ERROR = b"id:", b"error:"
+# Rank 0 may still be answering for a group that this process has already joined and destroyed.
+_used_ids: set[bytes] = set()
+
+
+def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.ProcessGroup:
+    """Return when all ranks have joined. DistBackendError says why not, within `timeout` seconds."""
+    limit = _join_limit(timeout)
+    try:
+        if rank > 0:
+            return _core.ProcessGroup(_ask(store, limit), size, rank, name, timeout, limit)
+        try:
+            unique_id = _core.create_unique_id()
+        except TheseusError as error:
+            # There is no join to keep answering during: give the others a moment to draw their tickets.
+            with _answering(store, size, _ERROR + str(error).encode()):
+                threading.Event().wait(min(limit, 2.0) if size > 1 else 0)
+            raise
+        with _answering(store, size, _ID + unique_id):
+            return _core.ProcessGroup(unique_id, size, 0, name, timeout, limit)
+    except TheseusError as error:
+        raise dist.DistBackendError(f"cannot join the process group: {error}") from error
+
+
+def _join_limit(timeout: float) -> float:
+    """The group's timeout, or THESEUS_INIT_TIMEOUT where that is set and shorter."""
+    rows = _core.describe_settings()
+    value, source = next((value, source) for name, value, _, source, _ in rows if name == "THESEUS_INIT_TIMEOUT")
+    if timeout <= 0:
+        return float(value)
+    return timeout if source == "default" else min(timeout, float(value))
+
+
+def _answer_key(ticket: int) -> str:
+    return f"theseus/answer/{ticket}"
+
+
+def _ask(store: Any, limit: float) -> bytes:
+    while True:
+        key = _answer_key(store.add(_TICKETS, 1))
+        try:
+            store.wait([key], timedelta(seconds=limit))
+            answer: bytes = store.get(key)
+        except RuntimeError as error:
+            raise dist.DistBackendError(
+                f"cannot join the process group: rank 0 did not come within {limit:g} s, or the store failed: {error}"
+            ) from error
+        # The id admits to the group, so it does not stay in the store. Not every store can delete.
+        with contextlib.suppress(RuntimeError, NotImplementedError):
+            store.delete_key(key)
+        if not answer.startswith(_ID):
+            reason = answer.removeprefix(_ERROR).decode(errors="replace")
+            raise dist.DistBackendError(f"rank 0 could not start the process group: {reason}")
+        if answer not in _used_ids:
+            _used_ids.add(answer)
+            return answer.removeprefix(_ID)
+
+
+@contextlib.contextmanager
+def _answering(store: Any, size: int, answer: bytes) -> Iterator[None]:
+    """Answer every ticket, on a thread, while the block runs."""
+    if size == 1:
+        yield
+        return
+    stop = threading.Event()
+    failures: list[Exception] = []
+
+    def serve() -> None:
+        try:
+            # The ranks that came before rank 0 hold the last tickets.
+            answered, pause = max(0, store.add(_TICKETS, 0) - (size - 1)), 0.0005
+            while True:
+                drawn = store.add(_TICKETS, 0)
+                for ticket in range(answered + 1, drawn + 1):
+                    store.set(_answer_key(ticket), answer)
+                answered, pause = drawn, min(1.5 * pause, 0.05)
+                if stop.wait(pause):
+                    return
+        except Exception as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=serve, name="theseus rendezvous", daemon=True)
+    thread.start()
+    try:
+        yield
+    except TheseusError as error:
+        if failures:
+            raise dist.DistBackendError(f"cannot join the process group: the store failed: {failures[0]}") from error
+        raise
+    finally:
+        stop.set()
+        thread.join()
+
+
+@atexit.register
+def _settle_groups() -> None:
+    """Finish the calls of groups that the program did not destroy, while their callbacks can still run Python."""
+    _core.settle_process_groups(failing=hasattr(sys, "last_value"))
