@@ -18,6 +18,7 @@ mkdir -p $(BUILD); $(PIP) install --progress-bar off -c constraints.txt $(1) >$(
 endef
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 PYTEST_ARGS ?=
+FINETUNE_ARGS ?=
 BENCH_ARGS ?= --quick
 PACKAGES = theseus_py resccl leveller hermod flowsim
 CPP_FILES = find csrc tests -name '*.h' -o -name '*.cc' -o -name '*.cuh' 2>/dev/null | sort
@@ -29,13 +30,16 @@ SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED))
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo test test-cuda lint format tidy build gtest tests-build bench wheel asan tsan sanitized clean distclean
+.PHONY: help demo finetune test test-cuda lint format tidy build gtest tests-build bench wheel asan tsan sanitized clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
 	@$(BIN)/theseus demo
+
+finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
+	@$(BIN)/python examples/finetune/run.py $(FINETUNE_ARGS)
 
 # The closing line is pytest's: it counts the C++ tests too (tests/conftest.py).
 test: $(VENV)/.dev tests-build  ## set up, build and run all tests
@@ -65,10 +69,9 @@ format: $(VENV)/.dev  ## rewrite the sources in the house style
 	@$(BIN)/ruff check --quiet --fix-only . ; $(BIN)/ruff format --quiet .
 	@files=$$($(CPP_FILES)); [ -z "$$files" ] || $(BIN)/clang-format -i $$files
 
-tidy: $(VENV)/.dev gtest  ## run clang-tidy over csrc (slow; advice, no gate)
-	@$(call pip_install,clang-tidy)
-	@$(BIN)/cmake -S . -B $(BUILD)/tidy -DTHESEUS_UNITY=OFF >/dev/null
-	@find csrc -name '*.cc' -not -path 'csrc/bindings/*' | sort | xargs -P $(JOBS) -n 4 $(BIN)/clang-tidy --quiet -p $(BUILD)/tidy
+tidy: $(VENV)/.dev gtest  ## run clang-tidy over the C++ files that are new since the first release
+	@$(BIN)/cmake -S . -B $(BUILD)/tidy -DTHESEUS_UNITY=OFF -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python >/dev/null
+	@$(BIN)/python .ci/tidy.py $(BUILD)/tidy
 
 build: $(VENV)/.tools  ## build the libraries and the Python extensions into the packages
 	@mkdir -p $(BUILD)
@@ -119,7 +122,7 @@ clean:  ## remove what was built; .venv stays
 distclean: clean  ## remove .venv as well
 	@rm -rf $(VENV) .mypy_cache .pytest_cache .ruff_cache .hypothesis
 
-# --- The environment, in three steps of growing size, each marked by a stamp file.
+# --- The environment, in steps of growing size, each marked by a stamp file.
 
 $(VENV)/.tools: constraints.txt
 	@[ -x $(BIN)/python ] || { echo "making .venv"; $(PYTHON) -m venv $(VENV); }
@@ -133,9 +136,14 @@ $(VENV)/.demo: $(VENV)/.tools pyproject.toml setup.py
 	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed]')
 	@touch $@
 
+$(VENV)/.finetune: $(VENV)/.demo
+	@echo "installing Hugging Face's libraries"
+	@$(call pip_install,--no-build-isolation -e '.[finetune]')
+	@touch $@
+
 $(VENV)/.dev: $(VENV)/.demo
 	@echo "installing the test and lint tools"
-	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)dev]')
+	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)dev]')
 	@touch $@
 
 # The CUDA build of PyTorch without NVIDIA's libraries, for which tests/abi/fake_cuda stands in.

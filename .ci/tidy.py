@@ -1,0 +1,71 @@
+"""clang-tidy over the C++ files that are new since the first release; moved files do not count. Any finding fails.
+
+Usage: tidy.py BUILD_FOLDER, which holds the compile_commands.json of a build without unity.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from theseus_py.torch.extension import Extension
+
+ROOT = Path(__file__).resolve().parents[1]
+FIRST_RELEASE = "66eb53f"
+ADAPTER = ROOT / "csrc" / "bindings" / "c10d" / "module.cc"
+
+
+def new_files() -> list[Path]:
+    """Those added since the release, and those that git does not track yet."""
+    commands = [
+        ["diff", "--name-only", "-M", "--diff-filter=A", FIRST_RELEASE],
+        ["ls-files", "-o", "--exclude-standard"],
+    ]
+    names = [name for each in commands for name in subprocess.check_output(["git", *each], cwd=ROOT, text=True).split()]
+    return [ROOT / name for name in names if name.endswith((".cc", ".h"))]
+
+
+def units_of(files: list[Path], compiled: set[Path]) -> list[Path]:
+    """The new sources, and for each new header that none of them includes, one source that does."""
+    units = [file for file in files if file in compiled]
+    texts = {file: file.read_text() for file in sorted({*compiled, *files})}
+    for header in (file for file in files if file.suffix == ".h"):
+        users = [file for file, text in texts.items() if re.search(rf'#include "(.*/)?{header.name}"', text)]
+        if not set(users) & {*files, *units}:
+            units += [file for file in users if file in compiled][:1]
+    return units
+
+
+def main(build: Path) -> int:
+    """Check every unit, as many at once as there are cores."""
+    files = new_files()
+    compiled = {ADAPTER, *(Path(entry["file"]) for entry in json.loads((build / "compile_commands.json").read_text()))}
+    lines = json.dumps([{"name": str(file.relative_to(ROOT))} for file in files])
+    tidy = [f"{sysconfig.get_path('scripts')}/clang-tidy", "--quiet", "--warnings-as-errors=*"]
+    tidy += ["--header-filter=(csrc|tests)/", f"--line-filter={lines}", "--extra-arg=-Wno-unknown-warning-option"]
+    # The c10d adapter is no part of the CMake build.
+    adapter = Extension(ROOT / "csrc", Extension.installed(ROOT / "theseus_py").torch)
+
+    def check(unit: Path) -> bool:
+        options = ["-p", str(build)]
+        if unit == ADAPTER:
+            options = ["--", *adapter.options(Path(sysconfig.get_path("include"))), *adapter.recorder_definitions()]
+        done = subprocess.run([*tidy, str(unit), *options], capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            print(done.stdout or done.stderr, end="", flush=True)
+        return done.returncode == 0
+
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        passed = list(pool.map(check, units_of(files, compiled)))
+    print(f"{'ok' if all(passed) else 'FAILED':8}clang-tidy: {sum(passed)} of {len(passed)} units are clean")
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1])))
