@@ -37,7 +37,7 @@ int Fd::release() {
 
 void raise_descriptor_limit() {
   // Containers have hard limits of a billion, and some programs close every possible descriptor before they exec.
-  constexpr rlim_t kEnough = rlim_t{1} << 20;
+  constexpr rlim_t kEnough = rlim_t{1} << 20U;
   rlimit limit{};
   if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= std::min(limit.rlim_max, kEnough)) return;
   limit.rlim_cur = std::min(limit.rlim_max, kEnough);

@@ -35,7 +35,7 @@ Id128 random_id() {
 
 Id128 derive_id(const Id128& parent, std::string_view label) {
   Id128 id = keyed_hash(parent, std::string("derive ").append(label));
-  id.low |= 1;  // never zero
+  id.low |= 1U;  // never zero
   return id;
 }
 

@@ -25,12 +25,12 @@ constexpr std::array<uint32_t, 64> kRoundConstants = {
 
 void compress(State& state, std::string_view block) {
   std::array<uint32_t, 64> words{};
-  for (size_t i = 0; i < kBlockBytes; ++i) words[i / 4] = words[i / 4] << 8 | static_cast<unsigned char>(block[i]);
+  for (size_t i = 0; i < kBlockBytes; ++i) words[i / 4] = words[i / 4] << 8U | static_cast<unsigned char>(block[i]);
   for (size_t i = 16; i < words.size(); ++i) {
     const uint32_t far = words[i - 15];
     const uint32_t near = words[i - 2];
-    words[i] = words[i - 16] + (std::rotr(far, 7) ^ std::rotr(far, 18) ^ far >> 3) + words[i - 7] +
-               (std::rotr(near, 17) ^ std::rotr(near, 19) ^ near >> 10);
+    words[i] = words[i - 16] + (std::rotr(far, 7) ^ std::rotr(far, 18) ^ far >> 3U) + words[i - 7] +
+               (std::rotr(near, 17) ^ std::rotr(near, 19) ^ near >> 10U);
   }
   State work = state;
   for (size_t i = 0; i < words.size(); ++i) {
@@ -43,8 +43,8 @@ void compress(State& state, std::string_view block) {
   for (size_t i = 0; i < state.size(); ++i) state[i] += work[i];
 }
 
-void append_big_endian(std::string& out, uint64_t value, int bytes) {
-  for (int i = bytes - 1; i >= 0; --i) out.push_back(static_cast<char>(value >> (8 * i)));
+void append_big_endian(std::string& out, uint64_t value, unsigned bytes) {
+  for (unsigned i = bytes; i > 0; --i) out.push_back(static_cast<char>(value >> (8 * (i - 1))));
 }
 
 std::string padded_key(std::string_view key, unsigned char pad) {
@@ -77,7 +77,7 @@ std::string hmac_sha256(std::string_view key, std::string_view message) {
 bool digests_equal(std::string_view left, std::string_view right) {
   if (left.size() != right.size()) return false;
   volatile unsigned difference = 0;  // volatile: the compiler must not leave the loop early
-  for (size_t i = 0; i < left.size(); ++i) difference = difference | static_cast<unsigned char>(left[i] ^ right[i]);
+  for (size_t i = 0; i < left.size(); ++i) difference = difference | static_cast<unsigned>(left[i] != right[i]);
   return difference == 0;
 }
 

@@ -20,7 +20,7 @@
 
 namespace theseus {
 
-inline constexpr size_t kMaxRendezvousBlob = 64 * 1024;
+inline constexpr size_t kMaxRendezvousBlob = size_t{64} * 1024;
 inline constexpr size_t kMaxRendezvousText = 4096;  // labels, job names and messages are cut to this
 inline constexpr int kMaxRanks = 65536;
 

@@ -312,7 +312,13 @@ Result<std::unique_ptr<Star>> Star::connect(const CommId& communicator, int rank
   hello.destination = 0;
   std::shared_ptr<StarHub> own_hub;
   auto socket = rank == 0 ? open_hub(communicator, ranks, &own_hub) : ProcessServer::connect(hub, hello, deadline);
-  if (!socket.ok()) return socket.status();
+  if (!socket.ok() && (rank == 0 || deadline.cancelled())) return socket.status();
+  if (!socket.ok()) {
+    return Status(socket.status().code(),
+                  "rank 0 has ended, or advertises an address that this rank cannot reach (see NCCL_SOCKET_IFNAME on "
+                  "its host): " +
+                      socket.status().message());
+  }
   THESEUS_TRY(send_frame(socket.value(), kStarIntroduce, WireWriter().text(process_label()).take(), deadline));
   auto welcome = recv_frame(socket.value(), 4096, deadline);
   if (!welcome.ok()) {

@@ -271,9 +271,11 @@ void StarHub::tick() {
     if (member.state == State::Gone) continue;
     member.silent += heard;
     if (member.silent <= timeout_) continue;
-    expel(static_cast<int>(i), member.state == State::Absent
-                                   ? "did not come to the communicator's control star within " + seconds_text(timeout_)
-                                   : "gave no sign of life for " + seconds_text(timeout_));
+    expel(static_cast<int>(i),
+          member.state == State::Absent
+              ? "did not come to the communicator's control star within " + seconds_text(timeout_) +
+                    ": it has ended, or cannot reach the address of rank 0 (see NCCL_SOCKET_IFNAME)"
+              : "gave no sign of life for " + seconds_text(timeout_));
   }
   broadcast(kStarHeartbeat, slowest(), -1);
 }

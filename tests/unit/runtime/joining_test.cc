@@ -2,7 +2,10 @@
 #include <gtest/gtest.h>
 
 #include "malformed.h"
+#include "net/process_server.h"
+#include "net/wire.h"
 #include "runtime/communicator.h"
+#include "runtime/membership.h"
 #include "runtime/peer.h"
 
 namespace theseus::joining_test {
@@ -19,6 +22,42 @@ TEST(Joining, APeerRecordIsReadInFullOrRefused) {
     const Result<Peer> peer = decode_peer(bytes);
     ASSERT_TRUE(!peer.ok() || encode(*peer).size() == bytes.size());
   }
+}
+
+// The list of agents that rank 0 sends to rank 1, after malformed messages and then both hosts' addresses.
+std::string list_of_agents() {
+  std::vector<Peer> peers(2);
+  peers[0].host = "a";
+  peers[1].host = "b";
+  const auto address_of = [](const char* host) {
+    return WireWriter().number(uint8_t{1}).text(host).text("10.0.0.1:4000").take();
+  };
+  std::string sent;
+  ProcessServer::get().value()->loop().run([&] {
+    const auto membership =
+        Membership::start({1, 2}, 0, peers, topology_of(peers), [&](int, const std::string& bytes) { sent = bytes; });
+    for (const std::string& bytes : testing::malformed_variants(address_of("b"))) {
+      for (const int from : {-1, 1, 2}) membership->receive(from, bytes);
+    }
+    EXPECT_EQ(sent, "");
+    membership->receive(1, address_of("b"));
+    membership->receive(0, address_of("a"));
+    const std::string list = sent;
+    for (const std::string& bytes : testing::malformed_variants(list)) membership->receive(0, bytes);
+    EXPECT_EQ(sent, list);
+    membership->stop();
+  });
+  return sent;
+}
+
+TEST(Joining, MalformedMessagesLeaveTheListOfAgentsWholeAndItsSecretIsRandom) {
+  const std::string list = list_of_agents();
+  WireReader in(list);
+  EXPECT_EQ(in.number<uint8_t>(), 2);
+  EXPECT_EQ(in.text().size(), 32u);
+  EXPECT_EQ(in.number<uint32_t>(), 2u);
+  for (const char* text : {"a", "10.0.0.1:4000", "b", "10.0.0.1:4000"}) EXPECT_EQ(in.text(), text);
+  EXPECT_NE(list_of_agents(), list) << "the same communicator, and another secret";
 }
 
 TEST(Joining, RanksThatCannotShareMemoryCountAsSeparateHosts) {
