@@ -46,7 +46,7 @@ os.environ["THESEUS_DEFAULT_AGENT"] = AGENT_COMMAND  # THESEUS_AGENT itself woul
 
 # Only where GPUs are asked for: a job that imports this package for something else keeps the NCCL that it has.
 if os.environ.get("THESEUS_DEVICE", "").lower().replace("_", "-") in ("cuda", "cuda-emu"):
-    importlib.import_module("theseus_py.drop_in").replace_nccl()
+    importlib.import_module("theseus_py.drop_in").replace_nccl_or_warn()
 
 _WHERE = {
     "Candidate": "communicator",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import warnings
 from pathlib import Path
 
 import theseus_py
@@ -32,6 +33,17 @@ def replace_nccl() -> bool:
         return False
     ctypes.CDLL(ours, os.RTLD_GLOBAL)
     return True
+
+
+def replace_nccl_or_warn() -> None:
+    """For a process that asked for Theseus by THESEUS_DEVICE: a RuntimeWarning where it keeps another NCCL."""
+    if not replace_nccl():
+        warnings.warn(
+            f"THESEUS_DEVICE is set, but another {_LIBRARY} was loaded before theseus_py: PyTorch's nccl backend and "
+            "CuPy stay on that NCCL. Import theseus_py first, or start the program with `theseus run --`",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def _handle_if_loaded(name: str) -> int | None:

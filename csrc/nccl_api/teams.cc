@@ -90,8 +90,13 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
   if (props->magic != NCCL_API_MAGIC || props->size < kHead) {
     return invalid_argument(kFunction, "props was not initialised: start from NCCL_COMM_PROPERTIES_INITIALIZER");
   }
-  if (const auto result = ask_twin<&RealNccl::ncclCommQueryProperties>(comm, props)) {
-    return report(real_status(*real_nccl(), kFunction, *result));
+  if (twin_of(communicator) != nullptr) {
+    // NCCL refuses a struct of a later version than its own, and the caller went by the version that we report.
+    const unsigned version = props->version;
+    props->version = std::min(version, static_cast<unsigned>(real_nccl()->code));
+    const auto result = ask_twin<&RealNccl::ncclCommQueryProperties>(comm, props);
+    props->version = version;
+    if (result) return report(real_status(*real_nccl(), kFunction, *result));
   }
   ncclCommProperties_t filled = {};
   filled.rank = communicator->rank();

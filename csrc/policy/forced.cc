@@ -10,6 +10,9 @@
 namespace theseus {
 namespace {
 
+// NCCL ignores an algorithm that the hardware lacks, and keeps the rest of the list.
+constexpr std::array kOnlyInNccl{"collnet", "collnetchain", "collnetdirect", "nvls", "nvlstree", "pat"};
+
 std::string lowered(const std::string& text) {
   std::string result;
   for (const char c : text) {
@@ -49,7 +52,7 @@ Result<Forced::List> parse_list(std::string text) {
     text.erase(0, 1);
   }
   for (const std::string& name : split(text, ',')) {
-    if (find_built_in(name) == nullptr) {
+    if (find_built_in(name) == nullptr && std::ranges::count(kOnlyInNccl, name) == 0) {
       std::string known;
       for (const BuiltIn& entry : built_ins()) known += (known.empty() ? "" : ", ") + std::string(entry.name);
       return Status::argument("THESEUS_ALGO: there is no algorithm '" + name + "'; there are: " + known);

@@ -5,6 +5,7 @@
 //           | collective ":" list      for one, overriding the first
 //   list    = [ "^" ] name { "," name }        "^": all but these
 //
+// The names of algorithms that only NCCL has (NVLS, PAT, ...) are accepted, and match none.
 // Case and blanks do not matter: "ring,tree", "^tree", "ring;AllReduce:^direct;broadcast:tree".
 #pragma once
 

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 HEADERS = REPOSITORY / "csrc" / "nccl_api" / "include"
-VERSION = 23203
+VERSION = 23207
 
 SUCCESS, SYSTEM_ERROR, INTERNAL_ERROR, INVALID_ARGUMENT, INVALID_USAGE = 0, 2, 3, 4, 5
 REMOTE_ERROR, IN_PROGRESS = 6, 7

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 PATIENCE = timedelta(seconds=60)
-OURS = 23203
+OURS = 23207
 COUNTS = (1, 1000, 300_000)
 
 

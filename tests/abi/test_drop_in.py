@@ -46,6 +46,28 @@ def test_import_takes_the_place_of_nccl(tmp_path: Path, device: str, steps: str,
     assert python(tmp_path, program, THESEUS_DEVICE=device, FAKE_NCCL_LOG=os.devnull) == str(version)
 
 
+@pytest.mark.parametrize(("steps", "warnings"), [("{load}; import theseus_py", 1), ("import theseus_py; {load}", 0)])
+def test_an_import_that_comes_too_late_warns(tmp_path: Path, steps: str, warnings: int) -> None:
+    load = f"ctypes.CDLL({str(compile_fake(tmp_path / 'other', OTHER))!r})"
+    program = f"import ctypes, sys; sys.stderr = sys.stdout; {steps.format(load=load)}"
+    printed = python(tmp_path, program, THESEUS_DEVICE="cuda", FAKE_NCCL_LOG=os.devnull)
+    assert printed.count("Import theseus_py first") == warnings
+
+
+BOTH_HEADERS = """
+#include <nccl.h>
+#include <theseus.h>
+int main(void) { int version; return ncclGetVersion(&version) != ncclSuccess || theseusGetLastError() == NULL; }
+"""
+
+
+def test_the_compile_flags_link_both_headers(tmp_path: Path) -> None:
+    flags = python(tmp_path, "from theseus_py.cli.info import info; info(compile_flags=True)").split()
+    (tmp_path / "both.c").write_text(BOTH_HEADERS)
+    subprocess.run(["cc", "both.c", *flags, "-o", "both"], cwd=tmp_path, check=True)
+    subprocess.run(["./both"], cwd=tmp_path, check=True)
+
+
 REFUSALS = """
 import ctypes, sys
 from pathlib import Path

@@ -47,7 +47,7 @@ def test_error_strings(nccl: Nccl, code: int, text: str) -> None:
 
 
 def test_version(nccl: Nccl) -> None:
-    """The library is 2.32.3, and refuses NULL."""
+    """The library is 2.32.7, and refuses NULL."""
     version = ctypes.c_int()
     nccl.check(nccl.ncclGetVersion(ctypes.byref(version)))
     assert version.value == VERSION

@@ -7,9 +7,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from abi.binding import HEADERS
+from abi.binding import HEADERS, VERSION
 
 RECORDED = Path(__file__).with_name("nccl_layout_2.32.3.txt")
+# The release that ours claims to be has the same layouts.
+OUR_VERSION = {"NCCL_PATCH": str(VERSION % 100), "NCCL_VERSION_CODE": str(VERSION)}
 
 LANGUAGES = {
     "c11": ["cc", "-x", "c", "-std=c11"],
@@ -37,6 +39,7 @@ def assertions() -> str:
         if line.startswith("#"):
             continue
         kind, name, number = line.split()
+        number = OUR_VERSION.get(name, number)
         expression = {"sizeof": f"sizeof({name})", "offsetof": f"offsetof({name.replace('.', ', ', 1)})", "value": name}
         lines.append(f'static_assert((long long)({expression[kind]}) == {number}LL, "{kind} {name}");')
     return "\n".join(lines)
@@ -69,6 +72,15 @@ def test_with_the_toolkit(language: str, tmp_path: Path) -> None:
     source = tmp_path / "toolkit.inc"
     source.write_text(f"#include <nccl.h>\n#ifndef FROM_TOOLKIT\n#error not included\n#endif\n{USES}")
     compile_source(language, source, f"-I{tmp_path}", "-Wno-missing-field-initializers")
+
+
+@pytest.mark.skipif(shutil.which("nvcc") is None, reason="nvcc is not installed")
+def test_programs_with_kernels_on_the_device_api_compile(tmp_path: Path) -> None:
+    """As nccl-tests does, which holds such kernels whenever NCCL's version is 2.28 or later."""
+    source = Path(__file__).with_name("device_api.cu")
+    command = ["nvcc", "-std=c++17", "-Werror", "all-warnings", f"-I{HEADERS}", "-c", str(source)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
 
 
 def test_every_recorded_fact_is_asserted() -> None:

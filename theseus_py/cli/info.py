@@ -35,14 +35,15 @@ def register(app: typer.Typer) -> None:
 
 def info(
     compile_flags: Annotated[
-        bool, typer.Option("--compile-flags", help="Only the flags that build a C program with our libnccl.")
+        bool, typer.Option("--compile-flags", help="Only the flags that build a C program with nccl.h or theseus.h.")
     ] = False,
 ) -> None:
     """Show versions, libraries, this machine's identity, network rails and limits."""
     if compile_flags:
         library = find_library().parent
         include = library.parent / "include"
-        print(f"-I{include} -L{library} -Wl,-rpath,{library} -lnccl")
+        # -Xlinker, since nvcc does not know -Wl.
+        print(f"-I{include} -L{library} -Xlinker -rpath -Xlinker {library} -lnccl -l:libtheseus.so.0")
         return
     native = core()
     table = Table(box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: Apache-2.0
  *
- * The C interface of Theseus. Binary-compatible with NCCL 2.32.3: same names, values and struct layouts, so a program
+ * The C interface of Theseus. Binary-compatible with NCCL 2.32.7: same names, values and struct layouts, so a program
  * compiled with either header runs with either library.
  *
  * On a machine without a GPU every buffer is host memory and the stream arguments are ignored: a call returns when its
@@ -26,6 +26,9 @@
 #if __has_include(<cuda_bf16.h>)
 #define THESEUS_HAS_CUDA_BF16_H 1
 #endif
+#if defined(__cplusplus) && __has_include(<cuda_fp8.h>)
+#define THESEUS_HAS_CUDA_FP8_H 1
+#endif
 #endif
 
 #ifdef THESEUS_HAS_CUDA_RUNTIME_H
@@ -36,6 +39,9 @@
 #ifdef THESEUS_HAS_CUDA_BF16_H
 #include <cuda_bf16.h>
 #endif
+#ifdef THESEUS_HAS_CUDA_FP8_H
+#include <cuda_fp8.h>
+#endif
 #else
 typedef struct CUstream_st* cudaStream_t;
 typedef struct CUevent_st* cudaEvent_t;
@@ -43,10 +49,10 @@ typedef struct CUevent_st* cudaEvent_t;
 
 #define NCCL_MAJOR 2
 #define NCCL_MINOR 32
-#define NCCL_PATCH 3
+#define NCCL_PATCH 7
 #define NCCL_SUFFIX ""
 
-#define NCCL_VERSION_CODE 23203
+#define NCCL_VERSION_CODE 23207
 /* Up to 2.8 a version was coded with one digit for the minor; two since. */
 #define NCCL_VERSION(X, Y, Z) (((X) <= 2 && (Y) <= 8) ? (X) * 1000 + (Y) * 100 + (Z) : (X) * 10000 + (Y) * 100 + (Z))
 

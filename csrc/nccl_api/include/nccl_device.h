@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: Apache-2.0
  *
- * The host side of NCCL's device API: what a program may call, and so what the library exports. The device side (code
- * that NCCL compiles into the caller's kernels) has no counterpart here: ncclCommQueryProperties says deviceApiSupport
- * = false, and the functions that would prepare for it return ncclInvalidUsage. Teams and properties work.
+ * NCCL's device API. Its host side, what a program may call, is declared here and exported by the library. Teams and
+ * properties work; the functions that prepare for kernels go to the real NCCL on GPUs, and else return
+ * ncclInvalidUsage. Its device side is code that NCCL compiles into the caller's kernels: see nccl_device_kernels.h.
  */
 #ifndef THESEUS_NCCL_DEVICE_H_
 #define THESEUS_NCCL_DEVICE_H_
@@ -10,10 +10,6 @@
 #include <stdbool.h>
 
 #include "nccl.h"
-
-#ifdef __CUDACC__
-#error "Theseus has no device API for kernels: compile against NVIDIA's nccl_device.h, and run on NVIDIA's NCCL"
-#endif
 
 /* Ranks of the world at a regular distance: member i is rank + (i - team.rank) * team.stride of the caller's world. */
 typedef struct ncclTeam {
@@ -29,20 +25,35 @@ typedef struct ncclMultimemHandle {
 typedef uint32_t ncclCftLeId;
 typedef ncclCftLeId ncclCftLeId_t;
 
-typedef struct ncclDevComm ncclDevComm_t;
-typedef struct ncclDevCommRequirements ncclDevCommRequirements_t;
-typedef struct ncclDevResourceRequirements ncclDevResourceRequirements_t;
-typedef struct ncclLsaBarrierHandle ncclLsaBarrierHandle_t;
-typedef struct ncclGinBarrierHandle ncclGinBarrierHandle_t;
+typedef uint32_t ncclDevResourceHandle;
+typedef ncclDevResourceHandle ncclDevResourceHandle_t;
+typedef uint32_t ncclGinSignal_t;
+typedef uint32_t ncclGinCounter_t;
+
+typedef struct ncclLsaBarrierHandle {
+  ncclDevResourceHandle_t bufHandle;
+  int nBarriers;
+} ncclLsaBarrierHandle_t;
+
+typedef struct ncclGinBarrierHandle {
+  ncclGinSignal_t signal0;
+  ncclDevResourceHandle_t unused;
+} ncclGinBarrierHandle_t;
+
+typedef struct ncclLLA2AHandle {
+  ncclDevResourceHandle_t bufHandle;
+  uint32_t nSlots;
+} ncclLLA2AHandle_t;
+
 typedef struct ncclGinOutboxHandle ncclGinOutboxHandle_t;
 typedef struct ncclGinInboxA2AHandle ncclGinInboxA2AHandle_t;
-typedef struct ncclLLA2AHandle ncclLLA2AHandle_t;
 
 typedef enum {
   NCCL_GIN_CONNECTION_NONE = 0,
   NCCL_GIN_CONNECTION_FULL = 1,
   NCCL_GIN_CONNECTION_RAIL = 2,
-  NCCL_GIN_CONNECTION_CUSTOM_STRIDE = 3
+  NCCL_GIN_CONNECTION_CUSTOM_STRIDE = 3,
+  NCCL_GIN_CONNECTION_CUSTOM_ARRAY = 4
 } ncclGinConnectionType_t;
 
 typedef enum {
@@ -55,6 +66,113 @@ typedef enum {
 } ncclGinType_t;
 
 typedef enum { NCCL_CFT_TEAM_FLAT = 0, NCCL_CFT_TEAM_HIER_MULTIMEM = 1, NCCL_CFT_TEAM_HIER_LSA = 2 } ncclCftTeamMode_t;
+
+typedef enum { NCCL_CFT_NONE = 0, NCCL_CFT = 1, NCCL_CFT_MULTIMEM = 2 } ncclCftCap_t;
+
+/* What ncclDevCommCreate fills in. The members that programs use lie where NCCL has them. */
+typedef struct ncclDevComm {
+  unsigned int magic;
+  unsigned int version;
+  int rank;
+  int nRanks;
+  uint32_t reserved0;
+  int lsaRank;
+  int lsaSize;
+  uint64_t reserved1[5];
+  ncclMultimemHandle_t lsaMultimem;
+  ncclLsaBarrierHandle_t lsaBarrier;
+  ncclGinBarrierHandle_t railGinBarrier;
+  uint8_t ginConnectionCount;
+  uint64_t reserved2[4];
+  int ginSignalCount;
+  int ginCounterCount;
+  uint64_t reserved3;
+  uint32_t ginContextCount;
+  uint32_t reserved4[9];
+  ncclGinBarrierHandle_t worldGinBarrier;
+  uint64_t reserved5[39]; /* more than NCCL needs today, so that a later one has room */
+} ncclDevComm_t;
+
+typedef struct ncclDevResourceRequirements {
+  struct ncclDevResourceRequirements* next;
+  size_t bufferSize;
+  size_t bufferAlign;
+  ncclDevResourceHandle_t* outBufferHandle;
+  int ginSignalCount;
+  int ginCounterCount;
+  ncclGinSignal_t* outGinSignalStart;
+  ncclGinCounter_t* outGinCounterStart;
+} ncclDevResourceRequirements_t;
+
+typedef struct ncclTeamRequirements {
+  struct ncclTeamRequirements* next;
+  ncclTeam_t team;
+  bool multimem;
+  ncclMultimemHandle_t* outMultimemHandle;
+} ncclTeamRequirements_t;
+
+typedef struct ncclDevCommRequirements {
+  size_t size;          /* set by the initializer */
+  unsigned int magic;   /* set by the initializer */
+  unsigned int version; /* set by the initializer */
+  ncclDevResourceRequirements_t* resourceRequirementsList;
+  ncclTeamRequirements_t* teamRequirementsList;
+  bool lsaMultimem;
+  int barrierCount;
+  int lsaBarrierCount;
+  int railGinBarrierCount;
+  int lsaLLA2ABlockCount;
+  int lsaLLA2ASlotCount;
+  bool ginForceEnable;
+  int ginContextCount;
+  int ginSignalCount;
+  int ginCounterCount;
+  ncclGinConnectionType_t ginConnectionType;
+  bool ginExclusiveContexts;
+  int ginQueueDepth;
+  int ginTrafficClass;
+  int worldGinBarrierCount;
+  bool ginStrongSignalsRequired;
+  bool ginVaSignalsRequired;
+  int ginCustomStride;
+  ncclGinType_t ginType;
+  bool useRuntimeVersion;
+  int cftCaps;
+  int cftBarrierCount;
+  int* ginCustomArray;
+  int ginCustomArrayCount;
+} ncclDevCommRequirements_t;
+
+#define NCCL_DEV_COMM_REQUIREMENTS_INITIALIZER \
+  {sizeof(ncclDevCommRequirements_t),          \
+   NCCL_API_MAGIC,                             \
+   NCCL_VERSION_CODE,                          \
+   NULL,                                       \
+   NULL,                                       \
+   false,                                      \
+   0,                                          \
+   0,                                          \
+   0,                                          \
+   0,                                          \
+   0,                                          \
+   false,                                      \
+   4,                                          \
+   0,                                          \
+   0,                                          \
+   NCCL_GIN_CONNECTION_NONE,                   \
+   false,                                      \
+   0,                                          \
+   NCCL_CONFIG_UNDEF_INT,                      \
+   0,                                          \
+   true,                                       \
+   true,                                       \
+   1,                                          \
+   NCCL_GIN_TYPE_NONE,                         \
+   false,                                      \
+   NCCL_CFT_NONE,                              \
+   0,                                          \
+   NULL,                                       \
+   0}
 
 typedef struct ncclCommProperties {
   size_t size;          /* set by the initializer */
@@ -139,6 +257,10 @@ THESEUS_NCCL_DECLARE(ncclResult_t, ncclLLA2ACreateRequirement,
 
 #ifdef __cplusplus
 }
+#endif
+
+#ifdef __CUDACC__
+#include "nccl_device_kernels.h"
 #endif
 
 #endif

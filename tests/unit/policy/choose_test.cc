@@ -119,6 +119,14 @@ TEST(ParseAlgo, FollowsTheGrammar) {
   EXPECT_EQ(chosen(Collective::Broadcast, 8, host, "allreduce:tree"), "direct");
 }
 
+TEST(ParseAlgo, AlgorithmsThatOnlyNcclHasAreUnavailable) {
+  const Topology host = single_host(4);
+  EXPECT_EQ(chosen(Collective::AllReduce, 8, host, "Ring,NVLS"), "ring");
+  EXPECT_EQ(chosen(Collective::AllReduce, 8, host, "PAT;allreduce:NVLSTree,CollNetDirect,CollNetChain,Tree"), "tree");
+  EXPECT_EQ(chosen(Collective::AllReduce, 8, host, "^NVLS,one_shot,doubling,direct"), "tree");
+  EXPECT_EQ(chosen(Collective::AllReduce, 8, host, "NVLS"), chosen(Collective::AllReduce, 8, host));
+}
+
 TEST(ParseAlgo, RefusalsQuoteTheWord) {
   const auto expect = [](const std::string& value, const std::string& words) {
     const auto forced = parse_algo(value);
@@ -132,7 +140,7 @@ TEST(ParseAlgo, RefusalsQuoteTheWord) {
   expect("sum:ring", "'sum' is no collective");
   expect("allreduce:ring;tree", "must name its collective");
   expect("ring;", "must name its collective");
-  expect("allreduce:nvls", "'nvls'; there are: one_shot");
+  expect("allreduce:nvlink", "'nvlink'; there are: one_shot");
   expect("ring:tree:direct", "'ring' is no collective");
 }
 
