@@ -1,6 +1,4 @@
 // Making communicators from communicators: split, shrink, grow.
-#include <array>
-#include <cstring>
 #include <string>
 #include <vector>
 
@@ -20,30 +18,6 @@ Result<CommConfig> derived_config(const char* function, const Communicator& pare
   return read_config(function, config);
 }
 
-// The ranks that stay learn the new id from the one among them that holds it: it contributes the bytes, the others
-// zeros, and the last byte counts those who hold one.
-Result<UniqueId> agree_on_id(const char* function, Communicator* communicator, const ncclUniqueId* own) {
-  std::array<uint8_t, NCCL_UNIQUE_ID_BYTES + 1> message{};
-  if (own != nullptr) {
-    std::memcpy(message.data(), own->internal, NCCL_UNIQUE_ID_BYTES);
-    message[NCCL_UNIQUE_ID_BYTES] = 1;
-  }
-  const Status summed = communicator->submit({.collective = Collective::AllReduce,
-                                              .send = message.data(),
-                                              .recv = message.data(),
-                                              .count = message.size(),
-                                              .type = DataType::Uint8,
-                                              .op = static_cast<int>(RedOp::Sum)});
-  if (!summed.ok()) return summed;
-  if (message[NCCL_UNIQUE_ID_BYTES] != 1) {
-    return Status::usage(std::string(function) + ": exactly one rank of the communicator must pass a uniqueId, " +
-                         std::to_string(message[NCCL_UNIQUE_ID_BYTES]) + " did");
-  }
-  UniqueId id;
-  std::memcpy(id.bytes, message.data(), sizeof(id.bytes));
-  return id;
-}
-
 Result<Communicator*> join_grown(const char* function, int nranks, const ncclUniqueId* id, int rank,
                                  const ncclConfig_t* config) {
   const std::string prefix = std::string(function) + ": ";
@@ -61,17 +35,10 @@ Result<Communicator*> grow_from(const char* function, Communicator* parent, int 
                                 int rank, const ncclConfig_t* config) {
   const std::string prefix = std::string(function) + ": ";
   if (rank != -1) return Status::argument(prefix + "rank must be -1 where comm is given: a rank keeps its number");
-  if (nranks <= parent->ranks()) {
-    return Status::argument(prefix + "nRanks is " + std::to_string(nranks) + ", must be above the present " +
-                            std::to_string(parent->ranks()));
-  }
-  if (group_depth() > 0) return Status::usage(prefix + "not inside a group");
-  if (!parent->blocking()) return Status::usage(prefix + "a non-blocking communicator cannot grow: make a new one");
   const Result<CommConfig> options = derived_config(function, *parent, config);
   if (!options.ok()) return options.status();
-  const Result<UniqueId> agreed = agree_on_id(function, parent, id);
-  if (!agreed.ok()) return agreed.status();
-  return Communicator::init(*agreed, nranks, parent->rank(), *options);
+  const UniqueId passed = id == nullptr ? UniqueId{} : from_nccl(*id);
+  return parent->grow(nranks, id == nullptr ? nullptr : &passed, &*options);
 }
 
 }  // namespace
@@ -125,18 +92,11 @@ ncclResult_t ncclCommShrink(ncclComm_t comm, int* excludeRanksList, int excludeR
 
 ncclResult_t ncclCommGetUniqueId(ncclComm_t comm, ncclUniqueId* uniqueId) noexcept {
   constexpr const char* kFunction = "ncclCommGetUniqueId";
-  if (usable(comm) == nullptr) return refuse_handle(kFunction, comm);
+  Communicator* communicator = usable(comm);
+  if (communicator == nullptr) return refuse_handle(kFunction, comm);
   if (uniqueId == nullptr) return invalid_argument(kFunction, "uniqueId is NULL");
-  CommSlot* slot = slot_of(comm);
-  if (slot->grow_id_outstanding.exchange(true)) {
-    return invalid_usage(kFunction,
-                         "the last id of this communicator has not been used yet: call ncclCommGrow with it first");
-  }
-  const Result<UniqueId> id = Communicator::create_unique_id();
-  if (!id.ok()) {
-    slot->grow_id_outstanding = false;
-    return fail(id.status());
-  }
+  const Result<UniqueId> id = communicator->create_grow_id();
+  if (!id.ok()) return fail(id.status());
   *uniqueId = to_nccl(id.value());
   return ncclSuccess;
 }
@@ -149,11 +109,8 @@ ncclResult_t ncclCommGrow(ncclComm_t comm, int nRanks, const ncclUniqueId* uniqu
   if (comm == nullptr) return hand_out(kFunction, join_grown(kFunction, nRanks, uniqueId, rank, config), 0, newcomm);
   Communicator* parent = usable(comm);
   if (parent == nullptr) return refuse_handle(kFunction, comm);
-  CommSlot* slot = slot_of(comm);
-  const ncclResult_t result =
-      hand_out(kFunction, grow_from(kFunction, parent, nRanks, uniqueId, rank, config), slot->device, newcomm);
-  if (result == ncclSuccess) slot->grow_id_outstanding = false;
-  return result;
+  return hand_out(kFunction, grow_from(kFunction, parent, nRanks, uniqueId, rank, config), slot_of(comm)->device,
+                  newcomm);
 }
 
 }  // namespace theseus::nccl_api

@@ -25,7 +25,7 @@ ncclComm_t adopt(Communicator* communicator, int device) {
     // In turn, not first-fit: a stale handle stays recognisable until the table has been round once.
     next_slot = (next_slot + 1) % kCommSlots;
     if (slot.owned.load(std::memory_order_acquire) != nullptr) continue;
-    slot.suspended = slot.finalized = slot.revoked = slot.grow_id_outstanding = false;
+    slot.suspended = slot.finalized = slot.revoked = false;
     slot.device = device;
     slot.owned.store(communicator, std::memory_order_release);
     slot.active.store(communicator, std::memory_order_release);

@@ -22,7 +22,6 @@ struct alignas(64) CommSlot {
   std::atomic<bool> suspended{false};
   std::atomic<bool> finalized{false};
   std::atomic<bool> revoked{false};
-  std::atomic<bool> grow_id_outstanding{false};
   int device = 0;  // what ncclCommCuDevice answers: there is one host, so 0 unless ncclCommInitAll was given a list
 };
 

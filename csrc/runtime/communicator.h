@@ -139,6 +139,11 @@ class Communicator {
   // The survivors of `excluded` build a communicator of their own, even when this one has failed (`abort` true:
   // outstanding work of this one is abandoned first).
   Result<Communicator*> shrink(const std::vector<int>& excluded, const CommConfig* config, bool abort);
+  // An id for the ranks that grow() is to take in, which join by init(). InvalidUsage while the last one is unused.
+  Result<UniqueId> create_grow_id();
+  // Collective over this communicator: its ranks keep their numbers in a new one of `ranks`. Any of them may pass the
+  // `id`; where none does, it is the one that one of them made with create_grow_id().
+  Result<Communicator*> grow(int ranks, const UniqueId* id, const CommConfig* config);
 
   Status finalize();                                  // flushes outstanding work; later calls are InvalidUsage
   static Status destroy(Communicator* communicator);  // finalize if need be, then frees

@@ -120,6 +120,8 @@ struct Communicator::Impl {
   uint64_t next_event = UINT64_MAX;
   int splits = 0;
   int shrinks = 0;
+  std::mutex grow_mutex;
+  std::optional<UniqueId> grow_id;  // made by create_grow_id(), and not used yet
   std::atomic<double> timeout{0};
   int spins = 0;                              // looks before the first yield
   bool crowded = false;                       // more local ranks than cores
@@ -145,7 +147,13 @@ struct Communicator::Impl {
   ProgressThread progress;
 
   // --- life (init.cc)
+  Deadline join_deadline() const;
   Status join(const UniqueId& unique_id);
+  // The next four are in derive.cc. The caller of gather_over() holds the parent's `running`.
+  Result<std::vector<std::string>> gather_over(Communicator::Impl& parent, const std::string& blob,
+                                               const Deadline& deadline);
+  Status join_grow(Communicator::Impl& parent, const std::optional<UniqueId>& passed,
+                   const std::optional<UniqueId>& created);
   Status join_split(Communicator::Impl& parent, int color, int key);
   Status join_shrink(const Communicator::Impl& parent, const std::vector<int>& survivors, int generation);
   // `members`: their ranks in the parent, whose `departures` may be null.

@@ -1,4 +1,4 @@
-// How a communicator comes to be: by a unique id, by split, by shrink; and how it ends.
+// How a communicator comes to be: by a unique id (derive.cc finds it for split, shrink and grow); and how it ends.
 #include <algorithm>
 #include <mutex>
 #include <set>
@@ -9,7 +9,6 @@
 #include "base/log.h"
 #include "net/process_server.h"
 #include "net/rendezvous.h"
-#include "net/wire.h"
 #include "runtime/impl.h"
 #include "runtime/job_level.h"
 #include "runtime/joins.h"
@@ -71,10 +70,6 @@ class BufferOwners {
   std::map<uint32_t, std::string> unix_names_;  // by memory tag
 };
 
-Deadline join_deadline(const CommConfig& config) {
-  return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
-}
-
 // Exchanges the ranks' Peer records. A rank that cannot describe itself tells the others why.
 Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int ranks, const CommConfig& config,
                                         const Deadline& deadline) {
@@ -91,8 +86,13 @@ Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int
 
 }  // namespace
 
+Deadline Communicator::Impl::join_deadline() const {
+  const CommConfig& config = self->config();
+  return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
+}
+
 Status Communicator::Impl::join(const UniqueId& unique_id) {
-  return meet_members(unique_id, join_deadline(self->config()), nullptr, {});
+  return meet_members(unique_id, join_deadline(), nullptr, {});
 }
 
 Status Communicator::Impl::meet_members(const UniqueId& unique_id, const Deadline& deadline,
@@ -108,62 +108,6 @@ Status Communicator::Impl::meet_members(const UniqueId& unique_id, const Deadlin
     }
     return {};
   });
-}
-
-// Everybody's color and key over the parent's star, then the ranks of one color meet like any others, under an id that
-// they derive alike.
-Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int key) {
-  const Deadline deadline = join_deadline(self->config());
-  // Not held while the members meet, which may take long: an abort of the parent waits for this lock.
-  std::unique_lock lock(parent.running);
-  THESEUS_TRY(parent.derivable());
-  const int generation = parent.splits++;
-  std::vector<std::string> blobs(1);
-  WireWriter own;
-  own.number(color);
-  own.number(key);
-  if (parent.star == nullptr) {
-    blobs[0] = own.take();
-  } else {
-    Result<std::vector<std::string>> gathered =
-        parent.star->all_gather(own.take(), deadline.with_cancel(&aborted), parent.is_revoked());
-    if (!gathered.ok()) return was_interrupted() ? parent.abandon(parent.interrupt()) : gathered.status();
-    blobs = std::move(*gathered);
-  }
-  if (color < 0) return {};
-  std::vector<std::pair<int, int>> members;  // key, parent rank
-  for (size_t rank = 0; rank < blobs.size(); ++rank) {
-    WireReader in(blobs[rank]);
-    const int its_color = in.number<int>();
-    const int its_key = in.number<int>();
-    if (!in.at_end()) return Status::internal("rank " + std::to_string(rank) + " sent a malformed split");
-    if (its_color == color) members.emplace_back(its_key, static_cast<int>(rank));
-  }
-  std::stable_sort(members.begin(), members.end(), [](const auto& a, const auto& b) { return a.first < b.first; });
-  const auto me = std::find_if(members.begin(), members.end(),
-                               [&](const auto& member) { return member.second == parent.self->rank(); });
-  CommunicatorAccess::set_shape(*self, static_cast<int>(members.size()), static_cast<int>(me - members.begin()));
-  UniqueId unique_id{};
-  if (members.size() > 1) {
-    const Id128 nonce = derive_id(parent.id, "split " + std::to_string(generation) + " color " + std::to_string(color));
-    unique_id = derive_unique_id(nonce, parent.peers[members.front().second].server);
-  }
-  std::vector<int> parent_ranks;
-  for (const auto& [its_key, rank] : members) parent_ranks.push_back(rank);
-  const std::shared_ptr<Departures> of_parent = parent.departures;
-  lock.unlock();
-  return meet_members(unique_id, deadline, of_parent, parent_ranks);
-}
-
-Status Communicator::Impl::join_shrink(const Communicator::Impl& parent, const std::vector<int>& survivors,
-                                       int generation) {
-  UniqueId unique_id{};
-  if (survivors.size() > 1) {
-    std::string label = "shrink " + std::to_string(generation);
-    for (const int rank : survivors) label += " " + std::to_string(rank);
-    unique_id = derive_unique_id(derive_id(parent.id, label), parent.peers[survivors.front()].server);
-  }
-  return meet_members(unique_id, join_deadline(self->config()), std::shared_ptr(parent.departures), survivors);
 }
 
 Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadline) {

@@ -1,8 +1,10 @@
-// Handles of communicators: making them (init, split, shrink) and ending them (finalize, destroy, abort, revoke, exit).
+// Handles of communicators: making them (init, split, shrink, grow) and ending them (finalize, destroy, abort, revoke,
+// exit).
 #include <sched.h>
 
 #include <cstdlib>
 #include <unordered_set>
+#include <utility>
 
 #include "base/env.h"
 #include "base/fork.h"
@@ -237,6 +239,32 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
   Impl& impl = CommunicatorAccess::impl(*child);
   return begin(child,
                [&parent, &impl, survivors, generation] { return impl.join_shrink(parent, survivors, generation); });
+}
+
+Result<UniqueId> Communicator::create_grow_id() {
+  const std::lock_guard lock(impl_->grow_mutex);
+  if (impl_->grow_id.has_value()) {
+    return Status::usage("the last id of this communicator has not been used yet: call ncclCommGrow first");
+  }
+  Result<UniqueId> id = create_unique_id();
+  if (id.ok()) impl_->grow_id = *id;
+  return id;
+}
+
+Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const CommConfig* config) {
+  if (ranks <= ranks_) {
+    return Status::argument("a communicator of " + std::to_string(ranks_) + " ranks cannot grow to " +
+                            std::to_string(ranks) + ": nRanks must be above the present number");
+  }
+  THESEUS_TRY(impl_->derivable());
+  const std::optional<UniqueId> passed = id == nullptr ? std::nullopt : std::optional(*id);
+  std::unique_lock lock(impl_->grow_mutex);
+  const std::optional<UniqueId> created = std::exchange(impl_->grow_id, std::nullopt);
+  lock.unlock();
+  Communicator* child = CommunicatorAccess::make(ranks, rank_, child_config(config));
+  Impl& parent = *impl_;
+  Impl& impl = CommunicatorAccess::impl(*child);
+  return begin(child, [&parent, &impl, passed, created] { return impl.join_grow(parent, passed, created); });
 }
 
 Status Communicator::finalize() {

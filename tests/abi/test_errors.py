@@ -263,6 +263,76 @@ def test_shrink_and_grow(nccl: Nccl) -> None:
     assert run_as_threads(3, rank_main) == [[3.0, 2.0, 3.0], [3.0, 3.0], [3.0, 2.0, 3.0]]
 
 
+@pytest.mark.parametrize("blocking", [1, 0])
+@pytest.mark.parametrize("passing", [(), (1,), (0, 1)], ids=["none", "one", "all"])
+def test_any_old_ranks_may_pass_the_id_to_grow(nccl: Nccl, passing: tuple[int, ...], blocking: int) -> None:
+    """NCCL's guide passes it on no old rank, RCCL's tests on all. Rank 1 made it."""
+    unique_id, growing, made = nccl.unique_id(), UniqueId(), threading.Event()
+
+    def rank_main(rank: int) -> int:
+        old, new, count = nccl.join(unique_id, 2, rank) if rank < 2 else None, ctypes.c_void_p(), ctypes.c_int()
+        if rank == 1:
+            nccl.check(nccl.ncclCommGetUniqueId(old, ctypes.byref(growing)))
+            made.set()
+        assert made.wait(60)
+        given = ctypes.byref(growing) if old is None or rank in passing else None
+        config = Config.default()
+        config.blocking = blocking
+        state = ctypes.c_int(
+            nccl.ncclCommGrow(old, 3, given, -1 if old else rank, ctypes.byref(new), ctypes.byref(config))
+        )
+        while state.value == IN_PROGRESS:
+            nccl.check(nccl.ncclCommGetAsyncError(new, ctypes.byref(state)))
+        nccl.check(state.value)
+        nccl.check(nccl.ncclCommCount(new, ctypes.byref(count)))
+        for comm in (new, old):
+            nccl.check(nccl.ncclCommDestroy(comm))
+        return count.value
+
+    assert run_as_threads(3, rank_main) == [3, 3, 3]
+
+
+@pytest.mark.parametrize(("ids", "words"), [(0, "ncclCommGetUniqueId"), (2, "2 different ids")])
+def test_growing_needs_exactly_one_id(nccl: Nccl, ids: int, words: str) -> None:
+    unique_id = nccl.unique_id()
+
+    def rank_main(rank: int) -> None:
+        old, new = nccl.join(unique_id, 2, rank), ctypes.c_void_p()
+        if rank < ids:
+            nccl.check(nccl.ncclCommGetUniqueId(old, ctypes.byref(UniqueId())))
+        nccl.refused(nccl.ncclCommGrow(old, 3, None, -1, ctypes.byref(new), None), INVALID_USAGE, words)
+        nccl.check(nccl.ncclCommDestroy(old))
+
+    run_as_threads(2, rank_main)
+
+
+@pytest.mark.parametrize("how", ["split", "shrink", "shrink after a loss"])
+def test_a_revoked_communicator_has_children(nccl: Nccl, how: str) -> None:
+    """Every rank revokes, though another's revoke, or an error, has come first."""
+    unique_id, joined = nccl.unique_id(), threading.Barrier(3)
+
+    def rank_main(rank: int) -> float:
+        old, new, buffer = nccl.join(unique_id, 3, rank), ctypes.c_void_p(), np.ones(1, "float32")
+        joined.wait(60)
+        if how == "shrink after a loss":
+            if rank == 2:
+                return float(nccl.ncclCommAbort(old))
+            assert nccl.ncclAllReduce(pointer(buffer), pointer(buffer), size(1), 7, 0, old, None) != 0
+            buffer[0] = 1
+        nccl.check(nccl.ncclCommRevoke(old, 0))
+        if how == "split":
+            nccl.check(nccl.ncclCommSplit(old, 0 if rank < 2 else -1, rank, ctypes.byref(new), None))
+        elif rank < 2:
+            nccl.check(nccl.ncclCommShrink(old, (ctypes.c_int * 1)(2), 1, ctypes.byref(new), None, 0))
+        if new:
+            nccl.check(nccl.ncclAllReduce(pointer(buffer), pointer(buffer), size(1), 7, 0, new, None))
+        for comm in (new, old):
+            nccl.check(nccl.ncclCommDestroy(comm))
+        return float(buffer[0])
+
+    assert run_as_threads(3, rank_main)[:2] == [2, 2]
+
+
 def test_memory_registrations_and_windows(nccl: Nccl) -> None:
     """Memory of the library's own is page-aligned and usable; handles of others, or used twice, are refused."""
     comm = nccl.alone()
