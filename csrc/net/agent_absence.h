@@ -14,6 +14,7 @@ class AgentAbsence {
  public:
   // Listens, unless another process does, and answers those who have connected. Never blocks.
   void answer(const std::string& job, const std::string& host, const std::string& reason);
+  bool is_told() const { return listener_.valid(); }
   void end() { listener_.close(); }
 
  private:

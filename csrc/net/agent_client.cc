@@ -152,6 +152,7 @@ void AgentClient::Impl::watch_absence() {
     expect_agent(kClaimSeconds, "the agent cannot start: " + (line.empty() ? "'" + command + "' has ended" : line));
   }
   if (absent_ns == 0 || now_ns() < absent_ns) return;
+  if (socket.has_value() && !absence.is_told()) return;  // an agent listens, and may only be slow to say welcome
   absence.answer(job, host, why_absent);
   const std::lock_guard lock(mutex);
   trouble.lost = why_absent;
@@ -233,7 +234,7 @@ void AgentClient::Impl::lose(const std::string& why) {
   loop->unwatch(socket->fd());
   socket.reset();
   greet_by_ns = 0;
-  expect_agent(kStartUpSeconds, "the agent is lost, and no other has come: " + why);
+  if (absent_ns == 0) expect_agent(kStartUpSeconds, "the agent is lost, and no other has come: " + why);
   start_after_ns = std::max(start_after_ns, after(kRestartSeconds + jitter(0.5)));
   for (auto& [ticket, each] : pending) each.nobody_ns = after(kNobodySeconds);
   const std::lock_guard lock(mutex);

@@ -215,7 +215,8 @@ class HealingMonitor:
     def _warm_up(self, cluster: Cluster) -> None:
         """Starts the planner, also after it has died, and plans once for nothing: the solver is then there in time."""
         is_busy = any(call is not None and not call.done() for call in (self._warming, self._deciding))
-        if not is_busy and time.monotonic() >= self._retry_at and not self._planner.is_alive:
+        # A decision that is due starts the planner itself; a warm-up between two would hide that they keep failing.
+        if not (is_busy or self._due) and time.monotonic() >= self._retry_at and not self._planner.is_alive:
             health = np.ones((cluster.hosts, cluster.rails))
             health[0, 0] = 0.25
             self._warming = asyncio.ensure_future(self._try_planner(self._request(Published(), health, cluster)))

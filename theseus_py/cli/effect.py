@@ -71,7 +71,7 @@ def _awaited(status: dict[str, Any], position: int, name: str | None) -> str:
     following = status["following"]
     if problem := status["frozen"] or next((each["problem"] for each in following if each["problem"]), ""):
         raise Failure(f"it has no effect on the ranks: {problem}")
-    if any(each["read"] < position for each in following):
+    if any(each["read"] < position for each in following) or (status["communicators"] and not following):
         return "the ranks have not read it yet"
     schedule = next((each for each in status["schedules"] if each["name"] == name and not each["removed"]), None)
     if schedule is None or not following:
