@@ -208,7 +208,7 @@ class Communicator:
         is seen.
         """
         place = launch.discover(os.environ if environ is None else environ)
-        unique_id = launch.exchange_unique_id(place, create_unique_id)
+        unique_id = launch.exchange_unique_id(place, _core.create_fresh_unique_id)
         return cls.init(
             unique_id, place.ranks, place.rank, blocking=blocking, name=name, device=device, host_memory=host_memory
         )

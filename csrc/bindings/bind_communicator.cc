@@ -8,6 +8,7 @@
 #include "base/env.h"
 #include "bindings/handle.h"
 #include "bindings/module.h"
+#include "net/rendezvous.h"
 
 namespace py = pybind11;
 
@@ -161,7 +162,12 @@ py::tuple load_plan(Handle& handle, const py::bytes& file) {
 
 void bind_communicator(py::module_& module) {
   module.def("create_unique_id", [] {
-    UniqueId id = take(Communicator::create_unique_id());
+    // Waits while the host name of NCCL_COMM_ID does not resolve.
+    const UniqueId id = take(BlockingCall::run({}, Communicator::create_unique_id));
+    return py::bytes(id.bytes, sizeof(id.bytes));
+  });
+  module.def("create_fresh_unique_id", [] {
+    const UniqueId id = take(create_fresh_unique_id());
     return py::bytes(id.bytes, sizeof(id.bytes));
   });
   py::class_<Handle> communicator(module, "Communicator");

@@ -115,6 +115,14 @@ def test_a_rank_without_its_gpu_tells_the_others_why(start: Start) -> None:
     assert cause and f"could not start: {cause}" in said(ranks[0])
 
 
+def test_ranks_of_a_launcher_do_not_meet_at_nccl_comm_id(start: Start) -> None:
+    """Other jobs may have the same one; here its port is taken."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        ranks = [start("by_launcher", rank, NCCL_COMM_ID=f"127.0.0.1:{bound.getsockname()[1]}") for rank in range(2)]
+        assert [said(rank) for rank in ranks] == ["2"] * 2
+
+
 def test_a_job_takes_over_the_port_when_the_other_job_ends(start: Start, tmp_path: Path) -> None:
     other = start("by_comm_id", 0, THESEUS_JOB_ID="other", NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=str(tmp_path / "log"))
     eventually(lambda: listeners(other.pid), "the other job listens")
