@@ -160,6 +160,35 @@ TEST(GpuFailure, AbortEndsAKernelThatWaits) {
   EXPECT_OK(Communicator::abort(ranks.take(1)));
 }
 
+// A replay makes no call into the library, so the library has to end its kernel unasked.
+TEST(GpuFailure, AReplayedGraphEndsWhenItsPeerHasGone) {
+  auto& emulator = static_cast<cuda::Emulator&>(driver());
+  GpuRanks ranks({0, 1});
+  std::vector<int32_t> ones(600, 1);
+  GpuMemory memory[2] = {{0, ones.data(), 2400}, {1, ones.data(), 2400}};
+  std::shared_ptr<cuda::EmuGraph> graphs[2];
+  on_threads(2, [&](int rank) {
+    const cuda::Stream stream = ranks.stream(rank).get();
+    EXPECT_OK(emulator.begin_capture(rank, stream));
+    EXPECT_OK(ranks[rank].submit(sum_of(memory[rank], 600, stream)));
+    auto graph = emulator.end_capture(rank, stream);
+    ASSERT_TRUE(graph.ok()) << graph.status().message();
+    graphs[rank] = *graph;
+    EXPECT_OK(emulator.replay(rank, graphs[rank], stream));
+    EXPECT_OK(ranks.stream(rank).wait());
+  });
+  ASSERT_TRUE(graphs[0] && graphs[1]);
+  EXPECT_OK(Communicator::destroy(ranks.take(1)));
+  EXPECT_OK(emulator.replay(0, graphs[0], ranks.stream(0).get()));
+  EXPECT_OK(ranks.stream(0).wait());
+  const Status status = ranks[0].async_error();
+  EXPECT_EQ(status.code(), Code::RemoteError);
+  for (const char* word : {"rank 1", "destroyed"}) {
+    EXPECT_NE(status.message().find(word), std::string::npos) << status.message();
+  }
+  EXPECT_OK(Communicator::abort(ranks.take(0)));
+}
+
 // Calls of two protocols never see each other's messages, and their program waits for its streams, asking us nothing.
 TEST(GpuFailure, MismatchedCallsThatNeverMeetEnd) {
   GpuRanks ranks({0, 0});
