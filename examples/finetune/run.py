@@ -44,7 +44,7 @@ def schedules_in_use(bed: Testbed) -> set[str]:
         if bed.start(0, [*THESEUS, "status", "--json", "--job", JOB], stdout=answer.fileno()).wait(60) != 0:
             return set()
         answer.seek(0)
-        rows = [row for each in json.load(answer)["communicators"] for row in each["schedules"]]
+        rows = [row for each in json.load(answer).get("communicators", []) for row in each["schedules"]]
     return {row["schedule"] for row in rows if row["collective"] == "AllReduce"}
 
 

@@ -90,6 +90,19 @@ def case_a_tensor_subclass():
     torch.testing.assert_close(output + 0, expected)
 
 
+def case_futures_hold_what_gloo_gives():
+    def job(group):
+        lists = [[torch.zeros(1), torch.zeros(2)] for _ in range(2)]
+        mine = [torch.full((count,), 1.0 + dist.get_rank()) for count in (1, 2)]
+        return [
+            dist.all_gather_coalesced(lists, mine, group, async_op=True).wait(),
+            dist.all_gather([torch.zeros(1), torch.zeros(1)], mine[0], group, async_op=True).get_future().wait(),
+            dist.barrier(group, async_op=True).get_future().wait(),
+        ]
+
+    torch.testing.assert_close(*on_both(job))
+
+
 def case_mixed_backends_keep_both():
     group = dist.new_group(backend="cpu:theseus,cuda:gloo")
     assert [group._get_backend(torch.device(each)).name() for each in ("cpu", "cuda")] == ["theseus", "gloo"]

@@ -25,6 +25,7 @@ sys.path.remove(str(HERE))
 # What is known of the cases that fail, for the page.
 REASONS = {
     "mixed_backend_err": "needs a torch that is built with NCCL",
+    "logging_data": "compares the backend's name in DDP's log with gloo",
     "op_err": "builds its tensors on a GPU",
 }
 

@@ -57,15 +57,18 @@ print(dist.group.WORLD.name(), dist.Backend._plugins, "theseus_py._core" in sys.
     assert run_ranks(program, 1) == [(0, "gloo {} False", "")]
 
 
-def test_a_replaced_gloo_keeps_its_name_and_is_announced_once(run_ranks):
+@pytest.mark.parametrize("debug", ["OFF", "DETAIL"])
+def test_a_replaced_gloo_keeps_its_name_and_is_announced_once(run_ranks, debug):
     program = """
 join(None)
 for group in (dist.group.WORLD, dist.new_group(backend="gloo"), dist.new_group(backend="cpu:gloo")):
     dist.monitored_barrier(group)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2), process_group=group)
+    model(torch.ones(2)).sum().backward()
     print(group.name(), group._get_backend(torch.device("cpu")).name(), end=" ")
 print(dist.get_backend(group))
 """
-    results = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1")
+    results = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1", TORCH_DISTRIBUTED_DEBUG=debug)
     assert [out for _, out, _ in results] == ["gloo theseus " * 3 + "cpu:gloo"] * 2, results
     assert [err.count("theseus: ") for _, _, err in results] == [1, 0]
 

@@ -95,7 +95,7 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     finally:
         _label.reset(token)
     if type(group) is dist.ProcessGroup and NAME.upper() in dist.Backend._plugins:
-        _set_default_backend(group, as_gloo=replacement == NAME)
+        _set_default_backend(group, str(asked))
     if replacement is not None and isinstance(group, dist.ProcessGroup):
         # Frameworks choose their code by this name, so the program keeps seeing the one that it asked for.
         c10d._world.pg_map[group] = (asked, store)
@@ -103,13 +103,14 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     return group, store
 
 
-def _set_default_backend(group: Any, *, as_gloo: bool) -> None:
-    kinds = dist.ProcessGroup.BackendType
-    if as_gloo:
-        group._register_backend(_CPU, kinds.GLOO, group._get_backend(_CPU))
-        group._set_default_backend(kinds.GLOO)
-    elif group.name() == "undefined":
-        group._set_default_backend(kinds.GLOO if backend_of(group) is None else kinds.CUSTOM)
+def _set_default_backend(group: Any, asked: str) -> None:
+    """Ours is never entered as gloo: torch's DDP logger casts a default backend of that kind to gloo's class."""
+    if group.name() != "undefined":
+        return
+    if backend_of(group) is not None:
+        group._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
+    elif dist.Backend.GLOO in asked:
+        group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
 
 
 def _in_place_of_gloo(asked: str, rank: int) -> str | None:
@@ -174,18 +175,18 @@ def _extend_process_groups() -> None:
     cls: Any = dist.ProcessGroup
     name = cls.name
 
-    def forward(method: str, backend_method: str) -> None:
+    def forward(method: str, answer: Callable[[Any], Any]) -> None:
         original = getattr(cls, method)
 
         def forwarded(group: Any) -> Any:
             backend = backend_of(group) if name(group) == "custom" else None
-            return original(group) if backend is None else getattr(backend, backend_method)()
+            return original(group) if backend is None else answer(backend)
 
         setattr(cls, method, forwarded)
 
-    forward("name", "name")
-    forward("_get_backend_name", "name")
-    forward("_get_sequence_number_for_group", "_get_sequence_number_for_group")
-    forward("_set_sequence_number_for_group", "_set_sequence_number_for_group")
+    forward("name", lambda backend: backend.options.backend)
+    forward("_get_backend_name", lambda backend: backend.options.backend)
+    forward("_get_sequence_number_for_group", lambda backend: backend._get_sequence_number_for_group())
+    forward("_set_sequence_number_for_group", lambda backend: backend._set_sequence_number_for_group())
     # For hermod.bind. On other groups the attribute stays missing.
     cls.bind_coflow = property(lambda group: backend_of(group).bind_coflow)

@@ -59,8 +59,8 @@ class Backend final : public c10d::Backend {
   }
 
   Handle allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override {
-    return start(call_of(Operation::AllReduceCoalesced, options),
-                 {OpType::ALLREDUCE_COALESCED, "allreduce_coalesced", true}, tensors, tensors);
+    return start(call_of(Operation::AllReduceCoalesced, options), {OpType::ALLREDUCE_COALESCED, "all_reduce", true},
+                 tensors, tensors);
   }
 
   Handle reduce(Tensors& tensors, const c10d::ReduceOptions& options) override {
@@ -107,8 +107,10 @@ class Backend final : public c10d::Backend {
                         " outputs for ", inputs.size(), " inputs");
       for (size_t i = 0; i < inputs.size(); ++i) by_input[i].push_back(of_rank[i]);
     }
-    return start(call_of(Operation::AllGather, options), {OpType::ALLGATHER_COALESCED, "all_gather"}, inputs,
-                 joined(by_input));
+    const Handle work = start(call_of(Operation::AllGather, options), {OpType::ALLGATHER_COALESCED, "all_gather"},
+                              inputs, joined(by_input));
+    if (outputs.size() > 1) static_cast<Work&>(*work).set_future_value(c10::IValue(outputs));
+    return work;
   }
 
   Handle allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,

@@ -36,6 +36,7 @@ PYBIND11_MODULE(theseus_c10d, module) {
   module.attr("records_flights") = GroupRecorder::kAvailable;
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
       .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
+      .def_property_readonly("options", &Backend::getBackendOptions)
       .def("bind_coflow",
            [](const Backend& backend, const std::optional<std::string>& type) {
              raise(backend.group().bind_coflow(type.value_or("none")));

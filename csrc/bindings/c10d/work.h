@@ -45,6 +45,8 @@ class Work final : public c10d::Work {
 
   // Before anybody else has this object. Null: the call has ended.
   void follow(std::shared_ptr<pg::Work> work) { work_ = std::move(work); }
+  // Likewise. By default the future holds the outputs as one list.
+  void set_future_value(c10::IValue value) { future_value_ = std::move(value); }
   void end(const pg::Error& error, int source) {
     source_ = source;
     finish(exception_of(error));
@@ -64,7 +66,8 @@ class Work final : public c10d::Work {
   // Made on demand: most calls are only waited for.
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
     std::call_once(future_made_, [this] {
-      future_ = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors());
+      if (future_value_.isNone()) future_value_ = outputs_;
+      future_ = c10::make_intrusive<c10::ivalue::Future>(future_value_.type());
       // The group keeps this object until the callback has run.
       if (work_ == nullptr || !work_->then([this] { complete_future(); })) complete_future();
     });
@@ -74,7 +77,7 @@ class Work final : public c10d::Work {
  private:
   void complete_future() {
     const std::exception_ptr failure = exception();
-    failure != nullptr ? future_->setError(failure) : future_->markCompleted(c10::IValue(outputs_));
+    failure != nullptr ? future_->setError(failure) : future_->markCompleted(future_value_);
   }
 
   const Tensors inputs_;
@@ -83,6 +86,7 @@ class Work final : public c10d::Work {
   std::shared_ptr<pg::Work> work_;
   std::atomic<int> source_{-1};
   std::once_flag future_made_;
+  c10::IValue future_value_;
   c10::intrusive_ptr<c10::ivalue::Future> future_;
 };
 
