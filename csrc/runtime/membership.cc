@@ -32,7 +32,8 @@ std::shared_ptr<Membership> Membership::start(const CommId& communicator, int ra
   std::shared_ptr<Membership> own(new Membership);
   own->loop_ = &(*server)->loop();
   own->rank_ = rank;
-  own->job_ = settings::job_id().empty() ? communicator.to_string() : settings::job_id();
+  // Agents must agree on the name, and `theseus run` on each host invents another one.
+  own->job_ = peers[0].job.empty() ? communicator.to_string() : peers[0].job;
   own->send_ = std::move(send);
   for (const Peer& peer : peers) own->hosts_.push_back(peer.host);
   for (const std::vector<int>& ranks : ranks_by_host(topology)) own->leaders_.push_back(ranks.front());

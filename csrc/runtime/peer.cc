@@ -48,6 +48,7 @@ std::string encode(const Peer& peer) {
   out.text(peer.host);
   out.text(peer.domain);
   out.text(peer.host_name);
+  out.text(peer.job);
   out.number(peer.process.high);
   out.number(peer.process.low);
   out.number(peer.pid);
@@ -76,6 +77,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.host = in.text();
   peer.domain = in.text();
   peer.host_name = in.text();
+  peer.job = in.text();
   peer.process.high = in.number<uint64_t>();
   peer.process.low = in.number<uint64_t>();
   peer.pid = in.number<int32_t>();
@@ -114,6 +116,7 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.host = host_identity();
   self.domain = sharing_domain();
   self.host_name = host_name();
+  self.job = settings::job_id();
   self.process = process_id();
   self.pid = getpid();
   self.pid_namespace = pid_namespace();

@@ -18,6 +18,7 @@ struct Peer {
   std::string host;             // host_identity(): who shares memory with whom
   std::string domain;           // sharing_domain()
   std::string host_name;        // for messages
+  std::string job;              // THESEUS_JOB_ID; may be empty
   Id128 process;                // random, one a process
   int32_t pid = 0;              // means nothing outside `pid_namespace`
   uint64_t pid_namespace = 0;   // its inode; 0: unknown

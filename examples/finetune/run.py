@@ -18,7 +18,6 @@ from theseus_py.testbed import JobFailed, Testbed, TestbedError
 
 SCRIPT = Path(__file__).with_name("finetune.py")
 THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
-JOB = "finetune"
 SLOW_HOST, SLOW_NIC, FRACTION = 1, 2, 0.1
 WARM_UP = 2  # steps that are not timed: connections are made, and DDP rebuilds its buckets
 SLOWDOWN_TARGET = 1.5
@@ -41,7 +40,7 @@ class Run:
 def schedules_in_use(bed: Testbed) -> set[str]:
     """Ask the agent of host 0."""
     with tempfile.TemporaryFile() as answer:
-        if bed.start(0, [*THESEUS, "status", "--json", "--job", JOB], stdout=answer.fileno()).wait(60) != 0:
+        if bed.start(0, [*THESEUS, "status", "--json"], stdout=answer.fileno()).wait(60) != 0:
             return set()
         answer.seek(0)
         rows = [row for each in json.load(answer).get("communicators", []) for row in each["schedules"]]
@@ -114,7 +113,7 @@ def main() -> int:
     try:
         with Testbed(hosts=options.hosts, nics=4, rate=options.rate) as bed:
             control = train(bed, "gloo", [], options, None)
-            ours = train(bed, "theseus", [*THESEUS, "run", "--replace-gloo", "--job", JOB, "--"], options, cap_after)
+            ours = train(bed, "theseus", [*THESEUS, "run", "--replace-gloo", "--"], options, cap_after)
     except JobFailed as failure:
         sys.exit("\n".join([*failure.output, str(failure)]))
     except TestbedError as error:

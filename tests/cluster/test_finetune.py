@@ -37,3 +37,19 @@ def test_the_job_heals_and_its_losses_are_those_of_gloo(tmp_path, monkeypatch):
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("its CPU tensors go through Theseus") == 1
     assert "healed: AllReduce runs on heal." in done.stdout
+
+
+def test_hosts_that_name_the_job_differently_still_have_one_cluster_of_agents(bed, monkeypatch):
+    """As with `theseus run -- torchrun --nnodes 2 ...` on each host."""
+    monkeypatch.delenv("THESEUS_AGENT")
+    program = """
+import os, time
+os.environ["THESEUS_JOB_ID"] = "named-by-" + os.environ["RANK"]
+import torch, torch.distributed as dist
+from theseus_py.agent.client import find
+dist.init_process_group("theseus")
+while not any(each.job == "named-by-0" and each.status()["has_quorum"] for each in find()):
+    time.sleep(0.1)
+dist.barrier()
+"""
+    bed.launch([sys.executable, "-c", program], hosts=[0, 1]).wait(120)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 import shlex
@@ -15,6 +16,8 @@ import typer
 from theseus_py import AGENT_COMMAND
 from theseus_py.cli.console import Failure
 from theseus_py.drop_in import library_path
+from theseus_py.errors import TheseusError
+from theseus_py.launch import discover
 
 
 def register(app: typer.Typer) -> None:
@@ -24,7 +27,7 @@ def register(app: typer.Typer) -> None:
 
 def run(
     command: Annotated[list[str], typer.Argument(help="The program and its arguments.", metavar="CMD...")],
-    job: Annotated[str | None, typer.Option("--job", help="Name of the job (random).", metavar="NAME")] = None,
+    job: Annotated[str | None, typer.Option("--job", help="Name of the job (made up).", metavar="NAME")] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Print the settings and the command; run nothing.")
     ] = False,
@@ -77,6 +80,16 @@ def find_library() -> Path:
 def settings_for(environment: Mapping[str, str], library: Path, job: str | None) -> dict[str, str]:
     """The variables that change. Other preloaded libraries stay, behind ours; a job id or agent that is set, too."""
     others = [entry for entry in environment.get("LD_PRELOAD", "").replace(":", " ").split() if entry != str(library)]
-    name = job or environment.get("THESEUS_JOB_ID") or f"job-{secrets.token_hex(4)}"
-    changes = {"LD_PRELOAD": ":".join([str(library), *others]), "THESEUS_JOB_ID": name}
+    changes = {"LD_PRELOAD": ":".join([str(library), *others])}
+    if name := job or environment.get("THESEUS_JOB_ID") or default_name(environment):
+        changes["THESEUS_JOB_ID"] = name
     return {**changes, "THESEUS_AGENT": environment.get("THESEUS_AGENT", AGENT_COMMAND)}
+
+
+def default_name(environment: Mapping[str, str]) -> str | None:
+    """A name for a job without one; None where each rank runs this command, and nothing tells them the same name."""
+    try:
+        identity = discover(environment).job
+    except TheseusError:
+        return None if environment.get("NCCL_COMM_ID") else f"job-{secrets.token_hex(4)}"
+    return f"job-{hashlib.sha256(os.fsencode(identity)).hexdigest()[:8]}" if identity.strip("/") else None

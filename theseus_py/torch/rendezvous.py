@@ -33,7 +33,7 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.P
         if rank > 0:
             return _core.ProcessGroup(_ask(store, limit), size, rank, name, timeout, limit)
         try:
-            unique_id = _core.create_unique_id()
+            unique_id = _core.create_fresh_unique_id()
         except TheseusError as error:
             # There is no join to keep answering during: give the others a moment to draw their tickets.
             with _answering(store, size, _ERROR + str(error).encode()):

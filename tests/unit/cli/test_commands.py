@@ -14,7 +14,7 @@ import pytest
 import theseus_py
 from theseus_py.cli import main
 from theseus_py.cli.names import collective_of
-from theseus_py.cli.run import settings_for
+from theseus_py.cli.run import settings_for, shell_line
 from theseus_py.perf.launcher import JsonFile
 
 
@@ -103,6 +103,26 @@ def test_run_keeps_other_preloads_and_the_job() -> None:
     assert "theseus_py.agent" in settings_for({}, library, None)["THESEUS_AGENT"]
     assert settings_for({}, library, "mine")["THESEUS_JOB_ID"] == "mine"
     assert settings_for({}, library, None)["THESEUS_JOB_ID"] != settings_for({}, library, None)["THESEUS_JOB_ID"]
+
+
+def test_ranks_that_each_start_by_run_get_one_name() -> None:
+    """As under `srun theseus run -- PROGRAM`: ranks with different names would refuse each other."""
+
+    def name(**environment: str) -> str | None:
+        return settings_for(environment, Path("/x/libnccl.so.2"), None).get("THESEUS_JOB_ID")
+
+    first, second, other = (
+        name(SLURM_PROCID=rank, SLURM_NTASKS="2", SLURM_JOB_ID=job)
+        for rank, job in (("0", "7"), ("1", "7"), ("0", "8"))
+    )
+    assert first == second != other
+    assert name(NCCL_COMM_ID="host:1") is name(RANK="1", WORLD_SIZE="2") is None
+
+
+def test_the_line_of_a_dry_run_is_the_command_to_a_shell() -> None:
+    words = ["printf", "%s|", "two words", "[/x]", "$HOME", "it's", ""]
+    line = shell_line({"NAME": "a b"}, ["sh", "-c", 'printf "$NAME|"; exec "$@"', "sh", *words])
+    assert subprocess.check_output(["sh", "-c", line], text=True) == "a b|two words|[/x]|$HOME|it's||"
 
 
 def test_run_says_what_is_missing() -> None:
