@@ -7,6 +7,7 @@
 #include "base/fork.h"
 #include "base/interrupt.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "net/process_server.h"
 #include "net/rendezvous.h"
 #include "runtime/impl.h"
@@ -82,6 +83,20 @@ Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int
   const std::string must_agree = "THESEUS_ALGO=" + settings::algo() + ";THESEUS_SCHEDULING=" + settings::scheduling() +
                                  ";THESEUS_FALLBACK=" + settings::fallback();
   return rendezvous(unique_id, rank, ranks, encode(*own), deadline, must_agree);
+}
+
+// Where only some ranks would, the job has lost its healing, and rank 0 says so once.
+bool all_adapt(const std::vector<Peer>& peers, int rank) {
+  const auto adapts = [](const Peer& peer) { return peer.adapts; };
+  const auto fixed = std::find_if_not(peers.begin(), peers.end(), adapts);
+  if (fixed == peers.end()) return true;
+  if (rank == 0 && std::any_of(peers.begin(), peers.end(), adapts)) {
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   "the job runs without healing: rank " + std::to_string(fixed - peers.begin()) +
+                       " has no agent or THESEUS_ADAPT=off, unlike other ranks");
+  }
+  return false;
 }
 
 }  // namespace
@@ -191,13 +206,15 @@ Status Communicator::Impl::open_device() {
 
 Status Communicator::Impl::become_ready() {
   Result<Forced> forced = parse_algo(settings::algo());
-  if (!forced.ok()) THESEUS_WARN("%s; the policy picks instead", forced.status().message().c_str());
-  Result<Scheduling> scheduling = parse_scheduling(settings::scheduling());
-  if (!scheduling.ok()) THESEUS_WARN("%s; it is per-connection instead", scheduling.status().message().c_str());
+  if (!forced.ok() && self->rank() == 0) {  // the setting is equal on all ranks
+    static std::once_flag warned;
+    std::call_once(warned, warn_of_setting, forced.status().message() + "; the policy picks instead");
+  }
+  Result<Scheduling> scheduling = parse_scheduling(settings::scheduling());  // the settings have checked the word
   plans = std::make_unique<PlanCache>(self->rank(), topology, links.get(), forced.ok() ? *forced : Forced{},
                                       scheduling.ok() ? *scheduling : Scheduling::PerConnection,
                                       static_cast<size_t>(settings::resource_bytes()), device.get());
-  if (self->ranks() > 1 && std::all_of(peers.begin(), peers.end(), [](const Peer& peer) { return peer.adapts; })) {
+  if (self->ranks() > 1 && all_adapt(peers, self->rank())) {
     Result<std::shared_ptr<Adaptation>> started = Adaptation::start(id, self->rank(), peers, topology, *links);
     if (!started.ok()) return started.status();
     adaptation = std::move(*started);

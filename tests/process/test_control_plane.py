@@ -173,3 +173,13 @@ def test_one_agent_out_of_reach_is_a_loss_although_a_quorum_is_left(cluster: Cal
     gone = next(host for host in job.hosts if host != leader)
     job.kill(gone)
     eventually(lambda: f"the ranks of {gone}," in job.status(leader)["healing_lost"], "the leader names the host")
+
+
+def test_settings_without_effect_are_named_once() -> None:
+    def place(rank: int) -> dict[str, str]:
+        return {"THESEUS_ADAPT": "off" if rank else "on", "THESEUS_ALGO": "rign"}
+
+    with Ranks("control_bodies.publish_and_run", 2, place) as ranks:
+        eventually(lambda: len(ranks[0].errors) >= 2, "rank 0 warns")
+        algorithm, healing = ranks[0].errors
+        assert "no algorithm 'rign'" in algorithm and "without healing: rank 1" in healing and not ranks[1].errors
