@@ -83,7 +83,7 @@ def settings_for(environment: Mapping[str, str], library: Path, job: str | None)
     changes = {"LD_PRELOAD": ":".join([str(library), *others])}
     if name := job or environment.get("THESEUS_JOB_ID") or default_name(environment):
         changes["THESEUS_JOB_ID"] = name
-    return {**changes, "THESEUS_AGENT": environment.get("THESEUS_AGENT", AGENT_COMMAND)}
+    return {**changes, "THESEUS_DEFAULT_AGENT": AGENT_COMMAND}  # THESEUS_AGENT would hide that of a settings file
 
 
 def default_name(environment: Mapping[str, str]) -> str | None:

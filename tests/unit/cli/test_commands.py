@@ -99,8 +99,10 @@ def test_run_keeps_other_preloads_and_the_job() -> None:
     """Ours comes first and once; what the user preloads or has named stays."""
     library = Path("/x/libnccl.so.2")
     before = {"LD_PRELOAD": "/a.so /x/libnccl.so.2", "THESEUS_JOB_ID": "night", "THESEUS_AGENT": "off"}
-    assert settings_for(before, library, None) == {**before, "LD_PRELOAD": "/x/libnccl.so.2:/a.so"}
-    assert "theseus_py.agent" in settings_for({}, library, None)["THESEUS_AGENT"]
+    after = before | settings_for(before, library, None)
+    assert "theseus_py.agent" in after.pop("THESEUS_DEFAULT_AGENT")
+    assert after == {**before, "LD_PRELOAD": "/x/libnccl.so.2:/a.so"}
+    assert "THESEUS_AGENT" not in settings_for({}, library, None), "a settings file may switch the agent off"
     assert settings_for({}, library, "mine")["THESEUS_JOB_ID"] == "mine"
     assert settings_for({}, library, None)["THESEUS_JOB_ID"] != settings_for({}, library, None)["THESEUS_JOB_ID"]
 
