@@ -30,8 +30,6 @@ _RECORDER_SYMBOLS = {
     "GET": f"{_RECORDER}3getEv",
     "RANKS": f"{_RECORDER}15record_pg_ranksE{_GROUP_NAME}St6vectorImSaImEE",
     "RETIRE": f"{_RECORDER}9retire_idESt8optionalImES5_b",
-    "RECORD": f"{_RECORDER}22recordWithResetEnabledEm{_GROUP_NAME}mmmSA_RKSt6vectorIN2at6TensorESaISG_EESK_PS2_SL_"
-    "NSt6chrono8durationIlSt5ratioILl1ELl1000EEEESt10shared_ptrINS_18ProcessGroupStatusEEb",
 }
 
 

@@ -249,11 +249,14 @@ class Backend final : public c10d::Backend {
     return submit(std::move(call), kind, std::move(inputs), std::move(outputs));
   }
 
-  // In the words that torch's analyser of the flight recorder parses.
-  std::string recorded_name(const pg::Call& call, std::string title) const {
-    if (call.operation == Operation::Send) return c10::str(title, " ", rank_, "->", call.peer);
-    if (call.operation == Operation::Receive) return c10::str(label_, ":recv ", rank_, "<-", call.peer);
-    return call.operation == Operation::AllGatherVariable ? label_ + ":all_reduce" : std::move(title);
+  // In the words that torch's analyser of the flight recorder parses; empty: the profiler's title.
+  std::string recorded_name(const pg::Call& call) const {
+    switch (call.operation) {
+      case Operation::Send: return label_ + ":send " + std::to_string(rank_) + "->" + std::to_string(call.peer);
+      case Operation::Receive: return label_ + ":recv " + std::to_string(rank_) + "<-" + std::to_string(call.peer);
+      case Operation::AllGatherVariable: return label_ + ":all_reduce";
+      default: return {};
+    }
   }
 
   Handle submit(pg::Call call, const Kind& kind, Tensors inputs, Tensors outputs) {
@@ -261,14 +264,17 @@ class Backend final : public c10d::Backend {
     const bool counted = call.operation != Operation::EndBatch;
     const size_t collectives = counted && !point_to_point ? ++collectives_ : collectives_.load();
     const size_t transfers = point_to_point ? ++transfers_ : transfers_.load();
-    std::string title = label_ + ":" + kind.name;
-    auto work = c10::make_intrusive<Work>(rank_, kind.type, at::hasCallbacks() ? title.c_str() : nullptr,
+    c10::SmallVector<char, 64> title(label_.begin(), label_.end());
+    title.push_back(':');
+    title.append(kind.name, kind.name + std::strlen(kind.name) + 1);
+    auto work = c10::make_intrusive<Work>(rank_, kind.type, at::hasCallbacks() ? title.data() : nullptr,
                                           std::move(inputs), std::move(outputs), collectives);
     auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner)});
     if (counted) {
+      const std::string other_name = recorded_name(call);
       pending->entry = recorder_->begin(getGroupUid(), getGroupDesc(),
-                                        {recorded_name(call, std::move(title)), work->inputs(), work->outputs(),
-                                         point_to_point, collectives, transfers, timeout()});
+                                        {other_name.empty() ? title.data() : other_name.c_str(), work->inputs(),
+                                         work->outputs(), point_to_point, collectives, transfers, timeout()});
     }
     call.on_end = [&ended = *pending](const pg::Error& error, int source) {
       ended.recorder->retire(ended.entry);

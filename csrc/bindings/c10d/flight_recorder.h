@@ -4,6 +4,9 @@
 // extension.py) therefore looks its functions up in that library's symbol table, by names that include their
 // signatures, and passes their distances from an exported function as THESEUS_RECORDER_*. The compiled module is only
 // ever loaded beside that very library. Where the lookup fails, nothing is recorded.
+//
+// Entries are written into the recorder's ring in place. Its own function for that makes a system call and several
+// allocations for each entry, which together cost more than all the rest of a call.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -16,6 +19,8 @@
 #include <vector>
 
 #ifdef THESEUS_RECORDER_GET
+#include <c10/util/thread_name.h>
+
 #include <torch/csrc/distributed/c10d/FlightRecorder.hpp>
 #endif
 
@@ -23,7 +28,7 @@ namespace theseus::c10d_adapter {
 
 // What an entry says about a call.
 struct RecordedCall {
-  std::string name;
+  std::string_view name;
   const std::vector<at::Tensor>& inputs;
   const std::vector<at::Tensor>& outputs;
   bool point_to_point;
@@ -46,24 +51,24 @@ class GroupRecorder {
 
   explicit GroupRecorder(std::vector<uint64_t> ranks) : ranks_(std::move(ranks)) {}
 
-  Entry begin(const std::string& group_name, const std::string& description, RecordedCall call) {
-    if (!recorder_->enabled_) return {};
+  Entry begin(const std::string& group_name, const std::string& description, const RecordedCall& call) {
+    Recorder& ring = *recorder_;
+    if (!ring.enabled_) return {};
     // torch names a group after it has made the backend.
-    std::call_once(named_, [&] {
-      name_ = {group_name, description};
-      hidden<void(Recorder*, const Name&, std::vector<uint64_t>)>(THESEUS_RECORDER_RANKS)(recorder_, name_, ranks_);
-    });
+    std::call_once(named_, [&] { introduce({group_name, description}); });
     const int64_t collective = call.point_to_point ? -1 : static_cast<int64_t>(call.collectives);
     if (collective >= 0) status_->lastEnqueuedSeq = collective;
-    using Record = Recorder::TraceIdentifier(Recorder*, size_t, const Name&, size_t, size_t, size_t, std::string,
-                                             const std::vector<at::Tensor>&, const std::vector<at::Tensor>&,
-                                             c10::Event*, c10::Event*, std::chrono::milliseconds,
-                                             std::shared_ptr<c10d::ProcessGroupStatus>, bool);
-    return {hidden<Record>(THESEUS_RECORDER_RECORD)(recorder_, number_, name_, call.collectives, call.transfers,
-                                                    call.collectives + call.transfers, std::move(call.name),
-                                                    call.inputs, call.outputs, nullptr, nullptr, call.timeout, status_,
-                                                    call.point_to_point),
-            collective};
+    // Before the lock, since it takes Python's.
+    auto stack = torch::CapturedTraceback::gather(/*python=*/true, /*script=*/false, ring.capture_cpp_stack_);
+    const std::lock_guard lock(ring.mutex_);
+    Recorder::Entry& slot =
+        ring.entries_.size() < ring.max_entries_ ? ring.entries_.emplace_back() : ring.entries_[ring.next_];
+    ring.next_ = (ring.next_ + 1) % ring.max_entries_;
+    slot.id_ = ring.id_++;
+    slot.reset_epoch_ = ring.reset_epoch_;
+    slot.traceback_.swap(stack);
+    describe(call, slot);
+    return {{slot.id_, slot.reset_epoch_}, collective};
   }
 
   void retire(const Entry& entry) {
@@ -81,6 +86,46 @@ class GroupRecorder {
   static Function* hidden(intptr_t distance) {
     // NOLINTNEXTLINE(performance-no-int-to-ptr)
     return reinterpret_cast<Function*>(reinterpret_cast<intptr_t>(&c10d::dump_fr_trace) + distance);
+  }
+
+  void introduce(Name name) {
+    name_ = std::move(name);
+    hidden<void(Recorder*, const Name&, std::vector<uint64_t>)>(THESEUS_RECORDER_RANKS)(recorder_, name_, ranks_);
+    const std::lock_guard lock(recorder_->mutex_);
+    recorder_->all_pg_status_[number_] = status_;
+  }
+
+  // Sets every field but those of the ring; the slot may hold another backend's old entry.
+  void describe(const RecordedCall& call, Recorder::Entry& slot) const {
+    thread_local const std::string thread_name = c10::getThreadName();
+    slot.pg_id_ = number_;
+    slot.pg_name_ = name_;
+    slot.collective_seq_id_ = call.collectives;
+    slot.p2p_seq_id_ = call.transfers;
+    slot.op_id_ = call.collectives + call.transfers;
+    slot.profiling_name_ = call.name;
+    slot.isP2P_ = call.point_to_point;
+    slot.timeout_ms_ = call.timeout.count();
+    slot.time_created_ = c10::getTime();
+    slot.thread_id_ = std::this_thread::get_id();
+    slot.thread_name_ = thread_name;
+    slot.retired_ = false;
+    slot.start_ = slot.end_ = nullptr;
+    slot.duration_.reset();
+    slot.time_discovered_started_.reset();
+    slot.time_discovered_completed_.reset();
+    slot.sizes_.clear();
+    const auto list = [&slot](const std::vector<at::Tensor>& tensors, auto& dimensions, auto& types) {
+      dimensions.clear();
+      types.clear();
+      for (const at::Tensor& tensor : tensors) {
+        dimensions.push_back(tensor.dim());
+        types.push_back(tensor.scalar_type());
+        slot.sizes_.append(tensor.sizes().begin(), tensor.sizes().end());
+      }
+    };
+    list(call.inputs, slot.input_dims_, slot.input_dtypes_);
+    list(call.outputs, slot.output_dims_, slot.output_dtypes_);
   }
 
   // gloo numbers its groups from 0 in the same table.
