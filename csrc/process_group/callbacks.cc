@@ -17,6 +17,7 @@ bool Callbacks::inside() { return runs_callbacks; }
 
 void Callbacks::run_later(std::function<void()> callback, bool nested) {
   const std::lock_guard lock(mutex_);
+  ++unfinished_;
   queue_.push_back({std::move(callback), nested, Deadline::after(kStalledSeconds)});
   add_thread_if_needed();
   changed_.notify_all();
@@ -59,20 +60,17 @@ void Callbacks::serve() {
     callback = nullptr;
     lock.lock();
     --running_;
+    --unfinished_;
     changed_.notify_all();
   }
   --threads_;
 }
 
-bool Callbacks::idle() {
-  const std::lock_guard lock(mutex_);
-  return queue_.empty() && running_ == 0;
-}
-
-void Callbacks::drain(const Deadline& deadline) {
-  if (inside()) return;
+void Callbacks::drain(double seconds) {
+  if (unfinished_ == 0 || inside()) return;
+  const Deadline deadline = Deadline::after(seconds);
   std::unique_lock lock(mutex_);
-  while ((!queue_.empty() || running_ > 0) && !deadline.expired()) {
+  while (unfinished_ > 0 && !deadline.expired()) {
     changed_.wait_for(lock, std::chrono::duration<double>(std::min(deadline.remaining(), kStalledSeconds)));
   }
 }
@@ -86,12 +84,15 @@ void Callbacks::close() {
 void Callbacks::retire(std::shared_ptr<void> owner) {
   const std::lock_guard lock(mutex_);
   retired_.push_back(std::move(owner));
+  any_retired_ = true;
 }
 
 void Callbacks::release_owners() {
+  if (!any_retired_) return;
   std::vector<std::shared_ptr<void>> released;  // declared first, so that it is destroyed without the lock
   const std::lock_guard lock(mutex_);
   released.swap(retired_);
+  any_retired_ = false;
 }
 
 }  // namespace theseus::pg

@@ -2,6 +2,7 @@
 // callback, and releasing its tensors.
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <cstdint>
 #include <deque>
@@ -26,9 +27,8 @@ class Callbacks : public std::enable_shared_from_this<Callbacks> {
 
   // `nested`: a callback has asked for this one.
   void run_later(std::function<void()> callback, bool nested);
-  bool idle();
-  // Waits until idle() or the deadline. Inside a callback it returns at once.
-  void drain(const Deadline& deadline);
+  // Waits until all have run, at most `seconds` (negative: for ever). Inside a callback it returns at once.
+  void drain(double seconds);
   // Threads end when nothing is left to run.
   void close();
 
@@ -46,7 +46,11 @@ class Callbacks : public std::enable_shared_from_this<Callbacks> {
   std::deque<Item>::iterator next_runnable();
   void serve();
 
-  std::mutex mutex_;
+  // So that calls which have nothing to drain or release take no lock.
+  std::atomic<int> unfinished_{0};
+  std::atomic<bool> any_retired_{false};
+
+  std::mutex mutex_;  // guards what follows
   std::condition_variable changed_;
   std::deque<Item> queue_;
   int threads_ = 0;

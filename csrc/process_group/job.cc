@@ -14,6 +14,7 @@ size_t total_bytes(std::span<const Tensor> tensors) {
 }  // namespace
 
 Status Job::run(Communicator& communicator) {
+  if (first_.has_value()) THESEUS_TRY(communicator.submit(*first_));
   for (const Step& step : steps_) THESEUS_TRY(step(communicator));
   copy_results();
   return {};
@@ -24,7 +25,11 @@ void Job::copy_results() const {
 }
 
 void Job::add(const CollectiveCall& call) {
-  add([call](Communicator& communicator) { return communicator.submit(call); });
+  if (!first_.has_value() && steps_.empty()) {
+    first_ = call;
+  } else {
+    add([call](Communicator& communicator) { return communicator.submit(call); });
+  }
 }
 
 std::byte* Job::allocate(size_t bytes) {

@@ -44,6 +44,7 @@ class Job {
     void operator()(std::byte* memory) const { ::operator delete(memory); }
   };
 
+  std::optional<CollectiveCall> first_;  // most jobs are this alone, and so allocate nothing
   std::vector<Step> steps_;
   std::vector<Copy> copies_;
   std::vector<std::unique_ptr<std::byte, Free>> memory_;

@@ -89,7 +89,7 @@ class ProcessGroup final : public Group {
     Started started{std::make_shared<InterruptibleWork>(request, interrupted_), {}};
     if (call.blocking && call.operation == Operation::Barrier) {
       started.error = started.work->wait(0);
-      if (!started.error) callbacks_->drain(callback_deadline());
+      if (!started.error) callbacks_->drain(timeout_or_never());
     }
     return started;
   }
@@ -104,8 +104,7 @@ class ProcessGroup final : public Group {
     const Interruptible signals(interrupted_, false);
     Status status = usable();
     if (status.ok()) {
-      const double limit = seconds >= 0 ? seconds : timeout_ > 0 ? timeout_.load() : -1;
-      status = barriers_.pass(messenger_, callbacks_, limit, wait_all_ranks);
+      status = barriers_.pass(messenger_, callbacks_, seconds >= 0 ? seconds : timeout_or_never(), wait_all_ranks);
     }
     return signals.marked(status.ok() ? Error() : Error{Error::Kind::Backend, status.message()});
   }
@@ -136,7 +135,7 @@ class ProcessGroup final : public Group {
     if (failing && (!queue_.idle() || messenger_.sending())) return abort_because("raised an uncaught exception");
     if (!settle()) return abort();
     messenger_.cancel_receives(std::nullopt);
-    callbacks_->drain(callback_deadline());
+    callbacks_->drain(timeout_or_never());
   }
 
  private:
@@ -145,7 +144,7 @@ class ProcessGroup final : public Group {
     const Interruptible signals(interrupted_, true);
     do {
       if (!queue_.drain()) return false;
-      callbacks_->drain(callback_deadline());
+      callbacks_->drain(timeout_or_never());
     } while (!queue_.idle());  // callbacks may start more calls
     if (!messenger_.finish_sends() && !was_interrupted()) {
       THESEUS_WARN("a process group ends with a send that its peer has not received; wait() for every isend");
@@ -175,7 +174,7 @@ class ProcessGroup final : public Group {
     return why_closed_;
   }
 
-  Deadline callback_deadline() const { return Deadline::after(timeout_ > 0 ? timeout_.load() : -1); }
+  double timeout_or_never() const { return timeout_ > 0 ? timeout_.load() : -1; }
 
   // `message`: the memory of a send or receive.
   Status prepare(const Call& call, Job& job, std::byte*& message) {
@@ -201,7 +200,7 @@ class ProcessGroup final : public Group {
     const Interruptible signals(interrupted_, true);
     const Status status = run(job, call.timeout);
     // As with gloo, a barrier also ends the callbacks of the calls before it.
-    if (status.ok() && call.operation == Operation::Barrier) callbacks_->drain(callback_deadline());
+    if (status.ok() && call.operation == Operation::Barrier) callbacks_->drain(timeout_or_never());
     return ended(call, signals.marked(failure_of(name_of(call.operation), status)));
   }
 
@@ -246,7 +245,7 @@ class ProcessGroup final : public Group {
       lock.unlock();
       (void)end(communicator).ok();  // whatever failed has been reported to its call
     }
-    callbacks_->drain(Deadline::after(settings::heartbeat_timeout()));
+    callbacks_->drain(settings::heartbeat_timeout());
     callbacks_->close();
     callbacks_->release_owners();
   }

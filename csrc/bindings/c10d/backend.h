@@ -42,7 +42,7 @@ class Backend final : public c10d::Backend {
 
   Handle allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override {
     if (!tensors.empty() && tensors[0].is_sparse()) return allreduce_sparse(tensors, options);
-    return start(call_of(Operation::AllReduce, options), {OpType::ALLREDUCE, "all_reduce", true}, tensors, tensors);
+    return start(call_of(Operation::AllReduce, options), {OpType::ALLREDUCE, "all_reduce", true}, {}, tensors);
   }
 
   Handle allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override {
@@ -55,16 +55,16 @@ class Backend final : public c10d::Backend {
     const Tensors parts = sum->parts();
     const Views views = views_of(parts, "all_reduce");
     call.inputs = views;
-    return submit(std::move(call), {OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce"}, tensors, tensors);
+    return submit(std::move(call), {OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", true}, {}, tensors);
   }
 
   Handle allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override {
-    return start(call_of(Operation::AllReduceCoalesced, options), {OpType::ALLREDUCE_COALESCED, "all_reduce", true},
-                 tensors, tensors);
+    return start(call_of(Operation::AllReduceCoalesced, options), {OpType::ALLREDUCE_COALESCED, "all_reduce", true}, {},
+                 tensors);
   }
 
   Handle reduce(Tensors& tensors, const c10d::ReduceOptions& options) override {
-    return start(call_of(Operation::Reduce, options), {OpType::REDUCE, "reduce", true}, tensors, tensors);
+    return start(call_of(Operation::Reduce, options), {OpType::REDUCE, "reduce", true}, {}, tensors);
   }
 
   Handle reduce_scatter(Tensors& outputs, Lists& inputs, const c10d::ReduceScatterOptions& options) override {
@@ -87,7 +87,7 @@ class Backend final : public c10d::Backend {
   // --- Copies.
 
   Handle broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override {
-    return start(call_of(Operation::Broadcast, options), {OpType::BROADCAST, "broadcast", true}, tensors, tensors);
+    return start(call_of(Operation::Broadcast, options), {OpType::BROADCAST, "broadcast", true}, {}, tensors);
   }
 
   Handle allgather(Lists& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
@@ -145,18 +145,18 @@ class Backend final : public c10d::Backend {
     pg::Call call{.operation = Operation::Send, .peer = destination, .tag = tag};
     const Views views = views_of(tensors, "send");
     call.inputs = views;
-    return submit(std::move(call), {OpType::SEND, "send"}, tensors, tensors);
+    return submit(std::move(call), {OpType::SEND, "send", true}, {}, tensors);
   }
 
   Handle recv(Tensors& tensors, int source, int tag) override {
     TORCH_CHECK_VALUE(source >= 0, "recv: rank ", source, " is not one of the ", size_, " ranks of this group");
-    return start({.operation = Operation::Receive, .peer = source, .tag = tag}, {OpType::RECV, "recv", true}, tensors,
+    return start({.operation = Operation::Receive, .peer = source, .tag = tag}, {OpType::RECV, "recv", true}, {},
                  tensors);
   }
 
   Handle recvAnysource(Tensors& tensors, int tag) override {
     return start({.operation = Operation::Receive, .peer = pg::kAnySource, .tag = tag},
-                 {OpType::RECVANYSOURCE, "recvAnySource", true}, tensors, tensors);
+                 {OpType::RECVANYSOURCE, "recvAnySource", true}, {}, tensors);
   }
 
   // --- Barriers and batches.
@@ -242,7 +242,7 @@ class Backend final : public c10d::Backend {
   std::chrono::milliseconds timeout() const { return std::chrono::milliseconds(std::llround(group_->timeout() * 1e3)); }
 
   Handle start(pg::Call call, const Kind& kind, Tensors inputs, Tensors outputs) {
-    const Views input_views = kind.in_place ? Views() : views_of(inputs, kind.name);
+    const Views input_views = views_of(inputs, kind.name);
     const Views output_views = views_of(outputs, kind.name);
     call.inputs = input_views;
     call.outputs = output_views;
@@ -268,7 +268,7 @@ class Backend final : public c10d::Backend {
     title.push_back(':');
     title.append(kind.name, kind.name + std::strlen(kind.name) + 1);
     auto work = c10::make_intrusive<Work>(rank_, kind.type, at::hasCallbacks() ? title.data() : nullptr,
-                                          std::move(inputs), std::move(outputs), collectives);
+                                          std::move(inputs), std::move(outputs), kind.in_place, collectives);
     auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner)});
     if (counted) {
       const std::string other_name = recorded_name(call);

@@ -34,6 +34,8 @@ c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, 
 PYBIND11_MODULE(theseus_c10d, module) {
   using namespace theseus::c10d_adapter;
   module.attr("records_flights") = GroupRecorder::kAvailable;
+  // Else pybind11 searches for the class in vain at every call.
+  const py::class_<Work, c10d::Work, c10::intrusive_ptr<Work>> work(module, "WorkTheseus");
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
       .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
       .def_property_readonly("options", &Backend::getBackendOptions)

@@ -33,14 +33,16 @@ inline double seconds_of(std::chrono::milliseconds time) { return std::chrono::d
 
 class Work final : public c10d::Work {
  public:
-  // `title`: of the profiler's event; null: none.
-  Work(int rank, c10d::OpType type, const char* title, Tensors inputs, Tensors outputs, uint64_t sequence)
-      : c10d::Work(rank, type, title, title == nullptr ? std::nullopt : std::optional(inputs)),
+  // `title`: of the profiler's event; null: none. `in_place`: the outputs are the inputs too.
+  Work(int rank, c10d::OpType type, const char* title, Tensors inputs, Tensors outputs, bool in_place,
+       uint64_t sequence)
+      : c10d::Work(rank, type, title, title == nullptr ? std::nullopt : std::optional(in_place ? outputs : inputs)),
         inputs_(std::move(inputs)),
         outputs_(std::move(outputs)),
+        in_place_(in_place),
         sequence_(sequence) {}
 
-  const Tensors& inputs() const { return inputs_; }
+  const Tensors& inputs() const { return in_place_ ? outputs_ : inputs_; }
   const Tensors& outputs() const { return outputs_; }
 
   // Before anybody else has this object. Null: the call has ended.
@@ -48,8 +50,9 @@ class Work final : public c10d::Work {
   // Likewise. By default the future holds the outputs as one list.
   void set_future_value(c10::IValue value) { future_value_ = std::move(value); }
   void end(const pg::Error& error, int source) {
-    source_ = source;
-    finish(exception_of(error));
+    source_.store(source, std::memory_order_relaxed);
+    // The base class only keeps the exception and ends the profiler's event.
+    if (error || recordFunctionEndCallback_) finish(exception_of(error));
   }
 
   bool isCompleted() override { return work_ == nullptr || work_->done(); }
@@ -82,6 +85,7 @@ class Work final : public c10d::Work {
 
   const Tensors inputs_;
   const Tensors outputs_;
+  const bool in_place_;
   const uint64_t sequence_;
   std::shared_ptr<pg::Work> work_;
   std::atomic<int> source_{-1};

@@ -182,9 +182,7 @@ def main() -> int:
             ahead = len(ours[rank].results) - len(control[rank].results)
             counts["the same" if ahead == 0 else "a later" if ahead > 0 else "an earlier"] += 1
     steps = ", ".join(f"{counts[when]} at {when} step" for when in ("the same", "a later", "an earlier"))
-    print(
-        f"{counts['with a fault']} programs have a fault. Of the other ranks in them, compared with gloo, fail {steps}"
-    )
+    print(f"{counts['with a fault']} programs have a fault; their other ranks fail {steps} as on gloo")
     print(f"{counts['agree']} programs agree with gloo, {counts['differ']} differ")
     return 1 if counts["differ"] else 0
 
