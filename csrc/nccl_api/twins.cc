@@ -1,22 +1,18 @@
 #include "nccl_api/twins.h"
 
 #include <algorithm>
-#include <cstring>
 #include <mutex>
 #include <string>
 #include <thread>
 #include <unordered_map>
 
 #include "base/log.h"
+#include "nccl_api/offer.h"
 #include "nccl_api/real_nccl.h"
-#include "net/wire.h"
 #include "runtime/device_rank.h"
 
 namespace theseus::nccl_api {
 namespace {
-
-constexpr uint64_t kOffer = 0x4c4c4146434c414e;  // tells this exchange from others on the control plane
-constexpr size_t kLongestReason = 4096;
 
 // By the communicator that they stand beside.
 struct Twins {
@@ -34,52 +30,19 @@ Twins& twins() {
   return *all;
 }
 
-// What a rank tells the others before the twin is made: its NCCL, or why it has none; rank 0 also the new id.
-std::string encode_offer(const Communicator& communicator) {
+std::string own_offer(const Communicator& communicator) {
   ncclUniqueId id{};
   Status status = real_nccl().status();
   if (real_nccl().ok() && communicator.rank() == 0) {
     status = real_status(*real_nccl(), "ncclGetUniqueId", real_nccl()->ncclGetUniqueId(&id));
   }
-  WireWriter out;
-  out.number(kOffer).number(static_cast<int32_t>(status.code()));
-  out.number(static_cast<int32_t>(real_nccl().ok() ? real_nccl()->code : 0));
-  out.text({id.internal, sizeof id.internal}).text(status.message().substr(0, kLongestReason));
-  return out.take();
-}
-
-// The id that all ranks join, once every one has an NCCL of one version: other versions do not talk to each other.
-Result<ncclUniqueId> agree(const std::vector<std::string>& offers) {
-  ncclUniqueId id{};
-  int32_t first_version = 0;
-  for (size_t rank = 0; rank < offers.size(); ++rank) {
-    const std::string who = "the real NCCL, rank " + std::to_string(rank) + ": ";
-    WireReader in(offers[rank]);
-    const auto magic = in.number<uint64_t>();
-    const auto code = in.number<int32_t>();
-    const auto version = in.number<int32_t>();
-    const std::string bytes = in.text();
-    const std::string reason = in.text();
-    if (!in.at_end() || magic != kOffer || bytes.size() != sizeof id.internal) {
-      return Status::usage(who + "is in another call; all ranks must hand over the same operations");
-    }
-    if (code < 0 || code > static_cast<int32_t>(Code::Timeout)) return Status::internal(who + "sent a malformed code");
-    if (code != 0) return Status(static_cast<Code>(code), who + reason);
-    if (rank == 0) {
-      first_version = version;
-      std::memcpy(id.internal, bytes.data(), sizeof id.internal);
-    } else if (version != first_version) {
-      return Status::usage(who + "its NCCL has version code " + std::to_string(version) + ", rank 0's " +
-                           std::to_string(first_version) + "; name one and the same in THESEUS_NCCL");
-    }
-  }
-  return id;
+  return encode_offer(status, real_nccl().ok() ? real_nccl()->code : 0, id);
 }
 
 Result<ncclUniqueId> agree_on_id(Communicator* communicator) {
-  const Result<std::vector<std::string>> offers = communicator->exchange(encode_offer(*communicator));
+  const Result<std::vector<std::string>> offers = communicator->exchange(own_offer(*communicator));
   if (!offers.ok()) return offers.status();
-  return agree(*offers);
+  return agreed_id(*offers);
 }
 
 // A communicator's ranks wait for each other, so those of one thread need a thread each.

@@ -18,7 +18,6 @@ namespace {
 
 constexpr size_t kLargestMessage = 1 << 20;
 constexpr size_t kMostQueued = 16 << 20;
-constexpr size_t kMostEarly = 1024;  // messages that overtook others, of one peer
 constexpr int kMostPaths = 2;
 
 }  // namespace
@@ -37,7 +36,6 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   };
   struct Incoming {
     uint64_t next = 0;
-    std::map<uint64_t, Frame> early;
     std::vector<std::shared_ptr<FrameConnection>> connections;
   };
 
@@ -53,7 +51,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   std::atomic<size_t> unsent{0};  // of all peers, and those still posted to the watch thread
 
   void accept(int from, Socket socket);
-  void take(int from, Frame frame);
+  void take(int from, const Frame& frame);
   void send(int to, Kind kind, std::string bytes);
   void settle(Outgoing& peer);
   void connect(int to, size_t path);
@@ -65,26 +63,24 @@ void AgreementLinks::State::accept(int from, Socket socket) {
   if (closed || from < 0 || from >= static_cast<int>(peers.size())) return;
   if (incoming[from].connections.size() >= kMostPaths) return;
   FrameConnection::Callbacks callbacks;
-  callbacks.on_frame = [weak = weak_from_this(), from](Frame frame) {
-    if (const auto state = weak.lock()) state->take(from, std::move(frame));
+  callbacks.on_frame = [weak = weak_from_this(), from](const Frame& frame) {
+    if (const auto state = weak.lock()) state->take(from, frame);
   };
   callbacks.on_close = [](const std::string&) {};
   incoming[from].connections.push_back(
       FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMostQueued, std::move(callbacks)));
 }
 
-void AgreementLinks::State::take(int from, Frame frame) {
+// Every path carries all messages in order, so any number but the next belongs to a copy or to a malformed frame.
+void AgreementLinks::State::take(int from, const Frame& frame) {
   if (closed) return;
   Incoming& peer = incoming[from];
   WireReader in(frame.payload);
   const auto sequence = in.number<uint64_t>();
-  if (!in.ok() || sequence < peer.next || peer.early.size() >= kMostEarly) return;
-  peer.early.try_emplace(sequence, std::move(frame));
-  while (!peer.early.empty() && peer.early.begin()->first == peer.next) {
-    const Frame next = std::move(peer.early.extract(peer.early.begin()).mapped());
-    ++peer.next;
-    receive(from, static_cast<Kind>(next.type), next.payload.substr(sizeof sequence));
-  }
+  const auto kind = static_cast<Kind>(frame.type);
+  if (!in.ok() || sequence != peer.next || kind < Kind::Agreement || kind > Kind::Nudge) return;
+  ++peer.next;
+  receive(from, kind, frame.payload.substr(sizeof sequence));
 }
 
 void AgreementLinks::State::send(int to, Kind kind, std::string bytes) {

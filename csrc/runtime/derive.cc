@@ -12,6 +12,26 @@
 namespace theseus {
 namespace {
 
+// "SPLITKEY". Without it, color 0 and key 0 are the same bytes as a grow without ids.
+constexpr uint64_t kSplit = 0x59454b54494c5053;
+
+// Key and parent rank of the ranks that chose `color`, in the order of their new ranks.
+Result<std::vector<std::pair<int, int>>> members_of(int color, const std::vector<std::string>& blobs) {
+  std::vector<std::pair<int, int>> members;
+  for (size_t rank = 0; rank < blobs.size(); ++rank) {
+    WireReader in(blobs[rank]);
+    const auto magic = in.number<uint64_t>();
+    const int its_color = in.number<int>();
+    const int its_key = in.number<int>();
+    if (!in.at_end() || magic != kSplit) {
+      return Status::usage("rank " + std::to_string(rank) + " is in another call than split");
+    }
+    if (its_color == color) members.emplace_back(its_key, static_cast<int>(rank));
+  }
+  std::sort(members.begin(), members.end());
+  return members;
+}
+
 std::string bytes_of(const std::optional<UniqueId>& id) {
   return id.has_value() ? std::string(id->bytes, sizeof id->bytes) : std::string();
 }
@@ -22,10 +42,14 @@ Result<UniqueId> id_to_grow_by(const std::vector<std::string>& blobs) {
   std::set<std::string> passed, created;
   for (size_t rank = 0; rank < blobs.size(); ++rank) {
     WireReader in(blobs[rank]);
-    for (std::set<std::string>* ids : {&passed, &created}) {
-      if (std::string bytes = in.text(); bytes.size() == sizeof id.bytes) ids->insert(std::move(bytes));
+    const std::string its_passed = in.text();
+    const std::string its_created = in.text();
+    const auto is_id = [](const std::string& bytes) { return bytes.empty() || bytes.size() == sizeof id.bytes; };
+    if (!in.at_end() || !is_id(its_passed) || !is_id(its_created)) {
+      return Status::usage("rank " + std::to_string(rank) + " is in another call than grow");
     }
-    if (!in.at_end()) return Status::usage("rank " + std::to_string(rank) + " is in another call than grow");
+    if (!its_passed.empty()) passed.insert(its_passed);
+    if (!its_created.empty()) created.insert(its_created);
   }
   const std::set<std::string>& candidates = passed.empty() ? created : passed;
   if (candidates.empty()) {
@@ -59,21 +83,13 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
   std::unique_lock lock(parent.running);
   const int generation = parent.splits++;
   const Result<std::vector<std::string>> gathered =
-      gather_over(parent, WireWriter().number(color).number(key).take(), deadline);
+      gather_over(parent, WireWriter().number(kSplit).number(color).number(key).take(), deadline);
   if (!gathered.ok()) return gathered.status();
-  const std::vector<std::string>& blobs = *gathered;
-  if (color < 0) return {};
-  std::vector<std::pair<int, int>> members;  // key, parent rank
-  for (size_t rank = 0; rank < blobs.size(); ++rank) {
-    WireReader in(blobs[rank]);
-    const int its_color = in.number<int>();
-    const int its_key = in.number<int>();
-    if (!in.at_end()) return Status::internal("rank " + std::to_string(rank) + " sent a malformed split");
-    if (its_color == color) members.emplace_back(its_key, static_cast<int>(rank));
-  }
-  std::stable_sort(members.begin(), members.end(), [](const auto& a, const auto& b) { return a.first < b.first; });
-  const auto me = std::find_if(members.begin(), members.end(),
-                               [&](const auto& member) { return member.second == parent.self->rank(); });
+  const Result<std::vector<std::pair<int, int>>> found = members_of(color, *gathered);
+  if (!found.ok() || color < 0) return found.status();
+  const std::vector<std::pair<int, int>>& members = *found;
+  const auto me = std::find(members.begin(), members.end(), std::pair(key, parent.self->rank()));
+  if (me == members.end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
   CommunicatorAccess::set_shape(*self, static_cast<int>(members.size()), static_cast<int>(me - members.begin()));
   UniqueId unique_id{};
   if (members.size() > 1) {

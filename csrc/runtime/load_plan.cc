@@ -41,11 +41,11 @@ Verdict decode(const std::string& blob) {
   verdict.properties.any_count = in.number<uint8_t>() != 0;
   verdict.properties.scales = in.number<uint8_t>() != 0;
   const std::string reason = in.text();
-  if (!in.at_end() || code < 0 || code > static_cast<int32_t>(Code::Timeout)) {
-    verdict.status = Status::internal("sent a malformed verdict");
-  } else if (code != 0) {
-    verdict.status = {static_cast<Code>(code), reason};
-  }
+  if (code != 0) verdict.status = {static_cast<Code>(code), reason};
+  // InProgress would tell the caller to wait for a plan that never comes.
+  const bool known_code =
+      code >= 0 && code <= static_cast<int32_t>(Code::Timeout) && verdict.status.code() != Code::InProgress;
+  if (!known_code || encode(verdict) != blob) return {Status::internal("sent a malformed verdict"), {}};
   return verdict;
 }
 

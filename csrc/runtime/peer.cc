@@ -97,7 +97,8 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.device_uuid = in.text();
   peer.adapts = in.number<uint8_t>() != 0;
   peer.real_nccl = in.number<uint8_t>() != 0;
-  if (!in.at_end() || !server.ok() || !rails.ok()) {
+  // The fewest slots of any rank size every FIFO, and THESEUS_SLOTS is at least 2.
+  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2) {
     return Status::internal("a rank described itself in a form this build does not know (mixed versions?)");
   }
   peer.server = *server;

@@ -3,6 +3,8 @@
 
 #include <gtest/gtest.h>
 
+#include "malformed.h"
+
 namespace theseus {
 namespace {
 
@@ -22,6 +24,22 @@ TEST(CallHistory, TakesAnyBytes) {
   own.add({.count = 5, .request = UINT32_MAX});
   EXPECT_TRUE(own.compare(std::string(sizeof(RequestSignature) - 1, '\xff')).ok());
   EXPECT_NE(own.compare(std::string(100, '\xff')).message().find("an unknown call"), std::string::npos);
+}
+
+TEST(CallHistory, ReportsAMismatchOnlyWhereAWholeCallDiffers) {
+  CallHistory own;
+  for (uint32_t id = 1; id <= 3; ++id) own.add({.count = 5, .request = id});
+  const std::string valid = own.encode();
+  int mismatches = 0;
+  for (const std::string& bytes : testing::malformed_variants(valid)) {
+    const Status status = own.compare(bytes);
+    if (status.ok()) continue;
+    ++mismatches;
+    ASSERT_FALSE(valid.starts_with(bytes));
+    ASSERT_EQ(status.code(), Code::InvalidUsage);
+    ASSERT_TRUE(status.message().starts_with("mismatched calls")) << status.message();
+  }
+  EXPECT_GT(mismatches, 0);
 }
 
 }  // namespace

@@ -22,6 +22,11 @@ TEST(Joining, APeerRecordIsReadInFullOrRefused) {
     const Result<Peer> peer = decode_peer(bytes);
     ASSERT_TRUE(!peer.ok() || encode(*peer).size() == bytes.size());
   }
+  Peer own = describe_self(CommConfig{}).value();
+  for (const uint32_t slots : {0U, 1U, 2U}) {
+    own.slots = slots;
+    EXPECT_EQ(decode_peer(encode(own)).ok(), slots == 2);
+  }
 }
 
 // The list of agents that rank 0 sends to rank 1, after malformed messages and then both hosts' addresses.
