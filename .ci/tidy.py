@@ -45,7 +45,9 @@ def units_of(files: list[Path], compiled: set[Path]) -> list[Path]:
 def main(build: Path) -> int:
     """Check every unit, as many at once as there are cores."""
     files = new_files()
-    compiled = {ADAPTER, *(Path(entry["file"]) for entry in json.loads((build / "compile_commands.json").read_text()))}
+    entries = json.loads((build / "compile_commands.json").read_text())
+    # Generated sources do not exist before a build.
+    compiled = {ADAPTER, *filter(Path.exists, (Path(entry["file"]) for entry in entries))}
     lines = json.dumps([{"name": str(file.relative_to(ROOT))} for file in files])
     tidy = [f"{sysconfig.get_path('scripts')}/clang-tidy", "--quiet", "--warnings-as-errors=*"]
     tidy += ["--header-filter=(csrc|tests)/", f"--line-filter={lines}", "--extra-arg=-Wno-unknown-warning-option"]
