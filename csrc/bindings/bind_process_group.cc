@@ -128,7 +128,7 @@ std::shared_ptr<GroupCall> start_call(pg::Group& group, pg::Operation operation,
                                       const std::vector<TensorDescription>& inputs,
                                       const std::vector<TensorDescription>& outputs, py::object tensors,
                                       const py::kwargs& options) {
-  const auto option = [&options]<class T>(const char* name, T absent) {
+  const auto option = [&options]<class T>(const char* name, const T& absent) {
     return options.contains(name) ? options[name].cast<T>() : absent;
   };
   const std::vector<pg::Tensor> input_tensors = tensors_of(inputs);

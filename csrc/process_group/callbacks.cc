@@ -1,9 +1,16 @@
 #include "process_group/callbacks.h"
 
+#include <sys/syscall.h>
+#include <unistd.h>
+
 #include <algorithm>
 #include <chrono>
+#include <ctime>
+#include <filesystem>
+#include <fstream>
 #include <thread>
 
+#include "base/interrupt.h"
 #include "base/thread.h"
 
 namespace theseus::pg {
@@ -13,31 +20,64 @@ thread_local bool runs_callbacks = false;
 
 }  // namespace
 
+class Callbacks::Runner {
+ public:
+  Runner() { pthread_getcpuclockid(pthread_self(), &clock_); }
+
+  // Whether the thread waits on a futex and has not run since the last call. From any thread.
+  bool stayed_blocked() {
+    timespec used{};
+    clock_gettime(clock_, &used);
+    const timespec before = std::exchange(used_, used);
+    if (before.tv_sec != used.tv_sec || before.tv_nsec != used.tv_nsec) return false;
+    std::ifstream file(system_call_);
+    long number = -1;
+    // Where the system does not say, overtaking is the lesser evil beside a deadlock.
+    return !file.is_open() || (file >> number && number == SYS_futex);
+  }
+
+ private:
+  static std::string own_folder() {
+    std::error_code unknown;
+    return "/proc/" + std::filesystem::read_symlink("/proc/thread-self", unknown).string();
+  }
+
+  const std::string system_call_ = own_folder() + "/syscall";
+  clockid_t clock_{};
+  timespec used_{};
+};
+
 bool Callbacks::inside() { return runs_callbacks; }
 
 void Callbacks::run_later(std::function<void()> callback, bool nested) {
   const std::lock_guard lock(mutex_);
   ++unfinished_;
-  queue_.push_back({std::move(callback), nested, Deadline::after(kStalledSeconds)});
+  queue_.push_back({std::move(callback), nested});
   add_thread_if_needed();
   changed_.notify_all();
 }
 
 // While anything is queued, one thread is free to start it.
 void Callbacks::add_thread_if_needed() {
-  if (queue_.empty() || threads_ > running_) return;
+  if (queue_.empty() || threads_ > running_.size()) return;
   ++threads_;
   std::thread([self = shared_from_this()] { self->serve(); }).detach();
 }
 
 std::deque<Callbacks::Item>::iterator Callbacks::next_runnable() {
-  if (queue_.empty() || running_ == 0 || queue_.front().stalled.expired()) return queue_.begin();
-  return std::ranges::find_if(queue_, &Item::nested);
+  if (queue_.empty() || running_.empty()) return queue_.begin();
+  const auto nested = std::ranges::find_if(queue_, &Item::nested);
+  if (nested != queue_.end() || !next_sample_.expired()) return nested;
+  next_sample_ = Deadline::after(kBlockedSeconds);
+  // All are asked, so that each has a sample for the next time.
+  const auto blocked = static_cast<size_t>(std::ranges::count_if(running_, &Runner::stayed_blocked));
+  return blocked == running_.size() ? queue_.begin() : queue_.end();
 }
 
 void Callbacks::serve() {
   become_library_thread("theseus-future");
   runs_callbacks = true;
+  Runner self;
   std::unique_lock lock(mutex_);
   while (!closed_ || !queue_.empty()) {
     const auto item = next_runnable();
@@ -45,21 +85,19 @@ void Callbacks::serve() {
       if (queue_.empty()) {
         changed_.wait(lock);
       } else {
-        changed_.wait_for(lock, std::chrono::duration<double>(queue_.front().stalled.remaining()));
+        changed_.wait_for(lock, std::chrono::duration<double>(next_sample_.remaining()));
       }
       continue;
     }
     std::function<void()> callback = std::move(item->callback);
     queue_.erase(item);
-    // The others have waited in order so far; only if this one stalls too does the next overtake it.
-    if (!queue_.empty()) queue_.front().stalled = Deadline::after(kStalledSeconds);
-    ++running_;
+    running_.push_back(&self);
     add_thread_if_needed();
     lock.unlock();
     callback();
     callback = nullptr;
     lock.lock();
-    --running_;
+    std::erase(running_, &self);
     --unfinished_;
     changed_.notify_all();
   }
@@ -71,7 +109,10 @@ void Callbacks::drain(double seconds) {
   const Deadline deadline = Deadline::after(seconds);
   std::unique_lock lock(mutex_);
   while (unfinished_ > 0 && !deadline.expired()) {
-    changed_.wait_for(lock, std::chrono::duration<double>(std::min(deadline.remaining(), kStalledSeconds)));
+    changed_.wait_for(lock, std::chrono::duration<double>(std::min(deadline.remaining(), kInterruptPollMs * 1e-3)));
+    lock.unlock();
+    if (poll_interrupt()) return;
+    lock.lock();
   }
 }
 

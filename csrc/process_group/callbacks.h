@@ -15,19 +15,22 @@
 
 namespace theseus::pg {
 
-// Callbacks run one at a time and in order, so that collectives which they start have the same order on all ranks. A
-// callback may also wait for a future that only a later callback completes (DDP's PowerSGD hook does). So two kinds
-// start at once on a further thread: one that a callback has asked for, and one that has waited for kStalledSeconds.
+// Callbacks run one at a time and in order, so that collectives which they start have the same order on all ranks. But
+// a callback may wait for a future that only a later callback completes (DDP's PowerSGD hook does), and torch's futures
+// do not tell who waits for them. So a callback also starts, on a further thread, where another one has asked for it,
+// or where all that run have been blocked on a lock or condition for kBlockedSeconds. One that computes, sleeps, does
+// I/O or waits in a call of the group is not overtaken.
 class Callbacks : public std::enable_shared_from_this<Callbacks> {
  public:
-  static constexpr double kStalledSeconds = 1;
+  static constexpr double kBlockedSeconds = 0.1;
 
   // Whether the calling thread is running a callback, of any group.
   static bool inside();
 
   // `nested`: a callback has asked for this one.
   void run_later(std::function<void()> callback, bool nested);
-  // Waits until all have run, at most `seconds` (negative: for ever). Inside a callback it returns at once.
+  // Waits until all have run, at most `seconds` (negative: for ever), or the thread is interrupted. Inside a
+  // callback it returns at once.
   void drain(double seconds);
   // Threads end when nothing is left to run.
   void close();
@@ -40,8 +43,9 @@ class Callbacks : public std::enable_shared_from_this<Callbacks> {
   struct Item {
     std::function<void()> callback;
     bool nested;
-    Deadline stalled;
   };
+  // A thread that is inside a callback.
+  class Runner;
   void add_thread_if_needed();
   std::deque<Item>::iterator next_runnable();
   void serve();
@@ -53,8 +57,9 @@ class Callbacks : public std::enable_shared_from_this<Callbacks> {
   std::mutex mutex_;  // guards what follows
   std::condition_variable changed_;
   std::deque<Item> queue_;
-  int threads_ = 0;
-  int running_ = 0;
+  size_t threads_ = 0;
+  std::vector<Runner*> running_;
+  Deadline next_sample_ = Deadline::after(0);
   bool closed_ = false;
   std::vector<std::shared_ptr<void>> retired_;
 };

@@ -67,8 +67,13 @@ void Mailbox::post(Posted posted) { posted.sends ? post_send(std::move(posted)) 
 
 void Mailbox::post_send(Posted send) {
   FrameHeader header{Kind::Eager, send.tag, send.bytes, 0, send.type};
-  if (send.peer == rank_) return arrive({rank_, header, {}, std::move(send)});
+  if (send.peer == rank_) {
+    ++own_sends_;
+    return arrive({rank_, header, {}, std::move(send)});
+  }
   Peer& peer = peers_[send.peer];
+  // A rank that only sends has no other occasion to read its credits.
+  if (peer.eager_ahead > kEagerWindow / 2) note(send.peer, read(send.peer, peer, true));
   if (!peer.gone.ok()) return finish(send, peer.gone);
   if (send.bytes <= kLargestEagerMessage && peer.eager_ahead + window_cost(send.bytes) <= kEagerWindow) {
     peer.eager_ahead += window_cost(send.bytes);
@@ -136,6 +141,7 @@ void Mailbox::deliver(Unexpected message, Posted receive) {
     return;
   }
   const bool own = message.source == rank_;
+  if (own) --own_sends_;
   if (fit.ok() && header.bytes > 0) {
     std::memmove(receive.data, own ? message.own_send.data : message.payload.data(), header.bytes);
   }
@@ -143,7 +149,7 @@ void Mailbox::deliver(Unexpected message, Posted receive) {
   finish(receive, fit, message.source);
 }
 
-// In portions, so that credits are rare; the sender reads them when its window is full, at the latest.
+// In portions, so that credits are rare.
 void Mailbox::return_credit(int source, const FrameHeader& header) {
   Peer& peer = peers_[source];
   peer.eager_taken += window_cost(header.bytes);
@@ -165,13 +171,16 @@ bool Mailbox::advance() {
   for (size_t visited = 0; visited < peers_.size(); ++visited, ++next) {
     if (next == peers_.end()) next = peers_.begin();
     auto& [rank, peer] = *next;
-    for (const auto step : {&Mailbox::write, &Mailbox::read}) {
-      const Result<bool> moved = (this->*step)(rank, peer);
-      if (!moved.ok()) lose(rank, moved.status());
-      progressed |= !moved.ok() || *moved;
-    }
+    progressed |= note(rank, write(rank, peer));
+    progressed |= note(rank, read(rank, peer, false));
   }
   return progressed;
+}
+
+// Returns whether anything has changed. An error ends the streams to and from `rank`.
+bool Mailbox::note(int rank, const Result<bool>& moved) {
+  if (!moved.ok()) lose(rank, moved.status());
+  return !moved.ok() || *moved;
 }
 
 Result<bool> Mailbox::write(int rank, Peer& peer) {
@@ -205,12 +214,13 @@ Status Mailbox::begin_reading(int rank, Peer& peer, void* data, size_t bytes) {
   return {};
 }
 
-Result<bool> Mailbox::read(int rank, Peer& peer) {
+Result<bool> Mailbox::read(int rank, Peer& peer, bool anyway) {
   bool progressed = false;
-  while (must_read(peer)) {
+  while (must_read(peer) || (anyway && !peer.exhausted)) {
     if (!peer.reading.has_value()) THESEUS_TRY(begin_reading(rank, peer, &peer.header, sizeof peer.header));
-    const Advance state = peer.reading->advance();
-    if (state == Advance::Failed) return peer.reading->status();
+    RecvTransfer& transfer = *peer.reading;  // NOLINT(bugprone-unchecked-optional-access): begun above
+    const Advance state = transfer.advance();
+    if (state == Advance::Failed) return transfer.status();
     progressed |= state != Advance::Blocked;
     if (state != Advance::Done) break;
     peer.reading.reset();
@@ -226,6 +236,7 @@ Result<bool> Mailbox::read(int rank, Peer& peer) {
 Status Mailbox::take_header(int rank, Peer& peer) {
   const FrameHeader& header = peer.header;
   switch (header.kind) {
+    case Kind::None: break;
     case Kind::Eager:
       if (header.bytes > kLargestEagerMessage) break;
       peer.target = take_receive(rank, header.tag);
@@ -291,8 +302,7 @@ bool Mailbox::confirm_written(const std::vector<int>& unsent) {
 // --- What is under way, and its failure.
 
 bool Mailbox::busy() const {
-  return !receives_.empty() || !written_.empty() ||
-         std::ranges::any_of(unexpected_, [](const Unexpected& each) { return each.own_send.request != nullptr; }) ||
+  return !receives_.empty() || !written_.empty() || own_sends_ > 0 ||
          std::ranges::any_of(peers_, [this](const auto& each) { return must_read(each.second); });
 }
 
@@ -322,7 +332,9 @@ const Posted* Mailbox::longest_awaited() const {
   };
   std::ranges::for_each(receives_, consider);
   std::ranges::for_each(written_, consider);
-  for (const Unexpected& message : unexpected_) consider(message.own_send);
+  if (own_sends_ > 0) {
+    for (const Unexpected& message : unexpected_) consider(message.own_send);
+  }
   for (const auto& [rank, peer] : peers_) {
     for (const Outgoing& frame : peer.outgoing) consider(frame.send);
     for (const auto& [id, send] : peer.offered) consider(send);
@@ -389,6 +401,7 @@ void Mailbox::fail(const Status& why) {
   for (auto& [rank, peer] : peers_) lose(rank, why);
   cancel_receives(std::nullopt, why);
   for (Unexpected& message : std::exchange(unexpected_, {})) finish(message.own_send, why);
+  own_sends_ = 0;
 }
 
 }  // namespace theseus::pg

@@ -36,14 +36,15 @@ struct Posted {
 
 struct FrameHeader {
   enum class Kind : uint32_t {
-    Eager = 1,  // a message; its bytes follow
-    Offer,      // a message that waits at the sender, under `id`
-    Accept,     // a receive has matched offer `id`
-    Refuse,     // that receive does not fit the message
-    Data,       // the bytes of offer `id` follow
-    Credit,     // receives have taken `bytes` of the eager window
+    None,    // no frame
+    Eager,   // a message; its bytes follow
+    Offer,   // a message that waits at the sender, under `id`
+    Accept,  // a receive has matched offer `id`
+    Refuse,  // that receive does not fit the message
+    Data,    // the bytes of offer `id` follow
+    Credit,  // receives have taken `bytes` of the eager window
   };
-  Kind kind{};
+  Kind kind = Kind::None;
   int32_t tag = 0;
   uint64_t bytes = 0;
   uint64_t id = 0;
@@ -129,7 +130,9 @@ class Mailbox {
   void return_credit(int source, const FrameHeader& header);
   bool must_read(const Peer& peer) const;
   Result<bool> write(int rank, Peer& peer);
-  Result<bool> read(int rank, Peer& peer);
+  // `anyway`: also where nothing waits for a frame.
+  Result<bool> read(int rank, Peer& peer, bool anyway);
+  bool note(int rank, const Result<bool>& moved);
   Status begin_reading(int rank, Peer& peer, void* data, size_t bytes);
   Status take_header(int rank, Peer& peer);
   Status expect_payload(int rank, Peer& peer);
@@ -146,6 +149,7 @@ class Mailbox {
   int any_source_receives_ = 0;
   std::vector<Posted> written_;       // sends that wait for confirm_written()
   std::list<Unexpected> unexpected_;  // in the order of arrival
+  int own_sends_ = 0;                 // among them
   int last_source_ = -1;              // advance() begins behind it, so that no rank starves the others
   int exhausted_peers_ = 0;
 };

@@ -19,6 +19,8 @@ class Messenger final : private Mailbox::Transport {
 
   int rank() const { return rank_; }
   int size() const { return size_; }
+  // Seconds; negative: none.
+  double timeout() const { return timeout_ > 0 ? timeout_.load() : -1; }
 
   void post(Posted posted);
   // Ends the receives with `tag` that no message has matched, or all such receives.

@@ -45,11 +45,12 @@ class Barrier {
     return {};
   }
 
-  Status report() {
+  Status report(double group_timeout) {
     const auto verdict = std::make_shared<std::string>(kLongestVerdict, '\0');
     post(true, 0, nullptr);
-    // Rank 0 may come as late as the limit allows, and then waits as long again for the others.
-    const Status status = post(false, 0, verdict)->wait_for_end(Deadline::after(2 * seconds_));
+    // As with gloo, the limit is rank 0's, which may itself come as late as the group's timeout allows.
+    const double patience = group_timeout < 0 || seconds_ < 0 ? -1 : group_timeout + seconds_;
+    const Status status = post(false, 0, verdict)->wait_for_end(Deadline::after(patience));
     if (status.ok() && verdict->front() == '\0') return {};
     const std::string cause = status.ok()                      ? "rank 0 reports: " + std::string(verdict->c_str())
                               : status.code() == Code::Timeout ? "rank 0 did not answer in time"
@@ -86,7 +87,7 @@ Status MonitoredBarriers::pass(Messenger& messenger, const std::shared_ptr<Callb
   }
   // A tag for each barrier, so that a report that came too late does not count for the next.
   Barrier barrier(messenger, callbacks, -1 - passed_++, seconds);
-  return messenger.rank() == 0 ? barrier.watch(wait_all_ranks) : barrier.report();
+  return messenger.rank() == 0 ? barrier.watch(wait_all_ranks) : barrier.report(messenger.timeout());
 }
 
 }  // namespace theseus::pg

@@ -74,24 +74,23 @@ class ProcessGroup final : public Group {
       return ended(call, {Error::Kind::Argument, std::string(name) + ": " + status.message()});
     }
     const bool point_to_point = call.operation == Operation::Send || call.operation == Operation::Receive;
+    const bool collective = !point_to_point && call.operation != Operation::EndBatch;
     // Inside a theseus_py.group() the communicator would only queue what this thread submits.
-    if (call.blocking && !point_to_point && queue_.idle() && group_depth() == 0) return run_here(call, job);
+    if (call.blocking && collective && queue_.idle() && group_depth() == 0) return run_here(call, job);
     auto request = std::make_shared<Request>(name, call, std::move(job), callbacks_);
-    add_to_batch(request);
     if (point_to_point) {
       post(call, message, request);
-    } else {
+    } else if (collective) {
       queue_.submit([this, request, timeout = call.timeout] {
         request->end(run(request->job(), timeout));
         return Status();
       });
+    } else {
+      end_batch(request);
     }
-    Started started{std::make_shared<InterruptibleWork>(request, interrupted_), {}};
-    if (call.blocking && call.operation == Operation::Barrier) {
-      started.error = started.work->wait(0);
-      if (!started.error) callbacks_->drain(timeout_or_never());
-    }
-    return started;
+    add_to_batch(request);
+    const Error error = call.blocking && collective ? await(*request, call.operation) : Error();
+    return {std::make_shared<InterruptibleWork>(request, interrupted_), error};
   }
 
   void begin_batch() override {
@@ -104,7 +103,7 @@ class ProcessGroup final : public Group {
     const Interruptible signals(interrupted_, false);
     Status status = usable();
     if (status.ok()) {
-      status = barriers_.pass(messenger_, callbacks_, seconds >= 0 ? seconds : timeout_or_never(), wait_all_ranks);
+      status = barriers_.pass(messenger_, callbacks_, seconds >= 0 ? seconds : messenger_.timeout(), wait_all_ranks);
     }
     return signals.marked(status.ok() ? Error() : Error{Error::Kind::Backend, status.message()});
   }
@@ -135,7 +134,7 @@ class ProcessGroup final : public Group {
     if (failing && (!queue_.idle() || messenger_.sending())) return abort_because("raised an uncaught exception");
     if (!settle()) return abort();
     messenger_.cancel_receives(std::nullopt);
-    callbacks_->drain(timeout_or_never());
+    callbacks_->drain(messenger_.timeout());
   }
 
  private:
@@ -144,7 +143,7 @@ class ProcessGroup final : public Group {
     const Interruptible signals(interrupted_, true);
     do {
       if (!queue_.drain()) return false;
-      callbacks_->drain(timeout_or_never());
+      callbacks_->drain(messenger_.timeout());
     } while (!queue_.idle());  // callbacks may start more calls
     if (!messenger_.finish_sends() && !was_interrupted()) {
       THESEUS_WARN("a process group ends with a send that its peer has not received; wait() for every isend");
@@ -155,10 +154,7 @@ class ProcessGroup final : public Group {
   void abort_because(const std::string& how) {
     if (is_forked_child()) return;
     const Status why = Status::usage("this process group was aborted");
-    {
-      const std::lock_guard lock(state_);
-      if (communicator_ != nullptr) communicator_->stop(why, how);
-    }
+    stop(why, how);
     close(why, &Communicator::abort);
   }
 
@@ -174,8 +170,6 @@ class ProcessGroup final : public Group {
     return why_closed_;
   }
 
-  double timeout_or_never() const { return timeout_ > 0 ? timeout_.load() : -1; }
-
   // `message`: the memory of a send or receive.
   Status prepare(const Call& call, Job& job, std::byte*& message) {
     THESEUS_TRY(check(call, rank_, size_));
@@ -183,7 +177,7 @@ class ProcessGroup final : public Group {
       case Operation::Send: message = job.readable(call.inputs[0]); break;
       // With the value, since a shorter message leaves the rest as it is.
       case Operation::Receive: message = job.writable(call.outputs[0], true); break;
-      case Operation::EndBatch: await_batch(job); break;
+      case Operation::EndBatch: break;
       default: return plan_collective(call, rank_, size_, job);
     }
     return job.status();
@@ -200,7 +194,7 @@ class ProcessGroup final : public Group {
     const Interruptible signals(interrupted_, true);
     const Status status = run(job, call.timeout);
     // As with gloo, a barrier also ends the callbacks of the calls before it.
-    if (status.ok() && call.operation == Operation::Barrier) callbacks_->drain(timeout_or_never());
+    if (status.ok() && call.operation == Operation::Barrier) callbacks_->drain(messenger_.timeout());
     return ended(call, signals.marked(failure_of(name_of(call.operation), status)));
   }
 
@@ -217,16 +211,47 @@ class ProcessGroup final : public Group {
     batch_.push_back(request);
   }
 
-  void await_batch(Job& job) {
-    const std::lock_guard lock(state_);
+  // `batch` ends with the last of its calls, and with their first failure. It holds up no later call.
+  void end_batch(const std::shared_ptr<Request>& batch) {
+    struct Open {
+      std::mutex mutex;
+      size_t calls = 0;
+      Status failure;
+    };
+    std::unique_lock lock(state_);
     batching_ = false;
-    job.add([batch = std::exchange(batch_, {})](Communicator&) {
-      for (const std::shared_ptr<Request>& request : batch) {
-        request->mark_awaited();
-        THESEUS_TRY(request->wait_for_end(Deadline::never()));
-      }
-      return Status();
-    });
+    const std::vector<std::shared_ptr<Request>> members = std::exchange(batch_, {});
+    lock.unlock();
+    if (members.empty()) return batch->end({});
+    const auto open = std::make_shared<Open>();
+    open->calls = members.size();
+    for (const std::shared_ptr<Request>& member : members) {
+      member->mark_awaited();
+      member->on_ended([open, batch](const Status& status) {
+        const std::lock_guard counting(open->mutex);
+        if (open->failure.ok()) open->failure = status;
+        if (--open->calls == 0) batch->end(open->failure);
+      });
+    }
+  }
+
+  // A blocking collective that has to wait its turn. Once it is interrupted its tensors are the program's again, so it
+  // must not run on.
+  Error await(Request& request, Operation operation) {
+    const Interruptible signals(interrupted_, false);
+    const Error error = request.wait(0);
+    if (was_interrupted()) {
+      stop(interrupted_status(), "was interrupted in a call");
+      (void)request.wait_for_end(Deadline::never()).ok();
+    } else if (!error && operation == Operation::Barrier) {
+      callbacks_->drain(messenger_.timeout());
+    }
+    return signals.marked(error);
+  }
+
+  void stop(const Status& why, const std::string& how) {
+    const std::lock_guard lock(state_);
+    if (communicator_ != nullptr) communicator_->stop(why, how);
   }
 
   void close(const Status& why, Status (*end)(Communicator*)) {

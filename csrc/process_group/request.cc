@@ -62,6 +62,16 @@ bool Request::then(std::function<void()> callback) {
   return true;
 }
 
+void Request::on_ended(std::function<void(const Status&)> listener) {
+  std::unique_lock lock(mutex_);
+  if (state_.load(std::memory_order_relaxed) == State::Running) {
+    listener_ = std::move(listener);
+    return;
+  }
+  lock.unlock();
+  listener(status_);
+}
+
 void Request::set_state(State state) {
   const std::lock_guard lock(mutex_);
   state_.store(state, std::memory_order_release);
@@ -72,7 +82,7 @@ void Request::end(const Status& status, int source) {
   job_ = Job();
   if (on_end_) on_end_(failure_of(name_, status), source);
   on_end_ = nullptr;
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   status_ = status;
   if (!callback_) {
     callbacks_->retire(std::move(owner_));
@@ -89,6 +99,9 @@ void Request::end(const Status& status, int source) {
         nested_);
   }
   changed_.notify_all();
+  const std::function<void(const Status&)> listener = std::exchange(listener_, nullptr);
+  lock.unlock();
+  if (listener) listener(status);
 }
 
 }  // namespace theseus::pg

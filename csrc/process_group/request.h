@@ -26,6 +26,9 @@ class Request : public std::enable_shared_from_this<Request> {
   // Called once. `source`: of a receive.
   void end(const Status& status, int source = kAnySource);
 
+  // Has `listener` called with the status, by end() or at once. At most one for each request.
+  void on_ended(std::function<void(const Status&)> listener);
+
   // Waits for end() alone, whatever the callback does. Returns its status, or why the deadline has ended the wait.
   Status wait_for_end(const Deadline& deadline);
   // Since when something has waited for this call without a limit of its own; 0: nothing has. As with gloo, the
@@ -49,6 +52,7 @@ class Request : public std::enable_shared_from_this<Request> {
   std::condition_variable changed_;
   std::atomic<State> state_{State::Running};
   Status status_;  // written once, before the state leaves Running
+  std::function<void(const Status&)> listener_;
   std::function<void()> callback_;
   bool nested_ = false;
 };

@@ -453,6 +453,12 @@ def case_callbacks_may_wait_for_further_collectives() -> None:
         same(first.then(again).wait(), everyone(3).sum(0) * size)
 
 
+def case_a_callback_may_wait_for_a_later_future() -> None:
+    rank, _ = me()
+    first, second = (dist.all_reduce(data(rank, 3), async_op=True).get_future() for _ in range(2))
+    same(first.then(lambda done: done.value()[0] + second.wait()[0]).wait(), 2 * everyone(3).sum(0))
+
+
 def case_a_list_of_tensors_is_reduced_as_one() -> None:
     rank, size = me()
     group: Any = dist.group.WORLD

@@ -1,5 +1,8 @@
 """Cases that run on every rank: messages find the receive of their source and tag, as with gloo."""
 
+import time
+from datetime import timedelta
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -120,6 +123,40 @@ def case_coalesced_messages_end_together():
         dist.isend(message(rank, COUNTS[-1]), (rank + 1) % size)
         dist.irecv(got, (rank - 1) % size)
     assert torch.equal(got, message((rank - 1) % size, COUNTS[-1]))
+
+
+def case_a_batch_of_messages_holds_up_no_collective():
+    got = torch.zeros(1)
+    if dist.get_rank() == 0:
+        with dist._coalescing_manager(device=torch.device("cpu"), async_ops=True) as batch:
+            dist.irecv(got, 1)
+    dist.barrier()
+    if dist.get_rank() == 1:
+        dist.send(torch.ones(1), 0)
+    elif dist.get_rank() == 0:
+        batch.wait()
+        assert got.item() == 1
+
+
+def case_a_work_tells_how_far_it_is():
+    if dist.get_rank() == 0:
+        good, bad = dist.irecv(torch.zeros(1), 1), dist.irecv(torch.zeros(1), 1)
+        assert (good.is_success(), good.exception()) == (False, None)
+    dist.barrier()
+    if dist.get_rank() == 1:
+        dist.send(torch.ones(1), 0)
+        dist.send(torch.ones(2), 0)
+    elif dist.get_rank() == 0:
+        with pytest.raises(RuntimeError):
+            bad.synchronize()
+        assert (good.is_success(), good.exception(), bad.is_success()) == (True, None, False)
+        assert "mismatched calls" in str(bad.exception())
+
+
+def case_rank_0_may_be_late_for_a_monitored_barrier():
+    if dist.get_rank() == 0:
+        time.sleep(1.1)
+    dist.monitored_barrier(timeout=timedelta(seconds=0.5 if dist.get_rank() else 60))
 
 
 def case_a_negative_tag_is_refused():

@@ -172,3 +172,17 @@ for call, group in zip(waits, groups):
 store.set("done", "")
 """
     assert run_ranks(program, 2)[0][:2] == (0, "interrupted interrupted interrupted")
+
+
+def test_ranks_may_be_threads_of_one_process(run_ranks):
+    program = """
+from concurrent.futures import ThreadPoolExecutor
+from theseus_py.torch.backend import ProcessGroupTheseus
+shared = dist.HashStore()
+def one(rank):
+    tensor = torch.ones(1)
+    ProcessGroupTheseus(shared, rank, 3, 60).allreduce(tensor).wait()
+    return tensor.item()
+print(list(ThreadPoolExecutor(3).map(one, range(3))))
+"""
+    assert run_ranks(program, 1)[0][:2] == (0, "[3.0, 3.0, 3.0]")

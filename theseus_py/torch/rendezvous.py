@@ -22,8 +22,8 @@ from theseus_py.errors import TheseusError
 
 _TICKETS = "theseus/tickets"
 _ID, _ERROR = b"id:", b"error:"
-# Rank 0 may still be answering for a group that this process has already joined and destroyed.
-_used_ids: set[bytes] = set()
+# Rank 0 may still be answering for a group that a rank of this process has already joined and destroyed.
+_used_ids: set[tuple[bytes, int]] = set()
 
 
 def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.ProcessGroup:
@@ -31,7 +31,7 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.P
     limit = _join_limit(timeout)
     try:
         if rank > 0:
-            return _core.ProcessGroup(_ask(store, limit), size, rank, name, timeout, limit)
+            return _core.ProcessGroup(_ask(store, rank, limit), size, rank, name, timeout, limit)
         try:
             unique_id = _core.create_fresh_unique_id()
         except TheseusError as error:
@@ -58,7 +58,7 @@ def _answer_key(ticket: int) -> str:
     return f"theseus/answer/{ticket}"
 
 
-def _ask(store: Any, limit: float) -> bytes:
+def _ask(store: Any, rank: int, limit: float) -> bytes:
     while True:
         key = _answer_key(store.add(_TICKETS, 1))
         try:
@@ -74,8 +74,8 @@ def _ask(store: Any, limit: float) -> bytes:
         if not answer.startswith(_ID):
             reason = answer.removeprefix(_ERROR).decode(errors="replace")
             raise dist.DistBackendError(f"rank 0 could not start the process group: {reason}")
-        if answer not in _used_ids:
-            _used_ids.add(answer)
+        if (answer, rank) not in _used_ids:
+            _used_ids.add((answer, rank))
             return answer.removeprefix(_ID)
 
 

@@ -22,6 +22,15 @@ c10::intrusive_ptr<c10d::Backend> join(const c10::intrusive_ptr<c10d::Store>& st
       .cast<c10::intrusive_ptr<c10d::Backend>>();
 }
 
+py::object python_exception_of(const Work& work) {
+  if (work.exception() == nullptr) return py::none();
+  try {
+    std::rethrow_exception(work.exception());
+  } catch (const c10::Error& error) {
+    return py::module_::import("torch.distributed").attr("DistBackendError")(error.what_without_backtrace());
+  }
+}
+
 c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, std::vector<uint64_t> global_ranks) {
   const auto* group = static_cast<std::shared_ptr<pg::Group>*>(PyCapsule_GetPointer(capsule.ptr(), pg::kGroupCapsule));
   if (group == nullptr) throw py::error_already_set();
@@ -34,8 +43,12 @@ c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, 
 PYBIND11_MODULE(theseus_c10d, module) {
   using namespace theseus::c10d_adapter;
   module.attr("records_flights") = GroupRecorder::kAvailable;
-  // Else pybind11 searches for the class in vain at every call.
-  const py::class_<Work, c10d::Work, c10::intrusive_ptr<Work>> work(module, "WorkTheseus");
+  // torch's own bindings of these do not wait, call a running call a success, and cannot return an exception.
+  py::class_<Work, c10d::Work, c10::intrusive_ptr<Work>>(module, "WorkTheseus")
+      .def(
+          "synchronize", [](Work& work) { work.wait(kNoTimeout); }, py::call_guard<py::gil_scoped_release>())
+      .def("is_success", [](Work& work) { return work.isCompleted() && work.isSuccess(); })
+      .def("exception", &python_exception_of);
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
       .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
       .def_property_readonly("options", &Backend::getBackendOptions)

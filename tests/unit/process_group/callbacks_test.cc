@@ -4,6 +4,7 @@
 
 #include <future>
 #include <numeric>
+#include <thread>
 
 namespace theseus::pg {
 namespace {
@@ -16,6 +17,21 @@ TEST(Callbacks, RunInOrder) {
   std::vector<int> expected(1000);
   std::iota(expected.begin(), expected.end(), 0);
   EXPECT_EQ(ran, expected);
+  callbacks->close();
+}
+
+TEST(Callbacks, ASlowOneIsNotOvertaken) {
+  const auto callbacks = std::make_shared<Callbacks>();
+  std::atomic<bool> first_done{false};
+  bool in_order = false;
+  const auto sleep = [&] {
+    std::this_thread::sleep_for(std::chrono::duration<double>(5 * Callbacks::kBlockedSeconds));
+    first_done = true;
+  };
+  callbacks->run_later(sleep, false);
+  callbacks->run_later([&] { in_order = first_done; }, false);
+  callbacks->drain(-1);
+  EXPECT_TRUE(in_order);
   callbacks->close();
 }
 

@@ -108,6 +108,18 @@ TEST(Mailbox, MessagesOfADepartedRankArriveBeforeReceivesFail) {
   EXPECT_EQ(got, sent);
 }
 
+TEST(Mailbox, ARankThatOnlySendsStaysEagerBeyondOneWindow) {
+  Pair pair;
+  std::vector<std::byte> data(kPiece);
+  for (size_t sent = 0; sent < 2 * kEagerWindow; sent += data.size()) {
+    const std::shared_ptr<Request> send = pair.sender.post(true, 0, data);
+    pair.settle();
+    ASSERT_TRUE(send->done()) << "after " << sent << " bytes";
+    pair.receiver.post(false, 0, data);
+    pair.settle();
+  }
+}
+
 // Whatever becomes of a frame, nothing is written outside the tensor, and the receive ends or still waits.
 TEST(Mailbox, DamagedFramesStayInBounds) {
   std::mt19937 chance(1);
