@@ -16,20 +16,27 @@
 namespace theseus::pg {
 namespace {
 
-thread_local bool runs_callbacks = false;
+// Not null on threads that run callbacks; see Callbacks::nesting().
+thread_local const std::shared_ptr<void>* own_nesting = nullptr;
 
 }  // namespace
 
 class Callbacks::Runner {
  public:
-  Runner() { pthread_getcpuclockid(pthread_self(), &clock_); }
+  Runner() {
+    pthread_getcpuclockid(pthread_self(), &clock_);
+    own_nesting = &nesting_;
+  }
+  ~Runner() { own_nesting = nullptr; }
+  Runner(const Runner&) = delete;
+  Runner& operator=(const Runner&) = delete;
 
   // Whether the thread waits on a futex and has not run since the last call. From any thread.
   bool stayed_blocked() {
     timespec used{};
     clock_gettime(clock_, &used);
     const timespec before = std::exchange(used_, used);
-    if (before.tv_sec != used.tv_sec || before.tv_nsec != used.tv_nsec) return false;
+    if (before.tv_sec != used.tv_sec || before.tv_nsec != used.tv_nsec || nesting_.use_count() > 1) return false;
     std::ifstream file(system_call_);
     long number = -1;
     // Where the system does not say, overtaking is the lesser evil beside a deadlock.
@@ -43,11 +50,14 @@ class Callbacks::Runner {
   }
 
   const std::string system_call_ = own_folder() + "/syscall";
+  const std::shared_ptr<void> nesting_ = std::make_shared<char>();
   clockid_t clock_{};
   timespec used_{};
 };
 
-bool Callbacks::inside() { return runs_callbacks; }
+bool Callbacks::inside() { return own_nesting != nullptr; }
+
+std::shared_ptr<void> Callbacks::nesting() { return inside() ? *own_nesting : nullptr; }
 
 void Callbacks::run_later(std::function<void()> callback, bool nested) {
   const std::lock_guard lock(mutex_);
@@ -76,7 +86,6 @@ std::deque<Callbacks::Item>::iterator Callbacks::next_runnable() {
 
 void Callbacks::serve() {
   become_library_thread("theseus-future");
-  runs_callbacks = true;
   Runner self;
   std::unique_lock lock(mutex_);
   while (!closed_ || !queue_.empty()) {

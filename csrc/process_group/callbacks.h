@@ -26,6 +26,9 @@ class Callbacks : public std::enable_shared_from_this<Callbacks> {
 
   // Whether the calling thread is running a callback, of any group.
   static bool inside();
+  // For a callback that asks for another one, to be held until that has run: meanwhile the first is not overtaken, as
+  // it most likely waits for the second. Null outside callbacks.
+  static std::shared_ptr<void> nesting();
 
   // `nested`: a callback has asked for this one.
   void run_later(std::function<void()> callback, bool nested);

@@ -58,7 +58,7 @@ bool Request::then(std::function<void()> callback) {
   const std::lock_guard lock(mutex_);
   if (state_.load(std::memory_order_relaxed) != State::Running) return false;
   callback_ = std::move(callback);
-  nested_ = Callbacks::inside();
+  nesting_ = Callbacks::nesting();
   return true;
 }
 
@@ -89,14 +89,15 @@ void Request::end(const Status& status, int source) {
     state_.store(State::Done, std::memory_order_release);
   } else {
     state_.store(State::InCallback, std::memory_order_release);
+    const bool nested = nesting_ != nullptr;
     // The request's own members carry the callback and the owner, so that no copy of them dies on this thread.
     callbacks_->run_later(
         [self = shared_from_this()] {
           std::exchange(self->callback_, nullptr)();
-          self->owner_ = nullptr;
+          self->owner_ = self->nesting_ = nullptr;
           self->set_state(State::Done);
         },
-        nested_);
+        nested);
   }
   changed_.notify_all();
   const std::function<void(const Status&)> listener = std::exchange(listener_, nullptr);

@@ -54,7 +54,7 @@ class Request : public std::enable_shared_from_this<Request> {
   Status status_;  // written once, before the state leaves Running
   std::function<void(const Status&)> listener_;
   std::function<void()> callback_;
-  bool nested_ = false;
+  std::shared_ptr<void> nesting_;  // see Callbacks::nesting()
 };
 
 }  // namespace theseus::pg

@@ -97,6 +97,7 @@ Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int
     unique_id = derive_unique_id(nonce, parent.peers[members.front().second].server);
   }
   std::vector<int> parent_ranks;
+  parent_ranks.reserve(members.size());
   for (const auto& [its_key, rank] : members) parent_ranks.push_back(rank);
   const std::shared_ptr<Departures> of_parent = parent.departures;
   lock.unlock();
