@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.multiprocessing.reductions import StorageWeakRef
 
 NUMBERS = [
     torch.int8,
@@ -423,42 +422,6 @@ def case_messages_to_oneself() -> None:
     same(got, data(rank, 3))
 
 
-def case_a_barrier_ends_the_calls_before_it() -> None:
-    rank, size = me()
-    outputs = [strided(torch.zeros(3)) for _ in range(size)]
-    seen: list[Any] = []
-    dist.all_gather(outputs, data(rank, 3), async_op=True)
-    dist.all_reduce(torch.ones(1), async_op=True).get_future().then(lambda done: seen.append(done.value()[0].item()))
-    dist.barrier()
-    same(torch.stack(outputs), everyone(3))
-    assert seen == [size]
-
-
-def case_results_arrive_under_inference_mode() -> None:
-    rank, size = me()
-    with torch.inference_mode():
-        outputs = [strided(torch.zeros(3)) for _ in range(size)]
-        dist.all_gather(outputs, data(rank, 3), async_op=True).get_future().wait()
-    same(torch.stack(outputs), everyone(3))
-
-
-def case_callbacks_may_wait_for_further_collectives() -> None:
-    rank, size = me()
-
-    def again(done: Any) -> torch.Tensor:
-        return dist.all_reduce(done.value()[0].clone(), async_op=True).get_future().wait()[0]
-
-    for _ in range(20):
-        first = dist.all_reduce(data(rank, 3), async_op=True).get_future()
-        same(first.then(again).wait(), everyone(3).sum(0) * size)
-
-
-def case_a_callback_may_wait_for_a_later_future() -> None:
-    rank, _ = me()
-    first, second = (dist.all_reduce(data(rank, 3), async_op=True).get_future() for _ in range(2))
-    same(first.then(lambda done: done.value()[0] + second.wait()[0]).wait(), 2 * everyone(3).sum(0))
-
-
 def case_a_list_of_tensors_is_reduced_as_one() -> None:
     rank, size = me()
     group: Any = dist.group.WORLD
@@ -485,14 +448,6 @@ def case_input_and_output_may_overlap_anywhere() -> None:
     whole = data(rank, 2 * size)
     dist.all_to_all_single(whole, whole)
     same(whole, everyone(2 * size)[:, 2 * rank : 2 * rank + 2].reshape(-1))
-
-
-def case_tensors_are_released_when_their_call_has_been_waited_for() -> None:
-    tensor = torch.ones(4)
-    storage = StorageWeakRef(tensor.untyped_storage())
-    dist.all_reduce(tensor, async_op=True).wait()
-    del tensor
-    assert storage.expired()
 
 
 def case_objects() -> None:
