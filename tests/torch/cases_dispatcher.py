@@ -12,11 +12,16 @@ from torch.nn.parallel import DistributedDataParallel
 import hermod
 
 
+def destroy(group):
+    dist.barrier()  # gloo fails a rank that is still connecting when its peer closes the group
+    dist.destroy_process_group(group)
+
+
 def on_both(job):
     """The results of job(group) on Theseus and on gloo."""
     gloo = dist.new_group(backend="gloo")
     results = job(dist.group.WORLD), job(gloo)
-    dist.destroy_process_group(gloo)
+    destroy(gloo)
     return results
 
 
@@ -109,7 +114,7 @@ def case_mixed_backends_keep_both():
     tensor = torch.ones(1)
     dist.all_reduce(tensor, group=group)
     assert tensor.item() == 2
-    dist.destroy_process_group(group)
+    destroy(group)
 
 
 def case_gloo_groups_stay_gloo():
@@ -118,7 +123,7 @@ def case_gloo_groups_stay_gloo():
     with pytest.raises(TypeError, match="neither"):
         hermod.bind(group, "dp")
     hermod.bind(dist.group.WORLD, None)
-    dist.destroy_process_group(group)
+    destroy(group)
 
 
 def case_the_profiler_and_the_counter_see_calls():
@@ -160,4 +165,4 @@ def case_the_flight_recorder_shows_who_is_missing():
         assert [Op(entry, {"group": {0, 1}}, "group").type for entry in entries] == ["_all_gather_base", "all_reduce"]
     work.wait()
     assert recorded(group)[1][-1]["retired"]
-    dist.destroy_process_group(group)
+    destroy(group)

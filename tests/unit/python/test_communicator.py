@@ -268,7 +268,7 @@ def pair() -> Any:
         (lambda c: c.broadcast(np.zeros(2), 2), ["broadcast", "root 2"]),
         (lambda c: c.reduce(np.zeros(2), root=-1), ["reduce", "root -1"]),
         (lambda c: c.split(-3), ["split", "-3"]),
-        (lambda c: c.explain("all_produce", 3), ["all_produce", "all_reduce"]),
+        (lambda c: c.explain("all_produce", 3), ["all_produce", "AllReduce"]),
     ],
 )
 def test_bad_arguments_are_named_before_anything_is_sent(pair: Communicator, call: Any, words: list[str]) -> None:
