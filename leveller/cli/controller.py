@@ -17,7 +17,7 @@ def register(app: typer.Typer) -> None:
     app.command("controller")(controller)
 
 
-def controller(  # lizard forgives: its parameters are the command's options
+def controller(
     secret: SecretOption = None,
     listen: Annotated[str, typer.Option(help="Where to listen.", metavar="HOST:PORT")] = f"0.0.0.0:{PORT}",
     policy: Annotated[str, typer.Option(help=f"One of {', '.join(POLICIES)}.")] = POLICIES[0],
@@ -70,4 +70,4 @@ def controller(  # lizard forgives: its parameters are the command's options
         finally:
             await server.close()
 
-    run_until_stopped(work())
+    run_until_stopped(work())  # lizard forgives: its parameters are the command's options
