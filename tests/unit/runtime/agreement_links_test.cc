@@ -64,6 +64,7 @@ TEST(AgreementLinks, TheSecondPathMakesUpForAMalformedFirst) {
   const std::vector<std::string> valid = {message(0, Kind::Member, "first"), message(1, Kind::Nudge, "")};
   std::string far_ahead;
   for (uint64_t sequence = 10; sequence < 5000; ++sequence) far_ahead += message(sequence, Kind::Nudge, "");
+  // NOLINTNEXTLINE(bugprone-invalid-enum-default-initialization): no kind has this value, which is the point
   for (const std::string& first : {valid[0], valid[0].substr(0, 12), far_ahead, message(0, Kind{}, "unknown kind"),
                                    message(0, Kind::Member, std::string(size_t{1} << 20, 'x'))}) {
     EXPECT_EQ(delivered({first, valid[0] + valid[1]}), valid);
