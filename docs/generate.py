@@ -189,7 +189,7 @@ against the newest NCCL links against this.""",
     )
 
 
-# --- Built-in algorithms: csrc/compiler/registry.cc
+# --- Built-in algorithms: csrc/compiler/algorithms/registry.cc
 
 
 def collectives_of(expression: str, names: dict[str, str]) -> list[str]:
@@ -203,7 +203,7 @@ def collectives_of(expression: str, names: dict[str, str]) -> list[str]:
 
 def algorithms_page() -> str:
     """Return docs/reference/algorithms.md."""
-    text = without_comments(read("csrc/compiler/registry.cc"))
+    text = without_comments(read("csrc/compiler/algorithms/registry.cc"))
     masks = dict(re.findall(r"constexpr uint32_t (k\w+) = ([^;]+);", text))
     body = re.search(r"table\[\] = \{(.*?)\n  \};", text, re.DOTALL)
     entries = re.findall(r"\{(\"\w+\",.*?)\}", body[1] if body else "", re.DOTALL)
@@ -213,10 +213,10 @@ def algorithms_page() -> str:
         hosts = "as many ranks on each" if even == "true" else "any"
         rows.append([f"`{literal(name)}`", literal(summary), ", ".join(collectives_of(mask, masks)), hosts])
     if not rows:
-        raise ValueError("docs/generate.py finds no table of algorithms in csrc/compiler/registry.cc")
+        raise ValueError("docs/generate.py finds no table of algorithms in csrc/compiler/algorithms/registry.cc")
     return page(
         "Built-in algorithms",
-        "csrc/compiler/registry.cc",
+        "csrc/compiler/algorithms/registry.cc",
         """An algorithm is a list of transfers between ranks (`csrc/schedule/algorithm.h`). These are built for any
 number of ranks and rails; the compiler lowers each to a plan, and tests prove the plans over many shapes.""",
         table(["name", "how", "collectives", "ranks per host"], rows),

@@ -29,7 +29,7 @@ class VerificationError(ResCCLError, ValueError):
     and `chunk` name the instruction at fault, `place` (buffer, index) the memory; None where it is no matter of one.
     `interleaving` is an order of (rank, TB, step, micro-batch) that shows it, with connections of `slots` slots
     (0: rendezvous), `micro_batches` micro-batches, in place or not; `reference` is, for a race, the Send whose
-    reference is still read when its source is overwritten. csrc/compiler/verify.h says how an interleaving ends for
+    reference is still read when its source is overwritten. csrc/compiler/verify/verify.h says how an interleaving ends for
     each kind.
     """
 

@@ -134,7 +134,7 @@ class Plan:
         """Prove the plan; VerificationError says why not, LimitError that it is too large for `work_limit`.
 
         Options: slots (8), in_place, out_of_place, equal_bits, scaled_input (all True), max_thread_blocks,
-        max_connections (0: any number), work_limit. csrc/compiler/verify.h says what each means.
+        max_connections (0: any number), work_limit. csrc/compiler/verify/verify.h says what each means.
         """
         _core.verify(self._data, **options)
 

@@ -17,11 +17,11 @@
 #include <vector>
 
 #include "compiler/compile.h"
-#include "compiler/registry.h"
-#include "executor/host_builder.h"
+#include "compiler/algorithms/registry.h"
+#include "executor/host/host_builder.h"
 #include "net/process_server.h"
 #include "resource/tree.h"
-#include "transport/tcp_links.h"
+#include "transport/multirail/multirail.h"
 
 namespace theseus {
 namespace {

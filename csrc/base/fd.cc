@@ -6,7 +6,7 @@
 #include <algorithm>
 #include <cerrno>
 
-#include "base/fork.h"
+#include "base/os/fork.h"
 
 namespace theseus {
 

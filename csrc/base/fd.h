@@ -1,4 +1,4 @@
-// An owned file descriptor, which a forked child gives up (base/fork.h).
+// An owned file descriptor, which a forked child gives up (base/os/fork.h).
 #pragma once
 
 #include <cstdint>

@@ -8,7 +8,7 @@
 #include "base/env.h"
 #include "bindings/handle.h"
 #include "bindings/module.h"
-#include "net/rendezvous.h"
+#include "net/rendezvous/rendezvous.h"
 
 namespace py = pybind11;
 

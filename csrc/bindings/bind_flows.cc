@@ -9,8 +9,8 @@
 
 #include "bindings/errors.h"
 #include "bindings/module.h"
-#include "transport/flow_page.h"
-#include "transport/pacing.h"
+#include "transport/rail/flow_page.h"
+#include "transport/rail/pacing.h"
 
 namespace py = pybind11;
 

@@ -10,9 +10,9 @@
 
 #include "bindings/driver_call.h"
 #include "bindings/module.h"
-#include "drivers/cuda/emu.h"
+#include "drivers/cuda/emu/emu.h"
 #include "drivers/nccl/library.h"
-#include "executor/cuda_kernels.h"
+#include "executor/cuda/cuda_kernels.h"
 
 namespace py = pybind11;
 

@@ -9,10 +9,10 @@
 
 #include "bindings/errors.h"
 #include "bindings/module.h"
-#include "compiler/kernel_text.h"
-#include "drivers/cuda/nvrtc.h"
-#include "executor/cuda_kernels.h"
-#include "executor/kernel_files.h"
+#include "compiler/codegen/kernel_text.h"
+#include "drivers/cuda/real/nvrtc.h"
+#include "executor/cuda/cuda_kernels.h"
+#include "executor/cuda/kernel_files.h"
 #include "schedule/plan.h"
 
 namespace py = pybind11;

@@ -5,7 +5,7 @@
 #include "bindings/errors.h"
 #include "bindings/handle.h"
 #include "bindings/module.h"
-#include "runtime/publish.h"
+#include "runtime/adapt/publish.h"
 
 namespace py = pybind11;
 

@@ -1,6 +1,6 @@
 // Calls that may wait for other ranks: without the GIL, and with Python's signal handlers run meanwhile.
 //
-// A handler that raises, as that of Ctrl-C does, interrupts the call (base/interrupt.h), and its exception is what the
+// A handler that raises, as that of Ctrl-C does, interrupts the call (base/os/interrupt.h), and its exception is what the
 // call raises. One that returns lets the call go on.
 #pragma once
 
@@ -9,7 +9,7 @@
 #include <optional>
 #include <vector>
 
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 #include "runtime/communicator.h"
 
 namespace theseus::bindings {

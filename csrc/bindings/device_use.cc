@@ -6,9 +6,9 @@
 
 #include "base/clock.h"
 #include "base/env.h"
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 #include "bindings/errors.h"
-#include "runtime/device_rank.h"
+#include "runtime/gpu/device_rank.h"
 
 namespace py = pybind11;
 

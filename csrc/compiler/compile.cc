@@ -3,9 +3,9 @@
 #include <string>
 #include <utility>
 
-#include "compiler/fuse.h"
-#include "compiler/lower_tasks.h"
-#include "compiler/rank_ends.h"
+#include "compiler/lowering/fuse.h"
+#include "compiler/lowering/lower_tasks.h"
+#include "compiler/lowering/rank_ends.h"
 
 namespace theseus {
 

@@ -24,9 +24,9 @@
 #pragma once
 
 #include "base/result.h"
-#include "compiler/lower.h"
-#include "compiler/pipeline.h"
-#include "compiler/tb_allocation.h"
+#include "compiler/lowering/lower.h"
+#include "compiler/scheduling/pipeline.h"
+#include "compiler/scheduling/tb_allocation.h"
 #include "schedule/algorithm.h"
 #include "schedule/plan.h"
 #include "schedule/topology.h"

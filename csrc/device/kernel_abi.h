@@ -1,5 +1,5 @@
 // What the host lays out in memory and kernels read: plain structs, the same for g++, NVRTC and the emulator, so this
-// file includes nothing. Names follow schedule/plan.h and executor/shape.h; enumerations have their values.
+// file includes nothing. Names follow schedule/plan.h and executor/host/shape.h; enumerations have their values.
 //
 // Memory that a pointer names is device memory of the rank unless it says otherwise, and cleared to zero before the
 // first use of it. Several ranks may share a device, or a process; no two ranks share a struct.
@@ -138,7 +138,7 @@ struct Step {
   U32 first_operand;  // Fold: into Program::operands
   U32 operands;
 };
-inline constexpr U32 kMostOperands = 64;  // of a Fold, as in executor/program.h
+inline constexpr U32 kMostOperands = 64;  // of a Fold, as in executor/host/program.h
 inline constexpr I32 kLocalOperand = -1;  // in Program::operands; others are indices into Request::links
 
 // Steps [first, end) of Program::steps, run for all micro-batches before the next loop begins. LoopOrder::MicroBatches:
@@ -243,7 +243,7 @@ struct Division {
 // So a transfer of other size or type than the receiver's is found out by its first message. The messages are dealt to
 // `ways` links in turn. What fits into one LL message goes as such; the receiver takes either protocol.
 
-// What both ends must agree on (executor/cuda_transfer.h), and who says so.
+// What both ends must agree on (executor/cuda/cuda_transfer.h), and who says so.
 struct TransferHead {
   U64 count;  // elements
   U32 request;

@@ -5,7 +5,7 @@
 #include <cstddef>
 
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback.h"
+#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
 #include "nccl_api/redops.h"

@@ -3,7 +3,7 @@
 
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback.h"
+#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
 #include "nccl_api/memory.h"

@@ -1,7 +1,7 @@
 // The exported symbols: pncclX is the function, ncclX a weak alias of it, so that a program or a profiler can put its
 // own ncclX in front and call pncclX inside.
 #include "nccl_api/api.h"
-#include "nccl_api/forward.h"
+#include "nccl_api/fallback/forward.h"
 
 // Parameters of unsupported functions have names in the table and no use here.
 #pragma GCC diagnostic ignored "-Wunused-parameter"

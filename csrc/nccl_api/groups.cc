@@ -6,7 +6,7 @@
 
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback.h"
+#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/handles.h"
 
 namespace theseus::nccl_api {

@@ -9,16 +9,16 @@
 #include <string>
 #include <unordered_map>
 
-#include "drivers/cuda/retired.h"
+#include "drivers/cuda/deferred_free.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback.h"
-#include "nccl_api/forward.h"
+#include "nccl_api/fallback/fallback.h"
+#include "nccl_api/fallback/forward.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
-#include "nccl_api/real_handles.h"
-#include "nccl_api/twins.h"
-#include "runtime/device_rank.h"
+#include "nccl_api/fallback/real_handles.h"
+#include "nccl_api/fallback/comms.h"
+#include "runtime/gpu/device_rank.h"
 
 namespace theseus::nccl_api {
 namespace {

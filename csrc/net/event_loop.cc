@@ -11,7 +11,7 @@
 #include <condition_variable>
 
 #include "base/clock.h"
-#include "base/fork.h"
+#include "base/os/fork.h"
 #include "base/log.h"
 
 namespace theseus {

@@ -15,7 +15,7 @@
 #include <tuple>
 #include <vector>
 
-#include "base/fork.h"
+#include "base/os/fork.h"
 #include "base/ids.h"
 #include "base/result.h"
 #include "net/address.h"

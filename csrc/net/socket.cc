@@ -12,7 +12,7 @@
 #include <cstring>
 #include <ctime>
 
-#include "base/peer_user.h"
+#include "base/os/peer_user.h"
 
 namespace theseus {
 namespace {

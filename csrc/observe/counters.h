@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "base/types.h"
-#include "transport/flow_counters.h"
+#include "transport/rail/flow_counters.h"
 
 namespace theseus {
 

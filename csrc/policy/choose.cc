@@ -193,7 +193,7 @@ std::string in_microseconds(double score) {
   return text;
 }
 
-// Longest Fold that executors take (executor/execution.cc).
+// Longest Fold that executors take (executor/host/execution.cc).
 constexpr int kMostFolded = 64;
 
 // hm folds no more than the ranks of a host, but is held to the same: above it, nobody has compared it with ring.

@@ -8,7 +8,7 @@
 
 #include "base/result.h"
 #include "base/types.h"
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 #include "policy/forced.h"
 #include "schedule/topology.h"
 

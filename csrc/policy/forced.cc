@@ -4,7 +4,7 @@
 #include <cctype>
 
 #include "base/collective_name.h"
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 #include "schedule/places.h"
 
 namespace theseus {

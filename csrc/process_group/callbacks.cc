@@ -10,8 +10,8 @@
 #include <fstream>
 #include <thread>
 
-#include "base/interrupt.h"
-#include "base/thread.h"
+#include "base/os/interrupt.h"
+#include "base/os/thread.h"
 
 namespace theseus::pg {
 namespace {

@@ -5,9 +5,9 @@
 #include <algorithm>
 
 #include "base/env.h"
-#include "base/interrupt.h"
-#include "base/thread.h"
-#include "runtime/coflow.h"
+#include "base/os/interrupt.h"
+#include "base/os/thread.h"
+#include "runtime/priority/coflow.h"
 
 namespace theseus::pg {
 namespace {

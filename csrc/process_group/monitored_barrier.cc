@@ -2,7 +2,7 @@
 
 #include <cmath>
 
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 
 namespace theseus::pg {
 namespace {

@@ -3,8 +3,8 @@
 #include <algorithm>
 
 #include "base/env.h"
-#include "base/fork.h"
-#include "base/interrupt.h"
+#include "base/os/fork.h"
+#include "base/os/interrupt.h"
 #include "base/log.h"
 #include "process_group/checks.h"
 #include "process_group/collectives.h"

@@ -11,7 +11,7 @@ struct GroupConfig {
   std::string name;
   double timeout = 0;       // see Group::set_timeout
   double init_timeout = 0;  // see CommConfig
-  // The check of an InterruptScope (base/interrupt.h) around every call that waits; null: none is interrupted.
+  // The check of an InterruptScope (base/os/interrupt.h) around every call that waits; null: none is interrupted.
   // `locked`: the call holds the group's lock, so the check must run no code that may use the group.
   bool (*interrupted)(bool locked) = nullptr;
   // Gets what ends the group when its last reference is dropped. That may wait for threads which enter Python.

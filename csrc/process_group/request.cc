@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <chrono>
 
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 
 namespace theseus::pg {
 

@@ -3,10 +3,10 @@
 #include <algorithm>
 #include <cstring>
 
-#include "drivers/cuda/retired.h"
+#include "drivers/cuda/deferred_free.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
-#include "transport/shared_memory.h"
+#include "transport/shm/shared_memory.h"
 
 namespace theseus {
 

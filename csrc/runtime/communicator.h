@@ -5,7 +5,7 @@
 // GPU (THESEUS_DEVICE) it returns when it is queued on the caller's stream.
 // All calls of one communicator are serialised by it, from whichever thread they come.
 // What the end of a rank means for the others: docs/reference/rank-endings.md. Calls that wait can be interrupted
-// (base/interrupt.h), which fails the communicator on this rank.
+// (base/os/interrupt.h), which fails the communicator on this rank.
 #pragma once
 
 #include <cstddef>
@@ -199,7 +199,7 @@ class Communicator {
   Result<int> create_premulsum(DataType type, const void* scalar, bool pointed = false);
   Status destroy_op(int op);
 
-  // What requests of this communicator are part of, unless their own tag says (runtime/coflow.h); None: nothing again.
+  // What requests of this communicator are part of, unless their own tag says (runtime/priority/coflow.h); None: nothing again.
   Status bind_coflow(CoflowType type);
 
   // Seconds after which a call gives up with Timeout; <= 0: never (default; THESEUS_TIMEOUT).

@@ -4,8 +4,8 @@
 #include <numeric>
 #include <set>
 
-#include "base/interrupt.h"
-#include "net/rendezvous.h"
+#include "base/os/interrupt.h"
+#include "net/rendezvous/rendezvous.h"
 #include "net/wire.h"
 #include "runtime/impl.h"
 

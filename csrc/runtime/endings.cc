@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "base/env.h"
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 #include "net/process_server.h"
 #include "runtime/impl.h"
 

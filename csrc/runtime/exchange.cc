@@ -1,6 +1,6 @@
 // Small messages among all ranks over the control plane, whatever the device.
 #include "base/env.h"
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 #include "runtime/impl.h"
 
 namespace theseus {

@@ -1,6 +1,6 @@
 // How a communicator learns of failure, and passes it on.
-#include "base/fork.h"
-#include "base/interrupt.h"
+#include "base/os/fork.h"
+#include "base/os/interrupt.h"
 #include "runtime/impl.h"
 
 namespace theseus {

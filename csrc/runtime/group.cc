@@ -5,7 +5,7 @@
 #include <set>
 #include <tuple>
 
-#include "runtime/device_batch.h"
+#include "runtime/gpu/device_batch.h"
 #include "runtime/drive.h"
 #include "runtime/joins.h"
 #include "runtime/point_to_point.h"

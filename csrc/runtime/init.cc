@@ -4,16 +4,16 @@
 #include <set>
 
 #include "base/env.h"
-#include "base/fork.h"
-#include "base/interrupt.h"
+#include "base/os/fork.h"
+#include "base/os/interrupt.h"
 #include "base/log.h"
 #include "base/notice.h"
 #include "net/process_server.h"
-#include "net/rendezvous.h"
+#include "net/rendezvous/rendezvous.h"
 #include "runtime/impl.h"
-#include "runtime/job_level.h"
+#include "runtime/priority/job_level.h"
 #include "runtime/joins.h"
-#include "transport/shared_memory.h"
+#include "transport/shm/shared_memory.h"
 
 namespace theseus {
 namespace {

@@ -4,7 +4,7 @@
 #include <future>
 #include <system_error>
 
-#include "base/interrupt.h"
+#include "base/os/interrupt.h"
 #include "runtime/impl.h"
 
 namespace theseus {

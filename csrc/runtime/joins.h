@@ -14,7 +14,7 @@ struct Join {
   std::function<Status()> run;
 };
 
-// Returns the first error. An interrupt (base/interrupt.h) cancels all joins and is the result; so is an error of
+// Returns the first error. An interrupt (base/os/interrupt.h) cancels all joins and is the result; so is an error of
 // `check`, which is polled on the calling thread where it is not null.
 Status run_joins(const std::vector<Join>& joins, const std::function<Status()>& check = nullptr);
 

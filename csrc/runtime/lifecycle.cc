@@ -7,8 +7,8 @@
 #include <utility>
 
 #include "base/env.h"
-#include "base/fork.h"
-#include "net/rendezvous.h"
+#include "base/os/fork.h"
+#include "net/rendezvous/rendezvous.h"
 #include "runtime/communicator.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"

@@ -7,10 +7,10 @@
 #include <condition_variable>
 #include <mutex>
 
-#include "base/cores.h"
+#include "base/os/cores.h"
 #include "base/env.h"
 #include "net/process_server.h"
-#include "transport/shared_memory.h"
+#include "transport/shm/shared_memory.h"
 
 namespace theseus {
 namespace {

@@ -10,14 +10,14 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "executor/program.h"
-#include "net/star.h"
+#include "executor/host/program.h"
+#include "net/control/control_plane.h"
 #include "priority/coflow.h"
-#include "runtime/coflow.h"
+#include "runtime/priority/coflow.h"
 #include "runtime/peer.h"
-#include "transport/segment.h"
-#include "transport/shm_port.h"
-#include "transport/tcp_links.h"
+#include "transport/shm/segment.h"
+#include "transport/shm/shm_port.h"
+#include "transport/multirail/multirail.h"
 
 namespace theseus {
 

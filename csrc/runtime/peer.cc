@@ -6,7 +6,7 @@
 #include <algorithm>
 #include <map>
 
-#include "base/cores.h"
+#include "base/os/cores.h"
 #include "base/env.h"
 #include "base/log.h"
 #include "drivers/nccl/library.h"
@@ -14,9 +14,9 @@
 #include "net/process_server.h"
 #include "net/rdma.h"
 #include "net/wire.h"
-#include "runtime/device_rank.h"
-#include "runtime/job_log.h"
-#include "transport/shared_memory.h"
+#include "runtime/gpu/device_rank.h"
+#include "runtime/adapt/job_log.h"
+#include "transport/shm/shared_memory.h"
 
 namespace theseus {
 namespace {

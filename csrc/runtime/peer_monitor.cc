@@ -9,8 +9,8 @@
 #include "base/env.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/star_hub.h"
-#include "runtime/worker.h"
+#include "net/control/hub.h"
+#include "runtime/adapt/worker.h"
 
 namespace theseus {
 namespace {

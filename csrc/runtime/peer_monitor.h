@@ -13,8 +13,8 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "net/departures.h"
-#include "net/star.h"
+#include "net/control/departures.h"
+#include "net/control/control_plane.h"
 #include "runtime/peer.h"
 
 namespace theseus {

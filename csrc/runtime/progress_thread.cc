@@ -3,9 +3,9 @@
 #include <chrono>
 
 #include "base/clock.h"
-#include "base/interrupt.h"
-#include "base/thread.h"
-#include "runtime/coflow.h"
+#include "base/os/interrupt.h"
+#include "base/os/thread.h"
+#include "runtime/priority/coflow.h"
 
 namespace theseus {
 namespace {

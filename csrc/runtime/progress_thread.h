@@ -21,7 +21,7 @@ class ProgressThread {
   std::shared_ptr<Work> submit(std::function<Status()> run);
   // Nothing queued and nothing running: a caller may run its request itself without overtaking.
   bool idle() const { return pending_.load(std::memory_order_acquire) == 0; }
-  // Waits until idle. False: the wait was interrupted (base/interrupt.h).
+  // Waits until idle. False: the wait was interrupted (base/os/interrupt.h).
   bool drain();
   // Lets the running piece end, drops the rest (their status: InvalidUsage), ends the thread. Idempotent.
   void stop();

@@ -2,7 +2,7 @@
 #include <algorithm>
 #include <cstring>
 
-#include "base/fork.h"
+#include "base/os/fork.h"
 #include "device/reduce.h"
 #include "observe/counters.h"
 #include "runtime/drive.h"

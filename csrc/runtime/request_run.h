@@ -1,7 +1,7 @@
 // A request under way: first, where that may pay, over shared buffers; else, and after that, by its plan.
 #pragma once
 
-#include "executor/shared_execution.h"
+#include "executor/host/shared_execution.h"
 #include "runtime/impl.h"
 
 namespace theseus {

@@ -5,7 +5,7 @@
 
 #include <memory>
 
-#include "net/departures.h"
+#include "net/control/departures.h"
 #include "runtime/communicator.h"
 #include "runtime/links.h"
 

@@ -10,7 +10,7 @@ u32 length and bytes.
 
 Another greeting, and what follows it, is that of a process whose RDMA queue pairs can be marked: see pairs.py.
 
-The library (csrc/runtime/job_level.cc) says which connections it marks by the levels it is told;
+The library (csrc/runtime/priority/job_level.cc) says which connections it marks by the levels it is told;
 `theseus_py.step()` says steps, over a connection of its own. The socket is one a network namespace. Who connects is
 known by the kernel's word (SO_PEERCRED), so that its connections are the job's as well; the `pid` it says itself is not
 believed, and the job that it names is one of its own user's.

@@ -100,7 +100,7 @@ int cuMemHostUnregister(void* memory) { return (void)memory, kNotSupported; }
 int cuMemHostGetDevicePointer_v2(Address* out, void* memory, unsigned flags) {
   return (void)flags, *out = (Address)memory, kSuccess;
 }
-/* As csrc/drivers/cuda/real.cc asks: type, managed, ordinal, can be shared, start, size. */
+/* As csrc/drivers/cuda/real/real.cc asks: type, managed, ordinal, can be shared, start, size. */
 int cuPointerGetAttributes(unsigned count, int* numbers, void** values, Address address) {
   char* const pointer = (char*)address;
   pthread_mutex_lock(&mutex);

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 OLDEST = 12090  # that knows sm_100 and --no-cache
-# The library's own (drivers/cuda/nvrtc.cc), and a report of ptxas, which a cached kernel would not have.
+# The library's own (drivers/cuda/real/nvrtc.cc), and a report of ptxas, which a cached kernel would not have.
 FLAGS = ("--std=c++17", "--fmad=false", "--minimal", "--ptxas-options=-v", "--no-cache")
 
 

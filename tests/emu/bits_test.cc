@@ -9,7 +9,7 @@
 #include <fstream>
 #include <iterator>
 
-#include "executor/cuda_kernels.h"
+#include "executor/cuda/cuda_kernels.h"
 #include "gpu_ranks.h"
 
 namespace theseus {

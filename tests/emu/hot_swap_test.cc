@@ -10,7 +10,7 @@
 #include <thread>
 
 #include "compiler/compile.h"
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 #include "gpu_plans.h"
 #include "job_log.h"
 #include "resource/family.h"

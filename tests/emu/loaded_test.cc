@@ -8,7 +8,7 @@
 #include <random>
 
 #include "compiler/compile.h"
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 #include "gpu_plans.h"
 #include "schedule/places.h"
 #include "unit/executor/request.h"

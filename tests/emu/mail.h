@@ -9,7 +9,7 @@
 #include <random>
 #include <vector>
 
-#include "drivers/cuda/emu.h"
+#include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
 
 namespace theseus::testing {

@@ -4,7 +4,7 @@
 
 #include <thread>
 
-#include "drivers/cuda/retired.h"
+#include "drivers/cuda/deferred_free.h"
 #include "gpu_ranks.h"
 #include "unit/runtime/rank_processes.h"
 

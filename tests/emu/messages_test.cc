@@ -2,7 +2,7 @@
 // the call that needs it, and a process that can go on.
 #include <gtest/gtest.h>
 
-#include "drivers/cuda/emu.h"
+#include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
 
 namespace theseus {

@@ -3,7 +3,7 @@
 
 #include <thread>
 
-#include "drivers/cuda/emu.h"
+#include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
 
 namespace theseus {

@@ -13,11 +13,11 @@
 
 #include "base/env.h"
 #include "compiler/compile.h"
-#include "compiler/registry.h"
-#include "drivers/cuda/emu.h"
+#include "compiler/algorithms/registry.h"
+#include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
-#include "transport/flow_counters.h"
-#include "transport/pacing.h"
+#include "transport/rail/flow_counters.h"
+#include "transport/rail/pacing.h"
 #include "unit/runtime/rank_processes.h"
 
 namespace theseus::proxy_test {

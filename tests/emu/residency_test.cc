@@ -5,7 +5,7 @@
 #include <atomic>
 #include <thread>
 
-#include "drivers/cuda/emu.h"
+#include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
 
 namespace theseus::residency_test {

@@ -1,4 +1,4 @@
-"""Jobs of this host that have no agent: a rank answers in its place, with the reason (csrc/net/agent_absence.h)."""
+"""Jobs of this host that have no agent: a rank answers in its place, with the reason (csrc/net/agent/agent_absence.h)."""
 
 from __future__ import annotations
 

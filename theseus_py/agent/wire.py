@@ -1,4 +1,4 @@
-"""What ranks (csrc/net/agent_client.cc) and commands say to the node's agent, over an abstract Unix socket.
+"""What ranks (csrc/net/agent/agent_client.cc) and commands say to the node's agent, over an abstract Unix socket.
 
 A stream of frames, little-endian: u32 length of the payload, u32 type, payload. The type's highest bit says that one
 descriptor comes along (SCM_RIGHTS); descriptors come in the order of their frames. `text` is u32 length and bytes.
@@ -96,7 +96,7 @@ class Frame:
 
 
 def name_hash(job: str, host: str) -> int:
-    """Returns FNV-1a over both names, as csrc/net/agent_client.cc computes it."""
+    """Returns FNV-1a over both names, as csrc/net/agent/agent_client.cc computes it."""
     value = 0xCBF29CE484222325
     for byte in job.encode() + b"\0" + host.encode():
         value = ((value ^ byte) * 0x100000001B3) & 0xFFFFFFFFFFFFFFFF

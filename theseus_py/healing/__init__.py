@@ -1,7 +1,7 @@
 """Healing around slow NICs, as decisions: what is sick, which split of the traffic is best, what to publish.
 
 `floors` says what no schedule can beat, `solve` splits the traffic by a linear program, `rounding` cuts the split into
-whole messages, `plan` makes arguments of the generator `healed` (csrc/compiler/healed.h) of them, `evidence` blames
+whole messages, `plan` makes arguments of the generator `healed` (csrc/compiler/algorithms/healed.h) of them, `evidence` blames
 NICs from what flows got, `health` judges them, and `publish` decides which records go into the job's log. Nothing here
 does I/O or reads a clock.
 """

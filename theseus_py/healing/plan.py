@@ -82,7 +82,7 @@ class Plan:
 
     @functools.cached_property
     def arguments(self) -> str:
-        """Returns the text that the generator takes (csrc/compiler/healed_arguments.h)."""
+        """Returns the text that the generator takes (csrc/compiler/algorithms/healed_arguments.h)."""
         fields = [f"hosts={self.hosts}", f"rails={self.rails}", f"chunks={self.chunks}"]
         for part in self.parts:
             if part.root_host is not None:

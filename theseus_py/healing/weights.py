@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from theseus_py.healing.rounding import Counts
 
 LARGEST = 4095
-_UNIT = 1 << 14  # of a message, in csrc/compiler/healed_arguments.cc
+_UNIT = 1 << 14  # of a message, in csrc/compiler/algorithms/healed_arguments.cc
 _ROUNDS = 300
 
 

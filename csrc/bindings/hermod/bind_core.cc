@@ -7,7 +7,7 @@
 #include "bindings/hermod/module.h"
 #include "priority/ageing.h"
 #include "priority/marks.h"
-#include "runtime/coflow.h"
+#include "runtime/priority/coflow.h"
 
 namespace py = pybind11;
 

@@ -5,8 +5,8 @@
 #include <string_view>
 
 #include "bindings/hermod/module.h"
-#include "runtime/coflow.h"
-#include "runtime/coflow_place.h"
+#include "runtime/priority/coflow.h"
+#include "runtime/priority/coflow_place.h"
 
 namespace theseus::hermod {
 namespace {

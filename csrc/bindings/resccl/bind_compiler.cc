@@ -8,8 +8,8 @@
 #include "bindings/resccl/errors.h"
 #include "bindings/resccl/module.h"
 #include "compiler/compile.h"
-#include "compiler/registry.h"
-#include "compiler/tasks.h"
+#include "compiler/algorithms/registry.h"
+#include "compiler/scheduling/tasks.h"
 
 namespace py = pybind11;
 

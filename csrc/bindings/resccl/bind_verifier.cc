@@ -4,7 +4,7 @@
 
 #include "bindings/resccl/errors.h"
 #include "bindings/resccl/module.h"
-#include "compiler/verify.h"
+#include "compiler/verify/verify.h"
 
 namespace py = pybind11;
 

@@ -11,7 +11,7 @@
 // - Failure is Code::UnhandledCudaError with the driver's own text where the driver failed, InvalidArgument or
 //   InvalidUsage where the caller did. A failure of asynchronous work (a kernel that crashed) shows at a later call on
 //   the device and stays.
-// - In a forked child every call returns InvalidUsage (base/fork.h).
+// - In a forked child every call returns InvalidUsage (base/os/fork.h).
 #pragma once
 
 #include <array>

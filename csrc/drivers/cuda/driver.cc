@@ -3,10 +3,10 @@
 #include <string>
 
 #include "base/env.h"
-#include "base/fork.h"
+#include "base/os/fork.h"
 #include "base/log.h"
-#include "drivers/cuda/emu.h"
-#include "drivers/cuda/real.h"
+#include "drivers/cuda/emu/emu.h"
+#include "drivers/cuda/real/real.h"
 
 namespace theseus::cuda {
 namespace {

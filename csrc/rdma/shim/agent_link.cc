@@ -9,7 +9,7 @@
 #include <cstring>
 #include <string_view>
 
-#include "base/peer_user.h"
+#include "base/os/peer_user.h"
 
 namespace theseus::rdma {
 namespace {

@@ -11,7 +11,7 @@
 #include <mutex>
 #include <string_view>
 
-#include "base/fork.h"
+#include "base/os/fork.h"
 #include "rdma/shim/context.h"
 #include "rdma/shim/operations.h"
 #include "rdma/shim/worker.h"

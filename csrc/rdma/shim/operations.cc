@@ -2,7 +2,7 @@
 
 #include <mutex>
 
-#include "base/fork.h"
+#include "base/os/fork.h"
 
 namespace theseus::rdma {
 namespace {

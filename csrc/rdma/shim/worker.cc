@@ -15,7 +15,7 @@
 #include <thread>
 
 #include "base/clock.h"
-#include "base/fork.h"
+#include "base/os/fork.h"
 
 namespace theseus::rdma {
 namespace {

@@ -1,5 +1,5 @@
 // The end of a process waits for background work that must not be cut short.
-#include "base/exit.h"
+#include "base/os/exit.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>

@@ -1,4 +1,4 @@
-#include "base/owned_mutex.h"
+#include "base/os/owned_mutex.h"
 
 #include <gtest/gtest.h>
 

@@ -9,10 +9,10 @@
 #include <thread>
 
 #include "base/clock.h"
-#include "base/cores.h"
+#include "base/os/cores.h"
 #include "base/fd.h"
-#include "base/fork.h"
-#include "base/futex.h"
+#include "base/os/fork.h"
+#include "base/os/futex.h"
 #include "base/ids.h"
 #include "base/random.h"
 

@@ -3,9 +3,9 @@
 
 #include <numeric>
 
-#include "compiler/lower.h"
-#include "compiler/registry.h"
-#include "compiler/verify.h"
+#include "compiler/lowering/lower.h"
+#include "compiler/algorithms/registry.h"
+#include "compiler/verify/verify.h"
 #include "schedule/check.h"
 #include "unit/compiler/simulator.h"
 

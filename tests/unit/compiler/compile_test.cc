@@ -9,8 +9,8 @@
 #include <set>
 #include <utility>
 
-#include "compiler/registry.h"
-#include "compiler/verify.h"
+#include "compiler/algorithms/registry.h"
+#include "compiler/verify/verify.h"
 #include "schedule/check.h"
 #include "unit/compiler/simulator.h"
 

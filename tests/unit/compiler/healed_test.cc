@@ -1,5 +1,5 @@
 // Schedules around slow NICs are right whatever their arguments, and load NICs as these say.
-#include "compiler/healed.h"
+#include "compiler/algorithms/healed.h"
 
 #include <gtest/gtest.h>
 
@@ -8,9 +8,9 @@
 #include <tuple>
 
 #include "compiler/compile.h"
-#include "compiler/healed_arguments.h"
-#include "compiler/registry.h"
-#include "compiler/verify.h"
+#include "compiler/algorithms/healed_arguments.h"
+#include "compiler/algorithms/registry.h"
+#include "compiler/verify/verify.h"
 #include "unit/compiler/simulator.h"
 
 namespace theseus {

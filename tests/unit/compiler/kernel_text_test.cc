@@ -2,7 +2,7 @@
 // it computes the right thing is tested where it is run (tests/unit/executor/device_kernel_test.cc).
 //
 // THESEUS_UPDATE_GOLDEN=1 writes the files anew; look at the difference before you commit it.
-#include "compiler/kernel_text.h"
+#include "compiler/codegen/kernel_text.h"
 
 #include <gtest/gtest.h>
 
@@ -14,7 +14,7 @@
 #include <string>
 
 #include "compiler/compile.h"
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 #include "sources.h"
 
 namespace theseus {

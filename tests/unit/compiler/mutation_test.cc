@@ -5,8 +5,8 @@
 #include <random>
 
 #include "compiler/compile.h"
-#include "compiler/registry.h"
-#include "compiler/verify.h"
+#include "compiler/algorithms/registry.h"
+#include "compiler/verify/verify.h"
 #include "unit/compiler/simulator.h"
 
 namespace theseus {

@@ -1,5 +1,5 @@
 // Tasks have the dependencies and links that they should; sub-pipelines are what the paper's rules make of them.
-#include "compiler/pipeline.h"
+#include "compiler/scheduling/pipeline.h"
 
 #include <gtest/gtest.h>
 
@@ -7,7 +7,7 @@
 #include <set>
 #include <utility>
 
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 
 namespace theseus {
 namespace {

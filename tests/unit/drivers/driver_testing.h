@@ -11,9 +11,9 @@
 #include <vector>
 
 #include "drivers/cuda/api.h"
-#include "drivers/cuda/emu.h"
-#include "drivers/cuda/real.h"
-#include "drivers/cuda/real_driver.h"
+#include "drivers/cuda/emu/emu.h"
+#include "drivers/cuda/real/real.h"
+#include "drivers/cuda/real/real_driver.h"
 #include "unit/drivers/fake_cuda.h"
 
 namespace theseus::cuda {

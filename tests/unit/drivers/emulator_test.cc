@@ -7,7 +7,7 @@
 #include <filesystem>
 #include <thread>
 
-#include "drivers/cuda/emu_process.h"
+#include "drivers/cuda/emu/emu_process.h"
 #include "unit/drivers/driver_testing.h"
 
 namespace theseus::cuda {

@@ -5,8 +5,8 @@
 #include <cstring>
 #include <vector>
 
-#include "drivers/cuda/emu.h"
-#include "drivers/cuda/real_table.h"
+#include "drivers/cuda/emu/emu.h"
+#include "drivers/cuda/real/real_table.h"
 
 namespace theseus::cuda::fake {
 

@@ -3,8 +3,8 @@
 #include <cstring>
 
 #include "base/env.h"
-#include "drivers/cuda/emu_process.h"
-#include "drivers/cuda/nvrtc.h"
+#include "drivers/cuda/emu/emu_process.h"
+#include "drivers/cuda/real/nvrtc.h"
 #include "unit/drivers/driver_testing.h"
 
 namespace theseus::cuda {

@@ -6,8 +6,8 @@
 #include <fstream>
 #include <thread>
 
-#include "drivers/cuda/emu_process.h"
-#include "drivers/cuda/real_driver.h"
+#include "drivers/cuda/emu/emu_process.h"
+#include "drivers/cuda/real/real_driver.h"
 #include "unit/drivers/driver_testing.h"
 #include "unit/drivers/fake_cuda.h"
 

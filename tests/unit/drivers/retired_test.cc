@@ -1,5 +1,5 @@
 // What is given back later: never while kernels of ours wait for each other, nor while another process holds it.
-#include "drivers/cuda/retired.h"
+#include "drivers/cuda/deferred_free.h"
 
 #include "unit/drivers/driver_testing.h"
 

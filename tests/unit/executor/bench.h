@@ -5,7 +5,7 @@
 
 #include <vector>
 
-#include "executor/execution.h"
+#include "executor/host/execution.h"
 #include "shm_world.h"
 
 namespace theseus::testing {

@@ -11,11 +11,11 @@
 #include <thread>
 
 #include "compiler/compile.h"
-#include "compiler/kernel_text.h"
+#include "compiler/codegen/kernel_text.h"
 #include "device_world.h"
-#include "drivers/cuda/emu_compiler.h"
-#include "drivers/cuda/emu_module.h"
-#include "executor/cuda_kernels.h"
+#include "drivers/cuda/emu/emu_compiler.h"
+#include "drivers/cuda/emu/emu_module.h"
+#include "executor/cuda/cuda_kernels.h"
 #include "request.h"
 #include "schedule/check.h"
 #include "schedule/places.h"

@@ -13,10 +13,10 @@
 #include <tuple>
 #include <vector>
 
-#include "compiler/flatten.h"
+#include "compiler/codegen/flatten.h"
 #include "device/kernel_abi.h"
 #include "device_run.h"
-#include "executor/execution.h"
+#include "executor/host/execution.h"
 #include "shm_world.h"
 #include "unit/collectives.h"
 

@@ -1,5 +1,5 @@
 // Each instruction, dependency and way of failing of the host executor, on plans written by hand.
-#include "executor/execution.h"
+#include "executor/host/execution.h"
 
 #include <gtest/gtest.h>
 

@@ -1,5 +1,5 @@
 // The resource tree over the host executor: switching schedules under way, and what a switch builds.
-#include "executor/host_builder.h"
+#include "executor/host/host_builder.h"
 
 #include <gtest/gtest.h>
 

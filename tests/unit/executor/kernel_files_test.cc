@@ -1,5 +1,5 @@
 // Compiled kernels on disk: what was stored comes back, and nothing else does.
-#include "executor/kernel_files.h"
+#include "executor/cuda/kernel_files.h"
 
 #include <gtest/gtest.h>
 #include <stdlib.h>

@@ -3,8 +3,8 @@
 
 #include "bench.h"
 #include "compiler/compile.h"
-#include "compiler/lower.h"
-#include "compiler/registry.h"
+#include "compiler/lowering/lower.h"
+#include "compiler/algorithms/registry.h"
 #include "request.h"
 
 namespace theseus::loop_order_test {

@@ -11,9 +11,9 @@
 #include <thread>
 #include <vector>
 
-#include "compiler/lower.h"
-#include "compiler/registry.h"
-#include "executor/execution.h"
+#include "compiler/lowering/lower.h"
+#include "compiler/algorithms/registry.h"
+#include "executor/host/execution.h"
 #include "shm_world.h"
 #include "unit/collectives.h"
 

@@ -1,6 +1,6 @@
 // Launches of several communicators on one GPU: what does not fit beside the others waits for them, and never for what
 // waits for it.
-#include "executor/residency.h"
+#include "executor/cuda/residency.h"
 
 #include <gtest/gtest.h>
 

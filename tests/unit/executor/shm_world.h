@@ -6,8 +6,8 @@
 #include <utility>
 #include <vector>
 
-#include "executor/program.h"
-#include "transport/shm_port.h"
+#include "executor/host/program.h"
+#include "transport/shm/shm_port.h"
 #include "unit/transport/shm_testing.h"
 
 namespace theseus::testing {

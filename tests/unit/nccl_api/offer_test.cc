@@ -1,5 +1,5 @@
 // The exchange before a fallback to the real NCCL, with garbage, cut and oversized offers.
-#include "nccl_api/offer.h"
+#include "nccl_api/fallback/offer.h"
 
 #include <gtest/gtest.h>
 

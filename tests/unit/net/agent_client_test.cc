@@ -1,6 +1,6 @@
 // A process's connection to the node's agent, against an agent that the test plays: whatever that does, calls return,
 // nothing is asked twice, and what was told is told again to the next one.
-#include "net/agent_client.h"
+#include "net/agent/agent_client.h"
 
 #include <fcntl.h>
 #include <gtest/gtest.h>
@@ -25,8 +25,8 @@
 
 #include "base/clock.h"
 #include "base/random.h"
-#include "net/agent_frames.h"
-#include "net/agent_start.h"
+#include "net/agent/agent_frames.h"
+#include "net/agent/agent_start.h"
 #include "net/process_server.h"
 #include "net/wire.h"
 

@@ -8,10 +8,10 @@
 
 #include "base/sha256.h"
 #include "malformed.h"
-#include "net/agent_frames.h"
+#include "net/agent/agent_frames.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/rendezvous.h"
+#include "net/rendezvous/rendezvous.h"
 #include "net/wire.h"
 
 namespace theseus::decoders_test {

@@ -1,5 +1,5 @@
 // The rendezvous: what ranks get, and that whatever goes wrong reaches everybody, named, in bounded time.
-#include "net/rendezvous.h"
+#include "net/rendezvous/rendezvous.h"
 
 #include <gtest/gtest.h>
 #include <stdlib.h>
@@ -10,7 +10,7 @@
 #include "base/env.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
-#include "net/rendezvous_service.h"
+#include "net/rendezvous/rendezvous_service.h"
 #include "unit/net/ranks.h"
 
 namespace theseus {

@@ -4,7 +4,7 @@
 #include <future>
 #include <random>
 
-#include "net/star_hub.h"
+#include "net/control/hub.h"
 #include "unit/net/ranks.h"
 
 namespace theseus::malformed_star {

@@ -1,5 +1,5 @@
 // The control star: exchanges, and that every survivor learns of each departure and failure: whose, and how.
-#include "net/star.h"
+#include "net/control/control_plane.h"
 
 #include <gtest/gtest.h>
 #include <signal.h>
@@ -8,9 +8,9 @@
 #include <atomic>
 
 #include "base/env.h"
-#include "base/fork.h"
+#include "base/os/fork.h"
 #include "net/process_server.h"
-#include "net/rendezvous.h"
+#include "net/rendezvous/rendezvous.h"
 #include "unit/net/ranks.h"
 
 namespace theseus {

@@ -1,7 +1,7 @@
 // The default choice, and what THESEUS_ALGO makes of it.
 #include <gtest/gtest.h>
 
-#include "compiler/lower.h"
+#include "compiler/lowering/lower.h"
 #include "policy/choose.h"
 #include "schedule/places.h"
 

@@ -1,5 +1,5 @@
 // Garbage, cut and oversized frames on the links for agreements.
-#include "runtime/agreement_links.h"
+#include "runtime/adapt/agreement_links.h"
 
 #include <gtest/gtest.h>
 #include <sys/socket.h>

@@ -2,9 +2,9 @@
 #include <gtest/gtest.h>
 
 #include "compiler/compile.h"
-#include "compiler/registry.h"
+#include "compiler/algorithms/registry.h"
 #include "malformed.h"
-#include "net/star.h"
+#include "net/control/control_plane.h"
 #include "net/wire.h"
 #include "rank_threads.h"
 

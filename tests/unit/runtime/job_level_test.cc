@@ -1,4 +1,4 @@
-#include "runtime/job_level.h"
+#include "runtime/priority/job_level.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>
@@ -11,8 +11,8 @@
 #include "malformed.h"
 #include "net/socket.h"
 #include "net/wire.h"
-#include "runtime/coflow.h"
-#include "transport/traffic_class.h"
+#include "runtime/priority/coflow.h"
+#include "transport/tcp/traffic_class.h"
 
 namespace theseus {
 namespace {

@@ -5,7 +5,7 @@
 #include "net/process_server.h"
 #include "net/wire.h"
 #include "runtime/communicator.h"
-#include "runtime/membership.h"
+#include "runtime/adapt/membership.h"
 #include "runtime/peer.h"
 
 namespace theseus::joining_test {

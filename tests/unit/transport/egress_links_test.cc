@@ -11,9 +11,9 @@
 #include "base/ids.h"
 #include "priority/ageing.h"
 #include "tcp_testing.h"
-#include "transport/egress.h"
-#include "transport/flow_counters.h"
-#include "transport/flow_page.h"
+#include "transport/rail/egress.h"
+#include "transport/rail/flow_counters.h"
+#include "transport/rail/flow_page.h"
 
 namespace theseus::egress_links_test {
 namespace {

@@ -1,4 +1,4 @@
-#include "transport/egress.h"
+#include "transport/rail/egress.h"
 
 #include <gtest/gtest.h>
 

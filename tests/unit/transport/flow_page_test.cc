@@ -1,5 +1,5 @@
 // The page of flow counters, as another process reads it.
-#include "transport/flow_page.h"
+#include "transport/rail/flow_page.h"
 
 #include <fcntl.h>
 #include <gtest/gtest.h>

@@ -1,4 +1,4 @@
-#include "transport/pacing.h"
+#include "transport/rail/pacing.h"
 
 #include <gtest/gtest.h>
 #include <signal.h>

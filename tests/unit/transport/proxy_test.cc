@@ -1,5 +1,5 @@
 // The proxy between kernels and the rails, with threads that do to its memory what kernels do.
-#include "transport/proxy.h"
+#include "transport/gpu/proxy.h"
 
 #include <gtest/gtest.h>
 
@@ -10,7 +10,7 @@
 #include <thread>
 #include <vector>
 
-#include "drivers/cuda/emu.h"
+#include "drivers/cuda/emu/emu.h"
 #include "tcp_testing.h"
 
 namespace theseus::proxy_test {

@@ -1,4 +1,4 @@
-#include "transport/segment.h"
+#include "transport/shm/segment.h"
 
 #include <sys/mman.h>
 #include <sys/wait.h>

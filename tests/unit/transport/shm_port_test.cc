@@ -1,4 +1,4 @@
-#include "transport/shm_port.h"
+#include "transport/shm/shm_port.h"
 
 #include <sys/wait.h>
 
@@ -7,7 +7,7 @@
 #include <random>
 #include <thread>
 
-#include "transport/shared_memory.h"
+#include "transport/shm/shared_memory.h"
 #include "unit/transport/shm_testing.h"
 
 namespace theseus::shm_port_test {

@@ -7,7 +7,7 @@
 #include <memory>
 #include <vector>
 
-#include "transport/segment.h"
+#include "transport/shm/segment.h"
 
 namespace theseus::testing {
 

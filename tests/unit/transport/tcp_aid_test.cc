@@ -1,5 +1,5 @@
 // First aid: whatever rails do, messages arrive once each, in order and whole, as long as one rail works.
-#include "transport/tcp_aid.h"
+#include "transport/multirail/failover.h"
 
 #include <dirent.h>
 #include <gtest/gtest.h>
@@ -18,8 +18,8 @@
 
 #include "base/env.h"
 #include "tcp_testing.h"
-#include "transport/flow_counters.h"
-#include "transport/pacing.h"
+#include "transport/rail/flow_counters.h"
+#include "transport/rail/pacing.h"
 
 namespace theseus::tcp_aid_test {
 namespace {

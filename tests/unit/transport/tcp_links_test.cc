@@ -1,4 +1,4 @@
-#include "transport/tcp_links.h"
+#include "transport/multirail/multirail.h"
 
 #include <gtest/gtest.h>
 
@@ -9,7 +9,7 @@
 
 #include "base/env.h"
 #include "tcp_testing.h"
-#include "transport/flow_counters.h"
+#include "transport/rail/flow_counters.h"
 
 namespace theseus {
 namespace {

@@ -3,7 +3,7 @@
 
 #include <random>
 
-#include "transport/tcp_wire.h"
+#include "transport/multirail/header.h"
 #include "unit/transport/tcp_testing.h"
 
 namespace theseus::malformed {

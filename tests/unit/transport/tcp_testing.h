@@ -10,7 +10,7 @@
 #include "base/clock.h"
 #include "base/ids.h"
 #include "net/process_server.h"
-#include "transport/tcp_links.h"
+#include "transport/multirail/multirail.h"
 
 namespace theseus::testing {
 

@@ -1,0 +1,441 @@
+#include "net/control/control_plane.h"
+
+#include <algorithm>
+#include <atomic>
+#include <chrono>
+#include <condition_variable>
+#include <cstdio>
+#include <mutex>
+#include <optional>
+#include <utility>
+
+#include "base/env.h"
+#include "base/os/fork.h"
+#include "base/os/interrupt.h"
+#include "net/frames.h"
+#include "net/process_server.h"
+#include "net/control/hub.h"
+#include "net/wire.h"
+
+namespace theseus {
+namespace {
+
+constexpr size_t kMaxQueuedToHub = size_t{1} << 30;
+
+size_t largest_frame(int ranks) { return 64 + static_cast<size_t>(ranks) * (kMaxGatherBlob + 4); }
+
+}  // namespace
+
+std::string own_rank_name(int rank) { return "rank " + std::to_string(rank) + " (" + process_label() + ")"; }
+
+// One rank's end. Shared by its Star and the watch thread's callbacks; the mutex guards what both touch.
+struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
+  using Table = std::vector<std::string>;
+
+  // `own_hub`: of rank 0, whose process holds the hub; null elsewhere.
+  Leaf(EventLoop& event_loop, int rank_, int ranks_, const std::string& hub_label, std::shared_ptr<StarHub> own_hub)
+      : loop(event_loop),
+        rank(rank_),
+        ranks(ranks_),
+        hub_name("rank 0 (" + hub_label + ")"),
+        departures(std::make_shared<Departures>(ranks_)),
+        hub(std::move(own_hub)),
+        timeout(settings::heartbeat_timeout()),
+        clock(heartbeat_period(timeout)) {}
+
+  void start(Socket socket);
+  void send(uint32_t type, std::string payload);
+  void on_frame(const Frame& frame);
+  // False: the frame is malformed.
+  bool dispatch(const Frame& frame);
+  void on_hub_lost(const Departure& departure);
+  void give_up_on_hub(const std::string& what);
+  void tick();
+  // On the watch thread: records the failure, and tells whoever waits for one.
+  void record(const Status& failure, bool revocation = false);
+  // Under the mutex.
+  void set_failure(const Status& status, bool revocation);
+  Result<Table> gather(const std::string& blob, const Deadline& deadline, bool despite_failure);
+  void finish_gather(uint64_t sequence, Result<Table> outcome);
+  // Null: without a word.
+  void stop(const Departure* departure);
+
+  EventLoop& loop;
+  const int rank;
+  const int ranks;
+  const std::string hub_name;
+  const std::shared_ptr<Departures> departures;
+  const std::shared_ptr<StarHub> hub;
+  const double timeout;
+
+  std::mutex mutex;
+  std::condition_variable changed;
+  Status failure;
+  bool revoked = false;
+  uint64_t sequence = 0;                  // of the last gather
+  std::optional<Result<Table>> gathered;  // its outcome
+  std::vector<std::function<void(const Status&)>> callbacks;
+  Progress slowest;
+  bool left = false;
+
+  std::atomic<bool> has_failed{false};
+  std::atomic<bool> hub_lost{false};
+  std::atomic<uint64_t> request{0};
+  std::atomic<uint32_t> signature_hash{0};
+  std::string description;  // of that request; guarded by the mutex
+
+  // The watch thread alone touches what follows.
+  std::shared_ptr<FrameConnection> connection;
+  std::function<void(const std::string&)> on_calls;
+  SilenceClock clock;
+  double silent = 0;
+  std::optional<Departure> hub_exit;  // what rank 0 announced for the end of its process
+  EventLoop::TimerId timer = 0;
+};
+
+void Star::Leaf::start(Socket socket) {
+  const auto self = shared_from_this();
+  auto shared = std::make_shared<Socket>(std::move(socket));
+  loop.run([self, shared] {
+    FrameConnection::Callbacks callbacks;
+    const std::weak_ptr<Leaf> weak = self;
+    callbacks.on_frame = [weak](Frame frame) {
+      if (const auto leaf = weak.lock()) leaf->on_frame(frame);
+    };
+    callbacks.on_close = [weak](const std::string& why) {
+      const auto leaf = weak.lock();
+      if (leaf == nullptr) return;
+      if (!leaf->connection->ended_by_peer()) return leaf->give_up_on_hub("was disconnected: " + why);
+      leaf->on_hub_lost(leaf->hub_exit.value_or(Departure::abrupt(leaf->hub_name)));
+    };
+    self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks),
+                                             kMaxQueuedToHub, std::move(callbacks));
+    self->clock.tick();
+    self->timer = self->loop.add_timer(heartbeat_period(self->timeout), [self] { self->tick(); });
+  });
+}
+
+void Star::Leaf::send(uint32_t type, std::string payload) {
+  if (hub != nullptr && connection->is_open()) return hub->on_frame(0, {type, std::move(payload)});
+  connection->send(type, payload);
+}
+
+void Star::Leaf::on_frame(const Frame& frame) {
+  silent = 0;
+  if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control star");
+}
+
+bool Star::Leaf::dispatch(const Frame& frame) {
+  WireReader reader(frame.payload);
+  switch (frame.type) {
+    case kStarHeartbeat: {
+      std::lock_guard lock(mutex);
+      slowest.rank = reader.number<int32_t>();
+      slowest.request = reader.number<uint64_t>();
+      slowest.signature_hash = reader.number<uint32_t>();
+      break;
+    }
+    case kStarTable: {
+      const auto number = reader.number<uint64_t>();
+      Table table;
+      for (int i = 0; i < ranks && reader.ok(); ++i) table.push_back(reader.text());
+      if (reader.at_end()) finish_gather(number, std::move(table));
+      break;
+    }
+    case kStarGatherFailed: {
+      const auto number = reader.number<uint64_t>();
+      const Status why = read_failure(reader);
+      if (reader.at_end()) finish_gather(number, why);
+      break;
+    }
+    case kStarFail: {
+      const bool revocation = reader.number<uint8_t>() != 0;
+      const Status why = read_failure(reader);
+      if (reader.at_end()) record(why, revocation);
+      break;
+    }
+    case kStarGoodbye: {
+      const auto who = reader.number<int32_t>();
+      Departure departure = Departure::read(reader);
+      if (who < 0 || who >= ranks || who == rank) return false;
+      if (reader.at_end()) departures->add(who, std::move(departure));
+      break;
+    }
+    case kStarExiting: hub_exit = Departure::read(reader); break;
+    case kStarCalls: {
+      std::unique_lock lock(mutex);
+      if (left || !on_calls) return true;
+      lock.unlock();
+      on_calls(frame.payload);
+      return true;
+    }
+    default: return false;
+  }
+  return reader.at_end();
+}
+
+// The end of the hub is the end of rank 0's process, which may have left the communicator before.
+void Star::Leaf::on_hub_lost(const Departure& departure) {
+  loop.remove_timer(timer);
+  hub_lost.store(true, std::memory_order_release);
+  departures->add(0, departure);
+  uint64_t waiting;
+  {
+    std::lock_guard lock(mutex);
+    waiting = sequence;
+  }
+  finish_gather(waiting, Status::remote(departures->find(0)->message));
+}
+
+// As StarHub::expel. After rank 0 has left, the others do not depend on its process.
+void Star::Leaf::give_up_on_hub(const std::string& what) {
+  connection->close();
+  const std::string message = hub_name + " " + what;
+  if (!departures->find(0).has_value()) record(Status::remote(message));
+  on_hub_lost({Departure::Kind::Abnormal, message});
+}
+
+void Star::Leaf::tick() {
+  silent += clock.tick();
+  if (silent > timeout) {
+    char text[64];
+    std::snprintf(text, sizeof text, "gave no sign of life for %.3g s", timeout);
+    return give_up_on_hub(text);
+  }
+  std::string progress;
+  {
+    std::lock_guard lock(mutex);
+    progress = WireWriter()
+                   .number(request.load(std::memory_order_relaxed))
+                   .number(signature_hash.load(std::memory_order_relaxed))
+                   .text(description)
+                   .take();
+  }
+  send(kStarHeartbeat, std::move(progress));
+}
+
+void Star::Leaf::set_failure(const Status& status, bool revocation) {
+  if (!failure.ok()) return;
+  failure = status;
+  revoked = revocation;
+  has_failed.store(true, std::memory_order_release);
+}
+
+void Star::Leaf::record(const Status& status, bool revocation) {
+  std::vector<std::function<void(const Status&)>> waiting;
+  Status first;
+  {
+    std::lock_guard lock(mutex);
+    if (left) return;
+    set_failure(status, revocation);
+    first = failure;
+    waiting.swap(callbacks);
+    changed.notify_all();
+  }
+  for (const auto& callback : waiting) callback(first);
+}
+
+Result<Star::Leaf::Table> Star::Leaf::gather(const std::string& blob, const Deadline& deadline, bool despite_failure) {
+  if (blob.size() > kMaxGatherBlob) return Status::argument("an exchange between ranks is limited to 1 MiB a rank");
+  std::unique_lock lock(mutex);
+  if (left) return Status::usage("this rank has left the communicator");
+  if (!failure.ok() && !despite_failure) return failure;
+  const uint64_t number = ++sequence;
+  gathered.reset();
+  loop.post([self = shared_from_this(), number, blob] {
+    if (self->hub_lost.load(std::memory_order_acquire)) {
+      return self->finish_gather(number, Status::remote(self->departures->find(0)->message));
+    }
+    self->send(kStarGather, WireWriter().number(number).text(blob).take());
+  });
+  while (true) {
+    if (gathered.has_value()) return *std::exchange(gathered, std::nullopt);
+    if (!failure.ok() && !despite_failure) return failure;
+    if (left) return Status::usage("this rank has left the communicator");
+    if (deadline.expired()) return deadline.status("the exchange between all ranks");
+    changed.wait_for(lock, std::chrono::milliseconds(deadline.at_most(kInterruptPollMs * 1e-3).poll_milliseconds()));
+    lock.unlock();
+    if (poll_interrupt()) return interrupted_status();
+    lock.lock();
+  }
+}
+
+void Star::Leaf::finish_gather(uint64_t number, Result<Table> outcome) {
+  std::lock_guard lock(mutex);
+  if (number != sequence || number == 0) return;  // of a call that has given up
+  // The hub may be gone before the caller has picked up what it sent.
+  if (gathered.has_value()) return;
+  gathered = std::move(outcome);
+  changed.notify_all();
+}
+
+void Star::Leaf::stop(const Departure* departure) {
+  {
+    std::lock_guard lock(mutex);
+    left = true;
+    changed.notify_all();
+  }
+  // After this nothing runs on the watch thread for this rank: run() comes behind whatever runs there now.
+  loop.run([this, departure] {
+    loop.remove_timer(timer);
+    if (departure != nullptr) send(kStarGoodbye, departure->encode());
+    connection->close_after_send();
+    std::lock_guard lock(mutex);
+    callbacks.clear();
+  });
+}
+
+namespace {
+
+// Rank 0 is connected like everybody else, only by a pair of sockets.
+Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<StarHub>* hub) {
+  auto server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  auto ends = Socket::pair();
+  if (!ends.ok()) return ends.status();
+  *hub = std::make_shared<StarHub>(server.value(), communicator, ranks);
+  (*hub)->open();
+  server.value()->loop().run([&] { (*hub)->accept(0, std::move(ends->first)); });
+  return std::move(ends->second);
+}
+
+}  // namespace
+
+Result<std::unique_ptr<Star>> Star::connect(const CommId& communicator, int rank, int ranks,
+                                            const std::vector<Address>& hub, const Deadline& deadline) {
+  auto server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  Hello hello;
+  hello.communicator = communicator;
+  hello.purpose = Purpose::Star;
+  hello.source = rank;
+  hello.destination = 0;
+  std::shared_ptr<StarHub> own_hub;
+  auto socket = rank == 0 ? open_hub(communicator, ranks, &own_hub) : ProcessServer::connect(hub, hello, deadline);
+  if (!socket.ok() && (rank == 0 || deadline.cancelled())) return socket.status();
+  if (!socket.ok()) {
+    return Status(socket.status().code(),
+                  "rank 0 has ended, or advertises an address that this rank cannot reach (see NCCL_SOCKET_IFNAME on "
+                  "its host): " +
+                      socket.status().message());
+  }
+  THESEUS_TRY(send_frame(socket.value(), kStarIntroduce, WireWriter().text(process_label()).take(), deadline));
+  auto welcome = recv_frame(socket.value(), 4096, deadline);
+  if (!welcome.ok()) {
+    return Status(welcome.status().code(), "rank 0 does not answer on the control star: " + welcome.status().message());
+  }
+  if (welcome->type != kStarWelcome) return Status::internal("rank 0 answered with something that is no welcome");
+  auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
+                                     std::move(own_hub));
+  leaf->start(std::move(socket).value());
+  return std::unique_ptr<Star>(new Star(std::move(leaf)));
+}
+
+Star::Star(std::shared_ptr<Leaf> leaf) : leaf_(std::move(leaf)), generation_(fork_generation()) {}
+
+Star::~Star() {
+  // In a forked child the locks may be held by threads that are gone: leave everything as it is.
+  if (generation_ != fork_generation()) {
+    new std::shared_ptr<Leaf>(std::move(leaf_));
+    return;
+  }
+  close();
+}
+
+Result<std::vector<std::string>> Star::all_gather(const std::string& blob, double timeout_s) {
+  return all_gather(blob, Deadline::after(timeout_s));
+}
+
+Result<std::vector<std::string>> Star::all_gather(const std::string& blob, const Deadline& deadline,
+                                                  bool despite_failure) {
+  THESEUS_TRY(check_not_forked());
+  return leaf_->gather(blob, deadline, despite_failure);
+}
+
+void Star::fail(const Status& status, bool revocation) {
+  if (is_forked_child() || status.ok()) return;
+  {
+    std::lock_guard lock(leaf_->mutex);
+    if (leaf_->left) return;
+    leaf_->set_failure(status, revocation);
+  }
+  leaf_->loop.post([leaf = leaf_, status, revocation] {
+    leaf->send(kStarFail, encode_failure(status, revocation));
+    leaf->record(status, revocation);
+  });
+}
+
+bool Star::revoked() const {
+  if (is_forked_child()) return false;
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->revoked;
+}
+
+Status Star::status() const {
+  THESEUS_TRY(check_not_forked());
+  if (!failed()) return {};
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->failure;
+}
+
+bool Star::failed() const { return leaf_->has_failed.load(std::memory_order_acquire); }
+
+const std::shared_ptr<Departures>& Star::departures() const { return leaf_->departures; }
+
+bool Star::hub_lost() const { return leaf_->hub_lost.load(std::memory_order_acquire); }
+
+void Star::on_failure(std::function<void(const Status&)> callback) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, callback = std::move(callback)]() mutable {
+    Status failure;
+    {
+      std::lock_guard lock(leaf->mutex);
+      if (leaf->left) return;
+      failure = leaf->failure;
+      if (failure.ok()) return leaf->callbacks.push_back(std::move(callback));
+    }
+    callback(failure);
+  });
+}
+
+void Star::set_progress(uint64_t request, uint32_t signature_hash, std::string description) {
+  if (is_forked_child()) return;
+  std::lock_guard lock(leaf_->mutex);
+  leaf_->description = std::move(description);
+  leaf_->request.store(request, std::memory_order_relaxed);
+  leaf_->signature_hash.store(signature_hash, std::memory_order_relaxed);
+}
+
+Status Star::show_calls(const std::string& calls, double timeout_s) {
+  THESEUS_TRY(check_not_forked());
+  std::unique_lock lock(leaf_->mutex);
+  const auto settled = [this] { return leaf_->left || !leaf_->failure.ok(); };
+  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->send(kStarCalls, calls); });
+  leaf_->changed.wait_for(lock, std::chrono::duration<double>(timeout_s), settled);
+  return leaf_->failure;
+}
+
+void Star::on_calls(std::function<void(const std::string&)> callback) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, callback = std::move(callback)] { leaf->on_calls = callback; });
+}
+
+Progress Star::slowest() const {
+  if (is_forked_child()) return {};
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->slowest;
+}
+
+void Star::leave(const Departure& departure) {
+  if (!is_forked_child()) leaf_->stop(&departure);
+}
+
+void Star::close() { leave({Departure::Kind::Orderly, own_rank_name(leaf_->rank) + " has left the communicator"}); }
+
+void Star::announce_exit(const Departure& departure) { leaf_->send(kStarExiting, departure.encode()); }
+
+void Star::drop() {
+  if (!is_forked_child()) leaf_->stop(nullptr);
+}
+
+}  // namespace theseus

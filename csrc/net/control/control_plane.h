@@ -1,0 +1,95 @@
+// The control star of a communicator: who is alive, who failed, and small exchanges. Not for data.
+//
+// Rank 0's process is the hub; every rank holds one connection to it, served by the watch threads, so that signs of
+// life go out while the ranks' own threads compute, or wait. The hub tells everybody of two things. A departure
+// (net/control/departures.h): a rank left, or its connection ended. A failure, which ends the communicator for all: a rank
+// reported one, or nothing was heard of it for THESEUS_HEARTBEAT_TIMEOUT. When rank 0 leaves but its process lives on,
+// the hub goes on serving until all have left.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "base/clock.h"
+#include "base/ids.h"
+#include "base/result.h"
+#include "net/address.h"
+#include "net/control/departures.h"
+
+namespace theseus {
+
+inline constexpr size_t kMaxGatherBlob = 1 << 20;
+
+// "rank 3 (host h, pid p)", of a rank of this process.
+std::string own_rank_name(int rank);
+
+// How far a rank is: carried by heartbeats, for messages about who is late.
+struct Progress {
+  int rank = -1;
+  uint64_t request = 0;
+  uint32_t signature_hash = 0;
+};
+
+class Star {
+ public:
+  // Joins the star. Rank 0 opens the hub, at its ProcessServer, which is what `hub` names (ignored by rank 0). Returns
+  // when the hub has answered; ranks that do not come within the heartbeat timeout count as dead.
+  static Result<std::unique_ptr<Star>> connect(const CommId& communicator, int rank, int ranks,
+                                               const std::vector<Address>& hub, const Deadline& deadline);
+  // As close().
+  ~Star();
+
+  // Everybody's blob, by rank; every rank calls it, in the same order. <= kMaxGatherBlob each. Fails with status() once
+  // that is not ok, with RemoteError where a rank has left, with Timeout after `timeout_s` (negative: never), the
+  // cancel flag's InvalidUsage, or interrupted_status(). `despite_failure`: status() is not looked at, as after a
+  // revoke. One thread at a time.
+  Result<std::vector<std::string>> all_gather(const std::string& blob, double timeout_s);
+  Result<std::vector<std::string>> all_gather(const std::string& blob, const Deadline& deadline,
+                                              bool despite_failure = false);
+
+  // Records the failure here and tells all ranks. The first failure wins.
+  void fail(const Status& status, bool revocation = false);
+  // Whether the first failure was a revocation.
+  bool revoked() const;
+  // Ok, or the first failure this rank learnt of. Cheap enough for polling loops.
+  Status status() const;
+  bool failed() const;
+  const std::shared_ptr<Departures>& departures() const;
+  // Whether the hub is gone, so that this rank hears of no more departures and failures through the star.
+  bool hub_lost() const;
+  // Called on the watch thread at the first failure (at once where it was before), at most once each, and never after
+  // close() or drop() returned, unless called from inside a callback. Must not block, nor take a lock
+  // under which close() or drop() is called: these wait for it.
+  void on_failure(std::function<void(const Status&)> callback);
+
+  // `description`: not empty where this rank has waited in that request for long. Two ranks that wait in the same
+  // request with different hashes will wait for ever: the hub fails the communicator, naming both. Request 0: none.
+  void set_progress(uint64_t request, uint32_t signature_hash, std::string description = {});
+  // For a rank that knows of mismatched calls, but not which: `calls` (<= kMaxGatherBlob) go to the on_calls() callback
+  // of all others, where one that differs is to fail(). Returns status() once that is not ok, or after `timeout_s`.
+  Status show_calls(const std::string& calls, double timeout_s);
+  // Under the rules of on_failure().
+  void on_calls(std::function<void(const std::string&)> callback);
+  // The rank that is furthest behind, as of the hub's last heartbeat; rank -1 before the first.
+  Progress slowest() const;
+
+  // Leaves: the others get the departure. Does not wait for them. The first of leave(), close() and drop() counts.
+  void leave(const Departure& departure);
+  // The same with an orderly departure.
+  void close();
+  // What the others are to be told when this process ends, as it is about to. On the watch thread.
+  void announce_exit(const Departure& departure);
+  // Leaves without a word: the others see what they would of a killed process. For tests.
+  void drop();
+
+ private:
+  struct Leaf;
+  explicit Star(std::shared_ptr<Leaf> leaf);
+  std::shared_ptr<Leaf> leaf_;
+  uint32_t generation_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,80 @@
+// The job's log as this process reads it: one reader and one ContextLog, for all communicators.
+//
+// It comes from the node's agent (net/agent/agent_client.h), or from the file that THESEUS_JOB_LOG names. The first log that
+// is found stays. An agent that has written it anew is followed, once it has repeated every record that was read here;
+// another log is not, and the agent is told so.
+#pragma once
+
+#include <atomic>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "base/shared_log.h"
+#include "context/log.h"
+#include "net/event_loop.h"
+
+namespace theseus {
+
+// Who is told of new records, on the watch thread.
+class JobLogListener {
+ public:
+  virtual ~JobLogListener() = default;
+  virtual void log_grew() = 0;
+};
+
+class JobLog {
+ public:
+  static JobLog& instance();
+  // Whether this process is to agree on contexts at all (THESEUS_ADAPT).
+  static bool wanted();
+
+  // Reads from now on. Any number of times.
+  void start();
+  void listen(std::weak_ptr<JobLogListener> listener);
+
+  uint64_t id() const;  // 0: none yet
+  uint64_t position() const;
+  // InvalidArgument: not read that far, or no log.
+  Result<Snapshot> snapshot(uint64_t position, const ScheduleSet& loaded) const;
+  // Definitions of the schedules with ids from `first` on.
+  std::vector<Schedule> schedules_from(uint32_t first) const;
+  // The bytes of a plan that the log names by hash. SystemError: not here (yet).
+  Result<std::string> plan_body(uint64_t hash, uint64_t bytes) const;
+  // Tells the agent that a communicator of `ranks` ranks has made a schedule ready, or why it cannot run it.
+  void note_verdict(uint32_t schedule, int ranks, const std::string& refusal);
+
+ private:
+  JobLog() = default;
+  void poll();
+  // On the watch thread.
+  void poll_every(EventLoop& loop, double seconds);
+  // These under the mutex.
+  bool read_some();
+  void open_reader();
+  Status take(const std::string& bytes);
+  void tell_agent() const;
+
+  mutable std::mutex mutex_;
+  // Since the last look: agreements ask, so where none does, no request is there to switch.
+  mutable std::atomic<bool> asked_ = false;
+  // On the watch thread: the timer, its period, and how often it is to look often still.
+  EventLoop::TimerId timer_ = 0;
+  double period_ = 0;
+  int looks_ = 0;
+  bool started_ = false;
+  std::string file_;  // THESEUS_JOB_LOG
+  std::unique_ptr<SharedLogReader> reader_;
+  std::unique_ptr<ContextLog> log_;
+  uint64_t generation_ = 0;                                   // AgentClient::log_generation() of the reader
+  std::vector<uint64_t> hashes_;                              // of the records that were applied
+  std::string problem_;                                       // why the agent's log is not followed
+  std::map<std::pair<uint32_t, int>, std::string> verdicts_;  // the newest, by schedule and ranks
+  std::vector<std::weak_ptr<JobLogListener>> listeners_;
+};
+
+}  // namespace theseus

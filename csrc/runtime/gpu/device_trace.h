@@ -1,0 +1,49 @@
+// THESEUS_TRACE of requests on a GPU: when they ran there, by events on their streams, not when they were called.
+// Used under the communicator's lock.
+#pragma once
+
+#include <deque>
+#include <string>
+
+#include "executor/cuda/cuda_device.h"
+#include "observe/trace.h"
+#include "transport/port.h"
+
+namespace theseus {
+
+// Nothing here fails a request: one whose events cannot be had is left out of the trace.
+class DeviceTrace {
+ public:
+  // Both outlive it.
+  DeviceTrace(CudaDevice& device, Trace& trace);
+  // Every kernel is done.
+  ~DeviceTrace();
+  DeviceTrace(const DeviceTrace&) = delete;
+  DeviceTrace& operator=(const DeviceTrace&) = delete;
+
+  // Before and after the work of a request, on a stream that is not being captured.
+  void begin(cuda::Stream stream, const RequestSignature& signature, uint64_t bytes, const std::string& schedule);
+  void end(cuda::Stream stream) { bars_.back().end = mark(stream); }
+
+ private:
+  struct Bar {
+    cuda::Event begin, end;  // null: it could not be recorded
+    RequestSignature signature;
+    uint64_t bytes;
+    std::string schedule;
+  };
+  cuda::Event mark(cuda::Stream stream);
+  bool reached(cuda::Event event);
+  // Takes over an event that is done, and returns its time on the host's clock; 0: not known.
+  uint64_t advance_to(cuda::Event event);
+  void write_oldest();
+
+  CudaDevice& device_;
+  Trace& trace_;
+  std::deque<Bar> bars_;
+  // Each event is timed from the one before: the driver's milliseconds are floats, too coarse for hours.
+  cuda::Event last_ = nullptr;
+  uint64_t last_ns_ = 0;
+};
+
+}  // namespace theseus

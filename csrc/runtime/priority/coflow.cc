@@ -1,0 +1,167 @@
+#include "runtime/priority/coflow.h"
+
+#include <string>
+
+#include "runtime/priority/coflow_place.h"
+#include "runtime/impl.h"
+#include "runtime/priority/job_level.h"
+
+namespace theseus {
+
+std::atomic<bool> priorities_set{false};
+std::atomic<uint32_t> priority_changes{0};
+
+namespace {
+
+// Together, since each look at a thread's own memory costs a call.
+struct Thread {
+  CoflowTag tag;
+  CoflowTag place;
+};
+constinit thread_local Thread thread;
+
+std::atomic<int32_t> iteration{0};
+std::atomic<bool> coflows_tagged{false};
+
+// Read whole by every request, so that a change is never seen by half.
+struct Layout {
+  uint16_t micro_batches = 1;
+  uint16_t layers = 1;
+  uint16_t in_flight = 1;
+  uint8_t classes = kMostClasses;
+  CoflowOrder order = CoflowOrder::ByType;
+};
+struct JobLevel {
+  int32_t level = 0;
+  int32_t levels = 1;
+};
+std::atomic<Layout> layout{Layout{}};
+std::atomic<JobLevel> job_level{JobLevel{}};
+static_assert(std::atomic<Layout>::is_always_lock_free && std::atomic<JobLevel>::is_always_lock_free);
+
+std::atomic<HandleLookup> handle_lookup{nullptr};
+
+// After the setting itself, so that who sees the number sees the setting.
+void changed() { priority_changes.fetch_add(1, std::memory_order_release); }
+
+void use(std::atomic<bool>& flag) {
+  if (flag.load(std::memory_order_relaxed)) return;
+  flag.store(true, std::memory_order_relaxed);
+  changed();
+}
+
+MarkedClasses marked_classes() {
+  const Layout now = layout.load(std::memory_order_relaxed);
+  // Micro-batches that share need no classes of their own.
+  const int in_flight = now.order == CoflowOrder::ByType ? 1 : now.in_flight;
+  return {job_level.load(std::memory_order_relaxed).levels,
+          {now.micro_batches, now.layers, in_flight},
+          coflows_tagged.load(std::memory_order_relaxed) ? now.classes : 1};
+}
+
+}  // namespace
+
+CoflowTag exchange_coflow(const CoflowTag& tag) {
+  Thread& here = thread;
+  const CoflowTag before = here.tag;
+  here.tag = tag;
+  if (tag != CoflowTag{.iteration = tag.iteration}) use_coflows();  // an iteration alone is no tag
+  return before;
+}
+
+CoflowTag exchange_place(const CoflowTag& place) {
+  const CoflowTag before = thread.place;
+  thread.place = place;
+  use_coflows();
+  return before;
+}
+
+CoflowTag refine_coflow(const CoflowTag& inner) { return exchange_coflow(merged(thread.tag, inner)); }
+
+void use_coflows() {
+  use(coflows_tagged);
+  use(priorities_set);
+}
+
+CoflowTag current_coflow() {
+  const Thread& here = thread;
+  CoflowTag tag = merged(here.place, here.tag);
+  if (tag.iteration < 0) tag.iteration = iteration.load(std::memory_order_relaxed);
+  return tag;
+}
+
+int32_t begin_iteration() { return iteration.fetch_add(1, std::memory_order_relaxed) + 1; }
+
+Status configure_coflows(const PipelineShape& shape, int classes, CoflowOrder order) {
+  const auto check = [](const char* name, int value, int most) -> Status {
+    if (value >= 1 && value <= most) return {};
+    return Status::argument(std::string(name) + " is " + std::to_string(value) + "; it must be 1 to " +
+                            std::to_string(most));
+  };
+  THESEUS_TRY(check("micro_batches", shape.micro_batches, static_cast<int>(kMostMicroBatches)));
+  THESEUS_TRY(check("layers", shape.layers, static_cast<int>(kMostLayers)));
+  THESEUS_TRY(check("stages", shape.in_flight, static_cast<int>(kMostMicroBatches)));
+  THESEUS_TRY(check("classes", classes, kMostClasses));
+  layout.store({static_cast<uint16_t>(shape.micro_batches), static_cast<uint16_t>(shape.layers),
+                static_cast<uint16_t>(shape.in_flight), static_cast<uint8_t>(classes), order},
+               std::memory_order_relaxed);
+  changed();
+  return {};
+}
+
+void set_job_level(int level, int levels) {
+  job_level.store({level, levels}, std::memory_order_relaxed);
+  changed();
+  use(priorities_set);
+}
+
+void set_handle_lookup(HandleLookup lookup) { handle_lookup.store(lookup, std::memory_order_relaxed); }
+
+Communicator* communicator_of(void* handle) {
+  const HandleLookup lookup = handle_lookup.load(std::memory_order_relaxed);
+  return lookup == nullptr ? nullptr : lookup(handle);
+}
+
+// The number first, as braces have it: if a setting changes meanwhile, this is not current().
+Ranking::Ranking() : Ranking{priority_changes.load(std::memory_order_acquire), marked_classes()} {}
+
+Ranking::Ranking(uint32_t changes, const MarkedClasses& marked)
+    : changes_(changes),
+      job_level_(job_level.load(std::memory_order_relaxed).level),
+      order_(layout.load(std::memory_order_relaxed).order),
+      classes_(marked.classes()) {
+  for (int number = 0; number < classes_.count(); ++number) {
+    dscp_[static_cast<size_t>(number)] = marked.dscp(job_level_, number);
+  }
+}
+
+Urgency Ranking::of(uint64_t key) const {
+  return {.job = job_number(),
+          .job_level = job_level_,
+          .key = key_in(order_, key),
+          .dscp = dscp_[static_cast<size_t>(classes_.of(key))]};
+}
+
+Status Communicator::bind_coflow(CoflowType type) {
+  if (type > CoflowType::Param)
+    return Status::argument("there is no coflow type " + std::to_string(static_cast<int>(type)));
+  impl_->coflow_type.store(type, std::memory_order_relaxed);
+  if (type != CoflowType::None) use_coflows();
+  return {};
+}
+
+CoflowTag Communicator::Impl::tag_of_call() const {
+  return merged({.type = coflow_type.load(std::memory_order_relaxed)}, current_coflow());
+}
+
+void Communicator::Impl::announce(const CoflowTag& tag) {
+  if (!ranking.current()) [[unlikely]]
+    ranking = Ranking();
+  const Urgency now = ranking.of(coflow_key(tag));
+  if (now == urgency) return;
+  urgency = now;
+  if (links != nullptr) links->set_urgency(now);
+  if (device != nullptr) device->set_urgency(now);
+}
+
+}  // namespace theseus
