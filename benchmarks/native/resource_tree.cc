@@ -16,8 +16,8 @@
 #include <string>
 #include <vector>
 
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "executor/host/host_builder.h"
 #include "net/process_server.h"
 #include "resource/tree.h"

@@ -15,13 +15,13 @@
 
 #include "loop.h"
 
-enum { kHead = 4096, kMostRanks = 64 };
+enum { kHead = 4096, kMaxRanks = 64 };
 
 // The first page of the shared memory. The words that ranks write apart lie on lines apart.
 struct head {
   _Alignas(128) _Atomic uint32_t arrived;
   _Alignas(128) _Atomic uint32_t generation;
-  _Alignas(128) double values[kMostRanks];
+  _Alignas(128) double values[kMaxRanks];
 };
 
 static struct head* head;
@@ -38,7 +38,7 @@ static const char* start(int* argc, char*** argv, struct loop_rank* self) {
   }
   self->rank = atoi(rank);
   self->ranks = atoi(ranks);
-  if (self->ranks > kMostRanks) {
+  if (self->ranks > kMaxRanks) {
     return "too many ranks";
   }
   size_t page = 4096;

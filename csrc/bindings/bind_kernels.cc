@@ -45,7 +45,7 @@ std::optional<KernelText> plan_kernel(const std::string& bytes, int rank, const 
   const PlanKernel kernel = kernel_of(type, op, low_latency, scales);
   const Plan plan = take(parse_plan_of_rank(bytes, rank));
   const RankPlan& part = plan.rank_plans.front();
-  if (instructions_of(part) > kMostGeneratedInstructions) return std::nullopt;
+  if (instructions_of(part) > kMaxGeneratedInstructions) return std::nullopt;
   return plan_text(plan, part, kernel);
 }
 

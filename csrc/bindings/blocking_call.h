@@ -1,7 +1,7 @@
 // Calls that may wait for other ranks: without the GIL, and with Python's signal handlers run meanwhile.
 //
-// A handler that raises, as that of Ctrl-C does, interrupts the call (base/os/interrupt.h), and its exception is what the
-// call raises. One that returns lets the call go on.
+// A handler that raises, as that of Ctrl-C does, interrupts the call (base/os/interrupt.h), and its exception is what
+// the call raises. One that returns lets the call go on.
 #pragma once
 
 #include <pybind11/pybind11.h>

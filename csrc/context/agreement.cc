@@ -144,7 +144,7 @@ struct Agreement::Impl {
 
 // Begins where this rank has got there, or a peer has.
 void Agreement::Impl::begin_if_due() {
-  if (phase != Phase::Idle || undone.size() >= kMostUndone) return;
+  if (phase != Phase::Idle || undone.size() >= kMaxUndone) return;
   const bool a_peer_has =
       parent_has_begun || std::any_of(children.begin(), children.end(), [](const Child& one) { return one.has_begun; });
   if (reached >= starts_at() || (a_peer_has && rules.contribute_for_peers)) begin();

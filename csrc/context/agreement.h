@@ -26,7 +26,7 @@ namespace theseus {
 inline constexpr uint32_t kLargestK = 1000;
 // Decisions that wait for their boundaries. A rank whose requests are this far behind its peers' contributes no more
 // until it has caught up by one, so that they do not pile up without bound.
-inline constexpr size_t kMostUndone = 1024;
+inline constexpr size_t kMaxUndone = 1024;
 
 // What one rank holds, and the meet of what several hold.
 struct Offer {

@@ -13,7 +13,7 @@
 namespace theseus {
 namespace {
 
-constexpr int kMostRanks = 1 << 20;
+constexpr int kMaxModelledRanks = 1 << 20;
 
 // All hold the same: something new, or nothing at all.
 class SameHoldings : public Holdings {
@@ -132,10 +132,10 @@ class Cluster {
 }  // namespace
 
 Result<AgreementRun> run_agreement(const AgreementShape& shape, const AgreementCosts& costs) {
-  if (shape.ranks < 1 || shape.ranks > kMostRanks || shape.ranks_per_host < 1) {
+  if (shape.ranks < 1 || shape.ranks > kMaxModelledRanks || shape.ranks_per_host < 1) {
     return Status::argument("an agreement of " + std::to_string(shape.ranks) + " ranks, " +
-                            std::to_string(shape.ranks_per_host) + " a host: from 1 to " + std::to_string(kMostRanks) +
-                            " ranks and at least one a host can be run");
+                            std::to_string(shape.ranks_per_host) + " a host: from 1 to " +
+                            std::to_string(kMaxModelledRanks) + " ranks and at least one a host can be run");
   }
   const auto fits = [](double seconds) { return seconds >= 0 && seconds <= 3600; };
   if (!fits(costs.local_message) || !fits(costs.remote_message) || !fits(costs.receiving) || !fits(costs.sending) ||

@@ -8,7 +8,7 @@
 namespace theseus {
 namespace {
 
-constexpr uint32_t kMostWords = kMostSchedules / 64;
+constexpr uint32_t kMaxWords = kMaxSchedules / 64;
 
 // Without the zero words at the front: long jobs have removed the schedules with low ids.
 void write(WireWriter& out, const ScheduleSet& set) {
@@ -22,7 +22,7 @@ void write(WireWriter& out, const ScheduleSet& set) {
 bool read(WireReader& in, ScheduleSet& set) {
   const auto first = in.number<uint32_t>();
   const auto count = in.number<uint32_t>();
-  if (!in.ok() || first > kMostWords || count > kMostWords - first) return false;
+  if (!in.ok() || first > kMaxWords || count > kMaxWords - first) return false;
   std::vector<uint64_t> words(first);
   for (uint32_t i = 0; i < count && in.ok(); ++i) words.push_back(in.number<uint64_t>());
   const bool is_trimmed = count == 0 ? first == 0 : words[first] != 0 && words.back() != 0;

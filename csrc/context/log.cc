@@ -161,9 +161,9 @@ Status ContextLog::Impl::check(const AttributeDefinition& record) {
   if (attribute(record.name) != nullptr) {
     return Status::argument("attribute " + record.name + " exists already; choose another name");
   }
-  if (attributes.size() >= kMostAttributes || elements + record.length > kMostElements) {
-    return Status::argument("attribute " + record.name + ": a job has at most " + std::to_string(kMostAttributes) +
-                            " attributes of " + std::to_string(kMostElements) + " elements together");
+  if (attributes.size() >= kMaxAttributes || elements + record.length > kMaxElements) {
+    return Status::argument("attribute " + record.name + ": a job has at most " + std::to_string(kMaxAttributes) +
+                            " attributes of " + std::to_string(kMaxElements) + " elements together");
   }
   if (record.source.empty()) return {};
   const Attribute* source = attribute(record.source);
@@ -178,9 +178,9 @@ Status ContextLog::Impl::check(const AttributeDefinition& record) {
     return Status::argument("attribute " + record.name + ": its length " + std::to_string(record.length) +
                             " is not its source's, " + std::to_string(source->definition.length));
   }
-  if (elements + source->definition.length > kMostElements) {
+  if (elements + source->definition.length > kMaxElements) {
     return Status::argument("attribute " + record.name + ": all attributes together have at most " +
-                            std::to_string(kMostElements) + " elements");
+                            std::to_string(kMaxElements) + " elements");
   }
   return {};
 }
@@ -204,8 +204,8 @@ Status ContextLog::Impl::check(const ScheduleDefinition& record) {
   if (entry(record.name) != nullptr) {
     return Status::argument("schedule " + record.name + " exists already; remove it or choose another name");
   }
-  if (schedules.size() >= kMostSchedules) {
-    return Status::argument("schedule " + record.name + ": a job has at most " + std::to_string(kMostSchedules) +
+  if (schedules.size() >= kMaxSchedules) {
+    return Status::argument("schedule " + record.name + ": a job has at most " + std::to_string(kMaxSchedules) +
                             " schedules, removed ones included");
   }
   if (record.replaces.empty()) return {};

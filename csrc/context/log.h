@@ -17,9 +17,9 @@
 namespace theseus {
 
 // What one job may ever define; removed schedules count, since ids are never reused.
-inline constexpr uint32_t kMostSchedules = 1 << 16;
-inline constexpr uint32_t kMostAttributes = 1 << 12;
-inline constexpr size_t kMostElements = 1 << 20;  // of all attributes together
+inline constexpr uint32_t kMaxSchedules = 1 << 16;
+inline constexpr uint32_t kMaxAttributes = 1 << 12;
+inline constexpr size_t kMaxElements = 1 << 20;  // of all attributes together
 
 // Bit per schedule id. Bits beyond the end are 0.
 class ScheduleSet {

@@ -5,7 +5,7 @@
 #include "device/kernel_abi.h"
 
 #if defined(__CUDACC__)
-// A kernel takes one struct by value. At most kMostThreads threads a TB, which leaves each 128 registers.
+// A kernel takes one struct by value. At most kMaxBlockThreads threads a TB, which leaves each 128 registers.
 #define THESEUS_KERNEL(name, Parameters, parameters) \
   extern "C" __global__ void __launch_bounds__(512, 1) name(const __grid_constant__ Parameters parameters)
 #define THESEUS_SHARED(Type, name) __shared__ Type name
@@ -27,7 +27,7 @@
 
 namespace theseus::device {
 
-inline constexpr U32 kMostThreads = 512;
+inline constexpr U32 kMaxBlockThreads = 512;
 
 struct Tb {
   THESEUS_INLINE static U32 thread() { return threadIdx.x; }

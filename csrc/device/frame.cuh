@@ -17,9 +17,9 @@ inline constexpr U32 kTarget = 0, kSlot = 1;
 
 struct Frame {
   // Local memory, slots of the Simple protocol, or lines of LL.
-  const U8* source[kMostOperands];
-  I32 link[kMostOperands];  // of each source; kNoLink: local memory
-  U32 flag[kMostOperands];  // LL: of a source's lines
+  const U8* source[kMaxOperands];
+  I32 link[kMaxOperands];  // of each source; kNoLink: local memory
+  U32 flag[kMaxOperands];  // LL: of a source's lines
   U32 sources;
   U32 scaled;      // 1 + the source that is multiplied by `factor` first; 0: none
   U64 factor;      // one element

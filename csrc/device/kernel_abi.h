@@ -138,7 +138,7 @@ struct Step {
   U32 first_operand;  // Fold: into Program::operands
   U32 operands;
 };
-inline constexpr U32 kMostOperands = 64;  // of a Fold, as in executor/host/program.h
+inline constexpr U32 kMaxOperands = 64;   // of a Fold, as in executor/host/program.h
 inline constexpr I32 kLocalOperand = -1;  // in Program::operands; others are indices into Request::links
 
 // Steps [first, end) of Program::steps, run for all micro-batches before the next loop begins. LoopOrder::MicroBatches:

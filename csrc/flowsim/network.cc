@@ -9,7 +9,7 @@ namespace theseus::flowsim {
 
 namespace {
 
-constexpr size_t kMost = std::numeric_limits<int32_t>::max() - 1;
+constexpr size_t kMaxEntries = std::numeric_limits<int32_t>::max() - 1;
 
 std::string text(double value) {
   char digits[32];
@@ -51,7 +51,7 @@ std::string Network::name(int32_t id) const {
 
 Result<int32_t> Network::add_link(double capacity, double contention) {
   const std::string what = "link " + std::to_string(links_.size());
-  if (links_.size() >= kMost) return Status::argument(what + ": a network holds at most 2^31 - 2 links");
+  if (links_.size() >= kMaxEntries) return Status::argument(what + ": a network holds at most 2^31 - 2 links");
   if (!is_amount(capacity)) return no_amount(what, "capacity", capacity);
   if (!is_amount(contention)) return no_amount(what, "contention", contention);
   links_.push_back({capacity, contention});
@@ -59,7 +59,8 @@ Result<int32_t> Network::add_link(double capacity, double contention) {
 }
 
 Status Network::check_activity(const std::string& what, double amount, double start, int32_t priority) const {
-  if (activities_.size() >= kMost) return Status::argument(what + ": a network holds at most 2^31 - 2 activities");
+  if (activities_.size() >= kMaxEntries)
+    return Status::argument(what + ": a network holds at most 2^31 - 2 activities");
   if (!is_amount(amount)) return no_amount(what, what.starts_with("flow") ? "size" : "duration", amount);
   if (!is_amount(start)) return no_amount(what, "start", start);
   if (priority < 0 || priority >= kPriorities) {

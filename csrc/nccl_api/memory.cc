@@ -12,12 +12,12 @@
 #include "drivers/cuda/deferred_free.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
+#include "nccl_api/fallback/comms.h"
 #include "nccl_api/fallback/fallback.h"
 #include "nccl_api/fallback/forward.h"
+#include "nccl_api/fallback/real_handles.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
-#include "nccl_api/fallback/real_handles.h"
-#include "nccl_api/fallback/comms.h"
 #include "runtime/gpu/device_rank.h"
 
 namespace theseus::nccl_api {
@@ -80,7 +80,7 @@ Status give_back_to_real(void* memory) {
   const Result<cuda::PointerInfo> info = (*driver)->pointer_info(memory);
   if (!info.ok()) return info.status();
   const auto outcome = std::make_shared<Status>();
-  cuda::Retired::of(**driver, std::max(info->ordinal, 0)).add([memory, outcome] {
+  cuda::DeferredFreeList::of(**driver, std::max(info->ordinal, 0)).add([memory, outcome] {
     *outcome = real_status(*real_nccl(), "ncclMemFree", real_nccl()->ncclMemFree(memory));
   });
   return *outcome;

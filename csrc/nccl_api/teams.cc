@@ -8,10 +8,10 @@
 
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback/forward.h"
-#include "nccl_api/handles.h"
-#include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/fallback/comms.h"
+#include "nccl_api/fallback/forward.h"
+#include "nccl_api/fallback/real_nccl.h"
+#include "nccl_api/handles.h"
 
 namespace theseus::nccl_api {
 namespace {

@@ -11,8 +11,8 @@
 #include <condition_variable>
 
 #include "base/clock.h"
-#include "base/os/fork.h"
 #include "base/log.h"
+#include "base/os/fork.h"
 
 namespace theseus {
 namespace {
@@ -193,7 +193,7 @@ int EventLoop::wait_milliseconds() const {
 namespace {
 
 constexpr int kBatch = 64;
-constexpr int kMostBatches = 64;  // so that a flood does not keep the timers waiting for ever
+constexpr int kMaxBatches = 64;  // so that a flood does not keep the timers waiting for ever
 
 }  // namespace
 
@@ -205,7 +205,7 @@ void EventLoop::main() {
     int ready = epoll_wait(epoll_.get(), events, kBatch, wait_milliseconds());
     for (int batch = 1; ready > 0; ++batch) {
       dispatch(events, ready);
-      if (ready < kBatch || batch == kMostBatches) break;
+      if (ready < kBatch || batch == kMaxBatches) break;
       ready = epoll_wait(epoll_.get(), events, kBatch, 0);
     }
     run_posted();

@@ -15,8 +15,8 @@
 #include <tuple>
 #include <vector>
 
-#include "base/os/fork.h"
 #include "base/ids.h"
+#include "base/os/fork.h"
 #include "base/result.h"
 #include "net/address.h"
 #include "net/event_loop.h"
@@ -25,7 +25,7 @@
 namespace theseus {
 
 enum class Purpose : uint32_t {
-  Star = 1,
+  ControlPlane = 1,
   Data = 2,
   Descriptor = 3,
   Rendezvous = 4,

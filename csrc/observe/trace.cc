@@ -48,7 +48,7 @@ std::unique_ptr<Trace> Trace::open(int rank, const std::string& communicator) {
 
 void Trace::request(uint64_t begin_ns, uint64_t end_ns, Collective collective, uint64_t bytes, uint64_t id,
                     const std::string& schedule) {
-  if (events_.size() == kMostEvents) {
+  if (events_.size() == kMaxEvents) {
     ++dropped_;
     return;
   }
@@ -58,7 +58,7 @@ void Trace::request(uint64_t begin_ns, uint64_t end_ns, Collective collective, u
 }
 
 void Trace::context_switch(uint64_t ns, uint64_t id, uint64_t position, uint64_t epoch) {
-  if (events_.size() < kMostEvents) events_.push_back({ns, 0, id, position, epoch, Collective::Barrier, 0});
+  if (events_.size() < kMaxEvents) events_.push_back({ns, 0, id, position, epoch, Collective::Barrier, 0});
 }
 
 std::string Trace::to_json() const {

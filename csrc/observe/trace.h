@@ -35,7 +35,7 @@ class Trace {
     Collective collective;
     uint32_t schedule;  // in schedules_
   };
-  static constexpr size_t kMostEvents = 1 << 20;  // later ones are counted, not kept
+  static constexpr size_t kMaxEvents = 1 << 20;  // later ones are counted, not kept
 
   Trace(int rank, std::string communicator) : rank_(rank), communicator_(std::move(communicator)) {}
   std::string to_json() const;

@@ -19,9 +19,9 @@
 
 namespace theseus::policy {
 
-inline constexpr size_t kMostInstructions = 1024;
+inline constexpr size_t kMaxInstructions = 1024;
 // Elements that all instructions of a policy together may visit, each once.
-inline constexpr uint64_t kMostElements = 16 * uint64_t{kLongestArray};
+inline constexpr uint64_t kMaxElements = 16 * uint64_t{kLongestArray};
 
 // X(operation, its function in policy/arithmetic.h)
 #define THESEUS_POLICY_UNARY(X) X(Negate, negate) X(Floor, round_down) X(Ceil, round_up) X(Abs, magnitude)

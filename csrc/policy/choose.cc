@@ -194,7 +194,7 @@ std::string in_microseconds(double score) {
 }
 
 // Longest Fold that executors take (executor/host/execution.cc).
-constexpr int kMostFolded = 64;
+constexpr int kMaxFolded = 64;
 
 // hm folds no more than the ranks of a host, but is held to the same: above it, nobody has compared it with ring.
 bool folds_all(const std::string& algorithm, Collective collective) {
@@ -212,7 +212,7 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
     if (!forced.allows(request.collective, entry.name)) {
       candidate.usable = false;
       candidate.reason = "ruled out by THESEUS_ALGO";
-    } else if (request.topology.ranks > kMostFolded && folds_all(entry.name, request.collective)) {
+    } else if (request.topology.ranks > kMaxFolded && folds_all(entry.name, request.collective)) {
       candidate.usable = false;
       candidate.reason = "folds the values of all ranks at once, which executors do for at most 64";
     } else if (entry.needs_even_hosts && request.topology.ranks_per_host == 0) {

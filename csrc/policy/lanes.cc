@@ -10,7 +10,7 @@ namespace theseus::policy {
 namespace {
 
 // Bounds the memory that a run needs, on the stack.
-constexpr size_t kMostInLanes = 64;
+constexpr size_t kMaxInLanes = 64;
 
 constexpr double kFailed = std::numeric_limits<double>::quiet_NaN();
 
@@ -100,7 +100,7 @@ CodeKey key_of(const Code& code) {
 }
 
 bool fits_lanes(const Code& code) {
-  return code.instructions.size() <= kMostInLanes &&
+  return code.instructions.size() <= kMaxInLanes &&
          std::all_of(code.instructions.begin(), code.instructions.end(),
                      [](const Instruction& each) { return is_plain(each.op); });
 }
@@ -129,8 +129,8 @@ void Lanes::run(const Fields& fields, AttributeValues& values) {
 }
 
 void Lanes::run_all(const Fields& fields, AttributeValues& values) {
-  LaneNumbers made[kMostInLanes];       // by instruction
-  const double* numbers[kMostInLanes];  // by instruction: where its results lie
+  LaneNumbers made[kMaxInLanes];       // by instruction
+  const double* numbers[kMaxInLanes];  // by instruction: where its results lie
   const double* constant = constants_.data();
   const size_t size = code_->instructions.size();
   LaneNumbers failed = {};  // 0 or 1: as wide as numbers, so that compilers make vectors of both

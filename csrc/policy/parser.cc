@@ -85,9 +85,9 @@ class Parser {
   }
 
   Status add(const Instruction& instruction, Operand& result) {
-    if (instructions().size() >= kMostInstructions) {
+    if (instructions().size() >= kMaxInstructions) {
       return fault_at(instruction.column,
-                      "the policy has more than " + std::to_string(kMostInstructions) + " operations");
+                      "the policy has more than " + std::to_string(kMaxInstructions) + " operations");
     }
     result = {size(), instruction.column, Kind::Number, {}};
     instructions().push_back(instruction);

@@ -125,11 +125,11 @@ Fault run_one(const Code& code, size_t index, Slot* slots, const Fields& fields,
 }
 
 Outcome run(const Code& code, const Fields& fields, AttributeValues& values) {
-  Slot slots[kMostInstructions];  // each is written before it is read
+  Slot slots[kMaxInstructions];  // each is written before it is read
   const std::unique_ptr<double[]> arena =
       code.arena > 0 ? std::make_unique_for_overwrite<double[]>(code.arena) : nullptr;
   const size_t size = code.instructions.size();
-  assert(size > 0 && size <= kMostInstructions && code.lengths.size() == size);
+  assert(size > 0 && size <= kMaxInstructions && code.lengths.size() == size);
   const Instruction* const instructions = code.instructions.data();
   for (size_t i = 0; i < size; ++i) {
     const Instruction& instruction = instructions[i];

@@ -21,8 +21,8 @@ class Typist {
     code_.lengths.assign(code_.instructions.size(), 1);
     for (size_t i = 0; i < code_.instructions.size(); ++i) {
       THESEUS_TRY(type(i));
-      if (visited_ > kMostElements) {
-        return fault_at(code_.instructions[i].column, "the policy visits more than " + std::to_string(kMostElements) +
+      if (visited_ > kMaxElements) {
+        return fault_at(code_.instructions[i].column, "the policy visits more than " + std::to_string(kMaxElements) +
                                                           " elements of arrays; publish what it needs as a number");
       }
     }
@@ -147,7 +147,7 @@ void assign_places(Code& code) {
     code.places[i] = static_cast<uint32_t>(used);
     used += code.lengths[i];
   }
-  // At most kMostInstructions * kLongestArray, which fits.
+  // At most kMaxInstructions * kLongestArray, which fits.
   code.arena = static_cast<uint32_t>(used);
 }
 

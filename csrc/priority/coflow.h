@@ -50,8 +50,8 @@ struct CoflowTag {
 };
 
 // Micro-batches and layers that keys tell apart; those beyond share the last place.
-inline constexpr uint32_t kMostMicroBatches = (1u << 14) - 1;
-inline constexpr uint32_t kMostLayers = (1u << 14) - 1;
+inline constexpr uint32_t kMaxMicroBatches = (1u << 14) - 1;
+inline constexpr uint32_t kMaxLayers = (1u << 14) - 1;
 
 namespace coflow_bits {
 
@@ -83,15 +83,15 @@ constexpr uint64_t rank_of(CoflowType type) {
 constexpr uint64_t coflow_key(const CoflowTag& tag) {
   using namespace coflow_bits;
   uint64_t iteration = static_cast<uint64_t>(std::max(tag.iteration, 0));
-  uint64_t layer = place(tag.layer, kMostLayers);
-  uint64_t micro_batch = place(tag.micro_batch, kMostMicroBatches);
+  uint64_t layer = place(tag.layer, kMaxLayers);
+  uint64_t micro_batch = place(tag.micro_batch, kMaxMicroBatches);
   // An unknown layer stands behind both passes.
   uint64_t backward = tag.pass == Pass::Backward || tag.layer < 0 ? 1 : 0;
   if (tag.type == CoflowType::Dp) {
     ++iteration;
     micro_batch = backward = 0;
   } else if (tag.pass == Pass::Backward && tag.layer >= 0) {
-    layer = kMostLayers - 1 - layer;
+    layer = kMaxLayers - 1 - layer;
   }
   return iteration << kIteration | micro_batch << kMicroBatch | backward << kBackward | layer << kLayer |
          rank_of(tag.type);
@@ -100,10 +100,10 @@ constexpr uint64_t coflow_key(const CoflowTag& tag) {
 // What a key says.
 constexpr bool is_data_parallel(uint64_t key) { return (key & ((1u << coflow_bits::kLayer) - 1)) == 0; }
 constexpr int micro_batch_of(uint64_t key) {  // not of data-parallel traffic
-  return static_cast<int>(key >> coflow_bits::kMicroBatch & kMostMicroBatches);
+  return static_cast<int>(key >> coflow_bits::kMicroBatch & kMaxMicroBatches);
 }
 constexpr int layer_of(uint64_t key) {  // of data-parallel traffic and forward passes
-  return static_cast<int>(key >> coflow_bits::kLayer & kMostLayers);
+  return static_cast<int>(key >> coflow_bits::kLayer & kMaxLayers);
 }
 
 // How far the order goes. Which micro-batch is served first matters little where ranks take them in a fixed order

@@ -83,10 +83,10 @@ void Messenger::cancel_receives(std::optional<int> tag) {
 
 bool Messenger::finish_sends() {
   const uint64_t begun = now_ns();
-  const auto patience = static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
+  const auto limit_ns = static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
   std::unique_lock lock(mutex_);
   while (closed_.ok() && (sending_ || !queued_.empty())) {
-    if (std::max(begun, moved_at_ns_.load()) + patience < now_ns()) return false;
+    if (std::max(begun, moved_at_ns_.load()) + limit_ns < now_ns()) return false;
     changed_.wait_for(lock, std::chrono::milliseconds(1));
     lock.unlock();
     if (poll_interrupt()) return false;

@@ -49,8 +49,8 @@ class Barrier {
     const auto verdict = std::make_shared<std::string>(kLongestVerdict, '\0');
     post(true, 0, nullptr);
     // As with gloo, the limit is rank 0's, which may itself come as late as the group's timeout allows.
-    const double patience = group_timeout < 0 || seconds_ < 0 ? -1 : group_timeout + seconds_;
-    const Status status = post(false, 0, verdict)->wait_for_end(Deadline::after(patience));
+    const double limit = group_timeout < 0 || seconds_ < 0 ? -1 : group_timeout + seconds_;
+    const Status status = post(false, 0, verdict)->wait_for_end(Deadline::after(limit));
     if (status.ok() && verdict->front() == '\0') return {};
     const std::string cause = status.ok()                      ? "rank 0 reports: " + std::string(verdict->c_str())
                               : status.code() == Code::Timeout ? "rank 0 did not answer in time"

@@ -3,9 +3,9 @@
 #include <algorithm>
 
 #include "base/env.h"
+#include "base/log.h"
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
-#include "base/log.h"
 #include "process_group/checks.h"
 #include "process_group/collectives.h"
 #include "process_group/messenger.h"

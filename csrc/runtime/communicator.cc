@@ -307,7 +307,7 @@ Result<void*> mem_alloc(size_t bytes) {
   if (*driver == nullptr) return SharedMemory::allocate(bytes);
   Result<int> device = (*driver)->current_device();
   if (!device.ok()) return device.status();
-  return cuda::Retired::of(**driver, *device).allocate(bytes);
+  return cuda::DeferredFreeList::of(**driver, *device).allocate(bytes);
 }
 
 Status mem_free(void* pointer) {
@@ -316,7 +316,7 @@ Status mem_free(void* pointer) {
   if (*driver == nullptr) return SharedMemory::free(pointer);
   Result<cuda::PointerInfo> info = (*driver)->pointer_info(pointer);
   if (!info.ok()) return info.status();
-  cuda::Retired& retired = cuda::Retired::of(**driver, std::max(info->ordinal, 0));
+  cuda::DeferredFreeList& retired = cuda::DeferredFreeList::of(**driver, std::max(info->ordinal, 0));
   if (info->kind != cuda::PointerKind::Device || info->base != pointer || retired.holds(pointer)) {
     return Status::argument("this is no memory that ncclMemAlloc gave, or it was freed before");
   }

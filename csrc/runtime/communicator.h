@@ -199,7 +199,8 @@ class Communicator {
   Result<int> create_premulsum(DataType type, const void* scalar, bool pointed = false);
   Status destroy_op(int op);
 
-  // What requests of this communicator are part of, unless their own tag says (runtime/priority/coflow.h); None: nothing again.
+  // What requests of this communicator are part of, unless their own tag says (runtime/priority/coflow.h); None:
+  // nothing again.
   Status bind_coflow(CoflowType type);
 
   // Seconds after which a call gives up with Timeout; <= 0: never (default; THESEUS_TIMEOUT).

@@ -68,15 +68,15 @@ Result<UniqueId> id_to_grow_by(const std::vector<std::string>& blobs) {
 Result<std::vector<std::string>> Communicator::Impl::gather_over(Communicator::Impl& parent, const std::string& blob,
                                                                  const Deadline& deadline) {
   THESEUS_TRY(parent.derivable());
-  if (parent.star == nullptr) return std::vector<std::string>{blob};
+  if (parent.control_plane == nullptr) return std::vector<std::string>{blob};
   Result<std::vector<std::string>> all =
-      parent.star->all_gather(blob, deadline.with_cancel(&aborted), parent.is_revoked());
+      parent.control_plane->all_gather(blob, deadline.with_cancel(&aborted), parent.is_revoked());
   if (!all.ok() && was_interrupted()) return parent.abandon(parent.interrupt());
   return all;
 }
 
-// Everybody's color and key over the parent's star, then the ranks of one color meet like any others, under an id that
-// they derive alike.
+// Everybody's color and key over the parent's control plane, then the ranks of one color meet like any others, under an
+// id that they derive alike.
 Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int key) {
   const Deadline deadline = join_deadline();
   // Not held while the members meet, which may take long: an abort of the parent waits for this lock.

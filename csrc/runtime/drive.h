@@ -29,14 +29,14 @@ inline constexpr uint64_t kLongWaitNs = 1'000'000'000;
 inline constexpr int kEagerLooks = 64;  // looks without a pause between them
 
 // The slow half of waiting. `idle` counts looks in vain.
-class Patience {
+class Backoff {
  public:
-  explicit Patience(Communicator::Impl& impl) : impl_(impl) {}
-  ~Patience() {
+  explicit Backoff(Communicator::Impl& impl) : impl_(impl) {}
+  ~Backoff() {
     if (reported_) impl_.report_waiting(nullptr);
   }
-  Patience(const Patience&) = delete;
-  Patience& operator=(const Patience&) = delete;
+  Backoff(const Backoff&) = delete;
+  Backoff& operator=(const Backoff&) = delete;
 
   void progressed() {
     idle_ = 0;
@@ -91,13 +91,13 @@ Status check_peers_of(Communicator::Impl& impl, Waiter& waiter, uint64_t waited_
 }
 
 // Until the kernel has all that a request sent: from then on it arrives, whatever becomes of this process.
-inline Status hand_over(Communicator::Impl& impl, Patience& patience) {
+inline Status hand_over(Communicator::Impl& impl, Backoff& backoff) {
   Links& links = *impl.links;
   while (links.pending()) {
     THESEUS_TRY(links.progress());
     if (!links.pending()) break;
     THESEUS_TRY(
-        patience.pause([] { return false; }, [&](uint64_t waited) { return check_peers_of(impl, links, waited); }));
+        backoff.pause([] { return false; }, [&](uint64_t waited) { return check_peers_of(impl, links, waited); }));
   }
   return links.flush(Deadline::never());
 }
@@ -105,17 +105,17 @@ inline Status hand_over(Communicator::Impl& impl, Patience& patience) {
 // Advances `run` until Done. It has advance(), status() for after Failed, and list_awaited() for after Blocked.
 template <class Run>
 Status drive(Communicator::Impl& impl, Run& run) {
-  Patience patience(impl);
+  Backoff backoff(impl);
   const bool network = impl.links != nullptr && impl.links->uses_network();
   for (Advance state = run.advance();;) {
-    if (state == Advance::Done) return network ? hand_over(impl, patience) : Status();
+    if (state == Advance::Done) return network ? hand_over(impl, backoff) : Status();
     if (state == Advance::Failed) return run.status();
     if (network) THESEUS_TRY(impl.links->progress());
     if (state == Advance::Progressed) {
-      patience.progressed();
+      backoff.progressed();
     } else {
-      THESEUS_TRY(patience.pause([&] { return (state = run.advance()) != Advance::Blocked; },
-                                 [&](uint64_t waited) { return check_peers_of(impl, run, waited); }));
+      THESEUS_TRY(backoff.pause([&] { return (state = run.advance()) != Advance::Blocked; },
+                                [&](uint64_t waited) { return check_peers_of(impl, run, waited); }));
       if (state != Advance::Blocked) continue;
     }
     state = run.advance();

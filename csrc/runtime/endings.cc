@@ -28,11 +28,12 @@ bool depends_on_every_rank(Collective collective) {
 }  // namespace
 
 Status Communicator::Impl::watch_peers() {
-  departures = star->departures();
-  Result<std::unique_ptr<PeerMonitor>> opened = PeerMonitor::open(id, self->rank(), peers, *star, next_request);
+  departures = control_plane->departures();
+  Result<std::unique_ptr<PeerMonitor>> opened =
+      PeerMonitor::open(id, self->rank(), peers, *control_plane, next_request);
   if (!opened.ok()) return opened.status();
   monitor = std::move(*opened);
-  star->on_failure([this](const Status& status) {
+  control_plane->on_failure([this](const Status& status) {
     set_failure(status);
     monitor->leave({Departure::Kind::Stopped, status.message()});  // without a hub the others hear of it no other way
   });
@@ -54,9 +55,9 @@ Departure Communicator::Impl::own_departure(Departure::Kind kind, const std::str
 }
 
 void Communicator::Impl::announce_departure(const Departure& departure) {
-  // While another thread joins, star and monitor are not this one's to use.
+  // While another thread joins, control plane and monitor are not this one's to use.
   if (phase.load(std::memory_order_acquire) == Phase::Joining || monitor == nullptr) return;
-  star->leave(departure);
+  control_plane->leave(departure);
   monitor->leave(departure);
 }
 
@@ -67,7 +68,7 @@ void Communicator::Impl::announce_exit(int status) {
       own_departure(status == 0 ? Departure::Kind::Orderly : Departure::Kind::Abnormal,
                     "exited with status " + std::to_string(status) + " without destroying its communicator");
   ProcessServer::get().value()->loop().run([&] {
-    star->announce_exit(departure);
+    control_plane->announce_exit(departure);
     monitor->announce_exit(departure);
   });
 }

@@ -5,10 +5,10 @@
 
 namespace theseus {
 
-// A rank that does not answer leaves the star out of step, so that the communicator is done for.
+// A rank that does not answer leaves the control plane out of step, so that the communicator is done for.
 Result<std::vector<std::string>> Communicator::Impl::exchange(const std::string& blob, const Deadline& deadline) {
-  if (star == nullptr) return std::vector<std::string>{blob};
-  Result<std::vector<std::string>> all = star->all_gather(blob, deadline.with_cancel(&failed));
+  if (control_plane == nullptr) return std::vector<std::string>{blob};
+  Result<std::vector<std::string>> all = control_plane->all_gather(blob, deadline.with_cancel(&failed));
   if (all.ok()) return all;
   if (was_interrupted()) return abandon(interrupt());
   const bool departed = all.status().code() == Code::RemoteError && departures->count() > 0;

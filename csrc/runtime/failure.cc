@@ -16,7 +16,7 @@ void Communicator::Impl::set_failure(const Status& status) {
 
 Status Communicator::Impl::fail(const Status& status) {
   set_failure(status);
-  if (star != nullptr && !aborted.load(std::memory_order_acquire)) star->fail(failure_status());
+  if (control_plane != nullptr && !aborted.load(std::memory_order_acquire)) control_plane->fail(failure_status());
   return failure_status();
 }
 
@@ -36,15 +36,15 @@ Status Communicator::Impl::usable() const {
 
 bool Communicator::Impl::is_revoked() const {
   if (phase.load(std::memory_order_acquire) != Phase::Ready) return false;
-  return revoked.load() || (star != nullptr && star->revoked());
+  return revoked.load() || (control_plane != nullptr && control_plane->revoked());
 }
 
 Status Communicator::Impl::derivable() const { return is_revoked() ? check_not_forked() : usable(); }
 
 void Communicator::Impl::report_waiting(const SignatureTag* tag) {
-  if (star == nullptr) return;
-  if (tag == nullptr) return star->set_progress(0, 0);
-  star->set_progress(tag->signature.request, tag->hash, describe(tag->signature));
+  if (control_plane == nullptr) return;
+  if (tag == nullptr) return control_plane->set_progress(0, 0);
+  control_plane->set_progress(tag->signature.request, tag->hash, describe(tag->signature));
 }
 
 Status Communicator::Impl::check_timeout(uint64_t waited_ns, const char* awaited) const {
@@ -61,9 +61,9 @@ Status Communicator::Impl::check_device() {
   if (const auto gone = departures == nullptr ? std::nullopt : departures->find(fault.missed_rank); gone.has_value()) {
     return stop_for(*gone);
   }
-  if (fault.unnamed && star != nullptr) {
+  if (fault.unnamed && control_plane != nullptr) {
     constexpr double kAnswerSeconds = 2;
-    if (const Status named = star->show_calls(history.encode(), kAnswerSeconds); !named.ok()) {
+    if (const Status named = control_plane->show_calls(history.encode(), kAnswerSeconds); !named.ok()) {
       set_failure(named);
       return failure_status();
     }
@@ -71,7 +71,7 @@ Status Communicator::Impl::check_device() {
   return fail(fault.status);
 }
 
-// Called between looks while a request waits: the watch thread sets `failed` for all that the control star knows.
+// Called between looks while a request waits: the watch thread sets `failed` for all that the control plane knows.
 Status Communicator::Impl::check_alive() {
   if (failed.load(std::memory_order_acquire)) return failure_status();
   return poll_interrupt() ? interrupt() : Status();

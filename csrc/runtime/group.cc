@@ -5,8 +5,8 @@
 #include <set>
 #include <tuple>
 
-#include "runtime/gpu/device_batch.h"
 #include "runtime/drive.h"
+#include "runtime/gpu/device_batch.h"
 #include "runtime/joins.h"
 #include "runtime/point_to_point.h"
 #include "runtime/request_run.h"
@@ -146,8 +146,8 @@ class GroupRun {
     for (CommunicatorJob& job : jobs_) {
       Communicator::Impl& impl = job.impl();
       if (impl.links == nullptr || !impl.links->uses_network()) continue;
-      Patience patience(impl);
-      if (Status handed = hand_over(impl, patience); !handed.ok()) {
+      Backoff backoff(impl);
+      if (Status handed = hand_over(impl, backoff); !handed.ok()) {
         handed = impl.abandon(handed);
         if (status.ok()) status = std::move(handed);
       }
@@ -196,7 +196,7 @@ class GroupRun {
 
   std::deque<CommunicatorJob>& jobs_;
   std::vector<CommunicatorJob*> open_;  // those that are not done
-  Patience patience_;
+  Backoff patience_;
 };
 
 // Two ranks of one communicator on one stream: the kernel of the first would wait for that of the second, which is

@@ -21,16 +21,16 @@
 #include "observe/trace.h"
 #include "observe/tte.h"
 #include "runtime/adapt/adaptation.h"
-#include "runtime/gpu/call_history.h"
-#include "runtime/priority/coflow.h"
+#include "runtime/adapt/rank_report.h"
 #include "runtime/communicator.h"
+#include "runtime/gpu/call_history.h"
 #include "runtime/gpu/device_rank.h"
 #include "runtime/gpu/device_watch.h"
 #include "runtime/links.h"
 #include "runtime/peer_monitor.h"
 #include "runtime/plans/plan_cache.h"
+#include "runtime/priority/coflow.h"
 #include "runtime/progress_thread.h"
-#include "runtime/adapt/rank_report.h"
 #include "runtime/resolved_op.h"
 
 namespace theseus {
@@ -69,7 +69,7 @@ struct Communicator::Impl {
     const std::lock_guard alone(naming);
     if (report != nullptr) report->stop();
     if (adaptation != nullptr) adaptation->close();
-    if (star != nullptr) star->close();  // from here on nobody reports a failure
+    if (control_plane != nullptr) control_plane->close();  // from here on nobody reports a failure
     if (departures != nullptr) departures->listen(nullptr);
     // What requests hold goes back before the plans do.
     if (device != nullptr) device->close();
@@ -82,8 +82,8 @@ struct Communicator::Impl {
   Topology topology;
   std::unique_ptr<Links> links;                 // null with one rank
   std::unique_ptr<Links> side_links;            // null unless CommConfig::side_links
-  std::unique_ptr<Star> star;                   // null with one rank
-  std::shared_ptr<Departures> departures;       // the star's
+  std::unique_ptr<ControlPlane> control_plane;  // null with one rank
+  std::shared_ptr<Departures> departures;       // the control plane's
   std::unique_ptr<PeerMonitor> monitor;         // null with one rank
   std::shared_ptr<Adaptation> adaptation;       // null where schedules do not change (THESEUS_ADAPT, one rank)
   std::shared_ptr<RankReport> report;           // null where no agent is to be told
@@ -173,7 +173,7 @@ struct Communicator::Impl {
   Result<std::vector<std::string>> exchange(const std::string& blob, const Deadline& deadline);
 
   // --- ranks that leave (endings.cc)
-  Status watch_peers();        // once the star is there
+  Status watch_peers();        // once the control plane is there
   void tolerate_departures();  // once the links are, before this rank says that it is ready
   Departure own_departure(Departure::Kind kind, const std::string& how) const;
   void announce_departure(const Departure& departure);  // the first one counts

@@ -4,15 +4,15 @@
 #include <set>
 
 #include "base/env.h"
-#include "base/os/fork.h"
-#include "base/os/interrupt.h"
 #include "base/log.h"
 #include "base/notice.h"
+#include "base/os/fork.h"
+#include "base/os/interrupt.h"
 #include "net/process_server.h"
 #include "net/rendezvous/rendezvous.h"
 #include "runtime/impl.h"
-#include "runtime/priority/job_level.h"
 #include "runtime/joins.h"
+#include "runtime/priority/job_level.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {
@@ -157,12 +157,12 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
           "here");
     });
   }
-  Result<std::unique_ptr<Star>> connected = Star::connect(id, rank, ranks, peers[0].server, deadline);
+  Result<std::unique_ptr<ControlPlane>> connected = ControlPlane::connect(id, rank, ranks, peers[0].server, deadline);
   if (!connected.ok()) return connected.status();
-  star = std::move(*connected);
+  control_plane = std::move(*connected);
   THESEUS_TRY(watch_peers());
-  star->on_calls([this](const std::string& others) {
-    if (const Status compared = history.compare(others); !compared.ok()) star->fail(compared);
+  control_plane->on_calls([this](const std::string& others) {
+    if (const Status compared = history.compare(others); !compared.ok()) control_plane->fail(compared);
   });
   // Another rank's failure ends the wait for it, and is the cause that this rank reports.
   Result<std::unique_ptr<Links>> built =
@@ -175,12 +175,12 @@ Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadl
     side_links = std::move(*built);
   }
   if (Status opened = open_device(); !opened.ok()) {
-    star->fail(opened);
+    control_plane->fail(opened);
     return opened;
   }
   tolerate_departures();
-  // Ready means that everybody is: a rank that could not map memory or open a port has told the star by now.
-  Result<std::vector<std::string>> all = star->all_gather(links->can_fetch() ? "1" : "0", deadline);
+  // Ready means that everybody is: a rank that could not map memory or open a port has told the control plane by now.
+  Result<std::vector<std::string>> all = control_plane->all_gather(links->can_fetch() ? "1" : "0", deadline);
   if (!all.ok()) return all.status();
   const bool all_can_fetch = std::find(all->begin(), all->end(), "0") == all->end();
   links->allow_fetch(all_can_fetch);
@@ -232,7 +232,7 @@ Status Communicator::Impl::become_ready() {
   }
   if (links != nullptr) JobLevelClient::start();
   timeout = settings::timeout();
-  if (device != nullptr && star != nullptr) device_watch = std::make_unique<DeviceWatch>(*this);
+  if (device != nullptr && control_plane != nullptr) device_watch = std::make_unique<DeviceWatch>(*this);
   trace = Trace::open(self->rank(), self->config().name.empty() ? id.to_string().substr(0, 8) : self->config().name);
   if (device != nullptr && trace != nullptr) device->trace_into(*trace);
   // With more ranks than cores, whoever spins keeps the one it waits for from running.

@@ -315,7 +315,8 @@ Status Communicator::revoke() {
   if (impl_->revoked.exchange(true)) return Status::argument("this communicator was revoked before");
   const Status revoked = Status::usage("this communicator was revoked by rank " + std::to_string(rank_));
   impl_->set_failure(revoked);
-  if (impl_->phase.load() == Phase::Ready && impl_->star != nullptr) impl_->star->fail(revoked, /*revocation=*/true);
+  if (impl_->phase.load() == Phase::Ready && impl_->control_plane != nullptr)
+    impl_->control_plane->fail(revoked, /*revocation=*/true);
   return {};
 }
 

@@ -7,8 +7,8 @@
 #include <condition_variable>
 #include <mutex>
 
-#include "base/os/cores.h"
 #include "base/env.h"
+#include "base/os/cores.h"
 #include "net/process_server.h"
 #include "transport/shm/shared_memory.h"
 

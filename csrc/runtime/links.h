@@ -13,11 +13,11 @@
 #include "executor/host/program.h"
 #include "net/control/control_plane.h"
 #include "priority/coflow.h"
-#include "runtime/priority/coflow.h"
 #include "runtime/peer.h"
+#include "runtime/priority/coflow.h"
+#include "transport/multirail/multirail.h"
 #include "transport/shm/segment.h"
 #include "transport/shm/shm_port.h"
-#include "transport/multirail/multirail.h"
 
 namespace theseus {
 

@@ -1,8 +1,8 @@
 // Point-to-point: send, recv, and all-to-all with uneven splits, which is a send and a receive to and from everybody.
 #include <cstring>
 
-#include "runtime/gpu/device_batch.h"
 #include "runtime/drive.h"
+#include "runtime/gpu/device_batch.h"
 #include "runtime/impl.h"
 #include "runtime/point_to_point.h"
 

@@ -6,16 +6,16 @@
 #include <algorithm>
 #include <map>
 
-#include "base/os/cores.h"
 #include "base/env.h"
 #include "base/log.h"
+#include "base/os/cores.h"
 #include "drivers/nccl/library.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
 #include "net/rdma.h"
 #include "net/wire.h"
-#include "runtime/gpu/device_rank.h"
 #include "runtime/adapt/job_log.h"
+#include "runtime/gpu/device_rank.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {

@@ -7,9 +7,9 @@
 #include <string>
 
 #include "base/env.h"
+#include "net/control/hub.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/control/hub.h"
 #include "runtime/adapt/worker.h"
 
 namespace theseus {
@@ -56,12 +56,12 @@ struct PeerMonitor::State : std::enable_shared_from_this<PeerMonitor::State> {
     double silent = 0;                            // seconds
   };
 
-  State(const CommId& communicator, int rank, const std::vector<Peer>& peers, const Star& star,
+  State(const CommId& communicator, int rank, const std::vector<Peer>& peers, const ControlPlane& control_plane,
         const std::atomic<uint64_t>& next_request, ProcessServer& server)
       : communicator(communicator),
         rank(rank),
         peers(peers),
-        star(star),
+        control_plane(control_plane),
         next_request(next_request),
         server(server),
         probed(peers.size()) {}
@@ -81,7 +81,7 @@ struct PeerMonitor::State : std::enable_shared_from_this<PeerMonitor::State> {
   const CommId communicator;
   const int rank;
   const std::vector<Peer>& peers;
-  const Star& star;
+  const ControlPlane& control_plane;
   const std::atomic<uint64_t>& next_request;
   ProcessServer& server;
   std::vector<std::atomic<bool>> probed;  // by rank
@@ -140,12 +140,12 @@ void PeerMonitor::State::on_frame(int peer, const Frame& frame) {
   WireReader in(frame.payload);
   if (frame.type == kMonitorAlive) {
     const auto position = in.number<uint64_t>();
-    if (in.at_end()) return star.departures()->note_position(position);
+    if (in.at_end()) return control_plane.departures()->note_position(position);
   } else if (frame.type == kMonitorExiting || frame.type == kMonitorLeft) {
     const Departure departure = Departure::read(in);
     if (in.at_end()) {
       monitored[peer].ending = departure;
-      if (frame.type == kMonitorLeft) star.departures()->add(peer, departure);
+      if (frame.type == kMonitorLeft) control_plane.departures()->add(peer, departure);
       return;
     }
   }
@@ -158,7 +158,7 @@ void PeerMonitor::State::ended(int peer, const Departure& presumed) {
   Monitored& other = monitored[peer];
   if (other.connection != nullptr) std::exchange(other.connection, nullptr)->close();
   if (!other.ending.has_value()) other.ending = presumed;
-  if (star.hub_lost()) star.departures()->add(peer, *other.ending);
+  if (control_plane.hub_lost()) control_plane.departures()->add(peer, *other.ending);
 }
 
 void PeerMonitor::State::accept(int peer, Socket socket) {
@@ -203,23 +203,24 @@ void PeerMonitor::State::leave(const Departure& departure) {
 }
 
 Result<std::unique_ptr<PeerMonitor>> PeerMonitor::open(const CommId& communicator, int rank,
-                                                       const std::vector<Peer>& peers, const Star& star,
+                                                       const std::vector<Peer>& peers,
+                                                       const ControlPlane& control_plane,
                                                        const std::atomic<uint64_t>& next_request) {
   Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
-  auto state = std::make_shared<State>(communicator, rank, peers, star, next_request, **server);
+  auto state = std::make_shared<State>(communicator, rank, peers, control_plane, next_request, **server);
   // Ranks probe only after all have joined, so a connection without a handler is for a rank that has left.
   static std::once_flag registered;
   std::call_once(registered, [&] { (*server)->register_fallback(Purpose::Monitor, answer_for_former_rank); });
   (*server)->register_handler(communicator, Purpose::Monitor, rank, [state](const Hello& hello, Socket socket) {
     state->accept(hello.source, std::move(socket));
   });
-  star.departures()->set_prober([raw = state.get()](int peer) { raw->probe(peer); });
+  control_plane.departures()->set_prober([raw = state.get()](int peer) { raw->probe(peer); });
   return std::unique_ptr<PeerMonitor>(new PeerMonitor(std::move(state)));
 }
 
 PeerMonitor::~PeerMonitor() {
-  state_->star.departures()->set_prober(nullptr);
+  state_->control_plane.departures()->set_prober(nullptr);
   leave({Departure::Kind::Orderly, own_rank_name(state_->rank) + " has left the communicator"});
 }
 

@@ -366,14 +366,14 @@ Status Communicator::Impl::run_barrier() {
 
 // Until all that was launched is done; looks for failure meanwhile.
 Status Communicator::Impl::wait_for_device() {
-  Patience patience(*this);
+  Backoff backoff(*this);
   for (;;) {
     Result<bool> idle = device->idle();
     if (!idle.ok()) return fail(idle.status());
     THESEUS_TRY(check_device());
     if (*idle) return {};
     // DeviceWatch sees to ranks that have left.
-    const Status paused = patience.pause([] { return false; }, [](uint64_t) { return Status(); });
+    const Status paused = backoff.pause([] { return false; }, [](uint64_t) { return Status(); });
     if (!paused.ok()) return fail(paused);
   }
 }

@@ -1,8 +1,8 @@
 // The C API of theseus.h, exported by libtheseus.so.0.
 #include "runtime/include/theseus.h"
 
-#include "runtime/priority/coflow.h"
 #include "runtime/adapt/publish.h"
+#include "runtime/priority/coflow.h"
 
 namespace theseus {
 namespace {

@@ -8,7 +8,7 @@
 #include <string.h>
 
 enum { kSuccess = 0, kInvalidValue = 1, kOutOfMemory = 2, kInvalidContext = 201, kNotSupported = 801 };
-enum { kDevices = 4, kDepth = 16, kMost = 4096 };
+enum { kDevices = 4, kDepth = 16, kMax = 4096 };
 
 typedef unsigned long long Address;
 typedef struct { char bytes[16]; } Uuid;
@@ -62,7 +62,7 @@ int cuThreadExchangeStreamCaptureMode(int* mode) { return (void)mode, kSuccess; 
 /* ---- Memory */
 
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
-static struct { char* start; size_t bytes; int device, pinned; } known[kMost];
+static struct { char* start; size_t bytes; int device, pinned; } known[kMax];
 
 static int add(void** out, size_t bytes, int pinned) {
   void* memory = NULL;
@@ -70,7 +70,7 @@ static int add(void** out, size_t bytes, int pinned) {
   memset(memory, 0xA5, bytes);
   int result = kOutOfMemory;
   pthread_mutex_lock(&mutex);
-  for (int i = 0; i < kMost && result != kSuccess; ++i) {
+  for (int i = 0; i < kMax && result != kSuccess; ++i) {
     if (known[i].start != NULL) continue;
     known[i].start = memory, known[i].bytes = bytes, known[i].device = current(), known[i].pinned = pinned;
     result = kSuccess;
@@ -81,7 +81,7 @@ static int add(void** out, size_t bytes, int pinned) {
 static int take(void* memory) {
   int result = kInvalidValue;
   pthread_mutex_lock(&mutex);
-  for (int i = 0; i < kMost; ++i)
+  for (int i = 0; i < kMax; ++i)
     if (memory != NULL && known[i].start == memory) known[i].start = NULL, result = kSuccess;
   pthread_mutex_unlock(&mutex);
   if (result == kSuccess) free(memory);
@@ -104,7 +104,7 @@ int cuMemHostGetDevicePointer_v2(Address* out, void* memory, unsigned flags) {
 int cuPointerGetAttributes(unsigned count, int* numbers, void** values, Address address) {
   char* const pointer = (char*)address;
   pthread_mutex_lock(&mutex);
-  for (int i = 0; i < kMost; ++i) {
+  for (int i = 0; i < kMax; ++i) {
     if (known[i].start == NULL || pointer < known[i].start || pointer >= known[i].start + known[i].bytes) continue;
     for (unsigned n = 0; n < count; ++n) switch (numbers[n]) {
         case 2: *(unsigned*)values[n] = known[i].pinned ? 1 : 2; break;

@@ -15,7 +15,7 @@
 #define VERSION 23007
 #endif
 
-enum { kMark = 77, kMagic = 0x600DC033, kWindowMagic = 0x600D71D0, kMost = 64, kPatience = 20 };
+enum { kMark = 77, kMagic = 0x600DC033, kWindowMagic = 0x600D71D0, kMax = 64, kPatience = 20 };
 enum { kSuccess = 0, kUnhandledCudaError = 1, kInvalidArgument = 4 };
 
 typedef struct { char internal[128]; } UniqueId;
@@ -82,7 +82,7 @@ static int come[256]; /* ranks, by id */
 static int next_id = 5;
 
 static _Thread_local int depth;
-static _Thread_local struct { Comm* comms[kMost]; int inits; Window** windows[kMost]; Window* made[kMost]; int n; } group;
+static _Thread_local struct { Comm* comms[kMax]; int inits; Window** windows[kMax]; Window* made[kMax]; int n; } group;
 
 int ncclGetUniqueId(UniqueId* id) {
   note("ncclGetUniqueId\n");

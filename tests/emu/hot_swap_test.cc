@@ -9,8 +9,8 @@
 #include <set>
 #include <thread>
 
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "gpu_plans.h"
 #include "job_log.h"
 #include "resource/family.h"

@@ -7,8 +7,8 @@
 #include <iterator>
 #include <random>
 
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "gpu_plans.h"
 #include "schedule/places.h"
 #include "unit/executor/request.h"

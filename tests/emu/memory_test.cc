@@ -16,7 +16,7 @@ using testing::GpuMemory;
 using testing::GpuRanks;
 using testing::in_processes;
 
-cuda::Retired& retired() { return cuda::Retired::of(driver(), 0); }
+cuda::DeferredFreeList& retired() { return cuda::DeferredFreeList::of(driver(), 0); }
 
 // Gives back what may be, until nothing waits; false where something still does after a while.
 bool all_given_back() {

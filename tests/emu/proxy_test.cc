@@ -12,8 +12,8 @@
 #include <iterator>
 
 #include "base/env.h"
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
 #include "transport/rail/flow_counters.h"

@@ -18,10 +18,10 @@ struct Coflow {
 // The tags outside of each `with` of this thread that is open. They lie here and not in the object, so that one object
 // serves any number of blocks and threads at once. Of a fixed size: what needs no constructor is reached without asking
 // whether it ran.
-constexpr int kMostOpen = 64;
+constexpr int kMaxOpen = 64;
 struct Outer {
   int open = 0;
-  std::array<CoflowTag, kMostOpen> tags;
+  std::array<CoflowTag, kMaxOpen> tags;
 };
 constinit thread_local Outer outer;
 
@@ -131,8 +131,8 @@ PyObject* place(PyObject*, PyObject* tag) {
 
 PyObject* enter(PyObject* self) {
   Outer& here = outer;
-  if (here.open == kMostOpen) {
-    return PyErr_Format(PyExc_RecursionError, "coflow: %d blocks of this thread are open inside each other", kMostOpen);
+  if (here.open == kMaxOpen) {
+    return PyErr_Format(PyExc_RecursionError, "coflow: %d blocks of this thread are open inside each other", kMaxOpen);
   }
   here.tags[static_cast<size_t>(here.open++)] = refine_coflow(tag_of(self));
   Py_INCREF(self);

@@ -7,8 +7,8 @@
 
 #include "bindings/resccl/errors.h"
 #include "bindings/resccl/module.h"
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "compiler/scheduling/tasks.h"
 
 namespace py = pybind11;

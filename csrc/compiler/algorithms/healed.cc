@@ -14,7 +14,7 @@ constexpr const char* kPrefix = "healed:";
 constexpr int64_t kTicks = 1 << 13;    // the time of the whole plan
 constexpr int64_t kLead = kTicks / 8;  // by which the ranks of a host are done with a chunk before it leaves
 constexpr int64_t kLag = kTicks / 8;   // of what is handed out behind what is reduced
-constexpr int64_t kMostTransfers = 1 << 24;
+constexpr int64_t kMaxTransfers = 1 << 24;
 // Between a chunk's arrival and its next step: one more than what would allow lower() to fuse the two.
 constexpr int32_t kGap = 2;
 
@@ -294,7 +294,7 @@ Status check_size(const HealedArguments& arguments, Collective collective, const
   const int64_t each = collective == Collective::AllToAll ? int64_t{summary.ranks} * summary.ranks
                        : has_shares(collective)           ? 2 * int64_t{summary.ranks}
                                                           : int64_t{summary.ranks} * summary.ranks;
-  if (each * arguments.chunks <= kMostTransfers) return {};
+  if (each * arguments.chunks <= kMaxTransfers) return {};
   return Status::argument("healed: " + std::to_string(arguments.chunks) + " chunks are too many for " +
                           std::to_string(summary.ranks) + " ranks");
 }

@@ -37,19 +37,19 @@ class Reader {
     }
     name_ = std::string(whole.substr(0, std::min<size_t>(equals, 32)));
     const std::string_view value = whole.substr(equals + 1);
-    if (name_ == "hosts") return number(value, 2, kMostHealedHosts, made_.hosts);
-    if (name_ == "rails") return number(value, 1, kMostHealedRails, made_.rails);
-    if (name_ == "chunks") return number(value, 1, kMostHealedChunks, made_.chunks);
+    if (name_ == "hosts") return number(value, 2, kMaxHealedHosts, made_.hosts);
+    if (name_ == "rails") return number(value, 1, kMaxHealedRails, made_.rails);
+    if (name_ == "chunks") return number(value, 1, kMaxHealedChunks, made_.chunks);
     THESEUS_TRY(need_shape(name_));
     const auto hosts = static_cast<size_t>(made_.hosts);
     const auto rails = static_cast<size_t>(made_.rails);
     if (name_ == "root") return begin_variant(value);
     if (made_.variants.empty()) made_.variants.emplace_back();
     HealedVariant& variant = made_.variants.back();
-    if (name_ == "shares") return list(value, hosts, kMostHealedChunks, variant.shares);
-    if (name_ == "quotas") return list(value, hosts * (hosts - 1) * rails, kMostQuotas, variant.quotas);
-    if (name_ == "out") return list(value, hosts * rails, kMostWeight, variant.out);
-    if (name_ == "in") return list(value, hosts * rails, kMostWeight, variant.in);
+    if (name_ == "shares") return list(value, hosts, kMaxHealedChunks, variant.shares);
+    if (name_ == "quotas") return list(value, hosts * (hosts - 1) * rails, kMaxQuotas, variant.quotas);
+    if (name_ == "out") return list(value, hosts * rails, kMaxWeight, variant.out);
+    if (name_ == "in") return list(value, hosts * rails, kMaxWeight, variant.in);
     return refuse("there is no field '" + name_ + "'; there are hosts, rails, chunks, root, shares, quotas, out, in");
   }
 
@@ -57,7 +57,7 @@ class Reader {
     if (made_.hosts == 0 || made_.rails == 0 || made_.chunks == 0) {
       return refuse("hosts, rails and chunks must come before " + before);
     }
-    if (int64_t{made_.hosts} * made_.hosts * made_.rails > kMostQuotas) {
+    if (int64_t{made_.hosts} * made_.hosts * made_.rails > kMaxQuotas) {
       return refuse(in_words(made_.hosts) + " hosts of " + in_words(made_.rails) + " rails are too many");
     }
     return {};

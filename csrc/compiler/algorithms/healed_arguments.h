@@ -8,7 +8,7 @@
 //   root     Broadcast only: what follows holds for roots on this host; a text may have one such part for each host
 //   shares   AllReduce, Broadcast: how many of the chunks each host owns; their sum is `chunks`
 //   quotas   for each host i, each other host j, each rail r: messages from i to j over r
-//   out, in  instead of quotas: a weight for each host and rail, each at most kMostWeight; the messages from i to j
+//   out, in  instead of quotas: a weight for each host and rail, each at most kMaxWeight; the messages from i to j
 //            spread over the rails in proportion to out[i][r] * in[j][r], rounded so that the sums of NICs hold
 // A message is one chunk in one direction: between hosts i and j, AllReduce has shares[i] + shares[j] each way,
 // AllGather and ReduceScatter L * chunks, AllToAll L * L * chunks, with L ranks a host.
@@ -25,12 +25,12 @@
 namespace theseus {
 
 inline constexpr size_t kLongestHealedArguments = 32768;
-inline constexpr int kMostHealedHosts = 256;
-inline constexpr int kMostHealedRails = 64;
-inline constexpr int kMostHealedChunks = 1 << 16;
-inline constexpr int kMostWeight = 4095;
+inline constexpr int kMaxHealedHosts = 256;
+inline constexpr int kMaxHealedRails = 64;
+inline constexpr int kMaxHealedChunks = 1 << 16;
+inline constexpr int kMaxWeight = 4095;
 // Hosts * hosts * rails at most: what a table of quotas takes.
-inline constexpr int kMostQuotas = 1 << 20;
+inline constexpr int kMaxQuotas = 1 << 20;
 
 struct HealedVariant {
   int root_host = -1;

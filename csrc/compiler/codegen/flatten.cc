@@ -132,7 +132,7 @@ FlatProgram flatten(const Plan& plan, const RankPlan& part) { return Flattening(
 bool fits_kernels(const RankPlan& part) {
   for (const ThreadBlock& block : part.thread_blocks) {
     for (const Instruction& instruction : block.instructions) {
-      if (instruction.fold.size() > device::kMostOperands) return false;
+      if (instruction.fold.size() > device::kMaxOperands) return false;
     }
   }
   return true;

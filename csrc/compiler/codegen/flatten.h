@@ -27,7 +27,7 @@ struct FlatProgram {
 // instructions of the same TB are dropped, as its order keeps them.
 FlatProgram flatten(const Plan& plan, const RankPlan& part);
 
-// Whether device::kMostOperands is enough for every Fold, which no kernel checks.
+// Whether device::kMaxOperands is enough for every Fold, which no kernel checks.
 bool fits_kernels(const RankPlan& part);
 
 }  // namespace theseus

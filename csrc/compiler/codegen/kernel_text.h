@@ -43,7 +43,7 @@ KernelText plan_text(const Plan& plan, const RankPlan& part, const PlanKernel& k
 
 // The text grows with the plan, and so does the time that it takes to compile; above so many instructions the
 // interpreting kernel is the better one.
-inline constexpr size_t kMostGeneratedInstructions = 256;
+inline constexpr size_t kMaxGeneratedInstructions = 256;
 size_t instructions_of(const RankPlan& part);
 
 }  // namespace theseus

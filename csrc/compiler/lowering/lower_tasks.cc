@@ -11,10 +11,10 @@
 namespace theseus {
 namespace {
 
-constexpr int kMostIds = std::numeric_limits<int16_t>::max();
+constexpr int kMaxIds = std::numeric_limits<int16_t>::max();
 
 Status too_many(int rank, const char* what) {
-  return Status::argument("rank " + std::to_string(rank) + " would need more than " + std::to_string(kMostIds) + " " +
+  return Status::argument("rank " + std::to_string(rank) + " would need more than " + std::to_string(kMaxIds) + " " +
                           what);
 }
 
@@ -52,7 +52,7 @@ Status TaskLowering::make_room_for(int rank) {
 Result<RankPlan> TaskLowering::run(int rank) {
   THESEUS_TRY(start(rank));
   assign_thread_blocks();
-  if (ends_of_tb_.size() > static_cast<size_t>(kMostIds)) return too_many(rank, "TBs");
+  if (ends_of_tb_.size() > static_cast<size_t>(kMaxIds)) return too_many(rank, "TBs");
   add_instructions();
   copy_own_chunks();
   wait_for_scratch();
@@ -102,7 +102,7 @@ Status TaskLowering::number_connections() {
     return std::tuple(is_incoming, (peer - part_.rank + ranks) % ranks, p.rail, p.channel);
   };
   std::sort(used.begin(), used.end(), [&](int32_t a, int32_t b) { return key(a) < key(b); });
-  const bool fits = used.size() <= static_cast<size_t>(kMostIds);
+  const bool fits = used.size() <= static_cast<size_t>(kMaxIds);
   for (const int32_t id : used) {
     const RankEnds::Pair& p = all_.connections()[static_cast<size_t>(id)];
     const bool is_outgoing = p.src == part_.rank;
@@ -325,7 +325,7 @@ int16_t TaskLowering::thread_block_for_copies() {
     }
   }
   const auto idlest = std::min_element(load.begin(), load.end());
-  const bool is_full = load.size() == static_cast<size_t>(kMostIds);
+  const bool is_full = load.size() == static_cast<size_t>(kMaxIds);
   if (idlest == load.end() || (idlest->sends && !is_full)) {
     part_.thread_blocks.emplace_back();
     return static_cast<int16_t>(load.size());

@@ -8,16 +8,16 @@
 
 namespace theseus::cuda {
 
-Retired& Retired::of(Driver& driver, int device) {
+DeferredFreeList& DeferredFreeList::of(Driver& driver, int device) {
   static std::mutex& mutex = *new std::mutex;
-  static auto& all = *new std::map<std::pair<Driver*, int>, std::unique_ptr<Retired>>;
+  static auto& all = *new std::map<std::pair<Driver*, int>, std::unique_ptr<DeferredFreeList>>;
   const std::lock_guard lock(mutex);
-  std::unique_ptr<Retired>& found = all[{&driver, device}];
-  if (found == nullptr) found = std::make_unique<Retired>(driver, device);
+  std::unique_ptr<DeferredFreeList>& found = all[{&driver, device}];
+  if (found == nullptr) found = std::make_unique<DeferredFreeList>(driver, device);
   return *found;
 }
 
-void Retired::add_memory(void* memory, std::function<bool()> held) {
+void DeferredFreeList::add_memory(void* memory, std::function<bool()> held) {
   if (memory == nullptr) return;
   add({memory, std::move(held), [this, memory] {
          // A failure is one of the device, and shows at the next call that can report it.
@@ -27,9 +27,9 @@ void Retired::add_memory(void* memory, std::function<bool()> held) {
        }});
 }
 
-void Retired::add(std::function<void()> give_back) { add({nullptr, {}, std::move(give_back)}); }
+void DeferredFreeList::add(std::function<void()> give_back) { add({nullptr, {}, std::move(give_back)}); }
 
-void Retired::add(Piece piece) {
+void DeferredFreeList::add(Piece piece) {
   {
     const std::lock_guard lock(mutex_);
     pieces_.push_back(std::move(piece));
@@ -37,7 +37,7 @@ void Retired::add(Piece piece) {
   sweep();
 }
 
-Result<void*> Retired::allocate(size_t bytes) {
+Result<void*> DeferredFreeList::allocate(size_t bytes) {
   Result<void*> memory = driver_.allocate(device_, bytes);
   if (memory.ok() || memory.status().code() != Code::UnhandledCudaError || waiting() == 0) return memory;
   sweep();
@@ -47,23 +47,23 @@ Result<void*> Retired::allocate(size_t bytes) {
                                             " pieces of ours wait for kernels, or for peers, to let go of them)");
 }
 
-bool Retired::holds(const void* memory) const {
+bool DeferredFreeList::holds(const void* memory) const {
   const std::lock_guard lock(mutex_);
   return std::any_of(pieces_.begin(), pieces_.end(), [memory](const Piece& piece) { return piece.memory == memory; });
 }
 
-size_t Retired::waiting() const {
+size_t DeferredFreeList::waiting() const {
   const std::lock_guard lock(mutex_);
   return pieces_.size();
 }
 
-void Retired::begin_work() {
+void DeferredFreeList::begin_work() {
   std::unique_lock lock(mutex_);
   given_back_.wait(lock, [this] { return giving_back_ == 0; });
   ++working_;
 }
 
-void Retired::end_work() {
+void DeferredFreeList::end_work() {
   {
     const std::lock_guard lock(mutex_);
     if (--working_ > 0) return;
@@ -72,7 +72,7 @@ void Retired::end_work() {
 }
 
 // What is given back may itself retire something, or take a while: not under the lock.
-void Retired::sweep() {
+void DeferredFreeList::sweep() {
   std::vector<Piece> ripe;
   {
     const std::lock_guard lock(mutex_);

@@ -18,11 +18,11 @@
 
 namespace theseus::cuda {
 
-class Retired {
+class DeferredFreeList {
  public:
   // Those of one device; never destroyed.
-  static Retired& of(Driver& driver, int device);
-  Retired(Driver& driver, int device) : driver_(driver), device_(device) {}
+  static DeferredFreeList& of(Driver& driver, int device);
+  DeferredFreeList(Driver& driver, int device) : driver_(driver), device_(device) {}
 
   // Takes over what allocate() gave; `held`: whether another process still has it mapped (empty: none does). Given back
   // at once where that may be. Null is nothing.

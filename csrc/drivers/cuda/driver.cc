@@ -3,8 +3,8 @@
 #include <string>
 
 #include "base/env.h"
-#include "base/os/fork.h"
 #include "base/log.h"
+#include "base/os/fork.h"
 #include "drivers/cuda/emu/emu.h"
 #include "drivers/cuda/real/real.h"
 

@@ -22,7 +22,7 @@ DataType moved_as(DataType type) {
 
 Status check_folds(const RankPlan& part) {
   if (fits_kernels(part)) return {};
-  return Status::usage("a plan folds more than " + std::to_string(device::kMostOperands) +
+  return Status::usage("a plan folds more than " + std::to_string(device::kMaxOperands) +
                        " values at once, the most that this executor takes");
 }
 
@@ -115,12 +115,12 @@ Result<std::shared_ptr<Part>> CudaBuilder::links_part(const CudaSchedule& schedu
 
 // A kernel whose TBs cannot all run at once would wait for itself for ever. The other ranks on this GPU have as many.
 Status CudaBuilder::check_resident(const CudaSchedule& schedule, const CudaKernel& kernel) const {
-  if (schedule.blocks <= kMostCudaBlocks && device_.residency().fits(schedule.blocks, kernel.resident)) return {};
+  if (schedule.blocks <= kMaxCudaBlocks && device_.residency().fits(schedule.blocks, kernel.resident)) return {};
   const std::string sharing =
       device_.sharers() == 1 ? "" : " on each of the " + std::to_string(device_.sharers()) + " ranks of this GPU";
   return Status::usage(
       "plan '" + schedule.name + "' has " + std::to_string(schedule.blocks) + " thread blocks" + sharing + ", but " +
-      device_.info().name + " can run " + std::to_string(std::min(kernel.resident, kMostCudaBlocks)) +
+      device_.info().name + " can run " + std::to_string(std::min(kernel.resident, kMaxCudaBlocks)) +
       " of them at once: give every rank a GPU of its own, or choose a schedule with fewer (THESEUS_ALGO; "
       "THESEUS_SCHEDULING=hpds)");
 }
@@ -157,7 +157,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::range_part(const ResourceRequest& req
   if (!kernel.ok()) return kernel.status();
   part->interpreter = *kernel;
   THESEUS_TRY(check_resident(schedule, **kernel));
-  if (device_.generates() && instructions_of(*schedule.part) <= kMostGeneratedInstructions) {
+  if (device_.generates() && instructions_of(*schedule.part) <= kMaxGeneratedInstructions) {
     part->generated = generate(schedule, {type, op, out.protocol, HostBuilder::scales(request.range)});
   }
   return std::shared_ptr<Part>(std::move(part));

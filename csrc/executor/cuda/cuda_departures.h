@@ -1,7 +1,7 @@
 // Keeps kernels from waiting for ever for ranks that have left, and still lets them take what those ranks sent.
 //
-// Behind the last message of such a rank the host posts an end marker (transport/gpu/end_marker.h): here for ranks of this
-// host, by copies on a stream of its own, and in the proxy for the others.
+// Behind the last message of such a rank the host posts an end marker (transport/gpu/end_marker.h): here for ranks of
+// this host, by copies on a stream of its own, and in the proxy for the others.
 #pragma once
 
 #include <atomic>

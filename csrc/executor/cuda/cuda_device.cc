@@ -30,7 +30,7 @@ DeviceMemory& DeviceMemory::operator=(DeviceMemory&& other) noexcept {
 Result<DeviceMemory> DeviceMemory::allocate(cuda::Driver& driver, int device, size_t bytes) {
   DeviceMemory memory;
   if (bytes == 0) return memory;
-  Result<void*> allocated = cuda::Retired::of(driver, device).allocate(bytes);
+  Result<void*> allocated = cuda::DeferredFreeList::of(driver, device).allocate(bytes);
   if (!allocated.ok()) return allocated.status();
   memory.driver_ = &driver;
   memory.device_ = device;
@@ -40,7 +40,7 @@ Result<DeviceMemory> DeviceMemory::allocate(cuda::Driver& driver, int device, si
 }
 
 void DeviceMemory::reset() {
-  if (memory_ != nullptr) cuda::Retired::of(*driver_, device_).add_memory(memory_);
+  if (memory_ != nullptr) cuda::DeferredFreeList::of(*driver_, device_).add_memory(memory_);
   memory_ = nullptr;
   bytes_ = 0;
 }
@@ -64,7 +64,7 @@ Status CudaDevice::prepare() {
   Result<void*> control = driver_.allocate_pinned(sizeof(Control));
   if (!control.ok()) return control.status();
   control_ = new (*control) Control{};
-  Result<DeviceMemory> finished = zeroed(size_t{kMostCudaBlocks} * device::kFinishedStride * sizeof(device::U64));
+  Result<DeviceMemory> finished = zeroed(size_t{kMaxCudaBlocks} * device::kFinishedStride * sizeof(device::U64));
   if (!finished.ok()) return finished.status();
   finished_ = std::move(*finished);
   device::Progress progress{};

@@ -26,7 +26,7 @@
 namespace theseus {
 
 // TBs of the largest grid that a communicator may launch.
-inline constexpr uint32_t kMostCudaBlocks = 1024;
+inline constexpr uint32_t kMaxCudaBlocks = 1024;
 
 // How connections between devices are laid out; equal on all ranks.
 struct CudaGeometry {
@@ -41,8 +41,8 @@ struct CudaGeometry {
   static size_t round_up(size_t bytes) { return (bytes + 255) / 256 * 256; }
 };
 
-// Memory of a device, given back at the end: then, or later (cuda::Retired). Whoever drops it has seen to it that no
-// kernel uses it any more.
+// Memory of a device, given back at the end: then, or later (cuda::DeferredFreeList). Whoever drops it has seen to it
+// that no kernel uses it any more.
 class DeviceMemory {
  public:
   DeviceMemory() = default;
@@ -81,7 +81,7 @@ class CudaDevice {
   // This rank among all that launch kernels on this GPU.
   Residency::Member& residency() { return *residency_; }
   const Residency::Member& residency() const { return *residency_; }
-  cuda::Retired& retired() { return retired_; }
+  cuda::DeferredFreeList& retired() { return retired_; }
   // Whether plans get kernels of their own (THESEUS_KERNELS).
   bool generates() const { return generates_; }
 
@@ -137,7 +137,7 @@ class CudaDevice {
         info_(info),
         geometry_(geometry),
         sharers_(sharers.ranks),
-        retired_(cuda::Retired::of(driver, info.ordinal)),
+        retired_(cuda::DeferredFreeList::of(driver, info.ordinal)),
         residency_(Residency::of(driver, info.ordinal).join(sharers)) {}
   Status prepare();
   Connector connector_of(const Connection& connection) const;
@@ -148,7 +148,7 @@ class CudaDevice {
   cuda::DeviceInfo info_;
   CudaGeometry geometry_;
   int sharers_;
-  cuda::Retired& retired_;
+  cuda::DeferredFreeList& retired_;
   std::unique_ptr<Residency::Member> residency_;
   bool generates_ = false;
   std::unique_ptr<P2pLinks> links_;

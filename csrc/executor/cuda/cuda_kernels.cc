@@ -3,8 +3,8 @@
 #include <algorithm>
 #include <utility>
 
-#include "base/os/exit.h"
 #include "base/log.h"
+#include "base/os/exit.h"
 #include "base/os/thread.h"
 
 namespace theseus {

@@ -15,8 +15,8 @@ static_assert(sizeof(device::TransferRequest) <= cuda::kMaxParameterBytes);
 constexpr size_t kBytesPerWay = 1 << 20;
 // Of one peer and direction: as many as it takes to fill a link between GPUs. Each has a block of memory of its own, so
 // that with many ranks there are fewer.
-constexpr int kMostWays = 8;
-constexpr int kMostWaysOfARank = 64;
+constexpr int kMaxWays = 8;
+constexpr int kMaxWaysOfARank = 64;
 
 device::TransferHead head_of(const RequestSignature& signature) {
   device::TransferHead head{};
@@ -100,7 +100,7 @@ CudaTransfers::~CudaTransfers() {
 // Between hosts every message goes to the next rail, as on the host.
 uint32_t CudaTransfers::ways_of(const CudaTransfer& transfer) const {
   const bool far = device_.is_far(transfer.peer);
-  const int most = far ? rails_ : std::clamp(kMostWaysOfARank / std::max(ranks_ - 1, 1), 1, kMostWays);
+  const int most = far ? rails_ : std::clamp(kMaxWaysOfARank / std::max(ranks_ - 1, 1), 1, kMaxWays);
   const size_t useful = far ? messages_in(transfer.bytes, device_.geometry()) : transfer.bytes / kBytesPerWay;
   return static_cast<uint32_t>(std::clamp<size_t>(useful, 1, static_cast<size_t>(std::max(most, 1))));
 }
@@ -129,9 +129,9 @@ Status CudaTransfers::make_ready(const std::vector<CudaTransfer>& transfers) {
     kernel_ = *kernel;
   }
   if (found_ == nullptr) {
-    Result<void*> found = device_.driver().allocate_pinned(kMostCudaBlocks * sizeof(device::TransferMismatch));
+    Result<void*> found = device_.driver().allocate_pinned(kMaxCudaBlocks * sizeof(device::TransferMismatch));
     if (!found.ok()) return found.status();
-    std::memset(*found, 0, kMostCudaBlocks * sizeof(device::TransferMismatch));
+    std::memset(*found, 0, kMaxCudaBlocks * sizeof(device::TransferMismatch));
     found_ = static_cast<device::TransferMismatch*>(*found);
   }
   size_t lanes = 0;
@@ -220,7 +220,7 @@ Status CudaTransfers::run(Filled& filled, cuda::Stream stream) {
   request.fault = device_.fault_word();
   request.found = found_;
   const auto sharers = static_cast<uint32_t>(std::max(device_.sharers(), 1));
-  const uint32_t room = std::clamp(kernel_->resident / sharers, 1u, kMostCudaBlocks);
+  const uint32_t room = std::clamp(kernel_->resident / sharers, 1u, kMaxCudaBlocks);
   cuda::Launch launch;
   launch.function = kernel_->function;
   launch.grid = std::min(request.lane_count, room);
@@ -260,15 +260,14 @@ Status CudaTransfers::launch(const std::vector<CudaTransfer>& transfers, const s
 
 int CudaTransfers::missed_rank(uint64_t word) const {
   const uint32_t block = device::fault_block(word);
-  if (device::fault_of(word) != device::Fault::OtherTransfer || found_ == nullptr || block >= kMostCudaBlocks)
-    return -1;
+  if (device::fault_of(word) != device::Fault::OtherTransfer || found_ == nullptr || block >= kMaxCudaBlocks) return -1;
   return is_end_marker(found_[block].other) ? found_[block].other.rank : -1;
 }
 
 Status CudaTransfers::fault(uint64_t word) const {
   if (device::fault_of(word) != device::Fault::OtherTransfer) return {};
   const uint32_t block = device::fault_block(word);
-  if (found_ == nullptr || block >= kMostCudaBlocks) return Status::internal("a kernel reported a fault of nowhere");
+  if (found_ == nullptr || block >= kMaxCudaBlocks) return Status::internal("a kernel reported a fault of nowhere");
   return mismatch(signature_of(found_[block].own), signature_of(found_[block].other));
 }
 

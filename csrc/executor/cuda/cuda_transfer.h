@@ -81,7 +81,7 @@ class CudaTransfers {
   int ranks_;
   int rails_;
   const CudaKernel* kernel_ = nullptr;
-  device::TransferMismatch* found_ = nullptr;  // pinned; kMostCudaBlocks
+  device::TransferMismatch* found_ = nullptr;  // pinned; kMaxCudaBlocks
   std::vector<DeviceMemory> cursors_;          // the last is in use, the others may still be
   std::shared_ptr<Pool> pool_;
   std::map<cuda::Stream, cuda::Event> events_;  // by the stream that they are recorded on

@@ -143,7 +143,7 @@ uint64_t Execution::finished(BlockState& state) {
   while (state.out > 0) {
     const PostedReference& reference = ring[state.oldest];
     if (reference.port->released() < reference.ticket) return reference.step;
-    state.oldest = static_cast<uint16_t>((state.oldest + 1) % kMostReferences);
+    state.oldest = static_cast<uint16_t>((state.oldest + 1) % kMaxReferences);
     --state.out;
   }
   return state.issued;
@@ -203,10 +203,10 @@ bool Execution::send(const Step& step, BlockState& state) {
 }
 
 bool Execution::post_reference(const Step& step, BlockState& state, const void* source, size_t bytes) {
-  if (state.out == kMostReferences && (finished(state), state.out == kMostReferences)) return false;
+  if (state.out == kMaxReferences && (finished(state), state.out == kMaxReferences)) return false;
   if (!step.send->post_reference(source, bytes)) return false;
   auto& ring = references_[static_cast<size_t>(&state - states_.data())];
-  ring[(state.oldest + state.out) % kMostReferences] = {state.issued, step.send, step.send->posted()};
+  ring[(state.oldest + state.out) % kMaxReferences] = {state.issued, step.send, step.send->posted()};
   ++state.out;
   return true;
 }
@@ -292,7 +292,7 @@ bool Execution::fold(const Step& step, BlockState& state) {
   const Range range = range_of(step.dst, state.micro_batch);
   size_t length = range.length;
   const size_t count = step.fold.size();
-  std::array<const Message*, kMostOperands> messages;
+  std::array<const Message*, kMaxOperands> messages;
   for (size_t i = 0; i < count; ++i) {
     if (step.fold[i] == nullptr) continue;
     messages[i] = arrived(*step.fold[i]);
@@ -300,7 +300,7 @@ bool Execution::fold(const Step& step, BlockState& state) {
     // Scratch is as long as what is put there.
     if (step.dst.buffer == Buffer::Scratch) length = messages[i]->bytes / shape_->element;
   }
-  std::array<const void*, kMostOperands> operands;
+  std::array<const void*, kMaxOperands> operands;
   for (size_t i = 0; i < count; ++i) {
     if (RecvPort* const port = step.fold[i]; port == nullptr) {
       operands[i] = operand(step.src, {range_of(step.src, state.micro_batch).offset, length}, i);

@@ -75,7 +75,7 @@ class Execution {
     SendPort* port;
     uint64_t ticket;  // released() value that ends it
   };
-  static constexpr uint32_t kMostReferences = 8;  // of one block at a time; a port has no more slots
+  static constexpr uint32_t kMaxReferences = 8;  // of one block at a time; a port has no more slots
 
   // The newest copy of a group's data for one micro-batch, in a slot that other receivers can read as well.
   struct SharedCopy {
@@ -122,8 +122,8 @@ class Execution {
   const Shape* shape_ = nullptr;
   bool by_reference_ = false;
   std::vector<BlockState> states_;
-  std::vector<std::array<PostedReference, kMostReferences>> references_;  // by block: a ring
-  std::vector<std::array<SharedCopy, kSharedCopies>> copies_;             // by group and micro-batch
+  std::vector<std::array<PostedReference, kMaxReferences>> references_;  // by block: a ring
+  std::vector<std::array<SharedCopy, kSharedCopies>> copies_;            // by group and micro-batch
   size_t unfinished_ = 0;
   std::unique_ptr<uint8_t[]> arena_;
   size_t arena_bytes_ = 0;

@@ -75,9 +75,9 @@ Status Program::resolve_ports(const RankPlan& part, PortSource& ports) {
 // What the program as a whole can say of its instructions.
 Status Program::note(const ThreadBlock& block) {
   for (const Instruction& instruction : block.instructions) {
-    if (instruction.fold.size() > kMostOperands) {
+    if (instruction.fold.size() > kMaxOperands) {
       return Status::usage("a plan folds " + std::to_string(instruction.fold.size()) +
-                           " values at once; this executor takes at most " + std::to_string(kMostOperands));
+                           " values at once; this executor takes at most " + std::to_string(kMaxOperands));
     }
     switch (instruction.opcode) {
       case Opcode::Nop:

@@ -25,7 +25,7 @@ class PortSource {
 };
 
 // Longest Fold; Program::build refuses longer ones.
-inline constexpr size_t kMostOperands = 64;
+inline constexpr size_t kMaxOperands = 64;
 
 // A Place with its index split into block and piece.
 struct Location {

@@ -13,7 +13,7 @@ namespace {
 
 // Below this, what the exchange costs is no longer small beside the request.
 constexpr size_t kSmallestBytes = 256 << 10;
-constexpr int kMostRanks = 16;
+constexpr int kMaxSharingRanks = 16;
 // What one pass works on: stays in the first-level caches between its fold and its copies.
 constexpr size_t kPassBytes = 16 << 10;
 
@@ -32,7 +32,7 @@ bool SharedExecution::worth_trying(Collective collective, size_t bytes, int rank
     case Collective::AllGather:
     case Collective::ReduceScatter:
     case Collective::AllToAll:
-    case Collective::Broadcast: return ranks > 1 && ranks <= kMostRanks && bytes >= kSmallestBytes;
+    case Collective::Broadcast: return ranks > 1 && ranks <= kMaxSharingRanks && bytes >= kSmallestBytes;
     default: return false;
   }
 }
@@ -147,7 +147,7 @@ Advance SharedExecution::advance() {
 // All ranks come here for the same request, so all skip the same ones after it.
 Advance SharedExecution::give_up() {
   record_->left = record_->skips;
-  record_->skips = std::min(2 * record_->skips, kMostSkips);
+  record_->skips = std::min(2 * record_->skips, kMaxSkips);
   return Advance::Done;
 }
 
@@ -210,7 +210,7 @@ void SharedExecution::all_reduce() {
   const size_t shard = (count / static_cast<size_t>(ranks_) + line - 1) / line * line;
   const size_t begin = std::min(count, shard * static_cast<size_t>(rank_));
   const size_t end = rank_ + 1 == ranks_ ? count : std::min(count, begin + shard);
-  std::array<uint8_t*, kMostRanks> outputs;
+  std::array<uint8_t*, kMaxSharingRanks> outputs;
   outputs[0] = static_cast<uint8_t*>(call_.binding.output);
   size_t others = 1;
   for (int rank = 0; rank < ranks_; ++rank) {
@@ -226,7 +226,7 @@ void SharedExecution::reduce_block(size_t begin, size_t count, uint8_t* const* o
   const size_t element = size_of(call_.binding.type);
   const FoldKernel fold = fold_kernel(call_.binding.type, call_.binding.op);
   const size_t pass = std::max<size_t>(1, kPassBytes / element);
-  std::array<const void*, kMostRanks> inputs;
+  std::array<const void*, kMaxSharingRanks> inputs;
   for (size_t done = 0; done < count; done += pass) {
     const size_t length = std::min(pass, count - done);
     for (int rank = 0; rank < ranks_; ++rank) {

@@ -32,7 +32,7 @@ class SharedExecution {
   static bool worth_trying(Collective collective, size_t bytes, int ranks);
 
   // Whether to try this request, which is worth trying. Where buffers have turned out to be private, requests of the
-  // same signature skip more and more tries, up to kMostSkips. Every rank asks once a request; since all learn the same
+  // same signature skip more and more tries, up to kMaxSkips. Every rank asks once a request; since all learn the same
   // from each try, all get the same answers.
   bool due(const SignatureTag& tag);
 
@@ -60,7 +60,7 @@ class SharedExecution {
     uint32_t left = 0;   // until the next try
   };
   static constexpr size_t kRecords = 64;
-  static constexpr uint32_t kMostSkips = 32;
+  static constexpr uint32_t kMaxSkips = 32;
   struct Buffers {
     const uint8_t* input;
     uint8_t* output;

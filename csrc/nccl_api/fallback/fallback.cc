@@ -12,10 +12,10 @@
 #include "base/log.h"
 #include "base/notice.h"
 #include "nccl_api/errors.h"
+#include "nccl_api/fallback/comms.h"
 #include "nccl_api/fallback/forward.h"
 #include "nccl_api/fallback/real_handles.h"
 #include "nccl_api/fallback/real_nccl.h"
-#include "nccl_api/fallback/comms.h"
 
 namespace theseus::nccl_api {
 namespace {

@@ -11,9 +11,9 @@
 #include <functional>
 #include <vector>
 
+#include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/include/nccl.h"
-#include "nccl_api/fallback/real_nccl.h"
 #include "runtime/communicator.h"
 
 namespace theseus::nccl_api {

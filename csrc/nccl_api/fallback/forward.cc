@@ -6,9 +6,9 @@
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
 #include "nccl_api/fallback/fallback.h"
+#include "nccl_api/fallback/real_handles.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
-#include "nccl_api/fallback/real_handles.h"
 #include "runtime/gpu/device_rank.h"
 
 namespace theseus::nccl_api {

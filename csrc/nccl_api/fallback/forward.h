@@ -8,9 +8,9 @@
 
 #include <functional>
 
+#include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/include/nccl.h"
 #include "nccl_api/include/nccl_device.h"
-#include "nccl_api/fallback/real_nccl.h"
 #include "runtime/communicator.h"
 
 namespace theseus::nccl_api {

@@ -11,8 +11,8 @@
 #include <utility>
 
 #include "base/clock.h"
-#include "base/os/fork.h"
 #include "base/log.h"
+#include "base/os/fork.h"
 #include "base/random.h"
 #include "net/agent/agent_absence.h"
 #include "net/agent/agent_frames.h"

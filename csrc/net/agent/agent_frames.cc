@@ -16,7 +16,7 @@ namespace {
 
 constexpr size_t kLongest = 64u << 20;
 constexpr uint32_t kWithDescriptor = 0x80000000u;
-constexpr size_t kMostDescriptors = 8;
+constexpr size_t kMaxDescriptors = 8;
 
 struct AgentHeader {
   uint32_t length;
@@ -90,7 +90,7 @@ Status AgentSocket::receive(std::vector<AgentFrame>& frames) {
   for (int reads = 0; reads < 16; ++reads) {
     char bytes[65536];
     iovec part{bytes, sizeof bytes};
-    alignas(cmsghdr) char control[CMSG_SPACE(kMostDescriptors * sizeof(int))];
+    alignas(cmsghdr) char control[CMSG_SPACE(kMaxDescriptors * sizeof(int))];
     msghdr message{};
     message.msg_iov = &part;
     message.msg_iovlen = 1;
@@ -110,7 +110,7 @@ Status AgentSocket::receive(std::vector<AgentFrame>& frames) {
       }
     }
     if (got == 0) return gone("closed the connection");
-    if ((message.msg_flags & MSG_CTRUNC) != 0 || descriptors_.size() > kMostDescriptors) {
+    if ((message.msg_flags & MSG_CTRUNC) != 0 || descriptors_.size() > kMaxDescriptors) {
       return gone("sent too many descriptors");
     }
     inbound_.append(bytes, static_cast<size_t>(got));

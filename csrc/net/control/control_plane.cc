@@ -12,9 +12,9 @@
 #include "base/env.h"
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
+#include "net/control/hub.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/control/hub.h"
 #include "net/wire.h"
 
 namespace theseus {
@@ -28,12 +28,12 @@ size_t largest_frame(int ranks) { return 64 + static_cast<size_t>(ranks) * (kMax
 
 std::string own_rank_name(int rank) { return "rank " + std::to_string(rank) + " (" + process_label() + ")"; }
 
-// One rank's end. Shared by its Star and the watch thread's callbacks; the mutex guards what both touch.
-struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
+// One rank's end. Shared by its ControlPlane and the watch thread's callbacks; the mutex guards what both touch.
+struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   using Table = std::vector<std::string>;
 
   // `own_hub`: of rank 0, whose process holds the hub; null elsewhere.
-  Leaf(EventLoop& event_loop, int rank_, int ranks_, const std::string& hub_label, std::shared_ptr<StarHub> own_hub)
+  Leaf(EventLoop& event_loop, int rank_, int ranks_, const std::string& hub_label, std::shared_ptr<ControlHub> own_hub)
       : loop(event_loop),
         rank(rank_),
         ranks(ranks_),
@@ -65,7 +65,7 @@ struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
   const int ranks;
   const std::string hub_name;
   const std::shared_ptr<Departures> departures;
-  const std::shared_ptr<StarHub> hub;
+  const std::shared_ptr<ControlHub> hub;
   const double timeout;
 
   std::mutex mutex;
@@ -93,7 +93,7 @@ struct Star::Leaf : std::enable_shared_from_this<Star::Leaf> {
   EventLoop::TimerId timer = 0;
 };
 
-void Star::Leaf::start(Socket socket) {
+void ControlPlane::Leaf::start(Socket socket) {
   const auto self = shared_from_this();
   auto shared = std::make_shared<Socket>(std::move(socket));
   loop.run([self, shared] {
@@ -115,54 +115,54 @@ void Star::Leaf::start(Socket socket) {
   });
 }
 
-void Star::Leaf::send(uint32_t type, std::string payload) {
+void ControlPlane::Leaf::send(uint32_t type, std::string payload) {
   if (hub != nullptr && connection->is_open()) return hub->on_frame(0, {type, std::move(payload)});
   connection->send(type, payload);
 }
 
-void Star::Leaf::on_frame(const Frame& frame) {
+void ControlPlane::Leaf::on_frame(const Frame& frame) {
   silent = 0;
-  if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control star");
+  if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control plane");
 }
 
-bool Star::Leaf::dispatch(const Frame& frame) {
+bool ControlPlane::Leaf::dispatch(const Frame& frame) {
   WireReader reader(frame.payload);
   switch (frame.type) {
-    case kStarHeartbeat: {
+    case kControlHeartbeat: {
       std::lock_guard lock(mutex);
       slowest.rank = reader.number<int32_t>();
       slowest.request = reader.number<uint64_t>();
       slowest.signature_hash = reader.number<uint32_t>();
       break;
     }
-    case kStarTable: {
+    case kControlTable: {
       const auto number = reader.number<uint64_t>();
       Table table;
       for (int i = 0; i < ranks && reader.ok(); ++i) table.push_back(reader.text());
       if (reader.at_end()) finish_gather(number, std::move(table));
       break;
     }
-    case kStarGatherFailed: {
+    case kControlGatherFailed: {
       const auto number = reader.number<uint64_t>();
       const Status why = read_failure(reader);
       if (reader.at_end()) finish_gather(number, why);
       break;
     }
-    case kStarFail: {
+    case kControlFail: {
       const bool revocation = reader.number<uint8_t>() != 0;
       const Status why = read_failure(reader);
       if (reader.at_end()) record(why, revocation);
       break;
     }
-    case kStarGoodbye: {
+    case kControlGoodbye: {
       const auto who = reader.number<int32_t>();
       Departure departure = Departure::read(reader);
       if (who < 0 || who >= ranks || who == rank) return false;
       if (reader.at_end()) departures->add(who, std::move(departure));
       break;
     }
-    case kStarExiting: hub_exit = Departure::read(reader); break;
-    case kStarCalls: {
+    case kControlExiting: hub_exit = Departure::read(reader); break;
+    case kControlCalls: {
       std::unique_lock lock(mutex);
       if (left || !on_calls) return true;
       lock.unlock();
@@ -175,7 +175,7 @@ bool Star::Leaf::dispatch(const Frame& frame) {
 }
 
 // The end of the hub is the end of rank 0's process, which may have left the communicator before.
-void Star::Leaf::on_hub_lost(const Departure& departure) {
+void ControlPlane::Leaf::on_hub_lost(const Departure& departure) {
   loop.remove_timer(timer);
   hub_lost.store(true, std::memory_order_release);
   departures->add(0, departure);
@@ -187,15 +187,15 @@ void Star::Leaf::on_hub_lost(const Departure& departure) {
   finish_gather(waiting, Status::remote(departures->find(0)->message));
 }
 
-// As StarHub::expel. After rank 0 has left, the others do not depend on its process.
-void Star::Leaf::give_up_on_hub(const std::string& what) {
+// As ControlHub::expel. After rank 0 has left, the others do not depend on its process.
+void ControlPlane::Leaf::give_up_on_hub(const std::string& what) {
   connection->close();
   const std::string message = hub_name + " " + what;
   if (!departures->find(0).has_value()) record(Status::remote(message));
   on_hub_lost({Departure::Kind::Abnormal, message});
 }
 
-void Star::Leaf::tick() {
+void ControlPlane::Leaf::tick() {
   silent += clock.tick();
   if (silent > timeout) {
     char text[64];
@@ -211,17 +211,17 @@ void Star::Leaf::tick() {
                    .text(description)
                    .take();
   }
-  send(kStarHeartbeat, std::move(progress));
+  send(kControlHeartbeat, std::move(progress));
 }
 
-void Star::Leaf::set_failure(const Status& status, bool revocation) {
+void ControlPlane::Leaf::set_failure(const Status& status, bool revocation) {
   if (!failure.ok()) return;
   failure = status;
   revoked = revocation;
   has_failed.store(true, std::memory_order_release);
 }
 
-void Star::Leaf::record(const Status& status, bool revocation) {
+void ControlPlane::Leaf::record(const Status& status, bool revocation) {
   std::vector<std::function<void(const Status&)>> waiting;
   Status first;
   {
@@ -235,7 +235,8 @@ void Star::Leaf::record(const Status& status, bool revocation) {
   for (const auto& callback : waiting) callback(first);
 }
 
-Result<Star::Leaf::Table> Star::Leaf::gather(const std::string& blob, const Deadline& deadline, bool despite_failure) {
+Result<ControlPlane::Leaf::Table> ControlPlane::Leaf::gather(const std::string& blob, const Deadline& deadline,
+                                                             bool despite_failure) {
   if (blob.size() > kMaxGatherBlob) return Status::argument("an exchange between ranks is limited to 1 MiB a rank");
   std::unique_lock lock(mutex);
   if (left) return Status::usage("this rank has left the communicator");
@@ -246,7 +247,7 @@ Result<Star::Leaf::Table> Star::Leaf::gather(const std::string& blob, const Dead
     if (self->hub_lost.load(std::memory_order_acquire)) {
       return self->finish_gather(number, Status::remote(self->departures->find(0)->message));
     }
-    self->send(kStarGather, WireWriter().number(number).text(blob).take());
+    self->send(kControlGather, WireWriter().number(number).text(blob).take());
   });
   while (true) {
     if (gathered.has_value()) return *std::exchange(gathered, std::nullopt);
@@ -260,7 +261,7 @@ Result<Star::Leaf::Table> Star::Leaf::gather(const std::string& blob, const Dead
   }
 }
 
-void Star::Leaf::finish_gather(uint64_t number, Result<Table> outcome) {
+void ControlPlane::Leaf::finish_gather(uint64_t number, Result<Table> outcome) {
   std::lock_guard lock(mutex);
   if (number != sequence || number == 0) return;  // of a call that has given up
   // The hub may be gone before the caller has picked up what it sent.
@@ -269,7 +270,7 @@ void Star::Leaf::finish_gather(uint64_t number, Result<Table> outcome) {
   changed.notify_all();
 }
 
-void Star::Leaf::stop(const Departure* departure) {
+void ControlPlane::Leaf::stop(const Departure* departure) {
   {
     std::lock_guard lock(mutex);
     left = true;
@@ -278,7 +279,7 @@ void Star::Leaf::stop(const Departure* departure) {
   // After this nothing runs on the watch thread for this rank: run() comes behind whatever runs there now.
   loop.run([this, departure] {
     loop.remove_timer(timer);
-    if (departure != nullptr) send(kStarGoodbye, departure->encode());
+    if (departure != nullptr) send(kControlGoodbye, departure->encode());
     connection->close_after_send();
     std::lock_guard lock(mutex);
     callbacks.clear();
@@ -288,12 +289,12 @@ void Star::Leaf::stop(const Departure* departure) {
 namespace {
 
 // Rank 0 is connected like everybody else, only by a pair of sockets.
-Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<StarHub>* hub) {
+Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<ControlHub>* hub) {
   auto server = ProcessServer::get();
   if (!server.ok()) return server.status();
   auto ends = Socket::pair();
   if (!ends.ok()) return ends.status();
-  *hub = std::make_shared<StarHub>(server.value(), communicator, ranks);
+  *hub = std::make_shared<ControlHub>(server.value(), communicator, ranks);
   (*hub)->open();
   server.value()->loop().run([&] { (*hub)->accept(0, std::move(ends->first)); });
   return std::move(ends->second);
@@ -301,16 +302,16 @@ Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<S
 
 }  // namespace
 
-Result<std::unique_ptr<Star>> Star::connect(const CommId& communicator, int rank, int ranks,
-                                            const std::vector<Address>& hub, const Deadline& deadline) {
+Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& communicator, int rank, int ranks,
+                                                            const std::vector<Address>& hub, const Deadline& deadline) {
   auto server = ProcessServer::get();
   if (!server.ok()) return server.status();
   Hello hello;
   hello.communicator = communicator;
-  hello.purpose = Purpose::Star;
+  hello.purpose = Purpose::ControlPlane;
   hello.source = rank;
   hello.destination = 0;
-  std::shared_ptr<StarHub> own_hub;
+  std::shared_ptr<ControlHub> own_hub;
   auto socket = rank == 0 ? open_hub(communicator, ranks, &own_hub) : ProcessServer::connect(hub, hello, deadline);
   if (!socket.ok() && (rank == 0 || deadline.cancelled())) return socket.status();
   if (!socket.ok()) {
@@ -319,21 +320,22 @@ Result<std::unique_ptr<Star>> Star::connect(const CommId& communicator, int rank
                   "its host): " +
                       socket.status().message());
   }
-  THESEUS_TRY(send_frame(socket.value(), kStarIntroduce, WireWriter().text(process_label()).take(), deadline));
+  THESEUS_TRY(send_frame(socket.value(), kControlIntroduce, WireWriter().text(process_label()).take(), deadline));
   auto welcome = recv_frame(socket.value(), 4096, deadline);
   if (!welcome.ok()) {
-    return Status(welcome.status().code(), "rank 0 does not answer on the control star: " + welcome.status().message());
+    return Status(welcome.status().code(),
+                  "rank 0 does not answer on the control plane: " + welcome.status().message());
   }
-  if (welcome->type != kStarWelcome) return Status::internal("rank 0 answered with something that is no welcome");
+  if (welcome->type != kControlWelcome) return Status::internal("rank 0 answered with something that is no welcome");
   auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
                                      std::move(own_hub));
   leaf->start(std::move(socket).value());
-  return std::unique_ptr<Star>(new Star(std::move(leaf)));
+  return std::unique_ptr<ControlPlane>(new ControlPlane(std::move(leaf)));
 }
 
-Star::Star(std::shared_ptr<Leaf> leaf) : leaf_(std::move(leaf)), generation_(fork_generation()) {}
+ControlPlane::ControlPlane(std::shared_ptr<Leaf> leaf) : leaf_(std::move(leaf)), generation_(fork_generation()) {}
 
-Star::~Star() {
+ControlPlane::~ControlPlane() {
   // In a forked child the locks may be held by threads that are gone: leave everything as it is.
   if (generation_ != fork_generation()) {
     new std::shared_ptr<Leaf>(std::move(leaf_));
@@ -342,17 +344,17 @@ Star::~Star() {
   close();
 }
 
-Result<std::vector<std::string>> Star::all_gather(const std::string& blob, double timeout_s) {
+Result<std::vector<std::string>> ControlPlane::all_gather(const std::string& blob, double timeout_s) {
   return all_gather(blob, Deadline::after(timeout_s));
 }
 
-Result<std::vector<std::string>> Star::all_gather(const std::string& blob, const Deadline& deadline,
-                                                  bool despite_failure) {
+Result<std::vector<std::string>> ControlPlane::all_gather(const std::string& blob, const Deadline& deadline,
+                                                          bool despite_failure) {
   THESEUS_TRY(check_not_forked());
   return leaf_->gather(blob, deadline, despite_failure);
 }
 
-void Star::fail(const Status& status, bool revocation) {
+void ControlPlane::fail(const Status& status, bool revocation) {
   if (is_forked_child() || status.ok()) return;
   {
     std::lock_guard lock(leaf_->mutex);
@@ -360,31 +362,31 @@ void Star::fail(const Status& status, bool revocation) {
     leaf_->set_failure(status, revocation);
   }
   leaf_->loop.post([leaf = leaf_, status, revocation] {
-    leaf->send(kStarFail, encode_failure(status, revocation));
+    leaf->send(kControlFail, encode_failure(status, revocation));
     leaf->record(status, revocation);
   });
 }
 
-bool Star::revoked() const {
+bool ControlPlane::revoked() const {
   if (is_forked_child()) return false;
   std::lock_guard lock(leaf_->mutex);
   return leaf_->revoked;
 }
 
-Status Star::status() const {
+Status ControlPlane::status() const {
   THESEUS_TRY(check_not_forked());
   if (!failed()) return {};
   std::lock_guard lock(leaf_->mutex);
   return leaf_->failure;
 }
 
-bool Star::failed() const { return leaf_->has_failed.load(std::memory_order_acquire); }
+bool ControlPlane::failed() const { return leaf_->has_failed.load(std::memory_order_acquire); }
 
-const std::shared_ptr<Departures>& Star::departures() const { return leaf_->departures; }
+const std::shared_ptr<Departures>& ControlPlane::departures() const { return leaf_->departures; }
 
-bool Star::hub_lost() const { return leaf_->hub_lost.load(std::memory_order_acquire); }
+bool ControlPlane::hub_lost() const { return leaf_->hub_lost.load(std::memory_order_acquire); }
 
-void Star::on_failure(std::function<void(const Status&)> callback) {
+void ControlPlane::on_failure(std::function<void(const Status&)> callback) {
   if (is_forked_child()) return;
   leaf_->loop.post([leaf = leaf_, callback = std::move(callback)]() mutable {
     Status failure;
@@ -398,7 +400,7 @@ void Star::on_failure(std::function<void(const Status&)> callback) {
   });
 }
 
-void Star::set_progress(uint64_t request, uint32_t signature_hash, std::string description) {
+void ControlPlane::set_progress(uint64_t request, uint32_t signature_hash, std::string description) {
   if (is_forked_child()) return;
   std::lock_guard lock(leaf_->mutex);
   leaf_->description = std::move(description);
@@ -406,35 +408,37 @@ void Star::set_progress(uint64_t request, uint32_t signature_hash, std::string d
   leaf_->signature_hash.store(signature_hash, std::memory_order_relaxed);
 }
 
-Status Star::show_calls(const std::string& calls, double timeout_s) {
+Status ControlPlane::show_calls(const std::string& calls, double timeout_s) {
   THESEUS_TRY(check_not_forked());
   std::unique_lock lock(leaf_->mutex);
   const auto settled = [this] { return leaf_->left || !leaf_->failure.ok(); };
-  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->send(kStarCalls, calls); });
+  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->send(kControlCalls, calls); });
   leaf_->changed.wait_for(lock, std::chrono::duration<double>(timeout_s), settled);
   return leaf_->failure;
 }
 
-void Star::on_calls(std::function<void(const std::string&)> callback) {
+void ControlPlane::on_calls(std::function<void(const std::string&)> callback) {
   if (is_forked_child()) return;
   leaf_->loop.post([leaf = leaf_, callback = std::move(callback)] { leaf->on_calls = callback; });
 }
 
-Progress Star::slowest() const {
+Progress ControlPlane::slowest() const {
   if (is_forked_child()) return {};
   std::lock_guard lock(leaf_->mutex);
   return leaf_->slowest;
 }
 
-void Star::leave(const Departure& departure) {
+void ControlPlane::leave(const Departure& departure) {
   if (!is_forked_child()) leaf_->stop(&departure);
 }
 
-void Star::close() { leave({Departure::Kind::Orderly, own_rank_name(leaf_->rank) + " has left the communicator"}); }
+void ControlPlane::close() {
+  leave({Departure::Kind::Orderly, own_rank_name(leaf_->rank) + " has left the communicator"});
+}
 
-void Star::announce_exit(const Departure& departure) { leaf_->send(kStarExiting, departure.encode()); }
+void ControlPlane::announce_exit(const Departure& departure) { leaf_->send(kControlExiting, departure.encode()); }
 
-void Star::drop() {
+void ControlPlane::drop() {
   if (!is_forked_child()) leaf_->stop(nullptr);
 }
 

@@ -1,10 +1,10 @@
-// The control star of a communicator: who is alive, who failed, and small exchanges. Not for data.
+// The control plane of a communicator: who is alive, who failed, and small exchanges. Not for data.
 //
 // Rank 0's process is the hub; every rank holds one connection to it, served by the watch threads, so that signs of
 // life go out while the ranks' own threads compute, or wait. The hub tells everybody of two things. A departure
-// (net/control/departures.h): a rank left, or its connection ended. A failure, which ends the communicator for all: a rank
-// reported one, or nothing was heard of it for THESEUS_HEARTBEAT_TIMEOUT. When rank 0 leaves but its process lives on,
-// the hub goes on serving until all have left.
+// (net/control/departures.h): a rank left, or its connection ended. A failure, which ends the communicator for all: a
+// rank reported one, or nothing was heard of it for THESEUS_HEARTBEAT_TIMEOUT. When rank 0 leaves but its process lives
+// on, the hub goes on serving until all have left.
 #pragma once
 
 #include <cstdint>
@@ -33,14 +33,14 @@ struct Progress {
   uint32_t signature_hash = 0;
 };
 
-class Star {
+class ControlPlane {
  public:
-  // Joins the star. Rank 0 opens the hub, at its ProcessServer, which is what `hub` names (ignored by rank 0). Returns
-  // when the hub has answered; ranks that do not come within the heartbeat timeout count as dead.
-  static Result<std::unique_ptr<Star>> connect(const CommId& communicator, int rank, int ranks,
-                                               const std::vector<Address>& hub, const Deadline& deadline);
+  // Joins the control plane. Rank 0 opens the hub, at its ProcessServer, which is what `hub` names (ignored by rank 0).
+  // Returns when the hub has answered; ranks that do not come within the heartbeat timeout count as dead.
+  static Result<std::unique_ptr<ControlPlane>> connect(const CommId& communicator, int rank, int ranks,
+                                                       const std::vector<Address>& hub, const Deadline& deadline);
   // As close().
-  ~Star();
+  ~ControlPlane();
 
   // Everybody's blob, by rank; every rank calls it, in the same order. <= kMaxGatherBlob each. Fails with status() once
   // that is not ok, with RemoteError where a rank has left, with Timeout after `timeout_s` (negative: never), the
@@ -58,7 +58,7 @@ class Star {
   Status status() const;
   bool failed() const;
   const std::shared_ptr<Departures>& departures() const;
-  // Whether the hub is gone, so that this rank hears of no more departures and failures through the star.
+  // Whether the hub is gone, so that this rank hears of no more departures and failures through the control plane.
   bool hub_lost() const;
   // Called on the watch thread at the first failure (at once where it was before), at most once each, and never after
   // close() or drop() returned, unless called from inside a callback. Must not block, nor take a lock
@@ -87,7 +87,7 @@ class Star {
 
  private:
   struct Leaf;
-  explicit Star(std::shared_ptr<Leaf> leaf);
+  explicit ControlPlane(std::shared_ptr<Leaf> leaf);
   std::shared_ptr<Leaf> leaf_;
   uint32_t generation_;
 };

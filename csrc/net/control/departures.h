@@ -1,7 +1,7 @@
 // The ranks that have left a communicator, as far as this rank knows (docs/reference/rank-endings.md).
 //
 // A departure is no failure: it only says that the rank will send and receive nothing more. A request fails when it
-// needs something of such a rank that has not been sent. The control star and the peer monitor add departures; every
+// needs something of such a rank that has not been sent. The control plane and the peer monitor add departures; every
 // thread that waits reads them.
 #pragma once
 

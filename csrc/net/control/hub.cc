@@ -59,16 +59,16 @@ double SilenceClock::tick() {
   return std::min(gap, 2 * period_);
 }
 
-StarHub::StarHub(ProcessServer* server, const CommId& communicator, int ranks)
+ControlHub::ControlHub(ProcessServer* server, const CommId& communicator, int ranks)
     : server_(server),
       communicator_(communicator),
       members_(static_cast<size_t>(ranks)),
       timeout_(settings::heartbeat_timeout()),
       clock_(heartbeat_period(timeout_)) {}
 
-void StarHub::open() {
+void ControlHub::open() {
   const auto self = shared_from_this();
-  server_->register_handler(communicator_, Purpose::Star, 0, [self](const Hello& hello, Socket socket) {
+  server_->register_handler(communicator_, Purpose::ControlPlane, 0, [self](const Hello& hello, Socket socket) {
     self->accept(hello.source, std::move(socket));
   });
   server_->loop().run([self] {
@@ -76,15 +76,15 @@ void StarHub::open() {
   });
 }
 
-void StarHub::accept(int rank, Socket socket) {
+void ControlHub::accept(int rank, Socket socket) {
   if (ended_ || rank < 0 || rank >= static_cast<int>(members_.size())) return;
   Member& member = members_[static_cast<size_t>(rank)];
   if (member.state != State::Absent || member.connection != nullptr) {
-    THESEUS_WARN("rank %d connects to the control star twice; the second connection is dropped", rank);
+    THESEUS_WARN("rank %d connects to the control plane twice; the second connection is dropped", rank);
     return;
   }
   FrameConnection::Callbacks callbacks;
-  const std::weak_ptr<StarHub> weak = weak_from_this();
+  const std::weak_ptr<ControlHub> weak = weak_from_this();
   callbacks.on_frame = [weak, rank](Frame frame) {
     if (const auto self = weak.lock()) self->on_frame(rank, frame);
   };
@@ -95,55 +95,55 @@ void StarHub::accept(int rank, Socket socket) {
       FrameConnection::open(server_->loop(), std::move(socket), kMaxFrame, kMaxQueuedToRank, std::move(callbacks));
 }
 
-void StarHub::on_frame(int rank, const Frame& frame) {
+void ControlHub::on_frame(int rank, const Frame& frame) {
   Member& member = members_[static_cast<size_t>(rank)];
   if (ended_ || member.state == State::Gone) return;
   member.silent = 0;
-  const bool in_order = (member.state == State::Absent) == (frame.type == kStarIntroduce);
-  if (!in_order || !dispatch(rank, frame)) expel(rank, "sent a malformed message on the control star");
+  const bool in_order = (member.state == State::Absent) == (frame.type == kControlIntroduce);
+  if (!in_order || !dispatch(rank, frame)) expel(rank, "sent a malformed message on the control plane");
 }
 
-bool StarHub::dispatch(int rank, const Frame& frame) {
+bool ControlHub::dispatch(int rank, const Frame& frame) {
   Member& member = members_[static_cast<size_t>(rank)];
   WireReader reader(frame.payload);
   switch (frame.type) {
-    case kStarIntroduce: {
+    case kControlIntroduce: {
       const std::string label = reader.text().substr(0, kMaxLabel);
       if (reader.at_end()) introduce(rank, label);
       break;
     }
-    case kStarHeartbeat:
+    case kControlHeartbeat:
       member.progress.request = reader.number<uint64_t>();
       member.progress.signature_hash = reader.number<uint32_t>();
       member.waits_in = reader.text().substr(0, kMaxLabel);
       if (reader.at_end()) compare_waiting(rank);
       break;
-    case kStarGather: {
+    case kControlGather: {
       const auto sequence = reader.number<uint64_t>();
       std::string blob = reader.text();
       if (blob.size() > kMaxGatherBlob) return false;
       if (reader.at_end()) contribute(rank, sequence, std::move(blob));
       break;
     }
-    case kStarFail: {
+    case kControlFail: {
       const bool revocation = reader.number<uint8_t>() != 0;
       const Status failure = read_failure(reader);
       if (reader.at_end()) failed(rank, failure, revocation);
       break;
     }
-    case kStarCalls:
+    case kControlCalls:
       // Where two ranks differ, one of them differs from any third: the first rank's calls are enough.
-      if (!std::exchange(showed_calls_, true)) broadcast(kStarCalls, frame.payload, rank);
+      if (!std::exchange(showed_calls_, true)) broadcast(kControlCalls, frame.payload, rank);
       return true;
-    case kStarGoodbye: {
+    case kControlGoodbye: {
       const Departure departure = Departure::read(reader);
       if (reader.at_end()) depart(rank, departure);
       break;
     }
-    case kStarExiting:
+    case kControlExiting:
       member.departure = Departure::read(reader);
       // The hub ends with rank 0's process, and cannot pass this on afterwards.
-      if (reader.at_end() && rank == 0) broadcast(kStarExiting, frame.payload, rank);
+      if (reader.at_end() && rank == 0) broadcast(kControlExiting, frame.payload, rank);
       break;
     default: return false;
   }
@@ -151,7 +151,7 @@ bool StarHub::dispatch(int rank, const Frame& frame) {
 }
 
 // Ranks that wait in the same request, and mean different things by it, wait for what nobody sends.
-void StarHub::compare_waiting(int rank) {
+void ControlHub::compare_waiting(int rank) {
   const Member& one = members_[static_cast<size_t>(rank)];
   if (one.waits_in.empty() || one.progress.request == 0 || reported_mismatch_) return;
   for (size_t i = 0; i < members_.size(); ++i) {
@@ -166,23 +166,23 @@ void StarHub::compare_waiting(int rank) {
   }
 }
 
-void StarHub::introduce(int rank, const std::string& label) {
+void ControlHub::introduce(int rank, const std::string& label) {
   Member& member = members_[static_cast<size_t>(rank)];
   member.state = State::Present;
   member.label = label;
   member.progress.rank = rank;
-  member.connection->send(kStarWelcome, WireWriter().text(process_label()).take());
-  if (!first_failure_.empty()) member.connection->send(kStarFail, first_failure_);
+  member.connection->send(kControlWelcome, WireWriter().text(process_label()).take());
+  if (!first_failure_.empty()) member.connection->send(kControlFail, first_failure_);
   // Who left before this one came, it has to know too: rank 0's absence changes what the end of the hub means.
   for (size_t other = 0; other < members_.size(); ++other) {
     if (members_[other].state != State::Gone) continue;
-    member.connection->send(kStarGoodbye, encode_departure(static_cast<int>(other), *members_[other].departure));
+    member.connection->send(kControlGoodbye, encode_departure(static_cast<int>(other), *members_[other].departure));
   }
 }
 
-void StarHub::contribute(int rank, uint64_t sequence, std::string blob) {
+void ControlHub::contribute(int rank, uint64_t sequence, std::string blob) {
   if (gathers_.size() >= kMaxOpenGathers && gathers_.count(sequence) == 0) {
-    fail_gather(gathers_.begin()->first, Status::internal("too many unfinished exchanges on the control star"));
+    fail_gather(gathers_.begin()->first, Status::internal("too many unfinished exchanges on the control plane"));
   }
   Gather& gather = gathers_[sequence];
   gather.blobs.resize(members_.size());
@@ -194,18 +194,18 @@ void StarHub::contribute(int rank, uint64_t sequence, std::string blob) {
   table.number(sequence);
   for (const auto& entry : gather.blobs) table.text(*entry);
   gathers_.erase(sequence);
-  broadcast(kStarTable, table.take(), -1);
+  broadcast(kControlTable, table.take(), -1);
 }
 
-void StarHub::fail_gather(uint64_t sequence, const Status& failure) {
+void ControlHub::fail_gather(uint64_t sequence, const Status& failure) {
   gathers_.erase(sequence);
-  broadcast(kStarGatherFailed,
+  broadcast(kControlGatherFailed,
             WireWriter().number(sequence).number(static_cast<int32_t>(failure.code())).text(failure.message()).take(),
             -1);
 }
 
 // A gather that a rank has not contributed to, and never will, cannot end.
-void StarHub::review_gathers() {
+void ControlHub::review_gathers() {
   std::map<uint64_t, Status> hopeless;
   for (const auto& [sequence, gather] : gathers_) {
     for (size_t rank = 0; rank < members_.size(); ++rank) {
@@ -217,7 +217,7 @@ void StarHub::review_gathers() {
   for (const auto& [sequence, failure] : hopeless) fail_gather(sequence, failure);
 }
 
-void StarHub::connection_ended(int rank, const std::string& why) {
+void ControlHub::connection_ended(int rank, const std::string& why) {
   const Member& member = members_[static_cast<size_t>(rank)];
   if (ended_ || member.state == State::Gone) return;
   if (!member.connection->ended_by_peer()) return expel(rank, "was disconnected: " + why);
@@ -226,35 +226,35 @@ void StarHub::connection_ended(int rank, const std::string& why) {
   depart(rank, departure);
 }
 
-void StarHub::depart(int rank, const Departure& departure) {
+void ControlHub::depart(int rank, const Departure& departure) {
   Member& member = members_[static_cast<size_t>(rank)];
   if (member.state == State::Gone) return;
   member.state = State::Gone;
   member.departure = departure;
   if (member.connection != nullptr) member.connection->close_after_send();
-  broadcast(kStarGoodbye, encode_departure(rank, departure), rank);
+  broadcast(kControlGoodbye, encode_departure(rank, departure), rank);
   review_gathers();
   end_if_empty();
 }
 
 // A rank that is silent or malformed may still run, so its end is a failure: should it listen, it is told as well.
-void StarHub::expel(int rank, const std::string& what) {
+void ControlHub::expel(int rank, const std::string& what) {
   const Status failure = Status::remote(name_of(rank) + " " + what);
   const Member& member = members_[static_cast<size_t>(rank)];
-  if (member.connection != nullptr) member.connection->send(kStarFail, encode_failure(failure));
+  if (member.connection != nullptr) member.connection->send(kControlFail, encode_failure(failure));
   failed(rank, failure);
   depart(rank, {Departure::Kind::Abnormal, failure.message()});
 }
 
 // Every rank keeps its first failure, so later ones need not travel.
-void StarHub::failed(int source, const Status& failure, bool revocation) {
+void ControlHub::failed(int source, const Status& failure, bool revocation) {
   if (!first_failure_.empty()) return;
   THESEUS_WARN(failure.message());
   first_failure_ = encode_failure(failure, revocation);
-  broadcast(kStarFail, first_failure_, source);
+  broadcast(kControlFail, first_failure_, source);
 }
 
-void StarHub::broadcast(uint32_t type, const std::string& payload, int except) {
+void ControlHub::broadcast(uint32_t type, const std::string& payload, int except) {
   for (size_t rank = 0; rank < members_.size(); ++rank) {
     if (members_[rank].state == State::Present && static_cast<int>(rank) != except) {
       // A send that finds the peer gone may call connection_ended(), which changes states but never the vector.
@@ -263,7 +263,7 @@ void StarHub::broadcast(uint32_t type, const std::string& payload, int except) {
   }
 }
 
-void StarHub::tick() {
+void ControlHub::tick() {
   const auto self = shared_from_this();
   const double heard = clock_.tick();
   for (size_t i = 0; i < members_.size(); ++i) {
@@ -273,14 +273,14 @@ void StarHub::tick() {
     if (member.silent <= timeout_) continue;
     expel(static_cast<int>(i),
           member.state == State::Absent
-              ? "did not come to the communicator's control star within " + seconds_text(timeout_) +
+              ? "did not come to the communicator's control plane within " + seconds_text(timeout_) +
                     ": it has ended, or cannot reach the address of rank 0 (see NCCL_SOCKET_IFNAME)"
               : "gave no sign of life for " + seconds_text(timeout_));
   }
-  broadcast(kStarHeartbeat, slowest(), -1);
+  broadcast(kControlHeartbeat, slowest(), -1);
 }
 
-void StarHub::end_if_empty() {
+void ControlHub::end_if_empty() {
   const bool empty = std::none_of(members_.begin(), members_.end(), [](const Member& member) {
     return member.state == State::Absent || member.state == State::Present;
   });
@@ -288,16 +288,17 @@ void StarHub::end_if_empty() {
   ended_ = true;
   server_->loop().remove_timer(timer_);
   // The handler and the timer own this object; the caller still runs in it.
-  server_->loop().post(
-      [self = shared_from_this()] { self->server_->unregister_handler(self->communicator_, Purpose::Star, 0); });
+  server_->loop().post([self = shared_from_this()] {
+    self->server_->unregister_handler(self->communicator_, Purpose::ControlPlane, 0);
+  });
 }
 
-std::string StarHub::name_of(int rank) const {
+std::string ControlHub::name_of(int rank) const {
   const std::string& label = members_[static_cast<size_t>(rank)].label;
   return "rank " + std::to_string(rank) + (label.empty() ? "" : " (" + label + ")");
 }
 
-std::string StarHub::slowest() const {
+std::string ControlHub::slowest() const {
   Progress slowest;
   for (const Member& member : members_) {
     if (member.state != State::Present) continue;

@@ -1,5 +1,5 @@
-// The hub of a control star (net/control/control_plane.h): lives in rank 0's process, on the watch thread alone, until every rank has
-// left.
+// The hub of a control plane (net/control/control_plane.h): lives in rank 0's process, on the watch thread alone, until
+// every rank has left.
 #pragma once
 
 #include <map>
@@ -10,23 +10,23 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "net/control/control_plane.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/control/control_plane.h"
 
 namespace theseus {
 
-enum StarFrame : uint32_t {
-  kStarIntroduce = 1,  // leaf: {label}
-  kStarWelcome,        // hub: {label of rank 0}
-  kStarHeartbeat,      // leaf: {request, signature, description}; hub: {rank, request, signature} of the slowest
-  kStarGather,         // leaf: {sequence, blob}
-  kStarTable,          // hub: {sequence, blobs...}
-  kStarGatherFailed,   // hub: {sequence, code, message}
-  kStarFail,           // leaf, and hub to all others: {revocation, code, message}
-  kStarGoodbye,        // leaf: {departure}; hub: {rank, departure}
-  kStarCalls,          // leaf, and hub to all others: a rank's calls, see Star::show_calls
-  kStarExiting,        // leaf, and hub for rank 0: {departure} that holds once the connection ends
+enum ControlPlaneFrame : uint32_t {
+  kControlIntroduce = 1,  // leaf: {label}
+  kControlWelcome,        // hub: {label of rank 0}
+  kControlHeartbeat,      // leaf: {request, signature, description}; hub: {rank, request, signature} of the slowest
+  kControlGather,         // leaf: {sequence, blob}
+  kControlTable,          // hub: {sequence, blobs...}
+  kControlGatherFailed,   // hub: {sequence, code, message}
+  kControlFail,           // leaf, and hub to all others: {revocation, code, message}
+  kControlGoodbye,        // leaf: {departure}; hub: {rank, departure}
+  kControlCalls,          // leaf, and hub to all others: a rank's calls, see ControlPlane::show_calls
+  kControlExiting,        // leaf, and hub for rank 0: {departure} that holds once the connection ends
 };
 
 std::string encode_failure(const Status& failure, bool revocation = false);
@@ -51,9 +51,9 @@ class SilenceClock {
 // Signs of life go out this often: 1 Hz, or faster where the limit is short.
 double heartbeat_period(double timeout);
 
-class StarHub : public std::enable_shared_from_this<StarHub> {
+class ControlHub : public std::enable_shared_from_this<ControlHub> {
  public:
-  StarHub(ProcessServer* server, const CommId& communicator, int ranks);
+  ControlHub(ProcessServer* server, const CommId& communicator, int ranks);
   // Registers with the process server, which keeps it until the end.
   void open();
   // Takes a rank's connection, on the watch thread.
@@ -99,7 +99,7 @@ class StarHub : public std::enable_shared_from_this<StarHub> {
   CommId communicator_;
   std::vector<Member> members_;
   std::map<uint64_t, Gather> gathers_;
-  std::string first_failure_;  // payload of kStarFail, for those who come later; empty: none
+  std::string first_failure_;  // payload of kControlFail, for those who come later; empty: none
   double timeout_;
   SilenceClock clock_;
   EventLoop::TimerId timer_ = 0;

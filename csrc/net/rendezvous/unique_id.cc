@@ -8,8 +8,8 @@
 
 #include "base/clock.h"
 #include "base/env.h"
-#include "base/os/interrupt.h"
 #include "base/log.h"
+#include "base/os/interrupt.h"
 #include "net/wire.h"
 
 namespace theseus {

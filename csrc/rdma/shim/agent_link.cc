@@ -14,8 +14,8 @@
 namespace theseus::rdma {
 namespace {
 
-constexpr size_t kLongest = 4096;        // of a frame
-constexpr size_t kMostUnsent = 4 << 20;  // some ten thousand pairs
+constexpr size_t kLongest = 4096;       // of a frame
+constexpr size_t kMaxUnsent = 4 << 20;  // some ten thousand pairs
 
 }  // namespace
 
@@ -56,7 +56,7 @@ void AgentLink::flush() {
     const ssize_t done = ::send(socket_.get(), unsent_.data() + sent, unsent_.size() - sent, MSG_NOSIGNAL);
     if (done >= 0) {
       sent += static_cast<size_t>(done);
-    } else if (errno == EAGAIN && unsent_.size() < kMostUnsent) {
+    } else if (errno == EAGAIN && unsent_.size() < kMaxUnsent) {
       break;
     } else if (errno != EINTR) {
       socket_.reset();

@@ -11,9 +11,9 @@ namespace theseus::rdma {
 namespace {
 
 // Few, and looked through at every post: the addresses lie side by side.
-constexpr size_t kMost = 64;
-std::array<std::atomic<const ibv_context*>, kMost> handles{};
-std::array<Context*, kMost> contexts{};
+constexpr size_t kMaxContexts = 64;
+std::array<std::atomic<const ibv_context*>, kMaxContexts> handles{};
+std::array<Context*, kMaxContexts> contexts{};
 
 // Never destroyed: threads outlive static destructors.
 std::mutex& registry() {
@@ -34,7 +34,7 @@ Context::Context(const VerbsLibrary& library, ibv_context* handle, uint64_t id)
 void Context::take_over(const VerbsLibrary& library, ibv_context* handle) {
   static uint64_t opened = 0;
   const std::lock_guard lock(registry());
-  for (size_t i = 0; i < kMost; ++i) {
+  for (size_t i = 0; i < kMaxContexts; ++i) {
     if (handles[i].load(std::memory_order_relaxed) != nullptr) continue;
     contexts[i] = new Context(library, handle, ++opened);
     handles[i].store(handle, std::memory_order_release);
@@ -45,7 +45,7 @@ void Context::take_over(const VerbsLibrary& library, ibv_context* handle) {
 
 void Context::give_back(ibv_context* handle) {
   const std::lock_guard lock(registry());
-  for (size_t i = 0; i < kMost; ++i) {
+  for (size_t i = 0; i < kMaxContexts; ++i) {
     if (handles[i].load(std::memory_order_relaxed) != handle) continue;
     handles[i].store(nullptr, std::memory_order_relaxed);
     handle->ops = contexts[i]->operations_;
@@ -55,7 +55,7 @@ void Context::give_back(ibv_context* handle) {
 }
 
 Context* Context::of(const ibv_context* handle) {
-  for (size_t i = 0; i < kMost; ++i) {
+  for (size_t i = 0; i < kMaxContexts; ++i) {
     if (handles[i].load(std::memory_order_acquire) == handle) return contexts[i];
   }
   return nullptr;
@@ -63,7 +63,7 @@ Context* Context::of(const ibv_context* handle) {
 
 void Context::for_each(const std::function<void(Context&)>& visit) {
   const std::lock_guard lock(registry());
-  for (size_t i = 0; i < kMost; ++i) {
+  for (size_t i = 0; i < kMaxContexts; ++i) {
     if (handles[i].load(std::memory_order_relaxed) == nullptr) continue;
     contexts[i]->mutex.lock_first();
     const std::lock_guard held(contexts[i]->mutex, std::adopt_lock);

@@ -19,7 +19,7 @@ namespace theseus::rdma {
 class ShortMutex {
  public:
   void lock() {
-    for (int i = 0; i < kMostYields && awaited_.load(std::memory_order_relaxed); ++i) sched_yield();
+    for (int i = 0; i < kMaxYields && awaited_.load(std::memory_order_relaxed); ++i) sched_yield();
     pthread_mutex_lock(&mutex_);
   }
   void unlock() { pthread_mutex_unlock(&mutex_); }
@@ -31,7 +31,7 @@ class ShortMutex {
   }
 
  private:
-  static constexpr int kMostYields = 100;  // a thread of real-time priority would yield to nobody
+  static constexpr int kMaxYields = 100;  // a thread of real-time priority would yield to nobody
 
   pthread_mutex_t mutex_ = PTHREAD_ADAPTIVE_MUTEX_INITIALIZER_NP;
   std::atomic<bool> awaited_{false};

@@ -23,7 +23,7 @@ namespace {
 constexpr int64_t kRetryNs = 1'000'000'000;  // between two looks for an agent
 constexpr int64_t kStepNs = 50'000;          // between two steps of a change
 constexpr uint8_t kEcnBits = 3;
-constexpr uint32_t kMostDscp = 63;
+constexpr uint32_t kMaxDscp = 63;
 
 std::atomic<int> wake_descriptor{-1};
 
@@ -147,7 +147,7 @@ const PairFrame* Worker::told(const Context& context, uint32_t number) const {
 void Worker::take(FrameType type, const std::byte* payload, size_t size) {
   MarkFrame mark{};
   PeerFrame peer{};
-  const bool marks = type == FrameType::kMark && parse(payload, size, mark) && mark.dscp <= kMostDscp;
+  const bool marks = type == FrameType::kMark && parse(payload, size, mark) && mark.dscp <= kMaxDscp;
   const bool tells = type == FrameType::kPeer && parse(payload, size, peer);
   if (!marks && !tells) return;
   const Endpoint meant = marks ? mark.pair : Endpoint{peer.to, peer.message.to};

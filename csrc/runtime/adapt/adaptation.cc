@@ -20,7 +20,7 @@ constexpr double kAheadSeconds = 0.05;
 // A pause of the application counts as so long a request at most.
 constexpr double kLongestRequest = 0.12;
 // The machine lets no more decisions wait than it can have candidates for; rejected ones come on top.
-constexpr size_t kMostCandidates = kMostUndone + 16;
+constexpr size_t kMaxCandidates = kMaxUndone + 16;
 constexpr auto kLook = std::chrono::milliseconds(20);
 constexpr auto kMailLook = std::chrono::microseconds(200);
 constexpr uint64_t kSpinNs = 100'000;
@@ -107,7 +107,7 @@ Confirmation Adaptation::decode(const Offer& candidate) {
     }
     confirmation.lowest_digest = confirmation.highest_digest = snapshot->digest;
     candidates_.push_back(std::move(*snapshot));
-    if (candidates_.size() > kMostCandidates) candidates_.pop_front();
+    if (candidates_.size() > kMaxCandidates) candidates_.pop_front();
   }
   if (!confirmation.acceptable) confirmation.held_back_by = rank_;
   return confirmation;

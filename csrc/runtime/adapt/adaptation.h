@@ -17,11 +17,11 @@
 #include "context/hooks.h"
 #include "policy/selector.h"
 #include "runtime/adapt/agreement_links.h"
-#include "runtime/communicator.h"
 #include "runtime/adapt/job_log.h"
 #include "runtime/adapt/mailboxes.h"
 #include "runtime/adapt/membership.h"
 #include "runtime/adapt/schedules.h"
+#include "runtime/communicator.h"
 
 namespace theseus {
 

@@ -17,8 +17,8 @@ namespace theseus {
 namespace {
 
 constexpr size_t kLargestMessage = 1 << 20;
-constexpr size_t kMostQueued = 16 << 20;
-constexpr int kMostPaths = 2;
+constexpr size_t kMaxQueued = 16 << 20;
+constexpr int kMaxPaths = 2;
 
 }  // namespace
 
@@ -61,14 +61,14 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
 
 void AgreementLinks::State::accept(int from, Socket socket) {
   if (closed || from < 0 || from >= static_cast<int>(peers.size())) return;
-  if (incoming[from].connections.size() >= kMostPaths) return;
+  if (incoming[from].connections.size() >= kMaxPaths) return;
   FrameConnection::Callbacks callbacks;
   callbacks.on_frame = [weak = weak_from_this(), from](const Frame& frame) {
     if (const auto state = weak.lock()) state->take(from, frame);
   };
   callbacks.on_close = [](const std::string&) {};
   incoming[from].connections.push_back(
-      FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMostQueued, std::move(callbacks)));
+      FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMaxQueued, std::move(callbacks)));
 }
 
 // Every path carries all messages in order, so any number but the next belongs to a copy or to a malformed frame.
@@ -92,7 +92,7 @@ void AgreementLinks::State::send(int to, Kind kind, std::string bytes) {
     const size_t rails =
         is_local ? 1
                  : std::min(peers[static_cast<size_t>(rank)].rails.size(), peers[static_cast<size_t>(to)].rails.size());
-    peer.paths.resize(std::clamp<size_t>(rails, 1, kMostPaths));
+    peer.paths.resize(std::clamp<size_t>(rails, 1, kMaxPaths));
     for (size_t path = 0; path < peer.paths.size(); ++path) connect(to, path);
   }
   WireWriter out;
@@ -161,7 +161,7 @@ void AgreementLinks::State::connected(int to, size_t path, Socket socket) {
     if (const auto state = weak.lock()) state->outgoing[to].paths[path].failed = true;
   };
   own.connection =
-      FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMostQueued, std::move(callbacks));
+      FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMaxQueued, std::move(callbacks));
   for (const std::string& message : own.waiting) {
     own.connection->send(static_cast<uint32_t>(message[0]), std::string_view(message).substr(1));
   }

@@ -31,7 +31,7 @@ class AgreementLinks {
   // No callback is under way when it returns (but for one that calls it), and none follows. Idempotent.
   void close();
 
-  // From any thread. What cannot be delivered is dropped: who waits for it notices by the control star.
+  // From any thread. What cannot be delivered is dropped: who waits for it notices by the control plane.
   void send(int to, Kind kind, std::string bytes);
   // Waits, for a second at most, until the kernel has what was sent so far. Not on the watch thread.
   void flush();

@@ -21,7 +21,7 @@ namespace {
 constexpr double kPollSeconds = 0.005;
 constexpr double kIdlePollSeconds = 0.020;
 constexpr int kQuickLooks = 400;  // often, after an agreement
-constexpr size_t kMostVerdicts = 512;
+constexpr size_t kMaxVerdicts = 512;
 constexpr size_t kLongestRefusal = 500;
 
 }  // namespace
@@ -145,7 +145,7 @@ void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refus
   // Of communicators of one size, one that can run it counts.
   std::string& kept = verdicts_.try_emplace({schedule, ranks}, refusal.substr(0, kLongestRefusal)).first->second;
   if (refusal.empty()) kept.clear();
-  if (verdicts_.size() > kMostVerdicts) verdicts_.erase(verdicts_.begin());
+  if (verdicts_.size() > kMaxVerdicts) verdicts_.erase(verdicts_.begin());
   tell_agent();
 }
 

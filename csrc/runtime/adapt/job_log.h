@@ -1,8 +1,8 @@
 // The job's log as this process reads it: one reader and one ContextLog, for all communicators.
 //
-// It comes from the node's agent (net/agent/agent_client.h), or from the file that THESEUS_JOB_LOG names. The first log that
-// is found stays. An agent that has written it anew is followed, once it has repeated every record that was read here;
-// another log is not, and the agent is told so.
+// It comes from the node's agent (net/agent/agent_client.h), or from the file that THESEUS_JOB_LOG names. The first log
+// that is found stays. An agent that has written it anew is followed, once it has repeated every record that was read
+// here; another log is not, and the agent is told so.
 #pragma once
 
 #include <atomic>

@@ -7,7 +7,7 @@ namespace theseus {
 namespace {
 
 // Plans from outside number channels from the other end (outside_plan.cc).
-constexpr int kMailChannel = kMostShmChannels - 1;
+constexpr int kMailChannel = kMaxShmChannels - 1;
 // No request sends these.
 constexpr SignatureTag kNoRequest{};
 

@@ -1,8 +1,8 @@
 #include "runtime/adapt/schedules.h"
 
 #include "base/log.h"
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "runtime/adapt/job_log.h"
 #include "runtime/adapt/outside_plan.h"
 #include "runtime/adapt/worker.h"

@@ -1,4 +1,4 @@
-// Does for requests on a GPU what Patience (drive.h) does for those on the host, where the caller's thread waits.
+// Does for requests on a GPU what Backoff (drive.h) does for those on the host, where the caller's thread waits.
 //
 // A call on a GPU returns at once, and its program then waits inside CUDA, where nothing of ours runs. So a thread
 // looks at what was launched: it passes on what kernels found wrong, tells the other ranks which request does not end,
@@ -19,7 +19,7 @@ namespace theseus {
 
 class DeviceWatch {
  public:
-  // `impl` has a device and a star, and outlives it.
+  // `impl` has a device and a control plane, and outlives it.
   explicit DeviceWatch(Communicator::Impl& impl) : impl_(impl), thread_([this] { main(); }) {}
   ~DeviceWatch();
   DeviceWatch(const DeviceWatch&) = delete;

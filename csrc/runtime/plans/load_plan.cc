@@ -4,15 +4,15 @@
 
 #include "base/env.h"
 #include "net/wire.h"
-#include "runtime/impl.h"
 #include "runtime/adapt/outside_plan.h"
+#include "runtime/impl.h"
 #include "schedule/bytes.h"
 #include "schedule/places.h"
 
 namespace theseus {
 namespace {
 
-constexpr uint64_t kOffer = 0x4e414c5044414f4c;  // "LOADPLAN": tells this exchange from others on the star
+constexpr uint64_t kOffer = 0x4e414c5044414f4c;  // "LOADPLAN": tells this exchange from others on the control plane
 constexpr size_t kLongestReason = 4096;
 
 // What one rank makes of the file. The properties are known to those who verified it: rank 0 is one of them.

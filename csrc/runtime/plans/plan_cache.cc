@@ -3,8 +3,8 @@
 #include <algorithm>
 
 #include "base/log.h"
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "executor/host/shared_execution.h"
 #include "resource/family.h"
 #include "runtime/gpu/device_rank.h"
@@ -44,7 +44,8 @@ PortSource& ports_of(Links* links) {
 
 Result<Scheduling> parse_scheduling(const std::string& text) {
   if (text == "per-connection") return Scheduling::PerConnection;
-  // The paper's own rules walk a ring, or the folds of direct, one chunk at a time (compiler/scheduling/critical_path.h).
+  // The paper's own rules walk a ring, or the folds of direct, one chunk at a time
+  // (compiler/scheduling/critical_path.h).
   if (text == "hpds") return Scheduling::HpdsImproved;
   return Status::argument("THESEUS_SCHEDULING is '" + text + "'; it can be per-connection or hpds");
 }

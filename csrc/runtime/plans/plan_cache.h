@@ -17,11 +17,11 @@
 #include "policy/choose.h"
 #include "resource/tree.h"
 #include "runtime/adapt/adaptation.h"
+#include "runtime/adapt/rank_report.h"
 #include "runtime/communicator.h"
 #include "runtime/links.h"
-#include "runtime/adapt/rank_report.h"
-#include "runtime/resolved_op.h"
 #include "runtime/plans/staging.h"
+#include "runtime/resolved_op.h"
 
 namespace theseus {
 

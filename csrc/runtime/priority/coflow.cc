@@ -2,8 +2,8 @@
 
 #include <string>
 
-#include "runtime/priority/coflow_place.h"
 #include "runtime/impl.h"
+#include "runtime/priority/coflow_place.h"
 #include "runtime/priority/job_level.h"
 
 namespace theseus {
@@ -28,7 +28,7 @@ struct Layout {
   uint16_t micro_batches = 1;
   uint16_t layers = 1;
   uint16_t in_flight = 1;
-  uint8_t classes = kMostClasses;
+  uint8_t classes = kMaxClasses;
   CoflowOrder order = CoflowOrder::ByType;
 };
 struct JobLevel {
@@ -98,10 +98,10 @@ Status configure_coflows(const PipelineShape& shape, int classes, CoflowOrder or
     return Status::argument(std::string(name) + " is " + std::to_string(value) + "; it must be 1 to " +
                             std::to_string(most));
   };
-  THESEUS_TRY(check("micro_batches", shape.micro_batches, static_cast<int>(kMostMicroBatches)));
-  THESEUS_TRY(check("layers", shape.layers, static_cast<int>(kMostLayers)));
-  THESEUS_TRY(check("stages", shape.in_flight, static_cast<int>(kMostMicroBatches)));
-  THESEUS_TRY(check("classes", classes, kMostClasses));
+  THESEUS_TRY(check("micro_batches", shape.micro_batches, static_cast<int>(kMaxMicroBatches)));
+  THESEUS_TRY(check("layers", shape.layers, static_cast<int>(kMaxLayers)));
+  THESEUS_TRY(check("stages", shape.in_flight, static_cast<int>(kMaxMicroBatches)));
+  THESEUS_TRY(check("classes", classes, kMaxClasses));
   layout.store({static_cast<uint16_t>(shape.micro_batches), static_cast<uint16_t>(shape.layers),
                 static_cast<uint16_t>(shape.in_flight), static_cast<uint8_t>(classes), order},
                std::memory_order_relaxed);

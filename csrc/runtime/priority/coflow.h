@@ -27,10 +27,10 @@ CoflowTag current_coflow();
 // The next iteration begins, for all threads of this process. Returns its number.
 int32_t begin_iteration();
 
-// The order of this job's coflows, how the job is laid out, and how many classes they may take, 1 to kMostClasses. The
+// The order of this job's coflows, how the job is laid out, and how many classes they may take, 1 to kMaxClasses. The
 // last two are for the marks that switches see; on a host the keys themselves decide. Without it what holds up a
 // computation shares, and goes before data-parallel traffic.
-inline constexpr int kMostClasses = 8;
+inline constexpr int kMaxClasses = 8;
 Status configure_coflows(const PipelineShape& shape, int classes, CoflowOrder order);
 
 // The level of this process's job, 0 (lowest) to levels - 1.

@@ -11,8 +11,8 @@
 #include <string>
 
 #include "base/env.h"
-#include "base/os/fork.h"
 #include "base/log.h"
+#include "base/os/fork.h"
 #include "base/os/peer_user.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
@@ -27,9 +27,9 @@ constexpr uint32_t kLevellerVersion = 1;
 enum Kind : uint32_t { kHello = 1, kLevel = 2, kConnections = 3 };
 constexpr double kLevellerTickSeconds = 0.25;
 constexpr int kTicksBetweenTries = 4;
-constexpr uint32_t kMostLevels = 64;
+constexpr uint32_t kMaxLevels = 64;
 // What fits into an empty socket; the agent marks the rest by itself.
-constexpr size_t kMostConnections = 2000;
+constexpr size_t kMaxConnections = 2000;
 
 // For the life of the process, like the watch thread, which alone touches it.
 class Client {
@@ -62,7 +62,7 @@ class Client {
   void say_connections() {
     said_ = ClassedConnections::version();
     std::vector<ConnectionName> all = ClassedConnections::list();
-    all.resize(std::min(all.size(), kMostConnections));
+    all.resize(std::min(all.size(), kMaxConnections));
     WireWriter out;
     out.number(static_cast<uint32_t>(all.size()));
     for (const ConnectionName& each : all) {
@@ -95,7 +95,7 @@ class Client {
       const auto kind = in.number<uint32_t>();
       const auto level = in.number<uint32_t>();
       const auto levels = in.number<uint32_t>();
-      if (length != 2 * sizeof(uint32_t) || kind != kLevel || levels > kMostLevels || level >= levels) return lose();
+      if (length != 2 * sizeof(uint32_t) || kind != kLevel || levels > kMaxLevels || level >= levels) return lose();
       THESEUS_INFO(kLogNet, "job %s has level %u of %u", job_.c_str(), level, levels);
       set_job_level(static_cast<int>(level), static_cast<int>(levels));
       ranked_ = true;

@@ -38,7 +38,7 @@ class P2pLinks::Inbox {
   // waits for that.
   ~Inbox() {
     for (size_t i = 0; i < allocations_.size(); ++i) {
-      cuda::Retired::of(driver_, device_).add_memory(allocations_[i], held_by(i));
+      cuda::DeferredFreeList::of(driver_, device_).add_memory(allocations_[i], held_by(i));
     }
     if (stream_ != nullptr) (void)driver_.destroy_stream(device_, stream_);
   }
@@ -132,7 +132,7 @@ class P2pLinks::Inbox {
   }
 
   Status add(const std::vector<Channel>& channels) {
-    Result<void*> memory = cuda::Retired::of(driver_, device_).allocate(channels.size() * block_bytes_);
+    Result<void*> memory = cuda::DeferredFreeList::of(driver_, device_).allocate(channels.size() * block_bytes_);
     if (!memory.ok()) {
       return Status(memory.status().code(), "no room on the GPU for connections (" + std::to_string(channels.size()) +
                                                 "): " + memory.status().message());
@@ -221,7 +221,7 @@ P2pLinks::~P2pLinks() {
   }
   for (auto& [key, import] : imported_) {
     // The owner may free its memory once the connection has ended, so that goes last.
-    cuda::Retired::of(driver_, device_).add([&driver = driver_, device = device_, import = import] {
+    cuda::DeferredFreeList::of(driver_, device_).add([&driver = driver_, device = device_, import = import] {
       (void)driver.release_import(device, import.base).ok();
     });
   }

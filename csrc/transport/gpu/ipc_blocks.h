@@ -7,8 +7,8 @@
 //
 // A block stays as long as either end holds it: inside the process by a count, between processes by the connection on
 // which it was asked for. Who imported it closes that after the mapping, as does the kernel for a process that ends;
-// the owner, once its P2pLinks have ended, gives the memory back when it next looks (cuda::Retired), and waits for
-// nobody.
+// the owner, once its P2pLinks have ended, gives the memory back when it next looks (cuda::DeferredFreeList), and waits
+// for nobody.
 #pragma once
 
 #include <cstddef>

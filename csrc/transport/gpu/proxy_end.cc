@@ -38,7 +38,7 @@ ProxyEnd::ProxyEnd(cuda::Driver& driver, int device, void* memory, uint32_t slot
 }
 
 ProxyEnd::~ProxyEnd() {
-  cuda::Retired::of(driver_, device_).add([&driver = driver_, memory = memory_] {
+  cuda::DeferredFreeList::of(driver_, device_).add([&driver = driver_, memory = memory_] {
     (void)driver.release_pinned(memory).ok();
   });
 }

@@ -17,8 +17,8 @@
 #include <vector>
 
 #include "base/result.h"
-#include "transport/multirail/send_port.h"
 #include "transport/multirail/recv_port.h"
+#include "transport/multirail/send_port.h"
 #include "transport/multirail/spare.h"
 
 namespace theseus {

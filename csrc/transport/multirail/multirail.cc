@@ -10,13 +10,13 @@
 
 #include "base/env.h"
 #include "net/process_server.h"
+#include "transport/multirail/background.h"
+#include "transport/multirail/departures.h"
+#include "transport/multirail/failover.h"
+#include "transport/multirail/recv_port.h"
+#include "transport/multirail/send_port.h"
 #include "transport/rail/egress.h"
 #include "transport/rail/flow_page.h"
-#include "transport/multirail/failover.h"
-#include "transport/multirail/departures.h"
-#include "transport/multirail/send_port.h"
-#include "transport/multirail/recv_port.h"
-#include "transport/multirail/background.h"
 
 namespace theseus {
 namespace {

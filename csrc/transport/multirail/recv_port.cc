@@ -19,7 +19,7 @@ constexpr int kRecvBuffer = 512 << 10;
 constexpr size_t kStagingBytes = 8 << 10;
 constexpr int kMaxRecvSlots = 4;
 constexpr uint64_t kFarthest = 1 << 20;  // messages ahead
-constexpr size_t kMostEver = 4096;       // messages that wait for one before them
+constexpr size_t kMaxTotal = 4096;       // messages that wait for one before them
 
 }  // namespace
 
@@ -272,7 +272,7 @@ void TcpRecvPort::settle() {
 
 Status TcpRecvPort::accept(TcpSlot message) {
   const TcpHeader& header = *message.header();
-  if (!sound(header) || early_messages_.size() > kMostEver) return refuse();
+  if (!sound(header) || early_messages_.size() > kMaxTotal) return refuse();
   const uint64_t sequence = header.sequence;
   if (sequence < complete_ || early_messages_.contains(sequence)) return {};
   // The copy that is just being received comes too late.

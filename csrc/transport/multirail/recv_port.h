@@ -14,10 +14,10 @@
 
 #include "base/fd.h"
 #include "net/socket.h"
-#include "transport/rail/pacing.h"
-#include "transport/port.h"
-#include "transport/tcp/connect.h"
 #include "transport/multirail/slot.h"
+#include "transport/port.h"
+#include "transport/rail/pacing.h"
+#include "transport/tcp/connect.h"
 #include "transport/tcp/traffic_class.h"
 
 namespace theseus {
@@ -97,11 +97,11 @@ class TcpRecvPort final : public RecvPort {
   TcpSlot& incoming() { return is_early_ ? early_ : at(complete_); }
   size_t missing() { return incoming().header()->bytes - received_; }
   TokenBucket* bucket() const { return pacing_ == nullptr ? nullptr : &pacing_->ingress(route_.rail); }
-  bool may_begin() const { return !full() && early_messages_.size() < kMostEarly; }
+  bool may_begin() const { return !full() && early_messages_.size() < kMaxEarly; }
   bool may_read() const {
     return socket_.valid() && !eof_ && status_.ok() && (in_message_ || discard_ > 0 || may_begin());
   }
-  static constexpr size_t kMostEarly = 64;
+  static constexpr size_t kMaxEarly = 64;
 
   const TcpRoute route_;
   std::shared_ptr<TcpInbox> inbox_;

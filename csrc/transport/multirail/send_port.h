@@ -12,13 +12,13 @@
 #include <vector>
 
 #include "net/socket.h"
+#include "transport/multirail/background.h"
+#include "transport/multirail/slot.h"
+#include "transport/port.h"
 #include "transport/rail/egress.h"
 #include "transport/rail/flow_counters.h"
 #include "transport/rail/pacing.h"
-#include "transport/port.h"
 #include "transport/tcp/connect.h"
-#include "transport/multirail/slot.h"
-#include "transport/multirail/background.h"
 #include "transport/tcp/traffic_class.h"
 
 namespace theseus {

@@ -3,8 +3,8 @@
 #include <bit>
 #include <cstdlib>
 
-#include "transport/tcp/kernel.h"
 #include "transport/multirail/send_port.h"
+#include "transport/tcp/kernel.h"
 
 namespace theseus {
 namespace {

@@ -10,11 +10,11 @@
 #include <vector>
 
 #include "net/socket.h"
+#include "transport/multirail/send_port.h"
+#include "transport/multirail/slot.h"
 #include "transport/rail/flow_counters.h"
 #include "transport/rail/pacing.h"
 #include "transport/tcp/connect.h"
-#include "transport/multirail/send_port.h"
-#include "transport/multirail/slot.h"
 #include "transport/tcp/traffic_class.h"
 
 namespace theseus {

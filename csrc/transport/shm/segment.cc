@@ -164,9 +164,9 @@ Result<std::unique_ptr<Segment>> Segment::attach(int fd, const SegmentGeometry& 
 RankPage& Segment::rank_page(int local_rank) const { return reinterpret_cast<RankPage*>(base_ + kPage)[local_rank]; }
 
 Status Segment::open_channel(int channel) {
-  if (channel < 0 || channel >= kMostShmChannels) {
+  if (channel < 0 || channel >= kMaxShmChannels) {
     return Status::usage("channel " + std::to_string(channel) + " between two ranks of a host: there can be " +
-                         std::to_string(kMostShmChannels));
+                         std::to_string(kMaxShmChannels));
   }
   if (channel < kShmChannels) return {};
   const auto index = static_cast<size_t>(channel - kShmChannels);

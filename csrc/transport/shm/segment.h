@@ -30,8 +30,8 @@ inline constexpr int kMaxSlots = 8;
 inline constexpr uint32_t kLines = 64;
 inline constexpr uint32_t kCells = 32;
 inline constexpr size_t kCellBytes = 2048;
-inline constexpr int kShmChannels = 2;        // 0: collectives, 1: point-to-point; any more are opened when needed
-inline constexpr int kMostShmChannels = 130;  // each takes address space for all pairs of ranks
+inline constexpr int kShmChannels = 2;       // 0: collectives, 1: point-to-point; any more are opened when needed
+inline constexpr int kMaxShmChannels = 130;  // each takes address space for all pairs of ranks
 inline constexpr size_t kInlineBytes = 48;
 
 struct SegmentGeometry {
@@ -40,8 +40,8 @@ struct SegmentGeometry {
   uint32_t slot_bytes = 128 << 10;
 };
 
-// Where a rank's buffers of one request lie, for peers that can map them (executor/host/shared_execution.h). Two take turns:
-// nobody posts for request r + 2 before all have read what was posted for r.
+// Where a rank's buffers of one request lie, for peers that can map them (executor/host/shared_execution.h). Two take
+// turns: nobody posts for request r + 2 before all have read what was posted for r.
 struct alignas(64) BufferBoard {
   uint64_t send_allocation;  // 0: private memory
   uint64_t send_offset;

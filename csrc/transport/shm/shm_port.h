@@ -8,8 +8,8 @@
 #include <cstring>
 #include <vector>
 
-#include "transport/shm/doorbell.h"
 #include "transport/port.h"
+#include "transport/shm/doorbell.h"
 #include "transport/shm/segment.h"
 
 namespace theseus {

@@ -9,11 +9,11 @@
 #include <thread>
 
 #include "base/clock.h"
-#include "base/os/cores.h"
 #include "base/fd.h"
+#include "base/ids.h"
+#include "base/os/cores.h"
 #include "base/os/fork.h"
 #include "base/os/futex.h"
-#include "base/ids.h"
 #include "base/random.h"
 
 namespace theseus {

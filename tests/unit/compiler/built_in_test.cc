@@ -3,8 +3,8 @@
 
 #include <numeric>
 
-#include "compiler/lowering/lower.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/lowering/lower.h"
 #include "compiler/verify/verify.h"
 #include "schedule/check.h"
 #include "unit/compiler/simulator.h"

@@ -7,9 +7,9 @@
 #include <random>
 #include <tuple>
 
-#include "compiler/compile.h"
 #include "compiler/algorithms/healed_arguments.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "compiler/verify/verify.h"
 #include "unit/compiler/simulator.h"
 

@@ -13,8 +13,8 @@
 #include <set>
 #include <string>
 
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "sources.h"
 
 namespace theseus {

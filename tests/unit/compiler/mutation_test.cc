@@ -4,8 +4,8 @@
 
 #include <random>
 
-#include "compiler/compile.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "compiler/verify/verify.h"
 #include "unit/compiler/simulator.h"
 

@@ -234,14 +234,14 @@ TEST(Agreement, BoundsWhatWaits) {
   AgreementWorld world({0, 0});
   world[0].holdings.next_k = world[1].holdings.next_k = 1;
   uint64_t request = 1;
-  for (; request < kMostUndone + 100; ++request) {
+  for (; request < kMaxUndone + 100; ++request) {
     world.reach(0, request);
     world.run();
     if (world.machine(0).must_wait(request)) break;
     ASSERT_NE(world.machine(0).take(request), nullptr);
   }
-  EXPECT_EQ(request, kMostUndone + 1);
-  EXPECT_EQ(world.machine(1).undone(), kMostUndone);
+  EXPECT_EQ(request, kMaxUndone + 1);
+  EXPECT_EQ(world.machine(1).undone(), kMaxUndone);
   // As it moves, so does the other.
   for (uint64_t behind = 1; behind <= 50; ++behind) {
     ASSERT_EQ(world.machine(1).next_event(), behind);
@@ -251,8 +251,8 @@ TEST(Agreement, BoundsWhatWaits) {
     while (world.machine(0).take(request) != nullptr) world.reach(0, ++request);
     world.run();
   }
-  EXPECT_GE(request, kMostUndone + 49);
-  EXPECT_LE(world.machine(1).undone(), kMostUndone);
+  EXPECT_GE(request, kMaxUndone + 49);
+  EXPECT_LE(world.machine(1).undone(), kMaxUndone);
 }
 
 AgreementNote random_note(Random& random, uint64_t agreement) {
@@ -303,7 +303,7 @@ TEST(Agreement, SurvivesAnyPeer) {
         default: world.deliver(from, to);
       }
       world.machine(to).take(world.machine(to).next_event());
-      ASSERT_LE(world.machine(to).undone(), kMostUndone);
+      ASSERT_LE(world.machine(to).undone(), kMaxUndone);
     }
   }
 }

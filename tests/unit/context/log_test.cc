@@ -137,11 +137,11 @@ TEST(ContextLog, RefusesWhatDoesNotFit) {
 
 TEST(ContextLog, RefusesTooMany) {
   ContextLog log(7);
-  for (size_t i = 0; i < kMostElements / kLongestArray; ++i) {
+  for (size_t i = 0; i < kMaxElements / kLongestArray; ++i) {
     add(log, exogenous(name_of("a", i), kLongestArray));
   }
   EXPECT_FALSE(log.apply(exogenous("one_more")).ok());
-  for (uint32_t i = 0; i < kMostSchedules; ++i) {
+  for (uint32_t i = 0; i < kMaxSchedules; ++i) {
     ASSERT_TRUE(log.apply(ring(name_of("s", i))).ok());
     ASSERT_TRUE(log.apply(ScheduleRemoval{name_of("s", i)}).ok());
   }

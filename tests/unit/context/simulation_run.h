@@ -47,7 +47,7 @@ class Simulation {
   static constexpr uint64_t kEndsAt = 30000;  // no records and no failures after that
   static constexpr uint64_t kQuietAt = 60000;
   static constexpr uint64_t kRequestsAfterwards = 90;  // more than two agreements' worth: K is 20 at most
-  static constexpr size_t kMostWaiting = 400;
+  static constexpr size_t kMaxWaiting = 400;
 
   enum class Step { Synchronise, WaitForQuiet, Request };
   struct Action {
@@ -137,7 +137,7 @@ class Simulation {
       SimulatedProcess& process = *rank_at(rank).process;
       process.read();
       for (const auto& [index, member] : process.members) {
-        if (member->waiting() > kMostWaiting) violate("what waits for a communicator grows without bound");
+        if (member->waiting() > kMaxWaiting) violate("what waits for a communicator grows without bound");
       }
       if (time_.now() < kQuietAt || !rank_at(rank).program.empty()) {
         if (!result_.killed && time_.now() < 10 * kQuietAt) read_later(rank);

@@ -6,7 +6,7 @@ namespace theseus {
 namespace {
 
 constexpr uint64_t kSeeds = 600;
-constexpr uint64_t kMostSeeds = 300;  // until a rule that is left out shows
+constexpr uint64_t kMaxSeeds = 300;  // until a rule that is left out shows
 
 // All rules in force: ranks never differ, nobody hangs, the newest common context is reached, nothing grows or stays.
 TEST(Simulation, FindsNoViolationWithAllRules) {
@@ -55,8 +55,8 @@ TEST_P(WithoutRule, SomeSeedFindsAViolation) {
   SimulationRules rules;
   GetParam().omit(rules);
   uint64_t seed = 0;
-  while (seed < kMostSeeds && simulate(seed, rules).violation.empty()) ++seed;
-  EXPECT_LT(seed, kMostSeeds) << "no seed needs this rule";
+  while (seed < kMaxSeeds && simulate(seed, rules).violation.empty()) ++seed;
+  EXPECT_LT(seed, kMaxSeeds) << "no seed needs this rule";
 }
 
 INSTANTIATE_TEST_SUITE_P(

@@ -10,8 +10,8 @@
 #include <string>
 #include <thread>
 
-#include "compiler/compile.h"
 #include "compiler/codegen/kernel_text.h"
+#include "compiler/compile.h"
 #include "device_world.h"
 #include "drivers/cuda/emu/emu_compiler.h"
 #include "drivers/cuda/emu/emu_module.h"

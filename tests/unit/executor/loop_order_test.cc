@@ -2,9 +2,9 @@
 #include <gtest/gtest.h>
 
 #include "bench.h"
+#include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "compiler/lowering/lower.h"
-#include "compiler/algorithms/registry.h"
 #include "request.h"
 
 namespace theseus::loop_order_test {

@@ -11,8 +11,8 @@
 #include <thread>
 #include <vector>
 
-#include "compiler/lowering/lower.h"
 #include "compiler/algorithms/registry.h"
+#include "compiler/lowering/lower.h"
 #include "executor/host/execution.h"
 #include "shm_world.h"
 #include "unit/collectives.h"

@@ -14,7 +14,7 @@ using testing::sum_of_ranks;
 using enum CoflowType;
 
 // Keys as they are, for the whole program.
-const bool whole_keys = configure_coflows({1, 1, 1}, kMostClasses, CoflowOrder::ByMicroBatch).ok();
+const bool whole_keys = configure_coflows({1, 1, 1}, kMaxClasses, CoflowOrder::ByMicroBatch).ok();
 
 // What the communicator's connections were told last.
 uint64_t told(Communicator& communicator) {

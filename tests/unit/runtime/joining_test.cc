@@ -4,8 +4,8 @@
 #include "malformed.h"
 #include "net/process_server.h"
 #include "net/wire.h"
-#include "runtime/communicator.h"
 #include "runtime/adapt/membership.h"
+#include "runtime/communicator.h"
 #include "runtime/peer.h"
 
 namespace theseus::joining_test {

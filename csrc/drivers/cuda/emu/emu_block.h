@@ -4,8 +4,8 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "drivers/cuda/emu_device.h"
 #include "drivers/cuda/emu/emu_threads.h"
+#include "drivers/cuda/emu_device.h"
 
 namespace theseus::cuda {
 

@@ -5,8 +5,8 @@
 #include <utility>
 
 #include "base/os/fork.h"
-#include "drivers/cuda/emu_device.h"
 #include "drivers/cuda/emu/emu_process.h"
+#include "drivers/cuda/emu_device.h"
 #include "drivers/cuda/texts.h"
 
 namespace theseus::cuda {

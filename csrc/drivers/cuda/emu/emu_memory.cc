@@ -12,8 +12,8 @@
 #include <string>
 #include <utility>
 
-#include "base/os/fork.h"
 #include "base/ids.h"
+#include "base/os/fork.h"
 
 namespace theseus::cuda {
 namespace {

@@ -7,8 +7,8 @@
 #include <utility>
 
 #include "base/env.h"
-#include "base/os/fork.h"
 #include "base/log.h"
+#include "base/os/fork.h"
 
 namespace theseus::cuda {
 namespace {

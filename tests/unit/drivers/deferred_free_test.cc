@@ -6,7 +6,7 @@
 namespace theseus::cuda {
 namespace {
 
-class RetiredTest : public testing::Test {
+class DeferredFreeListTest : public testing::Test {
  protected:
   static EmulatorOptions options() {
     EmulatorOptions options;
@@ -17,10 +17,10 @@ class RetiredTest : public testing::Test {
   bool is_there(const void* memory) { return take(emulator.pointer_info(memory)).kind != PointerKind::Unregistered; }
 
   Emulator emulator{options()};
-  Retired retired{emulator, 0};
+  DeferredFreeList retired{emulator, 0};
 };
 
-TEST_F(RetiredTest, MemoryGoesAtOnceWhereNothingIsUnderWay) {
+TEST_F(DeferredFreeListTest, MemoryGoesAtOnceWhereNothingIsUnderWay) {
   void* memory = take(emulator.allocate(0, 100));
   retired.add_memory(memory);
   EXPECT_FALSE(is_there(memory));
@@ -29,7 +29,7 @@ TEST_F(RetiredTest, MemoryGoesAtOnceWhereNothingIsUnderWay) {
 }
 
 // Giving back would wait for the device, and so for a kernel whose peer this thread may have yet to launch.
-TEST_F(RetiredTest, NothingIsGivenBackWhileKernelsAreUnderWay) {
+TEST_F(DeferredFreeListTest, NothingIsGivenBackWhileKernelsAreUnderWay) {
   void* memory = take(emulator.allocate(0, 100));
   const Stream on = take(emulator.create_stream(0));
   Gate gate;
@@ -52,7 +52,7 @@ TEST_F(RetiredTest, NothingIsGivenBackWhileKernelsAreUnderWay) {
   EXPECT_EQ(given_back, 1);
 }
 
-TEST_F(RetiredTest, WhatOthersHoldStaysAndNobodyWaits) {
+TEST_F(DeferredFreeListTest, WhatOthersHoldStaysAndNobodyWaits) {
   bool held = true;
   void* memory = take(emulator.allocate(0, 100));
   void* other = take(emulator.allocate(0, 100));
@@ -66,7 +66,7 @@ TEST_F(RetiredTest, WhatOthersHoldStaysAndNobodyWaits) {
 }
 
 // Who needs memory gets what was let go of in the meantime; where none was, the message says what is waited for.
-TEST_F(RetiredTest, AllocationsTakeWhatIsLetGoOf) {
+TEST_F(DeferredFreeListTest, AllocationsTakeWhatIsLetGoOf) {
   bool held = true;
   retired.add_memory(take(emulator.allocate(0, 1 << 20)), [&held] { return held; });
   const Status refused = retired.allocate(1 << 19).status();
@@ -79,9 +79,9 @@ TEST_F(RetiredTest, AllocationsTakeWhatIsLetGoOf) {
   retired.add_memory(memory);
 }
 
-TEST_F(RetiredTest, DevicesHaveTheirOwn) {
-  EXPECT_EQ(&Retired::of(emulator, 1), &Retired::of(emulator, 1));
-  EXPECT_NE(&Retired::of(emulator, 1), &Retired::of(emulator, 0));
+TEST_F(DeferredFreeListTest, DevicesHaveTheirOwn) {
+  EXPECT_EQ(&DeferredFreeList::of(emulator, 1), &DeferredFreeList::of(emulator, 1));
+  EXPECT_NE(&DeferredFreeList::of(emulator, 1), &DeferredFreeList::of(emulator, 0));
 }
 
 }  // namespace
