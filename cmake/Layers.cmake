@@ -3,8 +3,8 @@
 
 # Lowest layer first. bindings/ is no library: see Bindings.cmake.
 set(THESEUS_LAYERS
-  base drivers net device priority context schedule compiler transport policy observe resource executor runtime
-  process_group nccl_api)
+  base drivers net device priority context schedule compiler transport policy observe resource executor adapt
+  runtime process_group nccl_api)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
 set(THESEUS_SIDE_LAYERS flowsim rdma)
 find_path(THESEUS_VERBS_INCLUDE infiniband/verbs.h)

@@ -2,10 +2,10 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include "adapt/publish.h"
 #include "bindings/errors.h"
 #include "bindings/handle.h"
 #include "bindings/module.h"
-#include "runtime/adapt/publish.h"
 
 namespace py = pybind11;
 

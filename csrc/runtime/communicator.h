@@ -15,9 +15,11 @@
 #include <string>
 #include <vector>
 
+#include "adapt/context_state.h"
 #include "base/ids.h"
 #include "base/result.h"
 #include "base/types.h"
+#include "base/work.h"
 #include "observe/tte.h"
 #include "priority/coflow.h"
 
@@ -63,17 +65,6 @@ struct AllToAllVCall {
   void* stream = nullptr;  // see CollectiveCall
 };
 
-// Handle of asynchronous work. Thread-safe.
-class Work {
- public:
-  virtual ~Work() = default;
-  virtual bool done() const = 0;
-  // Waits at most `seconds` (negative: for ever). Timeout, and an interrupt, leave the work running.
-  virtual Status wait(double seconds) = 0;
-  // InProgress until done, then the outcome.
-  virtual Status status() const = 0;
-};
-
 // A plan that load_plan() took in.
 struct LoadedPlan {
   int id = 0;  // what CollectiveCall::plan takes; the same on all ranks
@@ -90,19 +81,6 @@ struct LoadedPlan {
   bool scales = false;
   int thread_blocks = 0;  // of this rank
   int connections = 0;    // of this rank, both directions
-};
-
-// How far this rank is with the job's context (Theseus): what `theseus status` shows.
-struct ContextState {
-  uint64_t log_id = 0;     // 0: no log yet
-  uint64_t read = 0;       // records of the log read here, as of the last agreement
-  uint64_t installed = 0;  // those that all ranks agreed on
-  uint64_t epoch = 0;      // changes of the installed context
-  uint64_t agreements = 0;
-  uint64_t agreement_ns = 0;  // over all of them, from when this rank joined each to its decision
-  uint64_t messages = 0;      // that this rank sent for them
-  uint32_t next_k = 0;        // requests until the next one is installed
-  int held_back_by = -1;      // a rank that kept the last candidate from being installed
 };
 
 // How a request would run, for `theseus explain`.

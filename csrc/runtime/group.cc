@@ -6,7 +6,7 @@
 #include <tuple>
 
 #include "runtime/drive.h"
-#include "runtime/gpu/device_batch.h"
+#include "runtime/executors/device_batch.h"
 #include "runtime/joins.h"
 #include "runtime/point_to_point.h"
 #include "runtime/request_run.h"

@@ -11,6 +11,8 @@
 #include <shared_mutex>
 #include <thread>
 
+#include "adapt/adaptation.h"
+#include "adapt/rank_report.h"
 #include "base/clock.h"
 #include "base/os/owned_mutex.h"
 #include "drivers/cuda/real/real.h"
@@ -20,17 +22,15 @@
 #include "observe/counters.h"
 #include "observe/trace.h"
 #include "observe/tte.h"
-#include "runtime/adapt/adaptation.h"
-#include "runtime/adapt/rank_report.h"
 #include "runtime/communicator.h"
-#include "runtime/gpu/call_history.h"
-#include "runtime/gpu/device_rank.h"
-#include "runtime/gpu/device_watch.h"
-#include "runtime/links.h"
-#include "runtime/peer_monitor.h"
+#include "runtime/executors/call_history.h"
+#include "runtime/executors/device_rank.h"
+#include "runtime/executors/device_watch.h"
 #include "runtime/plans/plan_cache.h"
 #include "runtime/priority/coflow.h"
 #include "runtime/progress_thread.h"
+#include "runtime/ranks/links.h"
+#include "runtime/ranks/peer_monitor.h"
 #include "runtime/resolved_op.h"
 
 namespace theseus {
@@ -58,8 +58,6 @@ struct PreparedRequest {
   Request request;
   ResourceTree::Lease lease;
 };
-
-inline Status in_progress_status() { return {Code::InProgress, "operation in progress"}; }
 
 struct Communicator::Impl {
   explicit Impl(Communicator* owner) : self(owner) {}

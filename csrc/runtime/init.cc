@@ -10,6 +10,7 @@
 #include "base/os/interrupt.h"
 #include "net/process_server.h"
 #include "net/rendezvous/rendezvous.h"
+#include "runtime/describe_self.h"
 #include "runtime/impl.h"
 #include "runtime/joins.h"
 #include "runtime/priority/job_level.h"
@@ -215,7 +216,8 @@ Status Communicator::Impl::become_ready() {
                                       scheduling.ok() ? *scheduling : Scheduling::PerConnection,
                                       static_cast<size_t>(settings::resource_bytes()), device.get());
   if (self->ranks() > 1 && all_adapt(peers, self->rank())) {
-    Result<std::shared_ptr<Adaptation>> started = Adaptation::start(id, self->rank(), peers, topology, *links);
+    Result<std::shared_ptr<Adaptation>> started = Adaptation::start(
+        id, self->rank(), peers, topology, links->local_ranks() == self->ranks() ? links.get() : nullptr);
     if (!started.ok()) return started.status();
     adaptation = std::move(*started);
     plans->use_context(*adaptation);

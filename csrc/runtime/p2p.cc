@@ -2,7 +2,7 @@
 #include <cstring>
 
 #include "runtime/drive.h"
-#include "runtime/gpu/device_batch.h"
+#include "runtime/executors/device_batch.h"
 #include "runtime/impl.h"
 #include "runtime/point_to_point.h"
 

@@ -7,7 +7,7 @@
 
 #include "net/control/departures.h"
 #include "runtime/communicator.h"
-#include "runtime/links.h"
+#include "runtime/ranks/links.h"
 
 namespace theseus {
 

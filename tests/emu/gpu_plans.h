@@ -7,9 +7,9 @@
 #include <string>
 #include <vector>
 
+#include "adapt/outside_plan.h"
 #include "drivers/cuda/emu/emu.h"
 #include "gpu_ranks.h"
-#include "runtime/adapt/outside_plan.h"
 #include "unit/executor/device_world.h"
 
 namespace theseus::testing {

@@ -1,4 +1,4 @@
-"""What ranks say of their communicators once a second (csrc/runtime/adapt/rank_report.h), and what `status` makes of it.
+"""What ranks say of their communicators once a second (csrc/adapt/rank_report.h), and what `status` makes of it.
 
 Payload of a REPORT, little-endian, `text` as in wire.py:
 

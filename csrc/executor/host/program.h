@@ -12,17 +12,9 @@
 #include "executor/synchronisation.h"
 #include "resource/builder.h"
 #include "schedule/plan.h"
-#include "transport/port.h"
+#include "transport/port_source.h"
 
 namespace theseus {
-
-// Where connections come from. Ports live as long as the source.
-class PortSource {
- public:
-  virtual ~PortSource() = default;
-  virtual Result<SendPort*> send_port(int peer, int rail, int channel) = 0;
-  virtual Result<RecvPort*> recv_port(int peer, int rail, int channel) = 0;
-};
 
 // Longest Fold; Program::build refuses longer ones.
 inline constexpr size_t kMaxOperands = 64;

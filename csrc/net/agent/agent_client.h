@@ -41,10 +41,10 @@ class AgentClient {
   void append(std::string record, Fd body, std::function<void(Status)> done);
   // Who takes part: each host's name and raft_address(), the same on all hosts, and a secret of the job.
   void set_members(const std::string& secret, std::vector<std::pair<std::string, std::string>> hosts);
-  // How a rank is doing (runtime/adapt/rank_report.h). Dropped where no agent has said welcome, or what went before it
+  // How a rank is doing (adapt/rank_report.h). Dropped where no agent has said welcome, or what went before it
   // has not left yet: the next one says it anew.
   void report(std::string payload);
-  // How far this process follows the log (runtime/adapt/job_log.h). The newest is sent soon, and again to every later
+  // How far this process follows the log (adapt/job_log.h). The newest is sent soon, and again to every later
   // agent.
   void set_standing(std::string payload);
   // Counts the logs that came: one that an agent has written anew has the old id, and is another file.

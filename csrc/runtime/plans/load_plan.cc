@@ -2,9 +2,9 @@
 // it.
 #include <algorithm>
 
+#include "adapt/outside_plan.h"
 #include "base/env.h"
 #include "net/wire.h"
-#include "runtime/adapt/outside_plan.h"
 #include "runtime/impl.h"
 #include "schedule/bytes.h"
 #include "schedule/places.h"

@@ -7,7 +7,7 @@
 #include "compiler/compile.h"
 #include "executor/host/shared_execution.h"
 #include "resource/family.h"
-#include "runtime/gpu/device_rank.h"
+#include "runtime/executors/device_rank.h"
 #include "schedule/places.h"
 
 namespace theseus {

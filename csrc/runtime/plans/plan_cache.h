@@ -11,16 +11,16 @@
 #include <optional>
 #include <string>
 
+#include "adapt/adaptation.h"
+#include "adapt/rank_report.h"
 #include "compiler/scheduling/pipeline.h"
 #include "executor/cuda/cuda_builder.h"
 #include "executor/host/host_builder.h"
 #include "policy/choose.h"
 #include "resource/tree.h"
-#include "runtime/adapt/adaptation.h"
-#include "runtime/adapt/rank_report.h"
 #include "runtime/communicator.h"
-#include "runtime/links.h"
 #include "runtime/plans/staging.h"
+#include "runtime/ranks/links.h"
 #include "runtime/resolved_op.h"
 
 namespace theseus {

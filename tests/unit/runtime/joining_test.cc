@@ -1,12 +1,12 @@
 // What ranks exchange when they join, and how long they wait for each other.
 #include <gtest/gtest.h>
 
+#include "adapt/membership.h"
 #include "malformed.h"
 #include "net/process_server.h"
 #include "net/wire.h"
-#include "runtime/adapt/membership.h"
 #include "runtime/communicator.h"
-#include "runtime/peer.h"
+#include "runtime/describe_self.h"
 
 namespace theseus::joining_test {
 namespace {

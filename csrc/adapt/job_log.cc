@@ -1,0 +1,206 @@
+#include "adapt/job_log.h"
+
+#include <algorithm>
+#include <cinttypes>
+#include <cstdio>
+
+#include "base/env.h"
+#include "base/log.h"
+#include "base/notice.h"
+#include "net/agent/agent_client.h"
+#include "net/agent/agent_start.h"
+#include "net/process_server.h"
+#include "net/wire.h"
+#include "schedule/bytes.h"
+
+namespace theseus {
+namespace {
+
+// A look compares a counter in shared memory; waking up for it is what costs. So it is often where requests wait for
+// what is new, and seldom in a process that makes none: 0.3 % of a core, and 0.1 %.
+constexpr double kPollSeconds = 0.005;
+constexpr double kIdlePollSeconds = 0.020;
+constexpr int kQuickLooks = 400;  // often, after an agreement
+constexpr size_t kMaxVerdicts = 512;
+constexpr size_t kLongestRefusal = 500;
+
+}  // namespace
+
+JobLog& JobLog::instance() {
+  static JobLog& log = *new JobLog;  // the watch thread's timer outlives static destructors
+  return log;
+}
+
+bool JobLog::wanted() {
+  if (settings::adapt() != "auto") return settings::adapt() == "on";
+  return !settings::job_log().empty() || !agent_command().empty();
+}
+
+void JobLog::start() {
+  {
+    const std::lock_guard lock(mutex_);
+    if (started_) return;
+    started_ = true;
+    file_ = settings::job_log();
+  }
+  Result<ProcessServer*> server = ProcessServer::get();
+  if (!server.ok()) return;
+  poll();
+  EventLoop& loop = (*server)->loop();
+  loop.post([this, &loop] { poll_every(loop, kIdlePollSeconds); });
+}
+
+void JobLog::poll_every(EventLoop& loop, double seconds) {
+  period_ = seconds;
+  timer_ = loop.add_timer(seconds, [this, &loop] {
+    poll();
+    looks_ = asked_.exchange(false, std::memory_order_relaxed) ? kQuickLooks : std::max(0, looks_ - 1);
+    const double wanted = looks_ > 0 ? kPollSeconds : kIdlePollSeconds;
+    if (wanted == period_) return;
+    loop.remove_timer(timer_);
+    poll_every(loop, wanted);
+  });
+}
+
+void JobLog::listen(std::weak_ptr<JobLogListener> listener) {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(listeners_, [](const auto& known) { return known.expired(); });
+  listeners_.push_back(std::move(listener));
+}
+
+void JobLog::poll() {
+  std::vector<std::weak_ptr<JobLogListener>> listeners;
+  {
+    const std::lock_guard lock(mutex_);
+    if (!read_some()) return;
+    listeners = listeners_;
+  }
+  for (const auto& weak : listeners) {
+    if (const auto listener = weak.lock()) listener->log_grew();
+  }
+}
+
+void JobLog::open_reader() {
+  if (file_.empty()) {
+    const uint64_t generation = AgentClient::instance().log_generation();
+    if (generation == generation_) return;
+    reader_ = AgentClient::instance().open_log();
+    if (reader_ != nullptr) generation_ = generation;
+  } else if (log_ == nullptr) {
+    Result<std::unique_ptr<SharedLogReader>> opened = SharedLogReader::open(file_);
+    if (opened.ok()) {
+      reader_ = std::move(*opened);
+    } else if (problem_.empty()) {  // once: it may come yet, and is looked for again and again
+      problem_ = opened.status().message();
+      warn_of_setting("THESEUS_JOB_LOG=" + file_ + ": " + problem_ +
+                      "; until it can be read, schedules stay as built in");
+    }
+  } else {
+    return;
+  }
+  if (reader_ == nullptr) return;
+  if (log_ == nullptr) log_ = std::make_unique<ContextLog>(reader_->log_id());
+  problem_.clear();
+  if (reader_->log_id() != log_->id()) {
+    problem_ = "the agents have begun a new log, and ranks keep the old one";
+    reader_ = nullptr;
+  }
+  tell_agent();
+}
+
+Status JobLog::take(const std::string& bytes) {
+  const uint64_t hash = hash_bytes(bytes.data(), bytes.size());
+  if (const uint64_t index = reader_->position() - 1; index < hashes_.size()) {
+    return hash == hashes_[index] ? Status() : Status::usage("it was written anew with other records");
+  }
+  Result<Record> record = decode_record(bytes);
+  THESEUS_TRY(record.ok() ? log_->apply(*record) : record.status());
+  hashes_.push_back(hash);
+  return {};
+}
+
+// True where records were read.
+bool JobLog::read_some() {
+  open_reader();
+  if (reader_ == nullptr || reader_->count() == reader_->position()) return false;
+  const uint64_t before = log_->position();
+  std::string bytes;
+  while (reader_ != nullptr) {
+    Result<bool> next = reader_->next(bytes);
+    if (next.ok() && !*next) break;
+    if (const Status status = next.ok() ? take(bytes) : next.status(); !status.ok()) {
+      // What follows cannot be understood the way others do: keep what is known.
+      problem_ =
+          "the job's log cannot be read beyond record " + std::to_string(log_->position()) + ": " + status.message();
+      THESEUS_WARN("%s; the context stays as it is", problem_.c_str());
+      reader_ = nullptr;
+    }
+  }
+  tell_agent();
+  return log_->position() > before;
+}
+
+void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refusal) {
+  const std::lock_guard lock(mutex_);
+  // Of communicators of one size, one that can run it counts.
+  std::string& kept = verdicts_.try_emplace({schedule, ranks}, refusal.substr(0, kLongestRefusal)).first->second;
+  if (refusal.empty()) kept.clear();
+  if (verdicts_.size() > kMaxVerdicts) verdicts_.erase(verdicts_.begin());
+  tell_agent();
+}
+
+// The payload of STANDING, as theseus_py/agent/standing.py reads it.
+void JobLog::tell_agent() const {
+  if (!file_.empty() || log_ == nullptr) return;
+  WireWriter out;
+  out.number(log_->position()).text(problem_).number(static_cast<uint32_t>(verdicts_.size()));
+  for (const auto& [key, refusal] : verdicts_)
+    out.number(key.first).number(static_cast<uint32_t>(key.second)).text(refusal);
+  AgentClient::instance().set_standing(out.take());
+}
+
+uint64_t JobLog::id() const {
+  const std::lock_guard lock(mutex_);
+  return log_ == nullptr ? 0 : log_->id();
+}
+
+uint64_t JobLog::position() const {
+  asked_.store(true, std::memory_order_relaxed);
+  const std::lock_guard lock(mutex_);
+  return log_ == nullptr ? 0 : log_->position();
+}
+
+Result<Snapshot> JobLog::snapshot(uint64_t position, const ScheduleSet& loaded) const {
+  const std::lock_guard lock(mutex_);
+  if (log_ == nullptr) return Status::argument("there is no job log here yet");
+  return log_->snapshot(position, loaded);
+}
+
+std::vector<Schedule> JobLog::schedules_from(uint32_t first) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Schedule> found;
+  if (log_ == nullptr) return found;
+  for (uint32_t id = first; id < log_->schedules(); ++id) {
+    if (const Schedule* schedule = log_->schedule(id); schedule != nullptr) found.push_back(*schedule);
+  }
+  return found;
+}
+
+Result<std::string> JobLog::plan_body(uint64_t hash, uint64_t bytes) const {
+  char name[32];
+  std::snprintf(name, sizeof name, "%016" PRIx64, hash);
+  const std::string folder = file_.empty() ? AgentClient::instance().body_folder() : file_ + ".bodies";
+  const std::string path = folder + "/" + name;
+  std::FILE* file = std::fopen(path.c_str(), "rbe");
+  if (file == nullptr) return Status::system("the plan " + std::string(name) + " has not arrived on this host");
+  std::string body(bytes, '\0');
+  const size_t read = std::fread(body.data(), 1, body.size(), file);
+  const bool at_end = std::fgetc(file) == EOF;
+  std::fclose(file);
+  if (read != bytes || !at_end || hash_bytes(body.data(), body.size()) != hash) {
+    return Status::system("the plan " + std::string(name) + " on this host is not what the job's log names");
+  }
+  return body;
+}
+
+}  // namespace theseus

@@ -1,0 +1,88 @@
+#include "runtime/describe_self.h"
+
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include <algorithm>
+
+#include "adapt/job_log.h"
+#include "base/env.h"
+#include "base/os/cores.h"
+#include "drivers/nccl/library.h"
+#include "net/interfaces.h"
+#include "net/process_server.h"
+#include "net/rdma.h"
+#include "runtime/executors/device_rank.h"
+#include "transport/shm/shared_memory.h"
+
+namespace theseus {
+namespace {
+
+// Ranks of one process share it; processes never do, not even after fork.
+const Id128& process_id() {
+  static const Id128 id = random_id();
+  return id;
+}
+
+uint64_t pid_namespace() {
+  struct stat info{};
+  return stat("/proc/self/ns/pid", &info) == 0 ? info.st_ino : 0;
+}
+
+// Our own transport to other hosts is TCP, which RDMA outruns by far.
+bool wants_real_nccl(const cuda::Driver& driver) {
+  const std::string net = settings::net();
+  if (net == "tcp" || net == "nccl") return net == "nccl";
+  if (driver.emulated() || !has_rdma()) return false;
+  static const bool installed = nccl::Library::find().ok();
+  return installed;
+}
+
+}  // namespace
+
+Result<Peer> describe_self(const CommConfig& config) {
+  Result<ProcessServer*> server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  Result<std::vector<Address>> addresses = (*server)->addresses();
+  if (!addresses.ok()) return addresses.status();
+  Result<std::vector<Nic>> nics = local_nics();
+  if (!nics.ok()) return nics.status();
+  Peer self;
+  self.host = host_identity();
+  self.domain = sharing_domain();
+  self.host_name = host_name();
+  self.job = settings::job_id();
+  self.process = process_id();
+  self.pid = getpid();
+  self.pid_namespace = pid_namespace();
+  self.unix_name = (*server)->unix_name();
+  self.server = *addresses;
+  for (const Nic& nic : *nics) {
+    const Result<Address> rail = (*server)->listen_at(nic.addresses.front());
+    if (!rail.ok()) return rail.status();
+    self.rails.push_back(*rail);
+  }
+  self.memory_tag = SharedMemory::process_tag();
+  self.slot_bytes = static_cast<uint32_t>(std::clamp<int64_t>(settings::slot_bytes(), 0, 64 << 20));
+  self.slots = static_cast<uint32_t>(settings::slots());
+  self.shared_memory = settings::shm();
+  self.cross_memory = settings::cma() != "0";
+  self.core_mask = core_mask();
+  self.core_quota = core_quota();
+  self.probe = reinterpret_cast<uint64_t>(&process_id());
+  self.adapts = JobLog::wanted();
+  Result<cuda::Driver*> driver = device_driver(config);
+  if (!driver.ok()) return driver.status();
+  if (*driver != nullptr) {
+    Result<cuda::DeviceInfo> info = (*driver)->device_info(config.device);
+    if (!info.ok()) return info.status();
+    self.device = (*driver)->emulated() ? "cuda-emu" : "cuda";
+    self.device_uuid.assign(info->uuid.begin(), info->uuid.end());
+    // IPC handles of GPU memory name their process by its pid.
+    self.domain += " pids " + std::to_string(self.pid_namespace);
+    self.real_nccl = wants_real_nccl(**driver);
+  }
+  return self;
+}
+
+}  // namespace theseus

@@ -1,0 +1,98 @@
+#include "transport/peer.h"
+
+#include <algorithm>
+#include <map>
+
+#include "base/log.h"
+#include "net/wire.h"
+
+namespace theseus {
+
+std::string encode(const Peer& peer) {
+  WireWriter out;
+  out.text(peer.host);
+  out.text(peer.domain);
+  out.text(peer.host_name);
+  out.text(peer.job);
+  out.number(peer.process.high);
+  out.number(peer.process.low);
+  out.number(peer.pid);
+  out.number(peer.pid_namespace);
+  out.text(peer.unix_name);
+  out.text(encode_addresses(peer.server));
+  out.text(encode_addresses(peer.rails));
+  out.number(peer.memory_tag);
+  out.number(peer.slot_bytes);
+  out.number(peer.slots);
+  out.number(static_cast<uint8_t>(peer.shared_memory));
+  out.number(static_cast<uint8_t>(peer.cross_memory));
+  out.text(peer.core_mask);
+  out.number(peer.core_quota);
+  out.number(peer.probe);
+  out.text(peer.device);
+  out.text(peer.device_uuid);
+  out.number(static_cast<uint8_t>(peer.adapts));
+  out.number(static_cast<uint8_t>(peer.real_nccl));
+  return out.take();
+}
+
+Result<Peer> decode_peer(const std::string& bytes) {
+  WireReader in(bytes);
+  Peer peer;
+  peer.host = in.text();
+  peer.domain = in.text();
+  peer.host_name = in.text();
+  peer.job = in.text();
+  peer.process.high = in.number<uint64_t>();
+  peer.process.low = in.number<uint64_t>();
+  peer.pid = in.number<int32_t>();
+  peer.pid_namespace = in.number<uint64_t>();
+  peer.unix_name = in.text();
+  Result<std::vector<Address>> server = decode_addresses(in.text());
+  Result<std::vector<Address>> rails = decode_addresses(in.text());
+  peer.memory_tag = in.number<uint32_t>();
+  peer.slot_bytes = in.number<uint32_t>();
+  peer.slots = in.number<uint32_t>();
+  peer.shared_memory = in.number<uint8_t>() != 0;
+  peer.cross_memory = in.number<uint8_t>() != 0;
+  peer.core_mask = in.text();
+  peer.core_quota = in.number<int32_t>();
+  peer.probe = in.number<uint64_t>();
+  peer.device = in.text();
+  peer.device_uuid = in.text();
+  peer.adapts = in.number<uint8_t>() != 0;
+  peer.real_nccl = in.number<uint8_t>() != 0;
+  // The fewest slots of any rank size every FIFO, and THESEUS_SLOTS is at least 2.
+  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2) {
+    return Status::internal("a rank described itself in a form this build does not know (mixed versions?)");
+  }
+  peer.server = *server;
+  peer.rails = *rails;
+  return peer;
+}
+
+void separate_domains(std::vector<Peer>& peers) {
+  std::map<std::string, std::string> first_domain;  // by host
+  for (Peer& peer : peers) {
+    if (first_domain.try_emplace(peer.host, peer.domain).first->second == peer.domain) continue;
+    THESEUS_INFO(kLogInit, "process %d on %s has another user or namespace than other ranks there: using TCP", peer.pid,
+                 peer.host_name.c_str());
+    peer.host += "#" + derive_id({}, peer.domain).to_string().substr(0, 8);
+  }
+}
+
+Topology topology_of(const std::vector<Peer>& peers) {
+  Topology topology;
+  std::map<std::string, int> hosts;
+  size_t rails = SIZE_MAX;
+  for (size_t rank = 0; rank < peers.size(); ++rank) {
+    const Peer& peer = peers[rank];
+    const std::string host = peer.shared_memory ? peer.host : peer.host + "#" + std::to_string(rank);
+    topology.host_of_rank.push_back(hosts.try_emplace(host, static_cast<int>(hosts.size())).first->second);
+    rails = std::min(rails, peer.rails.size());
+  }
+  topology.rails = static_cast<int>(std::max<size_t>(1, rails));
+  return topology;
+}
+
+}  // namespace theseus
