@@ -1,0 +1,1 @@
+"""The benchmarks, in one folder per subject. `python -m benchmarks --help` says how to run them."""

@@ -149,7 +149,7 @@ void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refus
   tell_agent();
 }
 
-// The payload of STANDING, as theseus_py/agent/standing.py reads it.
+// The payload of STANDING, as theseus_py/agent/ipc/standing.py reads it.
 void JobLog::tell_agent() const {
   if (!file_.empty() || log_ == nullptr) return;
   WireWriter out;

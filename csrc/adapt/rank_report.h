@@ -18,7 +18,7 @@
 
 namespace theseus {
 
-// Everything of one report, as theseus_py/agent/reports.py reads it.
+// Everything of one report, as theseus_py/agent/ipc/reports.py reads it.
 struct RankReportFacts {
   std::string communicator;  // its id
   std::string name;          // what its user called it; may be empty

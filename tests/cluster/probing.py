@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from theseus_py.agent.agent import Agent, Life
-from theseus_py.agent.channel import Address, listen_sockets
-from theseus_py.agent.members import Members
-from theseus_py.agent.server import bind
+from theseus_py.agent.ipc.server import bind
+from theseus_py.agent.peers.channel import Address, listen_sockets
+from theseus_py.agent.raft.members import Members
 from theseus_py.agent.state import StateFolder
 
 PORT = 7400

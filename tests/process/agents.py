@@ -13,7 +13,7 @@ from typing import Any
 
 from theseus_py import _core
 from theseus_py.agent.client import AgentConnection
-from theseus_py.agent.wire import Role, socket_name
+from theseus_py.agent.ipc.wire import Role, socket_name
 from theseus_py.errors import TheseusError
 
 PATIENCE = 90.0  # bounds a wait for something that must come; nothing is measured

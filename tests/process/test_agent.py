@@ -16,7 +16,7 @@ import pytest
 from process.agents import Cluster, attribute, eventually, read_all, update
 
 from theseus_py.agent.client import AgentConnection
-from theseus_py.agent.wire import Role, socket_name
+from theseus_py.agent.ipc.wire import Role, socket_name
 from theseus_py.errors import InvalidArgument, InvalidUsage, TheseusError, Timeout
 
 

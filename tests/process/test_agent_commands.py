@@ -16,8 +16,8 @@ from process.agents import Cluster, attribute, eventually
 from flowsim._support.command import run_app
 from resccl import Plan, Topology, built_in, compile
 from theseus_py import _core
-from theseus_py.agent.channel import Address
 from theseus_py.agent.client import connect
+from theseus_py.agent.peers.channel import Address
 from theseus_py.cli import app
 from theseus_py.cli.attr import parse_element, value_of
 from theseus_py.cli.console import Failure

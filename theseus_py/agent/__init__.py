@@ -1,14 +1,26 @@
-"""The node's agent: keeps the job's log with the agents of the other nodes, and hands it to the ranks of this one.
+"""The host's agent: replicates the job log with the agents of the other hosts and serves it to the local ranks.
 
-One process a job and host. `theseus_py.agent.client` is how others talk to it; everything else here runs inside it:
+There is one agent process per job and host. Other programs talk to it through `theseus_py.agent.client`; the rest of
+this package runs inside the agent:
 
-    server     the Unix socket that ranks and commands connect to (`wire` says what they speak)
-    channel    authenticated TCP connections to the other agents
-    replica    Raft over them, by pysyncobj; `raft_wire` has its messages, `journal` is its memory
-    job        records in agreed order -> the log that ranks read
-    bodies     plans by hash, fetched from where they came from
-    proposals  looks at a record before it is proposed; `verify` proves plans in a process of its own
-    agent      puts these together
+    ipc/       the Unix socket that ranks and commands connect to
+    peers/     authenticated TCP connections to the other agents; plan transfers and NIC probes over them
+    raft/      the job log: validation, Raft (by pysyncobj), the journal
+    agent      runs these on one event loop
+    monitors/  watch the job and publish schedules, such as those that avoid a slow NIC
 
-Nothing a rank does waits for any of it.
+A rank's collectives never wait for the agent.
 """
+
+from flowsim._support.aliases import alias_modules
+
+# Release 0.1.0 had these modules directly in this package.
+_MOVED = {
+    "ipc": "absence reports server standing wire",
+    "peers": "bodies channel exchange probe traffic",
+    "raft": "job journal members proposals raft_wire recovery replica verify",
+    "monitors": "flows healing",
+}
+alias_modules(
+    {f"{__name__}.{name}": f"{__name__}.{folder}.{name}" for folder, names in _MOVED.items() for name in names.split()}
+)

@@ -15,22 +15,22 @@ from pathlib import Path
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from theseus_py import _core
-from theseus_py.agent.bodies import Bodies
-from theseus_py.agent.channel import Address, Channel, Kind, key_of
-from theseus_py.agent.exchange import Exchange
-from theseus_py.agent.job import JobState, Outcome
-from theseus_py.agent.members import Members
-from theseus_py.agent.probe import Prober
-from theseus_py.agent.proposals import Proposals
-from theseus_py.agent.recovery import Recovery
-from theseus_py.agent.replica import Replica
-from theseus_py.agent.reports import RankReport
-from theseus_py.agent.server import Client, Server, result_payload
-from theseus_py.agent.standing import Standing
+from theseus_py.agent.ipc.reports import RankReport
+from theseus_py.agent.ipc.server import Client, Server, result_payload
+from theseus_py.agent.ipc.standing import Standing
+from theseus_py.agent.ipc.wire import VERSION, BadFrame, Packer, Role
+from theseus_py.agent.ipc.wire import Kind as Frame
+from theseus_py.agent.peers.bodies import Bodies
+from theseus_py.agent.peers.channel import Address, Channel, Kind, key_of
+from theseus_py.agent.peers.exchange import Exchange
+from theseus_py.agent.peers.probe import Prober
+from theseus_py.agent.raft.job import JobState, Outcome
+from theseus_py.agent.raft.members import Members
+from theseus_py.agent.raft.proposals import Proposals
+from theseus_py.agent.raft.recovery import Recovery
+from theseus_py.agent.raft.replica import Replica
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.trouble import Trouble
-from theseus_py.agent.wire import VERSION, BadFrame, Packer, Role
-from theseus_py.agent.wire import Kind as Frame
 from theseus_py.errors import InternalError, SystemError_, TheseusError
 
 __all__ = ["Agent", "Life", "MakeMonitor", "Monitor"]

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from theseus_py import _core
-from theseus_py.agent.absence import find_absences
-from theseus_py.agent.wire import (
+from theseus_py.agent.ipc.absence import find_absences
+from theseus_py.agent.ipc.wire import (
     LONGEST_ANSWER,
     VERSION,
     BadFrame,

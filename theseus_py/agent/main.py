@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from theseus_py.agent.server import bind
+from theseus_py.agent.ipc.server import bind
+from theseus_py.agent.ipc.wire import socket_name
 from theseus_py.agent.state import StateFolder, state_root
-from theseus_py.agent.wire import socket_name
 from theseus_py.errors import TheseusError
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def healing_monitor() -> MakeMonitor | None:
         return None
 
     def make(agent: Agent) -> Monitor:
-        from theseus_py.agent.healing import HealingMonitor
+        from theseus_py.agent.monitors.healing import HealingMonitor
         from theseus_py.healing.publish import GainRule, ThetaRule
 
         return HealingMonitor(agent, ThetaRule() if rule == "theta" else GainRule())
@@ -81,7 +81,7 @@ async def _serve(
     options: Options, state: StateFolder, listener: socket.socket, make_monitor: MakeMonitor | None
 ) -> None:
     from theseus_py.agent.agent import Agent, Life
-    from theseus_py.agent.channel import Address
+    from theseus_py.agent.peers.channel import Address
 
     if not state.belongs_to_living():
         state.forget()  # of a job that is over
@@ -119,7 +119,7 @@ def _serve_metrics(agent: Agent, options: Options) -> asyncio.Future[None] | Non
 
 def _listen(state: StateFolder, addresses: list[str], port: int) -> list[socket.socket]:
     """Returns the channel's listeners, at the port that the other agents may know already."""
-    from theseus_py.agent.channel import listen_sockets
+    from theseus_py.agent.peers.channel import listen_sockets
 
     kept = state.load("port")
     wanted = port or (int(kept) if isinstance(kept, int) and 0 < kept < 65536 else 0)

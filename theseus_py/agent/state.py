@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from theseus_py.agent.wire import name_hash
+from theseus_py.agent.ipc.wire import name_hash
 from theseus_py.errors import InvalidUsage, SystemError_
 
 __all__ = ["StateFolder", "is_alive", "start_time", "state_root"]

@@ -7,7 +7,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from theseus_py.agent.reports import communicators_of
+from theseus_py.agent.ipc.reports import communicators_of
 from theseus_py.agent.trouble import schedules_of
 
 if TYPE_CHECKING:

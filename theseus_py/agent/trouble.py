@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from theseus_py import _core
-from theseus_py.agent.standing import verdicts_of
+from theseus_py.agent.ipc.standing import verdicts_of
 from theseus_py.errors import TheseusError
 
 if TYPE_CHECKING:

@@ -34,9 +34,9 @@ def agent(
     """
     import logging
 
+    from theseus_py.agent.ipc.server import bind
+    from theseus_py.agent.ipc.wire import socket_name
     from theseus_py.agent.main import Options, run
-    from theseus_py.agent.server import bind
-    from theseus_py.agent.wire import socket_name
 
     job = job or os.environ.get("THESEUS_JOB_ID", "")
     if not job:

@@ -24,8 +24,8 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Everything, as JSON, one object an agent.")] = False,
 ) -> None:
     """Show the jobs of this host: agents, quorum, communicators, log, schedules, attributes."""
-    from theseus_py.agent.absence import find_absences
     from theseus_py.agent.client import find
+    from theseus_py.agent.ipc.absence import find_absences
     from theseus_py.errors import TheseusError
 
     seen: set[str] = set()

@@ -1,4 +1,4 @@
-// Tells `theseus status` why a job has no agent on this host, in that agent's place (theseus_py/agent/absence.py).
+// Tells `theseus status` why a job has no agent on this host, in that agent's place (theseus_py/agent/ipc/absence.py).
 //
 // One process of the host listens at the agent's name with "-absent" behind it. To each connection of its own user it
 // sends three texts (job, host, reason) and closes it; it reads nothing. Nothing is left when the process ends.

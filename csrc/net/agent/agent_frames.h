@@ -1,4 +1,4 @@
-// Frames with descriptors over a Unix stream socket, as theseus_py/agent/wire.py describes them.
+// Frames with descriptors over a Unix stream socket, as theseus_py/agent/ipc/wire.py describes them.
 #pragma once
 
 #include <cstdint>

@@ -8,7 +8,7 @@
 
 namespace theseus {
 
-// The agent's abstract socket name, without its leading zero byte (theseus_py/agent/wire.py has the same).
+// The agent's abstract socket name, without its leading zero byte (theseus_py/agent/ipc/wire.py has the same).
 std::string agent_socket_name(const std::string& job, const std::string& host);
 
 // The right to start the agent, while the descriptor lives; invalid where another process of this user has it.

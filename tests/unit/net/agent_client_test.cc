@@ -396,7 +396,7 @@ TEST(AgentStart, OneProcessAtATimeMayStartIt) {
 
 TEST(AgentStart, NamesDependOnJobAndHost) {
   EXPECT_NE(agent_socket_name("ab", "c"), agent_socket_name("a", "bc"));
-  // theseus_py.agent.wire.name_hash has the same (tests/unit/python/test_agent.py).
+  // theseus_py.agent.ipc.wire.name_hash has the same (tests/unit/python/test_agent.py).
   EXPECT_EQ(agent_socket_name("job", "host"), "theseus-agent-" + std::to_string(getuid()) + "-9e3f6179450b8c06");
 }
 

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from theseus_py import _core
-from theseus_py.agent.channel import Address
-from theseus_py.agent.job import JobState, Outcome, beginning, entry_of
-from theseus_py.agent.journal import Entry, FileJournal
-from theseus_py.agent.members import Members
-from theseus_py.agent.replica import Replica
+from theseus_py.agent.ipc.wire import BadFrame, FrameReader, Kind, Packer, Unpacker, encode_frame, name_hash
+from theseus_py.agent.peers.channel import Address
+from theseus_py.agent.raft.job import JobState, Outcome, beginning, entry_of
+from theseus_py.agent.raft.journal import Entry, FileJournal
+from theseus_py.agent.raft.members import Members
+from theseus_py.agent.raft.replica import Replica
 from theseus_py.agent.state import StateFolder, start_time, state_root
-from theseus_py.agent.wire import BadFrame, FrameReader, Kind, Packer, Unpacker, encode_frame, name_hash
 from theseus_py.errors import InvalidUsage
 
 

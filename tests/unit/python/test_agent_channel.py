@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from theseus_py import _core
-from theseus_py.agent.bodies import Bodies
-from theseus_py.agent.channel import LONGEST_FRAME, Address, Channel, Kind, key_of, listen_sockets
-from theseus_py.agent.exchange import Exchange
+from theseus_py.agent.peers.bodies import Bodies
+from theseus_py.agent.peers.channel import LONGEST_FRAME, Address, Channel, Kind, key_of, listen_sockets
+from theseus_py.agent.peers.exchange import Exchange
 
 PATIENCE = 60.0
 

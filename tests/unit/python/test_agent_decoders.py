@@ -20,17 +20,17 @@ from unit.python.malformed import variants
 
 from theseus_py import _core
 from theseus_py.agent.agent import Agent, Life
-from theseus_py.agent.channel import Address, Kind, listen_sockets
 from theseus_py.agent.client import AgentConnection
-from theseus_py.agent.journal import FileJournal
-from theseus_py.agent.members import Members
-from theseus_py.agent.probe import Request
-from theseus_py.agent.raft_wire import LONGEST_COMMAND, decode_message, encode_message
-from theseus_py.agent.replica import Replica
-from theseus_py.agent.server import bind
+from theseus_py.agent.ipc.server import bind
+from theseus_py.agent.ipc.wire import VERSION, Packer, Role, encode_frame
+from theseus_py.agent.ipc.wire import Kind as FrameKind
+from theseus_py.agent.peers.channel import Address, Kind, listen_sockets
+from theseus_py.agent.peers.probe import Request
+from theseus_py.agent.raft.journal import FileJournal
+from theseus_py.agent.raft.members import Members
+from theseus_py.agent.raft.raft_wire import LONGEST_COMMAND, decode_message, encode_message
+from theseus_py.agent.raft.replica import Replica
 from theseus_py.agent.state import StateFolder
-from theseus_py.agent.wire import VERSION, Packer, Role, encode_frame
-from theseus_py.agent.wire import Kind as FrameKind
 from theseus_py.agent.worker import Worker, WorkerDied, WorkerError
 
 APPEND = {"type": "append_entries", "term": 9, "commit_index": 2, "entries": [], "prevLogIdx": 1, "prevLogTerm": 0}

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from theseus_py.agent.agent import Agent, Life
-from theseus_py.agent.channel import Address, Channel, Kind, ProbeEnd, key_of
-from theseus_py.agent.members import Members
-from theseus_py.agent.probe import PROBE_BYTES, Measured, Prober, Request, Turns, goodput, left_of
-from theseus_py.agent.server import bind
+from theseus_py.agent.ipc.server import bind
+from theseus_py.agent.peers.channel import Address, Channel, Kind, ProbeEnd, key_of
+from theseus_py.agent.peers.probe import PROBE_BYTES, Measured, Prober, Request, Turns, goodput, left_of
+from theseus_py.agent.peers.traffic import traffic_of
+from theseus_py.agent.raft.members import Members
 from theseus_py.agent.state import StateFolder
-from theseus_py.agent.traffic import traffic_of
 
 PATIENCE = 60.0
 KEY = key_of("job", b"s" * 32)
@@ -211,7 +211,7 @@ def test_flows_of_others_make_no_nic_sick_or_sound(
 
 def test_the_counters_of_a_nic_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """By its address; they grow with what goes through it. An address of nobody has none."""
-    monkeypatch.setattr("theseus_py.agent.traffic._names", lambda: {"127.0.0.1": "lo", "10.0.0.1": "gone0"})
+    monkeypatch.setattr("theseus_py.agent.peers.traffic._names", lambda: {"127.0.0.1": "lo", "10.0.0.1": "gone0"})
     before = traffic_of("127.0.0.1")
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
         sender.sendall(bytes(5000))

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from theseus_py import _core
-from theseus_py.agent.job import JobState, beginning, entry_of
-from theseus_py.agent.recovery import Recovery
+from theseus_py.agent.raft.job import JobState, beginning, entry_of
+from theseus_py.agent.raft.recovery import Recovery
 
 RECORDS = [{"kind": "attribute", "name": "x"}, *({"kind": "update", "name": "x", "elements": [(0, n)]} for n in (1, 2))]
 JOURNAL = [beginning(7), *(entry_of(bytes([n]) * 16, _core.encode_record(each)) for n, each in enumerate(RECORDS))]

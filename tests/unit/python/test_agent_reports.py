@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from theseus_py.agent.ipc.reports import RankReport, Reports, Selection, communicators_of, read_report
+from theseus_py.agent.ipc.wire import BadFrame, Packer
 from theseus_py.agent.metrics import families_of
-from theseus_py.agent.reports import RankReport, Reports, Selection, communicators_of, read_report
-from theseus_py.agent.wire import BadFrame, Packer
 
 _ORIGINS = {"built-in": 0, "context": 1, "loaded": 2}
 

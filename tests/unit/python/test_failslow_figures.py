@@ -24,7 +24,7 @@ def _repository(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def caps_module() -> Any:
-    return importlib.import_module("benchmarks.harness.nic_caps")
+    return importlib.import_module("benchmarks.healing.nic_caps")
 
 
 @pytest.mark.parametrize("fraction, wanted", [(0.5, 1.032), (0.1, 1.060), (0.0, 1.067)])
@@ -50,7 +50,7 @@ def test_floors_are_those_of_the_healing() -> None:
 @pytest.mark.parametrize("collective", ["all_reduce", "all_gather", "reduce_scatter", "broadcast"])
 def test_a_single_wrong_element_is_found(collective: str) -> None:
     """The right result passes on every rank, and any one change of it does not."""
-    values = importlib.import_module("benchmarks.harness.nic_values")
+    values = importlib.import_module("benchmarks.healing.nic_values")
     ranks, count = 4, 4000
     made = [values.Expected(rank, ranks, count) for rank in range(ranks)]
     memory = [np.empty(count, np.float32) for _ in range(ranks)]
@@ -72,8 +72,8 @@ def test_a_single_wrong_element_is_found(collective: str) -> None:
 def test_runs_that_did_not_end_are_no_slowdown() -> None:
     """Where half of the runs stalled there is no figure; otherwise the median over the healthy one."""
     module = caps_module()
-    reports = importlib.import_module("benchmarks.harness.nic_report")
-    jobs = importlib.import_module("benchmarks.harness.nic_job")
+    reports = importlib.import_module("benchmarks.healing.nic_report")
+    jobs = importlib.import_module("benchmarks.healing.nic_job")
     testbed = importlib.import_module("theseus_py.testbed")
     measured = reports.Measured(testbed.Shape())
     slow, dead = (module.Scenario(str(p), (module.Cap(1, 2, p),)) for p in (0.5, 0.0))

@@ -1,0 +1,1 @@
+"""The cost of agreement, schedule selection and schedule swaps."""

@@ -1,0 +1,33 @@
+"""Finds the benchmarks and runs one by name."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from pathlib import Path
+
+_USAGE = """usage: python -m benchmarks NAME [--quick] [--check] [--json FILE] ...
+       python -m benchmarks --list"""
+
+
+def benchmarks() -> dict[str, str]:
+    """Returns the module of each benchmark by name. A benchmark is a module whose main() returns an exit status."""
+    files = sorted(Path(__file__).resolve().parents[1].glob("*/[!_]*.py"))
+    found = (file for file in files if file.parent.name != "harness" and "\ndef main() -> int:" in file.read_text())
+    return {file.stem: f"benchmarks.{file.parent.name}.{file.stem}" for file in found}
+
+
+def main() -> int:
+    """Runs the benchmark that the first argument names, or the one that the program is named after."""
+    known = benchmarks()
+    if Path(sys.argv[0]).stem == "__main__":
+        del sys.argv[0]
+    name = Path(sys.argv[0]).stem if sys.argv else "--help"
+    if name in known:
+        status: int = importlib.import_module(known[name]).main()
+        return status
+    if name in ("--list", "--help", "-h"):
+        print("\n".join(known) if name == "--list" else _USAGE)
+        return 0
+    print(f"unknown benchmark '{name}': expected one of {', '.join(known)}", file=sys.stderr)
+    return 2

@@ -1,0 +1,1 @@
+"""Slowdown and reaction time when NICs of a virtual cluster degrade."""

@@ -1,0 +1,1 @@
+"""Hermod's coflow priorities, simulated and on a virtual cluster."""

@@ -1,0 +1,1 @@
+"""LEVELLER's fairness and overhead, simulated and on a virtual cluster."""

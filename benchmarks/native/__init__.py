@@ -1,0 +1,1 @@
+"""The C and C++ parts of benchmarks, and the code that compiles them."""

@@ -1,0 +1,1 @@
+"""ResCCL's compile time and the gain from its scheduling."""

@@ -1,0 +1,1 @@
+"""Monitors watch the job and publish schedules to its log. `agent.Monitor` is their interface."""

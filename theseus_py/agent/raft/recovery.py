@@ -1,0 +1,43 @@
+"""Brings a job's log back after its journal was lost, from the copy that the ranks still read."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Callable
+
+from theseus_py import _core
+from theseus_py.agent.raft.job import JobState, beginning, restored
+from theseus_py.agent.raft.replica import Replica
+from theseus_py.errors import TheseusError
+
+__all__ = ["Recovery"]
+
+
+class Recovery:
+    """Begins the log: the one that the ranks have, if they have one. They would not follow another."""
+
+    def __init__(self) -> None:
+        self._log_id = 0
+        self._records: list[bytes] = []
+        self._proposed_by: tuple[Replica, int] | None = None
+
+    def keep(self, open_log: Callable[[], _core.SharedLogReader]) -> None:
+        """Reads a copy of the log, unless one is known. Of a damaged copy, what stands before the damage counts."""
+        if self._log_id:
+            return
+        with contextlib.suppress(TheseusError):
+            reader = open_log()
+            self._log_id = reader.log_id
+            while (record := reader.next()) is not None:
+                self._records.append(record)
+
+    def propose(self, replica: Replica, log: JobState) -> None:
+        """Proposes what the log lacks. For a leader that has caught up, at each tick; a repeated entry is ignored."""
+        if log.log_id == 0:
+            replica.propose(beginning(self._log_id or secrets.randbits(64) | 1), lambda _: None)
+        lacks = log.log_id in (0, self._log_id) and log.position < len(self._records)
+        if lacks and self._proposed_by != (replica, replica.term):
+            self._proposed_by = (replica, replica.term)
+            for index in range(log.position, len(self._records)):
+                replica.propose(restored(self._log_id, index, self._records[index]), lambda _: None)
