@@ -7,17 +7,14 @@ import os
 import warnings
 from pathlib import Path
 
-import theseus_py
-
 _LIBRARY = "libnccl.so.2"
 
 
 def library_path() -> Path:
     """Return our libnccl.so.2, as installed with the package. FileNotFoundError where it was not built."""
-    for folder in theseus_py.__path__:
-        path = Path(folder) / "lib" / _LIBRARY
-        if path.exists():
-            return path
+    path = Path(__file__).parent / "lib" / _LIBRARY
+    if path.exists():
+        return path
     raise FileNotFoundError(f"{_LIBRARY} is not there: build it with `pip install .`, or `make build` in the sources")
 
 

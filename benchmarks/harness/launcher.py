@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 import sys
 from pathlib import Path
 
@@ -11,9 +12,9 @@ _USAGE = """usage: python -m benchmarks NAME [--quick] [--check] [--json FILE] .
 
 
 def benchmarks() -> dict[str, str]:
-    """Returns the module of each benchmark by name. A benchmark is a module whose main() returns an exit status."""
+    """Returns the module of each benchmark by name. A benchmark is a module that calls `harness.parser`."""
     files = sorted(Path(__file__).resolve().parents[1].glob("*/[!_]*.py"))
-    found = (file for file in files if file.parent.name != "harness" and "\ndef main() -> int:" in file.read_text())
+    found = (file for file in files if re.search(r"= parser\(", file.read_text()))
     return {file.stem: f"benchmarks.{file.parent.name}.{file.stem}" for file in found}
 
 

@@ -9,12 +9,14 @@ next agent removes what they left.
 from __future__ import annotations
 
 import errno
+import importlib
 import os
 import signal
 import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 __all__ = ["Guard", "GuardError"]
@@ -30,15 +32,15 @@ class GuardError(OSError):
 class Guard:
     """Keeps others away, and guards against our own end, until `close`.
 
-    kind: whose rules they are, "nft" or "iptables"
+    cleanup: a module-level function that removes the rules; the guard imports it by name
     """
 
-    def __init__(self, kind: str) -> None:
+    def __init__(self, cleanup: Callable[[], object]) -> None:
         self._held = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         try:
             self._hold()
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "leveller.enforce.guard", kind],
+                [sys.executable, "-m", "leveller.enforce.guard", cleanup.__module__, cleanup.__name__],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -77,20 +79,13 @@ class Guard:
         self._held.close()
 
 
-def _main(kind: str) -> None:
+def _main(module: str, function: str) -> None:
     for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(each, signal.SIG_IGN)
     sys.stdin.buffer.read()
     with suppress(OSError):
-        if kind == "nft":
-            from leveller.enforce.nft import remove_leftover
-
-            remove_leftover()
-        else:
-            from leveller.enforce.iptables import remove_leftovers
-
-            remove_leftovers()
+        getattr(importlib.import_module(module), function)()
 
 
 if __name__ == "__main__":
-    _main(sys.argv[1])
+    _main(*sys.argv[1:])

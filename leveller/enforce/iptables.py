@@ -64,7 +64,7 @@ class IptablesEnforcer:
         for program in _PROGRAMS.values():
             _found(f"{program}-restore")
         try:
-            self._guard: Guard | None = Guard("iptables")
+            self._guard: Guard | None = Guard(remove_leftovers)
         except GuardError as error:
             raise IptablesError(error.errno, error.strerror) from None
         self._marked: dict[int, dict[FiveTuple, int]] = {}

@@ -53,7 +53,7 @@ class NftEnforcer:
                 if error.errno not in _UNKNOWN_FLAG:
                     raise
                 self._owner = False
-        self._guard = Guard("nft")
+        self._guard = Guard(remove_leftover)
         _remove(self._netlink)
         self._netlink.change(table.make(self._dscps, False))
 

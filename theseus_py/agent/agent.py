@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import os
 import secrets
@@ -30,6 +31,7 @@ from theseus_py.agent.raft.proposals import Proposals
 from theseus_py.agent.raft.recovery import Recovery
 from theseus_py.agent.raft.replica import Replica
 from theseus_py.agent.state import StateFolder
+from theseus_py.agent.status import status_of
 from theseus_py.agent.trouble import Trouble
 from theseus_py.errors import InternalError, SystemError_, TheseusError
 
@@ -426,9 +428,12 @@ class Agent:
         client.send(Frame.RESULT, result_payload(ticket, *outcome))
 
     def query(self, client: Client, ticket: int, subject: str) -> None:
-        from theseus_py.agent.status import answer
+        answer = self.status() if subject == "status" else {"error": f"unknown query '{subject}': expected 'status'"}
+        client.send(Frame.ANSWER, Packer().u64(ticket).text(json.dumps(answer)).take())
 
-        client.send(Frame.ANSWER, Packer().u64(ticket).text(answer(self, subject)).take())
+    def status(self) -> dict[str, Any]:
+        """Returns everything that `theseus status` shows."""
+        return status_of(self, self.watch)
 
     @property
     def rank_pids(self) -> list[int]:

@@ -11,8 +11,6 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from theseus_py.agent.status import status_of
-
 if TYPE_CHECKING:
     from theseus_py.agent.agent import Agent
 
@@ -123,7 +121,7 @@ class _Collector(Collector):
 
     def collect(self) -> list[Metric]:
         async def ask() -> dict[str, Any]:
-            return status_of(self._agent)
+            return self._agent.status()
 
         return families_of(asyncio.run_coroutine_threadsafe(ask(), self._loop).result(_ANSWER_SECONDS))
 

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from theseus_py.agent.ipc.reports import communicators_of
-from theseus_py.agent.trouble import schedules_of
+from theseus_py.agent.trouble import Trouble, schedules_of
+from theseus_py.agent.view import AgentView
 
-if TYPE_CHECKING:
-    from theseus_py.agent.agent import Agent
-
-__all__ = ["answer", "status_of"]
+__all__ = ["status_of"]
 
 
-def answer(agent: Agent, subject: str) -> str:
-    """Returns the JSON that answers a query."""
-    if subject != "status":
-        return json.dumps({"error": f"nobody knows what '{subject}' is"})
-    return json.dumps(status_of(agent), allow_nan=True)
-
-
-def status_of(agent: Agent) -> dict[str, Any]:
+def status_of(agent: AgentView, watch: Trouble) -> dict[str, Any]:
     """Returns everything that `theseus status` shows."""
     replica, log, members = agent.replica, agent.log, agent.members
     return {
@@ -50,8 +40,8 @@ def status_of(agent: Agent) -> dict[str, Any]:
         "position": log.position,
         "readable": log.written,
         "frozen": agent.trouble or log.frozen,
-        "healing_lost": agent.watch.lost,
-        "warnings": list(agent.watch.warnings.values()),
+        "healing_lost": watch.lost,
+        "warnings": list(watch.warnings.values()),
         "following": [{"read": each.read, "problem": each.problem} for each in agent.rank_standings()],
         "schedules": schedules_of(agent),
         "attributes": [] if log.context is None else log.context.attributes(),

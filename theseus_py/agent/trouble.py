@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from theseus_py import _core
 from theseus_py.agent.ipc.standing import verdicts_of
+from theseus_py.agent.view import AgentView
 from theseus_py.errors import TheseusError
-
-if TYPE_CHECKING:
-    from theseus_py.agent.agent import Agent
 
 __all__ = ["MONITORS_ATTRIBUTES", "Trouble", "policy_fault", "schedules_of"]
 
@@ -45,7 +43,7 @@ def policy_fault(schedule: Mapping[str, Any], attributes: Mapping[str, list[floa
     return ""
 
 
-def schedules_of(agent: Agent) -> list[dict[str, Any]]:
+def schedules_of(agent: AgentView) -> list[dict[str, Any]]:
     """Returns the schedules, each with `verdicts` by size of communicator, and the `problem` why it cannot run."""
     context = agent.log.context
     if context is None:
@@ -64,7 +62,7 @@ def schedules_of(agent: Agent) -> list[dict[str, Any]]:
 class Trouble:
     """Finds why an agent's job has lost its healing. `warnings`: what else the user should know, by its subject."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: AgentView) -> None:
         self._agent = agent
         self._since: dict[str, float] = {}
         self._has_lasted = False

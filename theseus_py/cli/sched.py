@@ -5,22 +5,20 @@ The other commands of the group, about the schedules of a running job, are in `s
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from theseus_py.cli import sched_job
 from theseus_py.cli.console import Failure, say
+from theseus_py.cli.sched_source import load_source
 
 if TYPE_CHECKING:
-    from resccl import Plan, Topology
-    from resccl.cli.source import LoadedPlan
+    from resccl import Plan
     from theseus_py.perf.plan_sweep import PlanOptions, PlanRow
     from theseus_py.spawn import Layout
 
 _DEFAULT_BYTES = "4,1000,64K,1M,8M"
-_DEFAULT_RANKS = 4
 _COMPILE = {"hpds": "hpds", "none": "per_connection"}
 
 app = typer.Typer(name="sched", help="Run schedules, and publish them to running jobs.", no_args_is_help=True)
@@ -114,42 +112,6 @@ def _run_and_show(plan: Plan, options: PlanOptions, layout: Layout, chosen: bool
     except LaunchFailed as error:
         raise Failure(str(error), error.details) from error
     return wrong
-
-
-def load_source(
-    source: str, ranks: int | None, shape: tuple[int, int], collective: str | None, scheduling: str
-) -> tuple[LoadedPlan, Layout]:
-    """The plan that `source` stands for, and the ranks to run it. ValueError, Failure: what is wrong with it."""
-    from resccl.cli.source import LoadedPlan, load_plan
-
-    path = Path(source)
-    if path.suffix == ".py" or not path.exists():
-        layout, topology = _places(_DEFAULT_RANKS if ranks is None else ranks, shape)
-        return LoadedPlan(_compile(source, topology, collective, scheduling)), layout
-    if path.is_dir():
-        raise ValueError(f"{source} is a folder: give one file of it")
-    # An algorithm of a file knows its ranks, and so does a plan; a plan does not mind the topology.
-    loaded = load_plan(path, None if ranks is None else _places(ranks, shape)[1])
-    plan = loaded.plan
-    if ranks is not None and ranks != plan.ranks:
-        raise ValueError(f"{source} is for {plan.ranks} ranks, not {ranks}")
-    return loaded, _places(plan.ranks, shape)[0]
-
-
-def _places(ranks: int, shape: tuple[int, int]) -> tuple[Layout, Topology]:
-    from resccl import Topology
-    from theseus_py.spawn import Layout
-
-    layout = Layout(ranks, *shape)
-    return layout, Topology(tuple(layout.host_of(rank) for rank in range(ranks)), layout.rails)
-
-
-def _compile(source: str, topology: Topology, collective: str | None, scheduling: Any) -> Plan:
-    from resccl import compile as compile_algorithm
-    from resccl.cli.source import load_algorithm
-
-    algorithm = load_algorithm(source, topology, collective)
-    return compile_algorithm(algorithm, topology, scheduling=scheduling)
 
 
 def _show_facts(facts: dict[str, Any]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -11,9 +11,7 @@ from flowsim._support.collectives import PLANNED, collective_named
 from theseus_py.cli.console import Failure, core, say, warn
 from theseus_py.cli.effect import Refused, WaitOption, await_effect
 from theseus_py.cli.jobs import JobOption, agent_of
-
-if TYPE_CHECKING:
-    from resccl.cli.source import LoadedPlan
+from theseus_py.cli.sched_source import load_source
 
 
 def add(  # lizard forgives: its parameters are the command's options
@@ -54,7 +52,7 @@ def add(  # lizard forgives: its parameters are the command's options
         fields = {"algorithm": source, "collective": _collective_name(collective), "root": root}
         name = name or source.replace(":", "-")
     else:
-        loaded = _plan_of(source, ranks, (hosts, rails), collective or None)
+        loaded, _ = load_source(source, ranks, (hosts, rails), collective or None, "hpds")
         plan = loaded.plan
         if collective and _collective_name(collective) != plan.collective:
             raise ValueError(f"{source} is a schedule for {plan.collective}, not for {_collective_name(collective)}")
@@ -120,9 +118,3 @@ def _collective_name(text: str) -> str:
     if not text:
         raise Failure("which collective? say --collective, as a built-in algorithm serves several", exit_code=2)
     return collective_named(text, PLANNED)
-
-
-def _plan_of(source: str, ranks: int | None, shape: tuple[int, int], collective: str | None) -> LoadedPlan:
-    from theseus_py.cli.sched import load_source
-
-    return load_source(source, ranks, shape, collective, "hpds")[0]

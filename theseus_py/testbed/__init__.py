@@ -15,7 +15,8 @@ keeps the bed (`keeper.py`); with its end, however it comes, all is gone.
 
 from __future__ import annotations
 
-from theseus_py.testbed.bed import HostProcess, Testbed, missing
+from theseus_py.testbed.bed import Testbed, missing
+from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.job import Job, JobFailed
 from theseus_py.testbed.shape import Shape, Traffic, parse_rate

@@ -12,13 +12,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from theseus_py.testbed.client import DaemonClient, HostProcess
 from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.shape import Shape
-
-if TYPE_CHECKING:
-    from theseus_py.testbed.bed import HostProcess, Testbed
 
 # Survivors of a dead rank fail too, a little later; what they have to say is kept, not waited for.
 _GRACE_SECONDS = 1.0
@@ -86,7 +83,7 @@ class Job:
 
     def __init__(
         self,
-        bed: Testbed,
+        bed: DaemonClient,
         command: Sequence[str],
         ranks: Sequence[tuple[int, Mapping[str, str], Mapping[str, int]]],
         on_line: Callable[[int, str], None] | None,

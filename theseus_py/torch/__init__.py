@@ -51,12 +51,9 @@ def monitored_barrier(
 
     `wait_all_ranks` names all that are missing, not only the first.
     """
-    import torch.distributed as dist
+    from theseus_py.torch import registration
 
-    chosen: Any = dist.group.WORLD if group is None else group
-    if timeout is None:
-        timeout = timedelta(milliseconds=-1)  # torch's "unset": the group's applies
-    chosen.monitored_barrier(timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout), wait_all_ranks)
+    registration.monitored_barrier(group, timeout, wait_all_ranks)
 
 
 # An explicit import without torch is an error; one that torch itself makes must not fail.

@@ -13,6 +13,7 @@ import functools
 import inspect
 import os
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -56,10 +57,11 @@ def _wrap(name: str, wrapper: Callable[[Callable[[], Any], dict[str, Any]], Any]
     original = getattr(c10d, name, None)
     if original is None:
         return
+    signature = inspect.signature(original)
 
     @functools.wraps(original)
     def wrapped(*args: Any, **kwargs: Any) -> Any:
-        bound = inspect.signature(original).bind(*args, **kwargs)
+        bound = signature.bind(*args, **kwargs)
         return wrapper(lambda: original(*bound.args, **bound.kwargs), bound.arguments)
 
     setattr(c10d, name, wrapped)
@@ -152,10 +154,18 @@ def _say_once(text: str, rank: int) -> None:
         factory.say(text)
 
 
+def monitored_barrier(
+    group: Any = None, timeout: timedelta | float | None = None, wait_all_ranks: bool = False
+) -> None:
+    """Implements theseus_py.torch.monitored_barrier."""
+    chosen: Any = dist.group.WORLD if group is None else group
+    if timeout is None:
+        timeout = timedelta(milliseconds=-1)  # torch's "unset": the group's timeout applies
+    chosen.monitored_barrier(timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout), wait_all_ranks)
+
+
 def _monitored_barrier(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     """Torch refuses every backend but gloo by its name."""
-    from theseus_py.torch import monitored_barrier
-
     ours = backend_of(arguments.get("group") or dist.group.WORLD) is not None
     return monitored_barrier(**arguments) if ours else call()
 

@@ -1,0 +1,151 @@
+"""A connection to a testbed's daemon, and the processes that were started through it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import socket
+import threading
+import time
+from collections.abc import Mapping, Sequence
+
+from theseus_py.testbed import wire
+from theseus_py.testbed.errors import TestbedError
+
+
+class HostProcess:
+    """A process on one host. `pid` is its id outside, where it was asked for. It ends with the testbed."""
+
+    def __init__(self, bed: DaemonClient, pid: int, host: int) -> None:
+        self._bed = bed
+        self.pid = pid
+        self.host = host
+
+    def poll(self) -> int | None:
+        """Returns how it ended, as subprocess does (-9: killed by signal 9); None while it runs."""
+        self._bed.hear(0.0)
+        # What nobody told of before the end has ended with the testbed.
+        return self._bed.exits.get(self.pid, None if self._bed.is_open else -signal.SIGKILL)
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Waits for its end, and returns how it ended. Raises TimeoutError after `timeout` seconds."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while (code := self.poll()) is None:
+            left = 1.0 if deadline is None else deadline - time.monotonic()
+            if left <= 0:
+                raise TimeoutError(f"process {self.pid} on host {self.host} still runs after {timeout} s")
+            self._bed.hear(min(left, 1.0))
+        return code
+
+    def send_signal(self, number: int) -> None:
+        """Signals it and what it started in its session. Does nothing after its end."""
+        self._bed.ask({"do": "signal", "pid": self.pid, "signal": int(number)})
+
+    def kill(self) -> None:
+        """Kills it, and what it started in its session, by SIGKILL."""
+        self.send_signal(signal.SIGKILL)
+
+
+class DaemonClient:
+    """Sends requests to the daemon and records the process exits that it reports. Thread-safe."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._lock = threading.RLock()
+        self._answers: list[wire.Message] = []
+        self.exits: dict[int, int] = {}
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this object still speaks with the keeper."""
+        return self._connection.fileno() >= 0
+
+    def start(
+        self,
+        host: int,
+        command: Sequence[str],
+        *,
+        environment: Mapping[str, str] | None = None,
+        stdout: int | None = None,
+        stderr: int | None = None,
+        descriptors: Mapping[str, int] | None = None,
+        folder: str | None = None,
+    ) -> HostProcess:
+        """Starts a command on a host, and returns at once.
+
+        `environment` replaces this process's own where given. `stdout` and `stderr` are descriptors; by default this
+        process's own. Each of `descriptors` is passed on under a number that the variable of its name tells.
+        Raises TestbedError where it cannot be started.
+        """
+        named = dict(descriptors or {})
+        message = {
+            "do": "start",
+            "host": host,
+            "command": list(command),
+            "environment": dict(os.environ if environment is None else environment),
+            "folder": folder or os.getcwd(),
+            "variables": list(named),
+        }
+        output = [1 if stdout is None else stdout, 2 if stderr is None else stderr]
+        answer = self.ask(message, [*output, *named.values()])
+        return HostProcess(self, answer["pid"], host)
+
+    def close(self) -> None:
+        """Ends what was started here, and the testbed too where this object made it. Twice is allowed."""
+        with self._lock:
+            if not self.is_open:
+                return
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_WR)
+            # Until the keeper has ended what it should: then its end of the connection closes.
+            self._connection.settimeout(10.0)
+            with contextlib.suppress(OSError):
+                while (received := wire.receive(self._connection)) is not None:
+                    self._note(received[0])
+            self._connection.close()
+
+    def ask(self, message: wire.Message, descriptors: Sequence[int] = ()) -> wire.Message:
+        """Sends one request and returns its answer. Raises what the keeper answers with."""
+        with self._lock:
+            if not self.is_open:
+                raise TestbedError("this testbed has been taken down")
+            try:
+                wire.send(self._connection, message, descriptors)
+            except OSError as error:
+                raise TestbedError(f"the testbed's keeper is gone: {error}") from error
+            while not self._answers:
+                self._next()
+            answer = self._answers.pop()
+        if "error" in answer:
+            raise (ValueError if answer["kind"] == "ValueError" else TestbedError)(answer["error"])
+        return answer
+
+    def hear(self, timeout: float) -> None:
+        """Takes note of processes that have ended; waits at most `timeout` seconds for the first."""
+        with self._lock:
+            if not self.is_open:
+                return
+            readable = _readable(self._connection, timeout)
+            while readable:
+                self._next()
+                readable = _readable(self._connection, 0.0)
+
+    def _next(self) -> None:
+        received = wire.receive(self._connection)
+        if received is None:
+            raise TestbedError("the testbed's keeper is gone, and with it everything that ran there")
+        self._note(received[0])
+
+    def _note(self, message: wire.Message) -> None:
+        if "exit" in message:
+            self.exits[message["exit"]] = message["code"]
+        else:
+            self._answers.append(message)
+
+
+def _readable(connection: socket.socket, timeout: float) -> bool:
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    return bool(poller.poll(timeout * 1000))
