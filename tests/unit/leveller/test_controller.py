@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,6 +16,7 @@ from leveller.core.marking import Marking
 from leveller.core.model import FiveTuple
 from leveller.core.profiling import Profiler
 from leveller.wire import (
+    Ask,
     BadMessage,
     FlowReport,
     Hello,
@@ -187,12 +191,25 @@ class TestWire:
     """Messages are checked as they come."""
 
     @given(st.binary(max_size=200))
-    def test_anything_else_is_refused(self, data: bytes) -> None:
-        """Never believed, never another error."""
-        try:
+    def test_random_bytes_raise_only_bad_message(self, data: bytes) -> None:
+        with contextlib.suppress(BadMessage):
             decode(data)
-        except BadMessage:
-            return
+
+    def test_truncated_and_padded_messages_are_rejected(self) -> None:
+        report = report_of(1, a=(3, 10.0, ONE))
+        whole = encode(report)
+        assert decode(whole) == report
+        for data in (*(whole[:end] for end in range(len(whole))), whole + b"\0"):
+            with pytest.raises(BadMessage):
+                decode(data)
+
+    @pytest.mark.parametrize(
+        "value", [None, [], {}, {"type": "unknown"}, {"type": "ask"}, {"type": "ask", "round": "1"}]
+    )
+    def test_values_of_undeclared_types_are_rejected(self, value: object) -> None:
+        assert decode(msgspec.msgpack.encode({"type": "ask", "round": 1})) == Ask(1)
+        with pytest.raises(BadMessage):
+            decode(msgspec.msgpack.encode(value))
 
     @pytest.mark.parametrize(
         "message",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import struct
 
@@ -117,15 +118,21 @@ class TestNetlink:
         )
 
     @given(st.binary(max_size=200), st.integers(0, 3))
-    def test_what_is_no_answer_is_refused(self, data: bytes, kind: int) -> None:
-        """Or says nothing: whatever it holds, nothing is read beyond it."""
+    def test_random_answers_raise_only_value_error(self, data: bytes, kind: int) -> None:
         message = struct.pack("=IHHII", 16 + len(data), (0xA0C, 2, 3, 7)[kind], 0, 0, 0) + data
         for each in (data, message, message[:-1]):
-            try:
+            with contextlib.suppress(ValueError):
                 for answer in parse(each):
                     list(marks_of(answer.message))
-            except ValueError:
-                continue
+
+    @pytest.mark.parametrize(
+        ("length", "body"),
+        [(0, b""), (15, b""), (19, b"abc"), (24, bytes(4) + struct.pack("=HH", 3, 3)), (24, bytes(4) + b"\5\0\3\0")],
+        ids=["length 0", "length inside the header", "no generic header", "attribute too short", "attribute too long"],
+    )
+    def test_malformed_answers_are_rejected(self, length: int, body: bytes) -> None:
+        with pytest.raises(ValueError, match=r"."):
+            [list(marks_of(each.message)) for each in parse(struct.pack("=IHHII", length, 0xA0C, 0, 0, 0) + body)]
 
     def test_every_cut_is_noticed(self) -> None:
         """Of a datagram with elements: a message that is not whole is refused."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
@@ -9,7 +10,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -228,14 +229,24 @@ class TestConnections:
                     parse_dump(data[:end])
 
     @given(st.binary(max_size=300), st.integers(0, 3))
-    def test_what_is_no_answer_is_refused(self, data: bytes, kind: int) -> None:
-        """Or says nothing: whatever it holds, nothing is read beyond it."""
+    def test_random_answers_raise_only_documented_errors(self, data: bytes, kind: int) -> None:
         message = struct.pack("=IHHII", 16 + len(data), (20, 2, 3, 7)[kind], 0, 0, 0) + data
         for each in (data, message, message[:-1]):
-            try:
+            with suppress(ValueError, OSError):
                 parse_dump(each)
-            except (ValueError, OSError):
-                continue
+
+    @pytest.mark.parametrize(
+        ("length", "kind", "body", "error"),
+        [
+            (15, 20, b"", ValueError),
+            (24, 20, bytes(8), ValueError),
+            (20, 2, struct.pack("=i", -errno.EPERM), PermissionError),
+        ],
+        ids=["length inside the header", "too short for a socket", "error from the kernel"],
+    )
+    def test_malformed_answers_are_rejected(self, length: int, kind: int, body: bytes, error: type[Exception]) -> None:
+        with pytest.raises(error):
+            parse_dump(struct.pack("=IHHII", length, kind, 0, 0, 0) + body)
 
 
 class TestFiles:
