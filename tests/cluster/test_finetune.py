@@ -1,4 +1,4 @@
-"""examples/finetune with a tiny model: an unchanged Trainer script heals, and has gloo's losses."""
+"""examples/08_finetune with a tiny model: an unchanged Trainer script heals, and has gloo's losses."""
 
 import subprocess
 import sys
@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "finetune"
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "08_finetune"
 
 
 def save_tiny_model(folder):
     """Bytes are its tokens. Its gradients, 13 MB, still keep four slow NICs busy."""
-    transformers = pytest.importorskip("transformers", reason="pip install '.[finetune]'")
+    transformers = pytest.importorskip("transformers", reason="transformers is missing: pip install '.[finetune]'")
     from tokenizers import Tokenizer, models, pre_tokenizers
 
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())

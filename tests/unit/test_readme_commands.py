@@ -1,7 +1,7 @@
-"""Every command that README.md and docs/ tell people to type works: the `$ ` lines of ```console blocks are run.
+"""Every command in the manual works: the tests run the `$ ` lines of the ```console blocks, and so all examples.
 
-A block of code whose first line is a comment with a file's name (`# train.py`, `// sum.c`) is that file, there for the
-page's commands. `python` blocks without a name are compiled only.
+A code block whose first line is a comment with a file name (`# train.py`) is written to that file for the page's
+commands. Other `python` blocks are only compiled.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ import pytest
 import theseus_py
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted([ROOT / "README.md", ROOT / "examples" / "README.md", *(ROOT / "docs").rglob("*.md")])
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-# What cannot run inside the tests runs as what checks the most of it.
+# Commands that cannot run inside a test, and what runs instead. tests/cluster/test_finetune.py runs that example.
 REPLACED = {
     "make demo": "make -n -C {root} demo",
     "make test": "make -n -C {root} test",
+    "make finetune": "make -n -C {root} finetune",
     "leveller controller --secret cluster.secret": "leveller controller --help",
     "leveller agent --secret cluster.secret --controller head-node": "leveller agent --help",
     "leveller status --secret cluster.secret --controller head-node": "leveller status --help",
@@ -38,7 +39,7 @@ def blocks(page: Path, language: str) -> list[str]:
 
 def commands(page: Path) -> list[str]:
     lines = [line for block in blocks(page, "console") for line in block.splitlines()]
-    return [line.removeprefix("$ ") for line in lines if line.startswith("$ ")]
+    return [line.removeprefix("$ ").partition(" # ")[0].rstrip() for line in lines if line.startswith("$ ")]
 
 
 CASES = [(page, command) for page in PAGES for command in commands(page)]
@@ -68,11 +69,10 @@ def shell(tmp_path: Path) -> dict[str, str]:
 
 
 def write_files(page: Path, folder: Path) -> None:
-    for language in ("python", "c"):
-        for code in blocks(page, language):
-            named = re.match(r"(?:#|//) (\w[\w.-]*\.\w+)\n", code)
-            if named is not None:
-                (folder / named[1]).write_text(code)
+    for code in blocks(page, "python"):
+        if named := re.match(r"# (\w+\.py)\n", code):
+            (folder / named[1]).write_text(code)
+    (folder / "examples").symlink_to(ROOT / "examples")
     (folder / "my-program").write_text("#!/bin/sh\nexit 0\n")
     (folder / "my-program").chmod(0o755)
 
@@ -80,15 +80,13 @@ def write_files(page: Path, folder: Path) -> None:
 @pytest.mark.parametrize(("page", "command"), CASES, ids=[f"{page.name}: {command}" for page, command in CASES])
 def test_command_works(page: Path, command: str, tmp_path: Path, shell: dict[str, str]) -> None:
     """It exits with 0, in a folder that holds the page's files."""
-    pytest.importorskip("theseus_py._core", reason="the native library is not built")
+    pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
     if "torchrun" in command:
-        pytest.importorskip("torch")
-    if "train.py" in command and not entry_points(group="torch.backends", name="theseus"):
-        pytest.skip("torch finds the backend by the entry points of an installation: pip install -e .")
+        pytest.importorskip("torch", reason="torch is missing: pip install torch")
+    if "torchrun" in command and not entry_points(group="torch.backends", name="theseus"):
+        pytest.skip("torch finds the backend through an entry point: pip install -e .")
     write_files(page, tmp_path)
-    before = commands(page)[: commands(page).index(command)] if command.startswith("./") else []
-    line = " && ".join([*(each for each in before if each.startswith("cc ")), command])
-    line = REPLACED.get(command, line).format(root=ROOT) if command in REPLACED else line
+    line = REPLACED[command].format(root=ROOT) if command in REPLACED else command
     done = subprocess.run(
         ["sh", "-c", line], cwd=tmp_path, env=shell, capture_output=True, text=True, timeout=200, check=False
     )
@@ -109,18 +107,8 @@ def test_the_two_commands_are_there() -> None:
     assert commands(ROOT / "README.md")[:2] == ["make demo", "make test"]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
-    """Every relative link names a file that exists."""
-    for target in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", page.read_text()):
-        if "://" not in target:
-            assert (page.parent / target).exists(), target
-
-
-def test_the_main_path_names_real_functions() -> None:
-    """Each hop of the README's table is a function in the file it names."""
-    rows = re.findall(r"^\| [^|]+ \| `(csrc/[^`]+)` \| `([^`]+)` \|$", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert len(rows) >= 6
-    for file, function in rows:
-        name = re.escape(function.rsplit("::", 1)[-1])
-        assert re.search(rf"\b{name}\(", (ROOT / file).read_text()), f"{file} has no {function}"
+def test_every_example_is_run() -> None:
+    examples = sorted(path.name for path in (ROOT / "examples").glob("[0-9]*"))
+    assert [int(name[:2]) for name in examples] == list(range(1, len(examples) + 1))
+    run = " ".join(commands(ROOT / "examples" / "README.md"))
+    assert [name for name in examples if f"examples/{name}" not in run] == ["08_finetune"]

@@ -30,7 +30,7 @@ class Run:
 
     step_ends: list[float] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
-    schedules: set[str] = field(default_factory=set)  # that AllReduce ran on near the end
+    schedules: set[str] = field(default_factory=set)  # that AllReduce used near the end
 
     def seconds(self, first: int, last: int) -> list[float]:
         """How long steps `first` to `last` took, counted from 1."""
@@ -62,7 +62,7 @@ def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespac
         print(f"  step {step:3}  loss {loss[1]:7}{took}", flush=True)
         if step == cap_after:
             bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
-            print(f"  NIC {SLOW_NIC} of host {SLOW_HOST} now runs at {FRACTION:.0%} of its speed; the job is not told")
+            print(f"  NIC {SLOW_NIC} of host {SLOW_HOST} now runs at {FRACTION:.0%} of its speed")
         if cap_after is not None and step == options.steps - 2:
             run.schedules = schedules_in_use(bed)
 
