@@ -30,7 +30,7 @@ SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED))
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-cuda lint format tidy build gtest tests-build bench wheel asan tsan sanitized clean distclean
+.PHONY: help demo finetune test test-cuda lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -39,7 +39,7 @@ demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a jo
 	@$(BIN)/theseus demo
 
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
-	@$(BIN)/python examples/finetune/run.py $(FINETUNE_ARGS)
+	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)
 
 # The closing line is pytest's: it counts the C++ tests too (tests/conftest.py).
 test: $(VENV)/.dev tests-build  ## set up, build and run all tests
@@ -94,10 +94,12 @@ tests-build: gtest build
 	@$(BIN)/cmake --build $(BUILD) --target theseus_tests --parallel $(JOBS) >$(BUILD)/tests.log 2>&1 || { cat $(BUILD)/tests.log; exit 1; }
 
 bench: $(VENV)/.dev build  ## run every benchmark (BENCH_ARGS=--quick)
-	@for script in benchmarks/[!_]*.py; do \
-	  [ -e "$$script" ] || { echo "there is no benchmark yet"; break; }; \
-	  echo "== $$script"; $(BIN)/python "$$script" $(BENCH_ARGS); \
+	@for name in $$($(BIN)/python -m benchmarks --list); do \
+	  echo "== $$name"; $(BIN)/python -m benchmarks "$$name" $(BENCH_ARGS); \
 	done
+
+docs: $(VENV)/.dev build  ## regenerate the reference pages from the code
+	@$(BIN)/python docs/generate.py
 
 wheel: $(VENV)/.tools  ## build a wheel into dist/
 	@$(PIP) wheel --quiet --no-deps --no-build-isolation -w dist .
