@@ -176,7 +176,7 @@ class CppTest(pytest.Item):
         assert isinstance(self.parent, CppFile)
         verdict, output = self.parent.result_of(self.name)
         if verdict == "SKIPPED":
-            pytest.skip(output.strip() or "skipped by the test")
+            raise pytest.skip.Exception(output.strip())  # the reason comes from GTEST_SKIP
         if verdict == "FAILED":
             raise CppFailure(output)
 

@@ -72,7 +72,7 @@ def python() -> str:
     if named := os.environ.get("THESEUS_TEST_CUPY_PYTHON"):
         return named
     if importlib.util.find_spec("cupy") is None:
-        pytest.skip("CuPy is not installed (pip install cupy-cuda12x), and THESEUS_TEST_CUPY_PYTHON names no Python")
+        pytest.skip("CuPy is missing: run make test-cuda, or set THESEUS_TEST_CUPY_PYTHON to a Python that has it")
     return sys.executable
 
 

@@ -12,7 +12,7 @@ import pytest
 from abi.binding import VERSION
 from abi.test_fallback import compile_driver, compile_fake
 
-pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler (cc) is installed")
+pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler: install gcc")
 
 OTHER = 23007
 USER = "int ncclGetVersion(int*); int version(void) { int v; ncclGetVersion(&v); return v; }"

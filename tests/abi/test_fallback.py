@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).resolve().parent
-pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler (cc) is installed")
+pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler: install gcc")
 
 
 def compile_fake(folder: Path, version: int = 23007) -> Path:
@@ -276,7 +276,7 @@ def real() -> Path:
     for place in (spec.submodule_search_locations or []) if spec else []:
         if (library := Path(place) / "lib" / "libnccl.so.2").exists():
             return library
-    pytest.skip("NVIDIA's NCCL is not installed (pip install nvidia-nccl-cu12), and THESEUS_TEST_NCCL names none")
+    pytest.skip("NVIDIA's NCCL is missing: pip install nvidia-nccl-cu12, or set THESEUS_TEST_NCCL to its path")
 
 
 ANSWERS = """
@@ -313,5 +313,5 @@ def test_answers_are_nvidias(real: Path, folder: Path) -> None:
 def test_nvidias_is_called(run: Runner, real: Path) -> None:
     """It loads beside ours, and fails in its own words where there is no GPU."""
     if Path("/dev/nvidiactl").exists():
-        pytest.skip("there is a GPU here, and host memory is no place for NVIDIA's NCCL")
+        pytest.skip("NVIDIA's NCCL would use host pointers on a GPU: run on a machine without one")
     run("refused", "1", "ncclCommInitRank", "unhandled cuda error", str(real), THESEUS_NCCL=str(real))

@@ -49,7 +49,7 @@ def compile_source(language: str, source: Path, *flags: str) -> None:
     """Compile with every warning an error, or fail with what the compiler says."""
     command = [*LANGUAGES[language], "-Wall", "-Wextra", "-pedantic", "-Werror", *flags, f"-I{HEADERS}"]
     if shutil.which(command[0]) is None:
-        pytest.skip(f"no compiler ({command[0]}) is installed")
+        pytest.skip(f"{command[0]} is missing: install gcc and g++")
     done = subprocess.run([*command, "-fsyntax-only", str(source)], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
 
@@ -74,7 +74,7 @@ def test_with_the_toolkit(language: str, tmp_path: Path) -> None:
     compile_source(language, source, f"-I{tmp_path}", "-Wno-missing-field-initializers")
 
 
-@pytest.mark.skipif(shutil.which("nvcc") is None, reason="nvcc is not installed")
+@pytest.mark.skipif(shutil.which("nvcc") is None, reason="nvcc is missing: install the CUDA toolkit")
 def test_programs_with_kernels_on_the_device_api_compile(tmp_path: Path) -> None:
     """As nccl-tests does, which holds such kernels whenever NCCL's version is 2.28 or later."""
     source = Path(__file__).with_name("device_api.cu")

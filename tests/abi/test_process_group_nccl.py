@@ -49,7 +49,7 @@ def python() -> str:
     """The Python that has a PyTorch with CUDA, or skip."""
     found = os.environ.get(SETTING)
     if not found:
-        pytest.skip(f"{SETTING} names no Python with a CUDA build of PyTorch")
+        pytest.skip(f"no CUDA build of PyTorch: run make test-cuda, or set {SETTING}")
     if shutil.which(found) is None:
         pytest.fail(f"{SETTING}={found} is no program")
     return found
@@ -69,11 +69,11 @@ def only_on(device: str) -> pytest.MarkDecorator:
 def environment(python: str, device: str, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Put the fake CUDA and our library in front of PyTorch."""
     if any(shutil.which(tool) is None for tool in ("cc", "nm", "readelf")):
-        pytest.skip("a C compiler (cc) and binutils (nm, readelf) build the fake CUDA, and are not installed")
+        pytest.skip("cannot build the fake CUDA: install gcc and binutils")
     find = "import importlib.util; print(importlib.util.find_spec('torch').submodule_search_locations[0])"
     torch = Path(subprocess.run([python, "-c", find], capture_output=True, text=True, check=True).stdout.strip())
     if not (torch / "lib" / "libtorch_cuda.so").exists():
-        pytest.skip(f"the PyTorch in {torch} is built without CUDA")
+        pytest.skip(f"the PyTorch in {torch} is built without CUDA: run make test-cuda")
     emulator = (folder / "libtheseus.so.0").resolve() if device == "cuda-emu" else None
     fake = _load_builder().build(torch, tmp_path_factory.mktemp("fake_cuda"), emulator)
     fake["LD_PRELOAD"] += f":{(folder / 'libnccl.so.2').resolve()}"

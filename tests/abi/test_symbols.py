@@ -15,9 +15,9 @@ from abi.table import TABLE, read_table
 RECORDED = Path(__file__).with_name("nccl_symbols_2.32.3.txt")
 
 needs_binutils = pytest.mark.skipif(
-    shutil.which("nm") is None or shutil.which("readelf") is None, reason="nm and readelf (binutils) are not installed"
+    shutil.which("nm") is None or shutil.which("readelf") is None, reason="nm or readelf is missing: install binutils"
 )
-needs_compiler = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler (cc) is installed")
+needs_compiler = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler: install gcc")
 
 
 def recorded_symbols() -> dict[str, str]:

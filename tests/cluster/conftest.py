@@ -15,7 +15,7 @@ RATE = 100e6
 def _can_make_testbeds() -> None:
     lacking = [line for line in missing() if not line.startswith("strict priorities")]
     if lacking:
-        pytest.skip("; ".join(lacking))
+        pytest.skip(f"{'; '.join(lacking)}: install pyroute2 and run as root")
 
 
 @pytest.fixture

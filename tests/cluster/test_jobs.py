@@ -92,7 +92,7 @@ def test_a_program_that_is_not_there_is_named(bed: Testbed) -> None:
 
 def test_ranks_meet_and_sum_over_all_nics() -> None:
     """AllReduce over 4 hosts x 4 NICs is right, and every NIC of every host carries its part."""
-    pytest.importorskip("theseus_py._core", reason="the native library is not built")
+    pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
     with Testbed(hosts=4, nics=4, rate="400mbit") as bed:
         before = bed.bytes()
         bed.launch(python(ALL_REDUCE.replace("TURNS", "3")), on_line=lambda rank, line: None).wait(120)
@@ -105,7 +105,7 @@ def test_ranks_meet_and_sum_over_all_nics() -> None:
 
 def test_caps_in_the_middle_change_no_result() -> None:
     """Two ranks a host; a NIC slows down, dies and heals while sums run, and all sums are right."""
-    pytest.importorskip("theseus_py._core", reason="the native library is not built")
+    pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
     with Testbed(hosts=4, nics=2, rate="400mbit") as bed:
         done: list[str] = []
         job = bed.launch(

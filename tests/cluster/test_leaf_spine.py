@@ -22,7 +22,7 @@ _TTL = str(Path(__file__).with_name("ttl.py"))
 @pytest.fixture(autouse=True, scope="module")
 def _priorities_work() -> None:
     if reasons := missing():
-        pytest.skip("; ".join(reasons))
+        pytest.skip(f"{'; '.join(reasons)}: install pyroute2 and run as root")
 
 
 @pytest.fixture

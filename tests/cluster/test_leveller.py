@@ -26,7 +26,7 @@ SECRET = "a secret of the cluster"
 @pytest.fixture(autouse=True, scope="module")
 def _can_mark() -> None:
     if (reason := lacking("nft")) is not None:
-        pytest.skip(reason)
+        pytest.skip(f"{reason}: run as root, on a kernel with nf_tables")
 
 
 # A job of one process that talks to another host and logs iterations; the other end says which TOS it sees.

@@ -189,7 +189,7 @@ def kind(request: pytest.FixtureRequest) -> str:
     """Each way to mark that works here."""
     name: str = request.param
     if (reason := lacking("iptables" if name == "iptables" else "nft")) is not None:
-        pytest.skip(reason)
+        pytest.skip(f"{reason}: install iptables and run as root, on a kernel with nf_tables")
     return name
 
 
@@ -255,7 +255,7 @@ def test_what_is_others_stays(traffic: Traffic, kind: str) -> None:
     assert traffic.near.run([*others, "look"]) == before
 
 
-@pytest.mark.skipif(shutil.which("nft") is None, reason="the program nft is not installed")
+@pytest.mark.skipif(shutil.which("nft") is None, reason="nft is missing: install nftables")
 @pytest.mark.parametrize("kind", ["nft", "guarded"], indirect=True)
 def test_nft_lists_the_table_as_it_is_meant(traffic: Traffic, kind: str) -> None:
     """In the words of table.py."""

@@ -139,7 +139,7 @@ with Testbed(hosts=2, nics=2, rate="100mbit") as bed:
         check=False,
     )
     if "lacking: " in done.stderr:
-        pytest.skip(done.stderr.strip().splitlines()[-1])
+        pytest.skip(f"{done.stderr.strip().splitlines()[-1]}: run on a kernel with unprivileged user namespaces")
     assert done.returncode == 0, done.stderr
 
 

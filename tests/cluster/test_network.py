@@ -100,7 +100,7 @@ def test_the_management_network_has_no_limit(bed: Testbed) -> None:
 def test_higher_dscp_goes_first() -> None:
     """Two senders share a port: the one with CS7 gets nearly all of it, and the other the port when it ends."""
     if missing():
-        pytest.skip("; ".join(missing()))
+        pytest.skip(f"{'; '.join(missing())}: install pyroute2 and run as root")
     with Testbed(hosts=3, nics=1, rate=RATE, priorities=True) as bed:
         low, _ = flow(bed, 0, 2, 0, 7000, dscp=8)
         until_it_flows(bed, 0, 0)

@@ -45,7 +45,7 @@ def until_left(lines: TextIO, low: float, high: float) -> None:
 
 def test_a_probe_says_what_is_left_of_a_nic(bed: Testbed, tmp_path: Path) -> None:
     """A tenth, nothing, and all again, although no rank sends anything: at either end."""
-    pytest.importorskip("theseus_py._core", reason="the native library is not built")
+    pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
     with agents(bed, tmp_path) as lines:
         until_left(lines, 0.7, 1.4)
         for host in (0, 1):

@@ -14,7 +14,7 @@ def nvrtc() -> Nvrtc:
     try:
         found = _core.KernelCompiler()
     except errors.TheseusError as error:
-        pytest.skip(str(error))
+        pytest.skip(f"{error}: pip install nvidia-cuda-nvrtc-cu12")
     if found.version < OLDEST:
-        pytest.skip(f"{found.path} is older than CUDA 12.9; name a newer one in THESEUS_NVRTC")
+        pytest.skip(f"{found.path} is older than CUDA 12.9: set THESEUS_NVRTC to a newer one")
     return Nvrtc(found.path)

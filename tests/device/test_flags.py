@@ -41,7 +41,7 @@ def build(folder: Path, source: str, flag: str | None) -> Path:
     command = [COMPILER or "", *options, *includes, text, "-o", str(program)]
     made = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     if "libtsan" in made.stderr or "fsanitize" in made.stderr:
-        pytest.skip(f"the compiler has no ThreadSanitizer: {made.stderr.strip().splitlines()[-1]}")
+        pytest.skip(f"no ThreadSanitizer ({made.stderr.strip().splitlines()[-1]}): install libtsan")
     assert made.returncode == 0, made.stderr
     return program
 
@@ -52,7 +52,7 @@ def run(program: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([program], capture_output=True, text=True, timeout=300, env=environment, check=False)
 
 
-@pytest.mark.skipif(COMPILER is None, reason="no C++ compiler as c++ or g++ on PATH")
+@pytest.mark.skipif(COMPILER is None, reason="no C++ compiler: install g++")
 class TestFlags:
     """Each flag of a connection, and between TBs."""
 

@@ -12,7 +12,7 @@ import pytest
 from emu.program import REPOSITORY, run_emulated
 from unit.resccl.formats_inputs import ring_allreduce
 
-resccl_core = pytest.importorskip("resccl._core", reason="the compiler's extension is not built")
+resccl_core = pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
 from resccl.formats import Imported, load, load_bytes  # noqa: E402
 
@@ -43,7 +43,7 @@ def test_imported_schedules_run_on_gpus(tmp_path: Path) -> None:
     assert len(run_plans(tmp_path)) == len(texts)
 
 
-@pytest.mark.skipif(not FOLDER.is_dir(), reason="THESEUS_SCHEDULES names no folder with schedules")
+@pytest.mark.skipif(not FOLDER.is_dir(), reason="no schedules to import: set THESEUS_SCHEDULES to their folder")
 def test_real_schedules_run_on_gpus(tmp_path: Path) -> None:
     files = sorted(file for file in FOLDER.rglob("*") if file.suffix in (".xml", ".json"))
     for file in files:

@@ -120,7 +120,7 @@ def test_all_ranks_run_the_same_schedules_while_the_context_changes(log: Log, pl
 
 
 def test_a_compiled_plan_is_switched_in_and_out_by_its_policy(log: Log) -> None:
-    resccl = pytest.importorskip("resccl", reason="the compiler's extension is not built")
+    resccl = pytest.importorskip("resccl", reason="the native library is not built: run make build")
     topology = resccl.Topology((0, 0, 0), 1)
     plan = resccl.compile(resccl.built_in("ring", "AllReduce", topology), topology, scheduling="hpds").to_bytes()
     log.append(kind="attribute", name="mode")
@@ -139,7 +139,7 @@ def test_a_compiled_plan_is_switched_in_and_out_by_its_policy(log: Log) -> None:
 
 
 def test_a_plan_that_does_not_verify_is_never_run(log: Log) -> None:
-    resccl = pytest.importorskip("resccl", reason="the compiler's extension is not built")
+    resccl = pytest.importorskip("resccl", reason="the native library is not built: run make build")
     topology = resccl.Topology((0, 0), 1)
     good = resccl.compile(resccl.built_in("ring", "AllReduce", topology), topology, scheduling="hpds").to_bytes()
     log.append_plan(good[: len(good) // 2], name="cut", collective="AllReduce")

@@ -16,7 +16,7 @@ import pytest
 from process.processes import PATIENCE, Ranks
 from process.test_context import Log, rain, schedules_run, traces
 
-pytest.importorskip("pysyncobj", reason="agents need it")
+pytest.importorskip("pysyncobj", reason="agents need pysyncobj: pip install -e .")
 
 from theseus_py.agent.client import AgentConnection, connect, find
 from theseus_py.errors import InvalidUsage, RemoteError, SystemError_, TheseusError, Timeout

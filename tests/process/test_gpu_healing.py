@@ -12,7 +12,7 @@ from process.processes import Ranks
 from process.test_context_agents import Job
 from process.test_gpu_buffers import KERNELS
 
-pytest.importorskip("pysyncobj", reason="agents need it")
+pytest.importorskip("pysyncobj", reason="agents need pysyncobj: pip install -e .")
 
 from theseus_py import _core
 

@@ -18,7 +18,7 @@ def test_ranks_that_are_all_process_one_exchange_the_right_data(memory: str) -> 
     try:
         subprocess.run([*CONTAINER, "true"], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip("pid namespaces cannot be made here")
+        pytest.skip("cannot create pid namespaces: install util-linux and run as root")
     environment = {"THESEUS_AGENT": "off"}
     if memory == "gpu":
         environment |= {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}

@@ -21,7 +21,7 @@ import theseus_py
 from theseus_py import Communicator
 from theseus_py.errors import InvalidArgument, InvalidUsage, TheseusError
 
-resccl = pytest.importorskip("resccl", reason="the compiler's extension is not built")
+resccl = pytest.importorskip("resccl", reason="the native library is not built: run make build")
 
 LOOPS = ("micro_batches", "sub_pipelines")
 SCHEDULINGS = ("hpds", "round_robin", "stage_level", "per_connection")

@@ -158,7 +158,7 @@ def test_the_soft_limit_of_open_files_is_raised(start: Start) -> None:
     assert [said(rank) for rank in ranks] == ["2"] * 2
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switches to another user: run as root")
 def test_ranks_of_two_users_work_together(start: Start) -> None:
     ranks = [start("as_another_user" if rank % 2 else "by_comm_id", rank, 4) for rank in range(4)]
     assert [said(rank) for rank in ranks] == ["4"] * 4
@@ -168,7 +168,7 @@ def test_a_rank_in_a_container_joins(start: Start) -> None:
     """It has its own user namespace, host name and /dev/shm."""
     container = ("unshare", "-Urmu", "sh", "-c", 'hostname box && mount -t tmpfs none /dev/shm && exec "$@"', "sh")
     if subprocess.run([*container, "true"], check=False).returncode != 0:
-        pytest.skip("needs user namespaces")
+        pytest.skip("cannot create user namespaces: run as root")
     ranks = [start("by_launcher", 0), start("by_launcher", 1, prefix=container)]
     assert [said(rank) for rank in ranks] == ["2"] * 2
 

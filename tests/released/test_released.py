@@ -45,7 +45,7 @@ def test_the_comparison_of_parameters(now, expected):
 
 @pytest.mark.parametrize("recorded", sorted(HERE.glob("*/interface.txt")), ids=lambda path: path.parent.name)
 def test_every_name_flag_symbol_and_setting_is_still_there(recorded):
-    pytest.importorskip("torch")
+    pytest.importorskip("torch", reason="torch is missing: pip install torch")
     offered = runpy.run_path(str(HERE / "interface.py"))["offered"]()
     promises = [line.split() for line in recorded.read_text().splitlines()]
     assert len(promises) > 900

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-pytest.importorskip("flowsim._core", reason="the native library is not built")
+pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
 from sim.reference import fair_rates
 

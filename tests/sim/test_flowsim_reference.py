@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-pytest.importorskip("flowsim._core", reason="the native library is not built")
+pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
 from sim.reference import Reference, Scenario, fair_rates
 

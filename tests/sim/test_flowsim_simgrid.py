@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-pytest.importorskip("flowsim._core", reason="the native library is not built")
+pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
 from benchmarks.peers import simgrid_flows
 

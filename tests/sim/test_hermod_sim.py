@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-pytest.importorskip("flowsim._core", reason="the native library is not built")
+pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
 from sim.hermod_key import reference_key
 

@@ -8,7 +8,7 @@ from statistics import mean
 
 import pytest
 
-pytest.importorskip("flowsim._core", reason="the native library is not built")
+pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
 from flowsim._support.command import run_app
 from leveller.cli import app

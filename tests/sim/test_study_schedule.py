@@ -17,7 +17,7 @@ from resccl.study import Graph, Hardware, makespan, schedule, solve
 from resccl.study.schedule import Priority, improved_algorithm, link_loads, longest_ways, seconds_of
 
 Maker = Callable[[int, int, int], Algorithm]
-needs_solver = pytest.mark.skipif(not solve.has_solver(), reason="OR-tools is not installed (extra solve)")
+needs_solver = pytest.mark.skipif(not solve.has_solver(), reason="OR-tools is missing: pip install ortools")
 PRIORITIES: tuple[Priority, ...] = ("paper", "critical", "best")
 
 # The paper's Figure 3: three chunks of two steps; links L1 and L2. Chunks 0 and 2 use L1 then L2, chunk 1 L2 then L1.

@@ -182,6 +182,6 @@ def test_names_stay_text_in_tables_lines_and_errors(tmp_path: Path, capsys: pyte
 
 def test_names_stay_text_in_pictures(tmp_path: Path) -> None:
     """Matplotlib would take what stands between dollar signs for a formula."""
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     (tmp_path / "s.toml").write_text(SCENARIO.replace("ü", "$^$"))
     assert run(leveller.cli.main, "simulate", tmp_path / "s.toml", "--png", tmp_path / "s.png") == 0

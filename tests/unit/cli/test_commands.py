@@ -35,7 +35,7 @@ def theseus(line: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture(scope="module")
 def native() -> None:
-    pytest.importorskip("theseus_py._core", reason="the native library is not built")
+    pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
 
 
 @pytest.mark.parametrize(

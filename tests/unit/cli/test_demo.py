@@ -59,7 +59,7 @@ def test_without_torch_the_sums_alone_are_judged() -> None:
 @pytest.mark.parametrize("trained", [True, False])
 def test_report_shows_everything(tmp_path: Path, trained: bool) -> None:
     """Tables, verdict and a real PNG, with trainings and without."""
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     shown = results(drift=1e-7) if trained else replace(results(), trainings={})
     console = Console(width=120, record=True, file=open(os.devnull, "w"))  # noqa: SIM115
     console.print(report.render(shown))
@@ -98,7 +98,7 @@ def demo(folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
 @pytest.fixture
 def parts() -> None:
     for module in ("theseus_py._core", "torch", "sklearn", "matplotlib", "pysyncobj", "highspy"):
-        pytest.importorskip(module)
+        pytest.importorskip(module, reason=f"{module} is missing: pip install -e '.[torch,bench]'")
 
 
 @pytest.mark.timeout(600)

@@ -166,7 +166,7 @@ def test_the_table_compares_with_healthy_and_with_the_floor() -> None:
 
 def test_report_shows_everything(tmp_path: Path) -> None:
     """Table, verdict, JSON, a trace with the events in it and a real PNG."""
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     whole = outcome(told_story())
     whole.contrast = told_story()
     console = Console(width=120, record=True, file=open(os.devnull, "w"))  # noqa: SIM115

@@ -14,7 +14,7 @@ import pytest
 from theseus_py.perf.collectives import COLLECTIVES
 from theseus_py.perf.values import ELEMENT_TYPES, Problem
 
-pytest.importorskip("theseus_py._core", reason="the native library is not built")
+pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
 
 ROOT = Path(__file__).resolve().parents[3]
 # Where tests/emu keeps the kernels that it compiled: each takes seconds.
@@ -131,7 +131,7 @@ def test_gpu_check_without_a_gpu_says_one_sentence() -> None:
     """Exit status 0, so that `make bench` goes on; 1 with --check."""
     done = emulated([CHECK], THESEUS_DEVICE="")
     if "GPUs:" in done.stdout:
-        pytest.skip("this machine has a GPU")
+        pytest.skip("this machine has a GPU: set CUDA_VISIBLE_DEVICES= to hide it")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("No GPU to check: ") and done.stdout.count("\n") == 1
     assert emulated([CHECK, "--check"], THESEUS_DEVICE="").returncode == 1

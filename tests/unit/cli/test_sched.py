@@ -10,8 +10,8 @@ from unit.cli.test_commands import theseus
 
 from theseus_py.perf.plan_sweep import PlanOptions, counts_of, forms_of, kind_of
 
-resccl = pytest.importorskip("resccl", reason="the compiler's extension is not built")
-pytest.importorskip("theseus_py._core", reason="the native library is not built")
+resccl = pytest.importorskip("resccl", reason="the native library is not built: run make build")
+pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
 
 MSCCL = """<algo name="exchange" proto="Simple" nchannels="1" nchunksperloop="2" ngpus="2" coll="allgather" inplace="0">
   <gpu id="0" i_chunks="1" o_chunks="2" s_chunks="0">

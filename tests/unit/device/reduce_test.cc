@@ -22,7 +22,7 @@ class ReduceTest : public testing::TestWithParam<std::tuple<int, int>> {
  protected:
   void SetUp() override {
     if (std::get<1>(GetParam()) > static_cast<int>(best_instruction_set())) {
-      GTEST_SKIP() << "this processor lacks the instruction set";
+      GTEST_SKIP() << "this CPU lacks the instruction set: run on one that has it";
     }
     table_ = &kernel_table(static_cast<InstructionSet>(std::get<1>(GetParam())));
   }

@@ -52,7 +52,7 @@ class OnEachDriver : public ::testing::TestWithParam<std::string> {
   void SetUp() override {
     std::string why;
     driver_ = test_driver(GetParam(), &why);
-    if (driver_ == nullptr) GTEST_SKIP() << why;
+    if (driver_ == nullptr) GTEST_SKIP() << why << ": run on a machine with an NVIDIA GPU";
   }
 
   Driver& driver() { return *driver_; }

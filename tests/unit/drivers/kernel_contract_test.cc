@@ -36,7 +36,7 @@ class KernelContract : public OnEachDriver {
     if (IsSkipped()) return;
     info_ = take(driver().device_info(0));
     Result<KernelCompiler*> compiler = driver().compiler();
-    if (!compiler) GTEST_SKIP() << compiler.status().message();
+    if (!compiler) GTEST_SKIP() << compiler.status().message() << ": install g++ and NVRTC";
     compiler_ = *compiler;
   }
 
@@ -176,7 +176,7 @@ THESEUS_KERNEL(exchange, Out, p) {
 
 // A ring of TBs, each waiting for the one before: ends only where all run at once.
 TEST_P(KernelContract, TbsOfACooperativeLaunchWaitForEachOther) {
-  if (!info_.cooperative) GTEST_SKIP() << info_.name << " has no cooperative launches";
+  if (!info_.cooperative) GTEST_SKIP() << info_.name << " has no cooperative launches: use a newer GPU";
   const Function function = kernel(R"(
 struct Out { unsigned* out; };
 THESEUS_KERNEL(ring, Out, p) {

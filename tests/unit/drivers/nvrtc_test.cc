@@ -31,7 +31,7 @@ class Nvrtc : public testing::Test {
  protected:
   void SetUp() override {
     Result<std::unique_ptr<NvrtcCompiler>> found = NvrtcCompiler::find(kDriverVersion13);
-    if (!found) GTEST_SKIP() << found.status().message();
+    if (!found) GTEST_SKIP() << found.status().message() << ": pip install nvidia-cuda-nvrtc-cu12";
     compiler_ = std::move(*found);
   }
   std::unique_ptr<NvrtcCompiler> compiler_;
@@ -110,7 +110,7 @@ class Named {
 class FakeNvrtc : public testing::Test {
  protected:
   void SetUp() override {
-    if (find_program("c++").empty()) GTEST_SKIP() << "there is no C++ compiler to make a library with";
+    if (find_program("c++").empty()) GTEST_SKIP() << "no C++ compiler: install g++";
     Result<TemporaryFolder> folder = TemporaryFolder::make();
     ASSERT_TRUE(folder.ok()) << folder.status().message();
     folder_ = std::make_unique<TemporaryFolder>(std::move(*folder));

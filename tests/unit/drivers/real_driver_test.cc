@@ -18,7 +18,7 @@ namespace {
 class Libraries : public testing::Test {
  protected:
   void SetUp() override {
-    if (find_program("c++").empty()) GTEST_SKIP() << "there is no C++ compiler to make a library with";
+    if (find_program("c++").empty()) GTEST_SKIP() << "no C++ compiler: install g++";
     char pattern[] = "/tmp/theseus-test-XXXXXX";
     folder_ = mkdtemp(pattern);
   }

@@ -236,7 +236,7 @@ TEST(GeneratedKernels, SampleHasAllThatKernelsAreMadeOf) {
 
 TEST(GeneratedKernels, GiveTheHostsBits) {
   const auto compiler = cuda::EmuCompiler::make("", "");
-  if (!compiler.ok()) GTEST_SKIP() << compiler.status().message();
+  if (!compiler.ok()) GTEST_SKIP() << compiler.status().message() << ": install g++ and NVRTC";
   std::set<std::string> missing = all_features();
   const std::vector<Sample> samples = draw_samples(missing);
   std::vector<Module> modules(samples.size());

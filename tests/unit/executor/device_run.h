@@ -32,7 +32,7 @@
 #endif
 
 #if defined(__SANITIZE_THREAD__)
-#define SKIP_WITHOUT_FIBERS() GTEST_SKIP() << "ThreadSanitizer does not follow fibers; DeviceThreads is for it"
+#define SKIP_WITHOUT_FIBERS() GTEST_SKIP() << "ThreadSanitizer does not follow fibers: run without it"
 #else
 #define SKIP_WITHOUT_FIBERS() static_cast<void>(0)
 #endif

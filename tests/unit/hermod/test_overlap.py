@@ -74,7 +74,7 @@ def test_a_single_replica_has_no_gradients_to_meet() -> None:
 
 
 def test_pictures(tmp_path: Path, spread: Timeline) -> None:
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     file = tmp_path / "graph.svg"
     draw(file, spread, meetings(spread))
     assert file.stat().st_size > 10_000

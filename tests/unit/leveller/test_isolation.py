@@ -90,7 +90,7 @@ def started(script: str = "cat", name: str = JOB, **options: object) -> subproce
     return subprocess.Popen(["sh", "-c", script], env={**os.environ, "LEVELLER_JOB": name}, **settings)  # type: ignore[call-overload]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="starts a process as another user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switches to another user: run as root")
 def test_another_user_on_the_host_does_not_speak_for_a_job() -> None:
     agent = agent_with()
     with started() as first, started(user=NOBODY, cwd="/") as second:

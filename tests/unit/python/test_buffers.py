@@ -80,7 +80,7 @@ def test_plain_buffers_are_bytes(alone: Communicator) -> None:
 
 
 def test_torch_tensors_of_every_type() -> None:
-    torch = pytest.importorskip("torch")
+    torch = pytest.importorskip("torch", reason="torch is missing: pip install torch")
     with Communicator.init(create_unique_id(), 1, 0) as alone:
         names = "int8 uint8 int32 int64 float16 float32 float64 bfloat16 float8_e4m3fn float8_e5m2 bool complex64"
         for name in names.split():
@@ -91,7 +91,7 @@ def test_torch_tensors_of_every_type() -> None:
 
 
 def test_ml_dtypes_arrays() -> None:
-    ml_dtypes = pytest.importorskip("ml_dtypes")
+    ml_dtypes = pytest.importorskip("ml_dtypes", reason="ml_dtypes is missing: pip install ml_dtypes")
     with Communicator.init(create_unique_id(), 1, 0) as alone:
         for name in ("bfloat16", "float8_e4m3fn", "float8_e5m2"):
             source = np.array([1, 2, 3], dtype=getattr(ml_dtypes, name))
@@ -126,7 +126,7 @@ def test_what_is_not_contiguous_is_refused(alone: Communicator, view: Any) -> No
 
 
 def test_non_contiguous_torch_and_dlpack_are_refused(alone: Communicator) -> None:
-    torch = pytest.importorskip("torch")
+    torch = pytest.importorskip("torch", reason="torch is missing: pip install torch")
     tensor = torch.arange(12.0).reshape(4, 3).t()
     refused(lambda: alone.all_reduce(tensor), "C-contiguous")
     refused(

@@ -38,7 +38,7 @@ def test_what_is_not_one_of_them_is_named(spelling: Any) -> None:
 
 
 def test_torch_spellings() -> None:
-    torch = pytest.importorskip("torch")
+    torch = pytest.importorskip("torch", reason="torch is missing: pip install torch")
     assert data_type(torch.bfloat16) is DataType.BFLOAT16
     assert data_type(torch.float8_e5m2) is DataType.FLOAT8E5M2
     assert data_type(torch.int64) is DataType.INT64
@@ -56,5 +56,5 @@ def test_scalars_are_one_element_in_memory_order() -> None:
 
 
 def test_bfloat16_scalar_is_the_upper_half_of_a_float32() -> None:
-    pytest.importorskip("torch")
+    pytest.importorskip("torch", reason="torch is missing: pip install torch")
     assert encode_scalar(1.5, DataType.BFLOAT16) == struct.pack("<f", 1.5)[2:]

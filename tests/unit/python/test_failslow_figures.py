@@ -3,24 +3,12 @@
 from __future__ import annotations
 
 import importlib
-import sys
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
-pytest.importorskip("scipy", reason="floors are linear programs")
-
-
-@pytest.fixture(autouse=True)
-def _repository(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if not (ROOT / "benchmarks" / "harness").is_dir():
-        pytest.skip("the benchmarks are not there")
-    monkeypatch.setattr(sys, "path", [str(ROOT), *sys.path])
-    yield
+pytest.importorskip("scipy", reason="SciPy is missing: pip install scipy")
 
 
 def caps_module() -> Any:
@@ -38,7 +26,7 @@ def test_one_slow_nic_costs_all_reduce_little(fraction: float, wanted: float) ->
 
 def test_floors_are_those_of_the_healing() -> None:
     """Two ways to the same figure: the whole linear program here, closed forms over cuts in the library."""
-    floors = pytest.importorskip("theseus_py.healing.floors")
+    floors = importlib.import_module("theseus_py.healing.floors")
     module = caps_module()
     names = {"all_reduce": "AllReduce", "all_gather": "AllGather", "reduce_scatter": "ReduceScatter"}
     for scenario in module.scenarios(module.FRACTIONS, more=True):

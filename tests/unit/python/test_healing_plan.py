@@ -228,7 +228,7 @@ def test_chunks_fit_messages() -> None:
 @pytest.mark.parametrize("locals_", [1, 2])
 def test_the_generator_does_what_the_plan_says(collective: Collective, locals_: int, monkeypatch) -> None:
     """The arguments are those that csrc/compiler reads: its transfers load every pair and rail as planned."""
-    resccl = pytest.importorskip("resccl", reason="the compiler's extension is not built")
+    resccl = pytest.importorskip("resccl", reason="the native library is not built: run make build")
     made = plan(collective, sick(4, 4, one(0.5)), chunks=24, ranks_per_host=locals_)
     check_generated(resccl, made, locals_)
     monkeypatch.setattr(importlib.import_module("theseus_py.healing.plan"), "LARGEST_TABLE", 0)

@@ -41,13 +41,13 @@ def test_unknown_name_is_an_attribute_error() -> None:
     ],
 )
 def test_backend_is_registered_once_whatever_comes_first(order: str) -> None:
-    pytest.importorskip("torch")
+    pytest.importorskip("torch", reason="torch is missing: pip install torch")
     look = "import sys, torch.distributed as d; print(d.Backend('theseus'), 'theseus_py._core' in sys.modules)"
     assert python(f"{order}; {look}") == "theseus False"
 
 
 def test_autoload_warns_and_does_not_raise_when_registration_fails() -> None:
-    pytest.importorskip("torch")
+    pytest.importorskip("torch", reason="torch is missing: pip install torch")
     program = """
 import warnings, theseus_py.torch as backend
 def broken(**_):

@@ -29,7 +29,7 @@ SECRET = b"a secret of this test"
 
 pytestmark = pytest.mark.skipif(
     not (SHIM.exists() and (BUILD / "tests" / "verbs_opens").exists()),
-    reason="not built: there are no headers of verbs (libibverbs-dev), or no GoogleTest; then `make tests-build`",
+    reason="the verbs programs are not built: install libibverbs-dev and libgtest-dev, then run make test",
 )
 
 

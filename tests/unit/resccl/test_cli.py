@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("resccl._core", reason="the native library is not built")
+pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
 from resccl import Plan, compile
 from resccl.cli import main
@@ -211,7 +211,7 @@ def test_simulate(resccl: Resccl) -> None:
 
 
 def test_show_draws(resccl: Resccl, folder: Path) -> None:
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     said = resccl("show resccl.examples.hm:all_reduce -t 2x2 -o a.svg")
     assert "Sub-pipelines" in said and "chunk 0" in said and "written: a.svg" in said
     assert (folder / "a.svg").read_text().startswith("<?xml")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,17 +16,22 @@ FOLDER = Path(os.environ.get("THESEUS_SCHEDULES", "/nonexistent"))
 FILES = sorted(file for file in FOLDER.rglob("*") if file.suffix in (".xml", ".json")) if FOLDER.is_dir() else []
 
 if not FILES:
-    pytest.skip("THESEUS_SCHEDULES names no folder with schedules", allow_module_level=True)
+    pytest.skip("no schedules to import: set THESEUS_SCHEDULES to their folder", allow_module_level=True)
+
+
+def plan_of(file: Path) -> dict[str, Any]:
+    """Return the file's plan, or the compiled plan of its algorithm."""
+    found = load(file)
+    if found.plan is not None:
+        return found.plan
+    assert found.algorithm is not None
+    topology = {"host_of_rank": [0] * found.algorithm["ranks"], "rails": 1}
+    return _core.decode_plan(_core.compile(found.algorithm, topology))
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
 def test_a_real_schedule_is_right(file: Path) -> None:
-    found = load(file)
-    plan = found.plan
-    if plan is None:
-        assert found.algorithm is not None
-        topology = {"host_of_rank": [0] * found.algorithm["ranks"], "rails": 1}
-        plan = _core.decode_plan(_core.compile(found.algorithm, topology))
+    plan = plan_of(file)
     _core.verify(_core.encode_plan(plan), slots=2)
     for in_place in (False, True) if plan["collective"] != "AllToAll" else (False,):
         # Races are the verifier's; watching for them takes minutes in Python.
@@ -34,9 +40,7 @@ def test_a_real_schedule_is_right(file: Path) -> None:
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
 def test_a_real_schedule_can_be_exported_and_raised(file: Path) -> None:
-    plan = load(file).plan
-    if plan is None:
-        pytest.skip("an algorithm already")
+    plan = plan_of(file)
     back = import_msccl_xml(export_msccl_xml(plan)).plan
     assert back is not None
     _core.verify(_core.encode_plan(back))

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-pytest.importorskip("resccl._core", reason="the native library is not built")
+pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
 from resccl import Algorithm, AlgorithmError, Op, Topology, Transfer, analyse, built_in, compile, synth
 from resccl.examples import hm

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-pytest.importorskip("resccl._core", reason="the native library is not built")
+pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
 from resccl import LimitError, Plan, Topology, VerificationError, _core, built_in, built_in_names, compile
 from resccl.examples import hm

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("resccl._core", reason="the native library is not built")
+pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
 from resccl import Plan, analyse, compile, show
 from resccl.examples import hm
@@ -79,7 +79,7 @@ def test_text(plan: Plan) -> None:
 @pytest.mark.parametrize("suffix", ["png", "svg"])
 def test_pictures(plan: Plan, suffix: str, tmp_path: Path) -> None:
     """The file is what its name says, and the same each time it is drawn."""
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     from resccl.draw import draw
 
     analysis, line = analyse(hm.all_reduce(2, 2), "2x2"), show.timeline(plan, 0)
@@ -93,7 +93,7 @@ def test_pictures(plan: Plan, suffix: str, tmp_path: Path) -> None:
 
 
 def test_large_schedules_are_cut_and_say_so(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
+    pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     from resccl.draw import draw
 
     file = tmp_path / "large.svg"

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-pytest.importorskip("resccl._core", reason="the native library is not built")
+pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
 from resccl import Topology, compile, synth
 from resccl.tbs import ALGORITHMS, SHAPES, count_msccl, count_ours, count_resccl, rails_of

@@ -289,7 +289,7 @@ TEST(ShmConnection, FetchesPrivateMemory) {
   ASSERT_EQ(message->bytes, buffer.size());
   std::vector<uint8_t> whole(buffer.size()), part(500);
   const Status fetched = connection.recv.fetch(whole.data(), 0, whole.size());
-  if (!fetched.ok()) GTEST_SKIP() << fetched.message();
+  if (!fetched.ok()) GTEST_SKIP() << fetched.message() << ": run with CAP_SYS_PTRACE";
   EXPECT_EQ(whole, buffer);
   ASSERT_TRUE(connection.recv.fetch(part.data(), 1000, part.size()).ok());
   EXPECT_TRUE(std::equal(part.begin(), part.end(), buffer.begin() + 1000));
