@@ -9,7 +9,7 @@
 #include <memory>
 #include <utility>
 
-#include "transport/multirail/header.h"
+#include "transport/message_header.h"
 
 namespace theseus {
 

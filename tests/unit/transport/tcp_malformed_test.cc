@@ -3,7 +3,7 @@
 
 #include <random>
 
-#include "transport/multirail/header.h"
+#include "transport/message_header.h"
 #include "unit/transport/tcp_testing.h"
 
 namespace theseus::malformed {
