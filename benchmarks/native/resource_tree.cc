@@ -22,6 +22,7 @@
 #include "net/process_server.h"
 #include "resource/tree.h"
 #include "transport/multirail/multirail.h"
+#include "transport/tcp/backend.h"
 
 namespace theseus {
 namespace {
@@ -95,7 +96,7 @@ std::vector<std::shared_ptr<const Plan>> make_plans(size_t count) {
 
 class Ports final : public PortSource {
  public:
-  explicit Ports(TcpLinks& links) : links_(links) {}
+  explicit Ports(MultiRail& links) : links_(links) {}
   Result<SendPort*> send_port(int peer, int rail, int channel) override {
     return links_.send_port(peer, rail, channel);
   }
@@ -104,7 +105,7 @@ class Ports final : public PortSource {
   }
 
  private:
-  TcpLinks& links_;
+  MultiRail& links_;
 };
 
 class OnePlan final : public ScheduleSource {
@@ -118,23 +119,25 @@ class OnePlan final : public ScheduleSource {
 struct World {
   World() {
     const CommId communicator = random_id();
-    ProcessServer* server = take(ProcessServer::get());
     std::vector<Nic> nics;
     for (int rail = 0; rail < kRails; ++rail) {
       nics.push_back({"lo", {take(Address::parse("127.0.0." + std::to_string(rail + 1)))}});
     }
-    std::vector<TcpPeer> peers;
+    std::vector<std::unique_ptr<NetBackend>> backends;
+    std::vector<RemotePeer> peers;
     for (int rank = 0; rank < kRanks; ++rank) {
-      peers.push_back({rank, "host" + std::to_string(rank), {}});
-      for (const Nic& nic : nics) peers.back().rails.push_back(nic.addresses[0].with_port(server->port()));
+      backends.push_back(take(TcpBackend::open(communicator, rank, kRanks, nics)));
+      const std::string host = "host" + std::to_string(rank);
+      peers.push_back({host, host, {}});
+      for (int rail = 0; rail < kRails; ++rail) peers.back().rails.push_back(take(backends.back()->listen(rail)));
     }
+    const MultiRailOptions options = take(MultiRailOptions::of_this_process(kSlotBytes, 4));
     for (int rank = 0; rank < kRanks; ++rank) {
-      links.push_back(std::make_unique<TcpLinks>(communicator, rank, peers, nics, kSlotBytes, 4));
-      if (Status opened = links.back()->open(); !opened.ok()) give_up(opened);
+      links.push_back(std::make_unique<MultiRail>(std::move(backends[rank]), rank, peers, options));
       ports.emplace_back(*links.back());
     }
   }
-  std::vector<std::unique_ptr<TcpLinks>> links;
+  std::vector<std::unique_ptr<MultiRail>> links;
   std::vector<Ports> ports;
 };
 

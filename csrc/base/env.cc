@@ -13,6 +13,7 @@
 #include <mutex>
 #include <optional>
 #include <set>
+#include <sstream>
 #include <string_view>
 
 #include "base/env_file.h"
@@ -38,19 +39,8 @@ struct Row {
 
 // The names of the rows, as indices into kRows.
 enum Index {
-#define SETTING_INT(identifier, ...) k_##identifier,
-#define SETTING_DOUBLE(identifier, ...) k_##identifier,
-#define SETTING_BOOL(identifier, ...) k_##identifier,
-#define SETTING_SIZE(identifier, ...) k_##identifier,
-#define SETTING_RATE(identifier, ...) k_##identifier,
-#define SETTING_STRING(identifier, ...) k_##identifier,
+#define SETTING_OTHER(identifier, ...) k_##identifier,
 #include "base/env.def"
-#undef SETTING_INT
-#undef SETTING_DOUBLE
-#undef SETTING_BOOL
-#undef SETTING_SIZE
-#undef SETTING_RATE
-#undef SETTING_STRING
   kSettings
 };
 
@@ -63,12 +53,6 @@ const Row kRows[kSettings] = {
 #define SETTING_RATE(id, name, aliases, doc) {name, aliases, Kind::Rate, "0", 0, kNoLimit, doc},
 #define SETTING_STRING(id, name, aliases, value, doc) {name, aliases, Kind::String, value, 0, 0, doc},
 #include "base/env.def"
-#undef SETTING_INT
-#undef SETTING_DOUBLE
-#undef SETTING_BOOL
-#undef SETTING_SIZE
-#undef SETTING_RATE
-#undef SETTING_STRING
 };
 
 struct Words {
@@ -79,38 +63,14 @@ struct Words {
 };
 
 const Words kWords[] = {
-#define SETTING_INT(...)
-#define SETTING_DOUBLE(...)
-#define SETTING_BOOL(...)
-#define SETTING_SIZE(...)
-#define SETTING_RATE(...)
-#define SETTING_STRING(...)
 #define WORDS(identifier, choices, on, off) {k_##identifier, choices, on, off},
 #include "base/env.def"
-#undef SETTING_INT
-#undef SETTING_DOUBLE
-#undef SETTING_BOOL
-#undef SETTING_SIZE
-#undef SETTING_RATE
-#undef SETTING_STRING
 };
 
 // Names that are no settings and yet nobody's mistake.
 const char* const kToolVariables[] = {
-#define SETTING_INT(...)
-#define SETTING_DOUBLE(...)
-#define SETTING_BOOL(...)
-#define SETTING_SIZE(...)
-#define SETTING_RATE(...)
-#define SETTING_STRING(...)
 #define TOOL_VARIABLE(name, doc) name,
 #include "base/env.def"
-#undef SETTING_INT
-#undef SETTING_DOUBLE
-#undef SETTING_BOOL
-#undef SETTING_SIZE
-#undef SETTING_RATE
-#undef SETTING_STRING
 };
 
 bool belongs_to_tool(std::string_view name) {
@@ -228,15 +188,19 @@ std::optional<Found> find_name(const std::string& name, const SettingsFileValues
   return std::nullopt;
 }
 
+// The setting's own name, then its aliases.
+std::vector<std::string> names_of(const Row& row) {
+  std::vector<std::string> names{row.name};
+  std::istringstream aliases(row.aliases);
+  for (std::string alias; aliases >> alias;) names.push_back(alias);
+  return names;
+}
+
 std::optional<Found> find(const Row& row, const SettingsFileValues& files) {
-  std::string names = std::string(row.name) + " " + row.aliases;
-  size_t start = 0;
-  while (start < names.size()) {
-    const size_t end = std::min(names.find(' ', start), names.size());
+  for (const std::string& name : names_of(row)) {
     // An empty string counts as unset, except for strings, where it is a value.
-    auto found = end == start ? std::nullopt : find_name(names.substr(start, end - start), files);
+    auto found = find_name(name, files);
     if (found && (row.kind == Kind::String || !found->text.empty())) return found;
-    start = end + 1;
   }
   return std::nullopt;
 }
@@ -268,7 +232,9 @@ void warn_of_unknown(const SettingsFileValues& files, std::vector<std::string>* 
   for (char** variable = environ; variable != nullptr && *variable != nullptr; ++variable) {
     names.emplace(*variable, std::strcspn(*variable, "="));
   }
-  for (const Row& row : kRows) names.erase(row.name);
+  for (const Row& row : kRows) {
+    for (const std::string& name : names_of(row)) names.erase(name);
+  }
   for (const std::string& name : names) {
     if (lower(name).starts_with("theseus_") && !belongs_to_tool(name)) {
       warnings->push_back(name + " is no setting of Theseus and has no effect ('theseus env' lists them all)");
@@ -323,12 +289,6 @@ namespace settings {
 #define SETTING_STRING(identifier, ...) \
   std::string identifier() { return table().values[k_##identifier].text; }
 #include "base/env.def"
-#undef SETTING_INT
-#undef SETTING_DOUBLE
-#undef SETTING_BOOL
-#undef SETTING_SIZE
-#undef SETTING_RATE
-#undef SETTING_STRING
 
 }  // namespace settings
 
@@ -337,8 +297,15 @@ std::vector<SettingDescription> describe_settings() {
   for (int i = 0; i < kSettings; ++i) {
     const Value& value = table().values[i];
     const bool hidden = std::strstr(kRows[i].name, "SECRET") != nullptr && !value.text.empty();
-    all.push_back(
-        {kRows[i].name, hidden ? "(hidden)" : value.text, kRows[i].default_text, value.source, kRows[i].documentation});
+    const Row& row = kRows[i];
+    const std::string text = hidden ? "(hidden)" : value.text;
+    all.push_back({row.name, text, row.default_text, value.source, row.documentation});
+    // Programs also look settings up by name in this list, so a former name stays in it.
+    for (const std::string& alias : names_of(row)) {
+      const auto has_row = [&alias](const Row& other) { return alias == other.name; };
+      if (!alias.starts_with("THESEUS_") || std::ranges::any_of(kRows, has_row)) continue;
+      all.push_back({alias, text, row.default_text, value.source, std::string("Former name of ") + row.name});
+    }
   }
   return all;
 }

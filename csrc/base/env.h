@@ -23,12 +23,6 @@ namespace settings {
 #define SETTING_RATE(identifier, ...) double identifier();
 #define SETTING_STRING(identifier, ...) std::string identifier();
 #include "base/env.def"
-#undef SETTING_INT
-#undef SETTING_DOUBLE
-#undef SETTING_BOOL
-#undef SETTING_SIZE
-#undef SETTING_RATE
-#undef SETTING_STRING
 
 }  // namespace settings
 

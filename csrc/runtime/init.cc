@@ -195,7 +195,7 @@ Status Communicator::Impl::open_device() {
                                                                 links == nullptr ? 0 : links->slot_bytes(), departures);
   if (!opened.ok()) return opened.status();
   device = std::move(*opened);
-  if (std::unique_ptr<TcpLinks> network; device != nullptr && links != nullptr) {
+  if (std::unique_ptr<MultiRail> network; device != nullptr && links != nullptr) {
     network = links->release_network();
     if (network != nullptr) device->use_network(std::move(network), [this](const Status& why) { (void)fail(why); });
   }

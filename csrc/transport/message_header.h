@@ -1,7 +1,7 @@
-// What a message looks like on a TCP connection: this header, then its bytes. Little-endian, as all our wire formats.
+// The wire format of messages between hosts: this header, then the payload. Little-endian, like all our formats.
 //
-// A spare connection (Hello with kSpareChannel) carries messages of other connections, which its headers name, and
-// questions; what comes back over it are receipts.
+// A data connection carries the messages of one port. A spare connection (kSpareChannel) carries messages of other
+// connections, which their headers name, and queries; receipts flow back over it.
 #pragma once
 
 #include <cstdint>
@@ -12,39 +12,39 @@ namespace theseus {
 
 inline constexpr int kSpareChannel = -1;
 
-struct TcpHeader {
-  static constexpr uint32_t kMagic = 0x4d534854;         // "THSM"
-  enum Kind : uint32_t { kMessage = 0, kQuestion = 1 };  // a question asks for a receipt, and has no bytes
+struct MessageHeader {
+  static constexpr uint32_t kMagic = 0x4d534854;      // "THSM"
+  enum Kind : uint32_t { kMessage = 0, kQuery = 1 };  // a query asks for a receipt and has no payload
 
   uint32_t magic = kMagic;
-  uint32_t bytes = 0;
-  uint64_t sequence = 0;  // 0, 1, 2... on each connection
+  uint32_t bytes = 0;     // of the payload
+  uint64_t sequence = 0;  // 0, 1, 2... for each port
   uint32_t signature_hash = 0;
-  uint16_t rail = 0;  // of the connection that the message belongs to; on spare connections only
+  uint16_t rail = 0;  // of the port that the message belongs to; on spare connections only
   uint16_t channel = 0;
   RequestSignature signature;
   uint32_t kind = kMessage;
-  uint8_t dscp = 0;  // of the connection, for what its receiver sends back
+  uint8_t dscp = 0;  // the receiver marks its acknowledgements with it
   uint8_t reserved[3] = {};
   uint64_t more_reserved = 0;
 };
 static_assert(sizeof(RequestSignature) == 24);
-static_assert(sizeof(TcpHeader) == 64);
+static_assert(sizeof(MessageHeader) == 64);
 
-// How far the connection (rail, channel) has come at its receiver.
-struct TcpReceipt {
+// The progress of the receive port (rail, channel).
+struct Receipt {
   static constexpr uint32_t kMagic = 0x52534854;  // "THSR"
 
   uint32_t magic = kMagic;
   uint16_t rail = 0;
   uint16_t channel = 0;
-  uint64_t complete = 0;  // every message below is there
-  uint64_t released = 0;  // and these its user is done with
-  uint64_t early = 0;     // bit i: message complete + 1 + i is there, too
-  uint64_t read = 0;      // bytes, of the connection itself
+  uint64_t complete = 0;  // all messages below have arrived
+  uint64_t released = 0;  // all messages below have been consumed
+  uint64_t early = 0;     // bit i: message complete + 1 + i has arrived too
+  uint64_t read = 0;      // bytes read from the port's own connection
 
-  bool operator==(const TcpReceipt&) const = default;
+  bool operator==(const Receipt&) const = default;
 };
-static_assert(sizeof(TcpReceipt) == 40);
+static_assert(sizeof(Receipt) == 40);
 
 }  // namespace theseus

@@ -128,6 +128,9 @@ class RecvPort : public Port {
   virtual Status fetch(void* dst, size_t offset, size_t bytes) = 0;
   // The sender may see it a little later, but no later than when peek() finds nothing, or half of the slots wait.
   virtual void release() = 0;
+  // Has the oldest message that has no buffer yet arrive in `data`, where peek() then finds it. False if the port
+  // cannot use that memory; the caller then copies, as usual.
+  virtual bool post_buffer(void* /*data*/, size_t /*bytes*/) { return false; }
   // The signature that the peeked message was sent under (slow path, to name a mismatch).
   virtual RequestSignature peer_signature() = 0;
   virtual Status progress() = 0;

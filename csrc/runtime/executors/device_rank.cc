@@ -99,7 +99,7 @@ Result<std::unique_ptr<DeviceRank>> DeviceRank::open(const CommId& communicator,
 
 DeviceRank::~DeviceRank() = default;
 
-void DeviceRank::use_network(std::unique_ptr<TcpLinks> network, std::function<void(const Status&)> on_failure) {
+void DeviceRank::use_network(std::unique_ptr<MultiRail> network, std::function<void(const Status&)> on_failure) {
   device_->use_proxy(std::make_unique<Proxy>(device_->driver(), device_->ordinal(), std::move(network),
                                              device_->geometry().slot_bytes, std::move(on_failure)));
   device_->proxy()->follow(departures_);

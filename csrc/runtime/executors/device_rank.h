@@ -36,11 +36,11 @@ class DeviceRank {
   ~DeviceRank();
   // Connections to other hosts, which are this rank's from here on, and whom to tell when they fail: on a thread of its
   // own, until close().
-  void use_network(std::unique_ptr<TcpLinks> network, std::function<void(const Status&)> on_failure);
+  void use_network(std::unique_ptr<MultiRail> network, std::function<void(const Status&)> on_failure);
 
   // Until close().
   void trace_into(Trace& trace) { trace_ = std::make_unique<DeviceTrace>(*device_, trace); }
-  // See TcpLinks::set_urgency.
+  // See MultiRail::set_urgency.
   void set_urgency(const Urgency& urgency);
 
   CudaDevice& device() { return *device_; }

@@ -11,6 +11,7 @@
 #include "base/os/cores.h"
 #include "net/process_server.h"
 #include "transport/shm/shared_memory.h"
+#include "transport/tcp/backend.h"
 
 namespace theseus {
 namespace {
@@ -71,18 +72,28 @@ Result<std::unique_ptr<Links>> Links::build(const CommId& communicator, int rank
   auto links = std::unique_ptr<Links>(new Links(rank, peers, topology));
   THESEUS_TRY(links->build_segment(communicator, peers, deadline));
   if (links->local_ranks_ < static_cast<int>(peers.size())) {
-    std::vector<TcpPeer> remote;
-    for (size_t other = 0; other < peers.size(); ++other) {
-      remote.push_back({static_cast<int>(other), peers[other].host_name, peers[other].rails, peers[other].host});
-    }
-    Result<std::vector<Nic>> nics = local_nics();
-    if (!nics.ok()) return nics.status();
-    links->tcp_ =
-        std::make_unique<TcpLinks>(communicator, rank, std::move(remote), *nics, links->slot_bytes_, kMaxSlots);
-    links->tcp_->follow(departures);
-    THESEUS_TRY(links->tcp_->open());
+    THESEUS_TRY(links->open_network(communicator, departures));
   }
   return links;
+}
+
+// The one place that chooses a network backend.
+Status Links::open_network(const CommId& communicator, std::shared_ptr<Departures> departures) {
+  Result<std::vector<Nic>> nics = local_nics();
+  if (!nics.ok()) return nics.status();
+  Result<MultiRailOptions> options = MultiRailOptions::of_this_process(slot_bytes_, kMaxSlots);
+  if (!options.ok()) return options.status();
+  options->departures = std::move(departures);
+  Result<std::unique_ptr<NetBackend>> backend =
+      TcpBackend::open(communicator, rank_, static_cast<int>(peers_.size()), std::move(*nics));
+  if (!backend.ok()) return backend.status();
+  std::vector<RemotePeer> remote;
+  for (const Peer& peer : peers_) {
+    remote.push_back({peer.host_name, peer.host, {}});
+    for (const Address& rail : peer.rails) remote.back().rails.push_back(TcpBackend::address_of(rail));
+  }
+  network_ = std::make_unique<MultiRail>(std::move(*backend), rank_, std::move(remote), std::move(*options));
+  return {};
 }
 
 Status Links::build_segment(const CommId& communicator, const std::vector<Peer>& peers, const Deadline& deadline) {
@@ -191,15 +202,15 @@ ReferencePolicy Links::references_to(int peer) const {
 }
 
 Status Links::check_network() const {
-  if (tcp_ != nullptr) return {};
+  if (network_ != nullptr) return {};
   return Status::internal("connections to other hosts are the proxy's where buffers are on GPUs");
 }
 
 Result<SendPort*> Links::send_port(int peer, int rail, int channel) {
   if (!is_local(peer)) {
     THESEUS_TRY(check_network());
-    tcp_in_use_ = true;
-    return tcp_->send_port(peer, rail, channel);
+    network_in_use_ = true;
+    return network_->send_port(peer, rail, channel);
   }
   auto& port = channel < kShmChannels ? shm_[peer].send[channel] : shm_[peer].more_sends[channel];
   if (port == nullptr) {
@@ -214,8 +225,8 @@ Result<SendPort*> Links::send_port(int peer, int rail, int channel) {
 Result<RecvPort*> Links::recv_port(int peer, int rail, int channel) {
   if (!is_local(peer)) {
     THESEUS_TRY(check_network());
-    tcp_in_use_ = true;
-    return tcp_->recv_port(peer, rail, channel);
+    network_in_use_ = true;
+    return network_->recv_port(peer, rail, channel);
   }
   auto& port = channel < kShmChannels ? shm_[peer].recv[channel] : shm_[peer].more_recvs[channel];
   if (port == nullptr) {
@@ -229,7 +240,7 @@ Result<RecvPort*> Links::recv_port(int peer, int rail, int channel) {
 void Links::set_urgency(const Urgency& urgency) {
   changes_seen_ = priority_changes.load(std::memory_order_acquire);
   urgency_ = urgency;
-  if (tcp_ != nullptr) tcp_->set_urgency(urgency);
+  if (network_ != nullptr) network_->set_urgency(urgency);
 }
 
 const char* Links::transport_to(int peer) const {
@@ -244,7 +255,7 @@ void Links::withdraw_references(int rank) {
 
 void Links::close() {
   withdraw_references(rank_);
-  if (tcp_ != nullptr) tcp_->shut_down();
+  if (network_ != nullptr) network_->shut_down();
 }
 
 }  // namespace theseus

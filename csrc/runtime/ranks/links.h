@@ -48,7 +48,7 @@ class Links final : public PortSource {
   Result<RecvPort*> recv_port(int peer, int rail, int channel) override;
 
   // The connections to other hosts, which are the taker's from here on; null where there are none.
-  std::unique_ptr<TcpLinks> release_network() { return std::move(tcp_); }
+  std::unique_ptr<MultiRail> release_network() { return std::move(network_); }
   // Rails that data to `peer` can be spread over.
   int rails_to(int peer) const { return is_local(peer) ? 1 : topology_.rails; }
   bool is_local(int peer) const { return local_index_[peer] >= 0; }
@@ -64,35 +64,35 @@ class Links final : public PortSource {
   bool crowded() const { return local_ranks_ > local_cores_; }
   Segment* segment() const { return segment_.get(); }  // null where this rank is alone on its host
 
-  bool uses_network() const { return tcp_in_use_; }
+  bool uses_network() const { return network_in_use_; }
   Status progress() {
-    if (!tcp_in_use_) return {};
+    if (!network_in_use_) return {};
     if (priority_changes.load(std::memory_order_relaxed) != changes_seen_) [[unlikely]]
       set_urgency(Ranking().of(urgency_.key));
-    return tcp_->progress();
+    return network_->progress();
   }
   // Sleeps a short while, until something may have moved; `ready` is asked once more before. `waited_ns`: how long the
   // caller has found nothing so far.
   template <class Ready>
   void sleep(Ready&& ready, uint64_t waited_ns) {
-    if (tcp_in_use_) {
+    if (network_in_use_) {
       const uint64_t mixed = std::clamp(waited_ns, kShortestMixedSleepNs, kLongestMixedSleepNs);
-      tcp_->wait(segment_ != nullptr ? static_cast<long>(mixed) : kLongestSleepNs);
+      network_->wait(segment_ != nullptr ? static_cast<long>(mixed) : kLongestSleepNs);
     } else if (segment_ != nullptr) {
       sleep_on(segment_->rank_page(local_index_[rank_]), ready);
     } else {
       nap(waited_ns);
     }
   }
-  // Of what is sent to other hosts from here on (TcpLinks). Follows the job's level, also while it is being sent.
+  // Of what is sent to other hosts from here on (MultiRail). Follows the job's level, also while it is being sent.
   void set_urgency(const Urgency& urgency);
-  Status flush(const Deadline& deadline) { return tcp_in_use_ ? tcp_->flush(deadline) : Status(); }
+  Status flush(const Deadline& deadline) { return network_in_use_ ? network_->flush(deadline) : Status(); }
   // Whether the kernel has yet to take something that was sent, and the ranks that this is for.
-  bool pending() const { return tcp_in_use_ && tcp_->pending(); }
-  void list_awaited(Awaited& awaited) const { tcp_->list_pending(awaited.ranks); }
+  bool pending() const { return network_in_use_ && network_->pending(); }
+  void list_awaited(Awaited& awaited) const { network_->list_pending(awaited.ranks); }
 
   // Whether all that the peer of `port`, which has left, sent there has been taken.
-  bool exhausted(RecvPort& port) { return is_local(port.peer()) ? port.peek() == nullptr : tcp_->exhausted(port); }
+  bool exhausted(RecvPort& port) { return is_local(port.peer()) ? port.peek() == nullptr : network_->exhausted(port); }
   // Buffers that `rank` passed by reference are not read any more (RecvPort::peek). From any thread.
   void withdraw_references(int rank);
   // This rank sends no more, and its buffers are its program's again. What it has sent otherwise still arrives.
@@ -102,6 +102,7 @@ class Links final : public PortSource {
   size_t largest_fetch() const;
   Status check_network() const;
   Links(int rank, const std::vector<Peer>& peers, const Topology& topology);
+  Status open_network(const CommId& communicator, std::shared_ptr<Departures> departures);
   Status build_segment(const CommId& communicator, const std::vector<Peer>& peers, const Deadline& deadline);
   Status share_segment(const CommId& communicator, const std::vector<int>& locals, const Deadline& deadline);
   Status fetch_segment(const CommId& communicator, int leader, const Peer& peer, const SegmentGeometry& geometry,
@@ -124,8 +125,8 @@ class Links final : public PortSource {
   size_t slot_bytes_ = 0;
   std::unique_ptr<Segment> segment_;
   std::vector<Pair> shm_;  // by rank
-  std::unique_ptr<TcpLinks> tcp_;
-  bool tcp_in_use_ = false;
+  std::unique_ptr<MultiRail> network_;
+  bool network_in_use_ = false;
   Urgency urgency_;
   uint32_t changes_seen_ = 0;  // seen when that was told
   bool fetch_allowed_ = false;

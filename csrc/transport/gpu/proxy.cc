@@ -23,7 +23,7 @@ Status closed() { return Status::usage("the connections of this communicator are
 
 }  // namespace
 
-Proxy::Proxy(cuda::Driver& driver, int device, std::unique_ptr<TcpLinks> links, uint32_t slot_bytes,
+Proxy::Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links, uint32_t slot_bytes,
              std::function<void(const Status&)> on_failure)
     : driver_(driver),
       device_(device),

@@ -1,5 +1,5 @@
 // Connections of a rank's kernels to ranks on other hosts: a thread of the rank moves messages between pinned memory
-// that kernels reach (ProxyEnd) and the rank's TcpLinks, which are its own from here on. So kernels have what the host
+// that kernels reach (ProxyEnd) and the rank's MultiRail, which are its own from here on. So kernels have what the host
 // executor has: rails, first aid, pacing, counters.
 //
 // Kernels cannot wake a thread, so it looks, and sleeps for longer and longer, as long as messages are outstanding that
@@ -34,7 +34,7 @@ class Proxy {
  public:
   // `links` are open; `slot_bytes`: their longest message. `on_failure` is called once, on the proxy's thread, when a
   // connection is dead; afterwards nothing moves any more.
-  Proxy(cuda::Driver& driver, int device, std::unique_ptr<TcpLinks> links, uint32_t slot_bytes,
+  Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links, uint32_t slot_bytes,
         std::function<void(const Status&)> on_failure);
   // No kernel uses an end any more.
   ~Proxy() { stop(); }
@@ -47,7 +47,7 @@ class Proxy {
 
   // A request of so many micro-batches is about to run. From any thread.
   void announce(const std::vector<ProxyUse>& uses, uint64_t micro_batches);
-  // Of what is sent from here on (TcpLinks::set_urgency); what kernels have not sent yet of earlier requests included.
+  // Of what is sent from here on (MultiRail::set_urgency); what kernels have not sent yet of earlier requests included.
   // From any thread.
   void set_urgency(const Urgency& urgency);
   // Until what was announced is there, and what was sent is with the system's kernel. Else why not.
@@ -88,7 +88,7 @@ class Proxy {
 
   cuda::Driver& driver_;
   const int device_;
-  std::unique_ptr<TcpLinks> links_;
+  std::unique_ptr<MultiRail> links_;
   const uint32_t slot_bytes_;
   const std::function<void(const Status&)> on_failure_;
   std::atomic<bool> interrupted_{false};         // the thread has something else to do than to move messages

@@ -1,6 +1,6 @@
 // One end of a connection to a rank on another host, as this rank's kernels see it: a device::Link whose memory is
 // pinned host memory of the rank. Kernels send and take messages there as they do in a block of a peer on the same host
-// (Simple protocol; there are no lines); the proxy's thread moves them between there and a port of TcpLinks.
+// (Simple protocol; there are no lines); the proxy's thread moves them between there and a port of MultiRail.
 //
 // announce() comes from any thread, all else from the proxy's.
 #pragma once

@@ -5,38 +5,45 @@
 #include <mutex>
 #include <set>
 
-#include "base/clock.h"
-#include "net/event_loop.h"
-
 namespace theseus {
 namespace {
 
 constexpr double kPeriodSeconds = 0.02;
 constexpr int kIdleTicks = 50;  // before the timer stops
 
-struct WatchRegistry {
-  std::mutex mutex;  // guards `all`, and whoever is being tended
-  std::set<Tended*> all;
+struct BackgroundRegistry {
+  std::mutex mutex;  // guards `all`, and is held while the watch thread makes progress
+  std::set<BackgroundProgress*> all;
   std::atomic<bool> running{false};
-  // The watch thread alone touches what follows.
+  // Only the watch thread touches what follows.
   EventLoop::TimerId timer = 0;
   int idle = 0;
 };
 
-WatchRegistry& watch_registry() {
-  static auto* instance = new WatchRegistry;
+BackgroundRegistry& background_registry() {
+  static auto* instance = new BackgroundRegistry;
   return *instance;
 }
 
 }  // namespace
 
-void Tended::lend(EventLoop& loop) {
-  lent_ = true;
-  state_.store(kLent);
-  TcpWatch::rouse(loop);
+BackgroundProgress::BackgroundProgress(std::function<bool()> progress) : progress_(std::move(progress)) {
+  const std::lock_guard lock(background_registry().mutex);
+  background_registry().all.insert(this);
 }
 
-void Tended::take_back() {
+BackgroundProgress::~BackgroundProgress() {
+  const std::lock_guard lock(background_registry().mutex);
+  background_registry().all.erase(this);
+}
+
+void BackgroundProgress::lend(EventLoop& loop) {
+  lent_ = true;
+  state_.store(kLent);
+  start_timer(loop);
+}
+
+void BackgroundProgress::take_back() {
   for (;;) {
     int expected = state_.load(std::memory_order_relaxed);
     if (expected != kBorrowed && state_.compare_exchange_weak(expected, kOwned, std::memory_order_acquire)) break;
@@ -45,49 +52,35 @@ void Tended::take_back() {
   lent_ = false;
 }
 
-bool Tended::try_borrow() {
-  int expected = kLent;
-  return state_.compare_exchange_strong(expected, kBorrowed);
-}
-
-void TcpWatch::add(Tended* tended) {
-  const std::lock_guard lock(watch_registry().mutex);
-  watch_registry().all.insert(tended);
-}
-
-void TcpWatch::remove(Tended* tended) {
-  const std::lock_guard lock(watch_registry().mutex);
-  watch_registry().all.erase(tended);
-}
-
-// Sequentially consistent on both sides: either the stopping timer sees what was just lent, or who lends sees that the
+// Sequentially consistent on both sides: either the stopping timer sees what was just lent, or the lender sees that the
 // timer has stopped.
-void TcpWatch::rouse(EventLoop& loop) {
-  WatchRegistry& watch = watch_registry();
-  if (watch.running.load() || watch.running.exchange(true)) return;
-  loop.post([&watch, &loop] {
-    watch.idle = 0;
-    watch.timer = loop.add_timer(kPeriodSeconds, [&watch, &loop] {
-      watch.idle = tick() ? 0 : watch.idle + 1;
-      if (watch.idle < kIdleTicks) return;
-      watch.running.store(false);
-      loop.remove_timer(watch.timer);
-      if (tick()) rouse(loop);
+void BackgroundProgress::start_timer(EventLoop& loop) {
+  BackgroundRegistry& registry = background_registry();
+  if (registry.running.load() || registry.running.exchange(true)) return;
+  loop.post([&registry, &loop] {
+    registry.idle = 0;
+    registry.timer = loop.add_timer(kPeriodSeconds, [&registry, &loop] {
+      registry.idle = progress_all() ? 0 : registry.idle + 1;
+      if (registry.idle < kIdleTicks) return;
+      registry.running.store(false);
+      loop.remove_timer(registry.timer);
+      if (progress_all()) start_timer(loop);
     });
   });
 }
 
-// Whether anything is left to watch.
-bool TcpWatch::tick() {
-  const std::lock_guard lock(watch_registry().mutex);
-  bool busy = false;
-  for (Tended* tended : watch_registry().all) {
-    if (!tended->try_borrow()) continue;
-    const bool settled = tended->tend(now_ns());
-    tended->state_.store(settled ? Tended::kSettled : Tended::kLent, std::memory_order_release);
-    busy |= !settled;
+// Returns whether any needs to run again.
+bool BackgroundProgress::progress_all() {
+  const std::lock_guard lock(background_registry().mutex);
+  bool any = false;
+  for (BackgroundProgress* each : background_registry().all) {
+    int expected = kLent;
+    if (!each->state_.compare_exchange_strong(expected, kBorrowed)) continue;
+    const bool again = each->progress_();
+    each->state_.store(again ? kLent : kSettled, std::memory_order_release);
+    any |= again;
   }
-  return busy;
+  return any;
 }
 
 }  // namespace theseus

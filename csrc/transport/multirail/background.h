@@ -1,54 +1,42 @@
-// The watch over what a communicator left in the kernel when its last request ended: bytes that the peer has not
-// acknowledged yet, and that may have to go another way though nobody calls the library.
+// Progress between requests. When a request ends, bytes may be unacknowledged and may need another rail although the
+// program does not call the library.
 //
-// TcpLinks belong to the thread that holds their communicator's lock. At the end of a request that thread lends them to
-// the watch thread, and takes them back when it next touches them.
+// A MultiRail belongs to the thread that holds its communicator's lock. At the end of a request that thread lends it to
+// the process's watch thread, and reclaims it before it next touches it.
 #pragma once
 
 #include <atomic>
-#include <cstdint>
+#include <functional>
+
+#include "net/event_loop.h"
 
 namespace theseus {
 
-class EventLoop;
-
-class Tended {
+class BackgroundProgress {
  public:
-  virtual ~Tended() = default;
+  // `progress` runs on the watch thread, and returns whether it needs to run again.
+  explicit BackgroundProgress(std::function<bool()> progress);
+  // Returns when the watch thread no longer runs it.
+  ~BackgroundProgress();
+  BackgroundProgress(const BackgroundProgress&) = delete;
+  BackgroundProgress& operator=(const BackgroundProgress&) = delete;
 
-  // By the user, before it touches anything that tend() may.
-  void enter() {
+  // The owner calls this before it touches anything that `progress` does.
+  void reclaim() {
     if (lent_) [[unlikely]]
       take_back();
   }
-  // By the user, when it leaves. Wakes the watch where it sleeps.
   void lend(EventLoop& loop);
 
- protected:
-  // Moves what can move, on the watch thread. True where nothing is left to watch.
-  virtual bool tend(uint64_t now) = 0;
-
  private:
-  friend class TcpWatch;
   enum State : int { kOwned, kLent, kSettled, kBorrowed };
   void take_back();
-  bool try_borrow();
+  static void start_timer(EventLoop& loop);
+  static bool progress_all();
 
-  bool lent_ = false;  // the user's view
+  const std::function<bool()> progress_;
+  bool lent_ = false;  // the owner's view
   std::atomic<int> state_{kOwned};
-};
-
-// One a process.
-class TcpWatch {
- public:
-  // remove() returns when the watch thread no longer touches it.
-  static void add(Tended* tended);
-  static void remove(Tended* tended);
-
- private:
-  friend class Tended;
-  static void rouse(EventLoop& loop);
-  static bool tick();
 };
 
 }  // namespace theseus

@@ -1,6 +1,6 @@
-// What the departures of ranks (net/control/departures.h) mean for the TCP connections of a communicator.
+// What the departures of ranks (net/control/departures.h) mean for connections between hosts.
 //
-// A rank that leaves closes its connections, which is no failure, and what it sent may still be on its way when its
+// A rank that leaves closes its connections, which is no failure. What it sent may still be in flight when its
 // departure is known.
 #pragma once
 
@@ -9,34 +9,35 @@
 #include <unordered_map>
 
 #include "net/control/departures.h"
-#include "net/event_loop.h"
-#include "transport/multirail/failover.h"
+#include "transport/multirail/failover_receiver.h"
 #include "transport/multirail/recv_port.h"
 
 namespace theseus {
 
-class TcpDepartures {
+class RailDepartures {
  public:
-  // Without it no rank ever leaves.
-  void follow(std::shared_ptr<Departures> departures) { departures_ = std::move(departures); }
+  // Null `departures`: no rank ever leaves.
+  RailDepartures(const RailContext& context, std::shared_ptr<Departures> departures)
+      : context_(context), departures_(std::move(departures)) {}
 
   bool has_left(int peer) const { return departures_ != nullptr && departures_->find(peer).has_value(); }
   // Whether a broken connection with `peer` is, or may still turn out to be, the result of its departure.
-  bool excuses(int peer);
-  // Whether the peer has left and no further message can come to `port`. `aid` may be null; `loop` accepts connections.
-  bool exhausted(TcpRecvPort& port, TcpAid* aid, EventLoop& loop);
+  bool explains_failure(int peer);
+  // Whether the peer has left and no further message can come to `port`.
+  bool exhausted(RailRecvPort& port, FailoverReceiver& spares);
 
  private:
-  // Whether a connection of a rank that has left has brought nothing for the heartbeat timeout.
-  bool stalled(const TcpRecvPort& port, uint64_t now);
+  // Whether the port has received nothing for the heartbeat timeout.
+  bool stalled(const RailRecvPort& port, uint64_t now);
 
-  struct Arrivals {
+  struct LastProgress {
     uint64_t amount = 0;  // bytes and messages
     uint64_t at_ns = 0;
   };
-  std::shared_ptr<Departures> departures_;
+  const RailContext& context_;
+  const std::shared_ptr<Departures> departures_;
   std::unordered_map<int, uint64_t> broken_since_ns_;
-  std::unordered_map<const TcpRecvPort*, Arrivals> arrivals_;
+  std::unordered_map<const RailRecvPort*, LastProgress> last_progress_;
 };
 
 }  // namespace theseus

@@ -1,155 +1,158 @@
-// The receiving half of first aid: messages that came another way, and the receipts for them.
+#include "transport/multirail/failover_receiver.h"
+
 #include <algorithm>
 
-#include "base/clock.h"
 #include "base/env.h"
-#include "transport/multirail/failover.h"
 
 namespace theseus {
 namespace {
 
-constexpr uint64_t kReceiveNs = 1'000'000;  // nothing is read more often unless the kernel says that there is something
-constexpr uint64_t kSayAfter = 4;           // messages
-// A sender runs a window of messages ahead on each connection of a plan, and opens a spare connection once a rail, or
-// again where its first attempt was cut.
+constexpr uint64_t kReadSparesNs = 1'000'000;  // unless a wait has reported data
+constexpr uint64_t kReceiptEvery = 4;          // messages
+// A sender runs one window ahead on each port of a plan. It opens one spare connection a rail, and another if its first
+// attempt was cut.
 constexpr size_t kMaxUnclaimedMessages = 4096;
 constexpr size_t kMaxSparesPerRail = 8;
 
 }  // namespace
 
-void TcpAid::add_receiver(TcpRecvPort* port) {
-  Peer& peer = peer_of(port->route().peer);
-  peer.recv_ports.push_back(port);
-  peer.unclaimed[port] = 0;
-  if (peer.recv_ports.size() == 1) {
-    peer.expect_until_ns = now_ns() + static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
-    take_spares(port->route().peer, peer);  // receive() has passed over those that came before the peer was known
-  }
-  if (links_.pacing != nullptr) {
-    peer.aided[port];  // all are told of, always
-  }
-  update_ways(peer);
+void FailoverReceiver::add_peer(int rank, int rails) {
+  const auto [peer, fresh] = peers_.try_emplace(rank);
+  if (!fresh) return;
+  peer->second.rails = static_cast<size_t>(rails);
+  accept_spares(rank, peer->second);  // progress() has ignored those that came before
 }
 
-void TcpAid::claim(TcpRecvPort* port) {
+void FailoverReceiver::add(RailRecvPort* port) {
+  Peer& peer = peers_.at(port->peer());
+  if (peer.ports.empty()) {
+    peer.expect_until_ns = context_.now() + static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
+  }
+  peer.ports.push_back(port);
+  peer.unclaimed[port] = 0;
+  if (context_.paced()) peer.reports[port];
+  update_other_rails(peer);
+}
+
+void FailoverReceiver::claim(RailRecvPort* port) {
   const auto peer = peers_.find(port->peer());
   if (peer == peers_.end()) return;
   if (const auto node = peer->second.unclaimed.extract(port)) peer->second.unclaimed_messages -= node.mapped();
 }
 
-Status TcpAid::receive(uint64_t now) {
-  if (now < receive_at_ns_) return {};
-  receive_at_ns_ = now + kReceiveNs;
-  unsaid_ = false;
-  const bool arrivals = links_.inbox->changed(&inbox_seen_);
-  for (auto& [number, peer] : peers_) {
-    if (arrivals) take_spares(number, peer);
-    bool ended = false;
-    for (size_t i = 0; i < peer.receivers.size(); ++i) {
-      SpareReceiver& receiver = *peer.receivers[i];
-      if (!receiver.alive()) continue;
-      const int source = number;
-      Peer& from = peer;
-      THESEUS_TRY(receiver.progress([this, source, &from](SpareReceiver& by, TcpSlot message) {
-        receive_at_ns_ = 0;
-        return deliver(source, from, by, std::move(message));
-      }));
-      ended |= !receiver.alive();
+Status FailoverReceiver::progress(uint64_t now) {
+  if (now < read_at_ns_ || peers_.empty()) return {};
+  read_at_ns_ = now + kReadSparesNs;
+  const uint64_t arrivals = context_.backend->arrivals();
+  const bool arrived = std::exchange(arrivals_seen_, arrivals) != arrivals;
+  for (auto& [rank, peer] : peers_) {
+    if (arrived) accept_spares(rank, peer);
+    bool changed = false;
+    for (const auto& spare : peer.spares) {
+      if (!spare->alive()) continue;
+      THESEUS_TRY(spare->progress());
+      changed |= !spare->alive();
     }
-    if (ended || (now >= peer.expect_until_ns && peer.expect_until_ns != 0)) {
-      if (now >= peer.expect_until_ns) peer.expect_until_ns = 0;
-      update_ways(peer);
+    if (peer.expect_until_ns != 0 && now >= peer.expect_until_ns) {
+      peer.expect_until_ns = 0;
+      changed = true;
     }
-    say_receipts(peer, false);
+    if (changed) update_other_rails(peer);
+    send_receipts(peer, false);
   }
   return {};
 }
 
-void TcpAid::take_spares(int number, Peer& peer) {
-  for (size_t rail = 0; rail < peer.lanes.size(); ++rail) {
-    Socket socket = links_.inbox->take(number, static_cast<int>(rail), kSpareChannel);
-    if (!socket.valid() || peer.receivers.size() >= kMaxSparesPerRail * peer.lanes.size()) continue;
-    peer.receivers.push_back(
-        std::make_unique<SpareReceiver>(static_cast<int>(rail), std::move(socket), links_.slot_bytes, links_.pacing));
-    update_ways(peer);
+void FailoverReceiver::accept_spares(int rank, Peer& peer) {
+  for (int rail = 0; rail < static_cast<int>(peer.rails); ++rail) {
+    auto connection = context_.backend->accept(rank, rail, kSpareChannel, SpareReceiver::kBufferBytes);
+    if (connection == nullptr || peer.spares.size() >= kMaxSparesPerRail * peer.rails) continue;
+    peer.spares.push_back(std::make_unique<SpareReceiver>(context_, rail, std::move(connection),
+                                                          [this, rank, &peer](SpareReceiver& by, MessageSlot message) {
+                                                            return deliver(rank, peer, by, std::move(message));
+                                                          }));
+    update_other_rails(peer);
   }
 }
 
-Status TcpAid::deliver(int number, Peer& peer, SpareReceiver& receiver, TcpSlot message) {
-  const TcpHeader& header = *message.header();
-  if (header.rail >= peer.lanes.size()) {
-    return Status::internal("rank " + std::to_string(number) +
+Status FailoverReceiver::deliver(int rank, Peer& peer, SpareReceiver& spare, MessageSlot message) {
+  expect_data();
+  const MessageHeader& header = message.header();
+  const bool query = header.kind == MessageHeader::kQuery;
+  if (header.rail >= peer.rails) {
+    return Status::internal("rank " + std::to_string(rank) +
                             " sent a malformed message on a spare connection: there is no rail " +
                             std::to_string(header.rail));
   }
-  const Result<TcpRecvPort*> port = links_.receiver(number, header.rail, header.channel);
+  const Result<RailRecvPort*> port = open_port_(rank, header.rail, header.channel);
   if (!port.ok()) return port.status();
   if (const auto unclaimed = peer.unclaimed.find(*port); unclaimed != peer.unclaimed.end()) {
-    if (peer.unclaimed.size() > kMaxUnclaimedChannels * peer.lanes.size()) return too_many_channels(number);
-    if (header.kind != TcpHeader::kQuestion) ++unclaimed->second, ++peer.unclaimed_messages;
+    if (peer.unclaimed.size() > kMaxUnclaimedChannels * peer.rails) return too_many_channels(rank);
+    if (!query) ++unclaimed->second, ++peer.unclaimed_messages;
     if (peer.unclaimed_messages > kMaxUnclaimedMessages) {
-      return Status::internal("rank " + std::to_string(number) + " sent more than " +
+      return Status::internal("rank " + std::to_string(rank) + " sent more than " +
                               std::to_string(kMaxUnclaimedMessages) +
                               " messages on channels that this rank does not use");
     }
   }
-  Aided& aided = peer.aided[*port];
-  aided.by = &receiver;
-  aided.owed = true;
-  if (header.kind == TcpHeader::kQuestion) return {};
-  aided.highest = std::max(aided.highest, header.sequence);
-  return (*port)->accept(std::move(message));
+  Report& report = peer.reports[*port];
+  report.by = &spare;
+  report.owed = true;
+  if (query) return {};
+  report.highest = std::max(report.highest, header.sequence);
+  return (*port)->insert(std::move(message));
 }
 
-bool TcpAid::receives_from(int peer) const {
-  const auto found = peers_.find(peer);
-  if (found == peers_.end()) return false;
-  const auto& receivers = found->second.receivers;
-  return std::any_of(receivers.begin(), receivers.end(), [](const auto& receiver) { return receiver->alive(); });
+bool FailoverReceiver::receives_from(int rank) const {
+  const auto found = peers_.find(rank);
+  return found != peers_.end() && std::ranges::any_of(found->second.spares, &SpareReceiver::alive);
 }
 
-void TcpAid::say_all() {
-  for (auto& [number, peer] : peers_) say_receipts(peer, true);
+void FailoverReceiver::flush_receipts() {
+  for (auto& [rank, peer] : peers_) send_receipts(peer, true);
 }
 
-void TcpAid::say_receipts(Peer& peer, bool all) {
-  // Behind virtual NICs all connections are told of, always; else those with messages that came another way.
-  const bool always = links_.pacing != nullptr;
-  for (auto each = peer.aided.begin(); each != peer.aided.end();) {
-    auto& [port, aided] = *each;
-    const TcpReceipt now = port->receipt();
-    const bool done = now.released > aided.highest;
-    const bool news =
-        now.complete >= aided.said.complete + kSayAfter || now.released >= aided.said.released + kSayAfter;
-    if (!aided.owed && !news && (now == aided.said || !(always || all || done))) {
-      each = done && !always && now == aided.said ? peer.aided.erase(each) : std::next(each);
+// Behind virtual NICs every port is reported, always. Else a port is reported until its resent messages are consumed.
+void FailoverReceiver::send_receipts(Peer& peer, bool all) {
+  const bool always = context_.paced();
+  for (auto each = peer.reports.begin(); each != peer.reports.end();) {
+    auto& [port, report] = *each;
+    const Receipt current = port->receipt();
+    const bool unchanged = current == report.sent;
+    const bool done = current.released > report.highest;
+    const bool due = report.owed || current.complete >= report.sent.complete + kReceiptEvery ||
+                     current.released >= report.sent.released + kReceiptEvery;
+    if (!due && (unchanged || !(always || all || done))) {
+      each = done && !always && unchanged ? peer.reports.erase(each) : std::next(each);
       continue;
     }
-    for (const auto& receiver : peer.receivers) {
-      if ((aided.by == nullptr || !aided.by->alive()) && receiver->alive()) aided.by = receiver.get();
+    for (const auto& spare : peer.spares) {
+      if ((report.by == nullptr || !report.by->alive()) && spare->alive()) report.by = spare.get();
     }
-    if (aided.by != nullptr && aided.by->say(now)) {
-      aided.said = now;
-      aided.owed = false;
-    } else {
-      unsaid_ = true;
+    if (report.by != nullptr && report.by->send_receipt(current)) {
+      report.sent = current;
+      report.owed = false;
     }
     ++each;
   }
 }
 
-// A spare connection that has not come yet may be on its way.
-void TcpAid::update_ways(Peer& peer) {
-  const bool early = now_ns() < peer.expect_until_ns;
-  for (TcpRecvPort* port : peer.recv_ports) {
-    bool there = false;
-    for (int rail = 0; rail < static_cast<int>(peer.lanes.size()); ++rail) {
+void FailoverReceiver::update_other_rails(Peer& peer) {
+  const bool expected = context_.now() < peer.expect_until_ns;
+  for (RailRecvPort* port : peer.ports) {
+    bool available = false;
+    for (int rail = 0; rail < static_cast<int>(peer.rails); ++rail) {
       if (rail == port->route().rail) continue;
-      const auto on_rail = [rail](const auto& receiver) { return receiver->rail() == rail; };
-      const auto found = std::find_if(peer.receivers.begin(), peer.receivers.end(), on_rail);
-      there |= found == peer.receivers.end() ? early : (*found)->alive();
+      const auto spare = std::ranges::find(peer.spares, rail, &SpareReceiver::rail);
+      available |= spare == peer.spares.end() ? expected : (*spare)->alive();
     }
-    port->set_another_way(there);
+    port->set_other_rail(available);
+  }
+}
+
+void FailoverReceiver::add_waits(WaitSet& waits) const {
+  for (const auto& [rank, peer] : peers_) {
+    for (const auto& spare : peer.spares) spare->add_waits(waits);
   }
 }
 

@@ -1,72 +1,124 @@
-// The TCP connections of one communicator: to every peer on another host, over every rail.
+// A rank's connections to ranks on other hosts, over every rail of a NetBackend. This layer adds what every backend
+// shares: failover, priorities, pacing and flow counters.
 //
-// A connection carries one direction (src to dst) on one rail and channel; the sender opens it at first use. Nothing
-// blocks: progress() moves what can move, wait() sleeps until something may.
+// A port is one direction to one peer on one rail and channel; its sender connects at first use. progress() moves what
+// can move, and only wait() and flush() sleep. One thread at a time uses the object and its ports.
 #pragma once
 
+#include <deque>
 #include <memory>
 #include <string>
+#include <unordered_map>
 #include <vector>
 
 #include "base/clock.h"
-#include "base/ids.h"
 #include "base/result.h"
-#include "net/address.h"
-#include "net/control/departures.h"
-#include "net/interfaces.h"
 #include "priority/coflow.h"
-#include "transport/port.h"
+#include "transport/multirail/departures.h"
+#include "transport/multirail/failover.h"
 
 namespace theseus {
 
-struct TcpPeer {
-  int rank = 0;
-  std::string host;            // for messages
-  std::vector<Address> rails;  // where to reach it, by rail, with its ProcessServer's port
-  std::string identity;        // its host's host_identity(), by which flows are counted; empty: `host`
+struct RemotePeer {
+  std::string host;                // for error messages
+  std::string identity;            // host_identity() of its host; flows are counted by it
+  std::vector<RailAddress> rails;  // by rail
 };
 
-class TcpLinks {
- public:
-  // `peers` by rank (the own entry is unused); `nics`: this rank's rails. Messages are at most `slot_bytes` long,
-  // and `slots` of them fit into each end's ring.
-  TcpLinks(const CommId& communicator, int rank, std::vector<TcpPeer> peers, std::vector<Nic> nics, size_t slot_bytes,
-           int slots);
-  ~TcpLinks();
+struct MultiRailOptions {
+  size_t slot_bytes = 0;  // the longest message
+  int slots = 0;          // messages that a sender can commit before its receiver takes any
+  bool failover = true;
+  Clock clock = now_ns;
+  Pacing* pacing = nullptr;                          // null: no virtual NICs
+  EventLoop* background = nullptr;                   // the thread that makes progress between requests; null: none does
+  Egress* egress = nullptr;                          // where communicators take turns on rails; null: this host's
+  std::shared_ptr<Departures> departures = nullptr;  // the connections of these ranks may end without a failure
 
-  // Registers this rank for incoming data connections.
-  Status open();
-  // From here on a connection that ends because its rank has left is no failure.
-  void follow(std::shared_ptr<Departures> departures);
-  // Made at first use; `rail` is taken modulo the rails both ends have.
+  // With the failover, virtual NICs and watch thread that this process's settings give.
+  static Result<MultiRailOptions> of_this_process(size_t slot_bytes, int slots);
+};
+
+class MultiRail {
+ public:
+  // `peers` by rank; the own entry is unused.
+  MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<RemotePeer> peers, MultiRailOptions options);
+
+  // Made at first use. `rail` is taken modulo the rails that both ends have.
   Result<SendPort*> send_port(int peer, int rail, int channel);
   Result<RecvPort*> recv_port(int peer, int rail, int channel);
+  // True until a port is asked for.
+  bool empty() const { return send_ports_.empty() && recv_ports_.empty(); }
 
-  // How urgent all is that is sent from here on. Connections of this host that have something less urgent to send over
-  // the same rail wait for it, between two chunks, and the other way round. As long as nobody says anything but the
-  // default, all share.
+  // Lets ports send from and receive into this host memory without a copy (SendPort::post_reference,
+  // RecvPort::post_buffer). Ranges must not overlap, and stay registered until their messages are released.
+  Status register_memory(void* data, size_t bytes);
+  void deregister_memory(void* data);
+
+  // The urgency of all that is sent from now on. Between two chunks, this host's less urgent connections on the same
+  // rail yield to the more urgent. As long as every urgency is the default, all share.
   void set_urgency(const Urgency& urgency);
 
-  // Moves what can move on all connections. RemoteError: the first dead one, naming peer and rail.
+  // Moves what can move on all connections. Returns the first failure, for good; a RemoteError names peer and rail.
   Status progress();
-  // Sleeps until a socket is ready, a pacing token is due, a connection came in, or `nanoseconds` are over.
+  // Sleeps until progress() may have work, or for `nanoseconds` (negative: no limit).
   void wait(long nanoseconds);
-  // Until everything committed is handed to the kernel.
+  // Returns when all committed messages are handed over to the backend.
   Status flush(const Deadline& deadline);
-  // Whether anything that was committed is not handed to the kernel yet.
-  bool pending() const;
+  // Whether a committed message has yet to be handed over.
+  bool pending();
   // Adds the ranks that such messages are for.
-  void list_pending(std::vector<int>& ranks) const;
-  // Whether the peer of `port`, which is one of these links', has left, and all that it sent there has been taken.
+  void list_pending(std::vector<int>& ranks);
+  // Whether the peer of `port`, one of this object's, has left and all that it sent there has been taken.
   bool exhausted(RecvPort& port);
-  // This rank sends no more: its peers find the end of each connection behind what the kernel has taken.
+  // This rank sends no more: its peers find the end of each connection behind what was handed over.
   void shut_down();
-  // True where no connection was asked for yet.
-  bool empty() const;
 
  private:
-  struct Impl;
-  std::unique_ptr<Impl> impl_;
+  template <class Port>
+  struct PortQueue {
+    std::vector<Port*> ports;
+    size_t next = 0;
+    template <class Serve>
+    void serve_in_turn(const Serve& serve);
+  };
+  struct Rail {
+    PortQueue<RailSendPort> senders;
+    PortQueue<RailRecvPort> receivers;
+    EgressTurn turn;
+  };
+
+  int rails_to(int peer) const;
+  bool fails_over_to(int peer) const { return failover_enabled_ && rails_to(peer) > 1; }
+  Result<Route> route_to(int peer, int rail, int channel) const;
+  Result<RailRecvPort*> open_recv_port(int peer, int rail, int channel);
+  bool pending(const RailSendPort& port) const;
+  bool unsettled() const;
+  void record(const Status& status, int peer);
+  void record_state(RailSendPort& port);
+  void send_all();
+  void receive_ahead(uint64_t now);
+  void announce_waiting();
+  bool progress_in_background();
+
+  RailContext context_;  // first, so that the backend outlives the connections
+  const int rank_;
+  const std::vector<RemotePeer> peers_;
+  const bool failover_enabled_;
+  EventLoop* const background_loop_;
+  Egress* egress_;
+  bool takes_turns_ = false;  // an urgency has been set
+  Urgency urgency_;
+  std::deque<Rail> rails_;
+  std::unordered_map<uint64_t, std::unique_ptr<RailSendPort>> send_ports_;
+  std::unordered_map<uint64_t, std::unique_ptr<RailRecvPort>> recv_ports_;
+  RailFailover failover_;
+  FailoverReceiver failover_receiver_;
+  RailDepartures departures_;
+  uint64_t receive_ahead_at_ns_ = 0;
+  WaitSet waits_;
+  Status status_;
+  BackgroundProgress background_;  // last, so that it stops first
 };
 
 }  // namespace theseus

@@ -1,352 +1,267 @@
 #include "transport/multirail/send_port.h"
 
-#include <sys/socket.h>
-#include <sys/uio.h>
-
 #include <algorithm>
-#include <bit>
-#include <cerrno>
-#include <cstring>
-
-#include "base/clock.h"
-#include "base/env.h"
-#include "transport/tcp/kernel.h"
+#include <array>
 
 namespace theseus {
 namespace {
 
-// Paced: little may sit in the socket, or the last piece sticks on a slow NIC. Else as much as keeps both ends busy.
-constexpr int kPacedSendBuffer = 64 << 10;
-constexpr int kSendBuffer = 512 << 10;
-constexpr size_t kKept = 256;  // messages kept at most, a power of two
-constexpr int kBatch = 16;     // messages in one system call
-constexpr uint64_t kSilenceCheckNs = 1'000'000'000;
+// The backend's buffer: enough to keep both ends busy, but little for a slow rail, where the last piece would be stuck.
+constexpr size_t kMinSendBuffer = 64 << 10;
+constexpr size_t kMaxSendBuffer = 512 << 10;
+constexpr double kSendBufferSeconds = 0.004;
+
 constexpr uint64_t kSampleNs = 5'000'000;
-constexpr uint64_t kBacklogBytes = 32 << 10;
 constexpr uint64_t kDrainSampleNs = 1'000'000;  // the sooner the end of a backlog is seen, the less idle time counts
-// With so much kept it is worth asking whether it may go: memory that was used just now is still in the cache.
-constexpr uint64_t kAskMessages = 8;
-constexpr uint64_t kAskBytes = 32 << 10;
-// All kept, and the peer has acknowledged none: look again after this time.
-constexpr uint64_t kRingFullNs = 500'000;
-// A kernel that took nothing for so long waits for the peer, not for the rail: others need not hold for that.
+constexpr uint64_t kWindowFullSampleNs = 500'000;
+constexpr uint64_t kBacklogBytes = 32 << 10;
+// With this much retained, a sample is cheaper than a new slot: a recently used one is still in the cache.
+constexpr uint64_t kSampleMessages = 8;
+constexpr uint64_t kSampleBytes = 32 << 10;
+
+// A chunk is what a port sends in one turn on the rail.
+constexpr uint64_t kChunkNs = 1'000'000;
+constexpr double kMinChunk = 32 << 10;
+constexpr double kMaxChunk = 256 << 10;
+constexpr double kFirstChunk = 128 << 10;
+constexpr uint64_t kFitChunkNs = 100'000'000;
+// A backend that has taken nothing for this long waits for the peer, not for the rail: others need not yield to it.
 constexpr uint64_t kStuckNs = 20'000'000;
 
 }  // namespace
 
-bool is_lost(int error) {
-  return error == ECONNRESET || error == EPIPE || error == ETIMEDOUT || error == EHOSTUNREACH || error == ENETUNREACH ||
-         error == ENETDOWN || error == ECONNABORTED;
-}
-
-TcpSendPort::TcpSendPort(TcpRoute route, const Hello& hello, const Options& options)
-    : route_(std::move(route)),
-      options_(options),
-      ring_(options.aided ? kKept : std::bit_ceil(static_cast<size_t>(options.slots))),
-      meter_(flow_counters(route_.identity, route_.rail, route_.host)) {
-  set_peer(route_.peer);
-  connector_.emplace(route_, hello, settings::heartbeat_timeout(),
-                     options.pacing == nullptr ? kSendBuffer : kPacedSendBuffer);
+RailSendPort::RailSendPort(const RailContext& context, Route route, BackgroundProgress& owner, EgressTurn& turn,
+                           bool failover)
+    : context_(context),
+      owner_(owner),
+      turn_(turn),
+      failover_(failover),
+      window_(context.slots, context.slot_bytes, failover),
+      sender_(context, std::move(route), context.paced() ? kMinSendBuffer : kMaxSendBuffer) {
+  set_peer(sender_.route().peer);
   connect_some();
 }
 
-void* TcpSendPort::acquire(size_t bytes) {
-  options_.tended->enter();
-  if (posted_ - handed_ >= static_cast<uint64_t>(options_.slots)) {
-    write_some();
-    if (posted_ - handed_ >= static_cast<uint64_t>(options_.slots)) return nullptr;
+MessageSlot* RailSendPort::next_slot(size_t bytes) {
+  owner_.reclaim();
+  const auto slots_taken = [this] { return posted() - window_.handed_over() >= static_cast<uint64_t>(slots()); };
+  if (slots_taken()) {
+    send_some();
+    if (slots_taken()) return nullptr;
   }
-  if (posted_ - acked_ == ring_.size()) {
-    const uint64_t now = now_ns();
+  if (window_.full()) {
+    const uint64_t now = context_.now();
     if (now >= retry_at_ns_) sample(now);
-    retry_at_ns_ = now + kRingFullNs;
-    if (posted_ - acked_ == ring_.size()) return nullptr;
+    retry_at_ns_ = now + kWindowFullSampleNs;
+    if (window_.full()) return nullptr;
   }
-  Outgoing& slot = at(posted_);
-  if (!slot.memory.valid()) {
-    if (free_.empty() && worth_asking()) sample(now_ns());
-    if (!free_.empty()) {
-      slot.memory = std::move(free_.back());
-      free_.pop_back();
-    }
-  }
-  if (!slot.memory.reserve(std::max<size_t>(bytes, 1), options_.slot_bytes)) {
-    if (status_.ok()) status_ = Status::system("no memory for messages to " + route_.describe());
-    return nullptr;
-  }
-  return slot.memory.payload();
+  if (window_.needs_allocation() && worth_sampling()) sample(context_.now());
+  MessageSlot* const slot = window_.reserve(bytes);
+  if (slot == nullptr && status_.ok()) status_ = Status::system("no memory for messages to " + route().describe());
+  return slot;
 }
 
-bool TcpSendPort::worth_asking() const {
-  return handed_ - acked_ >= kAskMessages ||
-         (handed_ != acked_ && meter_.handed() - meter_.acknowledged() >= kAskBytes);
+bool RailSendPort::worth_sampling() const {
+  const uint64_t retained = window_.handed_over() - window_.acknowledged();
+  return retained >= kSampleMessages || (retained > 0 && meter().handed() - meter().acknowledged() >= kSampleBytes);
 }
 
-void TcpSendPort::commit(size_t bytes) {
-  TcpHeader& header = *new (at(posted_).memory.header()) TcpHeader;
-  header.bytes = static_cast<uint32_t>(bytes);
-  header.sequence = posted_;
-  header.dscp = options_.turn->urgency().dscp;
+void* RailSendPort::acquire(size_t bytes) {
+  const MessageSlot* const slot = next_slot(bytes);
+  return slot == nullptr ? nullptr : slot->payload().data;
+}
+
+void RailSendPort::commit(size_t bytes) {
+  MessageHeader& header = window_.commit(bytes);
+  header.dscp = turn_.urgency().dscp;
   if (tag_ != nullptr) {
     header.signature_hash = tag_->hash;
     header.signature = tag_->signature;
   }
-  ++posted_;
-  // A socket that refused the message before need not be asked for each one.
-  if (posted_ - handed_ == 1 || !meter_.backlogged()) write_some();
+  // A backend that refused the message before need not be asked again for each new one.
+  if (posted() - window_.handed_over() == 1 || !meter().backlogged()) send_some();
 }
 
-Status TcpSendPort::progress() {
-  options_.tended->enter();
-  return advance();
+bool RailSendPort::can_reference(const void* data, size_t bytes, size_t /*total*/) const {
+  return bytes <= slot_bytes() && context_.memory.find(data, bytes) != nullptr;
 }
 
-Status TcpSendPort::advance() {
-  if (connector_.has_value()) connect_some();
-  if (writable()) write_some();
+bool RailSendPort::post_reference(const void* data, size_t bytes) {
+  MessageSlot* const slot = next_slot(0);
+  if (slot == nullptr) return false;
+  slot->borrow({static_cast<uint8_t*>(const_cast<void*>(data)), context_.memory.find(data, bytes)});
+  commit(bytes);
+  return true;
+}
+
+uint64_t RailSendPort::released() {
+  owner_.reclaim();
+  return window_.has_borrowed() ? window_.acknowledged() : window_.handed_over();
+}
+
+Status RailSendPort::progress() {
+  owner_.reclaim();
+  advance();
   return status_;
 }
 
-void TcpSendPort::connect_some() {
+void RailSendPort::advance() {
+  if (busy()) send_some();
+}
+
+void RailSendPort::connect_some() {
   if (!status_.ok()) return;
-  Result<bool> done = connector_->advance();
-  if (!done.ok()) {
-    lost_ = done.status();
-    if (!options_.aided) status_ = lost_;
-    connector_.reset();
-    lose();
-  } else if (*done) {
-    socket_ = connector_->take_socket();
-    connector_.reset();
-    traffic_class_.join(socket_.fd());
+  if (const Status established = sender_.establish(); !established.ok()) lose(established, !failover_);
+}
+
+void RailSendPort::send_some() {
+  if (sender_.connecting()) connect_some();
+  if (sender_.open() && status_.ok()) {
+    sender_.connection().set_dscp(turn_.urgency().dscp);
+    for (bool more = true; more && window_.sendable();) more = send_chunk();
+  }
+  // Yielding to more urgent traffic is no backlog: it says nothing about the rail.
+  if (sender_.open() && window_.sendable() && !meter().backlogged() && !turn_.yields()) {
+    sender_.meter().begin_backlog(context_.now());
   }
 }
 
-void TcpSendPort::write_some() {
-  if (connector_.has_value()) connect_some();
-  if (socket_.valid() && status_.ok()) {
-    traffic_class_.set(options_.turn->urgency().dscp);
-    for (bool more = writable(); more && writable();) more = write_chunk();
+// True if more may be sent at once.
+bool RailSendPort::send_chunk() {
+  const Throttle& throttle = sender_.throttle();
+  if (!turn_.takes_part()) [[likely]] {
+    const size_t limit = throttle.allowance();
+    return limit > 0 && send_once(limit);
   }
-  if (socket_.valid() && writable() && !meter_.backlogged() && !yields()) meter_.begin_backlog(now_ns());
-}
-
-// True where more may go at once.
-bool TcpSendPort::write_chunk() {
-  EgressTurn& turn = *options_.turn;
-  TokenBucket* const limiter = bucket();
-  size_t limit = limiter == nullptr ? SIZE_MAX : limiter->quantum();
-  if (!turn.takes_part()) [[likely]]
-    return (limiter == nullptr || limiter->open(now_ns())) && write_once(limit);
-  const uint64_t now = now_ns();
-  if (!turn.may_go(now, limiter == nullptr ? kChunkNs : limiter->duration_ns(limit))) return false;
-  if (limiter == nullptr) {
-    fit_chunk(now);
-    limit = static_cast<size_t>(chunk_);
-  } else if (!limiter->open(now)) {
-    return false;
-  }
-  const uint64_t before = meter_.handed();
-  const bool more = write_once(limit);
-  if (meter_.handed() != before) {
-    turn.went(now);
+  const uint64_t now = context_.now();
+  if (!turn_.may_go(now, context_.paced() ? throttle.quantum_ns() : kChunkNs)) return false;
+  if (!context_.paced()) fit_chunk(now);
+  const size_t limit = context_.paced() ? throttle.allowance() : chunk_bytes_;
+  if (limit == 0) return false;
+  const uint64_t before = meter().handed();
+  const bool more = send_once(limit);
+  if (meter().handed() != before) {
+    turn_.went(now);
     full_since_ns_ = 0;
   }
   if (!more && full_since_ns_ == 0) full_since_ns_ = now;
   return more;
 }
 
-bool TcpSendPort::waits_for_rail(uint64_t now) const {
-  return socket_.valid() && status_.ok() && writable() && !window_closed_ &&
+// One call of the backend. True if it took all that it was offered.
+bool RailSendPort::send_once(size_t limit) {
+  std::array<OutgoingMessage, SendConnection::kMaxBatch> messages;
+  const SendWindow::Batch batch = window_.next_batch(messages, limit);
+  if (batch.count == 0) return false;
+  const Result<Moved> moved = sender_.send({messages.data(), batch.count}, batch.offset, limit);
+  if (!moved.ok()) {
+    lose(moved.status(), !failover_ || moved.status().code() != Code::RemoteError);
+    return false;
+  }
+  if (moved->bytes > 0) sender_.meter().handed_over(moved->bytes, window_.on_sent(moved->bytes));
+  detach_if_requested();
+  return moved->more;
+}
+
+bool RailSendPort::waits_for_rail(uint64_t now) const {
+  return sender_.open() && status_.ok() && window_.sendable() && !stalled_ &&
          (full_since_ns_ == 0 || now < full_since_ns_ + kStuckNs);
 }
 
-// One system call; true where the kernel took all it was offered.
-bool TcpSendPort::write_once(size_t limit) {
-  skip_taken();
-  iovec parts[kBatch];
-  int count = 0;
-  size_t offered = 0;
-  const auto offer = [&](uint8_t* from, size_t bytes) {
-    parts[count++] = {from, std::min(bytes, limit - offered)};
-    offered += parts[count - 1].iov_len;
-  };
-  if (tail_.valid()) offer(tail_.start() + tail_from_, tail_.length() - tail_from_);
-  size_t skip = offset_;
-  uint64_t most = held_back_ ? static_cast<uint64_t>(allowance_) : UINT64_MAX;
-  for (uint64_t sequence = next_; sequence != posted_ && count < kBatch && offered < limit && most > 0; ++sequence) {
-    Outgoing& message = at(sequence);
-    if (message.flags != 0 && skip == 0) continue;  // another rail's
-    offer(message.memory.start() + skip, message.memory.length() - skip);
-    skip = 0;
-    --most;
+// Urgent messages cannot overtake what the backend holds, so a chunk is what the rail carries in kChunkNs. A connection
+// with little to send looks slower than it is, so the estimate decays slowly.
+void RailSendPort::fit_chunk(uint64_t now) {
+  if (now < fit_chunk_at_ns_) return;
+  fit_chunk_at_ns_ = now + kFitChunkNs;
+  const double seen = sender_.connection().delivery_rate() * kChunkNs / 1e9;
+  const double wanted = std::max(seen, chunk_bytes_ == 0 ? kFirstChunk : 0.75 * static_cast<double>(chunk_bytes_));
+  const auto chunk = static_cast<size_t>(std::clamp(wanted, kMinChunk, kMaxChunk));
+  if (chunk == chunk_bytes_) return;
+  chunk_bytes_ = chunk;
+  sender_.connection().limit_unsent(chunk);
+}
+
+void RailSendPort::fit_buffer(double rate) {
+  if (!sender_.open() || context_.paced()) return;
+  const auto wanted =
+      static_cast<size_t>(std::clamp<double>(rate * kSendBufferSeconds, kMinSendBuffer, kMaxSendBuffer));
+  const size_t change = std::max(wanted, buffer_bytes_) - std::min(wanted, buffer_bytes_);
+  if (change < buffer_bytes_ / 4) return;  // not worth a system call
+  buffer_bytes_ = wanted;
+  sender_.connection().limit_undelivered(wanted);
+}
+
+void RailSendPort::sample(uint64_t now) {
+  sample_at_ns_ = now + (pending() && !turn_.yields() ? kSampleNs : kDrainSampleNs);
+  if (!sender_.open()) return;
+  const std::optional<uint64_t> undelivered = sender_.connection().undelivered_bytes();
+  if (!undelivered.has_value()) return;
+  if (*undelivered == 0) {
+    stalled_ = false;
+  } else if (!context_.paced() && now >= stall_checked_ns_ + kSampleNs) {
+    const bool stalled = sender_.connection().stalled_by_receiver();
+    if (stalled && stalled_) stalled_ns_ += now - stall_checked_ns_;
+    stalled_ = stalled;
+    stall_checked_ns_ = now;
   }
-  if (count == 0) return false;
-  ssize_t sent;
-  if (count == 1) {
-    sent = send(socket_.fd(), parts[0].iov_base, parts[0].iov_len, MSG_NOSIGNAL);
-  } else {
-    msghdr all{};
-    all.msg_iov = parts;
-    all.msg_iovlen = static_cast<size_t>(count);
-    sent = sendmsg(socket_.fd(), &all, MSG_NOSIGNAL);
+  // The backend may have taken everything while the NIC still has most of it to send.
+  if (*undelivered >= kBacklogBytes) sender_.meter().begin_backlog(now);
+  sender_.meter().sample(now, *undelivered, stalled_ns_, window_.sendable() && !turn_.yields());
+  if (!by_receipt()) window_.on_delivered(meter().acknowledged());
+  detach_if_requested();
+}
+
+bool RailSendPort::in_flight() const {
+  return sender_.open() && (window_.delivered_bytes() < meter().handed() || window_.sendable());
+}
+
+void RailSendPort::add_to(PathSample& sample) const {
+  sample.acknowledged += meter().acknowledged();
+  sample.arrived += window_.delivered_bytes();
+  if (sender_.open()) sample.in_flight += meter().handed() - window_.delivered_bytes();
+  if (!turn_.yields()) sample.in_flight += window_.waiting_bytes();
+  sample.stalled_ns += stalled_ns_;
+  sample.backlogged |= meter().backlogged();
+}
+
+void RailSendPort::update(void (SendWindow::*transition)(uint64_t), uint64_t sequence) {
+  (window_.*transition)(sequence);
+  detach_if_requested();
+}
+
+void RailSendPort::on_receipt(const Receipt& receipt) {
+  if (window_.on_receipt(receipt) && by_receipt()) window_.on_delivered(receipt.read);
+  detach_if_requested();
+}
+
+void RailSendPort::detach_if_requested() {
+  if (window_.take_detach_request() && sender_.open()) sender_.connection().detach();
+}
+
+void RailSendPort::check_silence(uint64_t now, bool heard_elsewhere) {
+  if (!status_.ok()) return;
+  if (const Status silent = sender_.check_silence(now, heard_elsewhere); !silent.ok()) lose(silent, !failover_);
+}
+
+void RailSendPort::lose(const Status& reason, bool fatal) {
+  lost_ = reason;
+  if (fatal) status_ = reason;
+  sample(context_.now());
+  sender_.close();
+  window_.on_connection_lost();
+}
+
+void RailSendPort::add_waits(WaitSet& waits) const {
+  if (!status_.ok()) return;
+  const bool sendable = sender_.open() && window_.sendable();
+  sender_.add_waits(waits, sendable && !turn_.held());
+  if (sendable && turn_.held()) {
+    waits.until(turn_.look_again_ns());
+  } else if (sender_.open() && !sendable && window_.full()) {
+    waits.until(retry_at_ns_);
+  } else if (window_.has_borrowed()) {
+    waits.until(sample_at_ns_);  // the caller waits for the acknowledgement
   }
-  if (sent < 0) {
-    if (errno == EINTR) return true;
-    if (errno != EAGAIN) fail("sending to", errno);
-    return false;
-  }
-  const auto bytes = static_cast<size_t>(sent);
-  if (TokenBucket* const limiter = bucket(); limiter != nullptr) limiter->charge(bytes, now_ns());
-  meter_.handed_over(bytes, handed_over(bytes));
-  return bytes == offered;
-}
-
-// What the socket has taken; returns the messages that are with it whole now.
-size_t TcpSendPort::handed_over(size_t bytes) {
-  const uint64_t end = meter_.handed() + bytes;
-  if (tail_.valid()) {
-    const size_t rest = std::min(bytes, tail_.length() - tail_from_);
-    tail_from_ += rest;
-    bytes -= rest;
-    if (tail_from_ == tail_.length()) free_.push_back(std::move(tail_));
-  }
-  bool begun = offset_ > 0;
-  offset_ += bytes;
-  size_t whole = 0;
-  for (; next_ != posted_; ++next_) {
-    Outgoing& message = at(next_);
-    if (message.flags != 0 && !begun) continue;  // another rail's
-    const size_t length = message.memory.length();
-    if (offset_ < length) break;
-    offset_ -= length;
-    message.flags |= kWired;
-    message.end = end - offset_;
-    ++whole;
-    begun = false;
-    if (allowance_ > 0) --allowance_;
-  }
-  settle();
-  return whole;
-}
-
-// Passes by what another rail has taken on before a byte of it went out here.
-void TcpSendPort::skip_taken() {
-  while (next_ != posted_ && offset_ == 0 && at(next_).flags != 0) ++next_;
-}
-
-void TcpSendPort::settle() {
-  while (handed_ != posted_ &&
-         ((at(handed_).flags & (kWired | kCarried | kArrived)) != 0 || handed_ < receipt_complete_)) {
-    ++handed_;
-  }
-  ever_handed_ = std::max(ever_handed_, handed_);
-  while (acked_ != handed_) {
-    Outgoing& message = at(acked_);
-    const bool wired = (message.flags & kWired) != 0;
-    const bool here = wired && (!options_.aided || message.end <= bytes_arrived());
-    if (!here && (message.flags & kArrived) == 0 && acked_ >= receipt_complete_) break;
-    if (here) wired_acked_ = acked_ + 1;
-    if (acked_ == next_) leave_to_tail(message);
-    recycle(message);
-    ++acked_;
-  }
-}
-
-// A message that arrived another way while this connection was at it, or had not begun.
-void TcpSendPort::leave_to_tail(Outgoing& message) {
-  if (offset_ > 0) {
-    tail_ = std::move(message.memory);
-    tail_from_ = offset_;
-    offset_ = 0;
-  }
-  ++next_;
-}
-
-void TcpSendPort::recycle(Outgoing& message) {
-  if (message.memory.valid()) free_.push_back(std::move(message.memory));
-  message.end = 0;
-  message.flags = 0;
-}
-
-void TcpSendPort::sample(uint64_t now) {
-  sample_at_ns_ = now + (pending() && !yields() ? kSampleNs : kDrainSampleNs);
-  if (!socket_.valid()) return;
-  const std::optional<uint64_t> unacknowledged = unacknowledged_bytes(socket_.fd());
-  if (!unacknowledged.has_value()) return;
-  if (*unacknowledged == 0) {
-    window_closed_ = false;
-  } else if (options_.pacing == nullptr && now >= held_up_at_ns_) {
-    const bool closed = window_is_closed(socket_.fd());
-    if (closed && window_closed_) held_up_ns_ += now - window_seen_ns_;
-    window_closed_ = closed;
-    window_seen_ns_ = now;
-    held_up_at_ns_ = now + kSampleNs;
-  }
-  // A socket that took all there was is waited for all the same, if the NIC has most of it still to send.
-  if (*unacknowledged >= kBacklogBytes && !meter_.backlogged()) meter_.begin_backlog(now);
-  meter_.sample(now, *unacknowledged, held_up_ns_, writable() && !yields());
-  settle();
-}
-
-uint64_t TcpSendPort::bytes_under_way() const {
-  uint64_t bytes = socket_.valid() ? meter_.handed() - std::min(meter_.handed(), bytes_arrived()) : 0;
-  if (yields()) return bytes;
-  for (uint64_t sequence = next_; sequence != posted_; ++sequence) {
-    if (at(sequence).flags == 0) bytes += at(sequence).memory.length();
-  }
-  return bytes;
-}
-
-void TcpSendPort::shut_down() {
-  if (socket_.valid()) shutdown(socket_.fd(), SHUT_WR);
-}
-
-void TcpSendPort::fail(const char* doing, int error) {
-  const std::string what = std::string("lost the connection while ") + doing + " " + route_.describe();
-  lost_ = is_lost(error) ? Status::remote(what + ": " + std::strerror(error)) : Status::from_errno(what, error);
-  if (!options_.aided || !is_lost(error)) status_ = lost_;
-  lose();
-}
-
-// The stream ends here: what was with the socket and is not acknowledged has to go another way.
-void TcpSendPort::lose() {
-  sample(now_ns());
-  meter_.leave();
-  traffic_class_.leave();
-  socket_.close();
-  tail_ = {};
-  offset_ = 0;
-  for (uint64_t sequence = acked_; sequence != posted_; ++sequence) {
-    at(sequence).flags &= static_cast<uint8_t>(~kWired);
-  }
-  handed_ = acked_;
-  next_ = posted_;
-  settle();
-}
-
-// TCP_USER_TIMEOUT would also end connections whose receiver is alive but late to read, so look by ourselves: the
-// peer's machine acknowledges nothing though we repeat. Where it is heard over other rails, this one may recover.
-void TcpSendPort::watch_over(uint64_t now, bool heard_elsewhere) {
-  if (!socket_.valid() || !status_.ok() || now < silence_check_ns_) return;
-  silence_check_ns_ = now + kSilenceCheckNs;
-  if (!heard_elsewhere && silent_seconds(socket_.fd()) > settings::heartbeat_timeout()) fail("sending to", ETIMEDOUT);
-}
-
-int TcpSendPort::wait_fd(uint64_t now) const {
-  if (!status_.ok()) return -1;
-  if (connector_.has_value()) return connector_->fd();
-  if (!writable() || !socket_.valid() || options_.turn->held()) return -1;
-  if (const TokenBucket* const limiter = bucket(); limiter != nullptr && !limiter->open(now)) return -1;
-  return socket_.fd();
-}
-
-uint64_t TcpSendPort::wait_until_ns() const {
-  if (connector_.has_value()) return connector_->retry_at_ns();
-  if (!socket_.valid() || !status_.ok()) return 0;
-  if (writable() && options_.turn->held()) return options_.turn->look_again_ns();
-  if (const TokenBucket* const limiter = bucket(); limiter != nullptr && writable()) return limiter->due();
-  return posted_ - acked_ == ring_.size() ? retry_at_ns_ : 0;
 }
 
 }  // namespace theseus

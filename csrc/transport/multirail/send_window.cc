@@ -1,94 +1,186 @@
-// The sending port as first aid sees it: which messages nobody carries, and what became of those that others took on.
+#include "transport/multirail/send_window.h"
+
 #include <algorithm>
 #include <bit>
-#include <cstdlib>
-
-#include "transport/multirail/send_port.h"
-#include "transport/tcp/kernel.h"
 
 namespace theseus {
 namespace {
 
-constexpr double kBufferSeconds = 0.004;
-constexpr double kSmallestBuffer = 64 << 10;
-constexpr double kLargestBuffer = 512 << 10;
-constexpr double kSmallestChunk = 32 << 10;
-constexpr double kLargestChunk = 256 << 10;
-constexpr double kFirstChunk = 128 << 10;
-constexpr uint64_t kFitChunkNs = 100'000'000;
+constexpr size_t kMaxRetained = 256;  // messages; a power of two
 
 }  // namespace
 
-void TcpSendPort::fit_buffer(double rate) {
-  if (!socket_.valid() || options_.pacing != nullptr) return;
-  const int wanted = static_cast<int>(std::clamp(rate * kBufferSeconds, kSmallestBuffer, kLargestBuffer));
-  // Small changes are not worth a system call.
-  if (buffer_ != 0 && std::abs(wanted - buffer_) < buffer_ / 4) return;
-  buffer_ = wanted;
-  set_send_buffer(socket_.fd(), wanted);
+SendWindow::SendWindow(int slots, size_t slot_bytes, bool failover)
+    : slot_bytes_(slot_bytes),
+      failover_(failover),
+      ring_(failover ? kMaxRetained : std::bit_ceil(static_cast<size_t>(slots))) {}
+
+MessageSlot* SendWindow::reserve(size_t bytes) {
+  MessageSlot& slot = at(posted_).slot;
+  if (!slot.valid() && !free_.empty()) {
+    slot = std::move(free_.back());
+    free_.pop_back();
+  }
+  return slot.reserve(bytes, slot_bytes_) ? &slot : nullptr;
 }
 
-// What is with the kernel cannot be overtaken any more, so it is as much as the rail carries in a moment. A connection
-// that had little to send looks slower than it is: it forgets what it could do but slowly.
-void TcpSendPort::fit_chunk(uint64_t now) {
-  if (now < fit_chunk_at_ns_) return;
-  fit_chunk_at_ns_ = now + kFitChunkNs;
-  const double seen = delivery_rate(socket_.fd()) * kChunkNs / 1e9;
-  const double wanted = chunk_ == 0 ? std::max(seen, kFirstChunk) : std::max(seen, 0.75 * chunk_);
-  const int chunk = static_cast<int>(std::clamp(wanted, kSmallestChunk, kLargestChunk));
-  if (chunk == chunk_) return;
-  chunk_ = chunk;
-  set_unsent_limit(socket_.fd(), chunk);
+MessageHeader& SendWindow::commit(size_t bytes) {
+  MessageSlot& slot = at(posted_).slot;
+  borrowed_ += slot.borrowed() ? 1 : 0;
+  MessageHeader& header = slot.set_header({});
+  header.bytes = static_cast<uint32_t>(bytes);
+  header.sequence = posted_++;
+  return header;
 }
 
-void TcpSendPort::hold_back(bool held, int allowance) {
-  held_back_ = held;
+SendWindow::Batch SendWindow::next_batch(std::span<OutgoingMessage> out, size_t limit) {
+  while (next_ != posted_ && offset_ == 0 && at(next_).flags != 0) ++next_;  // spare connections have these
+  Batch batch{0, tail_.valid() ? tail_offset_ : offset_};
+  size_t bytes = 0;
+  const auto add = [&](const MessageSlot& slot) {
+    bytes += slot.length() - (batch.count == 0 ? batch.offset : 0);
+    out[batch.count++] = slot.outgoing();
+  };
+  if (tail_.valid()) add(tail_);
+  uint64_t most = paused_ ? static_cast<uint64_t>(allowance_) : UINT64_MAX;
+  for (uint64_t sequence = next_; sequence != posted_ && batch.count < out.size() && bytes < limit && most > 0;
+       ++sequence) {
+    if (at(sequence).flags != 0 && sequence != next_) continue;
+    add(at(sequence).slot);
+    --most;
+  }
+  return batch;
+}
+
+size_t SendWindow::on_sent(size_t bytes) {
+  sent_ += bytes;
+  if (tail_.valid()) {
+    const size_t rest = std::min(bytes, tail_.length() - tail_offset_);
+    tail_offset_ += rest;
+    bytes -= rest;
+    if (tail_offset_ == tail_.length()) free_.push_back(std::move(tail_));
+  }
+  bool begun = offset_ > 0;
+  offset_ += bytes;
+  size_t completed = 0;
+  for (; next_ != posted_; ++next_) {
+    Entry& entry = at(next_);
+    if (entry.flags != 0 && !begun) continue;
+    const size_t length = entry.slot.length();
+    if (offset_ < length) break;
+    offset_ -= length;
+    entry.flags |= kSent;
+    entry.end = sent_ - offset_;
+    ++completed;
+    begun = false;
+    if (allowance_ > 0) --allowance_;
+  }
+  settle();
+  return completed;
+}
+
+void SendWindow::on_delivered(uint64_t bytes) {
+  delivered_ = std::max(delivered_, std::min(bytes, sent_));
+  settle();
+}
+
+void SendWindow::on_connection_lost() {
+  tail_ = {};
+  offset_ = 0;
+  for (uint64_t sequence = acked_; sequence != posted_; ++sequence) at(sequence).flags &= static_cast<uint8_t>(~kSent);
+  handed_ = acked_;
+  next_ = posted_;
+  settle();
+}
+
+uint64_t SendWindow::waiting_bytes() const {
+  uint64_t bytes = 0;
+  for (uint64_t sequence = next_; sequence != posted_; ++sequence) {
+    if (at(sequence).flags == 0) bytes += at(sequence).slot.length();
+  }
+  return bytes;
+}
+
+// Advances handed_ and acked_, and frees the slots of acknowledged messages.
+void SendWindow::settle() {
+  while (handed_ != posted_ &&
+         ((at(handed_).flags & (kSent | kResent | kArrived)) != 0 || handed_ < receipt_complete_)) {
+    ++handed_;
+  }
+  ever_handed_ = std::max(ever_handed_, handed_);
+  for (; acked_ != handed_; ++acked_) {
+    Entry& entry = at(acked_);
+    const bool borrowed = entry.slot.borrowed();
+    const bool sent = (entry.flags & kSent) != 0;
+    const bool delivered = sent && ((!failover_ && !borrowed) || entry.end <= delivered_);
+    if (!delivered && (entry.flags & kArrived) == 0 && acked_ >= receipt_complete_) break;
+    if (delivered) delivered_messages_ = acked_ + 1;
+    const bool begun = sent || (acked_ == next_ && offset_ > 0);
+    if (acked_ == next_ && !pass_over(entry)) break;
+    if (borrowed) {
+      --borrowed_;
+      detach_ |= begun && !delivered;
+    }
+    if (entry.slot.valid()) free_.push_back(std::move(entry.slot));
+    entry.end = 0;
+    entry.flags = 0;
+  }
+}
+
+// Moves the own connection past a message that has arrived over another rail. False if there is no memory for its tail;
+// the message is then retained until the connection has sent it.
+bool SendWindow::pass_over(Entry& entry) {
+  if (offset_ > 0) {
+    if (!entry.slot.borrowed()) {
+      tail_ = std::move(entry.slot);
+    } else if (!tail_.copy(entry.slot, slot_bytes_)) {
+      return false;
+    }
+    tail_offset_ = std::exchange(offset_, 0);
+  }
+  ++next_;
+  return true;
+}
+
+void SendWindow::pause(bool paused, int allowance) {
+  paused_ = paused;
   allowance_ = std::max(allowance, offset_ > 0 ? 1 : 0);
 }
 
-std::optional<uint64_t> TcpSendPort::neglected(Which which) const {
-  const uint64_t end = std::min(posted_, window_end());
+std::optional<uint64_t> SendWindow::next_to_resend(Resend which) const {
+  const uint64_t end = std::min(posted_, resend_end());
   for (uint64_t sequence = acked_; sequence < end; ++sequence) {
     const uint8_t flags = at(sequence).flags;
-    if ((flags & (kTaken | kCarried | kArrived)) != 0) continue;
-    const bool begun = (flags & kWired) != 0 || (sequence == next_ && offset_ > 0);
-    const bool orphaned = !begun && sequence < next_;
-    if (orphaned || lost() || which == Which::All || (which == Which::Waiting && !begun)) return sequence;
+    if ((flags & (kAssigned | kResent | kArrived)) != 0) continue;
+    const bool begun = (flags & kSent) != 0 || (sequence == next_ && offset_ > 0);
+    if (which == Resend::All || (!begun && (which == Resend::Waiting || sequence < next_))) return sequence;
   }
   return std::nullopt;
 }
 
-void TcpSendPort::take_on(uint64_t sequence) { at(sequence).flags |= kTaken; }
-
-void TcpSendPort::carried(uint64_t sequence) {
-  if (!kept(sequence)) return;
-  at(sequence).flags |= kCarried;
+void SendWindow::mark(uint64_t sequence, Flag flag) {
+  if (!retained(sequence)) return;
+  at(sequence).flags |= flag;
   settle();
 }
 
-void TcpSendPort::arrived(uint64_t sequence) {
-  if (!kept(sequence)) return;
-  at(sequence).flags |= kArrived;
-  settle();
-}
-
-void TcpSendPort::put_back(uint64_t sequence) {
-  if (!kept(sequence) || (at(sequence).flags & kArrived) != 0) return;
-  at(sequence).flags &= static_cast<uint8_t>(~(kTaken | kCarried));
+void SendWindow::unassign(uint64_t sequence) {
+  if (has_arrived(sequence)) return;
+  at(sequence).flags &= static_cast<uint8_t>(~(kAssigned | kResent));
   handed_ = std::min(handed_, sequence);
   settle();
 }
 
-void TcpSendPort::heard(const TcpReceipt& receipt) {
-  if (receipt.complete > posted_ || receipt.released > receipt.complete) return;  // nonsense
+bool SendWindow::on_receipt(const Receipt& receipt) {
+  if (receipt.complete > posted_ || receipt.released > receipt.complete) return false;
   receipt_complete_ = std::max(receipt_complete_, receipt.complete);
   receipt_released_ = std::max(receipt_released_, receipt.released);
-  receipt_read_ = std::max(receipt_read_, std::min(receipt.read, meter_.handed()));
   for (uint64_t early = receipt.early; early != 0; early &= early - 1) {
     const uint64_t sequence = receipt.complete + 1 + static_cast<uint64_t>(std::countr_zero(early));
-    if (kept(sequence)) at(sequence).flags |= kArrived;
+    if (retained(sequence)) at(sequence).flags |= kArrived;
   }
   settle();
+  return true;
 }
 
 }  // namespace theseus

@@ -1,4 +1,4 @@
-// Memory of one message on its way over TCP, header in front so that both go out in one piece.
+// The memory of one message between hosts: its header, and behind it the payload, unless that is in a caller's buffer.
 #pragma once
 
 #include <algorithm>
@@ -6,48 +6,65 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstdlib>
+#include <cstring>
 #include <memory>
+#include <new>
 #include <utility>
 
-#include "transport/message_header.h"
+#include "transport/backend.h"
 
 namespace theseus {
 
-// Grows to the largest size asked for. Moving one hands the memory on.
-class TcpSlot {
+// Grows to the largest size asked for. A move hands the memory on.
+class MessageSlot {
  public:
-  TcpSlot() = default;
-  TcpSlot(TcpSlot&& other) noexcept : memory_(std::move(other.memory_)), capacity_(std::exchange(other.capacity_, 0)) {}
-  TcpSlot& operator=(TcpSlot&& other) noexcept {
+  MessageSlot() = default;
+  MessageSlot(MessageSlot&& other) noexcept { *this = std::move(other); }
+  MessageSlot& operator=(MessageSlot&& other) noexcept {
     memory_ = std::move(other.memory_);
     capacity_ = std::exchange(other.capacity_, 0);
+    borrowed_ = std::exchange(other.borrowed_, {});
     return *this;
   }
 
-  // False where there is no memory. What was in it is lost where it has to grow.
+  // Makes room for an own payload; false if there is no memory. The contents are lost if the slot grows.
   bool reserve(size_t bytes, size_t slot_bytes) {
+    borrowed_ = {};
     if (bytes <= capacity_ && memory_ != nullptr) [[likely]]
       return true;
-    const size_t capacity = std::max(bytes, std::min(slot_bytes, std::max(std::bit_ceil(bytes), kSmallest)));
-    const size_t room = (sizeof(TcpHeader) + capacity + 63) / 64 * 64;
+    const size_t capacity = std::max(bytes, std::min(slot_bytes, std::max(std::bit_ceil(bytes), kMinCapacity)));
+    const size_t room = (sizeof(MessageHeader) + capacity + 63) / 64 * 64;
     memory_.reset(static_cast<uint8_t*>(std::aligned_alloc(64, room)));
     capacity_ = memory_ == nullptr ? 0 : capacity;
     return memory_ != nullptr;
   }
+  // After reserve(): the payload is in the caller's memory instead.
+  void borrow(const Payload& payload) { borrowed_ = payload; }
+  // Becomes a copy of `other` that owns its payload; false if there is no memory.
+  bool copy(const MessageSlot& other, size_t slot_bytes) {
+    if (!reserve(other.header().bytes, slot_bytes)) return false;
+    set_header(other.header());
+    std::memcpy(payload().data, other.payload().data, other.header().bytes);
+    return true;
+  }
+
   bool valid() const { return memory_ != nullptr; }
-  TcpHeader* header() const { return reinterpret_cast<TcpHeader*>(memory_.get()); }
-  uint8_t* payload() const { return memory_.get() + sizeof(TcpHeader); }
-  uint8_t* start() const { return memory_.get(); }
+  bool borrowed() const { return borrowed_.data != nullptr; }
+  MessageHeader& set_header(const MessageHeader& header) { return *new (memory_.get()) MessageHeader(header); }
+  MessageHeader& header() const { return *reinterpret_cast<MessageHeader*>(memory_.get()); }
+  Payload payload() const { return borrowed() ? borrowed_ : Payload{memory_.get() + sizeof(MessageHeader), nullptr}; }
+  OutgoingMessage outgoing() const { return {&header(), payload()}; }
   // Of header and payload.
-  size_t length() const { return sizeof(TcpHeader) + header()->bytes; }
+  size_t length() const { return sizeof(MessageHeader) + header().bytes; }
 
  private:
-  static constexpr size_t kSmallest = 4096;
+  static constexpr size_t kMinCapacity = 4096;
   struct Free {
     void operator()(uint8_t* memory) const { std::free(memory); }
   };
   std::unique_ptr<uint8_t, Free> memory_;
   size_t capacity_ = 0;
+  Payload borrowed_;
 };
 
 }  // namespace theseus

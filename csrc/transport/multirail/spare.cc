@@ -1,264 +1,173 @@
 #include "transport/multirail/spare.h"
 
-#include <sys/socket.h>
-
-#include <algorithm>
-#include <cerrno>
-#include <cstring>
-
-#include "base/clock.h"
-#include "base/env.h"
-#include "transport/tcp/kernel.h"
-
 namespace theseus {
 namespace {
 
-// Little may sit in the socket: another rail may take the next message sooner.
-constexpr int kSpareBuffer = 64 << 10;
+constexpr size_t kSpareBuffer = 64 << 10;  // small, as another rail may be free for the next message sooner
 constexpr uint64_t kSpareSampleNs = 1'000'000;
-constexpr uint64_t kReadNs = 300'000;
-constexpr uint64_t kSpareSilenceCheckNs = 1'000'000'000;
+constexpr uint64_t kReadReceiptsNs = 300'000;
 
 }  // namespace
 
-SpareSender::SpareSender(TcpRoute route, const Hello& hello, size_t slot_bytes, Pacing* pacing)
-    : route_(std::move(route)),
-      slot_bytes_(slot_bytes),
-      pacing_(pacing),
-      meter_(flow_counters(route_.identity, route_.rail, route_.host)) {
-  connector_.emplace(route_, hello, settings::heartbeat_timeout(), kSpareBuffer);
-  connect_some();
+SpareSender::SpareSender(const RailContext& context, Route route)
+    : context_(context), sender_(context, std::move(route), kSpareBuffer) {
+  if (!sender_.establish().ok()) lose();
 }
 
-void SpareSender::connect_some() {
-  Result<bool> done = connector_->advance();
-  if (!done.ok()) {
-    connector_.reset();
-  } else if (*done) {
-    socket_ = connector_->take_socket();
-    connector_.reset();
-    traffic_class_.join(socket_.fd());
-  }
-}
-
-bool SpareSender::load(TcpSendPort& port, uint64_t sequence) {
-  const TcpSlot& message = port.message(sequence);
-  const size_t bytes = message.header()->bytes;
-  if (!frame_.reserve(std::max<size_t>(bytes, 1), slot_bytes_)) return false;
-  std::memcpy(frame_.start(), message.start(), message.length());
-  traffic_class_.set(message.header()->dscp);
-  frame_.header()->rail = static_cast<uint16_t>(port.route().rail);
-  frame_.header()->channel = static_cast<uint16_t>(port.route().channel);
-  port.take_on(sequence);
+bool SpareSender::resend(RailSendPort& port, uint64_t sequence) {
+  if (!message_.copy(port.window().message(sequence), context_.slot_bytes)) return false;
+  sender_.connection().set_dscp(message_.header().dscp);
+  port.update(&SendWindow::assign, sequence);
   port.flow().rescued_messages.fetch_add(1, std::memory_order_relaxed);
-  port.flow().rescued_bytes.fetch_add(bytes, std::memory_order_relaxed);
-  port_ = &port;
-  loaded_ = true;
-  sent_ = 0;
+  port.flow().rescued_bytes.fetch_add(message_.header().bytes, std::memory_order_relaxed);
+  load(port.route(), &port);
   return true;
 }
 
-void SpareSender::ask(const TcpSendPort& port) {
-  if (!frame_.reserve(1, slot_bytes_)) return;
-  TcpHeader& header = *new (frame_.header()) TcpHeader;
-  header.kind = TcpHeader::kQuestion;
-  header.rail = static_cast<uint16_t>(port.route().rail);
-  header.channel = static_cast<uint16_t>(port.route().channel);
-  port_ = nullptr;
+void SpareSender::query(const RailSendPort& port) {
+  if (!message_.reserve(0, context_.slot_bytes)) return;
+  message_.set_header({}).kind = MessageHeader::kQuery;
+  load(port.route(), nullptr);
+}
+
+void SpareSender::load(const Route& route, RailSendPort* port) {
+  message_.header().rail = static_cast<uint16_t>(route.rail);
+  message_.header().channel = static_cast<uint16_t>(route.channel);
+  port_ = port;
   loaded_ = true;
   sent_ = 0;
 }
 
 void SpareSender::progress(uint64_t now, bool heard_elsewhere, const OnReceipt& on_receipt) {
-  if (connector_.has_value()) connect_some();
-  while (loaded_ && socket_.valid()) {
-    if (TokenBucket* const limiter = bucket(); limiter != nullptr && !limiter->open(now_ns())) break;
-    if (!write_once(now)) break;
+  if (sender_.connecting() && !sender_.establish().ok()) lose();
+  while (loaded_ && send_once()) {
   }
-  if (loaded_ && socket_.valid()) meter_.begin_backlog(now);
-  if (socket_.valid() && now >= read_at_ns_) {
-    read_at_ns_ = now + kReadNs;
+  if (loaded_) sender_.meter().begin_backlog(now);
+  if (sender_.open() && now >= read_at_ns_) {
+    read_at_ns_ = now + kReadReceiptsNs;
     read_receipts(on_receipt);
   }
-  if (socket_.valid() && now >= sample_at_ns_ && (under_way() > 0 || meter_.backlogged())) sample(now);
-  if (socket_.valid() && now >= silence_check_ns_) {
-    silence_check_ns_ = now + kSpareSilenceCheckNs;
-    if (!heard_elsewhere && silent_seconds(socket_.fd()) > settings::heartbeat_timeout()) lose();
-  }
+  if (sender_.open() && now >= sample_at_ns_ && (in_flight_bytes() > 0 || sender_.meter().backlogged())) sample(now);
+  if (!sender_.check_silence(now, heard_elsewhere).ok()) lose();
 }
 
-// True where the kernel took all it was offered.
-bool SpareSender::write_once(uint64_t now) {
-  TokenBucket* const limiter = bucket();
-  const size_t left = frame_.length() - sent_;
-  const size_t offered = limiter == nullptr ? left : std::min(left, limiter->quantum());
-  const ssize_t sent = send(socket_.fd(), frame_.start() + sent_, offered, MSG_NOSIGNAL);
-  if (sent < 0) {
-    if (errno == EINTR) return true;
-    if (errno != EAGAIN) lose();
+// True if the backend took all that it was offered.
+bool SpareSender::send_once() {
+  const size_t limit = sender_.throttle().allowance();
+  if (limit == 0) return false;
+  const OutgoingMessage message = message_.outgoing();
+  const Result<Moved> moved = sender_.send({&message, 1}, sent_, limit);
+  if (!moved.ok()) {
+    lose();
     return false;
   }
-  const auto bytes = static_cast<size_t>(sent);
-  if (limiter != nullptr) limiter->charge(bytes, now);
-  sent_ += bytes;
-  const bool whole = sent_ == frame_.length();
-  meter_.handed_over(bytes, whole ? 1 : 0);
-  if (whole) {
-    loaded_ = false;
-    if (port_ != nullptr) {
-      flights_.push_back({port_, frame_.header()->sequence, meter_.handed(), frame_.length()});
-      flying_bytes_ += frame_.length();
-      port_->carried(frame_.header()->sequence);
-    }
+  sent_ += moved->bytes;
+  loaded_ = sent_ < message.length();
+  sender_.meter().handed_over(moved->bytes, loaded_ ? 0 : 1);
+  if (!loaded_ && port_ != nullptr) {
+    in_flight_.push_back({port_, message.header->sequence, sender_.meter().handed(), message.length()});
+    in_flight_bytes_ += message.length();
+    port_->update(&SendWindow::on_resent, message.header->sequence);
   }
-  return bytes == offered;
+  return moved->more;
 }
 
 void SpareSender::read_receipts(const OnReceipt& on_receipt) {
   for (;;) {
-    const ssize_t got =
-        recv(socket_.fd(), reinterpret_cast<char*>(&receipt_) + receipt_got_, sizeof receipt_ - receipt_got_, 0);
-    if (got < 0 && errno == EINTR) continue;
-    if (got == 0 || (got < 0 && errno != EAGAIN)) return lose();
-    if (got < 0) return;
-    receipt_got_ += static_cast<size_t>(got);
-    if (receipt_got_ < sizeof receipt_) continue;
-    receipt_got_ = 0;
-    if (receipt_.magic != TcpReceipt::kMagic) return lose();
-    on_receipt(receipt_);
+    const Result<std::optional<Receipt>> next = sender_.connection().next_receipt();
+    if (!next.ok()) return lose();
+    const std::optional<Receipt>& receipt = *next;
+    if (!receipt.has_value()) return;
+    if (receipt->magic != Receipt::kMagic) return lose();
+    on_receipt(*receipt);
   }
 }
 
 void SpareSender::sample(uint64_t now) {
   sample_at_ns_ = now + kSpareSampleNs;
-  const std::optional<uint64_t> unacknowledged = unacknowledged_bytes(socket_.fd());
-  if (!unacknowledged.has_value()) return;
-  meter_.sample(now, *unacknowledged, 0, loaded_);
-  if (by_receipt()) return land();
-  while (!flights_.empty() && flights_.front().end <= meter_.acknowledged()) {
-    flights_.front().port->arrived(flights_.front().sequence);
-    flying_bytes_ -= flights_.front().bytes;
-    flights_.pop_front();
-  }
-}
-
-void SpareSender::land() {
-  std::erase_if(flights_, [this](const Flight& flight) {
-    if (!flight.port->has_arrived(flight.sequence)) return false;
-    flying_bytes_ -= flight.bytes;
-    receipt_bytes_ += flight.bytes;
+  const std::optional<uint64_t> undelivered = sender_.connection().undelivered_bytes();
+  if (!undelivered.has_value()) return;
+  sender_.meter().sample(now, *undelivered, 0, loaded_);
+  std::erase_if(in_flight_, [this](const InFlight& message) {
+    if (context_.paced()) {
+      if (!message.port->window().has_arrived(message.sequence)) return false;
+      confirmed_bytes_ += message.bytes;
+    } else {
+      if (message.end > sender_.meter().acknowledged()) return false;
+      message.port->update(&SendWindow::on_arrived, message.sequence);
+    }
+    in_flight_bytes_ -= message.bytes;
     return true;
   });
 }
 
-void SpareSender::put_back() {
-  for (const Flight& flight : flights_) flight.port->put_back(flight.sequence);
-  flights_.clear();
-  flying_bytes_ = 0;
-  if (loaded_ && port_ != nullptr) {
-    port_->put_back(frame_.header()->sequence);
-    port_ = nullptr;  // the stream still needs the rest of what has begun
-    loaded_ = sent_ > 0;
-  }
+uint64_t SpareSender::in_flight_bytes() const {
+  if (!alive()) return 0;
+  const FlowMeter& meter = sender_.meter();
+  const uint64_t in_backend = context_.paced() ? in_flight_bytes_ : meter.handed() - meter.acknowledged();
+  return in_backend + (loaded_ ? message_.length() - sent_ : 0);
 }
 
-void SpareSender::shut_down() {
-  if (socket_.valid()) shutdown(socket_.fd(), SHUT_WR);
+void SpareSender::add_to(PathSample& sample) const {
+  sample.acknowledged += sender_.meter().acknowledged();
+  sample.arrived += context_.paced() ? confirmed_bytes_ : sender_.meter().acknowledged();
+  sample.in_flight += in_flight_bytes();
+}
+
+void SpareSender::give_back() {
+  for (const InFlight& message : in_flight_) message.port->update(&SendWindow::unassign, message.sequence);
+  in_flight_.clear();
+  in_flight_bytes_ = 0;
+  if (loaded_ && port_ != nullptr) {
+    port_->update(&SendWindow::unassign, message_.header().sequence);
+    port_ = nullptr;
+    loaded_ = sent_ > 0;  // the connection needs the rest of a message that it has begun
+  }
 }
 
 void SpareSender::lose() {
-  put_back();
-  meter_.leave();
-  traffic_class_.leave();
-  socket_.close();
+  give_back();
+  sender_.close();
   loaded_ = false;
 }
 
-int SpareSender::wait_fd(uint64_t now) const {
-  if (connector_.has_value()) return connector_->fd();
-  if (!loaded_ || !socket_.valid()) return -1;
-  if (const TokenBucket* const limiter = bucket(); limiter != nullptr && !limiter->open(now)) return -1;
-  return socket_.fd();
+void SpareSender::add_waits(WaitSet& waits) const {
+  sender_.add_waits(waits, loaded_);
+  if (sender_.open()) sender_.connection().wait_for_receipt(waits);
 }
 
-uint64_t SpareSender::wait_until_ns() const {
-  if (connector_.has_value()) return connector_->retry_at_ns();
-  if (const TokenBucket* const limiter = bucket(); limiter != nullptr && loaded_ && socket_.valid()) {
-    return limiter->due();
+SpareReceiver::SpareReceiver(const RailContext& context, int rail, std::unique_ptr<RecvConnection> connection,
+                             Deliver deliver)
+    : rail_(rail),
+      slot_bytes_(context.slot_bytes),
+      throttle_(context, rail, Direction::Ingress),
+      connection_(std::move(connection)),
+      deliver_(std::move(deliver)) {}
+
+Status SpareReceiver::progress() {
+  for (bool more = true; more && status_.ok();) {
+    const Moved moved = connection_->receive(*this, throttle_.allowance());
+    throttle_.charge(moved.bytes);
+    more = moved.more;
   }
-  return 0;
+  if (!status_.ok() || connection_->end() != nullptr) connection_.reset();
+  return status_;
 }
 
-SpareReceiver::SpareReceiver(int rail, Socket socket, size_t slot_bytes, Pacing* pacing)
-    : rail_(rail), slot_bytes_(slot_bytes), pacing_(pacing), socket_(std::move(socket)) {
-  socket_.set_data_options(kSpareBuffer * 4);
-}
-
-Status SpareReceiver::progress(const Deliver& deliver) {
-  Status status;
-  if (said_ < sizeof receipt_) say(receipt_);
-  while (socket_.valid() && read_once(deliver, &status)) {
+Payload SpareReceiver::begin_message(const MessageHeader& header) {
+  if (header.magic != MessageHeader::kMagic || header.bytes > slot_bytes_) {
+    status_ = Status::internal("malformed message on the spare connection of rail " + std::to_string(rail_) +
+                               ": check that all ranks run the same version of the library");
+  } else if (!message_.reserve(header.bytes, slot_bytes_)) {
+    status_ = Status::system("no memory for messages that come over another rail");
   }
-  return status;
+  if (!status_.ok()) return {};
+  message_.set_header(header);
+  return message_.payload();
 }
 
-// True where more may be there.
-bool SpareReceiver::read_once(const Deliver& deliver, Status* status) {
-  TokenBucket* const limiter = bucket();
-  if (limiter != nullptr && !limiter->open(now_ns())) return false;
-  const bool in_header = received_ < sizeof header_;
-  uint8_t* const to = in_header ? reinterpret_cast<uint8_t*>(&header_) + received_ : message_.start() + received_;
-  size_t wanted = (in_header ? sizeof header_ : message_.length()) - received_;
-  if (limiter != nullptr) wanted = std::min(wanted, limiter->quantum());
-  const ssize_t got = recv(socket_.fd(), to, wanted, 0);
-  if (got < 0 && errno == EINTR) return true;
-  if (got <= 0) {
-    if (got == 0 || errno != EAGAIN) socket_.close();
-    return false;
-  }
-  if (limiter != nullptr) limiter->charge(static_cast<size_t>(got), now_ns());
-  received_ += static_cast<size_t>(got);
-  if (received_ < sizeof header_) return true;
-  if (in_header) {
-    if (header_.magic != TcpHeader::kMagic || header_.bytes > slot_bytes_) {
-      socket_.close();
-      *status = Status::internal("what came over a spare connection on rail " + std::to_string(rail_) +
-                                 " is no message: another version of the library, or a stranger on the connection");
-      return false;
-    }
-    if (!message_.reserve(std::max<size_t>(header_.bytes, 1), slot_bytes_)) {
-      *status = Status::system("no memory for messages that come over another rail");
-      return false;
-    }
-    new (message_.header()) TcpHeader(header_);
-  }
-  if (received_ < message_.length()) return true;
-  received_ = 0;
-  *status = deliver(*this, std::move(message_));
-  return status->ok();
-}
-
-bool SpareReceiver::say(const TcpReceipt& receipt) {
-  if (!socket_.valid()) return false;
-  const bool fresh = said_ == sizeof receipt_;
-  if (fresh) {
-    receipt_ = receipt;
-    said_ = 0;
-  }
-  const ssize_t sent =
-      send(socket_.fd(), reinterpret_cast<const char*>(&receipt_) + said_, sizeof receipt_ - said_, MSG_NOSIGNAL);
-  if (sent > 0) said_ += static_cast<size_t>(sent);
-  return fresh;
-}
-
-int SpareReceiver::wait_fd(uint64_t now) const {
-  if (const TokenBucket* const limiter = bucket(); limiter != nullptr && !limiter->open(now)) return -1;
-  return socket_.fd();
-}
-
-uint64_t SpareReceiver::wait_until_ns() const {
-  const TokenBucket* const limiter = bucket();
-  return limiter != nullptr && socket_.valid() ? limiter->due() : 0;
+void SpareReceiver::add_waits(WaitSet& waits) const {
+  if (alive() && !throttle_.add_wait(waits)) connection_->wait_for_data(waits);
 }
 
 }  // namespace theseus

@@ -1,124 +1,95 @@
-// The two ends of a spare connection: opened over a rail while that is healthy, for messages of connections whose own
-// rail fails. Message by message it carries whatever is loaded; receipts come back over it.
+// The two ends of a spare connection. It is opened while its rail is healthy, and carries copies of messages whose own
+// rail fails, one at a time. Receipts flow back over it.
 #pragma once
 
 #include <cstdint>
 #include <deque>
 #include <functional>
 #include <memory>
-#include <optional>
-#include <vector>
 
-#include "net/socket.h"
 #include "transport/multirail/send_port.h"
-#include "transport/multirail/slot.h"
-#include "transport/rail/flow_counters.h"
-#include "transport/rail/pacing.h"
-#include "transport/tcp/connect.h"
-#include "transport/tcp/traffic_class.h"
 
 namespace theseus {
 
 class SpareSender {
  public:
-  // Starts to connect.
-  SpareSender(TcpRoute route, const Hello& hello, size_t slot_bytes, Pacing* pacing);
+  // Begins to connect.
+  SpareSender(const RailContext& context, Route route);
 
-  // Writes, reads receipts (`on_receipt`), and tells ports what has arrived. Messages on a connection that breaks are
-  // put back; it counts as broken after a long silence, unless the peer is heard elsewhere.
-  using OnReceipt = std::function<void(const TcpReceipt&)>;
+  // Sends, passes on receipts, and tells ports what has arrived. If the connection breaks, or is silent for long while
+  // the peer is not heard elsewhere, its messages go back to their ports.
+  using OnReceipt = std::function<void(const Receipt&)>;
   void progress(uint64_t now, bool heard_elsewhere, const OnReceipt& on_receipt);
-  // The connection is up, or may come up.
-  bool alive() const { return connector_.has_value() || socket_.valid(); }
-  // It is up, and has nothing to write.
-  bool ready() const { return socket_.valid() && !loaded_; }
-  // Copies message `sequence` of `port`, and takes it on. False where there is no memory.
-  bool load(TcpSendPort& port, uint64_t sequence);
-  // Asks how far `port` has come.
-  void ask(const TcpSendPort& port);
-  // Bytes that the peer lacks, and how many have arrived. As for ports, behind a virtual NIC only receipts count.
-  uint64_t under_way() const {
-    if (!alive()) return 0;
-    const uint64_t with_kernel = by_receipt() ? flying_bytes_ : meter_.handed() - meter_.acknowledged();
-    return with_kernel + (loaded_ ? frame_.length() - sent_ : 0);
-  }
-  uint64_t acknowledged() const { return meter_.acknowledged(); }
-  uint64_t bytes_arrived() const { return by_receipt() ? receipt_bytes_ : meter_.acknowledged(); }
-  bool busy() const { return loaded_ || connector_.has_value(); }
-  // Gives everything that has not arrived back to its ports. What is under way may still arrive.
-  void put_back();
-  // Ends the stream behind what the socket has taken.
-  void shut_down();
-  const TcpRoute& route() const { return route_; }
-
-  int wait_fd(uint64_t now) const;  // to become writable; -1: none
-  int read_fd() const { return socket_.fd(); }
-  uint64_t wait_until_ns() const;
+  // The connection is open, or may still open.
+  bool alive() const { return sender_.connecting() || sender_.open(); }
+  // It is open, and has nothing to send.
+  bool ready() const { return sender_.open() && !loaded_; }
+  bool busy() const { return loaded_ || sender_.connecting() || in_flight_bytes() > 0; }
+  // Takes a copy of message `sequence` of `port`; false if there is no memory.
+  bool resend(RailSendPort& port, uint64_t sequence);
+  // Asks for a receipt for `port`.
+  void query(const RailSendPort& port);
+  // Gives all messages that have not arrived back to their ports. Those in flight may still arrive.
+  void give_back();
+  uint64_t in_flight_bytes() const;
+  void add_to(PathSample& sample) const;
+  void add_waits(WaitSet& waits) const;
+  void shut_down() { sender_.shut_down(); }
 
  private:
-  bool by_receipt() const { return pacing_ != nullptr; }
-  void land();
-  struct Flight {
-    TcpSendPort* port;
+  struct InFlight {
+    RailSendPort* port;
     uint64_t sequence;
-    uint64_t end;  // of the stream
+    uint64_t end;  // the connection's bytes up to the end of this message
     size_t bytes;
   };
-  void connect_some();
-  bool write_once(uint64_t now);
+  void load(const Route& route, RailSendPort* port);
+  bool send_once();
   void read_receipts(const OnReceipt& on_receipt);
   void sample(uint64_t now);
   void lose();
-  TokenBucket* bucket() const { return pacing_ == nullptr ? nullptr : &pacing_->egress(route_.rail); }
 
-  const TcpRoute route_;
-  const size_t slot_bytes_;
-  Pacing* pacing_;
-  FlowMeter meter_;
-  std::optional<TcpConnector> connector_;
-  Socket socket_;
-  TrafficClass traffic_class_;  // of the message that it carries
-  bool loaded_ = false;
-  TcpSlot frame_;
-  size_t sent_ = 0;              // of frame_
-  TcpSendPort* port_ = nullptr;  // whose message it is; null: a question
-  std::deque<Flight> flights_;   // with the kernel
+  const RailContext& context_;
+  RailSender sender_;
+  bool loaded_ = false;  // message_ is being sent
+  MessageSlot message_;
+  size_t sent_ = 0;               // bytes of message_
+  RailSendPort* port_ = nullptr;  // of message_; null for a query
+  std::deque<InFlight> in_flight_;
+  uint64_t in_flight_bytes_ = 0;
+  uint64_t confirmed_bytes_ = 0;  // by receipts, behind virtual NICs
   uint64_t sample_at_ns_ = 0;
-  uint64_t flying_bytes_ = 0;  // of flights_
-  uint64_t receipt_bytes_ = 0;
   uint64_t read_at_ns_ = 0;
-  uint64_t silence_check_ns_ = 0;
-  TcpReceipt receipt_;
-  size_t receipt_got_ = 0;
 };
 
-class SpareReceiver {
+class SpareReceiver final : private MessageSink {
  public:
-  SpareReceiver(int rail, Socket socket, size_t slot_bytes, Pacing* pacing);
+  // Gets each message and query. An error ends progress().
+  using Deliver = std::function<Status(SpareReceiver&, MessageSlot)>;
+  static constexpr size_t kBufferBytes = 256 << 10;
 
-  // Reads what is there; `deliver` gets each message and question. Not ok: what came is none.
-  using Deliver = std::function<Status(SpareReceiver&, TcpSlot)>;
-  Status progress(const Deliver& deliver);
-  bool alive() const { return socket_.valid(); }
-  // False where the socket has no room for it: say it again later.
-  bool say(const TcpReceipt& receipt);
+  SpareReceiver(const RailContext& context, int rail, std::unique_ptr<RecvConnection> connection, Deliver deliver);
+
+  // Reads what has arrived. Not ok after a malformed message.
+  Status progress();
+  bool alive() const { return connection_ != nullptr; }
+  // False if there is no room for it now.
+  bool send_receipt(const Receipt& receipt) { return alive() && connection_->send_receipt(receipt); }
   int rail() const { return rail_; }
-  int wait_fd(uint64_t now) const;
-  uint64_t wait_until_ns() const;
+  void add_waits(WaitSet& waits) const;
 
  private:
-  bool read_once(const Deliver& deliver, Status* status);
-  TokenBucket* bucket() const { return pacing_ == nullptr ? nullptr : &pacing_->ingress(rail_); }
+  bool has_room() const override { return status_.ok(); }
+  Payload begin_message(const MessageHeader& header) override;
+  void end_message() override { status_ = deliver_(*this, std::move(message_)); }
 
   const int rail_;
   const size_t slot_bytes_;
-  Pacing* pacing_;
-  Socket socket_;
-  TcpHeader header_;
-  size_t received_ = 0;  // of header and payload
-  TcpSlot message_;
-  TcpReceipt receipt_;  // being sent
-  size_t said_ = sizeof(TcpReceipt);
+  Throttle throttle_;
+  std::unique_ptr<RecvConnection> connection_;  // null: it has ended
+  Deliver deliver_;
+  MessageSlot message_;
+  Status status_;
 };
 
 }  // namespace theseus

@@ -11,45 +11,44 @@
 
 #include "base/clock.h"
 #include "base/env.h"
-#include "transport/tcp/kernel.h"
 
 namespace theseus {
 namespace {
 
-constexpr uint64_t kFirstPauseNs = 10'000'000;
-constexpr uint64_t kLongestPauseNs = 500'000'000;
+constexpr uint64_t kMinConnectBackoffNs = 10'000'000;
+constexpr uint64_t kMaxConnectBackoffNs = 500'000'000;
 
 void set_option(int fd, int level, int option, int value) { setsockopt(fd, level, option, &value, sizeof value); }
 
-// Failures of the network or the peer, which may pass.
-bool worth_retrying(int error) {
-  switch (error) {
-    case ECONNREFUSED:
-    case ECONNRESET:
-    case ECONNABORTED:
-    case EHOSTUNREACH:
-    case ENETUNREACH:
-    case ENETDOWN:
-    case ETIMEDOUT:
-    case EPIPE:
-    case EAGAIN: return true;
-    default: return false;
-  }
+// An empty name chooses cubic, else reno, else the system's: bbr denies slow rails their share. A name that the kernel
+// lacks or forbids changes nothing.
+void choose_congestion_control(int fd, const std::string& name) {
+  const auto choose = [fd](const std::string& one) {
+    return setsockopt(fd, IPPROTO_TCP, TCP_CONGESTION, one.data(), static_cast<socklen_t>(one.size())) == 0;
+  };
+  (void)(name.empty() ? choose("cubic") || choose("reno") : choose(name));
 }
 
 }  // namespace
 
-std::string TcpRoute::describe() const {
-  return "rank " + std::to_string(peer) + " (" + host + ") over rail " + std::to_string(rail) + " (" +
-         local.ip_string() + " - " + remote.to_string() + ")";
+bool is_path_error(int error) {
+  return error == ECONNREFUSED || error == ECONNRESET || error == ECONNABORTED || error == EHOSTUNREACH ||
+         error == ENETUNREACH || error == ENETDOWN || error == ETIMEDOUT || error == EPIPE;
 }
 
-TcpConnector::TcpConnector(const TcpRoute& route, const Hello& hello, double give_up_after, int buffer_bytes)
+TcpConnector::TcpConnector(const Route& route, const Address& local, const Address& remote, const Hello& hello,
+                           double timeout_seconds, int buffer_bytes)
     : route_(route),
+      local_(local),
+      remote_(remote),
       hello_(hello),
       buffer_bytes_(buffer_bytes),
-      give_up_ns_(now_ns() + static_cast<uint64_t>(give_up_after * 1e9)),
-      pause_ns_(kFirstPauseNs) {}
+      give_up_ns_(now_ns() + static_cast<uint64_t>(timeout_seconds * 1e9)),
+      backoff_ns_(kMinConnectBackoffNs) {}
+
+void TcpConnector::wait_for_progress(WaitSet& waits) const {
+  socket_.valid() ? waits.writable(socket_.fd()) : waits.until(retry_at_ns_);
+}
 
 Result<bool> TcpConnector::advance() {
   if (!socket_.valid()) {
@@ -60,7 +59,7 @@ Result<bool> TcpConnector::advance() {
   if (!connected_) {
     pollfd entry{socket_.fd(), POLLOUT, 0};
     if (poll(&entry, 1, 0) <= 0) {
-      // A peer that swallows packets answers nothing at all.
+      // Where packets are dropped, no error ever comes.
       if (now_ns() >= give_up_ns_) THESEUS_TRY(retry(ETIMEDOUT));
       return false;
     }
@@ -73,12 +72,12 @@ Result<bool> TcpConnector::advance() {
     }
     connected_ = true;
   }
-  THESEUS_TRY(say_hello());
+  THESEUS_TRY(send_hello());
   return socket_.valid() && hello_sent_ == sizeof hello_;
 }
 
 Status TcpConnector::begin() {
-  const int descriptor = socket(route_.remote.family(), SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+  const int descriptor = socket(remote_.family(), SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
   if (descriptor < 0) return descriptor_error("cannot make a socket to " + route_.describe(), errno);
   socket_ = Socket(Fd(descriptor));
   connected_ = false;
@@ -87,17 +86,17 @@ Status TcpConnector::begin() {
   socket_.set_data_options(buffer_bytes_);
   choose_congestion_control(descriptor, settings::tcp_congestion());
   sockaddr_storage address;
-  if (route_.local.valid()) {
+  if (local_.valid()) {
     // The kernel then picks the port together with the destination, so that ports do not run out.
     set_option(descriptor, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1);
-    const socklen_t length = route_.local.to_sockaddr(&address);
+    const socklen_t length = local_.to_sockaddr(&address);
     if (bind(descriptor, reinterpret_cast<sockaddr*>(&address), length) != 0) {
       return Status::from_errno("cannot send from the address of rail " + std::to_string(route_.rail) + ", " +
-                                    route_.local.ip_string() + " (see THESEUS_NICS)",
+                                    local_.ip_string() + " (see THESEUS_NICS)",
                                 errno);
     }
   }
-  const socklen_t length = route_.remote.to_sockaddr(&address);
+  const socklen_t length = remote_.to_sockaddr(&address);
   if (::connect(descriptor, reinterpret_cast<sockaddr*>(&address), length) == 0) {
     connected_ = true;
   } else if (errno != EINPROGRESS && errno != EINTR) {
@@ -109,15 +108,15 @@ Status TcpConnector::begin() {
 Status TcpConnector::retry(int error) {
   socket_.close();
   const std::string what = "cannot reach " + route_.describe();
-  if (!worth_retrying(error)) return Status::from_errno(what, error);
+  if (!is_path_error(error) && error != EAGAIN) return Status::from_errno(what, error);
   const uint64_t now = now_ns();
   if (now >= give_up_ns_) return Status::remote(what + ": " + std::strerror(error));
-  retry_at_ns_ = std::min(now + pause_ns_, give_up_ns_);
-  pause_ns_ = std::min(pause_ns_ * 2, kLongestPauseNs);
+  retry_at_ns_ = std::min(now + backoff_ns_, give_up_ns_);
+  backoff_ns_ = std::min(backoff_ns_ * 2, kMaxConnectBackoffNs);
   return {};
 }
 
-Status TcpConnector::say_hello() {
+Status TcpConnector::send_hello() {
   const ssize_t sent = send(socket_.fd(), reinterpret_cast<const char*>(&hello_) + hello_sent_,
                             sizeof hello_ - hello_sent_, MSG_NOSIGNAL);
   if (sent < 0) return errno == EAGAIN || errno == EINTR ? Status() : retry(errno);

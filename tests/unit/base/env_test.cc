@@ -85,6 +85,14 @@ TEST_F(Settings, AliasesCountAndTheSettingsOwnNameWins) {
   EXPECT_TRUE(settings::shm());
 }
 
+TEST_F(Settings, AFormerNameWorksWithoutAWarningAndStaysListed) {
+  set("THESEUS_FIRST_AID", "0");
+  EXPECT_FALSE(settings::failover());
+  EXPECT_FALSE(warned("THESEUS_FIRST_AID"));
+  EXPECT_EQ(described("THESEUS_FIRST_AID").value, "0");
+  EXPECT_EQ(described("THESEUS_FAILOVER").value, "0");
+}
+
 TEST_F(Settings, UnknownVariablesAreNamed) {
   set("THESEUS_SLOTZ", "9");
   EXPECT_TRUE(warned("THESEUS_SLOTZ"));

@@ -1,4 +1,4 @@
-// The egress scheduler under the transport, and between the processes of a host.
+// Urgent communicators preempt others on a rail, also between the processes of a host.
 #include <gtest/gtest.h>
 #include <netinet/in.h>
 #include <netinet/ip.h>
@@ -14,16 +14,17 @@
 #include "transport/rail/egress.h"
 #include "transport/rail/flow_counters.h"
 #include "transport/rail/flow_page.h"
+#include "unit/transport/fake_world.h"
 
-namespace theseus::egress_links_test {
+namespace theseus::preemption_test {
 namespace {
 
 const Urgency kUrgent{.job = 7, .key = coflow_key({.type = CoflowType::Ep})};
-const Urgency kPatient{.job = 7, .key = coflow_key({.type = CoflowType::Dp})};
+const Urgency kBulk{.job = 7, .key = coflow_key({.type = CoflowType::Dp})};
 
 constexpr uint64_t kNow = 1'000'000'000;
 
-TEST(EgressLinks, IsSharedWithinAHostOnly) {
+TEST(Preemption, IsSharedWithinAHostOnly) {
   const std::string host = "egress-test-" + random_id().to_string();
   const auto open = [](const std::string& name) {
     Result<std::unique_ptr<Egress>> egress = Egress::open(name);
@@ -33,9 +34,9 @@ TEST(EgressLinks, IsSharedWithinAHostOnly) {
   const auto one = open(host), same = open(host), other = open(host + "-other");
   EgressTurn urgent, here, next_rail, elsewhere;
   urgent.take_part(&one->rail(2), kUrgent);
-  here.take_part(&same->rail(2), kPatient);
-  next_rail.take_part(&same->rail(3), kPatient);
-  elsewhere.take_part(&other->rail(2), kPatient);
+  here.take_part(&same->rail(2), kBulk);
+  next_rail.take_part(&same->rail(3), kBulk);
+  elsewhere.take_part(&other->rail(2), kBulk);
   urgent.wait(kNow);
   EXPECT_FALSE(here.may_go(kNow, 0));
   EXPECT_TRUE(next_rail.may_go(kNow, 0));
@@ -53,16 +54,16 @@ class TwoCommunicators {
     setenv("THESEUS_NIC_RATE", rate, 1);
     reload_settings();
     urgent = std::make_unique<testing::TcpWorld>(2, rails, kSlotBytes, 8);
-    patient = std::make_unique<testing::TcpWorld>(2, rails, kSlotBytes, 8);
+    background = std::make_unique<testing::TcpWorld>(2, rails, kSlotBytes, 8);
   }
   ~TwoCommunicators() {
     urgent.reset();
-    patient.reset();
+    background.reset();
     unsetenv("THESEUS_HOST");
     unsetenv("THESEUS_NIC_RATE");
     reload_settings();
   }
-  std::unique_ptr<testing::TcpWorld> urgent, patient;
+  std::unique_ptr<testing::TcpWorld> urgent, background;
 };
 
 // A stream of numbered messages from rank 0 to rank 1, that checks what comes.
@@ -103,54 +104,76 @@ class Stream {
   RecvPort* recv_;
 };
 
-// What ageing lets go, at least 3 ms long each, since then; one that was under way; and a few where this thread was
-// late to fill the urgent one's slots, so that nothing urgent waited.
-uint64_t most_in_spite(uint64_t since) { return (now_ns() - since) / longest_hold_ns(kPatient.key, 3'000'000) + 6; }
-
-// An urgent transfer that comes while a large one is under way gets the rail, but for what ageing gives the other; then
-// the other goes on. All arrives whole and in order.
-TEST(EgressLinks, UrgentMessagesOvertakeALargeTransfer) {
-  TwoCommunicators world("40Mbit");
-  for (auto& links : world.urgent->links) links->set_urgency(kUrgent);
-  for (auto& links : world.patient->links) links->set_urgency(kPatient);
-  Stream large(*world.patient), small(*world.urgent);
-  constexpr uint64_t kLarge = 96, kSmall = 32;
-  while (large.received < 16) large.step(kLarge);
-  const uint64_t before = large.sent, since = now_ns();
-  while (small.received < kSmall) {
-    small.step(kSmall);
-    large.step(kLarge);
+// Two communicators of one host on a fake network, so that the bounds below hold exactly.
+class UrgentAndBulk {
+ public:
+  explicit UrgentAndBulk(int rails)
+      : egress_(Egress::open("preemption-" + random_id().to_string()).value()), world(rails, 2, egress_.get()) {
+    world.rank(0, 0).set_urgency(kUrgent);
+    world.rank(0, 1).set_urgency(kBulk);
   }
-  EXPECT_LE(large.sent, before + most_in_spite(since)) << "sharing, it would send as much as the other";
-  while (large.received < kLarge) large.step(kLarge);
-  EXPECT_TRUE(world.patient->links[0]->flush(Deadline::after(10)).ok());
+  testing::CheckedStream& stream(int communicator, int rail, uint64_t messages) {
+    testing::CheckedStream& stream = world.stream(0, rail, 0, communicator);
+    stream.full_size = true;
+    stream.total = messages;
+    return stream;
+  }
+
+ private:
+  std::unique_ptr<Egress> egress_;
+
+ public:
+  testing::FakeWorld world;
+};
+
+// The bulk messages that may arrive while urgent ones wait. A chunk on the fake network is 32 KiB, or one message, but
+// the estimate decays to that from at most four. Ageing lets one chunk pass in each hold time, one was with the backend
+// already, and one passes while the last urgent bytes drain.
+uint64_t allowed_by_ageing(uint64_t since) {
+  return 4 * ((testing::FakeNetwork::now() - since) / longest_hold_ns(kBulk.key, 1'000'000) + 2);
 }
 
-// Held messages are no sick NIC: the time does not count as backlogged, and no other rail takes them over.
-TEST(EgressLinks, WhatIsHeldIsNoSickNic) {
-  TwoCommunicators world("40Mbit", 2);
+TEST(Preemption, UrgentMessagesOvertakeALargeTransfer) {
+  UrgentAndBulk both(1);
+  testing::CheckedStream& bulk = both.stream(1, 0, 2000);
+  both.world.run_until([&] { return bulk.received >= 16; });
+  const uint64_t before = bulk.received, since = testing::FakeNetwork::now();
+  const testing::CheckedStream& urgent = both.stream(0, 0, 400);
+  both.world.run_until([&] { return urgent.done(); });
+  EXPECT_LE(bulk.received - before, allowed_by_ageing(since));
+  EXPECT_LT(allowed_by_ageing(since), urgent.total / 2) << "fair sharing would pass this test";
+  EXPECT_GT(bulk.received - before, 8U) << "ageing prevents starvation";
+  both.world.finish();
+}
+
+// Time spent yielding is no backlog, and no other rail takes the waiting messages.
+TEST(Preemption, DoesNotTriggerFailover) {
+  UrgentAndBulk both(2);
+  // Only rail 0 has urgent traffic, so that rail 1 shows the bulk communicator what a rail can do.
+  const testing::CheckedStream& urgent = both.stream(0, 0, 400);
+  const testing::CheckedStream& preempted = both.stream(1, 0, 400);
+  both.stream(1, 1, 800);
+  const FlowCounters& flow = testing::FakeWorld::flow(0);
+  const uint64_t resent = flow.rescued_messages, since = testing::FakeNetwork::now();
+  both.world.run_until([&] { return urgent.done(); });
+  EXPECT_LE(preempted.received, allowed_by_ageing(since));
+  EXPECT_EQ(flow.rescued_messages, resent);
+  EXPECT_EQ(flow.suspect, 0U);
+  both.world.finish();
+}
+
+// The same order behind a virtual NIC on TCP. Fair sharing would finish both at about the same time.
+TEST(Preemption, WorksBehindAVirtualNic) {
+  TwoCommunicators world("40Mbit");
   for (auto& links : world.urgent->links) links->set_urgency(kUrgent);
-  for (auto& links : world.patient->links) links->set_urgency(kPatient);
-  // The urgent ones have rail 0 alone, so that rail 1 shows what it could do.
-  Stream urgent(*world.urgent, 0), held(*world.patient, 0), free(*world.patient, 1);
-  const auto rescued = [] {
-    uint64_t messages = 0;
-    for (const FlowSnapshot& flow : snapshot_flows()) messages += flow.rescued_messages + flow.suspect;
-    return messages;
-  };
-  const uint64_t before = rescued(), since = now_ns();
-  constexpr uint64_t kMessages = 32;  // 0.4 s
-  while (urgent.received < kMessages) {
-    urgent.step(kMessages);
-    held.step(kMessages);
-    free.step(4 * kMessages);
+  for (auto& links : world.background->links) links->set_urgency(kBulk);
+  Stream bulk(*world.background), urgent(*world.urgent);
+  while (urgent.received < 32) {
+    urgent.step(32);
+    bulk.step(32);
   }
-  EXPECT_LE(held.received, most_in_spite(since));
-  EXPECT_EQ(rescued(), before);
-  while (held.received < kMessages) {
-    held.step(kMessages);
-    free.step(4 * kMessages);
-  }
+  EXPECT_LT(bulk.received, 16U);
+  while (bulk.received < 32) bulk.step(32);
 }
 
 // Connections of this process, counted by their DSCP.
@@ -168,7 +191,7 @@ int connections_with(int dscp) {
 }
 
 // Both ends of a connection carry what the sender was told, as soon as a message went; others do not.
-TEST(EgressLinks, BothEndsCarryTheDscp) {
+TEST(Preemption, BothEndsCarryTheDscp) {
   testing::TcpWorld world(2, 1, kSlotBytes, 8), other(2, 1, kSlotBytes, 8);
   Stream stream(world), plain(other);
   Urgency marked = kUrgent;
@@ -183,12 +206,12 @@ TEST(EgressLinks, BothEndsCarryTheDscp) {
   }
 }
 
-// Who says nothing of urgency yields to nobody, and is not looked at.
-TEST(EgressLinks, WithoutUrgencyAllShare) {
+// Communicators with the default urgency share a rail.
+TEST(Preemption, WithoutUrgencyAllShare) {
   TwoCommunicators world("160Mbit");
   for (auto& links : world.urgent->links) links->set_urgency(Urgency{});
-  for (auto& links : world.patient->links) links->set_urgency(Urgency{});
-  Stream one(*world.urgent), other(*world.patient);
+  for (auto& links : world.background->links) links->set_urgency(Urgency{});
+  Stream one(*world.urgent), other(*world.background);
   while (one.received < 48) {
     one.step(48);
     other.step(48);
@@ -197,4 +220,4 @@ TEST(EgressLinks, WithoutUrgencyAllShare) {
 }
 
 }  // namespace
-}  // namespace theseus::egress_links_test
+}  // namespace theseus::preemption_test

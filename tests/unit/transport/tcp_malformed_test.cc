@@ -14,8 +14,8 @@ using testing::TcpWorld;
 constexpr size_t kSlotBytes = 2048;
 constexpr int kSeeds = 150;
 
-std::string message_of(uint64_t sequence, size_t bytes, int channel = 0, uint32_t kind = TcpHeader::kMessage) {
-  TcpHeader header;
+std::string message_of(uint64_t sequence, size_t bytes, int channel = 0, uint32_t kind = MessageHeader::kMessage) {
+  MessageHeader header;
   header.bytes = static_cast<uint32_t>(bytes);
   header.sequence = sequence;
   header.channel = static_cast<uint16_t>(channel);
@@ -32,7 +32,7 @@ std::string damaged_stream(int seed) {
     case 0: return stream.substr(0, random() % stream.size());
     case 1: return stream + message_of(3, kSlotBytes + 1 + random() % 1000);
     case 2:
-      for (int i = 0; i < 6; ++i) stream[random() % sizeof(TcpHeader)] = static_cast<char>(random());
+      for (int i = 0; i < 6; ++i) stream[random() % sizeof(MessageHeader)] = static_cast<char>(random());
       return stream;
     default:
       for (char& byte : stream) byte = static_cast<char>(random());
@@ -40,12 +40,12 @@ std::string damaged_stream(int seed) {
   }
 }
 
-void say(const Socket& socket, const std::string& bytes) {
+void send_bytes(const Socket& socket, const std::string& bytes) {
   ASSERT_TRUE(socket.send_all(bytes.data(), bytes.size(), Deadline::after(30)).ok());
 }
 
 // Takes messages until the links fail.
-Status drain(TcpLinks& links, RecvPort& port, int& messages) {
+Status drain(MultiRail& links, RecvPort& port, int& messages) {
   for (;; ++messages) {
     const Result<const Message*> message = testing::await_message(links, port);
     if (!message.ok()) return message.status();
@@ -65,7 +65,7 @@ TEST(TcpMalformed, ADamagedDataStreamEndsInAnErrorThatNamesThePeer) {
     SCOPED_TRACE(seed);
     TcpWorld world(2, 1, kSlotBytes, 2);
     RecvPort* port = *world.links[1]->recv_port(0, 0, 0);
-    say(world.impersonate(0, 1), damaged_stream(seed));
+    send_bytes(world.impersonate(0, 1), damaged_stream(seed));
     int messages = 0;
     const Status failure = drain(*world.links[1], *port, messages);
     EXPECT_LE(messages, 3);
@@ -77,8 +77,8 @@ TEST(TcpMalformed, AGapIsRefusedWhereNoOtherRailCanFillIt) {
   TcpWorld world(2, 1, kSlotBytes, 2);
   RecvPort* port = *world.links[1]->recv_port(0, 0, 0);
   const Socket socket = world.impersonate(0, 1);
-  say(socket, message_of(1, 8));
-  expect_refusal(testing::await_failure(*world.links[1], *port), "is no message 0");
+  send_bytes(socket, message_of(1, 8));
+  expect_refusal(testing::await_failure(*world.links[1], *port), "expected message 0");
 }
 
 TEST(TcpMalformed, ADamagedSpareStreamEndsInAnError) {
@@ -87,7 +87,7 @@ TEST(TcpMalformed, ADamagedSpareStreamEndsInAnError) {
     TcpWorld world(2, 2, kSlotBytes, 2);
     RecvPort* port = *world.links[1]->recv_port(0, 0, 0);
     (void)world.impersonate(0, 1);  // the connection itself ends at once
-    say(world.impersonate(0, 1, 1, kSpareChannel), damaged_stream(seed));
+    send_bytes(world.impersonate(0, 1, 1, kSpareChannel), damaged_stream(seed));
     int messages = 0;
     const Status failure = drain(*world.links[1], *port, messages);
     EXPECT_LE(messages, 3);
@@ -105,7 +105,7 @@ std::pair<Status, int> flood_spare(const Frame& frame_of) {
   for (int frames = 0; frames < kFrames;) {
     std::string batch;
     for (int i = 0; i < 50; ++i) batch += frame_of(frames++);
-    say(socket, batch);
+    send_bytes(socket, batch);
     world.links[1]->wait(100'000'000);
     if (Status status = world.links[1]->progress(); !status.ok()) return {status, frames};
   }
@@ -113,7 +113,7 @@ std::pair<Status, int> flood_spare(const Frame& frame_of) {
 }
 
 TEST(TcpMalformed, ASpareConnectionCannotNameThousandsOfChannels) {
-  for (const uint32_t kind : {TcpHeader::kMessage, TcpHeader::kQuestion}) {
+  for (const uint32_t kind : {MessageHeader::kMessage, MessageHeader::kQuery}) {
     expect_refusal(flood_spare([kind](int i) { return message_of(0, 0, i + 1, kind); }).first,
                    "rank 0 names more than");
   }
@@ -142,17 +142,17 @@ TEST(TcpMalformed, DamagedReceiptsDoNotStopASender) {
     std::mt19937_64 random(seed);
     std::string receipts;
     for (int i = 0; i < 50; ++i) {
-      TcpReceipt receipt{.rail = static_cast<uint16_t>(random() % 3), .early = random(), .read = random()};
+      Receipt receipt{.rail = static_cast<uint16_t>(random() % 3), .early = random(), .read = random()};
       receipt.complete = random() % 2 == 0 ? random() : random() % 8;
       receipt.released = random() % 8;
       if (random() % 40 == 0) receipt.magic = 0;
       receipts.append(reinterpret_cast<const char*>(&receipt), sizeof receipt);
     }
-    receipts.resize(receipts.size() - random() % sizeof(TcpReceipt));
+    receipts.resize(receipts.size() - random() % sizeof(Receipt));
     auto kept = std::make_shared<std::vector<Socket>>();
     ProcessServer::get().value()->register_handler(world.communicator, Purpose::Data, 1,
                                                    [kept, receipts](const Hello& hello, Socket socket) {
-                                                     if (hello.channel == kSpareChannel) say(socket, receipts);
+                                                     if (hello.channel == kSpareChannel) send_bytes(socket, receipts);
                                                      kept->push_back(std::move(socket));
                                                    });
     SendPort* port = *world.links[0]->send_port(1, 0, 0);

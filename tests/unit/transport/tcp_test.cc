@@ -1,5 +1,4 @@
-#include "transport/multirail/multirail.h"
-
+// The multi-rail layer over the TCP backend, on the loopback network.
 #include <gtest/gtest.h>
 
 #include <cstring>
@@ -10,6 +9,7 @@
 #include "base/env.h"
 #include "tcp_testing.h"
 #include "transport/rail/flow_counters.h"
+#include "unit/transport/fake_world.h"
 
 namespace theseus {
 namespace {
@@ -39,7 +39,7 @@ struct Stream {
 };
 
 // Sends and receives `messages` on each stream of one rank, both directions at once.
-Status exchange(TcpLinks& links, std::vector<Stream> sends, std::vector<Stream> recvs, uint64_t messages,
+Status exchange(MultiRail& links, std::vector<Stream> sends, std::vector<Stream> recvs, uint64_t messages,
                 size_t slot_bytes, std::string* difference) {
   const SignatureTag tag = tag_of(7, 3);
   const Deadline deadline = Deadline::after(60);
@@ -78,7 +78,7 @@ Status exchange(TcpLinks& links, std::vector<Stream> sends, std::vector<Stream> 
 }
 
 // Messages of any size arrive once each, in order and whole, on every rail and channel, both ways at once.
-TEST(TcpLinks, KeepsOrderAndContents) {
+TEST(Tcp, KeepsOrderAndContents) {
   constexpr size_t kSlotBytes = 96 << 10;
   constexpr int kRails = 3, kChannels = 2;
   constexpr uint64_t kMessages = 60;
@@ -87,12 +87,12 @@ TEST(TcpLinks, KeepsOrderAndContents) {
   for (int rank = 0; rank < 2; ++rank) {
     for (int rail = 0; rail < kRails; ++rail) {
       for (int channel = 0; channel < kChannels; ++channel) {
-        const uint64_t lane = static_cast<uint64_t>(rail * kChannels + channel) * 2;
+        const uint64_t id = static_cast<uint64_t>(rail * kChannels + channel) * 2;
         Result<SendPort*> send = world.links[rank]->send_port(1 - rank, rail, channel);
         Result<RecvPort*> recv = world.links[rank]->recv_port(1 - rank, rail, channel);
         ASSERT_TRUE(send.ok() && recv.ok());
-        sends[rank].push_back({lane + rank, *send, nullptr});
-        recvs[rank].push_back({lane + 1 - rank, nullptr, *recv});
+        sends[rank].push_back({id + rank, *send, nullptr});
+        recvs[rank].push_back({id + 1 - rank, nullptr, *recv});
       }
     }
   }
@@ -112,7 +112,7 @@ TEST(TcpLinks, KeepsOrderAndContents) {
 }
 
 // slots() messages of full size fit before the receiver has done anything; more than fit are refused, not lost.
-TEST(TcpLinks, HoldsAllSlotsBeforeTheReceiverLooks) {
+TEST(Tcp, HoldsAllSlotsBeforeTheReceiverLooks) {
   constexpr size_t kSlotBytes = 1 << 20;
   TcpWorld world(2, 1, kSlotBytes, 4);
   SendPort* send = *world.links[0]->send_port(1, 0, 0);
@@ -140,8 +140,20 @@ TEST(TcpLinks, HoldsAllSlotsBeforeTheReceiverLooks) {
   EXPECT_EQ(send->released(), committed);
 }
 
+// Header and payload lie apart, so that they are gathered on one side and scattered on the other.
+TEST(Tcp, SendsFromAndReceivesIntoRegisteredBuffers) {
+  TcpWorld world(2, 2, testing::CheckedStream::kSlotBytes, 8);
+  testing::CheckedStream stream(*world.links[0], *world.links[1], 0, 0, 0);
+  stream.use_registered_buffers();
+  stream.total = 200;
+  while (!stream.done() && !HasFailure()) {
+    stream.step();
+    for (const auto& links : world.links) ASSERT_TRUE(links->progress().ok());
+  }
+}
+
 // The receiver can name the request that a message was sent under.
-TEST(TcpLinks, CarriesTheSignature) {
+TEST(Tcp, CarriesTheSignature) {
   TcpWorld world(2, 1, 4096, 2);
   SendPort* send = *world.links[0]->send_port(1, 0, 0);
   SignatureTag tag = tag_of(12345, 0);
@@ -158,14 +170,14 @@ TEST(TcpLinks, CarriesTheSignature) {
 }
 
 // A rail beyond those that both ends have is one of those: the same port.
-TEST(TcpLinks, TakesRailsModuloWhatBothHave) {
+TEST(Tcp, TakesRailsModuloWhatBothHave) {
   TcpWorld world(2, 2, 4096, 2);
   EXPECT_EQ(*world.links[0]->send_port(1, 0, 0), *world.links[0]->send_port(1, 2, 0));
   EXPECT_NE(*world.links[0]->send_port(1, 0, 0), *world.links[0]->send_port(1, 1, 0));
 }
 
-// Nobody waits for more: a peer that closes its connections in between is no failure.
-TEST(TcpLinks, ToleratesACloseBetweenMessages) {
+// A peer that closes its connection between messages is no failure, unless another message is awaited.
+TEST(Tcp, ToleratesACloseBetweenMessages) {
   TcpWorld world(2, 1, 4096, 2);
   SendPort* send = *world.links[0]->send_port(1, 0, 0);
   RecvPort* recv = *world.links[1]->recv_port(0, 0, 0);
@@ -180,7 +192,6 @@ TEST(TcpLinks, ToleratesACloseBetweenMessages) {
     const Status status = world.links[1]->progress();
     EXPECT_TRUE(status.ok()) << status.message();
   }
-  // Who waits for one is told.
   const Status failure = await_failure(*world.links[1], *recv);
   EXPECT_EQ(failure.code(), Code::RemoteError);
   EXPECT_NE(failure.message().find("rank 0 (host0)"), std::string::npos) << failure.message();
@@ -188,7 +199,7 @@ TEST(TcpLinks, ToleratesACloseBetweenMessages) {
 }
 
 // A peer that dies in the middle of a message is named, with the rail.
-TEST(TcpLinks, NamesAPeerThatDiesWithinAMessage) {
+TEST(Tcp, NamesAPeerThatDiesWithinAMessage) {
   TcpWorld world(2, 2, 4096, 2);
   RecvPort* recv = *world.links[1]->recv_port(0, 1, 0);
   Socket socket = world.impersonate(0, 1, 1);
@@ -202,7 +213,7 @@ TEST(TcpLinks, NamesAPeerThatDiesWithinAMessage) {
 }
 
 // A sender whose receiver is gone gets an error that names it, rather than waiting for ever.
-TEST(TcpLinks, NamesAReceiverThatIsGone) {
+TEST(Tcp, NamesAReceiverThatIsGone) {
   constexpr size_t kSlotBytes = 256 << 10;
   TcpWorld world(2, 1, kSlotBytes, 4);
   SendPort* send = *world.links[0]->send_port(1, 0, 0);
@@ -222,8 +233,8 @@ TEST(TcpLinks, NamesAReceiverThatIsGone) {
   EXPECT_NE(failure.message().find("rank 1 (host1) over rail 0"), std::string::npos) << failure.message();
 }
 
-// What is no message is refused with a clear error, not interpreted.
-TEST(TcpLinks, RefusesGarbage) {
+// A malformed message is refused with a clear error.
+TEST(Tcp, RefusesGarbage) {
   TcpWorld world(2, 1, 4096, 2);
   RecvPort* recv = *world.links[1]->recv_port(0, 0, 0);
   Socket socket = world.impersonate(0, 1);
@@ -235,7 +246,7 @@ TEST(TcpLinks, RefusesGarbage) {
 }
 
 // A header that asks for more room than a slot has is garbage too.
-TEST(TcpLinks, RefusesMessagesThatAreTooLong) {
+TEST(Tcp, RefusesMessagesThatAreTooLong) {
   TcpWorld world(2, 1, 4096, 2);
   RecvPort* recv = *world.links[1]->recv_port(0, 0, 0);
   Socket socket = world.impersonate(0, 1);
@@ -244,29 +255,31 @@ TEST(TcpLinks, RefusesMessagesThatAreTooLong) {
   EXPECT_EQ(await_failure(*world.links[1], *recv).code(), Code::InternalError);
 }
 
-// A peer where nobody listens is given up after the heartbeat timeout, by name and address.
-TEST(TcpLinks, GivesUpOnAnUnreachablePeer) {
+// A peer without a listener is given up after the heartbeat timeout, by name and address.
+TEST(Tcp, GivesUpOnAnUnreachablePeer) {
   setenv("THESEUS_HEARTBEAT_TIMEOUT", "0.3", 1);
   reload_settings();
   TcpWorld world(2, 1, 4096, 2);
   // A port that was free a moment ago.
   Result<Socket> listener = Socket::listen(world.nics[0].addresses[0]);
   ASSERT_TRUE(listener.ok());
-  world.peers[1].rails[0] = listener->local_address();
+  const Address closed = listener->local_address();
+  world.peers[1].rails[0] = TcpBackend::address_of(closed);
   listener->close();
-  TcpLinks lonely(world.communicator, 0, world.peers, world.nics, 4096, 2);
-  SendPort* send = *lonely.send_port(1, 0, 0);
+  MultiRail sender(TcpBackend::open(random_id(), 0, 2, world.nics).value(), 0, world.peers,
+                   {.slot_bytes = 4096, .slots = 2});
+  SendPort* send = *sender.send_port(1, 0, 0);
   ASSERT_NE(send->acquire(8), nullptr);
   send->commit(8);
-  const Status failure = lonely.flush(Deadline::after(30));
+  const Status failure = sender.flush(Deadline::after(30));
   unsetenv("THESEUS_HEARTBEAT_TIMEOUT");
   reload_settings();
   EXPECT_EQ(failure.code(), Code::RemoteError);
-  EXPECT_NE(failure.message().find(world.peers[1].rails[0].to_string()), std::string::npos) << failure.message();
+  EXPECT_NE(failure.message().find(closed.to_string()), std::string::npos) << failure.message();
 }
 
 // wait() ends when a first connection comes in, though it was to last for minutes.
-TEST(TcpLinks, WakesUpForANewConnection) {
+TEST(Tcp, WakesUpForANewConnection) {
   TcpWorld world(2, 1, 4096, 2);
   RecvPort* recv = *world.links[1]->recv_port(0, 0, 0);
   std::thread sender([&] {
@@ -283,7 +296,7 @@ TEST(TcpLinks, WakesUpForANewConnection) {
 }
 
 // Asking for a connection that cannot be is an error, not a crash.
-TEST(TcpLinks, RefusesRanksThatAreNot) {
+TEST(Tcp, RefusesInvalidRanks) {
   TcpWorld world(2, 1, 4096, 2);
   EXPECT_TRUE(world.links[0]->empty());
   EXPECT_FALSE(world.links[0]->send_port(2, 0, 0).ok());
@@ -293,7 +306,7 @@ TEST(TcpLinks, RefusesRanksThatAreNot) {
 }
 
 // The flow's counters say how much went to the peer's host over the rail.
-TEST(TcpLinks, CountsWhatItHandsOver) {
+TEST(Tcp, CountsWhatItHandsOver) {
   TcpWorld world(2, 2, 4096, 2);
   FlowCounters& flow = flow_counters("host1", 1);
   const uint64_t bytes = flow.bytes, messages = flow.messages;

@@ -11,6 +11,7 @@
 #include "base/ids.h"
 #include "net/process_server.h"
 #include "transport/multirail/multirail.h"
+#include "transport/tcp/backend.h"
 
 namespace theseus::testing {
 
@@ -19,24 +20,21 @@ inline Nic loopback_nic(int rail) { return {"lo", {Address::parse("127.0.0." + s
 class TcpWorld {
  public:
   TcpWorld(int ranks, int rails, size_t slot_bytes, int slots) : communicator(random_id()) {
-    Result<ProcessServer*> server = ProcessServer::get();
-    EXPECT_TRUE(server.ok()) << server.status().message();
     for (int rail = 0; rail < rails; ++rail) nics.push_back(loopback_nic(rail));
+    std::vector<std::unique_ptr<NetBackend>> backends;
     for (int rank = 0; rank < ranks; ++rank) {
-      TcpPeer peer;
-      peer.rank = rank;
-      peer.host = "host" + std::to_string(rank);
-      for (const Nic& nic : nics) peer.rails.push_back((*server)->listen_at(nic.addresses[0]).value());
-      peers.push_back(peer);
+      backends.push_back(TcpBackend::open(communicator, rank, ranks, nics).value());
+      const std::string host = "host" + std::to_string(rank);
+      peers.push_back({host, host, {}});
+      for (int rail = 0; rail < rails; ++rail) peers.back().rails.push_back(backends.back()->listen(rail).value());
     }
+    const MultiRailOptions options = MultiRailOptions::of_this_process(slot_bytes, slots).value();
     for (int rank = 0; rank < ranks; ++rank) {
-      links.push_back(std::make_unique<TcpLinks>(communicator, rank, peers, nics, slot_bytes, slots));
-      const Status opened = links.back()->open();
-      EXPECT_TRUE(opened.ok()) << opened.message();
+      links.push_back(std::make_unique<MultiRail>(std::move(backends[rank]), rank, peers, options));
     }
   }
 
-  // Pretends to be `source` on a data connection to `destination`, to say what no sound peer would.
+  // Pretends to be `source` on a data connection to `destination`, to send what no correct peer would.
   Socket impersonate(int source, int destination, int rail = 0, int channel = 0) const {
     Hello hello;
     hello.communicator = communicator;
@@ -45,19 +43,20 @@ class TcpWorld {
     hello.destination = destination;
     hello.rail = rail;
     hello.channel = channel;
-    Result<Socket> socket = ProcessServer::connect({peers[destination].rails[rail]}, hello, Deadline::after(10));
+    Result<Socket> socket =
+        ProcessServer::connect({Address::decode(peers[destination].rails[rail]).value()}, hello, Deadline::after(10));
     EXPECT_TRUE(socket.ok());
     return std::move(*socket);
   }
 
   CommId communicator;
   std::vector<Nic> nics;
-  std::vector<TcpPeer> peers;
-  std::vector<std::unique_ptr<TcpLinks>> links;
+  std::vector<RemotePeer> peers;
+  std::vector<std::unique_ptr<MultiRail>> links;
 };
 
 // Waits until there is a message or the links fail.
-inline Result<const Message*> await_message(TcpLinks& links, RecvPort& port, double seconds = 30) {
+inline Result<const Message*> await_message(MultiRail& links, RecvPort& port, double seconds = 30) {
   const Deadline deadline = Deadline::after(seconds);
   for (;;) {
     if (const Message* message = port.peek(); message != nullptr) return message;
@@ -67,7 +66,7 @@ inline Result<const Message*> await_message(TcpLinks& links, RecvPort& port, dou
   }
 }
 
-inline Status await_failure(TcpLinks& links, RecvPort& port) {
+inline Status await_failure(MultiRail& links, RecvPort& port) {
   Result<const Message*> message = await_message(links, port);
   return message.ok() ? Status() : message.status();
 }

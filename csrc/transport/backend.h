@@ -1,0 +1,180 @@
+// What the multi-rail layer (transport/multirail) needs from a network. transport/tcp implements it.
+//
+// A backend offers one-way, reliable, ordered connections, each on one rail. It knows nothing of failover, priorities,
+// pacing or health counters. No call blocks. One thread at a time uses a backend and its connections, and the
+// connections are destroyed first.
+//
+// Sizes count a message's header and payload, so that both sides can name a position in a connection by a byte count.
+// In a failure, RemoteError means that the path or the peer is at fault, so that another rail may work.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+
+#include "base/result.h"
+#include "transport/message_header.h"
+#include "transport/wait_set.h"
+
+namespace theseus {
+
+// Where a rank accepts connections on one rail. Only the backend that made it can read it.
+using RailAddress = std::string;
+inline constexpr size_t kMaxRailAddressBytes = 128;  // the size of an NCCL net plugin's handle
+
+// One direction between two ranks, on one rail and channel.
+struct Route {
+  int peer = -1;
+  std::string host;      // the peer's, for error messages
+  std::string identity;  // of the peer's host; flows are counted by it
+  int rail = 0;
+  int channel = 0;
+  RailAddress address;  // the peer's
+  std::string path;     // NetBackend::describe_path
+
+  // "rank 3 (node7) over rail 1 (10.0.1.1 - 10.0.1.7:4321)"
+  std::string describe() const {
+    return "rank " + std::to_string(peer) + " (" + host + ") over rail " + std::to_string(rail) + " (" + path + ")";
+  }
+};
+
+// A range of the caller's memory, registered on every rail until this object is destroyed.
+class MemoryRegion {
+ public:
+  virtual ~MemoryRegion() = default;
+};
+
+// Memory of a payload. A backend accesses unregistered memory only during a call; its NIC may access registered memory
+// between calls.
+struct Payload {
+  uint8_t* data = nullptr;
+  const MemoryRegion* region = nullptr;  // null: unregistered
+};
+
+struct OutgoingMessage {
+  const MessageHeader* header = nullptr;  // unregistered
+  Payload payload;
+
+  size_t length() const { return sizeof(MessageHeader) + header->bytes; }
+};
+
+// What one call moved.
+struct Moved {
+  size_t bytes = 0;
+  bool more = false;  // another call may move more at once
+};
+
+class SendConnection {
+ public:
+  static constexpr size_t kMaxBatch = 16;  // messages in one call of send()
+
+  virtual ~SendConnection() = default;
+
+  // Advances the set-up. True once the connection is open; an error ends it.
+  virtual Result<bool> establish() = 0;
+  // Takes at most `limit` bytes of `messages`, less the `offset` bytes of the first that it took before. It may stop
+  // anywhere; the rest of a message may be offered from other memory. A registered payload stays valid until it is
+  // delivered, or until detach(). An error ends the connection.
+  virtual Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) = 0;
+  // The caller is about to reuse registered payloads that are not delivered. The backend copies them, or ends the
+  // connection: a late transfer must never carry the new contents.
+  virtual void detach() = 0;
+  // The next receipt, if one has arrived. An error ends the connection.
+  virtual Result<std::optional<Receipt>> next_receipt() = 0;
+  // The receiver finds the end of the connection behind the bytes taken so far.
+  virtual void shut_down() = 0;
+  // Adds the events after which establish() or send(), or next_receipt(), may make progress.
+  virtual void wait_for_room(WaitSet& waits) const = 0;
+  virtual void wait_for_receipt(WaitSet& waits) const = 0;
+
+  // --- Measurements, of an open connection. They may cost a system call.
+
+  // Bytes taken that the peer's host has not acknowledged; empty where that is unknown. Acknowledged bytes are
+  // delivered: the receiver gets them even if the rail fails afterwards.
+  virtual std::optional<uint64_t> undelivered_bytes() = 0;
+  // Whether bytes wait only because the receiver has no room. False when the peer does not answer.
+  virtual bool stalled_by_receiver() = 0;
+  // For how long the peer's host has not answered retransmissions; 0 if there are none.
+  virtual double silent_seconds() = 0;
+  // The recent rate of delivery in bytes per second; 0 where that is unknown.
+  virtual double delivery_rate() = 0;
+
+  // --- Hints, for an open connection. Bytes that the backend holds can be neither overtaken nor rerouted.
+
+  virtual void limit_undelivered(size_t bytes) = 0;
+  virtual void limit_unsent(size_t bytes) = 0;
+  // For the bytes that follow. Cheap when nothing changes.
+  virtual void set_dscp(uint8_t dscp) = 0;
+};
+
+// Takes the messages of a RecvConnection.
+class MessageSink {
+ public:
+  virtual ~MessageSink() = default;
+
+  // Whether another message may begin.
+  virtual bool has_room() const = 0;
+  // Where the payload goes. `header` is as it came, and the sink validates it. Null data: the payload is discarded.
+  virtual Payload begin_message(const MessageHeader& header) = 0;
+  // The payload is complete. Not called for a discarded one.
+  virtual void end_message() = 0;
+};
+
+class RecvConnection {
+ public:
+  virtual ~RecvConnection() = default;
+
+  // Passes on to `sink` what it had read ahead, then takes at most `limit` bytes, possibly 0, from the network.
+  virtual Moved receive(MessageSink& sink, size_t limit) = 0;
+  // Whether a payload is partly received or discarded. That goes on even while the sink has no room.
+  virtual bool inside_message() const = 0;
+  // Discards the rest of the current payload. Its memory is not written after the call.
+  virtual void discard_message() = 0;
+  // Null while the connection is open; ok if it ended between two messages, else the reason.
+  virtual const Status* end() const = 0;
+  // False if there is no room for it now. Later calls of receive() complete it, if necessary.
+  virtual bool send_receipt(const Receipt& receipt) = 0;
+  // Adds the events after which receive() may make progress.
+  virtual void wait_for_data(WaitSet& waits) const = 0;
+  // For acknowledgements. Cheap when nothing changes.
+  virtual void set_dscp(uint8_t dscp) = 0;
+};
+
+class NetBackend {
+ public:
+  virtual ~NetBackend() = default;
+
+  virtual int rails() const = 0;
+  // This rank's address on `rail`, for the caller to pass to its peers.
+  virtual Result<RailAddress> listen(int rail) = 0;
+  // Names both ends of a route, for error messages. An error if its rail cannot reach its address.
+  virtual Result<std::string> describe_path(const Route& route) const = 0;
+  virtual Result<std::unique_ptr<MemoryRegion>> register_memory(void* data, size_t bytes) = 0;
+
+  // Begins to connect, and gives up after `timeout_seconds`. `buffer_bytes`: a hint of how much the backend should
+  // queue. `route` outlives the connection.
+  virtual std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout_seconds) = 0;
+
+  // The number of connections that have come in. Cheap; accept() finds nothing new until it changes.
+  virtual uint64_t arrivals() const = 0;
+  // The connection that `peer` opened on this rail and channel, or null.
+  virtual std::unique_ptr<RecvConnection> accept(int peer, int rail, int channel, size_t buffer_bytes) = 0;
+  // Adds the event that arrivals() changes; reset_arrival_event() clears it after the wait.
+  virtual void wait_for_arrival(WaitSet& waits) = 0;
+  virtual void reset_arrival_event() = 0;
+  // Makes connections that have reached this host visible to accept(). May wait for another thread of the process.
+  virtual void flush_arrivals() = 0;
+  // A failure outside any connection, such as a peer with more than kMaxUnclaimedChannels unaccepted ones on a rail.
+  virtual Status status() const = 0;
+};
+
+inline Status too_many_channels(int peer) {
+  return Status::internal(
+      "rank " + std::to_string(peer) + " names more than " + std::to_string(kMaxUnclaimedChannels) +
+      " channels on a rail that this rank does not use: it runs another version of the library, or is broken");
+}
+
+}  // namespace theseus

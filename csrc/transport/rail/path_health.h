@@ -1,0 +1,57 @@
+// The health of a path: all connections to one peer over one rail. A pure state machine, given the time and samples.
+#pragma once
+
+#include <cstdint>
+
+namespace theseus {
+
+// Sums over the connections of a path.
+struct PathSample {
+  uint64_t acknowledged = 0;  // bytes so far, by the peer's host
+  uint64_t arrived = 0;       // the same, but behind virtual NICs by the peer's receipts
+  uint64_t in_flight = 0;     // bytes that the peer lacks
+  uint64_t stalled_ns = 0;    // time so far in which the receiver had no room
+  bool backlogged = false;    // data waits for the backend
+};
+
+class PathHealth {
+ public:
+  enum class State { Good, Slow, Bad };
+
+  void measure(uint64_t now, const PathSample& sample);
+  // The state that follows from the best rate of the other paths to the peer (bytes per second; 0: unknown).
+  State compare(double best_other);
+  State state() const { return state_; }
+  void set_state(State state);
+  // For how long nothing has been acknowledged although bytes are in flight.
+  uint64_t standstill_ns(uint64_t now) const { return now - moved_at_ns_; }
+  uint64_t moved_at_ns() const { return moved_at_ns_; }
+  // The peer's last sign of life on this path; 0: none yet.
+  uint64_t heard_at_ns() const { return heard_at_ns_; }
+  void hear(uint64_t now) { heard_at_ns_ = now; }
+  // Bytes per second while backlogged; 0: unknown.
+  double rate() const { return rate_; }
+  uint64_t rated_at_ns() const { return rated_at_ns_; }
+
+ private:
+  State state_ = State::Good;
+  bool started_ = false;
+  bool backlogged_ = false;
+  uint64_t measured_at_ns_ = 0;
+  uint64_t moved_at_ns_ = 0;
+  uint64_t heard_at_ns_ = 0;
+  uint64_t acknowledged_ = 0;
+  uint64_t arrived_ = 0;
+  uint64_t in_flight_ = 0;
+  uint64_t stalled_ns_ = 0;
+  uint64_t stalled_at_ns_ = 0;
+  uint64_t not_counted_ns_ = 0;
+  uint64_t window_ns_ = 0;
+  uint64_t window_bytes_ = 0;
+  bool fresh_ = false;  // a window has closed since the last comparison
+  double rate_ = 0;
+  uint64_t rated_at_ns_ = 0;
+  State votes_[2] = {State::Good, State::Good};  // of the two windows before
+};
+
+}  // namespace theseus

@@ -1,0 +1,150 @@
+#include "transport/tcp/backend.h"
+
+#include <sys/eventfd.h>
+
+#include <atomic>
+#include <climits>
+#include <map>
+#include <mutex>
+#include <tuple>
+
+#include "transport/tcp/recv_connection.h"
+#include "transport/tcp/send_connection.h"
+
+namespace theseus {
+
+// Holds incoming sockets between the watch thread, which puts them, and accept().
+class TcpBackend::Inbox {
+ public:
+  void put(const Hello& hello, Socket socket) {
+    const std::lock_guard lock(mutex_);
+    const auto first = sockets_.lower_bound({hello.source, hello.rail, INT_MIN});
+    const auto last = sockets_.upper_bound({hello.source, hello.rail, INT_MAX});
+    if (static_cast<size_t>(std::distance(first, last)) >= kMaxUnclaimedChannels) {
+      flooded_by_.store(hello.source, std::memory_order_release);
+      return;
+    }
+    // A sender whose first attempt was cut connects again, and the newer socket replaces the older.
+    sockets_[{hello.source, hello.rail, hello.channel}] = std::move(socket);
+    arrivals_.fetch_add(1, std::memory_order_release);
+    if (event_) eventfd_write(event_.get(), 1);
+  }
+
+  Socket take(int source, int rail, int channel) {
+    const std::lock_guard lock(mutex_);
+    auto node = sockets_.extract({source, rail, channel});
+    return node.empty() ? Socket() : std::move(node.mapped());
+  }
+
+  // Readable after an arrival; -1 if no descriptor is left, which poll() ignores.
+  int event() {
+    const std::lock_guard lock(mutex_);
+    if (!event_) event_ = Fd(eventfd(arrivals() == 0 ? 0 : 1, EFD_CLOEXEC | EFD_NONBLOCK));
+    return event_.get();
+  }
+
+  void reset_event() {
+    const std::lock_guard lock(mutex_);
+    eventfd_t count = 0;
+    if (event_) eventfd_read(event_.get(), &count);
+  }
+
+  uint64_t arrivals() const { return arrivals_.load(std::memory_order_acquire); }
+  int flooded_by() const { return flooded_by_.load(std::memory_order_acquire); }
+
+ private:
+  std::atomic<uint64_t> arrivals_{0};
+  std::atomic<int> flooded_by_{-1};
+  std::mutex mutex_;  // guards what follows
+  std::map<std::tuple<int, int, int>, Socket> sockets_;
+  Fd event_;
+};
+
+TcpBackend::TcpBackend(ProcessServer& server, const CommId& communicator, int rank, std::vector<Nic> nics)
+    : server_(server),
+      communicator_(communicator),
+      rank_(rank),
+      nics_(std::move(nics)),
+      inbox_(std::make_shared<Inbox>()) {}
+
+TcpBackend::~TcpBackend() { server_.unregister_handler(communicator_, Purpose::Data, rank_); }
+
+Result<std::unique_ptr<NetBackend>> TcpBackend::open(const CommId& communicator, int rank, int ranks,
+                                                     std::vector<Nic> nics) {
+  const Result<ProcessServer*> server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  std::unique_ptr<TcpBackend> backend(new TcpBackend(**server, communicator, rank, std::move(nics)));
+  (*server)->register_handler(
+      communicator, Purpose::Data, rank,
+      [inbox = backend->inbox_, ranks, rails = backend->rails()](const Hello& hello, Socket socket) {
+        if (hello.source < 0 || hello.source >= ranks || hello.rail < 0 || hello.rail >= rails) return;
+        inbox->put(hello, std::move(socket));
+      });
+  return std::unique_ptr<NetBackend>(std::move(backend));
+}
+
+Result<RailAddress> TcpBackend::listen(int rail) {
+  const Result<Address> listener = server_.listen_at(nics_[static_cast<size_t>(rail)].addresses.front());
+  if (!listener.ok()) return listener.status();
+  return address_of(*listener);
+}
+
+Address TcpBackend::local_address(int rail, const Address& remote) const {
+  for (const Address& address : nics_[static_cast<size_t>(rail)].addresses) {
+    if (address.family() == remote.family()) return address;
+  }
+  return {};
+}
+
+Result<std::string> TcpBackend::describe_path(const Route& route) const {
+  const Result<Address> remote = Address::decode(route.address);
+  if (!remote.ok()) return remote.status();
+  const Address local = local_address(route.rail, *remote);
+  if (local.valid()) return local.ip_string() + " - " + remote->to_string();
+  return Status::system("interface " + nics_[static_cast<size_t>(route.rail)].name + " (rail " +
+                        std::to_string(route.rail) + ") has no address of the same family as " + remote->ip_string() +
+                        " of rank " + std::to_string(route.peer) + " (" + route.host + "): see NCCL_SOCKET_FAMILY");
+}
+
+// The kernel copies in send() and recv(), so it needs nothing registered.
+Result<std::unique_ptr<MemoryRegion>> TcpBackend::register_memory(void* /*data*/, size_t /*bytes*/) {
+  return std::make_unique<MemoryRegion>();
+}
+
+std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t buffer_bytes, double timeout_seconds) {
+  const Address remote = Address::decode(route.address).value();  // describe_path() has accepted it
+  const Hello hello{.communicator = communicator_,
+                    .purpose = Purpose::Data,
+                    .source = rank_,
+                    .destination = route.peer,
+                    .rail = route.rail,
+                    .channel = route.channel};
+  return std::make_unique<TcpSendConnection>(
+      route, TcpConnector(route, local_address(route.rail, remote), remote, hello, timeout_seconds,
+                          static_cast<int>(buffer_bytes)));
+}
+
+uint64_t TcpBackend::arrivals() const { return inbox_->arrivals(); }
+
+std::unique_ptr<RecvConnection> TcpBackend::accept(int peer, int rail, int channel, size_t buffer_bytes) {
+  Socket socket = inbox_->take(peer, rail, channel);
+  if (!socket.valid()) return nullptr;
+  socket.set_data_options(static_cast<int>(buffer_bytes));
+  return std::make_unique<TcpRecvConnection>(std::move(socket));
+}
+
+void TcpBackend::wait_for_arrival(WaitSet& waits) { waits.readable(inbox_->event()); }
+
+void TcpBackend::reset_arrival_event() { inbox_->reset_event(); }
+
+// The watch thread needs one turn to accept a connection and one to read its hello, after the turn that is under way.
+void TcpBackend::flush_arrivals() {
+  for (int turn = 0; turn < 3; ++turn) server_.loop().run([] {});
+}
+
+Status TcpBackend::status() const {
+  const int peer = inbox_->flooded_by();
+  return peer < 0 ? Status() : too_many_channels(peer);
+}
+
+}  // namespace theseus

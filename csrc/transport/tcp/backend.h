@@ -1,0 +1,49 @@
+// The TCP backend. Connections come in through the process's listener, whose Hello names communicator and ranks.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "base/ids.h"
+#include "net/interfaces.h"
+#include "net/process_server.h"
+#include "transport/backend.h"
+
+namespace theseus {
+
+class TcpBackend final : public NetBackend {
+ public:
+  // For `rank` of a communicator of `ranks`, with one rail for each of `nics`.
+  static Result<std::unique_ptr<NetBackend>> open(const CommId& communicator, int rank, int ranks,
+                                                  std::vector<Nic> nics);
+  // What listen() returns in a process that listens at `listener`. Ranks learn each other's listeners at the
+  // rendezvous, and so need no second exchange.
+  static RailAddress address_of(const Address& listener) { return listener.encode(); }
+  ~TcpBackend() override;
+
+  int rails() const override { return static_cast<int>(nics_.size()); }
+  Result<RailAddress> listen(int rail) override;
+  Result<std::string> describe_path(const Route& route) const override;
+  Result<std::unique_ptr<MemoryRegion>> register_memory(void* data, size_t bytes) override;
+  std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout_seconds) override;
+  uint64_t arrivals() const override;
+  std::unique_ptr<RecvConnection> accept(int peer, int rail, int channel, size_t buffer_bytes) override;
+  void wait_for_arrival(WaitSet& waits) override;
+  void reset_arrival_event() override;
+  void flush_arrivals() override;
+  Status status() const override;
+
+ private:
+  class Inbox;
+  TcpBackend(ProcessServer& server, const CommId& communicator, int rank, std::vector<Nic> nics);
+  // Of the rail's NIC, in the family of `remote`; invalid if it has none.
+  Address local_address(int rail, const Address& remote) const;
+
+  ProcessServer& server_;
+  const CommId communicator_;
+  const int rank_;
+  const std::vector<Nic> nics_;
+  const std::shared_ptr<Inbox> inbox_;  // shared with the listener's handler, which may outlive this object briefly
+};
+
+}  // namespace theseus

@@ -1,0 +1,48 @@
+// The receiving end of a TCP connection: cuts the byte stream into messages, and sends receipts back.
+//
+// One system call fills the current payload in place and reads ahead into a staging area, which takes the next headers
+// and small messages whole.
+#pragma once
+
+#include <optional>
+#include <vector>
+
+#include "net/socket.h"
+#include "transport/backend.h"
+#include "transport/tcp/traffic_class.h"
+
+namespace theseus {
+
+class TcpRecvConnection final : public RecvConnection {
+ public:
+  explicit TcpRecvConnection(Socket socket);
+
+  Moved receive(MessageSink& sink, size_t limit) override;
+  bool inside_message() const override { return missing_ > 0; }
+  void discard_message() override { destination_ = nullptr; }
+  const Status* end() const override { return end_.has_value() ? &*end_ : nullptr; }
+  bool send_receipt(const Receipt& receipt) override;
+  void wait_for_data(WaitSet& waits) const override { waits.readable(socket_.fd()); }
+  void set_dscp(uint8_t dscp) override { traffic_class_.set(dscp); }
+
+ private:
+  bool may_continue(const MessageSink& sink) const { return inside_message() || sink.has_room(); }
+  Moved read(MessageSink& sink, size_t limit);
+  void parse_staged(MessageSink& sink);
+  void advance_payload(MessageSink& sink, size_t bytes);
+  void set_end(int error);
+  void write_receipt();
+
+  Socket socket_;
+  TrafficClass traffic_class_;
+  std::optional<Status> end_;
+  uint8_t* destination_ = nullptr;  // of the next byte of the current payload; null: it is discarded
+  size_t missing_ = 0;              // bytes of the current payload
+  std::vector<uint8_t> staging_;
+  size_t staged_from_ = 0;
+  size_t staged_to_ = 0;
+  Receipt receipt_;
+  size_t receipt_unsent_ = 0;  // the last bytes of receipt_
+};
+
+}  // namespace theseus

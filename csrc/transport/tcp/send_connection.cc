@@ -1,0 +1,159 @@
+#include "transport/tcp/send_connection.h"
+
+#include <linux/sockios.h>
+#include <linux/tcp.h>
+#include <netinet/in.h>
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+#include <sys/uio.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstddef>
+#include <cstring>
+
+namespace theseus {
+namespace {
+
+// With a smaller send buffer, TCP waits for delayed acknowledgements.
+constexpr int kMinBufferSegments = 8;
+
+// False if the kernel is too old to fill in the first `needed` bytes.
+bool read_tcp_info(int fd, tcp_info* info, size_t needed) {
+  socklen_t length = sizeof *info;
+  return getsockopt(fd, IPPROTO_TCP, TCP_INFO, info, &length) == 0 && length >= needed;
+}
+
+// The parts of one system call. Adjacent ranges, such as a header and the payload behind it, become one part.
+class GatherList {
+ public:
+  GatherList(size_t skip, size_t limit) : skip_(skip), limit_(limit) {}
+
+  void add(const void* data, size_t bytes) {
+    const size_t skipped = std::min(skip_, bytes);
+    skip_ -= skipped;
+    bytes = std::min(bytes - skipped, limit_ - bytes_);
+    if (bytes == 0) return;
+    uint8_t* const from = static_cast<uint8_t*>(const_cast<void*>(data)) + skipped;
+    if (count_ > 0 && static_cast<uint8_t*>(parts_[count_ - 1].iov_base) + parts_[count_ - 1].iov_len == from) {
+      parts_[count_ - 1].iov_len += bytes;
+    } else {
+      parts_[count_++] = {from, bytes};
+    }
+    bytes_ += bytes;
+  }
+  size_t bytes() const { return bytes_; }
+
+  ssize_t send_to(int fd) {
+    if (count_ == 1) return send(fd, parts_[0].iov_base, parts_[0].iov_len, MSG_NOSIGNAL);
+    msghdr all{};
+    all.msg_iov = parts_;
+    all.msg_iovlen = count_;
+    return sendmsg(fd, &all, MSG_NOSIGNAL);
+  }
+
+ private:
+  iovec parts_[2 * SendConnection::kMaxBatch];
+  size_t count_ = 0;
+  size_t skip_;
+  size_t limit_;
+  size_t bytes_ = 0;
+};
+
+}  // namespace
+
+Result<bool> TcpSendConnection::establish() {
+  Result<bool> done = connector_.advance();
+  if (done.ok() && *done) {
+    socket_ = connector_.take_socket();
+    traffic_class_.join(socket_.fd());
+  }
+  return done;
+}
+
+Result<Moved> TcpSendConnection::send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) {
+  GatherList list(offset, limit);
+  for (const OutgoingMessage& message : messages) {
+    list.add(message.header, sizeof(MessageHeader));
+    list.add(message.payload.data, message.header->bytes);
+  }
+  const ssize_t sent = list.send_to(socket_.fd());
+  if (sent >= 0) return Moved{static_cast<size_t>(sent), static_cast<size_t>(sent) == list.bytes()};
+  if (errno == EINTR || errno == EAGAIN) return Moved{0, errno == EINTR};
+  return failure(errno);
+}
+
+Result<std::optional<Receipt>> TcpSendConnection::next_receipt() {
+  while (receipt_bytes_ < sizeof receipt_) {
+    const ssize_t got =
+        recv(socket_.fd(), reinterpret_cast<char*>(&receipt_) + receipt_bytes_, sizeof receipt_ - receipt_bytes_, 0);
+    if (got > 0) {
+      receipt_bytes_ += static_cast<size_t>(got);
+    } else if (got == 0) {
+      return failure(EPIPE);
+    } else if (errno == EAGAIN) {
+      return std::optional<Receipt>();
+    } else if (errno != EINTR) {
+      return failure(errno);
+    }
+  }
+  receipt_bytes_ = 0;
+  return std::optional(receipt_);
+}
+
+Status TcpSendConnection::failure(int error) const {
+  const std::string what = "lost the connection while sending to " + route_.describe();
+  return is_path_error(error) ? Status::remote(what + ": " + std::strerror(error)) : Status::from_errno(what, error);
+}
+
+void TcpSendConnection::shut_down() { shutdown(socket_.fd(), SHUT_WR); }
+
+void TcpSendConnection::wait_for_room(WaitSet& waits) const {
+  socket_.valid() ? waits.writable(socket_.fd()) : connector_.wait_for_progress(waits);
+}
+
+std::optional<uint64_t> TcpSendConnection::undelivered_bytes() {
+  int bytes = 0;
+  if (ioctl(socket_.fd(), SIOCOUTQ, &bytes) != 0) return std::nullopt;
+  return static_cast<uint64_t>(std::max(bytes, 0));
+}
+
+// The kernel's own count of time limited by the receive window does not serve: behind a long queue it grows even while
+// the receiver takes all there is.
+bool TcpSendConnection::stalled_by_receiver() {
+  tcp_info info{};
+  if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_notsent_bytes) + sizeof info.tcpi_notsent_bytes)) {
+    return false;
+  }
+  // Unanswered window probes mean that the network is at fault, not the receiver.
+  return info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1;
+}
+
+double TcpSendConnection::silent_seconds() {
+  tcp_info info{};
+  if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_pmtu))) return 0;
+  return info.tcpi_unacked > 0 && info.tcpi_retransmits > 0 ? info.tcpi_last_ack_recv / 1e3 : 0;
+}
+
+double TcpSendConnection::delivery_rate() {
+  tcp_info info{};
+  if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_delivery_rate) + sizeof info.tcpi_delivery_rate)) {
+    return 0;
+  }
+  return static_cast<double>(info.tcpi_delivery_rate);
+}
+
+void TcpSendConnection::limit_undelivered(size_t bytes) {
+  int segment = 0;
+  socklen_t length = sizeof segment;
+  getsockopt(socket_.fd(), IPPROTO_TCP, TCP_MAXSEG, &segment, &length);
+  const int buffer = std::max(static_cast<int>(bytes), kMinBufferSegments * segment);
+  setsockopt(socket_.fd(), SOL_SOCKET, SO_SNDBUF, &buffer, sizeof buffer);
+}
+
+void TcpSendConnection::limit_unsent(size_t bytes) {
+  const auto limit = static_cast<int>(bytes);
+  setsockopt(socket_.fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &limit, sizeof limit);
+}
+
+}  // namespace theseus

@@ -1,0 +1,45 @@
+// The sending end of a TCP connection: messages go out as a byte stream, and receipts come back.
+#pragma once
+
+#include <optional>
+
+#include "net/socket.h"
+#include "transport/backend.h"
+#include "transport/tcp/connect.h"
+#include "transport/tcp/traffic_class.h"
+
+namespace theseus {
+
+class TcpSendConnection final : public SendConnection {
+ public:
+  TcpSendConnection(const Route& route, TcpConnector connector) : route_(route), connector_(std::move(connector)) {}
+
+  Result<bool> establish() override;
+  Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) override;
+  void detach() override {}  // the kernel has copied what it took
+  Result<std::optional<Receipt>> next_receipt() override;
+  void shut_down() override;
+  void wait_for_room(WaitSet& waits) const override;
+  void wait_for_receipt(WaitSet& waits) const override { waits.readable(socket_.fd()); }
+
+  std::optional<uint64_t> undelivered_bytes() override;
+  bool stalled_by_receiver() override;
+  double silent_seconds() override;
+  double delivery_rate() override;
+
+  void limit_undelivered(size_t bytes) override;
+  void limit_unsent(size_t bytes) override;
+  void set_dscp(uint8_t dscp) override { traffic_class_.set(dscp); }
+
+ private:
+  Status failure(int error) const;
+
+  const Route& route_;
+  TcpConnector connector_;
+  Socket socket_;  // valid once the connection is open
+  TrafficClass traffic_class_;
+  Receipt receipt_;
+  size_t receipt_bytes_ = 0;  // of receipt_ that have arrived
+};
+
+}  // namespace theseus

@@ -1,0 +1,254 @@
+// The multi-rail layer over a fake backend and clock, without virtual NICs: the backend's acknowledgements decide what
+// has arrived, as in production.
+#include <gtest/gtest.h>
+
+#include <random>
+
+#include "base/env.h"
+#include "unit/transport/fake_world.h"
+
+namespace theseus::multirail_test {
+namespace {
+
+using testing::CheckedStream;
+using testing::FakeNetwork;
+using testing::FakeWorld;
+using testing::kMillisecondNs;
+
+constexpr double kRate = FakeWorld::kRate;
+
+uint64_t resent(int rail) { return FakeWorld::flow(rail).rescued_messages; }
+bool avoided(int rail) { return FakeWorld::flow(rail).suspect != 0; }
+
+// Keeps every stream busy until `done`.
+void load_until(FakeWorld& world, const std::function<bool()>& done) {
+  world.run_until([&] {
+    for (CheckedStream& stream : world.streams) stream.total = std::max(stream.total, stream.sent + 8);
+    return done();
+  });
+}
+
+Status run_to_failure(FakeWorld& world) {
+  const uint64_t end = FakeNetwork::now() + static_cast<uint64_t>(3e9 * settings::heartbeat_timeout());
+  while (FakeNetwork::now() < end) {
+    THESEUS_TRY(world.step());
+    FakeNetwork::skip(10 * kMillisecondNs);
+  }
+  return {};
+}
+
+TEST(MultiRail, HealthyRailsResendNothing) {
+  FakeWorld world(3);
+  world.open_all(2);
+  const uint64_t before = resent(0) + resent(1) + resent(2);
+  world.queue(200);
+  world.finish();
+  EXPECT_EQ(resent(0) + resent(1) + resent(2), before);
+}
+
+TEST(MultiRail, FailsOverFromARailThatDropsEverything) {
+  FakeWorld world(3);
+  world.open_all();
+  const uint64_t before = resent(1);
+  world.queue(100);
+  world.run_for(10);
+  world.network.set_rate(1, 0);
+  world.finish();
+  EXPECT_GT(resent(1), before);
+  EXPECT_TRUE(avoided(1));
+  EXPECT_FALSE(avoided(0) || avoided(2));
+}
+
+// No other rail has traffic to compare with, so a probe has to show that the peer is alive.
+TEST(MultiRail, FailsOverWhileTheOtherRailsAreIdle) {
+  FakeWorld world(2);
+  world.stream(0, 0).total = 1;
+  world.finish();
+  world.network.set_rate(0, 0);
+  world.queue(100);
+  world.finish();
+  EXPECT_TRUE(avoided(0));
+}
+
+TEST(MultiRail, FailsOverFromConnectionsThatWereReset) {
+  FakeWorld world(3);
+  world.open_all();
+  const uint64_t before = resent(2);
+  world.queue(100);
+  world.run_for(10);
+  world.network.reset_connections(2);
+  world.finish();
+  EXPECT_GT(resent(2), before);
+}
+
+TEST(MultiRail, AReceiverThatDoesNotReadCausesNoFailover) {
+  FakeWorld world(2);
+  world.open_all();
+  const uint64_t before = resent(0);
+  world.streams[0].reading = false;
+  world.queue(400);
+  world.run_for(500);
+  EXPECT_LT(world.streams[0].sent, 400U) << "the sender was to be blocked";
+  EXPECT_FALSE(avoided(0));
+  EXPECT_EQ(resent(0), before);
+  world.streams[0].reading = true;
+  world.finish();
+}
+
+TEST(MultiRail, AvoidsASlowRailAndRestoresItAfterATrial) {
+  FakeWorld world(3);
+  world.open_all();
+  world.network.set_rate(1, kRate / 10);
+  load_until(world, [] { return avoided(1); });
+  world.network.set_rate(1, kRate);
+  const uint64_t repaired = FakeNetwork::now();
+  load_until(world, [] { return !avoided(1); });
+  EXPECT_LT(FakeNetwork::now() - repaired, 3000 * kMillisecondNs) << "it was restored as stale, not by a trial";
+  world.finish();
+  const uint64_t before = resent(1);
+  world.queue(100);
+  world.finish();
+  EXPECT_EQ(resent(1), before);
+}
+
+TEST(MultiRail, RestoresAnAvoidedRailThatWasNotNeededForSeconds) {
+  FakeWorld world(3);
+  world.open_all();
+  world.network.set_rate(1, kRate / 20);
+  load_until(world, [] { return avoided(1); });
+  world.finish();
+  world.run_for(2000);
+  EXPECT_TRUE(avoided(1));
+  world.run_for(1500);
+  EXPECT_FALSE(avoided(1));
+}
+
+TEST(MultiRail, ADestroyedCommunicatorLeavesNoRailMarkedAsAvoided) {
+  {
+    FakeWorld world(2);
+    world.open_all();
+    world.network.set_rate(1, kRate / 20);
+    load_until(world, [] { return avoided(1); });
+  }
+  EXPECT_FALSE(avoided(1));
+}
+
+TEST(MultiRail, FailsWhenEveryRailIsSilentForTheHeartbeatTimeout) {
+  FakeWorld world(2);
+  world.open_all();
+  world.queue(100);
+  world.run_for(10);
+  world.network.set_rate(0, 0);
+  world.network.set_rate(1, 0);
+  const uint64_t since = FakeNetwork::now();
+  const Status failure = run_to_failure(world);
+  EXPECT_EQ(failure.code(), Code::RemoteError);
+  EXPECT_NE(failure.message().find("over rail"), std::string::npos) << failure.message();
+  EXPECT_GE(static_cast<double>(FakeNetwork::now() - since), settings::heartbeat_timeout() * 1e9);
+}
+
+TEST(MultiRail, WithoutFailoverAResetIsAFailure) {
+  FakeWorld world(2, 1, nullptr, /*failover=*/false);
+  world.open_all();
+  world.queue(100);
+  world.run_for(10);
+  world.network.reset_connections(1);
+  const Status failure = run_to_failure(world);
+  EXPECT_EQ(failure.code(), Code::RemoteError);
+  EXPECT_NE(failure.message().find("rank 1 (fake1) over rail 1"), std::string::npos) << failure.message();
+}
+
+TEST(MultiRail, CountersGiveTheRateOfABackloggedRail) {
+  FakeWorld world(1);
+  world.network.set_rate(0, kRate / 2);
+  const FlowSnapshot before = snapshot_of(FakeWorld::flow(0));
+  world.stream(0, 0).total = 400;
+  world.finish();
+  world.run_for(100);  // idle time does not count
+  const FlowSnapshot after = snapshot_of(FakeWorld::flow(0));
+  const double seconds = static_cast<double>(after.backlogged_ns - before.backlogged_ns) / 1e9;
+  EXPECT_NEAR(static_cast<double>(after.backlogged_bytes - before.backlogged_bytes) / seconds, kRate / 2, 0.02 * kRate);
+  EXPECT_EQ(after.backlogged_ports, 0U);
+}
+
+// The caller overwrites a buffer as soon as it is released, and the backend reads it only on delivery.
+TEST(MultiRail, ReleasesARegisteredBufferOnlyWhenItIsDelivered) {
+  for (const bool failover : {false, true}) {
+    FakeWorld world(2, 1, nullptr, failover);
+    world.stream(0, 0).use_registered_buffers();
+    world.queue(100);
+    world.finish();
+    EXPECT_EQ(world.network.detaches, 0);
+  }
+}
+
+TEST(MultiRail, DetachesARegisteredBufferThatArrivedOverAnotherRail) {
+  FakeWorld world(2);
+  world.stream(0, 0).use_registered_buffers();
+  world.queue(100);
+  world.run_for(10);
+  world.network.set_rate(0, 0);
+  world.finish();
+  EXPECT_GT(world.network.detaches, 0);
+  world.network.set_rate(0, kRate);  // the late copies arrive, and must change nothing
+  world.queue(100);
+  world.finish();
+}
+
+TEST(MultiRail, UsesOnlyMemoryThatIsRegistered) {
+  FakeWorld world(1);
+  std::vector<char> memory(300);
+  SendPort& send = **world.rank(0).send_port(1, 0, 0);
+  RecvPort& recv = **world.rank(0).recv_port(1, 0, 0);
+  ASSERT_TRUE(world.rank(0).register_memory(&memory[100], 100).ok());
+  EXPECT_TRUE(send.can_reference(&memory[100], 100, 100));
+  EXPECT_FALSE(send.can_reference(&memory[99], 2, 2));
+  EXPECT_FALSE(recv.post_buffer(&memory[150], 51));
+  EXPECT_EQ(world.rank(0).register_memory(&memory[199], 2).code(), Code::InvalidArgument);
+  EXPECT_EQ(world.rank(0).register_memory(memory.data(), 101).code(), Code::InvalidArgument);
+  EXPECT_TRUE(world.rank(0).register_memory(&memory[200], 100).ok());
+  world.rank(0).deregister_memory(&memory[100]);
+  EXPECT_FALSE(send.can_reference(&memory[100], 100, 100));
+}
+
+TEST(MultiRail, RefusesAMessageThatExceedsItsReceiveBuffer) {
+  FakeWorld world(1);
+  std::vector<char> memory(16, 'x');
+  ASSERT_TRUE(world.rank(1).register_memory(memory.data(), memory.size()).ok());
+  RecvPort& recv = **world.rank(1).recv_port(0, 0, 0);
+  ASSERT_TRUE(recv.post_buffer(memory.data(), 8));
+  SendPort& send = **world.rank(0).send_port(1, 0, 0);
+  std::memset(send.acquire(9), 'y', 9);
+  send.commit(9);
+  world.network.tick();
+  EXPECT_EQ(recv.peek(), nullptr);
+  EXPECT_NE(recv.progress().message().find("does not fit the receive buffer of 8 bytes"), std::string::npos);
+  EXPECT_EQ(memory, std::vector<char>(16, 'x'));
+}
+
+// Whatever happens to all rails but one, every message arrives once, in order and intact.
+TEST(MultiRail, LosesNothingUnderRandomFaults) {
+  for (uint64_t seed = 1; seed <= 100 && !HasFailure(); ++seed) {
+    SCOPED_TRACE(seed);
+    std::mt19937_64 random(seed);
+    const auto below = [&random](int bound) { return static_cast<int>(random() % static_cast<uint64_t>(bound)); };
+    const int rails = 2 + below(3), healthy = below(rails);
+    FakeWorld world(rails);
+    world.open_all(1 + below(2));
+    for (CheckedStream& stream : world.streams) {
+      if (below(2) == 0) stream.use_registered_buffers();
+    }
+    for (int event = 0; event < 8; ++event) {
+      world.queue(below(12));
+      world.run_for(below(80));
+      const int rail = below(rails);
+      const double rates[] = {0, kRate / 10, kRate / 3, kRate};
+      if (rail == healthy) continue;
+      below(8) == 0 ? world.network.reset_connections(rail) : world.network.set_rate(rail, rates[below(4)]);
+    }
+    world.finish();
+  }
+}
+
+}  // namespace
+}  // namespace theseus::multirail_test

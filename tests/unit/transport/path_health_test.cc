@@ -1,0 +1,92 @@
+#include "transport/rail/path_health.h"
+
+#include <gtest/gtest.h>
+
+namespace theseus::path_health_test {
+namespace {
+
+using State = PathHealth::State;
+
+constexpr uint64_t kRate = 25'000'000;
+constexpr uint64_t kMillisecond = 1'000'000;
+
+// Feeds `milliseconds` of a path that moves `rate` bytes per second with data always waiting.
+void feed(PathHealth& path, uint64_t& now, uint64_t& acknowledged, double rate, int milliseconds) {
+  for (int i = 0; i < milliseconds; ++i) {
+    now += kMillisecond;
+    acknowledged += static_cast<uint64_t>(rate / 1000);
+    path.measure(now, {acknowledged, acknowledged, 1 << 20, 0, true});
+  }
+}
+
+TEST(PathHealth, ComparesWithTheBestOther) {
+  struct Case {
+    double part;
+    State state;
+  };
+  for (const Case& one : {Case{1.0, State::Good}, {0.5, State::Good}, {0.3, State::Slow}, {0.1, State::Bad}}) {
+    PathHealth path;
+    uint64_t now = 1, acknowledged = 0;
+    State state = State::Good;
+    for (int window = 0; window < 4; ++window) {
+      feed(path, now, acknowledged, one.part * kRate, 21);
+      state = path.compare(kRate);
+    }
+    EXPECT_EQ(state, one.state) << one.part;
+  }
+}
+
+// One bad window, say because this process was not scheduled, changes nothing.
+TEST(PathHealth, IgnoresASingleBadWindow) {
+  PathHealth path;
+  uint64_t now = 1, acknowledged = 0;
+  for (int window = 0; window < 6; ++window) {
+    feed(path, now, acknowledged, window == 3 ? 0 : kRate, 21);
+    EXPECT_EQ(path.compare(kRate), State::Good) << window;
+  }
+}
+
+// A path that has nothing to do never stands still, however long, nor one that has only just got something; one whose
+// bytes are not acknowledged does.
+TEST(PathHealth, StandsStillOnlyWithBytesInFlight) {
+  PathHealth path;
+  uint64_t now = 1000 * kMillisecond;
+  path.measure(now, {100, 100, 0, 0, false});
+  now += 10'000 * kMillisecond;
+  path.measure(now, {100, 100, 0, 0, false});
+  EXPECT_EQ(path.standstill_ns(now), 0U);
+  now += 700 * kMillisecond;
+  path.measure(now, {100, 100, 5, 0, false});
+  EXPECT_EQ(path.standstill_ns(now), 0U) << "it was not measured while it was idle";
+  for (int i = 0; i < 6; ++i) path.measure(now += 10 * kMillisecond, {100, 100, 5, 0, false});
+  EXPECT_EQ(path.standstill_ns(now), 60 * kMillisecond);
+  EXPECT_EQ(path.rate(), 0) << "no data has waited";
+}
+
+// A process that did not run for a while has sent nothing meanwhile, which is no fault of the path's.
+TEST(PathHealth, IgnoresPausesOfThisProcess) {
+  PathHealth path;
+  uint64_t now = 1, acknowledged = 0;
+  feed(path, now, acknowledged, kRate, 15);
+  now += 5000 * kMillisecond;
+  path.measure(now, {acknowledged, acknowledged, 1 << 20, 0, true});
+  EXPECT_LT(path.standstill_ns(now), 40 * kMillisecond);
+  feed(path, now, acknowledged, kRate, 6);
+  EXPECT_NEAR(path.rate(), kRate, 0.1 * kRate);
+}
+
+// Time in which the receiver has no room says nothing about the network.
+TEST(PathHealth, IgnoresStallsByTheReceiver) {
+  PathHealth path;
+  uint64_t now = 1, acknowledged = 0;
+  feed(path, now, acknowledged, kRate, 15);
+  path.measure(now += 500 * kMillisecond, {acknowledged, acknowledged, 1 << 20, 500 * kMillisecond, true});
+  for (int i = 0; i < 6; ++i) {
+    acknowledged += kRate / 1000;
+    path.measure(now += kMillisecond, {acknowledged, acknowledged, 1 << 20, 500 * kMillisecond, true});
+  }
+  EXPECT_NEAR(path.rate(), kRate, 0.1 * kRate);
+}
+
+}  // namespace
+}  // namespace theseus::path_health_test
