@@ -9,9 +9,9 @@
 #include "adapt/worker.h"
 #include "base/env.h"
 #include "base/log.h"
+#include "base/wire.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {

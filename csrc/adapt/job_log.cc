@@ -5,13 +5,13 @@
 #include <cstdio>
 
 #include "base/env.h"
+#include "base/hash.h"
 #include "base/log.h"
 #include "base/notice.h"
+#include "base/wire.h"
 #include "net/agent/agent_client.h"
 #include "net/agent/agent_start.h"
 #include "net/process_server.h"
-#include "net/wire.h"
-#include "schedule/bytes.h"
 
 namespace theseus {
 namespace {

@@ -7,9 +7,9 @@
 #include "base/env.h"
 #include "base/notice.h"
 #include "base/random.h"
+#include "base/wire.h"
 #include "net/agent/agent_client.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 #include "transport/rail/flow_page.h"
 
 namespace theseus {

@@ -9,9 +9,9 @@
 #include <mutex>
 
 #include "base/fd.h"
+#include "base/hash.h"
 #include "net/agent/agent_client.h"
 #include "policy/expression.h"
-#include "schedule/bytes.h"
 
 namespace theseus {
 namespace {

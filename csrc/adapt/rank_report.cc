@@ -3,9 +3,9 @@
 #include <algorithm>
 
 #include "adapt/job_log.h"
+#include "base/wire.h"
 #include "net/agent/agent_client.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {

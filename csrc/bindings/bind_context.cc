@@ -9,12 +9,12 @@
 #include <vector>
 
 #include "base/collective_name.h"
+#include "base/hash.h"
 #include "base/shared_log.h"
 #include "bindings/errors.h"
 #include "bindings/module.h"
 #include "context/log.h"
 #include "context/record.h"
-#include "schedule/bytes.h"
 
 namespace py = pybind11;
 using namespace py::literals;

@@ -3,7 +3,7 @@
 #include <utility>
 #include <vector>
 
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus {
 namespace {

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus {
 namespace {

@@ -7,34 +7,22 @@
 #include <cstring>
 
 namespace theseus {
-namespace {
-
-struct Header {
-  uint32_t length;
-  uint32_t type;
-};
-
-void append_frame(std::string* out, uint32_t type, std::string_view payload) {
-  const Header header{static_cast<uint32_t>(payload.size()), type};
-  out->append(reinterpret_cast<const char*>(&header), sizeof header);
-  out->append(payload);
-}
-
-}  // namespace
 
 Status send_frame(const Socket& socket, uint32_t type, std::string_view payload, const Deadline& deadline) {
-  std::string bytes;
-  append_frame(&bytes, type, payload);
+  const std::string bytes = encode_frame(type, payload);
   return socket.send_all(bytes.data(), bytes.size(), deadline);
 }
 
+// Reads no byte beyond the frame, as the socket may be handed on.
 Result<Frame> recv_frame(const Socket& socket, size_t max_bytes, const Deadline& deadline) {
-  Header header;
-  THESEUS_TRY(socket.recv_all(&header, sizeof header, deadline));
-  if (header.length > max_bytes) return Status::remote("the peer sent a message that is too long");
-  Frame frame{header.type, std::string(header.length, '\0')};
-  THESEUS_TRY(socket.recv_all(frame.payload.data(), frame.payload.size(), deadline));
-  return frame;
+  FrameDecoder decoder(max_bytes);
+  for (;;) {
+    if (std::optional<Frame> frame = decoder.next()) return std::move(*frame);
+    if (decoder.oversized()) return Status::remote("the peer sent a message that is too long");
+    std::string bytes(decoder.missing(), '\0');
+    THESEUS_TRY(socket.recv_all(bytes.data(), bytes.size(), deadline));
+    decoder.feed(bytes.data(), bytes.size());
+  }
 }
 
 FrameConnection::FrameConnection(EventLoop& loop, Socket socket, size_t max_bytes, size_t max_queued,
@@ -42,9 +30,9 @@ FrameConnection::FrameConnection(EventLoop& loop, Socket socket, size_t max_byte
     : loop_(loop),
       socket_(std::move(socket)),
       peer_(socket_.remote_address().to_string()),
-      max_bytes_(max_bytes),
       max_queued_(max_queued),
-      callbacks_(std::make_shared<Callbacks>(std::move(callbacks))) {}
+      callbacks_(std::make_shared<Callbacks>(std::move(callbacks))),
+      inbound_(max_bytes) {}
 
 std::shared_ptr<FrameConnection> FrameConnection::open(EventLoop& loop, Socket socket, size_t max_bytes,
                                                        size_t max_queued, Callbacks callbacks) {
@@ -69,34 +57,25 @@ void FrameConnection::read_some() {
   ended_by_peer_ = got <= 0;
   if (ended_by_peer_) return fail(got == 0 ? "it closed the connection" : std::strerror(errno));
   if (closing_) return;  // nobody listens any more
-  inbound_.append(buffer, static_cast<size_t>(got));
+  inbound_.feed(buffer, static_cast<size_t>(got));
   deliver();
 }
 
 void FrameConnection::deliver() {
-  size_t offset = 0;
-  while (inbound_.size() - offset >= sizeof(Header)) {
-    Header header;
-    std::memcpy(&header, inbound_.data() + offset, sizeof header);
-    if (header.length > max_bytes_) return fail("it sent a message that is too long");
-    if (inbound_.size() - offset - sizeof header < header.length) break;
-    Frame frame{header.type, inbound_.substr(offset + sizeof header, header.length)};
-    offset += sizeof header + header.length;
+  while (std::optional<Frame> frame = inbound_.next()) {
     // A callback may close this connection, which drops the callbacks.
     const auto callbacks = callbacks_;
     if (callbacks == nullptr) return;
-    callbacks->on_frame(std::move(frame));
-    if (callbacks_ == nullptr) return;
+    callbacks->on_frame(std::move(*frame));
   }
-  inbound_.erase(0, offset);
-  if (inbound_.empty()) inbound_.shrink_to_fit();
+  if (callbacks_ != nullptr && inbound_.oversized()) fail("it sent a message that is too long");
 }
 
 void FrameConnection::send(uint32_t type, std::string_view payload) {
   if (!is_open() || closing_) return;
   const bool was_idle = outbound_.empty();
   if (outbound_.size() - sent_ + payload.size() > max_queued_) return fail("it does not read what it is sent");
-  append_frame(&outbound_, type, payload);
+  outbound_ += encode_frame(type, payload);
   if (was_idle) flush();
 }
 

@@ -1,4 +1,4 @@
-// Length-prefixed frames over a stream socket: {length, type, payload}. Control messages only.
+// Frames (base/frame.h) over a stream socket. Control messages only.
 #pragma once
 
 #include <cstdint>
@@ -8,16 +8,12 @@
 #include <string_view>
 
 #include "base/clock.h"
+#include "base/frame.h"
 #include "base/result.h"
 #include "net/event_loop.h"
 #include "net/socket.h"
 
 namespace theseus {
-
-struct Frame {
-  uint32_t type = 0;
-  std::string payload;
-};
 
 // Blocking, for the client's side.
 Status send_frame(const Socket& socket, uint32_t type, std::string_view payload, const Deadline& deadline);
@@ -58,10 +54,9 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   EventLoop& loop_;
   Socket socket_;
   std::string peer_;
-  size_t max_bytes_;
   size_t max_queued_;
   std::shared_ptr<Callbacks> callbacks_;  // null: nobody listens any more
-  std::string inbound_;
+  FrameDecoder inbound_;
   std::string outbound_;
   size_t sent_ = 0;  // of outbound_
   bool waits_to_write_ = false;

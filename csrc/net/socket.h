@@ -32,7 +32,6 @@ class Socket {
 
   int fd() const { return fd_.get(); }
   bool valid() const { return fd_.valid(); }
-  Fd take_fd() { return std::move(fd_); }
   void close() { fd_.reset(); }
 
   Result<Socket> accept(const Deadline& deadline) const;

@@ -5,8 +5,8 @@
 #include <set>
 
 #include "base/os/interrupt.h"
+#include "base/wire.h"
 #include "net/rendezvous/rendezvous.h"
-#include "net/wire.h"
 #include "runtime/impl.h"
 
 namespace theseus {

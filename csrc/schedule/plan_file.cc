@@ -9,7 +9,8 @@
 #include <cstring>
 #include <type_traits>
 
-#include "schedule/bytes.h"
+#include "base/hash.h"
+#include "base/wire.h"
 #include "schedule/check.h"
 #include "schedule/plan.h"
 
@@ -29,82 +30,82 @@ struct Row {
   uint64_t offset = 0, bytes = 0, hash = 0;
 };
 
-void write_place(ByteWriter& out, Place place) {
-  out.put(static_cast<uint8_t>(place.buffer));
-  out.put(place.index);
+void write_place(WireWriter& out, Place place) {
+  out.number(static_cast<uint8_t>(place.buffer));
+  out.number(place.index);
 }
 
-void write_instruction(ByteWriter& out, const Instruction& i) {
-  out.put(static_cast<uint8_t>(i.opcode));
-  out.put(static_cast<uint8_t>(i.recv_is_left));
-  out.put(i.recv);
-  out.put(i.send);
+void write_instruction(WireWriter& out, const Instruction& i) {
+  out.number(static_cast<uint8_t>(i.opcode));
+  out.number(static_cast<uint8_t>(i.recv_is_left));
+  out.number(i.recv);
+  out.number(i.send);
   write_place(out, i.src);
   write_place(out, i.dst);
-  out.put(i.sub_pipeline);
-  out.put(static_cast<uint16_t>(i.fold.size()));
-  out.put(static_cast<uint32_t>(i.dependencies.size()));
-  for (const int16_t operand : i.fold) out.put(operand);
+  out.number(i.sub_pipeline);
+  out.number(static_cast<uint16_t>(i.fold.size()));
+  out.number(static_cast<uint32_t>(i.dependencies.size()));
+  for (const int16_t operand : i.fold) out.number(operand);
   for (const Dependency& d : i.dependencies) {
-    out.put(d.tb);
-    out.put(d.distance);
-    out.put(d.step);
+    out.number(d.tb);
+    out.number(d.distance);
+    out.number(d.step);
   }
 }
 
 std::string write_section(const RankPlan& part) {
-  ByteWriter out;
-  out.put(static_cast<int32_t>(part.scratch_chunks));
-  out.put(static_cast<uint32_t>(part.connections.size()));
+  WireWriter out;
+  out.number(static_cast<int32_t>(part.scratch_chunks));
+  out.number(static_cast<uint32_t>(part.connections.size()));
   for (const Connection& c : part.connections) {
-    out.put(c.peer);
-    out.put(static_cast<uint8_t>(c.outgoing));
-    out.put(c.rail);
-    out.put(c.channel);
+    out.number(c.peer);
+    out.number(static_cast<uint8_t>(c.outgoing));
+    out.number(c.rail);
+    out.number(c.channel);
   }
-  out.put(static_cast<uint32_t>(part.thread_blocks.size()));
+  out.number(static_cast<uint32_t>(part.thread_blocks.size()));
   for (const ThreadBlock& tb : part.thread_blocks) {
-    out.put(static_cast<uint32_t>(tb.instructions.size()));
+    out.number(static_cast<uint32_t>(tb.instructions.size()));
     for (const Instruction& i : tb.instructions) write_instruction(out, i);
   }
   return out.take();
 }
 
-void read_instruction(ByteReader& in, Instruction& i) {
-  i.opcode = static_cast<Opcode>(in.get<uint8_t>());
-  i.recv_is_left = in.get_flag();
-  i.recv = in.get<int16_t>();
-  i.send = in.get<int16_t>();
+void read_instruction(WireReader& in, Instruction& i) {
+  i.opcode = static_cast<Opcode>(in.number<uint8_t>());
+  i.recv_is_left = in.flag();
+  i.recv = in.number<int16_t>();
+  i.send = in.number<int16_t>();
   for (Place* place : {&i.src, &i.dst}) {
-    place->buffer = static_cast<Buffer>(in.get<uint8_t>());
-    place->index = in.get<int32_t>();
+    place->buffer = static_cast<Buffer>(in.number<uint8_t>());
+    place->index = in.number<int32_t>();
   }
-  i.sub_pipeline = in.get<int32_t>();
-  const size_t operands = in.limited(in.get<uint16_t>(), sizeof(int16_t));
-  const size_t dependencies = in.limited(in.get<uint32_t>(), kDependencyBytes);
+  i.sub_pipeline = in.number<int32_t>();
+  const size_t operands = in.limited(in.number<uint16_t>(), sizeof(int16_t));
+  const size_t dependencies = in.limited(in.number<uint32_t>(), kDependencyBytes);
   i.fold.resize(operands);
-  for (int16_t& operand : i.fold) operand = in.get<int16_t>();
+  for (int16_t& operand : i.fold) operand = in.number<int16_t>();
   if (dependencies > in.left() / kDependencyBytes) return in.fail();
   i.dependencies.resize(dependencies);
   for (Dependency& d : i.dependencies) {
-    d.tb = in.get<int16_t>();
-    d.distance = in.get<int16_t>();
-    d.step = in.get<int32_t>();
+    d.tb = in.number<int16_t>();
+    d.distance = in.number<int16_t>();
+    d.step = in.number<int32_t>();
   }
 }
 
-bool read_section(ByteReader& in, RankPlan& part) {
-  part.scratch_chunks = in.get<int32_t>();
-  part.connections.resize(in.limited(in.get<uint32_t>(), kConnectionBytes));
+bool read_section(WireReader& in, RankPlan& part) {
+  part.scratch_chunks = in.number<int32_t>();
+  part.connections.resize(in.limited(in.number<uint32_t>(), kConnectionBytes));
   for (Connection& c : part.connections) {
-    c.peer = in.get<int32_t>();
-    c.outgoing = in.get_flag();
-    c.rail = in.get<int16_t>();
-    c.channel = in.get<int16_t>();
+    c.peer = in.number<int32_t>();
+    c.outgoing = in.flag();
+    c.rail = in.number<int16_t>();
+    c.channel = in.number<int16_t>();
   }
-  part.thread_blocks.resize(in.limited(in.get<uint32_t>(), sizeof(uint32_t)));
+  part.thread_blocks.resize(in.limited(in.number<uint32_t>(), sizeof(uint32_t)));
   for (ThreadBlock& tb : part.thread_blocks) {
-    tb.instructions.resize(in.limited(in.get<uint32_t>(), kInstructionBytes));
+    tb.instructions.resize(in.limited(in.number<uint32_t>(), kInstructionBytes));
     for (Instruction& i : tb.instructions) {
       read_instruction(in, i);
       if (!in.ok()) return false;
@@ -122,32 +123,32 @@ Status read_head(const std::string& bytes, Plan& plan, std::vector<Row>& rows) {
   if (bytes.size() < kPrefixBytes || std::memcmp(bytes.data(), kMagic, sizeof kMagic) != 0) {
     return broken("it does not begin as a plan file does");
   }
-  ByteReader prefix(bytes.data() + sizeof kMagic, kPrefixBytes - sizeof kMagic);
-  const uint32_t version = prefix.get<uint32_t>();
-  const uint32_t head_bytes = prefix.get<uint32_t>();
-  const uint64_t hash = prefix.get<uint64_t>();
+  WireReader prefix({bytes.data() + sizeof kMagic, kPrefixBytes - sizeof kMagic});
+  const uint32_t version = prefix.number<uint32_t>();
+  const uint32_t head_bytes = prefix.number<uint32_t>();
+  const uint64_t hash = prefix.number<uint64_t>();
   if (version != kVersion)
     return broken("version " + std::to_string(version) + ", known is " + std::to_string(kVersion));
   if (head_bytes < kPrefixBytes || head_bytes > bytes.size()) return broken("its head is cut off");
   const char* body = bytes.data() + kPrefixBytes;
   const size_t body_bytes = head_bytes - kPrefixBytes;
   if (hash_bytes(body, body_bytes) != hash) return broken("the checksum of its head is wrong");
-  ByteReader in(body, body_bytes);
-  plan.collective = static_cast<Collective>(in.get<uint8_t>());
-  plan.rendezvous_safe = in.get_flag();
-  plan.loop = static_cast<LoopOrder>(in.get<uint8_t>());
-  plan.ranks = in.get<int32_t>();
-  plan.root = in.get<int32_t>();
-  plan.chunks_per_block = in.get<int32_t>();
-  plan.name = in.get_string(in.limited(in.get<uint32_t>(), 1));
-  rows.resize(in.limited(in.get<uint32_t>(), kTableRowBytes));
+  WireReader in({body, body_bytes});
+  plan.collective = static_cast<Collective>(in.number<uint8_t>());
+  plan.rendezvous_safe = in.flag();
+  plan.loop = static_cast<LoopOrder>(in.number<uint8_t>());
+  plan.ranks = in.number<int32_t>();
+  plan.root = in.number<int32_t>();
+  plan.chunks_per_block = in.number<int32_t>();
+  plan.name = in.raw(in.limited(in.number<uint32_t>(), 1));
+  rows.resize(in.limited(in.number<uint32_t>(), kTableRowBytes));
   uint64_t expected = head_bytes;
   for (size_t i = 0; i < rows.size(); ++i) {
     Row& row = rows[i];
-    row.rank = in.get<int32_t>();
-    row.offset = in.get<uint64_t>();
-    row.bytes = in.get<uint64_t>();
-    row.hash = in.get<uint64_t>();
+    row.rank = in.number<int32_t>();
+    row.offset = in.number<uint64_t>();
+    row.bytes = in.number<uint64_t>();
+    row.hash = in.number<uint64_t>();
     const bool in_order = i == 0 || rows[i - 1].rank < row.rank;
     if (!in_order || row.offset != expected || row.bytes > bytes.size() - expected) {
       return broken("its table of ranks is inconsistent");
@@ -164,7 +165,7 @@ Status read_part(const std::string& bytes, const Row& row, Plan& plan) {
   const auto size = static_cast<size_t>(row.bytes);
   const std::string who = "the section of rank " + std::to_string(row.rank);
   if (hash_bytes(begin, size) != row.hash) return broken("the checksum of " + who + " is wrong");
-  ByteReader in(begin, size);
+  WireReader in({begin, size});
   RankPlan part;
   part.rank = row.rank;
   if (!read_section(in, part)) return broken(who + " has the wrong length");
@@ -176,36 +177,36 @@ Status read_part(const std::string& bytes, const Row& row, Plan& plan) {
 }  // namespace
 
 std::string serialize(const Plan& plan) {
-  ByteWriter body;
-  body.put(static_cast<uint8_t>(plan.collective));
-  body.put(static_cast<uint8_t>(plan.rendezvous_safe));
-  body.put(static_cast<uint8_t>(plan.loop));
-  body.put(static_cast<int32_t>(plan.ranks));
-  body.put(static_cast<int32_t>(plan.root));
-  body.put(static_cast<int32_t>(plan.chunks_per_block));
-  body.put(static_cast<uint32_t>(plan.name.size()));
-  body.append(plan.name);
-  body.put(static_cast<uint32_t>(plan.rank_plans.size()));
+  WireWriter body;
+  body.number(static_cast<uint8_t>(plan.collective));
+  body.number(static_cast<uint8_t>(plan.rendezvous_safe));
+  body.number(static_cast<uint8_t>(plan.loop));
+  body.number(static_cast<int32_t>(plan.ranks));
+  body.number(static_cast<int32_t>(plan.root));
+  body.number(static_cast<int32_t>(plan.chunks_per_block));
+  body.number(static_cast<uint32_t>(plan.name.size()));
+  body.raw(plan.name);
+  body.number(static_cast<uint32_t>(plan.rank_plans.size()));
   const size_t head_bytes = kPrefixBytes + body.size() + plan.rank_plans.size() * kTableRowBytes;
   uint64_t offset = head_bytes;
   std::string sections;
   for (const RankPlan& part : plan.rank_plans) {
     const std::string section = write_section(part);
-    body.put(static_cast<int32_t>(part.rank));
-    body.put(offset);
-    body.put(static_cast<uint64_t>(section.size()));
-    body.put(hash_bytes(section.data(), section.size()));
+    body.number(static_cast<int32_t>(part.rank));
+    body.number(offset);
+    body.number(static_cast<uint64_t>(section.size()));
+    body.number(hash_bytes(section.data(), section.size()));
     offset += section.size();
     sections += section;
   }
   const std::string head = body.take();
-  ByteWriter file;
-  file.append(std::string(kMagic, sizeof kMagic));
-  file.put(kVersion);
-  file.put(static_cast<uint32_t>(head_bytes));
-  file.put(hash_bytes(head.data(), head.size()));
-  file.append(head);
-  file.append(sections);
+  WireWriter file;
+  file.raw(std::string(kMagic, sizeof kMagic));
+  file.number(kVersion);
+  file.number(static_cast<uint32_t>(head_bytes));
+  file.number(hash_bytes(head.data(), head.size()));
+  file.raw(head);
+  file.raw(sections);
   return file.take();
 }
 

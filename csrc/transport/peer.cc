@@ -4,7 +4,7 @@
 #include <map>
 
 #include "base/log.h"
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus {
 

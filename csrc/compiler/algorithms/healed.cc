@@ -3,9 +3,9 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/hash.h"
 #include "compiler/algorithms/healed_arguments.h"
 #include "compiler/algorithms/spread.h"
-#include "schedule/bytes.h"
 
 namespace theseus {
 namespace {

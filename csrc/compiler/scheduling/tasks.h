@@ -62,7 +62,6 @@ struct TaskGraph {
   int32_t chunk_of(int32_t task) const { return transfer(first_transfer[static_cast<size_t>(task)]).chunk; }
   int32_t step_of(int32_t task) const { return transfer(first_transfer[static_cast<size_t>(task)]).step; }
   const Transfer& transfer(int32_t index) const { return transfers[static_cast<size_t>(index)]; }
-  std::span<const Transfer> transfers_of(int32_t task) const { return range(transfers, first_transfer, task); }
   std::span<const int32_t> predecessors_of(int32_t task) const { return range(predecessors, first_predecessor, task); }
   std::span<const int32_t> links_of(int32_t task) const { return range(link_ids, first_link, task); }
   // True where transfer `index` arrives by the same instruction as the one before it.

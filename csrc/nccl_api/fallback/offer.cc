@@ -2,7 +2,7 @@
 
 #include <cstring>
 
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus::nccl_api {
 namespace {

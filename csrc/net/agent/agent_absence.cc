@@ -4,8 +4,8 @@
 
 #include "base/clock.h"
 #include "base/os/peer_user.h"
+#include "base/wire.h"
 #include "net/agent/agent_start.h"
-#include "net/wire.h"
 
 namespace theseus {
 

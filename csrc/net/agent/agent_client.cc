@@ -14,11 +14,11 @@
 #include "base/log.h"
 #include "base/os/fork.h"
 #include "base/random.h"
+#include "base/wire.h"
 #include "net/agent/agent_absence.h"
 #include "net/agent/agent_frames.h"
 #include "net/agent/agent_start.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {

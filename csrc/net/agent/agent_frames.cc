@@ -14,14 +14,8 @@
 namespace theseus {
 namespace {
 
-constexpr size_t kLongest = 64u << 20;
 constexpr uint32_t kWithDescriptor = 0x80000000u;
 constexpr size_t kMaxDescriptors = 8;
-
-struct AgentHeader {
-  uint32_t length;
-  uint32_t kind;
-};
 
 Status gone(const std::string& why) { return Status::remote("the node's agent " + why); }
 
@@ -50,9 +44,7 @@ Status AgentSocket::send(uint32_t kind, std::string_view payload, int descriptor
     if (!frame.descriptor) return descriptor_error("cannot pass a descriptor to the node's agent", errno);
     kind |= kWithDescriptor;
   }
-  const AgentHeader header{static_cast<uint32_t>(payload.size()), kind};
-  frame.bytes.append(reinterpret_cast<const char*>(&header), sizeof header);
-  frame.bytes.append(payload);
+  frame.bytes = encode_frame(kind, payload);
   outbound_.push_back(std::move(frame));
   return {};
 }
@@ -113,30 +105,23 @@ Status AgentSocket::receive(std::vector<AgentFrame>& frames) {
     if ((message.msg_flags & MSG_CTRUNC) != 0 || descriptors_.size() > kMaxDescriptors) {
       return gone("sent too many descriptors");
     }
-    inbound_.append(bytes, static_cast<size_t>(got));
+    inbound_.feed(bytes, static_cast<size_t>(got));
     if (static_cast<size_t>(got) < sizeof bytes) break;
   }
   return cut(frames);
 }
 
 Status AgentSocket::cut(std::vector<AgentFrame>& frames) {
-  size_t offset = 0;
-  while (inbound_.size() - offset >= sizeof(AgentHeader)) {
-    AgentHeader header;
-    std::memcpy(&header, inbound_.data() + offset, sizeof header);
-    if (header.length > kLongest) return gone("sent a message that is too long");
-    if (inbound_.size() - offset - sizeof header < header.length) break;
-    AgentFrame frame{header.kind & ~kWithDescriptor, inbound_.substr(offset + sizeof header, header.length), Fd()};
-    if ((header.kind & kWithDescriptor) != 0) {
+  while (std::optional<Frame> next = inbound_.next()) {
+    AgentFrame frame{next->type & ~kWithDescriptor, std::move(next->payload), Fd()};
+    if ((next->type & kWithDescriptor) != 0) {
       if (descriptors_.empty()) return gone("announced a descriptor that did not come");
       frame.descriptor = std::move(descriptors_.front());
       descriptors_.pop_front();
     }
-    offset += sizeof header + header.length;
     frames.push_back(std::move(frame));
   }
-  inbound_.erase(0, offset);
-  return {};
+  return inbound_.oversized() ? gone("sent a message that is too long") : Status();
 }
 
 }  // namespace theseus

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "base/fd.h"
+#include "base/frame.h"
 #include "base/result.h"
 
 namespace theseus {
@@ -43,7 +44,7 @@ class AgentSocket {
   Status cut(std::vector<AgentFrame>& frames);
 
   Fd fd_;
-  std::string inbound_;
+  FrameDecoder inbound_{64 << 20};
   std::deque<Fd> descriptors_;  // in the order of their frames
   std::deque<Outbound> outbound_;
 };

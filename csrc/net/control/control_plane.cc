@@ -12,10 +12,10 @@
 #include "base/env.h"
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
+#include "base/wire.h"
 #include "net/control/hub.h"
 #include "net/frames.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {

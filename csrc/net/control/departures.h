@@ -14,7 +14,7 @@
 #include <string>
 #include <vector>
 
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus {
 

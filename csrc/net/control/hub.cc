@@ -8,8 +8,8 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/wire.h"
 #include "net/interfaces.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {

@@ -4,7 +4,7 @@
 
 #include "base/env.h"
 #include "base/sha256.h"
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus {
 namespace {

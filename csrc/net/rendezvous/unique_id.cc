@@ -10,7 +10,7 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "base/os/interrupt.h"
-#include "net/wire.h"
+#include "base/wire.h"
 
 namespace theseus {
 namespace {

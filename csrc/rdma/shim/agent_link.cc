@@ -14,14 +14,13 @@
 namespace theseus::rdma {
 namespace {
 
-constexpr size_t kLongest = 4096;       // of a frame
 constexpr size_t kMaxUnsent = 4 << 20;  // some ten thousand pairs
 
 }  // namespace
 
 bool AgentLink::connect() {
   unsent_.clear();
-  received_.clear();
+  received_.reset();
   // An abstract name, one a network namespace. The variable is for tests.
   const char* const other = std::getenv("LEVELLER_SOCKET");
   const std::string_view name = other != nullptr ? other : "theseus-leveller";
@@ -40,16 +39,6 @@ bool AgentLink::connect() {
   return true;
 }
 
-void AgentLink::append(const FrameHead& head, const void* payload) {
-  if (!connected()) return;
-  const auto add = [&](const void* data, size_t size) {
-    const auto* const bytes = static_cast<const std::byte*>(data);
-    unsent_.insert(unsent_.end(), bytes, bytes + size);
-  };
-  add(&head, sizeof head);
-  add(payload, head.length);
-}
-
 void AgentLink::flush() {
   size_t sent = 0;
   while (connected() && sent < unsent_.size()) {
@@ -62,7 +51,7 @@ void AgentLink::flush() {
       socket_.reset();
     }
   }
-  unsent_.erase(unsent_.begin(), unsent_.begin() + static_cast<std::ptrdiff_t>(sent));
+  unsent_.erase(0, sent);
 }
 
 bool AgentLink::read() {
@@ -70,29 +59,19 @@ bool AgentLink::read() {
   for (;;) {
     const ssize_t got = ::recv(socket_.get(), part, sizeof part, 0);
     if (got <= 0) return got < 0 && (errno == EAGAIN || errno == EINTR);
-    received_.insert(received_.end(), part, part + got);
+    received_.feed(part, static_cast<size_t>(got));
     if (static_cast<size_t>(got) < sizeof part) return true;
   }
 }
 
 void AgentLink::receive(const std::function<void(FrameType, const std::byte*, size_t)>& take) {
   if (!connected()) return;
-  bool alive = read();
-  size_t at = 0;
-  while (alive && received_.size() - at >= sizeof(FrameHead)) {
-    FrameHead head{};
-    std::memcpy(&head, received_.data() + at, sizeof head);
-    if (head.length > kLongest) {
-      alive = false;
-    } else if (received_.size() - at - sizeof head < head.length) {
-      break;
-    } else {
-      take(head.type, received_.data() + at + sizeof head, head.length);
-      at += sizeof head + head.length;
-    }
+  if (!read()) return socket_.reset();
+  while (const std::optional<Frame> frame = received_.next()) {
+    take(static_cast<FrameType>(frame->type), reinterpret_cast<const std::byte*>(frame->payload.data()),
+         frame->payload.size());
   }
-  received_.erase(received_.begin(), received_.begin() + static_cast<std::ptrdiff_t>(at));
-  if (!alive) socket_.reset();
+  if (received_.oversized()) socket_.reset();
 }
 
 }  // namespace theseus::rdma

@@ -3,9 +3,10 @@
 
 #include <cstddef>
 #include <functional>
-#include <vector>
+#include <string>
 
 #include "base/fd.h"
+#include "base/frame.h"
 #include "rdma/shim/frames.h"
 
 namespace theseus::rdma {
@@ -19,9 +20,10 @@ class AgentLink {
   // Whether something waits for the agent to read.
   bool full() const { return !unsent_.empty(); }
 
-  template <typename Frame>
-  void send(FrameType type, const Frame& frame) {
-    append({sizeof frame, type}, &frame);
+  template <typename Payload>
+  void send(FrameType type, const Payload& payload) {
+    if (!connected()) return;
+    unsent_ += encode_frame(static_cast<uint32_t>(type), {reinterpret_cast<const char*>(&payload), sizeof payload});
   }
   // Sends what the agent takes now. One that is gone or reads nothing is hung up on.
   void flush();
@@ -29,11 +31,11 @@ class AgentLink {
   void receive(const std::function<void(FrameType, const std::byte*, size_t)>& take);
 
  private:
-  void append(const FrameHead& head, const void* payload);
   bool read();
 
   Fd socket_;
-  std::vector<std::byte> unsent_, received_;
+  std::string unsent_;
+  FrameDecoder received_{4096};
 };
 
 }  // namespace theseus::rdma

@@ -1,6 +1,5 @@
-// What the shim and LEVELLER's agent say to each other over the agent's Unix socket (leveller/jobs/pairs.py). A stream
-// of frames, little-endian: u32 length of the payload, u32 type, payload. Lengths are fixed; frames of other types are
-// skipped.
+// The messages between the shim and LEVELLER's agent (leveller/jobs/pairs.py): frames (base/frame.h) over the agent's
+// Unix socket. Each type has a fixed length; frames of unknown types are skipped.
 #pragma once
 
 #include <infiniband/verbs.h>
@@ -24,11 +23,6 @@ enum class FrameType : uint32_t {
 };
 
 using Gid = std::array<uint8_t, 16>;
-
-struct FrameHead {
-  uint32_t length;
-  FrameType type;
-};
 
 // Numbers are unique on a device alone; the gid tells devices apart, and hosts.
 struct Endpoint {

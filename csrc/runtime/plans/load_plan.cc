@@ -4,9 +4,9 @@
 
 #include "adapt/outside_plan.h"
 #include "base/env.h"
-#include "net/wire.h"
+#include "base/hash.h"
+#include "base/wire.h"
 #include "runtime/impl.h"
-#include "schedule/bytes.h"
 #include "schedule/places.h"
 
 namespace theseus {

@@ -11,12 +11,13 @@
 #include <string>
 
 #include "base/env.h"
+#include "base/frame.h"
 #include "base/log.h"
 #include "base/os/fork.h"
 #include "base/os/peer_user.h"
+#include "base/wire.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 #include "runtime/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 
@@ -44,23 +45,23 @@ class Client {
  private:
   void tick() {
     if (!socket_.valid() && ticks_++ % kTicksBetweenTries == 0) connect();
-    if (socket_.valid() && ClassedConnections::version() != said_) say_connections();
+    if (socket_.valid() && ClassedConnections::version() != reported_version_) report_connections();
   }
 
   void connect() {
     Result<Socket> agent = Socket::connect_unix(name_, Deadline::after(0));
     if (!agent.ok() || !peer_runs_as_this_user_or_root(agent->fd())) return;
     socket_ = std::move(*agent);
-    received_.clear();
-    said_ = ~ClassedConnections::version();
+    received_.reset();
+    reported_version_ = ~ClassedConnections::version();
     loop_.watch(socket_.fd(), EPOLLIN, [this](uint32_t) { receive(); });
     WireWriter hello;
     hello.number(kLevellerVersion).number(static_cast<uint32_t>(getpid())).text(job_);
     send(kHello, hello.number(uint32_t{0}).number(uint32_t{0}).text(host_identity()).take());
   }
 
-  void say_connections() {
-    said_ = ClassedConnections::version();
+  void report_connections() {
+    reported_version_ = ClassedConnections::version();
     std::vector<ConnectionName> all = ClassedConnections::list();
     all.resize(std::min(all.size(), kMaxConnections));
     WireWriter out;
@@ -75,8 +76,8 @@ class Client {
 
   void send(uint32_t kind, const std::string& payload) {
     if (!socket_.valid()) return;
-    const std::string frame = WireWriter().number(static_cast<uint32_t>(payload.size())).number(kind).take() + payload;
-    // An agent that does not read is as good as none.
+    const std::string frame = encode_frame(kind, payload);
+    // An agent that does not read counts as absent.
     const ssize_t sent = ::send(socket_.fd(), frame.data(), frame.size(), MSG_NOSIGNAL | MSG_DONTWAIT);
     if (sent != static_cast<ssize_t>(frame.size())) lose();
   }
@@ -87,19 +88,17 @@ class Client {
     const ssize_t got = recv(socket_.fd(), bytes, sizeof bytes, MSG_DONTWAIT);
     if (got < 0 && (errno == EAGAIN || errno == EINTR)) return;
     if (got <= 0) return lose();
-    received_.append(bytes, static_cast<size_t>(got));
-    constexpr size_t kFrame = 4 * sizeof(uint32_t);
-    for (; received_.size() >= kFrame; received_.erase(0, kFrame)) {
-      WireReader in(std::string_view(received_).substr(0, kFrame));
-      const auto length = in.number<uint32_t>();
-      const auto kind = in.number<uint32_t>();
+    received_.feed(bytes, static_cast<size_t>(got));
+    while (const std::optional<Frame> frame = received_.next()) {
+      WireReader in(frame->payload);
       const auto level = in.number<uint32_t>();
       const auto levels = in.number<uint32_t>();
-      if (length != 2 * sizeof(uint32_t) || kind != kLevel || levels > kMaxLevels || level >= levels) return lose();
+      if (!in.at_end() || frame->type != kLevel || levels > kMaxLevels || level >= levels) return lose();
       THESEUS_INFO(kLogNet, "job %s has level %u of %u", job_.c_str(), level, levels);
       set_job_level(static_cast<int>(level), static_cast<int>(levels));
       ranked_ = true;
     }
+    if (received_.oversized()) lose();
   }
 
   void lose() {
@@ -114,8 +113,8 @@ class Client {
   const std::string name_;
   const std::string job_;
   Socket socket_;
-  std::string received_;
-  uint64_t said_ = 0;
+  FrameDecoder received_{2 * sizeof(uint32_t)};
+  uint64_t reported_version_ = 0;
   int ticks_ = 0;
   bool ranked_ = false;
 };

@@ -4,9 +4,9 @@
 #include <gtest/gtest.h>
 #include <sys/socket.h>
 
+#include "base/wire.h"
 #include "malformed.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 
 namespace theseus::agreement_links_test {
 namespace {

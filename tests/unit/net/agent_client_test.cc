@@ -25,10 +25,10 @@
 
 #include "base/clock.h"
 #include "base/random.h"
+#include "base/wire.h"
 #include "net/agent/agent_frames.h"
 #include "net/agent/agent_start.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 
 namespace theseus::agent_client_test {
 namespace {

@@ -7,12 +7,12 @@
 #include <future>
 
 #include "base/sha256.h"
+#include "base/wire.h"
 #include "malformed.h"
 #include "net/agent/agent_frames.h"
 #include "net/frames.h"
 #include "net/process_server.h"
 #include "net/rendezvous/rendezvous.h"
-#include "net/wire.h"
 
 namespace theseus::decoders_test {
 namespace {

@@ -11,8 +11,8 @@
 #include <thread>
 
 #include "base/random.h"
+#include "base/wire.h"
 #include "net/address.h"
-#include "net/wire.h"
 
 namespace theseus {
 namespace {

@@ -16,8 +16,7 @@ namespace theseus::rdma::agent_link_test {
 namespace {
 
 std::string framed(FrameType type, const std::string& payload) {
-  const FrameHead head{static_cast<uint32_t>(payload.size()), type};
-  return std::string(reinterpret_cast<const char*>(&head), sizeof head) + payload;
+  return encode_frame(static_cast<uint32_t>(type), payload);
 }
 
 class AgentLinkTest : public ::testing::Test {

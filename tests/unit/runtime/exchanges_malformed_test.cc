@@ -1,11 +1,11 @@
 // Rank 0 sends garbage, cut and oversized bytes into the exchanges of load_plan, split and grow; rank 1 makes the call.
 #include <gtest/gtest.h>
 
+#include "base/wire.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "malformed.h"
 #include "net/control/control_plane.h"
-#include "net/wire.h"
 #include "rank_threads.h"
 
 namespace theseus::exchanges_malformed_test {

@@ -8,9 +8,9 @@
 
 #include "base/env.h"
 #include "base/ids.h"
+#include "base/wire.h"
 #include "malformed.h"
 #include "net/socket.h"
-#include "net/wire.h"
 #include "runtime/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 

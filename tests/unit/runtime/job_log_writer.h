@@ -10,9 +10,9 @@
 #include <mutex>
 #include <string>
 
+#include "base/hash.h"
 #include "base/shared_log.h"
 #include "context/record.h"
-#include "schedule/bytes.h"
 
 namespace theseus::testing {
 

@@ -2,9 +2,9 @@
 #include <gtest/gtest.h>
 
 #include "adapt/membership.h"
+#include "base/wire.h"
 #include "malformed.h"
 #include "net/process_server.h"
-#include "net/wire.h"
 #include "runtime/communicator.h"
 #include "runtime/describe_self.h"
 

@@ -3,7 +3,7 @@
 
 #include <random>
 
-#include "schedule/bytes.h"
+#include "base/hash.h"
 #include "schedule/check.h"
 #include "schedule/places.h"
 #include "schedule/plan.h"
