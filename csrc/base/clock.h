@@ -27,7 +27,7 @@ class Deadline {
   bool is_never() const { return end_ns_ == UINT64_MAX; }
   // Seconds left, never below 0; a huge value for never().
   double remaining() const;
-  // What to give poll(): at most 50 ms where a cancel flag has to be looked at, -1 for never.
+  // The timeout for poll(): at most 50 ms if there is a cancel flag to check, -1 for never.
   int poll_milliseconds() const;
   // The earlier of this deadline and `seconds` from now.
   Deadline at_most(double seconds) const;

@@ -67,7 +67,7 @@ const Words kWords[] = {
 #include "base/env.def"
 };
 
-// Names that are no settings and yet nobody's mistake.
+// Variables of the build, tests and benchmarks: not settings, but no reason for a warning.
 const char* const kToolVariables[] = {
 #define TOOL_VARIABLE(name, doc) name,
 #include "base/env.def"
@@ -151,7 +151,7 @@ Status normalize_words(int index, std::string& text) {
   return Status::argument(std::string("none of ") + words->choices);
 }
 
-// Fills value.integer and value.real from `text`; says why not.
+// Fills value.integer and value.real from `text`, or returns why it is invalid.
 Status parse(const Row& row, std::string text, Value* value) {
   if (row.kind == Kind::String) return {};
   text = parse_switch(text) == false ? "0" : unquoted(text);  // docker's --env-file leaves quotes
@@ -237,7 +237,7 @@ void warn_of_unknown(const SettingsFileValues& files, std::vector<std::string>* 
   }
   for (const std::string& name : names) {
     if (lower(name).starts_with("theseus_") && !belongs_to_tool(name)) {
-      warnings->push_back(name + " is no setting of Theseus and has no effect ('theseus env' lists them all)");
+      warnings->push_back(name + " is not a setting of Theseus and has no effect ('theseus env' lists them all)");
     }
   }
 }

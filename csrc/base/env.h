@@ -37,7 +37,7 @@ struct SettingDescription {
 // All settings, in the table's order.
 std::vector<SettingDescription> describe_settings();
 
-// What was wrong with the settings when they were read: bad values, unknown THESEUS_* variables.
+// The problems found when the settings were read: invalid values, unknown THESEUS_* variables.
 std::vector<std::string> settings_warnings();
 
 // Reads environment and files again. For tests, and for a launcher that changes its own environment.

@@ -55,7 +55,7 @@ std::string without_comment(const std::string& line) {
   return line.substr(0, line.find('#', closing == std::string::npos ? 0 : closing));
 }
 
-// False: there is no such file, or it cannot be read.
+// False if the file does not exist or cannot be read.
 bool read_settings_file(const std::string& path, SettingsFileValues& values, std::vector<std::string>& warnings) {
   std::ifstream file(path, std::ios::binary);
   if (!file) return false;

@@ -1,4 +1,4 @@
-// The settings files (nccl.conf), read as editors save them and as people write them who know shells.
+// Reads the settings files (nccl.conf), with editors' encodings and shell-style syntax.
 #pragma once
 
 #include <map>
@@ -11,8 +11,8 @@ using SettingsFileValues = std::map<std::string, std::string>;
 
 // Reads /etc/nccl.conf, then NCCL_CONF_FILE or ~/.nccl.conf. Later lines win, as in NCCL.
 //
-// A line is NAME=value, perhaps after "export" and with the value in quotes; # outside quotes starts a comment. A file
-// is UTF-8 or UTF-16, and has at most 1 MiB. What is passed over is added to `warnings`.
+// A line is NAME=value, optionally after "export" and with the value in quotes; # outside quotes starts a comment. A
+// file is UTF-8 or UTF-16, and at most 1 MiB. Ignored lines are reported in `warnings`.
 SettingsFileValues read_settings_files(std::vector<std::string>& warnings);
 
 // `text` without blanks at its ends.

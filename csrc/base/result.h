@@ -22,8 +22,8 @@ enum class Code : int {
   Timeout = 8,
 };
 
-// A code and, on failure, one sentence that names the thing at fault and the way out. Success is two words: it is made
-// and looked at several times in every request.
+// A code and, on failure, one sentence that names the thing at fault and the way out. Success is two machine words, as
+// every request makes and checks several.
 class [[nodiscard]] Status {
  public:
   Status() = default;

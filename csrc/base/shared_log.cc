@@ -59,7 +59,7 @@ uint32_t crc32c(uint32_t length, std::string_view bytes) {
 
 uint64_t padded(uint64_t length) { return (sizeof(RecordHead) + length + 7) & ~uint64_t{7}; }
 
-// The whole range, or what errno says; a file that ends before is EIO.
+// Reads the whole range, or returns errno; EIO if the file is too short.
 int read_at(int fd, void* data, size_t bytes, uint64_t offset) {
   auto* to = static_cast<char*>(data);
   while (bytes > 0) {
@@ -177,7 +177,7 @@ Status SharedLogWriter::Impl::begin(const std::string& path, uint64_t log_id, ui
 // Takes over a log that an earlier writer left: whatever it had not published counts as never written.
 Status SharedLogWriter::Impl::adopt(const std::string& path, uint64_t log_id) {
   if (head().magic.load(std::memory_order_acquire) != kMagic || head().version != kVersion) {
-    return Status::system(path + " is no job log of this version; remove it");
+    return Status::system(path + " is not a job log of this version; remove it");
   }
   if (head().log_id != log_id) return Status::usage("the job log " + path + " is another log's");
   if (head().frozen.load(std::memory_order_acquire) != 0) {

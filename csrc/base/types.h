@@ -1,5 +1,5 @@
-// The words every layer shares: collectives, element types, reductions.
-// Values of DataType and RedOp equal NCCL's (nccl.h), so that the C API casts and never translates.
+// The types that all layers share: collectives, element types, reductions. Values of DataType and RedOp equal NCCL's
+// (nccl.h), so that the C API casts and never translates.
 #pragma once
 
 #include <cstddef>

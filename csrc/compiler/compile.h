@@ -14,8 +14,9 @@
 // receives: that too goes up, since dependencies lead to other sub-pipelines and a connection has one message in each.
 // What `stagger` adds leads to a smaller sub-pipeline of the same micro-batch.
 //
-// Without slots (rendezvous) a send ends with its receive, so the two are one event, and what is above goes through
-// unless a receive waits for a send of its own task: that is an exchange. Plans without exchanges say rendezvous_safe.
+// Without slots (rendezvous) a send ends with its receive, so the two are one event. The argument above then holds
+// unless a receive waits for a send of its own task, which is an exchange. Plans without exchanges are marked
+// rendezvous_safe.
 //
 // A fused instruction takes the receive of task A and sends task B's message, at A's place. Its send is then below B's
 // place, where its receive stays. Messages of a connection keep their order if the one before was sent below A, and

@@ -36,7 +36,7 @@ Confirmation meet(const Confirmation& a, const Confirmation& b) {
   both.lowest_digest = std::min(a.lowest_digest, b.lowest_digest);
   both.highest_digest = std::max(a.highest_digest, b.highest_digest);
   both.acceptable = a.acceptable && b.acceptable;
-  // As unsigned numbers -1, nobody, is the highest.
+  // As an unsigned number, -1 (no rank) is the highest.
   both.held_back_by =
       static_cast<int32_t>(std::min(static_cast<uint32_t>(a.held_back_by), static_cast<uint32_t>(b.held_back_by)));
   return both;
@@ -157,8 +157,8 @@ void Agreement::Impl::begin() {
   own.one_log = true;
   own.lowest_rank = rank;
   offers = has_offers ? meet(offers, own) : own;
-  // A peer whose program is elsewhere has to hear of it: down to all below, and up to the root, which tells the rest.
-  // Offers say so as well, so a leaf needs no other note.
+  // Peers whose programs are outside the library must be notified: down to all children, and up to the root, which
+  // notifies the rest. An offer implies the notice, so a leaf needs no other.
   if (parent >= 0 && !parent_has_begun && !children.empty()) send(parent, Kind::Start);
   for (const Child& one : children) {
     if (!one.has_begun) send(one.rank, Kind::Start);

@@ -6,9 +6,9 @@
 // skipped. Round 1 reduces offers; where that changed anything, a confirm round follows. Agreement n + 1 starts only
 // after n is decided.
 //
-// Everything travels along a tree (context/agreement_tree.h), so that few messages cross hosts. Along each edge of it
-// go, per agreement, at most: a note each way that somebody has begun, offers up and the candidate down, and where
-// something changed votes up and the verdict down.
+// All messages travel along a tree (context/agreement_tree.h), so that few cross hosts. In one agreement each edge
+// carries at most: a start notice each way, offers up and the candidate down, and, if something changed, votes up and
+// the verdict down.
 #pragma once
 
 #include <cstdint>
@@ -65,14 +65,14 @@ struct Decision {
   uint64_t next_boundary = 0;
 };
 
-// What the machine asks its rank for, and tells it. Called from whatever thread drives the machine, in this order for
-// each agreement: offer, decode where anything differs, decided.
+// The machine's callbacks into its rank. The thread that drives the machine calls them in this order for each
+// agreement: offer, decode if anything differs, decided.
 class Holdings {
  public:
   virtual ~Holdings() = default;
   // What this rank holds now. What is offered stays loaded (pinned) until decided() is called.
   virtual Offer offer() = 0;
-  // Decodes the candidate into a Snapshot, keeps it, and says its digest.
+  // Decodes the candidate into a Snapshot, keeps it, and returns its digest.
   virtual Confirmation decode(const Offer& candidate) = 0;
   // The agreement is over. Where it changed something, what decode() kept last is to be installed when take() gives
   // this decision, so it stays and is pinned, maybe with others before it; else it may go.
@@ -104,8 +104,8 @@ class Agreement {
   ~Agreement();
   Agreement(Agreement&&) noexcept;
 
-  // This rank gets to request `request` (before it is selected); ids in order, none left out unless reach() need not
-  // be called: next_event() says the first id for which it must.
+  // This rank has reached `request`, before its selection. Ids come in order. Calls may be left out up to the id that
+  // next_event() returns.
   std::vector<AgreementMessage> reach(uint64_t request);
   // Before this id nothing is to be reached, awaited or taken. Moves when something is.
   uint64_t next_event() const;

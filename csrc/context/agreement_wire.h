@@ -1,4 +1,4 @@
-// What ranks say to each other in an agreement, as bytes.
+// The wire format of an agreement's messages.
 #pragma once
 
 #include <cstdint>
@@ -13,10 +13,10 @@ namespace theseus {
 
 struct AgreementNote {
   enum class Kind : uint8_t {
-    Start,      // somebody has begun; begin as well
+    Start,      // a rank has begun; the receiver begins too
     Offers,     // to the parent: the meet of what the sender and all below it hold
     Candidate,  // to the children: the meet of all
-    Votes,      // to the parent: the meet of what the sender and all below it say of the candidate
+    Votes,      // to the parent: the meet of the votes of the sender's subtree on the candidate
     Verdict,    // to the children: the meet of all
   };
   Kind kind = Kind::Start;

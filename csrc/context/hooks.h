@@ -15,7 +15,7 @@ class Hooks {
   // At each agreement, changed or not: installs the snapshot's values and steps every hook once. `request`: the one
   // that the context is installed at; `time_us`: as agreed. True where a value is not what it was.
   bool install(const Snapshot& snapshot, uint64_t request, uint64_t time_us);
-  // Values of an attribute for `request` (only Hook::Requests looks at it).
+  // Values of an attribute for `request`, which matters only for Hook::Requests.
   const std::vector<double>& values(uint32_t attribute, uint64_t request);
   // Whether values change from one request to the next, so that a selection may not be remembered.
   static bool moves_with_requests(Hook hook) { return hook == Hook::Requests; }

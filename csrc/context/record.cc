@@ -20,7 +20,7 @@ bool is_name(std::string_view name) {
 
 Status check_name(const char* what, std::string_view name) {
   if (is_name(name)) return {};
-  // A name that is no name may hold anything, so it is not repeated.
+  // An invalid name may hold anything, so the message does not repeat it.
   return Status::argument(std::string("the name of ") + what + " must be 1 to " + std::to_string(kLongestName) +
                           " letters, digits, '.', '_', '-' or ':'");
 }

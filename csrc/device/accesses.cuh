@@ -1,9 +1,8 @@
 // Memory to registers and back, by all threads of a TB.
 //
-// Threads go through memory together, and the last of them find nothing left to do. Beyond the end a store does
-// nothing, and a load brings what lies at the cursor's first place instead, which whoever has a cursor may read: no
-// branch, so that the loads behind need not wait, and no predicate, under which old values would take up registers for
-// ever.
+// Threads go through memory together, and the last ones may have nothing left to do. Beyond the end a store does
+// nothing, and a load reads the cursor's first position, which is always readable. This needs no branch, for which
+// later loads would wait, and no predicate, which would keep old values in registers.
 #pragma once
 
 #include "device/block.cuh"

@@ -1,5 +1,5 @@
-// The TB that a piece of device code runs in: who am I, how many are we, meet. The same text serves NVRTC, nvcc, and
-// g++ for the emulator, whose words come from drivers/cuda/emu_device.h.
+// The TB that device code runs in: thread index, thread count, barrier. The same text serves NVRTC, nvcc, and g++ for
+// the emulator, which defines CUDA's keywords in drivers/cuda/emu_device.h.
 #pragma once
 
 #include "device/kernel_abi.h"
@@ -12,7 +12,7 @@
 // In every loop that waits. A GPU has nothing better to do.
 #define THESEUS_PAUSE() static_cast<void>(0)
 #define THESEUS_UNROLL _Pragma("unroll")
-// Loops whose length is not known: unrolling them costs the compiler's time and nobody gains.
+// For loops of unknown length: unrolling them costs compile time and gains nothing.
 #define THESEUS_ROLL _Pragma("unroll 1")
 #define THESEUS_INLINE __device__ __forceinline__
 // Kept out of line, so that a kernel holds the text once, however many of its instructions use it.
@@ -34,7 +34,7 @@ struct Tb {
   THESEUS_INLINE static U32 threads() { return blockDim.x; }
   THESEUS_INLINE static U32 index() { return blockIdx.x; }
   THESEUS_INLINE static U32 count() { return gridDim.x; }
-  // One thread does what needs no company: it looks at flags, and writes them.
+  // One thread does the serial work: it polls and writes flags.
   THESEUS_INLINE static bool leads() { return threadIdx.x == 0; }
   // What any thread of the TB did before it, all threads see after it.
   THESEUS_INLINE static void barrier() { __syncthreads(); }

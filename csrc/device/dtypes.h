@@ -130,8 +130,8 @@ struct Brain {
     return value != value ? nan : rounded;
   }
 
-  // The nearest value of this type, still as a float. Needs a value that is no NaN or whose lower half is zero, as any
-  // operation on two decoded values gives: otherwise rounding could carry a NaN over into a number.
+  // The nearest value of this type, still as a float. The value must not be a NaN with bits in its lower half, which no
+  // operation on two decoded values gives; rounding could turn such a NaN into a number.
   template <class Lanes>
   THESEUS_LANES_INLINE static typename Lanes::Float round(typename Lanes::Float value) {
     using Bits = typename Lanes::Bits;

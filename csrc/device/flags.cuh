@@ -72,7 +72,7 @@ THESEUS_INLINE void store_line(Line* line, Line value) {
                : "memory");
 }
 
-// Among the threads of a TB, between two barriers: any of them may raise it, nobody reads it.
+// Among the threads of a TB, between two barriers: any of them may raise it, and none reads it.
 THESEUS_INLINE void raise(U32* flag) { asm volatile("st.relaxed.cta.u32 [%0], 1;" ::"l"(flag) : "memory"); }
 
 #else
@@ -96,12 +96,12 @@ inline void raise(U32* flag) { __atomic_store_n(flag, 1u, __ATOMIC_RELAXED); }
 
 // The flags of a connection.
 //
-// posted (sender to receiver, Simple). Release: the data in the slot is written before the word that announces it.
-// Acquire: nobody reads the slot before the word is there.
+// posted (sender to receiver, Simple). Release: the slot's data is written before the word that announces it. Acquire:
+// the slot is read only after that word.
 THESEUS_INLINE void store_posted(U64* word, U64 value) { store_release_system(word, value); }
 
-// taken (receiver to sender, both protocols). Release: all reads of the slot, or its lines, are done before the counter
-// says so. Acquire: nobody writes that slot again before.
+// taken (receiver to sender, both protocols). Release: all reads of the slot, or of its lines, precede the counter's
+// update. Acquire: the slot is written again only after that update.
 THESEUS_INLINE void store_taken(U64* counter, U64 value) { store_release_system(counter, value); }
 
 // Either of the two.

@@ -1,6 +1,6 @@
-// What the leading thread of a TB tells the others about an instruction. To all of them it is the same thing: sources
-// are combined in their order, and the result goes to up to two places. The leading thread fills the frame before the
-// barrier that begins the movement of data; the others read it up to the barrier that ends it.
+// An instruction as the leading thread of a TB describes it to the others: sources are combined in order, and the
+// result goes to up to two places. The leading thread fills the frame before the barrier that begins the data movement;
+// the others read it until the barrier that ends it.
 #pragma once
 
 #include "device/block.cuh"

@@ -1,5 +1,5 @@
-// The kernel that runs any plan, read from memory as it goes: what a request runs on until its own kernel is there.
-// Only the leading thread reads the plan; to the others an instruction is what the frame says.
+// The kernel that interprets any plan from memory. A request runs on it until its generated kernel is ready. Only the
+// leading thread reads the plan; the others see only the frame.
 #pragma once
 
 #include "device/primitives.cuh"
@@ -18,7 +18,7 @@ struct Interpreter {
     if (frame.loop < program.blocks[Tb::index()].end) frame.step = program.loops[frame.loop].first;
   }
 
-  // Fills the frame for the next instruction, or says that there is none. Returns its place for complete().
+  // Fills the frame for the next instruction, or marks the end. Returns its position for complete().
   THESEUS_CALL static U32 prepare(const Request& request, Frame& frame) {
     if (frame.stop != 0) return 0;
     const Program& program = *request.program;

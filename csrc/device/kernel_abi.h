@@ -1,8 +1,8 @@
 // What the host lays out in memory and kernels read: plain structs, the same for g++, NVRTC and the emulator, so this
 // file includes nothing. Names follow schedule/plan.h and executor/host/shape.h; enumerations have their values.
 //
-// Memory that a pointer names is device memory of the rank unless it says otherwise, and cleared to zero before the
-// first use of it. Several ranks may share a device, or a process; no two ranks share a struct.
+// Unless noted otherwise, pointers name the rank's device memory, which is zeroed before its first use. Several ranks
+// may share a device or a process; no two ranks share a struct.
 #pragma once
 
 // Of what host and device both call.
@@ -62,9 +62,9 @@ THESEUS_BOTH constexpr U32 lines_for(U32 message_bytes) { return 1 + (message_by
 // LL flags come round after 2^32 messages. So that no older flag survives so long, a sender writes whole slots, not
 // only the lines that it needs, for the first slot_count messages of every kLineSweep.
 inline constexpr U64 kLineSweep = U64{1} << 30;
-// Posted words tell 2^16 messages apart, and kernels look for one that has come as far as the message that is due. LL
-// messages write none, so for the first slot_count of every kPostedSweep they write that of the message before: no
-// older one survives so long that it seems to be ahead.
+// Posted words distinguish 2^16 messages, and kernels wait for one that has reached the message that is due. LL
+// messages write none, so for the first slot_count of every kPostedSweep they write the word of the message before.
+// Thus no old word survives long enough to appear ahead.
 inline constexpr U64 kPostedSweep = U64{1} << 14;
 
 enum class Protocol : U8 { Simple, LL };
@@ -127,7 +127,7 @@ struct Step {
   Op op;
   U8 recv_is_left;  // 1: the arriving value is the left operand. No kernel asks: all reductions are commutative to the
                     // bit
-  U8 silent;        // 1: no Wait names it, so that its end need not be told
+  U8 silent;        // 1: no Wait names it, so its end need not be signalled
   U8 reserved;
   I32 send;  // index into Request::links; -1: none
   I32 recv;
@@ -183,8 +183,8 @@ enum class Scaling : U8 {
   Pointed,    // by the element at Request::scalar_at, read when the kernel runs
 };
 
-// What a kernel takes, by value: one request of a rank. All TBs of a launch must be able to run at once.
-// Lengths are in elements of the type that the kernel was made for, unless they say bytes; see Shape.
+// A kernel's argument, by value: one request of a rank. All TBs of a launch must be able to run at once. Lengths are in
+// elements of the kernel's type, unless they are named bytes; see Shape.
 struct Request {
   const void* input;
   void* output;
@@ -219,7 +219,7 @@ enum class Fault : U8 {
   WrongKernel,    // made for another type, reduction or protocol than the request
   OtherCall,      // a message of another request: its tag differs
   WrongLength,    // a message of a length that the plan does not expect, or that no slot could hold
-  OtherTransfer,  // of transfers: a message of another one; TransferRequest::found says which
+  OtherTransfer,  // of transfers: a message of another transfer, which TransferRequest::found names
 };
 THESEUS_BOTH constexpr U64 fault_word(Fault fault, U32 block, I32 link, U32 micro_batch) {
   return static_cast<U64>(fault) << 56 | static_cast<U64>(block & 0xffff) << 40 |
@@ -243,7 +243,7 @@ struct Division {
 // So a transfer of other size or type than the receiver's is found out by its first message. The messages are dealt to
 // `ways` links in turn. What fits into one LL message goes as such; the receiver takes either protocol.
 
-// What both ends must agree on (executor/cuda/cuda_transfer.h), and who says so.
+// The values on which both ends must agree (executor/cuda/cuda_transfer.h), and the sending rank.
 struct TransferHead {
   U64 count;  // elements
   U32 request;

@@ -1,6 +1,5 @@
-// What the leading thread of a TB does before and after the movement of data: it waits for flags, works out addresses,
-// fills the frame, and tells the other sides. What several instructions of a text use is not inlined, so that a kernel
-// holds it once.
+// The work of a TB's leading thread before and after the data movement: it waits for flags, computes addresses, fills
+// the frame, and signals the peers. Code that several instructions use is not inlined, so that a kernel holds it once.
 //
 // An instruction's sources come first, then its target, then its slot. Once frame.stop is set they all do nothing.
 #pragma once
@@ -122,8 +121,7 @@ struct Leader {
     if (frame.bytes > room) frame.stop = kWrongLength;
   }
 
-  // Local memory: a source, or where the result goes. The first source of an instruction without messages says how long
-  // it is.
+  // Local memory: a source or a destination. In an instruction without messages, the first source sets the length.
   THESEUS_CALL static void add_local(const Request& request, Frame& frame, Space space, I32 block, I32 index,
                                      bool target) {
     const U64 skipped = static_cast<U64>(frame.micro_batch) * request.piece;

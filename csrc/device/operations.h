@@ -1,4 +1,4 @@
-// Operations: how a kernel reads, combines and writes one pack of elements (vectors.h says what to define first).
+// Operations: how a kernel reads, combines and writes one pack of elements. vectors.h lists what to define first.
 //   Stored  the pack in memory             Held  the pack while it is combined
 //   enter(Stored) -> Held                  decode
 //   step(Held, Held) -> Held               one operation, not yet rounded to the element type

@@ -12,9 +12,9 @@
 // Once the launch is over, by an abort or a fault, instructions do nothing and return false; it is enough to ask the
 // last one.
 //
-// Each instruction is three parts. The leading thread waits for what it needs, and fills the frame; all threads move
-// the data; the leading thread tells the other sides. A barrier stands between them, so that the flags that one thread
-// reads and writes order what all of them do.
+// Each instruction has three parts. The leading thread waits for its inputs and fills the frame; all threads move the
+// data; the leading thread signals the peers. Barriers separate the parts, so that the flags of one thread order the
+// accesses of all.
 #pragma once
 
 #include "device/leader.cuh"
@@ -50,9 +50,9 @@ THESEUS_INLINE bool complete(const Request& request, Frame& frame, U32 place) {
   return true;
 }
 
-// What an instruction has to do with, in one word, so that a call of perform() takes few: from bit 0 `recv`, from 16
-// `send` (links; kNoLink: none), from 32 the Space of its source, from 34 that of its target, 36: the target is a
-// source too; from 48 the place, from 1, that the TB is told to have finished; 0: nobody waits for it.
+// An instruction's operands in one word, so that perform() takes few arguments. From bit 0: `recv`; from 16: `send`
+// (links; kNoLink: none); from 32: the Space of the source; from 34: that of the target; bit 36: the target is a source
+// too; from 48: the position, from 1, that the TB signals as finished, or 0 if nothing waits for it.
 THESEUS_INLINE constexpr U64 parts_of(I32 recv, I32 send, Space src, Space dst, bool reduces, U32 place) {
   return (static_cast<U64>(recv) & 0xffff) | (static_cast<U64>(send) & 0xffff) << 16 | static_cast<U64>(src) << 32 |
          static_cast<U64>(dst) << 34 | static_cast<U64>(reduces) << 36 | static_cast<U64>(place) << 48;

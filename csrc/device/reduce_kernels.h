@@ -1,4 +1,4 @@
-// The kernels' text, compiled once for each instruction set (vectors.h says what to define first).
+// The kernels' text, compiled once for each instruction set. vectors.h lists what to define first.
 #pragma once
 
 #include <utility>

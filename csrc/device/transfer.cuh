@@ -1,8 +1,8 @@
 // The kernel of transfers: sends and receives that run together, in whatever order they were asked for (kernel_abi.h).
 //
-// A TB goes round its lanes and moves the next message of whichever can move: its slot is free, or it has arrived.
-// Nobody waits for one lane while another could go on, so what a group asks for cannot wait for itself, however few TBs
-// there are. An instruction has the three parts that stand at the head of primitives.cuh.
+// A TB polls its lanes round robin and moves the next message that can move: its slot is free, or it has arrived. It
+// never waits for one lane while another could advance, so a group cannot deadlock on itself, however few TBs there
+// are. An instruction has the three parts described in primitives.cuh.
 #pragma once
 
 #include "device/flags.cuh"
@@ -16,7 +16,7 @@ inline constexpr U32 kHeadLines = kHeadBytes / kLineData;
 
 enum class Carrier : U32 { Memory, ToLines, FromLines };
 
-// What the leading thread tells the others about the message that moves.
+// The message to move, as the leading thread describes it to the others.
 struct TransferJob {
   const U8* from;  // memory, or lines: those of the data alone
   U8* to;
@@ -122,7 +122,7 @@ struct TransferLeader {
     }
   }
 
-  // Fills the job with a message that can move, or says that there is none left.
+  // Fills the job with a message that can move, or marks the end.
   THESEUS_CALL static void prepare(const TransferRequest& request, TransferJob& job) {
     THESEUS_ROLL
     for (U32 turns = 0;;) {
@@ -289,7 +289,7 @@ struct TransferLeader {
     return fail(request, job, Fault::OtherTransfer);
   }
 
-  // The message that failed is told by `found`, or not at all.
+  // Only `found` identifies the message that failed.
   THESEUS_CALL static bool fail(const TransferRequest& request, TransferJob& job, Fault fault) {
     job.stop = 1;
     store_release_system(request.fault, fault_word(fault, Tb::index(), kNoLink, 0));

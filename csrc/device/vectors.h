@@ -199,7 +199,7 @@ THESEUS_LANES_INLINE void narrow(VectorLanes::Bits lanes, Codes16& codes) {
 
 // ---- Between codes of fp16 and floats ----
 
-// The processor's own fp16 conversion, told to round to nearest even whatever the thread's mode is.
+// The processor's own fp16 conversion, with rounding to nearest even whatever the thread's mode is.
 #if THESEUS_VECTOR_BYTES == 64
 THESEUS_LANES_INLINE Vector<float> from_half(Codes16 codes) {
   return bits_as<Vector<float>>(_mm512_maskz_cvtph_ps(kAllLanes, bits_as<__m256i>(codes)));

@@ -10,7 +10,7 @@ namespace theseus::flowsim {
 
 Result<Engine> Engine::create(const Network& network, const Options& options) {
   if (std::isnan(options.until) || options.until < 0) {
-    return Status::argument("until is no time of at least 0");
+    return Status::argument("until must be a time of at least 0");
   }
   Result<Graph> graph = build_graph(network);
   if (!graph.ok()) return graph.status();
@@ -87,7 +87,7 @@ void Engine::change_capacities(double limit) {
   }
 }
 
-// An activity has one event at a time; its state says which.
+// An activity has one event at a time, which its state determines.
 void Engine::step(int32_t id) {
   switch (states_[id]) {
     case State::Waiting: return begin(id);

@@ -1,5 +1,5 @@
-// The next event of each activity, earliest first: a heap that knows where everybody is, so that moving an event costs
-// O(log n) and leaves nothing stale behind. Ties go to the lower id.
+// The next event of each activity, earliest first. An indexed heap, so that moving an event costs O(log n) and leaves
+// no stale entry. Ties go to the lower id.
 #pragma once
 
 #include <cstdint>

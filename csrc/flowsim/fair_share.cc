@@ -13,7 +13,7 @@ constexpr double kSameRate = 1e-12;
 // Of a capacity: what sums of rates may be off by.
 constexpr double kRounding = 1e-14;
 // After so many rounds, members are added by neighbourhood: a long chain must not cost a round a flow.
-constexpr int kPatience = 32;
+constexpr int kMaxIncrementalRounds = 32;
 
 }  // namespace
 
@@ -81,7 +81,7 @@ void FairShare::settle(std::vector<int32_t>& changed) {
     while (more) {
       fill();
       more = check(touched_);
-      if (!more || ++rounds < kPatience) continue;
+      if (!more || ++rounds < kMaxIncrementalRounds) continue;
       for (const int32_t link : touched_) {
         for (const Place& place : links_[link].places) {
           if (flows_[place.flow].priority == priority_ && !flows_[place.flow].member) join(place.flow);
@@ -152,7 +152,7 @@ void FairShare::check(int32_t id) {
   const LinkState& link = links_[id];
   const View& view = look(id);
   if (view.weight == 0) return;
-  // Nobody gets less than an even share; who has no more than that need not make room for a flow to come.
+  // No flow gets less than an even share, so a flow at that share need not make room for a new one.
   double ceiling = view.waits ? view.available / view.weight : -1;
   if (!view.waits && link.round == round_) ceiling = link.level;
   for (const Place& place : link.places) {

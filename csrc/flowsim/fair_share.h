@@ -1,10 +1,10 @@
 // The rates of the flows that are under way: strict priority, and weighted max-min fairness inside a priority.
 //
 // Max-min fairness has one solution, and a flow's rate belongs to it exactly if the flow has a *bottleneck*: a link of
-// its path that is full and on which no flow (of the same priority) has more per weight. So a change need not solve the
-// whole network: the flows whose bottleneck it broke (the *members*) are filled anew while all others keep their rates,
-// and whoever has no bottleneck then becomes a member too, until all have one. Priorities follow one after the other,
-// each with the capacity that those before it leave.
+// its path that is full and on which no flow of the same priority has more per weight. So a change need not solve the
+// whole network. The flows whose bottleneck it broke (the *members*) are filled anew while all others keep their rates;
+// any flow that then lacks a bottleneck becomes a member too, until all have one. Priorities are served in order, each
+// with the capacity that the higher ones leave.
 //
 // Tolerance: bottlenecks are judged to 1e-9 of the capacity at hand (kFairness). What earlier priorities leave of a
 // link counts as nothing below 1e-9 of its capacity, so that rounding does not become a rate.

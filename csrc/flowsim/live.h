@@ -1,5 +1,5 @@
-// Flows under somebody else's control: started any number of times, given other priorities while they run, one event
-// after the other. For simulations whose next step depends on how the last one came out, as LEVELLER's levels do.
+// Flows that the caller controls event by event: started any number of times, and reprioritised while they run. For
+// simulations whose next step depends on the last, as LEVELLER's levels do.
 //
 // Changes that are made between two events are of one instant; their order does not matter but for the same flow. No
 // clock, no threads, no randomness: the same calls give the same bits. Tolerance: as the Engine's (kSameInstant).

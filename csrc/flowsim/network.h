@@ -63,8 +63,8 @@ struct Dependency {
   int32_t after;
 };
 
-// Each function that adds returns the new id, or says what is wrong and adds nothing. What an activity comes `after`
-// must be there already; it starts when all of that has finished.
+// Each function that adds returns the new id, or an error and adds nothing. The activities in `after` must exist
+// already; the new one starts when they have all finished.
 class Network {
  public:
   Result<int32_t> add_link(double capacity, double contention = 0);

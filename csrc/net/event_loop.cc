@@ -161,7 +161,7 @@ void EventLoop::run_posted() {
   }
   for (auto& function : posted) {
     function();
-    function = nullptr;  // what it owns goes before the next one runs
+    function = nullptr;  // its captures are destroyed before the next one runs
   }
 }
 

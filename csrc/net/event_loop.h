@@ -1,4 +1,4 @@
-// One thread that waits for everybody: epoll, timers, and functions posted from other threads.
+// One thread that waits for all events: epoll, timers, and functions posted from other threads.
 //
 // Callbacks run on the loop's thread, one at a time, and must not block. Functions here may be called from any thread;
 // off the loop's thread they take effect in order, a moment later. So a callback must own what it touches (shared_ptr),

@@ -56,7 +56,7 @@ void FrameConnection::read_some() {
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return;
   ended_by_peer_ = got <= 0;
   if (ended_by_peer_) return fail(got == 0 ? "it closed the connection" : std::strerror(errno));
-  if (closing_) return;  // nobody listens any more
+  if (closing_) return;  // the callbacks are gone
   inbound_.feed(buffer, static_cast<size_t>(got));
   deliver();
 }
@@ -89,7 +89,7 @@ bool FrameConnection::flush() {
       wait_to_write(true);
       return true;
     } else if (errno != EINTR) {
-      // What the peer sent before it went (a goodbye, a failure) may still wait to be read: the read finds the end.
+      // The peer's last frames (a goodbye, a failure) may still be unread; the read will find the end.
       outbound_.clear();
       sent_ = 0;
       wait_to_write(false);

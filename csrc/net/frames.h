@@ -55,7 +55,7 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   Socket socket_;
   std::string peer_;
   size_t max_queued_;
-  std::shared_ptr<Callbacks> callbacks_;  // null: nobody listens any more
+  std::shared_ptr<Callbacks> callbacks_;  // null after close
   FrameDecoder inbound_;
   std::string outbound_;
   size_t sent_ = 0;  // of outbound_

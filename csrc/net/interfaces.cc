@@ -48,7 +48,7 @@ std::optional<InterfaceAddress> parse_subnet(const std::string& text) {
   return InterfaceAddress{address.value(), length};
 }
 
-// What is left of an interface's addresses under the family rule, best first, one of each family.
+// The interface's addresses that the family rule allows: best first, one of each family.
 std::vector<Address> usable_addresses(const Interface& interface, const std::string& family, bool allow_loopback6) {
   std::vector<Address> best;
   for (const int wanted : {AF_INET, AF_INET6}) {

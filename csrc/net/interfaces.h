@@ -55,7 +55,7 @@ Result<std::vector<Nic>> local_nics();
 // loopback. Where that address is not routable and the first of THESEUS_NICS is, the latter.
 Result<std::vector<Address>> control_addresses();
 
-// Who shares memory with whom: THESEUS_HOST, else NCCL_HOSTID, else boot id and network namespace.
+// Ranks with equal identities share memory: THESEUS_HOST, else NCCL_HOSTID, else boot id and network namespace.
 std::string host_identity();
 // Equal in processes that can pass descriptors to each other: one kernel, network namespace and user.
 std::string sharing_domain();

@@ -15,8 +15,8 @@
 namespace theseus {
 namespace {
 
-constexpr double kGreetingSeconds = 10;
-constexpr size_t kMaxGreetings = 512;
+constexpr double kHelloSeconds = 10;
+constexpr size_t kMaxPendingHellos = 512;
 constexpr double kParkedSeconds = 300;
 constexpr double kAcceptFailureSeconds = 5;
 constexpr size_t kMaxParked = 4096;
@@ -87,16 +87,16 @@ void ProcessServer::accept_all(const std::shared_ptr<Socket>& listener, bool is_
     }
     report_accept_failure_ns_ = 0;
     if (is_unix && !accepted->peer_is_same_user()) continue;
-    greet(std::move(accepted).value());
+    await_hello(std::move(accepted).value());
   }
 }
 
 // Out of descriptors: the waiting connection stays readable, and the loop would spin on it.
 void ProcessServer::pause(const std::shared_ptr<Socket>& listener, bool is_unix) {
-  // Who has said nothing for a second is most likely a stranger, and holds a descriptor that a rank could use.
-  const uint64_t stale = seconds_from_now(kGreetingSeconds - 1);
-  while (!greetings_.empty() && greetings_.front()->deadline_ns <= stale)
-    drop(greetings_.front(), "descriptors ran out");
+  // A connection without a hello after a second is probably not a rank's, and holds a descriptor that a rank could use.
+  const uint64_t stale = seconds_from_now(kHelloSeconds - 1);
+  while (!pending_hellos_.empty() && pending_hellos_.front()->deadline_ns <= stale)
+    drop(pending_hellos_.front(), "descriptors ran out");
   loop_->unwatch(listener->fd());
   auto timer = std::make_shared<EventLoop::TimerId>(0);
   *timer = loop_->add_timer(0.1, [this, listener, is_unix, timer] {
@@ -105,39 +105,40 @@ void ProcessServer::pause(const std::shared_ptr<Socket>& listener, bool is_unix)
   });
 }
 
-void ProcessServer::greet(Socket socket) {
-  if (greetings_.size() >= kMaxGreetings) drop(greetings_.front(), "too many connections that say nothing");
-  auto greeting = std::make_shared<Greeting>();
-  greeting->socket = std::move(socket);
-  greeting->deadline_ns = seconds_from_now(kGreetingSeconds);
-  greetings_.push_back(greeting);
-  loop_->watch(greeting->socket.fd(), EPOLLIN, [this, greeting](uint32_t) { read_hello(greeting); });
+void ProcessServer::await_hello(Socket socket) {
+  if (pending_hellos_.size() >= kMaxPendingHellos)
+    drop(pending_hellos_.front(), "too many connections that say nothing");
+  auto pending = std::make_shared<PendingHello>();
+  pending->socket = std::move(socket);
+  pending->deadline_ns = seconds_from_now(kHelloSeconds);
+  pending_hellos_.push_back(pending);
+  loop_->watch(pending->socket.fd(), EPOLLIN, [this, pending](uint32_t) { read_hello(pending); });
 }
 
-void ProcessServer::read_hello(const std::shared_ptr<Greeting>& greeting) {
+void ProcessServer::read_hello(const std::shared_ptr<PendingHello>& pending) {
   const ssize_t got =
-      recv(greeting->socket.fd(), greeting->bytes + greeting->received, sizeof(Hello) - greeting->received, 0);
+      recv(pending->socket.fd(), pending->bytes + pending->received, sizeof(Hello) - pending->received, 0);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return;
-  if (got <= 0) return drop(greeting, "it closed before its hello was complete");
-  greeting->received += static_cast<size_t>(got);
+  if (got <= 0) return drop(pending, "it closed before its hello was complete");
+  pending->received += static_cast<size_t>(got);
 
   Hello hello;
-  std::memcpy(static_cast<void*>(&hello), greeting->bytes, sizeof hello);
-  if (greeting->received >= sizeof hello.magic && hello.magic != Hello::kMagic) return drop(greeting, "wrong magic");
-  if (greeting->received < sizeof hello) return;
-  if (hello.version != Hello::kVersion) return drop(greeting, "another version of the protocol");
+  std::memcpy(static_cast<void*>(&hello), pending->bytes, sizeof hello);
+  if (pending->received >= sizeof hello.magic && hello.magic != Hello::kMagic) return drop(pending, "wrong magic");
+  if (pending->received < sizeof hello) return;
+  if (hello.version != Hello::kVersion) return drop(pending, "another version of the protocol");
 
-  loop_->unwatch(greeting->socket.fd());
-  greetings_.remove(greeting);
-  route(hello, std::move(greeting->socket));
+  loop_->unwatch(pending->socket.fd());
+  pending_hellos_.remove(pending);
+  route(hello, std::move(pending->socket));
 }
 
-void ProcessServer::drop(const std::shared_ptr<Greeting>& greeting, const char* why) {
-  THESEUS_INFO(kLogBootstrap, "dropped a connection from %s: %s", greeting->socket.remote_address().to_string().c_str(),
+void ProcessServer::drop(const std::shared_ptr<PendingHello>& pending, const char* why) {
+  THESEUS_INFO(kLogBootstrap, "dropped a connection from %s: %s", pending->socket.remote_address().to_string().c_str(),
                why);
-  const auto keep = greeting;  // the argument may live in greetings_
+  const auto keep = pending;  // the argument may live in pending_hellos_
   loop_->unwatch(keep->socket.fd());
-  greetings_.remove(keep);
+  pending_hellos_.remove(keep);
   keep->socket.close();
 }
 
@@ -156,7 +157,8 @@ void ProcessServer::route(const Hello& hello, Socket socket) {
 
 void ProcessServer::expire() {
   const uint64_t now = now_ns();
-  while (!greetings_.empty() && greetings_.front()->deadline_ns <= now) drop(greetings_.front(), "no hello in time");
+  while (!pending_hellos_.empty() && pending_hellos_.front()->deadline_ns <= now)
+    drop(pending_hellos_.front(), "no hello in time");
   std::erase_if(parked_, [now](const auto& entry) { return entry.second.deadline_ns <= now; });
 }
 

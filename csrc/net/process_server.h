@@ -86,14 +86,14 @@ class ProcessServer {
   // Idempotent per address.
   Result<Address> listen_at(const Address& address);
 
-  // Connects and says hello.
+  // Connects and sends the hello.
   static Result<Socket> connect(const std::vector<Address>& to, const Hello& hello, const Deadline& deadline,
                                 const Address& source = {});
   static Result<Socket> connect_unix(const std::string& name, const Hello& hello, const Deadline& deadline);
 
  private:
   using Key = std::tuple<uint64_t, uint64_t, uint32_t, int32_t>;
-  struct Greeting {
+  struct PendingHello {
     Socket socket;
     char bytes[sizeof(Hello)];
     size_t received = 0;
@@ -111,9 +111,9 @@ class ProcessServer {
   void serve(std::shared_ptr<Socket> listener, bool is_unix);
   void accept_all(const std::shared_ptr<Socket>& listener, bool is_unix);
   void pause(const std::shared_ptr<Socket>& listener, bool is_unix);
-  void greet(Socket socket);
-  void read_hello(const std::shared_ptr<Greeting>& greeting);
-  void drop(const std::shared_ptr<Greeting>& greeting, const char* why);
+  void await_hello(Socket socket);
+  void read_hello(const std::shared_ptr<PendingHello>& pending);
+  void drop(const std::shared_ptr<PendingHello>& pending, const char* why);
   void route(const Hello& hello, Socket socket);
   void expire();
 
@@ -123,7 +123,7 @@ class ProcessServer {
   // The watch thread alone touches what follows.
   std::map<Key, std::shared_ptr<Handler>> handlers_;
   std::map<uint32_t, std::shared_ptr<Handler>> fallbacks_;
-  std::list<std::shared_ptr<Greeting>> greetings_;  // oldest first
+  std::list<std::shared_ptr<PendingHello>> pending_hellos_;  // oldest first
   std::multimap<Key, Parked> parked_;
   std::function<void(const Status&)> on_accept_failure_;
   uint64_t report_accept_failure_ns_ = 0;     // 0: the last accept succeeded

@@ -20,7 +20,7 @@ namespace {
 constexpr int kStreamFlags = SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK;
 constexpr int kRtoMaxMs = 44;  // TCP_RTO_MAX_MS of Linux 6.15 and newer, which headers lack; at least 1000
 constexpr int kLongestRetryMs = 1000;
-constexpr int kPatienceMs = 600'000;  // what a process leaves behind that ends meanwhile stays as long
+constexpr int kUserTimeoutMs = 600'000;  // what a process leaves behind that ends meanwhile stays as long
 
 Result<Socket> open_socket(int family, const std::string& purpose) {
   const int descriptor = ::socket(family, kStreamFlags, 0);
@@ -51,7 +51,7 @@ Status finish_connect(const Socket& socket, const sockaddr* address, socklen_t l
                       const Deadline& deadline) {
   while (::connect(socket.fd(), address, length) != 0) {
     if (errno == EINTR) continue;
-    // A Unix listener whose queue is full says EAGAIN, and has to be asked again.
+    // A Unix listener with a full backlog gives EAGAIN, and connect() has to be repeated.
     if (errno == EAGAIN) {
       if (deadline.expired()) return deadline.status("connecting to " + to);
       const timespec pause{0, 1000000};
@@ -235,7 +235,7 @@ void Socket::set_data_options(int buffer_bytes) const {
   // Otherwise TCP waits, after an outage, for up to as long as that lasted before it sends again; and then it would
   // give up after so many tries.
   set_option(fd(), IPPROTO_TCP, kRtoMaxMs, kLongestRetryMs);
-  set_option(fd(), IPPROTO_TCP, TCP_USER_TIMEOUT, kPatienceMs);
+  set_option(fd(), IPPROTO_TCP, TCP_USER_TIMEOUT, kUserTimeoutMs);
   if (buffer_bytes <= 0) return;
   set_option(fd(), SOL_SOCKET, SO_SNDBUF, buffer_bytes);
   set_option(fd(), SOL_SOCKET, SO_RCVBUF, buffer_bytes);
@@ -269,7 +269,7 @@ Status Socket::send_descriptor(int descriptor, const void* data, size_t bytes, c
 }
 
 Result<Fd> Socket::recv_descriptor(void* data, size_t bytes, const Deadline& deadline) const {
-  // Room for one only: the kernel closes what a stranger sends beyond it.
+  // Room for one descriptor only: the kernel closes any further ones that the peer sends.
   alignas(cmsghdr) char control[CMSG_SPACE(sizeof(int))] = {};
   iovec part{data, bytes};
   msghdr message{};
@@ -297,7 +297,7 @@ Result<Fd> Socket::recv_descriptor(void* data, size_t bytes, const Deadline& dea
     received = Fd(descriptor);
   }
   THESEUS_TRY(recv_all(static_cast<char*>(data) + got, bytes - static_cast<size_t>(got), deadline));
-  // At its own limit of descriptors the kernel drops what it cannot install, and says so by MSG_CTRUNC.
+  // At the process's descriptor limit the kernel drops the descriptor and sets MSG_CTRUNC.
   if (!received.valid() && (message.msg_flags & MSG_CTRUNC) != 0) {
     return descriptor_error("cannot receive a descriptor from a peer", EMFILE);
   }

@@ -17,8 +17,8 @@ class Socket {
   Socket() = default;
   explicit Socket(Fd fd) : fd_(std::move(fd)) {}
 
-  // TCP with TCP_NODELAY. `source`: local address to bind to first (port 0), where valid. RemoteError: refused or
-  // unreachable; Timeout; SystemError: no descriptors and the like. Each names the address.
+  // TCP with TCP_NODELAY. `source`: the local address to bind to (port 0), if valid. RemoteError: refused or
+  // unreachable. Timeout. SystemError: a local failure, such as a lack of descriptors. Each error names the address.
   static Result<Socket> connect(const Address& to, const Deadline& deadline, const Address& source = {});
   // The first of `to` that answers.
   static Result<Socket> connect_any(const std::vector<Address>& to, const Deadline& deadline);
@@ -51,7 +51,7 @@ class Socket {
   Status send_descriptor(int descriptor, const void* data, size_t bytes, const Deadline& deadline) const;
   // Receives exactly `bytes` bytes and the descriptor that came with the first of them. RemoteError where none came.
   Result<Fd> recv_descriptor(void* data, size_t bytes, const Deadline& deadline) const;
-  // Whether the peer has closed, or is gone. What it sent before may still be there to read.
+  // Whether the peer has closed or is gone. Data that it sent before may still be unread.
   bool ended() const;
   // Whether the process at the other end of this Unix socket runs under our effective user id.
   bool peer_is_same_user() const;

@@ -25,7 +25,7 @@ inline Fault divide(double a, double b, double& r) {
   const Fault fault = is_by_zero ? Fault::DivisionByZero : Fault::NotANumber;
   return (is_by_zero | is_nan) ? fault : Fault::None;
 }
-// As Python's: the remainder has the sign of b, and a = b * (a // b) + a % b as far as doubles can say.
+// As in Python: the remainder has the sign of b, and a = b * (a // b) + a % b within the precision of doubles.
 inline Fault modulo(double a, double b, double& r) {
   if (b == 0) return Fault::DivisionByZero;
   r = std::fmod(a, b);

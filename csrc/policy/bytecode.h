@@ -143,7 +143,7 @@ union Slot {
   const double* array;
 };
 Outcome run(const Code& code, const Fields& fields, AttributeValues& values);
-// One instruction that is no branch and no join, all of whose operands stand in `slots`.
+// One instruction other than a branch or join, with all its operands in `slots`.
 Fault run_one(const Code& code, size_t index, Slot* slots, const Fields& fields, AttributeValues& values,
               double* arena);
 

@@ -24,7 +24,7 @@ class Candidates {
   bool empty() const { return candidates_.empty(); }
 
  private:
-  // What the fields of a request must be. Those who ask alike share one.
+  // Conditions on a request's fields. Candidates with equal conditions share one.
   struct Gate {
     double lowest_bytes;
     double highest_bytes;
@@ -61,8 +61,8 @@ class Candidates {
   void consider(size_t index, const Fields& fields, AttributeValues& values, uint64_t& errors);
   uint32_t break_tie();
 
-  // Those whose scores must be computed come first; then falling constant scores. Where that says nothing, those who
-  // ask alike stand together.
+  // Candidates whose scores must be computed come first, then constant scores in falling order. Among equals, those
+  // that share a gate are adjacent.
   std::vector<Candidate> candidates_;
   size_t computed_ = 0;  // how many come first
   // By candidate

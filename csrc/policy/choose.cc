@@ -142,7 +142,7 @@ Work hierarchical_work(const RequestShape& request, const Shape& s, double halve
   return w;
 }
 
-// As hierarchical, but round a ring instead of straight across: more steps, and each host hears of one only.
+// As hierarchical, but along a ring instead of directly: more steps, and each host receives from only one.
 Work hm_work(const RequestShape& request, const Shape& s, double halves) {
   Work w = hierarchical_work(request, s, halves);
   w.net_steps = halves * (s.hosts - 1);
@@ -196,7 +196,7 @@ std::string in_microseconds(double score) {
 // Longest Fold that executors take (executor/host/execution.cc).
 constexpr int kMaxFolded = 64;
 
-// hm folds no more than the ranks of a host, but is held to the same: above it, nobody has compared it with ring.
+// hm folds only the ranks of a host, but has the same limit: above it, it has not been compared with ring.
 bool folds_all(const std::string& algorithm, Collective collective) {
   const bool reduces = collective == Collective::AllReduce || collective == Collective::ReduceScatter ||
                        collective == Collective::Reduce;

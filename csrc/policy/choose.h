@@ -45,8 +45,8 @@ struct CostConstants {
 };
 inline constexpr CostConstants kCosts{};
 
-// The cheapest usable algorithm; ties go to the one that comes first in the registry. Always finds one for a collective
-// that has plans: where `forced` leaves none, it is set aside, and the reason says so.
+// The cheapest usable algorithm; ties go to the first in the registry. It always finds one for a collective that has
+// plans: if `forced` leaves none, it is ignored, and the reason notes that.
 Choice choose(const RequestShape& request, const Forced& forced, const CostConstants& costs = kCosts);
 
 }  // namespace theseus

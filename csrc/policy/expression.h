@@ -70,9 +70,8 @@ class Expression {
   Status bind(const std::vector<Attribute>& attributes);
   // A number, or why there is none. Only after bind() (needless where attributes() is empty).
   Result<double> evaluate(const PolicyRequest& request, AttributeValues& values) const;
-  // With attribute values put in as constants where `fixed` (by attribute id) says they do not move before the next
-  // agreement, and everything constant computed. evaluate() gives the same. An array that is indexed by a field, or
-  // otherwise needed as a whole, is still read.
+  // Constant folding, with the attributes that `fixed` (by id) marks as constant until the next agreement. evaluate()
+  // gives the same results. An array that is indexed by a field, or otherwise needed whole, is still read.
   Expression folded(AttributeValues& values, const std::vector<bool>& fixed) const;
   // Whether the result can change from one request to an equal one.
   bool reads_attributes() const;
@@ -82,7 +81,7 @@ class Expression {
  private:
   std::vector<std::string> attributes_;
   std::vector<uint32_t> ids_;
-  std::shared_ptr<const policy::Code> parsed_;  // as the text says
+  std::shared_ptr<const policy::Code> parsed_;  // before folding
   std::shared_ptr<const policy::Code> code_;    // with types
 };
 

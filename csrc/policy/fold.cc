@@ -127,7 +127,7 @@ class Folder {
       if ((slots_[a].number != 0) == is_and) return become_truth(i, b);
       return know(i, is_and ? 0.0 : 1.0);
     }
-    // The other way round a may still fail, so only what says nothing goes.
+    // In the other order `a` may still fail, so only a neutral operand is removed.
     if (known_[b] && (slots_[b].number != 0) == is_and) become_truth(i, a);
   }
 

@@ -41,7 +41,7 @@ Result<Collective> parse_collective(const std::string& name) {
     if (collective_named(name) == collective) return collective;
     known += (known.empty() ? "" : ", ") + std::string(name_of(collective));
   }
-  return Status::argument("THESEUS_ALGO: '" + name + "' is no collective; there are: " + known);
+  return Status::argument("THESEUS_ALGO: '" + name + "' is not a collective; there are: " + known);
 }
 
 Result<Forced::List> parse_list(std::string text) {

@@ -41,7 +41,7 @@ bool narrow(uint32_t& names, Op op, double value) {
   return op == Op::Equal || op == Op::NotEqual;
 }
 
-// False: the comparison is none of a field and a constant, or none that guards can say.
+// False if the comparison is not of a field with a constant, or guards cannot express it.
 bool absorb(Guards& guards, const Code& code, const Instruction& comparison) {
   const Instruction& a = code.instructions[comparison.a];
   const Instruction& b = code.instructions[comparison.b];

@@ -29,8 +29,8 @@ bool is_plain(Op op) {
   }
 }
 
-// A lane that has failed goes on with whatever number is there: every operation takes any. Never inline, where what
-// __restrict says would be lost, and with it the vectors.
+// A failed lane continues with whatever value it holds, which every operation accepts. Never inlined: that would lose
+// __restrict, and with it the vectorisation.
 template <auto function>
 [[gnu::noinline]] void run_lanes(const double* a, double* __restrict result, double* __restrict failed) {
   for (size_t i = 0; i < kLanes; ++i) {
@@ -109,7 +109,7 @@ Lanes::Lanes(std::shared_ptr<const Code> code) : code_(std::move(code)) {}
 
 void Lanes::add(const Code& code) {
   assert(!is_full() && fits_lanes(code) && code.instructions.size() == code_->instructions.size());
-  if (constants_.empty()) {  // lanes that nobody has do what the first does
+  if (constants_.empty()) {  // unused lanes repeat the first
     for (const Instruction& each : code_->instructions) {
       if (each.op == Op::Constant) constants_.insert(constants_.end(), kLanes, each.constant());
     }

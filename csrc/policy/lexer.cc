@@ -19,7 +19,7 @@ bool continues_name(char c) { return is_letter(c) || is_digit(c) || c == '.' || 
 constexpr std::string_view kKeywords[] = {"if", "else", "and", "or", "not"};
 constexpr std::string_view kSymbols[] = {"<<", ">>", "<=", ">=", "==", "!=", "//", "<", ">", "|", "^",
                                          "&",  "+",  "-",  "*",  "/",  "%",  "(",  ")", "[", "]", ","};
-// What people write who come from other languages.
+// Spellings from other languages.
 constexpr std::pair<std::string_view, std::string_view> kHints[] = {
     {"&&", "'&&' is written 'and' here"},
     {"||", "'||' is written 'or' here"},
@@ -86,7 +86,7 @@ Result<Token> Lexer::symbol() {
   for (const std::string_view symbol : kSymbols) {
     if (rest.starts_with(symbol)) return token(TokenKind::Symbol, symbol.size());
   }
-  return fault_at(static_cast<uint16_t>(at_ + 1), printable(rest[0]) + " is no part of a policy");
+  return fault_at(static_cast<uint16_t>(at_ + 1), printable(rest[0]) + " is not allowed in a policy");
 }
 
 Result<Token> Lexer::quoted_name() {

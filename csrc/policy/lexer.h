@@ -13,7 +13,7 @@ enum class TokenKind : uint8_t {
   End,
   Number,   // `value`
   Name,     // a field, a constant, a function, an attribute
-  Quoted,   // an attribute's name between back quotes, whatever it looks like; `text` without them
+  Quoted,   // an attribute's name, of any form, between back quotes; `text` is without them
   Keyword,  // if else and or not
   Symbol,
 };

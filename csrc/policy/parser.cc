@@ -135,7 +135,7 @@ class Parser {
   Parsed parsed_;
 };
 
-// The text says x, c; the code does c, IfBranch, x. Nothing outside names what moves yet.
+// The text has x, c; the code runs c, IfBranch, x. Nothing outside refers to the moved instructions yet.
 void Parser::move_condition_first(uint16_t begin, uint16_t middle) {
   std::vector<Instruction>& code = instructions();
   const uint16_t branch = static_cast<uint16_t>(size() - 1);  // stands behind the condition and moves with it

@@ -135,7 +135,7 @@ Outcome run(const Code& code, const Fields& fields, AttributeValues& values) {
     const Instruction& instruction = instructions[i];
     Fault fault = Fault::None;
     switch (instruction.op) {
-// What most policies consist of goes without a second look at the operation.
+// The most common operations need no second dispatch.
 #define THESEUS_POLICY_CASE(name, function) \
   case Op::name: fault = function(slots[instruction.a].number, slots[instruction.b].number, slots[i].number); break;
       THESEUS_POLICY_BINARY(THESEUS_POLICY_CASE)
@@ -179,7 +179,7 @@ const char* describe(Fault fault) {
     case Fault::NotANumber: return "the result is not a number";
     case Fault::NotWhole: return "bits and shifts need whole numbers from 0 to 2^53 - 1";
     case Fault::TooLarge: return "the result of the shift is not below 2^53";
-    case Fault::Index: return "the index is no element's number (they start at 0)";
+    case Fault::Index: return "the index is not a valid element number (they start at 0)";
     case Fault::Length: return "the attribute has another length than its definition says";
   }
   return "unknown";

@@ -1,4 +1,4 @@
-// The policy of one schedule: as its definition says, and as it stands in one epoch of the context.
+// The policy of one schedule: as defined, and as folded for one epoch of the context.
 #pragma once
 
 #include <memory>
@@ -60,7 +60,7 @@ class SchedulePolicy {
   int32_t root_;  // -1: any
   Part usable_part_, score_part_;
   Status broken_;                 // why it cannot be evaluated
-  bool lacks_attribute_ = false;  // and more attributes may mend it
+  bool lacks_attribute_ = false;  // so that a new attribute may make it valid
 
   bool can_be_used_ = false;
   bool has_failed_ = false;

@@ -1,4 +1,4 @@
-// Nobody starves: who was held back for long enough sends one chunk, and is held back anew.
+// Ageing prevents starvation: a coflow that has yielded for long enough sends one chunk, and then yields again.
 #pragma once
 
 #include <algorithm>

@@ -1,4 +1,4 @@
-// Many keys, few classes: switches tell up to eight apart, and a job has thousands of keys.
+// Maps keys to traffic classes: switches distinguish up to eight, and a job has thousands of keys.
 //
 // What matters is the order among coflows that can be in flight together. Classes never turn that order round; where
 // there are too few, some pairs share one, and then share links as equals. Pairs are kept apart in this order:
@@ -15,7 +15,7 @@
 
 namespace theseus {
 
-// What of a training job's layout says which coflows meet.
+// The part of a training job's layout that decides which coflows are in flight together.
 struct PipelineShape {
   int micro_batches = 1;  // in an iteration
   int layers = 1;         // over all stages

@@ -1,11 +1,12 @@
 // A coflow, the traffic of one communication step, ranks by when its result is needed.
 //
-// Keys order the coflows of one job, lower first: by iteration, then micro-batch, then place in the pass, then type.
-// Expert and pipeline traffic and parameters gathered just in time hold up the layer that they belong to. Data-parallel
-// traffic (gradients, and the parameters gathered after the step) holds up nobody until micro-batch 0 of the next
-// iteration reaches its layer, so it stands there, just before what that layer sends. So inside an iteration the order
-// is (micro-batch, type, layer) with data-parallel traffic last, as in Hermod (Wan et al., SIGCOMM 2025, table 1); at
-// the iteration's edge the first layer's goes before the next iteration's first coflows, the second layer's after.
+// Keys order the coflows of one job, lower first: by iteration, then micro-batch, then position in the pass, then type.
+// Expert and pipeline traffic, and parameters gathered just in time, block the layer that they belong to. Data-parallel
+// traffic (gradients, and the parameters gathered after the step) blocks nothing until micro-batch 0 of the next
+// iteration reaches its layer, so it is placed there, just before that layer's traffic. So inside an iteration the
+// order is (micro-batch, type, layer) with data-parallel traffic last, as in Hermod (Wan et al., SIGCOMM 2025, table
+// 1). At the iteration's edge, the first layer's data-parallel traffic precedes the next iteration's first coflows, and
+// the second layer's follows them.
 #pragma once
 
 #include <algorithm>
@@ -37,8 +38,8 @@ constexpr std::optional<CoflowType> coflow_type_of(std::string_view name) {
 
 enum class Pass : uint8_t { Unknown, Forward, Backward };
 
-// What a caller says of a request. Everything is optional (-1, None): who says less of a coflow stands behind those who
-// say more, and an untagged request behind all of its iteration but before its data-parallel traffic.
+// The caller's description of a request. Every field is optional (-1, None). A tag with fewer fields sorts behind those
+// with more, and an untagged request sorts behind all of its iteration but before its data-parallel traffic.
 struct CoflowTag {
   int32_t iteration = -1;    // counted from 0; -1: the first
   int32_t micro_batch = -1;  // counted from 0 in each iteration; of data-parallel traffic it is not looked at
@@ -49,7 +50,7 @@ struct CoflowTag {
   friend bool operator==(const CoflowTag&, const CoflowTag&) = default;
 };
 
-// Micro-batches and layers that keys tell apart; those beyond share the last place.
+// The micro-batches and layers that keys distinguish; higher ones share the last position.
 inline constexpr uint32_t kMaxMicroBatches = (1u << 14) - 1;
 inline constexpr uint32_t kMaxLayers = (1u << 14) - 1;
 
@@ -97,7 +98,7 @@ constexpr uint64_t coflow_key(const CoflowTag& tag) {
          rank_of(tag.type);
 }
 
-// What a key says.
+// The fields of a key.
 constexpr bool is_data_parallel(uint64_t key) { return (key & ((1u << coflow_bits::kLayer) - 1)) == 0; }
 constexpr int micro_batch_of(uint64_t key) {  // not of data-parallel traffic
   return static_cast<int>(key >> coflow_bits::kMicroBatch & kMaxMicroBatches);
@@ -123,7 +124,7 @@ constexpr uint64_t key_in(CoflowOrder order, uint64_t key) {
   return key >> kIteration << kIteration | rank_of(CoflowType::Param);
 }
 
-// Of two things said of one request the inner one counts, field by field.
+// Of two nested tags of one request, the inner one wins, field by field.
 constexpr CoflowTag merged(const CoflowTag& outer, const CoflowTag& inner) {
   return {
       .iteration = inner.iteration >= 0 ? inner.iteration : outer.iteration,
@@ -134,12 +135,12 @@ constexpr CoflowTag merged(const CoflowTag& outer, const CoflowTag& inner) {
   };
 }
 
-// What a connection is told of the request that it is to carry: who goes first on a NIC. Jobs of a higher level go
-// before those of a lower one, jobs of one level share, and inside a job the lower key goes first.
+// A request's priority on a NIC. Jobs of a higher level go before those of a lower one, jobs of one level share, and
+// inside a job the lower key goes first.
 struct Urgency {
   uint32_t job = 0;               // which job, among those of this host
-  int job_level = 0;              // from LEVELLER; 0 is the lowest, and what a job has that nobody ranks
-  uint64_t key = coflow_key({});  // an untagged request's, unless somebody says more
+  int job_level = 0;              // from LEVELLER; 0 is the lowest, and the level of an unranked job
+  uint64_t key = coflow_key({});  // by default that of an untagged request
   uint8_t dscp = 0;               // for the switches: the upper six bits of IPv4's TOS and IPv6's traffic class
 
   friend bool operator==(const Urgency&, const Urgency&) = default;

@@ -1,9 +1,9 @@
 // Two orders in one row of marks: the job's level (LEVELLER) and the coflow's class (Hermod).
 //
-// Six class selectors are to be had: CS0 to CS5 of DSCP, which switches that look at three bits alone tell apart, too;
-// CS6 and CS7 are the network's own. A higher job level goes before everything of a lower one; inside a level the
-// coflow's class decides. Who needs marks gets them:
-//   - where nobody ranks jobs, all six go to coflows;
+// Six class selectors are available: DSCP CS0 to CS5, which even switches that read only three bits distinguish. CS6
+// and CS7 are for network control. A higher job level goes before everything of a lower one; inside a level the
+// coflow's class decides. The marks are divided by need:
+//   - if jobs have no levels, all six go to coflows;
 //   - where no coflow is tagged, all six go to jobs, each level with the mark that LEVELLER gives it;
 //   - with both, a job gets up to three classes of coflows, and levels share the two bands that are left, neighbours
 //     together: with two levels LEVELLER does nearly all it can.
@@ -29,7 +29,7 @@ class Marks {
 
   // How many classes the coflows of a job get: fold keys into these.
   constexpr int coflow_classes() const { return classes_; }
-  // Groups of job levels that are told apart.
+  // The groups of job levels that get different marks.
   constexpr int job_bands() const { return bands_; }
   constexpr int count() const { return bands_ * classes_; }
 
@@ -39,7 +39,7 @@ class Marks {
     return (bands_ - 1 - band) * classes_ + std::clamp(coflow_class, 0, classes_ - 1);
   }
 
-  // Spread over all six, so that the first and the last mark are always in use; nothing to tell apart has none (0).
+  // Spread over all six, so that the first and the last mark are always in use. A single class has no mark (0).
   constexpr uint8_t dscp(int egress_class) const {
     if (count() == 1) return 0;
     const int from_last = count() - 1 - egress_class;

@@ -33,7 +33,7 @@ class Device {
   void request(uint32_t number, uint8_t traffic_class, int64_t now, Outputs& out);
   void receive(const Message& message, int64_t now);
   void advance(int64_t now, Outputs& out);
-  // Whether advance() is to be called again soon, even if nobody says anything.
+  // Whether advance() must be called again soon, even without a message.
   bool busy() const;
 
  private:

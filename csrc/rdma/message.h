@@ -1,4 +1,4 @@
-// What the two ends of a queue pair tell each other around a change of class. See queue_pair.h.
+// The messages between the two ends of a queue pair during a change of class. See queue_pair.h.
 #pragma once
 
 #include <cstdint>

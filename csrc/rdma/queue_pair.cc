@@ -269,7 +269,7 @@ void QueuePair::change(int64_t now, Outputs& out) {
   const auto differ = [](uint32_t a, uint32_t b) { return ((a ^ b) & kPsnMask) != 0; };
   if (error == 0 && config_.ask_peer &&
       (differ(numbers.sq_psn, peer_held_->rq_psn) || differ(numbers.rq_psn, peer_held_->sq_psn))) {
-    error = EPROTO;  // a device that does not tell its live numbers, or a peer that is not held
+    error = EPROTO;  // the device does not report its live sequence numbers, or the peer is not paused
   }
   finish(error != 0 ? error : rebuild(numbers), out);
 }

@@ -104,7 +104,7 @@ class QueuePair {
   void note(const ibv_send_wr& request, bool marker);
   // Whether mark_end() will find a way.
   bool markable() const;
-  // Sees that the last request sent has a completion, since only that tells when it is acknowledged.
+  // Ensures that the last request sent has a completion, as only that shows when it is acknowledged.
   void mark_end();
   bool drained() const { return sent_.empty() || !rules_.drain; }
   void release();
@@ -137,7 +137,7 @@ class QueuePair {
   bool failed_ = false;
   uint64_t rebuilt_ = 0;
 
-  std::optional<uint32_t> peer_access_;  // what the peer lets us do; none: it has said nothing yet
+  std::optional<uint32_t> peer_access_;  // the access that the peer grants; empty: not known yet
 
   // Our own change.
   Phase phase_ = Phase::kSteady;

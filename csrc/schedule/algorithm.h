@@ -1,4 +1,4 @@
-// An algorithm: what moves where, before anything is said about thread blocks, slots or kernels.
+// An algorithm: which chunk moves where, independent of thread blocks, slots and kernels.
 //
 // The data of a collective is cut into `chunks` pieces of one data space:
 //   AllReduce, Broadcast, Reduce   count elements, cut into `chunks`; input and output both cover all of it

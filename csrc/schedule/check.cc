@@ -73,7 +73,7 @@ class PartChecker {
     if (part_.rank < 0 || part_.rank >= plan_.ranks) return Status::argument(who + "there is no such rank");
     size_t instructions = 0;
     for (const ThreadBlock& tb : part_.thread_blocks) instructions += tb.instructions.size();
-    // Whoever runs the plan allocates what it asks for, so it may ask only for what it can use.
+    // The executor allocates the scratch that a plan asks for, so a plan may ask only for what it can use.
     if (part_.scratch_chunks < 0 || static_cast<size_t>(part_.scratch_chunks) > instructions) {
       return Status::argument(who + std::to_string(part_.scratch_chunks) + " scratch chunks for " +
                               std::to_string(instructions) + " instructions");
@@ -138,7 +138,8 @@ class PartChecker {
   }
 
   Status fold(const Instruction& i) const {
-    if (i.opcode != Opcode::Fold) return i.fold.empty() ? Status() : refuse(i, "has operands to fold, but is no Fold");
+    if (i.opcode != Opcode::Fold)
+      return i.fold.empty() ? Status() : refuse(i, "has operands to fold, but is not a Fold");
     if (i.fold.empty()) return refuse(i, "folds nothing");
     int locals = 0;
     for (size_t a = 0; a < i.fold.size(); ++a) {

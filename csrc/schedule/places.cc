@@ -118,7 +118,7 @@ Result<ChunkSpace> space_of(const Algorithm& algorithm) {
     return Status::argument(who + "root " + std::to_string(algorithm.root) + " is not among its " +
                             std::to_string(algorithm.ranks) + " ranks");
   }
-  constexpr int kMaxChunks = 1 << 26;  // whoever compiles needs some bytes for each
+  constexpr int kMaxChunks = 1 << 26;  // the compiler needs some bytes for each
   if (algorithm.chunks > kMaxChunks) {
     return Status::argument(who + std::to_string(algorithm.chunks) + " chunks; at most " + std::to_string(kMaxChunks) +
                             " are possible");

@@ -30,8 +30,8 @@ struct ChunkSpace {
 };
 
 ChunkSpace space_of(const Plan& plan);
-// Fails with InvalidArgument where the collective has no plans (AllToAllV, SendRecv, Barrier), the root is no rank, or
-// `chunks` cannot be cut as the collective demands, or are more than 2^26.
+// InvalidArgument if the collective has no plans (AllToAllV, SendRecv, Barrier), the root is out of range, or `chunks`
+// cannot be cut as the collective demands or exceed 2^26.
 Result<ChunkSpace> space_of(const Algorithm& algorithm);
 
 bool has_plans(Collective collective);

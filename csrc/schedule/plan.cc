@@ -19,7 +19,7 @@ BufferShape buffer_shape(Collective collective, int ranks, int root, int rank) {
   }
 }
 
-Place in_place_twin(Collective collective, int ranks, int root, int rank, int chunks_per_block, Place place) {
+Place in_place_alias(Collective collective, int ranks, int root, int rank, int chunks_per_block, Place place) {
   constexpr Place nowhere{Buffer::None, 0};
   if (collective == Collective::AllToAll || !has_plans(collective)) return nowhere;
   if (place.buffer != Buffer::Input && place.buffer != Buffer::Output) return nowhere;

@@ -115,10 +115,10 @@ struct BufferShape {
 // `rank` matters for rooted collectives: off-root Broadcast input is 0 blocks, off-root Reduce output is 0 blocks, ...
 BufferShape buffer_shape(Collective collective, int ranks, int root, int rank);
 
-// The same cell under two names when the call is in place; {None, 0} if `place` has no twin.
-// AllReduce/Broadcast/Reduce: Input[i] == Output[i]. AllGather/Gather: Input[i] == Output[rank*k + i].
-// ReduceScatter/Scatter: Output[i] == Input[rank*k + i]. AllToAll has no in-place form.
-Place in_place_twin(Collective collective, int ranks, int root, int rank, int chunks_per_block, Place place);
+// The other name of the same cell when the call is in place; {None, 0} if `place` has none. AllReduce/Broadcast/Reduce:
+// Input[i] == Output[i]. AllGather/Gather: Input[i] == Output[rank*k + i]. ReduceScatter/Scatter: Output[i] ==
+// Input[rank*k + i]. AllToAll has no in-place form.
+Place in_place_alias(Collective collective, int ranks, int root, int rank, int chunks_per_block, Place place);
 
 // 64-bit digest over every field; the same on every machine. What peers compare.
 uint64_t digest(const Plan& plan);

@@ -18,7 +18,7 @@ Topology uniform_hosts(int hosts, int ranks_per_host, int rails);
 // Ranks by host: hosts in order of their first rank, ranks of a host in increasing order.
 std::vector<std::vector<int>> ranks_by_host(const Topology& topology);
 
-// What a policy may look at.
+// The part of a topology that a policy may use.
 struct TopologySummary {
   int ranks = 1;
   int hosts = 1;

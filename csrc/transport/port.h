@@ -1,8 +1,8 @@
 // The two ends of a directed connection, as executors see them: a FIFO of messages, each at most slot_bytes() long.
 //
 // A sender fills the memory that acquire() returns and commits it; at least slots() messages fit before the receiver
-// has taken any. A receiver peeks at the oldest message and releases it. Nothing here blocks: null means "not yet",
-// and failed() says whether it is worth waiting. A port is used by one thread at a time (the communicator's lock).
+// has taken any. A receiver peeks at the oldest message and releases it. Nothing here blocks: null means "not yet", and
+// progress() reports failures. One thread at a time uses a port (the communicator's lock).
 #pragma once
 
 #include <cstddef>
@@ -24,7 +24,8 @@ inline constexpr uint16_t kLoadedPlan = 0x8000;
 // Together with kLoadedPlan: a schedule of the job's context; the rest is low bits of its id.
 inline constexpr uint16_t kScheduledPlan = 0x4000;
 
-// What a request is, as far as both ends of a connection must agree. Sent along so that a mismatch can be named.
+// The properties of a request on which both ends of a connection must agree. Sent along so that a mismatch can be
+// named.
 struct RequestSignature {
   uint64_t count = 0;
   uint32_t request = 0;  // id of the request on its communicator; for send/recv: 0
@@ -34,7 +35,7 @@ struct RequestSignature {
   RedOp op = RedOp::Sum;
   uint8_t reserved = 0;
   uint16_t plan = 0;  // kLoadedPlan + its number, or low bits of the digest of a plan that the policy chose
-  int16_t rank = -1;  // who announces this; for messages, not compared
+  int16_t rank = -1;  // the sender; for error messages, not compared
 
   bool operator==(const RequestSignature&) const = default;
 };
@@ -75,7 +76,7 @@ inline constexpr size_t kLargestPiecewiseFetch = 2 << 20;
 
 class Port {
  public:
-  // The rank at the other end, as whoever made the port set it.
+  // The rank at the other end.
   int peer() const { return peer_; }
   void set_peer(int peer) { peer_ = peer; }
 

@@ -178,7 +178,7 @@ def test_unusable_libraries_are_refused(run: Runner, tmp_path: Path) -> None:
     text.write_text("no library")
     run("refused", "2", "THESEUS_NCCL", "nowhere.so", THESEUS_NCCL=str(tmp_path / "nowhere.so"))
     run("refused", "2", "text.so", THESEUS_NCCL=str(text))
-    run("refused", "5", "no path", THESEUS_NCCL="libnccl.so.2")
+    run("refused", "5", "not a path", THESEUS_NCCL="libnccl.so.2")
     old = compile_fake(tmp_path / "old", 21504)
     run("refused", "5", "2.15.4", "2.16.2", THESEUS_NCCL=str(old))
 

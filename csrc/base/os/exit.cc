@@ -13,7 +13,7 @@
 namespace theseus {
 namespace {
 
-// The delays that live, and kEnding. One word, so that a delay is either refused or waited for.
+// The number of live delays, and kEnding. They share one word, so that a delay is either refused or waited for.
 constexpr uint32_t kEnding = 1u << 31;
 std::atomic<uint32_t> delays{0};
 

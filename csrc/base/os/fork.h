@@ -1,9 +1,9 @@
-// What happens to the library in a forked child: nothing, for good.
+// The library is permanently disabled in a forked child.
 //
-// A child must not hold its copies of our sockets (peers would not see the parent die), nor touch locks and threads
-// that it did not inherit. Once the library runs in a process, every child made by fork() closes all registered
-// descriptors at once and is marked; the entry points look at the mark and return InvalidUsage. A process that has only
-// made unique ids may still fork its ranks: its children close the descriptors, but are not marked.
+// A child must not keep its copies of our sockets (peers would not see the parent die), nor touch locks and threads
+// that it did not inherit. Once the library runs in a process, every child of fork() closes all registered descriptors
+// at once and is marked; the entry points check the mark and return InvalidUsage. A process that has only made unique
+// ids may still fork its ranks: its children close the descriptors, but are not marked.
 #pragma once
 
 #include <cstdint>

@@ -14,8 +14,8 @@ namespace theseus {
 
 static_assert(sizeof(std::atomic<uint32_t>) == 4 && std::atomic<uint32_t>::is_always_lock_free);
 
-// Sleeps while `word` holds `expected`, at most `timeout_ns` (negative: for ever). Returns false on timeout only;
-// true may be spurious, so that callers look again.
+// Sleeps while `word` holds `expected`, at most `timeout_ns` (negative: no limit). Returns false only on timeout; true
+// may be spurious, so callers check again.
 inline bool futex_wait(const std::atomic<uint32_t>& word, uint32_t expected, int64_t timeout_ns) {
   timespec timeout{timeout_ns / 1000000000, timeout_ns % 1000000000};
   const long result = syscall(SYS_futex, &word, FUTEX_WAIT, expected, timeout_ns < 0 ? nullptr : &timeout, nullptr, 0);

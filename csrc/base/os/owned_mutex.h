@@ -4,10 +4,9 @@
 // is as long as the message's cache line travels, so a std::mutex around a call would cost the call twice its time.
 // Nearly every communicator is used by one thread only; that one owns the mutex and takes it with plain stores.
 //
-// The first thread to lock becomes the owner. When another comes, ownership ends for good and everybody takes an
-// ordinary mutex. Owner and newcomer are a store and a load each, in opposite order; what keeps one from passing the
-// other is membarrier(2) in the newcomer, which makes a barrier of wherever the owner is. Where the kernel has no
-// membarrier, nobody becomes the owner.
+// The first thread to lock becomes the owner. When a second thread locks, ownership ends permanently and all threads
+// use an ordinary mutex. Owner and newcomer each do a store and a load, in opposite order; membarrier(2) in the
+// newcomer orders them, as it acts as a barrier wherever the owner is. Without membarrier there is never an owner.
 #pragma once
 
 #include <pthread.h>
@@ -47,10 +46,10 @@ class OwnedMutex {
   static uintptr_t self() { return static_cast<uintptr_t>(pthread_self()); }
   void lock_shared_way();
 
-  std::atomic<uintptr_t> owner_{0};  // pthread_self(); 0: nobody yet, or nobody any more
+  std::atomic<uintptr_t> owner_{0};  // pthread_self(); 0: no owner
   std::atomic<bool> inside_{false};  // the owner holds it, or is about to find that it is owner no more
-  bool by_owner_ = false;            // how it is held; written by who holds it
-  bool shared_ = false;              // two threads have come, or there is no membarrier; under mutex_
+  bool by_owner_ = false;            // how it is held; written by the holder
+  bool shared_ = false;              // a second thread has locked, or membarrier is missing; under mutex_
   std::mutex mutex_;
 };
 

@@ -1,4 +1,4 @@
-// Who is at the other end of a Unix socket. Abstract sockets have no permissions, so both ends have to look.
+// The user at the other end of a Unix socket. Abstract sockets have no permissions, so both ends have to check.
 #pragma once
 
 namespace theseus {

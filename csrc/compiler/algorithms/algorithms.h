@@ -16,8 +16,8 @@ namespace theseus {
 // AllReduce of small messages: every rank sends all it has to every other, and folds what arrives.
 Algorithm one_shot(int ranks);
 
-// Every chunk goes straight from its owner to all who need it. AllReduce: one chunk a rank, which its owner folds and
-// hands out. AllToAll between hosts is striped over rails. Every collective that has plans.
+// Every chunk goes straight from its owner to the ranks that need it. AllReduce: one chunk a rank, which its owner
+// reduces and distributes. AllToAll between hosts is striped over rails. For every collective that has plans.
 Algorithm direct(Collective collective, const Topology& topology, int root);
 
 // A ring per rail through all ranks, host by host; Broadcast and Reduce: a chain, which micro-batches fill.
@@ -34,10 +34,9 @@ Algorithm halving_doubling(const Topology& topology);
 // Binomial tree, hosts kept together. Broadcast, Reduce, AllReduce (to rank 0 and back).
 Algorithm tree(Collective collective, const Topology& topology, int root);
 
-// Rail-wise: ranks of a host share the work, ranks of equal local index meet over their rails, and every rail carries
-// the same bytes in both directions. AllReduce, AllGather, ReduceScatter, Broadcast, Reduce. On one host, or with one
-// rank a host, the stages that have nobody to talk to vanish. Fails with InvalidArgument where hosts have unequal
-// numbers of ranks.
+// Rail-wise: the ranks of a host share the work, ranks of equal local index exchange over their rails, and every rail
+// carries the same bytes in both directions. AllReduce, AllGather, ReduceScatter, Broadcast, Reduce. On one host, or
+// with one rank a host, the stages without peers vanish. InvalidArgument if hosts have unequal numbers of ranks.
 Result<Algorithm> hierarchical(Collective collective, const Topology& topology, int root);
 
 // The hierarchical mesh of ResCCL's appendix A: a full mesh inside each host, a ring through the ranks of equal local

@@ -33,7 +33,7 @@ struct PairSlots {
 
 // How many messages of the second kind a connection carries before its n-th of the first kind.
 int64_t seconds_before(int64_t n, int64_t first, int64_t second) {
-  // A slow rail brings what is to be reduced two messages earlier than others, lest a late one holds its chunk up.
+  // A slow rail sends its operands two messages earlier than other rails, so that a late one does not delay its chunk.
   const int64_t lag = kLag + 2 * kTicks / (first + second);
   const int64_t due = (n + 1) * kTicks / first - lag;
   return due <= 0 ? 0 : std::min(second, due * second / kTicks);
@@ -345,7 +345,7 @@ Result<Algorithm> healed(const std::string& arguments, Collective collective, co
                      : has_shares(collective)           ? 1
                                                         : summary.ranks;
   Algorithm algorithm;
-  // Plans are told apart by their names.
+  // The name identifies the plan.
   algorithm.name = "healed(" + std::to_string(hash_bytes(arguments.data(), arguments.size())) + ")";
   algorithm.collective = collective;
   algorithm.ranks = summary.ranks;

@@ -33,7 +33,7 @@ class Reader {
     rest_.remove_prefix(std::min(rest_.size(), whole.size() + 1));
     const size_t equals = whole.find('=');
     if (equals == std::string_view::npos) {
-      return refuse("'" + std::string(whole.substr(0, 32)) + "' is no field; one looks like hosts=4");
+      return refuse("'" + std::string(whole.substr(0, 32)) + "' is not a field: expected e.g. hosts=4");
     }
     name_ = std::string(whole.substr(0, std::min<size_t>(equals, 32)));
     const std::string_view value = whole.substr(equals + 1);

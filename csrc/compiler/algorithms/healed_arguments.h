@@ -1,4 +1,5 @@
-// What the generator `healed` is told: who owns how much, and how many messages each rail carries between two hosts.
+// The arguments of the generator `healed`: each host's share, and how many messages each rail carries between two
+// hosts.
 //
 // ASCII text of integers, fields separated by ';', lists by ',', "7x3" standing for 7,7,7:
 //   hosts=4;rails=4;chunks=256;shares=30,75,75,76;quotas=...

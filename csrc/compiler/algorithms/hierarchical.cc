@@ -74,8 +74,8 @@ Transfers spread_all(const Grid& grid, ChunkOf chunk_of) {
   return spreader.take();
 }
 
-// The root's host hands each lane its share; the lane's rank sends every other host a part of it, which that host
-// passes on to the rest: so the root's host sends the data once in all, over all rails, and nobody more.
+// The root's host gives each lane its share. The lane's rank sends every other host a part of it, which that host
+// forwards to the rest. So the root's host sends the data once in all, over all rails, and no host sends more.
 Transfers spread_root(const Grid& grid, int root_host, int root_local) {
   const int parts = grid.hosts > 1 ? grid.hosts - 1 : 1;
   Spreader spreader(grid);

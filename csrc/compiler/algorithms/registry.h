@@ -23,9 +23,9 @@ std::span<const BuiltIn> built_ins();
 // Null where there is none of that name.
 const BuiltIn* find_built_in(const std::string& name);
 
-// Fails with InvalidArgument: unknown name (the message lists those that make this collective), a collective that the
-// algorithm does not make, hosts that it cannot use, a root out of range. "healed:<arguments>" is no entry of the
-// table, since no policy can choose it without its arguments (healed.h).
+// InvalidArgument for an unknown name (the message lists those for this collective), an unsupported collective,
+// unsuitable hosts, or a root out of range. "healed:<arguments>" is not in the table, since no policy can choose it
+// without its arguments (healed.h).
 Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root = 0);
 
 }  // namespace theseus

@@ -18,8 +18,8 @@ struct FlatProgram {
 
   // Bytes of all arrays, each at a multiple of 16.
   size_t bytes() const;
-  // Writes the arrays to `memory` (bytes() long), and returns the Program that finds them at `address`, where whoever
-  // runs it will see that memory.
+  // Writes the arrays to `memory` (bytes() long), and returns a Program that refers to them at `address`, where the
+  // kernel sees that memory.
   device::Program place(void* memory, const void* address) const;
 };
 

@@ -49,8 +49,8 @@ std::string text_of(const device::Location& place) {
   }
 }
 
-// A call of the primitive that does what `step` says, without the place that it has in its loop. Folds name their
-// operands in calls of their own before it.
+// A call of the primitive for `step`, without its position in the loop. A fold names its operands in separate calls
+// before it.
 std::string call_of(const device::Step& step) {
   const std::string recv = std::to_string(step.recv) + ", ", send = std::to_string(step.send) + ", ";
   const std::string src = text_of(step.src) + ", ", dst = text_of(step.dst) + ", ";
@@ -97,7 +97,7 @@ class PlanWriter {
     text_ += '\n';
   }
 
-  // The plan's name is anybody's text: no character of it may end the comment, or continue its line.
+  // The plan's name is untrusted text: no character of it may end the comment or continue its line.
   std::string comment() const {
     std::string name = std::string(name_of(plan_.collective)) + " by ";
     for (const char c : plan_.name) {

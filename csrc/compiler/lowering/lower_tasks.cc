@@ -290,7 +290,7 @@ void TaskLowering::read(int32_t chunk, int32_t end) {
   c.reader = static_cast<int32_t>(readers_.size()) - 1;
 }
 
-// Who reads waits for the last write, so who waits for a reader has waited for that write too.
+// A reader waits for the last write, so waiting for a reader implies waiting for that write.
 void TaskLowering::write(int32_t chunk, int32_t end, Buffer dst) {
   Cell& c = cell(chunk);
   if (c.writer < 0 && c.reader < 0) touched_.push_back(chunk);
@@ -333,9 +333,9 @@ int16_t TaskLowering::thread_block_for_copies() {
   return static_cast<int16_t>(idlest - load.begin());
 }
 
-// Output chunks that nobody sends: they are input of this rank, and need a copy where the call is not in place. A TB
-// does that before it waits for what it receives. In place, source and destination are one; but a reduction may scale
-// its input, and then the copy waits for who sends that, at the end of its TB.
+// Output chunks that no rank sends are input of this rank, and need a copy if the call is not in place. A TB makes it
+// before it waits for its receives. In place, source and destination are the same; but a reduction may scale its input,
+// and then the copy waits, at the end of its TB, for the instructions that send that input.
 void TaskLowering::copy_own_chunks() {
   const ChunkSpace& space = graph_.space;
   const BufferShape shape = buffer_shape(space.collective, space.ranks, space.root, part_.rank);
@@ -429,7 +429,7 @@ void TaskLowering::resolve(int16_t tb, int32_t end, std::span<const Wait> waits,
       part_.thread_blocks[static_cast<size_t>(tb)].instructions[static_cast<size_t>(seat.step)].dependencies;
   for (const Wait& wait : waits) {
     const Seat on = seats_[static_cast<size_t>(wait.on)];
-    // A TB goes on after it has passed a reference, so even its own order does not tell when that was read.
+    // A TB continues after it has passed a reference, so even its own order does not show when that was read.
     const bool may_refer = rendezvous_safe_ && ends_[static_cast<size_t>(wait.on)].sends != 0;
     if (on.tb == tb && !may_refer) continue;
     if (waited[static_cast<size_t>(on.tb)] >= on.step) continue;

@@ -17,7 +17,7 @@ namespace theseus {
 
 class TaskLowering {
  public:
-  // `ends` must hold those of every rank that is lowered. `rendezvous_safe`: as the plan will say.
+  // `ends` must hold those of every rank that is lowered. `rendezvous_safe`: the value that the plan will have.
   TaskLowering(const TaskGraph& graph, const Pipeline& pipeline, const CompileOptions& options, const RankEnds& ends,
                bool rendezvous_safe);
 

@@ -197,7 +197,7 @@ void RankLowering::finish_chunk(int chunk) {
     draft.instruction.opcode = Opcode::Copy;
     draft.instruction.src = place_;
     draft.instruction.dst = output;
-    add(std::move(draft));  // waits for nobody: in place, source and destination are one
+    add(std::move(draft));  // no dependencies: in place, source and destination are the same
   }
   // Scratch serves every micro-batch: its first write waits for the last uses in the one before.
   if (scratch_.first_writer < 0) return;

@@ -51,7 +51,8 @@ void ExchangeOrder::build(const Transfer* begin, const Transfer* end) {
   }
 }
 
-// Tarjan's strongly connected components, without recursion: what is closed first waits for nobody that is left.
+// Tarjan's strongly connected components, without recursion: a component that closes first depends on none that is
+// left.
 void ExchangeOrder::search(int32_t root) {
   const auto discover = [&](int32_t n) {
     Node& node = nodes_[static_cast<size_t>(n)];

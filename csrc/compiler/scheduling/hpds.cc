@@ -7,10 +7,10 @@
 namespace theseus {
 namespace {
 
-// Ready tasks wait at a link: each at one of its own, the one that was last seen in its way. A sub-pipeline gives each
-// link to one task, so it looks only at the heads of links that are still free, in the order of the chunks' priority.
-// What it finds blocked by another link goes to wait there. So nothing is looked at twice in one sub-pipeline, and
-// whoever waits behind a busy link is not looked at at all.
+// Each ready task is queued at one of its links: the one that last blocked it. A sub-pipeline gives each link to one
+// task, so it examines only the heads of links that are still free, in the order of the chunks' priority. A task that
+// is blocked by another link moves to that link's queue. So a sub-pipeline examines no task twice, and none that waits
+// behind a busy link.
 //
 // A key is use << 32 | task. Tasks are numbered chunk by chunk, so keys order as (use of the chunk, chunk, task).
 using Key = uint64_t;
@@ -189,7 +189,7 @@ class Hpds {
   std::vector<int32_t> barred_;   // of each task: the sub-pipeline that it must not join
   std::vector<int32_t> next_;     // of each waiting task: the next of its list
   std::vector<Queue> waiting_;    // by link
-  std::vector<int32_t> links_;    // those where somebody waits, and some where nobody does any more
+  std::vector<int32_t> links_;    // all with queued tasks, and some whose queue has emptied
   std::vector<int32_t> busy_;     // by link: the last sub-pipeline that used it
   std::vector<uint32_t> use_;     // by chunk: sub-pipelines that it added tasks to
   std::vector<int32_t> used_;     // by chunk: the last of these

@@ -48,9 +48,8 @@ struct TaskGraph {
   std::vector<Transfer> transfers;
   std::vector<TransferEnds> ends;       // of each transfer
   std::vector<int32_t> first_transfer;  // of task t: [first_transfer[t], first_transfer[t + 1])
-  // Data dependencies, only inside a chunk: read after write, write after read, write after write of what a rank holds
-  // of it; but no write after write where somebody has read in between. Those of task t: [first_predecessor[t],
-  // first_predecessor[t + 1]).
+  // Data dependencies, only inside a chunk: read after write, write after read, and write after write of a rank's copy,
+  // the last only without a read in between. Those of task t: [first_predecessor[t], first_predecessor[t + 1]).
   std::vector<int32_t> first_predecessor;
   std::vector<int32_t> predecessors;
   std::vector<int32_t> first_link;  // of task t: [first_link[t], first_link[t + 1]), without repetition

@@ -13,7 +13,7 @@ enum class TbAllocation : uint8_t {
   // As StateBased on the rank with the most TBs; every other rank spreads its connections over as many. A kernel's grid
   // is as large on all ranks, so nothing is saved where a rank leaves some of it idle, and sharing costs time.
   StateBasedEven,
-  // As StateBased, but connections between hosts share with nobody: a TB that waits for the network holds nothing up.
+  // As StateBased, but connections between hosts share no TB, so that waiting for the network delays nothing else.
   StateBasedApart,
 };
 inline constexpr int kTbAllocations = 5;
@@ -32,8 +32,8 @@ struct ConnectionGroup {
 // an interval. TBs are numbered by their first group.
 std::vector<int32_t> share_thread_blocks(const std::vector<ConnectionGroup>& groups, int sub_pipelines);
 
-// The same, but with up to `most` TBs where it would need fewer: groups that share one get TBs of their own, those
-// between hosts first, since they take longest and whoever shares with them waits, then the busiest.
+// The same, but with up to `most` TBs where fewer would do. Groups that share a TB get their own: first those between
+// hosts, as they take longest and delay the others, then the busiest.
 std::vector<int32_t> spread_thread_blocks(const std::vector<ConnectionGroup>& groups, int sub_pipelines, int32_t most);
 
 // The same, but each group between hosts has a TB of its own.

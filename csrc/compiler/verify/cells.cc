@@ -10,14 +10,14 @@ Cells::Cells(const Plan& plan) : plan_(plan), space_(space_of(plan)), first_{0} 
   }
 }
 
-int64_t Cells::twin_of_input(int rank, Place input) const {
-  const Place twin = in_place_twin(plan_.collective, plan_.ranks, plan_.root, rank, plan_.chunks_per_block, input);
-  return twin.buffer == Buffer::Output ? cell(rank, twin) : -1;
+int64_t Cells::alias_of_input(int rank, Place input) const {
+  const Place alias = in_place_alias(plan_.collective, plan_.ranks, plan_.root, rank, plan_.chunks_per_block, input);
+  return alias.buffer == Buffer::Output ? cell(rank, alias) : -1;
 }
 
 bool Cells::is_input_too(int rank, int32_t index) const {
   const Place place{Buffer::Output, index};
-  return in_place_twin(plan_.collective, plan_.ranks, plan_.root, rank, plan_.chunks_per_block, place).buffer ==
+  return in_place_alias(plan_.collective, plan_.ranks, plan_.root, rank, plan_.chunks_per_block, place).buffer ==
          Buffer::Input;
 }
 

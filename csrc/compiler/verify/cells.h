@@ -22,7 +22,7 @@ class Cells {
     return place.index + (place.buffer == Buffer::Scratch ? first_scratch(rank) : first(rank));
   }
   // The cell of Output that `input`, a place of Input, is another name of in place; -1: none.
-  int64_t twin_of_input(int rank, Place input) const;
+  int64_t alias_of_input(int rank, Place input) const;
   // Whether Output[index] of `rank` is Input as well, in place.
   bool is_input_too(int rank, int32_t index) const;
   const ChunkSpace& space() const { return space_; }

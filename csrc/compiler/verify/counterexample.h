@@ -11,8 +11,8 @@
 
 namespace theseus {
 
-// Which event came when, and which took which message. Only made where a plan may be refused, or where a rank's own
-// order does not tell enough: it costs more than the run itself.
+// The order of events, and which event took which message. It costs more than the run itself, so it is recorded only if
+// a plan may be refused, or if a rank's own order is not enough.
 class History {
  public:
   // `run` is complete.

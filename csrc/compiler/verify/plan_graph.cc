@@ -150,7 +150,7 @@ std::optional<Refusal> PlanGraph::number_ends() {
   };
   struct Arrival {
     End from;      // as its receiver would name it
-    int32_t rank;  // who has the other end
+    int32_t rank;  // at the other end
     int16_t id;
   };
   std::vector<Arrival> arriving(static_cast<size_t>(arrivals.back()));

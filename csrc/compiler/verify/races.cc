@@ -169,9 +169,9 @@ class RankRaces {
   struct Access {
     Event event = kNone;
     int32_t program = kNone;
-    bool as_input = false;  // it says Input, so that it meets Output in place alone
+    bool as_input = false;  // named as Input, so that it aliases Output only in place
     bool by_reference = false;
-    bool only_scales = false;  // writes where the input is scaled, and then nobody passes references
+    bool only_scales = false;  // writes only if the input is scaled, and then no references are passed
   };
   struct Reader {
     Access access;
@@ -180,7 +180,7 @@ class RankRaces {
   struct Accesses {
     Access writer;
     int32_t readers = kNone;  // since; a list in readers_
-    bool settled = false;     // nothing to look at any more in this pass
+    bool settled = false;     // nothing left to check in this pass
   };
 
   void begin_pass() {
@@ -233,7 +233,7 @@ class RankRaces {
     if (place.buffer != Buffer::Input) {
       cell = cells_.cell(rank_, place);
     } else if (pass_in_place_) {
-      cell = cells_.twin_of_input(rank_, place);
+      cell = cells_.alias_of_input(rank_, place);
     }
     if (cell < 0) return -1;
     cell -= cells_.first(rank_);

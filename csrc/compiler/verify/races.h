@@ -6,8 +6,9 @@
 // in a row do, for if each use comes after the uses that it conflicts with one micro-batch before, then also after
 // those of all before (an instruction comes after itself of the micro-batch before).
 //
-// Where a plan is rendezvous_safe, any Send may pass a reference, which its receiver reads later. Its TB goes on
-// meanwhile; only who depends on the Send, or hears from its receiver, knows that it is over.
+// In a rendezvous_safe plan, any Send may pass a reference, which its receiver reads later. The sending TB continues
+// meanwhile; only an instruction that depends on the Send, or gets a message from its receiver, knows that the read is
+// over.
 #pragma once
 
 #include <cstdint>

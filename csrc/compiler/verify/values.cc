@@ -160,9 +160,9 @@ Value SymbolicMemory::load_input(const Here& here, Place place) {
   const int rank = here.tb.rank;
   const Value own{cells_.space().chunk_at(rank, place), trees_.leaf(rank)};
   const bool compares = in_place_ || options_.in_place;
-  const int64_t twin = compares ? cells_.twin_of_input(rank, place) : -1;
-  if (twin < 0) return own;
-  const Value written = memory_[static_cast<size_t>(twin)];
+  const int64_t alias = compares ? cells_.alias_of_input(rank, place) : -1;
+  if (alias < 0) return own;
+  const Value written = memory_[static_cast<size_t>(alias)];
   if (written.tree == Trees::kNothing) return own;
   if (!in_place_) {
     differs_ = differs_ || scaled_ || written != own;
@@ -288,7 +288,7 @@ Refusal SymbolicMemory::flawed(const Run& run, int rank, int32_t index, const Tr
   return refusal;
 }
 
-// Names the last instruction that wrote the chunk: the one to look at first.
+// Names the last instruction that wrote the chunk, as the first to inspect.
 Refusal SymbolicMemory::wrong(const Run& run, int rank, int32_t index, const std::string& why) const {
   int32_t writer = -1;
   int32_t writer_step = -1;

@@ -21,7 +21,7 @@ class Trees {
 
   explicit Trees(int ranks);
   int32_t leaf(int rank) const { return rank + 1; }
-  // `event` and `chunk` say where the tree was first made.
+  // `event` and `chunk` record where the tree was first made.
   int32_t combine(int32_t left, int32_t right, Event event, int32_t chunk);
   // Where requests scale their input, a leaf is the scaled one. In place it can be read before it was scaled ...
   int32_t unscaled(int rank, Event event, int32_t chunk) { return combine(leaf(rank), kNothing, event, chunk); }

@@ -8,7 +8,7 @@
 namespace theseus {
 namespace {
 
-constexpr int32_t kNobody = -1;
+constexpr int32_t kNoProgram = -1;
 
 class Runner {
  public:
@@ -18,8 +18,8 @@ class Runner {
         memory_(memory),
         issued_(graph.programs().size(), 0),
         finished_(graph.programs().size(), 0),
-        first_waiter_(graph.programs().size(), kNobody),
-        next_waiter_(graph.programs().size(), kNobody),
+        first_waiter_(graph.programs().size(), kNoProgram),
+        next_waiter_(graph.programs().size(), kNoProgram),
         waits_for_step_(graph.programs().size(), 0),
         soonest_(graph.programs().size(), std::numeric_limits<int32_t>::max()),
         queued_(graph.programs().size(), true),
@@ -139,8 +139,8 @@ class Runner {
     if (step < soonest_[p]) return;
     soonest_[p] = std::numeric_limits<int32_t>::max();
     int32_t waiter = first_waiter_[p];
-    first_waiter_[p] = kNobody;
-    while (waiter != kNobody) {
+    first_waiter_[p] = kNoProgram;
+    while (waiter != kNoProgram) {
       const int32_t next = next_waiter_[static_cast<size_t>(waiter)];
       const int32_t wanted = waits_for_step_[static_cast<size_t>(waiter)];
       if (wanted <= step) {
@@ -152,7 +152,8 @@ class Runner {
     }
   }
 
-  // Without slots: whoever sent to the instruction that `program` issued last is finished with it, and so on.
+  // Without slots: the sender of the instruction that `program` issued last is finished with it, and so on
+  // transitively.
   void finish_with_senders(int32_t program) {
     std::vector<int32_t>& over = over_;
     over.assign(1, program);
@@ -180,40 +181,41 @@ class Runner {
     return run;
   }
 
-  // The TB that a stuck one waits for; kNobody where that is through, so that nothing will come.
+  // The TB that a stuck one waits for; kNoProgram where that is through, so that nothing will come.
   int32_t blocker_of(int32_t program) const {
     const Program& here = graph_.program(program);
     const auto p = static_cast<size_t>(program);
     const Instruction& i = here.instructions[finished_[p]];
-    int32_t blocker = kNobody;
+    int32_t blocker = kNoProgram;
     if (issued_[p] > finished_[p]) {
       blocker = graph_.link(graph_.link_of(here.rank, i.send)).receiver;
     } else {
       for (const Dependency& d : i.dependencies) {
         const int32_t on = graph_.first_program(here.rank) + d.tb;
-        if (blocker == kNobody && d.distance == 0 && finished_[static_cast<size_t>(on)] <= d.step) blocker = on;
+        if (blocker == kNoProgram && d.distance == 0 && finished_[static_cast<size_t>(on)] <= d.step) blocker = on;
       }
       for_each_incoming(graph_, here.rank, i, [&](int32_t link) {
-        if (blocker == kNobody && links_[static_cast<size_t>(link)].in_flight == 0) blocker = graph_.link(link).sender;
+        if (blocker == kNoProgram && links_[static_cast<size_t>(link)].in_flight == 0)
+          blocker = graph_.link(link).sender;
       });
-      if (blocker == kNobody && i.send >= 0) blocker = graph_.link(graph_.link_of(here.rank, i.send)).receiver;
+      if (blocker == kNoProgram && i.send >= 0) blocker = graph_.link(graph_.link_of(here.rank, i.send)).receiver;
     }
     const bool through =
-        blocker == kNobody || finished_[static_cast<size_t>(blocker)] == graph_.program(blocker).length;
-    return through ? kNobody : blocker;
+        blocker == kNoProgram || finished_[static_cast<size_t>(blocker)] == graph_.program(blocker).length;
+    return through ? kNoProgram : blocker;
   }
 
   void describe_circle(Run& run) const {
     constexpr size_t kShown = 8;
     std::vector<int32_t> path;
-    std::vector<int32_t> seen_at(issued_.size(), kNobody);
+    std::vector<int32_t> seen_at(issued_.size(), kNoProgram);
     int32_t program = run.stuck;
-    while (program != kNobody && seen_at[static_cast<size_t>(program)] == kNobody) {
+    while (program != kNoProgram && seen_at[static_cast<size_t>(program)] == kNoProgram) {
       seen_at[static_cast<size_t>(program)] = static_cast<int32_t>(path.size());
       path.push_back(program);
       program = blocker_of(program);
     }
-    if (program != kNobody) path.erase(path.begin(), path.begin() + seen_at[static_cast<size_t>(program)]);
+    if (program != kNoProgram) path.erase(path.begin(), path.begin() + seen_at[static_cast<size_t>(program)]);
     run.stuck = path.front();
     for (size_t i = 0; i < path.size(); ++i) {
       if (i == kShown) {
@@ -222,7 +224,7 @@ class Runner {
       }
       run.circle += (i > 0 ? " waits for " : "") + graph_.describe(path[i], finished_[static_cast<size_t>(path[i])]);
     }
-    run.circle += program != kNobody ? " waits for the first of these" : " waits for what nobody does any more";
+    run.circle += program != kNoProgram ? " waits for the first of these" : " waits for an event that never happens";
   }
 
   const PlanGraph& graph_;
@@ -233,7 +235,7 @@ class Runner {
   std::vector<int32_t> first_waiter_;  // by program: a list of the programs that wait for a step of it
   std::vector<int32_t> next_waiter_;
   std::vector<int32_t> waits_for_step_;
-  std::vector<int32_t> soonest_;  // by program: the first step that anybody waits for
+  std::vector<int32_t> soonest_;  // by program: the first step that another waits for
   std::vector<bool> queued_;
   std::vector<LinkState> links_;
   std::vector<int32_t> queue_;

@@ -33,8 +33,8 @@ using Event = struct EventObject*;
 using Module = struct ModuleObject*;
 using Function = struct FunctionObject*;
 
-// CUDA's names for two streams that nobody creates: the legacy default stream, which a null Stream is too, and the
-// default stream of the calling thread, which is another one on each thread.
+// CUDA's two implicit streams: the legacy default stream, which a null Stream also means, and the per-thread default
+// stream.
 inline Stream legacy_stream() { return reinterpret_cast<Stream>(uintptr_t{1}); }
 inline Stream per_thread_stream() { return reinterpret_cast<Stream>(uintptr_t{2}); }
 
@@ -113,7 +113,7 @@ struct KernelSource {
   std::string name;  // for messages and debuggers: "ring_allreduce.cu"
   std::string text;
   std::vector<SourceText> headers;
-  std::vector<std::string> options;  // -D and the like, understood by NVRTC and g++ alike
+  std::vector<std::string> options;  // such as -D, valid for both NVRTC and g++
 };
 // What Driver::load() takes: a cubin, or the emulator's shared object. Only for the device's architecture and the
 // compiler it came from.
@@ -146,15 +146,15 @@ class Driver {
   virtual Status enable_peer(int device, int peer) = 0;
 
   // --- memory
-  // At least one byte, 256-byte aligned, not cleared. Out of memory says how much was asked for and how much is free.
+  // At least one byte, 256-byte aligned, not cleared. An out-of-memory error gives the requested and the free bytes.
   virtual Result<void*> allocate(int device, size_t bytes) = 0;
   // Waits for all work of the device first. Null is nothing; else the very pointer that allocate() gave.
   virtual Status release(int device, void* memory) = 0;
   // Host memory that all devices reach at the same address; page-aligned.
   virtual Result<void*> allocate_pinned(size_t bytes) = 0;
   virtual Status release_pinned(void* memory) = 0;
-  // Pins memory that exists (page-aligned; a shared segment, say), and lets it go. device_address() then tells where
-  // devices see it.
+  // Pins and unpins existing, page-aligned memory, such as a shared segment. device_address() gives its address on
+  // devices.
   virtual Status register_host(void* memory, size_t bytes) = 0;
   virtual Status unregister_host(void* memory) = 0;
   virtual Result<void*> device_address(int device, void* pinned) = 0;

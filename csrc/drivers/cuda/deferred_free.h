@@ -1,5 +1,5 @@
-// What a device gives back later: memory, mappings and the like that nobody of ours uses any more, kept until giving it
-// back waits for nobody and takes nothing from anybody.
+// Deferred frees of a device: memory and mappings that we no longer use, kept until freeing them neither waits for a
+// kernel nor takes memory from another process.
 //
 // The driver's own release waits for all work of the device. A thread that drives several ranks must not wait so: a
 // kernel of one rank may wait for the kernel of another that this very thread has yet to launch. And memory that
@@ -35,8 +35,9 @@ class DeferredFreeList {
   bool holds(const void* memory) const;
   size_t waiting() const;  // pieces
 
-  // Kernels of ours that wait for others are queued on the device, or no longer: while some are, all waits. The last
-  // end gives back; who begins meanwhile waits for that, since the driver would wait for what it is about to launch.
+  // Brackets the time in which our kernels that wait for peers are queued on the device; nothing is freed meanwhile.
+  // The last end_work() frees. A begin_work() during that waits, since the driver would wait for the kernel that it is
+  // about to launch.
   void begin_work();
   void end_work();
   void sweep();

@@ -1,8 +1,8 @@
 // What kernel text needs besides C++ when g++ compiles it for the emulator: CUDA's words, and a TB made of OS threads.
 //
 // Device code includes this where __CUDACC__ is not defined. The kernel text then becomes one shared object; the
-// emulator (emu_block.cc) calls each kernel once a thread of each TB. Every CUDA thread is an OS thread: what races on
-// a GPU races here, and ThreadSanitizer sees it. The twins that device code defines for CUDA itself:
+// emulator (emu_block.cc) calls each kernel once for each thread of each TB. Every CUDA thread is an OS thread: what
+// races on a GPU races here, and ThreadSanitizer sees it. Device code defines these counterparts for CUDA itself:
 //
 //   THESEUS_KERNEL(name, Parameters, parameters) { ... }   extern "C" __global__ void name(const Parameters parameters)
 //   THESEUS_SHARED(Type, name);                            __shared__ Type name;   (a named type; arrays in a struct)
@@ -10,8 +10,8 @@
 //   THESEUS_BARRIER(id, threads);                          bar.sync id, threads;
 //   THESEUS_PAUSE();                                       nothing, or __nanosleep: in every loop that waits
 //
-// Shared memory is filled with 0xCD, so that a read before a write shows. Warps are 32 threads, the last one of a TB
-// as many as are left; the *_sync functions take the whole warp, whatever their mask says.
+// Shared memory is filled with 0xCD, to expose a read before a write. Warps have 32 threads, the last of a TB possibly
+// fewer; the *_sync functions take the whole warp and ignore their mask.
 #pragma once
 
 #if defined(__CUDACC__)
@@ -86,7 +86,7 @@ inline uint32_t lanes() {
 }
 inline void sync_warp() { self->barrier(self->state, kNamedBarriers + warp(), lanes()); }
 
-// What lane `from` of the warp gives; its own value where there is no such lane.
+// The value of lane `from` of the warp; the caller's own if that lane does not exist.
 template <class T>
 T shuffle(T value, uint32_t from) {
   static_assert(sizeof(T) <= sizeof(uint64_t));

@@ -39,7 +39,7 @@ Result<int> check(void* handle, const std::string& path) {
   if (is_ours(handle)) return Status::usage(path + " is Theseus's own libnccl, not NVIDIA's");
   const auto get_version = reinterpret_cast<int (*)(int*)>(dlsym(handle, "ncclGetVersion"));
   int version = 0;
-  if (get_version == nullptr || get_version(&version) != 0) return Status::usage(path + " is no NCCL");
+  if (get_version == nullptr || get_version(&version) != 0) return Status::usage(path + " is not NCCL");
   if (version < kOldest || version >= kNextMajor) {
     return Status::usage(path + " is NCCL " + version_text(version) + "; 2.16.2 to any later 2.x is needed");
   }
@@ -55,7 +55,7 @@ std::string version_text(int version) {
 
 Result<Library> Library::open(const std::string& path) {
   // A bare name means what is loaded already: ours.
-  if (path.find('/') == std::string::npos) return Status::usage(path + " is no path: it must hold a /");
+  if (path.find('/') == std::string::npos) return Status::usage(path + " is not a path: it must hold a /");
   void* handle = dlopen(path.c_str(), kOpenFlags);
   if (handle == nullptr) {
     const char* why = dlerror();

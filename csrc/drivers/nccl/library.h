@@ -15,7 +15,7 @@ class Library {
   // Opens one file and checks that it is an NCCL that we know how to call, and not ours. SystemError where it does not
   // load, InvalidUsage where it is not.
   static Result<Library> open(const std::string& path);
-  // THESEUS_NCCL, else the first of nccl_places() that opens. SystemError that says where was looked, and what to do.
+  // THESEUS_NCCL, else the first of nccl_places() that opens. The SystemError lists the places searched and what to do.
   static Result<Library> find();
 
   // The function of that name, "ncclAllReduce"; null where this version has none.

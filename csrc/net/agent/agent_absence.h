@@ -12,7 +12,7 @@ namespace theseus {
 
 class AgentAbsence {
  public:
-  // Listens, unless another process does, and answers those who have connected. Never blocks.
+  // Listens, unless another process does, and answers waiting connections. Never blocks.
   void answer(const std::string& job, const std::string& host, const std::string& reason);
   bool is_told() const { return listener_.valid(); }
   void end() { listener_.close(); }

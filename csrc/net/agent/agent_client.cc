@@ -44,7 +44,7 @@ constexpr double kClaimSeconds = 3;    // an agent that was started listens by t
 constexpr double kShortestPause = 5;   // between two starts of this process; doubles while they come to nothing
 constexpr double kLongestPause = 60;
 constexpr double kAnswerSeconds = 10;  // a little longer than an agent takes to find out that it has no quorum
-constexpr double kNobodySeconds = 5;
+constexpr double kNoAgentSeconds = 5;
 constexpr double kStartUpSeconds = 30;  // for agents to start, meet and begin a log, on a busy machine
 
 uint64_t after(double seconds) { return now_ns() + static_cast<uint64_t>(seconds * 1e9); }
@@ -57,8 +57,8 @@ struct AgentClient::Impl {
     std::string payload;
     Fd body;
     std::function<void(Status)> done;
-    uint64_t give_up_ns = 0;  // without an answer
-    uint64_t nobody_ns = 0;   // without an agent
+    uint64_t give_up_ns = 0;   // without an answer
+    uint64_t no_agent_ns = 0;  // without an agent
   };
 
   // Read by other threads, under the mutex.
@@ -77,23 +77,23 @@ struct AgentClient::Impl {
   EventLoop* loop = nullptr;
   std::string job, host, command;
   Fd flow_page;
-  const uint64_t nonce = random_u64();  // tells this process's tickets from all others
+  const uint64_t nonce = random_u64();  // makes this process's tickets unique
   std::optional<AgentSocket> socket;
   bool waits_to_write = false;
   std::vector<std::function<void()>> on_log;
   std::map<uint64_t, Pending> pending;  // by ticket
   uint64_t next_ticket = 1;
-  std::string members;  // the payload; empty: not told yet
+  std::string members;  // the payload; empty: not set yet
   uint64_t start_after_ns = 0;
   double pause = kShortestPause;
   Fd claim;
   uint64_t claim_ends_ns = 0;
   int starting_pid = -1;
-  uint64_t greet_by_ns = 0;  // an agent that accepts and says nothing is stuck
-  std::string standing;      // the payload
+  uint64_t welcome_deadline_ns = 0;  // an agent that accepts but sends no welcome is stuck
+  std::string standing;              // the payload
   bool standing_is_new = false;
   AgentErrors errors;
-  bool awaits_own_agent = false;  // none has said welcome since this process started one
+  bool awaits_own_agent = false;  // no welcome has come since this process started an agent
   uint64_t started_up_ns = 0;     // until then appends wait for the job's first log
   uint64_t absent_ns = 0;         // from then on the agent counts as missing; 0: it is there
   std::string why_absent;
@@ -131,8 +131,8 @@ void AgentClient::Impl::tick() {
   if (claim.valid() && now >= claim_ends_ns) claim.reset();
   if (!socket.has_value()) {
     try_connect();
-  } else if (greet_by_ns != 0 && now >= greet_by_ns) {
-    lose("says nothing");
+  } else if (welcome_deadline_ns != 0 && now >= welcome_deadline_ns) {
+    lose("does not answer");
   }
   if (std::exchange(standing_is_new, false)) send(kStanding, standing);
   watch_absence();
@@ -152,7 +152,7 @@ void AgentClient::Impl::watch_absence() {
     expect_agent(kClaimSeconds, "the agent cannot start: " + (line.empty() ? "'" + command + "' has ended" : line));
   }
   if (absent_ns == 0 || now_ns() < absent_ns) return;
-  if (socket.has_value() && !absence.is_told()) return;  // an agent listens, and may only be slow to say welcome
+  if (socket.has_value() && !absence.is_told()) return;  // an agent listens, and its welcome may only be late
   absence.answer(job, host, why_absent);
   const std::lock_guard lock(mutex);
   trouble.lost = why_absent;
@@ -172,7 +172,7 @@ void AgentClient::Impl::try_connect() {
   auto opened = AgentSocket::connect(agent_socket_name(job, host));
   if (!opened.ok()) return start_one();
   socket = std::move(opened).value();
-  greet_by_ns = after(kAnswerSeconds);
+  welcome_deadline_ns = after(kAnswerSeconds);
   waits_to_write = false;
   loop->watch(socket->fd(), EPOLLIN, [this](uint32_t events) { ready(events); });
   WireWriter hello;
@@ -228,15 +228,15 @@ void AgentClient::Impl::ready(uint32_t events) {
   if (!status.ok() && socket.has_value()) lose(status.message());
 }
 
-// What is pending stays so, for the next agent.
+// Pending appends are kept for the next agent.
 void AgentClient::Impl::lose(const std::string& why) {
   THESEUS_INFO(kLogInit, "lost the agent of job %s: %s", job.c_str(), why.c_str());
   loop->unwatch(socket->fd());
   socket.reset();
-  greet_by_ns = 0;
+  welcome_deadline_ns = 0;
   if (absent_ns == 0) expect_agent(kStartUpSeconds, "the agent is lost, and no other has come: " + why);
   start_after_ns = std::max(start_after_ns, after(kRestartSeconds + jitter(0.5)));
-  for (auto& [ticket, each] : pending) each.nobody_ns = after(kNobodySeconds);
+  for (auto& [ticket, each] : pending) each.no_agent_ns = after(kNoAgentSeconds);
   const std::lock_guard lock(mutex);
   connected = false;
 }
@@ -264,7 +264,7 @@ void AgentClient::Impl::welcome(AgentFrame frame) {
   if (!in.at_end() || version != kVersion) return lose("it speaks another version");
   if (its_job != job || its_host != host) return lose("it is another job's");
   if ((id != 0) != frame.descriptor.valid()) return lose("its log did not come along");
-  greet_by_ns = 0;
+  welcome_deadline_ns = 0;
   claim.reset();
   pause = kShortestPause;
   awaits_own_agent = false;
@@ -285,7 +285,7 @@ void AgentClient::Impl::welcome(AgentFrame frame) {
     }
   }
   if (!another) return;
-  // What has waited for the job's first log gets its full time from now on.
+  // The timeout of appends that waited for the job's first log starts now.
   for (auto& [ticket, each] : pending) each.give_up_ns = after(kAnswerSeconds);
   const auto callbacks = on_log;  // one may register another
   for (const auto& callback : callbacks) callback();
@@ -310,14 +310,14 @@ void AgentClient::Impl::expire() {
   if (!command.empty() && log_id == 0 && now < started_up_ns && !is_absent) return;
   std::vector<std::pair<std::function<void(Status)>, Status>> late;
   for (auto each = pending.begin(); each != pending.end();) {
-    const bool nobody = !socket.has_value() && now >= each->second.nobody_ns;
-    if (!nobody && now < each->second.give_up_ns) {
+    const bool no_agent = !socket.has_value() && now >= each->second.no_agent_ns;
+    if (!no_agent && now < each->second.give_up_ns) {
       ++each;
       continue;
     }
     late.emplace_back(
         std::move(each->second.done),
-        nobody
+        no_agent
             ? Status::system("job " + job + " has no agent on host " + host + ": " +
                              (is_absent ? why_absent : "set THESEUS_AGENT, or start one with 'theseus agent'"))
             : Status::timeout("the agent of job " + job + " did not answer in time; the record may yet be appended"));
@@ -423,7 +423,7 @@ void AgentClient::append(std::string record, Fd body, std::function<void(Status)
     each.body = std::move(*shared_body);
     each.done = done;
     each.give_up_ns = after(kAnswerSeconds);
-    each.nobody_ns = after(kNobodySeconds);
+    each.no_agent_ns = after(kNoAgentSeconds);
     const auto& placed = impl->pending.emplace(ticket, std::move(each)).first->second;
     impl->send(kAppend, placed.payload, placed.body.get());
   });
@@ -454,7 +454,7 @@ void AgentClient::report(std::string payload) {
   const auto server = ProcessServer::get();
   if (!server.ok()) return;
   server.value()->loop().post([impl = impl_, payload = std::move(payload)] {
-    const bool reads = impl->socket.has_value() && impl->greet_by_ns == 0 && !impl->socket->wants_to_write();
+    const bool reads = impl->socket.has_value() && impl->welcome_deadline_ns == 0 && !impl->socket->wants_to_write();
     if (reads) impl->send(kReport, payload);
   });
 }

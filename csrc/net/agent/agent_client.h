@@ -1,8 +1,9 @@
 // This process's connection to the node's agent (theseus_py/agent), which keeps the job's log.
 //
-// All of it happens on the watch thread; no request ever waits for it. Where no agent of the job and host listens, one
-// is started by the command of THESEUS_AGENT; where one dies, a process of the host starts another after 2 s. Without
-// a command, an agent that somebody else starts is found. Where none comes, `theseus status` learns why from here.
+// The client runs on the watch thread; no request waits for it. If no agent of this job and host listens, the command
+// in THESEUS_AGENT starts one; if the agent dies, a process of the host starts another after 2 s. Without a command,
+// the client finds an agent that was started by other means. If none appears, the client gives `theseus status` the
+// reason.
 #pragma once
 
 #include <cstdint>
@@ -30,7 +31,7 @@ class AgentClient {
   uint64_t log_id() const;           // 0: none yet
   std::string raft_address() const;  // where other agents reach this host's; opaque; empty: not known yet
   std::string body_folder() const;   // plans by hash, 16 hexadecimal digits; empty: not known yet
-  // A reader from the log's start; null while there is no log.
+  // A reader from the log's start; null until the log exists.
   std::unique_ptr<SharedLogReader> open_log() const;
   // Called on the watch thread when a log first becomes available (soon, where one is), or its id changes.
   void on_log(std::function<void()> callback);
@@ -39,10 +40,10 @@ class AgentClient {
   // is called once, on the watch thread: InvalidArgument, InvalidUsage: refused, with the reason; Timeout: the agents
   // have no quorum, or did not answer (the record may yet be appended); SystemError: there is no agent.
   void append(std::string record, Fd body, std::function<void(Status)> done);
-  // Who takes part: each host's name and raft_address(), the same on all hosts, and a secret of the job.
+  // The members: each host's name and raft_address(), the same on all hosts, and the job's secret.
   void set_members(const std::string& secret, std::vector<std::pair<std::string, std::string>> hosts);
-  // How a rank is doing (adapt/rank_report.h). Dropped where no agent has said welcome, or what went before it
-  // has not left yet: the next one says it anew.
+  // Sends a rank's state (adapt/rank_report.h). It is dropped if no agent is connected or the previous one is still
+  // queued, as the next report supersedes it.
   void report(std::string payload);
   // How far this process follows the log (adapt/job_log.h). The newest is sent soon, and again to every later
   // agent.
@@ -54,7 +55,7 @@ class AgentClient {
     std::string lost;     // why this host's ranks get no healing; empty: they do, or may soon
     std::string warning;  // anything else that the user should know
   };
-  // What the agent has told, or why there is none.
+  // The problem that the agent has reported, or why there is no agent.
   Trouble trouble() const;
 
  private:

@@ -22,8 +22,8 @@ struct AgentFrame {
 // One non-blocking connection. Not thread-safe.
 class AgentSocket {
  public:
-  // Connects to an abstract name (without its leading zero byte). RemoteError: nobody listens there, or not as this
-  // user; SystemError: no descriptors and the like.
+  // Connects to an abstract name (without its leading zero byte). RemoteError: no listener, or one of another user.
+  // SystemError: a local failure, such as a lack of descriptors.
   static Result<AgentSocket> connect(const std::string& name);
 
   int fd() const { return fd_.get(); }

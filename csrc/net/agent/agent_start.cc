@@ -77,7 +77,7 @@ Result<int> start_agent(const std::string& command, const std::string& job, cons
   posix_spawnattr_setsigmask(&attributes, &none);
   posix_spawnattr_setsigdefault(&attributes, &all);
   posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSID | POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF);
-  // In the background of a shell that ends: the agent is nobody's child, and no zombie of the application's.
+  // The shell exits at once, so the agent is reparented and never becomes a zombie of the application.
   const std::string script = command + " \"$@\" &";
   const char* arguments[] = {"sh", "-c", script.c_str(), "sh", "--job", job.c_str(), "--host", host.c_str(), nullptr};
   pid_t pid = -1;

@@ -24,10 +24,10 @@ Result<int> start_agent(const std::string& command, const std::string& job, cons
 // Takes the shell's exit status, if it has ended. Never blocks.
 bool reap_agent_start(int pid);
 
-// The standard error of an agent that this process starts: its last line tells why the agent did not come up.
+// The standard error of an agent that this process starts. Its last line explains a failed start.
 class AgentErrors {
  public:
-  // Returns the end for the agent to write to; invalid where there is no descriptor left.
+  // Returns the agent's end of the pipe; invalid if no descriptor is left.
   Fd open();
   // Takes what was written. Never blocks. True once, when all writers have ended.
   bool read();

@@ -51,13 +51,13 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   void on_hub_lost(const Departure& departure);
   void give_up_on_hub(const std::string& what);
   void tick();
-  // On the watch thread: records the failure, and tells whoever waits for one.
+  // On the watch thread: records the failure, and wakes the threads that wait for one.
   void record(const Status& failure, bool revocation = false);
   // Under the mutex.
   void set_failure(const Status& status, bool revocation);
   Result<Table> gather(const std::string& blob, const Deadline& deadline, bool despite_failure);
   void finish_gather(uint64_t sequence, Result<Table> outcome);
-  // Null: without a word.
+  // Null: leaves without notice.
   void stop(const Departure* departure);
 
   EventLoop& loop;
@@ -288,7 +288,7 @@ void ControlPlane::Leaf::stop(const Departure* departure) {
 
 namespace {
 
-// Rank 0 is connected like everybody else, only by a pair of sockets.
+// Rank 0 connects like any other rank, but through a socket pair.
 Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<ControlHub>* hub) {
   auto server = ProcessServer::get();
   if (!server.ok()) return server.status();
@@ -326,7 +326,7 @@ Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& commun
     return Status(welcome.status().code(),
                   "rank 0 does not answer on the control plane: " + welcome.status().message());
   }
-  if (welcome->type != kControlWelcome) return Status::internal("rank 0 answered with something that is no welcome");
+  if (welcome->type != kControlWelcome) return Status::internal("rank 0 sent a malformed welcome");
   auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
                                      std::move(own_hub));
   leaf->start(std::move(socket).value());

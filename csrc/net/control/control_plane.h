@@ -1,10 +1,10 @@
-// The control plane of a communicator: who is alive, who failed, and small exchanges. Not for data.
+// The control plane of a communicator: liveness, failures and small exchanges. It carries no data of collectives.
 //
-// Rank 0's process is the hub; every rank holds one connection to it, served by the watch threads, so that signs of
-// life go out while the ranks' own threads compute, or wait. The hub tells everybody of two things. A departure
+// Rank 0's process is the hub. Every rank holds one connection to it, served by the watch threads, so that heartbeats
+// go out while the ranks' own threads compute or wait. The hub broadcasts two kinds of event. A departure
 // (net/control/departures.h): a rank left, or its connection ended. A failure, which ends the communicator for all: a
-// rank reported one, or nothing was heard of it for THESEUS_HEARTBEAT_TIMEOUT. When rank 0 leaves but its process lives
-// on, the hub goes on serving until all have left.
+// rank reported one, or sent no heartbeat for THESEUS_HEARTBEAT_TIMEOUT. If rank 0 leaves but its process lives on, the
+// hub serves until all ranks have left.
 #pragma once
 
 #include <cstdint>
@@ -26,7 +26,7 @@ inline constexpr size_t kMaxGatherBlob = 1 << 20;
 // "rank 3 (host h, pid p)", of a rank of this process.
 std::string own_rank_name(int rank);
 
-// How far a rank is: carried by heartbeats, for messages about who is late.
+// A rank's position. Heartbeats carry it, so that error messages can name late ranks.
 struct Progress {
   int rank = -1;
   uint64_t request = 0;
@@ -42,15 +42,15 @@ class ControlPlane {
   // As close().
   ~ControlPlane();
 
-  // Everybody's blob, by rank; every rank calls it, in the same order. <= kMaxGatherBlob each. Fails with status() once
-  // that is not ok, with RemoteError where a rank has left, with Timeout after `timeout_s` (negative: never), the
-  // cancel flag's InvalidUsage, or interrupted_status(). `despite_failure`: status() is not looked at, as after a
-  // revoke. One thread at a time.
+  // Every rank's blob, by rank, each at most kMaxGatherBlob. All ranks call it in the same order, one thread at a time.
+  // Fails with status() once that is not ok, RemoteError if a rank has left, Timeout after `timeout_s` (negative:
+  // never), the cancel flag's InvalidUsage, or interrupted_status(). `despite_failure` ignores status(), as is needed
+  // after a revoke.
   Result<std::vector<std::string>> all_gather(const std::string& blob, double timeout_s);
   Result<std::vector<std::string>> all_gather(const std::string& blob, const Deadline& deadline,
                                               bool despite_failure = false);
 
-  // Records the failure here and tells all ranks. The first failure wins.
+  // Records the failure here and broadcasts it. The first failure wins.
   void fail(const Status& status, bool revocation = false);
   // Whether the first failure was a revocation.
   bool revoked() const;
@@ -58,7 +58,7 @@ class ControlPlane {
   Status status() const;
   bool failed() const;
   const std::shared_ptr<Departures>& departures() const;
-  // Whether the hub is gone, so that this rank hears of no more departures and failures through the control plane.
+  // Whether the hub is gone, so that the control plane reports no more departures and failures.
   bool hub_lost() const;
   // Called on the watch thread at the first failure (at once where it was before), at most once each, and never after
   // close() or drop() returned, unless called from inside a callback. Must not block, nor take a lock
@@ -80,9 +80,9 @@ class ControlPlane {
   void leave(const Departure& departure);
   // The same with an orderly departure.
   void close();
-  // What the others are to be told when this process ends, as it is about to. On the watch thread.
+  // Sets the departure that the other ranks get when this process exits, as it is about to. On the watch thread.
   void announce_exit(const Departure& departure);
-  // Leaves without a word: the others see what they would of a killed process. For tests.
+  // Leaves without notice, like a killed process. For tests.
   void drop();
 
  private:

@@ -1,8 +1,8 @@
 // The ranks that have left a communicator, as far as this rank knows (docs/reference/rank-endings.md).
 //
-// A departure is no failure: it only says that the rank will send and receive nothing more. A request fails when it
-// needs something of such a rank that has not been sent. The control plane and the peer monitor add departures; every
-// thread that waits reads them.
+// A departure is not a failure: it only means that the rank will send and receive nothing more. A request fails when it
+// needs something that such a rank has not sent. The control plane and the peer monitor add departures; every waiting
+// thread reads them.
 #pragma once
 
 #include <atomic>
@@ -31,7 +31,7 @@ struct Departure {
   std::string message;  // "rank 1 (host h, pid p) destroyed its communicator"
 
   std::string encode() const;
-  // The reader says whether it was one. An overlong message is cut.
+  // Check the reader for malformed input. An overlong message is truncated.
   static Departure read(WireReader& in);
   // Of a process that ended without a notice. `name`: "rank 1 (host h, pid p)".
   static Departure abrupt(const std::string& name);

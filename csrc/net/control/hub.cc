@@ -150,7 +150,7 @@ bool ControlHub::dispatch(int rank, const Frame& frame) {
   return reader.at_end();
 }
 
-// Ranks that wait in the same request, and mean different things by it, wait for what nobody sends.
+// Ranks that wait in the same request with different signatures would wait for ever.
 void ControlHub::compare_waiting(int rank) {
   const Member& one = members_[static_cast<size_t>(rank)];
   if (one.waits_in.empty() || one.progress.request == 0 || reported_mismatch_) return;
@@ -173,7 +173,7 @@ void ControlHub::introduce(int rank, const std::string& label) {
   member.progress.rank = rank;
   member.connection->send(kControlWelcome, WireWriter().text(process_label()).take());
   if (!first_failure_.empty()) member.connection->send(kControlFail, first_failure_);
-  // Who left before this one came, it has to know too: rank 0's absence changes what the end of the hub means.
+  // A rank that joins late needs the earlier departures too: after rank 0's, the end of the hub means something else.
   for (size_t other = 0; other < members_.size(); ++other) {
     if (members_[other].state != State::Gone) continue;
     member.connection->send(kControlGoodbye, encode_departure(static_cast<int>(other), *members_[other].departure));
@@ -237,7 +237,7 @@ void ControlHub::depart(int rank, const Departure& departure) {
   end_if_empty();
 }
 
-// A rank that is silent or malformed may still run, so its end is a failure: should it listen, it is told as well.
+// A silent or misbehaving rank may still be running, so its expulsion is a failure, which is sent to it as well.
 void ControlHub::expel(int rank, const std::string& what) {
   const Status failure = Status::remote(name_of(rank) + " " + what);
   const Member& member = members_[static_cast<size_t>(rank)];

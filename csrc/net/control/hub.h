@@ -30,14 +30,14 @@ enum ControlPlaneFrame : uint32_t {
 };
 
 std::string encode_failure(const Status& failure, bool revocation = false);
-// {code, message}; the reader says whether it was one.
+// {code, message}. Check the reader for malformed input.
 Status read_failure(WireReader& in);
 
 // "host h, pid p".
 std::string process_label();
 
-// Counts the time during which the watch thread could have heard something: a pause of the whole process, or machine,
-// makes one late tick, which counts for no more than two.
+// Counts the time in which the watch thread could have received heartbeats. A pause of the whole process or machine
+// makes one late tick, which counts as at most two.
 class SilenceClock {
  public:
   explicit SilenceClock(double period) : period_(period) {}
@@ -99,7 +99,7 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   CommId communicator_;
   std::vector<Member> members_;
   std::map<uint64_t, Gather> gathers_;
-  std::string first_failure_;  // payload of kControlFail, for those who come later; empty: none
+  std::string first_failure_;  // payload of kControlFail, for ranks that join later; empty: none
   double timeout_;
   SilenceClock clock_;
   EventLoop::TimerId timer_ = 0;

@@ -16,7 +16,7 @@ namespace theseus {
 namespace {
 
 constexpr double kReplySeconds = 2;           // beyond the deadline, for the answer that names the missing ranks
-constexpr double kReportSeconds = 3;          // how long a rank that cannot start tries to tell the others
+constexpr double kReportSeconds = 3;          // how long a rank that cannot start tries to notify the others
 constexpr double kForeignServerSeconds = 10;  // a process that holds rank 0's port has this long to prove it is ours
 constexpr int kQuickAttempts = 4;
 

@@ -1,10 +1,10 @@
 // How the ranks of a communicator to be find each other.
 //
 // A unique id holds addresses and a 128-bit nonce. The process that created it serves it on its watch thread: every
-// rank sends its blob, and when all are in, everyone gets all blobs, in rank order, and the communicator's id. Whatever
-// goes wrong (a rank twice, another number of ranks, a used id, ranks that never come, a rank that dies) reaches
-// everyone who joined, in bounded time, as a sentence that names the ranks. Where THESEUS_JOIN_SECRET is set, rank and
-// serving process prove to each other that they have it (net/rendezvous/rendezvous_wire.h).
+// rank sends its blob, and when all have arrived, each rank gets all blobs in rank order, and the communicator's id.
+// Any failure (a duplicate rank, another number of ranks, a used id, ranks that never come, a rank that dies) reaches
+// all joined ranks in bounded time, in a message that names the ranks. If THESEUS_JOIN_SECRET is set, rank and server
+// prove to each other that they have it (net/rendezvous/rendezvous_wire.h).
 #pragma once
 
 #include <string>

@@ -110,7 +110,7 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
     *timer = 0;
     admit(nonce, random, open, frame);
   };
-  // Before the join nobody knows of this connection; afterwards the table below has it.
+  // Until the join, only these callbacks refer to the connection; afterwards the table does.
   callbacks.on_close = [this, &loop, nonce, timer, connection](const std::string&) {
     if (*timer != 0) loop.remove_timer(*timer);
     const auto found = sessions_.find(nonce);
@@ -168,8 +168,7 @@ RendezvousService::SessionPointer RendezvousService::find_session(const Id128& n
   return session;
 }
 
-// What is wrong with this joiner beside those who came before it. Every rank gets to know: nobody can tell who is
-// right.
+// Checks a joiner against the earlier ones. A conflict fails every rank, as the server cannot know which is right.
 Status RendezvousService::check_join(const Session& session, const JoinRequest& request) {
   if (session.joiners.empty()) return {};
   const JoinRequest& first = session.joiners.begin()->second.request;
@@ -289,7 +288,7 @@ void RendezvousService::fail(const Id128& nonce, const SessionPointer& session, 
   }
 }
 
-// A derived id is forgotten when it fails, but ranks that come within `seconds` are still to hear why.
+// A derived id is forgotten when it fails, but ranks that join within `seconds` still get the reason.
 void RendezvousService::fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure,
                                           double seconds) {
   fail(nonce, session, failure);
@@ -300,7 +299,7 @@ void RendezvousService::fail_and_remember(const Id128& nonce, const SessionPoint
       server_->loop().add_timer(std::min(seconds, kMaxWaitSeconds), [this, nonce, session] { forget(nonce, session); });
 }
 
-// The missing ranks cannot get in. They do once these connections are closed, and then hear why.
+// The missing ranks cannot connect until these connections are closed; then they get the reason.
 void RendezvousService::fail_waiting_sessions(const Status& cause) {
   const Status failure(cause.code(), "the process that serves this communicator's start (pid " +
                                          std::to_string(getpid()) + "): " + cause.message());

@@ -30,7 +30,7 @@ class RendezvousService {
 
   // From now on ranks may join under `nonce`, once.
   void expect(const Id128& nonce);
-  // Whether the start under `nonce` has failed here, and some of its `ranks` have not been told yet.
+  // Whether the start under `nonce` has failed here, and some of its `ranks` have not been notified yet.
   bool has_ranks_to_tell(const Id128& nonce, int ranks);
 
  private:

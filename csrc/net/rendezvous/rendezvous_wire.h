@@ -51,7 +51,7 @@ struct JoinRequest {
   std::string job;          // job_name(), for messages
   std::string must_agree;
   std::string blob;
-  Status failure;  // not ok: this rank cannot start, and only came to tell the others why
+  Status failure;  // not ok: this rank cannot start, and joins only to report why
 
   std::string encode() const;
   static Result<JoinRequest> decode(std::string_view bytes);

@@ -1,4 +1,4 @@
-// What the 128 bytes of a unique id hold.
+// The contents of a unique id's 128 bytes.
 #pragma once
 
 #include <cstdint>
@@ -27,8 +27,8 @@ UniqueId encode_unique_id(const IdContent& content);
 // InvalidArgument: the bytes are not a unique id of this library.
 Result<IdContent> decode_unique_id(const UniqueId& id);
 
-// What tells jobs apart that use one NCCL_COMM_ID: THESEUS_JOB_ID, else the launchers' job ids, as "NAME=value ...".
-// Empty where the job has no name.
+// Distinguishes jobs that use one NCCL_COMM_ID: THESEUS_JOB_ID, else the launchers' job ids, as "NAME=value ...". Empty
+// if the job has no name.
 std::string job_name();
 
 // The id of NCCL_COMM_ID, which every process of a job computes alike. Waits for the host name to resolve, at most

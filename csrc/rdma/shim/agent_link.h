@@ -13,7 +13,7 @@ namespace theseus::rdma {
 
 class AgentLink {
  public:
-  // False: there is no agent.
+  // False if no agent listens.
   bool connect();
   bool connected() const { return socket_.valid(); }
   int descriptor() const { return socket_.get(); }
@@ -27,7 +27,7 @@ class AgentLink {
   }
   // Sends what the agent takes now. One that is gone or reads nothing is hung up on.
   void flush();
-  // Gives each whole frame that came to `take`. An agent that is gone, or sends what is no frame, is hung up on.
+  // Passes each complete frame to `take`. Disconnects if the agent is gone or sends a malformed frame.
   void receive(const std::function<void(FrameType, const std::byte*, size_t)>& take);
 
  private:

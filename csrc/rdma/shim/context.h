@@ -14,8 +14,8 @@
 
 namespace theseus::rdma {
 
-// Taken for some hundred nanoseconds, hardly ever by two: worth a short spin before sleeping. A program that polls
-// without a pause would hardly let another thread in, so that one says that it waits.
+// Held for a few hundred nanoseconds and rarely contended, so it spins briefly before it sleeps. A program that polls
+// without pause would starve another thread, so a waiter announces itself.
 class ShortMutex {
  public:
   void lock() {
@@ -31,7 +31,7 @@ class ShortMutex {
   }
 
  private:
-  static constexpr int kMaxYields = 100;  // a thread of real-time priority would yield to nobody
+  static constexpr int kMaxYields = 100;  // for a thread of real-time priority, a yield does nothing
 
   pthread_mutex_t mutex_ = PTHREAD_ADAPTIVE_MUTEX_INITIALIZER_NP;
   std::atomic<bool> awaited_{false};

@@ -19,12 +19,12 @@ enum class FrameType : uint32_t {
   kGone = 18,    // to the agent: it is not, any more
   kMark = 19,    // from the agent: give a pair this DSCP
   kMarked = 20,  // to the agent: what became of that
-  kPeer = 21,    // both ways: what two ends tell each other
+  kPeer = 21,    // both ways: a message between the two ends of a pair
 };
 
 using Gid = std::array<uint8_t, 16>;
 
-// Numbers are unique on a device alone; the gid tells devices apart, and hosts.
+// Numbers are unique only on one device; the gid identifies device and host.
 struct Endpoint {
   Gid gid{};
   uint32_t number = 0;

@@ -1,5 +1,5 @@
-// The functions that a program gets in place of libibverbs'. Preloaded, they come first for whoever is linked to them;
-// whoever opens libibverbs itself asks for them by dlvsym, as NCCL does, so that is here too.
+// The functions that replace those of libibverbs. When preloaded, they take precedence in programs linked to it. A
+// program that opens libibverbs itself looks them up by dlvsym, as NCCL does, so that is replaced too.
 //
 // The library has no version symbols, so it answers for every version, and names nothing else of libibverbs: a stand-in
 // for the whole of it would have to export the private interface to providers of exactly the release that is installed.
@@ -93,7 +93,7 @@ int ibv_modify_qp(ibv_qp* pair, ibv_qp_attr* attributes, int mask) {
     error = context->device().modify_qp(pair, attributes, mask);
   }
   if (error == 0 && (mask & IBV_QP_STATE) != 0) {
-    // Pairs are told of once they can send.
+    // Pairs are reported to the agent once they can send.
     if (attributes->qp_state == IBV_QPS_RTS) Worker::start();
     Worker::wake();
   }
@@ -157,7 +157,7 @@ Lookup next_lookup() {
 
 }  // namespace
 
-// The last call must be a jump, in any build: what RTLD_NEXT means depends on who asks.
+// The last call must be a jump in every build, as the meaning of RTLD_NEXT depends on the caller.
 #ifdef __clang__
 #define THESEUS_JUMP [[clang::musttail]]
 #define THESEUS_JUMPS

@@ -20,7 +20,7 @@
 namespace theseus::rdma {
 namespace {
 
-constexpr int64_t kRetryNs = 1'000'000'000;  // between two looks for an agent
+constexpr int64_t kRetryNs = 1'000'000'000;  // between two attempts to reach an agent
 constexpr int64_t kStepNs = 50'000;          // between two steps of a change
 constexpr uint8_t kEcnBits = 3;
 constexpr uint32_t kMaxDscp = 63;
@@ -29,7 +29,7 @@ std::atomic<int> wake_descriptor{-1};
 
 int64_t now() { return static_cast<int64_t>(now_ns()); }
 
-// None: the device does not tell.
+// False if the device does not report it.
 bool describe(const Context& context, const QueuePair& pair, PairFrame& made) {
   const ibv_ah_attr& address = pair.address();
   ibv_gid own{};

@@ -1,5 +1,5 @@
-// The thread that changes classes: it tells the agent of pairs, hears which class each is to have, carries what the two
-// ends of a pair say, and moves changes on. It starts with the first connected pair, and sleeps unless one changes.
+// The thread that changes classes. It reports pairs to the agent, receives the class of each, relays messages between
+// the two ends of a pair, and advances changes. It starts with the first connected pair, and sleeps unless one changes.
 #pragma once
 
 #include <cstdint>

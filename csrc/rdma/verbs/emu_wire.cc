@@ -63,7 +63,7 @@ void EmulatedVerbs::answer(Pair& self, const Packet& packet, int kind, uint32_t 
 
 void EmulatedVerbs::request_arrived(Pair& self, Packet& packet) {
   const int32_t ahead = psn_distance(packet.psn, self.expected_psn);
-  if (ahead > 0) {  // said once, until the expected one comes
+  if (ahead > 0) {  // sent once, until the expected packet comes
     if (!std::exchange(self.complained, true)) answer(self, packet, kNakSequence, self.expected_psn);
     return;
   }

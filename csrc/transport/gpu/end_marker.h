@@ -1,7 +1,7 @@
 // The message that the host posts on a link of a GPU behind the last one of a rank that has left.
 //
-// Only a kernel knows whether it needs another message of that rank. One that does not never looks at the marker; one
-// that does finds a message that fits no call, reports a fault and ends.
+// Only a kernel knows whether it needs another message of that rank. If it does not, it never reads the marker. If it
+// does, it finds a message that matches no call, reports a fault and ends.
 #pragma once
 
 #include "device/kernel_abi.h"
@@ -11,7 +11,7 @@ namespace theseus {
 // Its length, which no slot can hold.
 inline constexpr device::U32 kEndMarkerBytes = ~device::U32{0};
 
-// What it begins with. The kernel of transfers reports this back, so that the host learns which rank was missed.
+// The marker's head. The transfer kernel reports it back, so that the host learns which rank was missing.
 inline device::TransferHead end_marker_head(int rank) {
   device::TransferHead head{};
   head.count = ~device::U64{0};

@@ -15,7 +15,7 @@
 namespace theseus {
 namespace {
 
-// What a receiver answers. Status::message() follows where `code` is not Success.
+// The receiver's reply. Status::message() follows if `code` is not Success.
 struct Answer {
   int32_t code = 0;
   uint32_t message_bytes = 0;
@@ -34,8 +34,8 @@ class P2pLinks::Inbox {
  public:
   Inbox(cuda::Driver& driver, int device, int rank, int ranks, size_t block_bytes)
       : driver_(driver), device_(device), rank_(rank), ranks_(ranks), block_bytes_(block_bytes) {}
-  // What a peer has mapped stays until it closes the connection by which it asked for it, or its process ends: nobody
-  // waits for that.
+  // A block that a peer has mapped stays until the peer closes the connection of its request, or exits. This does not
+  // wait for that.
   ~Inbox() {
     for (size_t i = 0; i < allocations_.size(); ++i) {
       cuda::DeferredFreeList::of(driver_, device_).add_memory(allocations_[i], held_by(i));
@@ -200,7 +200,7 @@ Result<std::unique_ptr<P2pLinks>> P2pLinks::open(const CommId& communicator, int
     std::string message;
     const Answer answer = inbox->answer(hello.source, hello.channel, message);
     const Deadline deadline = Deadline::after(1);
-    // What cannot be sent is missed by who asked: its own deadline tells.
+    // If the reply cannot be sent, the requester times out.
     if (!socket.send_all(&answer, sizeof answer, deadline).ok()) return;
     if (!socket.send_all(message.data(), message.size(), deadline).ok()) return;
     if (answer.code == 0) inbox->keep(answer.allocation, std::move(socket));
@@ -220,7 +220,7 @@ P2pLinks::~P2pLinks() {
     directory.inboxes.erase({communicator_.high, communicator_.low, rank_});
   }
   for (auto& [key, import] : imported_) {
-    // The owner may free its memory once the connection has ended, so that goes last.
+    // The owner may free its memory once the connection has ended, so the connection is closed last.
     cuda::DeferredFreeList::of(driver_, device_).add([&driver = driver_, device = device_, import = import] {
       (void)driver.release_import(device, import.base).ok();
     });
@@ -230,7 +230,7 @@ P2pLinks::~P2pLinks() {
 Status P2pLinks::check(int peer) const {
   if (peer < 0 || static_cast<size_t>(peer) >= peers_.size() || peer == rank_) {
     return Status::internal("a plan connects rank " + std::to_string(rank_) + " with rank " + std::to_string(peer) +
-                            ", which is no peer");
+                            ", which is not a peer");
   }
   const P2pPeer& other = peers_[static_cast<size_t>(peer)];
   if (other.local) return {};
@@ -257,8 +257,8 @@ Result<void*> P2pLinks::peer_block(int peer, int channel) {
   return own_block(peer, -1 - channel);  // no peer can ask for a negative channel
 }
 
-bool P2pLinks::has_left(int peer, double patience_seconds) const {
-  const Deadline deadline = Deadline::after(patience_seconds);
+bool P2pLinks::has_left(int peer, double timeout_seconds) const {
+  const Deadline deadline = Deadline::after(timeout_seconds);
   while (!departures_->find(peer).has_value()) {
     if (deadline.expired()) return false;
     departures_->probe(peer);

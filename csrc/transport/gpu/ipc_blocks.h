@@ -1,14 +1,13 @@
-// Memory of GPUs that the ranks of a host share: for every peer and channel a rank has a block in its device's memory,
-// which kernels of both may write to. What a block holds is the executor's business.
+// GPU memory that the ranks of a host share: for every peer and channel a rank has a block in its device's memory,
+// which kernels of both may write. The executor defines the contents.
 //
-// Inside a process a peer takes the very pointer; between processes it asks the owner's ProcessServer for an IPC
-// handle, which the watch thread answers, so that nobody waits for a peer's own thread. Blocks of channel 0 are one
+// Inside a process a peer uses the pointer itself. Between processes it asks the owner's ProcessServer for an IPC
+// handle; the watch thread replies, so that no rank waits for a peer's own thread. The blocks of channel 0 are one
 // allocation made at open(); those of other channels are made when either end first asks.
 //
-// A block stays as long as either end holds it: inside the process by a count, between processes by the connection on
-// which it was asked for. Who imported it closes that after the mapping, as does the kernel for a process that ends;
-// the owner, once its P2pLinks have ended, gives the memory back when it next looks (cuda::DeferredFreeList), and waits
-// for nobody.
+// A block lives as long as either end holds it: inside the process by a reference count, between processes by the
+// connection of the request. The importer closes that after unmapping, as does the kernel when a process exits. Once
+// the owner's P2pLinks have ended, it frees the memory at its next check (cuda::DeferredFreeList), without waiting.
 #pragma once
 
 #include <cstddef>
@@ -62,13 +61,13 @@ class P2pLinks {
   using Channel = std::pair<int, int>;  // peer, channel
   struct Import {
     void* base;
-    std::shared_ptr<Socket> owner;  // tells it, by its end, that the mapping is gone
+    std::shared_ptr<Socket> owner;  // its closing signals that the mapping is gone
   };
 
   P2pLinks(const CommId& communicator, int rank, cuda::Driver& driver, int device, std::vector<P2pPeer> peers,
            size_t block_bytes);
   Status check(int peer) const;
-  bool has_left(int peer, double patience_seconds) const;
+  bool has_left(int peer, double timeout_seconds) const;
   Status await_answer(int peer, const Socket& socket, const Deadline& deadline) const;
   Result<void*> take_inside(int peer, int channel);
   Result<void*> take_between(int peer, int channel);

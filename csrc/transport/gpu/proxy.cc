@@ -10,14 +10,14 @@
 namespace theseus {
 namespace {
 
-// Looks in vain, with the core offered to others between them, before it sleeps. A look is a system call for every
-// connection that a message is awaited on.
-constexpr int kLooks = 40;
+// Empty polls, with a yield between them, before the thread sleeps. A poll is one system call for each connection with
+// an awaited message.
+constexpr int kSpinPolls = 40;
 // Sockets end a sleep, kernels do not: it sleeps for as long as it has waited already, within these bounds.
-constexpr uint64_t kShortestRestNs = 20'000;
-constexpr uint64_t kLongestRestNs = 1'000'000;
-// How often a wait looks at its deadline.
-constexpr auto kFlushLook = std::chrono::milliseconds(20);
+constexpr uint64_t kMinProxySleepNs = 20'000;
+constexpr uint64_t kMaxProxySleepNs = 1'000'000;
+// How often a wait checks its deadline.
+constexpr auto kFlushCheck = std::chrono::milliseconds(20);
 
 Status closed() { return Status::usage("the connections of this communicator are closed"); }
 
@@ -74,7 +74,7 @@ Status Proxy::flush(const Deadline& deadline) {
   while (busy_ && status_.ok()) {
     if (stopping_) return closed();
     if (deadline.expired()) return deadline.status("handing over messages of kernels to the network");
-    changed_.wait_for(lock, kFlushLook);
+    changed_.wait_for(lock, kFlushCheck);
   }
   return status_;
 }
@@ -120,14 +120,14 @@ void Proxy::work() {
     const Urgency urgency = urgency_;
     lock.unlock();
     links_->set_urgency(urgency);
-    Result<bool> rested = pump();
+    Result<bool> settled_now = pump();
     lock.lock();
     // Announcements come under the lock.
-    if (rested.ok() && *rested && settled()) busy_ = false;
-    if (!rested.ok() && status_.ok()) {
-      status_ = rested.status();
+    if (settled_now.ok() && *settled_now && settled()) busy_ = false;
+    if (!settled_now.ok() && status_.ok()) {
+      status_ = settled_now.status();
       lock.unlock();
-      on_failure_(rested.status());
+      on_failure_(settled_now.status());
       lock.lock();
     }
     changed_.notify_all();
@@ -141,7 +141,7 @@ void Proxy::attach_wanted() {
     wanted->done = true;
   }
   wanted_.clear();
-  busy_ = true;  // the links were touched, and have to be lent to the watch again
+  busy_ = true;  // the links were touched, and have to be lent to the watch thread again
   changed_.notify_all();
 }
 
@@ -192,14 +192,14 @@ void Proxy::handle_departures() {
 }
 
 Result<bool> Proxy::pump() {
-  int looks = 0;
+  int polls = 0;
   uint64_t since = 0;
   while (!interrupted_.load(std::memory_order_relaxed)) {
     Result<bool> moved = advance_ends();
     if (!moved.ok()) return moved;
     THESEUS_TRY(links_->progress());
     if (*moved) {
-      looks = 0;
+      polls = 0;
       continue;
     }
     const bool pending = links_->pending();
@@ -209,14 +209,14 @@ Result<bool> Proxy::pump() {
       THESEUS_TRY(links_->flush(Deadline::never()));  // nothing to wait for: lends them to the watch
       return true;
     }
-    if (++looks < kLooks) {
+    if (++polls < kSpinPolls) {
       sched_yield();
       continue;
     }
     handle_departures();
     const uint64_t now = now_ns();
-    if (looks == kLooks) since = now;
-    links_->wait(static_cast<long>(std::clamp(now - since, kShortestRestNs, kLongestRestNs)));
+    if (polls == kSpinPolls) since = now;
+    links_->wait(static_cast<long>(std::clamp(now - since, kMinProxySleepNs, kMaxProxySleepNs)));
   }
   return false;
 }

@@ -1,9 +1,9 @@
-// Connections of a rank's kernels to ranks on other hosts: a thread of the rank moves messages between pinned memory
-// that kernels reach (ProxyEnd) and the rank's MultiRail, which are its own from here on. So kernels have what the host
-// executor has: rails, first aid, pacing, counters.
+// Connects a rank's kernels to ranks on other hosts. A thread moves messages between pinned memory that kernels can
+// reach (ProxyEnd) and the rank's MultiRail, which the proxy takes over. So kernels have what the host executor has:
+// rails, failover, pacing, counters.
 //
-// Kernels cannot wake a thread, so it looks, and sleeps for longer and longer, as long as messages are outstanding that
-// were announced. Where none are, it sleeps until the next announcement.
+// Kernels cannot wake a thread, so it polls with backoff while announced messages are outstanding. Otherwise it sleeps
+// until the next announcement.
 #pragma once
 
 #include <atomic>

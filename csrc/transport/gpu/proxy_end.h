@@ -25,10 +25,11 @@ class ProxyEnd {
   ProxyEnd(const ProxyEnd&) = delete;
   ProxyEnd& operator=(const ProxyEnd&) = delete;
 
-  // What kernels are given. Valid as long as the end.
+  // For kernels. Valid as long as this object.
   const device::Link& link() const { return link_; }
 
-  // So many more messages will go this way: who waits for none would take the peer's goodbye for its death.
+  // This many more messages will pass. Without an expected message, the peer's orderly close must not count as a
+  // failure.
   void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_relaxed); }
   // Whether all that were announced are with the port, or with the kernel.
   bool settled() const { return moved_ == announced_.load(std::memory_order_relaxed); }

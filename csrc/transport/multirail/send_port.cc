@@ -256,7 +256,7 @@ void RailSendPort::add_waits(WaitSet& waits) const {
   const bool sendable = sender_.open() && window_.sendable();
   sender_.add_waits(waits, sendable && !turn_.held());
   if (sendable && turn_.held()) {
-    waits.until(turn_.look_again_ns());
+    waits.until(turn_.recheck_ns());
   } else if (sender_.open() && !sendable && window_.full()) {
     waits.until(retry_at_ns_);
   } else if (window_.has_borrowed()) {

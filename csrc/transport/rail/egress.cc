@@ -8,11 +8,11 @@
 namespace theseus {
 namespace {
 
-// Who is held looks again after a part of the time that it has been held for, within these bounds: the rail is idle for
-// no longer once the others are done.
-constexpr uint64_t kShortestNapNs = 200'000;
-constexpr uint64_t kLongestNapNs = 1'000'000;
-constexpr uint64_t kNapPart = 4;
+// A preempted sender checks again after a fraction of the time that it has waited, within these bounds. That limits how
+// long the rail idles after the urgent traffic ends.
+constexpr uint64_t kMinRecheckNs = 200'000;
+constexpr uint64_t kMaxRecheckNs = 1'000'000;
+constexpr uint64_t kRecheckDivisor = 4;
 constexpr uint64_t kLeastUrgent = coflow_key({.type = CoflowType::Dp});
 
 uint64_t packed(const Urgency& urgency) {
@@ -31,7 +31,7 @@ void EgressTurn::take_part(EgressRail* rail, const Urgency& urgency) {
   while (token_ == 0) token_ = random_u64();
 }
 
-// A place whose time ran out is free, whoever has it: its owner is gone, or says so again and finds another.
+// An entry with an expired lease is free: its owner is gone, or will find another entry when it renews.
 bool EgressTurn::find_place(uint64_t now) {
   if (place_ != nullptr && place_->owner.load(std::memory_order_relaxed) == token_) return true;
   for (EgressRail::Place& place : rail_->places_) {
@@ -65,11 +65,11 @@ void EgressTurn::leave() {
   until_ = 0;
 }
 
-EgressTurn::Before EgressTurn::who_is_before(uint64_t now) const {
-  Before found = Before::Nobody;
+EgressTurn::Before EgressTurn::find_more_urgent(uint64_t now) const {
+  Before found = Before::None;
   for (const EgressRail::Place& place : rail_->places_) {
     const uint64_t until = place.until.load(std::memory_order_acquire);
-    // Nobody says more than a lease: what does is no time.
+    // No valid entry lasts longer than a lease, so one far in the future is corrupt.
     if (until <= now || until > now + 2 * EgressRail::kLeaseNs || &place == place_) continue;
     const uint64_t job = place.job.load(std::memory_order_relaxed);
     Urgency other;
@@ -85,9 +85,9 @@ EgressTurn::Before EgressTurn::who_is_before(uint64_t now) const {
 
 bool EgressTurn::may_go(uint64_t now, uint64_t chunk_ns) {
   if (rail_ == nullptr || aged_) return true;
-  if (held_since_ns_ != 0 && now < look_again_ns_) return false;
-  const Before before = who_is_before(now);
-  if (before == Before::Nobody) {
+  if (held_since_ns_ != 0 && now < recheck_ns_) return false;
+  const Before before = find_more_urgent(now);
+  if (before == Before::None) {
     held_since_ns_ = 0;
     return true;
   }
@@ -103,14 +103,14 @@ bool EgressTurn::may_go(uint64_t now, uint64_t chunk_ns) {
       return true;
     }
   }
-  look_again_ns_ = now + std::clamp(held_ns / kNapPart, kShortestNapNs, kLongestNapNs);
+  recheck_ns_ = now + std::clamp(held_ns / kRecheckDivisor, kMinRecheckNs, kMaxRecheckNs);
   return false;
 }
 
 void EgressTurn::went(uint64_t now) {
   if (!aged_) return;
   aged_ = false;
-  held_since_ns_ = look_again_ns_ = now;
+  held_since_ns_ = recheck_ns_ = now;
 }
 
 }  // namespace theseus

@@ -1,11 +1,11 @@
-// Who goes first on a rail: between two chunks, whoever has something more urgent to send.
+// Preemption on a rail: between two chunks, the sender with the more urgent traffic goes first.
 //
-// The urgent ones say in a page that the host's processes share what waits, and until when that counts; the others look
-// there before each chunk, and hold. So a transfer of hundreds of megabytes yields within one chunk, whoever's process
-// it is. What is said runs out by itself: a process that is killed, or hangs, holds nobody for longer than kLeaseNs.
+// Senders announce waiting traffic, with a lease, in a page that the host's processes share. Each sender checks the
+// page before every chunk and yields to more urgent entries. So a transfer of hundreds of megabytes yields within one
+// chunk, in whichever process it runs. A process that is killed or hangs delays others for at most kLeaseNs.
 //
-// Nobody starves: who has been held for long enough (priority/ageing.h) sends one chunk, and is held anew. However many
-// are held, no two of them do so within half of that time.
+// Ageing prevents starvation: a sender that has yielded for long enough (priority/ageing.h) sends one chunk, and then
+// yields again. However many senders wait, no two age within half of that time.
 //
 // No clock and no system call in here: the time comes in.
 #pragma once
@@ -28,7 +28,7 @@ constexpr bool goes_before(const Urgency& a, const Urgency& b) {
   return a.job == b.job && a.key < b.key;
 }
 
-// What waits for one rail. All zero is valid. Lies in memory that processes share, each of which may end at any moment.
+// The waiting traffic of one rail. All zero is valid. It lies in memory shared by processes that may die at any moment.
 class EgressRail {
  public:
   // A process that has to wait for a core still counts.
@@ -37,7 +37,7 @@ class EgressRail {
  private:
   friend class EgressTurn;
   static constexpr int kPlaces = 64;
-  // Read without a lock: what is torn holds somebody for one look, or lets one chunk go.
+  // Read without a lock: a torn read delays a sender until its next check, or lets one chunk pass.
   struct Place {
     std::atomic<uint64_t> owner;  // 0: free
     std::atomic<uint64_t> until;  // it counts until then
@@ -57,12 +57,12 @@ class EgressTurn {
   EgressTurn(const EgressTurn&) = delete;
   EgressTurn& operator=(const EgressTurn&) = delete;
 
-  // What comes is as urgent as this. Null: the rail is nobody's but ours, and nothing is held.
+  // Sets the urgency of the traffic that follows. Null `rail`: this sender never yields.
   void take_part(EgressRail* rail, const Urgency& urgency);
   bool takes_part() const { return rail_ != nullptr; }
   const Urgency& urgency() const { return urgency_; }
 
-  // Something of ours waits for the rail; to be said again while it does, more often than kLeaseNs.
+  // Announces waiting traffic. While it waits, this must be repeated more often than kLeaseNs.
   void wait(uint64_t now);
   // Nothing does any more.
   void leave();
@@ -71,15 +71,15 @@ class EgressTurn {
   bool may_go(uint64_t now, uint64_t chunk_ns);
   // It went.
   void went(uint64_t now);
-  // Something more urgent waits, by the last may_go(): how little goes is no fault of the rail's.
+  // Whether the last may_go() found more urgent traffic. Low throughput is then not the rail's fault.
   bool yields() const { return held_since_ns_ != 0; }
-  // may_go() said no, and when to ask again.
+  // Whether may_go() refused, and when to call it again.
   bool held() const { return yields() && !aged_; }
-  uint64_t look_again_ns() const { return look_again_ns_; }
+  uint64_t recheck_ns() const { return recheck_ns_; }
 
  private:
-  enum class Before { Nobody, OwnJob, OtherJob };
-  Before who_is_before(uint64_t now) const;
+  enum class Before { None, OwnJob, OtherJob };
+  Before find_more_urgent(uint64_t now) const;
   bool find_place(uint64_t now);
 
   EgressRail* rail_ = nullptr;
@@ -88,7 +88,7 @@ class EgressTurn {
   EgressRail::Place* place_ = nullptr;
   uint64_t until_ = 0;
   uint64_t held_since_ns_ = 0;
-  uint64_t look_again_ns_ = 0;
+  uint64_t recheck_ns_ = 0;
   bool aged_ = false;
 };
 
@@ -97,8 +97,8 @@ class Egress {
  public:
   static constexpr int kRails = 64;
 
-  // This host's, made when first asked for and kept for the life of the process. Where its page cannot be shared, that
-  // is said once, and processes do not yield to each other.
+  // This host's, made at first use and kept for the life of the process. If its page cannot be shared, one warning is
+  // logged and processes do not yield to each other.
   static Egress& for_this_host();
   // `host`: host_identity().
   static Result<std::unique_ptr<Egress>> open(const std::string& host);

@@ -24,7 +24,7 @@ EgressRail& Egress::rail(int rail) {
   return page.rails[static_cast<unsigned>(rail) % kRails];
 }
 
-// What waits is said anew all the time: nothing has to be carried over from one page to another.
+// Leases are renewed all the time, so nothing has to be carried over from one page to another.
 Result<std::unique_ptr<Egress>> Egress::open(const std::string& host) {
   constexpr HostPage::Kind kKind{"theseus-egress", "the page of what waits for network interfaces", sizeof(Page),
                                  Page::kMagic};

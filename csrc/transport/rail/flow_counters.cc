@@ -23,7 +23,7 @@ void FlowMeter::begin_backlog(uint64_t now) {
 }
 
 void FlowMeter::sample(uint64_t now, uint64_t unacknowledged, uint64_t held_up_ns, bool waiting) {
-  // A greeting that went out before may be among what is not acknowledged.
+  // The unacknowledged bytes may include the connection's hello, which is not counted.
   const uint64_t acknowledged = std::max(acknowledged_, handed_ - std::min(handed_, unacknowledged));
   const uint64_t fresh = acknowledged - acknowledged_;
   acknowledged_ = acknowledged;
@@ -49,7 +49,7 @@ void FlowMeter::leave() {
 
 FlowSnapshot snapshot_of(const FlowCounters& flow) {
   const auto value = [](const auto& counter) { return counter.load(std::memory_order_relaxed); };
-  // What another process wrote may lack its zero.
+  // A name that another process wrote may lack its terminator.
   const auto text = [](const char* bytes) {
     return std::string(bytes, std::find(bytes, bytes + FlowCounters::kNameBytes, '\0'));
   };

@@ -1,10 +1,10 @@
-// What went to one host over one rail, and for how long data waited to go. Goodput while backlogged is what the health
-// of a NIC means: an idle one never looks sick.
+// Counts the bytes sent to one host over one rail, and the time that data waited. A NIC's health is its goodput while
+// backlogged, so an idle NIC never appears slow.
 //
-// One table a process, in a memfd (FlowPage) that the host's agent may read: plain relaxed atomics, each counter alone
-// consistent. A flow is backlogged from the moment a socket refuses data until the peer's kernel has acknowledged all
-// that was handed over, less the time that an unpaced peer's full receive buffer held it up: a peer that does not read
-// is no sick NIC. Bytes and time are taken at the same samples, so their quotient holds over any stretch.
+// Each process has one table, in a memfd (FlowPage) that the host's agent may read: relaxed atomics, each consistent by
+// itself. A flow is backlogged from the moment the backend refuses data until the peer's host has acknowledged all that
+// was handed over. Time in which an unpaced receiver had no room is left out, as a peer that does not read is not a
+// slow NIC. Bytes and time are taken at the same samples, so their quotient holds over any interval.
 #pragma once
 
 #include <atomic>
@@ -39,7 +39,7 @@ struct alignas(64) FlowCounters {
 };
 static_assert(sizeof(FlowCounters) == 256);
 
-// What one port contributes to its flow. Used by one thread at a time.
+// One port's contribution to its flow. One thread at a time uses it.
 class FlowMeter {
  public:
   explicit FlowMeter(FlowCounters& flow) : flow_(flow) {}
@@ -55,8 +55,8 @@ class FlowMeter {
   // The socket, or its pacing, does not take what there is.
   void begin_backlog(uint64_t now);
   bool backlogged() const { return backlogged_; }
-  // What the kernel says: `unacknowledged` bytes are left of those handed over; the peer's receive buffer has held us
-  // up for `held_up_ns` since the connection began. The backlog ends where nothing is `waiting` nor unacknowledged.
+  // A sample from the backend: `unacknowledged` bytes remain of those handed over, and the receiver has stalled the
+  // connection for `held_up_ns` in total. The backlog ends when nothing is `waiting` or unacknowledged.
   void sample(uint64_t now, uint64_t unacknowledged, uint64_t held_up_ns, bool waiting);
   uint64_t handed() const { return handed_; }
   uint64_t acknowledged() const { return acknowledged_; }

@@ -33,7 +33,7 @@ void fill_in(FlowCounters& row, const std::string& identity, int rail, const std
 
 // Never destroyed: ports of communicators that outlive main() still count.
 struct Table {
-  std::mutex mutex;  // guards who gets which row
+  std::mutex mutex;  // guards the assignment of rows
   Fd fd;
   FlowPage* page = nullptr;
   std::map<std::pair<std::string, int>, FlowCounters*> rows;
@@ -117,7 +117,7 @@ Result<FlowPageReader> FlowPageReader::open(int fd) {
   const int seals = fcntl(fd, F_GET_SEALS);
   if (fstat(fd, &about) != 0 || about.st_size < static_cast<off_t>(sizeof(FlowPage)) || seals < 0 ||
       (seals & F_SEAL_SHRINK) == 0) {
-    return Status::argument("descriptor " + std::to_string(fd) + " is no page of flow counters");
+    return Status::argument("descriptor " + std::to_string(fd) + " is not a page of flow counters");
   }
   void* memory = mmap(nullptr, sizeof(FlowPage), PROT_READ, MAP_SHARED, fd, 0);
   if (memory == MAP_FAILED) return Status::from_errno("cannot map a page of flow counters", errno);

@@ -26,13 +26,13 @@ struct FlowPage {
   std::atomic<uint32_t> rows;   // in use
   std::atomic<uint32_t> rails;  // of this process; 0: no data has crossed a network yet
   uint32_t reserved;
-  char identity[FlowCounters::kNameBytes];  // host_identity(), as the rows of its peers say it
+  char identity[FlowCounters::kNameBytes];  // host_identity(), in the form that its peers' rows have
   char host[FlowCounters::kNameBytes];
   alignas(64) std::atomic<uint64_t> rates[kRails];  // bytes per second of each rail, as set; 0: not known
   FlowCounters flows[kRows];
 };
 
-// The page of this process, made at first use. -1 where there is no memory for it: the counters then lie elsewhere.
+// The page of this process, made at first use. -1 if it cannot be made; the counters then lie in private memory.
 int flow_page_fd();
 // Says what rails this process has. `rate`: bytes per second of each, 0 where not known.
 void describe_rails(int rails, uint64_t rate);

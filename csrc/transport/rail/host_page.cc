@@ -132,7 +132,7 @@ struct HostPage::Share : std::enable_shared_from_this<HostPage::Share> {
     }
   }
 
-  // `socket`: to the owner of the name. What comes over it is the page, once, and then its end.
+  // `socket` leads to the owner of the name. It carries the page once, and closes when the owner ends.
   void follow(Socket socket) {
     leader = std::move(socket);
     loop->watch(leader.fd(), EPOLLIN, [self = shared_from_this()](uint32_t) { self->heard_from_leader(); });
@@ -152,7 +152,7 @@ struct HostPage::Share : std::enable_shared_from_this<HostPage::Share> {
     take_over();
   }
 
-  // The owner is gone: own the name, or follow who was faster.
+  // The owner is gone: take the name, or follow the process that took it first.
   void take_over() {
     if (closed) return;
     Result<Socket> own = Socket::listen_unix(name);

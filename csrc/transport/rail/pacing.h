@@ -20,7 +20,7 @@ struct PacingPage {
   static constexpr uint64_t kMagic = 0x3143415053454854;  // "THESPAC1"
 
   uint64_t magic;
-  std::atomic<uint64_t> changes;  // by set_rate(), so that the newer of two pages can be told
+  std::atomic<uint64_t> changes;  // by set_rate(); identifies the newer of two pages
   struct alignas(64) Nic {
     TokenBucket egress;
     TokenBucket ingress;

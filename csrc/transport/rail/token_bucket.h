@@ -1,8 +1,8 @@
-// One direction of one virtual NIC: who may move bytes now, and when the next may.
+// The rate limit of one direction of one virtual NIC.
 //
-// A virtual clock says until when the NIC is busy with what went before. Whoever finds it free moves up to a quantum
-// and charges what it moved, so the long-term rate is exact however many ports and processes take part, and however
-// late they wake up: an idle NIC saves up to a burst. Lives in shared memory; all zero is valid and means unlimited.
+// A virtual clock holds the time until which the NIC is busy. A sender that finds it free moves up to a quantum and
+// charges what it moved. So the long-term rate is exact however many ports and processes take part, and however late
+// they wake up: an idle NIC saves up to a burst. It lives in shared memory; all zero is valid and means unlimited.
 #pragma once
 
 #include <algorithm>
@@ -21,7 +21,7 @@ class TokenBucket {
   // Most bytes to move before looking again: small enough that ports take turns, large enough to be cheap.
   size_t quantum() const;
   void charge(size_t bytes, uint64_t now);
-  // What so many bytes cost; 0 where it is unlimited.
+  // The time that `bytes` take; 0 if the rate is unlimited.
   uint64_t duration_ns(size_t bytes) const;
 
   // Bytes per second; 0: unlimited. Takes effect at once: time already owed is scaled to the new rate.

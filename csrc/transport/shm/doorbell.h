@@ -29,7 +29,7 @@ inline void ring(RankPage& page) {
 template <class Ready>
 void sleep_on(RankPage& page, Ready&& ready) {
   const uint32_t seen = page.doorbell.load(std::memory_order_acquire);
-  // An exchange keeps the last look behind it, like a fence, which ThreadSanitizer would not understand.
+  // An exchange orders the last check after it, like a fence, which ThreadSanitizer does not understand.
   page.sleeping.exchange(1, std::memory_order_seq_cst);
   if (!ready()) {
     const timespec longest{0, kLongestSleepNs};

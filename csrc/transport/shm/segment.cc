@@ -172,7 +172,7 @@ Status Segment::open_channel(int channel) {
   const auto index = static_cast<size_t>(channel - kShmChannels);
   if (more_.size() <= index) more_.resize(index + 1);
   if (more_[index] != nullptr) return {};
-  // Allocating the page behind it makes the file long enough, and never shorter, whoever comes first.
+  // Allocating the last page extends the file and never shrinks it, in whichever order ranks do so.
   const size_t bytes = more_bytes(geometry_);
   const size_t offset = total_ + index * (bytes + kPage);
   if (const int error = posix_fallocate(fd_, static_cast<off_t>(offset + bytes), kPage); error != 0) {

@@ -40,8 +40,8 @@ struct SegmentGeometry {
   uint32_t slot_bytes = 128 << 10;
 };
 
-// Where a rank's buffers of one request lie, for peers that can map them (executor/host/shared_execution.h). Two take
-// turns: nobody posts for request r + 2 before all have read what was posted for r.
+// The location of a rank's buffers in one request, for peers that can map them (executor/host/shared_execution.h). Two
+// boards alternate: no rank posts for request r + 2 before all have read the posts for r.
 struct alignas(64) BufferBoard {
   uint64_t send_allocation;  // 0: private memory
   uint64_t send_offset;
@@ -59,11 +59,11 @@ struct alignas(64) BufferBoard {
 
 // Written by its rank, read by the others.
 struct alignas(128) RankPage {
-  std::atomic<uint32_t> doorbell;  // futex word; bumped by whoever wakes the rank
+  std::atomic<uint32_t> doorbell;  // futex word; incremented to wake the rank
   std::atomic<uint32_t> sleeping;  // 1 while the rank is, or is about to be, asleep on the doorbell
   std::atomic<int32_t> pid;        // for process_vm_readv, which is used only inside one pid namespace
-  // 1: the buffers that the rank passed by reference are its program's again, as its call failed or it has left.
-  // Whoever learns of the latter sets it, too.
+  // 1: the buffers that the rank passed by reference belong to its program again, as its call failed or it has left. A
+  // peer that learns of the departure sets it too.
   std::atomic<uint32_t> withdrawn;
   BufferBoard boards[2];
 };
@@ -79,7 +79,7 @@ struct alignas(64) MessageLine {
 };
 static_assert(sizeof(MessageLine) == 64);
 
-// What a MessageLine's payload holds where the message is passed by reference.
+// The payload of a MessageLine whose message is passed by reference.
 struct Reference {
   uint64_t address;  // in the sender's address space
   uint64_t bytes;
@@ -121,7 +121,7 @@ class Segment {
     return offset <= total_ && bytes <= total_ - offset ? base_ + offset : nullptr;
   }
   uint64_t offset_of(const uint8_t* address) const { return static_cast<uint64_t>(address - base_); }
-  // The head's word of shared failure: non-zero once a local rank has seen the communicator fail.
+  // The shared failure flag: non-zero once a local rank has seen the communicator fail.
   std::atomic<uint32_t>& failed() const;
 
   Segment(const Segment&) = delete;

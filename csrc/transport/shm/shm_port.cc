@@ -58,7 +58,7 @@ void ShmSendPort::publish(size_t bytes, MessageKind kind) {
   ring(receiver_);
 }
 
-// A place is free once its last message has been released, of a slot by all who read it.
+// A place is free once its last message has been released; a shared slot, by all its readers.
 void* ShmSendPort::acquire_place(size_t bytes) {
   if (bytes <= kCellBytes) return free_since(cell_tickets_[cell_]) ? cells_ + cell_ * kCellBytes : nullptr;
   if (!free_since(tickets_[slot_]) || (pinned_ != 0 && !unpinned(slot_))) return nullptr;

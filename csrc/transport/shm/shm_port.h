@@ -116,9 +116,9 @@ class ShmRecvPort final : public RecvPort {
     return open(line);
   }
   Status fetch(void* dst, size_t offset, size_t bytes) override;
-  // The count of released messages is published for several at once, since the sender may be polling it: at the latest
-  // when half of the lines, cells or slots wait, and as soon as this end has nothing else to do (peek() in vain). A
-  // reference is given back at once: its sender's buffer hangs on it.
+  // The count of released messages is published in batches, since the sender may be polling it: at the latest when half
+  // of the lines, cells or slots wait, and as soon as peek() finds nothing. A reference is released at once, as the
+  // sender's buffer depends on it.
   void release() override {
     peeked_ = false;
     ++received_;

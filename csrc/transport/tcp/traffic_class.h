@@ -1,5 +1,5 @@
-// The DSCP that a data connection's packets carry, by which switches tell who goes first; and which connections of this
-// process carry one, so that LEVELLER's agent leaves them to us.
+// The DSCP of a data connection's packets, by which switches prioritise them; and the list of this process's marked
+// connections, which LEVELLER's agent then leaves alone.
 #pragma once
 
 #include <array>

@@ -15,7 +15,7 @@ namespace {
 class Settings : public ::testing::Test {
  protected:
   void SetUp() override {
-    // No file of whoever runs the tests may matter.
+    // The user's own settings file must not matter.
     set("HOME", "/nonexistent");
   }
   void TearDown() override {
@@ -159,7 +159,7 @@ TEST_F(Settings, FilesAreReadAsEditorsAndShellsWriteThem) {
     std::ofstream(path) << bytes;
     set("NCCL_CONF_FILE", path);
     EXPECT_EQ(settings::healing() + " " + settings::job_id(), "off a#1");
-    EXPECT_TRUE(warned("THESEUS_SLOT is no setting"));
+    EXPECT_TRUE(warned("THESEUS_SLOT is not a setting"));
     EXPECT_TRUE(warned("line 4, is not NAME=value"));
   }
   unlink(path.c_str());

@@ -11,7 +11,7 @@ namespace theseus {
 namespace {
 
 // No two threads are ever inside, whether the owner is alone, is joined while it locks and unlocks, or shares for long.
-TEST(OwnedMutex, ExcludesWhoeverComesWhenever) {
+TEST(OwnedMutex, ExcludesThreadsThatArriveAtAnyTime) {
   constexpr int kRounds = 300, kTurns = 2000;
   for (int round = 0; round < kRounds; ++round) {
     OwnedMutex mutex;

@@ -239,7 +239,7 @@ TEST_F(SharedLogTest, NoBitCanFlipUnseen) {
   }
 }
 
-TEST_F(SharedLogTest, StrangeFilesAreRefused) {
+TEST_F(SharedLogTest, ForeignFilesAreRefused) {
   EXPECT_EQ(SharedLogReader::open(path_).status().code(), Code::SystemError);
   const Fd fd(::open(path_.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600));
   EXPECT_EQ(SharedLogReader::open(path_).status().code(), Code::SystemError);

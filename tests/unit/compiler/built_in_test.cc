@@ -129,7 +129,7 @@ TEST(Lowering, TheClaimsOfRendezvousAreTheseAndNoOthers) {
   EXPECT_NE(status.message().find("without slots"), std::string::npos) << status.message();
 }
 
-TEST(Lowering, OneRankCopiesItsInputAndTalksToNobody) {
+TEST(Lowering, ASingleRankCopiesItsInputAndHasNoConnections) {
   for (const BuiltIn& entry : built_ins()) {
     for (int c = 0; c < kCollectives; ++c) {
       const auto collective = static_cast<Collective>(c);
@@ -187,7 +187,7 @@ TEST(Hierarchical, EveryRailCarriesTheOptimumAndNoMoreInBothDirections) {
     expect_even(Collective::AllReduce, 2 * (c.hosts - 1), c.hosts);
     expect_even(Collective::AllGather, c.hosts - 1, c.hosts);
     expect_even(Collective::ReduceScatter, c.hosts - 1, c.hosts);
-    // The root's host sends the data once in all; nobody sends or receives more.
+    // The root's host sends the data once in all, and no host sends or receives more.
     const Algorithm broadcast = *build("hierarchical", Collective::Broadcast, topology);
     for (const auto& rails : loads(broadcast, topology)) {
       for (const int64_t load : rails) EXPECT_LE(load * c.rails, broadcast.chunks);
@@ -237,7 +237,7 @@ TEST(Pairwise, RoundsAreDisjointPairs) {
   }
 }
 
-TEST(Registry, RefusalsNameWhatThereIs) {
+TEST(Registry, ErrorsListTheAvailableAlgorithms) {
   const auto unknown = build("rnig", Collective::Broadcast, single_host(2));
   ASSERT_FALSE(unknown.ok());
   EXPECT_NE(unknown.status().message().find("'rnig'"), std::string::npos);

@@ -310,7 +310,7 @@ TEST(ThreadBlocks, AreSpreadFromOtherHostsOnwards) {
 }
 
 // Where a TB only receives, it copies while it would wait; a TB that sends keeps no peer waiting for a copy.
-TEST(ThreadBlocks, CopyOwnChunksWhereNobodyWaitsForThem) {
+TEST(ThreadBlocks, CopyOwnChunksWhereNothingDependsOnThem) {
   const Topology topology = uniform_hosts(2, 2, 2);
   for (const Collective collective : {Collective::AllGather, Collective::AllToAll, Collective::Broadcast}) {
     for (const TbAllocation allocation : kAllocations) {
@@ -362,7 +362,7 @@ TEST(ThreadBlocks, AreSharedByConnectionsThatAreNeverActiveTogether) {
   EXPECT_TRUE(share_thread_blocks({}, 0).empty());
 }
 
-TEST(Compile, ClaimsRendezvousWhereNobodyExchangesOrFuses) {
+TEST(Compile, ClaimsRendezvousWithoutExchangesOrFusion) {
   const Topology one = single_host(4);
   EXPECT_TRUE(compile(*build("direct", Collective::AllReduce, one), one)->rendezvous_safe);
   EXPECT_TRUE(compile(*build("ring", Collective::AllReduce, one), one)->rendezvous_safe);

@@ -263,7 +263,7 @@ TEST(HealedArguments, RefusalsNameTheField) {
       {"hosts=3;hosts=3", "'hosts' comes twice"},
       {"hosts=99999999999999999999", "'hosts'"},
       {"hosts=256;rails=64;chunks=1;shares=1", "too many"},
-      {"rails", "no field"},
+      {"rails", "not a field"},
       {head + "speed=3", "no field 'speed'"},
       {head + "shares=2,2", "'shares' must be 3 numbers"},
       {head + "shares=2,2,2,2", "'shares' must be 3 numbers"},

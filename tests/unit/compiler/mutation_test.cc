@@ -291,7 +291,7 @@ TEST(Verifier, RefusesEndsThatDisagree) {
   expect_refused(part, "only a whole plan can be verified");
 }
 
-TEST(Verifier, SaysWhenAPlanIsTooLarge) {
+TEST(Verifier, RefusesAPlanThatIsTooLarge) {
   VerifyOptions options;
   options.work_limit = 50;
   const Status status = verify(good_plan("direct", Collective::AllReduce, single_host(8)), options);

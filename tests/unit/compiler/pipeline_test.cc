@@ -26,7 +26,7 @@ Edges edges_of(const TaskGraph& graph) {
 
 constexpr auto kReduce = TransferOp::Reduce;
 
-TEST(Tasks, DependOnWhoWroteOrReadWhatTheyTouch) {
+TEST(Tasks, DependOnEarlierReadersAndWriters) {
   // 1 sends what it got from 0: read after write. Then 1 is overwritten: write after read. At last 2 sends what it got,
   // and 0, which sent twice, is overwritten.
   const Algorithm algorithm{"a", Collective::AllReduce,

@@ -214,7 +214,7 @@ TEST(Verify, NothingPassesUnexamined) {
   no_parts.rank_plans.clear();
   EXPECT_EQ(refusal_of(no_parts)->kind, FaultKind::Structure);
 
-  // A rank that should receive has an empty part, and nobody sends to it.
+  // A rank that should receive has an empty part, and no rank sends to it.
   for (int c = 0; c < kCollectives; ++c) {
     Plan idle;
     idle.name = "idle";
@@ -344,7 +344,7 @@ TEST(Verify, BoundsWhatAFewBytesCanCost) {
   EXPECT_EQ(verify(plan, options).code(), Code::InvalidUsage);
 }
 
-TEST(Verify, SaysTheSameEveryTime) {
+TEST(Verify, IsDeterministic) {
   const Topology topology = uniform_hosts(2, 4, 2);
   Plan plan = *compile(*build("hierarchical", Collective::AllReduce, topology), topology);
   for (RankPlan& part : plan.rank_plans) {

@@ -36,7 +36,7 @@ TEST(AgreementCost, CountsWorkOfRanks) {
   EXPECT_EQ(run(shape, costs).latency, 5 + 3 + 5 + 3);
 }
 
-// Messages a rank, and time, grow with the logarithm of the ranks, whoever gets there first.
+// Messages a rank, and time, grow with the logarithm of the ranks, whichever rank arrives first.
 TEST(AgreementCost, GrowsWithTheLogarithm) {
   const AgreementCosts costs{.local_message = 2e-6, .remote_message = 30e-6, .receiving = 2e-6, .sending = 2e-6};
   for (const int hosts : {1, 2, 3, 16, 100, 512}) {
@@ -60,7 +60,7 @@ TEST(AgreementCost, GrowsWithTheLogarithm) {
   }
 }
 
-TEST(AgreementCost, RefusesWhatCannotBe) {
+TEST(AgreementCost, RefusesInvalidInput) {
   EXPECT_FALSE(run_agreement({.ranks = 0}, {}).ok());
   EXPECT_FALSE(run_agreement({.ranks = 8, .ranks_per_host = 0}, {}).ok());
   EXPECT_FALSE(run_agreement({.ranks = 8}, {.receiving = -1}).ok());

@@ -20,7 +20,7 @@ std::vector<int> random_hosts(Random& random, uint64_t most) {
   return hosts;
 }
 
-// One tree over all ranks; one edge less than hosts crosses hosts; nobody is far from the root or has many children.
+// One tree over all ranks, with hosts - 1 edges between hosts; no rank is far from the root or has many children.
 TEST(AgreementTree, CrossesHostsOnceEach) {
   Random random(3);
   for (int round = 0; round < 300; ++round) {
@@ -229,7 +229,7 @@ TEST(Agreement, AllDecideAlikeInAnyOrder) {
   }
 }
 
-// Ranks whose program stands still hold nobody up, and do not pile up decisions without bound.
+// Ranks whose program stands still delay no other, and do not pile up decisions without bound.
 TEST(Agreement, BoundsWhatWaits) {
   AgreementWorld world({0, 0});
   world[0].holdings.next_k = world[1].holdings.next_k = 1;

@@ -78,7 +78,7 @@ class Script {
     return "position " + std::to_string(log_.size()) + "\n";
   }
   void relog(const Words& words, uint64_t id) { (*world_)[rank(words)].holdings.log = ContextLog(id); }
-  // fork RANK NAME: a record that nobody else has.
+  // fork RANK NAME: a record that no other rank has.
   std::string fork(const Words& words) {
     ContextLog& log = (*world_)[rank(words)].holdings.log;
     const Status status = log.apply(exogenous(words.at(2)));
@@ -156,7 +156,7 @@ void run_script(const std::string& file) {
 
 // The paper's Figure 8: both install what both hold.
 TEST(AgreementTranscript, FigureEight) { run_script("agreement_figure_8.txt"); }
-// From the first agreement on: boundaries, lags, who sends what to whom over two hosts.
+// From the first agreement on: boundaries, lags, and every message between two hosts.
 TEST(AgreementTranscript, Rounds) { run_script("agreement_rounds.txt"); }
 // A rank whose program is elsewhere takes part all the same, and installs when it gets there.
 TEST(AgreementTranscript, Laggard) { run_script("agreement_laggard.txt"); }

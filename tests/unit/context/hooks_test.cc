@@ -105,7 +105,7 @@ TEST(Hooks, DwellChangesAtMostOnceInItsTime) {
 }
 
 // Selections that were remembered are void exactly where a value is another one.
-TEST(Hooks, SayWhetherAValueMoved) {
+TEST(Hooks, ReportWhetherAValueChanged) {
   OneHook one(hooked("y", Hook::Smooth, "x", 0.5));
   EXPECT_TRUE(one.agree(1, 0));
   EXPECT_FALSE(one.agree(2, 0));

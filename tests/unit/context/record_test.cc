@@ -63,7 +63,7 @@ TEST(Record, HasTheseBytes) {
 }
 
 // Each fault that needs no log is refused, by check() and by decode alike, with a sentence that names the thing.
-TEST(Record, RefusesWhatCannotBe) {
+TEST(Record, RefusesInvalidInput) {
   const double nan = std::numeric_limits<double>::quiet_NaN();
   const double infinite = std::numeric_limits<double>::infinity();
   AttributeDefinition number = exogenous("a");

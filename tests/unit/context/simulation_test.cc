@@ -8,7 +8,8 @@ namespace {
 constexpr uint64_t kSeeds = 600;
 constexpr uint64_t kMaxSeeds = 300;  // until a rule that is left out shows
 
-// All rules in force: ranks never differ, nobody hangs, the newest common context is reached, nothing grows or stays.
+// With all rules in force: ranks never differ or hang, the newest common context is reached, and no state grows or
+// leaks.
 TEST(Simulation, FindsNoViolationWithAllRules) {
   SimulationResult all;
   uint64_t killed = 0;

@@ -108,7 +108,7 @@ TEST_F(DefaultStreams, TheLegacyStreamDoesNotWaitForACapture) {
   EXPECT_TRUE(emulator.end_capture(0, free).ok());
 }
 
-TEST_F(DefaultStreams, ManagedMemoryIsTold) {
+TEST_F(DefaultStreams, ManagedMemoryIsRecognised) {
   auto* memory = static_cast<uint8_t*>(take(emulator.allocate_managed(1, 5000)));
   const PointerInfo info = take(emulator.pointer_info(memory + 4999));
   EXPECT_EQ(info.kind, PointerKind::Managed);

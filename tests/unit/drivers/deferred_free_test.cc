@@ -52,7 +52,7 @@ TEST_F(DeferredFreeListTest, NothingIsGivenBackWhileKernelsAreUnderWay) {
   EXPECT_EQ(given_back, 1);
 }
 
-TEST_F(DeferredFreeListTest, WhatOthersHoldStaysAndNobodyWaits) {
+TEST_F(DeferredFreeListTest, MemoryThatPeersHoldIsKeptWithoutWaiting) {
   bool held = true;
   void* memory = take(emulator.allocate(0, 100));
   void* other = take(emulator.allocate(0, 100));
@@ -66,7 +66,7 @@ TEST_F(DeferredFreeListTest, WhatOthersHoldStaysAndNobodyWaits) {
 }
 
 // Who needs memory gets what was let go of in the meantime; where none was, the message says what is waited for.
-TEST_F(DeferredFreeListTest, AllocationsTakeWhatIsLetGoOf) {
+TEST_F(DeferredFreeListTest, AllocationsReclaimReleasedMemory) {
   bool held = true;
   retired.add_memory(take(emulator.allocate(0, 1 << 20)), [&held] { return held; });
   const Status refused = retired.allocate(1 << 19).status();

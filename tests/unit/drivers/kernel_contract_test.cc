@@ -272,7 +272,7 @@ THESEUS_KERNEL(store, Out, p) { *p.out = ANSWER; })");
   EXPECT_TRUE(compiler_->compile(text, info_).ok());
 }
 
-TEST_P(KernelContract, GarbageIsNoModule) {
+TEST_P(KernelContract, AMalformedModuleIsRefused) {
   EXPECT_FALSE(driver().load(0, KernelImage(1000, 7)).ok());
   EXPECT_FALSE(driver().load(0, KernelImage()).ok());
 }

@@ -69,7 +69,7 @@ TEST_P(MemoryContract, OnlyWhatWasAllocatedIsReleasedAndOnce) {
   expect_ok(driver().release_pinned(nullptr));
 }
 
-TEST_P(MemoryContract, PointersAreTold) {
+TEST_P(MemoryContract, PointersAreClassified) {
   const int last = driver().device_count() - 1;
   char* device = device_memory<char>(10000, last);
   for (const size_t offset : {0, 1, 9999}) {

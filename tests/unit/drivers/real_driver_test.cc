@@ -45,7 +45,7 @@ class Libraries : public testing::Test {
 
 TEST_F(Libraries, WhatIsWrongWithADriverIsNamed) {
   const std::string version = "int cuDriverGetVersion(int* v) { *v = 12040; return 0; }";
-  EXPECT_NE(refusal("int nothing;").find("no CUDA driver"), std::string::npos);
+  EXPECT_NE(refusal("int nothing;").find("not a CUDA driver"), std::string::npos);
   EXPECT_NE(refusal("int cuDriverGetVersion(int* v) { *v = 10020; return 0; } int cuInit(unsigned) { return 0; }")
                 .find("supports CUDA 10.2"),
             std::string::npos);

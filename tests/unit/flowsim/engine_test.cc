@@ -62,7 +62,7 @@ TEST(Engine, OneFlowTakesSizeOverCapacity) {
   expect_times(outcome.link_offered, {50, 20});
 }
 
-TEST(Engine, WhoIsLeftTakesOver) {
+TEST(Engine, RemainingFlowsTakeTheFreedCapacity) {
   Scene scene;
   const int32_t link = scene.link(10);
   scene.flow({link}, {.size = 10});

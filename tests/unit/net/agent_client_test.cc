@@ -277,14 +277,14 @@ TEST_F(AgentClientTest, RefusalsArriveWithTheirReasonAndInAnyOrder) {
   EXPECT_EQ(two.record, "two");
   agent.result(two.ticket, Code::InvalidArgument, "a name is taken");
   agent.result(one.ticket, Code::Timeout, "no quorum");
-  agent.result(12345, Code::Success, "");  // whoever asked does not wait any more
+  agent.result(12345, Code::Success, "");  // the requester no longer waits
   const Status refused = second->get_future().get();
   EXPECT_EQ(refused.code(), Code::InvalidArgument);
   EXPECT_EQ(refused.message(), "a name is taken");
   EXPECT_EQ(first->get_future().get().code(), Code::Timeout);
 }
 
-TEST_F(AgentClientTest, TheNextAgentIsToldEverythingAgain) {
+TEST_F(AgentClientTest, StateIsResentToTheNextAgent) {
   auto agent = std::make_unique<FakeAgent>();
   const Hello before = read_hello(agent->meet());
   agent->welcome(0, -1);
@@ -307,9 +307,8 @@ TEST_F(AgentClientTest, TheNextAgentIsToldEverythingAgain) {
   EXPECT_TRUE(outcome->get_future().get().ok());
 }
 
-// Reports are for whoever reads them now: none is kept for an agent to come, nor piles up before one that does not
-// read.
-TEST_F(AgentClientTest, ReportsAreDroppedWhereNobodyReads) {
+// Reports are only for the present agent: none is kept for a later one, or piles up for one that does not read.
+TEST_F(AgentClientTest, ReportsAreDroppedIfTheAgentDoesNotRead) {
   ASSERT_TRUE(eventually([] { return !AgentClient::instance().connected(); }));
   AgentClient::instance().report("to nobody");
   FakeAgent agent;

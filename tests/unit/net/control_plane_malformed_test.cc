@@ -1,4 +1,4 @@
-// What a broken rank, or a broken hub, may send on the control plane: the others learn who it was, and nothing crashes.
+// Malformed frames from a rank or the hub: the other ranks learn the sender, and nothing crashes.
 #include <gtest/gtest.h>
 
 #include <future>

@@ -115,7 +115,7 @@ TEST(Rendezvous, AnIdIsGoodForOneCommunicator) {
     expect_failure(result, Code::InvalidUsage, "used for a communicator before");
 }
 
-TEST(Rendezvous, WhoComesAfterTheFailureGetsItsReason) {
+TEST(Rendezvous, ARankThatJoinsAfterAFailureGetsItsReason) {
   const UniqueId id = fresh_id();
   expect_failure(rendezvous(id, 0, 2, "", Deadline::after(0.1)), Code::Timeout, "rank 1 of 2");
   expect_failure(rendezvous(id, 1, 2, "", Deadline::after(30)), Code::Timeout, "could not be built: rank 1 of 2");
@@ -177,7 +177,7 @@ TEST(Rendezvous, DerivedIdsNeedNoRegistrationAndMayBeUsedAgain) {
   EXPECT_FALSE(first[0]->communicator == second[0]->communicator);
 }
 
-TEST(Rendezvous, ALateRankHearsWhyADerivedIdFailedAndASecondAttemptSucceeds) {
+TEST(Rendezvous, ALateRankLearnsWhyADerivedIdFailedAndASecondAttemptSucceeds) {
   const UniqueId id = derive_unique_id(random_id(), ProcessServer::get().value()->addresses().value());
   const Id128 nonce = decode_unique_id(id)->nonce;
   run_ranks(2, [&](int rank) {
@@ -209,46 +209,46 @@ TEST(Rendezvous, CommIdNamesWhereRankZeroListensHoweverLate) {
 }
 
 // Cases: nmap -sT, a stray HTTP client, an old job's peer, idle and slow connections.
-TEST(Rendezvous, StrangersDoNoHarm) {
+TEST(Rendezvous, UnauthenticatedConnectionsDoNoHarm) {
   const UniqueId id = fresh_id();
   const auto doors = ProcessServer::get().value()->addresses();
   const Address door = doors->front();
   const Deadline soon = Deadline::after(20);
-  std::vector<Socket> strangers;
-  const auto stranger = [&](const std::string& says) {
+  std::vector<Socket> outsiders;
+  const auto outsider = [&](const std::string& says) {
     auto socket = Socket::connect(door, soon);
     ASSERT_TRUE(socket.ok()) << socket.status().message();
     ASSERT_TRUE(says.empty() || socket->send_all(says.data(), says.size(), soon).ok());
-    strangers.push_back(std::move(socket).value());
+    outsiders.push_back(std::move(socket).value());
   };
-  for (int i = 0; i < 50; ++i) stranger("");
+  for (int i = 0; i < 50; ++i) outsider("");
   for (int i = 0; i < 20; ++i) {
-    stranger("");
-    strangers.back().close();
+    outsider("");
+    outsiders.back().close();
   }
-  stranger("TH");
-  stranger("GET / HTTP/1.1\r\nHost: x\r\n\r\n");
-  stranger("\x01\x02\x03\x04\x05\x06\x07\x08");
+  outsider("TH");
+  outsider("GET / HTTP/1.1\r\nHost: x\r\n\r\n");
+  outsider("\x01\x02\x03\x04\x05\x06\x07\x08");
   Hello old;
   old.version = 77;
-  stranger(std::string(reinterpret_cast<const char*>(&old), sizeof old));
+  outsider(std::string(reinterpret_cast<const char*>(&old), sizeof old));
   Hello hello;
   hello.purpose = Purpose::Rendezvous;
   std::string greeting(reinterpret_cast<const char*>(&hello), sizeof hello);
-  stranger(greeting);                                                 // then silence
-  stranger(greeting + std::string("\xff\xff\xff\xff\x01\0\0\0", 8));  // a frame of 4 GB
-  stranger(greeting + std::string("\x04\0\0\0\x01\0\0\0junk", 12));   // a malformed join
+  outsider(greeting);                                                 // then silence
+  outsider(greeting + std::string("\xff\xff\xff\xff\x01\0\0\0", 8));  // a frame of 4 GB
+  outsider(greeting + std::string("\x04\0\0\0\x01\0\0\0junk", 12));   // a malformed join
   JoinRequest request;
   request.rank = 0;
   request.ranks = 1;
   const std::string join = std::string(kSignatureBytes, 'x') + request.encode();
   const auto length = static_cast<uint32_t>(join.size());
   std::string frame(reinterpret_cast<const char*>(&length), 4);
-  stranger(greeting + frame + std::string("\x01\0\0\0", 4) + join);  // a wrong signature
+  outsider(greeting + frame + std::string("\x01\0\0\0", 4) + join);  // a wrong signature
   expect_all_together(join_all(id, all_of(4), 30));
 }
 
-TEST(ProcessServer, AStrangerWithTheWrongMagicIsHungUpOn) {
+TEST(ProcessServer, AConnectionWithTheWrongMagicIsClosed) {
   auto socket = Socket::connect(ProcessServer::get().value()->addresses()->front(), Deadline::after(20));
   ASSERT_TRUE(socket.ok());
   ASSERT_TRUE(socket->send_all("GET / HTTP/1.0\r\n\r\n", 18, Deadline::after(20)).ok());

@@ -29,7 +29,7 @@ TEST(Address, ParsesWhatItPrints) {
   EXPECT_EQ(Address::parse("fe80::1%lo")->ip_string(), "fe80::1%lo");
 }
 
-TEST(Address, RefusesWhatIsNone) {
+TEST(Address, RefusesMalformedInput) {
   for (const char* text : {"", "eth0", "10.0.0", "10.0.0.256", "10.0.0.1:", "10.0.0.1:65536", "10.0.0.1:-1", "[::1",
                            "[::1]80", "[::1]:x", "::1::2", "fe80::1%nothing", "10.0.0.1%lo", ":80"}) {
     EXPECT_FALSE(Address::parse(text).ok()) << text;

@@ -98,7 +98,7 @@ TEST(Choose, ExplainsEveryCandidate) {
   EXPECT_NE(choice.reason.find("predicted"), std::string::npos);
 }
 
-TEST(Choose, SaysWhenForcedNamesAreSetAside) {
+TEST(Choose, ReportsIgnoredForcedNames) {
   const Choice choice = choose({Collective::AllToAll, 8, summary_of(single_host(4))}, *parse_algo("ring"));
   EXPECT_EQ(choice.algorithm, "direct");
   EXPECT_NE(choice.reason.find("set aside"), std::string::npos);
@@ -137,11 +137,11 @@ TEST(ParseAlgo, RefusalsQuoteTheWord) {
   expect("rnig", "'rnig'");
   expect("ring,", "''");
   expect("^", "''");
-  expect("sum:ring", "'sum' is no collective");
+  expect("sum:ring", "'sum' is not a collective");
   expect("allreduce:ring;tree", "must name its collective");
   expect("ring;", "must name its collective");
   expect("allreduce:nvlink", "'nvlink'; there are: one_shot");
-  expect("ring:tree:direct", "'ring' is no collective");
+  expect("ring:tree:direct", "'ring' is not a collective");
 }
 
 }  // namespace

@@ -247,7 +247,7 @@ constexpr Case kCases[] = {
     {"min(\n  load\n)", 10},
 };
 
-TEST(Expression, GivesWhatTheLanguageSays) {
+TEST(Expression, FollowsTheLanguageDefinition) {
   for (const Case& each : kCases) {
     const auto result = evaluate(each.text);
     ASSERT_TRUE(result.ok()) << each.text << ": " << result.status().message();

@@ -100,7 +100,7 @@ TEST(Marks, PutTheJobBeforeTheCoflow) {
   }
 }
 
-TEST(Marks, GoToWhoNeedsThem) {
+TEST(Marks, AreDividedByNeed) {
   EXPECT_EQ(Marks(1, 8).coflow_classes(), 6);
   EXPECT_EQ(Marks(6, 1).job_bands(), 6);
   EXPECT_EQ(Marks(6, 8).job_bands(), 2);

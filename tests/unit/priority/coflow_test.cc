@@ -37,8 +37,8 @@ TEST(CoflowKey, TakesTheLayersOfABackwardPassInTheirOrder) {
   EXPECT_TRUE(ordered({{0, 2, 6, Ep, Pass::Forward}, {0, 2, 7, Param, Pass::Forward}, {0, 2, 9, Ep, Pass::Backward}}));
 }
 
-// Who says less stands behind who says more, and before the data-parallel traffic of its iteration.
-TEST(CoflowKey, HasAPlaceForWhatIsNotSaid) {
+// A tag with fewer fields sorts behind one with more, and before the data-parallel traffic of its iteration.
+TEST(CoflowKey, OrdersTagsWithMissingFields) {
   const CoflowTag bound{.iteration = 2, .type = Ep}, untagged{.iteration = 2};
   EXPECT_TRUE(ordered({{2, 5, 9, Pp}, {2, 5, -1, Ep}, bound, untagged, {2, 5, 0, Dp}, {3, 0, 0, Ep}}));
   EXPECT_EQ(coflow_key({}), coflow_key({.iteration = 0}));

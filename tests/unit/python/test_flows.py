@@ -29,7 +29,7 @@ def test_another_process_reads_the_page() -> None:
 
 def test_no_page_is_refused() -> None:
     """A descriptor of something else is an error that says so."""
-    with open(os.devnull, "rb") as nothing, pytest.raises(InvalidArgument, match="no page"):
+    with open(os.devnull, "rb") as nothing, pytest.raises(InvalidArgument, match="not a page"):
         _core.FlowPage(nothing.fileno())
 
 

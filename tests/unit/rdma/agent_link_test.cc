@@ -59,7 +59,7 @@ TEST_F(AgentLinkTest, MalformedInputGivesWholeFramesOrEndsTheConnection) {
   }
 }
 
-TEST_F(AgentLinkTest, AListenerOfAnotherUserIsNoAgent) {
+TEST_F(AgentLinkTest, AListenerOfAnotherUserIsRefused) {
   if (seteuid(65534) != 0) GTEST_SKIP() << "switches to another user: run as root";
   const int listening = listen(listener(), 8);  // the kernel notes the user here
   ASSERT_EQ(seteuid(0), 0);

@@ -23,7 +23,7 @@ TEST(Change, AStreamOfSendsCrossesAChange) {
   EXPECT_EQ(scene.b.expected_message, 6u);
 }
 
-TEST(Change, NothingIsHeldBackForAPeerThatSaysNothing) {
+TEST(Change, ASilentPeerDelaysNothing) {
   Scene scene;
   scene.request(scene.a, 128);
   for (int i = 0; i < 100; ++i) {
@@ -39,7 +39,7 @@ TEST(Change, NothingIsHeldBackForAPeerThatSaysNothing) {
   EXPECT_EQ(scene.verdict(), "");
 }
 
-// Where the peer lets nobody write, the end of what is posted cannot be marked, and a write would break the connection.
+// If the peer grants no write access, the end of the posted work cannot be marked: a write would break the connection.
 TEST(Change, WithoutTheRightToWriteItWaitsForACompletionOfTheProgram) {
   Scene scene({}, {}, false, 0);
   ASSERT_TRUE(scene.a.post_send(IBV_WR_SEND, 700, false, false));

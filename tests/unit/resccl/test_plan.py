@@ -143,7 +143,7 @@ WRONG = {
     "index": (set_in(first, "src", ["input", 4]), "outside of its buffer"),
     "dependency": (set_in(first, "dependencies", [[0, 0]]), r"not \[tb, step, distance\]"),
     "dependency there": (set_in(first, "dependencies", [[77, 0, 0]]), "TB 77"),
-    "fold": (set_in(first, "fold", [0]), "no Fold"),
+    "fold": (set_in(first, "fold", [0]), "not a Fold"),
     "sub-pipeline": (set_in(first, "sub_pipeline", -1), "sub-pipeline -1"),
 }
 

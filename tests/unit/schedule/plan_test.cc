@@ -46,7 +46,7 @@ Plan sample() {
   return plan;
 }
 
-TEST(Places, TwinsAreTheTwoNamesOfOneChunk) {
+TEST(Places, AliasesAreTheTwoNamesOfOneChunk) {
   for (const Collective collective : kWithPlans) {
     for (const int ranks : {1, 3, 4}) {
       const int root = ranks - 1;
@@ -62,11 +62,11 @@ TEST(Places, TwinsAreTheTwoNamesOfOneChunk) {
             const Place same = buffer == Buffer::Input ? space.input(rank, chunk) : space.output(rank, chunk);
             EXPECT_EQ(same.buffer, buffer);
             EXPECT_EQ(same.index, index);
-            const Place twin = in_place_twin(collective, ranks, root, rank, k, place);
-            if (twin.buffer == Buffer::None) continue;
-            EXPECT_NE(twin.buffer, buffer);
-            EXPECT_EQ(space.chunk_at(rank, twin), chunk);
-            EXPECT_EQ(in_place_twin(collective, ranks, root, rank, k, twin).index, index);
+            const Place alias = in_place_alias(collective, ranks, root, rank, k, place);
+            if (alias.buffer == Buffer::None) continue;
+            EXPECT_NE(alias.buffer, buffer);
+            EXPECT_EQ(space.chunk_at(rank, alias), chunk);
+            EXPECT_EQ(in_place_alias(collective, ranks, root, rank, k, alias).index, index);
           }
         }
       }
@@ -75,15 +75,15 @@ TEST(Places, TwinsAreTheTwoNamesOfOneChunk) {
 }
 
 TEST(Places, FollowTheTableOfThePlanHeader) {
-  const auto twin = [](Collective c, int rank, Place p) { return in_place_twin(c, 4, 1, rank, 2, p); };
-  EXPECT_EQ(twin(Collective::AllGather, 2, {Buffer::Input, 1}).index, 5);
-  EXPECT_EQ(twin(Collective::AllGather, 2, {Buffer::Output, 5}).index, 1);
-  EXPECT_EQ(twin(Collective::AllGather, 2, {Buffer::Output, 6}).buffer, Buffer::None);
-  EXPECT_EQ(twin(Collective::ReduceScatter, 3, {Buffer::Output, 0}).index, 6);
-  EXPECT_EQ(twin(Collective::AllReduce, 3, {Buffer::Output, 1}).index, 1);
-  EXPECT_EQ(twin(Collective::AllToAll, 0, {Buffer::Input, 0}).buffer, Buffer::None);
-  EXPECT_EQ(twin(Collective::Broadcast, 1, {Buffer::Output, 1}).buffer, Buffer::Input);
-  EXPECT_EQ(twin(Collective::Broadcast, 0, {Buffer::Output, 1}).buffer, Buffer::None);
+  const auto alias = [](Collective c, int rank, Place p) { return in_place_alias(c, 4, 1, rank, 2, p); };
+  EXPECT_EQ(alias(Collective::AllGather, 2, {Buffer::Input, 1}).index, 5);
+  EXPECT_EQ(alias(Collective::AllGather, 2, {Buffer::Output, 5}).index, 1);
+  EXPECT_EQ(alias(Collective::AllGather, 2, {Buffer::Output, 6}).buffer, Buffer::None);
+  EXPECT_EQ(alias(Collective::ReduceScatter, 3, {Buffer::Output, 0}).index, 6);
+  EXPECT_EQ(alias(Collective::AllReduce, 3, {Buffer::Output, 1}).index, 1);
+  EXPECT_EQ(alias(Collective::AllToAll, 0, {Buffer::Input, 0}).buffer, Buffer::None);
+  EXPECT_EQ(alias(Collective::Broadcast, 1, {Buffer::Output, 1}).buffer, Buffer::Input);
+  EXPECT_EQ(alias(Collective::Broadcast, 0, {Buffer::Output, 1}).buffer, Buffer::None);
   EXPECT_EQ(buffer_shape(Collective::Broadcast, 4, 1, 0).input_blocks, 0);
   EXPECT_EQ(buffer_shape(Collective::Reduce, 4, 1, 0).output_blocks, 0);
   EXPECT_EQ(buffer_shape(Collective::Gather, 4, 1, 1).output_blocks, 4);

@@ -36,7 +36,7 @@ TEST(Egress, LevelsOrderJobsAndKeysOrderCoflowsOfOne) {
   EXPECT_FALSE(goes_before(kUrgent, kUrgent));
 }
 
-TEST(Egress, HoldsWhatIsLessUrgentForAsLongAsSomethingWaits) {
+TEST(Egress, LessUrgentTrafficYieldsWhileUrgentTrafficWaits) {
   EgressRail rail{};
   EgressTurn first, second, equal;
   first.take_part(&rail, kUrgent);
@@ -49,10 +49,10 @@ TEST(Egress, HoldsWhatIsLessUrgentForAsLongAsSomethingWaits) {
   EXPECT_TRUE(equal.may_go(kStart, kChunk)) << "another job of the same level shares";
   second.wait(kStart);
   EXPECT_TRUE(first.may_go(kStart, kChunk)) << "who is held holds nobody who goes before";
-  EXPECT_GT(second.look_again_ns(), kStart);
-  EXPECT_LE(second.look_again_ns(), kStart + kMillisecond);
+  EXPECT_GT(second.recheck_ns(), kStart);
+  EXPECT_LE(second.recheck_ns(), kStart + kMillisecond);
   first.leave();
-  EXPECT_TRUE(second.may_go(second.look_again_ns(), kChunk));
+  EXPECT_TRUE(second.may_go(second.recheck_ns(), kChunk));
   EXPECT_FALSE(second.held());
 }
 
@@ -71,7 +71,7 @@ TEST(Egress, FollowsAChangeOfLevel) {
 }
 
 // A process that was killed while something of it waited says nothing any more, and that is all.
-TEST(Egress, TheDeadHoldNobodyForLongerThanALease) {
+TEST(Egress, ADeadProcessDelaysOthersForAtMostALease) {
   EgressRail rail{};
   alignas(EgressTurn) unsigned char memory[sizeof(EgressTurn)];
   auto* const dead = new (memory) EgressTurn;  // never destroyed
@@ -80,7 +80,7 @@ TEST(Egress, TheDeadHoldNobodyForLongerThanALease) {
   EgressTurn alive;
   alive.take_part(&rail, kPatient);
   uint64_t now = kStart;
-  while (!alive.may_go(now, kChunk)) now = alive.look_again_ns();
+  while (!alive.may_go(now, kChunk)) now = alive.recheck_ns();
   EXPECT_LE(now, kStart + EgressRail::kLeaseNs + kMillisecond);
 }
 
@@ -103,7 +103,7 @@ TEST(Egress, PlacesOfTheDeadAreUsedAgain) {
   EXPECT_FALSE(patient.may_go(now, kChunk));
 }
 
-// One who hung for longer than its lease, and whose place another has by now, does not speak for that one.
+// A sender that hung for longer than its lease does not overwrite the entry that another has taken meanwhile.
 TEST(Egress, ALatecomerFindsAnotherPlace) {
   EgressRail rail{};
   EgressTurn late, other, patient;
@@ -147,8 +147,8 @@ std::vector<Share> starve(int waiting, uint64_t duration) {
   return shares;
 }
 
-// Who is held sends a chunk now and then; many together no more than one in a gap, and each of them its part.
-TEST(Egress, NobodyStarves) {
+// A preempted sender sends a chunk now and then. Many together send at most one in a gap, and each gets its share.
+TEST(Egress, AgeingPreventsStarvation) {
   constexpr uint64_t kDuration = 10'000 * kMillisecond;
   const Share alone = starve(1, kDuration)[0];
   const auto most = static_cast<double>(kDuration / kLongestHold);

@@ -56,7 +56,7 @@ TEST(FlowPage, KeepsLongIdentitiesApart) {
 }
 
 // What is no page is refused: too small, not sealed against shrinking, of another version.
-TEST(FlowPage, RefusesWhatIsNone) {
+TEST(FlowPage, RefusesMalformedInput) {
   EXPECT_FALSE(FlowPageReader::open(-1).ok());
   const Fd small(memfd_create("flow-page-test", MFD_CLOEXEC | MFD_ALLOW_SEALING));
   ASSERT_EQ(ftruncate(small.get(), 4096), 0);

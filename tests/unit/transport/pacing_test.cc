@@ -37,14 +37,14 @@ uint64_t move_between(TokenBucket& bucket, uint64_t from, uint64_t to, uint64_t 
   return bytes;
 }
 
-TEST(TokenBucket, IsUnlimitedAsLongAsNobodySetsARate) {
+TEST(TokenBucket, IsUnlimitedUntilARateIsSet) {
   TokenBucket bucket{};
   bucket.charge(size_t{1} << 40, kStart);
   EXPECT_TRUE(bucket.open(kStart));
   EXPECT_EQ(bucket.due(), 0u);
 }
 
-// Ten seconds at 25 MB/s are 250 MB, give or take a burst, even for one who wakes up 3 ms late each time.
+// Ten seconds at 25 MB/s are 250 MB, give or take a burst, even for a sender that wakes up 3 ms late each time.
 TEST(TokenBucket, KeepsItsRateThoughUsersWakeUpLate) {
   for (const uint64_t late : {0, 100'000, 3'000'000}) {
     TokenBucket bucket{};
@@ -100,7 +100,7 @@ void await_ownership(const Pacing& pacing) {
   while (!pacing.is_owner()) usleep(1000);  // the runner's own timeout is what fails this test
 }
 
-// All who name the same host see the same buckets; who names another sees others.
+// Processes that name the same host share its buckets; another host has its own.
 TEST(Pacing, IsSharedWithinAHostOnly) {
   const std::string host = fresh_host();
   const auto first = open_pacing(host, kRate), second = open_pacing(host, 2 * kRate);
@@ -117,7 +117,7 @@ TEST(Pacing, IsSharedWithinAHostOnly) {
   EXPECT_LE(second->egress(1).due(), now);
 }
 
-// One who has no part in a host sets the speed of its NICs, each way by itself; a host that is not there is an error.
+// A process outside a host sets the rates of its NICs, each direction separately. An unknown host is an error.
 TEST(Pacing, SetsRatesFromOutside) {
   const std::string host = fresh_host();
   EXPECT_EQ(Pacing::set_rate_of(host, 0, 5).code(), Code::RemoteError);
@@ -137,7 +137,7 @@ TEST(Pacing, SetsRatesFromOutside) {
   EXPECT_EQ(other->egress(1).rate(), kRate);
 }
 
-// The page outlives whoever made it, and newcomers still find it.
+// The page outlives its creator, and later processes still find it.
 TEST(Pacing, OutlivesItsOwner) {
   const std::string host = fresh_host();
   auto first = open_pacing(host, kRate);

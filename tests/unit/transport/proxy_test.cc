@@ -142,7 +142,7 @@ TEST(Proxy, MovesMessagesInOrder) {
   }
 }
 
-// A sender has room for as much as there are slots though nobody receives; then it waits.
+// A sender can fill all slots before the receiver takes any; then it waits.
 TEST(Proxy, ASenderWaitsForRoom) {
   ProxyWorld world(2, 1);
   ProxyEnd* const out = world.connect(0, {1, true});
@@ -201,7 +201,7 @@ TEST(Proxy, AbortEndsWhatIsOutstanding) {
   world[0].announce({{out, 1}}, 10);
   world[0].stop();
   EXPECT_TRUE(world.failure(0).ok());
-  EXPECT_TRUE(world.failure(1).ok());  // whoever aborts knows
+  EXPECT_TRUE(world.failure(1).ok());  // the aborting side needs no callback
 }
 
 // A word that no kernel writes is caught before it is followed.
@@ -214,7 +214,7 @@ TEST(Proxy, AMessageLongerThanASlotIsAFailure) {
 }
 
 // Where no connection can be, connect() says so, and the proxy goes on.
-TEST(Proxy, RefusesAConnectionToNobody) {
+TEST(Proxy, RefusesAConnectionToAnInvalidRank) {
   ProxyWorld world(2, 1);
   EXPECT_EQ(world[0].connect({7, true}).status().code(), Code::InternalError);
   EXPECT_NE(world.connect(0, {1, true}), nullptr);

@@ -121,8 +121,8 @@ TEST_P(ShmPort, ArrivesInOrderAndWholeBetweenProcesses) {
   EXPECT_TRUE(WIFEXITED(status) && WEXITSTATUS(status) == 0) << status;
 }
 
-// Fills a connection with messages of `bytes`: it takes exactly `room` before the receiver has released any. A release
-// frees room at the latest when half of it has been released, or when the receiver looks for a message in vain.
+// Fills a connection with messages of `bytes`: it takes exactly `room` before the receiver has released any. Releases
+// free room at the latest when half of it has been released, or when the receiver finds no message.
 void expect_room(Connection& connection, size_t bytes, int room) {
   const std::vector<uint8_t> message(bytes, 1);
   for (int round = 0; round < 20; ++round) {
@@ -351,7 +351,7 @@ TEST(ShmConnection, KeepsTheTagsOfWaitingMessages) {
   connection.recv.release();
 }
 
-// Whoever goes to sleep says so first, then looks once more; a waker rings the doorbell of sleepers only.
+// A sleeper sets its flag first, then checks once more; a waker rings the doorbell only of sleepers.
 TEST(Doorbell, IsArmedBeforeTheLastLook) {
   std::vector<std::unique_ptr<Segment>> segments = make_segments(geometry_of(2));
   RankPage& page = segments[0]->rank_page(0);

@@ -23,7 +23,7 @@ class Barrier {
     if (threads <= 1) return;
     const int generation = generation_.load(std::memory_order_acquire);
     if (arrived_.fetch_add(1, std::memory_order_acq_rel) + 1 == threads) {
-      arrived_.store(0, std::memory_order_relaxed);  // nobody comes again before the generation changed
+      arrived_.store(0, std::memory_order_relaxed);  // no thread returns before the generation has changed
       generation_.fetch_add(1, std::memory_order_release);
       generation_.notify_all();
       return;

@@ -19,7 +19,7 @@ namespace theseus::cuda {
 namespace {
 
 constexpr uint64_t kPage = 4096;
-// New memory up to so much is filled with kPoison: whoever counts on zeros is found out. More would cost real memory.
+// New memory up to this size is filled with kPoison, to expose code that expects zeros. More would cost real memory.
 constexpr uint64_t kPoisonBytes = 1 << 20;
 constexpr int kPoison = 0xCD;
 

@@ -35,7 +35,7 @@ class EmuMemory {
   Status check_range(const void* pointer, size_t bytes);
 
   Result<IpcHandle> export_memory(const void* pointer);
-  // The device that a handle's memory is on, in its process' counting; InvalidArgument for what is no handle of ours.
+  // The device of a handle's memory, as its process numbers them. InvalidArgument for a handle that is not ours.
   static Result<int> exporter_device(const IpcHandle& handle);
   Result<void*> import_memory(int device, const IpcHandle& handle);
   Status release_import(int device, void* base);
@@ -48,7 +48,7 @@ class EmuMemory {
     uint64_t bytes;   // as asked for
     uint64_t mapped;  // whole pages; 0: not ours to unmap
     Fd file;          // of an exportable one
-    uint64_t inode;   // what tells files apart on this machine while they live
+    uint64_t inode;   // identifies a live file on this machine
     int imports;      // an Imported one goes with its last release
   };
   using Allocations = std::map<uintptr_t, Allocation>;

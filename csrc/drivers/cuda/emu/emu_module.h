@@ -30,9 +30,9 @@ struct EmuModule {
   EmuModule& operator=(const EmuModule&) = delete;
   ~EmuModule();
 
-  // InvalidArgument where the image is no shared object that the system can load.
+  // InvalidArgument if the image is not a shared object that the system can load.
   static Result<std::shared_ptr<EmuModule>> load(int device, const KernelImage& image);
-  // InvalidArgument where there is no kernel of that name, or it was made for another emu_device.h.
+  // InvalidArgument if no kernel has that name, or it was compiled with another emu_device.h.
   static Result<EmuFunction> find(const std::shared_ptr<EmuModule>& module, const std::string& name);
 
   int device = 0;

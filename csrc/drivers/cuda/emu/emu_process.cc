@@ -22,7 +22,7 @@ namespace {
 
 namespace fs = std::filesystem;
 constexpr std::string_view kPrefix = "theseus-emu-";
-// A folder so young may belong to somebody who is about to lock it.
+// A folder this young may belong to a process that is about to lock it.
 constexpr auto kLeaveAlone = std::chrono::seconds(10);
 
 fs::path temporary_root() {
@@ -144,7 +144,7 @@ Status TemporaryFolder::write(const std::string& name, const std::string& text) 
   const fs::path relative(name);
   const fs::path file = fs::path(path_) / relative;
   if (name.empty() || relative.is_absolute() || relative.lexically_normal().string().starts_with(".."))
-    return Status::argument("a kernel's text has the name '" + name + "', which is no path below its folder");
+    return Status::argument("a kernel's text has the name '" + name + "', which is not a path below its folder");
   std::error_code error;
   fs::create_directories(file.parent_path(), error);
   std::ofstream stream(file, std::ios::binary);

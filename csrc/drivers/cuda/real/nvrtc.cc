@@ -60,7 +60,7 @@ Result<std::unique_ptr<NvrtcCompiler>> NvrtcCompiler::open(const std::string& pa
       !NVRTC(nvrtcGetSupportedArchs) || !NVRTC(nvrtcCreateProgram) || !NVRTC(nvrtcDestroyProgram) ||
       !NVRTC(nvrtcCompileProgram) || !NVRTC(nvrtcGetProgramLogSize) || !NVRTC(nvrtcGetProgramLog) ||
       !NVRTC(nvrtcGetCUBINSize) || !NVRTC(nvrtcGetCUBIN) || !NVRTC(nvrtcGetPTXSize) || !NVRTC(nvrtcGetPTX))
-    return cuda_error(path + " is no NVRTC, or older than CUDA 11.2");
+    return cuda_error(path + " is not NVRTC, or older than CUDA 11.2");
 #undef NVRTC
   int major = 0, minor = 0, count = 0;
   if (table.nvrtcVersion(&major, &minor) != 0 || table.nvrtcGetNumSupportedArchs(&count) != 0 || count <= 0)

@@ -14,7 +14,7 @@ namespace {
 
 namespace fs = std::filesystem;
 
-// "libnvrtc.so.12", and "libnvrtc-672ee683.so.11.2" as older PyTorch wheels have it; not its builtins or twins.
+// "libnvrtc.so.12", or "libnvrtc-672ee683.so.11.2" as in older PyTorch wheels; not its builtins or alternative builds.
 bool is_nvrtc(const std::string& name) {
   return name.starts_with("libnvrtc") && !name.starts_with("libnvrtc-builtins") &&
          name.find(".alt.") == std::string::npos && name.find(".so") != std::string::npos;

@@ -8,7 +8,7 @@
 
 namespace theseus::cuda {
 
-// UnhandledCudaError that says which of: no driver, driver too old, no device; with the way out.
+// UnhandledCudaError, with the way out, for: no driver, a driver that is too old, no device.
 Result<std::unique_ptr<Driver>> open_real_driver(const std::string& library = "libcuda.so.1");
 
 // The GPUs of a program that has loaded CUDA itself by now. Loads and initialises nothing, which would keep the

@@ -48,7 +48,7 @@ class Symbols {
 Status initialise(const Symbols& symbols, const std::string& library, DriverTable& table) {
   const auto version = reinterpret_cast<CUresult (*)(int*)>(symbols.plain("cuDriverGetVersion"));
   const auto init = reinterpret_cast<CUresult (*)(unsigned)>(symbols.plain("cuInit"));
-  if (version == nullptr || init == nullptr) return no_driver(library + " is no CUDA driver: it has no cuInit");
+  if (version == nullptr || init == nullptr) return no_driver(library + " is not a CUDA driver: it has no cuInit");
   if (version(&table.version) != kCudaSuccess) table.version = 0;
   if (table.version != 0 && table.version < kDriverVersion) {
     return no_driver("the NVIDIA driver is too old: it supports CUDA " + version_text(table.version) +

@@ -48,8 +48,8 @@ struct DriverTable {
   Status error(const std::string& what, CUresult result) const;
 };
 
-// Loads and initialises the driver in `library`. UnhandledCudaError that says which of: no driver, driver too old, no
-// device, or the driver's own words; with the way out.
+// Loads and initialises the driver in `library`. UnhandledCudaError, with the way out, for: no driver, a driver that is
+// too old, no device, or the driver's own error.
 Result<DriverTable> load_driver(const std::string& library);
 
 }  // namespace theseus::cuda

@@ -16,7 +16,7 @@ CUevent raw(Event event) { return reinterpret_cast<CUevent>(event); }
 CUmodule raw(Module module) { return reinterpret_cast<CUmodule>(module); }
 CUfunction raw(Function function) { return reinterpret_cast<CUfunction>(function); }
 
-// The driver is told no length, so an image has to hold what it claims: a whole ELF file of CUDA, or PTX that ends.
+// The driver takes no length, so an image must be complete: a whole CUDA ELF file, or terminated PTX.
 Status check_image(const KernelImage& image) {
   struct ElfHeader {
     char ident[16];

@@ -39,7 +39,7 @@ class Device {
 
   static uint32_t process() { return static_cast<uint32_t>(std::atoi(std::getenv("VERBS_PROCESS"))); }
 
-  // The hardware goes first: who polls without a pause would not let it in.
+  // The hardware thread has precedence, as a thread that polls without pause would starve it.
   std::mutex mutex;
   std::atomic<bool> due{false};
   theseus::EmulatedVerbs verbs;
