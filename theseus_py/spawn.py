@@ -9,29 +9,25 @@ all of them.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import os
-import selectors
-import signal
 import socket
-import subprocess
 import sys
-import time
 import traceback
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, NoReturn
+
+from flowsim._support.supervisor import RankFailed as RankFailed
+from flowsim._support.supervisor import Supervisor, exit_with_parent
+from flowsim._support.supervisor import python_command as python_command
 
 Report = dict[str, Any]
 # Private to this file, and so without the prefix of the settings.
 REPORT_VARIABLE = "_THESEUS_SPAWN_REPORT"
 _PARENT_VARIABLE = "_THESEUS_SPAWN_PARENT"
-# A failure spreads: survivors of a dead rank fail too, a little later. What they have to say is kept, not waited for.
-_GRACE_SECONDS = 1.0
 _KILL_AFTER_SECONDS = 3.0
-_KEPT_LINES = 20
 
 
 @dataclass(frozen=True)
@@ -62,26 +58,6 @@ class Layout:
         hosts = f"{self.hosts} virtual hosts" if self.hosts > 1 else "1 host"
         rails = f" x {self.rails} rail{'s' if self.rails > 1 else ''}" if self.hosts > 1 else ""
         return f"{self.ranks} rank{'s' if self.ranks > 1 else ''} on {hosts}{rails}"
-
-
-class RankFailed(RuntimeError):
-    """A rank ended with an error. `rank` is the first that did, `reason` one sentence, `output` its last lines."""
-
-    def __init__(self, rank: int, reason: str, output: Sequence[str] = ()) -> None:
-        super().__init__(f"rank {rank} failed: {reason}")
-        self.rank = rank
-        self.reason = reason
-        self.output = list(output)
-
-
-def python_command(module: str, *arguments: str) -> list[str]:
-    """The command line that calls `main()` of a module in a new interpreter, with the import path of this one.
-
-    `python -m` would look in the current folder first, and find the sources there instead of what is installed.
-    """
-    path = [os.path.abspath(entry) for entry in sys.path]
-    code = f"import sys; sys.path[:] = {path!r}; from {module} import main; main()"
-    return [sys.executable, "-c", code, *arguments]
 
 
 def free_port() -> int:
@@ -126,12 +102,8 @@ def report(kind: str, **values: Any) -> None:
 def die_with_parent() -> None:
     """Called by a rank: the kernel ends this process when its parent dies, so that no rank is left behind."""
     parent = os.environ.get(_PARENT_VARIABLE)
-    if parent is None:
-        return
-    pr_set_pdeathsig = 1
-    ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != int(parent):
-        os._exit(1)
+    if parent is not None:
+        exit_with_parent(int(parent))
 
 
 def end_with(error: Exception) -> NoReturn:
@@ -142,21 +114,6 @@ def end_with(error: Exception) -> NoReturn:
     if not isinstance(error, (RuntimeError, OSError, ValueError, ImportError)):
         traceback.print_exception(error)
     sys.exit(1)
-
-
-@dataclass
-class _Rank:
-    number: int
-    process: subprocess.Popen[bytes]
-    reports: int
-    last_lines: deque[str] = field(default_factory=lambda: deque(maxlen=_KEPT_LINES))
-    partial: dict[str, bytes] = field(default_factory=lambda: {"report": b"", "stderr": b""})
-    error: str = ""
-
-    def feed(self, source: str, data: bytes) -> Iterator[str]:
-        *lines, self.partial[source] = (self.partial[source] + data).split(b"\n")
-        for line in lines:
-            yield line.decode(errors="replace")
 
 
 def spawn(
@@ -173,129 +130,32 @@ def spawn(
     Standard output is inherited. `environment` is added to the parent's own. Raises RankFailed for the first rank that
     fails, or when `timeout` seconds have passed; by then no rank is left running.
     """
-    ranks = _start(command, layout, environment or {})
+    supervisor, port = Supervisor(), free_port()
+    errors: dict[int, str] = {}
+
+    def on_report_line(rank: int, line: str) -> None:
+        with contextlib.suppress(json.JSONDecodeError):
+            message = json.loads(line)
+            if message.get("kind") == "error":
+                errors[rank] = str(message.get("message", ""))
+            elif on_report is not None:
+                on_report(rank, message)
+
     try:
-        _watch(ranks, on_report, on_stderr, None if timeout is None else time.monotonic() + timeout)
+        for rank in range(layout.ranks):
+            variables = {"OMP_NUM_THREADS": "1", **os.environ, **(environment or {})}
+            variables |= {**rank_environment(layout, rank, port), _PARENT_VARIABLE: str(os.getpid())}
+            on_line = partial(on_stderr, rank) if on_stderr else None
+            with supervisor.pipe(partial(on_report_line, rank)) as reports:
+                variables[REPORT_VARIABLE] = str(reports)
+                try:
+                    supervisor.start(command, capture=["stderr"], on_line=on_line, env=variables, pass_fds=[reports])
+                except OSError as error:
+                    raise RankFailed(rank, f"cannot start {command[0]}: {error.strerror}") from error
+        if failed := supervisor.join(timeout):
+            reported = errors.get(failed.number) if failed.process.wait() > 0 else None
+            raise RankFailed(failed.number, reported or failed.exit_reason(), failed.last_lines)
+        if running := supervisor.running():
+            raise RankFailed(running[0], f"timeout: {len(running)} of {layout.ranks} ranks were still running")
     finally:
-        _end(ranks)
-        for rank in ranks:
-            os.close(rank.reports)
-            if rank.process.stderr is not None:
-                rank.process.stderr.close()
-
-
-def _start(command: Sequence[str], layout: Layout, environment: Mapping[str, str]) -> list[_Rank]:
-    port = free_port()
-    ranks: list[_Rank] = []
-    try:
-        for number in range(layout.ranks):
-            reading, writing = os.pipe()
-            variables = {**os.environ, **environment, **rank_environment(layout, number, port)}
-            variables.setdefault("OMP_NUM_THREADS", "1")
-            variables[REPORT_VARIABLE] = str(writing)
-            variables[_PARENT_VARIABLE] = str(os.getpid())
-            try:
-                process = subprocess.Popen(
-                    list(command), env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, pass_fds=(writing,)
-                )
-            except OSError as error:
-                os.close(reading)
-                raise RankFailed(number, f"cannot start {command[0]}: {error.strerror}") from error
-            finally:
-                os.close(writing)
-            ranks.append(_Rank(number, process, reading))
-    except BaseException:
-        _end(ranks)
-        raise
-    return ranks
-
-
-def _watch(
-    ranks: list[_Rank],
-    on_report: Callable[[int, Report], None] | None,
-    on_stderr: Callable[[int, str], None] | None,
-    deadline: float | None,
-) -> None:
-    """Reads what the ranks say until all have ended; raises RankFailed a moment after the first failure."""
-    first_failure: _Rank | None = None
-    with selectors.DefaultSelector() as selector:
-        for rank in ranks:
-            assert rank.process.stderr is not None
-            selector.register(rank.reports, selectors.EVENT_READ, (rank, "report"))
-            selector.register(rank.process.stderr.fileno(), selectors.EVENT_READ, (rank, "stderr"))
-        ended = False
-        while True:
-            events = selector.select(timeout=0 if ended else 0.05)
-            # Not until end of file: a process that a rank left behind may hold the pipes open.
-            if ended and not events:
-                break
-            ended = all(rank.process.poll() is not None for rank in ranks)
-            for key, _ in events:
-                rank, source = key.data
-                data = os.read(key.fd, 65536)
-                if not data:
-                    selector.unregister(key.fd)
-                for line in rank.feed(source, data):
-                    _handle(rank, source, line, on_report, on_stderr)
-            if first_failure is None:
-                first_failure = _first_failure(ranks)
-                if first_failure is not None:
-                    deadline = min(deadline or float("inf"), time.monotonic() + _GRACE_SECONDS)
-            if deadline is not None and time.monotonic() > deadline:
-                break
-    first_failure = first_failure or _first_failure(ranks)
-    if first_failure is not None:
-        raise RankFailed(first_failure.number, _reason(first_failure), first_failure.last_lines)
-    running = [rank.number for rank in ranks if rank.process.poll() is None]
-    if running:
-        raise RankFailed(running[0], f"still running at the time limit, as {len(running)} of {len(ranks)} ranks were")
-
-
-def _first_failure(ranks: list[_Rank]) -> _Rank | None:
-    """Of the ranks found dead together, one killed by a signal is the cause; the others tell of its effect."""
-    failed = [rank for rank in ranks if rank.process.poll() not in (None, 0)]
-    return min(failed, key=lambda rank: ((rank.process.returncode or 0) >= 0, rank.number), default=None)
-
-
-def _handle(
-    rank: _Rank,
-    source: str,
-    line: str,
-    on_report: Callable[[int, Report], None] | None,
-    on_stderr: Callable[[int, str], None] | None,
-) -> None:
-    if source == "stderr":
-        rank.last_lines.append(line)
-        if on_stderr is not None:
-            on_stderr(rank.number, line)
-        return
-    with contextlib.suppress(json.JSONDecodeError):
-        message = json.loads(line)
-        if message.get("kind") == "error":
-            rank.error = str(message.get("message", ""))
-        elif on_report is not None:
-            on_report(rank.number, message)
-
-
-def _reason(rank: _Rank) -> str:
-    code = rank.process.returncode or 0
-    if code < 0:
-        return f"killed by signal {-code} ({signal.Signals(-code).name})"
-    if rank.error:
-        return rank.error
-    said = [line for line in rank.last_lines if line.strip()]
-    return f"exit code {code}" + (f", last said: {said[-1].strip()}" if said else "")
-
-
-def _end(ranks: list[_Rank]) -> None:
-    """Ends what still runs: politely, then not. Every process is reaped."""
-    for rank in ranks:
-        if rank.process.poll() is None:
-            rank.process.terminate()
-    deadline = time.monotonic() + _KILL_AFTER_SECONDS
-    for rank in ranks:
-        try:
-            rank.process.wait(timeout=max(0.0, deadline - time.monotonic()))
-        except subprocess.TimeoutExpired:
-            rank.process.kill()
-            rank.process.wait()
+        supervisor.close(terminate=_KILL_AFTER_SECONDS)

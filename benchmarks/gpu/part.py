@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import json
 import os
-import signal
 import sys
 
 from benchmarks.gpu.row import BAD, Row, shorten
 from benchmarks.gpu.runner import ROWS_VARIABLE
-
-
-def _end_with_parent() -> None:
-    """A part inside a part goes when that one is killed."""
-    pr_set_pdeathsig = 1
-    ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL, 0, 0, 0)
+from flowsim._support.supervisor import exit_with_parent
 
 
 def main() -> int:
     """Write the rows of the part as they come; an exception of its own becomes the last one."""
-    _end_with_parent()
+    exit_with_parent()  # a part may run inside another part, which may be killed
     module, function, arguments = sys.argv[1:4]
     descriptor = int(os.environ.pop(ROWS_VARIABLE, "1"))
 

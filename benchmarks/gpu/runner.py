@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-import selectors
 import signal
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -16,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.gpu.row import BAD, LEFT_OUT, Row, shorten
+from flowsim._support.supervisor import Supervisor
 
 ROOT = Path(__file__).resolve().parents[2]
 ROWS_VARIABLE = "GPU_CHECK_ROWS"
@@ -48,76 +47,36 @@ def command_of(part: Part) -> list[str]:
 
 def run_part(part: Part, seconds: float, on_row: Callable[[Row], None]) -> None:
     """Hand on the part's rows as they come; then one more, if it was killed after `seconds`, crashed or raised."""
-    reading, writing = os.pipe()
-    with tempfile.TemporaryFile() as said:
-        process = subprocess.Popen(
-            command_of(part),
-            env={**part_environment(part.environment), ROWS_VARIABLE: str(writing)},
-            cwd=ROOT,
-            stdin=subprocess.DEVNULL,
-            stdout=said,
-            stderr=said,
-            pass_fds=(writing,),
-            start_new_session=True,
-        )
-        os.close(writing)
-        try:
-            count, in_time = _read_rows(reading, time.monotonic() + seconds, on_row)
-            if in_time:
-                process.wait(timeout=_KILL_AFTER_SECONDS + 3)
-        except subprocess.TimeoutExpired:
-            in_time = False
-        finally:
-            os.close(reading)
-            _end(process)
-        if in_time and process.returncode == 0:
-            return
-        said.seek(0)
-        lines = said.read().decode(errors="replace").strip().splitlines()
-    had = f" after {count} rows" if count else ""
-    last = f": {shorten(lines[-1])}" if lines else ""
-    if not in_time:
-        why = f"killed after {seconds:.0f} s{had}{last}"
-    elif process.returncode < 0:
-        why = f"ended by {signal.Signals(-process.returncode).name}{had}{last}"
-    else:
-        why = f"ended with {process.returncode}{had}{last}"
-    on_row(Row(part.name, "the process of this part", BAD, note=why, values={"said": lines[-20:]}))
+    supervisor, count = Supervisor(), 0
 
+    def on_line(line: str) -> None:
+        nonlocal count
+        with contextlib.suppress(json.JSONDecodeError):  # a crash cut the line short
+            on_row(Row.from_line(line))
+            count += 1
 
-def _read_rows(reading: int, deadline: float, on_row: Callable[[Row], None]) -> tuple[int, bool]:
-    """Rows until the pipe ends. How many, and whether it ended before the deadline."""
-    pending = b""
-    count = 0
-    with selectors.DefaultSelector() as selector:
-        selector.register(reading, selectors.EVENT_READ)
-        while (left := deadline - time.monotonic()) > 0:
-            if not selector.select(left):
-                continue
-            data = os.read(reading, 65536)
-            if not data:
-                return count, True
-            *lines, pending = (pending + data).split(b"\n")
-            for line in lines:
-                on_row(Row.from_line(line.decode()))
-                count += 1
-    return count, False
-
-
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """Ends what still runs, with its ranks, which are in its session; of one that ended, they ended with it."""
-    if process.poll() is not None:
+    try:
+        with supervisor.pipe(on_line) as rows:
+            child = supervisor.start(
+                command_of(part),
+                capture=["stdout", "stderr"],
+                env={**part_environment(part.environment), ROWS_VARIABLE: str(rows)},
+                cwd=ROOT,
+                pass_fds=[rows],
+                start_new_session=True,  # so that the part's ranks are stopped with it
+            )
+        in_time = supervisor.wait_until(lambda: not supervisor.running(), seconds)
+    finally:
+        supervisor.close(terminate=_KILL_AFTER_SECONDS)
+    code, lines = child.process.wait(), [line for line in child.last_lines if line.strip()]
+    if in_time and code == 0:
         return
-    for number in (signal.SIGTERM, signal.SIGKILL):
-        try:
-            os.killpg(process.pid, number)
-        except (ProcessLookupError, PermissionError):
-            break
-        try:
-            process.wait(_KILL_AFTER_SECONDS)
-        except subprocess.TimeoutExpired:
-            continue
-    process.wait()
+    if not in_time:
+        why = f"killed after {seconds:.0f} s"
+    else:
+        why = f"ended by {signal.Signals(-code).name}" if code < 0 else f"ended with {code}"
+    why += (f" after {count} rows" if count else "") + (f": {shorten(lines[-1])}" if lines else "")
+    on_row(Row(part.name, "the process of this part", BAD, note=why, values={"said": lines}))
 
 
 def run_parts(

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-import select
 import shutil
-import signal
-import subprocess
 import tempfile
-import time
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
+
+from flowsim._support.supervisor import Supervisor
 
 COLLECTIVES = ("allreduce", "allgather", "reduce_scatter", "broadcast", "alltoall")
 
@@ -53,10 +52,9 @@ class LoopServer:
         self._launch = launch
         self._ranks = ranks
         self._largest = largest
-        self._launcher: subprocess.Popen[bytes] | None = None
+        self._supervisor = Supervisor()
         self._commands: list[int] = []
-        self._result = -1
-        self._pending = b""
+        self._answers: deque[str] = deque()
         self.folder = Path()
 
     def __enter__(self) -> LoopServer:
@@ -72,17 +70,14 @@ class LoopServer:
         self.folder = Path(tempfile.mkdtemp(prefix="theseus-bench-"))
         for rank in range(self._ranks):
             self._commands.append(self._fifo(f"command.{rank}"))
-        self._result = self._fifo("result")
+        self._supervisor.watch(self._fifo("result"), self._answers.append)
         ours = {"THESEUS_BENCH_ID": str(self.folder / "id"), **self._ahead}
-        with open(self.folder / "log", "ab") as log:
-            self._launcher = subprocess.Popen(
-                [*self._launch.command, str(self.folder), str(self._largest)],
-                env={**os.environ, **ours, **self._launch.environment},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        self._supervisor.start(
+            [*self._launch.command, str(self.folder), str(self._largest)],
+            capture=["stdout", "stderr"],
+            env={**os.environ, **ours, **self._launch.environment},
+            start_new_session=True,
+        )
         answer = self._answer(timeout)
         if not answer.startswith("ready"):
             raise LoopError(f"{self.name}: {answer}")
@@ -101,16 +96,11 @@ class LoopServer:
         """End the ranks, and remove every trace of them. Safe to call twice."""
         for descriptor in self._commands:
             os.write(descriptor, b"quit\n")
-        if self._launcher:
-            try:
-                self._launcher.wait(5)
-            except subprocess.TimeoutExpired:
-                os.killpg(self._launcher.pid, signal.SIGKILL)
-                self._launcher.wait()
-        for descriptor in (*self._commands, self._result):
-            if descriptor >= 0:
-                os.close(descriptor)
-        self._commands, self._launcher, self._result = [], None, -1
+        self._supervisor.close(wait=5)
+        for descriptor in self._commands:
+            os.close(descriptor)
+        self._commands, self._supervisor = [], Supervisor()
+        self._answers.clear()
         if self.folder != Path():
             shutil.rmtree(self.folder, ignore_errors=True)
         self.folder = Path()
@@ -132,19 +122,10 @@ class LoopServer:
         return Timing(float(seconds), float(waited))
 
     def _answer(self, timeout: float) -> str:
-        deadline = time.monotonic() + timeout
-        while b"\n" not in self._pending:
-            readable, _, _ = select.select([self._result], [], [], min(1.0, max(0.0, deadline - time.monotonic())))
-            if readable:
-                self._pending += os.read(self._result, 4096)
-            elif self._launcher is None or self._launcher.poll() is not None:
-                raise LoopError(f"{self.name}: a rank ended. {self._last_words()}")
-            elif time.monotonic() >= deadline:
-                raise LoopError(f"{self.name}: no answer in {timeout:.0f} s. {self._last_words()}")
-        line, _, self._pending = self._pending.partition(b"\n")
-        return line.decode(errors="replace")
-
-    def _last_words(self) -> str:
-        log = self.folder / "log"
-        lines = log.read_text(errors="replace").splitlines() if log.exists() else []
-        return " | ".join(line.strip() for line in lines[-12:] if line.strip())
+        # A long poll interval keeps this process off the processors while the ranks are being timed.
+        in_time = self._supervisor.wait_until(lambda: self._answers or not self._supervisor.running(), timeout, poll=1)
+        if self._answers:
+            return self._answers.popleft()
+        lines = [line.strip() for child in self._supervisor.children for line in child.last_lines if line.strip()]
+        problem = "a rank exited" if in_time else f"no answer in {timeout:.0f} s"
+        raise LoopError(f"{self.name}: {problem}. {' | '.join(lines[-12:])}")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-import select
+import os
 import socket
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -19,8 +20,7 @@ from benchmarks.healing.nic_control import CONTROL
 from theseus_py.testbed import Shape, Testbed, TestbedError, Traffic
 
 _START_SECONDS = 120.0
-# Of what each rank said last.
-_KEPT_LINES = 2
+_SHOWN_LINES = 2  # of each rank's output, in an error
 # After a stall: what it takes until connections that backed off try again.
 _RECOVERY_SECONDS = 180.0
 
@@ -54,19 +54,19 @@ class NicJob:
         """Starts `command` as every rank. Raises JobError."""
         self.name = name
         self._shape = shape
-        self._said: dict[int, deque[str]] = {}
         self._caps: list[Cap] = []
         try:
             self.bed = Testbed(shape.hosts, shape.nics, shape.rate, priorities=shape.priorities)
         except TestbedError as error:
             raise JobError(f"{name}: {error}") from error
         self._controls: list[socket.socket] = []
-        self._pending: list[bytes] = []
+        self._answers: list[deque[str]] = []
+        self._exited: list[int] = []
         remote = []
         for _ in range(shape.hosts * ranks_per_host):
             ours, theirs = socket.socketpair()
             self._controls.append(ours)
-            self._pending.append(b"")
+            self._answers.append(deque())
             remote.append(theirs)
         try:
             self._job = self.bed.launch(
@@ -74,14 +74,17 @@ class NicJob:
                 ranks_per_host=ranks_per_host,
                 environment=environment,
                 descriptors=[{CONTROL: end.fileno()} for end in remote],
-                on_line=self._note,
+                on_line=lambda rank, line: None,
             )
         except TestbedError as error:
-            self.close()
+            self._close_testbed()
             raise JobError(f"{name}: {error}") from error
         finally:
             for end in remote:
                 end.close()
+        for rank, control in enumerate(self._controls):
+            on_end = partial(self._exited.append, rank)
+            self._job.supervisor.watch(os.dup(control.fileno()), self._answers[rank].append, on_end)
 
     def explain(self, collective: str, size: int) -> str:
         """Returns what would run."""
@@ -116,30 +119,34 @@ class NicJob:
 
     def ask(self, command: dict[str, Any]) -> list[dict[str, Any]]:
         """Tells all ranks something that they answer whatever the caps. Raises JobError."""
-        self._tell(command)
-        answers = self._hear(_START_SECONDS)
+        self._send(command)
+        answers = self._collect(_START_SECONDS)
         if answers is None:
-            raise JobError(f"{self.name}: no answer to {command['do']!r}. {self._last_words()}")
+            raise JobError(f"{self.name}: no answer to {command['do']!r}. {self._last_output()}")
         return answers
 
     def ask_or_heal(self, command: dict[str, Any], limit: float) -> tuple[list[dict[str, Any]], bool]:
         """Tells all ranks something, and returns their answers, and whether there were none within `limit` seconds
         under the caps, which were then lifted until there were. Raises JobError.
         """
-        self._tell(command)
-        answers = self._hear(limit)
+        self._send(command)
+        answers = self._collect(limit)
         if answers is not None:
             return answers, False
         caps = self._caps
         self.cap([])
-        answers = self._hear(_RECOVERY_SECONDS)
+        answers = self._collect(_RECOVERY_SECONDS)
         self.cap(caps)
         if answers is None:
-            raise JobError(f"{self.name}: {command['do']!r} did not end with all NICs healed. {self._last_words()}")
+            raise JobError(f"{self.name}: {command['do']!r} did not end with all NICs healed. {self._last_output()}")
         return answers, True
 
     def close(self) -> None:
         """Ends the job and its testbed."""
+        self._close_testbed()
+        self._job.kill()
+
+    def _close_testbed(self) -> None:
         for control in self._controls:
             control.close()
         self.bed.close()
@@ -152,47 +159,28 @@ class NicJob:
     ) -> None:
         self.close()
 
-    def _tell(self, command: dict[str, Any]) -> None:
+    def _send(self, command: dict[str, Any]) -> None:
         data = (json.dumps(command) + "\n").encode()
         with contextlib.suppress(BrokenPipeError):  # its end is found when it is listened to
             for control in self._controls:
                 control.sendall(data)
 
-    def _hear(self, limit: float) -> list[dict[str, Any]] | None:
+    def _collect(self, limit: float) -> list[dict[str, Any]] | None:
         """One answer of each rank; None where some are missing after `limit` seconds."""
-        deadline = time.monotonic() + limit
-        poller = select.poll()
-        ranks = {control.fileno(): rank for rank, control in enumerate(self._controls)}
-        for descriptor in ranks:
-            poller.register(descriptor, select.POLLIN)
-        while any(b"\n" not in pending for pending in self._pending):
-            self._job.pump(0.0)
-            left = deadline - time.monotonic()
-            if left <= 0:
-                return None
-            for descriptor, _ in poller.poll(min(left, 0.5) * 1000):
-                data = b""
-                with contextlib.suppress(ConnectionResetError):  # it ended before it had read all
-                    data = self._controls[ranks[descriptor]].recv(65536)
-                if not data:
-                    raise JobError(f"{self.name}: rank {ranks[descriptor]} ended. {self._last_words()}")
-                self._pending[ranks[descriptor]] += data
-                if b"\n" in self._pending[ranks[descriptor]]:
-                    poller.unregister(descriptor)
-        answers = []
-        for rank, pending in enumerate(self._pending):
-            line, _, self._pending[rank] = pending.partition(b"\n")
-            answers.append(json.loads(line))
-        return answers
+        self._job.supervisor.wait_until(lambda: all(self._answers) or self._exited, limit, poll=0.5)
+        if all(self._answers):
+            return [json.loads(answers.popleft()) for answers in self._answers]
+        if self._exited:
+            raise JobError(f"{self.name}: rank {self._exited[0]} exited. {self._last_output()}")
+        return None
 
-    def _last_words(self) -> str:
-        with contextlib.suppress(TestbedError):
-            self._job.pump(0.3)
-        return " | ".join(f"[{rank}] {line.strip()}" for rank, lines in sorted(self._said.items()) for line in lines)
-
-    def _note(self, rank: int, line: str) -> None:
-        if line.strip():
-            self._said.setdefault(rank, deque(maxlen=_KEPT_LINES)).append(line)
+    def _last_output(self) -> str:
+        self._job.pump(0.3)
+        return " | ".join(
+            f"[{child.number}] {line}"
+            for child in self._job.supervisor.children
+            for line in [line.strip() for line in child.last_lines if line.strip()][-_SHOWN_LINES:]
+        )
 
 
 def _difference(before: list[list[Traffic]], after: list[list[Traffic]]) -> list[list[Traffic]]:

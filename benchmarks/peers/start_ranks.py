@@ -9,9 +9,15 @@ With THESEUS_BENCH_HOSTS and THESEUS_BENCH_RAILS the ranks play that many hosts 
 
 from __future__ import annotations
 
+import contextlib
 import os
-import subprocess
 import sys
+from pathlib import Path
+
+if not __package__:
+    sys.path[0] = str(Path(__file__).resolve().parents[2])
+
+from flowsim._support.supervisor import Supervisor
 
 
 def place(rank: int, ranks: int) -> dict[str, str]:
@@ -27,23 +33,19 @@ def place(rank: int, ranks: int) -> dict[str, str]:
 
 
 def main() -> int:
-    """Run all ranks to their end; if one fails, or this process is asked to end, the others are ended too."""
+    """Run all ranks to their end. If one fails, kill the others and return its exit status."""
     ranks, how, command = int(sys.argv[1]), sys.argv[2], sys.argv[3:]
     processors = sorted(os.sched_getaffinity(0))
-    children: dict[int, subprocess.Popen[bytes]] = {}
+    supervisor = Supervisor()
     for rank in range(ranks):
         own = ["taskset", "-c", str(processors[rank % len(processors)]), *command] if how == "bind" else command
-        environment = {**os.environ, **place(rank, ranks)}
-        child = subprocess.Popen(own, env=environment, start_new_session=how == "sessions")
-        children[child.pid] = child
-    while children:
-        ended, status = os.wait()
-        children.pop(ended, None)
-        if status != 0:
-            for child in children.values():
-                child.kill()
-            return os.waitstatus_to_exitcode(status) & 0xFF
-    return 0
+        supervisor.start(own, env={**os.environ, **place(rank, ranks)}, start_new_session=how == "sessions")
+    while supervisor.running() and not supervisor.first_failure():
+        with contextlib.suppress(ChildProcessError):
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)  # polling would disturb the measurement
+    failed = supervisor.first_failure()
+    supervisor.close()
+    return failed.process.wait() & 0xFF if failed else 0
 
 
 if __name__ == "__main__":

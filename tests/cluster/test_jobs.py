@@ -65,7 +65,7 @@ def test_the_first_failure_ends_all(bed: Testbed) -> None:
     """The others are ended, and the error names the rank, how it ended, and its last line."""
     code = "import os, sys, time\nif os.environ['RANK'] == '1': sys.exit('no luck')\ntime.sleep(600)"
     job = bed.launch(python(code), on_line=lambda rank, line: None)
-    with pytest.raises(JobFailed, match="rank 1 failed: exit code 1, last said: no luck"):
+    with pytest.raises(JobFailed, match="rank 1 failed: exit code 1, last output: no luck"):
         job.wait(60)
     assert all(is_gone(process.pid) for process in job.processes)
 

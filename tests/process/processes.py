@@ -17,6 +17,8 @@ from typing import Any, NoReturn
 
 import pytest
 
+from flowsim._support.supervisor import Supervisor
+
 Report = dict[str, Any]
 # Far more than any step needs, even on a machine that is busy with other things.
 PATIENCE = 90.0
@@ -52,27 +54,28 @@ class RankProcess:
         module, _, name = body.rpartition(".")
         program = Path(__file__).with_name(f"{module or 'bodies'}.py")
         command = [*launcher, sys.executable, "-u", str(program), name, str(rank), str(ranks)]
-        self.process = subprocess.Popen(
-            [*command, json.dumps(arguments)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            env={**os.environ, "PYTHONPATH": _python_path(), **environment},
-        )
-        for reader in (self._read_reports, self._read_errors):
-            threading.Thread(target=reader, daemon=True).start()
+        self._supervisor = Supervisor()
+        with self._supervisor.pipe(self._on_stdout, on_end=lambda: self._reports.put(None)) as stdout:
+            self.process: Any = self._supervisor.start(
+                [*command, json.dumps(arguments)],
+                capture=["stderr"],
+                on_line=lambda line: self.errors.append(line + "\n"),
+                stdin=subprocess.PIPE,
+                stdout=stdout,
+                text=True,
+                env={**os.environ, "PYTHONPATH": _python_path(), **environment},
+            ).process
+        # A thread reads, so that ranks never block on a full pipe while the test does something else.
+        self._ended = False
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
 
-    def _read_reports(self) -> None:
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            if line.startswith("{"):
-                self._reports.put(json.loads(line))
-        self._reports.put(None)
+    def _read(self) -> None:
+        self._supervisor.wait_until(lambda: self._ended or not self._supervisor.is_reading, None)
 
-    def _read_errors(self) -> None:
-        assert self.process.stderr is not None
-        self.errors.extend(self.process.stderr)
+    def _on_stdout(self, line: str) -> None:
+        if line.startswith("{"):
+            self._reports.put(json.loads(line))
 
     def wait_for(self, kind: str, seconds: float = PATIENCE) -> Report:
         """The next report of that kind; those of other kinds wait. The test fails where none comes."""
@@ -119,12 +122,11 @@ class RankProcess:
 
     def end(self) -> None:
         """Kill it where it still runs."""
-        if self.process.poll() is None:
-            self.process.kill()
-        self.process.wait()
-        for stream in (self.process.stdin, self.process.stdout, self.process.stderr):
-            if stream is not None:
-                stream.close()
+        self._supervisor.stop()
+        self._ended = True
+        self._reader.join()
+        self._supervisor.close()
+        self.process.stdin.close()
 
 
 def _python_path() -> str:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from multiprocessing.connection import Connection, Listener
 from pathlib import Path
 from typing import Any
+
+from flowsim._support.supervisor import Supervisor
 
 WORKER = Path(__file__).with_name("worker.py")
 
@@ -32,7 +33,9 @@ class Pool:
         store = str(Path(self._folder.name) / "store")
         # One folder up, so that `torch` means PyTorch and not this folder.
         command = [sys.executable, str(WORKER), address, store, str(ranks)]
-        self._processes = [subprocess.Popen([*command, str(rank)], env=environment) for rank in range(ranks)]
+        self._supervisor = Supervisor()
+        for rank in range(ranks):
+            self._supervisor.start([*command, str(rank)], env=environment)
         self._pipes: dict[int, Connection] = {}
         self._listener._listener._socket.settimeout(timeout)  # type: ignore[attr-defined]
         try:
@@ -63,7 +66,7 @@ class Pool:
             if not pipe.poll(5.0 if failures else timeout):
                 failures.append(f"rank {rank}: no answer after {timeout} s")
                 # It writes to its standard error where it hangs.
-                self._processes[rank].send_signal(signal.SIGUSR1)
+                self._supervisor.children[rank].signal(signal.SIGUSR1)
                 time.sleep(0.2)
                 continue
             try:
@@ -78,24 +81,13 @@ class Pool:
             raise AssertionError("\n".join(failures))
         return results
 
-    def process(self, rank: int) -> subprocess.Popen[bytes]:
-        """The process of a rank, for tests that stop it."""
-        return self._processes[rank]
-
     def close(self, *, kill: bool = False) -> None:
         """End all ranks."""
         for pipe in self._pipes.values():
             if not kill:
                 with contextlib.suppress(OSError):
                     pipe.send(None)
-        for process in self._processes:
-            if kill:
-                process.kill()
-            try:
-                process.wait(20)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+        self._supervisor.close(wait=0 if kill else 20)
         for pipe in self._pipes.values():
             pipe.close()
         self._listener.close()

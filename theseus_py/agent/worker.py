@@ -7,7 +7,6 @@ agent decodes nothing else from a worker, which reads plans from outside.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import multiprocessing
 import os
 import signal
@@ -20,9 +19,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from flowsim._support.supervisor import exit_with_parent
+
 __all__ = ["Worker", "WorkerDied", "WorkerError"]
 
-_PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _HEADER = struct.Struct("<I?")  # length; whether the payload is the text of an exception
 _LONGEST_ANSWER = 64 << 20
 _Request = TypeVar("_Request")
@@ -108,9 +108,7 @@ def _types_of(function: Callable[[Any], Any]) -> tuple[Any, Any]:
 
 
 def _serve(function: Callable[[Any], Any], connection: socket.socket, parent: int, niceness: int) -> None:
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # it ended before the call above
-        return
+    exit_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.nice(niceness)
     requests = msgspec.msgpack.Decoder(_types_of(function)[0])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from functools import cache
 from types import TracebackType
 from typing import Any
 
+from flowsim._support.supervisor import python_command
 from theseus_py.testbed import wire
 from theseus_py.testbed.client import DaemonClient
 from theseus_py.testbed.client import HostProcess as HostProcess
@@ -160,9 +160,7 @@ def _start_keeper(shape: Shape, name: str | None) -> socket.socket:
     """Starts a keeper, and returns the connection to it once its network stands. Raises TestbedError."""
     ours, theirs = wire.pair()
     options = json.dumps({**vars(shape), "name": name})
-    path = [os.path.abspath(entry) for entry in sys.path]
-    code = f"import sys; sys.path[:] = {path!r}; from theseus_py.testbed.keeper import main; main()"
-    command = [sys.executable, "-c", code, str(theirs.fileno()), options]
+    command = python_command("theseus_py.testbed.keeper", str(theirs.fileno()), options)
     with theirs:
         process = subprocess.Popen(
             command,
