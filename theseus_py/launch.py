@@ -159,7 +159,7 @@ def exchange_unique_id(place: Place, create: Callable[[], bytes], timeout: float
     """
     if place.ranks == 1:
         return create()
-    from theseus_py import _core, id_exchange  # `discover` works without the extension
+    from theseus_py import _core, id_exchange, settings  # `discover` works without the extension
 
     if place.ranks > _MAX_RANKS:
         raise InvalidArgument(f"{place.source} says {place.ranks} ranks; a communicator has at most {_MAX_RANKS}")
@@ -173,8 +173,7 @@ def exchange_unique_id(place: Place, create: Callable[[], bytes], timeout: float
     # Ranks of one local launch have one parent, where the launcher gave the job no name.
     job = place.job if place.job.strip("/") or place.address is not None else f"parent {os.getppid()}"
     if timeout is None:
-        text = next(row[1] for row in _core.describe_settings() if row[0] == "THESEUS_INIT_TIMEOUT")
-        timeout = float.fromhex(text) if "x" in text.lower() else float(text)
+        timeout = settings.seconds("THESEUS_INIT_TIMEOUT")
     exchange = id_exchange.Exchange(
         job=f"{place.source}|{job}",
         number=count,

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 import threading
 import time
 import warnings
+
+from flowsim._support.frames import Packer, frame, peer_credentials
 
 __all__ = ["step"]
 
@@ -41,9 +42,9 @@ class _Progress:
         if self._connection is None and not self._connect():
             return
         assert self._connection is not None
-        payload = struct.pack("<QQ", self._completed, time.monotonic_ns())
+        payload = Packer().u64(self._completed).u64(time.monotonic_ns()).take()
         try:
-            self._connection.send(struct.pack("<II", len(payload), _STEP) + payload)
+            self._connection.send(frame(_STEP, payload))
         except BlockingIOError:
             pass
         except OSError:
@@ -58,8 +59,7 @@ class _Progress:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
             connection.connect(_NAME)
-            owner = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1]
-            if owner not in (0, os.geteuid()):
+            if peer_credentials(connection)[1] not in (0, os.geteuid()):
                 raise PermissionError("another user's process listens there")
             connection.send(_hello(job))
         except OSError:
@@ -78,16 +78,13 @@ def _job() -> str:
 
 
 def _hello(job: str) -> bytes:
-    def text(value: str) -> bytes:
-        return struct.pack("<I", len(os.fsencode(value))) + os.fsencode(value)
-
     def number(name: str, default: int) -> int:
         value = os.environ.get(name, "")
         return int(value) if value.isdecimal() and len(value) < 10 else default
 
     rank, ranks = number("RANK", 0), number("WORLD_SIZE", 1)
-    payload = struct.pack("<II", _VERSION, os.getpid()) + text(job) + struct.pack("<II", rank, ranks) + text("")
-    return struct.pack("<II", len(payload), _HELLO) + payload
+    payload = Packer().u32(_VERSION).u32(os.getpid()).text(os.fsencode(job)).u32(rank).u32(ranks).text("")
+    return frame(_HELLO, payload.take())
 
 
 _progress = _Progress()

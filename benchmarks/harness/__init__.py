@@ -7,11 +7,11 @@ from benchmarks.harness.report import (
     format_size,
     format_time,
     missed,
-    parse_size,
     parser,
     table,
     write_json,
 )
+from flowsim._support.units import parse_size
 
 __all__ = [
     "Probe",

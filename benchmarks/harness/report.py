@@ -18,16 +18,6 @@ def parser(description: str | None) -> argparse.ArgumentParser:
     return made
 
 
-def parse_size(text: str) -> int:
-    """Bytes from "8", "64K", "1M" or "2G". Raises argparse.ArgumentTypeError on anything else."""
-    factors = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
-    number = text.upper().removesuffix("B").rstrip("KMG")
-    unit = text.upper().removesuffix("B")[len(number) :]
-    if not number.isdigit() or unit not in factors:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a size such as 8, 64K or 1M")
-    return int(number) * factors[unit]
-
-
 def format_size(size: int) -> str:
     """The shortest exact form: 8, 64K, 1M."""
     for factor, unit in ((1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")):

@@ -26,6 +26,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from flowsim._support.frames import frame
 from leveller.core.model import FiveTuple
 from leveller.enforce.effective import Effective
 
@@ -34,7 +35,6 @@ __all__ = ["HELLO", "PEER_BYTES", "End", "QueuePairs", "address_of_gid"]
 VERSION = 1
 HELLO, PAIR, GONE, MARK, MARKED, PEER = range(16, 22)
 PEER_BYTES = 60
-_HEAD = struct.Struct("<II")
 _PAIR = struct.Struct("<16sI16sIIIII")
 _END = struct.Struct("<16sI")
 _MARK = struct.Struct("<16sII")
@@ -230,4 +230,4 @@ def _send(writer: asyncio.StreamWriter, kind: int, payload: bytes) -> None:
     if writer.transport.get_write_buffer_size() > _MOST_UNREAD:
         writer.close()  # it reads nothing
         return
-    writer.write(_HEAD.pack(len(payload), kind) + payload)
+    writer.write(frame(kind, payload))

@@ -29,6 +29,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from flowsim._support.frames import BadFrame, Unpacker, frame, peer_credentials, read_frame
 from leveller.core.model import FiveTuple
 from leveller.core.owners import LONGEST_NAME, Claim, is_job_name
 from leveller.jobs import pairs
@@ -39,7 +40,6 @@ __all__ = ["NAME", "BadFrame", "TheseusJobs", "parse_connections", "parse_hello"
 NAME = "\0theseus-leveller"
 VERSION = 1
 HELLO, LEVEL, CONNECTIONS, STEP = 1, 2, 3, 4
-_HEAD = struct.Struct("<II")
 _STEP = struct.Struct("<QQ")
 _CONNECTION = struct.Struct("<16s16sHH")
 _LONGEST = 1 << 17
@@ -50,17 +50,14 @@ _GREETING_SECONDS = 5.0
 _log = logging.getLogger("leveller.agent")
 
 
-class BadFrame(Exception):
-    """A process broke the protocol."""
-
-
 def parse_hello(payload: bytes) -> str:
     """Returns the job that a process says it belongs to. BadFrame: that is no greeting of this version."""
-    if len(payload) < 12 or struct.unpack_from("<I", payload)[0] != VERSION:
+    fields = Unpacker(payload)
+    if len(payload) < 12 or fields.u32() != VERSION:
         raise BadFrame(f"its greeting is not of version {VERSION}")
-    (length,) = struct.unpack_from("<I", payload, 8)
-    job = payload[12 : 12 + length].decode(errors="replace")
-    if len(payload) < 12 + length or not is_job_name(job):
+    fields.u32()  # the pid; only the kernel's is trusted
+    job = fields.raw().decode(errors="replace")
+    if not is_job_name(job):
         raise BadFrame(f"invalid job name {job[:40]!r}: expected 1 to {LONGEST_NAME} characters, no control characters")
     return job
 
@@ -153,11 +150,10 @@ class TheseusJobs:
             return
         process.told = told
         with suppress(OSError, RuntimeError):
-            process.writer.write(_HEAD.pack(8, LEVEL) + struct.pack("<II", *told))
+            process.writer.write(frame(LEVEL, struct.pack("<II", *told)))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-        pid, uid, _ = struct.unpack("iII", credentials)
+        pid, uid = peer_credentials(writer.get_extra_info("socket"))
         self._connections[uid] += 1
         try:
             if self._connections[uid] > _MOST_CONNECTIONS_A_USER:
@@ -197,8 +193,5 @@ class TheseusJobs:
 
 
 async def _frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    length, kind = _HEAD.unpack(await reader.readexactly(_HEAD.size))
-    if length > _LONGEST:
-        raise BadFrame(f"a frame has at most {_LONGEST} bytes")
     await asyncio.sleep(0)  # buffered frames are read without a wait, so a flood would hold up all other jobs
-    return kind, await reader.readexactly(length)
+    return await read_frame(reader, _LONGEST)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from flowsim._support.units import parse_size
 from resccl.cli.console import CollectiveOption, RootOption, SetOption, TopologyOption, out, say, table_of
 
 if TYPE_CHECKING:
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from resccl.study import Level
     from resccl.topology import Topology
 
-_UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 # The order over micro-batches that belongs to each: HPDS lets a TB repeat one primitive (ResCCL, section 3.2).
 _LOOPS = {"hpds": "sub_pipelines", "hpds_improved": "sub_pipelines", "round_robin": "sub_pipelines"}
 _ALLOCATIONS = {"stage_level": "per_connection_and_stage", "algorithm_level": "per_connection"}
@@ -55,7 +55,7 @@ def simulate(  # lizard forgives: its parameters are the command's options
     from resccl.topology import Topology
 
     where = Topology.parse(topology)
-    number = bytes_of(size)
+    number = parse_size(size, minimum=1)
     hardware = Hardware(local_bandwidth=local * 1e9, network_bandwidth=network * 1e9)
     plans = _plans(source, where, collective, root, settings or [], schedulings)
     headings = ("time", "GB/s", "TBs", "NICs busy", "local busy", "TBs idle")
@@ -104,11 +104,3 @@ def _plans(
                 verify=False,
             ),
         )
-
-
-def bytes_of(text: str) -> int:
-    """Return the number that `64K`, `16M` or `1G` names."""
-    number, unit = (text[:-1], text[-1].upper()) if text[-1:].isalpha() else (text, "")
-    if not (number.isascii() and number.isdigit() and len(number) < 15) or unit not in _UNITS or int(number) == 0:
-        raise ValueError(f"'{text}' is no size; 64K, 16M and 1G are")
-    return int(number) * _UNITS[unit]

@@ -123,8 +123,6 @@ class _Instruction:
     path: list[int] = field(default_factory=list)
     between_hosts: bool = False
     dependencies: list[tuple[int, int]] = field(default_factory=list)  # index of the instruction, distance
-    send_number: int = -1  # of the messages of its channel in one micro-batch
-    receive_numbers: list[int] = field(default_factory=list)
 
 
 class _Run:

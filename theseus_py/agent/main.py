@@ -8,13 +8,13 @@ import logging
 import signal
 import socket
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from theseus_py.agent.ipc.server import bind
 from theseus_py.agent.ipc.wire import socket_name
 from theseus_py.agent.state import StateFolder, state_root
 from theseus_py.errors import TheseusError
+from theseus_py.settings import setting
 
 if TYPE_CHECKING:
     from theseus_py.agent.agent import Agent, MakeMonitor, Monitor
@@ -35,13 +35,6 @@ class Options:
     stay: bool = False
     metrics_port: int | None = None  # None: the setting's
     metrics_address: str = ""  # empty: the setting's
-
-
-def setting(name: str) -> str:
-    """Returns the value of a setting of the library."""
-    from theseus_py import _core
-
-    return next(value for each, value, *_ in _core.describe_settings() if each == name)
 
 
 def healing_monitor() -> MakeMonitor | None:
@@ -144,8 +137,3 @@ def _local_addresses() -> list[str]:
             if addresses:
                 found.append(addresses[0].rpartition(":")[0].strip("[]"))
     return found or ["127.0.0.1"]
-
-
-def default_state_root() -> Path:
-    """Returns where agents of this user keep their state."""
-    return state_root(setting("THESEUS_STATE_DIR"))

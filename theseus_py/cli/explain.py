@@ -32,8 +32,8 @@ def explain(
 ) -> None:
     """Say which algorithm a request would run on, what else was considered, and why."""
     from flowsim._support.collectives import collective_named
+    from flowsim._support.units import parse_size
     from theseus_py.dtypes import Collective
-    from theseus_py.perf.options import parse_size
     from theseus_py.spawn import Layout
 
     layout = Layout(ranks, hosts, rails)

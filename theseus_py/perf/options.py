@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 from dataclasses import dataclass
 from typing import Any
 
+from flowsim._support.units import parse_size as parse_size
 from theseus_py.perf.collectives import COLLECTIVES
 from theseus_py.perf.values import ELEMENT_TYPES
 
 OPERATIONS = ("sum", "prod", "max", "min", "avg")
-_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _MOST_SIZES = 10_000
-
-
-def parse_size(text: str) -> int:
-    """Bytes from "8", "64K", "1M", "1.5G" (powers of 1024, as nccl-tests reads them). ValueError names the text."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([kmg]?)(?:i?b)?", text.strip().lower())
-    if match is None:
-        raise ValueError(f"'{text}' is no size: write bytes as 8, 64K, 1M or 1G")
-    return int(float(match[1]) * _UNITS[match[2]])
 
 
 @dataclass(frozen=True)

@@ -179,37 +179,36 @@ class Problem:
 
     def input(self, rank: int) -> Array:
         """The send buffer of `rank`."""
-        return _tile(self._encoded(rank), 0, self.shape(rank).send)
+        return _tile(self.period(rank), 0, self.shape(rank).send)
 
-    def expected(self, rank: int) -> Expected | None:
-        """None: this rank receives nothing that the collective defines."""
+    def period(self, rank: int) -> Array:
+        """One period of the input of `rank`."""
+        return self.element.encode(_pattern(self.element, self.operation, self.ranks, rank))
+
+    def expected(self, rank: int, start: int = 0, count: int | None = None) -> Expected | None:
+        """The receive buffer of `rank`, or `count` of its elements from `start` on. None: the rank receives nothing."""
         share = self.elements // self.ranks
         name = self.kind.name
         if name == "barrier" or (name in ("reduce", "gather") and rank != self.root):
             return None
+        count = self.shape(rank).receive - start if count is None else count
+        offset = rank * share if name in ("reduce_scatter", "alltoall", "scatter") else 0
         if self.kind.reduces:
-            start = rank * share if name == "reduce_scatter" else 0
-            return self._reduced(start, self.shape(rank).receive)
-        if name in ("all_gather", "gather"):
-            return Expected(np.concatenate([_tile(self._encoded(peer), 0, share) for peer in range(self.ranks)]))
-        if name == "alltoall":
-            start = rank * share
-            return Expected(np.concatenate([_tile(self._encoded(peer), start, share) for peer in range(self.ranks)]))
-        if name == "scatter":
-            return Expected(_tile(self._encoded(self.root), rank * share, share))
+            values, bounds = _reduced_pattern(self.element, self.operation, self.ranks)
+            tolerance = None if bounds is None else _tile(bounds, offset + start, count)
+            return Expected(_tile(values, offset + start, count), tolerance)
+        if name in ("all_gather", "gather", "alltoall"):
+            blocks = []
+            for peer in range(self.ranks):
+                first, end = max(start - peer * share, 0), min(start + count - peer * share, share)
+                blocks.append(_tile(self.period(peer), offset + first, max(end - first, 0)))
+            return Expected(np.concatenate(blocks))
         source = (rank - 1) % self.ranks if name == "sendrecv" else self.root
-        return Expected(_tile(self._encoded(source), 0, self.elements))
+        return Expected(_tile(self.period(source), offset + start, count))
 
-    def _encoded(self, rank: int) -> Array:
-        return self.element.encode(_pattern(self.element, self.operation, self.ranks, rank))
-
-    def _reduced(self, start: int, count: int) -> Expected:
-        values, bounds = _reduced_pattern(self.element, self.operation, self.ranks)
-        return Expected(_tile(values, start, count), None if bounds is None else _tile(bounds, start, count))
-
-    def wrong(self, rank: int, received: Array) -> int:
-        """How many elements of the receive buffer of `rank` differ from what they must be."""
-        expected = self.expected(rank)
+    def wrong(self, rank: int, received: Array, start: int = 0, count: int | None = None) -> int:
+        """Counts the wrong elements in `received`, which is the receive buffer of `rank` or the given part of it."""
+        expected = self.expected(rank, start, count)
         if expected is None:
             return 0
         if expected.tolerance is None:

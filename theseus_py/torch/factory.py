@@ -11,18 +11,13 @@ from types import ModuleType
 from typing import Any
 
 import theseus_py
-from theseus_py import _core
+from theseus_py.settings import setting
 from theseus_py.torch import extension, rendezvous
 
 
 def say(text: str) -> None:
     """Print one line for the user."""
     print(f"theseus: {text}\n", end="", file=sys.stderr, flush=True)
-
-
-def setting(name: str) -> str:
-    """Return the value of one of the library's settings."""
-    return next(value for each, value, *_ in _core.describe_settings() if each == name)
 
 
 def compiled_file(*, retry: bool = False) -> Path:

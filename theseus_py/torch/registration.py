@@ -119,12 +119,13 @@ def _in_place_of_gloo(asked: str, rank: int) -> str | None:
     """Return the backends with ours for CPU tensors, where gloo would take those and is to be replaced."""
     if "THESEUS_REPLACE_GLOO" not in os.environ:
         return None
+    from theseus_py.settings import setting
     from theseus_py.torch import factory
 
     backends = {
         device: str(name) for device, name in c10d.BackendConfig(dist.Backend(asked)).device_backend_map.items()
     }
-    if factory.setting("THESEUS_REPLACE_GLOO") != "1":
+    if setting("THESEUS_REPLACE_GLOO") != "1":
         return None
     if backends.get("cpu") != dist.Backend.GLOO:
         if NAME not in backends.values() and "nccl" not in backends.values():

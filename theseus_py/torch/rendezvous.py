@@ -17,7 +17,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from theseus_py import _core
+from theseus_py import _core, settings
 from theseus_py.errors import TheseusError
 
 _TICKETS = "theseus/tickets"
@@ -47,11 +47,10 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.P
 
 def _join_limit(timeout: float) -> float:
     """The group's timeout, or THESEUS_INIT_TIMEOUT where that is set and shorter."""
-    rows = _core.describe_settings()
-    value, source = next((value, source) for name, value, _, source, _ in rows if name == "THESEUS_INIT_TIMEOUT")
+    limit = settings.seconds("THESEUS_INIT_TIMEOUT")
     if timeout <= 0:
-        return float(value)
-    return timeout if source == "default" else min(timeout, float(value))
+        return limit
+    return timeout if settings.is_default("THESEUS_INIT_TIMEOUT") else min(timeout, limit)
 
 
 def _answer_key(ticket: int) -> str:

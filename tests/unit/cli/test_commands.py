@@ -42,7 +42,7 @@ def native() -> None:
     ("arguments", "said"),
     [
         ("perf allreduc", "did you mean AllReduce?"),
-        ("perf all_reduce -b 8X", "'8X' is no size"),
+        ("perf all_reduce -b 8X", "invalid size '8X'"),
         ("perf all_reduce -b 1M -e 1K", "-e 1024"),
         ("perf all_reduce -d fp32", "unknown data type 'fp32'"),
         ("perf all_reduce -o mean", "unknown operation 'mean'"),
@@ -56,7 +56,7 @@ def native() -> None:
         ("perf", "collective"),
         ("perf all_reduce --bogus", "--bogus"),
         ("explain sum", "unknown collective 'sum'"),
-        ("explain all_reduce --bytes x", "'x' is no size"),
+        ("explain all_reduce --bytes x", "invalid size 'x'"),
         ("explain all_reduce --ranks 2 --hosts 9", "9 hosts"),
         ("demo --out /proc/nowhere", "/proc/nowhere"),
         ("nonsense", "nonsense"),

@@ -181,7 +181,7 @@ def test_sizes() -> None:
         8, 1024, 2 << 20, 3 << 29, 3 << 20, 4096,
     ]  # fmt: skip
     for text in ("", "-1", "1T", "M", "8 8"):
-        with pytest.raises(ValueError, match="is no size"):
+        with pytest.raises(ValueError, match="invalid size"):
             parse_size(text)
     for bad, said in (
         ({"min_bytes": 9, "max_bytes": 8}, "-e 8"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import subprocess
@@ -171,21 +172,13 @@ def test_a_part_that_fails_costs_a_row(body: str, said: str, tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("collective", sorted(set(COLLECTIVES) - {"barrier"}))
-def test_gpu_check_expects_what_the_collective_gives(collective: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its data in windows against perf's, computed whole: where a value comes from is the same."""
-    monkeypatch.syspath_prepend(str(ROOT))
-    from benchmarks.gpu import data
-
+def test_a_window_of_the_expected_result_is_a_slice_of_the_whole(collective: str) -> None:
+    """gpu_check compares large buffers in windows, which may span the blocks of several ranks."""
     ranks, share = 3, 40
-    case = data.Case(collective, ranks, ranks * share, root=1)
-    kind = COLLECTIVES[collective]
-    problem = Problem(kind, ELEMENT_TYPES["float"], "sum" if kind.reduces else "none", ranks, 1, ranks * share)
-    whole = {rank: problem.input(rank) for rank in range(ranks)}
-    monkeypatch.setattr(data, "PERIOD", ranks * share * 4)
-    monkeypatch.setattr(data, "pattern_of", lambda rank: np.resize(whole[rank], ranks * share * 4))
+    problem = Problem(COLLECTIVES[collective], ELEMENT_TYPES["float"], "sum", ranks, 1, ranks * share)
     for rank in range(ranks):
-        expected = problem.expected(rank)
-        assert case.receives(rank) == (expected is not None)
-        if expected is not None:
-            found = case.expected(rank, np.arange(case.shape(rank).receive))
-            assert (found == expected.values).all()
+        if (whole := problem.expected(rank)) is None:
+            assert problem.expected(rank, 1, 2) is None
+            continue
+        for start, end in itertools.combinations(range(0, len(whole.values) + 1, 5), 2):
+            assert np.array_equal(problem.expected(rank, start, end - start).values, whole.values[start:end])

@@ -98,7 +98,7 @@ def test_a_wrong_plan_is_refused_in_a_sentence(tmp_path: Path) -> None:
         ("nothing.plan", "nothing.plan"),
         ("{folder}", "is a folder"),
         ("{file} --ranks 3", "is for 2 ranks, not 3"),
-        ("{file} -b 8X", "'8X' is no size"),
+        ("{file} -b 8X", "invalid size '8X'"),
         ("{file} -d fp32", "unknown data type 'fp32'"),
         ("{file} -o mean", "unknown operation 'mean'"),
         ("{file} --compile fast", "unknown --compile 'fast'"),

@@ -27,8 +27,9 @@ import enum
 import os
 import re
 import socket
-import struct
 from dataclasses import dataclass, field
+
+from flowsim._support.frames import HEADER, BadFrame, Packer, Unpacker, frame, parse_header, peer_credentials
 
 __all__ = [
     "LONGEST_ANSWER",
@@ -54,7 +55,6 @@ LONGEST_REQUEST = 4 << 20  # what an agent reads
 LONGEST_ANSWER = 64 << 20  # what its clients read
 _MOST_DESCRIPTORS = 8
 _WITH_DESCRIPTOR = 0x80000000
-_HEADER = struct.Struct("<II")
 _NAME_PREFIX = "theseus-agent"
 
 
@@ -80,10 +80,6 @@ class Role(enum.IntEnum):
 
     RANK = 0
     COMMAND = 1
-
-
-class BadFrame(Exception):
-    """The other side broke the protocol; the connection is of no more use."""
 
 
 @dataclass
@@ -116,79 +112,19 @@ def socket_name(job: str, host: str) -> str:
     return f"\0{_NAME_PREFIX}-{os.getuid()}-{name_hash(job, host):016x}"
 
 
-def _peer_credentials(connection: socket.socket) -> tuple[int, ...]:
-    return struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII")))
-
-
 def peer_is_same_user(connection: socket.socket) -> bool:
     """Returns whether the process at the other end of a Unix socket runs as this user."""
-    return _peer_credentials(connection)[1] == os.geteuid()
+    return peer_credentials(connection)[1] == os.geteuid()
 
 
 def peer_pid(connection: socket.socket) -> int:
     """Returns that process's id in this pid namespace; 0 where it has none here."""
-    return _peer_credentials(connection)[0]
-
-
-class Packer:
-    """Writes a payload."""
-
-    def __init__(self) -> None:
-        self._parts: list[bytes] = []
-
-    def u32(self, value: int) -> Packer:
-        self._parts.append(struct.pack("<I", value))
-        return self
-
-    def u64(self, value: int) -> Packer:
-        self._parts.append(struct.pack("<Q", value))
-        return self
-
-    def text(self, value: str | bytes) -> Packer:
-        data = value.encode() if isinstance(value, str) else value
-        self.u32(len(data))
-        self._parts.append(data)
-        return self
-
-    def take(self) -> bytes:
-        return b"".join(self._parts)
-
-
-class Unpacker:
-    """Reads a payload, which may be anything: BadFrame where it is too short or not text."""
-
-    def __init__(self, payload: bytes) -> None:
-        self._rest = memoryview(payload)
-
-    def _take(self, size: int) -> memoryview:
-        if size > len(self._rest):
-            raise BadFrame("a message is shorter than it says")
-        taken, self._rest = self._rest[:size], self._rest[size:]
-        return taken
-
-    def u32(self) -> int:
-        return int(struct.unpack("<I", self._take(4))[0])
-
-    def u64(self) -> int:
-        return int(struct.unpack("<Q", self._take(8))[0])
-
-    def raw(self) -> bytes:
-        return bytes(self._take(self.u32()))
-
-    def text(self) -> str:
-        try:
-            return self.raw().decode()
-        except UnicodeDecodeError:
-            raise BadFrame("a name in a message is no text") from None
-
-    def end(self) -> None:
-        if len(self._rest) > 0:
-            raise BadFrame("a message is longer than it says")
+    return peer_credentials(connection)[0]
 
 
 def encode_frame(kind: int, payload: bytes, *, descriptor: bool = False) -> bytes:
     """Returns a frame's bytes; the descriptor itself goes along with the first of them."""
-    return _HEADER.pack(len(payload), kind | (_WITH_DESCRIPTOR if descriptor else 0)) + payload
+    return frame(kind | (_WITH_DESCRIPTOR if descriptor else 0), payload)
 
 
 @dataclass
@@ -214,19 +150,17 @@ class FrameReader:
 
     def _cut(self) -> list[Frame]:
         frames: list[Frame] = []
-        while len(self._bytes) >= _HEADER.size:
-            length, kind = _HEADER.unpack_from(self._bytes)
-            if length > self.limit:
-                raise BadFrame("a message is too long")
-            if len(self._bytes) < _HEADER.size + length:
+        while len(self._bytes) >= HEADER.size:
+            kind, length = parse_header(self._bytes, self.limit)
+            if len(self._bytes) < HEADER.size + length:
                 break
             descriptor = None
             if kind & _WITH_DESCRIPTOR:
                 if not self._descriptors:
                     raise BadFrame("a descriptor was announced and did not come")
                 descriptor = self._descriptors.pop(0)
-            payload = bytes(self._bytes[_HEADER.size : _HEADER.size + length])
-            del self._bytes[: _HEADER.size + length]
+            payload = bytes(self._bytes[HEADER.size : HEADER.size + length])
+            del self._bytes[: HEADER.size + length]
             frames.append(Frame(kind & ~_WITH_DESCRIPTOR, payload, descriptor))
         return frames
 

@@ -1,17 +1,8 @@
-"""Authenticated TCP connections between the agents of a job, one a pair.
+"""Authenticated TCP connections between the agents of a job, one per pair (see flowsim/_support/secure_channel.py).
 
-Whoever does not know the job's secret gets nothing and gives nothing: both sides prove that they know it before a byte
-of payload is read, and each frame carries a tag under keys of this connection alone, numbered, so that nothing can be
-put in, left out or repeated. Nothing is encrypted.
-
-    connector -> magic, version, nonce
-    acceptor  -> magic, version, nonce, proof
-    connector -> proof, u16 length, own name
-    frames    -> u32 length, u8 kind, payload, 16 bytes of HMAC-SHA256 over number, length, kind and payload
-
-An agent dials those that stand before it in the list of members, over one address after the other until one answers. A
-connector that proves the purpose "probe" instead of "connector" joins nothing: its connection is there
-to measure the path (probe.py).
+A frame's header is a u32 length and a u8 kind. An agent dials the members that precede it in the member list, trying
+one address after another. A connector that proves the role "probe" does not join: its connection only measures the
+path (probe.py).
 """
 
 from __future__ import annotations
@@ -21,29 +12,41 @@ import contextlib
 import enum
 import hashlib
 import hmac
-import os
 import random
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 
+from flowsim._support.secure_channel import (
+    CONNECTION_ERRORS,
+    Handshake,
+    HandshakeLimit,
+    Protocol,
+    Refused,
+    SecureStream,
+)
+
 __all__ = ["LONGEST_FRAME", "Address", "Channel", "Kind", "ProbeEnd", "key_of", "listen_sockets"]
 
 LONGEST_FRAME = 8 << 20
-_MOST_BACKLOG = 64 << 20  # a peer that reads nothing is dropped
-_MAGIC = b"THSAGENT"
-_VERSION = 2
-_HELLO = struct.Struct("<8sI32s")
-_HEAD = struct.Struct("<IB")
-_TAG = 16
+_PROTOCOL = Protocol(
+    name="Theseus agent",
+    magic=b"THSAGENT",
+    version=2,
+    hello=struct.Struct("<8sI32s"),
+    header=struct.Struct("<IB"),
+    max_payload=LONGEST_FRAME,
+    label=lambda purpose: hashlib.sha256(purpose).digest(),
+    names_connector=True,
+)
+_TO_ACCEPTOR, _TO_CONNECTOR, _PROBE_KEY = b"to acceptor", b"to connector", b"of a probe"  # purposes of keys
 _PING_SECONDS = 0.1
 # A link over a NIC that died is made anew over another one before Raft elects another leader (replica.py).
 _DEAD_SECONDS = 0.8
 _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
 _RETRY_SECONDS = 0.25
-_MOST_STRANGERS = 64
 _PORT_ATTEMPTS = 16
 
 
@@ -57,10 +60,6 @@ class Kind(enum.IntEnum):
     ROWS = 4
     PROBE = 5
     PROBED = 6
-
-
-class _Refused(Exception):
-    """The other side is none of ours, or broke the protocol."""
 
 
 class Address:
@@ -113,47 +112,10 @@ def _listen_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
     return listeners
 
 
+@dataclass(frozen=True)
 class _Link:
-    """One connection after its handshake."""
-
-    def __init__(
-        self, host: str, streams: tuple[asyncio.StreamReader, asyncio.StreamWriter], keys: tuple[bytes, bytes]
-    ) -> None:
-        self.host = host
-        self.reader, self.writer = streams
-        self._send_key, self._receive_key = keys
-        self._sent = 0
-        self._received = 0
-        raw = self.writer.get_extra_info("socket")
-        if raw is not None:
-            with contextlib.suppress(OSError):
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-    def send(self, kind: int, payload: bytes) -> None:
-        head = _HEAD.pack(len(payload), kind)
-        tag = hmac.digest(self._send_key, struct.pack("<Q", self._sent) + head + payload, "sha256")[:_TAG]
-        self._sent += 1
-        self.writer.write(head + payload + tag)
-
-    @property
-    def backlog(self) -> int:
-        return self.writer.transport.get_write_buffer_size()
-
-    async def receive(self) -> tuple[int, bytes]:
-        head = await self.reader.readexactly(_HEAD.size)
-        length, kind = _HEAD.unpack(head)
-        if length > LONGEST_FRAME:
-            raise _Refused("a frame is too long")
-        body = await self.reader.readexactly(length + _TAG)
-        payload, tag = body[:length], body[length:]
-        right = hmac.digest(self._receive_key, struct.pack("<Q", self._received) + head + payload, "sha256")[:_TAG]
-        if not hmac.compare_digest(tag, right):
-            raise _Refused("a frame was tampered with")
-        self._received += 1
-        return kind, payload
-
-    def close(self) -> None:
-        self.writer.close()
+    host: str
+    stream: SecureStream
 
 
 @dataclass(frozen=True)
@@ -182,7 +144,7 @@ class Channel:
         self._members: frozenset[str] = frozenset()
         self._links: dict[str, _Link] = {}
         self._servers: list[asyncio.Server] = []
-        self._strangers = 0
+        self._handshakes = HandshakeLimit()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, *listeners: socket.socket) -> None:
@@ -216,16 +178,17 @@ class Channel:
         link = self._links.get(host)
         if link is None:
             return False
-        if link.backlog > _MOST_BACKLOG:
+        try:
+            link.stream.send_frame(payload, kind)
+        except Refused:
             self._drop(link)
             return False
-        link.send(kind, payload)
         return True
 
     def backlog(self, host: str) -> int:
         """Bytes that wait to go to a host; 0 without a connection."""
         link = self._links.get(host)
-        return 0 if link is None else link.backlog
+        return 0 if link is None else link.stream.backlog
 
     @property
     def connected(self) -> list[str]:
@@ -241,7 +204,7 @@ class Channel:
         while self._key is not None:
             ips = [*address.addresses[first:], *address.addresses[:first]]
             first = (first + 1) % len(ips)
-            with contextlib.suppress(OSError, TimeoutError, asyncio.TimeoutError, EOFError, _Refused):
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 await self._run(await self._dial_any(host, ips, address.port))
             await asyncio.sleep(_RETRY_SECONDS * (0.5 + random.random()))
 
@@ -264,84 +227,55 @@ class Channel:
                 dial.cancel()
 
     async def _dial(self, host: str, ip: str, port: int) -> _Link:
-        streams = await asyncio.open_connection(ip, port, limit=2 * LONGEST_FRAME)
+        reader, writer = await asyncio.open_connection(ip, port, limit=2 * LONGEST_FRAME)
         try:
-            purposes = (b"to acceptor", b"to connector")
-            to_acceptor, to_connector = await self._prove(streams, b"connector", purposes)
-            return _Link(host, streams, (to_acceptor, to_connector))
+            handshake = self._handshake(reader, writer)
+            await handshake.connect(name=self._host.encode())
+            keys = handshake.key(_TO_ACCEPTOR), handshake.key(_TO_CONNECTOR)
+            return _Link(host, SecureStream(_PROTOCOL, reader, writer, *keys))
         except BaseException:
-            streams[1].close()
+            writer.close()
             raise
 
     async def open_probe(self, source: str, ip: str, port: int) -> ProbeEnd:
-        """Connects from the address `source`. OSError, EOFError: no way; PermissionError: it is none of ours."""
+        """Connects from the address `source`. Raises OSError or EOFError; PermissionError if authentication fails."""
         reader, writer = await asyncio.open_connection(ip, port, local_addr=(source, 0))
         try:
-            (key,) = await self._prove((reader, writer), b"probe", (b"of a probe",))
-            return ProbeEnd(reader, writer, key)
+            handshake = self._handshake(reader, writer)
+            await handshake.connect(b"probe", self._host.encode())
+            return ProbeEnd(reader, writer, handshake.key(_PROBE_KEY))
         except BaseException as error:
             writer.transport.abort()
-            if isinstance(error, _Refused):
+            if isinstance(error, Refused):
                 raise PermissionError(str(error)) from None
             raise
 
-    async def _prove(
-        self, streams: tuple[asyncio.StreamReader, asyncio.StreamWriter], purpose: bytes, keys: tuple[bytes, ...]
-    ) -> list[bytes]:
-        """Says hello as the connector, and returns the connection's keys of those purposes."""
-        reader, writer = streams
+    def _handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Handshake:
         if self._key is None:
-            raise _Refused("this agent is of no job")
-        mine = os.urandom(32)
-        writer.write(_HELLO.pack(_MAGIC, _VERSION, mine))
-        theirs = _read_hello(await reader.readexactly(_HELLO.size))
-        if not hmac.compare_digest(await reader.readexactly(32), _proof(self._key, b"acceptor", mine, theirs)):
-            raise _Refused("it does not know the job's secret")
-        name = self._host.encode()
-        writer.write(_proof(self._key, purpose, mine, theirs, name) + struct.pack("<H", len(name)) + name)
-        return [_proof(self._key, each, mine, theirs) for each in keys]
+            raise Refused("this agent has not joined a job")
+        return Handshake(_PROTOCOL, self._key, reader, writer)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._key is None or self._strangers >= _MOST_STRANGERS:
-            writer.close()
-            return
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
         try:
-            self._strangers += 1
-            try:
-                end = await asyncio.wait_for(self._greet(reader, writer), _HANDSHAKE_SECONDS)
-            finally:
-                self._strangers -= 1
-            if isinstance(end, _Link):
-                await self._run(end)
+            handshake = self._handshake(reader, writer)
+            with self._handshakes.slot():
+                role, name = await asyncio.wait_for(handshake.accept((b"connector", b"probe")), _HANDSHAKE_SECONDS)
+            host = name.decode(errors="replace")
+            if host not in self._members or host == self._host:
+                raise Refused("the peer is not a member of the job")
+            if role == b"connector":
+                keys = handshake.key(_TO_CONNECTOR), handshake.key(_TO_ACCEPTOR)
+                await self._run(_Link(host, SecureStream(_PROTOCOL, reader, writer, *keys)))
             elif self.on_probe is not None:
-                await self.on_probe(end)
-        except (OSError, TimeoutError, asyncio.TimeoutError, EOFError, _Refused, asyncio.CancelledError):
-            pass  # a stranger, or the agent leaves
+                await self.on_probe(ProbeEnd(reader, writer, handshake.key(_PROBE_KEY)))
+        except (*CONNECTION_ERRORS, asyncio.CancelledError):
+            pass  # the connection failed or was refused, or the agent is leaving the job
         finally:
             self._tasks.discard(task)
             writer.close()
-
-    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Link | ProbeEnd:
-        assert self._key is not None
-        theirs = _read_hello(await reader.readexactly(_HELLO.size))
-        mine = os.urandom(32)
-        writer.write(_HELLO.pack(_MAGIC, _VERSION, mine) + _proof(self._key, b"acceptor", theirs, mine))
-        proof = await reader.readexactly(32)
-        (length,) = struct.unpack("<H", await reader.readexactly(2))
-        name = await reader.readexactly(min(length, 4096))
-        is_probe = hmac.compare_digest(proof, _proof(self._key, b"probe", theirs, mine, name))
-        if not is_probe and not hmac.compare_digest(proof, _proof(self._key, b"connector", theirs, mine, name)):
-            raise _Refused("it does not know the job's secret")
-        host = name.decode(errors="replace")
-        if host not in self._members or host == self._host:
-            raise _Refused("it is no member")
-        if is_probe:
-            return ProbeEnd(reader, writer, _proof(self._key, b"of a probe", theirs, mine))
-        keys = (_proof(self._key, b"to connector", theirs, mine), _proof(self._key, b"to acceptor", theirs, mine))
-        return _Link(host, (reader, writer), keys)
 
     async def _run(self, link: _Link) -> None:
         """Takes frames until the connection ends or is silent for too long."""
@@ -352,7 +286,7 @@ class Channel:
         pinger = asyncio.ensure_future(self._ping(link))
         try:
             while True:
-                kind, payload = await asyncio.wait_for(link.receive(), _DEAD_SECONDS)
+                payload, (kind,) = await asyncio.wait_for(link.stream.receive_frame(), _DEAD_SECONDS)
                 if kind != Kind.PING and self._links.get(link.host) is link:
                     self._on_frame(link.host, kind, payload)
         finally:
@@ -360,23 +294,13 @@ class Channel:
             self._drop(link)
 
     async def _ping(self, link: _Link) -> None:
-        while True:
-            await asyncio.sleep(_PING_SECONDS)
-            link.send(Kind.PING, b"")
+        with contextlib.suppress(Refused):  # the stream has dropped the connection, which ends _run
+            while True:
+                await asyncio.sleep(_PING_SECONDS)
+                link.stream.send_frame(b"", Kind.PING)
 
     def _drop(self, link: _Link) -> None:
-        link.close()
+        link.stream.close()
         if self._links.get(link.host) is link:
             del self._links[link.host]
             self._on_down(link.host)
-
-
-def _read_hello(data: bytes) -> bytes:
-    magic, version, nonce = _HELLO.unpack(data)
-    if magic != _MAGIC or version != _VERSION:
-        raise _Refused("it speaks something else")
-    return bytes(nonce)
-
-
-def _proof(key: bytes, purpose: bytes, connector: bytes, acceptor: bytes, name: bytes = b"") -> bytes:
-    return hmac.digest(key, hashlib.sha256(purpose).digest() + connector + acceptor + name, "sha256")
