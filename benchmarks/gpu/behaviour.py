@@ -5,19 +5,35 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import numpy as np
 
-from benchmarks.gpu.check import expect
-from benchmarks.gpu.contract_work import held
 from benchmarks.gpu.graphs import graphs_of
 from benchmarks.gpu.kernels import NUMBER, Kernel, words
 from benchmarks.gpu.row import BAD, GOOD, Row, shorten
 from benchmarks.gpu.world import OurWorld
-from theseus_py import device, group
+from theseus_py import _core, device, group
 
 _COUNT = 5000
 _PATIENCE = 10.0
+
+
+def expect(condition: bool, otherwise: str) -> None:
+    """Raises AssertionError with the message `otherwise` unless the condition holds."""
+    if not condition:
+        raise AssertionError(otherwise)
+
+
+@contextmanager
+def held(driver: _core.Driver, stream: int) -> Iterator[None]:
+    """Blocks the stream's work until the end of the block, for at most 10 s."""
+    gate = threading.Event()
+    driver.call_host(0, stream, lambda: gate.wait(10.0))
+    try:
+        yield
+    finally:
+        gate.set()
 
 
 def _ones() -> list[device.Array]:

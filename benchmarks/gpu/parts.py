@@ -9,19 +9,15 @@ from typing import Any
 
 from benchmarks.gpu.runner import Part
 
-CONTRACT = (
-    "devices",
-    "memory",
-    "pinned memory",
-    "ipc",
-    "streams",
-    "events",
-    "graphs",
-    "modules",
-    "launches",
-    "peers",
-    "errors",
-)
+# The suites of tests/unit/drivers that run on every driver, by the name of their part.
+CONTRACT = {
+    "devices": "DeviceContract",
+    "memory": "MemoryContract",
+    "ipc": "IpcContract",
+    "streams": "StreamContract",
+    "graphs": "GraphContract",
+    "kernels": "KernelContract",
+}
 COLLECTIVES = (
     "all_reduce",
     "all_gather",
@@ -68,11 +64,10 @@ class Plan:
 
 def parts_of(plan: Plan) -> Iterator[Part]:
     """All parts, the ones that the others stand on first."""
-    for group in CONTRACT:
-        yield Part(f"contract: {group}", "benchmarks.gpu.contract", "run_group", plan.limit(20), {"group": group})
-    kind = "emulator" if plan.emulated else "real"
-    tests = {"program": str(plan.build / "tests" / "test_drivers"), "kind": kind}
-    yield Part("contract: C++ tests", "benchmarks.gpu.contract", "run_tests", plan.limit(25), tests)
+    tests = {"program": str(plan.build / "tests" / "test_drivers"), "driver": "emulator" if plan.emulated else "real"}
+    for name, suite in CONTRACT.items():
+        part = {"part": f"contract: {name}", "suite": suite, **tests}
+        yield Part(part["part"], "benchmarks.gpu.contract", "run_suite", plan.limit(25), part)
     for number in range(BEHAVIOURS):
         yield Part("behaviour", "benchmarks.gpu.behaviour", "run", plan.limit(15), {"number": number})
     types = {"types": ["BFLOAT16"] if plan.emulated or plan.quick else []}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -73,7 +74,7 @@ def test_ranks_of_one_process_share_a_gpu(tmp_path: Path) -> None:
 TRACED = """
 import time
 import numpy as np
-from benchmarks.gpu.contract_work import held
+from benchmarks.gpu.behaviour import held
 from theseus_py import device, init_all
 
 (communicator,) = init_all(1, [0])
@@ -106,9 +107,10 @@ CHECK = str(ROOT / "benchmarks" / "gpu_check.py")
 def test_parts_leave_no_check_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The list of parts, which loads nothing, names all that the modules have."""
     monkeypatch.syspath_prepend(str(ROOT))
-    from benchmarks.gpu import behaviour, contract, parts
+    from benchmarks.gpu import behaviour, parts
 
-    assert set(parts.CONTRACT) == set(contract.GROUPS)
+    sources = "".join(file.read_text() for file in (ROOT / "tests/unit/drivers").glob("*.cc"))
+    assert set(parts.CONTRACT.values()) == set(re.findall(r'ON_DRIVERS\((\w+),.*"real"', sources))
     assert len(behaviour.CHECKS) == parts.BEHAVIOURS
     assert set(parts.COLLECTIVES) == set(COLLECTIVES) - {"barrier"}
     several = [part.name for part in parts.parts_of(parts.Plan(emulated=False, quick=False, gpus=8, build=ROOT))]
@@ -126,6 +128,27 @@ def test_gpu_check_prints_and_writes_its_table(tmp_path: Path) -> None:
     assert all(row["verdict"] == "ok" for row in rows), rows
     assert out.read_text().count("\n| contract: ") == len(rows)
     assert "Emulated on the processor" in out.read_text()
+
+
+@pytest.mark.parametrize(
+    ("script", "verdicts"),
+    [
+        ("echo '[       OK ] Drivers/S.A/real (1 ms)'; kill -SEGV $$", ["ok", "failed"]),
+        ("echo '[  FAILED  ] Drivers/S.A/real, where GetParam() = x (1 ms)'; exit 1", ["failed"]),
+        ("echo '[  SKIPPED ] Drivers/S.A/real (0 ms)'", ["left out"]),
+        ("echo '[  PASSED  ] 0 tests.'", ["failed"]),
+        (None, ["failed"]),
+    ],
+    ids=["crash", "failure", "skip", "no tests", "not built"],
+)
+def test_contract_tests_that_do_not_pass_are_reported(script: str | None, verdicts: list[str], tmp_path: Path) -> None:
+    from benchmarks.gpu.contract import run_suite
+
+    program = tmp_path / "test_drivers"
+    if script is not None:
+        program.write_text(f"#!/bin/sh\n{script}\n")
+        program.chmod(0o700)
+    assert [row.verdict for row in run_suite("part", str(program), "S", "real")] == verdicts
 
 
 def test_gpu_check_without_a_gpu_says_one_sentence() -> None:

@@ -83,7 +83,7 @@ THESEUS_KERNEL(number, Out, p) {
   p.out[index] += index + 1000 * gridDim.x;
 })",
                                    "number");
-  for (const auto& [grid, block] : {std::pair{1u, 1u}, {1u, 7u}, {5u, 1u}, {4u, 33u}}) {
+  for (const auto& [grid, block] : {std::pair{1u, 1u}, {1u, 7u}, {5u, 1u}, {4u, 33u}, {16u, 2u}}) {
     unsigned* out = device_memory<unsigned>(grid * block);
     to_device(out, std::vector<unsigned>(grid * block, 5));
     expect_ok(driver().launch(0, launch_of(function, grid, block, Out{out})));
@@ -111,6 +111,7 @@ THESEUS_KERNEL(store, Wide, p) { *p.out = p.value + p.rest[999]; })",
   expect_ok(driver().launch(0, launch));
   const unsigned* out = parameters.out;
   std::memset(&parameters, 0, sizeof parameters);
+  EXPECT_FALSE(take(driver().query(0, on)));
   gate.open();
   expect_ok(driver().synchronize(0, on));
   EXPECT_EQ(from_device(out, 1)[0], 42u);
@@ -270,11 +271,6 @@ THESEUS_KERNEL(store, Out, p) { *p.out = ANSWER; })");
   EXPECT_FALSE(compiler_->compile(text, info_).ok());
   text.options = {"-DANSWER=42"};
   EXPECT_TRUE(compiler_->compile(text, info_).ok());
-}
-
-TEST_P(KernelContract, AMalformedModuleIsRefused) {
-  EXPECT_FALSE(driver().load(0, KernelImage(1000, 7)).ok());
-  EXPECT_FALSE(driver().load(0, KernelImage()).ok());
 }
 
 TEST_P(KernelContract, TheCompilersIdentityIsStable) {

@@ -1,4 +1,4 @@
-// What every driver promises about devices and memory.
+// What every driver promises about memory.
 #include "unit/drivers/driver_testing.h"
 
 namespace theseus::cuda {
@@ -7,47 +7,14 @@ namespace {
 class MemoryContract : public OnEachDriver {};
 ON_DRIVERS(MemoryContract, "emulator", "fake", "real");
 
-TEST_P(MemoryContract, DevicesAreCountedAndDescribed) {
-  ASSERT_GT(driver().device_count(), 0);
-  for (int device = 0; device < driver().device_count(); ++device) {
-    const DeviceInfo info = take(driver().device_info(device));
-    EXPECT_EQ(info.ordinal, device);
-    EXPECT_FALSE(info.name.empty());
-    EXPECT_FALSE(info.pci.empty());
-    EXPECT_GT(info.multiprocessors, 0);
-    EXPECT_GT(info.memory_bytes, 0u);
-    EXPECT_GT(info.max_threads, 0);
-    EXPECT_GT(info.max_shared_bytes, 0);
-    EXPECT_TRUE(take(driver().can_access_peer(device, device)));
-    for (int other = 0; other < device; ++other) EXPECT_NE(take(driver().device_info(other)).uuid, info.uuid);
-  }
-}
-
-TEST_P(MemoryContract, DevicesThatAreNotThereAreRefused) {
-  for (const int device : {-1, driver().device_count()}) {
-    EXPECT_EQ(driver().device_info(device).status().code(), Code::InvalidArgument);
-    EXPECT_EQ(driver().allocate(device, 1).status().code(), Code::InvalidArgument);
-    EXPECT_EQ(driver().create_stream(device).status().code(), Code::InvalidArgument);
-    EXPECT_EQ(driver().set_current_device(device).code(), Code::InvalidArgument);
-  }
-}
-
-TEST_P(MemoryContract, CurrentDeviceIsTheThreads) {
-  const int last = driver().device_count() - 1;
-  expect_ok(driver().set_current_device(last));
-  EXPECT_EQ(take(driver().current_device()), last);
-  // Calls that name another device leave it.
-  device_memory<char>(1, 0);
-  EXPECT_EQ(take(driver().current_device()), last);
-  expect_ok(driver().set_current_device(0));
-}
-
 TEST_P(MemoryContract, AllocationsAreAlignedAndApart) {
+  std::vector<std::pair<char*, size_t>> earlier;
   for (const size_t bytes : {size_t{1}, size_t{255}, size_t{4097}, size_t{1} << 20}) {
-    char* first = device_memory<char>(bytes);
-    char* second = device_memory<char>(bytes);
-    EXPECT_EQ(reinterpret_cast<uintptr_t>(first) % 256, 0u);
-    EXPECT_TRUE(first + bytes <= second || second + bytes <= first);
+    for (char* at : {device_memory<char>(bytes), device_memory<char>(bytes)}) {
+      EXPECT_EQ(reinterpret_cast<uintptr_t>(at) % 256, 0u);
+      for (const auto& [other, length] : earlier) EXPECT_TRUE(at + bytes <= other || other + length <= at);
+      earlier.emplace_back(at, bytes);
+    }
   }
 }
 

@@ -106,6 +106,7 @@ TEST_P(StreamContract, AStreamWaitsForAnEventOfAnother) {
     expect_ok(driver().record(0, done, first));
     expect_ok(driver().wait(last, second, done));
     expect_ok(driver().copy(last, pinned, memory, sizeof(int), second));
+    EXPECT_FALSE(take(driver().query(0, done)));
     EXPECT_FALSE(take(driver().query(last, second)));
     gate.open();
     expect_ok(driver().synchronize(last, second));
@@ -152,7 +153,7 @@ TEST_P(StreamContract, TimeBetweenEventsGoesForward) {
 }
 
 TEST_P(StreamContract, QueuedWorkOutlivesItsStreamAndEvent) {
-  const Stream on = take(driver().create_stream(0));
+  const Stream on = take(driver().create_stream(0, Driver::Priority::High));
   const Event last = take(driver().create_event(0));
   const Stream other = stream();
   Gate gate;
