@@ -1,5 +1,8 @@
 #include "adapt/schedules.h"
 
+#include <algorithm>
+#include <string_view>
+
 #include "adapt/job_log.h"
 #include "adapt/outside_plan.h"
 #include "adapt/worker.h"
@@ -8,6 +11,25 @@
 #include "compiler/compile.h"
 
 namespace theseus {
+namespace {
+
+// The healer names its schedules heal.<health map>.<collective>.<least bytes>. Only those of one health map are usable
+// at a time, so those that differ only in the map take each other's place.
+std::string slot_of(const std::string& name) {
+  constexpr std::string_view kHealerPrefix = "heal.";
+  const size_t map_end = name.starts_with(kHealerPrefix) ? name.find('.', kHealerPrefix.size()) : std::string::npos;
+  return map_end == std::string::npos ? "" : name.substr(map_end);
+}
+
+}  // namespace
+
+Result<Plan> compile_schedule(const LoadedSchedule& schedule, const Topology& topology, int root, int rank) {
+  Result<Algorithm> algorithm = build(schedule.algorithm, schedule.collective, topology, root);
+  if (!algorithm.ok()) return algorithm.status();
+  CompileOptions options;
+  options.scheduling = Scheduling::PerConnection;
+  return compile(*algorithm, topology, options, rank);
+}
 
 Schedules::Schedules(int rank, Topology topology, int slots)
     : rank_(rank), topology_(std::move(topology)), slots_(slots) {}
@@ -61,7 +83,6 @@ void Schedules::make_ready(const Schedule& schedule) {
   } else if (made.status().code() == Code::SystemError) {
     awaited_.emplace(schedule.id, schedule);
   } else {
-    refused_.emplace(schedule.id, made.status().message());
     THESEUS_INFO(kLogTuning, "schedule '%s' is not for this communicator: %s", schedule.definition.name.c_str(),
                  made.status().message().c_str());
   }
@@ -74,18 +95,14 @@ Result<LoadedSchedule> Schedules::make(const Schedule& schedule) const {
   loaded.id = schedule.id;
   loaded.name = definition.name;
   loaded.algorithm = definition.algorithm;
+  loaded.slot = slot_of(definition.name);
   loaded.collective = definition.collective;
   loaded.root = definition.root;
   if (definition.algorithm.empty()) {
     THESEUS_TRY(take_plan(schedule, loaded));
     return loaded;
   }
-  const int root = definition.root < 0 ? 0 : definition.root;
-  Result<Algorithm> algorithm = build(definition.algorithm, definition.collective, topology_, root);
-  if (!algorithm.ok()) return algorithm.status();
-  CompileOptions options;
-  options.scheduling = Scheduling::PerConnection;
-  Result<Plan> plan = compile(*algorithm, topology_, options, rank_);
+  Result<Plan> plan = compile_schedule(loaded, topology_, std::max(definition.root, 0), rank_);
   if (!plan.ok()) return plan.status();
   loaded.plan = std::move(*plan);
   return loaded;
@@ -133,12 +150,6 @@ void Schedules::drop(uint32_t id) {
   loaded_.erase(id);
   loaded_set_.set(id, false);
   awaited_.erase(id);
-}
-
-std::string Schedules::why_not(uint32_t id) const {
-  const std::lock_guard lock(mutex_);
-  if (const auto found = refused_.find(id); found != refused_.end()) return found->second;
-  return awaited_.contains(id) ? "its plan has not arrived" : "";
 }
 
 }  // namespace theseus

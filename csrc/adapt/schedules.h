@@ -19,12 +19,17 @@ struct LoadedSchedule {
   uint32_t id = 0;
   std::string name;
   std::string algorithm;  // a built-in's name; empty: the plan came from outside
+  // Schedules with the same slot replace each other without declaring it, so they share resources. Empty: none.
+  std::string slot;
   Collective collective = Collective::AllReduce;
   int root = -1;          // -1: any
   bool scales = true;     // false: no reduction that scales inputs
   bool any_count = true;  // false: counts that do not divide run on padded copies
   Plan plan;              // this rank's part; that of root 0 where any root will do
 };
+
+// Compiles a schedule that names a built-in algorithm, for one root and one rank.
+Result<Plan> compile_schedule(const LoadedSchedule& schedule, const Topology& topology, int root, int rank);
 
 class Schedules : public std::enable_shared_from_this<Schedules> {
  public:
@@ -39,8 +44,6 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   std::shared_ptr<const LoadedSchedule> find(uint32_t id) const;
   // Lets go of a schedule whose removal was agreed on.
   void drop(uint32_t id);
-  // Why a schedule cannot run here; empty where it can, or has not been looked at.
-  std::string why_not(uint32_t id) const;
 
  private:
   std::vector<Schedule> take_due();
@@ -56,7 +59,6 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   uint32_t known_ = 0;  // ids below have been looked at
   std::map<uint32_t, std::shared_ptr<const LoadedSchedule>> loaded_;
   ScheduleSet loaded_set_;
-  std::map<uint32_t, std::string> refused_;
   std::map<uint32_t, Schedule> awaited_;  // whose plans have not arrived
 };
 

@@ -18,7 +18,7 @@
 #include "nccl_api/fallback/real_handles.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
-#include "runtime/executors/device_rank.h"
+#include "runtime/executors/device_driver.h"
 
 namespace theseus::nccl_api {
 namespace {

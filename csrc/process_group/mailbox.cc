@@ -13,12 +13,7 @@ size_t window_cost(size_t bytes) { return bytes + 256; }
 
 // Frames say what they hold, so all travel under one signature.
 const SignatureTag& frame_signature() {
-  static const SignatureTag tag = [] {
-    SignatureTag made;
-    made.signature.collective = Collective::SendRecv;
-    made.hash = made.base = base_hash(made.signature);
-    return made;
-  }();
+  static const SignatureTag tag = transfer_tag(/*rank=*/-1, Collective::SendRecv, 0, DataType::Int8, 0);
   return tag;
 }
 

@@ -12,22 +12,10 @@
 namespace theseus::pg {
 namespace {
 
-constexpr int kMessageChannel = 0;
 // An answer often comes within this time, and sleeping would cost more than yielding the core does.
 constexpr uint64_t kMessageYieldNs = 50'000;
 // Timeouts, and whether peers are still there, are looked at this often.
 constexpr uint64_t kMessageCheckNs = 50'000'000;
-
-template <class Port, class Open>
-Result<std::vector<Port*>> ports_by_rail(int rails, Open open) {
-  std::vector<Port*> ports;
-  for (int rail = 0; rail < rails; ++rail) {
-    const Result<Port*> port = open(rail);
-    if (!port.ok()) return port.status();
-    ports.push_back(*port);
-  }
-  return ports;
-}
 
 std::string describe(const Posted& posted) {
   const std::string peer = posted.peer == kAnySource ? "any rank" : "rank " + std::to_string(posted.peer);
@@ -43,16 +31,6 @@ Messenger::Messenger(Communicator& communicator, const std::atomic<double>& time
       size_(communicator.ranks()),
       side_(side_links_of(communicator)),
       mailbox_(rank_, size_, *this) {}
-
-Result<std::vector<SendPort*>> Messenger::send_ports(int peer) {
-  return ports_by_rail<SendPort>(side_.links->rails_to(peer),
-                                 [&](int rail) { return side_.links->send_port(peer, rail, kMessageChannel); });
-}
-
-Result<std::vector<RecvPort*>> Messenger::recv_ports(int peer) {
-  return ports_by_rail<RecvPort>(side_.links->rails_to(peer),
-                                 [&](int rail) { return side_.links->recv_port(peer, rail, kMessageChannel); });
-}
 
 void Messenger::post(Posted posted) {
   const CoflowTag coflow = priorities_in_use() ? merged({.type = coflow_type_.load()}, current_coflow()) : CoflowTag{};

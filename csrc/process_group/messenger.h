@@ -39,8 +39,8 @@ class Messenger final : private Mailbox::Transport {
     CoflowTag coflow;  // of the thread that posted it
   };
 
-  Result<std::vector<SendPort*>> send_ports(int peer) override;
-  Result<std::vector<RecvPort*>> recv_ports(int peer) override;
+  Result<std::vector<SendPort*>> send_ports(int peer) override { return side_.links->send_ports(peer, 0); }
+  Result<std::vector<RecvPort*>> recv_ports(int peer) override { return side_.links->recv_ports(peer, 0); }
   size_t piece_bytes() const override { return side_.links->slot_bytes(); }
 
   void serve();

@@ -61,6 +61,13 @@ const T& part_at(const Parts& parts, Layer layer) {
   return static_cast<const T&>(*parts[static_cast<size_t>(layer)]);
 }
 
+// The parts of a complete path, without ownership.
+using PartPointers = std::array<Part*, kLayers>;
+template <class T>
+T& part_at(const PartPointers& parts, Layer layer) {
+  return static_cast<T&>(*parts[static_cast<size_t>(layer)]);
+}
+
 // How much of a part was made, and how much taken over from what was there.
 struct Delta {
   uint64_t made = 0;    // thread blocks

@@ -29,6 +29,12 @@ const std::shared_ptr<Part>& ResourceTree::Lease::shared(Layer layer) const {
   return path_[static_cast<size_t>(layer)]->part;
 }
 
+PartPointers ResourceTree::Lease::parts() const {
+  PartPointers parts;
+  for (size_t layer = 0; layer < kLayers; ++layer) parts[layer] = path_[layer]->part.get();
+  return parts;
+}
+
 ResourceTree::Trail ResourceTree::Lease::trail() const { return {path_, tree_->changes_}; }
 
 ResourceTree::ResourceTree(Builder& builder, size_t budget) : builder_(builder), budget_(budget) {}

@@ -89,6 +89,7 @@ class ResourceTree {
     T& part(Layer layer) const {
       return static_cast<T&>(*shared(layer));
     }
+    PartPointers parts() const;
     // Of the tree as it is now.
     Trail trail() const;
 

@@ -1,4 +1,4 @@
-// Communicators that come from a parent (split, shrink, grow): how their members find the id under which they meet.
+// How the members of a child communicator (split, shrink, grow) find the id that they meet under.
 #include <algorithm>
 #include <cstring>
 #include <numeric>
@@ -8,6 +8,7 @@
 #include "base/wire.h"
 #include "net/rendezvous/rendezvous.h"
 #include "runtime/impl.h"
+#include "runtime/init.h"
 
 namespace theseus {
 namespace {
@@ -63,72 +64,67 @@ Result<UniqueId> id_to_grow_by(const std::vector<std::string>& blobs) {
   return id;
 }
 
-}  // namespace
-
-Result<std::vector<std::string>> Communicator::Impl::gather_over(Communicator::Impl& parent, const std::string& blob,
-                                                                 const Deadline& deadline) {
-  THESEUS_TRY(parent.derivable());
-  if (parent.control_plane == nullptr) return std::vector<std::string>{blob};
-  Result<std::vector<std::string>> all =
-      parent.control_plane->all_gather(blob, deadline.with_cancel(&aborted), parent.is_revoked());
-  if (!all.ok() && was_interrupted()) return parent.abandon(parent.interrupt());
+// An all-gather over the parent's control plane, under the parent's lock.
+Result<std::vector<std::string>> gather_over(Communicator::Impl& parent, const std::string& blob,
+                                             const Deadline& deadline) {
+  RankControl& control = parent.control;
+  THESEUS_TRY(control.derivable());
+  if (control.plane() == nullptr) return std::vector<std::string>{blob};
+  Result<std::vector<std::string>> all = control.plane()->all_gather(blob, deadline, control.revoked());
+  if (!all.ok() && was_interrupted()) return control.abandon(control.interrupt());
   return all;
 }
 
-// Everybody's color and key over the parent's control plane, then the ranks of one color meet like any others, under an
-// id that they derive alike.
-Status Communicator::Impl::join_split(Communicator::Impl& parent, int color, int key) {
-  const Deadline deadline = join_deadline();
-  // Not held while the members meet, which may take long: an abort of the parent waits for this lock.
-  std::unique_lock lock(parent.running);
-  const int generation = parent.splits++;
-  const Result<std::vector<std::string>> gathered =
-      gather_over(parent, WireWriter().number(kSplit).number(color).number(key).take(), deadline);
-  if (!gathered.ok()) return gathered.status();
-  const Result<std::vector<std::pair<int, int>>> found = members_of(color, *gathered);
-  if (!found.ok() || color < 0) return found.status();
-  const std::vector<std::pair<int, int>>& members = *found;
-  const auto me = std::find(members.begin(), members.end(), std::pair(key, parent.self->rank()));
-  if (me == members.end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
-  CommunicatorAccess::set_shape(*self, static_cast<int>(members.size()), static_cast<int>(me - members.begin()));
-  UniqueId unique_id{};
-  if (members.size() > 1) {
-    const Id128 nonce = derive_id(parent.id, "split " + std::to_string(generation) + " color " + std::to_string(color));
-    unique_id = derive_unique_id(nonce, parent.peers[members.front().second].server);
-  }
-  std::vector<int> parent_ranks;
-  parent_ranks.reserve(members.size());
-  for (const auto& [its_key, rank] : members) parent_ranks.push_back(rank);
-  const std::shared_ptr<Departures> of_parent = parent.departures;
+// The id that the members of a child derive alike. The first member hosts the rendezvous.
+UniqueId child_id(const Team& parent, const std::vector<int>& members, const std::string& label) {
+  if (members.size() == 1) return {};
+  return derive_unique_id(derive_id(parent.id, label), parent.peers[static_cast<size_t>(members.front())].server);
+}
+
+}  // namespace
+
+Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key) {
+  const Deadline deadline = join_deadline(child.config);
+  // Released before the members meet, which may take long: an abort of the parent waits for this lock.
+  std::unique_lock lock(parent.queue.running());
+  const int generation = parent.children.next_split();
+  const Result<std::vector<std::string>> blobs = gather_over(
+      parent, WireWriter().number(kSplit).number(color).number(key).take(), child.state.until_aborted(deadline));
+  if (!blobs.ok()) return blobs.status();
+  const Result<std::vector<std::pair<int, int>>> keyed = members_of(color, *blobs);
+  if (!keyed.ok() || color < 0) return keyed.status();
+  const auto own = std::find(keyed->begin(), keyed->end(), std::pair(key, parent.team.rank));
+  if (own == keyed->end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
+  child.set_ranks(static_cast<int>(keyed->size()), static_cast<int>(own - keyed->begin()));
+  ParentRanks ranks{parent.control.departures(), {}};
+  for (const auto& [its_key, rank] : *keyed) ranks.members.push_back(rank);
+  const UniqueId unique_id =
+      child_id(parent.team, ranks.members, "split " + std::to_string(generation) + " color " + std::to_string(color));
   lock.unlock();
-  return meet_members(unique_id, deadline, of_parent, parent_ranks);
+  return join(child, unique_id, deadline, ranks);
 }
 
-Status Communicator::Impl::join_shrink(const Communicator::Impl& parent, const std::vector<int>& survivors,
-                                       int generation) {
-  UniqueId unique_id{};
-  if (survivors.size() > 1) {
-    std::string label = "shrink " + std::to_string(generation);
-    for (const int rank : survivors) label += " " + std::to_string(rank);
-    unique_id = derive_unique_id(derive_id(parent.id, label), parent.peers[survivors.front()].server);
-  }
-  return meet_members(unique_id, join_deadline(), std::shared_ptr(parent.departures), survivors);
+Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
+                   int generation) {
+  std::string label = "shrink " + std::to_string(generation);
+  for (const int rank : survivors) label += " " + std::to_string(rank);
+  return join(child, child_id(parent.team, survivors, label), join_deadline(child.config),
+              {parent.control.departures(), survivors});
 }
 
-Status Communicator::Impl::join_grow(Communicator::Impl& parent, const std::optional<UniqueId>& passed,
-                                     const std::optional<UniqueId>& created) {
-  const Deadline deadline = join_deadline();
-  std::unique_lock lock(parent.running);
-  const Result<std::vector<std::string>> blobs =
-      gather_over(parent, WireWriter().text(bytes_of(passed)).text(bytes_of(created)).take(), deadline);
+Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,
+                 const std::optional<UniqueId>& created) {
+  const Deadline deadline = join_deadline(child.config);
+  std::unique_lock lock(parent.queue.running());
+  const Result<std::vector<std::string>> blobs = gather_over(
+      parent, WireWriter().text(bytes_of(passed)).text(bytes_of(created)).take(), child.state.until_aborted(deadline));
   if (!blobs.ok()) return blobs.status();
   const Result<UniqueId> unique_id = id_to_grow_by(*blobs);
   if (!unique_id.ok()) return unique_id.status();
-  std::vector<int> parent_ranks(blobs->size());
-  std::iota(parent_ranks.begin(), parent_ranks.end(), 0);
-  const std::shared_ptr<Departures> of_parent = parent.departures;
+  ParentRanks ranks{parent.control.departures(), std::vector<int>(blobs->size())};
+  std::iota(ranks.members.begin(), ranks.members.end(), 0);
   lock.unlock();
-  return meet_members(*unique_id, deadline, of_parent, parent_ranks);
+  return join(child, *unique_id, deadline, ranks);
 }
 
 }  // namespace theseus

@@ -12,7 +12,7 @@
 #include "net/interfaces.h"
 #include "net/process_server.h"
 #include "net/rdma.h"
-#include "runtime/executors/device_rank.h"
+#include "runtime/executors/device_driver.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {
@@ -71,7 +71,7 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.core_quota = core_quota();
   self.probe = reinterpret_cast<uint64_t>(&process_id());
   self.adapts = JobLog::wanted();
-  Result<cuda::Driver*> driver = device_driver(config);
+  Result<cuda::Driver*> driver = device_driver(config.host_memory);
   if (!driver.ok()) return driver.status();
   if (*driver != nullptr) {
     Result<cuda::DeviceInfo> info = (*driver)->device_info(config.device);

@@ -1,16 +1,18 @@
-// How a communicator comes to be: by a unique id (derive.cc finds it for split, shrink and grow); and how it ends.
+#include "runtime/init.h"
+
 #include <algorithm>
+#include <map>
 #include <mutex>
-#include <set>
 
 #include "base/env.h"
 #include "base/log.h"
 #include "base/notice.h"
-#include "base/os/fork.h"
 #include "base/os/interrupt.h"
 #include "net/process_server.h"
 #include "net/rendezvous/rendezvous.h"
 #include "runtime/describe_self.h"
+#include "runtime/executors/cuda_executor.h"
+#include "runtime/executors/device_driver.h"
 #include "runtime/impl.h"
 #include "runtime/joins.h"
 #include "runtime/priority/job_level.h"
@@ -19,7 +21,7 @@
 namespace theseus {
 namespace {
 
-// Peers' shared buffers are fetched from their owner's ProcessServer; this is where owners are looked up.
+// Maps the shared buffers of peers to the processes that own them, whose ProcessServer hands out the descriptors.
 class BufferOwners {
  public:
   static BufferOwners& instance() {
@@ -32,7 +34,7 @@ class BufferOwners {
     for (const Peer& peer : peers) unix_names_[peer.memory_tag] = peer.unix_name;
   }
 
-  // Serves this process's buffers, and knows how to get others'. Once a process.
+  // Starts serving this process's buffers and fetching those of others, once per process.
   Status serve() {
     static const Status status = [this]() -> Status {
       Result<ProcessServer*> server = ProcessServer::get();
@@ -72,210 +74,186 @@ class BufferOwners {
   std::map<uint32_t, std::string> unix_names_;  // by memory tag
 };
 
-// Exchanges the ranks' Peer records. A rank that cannot describe itself tells the others why.
-Result<RendezvousResult> exchange_peers(const UniqueId& unique_id, int rank, int ranks, const CommConfig& config,
-                                        const Deadline& deadline) {
-  const Status serving = BufferOwners::instance().serve();
-  const Result<Peer> own = serving.ok() ? describe_self(config) : serving;
-  if (!own.ok()) {
-    report_failed_start(unique_id, rank, ranks, own.status(), deadline);
-    return own.status();
+Status check_same_device_kind(const Team& team) {
+  for (size_t other = 0; other < team.peers.size(); ++other) {
+    const std::string& own = team.peers[static_cast<size_t>(team.rank)].device;
+    if (team.peers[other].device == own) continue;
+    return Status::usage("rank " + std::to_string(other) + " works on " + team.peers[other].device + ", rank " +
+                         std::to_string(team.rank) + " on " + own +
+                         ": THESEUS_DEVICE must be the same on all ranks, and so must host_memory");
   }
-  const std::string must_agree = "THESEUS_ALGO=" + settings::algo() + ";THESEUS_SCHEDULING=" + settings::scheduling() +
-                                 ";THESEUS_FALLBACK=" + settings::fallback();
-  return rendezvous(unique_id, rank, ranks, encode(*own), deadline, must_agree);
+  return {};
 }
 
-// Where only some ranks would, the job has lost its healing, and rank 0 says so once.
-bool all_adapt(const std::vector<Peer>& peers, int rank) {
-  const auto adapts = [](const Peer& peer) { return peer.adapts; };
-  const auto fixed = std::find_if_not(peers.begin(), peers.end(), adapts);
-  if (fixed == peers.end()) return true;
-  if (rank == 0 && std::any_of(peers.begin(), peers.end(), adapts)) {
-    static std::once_flag warned;
-    std::call_once(warned, warn_user,
-                   "the job runs without healing: rank " + std::to_string(fixed - peers.begin()) +
-                       " has no agent or THESEUS_ADAPT=off, unlike other ranks");
-  }
-  return false;
+bool uses_real_nccl(const Team& team) {
+  const auto wants = [](const Peer& peer) { return peer.real_nccl; };
+  if (summary_of(team.topology).hosts == 1 || !std::all_of(team.peers.begin(), team.peers.end(), wants)) return false;
+  static std::once_flag warned;
+  std::call_once(warned, [] {
+    THESEUS_WARN(
+        "communicators of several hosts run on the real NCCL, as RDMA outruns our TCP; THESEUS_NET=tcp keeps them "
+        "here");
+  });
+  return true;
 }
+
+// THESEUS_ALGO is equal on all ranks, so only rank 0 warns of a wrong one.
+Forced forced_algorithms(int rank) {
+  const Result<Forced> forced = parse_algo(settings::algo());
+  if (forced.ok()) return *forced;
+  static std::once_flag warned;
+  if (rank == 0) std::call_once(warned, warn_of_setting, forced.status().message() + "; the policy picks instead");
+  return {};
+}
+
+// "hpds" means the improved rules: the paper's own walk a ring, or the folds of direct, one chunk at a time
+// (compiler/scheduling/critical_path.h).
+Scheduling configured_scheduling() {
+  return settings::scheduling() == "hpds" ? Scheduling::HpdsImproved : Scheduling::PerConnection;
+}
+
+// Sets up the parts of a communicator, one step after the other.
+class Bootstrap {
+ public:
+  Bootstrap(Communicator::Impl& impl, const Deadline& deadline)
+      : impl_(impl), team_(impl.team), deadline_(impl.state.until_aborted(deadline)) {}
+
+  Status run(const UniqueId& unique_id) {
+    THESEUS_TRY(check_not_forked());
+    if (team_.ranks == 1) {
+      team_.topology = single_host(1);
+      THESEUS_TRY(open_executor());
+      return become_ready();
+    }
+    THESEUS_TRY(exchange_peers(unique_id));
+    THESEUS_TRY(impl_.control.connect(deadline_, impl_.runner.next_request()));
+    THESEUS_TRY(build_links(team_.id, team_.links));
+    if (impl_.config.side_links) THESEUS_TRY(build_links(derive_id(team_.id, "side links"), team_.side_links));
+    if (Status opened = open_executor(); !opened.ok()) {
+      impl_.control.plane()->fail(opened);
+      return opened;
+    }
+    impl_.departed.tolerate();
+    THESEUS_TRY(wait_for_all());
+    return become_ready();
+  }
+
+  // Whether the rendezvous is over. From any thread.
+  bool met() const { return met_; }
+
+ private:
+  // A rank that cannot describe itself tells the others why.
+  Status exchange_peers(const UniqueId& unique_id) {
+    const Status serving = BufferOwners::instance().serve();
+    const Result<Peer> own = serving.ok() ? describe_self(impl_.config) : serving;
+    if (!own.ok()) {
+      report_failed_start(unique_id, team_.rank, team_.ranks, own.status(), deadline_);
+      return own.status();
+    }
+    const std::string must_agree = "THESEUS_ALGO=" + settings::algo() +
+                                   ";THESEUS_SCHEDULING=" + settings::scheduling() +
+                                   ";THESEUS_FALLBACK=" + settings::fallback();
+    const Result<RendezvousResult> result =
+        rendezvous(unique_id, team_.rank, team_.ranks, encode(*own), deadline_, must_agree);
+    if (!result.ok()) return result.status();
+    met_ = true;
+    team_.id = result->communicator;
+    for (const std::string& blob : result->blobs) {
+      Result<Peer> peer = decode_peer(blob);
+      if (!peer.ok()) return peer.status();
+      team_.peers.push_back(std::move(*peer));
+    }
+    separate_domains(team_.peers);
+    BufferOwners::instance().learn(team_.peers);
+    team_.topology = topology_of(team_.peers);
+    team_.uses_real_nccl = uses_real_nccl(team_);
+    return {};
+  }
+
+  // The failure of another rank ends the wait for that rank, and is the cause that this one reports.
+  Status build_links(const CommId& id, std::unique_ptr<Links>& links) {
+    Result<std::unique_ptr<Links>> built = Links::build(
+        id, team_.rank, team_.peers, team_.topology, impl_.control.departures(), impl_.state.until_failed(deadline_));
+    if (!built.ok()) return impl_.control.fail(built.status());
+    links = std::move(*built);
+    return {};
+  }
+
+  // The one place that decides between host and GPU. It comes before wait_for_all(), after which peers may ask for this
+  // rank's GPU memory.
+  Status open_executor() {
+    THESEUS_TRY(check_same_device_kind(team_));
+    const Result<cuda::Driver*> driver = device_driver(impl_.config.host_memory);
+    if (!driver.ok()) return driver.status();
+    impl_.plans = std::make_unique<PlanStore>(team_, configured_scheduling());
+    const auto budget = static_cast<size_t>(settings::resource_bytes());
+    Result<std::unique_ptr<Executor>> executor =
+        *driver == nullptr ? make_host_executor(impl_.parts(), *impl_.plans, budget, impl_.checker.host_buffers())
+                           : open_cuda_executor(impl_.parts(), *impl_.plans, budget, **driver, impl_.config.device);
+    if (executor.ok()) impl_.executor = std::move(*executor);
+    return executor.status();
+  }
+
+  // A rank that could not map memory or open a port has told the control plane by the end of this exchange.
+  Status wait_for_all() {
+    const Result<std::vector<std::string>> all =
+        impl_.control.plane()->all_gather(team_.links->can_fetch() ? "1" : "0", deadline_);
+    if (!all.ok()) return all.status();
+    const bool all_can_fetch = std::find(all->begin(), all->end(), "0") == all->end();
+    team_.links->allow_fetch(all_can_fetch);
+    if (team_.side_links != nullptr) team_.side_links->allow_fetch(all_can_fetch);
+    return {};
+  }
+
+  Status become_ready() {
+    const Forced forced = forced_algorithms(team_.rank);
+    THESEUS_TRY(impl_.context.start());
+    const std::shared_ptr<Adaptation>& adaptation = impl_.context.adaptation();
+    if (adaptation != nullptr) impl_.plans->use_context(*adaptation);
+    const std::string& name = impl_.config.name;
+    const bool has_agent = adaptation != nullptr && settings::job_log().empty();
+    impl_.telemetry.start(Trace::open(team_.rank, name.empty() ? team_.id.to_string().substr(0, 8) : name),
+                          has_agent ? RankReport::start(team_.id, name, team_.rank, team_.ranks, adaptation) : nullptr);
+    Executor& executor = *impl_.executor;
+    impl_.selector = std::make_unique<PlanSelector>(team_, forced, adaptation.get(), *impl_.plans, executor.resources(),
+                                                    impl_.telemetry);
+    if (team_.ranks > 1) JobLevelClient::start();
+    impl_.waiter.configure();
+    executor.start();
+    impl_.checker.start(executor, *impl_.plans);
+    impl_.runner.start(executor, *impl_.selector);
+    impl_.state.enter(Phase::Ready);
+    THESEUS_INFO(kLogInit, "communicator %s%s: rank %d of %d is ready", team_.id.to_string().c_str(),
+                 name.empty() ? "" : (" (" + name + ")").c_str(), team_.rank, team_.ranks);
+    return {};
+  }
+
+  Communicator::Impl& impl_;
+  Team& team_;
+  const Deadline deadline_;
+  std::atomic<bool> met_{false};
+};
 
 }  // namespace
 
-Deadline Communicator::Impl::join_deadline() const {
-  const CommConfig& config = self->config();
+Deadline join_deadline(const CommConfig& config) {
   return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
 }
 
-Status Communicator::Impl::join(const UniqueId& unique_id) {
-  return meet_members(unique_id, join_deadline(), nullptr, {});
-}
-
-Status Communicator::Impl::meet_members(const UniqueId& unique_id, const Deadline& deadline,
-                                        const std::shared_ptr<Departures>& of_parent, const std::vector<int>& members) {
-  const auto run = [&] { return meet(unique_id, deadline.with_cancel(&aborted)); };
-  if (self->ranks() == 1 || (of_parent == nullptr && !interruptible())) return run();
-  // The rendezvous knows nothing of a member that never comes, but the parent may.
-  return run_joins({{this, run}}, [&]() -> Status {
-    for (const int member : members) {
-      const std::optional<Departures::Entry> gone = of_parent->find(member);
-      if (gone.has_value() && gone->kind != Departure::Kind::Stopped && !introduced)
+Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline& deadline, const ParentRanks& parent) {
+  Bootstrap bootstrap(impl, deadline);
+  const auto run = [&] { return bootstrap.run(unique_id); };
+  if (impl.team.ranks == 1 || (parent.departures == nullptr && !interruptible())) return run();
+  return run_joins({{&impl.state, run}}, [&]() -> Status {
+    if (parent.departures == nullptr) return {};
+    for (const int member : parent.members) {
+      const std::optional<Departures::Entry> gone = parent.departures->find(member);
+      if (gone.has_value() && gone->kind != Departure::Kind::Stopped && !bootstrap.met()) {
         return Status::remote(gone->message);
+      }
     }
     return {};
   });
-}
-
-Status Communicator::Impl::meet(const UniqueId& unique_id, const Deadline& deadline) {
-  THESEUS_TRY(check_not_forked());
-  const int rank = self->rank();
-  const int ranks = self->ranks();
-  ordinal = self->config().device;
-  if (ranks == 1) {
-    topology = single_host(1);
-    THESEUS_TRY(open_device());
-    return become_ready();
-  }
-  Result<RendezvousResult> met = exchange_peers(unique_id, rank, ranks, self->config(), deadline);
-  if (!met.ok()) return met.status();
-  introduced = true;
-  id = met->communicator;
-  for (const std::string& blob : met->blobs) {
-    Result<Peer> peer = decode_peer(blob);
-    if (!peer.ok()) return peer.status();
-    peers.push_back(std::move(*peer));
-  }
-  separate_domains(peers);
-  BufferOwners::instance().learn(peers);
-  topology = topology_of(peers);
-  forwards = summary_of(topology).hosts > 1 &&
-             std::all_of(peers.begin(), peers.end(), [](const Peer& peer) { return peer.real_nccl; });
-  static std::once_flag told;
-  if (forwards) {
-    std::call_once(told, [] {
-      THESEUS_WARN(
-          "communicators of several hosts run on the real NCCL, as RDMA outruns our TCP; THESEUS_NET=tcp keeps them "
-          "here");
-    });
-  }
-  Result<std::unique_ptr<ControlPlane>> connected = ControlPlane::connect(id, rank, ranks, peers[0].server, deadline);
-  if (!connected.ok()) return connected.status();
-  control_plane = std::move(*connected);
-  THESEUS_TRY(watch_peers());
-  control_plane->on_calls([this](const std::string& others) {
-    if (const Status compared = history.compare(others); !compared.ok()) control_plane->fail(compared);
-  });
-  // Another rank's failure ends the wait for it, and is the cause that this rank reports.
-  Result<std::unique_ptr<Links>> built =
-      Links::build(id, rank, peers, topology, departures, deadline.with_cancel(&failed));
-  if (!built.ok()) return fail(built.status());
-  links = std::move(*built);
-  if (self->config().side_links) {
-    built = Links::build(derive_id(id, "side links"), rank, peers, topology, departures, deadline.with_cancel(&failed));
-    if (!built.ok()) return fail(built.status());
-    side_links = std::move(*built);
-  }
-  if (Status opened = open_device(); !opened.ok()) {
-    control_plane->fail(opened);
-    return opened;
-  }
-  tolerate_departures();
-  // Ready means that everybody is: a rank that could not map memory or open a port has told the control plane by now.
-  Result<std::vector<std::string>> all = control_plane->all_gather(links->can_fetch() ? "1" : "0", deadline);
-  if (!all.ok()) return all.status();
-  const bool all_can_fetch = std::find(all->begin(), all->end(), "0") == all->end();
-  links->allow_fetch(all_can_fetch);
-  if (side_links != nullptr) side_links->allow_fetch(all_can_fetch);
-  return become_ready();
-}
-
-// Before this rank says that it is ready, since peers may ask for its memory from then on.
-Status Communicator::Impl::open_device() {
-  Result<std::unique_ptr<DeviceRank>> opened = DeviceRank::open(id, self->rank(), peers, topology, self->config(),
-                                                                links == nullptr ? 0 : links->slot_bytes(), departures);
-  if (!opened.ok()) return opened.status();
-  device = std::move(*opened);
-  if (std::unique_ptr<MultiRail> network; device != nullptr && links != nullptr) {
-    network = links->release_network();
-    if (network != nullptr) device->use_network(std::move(network), [this](const Status& why) { (void)fail(why); });
-  }
-  abortable.store(device.get(), std::memory_order_release);
-  // A failure that came before would have found nobody to tell.
-  if (device != nullptr && failed.load(std::memory_order_acquire)) device->abort();
-  return {};
-}
-
-Status Communicator::Impl::become_ready() {
-  Result<Forced> forced = parse_algo(settings::algo());
-  if (!forced.ok() && self->rank() == 0) {  // the setting is equal on all ranks
-    static std::once_flag warned;
-    std::call_once(warned, warn_of_setting, forced.status().message() + "; the policy picks instead");
-  }
-  Result<Scheduling> scheduling = parse_scheduling(settings::scheduling());  // the settings have checked the word
-  plans = std::make_unique<PlanCache>(self->rank(), topology, links.get(), forced.ok() ? *forced : Forced{},
-                                      scheduling.ok() ? *scheduling : Scheduling::PerConnection,
-                                      static_cast<size_t>(settings::resource_bytes()), device.get());
-  if (self->ranks() > 1 && all_adapt(peers, self->rank())) {
-    Result<std::shared_ptr<Adaptation>> started = Adaptation::start(
-        id, self->rank(), peers, topology, links->local_ranks() == self->ranks() ? links.get() : nullptr);
-    if (!started.ok()) return started.status();
-    adaptation = std::move(*started);
-    plans->use_context(*adaptation);
-    if (settings::job_log().empty()) {
-      report = RankReport::start(id, self->config().name, self->rank(), self->ranks(), adaptation);
-    }
-    plans->report_to(report.get());
-    next_event = adaptation->next_event();
-  }
-  if (device == nullptr && links != nullptr && links->segment() != nullptr && links->local_ranks() == self->ranks()) {
-    std::vector<bool> same_process;
-    for (const Peer& peer : peers) same_process.push_back(peer.process == peers[self->rank()].process);
-    shared = std::make_unique<SharedExecution>(*links->segment(), self->rank(), self->ranks(), std::move(same_process));
-  }
-  if (links != nullptr) JobLevelClient::start();
-  timeout = settings::timeout();
-  if (device != nullptr && control_plane != nullptr) device_watch = std::make_unique<DeviceWatch>(*this);
-  trace = Trace::open(self->rank(), self->config().name.empty() ? id.to_string().substr(0, 8) : self->config().name);
-  if (device != nullptr && trace != nullptr) device->trace_into(*trace);
-  // With more ranks than cores, whoever spins keeps the one it waits for from running.
-  crowded = links != nullptr && links->crowded();
-  spins = static_cast<int>(crowded ? std::min<int64_t>(settings::spin(), 20) : settings::spin());
-  phase.store(Phase::Ready, std::memory_order_release);
-  THESEUS_INFO(kLogInit, "communicator %s%s: rank %d of %d is ready", id.to_string().c_str(),
-               self->config().name.empty() ? "" : (" (" + self->config().name + ")").c_str(), self->rank(),
-               self->ranks());
-  return {};
-}
-
-Status Communicator::Impl::flush_before_leaving() {
-  if (adaptation != nullptr) {
-    const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
-    AgreementWait wait;
-    (void)adaptation->finish(
-        [&] { return deadline.expired() || blocks_agreement(wait).has_value() ? Status::timeout("") : check_alive(); });
-  }
-  if (links != nullptr) THESEUS_TRY(links->flush(Deadline::after(settings::heartbeat_timeout()).with_cancel(&failed)));
-  // As a send on host memory does, the proxy waits for a receiver that is late.
-  for (const uint64_t since = now_ns(); device != nullptr;) {
-    const Status flushed = device->flush(Deadline::after(kInterruptPollMs * 1e-3));
-    if (flushed.ok()) break;
-    THESEUS_TRY(check_alive());
-    THESEUS_TRY(flushed.code() == Code::Timeout ? check_timeout(now_ns() - since) : flushed);
-  }
-  return {};
-}
-
-// In good order: what was asked for is done, what was sent is on its way, and the others know that this rank leaves.
-Status Communicator::Impl::leave(const char* how) {
-  (void)drain();  // an interrupt is the failure below
-  const std::lock_guard lock(running);
-  if (device != nullptr) (void)wait_for_device().ok();
-  Status outcome = failed.load(std::memory_order_acquire) ? failure_status() : flush_before_leaving();
-  phase.store(Phase::Finalized, std::memory_order_release);
-  announce_departure(own_departure(Departure::Kind::Orderly, how));
-  if (links != nullptr) links->close();
-  if (device != nullptr) device->close_network();
-  return outcome;
 }
 
 }  // namespace theseus

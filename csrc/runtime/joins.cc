@@ -5,7 +5,6 @@
 #include <system_error>
 
 #include "base/os/interrupt.h"
-#include "runtime/impl.h"
 
 namespace theseus {
 
@@ -27,8 +26,8 @@ Status run_joins(const std::vector<Join>& joins, const std::function<Status()>& 
   }
   if (!cancelled.ok()) {
     for (const Join& join : joins) {
-      join.impl->aborted.store(true, std::memory_order_release);
-      join.impl->set_failure(cancelled);
+      join.state->abort();
+      join.state->set_failure(cancelled);
     }
   }
   Status first = cancelled;

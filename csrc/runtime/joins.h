@@ -1,16 +1,16 @@
-// Joining on threads of its own: for the ranks of one process, which wait for each other, and for a caller that has to
-// stay responsive meanwhile.
+// Runs joins on threads of their own: for ranks of one process, which wait for each other, and for a caller that must
+// stay interruptible.
 #pragma once
 
 #include <functional>
 #include <vector>
 
-#include "runtime/communicator.h"
+#include "runtime/ranks/comm_state.h"
 
 namespace theseus {
 
 struct Join {
-  Communicator::Impl* impl;  // outlives run_joins()
+  CommState* state;  // outlives run_joins()
   std::function<Status()> run;
 };
 

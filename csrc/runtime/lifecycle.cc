@@ -1,4 +1,4 @@
-// Handles of communicators: making them (init, split, shrink, grow) and ending them (finalize, destroy, abort, revoke,
+// The handles of communicators: their creation (init, split, shrink, grow) and their end (finalize, destroy, abort,
 // exit).
 #include <sched.h>
 
@@ -9,15 +9,15 @@
 #include "base/env.h"
 #include "base/os/fork.h"
 #include "net/rendezvous/rendezvous.h"
-#include "runtime/communicator.h"
+#include "runtime/executors/device_driver.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
-#include "runtime/joins.h"
+#include "runtime/init.h"
 
 namespace theseus {
 namespace {
 
-// An abort does not wait for peers, but what finished kernels have sent should not be lost for want of a moment.
+// An abort does not wait for peers, but it gives what finished kernels have sent this long to leave.
 constexpr double kAbortDrainSeconds = 0.5;
 
 struct LiveHandles {
@@ -25,15 +25,21 @@ struct LiveHandles {
   std::unordered_set<const void*> handles;
 };
 
-// Never destroyed: handles may be used by other static destructors.
+// Never destroyed: other static destructors may use handles.
 LiveHandles& live() {
   static LiveHandles& instance = *new LiveHandles;
   return instance;
 }
 
-// Only says how the ranks will have ended: they leave when their connections close, so that exit handlers and static
-// destructors that run later may still communicate.
-void announce_process_exit(int status, void*) {
+// Returns whether the handle was live.
+bool unregister(Communicator* communicator) {
+  const std::lock_guard lock(live().mutex);
+  return live().handles.erase(communicator) > 0;
+}
+
+// Only sets how the ranks will have ended. They leave when their connections close, so exit handlers and static
+// destructors that run later can still communicate.
+void announce_process_exit(int status, void* /*argument*/) {
   if (is_forked_child()) return;
   std::unique_lock lock(live().mutex, std::defer_lock);
   // exit() may come from a signal handler that interrupted the lock's holder.
@@ -41,39 +47,62 @@ void announce_process_exit(int status, void*) {
     if (deadline.expired()) return;
   }
   for (const void* handle : live().handles) {
-    CommunicatorAccess::impl(*static_cast<Communicator*>(const_cast<void*>(handle))).announce_exit(status & 0xff);
+    Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
+    if (impl.state.phase() != Phase::Ready) continue;
+    impl.executor->drain(Deadline::after(settings::heartbeat_timeout()));
+    impl.control.announce_exit(status & 0xff);
   }
 }
 
+Status check_size(int ranks) {
+  if (ranks >= 1) return {};
+  return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
+}
+
+// Fills in the calling thread's GPU where none is named, since another thread may do the joining.
+Result<CommConfig> with_device(CommConfig config) {
+  if (config.host_memory) config.device = -1;
+  if (config.host_memory || config.device >= 0) return config;
+  const Result<cuda::Driver*> driver = device_driver();
+  if (!driver.ok()) return driver.status();
+  const Result<int> device = *driver == nullptr ? -1 : (*driver)->current_device();
+  if (!device.ok()) return device.status();
+  config.device = *device;
+  return config;
+}
+
+// An orderly end: the queued calls finish, their data is on its way, and the other ranks learn that this one leaves.
+Status leave(Communicator::Impl& impl, const char* how) {
+  (void)impl.queue.drain();  // an interrupt becomes the failure below
+  const std::lock_guard lock(impl.queue.running());
+  Executor* const executor = impl.executor.get();  // null if the join has not got that far
+  if (executor != nullptr) (void)executor->synchronize();
+  Status outcome = impl.state.failure();
+  if (outcome.ok() && executor != nullptr) {
+    impl.context.finish();
+    outcome = executor->flush();
+  }
+  impl.state.enter(Phase::Finalized);
+  impl.control.announce_departure(Departure::Kind::Orderly, how);
+  if (impl.team.links != nullptr) impl.team.links->close();
+  if (executor != nullptr) executor->close_network();
+  return outcome;
+}
+
+Status not_live() { return Status::argument("this communicator was destroyed before, or never was one"); }
+
 }  // namespace
 
+// The new handle is live, and has yet to join.
 Communicator::Communicator(int ranks, int rank, CommConfig config)
-    : rank_(rank), ranks_(ranks), config_(std::move(config)), impl_(std::make_unique<Impl>(this)) {}
-
-Communicator::~Communicator() { magic_ = 0; }
-
-Communicator* CommunicatorAccess::make(int ranks, int rank, const CommConfig& config) {
+    : config_(std::move(config)), impl_(std::make_unique<Impl>(*this, config_)) {
   [[maybe_unused]] static const int registered = on_exit(announce_process_exit, nullptr);
-  auto* communicator = new Communicator(ranks, rank, config);
+  impl_->set_ranks(ranks, rank);
   const std::lock_guard lock(live().mutex);
-  live().handles.insert(communicator);
-  return communicator;
+  live().handles.insert(this);
 }
 
-void CommunicatorAccess::set_shape(Communicator& communicator, int ranks, int rank) {
-  communicator.ranks_ = ranks;
-  communicator.rank_ = rank;
-}
-
-bool CommunicatorAccess::forget(Communicator* communicator) {
-  const std::lock_guard lock(live().mutex);
-  return live().handles.erase(communicator) > 0;
-}
-
-void CommunicatorAccess::remove(Communicator* communicator) {
-  forget(communicator);
-  delete communicator;
-}
+Communicator::~Communicator() { unregister(this); }
 
 bool Communicator::is_live(const void* handle) {
   const std::lock_guard lock(live().mutex);
@@ -85,99 +114,67 @@ Result<UniqueId> Communicator::create_unique_id() {
   return theseus::create_unique_id();
 }
 
-namespace {
-
-// Runs `join` for a new handle: at once, at the end of the group, or on the communicator's own thread.
-Result<Communicator*> begin(Communicator* communicator, std::function<Status()> join) {
-  Communicator::Impl& impl = CommunicatorAccess::impl(*communicator);
-  const auto noted = [&impl, join = std::move(join)] {
-    Status status = join();
-    if (!status.ok()) impl.set_failure(status);
+Result<Communicator*> Communicator::start_join(std::function<Status(Impl&)> join) {
+  Impl& impl = *impl_;
+  auto run = [&impl, join = std::move(join)] {
+    Status status = join(impl);
+    if (!status.ok()) impl.state.set_failure(status);
     return status;
   };
-  if (!communicator->blocking()) {
-    impl.outcome_due = true;
-    impl.progress.submit(noted);
-    return communicator;
+  if (!blocking()) {
+    impl.queue.submit_detached(std::move(run));
+  } else if (group_depth() > 0) {
+    group_add({&impl.state, std::move(run)});
+  } else if (Status status = run(); !status.ok()) {
+    delete this;
+    return status;
   }
-  if (group_depth() > 0) {
-    GroupItem item{};
-    item.communicator = communicator;
-    item.kind = GroupItem::Kind::Join;
-    item.join = noted;
-    group_add(std::move(item));
-    return communicator;
-  }
-  Status status = noted();
-  if (status.ok()) return communicator;
-  CommunicatorAccess::remove(communicator);
-  return status;
-}
-
-}  // namespace
-
-// With the GPU that the calling thread is on, where none is named: others may do the joining.
-static Result<CommConfig> on_device(CommConfig config) {
-  if (config.host_memory) config.device = -1;
-  if (config.host_memory || config.device >= 0) return config;
-  Result<int> device = device_of_thread();
-  if (!device.ok()) return device.status();
-  config.device = *device;
-  return config;
+  return this;
 }
 
 Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank, const CommConfig& config) {
-  if (ranks < 1)
-    return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
+  THESEUS_TRY(check_size(ranks));
   if (rank < 0 || rank >= ranks) {
     return Status::argument("rank " + std::to_string(rank) + " is out of range: there are " + std::to_string(ranks) +
                             " ranks, counted from 0");
   }
   THESEUS_TRY(check_not_forked());
-  Result<CommConfig> placed = on_device(config);
+  Result<CommConfig> placed = with_device(config);
   if (!placed.ok()) {
     if (ranks > 1) report_failed_start(id, rank, ranks, placed.status(), Deadline::after(settings::init_timeout()));
     return placed.status();
   }
-  Communicator* communicator = CommunicatorAccess::make(ranks, rank, *placed);
-  Impl& impl = CommunicatorAccess::impl(*communicator);
-  return begin(communicator, [&impl, id] { return impl.join(id); });
+  return (new Communicator(ranks, rank, *placed))->start_join([id](Impl& impl) {
+    return join(impl, id, join_deadline(impl.config));
+  });
 }
 
 Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices,
                                                           bool host_memory) {
-  if (ranks < 1)
-    return Status::argument("a communicator of " + std::to_string(ranks) + " ranks: there must be at least 1");
-  UniqueId id{};
-  if (ranks > 1) {
-    Result<UniqueId> created = create_fresh_unique_id();
-    if (!created.ok()) return created.status();
-    id = *created;
-  }
+  THESEUS_TRY(check_size(ranks));
+  const Result<UniqueId> id = ranks > 1 ? create_fresh_unique_id() : UniqueId{};
+  if (!id.ok()) return id.status();
   std::vector<Communicator*> communicators;
+  std::vector<Join> joins;
   for (int rank = 0; rank < ranks; ++rank) {
     CommConfig config;
     config.host_memory = host_memory;
     if (!host_memory) config.device = devices.empty() ? rank : devices[static_cast<size_t>(rank)];
-    communicators.push_back(CommunicatorAccess::make(ranks, rank, config));
-  }
-  std::vector<Join> joins;
-  for (Communicator* communicator : communicators) {
-    Impl& impl = CommunicatorAccess::impl(*communicator);
-    joins.push_back({&impl, [&impl, &id] { return impl.join(id); }});
+    Impl& impl = *communicators.emplace_back(new Communicator(ranks, rank, config))->impl_;
+    joins.push_back({&impl.state, [&impl, &id] { return join(impl, *id, join_deadline(impl.config)); }});
   }
   Status status = run_joins(joins);
   if (status.ok()) return communicators;
-  for (Communicator* communicator : communicators) CommunicatorAccess::remove(communicator);
+  for (Communicator* communicator : communicators) delete communicator;
   return status;
 }
 
-// A child works on the same memory as its parent, whatever thread makes it.
-CommConfig Communicator::child_config(const CommConfig* config) const {
+// A child works on the same memory as its parent, whichever thread makes it.
+Communicator* Communicator::new_child(int ranks, int rank, const CommConfig* config) const {
   CommConfig own = config != nullptr ? *config : config_;
   own.device = config_.device;
   own.host_memory = config_.host_memory;
-  return own;
+  return new Communicator(ranks, rank, own);
 }
 
 Result<Communicator*> Communicator::split(int color, int key, const CommConfig* config) {
@@ -185,25 +182,16 @@ Result<Communicator*> Communicator::split(int color, int key, const CommConfig* 
     return Status::argument("split color " + std::to_string(color) +
                             " is negative: use NCCL_SPLIT_NOCOLOR (-1) to stay out");
   }
-  THESEUS_TRY(impl_->derivable());
-  Communicator* child = CommunicatorAccess::make(1, 0, child_config(config));
-  Impl& parent = *impl_;
-  Impl& impl = CommunicatorAccess::impl(*child);
-  const auto join = [&parent, &impl, color, key] { return impl.join_split(parent, color, key); };
-  if (color >= 0) return begin(child, join);
-  // Takes part in the exchange, and gets nothing.
+  THESEUS_TRY(impl_->control.derivable());
+  const auto join = [&parent = *impl_, color, key](Impl& child) { return join_split(child, parent, color, key); };
+  if (color >= 0) return new_child(1, 0, config)->start_join(join);
+  // This rank takes part in the exchange, with a child that lives only that long.
+  const std::shared_ptr<Communicator> child(new_child(1, 0, config), [](Communicator* unused) { delete unused; });
   if (blocking() && group_depth() > 0) {
-    GroupItem item{};
-    item.communicator = child;
-    item.kind = GroupItem::Kind::Join;
-    item.join = join;
-    item.keep = std::shared_ptr<Communicator>(child, CommunicatorAccess::remove);
-    group_add(std::move(item));
-    return nullptr;
+    group_add({&child->impl_->state, [join, child] { return join(*child->impl_); }});
+  } else {
+    THESEUS_TRY(join(*child->impl_));
   }
-  Status status = join();
-  CommunicatorAccess::remove(child);
-  if (!status.ok()) return status;
   return nullptr;
 }
 
@@ -217,15 +205,14 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
   if (out.contains(rank_))
     return Status::argument("an excluded rank must not call shrink (this is rank " + std::to_string(rank_) + ")");
   if (abort) {
-    // Ranks that still wait for this one are told the cause of the trouble, where that is known.
-    const std::optional<Departures::Entry> lost =
-        impl_->someone_left ? impl_->departures->first_abnormal() : std::nullopt;
-    (void)impl_->stop(
+    // Ranks that still wait for this one get the original cause, if it is known.
+    const std::optional<Departures::Entry> lost = impl_->departed.first_abnormal();
+    (void)impl_->control.stop(
         lost.has_value() ? lost->message : own_rank_name(rank_) + " aborted its calls to shrink the communicator",
         Status::usage("this communicator was shrunk with abort"));
-    impl_->close_links();
+    impl_->queue.close_links();
   } else {
-    THESEUS_TRY(impl_->derivable());
+    THESEUS_TRY(impl_->control.derivable());
   }
   std::vector<int> survivors;
   int own = 0;
@@ -233,91 +220,64 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
     if (rank == rank_) own = static_cast<int>(survivors.size());
     if (!out.contains(rank)) survivors.push_back(rank);
   }
-  const int generation = impl_->shrinks++;
-  Communicator* child = CommunicatorAccess::make(static_cast<int>(survivors.size()), own, child_config(config));
-  Impl& parent = *impl_;
-  Impl& impl = CommunicatorAccess::impl(*child);
-  return begin(child,
-               [&parent, &impl, survivors, generation] { return impl.join_shrink(parent, survivors, generation); });
+  const int generation = impl_->children.next_shrink();
+  Communicator* const made = new_child(static_cast<int>(survivors.size()), own, config);
+  return made->start_join([&parent = *impl_, survivors, generation](Impl& child) {
+    return join_shrink(child, parent, survivors, generation);
+  });
 }
 
-Result<UniqueId> Communicator::create_grow_id() {
-  const std::lock_guard lock(impl_->grow_mutex);
-  if (impl_->grow_id.has_value()) {
-    return Status::usage("the last id of this communicator has not been used yet: call ncclCommGrow first");
-  }
-  Result<UniqueId> id = create_unique_id();
-  if (id.ok()) impl_->grow_id = *id;
-  return id;
-}
+Result<UniqueId> Communicator::create_grow_id() { return impl_->children.create_grow_id(); }
 
 Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const CommConfig* config) {
   if (ranks <= ranks_) {
     return Status::argument("a communicator of " + std::to_string(ranks_) + " ranks cannot grow to " +
                             std::to_string(ranks) + ": nRanks must be above the present number");
   }
-  THESEUS_TRY(impl_->derivable());
+  THESEUS_TRY(impl_->control.derivable());
   const std::optional<UniqueId> passed = id == nullptr ? std::nullopt : std::optional(*id);
-  std::unique_lock lock(impl_->grow_mutex);
-  const std::optional<UniqueId> created = std::exchange(impl_->grow_id, std::nullopt);
-  lock.unlock();
-  Communicator* child = CommunicatorAccess::make(ranks, rank_, child_config(config));
-  Impl& parent = *impl_;
-  Impl& impl = CommunicatorAccess::impl(*child);
-  return begin(child, [&parent, &impl, passed, created] { return impl.join_grow(parent, passed, created); });
+  const std::optional<UniqueId> created = impl_->children.take_grow_id();
+  return new_child(ranks, rank_, config)->start_join([&parent = *impl_, passed, created](Impl& child) {
+    return join_grow(child, parent, passed, created);
+  });
 }
 
 Status Communicator::finalize() {
-  const Phase phase = impl_->phase.load();
-  if (phase == Phase::Finalized) return Status::usage("this communicator was finalized before");
-  return impl_->leave("finalized its communicator");
+  if (impl_->state.phase() == Phase::Finalized) return Status::usage("this communicator was finalized before");
+  return leave(*impl_, "finalized its communicator");
 }
 
 Status Communicator::destroy(Communicator* communicator) {
   if (communicator == nullptr) return {};
-  if (!CommunicatorAccess::forget(communicator)) {
-    return Status::argument("this communicator was destroyed before, or never was one");
-  }
-  Status status;
-  if (!is_forked_child()) {
-    Impl& impl = CommunicatorAccess::impl(*communicator);
-    const bool failed_before = impl.failed.load();
-    if (impl.phase.load() != Phase::Finalized) status = impl.leave("destroyed its communicator");
-    if (failed_before) status = {};  // was reported when it happened
-    impl.progress.stop();
-    delete communicator;
-  }
-  return status;
+  if (!unregister(communicator)) return not_live();
+  if (is_forked_child()) return {};
+  Impl& impl = *communicator->impl_;
+  const bool failed_before = impl.state.failed();  // then the caller has had the error already
+  const Status status = impl.state.phase() == Phase::Finalized ? Status() : leave(impl, "destroyed its communicator");
+  impl.queue.stop();
+  delete communicator;
+  return failed_before ? Status() : status;
 }
 
 Status Communicator::abort(Communicator* communicator) {
   if (communicator == nullptr) return {};
-  if (!CommunicatorAccess::forget(communicator)) {
-    return Status::argument("this communicator was destroyed before, or never was one");
-  }
+  if (!unregister(communicator)) return not_live();
   if (is_forked_child()) return {};
-  Impl& impl = CommunicatorAccess::impl(*communicator);
-  if (impl.phase.load() == Phase::Ready && impl.device != nullptr)
-    impl.device->drain(Deadline::after(kAbortDrainSeconds));
-  impl.aborted.store(true, std::memory_order_release);
-  impl.set_failure(Status::usage("this communicator was aborted"));
-  const Departure departure = impl.own_departure(Departure::Kind::Abnormal, "aborted its communicator");
-  impl.announce_departure(departure);  // also ends the exchange of a split
-  impl.progress.stop();
-  impl.close_links();                  // whoever waits for peers sees `failed` and lets go of the lock
-  impl.announce_departure(departure);  // of a join that has ended meanwhile
+  Impl& impl = *communicator->impl_;
+  if (impl.state.phase() == Phase::Ready) impl.executor->drain(Deadline::after(kAbortDrainSeconds));
+  impl.state.abort();
+  impl.state.set_failure(Status::usage("this communicator was aborted"));
+  const auto announce = [&impl] {
+    impl.control.announce_departure(Departure::Kind::Abnormal, "aborted its communicator");
+  };
+  announce();  // also ends the exchange of a split
+  impl.queue.stop();
+  impl.queue.close_links();
+  announce();  // for a join that has ended meanwhile
   delete communicator;
   return {};
 }
 
-Status Communicator::revoke() {
-  if (impl_->phase.load() == Phase::Finalized) return Status::argument("this communicator was finalized");
-  if (impl_->revoked.exchange(true)) return Status::argument("this communicator was revoked before");
-  const Status revoked = Status::usage("this communicator was revoked by rank " + std::to_string(rank_));
-  impl_->set_failure(revoked);
-  if (impl_->phase.load() == Phase::Ready && impl_->control_plane != nullptr)
-    impl_->control_plane->fail(revoked, /*revocation=*/true);
-  return {};
-}
+Status Communicator::revoke() { return impl_->control.revoke(); }
 
 }  // namespace theseus

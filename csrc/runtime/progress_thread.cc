@@ -43,7 +43,7 @@ class ProgressThread::QueuedWork final : public Work {
   }
 
   Status status() const override {
-    if (!done()) return {Code::InProgress, "operation in progress"};
+    if (!done()) return in_progress_status();
     return status_;
   }
 

@@ -9,7 +9,7 @@
 #include <mutex>
 #include <thread>
 
-#include "runtime/communicator.h"
+#include "base/work.h"
 
 namespace theseus {
 

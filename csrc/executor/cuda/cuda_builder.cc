@@ -127,7 +127,7 @@ Status CudaBuilder::check_resident(const CudaSchedule& schedule, const CudaKerne
 
 Result<std::shared_ptr<Part>> CudaBuilder::range_part(const ResourceRequest& request, const CudaSchedule& schedule) {
   const Plan& plan = *schedule.plan;
-  const ShapeKey key = HostBuilder::shape_key_of(request.range);
+  const ShapeKey key = shape_key_of(request.range);
   const bool reduces = is_reducing(plan.collective);
   const DataType type = reduces ? key.type : moved_as(key.type);
   const RedOp op = reduces ? key.op : RedOp::Sum;
@@ -158,7 +158,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::range_part(const ResourceRequest& req
   part->interpreter = *kernel;
   THESEUS_TRY(check_resident(schedule, **kernel));
   if (device_.generates() && instructions_of(*schedule.part) <= kMaxGeneratedInstructions) {
-    part->generated = generate(schedule, {type, op, out.protocol, HostBuilder::scales(request.range)});
+    part->generated = generate(schedule, {type, op, out.protocol, scales_input(request.range)});
   }
   return std::shared_ptr<Part>(std::move(part));
 }
@@ -191,7 +191,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::resize_arena(const std::shared_ptr<Pa
   return part;
 }
 
-Status CudaBuilder::try_out(const Plan& plan) {
+Status CudaBuilder::check_plan(const Plan& plan) {
   Result<const RankPlan*> own = Program::part_of(plan, rank_);
   if (!own.ok()) return own.status();
   THESEUS_TRY(check_folds(**own));
@@ -203,9 +203,9 @@ Status CudaBuilder::try_out(const Plan& plan) {
   return {};
 }
 
-CudaResources cuda_resources(const ResourceTree::Lease& lease) {
-  return {&lease.part<CudaGlobal>(Layer::Global), &lease.part<CudaSchedule>(Layer::Schedule),
-          &lease.part<CudaLinks>(Layer::Buffer), &lease.part<CudaRange>(Layer::Range)};
+CudaResources cuda_resources(const PartPointers& parts) {
+  return {&part_at<CudaGlobal>(parts, Layer::Global), &part_at<CudaSchedule>(parts, Layer::Schedule),
+          &part_at<CudaLinks>(parts, Layer::Buffer), &part_at<CudaRange>(parts, Layer::Range)};
 }
 
 }  // namespace theseus

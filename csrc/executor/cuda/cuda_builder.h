@@ -14,8 +14,7 @@
 
 #include "executor/cuda/cuda_device.h"
 #include "executor/cuda/cuda_kernels.h"
-#include "executor/host/host_builder.h"
-#include "resource/builder.h"
+#include "executor/schedule_source.h"
 #include "resource/tree.h"
 
 namespace theseus {
@@ -49,14 +48,14 @@ struct CudaRange final : Part {
   std::shared_ptr<const CudaKernels::Generated> generated;  // null: none is wanted
 };
 
-// What a lease of a tree with a CudaBuilder holds. Valid as long as the lease.
+// The parts of a path in a tree with a CudaBuilder.
 struct CudaResources {
   const CudaGlobal* global;
   const CudaSchedule* schedule;
   const CudaLinks* links;
   const CudaRange* range;
 };
-CudaResources cuda_resources(const ResourceTree::Lease& lease);
+CudaResources cuda_resources(const PartPointers& parts);
 
 class CudaBuilder final : public Builder {
  public:
@@ -73,7 +72,7 @@ class CudaBuilder final : public Builder {
   Result<std::shared_ptr<Part>> resize_arena(const std::shared_ptr<Part>& global, bool in_use, size_t bytes) override;
 
   // Whether this rank's part of a plan from outside can run here; opens its connections.
-  Status try_out(const Plan& plan);
+  Status check_plan(const Plan& plan);
 
  private:
   Result<std::shared_ptr<Part>> schedule_part(const ResourceRequest& request, Delta& delta);

@@ -236,10 +236,8 @@ Status CudaTransfers::run(Filled& filled, cuda::Stream stream) {
 }
 
 Status CudaTransfers::launch(const std::vector<CudaTransfer>& transfers, const std::vector<CudaCopy>& copies,
-                             const std::vector<cuda::Stream>& streams) {
+                             const std::vector<cuda::Stream>& streams, std::shared_ptr<void>& held) {
   const cuda::Stream home = streams.front();
-  THESEUS_TRY(execution_.collect());
-  THESEUS_TRY(execution_.begin(home));
   for (size_t i = 1; i < streams.size(); ++i) THESEUS_TRY(order(streams[i], home));
   Status status;
   for (const CudaCopy& copy : copies) {
@@ -253,9 +251,8 @@ Status CudaTransfers::launch(const std::vector<CudaTransfer>& transfers, const s
     if (status.ok()) status = run(filled, home);
   }
   for (size_t i = 1; i < streams.size() && status.ok(); ++i) status = order(home, streams[i]);
-  // Whatever was queued uses the lists.
-  const Status ended = execution_.end(home, std::move(filled.lists));
-  return status.ok() ? ended : status;
+  held = std::move(filled.lists);
+  return status;
 }
 
 int CudaTransfers::missed_rank(uint64_t word) const {

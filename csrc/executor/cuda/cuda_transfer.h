@@ -48,9 +48,10 @@ class CudaTransfers {
   // Makes what launch() needs of kernels and links, so that it waits for nobody.
   Status make_ready(const std::vector<CudaTransfer>& transfers);
   // Queues them all, behind what `streams` hold; what those hold later waits for them. `streams`: at least one, no two
-  // alike. The kernel runs on the first.
+  // alike. The kernel runs on the first, between CudaExecution::begin() and end(). `held` is for end(), even after
+  // a failure.
   Status launch(const std::vector<CudaTransfer>& transfers, const std::vector<CudaCopy>& copies,
-                const std::vector<cuda::Stream>& streams);
+                const std::vector<cuda::Stream>& streams, std::shared_ptr<void>& held);
 
   // What a kernel of transfers found wrong, in words; ok where `word` (CudaDevice::fault) is none of theirs. From any
   // thread.

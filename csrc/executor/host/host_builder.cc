@@ -29,16 +29,6 @@ class HostBuilder::Counting final : public PortSource {
 HostBuilder::HostBuilder(int rank, PortSource& ports, ScheduleSource& schedules)
     : rank_(rank), ports_(ports), schedules_(schedules) {}
 
-RangeKey HostBuilder::range_of(size_t count, DataType type, RedOp op, bool scales) {
-  return {0, count, uint64_t{scales} << 16 | static_cast<uint64_t>(type) << 8 | static_cast<uint64_t>(op)};
-}
-
-bool HostBuilder::scales(const RangeKey& range) { return range.form >> 16 != 0; }
-
-ShapeKey HostBuilder::shape_key_of(const RangeKey& range) {
-  return {range.length, 0, static_cast<DataType>(range.form >> 8 & 0xff), static_cast<RedOp>(range.form & 0xff)};
-}
-
 Result<std::shared_ptr<Part>> HostBuilder::build(Layer layer, const ResourceRequest& request, const Parts& above,
                                                  Delta& delta) {
   switch (layer) {
@@ -129,12 +119,6 @@ Result<std::shared_ptr<Part>> HostBuilder::resize_arena(const std::shared_ptr<Pa
   const std::shared_ptr<Part> part = in_use ? std::make_shared<HostGlobal>() : global;
   static_cast<HostGlobal&>(*part).execution.resize_arena(bytes);
   return part;
-}
-
-HostResources host_resources(const ResourceTree::Lease& lease) {
-  auto& global = lease.part<HostGlobal>(Layer::Global);
-  return {&global.execution, &global.staging, lease.part<HostProgram>(Layer::Buffer).program.get(),
-          &lease.part<HostShape>(Layer::Range).shape};
 }
 
 }  // namespace theseus

@@ -19,25 +19,10 @@
 #include "executor/host/execution.h"
 #include "executor/host/program.h"
 #include "executor/host/shape.h"
-#include "resource/builder.h"
+#include "executor/schedule_source.h"
 #include "resource/tree.h"
 
 namespace theseus {
-
-// A schedule's plan with this rank's section. Shared, so that it stays while resources are made from it.
-struct SchedulePlan {
-  std::shared_ptr<const Plan> plan;
-  bool share_slots = true;  // see Program::build
-};
-
-// What the builder asks its communicator.
-class ScheduleSource {
- public:
-  virtual ~ScheduleSource() = default;
-  virtual Result<SchedulePlan> plan_of(uint64_t schedule) = 0;
-  // Longest message, in bytes; equal on all ranks.
-  virtual size_t piece_bytes(const Program& program, const ResourceRequest& request) = 0;
-};
 
 struct HostGlobal final : Part {
   size_t bytes() const override { return sizeof *this + execution.bytes() + staging.capacity(); }
@@ -66,12 +51,6 @@ class HostBuilder final : public Builder {
  public:
   // `ports` and `schedules` outlive it.
   HostBuilder(int rank, PortSource& ports, ScheduleSource& schedules);
-
-  // The key of a request's range, and back; piece_bytes stays 0 there. `scales`: the input is multiplied first (Avg,
-  // PreMulSum).
-  static RangeKey range_of(size_t count, DataType type, RedOp op, bool scales = false);
-  static bool scales(const RangeKey& range);
-  static ShapeKey shape_key_of(const RangeKey& range);
 
   Result<std::shared_ptr<Part>> build(Layer layer, const ResourceRequest& request, const Parts& above,
                                       Delta& delta) override;
@@ -104,13 +83,17 @@ class HostBuilder final : public Builder {
   SchedulePlan plan_;  // of plan_schedule_, for the length of a walk; or null
 };
 
-// What a lease of a tree with a HostBuilder holds. Valid as long as the lease.
+// The parts of a path in a tree with a HostBuilder.
 struct HostResources {
   Execution* execution;
   std::vector<uint8_t>* staging;
   const Program* program;
   const Shape* shape;
 };
-HostResources host_resources(const ResourceTree::Lease& lease);
+inline HostResources host_resources(const PartPointers& parts) {
+  auto& global = part_at<HostGlobal>(parts, Layer::Global);
+  return {&global.execution, &global.staging, part_at<HostProgram>(parts, Layer::Buffer).program.get(),
+          &part_at<HostShape>(parts, Layer::Range).shape};
+}
 
 }  // namespace theseus

@@ -6,6 +6,13 @@
 
 namespace theseus {
 
+SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request) {
+  const RequestSignature signature{
+      .count = count, .request = request, .collective = collective, .type = type, .rank = static_cast<int16_t>(rank)};
+  const uint32_t base = base_hash(signature);
+  return {signature, base, request_hash(base, request)};
+}
+
 SendTransfer::SendTransfer(std::vector<SendPort*> ports, const void* data, size_t bytes, size_t piece_bytes,
                            const SignatureTag& tag)
     : ports_(std::move(ports)),

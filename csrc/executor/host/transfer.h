@@ -15,6 +15,9 @@
 
 namespace theseus {
 
+// What both ends of a transfer must agree on. `request`: 0 for sends and receives.
+SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request);
+
 class SendTransfer {
  public:
   SendTransfer(std::vector<SendPort*> ports, const void* data, size_t bytes, size_t piece_bytes,

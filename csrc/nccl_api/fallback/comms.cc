@@ -9,7 +9,7 @@
 #include "base/log.h"
 #include "nccl_api/fallback/offer.h"
 #include "nccl_api/fallback/real_nccl.h"
-#include "runtime/executors/device_rank.h"
+#include "runtime/executors/device_driver.h"
 
 namespace theseus::nccl_api {
 namespace {

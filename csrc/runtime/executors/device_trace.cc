@@ -7,7 +7,7 @@
 
 namespace theseus {
 
-DeviceTrace::DeviceTrace(CudaDevice& device, Trace& trace) : device_(device), trace_(trace) {
+DeviceTrace::DeviceTrace(CudaDevice& device, Telemetry& telemetry) : device_(device), telemetry_(telemetry) {
   last_ = mark(device_.stream());
   (void)device_.driver().synchronize(device_.ordinal(), device_.stream());
   last_ns_ = now_ns();
@@ -18,10 +18,9 @@ DeviceTrace::~DeviceTrace() {
   if (last_ != nullptr) (void)device_.driver().destroy_event(device_.ordinal(), last_);
 }
 
-void DeviceTrace::begin(cuda::Stream stream, const RequestSignature& signature, uint64_t bytes,
-                        const std::string& schedule) {
+void DeviceTrace::begin(cuda::Stream stream, std::vector<CallRecord> calls) {
   while (!bars_.empty() && reached(bars_.front().end)) write_oldest();
-  bars_.push_back({mark(stream), nullptr, signature, bytes, schedule});
+  bars_.push_back({mark(stream), nullptr, std::move(calls)});
 }
 
 cuda::Event DeviceTrace::mark(cuda::Stream stream) {
@@ -56,7 +55,7 @@ void DeviceTrace::write_oldest() {
   const uint64_t begin_ns = advance_to(bar.begin);
   const uint64_t end_ns = advance_to(bar.end);
   if (begin_ns != 0 && end_ns != 0) {
-    trace_.request(begin_ns, end_ns, bar.signature.collective, bar.bytes, bar.signature.request, bar.schedule);
+    for (const CallRecord& call : bar.calls) telemetry_.trace(call, begin_ns, end_ns);
   }
   bars_.pop_front();
 }

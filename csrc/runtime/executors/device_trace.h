@@ -3,11 +3,10 @@
 #pragma once
 
 #include <deque>
-#include <string>
+#include <vector>
 
 #include "executor/cuda/cuda_device.h"
-#include "observe/trace.h"
-#include "transport/port.h"
+#include "runtime/calls/telemetry.h"
 
 namespace theseus {
 
@@ -15,22 +14,20 @@ namespace theseus {
 class DeviceTrace {
  public:
   // Both outlive it.
-  DeviceTrace(CudaDevice& device, Trace& trace);
+  DeviceTrace(CudaDevice& device, Telemetry& telemetry);
   // Every kernel is done.
   ~DeviceTrace();
   DeviceTrace(const DeviceTrace&) = delete;
   DeviceTrace& operator=(const DeviceTrace&) = delete;
 
   // Before and after the work of a request, on a stream that is not being captured.
-  void begin(cuda::Stream stream, const RequestSignature& signature, uint64_t bytes, const std::string& schedule);
+  void begin(cuda::Stream stream, std::vector<CallRecord> calls);
   void end(cuda::Stream stream) { bars_.back().end = mark(stream); }
 
  private:
   struct Bar {
     cuda::Event begin, end;  // null: it could not be recorded
-    RequestSignature signature;
-    uint64_t bytes;
-    std::string schedule;
+    std::vector<CallRecord> calls;
   };
   cuda::Event mark(cuda::Stream stream);
   bool reached(cuda::Event event);
@@ -39,7 +36,7 @@ class DeviceTrace {
   void write_oldest();
 
   CudaDevice& device_;
-  Trace& trace_;
+  Telemetry& telemetry_;
   std::deque<Bar> bars_;
   // Each event is timed from the one before: the driver's milliseconds are floats, too coarse for hours.
   cuda::Event last_ = nullptr;

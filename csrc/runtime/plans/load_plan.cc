@@ -1,12 +1,11 @@
-// Plans from outside: every rank brings the same plan file, the lowest rank of each host proves it, all or none take
-// it.
+#include "runtime/plans/load_plan.h"
+
 #include <algorithm>
 
 #include "adapt/outside_plan.h"
 #include "base/env.h"
 #include "base/hash.h"
 #include "base/wire.h"
-#include "runtime/impl.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -81,23 +80,50 @@ Status compare_offers(const std::vector<std::string>& offers) {
   return {};
 }
 
+// Reads this rank's part of the file, and gives its connections their channels.
+Status read_own_part(const std::string& file, const Team& team, LoadedPlan& description, Plan& plan) {
+  Result<Plan> parsed = parse_plan_of_rank(file, team.rank);
+  if (!parsed.ok()) return parsed.status();
+  plan = std::move(*parsed);
+  if (plan.ranks != team.ranks) {
+    return Status::argument("plan '" + plan.name + "' is for " + std::to_string(plan.ranks) +
+                            " ranks, this communicator has " + std::to_string(team.ranks));
+  }
+  if (plan.rank_plans.size() != 1) {
+    return Status::argument("plan '" + plan.name + "' has no part for rank " + std::to_string(team.rank));
+  }
+  RankPlan& part = plan.rank_plans.front();
+  description.name = plan.name;
+  description.collective = plan.collective;
+  description.root = plan.root;
+  description.chunks_per_block = plan.chunks_per_block;
+  description.thread_blocks = static_cast<int>(part.thread_blocks.size());
+  description.connections = static_cast<int>(part.connections.size());
+  if (Status placed = place_connections(part, team.topology); !placed.ok()) {
+    return Status(placed.code(), "plan '" + plan.name + "': " + placed.message());
+  }
+  return {};
+}
+
 }  // namespace
 
-Result<LoadedPlan> Communicator::Impl::load_plan(const std::string& file) {
-  THESEUS_TRY(usable());
+Result<LoadedPlan> load_plan_file(const std::string& file, const Team& team, RankControl& control, PlanStore& store,
+                                  const std::function<Status(const Plan&)>& check_runs) {
   const Deadline deadline = Deadline::after(settings::init_timeout());
   WireWriter offer;
   offer.number(kOffer).number(static_cast<uint64_t>(file.size())).number(hash_bytes(file.data(), file.size()));
-  Result<std::vector<std::string>> offers = exchange(offer.take(), deadline);
+  Result<std::vector<std::string>> offers = control.exchange(offer.take(), deadline);
   if (!offers.ok()) return offers.status();
   THESEUS_TRY(compare_offers(*offers));
 
   Verdict own;
   LoadedPlan description;
   Plan part;
-  own.status = take_part(file, description, part);
-  if (own.status.ok() && is_first_of_host(topology, self->rank())) own = verdict_on(file, dependable_slots(peers));
-  Result<std::vector<std::string>> verdicts = exchange(encode(own), deadline);
+  own.status = read_own_part(file, team, description, part);
+  if (own.status.ok()) own.status = check_runs(part);
+  if (own.status.ok() && is_first_of_host(team.topology, team.rank))
+    own = verdict_on(file, dependable_slots(team.peers));
+  Result<std::vector<std::string>> verdicts = control.exchange(encode(own), deadline);
   if (!verdicts.ok()) return verdicts.status();
   for (size_t rank = 0; rank < verdicts->size(); ++rank) {
     const Status status = decode((*verdicts)[rank]).status;
@@ -108,39 +134,7 @@ Result<LoadedPlan> Communicator::Impl::load_plan(const std::string& file) {
   description.out_of_place = known.out_of_place;
   description.any_count = known.any_count;
   description.scales = known.scales;
-  return plans->add_loaded(std::move(description), std::move(part));
-}
-
-// This rank's section of the file, once it has been found to run here.
-Status Communicator::Impl::take_part(const std::string& file, LoadedPlan& description, Plan& plan) {
-  Result<Plan> parsed = parse_plan_of_rank(file, self->rank());
-  if (!parsed.ok()) return parsed.status();
-  plan = std::move(*parsed);
-  if (plan.ranks != self->ranks()) {
-    return Status::argument("plan '" + plan.name + "' is for " + std::to_string(plan.ranks) +
-                            " ranks, this communicator has " + std::to_string(self->ranks()));
-  }
-  if (plan.rank_plans.size() != 1) {
-    return Status::argument("plan '" + plan.name + "' has no part for rank " + std::to_string(self->rank()));
-  }
-  RankPlan& part = plan.rank_plans.front();
-  description.name = plan.name;
-  description.collective = plan.collective;
-  description.root = plan.root;
-  description.chunks_per_block = plan.chunks_per_block;
-  description.thread_blocks = static_cast<int>(part.thread_blocks.size());
-  description.connections = static_cast<int>(part.connections.size());
-  if (Status placed = place_connections(part, topology); !placed.ok()) {
-    return Status(placed.code(), "plan '" + plan.name + "': " + placed.message());
-  }
-  return plans->try_out(plan);
-}
-
-Result<LoadedPlan> Communicator::load_plan(const std::string& file) {
-  if (group_depth() > 0) return Status::usage("load_plan cannot be part of a group");
-  THESEUS_TRY(impl_->drain());
-  const std::lock_guard lock(impl_->running);
-  return impl_->load_plan(file);
+  return store.add_loaded(std::move(description), std::move(part));
 }
 
 }  // namespace theseus

@@ -2,7 +2,6 @@
 
 #include <string>
 
-#include "runtime/impl.h"
 #include "runtime/priority/coflow_place.h"
 #include "runtime/priority/job_level.h"
 
@@ -140,28 +139,6 @@ Urgency Ranking::of(uint64_t key) const {
           .job_level = job_level_,
           .key = key_in(order_, key),
           .dscp = dscp_[static_cast<size_t>(classes_.of(key))]};
-}
-
-Status Communicator::bind_coflow(CoflowType type) {
-  if (type > CoflowType::Param)
-    return Status::argument("there is no coflow type " + std::to_string(static_cast<int>(type)));
-  impl_->coflow_type.store(type, std::memory_order_relaxed);
-  if (type != CoflowType::None) use_coflows();
-  return {};
-}
-
-CoflowTag Communicator::Impl::tag_of_call() const {
-  return merged({.type = coflow_type.load(std::memory_order_relaxed)}, current_coflow());
-}
-
-void Communicator::Impl::announce(const CoflowTag& tag) {
-  if (!ranking.current()) [[unlikely]]
-    ranking = Ranking();
-  const Urgency now = ranking.of(coflow_key(tag));
-  if (now == urgency) return;
-  urgency = now;
-  if (links != nullptr) links->set_urgency(now);
-  if (device != nullptr) device->set_urgency(now);
 }
 
 }  // namespace theseus

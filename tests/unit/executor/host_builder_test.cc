@@ -49,7 +49,7 @@ struct Rank {
 };
 
 ResourceRequest request_of(uint64_t schedule, size_t count, RedOp op = RedOp::Sum, uint64_t family = 0) {
-  return {family, schedule, {}, HostBuilder::range_of(count, DataType::Int32, op)};
+  return {family, schedule, {}, range_key_of(count, DataType::Int32, op)};
 }
 
 class HostTree : public ::testing::Test {
@@ -78,7 +78,7 @@ class HostTree : public ::testing::Test {
     ++id;
     for (size_t r = 0; r < all.size(); ++r) buffers.emplace_back(test, static_cast<int>(r));
     for (size_t r = 0; r < all.size(); ++r) {
-      const HostResources held = host_resources(leases[r]);
+      const HostResources held = host_resources(leases[r].parts());
       Binding binding;
       binding.input = buffers[r].send();
       binding.output = buffers[r].recv();
@@ -95,7 +95,7 @@ class HostTree : public ::testing::Test {
       open = false;
       for (size_t r = 0; r < all.size(); ++r) {
         if (done[r]) continue;
-        Execution& execution = *host_resources(leases[r]).execution;
+        Execution& execution = *host_resources(leases[r].parts()).execution;
         const Advance state = execution.advance();
         if (state == Advance::Failed) return execution.status().message();
         moved |= state != Advance::Blocked;

@@ -18,9 +18,9 @@ const bool whole_keys = configure_coflows({1, 1, 1}, kMaxClasses, CoflowOrder::B
 
 // What the communicator's connections were told last.
 uint64_t told(Communicator& communicator) {
-  Communicator::Impl& impl = CommunicatorAccess::impl(communicator);
-  const std::lock_guard lock(impl.running);
-  return impl.urgency.key;
+  Communicator::Impl& impl = Communicator::Impl::of(communicator);
+  const std::lock_guard lock(impl.queue.running());
+  return impl.priority.urgency().key;
 }
 
 CollectiveCall barrier_like(int64_t& value) {

@@ -17,7 +17,7 @@ using testing::run_until_installed;
 using testing::schedule;
 using testing::sum_up_to;
 
-ResourceTree& tree_of(Communicator& communicator) { return CommunicatorAccess::impl(communicator).plans->resources(); }
+ResourceTree& tree_of(Communicator& communicator) { return Communicator::Impl::of(communicator).executor->resources(); }
 
 // Tags of the job log's schedules that anything is held for.
 std::vector<uint64_t> scheduled_tags(Communicator& communicator) {
@@ -28,8 +28,7 @@ std::vector<uint64_t> scheduled_tags(Communicator& communicator) {
 
 // What a Broadcast of so many elements met.
 uint8_t events_of(Communicator& communicator, size_t count) {
-  Communicator::Impl& impl = CommunicatorAccess::impl(communicator);
-  impl.tte = std::make_unique<TteRecorder>(1);
+  communicator.record_tte(1);
   std::vector<uint8_t> data(count, communicator.rank() == 0 ? 7 : 0);
   CollectiveCall call;
   call.collective = Collective::Broadcast;
@@ -38,8 +37,8 @@ uint8_t events_of(Communicator& communicator, size_t count) {
   call.type = DataType::Uint8;
   EXPECT_OK(communicator.submit(call));
   EXPECT_EQ(data, std::vector<uint8_t>(count, 7));
-  const uint8_t events = impl.tte->samples().at(0).events;
-  impl.tte.reset();
+  const uint8_t events = communicator.take_tte().at(0).events;
+  communicator.record_tte(0);
   return events;
 }
 

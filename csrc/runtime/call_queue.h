@@ -1,0 +1,45 @@
+// Makes the calls of one communicator run one at a time and in order: on the caller's thread while nothing is queued,
+// and on the progress thread otherwise.
+#pragma once
+
+#include <functional>
+#include <memory>
+
+#include "base/os/owned_mutex.h"
+#include "runtime/progress_thread.h"
+#include "runtime/ranks/rank_control.h"
+
+namespace theseus {
+
+class CallQueue {
+ public:
+  CallQueue(const Team& team, CommState& state, RankControl& control) : team_(team), state_(state), control_(control) {}
+
+  // "The communicator's lock", held by the thread that runs a call.
+  OwnedMutex& running() { return running_; }
+  // Whether a caller may run its call itself without overtaking one.
+  bool idle() const { return thread_.idle(); }
+
+  // `run` takes the lock itself.
+  std::shared_ptr<Work> submit(std::function<Status()> run) { return thread_.submit(std::move(run)); }
+  // Queues work that has no handle: a failure becomes the communicator's, and the caller polls for the outcome.
+  void submit_detached(std::function<Status()> run);
+
+  // An interrupt of either wait fails the communicator.
+  Status await(Work& work);
+  Status drain();
+
+  // Lets the running call end, and drops the queued ones.
+  void stop() { thread_.stop(); }
+  // Closes the links once no call runs. Call it after a failure, which ends a call that waits.
+  void close_links();
+
+ private:
+  const Team& team_;
+  CommState& state_;
+  RankControl& control_;
+  OwnedMutex running_;
+  ProgressThread thread_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,69 @@
+#include "runtime/context_sync.h"
+
+#include <algorithm>
+#include <mutex>
+
+#include "base/env.h"
+#include "base/notice.h"
+
+namespace theseus {
+namespace {
+
+// If only some ranks adapt, the job has lost its healing, and rank 0 warns once.
+bool all_adapt(const Team& team) {
+  const auto adapts = [](const Peer& peer) { return peer.adapts; };
+  const auto fixed = std::find_if_not(team.peers.begin(), team.peers.end(), adapts);
+  if (fixed == team.peers.end()) return true;
+  if (team.rank == 0 && std::any_of(team.peers.begin(), team.peers.end(), adapts)) {
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   "the job runs without healing: rank " + std::to_string(fixed - team.peers.begin()) +
+                       " has no agent or THESEUS_ADAPT=off, unlike other ranks");
+  }
+  return false;
+}
+
+}  // namespace
+
+Status ContextSync::start() {
+  const Team& team = parts_.team;
+  if (team.ranks == 1 || !all_adapt(team)) return {};
+  Result<std::shared_ptr<Adaptation>> started =
+      Adaptation::start(team.id, team.rank, team.peers, team.topology, team.on_one_host() ? team.links.get() : nullptr);
+  if (started.ok()) adaptation_ = std::move(*started);
+  return started.status();
+}
+
+Result<bool> ContextSync::arrive(uint64_t id) {
+  if (id < next_event()) return false;
+  DepartedRanks::AgreementWait wait;
+  const Result<Arrival> arrival = adaptation_->arrive(id, [&]() -> Status {
+    THESEUS_TRY(parts_.control.check_alive());
+    const auto gone = parts_.departed.blocks_agreement(wait, adaptation_->neighbours());
+    if (gone.has_value()) return parts_.control.stop_for(*gone);
+    return parts_.waiter.check_timeout(now_ns() - wait.since_ns, "agreement");
+  });
+  if (!arrival.ok()) return parts_.control.abandon(arrival.status());
+  Telemetry& telemetry = parts_.telemetry;
+  telemetry.note(TteEvent::Agreement);
+  if (arrival->waited) telemetry.note(TteEvent::Wait);
+  if (arrival->changed && telemetry.tracing()) telemetry.trace_context_switch(id, adaptation_->state());
+  return arrival->changed;
+}
+
+void ContextSync::finish() {
+  if (adaptation_ == nullptr) return;
+  const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
+  DepartedRanks::AgreementWait wait;
+  (void)adaptation_->finish([&] {
+    const bool give_up =
+        deadline.expired() || parts_.departed.blocks_agreement(wait, adaptation_->neighbours()).has_value();
+    return give_up ? Status::timeout("") : parts_.control.check_alive();
+  });
+}
+
+void ContextSync::close() {
+  if (adaptation_ != nullptr) adaptation_->close();
+}
+
+}  // namespace theseus

@@ -1,0 +1,81 @@
+// Calls of one communicator that run together: its share of a group, a single send or receive, or an uneven all-to-all.
+//
+// Collectives run in order, and transfers run beside them. Transfers between two ranks keep their order in each
+// direction; transfers with different peers are independent. A batch lives under the communicator's lock, and is used
+// in this order: add(), start(), advance() until Done or Failed, finish().
+#pragma once
+
+#include <vector>
+
+#include "runtime/calls/arguments.h"
+#include "runtime/executors/comm_parts.h"
+#include "runtime/executors/request.h"
+
+namespace theseus {
+
+class Batch {
+ public:
+  virtual ~Batch() = default;
+
+  void add(Request request) { requests_.push_back(std::move(request)); }
+  Status add(const PointToPointCall& call);
+  // `id`: the call's request id.
+  Status add(const CheckedAllToAllV& call, uint32_t id);
+  // The streams that the calls are queued on; none on the host.
+  virtual std::vector<void*> streams() const { return {}; }
+
+  // Does the part that needs no peer. Nothing is queued on a GPU yet, so an error here leaves no kernel waiting.
+  Status start();
+  virtual Advance advance() = 0;
+  // After Blocked: adds what the batch waits for.
+  virtual void list_awaited(Awaited& /*awaited*/) {}
+  // After Failed.
+  const Status& status() const { return status_; }
+  // Counts the calls that advance() has not counted.
+  void finish(bool succeeded);
+
+ protected:
+  // A send to, or a receive from, another rank.
+  struct Transfer {
+    bool sends;
+    int peer;
+    void* data;
+    size_t bytes;
+    int channel;
+    SignatureTag tag;
+  };
+
+  explicit Batch(const CommParts& parts) : parts_(parts) {}
+
+  virtual Status add_transfer(const Transfer& transfer) = 0;
+  // For data that this rank sends to itself.
+  virtual void add_copy(void* to, const void* from, size_t bytes) = 0;
+  virtual void add_stream(void* /*stream*/) {}
+  // The executor's share of start().
+  virtual Status begin() = 0;
+
+  const CommParts& parts() const { return parts_; }
+  const std::vector<Request>& requests() const { return requests_; }
+  // The first collective that has not been counted, or null. pop_request() says that it has been now.
+  Request* next_request() { return counted_ < requests_.size() ? &requests_[counted_] : nullptr; }
+  void pop_request() { requests_[counted_++].lease.release(); }
+  // The calls that the transfers and copies belong to.
+  const std::vector<CallRecord>& transfer_calls() const { return transfer_calls_; }
+  Advance fail(const Status& status) {
+    status_ = status;
+    return Advance::Failed;
+  }
+
+ private:
+  Status add_copies_to_self();
+
+  const CommParts& parts_;
+  std::vector<Request> requests_;
+  size_t counted_ = 0;
+  std::vector<CallRecord> transfer_calls_;
+  std::vector<PointToPointCall> to_self_;
+  std::vector<PointToPointCall> from_self_;
+  Status status_;
+};
+
+}  // namespace theseus

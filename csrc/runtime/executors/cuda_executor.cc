@@ -1,0 +1,345 @@
+#include "runtime/executors/cuda_executor.h"
+
+#include <algorithm>
+
+#include "base/os/interrupt.h"
+#include "executor/cuda/cuda_transfer.h"
+#include "runtime/executors/device_monitor.h"
+#include "runtime/executors/device_trace.h"
+
+namespace theseus {
+namespace {
+
+bool on_same_host(const Team& team, size_t other) {
+  return team.topology.host_of_rank[other] == team.topology.host_of_rank[static_cast<size_t>(team.rank)];
+}
+
+DeviceSharers sharers_of(const Team& team) {
+  if (team.peers.empty()) return {};
+  const Peer& own = team.peers[static_cast<size_t>(team.rank)];
+  DeviceSharers sharers{team.id, 0, 0};
+  for (size_t other = 0; other < team.peers.size(); ++other) {
+    if (!on_same_host(team, other) || team.peers[other].device_uuid != own.device_uuid) continue;
+    ++sharers.ranks;
+    if (team.peers[other].process == own.process) ++sharers.here;
+  }
+  return sharers;
+}
+
+Result<std::unique_ptr<CudaDevice>> open_device(const CommParts& parts, cuda::Driver& driver, int ordinal) {
+  const Team& team = parts.team;
+  CudaGeometry geometry;
+  if (team.links == nullptr) return CudaDevice::open(driver, ordinal, geometry, nullptr, {});
+  geometry.slot_bytes = static_cast<uint32_t>(team.links->slot_bytes());
+  // Both ends of a connection use one protocol, and the proxy does not speak LL.
+  if (!team.on_one_host()) geometry.lines = 0;
+  std::vector<P2pPeer> others;
+  for (size_t other = 0; other < team.peers.size(); ++other) {
+    const Peer& peer = team.peers[other];
+    others.push_back({peer.process, peer.host_name, peer.unix_name, on_same_host(team, other)});
+  }
+  Result<std::unique_ptr<P2pLinks>> links = P2pLinks::open(team.id, team.rank, driver, ordinal, std::move(others),
+                                                           geometry.block_bytes(), parts.control.departures());
+  if (!links.ok()) return links.status();
+  return CudaDevice::open(driver, ordinal, geometry, std::move(*links), sharers_of(team));
+}
+
+// Staging (plans/staging.h) in a GPU's memory: the copies are queued on the request's stream.
+class DeviceStaging {
+ public:
+  explicit DeviceStaging(CudaDevice& device) : device_(device) {}
+
+  // Points `staged` at padded buffers, and copies the input there.
+  Status enter(const Request& request, Binding& staged, cuda::Stream stream) {
+    const Staging& staging = *request.plan->staging;
+    const size_t bytes = staging.bytes(request.binding, request.padded_count);
+    if (memory_.empty() || memory_.back().bytes() < bytes) {
+      Result<DeviceMemory> larger = DeviceMemory::allocate(device_.driver(), device_.ordinal(), bytes);
+      if (!larger.ok()) return larger.status();
+      memory_.push_back(std::move(*larger));
+    }
+    auto* const memory = static_cast<uint8_t*>(memory_.back().get());
+    THESEUS_TRY(device_.driver().fill(device_.ordinal(), memory, 0, bytes, stream));
+    staged = staging.place(staged, request.padded_count, memory);
+    return copy_blocks(staging.blocks().input_blocks, const_cast<void*>(staged.input), staged, request.binding.input,
+                       request.binding, stream);
+  }
+
+  Status leave(const Request& request, const Binding& staged, cuda::Stream stream) {
+    return copy_blocks(request.plan->staging->blocks().output_blocks, request.binding.output, request.binding,
+                       staged.output, staged, stream);
+  }
+
+ private:
+  // Blocks are `count` elements of their binding apart. The padding is not copied.
+  Status copy_blocks(int blocks, void* to, const Binding& target, const void* from, const Binding& source,
+                     cuda::Stream stream) {
+    const size_t element = size_of(source.type);
+    for (size_t block = 0; block < static_cast<size_t>(blocks); ++block) {
+      THESEUS_TRY(device_.driver().copy(device_.ordinal(), static_cast<uint8_t*>(to) + block * target.count * element,
+                                        static_cast<const uint8_t*>(from) + block * source.count * element,
+                                        std::min(source.count, target.count) * element, stream));
+    }
+    return {};
+  }
+
+  CudaDevice& device_;
+  std::vector<DeviceMemory> memory_;  // new requests use the last one; queued ones may still use the others
+};
+
+class CudaExecutor final : public Executor {
+ public:
+  CudaExecutor(const CommParts& parts, ScheduleSource& plans, size_t budget, std::unique_ptr<CudaDevice> device,
+               DeviceMemory barrier_byte)
+      : parts_(parts),
+        device_(std::move(device)),
+        kernels_(CudaKernels::of(device_->driver(), device_->info())),
+        execution_(*device_, kernels_),
+        transfers_(*device_, kernels_, execution_, static_cast<int>(parts.team.peers.size()),
+                   parts.team.topology.rails),
+        monitor_(parts, *device_, execution_, transfers_),
+        barrier_byte_(std::move(barrier_byte)),
+        staging_(*device_),
+        builder_(parts.team.rank, *device_, kernels_, plans),
+        resources_(builder_, budget) {
+    if (parts.team.links != nullptr && !parts.team.on_one_host()) start_proxy();
+    parts.state.on_failure([&device = *device_] { device.abort(); });  // kernels that wait for peers return
+  }
+
+  // Waits for the kernels, which releases their leases. After a failure they do not wait for peers.
+  ~CudaExecutor() override {
+    (void)execution_.settle();
+    trace_.reset();
+    if (proxy() != nullptr) proxy()->stop();
+  }
+
+  bool synchronous() const override { return false; }
+  bool on_gpu() const override { return !device_->driver().emulated(); }
+
+  // A kernel that follows a pointer into pageable memory brings the whole process down.
+  Status check_buffer(const char* name, const void* pointer) const override {
+    Result<cuda::PointerInfo> info = device_->driver().pointer_info(pointer);
+    if (!info.ok() || info->kind != cuda::PointerKind::Unregistered) return info.status();
+    return Status::argument(std::string(name) +
+                            " is no memory of a GPU, nor pinned: THESEUS_DEVICE=host is for host memory");
+  }
+
+  Status check_shared_stream(void* stream) const override {
+    if (stream != cuda::per_thread_stream()) return {};
+    return Status::usage(
+        "a non-blocking communicator does not take the per-thread default stream: name a stream, or make the "
+        "communicator blocking");
+  }
+
+  Status poll_failure() override { return monitor_.check(); }
+
+  // The driver is asked only once a rank has left.
+  Result<bool> may_be_running() const override {
+    if (!parts_.departed.any()) return true;
+    const Result<CudaExecution::Unfinished> oldest = execution_.oldest_unfinished();
+    if (!oldest.ok()) return oldest.status();
+    return oldest->number != 0;
+  }
+
+  void drain(const Deadline& deadline) override {
+    if (proxy() != nullptr) proxy()->drain(deadline);
+  }
+
+  ResourceTree& resources() override { return resources_; }
+  Status check_plan(const Plan& plan) override { return builder_.check_plan(plan); }
+
+  Status prepare(const Request& request) override {
+    monitor_.record(request.signature());
+    if (request.plan == nullptr) return {};
+    if (request.op.divide && request.output_bytes > 0) THESEUS_TRY(kernels_.division(request.binding.type).status());
+    return poll_failure();
+  }
+
+  Status run(Request& request) override {
+    parts_.telemetry.first_instruction(request.signature().request);
+    parts_.state.expect_poll();
+    if (const Status status = launch(request); !status.ok()) {
+      parts_.telemetry.count_failure(request.signature().collective);
+      return parts_.control.fail(status);
+    }
+    parts_.telemetry.count(request.signature().collective, request.bytes());
+    return {};
+  }
+
+  std::unique_ptr<Batch> new_batch() override;
+
+  CollectiveCall barrier_call() override {
+    void* const byte = barrier_byte_.get();
+    return {.send = byte, .recv = byte, .count = 1, .type = DataType::Uint8, .stream = device_->stream()};
+  }
+
+  Status synchronize() override {
+    const auto poll = [this](Status& error) {
+      const Result<bool> idle = execution_.idle();
+      error = idle.ok() ? poll_failure() : idle.status();
+      if (!error.ok()) return Advance::Failed;
+      return *idle ? Advance::Done : Advance::Blocked;
+    };
+    // The monitor's thread checks for departed ranks.
+    const Status status = WaitLoop(parts_.waiter).run(poll, [](uint64_t) { return Status(); });
+    return status.ok() ? status : parts_.control.fail(status);
+  }
+
+  void set_urgency(const Urgency& urgency) override {
+    if (proxy() != nullptr) proxy()->set_urgency(urgency);
+  }
+
+  void start() override {
+    monitor_.start();
+    if (parts_.telemetry.tracing()) trace_ = std::make_unique<DeviceTrace>(*device_, parts_.telemetry);
+  }
+
+  // Like a send on the host, the proxy waits for a receiver that is late.
+  Status flush() override {
+    for (const uint64_t since = now_ns(); proxy() != nullptr;) {
+      const Status flushed = proxy()->flush(Deadline::after(kInterruptPollMs * 1e-3));
+      if (flushed.ok()) break;
+      THESEUS_TRY(parts_.control.check_alive());
+      THESEUS_TRY(flushed.code() == Code::Timeout ? parts_.waiter.check_timeout(now_ns() - since) : flushed);
+    }
+    return {};
+  }
+
+  void close_network() override {
+    if (proxy() != nullptr) proxy()->abort();
+  }
+
+  void stop() override { monitor_.stop(); }
+
+ private:
+  class CudaBatch;
+
+  Proxy* proxy() const { return device_->proxy(); }  // null: all ranks are on one host
+
+  void start_proxy() {
+    const auto on_failure = [&control = parts_.control](const Status& why) { (void)control.fail(why); };
+    device_->use_proxy(std::make_unique<Proxy>(device_->driver(), device_->ordinal(),
+                                               parts_.team.links->release_network(), device_->geometry().slot_bytes,
+                                               on_failure));
+    proxy()->follow(parts_.control.departures());
+  }
+
+  // Orders `stream` behind the communicator's last launch. Returns whether this launch is traced.
+  Result<bool> begin_launch(cuda::Stream stream) {
+    THESEUS_TRY(execution_.collect());
+    THESEUS_TRY(execution_.begin(stream));
+    return trace_ != nullptr && !execution_.capturing();
+  }
+
+  Status launch(Request& request) {
+    auto* const stream = static_cast<cuda::Stream>(request.stream);
+    const Result<bool> traced = begin_launch(stream);
+    if (!traced.ok()) return traced.status();
+    if (*traced) trace_->begin(stream, {request.record()});
+    CudaCall call;
+    call.resources = cuda_resources(request.parts);
+    call.binding = request.binding;
+    call.scalar_at = request.op.scalar_at;
+    if (request.op.scaled && call.scalar_at == nullptr) call.binding.scalar = request.op.scalar;
+    if (request.op.divide) call.divide_by = parts_.team.ranks;
+    const bool padded = request.padded_count != 0;
+    if (padded) THESEUS_TRY(staging_.enter(request, call.binding, stream));
+    const size_t output_blocks = request.output_bytes / size_of(request.binding.type) / request.binding.count;
+    call.output_elements = output_blocks * call.binding.count;
+    Status status = execution_.launch(call, stream);
+    if (status.ok() && padded) status = staging_.leave(request, call.binding, stream);
+    if (*traced) trace_->end(stream);
+    // Even after a failure, what was queued uses the lease.
+    const Status ended = execution_.end(stream, std::move(request.lease), request.binding.tag);
+    return status.ok() ? ended : status;
+  }
+
+  const CommParts parts_;
+  const std::unique_ptr<CudaDevice> device_;
+  CudaKernels& kernels_;
+  CudaExecution execution_;
+  CudaTransfers transfers_;
+  DeviceMonitor monitor_;
+  std::unique_ptr<DeviceTrace> trace_;  // null: not tracing
+  DeviceMemory barrier_byte_;
+  DeviceStaging staging_;
+  CudaBuilder builder_;
+  ResourceTree resources_;
+};
+
+// A communicator's kernels run one after the other: on every rank first the collectives, then all transfers as one
+// launch.
+class CudaExecutor::CudaBatch final : public Batch {
+ public:
+  explicit CudaBatch(CudaExecutor& executor) : Batch(executor.parts_), executor_(executor) {}
+
+  std::vector<void*> streams() const override {
+    std::vector<void*> all(streams_.begin(), streams_.end());
+    for (const Request& request : requests()) all.push_back(request.stream);
+    return all;
+  }
+
+  Advance advance() override {
+    while (Request* request = next_request()) {
+      const Status status = executor_.run(*request);
+      pop_request();
+      if (!status.ok()) return fail(status);
+    }
+    const Status status = has_transfers() ? launch_transfers() : Status();
+    return status.ok() ? Advance::Done : fail(status);
+  }
+
+ private:
+  bool has_transfers() const { return !transfers_.empty() || !copies_.empty(); }
+
+  Status add_transfer(const Transfer& transfer) override {
+    transfers_.push_back({transfer.sends, transfer.peer, transfer.data, transfer.bytes, transfer.tag.signature});
+    return {};
+  }
+  void add_copy(void* to, const void* from, size_t bytes) override { copies_.push_back({to, from, bytes}); }
+  void add_stream(void* stream) override {
+    auto* const added = static_cast<cuda::Stream>(stream);
+    if (std::find(streams_.begin(), streams_.end(), added) == streams_.end()) streams_.push_back(added);
+  }
+
+  Status begin() override {
+    if (!has_transfers()) return {};
+    const Status ready = executor_.transfers_.make_ready(transfers_);
+    // The other ranks must hear of it, or they would wait in their kernels.
+    return ready.ok() ? executor_.poll_failure() : parts().control.fail(ready);
+  }
+
+  Status launch_transfers() {
+    parts().state.expect_poll();
+    const cuda::Stream stream = streams_.front();
+    const Result<bool> traced = executor_.begin_launch(stream);
+    if (!traced.ok()) return traced.status();
+    if (*traced) executor_.trace_->begin(stream, transfer_calls());
+    std::shared_ptr<void> held;
+    const Status status = executor_.transfers_.launch(transfers_, copies_, streams_, held);
+    if (*traced) executor_.trace_->end(stream);
+    const Status ended = executor_.execution_.end(stream, std::move(held));
+    return status.ok() ? ended : status;
+  }
+
+  CudaExecutor& executor_;
+  std::vector<CudaTransfer> transfers_;
+  std::vector<CudaCopy> copies_;
+  std::vector<cuda::Stream> streams_;  // of the transfers, each once, in the order of the calls
+};
+
+std::unique_ptr<Batch> CudaExecutor::new_batch() { return std::make_unique<CudaBatch>(*this); }
+
+}  // namespace
+
+Result<std::unique_ptr<Executor>> open_cuda_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
+                                                     cuda::Driver& driver, int ordinal) {
+  Result<std::unique_ptr<CudaDevice>> device = open_device(parts, driver, ordinal);
+  if (!device.ok()) return device.status();
+  Result<DeviceMemory> barrier_byte = (*device)->zeroed(1);
+  if (!barrier_byte.ok()) return barrier_byte.status();
+  return std::unique_ptr<Executor>(
+      std::make_unique<CudaExecutor>(parts, plans, budget, std::move(*device), std::move(*barrier_byte)));
+}
+
+}  // namespace theseus

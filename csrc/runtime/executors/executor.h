@@ -1,0 +1,66 @@
+// Runs one communicator's requests on the memory that its buffers are in. An executor owns the resource tree and the
+// builder that fills it.
+//
+// The host executor is synchronous: a call returns when its result is there. The CUDA executor is not: a call returns
+// when it is queued on its stream. The methods with a body here are those that a synchronous executor does not need.
+// Methods are called under the communicator's lock unless noted.
+#pragma once
+
+#include <memory>
+
+#include "base/clock.h"
+#include "priority/coflow.h"
+#include "runtime/executors/batch.h"
+#include "runtime/executors/request.h"
+
+namespace theseus {
+
+class Executor {
+ public:
+  virtual ~Executor() = default;
+
+  // --- From any thread.
+  virtual bool synchronous() const = 0;
+  // Whether the buffers are those of a real GPU, not of the emulator.
+  virtual bool on_gpu() const { return false; }
+  // Whether the executor can access the memory. `name` is for the error message.
+  virtual Status check_buffer(const char* name, const void* pointer) const = 0;
+  // Whether a thread other than the caller's can queue work on the stream.
+  virtual Status check_shared_stream(void* /*stream*/) const { return {}; }
+  // Fails the communicator if queued work has gone wrong.
+  virtual Status poll_failure() { return {}; }
+  // Whether queued work may still be running, in which case that work decides if a departed rank matters.
+  virtual Result<bool> may_be_running() const { return false; }
+  // Hands to the network what queued work has sent so far, for as long as `deadline` allows.
+  virtual void drain(const Deadline& /*deadline*/) {}
+
+  // --- Plans.
+  virtual ResourceTree& resources() = 0;
+  // Whether this rank can run its part of a plan from outside. Opens the plan's connections.
+  virtual Status check_plan(const Plan& plan) = 0;
+
+  // --- Calls.
+  // Sees every collective in order, even an empty one, and does now what run() would have to wait for.
+  virtual Status prepare(const Request& /*request*/) { return {}; }
+  // Runs and counts a request that has a plan. A failure ends the communicator.
+  virtual Status run(Request& request) = 0;
+  virtual std::unique_ptr<Batch> new_batch() = 0;
+  // An AllReduce of one byte of the executor's own memory.
+  virtual CollectiveCall barrier_call() = 0;
+  // Waits until all queued work is done.
+  virtual Status synchronize() { return {}; }
+  // Applies to what is sent to other hosts from now on.
+  virtual void set_urgency(const Urgency& urgency) = 0;
+
+  // --- Life cycle, in this order.
+  // The communicator is about to become ready, and its telemetry has started.
+  virtual void start() {}
+  // Waits until what finished calls sent to other hosts is on its way.
+  virtual Status flush() = 0;
+  // Closes the connections to other hosts that the executor has taken from the links.
+  virtual void close_network() {}
+  // The executor makes no more use of the control plane. Not under the lock.
+  virtual void stop() {}
+};
+
+}  // namespace theseus

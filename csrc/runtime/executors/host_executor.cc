@@ -1,0 +1,262 @@
+#include "runtime/executors/host_executor.h"
+
+#include <cstring>
+#include <list>
+#include <map>
+#include <optional>
+
+#include "base/env.h"
+#include "device/reduce.h"
+#include "executor/host/host_builder.h"
+#include "executor/host/shared_execution.h"
+#include "executor/host/transfer.h"
+#include "runtime/executors/device_driver.h"
+
+namespace theseus {
+namespace {
+
+// A running collective. It first tries to work on the ranks' buffers directly, where that may pay; otherwise, or if the
+// buffers turn out not to be shared, it runs its plan.
+class CollectiveRun {
+ public:
+  // `shared` is null unless all ranks are on one host. The request must not move until complete().
+  CollectiveRun(const CommParts& parts, SharedExecution* shared, Request& request)
+      : parts_(parts), request_(request), held_(host_resources(request.parts)) {
+    Binding& binding = request.binding;
+    if (request.op.scaled) binding.scalar = request.op.scalar;
+    parts.waiter.set_collective(&binding.tag);
+    if (parts.telemetry.tracing()) [[unlikely]]
+      begun_ns_ = now_ns();
+    if (request.try_shared && shared != nullptr && shared->due(binding.tag)) {
+      shared_ = shared;
+      shared->start({binding, request.signature().collective, request.signature().root, request.input_bytes,
+                     request.output_bytes});
+    } else if (request.padded_count != 0) [[unlikely]] {
+      start_plan(request.plan->staging->enter(binding, request.padded_count, *held_.staging));
+    } else {
+      start_plan(binding);
+    }
+  }
+  ~CollectiveRun() { parts_.waiter.set_collective(nullptr); }
+  CollectiveRun(const CollectiveRun&) = delete;
+  CollectiveRun& operator=(const CollectiveRun&) = delete;
+
+  Advance advance() {
+    if (shared_ != nullptr) {
+      const Advance state = shared_->advance();
+      if (state != Advance::Done || shared_->served()) return state;
+      shared_ = nullptr;
+      start_plan(request_.binding);
+    }
+    return held_.execution->advance();
+  }
+  void list_awaited(Awaited& awaited) {
+    shared_ != nullptr ? shared_->list_awaited(awaited) : held_.execution->list_awaited(awaited);
+  }
+  const Status& status() const { return shared_ != nullptr ? shared_->status() : held_.execution->status(); }
+
+  // After Done: counts the request and finishes its output.
+  void complete() {
+    const Binding& binding = request_.binding;
+    parts_.telemetry.count(request_.signature().collective, request_.bytes());
+    if (begun_ns_ != 0) [[unlikely]]
+      parts_.telemetry.trace(request_.record(), begun_ns_, now_ns());
+    if (request_.padded_count != 0) [[unlikely]]
+      request_.plan->staging->leave(binding, request_.padded_count, *held_.staging);
+    if (!request_.op.divide || request_.output_bytes == 0) return;
+    divide_in_place(binding.type, binding.output, request_.output_bytes / size_of(binding.type), parts_.team.ranks);
+  }
+
+ private:
+  void start_plan(const Binding& binding) const { held_.execution->start(*held_.program, *held_.shape, binding); }
+
+  const CommParts& parts_;
+  Request& request_;
+  const HostResources held_;
+  SharedExecution* shared_ = nullptr;  // while it has the request
+  uint64_t begun_ns_ = 0;              // 0: not traced
+};
+
+// The state of two things that advance side by side, neither of which has failed.
+Advance both(Advance one, Advance other) {
+  if (one == other) return one;
+  return one == Advance::Done ? other : other == Advance::Done ? one : Advance::Progressed;
+}
+
+class HostBatch final : public Batch {
+ public:
+  HostBatch(const CommParts& parts, SharedExecution* shared) : Batch(parts), shared_(shared) {}
+
+  Advance advance() override {
+    const Advance collectives = advance_collectives();
+    if (collectives == Advance::Failed) return collectives;
+    const Advance sends = advance_queues(sends_);
+    const Advance receives = advance_queues(receives_);
+    if (receives == Advance::Failed) return receives;
+    const Advance transfers = both(sends, receives);
+    if (transfers == Advance::Done && begun_ns_ != 0) trace_transfers();
+    return both(collectives, transfers);
+  }
+
+  void list_awaited(Awaited& awaited) override {
+    if (running_.has_value()) running_->list_awaited(awaited);
+    for (const auto& [peer, queue] : sends_) queue.front().list_awaited(awaited);
+    for (const auto& [peer, queue] : receives_) queue.front().list_awaited(awaited);
+  }
+
+ private:
+  template <class Item>
+  using Queues = std::map<int, std::list<Item>>;  // by peer; none is empty
+
+  Status add_transfer(const Transfer& transfer) override {
+    Links& links = *parts().team.links;
+    const auto enqueue = [&](auto& queues, auto ports) -> Status {
+      if (!ports.ok()) return ports.status();
+      queues[transfer.peer].emplace_back(std::move(*ports), transfer.data, transfer.bytes, links.slot_bytes(),
+                                         transfer.tag);
+      return {};
+    };
+    return transfer.sends ? enqueue(sends_, links.send_ports(transfer.peer, transfer.channel))
+                          : enqueue(receives_, links.recv_ports(transfer.peer, transfer.channel));
+  }
+
+  void add_copy(void* to, const void* from, size_t bytes) override {
+    if (bytes > 0) std::memmove(to, from, bytes);
+  }
+
+  Status begin() override {
+    if (parts().telemetry.tracing()) begun_ns_ = now_ns();
+    return {};
+  }
+
+  Advance advance_collectives() {
+    for (bool completed_one = false; next_request() != nullptr; completed_one = true) {
+      if (!running_.has_value()) running_.emplace(parts(), shared_, *next_request());
+      const Advance state = running_->advance();
+      if (state == Advance::Failed) return fail(running_->status());
+      if (state != Advance::Done) return completed_one ? Advance::Progressed : state;
+      running_->complete();
+      running_.reset();
+      pop_request();
+    }
+    return Advance::Done;
+  }
+
+  template <class Item>
+  Advance advance_queues(Queues<Item>& queues) {
+    bool progressed = false;
+    for (auto entry = queues.begin(); entry != queues.end();) {
+      std::list<Item>& queue = entry->second;
+      const Advance state = queue.front().advance();
+      if constexpr (std::is_same_v<Item, RecvTransfer>) {  // a send cannot fail
+        if (state == Advance::Failed) return fail(queue.front().status());
+      }
+      progressed |= state != Advance::Blocked;
+      if (state != Advance::Done) {
+        ++entry;
+        continue;
+      }
+      queue.pop_front();
+      if (queue.empty()) entry = queues.erase(entry);
+    }
+    return queues.empty() ? Advance::Done : progressed ? Advance::Progressed : Advance::Blocked;
+  }
+
+  void trace_transfers() {
+    const uint64_t now = now_ns();
+    for (const CallRecord& call : transfer_calls()) parts().telemetry.trace(call, begun_ns_, now);
+    begun_ns_ = 0;
+  }
+
+  SharedExecution* const shared_;
+  std::optional<CollectiveRun> running_;
+  Queues<SendTransfer> sends_;
+  Queues<RecvTransfer> receives_;
+  uint64_t begun_ns_ = 0;  // 0: the transfers are not traced, or have been
+};
+
+class NoPorts final : public PortSource {
+  Result<SendPort*> send_port(int, int, int) override { return Status::internal("one rank has no peers"); }
+  Result<RecvPort*> recv_port(int, int, int) override { return Status::internal("one rank has no peers"); }
+};
+
+std::unique_ptr<SharedExecution> shared_execution_of(const Team& team) {
+  if (!team.on_one_host()) return nullptr;
+  std::vector<bool> same_process;
+  same_process.reserve(team.peers.size());
+  for (const Peer& peer : team.peers) same_process.push_back(peer.process == team.peers[team.rank].process);
+  return std::make_unique<SharedExecution>(*team.links->segment(), team.rank, team.ranks, std::move(same_process));
+}
+
+class HostExecutor final : public Executor {
+ public:
+  HostExecutor(const CommParts& parts, ScheduleSource& plans, size_t budget, const HostBufferCheck& check_buffer)
+      : parts_(parts),
+        links_(parts.team.links.get()),
+        check_buffer_(check_buffer),
+        shared_(shared_execution_of(parts.team)),
+        builder_(parts.team.rank, ports(), plans),
+        resources_(builder_, budget) {}
+
+  bool synchronous() const override { return true; }
+  Status check_buffer(const char* name, const void* pointer) const override { return check_buffer_(name, pointer); }
+  ResourceTree& resources() override { return resources_; }
+  Status check_plan(const Plan& plan) override {
+    return Program::build(plan, parts_.team.rank, ports(), /*share_slots=*/false).status();
+  }
+
+  Status run(Request& request) override {
+    parts_.telemetry.first_instruction(request.signature().request);
+    CollectiveRun running(parts_, shared_.get(), request);
+    if (const Status status = parts_.waiter.complete(running); !status.ok()) [[unlikely]] {
+      parts_.telemetry.count_failure(request.signature().collective);
+      return parts_.control.abandon(status);
+    }
+    running.complete();
+    return {};
+  }
+
+  std::unique_ptr<Batch> new_batch() override { return std::make_unique<HostBatch>(parts_, shared_.get()); }
+  CollectiveCall barrier_call() override {
+    return {.send = &barrier_byte_, .recv = &barrier_byte_, .count = 1, .type = DataType::Uint8};
+  }
+  void set_urgency(const Urgency& urgency) override {
+    if (links_ != nullptr) links_->set_urgency(urgency);
+  }
+  Status flush() override {
+    if (links_ == nullptr) return {};
+    return links_->flush(parts_.state.until_failed(Deadline::after(settings::heartbeat_timeout())));
+  }
+
+ private:
+  PortSource& ports() { return links_ != nullptr ? static_cast<PortSource&>(*links_) : no_ports_; }
+
+  const CommParts parts_;
+  Links* const links_;  // null with one rank
+  NoPorts no_ports_;
+  const HostBufferCheck check_buffer_;
+  const std::unique_ptr<SharedExecution> shared_;
+  HostBuilder builder_;
+  ResourceTree resources_;
+  uint8_t barrier_byte_ = 0;
+};
+
+}  // namespace
+
+Status HostBufferCheck::operator()(const char* name, const void* pointer) const {
+  if (!gpus_.hold(pointer)) return {};
+  if (host_memory_) {
+    return Status::argument(std::string(name) + " is memory of a GPU, but this communicator was made with host_memory");
+  }
+  // A communicator that is still joining may yet get a GPU.
+  if (const Result<cuda::Driver*> driver = device_driver(); !driver.ok() || *driver != nullptr) return driver.status();
+  return Status::argument(std::string(name) +
+                          " is memory of a GPU, but this communicator works on host memory: set THESEUS_DEVICE=cuda");
+}
+
+std::unique_ptr<Executor> make_host_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
+                                             const HostBufferCheck& check_buffer) {
+  return std::make_unique<HostExecutor>(parts, plans, budget, check_buffer);
+}
+
+}  // namespace theseus

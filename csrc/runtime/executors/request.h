@@ -1,0 +1,32 @@
+// A collective that is ready to run: its arguments are checked, its plan is selected, and it has an id.
+#pragma once
+
+#include <algorithm>
+
+#include "executor/host/execution.h"
+#include "runtime/calls/telemetry.h"
+#include "runtime/plans/plan_store.h"
+#include "runtime/plans/selection_cache.h"
+
+namespace theseus {
+
+struct Request {
+  const KnownPlan* plan = nullptr;  // null: the count is 0, so there is nothing to run
+  PartPointers parts = {};
+  Binding binding;
+  ResolvedOp op;
+  size_t input_bytes = 0;  // this and the next three as in Selection
+  size_t output_bytes = 0;
+  bool try_shared = false;
+  size_t padded_count = 0;
+  void* stream = nullptr;
+  // Pins `parts`, and is released under the communicator's lock. A request that completes before the resource tree is
+  // used again needs none.
+  ResourceTree::Lease lease = {};
+
+  const RequestSignature& signature() const { return binding.tag.signature; }
+  size_t bytes() const { return std::max(input_bytes, output_bytes); }
+  CallRecord record() const { return {signature().collective, bytes(), signature().request, plan->name}; }
+};
+
+}  // namespace theseus

@@ -1,0 +1,34 @@
+// The ways in which a communicator joins: by a unique id, or as the child of another (split, shrink, grow), whose
+// members first work out the id that they meet under. Each returns when the communicator is ready, or with the reason
+// why not. Private to csrc/runtime.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "base/clock.h"
+#include "net/control/departures.h"
+#include "runtime/communicator.h"
+
+namespace theseus {
+
+Deadline join_deadline(const CommConfig& config);
+
+// The members of a child, as their parent knows them. The rendezvous would wait in vain for one that has left.
+struct ParentRanks {
+  std::shared_ptr<Departures> departures;  // null: there is no parent, or it has one rank
+  std::vector<int> members;
+};
+Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline& deadline,
+            const ParentRanks& parent = {});
+
+// In derive.cc. With a negative `color`, the child only takes part in the exchange.
+Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key);
+Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
+                   int generation);
+// `passed`: the id that this rank's caller gave. `created`: the one that the parent made here.
+Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,
+                 const std::optional<UniqueId>& created);
+
+}  // namespace theseus

@@ -1,0 +1,34 @@
+// mem_alloc() and mem_free(): shared host memory, or memory of the calling thread's GPU.
+#include <algorithm>
+
+#include "drivers/cuda/deferred_free.h"
+#include "runtime/communicator.h"
+#include "runtime/executors/device_driver.h"
+#include "transport/shm/shared_memory.h"
+
+namespace theseus {
+
+Result<void*> mem_alloc(size_t bytes) {
+  Result<cuda::Driver*> driver = device_driver();
+  if (!driver.ok()) return driver.status();
+  if (*driver == nullptr) return SharedMemory::allocate(bytes);
+  Result<int> device = (*driver)->current_device();
+  if (!device.ok()) return device.status();
+  return cuda::DeferredFreeList::of(**driver, *device).allocate(bytes);
+}
+
+Status mem_free(void* pointer) {
+  Result<cuda::Driver*> driver = device_driver();
+  if (!driver.ok()) return driver.status();
+  if (*driver == nullptr) return SharedMemory::free(pointer);
+  Result<cuda::PointerInfo> info = (*driver)->pointer_info(pointer);
+  if (!info.ok()) return info.status();
+  cuda::DeferredFreeList& deferred = cuda::DeferredFreeList::of(**driver, std::max(info->ordinal, 0));
+  if (info->kind != cuda::PointerKind::Device || info->base != pointer || deferred.holds(pointer)) {
+    return Status::argument("this is no memory that ncclMemAlloc gave, or it was freed before");
+  }
+  deferred.add_memory(pointer);
+  return {};
+}
+
+}  // namespace theseus

@@ -1,0 +1,42 @@
+// What a communicator tells its user about plans.
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "base/types.h"
+
+namespace theseus {
+
+// A plan that load_plan() has accepted.
+struct LoadedPlan {
+  int id = 0;  // for CollectiveCall::plan; the same on all ranks
+  std::string name;
+  Collective collective = Collective::AllReduce;
+  int root = 0;
+  int chunks_per_block = 1;
+  // The placements that the plan is correct for. Most plans are correct for both.
+  bool in_place = false;
+  bool out_of_place = false;
+  // False: counts that are not a multiple of chunks_per_block run on padded copies of the buffers.
+  bool any_count = false;
+  // False: the plan may read an input that it has written, so it cannot scale inputs (PreMulSum, floating-point Avg).
+  bool scales = false;
+  int thread_blocks = 0;  // of this rank
+  int connections = 0;    // of this rank, both directions
+};
+
+// How a request would run, for `theseus explain`.
+struct Explanation {
+  struct Candidate {
+    std::string algorithm;
+    bool usable;
+    double score;  // predicted seconds, lower is better; meaningless where not usable
+    std::string reason;
+  };
+  std::string chosen;
+  std::string reason;
+  std::vector<Candidate> candidates;
+};
+
+}  // namespace theseus

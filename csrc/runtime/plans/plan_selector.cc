@@ -1,0 +1,164 @@
+#include "runtime/plans/plan_selector.h"
+
+#include "base/log.h"
+#include "executor/host/shared_execution.h"
+
+namespace theseus {
+
+PlanSelector::PlanSelector(const Team& team, const Forced& forced, Adaptation* adaptation, PlanStore& store,
+                           ResourceTree& resources, Telemetry& telemetry)
+    : rank_(team.rank),
+      summary_(summary_of(team.topology)),
+      forced_(forced),
+      adaptation_(adaptation),
+      store_(store),
+      resources_(resources),
+      telemetry_(telemetry) {}
+
+uint64_t PlanSelector::total_bytes(const CollectiveCall& call) const {
+  const uint64_t bytes = static_cast<uint64_t>(call.count) * size_of(call.type);
+  switch (call.collective) {
+    case Collective::AllReduce:
+    case Collective::Broadcast:
+    case Collective::Reduce: return bytes;
+    default: return bytes * static_cast<uint64_t>(summary_.ranks);
+  }
+}
+
+Choice PlanSelector::choose_algorithm(const CollectiveCall& call) const {
+  return choose({call.collective, total_bytes(call), summary_}, forced_);
+}
+
+PolicyRequest PlanSelector::policy_request(const CollectiveCall& call, RedOp op) const {
+  return {.collective = call.collective,
+          .type = call.type,
+          .op = op,
+          .root = call.root,
+          .count = call.count,
+          .bytes = total_bytes(call),
+          .ranks = summary_.ranks,
+          .hosts = summary_.hosts,
+          .rails = summary_.rails};
+}
+
+void PlanSelector::invalidate() {
+  cache_.clear();
+  store_.drop_removed(resources_);
+  telemetry_.report_resources(resources_);
+}
+
+Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
+  telemetry_.note(TteEvent::Selection);
+  if (const Selection* known = cached(call); known != nullptr && op.cacheable) {
+    if (ResourceTree::Lease lease = resources_.recall(known->trail)) return Selected{*known, std::move(lease)};
+  }
+  const Result<Pick> picked = pick(call, op, id);
+  if (!picked.ok()) return picked.status();
+  const KnownPlan& plan = *picked->plan;
+  Result<ResourceTree::Lease> lease = walk(call, op, plan);
+  if (!lease.ok()) return lease.status();
+  Selection selection = describe(call, op, plan);
+  selection.trail = lease->trail();
+  selection.parts = lease->parts();
+  const std::string& name = plan.origin == ScheduleOrigin::BuiltIn ? plan.algorithm : plan.name;
+  telemetry_.report_selection(call.collective, total_bytes(call), {plan.tag, name, plan.origin, selection.try_shared},
+                              id);
+  if (op.cacheable && picked->cacheable) cache_.insert(call, selection);
+  return Selected{selection, std::move(*lease)};
+}
+
+Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
+  if (call.plan != 0) {
+    const KnownPlan* plan = store_.of_loaded(call.plan);
+    if (plan == nullptr) return Status::internal("a plan that was checked is gone");
+    // A cached call skips the check of whether it is in place.
+    return Pick{plan, plan->any_placement};
+  }
+  Result<Pick> picked = pick_schedule(call, op, id);
+  if (!picked.ok() || picked->plan != nullptr) return picked;
+  const Choice choice = choose_algorithm(call);
+  THESEUS_INFO(kLogTuning, "%s of %zu %s: %s (%s)", name_of(call.collective), call.count, name_of(call.type),
+               choice.algorithm.c_str(), choice.reason.c_str());
+  picked->plan = &store_.of_algorithm(choice.algorithm, call.collective, call.root);
+  return picked;
+}
+
+// The plan is null where no schedule of the context applies.
+Result<PlanSelector::Pick> PlanSelector::pick_schedule(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
+  if (adaptation_ == nullptr || !adaptation_->has_schedules(call.collective)) return Pick{};
+  const SelectedSchedule selected = adaptation_->select(policy_request(call, op.announced), id);
+  Pick picked{nullptr, selected.remembered};
+  if (selected.schedule < 0) return picked;
+  const auto schedule = adaptation_->schedule(static_cast<uint32_t>(selected.schedule));
+  // No other plan may stand in: the other ranks run the one that was selected.
+  if (schedule == nullptr) return Status::internal("a schedule that was agreed on is gone");
+  if ((op.scaled && !schedule->scales) || (schedule->root >= 0 && schedule->root != call.root)) return picked;
+  THESEUS_INFO(kLogTuning, "%s of %zu %s: schedule '%s'", name_of(call.collective), call.count, name_of(call.type),
+               schedule->name.c_str());
+  picked.plan = &store_.of_schedule(*schedule, call.root);
+  return picked;
+}
+
+Result<ResourceTree::Lease> PlanSelector::walk(const CollectiveCall& call, const ResolvedOp& op,
+                                               const KnownPlan& plan) {
+  const size_t count = std::max(call.count, plan.padded_count(call.count));
+  Result<ResourceTree::Lease> lease =
+      resources_.walk({plan.family, plan.tag, {}, range_key_of(count, call.type, op.op, op.scaled)});
+  if (!lease.ok()) return lease;
+  bool changed = false;
+  for (const Layer layer : {Layer::Schedule, Layer::Buffer, Layer::Range}) {
+    const Visit visit = resources_.last_visits()[static_cast<size_t>(layer)];
+    if (visit == Visit::Built && layer != Layer::Range) telemetry_.note(TteEvent::Setup);
+    if (visit == Visit::Migrated || visit == Visit::Copied) telemetry_.note(TteEvent::Migration);
+    changed |= visit != Visit::Reused;
+  }
+  if (changed) telemetry_.report_resources(resources_);
+  return lease;
+}
+
+// After the walk, which gives a built-in plan its signature.
+Selection PlanSelector::describe(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan) const {
+  const size_t block = call.count * size_of(call.type);
+  const BufferShape buffers = buffer_shape(call.collective, summary_.ranks, call.root, rank_);
+  Selection selection;
+  selection.plan = &plan;
+  selection.input_bytes = block * static_cast<size_t>(buffers.input_blocks);
+  selection.output_bytes = block * static_cast<size_t>(buffers.output_blocks);
+  // By the total size, which is equal on all ranks. Their buffers differ: only the root of a Broadcast has an input.
+  selection.try_shared = plan.origin == ScheduleOrigin::BuiltIn &&
+                         SharedExecution::worth_trying(call.collective, total_bytes(call), summary_.ranks);
+  selection.padded_count = plan.padded_count(call.count);
+  selection.op = op;
+  selection.tag.signature = {.count = call.count,
+                             .root = call.root,
+                             .collective = call.collective,
+                             .type = call.type,
+                             .op = op.announced,
+                             .plan = plan.signature,
+                             .rank = static_cast<int16_t>(rank_)};
+  selection.tag.base = base_hash(selection.tag.signature);
+  return selection;
+}
+
+Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const {
+  const Choice choice = choose_algorithm(call);
+  Explanation explanation{choice.algorithm, choice.reason, {}};
+  if (adaptation_ != nullptr) {
+    const PolicyRequest request = policy_request(call, RedOp::Sum);
+    for (const ScheduleVerdict& verdict : adaptation_->explain(request, id)) {
+      explanation.candidates.push_back({verdict.name, verdict.usable, verdict.score, verdict.reason});
+    }
+    const int32_t selected =
+        adaptation_->has_schedules(call.collective) ? adaptation_->select(request, id).schedule : -1;
+    if (const auto schedule = selected < 0 ? nullptr : adaptation_->schedule(static_cast<uint32_t>(selected))) {
+      explanation.chosen = schedule->name;
+      explanation.reason = "a schedule of the job's context, by its policy";
+    }
+  }
+  for (const Candidate& candidate : choice.candidates) {
+    explanation.candidates.push_back({candidate.algorithm, candidate.usable, candidate.score, candidate.reason});
+  }
+  return explanation;
+}
+
+}  // namespace theseus

@@ -1,0 +1,61 @@
+// Selects the plan of a collective: the one that the caller named, else a schedule of the job's context, else a
+// built-in algorithm by the cost model. Selection is a pure function of what NCCL requires to be equal on all ranks, so
+// every rank selects the same plan. Used under the communicator's lock.
+#pragma once
+
+#include "adapt/adaptation.h"
+#include "policy/choose.h"
+#include "runtime/calls/telemetry.h"
+#include "runtime/plans/plan_store.h"
+#include "runtime/plans/selection_cache.h"
+
+namespace theseus {
+
+class PlanSelector {
+ public:
+  // `forced`: THESEUS_ALGO. `adaptation`: null where schedules do not change. All references outlive the selector.
+  PlanSelector(const Team& team, const Forced& forced, Adaptation* adaptation, PlanStore& store,
+               ResourceTree& resources, Telemetry& telemetry);
+
+  // The selection of an equal earlier call, or null. Only calls that passed their checks are cached.
+  const Selection* cached(const CollectiveCall& call) const { return cache_.find(call); }
+  // Whether the resources of a cached selection still exist. If so, they do until the next select() or invalidate().
+  bool touch(const Selection& selection) { return resources_.touch(selection.trail); }
+
+  struct Selected {
+    Selection selection;
+    ResourceTree::Lease lease;  // pins the resources
+  };
+  // For a checked call with a count above 0, as request `id`. Builds or migrates the plan's resources.
+  Result<Selected> select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  // The context has changed: drops the cached selections and the removed schedules.
+  void invalidate();
+
+  // Needs the communicator's lock only where there is an adaptation.
+  Explanation explain(const CollectiveCall& call, uint64_t id) const;
+
+ private:
+  struct Pick {
+    const KnownPlan* plan = nullptr;
+    bool cacheable = true;  // the next equal call gets the same plan
+  };
+  Result<Pick> pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  Result<Pick> pick_schedule(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  Result<ResourceTree::Lease> walk(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
+  Selection describe(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan) const;
+  // The bytes that all ranks together see, which is what policies compare.
+  uint64_t total_bytes(const CollectiveCall& call) const;
+  PolicyRequest policy_request(const CollectiveCall& call, RedOp op) const;
+  Choice choose_algorithm(const CollectiveCall& call) const;
+
+  const int rank_;
+  const TopologySummary summary_;
+  const Forced forced_;
+  Adaptation* const adaptation_;
+  PlanStore& store_;
+  ResourceTree& resources_;
+  Telemetry& telemetry_;
+  SelectionCache cache_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,61 @@
+// Whether a communicator can run calls: its phase and its first failure. Local to this rank, and thread-safe.
+#pragma once
+
+#include <atomic>
+#include <functional>
+#include <mutex>
+
+#include "base/clock.h"
+#include "base/os/fork.h"
+#include "base/result.h"
+
+namespace theseus {
+
+enum class Phase : int { Joining, Ready, Finalized };
+
+class CommState {
+ public:
+  // A thread that sees a phase after Joining also sees everything that the join has set up.
+  Phase phase() const { return phase_.load(std::memory_order_acquire); }
+  void enter(Phase phase) { phase_.store(phase, std::memory_order_release); }
+
+  // Ok, or why no call may start.
+  Status usable() const {
+    if (!failed() && phase() == Phase::Ready) [[likely]]
+      return check_not_forked();
+    return why_unusable();
+  }
+
+  bool failed() const { return failed_.load(std::memory_order_acquire); }
+  Status failure() const;
+  // The first failure wins.
+  void set_failure(const Status& status);
+  // Calls `action` at every set_failure(), and now if there was one. At most one action is ever registered.
+  void on_failure(std::function<void()> action);
+
+  // Cancels the join, and keeps later failures from being sent to the other ranks.
+  void abort() { aborted_.store(true, std::memory_order_release); }
+  bool aborted() const { return aborted_.load(std::memory_order_acquire); }
+
+  // `deadline`, ended early by a failure or by abort().
+  Deadline until_failed(const Deadline& deadline) const { return deadline.with_cancel(&failed_); }
+  Deadline until_aborted(const Deadline& deadline) const { return deadline.with_cancel(&aborted_); }
+
+  // A call has returned before its end, so the next poll of the asynchronous error is about that call.
+  void expect_poll() { poll_expected_.store(true, std::memory_order_relaxed); }
+  bool take_expected_poll() { return poll_expected_.exchange(false); }
+
+ private:
+  Status why_unusable() const;
+
+  std::atomic<Phase> phase_{Phase::Joining};
+  std::atomic<bool> failed_{false};
+  std::atomic<bool> aborted_{false};
+  std::atomic<bool> poll_expected_{false};
+  std::atomic<bool> has_action_{false};
+  std::function<void()> action_;
+  mutable std::mutex mutex_;  // guards failure_
+  Status failure_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,156 @@
+// The one loop in which a call waits: it polls until done, and backs off from spinning to yielding to sleeping. Once it
+// has stopped spinning it also checks for failures, interrupts, departed ranks and the timeout.
+#pragma once
+
+#include <sched.h>
+
+#include <algorithm>
+#include <atomic>
+
+#include "base/clock.h"
+#include "executor/host/execution.h"
+#include "runtime/ranks/departed_ranks.h"
+
+namespace theseus {
+
+// A rank that waits longer than this tells the hub (RankControl::report_waiting).
+inline constexpr uint64_t kLongWaitNs = 1'000'000'000;
+
+// How the calls of one communicator wait. Used under the communicator's lock, except for the timeout.
+//
+// A `Run` below has advance(), status() for after Failed, and list_awaited() for after Blocked.
+class Waiter {
+ public:
+  Waiter(const Team& team, RankControl& control, DepartedRanks& departed)
+      : team_(team), control_(control), departed_(departed) {}
+
+  // Reads the settings, once the links exist.
+  void configure();
+  // <= 0: none.
+  void set_timeout(double seconds) { timeout_.store(seconds, std::memory_order_relaxed); }
+  Status check_timeout(uint64_t waited_ns, const char* awaited = "end") const;
+
+  // Names the collective that waits from now on; null: none does.
+  void set_collective(const SignatureTag* tag) { collective_ = tag; }
+
+  // Advances `run` and the network until `run` is done and its sends are flushed.
+  template <class Run>
+  Status complete(Run& run);
+
+  // Whether the ranks that `run` waits for can still do their part.
+  template <class Run>
+  Status check_peers(Run& run, uint64_t waited_ns) {
+    if (!departed_.any()) return {};
+    THESEUS_TRY(departed_.check_awaited([&run](Awaited& awaited) { run.list_awaited(awaited); }, waited_ns));
+    return collective_ == nullptr ? Status() : departed_.check_collective(collective_->signature);
+  }
+
+ private:
+  friend class WaitLoop;
+
+  const Team& team_;
+  RankControl& control_;
+  DepartedRanks& departed_;
+  int spins_ = 0;          // empty polls before the first yield
+  uint64_t yield_ns_ = 0;  // time of yielding before the first sleep
+  std::atomic<double> timeout_{0};
+  const SignatureTag* collective_ = nullptr;
+};
+
+// One wait. The timeout runs from the first time that it stops spinning, over all calls of run() and flush_sends().
+class WaitLoop {
+ public:
+  explicit WaitLoop(Waiter& waiter) : waiter_(waiter) {}
+  ~WaitLoop() {
+    if (reported_) waiter_.control_.report_waiting(nullptr);
+  }
+  WaitLoop(const WaitLoop&) = delete;
+  WaitLoop& operator=(const WaitLoop&) = delete;
+
+  // Calls `Advance poll(Status& error)` until it returns Done, or Failed with `error` set.
+  // `Status check_peers(uint64_t waited_ns)` ends the wait by failing.
+  template <class Poll, class CheckPeers>
+  Status run(Poll&& poll, CheckPeers&& check_peers) {
+    Status error;
+    for (Advance state = poll(error);;) {
+      if (state == Advance::Done || state == Advance::Failed) return error;
+      if (state == Advance::Progressed) {
+        empty_polls_ = 0;
+        yielding_since_ = 0;
+      } else if (!spin()) {
+        THESEUS_TRY(back_off([&] { return (state = poll(error)) != Advance::Blocked; }, check_peers));
+        if (state != Advance::Blocked) continue;
+      }
+      state = poll(error);
+    }
+  }
+
+  // Waits until the kernel has everything that was sent to other hosts, which then arrives even if this process ends.
+  Status flush_sends();
+
+ private:
+  // An empty poll over TCP costs a system call per connection, so after this many the kernel does the waiting.
+  static constexpr int kNetworkSpins = 40;
+  static constexpr int kSpinsWithoutPause = 64;
+
+  // Counts an empty poll. False: the time for spinning is over.
+  bool spin() {
+    const int limit = waiter_.team_.uses_network() ? std::min(waiter_.spins_, kNetworkSpins) : waiter_.spins_;
+    if (++empty_polls_ >= limit) return false;
+    if (empty_polls_ <= kSpinsWithoutPause) return true;
+#if defined(__x86_64__) || defined(__i386__)
+    __builtin_ia32_pause();
+#elif defined(__aarch64__)
+    asm volatile("yield");
+#endif
+    return true;
+  }
+
+  // `ready` polls once more after this rank has announced its sleep, so that no wake-up is lost.
+  template <class Ready, class CheckPeers>
+  Status back_off(Ready&& ready, CheckPeers&& check_peers) {
+    THESEUS_TRY(waiter_.control_.check_alive());
+    const uint64_t now = now_ns();
+    const uint64_t waited = note_waiting(now);
+    THESEUS_TRY(check_peers(waited));
+    THESEUS_TRY(waiter_.check_timeout(waited));
+    const Team& team = waiter_.team_;
+    if (now - yielding_since_ < waiter_.yield_ns_ && !team.uses_network()) {
+      sched_yield();
+    } else if (team.links != nullptr) {
+      team.links->sleep(ready, now - yielding_since_);
+    } else {
+      nap(now - yielding_since_);
+    }
+    return {};
+  }
+
+  // Returns the time waited so far.
+  uint64_t note_waiting(uint64_t now);
+
+  Waiter& waiter_;
+  int empty_polls_ = 0;  // since the last progress, as is the next
+  uint64_t yielding_since_ = 0;
+  uint64_t waiting_since_ = 0;
+  bool reported_ = false;
+};
+
+template <class Run>
+Status Waiter::complete(Run& run) {
+  WaitLoop loop(*this);
+  const bool network = team_.uses_network();
+  const auto poll = [&](Status& error) {
+    const Advance state = run.advance();
+    if (state == Advance::Failed) {
+      error = run.status();
+    } else if (network && state != Advance::Done) {
+      error = team_.links->progress();
+      if (!error.ok()) return Advance::Failed;
+    }
+    return state;
+  };
+  THESEUS_TRY(loop.run(poll, [&](uint64_t waited_ns) { return check_peers(run, waited_ns); }));
+  return network ? loop.flush_sends() : Status();
+}
+
+}  // namespace theseus

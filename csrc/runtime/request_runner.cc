@@ -1,0 +1,158 @@
+#include "runtime/request_runner.h"
+
+#include <algorithm>
+
+namespace theseus {
+
+void RequestRunner::start(Executor& executor, PlanSelector& selector) {
+  executor_ = &executor;
+  selector_ = &selector;
+  synchronous_ = executor.synchronous();
+  next_event_ = context_.next_event();
+}
+
+// Only a synchronous executor may skip the lease, since its request completes before the resource tree is used again.
+Status RequestRunner::check_and_run(const CollectiveCall& call) {
+  if (synchronous_ && !parts_.departed.any()) {
+    parts_.telemetry.begin_call();
+    THESEUS_TRY(handle_events());
+    const Selection* known = selector_->cached(call);
+    if (known != nullptr && buffers_are_valid(call, known->input_bytes, known->output_bytes, parts_.team.rank) &&
+        selector_->touch(*known)) [[likely]] {
+      THESEUS_TRY(parts_.state.usable());
+      Request request = bind(call, *known);
+      return execute(request);
+    }
+  }
+  return run_if_ok(checker_.check(call));
+}
+
+Status RequestRunner::run(const CheckedCollective& collective) {
+  Result<Request> request = prepare(collective);
+  return request.ok() && request->plan != nullptr ? execute(*request) : request.status();
+}
+
+Status RequestRunner::run(const CheckedAllToAllV& call) {
+  THESEUS_TRY(parts_.state.usable());
+  const CheckedAllToAllV::Split& own = call.splits[static_cast<size_t>(parts_.team.rank)];
+  if (own.send_count != own.recv_count) {
+    return Status::argument("all-to-all: this rank sends itself " + std::to_string(own.send_count) +
+                            " elements and receives " + std::to_string(own.recv_count));
+  }
+  THESEUS_TRY(handle_events());
+  const uint32_t id = take_request_id();
+  const std::unique_ptr<Batch> batch = new_batch();
+  THESEUS_TRY(batch->add(call, id));
+  parts_.telemetry.first_instruction(id);
+  return execute(*batch);
+}
+
+Status RequestRunner::run(const PointToPointCall& call) {
+  THESEUS_TRY(parts_.state.usable());
+  const std::unique_ptr<Batch> batch = new_batch();
+  THESEUS_TRY(batch->add(call));
+  return execute(*batch);
+}
+
+Status RequestRunner::run(BarrierCall /*call*/) {
+  THESEUS_TRY(parts_.state.usable());
+  THESEUS_TRY(run(CheckedCollective{executor_->barrier_call(), {}}));
+  return executor_->synchronize();
+}
+
+Status RequestRunner::add_to(Batch& batch, const CheckedCollective& collective) {
+  Result<Request> request = prepare(collective);
+  if (request.ok() && request->plan != nullptr) batch.add(std::move(*request));
+  return request.status();
+}
+
+Status RequestRunner::handle_due_events() {
+  THESEUS_TRY(parts_.state.usable());
+  const uint64_t next_sample = parts_.telemetry.sample(next_request_);
+  const Result<bool> changed = context_.arrive(next_request_);
+  if (!changed.ok()) return changed.status();
+  if (*changed) selector_->invalidate();
+  next_event_ = std::min(context_.next_event(), next_sample);
+  return {};
+}
+
+// Gives the request its id. From then on it counts on all ranks, whatever becomes of it.
+Result<Request> RequestRunner::prepare(const CheckedCollective& collective) {
+  const auto& [call, op] = collective;
+  THESEUS_TRY(parts_.state.usable());
+  THESEUS_TRY(parts_.departed.check_receivers(call));
+  THESEUS_TRY(handle_events());
+  PlanSelector::Selected selected;
+  if (call.count == 0) {
+    selected.selection.tag.signature = {.root = call.root,
+                                        .collective = call.collective,
+                                        .type = call.type,
+                                        .op = op.announced,
+                                        .rank = static_cast<int16_t>(parts_.team.rank)};
+  } else if (Result<PlanSelector::Selected> found = selector_->select(call, op, next_request_); found.ok()) {
+    selected = std::move(*found);
+  } else {
+    // Ranks whose calls are queued already must hear of it, or they would wait in their kernels.
+    return synchronous_ ? found.status() : parts_.control.fail(found.status());
+  }
+  Request request = bind(call, selected.selection);
+  request.lease = std::move(selected.lease);
+  THESEUS_TRY(executor_->prepare(request));
+  return request;
+}
+
+// One initialiser for every field: clearing a Request and then filling it takes longer than a small message.
+inline Request RequestRunner::bind(const CollectiveCall& call, const Selection& selection) {
+  SignatureTag tag = selection.tag;
+  tag.signature.request = take_request_id();
+  tag.hash = request_hash(tag.base, tag.signature.request);
+  return {
+      .plan = selection.plan,
+      .parts = selection.parts,
+      .binding = {.input = call.send,
+                  .output = call.recv,
+                  .count = call.count,
+                  .type = call.type,
+                  .op = selection.op.op,
+                  .scalar = nullptr,
+                  .piece_bytes = 0,
+                  .tag = tag},
+      .op = selection.op,
+      .input_bytes = selection.input_bytes,
+      .output_bytes = selection.output_bytes,
+      .try_shared = selection.try_shared,
+      .padded_count = selection.padded_count,
+      .stream = call.stream,
+  };
+}
+
+uint32_t RequestRunner::take_request_id() {
+  const uint64_t id = next_request_.load(std::memory_order_relaxed);
+  next_request_.store(id + 1, std::memory_order_relaxed);  // there is one writer, so no locked instruction
+  return static_cast<uint32_t>(id);
+}
+
+void RequestRunner::set_priority(const CoflowTag& tag) {
+  if (priority_.update(tag)) executor_->set_urgency(priority_.urgency());
+}
+
+// The progress thread has taken on the tag of the thread that made the call.
+inline void RequestRunner::set_priority_of_call() {
+  if (priorities_in_use()) [[unlikely]]
+    set_priority(priority_.tag_of_call());
+}
+
+inline Status RequestRunner::execute(Request& request) {
+  set_priority_of_call();
+  return executor_->run(request);
+}
+
+Status RequestRunner::execute(Batch& batch) {
+  set_priority_of_call();
+  THESEUS_TRY(batch.start());
+  const Status status = parts_.waiter.complete(batch);
+  batch.finish(status.ok());
+  return status.ok() ? status : parts_.control.abandon(status);
+}
+
+}  // namespace theseus

@@ -1,0 +1,70 @@
+// Takes the calls of one communicator from their check to the executor: it keeps the context up to date, has the plan
+// selected, numbers the request and sets its urgency. Used under the communicator's lock.
+#pragma once
+
+#include <atomic>
+#include <memory>
+
+#include "runtime/call_checker.h"
+#include "runtime/context_sync.h"
+#include "runtime/plans/plan_selector.h"
+#include "runtime/priority/call_priority.h"
+
+namespace theseus {
+
+class RequestRunner {
+ public:
+  RequestRunner(const CommParts& parts, const CallChecker& checker, ContextSync& context, CallPriority& priority)
+      : parts_(parts), checker_(checker), context_(context), priority_(priority) {}
+
+  // The communicator has joined. Until then every call fails.
+  void start(Executor& executor, PlanSelector& selector);
+  // The id of the next collective, counted from 1. From any thread.
+  const std::atomic<uint64_t>& next_request() const { return next_request_; }
+
+  // A repeat of an earlier collective on the host checks only its pointers, and allocates nothing.
+  Status check_and_run(const CollectiveCall& call);
+  template <class Call>
+  Status check_and_run(const Call& call) {
+    return run_if_ok(checker_.check(call));
+  }
+
+  // On the host these return at the end of the call, on a GPU when it is queued. A barrier always waits for its end.
+  Status run(const CheckedCollective& collective);
+  Status run(const CheckedAllToAllV& call);
+  Status run(const PointToPointCall& call);
+  Status run(BarrierCall call);
+
+  // --- For groups, on a usable communicator.
+  std::unique_ptr<Batch> new_batch() { return executor_->new_batch(); }
+  Status add_to(Batch& batch, const CheckedCollective& collective);
+  static Status add_to(Batch& batch, const PointToPointCall& call) { return batch.add(call); }
+  // Call before the first message of the calls that have this tag.
+  void set_priority(const CoflowTag& tag);
+
+ private:
+  template <class Checked>
+  Status run_if_ok(const Result<Checked>& checked) {
+    return checked.ok() ? run(*checked) : checked.status();
+  }
+  Status handle_events() { return next_request_ < next_event_ ? Status() : handle_due_events(); }
+  Status handle_due_events();
+  Result<Request> prepare(const CheckedCollective& collective);
+  Request bind(const CollectiveCall& call, const Selection& selection);
+  uint32_t take_request_id();
+  void set_priority_of_call();
+  Status execute(Request& request);
+  Status execute(Batch& batch);
+
+  const CommParts parts_;
+  const CallChecker& checker_;
+  ContextSync& context_;
+  CallPriority& priority_;
+  Executor* executor_ = nullptr;
+  PlanSelector* selector_ = nullptr;
+  bool synchronous_ = false;  // of the executor
+  std::atomic<uint64_t> next_request_{1};
+  uint64_t next_event_ = UINT64_MAX;  // the request id before which an agreement or a sample is due
+};
+
+}  // namespace theseus
