@@ -25,11 +25,12 @@ if(NOT pybind11_FOUND)
   return()
 endif()
 
-# theseus_extension(PACKAGE FOLDER LIBRARIES... [RPATH path]): PACKAGE/_core, target PACKAGE_core, from the files (not the
-# subfolders) of csrc/FOLDER. A folder without sources makes no target.
+# theseus_extension(PACKAGE FOLDER [SUBFOLDERS ...] LIBRARIES ... [RPATH path]): PACKAGE/_core, target PACKAGE_core, from
+# the files of csrc/FOLDER and of the named subfolders. A folder without sources makes no target.
 function(theseus_extension package folder)
-  cmake_parse_arguments(PARSE_ARGV 2 extension "" "RPATH" "LIBRARIES")
-  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/csrc/${folder}/*.cc")
+  cmake_parse_arguments(PARSE_ARGV 2 extension "" "RPATH" "SUBFOLDERS;LIBRARIES")
+  list(TRANSFORM extension_SUBFOLDERS REPLACE ".+" "csrc/${folder}/\\0/*.cc" OUTPUT_VARIABLE patterns)
+  file(GLOB sources CONFIGURE_DEPENDS "csrc/${folder}/*.cc" ${patterns})
   if(NOT sources)
     return()
   endif()
@@ -45,7 +46,7 @@ function(theseus_extension package folder)
   install(TARGETS ${target} LIBRARY DESTINATION ${package} COMPONENT wheel)
 endfunction()
 
-theseus_extension(theseus_py bindings LIBRARIES theseus RPATH "$ORIGIN/lib")
+theseus_extension(theseus_py bindings SUBFOLDERS arrays gpu LIBRARIES theseus RPATH "$ORIGIN/lib")
 theseus_extension(resccl bindings/resccl LIBRARIES theseus RPATH "$ORIGIN/../theseus_py/lib")
 theseus_extension(hermod bindings/hermod LIBRARIES theseus RPATH "$ORIGIN/../theseus_py/lib")
 theseus_extension(flowsim bindings/flowsim LIBRARIES theseus_flowsim theseus_base)

@@ -6,10 +6,10 @@
 #include <string>
 #include <vector>
 
+#include "bindings/arrays/buffer.h"
 #include "bindings/blocking_call.h"
-#include "bindings/buffer.h"
-#include "bindings/device_use.h"
 #include "bindings/errors.h"
+#include "bindings/gpu/device_use.h"
 #include "runtime/communicator.h"
 
 namespace theseus::bindings {

@@ -1,5 +1,5 @@
 // What the host lays out in memory and kernels read: plain structs, the same for g++, NVRTC and the emulator, so this
-// file includes nothing. Names follow schedule/plan.h and executor/host/shape.h; enumerations have their values.
+// file includes nothing. Names follow schedule/plan.h and executor/shape.h; enumerations have their values.
 //
 // Unless noted otherwise, pointers name the rank's device memory, which is zeroed before its first use. Several ranks
 // may share a device or a process; no two ranks share a struct.
@@ -138,7 +138,7 @@ struct Step {
   U32 first_operand;  // Fold: into Program::operands
   U32 operands;
 };
-inline constexpr U32 kMaxOperands = 64;   // of a Fold, as in executor/host/program.h
+inline constexpr U32 kMaxOperands = 64;   // of a Fold, as in executor/program.h
 inline constexpr I32 kLocalOperand = -1;  // in Program::operands; others are indices into Request::links
 
 // Steps [first, end) of Program::steps, run for all micro-batches before the next loop begins. LoopOrder::MicroBatches:

@@ -4,8 +4,8 @@
 #include <cstdint>
 #include <memory>
 
-#include "executor/host/program.h"
-#include "executor/host/shape.h"
+#include "executor/program.h"
+#include "executor/shape.h"
 #include "resource/builder.h"
 
 namespace theseus {

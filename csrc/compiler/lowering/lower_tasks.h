@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "base/result.h"
-#include "compiler/compile.h"
 #include "compiler/lowering/fuse.h"
+#include "compiler/lowering/options.h"
 #include "compiler/lowering/rank_ends.h"
 #include "compiler/scheduling/tasks.h"
 #include "schedule/plan.h"

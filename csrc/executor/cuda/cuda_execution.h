@@ -11,8 +11,8 @@
 #include <optional>
 #include <vector>
 
+#include "executor/binding.h"
 #include "executor/cuda/cuda_builder.h"
-#include "executor/host/execution.h"
 
 namespace theseus {
 

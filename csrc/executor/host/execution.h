@@ -13,23 +13,11 @@
 #include <vector>
 
 #include "base/result.h"
-#include "executor/host/program.h"
-#include "executor/host/shape.h"
+#include "executor/binding.h"
+#include "executor/program.h"
+#include "executor/shape.h"
 
 namespace theseus {
-
-struct Binding {
-  const void* input = nullptr;
-  void* output = nullptr;
-  size_t count = 0;  // elements of one block (what the caller passed)
-  DataType type = DataType::Float32;
-  RedOp op = RedOp::Sum;           // Sum, Prod, Max, Min
-  const void* scalar = nullptr;    // scales what is read from Input; one element
-  size_t piece_bytes = 128 << 10;  // longest message; equal on all ranks
-  SignatureTag tag;
-};
-
-enum class Advance { Blocked, Progressed, Done, Failed };
 
 class Execution {
  public:

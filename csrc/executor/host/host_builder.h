@@ -17,9 +17,9 @@
 #include <vector>
 
 #include "executor/host/execution.h"
-#include "executor/host/program.h"
-#include "executor/host/shape.h"
+#include "executor/program.h"
 #include "executor/schedule_source.h"
+#include "executor/shape.h"
 #include "resource/tree.h"
 
 namespace theseus {

@@ -17,7 +17,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "executor/host/execution.h"
+#include "executor/binding.h"
 #include "transport/shm/segment.h"
 
 namespace theseus {

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "executor/host/execution.h"
+#include "executor/binding.h"
 #include "transport/port.h"
 
 namespace theseus {

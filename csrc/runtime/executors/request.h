@@ -3,7 +3,7 @@
 
 #include <algorithm>
 
-#include "executor/host/execution.h"
+#include "executor/binding.h"
 #include "runtime/calls/telemetry.h"
 #include "runtime/plans/plan_store.h"
 #include "runtime/plans/selection_cache.h"

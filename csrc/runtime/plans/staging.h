@@ -5,7 +5,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "executor/host/execution.h"
+#include "executor/binding.h"
 #include "schedule/plan.h"
 
 namespace theseus {

@@ -8,7 +8,7 @@
 #include <atomic>
 
 #include "base/clock.h"
-#include "executor/host/execution.h"
+#include "executor/binding.h"
 #include "runtime/ranks/departed_ranks.h"
 
 namespace theseus {

@@ -6,7 +6,7 @@
 #include <utility>
 #include <vector>
 
-#include "executor/host/program.h"
+#include "executor/program.h"
 #include "transport/shm/shm_port.h"
 #include "unit/transport/shm_testing.h"
 

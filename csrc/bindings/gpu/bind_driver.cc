@@ -8,8 +8,8 @@
 #include <cstring>
 #include <string_view>
 
-#include "bindings/device_use.h"
-#include "bindings/driver_call.h"
+#include "bindings/gpu/device_use.h"
+#include "bindings/gpu/driver_call.h"
 #include "bindings/module.h"
 
 namespace py = pybind11;

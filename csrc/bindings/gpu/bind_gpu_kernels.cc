@@ -8,7 +8,7 @@
 #include <string_view>
 #include <vector>
 
-#include "bindings/driver_call.h"
+#include "bindings/gpu/driver_call.h"
 #include "bindings/module.h"
 #include "drivers/cuda/emu/emu.h"
 #include "drivers/nccl/library.h"

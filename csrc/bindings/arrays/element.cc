@@ -1,4 +1,4 @@
-#include "bindings/element.h"
+#include "bindings/arrays/element.h"
 
 #include <array>
 #include <bit>

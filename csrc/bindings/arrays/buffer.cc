@@ -1,11 +1,11 @@
-#include "bindings/buffer.h"
+#include "bindings/arrays/buffer.h"
 
 #include <optional>
 #include <unordered_map>
 #include <utility>
 
-#include "bindings/dlpack.h"
-#include "bindings/element.h"
+#include "bindings/arrays/dlpack.h"
+#include "bindings/arrays/element.h"
 #include "bindings/errors.h"
 
 namespace py = pybind11;
@@ -97,7 +97,7 @@ py::object attribute(py::handle object, PyObject* name) {
   return py::reinterpret_steal<py::object>(value);
 }
 
-py::object call(py::handle object, PyObject* method) {
+py::object call_method(py::handle object, PyObject* method) {
   PyObject* value = PyObject_CallMethodNoArgs(object.ptr(), method);
   if (value == nullptr) throw py::error_already_set();
   return py::reinterpret_steal<py::object>(value);
@@ -190,16 +190,16 @@ bool Buffer::borrow_torch(py::handle object, const Role& role) {
     refuse(role,
            "has layout " + std::string(py::str(object.attr("layout"))) + "; only dense (strided) tensors can be sent");
   }
-  if (call(object, names.is_contiguous).ptr() != Py_True) refuse_layout(role);
-  if (call(object, names.is_neg).ptr() == Py_True || call(object, names.is_conj).ptr() == Py_True) {
+  if (call_method(object, names.is_contiguous).ptr() != Py_True) refuse_layout(role);
+  if (call_method(object, names.is_neg).ptr() == Py_True || call_method(object, names.is_conj).ptr() == Py_True) {
     refuse(role, "is a lazy negation or conjugate; call resolve_neg() or resolve_conj() first");
   }
   py::object dtype = attribute(object, names.dtype);
   std::optional<ElementType> element = element_of_torch(dtype);
   if (!element) refuse_type(role, py::str(dtype));
   element_ = *element;
-  data_ = reinterpret_cast<void*>(number(call(object, names.data_ptr)));
-  elements_ = number(call(object, names.numel));
+  data_ = reinterpret_cast<void*>(number(call_method(object, names.data_ptr)));
+  elements_ = number(call_method(object, names.numel));
   owner_ = py::reinterpret_borrow<py::object>(object);
   return true;
 }

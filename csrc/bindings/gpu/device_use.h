@@ -5,7 +5,7 @@
 
 #include <memory>
 
-#include "bindings/buffer.h"
+#include "bindings/arrays/buffer.h"
 #include "drivers/cuda/api.h"
 #include "runtime/communicator.h"
 

@@ -4,7 +4,7 @@
 #include <optional>
 #include <string_view>
 
-#include "bindings/buffer.h"
+#include "bindings/arrays/buffer.h"
 
 namespace theseus::bindings {
 

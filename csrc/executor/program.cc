@@ -1,4 +1,4 @@
-#include "executor/host/program.h"
+#include "executor/program.h"
 
 #include <algorithm>
 #include <string>

@@ -6,7 +6,7 @@
 
 #include "base/types.h"
 #include "device/reduce.h"
-#include "executor/host/program.h"
+#include "executor/program.h"
 
 namespace theseus {
 

@@ -1,4 +1,4 @@
-#include "bindings/device_use.h"
+#include "bindings/gpu/device_use.h"
 
 #include <chrono>
 #include <string>

@@ -1,4 +1,4 @@
-#include "executor/host/shape.h"
+#include "executor/shape.h"
 
 #include <algorithm>
 
