@@ -96,32 +96,6 @@ class Communicator:
         stream: int,
         /,
     ) -> None: ...
-    def start(self, collective: int, send: int, recv: int, count: int, dtype: int, op: int, root: int, /) -> Work: ...
-    def run_all_to_all_v(
-        self,
-        send: int,
-        send_counts: Sequence[int],
-        send_offsets: Sequence[int],
-        recv: int,
-        recv_counts: Sequence[int],
-        recv_offsets: Sequence[int],
-        dtype: int,
-        /,
-    ) -> None: ...
-    def start_all_to_all_v(
-        self,
-        send: int,
-        send_counts: Sequence[int],
-        send_offsets: Sequence[int],
-        recv: int,
-        recv_counts: Sequence[int],
-        recv_offsets: Sequence[int],
-        dtype: int,
-        /,
-    ) -> Work: ...
-    def start_send(self, data: int, count: int, dtype: int, peer: int, /) -> Work: ...
-    def start_recv(self, data: int, count: int, dtype: int, peer: int, /) -> Work: ...
-    def start_barrier(self) -> Work: ...
 
 class Graph:
     """A captured CUDA graph of the emulator."""

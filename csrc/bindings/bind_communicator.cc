@@ -9,6 +9,7 @@
 #include "bindings/handle.h"
 #include "bindings/module.h"
 #include "net/rendezvous/rendezvous.h"
+#include "runtime/priority/coflow.h"
 
 namespace py = pybind11;
 
@@ -141,12 +142,8 @@ py::object context_state(const Handle& handle) {
 }
 
 void bind_coflow(Handle& handle, const std::optional<std::string>& type) {
-  const std::optional<CoflowType> known = coflow_type_of(type.value_or("none"));
-  if (!known.has_value()) {
-    throw StatusError(
-        Status::argument("bind_coflow: there is no type '" + *type + "'; there are ep, pp, dp and param"));
-  }
-  check(handle.get()->bind_coflow(*known));
+  const CoflowType parsed = take(parse_coflow_type(type.value_or("none")));
+  check(handle.get()->bind_coflow(parsed));
 }
 
 py::tuple load_plan(Handle& handle, const py::bytes& file) {

@@ -221,14 +221,13 @@ enum class Fault : U8 {
   WrongLength,    // a message of a length that the plan does not expect, or that no slot could hold
   OtherTransfer,  // of transfers: a message of another transfer, which TransferRequest::found names
 };
+// `link`: an index into Request::links, or -1.
 THESEUS_BOTH constexpr U64 fault_word(Fault fault, U32 block, I32 link, U32 micro_batch) {
   return static_cast<U64>(fault) << 56 | static_cast<U64>(block & 0xffff) << 40 |
          static_cast<U64>(static_cast<U32>(link) & 0xffff) << 24 | (micro_batch & 0xffffff);
 }
 THESEUS_BOTH constexpr Fault fault_of(U64 word) { return static_cast<Fault>(word >> 56); }
 THESEUS_BOTH constexpr U32 fault_block(U64 word) { return word >> 40 & 0xffff; }
-// Index into Request::links; 0xffff: none.
-THESEUS_BOTH constexpr U32 fault_link(U64 word) { return word >> 24 & 0xffff; }
 
 // The end of an integer Avg, in a launch of its own behind the collective: data[i] /= ranks, truncating towards zero.
 struct Division {

@@ -129,7 +129,8 @@ class Group {
   // group's timeout. The group stays usable.
   virtual Error monitored_barrier(double seconds, bool wait_all_ranks) = 0;
 
-  // A call that makes no progress for this long fails the group on this rank. Not positive: never.
+  // A call that has not ended after this long fails the group on this rank, even if data still moves. The time runs
+  // from when a collective first waits for a peer, and from the first wait() on a send or receive. Not positive: never.
   virtual void set_timeout(double seconds) = 0;
   virtual double timeout() const = 0;
 

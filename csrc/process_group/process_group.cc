@@ -3,13 +3,14 @@
 #include <algorithm>
 
 #include "base/env.h"
-#include "base/log.h"
+#include "base/notice.h"
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
 #include "process_group/checks.h"
 #include "process_group/collectives.h"
 #include "process_group/messenger.h"
 #include "process_group/monitored_barrier.h"
+#include "runtime/priority/coflow.h"
 #include "runtime/progress_thread.h"
 
 namespace theseus::pg {
@@ -109,11 +110,8 @@ class ProcessGroup final : public Group {
   }
 
   Error bind_coflow(std::string_view name) override {
-    const std::optional<CoflowType> type = coflow_type_of(name);
-    if (!type.has_value()) {
-      return {Error::Kind::Argument,
-              "bind_coflow: there is no type '" + std::string(name) + "'; there are ep, pp, dp and param"};
-    }
+    const Result<CoflowType> type = parse_coflow_type(name);
+    if (!type.ok()) return {Error::Kind::Argument, type.status().message()};
     const std::lock_guard lock(state_);
     if (communicator_ == nullptr) return failure_of("bind_coflow", why_closed_);
     messenger_.bind_coflow(*type);
@@ -145,8 +143,8 @@ class ProcessGroup final : public Group {
       if (!queue_.drain()) return false;
       callbacks_->drain(messenger_.timeout());
     } while (!queue_.idle());  // callbacks may start more calls
-    if (!messenger_.finish_sends() && !was_interrupted()) {
-      THESEUS_WARN("a process group ends with a send that its peer has not received; wait() for every isend");
+    if (!messenger_.finish_sends() && !was_interrupted() && !warned_of_sends_.exchange(true)) {
+      warn_user("a process group ends with a send that its peer has not received; wait() for every isend");
     }
     return !was_interrupted();
   }
@@ -282,6 +280,7 @@ class ProcessGroup final : public Group {
   const std::shared_ptr<Callbacks> callbacks_ = std::make_shared<Callbacks>();
   Messenger messenger_;
   MonitoredBarriers barriers_;
+  std::atomic<bool> warned_of_sends_{false};  // a group may settle twice: at exit, and when it is released
 
   std::mutex running_;          // held while a job runs; taken before `state_`
   mutable std::mutex state_;    // guards what follows

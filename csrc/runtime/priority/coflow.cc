@@ -60,6 +60,11 @@ MarkedClasses marked_classes() {
 
 }  // namespace
 
+Result<CoflowType> parse_coflow_type(std::string_view name) {
+  if (const std::optional<CoflowType> type = coflow_type_of(name); type.has_value()) return *type;
+  return Status::argument("bind_coflow: there is no type '" + std::string(name) + "'; there are ep, pp, dp and param");
+}
+
 CoflowTag exchange_coflow(const CoflowTag& tag) {
   Thread& here = thread;
   const CoflowTag before = here.tag;

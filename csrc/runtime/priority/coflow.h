@@ -17,6 +17,9 @@ namespace theseus {
 
 class Communicator;
 
+// For bind_coflow(): the type with this name, or InvalidArgument.
+Result<CoflowType> parse_coflow_type(std::string_view name);
+
 // Sets the calling thread's tag; returns the one before.
 CoflowTag exchange_coflow(const CoflowTag& tag);
 // Adds to it what `inner` says; returns the one before.
