@@ -87,7 +87,7 @@ TEST(GpuFree, BlocksOfAKilledPeerAreGivenBack) {
         Result<Communicator*> made = Communicator::init(id, 2, rank, {});
         ASSERT_TRUE(made.ok()) << made.status().message();
         EXPECT_OK((*made)->barrier());
-        if (rank == 1) testing::die_soon();
+        testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
         EXPECT_OK(Communicator::abort(*made));
         EXPECT_TRUE(all_given_back());
       },

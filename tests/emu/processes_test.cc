@@ -53,7 +53,7 @@ TEST(GpuProcesses, ADeadPeerEndsTheKernelThatWaits) {
         Result<Communicator*> made = Communicator::init(id, 2, rank, {});
         ASSERT_TRUE(made.ok()) << made.status().message();
         EXPECT_OK((*made)->barrier());
-        if (rank == 1) testing::die_soon();
+        testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
         GpuStream stream(0);
         const CollectiveCase test{Collective::AllReduce, 2, 1000};
         GpuBuffers<int32_t> buffers(test, rank, 0);

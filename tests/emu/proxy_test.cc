@@ -367,7 +367,7 @@ TEST(GpuHostProcesses, ADeadPeerEndsTheKernelThatWaits) {
         GpuBuffers<int32_t> buffers(test, rank, 0);
         CollectiveCall call = buffers.call(test);
         call.stream = stream.get();
-        if (rank == 1) testing::die_soon();
+        testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
         (void)(*made)->submit(call).ok();  // refused where the news came first
         EXPECT_OK(stream.wait());
         EXPECT_EQ((*made)->async_error().code(), Code::RemoteError) << (*made)->async_error().message();

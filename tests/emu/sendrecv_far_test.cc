@@ -272,7 +272,7 @@ TEST(GpuSendRecvProcesses, ADeadPeerEndsTheKernelThatWaits) {
         Result<Communicator*> made = Communicator::init(id, 2, rank, {});
         ASSERT_TRUE(made.ok()) << made.status().message();
         EXPECT_OK((*made)->barrier());
-        if (rank == 1) testing::die_soon();
+        testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
         GpuStream stream(0);
         Mail mail(0, 0);
         (void)mail.recv(**made, 1, 0, 1000, stream.get()).ok();  // refused where the news came first

@@ -1,11 +1,13 @@
 // The ranks of a communicator as processes: fresh ones, since the library is inert in forked children.
 #pragma once
 
+#include <fcntl.h>
 #include <gtest/gtest.h>
 #include <spawn.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <array>
 #include <csignal>
 #include <cstdlib>
 #include <functional>
@@ -32,8 +34,12 @@ inline UniqueId from_hex(const std::string& text) {
   return id;
 }
 
-// The running test again, in a process of its own, as `rank`.
-inline pid_t spawn_rank(const UniqueId& id, int rank) {
+// The ends of a pipe that all ranks of in_processes() inherit.
+inline constexpr int kArrivalsReadFd = 200;
+inline constexpr int kArrivalsWriteFd = 201;
+
+// Starts the running test again in a process of its own, as `rank`.
+inline pid_t spawn_rank(const UniqueId& id, int rank, const std::array<int, 2>& arrivals) {
   const ::testing::TestInfo& test = *::testing::UnitTest::GetInstance()->current_test_info();
   std::string filter = std::string("--gtest_filter=") + test.test_suite_name() + "." + test.name();
   std::string program = "/proc/self/exe", brief = "--gtest_brief=1";
@@ -43,15 +49,27 @@ inline pid_t spawn_rank(const UniqueId& id, int rank) {
   for (char** variable = environ; *variable != nullptr; ++variable) environment.push_back(*variable);
   environment.push_back(nullptr);
   pid_t process = -1;
-  EXPECT_EQ(posix_spawn(&process, program.c_str(), nullptr, nullptr, arguments, environment.data()), 0);
+  posix_spawn_file_actions_t actions;
+  posix_spawn_file_actions_init(&actions);
+  posix_spawn_file_actions_adddup2(&actions, arrivals[0], kArrivalsReadFd);
+  posix_spawn_file_actions_adddup2(&actions, arrivals[1], kArrivalsWriteFd);
+  EXPECT_EQ(posix_spawn(&process, program.c_str(), &actions, nullptr, arguments, environment.data()), 0);
+  posix_spawn_file_actions_destroy(&actions);
   return process;
 }
 
-// As if by somebody else, and only when the others have surely noted the end of what they did together.
-[[noreturn]] inline void die_soon() {
-  usleep(300'000);
+// Every rank of in_processes() calls this. `victim` is killed once all others have come here; they do not wait for it.
+inline void kill_when_all_arrive(int victim, int rank, int ranks) {
+  char byte = 0;
+  if (rank != victim) {
+    EXPECT_EQ(write(kArrivalsWriteFd, &byte, 1), 1);
+    return;
+  }
+  close(kArrivalsWriteFd);  // so that the read ends if all others die first
+  for (int arrived = 1; arrived < ranks; ++arrived) {
+    if (read(kArrivalsReadFd, &byte, 1) != 1) _exit(1);
+  }
   (void)raise(SIGKILL);
-  abort();
 }
 
 // Runs body(id, rank) in one process a rank, and expects each to end well; `killed`, if any, is one that kills itself.
@@ -62,7 +80,10 @@ inline void in_processes(int ranks, const std::function<void(const UniqueId&, in
   }
   const UniqueId id = fresh_id();
   std::vector<pid_t> processes;
-  for (int rank = 0; rank < ranks; ++rank) processes.push_back(spawn_rank(id, rank));
+  std::array<int, 2> arrivals{};
+  ASSERT_EQ(pipe2(arrivals.data(), O_CLOEXEC), 0);
+  for (int rank = 0; rank < ranks; ++rank) processes.push_back(spawn_rank(id, rank, arrivals));
+  for (const int end : arrivals) close(end);
   for (int rank = 0; rank < ranks; ++rank) {
     int status = -1;
     EXPECT_EQ(waitpid(processes[static_cast<size_t>(rank)], &status, 0), processes[static_cast<size_t>(rank)]);
