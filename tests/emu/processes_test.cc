@@ -3,7 +3,7 @@
 #include <signal.h>
 
 #include "gpu_ranks.h"
-#include "unit/runtime/rank_processes.h"
+#include "unit/runtime/transfer_telemetry.h"
 
 namespace theseus::processes_test {
 namespace {
@@ -44,6 +44,8 @@ TEST(GpuProcesses, ShareOneGpu) {
 TEST(GpuProcesses, HaveOneEach) {
   in_processes(3, [](const UniqueId& id, int rank) { check_all(id, 3, rank, rank); });
 }
+
+TEST(GpuProcesses, CountAndTraceTransfers) { in_processes(2, testing::check_transfer_telemetry); }
 
 // The kernel of a rank whose peer was killed leaves, and the communicator says who is gone.
 TEST(GpuProcesses, ADeadPeerEndsTheKernelThatWaits) {

@@ -77,5 +77,17 @@ TEST(Adaptation, OppositeOrdersOfTwoCommunicatorsDoNotHang) {
   });
 }
 
+// A job that runs nothing but uneven all-to-all must still follow the job's context.
+TEST(Adaptation, UnevenAllToAllTakesPartInAgreements) {
+  Ranks ranks(2);
+  ranks.run([](Communicator& communicator) {
+    const size_t none[2] = {0, 0};
+    for (int call = 0; call < 1000; ++call) {
+      EXPECT_OK(communicator.all_to_all_v({nullptr, none, none, nullptr, none, none}));
+    }
+    EXPECT_GT(communicator.context_state()->agreements, 0u);
+  });
+}
+
 }  // namespace
 }  // namespace theseus

@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "rank_processes.h"
+#include "transfer_telemetry.h"
 #include "unit/collectives.h"
 
 namespace theseus {
@@ -61,6 +62,28 @@ TEST(Processes, MapEachOthersBuffers) {
       EXPECT_OK(mem_free(*memory));
     }
     EXPECT_OK(Communicator::destroy(communicator));
+  });
+}
+
+TEST(Processes, CountAndTraceTransfers) { in_processes(2, testing::check_transfer_telemetry); }
+
+TEST(Processes, CountTheFailuresOfTransfersAndGroups) {
+  in_processes(2, [](const UniqueId& id, int rank) {
+    Communicator* alone = join(id, 2, rank);
+    ASSERT_NE(alone, nullptr);
+    const Result<Communicator*> grouped = alone->split(0, rank, nullptr);
+    ASSERT_TRUE(grouped.ok()) << grouped.status().message();
+    if (rank == 0) {  // rank 1 leaves without making any call
+      float value = 0;
+      EXPECT_EQ(alone->recv(&value, 1, DataType::Float32, 1).code(), Code::RemoteError);
+      EXPECT_EQ(testing::counted(Collective::SendRecv), std::tuple(0, 0, 1));
+      group_start();
+      EXPECT_OK((*grouped)->recv(&value, 1, DataType::Float32, 1));
+      EXPECT_EQ(group_end().code(), Code::RemoteError);
+      EXPECT_EQ(testing::counted(Collective::SendRecv), std::tuple(0, 0, 2));
+    }
+    EXPECT_OK(Communicator::destroy(*grouped));
+    EXPECT_OK(Communicator::destroy(alone));
   });
 }
 
