@@ -1,9 +1,11 @@
-"""The house holds: csrc's folders include only folders below them, pure folders do no I/O, and C++ knows no Python."""
+"""The structure of csrc: includes only go down, folders stay small, pure folders do no I/O, C++ knows no Python."""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,15 @@ LAYERS = [
 # fmt: on
 # Beside the layers: on base alone, included by nothing but their own bindings.
 SIDE_LAYERS = ["flowsim", "rdma"]
+# The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and those
+# of a later entry. Sub-folders of one entry do not include each other.
+ROOMS = {
+    "runtime": [".", "executors", "plans", "ranks", "calls priority include"],
+    "executor": ["host cuda", "."],
+    "compiler": [".", "lowering", "scheduling algorithms codegen verify"],
+    "net": ["agent control rendezvous", "."],
+}
+MAX_FILES = 30  # in one folder
 PURE = {"policy", "compiler", "schedule", "context", "priority", "flowsim"}
 # What reads a clock, holds a thread or touches the world outside.
 IMPURE_HEADERS = re.compile(
@@ -75,6 +86,50 @@ def layer_faults(sources: Sources) -> Iterator[str]:
                 yield f"{file}: {folder} may not include {target}, which does not stand below it"
 
 
+def include_graph(sources: Sources) -> dict[str, list[str]]:
+    """Return the files of csrc that each file includes."""
+    return {
+        file: [target for _, name in includes_of(text) if (target := resolve(file, name, sources)) is not None]
+        for file, text in sources.items()
+    }
+
+
+def room_of(file: str) -> str:
+    """Return the sub-folder of its layer that a file is in."""
+    parts = file.split("/")
+    return parts[1] if len(parts) > 2 else "."
+
+
+def room_faults(sources: Sources) -> Iterator[str]:
+    """Name each include inside a layer that goes against ROOMS, and each file in a sub-folder that ROOMS lacks."""
+    for file, targets in include_graph(sources).items():
+        layer, room = file.split("/")[0], room_of(file)
+        if layer not in ROOMS:
+            continue
+        level = {name: index for index, entry in enumerate(ROOMS[layer]) for name in entry.split()}
+        if room not in level:
+            yield f"{file}: add {room} to ROOMS"
+            continue
+        for target in targets:
+            other = room_of(target)
+            if target.startswith(f"{layer}/") and other != room and level.get(other, -1) <= level[room]:
+                yield f"{file} may not include {target}, which does not stand below it"
+
+
+def cycle_faults(sources: Sources) -> Iterator[str]:
+    """Name one cycle of includes, if there is any."""
+    try:
+        TopologicalSorter(include_graph(sources)).prepare()
+    except CycleError as error:
+        yield " < ".join(error.args[1])
+
+
+def size_faults(sources: Sources) -> Iterator[str]:
+    """Name each folder with more than MAX_FILES source files."""
+    sizes = Counter(file.rpartition("/")[0] for file in sources)
+    yield from (f"{folder} has {size} files: split it by subject" for folder, size in sizes.items() if size > MAX_FILES)
+
+
 def impurity_faults(sources: Sources) -> Iterator[str]:
     """Name each way from a file of a pure folder to a header that reads a clock, holds a thread or does I/O."""
     for file in sources:
@@ -107,6 +162,21 @@ def test_arrows_only_go_down() -> None:
     assert list(layer_faults(sources)) == []
 
 
+def test_sub_folders_keep_their_order() -> None:
+    """Inside a layer of ROOMS, includes only go down as well."""
+    assert list(room_faults(read_sources())) == []
+
+
+def test_includes_have_no_cycle() -> None:
+    """No file includes itself through others."""
+    assert list(cycle_faults(read_sources())) == []
+
+
+def test_no_folder_is_overfull() -> None:
+    """No folder of csrc has more than MAX_FILES source files."""
+    assert list(size_faults(read_sources())) == []
+
+
 def test_pure_folders_do_no_io() -> None:
     """No folder of PURE reaches a clock, thread or system header, even through others."""
     assert list(impurity_faults(read_sources())) == []
@@ -136,6 +206,11 @@ def test_cmake_links_the_same_layers() -> None:
         (layer_faults, {"runtime/a.h": '#include "flowsim/b.h"', "flowsim/b.h": ""}),
         (layer_faults, {"bindings/resccl/a.cc": '#include "flowsim/b.h"', "flowsim/b.h": ""}),
         (layer_faults, {"bindings/flowsim/a.cc": '#include "runtime/b.h"', "runtime/b.h": ""}),
+        (room_faults, {"runtime/ranks/a.h": '#include "runtime/b.h"', "runtime/b.h": ""}),
+        (room_faults, {"executor/cuda/a.h": '#include "executor/host/b.h"', "executor/host/b.h": ""}),
+        (room_faults, {"net/attic/a.h": ""}),
+        (cycle_faults, {"base/a.h": '#include "base/b.h"', "base/b.h": '#include "base/a.h"'}),
+        (size_faults, {f"base/{number}.h": "" for number in range(MAX_FILES + 1)}),
         (impurity_faults, {"policy/a.h": "#include <thread>"}),
         (impurity_faults, {"compiler/a.cc": '#include "base/clock.h"', "base/clock.h": "# include <chrono>"}),
         (impurity_faults, {"schedule/a.cc": "#include <sys/mman.h>"}),
