@@ -113,6 +113,21 @@ else:
     assert run_ranks(program, 2) == [(0, "2.0", ""), (0, "2.0 1.0", "")]
 
 
+def test_a_send_that_is_given_up_is_reported_once_without_debug_output(run_ranks):
+    program = """
+join()
+if rank == 0:
+    dist.isend(torch.ones(1 << 22), 1)
+    dist.destroy_process_group()
+    store.set("given up", "")
+else:
+    store.wait(["given up"])
+"""
+    sender, _ = run_ranks(program, 2, THESEUS_HEARTBEAT_TIMEOUT="2", NCCL_DEBUG="")
+    assert sender[0] == 0
+    assert sender[2].count("theseus: warning: a process group ends with a send") == 1
+
+
 def test_an_uncaught_exception_does_not_wait_for_calls_under_way(run_ranks):
     program = """
 join(seconds=3600)

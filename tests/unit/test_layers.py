@@ -117,9 +117,10 @@ def room_faults(sources: Sources) -> Iterator[str]:
 
 
 def cycle_faults(sources: Sources) -> Iterator[str]:
-    """Name one cycle of includes, if there is any."""
+    """Name one cycle of includes, if there is any. Installed headers may form one: users include either end."""
+    private = {file: text for file, text in sources.items() if "/include/" not in file}
     try:
-        TopologicalSorter(include_graph(sources)).prepare()
+        TopologicalSorter(include_graph(private)).prepare()
     except CycleError as error:
         yield " < ".join(error.args[1])
 
