@@ -14,12 +14,12 @@
 namespace theseus {
 namespace {
 
-// Agreements are this far apart where requests allow: what is published takes effect about so much later. Requests that
-// take more than half of it have one each, and wait for it: for a few messages between hosts.
+// The target interval between agreements, and so about the delay until a published record takes effect. A request that
+// takes more than half of it gets an agreement of its own, and waits for its few messages between hosts.
 constexpr double kAheadSeconds = 0.05;
-// A pause of the application counts as so long a request at most.
+// A pause of the application counts as a request of at most this many seconds.
 constexpr double kLongestRequest = 0.12;
-// The machine lets no more decisions wait than it can have candidates for; rejected ones come on top.
+// The state machine leaves at most kMaxUndone decisions waiting; the rest is for rejected candidates.
 constexpr size_t kMaxCandidates = kMaxUndone + 16;
 constexpr auto kLook = std::chrono::milliseconds(20);
 constexpr auto kMailLook = std::chrono::microseconds(200);
@@ -56,7 +56,7 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   JobLog::instance().start();
   JobLog::instance().listen(own);
   own->schedules_->learn();
-  // A peer's first message may come before open() returns: it waits for this lock.
+  // A peer's first message may arrive before open() returns. Its handler waits for this lock.
   const std::lock_guard lock(own->mutex_);
   Result<std::unique_ptr<AgreementLinks>> links =
       AgreementLinks::open(communicator, rank, peers, topology,
@@ -137,7 +137,7 @@ void Adaptation::look() {
 }
 
 void Adaptation::nudge() {
-  // Again and again while somebody waits: what a nudged rank answers may call for another answer of it.
+  // Repeated for as long as a rank waits: the answer of a woken rank may require another answer from it.
   const uint64_t now = now_ns();
   if (now - nudged_ns_ < kNudgeNs) return;
   nudged_ns_ = now;
@@ -180,7 +180,7 @@ void Adaptation::after_step(std::vector<AgreementMessage> messages) {
   }
 }
 
-// With mailboxes others are as a rule on their way to the same request, and nothing needs the watch thread.
+// With mailboxes, the other ranks are usually about to reach the same request, so the watch thread is not needed.
 Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<bool()>& over,
                         const std::function<Status()>& pause) {
   const bool by_mail = !mailboxes_.peers().empty();
@@ -216,7 +216,7 @@ void Adaptation::hand_over(std::unique_lock<std::mutex>& lock) {
 uint64_t Adaptation::event_after(uint64_t request) const {
   const uint64_t event = machine_->next_event();
   if (mailboxes_.peers().empty() || !machine_->under_way() || event <= request) return event;
-  // Look a few times on the way, so that the decision is there when its request comes.
+  // Poll a few times in between, so that the decision is there when its request comes.
   return request + std::max<uint64_t>(1, (event - request) / kLooks);
 }
 
@@ -239,9 +239,9 @@ Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status(
   return arrival;
 }
 
-// So many requests as take kAheadSeconds. Few requests over a short time say little of the next ones: a large one among
-// small ones would seem to be over for good. So what one is believed to take falls by halves only, and K grows by
-// doubling; K shrinks at once.
+// Proposes the number of requests that take kAheadSeconds. A short window predicts poorly: one large request among
+// small ones would be forgotten at once. So the estimated time per request at most halves, and K at most doubles; K may
+// shrink at once.
 uint32_t Adaptation::propose_k(uint64_t request) const {
   if (request <= boundary_) return next_k_;
   const double most = std::min(2.0 * std::max(1u, state_.next_k), double{kLargestK});
@@ -264,7 +264,7 @@ bool Adaptation::install(const Decision& decision) {
   state_.next_k = static_cast<uint32_t>(decision.next_boundary - decision.boundary);
   state_.held_back_by = decision.held_back_by;
   if (selector_ == nullptr && !installed_.schedules.empty()) selector_ = std::make_unique<Selector>(installed_, hooks_);
-  // Values of hooks move at every agreement.
+  // The values of hooks can change at every agreement.
   const bool moved = selector_ != nullptr && selector_->update(installed_);
   if (decision.changed) {
     THESEUS_INFO(kLogTuning, "communicator %s: context at position %lu installed before request %lu, %zu schedules",
@@ -275,7 +275,7 @@ bool Adaptation::install(const Decision& decision) {
 }
 
 void Adaptation::install_candidate(const Decision& decision) {
-  // One that was rejected may lie before ours.
+  // A rejected candidate may precede the decided one.
   while (!candidates_.empty() && candidates_.front().digest != decision.digest) candidates_.pop_front();
   if (candidates_.empty()) {
     broken_ = Status::internal("a context that was agreed on is gone");
@@ -283,7 +283,7 @@ void Adaptation::install_candidate(const Decision& decision) {
   }
   Snapshot next = std::move(candidates_.front());
   candidates_.pop_front();
-  // All ranks could run these, so what is no longer among them was removed.
+  // All ranks could run the installed schedules, so one that is missing from the next snapshot was removed.
   for (const Schedule& schedule : installed_.schedules) {
     const bool stays = std::any_of(next.schedules.begin(), next.schedules.end(),
                                    [&](const Schedule& other) { return other.id == schedule.id; });

@@ -1,8 +1,9 @@
-// One communicator's share in the job's context: offers what this rank holds, installs what all agreed on, selects.
+// One communicator's part in the job's context: it offers what this rank holds, installs what all ranks agreed on, and
+// selects among the installed schedules.
 //
-// The request path asks next_event() only; what is agreed is installed before exactly the request that the agreement
-// named. The watch thread answers peers meanwhile, so nobody waits for a rank's application (AGREEMENT: a rank that is
-// behind contributes all the same).
+// The request path only reads next_event(). A decision is installed before exactly the request that the agreement
+// named. The watch thread answers peers meanwhile, so a rank whose application is behind still takes part and delays no
+// other.
 #pragma once
 
 #include <condition_variable>
@@ -26,7 +27,7 @@
 namespace theseus {
 
 struct Arrival {
-  bool changed = false;  // selections made before are void
+  bool changed = false;  // earlier selections are invalid
   bool waited = false;
 };
 
@@ -37,56 +38,57 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
                                                    const Topology& topology, PortSource* host_ports);
   ~Adaptation() override;
 
-  // --- by whoever holds the communicator's lock
-  // The first request id for which arrive() must be called before it is selected.
+  // --- Under the communicator's lock.
+  // The first request id for which arrive() must be called before the selection.
   uint64_t next_event() const { return next_event_; }
-  // Does what is due before `request`: joins an agreement, waits for one, installs it. `pause` is asked between looks
-  // and ends the wait by failing.
+  // Does what is due before `request`: joins an agreement, waits for one, or installs one. `pause` is called between
+  // polls, and ends the wait by failing.
   Result<Arrival> arrive(uint64_t request, const std::function<Status()>& pause);
   bool has_schedules(Collective collective) const { return selector_ != nullptr && !selector_->empty(collective); }
   SelectedSchedule select(const PolicyRequest& request, uint64_t id) { return selector_->select(request, id); }
   std::vector<ScheduleVerdict> explain(const PolicyRequest& request, uint64_t id);
   std::shared_ptr<const LoadedSchedule> schedule(uint32_t id) const { return schedules_->find(id); }
-  // Of the installed snapshot: see there.
+  // Snapshot::replaces of the installed context.
   const std::vector<int32_t>& replaces() const { return installed_.replaces; }
-  // Until no peer can need this rank for an agreement that has started here.
+  // Waits until no peer can need this rank for an agreement that has started here.
   Status finish(const std::function<Status()>& pause);
 
   // Call before `host_ports` is destroyed: the watch thread does not touch it afterwards.
   void close();
 
   ContextState state() const;
-  // The ranks that this one exchanges messages of agreements with.
+  // The ranks that this one exchanges agreement messages with.
   const std::vector<int>& neighbours() const { return neighbours_; }
 
  private:
   Adaptation(const CommId& communicator, int rank, const std::vector<Peer>& peers, const Topology& topology);
 
-  // On the watch thread, or under the communicator's lock; under mutex_.
+  // Called under mutex_, on the watch thread or under the communicator's lock.
   Offer offer() override;
   Confirmation decode(const Offer& candidate) override;
   void log_grew() override { schedules_->learn(); }
 
-  // Under mutex_.
-  // Sends what the machine has to say after a step, and keeps the books.
+  // The following need mutex_.
+  // Sends the state machine's messages after a step, and updates the statistics.
   void after_step(std::vector<AgreementMessage> messages);
   void take(int from, std::string_view bytes);
-  // Reads what lies in the mailboxes. Whoever might wait for this rank is so served.
+  // Handles the messages in the mailboxes, so that no peer waits for this rank.
   void look();
-  // Makes the ranks next to this one look, and these theirs: some rank's requests are elsewhere.
+  // Makes the neighbours poll their mailboxes, and these theirs, because some rank is not making requests.
   void nudge();
 
   void receive(int from, AgreementLinks::Kind kind, const std::string& bytes);
   Status wait(std::unique_lock<std::mutex>& lock, const std::function<bool()>& over,
               const std::function<Status()>& pause);
-  // Releases the lock. Other ranks need what this one sent for a decision, and its process may end at any moment.
+  // Unlocks, and flushes what this rank has sent: other ranks need it for a decision, and this process may end at any
+  // moment.
   void hand_over(std::unique_lock<std::mutex>& lock);
-  // The next request before which this rank has something to do, or wants to look.
+  // The next request before which this rank has work to do or should poll.
   uint64_t event_after(uint64_t request) const;
   bool install(const Decision& decision);
   void install_candidate(const Decision& decision);
   uint32_t propose_k(uint64_t request) const;
-  // What a request takes, by those since the last boundary and by what was believed before.
+  // The estimated time per request, from the requests since the last boundary and the previous estimate.
   double seconds_each(uint64_t request) const;
 
   const CommId communicator_;
@@ -95,25 +97,25 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   std::vector<int> neighbours_;
   std::unique_ptr<AgreementLinks> links_;
   Mailboxes mailboxes_;                     // empty unless all ranks share one host
-  std::shared_ptr<Membership> membership_;  // null where no agent is to be asked
+  std::shared_ptr<Membership> membership_;  // null without an agent
 
-  mutable std::mutex mutex_;  // guards machine_, broken_, candidates_ and what state() tells
+  mutable std::mutex mutex_;  // guards machine_, broken_, candidates_ and state_
   std::condition_variable decided_;
   std::unique_ptr<Agreement> machine_;
-  Status broken_;                    // a peer that sent nonsense
-  std::deque<Snapshot> candidates_;  // what decode() kept for decisions that are not taken yet
+  Status broken_;  // a peer has violated the protocol
+  std::deque<Snapshot> candidates_;  // from decode(), for decisions that are not installed yet
   ContextState state_;
   uint32_t next_k_ = 100;
-  uint64_t begun_ns_ = 0;  // when this rank joined the agreement under way; 0: it has not
+  uint64_t begun_ns_ = 0;  // when this rank joined the current agreement; 0: it has not
   uint64_t decided_count_ = 0;
-  uint64_t nudged_ns_ = 0;  // when the others were last nudged
+  uint64_t nudged_ns_ = 0;  // when wake_peers() last sent
 
   // Under the communicator's lock.
   uint64_t next_event_ = 1;
   Snapshot installed_;
   Hooks hooks_;
   std::unique_ptr<Selector> selector_;
-  uint64_t boundary_ = 1;  // before which request the last agreement was installed, and when
+  uint64_t boundary_ = 1;  // the request before which the last agreement was installed
   uint64_t boundary_ns_ = 0;
   double seconds_each_ = 0;
 };

@@ -22,12 +22,12 @@ constexpr int kMaxPaths = 2;
 
 }  // namespace
 
-// Everything but `post` on the watch thread.
+// Everything except `post` runs on the watch thread.
 struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::State> {
   struct Path {
     std::shared_ptr<FrameConnection> connection;
     bool failed = false;
-    std::vector<std::string> waiting;  // until it is connected
+    std::vector<std::string> waiting;  // until the path is connected
   };
   struct Outgoing {
     std::vector<Path> paths;
@@ -48,7 +48,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   std::map<int, Outgoing> outgoing;
   std::map<int, Incoming> incoming;
   bool closed = false;
-  std::atomic<size_t> unsent{0};  // of all peers, and those still posted to the watch thread
+  std::atomic<size_t> unsent{0};  // over all peers, including messages still posted to the watch thread
 
   void accept(int from, Socket socket);
   void take(int from, const Frame& frame);
@@ -169,7 +169,7 @@ void AgreementLinks::State::connected(int to, size_t path, Socket socket) {
   settle(outgoing[to]);
 }
 
-// What was sent is still on its way: a peer may need it for its last agreement.
+// Sent messages are still delivered: a peer may need them for its last agreement.
 void AgreementLinks::State::close() {
   closed = true;
   for (auto& [to, peer] : outgoing) {

@@ -1,8 +1,8 @@
-// Small messages between the ranks of a communicator, for agreements: over the rails that data uses, so that a broken
-// control network does no harm, and over two of them where there are two.
+// Carries agreement messages between the ranks of a communicator. It uses the data rails, so a broken control network
+// does no harm, and sends each message over two rails where there are two.
 //
-// A message has one number a receiver; copies that come twice are dropped, and messages are delivered in order. The
-// watch thread does it all, so that a rank answers while its application computes.
+// Messages are numbered per receiver, delivered in order, and deduplicated. The watch thread does all the work, so a
+// rank answers while its application computes.
 #pragma once
 
 #include <functional>
@@ -25,15 +25,16 @@ class AgreementLinks {
 
   static Result<std::unique_ptr<AgreementLinks>> open(const CommId& communicator, int rank, std::vector<Peer> peers,
                                                       const Topology& topology, Receive receive);
-  // As close().
+  // Calls close().
   ~AgreementLinks();
 
-  // No callback is under way when it returns (but for one that calls it), and none follows. Idempotent.
+  // When it returns, no callback is running (except one that calls it) and none follows. Idempotent.
   void close();
 
-  // From any thread. What cannot be delivered is dropped: who waits for it notices by the control plane.
+  // From any thread. An undeliverable message is dropped; a rank that waits for it learns the cause from the control
+  // plane.
   void send(int to, Kind kind, std::string bytes);
-  // Waits, for a second at most, until the kernel has what was sent so far. Not on the watch thread.
+  // Waits at most a second until the kernel has everything sent so far. Not on the watch thread.
   void flush();
 
  private:

@@ -16,11 +16,11 @@
 namespace theseus {
 namespace {
 
-// A look compares a counter in shared memory; waking up for it is what costs. So it is often where requests wait for
-// what is new, and seldom in a process that makes none: 0.3 % of a core, and 0.1 %.
+// A poll only compares a counter in shared memory; the wake-up is what costs. So polls are frequent while requests run
+// (0.3 % of a core), and rare in a process that makes none (0.1 %).
 constexpr double kPollSeconds = 0.005;
 constexpr double kIdlePollSeconds = 0.020;
-constexpr int kQuickLooks = 400;  // often, after an agreement
+constexpr int kQuickLooks = 400;  // frequent polls after an agreement
 constexpr size_t kMaxVerdicts = 512;
 constexpr size_t kLongestRefusal = 500;
 
@@ -90,7 +90,7 @@ void JobLog::open_reader() {
     Result<std::unique_ptr<SharedLogReader>> opened = SharedLogReader::open(file_);
     if (opened.ok()) {
       reader_ = std::move(*opened);
-    } else if (problem_.empty()) {  // once: it may come yet, and is looked for again and again
+    } else if (problem_.empty()) {  // reported once: the log may still appear, and is retried
       problem_ = opened.status().message();
       warn_of_setting("THESEUS_JOB_LOG=" + file_ + ": " + problem_ +
                       "; until it can be read, schedules stay as built in");
@@ -119,7 +119,7 @@ Status JobLog::take(const std::string& bytes) {
   return {};
 }
 
-// True where records were read.
+// Returns whether any record was read.
 bool JobLog::read_some() {
   open_reader();
   if (reader_ == nullptr || reader_->count() == reader_->position()) return false;
@@ -129,7 +129,7 @@ bool JobLog::read_some() {
     Result<bool> next = reader_->next(bytes);
     if (next.ok() && !*next) break;
     if (const Status status = next.ok() ? take(bytes) : next.status(); !status.ok()) {
-      // What follows cannot be understood the way others do: keep what is known.
+      // This process would interpret later records differently from others, so it keeps what it has.
       problem_ =
           "the job's log cannot be read beyond record " + std::to_string(log_->position()) + ": " + status.message();
       THESEUS_WARN("%s; the context stays as it is", problem_.c_str());
@@ -142,7 +142,7 @@ bool JobLog::read_some() {
 
 void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refusal) {
   const std::lock_guard lock(mutex_);
-  // Of communicators of one size, one that can run it counts.
+  // Among communicators of one size, one that can run the schedule wins.
   std::string& kept = verdicts_.try_emplace({schedule, ranks}, refusal.substr(0, kLongestRefusal)).first->second;
   if (refusal.empty()) kept.clear();
   if (verdicts_.size() > kMaxVerdicts) verdicts_.erase(verdicts_.begin());

@@ -1,8 +1,8 @@
-// The job's log as this process reads it: one reader and one ContextLog, for all communicators.
+// This process's view of the job's log: one reader and one ContextLog for all communicators.
 //
-// It comes from the node's agent (net/agent/agent_client.h), or from the file that THESEUS_JOB_LOG names. The first log
-// that is found stays. An agent that has written it anew is followed, once it has repeated every record that was read
-// here; another log is not, and the agent is told so.
+// The log comes from the node's agent (net/agent/agent_client.h), or from the file that THESEUS_JOB_LOG names. The
+// process stays with the first log that it finds. It follows a log that the agent has rewritten once that repeats every
+// record read so far. It refuses any other log, and tells the agent.
 #pragma once
 
 #include <atomic>
@@ -20,7 +20,7 @@
 
 namespace theseus {
 
-// Who is told of new records, on the watch thread.
+// Is notified of new records, on the watch thread.
 class JobLogListener {
  public:
   virtual ~JobLogListener() = default;
@@ -30,22 +30,22 @@ class JobLogListener {
 class JobLog {
  public:
   static JobLog& instance();
-  // Whether this process is to agree on contexts at all (THESEUS_ADAPT).
+  // Whether this process takes part in agreements at all (THESEUS_ADAPT).
   static bool wanted();
 
-  // Reads from now on. Any number of times.
+  // Starts reading. Idempotent.
   void start();
   void listen(std::weak_ptr<JobLogListener> listener);
 
   uint64_t id() const;  // 0: none yet
   uint64_t position() const;
-  // InvalidArgument: not read that far, or no log.
+  // InvalidArgument: there is no log, or it has not been read that far.
   Result<Snapshot> snapshot(uint64_t position, const ScheduleSet& loaded) const;
   // Definitions of the schedules with ids from `first` on.
   std::vector<Schedule> schedules_from(uint32_t first) const;
-  // The bytes of a plan that the log names by hash. SystemError: not here (yet).
+  // The bytes of a plan that the log names by hash. SystemError: the plan has not arrived (yet).
   Result<std::string> plan_body(uint64_t hash, uint64_t bytes) const;
-  // Tells the agent that a communicator of `ranks` ranks has made a schedule ready, or why it cannot run it.
+  // Tells the agent that a communicator of `ranks` ranks has prepared a schedule, or why it cannot run it.
   void note_verdict(uint32_t schedule, int ranks, const std::string& refusal);
 
  private:
@@ -53,16 +53,16 @@ class JobLog {
   void poll();
   // On the watch thread.
   void poll_every(EventLoop& loop, double seconds);
-  // These under the mutex.
+  // These need the mutex.
   bool read_some();
   void open_reader();
   Status take(const std::string& bytes);
   void tell_agent() const;
 
   mutable std::mutex mutex_;
-  // Since the last look: agreements ask, so where none does, no request is there to switch.
+  // Whether an agreement has asked since the last poll. If none has, no request is running that could switch.
   mutable std::atomic<bool> asked_ = false;
-  // On the watch thread: the timer, its period, and how often it is to look often still.
+  // For the watch thread: the timer, its period, and the frequent polls that remain.
   EventLoop::TimerId timer_ = 0;
   double period_ = 0;
   int looks_ = 0;

@@ -10,7 +10,7 @@ namespace {
 
 // Plans from outside number channels from the other end (outside_plan.cc).
 constexpr int kMailChannel = kMaxShmChannels - 1;
-// No request sends these.
+// Mailbox messages belong to no request.
 constexpr SignatureTag kNoRequest{};
 
 }  // namespace

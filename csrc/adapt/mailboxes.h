@@ -1,7 +1,8 @@
-// Messages of agreements between ranks that share a host, through its shared segment: no system call, no other thread.
+// Carries agreement messages between the ranks of one host through their shared segment, without a system call or
+// another thread.
 //
-// Nobody is woken: a rank looks when its requests come to it, and whoever has to wait for one that is elsewhere nudges
-// it over a socket (AgreementLinks), whereupon its watch thread looks.
+// A message wakes no rank: a rank polls when its requests reach an event. A rank that waits for one that makes no
+// requests wakes it over a socket (AgreementLinks), and that rank's watch thread then polls.
 #pragma once
 
 #include <string>
@@ -15,14 +16,14 @@ namespace theseus {
 
 class Mailboxes {
  public:
-  // To and from each of `peers`, all of this host. Error: no address space.
+  // Opens a mailbox to and from each of `peers`, which are all on this host. Fails if address space runs out.
   static Result<Mailboxes> open(PortSource& ports, const std::vector<int>& peers);
 
   const std::vector<int>& peers() const { return peers_; }
   bool has(int peer) const;
-  // InternalError: 64 messages lie there unread, or it is longer than a slot; no agreement does that.
+  // InternalError: 64 messages are unread, or this one is longer than a slot. An agreement causes neither.
   Status send(int to, std::string_view bytes);
-  // The oldest message of a peer; null where there is none. Valid until drop(), which is due after each.
+  // A peer's oldest message, or null. It is valid until drop(), which must follow.
   const Message* look(int from);
   void drop(int from);
 
@@ -34,7 +35,7 @@ class Mailboxes {
   size_t index_of(int peer) const;
 
   std::vector<int> peers_;
-  std::vector<Pair> pairs_;  // as peers_
+  std::vector<Pair> pairs_;  // in the order of peers_
 };
 
 }  // namespace theseus

@@ -32,7 +32,7 @@ std::shared_ptr<Membership> Membership::start(const CommId& communicator, int ra
   std::shared_ptr<Membership> own(new Membership);
   own->loop_ = &(*server)->loop();
   own->rank_ = rank;
-  // Agents must agree on the name, and `theseus run` on each host invents another one.
+  // The agents must agree on the job's name, but `theseus run` generates a different one on each host.
   own->job_ = peers[0].job.empty() ? communicator.to_string() : peers[0].job;
   own->send_ = std::move(send);
   for (const Peer& peer : peers) own->hosts_.push_back(peer.host);
@@ -65,7 +65,7 @@ void Membership::tick() {
   if (send_) send_(0, out.take());
 }
 
-// The process's oldest communicator speaks for the job; as a rule that is the one of all ranks.
+// The process's oldest communicator represents the job. Usually that is the one with all ranks.
 bool Membership::is_oldest() {
   static auto& oldest = *new std::weak_ptr<Membership>;
   if (oldest.expired()) oldest = weak_from_this();

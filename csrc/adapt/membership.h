@@ -1,7 +1,7 @@
-// How the agents of a job's hosts find each other: the first rank of each host starts its agent and tells rank 0 where
-// that listens; rank 0 tells all of them the whole list, and a random secret for the agents. It travels with the
-// agreements' messages, long after the communicator is ready. A host that has lost its healing tells rank 0 the same
-// way, so that the job warns once.
+// Introduces the agents of a job's hosts to each other. The first rank of each host starts its agent and sends rank 0
+// the agent's address; rank 0 sends all of them the whole list and a random secret for the agents. These messages use
+// the agreement links, long after the communicator is ready. A host that has lost its healing tells rank 0 in the same
+// way, so that the job warns only once.
 #pragma once
 
 #include <functional>
@@ -46,10 +46,10 @@ class Membership : public std::enable_shared_from_this<Membership> {
   std::vector<int> leaders_;        // first rank of each host
   std::mutex mutex_;                // guards send_
   Send send_;
-  // The watch thread alone touches what follows.
+  // Only the watch thread uses what follows.
   int ticks_ = 0;
   bool told_of_loss_ = false;
-  bool told_ = false;                          // rank 0 knows of our agent
+  bool told_ = false;  // rank 0 has this host's agent address
   std::map<std::string, std::string> agents_;  // rank 0: by host
 };
 

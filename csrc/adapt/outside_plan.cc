@@ -25,7 +25,7 @@ Result<PlanProperties> prove(const std::string& file, int slots) {
   verdict.in_place = has_in_place;
   verdict.out_of_place = verdict.any_count = verdict.scales = true;
   if (verify(*whole, options).ok()) return verdict;
-  // Not right for everything; what is left of it?
+  // The plan is not correct for every use; find out for which it is.
   options.any_count = options.scaled_input = false;
   if (Status refused = verify(*whole, options); !refused.ok()) {
     options.out_of_place = false;

@@ -1,4 +1,4 @@
-// Plans that others made: what they are right for, and the connections they get here.
+// Plans from outside the library: what they are correct for, and which connections they get here.
 #pragma once
 
 #include <string>
@@ -14,19 +14,19 @@ namespace theseus {
 struct PlanProperties {
   bool in_place = false;
   bool out_of_place = false;
-  bool any_count = false;  // else counts must divide into chunks_per_block
-  bool scales = false;     // right where inputs are scaled as they are read
+  bool any_count = false;  // false: counts must be multiples of chunks_per_block
+  bool scales = false;  // correct even if inputs are scaled as they are read
 };
 
-// Verifies the whole plan in a file. What the verifier says, where it is right for nothing.
+// Verifies the whole plan in a file. Returns the verifier's error if the plan is correct for no use.
 Result<PlanProperties> prove(const std::string& file, int slots);
 
-// Slots that a sender can count on: a receiver may keep up to half of them to itself for a while after it released
-// them (RecvPort::release), unless there are so few that half of them is one.
+// The slots that a sender can count on. A receiver may delay announcing up to half of the slots that it has released
+// (RecvPort::release), unless half of them is only one.
 int dependable_slots(const std::vector<Peer>& peers);
 
-// Gives every connection a FIFO of its own: plans number rails and channels as they like, hosts have so many rails, and
-// inside a host there are none. Both ends have the same connections, so both count alike.
+// Gives every connection a FIFO of its own. Plans number rails and channels freely, but hosts have a fixed number of
+// rails, and inside a host there are none. Both ends have the same connections, so both number them alike.
 Status place_connections(RankPlan& part, const Topology& topology);
 
 }  // namespace theseus

@@ -1,8 +1,8 @@
-// What a rank tells its node's agent of one communicator, once a second, for `theseus top`, `theseus status` and
-// Prometheus: how far its context is, what requests run, what they take before they run, what is kept for them.
+// A rank's report on one communicator, sent to the node's agent once a second for `theseus top`, `theseus status` and
+// Prometheus: the state of its context, the selected schedules, the time to execution, and the size of its resources.
 //
-// The request path writes where it is slow anyway (selections, agreements, samples); the watch thread reads and sends.
-// Nobody waits for an agent: where none is connected, or it does not read, the report is dropped.
+// The request path writes only where it is slow anyway (selections, agreements, samples); the watch thread reads and
+// sends. The report is dropped if no agent is connected or the agent does not read.
 #pragma once
 
 #include <atomic>
@@ -21,7 +21,7 @@ namespace theseus {
 // Everything of one report, as theseus_py/agent/ipc/reports.py reads it.
 struct RankReportFacts {
   std::string communicator;  // its id
-  std::string name;          // what its user called it; may be empty
+  std::string name;  // the user's name for it; may be empty
   int rank = 0;
   int ranks = 0;
   ContextState context;
@@ -31,18 +31,18 @@ struct RankReportFacts {
   std::vector<SelectionRow> selections;
 };
 std::string encode(const RankReportFacts& facts);
-// That the communicator is over for this rank.
+// Reports that this rank has left the communicator.
 std::string encode_end(const RankReportFacts& facts);
 
 class RankReport {
  public:
-  // Null where the watch thread cannot be had.
+  // Null if the watch thread cannot be started.
   static std::shared_ptr<RankReport> start(const CommId& communicator, const std::string& name, int rank, int ranks,
                                            std::weak_ptr<const Adaptation> adaptation);
-  // Nothing is sent afterwards but that it is over.
+  // Sends the end report, and nothing after it.
   void stop();
 
-  // --- by whoever holds the communicator's lock
+  // --- Under the communicator's lock.
   TteSamples& samples() { return samples_; }
   SelectionTable& selections() { return selections_; }
   void resources(uint64_t bytes, uint64_t nodes) {
@@ -56,13 +56,13 @@ class RankReport {
 
   EventLoop* loop_ = nullptr;
   EventLoop::TimerId timer_ = 0;
-  RankReportFacts fixed_;  // what does not change
+  RankReportFacts fixed_;  // the constant fields
   std::weak_ptr<const Adaptation> adaptation_;
   TteSamples samples_;
   SelectionTable selections_;
   std::atomic<uint64_t> resource_bytes_{0};
   std::atomic<uint64_t> resource_nodes_{0};
-  std::mutex mutex_;  // guards stopped_, and so that nothing follows the end
+  std::mutex mutex_;  // guards stopped_, so that no report follows the end
   bool stopped_ = false;
 };
 

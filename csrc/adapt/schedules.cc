@@ -40,7 +40,7 @@ void Schedules::learn() {
     if (learning_) return;
     learning_ = true;
   }
-  // There may be many, and the communicator may end before the last.
+  // There may be many schedules, and the communicator may end before the last is prepared.
   Worker::preparer().post([weak = weak_from_this()] {
     std::vector<Schedule> due;
     if (const auto self = weak.lock()) due = self->take_due();
@@ -54,7 +54,7 @@ void Schedules::learn() {
 
 std::vector<Schedule> Schedules::take_due() {
   const std::lock_guard lock(mutex_);
-  learning_ = false;  // whoever asks from now on is served by a further round
+  learning_ = false;  // a later learn() starts another round
   std::vector<Schedule> due = JobLog::instance().schedules_from(known_);
   known_ += static_cast<uint32_t>(due.size());
   for (auto& [id, schedule] : awaited_) due.push_back(std::move(schedule));
@@ -88,7 +88,7 @@ void Schedules::make_ready(const Schedule& schedule) {
   }
 }
 
-// SystemError: not now, perhaps later.
+// SystemError: the plan has not arrived; retry later.
 Result<LoadedSchedule> Schedules::make(const Schedule& schedule) const {
   const ScheduleDefinition& definition = schedule.definition;
   LoadedSchedule loaded;
@@ -121,7 +121,7 @@ Status Schedules::take_plan(const Schedule& schedule, LoadedSchedule& loaded) co
   if (plan->collective != definition.collective) return Status::argument("its plan is for another collective");
   Result<PlanProperties> properties = prove(*body, slots_);
   if (!properties.ok()) return properties.status();
-  // What a policy may choose has to run however the buffers of a rank lie: that is no rank's to know of another.
+  // A schedule that a policy may select must run both in place and out of place, since no rank knows another's buffers.
   const bool has_in_place = plan->collective != Collective::AllToAll;
   if (!properties->out_of_place || (has_in_place && !properties->in_place)) {
     return Status::argument("its plan is right in place only, or out of place only");

@@ -1,5 +1,5 @@
-// The schedules of the job log that one communicator can run: made ready in the background, before they are offered to
-// an agreement, so that a switch never waits for a compiler.
+// The schedules of the job log that one communicator can run. They are prepared in the background before they are
+// offered to an agreement, so a switch never waits for the compiler.
 #pragma once
 
 #include <cstdint>
@@ -25,7 +25,7 @@ struct LoadedSchedule {
   int root = -1;          // -1: any
   bool scales = true;     // false: no reduction that scales inputs
   bool any_count = true;  // false: counts that do not divide run on padded copies
-  Plan plan;              // this rank's part; that of root 0 where any root will do
+  Plan plan;  // this rank's part; for root 0 if the schedule takes any root
 };
 
 // Compiles a schedule that names a built-in algorithm, for one root and one rank.
@@ -36,13 +36,13 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   // `slots`: see dependable_slots().
   Schedules(int rank, Topology topology, int slots);
 
-  // Makes all schedules of the job log ready that are new here, or whose plan had not arrived yet. Returns at once.
+  // Starts preparing the schedules of the job log that are new or whose plan was missing. Returns at once.
   void learn();
-  // The same, where some plan had not arrived yet.
+  // The same, but only if some plan was missing.
   void learn_awaited();
   ScheduleSet loaded() const;
   std::shared_ptr<const LoadedSchedule> find(uint32_t id) const;
-  // Lets go of a schedule whose removal was agreed on.
+  // Releases a schedule whose removal was agreed on.
   void drop(uint32_t id);
 
  private:
@@ -56,10 +56,10 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   const int slots_;
   mutable std::mutex mutex_;
   bool learning_ = false;
-  uint32_t known_ = 0;  // ids below have been looked at
+  uint32_t known_ = 0;  // lower ids have been examined
   std::map<uint32_t, std::shared_ptr<const LoadedSchedule>> loaded_;
   ScheduleSet loaded_set_;
-  std::map<uint32_t, Schedule> awaited_;  // whose plans have not arrived
+  std::map<uint32_t, Schedule> awaited_;  // schedules whose plans have not arrived
 };
 
 }  // namespace theseus

@@ -1,4 +1,4 @@
-// A thread of the process that does what must not hold up requests nor the watch thread: connecting, compiling.
+// A per-process thread for work that must block neither requests nor the watch thread: connecting and compiling.
 #pragma once
 
 #include <condition_variable>
@@ -12,10 +12,10 @@ class Worker {
  public:
   // Opens connections; may wait for a peer for seconds.
   static Worker& connector();
-  // Makes plans ready.
+  // Prepares plans.
   static Worker& preparer();
 
-  // In order of posting. What `function` touches must be its own (shared_ptr): nobody waits for it.
+  // Functions run in order. No caller waits for one, so it must own what it uses (shared_ptr).
   void post(std::function<void()> function);
 
  private:

@@ -1,4 +1,4 @@
-// _core.simulate_agreement: what benchmarks/agreement.py asks for sizes that no machine at hand has.
+// _core.simulate_agreement: lets the agreement benchmark model job sizes that cannot be run for real.
 #include <pybind11/pybind11.h>
 
 #include "bindings/errors.h"

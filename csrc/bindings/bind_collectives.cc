@@ -1,5 +1,5 @@
-// The calls of _core.Communicator that take arrays: checks of size and type, then the runtime without the GIL. `plan`:
-// what load_plan() numbered it, or 0. `stream`: see stream_of(); on host memory it is not looked at.
+// The calls of _core.Communicator that take arrays. Each checks sizes and types, then calls the runtime without the
+// GIL. `plan`: an id from load_plan(), or 0. `stream`: see stream_of(); ignored on host memory.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -18,7 +18,7 @@ namespace {
 
 using std::to_string;
 
-// What a GPU's stream has to do for `now`.
+// Runs `now` on a GPU's stream.
 template <class Now>
 std::shared_ptr<Work> queue(cuda::Driver& driver, int device, void* stream, Now now) {
   Status status = now();
@@ -30,9 +30,9 @@ std::shared_ptr<Work> queue(cuda::Driver& driver, int device, void* stream, Now 
   return finished_work(status);
 }
 
-// Runs `now` (or, asynchronously, `later`) with the buffers kept alive for as long as the runtime needs them. On a GPU
-// `now` only queues on `stream`, so that this is what asynchronous work waits for; a call without a stream waits
-// itself.
+// Runs `now`, or `later` for an asynchronous call, and keeps the buffers alive while the runtime needs them. On a GPU
+// `now` only queues work on `stream`, so an asynchronous call uses it too, and its Work waits for the stream. A call
+// without a stream waits itself.
 template <class Now, class Later>
 py::object run(Handle& handle, bool asynchronous, std::optional<void*> stream, Buffer&& first, Buffer&& second, Now now,
                Later later) {
@@ -68,7 +68,7 @@ py::object run(Handle& handle, bool asynchronous, std::optional<void*> stream, B
   return py::none();
 }
 
-// What a call on a GPU takes its place in; nothing on host memory.
+// The stream that a call on a GPU is queued on; null on host memory.
 void* stream_for(const Handle& handle, const char* function, py::handle stream, const Buffer& buffer) {
   return handle.gpu() == nullptr ? nullptr : stream_of(function, stream, buffer);
 }
@@ -102,11 +102,11 @@ int op_of(const char* function, py::handle op) {
   throw StatusError(Status::argument(std::string(function) + ": op is neither a name nor what premulsum() returned"));
 }
 
-// The operation on the numbers that really travel: bool as 0 and 1, complex as two reals.
+// The operation on the numbers that are actually sent: bool as 0 and 1, complex as two reals.
 int op_for(const char* function, const ElementType& element, py::handle op) {
   const int code = op_of(function, op);
   if (element.boolean) {
-    // Kept at 0 and 1: "sum" is or, "prod" is and, as torch defines it.
+    // Results stay 0 or 1: "sum" is or, "prod" is and, as torch defines it.
     switch (static_cast<RedOp>(code)) {
       case RedOp::Sum:
       case RedOp::Max: return static_cast<int>(RedOp::Max);
@@ -369,7 +369,7 @@ py::object barrier(Handle& handle, bool asynchronous) {
       [&] { return communicator->barrier_async(); });
 }
 
-// One element of a real type, as bytes, is the factor.
+// The factor is one element of a real type, given as bytes.
 int create_premulsum(Handle& handle, int type, const py::bytes& scalar) {
   const std::string_view bytes = scalar;
   if (type < 0 || type >= kDataTypes || bytes.size() != size_of(static_cast<DataType>(type))) {

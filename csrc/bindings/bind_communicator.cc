@@ -22,11 +22,12 @@ Handle::~Handle() {
 #else
   const bool finalizing = _Py_IsFinalizing() != 0;
 #endif
-  // At exit the operating system takes everything back; waiting for peers here could hang the exit.
+  // At exit the operating system frees everything, and waiting for peers here could hang.
   if (finalizing) return;
   Communicator* communicator = take();
   py::gil_scoped_release release;
-  // What is outstanding may end; where peers never come, nobody could end the wait: the last reference is gone.
+  // Outstanding work gets a limited time to end. The last reference is gone, so nothing could interrupt a wait for
+  // peers that never come.
   const Deadline patience = Deadline::after(settings::heartbeat_timeout());
   const InterruptScope bounded([&patience] { return patience.expired(); });
   (void)Communicator::destroy(communicator);

@@ -1,4 +1,5 @@
-// What the agent (theseus_py/agent) keeps of a job: records as plain dicts, the job log, its shared-memory file.
+// The job state that the agent (theseus_py/agent) keeps: records as plain dicts, the job log, and its shared-memory
+// file.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -130,7 +131,7 @@ py::dict describe(const Attribute& attribute) {
   return row;
 }
 
-// A ContextLog, and the names of its attributes, which it can find but not list.
+// A ContextLog with the names of its attributes, which a ContextLog can look up but not list.
 class JobLog {
  public:
   explicit JobLog(uint64_t id) : log_(id) {}

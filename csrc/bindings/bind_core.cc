@@ -1,4 +1,4 @@
-// theseus_py._core: the Python face of the runtime. theseus_py/_core.pyi documents every name.
+// theseus_py._core: the runtime's Python bindings. theseus_py/_core.pyi documents every name.
 #include <pybind11/pybind11.h>
 
 #include "bindings/module.h"

@@ -1,4 +1,4 @@
-// What the host's agent and the demo need of the transport: flow pages, and the speed of virtual NICs.
+// The parts of the transport that the host's agent and the demo use: flow pages, and the speed of virtual NICs.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 

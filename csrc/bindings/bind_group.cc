@@ -17,7 +17,7 @@ std::vector<Buffer>& held() {
 }
 
 void end_group() {
-  // Kept until the calls have ended, by an exception too.
+  // Kept until the calls have ended, even by an exception.
   const std::vector<Buffer> buffers = group_depth() == 1 ? std::exchange(held(), {}) : std::vector<Buffer>();
   const Status status = BlockingCall::run({.any = true}, group_end);
   if (status.code() != Code::InProgress) check(status);

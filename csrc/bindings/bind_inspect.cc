@@ -1,4 +1,4 @@
-// What the commands `theseus env`, `theseus info` and `theseus explain` show: settings, identity, coverage, the
+// The data that `theseus env`, `theseus info` and `theseus explain` show: settings, identity, API coverage, and the
 // policy's choice.
 #include <dlfcn.h>
 #include <pybind11/pybind11.h>

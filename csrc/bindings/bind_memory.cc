@@ -1,4 +1,4 @@
-// _core.Memory: memory from mem_alloc as a writable buffer, freed when the last array over it goes.
+// _core.Memory: memory from mem_alloc as a writable buffer, freed with the last array that uses it.
 #include <pybind11/pybind11.h>
 
 #include "bindings/errors.h"

@@ -1,4 +1,4 @@
-// Policies for users and tests: what one reads, what one gives.
+// Lets users and tests check a policy and evaluate it.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -47,7 +47,7 @@ class GivenValues : public AttributeValues {
   std::vector<Attribute> attributes;
 };
 
-// collective, dtype and op: by the names that policies use.
+// collective, dtype and op are given by the names that policies use.
 int named(const std::string& field, const py::handle& value, policy::Kind kind) {
   const auto text = value.cast<std::string>();
   const auto word = kind == policy::Kind::Collective ? policy::find_collective(text) : policy::find_word(text);

@@ -29,7 +29,7 @@ std::vector<pg::Tensor> tensors_of(const std::vector<TensorDescription>& descrip
   return tensors;
 }
 
-// Runs `call`, which returns a pg::Error, without the GIL, and raises that.
+// Runs `call` without the GIL, and raises the pg::Error that it returns.
 template <class Call>
 void call_group(Call call) {
   pg::Error error;

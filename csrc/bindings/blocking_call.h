@@ -1,7 +1,7 @@
-// Calls that may wait for other ranks: without the GIL, and with Python's signal handlers run meanwhile.
+// Runs calls that may wait for other ranks: without the GIL, and with Python's signal handlers running meanwhile.
 //
-// A handler that raises, as that of Ctrl-C does, interrupts the call (base/os/interrupt.h), and its exception is what
-// the call raises. One that returns lets the call go on.
+// A handler that raises, like that of Ctrl-C, interrupts the call (base/os/interrupt.h), which then raises the
+// handler's exception. After a handler that returns, the call goes on.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -14,7 +14,8 @@
 
 namespace theseus::bindings {
 
-// Python runs handlers on that thread only; others must not take the GIL, which ends them once Python is finalizing.
+// Python runs handlers only on the main thread. Other threads must not take the GIL, which kills them once Python is
+// finalizing.
 bool on_main_thread();
 
 class BlockingCall {
@@ -25,7 +26,7 @@ class BlockingCall {
     bool any = false;  // the end of a group
   };
 
-  // Returns what `call` returns. With the GIL.
+  // Returns the result of `call`. The caller holds the GIL.
   template <class Call>
   static auto run(Holds holds, Call&& call) {
     BlockingCall blocking(holds);

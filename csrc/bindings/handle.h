@@ -1,4 +1,4 @@
-// The Python side's handle of a communicator, and of asynchronous work with the memory it uses.
+// Python's handles of a communicator, and of asynchronous work with the memory that it uses.
 #pragma once
 
 #include <memory>
@@ -28,7 +28,7 @@ class Handle {
       refuse_use();
     return communicator_;
   }
-  // For what takes no lock, and so may be used in such a handler.
+  // For calls that take no lock, and so may be made in such a handler.
   Communicator* peek() const {
     if (communicator_ == nullptr) refuse_use();
     return communicator_;
@@ -41,24 +41,24 @@ class Handle {
   bool is_open() const { return communicator_ != nullptr; }
   // The driver of the GPU that buffers are on; null: host memory.
   cuda::Driver* gpu() const { return gpu_; }
-  // Buffer::borrow(), of memory that this communicator works on.
+  // Buffer::borrow(), with a check that this communicator can work on the memory.
   Buffer borrow(pybind11::handle object, const Role& role) const {
     Buffer buffer = Buffer::borrow(object.ptr(), role);
     if (gpu_ != nullptr || buffer.on_device()) [[unlikely]]
       check_place(role, buffer, gpu_);
     return buffer;
   }
-  // What the kernels of its calls on a GPU came to, also once it has ended. Work keeps this.
+  // The outcome of its kernels on a GPU, available even after the communicator has ended. Work holds a reference.
   struct Outcome {
     const Communicator* communicator;
-    Status last;  // where that is null
+    Status last;  // once the communicator has ended
     Status status() const { return communicator != nullptr ? communicator->failure() : last; }
   };
   const std::shared_ptr<Outcome>& outcome() const { return outcome_; }
-  // Destroys or aborts it; nothing where it has ended before. Throws what that fails with.
+  // Destroys or aborts the communicator, unless it has ended already. Throws on failure.
   void end(bool abort);
 
-  // Memory that calls of a non-blocking communicator still use; let go when none is outstanding.
+  // Keeps memory that calls of a non-blocking communicator use, until none is outstanding.
   void hold(Buffer&& buffer) { held_.push_back(std::move(buffer)); }
   bool in_progress() {
     if (get()->in_progress()) return true;
@@ -66,7 +66,7 @@ class Handle {
     return false;
   }
 
-  // A non-blocking communicator answers InProgress: no failure.
+  // InProgress from a non-blocking communicator is not a failure.
   void check_call(const Status& status) const {
     if (status.ok()) [[likely]]
       return;
@@ -84,11 +84,11 @@ class Handle {
   std::vector<Buffer> held_;
 };
 
-// Work, and the buffers it reads and writes: they are let go when it is done. A handle that Python drops earlier hands
-// both to a list that later calls clear, so that memory in use is never freed.
+// Work and its buffers, which are released when it is done. A handle that Python drops earlier moves both to a list
+// that later calls clean up, so memory in use is never freed.
 class WorkHandle {
  public:
-  // `outcome`: for work on a GPU, whose stream goes on whether or not its kernel has succeeded.
+  // `outcome`: for work on a GPU, whose stream continues whether or not the kernel has succeeded.
   WorkHandle(std::shared_ptr<Work> work, std::vector<Buffer> buffers,
              std::shared_ptr<Handle::Outcome> outcome = nullptr);
   WorkHandle(const WorkHandle&) = delete;
@@ -96,8 +96,8 @@ class WorkHandle {
   ~WorkHandle();
 
   bool done();
-  // Seconds; negative: for ever. Throws what the work failed with, or Timeout. Ctrl-C interrupts the wait, not the
-  // work.
+  // Waits at most `seconds` (negative: no limit). Throws the work's error, or Timeout. Ctrl-C interrupts the wait, not
+  // the work.
   void wait(double seconds);
   pybind11::object exception();
 
@@ -108,7 +108,7 @@ class WorkHandle {
   std::vector<Buffer> buffers_;
 };
 
-// Throws InvalidArgument where the bytes are too few or too many.
+// Throws InvalidArgument if the length is wrong.
 UniqueId unique_id_of(const pybind11::bytes& bytes);
 
 // Buffers of calls queued in this thread's group, until its outermost end.

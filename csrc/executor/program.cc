@@ -72,7 +72,7 @@ Status Program::resolve_ports(const RankPlan& part, PortSource& ports) {
   return {};
 }
 
-// What the program as a whole can say of its instructions.
+// Updates the properties of the whole program with those of a block's instructions.
 Status Program::note(const ThreadBlock& block) {
   for (const Instruction& instruction : block.instructions) {
     if (instruction.fold.size() > kMaxOperands) {

@@ -1,6 +1,6 @@
-// A rank's part of a plan, resolved to ports: what the host executor runs.
+// A rank's part of a plan, resolved to ports, as the host executor runs it.
 //
-// Its thread blocks are shared between programs: of a schedule that replaces another only those that differ are made.
+// Programs share thread blocks: a schedule that replaces another builds only those that differ.
 #pragma once
 
 #include <cstdint>
@@ -35,12 +35,12 @@ struct Step {
   Location src;
   Location dst;
   int32_t copies = -1;              // Send: index of the group of sends that carry the same data, if there are several
-  uint32_t loop_end = 0;            // where, in its block, the loop over micro-batches that it is part of ends
+  uint32_t loop_end = 0;  // index in its block where its loop over micro-batches ends
   std::span<RecvPort* const> fold;  // null: the local operand
   std::span<const Wait> waits;
 };
 
-// One thread block, resolved. Never changed once it is made, so that programs share it.
+// One resolved thread block. Immutable, so programs can share it.
 struct BlockCode {
   std::vector<Step> steps;
   std::vector<RecvPort*> folds;             // of all steps
@@ -50,12 +50,12 @@ struct BlockCode {
 
 class Program {
  public:
-  // `plan` needs the section of `rank` only. `share_slots`: one copy may serve the receivers of several sends. Then a
-  // slot is free again only when all of them have released it, which the compiler's plans allow for; the verifier
-  // knows nothing of it, so plans from outside go without.
+  // `plan` needs only the section of `rank`. With `share_slots`, one copy may serve the receivers of several sends, and
+  // a slot is free again only when all of them have released it. The compiler's plans allow for that, but the verifier
+  // does not model it, so plans from outside run without.
   static Result<std::unique_ptr<Program>> build(const Plan& plan, int rank, PortSource& ports, bool share_slots = true);
-  // The same in two steps, where `order` is at hand: Synchronisation::of the same part. Thread blocks that `previous`
-  // has under the same number, on the same connections, are taken from there.
+  // The second step of build(), where `order` is Synchronisation::of the same part. Thread blocks that `previous` has
+  // under the same number and on the same connections are reused.
   static Result<std::unique_ptr<Program>> bind(const Plan& plan, const RankPlan& part, const Synchronisation& order,
                                                PortSource& ports, const Program* previous = nullptr,
                                                Delta* delta = nullptr);

@@ -5,7 +5,7 @@
 namespace theseus {
 namespace {
 
-// From this size on what arrives in pieces goes around the caches: no cache would hold it until it is read again.
+// From this size on, data that arrives in pieces bypasses the caches: no cache would hold it until it is read again.
 constexpr size_t kSmallestStreamedRequest = 32 << 20;
 
 }  // namespace
@@ -28,8 +28,8 @@ Shape shape_of(const Program& program, const ShapeKey& key) {
   const auto scratch_chunks = static_cast<size_t>(program.scratch_chunks());
   shape.scratch_bytes = scratch_chunks * shape.scratch_stride;
   shape.scratch_lengths = scratch_chunks * shape.scratch_rounds;
-  // A reduction reads its operands once, straight from a slot; fetching a peer's memory first would be a second pass.
-  // Where data goes one way (Broadcast), the sender's core would idle meanwhile, if it has one of its own.
+  // A reduction reads its operands once, straight from a slot, so fetching a peer's memory first would be a second
+  // pass. If data flows one way (Broadcast), the sender's core would idle during the fetch.
   const bool one_way = program.recv_ports().empty() || program.send_ports().empty();
   const size_t bytes = key.count * shape.element;
   const bool piecewise = shape.micro_batches > 1 && bytes > kLargestPiecewiseFetch;

@@ -1,4 +1,4 @@
-// How a request's elements are cut for a program: what follows from count, type, operation and piece size alone.
+// How a request's elements are cut for a program. It depends only on count, type, operation and piece size.
 #pragma once
 
 #include <cstddef>
@@ -30,8 +30,8 @@ struct Shape {
   size_t scratch_bytes = 0;     // of all
   size_t scratch_lengths = 0;   // how many micro-batches of indices there are
   size_t longest_message = 0;   // bytes
-  size_t total = 0;             // what can_reference() is told
-  bool streaming = false;       // what arrives goes around the caches
+  size_t total = 0;  // the argument for can_reference()
+  bool streaming = false;  // received data bypasses the caches
   ReduceKernel reduce = nullptr;
   FoldKernel fold = nullptr;
   ScaleKernel scale = nullptr;

@@ -11,7 +11,7 @@ size_t bytes_of(const std::vector<T>& vector) {
   return vector.capacity() * sizeof(T);
 }
 
-// Neighbours in one sub-pipeline share a loop, where the plan's order is by those; else all share one.
+// With LoopOrder::SubPipelines, adjacent instructions of one sub-pipeline share a loop; otherwise all share one.
 std::vector<uint32_t> loop_ends_of(const std::vector<Instruction>& instructions, LoopOrder loop) {
   const auto count = static_cast<uint32_t>(instructions.size());
   std::vector<uint32_t> ends(count, count);
@@ -39,7 +39,7 @@ std::shared_ptr<const Synchronisation> Synchronisation::of(const Plan& plan, con
   if (share_slots) made->number_groups(part, previous);
   std::vector<std::vector<uint32_t>> loop_ends;
   for (const ThreadBlock& block : part.thread_blocks) loop_ends.push_back(loop_ends_of(block.instructions, plan.loop));
-  BlockOrder order;  // filled again and again; what is new is copied, in its exact size
+  BlockOrder order;  // reused for each block; a new order is copied, at its exact size
   made->blocks_.reserve(part.thread_blocks.size());
   made->bytes_ = sizeof *made;
   for (size_t tb = 0; tb < part.thread_blocks.size(); ++tb) {
@@ -73,8 +73,8 @@ void Synchronisation::fill(BlockOrder& order, const ThreadBlock& block,
   order.wait_begins.push_back(static_cast<uint32_t>(order.waits.size()));
 }
 
-// Sends of one place carry the same data where the place is input, or is written by one instruction alone: whatever
-// is sent from it then is sent after that. (Recursive doubling sends one place again and again with new values.)
+// Sends from one place carry the same data if the place is an input, or if only one instruction writes it, since every
+// send then follows that write. (Recursive doubling, in contrast, sends one place repeatedly with new values.)
 void Synchronisation::number_groups(const RankPlan& part, const Synchronisation* previous) {
   // By index of Input, then of Output.
   std::vector<uint32_t> sends[2], writes;

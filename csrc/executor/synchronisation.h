@@ -1,7 +1,7 @@
-// What a schedule alone says of how its thread blocks work together, on one rank: loops over the micro-batches, waits
-// for one another, and sends that can share one copy. Connections and buffers do not matter here.
+// How the thread blocks of one rank cooperate, as far as the schedule alone determines it: loops over the
+// micro-batches, waits for each other, and sends that can share one copy. It does not depend on connections or buffers.
 //
-// Of a schedule that replaces another only the thread blocks that differ are made; the rest is shared with it.
+// A schedule that replaces another builds only the thread blocks that differ, and shares the rest.
 #pragma once
 
 #include <cstdint>
@@ -25,9 +25,9 @@ struct Wait {
   bool operator==(const Wait&) const = default;
 };
 
-// One thread block. Never changed once it is made, so that programs share it.
+// One thread block. Immutable, so programs can share it.
 struct BlockOrder {
-  std::vector<uint32_t> loop_ends;    // by step: where, in its block, the loop that it is part of ends
+  std::vector<uint32_t> loop_ends;  // by step: index in the block where its loop ends
   std::vector<int32_t> copies;        // by step; Send: index of the group of sends of the same data, or -1
   std::vector<uint32_t> wait_begins;  // by step, and one more
   std::vector<Wait> waits;            // of all steps
@@ -37,13 +37,13 @@ struct BlockOrder {
 
 class Synchronisation {
  public:
-  // Of one rank's part. `share_slots`: see Program::build. What equals a thread block of `previous` (same number) is
-  // shared with it, and groups of copies keep their numbers, so that one difference does not make others.
+  // For one rank's part. `share_slots`: see Program::build. A thread block that equals the one of `previous` with the
+  // same number is shared. Groups of copies keep their numbers, so that one difference does not cause others.
   static std::shared_ptr<const Synchronisation> of(const Plan& plan, const RankPlan& part, bool share_slots,
                                                    const Synchronisation* previous = nullptr, Delta* delta = nullptr);
 
   const std::vector<std::shared_ptr<const BlockOrder>>& blocks() const { return blocks_; }
-  int copy_groups() const { return copy_groups_; }  // above all their numbers
+  int copy_groups() const { return copy_groups_; }  // greater than every group's number
   size_t bytes() const { return bytes_; }
 
  private:

@@ -1,8 +1,8 @@
-// The functions behind the exported names: theseus::nccl_api::ncclX for every native entry of nccl_api.def, and
-// every one that is either.
+// The implementations of the exported functions: theseus::nccl_api::ncclX for every entry of nccl_api.def that is
+// `native` or `either`.
 //
-// exports.cc makes the C symbols that call them. Call them qualified only: an unqualified ncclX(comm) would be
-// ambiguous with the C function of the same name.
+// exports.cc makes the C symbols that call them. Always qualify a call: an unqualified ncclX(comm) is ambiguous with
+// the C function of the same name.
 #pragma once
 
 #include "nccl_api/include/nccl.h"

@@ -1,5 +1,5 @@
-// From the arguments of a collective to the runtime: the path of every call, so no lock, allocation or string on
-// success.
+// Passes the arguments of a collective to the runtime. Every call takes this path, so on success it uses no lock,
+// allocation or string.
 #pragma once
 
 #include <cstddef>
@@ -12,7 +12,7 @@
 
 namespace theseus::nccl_api {
 
-// The cold half of check_call(): says what is wrong, and tells the open group.
+// The cold half of check_call(): reports the error, also to the open group.
 ncclResult_t refuse_call(const char* function, ncclComm_t comm, int datatype);
 
 // The communicator to run on, or null where the handle or the element type is bad.
@@ -23,7 +23,7 @@ inline Communicator* check_call(ncclComm_t comm, ncclDataType_t datatype) {
   return usable(comm);
 }
 
-// Status to result, inside a group also to the group.
+// Converts a Status to a result, and inside a group also reports it to the group.
 inline ncclResult_t finish_call(const Status& status) {
   if (status.ok()) [[likely]] {
     return ncclSuccess;
@@ -38,7 +38,7 @@ inline ncclResult_t run_collective(const char* function, Collective collective, 
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call(function, comm, static_cast<int>(datatype));
   }
-  // Operators of our own making mean nothing to the real NCCL: their calls stay here, on all ranks.
+  // The real NCCL does not know operators created here, so all ranks run calls with them here.
   if (op < ncclNumOps && falls_back(*communicator, collective)) [[unlikely]] {
     return forward(communicator, {.function = function,
                                   .collective = collective,

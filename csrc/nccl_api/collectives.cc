@@ -1,4 +1,4 @@
-// The collectives, plain and with options. On host memory the stream is not looked at: a call returns when it is done.
+// The collectives, plain and with options. On host memory the stream is ignored: a call returns when it is done.
 #include <string>
 
 #include "nccl_api/api.h"

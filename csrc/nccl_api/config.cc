@@ -11,7 +11,7 @@ namespace {
 
 constexpr int kUnset = NCCL_CONFIG_UNDEF_INT;
 
-// The members of ncclConfig_t that hold an int, since when, and what they may hold.
+// The int members of ncclConfig_t, with the version that added them and their valid values.
 struct IntMember {
   const char* name;
   int ncclConfig_t::* member;
@@ -50,7 +50,7 @@ Status wrong(const char* function, const std::string& why) {
   return Status::argument(std::string(function) + ": " + why);
 }
 
-// Copies what the caller's version of the struct has over `out`, which holds the defaults.
+// Copies the members that the caller's version of the struct has into `out`, which holds the defaults.
 template <class Options>
 Status copy_options(const char* function, const Options* given, const char* initializer, Options& out) {
   Head head;
@@ -88,7 +88,7 @@ Result<CommConfig> read_config(const char* function, const ncclConfig_t* config)
   ncclConfig_t options = kDefaultConfig;
   THESEUS_TRY(copy_options(function, config, "NCCL_CONFIG_INITIALIZER", options));
   for (const IntMember& member : kIntMembers) {
-    // A size alone does not tell: 2.26 put trafficClass where 2.25 had padding.
+    // The size alone is not enough: 2.26 put trafficClass where 2.25 had padding.
     if (options.version < member.since) options.*member.member = kUnset;
     THESEUS_TRY(check_range(function, member.name, options.*member.member, member.low, member.high));
   }

@@ -1,4 +1,4 @@
-// Making communicators from communicators: split, shrink, grow.
+// Creating communicators from communicators: split, shrink, grow.
 #include <string>
 #include <vector>
 

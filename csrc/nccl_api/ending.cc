@@ -1,4 +1,4 @@
-// Ending communicators, and pausing them.
+// Ending and suspending communicators.
 #include <string>
 
 #include "nccl_api/api.h"
@@ -60,7 +60,7 @@ ncclResult_t ncclCommRevoke(ncclComm_t comm, int revokeFlags) noexcept {
   return report(communicator->revoke());
 }
 
-// On host memory a suspended communicator has no GPU memory to give back; that it cannot be used meanwhile is kept.
+// A communicator on host memory has no GPU memory to free. It is still unusable while suspended, as in NCCL.
 ncclResult_t ncclCommSuspend(ncclComm_t comm, int flags) noexcept {
   constexpr const char* kFunction = "ncclCommSuspend";
   if (find(comm) == nullptr) return refuse_handle(kFunction, comm);

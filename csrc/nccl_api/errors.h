@@ -13,14 +13,14 @@ void set_last_error(const std::string& message);
 // Valid until this thread's next failing call; "" when nothing has failed.
 const char* last_error();
 
-// Keeps the message, returns the code. InProgress is no failure and leaves the last message alone.
+// Stores the message and returns the code. InProgress is not a failure, and keeps the last message.
 ncclResult_t fail(const Status& status);
 
 // A refused argument: "ncclAllReduce: comm is NULL".
 ncclResult_t invalid_argument(const char* function, const std::string& why);
 ncclResult_t invalid_usage(const char* function, const std::string& why);
 
-// Success costs one comparison: this stands on the path of every collective.
+// Success costs one comparison, since every collective passes here.
 inline ncclResult_t report(const Status& status) {
   if (status.ok()) [[likely]] {
     return ncclSuccess;

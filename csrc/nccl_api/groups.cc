@@ -21,7 +21,7 @@ struct GroupState {
 
 thread_local GroupState group;
 
-// Takes back the communicators whose init failed, so that nobody holds a handle to them.
+// Destroys the communicators whose init failed, and nulls the callers' handles.
 void drop_failed_inits(const std::vector<ncclComm_t*>& inits) {
   for (ncclComm_t* out : inits) {
     Communicator* communicator = find(*out);
@@ -41,7 +41,8 @@ Status run_endings(const std::vector<std::pair<Communicator*, Ending>>& endings)
   return first;
 }
 
-// What the real NCCL has to do, once ours has done its part: twins of new communicators, then the calls kept for it.
+// The real NCCL's share of a group, after this library's: fallback communicators for new ones, then the forwarded
+// calls.
 Status end_group_of_twins(const std::vector<ncclComm_t*>& inits, bool run) {
   std::vector<Communicator*> made;
   for (const ncclComm_t* out : inits)
@@ -75,7 +76,7 @@ ncclResult_t ncclGroupEnd() noexcept {
   if (group_depth() == 0) return invalid_usage("ncclGroupEnd", "no group is open: call ncclGroupStart first");
   const Status ran = group_end();
   if (group_depth() > 0) return report(ran);
-  // The group is over whatever happened in it: the next one starts clean.
+  // The group ends whatever happened in it, so the next one starts clean.
   const GroupState over = std::exchange(group, GroupState{});
   if (!ran.ok() && ran.code() != Code::InProgress) drop_failed_inits(over.inits);
   const bool good = over.error == ncclSuccess && (ran.ok() || ran.code() == Code::InProgress);

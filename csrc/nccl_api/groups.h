@@ -1,4 +1,4 @@
-// What the C API itself keeps for the calling thread's group; the queue of calls is the runtime's.
+// The C API's own state for the calling thread's group. The runtime keeps the queue of calls.
 #pragma once
 
 #include "nccl_api/include/nccl.h"
@@ -9,11 +9,11 @@ namespace theseus::nccl_api {
 // Inside a group, a call that was refused makes ncclGroupEnd fail too: the first such error is kept. Returns `error`.
 ncclResult_t note_group_error(ncclResult_t error);
 
-// A communicator made inside a group is known to work only at its end: when it does not, *out becomes NULL there.
+// A communicator created inside a group joins at the group's end. If that fails, *out becomes NULL.
 void note_group_init(ncclComm_t* out);
 
 enum class Ending { Destroy, Abort };
-// Inside a group, calls may be queued on the communicator: it ends after they have run.
+// Ends the communicator after the group's calls have run, since some may be queued on it.
 void end_after_group(Communicator* communicator, Ending ending);
 
 }  // namespace theseus::nccl_api

@@ -22,7 +22,7 @@ ncclComm_t adopt(Communicator* communicator, int device) {
   const std::lock_guard lock(slots_mutex);
   for (size_t tried = 0; tried < kCommSlots; ++tried) {
     CommSlot& slot = comm_slots[next_slot];
-    // In turn, not first-fit: a stale handle stays recognisable until the table has been round once.
+    // Round robin, not first fit: a stale handle stays recognisable until the table has wrapped around.
     next_slot = (next_slot + 1) % kCommSlots;
     if (slot.owned.load(std::memory_order_acquire) != nullptr) continue;
     slot.suspended = slot.finalized = slot.revoked = false;

@@ -1,8 +1,8 @@
-// ncclComm_t: the address of a slot in one static table.
+// ncclComm_t is the address of a slot in one static table.
 //
-// Slots are never unmapped and are reused in turn, so a handle can be judged without trusting it: an address outside
-// the table, or between slots, was never a communicator; an empty slot was one and is gone. No lock, no look-up: a
-// collective pays a subtraction, a comparison and one load.
+// Slots are never unmapped and are reused in round robin, so an untrusted handle can be validated: an address outside
+// the table or between slots was never a communicator, and an empty slot is a destroyed one. A collective pays a
+// subtraction, a comparison and one load, and takes no lock.
 #pragma once
 
 #include <atomic>
@@ -22,7 +22,7 @@ struct alignas(64) CommSlot {
   std::atomic<bool> suspended{false};
   std::atomic<bool> finalized{false};
   std::atomic<bool> revoked{false};
-  int device = 0;  // what ncclCommCuDevice answers: there is one host, so 0 unless ncclCommInitAll was given a list
+  int device = 0;  // for ncclCommCuDevice: 0 unless ncclCommInitAll was given a list
 };
 
 // At most this many communicators at a time in a process.
@@ -38,7 +38,7 @@ inline CommSlot* slot_of(ncclComm_t comm) {
   return &comm_slots[offset / sizeof(CommSlot)];
 }
 
-// The communicator to run collectives on, or null: then refuse_handle() says why.
+// The communicator to run collectives on, or null, in which case refuse_handle() reports why.
 inline Communicator* usable(ncclComm_t comm) {
   CommSlot* slot = slot_of(comm);
   if (slot == nullptr) [[unlikely]] {
@@ -58,7 +58,7 @@ ncclResult_t refuse_handle(const char* function, ncclComm_t comm);
 
 // Puts a new communicator into a slot of its own. NULL when all slots are taken.
 ncclComm_t adopt(Communicator* communicator, int device);
-// Empties the slot and returns what it held: exactly one of several callers gets it, the others null.
+// Empties the slot and returns its communicator. Of several concurrent callers exactly one gets it.
 Communicator* release(ncclComm_t comm);
 
 }  // namespace theseus::nccl_api

@@ -1,4 +1,4 @@
-// Making communicators from unique ids.
+// Creating communicators from unique ids.
 #include <algorithm>
 #include <cstring>
 #include <string>
@@ -32,7 +32,7 @@ ncclResult_t init_rank(const char* function, ncclComm_t* comm, int nranks, const
   return hand_out(function, made, made.ok() ? std::max(0, made.value()->config().device) : 0, comm);
 }
 
-// Takes back what was handed out, where something that belongs to it could not be made.
+// Destroys communicators that were just returned, because a later step of their creation has failed.
 ncclResult_t take_back(const Status& why, ncclComm_t* comms, int count) {
   for (int i = 0; i < count; ++i) {
     if (Communicator* communicator = release(comms[i]); communicator != nullptr) {

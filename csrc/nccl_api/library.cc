@@ -15,7 +15,7 @@ ncclResult_t ncclGetVersion(int* version) noexcept {
   return ncclSuccess;
 }
 
-// The texts are NCCL's own, to the letter: programs and their logs are searched for them.
+// The texts are exactly NCCL's, because programs and log searches match them.
 const char* ncclGetErrorString(ncclResult_t result) noexcept {
   switch (result) {
     case ncclSuccess: return "no error";
@@ -32,7 +32,7 @@ const char* ncclGetErrorString(ncclResult_t result) noexcept {
 }
 
 const char* ncclGetLastError(ncclComm_t comm) noexcept {
-  // A thread that only watches has no message of its own: give it the communicator's.
+  // A watchdog thread has no message of its own, so it gets the communicator's.
   if (*last_error() == '\0') {
     if (Communicator* communicator = find(comm); communicator != nullptr) {
       const Status error = communicator->async_error();

@@ -6,9 +6,9 @@
 
 namespace theseus::nccl_api {
 
-// Hands a freshly made communicator to the caller in *out (NULL on failure). Returns ncclInProgress where a
-// non-blocking one is still being made. `alone` false: others of its ranks follow on this thread, and the caller makes
-// the twins of all (fallback.h).
+// Returns a new communicator to the caller in *out (NULL on failure). The result is ncclInProgress while a non-blocking
+// one joins. `alone` false: more of its ranks follow on this thread, and the caller creates the fallback communicators
+// of all (fallback/fallback.h).
 ncclResult_t hand_out(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out,
                       bool alone = true);
 

@@ -1,5 +1,5 @@
-// Memory of the library's own, and registrations. On host memory registering speeds nothing up (what ncclMemAlloc gives
-// is shared already), so a registration is only remembered, to answer for it.
+// Memory allocation and registration. On host memory, registering speeds up nothing (ncclMemAlloc's memory is shared
+// already), so a registration is only recorded, to validate its handle later.
 #include "nccl_api/memory.h"
 
 #include <algorithm>
@@ -31,7 +31,7 @@ struct Registration {
   void* pointer;
 };
 
-// Handles are numbers that no address equals, and are never used twice: a stale one is refused, not followed.
+// Handles are numbers that equal no address and are never reused, so a stale one is refused, not dereferenced.
 struct Registrations {
   std::mutex mutex;
   std::unordered_map<uintptr_t, Registration> entries;
@@ -73,7 +73,8 @@ ncclResult_t check_buffer(const char* function, const void* buffer, size_t size)
   return ncclSuccess;
 }
 
-// When no kernel of ours can use it any more: at once where none is under way, and then with the outcome.
+// Frees the memory once no kernel of this library can use it. If none is running, it does so now and returns the
+// outcome.
 Status give_back_to_real(void* memory) {
   const Result<cuda::Driver*> driver = device_driver();
   if (!driver.ok()) return driver.status();
@@ -86,7 +87,7 @@ Status give_back_to_real(void* memory) {
   return *outcome;
 }
 
-// On GPUs windows are the real NCCL's, if all ranks have it; else they are remembered as on the host.
+// On GPUs the real NCCL makes the window, if all ranks have it; otherwise it is only recorded, as on the host.
 ncclResult_t register_with_twin(ncclComm_t comm, Communicator* communicator, void* buff, size_t size, ncclWindow_t* win,
                                 int winFlags) {
   constexpr const char* kFunction = "ncclCommWindowRegister";
@@ -103,7 +104,7 @@ ncclResult_t register_with_twin(ncclComm_t comm, Communicator* communicator, voi
                                                nccl, kFunction,
                                                nccl.ncclCommWindowRegister(twin, buff, size, win, winFlags));
                                          },
-                                     // NCCL gives no window, and no error, for memory that it cannot make one of.
+                                     // NCCL returns neither a window nor an error for memory that it cannot register.
                                      .after =
                                          [communicator, win] {
                                            if (*win != nullptr) RealHandles::all().add_window(*win, communicator);
@@ -123,7 +124,7 @@ ncclResult_t ncclMemAlloc(void** ptr, size_t size) noexcept {
   if (ptr == nullptr) return invalid_argument("ncclMemAlloc", "ptr is NULL");
   *ptr = nullptr;
   if (size == 0) return ncclSuccess;
-  // Its windows need memory of its own kind, which serves us as well.
+  // The real NCCL's windows need memory from its own allocator, which works for this library as well.
   if (const RealNccl* real = real_nccl_of_gpus(); real != nullptr && real->ncclMemAlloc != nullptr) {
     const Status status = real_status(*real, "ncclMemAlloc", real->ncclMemAlloc(ptr, size));
     if (status.ok()) RealHandles::all().add_memory(*ptr);

@@ -1,6 +1,6 @@
-// Settings by name: NCCL's parameter functions over the table in base/env.def.
+// NCCL's parameter functions over the settings in base/env.def.
 //
-// Values are kept as text and read as what the caller asks for, where it fits; aliases are not keys.
+// Values are stored as text, and converted to the requested type if they fit. Aliases are not keys.
 #include <charconv>
 #include <cstring>
 #include <string>
@@ -37,7 +37,7 @@ const Parameter* parameter_named(const char* key) {
   return nullptr;
 }
 
-// Null for anything that ncclParamBind did not give out.
+// Null for anything that ncclParamBind did not return.
 const Parameter* parameter_of(ncclParamHandle_t handle) {
   const std::vector<Parameter>& all = parameters();
   const uintptr_t offset = reinterpret_cast<uintptr_t>(handle) - reinterpret_cast<uintptr_t>(all.data());
@@ -120,7 +120,7 @@ ncclResult_t ncclParamGetStr(ncclParamHandle_t h, const char** out) noexcept {
   return ncclSuccess;
 }
 
-// The bytes of the value's text, without an end mark; *len receives their number.
+// Copies the value's text without a terminator; *len receives its length.
 ncclResult_t ncclParamGet(ncclParamHandle_t h, void* out, int maxLen, int* len) noexcept {
   constexpr const char* kFunction = "ncclParamGet";
   const Parameter* parameter = parameter_of(h);

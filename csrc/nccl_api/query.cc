@@ -1,4 +1,4 @@
-// Asking communicators.
+// Queries on communicators.
 #include <string>
 
 #include "nccl_api/api.h"
@@ -16,7 +16,7 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* asyncError) no
   Status error = communicator->async_error();
   if (error.ok()) error = twin_error(communicator);
   if (!error.ok()) {
-    *asyncError = fail(error);  // keeps the message: whoever asks next asks why
+    *asyncError = fail(error);  // stores the message for ncclGetLastError
   } else {
     *asyncError = communicator->in_progress() ? ncclInProgress : ncclSuccess;
   }
@@ -56,7 +56,7 @@ ncclResult_t ncclCommMemStats(ncclComm_t comm, ncclCommMemStat_t stat, uint64_t*
   if (static_cast<unsigned>(stat) > ncclStatGpuMemTotal) {
     return invalid_argument(kFunction, "stat " + std::to_string(stat) + " is unknown: 0 to 3 are");
   }
-  // All of them speak of GPU memory, and a communicator on host memory holds none.
+  // All statistics are about GPU memory, of which a communicator on host memory holds none.
   *value = stat == ncclStatGpuMemSuspended && slot_of(comm)->suspended ? 1 : 0;
   return ncclSuccess;
 }

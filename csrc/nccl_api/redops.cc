@@ -58,7 +58,7 @@ Status submit_deferred(ncclComm_t comm, Communicator* communicator, CollectiveCa
   if (!handle.ok()) return handle.status();
   call.op = *handle;
   const Status submitted = communicator->submit(call);
-  // The call has captured the operator's value, so it may go even when the call itself waits for the end of a group.
+  // The call has captured the operator's value, so it can be destroyed even if the call waits for the end of a group.
   const Status destroyed = communicator->destroy_op(*handle);
   return submitted.ok() ? destroyed : submitted;
 }

@@ -1,5 +1,5 @@
-// The host side of the device API that is meaningful without one: properties, teams, plain arithmetic. Once a
-// communicator has a twin (twins.h), it is the twin that kernels use, and the twin that is asked.
+// The host-side functions of the device API that work without device code: properties, teams, arithmetic. Once a
+// communicator has a fallback communicator (fallback/comms.h), kernels use that one, so it answers these queries.
 #include <algorithm>
 #include <cstddef>
 #include <cstring>
@@ -16,7 +16,7 @@
 namespace theseus::nccl_api {
 namespace {
 
-// These functions return no code: a bad handle gives a team of nobody and a message.
+// These functions return no error code, so an invalid handle gives an empty team and a message.
 constexpr ncclTeam_t kNobody = {0, -1, 0};
 constexpr ncclTeam_t kAlone = {1, 0, 1};
 
@@ -35,7 +35,7 @@ ncclTeam_t self_of(const char* function, ncclComm_t comm) {
   return kNobody;
 }
 
-// What the twin answers; nothing where there is none, or it has no such function.
+// The fallback communicator's answer; nothing if there is none, or the real NCCL lacks the function.
 template <auto Function, class... Arguments>
 auto ask_twin(ncclComm_t comm, Arguments... arguments) {
   using Answer = decltype(((*real_nccl()).*Function)(comm, arguments...));
@@ -91,7 +91,8 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
     return invalid_argument(kFunction, "props was not initialised: start from NCCL_COMM_PROPERTIES_INITIALIZER");
   }
   if (twin_of(communicator) != nullptr) {
-    // NCCL refuses a struct of a later version than its own, and the caller went by the version that we report.
+    // NCCL refuses a struct newer than itself, and the caller chose the struct by the version that this library
+    // reports.
     const unsigned version = props->version;
     props->version = std::min(version, static_cast<unsigned>(real_nccl()->code));
     const auto result = ask_twin<&RealNccl::ncclCommQueryProperties>(comm, props);
@@ -103,12 +104,12 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
   filled.nRanks = communicator->ranks();
   filled.cudaDev = slot_of(comm)->device;
   filled.nvmlDev = -1;
-  // Its first use makes the twin, which then knows the rest.
+  // The first use of the device API creates the fallback communicator, which then knows the other properties.
   const RealNccl* real = communicator->on_gpu() ? real_nccl_of_gpus() : nullptr;
   filled.deviceApiSupport = real != nullptr && real->ncclDevCommCreate != nullptr;
   filled.nLsaTeams = communicator->ranks();
   filled.ginMinStride = 1;
-  // Behind the head, which is the caller's, and no further than the caller's version of the struct reaches.
+  // Writes behind the caller's header, and only as far as the caller's version of the struct reaches.
   const size_t end = std::min(props->size, sizeof(filled));
   std::memcpy(reinterpret_cast<char*>(props) + kHead, reinterpret_cast<const char*>(&filled) + kHead, end - kHead);
   return ncclSuccess;

@@ -1,4 +1,4 @@
-// Why a function is not offered here, for ncclGetLastError: never, or (those that are `forward`) on host memory.
+// Explains for ncclGetLastError why a function is unsupported: always, or (for `forward` entries) on host memory.
 #include <cstring>
 #include <string>
 #include <string_view>

@@ -8,7 +8,7 @@ namespace {
 
 using Sums = std::array<CollectiveSnapshot, kCollectives>;
 
-// All communicators of the process, those that are gone as sums.
+// The counters of all live communicators of the process, and the sums of the destroyed ones.
 struct Everybody {
   std::mutex mutex;
   std::vector<const RequestCounters*> live;

@@ -1,4 +1,4 @@
-// What this process has done, in numbers. Always on.
+// Counters of this process's requests and flows. Always on.
 #pragma once
 
 #include <array>
@@ -11,8 +11,8 @@
 
 namespace theseus {
 
-// What one communicator has done. Written by one thread at a time, so that counting takes no locked instruction, which
-// would wait for the request's last message to leave the core; read by anyone, at any time.
+// The request counters of one communicator. One thread at a time writes them, so counting needs no locked instruction,
+// which would wait for the request's last message to leave the core. Any thread may read them at any time.
 class RequestCounters {
  public:
   RequestCounters();   // shows up in take_snapshot() from now on
@@ -55,7 +55,7 @@ struct CounterSnapshot {
   std::vector<FlowSnapshot> flows;              // by the peer's host and rail
 };
 
-// Values that change meanwhile may be of slightly different moments.
+// Counters that change meanwhile may be read at slightly different moments.
 CounterSnapshot take_snapshot();
 
 }  // namespace theseus

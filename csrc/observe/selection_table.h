@@ -1,7 +1,7 @@
-// Which schedule the requests of a communicator run, by collective and size class: the newest selection of each.
+// The schedule that a communicator last selected for each collective and size class.
 //
-// Kept where a selection is made. Requests that reuse a remembered one do not come here, and one that chooses the same
-// schedule again compares two numbers.
+// Only new selections update the table. Requests that reuse a cached selection do not, and one that selects the same
+// schedule again only compares two numbers.
 #pragma once
 
 #include <array>
@@ -24,8 +24,8 @@ struct SelectionRow {
   Collective collective = Collective::AllReduce;
   uint32_t size_class = 0;
   ScheduleOrigin origin = ScheduleOrigin::BuiltIn;
-  bool may_share = false;  // large requests may go over shared buffers, around the plan
-  uint64_t since = 0;      // the request id from which on it was chosen
+  bool may_share = false;  // large requests may run on shared buffers and bypass the plan
+  uint64_t since = 0;  // the first request that selected it
   std::string schedule;
 };
 
@@ -49,7 +49,7 @@ class SelectionTable {
     uint64_t tag = 0;
     SelectionRow row;
   };
-  mutable std::mutex mutex_;  // taken by note() only where something changes, so readers never see a half
+  mutable std::mutex mutex_;  // note() takes it only for a change, so readers never see half of one
   std::array<std::array<std::unique_ptr<Place>, kClasses>, kCollectives> places_;
 };
 

@@ -13,7 +13,7 @@
 namespace theseus {
 namespace {
 
-// The events of all communicators that have gone so far: a viewer wants one whole document, so each write is of all.
+// The events of all communicators destroyed so far. A viewer needs one whole document, so each write includes all.
 struct Document {
   std::mutex mutex;
   std::string events;

@@ -1,5 +1,5 @@
-// What a communicator did, as a Chrome trace (chrome://tracing, Perfetto): requests as bars, switches of the context as
-// marks. Only where THESEUS_TRACE names a file; pid is the rank.
+// A communicator's Chrome trace (chrome://tracing, Perfetto): requests are bars, context switches are marks, and pid is
+// the rank. It is kept only if THESEUS_TRACE names a file.
 #pragma once
 
 #include <cstdint>
@@ -15,8 +15,8 @@ namespace theseus {
 
 class Trace {
  public:
-  // The trace of one communicator of this process; null where THESEUS_TRACE is empty. Written when it goes, and all of
-  // the process's communicators go into one file. %h in the name is the host, %p the process.
+  // Null if THESEUS_TRACE is empty. The trace is written at destruction, and all communicators of the process share one
+  // file. In its name, %h is the host and %p the process id.
   static std::unique_ptr<Trace> open(int rank, const std::string& communicator);
   ~Trace();
 

@@ -1,5 +1,5 @@
-// Time to execution: from a collective's call to its first instruction, request by request, with what happened between
-// (Theseus, Table 3). Recorded only where somebody asked for it.
+// Time to execution: from a collective's call to its first instruction, for each request, with the events in between
+// (Theseus, Table 3). It is recorded only on request.
 #pragma once
 
 #include <time.h>
@@ -11,13 +11,13 @@
 
 namespace theseus {
 
-// What a request met before it ran; several may.
+// What happened to a request before it ran, as bit flags.
 enum class TteEvent : uint8_t {
-  Selection = 1,   // chose anew: nothing was remembered of an equal call
+  Selection = 1,  // selected a plan: no equal call was cached
   Agreement = 2,   // took part in an agreement, or installed one
   Wait = 4,        // had to wait for an agreement
-  Setup = 8,       // made the resources of a schedule from nothing
-  Migration = 16,  // made those that differ from what another schedule had there
+  Setup = 8,  // built a schedule's resources from scratch
+  Migration = 16,  // built only the resources that differ from another schedule's
 };
 
 struct TteSample {

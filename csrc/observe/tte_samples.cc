@@ -8,7 +8,7 @@
 namespace theseus {
 namespace {
 
-// Between two samples; the gap follows by doubling and halving.
+// The range of the time between two samples. The gap doubles or halves to stay inside it.
 constexpr uint64_t kNearNs = 5'000'000;
 constexpr uint64_t kFarNs = 20'000'000;
 constexpr uint64_t kLargestGap = uint64_t{1} << 20;

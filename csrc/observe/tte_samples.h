@@ -1,8 +1,7 @@
-// Time to execution of requests picked at random, always on, for whoever watches a job that runs.
+// Samples the time to execution of random requests, for monitoring a running job. Always on.
 //
-// Nothing is asked of the requests between: the next one to be timed is a request id, and ids are compared with the
-// next event anyway. Gaps are drawn, so that rare events count as often as they are, and grow with the rate of
-// requests.
+// Requests between samples pay nothing: the next sample is a request id, and ids are compared with the next event
+// anyway. Gaps are random, so rare events are sampled at their true rate, and they grow with the request rate.
 #pragma once
 
 #include <array>
@@ -23,13 +22,13 @@ class TteSamples {
  public:
   static constexpr size_t kKept = 1024;
 
-  // --- by one thread at a time
+  // --- One thread at a time.
   // The id of the next request to be timed.
   uint64_t next() const { return next_; }
-  // Request `id` was called, now, and is timed; draws the next one.
+  // Starts timing request `id`, and draws the next one.
   void begin(uint64_t id, uint64_t now_ns);
-  // The request whose id ends so runs its first instruction. Any other than the one begun says that that one went
-  // another way (in a group, or not at all): nothing is counted.
+  // The request with these low bits of its id runs its first instruction. If it is not the one that began, that one ran
+  // in a group or not at all, and nothing is counted.
   void end(uint32_t id, uint64_t now_ns);
 
   // From any thread, at any time.

@@ -39,7 +39,7 @@ class Callbacks::Runner {
     if (before.tv_sec != used.tv_sec || before.tv_nsec != used.tv_nsec || nesting_.use_count() > 1) return false;
     std::ifstream file(system_call_);
     long number = -1;
-    // Where the system does not say, overtaking is the lesser evil beside a deadlock.
+    // If the system does not tell, assume it is blocked: overtaking is better than a deadlock.
     return !file.is_open() || (file >> number && number == SYS_futex);
   }
 
@@ -79,7 +79,7 @@ std::deque<Callbacks::Item>::iterator Callbacks::next_runnable() {
   const auto nested = std::ranges::find_if(queue_, &Item::nested);
   if (nested != queue_.end() || !next_sample_.expired()) return nested;
   next_sample_ = Deadline::after(kBlockedSeconds);
-  // All are asked, so that each has a sample for the next time.
+  // Every runner is sampled, so that each has a sample for the next check.
   const auto blocked = static_cast<size_t>(std::ranges::count_if(running_, &Runner::stayed_blocked));
   return blocked == running_.size() ? queue_.begin() : queue_.end();
 }

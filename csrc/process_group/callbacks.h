@@ -15,10 +15,10 @@
 
 namespace theseus::pg {
 
-// Callbacks run one at a time and in order, so that collectives which they start have the same order on all ranks. But
-// a callback may wait for a future that only a later callback completes (DDP's PowerSGD hook does), and torch's futures
-// do not tell who waits for them. So a callback also starts, on a further thread, where another one has asked for it,
-// or where all that run have been blocked on a lock or condition for kBlockedSeconds. One that computes, sleeps, does
+// Callbacks run one at a time and in order, so the collectives that they start have the same order on all ranks. But a
+// callback may wait for a future that only a later callback completes (DDP's PowerSGD hook does), and torch's futures
+// do not reveal their waiters. So a callback also starts early, on another thread, if a running one has requested it,
+// or if all running ones have been blocked on a lock or condition for kBlockedSeconds. One that computes, sleeps, does
 // I/O or waits in a call of the group is not overtaken.
 class Callbacks : public std::enable_shared_from_this<Callbacks> {
  public:
@@ -32,7 +32,7 @@ class Callbacks : public std::enable_shared_from_this<Callbacks> {
 
   // `nested`: a callback has asked for this one.
   void run_later(std::function<void()> callback, bool nested);
-  // Waits until all have run, at most `seconds` (negative: for ever), or the thread is interrupted. Inside a
+  // Waits until all have run, at most `seconds` (negative: no limit), or until the thread is interrupted. Inside a
   // callback it returns at once.
   void drain(double seconds);
   // Threads end when nothing is left to run.

@@ -31,7 +31,7 @@ bool overlap(const Tensor& a, const Tensor& b) {
   return begin(a) < begin(b) + bytes_of(b) && begin(b) < begin(a) + bytes_of(a);
 }
 
-// An all-to-all with parts of any size. What is received lies one part after the other.
+// An all-to-all with parts of any size. The received parts are contiguous.
 struct Exchange {
   const void* send;
   Counts send_counts;
@@ -53,7 +53,7 @@ struct Exchange {
   }
 };
 
-// First everybody's sizes, then everybody's bytes.
+// Gathers all ranks' sizes, then their bytes.
 Status gather_variable(Communicator& communicator, const std::byte* own, const Counts& own_bytes,
                        const std::function<std::string(const Gathered&)>& deliver) {
   const auto ranks = static_cast<size_t>(communicator.ranks());

@@ -8,10 +8,10 @@ namespace {
 
 using Kind = FrameHeader::Kind;
 
-// What an eager message takes of the window: its bytes, and about what the receiver needs to keep it.
+// An eager message's cost in the window: its bytes, plus about the receiver's overhead for keeping it.
 size_t window_cost(size_t bytes) { return bytes + 256; }
 
-// Frames say what they hold, so all travel under one signature.
+// Frames describe themselves, so all are sent under one signature.
 const SignatureTag& frame_signature() {
   static const SignatureTag tag = transfer_tag(/*rank=*/-1, Collective::SendRecv, 0, DataType::Int8, 0);
   return tag;
@@ -144,7 +144,7 @@ void Mailbox::deliver(Unexpected message, Posted receive) {
   finish(receive, fit, message.source);
 }
 
-// In portions, so that credits are rare.
+// Credit is returned in batches, so that credit frames are rare.
 void Mailbox::return_credit(int source, const FrameHeader& header) {
   Peer& peer = peers_[source];
   peer.eager_taken += window_cost(header.bytes);
@@ -265,7 +265,8 @@ Status Mailbox::take_header(int rank, Peer& peer) {
   return malformed_frame(rank);
 }
 
-// Straight into the target where there is one that fits; else into spare memory, since the bytes come all the same.
+// Receives straight into the target if there is one that fits; otherwise into spare memory, since the bytes arrive
+// anyway.
 Status Mailbox::expect_payload(int rank, Peer& peer) {
   const size_t bytes = peer.header.bytes;
   if (bytes == 0) {
@@ -294,7 +295,7 @@ bool Mailbox::confirm_written(const std::vector<int>& unsent) {
          }) > 0;
 }
 
-// --- What is under way, and its failure.
+// --- Outstanding messages, and their failure.
 
 bool Mailbox::busy() const {
   return !receives_.empty() || !written_.empty() || own_sends_ > 0 ||
@@ -380,7 +381,7 @@ void Mailbox::drain_departed(const std::function<bool(RecvPort&)>& exhausted) {
   }
 }
 
-// Nothing more reaches `rank`, or comes from it.
+// Fails all traffic to and from `rank`.
 void Mailbox::lose(int rank, const Status& why) {
   depart(rank, why);
   Peer& peer = peers_[rank];

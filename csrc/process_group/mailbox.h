@@ -65,10 +65,10 @@ class Mailbox {
   Mailbox(int rank, int size, Transport& transport) : rank_(rank), size_(size), transport_(transport) {}
 
   void post(Posted posted);
-  // Moves what can move. Returns whether anything did.
+  // Makes progress without blocking. Returns whether there was any.
   bool advance();
-  // Ends the sends that are wholly in their ports, except to the ranks in `unsent`, whose ports still need this
-  // process. So a message whose send has ended arrives, however its sender ends. Returns whether any did end.
+  // Ends the sends that are completely in their ports, except those to the ranks in `unsent`, whose ports still need
+  // this process. So a message whose send has ended arrives even if its sender dies. Returns whether any send ended.
   bool confirm_written(const std::vector<int>& unsent);
 
   // Whether advance() has anything to do.
@@ -103,8 +103,8 @@ class Mailbox {
     Posted send;  // where bytes follow the header
   };
   struct Peer {
-    Status gone;             // why nothing reaches it any more
-    bool exhausted = false;  // and nothing more comes from it
+    Status gone;  // why it can no longer be sent to
+    bool exhausted = false;  // and it will send nothing more
     std::deque<Outgoing> outgoing;
     std::optional<SendTransfer> writing;  // of the first of `outgoing`
     bool writing_payload = false;
@@ -116,7 +116,7 @@ class Mailbox {
     std::optional<RecvTransfer> reading;
     bool reading_payload = false;
     Posted target;                 // of that payload, where a receive has matched it
-    std::vector<std::byte> spare;  // else
+    std::vector<std::byte> spare;  // otherwise the payload goes here
     std::map<uint64_t, Posted> accepted;
     int receives = 0;        // in `receives_`, that name this rank
     size_t eager_taken = 0;  // since the last credit

@@ -12,9 +12,9 @@
 namespace theseus::pg {
 namespace {
 
-// An answer often comes within this time, and sleeping would cost more than yielding the core does.
+// An answer often comes within this time, and sleeping would cost more than yielding.
 constexpr uint64_t kMessageYieldNs = 50'000;
-// Timeouts, and whether peers are still there, are looked at this often.
+// The period of the checks for timeouts and departed peers.
 constexpr uint64_t kMessageCheckNs = 50'000'000;
 
 std::string describe(const Posted& posted) {
@@ -49,7 +49,7 @@ void Messenger::post(Posted posted) {
   changed_.notify_all();
 }
 
-// An unmatched receive keeps the thread at work, so it will see this.
+// An unmatched receive keeps the thread running, so it will see this.
 void Messenger::cancel_receives(std::optional<int> tag) {
   std::unique_lock lock(mutex_);
   if (!thread_.joinable()) return;
@@ -193,7 +193,7 @@ void Messenger::follow_departures(size_t known) {
   if (failure_.ok()) mailbox_.drain_departed([this](RecvPort& port) { return side_.links->exhausted(port); });
 }
 
-// After a timeout this rank no longer knows what its peers have taken, so, as with gloo, its group is done for.
+// After a timeout this rank no longer knows what its peers have received, so its group fails, as with gloo.
 void Messenger::check_timeout(uint64_t now) {
   next_check_ns_ = now + kMessageCheckNs;
   if (side_.departures != nullptr && now - moved_at_ns_ > kMessageCheckNs) {

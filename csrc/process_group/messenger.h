@@ -28,7 +28,7 @@ class Messenger final : private Mailbox::Transport {
   void bind_coflow(CoflowType type) { coflow_type_ = type; }
 
   bool sending() const { return sending_; }
-  // Waits for the sends under way for as long as they move. Returns false where some have not been received.
+  // Waits for outstanding sends for as long as they make progress. Returns false if some have not been received.
   bool finish_sends();
   // Fails all that is posted, now and later, and ends the thread. Idempotent.
   void close(const Status& why);

@@ -48,7 +48,7 @@ class Barrier {
   Status report(double group_timeout) {
     const auto verdict = std::make_shared<std::string>(kLongestVerdict, '\0');
     post(true, 0, nullptr);
-    // As with gloo, the limit is rank 0's, which may itself come as late as the group's timeout allows.
+    // As with gloo, the limit is rank 0's, which may itself arrive as late as the group's timeout allows.
     const double limit = group_timeout < 0 || seconds_ < 0 ? -1 : group_timeout + seconds_;
     const Status status = post(false, 0, verdict)->wait_for_end(Deadline::after(limit));
     if (status.ok() && verdict->front() == '\0') return {};

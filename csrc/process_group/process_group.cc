@@ -136,7 +136,7 @@ class ProcessGroup final : public Group {
   }
 
  private:
-  // Waits for the collectives, sends and callbacks under way. False: the wait was interrupted.
+  // Waits for the outstanding collectives, sends and callbacks. False: the wait was interrupted.
   bool settle() {
     const Interruptible signals(interrupted_, true);
     do {
@@ -233,8 +233,8 @@ class ProcessGroup final : public Group {
     }
   }
 
-  // A blocking collective that has to wait its turn. Once it is interrupted its tensors are the program's again, so it
-  // must not run on.
+  // Waits for a blocking collective that was queued. After an interrupt its tensors belong to the program again, so it
+  // must be stopped.
   Error await(Request& request, Operation operation) {
     const Interruptible signals(interrupted_, false);
     const Error error = request.wait(0);

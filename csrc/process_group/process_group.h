@@ -14,7 +14,8 @@ struct GroupConfig {
   // The check of an InterruptScope (base/os/interrupt.h) around every call that waits; null: none is interrupted.
   // `locked`: the call holds the group's lock, so the check must run no code that may use the group.
   bool (*interrupted)(bool locked) = nullptr;
-  // Gets what ends the group when its last reference is dropped. That may wait for threads which enter Python.
+  // Is called with the function that ends the group, when the last reference is dropped. That function may wait for
+  // threads that enter Python.
   void (*on_release)(const std::function<void()>& end) = nullptr;
 };
 
@@ -22,8 +23,8 @@ struct GroupConfig {
 Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank, const GroupConfig& config);
 
 // For the end of the program: lets the collectives, sends and callbacks of every group finish, and cancels its
-// receives. The groups stay usable. `failing`: a group with calls under way is aborted instead, since its peers may
-// never come.
+// receives. The groups stay usable. With `failing`, a group with outstanding calls is aborted instead, since its peers
+// may never make theirs.
 void settle_all_groups(bool failing);
 
 }  // namespace theseus::pg

@@ -31,8 +31,8 @@ class Request : public std::enable_shared_from_this<Request> {
 
   // Waits for end() alone, whatever the callback does. Returns its status, or why the deadline has ended the wait.
   Status wait_for_end(const Deadline& deadline);
-  // Since when something has waited for this call without a limit of its own; 0: nothing has. As with gloo, the
-  // group's timeout does not run for a send or receive that is merely posted.
+  // When a wait without a timeout of its own began for this call; 0: there is none. As with gloo, the group's timeout
+  // does not run for a send or receive that is merely posted.
   uint64_t awaited_since_ns() const { return awaited_since_ns_.load(std::memory_order_relaxed); }
   void mark_awaited();
 

@@ -21,9 +21,9 @@ Element element_of(const Tensor& tensor);
 
 size_t count_of(const Tensor& tensor);
 inline size_t bytes_of(const Tensor& tensor) { return count_of(tensor) * tensor.element_bytes; }
-// Whether the memory is the value: contiguous, and with no conjugation or negation left to do.
+// Whether the memory holds the value as it is: contiguous, with no lazy conjugation or negation.
 bool is_plain(const Tensor& tensor);
-// Whether several elements are one in memory, so that no result can be written to them.
+// Whether several elements share one location, so that no result can be written to them.
 bool is_expanded(const Tensor& tensor);
 
 // Copies between any tensor and contiguous memory. Unlike a Tensor, it stays valid after the call that described it.

@@ -1,11 +1,11 @@
-// What an executor does for the resource tree: it makes the parts that the tree keeps (Theseus, "Switching cheaply").
+// The interface through which an executor builds the parts that the resource tree keeps (Theseus, "Switching cheaply").
 //
-//   L0 Global     one a communicator: the arena that all schedules work in, queues
-//   L1 Schedule   a family of schedules, of which each replaced another: synchronisation
+//   L0 Global     one per communicator: the arena that all schedules work in, queues
+//   L1 Schedule   a family of schedules that replace each other: synchronisation
 //   L2 Buffer     handles and connections
 //   L3 Range      offsets of instructions
 //
-// A part is made for one schedule, its tag. A part holds by shared ownership whatever it needs of the parts above it:
+// A part is built for one schedule, its tag. It shares ownership of whatever it needs from the parts above it, because
 // those may be migrated to another schedule, and back, while it stays.
 #pragma once
 
@@ -23,14 +23,14 @@ enum class Layer : uint8_t { Global, Schedule, Buffer, Range };
 inline constexpr size_t kLayers = 4;
 const char* name_of(Layer layer);
 
-// What the user's memory is, as far as connections depend on it. A buffer that was freed and made again keeps its id
-// and gets a new generation.
+// Identifies the user's memory, as far as connections depend on it. A buffer that was freed and allocated again keeps
+// its id and gets a new generation.
 struct BufferKey {
   uint64_t id = 0;
   uint64_t generation = 0;
 };
 
-// What offsets depend on: a range of the buffer, and a form, which means something to the executor alone.
+// What offsets depend on: a range of the buffer, and a form that only the executor interprets.
 struct RangeKey {
   uint64_t offset = 0;
   uint64_t length = 0;
@@ -49,13 +49,13 @@ struct ResourceRequest {
 class Part {
  public:
   virtual ~Part() = default;
-  virtual size_t bytes() const = 0;  // with what it shares with others, so that a sum is rather too high
+  virtual size_t bytes() const = 0;  // includes what it shares, so sums may overestimate
 };
 
-// By layer; null from the one on that is being made.
+// By layer; null from the layer that is being built on.
 using Parts = std::array<std::shared_ptr<Part>, kLayers>;
 
-// The part of a layer, as what its builder made it.
+// The part of a layer, as the type that its builder made.
 template <class T>
 const T& part_at(const Parts& parts, Layer layer) {
   return static_cast<const T&>(*parts[static_cast<size_t>(layer)]);
@@ -68,7 +68,7 @@ T& part_at(const PartPointers& parts, Layer layer) {
   return static_cast<T&>(*parts[static_cast<size_t>(layer)]);
 }
 
-// How much of a part was made, and how much taken over from what was there.
+// How much of a part was built, and how much was reused.
 struct Delta {
   uint64_t made = 0;    // thread blocks
   uint64_t shared = 0;  // thread blocks
@@ -89,18 +89,19 @@ class Builder {
   // `above` is up to date for the request. Adds to `delta`.
   virtual Result<std::shared_ptr<Part>> build(Layer layer, const ResourceRequest& request, const Parts& above,
                                               Delta& delta) = 0;
-  // The same, where `old` was made for another schedule of the family. In use: it stays as it is. Not in use: it may be
-  // changed and returned, or taken apart. On failure it is as before.
+  // The same, where `old` was built for another schedule of the family. If it is `in_use`, it must stay unchanged;
+  // otherwise it may be changed and returned, or taken apart. After a failure it is unchanged.
   virtual Result<std::shared_ptr<Part>> migrate(Layer layer, const ResourceRequest& request, const Parts& above,
                                                 const std::shared_ptr<Part>& old, bool in_use, Delta& delta) = 0;
 
   // Bytes of the arena that a request with these parts works in. `parts` is complete.
   virtual size_t arena_need(const Parts& parts) const = 0;
   virtual size_t arena_size(const Part& global) const = 0;
-  // The global part with an arena of `bytes`, whose contents need not survive. In use: a new one.
+  // Returns the global part with an arena of `bytes`, whose contents may be lost. If `in_use`, the part must be a new
+  // one.
   virtual Result<std::shared_ptr<Part>> resize_arena(const std::shared_ptr<Part>& global, bool in_use,
                                                      size_t bytes) = 0;
-  // A walk is over: what was kept from one layer to the next may go.
+  // A walk has ended, so what was cached from one layer to the next can be dropped.
   virtual void walked() {}
 };
 

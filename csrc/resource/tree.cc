@@ -87,7 +87,7 @@ Status ResourceTree::visit(Layer layer, const ResourceRequest& request, Vertex* 
     found = root_.get();
   } else if (const auto at = parent->children.find(key_of(layer, request)); at != parent->children.end()) {
     found = at->second.get();
-    // Handles to memory that is gone, and offsets into it, are worth nothing to anybody.
+    // The buffer was freed, so the handles to it and the offsets into it are useless.
     if (layer == Layer::Buffer && found->generation != request.buffer.generation) {
       detach(*found);
       found = nullptr;
@@ -141,8 +141,8 @@ Result<ResourceTree::Vertex*> ResourceTree::migrate(Vertex& vertex, const Resour
   return replace(vertex, std::move(*part), request.schedule);
 }
 
-// The arena is sized for the largest need among the leaves that there are. What else the global part holds grows as
-// requests use it, so it is counted again.
+// Sizes the arena for the largest need among the existing leaves. The rest of the global part grows with use, so it is
+// counted again.
 Status ResourceTree::fit_arena(Path& path, const Parts& parts, Visit& visit) {
   const size_t need = builder_.arena_need(parts);
   Vertex& leaf = *path[kLayers - 1];
@@ -233,7 +233,7 @@ void ResourceTree::count_need(size_t need, bool added) {
 
 void ResourceTree::pin(Vertex& vertex) { ++vertex.pins; }
 
-// The last lease of a vertex that is out of the tree has let go.
+// Frees a detached vertex after its last lease is released.
 void ResourceTree::bury(Vertex& vertex) {
   totals_.retired_bytes -= vertex.bytes;
   count(vertex, false);
@@ -248,7 +248,7 @@ void ResourceTree::retire(std::unique_ptr<Vertex> vertex) {
   retired_.emplace(vertex.get(), std::move(vertex));
 }
 
-// Takes the vertex and all below it out of the tree; what leases hold stays until they let go.
+// Detaches the vertex and its subtree. Pinned vertices stay until their leases are released.
 void ResourceTree::detach(Vertex& vertex) {
   while (!vertex.children.empty()) detach(*vertex.children.begin()->second);
   vertex.parent->last_use = std::max(vertex.parent->last_use, vertex.last_use);
@@ -272,13 +272,13 @@ size_t ResourceTree::arena_slack() const {
   return size > largest ? size - largest : 0;
 }
 
-// A vertex is used whenever anything below it is. Returns when that was.
+// Returns when the vertex, or anything below it, was last used.
 uint64_t ResourceTree::age(Vertex& vertex) {
   for (auto& [key, child] : vertex.children) vertex.last_use = std::max(vertex.last_use, age(*child));
   return vertex.last_use;
 }
 
-// Least recently used first. A vertex was used no earlier than anything below it, so that leaves come first.
+// Evicts the least recently used first. A vertex counts as used whenever one below it is, so leaves go first.
 void ResourceTree::trim() {
   if (root_ != nullptr) age(*root_);
   std::vector<Vertex*> candidates;
@@ -308,7 +308,7 @@ void ResourceTree::trim() {
 
 bool ResourceTree::unload(uint64_t schedule) {
   std::vector<Vertex*> doomed;
-  // Those nearest the root only: they take all below with them.
+  // Collects only the vertices nearest the root, since their subtrees go with them.
   const auto collect = [&](const auto& self, Vertex& vertex) -> void {
     if (vertex.layer != Layer::Global && vertex.tag == schedule) return doomed.push_back(&vertex);
     for (auto& [key, child] : vertex.children) self(self, *child);

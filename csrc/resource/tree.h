@@ -1,23 +1,23 @@
-// The resource tree of one communicator: what schedules need to run, each thing at the highest layer where it stays
-// valid (Theseus, "Switching cheaply: the resource tree and delta migration").
+// The resource tree of one communicator: what schedules need in order to run, each thing at the highest layer where it
+// stays valid (Theseus, "Switching cheaply: the resource tree and delta migration").
 //
-// A request walks from the root to a leaf. A vertex that is missing is built; one whose tag is the selected schedule is
-// reused; one with another tag is migrated: only the difference is built, and only along this path. So a schedule that
-// is never selected costs nothing, and one that is replaced gives way path by path, as requests come by.
+// A request walks from the root to a leaf. A missing vertex is built; one whose tag is the selected schedule is reused;
+// one with another tag is migrated, which builds only the difference, and only along this path. So a schedule that is
+// never selected costs nothing, and a replaced one is migrated path by path, as requests visit them.
 //
 //     L0            global                       key: none          tag: none
 //     L1         S0        S1                    key: family        tag: S2, S1     (S2 replaced S0)
 //     L2      B0    B1       B0                  key: buffer        tag: S2, S2, S1
 //     L3   [0,1) [0,1) [1,2)   [1,2)             key: range         tag: S2, S2, S0, S1
 //
-// The last leaf under B1 keeps S0 until a request visits it; it is never used as it is.
+// The last leaf under B1 keeps the tag S0 until a request visits it, and is never used with that tag.
 //
-// From selection to completion a Lease pins its path. Migrating a pinned vertex makes a copy that takes its place in
-// the tree; the pinned one stays until its last lease is gone. Above the budget the least recently used vertices that
-// are not pinned go, leaves first; pinned ones never do, so that the budget may be passed while they are.
+// A Lease pins its path from selection to completion. Migrating a pinned vertex makes a copy that takes its place in
+// the tree, and the pinned one stays until its last lease is released. Above the budget, the least recently used
+// vertices are evicted, leaves first. Pinned ones never are, so they may exceed the budget.
 //
-// Pure bookkeeping, used under the communicator's lock. What peers hold follows from headers, never from a hit here, so
-// that ranks may evict differently.
+// The tree is pure bookkeeping, used under the communicator's lock. What peers hold follows from message headers, never
+// from a hit here, so ranks may evict differently.
 #pragma once
 
 #include <array>
@@ -32,7 +32,7 @@
 
 namespace theseus {
 
-// What a vertex itself takes, beside its part.
+// The size of a vertex without its part.
 inline constexpr size_t kVertexBytes = 256;
 
 // What a walk did with a vertex. Copied: migrated while a lease held it.
@@ -63,13 +63,13 @@ class ResourceTree {
   struct Vertex;
 
  public:
-  // Where a walk ended up: good for recall() as long as the tree does not change.
+  // The path that a walk ended at. It is valid for recall() until the tree changes.
   struct Trail {
     std::array<Vertex*, kLayers> path = {};
     uint64_t changes = 0;
   };
 
-  // A pinned path. Given back, under the same lock, before the tree goes.
+  // A pinned path. It must be released under the same lock, before the tree is destroyed.
   class Lease {
    public:
     Lease() = default;
@@ -79,7 +79,7 @@ class ResourceTree {
     explicit operator bool() const { return tree_ != nullptr; }
     void release() {
       if (tree_ == nullptr) return;
-      // A leaf first: who is retired below a vertex never outlives it by mistake.
+      // Leaf first, so that a retired child never outlives its parent.
       for (size_t i = kLayers; i-- > 0;) tree_->unpin(*path_[i]);
       tree_ = nullptr;
     }
@@ -106,13 +106,13 @@ class ResourceTree {
   ResourceTree(const ResourceTree&) = delete;
   ResourceTree& operator=(const ResourceTree&) = delete;
 
-  // The path of a request, up to date for its schedule, and pinned. Errors: the builder's; the tree is then whole, and
-  // what was stale stays marked as that.
+  // Returns the pinned path of a request, up to date for its schedule. After an error of the builder the tree is still
+  // consistent, and stale vertices keep their old tags.
   Result<Lease> walk(const ResourceRequest& request);
   // What the last walk that succeeded did, by layer.
   const std::array<Visit, kLayers>& last_visits() const { return visits_; }
-  // The path that an earlier walk ended up at, or an empty lease where the tree has changed since: walk again. A few
-  // nanoseconds, for whoever remembers selections.
+  // Pins the path of an earlier walk in a few nanoseconds, for callers that cache selections. An empty lease means that
+  // the tree has changed: walk again.
   Lease recall(const Trail& trail) {
     if (trail.changes != changes_ || trail.path[0] == nullptr) [[unlikely]]
       return {};
@@ -124,8 +124,8 @@ class ResourceTree {
     return Lease(this, trail.path);
   }
 
-  // The same for a request that is complete before the tree is used again, so that nothing has to be pinned: whether
-  // the path is still there.
+  // The same without pinning, for a request that completes before the tree is used again. Returns whether the path is
+  // still there.
   bool touch(const Trail& trail) {
     if (trail.changes != changes_ || trail.path[0] == nullptr) [[unlikely]]
       return false;
@@ -133,10 +133,10 @@ class ResourceTree {
     return true;
   }
 
-  // Drops what was made for `schedule`. True: nothing holds it any more, so it may be unloaded; false: leases do.
+  // Drops the resources of `schedule`. Returns false if leases still hold some.
   bool unload(uint64_t schedule);
   bool holds(uint64_t schedule) const { return tagged_.contains(schedule); }
-  // All that something was made for, in increasing order.
+  // The schedules that have resources, in increasing order.
   std::vector<uint64_t> schedules() const;
 
   void set_budget(size_t bytes);
@@ -144,7 +144,7 @@ class ResourceTree {
   size_t bytes() const { return bytes_; }
   TreeStatistics statistics() const;
 
-  // The vertex of a request's layer, whatever its tag: the tag, or nothing where there is none. For tests and displays.
+  // Looks up a request's vertex at `layer`, and sets its `tag`. False: there is none. For tests and displays.
   bool find(Layer layer, const ResourceRequest& request, uint64_t& tag) const;
   // Vertices that could be evicted now: not pinned, and neither is anything below them.
   size_t evictable() const;

@@ -29,7 +29,7 @@ uint64_t pid_namespace() {
   return stat("/proc/self/ns/pid", &info) == 0 ? info.st_ino : 0;
 }
 
-// Our own transport to other hosts is TCP, which RDMA outruns by far.
+// This library's own transport to other hosts is TCP, which is far slower than RDMA.
 bool wants_real_nccl(const cuda::Driver& driver) {
   const std::string net = settings::net();
   if (net == "tcp" || net == "nccl") return net == "nccl";

@@ -10,7 +10,7 @@
 namespace theseus {
 namespace {
 
-// Until `over` holds, the deadline has passed, or the thread is interrupted, which alone returns false.
+// Waits until `over` holds or the deadline has passed. Returns false if the thread is interrupted.
 template <class Over>
 bool wait_interruptibly(std::mutex& mutex, std::condition_variable& changed, const Deadline& deadline, Over over) {
   constexpr double kLongestSliceSeconds = 3600;

@@ -23,7 +23,7 @@ class ProgressThread {
   bool idle() const { return pending_.load(std::memory_order_acquire) == 0; }
   // Waits until idle. False: the wait was interrupted (base/os/interrupt.h).
   bool drain();
-  // Lets the running piece end, drops the rest (their status: InvalidUsage), ends the thread. Idempotent.
+  // Lets the running work end, drops the rest (with InvalidUsage), and ends the thread. Idempotent.
   void stop();
 
  private:
@@ -38,7 +38,7 @@ class ProgressThread {
   bool stopping_ = false;
 };
 
-// Work that is over already.
+// Work that has already ended.
 std::shared_ptr<Work> finished_work(const Status& status);
 
 }  // namespace theseus

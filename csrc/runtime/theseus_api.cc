@@ -14,7 +14,7 @@ int result_of(const Status& status) {
   return static_cast<int>(status.code());
 }
 
-// Malformed records are refused at once; what only the job's log can know comes with theseusContextSync.
+// Malformed records are refused at once. Errors that only the job's log can find come with theseusContextSync.
 int publish_now(Record record, const std::string& plan = {}) {
   const std::shared_ptr<Work> work = publish(std::move(record), plan);
   const Status status = work->status();

@@ -44,7 +44,7 @@ bool is_contiguous(int dimensions, const Extent* shape, const Stride* strides, i
 
 std::string class_name(py::handle object) { return Py_TYPE(object.ptr())->tp_name; }
 
-// The torch.dtype objects live for ever, so their addresses are keys.
+// torch.dtype objects are never freed, so their addresses can be keys.
 std::optional<ElementType> element_of_torch(py::handle dtype) {
   static auto* known = new std::unordered_map<PyObject*, ElementType>;
   if (auto found = known->find(dtype.ptr()); found != known->end()) return found->second;
@@ -56,7 +56,7 @@ std::optional<ElementType> element_of_torch(py::handle dtype) {
   return element;
 }
 
-// Attribute names as Python keeps them, made once: this is on the path of every call on a tensor.
+// Interned attribute names, made once: every call on a tensor uses them.
 struct TorchNames {
   PyObject* is_cpu = PyUnicode_InternFromString("is_cpu");
   PyObject* is_cuda = PyUnicode_InternFromString("is_cuda");
@@ -76,7 +76,7 @@ const TorchNames& torch_names() {
   return *names;
 }
 
-// Never imports torch: an object of a class called so can exist only where torch is loaded.
+// Never imports torch: a tensor can exist only if torch is loaded.
 bool is_torch_tensor(py::handle object) {
   static bool loaded = false;
   if (!loaded) {
@@ -151,9 +151,9 @@ Buffer Buffer::borrow(PyObject* object, const Role& role) {
 }
 
 bool Buffer::borrow_protocol(PyObject* object, const Role& role) {
-  // Writability is checked by us: asking for it would only give a vaguer message.
+  // Writability is checked below, because requesting it here would give a vaguer message.
   if (PyObject_GetBuffer(object, &view_, PyBUF_STRIDES | PyBUF_FORMAT) != 0) {
-    // ml_dtypes' arrays refuse the protocol for want of a format character; the array interface knows them.
+    // ml_dtypes' arrays have no format character and refuse the buffer protocol, but they have the array interface.
     view_.obj = nullptr;
     PyErr_Clear();
     return false;
@@ -162,7 +162,7 @@ bool Buffer::borrow_protocol(PyObject* object, const Role& role) {
   if (role.output && view_.readonly) refuse_read_only(role);
   std::optional<ElementType> element = element_of_format(view_.format, static_cast<size_t>(view_.itemsize));
   if (!element) {
-    // Not every array library gives its format a name we know; the array interface may.
+    // Some array libraries use a format that is unknown here; their array interface may name the type.
     if (py::hasattr(py::handle(object), "__array_interface__")) {
       PyBuffer_Release(&view_);
       view_.obj = nullptr;
@@ -292,7 +292,7 @@ bool Buffer::borrow_dlpack(py::handle object, const Role& role) {
   elements_ = 1;
   for (int i = 0; i < tensor->dimensions; ++i) elements_ *= static_cast<size_t>(tensor->shape[i]);
   data_ = static_cast<char*>(tensor->data) + tensor->byte_offset;
-  // The capsule is left unconsumed: it frees the tensor when we let go of it.
+  // The capsule is left unconsumed, so it frees the tensor when it is released.
   owner_ = capsule;
   return true;
 }

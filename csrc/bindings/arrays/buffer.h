@@ -1,5 +1,5 @@
-// A borrowed view of somebody else's memory: NumPy, torch, DLPack, the array interfaces of host and CUDA, the buffer
-// protocol. No copy.
+// A borrowed view of an array's memory, without a copy: NumPy, torch, DLPack, the host and CUDA array interfaces, or
+// the buffer protocol.
 #pragma once
 
 #include <Python.h>
@@ -14,7 +14,7 @@
 
 namespace theseus::bindings {
 
-// A Python element type in NCCL's words. Complex numbers travel as two reals; bool as uint8.
+// A Python element type as an NCCL type. A complex number is two reals; bool is uint8.
 struct ElementType {
   DataType type = DataType::Uint8;
   int parts = 1;
@@ -23,7 +23,7 @@ struct ElementType {
   bool operator==(const ElementType&) const = default;
 };
 
-// Who asks, for messages: function "all_gather", argument "recv".
+// Names an argument in messages: function "all_gather", argument "recv".
 struct Role {
   const char* function;
   const char* argument;
@@ -40,8 +40,9 @@ class Buffer {
   Buffer& operator=(const Buffer&) = delete;
   ~Buffer() { release(); }
 
-  // Throws InvalidArgument naming function and argument: not an array, not contiguous, read-only output, neither host
-  // memory nor a CUDA device's. Which of them a communicator takes is check_place()'s to say (device_use.h).
+  // Throws InvalidArgument, naming function and argument, for an object that is not an array, is not contiguous, is a
+  // read-only output, or is in neither host nor CUDA memory. check_place() (gpu/device_use.h) decides which of the two
+  // a communicator takes.
   static Buffer borrow(PyObject* object, const Role& role);
 
   void* data() const { return data_; }
@@ -49,10 +50,10 @@ class Buffer {
   size_t count() const { return elements_ * element_.parts; }  // as the runtime counts them
   const ElementType& element() const { return element_; }
   size_t bytes() const { return count() * size_of(element_.type); }
-  bool on_device() const { return on_device_; }  // its owner says that it is a CUDA device's
+  bool on_device() const { return on_device_; }  // its owner declares it CUDA memory
   uintptr_t stream() const {
     return stream_;
-  }  // that its owner works on, as the CUDA array interface numbers it; 0: none
+  }  // its owner's stream, as the CUDA array interface numbers it; 0: none
 
  private:
   bool borrow_protocol(PyObject* object, const Role& role);
@@ -70,7 +71,7 @@ class Buffer {
   bool on_device_ = false;
   uintptr_t stream_ = 0;
   Py_buffer view_{};        // view_.obj set: the buffer protocol is in use
-  pybind11::object owner_;  // otherwise: what keeps the memory alive
+  pybind11::object owner_;  // otherwise this keeps the memory alive
 };
 
 // "float32", "complex64", "bool": the name of an element type as NumPy and torch spell it.

@@ -1,4 +1,4 @@
-// From the many ways to spell an element type to ElementType.
+// Converts the various spellings of an element type to ElementType.
 #pragma once
 
 #include <optional>

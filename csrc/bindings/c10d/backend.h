@@ -99,7 +99,7 @@ class Backend final : public c10d::Backend {
                  {output});
   }
 
-  // Here the lists are by rank, and then by input.
+  // Here the lists are indexed by rank, and then by input.
   Handle allgather_coalesced(Lists& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
     Lists by_input(inputs.size());
     for (const Tensors& of_rank : outputs) {
@@ -178,7 +178,7 @@ class Backend final : public c10d::Backend {
   // --- The group itself.
 
   void setTimeout(std::chrono::milliseconds time) override { group_->set_timeout(seconds_of(time)); }
-  // torch only asks that all ranks start from the same number.
+  // torch only requires that all ranks start from the same number.
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return collectives_; }
   void shutdown() override { group_->shutdown(); }
@@ -200,11 +200,11 @@ class Backend final : public c10d::Backend {
   }
 
  private:
-  // How torch's tools know a call.
+  // The names of a call in torch's tools.
   struct Kind {
     OpType type;
     const char* name;
-    bool in_place = false;  // they see the tensors as inputs too
+    bool in_place = false;  // the tools list the tensors as inputs too
   };
 
   // What the group keeps until a call has ended.
@@ -249,7 +249,7 @@ class Backend final : public c10d::Backend {
     return submit(std::move(call), kind, std::move(inputs), std::move(outputs));
   }
 
-  // In the words that torch's analyser of the flight recorder parses; empty: the profiler's title.
+  // The name in the form that torch's flight recorder analyser parses; empty: the profiler's title.
   std::string recorded_name(const pg::Call& call) const {
     switch (call.operation) {
       case Operation::Send: return label_ + ":send " + std::to_string(rank_) + "->" + std::to_string(call.peer);

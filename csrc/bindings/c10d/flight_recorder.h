@@ -26,7 +26,7 @@
 
 namespace theseus::c10d_adapter {
 
-// What an entry says about a call.
+// The fields of an entry that describe a call.
 struct RecordedCall {
   std::string_view name;
   const std::vector<at::Tensor>& inputs;

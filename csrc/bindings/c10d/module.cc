@@ -1,5 +1,5 @@
-// The Python module of the c10d::Backend. It is no part of the CMake build: its sources are installed with the package,
-// and theseus_py/torch/extension.py compiles them against the installed torch and that torch's pybind11.
+// The Python module of the c10d::Backend. CMake does not build it: its sources are installed with the package, and
+// theseus_py/torch/extension.py compiles them against the installed torch and that torch's pybind11.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 

@@ -45,9 +45,9 @@ class Work final : public c10d::Work {
   const Tensors& inputs() const { return in_place_ ? outputs_ : inputs_; }
   const Tensors& outputs() const { return outputs_; }
 
-  // Before anybody else has this object. Null: the call has ended.
+  // Call before this object is shared. Null: the call has ended.
   void follow(std::shared_ptr<pg::Work> work) { work_ = std::move(work); }
-  // Likewise. By default the future holds the outputs as one list.
+  // Also before it is shared. By default the future holds the outputs as one list.
   void set_future_value(c10::IValue value) { future_value_ = std::move(value); }
   void end(const pg::Error& error, int source) {
     source_.store(source, std::memory_order_relaxed);

@@ -1,4 +1,4 @@
-// flowsim._core: the fluid engine over arrays. flowsim/_core.pyi documents every name; the package flowsim is its face.
+// flowsim._core: the fluid engine over arrays. flowsim/_core.pyi documents every name; the package flowsim wraps it.
 #include <pybind11/numpy.h>
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
@@ -18,7 +18,7 @@ namespace theseus::flowsim {
 
 namespace {
 
-// Between two looks at Python's signals, so that Ctrl-C ends a long run.
+// Steps between two checks for Python's signals, so that Ctrl-C ends a long run.
 constexpr int64_t kStepsAtOnce = 100000;
 
 template <class T>
@@ -72,7 +72,7 @@ void check_length(const Array<T>& array, py::ssize_t length, const char* name) {
   }
 }
 
-// Adds all of `count` activities by add(i), or none.
+// Calls add(i) for each of `count` activities, and adds all or none.
 template <class Add>
 int32_t add_all(Network& network, py::ssize_t count, const Add& add) {
   const Network::Mark before = network.mark();
@@ -133,7 +133,7 @@ py::tuple timeline_arrays(const std::vector<RateChange>& changes) {
   return py::make_tuple(as_array(std::move(times)), as_array(std::move(flows)), as_array(std::move(rates)));
 }
 
-// On a copy, as other threads may add to the network while this one runs it.
+// Runs on a copy, since other threads may add to the network meanwhile.
 py::dict run(const Network& original, double until, bool timeline) {
   const auto network = std::make_unique<const Network>(original);
   Engine engine = take(Engine::create(*network, {until, timeline}));
@@ -162,7 +162,7 @@ py::dict run(const Network& original, double until, bool timeline) {
   return found;
 }
 
-// A Live with the network it needs, which is its own.
+// A Live that owns its network.
 struct OwnLive {
   explicit OwnLive(const Network& original) : network(std::make_unique<const Network>(original)), live(*network) {}
   std::unique_ptr<const Network> network;

@@ -1,5 +1,5 @@
-// _core.Driver: the seam to CUDA (drivers/cuda/api.h), call by call: devices, memory, streams and events. Python's
-// device arrays stand on it, and benchmarks/gpu_check.py tries its promises on a real driver.
+// _core.Driver: the CUDA driver interface (drivers/cuda/api.h), call by call: devices, memory, streams and events.
+// Python's device arrays are built on it, and the GPU check benchmark tests its contract on a real driver.
 //
 // Addresses and handles are ints. The GIL is released while a call runs.
 #include <pybind11/pybind11.h>
@@ -162,7 +162,7 @@ void bind_driver(py::module_& module) {
   bind_memory_calls(driver);
   bind_streams(driver);
   bind_events(driver);
-  // The one that THESEUS_DEVICE asks for; None on host memory.
+  // The driver that THESEUS_DEVICE selects; None on host memory.
   module.def("gpu_driver", &gpu_driver, py::return_value_policy::reference);
 }
 

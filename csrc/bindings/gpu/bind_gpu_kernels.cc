@@ -64,7 +64,7 @@ void launch(Driver& driver, int device, Address function, uint32_t grid, uint32_
   call([&] { return driver.launch(device, launch); });
 }
 
-// Runs and forgets a Python function on one of the driver's threads.
+// Runs a Python function on one of the driver's threads, and releases it.
 void call_python(void* argument) {
   const py::gil_scoped_acquire acquire;
   const std::unique_ptr<py::function> function(static_cast<py::function*>(argument));
@@ -78,7 +78,7 @@ void call_python(void* argument) {
 void call_host(Driver& driver, int device, Address stream, const py::function& function) {
   auto argument = std::make_unique<py::function>(function);
   call([&] { return driver.call_host(device, stream_at(stream), &call_python, argument.get()); });
-  (void)argument.release();  // call_python() has it now
+  (void)argument.release();  // call_python() owns it now
 }
 
 py::dict function_info(Driver& driver, int device, Address function) {
@@ -91,7 +91,7 @@ py::dict function_info(Driver& driver, int device, Address function) {
   return row;
 }
 
-// Users make graphs with CUDA's own calls; the emulator has no others than these.
+// On a real GPU, users make graphs with CUDA's own calls. On the emulator these are the only way.
 cuda::Emulator& emulator_of(Driver& driver) {
   if (!driver.emulated()) throw StatusError(Status::usage("graphs of a real driver are made by CUDA's own calls"));
   return static_cast<cuda::Emulator&>(driver);
@@ -153,7 +153,7 @@ void bind_graphs(DriverClass& driver) {
       });
 }
 
-// Waits until no kernel of this device is left to make; those made so far.
+// Waits until all queued kernels of this device are compiled, and returns the counts so far.
 py::dict settle_kernels(Driver& driver, int device) {
   CudaKernels& kernels = kernels_of(driver, device);
   {

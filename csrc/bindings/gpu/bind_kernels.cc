@@ -1,5 +1,4 @@
-// Kernels: their texts, the compiler of GPUs, and the folder of what it made. For tests and benchmarks of what
-// compilers make of them.
+// Kernel sources, the GPU compiler, and the kernel cache, for tests and benchmarks of the generated code.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -54,7 +53,7 @@ KernelText interpreting_kernel(const std::string& type, const std::string& op, b
   return interpreter_text(kernel.type, kernel.op, kernel.protocol);
 }
 
-// For any driver: what is compiled here is not loaded.
+// Stands for any driver version, since nothing compiled here is loaded.
 constexpr int kAnyDriver = 1000000;
 
 cuda::DeviceInfo device_of(int sm) {

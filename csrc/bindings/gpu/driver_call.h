@@ -1,4 +1,5 @@
-// How the bindings of the driver call it: ints for addresses and handles, no GIL meanwhile, exceptions for failures.
+// The conventions of the driver's bindings: ints for addresses and handles, no GIL during a call, exceptions for
+// failures.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -18,7 +19,7 @@ inline Address address_of(const void* pointer) { return reinterpret_cast<Address
 inline cuda::Stream stream_at(Address handle) { return reinterpret_cast<cuda::Stream>(handle); }
 inline cuda::Event event_at(Address handle) { return reinterpret_cast<cuda::Event>(handle); }
 
-// What `function` returns: a Status, which becomes nothing, or a Result, which becomes its value.
+// Returns nothing if `function` returns a Status, and the value if it returns a Result.
 template <class Call>
 auto call(const Call& function) {
   auto outcome = [&] {

@@ -15,9 +15,9 @@ struct Coflow {
   PyObject_HEAD CoflowTag tag;
 };
 
-// The tags outside of each `with` of this thread that is open. They lie here and not in the object, so that one object
-// serves any number of blocks and threads at once. Of a fixed size: what needs no constructor is reached without asking
-// whether it ran.
+// The tag from before each open `with` of this thread. They are kept here and not in the object, so that one object can
+// serve any number of blocks and threads at once. The size is fixed, because a thread_local without a constructor needs
+// no initialisation check.
 constexpr int kMaxOpen = 64;
 struct Outer {
   int open = 0;
@@ -25,8 +25,8 @@ struct Outer {
 };
 constinit thread_local Outer outer;
 
-// Words that callers write, in the order of an enumeration. Python interns those of a program's text, so that a look at
-// the pointer nearly always does.
+// The names that callers write, in the order of an enumeration. Python interns string literals, so comparing pointers
+// nearly always suffices.
 template <size_t N>
 class Words {
  public:
@@ -39,7 +39,7 @@ class Words {
     }
     return true;
   }
-  // N: it is none of them, or no text at all.
+  // Returns N if `word` is none of them, or not a string.
   size_t find(PyObject* word) const {
     for (size_t i = 0; i < N; ++i) {
       if (word == interned_[i]) return i;
@@ -51,7 +51,7 @@ class Words {
   }
 
  private:
-  std::array<std::string_view, N> texts_;  // each ends with a null
+  std::array<std::string_view, N> texts_;  // each is null-terminated
   std::array<PyObject*, N> interned_{};    // for the life of the process
 };
 
@@ -139,8 +139,9 @@ PyObject* enter(PyObject* self) {
   return self;
 }
 
-// Python binds a method to its object for each `with`, which costs as much as all that is done here. So `__enter__` of
-// a tag is the tag itself, and to call it is to enter; that of the class takes a tag, as contextlib.ExitStack has it.
+// Python binds a method to its object for each `with`, which costs as much as everything else here. So a tag's
+// `__enter__` is the tag itself, and calling the tag enters it. The class's `__enter__` takes a tag, as
+// contextlib.ExitStack expects.
 PyObject* find_enter(PyObject* descriptor, PyObject* self, PyObject*) {
   PyObject* found = self == nullptr || self == Py_None ? descriptor : self;
   Py_INCREF(found);
@@ -158,10 +159,10 @@ PyObject* call_of_class(PyObject*, PyObject* arguments, PyObject*) {
   return PyArg_ParseTuple(arguments, "O!:__enter__", coflow_type, &self) != 0 ? enter(self) : nullptr;
 }
 
-// A static method: which block ends is known without the object, and Python need not bind it.
+// A static method: the object is not needed to know which block ends, so Python need not bind it.
 PyObject* leave(PyObject*, PyObject* const*, Py_ssize_t) {
   Outer& here = outer;
-  // None is open where a block was entered on another thread.
+  // No block is open here if it was entered on another thread.
   if (here.open > 0) exchange_coflow(here.tags[static_cast<size_t>(--here.open)]);
   Py_RETURN_NONE;
 }

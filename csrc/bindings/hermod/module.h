@@ -1,4 +1,4 @@
-// What the files of this folder offer each other.
+// Declarations shared by the files of this folder.
 #pragma once
 
 #include <Python.h>

@@ -20,7 +20,7 @@ void read_transfers(py::handle value, const std::string& who, std::vector<Transf
     refuse(who, "transfers must have the shape (n, 6): src, dst, step, chunk, op, rail");
   }
   if (given.dtype().kind() != 'i') refuse(who, "transfers must be signed integers");
-  // Widened, never narrowed: a number too large for its field must not wrap around to a good one.
+  // Widened, never narrowed: a number too large for its field must not wrap around to a valid one.
   const auto wide = py::array_t<int64_t, py::array::c_style | py::array::forcecast>::ensure(given);
   if (!wide) throw py::error_already_set();
   const int64_t* row = wide.data();

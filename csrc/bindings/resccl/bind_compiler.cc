@@ -1,4 +1,4 @@
-// Built-in algorithms, the compiler, and what it makes of an algorithm on the way.
+// Built-in algorithms, the compiler, and its intermediate results.
 #include <pybind11/numpy.h>
 #include <pybind11/pybind11.h>
 

@@ -1,4 +1,4 @@
-// resccl._core: the Python face of the compiler. resccl/_core.pyi documents every name.
+// resccl._core: the compiler's Python bindings. resccl/_core.pyi documents every name.
 #include <pybind11/pybind11.h>
 
 #include "bindings/resccl/module.h"

@@ -1,4 +1,4 @@
-// Plans as bytes, and as dicts where somebody wants to look at them or write one.
+// Plans as bytes, and as dicts for reading or writing one by hand.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -152,7 +152,7 @@ py::dict decode_plan(const py::bytes& bytes, int rank) {
   return dict_of(take(rank < 0 ? parse_plan(text) : parse_plan_of_rank(text, rank)));
 }
 
-// What a plan says of itself, without its parts.
+// A plan's header fields, without the ranks' parts.
 py::dict head_of(const Plan& plan) {
   py::dict head;
   head["name"] = plan.name;

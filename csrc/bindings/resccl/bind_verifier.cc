@@ -1,4 +1,4 @@
-// The verifier; what it refuses is resccl.errors.VerificationError.
+// The verifier. A plan that it rejects raises resccl.errors.VerificationError.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 

@@ -1,5 +1,5 @@
-// How a failing Status becomes a Python exception here: ValueError for a wrong argument, resccl.LimitError for what is
-// too large, RuntimeError for the rest. The translator is this module's own (bind_errors.cc), and goes first.
+// How a failing Status becomes a Python exception here: ValueError for a wrong argument, resccl.LimitError for an
+// exceeded limit, RuntimeError for the rest. This module's own translator (bind_errors.cc) takes precedence.
 #pragma once
 
 #include "bindings/errors.h"

@@ -57,7 +57,7 @@ inline pybind11::sequence list(pybind11::handle value, const std::string& where,
   return pybind11::reinterpret_borrow<pybind11::sequence>(value);
 }
 
-// A dict whose keys are among `known`: a misspelt field must not pass for one left out.
+// A dict whose keys must be among `known`, so that a misspelt field is not taken for an omitted one.
 class Fields {
  public:
   Fields(pybind11::handle value, std::string where, std::initializer_list<const char*> known)

@@ -1,4 +1,4 @@
-// What the files of this folder offer each other: one bind function a file, all called by bind_core.cc.
+// Declarations shared by the files of this folder: one bind function per file, all called by bind_core.cc.
 #pragma once
 
 #include <pybind11/numpy.h>

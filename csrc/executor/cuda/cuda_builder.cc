@@ -10,7 +10,7 @@
 namespace theseus {
 namespace {
 
-// Who only moves elements moves them by their width, so that fewer kernels are made.
+// A plan that only copies elements needs only their width, so fewer kernels are compiled.
 DataType moved_as(DataType type) {
   switch (size_of(type)) {
     case 1: return DataType::Uint8;
@@ -113,7 +113,7 @@ Result<std::shared_ptr<Part>> CudaBuilder::links_part(const CudaSchedule& schedu
   return std::shared_ptr<Part>(std::move(part));
 }
 
-// A kernel whose TBs cannot all run at once would wait for itself for ever. The other ranks on this GPU have as many.
+// A kernel whose TBs cannot all run at once would deadlock. The other ranks on this GPU have as many TBs.
 Status CudaBuilder::check_resident(const CudaSchedule& schedule, const CudaKernel& kernel) const {
   if (schedule.blocks <= kMaxCudaBlocks && device_.residency().fits(schedule.blocks, kernel.resident)) return {};
   const std::string sharing =

@@ -36,16 +36,16 @@ struct CudaSchedule final : Part {
 struct CudaLinks final : Part {
   size_t bytes() const override { return sizeof *this + pointers.bytes(); }
   DeviceMemory pointers;          // Link*, by index of RankPlan::connections
-  std::vector<ProxyUse> proxied;  // those to other hosts
+  std::vector<ProxyUse> proxied;  // connections to other hosts
 };
 
 struct CudaRange final : Part {
   size_t bytes() const override { return sizeof *this; }
-  device::Request request{};  // all that follows from count, type and operation
+  device::Request request{};  // the fields that follow from count, type and operation
   size_t scratch_bytes = 0;
   size_t length_bytes = 0;  // of scratch_lengths, which lie behind the scratch memory
   const CudaKernel* interpreter = nullptr;
-  std::shared_ptr<const CudaKernels::Generated> generated;  // null: none is wanted
+  std::shared_ptr<const CudaKernels::Generated> generated;  // null: the plan gets no kernel of its own
 };
 
 // The parts of a path in a tree with a CudaBuilder.
@@ -59,12 +59,12 @@ CudaResources cuda_resources(const PartPointers& parts);
 
 class CudaBuilder final : public Builder {
  public:
-  // All outlive it.
+  // The arguments outlive the builder.
   CudaBuilder(int rank, CudaDevice& device, CudaKernels& kernels, ScheduleSource& schedules);
 
   Result<std::shared_ptr<Part>> build(Layer layer, const ResourceRequest& request, const Parts& above,
                                       Delta& delta) override;
-  // Parts never change, so a migrated one is made anew: uploading the difference alone would not be shorter.
+  // Parts are immutable, so a migrated one is rebuilt; uploading only the difference would be no faster.
   Result<std::shared_ptr<Part>> migrate(Layer layer, const ResourceRequest& request, const Parts& above,
                                         const std::shared_ptr<Part>& old, bool in_use, Delta& delta) override;
   size_t arena_need(const Parts& parts) const override;

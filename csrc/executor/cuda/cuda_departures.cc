@@ -40,8 +40,8 @@ Result<int> CudaDepartures::inspect(const Departures& departures) {
   return device_.proxy() == nullptr ? -1 : device_.proxy()->stuck_on();
 }
 
-// The peer writes nothing any more. So `taken` of an outgoing end is final, and so are the slots of an incoming one:
-// where a kernel has gone on meanwhile, the message that was next is still found.
+// The peer has stopped writing, so `taken` of an outgoing end is final, and so are the slots of an incoming one. Even
+// if a kernel has advanced meanwhile, the message that was next is still found.
 Result<bool> CudaDepartures::inspect(const CudaDevice::End& end) {
   if (!end.outgoing && ended_.contains(end.link.posted)) return false;
   device::U64 taken = 0;
@@ -67,7 +67,7 @@ Result<CudaDepartures::Slot> CudaDepartures::state_of(const device::Link& link, 
   return std::all_of(words.begin(), end, written) ? Slot::Whole : Slot::Partial;
 }
 
-// In both protocols, since the next kernel may use either.
+// Posts it in both protocols, since the next kernel may use either.
 Status CudaDepartures::post_marker(const CudaDevice::End& end, uint64_t number) {
   const device::Link& link = end.link;
   ended_.insert(link.posted);

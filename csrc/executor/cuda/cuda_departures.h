@@ -1,7 +1,7 @@
-// Keeps kernels from waiting for ever for ranks that have left, and still lets them take what those ranks sent.
+// Keeps kernels from waiting forever for ranks that have left, and still lets them receive what those ranks sent.
 //
-// Behind the last message of such a rank the host posts an end marker (transport/gpu/end_marker.h): here for ranks of
-// this host, by copies on a stream of its own, and in the proxy for the others.
+// The host posts an end marker (transport/gpu/end_marker.h) behind the last message of such a rank. This class does so
+// for ranks of this host, by copies on a stream of its own; the proxy does so for the others.
 #pragma once
 
 #include <atomic>
@@ -21,9 +21,9 @@ class CudaDepartures {
   CudaDepartures(const CudaDepartures&) = delete;
   CudaDepartures& operator=(const CudaDepartures&) = delete;
 
-  // To be called again and again, by one thread, while kernels run. Posts the markers that are due, and probes the
-  // peers that have not left. Returns a rank for which kernels cannot be released by a marker, or -1: it left a full
-  // link unread, or a message unfinished.
+  // One thread calls this periodically while kernels run. It posts the markers that are due, and probes the peers that
+  // have not left. Returns a rank that blocks kernels in a way that no marker can end (it left a full link unread, or a
+  // message unfinished), or -1.
   Result<int> inspect(const Departures& departures);
   // The last rank that got a marker; -1: none. From any thread.
   int marked() const;
@@ -38,7 +38,7 @@ class CudaDepartures {
   Status copy(void* to, const void* from, size_t bytes);
 
   CudaDevice& device_;
-  cuda::Stream stream_ = nullptr;       // the device's own may hold a barrier that waits
+  cuda::Stream stream_ = nullptr;  // the device's own stream may be blocked by a barrier
   std::set<const device::U64*> ended_;  // incoming ends with a marker, by Link::posted
   std::atomic<int> marked_{-1};
 };

@@ -103,7 +103,7 @@ Result<DeviceMemory> CudaDevice::zeroed(size_t bytes) {
   return memory;
 }
 
-// The receiver's block holds slots, lines and posted words; the sender's the count of what was taken.
+// The receiver's block holds the slots, lines and posted words; the sender's holds the count of consumed messages.
 Result<device::Link> CudaDevice::describe(const Connection& connection) {
   if (links_ == nullptr) return Status::internal("one rank has no peers");
   if (is_far(connection.peer)) return describe_far(connection);
@@ -131,7 +131,7 @@ Result<device::Link> CudaDevice::describe_far(const Connection& connection) {
   return (*end)->link();
 }
 
-// Rails are something between hosts.
+// Rails exist only between hosts.
 CudaDevice::Connector CudaDevice::connector_of(const Connection& connection) const {
   return {connection.outgoing, connection.peer, is_far(connection.peer) ? connection.rail : 0, connection.channel};
 }

@@ -1,7 +1,7 @@
-// What a communicator has on its GPU, whatever plans it runs there: links to peers, counters, the words by which the
-// host stops kernels and kernels tell the host what is wrong.
+// A communicator's state on its GPU that is independent of plans: links to peers, counters, the abort word by which the
+// host stops kernels, and the fault word by which kernels report errors.
 //
-// A link lives as long as the communicator, like a port on the host: its counters outlive every migration.
+// A link lives as long as the communicator, like a port on the host, so its counters survive every migration.
 #pragma once
 
 #include <cstddef>
@@ -34,15 +34,15 @@ struct CudaGeometry {
   uint32_t slots = 8;
   uint32_t lines = 513;  // of an LL slot: 4 KB of data; 0: no LL, as where ranks are on several hosts
 
-  size_t posted_at() const { return 256; }  // before it: how many messages a peer is done with
+  size_t posted_at() const { return 256; }  // preceded by the count of messages that the peer has consumed
   size_t lines_at() const { return posted_at() + round_up(slots * sizeof(uint64_t)); }
   size_t slots_at() const { return lines_at() + round_up(size_t{slots} * lines * device::kLineBytes); }
   size_t block_bytes() const { return round_up(slots_at() + size_t{slots} * slot_bytes); }
   static size_t round_up(size_t bytes) { return (bytes + 255) / 256 * 256; }
 };
 
-// Memory of a device, given back at the end: then, or later (cuda::DeferredFreeList). Whoever drops it has seen to it
-// that no kernel uses it any more.
+// Owns device memory, which is freed at destruction or later (cuda::DeferredFreeList). The owner must ensure that no
+// kernel uses it by then.
 class DeviceMemory {
  public:
   DeviceMemory() = default;
@@ -67,7 +67,7 @@ class CudaDevice {
   // `links`: null with one rank. `sharers`: ranks of this communicator on this very GPU.
   static Result<std::unique_ptr<CudaDevice>> open(cuda::Driver& driver, int ordinal, const CudaGeometry& geometry,
                                                   std::unique_ptr<P2pLinks> links, const DeviceSharers& sharers);
-  // No kernel of this communicator runs any more.
+  // No kernel of this communicator may be running.
   ~CudaDevice();
   CudaDevice(const CudaDevice&) = delete;
   CudaDevice& operator=(const CudaDevice&) = delete;
@@ -90,7 +90,7 @@ class CudaDevice {
   Proxy* proxy() const { return proxy_.get(); }  // null: all ranks are on one host
   bool is_far(int peer) const { return proxy_ != nullptr && !links_->is_local(peer); }
 
-  // This rank's end of a connection, made when it is first asked for. `fresh`: it was.
+  // This rank's end of a connection, created at the first request, which sets `fresh`.
   Result<device::Link*> link(const Connection& connection, bool& fresh);
   // The same end where the peer is on another host, else null. After link().
   ProxyEnd* proxy_end(const Connection& connection) const;
@@ -98,17 +98,17 @@ class CudaDevice {
   struct End {
     int peer;
     bool outgoing;
-    device::Link link;  // as it was made: its counters lie on the GPU
+    device::Link link;  // as created; its counters are on the GPU
   };
   std::vector<End> ends() const;
-  // To be called before each launch on `stream` that moves messages over such ends; graphs call it anew when they run.
+  // Call before each launch on `stream` that moves messages over proxied ends. A graph repeats the call when it runs.
   Status announce(const std::vector<ProxyUse>& uses, uint64_t micro_batches, cuda::Stream stream);
 
   // Memory with `bytes` of `data` in it.
   Result<DeviceMemory> upload(const void* data, size_t bytes);
-  // Memory that is zero.
+  // Zero-filled memory.
   Result<DeviceMemory> zeroed(size_t bytes);
-  // Waits for a copy that is no part of a request.
+  // A synchronous copy outside any request.
   Status copy_now(void* to, const void* from, size_t bytes);
 
   device::Progress* progress() const { return static_cast<device::Progress*>(progress_.get()); }
@@ -116,12 +116,12 @@ class CudaDevice {
   device::U64* fault_word() const { return &control_->fault; }
   cuda::Stream stream() const { return stream_; }  // of this communicator's own work
 
-  // Kernels under way leave, those to come leave at once. From any thread.
+  // Makes running kernels return, and later ones return at once. From any thread.
   void abort() {
     __atomic_store_n(&control_->abort, 1u, __ATOMIC_RELEASE);
     if (proxy_ != nullptr) proxy_->abort();
   }
-  // What a kernel reported last; 0: nothing.
+  // The last fault that a kernel reported; 0: none.
   uint64_t fault() const { return __atomic_load_n(&control_->fault, __ATOMIC_ACQUIRE); }
 
  private:

@@ -24,7 +24,7 @@ Result<cuda::Event> CudaExecution::take_event() {
 
 Status CudaExecution::admit(uint64_t blocks, uint64_t resident, cuda::Stream stream) {
   THESEUS_TRY(device_.residency().admit(blocks, resident, stream, capturing_));
-  // From here on nothing that waits for the device may be called, before its peers have launched theirs.
+  // From here until the peers have launched their kernels, no call may wait for the device.
   device_.retired().begin_work();
   ++launches_;
   return {};
@@ -35,7 +35,7 @@ void CudaExecution::let_go(const UnderWay& request) {
   for (int i = 0; i < request.launches; ++i) device_.retired().end_work();
 }
 
-// What it held goes back outside the lock, since that may wait for the device.
+// The request's resources are released outside the lock, since that may wait for the device.
 void CudaExecution::let_go_of_oldest() {
   std::unique_lock lock(under_way_mutex_);
   const UnderWay request = std::move(under_way_.front());
@@ -49,9 +49,9 @@ Status CudaExecution::begin(cuda::Stream stream) {
   Result<cuda::Capture> capture = device_.driver().capture(device_.ordinal(), stream);
   if (!capture.ok()) return capture.status();
   capturing_ = capture->state != cuda::Capture::State::None;
-  // One handle stands for the default streams of all threads, where each has its own.
+  // The per-thread default stream has one handle, but is a different stream in each thread.
   if (under_way_.empty() || (last_stream_ == stream && stream != cuda::per_thread_stream())) return {};
-  // A captured request runs when its graph does: the user orders that.
+  // A captured request runs when its graph does, in the order that the user sets.
   if (capturing_) return {};
   return device_.driver().wait(device_.ordinal(), stream, under_way_.back().done);
 }
@@ -74,7 +74,7 @@ Status CudaExecution::end(cuda::Stream stream, UnderWay request) {
   Result<cuda::Event> done = take_event();
   Status recorded = done.ok() ? device_.driver().record(device_.ordinal(), *done, stream) : done.status();
   if (!recorded.ok()) {
-    // Nothing tells when its kernels are done, so what they use stays to the end.
+    // The end of a graph's kernels cannot be observed, so their resources stay until the communicator ends.
     captured_.push_back(std::move(request));
     return recorded;
   }

@@ -1,7 +1,7 @@
-// Requests of one communicator on its GPU: each a launch on the user's stream, behind the communicator's request before
-// it, whatever stream that was on. Calls return at once.
+// Launches one communicator's requests on its GPU. Each runs on the user's stream, ordered behind the communicator's
+// previous request on whichever stream. Calls return at once.
 //
-// What a request works with is held (`Hold`) until its kernels are done; collect() lets go of that.
+// A request's resources are held until its kernels are done; collect() releases them.
 #pragma once
 
 #include <atomic>
@@ -18,17 +18,17 @@ namespace theseus {
 
 struct CudaCall {
   CudaResources resources;
-  Binding binding;                  // of the buffers that the plan works on; piece_bytes is not looked at
-  const void* scalar_at = nullptr;  // of the factor of what is read from Input, if binding.scalar is null
-  int divide_by = 0;                // integer Avg: what Output is divided by; 0: nothing
+  Binding binding;  // the buffers that the plan works on; piece_bytes is ignored
+  const void* scalar_at = nullptr;  // address of the factor that scales Input, if binding.scalar is null
+  int divide_by = 0;  // integer Avg: the divisor of Output; 0: none
   size_t output_elements = 0;
 };
 
 class CudaExecution {
  public:
-  // Both outlive it.
+  // The arguments outlive this object.
   CudaExecution(CudaDevice& device, CudaKernels& kernels) : device_(device), kernels_(kernels) {}
-  // Every kernel is done.
+  // All kernels must be done.
   ~CudaExecution();
   CudaExecution(const CudaExecution&) = delete;
   CudaExecution& operator=(const CudaExecution&) = delete;
@@ -36,23 +36,23 @@ class CudaExecution {
   // Between these two a request may queue any work on `stream`.
   Status begin(cuda::Stream stream);
   Status end(cuda::Stream stream, ResourceTree::Lease lease, const SignatureTag& tag);
-  // The same for a request without a plan; `held` is what it works with.
+  // The same for a request without a plan; `held` is the memory that it uses.
   Status end(cuda::Stream stream, std::shared_ptr<void> held);
-  // Between them: whether the work goes into a CUDA graph.
+  // Between begin() and end(): whether the work is being captured into a CUDA graph.
   bool capturing() const { return capturing_; }
   // Before a launch whose TBs wait for those of other ranks: see Residency.
   Status admit(uint64_t blocks, uint64_t resident, cuda::Stream stream);
   // Queues the kernels of a request.
   Status launch(const CudaCall& call, cuda::Stream stream);
 
-  // Lets go of what requests held that are done by now.
+  // Releases the resources of the requests that are done.
   Status collect();
-  // Waits until all are done: with CudaDevice::abort() before it, without peers.
+  // Waits until all requests are done. After CudaDevice::abort(), they do not wait for peers.
   Status settle();
   // Whether all that was launched is done.
   Result<bool> idle();
 
-  // The oldest request that is not done; what graphs replay is not known here. From any thread.
+  // The oldest request that is not done. Replays of graphs are not seen here. From any thread.
   struct Unfinished {
     uint64_t number = 0;              // counts requests from 1; 0: there is none
     std::optional<SignatureTag> tag;  // of a collective
@@ -66,25 +66,25 @@ class CudaExecution {
     cuda::Event done;
     ResourceTree::Lease lease;
     std::shared_ptr<void> held;
-    int launches;  // of those that wait for other ranks
+    int launches;  // that wait for other ranks
     Unfinished which = {};
   };
   Result<cuda::Event> take_event();
   Status end(cuda::Stream stream, UnderWay request);
-  // The kernels of a request are done.
+  // Call when the request's kernels are done.
   void let_go(const UnderWay& request);
   void let_go_of_oldest();
 
   CudaDevice& device_;
   CudaKernels& kernels_;
   uint64_t requests_ = 0;
-  mutable std::mutex under_way_mutex_;  // to change the list, and for other threads to read it
+  mutable std::mutex under_way_mutex_;  // held to change the list, and by other threads to read it
   std::deque<UnderWay> under_way_;      // in order
   mutable uint64_t seen_done_ = 0;      // the newest that oldest_unfinished() found done; under the same mutex
-  std::vector<UnderWay> captured_;      // graphs may run them again and again, so these stay
+  std::vector<UnderWay> captured_;  // kept, since graphs may run them any number of times
   std::atomic<bool> has_captured_{false};
   std::vector<cuda::Event> free_;
-  std::optional<cuda::Stream> last_stream_;  // of the newest request that is under way
+  std::optional<cuda::Stream> last_stream_;  // of the newest request in flight
   bool capturing_ = false;                   // between begin() and end()
   int launches_ = 0;                         // likewise
 };

@@ -66,7 +66,7 @@ Result<const CudaKernel*> CudaKernels::transfer() {
   return take("transfer", [] { return transfer_text(); });
 }
 
-// One caller makes it, the others wait for that.
+// One caller compiles the kernel, and the others wait for it.
 Result<const CudaKernel*> CudaKernels::take(const std::string& name, const std::function<KernelText()>& text) {
   std::shared_ptr<Entry> entry;
   {
@@ -145,7 +145,7 @@ void CudaKernels::settle() {
   changed_.wait(lock, [this] { return jobs_.empty() && !busy_; });
 }
 
-// Whoever runs the plan goes on with the interpreting kernel where nothing comes of this.
+// If this fails, the plan keeps running on the interpreting kernel.
 void CudaKernels::finish(const Job& job) {
   const ExitDelay delay;
   if (!delay.granted()) return;

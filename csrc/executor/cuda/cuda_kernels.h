@@ -1,8 +1,8 @@
-// The kernels of a GPU, for all communicators of the process: compiled when they are first needed, or found on disk
+// The kernels of a GPU, shared by all communicators of the process. Each is compiled at first use or found on disk
 // (KernelFiles), and loaded once.
 //
-// A call that has to run gets the interpreting kernel, compiled on the spot where it has never been before. Kernels
-// generated for one plan are made on a thread of their own; until such a one is loaded, the interpreting one runs.
+// A call that must run now gets the interpreting kernel, compiled on the spot if necessary. Kernels generated for one
+// plan are compiled on a background thread; the interpreting kernel runs until they are loaded.
 #pragma once
 
 #include <atomic>
@@ -26,7 +26,7 @@
 namespace theseus {
 
 cuda::KernelSource source_of(const KernelText& text);
-// All that an image depends on, as one text: what it is filed under. `compiler`: its identity().
+// The cache key of an image: everything that it depends on, as one text. `compiler`: the compiler's identity().
 std::string key_of(const KernelText& text, const std::string& compiler);
 
 struct CudaKernel {
@@ -38,20 +38,20 @@ struct CudaKernel {
 
 class CudaKernels {
  public:
-  // Those of one device; never destroyed.
+  // The kernels of one device; never destroyed.
   static CudaKernels& of(cuda::Driver& driver, const cuda::DeviceInfo& device);
   CudaKernels(cuda::Driver& driver, const cuda::DeviceInfo& device, KernelFiles files)
       : driver_(driver), device_(device), files_(std::move(files)) {}
-  // Waits for the kernel that is being made.
+  // Waits for the kernel that is being compiled.
   ~CudaKernels();
 
-  // Each waits until the kernel is loaded; the outcome, good or bad, is remembered.
+  // Each waits until its kernel is loaded. The outcome is cached, even a failure.
   Result<const CudaKernel*> interpreter(DataType type, RedOp op, device::Protocol protocol);
   Result<const CudaKernel*> division(DataType type);
   Result<const CudaKernel*> transfer();
 
-  // A kernel of `name`, which says all that the text depends on: null until it is loaded. The first call has it made in
-  // the background; `text` is called there.
+  // A generated kernel, which is null until it is loaded. `name` covers everything that the source depends on. The
+  // first call starts the compilation in the background, where `text` is called.
   class Generated {
    public:
     const CudaKernel* get() const { return kernel_.load(std::memory_order_acquire); }
@@ -61,7 +61,7 @@ class CudaKernels {
     std::atomic<const CudaKernel*> kernel_{nullptr};
   };
   std::shared_ptr<const Generated> generate(const std::string& name, std::function<KernelText()> text);
-  // Waits until nothing is left to make.
+  // Waits until no kernel is left to compile.
   void settle();
 
   // Generated kernels loaded so far.

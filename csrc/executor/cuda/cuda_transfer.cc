@@ -13,8 +13,8 @@ static_assert(sizeof(device::TransferRequest) <= cuda::kMaxParameterBytes);
 
 // Below this a second TB gains nothing.
 constexpr size_t kBytesPerWay = 1 << 20;
-// Of one peer and direction: as many as it takes to fill a link between GPUs. Each has a block of memory of its own, so
-// that with many ranks there are fewer.
+// The most links per peer and direction: enough to fill a connection between GPUs. Each has its own block of memory, so
+// there are fewer with many ranks.
 constexpr int kMaxWays = 8;
 constexpr int kMaxWaysOfARank = 64;
 
@@ -28,12 +28,12 @@ device::TransferHead head_of(const RequestSignature& signature) {
   return head;
 }
 
-// Of a transfer that goes in slots.
+// The number of messages of a transfer that uses slots.
 size_t messages_in(size_t bytes, const CudaGeometry& geometry) {
   return (sizeof(device::TransferHead) + bytes + geometry.slot_bytes - 1) / geometry.slot_bytes;
 }
 
-// What a peer's memory said, which may be anything.
+// `head` comes from a peer's memory, and may hold anything.
 RequestSignature signature_of(const device::TransferHead& head) {
   RequestSignature signature;
   signature.count = head.count;
@@ -156,7 +156,7 @@ Status CudaTransfers::reserve_cursors(size_t lanes) {
   return {};
 }
 
-// Lanes by peer and direction; the transfers of a lane stand together, in the order of the calls.
+// Groups the transfers into lanes by peer and direction. Those of a lane are adjacent, in the order of the calls.
 Status CudaTransfers::fill(const std::vector<CudaTransfer>& transfers, Filled& filled) {
   std::map<std::pair<int, bool>, std::vector<const CudaTransfer*>> queues;
   for (const CudaTransfer& transfer : transfers) queues[{transfer.peer, transfer.sends}].push_back(&transfer);
@@ -200,7 +200,7 @@ Status CudaTransfers::fill(const std::vector<CudaTransfer>& transfers, Filled& f
   return {};
 }
 
-// `then` goes on once `first` has come to where it is now.
+// Makes `then` wait for the work that `first` holds now.
 Status CudaTransfers::order(cuda::Stream first, cuda::Stream then) {
   cuda::Event& event = events_[first];
   if (event == nullptr) {
@@ -208,7 +208,7 @@ Status CudaTransfers::order(cuda::Stream first, cuda::Stream then) {
     if (!made.ok()) return made.status();
     event = *made;
   }
-  // A wait keeps to the record that it was queued behind, so the event may be recorded again at once.
+  // A wait refers to the record that preceded it, so the event may be recorded again at once.
   THESEUS_TRY(device_.driver().record(device_.ordinal(), event, first));
   return device_.driver().wait(device_.ordinal(), then, event);
 }

@@ -1,8 +1,8 @@
-// Sends and receives of one communicator on its GPU: those of one group, or of one uneven all-to-all, as one launch on
-// the caller's stream. Calls return at once; between two ranks transfers keep their order in each direction.
+// Launches one communicator's sends and receives on its GPU. Those of one group, or of one uneven all-to-all, are one
+// launch on the caller's stream. Calls return at once; between two ranks transfers keep their order in each direction.
 //
-// The links are CudaDevice's, on channels that no plan has, so that the messages of plans and of transfers are numbered
-// apart. They are made when a pair of ranks first uses them.
+// The links are CudaDevice's, on channels that no plan uses, so plans and transfers number their messages separately. A
+// link is created when a pair of ranks first uses it.
 #pragma once
 
 #include <cstdint>
@@ -17,8 +17,8 @@
 
 namespace theseus {
 
-// Of Connection::channel; inside a host a transfer's `way` is added, between hosts it is the rail. Plans have those
-// below.
+// The first Connection::channel of transfers; plans use lower ones. Inside a host a transfer's `way` is added to it;
+// between hosts the way is the rail.
 inline constexpr int kTransferChannel = 1 << 14;
 
 struct CudaTransfer {
@@ -29,7 +29,7 @@ struct CudaTransfer {
   RequestSignature signature;  // what both ends must agree on; `rank` is this one
 };
 
-// What a rank sends itself.
+// Data that a rank sends to itself.
 struct CudaCopy {
   void* to = nullptr;
   const void* from = nullptr;
@@ -38,36 +38,35 @@ struct CudaCopy {
 
 class CudaTransfers {
  public:
-  // All outlive it. `ranks`, `rails`: of the communicator.
+  // The references outlive this object. `ranks`, `rails`: of the communicator.
   CudaTransfers(CudaDevice& device, CudaKernels& kernels, CudaExecution& execution, int ranks, int rails);
-  // Every kernel is done.
+  // All kernels must be done.
   ~CudaTransfers();
   CudaTransfers(const CudaTransfers&) = delete;
   CudaTransfers& operator=(const CudaTransfers&) = delete;
 
-  // Makes what launch() needs of kernels and links, so that it waits for nobody.
+  // Prepares the kernel and the links, so that launch() does not wait.
   Status make_ready(const std::vector<CudaTransfer>& transfers);
-  // Queues them all, behind what `streams` hold; what those hold later waits for them. `streams`: at least one, no two
-  // alike. The kernel runs on the first, between CudaExecution::begin() and end(). `held` is for end(), even after
-  // a failure.
+  // Queues the transfers and copies behind the work on `streams`, and makes later work on these wait for them.
+  // `streams`: at least one, all different. The kernel runs on the first, between CudaExecution::begin() and end().
+  // Pass `held` to end(), even after a failure.
   Status launch(const std::vector<CudaTransfer>& transfers, const std::vector<CudaCopy>& copies,
                 const std::vector<cuda::Stream>& streams, std::shared_ptr<void>& held);
 
-  // What a kernel of transfers found wrong, in words; ok where `word` (CudaDevice::fault) is none of theirs. From any
-  // thread.
+  // Describes the fault of a transfer kernel; ok if `word` (CudaDevice::fault) is not such a fault. From any thread.
   Status fault(uint64_t word) const;
   // The rank whose end marker (transport/gpu/end_marker.h) that kernel found; -1: it found something else.
   int missed_rank(uint64_t word) const;
 
  private:
-  struct Pinned;   // memory that a launch's lists lie in
+  struct Pinned;  // memory for a launch's lists
   struct Pool;     // of such memory
   struct Filled {  // a launch
     device::TransferRequest request{};
     std::shared_ptr<Pinned> lists;  // null: they are in the request
     std::vector<ProxyUse> proxied;
   };
-  // Links that a transfer's messages are dealt to; equal at both ends.
+  // The number of links that a transfer's messages are spread over; equal at both ends.
   uint32_t ways_of(const CudaTransfer& transfer) const;
   Connection connection_of(const CudaTransfer& transfer, uint32_t way) const;
   uint64_t messages_of(const std::vector<const CudaTransfer*>& queue, uint32_t way) const;
@@ -83,7 +82,7 @@ class CudaTransfers {
   int rails_;
   const CudaKernel* kernel_ = nullptr;
   device::TransferMismatch* found_ = nullptr;  // pinned; kMaxCudaBlocks
-  std::vector<DeviceMemory> cursors_;          // the last is in use, the others may still be
+  std::vector<DeviceMemory> cursors_;  // new launches use the last; queued ones may still use the others
   std::shared_ptr<Pool> pool_;
   std::map<cuda::Stream, cuda::Event> events_;  // by the stream that they are recorded on
 };

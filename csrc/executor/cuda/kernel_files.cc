@@ -20,7 +20,7 @@ namespace theseus {
 namespace {
 
 constexpr uint64_t kMagic = 0x314c4e524b534854;  // "THSKRNL1"
-// Above any kernel; what is larger was not written here.
+// Larger than any kernel, so a larger file was not written by this library.
 constexpr uint64_t kLargestImage = 256 << 20;
 
 struct Head {
@@ -82,7 +82,7 @@ std::string KernelFiles::path_of(std::string_view key) const {
   return folder_ + name;
 }
 
-// An image is code that this process will run: only a file that this user alone may have written will do.
+// An image is code that this process will run, so the file must be writable by this user only.
 std::optional<std::string> KernelFiles::load(std::string_view key) const {
   if (folder_.empty()) return std::nullopt;
   const Fd fd(open(path_of(key).c_str(), O_RDONLY | O_CLOEXEC | O_NOFOLLOW));

@@ -1,8 +1,8 @@
-// Compiled kernels on disk, so that a process compiles what no process of this user has compiled before.
+// The kernel cache on disk, so that a process compiles only what no process of this user has compiled before.
 //
-// A file is found by everything that its contents depend on: source, compiler, flags, architecture. It is written under
-// a temporary name and renamed, so that readers see it whole or not at all, and checked when it is read: a file that is
-// short, damaged, another user's, or of another key counts as missing.
+// A file is keyed by everything that its contents depend on: source, compiler, flags, architecture. It is written under
+// a temporary name and renamed, so readers see it whole or not at all. A file that is short, damaged, another user's,
+// or has another key counts as missing.
 #pragma once
 
 #include <optional>
@@ -15,10 +15,10 @@ namespace theseus {
 
 class KernelFiles {
  public:
-  // `folder` is made when it is first written to; empty: nothing is kept.
+  // `folder` is created at the first write; empty: nothing is cached.
   explicit KernelFiles(std::string folder) : folder_(std::move(folder)) {}
-  // THESEUS_KERNEL_CACHE, else $XDG_CACHE_HOME/theseus/kernels, else ~/.cache/theseus/kernels; "off", or no home:
-  // nothing is kept.
+  // Uses THESEUS_KERNEL_CACHE, else $XDG_CACHE_HOME/theseus/kernels, else ~/.cache/theseus/kernels. With "off", or
+  // without a home directory, nothing is cached.
   static KernelFiles of_settings();
 
   // `key`: the whole text that the image depends on.

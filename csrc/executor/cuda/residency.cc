@@ -17,7 +17,7 @@ Residency& Residency::of(cuda::Driver& driver, int device) {
 
 std::unique_ptr<Residency::Member> Residency::join(const DeviceSharers& sharers) {
   const std::lock_guard lock(mutex_);
-  // Communicators of one rank have no id to tell them apart.
+  // Communicators of one rank have no id that tells them apart.
   auto found = std::find_if(claims_.begin(), claims_.end(), [&](const Claim& claim) {
     return sharers.ranks > 1 && claim.sharers.ranks > 1 && claim.sharers.communicator == sharers.communicator;
   });
@@ -37,10 +37,10 @@ uint64_t Residency::limit() const {
   return limit;
 }
 
-// Rounded up for each rank, so that a sum that fits is one that does.
+// Rounded up per rank, so that the sum never underestimates.
 uint64_t Residency::need(const Claim& claim, uint64_t blocks, uint64_t resident) const {
   if (resident == 0) return blocks == 0 ? 0 : 2 * kWhole;
-  // A process that has more of the communicator's ranks here than its share of the limit counts would not help it.
+  // If a process holds more of the communicator's ranks than its share of the limit allows for, the limit cannot help.
   return blocks * static_cast<uint64_t>(claim.sharers.here) * kWhole / resident +
          (blocks * static_cast<uint64_t>(claim.sharers.here) * kWhole % resident != 0 ? 1 : 0);
 }

@@ -1,13 +1,13 @@
-// Which launches may be on a GPU at a time, over all communicators of this process: TBs wait for each other, so those
-// that do must all be resident, or they wait for ever.
+// Admission control for the launches of all communicators of this process on one GPU. TBs that wait for each other must
+// all be resident at once, or they deadlock.
 //
-// The launches of one communicator come one after another on each of its ranks, and its ranks in this process on this
-// GPU wait for each other. So a communicator claims room for all of these at once, when the first of them launches, and
-// keeps it until none has anything under way. One that does not fit beside the others waits, on the GPU, for what these
-// have under way; all its ranks wait for the same. Processes that share a GPU divide it by their ranks there, as far as
-// their common communicators tell them: a process cannot see what else runs.
+// On each rank, a communicator's launches run one after another, and its ranks on this GPU wait for each other. So when
+// the first of them launches, the communicator claims room for all its ranks in this process, and keeps the claim until
+// none has work in flight. A communicator that does not fit beside the others waits on the GPU for their work in
+// flight; all its ranks wait for the same events. Processes that share a GPU divide it by their numbers of ranks, as
+// far as common communicators reveal these: a process cannot see what else runs.
 //
-// Ranks have to call communicators in one order where these do not fit beside each other, as NCCL asks of its users.
+// If communicators do not fit beside each other, all ranks must call them in the same order, as NCCL also requires.
 #pragma once
 
 #include <cstdint>
@@ -24,7 +24,7 @@
 
 namespace theseus {
 
-// How a communicator's ranks lie on one GPU.
+// A communicator's ranks on one GPU.
 struct DeviceSharers {
   CommId communicator;
   int ranks = 1;  // on this GPU
@@ -33,11 +33,11 @@ struct DeviceSharers {
 
 class Residency {
  public:
-  // That of one device; never destroyed.
+  // The instance for one device; never destroyed.
   static Residency& of(cuda::Driver& driver, int device);
   Residency(cuda::Driver& driver, int device) : driver_(driver), device_(device) {}
 
-  // One rank. Not movable: the others' gates name it.
+  // One rank. It cannot move, because the gates of other ranks refer to it.
   class Member;
   std::unique_ptr<Member> join(const DeviceSharers& sharers);
 
@@ -49,10 +49,10 @@ class Residency {
   struct Claim {
     DeviceSharers sharers;
     std::set<Member*> members{};
-    uint64_t size = 0;          // of the GPU, in kWhole-ths, for all ranks here
-    uint64_t captured = 0;      // likewise, of what graphs may launch at any time
-    uint64_t gates = 0;         // how often the claim grew behind others
-    std::vector<Event> gate{};  // what the last growth waits for and is not done
+    uint64_t size = 0;  // share of the GPU, in units of 1/kWhole, for all ranks here
+    uint64_t captured = 0;  // the same for what graphs may launch at any time
+    uint64_t gates = 0;  // how often the claim had to wait for others to grow
+    std::vector<Event> gate{};  // unfinished events that the last growth waits for
   };
   static constexpr uint64_t kWhole = 1 << 20;
 
@@ -67,21 +67,21 @@ class Residency {
 
 class Residency::Member {
  public:
-  // Nothing of it is under way.
+  // The rank may have no work in flight.
   ~Member();
   Member(const Member&) = delete;
   Member& operator=(const Member&) = delete;
 
   // Whether a launch of `blocks` TBs on each rank, of a kernel of which `resident` fit on the whole GPU, ever fits.
   bool fits(uint64_t blocks, uint64_t resident) const;
-  // Before such a launch: makes `stream` wait for what it does not fit beside. InvalidUsage where it never fits, or not
-  // beside what was captured into graphs.
+  // Call before such a launch: makes `stream` wait for the work that it does not fit beside. InvalidUsage if it never
+  // fits, or does not fit beside the work captured into graphs.
   Status admit(uint64_t blocks, uint64_t resident, cuda::Stream stream, bool captured);
-  // After it, and everything else of the request: `event` is recorded, and stays so until left().
+  // Call after the request's last launch. `event` is recorded, and must stay so until left().
   void launched(cuda::Event event);
-  // The oldest one is reached.
+  // The oldest event has completed.
   void left(cuda::Event event);
-  // So is everything that was captured.
+  // All captured work has completed.
   void forget_captured();
 
  private:

@@ -11,12 +11,12 @@ namespace {
 
 // Below this a copy is cheaper than waiting for the receiver to be done with the buffer.
 constexpr size_t kSmallestReference = 4096;
-// Up to this a copy of one's own is cheaper than a second look at another connection's slot.
+// Up to this size a separate copy is cheaper than polling another connection's slot.
 constexpr size_t kLargestUnshared = 2048;
 
-// From this size on a copy inside a rank goes around the caches: no cache would hold it until it is read again.
+// From this size on, a copy inside a rank bypasses the caches: no cache would hold the data until it is read again.
 constexpr size_t kSmallestStreamed = 4 << 20;
-// The same for what arrives in pieces (Shape::streaming), where a piece is long enough to be worth the fence.
+// The same for data that arrives in pieces (Shape::streaming), if a piece is long enough to pay for the fence.
 constexpr size_t kSmallestStreamedPiece = 16 << 10;
 
 }  // namespace
@@ -39,7 +39,7 @@ void Execution::start(const Binding& binding) {
 void Execution::adopt(const Program& program, const Shape& shape) {
   program_ = &program;
   shape_ = &shape;
-  // What lies in Scratch is written in a request before it is read there, and its length with it.
+  // A request writes Scratch, and its lengths, before it reads them, so they need no clearing.
   if (scratch_lengths_.size() < shape.scratch_lengths) scratch_lengths_.resize(shape.scratch_lengths);
   if (shape.scratch_bytes > arena_bytes_) resize_arena(shape.scratch_bytes);
   const size_t blocks = program.blocks().size();
@@ -134,8 +134,8 @@ void Execution::next_loop(const Program::Block& block, BlockState& state) {
   state.micro_batch = 0;
 }
 
-// Instructions of a block that are done for good, counted from its first: those before the oldest Send whose receiver
-// has not yet let go of the reference, whatever was issued after it.
+// The number of a block's instructions that are finished: those before the oldest Send whose reference the receiver has
+// not yet released, regardless of later ones.
 uint64_t Execution::finished(BlockState& state) {
   if (state.out == 0) [[likely]]
     return state.issued;
@@ -250,7 +250,7 @@ bool Execution::receive(const Step& step, BlockState& state) {
   return true;
 }
 
-// The fused forms: what arrives goes on to the next rank without a second pass over memory.
+// The fused instructions: received data goes on to the next rank without a second pass over memory.
 bool Execution::receive_send(const Step& step, BlockState& state) {
   const Message* message = arrived(*step.recv);
   if (message == nullptr) return false;
@@ -297,7 +297,7 @@ bool Execution::fold(const Step& step, BlockState& state) {
     if (step.fold[i] == nullptr) continue;
     messages[i] = arrived(*step.fold[i]);
     if (messages[i] == nullptr) return false;
-    // Scratch is as long as what is put there.
+    // Scratch takes the length of the data that is stored there.
     if (step.dst.buffer == Buffer::Scratch) length = messages[i]->bytes / shape_->element;
   }
   std::array<const void*, kMaxOperands> operands;
@@ -368,7 +368,7 @@ const void* Execution::operand(const Location& location, const Range& range, siz
   return scaled;
 }
 
-// The message that waits at `port`, if it belongs to this request and fits; another one fails the execution.
+// The message that waits at `port`, if it belongs to this request and fits. Any other message fails the execution.
 const Message* Execution::arrived(RecvPort& port) {
   const Message* message = port.peek();
   if (message == nullptr) return nullptr;
@@ -388,7 +388,7 @@ const void* Execution::contents(RecvPort& port, const Message& message, size_t l
   return fetched;
 }
 
-// Room for one piece; lanes are apart, so that a fold may need several at once. Kept between requests.
+// A bounce buffer for one piece, kept between requests. A fold needs one per operand, so there are several.
 uint8_t* Execution::bounce(size_t lane) {
   if (bounces_.size() <= lane) bounces_.resize(lane + 1);
   std::vector<uint8_t>& room = bounces_[lane];

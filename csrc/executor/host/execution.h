@@ -1,9 +1,9 @@
-// One request under way on the host: a Program bound to buffers, advanced by whoever waits for it. One Execution serves
-// a communicator's requests one after the other, whatever their programs: they share its memory.
+// A running request on the host: a Program bound to buffers, advanced by the thread that waits for it. One Execution
+// runs a communicator's requests one after the other, whatever their programs, so they share its memory.
 //
-// Thread blocks are resumable programs. advance() lets each run until it would block and never waits itself, so that
-// one thread can drive many executions. A thread block's instruction is issued when its operands are there, and
-// finished at once, except a Send by reference, which is finished when the receiver has released it.
+// Thread blocks are resumable programs. advance() runs each until it would block and never waits itself, so one thread
+// can drive many executions. An instruction is issued when its operands are there, and is finished at once, except that
+// a Send by reference is finished when the receiver has released it.
 #pragma once
 
 #include <array>
@@ -22,11 +22,11 @@ namespace theseus {
 class Execution {
  public:
   Execution() = default;
-  // Of requests that all run this program, which outlives it.
+  // For requests that all run `program`, which outlives the execution.
   explicit Execution(const Program& program) : own_program_(&program) {}
 
-  // Ready to advance(). Program, shape, the binding's buffers and its scalar stay valid until Done; `shape` is of the
-  // program, and binding.piece_bytes is not looked at. After Failed: never again.
+  // Prepares for advance(). The program, the shape, and the binding's buffers and scalar must stay valid until Done.
+  // `shape` belongs to the program; binding.piece_bytes is ignored. Must not be called after Failed.
   void start(const Program& program, const Shape& shape, const Binding& binding);
   // The same with the constructor's program.
   void start(const Binding& binding);
@@ -35,8 +35,8 @@ class Execution {
   void list_awaited(Awaited& awaited);
   const Status& status() const { return status_; }
 
-  // Memory for Scratch, used by one request after the other; start() makes it larger where it has to. Not while a
-  // request is under way. What was in it is lost.
+  // The memory for Scratch, which all requests share; start() enlarges it as needed. Resizing loses its contents, and
+  // is not allowed while a request runs.
   size_t arena_bytes() const { return arena_bytes_; }
   void resize_arena(size_t bytes);
   // All memory that it holds.
@@ -53,8 +53,8 @@ class Execution {
     uint64_t issued = 0;      // steps issued, over all micro-batches
     uint32_t loop_begin = 0;  // the loop over micro-batches that it is in
     uint32_t loop_end = 0;
-    uint16_t oldest = 0;  // of its references that may still be out, in references_
-    uint16_t out = 0;     // how many those are
+    uint16_t oldest = 0;  // index in references_ of its oldest reference that may be unreleased
+    uint16_t out = 0;  // the number of such references
     bool over = false;    // all issued and finished
   };
   // A Send by reference that its receiver may not have released yet.
@@ -97,7 +97,7 @@ class Execution {
   uint8_t* address(const Location& location, size_t offset);
   const void* operand(const Location& location, const Range& range, size_t lane);
   const Message* arrived(RecvPort& port);
-  // After a message was read: false where its sender has withdrawn it meanwhile (RecvPort::peek).
+  // Call after reading a message: false if its sender has withdrawn it meanwhile (RecvPort::peek).
   static bool intact(RecvPort& port, const Message& message) {
     return message.kind == MessageKind::Copied || port.peek() != nullptr;
   }

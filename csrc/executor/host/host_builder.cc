@@ -34,7 +34,7 @@ Result<std::shared_ptr<Part>> HostBuilder::build(Layer layer, const ResourceRequ
   switch (layer) {
     case Layer::Global: return std::shared_ptr<Part>(std::make_shared<HostGlobal>());
     case Layer::Schedule: return schedule_part(request, nullptr);
-    // Bound for another buffer already: then its thread blocks serve here as well.
+    // If the program is bound for another buffer already, its thread blocks are reused.
     case Layer::Buffer:
       return program_part(request, above, part_at<HostSchedule>(above, Layer::Schedule).latest.lock().get(), delta);
     case Layer::Range: return shape_part(request, above);
@@ -42,8 +42,8 @@ Result<std::shared_ptr<Part>> HostBuilder::build(Layer layer, const ResourceRequ
   return Status::internal("no such layer");
 }
 
-// Parts never change but for the global one, so that nothing depends on whether the old one is in use: what it shares
-// with the new one stays as long as either does.
+// All parts except the global one are immutable, so it does not matter whether the old one is in use: what it shares
+// with the new one lives as long as either.
 Result<std::shared_ptr<Part>> HostBuilder::migrate(Layer layer, const ResourceRequest& request, const Parts& above,
                                                    const std::shared_ptr<Part>& old, bool, Delta& delta) {
   switch (layer) {

@@ -27,13 +27,13 @@ namespace theseus {
 struct HostGlobal final : Part {
   size_t bytes() const override { return sizeof *this + execution.bytes() + staging.capacity(); }
   Execution execution;
-  std::vector<uint8_t> staging;  // for whoever runs requests on copies of their buffers
+  std::vector<uint8_t> staging;  // for requests that run on padded copies of their buffers
 };
 
 struct HostSchedule final : Part {
   size_t bytes() const override { return sizeof *this + order->bytes(); }
   std::shared_ptr<const Synchronisation> order;
-  std::weak_ptr<const Program> latest;  // bound last, for another buffer perhaps
+  std::weak_ptr<const Program> latest;  // the last one bound, possibly for another buffer
 };
 
 struct HostProgram final : Part {

@@ -11,10 +11,10 @@
 namespace theseus {
 namespace {
 
-// Below this, what the exchange costs is no longer small beside the request.
+// Below this size, the exchange of addresses costs too much compared to the request.
 constexpr size_t kSmallestBytes = 256 << 10;
 constexpr int kMaxSharingRanks = 16;
-// What one pass works on: stays in the first-level caches between its fold and its copies.
+// The bytes of one pass, which stay in the first-level cache between the fold and the copies.
 constexpr size_t kPassBytes = 16 << 10;
 
 }  // namespace
@@ -83,7 +83,7 @@ void SharedExecution::post() {
   ring_all();
 }
 
-// Whether a rank runs the same request; status_ says what else.
+// Whether another rank runs the same request. If not, status_ names the mismatch.
 bool SharedExecution::agrees(const BufferBoard& other) {
   if (other.signature == call_.binding.tag.hash) return true;
   RequestSignature announced = other.announced;
@@ -132,7 +132,7 @@ Advance SharedExecution::advance() {
       return give_up();
     }
     record_->skips = 1;
-    // The buffers of a rank whose call has failed are its program's again: they may hold anything by now.
+    // A rank whose call has failed has returned its buffers to its program, so they may hold anything by now.
     if (any_withdrawn()) return Advance::Blocked;
     work();
     if (any_withdrawn()) return Advance::Blocked;
@@ -144,15 +144,15 @@ Advance SharedExecution::advance() {
   return all(reached) ? Advance::Done : Advance::Blocked;
 }
 
-// All ranks come here for the same request, so all skip the same ones after it.
+// All ranks get here for the same request, so all skip the same later ones.
 Advance SharedExecution::give_up() {
   record_->left = record_->skips;
   record_->skips = std::min(2 * record_->skips, kMaxSkips);
   return Advance::Done;
 }
 
-// Judged from what was posted alone, so that all ranks judge alike: ranks of one process reach each other's private
-// memory too, but a rank of another process would not.
+// Decided only from what was posted, so that all ranks decide alike: ranks of one process can reach each other's
+// private memory, but a rank of another process cannot.
 bool SharedExecution::all_shared() const {
   if (call_.binding.scalar != nullptr) return false;  // factors differ by rank; the plan applies them
   if (std::find(same_process_.begin(), same_process_.end(), false) == same_process_.end()) return true;
@@ -241,8 +241,8 @@ void SharedExecution::reduce_block(size_t begin, size_t count, uint8_t* const* o
   }
 }
 
-// AllGather and AllToAll: block r of the output comes from rank r. The own neighbour first, so that not all ranks read
-// the same memory at once.
+// AllGather and AllToAll: block r of the output comes from rank r. Each rank starts at its neighbour, so that the ranks
+// do not all read the same memory at once.
 void SharedExecution::gather() {
   const size_t block = call_.binding.count * size_of(call_.binding.type);
   uint8_t* output = static_cast<uint8_t*>(call_.binding.output);
@@ -255,8 +255,8 @@ void SharedExecution::gather() {
   }
 }
 
-// Everybody reads its own copy, and the root, which has nothing to read, writes an equal part of the work: the last
-// 1/ranks of each other rank's buffer.
+// Each rank reads its own copy. The root has nothing to read, so it takes an equal share of the work: it writes the
+// last 1/ranks of each other rank's buffer.
 void SharedExecution::broadcast() {
   const size_t bytes = call_.output_bytes;
   const size_t tail = bytes / static_cast<size_t>(ranks_) / 64 * 64;

@@ -1,15 +1,14 @@
-// One request over buffers that every rank of a host can reach as its own memory: no slots, no second copy.
+// Runs a request directly on buffers that every rank of a host can access, without slots or a second copy.
 //
-// All ranks post where their buffers lie, and go this way only if all buffers of all ranks are shared (mem_alloc, or
-// one process) and mapped everywhere; whether they are is settled by what all have posted, so all decide alike. Then
-// each rank does its part of the work on everybody's memory, and leaves when all have done theirs.
+// All ranks post the addresses of their buffers. They use this path only if every buffer is shared (mem_alloc, or one
+// process) and mapped everywhere, which all decide alike from what was posted. Each rank then does its part of the work
+// on the memory of all ranks, and returns when all have done theirs.
 //
 //   AllReduce        rank r folds shard r of all inputs, in rank order, and stores it in all outputs
 //   ReduceScatter    rank r folds block r of all inputs
-//   AllGather, AllToAll, Broadcast   rank r reads what it is due from its owners (of a Broadcast the root writes a
-//   part)
+//   AllGather, AllToAll, Broadcast   rank r reads its data from the owners (a Broadcast's root writes a part)
 //
-// In place and out of place alike: a place that one rank writes is read by no other.
+// This works in place and out of place, because no rank reads a location that another writes.
 #pragma once
 
 #include <array>
@@ -24,16 +23,15 @@ namespace theseus {
 
 class SharedExecution {
  public:
-  // `local_rank` of `ranks`, all of them on this host. `same_process`: by rank, whose pointers are valid here.
+  // All `ranks` are on this host. `same_process`: by rank, whether that rank's pointers are valid here.
   SharedExecution(Segment& segment, int rank, int ranks, std::vector<bool> same_process);
 
-  // Whether requests of this kind are tried this way at all. Equal on all ranks.
-  // `bytes`: of the whole data space.
+  // Whether such a request is tried on this path at all; equal on all ranks. `bytes`: the total over all ranks.
   static bool worth_trying(Collective collective, size_t bytes, int ranks);
 
-  // Whether to try this request, which is worth trying. Where buffers have turned out to be private, requests of the
-  // same signature skip more and more tries, up to kMaxSkips. Every rank asks once a request; since all learn the same
-  // from each try, all get the same answers.
+  // Whether to try this request, for which worth_trying() holds. If the buffers have turned out to be private, requests
+  // of the same signature back off exponentially, up to kMaxSkips. Every rank asks once per request and learns the same
+  // from each try, so all get the same answer.
   bool due(const SignatureTag& tag);
 
   struct Call {
@@ -47,16 +45,16 @@ class SharedExecution {
   Advance advance();
   // After Blocked: adds the ranks that it waits for.
   void list_awaited(Awaited& awaited) const;
-  // After Done: false where the buffers are private, so that the request is still to be run by its plan.
+  // After Done: false if the buffers are private, so the request must still run by its plan.
   bool served() const { return served_; }
   const Status& status() const { return status_; }
 
  private:
   enum class Stage { Posted, Mapped, Working };
-  // Of requests of one signature.
+  // The backoff for requests of one signature.
   struct Record {
     uint32_t base = 0;
-    uint32_t skips = 0;  // after the next try in vain
+    uint32_t skips = 0;  // after the next failed try
     uint32_t left = 0;   // until the next try
   };
   static constexpr size_t kRecords = 64;
@@ -95,7 +93,7 @@ class SharedExecution {
   Stage stage_ = Stage::Posted;
   bool served_ = false;
   std::array<Record, kRecords> records_;
-  Record* record_ = nullptr;  // of the request at hand
+  Record* record_ = nullptr;  // of the current request
   Status status_;
 };
 

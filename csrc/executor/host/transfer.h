@@ -1,8 +1,8 @@
 // Point-to-point transfers on the host: one send or one receive, resumable like an Execution.
 //
-// A transfer is cut into pieces of at most one slot, dealt out to the given ports in turn (one port a rail), the
-// first piece always to the first port; both ends deal alike. A transfer of no bytes is one empty message, so that it
-// takes its turn in the order between two ranks.
+// A transfer is cut into pieces of at most one slot. Both ends assign them to the given ports (one per rail) in round
+// robin, starting at the first. A transfer of no bytes is one empty message, so it keeps its place in the order between
+// two ranks.
 #pragma once
 
 #include <cstddef>

@@ -14,7 +14,7 @@
 namespace theseus::nccl_api {
 namespace {
 
-// By the communicator that they stand beside.
+// The fallback communicators, by the communicator that each belongs to.
 struct Twins {
   std::mutex mutex;
   std::unordered_map<const Communicator*, ncclComm_t> of;
@@ -61,7 +61,7 @@ Status join(const RealNccl& nccl, const Communicator& ours, const ncclUniqueId& 
   return real_status(nccl, "ncclCommInitRank", nccl.ncclCommInitRank(made, ours.ranks(), id, ours.rank()));
 }
 
-// In one group, since each would wait for the others.
+// Joins in one group, since each rank would otherwise wait for the others.
 Status join_together(const RealNccl& nccl, const std::vector<Communicator*>& ranks,
                      const std::vector<Result<ncclUniqueId>>& ids) {
   std::vector<ncclComm_t> made(ranks.size(), nullptr);
@@ -80,7 +80,7 @@ Status join_together(const RealNccl& nccl, const std::vector<Communicator*>& ran
   return joined;
 }
 
-// The ranks of one communicator that this process has.
+// `ranks`: this thread's ranks of one communicator.
 Status make_twins_of_one(const std::vector<Communicator*>& ranks, bool* nobody) {
   const std::vector<Result<ncclUniqueId>> ids = agree_on_ids(ranks);
   for (const Result<ncclUniqueId>& id : ids) {
@@ -99,7 +99,7 @@ Status make_twins(const std::vector<Communicator*>& communicators, bool* nobody)
   std::vector<Communicator*> left = communicators;
   std::erase_if(left, [](const Communicator* each) { return twin_of(each) != nullptr; });
   while (!left.empty()) {
-    // Communicators of a single rank have no id to tell them apart, and nobody to wait for.
+    // Communicators of one rank have no id that tells them apart, and no peer to wait for.
     const auto same = [first = left.front()](const Communicator* each) {
       return each == first || (first->ranks() > 1 && each->id() == first->id());
     };

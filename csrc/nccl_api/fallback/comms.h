@@ -1,5 +1,5 @@
-// The real NCCL's communicators: one, the twin, beside each of ours that something is handed over for. Their handles
-// never leave nccl_api.
+// Fallback communicators: the real NCCL's communicators, one for each of this library's that forwards calls. Their
+// handles never leave nccl_api.
 #pragma once
 
 #include <vector>
@@ -10,19 +10,19 @@
 
 namespace theseus::nccl_api {
 
-// Makes the twins that are missing. Every rank of these communicators is in here, too, and this process's ranks of one
-// communicator come in one call wherever one thread drives them: they join in one group of the real NCCL's, each on its
-// own device. Communicators are taken one after another, in the order given, which is that of the calls that need them.
-// Where one rank has no NCCL, or another version of it, nobody joins: all ranks fail alike, and *nobody is set.
+// Collective: creates the fallback communicators that are missing. The ranks of a communicator that one thread drives
+// must come in one call; they join in one group of the real NCCL, each on its own device. Communicators are handled in
+// the order given, which is that of the calls that need them. If a rank has no NCCL or another version of it, no rank
+// joins: all fail alike, and set *unavailable.
 Status make_twins(const std::vector<Communicator*>& communicators, bool* nobody = nullptr);
 
-// The twin, or null.
+// Null if it has none.
 ncclComm_t twin_of(const Communicator* communicator);
-// The same, and it is the caller's to end.
+// The same, and the caller must end it.
 ncclComm_t take_twin(const Communicator* communicator);
 
-// Makes the GPU of a communicator the calling thread's, as the real NCCL wants it, and brings the thread's own back.
-// Nothing on host memory.
+// Makes a communicator's GPU the calling thread's current device, as the real NCCL requires, and restores the previous
+// one. Does nothing on host memory.
 class OnDevice {
  public:
   explicit OnDevice(const Communicator& communicator);
@@ -32,7 +32,7 @@ class OnDevice {
   const Status& status() const { return status_; }
 
  private:
-  int before_ = -1;  // -1: nothing to bring back
+  int before_ = -1;  // -1: nothing to restore
   Status status_;
 };
 

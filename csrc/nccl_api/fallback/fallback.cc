@@ -20,7 +20,7 @@
 namespace theseus::nccl_api {
 namespace {
 
-// What the real NCCL has a function for.
+// The collectives that the real NCCL has a function for.
 constexpr Collective kForwardable[] = {Collective::AllReduce, Collective::AllGather, Collective::ReduceScatter,
                                        Collective::Broadcast, Collective::Reduce,    Collective::AllToAll,
                                        Collective::Gather,    Collective::Scatter,   Collective::SendRecv};
@@ -30,7 +30,7 @@ std::string lower(std::string text) {
   return text;
 }
 
-// Warns about a word that is no operation, and passes it over.
+// Warns about a word that names no operation, and ignores it.
 uint32_t operations_of(const std::string& word) {
   uint32_t found = 0;
   for (const Collective collective : kForwardable)
@@ -70,10 +70,10 @@ Status run(const RealNccl& nccl, ncclComm_t twin, const ForwardedCall& call) {
   }
 }
 
-// Each rank's own NCCL is told its device, whatever device the thread works with.
+// Runs the call on the rank's own device, whichever is the thread's current one.
 Status run_on_twin(const Communicator& communicator, const ForTwin& call) {
   const ncclComm_t twin = twin_of(&communicator);
-  // Where a twin should be and is not, some ranks may never come to make one.
+  // It cannot be created now, because some ranks may never make this call.
   if (twin == nullptr) {
     return Status::usage(std::string(call.function) +
                          ": no communicator of the real NCCL stands beside this one yet, and few ranks make this call: "
@@ -85,7 +85,7 @@ Status run_on_twin(const Communicator& communicator, const ForTwin& call) {
   return call.run(*real_nccl(), twin);
 }
 
-// Who needs a twin first, by what every rank calls.
+// The communicators with a call that all ranks make, which is when a fallback communicator can be created.
 std::vector<Communicator*> who_needs_twins(const std::vector<Queued>& calls) {
   std::vector<Communicator*> need;
   for (const auto& [communicator, call] : calls)
@@ -93,7 +93,7 @@ std::vector<Communicator*> who_needs_twins(const std::vector<Queued>& calls) {
   return need;
 }
 
-// Those that can do without: their ranks have agreed that there is no twin.
+// Runs the alternatives of the calls, after all ranks have agreed that the real NCCL is unavailable.
 Status run_without(const std::vector<Queued>& calls, const Status& why) {
   Status first;
   for (const auto& [communicator, call] : calls) {

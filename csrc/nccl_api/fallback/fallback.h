@@ -1,9 +1,9 @@
-// What the real NCCL does instead of us, on a communicator of its own beside each of ours: operations that
-// THESEUS_FALLBACK names (the same on all ranks: compared when they meet), and what only it has (forward.h).
+// Forwards calls to the real NCCL, on a fallback communicator (comms.h): the operations that THESEUS_FALLBACK names
+// (the ranks compare it at the rendezvous), and the functions that only the real NCCL has (forward.h).
 //
-// The twin is made when the first call comes that every rank of the communicator makes; where SendRecv is in
-// THESEUS_FALLBACK, which few ranks take part in, when the communicator is made. In a group these calls run at its end,
-// after ours, in one group of the real NCCL's.
+// The fallback communicator is created at the first forwarded call that all ranks make. Only some ranks make a send or
+// receive, so with SendRecv in THESEUS_FALLBACK it is created together with the communicator. In a group, forwarded
+// calls run at the end, after this library's own, in one group of the real NCCL.
 #pragma once
 
 #include <atomic>
@@ -25,14 +25,14 @@ void read_fallback();
 inline bool falls_back(Collective collective) {
   return (fallback_operations.load(std::memory_order_relaxed) >> static_cast<int>(collective) & 1) != 0;
 }
-// The same of one communicator's: all of it where the network is the real NCCL's (THESEUS_NET). Not SendRecv where
-// there was no moment at which all ranks could make the twin.
+// The same for one communicator. If its network is the real NCCL's (THESEUS_NET), everything falls back, except
+// SendRecv on a non-blocking one: there is no point at which all its ranks could create the fallback communicator.
 inline bool falls_back(const Communicator& communicator, Collective collective) {
   return falls_back(collective) ||
          (communicator.forwards() && (collective != Collective::SendRecv || communicator.blocking()));
 }
 
-// One call: what its function was given, null and 0 where it has no such parameter.
+// The arguments of one call; null or 0 for parameters that its function does not have.
 struct ForwardedCall {
   const char* function;
   Collective collective;
@@ -46,29 +46,30 @@ struct ForwardedCall {
   cudaStream_t stream = nullptr;
 };
 
-// One call of a communicator's for its twin.
+// A call for a fallback communicator.
 struct ForTwin {
   const char* function;
-  bool everyone = false;  // every rank of the communicator makes it, so the twin can be made for it
+  bool everyone = false;  // all ranks make this call, so it can create the fallback communicator
   std::function<Status(const RealNccl&, ncclComm_t twin)> run;
-  std::function<void()> after = {};      // once it was done, in a group at its end
-  std::function<Status()> without = {};  // instead, where all ranks found that they have no twin; empty: it fails
+  std::function<void()> after = {};  // runs after success; in a group, at its end
+  std::function<Status()> without = {};  // runs instead if the real NCCL is unavailable; empty: the call fails
 };
 
 // Each runs now, or at the end of the open group.
 ncclResult_t give_to_twin(Communicator* communicator, ForTwin call);
 ncclResult_t forward(Communicator* communicator, const ForwardedCall& call);
 
-// At the outermost end of a group: runs what was kept for it, or forgets it where `run` is false, since ours failed.
+// At the outermost end of a group: runs the queued calls, or drops them if `run` is false because the group has failed.
 Status end_forwarded_group(bool run);
 
-// Makes the twins that are needed before the first call (SendRecv), for communicators that are ready.
+// Creates the fallback communicators that are needed before the first call (SendRecv), for communicators that are
+// ready.
 Status make_early_twins(const std::vector<Communicator*>& communicators);
 
-// Ends a communicator and its twin.
+// Ends a communicator and its fallback communicator.
 Status end_both(Communicator* communicator, Ending ending);
 
-// What the twin says is wrong with it; Ok where there is none.
+// The asynchronous error of the fallback communicator; ok if there is none.
 Status twin_error(const Communicator* communicator);
 
 }  // namespace theseus::nccl_api

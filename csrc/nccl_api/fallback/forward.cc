@@ -25,7 +25,7 @@ Status unknown_window(const char* function) {
                           "ncclCommWindowRegister makes such windows, where all ranks have the real NCCL");
 }
 
-// Where no communicator is named, the real NCCL is asked as it is.
+// A function that takes no communicator goes straight to the real NCCL.
 ncclResult_t call_plainly(const char* function, const std::function<Status(const RealNccl&, ncclComm_t)>& run) {
   if (!real_nccl().ok()) {
     return fail(

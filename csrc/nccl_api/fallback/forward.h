@@ -1,9 +1,9 @@
 // The functions that nccl_api.def marks `forward`: the device API and one-sided transfers, which only the real NCCL
-// has. On a GPU they go to the twin of the communicator; on host memory they are refused.
+// has. On a GPU they go to the fallback communicator; on host memory they are refused.
 //
-// The twin is made by the first function that every rank calls: ncclCommWindowRegister, or ncclDevCommCreate. The
-// others concern some ranks only, and come after one of these. In a group they run at its end, as the real NCCL's
-// would.
+// The first of them that all ranks call, ncclCommWindowRegister or ncclDevCommCreate, creates the fallback
+// communicator. The others concern only some ranks, and come after one of these. In a group they run at its end, as in
+// the real NCCL.
 #pragma once
 
 #include <functional>
@@ -15,10 +15,10 @@
 
 namespace theseus::nccl_api {
 
-// Where the real NCCL can be asked, this process working on GPUs; null elsewhere. No communicator is needed for that.
+// The real NCCL, if it is installed and this process works on real GPUs; else null. Needs no communicator.
 const RealNccl* real_nccl_of_gpus();
 
-// What a call names of ours.
+// The handles among a call's arguments.
 struct Named {
   ncclComm_t comm = nullptr;
   bool has_comm = false;
@@ -31,13 +31,13 @@ struct Named {
   void see(const Other&) {}
 };
 
-// Checks what a call names, and runs it, with the twin of its communicator where it has one.
+// Checks the call's handles, and runs it, with the fallback communicator if it takes a communicator.
 ncclResult_t forward_call(const char* function, const Named& named,
                           std::function<Status(const RealNccl&, ncclComm_t twin)> run);
-// That version of the real NCCL does not have it.
+// The error for a function that this version of the real NCCL does not have.
 Status lacks(const RealNccl& nccl, const char* function);
 
-// Ours is replaced by its twin, all else goes as it is.
+// Replaces a communicator by its fallback communicator, and passes other arguments unchanged.
 inline ncclComm_t as_real(ncclComm_t, ncclComm_t twin) { return twin; }
 template <class Other>
 Other as_real(Other argument, ncclComm_t) {

@@ -1,5 +1,5 @@
-// What the real NCCL made for callers: a handle of its goes back to it alone, and one of ours never does. One table for
-// the process; windows are the real NCCL's own handles, since kernels of the caller follow them.
+// The handles that the real NCCL has made for callers, so that each library gets only its own handles back. There is
+// one table per process. Windows are the real NCCL's own handles, since the caller's kernels dereference them.
 #pragma once
 
 #include <mutex>
@@ -16,19 +16,19 @@ class RealHandles {
   static RealHandles& all();
 
   void add_window(ncclWindow_t window, const Communicator* communicator);
-  // Ours, beside whose twin the window was made; null where the real NCCL made no such window.
+  // The communicator whose fallback communicator made the window; null if the real NCCL made no such window.
   const Communicator* owner(ncclWindow_t window);
   void remove_window(ncclWindow_t window);
 
   void add_device_communicator(const Communicator* communicator);
-  // Whether one is left to destroy, which is then counted as gone.
+  // Returns whether there is one to destroy, and counts it as destroyed.
   bool take_device_communicator(const Communicator* communicator);
 
   void add_memory(void* memory);
-  // Whether the real NCCL allocated it; then it is the caller's to give back.
+  // Returns whether the real NCCL allocated it. If so, the caller must free it.
   bool take_memory(void* memory);
 
-  // The communicator's twin ends, and all that it made.
+  // Drops the handles of a fallback communicator that ends.
   void forget(const Communicator* communicator);
 
  private:

@@ -22,7 +22,7 @@ Result<RealNccl> load() {
 }  // namespace
 
 const Result<RealNccl>& real_nccl() {
-  static const Result<RealNccl>* const loaded = new Result<RealNccl>(load());  // never destroyed: as the library
+  static const Result<RealNccl>* const loaded = new Result<RealNccl>(load());  // never destroyed, like the library
   return *loaded;
 }
 

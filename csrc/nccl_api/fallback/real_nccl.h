@@ -9,7 +9,7 @@
 
 namespace theseus::nccl_api {
 
-// Handles of the one library mean nothing to the other: what one of these made goes to these alone.
+// The two libraries do not understand each other's handles: what these functions create goes only to these functions.
 struct RealNccl {
   std::string path;
   int code = 0;  // its version, as NCCL_VERSION_CODE
@@ -18,10 +18,10 @@ struct RealNccl {
 #include "nccl_api/nccl_api.def"
 };
 
-// Found and loaded at the first call; the same answer ever after. The Status says what to do where there is none.
+// Loads the real NCCL at the first call, and caches the result. If there is none, the Status says what to do.
 const Result<RealNccl>& real_nccl();
 
-// The Status of a call of the real NCCL, in its own words.
+// Converts a result of the real NCCL to a Status with its own error text.
 Status real_status(const RealNccl& nccl, const char* function, ncclResult_t result);
 
 }  // namespace theseus::nccl_api

@@ -1,7 +1,7 @@
-// The last collectives that a rank called on its GPU, by which a mismatch is named.
+// The last collectives that a rank called on its GPU, kept to name a mismatch.
 //
-// A kernel sees no more than that a message bears another tag; by then its rank may have queued many calls more, and
-// the message may be of a call that seemed to end well. So ranks compare their histories, and name the first call that
+// A kernel sees only that a message has a different tag. By then its rank may have queued many more calls, and the
+// message may belong to a call that seemed to succeed. So ranks compare their histories, and name the first call that
 // differs.
 #pragma once
 
@@ -13,15 +13,15 @@
 
 namespace theseus {
 
-// From any thread.
+// Thread-safe.
 class CallHistory {
  public:
   static constexpr size_t kLength = 2048;  // twice the launches that CUDA lets a program be ahead of its GPU
 
   void add(const RequestSignature& call);
   std::string encode() const;
-  // The mismatch of the oldest request that both have, and differently; else ok. `others`: what another rank's encode()
-  // gave, or any bytes.
+  // The mismatch of the oldest request that differs between the two histories; else ok. `others`: another rank's
+  // encode(), or arbitrary bytes.
   Status compare(const std::string& others) const;
 
  private:

@@ -1,5 +1,5 @@
-// THESEUS_TRACE of requests on a GPU: when they ran there, by events on their streams, not when they were called.
-// Used under the communicator's lock.
+// Traces calls on a GPU (THESEUS_TRACE) by events on their streams, so a bar shows when a call ran, not when it was
+// made. Used under the communicator's lock.
 #pragma once
 
 #include <deque>
@@ -10,17 +10,17 @@
 
 namespace theseus {
 
-// Nothing here fails a request: one whose events cannot be had is left out of the trace.
+// Tracing never fails a call: one whose events cannot be recorded is left out.
 class DeviceTrace {
  public:
-  // Both outlive it.
+  // The arguments outlive the trace.
   DeviceTrace(CudaDevice& device, Telemetry& telemetry);
-  // Every kernel is done.
+  // All kernels must be done.
   ~DeviceTrace();
   DeviceTrace(const DeviceTrace&) = delete;
   DeviceTrace& operator=(const DeviceTrace&) = delete;
 
-  // Before and after the work of a request, on a stream that is not being captured.
+  // Call before and after the work of one launch, on a stream that is not being captured.
   void begin(cuda::Stream stream, std::vector<CallRecord> calls);
   void end(cuda::Stream stream) { bars_.back().end = mark(stream); }
 
@@ -31,7 +31,7 @@ class DeviceTrace {
   };
   cuda::Event mark(cuda::Stream stream);
   bool reached(cuda::Event event);
-  // Takes over an event that is done, and returns its time on the host's clock; 0: not known.
+  // Takes ownership of a completed event, and returns its time on the host's clock; 0: unknown.
   uint64_t advance_to(cuda::Event event);
   void write_oldest();
 

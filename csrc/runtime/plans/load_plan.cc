@@ -14,7 +14,7 @@ namespace {
 constexpr uint64_t kOffer = 0x4e414c5044414f4c;  // "LOADPLAN": tells this exchange from others on the control plane
 constexpr size_t kLongestReason = 4096;
 
-// What one rank makes of the file. The properties are known to those who verified it: rank 0 is one of them.
+// One rank's verdict on the file. Only ranks that verified it know the properties, and rank 0 always does.
 struct Verdict {
   Status status;
   PlanProperties properties;

@@ -9,7 +9,7 @@ Staging::Layout Staging::layout() const {
   const auto inputs = static_cast<size_t>(blocks_.input_blocks);
   const auto outputs = static_cast<size_t>(blocks_.output_blocks);
   if (!in_place_ || inputs == 0 || outputs == 0) return {0, inputs, inputs + outputs};
-  // In place, the shorter of both lies in the longer at this rank's block.
+  // In place, the shorter buffer lies inside the longer one, at this rank's block.
   const auto own = static_cast<size_t>(rank_);
   return {outputs > inputs ? own : 0, inputs > outputs ? own : 0, std::max(inputs, outputs)};
 }

@@ -1,5 +1,5 @@
-// Room for a request whose count does not divide as its plan needs (VerifyOptions::any_count): it runs on copies of the
-// buffers, in which every block is a little longer.
+// Padding for a request whose count is not the multiple that its plan needs (VerifyOptions::any_count). The request
+// runs on copies of the buffers in which every block is a little longer.
 #pragma once
 
 #include <cstdint>
@@ -15,13 +15,13 @@ class Staging {
   // `in_place`: how the plan is to be run, whatever the caller's buffers are.
   Staging(const BufferShape& blocks, int rank, bool in_place) : blocks_(blocks), rank_(rank), in_place_(in_place) {}
 
-  // Copies the input. Returns what to run: `user`, but for buffers and count, which is `padded_count`. `memory` stays
-  // as it is until leave(), which gets the same arguments.
+  // Copies the input, and returns `user` with the padded buffers and count. `memory` must stay unchanged until leave(),
+  // which takes the same arguments.
   Binding enter(const Binding& user, size_t padded_count, std::vector<uint8_t>& memory) const;
-  // Copies the output to the caller's buffer. After the request is done.
+  // Copies the output to the caller's buffer, after the request is done.
   void leave(const Binding& user, size_t padded_count, const std::vector<uint8_t>& memory) const;
 
-  // The same without the copying: how much memory it takes, and what to run where that is at `memory`.
+  // The same without copying: the memory needed, and the binding for that memory at `memory`.
   size_t bytes(const Binding& user, size_t padded_count) const {
     return layout().total * padded_count * size_of(user.type);
   }

@@ -12,7 +12,7 @@ std::atomic<uint32_t> priority_changes{0};
 
 namespace {
 
-// Together, since each look at a thread's own memory costs a call.
+// In one struct, since each access to a thread_local costs a call.
 struct Thread {
   CoflowTag tag;
   CoflowTag place;
@@ -22,7 +22,7 @@ constinit thread_local Thread thread;
 std::atomic<int32_t> iteration{0};
 std::atomic<bool> coflows_tagged{false};
 
-// Read whole by every request, so that a change is never seen by half.
+// Requests read it atomically, so they never see half of a change.
 struct Layout {
   uint16_t micro_batches = 1;
   uint16_t layers = 1;
@@ -40,7 +40,7 @@ static_assert(std::atomic<Layout>::is_always_lock_free && std::atomic<JobLevel>:
 
 std::atomic<HandleLookup> handle_lookup{nullptr};
 
-// After the setting itself, so that who sees the number sees the setting.
+// Called after the setting is stored, so that a thread that sees the number also sees the setting.
 void changed() { priority_changes.fetch_add(1, std::memory_order_release); }
 
 void use(std::atomic<bool>& flag) {
@@ -51,7 +51,7 @@ void use(std::atomic<bool>& flag) {
 
 MarkedClasses marked_classes() {
   const Layout now = layout.load(std::memory_order_relaxed);
-  // Micro-batches that share need no classes of their own.
+  // Micro-batches that share bandwidth need no classes of their own.
   const int in_flight = now.order == CoflowOrder::ByType ? 1 : now.in_flight;
   return {job_level.load(std::memory_order_relaxed).levels,
           {now.micro_batches, now.layers, in_flight},
@@ -126,7 +126,7 @@ Communicator* communicator_of(void* handle) {
   return lookup == nullptr ? nullptr : lookup(handle);
 }
 
-// The number first, as braces have it: if a setting changes meanwhile, this is not current().
+// Braces evaluate the number first, so if a setting changes meanwhile, this ranking is not current().
 Ranking::Ranking() : Ranking{priority_changes.load(std::memory_order_acquire), marked_classes()} {}
 
 Ranking::Ranking(uint32_t changes, const MarkedClasses& marked)

@@ -1,8 +1,8 @@
-// What a program says of its requests: to which coflow they belong.
+// The coflow tags that a program puts on its requests.
 //
-// The tag is the calling thread's, and is read when a request is made, also of one that runs later on another thread.
-// It says who goes first on a NIC and in the network, and nothing else: no signature, selection or result depends on
-// it, so ranks may be tagged differently, or not at all.
+// A tag belongs to the calling thread, and is read when a request is made, even if another thread runs it later. It
+// only sets the priority on a NIC and in the network. No signature, selection or result depends on it, so ranks may be
+// tagged differently, or not at all.
 #pragma once
 
 #include <array>
@@ -20,37 +20,37 @@ class Communicator;
 // For bind_coflow(): the type with this name, or InvalidArgument.
 Result<CoflowType> parse_coflow_type(std::string_view name);
 
-// Sets the calling thread's tag; returns the one before.
+// Sets the calling thread's tag, and returns the previous one.
 CoflowTag exchange_coflow(const CoflowTag& tag);
-// Adds to it what `inner` says; returns the one before.
+// Overrides the fields that `inner` sets, and returns the previous tag.
 CoflowTag refine_coflow(const CoflowTag& inner);
-// The calling thread's tag as a request made now has it: without an iteration of its own, it has the process's.
+// The tag of a request that this thread makes now. Without an iteration of its own, it gets the process's.
 CoflowTag current_coflow();
 
-// The next iteration begins, for all threads of this process. Returns its number.
+// Begins the next iteration for all threads of this process, and returns its number.
 int32_t begin_iteration();
 
-// The order of this job's coflows, how the job is laid out, and how many classes they may take, 1 to kMaxClasses. The
-// last two are for the marks that switches see; on a host the keys themselves decide. Without it what holds up a
-// computation shares, and goes before data-parallel traffic.
+// Sets the job's pipeline shape, the number of classes that its coflows may use (1 to kMaxClasses), and their order.
+// Shape and classes matter only for the marks that switches see; on a host the keys decide. By default, the coflows
+// that block a computation share bandwidth, and go before data-parallel traffic.
 inline constexpr int kMaxClasses = 8;
 Status configure_coflows(const PipelineShape& shape, int classes, CoflowOrder order);
 
 // The level of this process's job, 0 (lowest) to levels - 1.
 void set_job_level(int level, int levels);
 
-// Says that requests are tagged, by other means than exchange_coflow().
+// Declares that requests are tagged by other means than exchange_coflow().
 void use_coflows();
 
-// Grows whenever one of these settings changes; live connections follow (Links::progress).
+// Increases whenever one of these settings changes, so that live connections can follow (Links::progress).
 extern std::atomic<uint32_t> priority_changes;
 
-// How requests rank by these settings. Who asks for each request keeps it while it is current().
+// A snapshot of these settings that maps keys to urgencies. A caller may cache it while it is current().
 class Ranking {
  public:
   Ranking();
   bool current() const { return changes_ == priority_changes.load(std::memory_order_relaxed); }
-  // What connections are told of a request with this key.
+  // The urgency of a request with this key.
   Urgency of(uint64_t key) const;
 
  private:
@@ -64,13 +64,13 @@ class Ranking {
 };
 inline Urgency urgency_of(const CoflowTag& tag) { return Ranking().of(coflow_key(tag)); }
 
-// The communicator behind a handle of the C API above, which says how to find it once it gives out one; null: none.
+// Finds the communicator behind a handle of the C API, or null. That API is a higher layer, and registers the lookup
+// when it first returns a handle.
 using HandleLookup = Communicator* (*)(void* handle);
 void set_handle_lookup(HandleLookup lookup);
 Communicator* communicator_of(void* handle);
 
-// Whether anybody has tagged a request or ranked this job yet. Until then nothing is looked up and no connection is
-// told anything: a request pays this one load.
+// Whether a request has been tagged or the job has a level. Until then a request pays only this one load.
 extern std::atomic<bool> priorities_set;
 inline bool priorities_in_use() { return priorities_set.load(std::memory_order_relaxed); }
 

@@ -15,7 +15,7 @@
 namespace theseus {
 namespace {
 
-// All from the monitored rank.
+// The monitored rank sends all frames.
 enum MonitorFrame : uint32_t {
   kMonitorAlive = 1,  // {next request}
   kMonitorExiting,    // {departure} that holds once the connection ends
@@ -26,8 +26,8 @@ constexpr size_t kMaxMonitorQueue = 1 << 20;
 constexpr double kMonitorPeriodSeconds = 0.1;
 constexpr size_t kMaxFormerRanks = 1024;
 
-// The last ranks of this process that left their communicators, for peers that ask afterwards. The watch thread alone
-// touches it; never destroyed, as that thread outlives static destructors.
+// The last ranks of this process that left their communicators, for peers that ask afterwards. Only the watch thread
+// uses the list. It is never destroyed, since that thread outlives static destructors.
 struct FormerRank {
   CommId communicator;
   int rank;
@@ -116,7 +116,7 @@ void PeerMonitor::State::probe(int peer) {
 
 void PeerMonitor::State::connected(int peer, Result<Socket> socket) {
   if (left) return;
-  if (socket.status().code() == Code::SystemError) {  // this process's trouble says nothing about the peer
+  if (socket.status().code() == Code::SystemError) {  // a local error says nothing about the peer
     probed[static_cast<size_t>(peer)].store(false);
     return;
   }
@@ -152,8 +152,8 @@ void PeerMonitor::State::on_frame(int peer, const Frame& frame) {
   ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " sent a malformed message to its monitor"});
 }
 
-// While the hub is there it decides: it knows better how a rank ended, and a rank that cannot be reached from here may
-// well be alive.
+// While the hub exists, it decides: it knows better how a rank ended, and a rank that is unreachable from here may be
+// alive.
 void PeerMonitor::State::ended(int peer, const Departure& presumed) {
   Monitored& other = monitored[peer];
   if (other.connection != nullptr) std::exchange(other.connection, nullptr)->close();

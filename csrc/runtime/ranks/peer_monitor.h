@@ -1,9 +1,9 @@
-// Direct monitoring of the peers that a rank waits for, once some rank has left the communicator.
+// Monitors the peers that a rank waits for directly, once some rank has left the communicator.
 //
-// The hub of the control plane ends with rank 0's process, and the ranks that remain must still learn of each other's
-// departures. So a rank that waits connects to the peers that it waits for (Departures::probe). A peer answers with its
-// position, keeps sending signs of life, and sends its departure when it leaves. No pid is involved, and no connection
-// exists while all ranks are there.
+// The hub of the control plane ends with rank 0's process, but the remaining ranks must still learn of each other's
+// departures. So a waiting rank connects to the peers that it waits for (Departures::probe). A peer answers with its
+// position, sends heartbeats, and sends its departure when it leaves. No pid is involved, and no connection exists
+// while all ranks are present.
 #pragma once
 
 #include <atomic>
@@ -21,8 +21,8 @@ namespace theseus {
 
 class PeerMonitor {
  public:
-  // Serves peers that monitor this rank, and the probes of `control plane`'s departures. `next_request`: the first
-  // collective that this rank has not begun. The arguments outlive the monitor.
+  // Serves peers that monitor this rank, and runs the probes of the control plane's departures. `next_request`: the
+  // first collective that this rank has not begun. The arguments outlive the monitor.
   static Result<std::unique_ptr<PeerMonitor>> open(const CommId& communicator, int rank, const std::vector<Peer>& peers,
                                                    const ControlPlane& control_plane,
                                                    const std::atomic<uint64_t>& next_request);
