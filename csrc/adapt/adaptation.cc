@@ -21,12 +21,12 @@ constexpr double kAheadSeconds = 0.05;
 constexpr double kLongestRequest = 0.12;
 // The state machine leaves at most kMaxUndone decisions waiting; the rest is for rejected candidates.
 constexpr size_t kMaxCandidates = kMaxUndone + 16;
-constexpr auto kLook = std::chrono::milliseconds(20);
-constexpr auto kMailLook = std::chrono::microseconds(200);
+constexpr auto kSocketPoll = std::chrono::milliseconds(20);
+constexpr auto kMailboxPoll = std::chrono::microseconds(200);
 constexpr uint64_t kSpinNs = 100'000;
-constexpr uint64_t kNudgeNs = 1'000'000;
+constexpr uint64_t kWakePeriodNs = 1'000'000;
 constexpr uint64_t kPauseNs = 20'000'000;
-constexpr uint64_t kLooks = 4;
+constexpr uint64_t kPollsPerWindow = 4;
 
 uint64_t wall_clock_us() {
   return static_cast<uint64_t>(
@@ -122,11 +122,11 @@ void Adaptation::take(int from, std::string_view bytes) {
   }
 }
 
-void Adaptation::look() {
+void Adaptation::poll() {
   for (bool found = true; found;) {
     found = false;
     for (const int peer : mailboxes_.peers()) {
-      const Message* message = mailboxes_.look(peer);
+      const Message* message = mailboxes_.peek(peer);
       if (message == nullptr) continue;
       const std::string bytes(static_cast<const char*>(message->data), message->bytes);
       mailboxes_.drop(peer);
@@ -136,12 +136,12 @@ void Adaptation::look() {
   }
 }
 
-void Adaptation::nudge() {
+void Adaptation::wake_peers() {
   // Repeated for as long as a rank waits: the answer of a woken rank may require another answer from it.
   const uint64_t now = now_ns();
-  if (now - nudged_ns_ < kNudgeNs) return;
-  nudged_ns_ = now;
-  for (const int peer : mailboxes_.peers()) links_->send(peer, AgreementLinks::Kind::Nudge, {});
+  if (now - woken_ns_ < kWakePeriodNs) return;
+  woken_ns_ = now;
+  for (const int peer : mailboxes_.peers()) links_->send(peer, AgreementLinks::Kind::Wake, {});
 }
 
 void Adaptation::receive(int from, AgreementLinks::Kind kind, const std::string& bytes) {
@@ -154,9 +154,9 @@ void Adaptation::receive(int from, AgreementLinks::Kind kind, const std::string&
       return;
     }
     case AgreementLinks::Kind::Agreement: take(from, bytes); break;
-    case AgreementLinks::Kind::Nudge:
-      look();
-      if (machine_->under_way()) nudge();
+    case AgreementLinks::Kind::Wake:
+      poll();
+      if (machine_->under_way()) wake_peers();
       break;
   }
   decided_.notify_all();
@@ -187,7 +187,7 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
   const uint64_t since = now_ns();
   uint64_t paused = since;
   for (;;) {
-    look();
+    poll();
     if (over()) return {};
     if (!broken_.ok()) return broken_;
     const uint64_t now = now_ns();
@@ -197,8 +197,8 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
       lock.lock();
       continue;
     }
-    if (by_mail) nudge();
-    decided_.wait_for(lock, by_mail ? kMailLook : kLook);
+    if (by_mail) wake_peers();
+    decided_.wait_for(lock, by_mail ? kMailboxPoll : kSocketPoll);
     if (now - paused < kPauseNs) continue;
     paused = now;
     lock.unlock();
@@ -208,7 +208,7 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
   }
 }
 
-void Adaptation::hand_over(std::unique_lock<std::mutex>& lock) {
+void Adaptation::unlock_and_flush(std::unique_lock<std::mutex>& lock) {
   lock.unlock();
   if (mailboxes_.peers().empty()) links_->flush();
 }
@@ -217,12 +217,12 @@ uint64_t Adaptation::event_after(uint64_t request) const {
   const uint64_t event = machine_->next_event();
   if (mailboxes_.peers().empty() || !machine_->under_way() || event <= request) return event;
   // Poll a few times in between, so that the decision is there when its request comes.
-  return request + std::max<uint64_t>(1, (event - request) / kLooks);
+  return request + std::max<uint64_t>(1, (event - request) / kPollsPerWindow);
 }
 
 Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status()>& pause) {
   std::unique_lock lock(mutex_);
-  look();
+  poll();
   next_k_ = propose_k(request);
   after_step(machine_->reach(request));
   Arrival arrival;
@@ -235,7 +235,7 @@ Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status(
     if (!broken_.ok()) return broken_;
   }
   next_event_ = event_after(request);
-  if (decision != nullptr) hand_over(lock);
+  if (decision != nullptr) unlock_and_flush(lock);
   return arrival;
 }
 
@@ -301,7 +301,7 @@ std::vector<ScheduleVerdict> Adaptation::explain(const PolicyRequest& request, u
 Status Adaptation::finish(const std::function<Status()>& pause) {
   std::unique_lock lock(mutex_);
   THESEUS_TRY(wait(lock, [&] { return !machine_->under_way(); }, pause));
-  hand_over(lock);
+  unlock_and_flush(lock);
   return {};
 }
 

@@ -73,16 +73,16 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   void after_step(std::vector<AgreementMessage> messages);
   void take(int from, std::string_view bytes);
   // Handles the messages in the mailboxes, so that no peer waits for this rank.
-  void look();
+  void poll();
   // Makes the neighbours poll their mailboxes, and these theirs, because some rank is not making requests.
-  void nudge();
+  void wake_peers();
 
   void receive(int from, AgreementLinks::Kind kind, const std::string& bytes);
   Status wait(std::unique_lock<std::mutex>& lock, const std::function<bool()>& over,
               const std::function<Status()>& pause);
   // Unlocks, and flushes what this rank has sent: other ranks need it for a decision, and this process may end at any
   // moment.
-  void hand_over(std::unique_lock<std::mutex>& lock);
+  void unlock_and_flush(std::unique_lock<std::mutex>& lock);
   // The next request before which this rank has work to do or should poll.
   uint64_t event_after(uint64_t request) const;
   bool install(const Decision& decision);
@@ -102,13 +102,13 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   mutable std::mutex mutex_;  // guards machine_, broken_, candidates_ and state_
   std::condition_variable decided_;
   std::unique_ptr<Agreement> machine_;
-  Status broken_;  // a peer has violated the protocol
+  Status broken_;                    // a peer has violated the protocol
   std::deque<Snapshot> candidates_;  // from decode(), for decisions that are not installed yet
   ContextState state_;
   uint32_t next_k_ = 100;
   uint64_t begun_ns_ = 0;  // when this rank joined the current agreement; 0: it has not
   uint64_t decided_count_ = 0;
-  uint64_t nudged_ns_ = 0;  // when wake_peers() last sent
+  uint64_t woken_ns_ = 0;  // when wake_peers() last sent
 
   // Under the communicator's lock.
   uint64_t next_event_ = 1;

@@ -20,7 +20,7 @@ namespace {
 // (0.3 % of a core), and rare in a process that makes none (0.1 %).
 constexpr double kPollSeconds = 0.005;
 constexpr double kIdlePollSeconds = 0.020;
-constexpr int kQuickLooks = 400;  // frequent polls after an agreement
+constexpr int kQuickPolls = 400;  // frequent polls after an agreement
 constexpr size_t kMaxVerdicts = 512;
 constexpr size_t kLongestRefusal = 500;
 
@@ -54,8 +54,9 @@ void JobLog::poll_every(EventLoop& loop, double seconds) {
   period_ = seconds;
   timer_ = loop.add_timer(seconds, [this, &loop] {
     poll();
-    looks_ = asked_.exchange(false, std::memory_order_relaxed) ? kQuickLooks : std::max(0, looks_ - 1);
-    const double wanted = looks_ > 0 ? kPollSeconds : kIdlePollSeconds;
+    quick_polls_left_ =
+        asked_.exchange(false, std::memory_order_relaxed) ? kQuickPolls : std::max(0, quick_polls_left_ - 1);
+    const double wanted = quick_polls_left_ > 0 ? kPollSeconds : kIdlePollSeconds;
     if (wanted == period_) return;
     loop.remove_timer(timer_);
     poll_every(loop, wanted);
@@ -111,7 +112,7 @@ void JobLog::open_reader() {
 Status JobLog::take(const std::string& bytes) {
   const uint64_t hash = hash_bytes(bytes.data(), bytes.size());
   if (const uint64_t index = reader_->position() - 1; index < hashes_.size()) {
-    return hash == hashes_[index] ? Status() : Status::usage("it was written anew with other records");
+    return hash == hashes_[index] ? Status() : Status::usage("it was rewritten with different records");
   }
   Result<Record> record = decode_record(bytes);
   THESEUS_TRY(record.ok() ? log_->apply(*record) : record.status());
@@ -198,7 +199,7 @@ Result<std::string> JobLog::plan_body(uint64_t hash, uint64_t bytes) const {
   const bool at_end = std::fgetc(file) == EOF;
   std::fclose(file);
   if (read != bytes || !at_end || hash_bytes(body.data(), body.size()) != hash) {
-    return Status::system("the plan " + std::string(name) + " on this host is not what the job's log names");
+    return Status::system("the plan " + std::string(name) + " on this host does not match the hash in the job's log");
   }
   return body;
 }

@@ -65,7 +65,7 @@ class JobLog {
   // For the watch thread: the timer, its period, and the frequent polls that remain.
   EventLoop::TimerId timer_ = 0;
   double period_ = 0;
-  int looks_ = 0;
+  int quick_polls_left_ = 0;
   bool started_ = false;
   std::string file_;  // THESEUS_JOB_LOG
   std::unique_ptr<SharedLogReader> reader_;

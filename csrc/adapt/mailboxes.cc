@@ -38,13 +38,13 @@ bool Mailboxes::has(int peer) const { return index_of(peer) < peers_.size(); }
 Status Mailboxes::send(int to, std::string_view bytes) {
   SendPort& port = *pairs_[index_of(to)].send;
   void* room = bytes.size() <= port.slot_bytes() ? port.acquire(bytes.size()) : nullptr;
-  if (room == nullptr) return Status::internal("no room for a message of an agreement to rank " + std::to_string(to));
+  if (room == nullptr) return Status::internal("no room for an agreement message to rank " + std::to_string(to));
   std::memcpy(room, bytes.data(), bytes.size());
   port.commit(bytes.size());
   return {};
 }
 
-const Message* Mailboxes::look(int from) { return pairs_[index_of(from)].recv->peek(); }
+const Message* Mailboxes::peek(int from) { return pairs_[index_of(from)].recv->peek(); }
 
 void Mailboxes::drop(int from) { pairs_[index_of(from)].recv->release(); }
 

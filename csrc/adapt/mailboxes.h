@@ -24,7 +24,7 @@ class Mailboxes {
   // InternalError: 64 messages are unread, or this one is longer than a slot. An agreement causes neither.
   Status send(int to, std::string_view bytes);
   // A peer's oldest message, or null. It is valid until drop(), which must follow.
-  const Message* look(int from);
+  const Message* peek(int from);
   void drop(int from);
 
  private:

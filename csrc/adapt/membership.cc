@@ -54,9 +54,9 @@ void Membership::tick() {
   AgentClient& agent = AgentClient::instance();
   if (ticks_ == kStartTicks) agent.start(job_, hosts_[static_cast<size_t>(rank_)], flow_page_fd());
   const bool leads = std::find(leaders_.begin(), leaders_.end(), rank_) != leaders_.end();
-  if (is_oldest() && leads) pass_on_trouble();
-  if (!leads || told_ || agent.raft_address().empty()) return;
-  told_ = true;
+  if (is_oldest() && leads) report_agent_problems();
+  if (!leads || address_sent_ || agent.raft_address().empty()) return;
+  address_sent_ = true;
   const std::string& host = hosts_[static_cast<size_t>(rank_)];
   if (rank_ == 0) return add(host, agent.raft_address());
   WireWriter out;
@@ -72,11 +72,11 @@ bool Membership::is_oldest() {
   return oldest.lock().get() == this;
 }
 
-void Membership::pass_on_trouble() {
+void Membership::report_agent_problems() {
   const AgentClient::Trouble trouble = AgentClient::instance().trouble();
   static auto& warned = *new std::set<std::string>;
   if (!trouble.warning.empty() && warned.insert(trouble.warning).second) warn_user(trouble.warning);
-  if (trouble.lost.empty() || std::exchange(told_of_loss_, true)) return;
+  if (trouble.lost.empty() || std::exchange(loss_reported_, true)) return;
   if (rank_ == 0) return warn_of_loss(0, trouble.lost);
   const std::lock_guard lock(mutex_);
   if (send_) send_(0, WireWriter().number(kLoss).text(trouble.lost.substr(0, kLongestLoss)).take());

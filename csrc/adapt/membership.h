@@ -34,7 +34,7 @@ class Membership : public std::enable_shared_from_this<Membership> {
   void tick();
   void add(const std::string& host, const std::string& address);
   bool is_oldest();
-  void pass_on_trouble();
+  void report_agent_problems();
   void warn_of_loss(int rank, const std::string& why) const;
   void take_list(const std::string& bytes);
 
@@ -48,8 +48,8 @@ class Membership : public std::enable_shared_from_this<Membership> {
   Send send_;
   // Only the watch thread uses what follows.
   int ticks_ = 0;
-  bool told_of_loss_ = false;
-  bool told_ = false;  // rank 0 has this host's agent address
+  bool loss_reported_ = false;
+  bool address_sent_ = false;                  // rank 0 has this host's agent address
   std::map<std::string, std::string> agents_;  // rank 0: by host
 };
 

@@ -76,10 +76,10 @@ class Publication final : public Work {
 
 Result<Fd> memory_file(const std::string& bytes) {
   Fd fd(memfd_create("theseus-plan", MFD_CLOEXEC));
-  if (!fd.valid()) return Status::from_errno("cannot make room for a plan", errno);
+  if (!fd.valid()) return Status::from_errno("cannot allocate memory for a plan", errno);
   for (size_t written = 0; written < bytes.size();) {
     const ssize_t count = write(fd.get(), bytes.data() + written, bytes.size() - written);
-    if (count < 0) return Status::from_errno("cannot make room for a plan", errno);
+    if (count < 0) return Status::from_errno("cannot allocate memory for a plan", errno);
     written += static_cast<size_t>(count);
   }
   return fd;

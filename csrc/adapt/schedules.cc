@@ -124,7 +124,7 @@ Status Schedules::take_plan(const Schedule& schedule, LoadedSchedule& loaded) co
   // A schedule that a policy may select must run both in place and out of place, since no rank knows another's buffers.
   const bool has_in_place = plan->collective != Collective::AllToAll;
   if (!properties->out_of_place || (has_in_place && !properties->in_place)) {
-    return Status::argument("its plan is right in place only, or out of place only");
+    return Status::argument("its plan must be correct both in place and out of place");
   }
   THESEUS_TRY(place_connections(plan->rank_plans.front(), topology_));
   loaded.root = plan->root;

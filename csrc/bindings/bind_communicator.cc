@@ -28,8 +28,8 @@ Handle::~Handle() {
   py::gil_scoped_release release;
   // Outstanding work gets a limited time to end. The last reference is gone, so nothing could interrupt a wait for
   // peers that never come.
-  const Deadline patience = Deadline::after(settings::heartbeat_timeout());
-  const InterruptScope bounded([&patience] { return patience.expired(); });
+  const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
+  const InterruptScope bounded([&deadline] { return deadline.expired(); });
   (void)Communicator::destroy(communicator);
 }
 

@@ -49,7 +49,7 @@ void read(const py::dict& from, const char* key, T& value) {
   try {
     value = from[key].cast<T>();
   } catch (const py::cast_error&) {
-    throw StatusError(Status::argument("'" + std::string(key) + "' of a record has a value that cannot be"));
+    throw StatusError(Status::argument("'" + std::string(key) + "' of a record has an invalid value"));
   }
 }
 
@@ -57,12 +57,12 @@ Hook hook_of(const std::string& name) {
   for (size_t i = 0; i < kHookNames.size(); ++i) {
     if (name == kHookNames[i]) return static_cast<Hook>(i);
   }
-  throw StatusError(Status::argument("'" + name + "' is no hook of an attribute"));
+  throw StatusError(Status::argument("'" + name + "' is not an attribute hook"));
 }
 
 Collective collective_of(const std::string& name) {
   if (const std::optional<Collective> found = collective_named(name)) return *found;
-  throw StatusError(Status::argument("'" + name + "' is no collective"));
+  throw StatusError(Status::argument("'" + name + "' is not a collective"));
 }
 
 Record attribute_of(const py::dict& from) {
@@ -113,7 +113,7 @@ py::bytes encode_record(const py::dict& from) {
     read(from, "name", removal.name);
     record = std::move(removal);
   } else {
-    throw StatusError(Status::argument("'" + kind + "' is no kind of record"));
+    throw StatusError(Status::argument("'" + kind + "' is not a kind of record"));
   }
   check(theseus::check(record));
   return py::bytes(encode(record));

@@ -63,7 +63,7 @@ uint64_t bucket_rate(const py::object& rate) {
   if (rate.is_none()) return 0;
   const auto value = rate.cast<double>();
   if (!(value >= 0) || value > 1e15) {
-    throw StatusError(Status::argument("the speed of a NIC is bytes per second from 0 on, or None for no limit"));
+    throw StatusError(Status::argument("the speed of a NIC must be 0 or more bytes per second, or None for no limit"));
   }
   return static_cast<uint64_t>(std::max(value, 1.0));
 }

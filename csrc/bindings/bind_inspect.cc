@@ -73,7 +73,7 @@ std::vector<std::pair<std::string, std::vector<std::string>>> local_rails() {
 
 py::dict choose_algorithm(int collective, uint64_t bytes, int ranks, int hosts, int rails, const std::string& algo) {
   if (collective < 0 || collective >= kCollectives) {
-    throw StatusError(Status::argument("explain: " + std::to_string(collective) + " is no collective"));
+    throw StatusError(Status::argument("explain: " + std::to_string(collective) + " is not a collective"));
   }
   RequestShape request;
   request.collective = static_cast<Collective>(collective);

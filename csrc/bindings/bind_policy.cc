@@ -52,7 +52,7 @@ int named(const std::string& field, const py::handle& value, policy::Kind kind) 
   const auto text = value.cast<std::string>();
   const auto word = kind == policy::Kind::Collective ? policy::find_collective(text) : policy::find_word(text);
   if (!word || word->role != policy::Word::Role::Constant || word->kind != kind) {
-    throw StatusError(Status::argument("evaluate_policy: '" + text + "' is no value of " + field + "; there are " +
+    throw StatusError(Status::argument("evaluate_policy: '" + text + "' is not a value of " + field + "; there are " +
                                        policy::names_of(kind)));
   }
   return static_cast<int>(word->value);

@@ -55,7 +55,7 @@ ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* newc
   }
   const Result<CommConfig> options = derived_config(kFunction, *parent, config);
   if (!options.ok()) return note_group_error(fail(options.status()));
-  return hand_out(kFunction, parent->split(color, key, &options.value()), slot_of(comm)->device, newcomm);
+  return return_handle(kFunction, parent->split(color, key, &options.value()), slot_of(comm)->device, newcomm);
 }
 
 ncclResult_t ncclCommShrink(ncclComm_t comm, int* excludeRanksList, int excludeRanksCount, ncclComm_t* newcomm,
@@ -87,7 +87,7 @@ ncclResult_t ncclCommShrink(ncclComm_t comm, int* excludeRanksList, int excludeR
   const Result<CommConfig> options = derived_config(kFunction, *parent, config);
   if (!options.ok()) return fail(options.status());
   const bool abort = shrinkFlags == NCCL_SHRINK_ABORT;
-  return hand_out(kFunction, parent->shrink(excluded, &options.value(), abort), slot_of(comm)->device, newcomm);
+  return return_handle(kFunction, parent->shrink(excluded, &options.value(), abort), slot_of(comm)->device, newcomm);
 }
 
 ncclResult_t ncclCommGetUniqueId(ncclComm_t comm, ncclUniqueId* uniqueId) noexcept {
@@ -106,11 +106,12 @@ ncclResult_t ncclCommGrow(ncclComm_t comm, int nRanks, const ncclUniqueId* uniqu
   constexpr const char* kFunction = "ncclCommGrow";
   if (newcomm == nullptr) return invalid_argument(kFunction, "newcomm is NULL");
   *newcomm = nullptr;
-  if (comm == nullptr) return hand_out(kFunction, join_grown(kFunction, nRanks, uniqueId, rank, config), 0, newcomm);
+  if (comm == nullptr)
+    return return_handle(kFunction, join_grown(kFunction, nRanks, uniqueId, rank, config), 0, newcomm);
   Communicator* parent = usable(comm);
   if (parent == nullptr) return refuse_handle(kFunction, comm);
-  return hand_out(kFunction, grow_from(kFunction, parent, nRanks, uniqueId, rank, config), slot_of(comm)->device,
-                  newcomm);
+  return return_handle(kFunction, grow_from(kFunction, parent, nRanks, uniqueId, rank, config), slot_of(comm)->device,
+                       newcomm);
 }
 
 }  // namespace theseus::nccl_api

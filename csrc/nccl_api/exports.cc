@@ -16,7 +16,7 @@
   [[gnu::visibility("default")]] type p##name parameters { NCCL_CALL_##disposition(name, arguments) } \
   [[gnu::visibility("default"), gnu::weak, gnu::nothrow, gnu::alias("p" #name)]] type name parameters;
 
-#define NCCL_FUNCTION_WITHOUT_TWIN(disposition, version, type, name, parameters, arguments) \
+#define NCCL_FUNCTION_WITHOUT_ALIAS(disposition, version, type, name, parameters, arguments) \
   [[gnu::visibility("default")]] type name parameters { NCCL_CALL_##disposition(name, arguments) }
 
 extern "C" {

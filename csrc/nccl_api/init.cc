@@ -29,11 +29,11 @@ ncclResult_t init_rank(const char* function, ncclComm_t* comm, int nranks, const
   const Result<CommConfig> options = read_config(function, config);
   if (!options.ok()) return fail(options.status());
   const Result<Communicator*> made = Communicator::init(from_nccl(id), nranks, rank, *options);
-  return hand_out(function, made, made.ok() ? std::max(0, made.value()->config().device) : 0, comm);
+  return return_handle(function, made, made.ok() ? std::max(0, made.value()->config().device) : 0, comm);
 }
 
 // Destroys communicators that were just returned, because a later step of their creation has failed.
-ncclResult_t take_back(const Status& why, ncclComm_t* comms, int count) {
+ncclResult_t undo_init(const Status& why, ncclComm_t* comms, int count) {
   for (int i = 0; i < count; ++i) {
     if (Communicator* communicator = release(comms[i]); communicator != nullptr) {
       (void)end_both(communicator, Ending::Abort);
@@ -57,8 +57,8 @@ ncclUniqueId to_nccl(const UniqueId& id) {
   return result;
 }
 
-ncclResult_t hand_out(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out,
-                      bool alone) {
+ncclResult_t return_handle(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out,
+                           bool alone) {
   read_fallback();
   if (!made.ok()) return note_group_error(fail(made.status()));
   Communicator* communicator = made.value();
@@ -74,7 +74,8 @@ ncclResult_t hand_out(const char* function, const Result<Communicator*>& made, i
     return ncclSuccess;
   }
   if (alone) {
-    if (const Status twins = make_early_twins({communicator}); !twins.ok()) return take_back(twins, out, 1);
+    if (const Status created = create_early_fallback_comms({communicator}); !created.ok())
+      return undo_init(created, out, 1);
   }
   return communicator->blocking() || !communicator->in_progress() ? ncclSuccess : ncclInProgress;
 }
@@ -127,12 +128,12 @@ ncclResult_t ncclCommInitAll(ncclComm_t* comm, int ndev, const int* devlist) noe
   ncclResult_t result = ncclSuccess;
   for (int i = 0; i < ndev; ++i) {
     const int device = devlist == nullptr ? i : devlist[i];
-    const ncclResult_t handed = hand_out(kFunction, made.value()[static_cast<size_t>(i)], device, &comm[i], false);
+    const ncclResult_t handed = return_handle(kFunction, made.value()[static_cast<size_t>(i)], device, &comm[i], false);
     if (result == ncclSuccess) result = handed;
   }
   if (result != ncclSuccess || group_depth() > 0) return result;
-  const Status twins = make_early_twins(*made);
-  return twins.ok() ? result : take_back(twins, comm, ndev);
+  const Status created = create_early_fallback_comms(*made);
+  return created.ok() ? result : undo_init(created, comm, ndev);
 }
 
 }  // namespace theseus::nccl_api

@@ -75,7 +75,7 @@ ncclResult_t check_buffer(const char* function, const void* buffer, size_t size)
 
 // Frees the memory once no kernel of this library can use it. If none is running, it does so now and returns the
 // outcome.
-Status give_back_to_real(void* memory) {
+Status free_with_real_nccl(void* memory) {
   const Result<cuda::Driver*> driver = device_driver();
   if (!driver.ok()) return driver.status();
   const Result<cuda::PointerInfo> info = (*driver)->pointer_info(memory);
@@ -88,28 +88,28 @@ Status give_back_to_real(void* memory) {
 }
 
 // On GPUs the real NCCL makes the window, if all ranks have it; otherwise it is only recorded, as on the host.
-ncclResult_t register_with_twin(ncclComm_t comm, Communicator* communicator, void* buff, size_t size, ncclWindow_t* win,
-                                int winFlags) {
+ncclResult_t register_with_real_nccl(ncclComm_t comm, Communicator* communicator, void* buff, size_t size,
+                                     ncclWindow_t* win, int winFlags) {
   constexpr const char* kFunction = "ncclCommWindowRegister";
   const auto remember = [comm, buff, win] {
     *win = static_cast<ncclWindow_t>(registrations().add({Kind::Window, comm, buff}));
     return Status();
   };
-  return give_to_twin(communicator, {.function = kFunction,
-                                     .everyone = true,
-                                     .run =
-                                         [buff, size, win, winFlags](const RealNccl& nccl, ncclComm_t twin) {
-                                           if (nccl.ncclCommWindowRegister == nullptr) return lacks(nccl, kFunction);
-                                           return real_status(
-                                               nccl, kFunction,
-                                               nccl.ncclCommWindowRegister(twin, buff, size, win, winFlags));
-                                         },
-                                     // NCCL returns neither a window nor an error for memory that it cannot register.
-                                     .after =
-                                         [communicator, win] {
-                                           if (*win != nullptr) RealHandles::all().add_window(*win, communicator);
-                                         },
-                                     .without = remember});
+  return submit_fallback(communicator,
+                         {.function = kFunction,
+                          .all_ranks_call = true,
+                          .run =
+                              [buff, size, win, winFlags](const RealNccl& nccl, ncclComm_t real_comm) {
+                                if (nccl.ncclCommWindowRegister == nullptr) return lacks(nccl, kFunction);
+                                return real_status(nccl, kFunction,
+                                                   nccl.ncclCommWindowRegister(real_comm, buff, size, win, winFlags));
+                              },
+                          // NCCL returns neither a window nor an error for memory that it cannot register.
+                          .after =
+                              [communicator, win] {
+                                if (*win != nullptr) RealHandles::all().add_window(*win, communicator);
+                              },
+                          .without = remember});
 }
 
 }  // namespace
@@ -138,7 +138,7 @@ ncclResult_t ncclMemAlloc(void** ptr, size_t size) noexcept {
 
 ncclResult_t ncclMemFree(void* ptr) noexcept {
   if (ptr == nullptr) return ncclSuccess;
-  return report(RealHandles::all().take_memory(ptr) ? give_back_to_real(ptr) : mem_free(ptr));
+  return report(RealHandles::all().take_memory(ptr) ? free_with_real_nccl(ptr) : mem_free(ptr));
 }
 
 ncclResult_t ncclCommRegister(const ncclComm_t comm, void* buff, size_t size, void** handle) noexcept {
@@ -170,11 +170,11 @@ ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* buff, size_t size, nc
                             "winFlags " + std::to_string(winFlags) + " has unknown bits: 1, 2, 4 and 8 are known");
   }
   if (reinterpret_cast<uintptr_t>(buff) % NCCL_WIN_REQUIRED_ALIGNMENT != 0) {
-    return invalid_argument(kFunction, "buff must lie at a multiple of " + std::to_string(NCCL_WIN_REQUIRED_ALIGNMENT) +
-                                           " bytes, as what ncclMemAlloc gives does");
+    return invalid_argument(kFunction, "buff must be aligned to " + std::to_string(NCCL_WIN_REQUIRED_ALIGNMENT) +
+                                           " bytes, as memory from ncclMemAlloc is");
   }
   if (Communicator* communicator = find(comm); communicator->on_gpu()) {
-    return note_group_error(register_with_twin(comm, communicator, buff, size, win, winFlags));
+    return note_group_error(register_with_real_nccl(comm, communicator, buff, size, win, winFlags));
   }
   *win = static_cast<ncclWindow_t>(registrations().add({Kind::Window, comm, buff}));
   return ncclSuccess;
@@ -185,13 +185,13 @@ ncclResult_t ncclCommWindowDeregister(ncclComm_t comm, ncclWindow_t win) noexcep
   Communicator* communicator = find(comm);
   if (communicator == nullptr) return refuse_handle(kFunction, comm);
   if (win != nullptr && RealHandles::all().owner(win) == communicator) {
-    return give_to_twin(communicator, {.function = kFunction,
-                                       .run =
-                                           [win](const RealNccl& nccl, ncclComm_t twin) {
-                                             return real_status(nccl, kFunction,
-                                                                nccl.ncclCommWindowDeregister(twin, win));
-                                           },
-                                       .after = [win] { RealHandles::all().remove_window(win); }});
+    return submit_fallback(communicator, {.function = kFunction,
+                                          .run =
+                                              [win](const RealNccl& nccl, ncclComm_t real_comm) {
+                                                return real_status(nccl, kFunction,
+                                                                   nccl.ncclCommWindowDeregister(real_comm, win));
+                                              },
+                                          .after = [win] { RealHandles::all().remove_window(win); }});
   }
   if (registrations().remove(Kind::Window, comm, win)) return ncclSuccess;
   return invalid_argument(kFunction, "win is not a window of this communicator");
@@ -205,7 +205,8 @@ ncclResult_t ncclWinGetUserPtr(ncclComm_t comm, ncclWindow_t win, void** outUser
   if (win != nullptr && RealHandles::all().owner(win) == communicator) {
     const RealNccl& nccl = *real_nccl();
     if (nccl.ncclWinGetUserPtr == nullptr) return fail(lacks(nccl, kFunction));
-    return report(real_status(nccl, kFunction, nccl.ncclWinGetUserPtr(twin_of(communicator), win, outUserPtr)));
+    return report(
+        real_status(nccl, kFunction, nccl.ncclWinGetUserPtr(fallback_comm_of(communicator), win, outUserPtr)));
   }
   *outUserPtr = registrations().find(Kind::Window, comm, win);
   if (*outUserPtr != nullptr) return ncclSuccess;

@@ -14,7 +14,7 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* asyncError) no
   if (communicator == nullptr) return refuse_handle(kFunction, comm);
   if (asyncError == nullptr) return invalid_argument(kFunction, "asyncError is NULL");
   Status error = communicator->async_error();
-  if (error.ok()) error = twin_error(communicator);
+  if (error.ok()) error = fallback_comm_error(communicator);
   if (!error.ok()) {
     *asyncError = fail(error);  // stores the message for ncclGetLastError
   } else {

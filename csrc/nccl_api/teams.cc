@@ -17,14 +17,14 @@ namespace theseus::nccl_api {
 namespace {
 
 // These functions return no error code, so an invalid handle gives an empty team and a message.
-constexpr ncclTeam_t kNobody = {0, -1, 0};
+constexpr ncclTeam_t kEmptyTeam = {0, -1, 0};
 constexpr ncclTeam_t kAlone = {1, 0, 1};
 
 ncclTeam_t world_of(const char* function, ncclComm_t comm) {
   const Communicator* communicator = find(comm);
   if (communicator == nullptr) {
     (void)refuse_handle(function, comm);
-    return kNobody;
+    return kEmptyTeam;
   }
   return {communicator->ranks(), communicator->rank(), 1};
 }
@@ -32,17 +32,17 @@ ncclTeam_t world_of(const char* function, ncclComm_t comm) {
 ncclTeam_t self_of(const char* function, ncclComm_t comm) {
   if (find(comm) != nullptr) return kAlone;
   (void)refuse_handle(function, comm);
-  return kNobody;
+  return kEmptyTeam;
 }
 
 // The fallback communicator's answer; nothing if there is none, or the real NCCL lacks the function.
 template <auto Function, class... Arguments>
-auto ask_twin(ncclComm_t comm, Arguments... arguments) {
+auto ask_real_nccl(ncclComm_t comm, Arguments... arguments) {
   using Answer = decltype(((*real_nccl()).*Function)(comm, arguments...));
   const Communicator* communicator = find(comm);
-  const ncclComm_t twin = communicator == nullptr ? nullptr : twin_of(communicator);
-  if (twin == nullptr || (*real_nccl()).*Function == nullptr) return std::optional<Answer>();
-  return std::optional<Answer>(((*real_nccl()).*Function)(twin, arguments...));
+  const ncclComm_t real_comm = communicator == nullptr ? nullptr : fallback_comm_of(communicator);
+  if (real_comm == nullptr || (*real_nccl()).*Function == nullptr) return std::optional<Answer>();
+  return std::optional<Answer>(((*real_nccl()).*Function)(real_comm, arguments...));
 }
 
 }  // namespace
@@ -50,22 +50,22 @@ auto ask_twin(ncclComm_t comm, Arguments... arguments) {
 ncclTeam_t ncclTeamWorld(ncclComm_t comm) noexcept { return world_of("ncclTeamWorld", comm); }
 
 ncclTeam_t ncclTeamRail(ncclComm_t comm) noexcept {
-  const auto team = ask_twin<&RealNccl::ncclTeamRail>(comm);
+  const auto team = ask_real_nccl<&RealNccl::ncclTeamRail>(comm);
   return team ? *team : world_of("ncclTeamRail", comm);
 }
 
 ncclTeam_t ncclTeamLsa(ncclComm_t comm) noexcept {
-  const auto team = ask_twin<&RealNccl::ncclTeamLsa>(comm);
+  const auto team = ask_real_nccl<&RealNccl::ncclTeamLsa>(comm);
   return team ? *team : self_of("ncclTeamLsa", comm);
 }
 
 ncclTeam_t ncclTeamCft(ncclComm_t comm, ncclCftTeamMode_t mode) noexcept {
-  const auto team = ask_twin<&RealNccl::ncclTeamCft>(comm, mode);
+  const auto team = ask_real_nccl<&RealNccl::ncclTeamCft>(comm, mode);
   return team ? *team : self_of("ncclTeamCft", comm);
 }
 
 ncclTeam_t ncclTeamCftMultimem(ncclComm_t comm) noexcept {
-  const auto team = ask_twin<&RealNccl::ncclTeamCftMultimem>(comm);
+  const auto team = ask_real_nccl<&RealNccl::ncclTeamCftMultimem>(comm);
   return team ? *team : self_of("ncclTeamCftMultimem", comm);
 }
 
@@ -74,7 +74,7 @@ int ncclTeamRankToWorld(ncclComm_t comm, ncclTeam_t team, int rank) noexcept {
 }
 
 int ncclTeamRankToLsa(ncclComm_t comm, ncclTeam_t team, int rank) noexcept {
-  if (const auto found = ask_twin<&RealNccl::ncclTeamRankToLsa>(comm, team, rank)) return *found;
+  if (const auto found = ask_real_nccl<&RealNccl::ncclTeamRankToLsa>(comm, team, rank)) return *found;
   return self_of("ncclTeamRankToLsa", comm).rank + (rank - team.rank) * team.stride;
 }
 
@@ -90,12 +90,12 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
   if (props->magic != NCCL_API_MAGIC || props->size < kHead) {
     return invalid_argument(kFunction, "props was not initialised: start from NCCL_COMM_PROPERTIES_INITIALIZER");
   }
-  if (twin_of(communicator) != nullptr) {
+  if (fallback_comm_of(communicator) != nullptr) {
     // NCCL refuses a struct newer than itself, and the caller chose the struct by the version that this library
     // reports.
     const unsigned version = props->version;
     props->version = std::min(version, static_cast<unsigned>(real_nccl()->code));
-    const auto result = ask_twin<&RealNccl::ncclCommQueryProperties>(comm, props);
+    const auto result = ask_real_nccl<&RealNccl::ncclCommQueryProperties>(comm, props);
     props->version = version;
     if (result) return report(real_status(*real_nccl(), kFunction, *result));
   }

@@ -9,14 +9,14 @@ namespace {
 using Sums = std::array<CollectiveSnapshot, kCollectives>;
 
 // The counters of all live communicators of the process, and the sums of the destroyed ones.
-struct Everybody {
+struct ProcessCounters {
   std::mutex mutex;
   std::vector<const RequestCounters*> live;
   Sums gone;
 };
 
-Everybody& everybody() {
-  static auto* all = new Everybody;  // never destroyed: threads count until the very end
+ProcessCounters& process_counters() {
+  static auto* all = new ProcessCounters;  // never destroyed: threads count until the very end
   return *all;
 }
 
@@ -32,20 +32,20 @@ void add_to(Sums& sums, const RequestCounters& counters) {
 }  // namespace
 
 RequestCounters::RequestCounters() {
-  Everybody& all = everybody();
+  ProcessCounters& all = process_counters();
   const std::lock_guard lock(all.mutex);
   all.live.push_back(this);
 }
 
 RequestCounters::~RequestCounters() {
-  Everybody& all = everybody();
+  ProcessCounters& all = process_counters();
   const std::lock_guard lock(all.mutex);
   add_to(all.gone, *this);
   std::erase(all.live, this);
 }
 
 CounterSnapshot take_snapshot() {
-  Everybody& all = everybody();
+  ProcessCounters& all = process_counters();
   Sums sums;
   {
     const std::lock_guard lock(all.mutex);

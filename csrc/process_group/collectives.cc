@@ -111,7 +111,7 @@ class Planner {
       case Operation::Barrier: job_.add([](Communicator& communicator) { return communicator.barrier(); }); break;
       case Operation::Send:
       case Operation::Receive:
-      case Operation::EndBatch: return Status::internal("this call is no collective");
+      case Operation::EndBatch: return Status::internal("this call is not a collective");
     }
     return {};
   }

@@ -99,7 +99,7 @@ void Messenger::serve() {
       const bool moved = step();
       if (!mailbox_.busy()) break;
       if (!moved) pause(now_ns() - std::max(woken, moved_at_ns_.load()));
-      const std::lock_guard look(mutex_);
+      const std::lock_guard state(mutex_);
       open = closed_.ok();
     }
     driving.unlock();

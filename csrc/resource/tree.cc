@@ -234,7 +234,7 @@ void ResourceTree::count_need(size_t need, bool added) {
 void ResourceTree::pin(Vertex& vertex) { ++vertex.pins; }
 
 // Frees a detached vertex after its last lease is released.
-void ResourceTree::bury(Vertex& vertex) {
+void ResourceTree::free_retired(Vertex& vertex) {
   totals_.retired_bytes -= vertex.bytes;
   count(vertex, false);
   retired_.erase(&vertex);

@@ -181,9 +181,9 @@ class ResourceTree {
   void unpin(Vertex& vertex) {
     assert(vertex.pins > 0);
     if (--vertex.pins == 0 && vertex.retired) [[unlikely]]
-      bury(vertex);
+      free_retired(vertex);
   }
-  void bury(Vertex& vertex);
+  void free_retired(Vertex& vertex);
   void detach(Vertex& vertex);
   void retire(std::unique_ptr<Vertex> vertex);
   void count(const Vertex& vertex, bool added);

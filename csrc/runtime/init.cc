@@ -91,7 +91,8 @@ bool uses_real_nccl(const Team& team) {
   static std::once_flag warned;
   std::call_once(warned, [] {
     THESEUS_WARN(
-        "communicators of several hosts run on the real NCCL, as RDMA outruns our TCP; THESEUS_NET=tcp keeps them "
+        "communicators of several hosts run on the real NCCL, as RDMA is faster than our TCP; THESEUS_NET=tcp keeps "
+        "them "
         "here");
   });
   return true;

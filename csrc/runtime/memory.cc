@@ -25,7 +25,7 @@ Status mem_free(void* pointer) {
   if (!info.ok()) return info.status();
   cuda::DeferredFreeList& deferred = cuda::DeferredFreeList::of(**driver, std::max(info->ordinal, 0));
   if (info->kind != cuda::PointerKind::Device || info->base != pointer || deferred.holds(pointer)) {
-    return Status::argument("this is no memory that ncclMemAlloc gave, or it was freed before");
+    return Status::argument("this memory is not from ncclMemAlloc, or was freed before");
   }
   deferred.add_memory(pointer);
   return {};

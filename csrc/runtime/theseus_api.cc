@@ -90,7 +90,8 @@ THESEUS_C_API int theseusSetCoflow(int iteration, int microBatch, theseusCoflow_
 THESEUS_C_API int theseusBindCoflow(void* comm, theseusCoflow_t type) {
   theseus::Communicator* communicator = theseus::communicator_of(comm);
   if (communicator == nullptr) {
-    return theseus::result_of(theseus::Status::argument("theseusBindCoflow: comm is no communicator of this library"));
+    return theseus::result_of(
+        theseus::Status::argument("theseusBindCoflow: comm is not a communicator of this library"));
   }
   if (type < theseusCoflowNone || type > theseusCoflowParam) {
     return theseus::result_of(theseus::Status::argument("theseusBindCoflow: there is no such type"));

@@ -9,7 +9,7 @@ from pathlib import Path
 TABLE = Path(__file__).resolve().parents[2] / "csrc" / "nccl_api" / "nccl_api.def"
 
 _ENTRY = re.compile(
-    r"^NCCL_FUNCTION(?P<alone>_WITHOUT_TWIN)?\((?P<disposition>\w+), (?P<version>\d+), (?P<type>[^,]+), (?P<name>\w+),"
+    r"^NCCL_FUNCTION(?P<alone>_WITHOUT_ALIAS)?\((?P<disposition>\w+), (?P<version>\d+), (?P<type>[^,]+), (?P<name>\w+),"
     r"\s*\((?P<parameters>[^()]*)\),\s*\((?P<arguments>[^()]*)\)\)$",
     re.MULTILINE,
 )

@@ -1,5 +1,5 @@
-// The same requests by other means give the same bits: on the host, and by kernels generated for the plan. Settings are
-// read once a process, so each means is a process of its own (a disabled test), which leaves its results in a file.
+// The same requests give the same bits on the host and with kernels generated for the plan. Settings are read once per
+// process, so each variant runs in its own process (a disabled test), which writes its results to a file.
 #include <gtest/gtest.h>
 #include <stdlib.h>
 #include <sys/wait.h>
@@ -54,7 +54,7 @@ std::string results() {
   Result<std::vector<Communicator*>> made = Communicator::init_all(kRanks, std::vector<int>(kRanks, 0));
   EXPECT_TRUE(made.ok()) << made.status().message();
   const bool on_gpu = cuda::driver().ok() && *cuda::driver() != nullptr;
-  // Each rank its own: on one they would run one after the other.
+  // A stream per rank: on one stream they would run one after the other.
   std::vector<std::unique_ptr<GpuStream>> streams;
   for (int rank = 0; rank < kRanks && on_gpu; ++rank) streams.push_back(std::make_unique<GpuStream>(0));
   for (const size_t count : {7, 3000}) {
@@ -104,7 +104,7 @@ TEST(DISABLED_GpuBits, ResultsOfGeneratedKernels) {
   leave(before);
 }
 
-// The results of such a process, with one setting more.
+// The results of such a process, with one more setting.
 std::string results_of(const std::string& test, const char* setting, const char* value) {
   char file[] = "/tmp/theseus-results-XXXXXX";
   const int descriptor = mkstemp(file);

@@ -94,7 +94,7 @@ TEST_P(GpuCollectives, AverageAndScale) {
     EXPECT_EQ(output, std::vector<int32_t>(33, -7 * n * (n + 1) / 2 / n));
   for (const auto& output : reduce(real, factors))
     EXPECT_EQ(output, std::vector<float>(5000, static_cast<float>(n * (n + 1))));
-  // A factor that kernels read where it lies, when they run.
+  // A factor that kernels read from memory when they run.
   std::vector<std::unique_ptr<GpuMemory>> pointed;
   for (int rank = 0; rank < n; ++rank) {
     const float factor = static_cast<float>(10 * rank);

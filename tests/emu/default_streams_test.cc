@@ -1,4 +1,4 @@
-// Collectives on the streams that nobody creates: the legacy default stream, and the default stream of each thread.
+// Collectives on the implicit streams: the legacy default stream, and each thread's default stream.
 #include <gtest/gtest.h>
 
 #include <atomic>

@@ -1,5 +1,5 @@
-// The job's context on emulated GPUs: schedules that come, go and give way to each other while requests are under way.
-// All ranks run the same one for each request, and results are right all the while.
+// The job's context on emulated GPUs: schedules are added, removed and replaced while requests run. All ranks run the
+// same schedule for each request, and the results stay correct.
 #include <gtest/gtest.h>
 
 #include <array>
@@ -183,7 +183,7 @@ TEST(DISABLED_GpuHotSwap, FollowsValues) {
         told[round] = 1;
         told[round].notify_all();
       }
-      told[round].wait(0);  // all begin with the same end of the log
+      told[round].wait(0);  // all ranks start with the same end of the log
       const Names names = run_until_installed(rank, 50 + round);
       EXPECT_EQ(names.back() == "log.slow", round % 2 == 1) << "round " << round;
       all.insert(all.end(), names.begin(), names.end());
@@ -263,12 +263,12 @@ TEST(DISABLED_GpuHotSwap, ReplacementsMakeOnlyWhatDiffers) {
 // Ranks that are processes agree through the memory that they share.
 TEST(DISABLED_GpuHotSwap, SwitchesBetweenProcesses) {
   std::atomic<bool> over{false};
-  std::thread weather;
-  if (std::getenv("RANK_OF_TEST") == nullptr) {  // who starts the ranks writes the log
+  std::thread updater;
+  if (std::getenv("RANK_OF_TEST") == nullptr) {  // the parent process writes the log
     JobLogWriter& log = job_log();
     log.append(AttributeDefinition{.name = "mode"});
     log.append(schedule("log.slow", Collective::AllReduce, "direct", "mode == 1"));
-    weather = std::thread([&] {
+    updater = std::thread([&] {
       for (int round = 1; !over.load(); ++round) {
         log.append(ExogenousUpdate{"mode", {{0, static_cast<double>(round % 2)}}});
         std::this_thread::sleep_for(std::chrono::milliseconds(40));
@@ -291,7 +291,7 @@ TEST(DISABLED_GpuHotSwap, SwitchesBetweenProcesses) {
     rank.leave();
   });
   over = true;
-  if (weather.joinable()) weather.join();
+  if (updater.joinable()) updater.join();
 }
 
 // ---- Everything at once ----
@@ -301,14 +301,14 @@ constexpr std::array<const char*, 6> kForAllReduce = {"ring", "direct",   "halvi
 constexpr std::array<const char*, 3> kForBroadcast = {"ring", "direct", "tree"};
 
 #if defined(__SANITIZE_THREAD__) || defined(__SANITIZE_ADDRESS__)
-constexpr int kRequestsInTheRain = 250;
+constexpr int kRequestsUnderUpdates = 250;
 #else
-constexpr int kRequestsInTheRain = 1000;
+constexpr int kRequestsUnderUpdates = 1000;
 #endif
 
-// Random records, one each few requests, until `over`. Each is work for all ranks, and each request looks at all of
-// them: rain that does not wait for the ranks would drown slow ones.
-void rain(const std::atomic<int>& requests, const std::atomic<bool>& over, uint64_t seed) {
+// Appends a random record every few requests, until `over`. Each record is work for all ranks and for each request, so
+// a writer that did not wait for the ranks would overload slow ones.
+void append_random_records(const std::atomic<int>& requests, const std::atomic<bool>& over, uint64_t seed) {
   JobLogWriter& log = job_log();
   std::mt19937_64 random(seed);
   const auto any = [&](const auto& choices) { return choices[random() % choices.size()]; };
@@ -337,7 +337,7 @@ void rain(const std::atomic<int>& requests, const std::atomic<bool>& over, uint6
   }
 }
 
-// Several requests at a time, of many counts and two collectives; two ranks have no room to keep anything.
+// Several requests at a time, with many counts and two collectives. Two ranks have a resource budget of 0.
 Names run_many(Rank& rank, int requests, std::atomic<int>& made, uint64_t seed) {
   if (rank.communicator().rank() % 3 == 0) rank.tree().set_budget(0);
   std::mt19937_64 random(seed);  // the same on all ranks
@@ -362,25 +362,25 @@ Names run_many(Rank& rank, int requests, std::atomic<int>& made, uint64_t seed) 
   return chosen;
 }
 
-TEST(DISABLED_GpuHotSwap, StandsTheRain) {
+TEST(DISABLED_GpuHotSwap, SurvivesRandomUpdates) {
   job_log().append(AttributeDefinition{.name = "mode"});
   std::atomic<int> made{0};
   std::atomic<bool> over{false};
-  std::thread weather([&] { rain(made, over, 99); });
+  std::thread updater([&] { append_random_records(made, over, 99); });
   std::vector<ContextState> states(6);
   const auto chosen = on_ranks<Names>(6, [&](Rank& rank) {
-    Names names = run_many(rank, kRequestsInTheRain, made, 7);
+    Names names = run_many(rank, kRequestsUnderUpdates, made, 7);
     states[static_cast<size_t>(rank.communicator().rank())] = *rank.communicator().context_state();
     return names;
   });
   over = true;
-  weather.join();
+  updater.join();
   expect_equal(chosen);
   std::set<std::string> schedules;
   for (const std::string& name : chosen[0]) {
     if (name.starts_with("log.")) schedules.insert(name);
   }
-  // Vacuous unless the rain was felt.
+  // Check that the schedule updates took effect.
   EXPECT_GE(schedules.size(), 3u);
   EXPECT_GE(states[0].epoch, 3u);
   for (const ContextState& state : states) EXPECT_EQ(state.epoch, states[0].epoch);
@@ -393,7 +393,7 @@ TEST_P(GpuHotSwap, InAProcessOfItsOwn) { run_with_log(std::string("DISABLED_GpuH
 INSTANTIATE_TEST_SUITE_P(Cases, GpuHotSwap,
                          ::testing::Values("TakesOver", "FollowsValues", "RunsPlansAndForgetsThem",
                                            "ReplacementsMakeOnlyWhatDiffers", "SwitchesBetweenProcesses",
-                                           "StandsTheRain"),
+                                           "SurvivesRandomUpdates"),
                          [](const auto& info) { return std::string(info.param); });
 
 }  // namespace

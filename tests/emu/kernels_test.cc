@@ -33,8 +33,8 @@ TEST(GpuKernels, AreCompiledOnce) {
   std::filesystem::remove_all(folder);
 }
 
-// Nobody waits for a generated kernel: it is null until it is there. One that does not compile never comes.
-TEST(GpuKernels, GeneratedOnesComeWhenTheyAreReady) {
+// No caller waits for a generated kernel: it is null until it is loaded, and stays null if it does not compile.
+TEST(GpuKernels, GeneratedOnesAreNullUntilLoaded) {
   Result<cuda::DeviceInfo> device = driver().device_info(0);
   ASSERT_TRUE(device.ok()) << device.status().message();
   CudaKernels kernels(driver(), *device, KernelFiles(""));

@@ -232,7 +232,7 @@ TEST(GpuLoadedPlans, ThatParkChunksRunWithAnyCount) {
   }
 }
 
-TEST(GpuLoadedPlans, ForOnePlaceSaySo) {
+TEST(GpuLoadedPlans, ForOnePlacementAreRefusedForTheOther) {
   GpuRanks gpus({0, 1});
   const Plan plan = parking(true);
   GpuPlan loaded(gpus, plan);
@@ -241,7 +241,7 @@ TEST(GpuLoadedPlans, ForOnePlaceSaySo) {
   EXPECT_EQ(run_some(loaded, plan, {2, 1000}), 2);
   DeviceCase test{{Collective::AllReduce, 2, 10}, DataType::Float32};
   const std::string refusal = loaded.difference(test);
-  EXPECT_NE(refusal.find("right in place only"), std::string::npos) << refusal;
+  EXPECT_NE(refusal.find("correct only in place"), std::string::npos) << refusal;
 }
 
 TEST(GpuLoadedPlans, ThatAreWrongAreRefusedByAll) {

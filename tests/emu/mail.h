@@ -1,5 +1,5 @@
-// What tests of sends, receives and uneven all-to-all on emulated GPUs share: messages whose bytes follow from who
-// sends them to whom, the buffers they lie in, and what must have arrived.
+// Shared by the tests of sends, receives and uneven all-to-all on emulated GPUs: messages whose bytes depend on sender
+// and receiver, their buffers, and the check of what has arrived.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -144,8 +144,8 @@ struct Uneven {
   }
 };
 
-// What one rank exchanges, call after call. Its memory stays until all ranks are done: to give it back waits for all
-// work of the device, so also for kernels of other ranks that wait for this one.
+// One rank's exchanges. Its memory stays until all ranks are done: freeing it waits for all work on the device,
+// including other ranks' kernels that wait for this rank.
 class Exchanges {
  public:
   explicit Exchanges(int device) : device_(device) {}

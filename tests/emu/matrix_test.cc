@@ -1,7 +1,7 @@
-// Every built-in algorithm, type and operation on 1 to 8 ranks, through communicators: what the executor makes of a
-// request, and kernels of a request, gives the bits of the host executor with the same plan. Of the product, so many
-// cells that each algorithm meets each type and each operation, each type each operation, and each number of ranks all
-// of them; the whole of it runs in tests/unit/executor/device_matrix_test.cc, by the same kernels.
+// Runs every built-in algorithm, type and operation on 1 to 8 ranks through communicators, and compares the bits with
+// the host executor's for the same plan. It samples the product pairwise: each algorithm meets each type and each
+// operation, each type each operation, and each number of ranks all of them. tests/unit/executor/device_matrix_test.cc
+// runs the whole product, with the same kernels.
 #include <gtest/gtest.h>
 
 #include <map>
@@ -74,7 +74,7 @@ DeviceCase draw(const Plan& plan, std::mt19937_64& random) {
   return test;
 }
 
-// Of a few draws, the one that is most unlike what there was.
+// The draw, among a few, that covers the most new pairs.
 DeviceCase draw_fresh(const Plan& plan, const std::string& algorithm, const Pairs& pairs, std::mt19937_64& random) {
   DeviceCase best = draw(plan, random);
   for (int i = 0; i < 60; ++i) {

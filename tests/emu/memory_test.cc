@@ -1,4 +1,4 @@
-// GPU memory that is let go of while kernels, or another process, may still use it.
+// GPU memory that is freed while kernels, or another process, may still use it.
 #include <gtest/gtest.h>
 #include <signal.h>
 
@@ -18,8 +18,8 @@ using testing::in_processes;
 
 cuda::DeferredFreeList& retired() { return cuda::DeferredFreeList::of(driver(), 0); }
 
-// Gives back what may be, until nothing waits; false where something still does after a while.
-bool all_given_back() {
+// Frees deferred memory until none is left; false if some remains after a while.
+bool all_freed() {
   for (int i = 0; i < 1000; ++i) {
     retired().sweep();
     if (retired().waiting() == 0) return true;
@@ -57,8 +57,9 @@ TEST(GpuFree, DoesNotWaitForKernelsThatWaitForTheCaller) {
   EXPECT_OK(ranks.run({sum_of(first, nullptr), sum_of(second, nullptr)}));
 }
 
-// Rank 0 leaves, and rank 1 has its blocks mapped still: they go when it leaves too. Nobody waits for the other.
-TEST(GpuFree, BlocksStayUntilThePeerHasLetGo) {
+// Rank 0 leaves while rank 1 still maps its blocks, which are freed when rank 1 leaves too. Neither waits for the
+// other.
+TEST(GpuFree, BlocksStayUntilThePeerUnmapsThem) {
   in_processes(2, [](const UniqueId& id, int rank) {
     Result<Communicator*> made = Communicator::init(id, 2, rank, {});
     ASSERT_TRUE(made.ok()) << made.status().message();
@@ -75,12 +76,12 @@ TEST(GpuFree, BlocksStayUntilThePeerHasLetGo) {
     EXPECT_OK((*other)->barrier());
     if (rank == 1) EXPECT_OK(Communicator::destroy(*made));
     EXPECT_OK((*other)->barrier());
-    EXPECT_TRUE(all_given_back());
+    EXPECT_TRUE(all_freed());
     EXPECT_OK(Communicator::destroy(*other));
   });
 }
 
-TEST(GpuFree, BlocksOfAKilledPeerAreGivenBack) {
+TEST(GpuFree, BlocksOfAKilledPeerAreFreed) {
   in_processes(
       2,
       [](const UniqueId& id, int rank) {
@@ -89,7 +90,7 @@ TEST(GpuFree, BlocksOfAKilledPeerAreGivenBack) {
         EXPECT_OK((*made)->barrier());
         testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
         EXPECT_OK(Communicator::abort(*made));
-        EXPECT_TRUE(all_given_back());
+        EXPECT_TRUE(all_freed());
       },
       /*killed=*/1);
 }

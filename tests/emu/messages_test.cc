@@ -1,5 +1,5 @@
-// What a user reads where a GPU does not do what it should: one sentence that says what is wrong and the way out, from
-// the call that needs it, and a process that can go on.
+// The error messages for GPU failures: one sentence with the cause and the way out, from the call that hits it, after
+// which the process can go on.
 #include <gtest/gtest.h>
 
 #include "drivers/cuda/emu/emu.h"

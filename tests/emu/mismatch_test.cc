@@ -56,7 +56,7 @@ TEST_F(GpuMismatch, IsNamedBehindLaterCalls) {
   expect_all_are_told({"rank 1 runs AllReduce of 12 int32, sum", "AllReduce of 10 int32, sum", "request 3"});
 }
 
-// Each takes itself for the root, and ends well: it is the next call that finds their messages.
+// Each rank takes itself for the root and succeeds; only the next call finds their messages.
 TEST_F(GpuMismatch, IsNamedWhereItBegan) {
   testing::on_threads(kRanks, [&](int rank) {
     call(rank, 10, Collective::Broadcast, rank);
@@ -74,7 +74,7 @@ TEST_F(GpuMismatch, OfACallWithoutElementsIsNamed) {
   expect_all_are_told({"rank 2 runs AllReduce of 0 int32", "AllReduce of 10 int32", "request 2"});
 }
 
-// All have made the same calls, so nobody can name one.
+// All ranks have made the same calls, so the histories cannot name one.
 TEST_F(GpuMismatch, OfGraphsEndsWithAdvice) {
   auto& emulator = static_cast<cuda::Emulator&>(testing::driver());
   testing::on_threads(kRanks, [&](int rank) {

@@ -189,7 +189,7 @@ TEST(GpuFailure, AReplayedGraphEndsWhenItsPeerHasGone) {
   EXPECT_OK(Communicator::abort(ranks.take(0)));
 }
 
-// Calls of two protocols never see each other's messages, and their program waits for its streams, asking us nothing.
+// Calls with different protocols never see each other's messages, and the program only waits for its streams.
 TEST(GpuFailure, MismatchedCallsThatNeverMeetEnd) {
   GpuRanks ranks({0, 0});
   std::vector<int32_t> ones(100'000, 1);

@@ -47,7 +47,7 @@ TEST(GpuProcesses, HaveOneEach) {
 
 TEST(GpuProcesses, CountAndTraceTransfers) { in_processes(2, testing::check_transfer_telemetry); }
 
-// The kernel of a rank whose peer was killed leaves, and the communicator says who is gone.
+// The kernel of a rank whose peer was killed returns, and the communicator names the peer.
 TEST(GpuProcesses, ADeadPeerEndsTheKernelThatWaits) {
   in_processes(
       2,
@@ -61,7 +61,7 @@ TEST(GpuProcesses, ADeadPeerEndsTheKernelThatWaits) {
         GpuBuffers<int32_t> buffers(test, rank, 0);
         CollectiveCall call = buffers.call(test);
         call.stream = stream.get();
-        (void)(*made)->submit(call).ok();  // refused where the news came first
+        (void)(*made)->submit(call).ok();  // refused if the departure is known already
         EXPECT_OK(stream.wait());
         EXPECT_EQ((*made)->async_error().code(), Code::RemoteError) << (*made)->async_error().message();
         EXPECT_OK(Communicator::abort(*made));

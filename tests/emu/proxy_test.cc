@@ -201,8 +201,8 @@ TEST_F(GpuHosts, UseTheRailsOfThePlan) {
   EXPECT_GE(bytes_over(1) - then[1], 300'000u);
 }
 
-// Kernels get on though a rail hardly moves: first aid takes its messages over the other one.
-TEST_F(GpuHosts, AreHelpedAcrossASickRail) {
+// Kernels make progress although one rail barely moves: failover resends its messages over the other.
+TEST_F(GpuHosts, FailOverFromASlowRail) {
   const Settings paced{{"THESEUS_HOST", "proxy-test-paced"}, {"THESEUS_NIC_RATE", "400Mbit"}};
   const auto rescued = [] {
     uint64_t messages = 0;
@@ -270,8 +270,8 @@ TEST_F(GpuHosts, AbortEndsAKernelThatWaits) {
   EXPECT_OK(Communicator::abort(ranks.take(1)));
 }
 
-// And when its peer aborts: the news ends the wait, whichever way it comes.
-TEST_F(GpuHosts, AKernelLeavesWhenItsPeerAborts) {
+// The kernel also returns when its peer aborts, by whichever path this rank learns of it.
+TEST_F(GpuHosts, AKernelReturnsWhenItsPeerAborts) {
   GpuRanks ranks({0, 0});
   std::vector<int32_t> ones(300'000, 1);
   GpuMemory memory[2] = {{0, ones.data(), ones.size() * 4}, {0, ones.data(), ones.size() * 4}};
@@ -283,7 +283,7 @@ TEST_F(GpuHosts, AKernelLeavesWhenItsPeerAborts) {
   EXPECT_OK(Communicator::abort(ranks.take(0)));
 }
 
-// Ranks in different calls find out, and say so.
+// Ranks in different calls detect and report it.
 TEST_F(GpuHosts, MismatchedCallsAreNamed) {
   GpuRanks ranks({0, 0});
   std::vector<int32_t> ones(1000, 1);
@@ -301,7 +301,7 @@ TEST_F(GpuHosts, MismatchedCallsAreNamed) {
   for (int rank = 0; rank < 2; ++rank) EXPECT_OK(Communicator::abort(ranks.take(rank)));
 }
 
-// Who is done may leave while another still takes what was sent to it.
+// A rank that is done may leave while another still receives its data.
 TEST_F(GpuHosts, ARootMayLeaveBeforeItsMessagesAreTaken) {
   GpuRanks ranks({0, 0});
   const CollectiveCase test{Collective::Broadcast, 2, 20'000};
@@ -353,7 +353,7 @@ TEST(GpuHostProcesses, ShareMemoryInsideAHostAndSendBetweenHosts) {
   });
 }
 
-// The kernel of a rank whose peer on another host was killed leaves, and the communicator says who is gone.
+// The kernel of a rank whose peer on another host was killed returns, and the communicator names the peer.
 TEST(GpuHostProcesses, ADeadPeerEndsTheKernelThatWaits) {
   in_processes(
       2,
@@ -368,7 +368,7 @@ TEST(GpuHostProcesses, ADeadPeerEndsTheKernelThatWaits) {
         CollectiveCall call = buffers.call(test);
         call.stream = stream.get();
         testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
-        (void)(*made)->submit(call).ok();  // refused where the news came first
+        (void)(*made)->submit(call).ok();  // refused if the departure is known already
         EXPECT_OK(stream.wait());
         EXPECT_EQ((*made)->async_error().code(), Code::RemoteError) << (*made)->async_error().message();
         EXPECT_OK(Communicator::abort(*made));

@@ -88,7 +88,7 @@ TEST_F(GpuResidency, CommunicatorsThatDoNotFitTakeTurns) {
 }
 
 // The second one waits on the GPU, not in the call.
-TEST_F(GpuResidency, CallsReturnWhereTheirTurnIsNotYet) {
+TEST_F(GpuResidency, CallsReturnBeforeTheirTurn) {
   std::atomic<bool> open{false};
   const auto hold = [](void* flag) {
     while (!static_cast<std::atomic<bool>*>(flag)->load()) std::this_thread::yield();

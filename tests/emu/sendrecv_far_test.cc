@@ -1,4 +1,4 @@
-// Sends, receives and uneven all-to-all on emulated GPUs, between hosts and processes, and what cannot be: it is named.
+// Sends, receives and uneven all-to-all on emulated GPUs: between hosts, between processes, and their errors.
 #include <gtest/gtest.h>
 #include <signal.h>
 #include <stdlib.h>
@@ -46,7 +46,7 @@ class GpuSendRecvHosts : public ::testing::Test {
       {"THESEUS_HOST", "sendrecv-test"}, {"THESEUS_SHM", "0"}, {"THESEUS_NICS", "127.0.0.1,127.0.0.2"}};
 };
 
-TEST_F(GpuSendRecvHosts, AnyOrderOfCallsWillDo) {
+TEST_F(GpuSendRecvHosts, WorksInAnyOrderOfCalls) {
   constexpr int kSize = 3;
   GpuRanks ranks(devices_for(kSize));
   Mails mails(ranks);
@@ -124,8 +124,8 @@ TEST(GpuSendRecvFailure, AbortEndsAKernelThatWaits) {
   }
 }
 
-// A receive of another count or type than what was sent is found out by the receiver, who names both, as on the host;
-// also where one goes in lines and the other in slots.
+// The receiver detects a count or type that differs from the sender's, and names both, as on the host. This also holds
+// if one side uses LL lines and the other slots.
 void check_mismatches() {
   struct Case {
     size_t sent, received;
@@ -158,7 +158,7 @@ void check_mismatches() {
 TEST(GpuSendRecvFailure, MismatchesAreNamed) { check_mismatches(); }
 TEST_F(GpuSendRecvHosts, MismatchesAreNamed) { check_mismatches(); }
 
-// Rank 0's splits say another number than rank 1's.
+// Rank 0's splits disagree with rank 1's.
 TEST(GpuSendRecvFailure, UnevenSplitsThatDisagreeAreNamed) {
   GpuRanks ranks({0, 0});
   const std::vector<int32_t> zeros(100, 0);
@@ -206,8 +206,8 @@ TEST(GpuSendRecvFailure, BadArgumentsAreRefused) {
     EXPECT_EQ(status.code(), Code::InvalidArgument);
     EXPECT_NE(status.message().find(why), std::string::npos) << status.message();
   };
-  refused(ranks[0].send(ones.data(), 10, DataType::Int32, 1, stream), "sendbuff is no memory of a GPU");
-  refused(ranks[0].recv(ones.data(), 10, DataType::Int32, 1, stream), "recvbuff is no memory of a GPU");
+  refused(ranks[0].send(ones.data(), 10, DataType::Int32, 1, stream), "sendbuff is neither GPU memory");
+  refused(ranks[0].recv(ones.data(), 10, DataType::Int32, 1, stream), "recvbuff is neither GPU memory");
   refused(ranks[0].send(nullptr, 10, DataType::Int32, 1, stream), "NULL");
   refused(ranks[0].send(memory.at(), 10, DataType::Int32, 2, stream), "peer 2");
   const size_t counts[2] = {0, 1}, offsets[2] = {0, 0};
@@ -216,7 +216,7 @@ TEST(GpuSendRecvFailure, BadArgumentsAreRefused) {
   call.recv = memory.at();
   call.send_counts = call.recv_counts = counts;
   call.send_offsets = call.recv_offsets = offsets;
-  refused(ranks[0].all_to_all_v(call), "sendbuff is no memory of a GPU");
+  refused(ranks[0].all_to_all_v(call), "sendbuff is neither GPU memory");
 }
 
 // Ranks of one communicator on one stream would wait for each other for ever.
@@ -264,7 +264,7 @@ TEST(GpuSendRecvProcesses, HaveOneEach) {
   in_processes(3, [](const UniqueId& id, int rank) { check_all(id, 3, rank, rank); });
 }
 
-// The kernel of a rank whose peer was killed leaves, and the communicator says who is gone.
+// The kernel of a rank whose peer was killed returns, and the communicator names the peer.
 TEST(GpuSendRecvProcesses, ADeadPeerEndsTheKernelThatWaits) {
   in_processes(
       2,
@@ -275,7 +275,7 @@ TEST(GpuSendRecvProcesses, ADeadPeerEndsTheKernelThatWaits) {
         testing::kill_when_all_arrive(/*victim=*/1, rank, 2);
         GpuStream stream(0);
         Mail mail(0, 0);
-        (void)mail.recv(**made, 1, 0, 1000, stream.get()).ok();  // refused where the news came first
+        (void)mail.recv(**made, 1, 0, 1000, stream.get()).ok();  // refused if the departure is known already
         EXPECT_OK(stream.wait());
         while ((*made)->async_error().ok()) std::this_thread::yield();
         EXPECT_EQ((*made)->async_error().code(), Code::RemoteError) << (*made)->async_error().message();

@@ -26,8 +26,8 @@ using testing::on_threads;
 
 // ---- Values ----
 
-// Each type, at and around the sizes where a message changes its way: none, short ones in lines, a slot's worth,
-// several slots; wherever in memory its elements may lie.
+// Each type, at and around the sizes where the protocol changes (empty, LL lines, one slot, several slots), and at
+// several alignments.
 TEST(GpuSendRecv, CarriesAllTypesAndSizes) {
   GpuRanks ranks({0, 1});
   for (int type = 0; type < kDataTypes; ++type) {
@@ -51,7 +51,7 @@ TEST(GpuSendRecv, CarriesAllTypesAndSizes) {
 }
 
 // Large transfers are dealt to several links, and small ones among them keep their place.
-TEST(GpuSendRecv, DealsLargeTransfersToSeveralLinks) {
+TEST(GpuSendRecv, SpreadsLargeTransfersOverSeveralLinks) {
   GpuRanks ranks({0, 0});
   Mails mails(ranks);
   const size_t sizes[] = {5 << 20, 10, (2 << 20) + 3, 0, 200'000, 9 << 20, 4000};
@@ -63,7 +63,7 @@ TEST(GpuSendRecv, DealsLargeTransfersToSeveralLinks) {
 }
 
 // Rank after rank, round and round; one rank alone talks to itself.
-TEST(GpuSendRecv, GoesRoundRings) {
+TEST(GpuSendRecv, RunsRings) {
   for (int size = 1; size <= 5; ++size) {
     GpuRanks ranks(devices_for(size));
     Mails mails(ranks);
@@ -81,9 +81,9 @@ TEST(GpuSendRecv, GoesRoundRings) {
   }
 }
 
-// Everybody sends to everybody, itself included, several messages, and asks for them in an order of its own: those of
-// one pair keep theirs. More calls than fit into a launch's parameters.
-TEST(GpuSendRecv, AnyOrderOfCallsWillDo) {
+// Every rank sends several messages to every rank, itself included, and posts its receives in its own order. The
+// messages of one pair keep their order. There are more calls than fit into a launch's parameters.
+TEST(GpuSendRecv, WorksInAnyOrderOfCalls) {
   constexpr int kSize = 4;
   constexpr int kTurns = 5;
   const size_t sizes[kTurns] = {3000, 0, 150'000, 8, 5000};
@@ -115,7 +115,7 @@ TEST(GpuSendRecv, AnyOrderOfCallsWillDo) {
   mails.finish();
 }
 
-// Calls outside groups, each a launch: what was sent waits for whoever comes later.
+// Outside groups each call is a launch, and sent data waits for a later receive.
 TEST(GpuSendRecv, RunsOutsideGroups) {
   GpuRanks ranks({0, 0});
   Mails mails(ranks);
@@ -133,7 +133,7 @@ TEST(GpuSendRecv, RunsOutsideGroups) {
   mails.finish();
 }
 
-// More peers than thread blocks that this GPU can run: each serves several, and nobody waits for ever.
+// With more peers than the GPU can run thread blocks, each block serves several, without deadlock.
 TEST(GpuSendRecv, FewThreadBlocksServeManyPeers) {
   constexpr int kSize = 9;  // on one emulated GPU, which has 32 thread blocks
   GpuRanks ranks(std::vector<int>(kSize, 0));

@@ -180,7 +180,7 @@ def refusals() -> None:
     def body(communicator: Communicator, stream: device.Stream) -> None:
         host = np.zeros(4, np.float32)
         array = device.from_numpy(host)
-        out = ("lies in host memory", "THESEUS_DEVICE=cuda-emu", "theseus_py.device", "THESEUS_DEVICE=host")
+        out = ("is in host memory", "THESEUS_DEVICE=cuda-emu", "theseus_py.device", "THESEUS_DEVICE=host")
         refused(lambda: communicator.all_reduce(host), errors.InvalidArgument, "all_reduce: send", *out)
         refused(lambda: communicator.all_reduce(array, host), errors.InvalidArgument, "all_reduce: recv", *out)
         refused(lambda: communicator.broadcast(b"1234"), errors.InvalidArgument, "broadcast: data")

@@ -230,7 +230,7 @@ def test_calls_must_fit_their_plan(pool: Pool) -> None:
             communicator.all_gather(data, both, plan=reduce)
         with pytest.raises(InvalidArgument, match="has root 1, not 0"):
             communicator.broadcast(data, 0, plan=broadcast)
-        with pytest.raises(InvalidArgument, match="none that this communicator has loaded"):
+        with pytest.raises(InvalidArgument, match="has not been loaded on this communicator"):
             communicator._core.run_plan(99, 0, data.ctypes.data, data.ctypes.data, 4, 7, 0, 0, 0)
         with pytest.raises(InvalidUsage), theseus_py.group():
             communicator.load_plan(files[0])
@@ -345,7 +345,7 @@ def test_plans_for_one_place_say_so(pool: Pool) -> None:
         assert plan.in_place and not plan.out_of_place
         data = np.arange(1000, dtype=np.int64)
         for _ in range(2):  # the second call is one that was seen before
-            with pytest.raises(InvalidArgument, match="right in place only"):
+            with pytest.raises(InvalidArgument, match="correct only in place"):
                 communicator.all_reduce(data, np.zeros_like(data), plan=plan)
             communicator.all_reduce(data, plan=plan)
         assert (data == np.arange(1000) * 4).all() and not plan.scales

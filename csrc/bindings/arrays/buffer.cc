@@ -181,7 +181,7 @@ bool Buffer::borrow_torch(py::handle object, const Role& role) {
   const TorchNames& names = torch_names();
   if (attribute(object, names.is_cpu).ptr() != Py_True) {
     if (attribute(object, names.is_cuda).ptr() != Py_True) {
-      refuse(role, "lies on device '" + std::string(py::str(object.attr("device"))) +
+      refuse(role, "is on device '" + std::string(py::str(object.attr("device"))) +
                        "'; only host and CUDA memory are supported: pass a CPU or a CUDA tensor");
     }
     on_device_ = true;
@@ -214,7 +214,7 @@ bool Buffer::borrow_cuda_interface(py::handle object, const Role& role) {
   if (!py::hasattr(object, "__cuda_array_interface__")) return false;
   const py::dict interface = object.attr("__cuda_array_interface__");
   if (interface.contains("mask") && !interface["mask"].is_none()) {
-    refuse(role, "is a masked array, whose elements are not all there");
+    refuse(role, "is a masked array; pass an array without a mask");
   }
   take_interface(object, interface, "__cuda_array_interface__", role);
   on_device_ = true;

@@ -56,7 +56,7 @@ struct Rows {
     }
     const int64_t* end = ends.data();
     for (py::ssize_t i = 0; i < rows; ++i) {
-      if (end[i] > end[i + 1]) refuse("ends must not fall");
+      if (end[i] > end[i + 1]) refuse("ends must not decrease");
     }
     if (end[0] != 0 || end[rows] != values.size()) refuse("ends must go from 0 to the number of values");
   }

@@ -33,7 +33,7 @@ PlanKernel kernel_of(const std::string& type, const std::string& op, bool low_la
     op_known = true;
   }
   if (!type_known) throw StatusError(Status::argument("kernel: there is no type '" + type + "'"));
-  if (!op_known) throw StatusError(Status::argument("kernel: '" + op + "' is none of sum, prod, max, min"));
+  if (!op_known) throw StatusError(Status::argument("kernel: '" + op + "' is not one of sum, prod, max, min"));
   kernel.protocol = low_latency ? device::Protocol::LL : device::Protocol::Simple;
   kernel.scales = scales;
   return kernel;

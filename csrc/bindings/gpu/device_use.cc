@@ -40,13 +40,13 @@ class StreamWork final : public Work {
   Status status() const override {
     const Result<bool> reached = driver_.query(device_, reached_);
     if (!reached.ok()) return reached.status();
-    return *reached ? Status() : Status(Code::InProgress, "the stream has not come to this call yet");
+    return *reached ? Status() : Status(Code::InProgress, "the stream has not reached this call yet");
   }
   Status wait(double seconds) override {
     constexpr auto kPause = std::chrono::microseconds(20);
     const Deadline deadline = Deadline::after(seconds);
     while (!done()) {
-      if (deadline.expired()) return Status::timeout("the stream has not come to this call within the time given");
+      if (deadline.expired()) return Status::timeout("the stream has not reached this call within the time given");
       if (poll_interrupt()) return interrupted_status();
       std::this_thread::sleep_for(kPause);
     }
@@ -80,13 +80,13 @@ void check_place(const Role& role, const Buffer& buffer, cuda::Driver* driver) {
   if (driver == nullptr) {
     if (!buffer.on_device()) return;
     refuse(role,
-           "lies in GPU memory, but this communicator works on host memory: set THESEUS_DEVICE=cuda before it is made "
+           "is in GPU memory, but this communicator works on host memory: set THESEUS_DEVICE=cuda before it is made "
            "(without host_memory=True), or pass a host array");
   }
   if (buffer.on_device() || buffer.elements() == 0) return;
   // Pinned and managed memory can be reached from GPUs.
   if (take(driver->pointer_info(buffer.data())).kind != cuda::PointerKind::Unregistered) return;
-  refuse(role, "lies in host memory, but THESEUS_DEVICE=" + settings::device() +
+  refuse(role, "is in host memory, but THESEUS_DEVICE=" + settings::device() +
                    " has this communicator work on GPUs: pass an array of theseus_py.device, CuPy or numba or a torch "
                    "CUDA tensor, make a communicator with host_memory=True, or set THESEUS_DEVICE=host");
 }

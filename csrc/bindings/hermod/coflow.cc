@@ -107,7 +107,7 @@ bool read_field(PyObject* name, PyObject* value, CoflowTag& tag) {
 PyObject* coflow(PyObject*, PyObject* const* arguments, Py_ssize_t positional, PyObject* names) {
   if (positional != 0) {
     PyErr_SetString(PyExc_TypeError,
-                    "coflow takes keyword arguments alone: coflow(micro_batch=3, type=\"ep\", layer=7)");
+                    "coflow takes only keyword arguments: coflow(micro_batch=3, type=\"ep\", layer=7)");
     return nullptr;
   }
   CoflowTag tag;
@@ -122,7 +122,7 @@ PyObject* current(PyObject*, PyObject*) { return make(current_coflow()); }
 
 PyObject* place(PyObject*, PyObject* tag) {
   if (Py_TYPE(tag) != coflow_type) {
-    PyErr_Format(PyExc_TypeError, "place: %R is no hermod.Coflow", tag);
+    PyErr_Format(PyExc_TypeError, "place: %R is not a hermod.Coflow", tag);
     return nullptr;
   }
   exchange_place(tag_of(tag));
@@ -169,9 +169,9 @@ PyObject* leave(PyObject*, PyObject* const*, Py_ssize_t) {
 
 PyObject* text_of(PyObject* self) {
   const CoflowTag& tag = tag_of(self);
-  std::string said;
-  const auto add = [&said](const char* name, const std::string& value) {
-    said += (said.empty() ? "" : ", ") + std::string(name) + "=" + value;
+  std::string fields;
+  const auto add = [&fields](const char* name, const std::string& value) {
+    fields += (fields.empty() ? "" : ", ") + std::string(name) + "=" + value;
   };
   if (tag.iteration >= 0) add("iteration", std::to_string(tag.iteration));
   if (tag.micro_batch >= 0) add("micro_batch", std::to_string(tag.micro_batch));
@@ -180,7 +180,7 @@ PyObject* text_of(PyObject* self) {
   }
   if (tag.layer >= 0) add("layer", std::to_string(tag.layer));
   if (tag.pass != Pass::Unknown) add("backward", tag.pass == Pass::Backward ? "True" : "False");
-  return PyUnicode_FromFormat("coflow(%s)", said.c_str());
+  return PyUnicode_FromFormat("coflow(%s)", fields.c_str());
 }
 
 PyObject* key_of(PyObject* self, void*) { return PyLong_FromUnsignedLongLong(coflow_key(tag_of(self))); }

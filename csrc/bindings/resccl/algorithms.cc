@@ -13,13 +13,13 @@ namespace {
 
 constexpr py::ssize_t kColumns = 6;  // src, dst, step, chunk, op, rail
 
-void read_transfers(py::handle value, const std::string& who, std::vector<Transfer>& transfers) {
-  if (!py::isinstance<py::array>(value)) refuse(who, "transfers is no NumPy array");
+void read_transfers(py::handle value, const std::string& subject, std::vector<Transfer>& transfers) {
+  if (!py::isinstance<py::array>(value)) refuse(subject, "transfers is not a NumPy array");
   const auto given = py::reinterpret_borrow<py::array>(value);
   if (given.ndim() != 2 || given.shape(1) != kColumns) {
-    refuse(who, "transfers must have the shape (n, 6): src, dst, step, chunk, op, rail");
+    refuse(subject, "transfers must have the shape (n, 6): src, dst, step, chunk, op, rail");
   }
-  if (given.dtype().kind() != 'i') refuse(who, "transfers must be signed integers");
+  if (given.dtype().kind() != 'i') refuse(subject, "transfers must be signed integers");
   // Widened, never narrowed: a number too large for its field must not wrap around to a valid one.
   const auto wide = py::array_t<int64_t, py::array::c_style | py::array::forcecast>::ensure(given);
   if (!wide) throw py::error_already_set();
@@ -28,11 +28,11 @@ void read_transfers(py::handle value, const std::string& who, std::vector<Transf
   for (py::ssize_t i = 0; i < wide.shape(0); ++i, row += kColumns) {
     const char* fault = nullptr;
     for (int column = 0; column < 4; ++column) {
-      if (row[column] != static_cast<int32_t>(row[column])) fault = "a number that 32 bits do not hold";
+      if (row[column] != static_cast<int32_t>(row[column])) fault = "a number that does not fit in 32 bits";
     }
     if (row[4] != 0 && row[4] != 1) fault = "an op that is neither 0 (copy) nor 1 (reduce)";
-    if (row[5] != static_cast<int16_t>(row[5])) fault = "a rail that 16 bits do not hold";
-    if (fault != nullptr) refuse(who, "transfer " + std::to_string(i) + " has " + fault);
+    if (row[5] != static_cast<int16_t>(row[5])) fault = "a rail that does not fit in 16 bits";
+    if (fault != nullptr) refuse(subject, "transfer " + std::to_string(i) + " has " + fault);
     transfers.push_back({static_cast<int32_t>(row[0]), static_cast<int32_t>(row[1]), static_cast<int32_t>(row[2]),
                          static_cast<int32_t>(row[3]), static_cast<TransferOp>(row[4]), static_cast<int16_t>(row[5])});
   }
@@ -42,7 +42,7 @@ void read_transfers(py::handle value, const std::string& who, std::vector<Transf
 
 Collective collective_of(const std::string& name) {
   if (const std::optional<Collective> found = collective_named(name)) return *found;
-  throw StatusError(Status::argument("there is no collective '" + name + "'; one is called AllReduce"));
+  throw StatusError(Status::argument("there is no collective '" + name + "'; expected e.g. AllReduce"));
 }
 
 Algorithm algorithm_of(const py::dict& dict) {

@@ -69,12 +69,13 @@ RankPlan rank_plan_of(py::handle value, const std::string& plan) {
   RankPlan part;
   part.rank = fields.integer<int32_t>("rank");
   part.scratch_chunks = fields.integer<int32_t>("scratch_chunks", 0);
-  const std::string who = plan + ", rank " + std::to_string(part.rank);
+  const std::string subject = plan + ", rank " + std::to_string(part.rank);
   for (const py::handle each : fields.list("connections")) {
-    part.connections.push_back(connection_of(each, who + ", connection " + std::to_string(part.connections.size())));
+    part.connections.push_back(
+        connection_of(each, subject + ", connection " + std::to_string(part.connections.size())));
   }
   for (const py::handle each : fields.list("thread_blocks")) {
-    const std::string tb = who + ", TB " + std::to_string(part.thread_blocks.size());
+    const std::string tb = subject + ", TB " + std::to_string(part.thread_blocks.size());
     ThreadBlock& block = part.thread_blocks.emplace_back();
     for (const py::handle instruction : list(each, tb, "the TB")) {
       block.instructions.push_back(
@@ -211,19 +212,19 @@ Plan plan_of(const py::dict& dict) {
       {"name", "collective", "ranks", "root", "chunks_per_block", "rendezvous_safe", "loop", "rank_plans"});
   Plan plan;
   plan.name = fields.text("name");
-  const std::string who = "plan '" + plan.name + "'";
+  const std::string subject = "plan '" + plan.name + "'";
   plan.collective = collective_of(fields.text("collective"));
   plan.ranks = fields.integer<int32_t>("ranks");
   plan.root = fields.integer<int32_t>("root", 0);
   plan.chunks_per_block = fields.integer<int32_t>("chunks_per_block");
   plan.rendezvous_safe = fields.flag("rendezvous_safe", false);
-  plan.loop = loop_of(fields.text("loop", kLoopNames[0]), who);
+  plan.loop = loop_of(fields.text("loop", kLoopNames[0]), subject);
   check(check_head(plan));
-  for (const py::handle each : list(fields.get("rank_plans"), who, "rank_plans")) {
-    RankPlan part = rank_plan_of(each, who);
+  for (const py::handle each : list(fields.get("rank_plans"), subject, "rank_plans")) {
+    RankPlan part = rank_plan_of(each, subject);
     if (!plan.rank_plans.empty() && plan.rank_plans.back().rank >= part.rank) {
-      refuse(who, "the parts of the ranks are not in increasing order: rank " + std::to_string(part.rank) +
-                      " follows rank " + std::to_string(plan.rank_plans.back().rank));
+      refuse(subject, "the parts of the ranks are not in increasing order: rank " + std::to_string(part.rank) +
+                          " follows rank " + std::to_string(plan.rank_plans.back().rank));
     }
     check(check_part(plan, part));
     plan.rank_plans.push_back(std::move(part));

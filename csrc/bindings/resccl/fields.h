@@ -13,7 +13,7 @@
 
 namespace theseus::resccl {
 
-// ValueError for `what` of `where`: "plan, rank 3, TB 0, step 5: recv is 'x', no integer".
+// ValueError for `what` of `where`: "plan, rank 3, TB 0, step 5: recv is 'x', not an integer".
 [[noreturn]] inline void refuse(const std::string& where, const std::string& why) {
   throw StatusError(Status::argument(where + ": " + why));
 }
@@ -28,7 +28,7 @@ inline std::string text_of(pybind11::handle value) {
 template <class T>
 T integer(pybind11::handle value, const std::string& where, const char* what) {
   const bool is_integer = PyIndex_Check(value.ptr()) != 0 && !PyBool_Check(value.ptr());
-  if (!is_integer) refuse(where, std::string(what) + " is " + text_of(value) + ", no integer");
+  if (!is_integer) refuse(where, std::string(what) + " is " + text_of(value) + ", not an integer");
   const auto number = pybind11::reinterpret_steal<pybind11::object>(PyNumber_Index(value.ptr()));
   if (!number) throw pybind11::error_already_set();
   int overflow = 0;
@@ -45,14 +45,14 @@ inline bool flag(pybind11::handle value, const std::string& where, const char* w
 }
 
 inline std::string text(pybind11::handle value, const std::string& where, const char* what) {
-  if (!PyUnicode_Check(value.ptr())) refuse(where, std::string(what) + " is " + text_of(value) + ", no text");
+  if (!PyUnicode_Check(value.ptr())) refuse(where, std::string(what) + " is " + text_of(value) + ", not a string");
   return value.cast<std::string>();
 }
 
 // A list or tuple.
 inline pybind11::sequence list(pybind11::handle value, const std::string& where, const char* what) {
   if (!PyList_Check(value.ptr()) && !PyTuple_Check(value.ptr())) {
-    refuse(where, std::string(what) + " is " + text_of(value) + ", no list");
+    refuse(where, std::string(what) + " is " + text_of(value) + ", not a list");
   }
   return pybind11::reinterpret_borrow<pybind11::sequence>(value);
 }
@@ -62,7 +62,7 @@ class Fields {
  public:
   Fields(pybind11::handle value, std::string where, std::initializer_list<const char*> known)
       : where_(std::move(where)) {
-    if (!PyDict_Check(value.ptr())) refuse(where_, text_of(value) + " is no dict");
+    if (!PyDict_Check(value.ptr())) refuse(where_, text_of(value) + " is not a dict");
     dict_ = pybind11::reinterpret_borrow<pybind11::dict>(value);
     for (const auto& item : dict_) {
       bool found = false;

@@ -7,11 +7,11 @@ namespace theseus {
 
 CudaExecution::~CudaExecution() {
   cuda::Driver& driver = device_.driver();
-  for (const UnderWay& request : under_way_) {
-    let_go(request);
+  for (const InFlight& request : in_flight_) {
+    release(request);
     (void)driver.destroy_event(device_.ordinal(), request.done);
   }
-  for (const UnderWay& request : captured_) let_go(request);
+  for (const InFlight& request : captured_) release(request);
   for (const cuda::Event event : free_) (void)driver.destroy_event(device_.ordinal(), event);
 }
 
@@ -30,18 +30,18 @@ Status CudaExecution::admit(uint64_t blocks, uint64_t resident, cuda::Stream str
   return {};
 }
 
-void CudaExecution::let_go(const UnderWay& request) {
+void CudaExecution::release(const InFlight& request) {
   if (request.done != nullptr) device_.residency().left(request.done);
   for (int i = 0; i < request.launches; ++i) device_.retired().end_work();
 }
 
 // The request's resources are released outside the lock, since that may wait for the device.
-void CudaExecution::let_go_of_oldest() {
-  std::unique_lock lock(under_way_mutex_);
-  const UnderWay request = std::move(under_way_.front());
-  under_way_.pop_front();
+void CudaExecution::release_oldest() {
+  std::unique_lock lock(in_flight_mutex_);
+  const InFlight request = std::move(in_flight_.front());
+  in_flight_.pop_front();
   lock.unlock();
-  let_go(request);
+  release(request);
   free_.push_back(request.done);
 }
 
@@ -50,21 +50,21 @@ Status CudaExecution::begin(cuda::Stream stream) {
   if (!capture.ok()) return capture.status();
   capturing_ = capture->state != cuda::Capture::State::None;
   // The per-thread default stream has one handle, but is a different stream in each thread.
-  if (under_way_.empty() || (last_stream_ == stream && stream != cuda::per_thread_stream())) return {};
+  if (in_flight_.empty() || (last_stream_ == stream && stream != cuda::per_thread_stream())) return {};
   // A captured request runs when its graph does, in the order that the user sets.
   if (capturing_) return {};
-  return device_.driver().wait(device_.ordinal(), stream, under_way_.back().done);
+  return device_.driver().wait(device_.ordinal(), stream, in_flight_.back().done);
 }
 
 Status CudaExecution::end(cuda::Stream stream, ResourceTree::Lease lease, const SignatureTag& tag) {
-  return end(stream, UnderWay{nullptr, std::move(lease), nullptr, 0, {.tag = tag}});
+  return end(stream, InFlight{nullptr, std::move(lease), nullptr, 0, {.tag = tag}});
 }
 
 Status CudaExecution::end(cuda::Stream stream, std::shared_ptr<void> held) {
-  return end(stream, UnderWay{nullptr, {}, std::move(held), 0});
+  return end(stream, InFlight{nullptr, {}, std::move(held), 0});
 }
 
-Status CudaExecution::end(cuda::Stream stream, UnderWay request) {
+Status CudaExecution::end(cuda::Stream stream, InFlight request) {
   request.launches = std::exchange(launches_, 0);
   if (capturing_) {
     has_captured_.store(true, std::memory_order_release);
@@ -81,8 +81,8 @@ Status CudaExecution::end(cuda::Stream stream, UnderWay request) {
   request.done = *done;
   request.which.number = ++requests_;
   {
-    const std::lock_guard lock(under_way_mutex_);
-    under_way_.push_back(std::move(request));
+    const std::lock_guard lock(in_flight_mutex_);
+    in_flight_.push_back(std::move(request));
   }
   device_.residency().launched(*done);
   last_stream_ = stream;
@@ -147,23 +147,23 @@ Status CudaExecution::launch(const CudaCall& call, cuda::Stream stream) {
 }
 
 Status CudaExecution::collect() {
-  while (!under_way_.empty()) {
-    Result<bool> done = device_.driver().query(device_.ordinal(), under_way_.front().done);
+  while (!in_flight_.empty()) {
+    Result<bool> done = device_.driver().query(device_.ordinal(), in_flight_.front().done);
     if (!done.ok()) return done.status();
     if (!*done) return {};
-    let_go_of_oldest();
+    release_oldest();
   }
   return {};
 }
 
 Result<bool> CudaExecution::idle() {
   THESEUS_TRY(collect());
-  return under_way_.empty();
+  return in_flight_.empty();
 }
 
 Result<CudaExecution::Unfinished> CudaExecution::oldest_unfinished() const {
-  const std::lock_guard lock(under_way_mutex_);
-  for (const UnderWay& request : under_way_) {
+  const std::lock_guard lock(in_flight_mutex_);
+  for (const InFlight& request : in_flight_) {
     if (request.which.number <= seen_done_) continue;
     Result<bool> done = device_.driver().query(device_.ordinal(), request.done);
     if (!done.ok()) return done.status();
@@ -175,9 +175,9 @@ Result<CudaExecution::Unfinished> CudaExecution::oldest_unfinished() const {
 
 Status CudaExecution::settle() {
   Status status;
-  if (!under_way_.empty()) status = device_.driver().synchronize(device_.ordinal(), under_way_.back().done);
-  while (!under_way_.empty()) let_go_of_oldest();
-  for (const UnderWay& request : captured_) let_go(request);
+  if (!in_flight_.empty()) status = device_.driver().synchronize(device_.ordinal(), in_flight_.back().done);
+  while (!in_flight_.empty()) release_oldest();
+  for (const InFlight& request : captured_) release(request);
   device_.residency().forget_captured();
   captured_.clear();
   return status;

@@ -18,9 +18,9 @@ namespace theseus {
 
 struct CudaCall {
   CudaResources resources;
-  Binding binding;  // the buffers that the plan works on; piece_bytes is ignored
+  Binding binding;                  // the buffers that the plan works on; piece_bytes is ignored
   const void* scalar_at = nullptr;  // address of the factor that scales Input, if binding.scalar is null
-  int divide_by = 0;  // integer Avg: the divisor of Output; 0: none
+  int divide_by = 0;                // integer Avg: the divisor of Output; 0: none
   size_t output_elements = 0;
 };
 
@@ -62,7 +62,7 @@ class CudaExecution {
   bool has_captured() const { return has_captured_.load(std::memory_order_acquire); }
 
  private:
-  struct UnderWay {
+  struct InFlight {
     cuda::Event done;
     ResourceTree::Lease lease;
     std::shared_ptr<void> held;
@@ -70,18 +70,18 @@ class CudaExecution {
     Unfinished which = {};
   };
   Result<cuda::Event> take_event();
-  Status end(cuda::Stream stream, UnderWay request);
+  Status end(cuda::Stream stream, InFlight request);
   // Call when the request's kernels are done.
-  void let_go(const UnderWay& request);
-  void let_go_of_oldest();
+  void release(const InFlight& request);
+  void release_oldest();
 
   CudaDevice& device_;
   CudaKernels& kernels_;
   uint64_t requests_ = 0;
-  mutable std::mutex under_way_mutex_;  // held to change the list, and by other threads to read it
-  std::deque<UnderWay> under_way_;      // in order
+  mutable std::mutex in_flight_mutex_;  // held to change the list, and by other threads to read it
+  std::deque<InFlight> in_flight_;      // in order
   mutable uint64_t seen_done_ = 0;      // the newest that oldest_unfinished() found done; under the same mutex
-  std::vector<UnderWay> captured_;  // kept, since graphs may run them any number of times
+  std::vector<InFlight> captured_;      // kept, since graphs may run them any number of times
   std::atomic<bool> has_captured_{false};
   std::vector<cuda::Event> free_;
   std::optional<cuda::Stream> last_stream_;  // of the newest request in flight

@@ -154,7 +154,7 @@ void CudaKernels::finish(const Job& job) {
     job.target->kernel_.store(*made, std::memory_order_release);
     loaded_.fetch_add(1, std::memory_order_relaxed);
   } else {
-    THESEUS_WARN("no kernel for %s, which goes on with the interpreting one: %s", job.name.c_str(),
+    THESEUS_WARN("no kernel for %s, which keeps using the interpreting one: %s", job.name.c_str(),
                  made.status().message().c_str());
   }
 }

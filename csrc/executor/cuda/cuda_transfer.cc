@@ -264,7 +264,8 @@ int CudaTransfers::missed_rank(uint64_t word) const {
 Status CudaTransfers::fault(uint64_t word) const {
   if (device::fault_of(word) != device::Fault::OtherTransfer) return {};
   const uint32_t block = device::fault_block(word);
-  if (found_ == nullptr || block >= kMaxCudaBlocks) return Status::internal("a kernel reported a fault of nowhere");
+  if (found_ == nullptr || block >= kMaxCudaBlocks)
+    return Status::internal("a kernel reported a fault in an unknown thread block");
   return mismatch(signature_of(found_[block].own), signature_of(found_[block].other));
 }
 

@@ -85,7 +85,7 @@ Status Residency::Member::admit(uint64_t blocks, uint64_t resident, cuda::Stream
       for (const Claim& claim : all_.claims_) {
         if (&claim == &claim_) continue;
         for (Member* member : claim.members)
-          if (!member->under_way_.empty()) claim_.gate.push_back({member, member->under_way_.back()});
+          if (!member->in_flight_.empty()) claim_.gate.push_back({member, member->in_flight_.back()});
       }
       ++claim_.gates;
     }
@@ -98,16 +98,16 @@ Status Residency::Member::admit(uint64_t blocks, uint64_t resident, cuda::Stream
 
 void Residency::Member::launched(cuda::Event event) {
   const std::lock_guard lock(all_.mutex_);
-  under_way_.push_back(event);
+  in_flight_.push_back(event);
 }
 
 void Residency::Member::left(cuda::Event event) {
   const std::lock_guard lock(all_.mutex_);
-  std::erase(under_way_, event);
+  std::erase(in_flight_, event);
   for (Claim& other : all_.claims_) {
     std::erase_if(other.gate, [&](const Event& gate) { return gate.whose == this && gate.event == event; });
   }
-  const auto idle = [](const Member* member) { return member->under_way_.empty(); };
+  const auto idle = [](const Member* member) { return member->in_flight_.empty(); };
   if (std::all_of(claim_.members.begin(), claim_.members.end(), idle)) claim_.size = 0;
 }
 

@@ -49,9 +49,9 @@ class Residency {
   struct Claim {
     DeviceSharers sharers;
     std::set<Member*> members{};
-    uint64_t size = 0;  // share of the GPU, in units of 1/kWhole, for all ranks here
-    uint64_t captured = 0;  // the same for what graphs may launch at any time
-    uint64_t gates = 0;  // how often the claim had to wait for others to grow
+    uint64_t size = 0;          // share of the GPU, in units of 1/kWhole, for all ranks here
+    uint64_t captured = 0;      // the same for what graphs may launch at any time
+    uint64_t gates = 0;         // how often the claim had to wait for others to grow
     std::vector<Event> gate{};  // unfinished events that the last growth waits for
   };
   static constexpr uint64_t kWhole = 1 << 20;
@@ -90,7 +90,7 @@ class Residency::Member {
 
   Residency& all_;
   Claim& claim_;
-  std::vector<cuda::Event> under_way_;
+  std::vector<cuda::Event> in_flight_;
   uint64_t passed_ = 0;  // gates
 };
 

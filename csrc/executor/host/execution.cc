@@ -360,10 +360,10 @@ uint8_t* Execution::address(const Location& location, size_t offset) {
 }
 
 // The local operand of a reduction or copy, scaled where the request scales its input.
-const void* Execution::operand(const Location& location, const Range& range, size_t lane) {
+const void* Execution::operand(const Location& location, const Range& range, size_t bounce_index) {
   const void* source = address(location, range.offset);
   if (binding_.scalar == nullptr || location.buffer != Buffer::Input) return source;
-  uint8_t* scaled = bounce(lane);
+  uint8_t* scaled = bounce(bounce_index);
   shape_->scale(scaled, source, range.length, binding_.scalar);
   return scaled;
 }
@@ -378,9 +378,9 @@ const Message* Execution::arrived(RecvPort& port) {
   return nullptr;
 }
 
-const void* Execution::contents(RecvPort& port, const Message& message, size_t lane) {
+const void* Execution::contents(RecvPort& port, const Message& message, size_t bounce_index) {
   if (message.data != nullptr) return message.data;
-  uint8_t* fetched = bounce(lane);
+  uint8_t* fetched = bounce(bounce_index);
   if (Status status = port.fetch(fetched, 0, message.bytes); !status.ok()) {
     status_ = status;
     return nullptr;
@@ -389,9 +389,9 @@ const void* Execution::contents(RecvPort& port, const Message& message, size_t l
 }
 
 // A bounce buffer for one piece, kept between requests. A fold needs one per operand, so there are several.
-uint8_t* Execution::bounce(size_t lane) {
-  if (bounces_.size() <= lane) bounces_.resize(lane + 1);
-  std::vector<uint8_t>& room = bounces_[lane];
+uint8_t* Execution::bounce(size_t bounce_index) {
+  if (bounces_.size() <= bounce_index) bounces_.resize(bounce_index + 1);
+  std::vector<uint8_t>& room = bounces_[bounce_index];
   if (room.size() < shape_->piece * shape_->element) room.resize(shape_->piece * shape_->element);
   return room.data();
 }

@@ -54,7 +54,7 @@ class Execution {
     uint32_t loop_begin = 0;  // the loop over micro-batches that it is in
     uint32_t loop_end = 0;
     uint16_t oldest = 0;  // index in references_ of its oldest reference that may be unreleased
-    uint16_t out = 0;  // the number of such references
+    uint16_t out = 0;     // the number of such references
     bool over = false;    // all issued and finished
   };
   // A Send by reference that its receiver may not have released yet.
@@ -95,14 +95,14 @@ class Execution {
   }
   Range range_of(const Location& location, uint32_t micro_batch);
   uint8_t* address(const Location& location, size_t offset);
-  const void* operand(const Location& location, const Range& range, size_t lane);
+  const void* operand(const Location& location, const Range& range, size_t bounce_index);
   const Message* arrived(RecvPort& port);
   // Call after reading a message: false if its sender has withdrawn it meanwhile (RecvPort::peek).
   static bool intact(RecvPort& port, const Message& message) {
     return message.kind == MessageKind::Copied || port.peek() != nullptr;
   }
-  const void* contents(RecvPort& port, const Message& message, size_t lane);
-  uint8_t* bounce(size_t lane);
+  const void* contents(RecvPort& port, const Message& message, size_t bounce_index);
+  uint8_t* bounce(size_t bounce_index);
   void mismatch(RecvPort& port);
 
   const Program* program_ = nullptr;

@@ -15,18 +15,19 @@ namespace theseus::nccl_api {
 namespace {
 
 // The fallback communicators, by the communicator that each belongs to.
-struct Twins {
+struct FallbackComms {
   std::mutex mutex;
   std::unordered_map<const Communicator*, ncclComm_t> of;
 
-  void add(const Communicator* communicator, ncclComm_t twin) {
+  void add(const Communicator* communicator, ncclComm_t real_comm) {
     const std::lock_guard lock(mutex);
-    of[communicator] = twin;
+    of[communicator] = real_comm;
   }
 };
 
-Twins& twins() {
-  static Twins* const all = new Twins;  // never destroyed: threads may still call while the process ends
+FallbackComms& fallback_comms() {
+  static FallbackComms* const all =
+      new FallbackComms;  // never destroyed: threads may still call while the process ends
   return *all;
 }
 
@@ -72,7 +73,7 @@ Status join_together(const RealNccl& nccl, const std::vector<Communicator*>& ran
   if (joined.ok()) joined = ended;
   for (size_t i = 0; i < made.size(); ++i) {
     if (joined.ok()) {
-      twins().add(ranks[i], made[i]);
+      fallback_comms().add(ranks[i], made[i]);
     } else if (made[i] != nullptr) {
       (void)nccl.ncclCommAbort(made[i]);
     }
@@ -81,23 +82,23 @@ Status join_together(const RealNccl& nccl, const std::vector<Communicator*>& ran
 }
 
 // `ranks`: this thread's ranks of one communicator.
-Status make_twins_of_one(const std::vector<Communicator*>& ranks, bool* nobody) {
+Status create_for_ranks(const std::vector<Communicator*>& ranks, bool* unavailable) {
   const std::vector<Result<ncclUniqueId>> ids = agree_on_ids(ranks);
   for (const Result<ncclUniqueId>& id : ids) {
     if (id.ok()) continue;
-    if (nobody != nullptr) *nobody = true;
+    if (unavailable != nullptr) *unavailable = true;
     return id.status();
   }
-  THESEUS_INFO(kLogInit, "communicator %s hands operations to NCCL %d, %s", ranks[0]->id().to_string().c_str(),
+  THESEUS_INFO(kLogInit, "communicator %s forwards operations to NCCL %d, %s", ranks[0]->id().to_string().c_str(),
                real_nccl()->code, real_nccl()->path.c_str());
   return join_together(*real_nccl(), ranks, ids);
 }
 
 }  // namespace
 
-Status make_twins(const std::vector<Communicator*>& communicators, bool* nobody) {
+Status create_fallback_comms(const std::vector<Communicator*>& communicators, bool* unavailable) {
   std::vector<Communicator*> left = communicators;
-  std::erase_if(left, [](const Communicator* each) { return twin_of(each) != nullptr; });
+  std::erase_if(left, [](const Communicator* each) { return fallback_comm_of(each) != nullptr; });
   while (!left.empty()) {
     // Communicators of one rank have no id that tells them apart, and no peer to wait for.
     const auto same = [first = left.front()](const Communicator* each) {
@@ -106,20 +107,20 @@ Status make_twins(const std::vector<Communicator*>& communicators, bool* nobody)
     std::vector<Communicator*> ranks;
     std::copy_if(left.begin(), left.end(), std::back_inserter(ranks), same);
     std::erase_if(left, same);
-    THESEUS_TRY(make_twins_of_one(ranks, nobody));
+    THESEUS_TRY(create_for_ranks(ranks, unavailable));
   }
   return {};
 }
 
-ncclComm_t twin_of(const Communicator* communicator) {
-  const std::lock_guard lock(twins().mutex);
-  const auto found = twins().of.find(communicator);
-  return found == twins().of.end() ? nullptr : found->second;
+ncclComm_t fallback_comm_of(const Communicator* communicator) {
+  const std::lock_guard lock(fallback_comms().mutex);
+  const auto found = fallback_comms().of.find(communicator);
+  return found == fallback_comms().of.end() ? nullptr : found->second;
 }
 
-ncclComm_t take_twin(const Communicator* communicator) {
-  const std::lock_guard lock(twins().mutex);
-  const auto node = twins().of.extract(communicator);
+ncclComm_t take_fallback_comm(const Communicator* communicator) {
+  const std::lock_guard lock(fallback_comms().mutex);
+  const auto node = fallback_comms().of.extract(communicator);
   return node.empty() ? nullptr : node.mapped();
 }
 

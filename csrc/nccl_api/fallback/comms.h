@@ -14,12 +14,12 @@ namespace theseus::nccl_api {
 // must come in one call; they join in one group of the real NCCL, each on its own device. Communicators are handled in
 // the order given, which is that of the calls that need them. If a rank has no NCCL or another version of it, no rank
 // joins: all fail alike, and set *unavailable.
-Status make_twins(const std::vector<Communicator*>& communicators, bool* nobody = nullptr);
+Status create_fallback_comms(const std::vector<Communicator*>& communicators, bool* unavailable = nullptr);
 
 // Null if it has none.
-ncclComm_t twin_of(const Communicator* communicator);
+ncclComm_t fallback_comm_of(const Communicator* communicator);
 // The same, and the caller must end it.
-ncclComm_t take_twin(const Communicator* communicator);
+ncclComm_t take_fallback_comm(const Communicator* communicator);
 
 // Makes a communicator's GPU the calling thread's current device, as the real NCCL requires, and restores the previous
 // one. Does nothing on host memory.

@@ -36,22 +36,22 @@ uint32_t operations_of(const std::string& word) {
   for (const Collective collective : kForwardable)
     if (lower(word) == "all" || collective_named(word) == collective) found |= 1U << static_cast<int>(collective);
   if (found == 0) {
-    warn_of_setting("THESEUS_FALLBACK: '" + word + "' is no operation; AllReduce, SendRecv and the like are, or all");
+    warn_of_setting("THESEUS_FALLBACK: '" + word + "' is not an operation: expected e.g. AllReduce, SendRecv or all");
   }
   return found;
 }
 
 struct Queued {
   Communicator* communicator;
-  ForTwin call;
+  FallbackCall call;
 };
 thread_local std::vector<Queued> queued;
 
-Status run(const RealNccl& nccl, ncclComm_t twin, const ForwardedCall& call) {
+Status run(const RealNccl& nccl, ncclComm_t real_comm, const ForwardedCall& call) {
   const auto op = static_cast<ncclRedOp_t>(call.op);
   const auto with = [&](auto function, auto... arguments) {
     if (function == nullptr) return lacks(nccl, call.function);
-    return real_status(nccl, call.function, function(arguments..., twin, call.stream));
+    return real_status(nccl, call.function, function(arguments..., real_comm, call.stream));
   };
   switch (call.collective) {
     case Collective::AllReduce: return with(nccl.ncclAllReduce, call.send, call.recv, call.count, call.type, op);
@@ -71,25 +71,26 @@ Status run(const RealNccl& nccl, ncclComm_t twin, const ForwardedCall& call) {
 }
 
 // Runs the call on the rank's own device, whichever is the thread's current one.
-Status run_on_twin(const Communicator& communicator, const ForTwin& call) {
-  const ncclComm_t twin = twin_of(&communicator);
+Status run_on_fallback_comm(const Communicator& communicator, const FallbackCall& call) {
+  const ncclComm_t real_comm = fallback_comm_of(&communicator);
   // It cannot be created now, because some ranks may never make this call.
-  if (twin == nullptr) {
+  if (real_comm == nullptr) {
     return Status::usage(std::string(call.function) +
-                         ": no communicator of the real NCCL stands beside this one yet, and few ranks make this call: "
+                         ": there is no fallback communicator of the real NCCL yet, and not all ranks make this call: "
                          "let all ranks call ncclCommWindowRegister before it, or make a blocking communicator while "
                          "SendRecv is in THESEUS_FALLBACK");
   }
   const OnDevice device(communicator);
   THESEUS_TRY(device.status());
-  return call.run(*real_nccl(), twin);
+  return call.run(*real_nccl(), real_comm);
 }
 
 // The communicators with a call that all ranks make, which is when a fallback communicator can be created.
-std::vector<Communicator*> who_needs_twins(const std::vector<Queued>& calls) {
+std::vector<Communicator*> needing_fallback_comms(const std::vector<Queued>& calls) {
   std::vector<Communicator*> need;
   for (const auto& [communicator, call] : calls)
-    if (call.everyone && std::find(need.begin(), need.end(), communicator) == need.end()) need.push_back(communicator);
+    if (call.all_ranks_call && std::find(need.begin(), need.end(), communicator) == need.end())
+      need.push_back(communicator);
   return need;
 }
 
@@ -104,16 +105,16 @@ Status run_without(const std::vector<Queued>& calls, const Status& why) {
 }
 
 Status run_group(const std::vector<Queued>& calls) {
-  bool nobody = false;
-  if (const Status made = make_twins(who_needs_twins(calls), &nobody); !made.ok()) {
-    return nobody ? run_without(calls, made) : made;
+  bool unavailable = false;
+  if (const Status made = create_fallback_comms(needing_fallback_comms(calls), &unavailable); !made.ok()) {
+    return unavailable ? run_without(calls, made) : made;
   }
   if (!real_nccl().ok()) return real_nccl().status();
   const RealNccl& nccl = *real_nccl();
   Status result = real_status(nccl, "ncclGroupStart", nccl.ncclGroupStart());
   for (const auto& [communicator, call] : calls) {
     if (!result.ok()) break;
-    result = run_on_twin(*communicator, call);
+    result = run_on_fallback_comm(*communicator, call);
   }
   const Status ended = real_status(nccl, "ncclGroupEnd", nccl.ncclGroupEnd());
   if (result.ok()) result = ended;
@@ -138,24 +139,24 @@ void read_fallback() {
   fallback_operations.store(operations, std::memory_order_relaxed);
 }
 
-ncclResult_t give_to_twin(Communicator* communicator, ForTwin call) {
+ncclResult_t submit_fallback(Communicator* communicator, FallbackCall call) {
   if (group_depth() > 0) {
     queued.push_back({communicator, std::move(call)});
     return ncclSuccess;
   }
-  bool nobody = false;
-  const Status made = call.everyone ? make_twins({communicator}, &nobody) : Status();
-  if (!made.ok()) return nobody && call.without ? report(call.without()) : fail(made);
-  const Status ran = run_on_twin(*communicator, call);
+  bool unavailable = false;
+  const Status made = call.all_ranks_call ? create_fallback_comms({communicator}, &unavailable) : Status();
+  if (!made.ok()) return unavailable && call.without ? report(call.without()) : fail(made);
+  const Status ran = run_on_fallback_comm(*communicator, call);
   if (ran.ok() && call.after) call.after();
   return report(ran);
 }
 
 ncclResult_t forward(Communicator* communicator, const ForwardedCall& call) {
-  return give_to_twin(communicator,
-                      {.function = call.function,
-                       .everyone = call.collective != Collective::SendRecv,
-                       .run = [call](const RealNccl& nccl, ncclComm_t twin) { return run(nccl, twin, call); }});
+  return submit_fallback(
+      communicator, {.function = call.function,
+                     .all_ranks_call = call.collective != Collective::SendRecv,
+                     .run = [call](const RealNccl& nccl, ncclComm_t real_comm) { return run(nccl, real_comm, call); }});
 }
 
 Status end_forwarded_group(bool run_them) {
@@ -163,32 +164,33 @@ Status end_forwarded_group(bool run_them) {
   return run_them && !calls.empty() ? run_group(calls) : Status();
 }
 
-Status make_early_twins(const std::vector<Communicator*>& communicators) {
+Status create_early_fallback_comms(const std::vector<Communicator*>& communicators) {
   std::vector<Communicator*> ready = communicators;
   std::erase_if(ready,
                 [](const Communicator* each) { return !each->blocking() || !falls_back(*each, Collective::SendRecv); });
-  return make_twins(std::move(ready));
+  return create_fallback_comms(std::move(ready));
 }
 
 Status end_both(Communicator* communicator, Ending ending) {
-  Status twin_ended;
+  Status real_ended;
   RealHandles::all().forget(communicator);
-  if (const ncclComm_t twin = take_twin(communicator); twin != nullptr) {
+  if (const ncclComm_t real_comm = take_fallback_comm(communicator); real_comm != nullptr) {
     const RealNccl& nccl = *real_nccl();
     const OnDevice device(*communicator);
-    twin_ended = ending == Ending::Destroy ? real_status(nccl, "ncclCommDestroy", nccl.ncclCommDestroy(twin))
-                                           : real_status(nccl, "ncclCommAbort", nccl.ncclCommAbort(twin));
+    real_ended = ending == Ending::Destroy ? real_status(nccl, "ncclCommDestroy", nccl.ncclCommDestroy(real_comm))
+                                           : real_status(nccl, "ncclCommAbort", nccl.ncclCommAbort(real_comm));
   }
   Status ended = ending == Ending::Destroy ? Communicator::destroy(communicator) : Communicator::abort(communicator);
-  return ended.ok() ? twin_ended : ended;
+  return ended.ok() ? real_ended : ended;
 }
 
-Status twin_error(const Communicator* communicator) {
-  const ncclComm_t twin = twin_of(communicator);
-  if (twin == nullptr) return {};
+Status fallback_comm_error(const Communicator* communicator) {
+  const ncclComm_t real_comm = fallback_comm_of(communicator);
+  if (real_comm == nullptr) return {};
   ncclResult_t error = ncclSuccess;
-  THESEUS_TRY(real_status(*real_nccl(), "ncclCommGetAsyncError", real_nccl()->ncclCommGetAsyncError(twin, &error)));
-  return error == ncclInProgress ? Status() : real_status(*real_nccl(), "an operation of the real NCCL's", error);
+  THESEUS_TRY(
+      real_status(*real_nccl(), "ncclCommGetAsyncError", real_nccl()->ncclCommGetAsyncError(real_comm, &error)));
+  return error == ncclInProgress ? Status() : real_status(*real_nccl(), "an operation of the real NCCL", error);
 }
 
 }  // namespace theseus::nccl_api

@@ -47,16 +47,16 @@ struct ForwardedCall {
 };
 
 // A call for a fallback communicator.
-struct ForTwin {
+struct FallbackCall {
   const char* function;
-  bool everyone = false;  // all ranks make this call, so it can create the fallback communicator
-  std::function<Status(const RealNccl&, ncclComm_t twin)> run;
-  std::function<void()> after = {};  // runs after success; in a group, at its end
+  bool all_ranks_call = false;  // all ranks make this call, so it can create the fallback communicator
+  std::function<Status(const RealNccl&, ncclComm_t real_comm)> run;
+  std::function<void()> after = {};      // runs after success; in a group, at its end
   std::function<Status()> without = {};  // runs instead if the real NCCL is unavailable; empty: the call fails
 };
 
 // Each runs now, or at the end of the open group.
-ncclResult_t give_to_twin(Communicator* communicator, ForTwin call);
+ncclResult_t submit_fallback(Communicator* communicator, FallbackCall call);
 ncclResult_t forward(Communicator* communicator, const ForwardedCall& call);
 
 // At the outermost end of a group: runs the queued calls, or drops them if `run` is false because the group has failed.
@@ -64,12 +64,12 @@ Status end_forwarded_group(bool run);
 
 // Creates the fallback communicators that are needed before the first call (SendRecv), for communicators that are
 // ready.
-Status make_early_twins(const std::vector<Communicator*>& communicators);
+Status create_early_fallback_comms(const std::vector<Communicator*>& communicators);
 
 // Ends a communicator and its fallback communicator.
 Status end_both(Communicator* communicator, Ending ending);
 
 // The asynchronous error of the fallback communicator; ok if there is none.
-Status twin_error(const Communicator* communicator);
+Status fallback_comm_error(const Communicator* communicator);
 
 }  // namespace theseus::nccl_api

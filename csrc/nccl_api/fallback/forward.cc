@@ -28,8 +28,7 @@ Status unknown_window(const char* function) {
 // A function that takes no communicator goes straight to the real NCCL.
 ncclResult_t call_plainly(const char* function, const std::function<Status(const RealNccl&, ncclComm_t)>& run) {
   if (!real_nccl().ok()) {
-    return fail(
-        Status::usage(std::string(function) + " is done by the real NCCL alone: " + real_nccl().status().message()));
+    return fail(Status::usage(std::string(function) + " needs the real NCCL: " + real_nccl().status().message()));
   }
   return report(run(*real_nccl(), nullptr));
 }
@@ -39,8 +38,8 @@ ncclResult_t call_plainly(const char* function, const std::function<Status(const
 const RealNccl* real_nccl_of_gpus() { return works_on_gpus() && real_nccl().ok() ? &*real_nccl() : nullptr; }
 
 Status lacks(const RealNccl& nccl, const char* function) {
-  return Status::usage(std::string(function) + ": the real NCCL has none (version code " + std::to_string(nccl.code) +
-                       ", " + nccl.path + "): name a newer one in THESEUS_NCCL");
+  return Status::usage(std::string(function) + ": the real NCCL lacks this function (version code " +
+                       std::to_string(nccl.code) + ", " + nccl.path + "): name a newer one in THESEUS_NCCL");
 }
 
 ncclResult_t forward_call(const char* function, const Named& named,
@@ -57,14 +56,14 @@ ncclResult_t forward_call(const char* function, const Named& named,
   if (named.has_window && handles.owner(named.window) != communicator) {
     return note_group_error(fail(unknown_window(function)));
   }
-  ForTwin call{.function = function, .everyone = false, .run = std::move(run)};
+  FallbackCall call{.function = function, .all_ranks_call = false, .run = std::move(run)};
   if (std::string_view(function) == "ncclDevCommCreate") {
-    call.everyone = true;
+    call.all_ranks_call = true;
     call.after = [communicator] { RealHandles::all().add_device_communicator(communicator); };
   } else if (std::string_view(function) == "ncclDevCommDestroy" && !handles.take_device_communicator(communicator)) {
     return note_group_error(invalid_argument(function, "devComm was not made for this communicator, or is gone"));
   }
-  return give_to_twin(communicator, std::move(call));
+  return submit_fallback(communicator, std::move(call));
 }
 
 }  // namespace theseus::nccl_api

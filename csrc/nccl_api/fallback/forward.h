@@ -33,12 +33,12 @@ struct Named {
 
 // Checks the call's handles, and runs it, with the fallback communicator if it takes a communicator.
 ncclResult_t forward_call(const char* function, const Named& named,
-                          std::function<Status(const RealNccl&, ncclComm_t twin)> run);
+                          std::function<Status(const RealNccl&, ncclComm_t real_comm)> run);
 // The error for a function that this version of the real NCCL does not have.
 Status lacks(const RealNccl& nccl, const char* function);
 
 // Replaces a communicator by its fallback communicator, and passes other arguments unchanged.
-inline ncclComm_t as_real(ncclComm_t, ncclComm_t twin) { return twin; }
+inline ncclComm_t as_real(ncclComm_t, ncclComm_t real_comm) { return real_comm; }
 template <class Other>
 Other as_real(Other argument, ncclComm_t) {
   return argument;
@@ -52,10 +52,10 @@ struct Forward {
   ncclResult_t operator()(Arguments... arguments) const noexcept {
     Named named;
     (named.see(arguments), ...);
-    return forward_call(name, named, [name = name, arguments...](const RealNccl& nccl, ncclComm_t twin) {
+    return forward_call(name, named, [name = name, arguments...](const RealNccl& nccl, ncclComm_t real_comm) {
       const auto function = nccl.*Function;
       if (function == nullptr) return lacks(nccl, name);
-      return real_status(nccl, name, function(as_real(arguments, twin)...));
+      return real_status(nccl, name, function(as_real(arguments, real_comm)...));
     });
   }
 };

@@ -85,7 +85,7 @@ typedef enum {
   ncclNumResults = 9
 } ncclResult_t;
 
-/* What an option holds while nobody has set it. */
+/* The value of an option that is not set. */
 #define NCCL_CONFIG_UNDEF_INT INT_MIN
 #define NCCL_CONFIG_UNDEF_PTR NULL
 #define NCCL_UNDEF_FLOAT -1.0f
@@ -292,7 +292,7 @@ typedef struct ncclParamHandle* ncclParamHandle_t;
 
 /* ---- Functions ------------------------------------------------------------------------------------------------ */
 
-/* Declares ncclX and its twin pncclX. */
+/* Declares ncclX and its profiling alias pncclX. */
 #define THESEUS_NCCL_DECLARE(return_type, name, parameters) \
   return_type name parameters;                              \
   return_type p##name parameters
@@ -326,7 +326,7 @@ THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommGrow,
                      (ncclComm_t comm, int nRanks, const ncclUniqueId* uniqueId, int rank, ncclComm_t* newcomm,
                       ncclConfig_t* config));
 
-/* Ending them. ncclCommAbort always returns, whatever state the other ranks are in. */
+/* Ending communicators. ncclCommAbort always returns, whatever state the other ranks are in. */
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommFinalize, (ncclComm_t comm));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommDestroy, (ncclComm_t comm));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommAbort, (ncclComm_t comm));
@@ -334,7 +334,7 @@ THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommRevoke, (ncclComm_t comm, int revokeF
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommSuspend, (ncclComm_t comm, int flags));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommResume, (ncclComm_t comm));
 
-/* Asking them. */
+/* Queries. */
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommGetAsyncError, (ncclComm_t comm, ncclResult_t* asyncError));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommCount, (const ncclComm_t comm, int* count));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommCuDevice, (const ncclComm_t comm, int* device));
@@ -351,13 +351,13 @@ THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommWindowRegister,
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclCommWindowDeregister, (ncclComm_t comm, ncclWindow_t win));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclWinGetUserPtr, (ncclComm_t comm, ncclWindow_t win, void** outUserPtr));
 
-/* Reduction operators of one's own: each input is multiplied by *scalar (of type datatype), then summed. */
+/* User-defined reduction operators: each input is multiplied by *scalar (of type datatype), then summed. */
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclRedOpCreatePreMulSum,
                      (ncclRedOp_t * op, void* scalar, ncclDataType_t datatype, ncclScalarResidence_t residence,
                       ncclComm_t comm));
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclRedOpDestroy, (ncclRedOp_t op, ncclComm_t comm));
 
-/* Collectives. Counts are in elements. In place means: sendbuff == recvbuff, or for the block of one's own,
+/* Collectives. Counts are in elements. In place means: sendbuff == recvbuff, or for the rank's own block,
  * sendbuff == recvbuff + rank * count (all-gather, gather at the root) and recvbuff == sendbuff + rank * count
  * (reduce-scatter, scatter at the root). */
 THESEUS_NCCL_DECLARE(ncclResult_t, ncclReduce,

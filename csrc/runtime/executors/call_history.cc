@@ -6,7 +6,7 @@
 
 namespace theseus {
 
-static_assert(std::has_unique_object_representations_v<RequestSignature>, "it travels as its bytes");
+static_assert(std::has_unique_object_representations_v<RequestSignature>, "it is sent as raw bytes");
 
 void CallHistory::add(const RequestSignature& call) {
   const std::lock_guard lock(mutex_);

@@ -121,7 +121,7 @@ class CudaExecutor final : public Executor {
     Result<cuda::PointerInfo> info = device_->driver().pointer_info(pointer);
     if (!info.ok() || info->kind != cuda::PointerKind::Unregistered) return info.status();
     return Status::argument(std::string(name) +
-                            " is no memory of a GPU, nor pinned: THESEUS_DEVICE=host is for host memory");
+                            " is neither GPU memory nor pinned: THESEUS_DEVICE=host is for host memory");
   }
 
   Status check_shared_stream(void* stream) const override {

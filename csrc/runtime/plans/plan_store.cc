@@ -97,7 +97,7 @@ Result<LoadedPlan> PlanStore::add_loaded(LoadedPlan description, Plan plan) {
 Status PlanStore::check_loaded(const CollectiveCall& call, std::optional<bool> in_place, bool scaled) const {
   const Loaded* known = find_loaded(call.plan);
   if (known == nullptr) {
-    return Status::argument("plan " + std::to_string(call.plan) + " is none that this communicator has loaded");
+    return Status::argument("plan " + std::to_string(call.plan) + " has not been loaded on this communicator");
   }
   const LoadedPlan& plan = known->description;
   const std::string subject = "plan '" + plan.name + "' ";
@@ -109,10 +109,10 @@ Status PlanStore::check_loaded(const CollectiveCall& call, std::optional<bool> i
   }
   if (in_place.has_value() && !(*in_place ? plan.in_place : plan.out_of_place)) {
     return Status::argument(subject + (*in_place ? "is wrong in place: use separate buffers"
-                                                 : "is right in place only: give the same buffer for both"));
+                                                 : "is correct only in place: give the same buffer for both"));
   }
   if (scaled && !plan.scales) {
-    return Status::argument(subject + "is not right for reductions that scale the input (avg of floats, premulsum)");
+    return Status::argument(subject + "is not correct for reductions that scale the input (avg of floats, premulsum)");
   }
   return {};
 }

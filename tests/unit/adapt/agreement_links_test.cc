@@ -31,7 +31,7 @@ std::vector<std::string> delivered(const std::vector<std::string>& streams, int 
   std::vector<std::string> messages;
   const auto receive = [&](int from, Kind kind, const std::string& bytes) {
     EXPECT_EQ(from, 1);
-    EXPECT_TRUE(kind == Kind::Agreement || kind == Kind::Member || kind == Kind::Nudge);
+    EXPECT_TRUE(kind == Kind::Agreement || kind == Kind::Member || kind == Kind::Wake);
     messages.push_back(message(messages.size(), kind, bytes));
   };
   const auto links = AgreementLinks::open(hello.communicator, 0, peers, single_host(2), receive).value();
@@ -61,9 +61,9 @@ TEST(AgreementLinks, DeliverOnlyWhatWasSentAndInOrder) {
 }
 
 TEST(AgreementLinks, TheSecondPathMakesUpForAMalformedFirst) {
-  const std::vector<std::string> valid = {message(0, Kind::Member, "first"), message(1, Kind::Nudge, "")};
+  const std::vector<std::string> valid = {message(0, Kind::Member, "first"), message(1, Kind::Wake, "")};
   std::string far_ahead;
-  for (uint64_t sequence = 10; sequence < 5000; ++sequence) far_ahead += message(sequence, Kind::Nudge, "");
+  for (uint64_t sequence = 10; sequence < 5000; ++sequence) far_ahead += message(sequence, Kind::Wake, "");
   // NOLINTNEXTLINE(bugprone-invalid-enum-default-initialization): no kind has this value, which is the point
   for (const std::string& first : {valid[0], valid[0].substr(0, 12), far_ahead, message(0, Kind{}, "unknown kind"),
                                    message(0, Kind::Member, std::string(size_t{1} << 20, 'x'))}) {
@@ -72,7 +72,7 @@ TEST(AgreementLinks, TheSecondPathMakesUpForAMalformedFirst) {
 }
 
 TEST(AgreementLinks, RefuseARankOutsideTheCommunicator) {
-  for (const int source : {-1, 2, INT32_MAX}) EXPECT_TRUE(delivered({message(0, Kind::Nudge, "")}, source).empty());
+  for (const int source : {-1, 2, INT32_MAX}) EXPECT_TRUE(delivered({message(0, Kind::Wake, "")}, source).empty());
 }
 
 }  // namespace

@@ -18,8 +18,8 @@ bool has_in_place_form(Collective collective) { return collective != Collective:
 
 class BuiltInExecution : public ::testing::TestWithParam<int> {};
 
-// Whatever the algorithm, the order in which ranks run, the slots, the size of pieces and the place of buffers, every
-// rank ends with what the collective promises, and nobody waits for ever.
+// For any algorithm, order of ranks, number of slots, piece size and buffer placement, every rank gets the correct
+// result, without deadlock.
 TEST_P(BuiltInExecution, GivesTheReferencesResult) {
   const int ranks = GetParam();
   for (const int slots : {2, kMaxSlots}) {

@@ -120,8 +120,8 @@ INSTANTIATE_TEST_SUITE_P(Ranks, DeviceInterpreter, ::testing::Values(1, 2, 3, 4,
 
 Plan ring_of(int ranks) { return plan_of(*find_built_in("ring"), {Collective::AllReduce, ranks, 1}); }
 
-// Message numbers pass 2^16, where posted words come round, and 2^32, where LL flags do.
-TEST(DeviceCounters, ComeRound) {
+// Message numbers pass 2^16, where posted words wrap around, and 2^32, where LL flags do.
+TEST(DeviceCounters, WrapAround) {
   SKIP_WITHOUT_FIBERS();
   const Plan plan = ring_of(3);
   ShmWorld host(geometry_of(3, kMaxSlots, 4096));
@@ -137,7 +137,7 @@ TEST(DeviceCounters, ComeRound) {
 }
 
 // LL slots are written whole from time to time, so that a flag of 2^32 messages ago is never taken for a new one.
-TEST(DeviceCounters, NoFlagSurvivesToComeRound) {
+TEST(DeviceCounters, NoFlagSurvivesAWrapAround) {
   const Plan plan = ring_of(3);
   ShmWorld host(geometry_of(3, kMaxSlots, 4096));
   for (uint64_t start = 0; start < 12; ++start) {  // other orders of threads
@@ -151,8 +151,9 @@ TEST(DeviceCounters, NoFlagSurvivesToComeRound) {
   }
 }
 
-// Slots that LL messages used for long bear posted words that would come round; they are renewed from time to time.
-TEST(DeviceCounters, NoPostedWordSurvivesToComeRound) {
+// Slots that only LL messages use keep old posted words, which would match after a wrap-around; they are renewed
+// periodically.
+TEST(DeviceCounters, NoPostedWordSurvivesAWrapAround) {
   SKIP_WITHOUT_FIBERS();
   const Plan plan = ring_of(3);
   ShmWorld host(geometry_of(3, kMaxSlots, 4096));
@@ -166,7 +167,7 @@ TEST(DeviceCounters, NoPostedWordSurvivesToComeRound) {
   }
 }
 
-// A kernel leaves when the host says so, though its peers never come.
+// A kernel returns on the host's abort, although its peers never arrive.
 TEST(DeviceAbort, EndsALaunchWithoutPeers) {
   SKIP_WITHOUT_FIBERS();
   const Plan plan = ring_of(2);
@@ -186,7 +187,7 @@ TEST(DeviceAbort, EndsALaunchWithoutPeers) {
   }
 }
 
-// What a rank of another call, of another length, or of another kernel does is a fault, and no harm.
+// A message of another call, length or kernel is reported as a fault, and does no harm.
 TEST(DeviceFaults, NameWhatIsWrong) {
   SKIP_WITHOUT_FIBERS();
   const Plan plan = ring_of(2);

@@ -68,9 +68,9 @@ class FiberRun {
  public:
   explicit FiberRun(uint64_t seed) : random_(seed) { getcontext(&main_); }
 
-  // "" once all have ended, else "deadlock": for `patience` rounds of all threads, no barrier was passed and no thread
-  // ended. Not to be tried again after that.
-  std::string run(const std::vector<KernelLaunch>& launches, int patience = 2000) {
+  // Returns "" once all have ended, or "deadlock" if no barrier was passed and no thread ended in `idle_rounds` rounds
+  // of all threads. Must not be called again after that.
+  std::string run(const std::vector<KernelLaunch>& launches, int idle_rounds = 2000) {
     for (const KernelLaunch& launch : launches) add(launch);
     current_run() = this;
     std::vector<Fiber*> open;
@@ -88,7 +88,7 @@ class FiberRun {
         }
       }
       idle = progress_ == before ? idle + 1 : 0;
-      if (idle > patience) return "deadlock";
+      if (idle > idle_rounds) return "deadlock";
       if (on_round) on_round();
     }
     return "";

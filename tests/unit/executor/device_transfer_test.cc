@@ -20,7 +20,7 @@ THESEUS_KERNEL(transfers, TransferRequest, request) {
   transfer(request, job);
 }
 
-// Where a message changes its way: no data, short ones in lines, one slot's worth, several.
+// The sizes where the protocol changes: empty, LL lines, one slot, several slots.
 constexpr size_t kSizes[] = {0, 1, 7, 112, 113, 240, 241, 1000, 5000};
 
 // All pairs, several transfers each, some over several links, by any number of TBs and threads.
@@ -57,8 +57,8 @@ TEST(DeviceTransfer, OneThreadBlockDoesNotWaitForItself) {
   }
 }
 
-// Numbers of messages come round, in posted words sooner than in lines; words that the other protocol left behind long
-// ago are not taken for those that are due.
+// Message numbers wrap around, in posted words sooner than in lines. Old words that the other protocol left behind are
+// not mistaken for new ones.
 TEST(DeviceTransfer, OldWordsAreNotTakenForNewOnes) {
   SKIP_WITHOUT_FIBERS();
   const uint64_t starts[] = {0, (1 << 14) - 20, (1 << 15) - 20, (1 << 16) - 20, (1ull << 30) - 20, (1ull << 32) - 20};
@@ -76,8 +76,8 @@ TEST(DeviceTransfer, OldWordsAreNotTakenForNewOnes) {
   }
 }
 
-// The receiver says what it expected, and what came.
-TEST(DeviceTransfer, AMismatchIsTold) {
+// The receiver reports what it expected and what arrived.
+TEST(DeviceTransfer, AMismatchIsReported) {
   SKIP_WITHOUT_FIBERS();
   for (const auto& [sent, expected] : {std::pair{8, 9}, {8, 5000}, {5000, 8}, {0, 1}}) {
     TransferWorld world(2, {});
@@ -97,7 +97,7 @@ TEST(DeviceTransfer, AMismatchIsTold) {
   }
 }
 
-// Who waits for nobody leaves when told to.
+// A kernel whose peers never arrive returns on abort.
 TEST(DeviceTransfer, AnAbortEndsIt) {
   SKIP_WITHOUT_FIBERS();
   TransferWorld world(2, {});

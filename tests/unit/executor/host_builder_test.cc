@@ -289,7 +289,7 @@ TEST_F(HostDelta, GroupsOfCopiesKeepTheirNumbers) {
 }
 
 // Schedules that replace one another leave nothing behind, and all work in one arena.
-TEST_F(HostDelta, FiveHundredSchedulesTakeTheRoomOfOne) {
+TEST_F(HostDelta, FiveHundredSchedulesTakeTheMemoryOfOne) {
   size_t largest = 0;
   for (uint64_t schedule = 0; schedule < 500; ++schedule) {
     const auto twisted = static_cast<int>(schedule % 3);

@@ -33,7 +33,7 @@ std::filesystem::path only_file(const std::string& folder) {
   return found;
 }
 
-TEST(KernelFiles, GiveBackWhatWasStored) {
+TEST(KernelFiles, ReturnWhatWasStored) {
   const Folder folder;
   const KernelFiles files(folder.inside("a/b"));
   EXPECT_FALSE(files.load("key").has_value());
@@ -46,7 +46,7 @@ TEST(KernelFiles, GiveBackWhatWasStored) {
 }
 
 // An image is code: one that was cut, changed, or may be written by others is not used.
-TEST(KernelFiles, RefuseWhatIsDamagedOrNotOnesOwn) {
+TEST(KernelFiles, RefuseDamagedOrForeignFiles) {
   const Folder folder;
   const KernelFiles files(folder.inside("kernels"));
   const std::string image(1000, 'x');

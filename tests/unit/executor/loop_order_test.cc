@@ -27,7 +27,7 @@ Instruction in_sub_pipeline(int number, Instruction instruction) {
 }
 
 // A TB repeats its first sub-pipeline for all micro-batches before the next; the other order takes them in turn.
-TEST(LoopOrders, SayWhatIsRepeated) {
+TEST(LoopOrders, DetermineWhatIsRepeated) {
   for (const LoopOrder loop : {LoopOrder::MicroBatches, LoopOrder::SubPipelines}) {
     Bench bench(2, {}, kMaxSlots);
     bench.plan.loop = loop;

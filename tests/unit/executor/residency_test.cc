@@ -1,5 +1,5 @@
-// Launches of several communicators on one GPU: what does not fit beside the others waits for them, and never for what
-// waits for it.
+// Launches of several communicators on one GPU: one that does not fit beside the others waits for them, but never for a
+// launch that waits for it.
 #include "executor/cuda/residency.h"
 
 #include <gtest/gtest.h>
@@ -138,7 +138,7 @@ TEST_F(ResidencyTest, ProcessesDivideAGpuByTheirRanks) {
 
 // The case that serialising rank by rank would hang: both ranks of Y have to run before X may, though the second one of
 // them launches after X's first.
-TEST_F(ResidencyTest, NobodyWaitsForWhatWaitsForIt) {
+TEST_F(ResidencyTest, WaitsFormNoCycle) {
   Rank& y0 = rank(7, 2, 2);
   Rank& y1 = rank(7, 2, 2);
   Rank& x0 = rank(8, 2, 2);
@@ -170,8 +170,8 @@ TEST_F(ResidencyTest, CapturedLaunchesKeepTheirRoom) {
   expect_ok(launch(other, 13));
 }
 
-// A gate names events of others, which may end, with their communicator, before who waits for them comes.
-TEST_F(ResidencyTest, GatesForgetWhatIsGone) {
+// A gate refers to other communicators' events, which may be destroyed before the waiting rank launches.
+TEST_F(ResidencyTest, GatesDropDestroyedEvents) {
   Rank& first = rank(1, 2, 2);
   Rank& second = rank(1, 2, 2);
   Rank& other = rank(2);

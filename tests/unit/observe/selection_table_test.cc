@@ -31,7 +31,7 @@ TEST(SelectionTable, KeepsTheNewestOfEachCollectiveAndSizeClass) {
   EXPECT_TRUE(rows[2].may_share);
 }
 
-TEST(SelectionTable, TheSameScheduleOfAnotherRootIsNoNews) {
+TEST(SelectionTable, TheSameScheduleForAnotherRootChangesNothing) {
   SelectionTable table;
   table.note(Collective::Broadcast, 64, {1, "tree"}, 3);
   table.note(Collective::Broadcast, 64, {2, "tree"}, 8);

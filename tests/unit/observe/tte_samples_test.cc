@@ -8,7 +8,7 @@
 namespace theseus {
 namespace {
 
-// Requests that are `each` ns apart and take `took(id)` ns to execute, as Communicator::Impl runs them.
+// Requests that are `each` ns apart and take `took(id)` ns to execute, as the runtime samples them.
 template <class Took>
 std::vector<uint32_t> play(TteSamples& samples, uint64_t requests, uint64_t each, Took took) {
   std::vector<uint32_t> taken;
@@ -59,7 +59,7 @@ TEST(TteSamples, ARareEventIsSeenInProportion) {
   EXPECT_NEAR(share, 0.01, 0.006);  // more than five standard deviations
 }
 
-TEST(TteSamples, ARequestThatWentAnotherWayIsNotCounted) {
+TEST(TteSamples, AnUnfinishedSampleIsNotCounted) {
   TteSamples samples;
   samples.begin(1, 100);
   samples.end(2, 1'000'000);

@@ -80,7 +80,7 @@ struct Pair {
   Rank receiver{1, back, forth};
 };
 
-TEST(Mailbox, ASendEndsOnlyWhenItsPortsNeedThisProcessNoMore) {
+TEST(Mailbox, ASendEndsOnlyOnceItsDataHasLeftTheProcess) {
   Pair pair;
   std::vector<std::byte> data(10);
   const std::shared_ptr<Request> send = pair.sender.post(true, 0, data);

@@ -100,7 +100,7 @@ def test_faults_name_the_column(text: str, message: str) -> None:
 def test_requests_and_attributes_are_checked() -> None:
     with pytest.raises(errors.InvalidArgument, match="no field 'size'"):
         _core.evaluate_policy("1", {"size": 3}, {})
-    with pytest.raises(errors.InvalidArgument, match="'ring' is no value of collective"):
+    with pytest.raises(errors.InvalidArgument, match="'ring' is not a value of collective"):
         _core.evaluate_policy("1", {"collective": "ring"}, {})
     with pytest.raises(errors.InvalidArgument, match="'a' has 0 elements"):
         _core.evaluate_policy("1", {}, {"a": []})

@@ -105,7 +105,7 @@ class FakeBuilder final : public Builder {
     }
     if (layer == Layer::Global) return make_global();
     ++(old == nullptr ? delta.made : delta.shared);
-    // What is not in use is changed in place: whoever still looks at it would notice.
+    // A part that is not in use is changed in place, so that a stale reference to it would be noticed.
     std::shared_ptr<Part> part = old != nullptr ? old : std::make_shared<FakePart>(alive);
     auto& fake = static_cast<FakePart&>(*part);
     fake.text = text_of(layer, request);

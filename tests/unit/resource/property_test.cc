@@ -318,7 +318,7 @@ TEST_P(TreeProperty, DoesWhatAPlainCacheDoes) {
 }
 
 // The same where now and then a part cannot be made: no request sees a stale part, nothing leaks, and the budget holds.
-TEST_P(TreeProperty, StaysWholeWhereBuildingFails) {
+TEST_P(TreeProperty, StaysConsistentWhenBuildingFails) {
   int failures = 0;
   for (int i = 0; i < 3000 && !HasFatalFailure(); ++i) {
     if (draw(8) == 0) selected_[draw(3)] += 3;
@@ -392,7 +392,7 @@ TEST(Family, IsTheRootOfTheChain) {
   EXPECT_EQ(tree.schedules(), (std::vector<uint64_t>{numbers[2], numbers[3]}));
 }
 
-// A lease that is moved is given back once.
+// A moved lease is released exactly once.
 TEST(Tree, LeasesMove) {
   FakeBuilder builder;
   ResourceTree tree(builder, 1 << 20);

@@ -50,7 +50,7 @@ TEST(Adaptation, ARemovedScheduleIsNotRunAgain) {
   EXPECT_NE(run_until_installed(ranks, 77)[0].back(), "brief");
 }
 
-TEST(Adaptation, AScheduleOfNoUseIsNeverOffered) {
+TEST(Adaptation, AnUnusableScheduleIsNeverOffered) {
   JobLogWriter& log = job_log();
   Ranks ranks(2);
   log.append(schedule("unknown", "no-such-algorithm", ""));

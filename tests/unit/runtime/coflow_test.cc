@@ -16,8 +16,8 @@ using enum CoflowType;
 // Keys as they are, for the whole program.
 const bool whole_keys = configure_coflows({1, 1, 1}, kMaxClasses, CoflowOrder::ByMicroBatch).ok();
 
-// What the communicator's connections were told last.
-uint64_t told(Communicator& communicator) {
+// The key of the urgency that the communicator's connections got last.
+uint64_t last_key(Communicator& communicator) {
   Communicator::Impl& impl = Communicator::Impl::of(communicator);
   const std::lock_guard lock(impl.queue.running());
   return impl.priority.urgency().key;
@@ -50,7 +50,7 @@ TEST(Coflow, IsTheCallingThreads) {
     const CoflowTag own{.iteration = 5, .micro_batch = communicator.rank(), .layer = 2, .type = Ep};
     const Tagged tagged(own);
     EXPECT_EQ(sum_of_ranks(communicator), 6) << "ranks need not be tagged alike";
-    EXPECT_EQ(told(communicator), coflow_key(own));
+    EXPECT_EQ(last_key(communicator), coflow_key(own));
   });
 }
 
@@ -67,9 +67,9 @@ TEST(Coflow, OfAsynchronousWorkIsThatOfItsCall) {
     }
     const Tagged later({.iteration = 9, .type = Dp});
     EXPECT_OK(work->wait(-1));
-    EXPECT_EQ(told(communicator), coflow_key(first));
+    EXPECT_EQ(last_key(communicator), coflow_key(first));
     EXPECT_OK(communicator.barrier_async()->wait(-1));
-    EXPECT_EQ(told(communicator), coflow_key({.iteration = 9, .type = Dp}));
+    EXPECT_EQ(last_key(communicator), coflow_key({.iteration = 9, .type = Dp}));
   });
 }
 
@@ -91,20 +91,20 @@ TEST(Coflow, OfAGroupIsItsMostUrgent) {
       EXPECT_OK(communicator.recv(&in, 1, DataType::Int64, peer));
     }
     EXPECT_OK(group_end());
-    EXPECT_EQ(told(communicator), coflow_key(urgent));
+    EXPECT_EQ(last_key(communicator), coflow_key(urgent));
   });
 }
 
-TEST(Coflow, HasTheCommunicatorsTypeUnlessItSays) {
+TEST(Coflow, DefaultsToTheCommunicatorsType) {
   Ranks ranks(2);
   ranks.run([](Communicator& communicator) {
     EXPECT_OK(communicator.bind_coflow(Ep));
     const Tagged tagged({.iteration = 2, .micro_batch = 1});
     EXPECT_OK(communicator.barrier());
-    EXPECT_EQ(told(communicator), coflow_key({.iteration = 2, .micro_batch = 1, .type = Ep}));
+    EXPECT_EQ(last_key(communicator), coflow_key({.iteration = 2, .micro_batch = 1, .type = Ep}));
     const Tagged inner({.iteration = 2, .micro_batch = 1, .type = Pp});
     EXPECT_OK(communicator.barrier());
-    EXPECT_EQ(told(communicator), coflow_key({.iteration = 2, .micro_batch = 1, .type = Pp}));
+    EXPECT_EQ(last_key(communicator), coflow_key({.iteration = 2, .micro_batch = 1, .type = Pp}));
   });
 }
 

@@ -136,7 +136,7 @@ TEST_P(Collectives, ExchangeUnevenSplits) {
   });
 }
 
-// A barrier lets nobody pass before everybody has come.
+// No rank passes a barrier before all have arrived.
 TEST_P(Collectives, BarrierWaitsForAll) {
   Ranks ranks(GetParam());
   std::atomic<int> arrived{0};

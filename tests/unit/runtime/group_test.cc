@@ -149,7 +149,7 @@ TEST(PointToPoint, KeepsItsOrder) {
   });
 }
 
-// In a group everybody may send to everybody, itself included, several times, before anybody receives.
+// In a group every rank may send to every rank, itself included, several times before any rank receives.
 TEST(PointToPoint, AllExchangeInOneGroup) {
   constexpr size_t kCount = 60'000;
   Ranks ranks(4);
@@ -201,7 +201,7 @@ TEST(PointToPoint, ToOneselfNeedsBothHalves) {
   EXPECT_EQ(ranks[0].send(&value, 1, DataType::Int32, 0).code(), Code::InvalidUsage);
 }
 
-// A receive of another size than what was sent is found out by the receiver, who names both.
+// The receiver detects a size that differs from the sender's, and names both.
 TEST(PointToPoint, NamesMismatches) {
   Ranks ranks(2);
   ranks.run([](Communicator& communicator) {

@@ -17,7 +17,7 @@
 namespace theseus {
 namespace {
 
-constexpr double kPatience = 30;
+constexpr double kWaitSeconds = 30;
 
 struct Frame {
   uint32_t kind = 0;
@@ -26,26 +26,27 @@ struct Frame {
 
 Frame receive(const Socket& socket) {
   uint32_t head[2] = {};
-  EXPECT_TRUE(socket.recv_all(head, sizeof head, Deadline::after(kPatience)).ok());
+  EXPECT_TRUE(socket.recv_all(head, sizeof head, Deadline::after(kWaitSeconds)).ok());
   Frame frame{head[1], std::string(head[0], '\0')};
-  EXPECT_TRUE(socket.recv_all(frame.payload.data(), frame.payload.size(), Deadline::after(kPatience)).ok());
+  EXPECT_TRUE(socket.recv_all(frame.payload.data(), frame.payload.size(), Deadline::after(kWaitSeconds)).ok());
   return frame;
 }
 
-void say_level(const Socket& socket, uint32_t level, uint32_t levels) {
+void send_level(const Socket& socket, uint32_t level, uint32_t levels) {
   const uint32_t frame[] = {8, 2, level, levels};
-  EXPECT_TRUE(socket.send_all(frame, sizeof frame, Deadline::after(kPatience)).ok());
+  EXPECT_TRUE(socket.send_all(frame, sizeof frame, Deadline::after(kWaitSeconds)).ok());
 }
 
 bool await_level(int level) {
-  for (const Deadline end = Deadline::after(kPatience); !end.expired(); usleep(1000)) {
+  for (const Deadline end = Deadline::after(kWaitSeconds); !end.expired(); usleep(1000)) {
     if (urgency_of(CoflowTag{}).job_level == level) return true;
   }
   return false;
 }
 
-// A process says whose it is and what it marks itself, and takes the levels it is told; without an agent it has none.
-TEST(JobLevel, IsWhatTheAgentSays) {
+// A process reports its job and its own marks, and takes the levels that the agent sends. Without an agent it has no
+// level.
+TEST(JobLevel, FollowsTheAgent) {
   setenv("LEVELLER_JOB", "llama", 1);
   reload_settings();
   const std::string name = "theseus-leveller-test-" + random_id().to_string();
@@ -53,7 +54,7 @@ TEST(JobLevel, IsWhatTheAgentSays) {
   ASSERT_TRUE(listener.ok());
   JobLevelClient::start(name);
   {
-    Result<Socket> process = listener->accept(Deadline::after(kPatience));
+    Result<Socket> process = listener->accept(Deadline::after(kWaitSeconds));
     ASSERT_TRUE(process.ok());
     const Frame hello = receive(*process);
     EXPECT_EQ(hello.kind, 1u);
@@ -66,26 +67,26 @@ TEST(JobLevel, IsWhatTheAgentSays) {
     EXPECT_EQ(connections.payload, std::string(4, '\0')) << "there are none";
 
     const uint32_t before = priority_changes.load();
-    say_level(*process, 3, 6);
+    send_level(*process, 3, 6);
     EXPECT_TRUE(await_level(3));
     EXPECT_GT(priority_changes.load(), before);
     EXPECT_TRUE(priorities_in_use());
     EXPECT_EQ(urgency_of(CoflowTag{}).job, job_number());
-    say_level(*process, 1, 6);
+    send_level(*process, 1, 6);
     EXPECT_TRUE(await_level(1));
   }
   EXPECT_TRUE(await_level(0));
-  Result<Socket> again = listener->accept(Deadline::after(kPatience));
+  Result<Socket> again = listener->accept(Deadline::after(kWaitSeconds));
   ASSERT_TRUE(again.ok()) << "it looks for the next agent";
   EXPECT_EQ(receive(*again).kind, 1u);
-  say_level(*again, 7, 6);  // there is no such level
-  Result<Socket> third = listener->accept(Deadline::after(kPatience));
+  send_level(*again, 7, 6);  // there is no such level
+  Result<Socket> third = listener->accept(Deadline::after(kWaitSeconds));
   ASSERT_TRUE(third.ok()) << "and leaves one that makes no sense";
-  say_level(*third, 2, 6);
+  send_level(*third, 2, 6);
   EXPECT_TRUE(await_level(2));
   // One stream of them all, since each new connection takes a second.
   for (const std::string& bytes : testing::malformed_variants(std::string("\x08\0\0\0\2\0\0\0\2\0\0\0\6\0\0\0", 16))) {
-    if (!third->send_all(bytes.data(), bytes.size(), Deadline::after(kPatience)).ok()) break;
+    if (!third->send_all(bytes.data(), bytes.size(), Deadline::after(kWaitSeconds)).ok()) break;
   }
   EXPECT_TRUE(await_level(0)) << "garbage ends the connection, and the level with it";
   unsetenv("LEVELLER_JOB");

@@ -51,8 +51,8 @@ TEST(Init, RefusesImpossibleRanks) {
   EXPECT_FALSE(Communicator::init(UniqueId{}, 2, 0, {}).ok());
 }
 
-// Two that claim one rank, or count the ranks differently, are told; nobody waits for ever.
-TEST(Init, TellsConflictingRanks) {
+// Two processes that claim the same rank, or disagree on the number of ranks, get an error instead of a hang.
+TEST(Init, ReportsConflictingRanks) {
   for (const auto& ranks : {std::vector<std::pair<int, int>>{{2, 0}, {2, 0}}, {{2, 0}, {3, 1}}}) {
     Setting timeout("THESEUS_INIT_TIMEOUT", "20");
     int told = 0;
@@ -106,15 +106,16 @@ TEST(Handles, FinalizeEndsWork) {
   });
 }
 
-// Communicators come and go without a trace.
-TEST(Handles, ComeAndGo) {
+// Repeated creation and destruction leaks nothing.
+TEST(Handles, CanBeCreatedRepeatedly) {
   for (int round = 0; round < 15; ++round) {
     Ranks ranks(2);
     ranks.run([](Communicator& communicator) { EXPECT_EQ(sum_of_ranks(communicator), 3); });
   }
 }
 
-// A split makes one communicator a color, ordered by key; who has no color gets none. All of them work, and the parent.
+// A split makes one communicator per color, ordered by key; a rank without a color gets none. All of them work, and so
+// does the parent.
 TEST(Split, MakesACommunicatorOfEachColor) {
   Ranks ranks(5);
   ranks.run([](Communicator& communicator) {
@@ -138,7 +139,7 @@ TEST(Split, MakesACommunicatorOfEachColor) {
   });
 }
 
-// A shrink leaves out whom it names, and keeps the order of the others.
+// A shrink leaves out the named ranks, and keeps the order of the others.
 TEST(Shrink, LeavesOutTheExcluded) {
   Ranks ranks(4);
   ranks.run([](Communicator& communicator) {
@@ -203,7 +204,7 @@ TEST(Abort, EndsAJoinThatWaits) {
   EXPECT_OK(Communicator::abort(*made));
 }
 
-// Revoking tells everybody: calls under way and later ones end with InvalidUsage; a second time is refused.
+// A revocation reaches all ranks: running and later calls end with InvalidUsage. A second one is refused.
 TEST(Revoke, EndsCallsOfAllRanks) {
   Ranks ranks(3);
   ranks.run([](Communicator& communicator) {
@@ -217,7 +218,7 @@ TEST(Revoke, EndsCallsOfAllRanks) {
   });
 }
 
-// A call gives up after the timeout that was set, and says so.
+// A call fails with Timeout after the time that was set.
 TEST(TimeLimit, EndsACallWithoutPartner) {
   Ranks ranks(2);
   ranks[0].set_timeout(0.05);

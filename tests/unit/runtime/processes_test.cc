@@ -88,7 +88,7 @@ TEST(Processes, CountTheFailuresOfTransfersAndGroups) {
 }
 
 // When a process is killed, the calls of all others end with RemoteError, and the survivors can go on together.
-TEST(Processes, SurviveThatOneIsKilled) {
+TEST(Processes, SurviveAKilledRank) {
   in_processes(
       3,
       [](const UniqueId& id, int rank) {

@@ -72,7 +72,8 @@ inline void kill_when_all_arrive(int victim, int rank, int ranks) {
   (void)raise(SIGKILL);
 }
 
-// Runs body(id, rank) in one process a rank, and expects each to end well; `killed`, if any, is one that kills itself.
+// Runs body(id, rank) in one process per rank, and expects each to succeed, except that `killed`, if given, kills
+// itself.
 inline void in_processes(int ranks, const std::function<void(const UniqueId&, int)>& body, int killed = -1) {
   if (const char* rank = std::getenv("RANK_OF_TEST"); rank != nullptr) {
     body(from_hex(std::getenv("ID_OF_TEST")), std::atoi(rank));

@@ -1,4 +1,4 @@
-// Every collective goes through its communicator's resource tree: what it makes, keeps, migrates and lets go.
+// Every collective goes through its communicator's resource tree: what the tree builds, keeps, migrates and frees.
 #include <gtest/gtest.h>
 
 #include <functional>
@@ -64,7 +64,7 @@ constexpr auto kSelection = static_cast<uint8_t>(TteEvent::Selection);
 constexpr auto kSetup = static_cast<uint8_t>(TteEvent::Setup);
 constexpr auto kMigration = static_cast<uint8_t>(TteEvent::Migration);
 
-// What is remembered costs no walk; another count shares all but its range; nothing stays pinned.
+// A cached call needs no walk; another count shares everything but its range; nothing stays pinned.
 TEST(Resources, EqualRequestsFindThePathOfTheFirst) {
   Ranks ranks(2);
   run_until_installed(ranks, 3000);  // nothing changes from here on
@@ -86,9 +86,9 @@ TEST(Resources, EqualRequestsFindThePathOfTheFirst) {
   });
 }
 
-// Without room for anything, each request makes what it needs anew, and its result is right all the same; ranks need
-// not have the same room.
-TEST(Resources, ResultsAreRightWhateverTheRoom) {
+// With a budget of 0 each request rebuilds what it needs, and its result is still correct. Ranks may have different
+// budgets.
+TEST(Resources, ResultsAreCorrectWithAnyBudget) {
   Ranks ranks(4);
   ranks.run([](Communicator& communicator) {
     ResourceTree& tree = tree_of(communicator);
@@ -137,8 +137,8 @@ TEST(Resources, AGroupKeepsWhatItsRequestsNeed) {
   });
 }
 
-// A schedule that replaces another is made from it: of an equal plan nothing is new, neither code nor connections.
-// When both are gone, so is all that was held for them.
+// A schedule that replaces another is migrated from it: an equal plan needs neither new code nor new connections.
+// Removing both frees all their resources.
 TEST(Resources, AReplacementMakesOnlyWhatDiffers) {
   JobLogWriter& log = job_log();
   Ranks ranks(3);

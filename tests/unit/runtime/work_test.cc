@@ -58,7 +58,7 @@ TEST(AsyncWork, TakesEveryKindOfCall) {
 }
 
 // Waiting for a while leaves the work running; bad arguments are known at once.
-TEST(AsyncWork, CanBeWaitedForAWhile) {
+TEST(AsyncWork, SurvivesATimedOutWait) {
   Ranks ranks(2);
   std::vector<float> first(10, 1), second(10, 2);
   std::shared_ptr<Work> work = ranks[0].submit_async(all_reduce(first));
@@ -148,7 +148,7 @@ TEST(Threads, MayShareACommunicator) {
 }
 
 // What may be asked at any time, may be asked by any thread while calls run.
-TEST(Threads, MayAskWhileCallsRun) {
+TEST(Threads, MayQueryWhileCallsRun) {
   Ranks ranks(2);
   std::atomic<bool> over{false};
   std::thread asking([&] {
