@@ -28,8 +28,11 @@ ROOMS = {
     "runtime": [".", "executors", "plans", "ranks", "calls priority include"],
     "executor": ["host cuda", "."],
     "compiler": [".", "lowering", "scheduling algorithms codegen verify"],
+    "transport": ["gpu", "multirail", "rail tcp shm", "."],
     "net": ["agent control rendezvous", "."],
 }
+# The network backends of transport. No other sub-folder of it includes one: they meet only in transport/backend.h.
+BACKENDS = {"tcp"}
 MAX_FILES = 30  # in one folder
 PURE = {"policy", "compiler", "schedule", "context", "priority", "flowsim"}
 # What reads a clock, holds a thread or touches the world outside.
@@ -112,8 +115,12 @@ def room_faults(sources: Sources) -> Iterator[str]:
             continue
         for target in targets:
             other = room_of(target)
-            if target.startswith(f"{layer}/") and other != room and level.get(other, -1) <= level[room]:
+            if not target.startswith(f"{layer}/") or other == room:
+                continue
+            if level.get(other, -1) <= level[room]:
                 yield f"{file} may not include {target}, which does not stand below it"
+            elif layer == "transport" and other in BACKENDS:
+                yield f"{file} may not include the backend {target}: use transport/backend.h"
 
 
 def cycle_faults(sources: Sources) -> Iterator[str]:
@@ -209,6 +216,9 @@ def test_cmake_links_the_same_layers() -> None:
         (layer_faults, {"bindings/flowsim/a.cc": '#include "runtime/b.h"', "runtime/b.h": ""}),
         (room_faults, {"runtime/ranks/a.h": '#include "runtime/b.h"', "runtime/b.h": ""}),
         (room_faults, {"executor/cuda/a.h": '#include "executor/host/b.h"', "executor/host/b.h": ""}),
+        (room_faults, {"transport/multirail/a.h": '#include "transport/tcp/b.h"', "transport/tcp/b.h": ""}),
+        (room_faults, {"transport/rail/a.h": '#include "transport/tcp/b.h"', "transport/tcp/b.h": ""}),
+        (room_faults, {"transport/tcp/a.h": '#include "transport/rail/b.h"', "transport/rail/b.h": ""}),
         (room_faults, {"net/attic/a.h": ""}),
         (cycle_faults, {"base/a.h": '#include "base/b.h"', "base/b.h": '#include "base/a.h"'}),
         (size_faults, {f"base/{number}.h": "" for number in range(MAX_FILES + 1)}),
