@@ -8,8 +8,8 @@
 #include <condition_variable>
 #include <mutex>
 
-#include "base/fd.h"
 #include "base/hash.h"
+#include "base/os/fd.h"
 #include "net/agent/agent_client.h"
 #include "policy/expression.h"
 

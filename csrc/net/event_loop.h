@@ -13,7 +13,7 @@
 #include <mutex>
 #include <vector>
 
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "base/result.h"
 
 struct epoll_event;

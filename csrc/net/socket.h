@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "base/result.h"
 #include "net/address.h"
 

@@ -29,7 +29,7 @@ uint32_t fork_generation();
 // InvalidUsage in a forked child, else ok.
 Status check_not_forked();
 
-// Descriptors that a child closes. Fd (base/fd.h) does this by itself.
+// Descriptors that a child closes. Fd (base/os/fd.h) does this by itself.
 void register_descriptor(int descriptor);
 void unregister_descriptor(int descriptor);
 

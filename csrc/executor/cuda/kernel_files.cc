@@ -12,7 +12,7 @@
 #include <filesystem>
 
 #include "base/env.h"
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "base/random.h"
 #include "context/digest.h"
 

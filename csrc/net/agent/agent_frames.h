@@ -7,8 +7,8 @@
 #include <string_view>
 #include <vector>
 
-#include "base/fd.h"
 #include "base/frame.h"
+#include "base/os/fd.h"
 #include "base/result.h"
 
 namespace theseus {

@@ -5,8 +5,8 @@
 #include <functional>
 #include <string>
 
-#include "base/fd.h"
 #include "base/frame.h"
+#include "base/os/fd.h"
 #include "rdma/shim/frames.h"
 
 namespace theseus::rdma {

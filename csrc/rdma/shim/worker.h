@@ -7,7 +7,7 @@
 #include <utility>
 #include <vector>
 
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "rdma/shim/agent_link.h"
 #include "rdma/shim/context.h"
 

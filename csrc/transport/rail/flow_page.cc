@@ -12,8 +12,8 @@
 #include <mutex>
 #include <utility>
 
-#include "base/fd.h"
 #include "base/ids.h"
+#include "base/os/fd.h"
 #include "net/interfaces.h"
 
 namespace theseus {

@@ -11,9 +11,9 @@
 #include <map>
 #include <vector>
 
-#include "base/fd.h"
 #include "base/ids.h"
 #include "base/log.h"
+#include "base/os/fd.h"
 #include "net/process_server.h"
 #include "net/socket.h"
 

@@ -9,9 +9,9 @@
 #include <thread>
 
 #include "base/clock.h"
-#include "base/fd.h"
 #include "base/ids.h"
 #include "base/os/cores.h"
+#include "base/os/fd.h"
 #include "base/os/fork.h"
 #include "base/os/futex.h"
 #include "base/random.h"

@@ -9,7 +9,7 @@
 #include <algorithm>
 #include <string>
 
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "net/interfaces.h"
 
 namespace theseus {

@@ -8,7 +8,7 @@
 #include <mutex>
 #include <vector>
 
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "base/result.h"
 #include "drivers/cuda/api.h"
 

@@ -7,7 +7,7 @@
 #include <mutex>
 #include <string>
 
-#include "base/fd.h"
+#include "base/os/fd.h"
 #include "base/result.h"
 #include "drivers/cuda/api.h"
 #include "drivers/cuda/emu_device.h"

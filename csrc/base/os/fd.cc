@@ -1,4 +1,4 @@
-#include "base/fd.h"
+#include "base/os/fd.h"
 
 #include <sys/resource.h>
 #include <unistd.h>
