@@ -1,5 +1,5 @@
-// _core.Driver: the CUDA driver interface (drivers/cuda/api.h), call by call: devices, memory, streams and events.
-// Python's device arrays are built on it, and the GPU check benchmark tests its contract on a real driver.
+// _core.Driver: the calls of the CUDA driver interface (drivers/cuda/api.h) for devices, memory and streams. Python's
+// device arrays are built on it.
 //
 // Addresses and handles are ints. The GIL is released while a call runs.
 #include <pybind11/pybind11.h>
@@ -56,22 +56,6 @@ py::dict pointer_info(Driver& driver, Address pointer) {
   return row;
 }
 
-py::bytes export_memory(Driver& driver, Address pointer) {
-  const cuda::IpcHandle handle = call([&] { return driver.export_memory(at(pointer)); });
-  return {reinterpret_cast<const char*>(handle.bytes.data()), handle.bytes.size()};
-}
-
-Address import_memory(Driver& driver, int device, const py::bytes& bytes) {
-  const std::string_view text = bytes;
-  cuda::IpcHandle handle;
-  if (text.size() != handle.bytes.size()) {
-    throw StatusError(Status::argument("import_memory: a handle has " + std::to_string(handle.bytes.size()) +
-                                       " bytes, not " + std::to_string(text.size())));
-  }
-  std::memcpy(handle.bytes.data(), text.data(), text.size());
-  return address_of(call([&] { return driver.import_memory(device, handle); }));
-}
-
 void bind_devices(py::class_<Driver, std::unique_ptr<Driver, py::nodelete>>& driver) {
   driver.def_property_readonly("emulated", &Driver::emulated)
       .def_property_readonly("device_count", &Driver::device_count)
@@ -95,15 +79,7 @@ void bind_memory_calls(py::class_<Driver, std::unique_ptr<Driver, py::nodelete>>
       .def("register_host",
            [](Driver& d, Address memory, size_t bytes) { call([&] { return d.register_host(at(memory), bytes); }); })
       .def("unregister_host", [](Driver& d, Address memory) { call([&] { return d.unregister_host(at(memory)); }); })
-      .def("device_address",
-           [](Driver& d, int device, Address pinned) {
-             return address_of(call([&] { return d.device_address(device, at(pinned)); }));
-           })
       .def("pointer_info", &pointer_info)
-      .def("export_memory", &export_memory)
-      .def("import_memory", &import_memory)
-      .def("release_import",
-           [](Driver& d, int device, Address base) { call([&] { return d.release_import(device, at(base)); }); })
       .def("copy",
            [](Driver& d, int device, Address to, Address from, size_t bytes, Address stream) {
              call([&] { return d.copy(device, at(to), at(from), bytes, stream_at(stream)); });
@@ -124,32 +100,8 @@ void bind_streams(py::class_<Driver, std::unique_ptr<Driver, py::nodelete>>& dri
                                 Address stream) { call([&] { return d.destroy_stream(device, stream_at(stream)); }); })
       .def("synchronize_stream", [](Driver& d, int device,
                                     Address stream) { call([&] { return d.synchronize(device, stream_at(stream)); }); })
-      .def("query_stream", [](Driver& d, int device,
-                              Address stream) { return call([&] { return d.query(device, stream_at(stream)); }); })
-      // ("none" | "active" | "invalidated", id)
-      .def("capture", [](Driver& d, int device, Address stream) {
-        const cuda::Capture capture = call([&] { return d.capture(device, stream_at(stream)); });
-        constexpr const char* kStates[] = {"none", "active", "invalidated"};
-        return py::make_tuple(kStates[static_cast<int>(capture.state)], capture.id);
-      });
-}
-
-void bind_events(py::class_<Driver, std::unique_ptr<Driver, py::nodelete>>& driver) {
-  driver
-      .def("create_event", [](Driver& d, int device,
-                              bool timing) { return address_of(call([&] { return d.create_event(device, timing); })); })
-      .def("destroy_event",
-           [](Driver& d, int device, Address event) { call([&] { return d.destroy_event(device, event_at(event)); }); })
-      .def("record", [](Driver& d, int device, Address event,
-                        Address stream) { call([&] { return d.record(device, event_at(event), stream_at(stream)); }); })
-      .def("wait", [](Driver& d, int device, Address stream,
-                      Address event) { call([&] { return d.wait(device, stream_at(stream), event_at(event)); }); })
-      .def("synchronize_event",
-           [](Driver& d, int device, Address event) { call([&] { return d.synchronize(device, event_at(event)); }); })
-      .def("query_event",
-           [](Driver& d, int device, Address event) { return call([&] { return d.query(device, event_at(event)); }); })
-      .def("elapsed", [](Driver& d, int device, Address from, Address to) {
-        return call([&] { return d.elapsed(device, event_at(from), event_at(to)); });
+      .def("query_stream", [](Driver& d, int device, Address stream) {
+        return call([&] { return d.query(device, stream_at(stream)); });
       });
 }
 
@@ -161,7 +113,6 @@ void bind_driver(py::module_& module) {
   bind_devices(driver);
   bind_memory_calls(driver);
   bind_streams(driver);
-  bind_events(driver);
   // The driver that THESEUS_DEVICE selects; None on host memory.
   module.def("gpu_driver", &gpu_driver, py::return_value_policy::reference);
 }

@@ -81,16 +81,6 @@ void call_host(Driver& driver, int device, Address stream, const py::function& f
   (void)argument.release();  // call_python() owns it now
 }
 
-py::dict function_info(Driver& driver, int device, Address function) {
-  const cuda::FunctionInfo info = call([&] { return driver.function_info(device, function_at(function)); });
-  py::dict row;
-  row["registers"] = info.registers;
-  row["local_bytes"] = info.local_bytes;
-  row["static_shared_bytes"] = info.static_shared_bytes;
-  row["max_threads"] = info.max_threads;
-  return row;
-}
-
 // On a real GPU, users make graphs with CUDA's own calls. On the emulator these are the only way.
 cuda::Emulator& emulator_of(Driver& driver) {
   if (!driver.emulated()) throw StatusError(Status::usage("graphs of a real driver are made by CUDA's own calls"));
@@ -121,15 +111,6 @@ void bind_modules(DriverClass& driver) {
       .def("function",
            [](Driver& d, int device, Address module, const std::string& name) {
              return address_of(call([&] { return d.function(device, module_at(module), name); }));
-           })
-      .def("function_info", &function_info)
-      .def("set_dynamic_shared",
-           [](Driver& d, int device, Address function, int bytes) {
-             call([&] { return d.set_dynamic_shared(device, function_at(function), bytes); });
-           })
-      .def("occupancy",
-           [](Driver& d, int device, Address function, int block, size_t shared_bytes) {
-             return call([&] { return d.occupancy(device, function_at(function), block, shared_bytes); });
            })
       .def("launch", &launch)
       .def("call_host", &call_host);

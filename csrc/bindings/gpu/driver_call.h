@@ -17,7 +17,6 @@ using Address = uintptr_t;
 inline void* at(Address address) { return reinterpret_cast<void*>(address); }
 inline Address address_of(const void* pointer) { return reinterpret_cast<Address>(pointer); }
 inline cuda::Stream stream_at(Address handle) { return reinterpret_cast<cuda::Stream>(handle); }
-inline cuda::Event event_at(Address handle) { return reinterpret_cast<cuda::Event>(handle); }
 
 // Returns nothing if `function` returns a Status, and the value if it returns a Result.
 template <class Call>
