@@ -31,9 +31,9 @@ inline ncclResult_t finish_call(const Status& status) {
   return note_group_error(fail(status));
 }
 
-inline ncclResult_t run_collective(const char* function, Collective collective, const void* send, void* recv,
-                                   size_t count, ncclDataType_t datatype, int op, int root, ncclComm_t comm,
-                                   cudaStream_t stream) {
+[[gnu::always_inline]] inline ncclResult_t run_collective(const char* function, Collective collective, const void* send,
+                                                          void* recv, size_t count, ncclDataType_t datatype, int op,
+                                                          int root, ncclComm_t comm, cudaStream_t stream) {
   Communicator* communicator = check_call(comm, datatype);
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call(function, comm, static_cast<int>(datatype));
