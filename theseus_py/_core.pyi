@@ -250,7 +250,7 @@ def set_nic_rate(host: str, rail: int, rate: float | None, direction: str = "bot
 def check_policy(text: str, attributes: dict[str, list[float]] | None = None) -> list[str]: ...  # those it reads
 def evaluate_policy(text: str, request: dict[str, Any], attributes: dict[str, float | list[float]]) -> float: ...
 
-# Kernels for GPUs (csrc/compiler/codegen/kernel_text.h), for tests and benchmarks: their texts, NVRTC, compiled ones on disk.
+# GPU kernels (csrc/compiler/codegen/kernel_text.h) for tests and benchmarks: sources, NVRTC, the cache on disk.
 class KernelText:
     @property
     def kernel(self) -> str: ...

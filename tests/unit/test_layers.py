@@ -22,8 +22,8 @@ LAYERS = [
 # fmt: on
 # Beside the layers: on base alone, included by nothing but their own bindings.
 SIDE_LAYERS = ["flowsim", "rdma"]
-# The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and those
-# of a later entry. Sub-folders of one entry do not include each other.
+# The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and
+# those of a later entry. Sub-folders of one entry do not include each other.
 ROOMS = {
     "runtime": [".", "executors", "plans", "ranks", "calls priority include"],
     "executor": ["host cuda", "."],
