@@ -12,11 +12,13 @@ BIN := $(VENV)/bin
 BUILD := build
 CUDA_VENV := $(BUILD)/cuda-venv
 PIP := $(BIN)/python -m pip --disable-pip-version-check
-# $(call pip_install,ARGUMENTS): pip speaks only if it fails.
+# $(call pip_install,ARGUMENTS): prints pip's output only if it fails.
 define pip_install
 mkdir -p $(BUILD); $(PIP) install --progress-bar off -c constraints.txt $(1) >$(BUILD)/install.log 2>&1 || { tail -40 $(BUILD)/install.log; exit 1; }
 endef
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
+WORKERS ?= 2
+ALL ?=
 PYTEST_ARGS ?=
 FINETUNE_ARGS ?=
 BENCH_ARGS ?= --quick
@@ -30,7 +32,7 @@ SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED))
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-cuda lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized clean distclean
+.PHONY: help demo finetune test test-all test-cuda lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -41,16 +43,20 @@ demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a jo
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)
 
-# The closing line is pytest's: it counts the C++ tests too (tests/conftest.py).
-test: $(VENV)/.dev tests-build  ## set up, build and run all tests
-	@$(BIN)/python -m pytest -q $(PYTEST_ARGS)
+# pytest also runs and counts the C++ tests (tests/conftest.py). The tests start hundreds of Python processes, so
+# bytecode is cached even if the environment disables that.
+test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sample of each long matrix
+	@THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -q -n $(WORKERS) $(PYTEST_ARGS)
 
-# What `make test` leaves out of the CUDA path for its size or time. None of it needs a GPU.
+test-all:  ## the same with the full matrices, as in CI
+	@$(MAKE) test ALL=1
+
+# The CUDA tests that are too large or too slow even for test-all. None of them needs a GPU.
 test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on every kernel, their PTX run
 	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python KERNEL_GATES=all \
 	  $(BIN)/python -m pytest -q tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py tests/device $(PYTEST_ARGS)
 
-# Every tool speaks before the verdict, so that one run shows all there is to mend.
+# All tools run even if one fails, so that one run shows every finding.
 lint: $(VENV)/.dev  ## check style, types, layers and complexity
 	@status=0; \
 	check() { "$${@:2}" >$(BUILD)/lint.log 2>&1 && echo "ok      $$1" || { cat $(BUILD)/lint.log; echo "FAILED  $$1"; status=1; }; }; \
@@ -77,7 +83,7 @@ build: $(VENV)/.tools  ## build the libraries and the Python extensions into the
 	@mkdir -p $(BUILD)
 	@THESEUS_JOBS=$(JOBS) $(BIN)/python setup.py --quiet build_ext --inplace >$(BUILD)/build.log 2>&1 || { cat $(BUILD)/build.log; exit 1; }
 
-# GoogleTest and the headers of verbs come from the system; where they cannot be installed, what is left out is named.
+# GoogleTest and the headers of verbs come from the system; if they cannot be installed, the build names the tests that it omits.
 gtest:
 	@mkdir -p $(BUILD); missing=""; \
 	[ -e /usr/include/gtest/gtest.h ] || missing="libgtest-dev"; \

@@ -24,7 +24,9 @@ class Exchange(torch.autograd.Function):
         dist.all_to_all_single(received, tokens, group=experts)
         return received
 
-    backward = forward
+    @staticmethod
+    def backward(context: Any, *gradients: torch.Tensor) -> torch.Tensor:
+        return Exchange.forward(context, gradients[0])
 
 
 class ExpertLayer(torch.nn.Linear):

@@ -1,7 +1,7 @@
-"""Lets pytest collect and count the C++ tests, so that one closing line covers everything.
+"""Collects the C++ tests as pytest items, selects the sample of `make test`, and distributes tests over workers.
 
-`tests/unit/<folder>/*_test.cc` are compiled into one GoogleTest program a folder, `build/tests/test_<folder>`.
-Each test of a file becomes a pytest item; a file's selected tests run in one process, when the first of them is due.
+`tests/unit/<folder>/*_test.cc` are compiled into one GoogleTest program per folder, `build/tests/test_<folder>`.
+Each of a file's tests becomes a pytest item. The selected tests of a file run in one process, when the first is due.
 """
 
 from __future__ import annotations
@@ -16,19 +16,27 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import sampling
 from hypothesis import HealthCheck, settings
+from xdist.scheduler import LoadScopeScheduling
 
-# Tests of the agent start theirs; no other test's communicators do, however long they live.
+# Only the tests of the agent start agents.
 os.environ["THESEUS_AGENT"] = "off"
+# Each process would otherwise start one spinning BLAS thread per core when it imports NumPy.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-# No test asserts a time, on however busy a machine.
-settings.register_profile("any-machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# No test may fail because the machine is busy.
+settings.register_profile(
+    "any-machine", max_examples=sampling.sized(100, 30), deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("any-machine")
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 UNIT = REPOSITORY / "tests" / "unit"
-# A hanging program must end, and say in which test it hung; this bounds one file's tests, in seconds.
+# Seconds for the C++ tests of one file. After that, the report names the test that hung.
 PROGRAM_LIMIT = 600
+# Folders and files with long tests run first, so that the short ones even out the workers at the end.
+LONGEST_FIRST = ("torch/", "unit/test_readme_commands.py", "cluster/", "device/", "unit/cli/", "process/", "emu/")
 
 _DECLARATION = re.compile(
     r"^\s*(?:TYPED_)?TEST(?:_[FP])?\(\s*(\w+)\s*,|^\s*TYPED_TEST_SUITE(?:_P)?\(\s*(\w+)", re.MULTILINE
@@ -208,3 +216,24 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Col
     ):
         return CppFile.from_parent(parent, path=file_path)
     return None
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Reduce the items to the sample, if one is asked for, and put the long ones first."""
+    if sampling.SAMPLE:
+        dropped = sampling.left_out(items)
+        config.hook.pytest_deselected(items=list(dropped))
+        items[:] = [item for item in items if item not in dropped]
+    items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{path}") for path in LONGEST_FIRST])
+
+
+class FileScheduling(LoadScopeScheduling):
+    """Gives each file to one worker. The files of tests/torch stay together, because they share rank processes."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return "tests/torch" if nodeid.startswith("tests/torch/") else nodeid.partition("::")[0]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FileScheduling:
+    return FileScheduling(config, log)

@@ -29,6 +29,7 @@ def test_every_nic_has_its_rate_in_both_directions(bed: Testbed) -> None:
 
 
 @pytest.mark.parametrize("source, sink", [(0, 1), (1, 0)], ids=["out", "in"])
+@pytest.mark.sample(1)
 def test_a_cap_acts_in_both_directions(bed: Testbed, source: int, sink: int) -> None:
     """Capping NIC 0 of host 0 slows what it sends and what it receives, and leaves NIC 1 alone."""
     flow(bed, source, sink, 0, 7000)

@@ -57,6 +57,7 @@ class TestFlags:
     """Each flag of a connection, and between TBs."""
 
     @pytest.mark.parametrize("source", PROGRAMS)
+    @pytest.mark.sample(1)
     def test_are_enough(self, tmp_path: Path, source: str) -> None:
         """Nothing races, and the result is right."""
         done = run(build(tmp_path, source, None))
@@ -65,6 +66,7 @@ class TestFlags:
     @pytest.mark.parametrize(
         ("source", "flag"), [(source, flag) for source, flags in PROGRAMS.items() for flag in flags]
     )
+    @pytest.mark.sample(1)
     def test_are_needed(self, tmp_path: Path, source: str, flag: str) -> None:
         """With one store relaxed the data races."""
         done = run(build(tmp_path, source, flag))

@@ -1,7 +1,8 @@
 """Kernel text under NVIDIA's compilers: it compiles, keeps its registers, spills nothing, and is what we meant.
 
-Needs NVRTC, whose ptxas makes the cubins that users run, and no GPU. Of the built-in set one kernel a plan is checked,
-and each architecture has a third of them; KERNEL_GATES=all checks those of each rank and protocol, for all three.
+Needs NVRTC, whose ptxas makes the cubins that users run, and no GPU. `make test-all` checks one kernel per built-in
+plan, a third of them for each architecture, and `make test` a sample of those. KERNEL_GATES=all checks the kernels of
+every rank and protocol for all three architectures.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from device.kernels import ARCHITECTURES, EVERY, Kernel, interpreting_kernels, p
 from device.nvrtc import Compiled, Nvrtc
 from filecheck.matcher import Matcher
 from filecheck.options import parse_argv_options
+from sampling import sized
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 GOLDEN = REPOSITORY / "tests" / "golden" / "kernels"
@@ -115,7 +117,7 @@ def interpreting() -> list[Kernel]:
 
 def share_of(kernels: list[Kernel], sm: int) -> list[Kernel]:
     """Return those that are checked for one architecture."""
-    return kernels if EVERY else kernels[ARCHITECTURES.index(sm) :: len(ARCHITECTURES)]
+    return kernels if EVERY else kernels[ARCHITECTURES.index(sm) :: len(ARCHITECTURES) * sized(1, 11)]
 
 
 def test_the_built_in_set_is_covered() -> None:

@@ -38,12 +38,14 @@ def arithmetic(settings: dict[str, str], **arguments: list[str]) -> str:
 
 
 @pytest.mark.parametrize("sm", TYPES)
+@pytest.mark.sample(1)
 def test_reductions_have_the_hosts_bits(nvrtc: Nvrtc, sm: int, tmp_path: Path) -> None:
     """Of NaNs, zeros and ties too."""
     assert arithmetic(install(tmp_path, nvrtc.path, sm), types=[] if EVERY else TYPES[sm]) == ""
 
 
 @pytest.mark.parametrize("sm", ARCHITECTURES)
+@pytest.mark.sample(1)
 def test_the_emulators_tests_pass(nvrtc: Nvrtc, sm: int, tmp_path: Path) -> None:
     """Collectives, sends and receives, and failures."""
     run_emulated(ALL_SUITES if EVERY else SUITES[sm], install(tmp_path, nvrtc.path, sm))
@@ -57,6 +59,7 @@ def test_the_emulators_tests_pass(nvrtc: Nvrtc, sm: int, tmp_path: Path) -> None
         ("ld.u64", "ld.shared.u64", "beyond shared memory"),
     ],
 )
+@pytest.mark.sample(1)
 def test_wrong_ptx_is_found(nvrtc: Nvrtc, tmp_path: Path, right: str, wrong: str, said: str) -> None:
     """So it is the PTX that runs, under a GPU's rules."""
     assert said in arithmetic(install(tmp_path, nvrtc.path, 90, (right, wrong)), types=["FLOAT32"], ops=["SUM"])

@@ -53,7 +53,9 @@ class Cluster:
 
     def start(self, host: str, **options: Any) -> None:
         environment = {**os.environ, "THESEUS_STATE_DIR": str(self.state), "THESEUS_HOST": host}
-        command = [sys.executable, "-m", "theseus_py.agent", "--job", self.job, "--host", host]
+        election = 0.1 if len(self.hosts) == 1 else 0.5
+        command = [sys.executable, "-m", "process.quick_agent", str(election), "--job", self.job, "--host", host]
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
         self.processes[host] = subprocess.Popen(command, env=environment, **options)
         self.meet(host)
 

@@ -93,6 +93,7 @@ def check(pool: Pool, ranks: int, batch: list[Case], environment: dict[str, str]
 
 @pytest.mark.parametrize("ranks", RANKS)
 @pytest.mark.parametrize(("collective", "schedule"), FORCED)
+@pytest.mark.sample(40)
 def test_any_call(pool: Pool, collective: str, schedule: str, ranks: int) -> None:
     @HOUSE
     @given(cases(collective, ranks), st.sampled_from([COPIED, REFERENCED]))
@@ -133,6 +134,7 @@ def test_many_ranks(pool: Pool, collective: str, ranks: int) -> None:
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
 @pytest.mark.parametrize("ranks", [2, 3, 4])
+@pytest.mark.sample(8)
 def test_over_tcp(pool: Pool, collective: str, ranks: int) -> None:
     @HOUSE
     @given(cases(collective, ranks))

@@ -91,6 +91,7 @@ MATRIX = [
 
 
 @pytest.mark.parametrize(("transport", "ending", "leaver"), MATRIX)
+@pytest.mark.sample(12)
 def test_late_ranks_get_what_was_sent_and_then_an_error(transport: str, ending: str, leaver: int) -> None:
     check_late_ranks(transport, ending, leaver)
 

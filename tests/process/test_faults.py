@@ -37,6 +37,7 @@ def survivors_go_on(ranks: Ranks, dead: int) -> None:
 @PLACES
 @pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("dead", [0, 2])
+@pytest.mark.sample(2)
 def test_a_rank_ends_in_the_middle_of_a_large_call(place: Place, sign: signal.Signals, dead: int) -> None:
     # A stopped rank is found by its silence: soon, so that the test need not wait as long as users do by default.
     quick = {"THESEUS_HEARTBEAT_TIMEOUT": "5"} if sign == signal.SIGSTOP else {}
@@ -104,11 +105,12 @@ def test_nothing_stays_in_shared_memory() -> None:
 
 
 def test_a_late_rank_is_waited_for() -> None:
-    with Ranks("late", 3, environment={"THESEUS_HEARTBEAT_TIMEOUT": "4"}, seconds=6) as ranks:
+    with Ranks("late", 3, environment={"THESEUS_HEARTBEAT_TIMEOUT": "3"}, seconds=4) as ranks:
         assert [each["error"] for each in ranks.wait_for("outcome")] == [None] * 3
 
 
 @PLACES
+@pytest.mark.sample(1)
 def test_a_timeout_ends_a_call_that_others_never_make(place: Place) -> None:
     with Ranks("abandoned", 4, place, {"THESEUS_TIMEOUT": "2"}) as ranks:
         for outcome in ranks.wait_for("outcome", 3):
@@ -119,6 +121,7 @@ def test_a_timeout_ends_a_call_that_others_never_make(place: Place) -> None:
 
 
 @PLACES
+@pytest.mark.sample(1)
 def test_abort_returns_while_others_hang(place: Place) -> None:
     with Ranks("abort_from_aside", 4, place) as ranks:
         ranks[0].wait_for("aborted")
@@ -145,6 +148,7 @@ def test_abort_returns_while_others_hang(place: Place) -> None:
     ],
 )
 @pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.sample(9)
 def test_mismatched_calls_name_both_sides(odd: str, others: str, words: list[str], ranks: int) -> None:
     with Ranks("mismatched", ranks, calls=[others] * (ranks - 1) + [odd]) as all_ranks:
         for outcome in all_ranks.wait_for("outcome"):
@@ -221,6 +225,7 @@ def test_a_unique_id_serves_once() -> None:
 
 @PLACES
 @pytest.mark.parametrize("way", ["_exit", "exit", "abort", "destroy", "subprocess"])
+@pytest.mark.sample(5)
 def test_a_fork_is_inert(place: Place, way: str) -> None:
     with Ranks("forked", 3, place, way=way) as ranks:
         ranks.wait_for("done")
@@ -240,6 +245,7 @@ def test_too_little_of_something_is_an_error_with_a_name(files: int, memory: int
 
 
 @pytest.mark.parametrize("way", ["plain", "global", "work", "thread"])
+@pytest.mark.sample(2)
 def test_an_end_without_destroy_does_not_hang(way: str) -> None:
     with Ranks("no_destroy", 2, way=way) as ranks:
         ranks.wait_for("leaving")

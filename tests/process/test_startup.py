@@ -71,6 +71,7 @@ def listeners(pid: int) -> set[str]:
 
 @BOTH_WAYS
 @pytest.mark.parametrize("name", ["THESEUS_JOB_ID", "SLURM_JOB_ID"])
+@pytest.mark.sample(2)
 def test_two_jobs_at_one_address_do_not_mix(start: Start, way: str, name: str) -> None:
     """The second job starts and ends while the first one's rank 0 waits for a rank 1."""
     first = [start(way, 0, VALUE="1", **{name: "1"})]

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from sampling import sized
 
 pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
@@ -59,7 +60,7 @@ def build(scenario: Scenario) -> Network:
     return network
 
 
-@settings(max_examples=600, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(600, 60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(scenarios())
 def test_times_equal_the_reference(scenario: Scenario) -> None:
     """Starts and ends are those of the reference, with weights, classes, changes, contention, latencies and DAGs."""
@@ -93,7 +94,7 @@ def crowds(draw: st.DrawFn) -> tuple[list[float], list[Flow]]:
     return capacities, draw(st.lists(flows, min_size=5, max_size=40))
 
 
-@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(150, 30), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(crowds())
 def test_rates_are_fair_at_every_instant(crowd: tuple[list[float], list[Flow]]) -> None:
     """After each event the rates of whoever is left are what filling from scratch gives."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from sampling import sized
 
 pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
@@ -52,7 +53,7 @@ clusters = st.lists(st.lists(phases, min_size=1, max_size=2), min_size=1, max_si
 )
 
 
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=sized(40, 5))
 @given(clusters, st.sampled_from(POLICIES), st.sampled_from([0.0, 3.0]), st.booleans())
 def test_no_policy_beats_the_bound(jobs: list[Job], policy: LevelPolicy, period: float, slack: bool) -> None:
     """Nor does a job do better than alone."""
@@ -62,7 +63,7 @@ def test_no_policy_beats_the_bound(jobs: list[Job], policy: LevelPolicy, period:
     assert outcome.least <= bound(jobs, links) + 0.03
 
 
-@settings(deadline=None, max_examples=30)
+@settings(deadline=None, max_examples=sized(30, 5))
 @given(st.lists(st.tuples(st.sampled_from([0.5, 1, 2, 3]), st.sampled_from([0.5, 1, 2])), min_size=2, max_size=4))
 def test_lowest_first_reaches_half_of_the_best(shapes: list[tuple[float, float]]) -> None:
     """Theorem 1, on one link."""

@@ -39,7 +39,7 @@ def _pools() -> Iterator[dict[tuple[int, str], Any]]:
     pools: dict[tuple[int, str], Any] = {}
     yield pools
     for pool in pools.values():
-        pool.close()
+        pool.close(kill=True)  # test_programs.py tests how ranks exit
 
 
 @pytest.fixture

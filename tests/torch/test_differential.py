@@ -6,14 +6,16 @@ import sys
 from pathlib import Path
 
 import pytest
+from sampling import sized
 
 FOLDER = Path(__file__).with_name("differential")
 
 
 def test_drawn_programs_agree_with_gloo():
-    command = [sys.executable, FOLDER / "compare.py", "--count", "60"]
+    count = sized(60, 6)
+    command = [sys.executable, FOLDER / "compare.py", "--count", str(count)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.stdout.endswith("60 programs agree with gloo, 0 differ\n"), done.stdout + done.stderr
+    assert done.stdout.endswith(f"{count} programs agree with gloo, 0 differ\n"), done.stdout + done.stderr
 
 
 @pytest.fixture

@@ -57,7 +57,7 @@ print(dist.group.WORLD.name(), dist.Backend._plugins, "theseus_py._core" in sys.
     assert run_ranks(program, 1) == [(0, "gloo {} False", "")]
 
 
-@pytest.mark.parametrize("debug", ["OFF", "DETAIL"])
+@pytest.mark.parametrize("debug", [pytest.param("OFF", marks=pytest.mark.slow), "DETAIL"])
 def test_a_replaced_gloo_keeps_its_name_and_is_announced_once(run_ranks, debug):
     program = """
 join(None)
@@ -171,6 +171,7 @@ if rank == 1:
     dist.barrier(), dist.barrier()
     store.wait(["done"])
     os._exit(0)
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits SIG_IGN
 handled = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: (dist.barrier(), handled.set()))
 signal_soon(signal.SIGTERM)

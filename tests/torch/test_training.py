@@ -14,6 +14,7 @@ def test_two_ranks(run: Callable[..., list[Any]], adapter: str, each_case: str) 
 
 
 @pytest.mark.parametrize("case", ["case_ddp_equals_gloo", "case_fsdp2_equals_one_process"])
+@pytest.mark.sample(1)
 def test_other_worlds(run: Callable[..., list[Any]], case: str) -> None:
     run(1, "cases_training", case)
     run(3, "cases_training", case)

@@ -150,6 +150,7 @@ def test_run_preloads_our_library() -> None:
 
 @pytest.mark.usefixtures("native")
 @pytest.mark.parametrize("collective", ["all_reduce", "reduce_scatter", "alltoall", "sendrecv", "gather", "barrier"])
+@pytest.mark.sample(2)
 def test_perf_starts_its_ranks_and_checks_data(collective: str, tmp_path: Path) -> None:
     """3 ranks, odd sizes: nccl-tests' table with no wrong element, and the same numbers in the JSON."""
     file = tmp_path / "out.json"

@@ -53,6 +53,7 @@ def plan(collective: str = "AllReduce", ranks: int = 2) -> Any:
     "arguments",
     ["", "--dtype int8 --op max", "--in-place", "--hosts 2 --rails 2", "--op avg --dtype half"],
 )
+@pytest.mark.sample(2)
 def test_a_plan_file_runs(tmp_path: Path, arguments: str) -> None:
     """Every size with a count that divides and one that does not, both forms, all of them checked."""
     plan().save(tmp_path / "ring.plan")
@@ -71,6 +72,7 @@ def test_a_file_of_another_tool_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["hpds", "none"])
+@pytest.mark.sample(1)
 def test_a_program_is_compiled_and_runs(tmp_path: Path, how: str) -> None:
     (tmp_path / "mesh.py").write_text(PROGRAM)
     done = theseus(f"sched run {tmp_path}/mesh.py:mesh --ranks 3 --compile {how} -b 1000 -n 1")
@@ -106,6 +108,7 @@ def test_a_wrong_plan_is_refused_in_a_sentence(tmp_path: Path) -> None:
         ("ring --ranks 2", "--collective"),
     ],
 )
+@pytest.mark.sample(3)
 def test_bad_arguments_get_a_sentence(tmp_path: Path, arguments: str, said: str) -> None:
     plan().save(tmp_path / "ring.plan")
     done = theseus(f"sched run {arguments.format(folder=tmp_path, file=tmp_path / 'ring.plan')}")

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from sampling import sized
 
 from leveller import channel, wire
 from leveller.core.model import FiveTuple
@@ -21,7 +22,7 @@ from leveller.probe import packets
 from leveller.tracker import LineParser
 from theseus_py import progress
 
-seeded = settings(derandomize=True, deadline=None, max_examples=150, database=None)
+seeded = settings(derandomize=True, deadline=None, max_examples=sized(150, 30), database=None)
 GID = bytes(10) + b"\xff\xff\x0a\0\0\x01"
 FLOW = wire.FlowReport("tcp", "10.0.0.1", 1, "10.0.0.2", 2, ("a>b",))
 REPORT = wire.encode(wire.Report(1, 2, [wire.JobReport("job", 3, 4.0, 0.5, flows=[FLOW], user="al")]))

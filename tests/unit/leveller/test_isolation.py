@@ -84,10 +84,15 @@ def reported(agent: Agent) -> dict[str, JobReport]:
     return {job.id: job for job in report.jobs if job.id.startswith(JOB)}
 
 
-def started(script: str = "cat", name: str = JOB, **options: object) -> subprocess.Popen[bytes]:
+def started(script: str = "exec cat", name: str = JOB, **options: object) -> subprocess.Popen[bytes]:
     """A job that ends when its input does."""
     settings = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, **options}
-    return subprocess.Popen(["sh", "-c", script], env={**os.environ, "LEVELLER_JOB": name}, **settings)  # type: ignore[call-overload]
+    job = subprocess.Popen(["sh", "-c", script], env={**os.environ, "LEVELLER_JOB": name}, **settings)  # type: ignore[call-overload]
+    # During an exec, the process shows an empty environment.
+    folder = Path("/proc", str(job.pid))
+    while script == "exec cat" and not ((folder / "comm").read_text() == "cat\n" and (folder / "environ").read_bytes()):
+        os.sched_yield()
+    return job
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="switches to another user: run as root")

@@ -138,6 +138,7 @@ def test_one_slow_nic_is_found_whichever_way(left: float, ways: tuple[int, ...],
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("equal", [False, True])
+@pytest.mark.sample(4)
 def test_two_slow_nics_are_found_and_never_overestimated(seed: int, equal: bool) -> None:
     """The worse of two for certain; the other one's flows may wait for it too little to be seen before it is healed."""
     draw = random.Random(seed)
@@ -164,6 +165,7 @@ def test_idle_nics_are_never_sick() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.sample(1)
 def test_applications_that_send_little_make_no_nic_sick(seed: int) -> None:
     draw = random.Random(seed)
     bench = Bench()
@@ -180,6 +182,7 @@ def test_applications_that_send_little_make_no_nic_sick(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.sample(1)
 def test_fair_sharing_alone_makes_no_nic_sick(seed: int) -> None:
     """Flows of any pattern may be slow because others share their NICs: incast, a busy sender, both."""
     draw = random.Random(seed)
@@ -193,6 +196,7 @@ def test_fair_sharing_alone_makes_no_nic_sick(seed: int) -> None:
 
 
 @pytest.mark.parametrize("center", [0.5, 0.3])
+@pytest.mark.sample(1)
 def test_noise_around_a_threshold_changes_a_nic_at_most_once_a_second(center: float) -> None:
     draw = random.Random(1)
     bench = Bench()
@@ -381,6 +385,7 @@ def rough(observations: dict[Flow, Observation], noise: random.Random, speed: fl
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sample(1)
 def test_where_speeds_are_learned_healthy_nics_stay_healthy(seed: int) -> None:
     """Though every window is wrong, and though all NICs are slower for a while, as on a busy machine."""
     noise = random.Random(seed)
@@ -393,6 +398,7 @@ def test_where_speeds_are_learned_healthy_nics_stay_healthy(seed: int) -> None:
 
 
 @pytest.mark.parametrize("left", [0.75, 0.5, 0.25, 0.1, 0.0])
+@pytest.mark.sample(2)
 def test_where_speeds_are_learned_a_slow_nic_is_found_the_sooner_the_slower(left: float) -> None:
     noise = random.Random(int(100 * left))
     bench = Bench(Monitor(HOSTS, RAILS))

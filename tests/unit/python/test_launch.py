@@ -105,7 +105,8 @@ def test_rank_and_ranks_go_together() -> None:
 
 RANK_PROGRAM = """
 import sys
-from theseus_py import launch
+from theseus_py import id_exchange, launch
+id_exchange._REPLY_SECONDS /= 8  # the wait for a silent port
 place = launch.discover(dict(item.split("=", 1) for item in sys.argv[1:]))
 for number in range(3):
     print(launch.exchange_unique_id(place, lambda: bytes([number]) * 128, timeout=30).hex())

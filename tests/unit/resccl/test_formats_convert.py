@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from sampling import sized
 from unit.resccl.formats_inputs import in_place_only, instructions, msccl, nop, prove, ring_allreduce, step
 from unit.resccl.mutations import ALGORITHMS, compile_options, make_algorithm, topology
 
@@ -99,7 +100,7 @@ def any_plan(seed: int, collectives: Sequence[str]) -> dict[str, Any] | None:
     return _core.decode_plan(_core.compile(algorithm, where, **{**compile_options(rng), "fold": True}))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=sized(60, 15), deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_any_plan_of_the_compiler_can_be_exported_and_raised(seed: int) -> None:
     plan = any_plan(seed, list(ALGORITHMS))
@@ -113,7 +114,7 @@ def test_any_plan_of_the_compiler_can_be_exported_and_raised(seed: int) -> None:
     assert find_fault(space, raised["transfers"]) is None
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=sized(60, 15), deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_what_is_written_for_in_place_only_is_right_out_of_place_as_well(seed: int) -> None:
     plan = any_plan(seed, ["AllReduce", "AllGather", "ReduceScatter", "Broadcast", "Reduce"])

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from sampling import sized
 
 pytest.importorskip("resccl._core", reason="the native library is not built: run make build")
 
@@ -179,7 +180,7 @@ SMALL = compile(hm.all_reduce(1, 2), "1x2").to_dict()
 PATHS = list(paths(SMALL))[1:]
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=sized(400, 60), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(PATHS), JUNK), min_size=1, max_size=3))
 def test_nothing_but_value_errors(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
     """Whatever stands in a plan's dict, it is refused, or is a plan that the verifier gives a verdict on."""

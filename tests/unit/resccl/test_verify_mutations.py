@@ -12,6 +12,7 @@ from typing import Any
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from sampling import sized
 from unit.resccl.mutations import (
     ALGORITHMS,
     PlanMutator,
@@ -28,7 +29,7 @@ Plan = dict[str, Any]
 
 SHAPES = [(1, 2, 1), (1, 3, 1), (2, 1, 2), (2, 2, 1), (3, 1, 1), (2, 2, 2), (1, 4, 1)]
 SEEDS = st.integers(0, 2**32 - 1)
-FUZZ = settings(max_examples=200, deadline=None, suppress_health_check=list(HealthCheck))
+FUZZ = settings(max_examples=sized(200, 50), deadline=None, suppress_health_check=list(HealthCheck))
 
 
 def algorithm_of(rng: random.Random) -> tuple[Plan, Plan] | None:

@@ -1,0 +1,14 @@
+"""The agent with a shorter election timeout: `python -m process.quick_agent SECONDS ARGUMENTS...`.
+
+Most of a test's time would otherwise go into waiting for the first election. Agents that ranks start keep the default.
+"""
+
+import sys
+from unittest.mock import patch
+
+from theseus_py.agent.__main__ import main
+from theseus_py.agent.raft import replica
+
+seconds = float(sys.argv[1])
+with patch.multiple(replica, _SHORTEST_TIMEOUT=seconds, _LONGEST_TIMEOUT=2 * seconds):
+    sys.exit(main(sys.argv[2:]))

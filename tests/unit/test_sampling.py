@@ -1,0 +1,34 @@
+"""The sample of `make test` covers each matrix, and `make test-all` loses nothing."""
+
+import itertools
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from sampling import SLOW_CPP, covering
+
+TESTS = Path(__file__).resolve().parents[1]
+
+
+def test_a_sample_covers_every_parameter_value():
+    cases = [{"a": a, "b": b, "c": c} for a, b, c in itertools.product(range(5), "xyz", (True, False))]
+    picked = [cases[index] for index in covering(cases, 5)]
+    assert [len({case[name] for case in picked}) for name in "abc"] == [5, 3, 2]
+    assert sorted(covering(cases, 99)) == list(range(len(cases)))
+
+
+def test_only_the_sample_leaves_tests_out():
+    def collected(sample):
+        command = [sys.executable, "-m", "pytest", "-q", "--collect-only", TESTS / "device" / "test_flags.py"]
+        output = subprocess.check_output(command, env={**os.environ, "THESEUS_TEST_SAMPLE": sample}, text=True)
+        return output.count("test_are_needed[")
+
+    assert (collected("1"), collected("")) == (1, 5)
+
+
+def test_slow_cpp_tests_exist():
+    sources = "".join(file.read_text() for file in TESTS.rglob("*_test.cc"))
+    names = {name for pattern in SLOW_CPP for name in re.findall(r"[A-Z]\w+", pattern)}
+    assert [name for name in names if name not in sources] == []
