@@ -201,7 +201,7 @@ struct Trees {
   }
   std::vector<ResourceTree::Lease> walk(uint64_t schedule, uint64_t family = 0) {
     std::vector<ResourceTree::Lease> leases;
-    const ResourceRequest request{family, schedule, {}, HostBuilder::range_of(kCount, DataType::Int32, RedOp::Sum)};
+    const ResourceRequest request{family, schedule, {}, range_key_of(kCount, DataType::Int32, RedOp::Sum)};
     for (auto& tree : trees) leases.push_back(take(tree->walk(request)));
     return leases;
   }
@@ -227,7 +227,7 @@ struct Trees {
 std::vector<Runner> runners_of(const std::vector<ResourceTree::Lease>& leases) {
   std::vector<Runner> runners;
   for (const auto& lease : leases) {
-    const HostResources held = host_resources(lease);
+    const HostResources held = host_resources(lease.parts());
     runners.push_back({held.execution, held.program, held.shape});
   }
   return runners;
