@@ -1,8 +1,8 @@
-"""Fluid network simulation: flows that share links, tasks that occupy executors, and what waits for what.
+"""Fluid network simulation: flows that share links, tasks that occupy executors, and dependencies between them.
 
-A flow moves its bytes over all links of its path at once, at a rate that follows from who else is there: strict
-priority between classes, weighted max-min fairness inside one. Time jumps from event to event, so a run costs by the
-number of flows, not by the number of bytes.
+A flow moves its bytes over all links of its path at once, at a rate that depends on the competing flows: strict
+priority between classes, weighted max-min fairness inside one. Time jumps from event to event, so the cost of a run
+depends on the number of flows, not of bytes.
 
     net = flowsim.Network()
     link, gpu = net.add_link(100e9), net.add_executor()
@@ -11,8 +11,8 @@ number of flows, not by the number of bytes.
     result = net.run()
     result.finish[send], result.link_utilisation[link]
 
-Where the next step depends on the last one, `net.live()` gives flows that are started, and given other priorities, one
-event after the other. `flowsim.topology` builds stars, fat trees and clusters of GPU servers.
+`net.live()` lets the caller start flows and change priorities between events. `flowsim.topology` builds stars, fat
+trees and clusters of GPU servers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Flows under somebody else's control, one event after the other."""
+"""Steps a simulation event by event, under the caller's control."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from flowsim import _core
 
 
 class Live:
-    """Flows that are started any number of times, and given other priorities while they run (`Network.live`).
+    """Flows that can be started repeatedly and reprioritised while they run (`Network.live`).
 
-    Of the network it takes links, paths, weights and priorities; sizes, starts, dependencies and tasks do not count.
-    What is changed between two calls of `advance` happens at one instant. Methods raise ValueError naming the thing at
-    fault, and then change nothing.
+    Only the network's links, paths, weights and priorities are used; sizes, start times, dependencies and tasks are
+    ignored. All changes between two calls of `advance` happen at one instant. A method that raises ValueError changes
+    nothing.
     """
 
     def __init__(self, core: _core.Live) -> None:
@@ -22,29 +22,29 @@ class Live:
         return self._core.now
 
     def start(self, flow: int, size: float) -> None:
-        """Let a flow move `size` bytes, above 0, from now on. It must not be under way."""
+        """Start an idle flow with `size` bytes, which must be positive."""
         self._core.start(flow, size)
 
     def set_priority(self, flow: int, priority: int) -> None:
-        """Give a flow a priority, 0 (first) to 255, whether it is under way or not."""
+        """Set the priority of a running or idle flow, from 0 (highest) to 255."""
         self._core.set_priority(flow, priority)
 
     def set_capacity(self, link: int, capacity: float) -> None:
-        """Let a link have another capacity, in bytes a second, from now on."""
+        """Change a link's capacity, in bytes per second."""
         self._core.set_capacity(link, capacity)
 
     def next(self) -> float:
-        """Return when the next flow will be done; infinity if none will as things are."""
+        """Return the time at which the next flow finishes; infinity if none can at the current rates."""
         return self._core.next()
 
     def advance(self, time: float) -> list[int]:
-        """Let time pass until `time`, not beyond `next()`, and return the flows that are done by then."""
+        """Advance to `time`, but not beyond `next()`, and return the flows that have finished."""
         return self._core.advance(time)
 
     def rate(self, flow: int) -> float:
-        """Return the bytes a second that a flow moves now."""
+        """Return a flow's current rate in bytes per second."""
         return self._core.rate(flow)
 
     def left(self, flow: int) -> float:
-        """Return the bytes that a flow has still to move; 0 if it is not under way."""
+        """Return a flow's remaining bytes; 0 if it is idle."""
         return self._core.left(flow)

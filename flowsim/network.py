@@ -14,7 +14,7 @@ from flowsim import _core
 from flowsim.live import Live
 from flowsim.result import Result, Timeline
 
-#: Rows of ids, one an activity: a sequence of sequences, or an array of shape (activities, most) padded with -1.
+#: One row of ids per activity: a sequence of sequences, or an array of shape (activities, most) padded with -1.
 Rows = Sequence[Sequence[int]] | NDArray[np.integer]
 
 
@@ -23,9 +23,9 @@ class Flow:
     """Moves `size` bytes over all links of `path` at once.
 
     path: link ids, each once; empty for a flow that takes its latency only
-    priority: 0 (first) to 255. A flow gets what flows of lower numbers leave
+    priority: 0 (first) to 255. A flow gets the capacity that lower numbers leave unused
     weight: its share among flows of its priority, above 0
-    start: not before, in seconds
+    start: the earliest start time, in seconds
     latency: seconds between its start and its first byte
     after: ids of activities that must have finished
     """
@@ -41,10 +41,10 @@ class Flow:
 
 @dataclass(frozen=True)
 class Task:
-    """Holds an executor for `duration` seconds; without an executor it runs beside any others.
+    """Holds an executor for `duration` seconds; without an executor, it runs concurrently with all others.
 
-    Of the tasks that could start, an executor takes the lowest `priority`, then the one that has been ready for
-    longest, then the lowest id. `start` and `after` are as for flows.
+    Among the ready tasks, an executor picks the lowest `priority`, then the one that has been ready for longest, then
+    the lowest id. `start` and `after` are as for flows.
     """
 
     duration: float
@@ -55,9 +55,9 @@ class Task:
 
 
 class Network:
-    """Links, executors and activities (flows and tasks), each known by the number that adding it returned.
+    """Links, executors and activities (flows and tasks), each identified by the id that its `add` method returned.
 
-    Every method raises ValueError naming the thing at fault, and then adds nothing.
+    A method that raises ValueError adds nothing.
     """
 
     def __init__(self) -> None:
@@ -79,9 +79,9 @@ class Network:
         return self._core.activities
 
     def add_link(self, capacity: float, contention: float = 0.0) -> int:
-        """Add a link of `capacity` bytes a second and return its id.
+        """Add a link of `capacity` bytes per second and return its id.
 
-        With n flows on it the link is worth capacity / (1 + contention * (n - 1)): what sharing costs, ResCCL's
+        With n flows, the link's effective capacity is capacity / (1 + contention * (n - 1)), which models ResCCL's
         gamma L(z) (section 3). A flow counts while it has bytes left, whatever its rate.
         """
         return self._core.add_link(capacity, contention)
@@ -95,7 +95,7 @@ class Network:
         return self._core.add_executor()
 
     def add(self, activity: Flow | Task) -> int:
-        """Add a flow or a task and return its id. What it comes after must have been added."""
+        """Add a flow or a task and return its id. Its dependencies must already exist."""
         if isinstance(activity, Flow):
             return self._core.add_flow(
                 activity.path,
@@ -122,7 +122,7 @@ class Network:
     ) -> NDArray[np.int32]:
         """Add many flows at once and return their ids, shape (flows,).
 
-        `sizes` and the keywords are one value for all or one a flow; what they mean stands at `Flow`.
+        `sizes` and the keywords are one value for all or one per flow; see `Flow` for their meaning.
         """
         path_ends, links = _flatten(paths, "paths")
         count = len(path_ends) - 1
@@ -151,7 +151,7 @@ class Network:
     ) -> NDArray[np.int32]:
         """Add many tasks at once and return their ids, shape (tasks,).
 
-        The keywords are one value for all or one a task; what they mean stands at `Task`. Executor -1 is none.
+        The keywords are one value for all or one per task; see `Task` for their meaning. Executor -1 means none.
         """
         lengths = np.atleast_1d(np.asarray(durations, dtype=np.float64))
         count = len(lengths)
@@ -174,19 +174,19 @@ class Network:
         self._core.add_dependency(before, after)
 
     def change_capacity(self, link: int, time: float, capacity: float) -> None:
-        """From `time` on, let a link have another capacity; 0 stops what crosses it."""
+        """Change a link's capacity at `time`. A capacity of 0 stalls its flows."""
         self._core.change_capacity(link, time, capacity)
 
     def live(self) -> Live:
-        """Return the flows of this network, as it is now, to be started and steered from outside (flowsim.Live)."""
+        """Return a flowsim.Live over the network's current flows, for event-by-event control."""
         return Live(_core.Live(self._core))
 
     def run(self, until: float = math.inf, timeline: bool = False) -> Result:
-        """Simulate from time 0 to the end, or to `until`; the network stays as it is and can be run again.
+        """Simulate from time 0 to the end, or to `until`. The network is not modified and can be run again.
 
-        Equal networks give equal bits. Events within 1e-12 of each other, relatively, happen at one instant; shares are
-        fair to 1e-9. `timeline` keeps every change of a rate. Raises ValueError for dependencies that form a cycle, and
-        for a flow that is starved: that could never finish, as a link gives it nothing and nothing will change.
+        Results are deterministic. Events within a relative 1e-12 of each other happen at one instant, and shares are
+        fair to 1e-9. `timeline` records every rate change. Raises ValueError for cyclic dependencies, and for a starved
+        flow that could never finish.
         """
         found = self._core.run(until, timeline)
         return Result(
@@ -227,7 +227,7 @@ def _narrow(values: ArrayLike, name: str) -> NDArray[np.int32]:
     wide = np.asarray(values)
     narrow = wide.astype(np.int32)
     if not np.array_equal(wide, narrow):
-        raise ValueError(f"{name}: {wide[wide != narrow].flat[0]} is no whole number of 32 bits")
+        raise ValueError(f"{name}: {wide[wide != narrow].flat[0]} is not a 32-bit integer")
     return narrow
 
 

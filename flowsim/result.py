@@ -1,4 +1,4 @@
-"""What a run found: times, bytes and loads, as arrays."""
+"""The results of a run: times, bytes and loads, as arrays."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ class Timeline:
 class Result:
     """The outcome of `Network.run`. Times are in seconds, from 0.
 
-    By activity (shape (activities,)); infinite where the run ended before it came to that:
-      start: when a flow had all it waits for (its latency comes after), or when a task got its executor
+    By activity (shape (activities,)); times are infinite if the run ended earlier:
+      start: when a flow became ready (before its latency), or when a task got its executor
       finish: when it was done
       moved: bytes of a flow that have been moved; 0 for a task
     By link (shape (links,)):
@@ -50,7 +50,7 @@ class Result:
     executor_busy: NDArray[np.float64]
     #: When the last activity finished, or `until`.
     end: float
-    #: Moments at which anything happened.
+    #: The number of distinct event times.
     instants: int
     rate_changes: int
     #: None unless `run(timeline=True)`.

@@ -1,4 +1,4 @@
-"""Networks that people have: stars, fat trees, clusters of GPU servers. Each says which links a transfer crosses."""
+"""Common topologies: stars, fat trees and clusters of GPU servers. Each gives the links on a transfer's path."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from flowsim.network import Network
 
 @dataclass(frozen=True)
 class Star:
-    """Hosts around one switch that never limits: each has a link up and a link down."""
+    """Hosts around one non-blocking switch, each with an uplink and a downlink."""
 
     network: Network
     up: NDArray[np.int32]  # shape (hosts,)
@@ -57,7 +57,7 @@ class FatTree:
 
     @property
     def routes(self) -> int:
-        """The number of ways between hosts of different pods: (k/2)^2."""
+        """The number of routes between hosts of different pods: (k/2)^2."""
         return (self.ports // 2) ** 2
 
     def path(self, src: int, dst: int, route: int = 0) -> list[int]:
@@ -121,7 +121,7 @@ class Cluster:
     """Servers of GPUs with links inside and NICs (rails) between them. Rank r is GPU r % gpus of host r // gpus.
 
     Inside a host, either each GPU has a port in and one out (a switch between them), or each ordered pair has a link
-    (`mesh`). Rail i of every host meets rail i of the others at a switch that never limits.
+    (`mesh`). Rail i of every host meets rail i of the others at a non-blocking switch.
     """
 
     network: Network

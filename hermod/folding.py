@@ -9,7 +9,7 @@ from hermod.tags import Order
 
 __all__ = ["Classes", "classes"]
 
-_MOST_PAIRS = 10_000
+_MAX_PAIRS = 10_000
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ def classes(
         folded.count,
         _spans(gating),
         _spans(data) if folded.count > 1 else (),
-        tuple(folded.shared_micro_batches(_MOST_PAIRS)),
-        tuple(folded.shared_layers(_MOST_PAIRS)),
+        tuple(folded.shared_micro_batches(_MAX_PAIRS)),
+        tuple(folded.shared_layers(_MAX_PAIRS)),
         dscp,
     )

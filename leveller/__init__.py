@@ -1,5 +1,5 @@
 """LEVELLER: jobs that share a network make equal progress.
 
-A controller gives each flow a level, the lower its job's progress rate the higher; an agent on every host says how its
-jobs do and marks their packets. `leveller.core` decides and does no I/O; what acts stands beside it.
+A controller gives each flow a priority level: the lower a job's progress rate, the higher its level. An agent on every
+host reports its jobs' progress and marks their packets. `leveller.core` makes the decisions and does no I/O.
 """

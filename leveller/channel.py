@@ -90,7 +90,7 @@ def _mark_as_control(writer: asyncio.StreamWriter) -> None:
 
 
 async def connect(host: str, port: int, secret: bytes) -> Channel:
-    """Connects to the controller. OSError; Refused, also where the secrets differ."""
+    """Connects to the controller. Raises OSError, or Refused if the handshake fails."""
     try:
         return await asyncio.wait_for(_connect(host, port, secret), _HANDSHAKE_SECONDS)
     except (asyncio.TimeoutError, TimeoutError):

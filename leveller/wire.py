@@ -1,11 +1,9 @@
-"""What agents, the controller and commands say to each other: declared types, checked as they are decoded.
+"""The messages between agents, the controller and commands. They are validated as they are decoded.
 
-controller -> agent    Ask: tell me how you do, for round `number`
-agent -> controller    Report: jobs, and their flows from this host; also unasked, where flows came or went
-controller -> agent    Levels: of the flows of report `number`, in its order
-agent -> controller    Marked: what of the last levels could not be enforced
-command -> controller  Query, answered by Answer
-agent -> agent         PairTalk: between the two ends of an RDMA queue pair
+controller -> agent    Ask: requests a report for round `number` agent -> controller    Report: jobs, and their flows
+from this host; also sent when flows change controller -> agent    Levels: of the flows of report `number`, in its order
+agent -> controller    Marked: what of the last levels could not be enforced command -> controller  Query, answered by
+Answer agent -> agent         PairTalk: between the two ends of an RDMA queue pair
 """
 
 from __future__ import annotations
@@ -43,8 +41,8 @@ MOST_FLOWS = 1 << 18
 MOST_JOBS = 4096
 MOST_SECONDS = 1e12
 LONGEST_REASON = 500
-#: Seconds after which an agent or a controller that says nothing is taken for gone: a host without power, a process
-#: that hangs. Questions and answers come several times as often.
+#: An agent or controller that is silent for this many seconds is considered dead or hung. Polls are several times more
+#: frequent.
 SILENCE = 30.0
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=LONGEST_NAME, pattern=NAME_PATTERN)]
@@ -59,11 +57,11 @@ Reason = Annotated[str, msgspec.Meta(max_length=LONGEST_REASON)]
 
 
 class BadMessage(Exception):
-    """The other side sent what it must not."""
+    """The peer sent a malformed message."""
 
 
 class Hello(msgspec.Struct, tag="hello", frozen=True):
-    """First of all. `host` is empty from a command."""
+    """The first message on a connection. `host` is empty for a command."""
 
     version: int
     host: Annotated[str, msgspec.Meta(max_length=128)] = ""
@@ -105,7 +103,7 @@ class JobReport(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, tag="report", frozen=True):
-    """All jobs of a host. `round`: the round that asked; 0: nobody did."""
+    """All jobs of a host. `round` is the round that requested the report, or 0 if it is unsolicited."""
 
     number: Count
     round: Count
@@ -128,7 +126,7 @@ class Levels(msgspec.Struct, tag="levels", frozen=True):
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """A flow that is not marked as it was to be."""
+    """A flow that could not be marked as requested."""
 
     flow: FlowReport
     requested: int
@@ -175,7 +173,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """Returns the message. BadMessage: it is none, or something in it is out of bounds."""
+    """Decodes a message. Raises BadMessage if it is malformed or a value is out of bounds."""
     try:
         return _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from resccl.collectives import ChunkSpace
 
 # Above this many transfers the symbolic execution is left to the verifier, which does it on the plan.
-_MOST_EXECUTED = 400_000
+_MAX_EXECUTED = 400_000
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ def find_fault(space: ChunkSpace, transfers: NDArray[np.int32]) -> Fault | None:
     return (
         _missing_source(space, rows)
         or _ambiguous_arrival(space, rows)
-        or (_wrong_result(space, rows) if len(rows) <= _MOST_EXECUTED else None)
+        or (_wrong_result(space, rows) if len(rows) <= _MAX_EXECUTED else None)
     )
 
 

@@ -17,10 +17,10 @@ from resccl.show import Timeline, transfers_text
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-_MOST_TASKS = 240
-_MOST_LINKS = 96
-_MOST_COLUMNS = 200
-_MOST_BLOCKS = 64
+_MAX_TASKS = 240
+_MAX_LINKS = 96
+_MAX_COLUMNS = 200
+_MAX_BLOCKS = 64
 _REDUCING = ("RecvReduceCopy", "RecvReduceSend", "RecvReduceCopySend", "Reduce", "Fold")
 _COLOURS = {"send": "#4878a8", "receive": "#7fb77e", "reduce": "#d98e4a", "inside the rank": "#9a9a9a"}
 
@@ -36,7 +36,7 @@ def draw(path: Path, title: str, analysis: Analysis | None, line: Timeline | Non
 
     heights = [5.0, 4.0] if analysis is not None else []
     if line is not None:
-        heights.append(1.2 + 0.22 * min(line.thread_blocks, _MOST_BLOCKS))
+        heights.append(1.2 + 0.22 * min(line.thread_blocks, _MAX_BLOCKS))
     with matplotlib.rc_context({"svg.hashsalt": "resccl", "font.size": 8}):
         figure, all_axes = pyplot.subplots(
             len(heights),
@@ -59,7 +59,7 @@ def draw(path: Path, title: str, analysis: Analysis | None, line: Timeline | Non
 
 def _draw_dag(axes: Axes, analysis: Analysis) -> None:
     """A column a level of dependency, a row a chunk; filled: inside a host; colour: the sub-pipeline."""
-    shown = min(analysis.tasks, _MOST_TASKS)
+    shown = min(analysis.tasks, _MAX_TASKS)
     level = np.zeros(shown, dtype=np.int64)
     for task in range(shown):
         before = [each for each in analysis.predecessors_of(task).tolist() if each < shown]
@@ -105,7 +105,7 @@ def _draw_pipelines(axes: Axes, analysis: Analysis) -> None:
     """A row a link, a column a sub-pipeline; coloured where a task of that sub-pipeline uses the link."""
     from matplotlib.ticker import MaxNLocator
 
-    links, columns = min(len(analysis.links), _MOST_LINKS), min(analysis.sub_pipelines, _MOST_COLUMNS)
+    links, columns = min(len(analysis.links), _MAX_LINKS), min(analysis.sub_pipelines, _MAX_COLUMNS)
     grid = np.full((links, max(columns, 1)), np.nan)
     for task in range(analysis.tasks):
         column = int(analysis.sub_pipeline[task])
@@ -125,7 +125,7 @@ def _draw_pipelines(axes: Axes, analysis: Analysis) -> None:
 
 def _draw_timeline(axes: Axes, line: Timeline) -> None:
     """A row a thread block; a box an instruction, in units of one instruction each."""
-    blocks, length = min(line.thread_blocks, _MOST_BLOCKS), min(line.length, _MOST_COLUMNS)
+    blocks, length = min(line.thread_blocks, _MAX_BLOCKS), min(line.length, _MAX_COLUMNS)
     seen: set[str] = set()
     for cell in line.cells:
         if cell.tb >= blocks or cell.time >= length:

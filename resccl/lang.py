@@ -33,8 +33,8 @@ from resccl.collectives import ChunkSpace, check_transfers
 from resccl.errors import AlgorithmError
 
 _COLUMNS = ("src", "dst", "step", "chunk", "op", "rail")
-_MOST_STEPS = 1 << 24
-_MOST_RAILS = 1 << 15
+_MAX_STEPS = 1 << 24
+_MAX_RAILS = 1 << 15
 
 
 class Op(IntEnum):
@@ -181,8 +181,8 @@ class Algorithm:
     @contextmanager
     def phase(self, name: str, at: int | None = None) -> Iterator[Phase]:
         """Open a phase whose step 0 is the first step after all before, or step `at` of the algorithm."""
-        if at is not None and not 0 <= at < _MOST_STEPS:
-            raise AlgorithmError(f"phase '{name}' begins at step {at}: steps count from 0 and stay below {_MOST_STEPS}")
+        if at is not None and not 0 <= at < _MAX_STEPS:
+            raise AlgorithmError(f"phase '{name}' begins at step {at}: steps count from 0 and stay below {_MAX_STEPS}")
         if self._open is not None:
             raise AlgorithmError(f"phase '{name}' begins inside phase '{self._open.name}'; close that one first")
         phase = Phase(self, name, self.steps if at is None else at)
@@ -261,9 +261,9 @@ class Algorithm:
             0 <= src < ranks
             and 0 <= dst < ranks
             and src != dst
-            and 0 <= step < _MOST_STEPS
+            and 0 <= step < _MAX_STEPS
             and 0 <= chunk < self.space.chunks
-            and -1 <= rail < _MOST_RAILS
+            and -1 <= rail < _MAX_RAILS
             and (op == 0 or self.space.reducing)
         )
         if not good:
@@ -284,7 +284,7 @@ class Algorithm:
         src, dst, step, chunk, op, rail = rows.T
         ranks = self.space.ranks
         good = (src >= 0) & (src < ranks) & (dst >= 0) & (dst < ranks) & (src != dst) & (step >= 0)
-        good &= (step < _MOST_STEPS) & (chunk >= 0) & (chunk < self.chunks) & (rail >= -1) & (rail < _MOST_RAILS)
+        good &= (step < _MAX_STEPS) & (chunk >= 0) & (chunk < self.chunks) & (rail >= -1) & (rail < _MAX_RAILS)
         good &= (op == 0) | ((op == 1) & self.space.reducing)
         if not good.all():
             first = int(np.argmin(good))
@@ -311,9 +311,9 @@ class Algorithm:
             return who + "a rank cannot send to itself"
         if not 0 <= chunk < self.chunks:
             return who + f"there are chunks 0 to {self.chunks - 1}"
-        if not 0 <= step < _MOST_STEPS:
-            return who + f"steps count from 0 and stay below {_MOST_STEPS}"
-        if not -1 <= rail < _MOST_RAILS:
+        if not 0 <= step < _MAX_STEPS:
+            return who + f"steps count from 0 and stay below {_MAX_STEPS}"
+        if not -1 <= rail < _MAX_RAILS:
             return who + f"rail {rail}: rails count from 0, and -1 leaves the choice to the compiler"
         if op in (0, 1):
             return who + f"{self.collective} does not reduce"

@@ -15,8 +15,8 @@ from resccl.errors import LimitError
 _MAGIC = b"THSPLAN\0"
 _FORMAT = "theseus plan"
 _VERSION = 2
-_MOST_BYTES = 1 << 32
-_MOST_PIPED_BYTES = 64 << 20
+_MAX_BYTES = 1 << 32
+_MAX_PIPED_BYTES = 64 << 20
 
 
 class Plan:
@@ -59,10 +59,10 @@ class Plan:
     def load(cls, path: Path | str) -> Plan:
         """Read a plan file or its JSON."""
         file = Path(path)
-        if file.stat().st_size > _MOST_BYTES:
-            raise LimitError(f"{file} has more than {_MOST_BYTES} bytes; no plan is that large")
+        if file.stat().st_size > _MAX_BYTES:
+            raise LimitError(f"{file} has more than {_MAX_BYTES} bytes; no plan is that large")
         with naming(file):
-            data = read_limited(file, _MOST_BYTES if file.is_file() else _MOST_PIPED_BYTES)
+            data = read_limited(file, _MAX_BYTES if file.is_file() else _MAX_PIPED_BYTES)
             if data.startswith(_MAGIC):
                 return cls.from_bytes(data)
             if not data[:4096].decode(unicode_encoding(data), errors="ignore").lstrip().startswith(("{", "[")):

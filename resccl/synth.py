@@ -17,7 +17,7 @@ import numpy as np
 
 from resccl.lang import Algorithm
 
-_MOST_RANKS = 512
+_MAX_RANKS = 512
 
 
 @dataclass(frozen=True)
@@ -32,9 +32,9 @@ class Shape:
     network_time: float = 6.0
 
     def __post_init__(self) -> None:
-        if self.hosts < 1 or self.gpus < 1 or self.rails < 1 or not 1 <= self.hosts * self.gpus <= _MOST_RANKS:
+        if self.hosts < 1 or self.gpus < 1 or self.rails < 1 or not 1 <= self.hosts * self.gpus <= _MAX_RANKS:
             raise ValueError(
-                f"{self.hosts} hosts x {self.gpus} GPUs, {self.rails} rails: at most {_MOST_RANKS} GPUs in all"
+                f"{self.hosts} hosts x {self.gpus} GPUs, {self.rails} rails: at most {_MAX_RANKS} GPUs in all"
             )
         if self.fan_out < 1 or not self.local_time > 0 or not self.network_time > 0:
             raise ValueError("fan_out, local_time and network_time must be positive")

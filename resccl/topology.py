@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 _SHAPE = re.compile(r"(\d{1,6})x(\d{1,6})(?:x(\d{1,4}))?")
-_MOST_RANKS = 1 << 15
+_MAX_RANKS = 1 << 15
 
 
 @dataclass(frozen=True)
@@ -19,16 +19,16 @@ class Topology:
     rails: int = 1
 
     def __post_init__(self) -> None:
-        if not 1 <= len(self.host_of_rank) <= _MOST_RANKS:
-            raise ValueError(f"a topology has 1 to {_MOST_RANKS} ranks, not {len(self.host_of_rank)}")
+        if not 1 <= len(self.host_of_rank) <= _MAX_RANKS:
+            raise ValueError(f"a topology has 1 to {_MAX_RANKS} ranks, not {len(self.host_of_rank)}")
         if not 1 <= self.rails < 1 << 15:
             raise ValueError(f"a host has 1 to 32767 rails, not {self.rails}")
 
     @classmethod
     def uniform(cls, hosts: int, gpus: int, rails: int = 1) -> Topology:
         """Return `hosts` hosts of `gpus` consecutive ranks each."""
-        if hosts < 1 or gpus < 1 or hosts * gpus > _MOST_RANKS:
-            raise ValueError(f"{hosts} hosts of {gpus} ranks: 1 to {_MOST_RANKS} ranks in all are possible")
+        if hosts < 1 or gpus < 1 or hosts * gpus > _MAX_RANKS:
+            raise ValueError(f"{hosts} hosts of {gpus} ranks: 1 to {_MAX_RANKS} ranks in all are possible")
         return cls(tuple(rank // gpus for rank in range(hosts * gpus)), rails)
 
     @classmethod

@@ -1,4 +1,4 @@
-"""Theseus: collective communication, a drop-in for NCCL that also runs in full on CPU memory.
+"""Theseus: collective communication, a drop-in replacement for NCCL that also runs entirely in host memory.
 
     import numpy as np
     import theseus_py
@@ -7,8 +7,8 @@
         data = np.full(4, communicator.rank, np.float32)
         communicator.all_reduce(data)
 
-Names are loaded on first use: importing this package, as torch does for its entry points, costs next to nothing.
-With THESEUS_DEVICE=cuda, an import before torch or CuPy makes Theseus their NCCL (`replace_nccl`).
+Names are loaded on first use, so importing this package (as torch does for its entry points) is cheap. With
+THESEUS_DEVICE=cuda, an import before torch or CuPy makes Theseus their NCCL (`replace_nccl`).
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-# How a communicator that lives for a while starts the node's agent. Without the current folder on the path (-P), where
-# a job may keep files that are called like modules of ours or Python's.
+# The command with which a long-lived communicator starts the host's agent. -P keeps the current folder off the import
+# path, because a job's files could shadow our modules or Python's.
 _PYTHON = [sys.executable, "-P"] if sys.version_info >= (3, 11) else [sys.executable]
 AGENT_COMMAND = shlex.join([*_PYTHON, "-m", "theseus_py.agent"])
-os.environ["THESEUS_DEFAULT_AGENT"] = AGENT_COMMAND  # THESEUS_AGENT itself would hide that of a settings file
+os.environ["THESEUS_DEFAULT_AGENT"] = AGENT_COMMAND  # THESEUS_AGENT would override a settings file
 
-# Only where GPUs are asked for: a job that imports this package for something else keeps the NCCL that it has.
+# Replace NCCL only if GPUs are requested, so that a job that imports this package for another reason keeps its NCCL.
 if os.environ.get("THESEUS_DEVICE", "").lower().replace("_", "-") in ("cuda", "cuda-emu"):
     importlib.import_module("theseus_py.drop_in").replace_nccl_or_warn()
 

@@ -16,11 +16,10 @@ __all__ = ["empty"]
 
 
 def empty(shape: int | tuple[int, ...], dtype: Any = "float32") -> np.ndarray[Any, Any]:
-    """Return an uninitialised C-ordered NumPy array in memory that ranks of the same host share.
+    """Return an uninitialised C-ordered NumPy array in memory that the ranks of a host share.
 
-    Collectives on it need no copy between processes. `dtype` is anything NumPy takes, or a name such as "bfloat16"
-    (needs ml_dtypes). The memory goes back when the last array over it is collected. Raises SystemError_ where there is
-    not enough.
+    Collectives on it need no copy between processes. `dtype` is any NumPy dtype, or a name such as "bfloat16" (needs
+    ml_dtypes). The memory is freed with the last array that refers to it. Raises SystemError_ if memory runs out.
     """
     import numpy as np
 
@@ -31,7 +30,7 @@ def empty(shape: int | tuple[int, ...], dtype: Any = "float32") -> np.ndarray[An
     if element.hasobject:
         raise InvalidArgument(f"empty: dtype {element} holds Python objects, which no other process can read")
     if _core.gpu_driver() is not None:
-        raise InvalidUsage("empty: THESEUS_DEVICE has buffers on a GPU, where NumPy cannot look: use device.empty()")
+        raise InvalidUsage("empty: THESEUS_DEVICE puts buffers on a GPU, which NumPy cannot access: use device.empty()")
     memory = _core.Memory(math.prod(extents) * element.itemsize)
     raw = np.frombuffer(memoryview(memory), dtype=np.uint8)
     return raw.view(element).reshape(extents) if raw.size else np.empty(extents, element)

@@ -1,10 +1,10 @@
-"""The communicator: collectives over NumPy arrays, torch tensors and everything else that shows its memory.
+"""The communicator: collectives over NumPy arrays, torch tensors and other buffers.
 
-Buffers are used where they lie, never copied: NumPy arrays, torch CPU tensors, objects with DLPack or
-__array_interface__, and the buffer protocol; on GPUs (THESEUS_DEVICE) what has __cuda_array_interface__, such as the
-arrays of theseus_py.device, CuPy and numba, torch CUDA tensors, and pinned host memory. They must be C-contiguous, and
-writable where a result goes. Sizes and types are checked; an error begins with the call and the argument. bool is
-reduced as 0 and 1 (sum is or, prod is and); complex numbers can be moved, summed and averaged.
+Buffers are never copied. In host memory, a buffer is a NumPy array, a torch CPU tensor, or an object with DLPack,
+__array_interface__ or the buffer protocol. On GPUs (THESEUS_DEVICE), it is pinned host memory or an object with
+__cuda_array_interface__, such as an array of theseus_py.device, CuPy or numba, or a torch CUDA tensor. Buffers must be
+C-contiguous, and outputs must be writable. Sizes and types are checked; an error message starts with the call and the
+argument. bool is reduced as 0 and 1 (sum is or, prod is and). Complex numbers can be moved, summed and averaged.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Candidate:
-    """One algorithm that was considered for a request. `score` is predicted seconds; meaningless where not usable."""
+    """An algorithm that was considered for a request. `score` is the predicted time in seconds, if it is usable."""
 
     algorithm: str
     usable: bool
@@ -46,7 +46,7 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Explanation:
-    """How a request would run, and why."""
+    """The algorithm that a request would use, and the reason."""
 
     chosen: str
     reason: str
@@ -54,18 +54,18 @@ class Explanation:
 
 
 class SupportsPlanBytes(Protocol):
-    """A plan that can say its plan file, as resccl.Plan does."""
+    """A plan that can serialise itself, as resccl.Plan does."""
 
     def to_bytes(self) -> bytes: ...
 
 
 @dataclass(frozen=True)
 class LoadedPlan:
-    """A plan that `Communicator.load_plan` took in; `plan=` of a call on that communicator names it.
+    """A plan returned by `Communicator.load_plan`. Pass it as `plan=` to a call on the same communicator.
 
-    `thread_blocks` and `connections` are this rank's. `in_place` and `out_of_place` say what the plan is right for.
-    Where `any_count` is false, calls whose count does not divide into `chunks_per_block` run on copies of the buffers;
-    where `scales` is false, it cannot average floats, nor take premulsum().
+    `thread_blocks` and `connections` count this rank's. `in_place` and `out_of_place` tell for which forms the plan is
+    correct. If `any_count` is false, calls whose count is not a multiple of `chunks_per_block` run on copies of the
+    buffers. If `scales` is false, the plan supports neither floating-point averages nor premulsum().
     """
 
     communicator: Communicator = field(repr=False)
@@ -83,7 +83,7 @@ class LoadedPlan:
 
 
 class Work:
-    """A call in progress. The buffers it was given belong to it until it is done. Safe to use from any thread."""
+    """An asynchronous call. Do not touch its buffers until it is done. Thread-safe."""
 
     __slots__ = ("_work",)
 
@@ -91,18 +91,18 @@ class Work:
         self._work = work
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait at most `timeout` seconds (None: for ever).
+        """Wait at most `timeout` seconds (None: no limit).
 
-        Raises what the call failed with, or Timeout; the call then goes on.
+        Raises the call's error, or Timeout. After a Timeout the call continues.
         """
         self._work.wait(-1.0 if timeout is None else max(0.0, timeout))
 
     def done(self) -> bool:
-        """Whether the call has ended, well or not. Never waits."""
+        """Whether the call has finished, successfully or not. Never blocks."""
         return self._work.done()
 
     def exception(self) -> TheseusError | None:
-        """What the call failed with; None while it runs and after success. Never waits."""
+        """The call's error; None while it runs and after success. Never blocks."""
         return self._work.exception()
 
 
@@ -116,13 +116,13 @@ class PreMulSum:
         self.handle = core.create_premulsum(int(dtype), encode_scalar(scalar, dtype))
 
     def destroy(self) -> None:
-        """Give the handle back; later calls that name it fail. Destroying twice is allowed."""
+        """Release the handle; later calls that use it fail. May be called twice."""
         handle, self.handle = self.handle, -1
         if handle >= 0 and self._core.is_open:
             self._core.destroy_op(handle)
 
     def __del__(self) -> None:
-        # An interpreter that is going down may have taken what this needs; the communicator's end frees the handle too.
+        # This can fail during interpreter shutdown. Destroying the communicator also frees the handle.
         with contextlib.suppress(Exception):
             self.destroy()
 
@@ -140,22 +140,22 @@ def _check_placement(function: str, host_memory: bool, *, names_gpu: bool) -> No
 
 
 def create_unique_id() -> bytes:
-    """Return the 128 bytes that name one communicator to be. One rank makes them and hands them to the others."""
+    """Return the 128-byte id of a new communicator. One rank creates it and passes it to the others."""
     return _core.create_unique_id()
 
 
 class Communicator:
-    """One rank's endpoint. Made by init, from_env or init_all; ended by destroy or abort, or by leaving a `with` block.
+    """One rank's handle. Create it with init, from_env or init_all; end it with destroy, abort or a `with` block.
 
-    Every collective must be called by all ranks, in the same order. A call returns when its result is there; with
-    `async_op=True` it returns a Work at once. Inside `group()` calls are queued and run when the group ends.
-    `op` is "sum", "prod", "max", "min", "avg", or what premulsum() returned. `plan` is what load_plan() returned;
-    without it, the policy picks one. Ctrl-C interrupts a call that waits, which fails the communicator on this rank.
+    All ranks must call the same collectives in the same order. A call returns when its result is ready; with
+    `async_op=True` it returns a Work at once. Inside `group()`, calls are queued and run when the group ends. `op` is
+    "sum", "prod", "max", "min", "avg", or a result of premulsum(). `plan` is a result of load_plan(); without it, the
+    policy selects a schedule. Ctrl-C interrupts a blocked call and fails the communicator on this rank.
 
-    On GPUs a call returns when it is queued on `stream`: an int, a stream of theseus_py.device, torch or CuPy, or what
-    has `__cuda_stream__`. None is the stream that the array names (CuPy's current one), else the default stream. The
-    result is there when the stream has got so far; `async_op=True` gives a Work that says when. The buffers are the
-    stream's until then.
+    On GPUs, a call returns once it is queued on `stream`: an int, a stream of theseus_py.device, torch or CuPy, or an
+    object with `__cuda_stream__`. None means the array's own stream (CuPy's current one), or else the default stream.
+    The result is ready when the stream reaches that point, and the buffers must not be touched before. With
+    `async_op=True`, the returned Work reports when that is.
     """
 
     def __init__(self, core: _core.Communicator) -> None:
@@ -164,7 +164,7 @@ class Communicator:
         self.rank: int = core.rank
         self.ranks: int = core.ranks
         self.name: str = core.name
-        # The GPU that buffers are on; None: host memory.
+        # The GPU that holds the buffers; None for host memory.
         self.device: int | None = core.device if core.device >= 0 else None
 
     # --- Beginning and end.
@@ -181,12 +181,13 @@ class Communicator:
         device: int | None = None,
         host_memory: bool = False,
     ) -> Communicator:
-        """Join the communicator that `unique_id` names, as `rank` of `ranks`.
+        """Join the communicator with the id `unique_id`, as `rank` of `ranks`.
 
-        Waits for the other ranks. With `blocking=False` it returns at once, and calls on it too: it is ready when
-        `in_progress` is false and `async_error` is None. `device`: the GPU of this rank, under THESEUS_DEVICE=cuda;
-        None: the calling thread's current one. `host_memory=True`: this communicator and those derived from it work on
-        host memory whatever THESEUS_DEVICE says. Raises InvalidArgument, RemoteError or Timeout.
+        The call waits for the other ranks. With `blocking=False`, this and later calls return at once; the communicator
+        is ready when `in_progress` is false and `async_error` is None. `device` is this rank's GPU under
+        THESEUS_DEVICE=cuda (None: the calling thread's current GPU). With `host_memory=True`, this communicator and
+        those derived from it use host memory regardless of THESEUS_DEVICE. Raises InvalidArgument, RemoteError or
+        Timeout.
         """
         _check_placement("init", host_memory, names_gpu=device is not None)
         ordinal = -1 if device is None else device
@@ -204,8 +205,8 @@ class Communicator:
     ) -> Communicator:
         """Join the communicator of all ranks that torchrun, mpirun or srun started.
 
-        Call it equally often on every rank; each call makes a new communicator. Raises InvalidUsage where no launcher
-        is seen.
+        Each call creates a new communicator, so all ranks must call it the same number of times. Raises InvalidUsage if
+        no launcher is detected.
         """
         place = launch.discover(os.environ if environ is None else environ)
         unique_id = launch.exchange_unique_id(place, _core.create_fresh_unique_id)
@@ -214,9 +215,9 @@ class Communicator:
         )
 
     def split(self, color: int | None, key: int = 0, *, name: str | None = None) -> Communicator | None:
-        """Make a communicator of the ranks with the same color, ordered by key, then by rank here.
+        """Create a communicator of the ranks with the same color, ordered by key and then by their current rank.
 
-        A collective: all ranks call it. `color=None` takes part and gets None.
+        All ranks must call it. A rank that passes `color=None` joins no communicator and gets None.
         """
         if color is not None and color < 0:
             raise InvalidArgument(f"split: color {color} is negative; pass None to be in no part")
@@ -224,9 +225,9 @@ class Communicator:
         return None if core is None else Communicator(core)
 
     def shrink(self, excluded: Sequence[int], *, abort: bool = False) -> Communicator:
-        """Make a communicator of all ranks but `excluded`, which do not call this.
+        """Create a communicator of all ranks except `excluded`. The excluded ranks do not call it.
 
-        `abort=True` first gives up what this communicator has outstanding, and so works after a rank has died.
+        `abort=True` first cancels outstanding calls, and therefore works after a rank has died.
         """
         return Communicator(self._core.shrink(list(excluded), abort))
 
@@ -235,11 +236,11 @@ class Communicator:
         self._core.finalize()
 
     def destroy(self) -> None:
-        """Finalize if need be, and free everything. Doing it twice is allowed."""
+        """Finalize if necessary and free all resources. May be called twice."""
         self._core.destroy()
 
     def abort(self) -> None:
-        """Free everything at once, without waiting for peers; from any thread. Doing it twice is allowed."""
+        """Free all resources at once, without waiting for peers. Any thread may call it, also twice."""
         self._core.abort()
 
     def revoke(self) -> None:
@@ -266,31 +267,34 @@ class Communicator:
 
     @property
     def in_progress(self) -> bool:
-        """Whether init or calls are outstanding; only for blocking=False."""
+        """Whether init or any call is still outstanding. Only meaningful with blocking=False."""
         return self._core.in_progress()
 
     @property
     def async_error(self) -> TheseusError | None:
-        """Why this communicator has failed, or which of its ranks has ended abnormally; else None."""
+        """The error that failed this communicator, such as the abnormal exit of a rank; otherwise None."""
         return self._core.async_error()
 
     def set_timeout(self, seconds: float | None) -> None:
-        """Let every later call give up with Timeout after so many seconds; None: never."""
+        """Make later calls raise Timeout after this many seconds (None: never)."""
         self._core.set_timeout(0.0 if seconds is None else seconds)
 
     def bind_coflow(self, type: str | None) -> None:
-        """Say what its requests are part of: "ep", "pp", "dp" or "param"; None: nothing again. See `hermod.bind`."""
+        """Tag later requests with a coflow kind: "ep", "pp", "dp" or "param".
+
+        None removes the tag. See `hermod.bind`.
+        """
         self._core.bind_coflow(type)
 
     def explain(self, collective: Collective | str, count: int, dtype: Any = "float32", root: int = 0) -> Explanation:
-        """Say which algorithm a request would run on, what else was considered, and why."""
+        """Return the algorithm that a request would use, the other candidates, and the reasons."""
         found = self._core.explain(int(Collective.of(collective)), count, int(data_type(dtype)), root)
         return Explanation(found["chosen"], found["reason"], tuple(Candidate(*each) for each in found["candidates"]))
 
     def context_state(self) -> dict[str, int] | None:
-        """How far this rank is with the job's context: ``installed`` (position agreed on), ``epoch``, and so on.
+        """Return this rank's state in the job's context: ``installed`` (the agreed log position), ``epoch`` and more.
 
-        None where schedules do not change on this communicator (THESEUS_ADAPT=off, no agent, or one rank).
+        Returns None if this communicator does not adapt (THESEUS_ADAPT=off, no agent, or a single rank).
         """
         return self._core.context_state()
 
@@ -299,11 +303,11 @@ class Communicator:
         return self._core.describe_peers()
 
     def load_plan(self, plan: bytes | SupportsPlanBytes) -> LoadedPlan:
-        """Take in a plan (the bytes of a plan file, or a resccl.Plan) that calls can name with `plan=`.
+        """Load a plan (the bytes of a plan file, or a resccl.Plan) for use as `plan=` in later calls.
 
-        A collective: every rank gives the same plan. The lowest rank of each host proves it whole before anything runs
-        it. Raises InvalidArgument, on all ranks and for the same reason, where the ranks' plans differ, or the plan is
-        malformed, made for another number of ranks, or wrong.
+        All ranks must call it with the same plan. The lowest rank of each host verifies the whole plan before it can
+        run. All ranks raise the same InvalidArgument if their plans differ, or if the plan is malformed, incorrect or
+        made for another number of ranks.
         """
         file = bytes(plan) if isinstance(plan, (bytes, bytearray, memoryview)) else plan.to_bytes()
         number, name, collective, root, chunks, *facts, thread_blocks, connections = self._core.load_plan(file)
@@ -360,7 +364,7 @@ class Communicator:
         plan: LoadedPlan | None = None,
         stream: Any = None,
     ) -> Work | None:
-        """Reduce `send` of all ranks into `recv` of the root; without `recv`, in place there. No other is written."""
+        """Reduce `send` of all ranks into the root's `recv`; without `recv`, in place. Only the root is written to."""
         return _wrap(
             self._core.reduce(send, recv, op, root, async_op, 0 if plan is None else self._number_of(plan), stream)
         )
@@ -374,7 +378,10 @@ class Communicator:
     def all_gather(
         self, send: Any, recv: Any, *, async_op: bool = False, plan: LoadedPlan | None = None, stream: Any = None
     ) -> Work | None:
-        """Concatenate `send` of all ranks in `recv` of all; in place where `send` is this rank's part of `recv`."""
+        """Concatenate `send` of all ranks into every rank's `recv`.
+
+        In place if `send` is this rank's part of `recv`.
+        """
         return _wrap(self._core.all_gather(send, recv, async_op, 0 if plan is None else self._number_of(plan), stream))
 
     def reduce_scatter(
@@ -395,7 +402,7 @@ class Communicator:
     def all_to_all(
         self, send: Any, recv: Any, *, async_op: bool = False, plan: LoadedPlan | None = None, stream: Any = None
     ) -> Work | None:
-        """Send the i-th part of `send` to rank i, and receive rank i's part for this rank as the i-th of `recv`."""
+        """Send part i of `send` to rank i, and receive part i of `recv` from rank i."""
         return _wrap(self._core.all_to_all(send, recv, async_op, 0 if plan is None else self._number_of(plan), stream))
 
     def all_to_all_v(
@@ -408,7 +415,7 @@ class Communicator:
         async_op: bool = False,
         stream: Any = None,
     ) -> Work | None:
-        """all_to_all with parts of any size: one count of elements per rank; parts lie in rank order, without gaps."""
+        """Like all_to_all, with one element count per rank. The parts are contiguous and in rank order."""
         return _wrap(self._core.all_to_all_v(send, list(send_counts), recv, list(recv_counts), async_op, stream))
 
     def gather(
@@ -446,7 +453,7 @@ class Communicator:
         return _wrap(self._core.send(data, peer, async_op, stream))
 
     def recv(self, data: Any, peer: int, *, async_op: bool = False, stream: Any = None) -> Work | None:
-        """Receive into `data` what rank `peer` sends to this rank."""
+        """Receive a message from rank `peer` into `data`."""
         return _wrap(self._core.recv(data, peer, async_op, stream))
 
     def barrier(self, *, async_op: bool = False) -> Work | None:
@@ -455,10 +462,10 @@ class Communicator:
 
 
 def init_all(ranks: int, devices: Sequence[int] | None = None, *, host_memory: bool = False) -> list[Communicator]:
-    """Return `ranks` communicators of this process that talk to each other: one thread drives them inside `group()`.
+    """Create all `ranks` ranks of a communicator in this process. One thread can drive them inside `group()`.
 
-    `devices`: the GPU of each, under THESEUS_DEVICE=cuda, several ranks on one allowed; None: 0, 1, 2, ...
-    `host_memory`: see Communicator.init.
+    `devices` gives each rank's GPU under THESEUS_DEVICE=cuda (default: 0, 1, 2, ...); ranks may share a GPU. For
+    `host_memory`, see Communicator.init.
     """
     _check_placement("init_all", host_memory, names_gpu=devices is not None)
     return [Communicator(core) for core in _core.init_all(ranks, [] if devices is None else list(devices), host_memory)]
@@ -468,9 +475,9 @@ def init_all(ranks: int, devices: Sequence[int] | None = None, *, host_memory: b
 def group() -> Iterator[None]:
     """Queue this thread's calls, and run them together at the end of the outermost block.
 
-    Sends and receives in one group never wait for each other, whatever their order. Raises the first error of the
-    queued calls. When the block itself raises, what was queued so far still runs (peers count on it), and the block's
-    error is what is raised.
+    Sends and receives in one group never block each other, whatever their order. Raises the first error of the queued
+    calls. If the block itself raises, the calls queued so far still run, because peers wait for them, and then the
+    block's error propagates.
     """
     _core.group_start()
     try:
@@ -483,10 +490,10 @@ def group() -> Iterator[None]:
 
 
 def counters() -> dict[str, Any]:
-    """What this process has done so far.
+    """Return this process's cumulative counters.
 
-    ``collectives`` maps a collective's name to its ``requests``, ``bytes`` (of the larger of both buffers) and
-    ``failures``; ``flows`` lists, for each peer host and rail that TCP data went to, ``bytes``, ``messages`` and
-    ``backlogged_seconds``, the time in which data was waiting to go.
+    ``collectives`` maps a collective's name to its ``requests``, ``bytes`` (of the larger buffer) and ``failures``;
+    ``flows`` lists, for each peer host and rail that TCP data went to, ``bytes``, ``messages`` and
+    ``backlogged_seconds``, the time during which data was waiting to be sent.
     """
     return _core.counters()

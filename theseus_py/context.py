@@ -6,8 +6,8 @@
     context.new_sched("balanced", "AllToAll", algorithm="pairwise", usable="skew > 1.4")
     context.set_exo("skew", 2.2)
 
-Each call returns a handle at once and never holds up a request; ``handle.wait()`` says whether the job's log has taken
-it. What it changes takes effect on all ranks of a communicator before one and the same request.
+Each call returns a handle at once and never delays a request. ``handle.wait()`` reports whether the job log has
+accepted the change. All ranks of a communicator install a change before the same request.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ def new_attr(
 ) -> Work:
     """Defines an attribute that policies may read.
 
-    ``hook`` says what moves it: ``exogenous`` (:func:`set_exo`), ``requests``, ``agreements`` or ``seconds`` (counters
-    of a communicator), ``smooth``, ``hysteresis`` or ``dwell`` (of the exogenous attribute ``source``). ``length``
-    above 1 makes an array. ValueError for an unknown hook.
+    ``hook`` determines what updates it: ``exogenous`` (:func:`set_exo`), ``requests``, ``agreements`` or ``seconds``
+    (counters of a communicator), ``smooth``, ``hysteresis`` or ``dwell`` (of the exogenous attribute ``source``).
+    ``length`` above 1 makes an array. Raises ValueError for an unknown hook.
     """
     if hook not in _HOOKS:
-        raise ValueError(f"hook '{hook}' is none of {', '.join(_HOOKS)}")
+        raise ValueError(f"unknown hook '{hook}': expected one of {', '.join(_HOOKS)}")
     return Work(_core.publish_attribute(name, _HOOKS.index(hook), length, initial, source, first, second))
 
 
 def set_exo(name: str, value: float | Sequence[float] | Mapping[int, float]) -> Work:
-    """Sets an exogenous attribute: a number, all elements of an array, or those that a mapping names."""
+    """Sets an exogenous attribute to a number, to a whole array, or by a mapping from index to value."""
     if isinstance(value, Mapping):
         elements = [(int(index), float(element)) for index, element in value.items()]
     elif isinstance(value, Sequence):
@@ -68,21 +68,24 @@ def new_sched(
 ) -> Work:
     """Publishes a schedule: a built-in ``algorithm`` by name, or a compiled ``plan``.
 
-    ``usable`` and ``score`` are policies (docs/guides/policies.md); empty: always usable, score 0. ``replaces`` names
-    the schedule that this one adapts, and wins ties against.
+    ``usable`` and ``score`` are policies (docs/guides/policies.md); by default the schedule is always usable and scores
+    0. ``replaces`` names a schedule that this one takes precedence over when their scores are equal.
     """
     if (plan is None) == (not algorithm):
-        raise ValueError("a schedule is either a built-in algorithm or a plan: give one of both")
+        raise ValueError("a schedule is either a built-in algorithm or a plan: give exactly one of them")
     body = b"" if plan is None else plan if isinstance(plan, bytes) else plan.to_bytes()
     number = int(Collective.of(collective))
     return Work(_core.publish_schedule(name, number, root, algorithm, body, usable, score, replaces))
 
 
 def remove_sched(name: str) -> Work:
-    """Removes a schedule; requests under way end with it."""
+    """Removes a schedule. Requests that are already running on it complete normally."""
     return Work(_core.publish_removal(name))
 
 
 def sync(timeout: float | None = None) -> None:
-    """Waits until all that this process published is taken; raises the first refusal since the last call."""
+    """Waits until the log has accepted all of this process's changes.
+
+    Raises the first rejection since the last call.
+    """
     _core.publish_sync(-1.0 if timeout is None else timeout)

@@ -1,5 +1,4 @@
-"""GPUs without another package: arrays in their memory, and streams. THESEUS_DEVICE=cuda is for real ones, cuda-emu for
-emulated ones.
+"""GPU arrays and streams that need no other package. Set THESEUS_DEVICE=cuda, or cuda-emu for emulated GPUs.
 
     from theseus_py import Communicator, device
 
@@ -8,7 +7,7 @@ emulated ones.
         communicator.all_reduce(data)                         # queued on the default stream
         print(data.numpy())                                   # waits for it
 
-Arrays have `__cuda_array_interface__`, so that CuPy, numba and torch take them, as communicators take theirs.
+Arrays have `__cuda_array_interface__`, so that CuPy, numba and torch accept them.
 """
 
 from __future__ import annotations
@@ -45,7 +44,10 @@ class Device:
 
 
 def driver() -> _core.Driver:
-    """Return the driver that THESEUS_DEVICE asks for. InvalidUsage on host memory, UnhandledCudaError without a GPU."""
+    """Return the driver that THESEUS_DEVICE selects.
+
+    Raises InvalidUsage on host memory, and UnhandledCudaError without a GPU.
+    """
     found = _core.gpu_driver()
     if found is None:
         raise InvalidUsage(
@@ -55,13 +57,13 @@ def driver() -> _core.Driver:
 
 
 def count() -> int:
-    """How many GPUs this process sees; 0 on host memory."""
+    """Return the number of visible GPUs; 0 on host memory."""
     found = _core.gpu_driver()
     return 0 if found is None else found.device_count
 
 
 def describe(ordinal: int | None = None) -> Device:
-    """Say what a GPU is; None: the calling thread's current one."""
+    """Return the properties of a GPU (default: the calling thread's current GPU)."""
     found = driver()
     info = found.device_info(current() if ordinal is None else ordinal)
     names = ("ordinal", "name", "sm", "multiprocessors", "memory_bytes", "pci")
@@ -69,19 +71,19 @@ def describe(ordinal: int | None = None) -> Device:
 
 
 def current() -> int:
-    """Return the calling thread's GPU, as cudaSetDevice or set_current left it; 0 where it chose none."""
+    """Return the calling thread's GPU, as set by cudaSetDevice or set_current; 0 by default."""
     return driver().current_device()
 
 
 def set_current(ordinal: int) -> None:
-    """Choose the calling thread's GPU, for what it makes from now on."""
+    """Select the GPU on which the calling thread creates arrays, streams and communicators."""
     driver().set_current_device(ordinal)
 
 
 def handle_of(stream: Any) -> int:
-    """Return the number of a stream: an int, what has `__cuda_stream__`, torch's `cuda_stream`, CuPy's `ptr`.
+    """Return the handle of a stream: an int, or an object with `__cuda_stream__`, `cuda_stream` or `ptr`.
 
-    None, and the array interface's 1, are the default stream, 0.
+    None and the array interface's 1 both mean the default stream, 0.
     """
     if stream is None:
         return 0
@@ -91,7 +93,7 @@ def handle_of(stream: Any) -> int:
         else:
             names = [name for name in ("cuda_stream", "ptr", "handle") if hasattr(stream, name)]
             if not names:
-                raise InvalidArgument(f"{type(stream).__name__} is no stream: it has no __cuda_stream__")
+                raise InvalidArgument(f"{type(stream).__name__} is not a stream: it has no __cuda_stream__")
             stream = getattr(stream, names[0])
     number = int(stream)
     return 0 if number == 1 else number
@@ -106,10 +108,10 @@ def _wait_for(found: _core.Driver, device: int, stream: int) -> None:
 
 
 class Stream:
-    """Work of a GPU in order, apart from other streams. Given back when it is collected; what is queued still runs."""
+    """A CUDA stream. It is destroyed when it is garbage-collected; queued work still runs."""
 
     def __init__(self, ordinal: int | None = None) -> None:
-        """Make a stream on a GPU; None: the calling thread's current one."""
+        """Create a stream on a GPU (default: the calling thread's current GPU)."""
         self._driver = driver()
         self.device = current() if ordinal is None else ordinal
         self.handle = 0
@@ -131,14 +133,14 @@ class Stream:
         return f"<Stream {self.handle:#x} of GPU {self.device}>"
 
     def __del__(self) -> None:
-        # An interpreter that is going down may have taken what this needs; the process's end frees the stream too.
+        # This can fail during interpreter shutdown. Process exit also frees the stream.
         with contextlib.suppress(Exception):
             if self.handle:
                 self._driver.destroy_stream(self.device, self.handle)
 
 
 class _Memory:
-    """Bytes of a GPU, given back with the last array over them; that waits for all work of the GPU."""
+    """A GPU allocation, freed with the last array that refers to it. Freeing waits for all work on the GPU."""
 
     def __init__(self, ordinal: int, size: int) -> None:
         self.driver = driver()
@@ -157,7 +159,7 @@ class Array:
     """A C-ordered array in the memory of a GPU. Slices along the first axis, views and reshapes share its memory."""
 
     def __init__(self, memory: _Memory, offset: int, shape: tuple[int, ...], dtype: np.dtype[Any]) -> None:
-        """For empty() and the methods below."""
+        """Internal; use empty() or from_numpy()."""
         self._memory = memory
         self._offset = offset
         self.shape = shape
@@ -170,17 +172,17 @@ class Array:
 
     @property
     def address(self) -> int:
-        """Where the array begins, in the GPU's memory."""
+        """The array's device address."""
         return self._memory.at + self._offset
 
     @property
     def size(self) -> int:
-        """Elements."""
+        """The number of elements."""
         return math.prod(self.shape)
 
     @property
     def nbytes(self) -> int:
-        """Bytes."""
+        """The size in bytes."""
         return self.size * self.dtype.itemsize
 
     @property
@@ -205,29 +207,31 @@ class Array:
         return f"<Array {self.shape} of {self.dtype} on GPU {self.device}>"
 
     def __getitem__(self, part: slice) -> Array:
-        """A run of the first axis, without a step: array[2:5]."""
+        """Return a slice of the first axis, without a step: array[2:5]."""
         if not isinstance(part, slice) or part.step not in (None, 1) or not self.shape:
-            raise InvalidArgument("an array of a GPU takes slices of the first axis without a step, such as array[2:5]")
+            raise InvalidArgument(
+                "a GPU array supports only slices of the first axis without a step, such as array[2:5]"
+            )
         start, stop, _ = part.indices(self.shape[0])
         rows = max(0, stop - start)
         row_bytes = math.prod(self.shape[1:]) * self.dtype.itemsize
         return Array(self._memory, self._offset + start * row_bytes, (rows, *self.shape[1:]), self.dtype)
 
     def reshape(self, *shape: int) -> Array:
-        """The same elements under another shape."""
+        """Return a view with another shape."""
         if math.prod(shape) != self.size:
             raise InvalidArgument(f"{self.size} elements cannot take the shape {shape}")
         return Array(self._memory, self._offset, shape, self.dtype)
 
     def view(self, dtype: Any) -> Array:
-        """The same bytes as one axis of elements of another type."""
+        """Return a one-dimensional view with another element type."""
         element = numpy_dtype(dtype)
         if self.nbytes % element.itemsize != 0:
-            raise InvalidArgument(f"{self.nbytes} bytes are no whole number of {element}")
+            raise InvalidArgument(f"{self.nbytes} bytes are not a whole number of {element}")
         return Array(self._memory, self._offset, (self.nbytes // element.itemsize,), element)
 
     def copy_from(self, values: npt.ArrayLike, stream: Any = None) -> Array:
-        """Copy host values of this shape in, in stream order; returns when that is done."""
+        """Copy host values of the same shape into the array, in stream order, and wait for the copy."""
         import numpy as np
 
         host = np.asarray(values, self.dtype, order="C")
@@ -237,7 +241,7 @@ class Array:
         return self
 
     def numpy(self, stream: Any = None) -> np.ndarray[Any, Any]:
-        """Return a copy in host memory, taken in stream order; waits for it."""
+        """Return a copy in host memory. The copy runs in stream order, and the call waits for it."""
         import numpy as np
 
         host = np.empty(self.shape, self.dtype)
@@ -251,17 +255,17 @@ class Array:
         return self
 
     def _copy(self, to: int, source: int, stream: int) -> None:
-        _wait_for(self._memory.driver, self.device, stream)  # first: a queued copy could outlive its host array
+        _wait_for(self._memory.driver, self.device, stream)  # wait first: a queued copy could outlive its host array
         if self.nbytes:
             self._memory.driver.copy(self.device, to, source, self.nbytes, stream)
         self._memory.driver.synchronize_stream(self.device, stream)
 
 
 def empty(shape: int | tuple[int, ...], dtype: Any = "float32", ordinal: int | None = None) -> Array:
-    """Return an uninitialised array on a GPU; None: the calling thread's current one.
+    """Return an uninitialised array on a GPU (default: the calling thread's current GPU).
 
-    `dtype` is anything NumPy takes, or a name such as "bfloat16" (needs ml_dtypes). UnhandledCudaError where the memory
-    is not there.
+    `dtype` is any NumPy dtype, or a name such as "bfloat16" (needs ml_dtypes). Raises UnhandledCudaError if GPU memory
+    runs out.
     """
     extents = (shape,) if isinstance(shape, int) else tuple(shape)
     if any(extent < 0 for extent in extents):
@@ -274,7 +278,7 @@ def empty(shape: int | tuple[int, ...], dtype: Any = "float32", ordinal: int | N
 
 
 def from_numpy(values: npt.ArrayLike, ordinal: int | None = None) -> Array:
-    """Return a copy of host values on a GPU; None: the calling thread's current one."""
+    """Copy host values to a new array on a GPU (default: the calling thread's current GPU)."""
     import numpy as np
 
     host = np.asarray(values)

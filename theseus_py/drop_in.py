@@ -1,4 +1,4 @@
-"""Our libnccl.so.2 in place of NVIDIA's, without LD_PRELOAD: the loader takes the one of that name that it has."""
+"""Replaces NVIDIA's libnccl.so.2 without LD_PRELOAD: the loader reuses a loaded library of the same name."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _LIBRARY = "libnccl.so.2"
 
 
 def library_path() -> Path:
-    """Return our libnccl.so.2, as installed with the package. FileNotFoundError where it was not built."""
+    """Return the path of the package's libnccl.so.2. Raises FileNotFoundError if it was not built."""
     path = Path(__file__).parent / "lib" / _LIBRARY
     if path.exists():
         return path
@@ -19,10 +19,10 @@ def library_path() -> Path:
 
 
 def replace_nccl() -> bool:
-    """Make Theseus the NCCL of whatever this process loads from now on: PyTorch, CuPy.
+    """Make libraries that this process loads from now on, such as PyTorch and CuPy, use Theseus as their NCCL.
 
-    Returns False, and changes nothing, where another NCCL came first: its users would hand us its handles.
-    Raises FileNotFoundError where the library was not built.
+    Returns False and changes nothing if another NCCL is already loaded, because its handles would not work with
+    Theseus. Raises FileNotFoundError if the library was not built.
     """
     ours = str(library_path())
     first = _handle_if_loaded(_LIBRARY)
@@ -33,7 +33,7 @@ def replace_nccl() -> bool:
 
 
 def replace_nccl_or_warn() -> None:
-    """For a process that asked for Theseus by THESEUS_DEVICE: a RuntimeWarning where it keeps another NCCL."""
+    """Like replace_nccl, but issues a RuntimeWarning if another NCCL is already loaded."""
     if not replace_nccl():
         warnings.warn(
             f"THESEUS_DEVICE is set, but another {_LIBRARY} was loaded before theseus_py: PyTorch's nccl backend and "

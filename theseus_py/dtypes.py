@@ -1,4 +1,4 @@
-"""Element types: the runtime's twelve, by number, and what NumPy and torch call them."""
+"""The runtime's twelve element types, and their NumPy and torch equivalents."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def size_of(dtype: DataType) -> int:
 def data_type(dtype: Any) -> DataType:
     """Return the DataType that `dtype` means: a DataType, a name ("bfloat16"), a NumPy or a torch dtype.
 
-    Raises InvalidArgument for what cannot be reduced as one number (bool, complex, strings).
+    Raises InvalidArgument for types that are not plain numbers (bool, complex, strings).
     """
     if isinstance(dtype, DataType):
         return dtype
@@ -114,7 +114,7 @@ def data_type(dtype: Any) -> DataType:
 
 
 def numpy_dtype(dtype: Any) -> np.dtype[Any]:
-    """Return the NumPy dtype for what NumPy takes, a DataType, or a name; bfloat16 and float8 need ml_dtypes."""
+    """Return the NumPy dtype for a dtype-like, a DataType or a name. bfloat16 and float8 need ml_dtypes."""
     import numpy as np
 
     element: np.dtype[Any]

@@ -21,7 +21,7 @@ __all__ = [
 
 
 class TheseusError(RuntimeError):
-    """What every failing call raises. `message` names the thing at fault and the way out."""
+    """The base class of all errors. `message` names the cause and the remedy."""
 
     code: ClassVar[int] = 3
 
@@ -37,7 +37,7 @@ class UnhandledCudaError(TheseusError):
 
 
 class SystemError_(TheseusError):
-    """The operating system refused something: memory, a descriptor, a socket."""
+    """A system call failed, or memory or descriptors ran out."""
 
     code = 2
 
@@ -49,13 +49,13 @@ class InternalError(TheseusError):
 
 
 class InvalidArgument(TheseusError, ValueError):
-    """An argument of the call is wrong by itself."""
+    """An argument is invalid."""
 
     code = 4
 
 
 class InvalidUsage(TheseusError):
-    """The call is not allowed now, or ranks made calls that do not fit together."""
+    """The call is not allowed in this state, or the ranks' calls do not match."""
 
     code = 5
 
@@ -67,7 +67,7 @@ class RemoteError(TheseusError):
 
 
 class Timeout(TheseusError, TimeoutError):
-    """The time that the caller allowed has passed."""
+    """The timeout expired."""
 
     code = 8
 

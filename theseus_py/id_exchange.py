@@ -2,7 +2,7 @@
 
     rank 0 -> greeting   which exchange it serves, and a random value
     rank   -> request    which exchange it wants, its rank, a random value, an HMAC over greeting and request
-    rank 0 -> answers    that the rank is admitted; once all ranks have come, an HMAC and the masked id; or an error
+    rank 0 -> answers    "admitted"; once all ranks have arrived, an HMAC and the masked id; or an error
 
 The HMACs and the mask are keyed with THESEUS_JOIN_SECRET, which is never sent. Without one the key is empty, and any
 process that knows the launcher's variables can join.
@@ -34,12 +34,12 @@ _NAME = struct.Struct("!8s16sII")  # magic, hash of the job's name, ranks, numbe
 _GREETING_BYTES = _NAME.size + 16
 _REQUEST = struct.Struct(f"!{_NAME.size}sI?d16s")  # name, rank, has a secret, seconds left, random value
 _TAG_BYTES = 32
-_ANSWER = struct.Struct(f"!BH{_TAG_BYTES}s")  # error code (0: the id follows), length of what follows, HMAC
+_ANSWER = struct.Struct(f"!BH{_TAG_BYTES}s")  # error code (0: the id follows), payload length, HMAC
 _ADMITTED = 7  # the code of InProgress
 _CANDIDATE_PORTS = 8  # tried after MASTER_PORT, which torch's store or torchrun itself may hold
 _MAX_UNIDENTIFIED = 256  # connections that have sent no request yet
 _REPLY_SECONDS = 2.0
-_REPORT_SECONDS = 3.0  # how long a rank 0 that has no id tries to tell the others why
+_REPORT_SECONDS = 3.0  # how long rank 0 tries to report its failure to the other ranks
 _Endpoint = tuple[int, Any]  # address family, socket address
 
 
@@ -59,7 +59,7 @@ class Exchange:
 
     @property
     def name(self) -> bytes:
-        """What has to be equal on all ranks of this exchange. It is public."""
+        """The public identifier of this exchange, which must be equal on all ranks."""
         return _NAME.pack(_MAGIC, hashlib.sha256(os.fsencode(self.job)).digest()[:16], self.ranks, self.number)
 
     def tag(self, purpose: bytes, message: bytes) -> bytes:
@@ -72,7 +72,7 @@ class Exchange:
         return bytes(a ^ b for a, b in zip(data, stream, strict=True))
 
     def difference(self, name: bytes) -> str:
-        """Return what sets another process's exchange apart, to be appended to a timeout's message."""
+        """Describe how another process's exchange differs from this one, for a timeout's message."""
         _, job, ranks, number = _NAME.unpack(name)
         if job != _NAME.unpack(self.name)[1]:
             return "; a process of another job uses this address: give all ranks of one job the same THESEUS_JOB_ID"
@@ -100,7 +100,7 @@ def _endpoints(exchange: Exchange) -> list[list[_Endpoint]]:
 
 
 def _is_foreign_user(connection: socket.socket) -> bool:
-    """Abstract sockets have no permissions, and every user can list their names."""
+    """Checks the peer's user, because abstract sockets have no permissions and every user can list them."""
     if connection.family != socket.AF_UNIX:
         return False
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII"))
@@ -135,7 +135,7 @@ def ask(exchange: Exchange) -> bytes:
 
 
 def _request(exchange: Exchange, connection: socket.socket, address: Any) -> tuple[bytes, bytes]:
-    """Send the request; return the name of the listener's exchange, and all that was said. OSError: it is no rank 0."""
+    """Send the request; return the listener's exchange name and the transcript. OSError: the listener is not rank 0."""
     connection.settimeout(_REPLY_SECONDS)
     connection.connect(address)
     greeting = _read(connection, _GREETING_BYTES, time.monotonic() + _REPLY_SECONDS)
@@ -184,7 +184,7 @@ def _read(connection: socket.socket, size: int, deadline: float) -> bytes:
 
 
 def serve(exchange: Exchange, create: Callable[[], bytes]) -> bytes:
-    """Make the id, hand it to all other ranks, and return it. What goes wrong is also sent to the ranks that came."""
+    """Create the id, send it to all other ranks, and return it. Errors are also sent to the connected ranks."""
     with contextlib.closing(_Server(exchange)) as server:
         server.listen()
         try:
@@ -204,7 +204,7 @@ def serve(exchange: Exchange, create: Callable[[], bytes]) -> bytes:
 
 
 class _Server:
-    """Serves all connections side by side, so that a silent one delays no other."""
+    """Serves all connections concurrently, so that an idle one does not delay the others."""
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
@@ -212,7 +212,7 @@ class _Server:
         self._unidentified: dict[socket.socket, bytes] = {}  # greeting and the request so far; oldest first
         self._ranks: dict[int, tuple[socket.socket, bytes]] = {}  # connection and transcript
         self._deadline = exchange.deadline
-        self._note = ""  # what may have kept ranks out
+        self._note = ""  # a possible reason why ranks are missing
 
     def listen(self) -> None:
         exchange, reasons = self._exchange, []
@@ -252,7 +252,7 @@ class _Server:
                         self._bind(family, where)
 
     def _check_for_second_rank_0(self, family: int, address: Any) -> None:
-        """Two jobs of one name at neighbouring ports would share out their ranks at random."""
+        """Two jobs with the same name on neighbouring ports would get each other's ranks."""
         with contextlib.suppress(OSError), socket.socket(family) as connection:
             if _request(self._exchange, connection, address)[0] == self._exchange.name:
                 raise _joined_twice(0)
@@ -344,7 +344,7 @@ class _Server:
 
 
 def _send(connection: socket.socket, data: bytes) -> bool:
-    """All that is sent on a connection fits into the smallest socket buffer, so this never waits."""
+    """Never blocks: everything sent on a connection fits into the smallest socket buffer."""
     try:
         connection.sendall(data, socket.MSG_NOSIGNAL)
     except OSError:

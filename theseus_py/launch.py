@@ -23,7 +23,7 @@ _BATCH_JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 
 @dataclass(frozen=True)
 class Place:
-    """Where a process stands in its launch. `address` and `port`, where known, say where rank 0 can be reached."""
+    """A process's rank in its launch. `address` and `port` locate rank 0, if they are known."""
 
     rank: int
     ranks: int
@@ -69,9 +69,9 @@ _LAUNCHERS = (
 
 
 def discover(environ: Mapping[str, str], *, rank: int | None = None, ranks: int | None = None) -> Place:
-    """Return this process's place. Explicit `rank` and `ranks` win over every launcher's variables.
+    """Return this process's place. Explicit `rank` and `ranks` override every launcher's variables.
 
-    Raises InvalidUsage where nothing names a rank, InvalidArgument for values that make no sense.
+    Raises InvalidUsage if no rank is given, and InvalidArgument for invalid values.
     """
     if (rank is None) != (ranks is None):
         raise InvalidArgument("rank and ranks must be given together")
@@ -100,7 +100,7 @@ def discover(environ: Mapping[str, str], *, rank: int | None = None, ranks: int 
 
 def _checked(place: Place, environ: Mapping[str, str]) -> Place:
     if place.ranks < 1 or not 0 <= place.rank < place.ranks:
-        raise InvalidArgument(f"{place.source} says rank {place.rank} of {place.ranks} ranks, which cannot be")
+        raise InvalidArgument(f"{place.source} gives rank {place.rank} of {place.ranks} ranks, which is out of range")
     address = environ.get("MASTER_ADDR") or None
     port = _integer(environ, "MASTER_PORT")
     if port is not None and not 0 < port < 65536:
@@ -108,7 +108,7 @@ def _checked(place: Place, environ: Mapping[str, str]) -> Place:
     if address is None and place.source == "SLURM":
         address = _first_host(environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST") or "")
     if port is None and address is not None:
-        # The same on every rank, and another one for another job.
+        # The port is the same on every rank and differs between jobs.
         port = 20000 + int.from_bytes(hashlib.sha256(os.fsencode(place.job)).digest()[:2], "big") % 20000
     secret = os.fsencode(environ.get("THESEUS_JOIN_SECRET", "").strip(" \t\r\n"))
     return replace(place, address=address, port=port, secret=secret)
@@ -151,11 +151,11 @@ _exchanges: dict[str, int] = {}
 
 
 def exchange_unique_id(place: Place, create: Callable[[], bytes], timeout: float | None = None) -> bytes:
-    """Return the unique id that rank 0 made with `create`, on every rank. Call it equally often on each.
+    """Return on every rank the unique id that rank 0 made with `create`. All ranks must call it equally often.
 
-    Over a socket that only this user of this machine can use where all ranks are local and nothing else is known, else
-    over TCP at `address` and the ports above `port`. Raises Timeout when ranks are missing after `timeout` seconds
-    (default: THESEUS_INIT_TIMEOUT), InvalidUsage when this rank's THESEUS_JOIN_SECRET is not that of rank 0.
+    If all ranks are local and no address is known, they use a Unix socket restricted to this user. Otherwise they use
+    TCP at `address`, on the ports above `port`. Raises Timeout if ranks are missing after `timeout` seconds (default:
+    THESEUS_INIT_TIMEOUT), and InvalidUsage if this rank's THESEUS_JOIN_SECRET differs from rank 0's.
     """
     if place.ranks == 1:
         return create()
@@ -167,10 +167,11 @@ def exchange_unique_id(place: Place, create: Callable[[], bytes], timeout: float
     all_local = place.local_ranks == place.ranks
     if place.address is None and not all_local:
         raise InvalidUsage(
-            f"{place.source} started ranks on several hosts, and nothing says where rank 0 is: set MASTER_ADDR and "
-            "MASTER_PORT to an address and a free port of rank 0's host (mpirun -x MASTER_ADDR=... -x MASTER_PORT=...)"
+            f"{place.source} started ranks on several hosts, but the address of rank 0 is unknown: set MASTER_ADDR "
+            "and MASTER_PORT to an address and a free port of rank 0's host (mpirun -x MASTER_ADDR=... -x "
+            "MASTER_PORT=...)"
         )
-    # Ranks of one local launch have one parent, where the launcher gave the job no name.
+    # If the launcher gave the job no name, the ranks' common parent process identifies it.
     job = place.job if place.job.strip("/") or place.address is not None else f"parent {os.getppid()}"
     if timeout is None:
         timeout = settings.seconds("THESEUS_INIT_TIMEOUT")

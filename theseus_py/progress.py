@@ -1,4 +1,4 @@
-"""Tells LEVELLER's agent of this host, if there is one, how far the training is (leveller/jobs/theseus.py)."""
+"""Reports training progress to the host's LEVELLER agent, if there is one (leveller/jobs/theseus.py)."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ __all__ = ["step"]
 _NAME = "\0theseus-leveller"
 _HELLO, _STEP, _VERSION = 1, 4, 1
 _RETRY_SECONDS = 2.0
-#: The agent takes a longer stride for a jump (leveller/core/pace.py).
-_MOST_AT_ONCE = 10**6
+#: The agent treats a larger increase as a jump of the counter (leveller/core/pace.py).
+_MAX_AT_ONCE = 10**6
 
 
 class _Progress:
-    """One a process. Whoever says a step never waits: what the agent does not take at once is not said."""
+    """One per process. Reporting never blocks: a report is dropped if the agent's socket is full."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -34,10 +34,10 @@ class _Progress:
             self._completed += count
             if self._connection is None and time.monotonic() < self._try_at:
                 return
-            self._say()
+            self._report()
 
-    def _say(self) -> None:
-        if os.getpid() != self._pid:  # a forked child is no rank
+    def _report(self) -> None:
+        if os.getpid() != self._pid:  # a forked child is not a rank
             return
         if self._connection is None and not self._connect():
             return
@@ -91,18 +91,18 @@ _progress = _Progress()
 
 
 def step(count: int = 1) -> None:
-    """Says that `count` further iterations of the training are complete.
+    """Reports that `count` more training iterations are complete.
 
-    LEVELLER's agent then needs no log to know how the job does; ranks of a job may all say it, or one. Where no agent
-    listens it costs a look at the clock. A process without LEVELLER_JOB, THESEUS_JOB_ID or
-    MASTER_ADDR belongs to no job, and says nothing. Raises ValueError where `count` is below 1. A count above
-    a million (a time, a number of tokens) gets a warning, and counts as one iteration.
+    LEVELLER's agent then does not need to parse the job's log. One rank or all ranks may call it. Without an agent, a
+    call costs one clock read. A process without LEVELLER_JOB, THESEUS_JOB_ID or MASTER_ADDR belongs to no job and
+    reports nothing. Raises ValueError if `count` is below 1. A count above one million (probably a time or a number of
+    tokens) causes a warning and counts as one iteration.
     """
     if count < 1:
-        raise ValueError(f"iterations that are complete are 1 or more, not {count}")
-    if not count <= _MOST_AT_ONCE:
+        raise ValueError(f"the number of completed iterations must be 1 or more, not {count}")
+    if not count <= _MAX_AT_ONCE:
         warnings.warn(
-            f"step() takes the iterations since its last call, at most {_MOST_AT_ONCE}: this call counts as one",
+            f"step() takes the iterations since its last call, at most {_MAX_AT_ONCE}: this call counts as one",
             RuntimeWarning,
             stacklevel=2,
         )

@@ -1,9 +1,8 @@
 """Starts local ranks as processes, on one or several virtual hosts, and watches them.
 
-A *virtual host* is a name plus loopback addresses of its own: ranks of different virtual hosts share no memory and
-talk over TCP, one connection per rail, so that a laptop runs what a cluster would. Ranks report through a pipe
-(`report`), one JSON object a line; the parent hands every report on while the ranks run. The first rank that fails ends
-all of them.
+A *virtual host* is a name plus loopback addresses of its own: ranks of different virtual hosts share no memory and talk
+over TCP, one connection per rail, so that a laptop runs what a cluster would. Ranks report through a pipe (`report`),
+one JSON object per line, and the parent delivers each report as it arrives. If one rank fails, all are stopped.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class Layout:
     ranks: int
     hosts: int = 1
     rails: int = 1
-    # Of the hosts' names. Jobs that name virtual hosts alike share their paced NICs.
+    # The prefix of the host names. Jobs whose virtual hosts have the same names share their paced NICs.
     prefix: str = "host"
 
     def __post_init__(self) -> None:
@@ -93,7 +92,7 @@ def report(kind: str, **values: Any) -> None:
     if descriptor is None:
         return
     data = (json.dumps({"kind": kind, **values}) + "\n").encode()
-    # A parent that is gone ends this rank by other means; a lost report must not hide the error being reported.
+    # If the parent is gone, the kernel kills this rank. A lost report must not hide the error being reported.
     with contextlib.suppress(OSError):
         while data:
             data = data[os.write(int(descriptor), data) :]
@@ -107,7 +106,7 @@ def die_with_parent() -> None:
 
 
 def end_with(error: Exception) -> NoReturn:
-    """Called by a rank: reports why it ends, and ends it. A traceback only where the error is no foreseen one."""
+    """Called by a rank: reports the error and exits. Prints a traceback only for unexpected types of error."""
     # torch appends the C++ stack to its messages.
     lines = str(error).strip().splitlines()
     report("error", message=lines[0] if lines else type(error).__name__)
@@ -125,7 +124,7 @@ def spawn(
     environment: Mapping[str, str] | None = None,
     timeout: float | None = None,
 ) -> None:
-    """Runs `command` once per rank and returns when all have ended well.
+    """Runs `command` once per rank and returns when all have exited successfully.
 
     Standard output is inherited. `environment` is added to the parent's own. Raises RankFailed for the first rank that
     fails, or when `timeout` seconds have passed; by then no rank is left running.

@@ -18,14 +18,14 @@ from theseus_py.communicator import LoadedPlan
 from theseus_py.errors import TheseusError
 
 
-def seconds_of(work: Callable[[], None], settle: Callable[[], None], patience: float) -> float:
-    """Of one `work`, queued as often as fits into `patience` seconds, at least 3 times."""
+def seconds_of(work: Callable[[], None], settle: Callable[[], None], duration: float) -> float:
+    """Of one `work`, queued as often as fits into `duration` seconds, at least 3 times."""
     work()
     settle()
     start = time.perf_counter()
     work()
     settle()
-    times = min(500, max(3, int(patience / max(time.perf_counter() - start, 1e-6))))
+    times = min(500, max(3, int(duration / max(time.perf_counter() - start, 1e-6))))
     start = time.perf_counter()
     for _ in range(times):
         work()
@@ -33,35 +33,35 @@ def seconds_of(work: Callable[[], None], settle: Callable[[], None], patience: f
     return (time.perf_counter() - start) / times
 
 
-def device_copy(size: int, patience: float) -> float:
+def device_copy(size: int, duration: float) -> float:
     """Bytes a second of a plain copy inside GPU 0, counted once: what a collective's bus bandwidth is compared with."""
     driver, stream = device.driver(), device.Stream(0)
     source, to = device.empty(size, np.uint8, 0).fill_bytes(1), device.empty(size, np.uint8, 0)
     copy = lambda: driver.copy(0, to.address, source.address, size, stream.handle)  # noqa: E731
-    return size / seconds_of(copy, stream.synchronize, patience)
+    return size / seconds_of(copy, stream.synchronize, duration)
 
 
-def ceilings(sizes: Sequence[int], patience: float) -> Iterator[Row]:
+def ceilings(sizes: Sequence[int], duration: float) -> Iterator[Row]:
     """Device copies, pinned and ordinary host memory, other GPUs."""
     part = "ceiling"
     driver, stream = device.driver(), device.Stream(0)
     for size in sizes:
-        rate = device_copy(size, patience)
+        rate = device_copy(size, duration)
         yield Row(part, f"device copy {format_size(size)}", GOOD, f"{rate / 1e9:.4g} GB/s", values={"rate": rate})
     size = sizes[-1]
     memory = device.empty(size, np.uint8, 0).fill_bytes(1)
     pinned = driver.allocate_pinned(size)
     for what, to, source in (("to pinned", pinned, memory.address), ("from pinned", memory.address, pinned)):
         copy = lambda to=to, source=source: driver.copy(0, to, source, size, stream.handle)  # noqa: E731
-        rate = size / seconds_of(copy, stream.synchronize, patience)
+        rate = size / seconds_of(copy, stream.synchronize, duration)
         yield Row(part, f"{what} memory {format_size(size)}", GOOD, f"{rate / 1e9:.4g} GB/s", values={"rate": rate})
     driver.release_pinned(pinned)
     for other in range(1, driver.device_count):
-        yield _peer(part, driver, stream, memory, other, size, patience)
+        yield _peer(part, driver, stream, memory, other, size, duration)
 
 
 def _peer(
-    part: str, driver: _core.Driver, stream: device.Stream, memory: device.Array, other: int, size: int, patience: float
+    part: str, driver: _core.Driver, stream: device.Stream, memory: device.Array, other: int, size: int, duration: float
 ) -> Row:
     what = f"GPU 0 to {other}, {format_size(size)}"
     if not driver.can_access_peer(0, other):
@@ -69,17 +69,17 @@ def _peer(
     driver.enable_peer(0, other)
     there = device.empty(size, np.uint8, other)
     copy = lambda: driver.copy(0, there.address, memory.address, size, stream.handle)  # noqa: E731
-    rate = size / seconds_of(copy, stream.synchronize, patience)
+    rate = size / seconds_of(copy, stream.synchronize, duration)
     return Row(part, what, GOOD, f"{rate / 1e9:.4g} GB/s", values={"rate": rate})
 
 
-def copy_blocks(size: int, patience: float) -> Iterator[Row]:
+def copy_blocks(size: int, duration: float) -> Iterator[Row]:
     """A copy by a kernel of so many thread blocks, against the driver's own copy."""
     driver, stream = device.driver(), device.Stream(0)
     info = driver.device_info(0)
     kernel = Kernel.load(driver, 0, "copy", COPY)
     source, to = device.empty(size, np.uint8, 0).fill_bytes(3), device.empty(size, np.uint8, 0).fill_bytes(0)
-    whole = device_copy(size, patience)
+    whole = device_copy(size, duration)
     threads = min(512, info["max_threads"])
     blocks = 1
     while blocks <= 2 * info["multiprocessors"]:
@@ -87,7 +87,7 @@ def copy_blocks(size: int, patience: float) -> Iterator[Row]:
         launch = lambda grid=grid: kernel.launch(  # noqa: E731
             grid, threads, words(to.address, source.address, size // 16), stream.handle
         )
-        rate = size / seconds_of(launch, stream.synchronize, patience)
+        rate = size / seconds_of(launch, stream.synchronize, duration)
         yield Row(
             "TBs",
             f"copy kernel {format_size(size)}, {blocks} TBs of {threads}",
@@ -163,17 +163,17 @@ class _Planned:
         core.run_plan(plan.id, int(plan.collective), send, receive, count, 7, 0, 0, stream)
 
 
-def plan_blocks(size: int, lanes: Sequence[int], patience: float) -> Iterator[Row]:
+def plan_blocks(size: int, lanes: Sequence[int], duration: float) -> Iterator[Row]:
     """Two ranks on GPU 0, an all-gather over 1, 2, 4... channels."""
     case = Case("all_gather", 2, size // 4)
-    whole = device_copy(size, patience)
+    whole = device_copy(size, duration)
     for count in lanes:
         world = OurWorld([0, 0])
         try:
             plans = _load(world, all_gather_plan(count))
             planned = _Planned(world, plans)
             buffers = Buffers(planned, [case])
-            seconds = buffers.seconds(case, patience)
+            seconds = buffers.seconds(case, duration)
             wrong = buffers.wrong(case)
         except TheseusError as error:
             yield Row(

@@ -16,7 +16,7 @@ from benchmarks.gpu.world import OurWorld
 from theseus_py import _core, device, group
 
 _COUNT = 5000
-_PATIENCE = 10.0
+_TIMEOUT = 10.0
 
 
 def expect(condition: bool, otherwise: str) -> None:
@@ -103,7 +103,7 @@ def aborted() -> None:
     expect(not world.streams[0].done(), "it did not wait for its peer")
     aborting = threading.Thread(target=world.communicators[0].abort, daemon=True)
     aborting.start()
-    aborting.join(_PATIENCE)
+    aborting.join(_TIMEOUT)
     expect(not aborting.is_alive(), "abort() did not come back")
     world.streams[0].synchronize()
     world.communicators[1].abort()
@@ -130,7 +130,7 @@ def prepared_meanwhile() -> None:
     world.communicators[0].all_reduce(data[0], stream=world.streams[0])
     preparing = threading.Thread(target=prepare, daemon=True)
     preparing.start()
-    preparing.join(_PATIENCE / 2)
+    preparing.join(_TIMEOUT / 2)
     before = list(done)
     world.communicators[1].all_reduce(data[1], stream=world.streams[1])
     for stream in world.streams:

@@ -36,17 +36,17 @@ def cases_of(collective: str, sizes: Sequence[int], ranks: int, room: int) -> li
     return cases
 
 
-def one_gpu(collective: str, sizes: Sequence[int], ranks: int, patience: float) -> Iterator[Row]:
+def one_gpu(collective: str, sizes: Sequence[int], ranks: int, duration: float) -> Iterator[Row]:
     """Ours, `ranks` of them on GPU 0, one thread; large sizes are compared with a plain device copy, the ceiling."""
-    copy = device_copy(min(sizes[-1], 256 << 20), patience)
+    copy = device_copy(min(sizes[-1], 256 << 20), duration)
     room = int(device.describe(0).memory_bytes * _SHARE)
     cases = cases_of(collective, sizes, ranks, room)
-    yield from _measure(f"{ranks} ranks on a GPU", OurWorld([0] * ranks), cases, patience, copy)
+    yield from _measure(f"{ranks} ranks on a GPU", OurWorld([0] * ranks), cases, duration, copy)
     for size in sizes[len(cases) :]:
         yield Row(f"{ranks} ranks on a GPU", f"{collective} {format_size(size)}", LEFT_OUT, note="no room for it")
 
 
-def one_each(collective: str, sizes: Sequence[int], patience: float) -> Iterator[Row]:
+def one_each(collective: str, sizes: Sequence[int], duration: float) -> Iterator[Row]:
     """Ours, one rank on each GPU, and the real NCCL on the same buffers' sizes."""
     gpus = list(range(device.count()))
     room = int(device.describe(0).memory_bytes * _SHARE) * len(gpus)
@@ -56,27 +56,27 @@ def one_each(collective: str, sizes: Sequence[int], patience: float) -> Iterator
     try:
         world = NcclWorld(gpus)
         nccl = world.version
-        for row in _measure(f"NCCL {nccl}", world, cases, patience, 0):
+        for row in _measure(f"NCCL {nccl}", world, cases, duration, 0):
             if row.verdict == GOOD:
                 theirs[row.values["bytes"]] = row.values["seconds"]
             yield row
     except (Refused, TheseusError) as error:
         yield Row("NCCL", collective, LEFT_OUT, note=shorten(str(error)))
-    for row in _measure(f"{len(gpus)} GPUs", OurWorld(gpus), cases, patience, 0):
+    for row in _measure(f"{len(gpus)} GPUs", OurWorld(gpus), cases, duration, 0):
         if row.verdict == GOOD and row.values["bytes"] in theirs:
             ratio = theirs[row.values["bytes"]] / row.values["seconds"]
             row = Row(**{**row.__dict__, "against": f"{ratio:.2f} times NCCL {nccl}"})
         yield row
 
 
-def _measure(part: str, world: World, cases: Sequence[Case], patience: float, copy: float) -> Iterator[Row]:
+def _measure(part: str, world: World, cases: Sequence[Case], duration: float, copy: float) -> Iterator[Row]:
     if not cases:
         return
     buffers = Buffers(world, cases)
     for case in cases:
         what = f"{case.collective} {format_size(case.bytes)}"
         try:
-            seconds = buffers.seconds(case, patience)
+            seconds = buffers.seconds(case, duration)
             wrong = buffers.wrong(case)
         except (Refused, TheseusError) as error:
             yield Row(part, what, BAD, note=shorten(f"{type(error).__name__}: {error}"))

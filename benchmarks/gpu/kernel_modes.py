@@ -16,7 +16,7 @@ from benchmarks.harness.report import format_size
 from theseus_py import _core, device
 
 
-def measure_mode(collectives: Sequence[str], sizes: Sequence[int], ranks: int, patience: float) -> Iterator[Row]:
+def measure_mode(collectives: Sequence[str], sizes: Sequence[int], ranks: int, duration: float) -> Iterator[Row]:
     """As THESEUS_KERNELS says: each case once, until its kernels are there, then timed."""
     room = int(device.describe(0).memory_bytes * 0.5)
     driver = device.driver()
@@ -30,7 +30,7 @@ def measure_mode(collectives: Sequence[str], sizes: Sequence[int], ranks: int, p
             start = time.perf_counter()
             kernels = _core.settle_kernels(driver, 0)
             waited = time.perf_counter() - start
-            seconds = buffers.seconds(case, patience)
+            seconds = buffers.seconds(case, duration)
             wrong = buffers.wrong(case)
             values = {"bytes": case.bytes, "seconds": seconds, "wrong": wrong, "waited": waited, **kernels}
             what = f"{collective} {format_size(case.bytes)}"
@@ -39,10 +39,10 @@ def measure_mode(collectives: Sequence[str], sizes: Sequence[int], ranks: int, p
 
 
 def generated_against_interpreted(
-    collectives: Sequence[str], sizes: Sequence[int], ranks: int, patience: float, seconds: float
+    collectives: Sequence[str], sizes: Sequence[int], ranks: int, duration: float, seconds: float
 ) -> Iterator[Row]:
     """Both modes, each in a process of its own, as the setting is read once a process."""
-    arguments = {"collectives": collectives, "sizes": sizes, "ranks": ranks, "patience": patience}
+    arguments = {"collectives": collectives, "sizes": sizes, "ranks": ranks, "duration": duration}
     found: dict[str, dict[str, Row]] = {}
     for mode in ("interpreted", "generated"):
         rows: list[Row] = []
@@ -80,7 +80,7 @@ def sanitize(tools: Sequence[str], collectives: Sequence[str], ranks: int, secon
         note = "compute-sanitizer is not installed: CUDA's toolkit has it"
         yield Row("sanitizer", ", ".join(tools), LEFT_OUT, note=note)
         return
-    arguments = {"ranks": ranks, "sizes": [8, 1 << 16], "patience": 0.0}
+    arguments = {"ranks": ranks, "sizes": [8, 1 << 16], "duration": 0.0}
     for tool in tools:
         for collective in collectives:
             part = Part(

@@ -51,7 +51,7 @@ class Plan:
         return [8, 4 * _KIB, 64 * _KIB, _MIB, 16 * _MIB, 256 * _MIB, _GIB]
 
     @property
-    def patience(self) -> float:
+    def duration(self) -> float:
         """Seconds that one size is timed."""
         if self.emulated:
             return 0.02
@@ -77,7 +77,7 @@ def parts_of(plan: Plan) -> Iterator[Part]:
     for ranks in (2,) if plan.quick or plan.emulated else (2, 4):
         for collective in COLLECTIVES:
             arguments: dict[str, Any] = {"collective": collective, "sizes": plan.sizes, "ranks": ranks}
-            arguments |= {"patience": plan.patience}
+            arguments |= {"duration": plan.duration}
             yield Part(f"{ranks} ranks on a GPU", "benchmarks.gpu.collectives", "one_gpu", plan.limit(12), arguments)
     yield from _processes_and_nccl(plan)
     yield from _kernels(plan)
@@ -86,10 +86,10 @@ def parts_of(plan: Plan) -> Iterator[Part]:
 def _bandwidth(plan: Plan) -> Iterator[Part]:
     sizes = [64 * _KIB, _MIB] if plan.emulated else [16 * _MIB, 256 * _MIB, _GIB]
     yield Part(
-        "ceiling", "benchmarks.gpu.bandwidth", "ceilings", plan.limit(15), {"sizes": sizes, "patience": plan.patience}
+        "ceiling", "benchmarks.gpu.bandwidth", "ceilings", plan.limit(15), {"sizes": sizes, "duration": plan.duration}
     )
     size = _MIB if plan.emulated else 256 * _MIB
-    arguments = {"size": size, "patience": plan.patience}
+    arguments = {"size": size, "duration": plan.duration}
     yield Part("TBs of a copy", "benchmarks.gpu.bandwidth", "copy_blocks", plan.limit(15), arguments)
     lanes = [1, 2, 4] if plan.emulated else [1, 2, 4, 8, 16, 32]
     yield Part(
@@ -107,7 +107,7 @@ def _processes_and_nccl(plan: Plan) -> Iterator[Part]:
     if plan.gpus < 2:
         return
     for collective in COLLECTIVES:
-        arguments = {"collective": collective, "sizes": plan.sizes, "patience": plan.patience}
+        arguments = {"collective": collective, "sizes": plan.sizes, "duration": plan.duration}
         yield Part(f"{plan.gpus} GPUs", "benchmarks.gpu.collectives", "one_each", plan.limit(20), arguments)
 
 
@@ -115,7 +115,7 @@ def _kernels(plan: Plan) -> Iterator[Part]:
     sizes = [8, 64 * _KIB] if plan.emulated else [8, 64 * _KIB, _MIB, 64 * _MIB]
     collectives = ["all_reduce"] if plan.emulated or plan.quick else ["all_reduce", "all_gather", "alltoall"]
     seconds = plan.limit(20)
-    arguments: dict[str, Any] = {"collectives": collectives, "sizes": sizes, "ranks": 2, "patience": plan.patience}
+    arguments: dict[str, Any] = {"collectives": collectives, "sizes": sizes, "ranks": 2, "duration": plan.duration}
     yield Part(
         "generated kernels",
         "benchmarks.gpu.kernel_modes",

@@ -185,8 +185,8 @@ class Buffers:
         streams = self._world.streams
         return sum(wrong_elements(case, rank, part, streams[rank]) for rank, part in enumerate(parts))
 
-    def seconds(self, case: Case, patience: float) -> float:
-        """Of one call: the mean over as many as fit into `patience`, 3 to 200, queued one behind the other."""
+    def seconds(self, case: Case, duration: float) -> float:
+        """Of one call: the mean over as many as fit into `duration`, 3 to 200, queued one behind the other."""
         self.launch(case)
         self.settle()
         self._world.ready()
@@ -194,7 +194,7 @@ class Buffers:
         self.launch(case)
         self.settle()
         once = max(time.perf_counter() - start, 1e-6)
-        times = min(200, max(3, int(patience / once)))
+        times = min(200, max(3, int(duration / once)))
         start = time.perf_counter()
         for _ in range(times):
             self.launch(case)

@@ -28,7 +28,7 @@ _NAMES: dict[str, Collective] = {
     "reduce_scatter": "ReduceScatter",
 }
 # Without adaptation a dead NIC is not survived: only with patience can its end be seen.
-_OFF = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_FIRST_AID": "0", "THESEUS_HEARTBEAT_TIMEOUT": "600"}
+_OFF = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_FAILOVER": "0", "THESEUS_HEARTBEAT_TIMEOUT": "600"}
 
 
 @dataclass(frozen=True)
@@ -62,17 +62,17 @@ def known_variants() -> list[Variant]:
     return [
         Variant("unadapted", "the normal schedule, whatever happens", lambda: None, _OFF),
         Variant(
-            "first aid",
+            "failover",
             "the normal schedule; chunks take whichever rail is free",
-            lambda: _lacks("THESEUS_FIRST_AID"),
-            {**_OFF, "THESEUS_FIRST_AID": "1"},
+            lambda: _lacks("THESEUS_FAILOVER"),
+            {**_OFF, "THESEUS_FAILOVER": "1"},
             settles=1,
         ),
         Variant(
             GIVEN,
             "a schedule made for the caps, which are told",
             _no_planner,
-            {**_OFF, "THESEUS_FIRST_AID": "1"},
+            {**_OFF, "THESEUS_FAILOVER": "1"},
             plans=True,
         ),
         Variant(
@@ -82,7 +82,7 @@ def known_variants() -> list[Variant]:
             {
                 "THESEUS_AGENT": agent_command(),
                 "THESEUS_ADAPT": "on",
-                "THESEUS_FIRST_AID": "1",
+                "THESEUS_FAILOVER": "1",
             },
             settles=3,
             settle_seconds=10.0,  # what was slow before has to be found sound first

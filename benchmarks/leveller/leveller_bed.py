@@ -23,7 +23,7 @@ _ROOT = Path(__file__).resolve().parents[2]
 _RANK = Path(__file__).with_name("leveller_rank.py")
 _PORT = 7400
 # The shortest time, in microseconds, after which TCP takes what nobody acknowledges for lost. From Linux 6.11 on.
-_PATIENCE, _PATIENT = Path("/proc/sys/net/ipv4/tcp_rto_min_us"), 2_000_000
+_MIN_RTO_FILE, _MIN_RTO_US = Path("/proc/sys/net/ipv4/tcp_rto_min_us"), 2_000_000
 # Two ranks a job, and up to eight of them on few cores: whoever waits gives way.
 _SETTINGS = {"THESEUS_SPIN": "0", "THESEUS_ADAPT": "off", "THESEUS_AGENT": "off"}
 
@@ -121,8 +121,8 @@ class Cluster:
 
     def _be_patient(self) -> None:
         """Sets on all hosts what the guide advises where connections have to wait, before there are any."""
-        command = [sys.executable, "-c", f"open({str(_PATIENCE)!r}, 'w').write('{_PATIENT}')"]
-        if _PATIENCE.exists():
+        command = [sys.executable, "-c", f"open({str(_MIN_RTO_FILE)!r}, 'w').write('{_MIN_RTO_US}')"]
+        if _MIN_RTO_FILE.exists():
             for process in [self.bed.start(host, command) for host in range(self.bed.shape.hosts)]:
                 process.wait(30)
 

@@ -35,11 +35,13 @@ def main() -> int:
     made.add_argument("--most", type=int, help="ranks; 4096 if not given, and 1024 with --quick")
     made.add_argument("--rails", type=int, default=4, help="of a host")
     made.add_argument("--limit", type=float, default=6.0, help="GiB that a process may hold")
-    made.add_argument("--patience", type=float, default=120.0, help="seconds of processor time a process may take")
+    made.add_argument(
+        "--cpu-seconds", "--patience", type=float, default=120.0, help="seconds of processor time a process may take"
+    )
     made.add_argument("--one", nargs=2, metavar=("COLLECTIVE", "RANKS"), help=argparse.SUPPRESS)
     given = made.parse_args()
     if given.one:
-        print(json.dumps(_measure(given.one[0], int(given.one[1]), given.rails, given.limit, given.patience)))
+        print(json.dumps(_measure(given.one[0], int(given.one[1]), given.rails, given.limit, given.cpu_seconds)))
         return 0
     machine = describe()
     print(in_words(machine) + f"; {RANKS_PER_HOST} ranks a host, {given.rails} rails")
@@ -74,23 +76,25 @@ def _scales(most: int, quick: bool) -> list[int]:
 
 
 def _in_process(collective: str, ranks: int, given: argparse.Namespace) -> dict[str, Any]:
-    numbers = ["--rails", str(given.rails), "--limit", str(given.limit), "--patience", str(given.patience)]
+    numbers = ["--rails", str(given.rails), "--limit", str(given.limit), "--cpu-seconds", str(given.cpu_seconds)]
     command = python_command("benchmarks.resccl.compile_scale", "--one", collective, str(ranks), *numbers)
     done = subprocess.run(command, capture_output=True, text=True)
     named = {"collective": collective, "ranks": ranks}
     if done.returncode != 0:
-        words = done.stderr.strip().splitlines() or [f"ended with {done.returncode}; --patience {given.patience:g} s"]
+        words = done.stderr.strip().splitlines() or [
+            f"ended with {done.returncode}; --cpu-seconds {given.cpu_seconds:g} s"
+        ]
         memory = f"; --limit {given.limit:g} GiB" if "MemoryError" in words[-1] else ""
         return {**named, "error": words[-1] + memory}
     measured: dict[str, Any] = json.loads(done.stdout)
     return {**named, **measured}
 
 
-def _measure(collective: str, ranks: int, rails: int, limit: float, patience: float) -> dict[str, Any]:
+def _measure(collective: str, ranks: int, rails: int, limit: float, cpu_seconds: float) -> dict[str, Any]:
     """Compile and prove in this process."""
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     resource.setrlimit(resource.RLIMIT_AS, (int(limit * GIB), int(limit * GIB)))
-    resource.setrlimit(resource.RLIMIT_CPU, (int(patience), int(patience) + 1))
+    resource.setrlimit(resource.RLIMIT_CPU, (int(cpu_seconds), int(cpu_seconds) + 1))
     from resccl import LimitError, Plan, Topology, _core
 
     where = Topology.uniform(-(-ranks // RANKS_PER_HOST), min(ranks, RANKS_PER_HOST), rails).to_dict()

@@ -23,7 +23,7 @@ def find_collective(text: str, among: Sequence[str] = COLLECTIVES) -> str | None
 
 
 def collective_named(text: str, among: Sequence[str] = COLLECTIVES) -> str:
-    """As find_collective. ValueError suggests what a typing error meant."""
+    """Like find_collective, but raises ValueError with a suggestion for a misspelt name."""
     if (found := find_collective(text, among)) is not None:
         return found
     close = difflib.get_close_matches(_folded(text), [name.lower() for name in among], 1, cutoff=0.8)

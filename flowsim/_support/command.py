@@ -35,7 +35,7 @@ def new_app(name: str, summary: str) -> typer.Typer:
 
 
 def run_app(app: typer.Typer, arguments: Sequence[str] | None) -> int:
-    """Runs a command. Returns 0: done, 1: it failed, 2: it was asked for something impossible, 130: interrupted."""
+    """Runs a command. Returns 0 (success), 1 (failure), 2 (invalid usage) or 130 (interrupted)."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # a name that the locale lacks must not end the command
@@ -66,7 +66,7 @@ def _failure_of(error: BaseException, command: str) -> Failure:
         return Failure("interrupted", exit_code=130)
     if isinstance(error, MemoryError):
         return Failure("out of memory: the input is too large for this machine")
-    # What the option parser raises; typer keeps its own copy of those classes, in a place that moves.
+    # Errors of the option parser. typer vendors their classes in a module that changes between releases.
     if hasattr(error, "format_message"):
         message = error.format_message().strip().rstrip(".")  # empty where the help has been printed
         return Failure(message and f"{message}; see: {command} --help", exit_code=2)

@@ -51,7 +51,7 @@ def warn(text: str) -> None:
 
 
 def table_of(*headings: str, numbers: Sequence[str] = ()) -> Table:
-    """Returns an empty table; the columns named in `numbers` stand to the right."""
+    """Returns an empty table. The columns named in `numbers` are right-aligned."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for heading in headings:
         table.add_column(heading, justify="right" if heading in numbers else "left", overflow="fold")

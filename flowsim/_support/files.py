@@ -28,7 +28,8 @@ T = TypeVar("T")
 #: Levels of lists, objects and tables.
 MAX_DEPTH = 16
 
-# UTF-32 first: its little-endian mark begins with UTF-16's. Without a mark, zero bytes beside the first character tell.
+# UTF-32 comes first, because its little-endian mark starts with UTF-16's. Without a mark, the zero bytes around the
+# first character identify the encoding.
 _ENCODINGS = (
     (re.compile(b"%s|%s" % (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)), "utf-32"),
     (re.compile(b"%s|%s" % (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)), "utf-16"),
@@ -63,7 +64,7 @@ def naming(file: object, kind: type[ValueError] = ValueError) -> Iterator[None]:
 
 
 def read_limited(file: Path, max_bytes: int) -> bytes:
-    """Returns a file's bytes. The limit holds for pipes and devices too, which tell no size. OSError: as open()."""
+    """Returns a file's bytes. The limit also holds for pipes and devices, which have no size. Raises OSError."""
     with file.open("rb") as stream:
         size = os.fstat(stream.fileno()).st_size
         data = stream.read(size or max_bytes + 1) if size <= max_bytes else b""
@@ -98,7 +99,7 @@ def parse_json(text: str, *, non_finite: bool = False) -> Any:
     """
 
     def refuse(constant: str) -> None:
-        raise ValueError(f"{constant} is no number")
+        raise ValueError(f"{constant} is not a number")
 
     plain = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
     structure = plain.translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE).replace(b'""', b"")
@@ -106,7 +107,7 @@ def parse_json(text: str, *, non_finite: bool = False) -> Any:
     try:
         return json.loads(text, object_pairs_hook=_unique, parse_constant=None if non_finite else refuse)
     except json.JSONDecodeError as error:
-        raise ValueError(f"it is no JSON: {error}" if text.strip() else "it is empty") from None
+        raise ValueError(f"it is not valid JSON: {error}" if text.strip() else "it is empty") from None
     except ValueError as error:  # Python's own refusal of a huge integer goes on with advice for programmers
         raise ValueError(str(error).partition("; use sys.")[0]) from None
 
@@ -126,7 +127,7 @@ def read_toml(file: Path, shape: type[T], max_bytes: int) -> T:
         place = re.search(r"at line (\d+)", str(error))
         # In ASCII, so that a no-break space or a curly quote shows.
         line = f": {text.split(chr(10))[int(place[1]) - 1][:80]!a}" if place else ""
-        raise ValueError(f"it is no TOML: {error}{line}") from None
+        raise ValueError(f"it is not valid TOML: {error}{line}") from None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

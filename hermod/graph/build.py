@@ -13,8 +13,8 @@ from hermod.graph.model import Activity, Gpu, Kind, Layout, Model, TrainingGraph
 from hermod.graph.schedule import Step, steps_of
 from hermod.graph.traffic import Exchange, Traffic
 
-_MOST_ACTIVITIES = 3_000_000
-_MOST_FLOWS = 20_000_000
+_MAX_ACTIVITIES = 3_000_000
+_MAX_FLOWS = 20_000_000
 
 Ready = list[tuple[int, ...]]  # for each worker of a stage: the activities that its next computation waits for
 
@@ -50,10 +50,10 @@ def count_activities(model: Model, layout: Layout, iterations: int = 1, represen
 
 def _check_size(model: Model, layout: Layout, iterations: int, representatives: bool) -> None:
     way_out = "use fewer micro-batches" if representatives else "build one rank of each stage, or fewer micro-batches"
-    if (count := count_activities(model, layout, iterations, representatives)) > _MOST_ACTIVITIES:
-        raise ValueError(f"the graph would have {count:,} activities, more than {_MOST_ACTIVITIES:,}: {way_out}")
-    if (flows := layout.ranks * layout.ep // (layout.dp if representatives else 1)) > _MOST_FLOWS:
-        raise ValueError(f"its all-to-alls would have {flows:,} flows, more than {_MOST_FLOWS:,}: use a smaller ep")
+    if (count := count_activities(model, layout, iterations, representatives)) > _MAX_ACTIVITIES:
+        raise ValueError(f"the graph would have {count:,} activities, more than {_MAX_ACTIVITIES:,}: {way_out}")
+    if (flows := layout.ranks * layout.ep // (layout.dp if representatives else 1)) > _MAX_FLOWS:
+        raise ValueError(f"its all-to-alls would have {flows:,} flows, more than {_MAX_FLOWS:,}: use a smaller ep")
 
 
 class _Pass(NamedTuple):

@@ -17,7 +17,7 @@ from hermod.graph.model import LatentAttention, Model
 
 __all__ = ["layer_pattern", "model_of", "read_model"]
 
-_MOST_BYTES = 4 << 20
+_MAX_BYTES = 4 << 20
 
 _LAYERS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
 _HIDDEN = ("hidden_size", "n_embd", "n_embed", "d_model")
@@ -39,7 +39,7 @@ def read_model(file: Path) -> Model:
     Its count of parameters is compared with what the file's folder and name tell: see Model.warnings.
     """
     with naming(file):
-        found = parse_json(decode_text(read_limited(file, _MOST_BYTES)), non_finite=True)
+        found = parse_json(decode_text(read_limited(file, _MAX_BYTES)), non_finite=True)
         if not isinstance(found, dict):
             raise ValueError("it holds no JSON object")
         model = model_of(found, file.absolute().parent.name if file.name == "config.json" else file.stem)

@@ -13,7 +13,7 @@ from hermod.graph.sizes import parameters
 __all__ = ["doubts_about"]
 
 _INDEXES = ("model.safetensors.index.json", "pytorch_model.bin.index.json")
-_MOST_INDEX_BYTES = 64 << 20
+_MAX_INDEX_BYTES = 64 << 20
 _BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
 #: A checkpoint also holds norms, biases and extra layers; a name is rounded, and may leave out the embeddings.
 _CHECKPOINT_TOLERANCE = 0.05
@@ -51,7 +51,7 @@ def _in_checkpoint(config: Config, file: Path) -> tuple[str, float] | None:
     )
     for name in _INDEXES:
         try:
-            metadata = parse_json(decode_text(read_limited(file.with_name(name), _MOST_INDEX_BYTES)))["metadata"]
+            metadata = parse_json(decode_text(read_limited(file.with_name(name), _MAX_INDEX_BYTES)))["metadata"]
             if "total_parameters" in metadata and "quantization_config" not in config:
                 return name, float(metadata["total_parameters"])
             if width is not None:

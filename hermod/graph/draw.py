@@ -23,7 +23,7 @@ _COLOURS = {
     "param": "#4fa3a5",
 }
 _MARK = "#c00000"
-_MOST_LANES = 4
+_MAX_LANES = 4
 _TITLES = {
     Case.MICRO_BATCHES: "Case I: EP and PP of two micro-batches",
     Case.GRADIENTS: "Case II: DP under EP and PP",
@@ -199,7 +199,7 @@ def _lanes(times: Timeline, indices: list[int]) -> dict[int, int]:
     for index in sorted(indices, key=lambda each: (times.needed[each], times.starts[each])):
         start = times.starts[index]
         lane = next((lane for lane, since in enumerate(free) if since <= start + 1e-9), len(free))
-        if lane < _MOST_LANES:
+        if lane < _MAX_LANES:
             free[lane : lane + 1] = [_last_sight(times, index)]
             lanes[index] = lane
     return lanes

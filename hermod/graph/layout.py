@@ -5,7 +5,7 @@ from __future__ import annotations
 from hermod.graph.model import Layout, Model
 
 _LARGEST = 1 << 32
-_MOST_RANKS = 1 << 20
+_MAX_RANKS = 1 << 20
 
 
 def pieces(model: Model, layout: Layout) -> tuple[range, ...]:
@@ -35,8 +35,8 @@ def check(model: Model, layout: Layout) -> None:
     ):
         if not 1 <= getattr(layout, name) <= _LARGEST:
             raise ValueError(f"{name} is {getattr(layout, name)}: it must be 1 or more, and at most {_LARGEST:,}")
-    if layout.ranks > _MOST_RANKS:
-        raise ValueError(f"tp * ep * dp * pp is {layout.ranks:,} ranks: at most {_MOST_RANKS:,} are possible")
+    if layout.ranks > _MAX_RANKS:
+        raise ValueError(f"tp * ep * dp * pp is {layout.ranks:,} ranks: at most {_MAX_RANKS:,} are possible")
     if not 0 <= layout.zero <= 3:
         raise ValueError(f"there is no ZeRO stage {layout.zero}: choose 0 to 3")
     _check_tensor_parallel(model, layout)

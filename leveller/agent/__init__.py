@@ -1,1 +1,1 @@
-"""The agent: one a host. Says how its jobs do, and marks their flows."""
+"""The per-host agent, which reports the progress of jobs and marks their flows."""

@@ -1,4 +1,4 @@
-"""The agent's loops: look for jobs, read their logs, talk to the controller, mark. Decides nothing: see jobs.py."""
+"""The agent's loops: find jobs, read their logs, talk to the controller, mark flows. jobs.py makes the decisions."""
 
 from __future__ import annotations
 
@@ -32,21 +32,26 @@ __all__ = ["Agent", "AgentOptions"]
 
 _log = logging.getLogger("leveller.agent")
 _READ_SECONDS = 0.05
-#: An ideal time rests on a few iterations, so their ends must be seen more exactly.
+#: An ideal time is based on a few iterations, so their ends must be timed more precisely.
 _READ_SECONDS_PROFILING = 0.01
 _LONGEST_RETRY = 5.0
 _GATHER_SECONDS = 0.1
-_MOST_REFUSALS = 32
-#: Seconds that a job has to show an iteration before the log of the agent warns.
+_MAX_REFUSALS = 32
+#: The agent warns about a job that has shown no iteration after this many seconds.
 _STARTUP_SECONDS = 30.0
 
 
 @dataclass(frozen=True)
 class AgentOptions:
-    """host: this host's name; `controller`: where that is; `scan`: seconds between looks for jobs and their flows;
-    `fallback`: seconds without a controller after which marks are taken away; `window`: of R, None for the whole life;
-    `tell`: whether processes on Theseus are told their levels, to mark their connections themselves;
-    `peers`: the port of all agents for each other, None where RDMA queue pairs are not to be marked.
+    """The options of an agent.
+
+    host: this host's name
+    controller: the controller's address
+    scan: seconds between scans for jobs and their flows
+    fallback: seconds without a controller after which marks are removed
+    window: the window of R; None for the job's whole life
+    tell: whether processes on Theseus receive their levels and mark their own connections
+    peers: the port that all agents use for each other; None disables marking of RDMA queue pairs
     """
 
     host: str
@@ -59,7 +64,7 @@ class AgentOptions:
 
 
 class Agent:
-    """One host's agent. `run` goes on until it is cancelled; then `close` takes the marks away."""
+    """One host's agent. `run` continues until it is cancelled; `close` then removes the marks."""
 
     def __init__(
         self,
@@ -94,7 +99,7 @@ class Agent:
         self._early_steps: dict[int, tuple[int, float]] = {}
 
     async def run(self) -> None:
-        """All loops at once; where one fails, all end. OSError: another agent runs in this network namespace."""
+        """Runs all loops until one fails. Raises OSError if another agent runs in this network namespace."""
         await self._said.listen()
         if self._peers is not None:
             await self._peers.listen(self._pairs)
@@ -107,7 +112,7 @@ class Agent:
             await asyncio.gather(*loops, return_exceptions=True)
 
     def close(self) -> None:
-        """Takes away what was made."""
+        """Removes the marks and closes all connections."""
         self._enforcer.close()
         self._said.close()
         if self._peers is not None:
@@ -126,7 +131,7 @@ class Agent:
             await asyncio.sleep(self._options.scan)
 
     def look(self) -> bool:
-        """Looks for jobs, their flows and logs once. Returns whether flows came or went."""
+        """Scans once for jobs, flows and logs. Returns whether the set of flows changed."""
         found = self._find_jobs()
         self._names.keep(found.keys())
         claims = {self._names.name_of(claim): claim for claim in found}
@@ -154,7 +159,7 @@ class Agent:
         return changed
 
     def _find_jobs(self) -> dict[Claim, list[int]]:
-        """The pids of each job, the oldest job first. Where a report cannot hold all, users with most lose some."""
+        """Returns the pids of each job, oldest job first. If a report cannot hold all, the largest users lose jobs."""
         found: dict[Claim, list[int]] = {}
         for name, processes in self._processes.scan().items():
             for each in processes:
@@ -187,10 +192,10 @@ class Agent:
             self._stepping.discard(job)
             del self._found_at[job]
         for job in self._steps.keys() - {self._job_of.get(pid) for pid in self._said.processes}:
-            del self._steps[job]  # whoever speaks next for the job counts anew
+            del self._steps[job]  # the job's next reporter starts a new count
 
     def _describe(self, claims: Mapping[str, Claim]) -> None:
-        """Tells the controller, and the operator once, what keeps a job from being counted as it expects."""
+        """Reports why a job is not counted as expected: to the controller, and once to the log."""
         about = {
             job: (claim, "" if job in self._stepping else self._logs[job].problem) for job, claim in claims.items()
         }
@@ -218,14 +223,14 @@ class Agent:
                 self._read_logs(job, time.monotonic())
                 await asyncio.sleep(0)  # jobs that flood their logs must not keep the controller waiting
             if self._channel is not None and now - self._heard > SILENCE:
-                self._channel.drop()  # whoever listens to it finds the end
+                self._channel.drop()  # its reader will see end of file
             if self._channel is None and self.jobs.alone(now):
-                _log.warning("no controller for %g s: marks are taken away", self._options.fallback)
+                _log.warning("no controller for %g s: removing the marks", self._options.fallback)
                 self._enforce()
             await asyncio.sleep(_READ_SECONDS_PROFILING if self.jobs.profiling else _READ_SECONDS)
 
     def read(self, now: float) -> None:
-        """Reads what came to the logs, once."""
+        """Reads the new lines of all logs."""
         for job in self._logs:
             self._read_logs(job, now)
 
@@ -235,14 +240,17 @@ class Agent:
                 self.jobs.iteration(job, each.step, each.time)
 
     def _step(self, pid: int, step: int, seconds: float) -> None:
-        """A process says itself how far it is, which is better than its log. The first rank that says a step counts."""
+        """Records a step that a process reports, which takes precedence over its log.
+
+        The first rank to report it counts.
+        """
         job = self._job_of.get(pid)
-        if job is None:  # the next look tells whose the process is
+        if job is None:  # the next scan finds the process's job
             self._early_steps.setdefault(pid, (step, seconds))
             return
         if job not in self._stepping:
             self._stepping.add(job)
-            self.jobs.iteration(job, DISCARD, seconds)  # its log may count otherwise
+            self.jobs.iteration(job, DISCARD, seconds)  # its log may use other numbers
         if step > self._steps.get(job, 0):
             self._steps[job] = step
             self.jobs.iteration(job, step, seconds)
@@ -278,14 +286,17 @@ class Agent:
                 if self.jobs.levels(message):
                     channel.send(_told(self._enforce()))
             else:
-                raise Refused("a controller does not say that")
+                raise Refused("unexpected message from the controller")
 
     def _say(self, channel: Channel, round: int) -> None:
         with suppress(OSError, Refused):
             channel.send(self.jobs.report(round, time.monotonic()))
 
     def _enforce(self) -> Mapping[FiveTuple, Effective]:
-        """Processes on Theseus mark their own connections, as they are told; the kernel marks the other sockets."""
+        """Sends levels to processes on Theseus, which mark their own connections.
+
+        The kernel marks the other sockets.
+        """
         marks, pairs = self.jobs.marks, self._pairs.flows if self._peers is not None else set()
         own = self._said.tell(self.jobs.ranked, self.jobs.count, self._flows_of) if self._options.tell else set()
         of_sockets = self._enforcer.apply({flow: dscp for flow, dscp in marks.items() if flow not in pairs | own})
@@ -296,7 +307,7 @@ class Agent:
         return self.jobs.flows_of(self._job_of.get(pid, ""))
 
     def _pair_changed(self) -> None:
-        """A queue pair has its class, or will not get it. Many say so at once, and the controller hears it once."""
+        """Handles a queue pair's completed or failed change. Concurrent changes are batched into one message."""
         if not self._telling:
             self._telling = True
             asyncio.get_running_loop().call_later(_GATHER_SECONDS, self._tell_marked)
@@ -312,6 +323,6 @@ def _told(effective: Mapping[FiveTuple, Effective]) -> Marked:
     refused = [(flow, each) for flow, each in effective.items() if each.effective != each.requested]
     some = [
         Refusal(FlowReport(*flow), each.requested, each.effective, each.reason[:LONGEST_REASON])
-        for flow, each in refused[:_MOST_REFUSALS]
+        for flow, each in refused[:_MAX_REFUSALS]
     ]
     return Marked(len(effective) - len(refused), len(refused), some)

@@ -1,4 +1,4 @@
-"""The jobs file: what an operator says of jobs. Jobs that are in no file are found by LEVELLER_JOB all the same."""
+"""The jobs file, in which an operator describes jobs. Jobs with LEVELLER_JOB are found without it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from leveller.wire import Gpus, Name, Positive, Seconds
 
 __all__ = ["Config", "JobEntry", "read_config"]
 
-_MOST_BYTES = 1 << 20
+_MAX_BYTES = 1 << 20
 
 
 class JobEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One [[job]]: `name`; where its iterations are logged; which processes it has, unless they say LEVELLER_JOB."""
+    """One [[job]]: its `name`, its log, and the rules for its processes if they do not set LEVELLER_JOB."""
 
     name: Name
     log: str | None = None
@@ -42,7 +42,7 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class Config:
-    """What a jobs file says, checked."""
+    """The validated content of a jobs file."""
 
     jobs: dict[str, JobEntry] = field(default_factory=dict)
 
@@ -67,12 +67,12 @@ class Config:
 
 
 def read_config(file: Path | None) -> Config:
-    """Reads a jobs file; without one there is nothing in it. ValueError names what is wrong, OSError the file."""
+    """Reads a jobs file; no file means an empty configuration. Raises ValueError or OSError."""
     if file is None:
         return Config()
     with naming(file):
         config = Config()
-        for each in read_toml(file, _File, _MOST_BYTES).job:
+        for each in read_toml(file, _File, _MAX_BYTES).job:
             format_of(each.format)
             if config.jobs.setdefault(each.name, each) is not each:
                 raise ValueError(f"two jobs have one name: {each.name}")

@@ -1,4 +1,4 @@
-"""What an agent knows of the jobs on its host. Pure: iterations, flows, levels, time in; reports and marks out."""
+"""The agent's state of local jobs. It turns iterations, flows and levels into reports and marks, without I/O."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from leveller.wire import LONGEST, LONGEST_REASON, MOST_FLOWS, MOST_SECONDS, Flo
 
 __all__ = ["AgentJobs", "JobFacts", "fair_limit"]
 
-#: Durations that make an ideal time.
+#: The number of iteration times needed for an ideal time.
 _ENOUGH = 2
-#: Bytes of a report that flows may fill, and those of a flow beside its addresses and links.
+#: The bytes of a report that flows may use, and the size of a flow without its addresses and links.
 _FLOWS_BYTES = LONGEST * 3 // 4
 _FLOW_BYTES = 24
 
 
 def fair_limit(wanted: Iterable[int], room: int) -> int:
-    """Returns how much each may have so that all fit into `room`: only those who want most are cut."""
+    """Returns the per-user limit with which all fit into `room`. Only the largest demands are cut."""
     amounts = sorted(wanted)
     for served, amount in enumerate(amounts):
         if amount > (share := room // (len(amounts) - served)):
@@ -88,7 +88,7 @@ class AgentJobs:
         return any(job.profiled for job in self._jobs.values())
 
     def iteration(self, job: str, step: int, time: float) -> None:
-        """Iteration `step` of a job is complete. A number that jumps counts nothing; DISCARD begins the job anew."""
+        """Records that iteration `step` of a job is complete. A jump is not counted, and DISCARD restarts the job."""
         if step == DISCARD:
             self._jobs.pop(job, None)
             self._job(job)
@@ -106,7 +106,7 @@ class AgentJobs:
             known.measuring.record(known.progress.completed, time)
 
     def flows(self, now: Mapping[str, Mapping[FiveTuple, tuple[str, ...]]]) -> bool:
-        """These are the jobs with their flows and paths from now on. Returns whether any came or went."""
+        """Replaces the jobs' flows and paths. Returns whether any were added or removed."""
         before, self._flows = self._flows, _fitting(now)
         for job in self._jobs.keys() - now.keys():
             del self._jobs[job]
@@ -121,7 +121,7 @@ class AgentJobs:
         return self._flows.get(job, {}).keys()
 
     def describe(self, about: Mapping[str, tuple[Claim, str]]) -> None:
-        """Takes, for each job, whose it is and why no iteration of it is counted (empty if some are)."""
+        """Records each job's owner, and why none of its iterations is counted (empty if some are)."""
         self._about = dict(about)
 
     def report(self, round: int, now: float) -> Report:
@@ -134,7 +134,7 @@ class AgentJobs:
         return Report(self._number, round, jobs)
 
     def levels(self, levels: Levels) -> bool:
-        """Takes the controller's levels. Returns whether they belong to a report of ours, whose order they have."""
+        """Applies the controller's levels. Returns whether they match one of our reports."""
         self._alone_since = None
         flows = self._earlier.get(levels.number)
         if flows is None or len(flows) != len(levels.levels):
@@ -151,7 +151,10 @@ class AgentJobs:
         return True
 
     def alone(self, now: float) -> bool:
-        """The controller is away at `now`. Returns whether it has been so for so long that marks fall back to none."""
+        """Records that the controller is unreachable.
+
+        Returns whether the timeout for removing the marks has expired.
+        """
         if self._alone_since is None:
             self._alone_since = now
         if now - self._alone_since < self._fallback or not self.ranked:

@@ -1,4 +1,4 @@
-"""Follows the logs of one job: the file that the jobs file names, or else all that its output goes to."""
+"""Follows one job's logs: the file named in the jobs file, or else all files that receive its output."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from leveller.tracker.source import Follower, format_of
 
 __all__ = ["JobLogs"]
 
-_MOST_FILES = 32
+_MAX_FILES = 32
 _WAY_OUT = "name its log and format in the jobs file, or call theseus_py.step() once an iteration"
 
 
 class JobLogs:
-    """`named`: the log of the jobs file, if it has one; `format`: as `format_of` has it."""
+    """`named` is the log from the jobs file, if any. See `format_of` for `format`."""
 
     def __init__(self, named: Path | None, format: str) -> None:
         self.named = named
@@ -29,15 +29,15 @@ class JobLogs:
             self.follow({(0, 0): named})
 
     def follow(self, files: Mapping[FileId, Path]) -> None:
-        """These are the job's logs from now on."""
+        """Replaces the set of the job's logs."""
         for key in self._followers.keys() - files.keys():
             number, follower = self._followers.pop(key)
             follower.close()
             self._parser.end(number)
-        for key, path in islice(files.items(), _MOST_FILES):
+        for key, path in islice(files.items(), _MAX_FILES):
             if key in self._followers:
                 self._followers[key][1].path = path  # the process that it was found by may have ended
-            elif len(self._followers) < _MOST_FILES:
+            elif len(self._followers) < _MAX_FILES:
                 self._followers[key] = (next(self._numbers), Follower(path))
 
     def poll(self, now: float) -> list[Iteration]:

@@ -1,7 +1,7 @@
-"""Carries what the two ends of a queue pair tell each other between the agents of their hosts.
+"""Relays messages between the two ends of a queue pair, through the agents of their hosts.
 
-A few messages each time a pair changes its class, over connections that are made when first needed, and authenticated
-as the controller's are. What cannot be delivered is lost: the ends ask again, or give up in time.
+Each change of traffic class takes a few messages. Connections are opened on demand and authenticated like the
+controller's. Undeliverable messages are dropped; the ends retry or time out.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ __all__ = ["Peers"]
 
 _log = logging.getLogger("leveller.agent")
 _RETRY_SECONDS = 2.0
-_MOST_WAITING = 4096
-_MOST_LISTENERS = 256
+_MAX_WAITING = 4096
+_MAX_LISTENERS = 256
 
 
 def _is_local(address: str) -> bool:
@@ -59,7 +59,7 @@ class Peers:
             return await self._listen_at(self._address, pairs)
 
         def on_address(address: str) -> None:
-            if address not in self._listening and len(self._listening) < _MOST_LISTENERS and _is_local(address):
+            if address not in self._listening and len(self._listening) < _MAX_LISTENERS and _is_local(address):
                 self._listening[address] = asyncio.ensure_future(self._listen_at(address, pairs))
 
         pairs.on_address = on_address
@@ -69,7 +69,7 @@ class Peers:
             while True:
                 message = await channel.receive()
                 if not isinstance(message, PairTalk):
-                    raise Refused("an agent does not say that to another")
+                    raise Refused("unexpected message from another agent")
                 pairs.deliver(message.message)
 
         try:
@@ -88,7 +88,7 @@ class Peers:
                 channel.close()
                 del self._channels[host]
         if host in self._waiting:
-            if len(self._waiting[host]) < _MOST_WAITING:
+            if len(self._waiting[host]) < _MAX_WAITING:
                 self._waiting[host].append(message)
             return
         self._waiting[host] = [message]
@@ -108,13 +108,13 @@ class Peers:
         with suppress(OSError, Refused, asyncio.IncompleteReadError):
             for message in self._waiting.pop(host):
                 channel.send(PairTalk(message))
-            await channel.receive()  # nothing comes back this way but its end
+            await channel.receive()  # the peer sends nothing on this connection; wait for its end
         channel.close()
         if self._channels.get(host) is channel:
             del self._channels[host]
 
     def close(self) -> None:
-        """Hangs up."""
+        """Closes all connections."""
         for server in self._servers:
             server.close()
         for task in (*self._connecting, *self._listening.values()):

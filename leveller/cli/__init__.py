@@ -1,4 +1,4 @@
-"""The command `leveller`. One file a command; this one puts them together."""
+"""The `leveller` command. Each subcommand has its own module."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from leveller.cli import agent, controller, explain, run, simulate, status
 #: Modules of this folder with a function register(app).
 COMMANDS: tuple[ModuleType, ...] = (controller, agent, run, status, explain, simulate)
 
-app = new_app("leveller", "Jobs that share a network make equal progress: controller, agents, what they do and why.")
+app = new_app(
+    "leveller", "Give jobs that share a network equal progress: run the controller and agents, and inspect them."
+)
 for command in COMMANDS:
     command.register(app)
 
 
 @app.callback()
 def _about() -> None:
-    """Jobs that share a network make equal progress: controller, agents, what they do and why."""
+    """Give jobs that share a network equal progress: run the controller and agents, and inspect them."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs one command and exits: 0 done, 1 it failed, 2 it was asked for something impossible, 130 interrupted."""
+    """Runs one command and exits with 0 (success), 1 (failure), 2 (invalid usage) or 130 (interrupted)."""
     sys.exit(run_app(app, arguments))

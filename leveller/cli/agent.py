@@ -1,4 +1,4 @@
-"""`leveller agent`: one a host."""
+"""`leveller agent`: runs on every host."""
 
 from __future__ import annotations
 
@@ -23,17 +23,19 @@ def agent(
     controller: ControllerOption,
     secret: SecretOption = None,
     host: Annotated[str, typer.Option(help="This host's name; default: the system's.")] = "",
-    jobs: Annotated[Path | None, typer.Option(help="What is known of jobs (TOML).", metavar="FILE")] = None,
+    jobs: Annotated[Path | None, typer.Option(help="Jobs file (TOML).", metavar="FILE")] = None,
     topology: Annotated[Path | None, typer.Option(help="Paths between networks (TOML).", metavar="FILE")] = None,
-    probe: Annotated[bool, typer.Option(help="Find paths by probing, where no file says them.")] = True,
-    window: Annotated[float, typer.Option(help="Seconds that R looks back; 0: the job's whole life.", min=0.0)] = 0.0,
-    scan: Annotated[float, typer.Option(help="Seconds between looks for jobs and flows.", min=0.05)] = 0.5,
+    probe: Annotated[bool, typer.Option(help="Probe the paths that no topology file gives.")] = True,
+    window: Annotated[
+        float, typer.Option(help="Window of the progress rate R in seconds; 0: the job's whole life.", min=0.0)
+    ] = 0.0,
+    scan: Annotated[float, typer.Option(help="Seconds between scans for jobs and flows.", min=0.05)] = 0.5,
     fallback: Annotated[
-        float, typer.Option(help="Seconds without a controller after which marks are taken away.", min=0.0)
+        float, typer.Option(help="Seconds without a controller after which marks are removed.", min=0.0)
     ] = 300.0,
-    mark: Annotated[bool, typer.Option(help="Mark flows; else report only.")] = True,
+    mark: Annotated[bool, typer.Option(help="Mark flows, or only report them.")] = True,
 ) -> None:
-    """Say how this host's jobs do, and mark their flows as the controller says."""
+    """Report the progress of this host's jobs, and mark their flows as the controller directs."""
     from leveller.agent.agent import Agent, AgentOptions
     from leveller.agent.config import read_config
     from leveller.channel import read_secret
@@ -44,10 +46,10 @@ def agent(
     name, where = host or socket.gethostname(), address_of(controller)
     if len(name) > 128:
         raise ValueError(f"--host has at most 128 characters, not {len(name)}")
-    # Each process of a job holds a connection, each log a descriptor: one user's must leave room for the others'.
+    # Each job process needs a connection and each log a descriptor, and one user must not exhaust them.
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    # Agents meet each other next to the controller's port, which all of them know.
+    # Agents listen for each other on the port after the controller's, which all of them know.
     peers = where[1] % 65535 + 1 if mark else None
     options = AgentOptions(name, where, scan, fallback, window or None, tell=mark, peers=peers)
     key, config = read_secret(secret), read_config(jobs)

@@ -1,4 +1,4 @@
-"""Where the commands print, and how they fail."""
+"""Output and errors of the commands."""
 
 from flowsim._support.command import Failure
 from flowsim._support.console import out, say, table_of

@@ -1,4 +1,4 @@
-"""`leveller controller`: one a cluster."""
+"""`leveller controller`: runs once per cluster."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ def controller(
     secret: SecretOption = None,
     listen: Annotated[str, typer.Option(help="Where to listen.", metavar="HOST:PORT")] = f"0.0.0.0:{PORT}",
     policy: Annotated[str, typer.Option(help=f"One of {', '.join(POLICIES)}.")] = POLICIES[0],
-    levels: Annotated[int, typer.Option(help="Levels that the network's queues tell apart.", min=1, max=6)] = 6,
+    levels: Annotated[int, typer.Option(help="Number of priority levels that the network supports.", min=1, max=6)] = 6,
     period: Annotated[float, typer.Option(help="Seconds between rankings (tau).", min=0.0)] = 10.0,
-    ask_every: Annotated[float, typer.Option(help="Seconds between questions to agents.", min=0.05, max=10.0)] = 1.0,
-    profile: Annotated[bool, typer.Option(help="Let new jobs run alone at the top for their ideal time.")] = True,
+    ask_every: Annotated[float, typer.Option(help="Seconds between polls of the agents.", min=0.05, max=10.0)] = 1.0,
+    profile: Annotated[
+        bool, typer.Option(help="Briefly give new jobs the top level, to measure their ideal iteration time.")
+    ] = True,
     profile_iterations: Annotated[int, typer.Option(help="Iterations of a profile.", min=2)] = 5,
-    profile_interval: Annotated[float, typer.Option(help="Seconds to a job's next profile, about.", min=1.0)] = 600,
-    metrics_port: Annotated[
-        int, typer.Option(help="Figures for Prometheus on this port; 0: none.", min=0, max=65535)
-    ] = 0,
+    profile_interval: Annotated[float, typer.Option(help="Mean seconds between two profiles of a job.", min=1.0)] = 600,
+    metrics_port: Annotated[int, typer.Option(help="Port for Prometheus metrics; 0: none.", min=0, max=65535)] = 0,
     metrics_address: Annotated[
-        str, typer.Option(help="Address of that port; 0.0.0.0 opens it to other hosts.", metavar="HOST")
+        str, typer.Option(help="Address for Prometheus metrics; 0.0.0.0 exposes them to other hosts.", metavar="HOST")
     ] = "127.0.0.1",
 ) -> None:
-    """Give every flow a level, by how its job does."""
+    """Assign every flow a priority level from its job's progress rate."""
     from leveller.channel import read_secret
     from leveller.controller.server import ControllerServer
     from leveller.controller.state import ControllerState

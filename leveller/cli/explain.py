@@ -23,7 +23,7 @@ def explain(
     secret: SecretOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="As JSON.")] = False,
 ) -> None:
-    """Say why a job has its levels: its rate, whom its flows meet, and what could not be enforced."""
+    """Explain a job's levels: its rate, the jobs that it contends with, and marks that could not be applied."""
     found = asyncio.run(ask(controller, secret, "explain", job))
     if as_json:
         return say(json.dumps(found, indent=1))

@@ -23,22 +23,22 @@ SecretOption = Annotated[
     typer.Option("--secret", help="File with the cluster's secret; default: LEVELLER_SECRET.", metavar="FILE"),
 ]
 ControllerOption = Annotated[
-    str, typer.Option("--controller", "-c", help="Where the controller is.", metavar="HOST[:PORT]")
+    str, typer.Option("--controller", "-c", help="Address of the controller.", metavar="HOST[:PORT]")
 ]
 
 
 def address_of(text: str) -> tuple[str, int]:
-    """Returns host and port of "host", "host:port" or "[::1]:port". ValueError: it is none."""
+    """Returns the host and port of "host", "host:port" or "[::1]:port". Raises ValueError."""
     host, _, port = text.rpartition(":")
     if not host or (host.count(":") and not host.startswith("[")):
         host, port = text, str(PORT)
     if not port.isdigit() or not 0 <= int(port) < 65536:
-        raise ValueError(f"'{text}' is no address: write HOST or HOST:PORT")
+        raise ValueError(f"invalid address '{text}': expected HOST or HOST:PORT")
     return host.strip("[]"), int(port)
 
 
 async def ask(controller: str, secret: Path | None, subject: str, job: str = "") -> dict[str, Any]:
-    """Asks the controller. Failure says what went wrong."""
+    """Sends a query to the controller. Raises Failure."""
     host, port = address_of(controller)
     try:
         channel = await connect(host, port, read_secret(secret))
@@ -59,7 +59,7 @@ async def ask(controller: str, secret: Path | None, subject: str, job: str = "")
 
 
 def run_until_stopped(work: Coroutine[Any, Any, None]) -> None:
-    """Runs until the work ends, or SIGTERM or Ctrl-C come: then it is cancelled and may clean up."""
+    """Runs the work until it ends. SIGTERM or Ctrl-C cancels it and lets it clean up."""
 
     async def main() -> None:
         task = asyncio.ensure_future(work)

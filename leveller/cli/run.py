@@ -24,12 +24,12 @@ def register(app: typer.Typer) -> None:
 
 def run(
     command: Annotated[list[str], typer.Argument(help="The program and its arguments.", metavar="CMD...")],
-    job: Annotated[str, typer.Option(help="The job it belongs to; default: LEVELLER_JOB.", metavar="NAME")] = "",
+    job: Annotated[str, typer.Option(help="Name of the job (default: LEVELLER_JOB).", metavar="NAME")] = "",
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Print the settings and the command; run nothing.")
     ] = False,
 ) -> None:
-    """Run a program whose RDMA queue pairs, if it has any, the agent can mark.
+    """Run a program so that the agent can mark its RDMA queue pairs.
 
     The program may itself start others (torchrun, mpirun): they inherit the settings.
     """
@@ -46,10 +46,10 @@ def run(
 
 
 def settings_for(environment: Mapping[str, str], job: str, library: Path) -> dict[str, str]:
-    """The variables that change; other preloaded libraries stay, behind ours. Failure: no name, or no library."""
+    """Returns the variables to set; other preloaded libraries follow ours. Raises Failure without a name or library."""
     name = job or environment.get("LEVELLER_JOB", "")
     if not name:
-        raise Failure("which job? say --job NAME, or set LEVELLER_JOB")
+        raise Failure("no job given: pass --job NAME, or set LEVELLER_JOB")
     if not is_job_name(name):
         raise Failure(f"invalid job name {name!r}: expected at most {LONGEST_NAME} characters, no control characters")
     if not library.exists():

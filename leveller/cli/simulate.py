@@ -14,8 +14,8 @@ from flowsim._support.files import naming, read_toml
 from leveller.cli.console import Failure, out, say, table_of
 
 EXAMPLES = ("two", "three", "cluster")
-_MOST_BYTES = 4 << 20
-_MOST_EVENTS = 10**7
+_MAX_BYTES = 4 << 20
+_MAX_EVENTS = 10**7
 
 #: Finite: TOML can say nan and inf.
 Amount = Annotated[float, msgspec.Meta(ge=-1e30, le=1e30)]
@@ -60,18 +60,24 @@ def register(app: typer.Typer) -> None:
 
 def simulate(
     file: Annotated[Path | None, typer.Argument(help="Links and jobs (TOML).", metavar="FILE")] = None,
-    example: Annotated[str, typer.Option(help=f"Instead of a file: {', '.join(EXAMPLES)}.")] = "",
+    example: Annotated[str, typer.Option(help=f"Built-in scenario instead of a file: {', '.join(EXAMPLES)}.")] = "",
     seed: Annotated[int, typer.Option(help="Of --example cluster.", min=0)] = 0,
-    duration: Annotated[float, typer.Option(help="Seconds; 0: 300 of the longest iterations.", min=0.0)] = 0.0,
+    duration: Annotated[
+        float, typer.Option(help="Simulated seconds; 0: 300 times the longest iteration.", min=0.0)
+    ] = 0.0,
     period: Annotated[
         float, typer.Option(help="Seconds between rankings; 0: at every iteration's end.", min=0.0)
     ] = 0.0,
     levels: Annotated[int, typer.Option(help="Levels of LEVELLER and Crux.", min=1, max=64)] = 6,
-    slack: Annotated[bool, typer.Option(help="What computing hides goes last as long as it does.")] = False,
-    png: Annotated[Path | None, typer.Option(help="Draw what each job does at first.", metavar="FILE")] = None,
+    slack: Annotated[
+        bool, typer.Option(help="Give communication the lowest level while computation hides it.")
+    ] = False,
+    png: Annotated[
+        Path | None, typer.Option(help="Plot the jobs' first iterations into this file.", metavar="FILE")
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="As JSON.")] = False,
 ) -> None:
-    """Let jobs share a fluid network under LEVELLER, fair share, Crux and CASSINI, and show R of each."""
+    """Simulate jobs on a shared network under LEVELLER, fair share, Crux and CASSINI, and show each job's R."""
     from leveller.core.baselines.cassini import Cassini
     from leveller.core.baselines.crux import Crux
     from leveller.core.baselines.fair import FairShare
@@ -87,9 +93,9 @@ def simulate(
     length = duration or 300 * longest
     shortest = min(ideal_time(job, capacities) for job in jobs)
     for what, seconds in (("the shortest iteration", shortest), ("--period", period or shortest)):
-        if not length <= _MOST_EVENTS * seconds:
+        if not length <= _MAX_EVENTS * seconds:
             raise ValueError(
-                f"{length:g} s are more than {_MOST_EVENTS:,} times {what} ({seconds:g} s): choose a shorter --duration"
+                f"{length:g} s are more than {_MAX_EVENTS:,} times {what} ({seconds:g} s): choose a shorter --duration"
             )
     outcomes = {
         each.name: run(jobs, capacities, each, length, period=period, slack=slack, timeline=png is not None)
@@ -133,7 +139,7 @@ def _read(file: Path) -> tuple[list[Any], dict[str, float]]:
     from leveller import sim
 
     with naming(file):
-        said = read_toml(file, Scenario, _MOST_BYTES)
+        said = read_toml(file, Scenario, _MAX_BYTES)
         if not said.job:
             raise ValueError("there is no [[job]]")
         if twice := [name for name, count in Counter(each.name for each in said.job).items() if count > 1]:

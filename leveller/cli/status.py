@@ -1,4 +1,4 @@
-"""`leveller status`: how the cluster's jobs do."""
+"""`leveller status`: the progress of the cluster's jobs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def register(app: typer.Typer) -> None:
 def status(
     controller: ControllerOption,
     secret: SecretOption = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Go on, once a second.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every second.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="As JSON.")] = False,
 ) -> None:
     """Show every job's progress rate and levels, and every agent."""

@@ -1,1 +1,1 @@
-"""The controller: one a cluster, gives every flow its level."""
+"""The controller, which runs once per cluster and assigns every flow its level."""

@@ -1,4 +1,4 @@
-"""The controller's figures for Prometheus."""
+"""The controller's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _Collector:
 
 
 def publish(server: ControllerServer, port: int, address: str = "127.0.0.1") -> None:
-    """Serves the figures by HTTP, from a thread of their own. OSError: the port is taken."""
+    """Serves the metrics over HTTP on a separate thread. Raises OSError if the port is in use."""
     registry = CollectorRegistry()
     registry.register(_Collector(server))
     start_http_server(port, address, registry)

@@ -1,4 +1,4 @@
-"""The controller's connections and rounds. Decides nothing: see state.py."""
+"""The controller's connections and polling rounds. state.py makes the decisions."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from leveller.wire import SILENCE, VERSION, Answer, Ask, Hello, Marked, Message,
 
 __all__ = ["ControllerServer"]
 
-#: How long a round waits for agents; who is later counts with what it said before.
-_PATIENCE = 0.1
+#: How long a round waits for agents. A late agent's previous report is used.
+_ROUND_TIMEOUT = 0.1
 _SHORTEST_ROUND = 0.02
 
 
 class ControllerServer:
-    """Asks all agents every `period` seconds, and at once where flows came or went; pushes what changed.
+    """Polls all agents every `period` seconds, or at once when flows change, and pushes changed levels.
 
     The policy itself may rank more rarely (leveller.core.lazy).
     """
@@ -37,12 +37,12 @@ class ControllerServer:
         self._serving: set[asyncio.Future[None]] = set()
 
     async def listen(self, host: str | None, port: int) -> int:
-        """Opens the door, and returns the port. OSError: it is taken."""
+        """Starts listening and returns the port. Raises OSError if it is in use."""
         self._server = await serve(host, port, self._secret, self._serve)
         return int(self._server.sockets[0].getsockname()[1])
 
     async def run(self) -> None:
-        """Rounds, for ever."""
+        """Runs rounds until cancelled."""
         while True:
             await self.round()
             with suppress(asyncio.TimeoutError, TimeoutError):
@@ -55,22 +55,22 @@ class ControllerServer:
         started = time.monotonic()
         for host, channel in self._channels.items():
             if started - self.state.hosts[host].heard > SILENCE:
-                channel.drop()  # the reader finds the end
+                channel.drop()  # its reader will see end of file
         self._awaited = set(self._channels)
         self._answered.clear()
         for host, channel in list(self._channels.items()):
             self._send(host, channel, Ask(self.state.rounds + 1))
         if self._awaited:
-            patience = asyncio.get_running_loop().call_later(_PATIENCE, self._answered.set)
+            timer = asyncio.get_running_loop().call_later(_ROUND_TIMEOUT, self._answered.set)
             await self._answered.wait()
-            patience.cancel()
+            timer.cancel()
         for host, levels in self.state.rank(time.monotonic()).items():
             if host in self._channels:
                 self._send(host, self._channels[host], levels)
         self.round_seconds = time.monotonic() - started
 
     async def close(self) -> None:
-        """Hangs up. Agents keep their levels."""
+        """Closes all connections. Agents keep their levels."""
         if self._server is not None:
             self._server.close()
         for channel in self._channels.values():
@@ -83,7 +83,7 @@ class ControllerServer:
         try:
             channel.send(message)
         except (OSError, Refused):
-            channel.drop()  # the reader finds the end
+            channel.drop()  # its reader will see end of file
             self._awaited.discard(host)
 
     async def _serve(self, channel: Channel) -> None:
@@ -99,7 +99,7 @@ class ControllerServer:
     async def _serve_one(self, channel: Channel) -> None:
         hello = await channel.receive()
         if not isinstance(hello, Hello) or hello.version != VERSION:
-            raise Refused("it does not say hello")
+            raise Refused("the first message is not a Hello")
         if not hello.host:
             return await self._serve_command(channel)
         before = self._channels.get(hello.host)
@@ -127,13 +127,13 @@ class ControllerServer:
         elif isinstance(message, Marked):
             self.state.marked(host, message)
         else:
-            raise Refused("an agent does not say that")
+            raise Refused("unexpected message from an agent")
 
     async def _serve_command(self, channel: Channel) -> None:
         while True:
             query = await channel.receive()
             if not isinstance(query, Query):
-                raise Refused("a command does not say that")
+                raise Refused("unexpected message from a command")
             if query.subject == "status":
                 body: object = {**self.state.status(time.monotonic()), "round_seconds": self.round_seconds}
             else:

@@ -1,7 +1,7 @@
-"""What the controller knows and decides. Pure: reports, losses and the time in; levels out.
+"""The controller's state and decisions. It turns reports and disconnections into levels, without I/O.
 
-Nothing here has to survive: a controller that starts anew learns all from the next reports, since agents count
-iterations and keep ideal times themselves, and until then agents keep the levels they have.
+No state has to persist. Agents count iterations and keep ideal times themselves, so a restarted controller learns
+everything from the next reports. Until then, agents keep their levels.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def flow_of(report: FlowReport) -> FiveTuple:
 
 @dataclass
 class Host:
-    """An agent and what it said last, with the cluster's names of jobs. `local_names`: the agent's, by those."""
+    """An agent and its last report, with cluster-wide job names. `local_names` maps them to the agent's names."""
 
     report: Report | None = None
     heard: float = 0.0
@@ -40,8 +40,8 @@ class Host:
 class ControllerState:
     """Merges what agents report, and gives levels by a policy.
 
-    A job has processes on several hosts: the one that counted most iterations tells how it does, all tell its flows.
-    Processes of another user are another job, whatever name they ask for.
+    A job's progress comes from the host that counted the most iterations, and its flows from all hosts. Processes of
+    different users are different jobs, even if they claim the same name.
     """
 
     def __init__(self, policy: LevelPolicy, profiler: Profiler | None = None) -> None:
@@ -56,7 +56,7 @@ class ControllerState:
 
     @property
     def policy(self) -> str:
-        """Its name."""
+        """The policy's name."""
         return self._policy.name
 
     def join(self, host: str, now: float) -> None:
@@ -64,11 +64,11 @@ class ControllerState:
         self.hosts[host] = Host(heard=now)
 
     def gone(self, host: str) -> None:
-        """It is gone: what it reported does not count any more."""
+        """Drops the reports of a disconnected agent."""
         self.hosts.pop(host, None)
 
     def report(self, host: str, report: Report, now: float) -> bool:
-        """Takes a report, and returns whether flows or jobs came or went since the last one."""
+        """Stores a report. Returns whether the set of flows or jobs changed."""
         before = self.hosts[host].report
         local_names = [job.id for job in report.jobs]
         report = replace(report, jobs=[self._renamed(job) for job in report.jobs])
@@ -119,7 +119,7 @@ class ControllerState:
         return news
 
     def _merge(self) -> dict[str, JobReport]:
-        """One report a job: of the host that counted most, with the best founded ideal time of any."""
+        """Returns one report per job: that of the host with the highest count, with the best-measured ideal time."""
         merged: dict[str, JobReport] = {}
         ideals: dict[str, JobReport] = {}
         for host in self.hosts.values():
@@ -136,7 +136,7 @@ class ControllerState:
     def _profile(self, jobs: Mapping[str, JobReport], flows: list[Flow], now: float) -> frozenset[str]:
         if self._profiler is None:
             return frozenset()
-        # Only who says something, and sends something, has an ideal time to measure.
+        # Only a job that reports iterations and has flows can be profiled.
         counted = {name: job.completed for name, job in jobs.items() if job.completed > 0}
         measured = {name for name, job in jobs.items() if job.ideal is not None}
         on_link: dict[str, set[str]] = {}
@@ -227,7 +227,7 @@ class ControllerState:
         if job.profiling:
             return "it runs alone at the top for its ideal iteration time to be measured"
         if not met:
-            return "it meets no other job, so every level is as good"
+            return "it contends with no other job, so its level does not matter"
         order = order_of(self._view)
         ahead = len(met.intersection(order[: order.index(job.id)]))
         own = "its rate is not known, so it stands in the middle" if job.rate is None else f"its rate is {job.rate:.3f}"

@@ -1,1 +1,1 @@
-"""What LEVELLER decides: progress rates, levels, baselines. Pure: no I/O, no clock, no thread."""
+"""LEVELLER's decisions: progress rates, levels and baselines. No I/O, clocks or threads."""

@@ -1,4 +1,4 @@
-"""Which flows meet: the contention graph, kept by links (paper section 4.2).
+"""The contention graph, stored by links (paper section 4.2).
 
 Two flows of different jobs contend where they share a link. The graph itself may have an edge for each pair; its
 connected parts follow from the links alone, in time that grows with the sum of the paths' lengths.
@@ -15,7 +15,7 @@ from leveller.core.model import Flow
 
 __all__ = ["Contention", "links_of"]
 
-#: What flows share whose paths nobody knows: each may meet each other one.
+#: The link shared by all flows with unknown paths, since any two of them may contend.
 UNKNOWN = "?"
 
 
@@ -28,7 +28,7 @@ class Contention:
     """The flows of a view by the links they cross. Flows are named by their place in the view."""
 
     def __init__(self, flows: Sequence[Flow], ranks: Mapping[str, int]) -> None:
-        """`ranks`: of each job, a number of its own."""
+        """`ranks` gives each job a unique number."""
         numbers: dict[str, int] = {}
         of_flow: list[int] = []
         of_link: list[int] = []
@@ -60,8 +60,9 @@ class Contention:
             labels = found
 
     def sunk(self, levels: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Returns `levels`, shape (flows,), lowered as far as it takes for each flow to be below those of jobs of lower
-        rank that it meets; below 0 where there is no room.
+        """Returns `levels`, shape (flows,), with each flow lowered below the contending flows of lower-ranked jobs.
+
+        A result below 0 means that there are too few levels.
         """
         found: NDArray[np.int64] = levels.copy()
         ceiling = np.full(self._links, np.iinfo(np.int64).max)  # the lowest level so far on each link
@@ -74,7 +75,7 @@ class Contention:
         return found
 
     def _meeting(self, present: NDArray[np.bool_]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """The crossings of flows that are there and links on which several jobs meet."""
+        """The crossings of present flows and links that several jobs share."""
         keep = present[self._flow]
         flow, link = self._flow[keep], self._link[keep]
         lowest, highest = np.full(self._links, np.iinfo(np.int64).max), np.full(self._links, -1)

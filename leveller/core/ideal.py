@@ -7,15 +7,15 @@ from statistics import median
 
 __all__ = ["IdealTime"]
 
-#: An iteration that takes so many times the median holds something else as well: an evaluation, a checkpoint.
+#: An iteration that takes this multiple of the median includes other work, such as an evaluation or a checkpoint.
 _UNUSUAL = 1.8
-_MOST_KEPT = 256
+_MAX_KEPT = 256
 
 
 class IdealTime:
-    """The usual duration of an iteration, without the first one (it warms up) and those that hold something else.
+    """The typical iteration time, excluding the first (warm-up) iteration and outliers.
 
-    To be fed while the job is alone; `restart` begins anew.
+    Feed it while the job runs without contention.
     """
 
     def __init__(self) -> None:
@@ -23,7 +23,7 @@ class IdealTime:
         self._durations: list[float] = []
 
     def restart(self) -> None:
-        """Forgets all: what comes was measured under other circumstances."""
+        """Discards all measurements."""
         self._last = None
         self._durations.clear()
 
@@ -31,8 +31,8 @@ class IdealTime:
         """Takes note that iteration `step` is complete at `now`, in seconds. Steps that go back begin a new stretch."""
         if self._last is not None and step > self._last[0] and now > self._last[1]:
             steps = step - self._last[0]
-            self._durations += [(now - self._last[1]) / steps] * min(steps, _MOST_KEPT)
-            del self._durations[:-_MOST_KEPT]
+            self._durations += [(now - self._last[1]) / steps] * min(steps, _MAX_KEPT)
+            del self._durations[:-_MAX_KEPT]
         if self._last is None or step != self._last[0]:
             self._last = (step, now)
 
@@ -48,6 +48,6 @@ class IdealTime:
             return None
         usual = _UNUSUAL * median(self._durations)
         kept = [each for each in self._durations if each <= usual]
-        # Of neighbours together: iterations may take turns in length, where the last packets of one travel while the
-        # next one computes.
+        # Average neighbouring iterations, whose lengths may alternate when one's last packets overlap the next one's
+        # computation.
         return median((one + other) / 2 for one, other in pairwise(kept)) if len(kept) > 1 else kept[0]

@@ -1,4 +1,4 @@
-"""Levels that change now and then: re-ranking at every event costs more than it brings (paper section 3.2)."""
+"""Re-ranks periodically, since re-ranking at every event costs more than it gains (paper section 3.2)."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ class Lazy:
     """Asks `policy` once in `period` seconds, and keeps its levels in between. A job loses at most a period by that
     (Corollary 1).
 
-    At once asks who sees another set of flows, or of profiled jobs: new flows have no level to keep.
+    A change in the set of flows or profiled jobs triggers an immediate ranking, because new flows have no level yet.
     """
 
     def __init__(self, policy: LevelPolicy, period: float) -> None:
         if not period >= 0:
-            raise ValueError(f"a period is not below 0 seconds: {period:g}")
+            raise ValueError(f"the period must not be negative: {period:g}")
         self._policy = policy
         self._period = period
         self._asked: float | None = None

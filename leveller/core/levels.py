@@ -15,10 +15,10 @@ __all__ = ["LowestRateFirst", "order_of", "prune"]
 
 
 def order_of(view: ClusterView) -> list[str]:
-    """Returns the jobs that have flows, the first to be served first.
+    """Returns the jobs that have flows, in order of priority.
 
-    A job that is profiled comes before all others. Then counts the rate over the weight; a job of which it is not known
-    stands in the middle, so that it is not held back, and nobody gains by hiding how he does. Ties go by name.
+    Profiled jobs come first. The others are ordered by rate divided by weight, and then by name. A job with an unknown
+    rate goes in the middle, so it is not starved and gains nothing by hiding its progress.
     """
     jobs = [view.jobs.get(name) or JobView(name) for name in {flow.job for flow in view.flows}]
     known = [job.rate / job.weight for job in jobs if job.rate is not None]
@@ -50,7 +50,7 @@ def _named(view: ClusterView, count: int, level: NDArray[np.int64]) -> Levels:
 
 def _pruned(contention: Contention, count: int) -> NDArray[np.int64]:
     if count < 1:
-        raise ValueError(f"there is at least 1 level, not {count}")
+        raise ValueError(f"the number of levels must be at least 1, not {count}")
     level = np.zeros(contention.flows, dtype=np.int64)
     present = np.ones(contention.flows, dtype=np.bool_)
     for highest in range(count - 1, 0, -1):
@@ -66,12 +66,11 @@ def _pruned(contention: Contention, count: int) -> NDArray[np.int64]:
 
 
 def _settled(contention: Contention, fresh: NDArray[np.int64], before: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Returns levels in the order that `fresh` has, and raises as few flows as possible over `before`.
+    """Returns levels in the same order as `fresh`, raising as few flows as possible above `before`.
 
-    A flow that is raised overtakes its own packets, which TCP takes for losses. One that is lowered does not; and it is
-    the job that has just completed an iteration, and sends nothing, that others have to go before. So each flow keeps
-    its level or sinks below those that it has to wait for. A part of the contention graph without room for that gets
-    its fresh levels.
+    A raised flow overtakes its own packets, which TCP treats as loss. Lowering is harmless, and it is usually an idle
+    job, which has just completed an iteration, that must yield. Each flow therefore keeps its level or sinks below
+    those that it must wait for. A connected part without room for that gets its fresh levels.
     """
     level = contention.sunk(before)
     part = contention.parts(np.ones(contention.flows, dtype=np.bool_))
@@ -87,7 +86,7 @@ class LowestRateFirst:
 
     def __init__(self, levels: int = 6) -> None:
         if levels < 1:
-            raise ValueError(f"there is at least 1 level, not {levels}")
+            raise ValueError(f"the number of levels must be at least 1, not {levels}")
         self._levels = levels
         self._before: Mapping[FlowId, int] = {}
 

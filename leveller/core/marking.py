@@ -16,7 +16,7 @@ class Marking:
     codes: of the levels, rising. Switches that look at the upper three bits alone (802.1p, class selectors) tell the
         default ones apart: CS0 to CS5
     control: of LEVELLER's own traffic, above all levels: CS6
-    default: of a flow that nobody manages
+    default: of an unmanaged flow
     """
 
     codes: tuple[int, ...] = (0, 8, 16, 24, 32, 40)

@@ -1,4 +1,4 @@
-"""What a policy sees of a cluster, and what it gives back."""
+"""The input and output of a policy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FlowId = Hashable
 
 
 class FiveTuple(NamedTuple):
-    """One direction of a connection, as its packets say it. Addresses as text, protocol "tcp" or "udp"."""
+    """One direction of a connection. Addresses are text, and the protocol is "tcp" or "udp"."""
 
     protocol: str
     source: str
@@ -40,12 +40,12 @@ class Flow:
 class JobView:
     """What is known of a job.
 
-    rate: R, normalized progress (paper section 3.1); None as long as it cannot be told
+    rate: R, normalized progress (paper section 3.1); None while unknown
     weight: a job of weight 2 is to have twice the progress of one of weight 1
     ideal: seconds of an iteration alone on the network; None as long as it is not measured
     compute, communicate: seconds of an iteration that the job computes, and that its links work for it when it is
-        alone; None where not known. What baselines ask for
-    gpus: how many the job holds; what Crux weighs by
+        alone; None where not known. Used by the baselines
+    gpus: how many the job holds; used by Crux
     profiling: it is to run alone at the top now, for its ideal time to be measured
     """
 
@@ -70,7 +70,7 @@ class ClusterView:
 
 @dataclass(frozen=True, slots=True)
 class Levels:
-    """A level for each flow of the view, 0 (served last) to `count` - 1 (served first); reasons, for people, by job."""
+    """A level for each flow, from 0 (served last) to `count` - 1 (served first), and a readable reason for each job."""
 
     count: int
     of: Mapping[FlowId, int]
@@ -78,11 +78,11 @@ class Levels:
 
 
 class LevelPolicy(Protocol):
-    """Gives levels. One object serves one cluster and may remember; equal histories give equal levels."""
+    """Assigns levels. One object serves one cluster and may keep state, but must be deterministic."""
 
     @property
     def name(self) -> str:
-        """What tables and commands call it."""
+        """The name shown in tables and commands."""
         ...
 
     def levels(self, view: ClusterView) -> Levels:

@@ -1,4 +1,4 @@
-"""Keeps apart the jobs of different users that ask for one name, so that a user speaks only for their own jobs."""
+"""Separates jobs of different users that claim the same name, so that users can only affect their own jobs."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""Tells steps that a job has trained from numbers that jump: a resumed checkpoint, a wrong argument, a stray line."""
+"""Distinguishes trained steps from jumps of the counter: a resumed checkpoint, a wrong argument, a stray line."""
 
 from __future__ import annotations
 
 __all__ = ["DISCARD", "Pace"]
 
-#: In place of a step: all steps so far counted other work than the training.
+#: A step value that means that all earlier steps counted other work than training.
 DISCARD = -1
 
 #: A stride this many times as long, and as fast, as the job's usual one is a jump.
 _SUSPECT = 20
-#: Iterations a stride, and a second, that are assumed until the job has shown its own.
+#: The iterations per stride and per second that are assumed until the job's own are known.
 _ASSUMED = 50
 _LONGEST_STRIDE = 10**6
 

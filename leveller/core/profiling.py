@@ -1,4 +1,4 @@
-"""When which job runs alone at the top, for its ideal iteration time to be measured (paper section 3.4)."""
+"""Decides when a job gets the top level, so that its ideal iteration time can be measured (paper section 3.4)."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ __all__ = ["Profiler"]
 @dataclass
 class _Job:
     due: float
-    since: float | None = None  # on trial
+    since: float | None = None  # when its current profile began
     iterations: int = 0
     completed: int = 0
 
 
 class Profiler:
-    """One at a time of the jobs that meet gets the unique highest level, for `iterations` iterations of its own.
+    """Gives one of any contending jobs the top level at a time, for `iterations` of its iterations.
 
-    A new job is due at once. After that it is due again at a random time between half and one and a half
-    `interval` seconds: semi-stochastic, so that jobs with equal habits do not meet for ever, nor always at the same
-    point of their iterations. A job that completes nothing for `limit` seconds gives the place up and stays due.
+    A new job is due at once, and then after a random time between 0.5 and 1.5 times `interval` seconds. The randomness
+    keeps jobs with equal periods from always colliding at the same point. A job that completes no iteration for `limit`
+    seconds loses its turn and stays due.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Profiler:
         measured: jobs whose ideal time is known already, which makes a new one due later, not at once
         meets: jobs that share a link with one
         """
-        # A job whose count went back has begun anew: what was measured so far was not its training.
+        # A job whose count decreased has restarted, so the earlier measurement was not of its training.
         self._jobs = {name: job for name, job in self._jobs.items() if completed.get(name, -1) >= job.completed}
         for name in sorted(completed.keys() - self._jobs.keys()):
             self._jobs[name] = _Job(due=self._next(now) if name in measured else now)

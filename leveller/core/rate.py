@@ -17,7 +17,7 @@ class Progress:
 
     def __init__(self, started: float, ideal: float | None = None, window: float | None = None) -> None:
         if window is not None and not window > 0:
-            raise ValueError(f"a window is longer than 0 seconds, not {window:g}")
+            raise ValueError(f"the window must be longer than 0 seconds, not {window:g}")
         self.started = started
         self.ideal = ideal
         self.window = window
@@ -48,7 +48,7 @@ class Progress:
         self._forget(now)
 
     def begin_at(self, step: int, now: float) -> None:
-        """Says that the job stood at iteration `step` at `now`, when it was first seen: earlier ones do not count."""
+        """Records that the job was first seen at iteration `step` at `now`. Earlier iterations do not count."""
         self.started = now
         self._step = step
         self._completed = 0
@@ -57,8 +57,8 @@ class Progress:
     def rate(self, now: float) -> float | None:
         """Returns R at `now`; None while no iteration is complete or the ideal time is not known.
 
-        It is that of the last iteration's end, or less where the present iteration takes longer already: counting whole
-        iterations at any moment would make a job look slow by up to one, the young and the slow ones most.
+        R is evaluated at the end of the last iteration, or lower if the current one is already overdue. Counting whole
+        iterations at an arbitrary moment would lose up to one, which hurts young and slow jobs most.
         """
         self._forget(now)
         since, before = (self.started, 0) if self.window is None else self._history[0]

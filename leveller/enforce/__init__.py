@@ -1,4 +1,4 @@
-"""Marks on packets of other people's sockets."""
+"""Sets the DSCP of other processes' packets."""
 
 from leveller.enforce.effective import Effective, Enforcer, Refusing
 from leveller.enforce.iptables import IptablesEnforcer, IptablesError
@@ -17,7 +17,7 @@ __all__ = [
 
 
 def best_enforcer() -> Enforcer:
-    """Returns the best that this system lets us have; where it lets us have none, one that says why."""
+    """Returns the best available enforcer, or one that reports why none is available."""
     try:
         return NftEnforcer()
     except NftError as error:

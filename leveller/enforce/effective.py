@@ -1,4 +1,4 @@
-"""What was asked of the system, and what it did."""
+"""The interface of enforcers, and the comparison of requested with effective marks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Effective", "Enforcer", "Refusing", "compared", "sorted_out"]
 
 @dataclass(frozen=True, slots=True)
 class Effective:
-    """A DSCP that was asked for, the one that holds (None: nobody knows), and why they differ."""
+    """A requested DSCP, the effective one (None: unknown), and why they differ."""
 
     requested: int
     effective: int | None
@@ -25,16 +25,16 @@ class Enforcer(Protocol):
     """Marks flows that leave this host."""
 
     def apply(self, marks: Mapping[FiveTuple, int]) -> Mapping[FiveTuple, Effective]:
-        """Makes `marks` all that is marked; the same again changes nothing."""
+        """Replaces all marks with `marks`. Idempotent."""
         ...
 
     def close(self) -> None:
-        """Takes all marks away."""
+        """Removes all marks."""
         ...
 
 
 class Refusing:
-    """Where the system lets us mark nothing: says so for every flow."""
+    """The enforcer for systems that allow no marking. It reports the reason for every flow."""
 
     def __init__(self, reason: str) -> None:
         self._reason = reason
@@ -43,13 +43,13 @@ class Refusing:
         return {flow: Effective(dscp, None, self._reason) for flow, dscp in marks.items()}
 
     def close(self) -> None:
-        """Nothing to take away."""
+        """Does nothing."""
 
 
 def sorted_out(
     marks: Mapping[FiveTuple, int], dscps: Collection[int]
 ) -> tuple[dict[FiveTuple, int], dict[FiveTuple, Effective]]:
-    """Returns the marks that make sense, and why the others do not."""
+    """Returns the valid marks, and the reasons why the others are invalid."""
     wanted: dict[FiveTuple, int] = {}
     refused: dict[FiveTuple, Effective] = {}
     for flow, dscp in marks.items():
@@ -64,7 +64,7 @@ def sorted_out(
 
 
 def compared(wanted: Mapping[FiveTuple, int], found: Mapping[FiveTuple, int]) -> dict[FiveTuple, Effective]:
-    """Returns what holds of what was asked for, given what was read back."""
+    """Compares the requested marks with those that were read back."""
     return {
         flow: Effective(dscp, found.get(flow), "" if found.get(flow) == dscp else "the rule is gone from the kernel")
         for flow, dscp in wanted.items()

@@ -1,9 +1,8 @@
-"""Removes marks after an agent that ended without doing so, where the kernel does not.
+"""Removes the marks of a crashed agent where the kernel does not.
 
-A guard is a process of its own, in the agent's network namespace. It waits until the agent ends, however that happens,
-and removes its rules. Agent and guard hold a name (an abstract socket, one a network namespace): the next agent begins
-when both are gone, so a guard never removes what is not its agent's. Where guard and agent are killed together, the
-next agent removes what they left.
+A guard is a separate process in the agent's network namespace. It waits for the agent to exit and then removes its
+rules. Both hold an abstract socket name, which is unique per network namespace. The next agent starts only when both
+are gone, so a guard never removes another agent's rules. If both are killed, the next agent removes the leftovers.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ _LONGEST_WAIT = 3.0
 
 
 class GuardError(OSError):
-    """There is no guard: another agent has one here, or none can be started."""
+    """The guard cannot start, for example because another agent runs in this network namespace."""
 
 
 class Guard:
-    """Keeps others away, and guards against our own end, until `close`.
+    """Excludes other agents, and cleans up after a crash of this one, until `close`.
 
     cleanup: a module-level function that removes the rules; the guard imports it by name
     """
@@ -68,7 +67,7 @@ class Guard:
                 time.sleep(0.02)
 
     def close(self) -> None:
-        """Ends the guard, which looks whether anything is left."""
+        """Stops the guard, which first removes any remaining rules."""
         if self._process.stdin is not None:
             self._process.stdin.close()
         try:

@@ -58,7 +58,7 @@ def marks_in(listed: str) -> dict[FiveTuple, int]:
 
 
 class IptablesEnforcer:
-    """Marks flows by five-tuple. One a network namespace; IptablesError where there is one already, or none can be."""
+    """Marks flows by five-tuple. Raises IptablesError if iptables fails or the network namespace has an enforcer."""
 
     def __init__(self) -> None:
         for program in _PROGRAMS.values():
@@ -78,7 +78,7 @@ class IptablesEnforcer:
             raise
 
     def apply(self, marks: Mapping[FiveTuple, int]) -> Mapping[FiveTuple, Effective]:
-        """Makes `marks` all that is marked, in one step a family. What cannot be is refused alone, with its family."""
+        """Replaces all marks with `marks`, atomically per address family. A failure affects only its family."""
         wanted, found = sorted_out(marks, range(64))
         for version in _PROGRAMS:
             some = {flow: dscp for flow, dscp in wanted.items() if place_of(flow)[0].name == _FAMILIES[version]}
@@ -101,7 +101,7 @@ class IptablesEnforcer:
         return found
 
     def close(self) -> None:
-        """Takes the chains away."""
+        """Removes the chains."""
         if self._guard is not None:
             with suppress(IptablesError):
                 remove_leftovers()
@@ -110,7 +110,7 @@ class IptablesEnforcer:
 
 
 def remove_leftovers() -> None:
-    """Removes our chains and what calls them, where they are. IptablesError: there are, and they cannot be removed."""
+    """Removes our chains and the rules that call them, if any. Raises IptablesError on failure."""
     for program in _PROGRAMS.values():
         listed = _run(program, *_WAIT, "-t", "mangle", "-S")
         if f"-N {CHAIN}\n" not in listed:

@@ -11,9 +11,9 @@ __all__ = ["seconds_of_changes"]
 
 
 def seconds_of_changes(enforcer: Enforcer, changed: int = 100, marked: int = 100, times: int = 15) -> list[float]:
-    """Marks `marked` flows that nobody has, then changes `changed` of them, `times` times.
+    """Marks `marked` dummy flows, then changes `changed` of them, `times` times.
 
-    Returns what each change took until the kernel had it and said so: seconds. RuntimeError: it refuses.
+    Returns the seconds until the kernel acknowledged each change. Raises RuntimeError if it refuses.
     """
     flows = [FiveTuple("tcp", "192.0.2.1", 1024 + n, "192.0.2.2", 9) for n in range(marked)]
     took = []

@@ -1,7 +1,7 @@
-"""Netlink as nf_tables speaks it: attributes, messages, transactions and dumps.
+"""The netlink protocol of nf_tables: attributes, messages, transactions and dumps.
 
-Spoken here instead of by libnftables: that reads all elements of a set before it deletes one of them, so that changing
-100 of 4,000 flows took 45 ms; and nothing needs to be installed. The numbers are of linux/netfilter/nf_tables.h.
+This replaces libnftables, which reads all elements of a set before it deletes one of them, so that changing 100 of
+4,000 flows took 45 ms; and nothing needs to be installed. The numbers are of linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _ERROR, _DONE = 2, 3
 _REQUEST, _ACKNOWLEDGE, _DUMP, _INTERRUPTED = 1, 4, 0x300, 0x10
 _SOL_NETLINK, _NO_ECHO, _SNDBUFFORCE = 270, 10, 32
 _LONGEST_ANSWER = 1 << 18
-_MOST_DUMPS = 5
+_MAX_DUMPS = 5
 
 
 class NftError(OSError):
@@ -70,7 +70,7 @@ def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     while at + _ATTRIBUTE.size <= len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, at)
         if length < _ATTRIBUTE.size or at + length > len(data):
-            raise ValueError("an attribute of nf_tables is shorter than it says")
+            raise ValueError("a netlink attribute of nf_tables is truncated")
         yield kind & _KIND, data[at + _ATTRIBUTE.size : at + length]
         at += (length + 3) & ~3
 
@@ -81,7 +81,7 @@ def encode(message: Message, sequence: int) -> bytes:
 
 
 def transaction(messages: Sequence[Message], sequence: int) -> bytes:
-    """Encodes requests that happen at once or not at all; the last of them, `sequence`, is acknowledged."""
+    """Encodes an atomic batch of requests. The last one, `sequence`, is acknowledged."""
     begin = _encode(_BATCH_BEGIN, _REQUEST, 0, 0, _SUBSYSTEM, b"")
     end = _encode(_BATCH_END, _REQUEST, 0, 0, _SUBSYSTEM, b"")
     last = messages[-1]._replace(flags=messages[-1].flags | _ACKNOWLEDGE)
@@ -94,7 +94,7 @@ def _encode(kind: int, flags: int, sequence: int, family: int, resource: int, bo
 
 
 class Answer(NamedTuple):
-    """One message of the kernel. `error`: an errno, 0 for "done as asked", None: it is neither."""
+    """One message from the kernel. `error` is an errno, 0 for an acknowledgement, or None for data."""
 
     message: Message
     sequence: int
@@ -107,7 +107,7 @@ def parse(data: bytes) -> Iterator[Answer]:
     while at + _HEADER.size <= len(data):
         length, kind, flags, sequence, _ = _HEADER.unpack_from(data, at)
         if length < _HEADER.size or at + length > len(data):
-            raise ValueError("a message of nf_tables is shorter than it says")
+            raise ValueError("a netlink message of nf_tables is truncated")
         body = data[at + _HEADER.size : at + length]
         if kind in (_ERROR, _DONE):
             code = -struct.unpack_from("=i", body)[0] if len(body) >= 4 else 0
@@ -135,7 +135,7 @@ class Nfnetlink:
             self._socket.setsockopt(_SOL_NETLINK, _NO_ECHO, 1)
 
     def change(self, messages: Sequence[Message]) -> None:
-        """Does all of it, or nothing and raises NftError."""
+        """Applies all changes atomically. Raises NftError."""
         self._sequence += 1
         data = transaction(messages, self._sequence)
         answers = list(self._ask(data))
@@ -158,8 +158,8 @@ class Nfnetlink:
         return None
 
     def dump(self, message: Message) -> list[Message]:
-        """Returns everything that a request lists; asks again where that changed meanwhile."""
-        for _ in range(_MOST_DUMPS):
+        """Returns all entries that a request lists. Retries if they changed during the dump."""
+        for _ in range(_MAX_DUMPS):
             self._sequence += 1
             found, whole = self._dump(encode(message._replace(flags=message.flags | _DUMP), self._sequence))
             if whole:
@@ -208,13 +208,13 @@ class Nfnetlink:
             raise NftError(errno.EPROTO, str(error)) from None
 
     def close(self) -> None:
-        """Gives the socket up, and with it tables that it owns."""
+        """Closes the socket, which removes the tables that it owns."""
         self._socket.close()
 
 
 def _refused(code: int) -> NftError:
     why = {
-        errno.EPERM: "root, or CAP_NET_ADMIN in this network namespace, is needed; or the table is somebody else's",
+        errno.EPERM: "root, or CAP_NET_ADMIN in this network namespace, is needed; or another process owns the table",
         errno.EPROTONOSUPPORT: "this kernel has no nf_tables",
         errno.EBADF: "it has been closed",
     }.get(code, os.strerror(code))

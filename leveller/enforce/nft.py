@@ -1,9 +1,9 @@
 """DSCP marks by nftables, in a table that is ours alone: see table.py for what is in it.
 
-The table has the flag "owner": nobody else can change it, and the kernel removes it with our socket, after kill -9 too.
-A kernel before 5.12 does not know that flag; there a guard removes the table: see guard.py.
-Live connections are marked from the next packet on. Those that leave this host or pass through it are: who wants both
-directions of a connection marked does so on the hosts of both its ends.
+The table has the flag "owner": no other process can change it, and the kernel removes it with our socket, after kill -9
+too. A kernel before 5.12 does not know that flag; there a guard removes the table: see guard.py. Live connections are
+marked from the next packet on. Only packets that leave this host or pass through it are marked, so marking both
+directions needs both hosts.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from leveller.enforce.nfnetlink import Nfnetlink, NftError
 
 __all__ = ["NftEnforcer", "NftError", "remove_leftover"]
 
-#: What kernels say that do not know the flag "owner".
+#: The errors of kernels that lack the flag "owner".
 _UNKNOWN_FLAG = (errno.EINVAL, errno.EOPNOTSUPP)
 
 
 class NftEnforcer:
-    """Marks flows by five-tuple. One a network namespace; NftError where there is one already, or none can be.
+    """Marks flows by five-tuple. Raises NftError if nf_tables fails or the network namespace has an enforcer.
 
-    dscps: the marks there may be
+    dscps: the allowed marks
     owner: try the flag "owner" first
     """
 
@@ -58,9 +58,9 @@ class NftEnforcer:
         self._netlink.change(table.make(self._dscps, False))
 
     def apply(self, marks: Mapping[FiveTuple, int]) -> Mapping[FiveTuple, Effective]:
-        """Makes `marks` (DSCP by flow) all that is marked, in one transaction. What cannot be is refused alone.
+        """Replaces all marks with `marks` (DSCP by flow) in one transaction. Invalid flows are refused individually.
 
-        What is said to hold was read back from the kernel.
+        The result is read back from the kernel.
         """
         wanted, found = sorted_out(marks, self._dscps)
         try:
@@ -70,7 +70,7 @@ class NftEnforcer:
         return {**found, **compared(wanted, marked)}
 
     def _marked_as(self, wanted: dict[FiveTuple, int]) -> dict[FiveTuple, int]:
-        """Changes what differs; where the kernel then does not have what it should, all is made anew."""
+        """Applies the differences, and rebuilds the table if the kernel's state then differs from the request."""
         with suppress(NftError):
             self._change(wanted)
             if (marked := self.marked(wanted)) == wanted:
@@ -89,7 +89,7 @@ class NftEnforcer:
         self._marked = wanted
 
     def marked(self, flows: Iterable[FiveTuple]) -> dict[FiveTuple, int]:
-        """Returns the marks that the kernel has for flows. NftError: it does not tell."""
+        """Returns the kernel's marks by flow. Raises NftError."""
         found: dict[bytes, int] = {}
         for family in table.FAMILIES:
             for message in self._netlink.dump(table.listing(family)):
@@ -98,7 +98,7 @@ class NftEnforcer:
         return {flow: found[key] for flow, key in keys if key in found}
 
     def close(self) -> None:
-        """Takes the table away."""
+        """Removes the table."""
         self._marked = {}
         if self._guard is not None:
             with suppress(NftError):
@@ -109,7 +109,7 @@ class NftEnforcer:
 
 
 def remove_leftover() -> None:
-    """Removes the table of an agent that has ended. NftError: it is that of one that lives."""
+    """Removes the table of an agent that has exited. Raises NftError if a running agent owns it."""
     netlink = Nfnetlink()
     try:
         _remove(netlink)
@@ -118,7 +118,7 @@ def remove_leftover() -> None:
 
 
 def _remove(netlink: Nfnetlink) -> None:
-    """A table without owner is what an agent left that has ended; one with an owner is a living one's."""
+    """A table without an owner was left by a dead agent. One with an owner belongs to a running agent."""
     if netlink.get(table.ask()) is None:
         return
     try:

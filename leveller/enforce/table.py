@@ -53,8 +53,8 @@ _REGISTER = 8  # the first of 32 bits
 _VERDICT_REGISTER = 0
 _INTERNET_CHECKSUM, _NO_CHECKSUM = 1, 0
 _ELEMENTS_A_MESSAGE = 200
-#: Flows whose bytes are kept: making and reading them is most of what a change costs.
-_MOST_REMEMBERED = 1 << 14
+#: The number of cached flow encodings. Encoding and decoding dominate the cost of a change.
+_MAX_REMEMBERED = 1 << 14
 # How nft names the parts of a key when it lists a map.
 _INET_PROTO, _IPV4_ADDR, _IPV6_ADDR, _INET_SERVICE = 12, 7, 8, 13
 
@@ -95,7 +95,7 @@ FAMILIES = (
 )
 
 
-@lru_cache(_MOST_REMEMBERED)
+@lru_cache(_MAX_REMEMBERED)
 def place_of(flow: FiveTuple) -> tuple[Family, bytes]:
     """Returns the family of a flow and its key in the map of that: each part begins at a multiple of four bytes.
 
@@ -104,10 +104,10 @@ def place_of(flow: FiveTuple) -> tuple[Family, bytes]:
     source, destination = ipaddress.ip_address(flow.source), ipaddress.ip_address(flow.destination)
     # The zone of an IPv6 address may be any text; packets do not have it.
     if flow.protocol not in PROTOCOLS or source.version != destination.version or "%" in flow.source + flow.destination:
-        raise ValueError(f"{flow} is no flow of TCP or UDP")
+        raise ValueError(f"{flow} is not a TCP or UDP flow")
     for port in (flow.source_port, flow.destination_port):
         if not 0 < port < 65536:
-            raise ValueError(f"{flow}: {port} is no port")
+            raise ValueError(f"{flow}: {port} is not a valid port")
     key = struct.pack("!B3x", PROTOCOLS[flow.protocol])
     key += source.packed + struct.pack("!H2x", flow.source_port)
     key += destination.packed + struct.pack("!H2x", flow.destination_port)
@@ -115,7 +115,7 @@ def place_of(flow: FiveTuple) -> tuple[Family, bytes]:
 
 
 def make(dscps: Iterable[int], owner: bool) -> list[Message]:
-    """Returns what makes the table; with `owner` it is its socket's alone, and goes with it."""
+    """Returns the messages that create the table. With `owner`, the table belongs to the socket and ends with it."""
     flags = number(2, OWNER) if owner else b""
     messages = [Message(NEWTABLE, INET, CREATE | EXCLUSIVE, text(1, TABLE) + flags)]
     hook = nested(4, number(1, _POSTROUTING), number(2, _MANGLE))
@@ -131,22 +131,22 @@ def make(dscps: Iterable[int], owner: bool) -> list[Message]:
 
 
 def remove() -> Message:
-    """Returns what removes the table, with all that is in it."""
+    """Returns the request that deletes the table and its content."""
     return Message(DELTABLE, INET, 0, text(1, TABLE))
 
 
 def ask() -> Message:
-    """Returns the question whether there is a table."""
+    """Returns the request that checks whether the table exists."""
     return Message(GETTABLE, INET, 0, text(1, TABLE))
 
 
 def listing(family: Family) -> Message:
-    """Returns the question what a map has."""
+    """Returns the request that lists a map."""
     return Message(GETSETELEM, INET, 0, text(1, TABLE) + text(2, family.map))
 
 
 def add(marks: Mapping[FiveTuple, int]) -> Iterator[Message]:
-    """Returns what marks flows that have no mark."""
+    """Returns the messages that mark unmarked flows."""
     elements: dict[Family, list[bytes]] = {}
     for flow, dscp in marks.items():
         family, key = place_of(flow)
@@ -155,7 +155,7 @@ def add(marks: Mapping[FiveTuple, int]) -> Iterator[Message]:
 
 
 def delete(flows: Iterable[FiveTuple]) -> Iterator[Message]:
-    """Returns what takes the marks of flows away."""
+    """Returns the messages that remove the marks of flows."""
     elements: dict[Family, list[bytes]] = {}
     for flow in flows:
         family, key = place_of(flow)
@@ -164,14 +164,14 @@ def delete(flows: Iterable[FiveTuple]) -> Iterator[Message]:
 
 
 def marks_in(message: Message) -> Iterator[tuple[bytes, int]]:
-    """Reads an answer to `listing`: keys and marks. ValueError: it is none."""
+    """Parses an answer to `listing` into keys and marks. Raises ValueError."""
     for kind, listed in attributes(message.body):
         for _, element in attributes(listed) if kind == 3 else ():
             if (mark := _mark_in(element)) is not None:
                 yield mark
 
 
-@lru_cache(_MOST_REMEMBERED)
+@lru_cache(_MAX_REMEMBERED)
 def _mark_in(element: bytes) -> tuple[bytes, int] | None:
     key, chain = b"", ""
     for part, value in attributes(element):
@@ -185,14 +185,14 @@ def _mark_in(element: bytes) -> tuple[bytes, int] | None:
 
 
 def _in_messages(kind: int, flags: int, elements: Mapping[Family, list[bytes]]) -> Iterator[Message]:
-    """An attribute has a length of 16 bits: a few messages each hold some."""
+    """Splits elements over several messages, because an attribute's length has 16 bits."""
     for family, some in elements.items():
         for start in range(0, len(some), _ELEMENTS_A_MESSAGE):
             listed = nested(3, *some[start : start + _ELEMENTS_A_MESSAGE])
             yield Message(kind, INET, flags, text(1, TABLE) + text(2, family.map) + listed)
 
 
-@lru_cache(_MOST_REMEMBERED)
+@lru_cache(_MAX_REMEMBERED)
 def _element(key: bytes, chain: str | None) -> bytes:
     named = nested(1, attribute(1, key))
     if chain is not None:

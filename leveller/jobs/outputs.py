@@ -15,11 +15,11 @@ __all__ = ["FileId", "OutputFinder"]
 FileId = tuple[int, int]
 
 _LONGEST_PIPELINE = 4
-_MOST_DESCRIPTORS = 16
+_MAX_DESCRIPTORS = 16
 
 
 class OutputFinder:
-    """Good for one scan: it lists the readers of pipes once, when it first meets a pipe."""
+    """Valid for one scan, because it caches the readers of pipes."""
 
     def files_of(self, pids: Iterable[int]) -> dict[FileId, Path]:
         """Returns the files, each by a path under /proc that holds whatever the file's name is now."""
@@ -53,8 +53,8 @@ class OutputFinder:
 
 
 def _written_by(pid: int) -> Iterator[Path]:
-    """Where a filter passes its input on. Its standard error is not among that, and other jobs may share it."""
-    for descriptor in (1, *range(3, _MOST_DESCRIPTORS)):
+    """The files to which a filter writes its input. Standard error is excluded, since other jobs may share it."""
+    for descriptor in (1, *range(3, _MAX_DESCRIPTORS)):
         path = Path(f"/proc/{pid}/fd/{descriptor}")
         with suppress(OSError):
             if path.lstat().st_mode & stat.S_IWUSR:

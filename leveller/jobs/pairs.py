@@ -41,10 +41,10 @@ _MARK = struct.Struct("<16sII")
 _MARKED = struct.Struct("<16sIII")
 _PEER = struct.Struct("<16s16sIII16x")
 _ROCE_PORT = 4791
-_MOST_PAIRS_A_USER = 1 << 16
-_MOST_UNREAD = 16 << 20
-#: What may go better later. Each try can hold a program up for half a second, so they become rare.
-_PASSING = (errno.ETIMEDOUT, errno.EHOSTUNREACH)
+_MAX_PAIRS_A_USER = 1 << 16
+_MAX_UNREAD = 16 << 20
+#: Transient errors. Each attempt can stall a program for half a second, so retries back off.
+_TRANSIENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH)
 _LONGEST_RETRY = 60.0
 _REASONS = {
     errno.EOPNOTSUPP: "the program uses this queue pair in a way that cannot be taken up again",
@@ -65,7 +65,7 @@ class End(NamedTuple):
 
 @dataclass
 class _Pair:
-    """A pair as its process said it.
+    """A queue pair as its process reported it.
 
     wanted, effective: DSCP; `error`: why they differ, None while it changes; `failed`: tries for this DSCP
     """
@@ -91,8 +91,8 @@ def address_of_gid(gid: bytes) -> str:
 class QueuePairs:
     """All queue pairs of this host that can be marked.
 
-    on_change: called when what holds may differ from what `apply` returned last
-    tell: gets what is for a pair of another host: that host's address, and the message
+    on_change: called when the effective marks may differ from the last result of `apply`
+    tell: receives the address and the message for a pair on another host
     """
 
     def __init__(self, on_change: Callable[[], None], tell: Callable[[str, bytes], None]) -> None:
@@ -113,14 +113,14 @@ class QueuePairs:
         return {pair.flow for pair in self._pairs.values()}
 
     def apply(self, marks: Mapping[FiveTuple, int]) -> dict[FiveTuple, Effective]:
-        """Asks for these DSCPs, and for a program's own one where a flow has none. Returns what holds now."""
+        """Requests these DSCPs; other flows get the program's own again. Returns the effective marks."""
         found: dict[FiveTuple, Effective] = {}
         for end, pair in self._pairs.items():
             wanted = marks.get(pair.flow, pair.own)
             if wanted != pair.wanted:
                 pair.wanted, pair.failed = wanted, 0
                 self._ask(end, pair)
-            # Of pairs that share a flow, one that differs tells for all.
+            # If pairs share a flow, one that differs represents all.
             if pair.flow in marks and (pair.flow not in found or pair.effective != wanted):
                 found[pair.flow] = Effective(wanted, pair.effective, _reason(pair))
         return found
@@ -130,7 +130,7 @@ class QueuePairs:
         _send(pair.writer, MARK, _MARK.pack(*end, pair.wanted))
 
     def deliver(self, message: bytes) -> None:
-        """Gives a pair of this host what its peer says. What is for nobody here, or not from its peer, is dropped."""
+        """Delivers a peer's message to a local pair. Drops it if the pair is unknown or the sender is not its peer."""
         origin, target, _, number, own = _PEER.unpack(message)
         pair = self._pairs.get(End(target, own))
         if pair is not None and pair.peer == End(origin, number):
@@ -144,7 +144,10 @@ class QueuePairs:
         writer: asyncio.StreamWriter,
         uid: int = 0,
     ) -> None:
-        """Hears a process of the user `uid` until it ends. ValueError, struct.error: it says what it must not."""
+        """Serves a process of the user `uid` until it exits.
+
+        Raises ValueError or struct.error for a malformed frame.
+        """
         if greeting != struct.pack("<I", VERSION):
             raise ValueError("another version")
         try:
@@ -181,7 +184,7 @@ class QueuePairs:
                 self._tell(address_of_gid(target), payload)
 
     def _own(self, end: tuple[bytes, int], writer: asyncio.StreamWriter) -> End:
-        """An end that a process speaks for. ValueError: it is another's."""
+        """Returns an end that the process owns. Raises ValueError if it belongs to another process."""
         known = self._pairs.get(End(*end))
         if known is not None and known.writer is not writer:
             raise ValueError("a process speaks for another's queue pair")
@@ -191,8 +194,8 @@ class QueuePairs:
         gid, number, peer_gid, peer, port, now, own, refusal = _PAIR.unpack(payload)
         if port > 0xFFFF or now > 0xFF or own > 0xFF:
             raise ValueError("malformed queue pair")
-        if self._of_user[uid] >= _MOST_PAIRS_A_USER:
-            raise ValueError(f"a user has at most {_MOST_PAIRS_A_USER} queue pairs")
+        if self._of_user[uid] >= _MAX_PAIRS_A_USER:
+            raise ValueError(f"a user has at most {_MAX_PAIRS_A_USER} queue pairs")
         flow = FiveTuple("udp", address_of_gid(gid), port, address_of_gid(peer_gid), _ROCE_PORT)
         end = self._own((gid, number), writer)
         self._remove(end)
@@ -204,14 +207,14 @@ class QueuePairs:
         if effective > 0x3F:
             raise ValueError("malformed traffic class")
         pair.effective, pair.error = effective, error
-        if error in _PASSING:
+        if error in _TRANSIENT:
             pair.failed += 1
             seconds = min(_LONGEST_RETRY, 0.5 * 2 ** min(pair.failed, 16))
             asyncio.get_running_loop().call_later(seconds, self._again, end, pair, pair.wanted)
         self._on_change()
 
     def _again(self, end: End, pair: _Pair, wanted: int) -> None:
-        if self._pairs.get(end) is pair and pair.wanted == wanted and pair.error in _PASSING:
+        if self._pairs.get(end) is pair and pair.wanted == wanted and pair.error in _TRANSIENT:
             self._ask(end, pair)
 
 
@@ -220,14 +223,14 @@ def _reason(pair: _Pair) -> str:
         return ""
     if not pair.error:
         return "the queue pair is being changed"
-    # The number is the process's own word, and os.strerror raises for one beyond a C int.
+    # The number is untrusted, and os.strerror raises beyond a C int.
     return _REASONS.get(pair.error) or (
         os.strerror(pair.error) if pair.error in errno.errorcode else f"error {pair.error}"
     )
 
 
 def _send(writer: asyncio.StreamWriter, kind: int, payload: bytes) -> None:
-    if writer.transport.get_write_buffer_size() > _MOST_UNREAD:
-        writer.close()  # it reads nothing
+    if writer.transport.get_write_buffer_size() > _MAX_UNREAD:
+        writer.close()  # the process has stopped reading
         return
     writer.write(frame(kind, payload))

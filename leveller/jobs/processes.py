@@ -16,14 +16,14 @@ from leveller.jobs.sockets import inodes_at_port, socket_inodes
 
 __all__ = ["JobProcesses", "Process", "Rule", "user_name"]
 
-#: A process with this in its environment says itself whose it is.
+#: This environment variable names a process's job.
 VARIABLE = b"LEVELLER_JOB="
-_MOST_ENVIRONMENT = 1 << 20
+_MAX_ENVIRONMENT = 1 << 20
 _REAL_USER = re.compile(rb"^Uid:\s+(\d+)", re.MULTILINE)
-#: A process that is nobody's is looked at again every so many scans: it may have been moved into a cgroup.
+#: A process without a job is checked again after this many scans, since it may have moved into a cgroup.
 _TURNS = 16
-#: No line of ancestors is longer; one that seems to be was read while it changed.
-_MOST_ANCESTORS = 64
+#: A longer chain of ancestors can only come from reading /proc while it changed.
+_MAX_ANCESTORS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +69,12 @@ class Rule:
         if self.command is None and self.cgroup is None and self.pid is None and self.port is None:
             raise ValueError(f"job {self.job}: say which processes it has, by command, cgroup, pid or port")
         if self.port is not None and not 0 < self.port < 65536:
-            raise ValueError(f"job {self.job}: {self.port} is no port")
+            raise ValueError(f"job {self.job}: {self.port} is not a valid port")
         if self.command is not None:
             try:
                 re.compile(self.command)
             except re.error as error:
-                raise ValueError(f"job {self.job}: command is no regular expression: {error}") from None
+                raise ValueError(f"job {self.job}: command is not a valid regular expression: {error}") from None
 
 
 @dataclass(slots=True)
@@ -99,13 +99,12 @@ class _Known:
 
 
 class JobProcesses:
-    """Looks through /proc for processes of this network namespace. Whose one is, once found, stays.
+    """Scans /proc for the job processes of this network namespace. A process never changes its job.
 
     Processes of other network namespaces are for the agent there: their connections cannot be seen, and are not marked,
-    from here. `elsewhere` has those of them that say whose they are; `invalid` the values of LEVELLER_JOB that no
-    job can have as its name.
-    A scan reads one file a process; environment, command line and cgroup are read again only after an execve, and for
-    processes that are nobody's in every sixteenth scan.
+    from here. `elsewhere` has those that name their job; `invalid` the values of LEVELLER_JOB that no job can have as
+    its name. A scan reads one file per process; environment, command line and cgroup are read again only after an
+    execve, and for processes without a job in every sixteenth scan.
     """
 
     def __init__(self, rules: Sequence[Rule] = (), proc: Path = Path("/proc")) -> None:
@@ -142,7 +141,10 @@ class JobProcesses:
         return jobs
 
     def _user_of(self, known: _Known, job: str) -> str:
-        """The parent's, where that is in the job: a launcher may run as root and its ranks not. Empty: it has ended."""
+        """The parent's user if the parent is in the job, since a launcher may run as root.
+
+        Empty if the process exited.
+        """
         parent = self._known.get(known.parent)
         if parent is not None and parent.job == job and parent.process.user:
             return parent.process.user
@@ -153,7 +155,7 @@ class JobProcesses:
         return user_name(int(uid[1])) if uid is not None else ""
 
     def _compared(self, found: _Known, at_port: Mapping[int, set[int]]) -> _Known:
-        """Tells whose a process is by what was known of it, where nothing has changed."""
+        """Reuses the known job of a process that has not changed."""
         before = self._known.get(found.process.pid)
         if before is not None and before.process == found.process:
             due = before.said is None and (found.process.pid + self._turn) % _TURNS == 0
@@ -202,7 +204,7 @@ class JobProcesses:
 def _job_of(known: _Known, by_pid: Mapping[int, _Known]) -> str | None:
     """The job of a process, or of the nearest ancestor that has one."""
     at: _Known | None = known
-    for _ in range(_MOST_ANCESTORS):
+    for _ in range(_MAX_ANCESTORS):
         if at is None:
             return None
         if (job := at.said or at.job) is not None:
@@ -212,7 +214,7 @@ def _job_of(known: _Known, by_pid: Mapping[int, _Known]) -> str | None:
 
 
 def _read_stat(proc: str, pid: str) -> _Known | None:
-    """What the kernel says of a process; None: it has ended."""
+    """Parses /proc/PID/stat; None if the process has exited."""
     try:
         text = _head(f"{proc}/{pid}/stat", 4096)
     except OSError:
@@ -222,14 +224,14 @@ def _read_stat(proc: str, pid: str) -> _Known | None:
     fields = text[end + 2 :].split()
     if len(fields) < 20 or fields[0] in (b"Z", b"X"):
         return None
-    # Name, code, arguments and environment: their addresses are drawn anew by each execve (0 where we may not look).
+    # Each execve changes the name and the addresses of code, arguments and environment (0 without permission).
     image = (text[text.find(b"(") : end], fields[23] if len(fields) > 23 else b"", *fields[45:48])
     return _Known(Process(int(pid), int(fields[19])), int(fields[1]), image)
 
 
 def _job_in_environment(folder: str) -> str | None:
     try:
-        variables = _head(f"{folder}/environ", _MOST_ENVIRONMENT).split(b"\0")
+        variables = _head(f"{folder}/environ", _MAX_ENVIRONMENT).split(b"\0")
     except OSError:
         return None  # another user's
     for each in variables:

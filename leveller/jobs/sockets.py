@@ -1,8 +1,8 @@
 """The TCP connections of processes, as the kernel tells by NETLINK_SOCK_DIAG.
 
-Of the network namespace that the caller is in; both ends of a connection list their own outgoing direction, so all its
-packets are somebody's. Control connections cannot be told from those with data by their address: `Connection.sent`
-counts, so who asks twice sees which of them move anything.
+The list covers the caller's network namespace. Each end of a connection lists its own outgoing direction. Control
+connections cannot be told from those with data by their address: `Connection.sent` counts, so two samples show which of
+them move anything.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _LONGEST_WAIT = 2.0
 class Connection:
     """A connection as seen from here; `sent`: bytes that the peer has acknowledged; of socket `inode`.
 
-    Listening sockets, for whoever asks for them, are connections without a peer: its address is 0 and its port 0.
+    A listening socket has the peer address 0 and the peer port 0.
     """
 
     flow: FiveTuple
@@ -52,7 +52,7 @@ def parse_dump(data: bytes, states: int = 1 << _ESTABLISHED) -> tuple[list[Conne
     while at + _HEADER.size <= len(data):
         length, kind, _, _, _ = _HEADER.unpack_from(data, at)
         if length < _HEADER.size or at + length > len(data):
-            raise ValueError("a message of the kernel is shorter than it says")
+            raise ValueError("a sock_diag message is truncated")
         body = data[at + _HEADER.size : at + length]
         if kind in (_NLMSG_DONE, _NLMSG_ERROR):
             code = -struct.unpack_from("=i", body)[0] if len(body) >= 4 else 0
@@ -85,7 +85,7 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     while at + 4 <= len(data):
         length, kind = struct.unpack_from("=HH", data, at)
         if length < 4 or at + length > len(data):
-            raise ValueError("an attribute of a connection is shorter than it says")
+            raise ValueError("a sock_diag attribute is truncated")
         yield kind, data[at + 4 : at + length]
         at += (length + 3) & ~3
 

@@ -1,4 +1,4 @@
-"""Processes of jobs on Theseus: they say how far they are, and mark their own connections.
+"""Processes of jobs on Theseus: they report their progress and mark their own connections.
 
 A stream of frames over an abstract Unix socket, little-endian: u32 length of the payload, u32 type, payload; text is
 u32 length and bytes.
@@ -10,10 +10,9 @@ u32 length and bytes.
 
 Another greeting, and what follows it, is that of a process whose RDMA queue pairs can be marked: see pairs.py.
 
-The library (csrc/runtime/priority/job_level.cc) says which connections it marks by the levels it is told;
-`theseus_py.step()` says steps, over a connection of its own. The socket is one a network namespace. Who connects is
-known by the kernel's word (SO_PEERCRED), so that its connections are the job's as well; the `pid` it says itself is not
-believed, and the job that it names is one of its own user's.
+The library (csrc/runtime/priority/job_level.cc) lists the connections that it marks itself. `theseus_py.step()` reports
+steps over a separate connection. There is one socket per network namespace. A client is identified by SO_PEERCRED, not
+by the `pid` that it sends, and it can only name a job of its own user.
 """
 
 from __future__ import annotations
@@ -43,15 +42,15 @@ HELLO, LEVEL, CONNECTIONS, STEP = 1, 2, 3, 4
 _STEP = struct.Struct("<QQ")
 _CONNECTION = struct.Struct("<16s16sHH")
 _LONGEST = 1 << 17
-_MOST_CONNECTIONS_A_USER = 2048
+_MAX_CONNECTIONS_A_USER = 2048
 #: Seconds by which a step may be older than its arrival. A process in a time namespace has another clock.
-_MOST_DELAY = 60.0
+_MAX_DELAY = 60.0
 _GREETING_SECONDS = 5.0
 _log = logging.getLogger("leveller.agent")
 
 
 def parse_hello(payload: bytes) -> str:
-    """Returns the job that a process says it belongs to. BadFrame: that is no greeting of this version."""
+    """Returns the job that a process claims. Raises BadFrame for a malformed HELLO or another version."""
     fields = Unpacker(payload)
     if len(payload) < 12 or fields.u32() != VERSION:
         raise BadFrame(f"its greeting is not of version {VERSION}")
@@ -63,9 +62,9 @@ def parse_hello(payload: bytes) -> str:
 
 
 def parse_connections(payload: bytes) -> frozenset[FiveTuple]:
-    """Returns the connections that a process marks itself. BadFrame: that is no list of them."""
+    """Returns the connections that a process marks itself. Raises BadFrame."""
     if len(payload) < 4 or len(payload) != 4 + _CONNECTION.size * struct.unpack_from("<I", payload)[0]:
-        raise BadFrame("no list of connections")
+        raise BadFrame("malformed list of connections")
     return frozenset(
         FiveTuple("tcp", _address(source), source_port, _address(destination), destination_port)
         for source, destination, source_port, destination_port in _CONNECTION.iter_unpack(payload[4:])
@@ -89,7 +88,7 @@ class _Process:
 
 
 class TheseusJobs:
-    """Listens for processes, and tells `on_step(pid, step, seconds)` what they say; `queue_pairs` hears the others."""
+    """Serves local processes. Steps go to `on_step(pid, step, seconds)`, and RDMA clients to `queue_pairs`."""
 
     def __init__(self, on_step: Callable[[int, int, float], None], queue_pairs: pairs.QueuePairs | None = None) -> None:
         self._on_step = on_step
@@ -123,29 +122,29 @@ class TheseusJobs:
             each.writer.close()
 
     def news(self) -> bool:
-        """Returns whether processes have said other connections since the last call."""
+        """Returns whether any process has changed its connections since the last call."""
         before, self._news = self._news, False
         return before
 
     def tell(
         self, wanted: Mapping[FiveTuple, int], levels: int, flows_of: Callable[[int], Collection[FiveTuple]]
     ) -> set[FiveTuple]:
-        """Tells processes the levels of their connections; returns the flows that they see to.
+        """Tells processes the levels of their connections; returns the flows that they mark themselves.
 
         wanted: the level of each flow, 0 to `levels` - 1. A process has one level, the highest of its connections:
         those that are to have another are left to the caller.
-        flows_of: the flows of the job that a pid belongs to; a process has no say about any other
+        flows_of: the flows of the job that a pid belongs to; a process cannot affect other flows
         """
-        seen_to: set[FiveTuple] = set()
+        self_marked: set[FiveTuple] = set()
         for each in self._processes:
             held = flows_of(each.pid)
             mine = [flow for flow in each.marks if flow in wanted and flow in held]
             level = max((wanted[flow] for flow in mine), default=0)
-            self._say(each, (level, levels) if mine else (0, 1))
-            seen_to.update(flow for flow in mine if wanted[flow] == level)
-        return seen_to
+            self._send_level(each, (level, levels) if mine else (0, 1))
+            self_marked.update(flow for flow in mine if wanted[flow] == level)
+        return self_marked
 
-    def _say(self, process: _Process, told: tuple[int, int]) -> None:
+    def _send_level(self, process: _Process, told: tuple[int, int]) -> None:
         if process.told == told:
             return
         process.told = told
@@ -156,15 +155,15 @@ class TheseusJobs:
         pid, uid = peer_credentials(writer.get_extra_info("socket"))
         self._connections[uid] += 1
         try:
-            if self._connections[uid] > _MOST_CONNECTIONS_A_USER:
-                raise BadFrame(f"a user has at most {_MOST_CONNECTIONS_A_USER} connections")
+            if self._connections[uid] > _MAX_CONNECTIONS_A_USER:
+                raise BadFrame(f"a user has at most {_MAX_CONNECTIONS_A_USER} connections")
             kind, payload = await asyncio.wait_for(_frame(reader), _GREETING_SECONDS)
             if kind == pairs.HELLO and self._queue_pairs is not None:
                 await self._queue_pairs.serve(pid, payload, lambda: _frame(reader), writer, uid)
             elif kind == HELLO:
-                await self._hear(_Process(pid, Claim(parse_hello(payload), user_name(uid)), writer), reader)
+                await self._read_frames(_Process(pid, Claim(parse_hello(payload), user_name(uid)), writer), reader)
             else:
-                raise BadFrame("its first frame is no greeting")
+                raise BadFrame("its first frame is not a HELLO")
         except (BadFrame, ValueError, struct.error) as error:
             if self._last_warning.get(uid) != str(error):  # a refused process tries again every few seconds
                 self._last_warning[uid] = str(error)
@@ -176,7 +175,7 @@ class TheseusJobs:
             with suppress(OSError, RuntimeError):
                 writer.close()
 
-    async def _hear(self, process: _Process, reader: asyncio.StreamReader) -> None:
+    async def _read_frames(self, process: _Process, reader: asyncio.StreamReader) -> None:
         self._processes.add(process)
         try:
             while True:
@@ -184,7 +183,7 @@ class TheseusJobs:
                 if kind == STEP and len(payload) == _STEP.size:
                     step, nanoseconds = _STEP.unpack(payload)
                     said, now = nanoseconds * 1e-9, time.monotonic()
-                    self._on_step(process.pid, step, said if now - _MOST_DELAY <= said <= now else now)
+                    self._on_step(process.pid, step, said if now - _MAX_DELAY <= said <= now else now)
                 elif kind == CONNECTIONS:
                     process.marks = parse_connections(payload)
                     self._news = True

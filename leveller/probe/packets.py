@@ -3,8 +3,8 @@
 A probe has the addresses and ports of the connection, so that every router on the way picks the next hop as for the
 connection itself. Two things keep it from the connection's ends: a hop limit that ends on the way, and a TCP checksum
 that is wrong on purpose. Routers do not look at that one; a destination that is nearer than thought drops the segment
-before the connection sees it. The sequence number is a nonce. It is in the part that a router must quote (RFC 792,
-RFC 4443), so an answer that does not have it was made by somebody who did not see the probe.
+before the connection sees it. The sequence number is a nonce. It is in the part that a router must quote (RFC 792, RFC
+4443), so an answer that does not have it is forged.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _segment(flow: FiveTuple, nonce: int, check: int) -> bytes:
 
 
 def read_answer_v4(packet: bytes) -> Answer | None:
-    """Reads a whole IPv4 packet; None unless it is a sound "time exceeded" that quotes TCP."""
+    """Parses a whole IPv4 packet; None unless it is a valid "time exceeded" that quotes TCP."""
     if len(packet) < _V4_HEADER or packet[0] >> 4 != 4 or packet[9] != _ICMP:
         return None
     header = (packet[0] & 0xF) * 4

@@ -24,8 +24,8 @@ _ICMP_FILTER = 1
 _TIME_EXCEEDED_V4 = struct.pack("=I", ~(1 << 11) & 0xFFFFFFFF)
 _TIME_EXCEEDED_V6 = struct.pack("=8I", ~(1 << 3) & 0xFFFFFFFF, *[0xFFFFFFFF] * 7)
 _IP_PKTINFO = 8
-_MOST_BYTES = 2048
-_MOST_AT_ONCE = 256
+_MAX_BYTES = 2048
+_MAX_AT_ONCE = 256
 
 
 class ProbedPaths:
@@ -64,7 +64,7 @@ class ProbedPaths:
             return self._search.path_of(flow)
 
     def again(self, flow: FiveTuple) -> None:
-        """Probes anew, now: to be called where a connection moved or stalls. The old path stays until the new is."""
+        """Probes a flow again at once, after it has moved or stalled. The old path stays until the new one is known."""
         if self.refused is None:
             with self._lock:
                 self._search.again(flow, time.monotonic())
@@ -146,8 +146,8 @@ class ProbedPaths:
 
     def _receive(self, version: int, receiver: socket.socket) -> None:
         with suppress(OSError):  # nothing (more) there
-            for _ in range(_MOST_AT_ONCE):
-                data, sender = receiver.recvfrom(_MOST_BYTES)
+            for _ in range(_MAX_AT_ONCE):
+                data, sender = receiver.recvfrom(_MAX_BYTES)
                 answer = read_answer_v4(data) if version == 4 else read_answer_v6(data, sender[0])
                 if answer is not None:
                     with self._lock:

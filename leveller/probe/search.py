@@ -1,8 +1,8 @@
 """Which probes to send when, and the paths that follow from the answers. Pure: time, answers and nonces come in.
 
 A flow is probed in rounds. A round asks the routers 1, 2, ... hops away until `gap` of them in a row stay silent,
-however often they are asked: those are beyond the destination, which does not answer. Silence on the way is a router
-that answers nobody, or that was asked too often: its place in the path is a question mark.
+however often they are asked: those are beyond the destination, which does not answer. A silent router on the way never
+answers or is rate-limited, and appears as a question mark in the path.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ __all__ = ["Limits", "Probe", "Search", "links"]
 
 @dataclass(frozen=True)
 class Limits:
-    """How much is asked.
+    """Limits on probing.
 
     rate: probes a second at most, over all flows; burst: how many of them at once
-    patience: seconds to the first repetition; it doubles with each
+    timeout: seconds to the first retry; doubles with each retry
     attempts: how often a router is asked in a round
     gap: routers in a row that stay silent before the path is taken to end
     farthest: hops at most
     again: seconds from the end of a round to the next round of the flow
-    keep: seconds after which a flow that nobody wants any more is forgotten
-    flows: how many are known at once; the one that was longest not asked for goes
+    keep: seconds after which an unused flow is forgotten
+    flows: how many are known at once; the least recently used one is evicted
     """
 
     rate: float = 100.0
     burst: int = 16
-    patience: float = 0.25
+    timeout: float = 0.25
     attempts: int = 3
     gap: int = 2
     farthest: int = 16
@@ -44,9 +44,9 @@ class Limits:
     flows: int = 4096
 
     def __post_init__(self) -> None:
-        for name in ("rate", "burst", "patience", "attempts", "gap", "farthest", "again", "keep", "flows"):
+        for name in ("rate", "burst", "timeout", "attempts", "gap", "farthest", "again", "keep", "flows"):
             if not getattr(self, name) > 0:
-                raise ValueError(f"{name} is to be above 0, not {getattr(self, name)}")
+                raise ValueError(f"{name} must be above 0, not {getattr(self, name)}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class _Known:
 
 
 class Search:
-    """Paths of flows, kept up to date. `nonce`: gives 32 bits that nobody can guess."""
+    """Keeps the paths of flows up to date. `nonce` returns 32 unpredictable bits."""
 
     def __init__(self, nonce: Callable[[], int], limits: Limits | None = None) -> None:
         self.limits = limits or Limits()
@@ -90,7 +90,7 @@ class Search:
         self._filled: float | None = None
 
     def want(self, flow: FiveTuple, now: float) -> bool:
-        """Keeps the path of `flow` up to date from now on; False where it was so already, or cannot be: no TCP."""
+        """Starts tracking the path of `flow`. Returns False if it is already tracked or is not TCP."""
         flow = _plain(flow)
         if flow in self._flows:
             self._flows.move_to_end(flow)
@@ -105,7 +105,7 @@ class Search:
         return True
 
     def again(self, flow: FiveTuple, now: float) -> None:
-        """Something changed: probes `flow` anew, now. The path known stays until the new one is."""
+        """Probes `flow` again at once. The known path stays until the new one is found."""
         flow = _plain(flow)
         if flow in self._flows:
             self._begin(flow, now)
@@ -155,7 +155,7 @@ class Search:
         return max(self._plan[0][0] - now, token, 0.0)
 
     def took(self, answer: Answer, now: float) -> bool:
-        """Takes an answer; False where it answers nothing that was asked, and changes nothing."""
+        """Processes an answer. Returns False and changes nothing if it matches no probe."""
         known = self._flows.get(answer.flow)
         round = known.round if known is not None else None
         if known is None or round is None or (hops := round.nonces.pop(answer.nonce, None)) is None:
@@ -206,7 +206,7 @@ class Search:
         while (nonce := self._nonce()) in known.round.nonces:
             pass
         known.round.nonces[nonce] = hops
-        self._schedule(now + self.limits.patience * 2**attempt, flow, known, hops, attempt + 1)
+        self._schedule(now + self.limits.timeout * 2**attempt, flow, known, hops, attempt + 1)
         return Probe(flow, hops, nonce)
 
     def _settle(self, flow: FiveTuple, known: _Known, hops: int, attempt: int, now: float) -> None:
@@ -250,7 +250,7 @@ def links(flow: FiveTuple, routers: Mapping[int, str]) -> tuple[str, ...]:
 
 
 def _plain(flow: FiveTuple) -> FiveTuple:
-    """IPv4 in IPv6 clothes is IPv4 on the wire, and addresses are written in one way."""
+    """Normalises addresses. An IPv4-mapped IPv6 address is IPv4 on the wire."""
     return flow._replace(source=_address(flow.source), destination=_address(flow.destination))
 
 

@@ -14,11 +14,11 @@ from leveller.core.model import FiveTuple
 __all__ = ["Paths", "TopologyFile"]
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
-_MOST_BYTES = 4 << 20
+_MAX_BYTES = 4 << 20
 
 
 class Paths(Protocol):
-    """Whoever knows paths."""
+    """A source of paths."""
 
     def path_of(self, flow: FiveTuple) -> tuple[str, ...]:
         """Returns the directed links that a flow crosses, by name; nothing where that is not known (yet)."""
@@ -36,7 +36,7 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class TopologyFile:
-    """A TOML file of paths between networks; the most particular pair that holds both addresses decides.
+    """A TOML file of paths between networks; the most specific pair that contains both addresses is used.
 
         [[path]]
         from = "10.0.1.0/24"
@@ -48,7 +48,7 @@ class TopologyFile:
 
     def __init__(self, file: Path) -> None:
         with naming(file):
-            entries = read_toml(file, _File, _MOST_BYTES).path
+            entries = read_toml(file, _File, _MAX_BYTES).path
             self._paths = [
                 (ipaddress.ip_network(each.source), ipaddress.ip_network(each.destination), tuple(each.links))
                 for each in entries

@@ -1,4 +1,4 @@
-"""Clusters made by chance, in the shape of the trace that Crux released: many jobs, most of them small, some contended.
+"""Random clusters that resemble the trace that Crux released: many jobs, most of them small, some contended.
 
 At its peak the trace has more than 30 jobs at once, and 36 % of its jobs share a link with another one (paper section
 2).
@@ -45,9 +45,9 @@ class Cluster:
 def generate(seed: int, gpus: int = 1024, jobs: int | None = None) -> Cluster:
     """Returns a cluster of two tiers, with jobs placed as they come.
 
-    A job's hosts form a ring (AllReduce by rings); who fits into a host sends nothing. `jobs`: how many, at most as
-    many as find room; by default the trace's peak, grown with the cluster. Iterations of 0.2 to 4 s, of which between a
-    tenth and six tenths are communication.
+    A job's hosts form a ring (AllReduce by rings); a job that fits into one host sends nothing. `jobs`: how many, at
+    most as many as find room; by default the trace's peak, grown with the cluster. Iterations of 0.2 to 4 s, of which
+    between a tenth and six tenths are communication.
     """
     chance = random.Random(seed)
     hosts = max(2, gpus // _GPUS_A_HOST)

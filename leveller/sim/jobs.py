@@ -1,4 +1,4 @@
-"""Training jobs as the simulation knows them: cycles of computing and communicating."""
+"""Simulated training jobs: cycles of computation and communication."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Phase:
     def alone(self, capacities: Mapping[str, float]) -> float:
         """Returns the seconds that the transfers take without other jobs: the busiest link decides.
 
-        Exact where the job's own flows get in each other's way on one link at most; else what they take at least.
+        The result is exact if the job's own flows share at most one link, and a lower bound otherwise.
         """
         load: dict[str, float] = {}
         for each in self.transfers:

@@ -1,4 +1,4 @@
-"""How good it can get: bounds on the lowest rate, and the best schedule found."""
+"""Upper bounds on the lowest rate, and the best schedule found."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ class Best:
 
 
 def best(jobs: Sequence[Job], capacities: Mapping[str, float], iterations: int = 300, tries: int = 12) -> Best:
-    """Returns what is possible for the lowest R, measured over `iterations` of the longest ideal time.
+    """Returns the achievable range of the lowest R, measured over `iterations` of the longest ideal time.
 
-    Tried is lowest-rate-first with as many levels as jobs, ranked at once, from different starts: jobs delayed against
+    It tries lowest-rate-first with as many levels as jobs, ranked at once, from different starts: jobs delayed against
     each other by parts of their iterations, since it is the phase between jobs that the rule alone does not choose.
     """
     ideal = [ideal_time(job, capacities) for job in jobs]

@@ -1,4 +1,4 @@
-"""The simulation: jobs go round their phases, and a policy gives their flows levels, now and then."""
+"""The simulation: jobs cycle through their phases, and a policy periodically assigns levels to their flows."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class Interval:
 
 @dataclass
 class Outcome:
-    """What came of it.
+    """The result of a simulation.
 
     ended: when each iteration of a job was complete, in seconds from 0
-    over: jobs that did all their iterations
+    over: jobs that completed all their iterations
     """
 
     duration: float
@@ -113,10 +113,9 @@ def simulate(
     """Lets `jobs` share links of `capacities` (bytes a second, by name) for `duration` seconds under a policy.
 
     period: tau, seconds between rankings; 0 ranks whenever an iteration ends
-    slack: flows that computing hides go last as long as it does
-    timeline: keep what each job did when
-    CASSINI's time shifts delay the first iterations. Raises ValueError for links that are not there, and jobs of one
-    name.
+    slack: flows get the lowest level while computation hides them
+    timeline: record each job's activity over time
+    CASSINI's time shifts delay the first iterations. Raises ValueError for unknown links and duplicate job names.
     """
     if len({job.id for job in jobs}) < len(jobs):
         raise ValueError("two jobs have one name")
@@ -180,7 +179,7 @@ class _Simulation:
             if upcoming > self._duration:
                 break
             if upcoming == math.inf:
-                raise ValueError("nothing goes on: a link has no capacity")
+                raise ValueError("the simulation is stuck: a link has no capacity")
             self._step(max(upcoming, self._now))
         end = min(self._duration, self._now) if math.isinf(self._duration) else self._duration
         self._note(end, last=True)

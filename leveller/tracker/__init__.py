@@ -1,4 +1,4 @@
-"""How far a job is, from what its framework logs."""
+"""Tracks a job's progress from its framework's log."""
 
 from leveller.tracker.formats import FORMATS, Format
 from leveller.tracker.parse import Iteration, LineParser

@@ -1,4 +1,4 @@
-"""What frameworks write when an iteration is complete. One table; each entry finds numbers in one line."""
+"""The log lines that frameworks write after an iteration. Each entry of the table parses one kind of line."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from enum import IntEnum
 __all__ = ["FORMATS", "Evidence", "Format", "Position", "user_format"]
 
 _LONGEST_PATTERN = 500
-_MOST_DIGITS = 15
+_MAX_DIGITS = 15
 
 
 class Evidence(IntEnum):
@@ -40,9 +40,9 @@ class Format:
 
 
 def _number(text: str | None) -> int | None:
-    """A count; None for what is none, as a pattern of the user's may find anything."""
+    """Parses a count; None if the text is not one, since a user's pattern may match anything."""
     digits = (text or "").replace(",", "").replace("_", "")
-    return int(digits) if digits.isdecimal() and len(digits) <= _MOST_DIGITS else None
+    return int(digits) if digits.isdecimal() and len(digits) <= _MAX_DIGITS else None
 
 
 def _position(found: re.Match[str] | None) -> Position | None:
@@ -60,14 +60,14 @@ def _by(name: str, pattern: str) -> Format:
 def user_format(pattern: str) -> Format:
     """Returns a format of the user's own: a regular expression with the group `step`, and perhaps `total`, `epoch`.
 
-    ValueError: it is none. A pattern that backtracks for ever holds up the agent: it is the operator's own.
+    Raises ValueError for an invalid pattern. Patterns come from the operator and are trusted not to backtrack forever.
     """
     if len(pattern) > _LONGEST_PATTERN:
         raise ValueError(f"a pattern has at most {_LONGEST_PATTERN} characters")
     try:
         groups = re.compile(pattern).groupindex
     except re.error as error:
-        raise ValueError(f"'{pattern}' is no regular expression: {error}") from None
+        raise ValueError(f"'{pattern}' is not a valid regular expression: {error}") from None
     if "step" not in groups:
         raise ValueError(f"'{pattern}' has no group step: write (?P<step>\\d+) where the number stands")
     return _by("pattern", pattern)

@@ -7,7 +7,7 @@ import re
 
 __all__ = ["LineSplitter", "Writer", "without_prefix"]
 
-#: Who wrote a line, as far as its prefix tells: host and rank. Empty where it does not tell.
+#: The host and rank that wrote a line, according to its prefix; empty if unknown.
 Writer = tuple[str, ...]
 
 _ANSI = re.compile(r"\x1b\[[0-?]{0,40}[ -/]{0,4}[@-~]")
@@ -15,8 +15,8 @@ _END_OF_LINE = re.compile(rb"[\r\n]+")
 _LONGEST_LINE = 1 << 16
 _LONGEST_SEARCHED = 1 << 12
 #: Steps are counted by their numbers, so the end of a flood of output tells as much as the whole.
-_MOST_LINES = 2000
-_MOST_PREFIXES = 6
+_MAX_LINES = 2000
+_MAX_PREFIXES = 6
 _PREFIX = re.compile(
     r"""\s{0,20}(?:
         \[(?:rank|default)(\d{1,9})\]:                                  # torchrun
@@ -46,7 +46,7 @@ class LineSplitter:
         if len(self._rest) > _LONGEST_LINE:
             lines.append(self._rest)
             self._rest, self._skipping = b"", True
-        texts = (_unwrapped(line[:_LONGEST_SEARCHED].decode(errors="replace")) for line in lines[-_MOST_LINES:])
+        texts = (_unwrapped(line[:_LONGEST_SEARCHED].decode(errors="replace")) for line in lines[-_MAX_LINES:])
         return [_ANSI.sub("", line) for text in texts for line in text]
 
 
@@ -64,7 +64,7 @@ def _unwrapped(line: str) -> list[str]:
 def without_prefix(line: str) -> tuple[Writer, str]:
     """Returns who wrote a line, and the line as it was written. Of two writers the lower rank compares lower."""
     writer: list[str] = []
-    for _ in range(_MOST_PREFIXES):
+    for _ in range(_MAX_PREFIXES):
         found = _PREFIX.match(line)
         if found is None:
             break

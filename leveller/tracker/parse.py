@@ -10,7 +10,7 @@ from leveller.tracker.lines import LineSplitter, Writer, without_prefix
 
 __all__ = ["Iteration", "LineParser"]
 
-_MOST_COUNTERS = 64
+_MAX_COUNTERS = 64
 #: A bar that erases itself may never show its last step.
 _NEARLY_ALL = 0.9
 #: Seconds for which another counter must advance alone to replace one that has finished, or a more credible one.
@@ -62,7 +62,7 @@ class _Counter:
         return self.last.time - self.first.time if self.first is not None and self.last is not None else 0.0
 
     def advance(self, position: Position, writer: tuple[int, Writer], now: float) -> list[Iteration]:
-        """Returns what is new. Only the lowest rank is believed when it goes back; the others may just be late."""
+        """Returns the new iterations. Only the lowest rank can move the counter back, since others may just be late."""
         if self.lowest_writer is None or (writer < self.lowest_writer and writer[1]):
             self.lowest_writer = writer
         believed = writer <= self.lowest_writer
@@ -135,7 +135,7 @@ class LineParser:
     def _counter(self, format: Format, position: Position) -> _Counter:
         made = _Counter(format, position)
         key = (format.name, made.evidence, made.total)
-        if key not in self._counters and len(self._counters) >= _MOST_COUNTERS:
+        if key not in self._counters and len(self._counters) >= _MAX_COUNTERS:
             del self._counters[next(key for key, each in self._counters.items() if each is not self._followed)]
         return self._counters.setdefault(key, made)
 

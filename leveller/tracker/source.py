@@ -16,7 +16,7 @@ from leveller.tracker.parse import Iteration, LineParser
 __all__ = ["Follower", "Tracker", "format_of"]
 
 _AT_ONCE = 1 << 16
-_MOST_AT_ONCE = 1 << 18
+_MAX_AT_ONCE = 1 << 18
 
 
 def format_of(name: str) -> Format | None:
@@ -31,7 +31,7 @@ def format_of(name: str) -> Format | None:
 
 
 class Follower:
-    """What is new in a log, whenever it is asked. What stood in it before the first look is passed over.
+    """Reads the new content of a log. Content from before the first read is skipped.
 
     error: why it cannot be read at present; empty if it can
     """
@@ -96,11 +96,11 @@ class Follower:
         if self._descriptor is None:
             return b""
         held = os.fstat(self._descriptor)
-        if stat.S_ISREG(held.st_mode) and held.st_size - os.lseek(self._descriptor, 0, os.SEEK_CUR) > _MOST_AT_ONCE:
-            os.lseek(self._descriptor, -_MOST_AT_ONCE, os.SEEK_END)  # the newest lines tell how far the job is
+        if stat.S_ISREG(held.st_mode) and held.st_size - os.lseek(self._descriptor, 0, os.SEEK_CUR) > _MAX_AT_ONCE:
+            os.lseek(self._descriptor, -_MAX_AT_ONCE, os.SEEK_END)  # the newest lines tell how far the job is
         parts: list[bytes] = []
         with suppress(BlockingIOError):
-            while sum(map(len, parts)) < _MOST_AT_ONCE and (part := os.read(self._descriptor, _AT_ONCE)):
+            while sum(map(len, parts)) < _MAX_AT_ONCE and (part := os.read(self._descriptor, _AT_ONCE)):
                 parts.append(part)
         return b"".join(parts)
 
@@ -126,7 +126,7 @@ class Tracker:
         return self._parser.feed(self._follower.read(), time.monotonic() if now is None else now)
 
     async def __aiter__(self) -> AsyncIterator[Iteration]:
-        """Goes on for ever."""
+        """Yields iterations indefinitely."""
         try:
             while True:
                 for each in self.poll():

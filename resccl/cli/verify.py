@@ -9,7 +9,7 @@ import typer
 
 from resccl.cli.console import Failure, say
 
-_MOST_LINES = 40
+_MAX_LINES = 40
 
 
 def register(app: typer.Typer) -> None:
@@ -50,9 +50,9 @@ def verify(
         from resccl.refusal import lines_of
 
         lines = lines_of(plan, refusal)
-        if not full and len(lines) > _MOST_LINES:
-            left = len(lines) - _MOST_LINES
-            lines = [lines[0], f"... {left} earlier instructions (--full prints them)", *lines[-_MOST_LINES + 1 :]]
+        if not full and len(lines) > _MAX_LINES:
+            left = len(lines) - _MAX_LINES
+            lines = [lines[0], f"... {left} earlier instructions (--full prints them)", *lines[-_MAX_LINES + 1 :]]
         raise Failure(f"{file}: {refusal}", lines) from refusal
     say(
         f"right: {plan.name}, {plan.collective} over {plan.ranks} ranks, {plan.thread_blocks} TBs, "

@@ -22,7 +22,7 @@ from resccl.plan import Plan
 from resccl.study.hardware import Hardware, Message, Wiring, messages_of
 from resccl.topology import Topology, topology_of
 
-_MOST_ACTIVITIES = 4_000_000
+_MAX_ACTIVITIES = 4_000_000
 
 
 @dataclass(frozen=True)
@@ -142,7 +142,7 @@ class _Run:
             raise ValueError("only a plan of all ranks can be simulated")
         for part in fields["rank_plans"]:
             self._read_rank(part)
-        if len(self.instructions) * message.micro_batches * 2 > _MOST_ACTIVITIES:
+        if len(self.instructions) * message.micro_batches * 2 > _MAX_ACTIVITIES:
             raise ValueError(
                 f"{len(self.instructions)} instructions x {message.micro_batches} micro-batches are too many"
                 " to simulate; take fewer bytes or larger chunks"

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from resccl.study.schedule import Pipeline, TaskGraph, link_loads
 
-_MOST_TASKS = 2000
+_MAX_TASKS = 2000
 _UNITS = 1000  # the solver counts in whole numbers: the longest task is this many; more make proofs slow
 
 
@@ -134,8 +134,8 @@ def _cp_model() -> ModuleType:
 
 def _model(graph: TaskGraph) -> tuple[ModuleType, Any]:
     cp = _cp_model()
-    if not 1 <= graph.tasks <= _MOST_TASKS:
-        raise ValueError(f"the exact solver takes 1 to {_MOST_TASKS} tasks, not {graph.tasks}")
+    if not 1 <= graph.tasks <= _MAX_TASKS:
+        raise ValueError(f"the exact solver takes 1 to {_MAX_TASKS} tasks, not {graph.tasks}")
     return cp, cp.CpModel()
 
 

@@ -182,7 +182,7 @@ class Run:
     def __init__(self, spines: int, count: int) -> None:
         self.fabric = Fabric(spines)
         with kernel.inside(self.fabric.hosts[0].namespace, self.fabric.back):
-            self.probe = ProbedPaths(Limits(patience=0.1))
+            self.probe = ProbedPaths(Limits(timeout=0.1))
         assert self.probe.refused is None, self.probe.refused
         self.flows = Flows(self.fabric)
         for _ in range(count):

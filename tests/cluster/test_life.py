@@ -32,18 +32,18 @@ def network_of(pid: int) -> str:
 def test_the_end_of_the_with_block_takes_all_along() -> None:
     """Processes, daemons among them, end; no process is left in the hosts' namespaces."""
     with Testbed(hosts=2, nics=1) as bed:
-        keeper = bed.status()["pid"]
+        daemon = bed.status()["pid"]
         sleeper = bed.start(0, ["sleep", "600"])
         host = network_of(sleeper.pid)
         assert bed.start(0, [sys.executable, "-c", DAEMON]).wait(30) == 0
         until(lambda: len(processes_in(host)) == 2, "the daemon")
         assert network_of(bed.start(1, ["sleep", "600"]).pid) != host
-    until(lambda: is_gone(keeper), "the keeper's end")
+    until(lambda: is_gone(daemon), "the daemon's end")
     assert sleeper.poll() == -signal.SIGTERM
     until(lambda: processes_in(host) == [], "everybody's end")
 
 
-def test_kill_9_of_the_keeper_leaves_nothing() -> None:
+def test_kill_9_of_the_daemon_leaves_nothing() -> None:
     """The kernel ends everything that ran there, and the user is told in one sentence."""
     with Testbed(hosts=2, nics=1) as bed:
         sender, receiver = flow(bed, 0, 1, 0, 7000)
@@ -53,7 +53,7 @@ def test_kill_9_of_the_keeper_leaves_nothing() -> None:
         os.kill(bed.status()["pid"], signal.SIGKILL)
         for host in hosts:
             until(lambda host=host: processes_in(host) == [], "everybody's end")  # type: ignore[misc]
-        with pytest.raises(TestbedError, match="keeper is gone"):
+        with pytest.raises(TestbedError, match="daemon is gone"):
             bed.status()
 
 
@@ -68,11 +68,11 @@ time.sleep(600)
 """
     user = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, cwd=package_folder())
     assert user.stdout is not None
-    keeper, sleeper = map(int, user.stdout.readline().split())
+    daemon, sleeper = map(int, user.stdout.readline().split())
     user.kill()
     user.wait()
     user.stdout.close()
-    until(lambda: is_gone(keeper) and is_gone(sleeper), "the end of the keeper and what it ran")
+    until(lambda: is_gone(daemon) and is_gone(sleeper), "the end of the daemon and what it ran")
 
 
 def package_folder() -> Path:

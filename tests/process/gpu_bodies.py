@@ -77,7 +77,7 @@ def streams() -> None:
     ):
         assert device.handle_of(form) == stream.handle
     assert device.handle_of(None) == device.handle_of(1) == 0
-    refused(lambda: device.handle_of("s"), errors.InvalidArgument, "str", "no stream")
+    refused(lambda: device.handle_of("s"), errors.InvalidArgument, "str", "not a stream")
 
 
 class Named:

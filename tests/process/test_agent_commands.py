@@ -75,7 +75,7 @@ def test_what_does_not_verify_is_refused(cluster: Make) -> None:
     with pytest.raises(InvalidArgument, match="AllReduce"):
         rank.append({**schedule(plan, "wrong"), "collective": "AllGather"}, body)
     noise = b"noise" * 100
-    with pytest.raises(InvalidArgument, match="no plan"):
+    with pytest.raises(InvalidArgument, match="not a plan"):
         rank.append({**schedule(plan, "noise"), "plan_hash": _core.hash_plan(noise), "plan_bytes": len(noise)}, noise)
     assert job.records("h0") == []
     rank.append(schedule(plan, "good"), body)
@@ -191,7 +191,7 @@ def test_elements_and_values_as_people_write_them() -> None:
     """INDEX=VALUE names an element; long arrays are shown with their middle left out."""
     assert parse_element(2, "0.5") == (2, 0.5)
     assert parse_element(2, "7=1e3") == (7, 1000.0)
-    with pytest.raises(Failure, match="no value"):
+    with pytest.raises(Failure, match="invalid value"):
         parse_element(0, "fast")
     assert value_of([0.25]) == "0.25"
     assert "88 more" in value_of([1.0] * 100)

@@ -106,14 +106,14 @@ def test_depth_is_that_of_the_structure_and_not_of_strings(texts: list[str]) -> 
     [
         (MSCCLPP.replace("input_chunks", "inputChunks"), "older format"),
         (MSCCLPP.replace('"inplace"', '"InPlace"'), "'InPlace' must be written 'inplace'"),
-        (MSCCLPP[:30], "no JSON"),
+        (MSCCLPP[:30], "not valid JSON"),
         (XML.replace(" coll=", " x="), "names no collective"),
         ('{"msccl_type": "algorithm"}', "msccl ncclize"),
         (
             '{"7-Flows": ["Chunk 0 from 0 traveled over 0->1 with volume 1e-999999999 in epoch 0"]}',
             "no simple fraction",
         ),
-        ('{"7-Flows": ["Chunk 0 from 0 traveled over 0->1 with volume 1e999999999 in epoch 0"]}', "no number"),
+        ('{"7-Flows": ["Chunk 0 from 0 traveled over 0->1 with volume 1e999999999 in epoch 0"]}', "not a number"),
         ('{"gpus": [], ' + "".join(f'"{n}": 1, ' for n in range(200_000)) + '"199999": 2}', "'199999' is there twice"),
     ],
     ids=range(8),

@@ -1,4 +1,4 @@
-"""The agent itself: what the other modules of this package do, put together on one event loop."""
+"""The agent: runs the other modules of this package on one event loop."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ _TROUBLE_SECONDS = 0.5
 
 @dataclass(frozen=True)
 class Life:
-    """When an agent ends: `grace` seconds after its last rank went, or `patience` after its start if none came."""
+    """When an agent exits: `grace` seconds after its last rank, or `idle_timeout` after its start if no rank came."""
 
     grace: float = 3.0
-    patience: float = 20.0
-    stay: bool = False  # never by itself
-    keep: bool = False  # its folder outlives it
+    idle_timeout: float = 20.0
+    stay: bool = False  # never exit on its own
+    keep: bool = False  # keep the state folder on exit
 
 
 class Monitor(Protocol):
-    """Looks at the ranks' flow pages and decides what is to be proposed. Called about every 20 ms."""
+    """Reads the ranks' flow pages and proposes records. `tick` is called about every 20 ms."""
 
-    problem: str  # why it cannot do its work; empty: it can
+    problem: str  # why the monitor cannot work; empty if it can
 
     def tick(self) -> None: ...
 
@@ -94,13 +94,13 @@ class Agent:
         self.trouble: str | None = None  # why there is no replica at the moment
         self._state = state
         self._life = life or Life()
-        self._believers: set[Client] = set()
+        self._member_sources: set[Client] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._own_nonce, self._own_ticket = secrets.randbits(64), 0
         self._server: Server | None = None
         self._end_at: float | None = None
         self._done = asyncio.Event()
-        self.log_files = 0  # how often a file of the log was opened for the ranks
+        self.log_files = 0  # how many times a log file has been opened for the ranks
         self.watch = Trouble(self)
         self._monitor_failure = ""
         self._new_job_state()
@@ -114,17 +114,20 @@ class Agent:
     # --- Life.
 
     async def run(self, listener: Any, *channel_listeners: Any) -> None:
-        """Serves until it is over: the last rank gone, or `stop` called. The folder goes, too, where none needs it."""
+        """Serves until the last rank has exited or `stop` is called.
+
+        Removes the state folder if it is no longer needed.
+        """
         await self.channel.serve(*channel_listeners)
         self._server = Server(listener, self)
-        self._end_at = None if self._life.stay else time.monotonic() + self._life.patience
+        self._end_at = None if self._life.stay else time.monotonic() + self._life.idle_timeout
         kept = Members.from_saved(self._state.load("members.json"))
         if kept is not None and kept.address_of(self.host) is not None:
             self._recovery.keep(lambda: _core.SharedLogReader(str(self._state.log)))
             self._join(kept)
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
-        self._spawn(self._telling_trouble())
+        self._spawn(self._report_trouble())
         await self._done.wait()
         in_use = bool(self._server.ranks)
         self._server.close()
@@ -132,7 +135,7 @@ class Agent:
             task.cancel()
         if self._monitor is not None:
             self._monitor.close()
-        self._part()
+        self._stop_replica()
         await self.prober.stop()
         await self.channel.close()
         self.bodies.close()
@@ -176,31 +179,31 @@ class Agent:
                 self._monitor_failure = ""
             except Exception as error:
                 if not self._monitor_failure:
-                    _log.exception("the monitor fails")
+                    _log.exception("the monitor failed")
                 self._monitor_failure = f"the agent's monitor fails: {error!r}"
 
     @property
     def monitor_problem(self) -> str:
         return self._monitor_failure or ("" if self._monitor is None else self._monitor.problem)
 
-    async def _telling_trouble(self) -> None:
+    async def _report_trouble(self) -> None:
         while self._server is not None:
             lost, warning = self.watch.lasting(time.monotonic())
             for client in self._server.ranks:
-                if client.told_trouble != (lost, warning):
-                    client.told_trouble = (lost, warning)
+                if client.reported_trouble != (lost, warning):
+                    client.reported_trouble = (lost, warning)
                     client.send(Frame.TROUBLE, Packer().text(lost).text(warning).take())
             await asyncio.sleep(_TROUBLE_SECONDS)
 
     # --- Agreement.
 
     def _join(self, members: Members) -> None:
-        """Takes part in the job's Raft, from what the journal holds on."""
+        """Joins the job's Raft group, starting from the journal."""
         self.members = members
         self.channel.join(key_of(self.job, members.secret), members.hosts, members.to_dial(self.host))
-        self._take_up()
+        self._start_replica()
 
-    def _take_up(self) -> None:
+    def _start_replica(self) -> None:
         assert self.members is not None
         try:
             self.replica = Replica(
@@ -218,29 +221,32 @@ class Agent:
         self.trouble = None
 
     def _fail(self, error: Exception) -> None:
-        """Raft cannot go on: a full disk, or a defect. Ranks keep what they have; the journal is taken up again."""
-        _log.error("raft stopped, and is taken up again: %s", error, exc_info=not isinstance(error, OSError))
-        self.trouble = f"the agent's journal cannot be written ({error})" if isinstance(error, OSError) else repr(error)
-        self._part()
-        self._spawn(self._take_up_later())
+        """Handles a Raft failure (a full disk or a bug).
 
-    async def _take_up_later(self) -> None:
+        Ranks keep their log, and the replica restarts from the journal.
+        """
+        _log.error("Raft stopped and will be restarted: %s", error, exc_info=not isinstance(error, OSError))
+        self.trouble = f"the agent's journal cannot be written ({error})" if isinstance(error, OSError) else repr(error)
+        self._stop_replica()
+        self._spawn(self._restart_replica_later())
+
+    async def _restart_replica_later(self) -> None:
         await asyncio.sleep(_RETRY_SECONDS)
         if self.replica is None and self.members is not None:
             self.log.replay()
-            self._take_up()
+            self._start_replica()
 
-    def _part(self) -> None:
+    def _stop_replica(self) -> None:
         if self.replica is not None:
             replica, self.replica = self.replica, None
             replica.close()
         self.proposals.replica = None
         self.proposals.close()
 
-    async def _begin_anew(self, members: Members) -> None:
-        """Another job, or a larger one: nothing of the old log goes on."""
+    async def _start_over(self, members: Members) -> None:
+        """Discards the old log and starts over, for another or a larger job."""
         self.members = None
-        self._part()
+        self._stop_replica()
         await self.prober.stop()
         await self.channel.leave()
         self.log.writer = None
@@ -256,7 +262,7 @@ class Agent:
             self._state.save("members.json", members.to_save())
             self._save_ranks()
         except OSError as error:
-            _log.error("the members cannot be kept, a restart would lose them: %s", error)
+            _log.error("cannot save the member list, so a restart would lose it: %s", error)
 
     def _on_up(self, host: str) -> None:
         if self.replica is not None:
@@ -287,7 +293,7 @@ class Agent:
             self._fail(error)
 
     def _probed_address(self, host: str) -> Address | None:
-        """Returns where a host's agent listens, unless a probe would go over no NIC: virtual hosts on loopback."""
+        """Returns the address of a host's agent; None for loopback addresses, where a probe would cross no NIC."""
         text = None if self.members is None else self.members.address_of(host)
         address = None if text is None else Address.parse(text)
         return None if address is None or address.is_loopback else address
@@ -298,10 +304,7 @@ class Agent:
             self.bodies.want(fields["plan_hash"], fields["plan_bytes"])
 
     def propose(self, fields: dict[str, Any], body: bytes | None = None) -> asyncio.Future[Outcome]:
-        """Proposes a record of this agent's own, for the monitor, and returns what will come of it.
-
-        TheseusError: the record cannot be.
-        """
+        """Proposes a record for the monitor and returns its future outcome. Raises TheseusError if it is invalid."""
         record = _core.encode_record(fields)
         if body is not None:
             self.bodies.store(fields["plan_hash"], body)
@@ -314,22 +317,22 @@ class Agent:
         return [(client.nonce, client.flow_page) for client in ranks if client.flow_page is not None]
 
     def rank_reports(self) -> list[tuple[float, RankReport]]:
-        """Returns what the local ranks last said of their communicators, and when (time.monotonic)."""
+        """Returns the local ranks' latest reports, with their arrival times (time.monotonic)."""
         ranks = [] if self._server is None else self._server.ranks
         return [each for client in ranks for each in client.reports.newest()]
 
     def rank_standings(self) -> list[Standing]:
-        """Returns how far each local rank's process follows the log, of those that have told."""
+        """Returns the log position of each local process that has reported one."""
         ranks = [] if self._server is None else self._server.ranks
         return [client.standing for client in ranks if client.standing is not None]
 
     def describe_monitor(self) -> dict[str, Any] | None:
-        """Returns what the monitor says of itself, for status."""
+        """Returns the monitor's status."""
         return None if self._monitor is None else self._monitor.describe()
 
     @property
     def log_path(self) -> Path:
-        """Where the job's log lies on this host, once there is one."""
+        """The path of the job log on this host, once it exists."""
         return self._state.log
 
     # --- Clients (server.Handler).
@@ -344,7 +347,7 @@ class Agent:
         self._welcome(client)
 
     def leave(self, client: Client) -> None:
-        self._believers.discard(client)
+        self._member_sources.discard(client)
         if client.role != Role.RANK:
             return
         self._ranks_changed()
@@ -355,7 +358,7 @@ class Agent:
         try:
             self._save_ranks()
         except OSError as error:
-            _log.error("the ranks cannot be noted: %s", error)
+            _log.error("cannot save the list of ranks: %s", error)
 
     def _save_ranks(self) -> None:
         if self._server is not None and self._server.ranks:
@@ -379,25 +382,25 @@ class Agent:
             if client.greeted:
                 self._welcome(client)
 
-    def told_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None:
-        """Takes what a rank says of who takes part: the first word counts as long as one who said it is there."""
+    def on_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None:
+        """Accepts a rank's member list. The first list stays valid while a rank that sent it is connected."""
         try:
             members = Members.of(secret, hosts)
         except ValueError as error:
             raise BadFrame(str(error)) from None
         if members.address_of(self.host) is None:
-            _log.warning("a rank names members that this host is not one of; ignored")
+            _log.warning("ignoring a member list that does not include this host")
         elif members == self.members:
-            self._believers.add(client)
+            self._member_sources.add(client)
         elif self.members is None:
-            self._believers = {client}
+            self._member_sources = {client}
             self._save(members)
             self._join(members)
-        elif members.hosts > self.members.hosts or not self._believers:
-            self._believers = {client}
-            self._spawn(self._begin_anew(members))
+        elif members.hosts > self.members.hosts or not self._member_sources:
+            self._member_sources = {client}
+            self._spawn(self._start_over(members))
         else:
-            _log.warning("ranks name different members; the first word counts")
+            _log.warning("ranks sent different member lists; keeping the first")
 
     def kept_log(self, descriptor: int) -> None:
         if self.log.log_id == 0:

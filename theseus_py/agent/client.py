@@ -1,4 +1,4 @@
-"""How commands talk to the agents of this host: find one by its job, ask it, have it append records."""
+"""The client that commands use to find this host's agents, query them and append records."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from theseus_py.errors import InvalidUsage, RemoteError, Timeout, from_code
 __all__ = ["AgentConnection", "connect", "find"]
 
 _ANSWER_SECONDS = 15.0
-_RESULT_SECONDS = 45.0  # an append may wait for the job to start, and for a plan to be proven
+_RESULT_SECONDS = 45.0  # an append may wait for the job's start and for a plan's verification
 _HELLO_SECONDS = 5.0
 
 
@@ -45,9 +45,9 @@ class AgentConnection:
     def __init__(
         self, name: str, job: str = "", host: str = "", *, role: Role = Role.COMMAND, flow_page: int | None = None
     ) -> None:
-        """Connects to an agent's abstract name and says hello; empty names mean whoever listens there.
+        """Connects to an agent's abstract socket and sends HELLO. Empty names accept any agent.
 
-        RemoteError: nobody, or not as this user, or another job's.
+        Raises RemoteError if no agent listens there, or if it belongs to another user or job.
         """
         self._socket = socket.socket(socket.AF_UNIX)
         self._reader = FrameReader(LONGEST_ANSWER)
@@ -86,7 +86,7 @@ class AgentConnection:
             self.log = None
 
     def refresh(self, seconds: float) -> None:
-        """Waits for the next word on log and addresses, which comes when they change. Timeout: none came."""
+        """Waits for the next WELCOME, which the agent sends when the log or its address changes. Raises Timeout."""
         self._welcome(self._wait(lambda frame: frame.kind == Kind.WELCOME, seconds))
 
     def _welcome(self, frame: Frame) -> None:
@@ -101,7 +101,7 @@ class AgentConnection:
             self.log, frame.descriptor = frame.descriptor, None
 
     def status(self) -> dict[str, Any]:
-        """Returns what agent.status.status_of gives."""
+        """Returns the agent's status (see agent/status.py)."""
         ticket = next(self._tickets)
         self._send(Kind.QUERY, Packer().u64(ticket).text("status").take())
         reader = Unpacker(self._wait(_answers(Kind.ANSWER, ticket), _ANSWER_SECONDS).payload)
@@ -110,7 +110,7 @@ class AgentConnection:
         return answer
 
     def append(self, fields: dict[str, Any], body: bytes | None = None) -> None:
-        """Has the agents append a record. Raises why it was refused, or Timeout where there is no quorum."""
+        """Appends a record to the job log. Raises the reason for a rejection, or Timeout without a quorum."""
         self.wait_for(self.post(fields, body))
 
     def post(self, fields: dict[str, Any], body: bytes | None = None) -> int:
@@ -128,7 +128,7 @@ class AgentConnection:
         return ticket
 
     def wait_for(self, ticket: int) -> None:
-        """Waits until a posted record is appended. Raises why it was not."""
+        """Waits until a posted record is appended. Raises the reason if it is rejected."""
         reader = Unpacker(self._wait(_answers(Kind.RESULT, ticket), _RESULT_SECONDS).payload)
         reader.u64()
         code, sentence = reader.u32(), reader.text()
@@ -136,7 +136,7 @@ class AgentConnection:
             raise from_code(code, sentence)
 
     def set_members(self, secret: bytes, hosts: Sequence[tuple[str, str]]) -> None:
-        """Says who takes part, as the ranks do."""
+        """Sends the job's member list, as ranks do."""
         packer = Packer().text(secret).u32(len(hosts))
         for host, address in hosts:
             packer.text(host).text(address)
@@ -151,7 +151,7 @@ class AgentConnection:
                 data = data[sent:]
             self._socket.sendall(data)
         except TimeoutError:
-            raise Timeout("the agent does not read what it is told") from None
+            raise Timeout("the agent does not read its socket") from None
         except OSError as error:
             raise RemoteError(f"the agent is gone: {error.strerror}") from error
 
@@ -194,15 +194,15 @@ def find() -> list[AgentConnection]:
 
 
 def connect(job: str = "", host: str = "") -> AgentConnection:
-    """Returns a connection to the agent of a job; without names to the only one there is.
+    """Returns a connection to a job's agent; without a name, to the only job's.
 
-    InvalidUsage: there is none, or there are several: the message names them.
+    Raises InvalidUsage if no job or several jobs match; the message lists them.
     """
     if job and host:
         return AgentConnection(socket_name(job, host), job, host)
     agents = find()
     fitting = [each for each in agents if job in ("", each.job) and host in ("", each.host)]
-    # Any agent of a job will do: all have one log.
+    # Any agent of a job will do, since all share one log.
     chosen = fitting[0] if fitting and len({each.job for each in fitting}) == 1 else None
     names = ", ".join(sorted({each.job for each in agents}))
     for each in agents:
@@ -216,4 +216,4 @@ def connect(job: str = "", host: str = "") -> AgentConnection:
                 raise InvalidUsage(f"job '{absence.job}' has no agent on host {absence.host}: {absence.reason}")
         seen = f"; there are agents of: {names}" if names else ""
         raise InvalidUsage(f"no agent of job '{job}' runs here{seen}" if job else f"no agent runs here{seen}")
-    raise InvalidUsage(f"agents of several jobs run here: say --job with one of {names}")
+    raise InvalidUsage(f"agents of several jobs run here: pass --job with one of {names}")

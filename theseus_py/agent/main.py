@@ -26,19 +26,19 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Options:
-    """What an agent is told; the rest comes from the settings."""
+    """The agent's command-line options. Everything else comes from the settings."""
 
     job: str
     host: str
     port: int = 0
     keep: bool = False
     stay: bool = False
-    metrics_port: int | None = None  # None: the setting's
-    metrics_address: str = ""  # empty: the setting's
+    metrics_port: int | None = None  # None: use the setting
+    metrics_address: str = ""  # empty: use the setting
 
 
 def healing_monitor() -> MakeMonitor | None:
-    """Returns what makes the monitor that THESEUS_HEALING asks for; None for off."""
+    """Returns the factory of the monitor that THESEUS_HEALING selects; None for off."""
     rule = setting("THESEUS_HEALING")
     if rule == "off":
         return None
@@ -53,11 +53,11 @@ def healing_monitor() -> MakeMonitor | None:
 
 
 def run(options: Options, make_monitor: MakeMonitor | None = None) -> int:
-    """Runs an agent to its end and returns an exit status: 0 also where another one serves this job and host.
+    """Runs an agent and returns its exit status, which is also 0 if another agent serves this job and host.
 
-    `make_monitor`: instead of the one of THESEUS_HEALING.
+    `make_monitor` overrides THESEUS_HEALING.
     """
-    # First of all: of several processes that start one at once, all but one end here.
+    # Bind first: if several processes start an agent at once, all but one exit here.
     listener = bind(socket_name(options.job, options.host))
     if listener is None:
         return 0
@@ -77,7 +77,7 @@ async def _serve(
     from theseus_py.agent.peers.channel import Address
 
     if not state.belongs_to_living():
-        state.forget()  # of a job that is over
+        state.forget()  # left by a finished job
     addresses = _local_addresses()
     channel_listeners = _listen(state, addresses, options.port)
     address = Address(addresses, channel_listeners[0].getsockname()[1])
@@ -128,7 +128,7 @@ def _listen(state: StateFolder, addresses: list[str], port: int) -> list[socket.
 
 
 def _local_addresses() -> list[str]:
-    """Returns an address of each NIC that ranks here use: Raft, too, goes over all of them."""
+    """Returns one address for each NIC that local ranks use, so that Raft can use all of them."""
     from theseus_py import _core
 
     found = []

@@ -1,4 +1,4 @@
-"""Prometheus: what the agent knows, at a port of its own."""
+"""Serves the agent's status as Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def families_of(status: dict[str, Any]) -> list[Metric]:
 
 
 def _communicator_families(communicators: list[dict[str, Any]], names: list[str], values: list[str]) -> list[Metric]:
-    """Of each communicator, by local rank; the schedules in use by collective and size."""
+    """Returns the metrics of each communicator by local rank, and the schedules in use by collective and size."""
     names = [*names, "communicator", "name", "rank"]
 
     def family(kind: type[_Family], name: str, text: str, value: Callable[[dict[str, Any]], float]) -> _Family:
@@ -110,13 +110,13 @@ def _communicator_families(communicators: list[dict[str, Any]], names: list[str]
 
 
 class _Collector(Collector):
-    """Asks the event loop, since the server has threads of its own."""
+    """Collects on the event loop, because the HTTP server runs on its own threads."""
 
     def __init__(self, agent: Agent, loop: asyncio.AbstractEventLoop) -> None:
         self._agent, self._loop = agent, loop
 
     def describe(self) -> list[Metric]:
-        """Says nothing beforehand: the registry asks from the loop itself, which must not wait for itself."""
+        """Returns nothing. Otherwise the registry would call `collect` on the event loop, which would deadlock."""
         return []
 
     def collect(self) -> list[Metric]:
@@ -127,7 +127,7 @@ class _Collector(Collector):
 
 
 async def serve(agent: Agent, address: str, port: int) -> None:
-    """Serves GET /metrics until it is cancelled. While the port cannot be had, the agent warns and works without."""
+    """Serves GET /metrics until cancelled. While the port is unavailable, the agent warns and retries."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(agent, asyncio.get_running_loop()))
     while True:
@@ -139,7 +139,7 @@ async def serve(agent: Agent, address: str, port: int) -> None:
             if agent.watch.warnings.get("metrics") != warning:
                 _log.warning("%s", warning)
             agent.watch.warnings["metrics"] = warning
-            await asyncio.sleep(_RETRY_SECONDS)  # another job's agent may have it, and end
+            await asyncio.sleep(_RETRY_SECONDS)  # another job's agent may hold the port and exit later
     agent.watch.warnings.pop("metrics", None)
     try:
         await asyncio.Event().wait()

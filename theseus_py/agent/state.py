@@ -1,11 +1,11 @@
-"""What an agent must not forget: a folder of the job and host, for this user alone.
+"""The agent's persistent state: one folder per job and host, private to the user.
 
 <state>/<job>/<host>/
-members.json     who takes part, and the job's secret
-ranks.json       the local ranks, so that a restarted agent can tell its own job from a dead one's remains
-port             where the other agents reach this one
-raft/            journal
-log              what the ranks read (csrc/base/shared_log.h)
+members.json     the member list and the job's secret
+ranks.json       the local ranks, by which a restarted agent tells a live job from a dead one
+port             the port for the other agents
+raft/            the journal
+log              the log that the ranks read (csrc/base/shared_log.h)
 bodies/          plans by hash
 """
 
@@ -38,10 +38,13 @@ def state_root(setting: str = "") -> Path:
 
 
 class StateFolder:
-    """The folder of one job and host. Writes are whole or not at all: a new file takes the old one's name."""
+    """The folder of one job and host. Writes are atomic, by renaming a new file."""
 
     def __init__(self, root: Path, job: str, host: str) -> None:
-        """Makes it. InvalidUsage: a folder on the way is not this user's alone; SystemError_: it cannot be made."""
+        """Creates the folder.
+
+        Raises InvalidUsage if a parent is not private to the user, and SystemError_ on failure.
+        """
         self.root = root
         self.job_folder = root / f"{_plain(job)}-{name_hash(job, ''):016x}"
         self.path = self.job_folder / f"{_plain(host)}-{name_hash(job, host):016x}"
@@ -67,14 +70,14 @@ class StateFolder:
         return self.path / "bodies"
 
     def load(self, name: str) -> Any:
-        """Returns what `save` put there; None where nothing is, or nothing that can be read."""
+        """Returns a saved value; None if it is missing or unreadable."""
         try:
             return json.loads((self.path / name).read_text())
         except (OSError, ValueError, RecursionError):
             return None
 
     def save(self, name: str, value: Any) -> None:
-        """Keeps a value under a name. OSError: no room."""
+        """Saves a value under a name. Raises OSError."""
         temporary = self.path / f"{name}.new"
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "w") as file:
@@ -121,12 +124,12 @@ def start_time(pid: int) -> int:
 
 
 def is_alive(pid: int, started: object) -> bool:
-    """Returns whether the very process that started then still runs: numbers are used again."""
+    """Returns whether the process with this pid and start time still runs. The start time guards against pid reuse."""
     return isinstance(started, int) and started > 0 and start_time(pid) == started
 
 
 def _plain(name: str) -> str:
-    """Returns a name that can be a folder's, for people's eyes; what tells names apart is the hash behind it."""
+    """Returns a readable folder name. The hash that follows it makes it unique."""
     return "".join(c if c.isalnum() or c in "._" else "-" for c in name)[:40].lstrip(".") or "-"
 
 

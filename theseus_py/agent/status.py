@@ -1,4 +1,4 @@
-"""What an agent says of itself."""
+"""The agent's status."""
 
 from __future__ import annotations
 

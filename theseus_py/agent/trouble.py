@@ -1,4 +1,4 @@
-"""What is wrong with a job on this host: for `theseus status` at once, for the ranks to print if it lasts."""
+"""Detects problems of a job on this host. `theseus status` shows them at once; ranks print those that persist."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["MONITORS_ATTRIBUTES", "Trouble", "policy_fault", "schedules_of"]
 #: The monitor defines these when it first needs them (theseus_py/healing/publish.py), so a policy may name them before.
 MONITORS_ATTRIBUTES = ("nic_health", "nic_capacity", "healing")
 
-# Seconds that something may last before the ranks hear of it. Agents start, are started again, and elect a leader.
+# How long a problem may last before the ranks are told, to allow for starts, restarts and elections.
 _START_UP_SECONDS = 35.0
 _ELECTION_SECONDS = 15.0
 _SETTLING_SECONDS = 2.0
@@ -60,7 +60,7 @@ def schedules_of(agent: AgentView) -> list[dict[str, Any]]:
 
 
 class Trouble:
-    """Finds why an agent's job has lost its healing. `warnings`: what else the user should know, by its subject."""
+    """Determines why healing is unavailable. `warnings` holds other problems, by subject."""
 
     def __init__(self, agent: AgentView) -> None:
         self._agent = agent
@@ -72,12 +72,12 @@ class Trouble:
 
     @property
     def lost(self) -> str:
-        """What a job that is starting lacks counts only once it has lasted."""
+        """Why healing is unavailable. Start-up problems count only after they have persisted."""
         reason, seconds = self._loss()
         return "" if seconds == _START_UP_SECONDS and not self._has_lasted else reason
 
     def lasting(self, now: float) -> tuple[str, str]:
-        """Returns the loss and a warning, each only if it has lasted. To be called regularly."""
+        """Returns the reason for lost healing and a warning, each only if it has persisted. Call it regularly."""
         reason, seconds = self._loss()
         lost = self._after(seconds, "loss", reason, now)
         self._has_lasted = bool(lost)
@@ -100,13 +100,15 @@ class Trouble:
         missing = ", ".join(sorted(agent.members.hosts - {agent.host, *agent.channel.connected})[:8])
         if agent.replica is None or not agent.replica.has_quorum:
             return f"the agents have no quorum; out of reach: {missing or 'none'}", seconds
-        # Only the leader is connected to all. Ranks install only what all of them hold, so one host stops them all.
+        # Only the leader is connected to all agents. Ranks install only what all of them have, so one host blocks all.
         if missing and agent.replica.is_leader:
             return f"no new schedule reaches the ranks of {missing}, whose agent is out of reach", seconds
         return ("" if agent.log.log_id else "the agents have not begun a log"), seconds
 
     def _unusable_policy(self) -> str:
-        """Ranks may publish a schedule before its attributes, so the agent takes it and warns if they do not come."""
+        """Ranks may publish a schedule before its attributes, so the agent accepts it and warns if they stay
+        missing.
+        """
         log = self._agent.log
         if log.context is not None and self._seen != (log.log_id, log.position):
             self._seen = (log.log_id, log.position)

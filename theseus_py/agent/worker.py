@@ -1,7 +1,7 @@
-"""A process beside the agent for what takes long: it ends with the agent, however that ends.
+"""A worker process for slow tasks. It exits with the agent, even if the agent is killed.
 
 Requests and answers are MessagePack of the types that the worker's function declares, each after its u32 length. The
-agent decodes nothing else from a worker, which reads plans from outside.
+agent decodes nothing else from a worker, because workers read untrusted plans.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class WorkerDied(WorkerError):
 
 
 class Worker(Generic[_Request, _Answer]):
-    """Runs one function in a process of its own, started at the first call; calls take turns."""
+    """Runs one function in a separate process, which starts at the first call. Calls are serialised."""
 
     def __init__(self, function: Callable[[_Request], _Answer], niceness: int = 0) -> None:
-        """`function` stands at the top of its module, and has annotations that msgspec understands."""
+        """`function` must be module-level and have annotations that msgspec understands."""
         self._function = function
         self._niceness = niceness
         self._answers = msgspec.msgpack.Decoder(_types_of(function)[1])
@@ -49,7 +49,7 @@ class Worker(Generic[_Request, _Answer]):
         self._running: tuple[BaseProcess, asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def call(self, request: _Request) -> _Answer:
-        """Returns what the function returns for `request`. WorkerError: it did not return."""
+        """Returns the function's result for `request`. Raises WorkerError if it raised or the worker died."""
         payload = msgspec.msgpack.encode(request)
         async with self._turn:
             try:

@@ -1,4 +1,4 @@
-"""The command `theseus`. One file a command; this one puts them together."""
+"""The `theseus` command. Each subcommand has its own module."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ def _version(version: bool = typer.Option(False, "--version", help="Print the ve
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs one command and exits: 0 done, 1 it failed, 2 it was asked for something impossible, 130 interrupted."""
+    """Runs one command and exits with 0 (success), 1 (failure), 2 (invalid usage) or 130 (interrupted)."""
     sys.exit(run_app(app, arguments))

@@ -1,4 +1,4 @@
-"""`theseus agent`: the node's agent in the foreground."""
+"""`theseus agent`: runs the host's agent in the foreground."""
 
 from __future__ import annotations
 
@@ -17,20 +17,24 @@ def register(app: typer.Typer) -> None:
 
 def agent(
     job: Annotated[str, typer.Option("--job", help="Name of the job (THESEUS_JOB_ID).", metavar="NAME")] = "",
-    host: Annotated[str, typer.Option("--host", help="Name of this host, as its ranks have it.", metavar="NAME")] = "",
-    port: Annotated[int, typer.Option("--port", help="Where other agents reach this one (0: any port).")] = 0,
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the state folder at the end.")] = False,
+    host: Annotated[str, typer.Option("--host", help="Name of this host, as its ranks know it.", metavar="NAME")] = "",
+    port: Annotated[int, typer.Option("--port", help="Port for other agents (0: any free port).")] = 0,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the state folder on exit.")] = False,
     metrics_port: Annotated[
         int | None,
-        typer.Option("--metrics-port", help="Serve Prometheus there (THESEUS_METRICS_PORT).", min=0, max=65535),
+        typer.Option("--metrics-port", help="Port for Prometheus metrics (THESEUS_METRICS_PORT).", min=0, max=65535),
     ] = None,
     metrics_address: Annotated[
-        str, typer.Option("--metrics-address", help="Address of that port (THESEUS_METRICS_ADDRESS).", metavar="HOST")
+        str,
+        typer.Option(
+            "--metrics-address", help="Address for Prometheus metrics (THESEUS_METRICS_ADDRESS).", metavar="HOST"
+        ),
     ] = "",
 ) -> None:
-    """Run the node's agent of a job, until Ctrl-C.
+    """Run a job's agent for this host, until Ctrl-C.
 
-    Ranks start one by themselves; this is for looking at it, or for programs that set no THESEUS_AGENT.
+    Ranks normally start the agent themselves. Use this command for debugging, or for programs that do not set
+    THESEUS_AGENT.
     """
     import logging
 
@@ -40,7 +44,7 @@ def agent(
 
     job = job or os.environ.get("THESEUS_JOB_ID", "")
     if not job:
-        raise Failure("which job? say --job NAME, or set THESEUS_JOB_ID", exit_code=2)
+        raise Failure("no job given: pass --job NAME, or set THESEUS_JOB_ID", exit_code=2)
     host = host or core().host_identity()
     probe = bind(socket_name(job, host))
     if probe is None:

@@ -14,7 +14,7 @@ from theseus_py.cli.console import Failure, out, say, warn
 from theseus_py.cli.effect import WaitOption, await_effect
 from theseus_py.cli.jobs import JobOption, agent_of
 
-_MOST_SHOWN = 16
+_MAX_SHOWN = 16
 
 app = typer.Typer(name="attr", help="Attributes of a running job.", no_args_is_help=True)
 
@@ -22,7 +22,7 @@ app = typer.Typer(name="attr", help="Attributes of a running job.", no_args_is_h
 def register(parent: typer.Typer) -> None:
     """Adds the command group."""
     app.command("new")(new)
-    # "-1" is a value, and no option.
+    # Parse "-1" as a value, not as an option.
     app.command("set", context_settings={"ignore_unknown_options": True})(set_)
     app.command("list")(list_)
     parent.add_typer(app)
@@ -35,14 +35,18 @@ def _group() -> None:
 
 def new(
     name: Annotated[str, typer.Argument(help="Name: letters, digits, . _ - :", metavar="NAME")],
-    length: Annotated[int, typer.Option("--length", help="1: a number; more: an array.", min=1, max=(1 << 31) - 1)] = 1,
-    initial: Annotated[float, typer.Option("--initial", help="Value to begin with.")] = 0.0,
+    length: Annotated[
+        int, typer.Option("--length", help="Number of elements; more than 1 makes an array.", min=1, max=(1 << 31) - 1)
+    ] = 1,
+    initial: Annotated[float, typer.Option("--initial", help="Initial value.")] = 0.0,
     hook: Annotated[
         str,
         typer.Option("--hook", help="exogenous, requests, agreements, seconds, smooth, hysteresis or dwell."),
     ] = "exogenous",
     source: Annotated[str, typer.Option("--source", help="Attribute that smooth, hysteresis and dwell follow.")] = "",
-    first: Annotated[float, typer.Option("--first", help="Weight (smooth), low mark (hysteresis), s (dwell).")] = 0.0,
+    first: Annotated[
+        float, typer.Option("--first", help="Weight (smooth), low threshold (hysteresis) or seconds (dwell).")
+    ] = 0.0,
     second: Annotated[float, typer.Option("--second", help="High mark (hysteresis).")] = 0.0,
     job: JobOption = "",
     wait: WaitOption = True,
@@ -61,7 +65,7 @@ def set_(
     job: JobOption = "",
     wait: WaitOption = True,
 ) -> None:
-    """Set an exogenous attribute, or elements of one. One that nobody defined becomes a number (or array) first."""
+    """Set an exogenous attribute, or elements of one. An unknown attribute is defined first."""
     if name.startswith("--"):
         raise Failure(f"No such option: {name}; see: theseus attr set --help", exit_code=2)
     elements = [parse_element(position, text) for position, text in enumerate(values)]
@@ -77,13 +81,15 @@ def set_(
 
 
 def parse_element(position: int, text: str) -> tuple[int, float]:
-    """Reads "0.5" as the element at its position, "3=0.5" as element 3. Failure: neither."""
+    """Parses "0.5" as the element at its position, and "3=0.5" as element 3. Raises Failure otherwise."""
     index, separator, value = text.rpartition("=")
     with contextlib.suppress(ValueError):
         element = (int(index) if separator else position, float(value))
         if 0 <= element[0] < 1 << 31 and math.isfinite(element[1]):
             return element
-    raise Failure(f"'{text}' is no value: say a finite number, or INDEX=NUMBER with an index from 0", exit_code=2)
+    raise Failure(
+        f"invalid value '{text}': expected a finite number, or INDEX=NUMBER with an index from 0", exit_code=2
+    )
 
 
 def list_(job: JobOption = "") -> None:
@@ -107,6 +113,6 @@ def value_of(values: list[float]) -> str:
     texts = [f"{value:g}" for value in values]
     if len(texts) == 1:
         return texts[0]
-    if len(texts) > _MOST_SHOWN:
+    if len(texts) > _MAX_SHOWN:
         texts = [*texts[:8], f"... {len(texts) - 12} more ...", *texts[-4:]]
     return f"[{', '.join(texts)}]"

@@ -14,9 +14,9 @@ _SILENT_SECONDS = 5.0  # ranks report once a second
 
 
 def parts_of(communicators: list[dict[str, Any]]) -> list[Table | Text]:
-    """Returns a table of communicators, a row each, what is odd about their ranks, and the schedules in use.
+    """Returns a table of communicators, warnings about their ranks, and the schedules in use.
 
-    Nothing where no rank told.
+    The result is empty if no rank has reported.
     """
     if not communicators:
         return []
@@ -63,7 +63,7 @@ def _name_of(communicator: dict[str, Any]) -> str:
 
 
 def _oddities(communicator: dict[str, Any]) -> list[Text]:
-    """Ranks that are silent, or keep the others from what is new."""
+    """Describes ranks that have stopped reporting or that delay the newest context."""
     local = communicator["local"]
     silent = [rank["rank"] for rank in local if rank["age"] > _SILENT_SECONDS]
     holding = sorted({rank["held_back_by"] for rank in local} - {None})

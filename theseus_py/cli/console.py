@@ -1,4 +1,4 @@
-"""Where the commands print, and how they fail."""
+"""Output and errors of the commands."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["Failure", "core", "err", "out", "say", "styled", "warn"]
 
 
 def core() -> ModuleType:
-    """The native extension. Failure says how to get it where it is not built."""
+    """Returns the native extension. Raises Failure with build instructions if it is missing."""
     try:
         return importlib.import_module("theseus_py._core")
     except ImportError as error:

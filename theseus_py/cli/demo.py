@@ -25,16 +25,16 @@ def register(app: typer.Typer) -> None:
 
 
 def demo(
-    quick: Annotated[bool, typer.Option("--quick", help="Less of everything: half a minute instead of two.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Run a shorter demo: half a minute instead of two.")] = False,
     folder: Annotated[
-        Path, typer.Option("--output", "--out", help="Where pictures, numbers and the trace go.", metavar="DIR")
+        Path, typer.Option("--output", "--out", help="Folder for the plots, measurements and trace.", metavar="DIR")
     ] = Path("build/demo"),
 ) -> None:
     """Show Theseus at work: collectives, training under PyTorch, and a job that heals itself.
 
-    First an AllReduce sweep with checked results, and a transformer trained under DDP over gloo and over Theseus, whose
-    losses must be equal (without torch this is left out). Then a training run on 4 virtual hosts x 4 NICs: one NIC gets
-    slow midway, and the job recovers by itself. Neither root nor namespaces are needed.
+    The demo first runs an AllReduce sweep with checked results. It then trains a transformer under DDP over gloo and
+    over Theseus and compares the losses (skipped without torch). Last, it trains on 4 virtual hosts x 4 NICs: one NIC
+    gets slow midway, and the job recovers by itself. Neither root nor namespaces are needed.
     """
     core()
     _prepare(folder)
@@ -56,7 +56,7 @@ def _missing(needs: dict[str, str]) -> list[str]:
 
 
 def _prepare(folder: Path) -> None:
-    """A folder that cannot be written is known before minutes are spent."""
+    """Detects an unwritable folder before the demo spends minutes."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "demo.json").touch()

@@ -1,4 +1,6 @@
-"""Waits until the ranks have taken what a command has put into the job's log, so that success means an effect."""
+"""Waits until the ranks have applied a command's change to the job log, so that success means the change took
+effect.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,16 @@ if TYPE_CHECKING:
 __all__ = ["Refused", "WaitOption", "await_effect"]
 
 WaitOption = Annotated[
-    bool, typer.Option("--wait/--no-wait", help="Check that this host's ranks take it; else only put it into the log.")
+    bool,
+    typer.Option(
+        "--wait/--no-wait", help="Wait until this host's ranks have applied the change, or only append it to the log."
+    ),
 ]
 
-_TAKE_SECONDS = 30.0  # ranks prove a plan before they take it
+_TAKE_SECONDS = 30.0  # ranks verify a plan before they accept it
 _INSTALL_SECONDS = 2.5  # ranks report once a second
 _HELD_BACK_SECONDS = 10.0
-_BUSY_AGREEMENTS = 5  # ranks that agree so often without installing it are not idle, but held back
+_BUSY_AGREEMENTS = 5  # ranks that agree this often without installing are blocked, not idle
 _POLL_SECONDS = 0.05
 
 
@@ -30,9 +35,9 @@ class Refused(Failure):
 
 
 def await_effect(agent: AgentConnection, schedule: str | None = None) -> str:
-    """Waits for all that is in the log now, and for the verdict on `schedule`. Returns a remark for the success line.
+    """Waits until the ranks have read the current log and checked `schedule`. Returns a remark for the success line.
 
-    Failure: the ranks do not follow the log.
+    Raises Failure if the ranks do not follow the log.
     """
     status = agent.status()
     if "following" not in status:
@@ -61,13 +66,13 @@ def _agreements(status: dict[str, Any]) -> int:
 
 
 def _is_installed(status: dict[str, Any], position: int) -> bool:
-    """By one communicator at least: others may be idle for good."""
+    """One communicator is enough, because others may stay idle forever."""
     ranks = [each["local"] for each in status["communicators"]]
     return not status["following"] or any(all(rank["installed"] >= position for rank in local) for local in ranks)
 
 
 def _awaited(status: dict[str, Any], position: int, name: str | None) -> str:
-    """Returns what has yet to happen; nothing where the ranks have taken the log up to `position`."""
+    """Describes what is still pending; empty once the ranks have applied the log up to `position`."""
     following = status["following"]
     if problem := status["frozen"] or next((each["problem"] for each in following if each["problem"]), ""):
         raise Failure(f"it has no effect on the ranks: {problem}")

@@ -24,7 +24,7 @@ def register(app: typer.Typer) -> None:
 
 
 def env(
-    markdown: Annotated[bool, typer.Option("--markdown", help="Write the page docs/reference/settings.md.")] = False,
+    markdown: Annotated[bool, typer.Option("--markdown", help="Print the settings as a Markdown table.")] = False,
     changed: Annotated[bool, typer.Option("--changed", help="Only settings that are not at their default.")] = False,
 ) -> None:
     """Show all settings: name, value, default, source, meaning."""

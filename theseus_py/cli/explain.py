@@ -24,13 +24,13 @@ def explain(
         str, typer.Option("--bytes", "-b", help="Size of the request, as in theseus perf.", metavar="SIZE")
     ] = "1M",
     ranks: Annotated[int, typer.Option("--ranks", help="Ranks in the communicator.")] = 2,
-    hosts: Annotated[int, typer.Option("--hosts", help="Hosts they are spread over.")] = 1,
+    hosts: Annotated[int, typer.Option("--hosts", help="Number of hosts.")] = 1,
     rails: Annotated[int, typer.Option("--rails", help="Network rails per host.")] = 1,
     algo: Annotated[
-        str | None, typer.Option("--algo", help="As THESEUS_ALGO, which is the default here.", metavar="LIST")
+        str | None, typer.Option("--algo", help="Algorithms to allow, like THESEUS_ALGO (the default).", metavar="LIST")
     ] = None,
 ) -> None:
-    """Say which algorithm a request would run on, what else was considered, and why."""
+    """Show which algorithm a request would use, the other candidates, and the reasons."""
     from flowsim._support.collectives import collective_named
     from flowsim._support.units import parse_size
     from theseus_py.dtypes import Collective

@@ -35,7 +35,10 @@ def register(app: typer.Typer) -> None:
 
 def info(
     compile_flags: Annotated[
-        bool, typer.Option("--compile-flags", help="Only the flags that build a C program with nccl.h or theseus.h.")
+        bool,
+        typer.Option(
+            "--compile-flags", help="Print only the compiler flags for a C program that uses nccl.h or theseus.h."
+        ),
     ] = False,
 ) -> None:
     """Show versions, libraries, this machine's identity, network rails and limits."""

@@ -15,13 +15,14 @@ if TYPE_CHECKING:
     from theseus_py.agent.client import AgentConnection
 
 JobOption = Annotated[
-    str, typer.Option("--job", help="Name of the job (THESEUS_JOB_ID, or the only one that runs).", metavar="NAME")
+    str,
+    typer.Option("--job", help="Name of the job (default: THESEUS_JOB_ID, or the only running job).", metavar="NAME"),
 ]
 
 
 @contextlib.contextmanager
 def agent_of(job: str) -> Iterator[AgentConnection]:
-    """A connection to an agent of the job. Failure: there is none, or several jobs, or it refused something."""
+    """Yields a connection to the job's agent. Raises Failure if no job or several jobs match, or a request fails."""
     from theseus_py.agent.client import connect
     from theseus_py.errors import TheseusError
 

@@ -8,7 +8,7 @@ from flowsim._support.collectives import collective_named
 def collective_of(text: str) -> str:
     """Returns the name of nccl-tests' program for a collective in any spelling, also "all_reduce_perf": all_reduce.
 
-    ValueError suggests what a typing error meant.
+    Raises ValueError with a suggestion for a misspelt name.
     """
     from theseus_py.perf.collectives import COLLECTIVES
 

@@ -27,12 +27,13 @@ def perf(  # lizard forgives: its parameters are the command's options
         ),
     ],
     ranks: Annotated[
-        int | None, typer.Option("--ranks", "-g", "--ngpus", help="Processes to start here (2; with -t, 1).")
+        int | None,
+        typer.Option("--ranks", "-g", "--ngpus", help="Number of processes to start (default: 2, or 1 with -t)."),
     ] = None,
     threads: Annotated[
-        int, typer.Option("-t", "--nthreads", help="Ranks of each process, as threads; several may share a GPU.")
+        int, typer.Option("-t", "--nthreads", help="Ranks per process, as threads; several may share a GPU.")
     ] = 1,
-    hosts: Annotated[int, typer.Option("--hosts", help="Virtual hosts to spread them over; hosts talk by TCP.")] = 1,
+    hosts: Annotated[int, typer.Option("--hosts", help="Number of virtual hosts; hosts communicate over TCP.")] = 1,
     rails: Annotated[int, typer.Option("--rails", help="Network rails per virtual host.")] = 1,
     min_bytes: Annotated[
         str, typer.Option("-b", "--minbytes", help="Smallest size: 8, 64K, 1M.", metavar=_SIZE)
@@ -41,9 +42,12 @@ def perf(  # lizard forgives: its parameters are the command's options
         str | None, typer.Option("-e", "--maxbytes", help="Largest size (32M).", metavar=_SIZE)
     ] = None,
     step_bytes: Annotated[str, typer.Option("-i", "--stepbytes", help="Step between sizes.", metavar=_SIZE)] = "1M",
-    step_factor: Annotated[int, typer.Option("-f", "--stepfactor", help="Multiply sizes by this instead.")] = 1,
+    step_factor: Annotated[
+        int,
+        typer.Option("-f", "--stepfactor", help="Multiply the size by this factor at each step, instead of adding -i."),
+    ] = 1,
     iterations: Annotated[int, typer.Option("-n", "--iters", help="Timed iterations of each size.")] = 20,
-    warmup: Annotated[int, typer.Option("-w", "--warmup_iters", help="Iterations before, not timed.")] = 5,
+    warmup: Annotated[int, typer.Option("-w", "--warmup_iters", help="Untimed warm-up iterations.")] = 5,
     check: Annotated[int, typer.Option("-c", "--check", help="Iterations whose data is checked; 0: none.")] = 1,
     operation: Annotated[str, typer.Option("-o", "--op", help="sum, prod, min, max, avg or all.")] = "sum",
     element_type: Annotated[
@@ -56,9 +60,8 @@ def perf(  # lizard forgives: its parameters are the command's options
 ) -> None:
     """Measure a collective and check its results, with nccl-tests' flags and output.
 
-    Starts its own ranks on this machine; under torchrun, mpirun or srun each process is one of theirs. Buffers are
-    host memory, or on GPUs where THESEUS_DEVICE says cuda or cuda-emu (emulated ones). Exits with 1 when any result is
-    wrong.
+    The command starts its own ranks on this machine, unless it runs under torchrun, mpirun or srun. Buffers are in host
+    memory, or on GPUs with THESEUS_DEVICE=cuda or cuda-emu (emulated). Exits with 1 when any result is wrong.
     """
     from theseus_py.perf import launcher
     from theseus_py.perf.options import SweepOptions, parse_size
@@ -101,5 +104,5 @@ def _root(text: str) -> int:
     if text == "all":
         return -1
     if not text.isdecimal():
-        raise ValueError(f"'{text}' is no root (-r): give a rank, or all")
+        raise ValueError(f"invalid root '{text}' (-r): expected a rank, or all")
     return int(text)

@@ -27,12 +27,17 @@ def register(app: typer.Typer) -> None:
 
 def run(
     command: Annotated[list[str], typer.Argument(help="The program and its arguments.", metavar="CMD...")],
-    job: Annotated[str | None, typer.Option("--job", help="Name of the job (made up).", metavar="NAME")] = None,
+    job: Annotated[
+        str | None, typer.Option("--job", help="Name of the job (default: generated).", metavar="NAME")
+    ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Print the settings and the command; run nothing.")
     ] = False,
     replace_gloo: Annotated[
-        bool, typer.Option("--replace-gloo", "--gloo", help="Also take the CPU tensors of PyTorch's gloo groups.")
+        bool,
+        typer.Option(
+            "--replace-gloo", "--gloo", help="Also replace gloo for the CPU tensors of PyTorch's process groups."
+        ),
     ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
@@ -56,7 +61,7 @@ def run(
 
 
 def shell_line(settings: Mapping[str, str], command: list[str]) -> str:
-    """The line that a shell reads as these settings and this command."""
+    """Returns the shell command line for these settings and this command."""
     # Unquoted, a shell would take a program called a=b for one more setting.
     program = shlex.quote(command[0]) if "=" not in command[0] else "''" + shlex.quote(command[0])
     assignments = [f"{name}={shlex.quote(value)}" for name, value in settings.items()]
@@ -64,13 +69,13 @@ def shell_line(settings: Mapping[str, str], command: list[str]) -> str:
 
 
 def check_autoload(environment: Mapping[str, str]) -> None:
-    """Gloo is replaced when torch loads this package by its entry point. Failure where torch is told not to."""
+    """Raises Failure if torch's autoloading is disabled, because replacing gloo depends on it."""
     if environment.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         raise Failure("--replace-gloo needs torch to load its extensions: unset TORCH_DEVICE_BACKEND_AUTOLOAD")
 
 
 def find_library() -> Path:
-    """Our libnccl.so.2, as installed with the package. Failure where it was not built."""
+    """Returns the package's libnccl.so.2. Raises Failure if it was not built."""
     try:
         return library_path()
     except FileNotFoundError as error:
@@ -78,16 +83,16 @@ def find_library() -> Path:
 
 
 def settings_for(environment: Mapping[str, str], library: Path, job: str | None) -> dict[str, str]:
-    """The variables that change. Other preloaded libraries stay, behind ours; a job id or agent that is set, too."""
+    """Returns the variables to set. Other preloaded libraries follow ours; an existing job id or agent is kept."""
     others = [entry for entry in environment.get("LD_PRELOAD", "").replace(":", " ").split() if entry != str(library)]
     changes = {"LD_PRELOAD": ":".join([str(library), *others])}
     if name := job or environment.get("THESEUS_JOB_ID") or default_name(environment):
         changes["THESEUS_JOB_ID"] = name
-    return {**changes, "THESEUS_DEFAULT_AGENT": AGENT_COMMAND}  # THESEUS_AGENT would hide that of a settings file
+    return {**changes, "THESEUS_DEFAULT_AGENT": AGENT_COMMAND}  # THESEUS_AGENT would override a settings file
 
 
 def default_name(environment: Mapping[str, str]) -> str | None:
-    """A name for a job without one; None where each rank runs this command, and nothing tells them the same name."""
+    """Returns a name for an unnamed job; None if each rank runs this command, since their names would differ."""
     try:
         identity = discover(environment).job
     except TheseusError:

@@ -1,4 +1,4 @@
-"""`theseus sched run FILE`: runs a schedule of anybody's on host memory, and checks its results.
+"""`theseus sched run FILE`: runs any schedule on host memory, and checks its results.
 
 The other commands of the group, about the schedules of a running job, are in `sched_job`.
 """
@@ -47,22 +47,31 @@ def run(  # lizard forgives: its parameters are the command's options
             metavar="FILE",
         ),
     ],
-    ranks: Annotated[int | None, typer.Option("--ranks", help="Ranks to start (the file's, else 4).")] = None,
-    hosts: Annotated[int, typer.Option("--hosts", help="Virtual hosts to spread them over; hosts talk by TCP.")] = 1,
+    ranks: Annotated[int | None, typer.Option("--ranks", help="Number of ranks (default: the file's, or 4).")] = None,
+    hosts: Annotated[int, typer.Option("--hosts", help="Number of virtual hosts; hosts communicate over TCP.")] = 1,
     rails: Annotated[int, typer.Option("--rails", help="Network rails per virtual host.")] = 1,
     sizes: Annotated[
-        str, typer.Option("--bytes", "-b", help="Sizes, comma-separated; each with a count that divides and the next.")
+        str,
+        typer.Option(
+            "--bytes",
+            "-b",
+            help="Comma-separated sizes. Each runs with a count that divides into chunks, and with one more element.",
+        ),
     ] = _DEFAULT_BYTES,
     element_type: Annotated[str, typer.Option("--dtype", "-d", help="float, half, bfloat16, int32, ...")] = "float",
     operation: Annotated[str, typer.Option("--op", "-o", help="sum, prod, min, max or avg.")] = "sum",
     in_place: Annotated[
-        bool | None, typer.Option("--in-place/--out-of-place", help="Only this form (what the plan is right for).")
+        bool | None,
+        typer.Option(
+            "--in-place/--out-of-place", help="Run only this form (default: every form that the plan supports)."
+        ),
     ] = None,
     compilation: Annotated[
-        str, typer.Option("--compile", help="How an algorithm becomes a plan: hpds, or none (a TB per connection).")
+        str,
+        typer.Option("--compile", help="Scheduling of an algorithm: hpds, or none (one thread block per connection)."),
     ] = "hpds",
     collective: Annotated[
-        str | None, typer.Option("--collective", help="Of a built-in algorithm: AllReduce, AllGather, ...")
+        str | None, typer.Option("--collective", help="Collective of a built-in algorithm: AllReduce, AllGather, ...")
     ] = None,
     iterations: Annotated[int, typer.Option("-n", "--iters", help="Timed iterations of each row.")] = 5,
 ) -> None:

@@ -24,25 +24,42 @@ def add(  # lizard forgives: its parameters are the command's options
         ),
     ],
     usable: Annotated[
-        str, typer.Option("--policy", "--usable", help="When it may run: an expression; empty: always.", metavar="EXPR")
+        str,
+        typer.Option(
+            "--policy",
+            "--usable",
+            help="Expression that says when the schedule may run (default: always).",
+            metavar="EXPR",
+        ),
     ] = "",
-    score: Annotated[str, typer.Option("--score", help="The highest wins: an expression.", metavar="EXPR")] = "",
+    score: Annotated[
+        str,
+        typer.Option("--score", help="Expression that scores the schedule; the highest score wins.", metavar="EXPR"),
+    ] = "",
     replaces: Annotated[
-        str, typer.Option("--replaces", help="Wins against this one where scores are equal.", metavar="NAME")
+        str,
+        typer.Option(
+            "--replaces", help="Schedule that this one takes precedence over at equal scores.", metavar="NAME"
+        ),
     ] = "",
-    name: Annotated[str, typer.Option("--name", help="Its name (the plan's own).", metavar="NAME")] = "",
+    name: Annotated[
+        str, typer.Option("--name", help="Name of the schedule (default: the plan's name).", metavar="NAME")
+    ] = "",
     collective: Annotated[
-        str, typer.Option("--collective", help="Of a built-in algorithm: AllReduce, AllGather, ...")
+        str, typer.Option("--collective", help="Collective of a built-in algorithm: AllReduce, AllGather, ...")
     ] = "",
     root: Annotated[int, typer.Option("--root", help="Root of a built-in algorithm (-1: any).")] = -1,
-    ranks: Annotated[int | None, typer.Option("--ranks", help="Ranks, for a program of ResCCLang.")] = None,
-    hosts: Annotated[int, typer.Option("--hosts", help="Hosts they are spread over.")] = 1,
+    ranks: Annotated[int | None, typer.Option("--ranks", help="Number of ranks, for a ResCCLang program.")] = None,
+    hosts: Annotated[int, typer.Option("--hosts", help="Number of hosts.")] = 1,
     rails: Annotated[int, typer.Option("--rails", help="Network rails per host.")] = 1,
     job: JobOption = "",
     wait: WaitOption = True,
     file_sizes: Annotated[
         bool,
-        typer.Option("--file-sizes/--all-sizes", help="Keep to the sizes that the file names (minBytes, maxBytes)."),
+        typer.Option(
+            "--file-sizes/--all-sizes",
+            help="Use the schedule only for the sizes that the file names (minBytes, maxBytes).",
+        ),
     ] = True,
 ) -> None:
     """Publish a schedule to a running job. It is verified first; ranks switch at their next agreements."""
@@ -93,7 +110,7 @@ def remove(
     job: JobOption = "",
     wait: WaitOption = True,
 ) -> None:
-    """Take a schedule away from a running job. Requests that run it end undisturbed."""
+    """Remove a schedule from a running job. Requests that are running on it complete normally."""
     with agent_of(job) as agent:
         agent.append({"kind": "removal", "name": name})
         say(f"schedule '{name}' is removed from job '{agent.job}'{await_effect(agent) if wait else ''}")
@@ -116,5 +133,5 @@ def is_built_in(source: str) -> bool:
 
 def _collective_name(text: str) -> str:
     if not text:
-        raise Failure("which collective? say --collective, as a built-in algorithm serves several", exit_code=2)
+        raise Failure("no collective given: pass --collective, since a built-in algorithm serves several", exit_code=2)
     return collective_named(text, PLANNED)

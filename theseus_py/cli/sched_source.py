@@ -16,7 +16,7 @@ _DEFAULT_RANKS = 4
 def load_source(
     source: str, ranks: int | None, shape: tuple[int, int], collective: str | None, scheduling: str
 ) -> tuple[LoadedPlan, Layout]:
-    """The plan that `source` stands for, and the ranks to run it. ValueError, Failure: what is wrong with it."""
+    """Returns the plan for `source` and the layout of ranks to run it. Raises ValueError or Failure."""
     from resccl.cli.source import LoadedPlan, load_plan
 
     path = Path(source)
@@ -25,7 +25,7 @@ def load_source(
         return LoadedPlan(_compile(source, topology, collective, scheduling)), layout
     if path.is_dir():
         raise ValueError(f"{source} is a folder: give one file of it")
-    # An algorithm of a file knows its ranks, and so does a plan; a plan does not mind the topology.
+    # A file determines its number of ranks, and a compiled plan ignores the topology.
     loaded = load_plan(path, None if ranks is None else _places(ranks, shape)[1])
     plan = loaded.plan
     if ranks is not None and ranks != plan.ranks:

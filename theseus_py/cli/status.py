@@ -21,7 +21,7 @@ def register(app: typer.Typer) -> None:
 
 def status(
     job: JobOption = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Everything, as JSON, one object an agent.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print everything as JSON, one object per agent.")] = False,
 ) -> None:
     """Show the jobs of this host: agents, quorum, communicators, log, schedules, attributes."""
     from theseus_py.agent.client import find
@@ -56,7 +56,7 @@ def status(
 
 
 def show(found: dict[str, Any], *, with_log: bool) -> None:
-    """Prints one agent's status; schedules and attributes once a job, as all its agents have the same."""
+    """Prints one agent's status. Schedules and attributes are printed once per job, since its agents share them."""
     out.print(styled((f"job {found['job']}", "bold"), f" on host {found['host']}: {summary_of(found)}"))
     _show_trouble("frozen:", found["frozen"])
     _show_trouble("no healing:", found.get("healing_lost", ""))  # a job may run an older agent
@@ -91,7 +91,7 @@ def show_schedules(schedules: list[dict[str, Any]]) -> None:
 def summary_of(found: dict[str, Any]) -> str:
     """One line: agreement, log, ranks."""
     if not found["members"]:
-        agreement = "waits to hear who takes part"
+        agreement = "waiting for the member list"
     elif not found["has_quorum"]:
         agreement = "no quorum"
     else:

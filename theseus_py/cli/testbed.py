@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from theseus_py.testbed import Testbed
 
 app = typer.Typer(name="testbed", help="Clusters on this machine, with NICs that can be capped.", no_args_is_help=True)
-Name = Annotated[str, typer.Option("--name", help="Which testbed, where several are up.", metavar="NAME")]
+Name = Annotated[str, typer.Option("--name", help="Name of the testbed.", metavar="NAME")]
 
 
 def register(parent: typer.Typer) -> None:
@@ -28,24 +28,26 @@ def register(parent: typer.Typer) -> None:
 
 @app.callback()
 def _group() -> None:
-    """Clusters on this machine, as network namespaces: as root, or where users may make namespaces."""
+    """Run clusters of network namespaces on this machine. Needs root or unprivileged user namespaces."""
 
 
 def up(
     hosts: Annotated[int, typer.Option("--hosts", help="Hosts.")] = 4,
-    nics: Annotated[int, typer.Option("--nics", help="NICs of each host; all of one number share a switch.")] = 4,
+    nics: Annotated[int, typer.Option("--nics", help="NICs per host; NICs with the same number share a switch.")] = 4,
     rate: Annotated[
-        str, typer.Option("--rate", help="Of each NIC and direction: 200mbit, 1gbit; none for no limit.")
+        str, typer.Option("--rate", help="Rate of each NIC in each direction: 200mbit, 1gbit, or none for no limit.")
     ] = "200mbit",
     priorities: Annotated[
         bool, typer.Option("--priorities", help="Serve packets in strict order of their DSCP, CS7 first.")
     ] = False,
-    leaves: Annotated[int, typer.Option("--leaves", help="Leaf switches that hosts are dealt to.")] = 1,
-    spines: Annotated[int, typer.Option("--spines", help="Spine switches between several leaves.")] = 1,
+    leaves: Annotated[
+        int, typer.Option("--leaves", help="Number of leaf switches; hosts are distributed over them.")
+    ] = 1,
+    spines: Annotated[int, typer.Option("--spines", help="Number of spine switches that connect the leaves.")] = 1,
     trunk: Annotated[str, typer.Option("--trunk", help="Rate of each link between leaf and spine.")] = "none",
     name: Name = "default",
 ) -> None:
-    """Make a testbed. It stays until `theseus testbed down`, and then leaves nothing."""
+    """Create a testbed. It stays up until `theseus testbed down`."""
     from theseus_py.testbed import Shape, Testbed, parse_rate
 
     shape = Shape(hosts, nics, parse_rate(rate), priorities, leaves, spines, parse_rate(trunk))
@@ -55,13 +57,15 @@ def up(
 
 def run(
     command: Annotated[list[str], typer.Argument(help="The program and its arguments.", metavar="CMD...")],
-    hosts: Annotated[str | None, typer.Option("--hosts", help="Only on these: 0,2-3 (all).", metavar="HOSTS")] = None,
+    hosts: Annotated[
+        str | None, typer.Option("--hosts", help="Hosts to run on, e.g. 0,2-3 (default: all).", metavar="HOSTS")
+    ] = None,
     ranks_per_host: Annotated[int, typer.Option("--ranks-per-host", "-L", help="Ranks on each host.")] = 1,
     name: Name = "default",
 ) -> None:
-    """Run one job: a rank on each host, with torchrun's variables set, and its output with the rank in front.
+    """Run a job with one rank per host and torchrun's variables set. Output lines are prefixed with the rank.
 
-    The first rank that fails ends all, and so does Ctrl-C.
+    The job stops when a rank fails, or on Ctrl-C.
     """
     with _attach(name) as bed:
         chosen = None if hosts is None else _numbers(hosts)
@@ -71,23 +75,23 @@ def run(
 def cap(
     host: Annotated[int, typer.Argument(help="The host's number, from 0.")],
     nic: Annotated[str, typer.Argument(help="The NIC: 2 or eth2.")],
-    fraction: Annotated[float, typer.Argument(help="Of its rate, from 0 to 1.")],
+    fraction: Annotated[float, typer.Argument(help="Fraction of the NIC's rate, from 0 to 1.")],
     direction: Annotated[str, typer.Option("--direction", help="both, out (of the host) or in.")] = "both",
     name: Name = "default",
 ) -> None:
-    """Cap a NIC from now on, while jobs run: 1 heals it, 0 stops it."""
+    """Limit a NIC's rate, also while jobs run: 1 restores it, 0 stops it."""
     number = nic.removeprefix("eth")
     if not number.isdigit():
-        raise ValueError(f"'{nic}' is no NIC: write 2 or eth2")
+        raise ValueError(f"invalid NIC '{nic}': expected e.g. 2 or eth2")
     with _attach(name) as bed:
         bed.cap(host, int(number), fraction, direction)
 
 
 def status(name: Name = "default") -> None:
-    """Show what is up: its shape, what runs, and the NICs that are capped."""
+    """Show a testbed's shape, its processes and its capped NICs."""
     with _attach(name) as bed:
         found = bed.status()
-        out.print(f"testbed '{name}': {bed.shape.describe()}; {found['processes']} processes; keeper {found['pid']}")
+        out.print(f"testbed '{name}': {bed.shape.describe()}; {found['processes']} processes; daemon {found['pid']}")
         for line in _cap_lines(found):
             out.print(line)
 
@@ -107,7 +111,7 @@ def _attach(name: str) -> AbstractContextManager[Testbed]:
 
 @contextmanager
 def _opened(open_testbed: Callable[[], Testbed]) -> Iterator[Testbed]:
-    """The testbed for the time of a `with`; its errors, and those of its jobs, end the command in one sentence."""
+    """Yields the testbed, and turns its errors and those of its jobs into Failure."""
     from theseus_py.testbed import JobFailed, TestbedError
 
     try:
@@ -123,7 +127,7 @@ def _numbers(text: str) -> list[int]:
     for part in text.split(","):
         match = re.fullmatch(r"\s*(\d+)(?:-(\d+))?\s*", part)
         if match is None:
-            raise ValueError(f"'{text}' names no hosts: write 0,2-3")
+            raise ValueError(f"invalid host list '{text}': expected e.g. 0,2-3")
         numbers += range(int(match[1]), int(match[2] or match[1]) + 1)
     return numbers
 

@@ -26,10 +26,10 @@ def register(app: typer.Typer) -> None:
 
 def top(
     job: JobOption = "",
-    once: Annotated[bool, typer.Option("--once", help="Print one picture and end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print one snapshot and exit.")] = False,
     seconds: Annotated[float, typer.Option("--seconds", help="Between two pictures.", min=0.1)] = 1.0,
 ) -> None:
-    """Watch a running job: each NIC's health and goodput, contexts and schedules in use, what was done."""
+    """Watch a running job: NIC health and goodput, the contexts and schedules in use, and healing events."""
     rates = Rates()
     with agent_of(job) as agent:
         rates.take(agent.status())
@@ -45,13 +45,13 @@ def top(
 
 @dataclass
 class Rates:
-    """Bytes a second of this host's flows, from the counters of two statuses."""
+    """The rates of this host's flows in bytes per second, from the counters of two statuses."""
 
     before: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     at: float = 0.0
 
     def take(self, status: dict[str, Any]) -> dict[tuple[str, int], tuple[float, float]]:
-        """Returns, by peer and rail, bytes a second while data waited, and the share of the time it did."""
+        """Returns, by peer and rail, the bytes per second while backlogged and the fraction of time backlogged."""
         now = time.monotonic()
         flows = {
             (peer, rail): (moved, waited)

@@ -32,7 +32,7 @@ class StageProgress:
             self._bars.stop()
 
     def update(self, stage: str, done: int, total: int) -> None:
-        """`done` of `total` units of `stage` are behind us."""
+        """Reports that `done` of `total` units of `stage` are complete."""
         if self._bars is None:
             quarter = 4 * done // max(total, 1)
             if quarter != self._quarters.get(stage):

@@ -1,4 +1,4 @@
-"""What the demo found out, and whether it is as it must be. Pure."""
+"""The demo's results and their checks. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from theseus_py.perf.report import Row
 
 REFERENCE = "gloo"
 OURS = "theseus"
-# Sums in another order differ in their last bits, which training carries on; a wrong sum shows in the first digits.
+# A different order of additions changes the last bits, and training amplifies that. A wrong sum changes the first
+# digits.
 LOSS_TOLERANCE = 1e-5
 
 
@@ -42,7 +43,7 @@ class Results:
 
     @property
     def wrong(self) -> int:
-        """Elements of the sweep that were not what they must be."""
+        """The number of wrong elements in the sweep."""
         return sum(timing.wrong or 0 for row in self.rows for timing in row.timings())
 
     @property
@@ -54,7 +55,7 @@ class Results:
         return max(abs(a - b) for a, b in zip(ours, reference, strict=True))
 
     def faults(self) -> list[str]:
-        """One sentence for each thing that is not right; empty when all is."""
+        """One sentence for each failed check."""
         found = []
         if self.wrong:
             found.append(f"{self.wrong} elements of the AllReduce sweep were wrong")

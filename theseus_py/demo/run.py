@@ -18,7 +18,7 @@ from theseus_py.spawn import Layout, Report, python_command, spawn
 LAYOUT = Layout(ranks=4, hosts=2, rails=2)
 # Far above what either part takes on a slow machine: it only keeps a defect from hanging the demo.
 _PART_SECONDS = 600.0
-# What heals itself comes in the second half.
+# Healing is shown in the second half.
 _ENVIRONMENT = {"THESEUS_AGENT": "off"}
 
 Update = Callable[[str, int, int], None]

@@ -102,5 +102,5 @@ def main() -> None:
         end_with(error)
     sys.stdout.flush()
     sys.stderr.flush()
-    # All is closed and reported; taking torch's modules apart would cost every rank another second.
+    # Everything is closed and reported. Tearing down torch's modules would cost every rank another second.
     os._exit(0)

@@ -1,9 +1,9 @@
-"""Healing around slow NICs, as decisions: what is sick, which split of the traffic is best, what to publish.
+"""The decisions of healing: which NIC is degraded, how to split the traffic, and what to publish.
 
-`floors` says what no schedule can beat, `solve` splits the traffic by a linear program, `rounding` cuts the split into
-whole messages, `plan` makes arguments of the generator `healed` (csrc/compiler/algorithms/healed.h) of them, `evidence` blames
-NICs from what flows got, `health` judges them, and `publish` decides which records go into the job's log. Nothing here
-does I/O or reads a clock.
+`floors` gives lower bounds. `solve` splits the traffic with a linear program, `rounding` turns the split into whole
+messages, and `plan` encodes them as arguments of the generator `healed` (csrc/compiler/algorithms/healed.h). `evidence`
+blames NICs for slow flows, `health` estimates their health, and `publish` chooses the records for the job log. Nothing
+here does I/O or reads a clock.
 """
 
 from theseus_py.healing.floors import floor

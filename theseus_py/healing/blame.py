@@ -1,9 +1,8 @@
-"""Which NICs explain what flows got, in one window of time.
+"""Finds the NICs that explain the flow rates of one time window.
 
-Where all NICs have their capacity and share it fairly, every flow that data waits for has a NIC at one of its ends that
-is full, and there no other flow gets more. A flow without one tells of a NIC that has less than it should; which of its
-two, the other flows tell: blamed is the smallest set of NICs that has an end of each such flow. Rails are apart, so
-each is looked at for itself.
+If all NICs have their full capacity and share it fairly, every backlogged flow has a bottleneck: a saturated NIC at one
+of its ends, where no other flow gets more. A flow without a bottleneck implies a degraded NIC at one of its ends. The
+blame goes to the smallest set of NICs that covers all such flows. Rails are independent and are analysed separately.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-# A NIC counts as full from here on: what is left are headers, other traffic, and how windows cut.
+# A NIC counts as saturated from this load on. The rest is headers, other traffic and window boundaries.
 FULL = 0.85
-# A flow says something about its NICs if data waited for so much of the window.
+# A flow is evidence about its NICs if it was backlogged for this fraction of the window.
 BUSY = 0.5
-# TCP is not that fair: at a full NIC a flow may get so much less than another, and nobody is to blame.
+# TCP is not perfectly fair: at a saturated NIC, a flow may get this fraction of another's rate without a fault.
 FAIR = 0.35
-# The search is exact up to so many NICs of one rail; then the NIC with the most unexplained flows goes first.
-_MOST_EXACT = 4
+# The search is exact up to this many NICs per rail. Beyond that it is greedy by the number of unexplained flows.
+_MAX_EXACT = 4
 
 
 class Flow(NamedTuple):
@@ -34,8 +33,9 @@ class Flow(NamedTuple):
 
 
 class Observation(NamedTuple):
-    """What a flow got in a window of so many seconds: bytes a second while data waited to go, and for which share of
-    the window it did. `avoided`: ranks sent some of its data over another rail by themselves (first aid).
+    """A flow's bytes per second while backlogged, and the fraction of a window of `seconds` that it was backlogged.
+
+    `avoided`: failover sent some of its data over another rail.
     """
 
     goodput: float
@@ -50,20 +50,20 @@ Direction = NDArray[np.float64]  # [0 out, 1 in][host][rail]
 
 @dataclass(frozen=True)
 class Window:
-    """What the flows of one window say of the NICs. Parts of capacity, by direction, host and rail."""
+    """The evidence of one window, as fractions of capacity by direction, host and rail."""
 
-    busy: Direction  # share of the window: the longest time that one flow waited; 0: the NIC says nothing
-    at_least: Direction  # the speed of the NIC, if its flows waited one after the other
-    at_most: Direction  # the same, if all waited at once
-    moved: Direction  # what it moved while data waited, as if it had taken all of the window for it
-    avoided: frozenset[Nic]  # ends of flows that ranks avoid: how little waits there says nothing
+    busy: Direction  # the longest backlog of a flow, as a fraction of the window; 0: no evidence
+    at_least: Direction  # the NIC's speed if its flows were backlogged one after another
+    at_most: Direction  # its speed if they were all backlogged at once
+    moved: Direction  # the bytes moved while backlogged, averaged over the whole window
+    avoided: frozenset[Nic]  # ends of flows that failover avoids, whose low backlog is no evidence
     unexplained: tuple[Flow, ...]
     blamed: frozenset[Nic]
-    tied: frozenset[Nic]  # each of some of these would do
+    tied: frozenset[Nic]  # NICs that explain the flows equally well
 
 
 def capacity_evidence(flows: Mapping[Flow, Observation], hosts: int, rails: int) -> tuple[Direction, ...]:
-    """Returns bytes a second moved while waiting, the sum of the shares of time, and the largest."""
+    """Returns the bytes per second moved while backlogged, and the sum and maximum of the backlog fractions."""
     moved, together, longest = (np.zeros((2, hosts, rails)) for _ in range(3))
     for (src, dst, rail), (goodput, backlogged, *_) in flows.items():
         share = min(max(backlogged, 0.0), 1.0)
@@ -75,8 +75,9 @@ def capacity_evidence(flows: Mapping[Flow, Observation], hosts: int, rails: int)
 
 
 def look(flows: Mapping[Flow, Observation], capacity: NDArray[np.float64], full: float = FULL) -> Window:
-    """Blames NICs for the flows of a window. `capacity`: bytes a second, hosts x rails; 0: not known yet. `full`: the
-    part of it from which on a NIC does what it should.
+    """Blames NICs for the flows of a window.
+
+    `capacity` is in bytes per second, hosts x rails (0: unknown). `full` is the fraction that counts as saturated.
     """
     hosts, rails = capacity.shape
     moved, together, longest = capacity_evidence(flows, hosts, rails)
@@ -89,7 +90,7 @@ def look(flows: Mapping[Flow, Observation], capacity: NDArray[np.float64], full:
             at.setdefault(nic, []).append(seen)
 
     def explains(nic: tuple[int, int, int], seen: Observation) -> bool:
-        # While this flow waited, if all began together: those that waited longer did so all the time.
+        # The load during this flow's backlog, assuming that all backlogs began together.
         meanwhile = sum(other.goodput * min(1.0, other.backlogged / seen.backlogged) for other in at[nic])
         is_full = capacity[nic[1:]] == 0 or meanwhile >= full * capacity[nic[1:]]
         return bool(is_full and seen.goodput >= FAIR * max(other.goodput for other in at[nic]))
@@ -114,9 +115,9 @@ def _ends(flow: Flow) -> tuple[tuple[int, int, int], tuple[int, int, int]]:
 
 
 def cover(pairs: Iterable[tuple[int, int]]) -> tuple[frozenset[int], frozenset[int]]:
-    """Returns the hosts that are in every smallest set with an end of each pair, and those that are in only some."""
+    """Returns the hosts that are in every minimum vertex cover of the pairs, and those that are in only some."""
     edges = sorted({(min(pair), max(pair)) for pair in pairs})
-    for size in range(_MOST_EXACT + 1):
+    for size in range(_MAX_EXACT + 1):
         found = set(_covers(edges, size))
         if found:
             sure = frozenset.intersection(*found)

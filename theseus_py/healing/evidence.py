@@ -1,5 +1,6 @@
-"""Which NICs show less than they should, over several spans of time: what lost much shows in few windows, what lost
-little needs more. What follows from it is health.py's business.
+"""Finds NICs that perform below expectation, over spans of several lengths.
+
+A large slowdown shows within a few windows, while a small one needs more. health.py draws the conclusions.
 """
 
 from __future__ import annotations
@@ -13,32 +14,33 @@ from numpy.typing import NDArray
 from theseus_py.healing.blame import Direction, Flow, Nic, Observation, Window, look
 from theseus_py.healing.history import History
 
-# A span is looked at so often while it passes.
+# How many times a span is evaluated during its length.
 _LOOKS = 5
-# Which of the spans shows what a NIC can do, and from which on a marked one is judged finely.
+# Indices of the span that measures a NIC's speed, and of the first span that refines a marked NIC's health.
 _STEADY = 1
 _FINE = 2
 
 
 @dataclass(frozen=True)
 class Limits:
-    """Below which a NIC is suspected. Parts of what a healthy one shows."""
+    """The thresholds below which a NIC is suspected, as fractions of a healthy NIC's speed."""
 
-    # Over so many windows it shows no more than this.
+    # Pairs of a span in windows and its threshold.
     spans: tuple[tuple[int, float], ...] = ((3, 0.3), (10, 0.6), (30, 0.75), (100, 0.88))
-    # Times that, where another NIC is marked already, since plans around it load the others unevenly, or where it is
-    # not known yet what is usual.
+    # Scales the thresholds while the usual speed is unknown, or while another NIC is marked, since plans around that
+    # NIC load the others unevenly.
     doubt: float = 0.75
-    sure: float = 1.5  # times that of the shortest span, where it is given what NICs can do
-    # In doubt short spans tell only of a NIC that shows no more than this.
-    hardly: float = 0.15
-    still_less: float = 0.9  # times what a marked NIC is taken for it has to show, or less, to be taken for worse
-    much_less: float = 0.25  # the same over short spans
+    sure: float = 1.5  # scales the shortest span's threshold if the capacity is given
+    # In doubtful cases, short spans count only for a NIC at or below this speed.
+    severe: float = 0.15
+    worse: float = 0.9  # a marked NIC is lowered again if it falls to this fraction of its health
+    much_worse: float = 0.25  # the same for short spans
 
 
 class Evidence:
-    """What the last windows show of the NICs of a cluster, hosts x rails. `capacity`: bytes a second of each, or None:
-    learned. `usual`: what was learned of that before; 0: nothing was.
+    """The evidence of recent windows about a cluster's NICs, hosts x rails.
+
+    `capacity` is each NIC's bytes per second, or None to learn it. `usual` is a previously learned value, or 0.
     """
 
     def __init__(
@@ -48,19 +50,18 @@ class Evidence:
         longest = max(windows for windows, _ in limits.spans)
         self._history = History(hosts, rails, longest, capacity, usual)
         self._nothing = look({}, np.zeros((hosts, rails)))
-        self._looks = [self._nothing for _ in limits.spans]  # the last over each span
+        self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
         self._windows = 0
         self._health = np.ones((hosts, rails))  # before this window
-        # What is left of NICs that have less than they should, where it is for certain that one, and where it may be
-        # another.
+        # The estimated health of slow NICs: those that are certainly at fault, and those that are tied with another.
         self.suspects: dict[Nic, float] = {}
         self.ties: dict[Nic, float] = {}
-        # Ends of flows that ranks avoid, where the other end is not known to be slow.
+        # Ends of flows that failover avoids, if the other end is not known to be slow.
         self.avoided: frozenset[Nic] = frozenset()
 
     @property
     def usual(self) -> float:
-        """Returns the bytes a second that were learned; 0: nothing yet, or nothing to learn."""
+        """Returns the learned bytes per second; 0 if nothing has been learned."""
         return self._history.usual
 
     @property
@@ -70,26 +71,26 @@ class Evidence:
 
     @property
     def steady(self) -> Window:
-        """Returns what the span showed that is long enough to tell what a NIC can do."""
+        """Returns the evidence of the span that is long enough to measure a NIC's speed."""
         return self._looks[_STEADY]
 
     @property
     def fine(self) -> Window:
-        """Returns what the first of the long spans showed."""
+        """Returns the evidence of the shortest long span."""
         return self._looks[_FINE]
 
     def is_doubtful(self, nic: Nic | None = None) -> bool:
-        """Returns whether what is not usual may have other causes than a sick NIC, beside `nic`."""
+        """Returns whether a slowdown could have another cause than a fault of `nic`."""
         others = int(np.count_nonzero(self._health < 1)) - (nic is not None and bool(self._health[nic] < 1))
         return not self._history.knows or others > 0
 
     def forget(self) -> None:
-        """Drops all windows, since what follows goes by other plans. What is usual stays."""
+        """Drops all windows, because the plans are about to change. The learned speed is kept."""
         self._history.forget()
         self._looks = [self._nothing for _ in self._looks]
 
     def add(self, flows: Mapping[Flow, Observation], health: NDArray[np.float64]) -> None:
-        """Takes in one window; compares NICs, which are taken to have `health`, over all spans that it ends."""
+        """Adds one window, and compares the NICs with `health` over all spans that end with it."""
         history = self._history
         history.add(flows)
         self.suspects, self.ties = {}, {}
@@ -109,44 +110,44 @@ class Evidence:
                 known = len(history) >= windows and bool(expected.any())
                 self._looks[number] = look(span, expected, self._limit(number)) if known else self._nothing
             self._note_suspects(number)
-        self._acquit_slow_hosts()
+        self._clear_slow_hosts()
 
     def _limit(self, span: int) -> float:
         sure = self._limits.sure if span == 0 and self._history.is_given else 1.0
         return self._limits.spans[span][1] * sure * (self._limits.doubt if self.is_doubtful() else 1.0)
 
     def _note_suspects(self, number: int) -> None:
-        """Takes in what a span shows, and the shorter ones show of the same NICs."""
+        """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
         last = self._looks[number]
         for nic in last.blamed | last.tied:
             limit = self._limit(number)
             if number < _FINE and self.is_doubtful(nic):
-                limit = min(limit, self._limits.hardly)
+                limit = min(limit, self._limits.severe)
             health = self._health[nic]
             most = _least(nic, last, last.at_most)
-            less = self._limits.still_less if number >= _FINE else self._limits.much_less
+            less = self._limits.worse if number >= _FINE else self._limits.much_worse
             if most > limit or (health < 1 and most > less * health):
                 continue
             shorter = self._looks[min(number, _FINE) if health < 1 or number >= _FINE else 0 : number + 1]
             left = min(_least(nic, last, each.at_least) for each in shorter)
-            # One of a tie is not judged by long spans, most of which may be over.
+            # A tied NIC is not judged by long spans, which may be mostly out of date.
             marked = any(self._health[other] < 1 for other in last.tied if other[1] == nic[1])
             found = self.suspects if nic in last.blamed else None if number > _STEADY or marked else self.ties
             if found is not None:
                 found[nic] = min(left, found.get(nic, 1.0))
 
-    def _acquit_slow_hosts(self) -> None:
-        """A host all of whose NICs seem slow alike lacks something else, and no plan over its NICs would help."""
+    def _clear_slow_hosts(self) -> None:
+        """Clears hosts whose NICs all seem equally slow. The cause lies elsewhere, and no plan would help."""
         hosts, rails = self._health.shape
         for host in range(hosts):
             left = [self.suspects[host, rail] for rail in range(rails) if (host, rail) in self.suspects]
-            if rails > 1 and len(left) == rails and min(left) > self._limits.hardly:
+            if rails > 1 and len(left) == rails and min(left) > self._limits.severe:
                 for rail in range(rails):
                     del self.suspects[host, rail]
 
 
 def _least(nic: Nic, window: Window, speeds: Direction) -> float:
-    """Returns the least of a NIC's `speeds` in the directions whose flows cannot be explained; 1: in none."""
+    """Returns a NIC's lowest speed in the directions with unexplained flows; 1 if there are none."""
     host, rail = nic
     ways = {way for flow in window.unexplained if flow.rail == rail for way in range(2) if flow[way] == host}
     return min((float(speeds[way, host, rail]) for way in ways if window.busy[way, host, rail] > 0), default=1.0)

@@ -1,8 +1,8 @@
-"""What no schedule can beat: bounds on the time of a collective under a health map, relative to healthy.
+"""Lower bounds on a collective's time under a health map, relative to a healthy cluster.
 
-With n hosts, R rails and b_h what is left of host h's bandwidth: every reduction or copy of the whole moves a least
-amount of data over all NICs together, and over every cut between hosts. Rails are apart, so what a cut lets through is,
-rail by rail, the less of what both sides have.
+There are n hosts and R rails, and b_h is the remaining bandwidth of host h. Every collective must move a minimum amount
+of data over all NICs together and over every cut between hosts. Rails are independent, so a cut's capacity on each rail
+is the smaller of its two sides.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from theseus_py.healing.solve import Collective, Health, as_health, healthy_time
 
-# All cuts of so many hosts are looked at; of more, those that part one or two hosts from the rest.
-_MOST_HOSTS_FOR_ALL_CUTS = 10
+# Up to this many hosts, all cuts are checked. Beyond that, only cuts that separate one or two hosts are.
+_MAX_HOSTS_FOR_ALL_CUTS = 10
 
 
 def floor(collective: Collective, health: Health, root_host: int = 0) -> float:
@@ -57,7 +57,7 @@ def _over(data: float, rate: float) -> float:
 
 
 def _cuts(hosts: int) -> Iterator[NDArray[np.bool_]]:
-    largest = hosts // 2 if hosts <= _MOST_HOSTS_FOR_ALL_CUTS else 2
+    largest = hosts // 2 if hosts <= _MAX_HOSTS_FOR_ALL_CUTS else 2
     for size in range(1, largest + 1):
         for chosen in combinations(range(hosts), size):
             side = np.zeros(hosts, dtype=np.bool_)

@@ -1,4 +1,4 @@
-"""Linear and convex quadratic programs, solved by HiGHS without a word on the console."""
+"""Linear and convex quadratic programs, solved by HiGHS without console output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Vector = NDArray[np.float64]
 # Sparse: column, coefficient.
 Terms = Sequence[tuple[int, float]]
 
-_MOST_QUADRATIC_STEPS = 2000
+_MAX_QUADRATIC_STEPS = 2000
 # The solver's tolerances are absolute, and its quadratic half fails on most programs whose values are below 1.
 _SCALE = 1024.0
 
@@ -28,8 +28,8 @@ class _Quiet(highspy.Highs):
         super(highspy.Highs, self).__init__()
         self.setOptionValue("output_flag", False)
         self.setOptionValue("threads", 1)
-        # The quadratic solver can walk in circles around the optimum; where it then stands is good enough.
-        self.setOptionValue("qp_iteration_limit", _MOST_QUADRATIC_STEPS)
+        # The quadratic solver can cycle around the optimum. Its point at the iteration limit is good enough.
+        self.setOptionValue("qp_iteration_limit", _MAX_QUADRATIC_STEPS)
 
 
 class Program:

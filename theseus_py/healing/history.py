@@ -1,8 +1,8 @@
-"""What flows got over longer spans than one window, and what NICs may be expected to do.
+"""Flow rates over spans of several windows, and the speed to expect from a healthy NIC.
 
-TCP, bursts that NICs and switches let through, and the scheduler make single windows of 20 ms say anything between half
-and twice a NIC's speed. Over 60 ms healthy NICs were seen at 0.5 of their speed and more, over 200 ms at 0.77, over
-600 ms at 0.92. So what lost most shows first, and less needs longer.
+TCP, bursts and the scheduler make a single 20 ms window show between half and twice a NIC's speed. Healthy NICs were
+measured at no less than 0.5 of their speed over 60 ms, 0.77 over 200 ms and 0.92 over 600 ms. Large slowdowns are
+therefore detected first, and small ones take longer.
 """
 
 from __future__ import annotations
@@ -15,21 +15,23 @@ from numpy.typing import NDArray
 
 from theseus_py.healing.blame import Flow, Observation, capacity_evidence
 
-# A NIC tells what others can do now if data waited there for so much of the time, as a rule to all peers at once. What
-# NICs can do at all it tells if data waited there nearly all the time.
-_TELLING = 0.05
+# The backlog fraction from which a NIC is a reference for the current speed of the others (usually with all peers at
+# once), and the fraction from which it measures the capacity.
+_MIN_BACKLOG = 0.05
 _FULL_TIME = 0.8
-# Of those that tell: more than half may share a rail with one that is slow, and do less on its account.
-_BETTER_ONES = 75
-# The usual speed is looked at over so many windows, and so many looks count: a bad phase does not become the rule.
+# The quantile of the reference NICs to use. More than half may be slowed by sharing a rail with a slow NIC.
+_REFERENCE_QUANTILE = 75
+# The usual speed is sampled over this many windows, and this many samples are kept, so that a bad phase does not become
+# the norm.
 _USUAL_WINDOWS = 3
 _LOOKS_KEPT = 512
 _FEW_LOOKS = 16
 
 
 class History:
-    """The last `longest` windows of all flows. `capacity`: bytes a second of each NIC, hosts x rails; or None: learned,
-    the same for all, as what most of them show.
+    """The last `longest` windows of all flows.
+
+    `capacity` is each NIC's bytes per second, hosts x rails, or None to learn one value from the majority.
     """
 
     def __init__(
@@ -49,26 +51,26 @@ class History:
 
     @property
     def capacity(self) -> NDArray[np.float64]:
-        """Bytes a second of each NIC while data waits, most of the time; 0: not known yet."""
+        """Each NIC's typical bytes per second while backlogged; 0 if unknown."""
         return self._usual_part() * self._unit
 
     @property
     def is_given(self) -> bool:
-        """Whether it was told what NICs can do."""
+        """Whether the capacity was given instead of learned."""
         return self._given
 
     @property
     def usual(self) -> float:
-        """What was learned, bytes a second; 0: too little yet, or nothing to learn."""
+        """The learned bytes per second; 0 if there is too little data or the capacity was given."""
         return 0.0 if self._given or not self.knows else self._usual_part()
 
     @property
     def knows(self) -> bool:
-        """Whether it knows what is usual, and not only what there is at the moment."""
+        """Whether the usual speed is known, and not only the current one."""
         return self._given or len(self._usual) >= _FEW_LOOKS
 
     def forget(self) -> None:
-        """Drops all windows: what follows goes by other plans. What is usual stays."""
+        """Drops all windows, because the plans are about to change. The learned speed is kept."""
         self._windows.clear()
 
     def add(self, flows: Mapping[Flow, Observation]) -> None:
@@ -103,11 +105,12 @@ class History:
         }
 
     def expected(self, flows: Mapping[Flow, Observation]) -> NDArray[np.float64]:
-        """Returns the bytes a second that healthy NICs would have shown in a span: no more than is usual, and no more
-        than the better ones showed in that very span, since whoever lacks processor time lacks it on all NICs. 0: not
-        known yet.
+        """Returns the bytes per second that a healthy NIC would have reached in a span; 0 if unknown.
+
+        It is at most the usual speed, and at most what the faster NICs reached in the same span, because a lack of CPU
+        time slows all NICs.
         """
-        now, usual = self._typical(flows, _TELLING, _BETTER_ONES), self._usual_part()
+        now, usual = self._typical(flows, _MIN_BACKLOG, _REFERENCE_QUANTILE), self._usual_part()
         return (min(now, usual) if min(now, usual) > 0 else now or usual) * self._unit
 
     def _usual_part(self) -> float:

@@ -1,4 +1,4 @@
-"""Plans around slow NICs: from a health map to the arguments of the generator `healed`, and what they are worth."""
+"""Plans around slow NICs: turns a health map into arguments of the generator `healed`, and predicts their time."""
 
 from __future__ import annotations
 
@@ -15,35 +15,36 @@ from theseus_py.healing.rounding import Counts, largest_remainder, last_nic, rou
 from theseus_py.healing.solve import Collective, Health, NoWay, Split, as_health, healthy_time, solve
 from theseus_py.healing.weights import fit, quotas_of
 
-# unequal: shares and flows by the linear program. rerouted: every host an equal share, its traffic over its NICs in
-# proportion to what they have left, so that of one at p the part f = (R - 1)(1 - p) / (R - 1 + p) goes elsewhere.
+# unequal: the linear program chooses shares and flows. rerouted: every host has an equal share and uses its NICs in
+# proportion to their health, so a NIC with health p sheds the fraction f = (R - 1)(1 - p) / (R - 1 + p).
 Kind = Literal["unequal", "rerouted"]
 
-# A NIC with less is left out: its last message would be the last of all, and its health may be overestimated.
+# A NIC below this health is dropped: its last message would finish last, and its health may be overestimated.
 DROP_BELOW = 0.2
-# Unless the plan without it takes so much longer: less than that the tail of a weak NIC costs too (measured).
+# A weak NIC is kept if the plan without it is slower by this factor, the measured cost of its tail.
 _WORTH_A_WEAK_NIC = 0.12
-# A split in proportion keeps hosts more in step than one by the program; that is worth so much (measured).
+# A proportional split keeps hosts better in step than the linear program's. This factor is the measured benefit.
 _WORTH_THE_PROGRAM = 0.01
-# Messages of this many bytes, or up to four times as much, which then go in pieces of what a slot holds.
+# The target message size. Messages may be up to four times larger, and are then sent in slot-sized pieces.
 _CHUNK_BYTES = 128 << 10
 # Hosts * hosts * rails; quotas of larger clusters follow from weights.
 LARGEST_TABLE = 4096
 _FEWEST_CHUNKS = 64
-_MOST_CHUNKS = 512
-# So much more than its split, whole messages may take. To get there so many chunks more are tried, fewer where a plan
-# takes longer: hosts * hosts * rails of all tries together.
+_MAX_CHUNKS = 512
+# Rounding to whole messages may cost this factor. Up to this many extra chunks are tried to reach it, within a budget
+# of hosts * hosts * rails summed over all tries.
 _WELL_ROUNDED = 1.002
 _MORE_CHUNKS = 16
 _TRIED = 1024
-# Hosts own shares, whose sizes are the plan's to choose; of the others, a block for each rank.
+# In these collectives the plan chooses the size of each host's share. The others have one block per rank.
 _OWNED: tuple[Collective, ...] = ("AllReduce", "Broadcast")
 
 
 @dataclass(frozen=True)
 class Part:
-    """What the arguments say for roots on one host, or (root_host None) for all there is. `ideal` would be its time if
-    messages could be cut as one likes.
+    """The arguments for roots on one host, or for all roots if `root_host` is None.
+
+    `ideal` is the time without rounding to whole messages.
     """
 
     root_host: int | None
@@ -52,7 +53,7 @@ class Part:
     predicted: float
     floor: float
     ideal: float
-    weights: tuple[Counts, Counts] | None = None  # out and in, from which the quotas follow: where a table is too long
+    weights: tuple[Counts, Counts] | None = None  # out and in; replace quota tables that are too long
 
 
 @dataclass(frozen=True)
@@ -150,16 +151,17 @@ def plan_for(
 
 def chunks_for(collective: Collective, size: int, ranks: int) -> int:
     """Returns the chunks of a plan for data of `size` bytes in all (of AllGather, ReduceScatter and AllToAll: `ranks`
-    blocks), and up to four times as much: messages of 128 KB or more where that makes enough of them.
+    blocks), and up to four times as much: messages have 128 KB or more if that gives enough of them.
     """
     blocks = 1 if collective in _OWNED else ranks
-    wanted = min(max(size // _CHUNK_BYTES, _FEWEST_CHUNKS), _MOST_CHUNKS)
+    wanted = min(max(size // _CHUNK_BYTES, _FEWEST_CHUNKS), _MAX_CHUNKS)
     return max(1, wanted // blocks)
 
 
 def predicted_time(collective: Collective, algorithm: str, health: Health) -> float:
-    """Returns the time of a plan that is at hand, as a multiple of healthy, under any health map; of a Broadcast, the
-    worst root's. Raises ValueError where `algorithm` is none of ours.
+    """Returns an existing plan's time under a health map, relative to healthy; for Broadcast, the worst root's.
+
+    Raises ValueError if `algorithm` is not a healed plan.
     """
     capacity = as_health(health)
     times = []
@@ -167,7 +169,7 @@ def predicted_time(collective: Collective, algorithm: str, health: Health) -> fl
     for part in [f"{text};root={each}" for each in parts] or [text]:
         fields = dict(field.partition("=")[::2] for field in part.split(";"))
         if not {"quotas", "out"} & fields.keys():
-            raise ValueError(f"'{algorithm[:40]}' says nothing of quotas")
+            raise ValueError(f"'{algorithm[:40]}' has no quotas")
         times.append(_time_of(collective, fields, capacity))
     return max(times)
 
@@ -175,7 +177,7 @@ def predicted_time(collective: Collective, algorithm: str, health: Health) -> fl
 def _time_of(collective: Collective, fields: dict[str, str], capacity: NDArray[np.float64]) -> float:
     hosts, rails = capacity.shape
     owned = "shares" in fields
-    # Of blocks, any number does: here one rank a host.
+    # The number of blocks does not matter, so assume one rank per host.
     shares = np.array(_expanded(fields["shares"])) if owned else np.full(hosts, int(fields["chunks"]))
     if "out" in fields:
         root = int(fields["root"]) if "root" in fields else None
@@ -189,16 +191,14 @@ def _time_of(collective: Collective, fields: dict[str, str], capacity: NDArray[n
 
 
 def without_weak(capacity: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Returns the map without the NICs that are better left alone."""
+    """Returns the health map with the weak NICs removed."""
     return np.where(capacity < DROP_BELOW, 0.0, capacity)
 
 
 def _part(
     collective: Collective, capacity: NDArray[np.float64], root: int | None, chunks: int, locals_: int, kind: Kind
 ) -> Part:
-    """Returns a part from one that was made for something else, where that comes to the same: blocks are blocks
-    whatever is done with them, and hosts with NICs alike can change places.
-    """
+    """Returns a part, reusing an equivalent one: collectives of blocks share parts, and equal hosts can swap places."""
     health, (hosts, rails) = capacity.tobytes(), capacity.shape
     as_table = hosts * hosts * rails <= LARGEST_TABLE
     least = _floor(collective, health, (hosts, rails), root or 0)
@@ -252,7 +252,7 @@ def _made(
 
 @functools.lru_cache(maxsize=256)
 def _floor(collective: Collective, health: bytes, shape: tuple[int, int], root: int) -> float:
-    """Kept, since plans of several sizes are made for each map."""
+    """Cached, since plans of several sizes are made for each map."""
     return floor(collective, np.frombuffer(health, dtype=np.float64).reshape(shape), root)
 
 
@@ -260,9 +260,9 @@ def _floor(collective: Collective, health: bytes, shape: tuple[int, int], root: 
 def _split(
     collective: Collective, health: bytes, shape: tuple[int, int], root: int, kind: Kind
 ) -> tuple[Split, NDArray[np.float64]]:
-    """Returns a split, and the map that it is made for: without the weak NICs, unless much is lost without them.
+    """Returns a split and the map that it is for, which omits the weak NICs unless that costs too much.
 
-    Kept, since plans of several sizes are made for each map.
+    Cached, since plans of several sizes are made for each map.
     """
     capacity = np.frombuffer(health, dtype=np.float64).reshape(shape)
     whole = _best(collective, capacity, root, kind)

@@ -1,9 +1,8 @@
-"""What to put into the job's log when the health of NICs has changed.
+"""Chooses the records for the job log when the health of NICs changes.
 
-Per health map a few schedules, one for each collective and class of sizes, usable while the attribute `healing` holds
-the map's number; then `healing` itself, so that no rank can see the number without the schedules. 0 is healthy: no
-schedule of ours is usable, and the normal ones come back. All that is needed to decide is in the log, so a new leader
-goes on where the last one stopped.
+Each health map gets one schedule per collective and size class, usable while the attribute `healing` holds the map's
+number. `healing` is set last, so that no rank sees the number before the schedules. The number 0 means healthy, and
+restores the normal schedules. All state is in the log, so a new leader continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ Record = dict[str, Any]
 
 HEALTH = "nic_health"  # array, index host * rails + rail
 HEALING = "healing"  # the number of the map in use; 0: none
-CAPACITY = "nic_capacity"  # bytes a second that NICs were seen to do, where that is learned; 0: not known
+CAPACITY = "nic_capacity"  # the learned bytes per second of a NIC; 0: unknown
 MAPS_KEPT = 8
 LONGEST_ARGUMENTS = 32768 - len("healed:")
-_SMALLEST = 256 << 10  # bytes; below, latency counts and not the NIC
+_SMALLEST = 256 << 10  # bytes; smaller requests are bound by latency
 _LARGEST = 1 << 30
 _STEPS = 16
 _NAME = re.compile(r"heal\.(\d+)\.(\w+)\.(\d+)")
@@ -69,7 +68,7 @@ class Cluster:
 
 @dataclass
 class Published:
-    """What the log holds of all this so far."""
+    """The healing state in the job log."""
 
     health: dict[int, float] = field(default_factory=dict)  # index: value, where it is not 1
     healing: int = 0
@@ -107,9 +106,9 @@ def decide(
     rule: GainRule | ThetaRule | None = None,
     kind: Kind = "unequal",
 ) -> list[Record]:
-    """Returns the records to append, in order, for the health map at hand; none where all is as it should be.
+    """Returns the records to append for the current health map, in order; none if the log is up to date.
 
-    `published` is left as it is: it takes the records when they come back from the log.
+    `published` is not modified. It is updated when the records come back from the log.
     """
     now = np.floor(as_health(health) * _STEPS + 1e-9) / _STEPS
     if now.shape != (cluster.hosts, cluster.rails):
@@ -124,12 +123,12 @@ def decide(
     return records + _removals(published, number)
 
 
-# A speed that was learned is worth a record if it differs by so much from the one in the log.
+# A learned speed is published if it differs from the one in the log by this factor.
 _WORTH_A_RECORD = 0.1
 
 
 def learned(published: Published, usual: float) -> list[Record]:
-    """Returns the records that say what NICs can do (bytes a second), where the log does not yet say about the same."""
+    """Returns the records that publish the learned NIC speed (bytes per second), unless the log has a similar value."""
     if usual <= 0 or abs(usual - published.capacity) <= _WORTH_A_RECORD * usual:
         return []
     return [*_defined(published, [(CAPACITY, 1, 0.0)]), {"kind": "update", "name": CAPACITY, "elements": [[0, usual]]}]
@@ -194,7 +193,7 @@ def _number_for(published: Published, schedules: Sequence[_Made], health: NDArra
     return published.newest + 1
 
 
-# How much longer than a fresh plan the one in use may take: a new plan is a switch, and the map is coarse anyway.
+# How much slower than a fresh plan the current one may be. A new plan costs a switch, and the map is coarse.
 _TOLERANCE = 0.03
 
 

@@ -1,7 +1,7 @@
 """From a split to whole messages: shares in chunks, and quotas for each pair of hosts and rail.
 
-What a NIC should carry is kept as closely as whole messages allow: first pair by pair with the remainders carried
-along, then by moving single messages off the NIC that would be done last.
+Each NIC's load stays as close to the split as whole messages allow: first pair by pair with the remainders carried
+along, then by moving single messages off the NIC that would finish last.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The best split of a collective's traffic over the NICs of its hosts: a linear program, then the point of its optimum
 that is nearest to a split in proportion to capacity.
 
-Unit of data: the whole of it. Unit of time: what a healthy NIC takes for the whole. Hosts whose NICs are alike are
+The unit of data is the whole buffer, and the unit of time is what a healthy NIC needs for it. Hosts with equal NICs are
 interchangeable, so the program has variables for classes of hosts, not for hosts: its size depends on how many hosts
-are sick, not on how many there are.
+are degraded, not on how many there are.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from theseus_py.healing.highs import Program, Terms, Unsolved, Vector
 
 Collective = Literal["AllReduce", "AllGather", "ReduceScatter", "Broadcast", "AllToAll"]
 COLLECTIVES: tuple[Collective, ...] = get_args(Collective)
-# By host and rail: what is left of a NIC's capacity, 0 (dead) to 1, the same in both directions.
+# The remaining fraction of each NIC's capacity by host and rail, from 0 (dead) to 1, in both directions.
 Health = Sequence[Sequence[float]] | NDArray[np.float64]
 
-# Of the optimum: room for the second program, within what rounding to whole messages costs anyway.
+# Slack on the optimum for the second program, smaller than the cost of rounding to whole messages.
 _SLACK = 1e-4
 # Moving a share from its even value is as bad as moving this much of a flow from its proportional one.
 _SHARE_CURVATURE = 1e-2
@@ -43,7 +43,7 @@ class Split:
 
 
 def as_health(health: Health) -> NDArray[np.float64]:
-    """Returns the map as an array of hosts x rails. Raises ValueError where it is none."""
+    """Returns the map as an array of hosts x rails. Raises ValueError if it is invalid."""
     array = np.array(health, dtype=np.float64)
     if array.ndim != 2 or array.shape[0] < 2 or array.shape[1] < 1:
         raise ValueError(
@@ -89,7 +89,7 @@ class _Classes:
 
     @property
     def pairs(self) -> list[tuple[int, int]]:
-        """Returns the classes that exchange data; a class of one has nobody to exchange with inside it."""
+        """Returns the pairs of classes that exchange data. A class of one host is not paired with itself."""
         count = len(self.sizes)
         return [(a, b) for a in range(count) for b in range(count) if a != b or self.sizes[a] > 1]
 

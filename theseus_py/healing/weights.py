@@ -41,7 +41,7 @@ def _whole(weights: NDArray[np.float64]) -> Counts:
 
 
 def quotas_of(out: Counts, incoming: Counts, messages: Counts) -> Counts:
-    """Returns the quotas that the generator makes of weights: integers alone, so that both come to the same."""
+    """Returns the quotas that the generator derives from the weights. Integer arithmetic makes both results equal."""
     hosts, rails = out.shape
     quotas = np.zeros((hosts, hosts, rails), dtype=np.int64)
     owed_out = [[0] * rails for _ in range(hosts)]

@@ -26,7 +26,7 @@ class Shape:
 
 @dataclass(frozen=True)
 class CollectiveKind:
-    """What tells one collective from another in a sweep."""
+    """The properties of a collective that a sweep needs."""
 
     name: str  # of its program in nccl-tests
     title: str  # as all commands print it

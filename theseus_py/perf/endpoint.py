@@ -29,8 +29,8 @@ _TEXT_BYTES = 256
 class CommunicatorEndpoint:
     """Runs a sweep's calls on a theseus_py.Communicator, by address: element types that NumPy lacks need no wrapper.
 
-    Buffers are where the communicator works, on the host or on its GPU. With `plan`, the calls run on that; what the
-    sweep itself needs does not.
+    Buffers are where the communicator works, on the host or on its GPU. With `plan`, the calls run on that; the sweep's
+    own barriers and reductions do not.
     """
 
     def __init__(self, communicator: Communicator, plan: LoadedPlan | None = None) -> None:
@@ -68,7 +68,7 @@ class CommunicatorEndpoint:
             self._communicator.recv(call.receive.view(np.uint8), (self.rank - 1) % self.ranks, stream=stream)
 
     def barrier(self) -> None:
-        """Returns when every rank has come, and all that was queued here is done."""
+        """Returns when all ranks have arrived and this rank's queued work is done."""
         self.memory.settle()
         self._communicator.barrier()
 
@@ -78,7 +78,7 @@ class CommunicatorEndpoint:
         return [float(value) for value in self.memory.read(array)]
 
     def gather_text(self, text: str) -> list[str]:
-        """What each rank passed, by rank, at most 256 bytes of it."""
+        """Returns each rank's text, truncated to 256 bytes."""
         mine = np.zeros(_TEXT_BYTES, np.uint8)
         data = text.encode()[:_TEXT_BYTES]
         mine[: len(data)] = np.frombuffer(data, np.uint8)
@@ -88,7 +88,7 @@ class CommunicatorEndpoint:
         return [bytes(row).rstrip(b"\0").decode(errors="replace") for row in rows]
 
     def _sent(self, values: Array) -> Array:
-        """The values, where the communicator works."""
+        """Copies the values to the communicator's memory."""
         buffer: Array = self.memory.zeros(values.size, values.dtype.name)
         self.memory.write(buffer, values)
         return buffer

@@ -12,24 +12,24 @@ _SPOILT = 0xA5
 
 
 class Memory(Protocol):
-    """Buffers are of one axis, and slices of them are buffers. What is queued on them comes before what follows."""
+    """Provides one-dimensional buffers, whose slices are buffers too. Work on them runs in order."""
 
     @property
     def stream(self) -> int:
-        """What calls are queued on; 0 on host memory, where nobody looks at it."""
+        """The stream for calls; 0 and unused on host memory."""
 
     def zeros(self, count: int, storage: str) -> Any:
         """A buffer of `count` elements of a NumPy type."""
 
     def reuse(self) -> None:
-        """Buffers made so far are used no more."""
+        """Allows all earlier buffers to be reused."""
 
     def address(self, buffer: Any) -> int: ...
 
     def write(self, buffer: Any, values: Array) -> None: ...
 
     def spoil(self, buffer: Any) -> None:
-        """Fill it, so that what is never written cannot pass for a result."""
+        """Fills a buffer with garbage, so that unwritten elements cannot pass for a result."""
 
     def read(self, buffer: Any) -> Array: ...
 
@@ -49,7 +49,7 @@ class HostMemory:
         return np.zeros(count, storage)
 
     def reuse(self) -> None:
-        """Those that are used no more go by themselves."""
+        """Does nothing: the garbage collector frees unused arrays."""
 
     def address(self, buffer: Any) -> int:
         return int(buffer.ctypes.data)
@@ -64,7 +64,7 @@ class HostMemory:
         return np.asarray(buffer)
 
     def settle(self) -> None:
-        """Calls return when they are done."""
+        """Does nothing: host calls are synchronous."""
 
     def describe(self) -> dict[str, Any]:
         return {}
@@ -73,7 +73,8 @@ class HostMemory:
 class GpuMemory:
     """Arrays in the memory of one GPU, and a stream of their own.
 
-    Nothing is given back before the end: that waits for all work of the GPU, of ranks too that wait for this one.
+    Nothing is freed before the end, because freeing waits for all work on the GPU, including ranks that wait for this
+    one.
     """
 
     def __init__(self, ordinal: int) -> None:

@@ -11,7 +11,7 @@ from theseus_py.perf.collectives import COLLECTIVES
 from theseus_py.perf.values import ELEMENT_TYPES
 
 OPERATIONS = ("sum", "prod", "max", "min", "avg")
-_MOST_SIZES = 10_000
+_MAX_SIZES = 10_000
 
 
 @dataclass(frozen=True)
@@ -51,11 +51,11 @@ class SweepOptions:
             raise ValueError(f"the largest size (-e {self.max_bytes}) is below the smallest (-b {self.min_bytes})")
         if self.step_factor > 1 and self.min_bytes == 0:
             raise ValueError("a step factor (-f) cannot start at 0 bytes: give -b a size of at least 1")
-        if self.step_factor == 1 and (self.max_bytes - self.min_bytes) // self.step_bytes >= _MOST_SIZES:
-            raise ValueError(f"-i {self.step_bytes} makes more than {_MOST_SIZES} sizes: use a larger step, or -f 2")
+        if self.step_factor == 1 and (self.max_bytes - self.min_bytes) // self.step_bytes >= _MAX_SIZES:
+            raise ValueError(f"-i {self.step_bytes} makes more than {_MAX_SIZES} sizes: use a larger step, or -f 2")
 
     def sizes(self) -> list[int]:
-        """The sizes of the sweep in bytes, smallest first; a barrier has but one, 0."""
+        """The sizes of the sweep in bytes, smallest first. A barrier has the single size 0."""
         if self.collective == "barrier":
             return [0]
         sizes = [self.min_bytes]
@@ -75,11 +75,11 @@ class SweepOptions:
         return list(ELEMENT_TYPES) if self.element_type == "all" else [self.element_type]
 
     def roots(self, ranks: int) -> list[int]:
-        """The roots to run; [-1] for a collective without one. ValueError where `root` is no rank."""
+        """The roots to run; [-1] for a collective without one. Raises ValueError if `root` is out of range."""
         if not COLLECTIVES[self.collective].rooted:
             return [-1]
         if self.root >= ranks:
-            raise ValueError(f"root {self.root} (-r) is no rank: there are {ranks}, 0 to {ranks - 1}")
+            raise ValueError(f"root {self.root} (-r) is out of range: there are {ranks} ranks, 0 to {ranks - 1}")
         return list(range(ranks)) if self.root < 0 else [self.root]
 
     def to_dict(self) -> dict[str, Any]:

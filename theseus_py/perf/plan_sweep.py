@@ -1,4 +1,4 @@
-"""A sweep of one plan: which counts, in which form; every row timed and checked. Runs on every rank alike."""
+"""Sweeps one plan over counts and forms, and times and checks each row. All ranks run the same code."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ def kind_of(collective: str) -> CollectiveKind:
 
 
 def counts_of(sizes: tuple[int, ...], element_bytes: int, shares: int, chunks: int) -> list[int]:
-    """Elements of a block for each size: a count that divides into `chunks` equal ones where it can, and the next one.
+    """For each size, two element counts per block: a multiple of `chunks` if possible, and that count plus one.
 
-    `shares`: blocks of the larger buffer. The next one does not divide, unless there is but one chunk.
+    `shares` is the number of blocks in the larger buffer.
     """
     counts: list[int] = []
     for size in sizes:
@@ -76,7 +76,7 @@ def counts_of(sizes: tuple[int, ...], element_bytes: int, shares: int, chunks: i
 
 
 def forms_of(wanted: tuple[str, ...], in_place: bool, out_of_place: bool, chosen: bool) -> list[str]:
-    """The forms to run: those wanted that the plan is right for. ValueError where one was `chosen` and it is not."""
+    """The wanted forms for which the plan is correct. Raises ValueError if a `chosen` form is not among them."""
     right = {"in place": in_place, "out of place": out_of_place}
     forms = [form for form in wanted if right[form]]
     if not forms or (chosen and len(forms) < len(wanted)):

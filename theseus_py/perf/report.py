@@ -56,7 +56,7 @@ class RankPlace:
 
 @dataclass(frozen=True)
 class Totals:
-    """What all rows of a sweep come to."""
+    """The totals over all rows of a sweep."""
 
     wrong: int
     bus_gbps: float

@@ -16,9 +16,9 @@ from theseus_py.perf.values import ELEMENT_TYPES, ElementType, Problem
 
 @dataclass(frozen=True)
 class Call:
-    """One collective call of this rank. `root` is a rank even where it means nothing.
+    """One collective call of this rank. `root` is a rank even for collectives without a root.
 
-    The buffers are the endpoint's memory's, of `element.storage`.
+    The buffers belong to the endpoint's memory and have the type `element.storage`.
     """
 
     kind: CollectiveKind
@@ -43,7 +43,7 @@ class Endpoint(Protocol):
         """Where buffers have to be."""
 
     def prepare(self, call: Call) -> Callable[[], None]:
-        """What runs the call, as often as wanted; the receive buffer holds the result when `memory` has settled."""
+        """Returns a function that runs the call, any number of times. The result is ready after `memory.settle()`."""
 
     def barrier(self) -> None: ...
 

@@ -1,4 +1,4 @@
-"""What goes into a collective and what must come out, for every element type, computed with NumPy. Pure.
+"""The inputs and expected results of collectives for every element type, computed with NumPy. Pure.
 
 Inputs are small integers chosen so that every partial result is exact in the element type, whatever the order of the
 reduction; so the outcome is compared to the bit. Only the average of floating types rounds, and has a bound instead.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def gpu_of(local_rank: int) -> int | None:
-    """The GPU of this host's rank `local_rank`: one each, then round again; None: host memory.
+    """The GPU of this host's rank `local_rank`: assigned round-robin; None: host memory.
 
     Ranks of several processes on one GPU take turns there, milliseconds each; threads of one process run together.
     """
@@ -59,7 +59,7 @@ def run_process(
             ) as communicator:
                 sweep_on(communicator, options, on_start, on_row)
         except BaseException as error:
-            errors.append(error)  # the first: what the others say is its effect
+            errors.append(error)  # the first error is the cause of the others
 
     threads = [threading.Thread(target=run_thread, args=(thread,)) for thread in range(1, options.threads)]
     for each in threads:

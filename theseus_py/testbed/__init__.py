@@ -1,4 +1,4 @@
-"""A cluster on one machine: hosts as network namespaces, with NICs whose speed is set, and changed while they run.
+"""A cluster on one machine: hosts as network namespaces, with NIC speeds that can change while jobs run.
 
     from theseus_py.testbed import Testbed
 
@@ -8,13 +8,14 @@
         job.wait()
 
 Every host is a network namespace with interfaces eth0, eth1, ...; all NICs of one number meet at one switch (a bridge),
-the rail's top of rack. One more network without a limit, mgmt0, is for what clusters keep apart: start-up and control.
-Works as root, and as anybody where the kernel lets users make namespaces; `missing()` says what is lacking. A process
-keeps the bed (`keeper.py`); with its end, however it comes, all is gone.
+the rail's top of rack. An unlimited management network, mgmt0, carries start-up and control traffic. A testbed needs
+root or unprivileged user namespaces; `missing()` reports what the machine lacks. A daemon process (`daemon.py`) owns
+the testbed, and everything disappears when it exits.
 """
 
 from __future__ import annotations
 
+from flowsim._support.aliases import alias_modules
 from theseus_py.testbed.bed import Testbed, missing
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.errors import TestbedError
@@ -22,3 +23,5 @@ from theseus_py.testbed.job import Job, JobFailed
 from theseus_py.testbed.shape import Shape, Traffic, parse_rate
 
 __all__ = ["HostProcess", "Job", "JobFailed", "Shape", "Testbed", "TestbedError", "Traffic", "missing", "parse_rate"]
+
+alias_modules({f"{__name__}.keeper": f"{__name__}.daemon"})

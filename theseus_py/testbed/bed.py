@@ -1,4 +1,4 @@
-"""The testbed as its users see it: made, or found by name, then told what to run and which NICs to cap."""
+"""The testbed's public interface: create or attach to one, run jobs, and cap NICs."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ _PLAIN_PROBE = Shape(hosts=2, nics=1, rate=1e8)
 
 @cache
 def missing() -> list[str]:
-    """Returns what this machine lacks for testbeds, one sentence each; nothing where they work.
+    """Returns what this machine lacks for testbeds, one sentence each; empty if they work.
 
-    Found by making a small one, since permissions and kernels can be asked no other way.
+    It creates a small testbed, since there is no other way to check permissions and kernel features.
     """
     if not sys.platform.startswith("linux"):
         return ["testbeds need Linux"]
@@ -42,17 +42,17 @@ def missing() -> list[str]:
 
 def _trial(shape: Shape) -> str | None:
     try:
-        _start_keeper(shape, None).close()
+        _start_daemon(shape, None).close()
     except TestbedError as error:
         return str(error)
     return None
 
 
 class Testbed(DaemonClient):
-    """A virtual cluster. `Testbed(...)` makes one that ends with its `with` block, or with this process.
+    """A virtual cluster. `Testbed(...)` creates one that ends with its `with` block or with this process.
 
-    `rate` is a number in bit/s, or text such as "200mbit"; None for no limit; `trunk` alike. Safe to use from
-    several threads. Raises TestbedError, which says why not; `missing()` says it before.
+    `rate` and `trunk` are numbers in bit/s, texts such as "200mbit", or None for no limit. The object is thread-safe.
+    Raises TestbedError; `missing()` checks the requirements in advance.
     """
 
     __test__ = False  # not a class of tests, whatever pytest makes of its name
@@ -70,11 +70,11 @@ class Testbed(DaemonClient):
     ) -> None:
         speed, between = (parse_rate(each) if isinstance(each, str) else each for each in (rate, trunk))
         self.shape = Shape(hosts, nics, speed, priorities, leaves, spines, between)
-        super().__init__(_start_keeper(self.shape, None))
+        super().__init__(_start_daemon(self.shape, None))
 
     @classmethod
     def attach(cls, name: str = "default") -> Testbed:
-        """Returns the testbed of this user that `up` made under that name. It outlives the object."""
+        """Connects to this user's testbed that `up` created under `name`. The testbed outlives the object."""
         try:
             connection = wire.connect(name)
         except OSError as error:
@@ -86,13 +86,13 @@ class Testbed(DaemonClient):
             bed.shape = Shape(**bed.status()["shape"])
         except TestbedError as error:
             bed.close()
-            raise TestbedError(f"no testbed named '{name}' is up: it ends just now") from error
+            raise TestbedError(f"no testbed named '{name}' is up: it is shutting down") from error
         return bed
 
     @classmethod
     def up(cls, name: str = "default", shape: Shape | None = None) -> Testbed:
-        """Makes a testbed that stays until `down`, or until its keeper is killed. Raises TestbedError."""
-        _start_keeper(shape or Shape(), name).close()
+        """Creates a testbed that stays up until `down` is called or its daemon is killed. Raises TestbedError."""
+        _start_daemon(shape or Shape(), name).close()
         return cls.attach(name)
 
     def launch(
@@ -105,10 +105,10 @@ class Testbed(DaemonClient):
         descriptors: Sequence[Mapping[str, int]] | None = None,
         on_line: Callable[[int, str], None] | None = None,
     ) -> Job:
-        """Starts ranks of one job on `hosts` (all), with the variables of torchrun, and returns at once.
+        """Starts a job's ranks on `hosts` (default: all) with torchrun's variables, and returns at once.
 
-        `environment` is added to this process's own; `descriptors`, one mapping a rank, as in start(). `on_line` gets
-        each line that a rank prints; by default it is printed with the rank's number in front. See Job.
+        `environment` is added to this process's own. `descriptors` has one mapping per rank, as in start(). `on_line`
+        receives each line that a rank prints; by default, lines are printed with the rank as a prefix.
         """
         chosen = list(range(self.shape.hosts)) if hosts is None else list(hosts)
         for host in chosen:
@@ -126,9 +126,9 @@ class Testbed(DaemonClient):
     # --- The network.
 
     def cap(self, host: int, nic: int, fraction: float, direction: str = "both") -> None:
-        """Lets a NIC have `fraction` of its rate from now on: 1 heals it, 0 stops it.
+        """Limits a NIC to `fraction` of its rate: 1 restores it, 0 stops it.
 
-        `direction`: "out" of the host, "in" to it, or "both". Connections stay up. Raises ValueError.
+        `direction` is "out" of the host, "in" to it, or "both". Connections stay up. Raises ValueError.
         """
         self.ask({"do": "cap", "host": host, "nic": nic, "fraction": fraction, "direction": direction})
 
@@ -138,7 +138,7 @@ class Testbed(DaemonClient):
         return [[Traffic(*nic) for nic in host] for host in answer]
 
     def status(self) -> dict[str, Any]:
-        """Returns the shape, the caps by host and NIC ([out, in]), running processes, and the keeper's pid."""
+        """Returns the shape, the caps by host and NIC ([out, in]), running processes, and the daemon's pid."""
         return self.ask({"do": "status"})
 
     def down(self) -> None:
@@ -156,11 +156,11 @@ class Testbed(DaemonClient):
         self.close()
 
 
-def _start_keeper(shape: Shape, name: str | None) -> socket.socket:
-    """Starts a keeper, and returns the connection to it once its network stands. Raises TestbedError."""
+def _start_daemon(shape: Shape, name: str | None) -> socket.socket:
+    """Starts a daemon and returns the connection to it once its network is up. Raises TestbedError."""
     ours, theirs = wire.pair()
     options = json.dumps({**vars(shape), "name": name})
-    command = python_command("theseus_py.testbed.keeper", str(theirs.fileno()), options)
+    command = python_command("theseus_py.testbed.daemon", str(theirs.fileno()), options)
     with theirs:
         process = subprocess.Popen(
             command,
@@ -180,11 +180,11 @@ def _start_keeper(shape: Shape, name: str | None) -> socket.socket:
     if received is not None:
         raise TestbedError(received[0]["error"])
     words = said.decode(errors="replace").strip().splitlines()
-    raise TestbedError(f"the testbed's keeper ended with {status}" + (f": {words[-1]}" if words else ""))
+    raise TestbedError(f"the testbed's daemon exited with {status}" + (f": {words[-1]}" if words else ""))
 
 
 def _reap_later(process: subprocess.Popen[bytes]) -> None:
-    """Reaps the keeper when it ends, however long this process lives; it stays no zombie."""
+    """Reaps the daemon when it exits, so that it does not stay a zombie in a long-lived process."""
     if process.stderr is not None:
         process.stderr.close()
     threading.Thread(target=process.wait, name="testbed-reaper", daemon=True).start()

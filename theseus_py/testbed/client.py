@@ -16,7 +16,7 @@ from theseus_py.testbed.errors import TestbedError
 
 
 class HostProcess:
-    """A process on one host. `pid` is its id outside, where it was asked for. It ends with the testbed."""
+    """A process on one host. `pid` is its id in the caller's namespace. It ends with the testbed."""
 
     def __init__(self, bed: DaemonClient, pid: int, host: int) -> None:
         self._bed = bed
@@ -24,13 +24,13 @@ class HostProcess:
         self.host = host
 
     def poll(self) -> int | None:
-        """Returns how it ended, as subprocess does (-9: killed by signal 9); None while it runs."""
+        """Returns the exit status as subprocess does (-9: killed by signal 9); None while the process runs."""
         self._bed.hear(0.0)
-        # What nobody told of before the end has ended with the testbed.
+        # A process without a reported exit was killed with the testbed.
         return self._bed.exits.get(self.pid, None if self._bed.is_open else -signal.SIGKILL)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Waits for its end, and returns how it ended. Raises TimeoutError after `timeout` seconds."""
+        """Waits for the process and returns its exit status. Raises TimeoutError after `timeout` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while (code := self.poll()) is None:
             left = 1.0 if deadline is None else deadline - time.monotonic()
@@ -40,11 +40,11 @@ class HostProcess:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Signals it and what it started in its session. Does nothing after its end."""
+        """Signals the process and its session. Does nothing after it has exited."""
         self._bed.ask({"do": "signal", "pid": self.pid, "signal": int(number)})
 
     def kill(self) -> None:
-        """Kills it, and what it started in its session, by SIGKILL."""
+        """Sends SIGKILL to the process and its session."""
         self.send_signal(signal.SIGKILL)
 
 
@@ -59,7 +59,7 @@ class DaemonClient:
 
     @property
     def is_open(self) -> bool:
-        """Whether this object still speaks with the keeper."""
+        """Whether the connection to the daemon is open."""
         return self._connection.fileno() >= 0
 
     def start(
@@ -73,11 +73,11 @@ class DaemonClient:
         descriptors: Mapping[str, int] | None = None,
         folder: str | None = None,
     ) -> HostProcess:
-        """Starts a command on a host, and returns at once.
+        """Starts a command on a host and returns at once.
 
-        `environment` replaces this process's own where given. `stdout` and `stderr` are descriptors; by default this
-        process's own. Each of `descriptors` is passed on under a number that the variable of its name tells.
-        Raises TestbedError where it cannot be started.
+        `environment` replaces this process's own. `stdout` and `stderr` are descriptors (default: this process's). Each
+        of `descriptors` is passed on, with its number in the environment variable of that name. Raises TestbedError if
+        the command cannot be started.
         """
         named = dict(descriptors or {})
         message = {
@@ -93,13 +93,13 @@ class DaemonClient:
         return HostProcess(self, answer["pid"], host)
 
     def close(self) -> None:
-        """Ends what was started here, and the testbed too where this object made it. Twice is allowed."""
+        """Stops the processes started through this object, and the testbed if it created it. May be called twice."""
         with self._lock:
             if not self.is_open:
                 return
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_WR)
-            # Until the keeper has ended what it should: then its end of the connection closes.
+            # The daemon closes its end after it has stopped the processes.
             self._connection.settimeout(10.0)
             with contextlib.suppress(OSError):
                 while (received := wire.receive(self._connection)) is not None:
@@ -107,14 +107,14 @@ class DaemonClient:
             self._connection.close()
 
     def ask(self, message: wire.Message, descriptors: Sequence[int] = ()) -> wire.Message:
-        """Sends one request and returns its answer. Raises what the keeper answers with."""
+        """Sends one request and returns the answer. Raises the daemon's error."""
         with self._lock:
             if not self.is_open:
                 raise TestbedError("this testbed has been taken down")
             try:
                 wire.send(self._connection, message, descriptors)
             except OSError as error:
-                raise TestbedError(f"the testbed's keeper is gone: {error}") from error
+                raise TestbedError(f"the testbed's daemon is gone: {error}") from error
             while not self._answers:
                 self._next()
             answer = self._answers.pop()
@@ -123,7 +123,7 @@ class DaemonClient:
         return answer
 
     def hear(self, timeout: float) -> None:
-        """Takes note of processes that have ended; waits at most `timeout` seconds for the first."""
+        """Records process exits. Waits at most `timeout` seconds for the first."""
         with self._lock:
             if not self.is_open:
                 return
@@ -135,7 +135,7 @@ class DaemonClient:
     def _next(self) -> None:
         received = wire.receive(self._connection)
         if received is None:
-            raise TestbedError("the testbed's keeper is gone, and with it everything that ran there")
+            raise TestbedError("the testbed's daemon is gone, and with it everything that ran there")
         self._note(received[0])
 
     def _note(self, message: wire.Message) -> None:

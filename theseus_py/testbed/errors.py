@@ -1,9 +1,9 @@
-"""How a testbed fails."""
+"""The testbed's exception."""
 
 from __future__ import annotations
 
 
 class TestbedError(RuntimeError):
-    """What could not be done and why, in one sentence."""
+    """A testbed operation failed. The message says which and why."""
 
     __test__ = False  # not a class of tests, whatever pytest makes of its name

@@ -1,4 +1,4 @@
-"""The ranks of one job on a testbed: started together, heard line by line, ended together."""
+"""Starts, supervises and stops the ranks of one job on a testbed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.shape import Shape
 
 _FIRST_PORT, _PORT_STRIDE, _PORT_SPAN = 20000, 16, 2000
-# Settings of this process that would contradict what the testbed says.
+# Settings of this process that would conflict with the testbed's.
 _DROPPED = ("THESEUS_HOST", "NCCL_HOSTID", "THESEUS_NIC_RATE", "NCCL_COMM_ID")
 
 

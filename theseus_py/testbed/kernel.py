@@ -34,7 +34,7 @@ def become_root_of_own() -> None:
 
 
 def enter_own_mounts() -> None:
-    """Enters a mount namespace of its own, whose changes nobody else sees."""
+    """Enters a new private mount namespace."""
     _check(_libc.unshare(_CLONE_NEWNS), "a mount namespace cannot be made")
     _check(_libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None), "mounts cannot be made private")
 
@@ -46,7 +46,7 @@ def enter_own_network() -> int:
 
 
 def children_get_own_pids() -> None:
-    """Lets children live in a new PID namespace. The first one is its init: with its end the kernel ends all others."""
+    """Puts future children in a new PID namespace. The first is its init, whose exit kills all others."""
     _check(_libc.unshare(_CLONE_NEWPID), "a PID namespace cannot be made")
 
 
@@ -66,6 +66,6 @@ def inside(namespace: int, back: int) -> Iterator[None]:
 
 
 def show_own_proc_and_sys() -> None:
-    """Mounts /proc and /sys anew, so that they tell of this process's PIDs and network. Where refused, they stay."""
+    """Remounts /proc and /sys so that they show this process's PIDs and network. A refusal is ignored."""
     for kind, place in ((b"proc", b"/proc"), (b"sysfs", b"/sys")):
         _libc.mount(kind, place, kind, _MS_NOSUID | _MS_NODEV | _MS_NOEXEC, None)

@@ -18,11 +18,11 @@ _SETTINGS = {
     "ip_forward": "1",
     "conf/all/rp_filter": "0",
     "conf/default/rp_filter": "0",
-    # Which way a flow goes follows from addresses, protocol and ports. Policy 1 would take the hash that travels with a
-    # packet inside one machine, which is the sending socket's own, and random.
+    # Hash flows by addresses, protocol and ports. Policy 1 would use the random per-socket hash that a packet carries
+    # inside one machine.
     "fib_multipath_hash_policy": "3",
     "fib_multipath_hash_fields": "55",
-    # Probes that die here are answered, all of them, and by the interface they came in at.
+    # Answer every probe whose TTL expires here, from the interface on which it arrived.
     "icmp_ratelimit": "0",
     "icmp_ratemask": "0",
     "icmp_errors_use_inbound_ifaddr": "1",
@@ -31,7 +31,7 @@ _SETTINGS = {
 
 @dataclass(frozen=True)
 class Switch:
-    """A namespace with switch ports, and what changes it."""
+    """A namespace with switch ports, and the netlink handle that configures it."""
 
     namespace: int
     route: IPRoute
@@ -55,7 +55,7 @@ def build(shape: Shape, fabric: int) -> tuple[list[Switch], list[Switch]]:
 
 
 def trunks(shape: Shape, leaves: list[Switch], spines: list[Switch]) -> Iterator[tuple[IPRoute, int]]:
-    """Returns both ends of every trunk: what changes it, and its index there."""
+    """Returns both ends of every trunk, each as a netlink handle and an interface index."""
     for number, leaf in enumerate(leaves):
         for above, spine in enumerate(spines):
             yield leaf.route, leaf.route.link_lookup(ifname=f"spine{above}")[0]

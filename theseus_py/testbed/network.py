@@ -31,12 +31,12 @@ _BURST_BYTES = 128 << 10
 _BURST_SECONDS = 0.002
 _QUEUE_BYTES = 1_000_000
 _QUEUE_SECONDS = 0.01
-# What a NIC capped at 0 still passes, in bytes a second: tbf knows no 0, and this is one packet in a minute.
-_STANDSTILL = 1000
+# The bytes per second of a NIC capped at 0. tbf does not accept 0, and this is one packet per minute.
+_MIN_RATE = 1000
 _IPV4 = 0x0800
 DIRECTIONS = ("both", "out", "in")
 
-# pyroute2 knows pfifo alone of the two, which the kernel tells about in one format.
+# pyroute2 knows only pfifo, but the kernel uses the same format for both queues.
 plugins.setdefault("bfifo", plugins["pfifo"])
 
 
@@ -64,9 +64,9 @@ class Network:
             raise TestbedError(f"the network cannot be set up: {error}") from error
 
     def cap(self, host: int, nic: int, fraction: float, direction: str = "both") -> None:
-        """Sets what a NIC gives of its speed, from 0 to 1, out of its host, into it, or both. Works on live traffic.
+        """Limits a NIC to a fraction (0 to 1) of its speed in one or both directions. Works on live traffic.
 
-        Raises ValueError for what is not there.
+        Raises ValueError for an unknown host, NIC or direction.
         """
         self.shape.check(host, nic)
         if self.shape.rate is None:
@@ -99,7 +99,7 @@ class Network:
         ]
 
     def _port(self, host: int) -> IPRoute:
-        """What changes the switch ports of a host."""
+        """The netlink handle for a host's switch ports."""
         return self._leaves[self.shape.leaf(host)].route
 
     def _build(self) -> None:
@@ -121,12 +121,12 @@ class Network:
                 self._plug(host, nic, switch)
             self._plug_management(host, management)
         for host, nic in itertools.product(range(self.shape.hosts), range(self.shape.nics)):
-            self._know_neighbours(host, nic)
+            self._add_static_arp(host, nic)
 
     def _tune(self) -> None:
         """Settings of a host's network. Best effort: containers may show /proc/sys read-only."""
         for name, values in (
-            # Link-local addresses answer nobody here, and programs would try them.
+            # Link-local addresses are unreachable here, but programs would try them.
             ("ipv6/conf/all/disable_ipv6", ("1",)),
             ("ipv6/conf/default/disable_ipv6", ("1",)),
             # bbr, where it is the default, reads a shaper's bursts as bandwidth and overruns its queue.
@@ -196,8 +196,8 @@ class Network:
         inner, _ = self._cable(self._route, host, "mgmt0", f"h{host}mgmt", switch, None)
         self._routes[host].addr("add", index=inner, address=self.shape.management_address(host), prefixlen=24)
 
-    def _know_neighbours(self, host: int, nic: int) -> None:
-        """Address resolution would wait in the same queues, and a NIC at 0 would look unplugged instead of slow."""
+    def _add_static_arp(self, host: int, nic: int) -> None:
+        """Adds static ARP entries. Otherwise ARP would wait in the same queues, and a NIC at 0 would look unplugged."""
         for other in range(self.shape.hosts):
             if other != host and self.shape.leaf(other) == self.shape.leaf(host):
                 self._routes[host].neigh(
@@ -215,7 +215,7 @@ class Network:
             "tbf",
             index,
             handle=_ROOT,
-            rate=max(_STANDSTILL, round(full * fraction)),
+            rate=max(_MIN_RATE, round(full * fraction)),
             burst=max(_BURST_BYTES, round(full * _BURST_SECONDS)),
             limit=max(_QUEUE_BYTES, round(full * _QUEUE_SECONDS)),
         )
@@ -241,7 +241,7 @@ class Network:
         route.tc("add-filter", "u32", index, parent=_BANDS, prio=order, protocol=_IPV4, target=target, keys=keys)
 
     def close(self) -> None:
-        """Gives the namespaces up. The kernel takes them away when no process is left in them."""
+        """Releases the namespaces. The kernel removes them when their last process has exited."""
         for route in self._all_routes():
             route.close()
         for namespace in self.hosts:

@@ -9,7 +9,7 @@ MOST_HOSTS = 250
 MOST_NICS = 32
 MOST_LEAVES = 32
 MOST_SPINES = 32
-# No number of a NIC's network: 10.77.255.x is the management network's.
+# 10.77.255.x is the management network, so no NIC has this number.
 _MANAGEMENT = 255
 _UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
@@ -92,7 +92,7 @@ class Shape:
         return f"10.77.{_MANAGEMENT}.{host + 1}"
 
     def describe(self) -> str:
-        """Returns one line for people."""
+        """Returns a one-line description."""
         rate = "no limit" if self.rate is None else format_rate(self.rate)
         order = ", strict priorities" if self.priorities else ""
         if self.leaves > 1:
@@ -107,7 +107,7 @@ def parse_rate(text: str) -> float | None:
         return None
     match = re.fullmatch(r"\s*(\d+(?:\.\d*)?)\s*([kmgt]?)(bits?|bps|b)?(?:/s|ps)?\s*", text, re.IGNORECASE)
     if match is None:
-        raise ValueError(f"'{text}' is no rate: write 200mbit, 1gbit, 25MB (bytes), or none")
+        raise ValueError(f"invalid rate '{text}': expected e.g. 200mbit, 1gbit, 25MB (bytes) or none")
     bits = 8.0 if match[3] == "B" else 1.0
     return float(match[1]) * _UNITS[match[2].lower()] * bits
 

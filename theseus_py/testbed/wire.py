@@ -1,4 +1,4 @@
-"""How a keeper and its users talk: one JSON object a message, over a Unix socket, with descriptors where needed."""
+"""The protocol between a testbed's daemon and its clients: JSON messages with descriptors over a Unix socket."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import Any
 
 Message = dict[str, Any]
-_MOST_BYTES = 1 << 20
-_MOST_DESCRIPTORS = 64
+_MAX_BYTES = 1 << 20
+_MAX_DESCRIPTORS = 64
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
@@ -50,7 +50,7 @@ def connect(name: str) -> socket.socket:
 
 
 def accept(listener: socket.socket, user: int) -> socket.socket | None:
-    """Returns the next connection; None where another user's process, which is turned away, made it."""
+    """Returns the next connection; None if it came from another user and was closed."""
     connection, _ = listener.accept()
     if peer_user(connection) != user:
         connection.close()
@@ -68,8 +68,8 @@ def peer_user(connection: socket.socket) -> int:
 def send(connection: socket.socket, message: Message, descriptors: Sequence[int] = ()) -> None:
     """Sends one message. ValueError where it is too long, OSError where the other end is gone."""
     data = json.dumps(message).encode()
-    if len(data) > _MOST_BYTES:
-        raise ValueError(f"a message of {len(data)} bytes is too long; the limit is {_MOST_BYTES}")
+    if len(data) > _MAX_BYTES:
+        raise ValueError(f"a message of {len(data)} bytes is too long; the limit is {_MAX_BYTES}")
     if descriptors:
         socket.send_fds(connection, [data], list(descriptors))
     else:
@@ -79,7 +79,7 @@ def send(connection: socket.socket, message: Message, descriptors: Sequence[int]
 def receive(connection: socket.socket) -> tuple[Message, list[int]] | None:
     """Returns the next message and the descriptors that came with it, now the caller's; None at the end."""
     try:
-        data, descriptors, _, _ = socket.recv_fds(connection, _MOST_BYTES, _MOST_DESCRIPTORS)
+        data, descriptors, _, _ = socket.recv_fds(connection, _MAX_BYTES, _MAX_DESCRIPTORS)
     except ConnectionError:
         return None
     if not data:
@@ -95,7 +95,7 @@ def _address(name: str) -> str:
 
 
 def _widen(connection: socket.socket) -> None:
-    # A message carries a whole environment. Beyond the system's limit for users, which root may pass.
+    # A message carries a whole environment. Root may exceed the system's buffer limit.
     for option in (socket.SO_SNDBUF, 32):  # 32: SO_SNDBUFFORCE
         with suppress(OSError):
-            connection.setsockopt(socket.SOL_SOCKET, option, 2 * _MOST_BYTES)
+            connection.setsockopt(socket.SOL_SOCKET, option, 2 * _MAX_BYTES)

@@ -3,8 +3,8 @@
     import torch.distributed as dist
     dist.init_process_group("theseus")
 
-Nothing needs to be imported where the package is installed: torch (2.5 and later) calls `autoload` when it is imported,
-and torch 2.14 and later finds `register` by name. For older torch, `import theseus_py.torch` registers the backend.
+No import is needed if the package is installed: torch (2.5 and later) calls `autoload` when it is imported, and torch
+2.14 and later finds `register` by name. For older torch, `import theseus_py.torch` registers the backend.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ __all__ = ["autoload", "monitored_barrier", "register"]
 
 
 def register(*, lazily: bool = False) -> None:
-    """Make the name "theseus" known to torch.distributed; does nothing where torch has none, or knows it.
+    """Register the backend name "theseus". Does nothing if torch.distributed is unavailable or already knows it.
 
-    `lazily`: torch's table of plugins gets its entry only when a group asks for the name.
+    With `lazily`, the entry in torch's plugin table is added only when a group asks for the backend.
     """
     import torch.distributed as dist
 
@@ -47,16 +47,16 @@ def autoload() -> None:
 def monitored_barrier(
     group: Any = None, timeout: timedelta | float | None = None, wait_all_ranks: bool = False
 ) -> None:
-    """Wait for all ranks; when some do not come in time, fail everywhere and name them, first on rank 0.
+    """Wait for all ranks. If some miss the timeout, fail on all ranks (rank 0 first) and name the missing ones.
 
-    `wait_all_ranks` names all that are missing, not only the first.
+    With `wait_all_ranks`, the error names all missing ranks instead of the first.
     """
     from theseus_py.torch import registration
 
     registration.monitored_barrier(group, timeout, wait_all_ranks)
 
 
-# An explicit import without torch is an error; one that torch itself makes must not fail.
+# An explicit import without torch is an error, but the import that torch itself makes must not fail.
 if importlib.util.find_spec("torch") is None:
     raise ModuleNotFoundError("theseus_py.torch needs PyTorch: pip install torch", name="torch")
 autoload()

@@ -60,7 +60,7 @@ def _arguments(opts: Any, timeout: Any = None, op: Any = None, root: int | None 
     return arguments
 
 
-# torch's stubs describe the class as C++ has it, with overloads that a Python override cannot repeat.
+# torch's stubs declare C++ overloads that a Python override cannot repeat.
 _ProcessGroup: Any = dist.ProcessGroup
 
 
@@ -192,7 +192,7 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
     _set_default_timeout = set_timeout
 
     def bind_coflow(self, type: str | None) -> None:
-        """Say what its traffic is part of; see `hermod.bind`."""
+        """Tag the group's traffic with a coflow kind; see `hermod.bind`."""
         self._group.bind_coflow(type or "none")
 
     def shutdown(self) -> None:

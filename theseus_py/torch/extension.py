@@ -34,7 +34,7 @@ _RECORDER_SYMBOLS = {
 
 
 class Unavailable(Exception):
-    """There is no compiled backend; the text says why, and the way out."""
+    """The compiled backend is unavailable. The message gives the reason and the remedy."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Extension:
 
     @classmethod
     def installed(cls, package: Path) -> Extension:
-        """The one for the torch of this interpreter. `package`: the folder of theseus_py."""
+        """Returns the extension for this interpreter's torch. `package` is the folder of theseus_py."""
         spec = importlib.util.find_spec("torch")
         if spec is None or spec.origin is None:
             raise Unavailable("torch is not installed")
@@ -71,9 +71,9 @@ class Extension:
         return self.torch / "lib" / "libtorch_cpu.so"
 
     def find_or_build(self, cache: Path, announce: Callable[[str], None], *, retry: bool = False) -> Path:
-        """Return the compiled module: the package's, the cache's, or a new one. Any number of processes may ask.
+        """Return the compiled module: the package's, the cache's, or a new one. Safe to call concurrently.
 
-        A compiler's refusal is remembered, so that later jobs start at once; `retry` forgets it.
+        A failed compilation is cached, so that later jobs start at once; `retry` ignores that.
         """
         name = self.file_name
         if (self.sources / name).exists():
@@ -112,13 +112,13 @@ class Extension:
         return [*compiler, *self.options(python)]
 
     def options(self, python_headers: Path) -> list[str]:
-        """What any tool needs to parse the sources."""
+        """The options that a tool needs to parse the sources."""
         folders = self.torch / "include", self.torch / "include/torch/csrc/api/include", python_headers
         headers = ["-I", str(self.sources), *(f"-isystem{folder}" for folder in folders)]
         return ["-std=c++20", "-O2", "-DNDEBUG", "-DUSE_DISTRIBUTED", "-fPIC", "-fvisibility=hidden", *headers]
 
     def compile(self, target: Path, log: Path) -> None:
-        """Make `target` appear whole, or not at all and `log` instead."""
+        """Create `target` atomically, or write `log` if compilation fails."""
         partial = target.with_name(f"{target.name}.{os.urandom(4).hex()}.partial")
         files = [str(self.sources / "bindings" / "c10d" / "module.cc"), "-shared", "-o", str(partial)]
         # No run path: torch has loaded its libraries before this module is imported.
@@ -136,7 +136,7 @@ class Extension:
             partial.unlink(missing_ok=True)
 
     def recorder_definitions(self) -> list[str]:
-        """Where the flight recorder's functions lie; nothing where the library has no symbol table, or others."""
+        """Defines the offsets of the flight recorder's functions; empty if the symbol table lacks them."""
         if shutil.which("nm") is None:
             return []
         listing = subprocess.run(["nm", "-p", "--defined-only", self._libtorch], capture_output=True, check=False)
@@ -151,14 +151,14 @@ class Extension:
 
 
 def _check_private(cache: Path) -> None:
-    """Code is loaded from there, so other users must not be able to put any there."""
+    """Rejects a cache that other users can write to, because code is loaded from it."""
     status = cache.stat()
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
         raise Unavailable(f"other users can write to {cache}; run `chmod go-w` on it, or set XDG_CACHE_HOME")
 
 
 def cache_folder() -> Path:
-    """Where first use compiles to."""
+    """The folder for the backend that is compiled on first use."""
     root = os.environ.get("XDG_CACHE_HOME", "")
     return Path(root if os.path.isabs(root) else os.path.expanduser("~/.cache")) / "theseus" / "torch"
 
@@ -176,7 +176,7 @@ def load(path: Path) -> ModuleType:
 
 
 def _build_into_package(package: Path) -> None:
-    """The step of the installation. Failing is no error, since the first use tries again."""
+    """Compiles during installation. A failure is not an error, because the first use tries again."""
     try:
         extension = Extension.installed(package)
         target, log = extension.sources / extension.file_name, extension.sources / "compile.log"

@@ -28,7 +28,7 @@ def compiled_file(*, retry: bool = False) -> Path:
 
 @functools.cache
 def compiled_adapter() -> ModuleType | None:
-    """Return the compiled adapter; None where the Python one has to do, which is said once a host."""
+    """Return the compiled adapter, or None to fall back to the Python one, with one warning per host."""
     wanted = setting("THESEUS_TORCH_ADAPTER")
     if wanted == "python":
         return None

@@ -1,4 +1,4 @@
-"""How torch.distributed comes to make our backend: by its name, or in gloo's place (THESEUS_REPLACE_GLOO).
+"""Registers the backend with torch.distributed, under its own name or in place of gloo (THESEUS_REPLACE_GLOO).
 
 Every `import torch` runs this module, so it must change nothing for a job that does not ask for Theseus, and it loads
 nothing of the library until one does. torch's table of plugins is not enough for that: as soon as the table has an
@@ -53,7 +53,7 @@ def backend_of(group: Any) -> Any:
 
 
 def _wrap(name: str, wrapper: Callable[[Callable[[], Any], dict[str, Any]], Any]) -> None:
-    """Route a function of torch.distributed through `wrapper`, which may change the arguments before it calls on."""
+    """Route a function of torch.distributed through `wrapper`, which may change the arguments before the call."""
     original = getattr(c10d, name, None)
     if original is None:
         return
@@ -106,7 +106,7 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
 
 
 def _set_default_backend(group: Any, asked: str) -> None:
-    """Ours is never entered as gloo: torch's DDP logger casts a default backend of that kind to gloo's class."""
+    """The backend type is never GLOO, because torch's DDP logger would cast it to gloo's class."""
     if group.name() != "undefined":
         return
     if backend_of(group) is not None:
@@ -129,7 +129,7 @@ def _in_place_of_gloo(asked: str, rank: int) -> str | None:
         return None
     if backends.get("cpu") != dist.Backend.GLOO:
         if NAME not in backends.values() and "nccl" not in backends.values():
-            _say_once(f"the backend '{asked}' is not gloo, so it is not replaced", rank)
+            _print_once(f"the backend '{asked}' is not gloo, so it is not replaced", rank)
         return None
     if backends.get("cuda") == dist.Backend.GLOO and not torch.cuda.is_available():
         del backends["cuda"]
@@ -138,20 +138,20 @@ def _in_place_of_gloo(asked: str, rank: int) -> str | None:
             f"cannot replace gloo in a group that also serves GPUs ('{asked}') without the compiled torch backend: "
             "`python -m theseus_py.torch` says what is missing"
         )
-    _say_once("this job asks for gloo; its CPU tensors go through Theseus instead", rank)
+    _print_once("this job asks for gloo; its CPU tensors go through Theseus instead", rank)
     backends["cpu"] = NAME
     return NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
 
 
-_said: set[str] = set()
+_printed: set[str] = set()
 
 
-def _say_once(text: str, rank: int) -> None:
-    """Once a job: on rank 0 of the world."""
+def _print_once(text: str, rank: int) -> None:
+    """Prints a message once per job, on rank 0 of the world."""
     from theseus_py.torch import factory
 
-    if (dist.get_rank() if dist.is_initialized() else rank) == 0 and text not in _said:
-        _said.add(text)
+    if (dist.get_rank() if dist.is_initialized() else rank) == 0 and text not in _printed:
+        _printed.add(text)
         factory.say(text)
 
 
@@ -182,7 +182,7 @@ def _set_timeout(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
 
 @functools.cache
 def _extend_process_groups() -> None:
-    """Let a group answer for our backend where torch's class knows no more of it than "custom"."""
+    """Forward queries to our backend where torch's ProcessGroup would only answer "custom"."""
     cls: Any = dist.ProcessGroup
     name = cls.name
 

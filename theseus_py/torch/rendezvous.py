@@ -35,7 +35,7 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.P
         try:
             unique_id = _core.create_fresh_unique_id()
         except TheseusError as error:
-            # There is no join to keep answering during: give the others a moment to draw their tickets.
+            # A failed rank 0 has no join to wait in, so give the other ranks a moment to draw their tickets.
             with _answering(store, size, _ERROR + str(error).encode()):
                 threading.Event().wait(min(limit, 2.0) if size > 1 else 0)
             raise
@@ -67,7 +67,7 @@ def _ask(store: Any, rank: int, limit: float) -> bytes:
             raise dist.DistBackendError(
                 f"cannot join the process group: rank 0 did not come within {limit:g} s, or the store failed: {error}"
             ) from error
-        # The id admits to the group, so it does not stay in the store. Not every store can delete.
+        # The id grants access to the group, so it is removed from the store. Not every store can delete.
         with contextlib.suppress(RuntimeError, NotImplementedError):
             store.delete_key(key)
         if not answer.startswith(_ID):

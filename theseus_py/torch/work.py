@@ -27,7 +27,7 @@ def seconds_of(timeout: timedelta | float | None) -> float:
 
 
 class Work(dist.Work):
-    """A call of the group, under way or ended."""
+    """A running or finished call of the group."""
 
     def __init__(self, call: _core.ProcessGroupCall, results: list[torch.Tensor]) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class Work(dist.Work):
         self._lock = threading.Lock()
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
-        """Wait for the result. Raises RuntimeError with the reason where there will be none, or not in time."""
+        """Wait for the result. Raises RuntimeError if the call fails or times out."""
         try:
             self._call.wait(seconds_of(timeout))
         except TheseusError as error:

@@ -1,1 +1,1 @@
-"""What LEVELLER is compared with, behind the same interface."""
+"""The policies that LEVELLER is compared with, behind the same interface."""

@@ -52,7 +52,7 @@ class Cassini:
 
 
 def _spread(turns: list[dict[str, float]], known: Mapping[str, JobView]) -> dict[str, float]:
-    """Walks the affinity graph: a job that has its shift gives theirs to those it meets."""
+    """Walks the affinity graph, propagating time shifts from each job to the jobs that it contends with."""
     shift: dict[str, float] = {}
     waiting = list(turns)
     while waiting:
@@ -101,5 +101,5 @@ def _pattern(job: JobView, length: int, perimeter: int) -> NDArray[np.float64]:
 
 
 def _overlap(load: NDArray[np.float64]) -> float:
-    """What is asked beyond what the link carries."""
+    """The demand in excess of the link's capacity."""
     return float(np.maximum(load - 1, 0).sum())

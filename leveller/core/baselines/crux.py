@@ -30,7 +30,7 @@ class Crux:
 
     def __init__(self, levels: int = 6) -> None:
         if levels < 1:
-            raise ValueError(f"there is at least 1 level, not {levels}")
+            raise ValueError(f"the number of levels must be at least 1, not {levels}")
         self._levels = levels
 
     def levels(self, view: ClusterView) -> Levels:

@@ -1,4 +1,4 @@
-"""Flow-fair sharing: what TCP and DCQCN do when nobody intervenes."""
+"""Flow-fair sharing, the default behaviour of TCP and DCQCN."""
 
 from __future__ import annotations
 

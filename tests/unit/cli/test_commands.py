@@ -51,7 +51,7 @@ def native() -> None:
         ("perf all_reduce --ranks 0", "ranks must be between 1 and 1024"),
         ("perf all_reduce --ranks 2 --hosts 3", "3 hosts"),
         ("perf broadcast -r 2", "root 2"),
-        ("perf broadcast -r first", "'first' is no root"),
+        ("perf broadcast -r first", "invalid root 'first'"),
         ("perf all_reduce -J no/such/folder/x.json", "no/such/folder/x.json"),
         ("perf", "collective"),
         ("perf all_reduce --bogus", "--bogus"),

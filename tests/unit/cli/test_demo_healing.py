@@ -41,7 +41,7 @@ def told_story() -> Story:
         take(story, step(number, float(number)))
     story.capped(6.0, FRACTION)
     take(story, step(6, 6.0, network=1.0))
-    story.take_aid(6.3)
+    story.take_failover(6.3)
     story.take_record(6.4, update("nic_health", SLOW, 0.0625))
     story.take_record(6.5, update("healing", 0, 3.0))
     take(story, step(7, 7.3, network=0.4))
@@ -93,7 +93,7 @@ def test_the_story_is_told_in_order() -> None:
     """Every event once, each with a sentence, and iterations counted to the state they ran in."""
     story = told_story()
     names = [event.name for event in story.events]
-    expected = ["capped", "first aid", "detected", "published", "switched", "restored", "cleared", "recovered"]
+    expected = ["capped", "failover", "detected", "published", "switched", "restored", "cleared", "recovered"]
     assert names == expected
     assert all(event.sentence for event in story.events)
     assert {phase.name: len(phase.steps) for phase in story.phases()} == {

@@ -140,7 +140,7 @@ class TestNetlink:
         whole = transaction([message], 1)[20:-20]
         assert [each.message.kind for each in parse(whole)] == [12]
         for end in range(16, len(whole)):
-            with pytest.raises(ValueError, match="shorter"):
+            with pytest.raises(ValueError, match="truncated"):
                 list(parse(whole[:end]))
 
 

@@ -225,7 +225,7 @@ class TestConnections:
         assert not last
         for end in range(17, len(data)):
             if end % (16 + len(bodies[0])) >= 16:
-                with pytest.raises(ValueError, match="shorter"):
+                with pytest.raises(ValueError, match="truncated"):
                     parse_dump(data[:end])
 
     @given(st.binary(max_size=300), st.integers(0, 3))
@@ -274,7 +274,7 @@ class TestFiles:
             ('[[job]]\nname = "a"\nweight = 0', "weight"),
             ('[[job]]\nname = "a"\nformat = "megatrom"', "unknown log format 'megatrom'"),
             ('[[job]]\nname = "a"\n[[job]]\nname = "a"', "two jobs have one name"),
-            ('[[job]]\nname = "a"\ncommand = "("', "no regular expression"),
+            ('[[job]]\nname = "a"\ncommand = "("', "not a valid regular expression"),
             ("[[job", "file.toml"),
         ],
     )

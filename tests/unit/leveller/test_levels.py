@@ -175,7 +175,7 @@ def test_lazy_keeps_levels_for_a_period() -> None:
 
 def test_levels_need_a_number() -> None:
     """None at all is refused."""
-    with pytest.raises(ValueError, match="at least 1 level"):
+    with pytest.raises(ValueError, match="must be at least 1"):
         LowestRateFirst(0)
 
 

@@ -146,7 +146,7 @@ def test_run_sets_the_job_and_the_library(tmp_path: Path) -> None:
         "LEVELLER_JOB": "x",
         "LD_PRELOAD": f"{library}:a.so:b.so",
     }
-    with pytest.raises(Failure, match="which job"):
+    with pytest.raises(Failure, match="no job given"):
         settings_for({}, "", library)
 
 

@@ -197,7 +197,7 @@ def test_a_pattern_of_ones_own_counts() -> None:
 @pytest.mark.parametrize(
     "name, said",
     [
-        ("pattern:(", "no regular expression"),
+        ("pattern:(", "not a valid regular expression"),
         ("pattern:step \\d+", "no group step"),
         ("pattern:(?P<step>" + "x" * 600 + ")", "at most"),
         ("tensorflow", "choose auto"),

@@ -255,5 +255,5 @@ def test_a_text_says_how_long_its_plan_takes(collective: Collective) -> None:
     made = plan(collective, sick(4, 4, one(0.5)), chunks=64)
     assert predicted_time(collective, made.algorithm, sick(4, 4, one(0.5))) == pytest.approx(made.predicted)
     assert predicted_time(collective, made.algorithm, sick(4, 4, one(0.1))) > 3
-    with pytest.raises(ValueError, match="nothing of quotas"):
+    with pytest.raises(ValueError, match="has no quotas"):
         predicted_time(collective, "healed:hosts=4", sick(4, 4, {}))

@@ -254,7 +254,7 @@ def test_what_is_wrong_is_named(change: Any, said: str) -> None:
         (b'{"gpus": NaN}', "NaN"),
         (b'{"a": 1, "a": 2}', "twice"),
         (b"[" * 100_000, "deeper"),
-        (b'{"gpus": [}', "no JSON"),
+        (b'{"gpus": [}', "not valid JSON"),
         (b'{"a": ' + b"9" * 5000 + b"}", "5000 digits$"),
         (b'{"a": "\xff"}', "line 1 is not valid UTF-8"),
         (b"[]", "no object"),

@@ -23,7 +23,7 @@ class Absence(NamedTuple):
 
 
 def find_absences() -> list[Absence]:
-    """Returns those of this user's jobs."""
+    """Returns this user's jobs that have no agent on this host."""
     found = []
     for name in listening_names("-absent"):
         with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(OSError, BadFrame):

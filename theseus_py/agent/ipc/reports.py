@@ -2,8 +2,8 @@
 
 Payload of a REPORT, little-endian, `text` as in wire.py:
 
-    u32 version (1), u32 what (0: how it is, 1: it is over), text communicator, u32 rank, u32 ranks; and of how it is:
-    text name, u64 epoch, u64 installed, u64 read, u64 agreements, u32 next K, u32 held back by (2^32-1: nobody),
+    u32 version (1), u32 kind (0: state, 1: destroyed), text communicator, u32 rank, u32 ranks; then, for a state:
+    text name, u64 epoch, u64 installed, u64 read, u64 agreements, u32 next K, u32 held back by (2^32-1: no rank),
     u64 bytes, u64 nodes of the resource tree, u64 samples, u32 p50, u32 p99 of the time to execution in ns,
     u32 number, number x (text collective, u32 size class, u32 origin, u32 may share, u64 since, text schedule)
 """
@@ -20,17 +20,17 @@ from theseus_py.agent.ipc.wire import BadFrame, Unpacker
 __all__ = ["RankReport", "Reports", "Selection", "communicators_of", "read_report"]
 
 _VERSION = 1
-_MOST_RANKS = 1 << 24
-_MOST_SELECTIONS = 1024
-_LONGEST = 1 << 18  # bytes of a report
-_MOST_COMMUNICATORS = 256  # of one process
+_MAX_RANKS = 1 << 24
+_MAX_SELECTIONS = 1024
+_LONGEST = 1 << 18  # bytes per report
+_MAX_COMMUNICATORS = 256  # per process
 _ORIGINS = ("built-in", "context", "loaded")
-_NOBODY = (1 << 32) - 1
+_NO_RANK = (1 << 32) - 1
 
 
 @dataclass(frozen=True)
 class Selection:
-    """The schedule that requests of one collective and size class run: of 2^c to 2^(c+1) - 1 bytes, over all ranks."""
+    """The schedule selected for one collective and size class c (2^c to 2^(c+1) - 1 bytes over all ranks)."""
 
     collective: str
     size_class: int
@@ -42,15 +42,15 @@ class Selection:
 
 @dataclass(frozen=True)
 class RankReport:
-    """One rank's word on one communicator."""
+    """One rank's report on one communicator."""
 
     communicator: str
     name: str
     rank: int
     ranks: int
     epoch: int
-    installed: int  # position of the log
-    read: int  # likewise
+    installed: int  # a log position
+    read: int  # a log position
     agreements: int
     next_k: int
     held_back_by: int | None
@@ -63,9 +63,9 @@ class RankReport:
 
 
 def read_report(payload: bytes) -> RankReport | tuple[str, int] | None:
-    """Returns a report; communicator and rank of one that is over; None for another version's.
+    """Returns a report, or (communicator, rank) for a destroyed communicator, or None for another version.
 
-    BadFrame: its sizes or numbers cannot be.
+    Raises BadFrame if a size or number is out of range.
     """
     if len(payload) > _LONGEST:
         raise BadFrame("a report is too long")
@@ -73,8 +73,8 @@ def read_report(payload: bytes) -> RankReport | tuple[str, int] | None:
     if reader.u32() != _VERSION:
         return None
     what, communicator, rank, ranks = reader.u32(), _text(reader), reader.u32(), reader.u32()
-    if what > 1 or not rank < ranks <= _MOST_RANKS:
-        raise BadFrame("a report of a rank that cannot be")
+    if what > 1 or not rank < ranks <= _MAX_RANKS:
+        raise BadFrame("a report has an invalid rank")
     if what == 1:
         reader.end()
         return communicator, rank
@@ -83,13 +83,13 @@ def read_report(payload: bytes) -> RankReport | tuple[str, int] | None:
     next_k, held_back_by = reader.u32(), reader.u32()
     resource_bytes, resource_nodes, samples = (reader.u64() for _ in range(3))
     p50_ns, p99_ns, count = reader.u32(), reader.u32(), reader.u32()
-    if count > _MOST_SELECTIONS:
-        raise BadFrame("a report of more size classes than there are")
+    if count > _MAX_SELECTIONS:
+        raise BadFrame("a report has too many size classes")
     selections = tuple(_selection(reader) for _ in range(count))
     reader.end()
     return RankReport(
         communicator, name, rank, ranks, epoch, installed, read, agreements, next_k,
-        None if held_back_by == _NOBODY else held_back_by,
+        None if held_back_by == _NO_RANK else held_back_by,
         resource_bytes, resource_nodes, samples, p50_ns, p99_ns, selections,
     )  # fmt: skip
 
@@ -97,43 +97,43 @@ def read_report(payload: bytes) -> RankReport | tuple[str, int] | None:
 def _selection(reader: Unpacker) -> Selection:
     collective, size_class, origin, may_share = _text(reader), reader.u32(), reader.u32(), reader.u32()
     if size_class > 63 or origin >= len(_ORIGINS) or may_share > 1:
-        raise BadFrame("a report of a size class or an origin that cannot be")
+        raise BadFrame("a report has an invalid size class or origin")
     since = reader.u64()
     return Selection(collective, size_class, _text(reader), _ORIGINS[origin], bool(may_share), since)
 
 
 def _text(reader: Unpacker) -> str:
-    """A text that may have been cut inside a letter."""
+    """Decodes a text that may have been truncated inside a character."""
     return reader.raw().decode(errors="replace")
 
 
 class Reports:
-    """The newest report of each communicator of one process, so many at most."""
+    """The newest report for each communicator of one process, up to a limit."""
 
     def __init__(self) -> None:
         self._newest: dict[tuple[str, int], tuple[float, RankReport]] = {}
 
     def take(self, payload: bytes, now: float) -> None:
-        """Takes a report in at `now`, in seconds. BadFrame: see read_report."""
+        """Stores a report that arrived at `now` (seconds). Raises BadFrame like read_report."""
         report = read_report(payload)
         if isinstance(report, RankReport):
             key = report.communicator, report.rank
             self._newest.pop(key, None)
             self._newest[key] = now, report
-            if len(self._newest) > _MOST_COMMUNICATORS:
+            if len(self._newest) > _MAX_COMMUNICATORS:
                 del self._newest[next(iter(self._newest))]
         elif report is not None:
             self._newest.pop(report, None)
 
     def newest(self) -> list[tuple[float, RankReport]]:
-        """Returns when each came, and the report."""
+        """Returns each report with its arrival time."""
         return list(self._newest.values())
 
 
 def communicators_of(reports: Iterable[tuple[float, RankReport]], now: float) -> list[dict[str, Any]]:
-    """Returns what `status` says of the communicators of a host's ranks: each with its ranks and schedules.
+    """Summarises the communicators of a host's ranks for `status`, each with its ranks and schedules.
 
-    The schedules are those of the rank whose word is newest: ranks choose alike.
+    The schedules come from the newest report, since all ranks select the same ones.
     """
     by_communicator = groupby(
         sorted(reports, key=lambda each: (each[1].communicator, each[1].rank)), lambda each: each[1].communicator
@@ -168,7 +168,7 @@ def _rank_row(report: RankReport, age: float) -> dict[str, Any]:
 
 
 def _merged(selections: tuple[Selection, ...]) -> list[dict[str, Any]]:
-    """Neighbouring size classes of one schedule as one row; `since` is the newest of theirs."""
+    """Merges adjacent size classes with the same schedule into one row, with the newest `since`."""
     rows: list[dict[str, Any]] = []
     for each in sorted(selections, key=lambda each: (each.collective, each.size_class)):
         row = {

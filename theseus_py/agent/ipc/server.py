@@ -30,8 +30,8 @@ from theseus_py.agent.ipc.wire import (
 
 __all__ = ["Client", "Handler", "Server", "bind"]
 
-_MOST_CLIENTS = 4096
-_MOST_QUEUED = 128 << 20
+_MAX_CLIENTS = 4096
+_MAX_QUEUED = 128 << 20
 
 
 class Client:
@@ -44,13 +44,13 @@ class Client:
         self._loop = asyncio.get_running_loop()
         self._writing = False
         self.role = Role.COMMAND
-        self.pid = peer_pid(connection)  # the one in its hello may be of another pid namespace
+        self.pid = peer_pid(connection)  # from the kernel: the pid in HELLO may be from another pid namespace
         self.nonce = 0
         self.greeted = False
         self.flow_page: int | None = None
         self.reports = Reports()
         self.standing: Standing | None = None
-        self.told_trouble = ("", "")
+        self.reported_trouble = ("", "")
         self.turn = asyncio.Lock()  # appends of one client keep their order
 
     @property
@@ -58,7 +58,7 @@ class Client:
         return self._connection.fileno() >= 0
 
     def send(self, kind: int, payload: bytes, descriptor: int | None = None) -> None:
-        """Queues a frame. `descriptor` stays the caller's; a copy goes."""
+        """Queues a frame with a duplicate of `descriptor`. The caller keeps the original."""
         if not self.is_open:
             return
         copy = None if descriptor is None else os.dup(descriptor)
@@ -68,7 +68,7 @@ class Client:
         self.flush()
 
     def flush(self) -> None:
-        """Sends what the socket takes; a client that reads nothing is closed."""
+        """Sends as much as the socket accepts. Disconnects a client that has stopped reading."""
         try:
             while self._outbound:
                 data, descriptor = self._outbound.popleft()
@@ -92,8 +92,8 @@ class Client:
             self._outbound.clear()
             self._queued = 0
             with contextlib.suppress(OSError):
-                self._connection.shutdown(socket.SHUT_RDWR)  # the reader finds the end
-        if self._queued > _MOST_QUEUED:
+                self._connection.shutdown(socket.SHUT_RDWR)  # the reader will see end of file
+        if self._queued > _MAX_QUEUED:
             self.close()
         self._want_to_write(bool(self._outbound))
 
@@ -122,19 +122,19 @@ class Client:
 
 
 class Handler(Protocol):
-    """What the agent does for its clients. Called on the event loop; BadFrame closes the client."""
+    """The agent's callbacks for its clients. They run on the event loop; BadFrame disconnects the client."""
 
     def accepts(self, job: str, host: str) -> bool: ...
     def greet(self, client: Client) -> None: ...
     def leave(self, client: Client) -> None: ...
-    def told_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None: ...
+    def on_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None: ...
     def append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None: ...
     def query(self, client: Client, ticket: int, subject: str) -> None: ...
     def kept_log(self, descriptor: int) -> None: ...
 
 
 def bind(name: str) -> socket.socket | None:
-    """Returns a listener at an abstract name; None where another process listens there: one agent a job and host."""
+    """Returns a listener on an abstract name, or None if it is taken. This ensures one agent per job and host."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         listener.bind(name)
@@ -147,7 +147,7 @@ def bind(name: str) -> socket.socket | None:
 
 
 class Server:
-    """Accepts clients and cuts what they send into calls of the handler."""
+    """Accepts clients and dispatches their frames to the handler."""
 
     def __init__(self, listener: socket.socket, handler: Handler) -> None:
         self._listener = listener
@@ -181,7 +181,7 @@ class Server:
             except OSError:
                 return
             connection.setblocking(False)
-            if not peer_is_same_user(connection) or len(self.clients) >= _MOST_CLIENTS:
+            if not peer_is_same_user(connection) or len(self.clients) >= _MAX_CLIENTS:
                 connection.close()
                 continue
             client = Client(connection)
@@ -201,7 +201,7 @@ class Server:
             self._drop(client)
 
     def _take(self, client: Client, frames: list[Frame]) -> bool:
-        """Hands frames on; False where the client is to go. Descriptors that nobody takes are closed."""
+        """Dispatches frames and closes unclaimed descriptors. Returns False if the client must be disconnected."""
         good = True
         for frame in frames:
             try:
@@ -226,7 +226,7 @@ class Server:
         if frame.kind == Kind.HELLO and not client.greeted:
             return self._hello(client, frame)
         if not client.greeted or frame.kind not in self._kinds:
-            raise BadFrame("a message that nobody expects")
+            raise BadFrame("unexpected frame type")
         self._kinds[frame.kind](client, frame)
 
     def _hello(self, client: Client, frame: Frame) -> None:
@@ -235,7 +235,7 @@ class Server:
         job, host = reader.text(), reader.text()
         reader.end()
         if version != VERSION or role not in list(Role) or not self._handler.accepts(job, host):
-            raise BadFrame("another version, or another job")
+            raise BadFrame("the client has another version or job")
         client.role = Role(role)
         if frame.descriptor is not None:
             client.flow_page, frame.descriptor = frame.descriptor, None
@@ -246,16 +246,16 @@ class Server:
         reader = Unpacker(frame.payload)
         secret, count = reader.raw(), reader.u32()
         if not 0 < count <= 65536:
-            raise BadFrame("a list of members that cannot be")
+            raise BadFrame("invalid member list")
         hosts = [(reader.text(), reader.text()) for _ in range(count)]
         reader.end()
-        self._handler.told_members(client, secret, hosts)
+        self._handler.on_members(client, secret, hosts)
 
     def _append(self, client: Client, frame: Frame) -> None:
         reader = Unpacker(frame.payload)
         ticket, record = reader.u64(), reader.raw()
         reader.end()
-        descriptor, frame.descriptor = frame.descriptor, None  # the handler's from now on
+        descriptor, frame.descriptor = frame.descriptor, None  # the handler now owns it
         self._handler.append(client, ticket, record, descriptor)
 
     def _query(self, client: Client, frame: Frame) -> None:

@@ -15,12 +15,12 @@ from theseus_py.agent.ipc.wire import BadFrame, Unpacker
 
 __all__ = ["Standing", "read_standing", "verdicts_of"]
 
-_MOST_VERDICTS = 1024
+_MAX_VERDICTS = 1024
 
 
 @dataclass(frozen=True)
 class Standing:
-    """One process's word. `verdicts`: schedule, ranks of a communicator, and its refusal."""
+    """One process's position in the log. `verdicts` holds (schedule, communicator size, reason for rejection)."""
 
     read: int
     problem: str
@@ -28,18 +28,18 @@ class Standing:
 
 
 def read_standing(payload: bytes) -> Standing:
-    """BadFrame: it is malformed."""
+    """Parses a STANDING. Raises BadFrame if it is malformed."""
     reader = Unpacker(payload)
     read, problem, count = reader.u64(), reader.raw().decode(errors="replace"), reader.u32()
-    if count > _MOST_VERDICTS:
-        raise BadFrame(f"a standing has at most {_MOST_VERDICTS} verdicts")
+    if count > _MAX_VERDICTS:
+        raise BadFrame(f"a standing has at most {_MAX_VERDICTS} verdicts")
     verdicts = tuple((reader.u32(), reader.u32(), reader.raw().decode(errors="replace")) for _ in range(count))
     reader.end()
     return Standing(read, problem, verdicts)
 
 
 def verdicts_of(standings: Iterable[Standing]) -> dict[int, dict[int, str]]:
-    """Returns, by schedule and size of communicator, why it cannot run there; empty where it can."""
+    """Returns, by schedule and communicator size, why the schedule cannot run; empty if it can."""
     found: dict[int, dict[int, str]] = {}
     for standing in standings:
         for schedule, ranks, refusal in standing.verdicts:

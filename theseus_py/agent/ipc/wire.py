@@ -1,11 +1,11 @@
-"""What ranks (csrc/net/agent/agent_client.cc) and commands say to the node's agent, over an abstract Unix socket.
+"""The protocol between the agent and ranks (csrc/net/agent/agent_client.cc) or commands, over an abstract Unix socket.
 
 A stream of frames, little-endian: u32 length of the payload, u32 type, payload. The type's highest bit says that one
-descriptor comes along (SCM_RIGHTS); descriptors come in the order of their frames. `text` is u32 length and bytes.
-Both sides look at the other's user id (SO_PEERCRED) before anything else.
+descriptor comes along (SCM_RIGHTS); descriptors come in the order of their frames. `text` is u32 length and bytes. Both
+sides check the other's user id (SO_PEERCRED) before anything else.
 
     HELLO    ->  u32 version, u32 pid, u32 role, u64 nonce, text job, text host; with the flow page's descriptor where
-                 there is one. Nonce and ticket name an append for good: whoever asks again is not served twice.
+                 there is one. Nonce and ticket identify an append, so a repeated request is applied only once.
     WELCOME  <-  u32 version, u64 log id (0: none yet), text address, text job, text host, text folder of the plans;
                  with the log's descriptor where there is a log. Comes again whenever any of this changes.
     FOLDER   <-  to ranks, before each WELCOME: the descriptor of that folder, whose path a container may not have
@@ -14,7 +14,7 @@ Both sides look at the other's user id (SO_PEERCRED) before anything else.
     RESULT   <-  u64 ticket, u32 code (csrc/base/result.h), text sentence
     QUERY    ->  u64 ticket, text subject ("status")
     ANSWER   <-  u64 ticket, text JSON
-    REPORT   ->  how a rank is doing: reports.py; nobody answers
+    REPORT   ->  a rank's statistics (reports.py); not answered
     STANDING ->  how far a rank's process follows the log: standing.py
     KEPT_LOG ->  the descriptor of the log that an earlier agent gave the process: recovery.py
     TROUBLE  <-  to ranks, when it changes: text why the job has lost its healing, text any other warning; empty: none
@@ -53,7 +53,7 @@ __all__ = [
 VERSION = 2
 LONGEST_REQUEST = 4 << 20  # what an agent reads
 LONGEST_ANSWER = 64 << 20  # what its clients read
-_MOST_DESCRIPTORS = 8
+_MAX_DESCRIPTORS = 8
 _WITH_DESCRIPTOR = 0x80000000
 _NAME_PREFIX = "theseus-agent"
 
@@ -76,7 +76,7 @@ class Kind(enum.IntEnum):
 
 
 class Role(enum.IntEnum):
-    """Who says hello. An agent lives as long as it has ranks; commands come and go."""
+    """The kind of client. Only ranks keep an agent alive."""
 
     RANK = 0
     COMMAND = 1
@@ -84,7 +84,7 @@ class Role(enum.IntEnum):
 
 @dataclass
 class Frame:
-    """One frame; whoever takes it owns the descriptor."""
+    """One frame. Its receiver owns the descriptor."""
 
     kind: int
     payload: bytes
@@ -129,19 +129,19 @@ def encode_frame(kind: int, payload: bytes, *, descriptor: bool = False) -> byte
 
 @dataclass
 class FrameReader:
-    """Cuts what comes over a Unix socket into frames."""
+    """Splits the stream of a Unix socket into frames."""
 
     limit: int
     _bytes: bytearray = field(default_factory=bytearray)
     _descriptors: list[int] = field(default_factory=list)
 
     def receive(self, connection: socket.socket) -> list[Frame] | None:
-        """Returns the frames that are complete after one read; None at the end. BadFrame, OSError: close it."""
-        data, descriptors, flags, _ = socket.recv_fds(connection, 1 << 18, _MOST_DESCRIPTORS)
+        """Reads once and returns the complete frames; None at end of file. Raises BadFrame or OSError."""
+        data, descriptors, flags, _ = socket.recv_fds(connection, 1 << 18, _MAX_DESCRIPTORS)
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
         self._descriptors += descriptors
-        if flags & socket.MSG_CTRUNC or len(self._descriptors) > _MOST_DESCRIPTORS:
+        if flags & socket.MSG_CTRUNC or len(self._descriptors) > _MAX_DESCRIPTORS:
             raise BadFrame("too many descriptors in one message")
         if not data:
             return None
@@ -157,7 +157,7 @@ class FrameReader:
             descriptor = None
             if kind & _WITH_DESCRIPTOR:
                 if not self._descriptors:
-                    raise BadFrame("a descriptor was announced and did not come")
+                    raise BadFrame("an announced descriptor is missing")
                 descriptor = self._descriptors.pop(0)
             payload = bytes(self._bytes[HEADER.size : HEADER.size + length])
             del self._bytes[: HEADER.size + length]
@@ -165,7 +165,7 @@ class FrameReader:
         return frames
 
     def close(self) -> None:
-        """Closes descriptors that nobody took."""
+        """Closes unclaimed descriptors."""
         for descriptor in self._descriptors:
             os.close(descriptor)
         self._descriptors.clear()

@@ -1,4 +1,4 @@
-"""What this host's ranks sent, summed over their processes: what an agent tells the leader's every 20 ms."""
+"""Sums the flow counters of this host's ranks. The agent sends the sums to the leader every 20 ms."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["FlowSums"]
 
 
 class _Process:
-    """One rank's process: its page, and what its flows had counted when it was last read."""
+    """One rank process: its flow page, and the counters at the last read."""
 
     def __init__(self, descriptor: int) -> None:
         self.page = _core.FlowPage(descriptor)
@@ -22,10 +22,10 @@ class _Process:
 
 
 class FlowSums:
-    """Bytes acknowledged while data waited to go, for how long it did, and bytes that first aid sent over another rail,
-    by destination and rail; ever growing. And how many connections it keeps away now.
+    """Cumulative counters by destination and rail, and the number of connections that currently avoid the rail.
 
-    Flows of several processes share a NIC: their bytes add up, and their time is that of the one that waited longest.
+    The counters are the bytes acknowledged while backlogged, the time backlogged, and the bytes that failover sent over
+    another rail. When several processes share a NIC, their bytes add up and the longest time counts.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class FlowSums:
         self.identity = ""
 
     def read(self, pages: Iterable[tuple[int, int]]) -> None:
-        """Takes in what has been counted since the last call. `pages`: key and descriptor of each process's page."""
+        """Adds the counts since the last call. `pages` holds the key and descriptor of each process's flow page."""
         added: dict[tuple[str, int], list[int]] = {}
         self._suspect = {}
         present = set()
@@ -71,12 +71,12 @@ class FlowSums:
                 process = _Process(descriptor)
                 self._rates = [int(rate) for rate in process.page.head()["rates"]] or self._rates
             except TheseusError:
-                process = None  # of another build: its flows stay unknown
+                process = None  # a page of another build: its flows stay unknown
             self._processes[key] = process
         return self._processes[key]
 
     def rows(self) -> dict[str, Any]:
-        """Returns the sums for another agent, with the time at which they hold (this host's clock, ns)."""
+        """Returns the sums for another agent, with their timestamp (this host's clock, ns)."""
         return {
             "identity": self.identity,
             "at": time.monotonic_ns(),

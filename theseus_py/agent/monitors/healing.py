@@ -1,7 +1,7 @@
-"""Self-healing: flows of all hosts to the health of NICs, and that to schedules in the job's log.
+"""The healing monitor: estimates NIC health from the flows of all hosts and publishes schedules to the job log.
 
-Every agent sums up its ranks' flows; the leader's agent alone judges and publishes. What it publishes lies in the log,
-so that a new leader goes on where the old one was.
+Every agent sums its ranks' flows, but only the leader judges and publishes. Its decisions are in the log, so a new
+leader continues where the old one stopped.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ __all__ = ["HealingMonitor", "Observer"]
 
 _log = logging.getLogger(__name__)
 _EVENTS_KEPT = 64
-_LEARNED_SECONDS = 2.0  # between two looks at what was learned
-_PLAN_SECONDS = 120.0  # a planner that takes longer hangs, and is replaced
+_LEARNED_SECONDS = 2.0  # between two checks of the learned capacity
+_PLAN_SECONDS = 120.0  # a planner that takes longer is considered hung and is replaced
 _LONGEST_BACKOFF = 10.0
-_FAILURES_TO_TELL = 3  # in a row
-_FILLED_BY_A_PROBE = 250e6  # bytes a second that Python can push for certain
+_FAILURES_BEFORE_WARNING = 3  # consecutive failures before the user is warned
+_FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
 _SHORTEST_WINDOW = 10_000_000  # ns
-_LONGEST_WINDOW = 500_000_000  # a host that was silent for longer begins anew
+_LONGEST_WINDOW = 500_000_000  # after a longer silence, a host's window restarts
 
 
 class Observer:
-    """Turns the sums of all hosts into observations of flows, window by window. Pure: it is told everything."""
+    """Turns the sums of all hosts into flow observations, window by window. Does no I/O."""
 
     def __init__(self, hosts: list[str]) -> None:
         self.hosts = hosts
@@ -50,9 +50,9 @@ class Observer:
         self._probed: dict[Flow, int] = {}  # when the last probe ended, by the clock of its source
 
     def observe(self, rows: dict[str, dict[str, Any]]) -> dict[tuple[int, int, int], Observation]:
-        """Returns, by (source, destination, rail), what flows got since they were last looked at.
+        """Returns each flow's throughput since the last call, by (source, destination, rail).
 
-        `rows`: the latest of each host (FlowSums.rows). Flows of hosts that have nothing new are left out.
+        `rows` holds the latest FlowSums.rows of each host. Hosts without new data are omitted.
         """
         number = {str(row["identity"]): self.hosts.index(host) for host, row in rows.items() if host in self.hosts}
         seen: dict[tuple[int, int, int], Observation] = {}
@@ -77,7 +77,7 @@ class Observer:
         return seen
 
     def probes(self, rows: dict[str, dict[str, Any]], capacity: NDArray[np.float64]) -> dict[Flow, float]:
-        """Returns what probes got that are new, as part of what their references got, or of what NICs can do."""
+        """Returns new probe results as fractions of their reference probes, or of the NIC capacity."""
         seen: dict[Flow, float] = {}
         for host, row in rows.items():
             for dst, rail, rate, reference, at in row.get("probes", ()):
@@ -93,7 +93,7 @@ class Observer:
 
 @dataclass(frozen=True)
 class _PlanRequest:
-    """The arguments of `decide`, for the planner's process. Of the two rules one is given."""
+    """The arguments of `decide`, for the planner process. Exactly one of the two rules is set."""
 
     published: Published
     health: list[list[float]]
@@ -107,7 +107,7 @@ def _plan(request: _PlanRequest) -> list[Record]:
 
 
 class HealingMonitor:
-    """What the agent calls every 20 ms (agent.Monitor)."""
+    """The agent.Monitor that heals around slow NICs."""
 
     def __init__(self, agent: Agent, rule: GainRule | ThetaRule | None = None) -> None:
         self._agent = agent
@@ -124,12 +124,12 @@ class HealingMonitor:
         self._retry_at = 0.0
         self.problem = ""
         self._detected = 0
-        # A process of its own plans, since the agent has to answer meanwhile, in time for Raft.
+        # Planning runs in a separate process, so that the agent keeps meeting Raft's timeouts.
         self._planner = Worker(_plan)
         self._warming: asyncio.Future[None] | None = None
         self._learned_at = time.monotonic()
         self._due = False  # health has changed since the last decision began
-        # Of the last decisions: when it was detected, planned and in the log (this host's monotonic clock, ns).
+        # For recent decisions, the times of detection, planning and commit (this host's monotonic clock, ns).
         self.events: deque[dict[str, Any]] = deque(maxlen=_EVENTS_KEPT)
 
     def describe(self) -> dict[str, Any]:
@@ -145,17 +145,17 @@ class HealingMonitor:
         }
 
     def tick(self) -> None:
-        """Reads, tells the leader's agent, and where that is here: judges and publishes."""
+        """Reads the flows and sends them to the leader. On the leader, also judges them and publishes."""
         agent = self._agent
         self._sums.read(agent.rank_flow_pages())
         agent.exchange.publish({**self._sums.rows(), "probes": agent.prober.rows()})
         self._read_log()
         if agent.replica is None or agent.members is None or not agent.replica.is_leader:
-            self._observer = self._monitor = None  # another one judges
+            self._observer = self._monitor = None  # another agent is the leader
             self._succeeded()
             return
         hosts = [host for host, _ in agent.members.rows]
-        # Of a host that cannot be reached the last ones stay: they hold nothing new.
+        # An unreachable host keeps its last rows, which yield no new observations.
         self._rows |= agent.exchange.rows
         rows = self._rows
         if len(hosts) < 2 or any(host not in rows or not rows[host]["identity"] for host in hosts):
@@ -167,7 +167,7 @@ class HealingMonitor:
         self._warm_up(Cluster(len(hosts), rails))
         if self._observer is None or self._monitor is None:
             self._observer = Observer(hosts)
-            # Where another agent judged before, it goes on from there.
+            # Continue from the state that a previous leader published.
             known = {divmod(index, rails): value for index, value in self._published.health.items()}
             self._monitor = Monitor(len(hosts), rails, capacity, health=known, usual=self._published.capacity)
         probes = self._observer.probes(rows, self._monitor.capacity)
@@ -175,11 +175,11 @@ class HealingMonitor:
             self._due = True
             self._detected = time.monotonic_ns()
         self._ask_for_probes(self._monitor, hosts)
-        self._say_what_was_learned(self._monitor)
+        self._publish_capacity(self._monitor)
         ranks = {int(rows[host]["ranks"]) for host in hosts}
         if self._due and len(ranks) > 1:
             slow = bool((self._monitor.health < 1).any())
-            self.problem = "a NIC is slow, and plans around it need as many ranks on every host" if slow else ""
+            self.problem = "a NIC is slow, but healing needs the same number of ranks on every host" if slow else ""
         elif self._due and (self._deciding is None or self._deciding.done()) and time.monotonic() >= self._retry_at:
             self._due = False
             request = self._request(
@@ -187,8 +187,8 @@ class HealingMonitor:
             )
             self._deciding = asyncio.ensure_future(self._decide(request))
 
-    def _say_what_was_learned(self, monitor: Monitor) -> None:
-        """Now and then, and only while nothing is wrong."""
+    def _publish_capacity(self, monitor: Monitor) -> None:
+        """Publishes the learned capacity periodically, while all NICs are healthy."""
         now = time.monotonic()
         if now < self._learned_at + _LEARNED_SECONDS or (monitor.health < 1).any():
             return
@@ -197,7 +197,10 @@ class HealingMonitor:
             self._agent.propose(record)
 
     def _ask_for_probes(self, monitor: Monitor, hosts: list[str]) -> None:
-        """Where probes may not fill a NIC, each beside one of a rail that is sound at both ends."""
+        """Requests probes.
+
+        If a probe may be too slow to fill a NIC, it gets a reference rail that is healthy at both ends.
+        """
         health, capacity = monitor.health, monitor.capacity
         for src, dst, rail in monitor.probes:
             if 0 < capacity[src, rail] <= _FILLED_BY_A_PROBE:
@@ -213,9 +216,9 @@ class HealingMonitor:
         return _PlanRequest(published, health.tolist(), cluster, *rules)
 
     def _warm_up(self, cluster: Cluster) -> None:
-        """Starts the planner, also after it has died, and plans once for nothing: the solver is then there in time."""
+        """Starts or restarts the planner and runs a dummy plan, so that the solver is loaded when it is needed."""
         is_busy = any(call is not None and not call.done() for call in (self._warming, self._deciding))
-        # A decision that is due starts the planner itself; a warm-up between two would hide that they keep failing.
+        # A pending decision starts the planner itself. A warm-up between two decisions would hide repeated failures.
         if not (is_busy or self._due) and time.monotonic() >= self._retry_at and not self._planner.is_alive:
             health = np.ones((cluster.hosts, cluster.rails))
             health[0, 0] = 0.25
@@ -233,12 +236,12 @@ class HealingMonitor:
         self._failures, self.problem = 0, ""
 
     def _failed(self, error: Exception) -> None:
-        """Backs off, and tells of failures that go on."""
+        """Backs off, and reports repeated failures."""
         self._failures += 1
         self._retry_at = time.monotonic() + min(_LONGEST_BACKOFF, 0.1 * 2 ** min(self._failures, 10))
         why = f"the agent cannot publish schedules around slow NICs: {str(error) or 'its planner does not answer'}"
         _log.warning("%s", why)
-        if self._failures >= _FAILURES_TO_TELL:
+        if self._failures >= _FAILURES_BEFORE_WARNING:
             self.problem = why
 
     def close(self) -> None:
@@ -250,7 +253,7 @@ class HealingMonitor:
 
     def _read_log(self) -> None:
         path = self._agent.log_path
-        if self._files_seen != self._agent.log_files:  # the log has begun anew, or is written anew
+        if self._files_seen != self._agent.log_files:  # the log was restarted or rewritten
             self._files_seen, self._reader, self._published = self._agent.log_files, None, Published()
         if self._reader is None:
             if not path.exists():
@@ -258,7 +261,7 @@ class HealingMonitor:
             try:
                 self._reader = _core.SharedLogReader(str(path))
             except TheseusError:
-                return  # half made
+                return  # the file is incomplete
         while (record := self._reader.next()) is not None:
             before = self._published.healing
             self._published.take(_core.decode_record(record))
@@ -266,7 +269,7 @@ class HealingMonitor:
                 self.events[-1] |= {"in_log": time.monotonic_ns(), "map": self._published.healing}
 
     async def _decide(self, request: _PlanRequest) -> None:
-        """Plans, then proposes what came of it. What fails, or is refused, is decided again."""
+        """Plans and proposes the resulting records. A decision that fails or is rejected is repeated."""
         detected = self._detected
         try:
             records = await asyncio.wait_for(self._planner.call(request), _PLAN_SECONDS)
@@ -283,6 +286,6 @@ class HealingMonitor:
 
 
 def _capacity(rows: dict[str, Any], hosts: list[str], rails: int) -> Any:
-    """Bytes a second of each NIC, where all hosts say so; None: to be learned."""
+    """Each NIC's bytes per second if all hosts report it; None if it must be learned."""
     rates = np.array([rows[host]["rates"][:rails] for host in hosts], dtype=np.float64)
     return rates if (rates > 0).all() else None

@@ -29,7 +29,7 @@ _RETRY_SECONDS = 0.5
 
 
 class Bodies:
-    """The plans that this host has, and those that it still wants."""
+    """The plans that this host has or is still fetching."""
 
     def __init__(self, folder: Path, channel: Channel, on_arrival: Callable[[], None] = lambda: None) -> None:
         self._folder = folder
@@ -50,7 +50,7 @@ class Bodies:
         return sorted(self._wanted)
 
     def store(self, body_hash: int, body: bytes) -> None:
-        """Keeps a plan. InvalidArgument: its hash is another one; SystemError_: no room."""
+        """Stores a plan. Raises InvalidArgument if the hash differs, and SystemError_ if the disk is full."""
         if _core.hash_plan(body) != body_hash:
             raise InvalidArgument(f"the plan's bytes do not have the hash {body_hash:016x} that its record names")
         if self.has(body_hash):
@@ -67,7 +67,7 @@ class Bodies:
             raise SystemError_(f"the agent has no room for a plan of {len(body)} bytes: {error}") from error
 
     def want(self, body_hash: int, size: int) -> None:
-        """Fetches a plan, in the background and until it is here."""
+        """Fetches a plan in the background, retrying until it arrives."""
         if not self.has(body_hash) and body_hash not in self._wanted and size <= LONGEST_BODY:
             self._wanted[body_hash] = asyncio.ensure_future(self._fetch(body_hash, size))
 
@@ -109,7 +109,7 @@ class Bodies:
         return bytes(body) if len(body) == size else None
 
     def on_fetch(self, host: str, payload: bytes) -> None:
-        """Answers a FETCH. struct.error: it was none."""
+        """Answers a FETCH. Raises struct.error if it is malformed."""
         request, body_hash, offset = _FETCH.unpack(payload)
         total, piece = 0, b""
         with contextlib.suppress(OSError), self.path(body_hash).open("rb") as file:
@@ -118,7 +118,7 @@ class Bodies:
         self._channel.send(host, Kind.CHUNK, _CHUNK.pack(request, total) + piece)
 
     def on_chunk(self, payload: bytes) -> None:
-        """Takes a CHUNK. struct.error: it was none."""
+        """Handles a CHUNK. Raises struct.error if it is malformed."""
         request, total = _CHUNK.unpack_from(payload)
         answer = self._answers.get(request)
         if answer is not None and not answer.done():
@@ -126,12 +126,12 @@ class Bodies:
 
 
 def read_descriptor(descriptor: int, size: int) -> bytes:
-    """Returns the `size` bytes of a client's file, read and not mapped: it may be cut short at any time.
+    """Returns the `size` bytes of a client's file. It reads instead of mapping, since the client may truncate it.
 
-    InvalidArgument: it has another size, or is too long.
+    Raises InvalidArgument if the file has another size or is too long.
     """
     if not 0 < size <= LONGEST_BODY:
-        raise InvalidArgument(f"a plan of {size} bytes cannot be: at most {LONGEST_BODY} are taken")
+        raise InvalidArgument(f"invalid plan size of {size} bytes: the limit is {LONGEST_BODY}")
     try:
         body = bytearray()
         while len(body) <= size:

@@ -42,7 +42,7 @@ _PROTOCOL = Protocol(
 )
 _TO_ACCEPTOR, _TO_CONNECTOR, _PROBE_KEY = b"to acceptor", b"to connector", b"of a probe"  # purposes of keys
 _PING_SECONDS = 0.1
-# A link over a NIC that died is made anew over another one before Raft elects another leader (replica.py).
+# Short enough that a link over a dead NIC reconnects over another before Raft elects a new leader (replica.py).
 _DEAD_SECONDS = 0.8
 _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
@@ -71,10 +71,10 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Reads what `str` gives. ValueError: it is none."""
+        """Parses the text form. Raises ValueError."""
         hosts, _, port = text.rpartition(":")
         if not hosts or not port.isdigit() or not 0 < int(port) < 65536:
-            raise ValueError(f"'{text}' is not where an agent listens")
+            raise ValueError(f"invalid agent address '{text}': expected e.g. 10.0.0.1,10.1.0.1:4000")
         return cls(hosts.split(","), int(port))
 
     @property
@@ -92,7 +92,7 @@ def key_of(job: str, secret: bytes) -> bytes:
 
 
 def listen_sockets(addresses: Sequence[str], port: int) -> list[socket.socket]:
-    """Returns a listener on each address, all at one port, which the system picks where `port` is 0. OSError: taken."""
+    """Returns a listener on each address, all on one port (0: any). Raises OSError if the port is in use."""
     for _ in range(_PORT_ATTEMPTS - 1 if port == 0 else 0):
         with contextlib.suppress(OSError):  # the port that the first address got is taken on another one
             return _listen_all(addresses, port)
@@ -120,7 +120,7 @@ class _Link:
 
 @dataclass(frozen=True)
 class ProbeEnd:
-    """One end of a connection that measures its path. `key`: for tags of what the acceptor says of it."""
+    """One end of a probe connection. `key` authenticates the acceptor's measurement."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -139,7 +139,7 @@ class Channel:
     ) -> None:
         self._host = host
         self._on_up, self._on_down, self._on_frame = on_up, on_down, on_frame
-        self.on_probe: Callable[[ProbeEnd], Awaitable[None]] | None = None  # serves one to its end
+        self.on_probe: Callable[[ProbeEnd], Awaitable[None]] | None = None  # serves one probe connection
         self._key: bytes | None = None
         self._members: frozenset[str] = frozenset()
         self._links: dict[str, _Link] = {}
@@ -152,7 +152,7 @@ class Channel:
             self._servers.append(await asyncio.start_server(self._accept, sock=listener, limit=2 * LONGEST_FRAME))
 
     def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address]) -> None:
-        """Takes connections of members from now on, and keeps one to each of `dial`. Once."""
+        """Starts accepting members' connections, and maintains one to each host in `dial`. Call it once."""
         self._key, self._members = key, members
         for host, address in dial.items():
             self._spawn(self._keep(host, address))
@@ -162,7 +162,7 @@ class Channel:
         self._key, self._members = None, frozenset()
         for host in list(self._links):
             self._drop(self._links[host])
-        # More than once where need be: before Python 3.12, wait_for() can swallow a cancellation.
+        # Cancel repeatedly: before Python 3.12, wait_for() can swallow a cancellation.
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
@@ -174,7 +174,7 @@ class Channel:
             server.close()
 
     def send(self, host: str, kind: int, payload: bytes) -> bool:
-        """Sends if there is a connection, and says so."""
+        """Sends a frame if the host is connected, and returns whether it did."""
         link = self._links.get(host)
         if link is None:
             return False
@@ -215,8 +215,8 @@ class Channel:
             for ip in [*ips, None]:
                 if ip is not None:
                     dials.add(asyncio.ensure_future(self._dial(host, ip, port)))
-                patience = _HANDSHAKE_SECONDS if ip is None else _NEXT_SECONDS
-                done, dials = await asyncio.wait(dials, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+                timeout = _HANDSHAKE_SECONDS if ip is None else _NEXT_SECONDS
+                done, dials = await asyncio.wait(dials, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 if found := [dial for dial in done if dial.exception() is None]:
                     return found[0].result()
                 if not dials and ip == ips[-1]:
@@ -280,7 +280,7 @@ class Channel:
     async def _run(self, link: _Link) -> None:
         """Takes frames until the connection ends or is silent for too long."""
         if (old := self._links.get(link.host)) is not None:
-            self._drop(old)  # the other side has started anew
+            self._drop(old)  # the peer has restarted
         self._links[link.host] = link
         self._on_up(link.host)
         pinger = asyncio.ensure_future(self._ping(link))

@@ -1,6 +1,6 @@
-"""What the agents' monitors tell each other: small dicts, from every agent to the leader's, the latest only.
+"""Sends each monitor's latest counters (`rows`) to the leader.
 
-Nothing queues: while a host's last rows are still under way, newer ones take the place of those that wait.
+Nothing is queued: while a host's previous rows are in flight, newer rows replace the waiting ones.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _LONGEST_ROWS = 1 << 20
 
 
 class Exchange:
-    """One agent's part. At the leader's agent `rows` has the latest of every host, its own among them."""
+    """One agent's end of the exchange. On the leader, `rows` holds the latest rows of every host."""
 
     def __init__(self, host: str, channel: Channel) -> None:
         self._host = host
@@ -26,7 +26,7 @@ class Exchange:
         self._latest: Rows | None = None
 
     def publish(self, rows: Rows) -> None:
-        """Says what holds here now: anything JSON. It goes out with the next `send`."""
+        """Sets this host's rows, a JSON object. The next `send` transmits them."""
         self._latest = rows
 
     def send(self, leader: str | None) -> None:
@@ -44,7 +44,7 @@ class Exchange:
         self._latest = None
 
     def receive(self, host: str, payload: bytes) -> None:
-        """Takes another agent's rows. ValueError: they are none."""
+        """Stores another agent's rows. Raises ValueError if they are malformed."""
         if len(payload) > _LONGEST_ROWS:
             raise ValueError(f"rows of {len(payload)} bytes are too long")
         try:
@@ -52,7 +52,7 @@ class Exchange:
         except RecursionError:
             raise ValueError("rows are nested too deeply") from None
         if not isinstance(rows, dict):
-            raise ValueError("rows are a dict")
+            raise ValueError("rows must be a JSON object")
         self.rows[host] = rows
 
     def forget(self, host: str) -> None:

@@ -1,16 +1,16 @@
-"""Agents measure NICs that no rank uses: what is left out of plans shows nothing, and trying it in one hurts.
+"""Probes measure NICs that no plan uses. Such NICs produce no flow data, and trying one in a plan slows the job.
 
 The leader's agent asks for a probe of a flow (source host, destination host, rail). The source's agent opens a
-connection from its own address of that rail to the destination's, sends up to PROBE_BYTES, and hears how fast they
-came in; at once afterwards it does the same over a reference, a rail thought healthy, so that the ratio of both says
-what is left of the NIC, whatever a Python program can push. Over the connections (channel.py, purpose "probe"):
+connection from its own address of that rail to the destination's, sends up to PROBE_BYTES, and learns how fast they
+arrived. It then repeats this over a reference rail that is considered healthy. The ratio gives the NIC's health
+regardless of how fast Python can send. Over the connections (channel.py, purpose "probe"):
 
     source      -> u32 milliseconds that it waits for; then zeros
     destination -> u64 bytes that count, u64 ns that they took, u64 bytes in all, u64 bytes/s that its NIC took in from
                    others, 16 bytes of HMAC-SHA256 over these
 
-Among the flows of ranks a probe gets little (measured: 1/26 of a NIC beside four of them). So what others get through
-the busier of its NICs counts for a reference, and a probe of a NIC that others keep busy says nothing.
+A probe that competes with ranks gets little bandwidth (measured: 1/26 of a NIC beside four flows). The other traffic on
+the busier NIC is therefore added to a reference, and a probe of a busy NIC is discarded.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ __all__ = ["PROBE_BYTES", "PROBE_SECONDS", "Measured", "Prober", "Request", "Tur
 
 _log = logging.getLogger(__name__)
 PROBE_BYTES = 512 << 10
-# Buckets let bursts through (128 KiB and a packet of 64 KiB in our testbeds), which are not to count.
+# Token buckets let bursts through (128 KiB plus a 64 KiB packet in our testbeds), which must not be counted.
 _BURST_BYTES = 256 << 10
 PROBE_SECONDS = 0.5  # one connection, from its first packet to the answer
-_ANSWER_SECONDS = 0.05  # of these, what the answer has to come back
+_ANSWER_SECONDS = 0.05  # the part of it that is reserved for the answer
 _INTERVAL_SECONDS = 1.0
-_ASKED_SECONDS = 0.1  # a flow is still wanted that long after it was last asked for
-_LOST_SECONDS = 2 * PROBE_SECONDS + 1.0  # after that, a probe that nobody reported ended long ago
+_ASKED_SECONDS = 0.1  # a request for a flow stays valid this long
+_LOST_SECONDS = 2 * PROBE_SECONDS + 1.0  # an unreported probe is considered finished after this time
 _KEPT_NS = 5_000_000_000
 _CHUNK = bytes(64 << 10)
-# What waits in a socket has not crossed the NIC: bounds both what a probe leaves behind and how far bursts mislead it.
+# A small socket buffer bounds both the data that a probe leaves behind and the error from bursts.
 _SOCKET_BYTES = 128 << 10
 _BUDGET = struct.Struct("<I")
 _ANSWER = struct.Struct("<QQQQ")
 _TAG = 16
 _REQUEST = struct.Struct("<HH")
 _NO_REFERENCE = 0xFFFF
-_HEADERS = 1.06  # times the data, that a NIC carries: acknowledgements of the other way included
-_CROWDED = 0.25  # of what a probe got, for others: it was not alone
-_MUCH = 0.5  # of the reference, that a NIC carried in all: it was others who took the rest
+_HEADERS = 1.06  # wire bytes per payload byte, including the reverse direction's acknowledgements
+_CROWDED = 0.25  # other traffic above this fraction of a probe's rate means contention
+_MUCH = 0.5  # total NIC load, relative to the reference, above which contention explains a slow probe
 _FAILURES = (OSError, TimeoutError, asyncio.TimeoutError, EOFError)
 
 
@@ -64,17 +64,17 @@ class Request(NamedTuple):
     reference: int | None = None
 
     def encode(self) -> bytes:
-        """Returns the payload of Kind.PROBE; who gets it is the source."""
+        """Returns the payload of Kind.PROBE. Its receiver is the source of the probe."""
         reference = _NO_REFERENCE if self.reference is None else self.reference
         return _REQUEST.pack(self.rail, reference) + self.dst.encode()
 
     @classmethod
     def decode(cls, src: str, payload: bytes) -> Request:
-        """Reads what `encode` gave. ValueError, struct.error: it is none."""
+        """The inverse of `encode`. Raises ValueError or struct.error."""
         rail, reference = _REQUEST.unpack_from(payload)
         dst = payload[_REQUEST.size :].decode()
         if rail in (reference, _NO_REFERENCE) or dst in ("", src):
-            raise ValueError("a probe is from one host to another, and its reference another rail")
+            raise ValueError("a probe needs two different hosts, and a reference on another rail")
         return cls(src, dst, rail, None if reference == _NO_REFERENCE else reference)
 
     @property
@@ -89,7 +89,7 @@ class Request(NamedTuple):
 
 
 class Turns:
-    """Who may probe when: a flow once a second, a NIC in one probe at a time, who waited longest first. Pure."""
+    """Schedules probes: one per flow and second, one per NIC at a time, longest waiter first. Does no I/O."""
 
     def __init__(self) -> None:
         self._asked: dict[Request, float] = {}
@@ -97,7 +97,7 @@ class Turns:
         self._running: dict[Request, float] = {}
 
     def take(self, request: Request, now: float) -> bool:
-        """Returns whether it begins now (seconds). Whoever is told so calls `done` at its end."""
+        """Returns whether the probe may start at `now` (seconds). If so, the caller must call `done` afterwards."""
         self._asked = {each: at for each, at in self._asked.items() if now - at < _ASKED_SECONDS} | {request: now}
         self._running = {each: at for each, at in self._running.items() if now - at < _LOST_SECONDS}
         if not self._is_due(request, now) or any(request.nics & each.nics for each in self._running):
@@ -119,21 +119,21 @@ class Turns:
 
 
 def goodput(arrivals: list[tuple[int, int]], now: int) -> tuple[int, int]:
-    """Returns bytes, and the ns that they took, from when bytes came in (ns, sum so far; first (begin, 0)).
+    """Returns bytes and their duration in ns, from arrival samples (ns, total so far) that start with (begin, 0).
 
-    What may have been a burst does not count: the first half of what came by `now`.
+    The first half of the bytes received by `now` is ignored, because it may have been a burst.
     """
     total = arrivals[-1][1]
     end = arrivals[-1][0] if total >= PROBE_BYTES else now
     skipped = min(_BURST_BYTES, total // 2)
     begin, before = next(arrival for arrival in arrivals if arrival[1] >= skipped)
-    if before == total:  # one piece is all there is
+    if before == total:  # everything arrived at once
         begin, before = arrivals[0]
     return total - before, max(1, end - begin)
 
 
 class Measured(NamedTuple):
-    """Bytes a second of one probe, and of others through the busier one of its two NICs meanwhile."""
+    """The bytes per second of one probe, and of other traffic on the busier of its two NICs."""
 
     rate: float
     others: float
@@ -144,7 +144,7 @@ class Measured(NamedTuple):
 
 
 def left_of(probe: Measured, reference: Measured | None) -> tuple[float, float | None] | None:
-    """Returns bytes/s of the probe and of the reference; None where they say nothing of the probe's NICs."""
+    """Returns the bytes/s of the probe and of the reference; None if the measurement is inconclusive."""
     if reference is None:
         return probe.rate, None
     most = sum(reference) if reference.crowded else reference.rate
@@ -154,14 +154,14 @@ def left_of(probe: Measured, reference: Measured | None) -> tuple[float, float |
 
 
 class _Meter:
-    """What others get through the NIC of an address from now on: sent (0) or received (1)."""
+    """Measures other traffic on the NIC with an address, in one direction: sent (0) or received (1)."""
 
     def __init__(self, count: Callable[[], Traffic | None], way: int) -> None:
         self._count, self._way = count, way
         self._before, self._begin = count(), time.monotonic_ns()
 
     def rate(self, own: int) -> float:
-        """Returns bytes a second but for `own` bytes; 0 where the NIC is not known."""
+        """Returns the bytes per second excluding `own` bytes; 0 if the NIC is unknown."""
         after, ns = self._count(), time.monotonic_ns() - self._begin
         if self._before is None or after is None:
             return 0.0
@@ -169,7 +169,7 @@ class _Meter:
 
 
 class Prober:
-    """One agent's part: asks (at the leader's), probes, answers probes, and keeps what came out."""
+    """Requests probes (on the leader), sends and answers them, and keeps the results."""
 
     def __init__(
         self,
@@ -178,9 +178,9 @@ class Prober:
         address_of: Callable[[str], Address | None],
         traffic: Callable[[str], Traffic | None] = traffic_of,
     ) -> None:
-        """`address_of`: where a host's agent listens; None: unknown, or nothing that a probe could tell of.
+        """`address_of` returns the address of a host's agent, or None if it is unknown or cannot be probed.
 
-        `traffic`: bytes that the NIC of an address sent and received so far.
+        `traffic` returns the bytes that the NIC with an address has sent and received.
         """
         self._host = host
         self._channel = channel
@@ -194,9 +194,9 @@ class Prober:
         channel.on_probe = self.answer
 
     def want(self, src: str, dst: str, rail: int, reference: int | None = None) -> None:
-        """Has `src` probe its flow to `dst` over `rail`, if it is its turn: say it as often as you like.
+        """Asks `src` to probe its flow to `dst` over `rail` when that is due. May be called repeatedly.
 
-        Nothing happens where the rails' addresses are not known.
+        Does nothing if the rail addresses are unknown.
         """
         request = Request(src, dst, rail, reference)
         if src == dst or rail == reference or not self._has_paths(request):
@@ -209,30 +209,30 @@ class Prober:
             self._turns.done(request)
 
     def on_probe(self, host: str, payload: bytes) -> None:
-        """Takes Kind.PROBE of the leader's agent. ValueError, struct.error: it cannot be."""
+        """Handles the leader's Kind.PROBE. Raises ValueError or struct.error if it is malformed."""
         request = Request.decode(self._host, payload)
         if not self._has_paths(request):
-            raise ValueError("a probe to nowhere")
+            raise ValueError("a probe has an unknown destination")
         self._begin(request, lambda: self._channel.send(host, Kind.PROBED, payload))
 
     def on_probed(self, host: str, payload: bytes) -> None:
-        """Takes Kind.PROBED: a host is done with what it was asked for. ValueError, struct.error: it cannot be."""
+        """Handles Kind.PROBED: a host has finished a probe. Raises ValueError or struct.error if it is malformed."""
         self._turns.done(Request.decode(host, payload))
 
     def rows(self) -> list[list[Any]]:
         """Returns [destination, rail, bytes/s, bytes/s of the reference, when (ns, this host's monotonic clock)].
 
-        The latest of each flow from here that is not older than 5 s. 0 bytes/s: nothing came through in half a second.
-        The reference's is None where none was asked for, else above 0: where it fails, too, there is no result, nor
-        where others crowded the probe out.
+        There is one row for the latest probe of each outgoing flow in the last 5 s. A rate of 0 means that nothing
+        arrived in half a second. The reference's rate is None if none was requested, and positive otherwise. A probe
+        has no row if its reference failed too or if other traffic crowded it out.
         """
         oldest = time.monotonic_ns() - _KEPT_NS
         self._results = {flow: result for flow, result in self._results.items() if result[2] >= oldest}
         return [[*flow, *result] for flow, result in self._results.items()]
 
     async def stop(self) -> None:
-        """Ends what is under way, and forgets what was found."""
-        while self._tasks:  # more than once where need be, as in Channel.leave
+        """Cancels running probes and forgets all results."""
+        while self._tasks:  # cancel repeatedly, as in Channel.leave
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks, timeout=PROBE_SECONDS)
@@ -247,7 +247,7 @@ class Prober:
         return all(self._path(request.src, request.dst, rail) is not None for rail in rails)
 
     def _path(self, src: str, dst: str, rail: int) -> tuple[str, str, int] | None:
-        """Returns own address, theirs and their port on a rail."""
+        """Returns the local address, the peer's address and the peer's port on a rail."""
         here, there = self._address_of(src), self._address_of(dst)
         if here is None or there is None or not 0 <= rail < min(len(here.addresses), len(there.addresses)):
             return None
@@ -286,7 +286,7 @@ class Prober:
                 self._results[flow] = (*left, time.monotonic_ns())
 
     async def _measure(self, request: Request, rail: int) -> Measured:
-        """Rate 0: nothing comes through. PermissionError: who listens there is none of ours."""
+        """Returns rate 0 if nothing arrives. Raises PermissionError if the listener fails authentication."""
         path = self._path(request.src, request.dst, rail)
         if path is None:
             return Measured(0.0, 0.0)  # the members have changed
@@ -300,13 +300,13 @@ class Prober:
         return Measured(there.rate, max(meter.rate(own), there.others))
 
     async def _push(self, source: str, ip: str, port: int) -> tuple[Measured, int]:
-        """Returns what the destination says of one probe, and how many bytes got there."""
+        """Returns the destination's measurement of one probe, and the bytes that arrived."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + PROBE_SECONDS - _ANSWER_SECONDS
         end = await self._channel.open_probe(source, ip, port)
         raw = end.writer.get_extra_info("socket")
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
-        # What has not gone by the end never goes: a slow NIC is not to be burdened any longer.
+        # Discard unsent data on close, so that it does not keep loading a slow NIC.
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         end.writer.write(_BUDGET.pack(max(0, int((deadline - loop.time()) * 1e3))))
         sender = asyncio.ensure_future(_send(end.writer))
@@ -323,7 +323,7 @@ class Prober:
     # --- At the destination.
 
     async def answer(self, end: ProbeEnd) -> None:
-        """Serves one probe of another agent to its end. OSError, TimeoutError, EOFError: it broke off."""
+        """Serves one probe of another agent. Raises OSError, TimeoutError or EOFError if it is interrupted."""
         raw = end.writer.get_extra_info("socket")
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
         head = await asyncio.wait_for(end.reader.readexactly(_BUDGET.size), PROBE_SECONDS)
@@ -335,7 +335,7 @@ class Prober:
         own = arrivals[-1][1]
         payload = _ANSWER.pack(*goodput(arrivals, time.monotonic_ns()), own, int(meter.rate(own)))
         end.writer.write(payload + _tag(end, payload))
-        # To close with bytes unread would reset the connection, and might take the answer along.
+        # Closing with unread bytes would reset the connection and could lose the answer.
         await asyncio.wait_for(_collect(end.reader, arrivals, PROBE_BYTES + 1), PROBE_SECONDS)
 
 

@@ -1,4 +1,4 @@
-"""What NICs carry, whoever sends it: the kernel's counters."""
+"""The kernel's byte counters of the NICs, which include the traffic of all processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _COUNTERS = Path("/proc/self/net/dev")
 
 
 def traffic_of(address: str) -> Traffic | None:
-    """Returns what went through the NIC of this host that has an address; None where that cannot be told."""
+    """Returns the counters of the local NIC with this address; None if they are unavailable."""
     name = _names().get(address)
     try:
         lines = [] if name is None else _COUNTERS.read_text().splitlines()

@@ -1,10 +1,10 @@
-"""What the agents agreed on, in order: applied to the job's log, and written where the ranks read it.
+"""Applies committed Raft entries to the job log and writes it where the ranks read it.
 
-An entry is a byte and its body: `B`, a log id (the first one begins the log, later ones say nothing); `R`, a ticket
-and a record; `S`, a log id, an index and a record that is restored if the log ends just there.
-Every agent applies the same entries to the same log and refuses the same ones; a refused record leaves
-nothing behind but its ticket's result. A ticket that comes twice, because whoever proposed it did not
-hear of its fate, counts once.
+An entry is a type byte and a body. `B` has a log id; the first one begins the log, and later ones are ignored. `R` has
+a ticket and a record. `S` has a log id, an index and a record, which is restored if the log ends at that index.
+
+All agents apply the same entries to the same log, so they reject the same ones. A rejected record leaves only its
+ticket's result. A ticket that is proposed again because its result was lost counts once.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def restored(log_id: int, index: int, record: bytes) -> bytes:
 
 
 class JobState:
-    """The log so far. `on_log()` is called when it begins, `on_record(record)` for each that is taken."""
+    """The job log. `on_log()` is called when it begins, and `on_record(record)` for each accepted record."""
 
     def __init__(
         self, path: Path, on_log: Callable[[], None], on_record: Callable[[bytes], None], capacity: int = 64 << 20
@@ -50,7 +50,7 @@ class JobState:
         self._on_log, self._on_record = on_log, on_record
         self.context: _core.ContextLog | None = None
         self.writer: _core.SharedLogWriter | None = None
-        self.frozen: str | None = None  # why what ranks see stands still
+        self.frozen: str | None = None  # why ranks see no new records
         self.outcomes: dict[bytes, Outcome] = {}
         self._waiting: dict[bytes, Callable[[Outcome], None]] = {}
         self._unwritten: deque[tuple[int, bytes]] = deque()
@@ -86,7 +86,7 @@ class JobState:
         self.outcomes.clear()
 
     def apply(self, entry: bytes) -> None:
-        """Takes the next entry, which may be anything."""
+        """Applies the next entry, which is untrusted."""
         kind, body = entry[:1], entry[1:]
         if kind == b"B" and len(body) == 8:
             self._begin(struct.unpack("<Q", body)[0])
@@ -127,7 +127,7 @@ class JobState:
             callback(outcome)
 
     def flush(self) -> None:
-        """Writes what ranks cannot read yet. Call it now and then: a full disk may have room again."""
+        """Writes the records that ranks cannot read yet. Call it periodically, since a full disk may recover."""
         if self.context is None or self._replays or self._forked:
             return
         try:
@@ -166,7 +166,7 @@ class JobState:
             raise InvalidUsage("the job's log was frozen before: agents' logs have forked")
 
     def freeze(self, reason: str) -> None:
-        """Lets ranks see nothing more of this log."""
+        """Stops showing new records of this log to the ranks."""
         self._forked = True
         self.frozen = reason
         if self.writer is not None:

@@ -1,12 +1,12 @@
-"""Raft's memory on disk, in the shape that pysyncobj wants.
+"""Raft's persistent state, with the interface that pysyncobj expects.
 
-Written by write(), not through a mapping: a full disk is an OSError, and no signal. What was acknowledged survives the
-end of the process; what was half written when it was killed was not acknowledged, and is cut off.
+The journal uses write() instead of a mapping, so a full disk raises OSError instead of a signal. Acknowledged entries
+survive a crash of the process. A partly written entry was not acknowledged, and is truncated.
 
-pysyncobj cuts off whatever stands behind the entries that a leader's message is about, and appends those again, even
-where they are the same. In between a follower would forget entries that were counted as its own, and vote for somebody
-who lacks them. So what is cut off is only set aside: entries that come again take their place again, another one in
-their place drops them for good, and `settle` puts back what nobody contradicted.
+pysyncobj truncates the log at the entries of a leader's message and appends them again, even if they are unchanged. In
+between, a follower would forget entries that it has acknowledged, and could vote for a candidate that lacks them.
+Truncated entries are therefore only set aside: an identical entry restores one, a different entry drops them, and
+`settle` restores those that were not contradicted.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ class FileJournal:
     """Entries in one file, term and vote in another; all entries are in memory, too."""
 
     def __init__(self, folder: Path) -> None:
-        """Opens it, or begins it. OSError: no room, no permission."""
+        """Opens or creates the journal. Raises OSError."""
         self._meta_path = folder / "vote"
         self._file = os.open(folder / "journal", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._entries: list[Entry] = []
         self._ends: list[int] = []  # of each entry in the file
-        self._aside: list[Entry] = []  # behind the entries, in the file, too
+        self._aside: list[Entry] = []  # truncated entries that are still in the file
         self._load()
         meta = self._load_meta()
         self._term: int = meta.term
         self._vote: str | None = meta.vote
-        # Committed entries beyond the file's end would be waited for in vain.
+        # Raft would wait forever for committed entries beyond the end of the file.
         last = self._entries[-1][1] if self._entries else 1
         self._commit: int = max(1, min(meta.commit, last))
         self._saved = True
@@ -83,7 +83,7 @@ class FileJournal:
         self._saved = True
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Appends an entry. OSError: no room; the journal is as before."""
+        """Appends an entry. On OSError (a full disk) the journal is unchanged."""
         command = bytes(command)
         if self._aside:
             if self._aside[0] == (command, idx, term):
@@ -117,7 +117,7 @@ class FileJournal:
         del self._ends[entryFrom:]
 
     def settle(self) -> None:
-        """Puts back what was set aside and not contradicted. After each message."""
+        """Restores the entries that were set aside and not contradicted. Call it after each message."""
         self._take_back(len(self._aside))
 
     def _take_back(self, count: int) -> None:
@@ -141,7 +141,10 @@ class FileJournal:
         return len(self._entries)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Notes what is committed; on disk within a second, as a replay only starts from less."""
+        """Records the commit index.
+
+        It may reach the disk a second later, since a stale value only delays the replay.
+        """
         if raftCommitIndex != self._commit:
             self._commit = raftCommitIndex
             self._saved = False
@@ -150,7 +153,7 @@ class FileJournal:
         return self._commit
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Notes term and vote, on disk before anybody is told. OSError: no room."""
+        """Writes the term and vote to disk before any message mentions them. Raises OSError."""
         self._term, self._vote = term, votedForNodeId
         self._save_meta()
 

@@ -1,4 +1,4 @@
-"""Who takes part in a job: each host's agent, where it listens, and the secret that they share."""
+"""The members of a job: each host's agent, its address, and the shared secret."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ _SHORTEST_SECRET = 16
 
 @dataclass(frozen=True)
 class Members:
-    """The same on every host, in the same order: the first ones vote."""
+    """The member list has the same order on every host. The first members are the voters."""
 
     secret: bytes = field(repr=False)
     rows: tuple[tuple[str, str], ...]  # host, address
 
     @classmethod
     def of(cls, secret: bytes, rows: list[tuple[str, str]]) -> Members:
-        """Returns them. ValueError: a secret that can be guessed, a host twice, an address that is none."""
+        """Validates a member list. Raises ValueError for a short secret, a duplicate host or an invalid address."""
         if len(secret) < _SHORTEST_SECRET:
             raise ValueError(f"a job's secret has at least {_SHORTEST_SECRET} bytes")
         if len({host for host, _ in rows}) != len(rows):
-            raise ValueError("a host stands twice among the members")
+            raise ValueError("a host appears twice in the member list")
         for _, address in rows:
             Address.parse(address)
         return cls(secret, tuple(rows))
@@ -55,7 +55,7 @@ class Members:
         return dict(self.rows).get(host)
 
     def to_dial(self, host: str) -> dict[str, Address]:
-        """Returns whom a host's agent connects to: the voters that stand before it."""
+        """Returns the agents that a host's agent connects to: the voters that precede it."""
         place = [each for each, _ in self.rows].index(host)
         before = {each for each, _ in self.rows[:place]}
         return {each: Address.parse(address) for each, address in self.rows if each in before and each in self.voters}

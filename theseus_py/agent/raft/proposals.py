@@ -1,7 +1,7 @@
-"""From a record that somebody wants to one that all agents have, or a reason why not.
+"""Validates a record and proposes it until it is committed or rejected.
 
-What can be seen from the record alone is looked at here, before anybody else hears of it: its form, its policies, its
-plan. What depends on the log (names, ranges, cycles) is decided when it is applied, by all agents alike.
+Checks that need only the record (its form, policies and plan) run here, before other agents see it. Checks that depend
+on the log (names, ranges, cycles) run on all agents when the record is applied.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ __all__ = ["ANSWER_SECONDS", "Proposals"]
 
 # How long an append may take to be agreed on; csrc/net/agent/agent_client.cc waits a little longer.
 ANSWER_SECONDS = 6.0
-# A job's first records wait so long after the agent's start for the agents to meet and begin the log.
+# For this long after the agent's start, records wait for the agents to connect and begin the log.
 _START_UP_SECONDS = 25.0
-# A proposal that nobody speaks of any more is made again.
-_AGAIN_SECONDS = 0.7
+# A proposal without a result is repeated after this time.
+_REPROPOSE_SECONDS = 0.7
 _SOON_SECONDS = 0.05
 
 
 class Proposals:
-    """Takes records to agreement."""
+    """Validates and proposes records."""
 
     def __init__(self, job: JobState, bodies: Bodies, answer_seconds: float = ANSWER_SECONDS) -> None:
         self._job = job
@@ -43,7 +43,7 @@ class Proposals:
         self._verifier.close()
 
     async def examine(self, record: bytes, descriptor: int | None) -> None:
-        """Raises what is wrong with a record by itself. Keeps its plan, which `descriptor` holds, where it has one."""
+        """Raises if the record is invalid on its own. Stores its plan, if `descriptor` holds one."""
         fields = _core.decode_record(record)
         if fields["kind"] != "schedule":
             return
@@ -75,7 +75,7 @@ class Proposals:
             await asyncio.sleep(_SOON_SECONDS)
 
     async def agree(self, ticket: bytes, record: bytes) -> Outcome:
-        """Proposes a record until its fate is known, for `answer_seconds` at most."""
+        """Proposes a record until it has an outcome, for at most `answer_seconds`."""
         decided: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         again = asyncio.Event()
 
@@ -88,7 +88,7 @@ class Proposals:
             deadline = time.monotonic() + self._answer_seconds
             while not decided.done():
                 if time.monotonic() >= deadline:
-                    return (Timeout.code, self._why_late())
+                    return (Timeout.code, self._timeout_reason())
                 again.clear()
                 if self.replica is not None and self._job.log_id != 0:  # before the log's beginning it would be refused
                     self.replica.propose(entry_of(ticket, record), lambda _: again.set())
@@ -101,15 +101,15 @@ class Proposals:
         failed = asyncio.ensure_future(again.wait())
         either: list[asyncio.Future[Any]] = [decided, failed]
         try:
-            await asyncio.wait(either, timeout=_AGAIN_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(either, timeout=_REPROPOSE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             if failed.done() and not decided.done():
                 await asyncio.wait([decided], timeout=_SOON_SECONDS)
         finally:
             failed.cancel()
 
-    def _why_late(self) -> str:
+    def _timeout_reason(self) -> str:
         if self.replica is None:
-            return "the agent does not know yet who takes part in the job: no communicator of several ranks is up"
+            return "the agent does not know the job's members yet: no communicator of several ranks is up"
         if not self.replica.has_quorum:
             return "the job's agents have no quorum: too many of them are out of reach; the context stays as it is"
         return "the job's agents did not come to an agreement in time; the record may yet be appended"
@@ -123,7 +123,7 @@ def _check_policy(which: str, text: str) -> None:
 
 
 def _check_algorithm(algorithm: str, collective: str) -> None:
-    """A generator's arguments are its own affair; a plain name must be a built-in's."""
+    """A plain name must be a built-in algorithm. A generator validates its own arguments."""
     from resccl._core import built_in_names
 
     if ":" in algorithm:

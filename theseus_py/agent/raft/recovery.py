@@ -15,7 +15,7 @@ __all__ = ["Recovery"]
 
 
 class Recovery:
-    """Begins the log: the one that the ranks have, if they have one. They would not follow another."""
+    """Begins the log. If the ranks already have one, it is restored, because they would not follow another."""
 
     def __init__(self) -> None:
         self._log_id = 0
@@ -23,7 +23,7 @@ class Recovery:
         self._proposed_by: tuple[Replica, int] | None = None
 
     def keep(self, open_log: Callable[[], _core.SharedLogReader]) -> None:
-        """Reads a copy of the log, unless one is known. Of a damaged copy, what stands before the damage counts."""
+        """Reads a copy of the log, unless one is known. Of a damaged copy, the intact prefix is used."""
         if self._log_id:
             return
         with contextlib.suppress(TheseusError):

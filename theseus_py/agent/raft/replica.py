@@ -1,12 +1,12 @@
 """Raft among the agents, by pysyncobj.
 
-pysyncobj thinks, and does nothing else: its messages go over our own channel (`channel`), as plain data (`raft_wire`);
-its entries are bytes that are never unpickled, and go to our own journal; its clock is our event loop, one call of
-`tick` at a time. At most five agents vote; the others follow read-only, and pass what they propose to the leader.
+pysyncobj only runs the protocol logic. Its messages go over our channel (`channel`) as plain data (`raft_wire`). Its
+entries are bytes that are never unpickled, stored in our journal. Our event loop drives it by calling `tick`. At most
+five agents vote; the others are read-only followers that forward their proposals to the leader.
 
-pysyncobj by itself leaves a proposal until the next heartbeat, what followers acknowledge until the next tick, and what
-is committed until the heartbeat after. Here all that is done at once, where there is something to do: an entry takes
-trips between agents, not heartbeats, and an idle job costs what it would.
+On its own, pysyncobj delays a proposal until the next heartbeat, acknowledgements until the next tick, and commits
+until the heartbeat after that. This module triggers each step at once, so an entry takes round trips instead of
+heartbeats, at no cost to an idle job.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = ["MOST_VOTERS", "RETRY_REASONS", "Replica", "voters_of"]
 MOST_VOTERS = 5
 # A second attempt may succeed.
 RETRY_REASONS = {
-    FAIL_REASON.QUEUE_FULL: "too much is waiting",
+    FAIL_REASON.QUEUE_FULL: "the queue is full",
     FAIL_REASON.MISSING_LEADER: "there is no leader",
     FAIL_REASON.DISCARDED: "the leader changed",
     FAIL_REASON.NOT_LEADER: "the leader changed",
@@ -39,14 +39,14 @@ RETRY_REASONS = {
     FAIL_REASON.UNKNOWN_OUTCOME: "the leader lost track",
 }
 
-# Heartbeats. Entries go in batches: with a message for each, pysyncobj 0.3.17 now and then cuts off some that were
-# applied.
+# The heartbeat period. Entries are sent in batches, because with one message per entry pysyncobj 0.3.17 sometimes
+# truncates applied entries.
 _PERIOD = 0.030
-# More than a busy machine keeps an agent from running: with 0.3 to 0.6 s, five agents and a load of 10 on two cores had
-# an election a second.
+# Longer than a busy machine stalls an agent. With 0.3 to 0.6 s, five agents at a load of 10 on two cores held one
+# election per second.
 _SHORTEST_TIMEOUT, _LONGEST_TIMEOUT = 1.5, 2.5
 _FALLBACK = 4.0
-_FOR_EVER = 10.0**9
+_FOREVER = 10.0**9
 _ACKNOWLEDGEMENT = "next_node_idx"
 _PROPOSAL = "apply_command"
 _REGULAR = b"\0"  # first byte of a command of ours; pysyncobj itself appends no-ops
@@ -91,7 +91,8 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
         message = decode_message(payload)
         kind = str(message["type"])
         acknowledges = kind == _ACKNOWLEDGEMENT
-        # pysyncobj believes what a follower acknowledged to an earlier leader, of a log that may have changed since.
+        # pysyncobj would trust an acknowledgement that was sent to an earlier leader, although the log may have
+        # changed.
         if node is None or (acknowledges and message["term"] != self.term()):
             return kind
         with machine.never_sending_twice(node) if acknowledges and not message["reset"] else contextlib.nullcontext():
@@ -100,7 +101,7 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
 
 
 class _Machine(SyncObj):  # type: ignore[misc]
-    """What is replicated: byte strings, which every agent gets in the same order."""
+    """The replicated state machine: a sequence of byte strings."""
 
     def __init__(self, apply: Callable[[bytes], None], *arguments: Any, **keywords: Any) -> None:
         self._apply = apply
@@ -131,8 +132,10 @@ class _Machine(SyncObj):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def never_sending_twice(self, node: Node) -> Iterator[None]:
-        """An acknowledgement of some entries says nothing of later ones, which are on their way and in order: pysyncobj
-        would send those again, and followers cut off and append what they have already. Lost ones are asked for.
+        """Prevents pysyncobj from resending entries that are still in flight.
+
+        An acknowledgement does not imply that later entries were lost, and resending them makes followers truncate and
+        append what they already have. Followers request lost entries themselves.
         """
         ahead = self._SyncObj__raftNextIndex
         before = ahead.get(node, 0)
@@ -142,7 +145,7 @@ class _Machine(SyncObj):  # type: ignore[misc]
 
 
 class Replica:
-    """One agent's part. All calls on the event loop's thread."""
+    """One agent's Raft replica. All calls must come from the event loop's thread."""
 
     def __init__(
         self,
@@ -153,15 +156,15 @@ class Replica:
         apply: Callable[[bytes], None],
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
-        """Takes up the journal in `folder`: `apply` gets committed entries from the first one on, at coming ticks.
+        """Opens the journal in `folder`. Later ticks pass all committed entries to `apply`, from the first one on.
 
-        `send(host, bytes)` says whether the message went off. `soon` calls back when whoever calls here is done; if not
-        given, the event loop. OSError: no room.
+        `send(host, bytes)` returns whether the message was sent. `soon` schedules a callback for after the current call
+        (default: on the event loop). Raises OSError if the disk is full.
         """
         self._soon = soon or (lambda function: asyncio.get_running_loop().call_soon(function))
-        self._hurries = False
+        self._tick_requested = False
         self._failure: Exception | None = None
-        self._told = (0, 0)  # progress at the last message to all
+        self._broadcast_progress = (0, 0)  # progress at the last broadcast
         self._transport = _ChannelTransport(send, voters)
         settings = SyncObjConf(
             autoTick=False,
@@ -170,11 +173,11 @@ class Replica:
             raftMinTimeout=_SHORTEST_TIMEOUT,
             raftMaxTimeout=_LONGEST_TIMEOUT,
             leaderFallbackTimeout=_FALLBACK,
-            # An entry never comes in parts: pysyncobj ends a series of them too early where sizes meet its limit.
+            # Never split an entry: pysyncobj ends a series of parts too early when the size is at its limit.
             appendEntriesBatchSizeBytes=2 * LONGEST_COMMAND,
             # Ids follow from positions, so nothing is ever compacted.
             logCompactionMinEntries=10**9,
-            logCompactionMinTime=_FOR_EVER,
+            logCompactionMinTime=_FOREVER,
             commandsWaitLeader=False,
             journalFile=str(folder),
         )
@@ -188,33 +191,33 @@ class Replica:
         self.tick_seconds = _PERIOD if not others else _PERIOD / 2
 
     def tick(self) -> None:
-        """Thinks. OSError: no room for the journal; the replica is of no more use until it is made anew."""
+        """Runs one step of Raft. After an OSError (a full disk) the replica must be recreated."""
         if self._failure is not None:
             raise self._failure
         self._machine.doTick(0)
-        # What is appended or committed by now went into no message of that tick.
-        if self.is_leader and self._machine.progress != self._told:
-            self._told = self._machine.progress
+        # That tick's messages did not include the entries that have been appended or committed since.
+        if self.is_leader and self._machine.progress != self._broadcast_progress:
+            self._broadcast_progress = self._machine.progress
             self._machine.send_at_next_tick()
             self._machine.doTick(0)
 
-    def _hurry(self) -> None:
-        """Thinks as soon as whoever is at it now is done, once for all that has come together by then."""
-        if not self._hurries and self._failure is None:
-            self._hurries = True
+    def _request_tick(self) -> None:
+        """Schedules one extra tick for after the current call, which covers all events until then."""
+        if not self._tick_requested and self._failure is None:
+            self._tick_requested = True
             self._soon(self._tick_at_once)
 
     def _tick_at_once(self) -> None:
-        if not self._hurries:
+        if not self._tick_requested:
             return  # closed meanwhile
-        self._hurries = False
+        self._tick_requested = False
         try:
             self.tick()
         except Exception as error:
-            self._failure = error  # the next tick's, whose caller knows what to do
+            self._failure = error  # raised by the next regular tick, whose caller handles it
 
     def propose(self, data: bytes, failed: Callable[[str], None]) -> None:
-        """Asks for an entry; `failed(why)` where it surely or perhaps was not taken. Success shows by `apply`."""
+        """Proposes an entry. Calls `failed(why)` if it may not have been accepted; on success, `apply` receives it."""
 
         def done(_: object, reason: int) -> None:
             if reason != FAIL_REASON.SUCCESS:
@@ -223,7 +226,7 @@ class Replica:
         if len(_REGULAR + data) > LONGEST_COMMAND:
             raise ValueError(f"an entry of {len(data)} bytes is too long for the job's log")
         self._machine.propose(data, done)
-        self._hurry()
+        self._request_tick()
 
     def connected(self, host: str) -> None:
         self._transport.connected(host)
@@ -232,13 +235,13 @@ class Replica:
         self._transport.lost(host)
 
     def received(self, host: str, payload: bytes) -> None:
-        """Takes a message. ValueError: it is malformed; OSError: no room for the journal."""
+        """Handles a message. Raises ValueError if it is malformed, and OSError if the disk is full."""
         try:
             kind = self._transport.received(host, payload, self._machine)
         finally:
             self._journal.settle()
         if kind == _PROPOSAL or self._machine.has_work:
-            self._hurry()
+            self._request_tick()
 
     @property
     def is_leader(self) -> bool:
@@ -246,7 +249,7 @@ class Replica:
 
     @property
     def leader(self) -> str | None:
-        """Whom this agent takes for the leader; not to be trusted for more than a hint."""
+        """The leader as far as this agent knows; only a hint."""
         node = self._machine._getLeader()
         return None if node is None else str(node.id)
 
@@ -264,7 +267,7 @@ class Replica:
         return int(self._machine.raftCurrentTerm)
 
     def close(self) -> None:
-        self._hurries = False
+        self._tick_requested = False
         self._machine.destroy()
 
 

@@ -1,4 +1,4 @@
-"""The compile service: proves plans in a process of its own, so that a large one keeps nobody waiting."""
+"""Verifies plans in a worker process, so that a large plan does not block the agent."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ __all__ = ["Verifier", "fault_of"]
 
 
 def fault_of(body: bytes, collective: str, root: int) -> str | None:
-    """Returns why a plan file is not to be run for a collective; None where it is right.
+    """Returns why a plan file must not run for a collective; None if it is correct.
 
-    Ranks do not know where each other's buffers lie, so a policy may only choose what is right in and out of place.
+    Ranks do not know whether their peers call in place, so a published plan must be correct in and out of place.
     """
     from resccl import Plan
     from resccl.errors import LimitError, VerificationError
@@ -29,7 +29,7 @@ def fault_of(body: bytes, collective: str, root: int) -> str | None:
     except LimitError as error:
         return f"the plan is too large to verify: {error}"
     except ValueError as error:
-        return f"the file is no plan: {error}"
+        return f"the file is not a plan: {error}"
 
 
 def _verify(request: tuple[bytes, str, int]) -> str | None:
@@ -43,11 +43,11 @@ class Verifier:
         self._worker = Worker(_verify, niceness=10)
 
     async def fault_of(self, body: bytes, collective: str, root: int) -> str | None:
-        """Does the same there. A plan that kills the worker is refused, and the next one gets a new worker."""
+        """Runs `fault_of` in the worker. A plan that crashes the worker is rejected, and the worker is restarted."""
         try:
             return await self._worker.call((body, collective, root))
         except WorkerDied:
-            return "the verifier died of the plan"
+            return "the verifier crashed on this plan"
 
     def close(self) -> None:
         self._worker.close()

@@ -1,8 +1,8 @@
-"""What the run trains: two layers in plain NumPy, and gradients whose sum is the same in every order.
+"""The demo's model: two layers in plain NumPy, and gradients whose sum is the same in every order.
 
 Schedules add up in different orders, and floating point then differs in its last bits. Gradients are therefore rounded
-to multiples of 2^-18, of which float32 adds four exactly; so a run whose schedule changed midway must end with the very
-bits of one whose schedule never did.
+to multiples of 2^-18, of which float32 adds four exactly. A run whose schedule changed midway must therefore end with
+the same bits as one whose schedule never did.
 """
 
 from __future__ import annotations

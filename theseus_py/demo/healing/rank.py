@@ -1,6 +1,6 @@
-"""One rank of the run: a data-parallel training loop over Theseus with no word in it about NICs or healing.
+"""One rank of the run: a data-parallel training loop over Theseus that knows nothing about NICs or healing.
 
-What it reports beside that (schedules, first aid) is for the demo's picture alone.
+Its reports on schedules and failover only serve the demo's display.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def train(options: RankOptions) -> None:
     with Communicator.from_env() as communicator:
         rank, ranks = communicator.rank, communicator.ranks
         model = Model(options.seed)
-        threading.Thread(target=_watch_first_aid, name="demo first aid", daemon=True).start()
+        threading.Thread(target=_watch_failover, name="demo failover watch", daemon=True).start()
         # Behind the gradient: a place for each rank's loss, and whether rank 0 wants to stop. Sums of one value and
         # zeros are exact, so all ranks get both with the gradients.
         vector = np.zeros(model.weights.size + ranks + 1, np.float32)
@@ -76,8 +76,8 @@ def _stops(options: RankOptions, step: int) -> bool:
     return Path(options.stop_file).exists()
 
 
-def _watch_first_aid() -> None:
-    """Reports when messages have gone over another NIC of this host than the plan says."""
+def _watch_failover() -> None:
+    """Reports when failover has sent messages over another NIC of this host."""
     descriptor = _core.flow_page_fd()
     if descriptor < 0:
         return
@@ -86,7 +86,7 @@ def _watch_first_aid() -> None:
         time.sleep(_LOOK_SECONDS)
         rescued = sum(int(flow["rescued_bytes"]) for flow in page.read())
         if rescued > before:
-            report("aid", at=time.monotonic(), rescued=rescued)
+            report("failover", at=time.monotonic(), rescued=rescued)
             before = rescued
 
 

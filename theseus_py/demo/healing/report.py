@@ -32,7 +32,7 @@ class Line:
     network: float
     seconds: float
     ratio: float
-    floor: float | None  # of the ratio; None: none that means something
+    floor: float | None  # the lower bound of the ratio; None if there is none
 
 
 def lines(outcome: Outcome) -> list[Line]:
@@ -59,19 +59,19 @@ def _lines(phases: list[Phase], healthy: Phase, name: str) -> list[Line]:
 
 
 def network_floor() -> float:
-    """What no schedule can beat: AllReduce under this cap, over AllReduce with healthy NICs."""
+    """The lower bound on AllReduce's time under this cap, relative to healthy NICs."""
     health = np.ones((LAYOUT.hosts, LAYOUT.rails))
     health[NIC] = FRACTION
     return floor("AllReduce", health)
 
 
 def setup_text() -> str:
-    """What runs, and what about it is not real."""
+    """Describes the setup, including what is simulated."""
     return (
         f"{LAYOUT.hosts} virtual hosts with one rank and {LAYOUT.rails} NICs of {8 * RATE / 1e6:.0f} Mbit/s each, "
         "paced on this machine's loopback. Each iteration: a real forward and backward pass in NumPy, a sleep up to "
         f"{COMPUTE_SECONDS * 1e3:.0f} ms that stands for a GPU's work, then an all-reduce of "
-        f"{GRADIENT_BYTES / 2**20:.0f} MB of gradients. The training loop holds no word about NICs or healing."
+        f"{GRADIENT_BYTES / 2**20:.0f} MB of gradients. The training loop contains no code for NICs or healing."
     )
 
 
@@ -90,13 +90,13 @@ def render(outcome: Outcome) -> RenderableType:
 def _delays(outcome: Outcome) -> Text:
     story = outcome.story
     parts = []
-    for event in ("first aid", "detected", "published", "switched"):
+    for event in ("failover", "detected", "published", "switched"):
         delay = story.delay(event)
         if delay is not None:
             parts.append(f"{event} {delay * 1e3:.0f} ms")
     back = ""
     if story.all_returned:
-        back = f" Back to normal {story.times['recovered'] - story.times['restored']:.1f} s after the NIC was."
+        back = f" Back to normal {story.times['recovered'] - story.times['restored']:.1f} s after the NIC was restored."
     elif "restored" in story.times:
         back = " The run ended before the NIC had been tried again; until then its plan is used, which is right."
     note = "'At least' is what no schedule can beat; times are medians, and this machine's other load is in them."
@@ -164,7 +164,7 @@ def write_picture(outcome: Outcome, path: Path) -> None:
     whole.legend(fontsize=8)
     whole.set_title(
         f"Iterations of a training run on {LAYOUT.hosts} hosts x {LAYOUT.rails} NICs; NIC {NIC[1]} of host{NIC[0]} "
-        f"gets {FRACTION:.0%} of its speed in the shaded time, and nobody tells the job",
+        f"gets {FRACTION:.0%} of its speed in the shaded time, and the job is not told",
         fontsize=11,
     )
     near = figure.add_subplot(grid[1, 0])

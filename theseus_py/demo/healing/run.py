@@ -1,4 +1,4 @@
-"""Runs the job: a healthy stretch, a NIC that gets slow, one that is whole again, and the same run without all that."""
+"""Runs the job through a healthy, a capped and a restored phase, and runs the jobs that it is compared with."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ Look = Callable[[Story, str], None]
 
 @dataclass(frozen=True)
 class Timeline:
-    """Seconds of each stretch; `patience` more are waited for what has not happened by then."""
+    """The seconds of each phase. An event that has not happened by then gets `timeout` more."""
 
     healthy: float = 8.0
     capped: float = 8.0
     restored: float = 2.0  # after the normal schedule came back
-    calm_patience: float = 10.0  # for NICs that look slow without a cap, as on a busy machine
-    patience: float = 40.0
-    return_patience: float = 25.0
+    calm_timeout: float = 10.0  # for NICs that look slow without a cap, as on a busy machine
+    timeout: float = 40.0
+    return_timeout: float = 25.0
     contrast_steps: int = 5  # under the cap, of a job that does not heal; 0: no such job
 
 
-QUICK = Timeline(healthy=3.0, capped=3.0, restored=0.5, return_patience=2.0, contrast_steps=0)
+QUICK = Timeline(healthy=3.0, capped=3.0, restored=0.5, return_timeout=2.0, contrast_steps=0)
 
 
 @dataclass
@@ -90,7 +90,7 @@ class _Director:
     def after_step(self) -> None:
         now, story, times = time.monotonic(), self._story, self._timeline
         spent = now - self._since
-        late = spent > times.patience
+        late = spent > times.timeout
         if self.phase == "starting":
             self._enter("healthy", now)
         elif self.phase == "healthy" and spent >= times.healthy and (self._calm(spent) or late):
@@ -103,13 +103,13 @@ class _Director:
             self._enter("restored", now)
         elif self.phase == "restored":
             back = story.all_returned and now - story.times["recovered"] >= times.restored
-            if back or spent > times.return_patience:
+            if back or spent > times.return_timeout:
                 self._stop_file.touch()
                 self._enter("ending", now)
 
     def _calm(self, spent: float) -> bool:
-        """Whether agents are there and all NICs look healthy to them; on a busy machine that may take a while."""
-        calm = not self._story.healing or spent >= self._timeline.healthy + self._timeline.calm_patience
+        """Whether the agents are up and consider all NICs healthy. On a busy machine that may take a while."""
+        calm = not self._story.healing or spent >= self._timeline.healthy + self._timeline.calm_timeout
         return self._watch.ready and calm
 
     def _enter(self, phase: str, now: float) -> None:
@@ -117,7 +117,7 @@ class _Director:
 
 
 def set_speed(job: str, fraction: float) -> None:
-    """Sets the speed of the NIC that the demo is about. What a failing cable does, the job's processes not knowing."""
+    """Sets the speed of the demo's NIC without telling the job, as a failing cable would."""
     host, rail = NIC
     _core.set_nic_rate(f"{_prefix(job)}{host}", rail, RATE * fraction)
 
@@ -136,7 +136,7 @@ def _new_job() -> str:
 
 
 def run(timeline: Timeline, look: Look) -> Outcome:
-    """The whole of it. Raises RankFailed, which names the rank and the reason. `look(story, phase)`: something new."""
+    """Runs all jobs, and calls `look(story, phase)` after each change. Raises RankFailed."""
     begin = time.monotonic()
     folder = Path(tempfile.mkdtemp(prefix="theseus-demo-"))
     try:
@@ -165,7 +165,7 @@ def _heal(timeline: Timeline, story: Story, folder: Path, look: Look) -> list[in
         "THESEUS_STATE_DIR": str(state),
         "THESEUS_AGENT": theseus_py.AGENT_COMMAND,
         "THESEUS_ADAPT": "on",
-        "THESEUS_FIRST_AID": "1",
+        "THESEUS_FAILOVER": "1",
         "THESEUS_TRACE": str(folder / "trace.%p.json"),
     }
     left: list[int] = []
@@ -202,7 +202,7 @@ def _reference(steps: int, ranks: int) -> Story:
 
 
 def _contrast(steps: int, folder: Path) -> Story:
-    """The same cap on a job with neither agents nor first aid: what any library with a fixed plan does."""
+    """Runs the same cap without agents or failover, like any library with a fixed plan."""
     job, story, stop_file = _new_job(), _new_story(), folder / "stop-contrast"
 
     def on_report(rank: int, message: Report) -> None:
@@ -218,7 +218,7 @@ def _contrast(steps: int, folder: Path) -> Story:
     environment = {
         "THESEUS_AGENT": "off",
         "THESEUS_ADAPT": "off",
-        "THESEUS_FIRST_AID": "0",
+        "THESEUS_FAILOVER": "0",
         "THESEUS_TRACE": "",
         "THESEUS_NIC_RATE": _rate_text(),
     }
@@ -236,8 +236,8 @@ def _spawn(
 def _take(story: Story, rank: int, message: Report) -> None:
     if message["kind"] == "step":
         story.take_step(rank, Step(**{name: value for name, value in message.items() if name != "kind"}))
-    elif message["kind"] == "aid":
-        story.take_aid(message["at"])
+    elif message["kind"] == "failover":
+        story.take_failover(message["at"])
     elif message["kind"] == "done":
         story.fingerprints[rank] = message["fingerprint"]
 

@@ -1,4 +1,4 @@
-"""Shows the run while it goes on: live on a terminal; elsewhere its events, and a line now and then."""
+"""Displays the run: live on a terminal, otherwise as events and occasional progress lines."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _PHASES = {
     "starting": "starting",
     "healthy": "all NICs healthy",
     "capped": "one NIC slow",
-    "restored": "NIC whole again, until it has been tried and is trusted",
+    "restored": "NIC restored, but not yet trusted",
     "ending": "ending",
 }
 
 
 class Screen:
-    """Give it to `run` as its look. Use as a context manager."""
+    """Pass its `look` to `run`. Use as a context manager."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -44,7 +44,7 @@ class Screen:
             self._live.stop()
 
     def look(self, story: Story, phase: str) -> None:
-        """Something is new."""
+        """Redraws after a change."""
         for event in story.events[self._told :]:
             self._console.print(event_text(story, event.at, event.name, event.sentence))
             self._told += 1
@@ -57,12 +57,12 @@ class Screen:
 
 def event_text(story: Story, at: float, name: str, sentence: str) -> Text:
     """One event: seconds since the first iteration, name, and why it matters."""
-    style = {"capped": "bold red", "detected": "yellow", "first aid": "yellow"}.get(name, "bold green")
+    style = {"capped": "bold red", "detected": "yellow", "failover": "yellow"}.get(name, "bold green")
     return Text.assemble((f"{at - story.steps[0][0].begin:7.2f} s  ", "dim"), (name, style), ": ", sentence)
 
 
 def usual_seconds(story: Story) -> float:
-    """The median iteration of the healthy stretch, as far as it goes."""
+    """The median iteration time of the healthy phase so far."""
     healthy = story.phases()[0].steps or story.steps[0]
     return statistics.median(step.seconds for step in healthy) if healthy else 0.0
 

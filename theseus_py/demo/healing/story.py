@@ -1,4 +1,4 @@
-"""What happened in the run, put together from what the ranks and the job's log say. Pure: it is told everything.
+"""The timeline of the run, built from the ranks' reports and the job log. Does no I/O.
 
 Times are seconds of CLOCK_MONOTONIC, which all processes of a machine share.
 """
@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-HEALING = "heal."  # how the schedules begin that agents publish
+HEALING = "heal."  # the prefix of the schedules that agents publish
 WARM_UP = 3  # steps that do not count: connections are made when first used
 
 
@@ -22,7 +22,7 @@ class Step:
     begin: float
     computed: float
     end: float
-    worked: float  # seconds of `computed` - `begin` in which it did compute
+    worked: float  # the seconds of `computed` - `begin` spent computing
     loss: float
     schedule: str
 
@@ -58,15 +58,15 @@ class Phase:
 
 @dataclass
 class Story:
-    """Takes steps, health and events as they come; knows at any time how far the healing is."""
+    """Collects steps, health changes and events, and tracks the progress of healing."""
 
     ranks: int
-    nic: tuple[int, int]  # host and rail of the one that gets slow
+    nic: tuple[int, int]  # host and rail of the NIC that gets slow
     rails: int
     steps: list[list[Step]] = field(default_factory=list)  # by rank
     events: list[Event] = field(default_factory=list)
     health: dict[int, float] = field(default_factory=dict)  # host * rails + rail: value, where the log has one
-    times: dict[str, float] = field(default_factory=dict)  # first time of capped, aided, marked, published, ...
+    times: dict[str, float] = field(default_factory=dict)  # first time of capped, failover, marked, published, ...
     switched: dict[int, float] = field(
         default_factory=dict
     )  # by rank: begin of the first request on a healing schedule
@@ -81,7 +81,7 @@ class Story:
     # --- What comes in.
 
     def note(self, name: str, at: float, sentence: str) -> None:
-        """An event; of each name the first counts."""
+        """Records an event. Only the first with each name counts."""
         if name not in self.times:
             self.times[name] = at
             self.events.append(Event(at, name, sentence))
@@ -92,20 +92,22 @@ class Story:
             "capped",
             at,
             f"NIC {rail} of host{host} now gets {fraction:.0%} of its speed. The job is told nothing: its plan still "
-            "sends a quarter of the data over it, and everybody waits for that quarter.",
+            "sends a quarter of the data over it, and all ranks wait for that quarter.",
         )
         marked = self.health.get(host * self.rails + rail, 1.0)
         if marked < 1:
             self.note(
                 "detected",
                 at,
-                f"The agents had taken it for {marked:.2f} of healthy already: on a machine too busy to drive its "
+                f"The agents had already estimated its health at {marked:.2f}: on a machine too busy to drive its "
                 "virtual NICs, they look slow without any cap.",
             )
 
     def restored(self, at: float) -> None:
         host, rail = self.nic
-        self.note("restored", at, f"NIC {rail} of host{host} is whole again. The job is told nothing of that, either.")
+        self.note(
+            "restored", at, f"NIC {rail} of host{host} is back at full speed. The job is not told about that either."
+        )
 
     def take_step(self, rank: int, step: Step) -> None:
         """The next step of a rank."""
@@ -125,14 +127,14 @@ class Story:
             if len(self.returned) == self.ranks:
                 self.note("recovered", max(self.returned.values()), f"All ranks are back on '{step.schedule}'.")
 
-    def take_aid(self, at: float) -> None:
-        """A rank's messages went over another NIC than the plan says."""
+    def take_failover(self, at: float) -> None:
+        """Records that failover sent a rank's messages over another NIC."""
         if at > self.times.get("capped", float("inf")):
             self.note(
-                "first aid",
+                "failover",
                 at,
-                "Messages that wait for the slow NIC go out on other NICs of the same host. Beneath the plan, "
-                "asking nobody: it keeps the job going until there is a better plan.",
+                "Failover resends messages that wait for the slow NIC over other NICs of the host. It needs no "
+                "agent, and keeps the job going until there is a better plan.",
             )
 
     def take_record(self, at: float, record: Mapping[str, Any]) -> None:
@@ -161,8 +163,8 @@ class Story:
             self.note(
                 "detected",
                 at,
-                f"The agents blame NIC {rail} of host{host} and take it for {value:.2f} of healthy: whatever goes "
-                "through it is slow while data waits, and its peers are fine elsewhere.",
+                f"The agents blame NIC {rail} of host{host} and estimate its health at {value:.2f}: all its "
+                "backlogged flows are slow, while its peers are fast elsewhere.",
             )
         if value == 1 and "restored" in self.times and "detected" in self.times:
             self.note(

@@ -22,7 +22,7 @@ OnRecord = Callable[[float, Mapping[str, Any]], None]
 
 
 class JobWatch:
-    """A thread that hands on every record of the job's log, with the time it was seen. Use as a context manager."""
+    """A thread that delivers each record of the job log with its arrival time. Use as a context manager."""
 
     def __init__(self, job: str, on_record: OnRecord) -> None:
         self._job = job
@@ -75,7 +75,7 @@ def agents_of(job: str) -> list[int]:
 
 
 def wait_for_agents_to_end(job: str) -> list[int]:
-    """Waits until the job has no agent left, which they see to by themselves; returns those that do not end."""
+    """Waits for the job's agents to exit on their own. Returns those that do not."""
     deadline = time.monotonic() + _END_SECONDS
     while (left := agents_of(job)) and time.monotonic() < deadline:
         time.sleep(_LOOK_SECONDS)

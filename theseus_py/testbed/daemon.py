@@ -1,9 +1,9 @@
-"""The process that keeps a testbed: it holds the namespaces, starts processes in them, and caps NICs.
+"""The testbed's daemon: it holds the namespaces, starts processes in them, and caps NICs.
 
-Everything hangs on this one process. Its descriptors keep the network namespaces, and the processes it starts live in
-a PID namespace whose init ends when this process does: then the kernel ends whatever is left, daemons too. So even a
-kill -9 leaves nothing, and two testbeds share no name but the one users give them. One thread: a process with several
-may neither enter user namespaces nor fork safely.
+Its descriptors keep the network namespaces alive. The processes that it starts live in a PID namespace whose init exits
+with the daemon, and the kernel then kills them all. Even kill -9 therefore leaves nothing behind, and two testbeds
+share no names except those that users give them. The daemon has one thread, because a multi-threaded process can
+neither enter user namespaces nor fork safely.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from theseus_py.testbed.shape import Shape
 if TYPE_CHECKING:
     from theseus_py.testbed.network import Network
 
-_PATIENCE_SECONDS = 2.0
+_TERMINATE_SECONDS = 2.0
 
 
 @dataclass
@@ -38,27 +38,27 @@ class _Client:
 
 
 def main() -> None:
-    """Entry point: `keeper DESCRIPTOR OPTIONS`. Builds, says so over the descriptor, then serves."""
+    """Entry point: `daemon DESCRIPTOR OPTIONS`. Builds the testbed, reports over the descriptor, then serves."""
     owner = socket.socket(fileno=int(sys.argv[1]))
     owner.set_inheritable(False)
     options: dict[str, Any] = json.loads(sys.argv[2])
     name: str | None = options.pop("name")
     try:
-        keeper = Keeper(Shape(**options), name)
+        daemon = TestbedDaemon(Shape(**options), name)
     except (TestbedError, OSError) as error:
         wire.send(owner, {"error": str(error)})
         sys.exit(1)
     wire.send(owner, {"ready": os.getpid()})
     if name is None:
-        keeper.add(owner)
-        keeper.owner = owner
+        daemon.add(owner)
+        daemon.owner = owner
     else:
         owner.close()
-        _forget_the_terminal()
-    keeper.serve()
+        _detach_from_terminal()
+    daemon.serve()
 
 
-def _forget_the_terminal() -> None:
+def _detach_from_terminal() -> None:
     nowhere = os.open(os.devnull, os.O_RDWR)
     for standard in (0, 1, 2):
         os.dup2(nowhere, standard)
@@ -83,22 +83,22 @@ def enter_namespaces() -> int:
 
 
 def _may_make_namespaces() -> bool:
-    """Root without CAP_SYS_ADMIN and CAP_NET_ADMIN (a plain container's) is a user like others."""
+    """Root without CAP_SYS_ADMIN and CAP_NET_ADMIN, as in a plain container, counts as an unprivileged user."""
     with open("/proc/self/status") as status:
         effective = next(int(line.split()[1], 16) for line in status if line.startswith("CapEff:"))
     needed = (1 << 21) | (1 << 12)
     return effective & needed == needed
 
 
-class Keeper:
-    """Holds one testbed and serves its users. Listens as `name`; without one it serves and ends with its owner."""
+class TestbedDaemon:
+    """Holds one testbed and serves its clients. With a `name` it listens; without one it exits with its owner."""
 
     def __init__(self, shape: Shape, name: str | None) -> None:
         self._user = os.getuid()
         self._listener = None if name is None else _listen(name)
         self.owner: socket.socket | None = None
         self._fabric = enter_namespaces()
-        self._init_lives_by = _start_init()
+        self._init_pipe = _start_init()
         self._network = _build(shape, self._fabric)
         self._selector = selectors.DefaultSelector()
         self._jobs = 0
@@ -110,7 +110,7 @@ class Keeper:
         self._selector.register(connection, selectors.EVENT_READ, _Client(connection))
 
     def serve(self) -> None:
-        """Serves until somebody says down, or the owner is gone. Does not return."""
+        """Serves until a client sends "down" or the owner disconnects. Does not return."""
         signal.signal(signal.SIGTERM, lambda number, frame: self._end())
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         while True:
@@ -118,9 +118,9 @@ class Keeper:
                 if key.fileobj is self._listener:
                     self._accept()
                 elif isinstance(key.data, _Client):
-                    self._hear(key.data)
+                    self._read_request(key.data)
                 else:
-                    self._bury(key.fd, *key.data)
+                    self._reap(key.fd, *key.data)
 
     def _accept(self) -> None:
         assert self._listener is not None
@@ -128,14 +128,14 @@ class Keeper:
         if connection is not None:
             self.add(connection)
 
-    def _hear(self, client: _Client) -> None:
+    def _read_request(self, client: _Client) -> None:
         received = wire.receive(client.connection)
         if received is None:
-            self._leave(client)
+            self._disconnect(client)
             return
         message, descriptors = received
         try:
-            answer = self._obey(client, message, descriptors)
+            answer = self._handle(client, message, descriptors)
         except (ValueError, TestbedError) as error:
             answer = {"error": str(error), "kind": type(error).__name__}
         except Exception as error:
@@ -143,11 +143,11 @@ class Keeper:
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
-        _tell(client, {**answer, "answer": True})
+        _send(client, {**answer, "answer": True})
         if message["do"] == "down":
             self._end()
 
-    def _obey(self, client: _Client, message: wire.Message, descriptors: Sequence[int]) -> wire.Message:
+    def _handle(self, client: _Client, message: wire.Message, descriptors: Sequence[int]) -> wire.Message:
         what = message["do"]
         network = self._network
         if what == "start":
@@ -206,29 +206,29 @@ class Keeper:
         if process is not None:
             _signal_group(process, message["signal"])
 
-    def _bury(self, descriptor: int, client: _Client, process: subprocess.Popen[bytes]) -> None:
+    def _reap(self, descriptor: int, client: _Client, process: subprocess.Popen[bytes]) -> None:
         self._selector.unregister(descriptor)
         os.close(descriptor)
         code = process.wait()
         client.processes.pop(process.pid, None)
-        _tell(client, {"exit": process.pid, "code": code})
+        _send(client, {"exit": process.pid, "code": code})
 
-    def _leave(self, client: _Client) -> None:
-        """A user is gone, and takes what it started along."""
+    def _disconnect(self, client: _Client) -> None:
+        """Stops the processes of a client that has disconnected."""
         self._selector.unregister(client.connection)
         processes = list(client.processes.values())
         _end_processes(processes)
-        for process in processes:  # it may listen still
-            _tell(client, {"exit": process.pid, "code": process.returncode})
+        for process in processes:  # it may still be listening
+            _send(client, {"exit": process.pid, "code": process.returncode})
         if client.connection is self.owner:
             self._end()
-        client.connection.close()  # last: the user may wait for it
+        client.connection.close()  # last, because the client may wait for it
 
     def _clients(self) -> list[_Client]:
         return [key.data for key in self._selector.get_map().values() if isinstance(key.data, _Client)]
 
     def _end(self) -> None:
-        """Ends politely what can be; the PID namespace's end takes the rest."""
+        """Terminates the processes gracefully. The end of the PID namespace kills the rest."""
         _end_processes([process for client in self._clients() for process in client.processes.values()])
         os._exit(0)
 
@@ -249,9 +249,9 @@ def _listen(name: str) -> socket.socket:
 
 
 def _start_init() -> int:
-    """Starts the PID namespace's init. It ends when the descriptor that is returned, and kept by nobody else, closes.
+    """Starts the PID namespace's init, which exits when the returned descriptor is closed.
 
-    It has nothing else to do: children of the dead, which fall to it, are reaped by the kernel as it ignores SIGCHLD.
+    It ignores SIGCHLD, so the kernel reaps the orphans that it inherits.
     """
     reading, writing = os.pipe()
     if os.fork() == 0:
@@ -266,8 +266,8 @@ def _start_init() -> int:
     return writing
 
 
-def _tell(client: _Client, message: wire.Message) -> None:
-    with suppress(OSError):  # its end is read next
+def _send(client: _Client, message: wire.Message) -> None:
+    with suppress(OSError):  # its end of file is read next
         wire.send(client.connection, message)
 
 
@@ -277,10 +277,10 @@ def _signal_group(process: subprocess.Popen[bytes], number: int) -> None:
 
 
 def _end_processes(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Ends processes and what shares their sessions. Reaps last: until then their ids name nobody else."""
+    """Stops processes and their sessions. Reaps them last, so that their ids cannot be reused before."""
     for process in processes:
         _signal_group(process, signal.SIGTERM)
-    deadline = time.monotonic() + _PATIENCE_SECONDS
+    deadline = time.monotonic() + _TERMINATE_SECONDS
     while time.monotonic() < deadline and not all(_has_ended(process) for process in processes):
         time.sleep(0.01)
     for process in processes:
