@@ -13,11 +13,11 @@ Order = Literal["type", "micro_batch"]
 
 
 def bind(group: Any, type: CoflowType | None) -> None:
-    """Say once what all traffic of a group is part of; what `coflow(type=...)` says of a request goes before it.
+    """Set the coflow type of all traffic of a group. A request's own `coflow(type=...)` takes precedence.
 
     group: a theseus_py.Communicator, or a process group of the torch backend "theseus"
     type: "ep" expert, "pp" pipeline or "dp" data parallel, "param" for parameters gathered just before a layer
-        computes; None: nothing again
+        computes; None removes the tag
 
     TypeError: the group is another library's. ValueError: there is no such type.
     """
@@ -33,7 +33,7 @@ def bind(group: Any, type: CoflowType | None) -> None:
 def configure(
     *, micro_batches: int = 1, layers: int = 1, stages: int = 1, classes: int = 8, order: Order = "type"
 ) -> None:
-    """Say which order the job's coflows take, and how it is laid out, for the marks that switches see.
+    """Set the order of the job's coflows and the job's shape, from which the packet marks are derived.
 
     micro_batches: of one iteration
     layers: of the model, over all stages
@@ -42,8 +42,8 @@ def configure(
     order: "type": data-parallel traffic goes behind all else, by layer; "micro_batch": and of the rest the lower
         micro-batch first, as in Hermod's paper
 
-    Applies to this process, from its next request on; all processes of a job say the same. ValueError: a number is out
-    of range, or there is no such order.
+    Applies to this process, from its next request on; all processes of a job must use the same values. ValueError: a
+    number is out of range, or there is no such order.
     """
     if order not in ("type", "micro_batch"):
         raise ValueError(f"configure: there is no order {order!r}; there are 'type' and 'micro_batch'")

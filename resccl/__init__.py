@@ -1,9 +1,9 @@
-"""ResCCL: write collective algorithms, compile them to plans, prove them, look at them.
+"""ResCCL: write collective algorithms, compile them to plans, and verify and inspect them.
 
     from resccl import Algorithm, Topology, compile
     plan = compile(algorithm, Topology.uniform(hosts=2, gpus=8))
 
-The compiler itself is C++ (csrc/compiler); this is its face.
+The compiler itself is C++ (csrc/compiler); this package is its Python interface.
 """
 
 from importlib import import_module

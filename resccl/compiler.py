@@ -1,4 +1,4 @@
-"""From algorithms to plans: csrc/compiler, called."""
+"""The Python interface of the compiler (csrc/compiler)."""
 
 from __future__ import annotations
 

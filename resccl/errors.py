@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 
 class ResCCLError(Exception):
-    """What all errors of this package are."""
+    """The base class of this package's errors."""
 
 
 class AlgorithmError(ResCCLError, ValueError):
-    """An algorithm that cannot be: a rank or chunk out of range, a chunk sent by who does not hold it, ...
+    """An invalid algorithm: a rank or chunk is out of range, a rank sends a chunk that it does not hold, and so on.
 
-    `file` and `line` say which line of the user's program made the transfer at fault; None where nobody knows.
+    `file` and `line` locate the source line that created the faulty transfer; None if unknown.
     """
 
     def __init__(self, message: str, file: str | None = None, line: int | None = None) -> None:
@@ -29,8 +29,8 @@ class VerificationError(ResCCLError, ValueError):
     and `chunk` name the instruction at fault, `place` (buffer, index) the memory; None where it is no matter of one.
     `interleaving` is an order of (rank, TB, step, micro-batch) that shows it, with connections of `slots` slots
     (0: rendezvous), `micro_batches` micro-batches, in place or not; `reference` is, for a race, the Send whose
-    reference is still read when its source is overwritten. csrc/compiler/verify/verify.h says how an interleaving ends for
-    each kind.
+    reference is still read when its source is overwritten. csrc/compiler/verify/verify.h says how an interleaving ends
+    for each kind.
     """
 
     def __init__(  # lizard forgives: one field each
@@ -64,4 +64,4 @@ class VerificationError(ResCCLError, ValueError):
 
 
 class LimitError(ResCCLError, RuntimeError):
-    """Something larger than a limit allows; the message says which one, and how to raise it."""
+    """An input exceeds a limit. The message names the limit and how to raise it."""

@@ -1,7 +1,7 @@
 """ResCCLang: how algorithms are written (ResCCL, section 3).
 
 An algorithm says what moves where: `Transfer(src, dst, step, chunk, op)` over the chunks of a collective. Channels,
-thread blocks and sub-pipelines are the compiler's business.
+thread blocks and sub-pipelines are left to the compiler.
 
     algorithm = Algorithm("mesh", "AllGather", ranks=4)
     with algorithm.phase("exchange") as phase:

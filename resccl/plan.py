@@ -32,7 +32,7 @@ class Plan:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Plan:
-        """Return the plan of a plan file. ValueError: it is none, or broken."""
+        """Return the plan of a plan file's bytes. Raises ValueError if they are malformed."""
         plan = cls(bytes(data))
         _ = plan.summary
         return plan
@@ -131,7 +131,7 @@ class Plan:
         return max((part["thread_blocks"] for part in self.summary["rank_plans"]), default=0)
 
     def verify(self, **options: Any) -> None:
-        """Prove the plan; VerificationError says why not, LimitError that it is too large for `work_limit`.
+        """Verify the plan. Raises VerificationError if it is incorrect, and LimitError if it exceeds `work_limit`.
 
         Options: slots (8), in_place, out_of_place, equal_bits, scaled_input (all True), max_thread_blocks,
         max_connections (0: any number), work_limit. csrc/compiler/verify/verify.h says what each means.

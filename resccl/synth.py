@@ -60,7 +60,7 @@ class _State:
 
 
 def all_gather(hosts: int, gpus: int, rails: int = 1, fan_out: int = 1, network_time: float = 6.0) -> Algorithm:
-    """Synthesise an AllGather; `network_time` is how often longer than inside a host a chunk takes between hosts."""
+    """Synthesise an AllGather. `network_time` is a chunk's time between hosts, relative to its time inside a host."""
     shape = Shape(hosts, gpus, rails, fan_out, network_time=network_time)
     algorithm = Algorithm(f"synth_all_gather({hosts}x{gpus})", "AllGather", ranks=hosts * gpus)
     rows = _rows(spread(shape))

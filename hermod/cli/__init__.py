@@ -21,5 +21,5 @@ def _about() -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs one command and exits: 0 done, 1 it failed, 2 it was asked for something impossible, 130 interrupted."""
+    """Runs one command and exits with 0 (success), 1 (failure), 2 (invalid usage) or 130 (interrupted)."""
     sys.exit(run_app(app, arguments))

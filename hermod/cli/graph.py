@@ -23,13 +23,13 @@ def register(app: typer.Typer) -> None:
 @of_job
 def graph(
     job: Job,
-    gbps: Annotated[float, typer.Option(help="What a network card carries in each direction, in Gb/s.")] = 100.0,
-    whole: Annotated[bool, typer.Option(help="Build every rank, even where one of each stage says it all.")] = False,
+    gbps: Annotated[float, typer.Option(help="NIC bandwidth in each direction, in Gb/s.")] = 100.0,
+    whole: Annotated[bool, typer.Option(help="Build every rank, even if one per stage is representative.")] = False,
     rank: Annotated[int | None, typer.Option(help="List what this rank does, and what it waits for.")] = None,
     png: Annotated[Path | None, typer.Option(help="Draw it (.png or .svg).", metavar="FILE")] = None,
     as_json: Annotated[Path | None, typer.Option("--json", help="Write the graph.", metavar="FILE")] = None,
 ) -> None:
-    """Show a job's training graph: computation, coflows, what waits for what, and where coflows meet."""
+    """Show a job's training graph: computation, coflows, dependencies and contention."""
     from hermod.graph import text
     from hermod.graph.build import build, count_activities
     from hermod.graph.layout import alike, check

@@ -35,15 +35,15 @@ _LAYOUT = {
     "micro_batch_size": "Sequences in a micro-batch.",
     "sequence": "Tokens in a sequence.",
     "virtual_stages": "Pieces of the model on a rank; 2 or more: interleaved 1F1B.",
-    "overlap": "Let a forward and a backward pass take turns, so that one computes while the other's tokens travel.",
-    "split": "Layers of each piece, such as 16,15,15,15; default: as even as it goes.",
-    "gpus_per_server": "GPUs of a server, each with a network card.",
+    "overlap": "Interleave a forward and a backward pass, so that one computes while the other communicates.",
+    "split": "Layers of each virtual stage, such as 16,15,15,15 (default: as even as possible).",
+    "gpus_per_server": "GPUs per server, each with its own NIC.",
     "value_bytes": "Bytes of an activation or a parameter on the wire.",
     "gradient_bytes": "Bytes of a gradient on the wire.",
 }
 _GPU = {
-    "peak_tflops": (Gpu().peak_flops / 1e12, "What a GPU computes at most, in TFLOP/s."),
-    "efficiency": (Gpu().efficiency, "The share of it that training reaches."),
+    "peak_tflops": (Gpu().peak_flops / 1e12, "Peak speed of a GPU, in TFLOP/s."),
+    "efficiency": (Gpu().efficiency, "Fraction of the peak speed that training reaches."),
 }
 
 

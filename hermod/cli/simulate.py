@@ -1,4 +1,4 @@
-"""`hermod simulate`: what the order of a job's coflows is worth."""
+"""`hermod simulate`: the gain from ordering a job's coflows."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def register(app: typer.Typer) -> None:
 @of_job
 def simulate(
     job: Job,
-    gbps: Annotated[float, typer.Option(help="What a network card carries in each direction, in Gb/s.")] = 100.0,
-    cards: Annotated[int, typer.Option(help="Network cards of a server; 0: one a GPU.")] = 0,
-    whole: Annotated[bool, typer.Option(help="Simulate every rank, even where one of each stage says it all.")] = False,
+    gbps: Annotated[float, typer.Option(help="NIC bandwidth in each direction, in Gb/s.")] = 100.0,
+    cards: Annotated[int, typer.Option(help="NICs per server; 0: one per GPU.")] = 0,
+    whole: Annotated[bool, typer.Option(help="Simulate every rank, even if one per stage is representative.")] = False,
     as_json: Annotated[Path | None, typer.Option("--json", help="Write the times.", metavar="FILE")] = None,
 ) -> None:
     """Simulate an iteration under fair sharing, EP over DP, DP by layer and Hermod, and show what GPUs wait for."""

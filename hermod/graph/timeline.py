@@ -25,7 +25,7 @@ def cards_of(activity: Activity) -> Iterator[tuple[Card, float]]:
 class Timeline:
     """Start and end of each activity, in seconds, and when the first one that waits for it begins.
 
-    From its end to that moment an activity has slack: it could be late by so much, and nobody would notice.
+    From its end to that moment an activity has slack: it could be late by so much, without delaying anything.
     """
 
     graph: TrainingGraph

@@ -1,4 +1,4 @@
-"""A training graph on a simulated network: what an order of coflows is worth, before anybody runs it.
+"""A training graph on a simulated network: predicts the gain from an order of coflows.
 
     outcome = simulate(graph, Fabric(rate=50e9), HERMOD)
     outcome.iteration, outcome.waits(), outcome.finished()

@@ -38,12 +38,12 @@ def graph_of(coflows: Sequence[Activity]) -> TrainingGraph:
 
 
 def figure_a() -> TrainingGraph:
-    """An expert coflow that the next layer waits for, and a larger one that nobody needs before the step ends."""
+    """An expert coflow that the next layer waits for, and a larger one that is not needed before the step ends."""
     return graph_of([coflow("EP", Kind.EP, 32e6), coflow("DP", Kind.DP, 128e6, backward=True)])
 
 
 def figure_c() -> TrainingGraph:
-    """Four coflows in the order of their arrival, which is none that anybody needs them in."""
+    """Four coflows that arrive in another order than the one in which they are needed."""
     return graph_of(
         [
             coflow("DP L8", Kind.DP, layer=8, backward=True),

@@ -1,8 +1,8 @@
-"""Any number of places on the network's 256 priorities.
+"""Maps any number of queue positions to the network's 256 priorities.
 
-What counts is who meets whom: a coflow's priority is the length of the longest chain of coflows under way that go
-before it, each meeting the next on a link. So order is kept wherever two coflows meet, and few priorities suffice, as
-coflows that are over count no more. Beyond 256 the last ones share.
+Only contention matters: a coflow's priority is the length of the longest chain of coflows under way that go before it,
+each meeting the next on a link. So order is kept wherever two coflows meet, and few priorities suffice, as coflows that
+are over count no more. Beyond 256 the last ones share.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Contender:
 def fold(contenders: Collection[Contender]) -> list[int]:
     """Returns the priority of each, 0 (first) to 255.
 
-    Where somebody stands in two queues, as job levels and a job's own order are, the first one decides.
+    If a coflow is in two queues, such as job levels and its job's own order, the first queue decides.
     """
     ranked = sorted(enumerate(contenders), key=lambda each: [place for _, place in each[1].places])
     # Of each queue on each link: the last place seen, the priority behind all lower places, and behind that one, too.

@@ -1,4 +1,4 @@
-"""What came of a simulated training graph: times, waits, orders."""
+"""The result of a simulated training graph: times, waits and completion order."""
 
 from __future__ import annotations
 

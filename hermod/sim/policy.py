@@ -1,7 +1,7 @@
-"""Who goes first: the orders that are compared.
+"""The coflow orders that are compared.
 
-A policy puts coflows into queues. In a queue, whoever has the lower place goes first wherever two meet; equal places
-share, and so do different queues and coflows that stand in none.
+A policy puts coflows into queues. Of two contending coflows in one queue, the one with the lower place goes first.
+Coflows with equal places, in different queues or in no queue share the link.
 """
 
 from __future__ import annotations

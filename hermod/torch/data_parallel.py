@@ -53,7 +53,7 @@ class _Gather(_Memory):
 
 
 class _Scatter(_Memory):
-    """Gradients, which nobody needs before the layer's parameters are those of the next iteration."""
+    """Gradients, which are not needed until the layer's parameters are updated for the next iteration."""
 
     def __call__(self, output_tensor: Any, input_tensor: Any, group: Any, op: Any, async_op: bool = False) -> Any:
         with _core.coflow(type="dp", layer=self._layer):

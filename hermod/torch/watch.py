@@ -43,7 +43,7 @@ _iterations: _Iterations | None = None
 
 
 class Watch:
-    """What `watch` returns. The hooks stay until `remove`; those of DDP and FSDP as long as the model."""
+    """The result of `watch`. Module hooks stay until `remove`; those of DDP and FSDP last as long as the model."""
 
     def __init__(self, model: nn.Module, layers: Layers) -> None:
         global _iterations
@@ -63,7 +63,7 @@ class Watch:
                 watch_ddp(module, layers, self._place_bucket)
 
     def remove(self) -> None:
-        """Takes the hooks of modules away."""
+        """Removes the module hooks."""
         for handle in self._handles:
             handle.remove()
 
@@ -109,7 +109,7 @@ class Watch:
 
 
 def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer: int | None = None) -> Watch:
-    """Let all requests that a model's passes make carry the tags of their micro-batch, layer and type.
+    """Tag every request of a model's forward and backward passes with its micro-batch, layer and type.
 
     model: a DistributedDataParallel, a model that fully_shard() was called on, a stage of torch.distributed.pipelining,
         or any other module. To be called when it is complete, and before its first forward pass
@@ -118,8 +118,8 @@ def watch(model: Any, *, layers: Sequence[nn.Module] | None = None, first_layer:
     first_layer: the number of the first one, on later stages of a pipeline; by default stages are taken to be equal
 
     Each forward pass is a micro-batch; the first one after an optimizer's step begins an iteration. (A pipeline's first
-    iteration has one more, by which torch learns shapes.) Groups for experts want to be told what they are:
-    `hermod.bind(group, "ep")`. Compiled code sets no tags, so watch the result of torch.compile, not its argument.
+    iteration has one more, by which torch learns shapes.) Expert groups must be tagged explicitly: `hermod.bind(group,
+    "ep")`. Compiled code sets no tags, so watch the result of torch.compile, not its argument.
     """
     if hasattr(model, "submod") and hasattr(model, "stage_index"):
         if model.group is not None:  # else it is the group of all ranks, which others use, too

@@ -34,7 +34,7 @@ def compile_source(  # lizard forgives: its parameters are the command's options
     settings: SetOption = None,
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", help="Where the plan goes: NAME.plan, .json, or .xml (MSCCL).", metavar="FILE"),
+        typer.Option("--output", "-o", help="Output file: NAME.plan, .json, or .xml (MSCCL).", metavar="FILE"),
     ] = None,
     scheduling: SchedulingOption = "hpds",
     allocation: Annotated[
@@ -45,15 +45,19 @@ def compile_source(  # lizard forgives: its parameters are the command's options
         ),
     ] = "state_based",
     loop: Annotated[str, typer.Option("--loop", help="micro_batches or sub_pipelines.")] = "micro_batches",
-    fold: Annotated[bool, typer.Option("--fold/--no-fold", help="Combine what arrives in one step at once.")] = True,
-    fuse: Annotated[bool, typer.Option("--fuse", help="Pass on between hosts in one instruction.")] = False,
-    stagger: Annotated[bool, typer.Option("--stagger", help="Ranks that share a NIC begin in turn.")] = False,
+    fold: Annotated[
+        bool, typer.Option("--fold/--no-fold", help="Reduce all chunks that arrive in one step with one instruction.")
+    ] = True,
+    fuse: Annotated[
+        bool, typer.Option("--fuse", help="Receive and forward between hosts with one instruction.")
+    ] = False,
+    stagger: Annotated[bool, typer.Option("--stagger", help="Stagger the sends of ranks that share a NIC.")] = False,
     verified: Annotated[bool, typer.Option("--verify/--no-verify", help="Prove the plan.")] = True,
 ) -> None:
-    """Compile an algorithm, prove the plan, and say what it is made of.
+    """Compile an algorithm, verify the plan, and summarise it.
 
-    A Python file's function gets what it asks for by name: hosts, gpus (a host), ranks, rails, topology; and what --set
-    gives. A wrong transfer is reported with the line that made it.
+    A Python function receives the parameters that it declares: hosts, gpus (per host), ranks, rails, topology, and
+    those given with --set. An invalid transfer is reported with the source line that created it.
     """
     from resccl import compiler
     from resccl.cli.source import LoadedPlan, check_output, load_algorithm, write_plan

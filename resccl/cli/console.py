@@ -35,7 +35,7 @@ TopologyOption = Annotated[
     typer.Option(
         "--topology",
         "-t",
-        help="Hosts x ranks a host, and rails where there are several: 2x8, 2x8x4.",
+        help="Hosts x ranks per host, optionally x rails: 2x8, 2x8x4.",
         metavar="HxG[xR]",
     ),
 ]

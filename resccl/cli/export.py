@@ -21,7 +21,8 @@ def export(
         Path, typer.Option("--output", "-o", help="NAME.xml: MSCCL XML. NAME.json: the plan as JSON. NAME.plan.")
     ],
     topology: Annotated[
-        str | None, typer.Option("--topology", "-t", help="Where the file holds an algorithm: 2x8.", metavar="HxG[xR]")
+        str | None,
+        typer.Option("--topology", "-t", help="Topology, if the file holds an algorithm: 2x8.", metavar="HxG[xR]"),
     ] = None,
 ) -> None:
     """Write a plan in another form. A plan goes to XML only if the verifier accepts it."""

@@ -22,7 +22,8 @@ def import_files(
         list[Path], typer.Argument(help="MSCCL XML, MSCCL++ JSON, TE-CCL JSON; or folders of them.", metavar="FILE...")
     ],
     topology: Annotated[
-        str | None, typer.Option("--topology", "-t", help="Where a file holds an algorithm: 2x8.", metavar="HxG[xR]")
+        str | None,
+        typer.Option("--topology", "-t", help="Topology, if a file holds an algorithm: 2x8.", metavar="HxG[xR]"),
     ] = None,
     output: Annotated[
         Path | None,
@@ -30,9 +31,9 @@ def import_files(
     ] = None,
     verified: Annotated[bool, typer.Option("--verify/--no-verify", help="Prove each plan.")] = True,
 ) -> None:
-    """Import schedules, prove them, and write them as plans. What cannot be imported is named with the reason.
+    """Import and verify schedules, and write them as plans. Rejected files are listed with the reason.
 
-    Exit code 1: some were refused; the good ones are written all the same.
+    Exits with 1 if any file is rejected; the others are still written.
     """
     from resccl.cli.source import load_plan, write_plan
     from resccl.errors import ResCCLError

@@ -25,9 +25,11 @@ def tbs(
     topology: Annotated[
         str | None, typer.Option("--topology", "-t", help="Of --file; default: one host.", metavar="HxG[xR]")
     ] = None,
-    idle: Annotated[bool, typer.Option("--idle/--no-idle", help="Simulate how idle they are: some seconds.")] = True,
+    idle: Annotated[
+        bool, typer.Option("--idle/--no-idle", help="Also simulate their idle time, which takes a few seconds.")
+    ] = True,
     json_file: Annotated[
-        Path | None, typer.Option("--json", help="Write the numbers there as well.", metavar="FILE")
+        Path | None, typer.Option("--json", help="Also write the numbers to this file.", metavar="FILE")
     ] = None,
 ) -> None:
     """Count thread blocks per GPU: MSCCL's allocation, the paper's and ours, on 2x4, 2x8, 4x4 and 4x8."""

@@ -21,7 +21,8 @@ def verify(
     file: Annotated[Path, typer.Argument(help="A plan, or a schedule of another tool.", metavar="FILE")],
     slots: Annotated[int, typer.Option("--slots", help="Messages that a connection holds; 0: rendezvous.", min=0)] = 8,
     topology: Annotated[
-        str | None, typer.Option("--topology", "-t", help="Where the file holds an algorithm: 2x8.", metavar="HxG[xR]")
+        str | None,
+        typer.Option("--topology", "-t", help="Topology, if the file holds an algorithm: 2x8.", metavar="HxG[xR]"),
     ] = None,
     any_count: Annotated[
         bool, typer.Option("--any-count", help="For every count, not only those that divide into equal chunks.")
@@ -32,9 +33,9 @@ def verify(
     most_blocks: Annotated[int, typer.Option("--max-tbs", help="Thread blocks that a rank may have; 0: any.")] = 0,
     full: Annotated[bool, typer.Option("--full", help="Print the whole interleaving.")] = False,
 ) -> None:
-    """Prove a plan: right results, no race, no deadlock, for any number of micro-batches.
+    """Verify a plan: correct results, no race and no deadlock, for any number of micro-batches.
 
-    Exit code 1: it is refused.
+    Exits with 1 if the plan is rejected.
     """
     from resccl.cli.source import load_plan
     from resccl.errors import VerificationError

@@ -12,7 +12,7 @@ from resccl.lang import Algorithm
 
 
 def all_gather(hosts: int, gpus: int, rails: int = 1) -> Algorithm:
-    """Each rank's chunk goes round its ring; who gets one from another host hands it to its own host.
+    """Each rank's chunk goes round its ring; a rank that receives one from another host forwards it within its host.
 
     A rank has gpus - 1 local peers, and a neighbour on either side of its ring.
     """

@@ -1,10 +1,10 @@
-"""Schedules that others wrote: MSCCL XML, MSCCL++ JSON and TE-CCL JSON in, MSCCL XML out.
+"""Imports MSCCL XML, MSCCL++ JSON and TE-CCL JSON, and exports MSCCL XML.
 
     from resccl.formats import load
     imported = load("allreduce.xml")     # .plan or .algorithm, .meta, .notes
 
 All that reads files is in files.py; everything else works on bytes. Importers check what they read and refuse with the
-place at fault; whether a schedule is right is the verifier's business.
+place at fault; the verifier decides whether a schedule is correct.
 """
 
 from resccl.formats.common import NO_LIMIT, FormatError, Imported

@@ -1,4 +1,4 @@
-"""The door for schedules of others: a file, whatever its format; a folder of files. The only part that reads files."""
+"""Loads a schedule file of any format, or a folder of them. This is the only module here that reads files."""
 
 from __future__ import annotations
 

@@ -2,9 +2,9 @@
 
 A write to another rank's memory becomes a Send, and a Recv by that rank in the thread block that waits for the signal
 that follows the write, where it waits; for packets, in front of whoever reads them. A read of another rank's memory
-becomes a Recv, and a Send by that rank in the thread block that signals before the read, where it signals. Nobody can
-tell the difference who did not race. Where nobody waits or signals, a thread block is added. Signals, waits and
-barriers then have no other meaning than the order of accesses to each chunk, which becomes dependencies.
+becomes a Recv, and a Send by that rank in the thread block that signals before the read, where it signals. A race-free
+plan behaves the same. If no thread block waits or signals, one is added. Signals, waits and barriers then have no other
+meaning than the order of accesses to each chunk, which becomes dependencies.
 
 Operations on switch memory (multimem loads and stores: glres, gstore) are done by messages as well, one a rank.
 """
@@ -172,7 +172,7 @@ class _Translation:
         return found[n] if n < len(found) else None
 
     def give(self, h: Happening, cell: Cell, packet: bool) -> _Message | None:
-        """The message by which `h` writes another rank's cell, with its Recv. None: a packet that nobody reads."""
+        """The message by which `h` writes another rank's cell, with its Recv. None: a packet that is never read."""
         rank = cell[0]
         following = self.next_access(cell, h.position)
         reader = None if following is None else self.found.happenings[following]
@@ -204,7 +204,7 @@ class _Translation:
         return message
 
     def only_reader(self, cell: Cell, reader: Happening) -> bool:
-        """Whether the value that `reader` reads is wanted by nobody after it."""
+        """Whether `reader` is the last reader of the value."""
         position = self.next_access(cell, reader.position)
         if cell in [c for c, _ in reader.operation.writes]:
             return False

@@ -131,7 +131,7 @@ class _Tracer:
         return [queue.popleft()] if queue else None
 
     def _barrier(self, n: int, rank: int, operation: Operation) -> list[Happening] | None:
-        """All arrive, then all go; the last one to arrive fixes what everybody knows."""
+        """Releases all thread blocks once the last has arrived, with their merged vector clocks."""
         waiting = self.barriers.setdefault((rank, operation.number), [])
         if n not in self.arrived:
             self.arrived[n] = False

@@ -120,7 +120,7 @@ def place(program: Program, order: Run, memories: list[Memory]) -> None:
 
 
 def read_the_copy(program: Program, order: Run) -> None:
-    """Lets who reads an input chunk after it was copied to its twin in the output read that copy, while it is one.
+    """Redirects reads of an input chunk to its copy in the aliased output chunk, while that copy is unchanged.
 
     For schedules that were written for out of place only. In place a copy of a chunk to itself scales it where the
     request has a factor, and what is read from the input would be scaled once more.
@@ -201,7 +201,7 @@ def guard_scratch(program: Program, order: Run) -> None:
 
 
 def order_twins(program: Program, order: Run) -> None:
-    """Lets who overwrites an output chunk wait for who reads the input chunk that is the same memory in place.
+    """Makes the writer of an output chunk wait for the readers of the input chunk that it aliases in place.
 
     For schedules that were written for out of place only: there nothing needs this order.
     """

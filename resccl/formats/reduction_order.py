@@ -1,6 +1,6 @@
 """Makes all ranks reduce a chunk in one order, so that all end with the same bits.
 
-Schedules in which several ranks reduce the same chunk themselves (one-shot all-reduce: everybody gets everything)
+Schedules in which several ranks reduce the same chunk themselves (one-shot all-reduce: every rank receives everything)
 start from their own value, so their float results differ in the last bits. Sums may be reordered: here the operands of
 a thread block's run of local reductions are taken in the order of their lowest contributing rank.
 """
@@ -97,7 +97,7 @@ def _sort_runs(program: Program, order: Run, trace: Trace[_Value]) -> None:
         for t, block in enumerate(rank.thread_blocks):
             for chain in _chains(r, t, block, awaited, trace):
                 first = min(chain.operands)[1]
-                # The first operand's place collects the sum, so nobody else may want what it holds.
+                # The first operand's place collects the sum, so no other instruction may need its value.
                 if first[0] == "scratch" and chain.operands[0][1] != first and reads[r, first] == 1:
                     chains[t, chain.begin] = chain
                     inside.update((t, s) for s in range(chain.begin + 1, chain.end))

@@ -96,7 +96,7 @@ class _Reader:
             share = Fraction(float(volume or "1")).limit_denominator(MAX_SHARES)
             exact = abs(float(share) - float(volume or "1")) < 1e-6
         except (ValueError, ZeroDivisionError, OverflowError):
-            raise FormatError(f"{self.name}, flow {number}: volume {volume} is no number") from None
+            raise FormatError(f"{self.name}, flow {number}: volume {volume} is not a number") from None
         if not exact or not 0 < share <= 1:
             raise FormatError(f"{self.name}, flow {number}: volume {volume} is no simple fraction up to 1")
         if source == target:

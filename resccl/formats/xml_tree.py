@@ -1,4 +1,4 @@
-"""XML from strangers, read with expat: no DTD, no entities, bounded depth and number of elements.
+"""Untrusted XML, read with expat: no DTD, no entities, bounded depth and number of elements.
 
 expat comes with Python, so nothing has to be installed for this. What makes XML dangerous (entities that expand or
 that read other files, external DTDs) needs a document type, and a document that has one is refused at its first line.
