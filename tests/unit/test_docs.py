@@ -65,7 +65,7 @@ def fault_of(span: str) -> str | None:
     """Return what is wrong with a code span, or None if it is correct or is not a name."""
     if span.partition("/")[0] in (*SOURCES, "docs", ".ci") and re.fullmatch(r"[\w./-]+", span):
         return None if (ROOT / span).exists() else f"there is no {span}"
-    if re.fullmatch(r"[\w.-]+\.(h|cc|def|py|md|cmake)", span):
+    if re.fullmatch(r"[\w.-]+\.(h|cuh|cc|def|py|md|cmake)", span):
         exists = any(file.name == span for file in source_files()) or (ROOT / span).exists()
         return None if exists else f"no file is called {span}"
     if re.fullmatch(r"[A-Za-z_]\w*((::|\.)[A-Za-z_~]\w*)*(\(\))?", span):
@@ -92,11 +92,15 @@ def test_the_main_path_names_functions_of_their_files() -> None:
 
 
 def test_architecture_describes_every_folder() -> None:
-    """Each layer has a row of the table and a paragraph of its own; there is no row without a folder."""
+    """Each layer has a row in the architecture's table and a section on the components page."""
     folders = sorted(path.name for path in (ROOT / "csrc").iterdir() if path.is_dir())
     text = ARCHITECTURE.read_text()
     assert sorted(re.findall(r"^\| `csrc/(\w+)/`", text, re.MULTILINE)) == folders
-    assert [folder for folder in folders if not re.search(rf"^\*\*{folder}\*\* ", text, re.MULTILINE)] == []
+    assert set(folders) - anchors(ROOT / "docs" / "internals" / "components.md") == set()
+
+
+def test_architecture_stays_short() -> None:
+    assert len(ARCHITECTURE.read_text().split()) < 2000
 
 
 def test_architecture_orders_the_layers_as_the_build_does() -> None:
