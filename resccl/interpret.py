@@ -9,9 +9,9 @@ A run ends with nothing, or with a `Fault`:
 - deadlock: some instructions are left and none can be issued;
 - race: two instructions of a rank could both be issued next, touch the same memory, and one of them writes; or one
   could overwrite what a reference on its way still points to;
-- value: what nobody has written is read, elements that do not belong together are combined, lengths differ, or an
+- value: unwritten memory is read, elements that do not belong together are combined, lengths differ, or an
   output is not what its collective demands;
-- left over: a message that nobody took.
+- left over: a message was never received.
 
 Plans are dicts as `resccl.plan.Plan` shows them.
 """
@@ -229,11 +229,11 @@ class Interpreter:
         key, begin, end = span
         if isinstance(key, tuple):
             if (rank, *key) not in self.scratch:
-                raise _Failed("value", f"rank {rank} reads {list(place)}, which nobody has written")
+                raise _Failed("value", f"rank {rank} reads {list(place)}, which was never written")
             return list(self.scratch[rank, key[0], key[1]])
         terms = self.memory[rank][begin:end]
         if any(term is None for term in terms):
-            raise _Failed("value", f"rank {rank} reads {list(place)}, which nobody has written")
+            raise _Failed("value", f"rank {rank} reads {list(place)}, which was never written")
         return [term for term in terms if term is not None]
 
     def _store(self, rank: int, place: Sequence[Any], micro_batch: int, terms: list[Term]) -> None:

@@ -1,8 +1,8 @@
 """What an agreement costs: latency and messages a rank, for real ranks on this machine, and for many by simulation.
 
 The simulation runs the same state machines for up to 16,384 ranks over messages that take as long as they were measured
-to take among the real ranks. Latency is from when a rank joins to when it knows the decision; nobody waits for it: an
-agreement is under way while requests go on.
+to take among the real ranks. Latency is from when a rank joins to when it knows the decision; no request waits for it,
+because an agreement is under way while requests go on.
 """
 
 from __future__ import annotations

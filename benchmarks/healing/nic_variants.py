@@ -27,7 +27,7 @@ _NAMES: dict[str, Collective] = {
     "all_gather": "AllGather",
     "reduce_scatter": "ReduceScatter",
 }
-# Without adaptation a dead NIC is not survived: only with patience can its end be seen.
+# Without adaptation a job stalls on a dead NIC. The long heartbeat timeout keeps it alive until the cap is lifted.
 _OFF = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_FAILOVER": "0", "THESEUS_HEARTBEAT_TIMEOUT": "600"}
 
 

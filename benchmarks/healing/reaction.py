@@ -147,7 +147,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         over = Path(folder) / "over"
         reactions = Reactions(job, runs, over)
-        # Longer than every wait of Reactions: where one is in vain, the agents still have to say what they know.
+        # Longer than every wait of Reactions, so that the agents can still be queried after a wait has timed out.
         arguments = ["--bytes", str(given.bytes), "--seconds", str(120 + 12 * runs), "--until", str(over)]
         environment = {
             "THESEUS_NIC_RATE": str(int(RATE)),

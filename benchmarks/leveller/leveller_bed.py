@@ -22,9 +22,9 @@ __all__ = ["BedJob", "Cluster", "Shape"]
 _ROOT = Path(__file__).resolve().parents[2]
 _RANK = Path(__file__).with_name("leveller_rank.py")
 _PORT = 7400
-# The shortest time, in microseconds, after which TCP takes what nobody acknowledges for lost. From Linux 6.11 on.
+# TCP's minimum retransmission timeout, in microseconds. The file exists from Linux 6.11 on.
 _MIN_RTO_FILE, _MIN_RTO_US = Path("/proc/sys/net/ipv4/tcp_rto_min_us"), 2_000_000
-# Two ranks a job, and up to eight of them on few cores: whoever waits gives way.
+# Up to eight ranks (two per job) share few cores, so a waiting rank yields.
 _SETTINGS = {"THESEUS_SPIN": "0", "THESEUS_ADAPT": "off", "THESEUS_AGENT": "off"}
 
 

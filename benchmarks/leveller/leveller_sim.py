@@ -1,4 +1,4 @@
-"""LEVELLER on 200 clusters made by chance: how far the lowest R stays above half of the optimum (Theorem 1).
+"""LEVELLER on 200 random clusters: how far the lowest R stays above half of the optimum (Theorem 1).
 
 Clusters of 1,024 GPUs in two tiers, in the shape of the trace that Crux released: more than 30 jobs at once, about 36 %
 of them contended. The optimum itself is hard to find, so the lowest R is compared with a bound that no schedule beats:

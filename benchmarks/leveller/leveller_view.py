@@ -11,7 +11,9 @@ __all__ = ["fat_tree_view"]
 
 
 def fat_tree_view(jobs: int = 1000, flows: int = 20_000, arity: int = 16, seed: int = 0) -> ClusterView:
-    """Rings of random hosts of a fat-tree of `arity`-port switches, ECMP by chance; every job has a rate and times."""
+    """Rings of random hosts of a fat-tree of `arity`-port switches, with random ECMP routes; every job has a rate and
+    times.
+    """
     random = Random(seed)
     half = arity // 2
     hosts = arity * half * half

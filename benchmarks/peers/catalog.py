@@ -1,4 +1,4 @@
-"""Every peer: where it comes from, and the launch line that somebody who knows it well would use on one machine."""
+"""The peer libraries: where each comes from, and its tuned launch command for one machine."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from benchmarks.harness.server import Launch
 
 SOURCES = Path(__file__).resolve().parent
 
-# Keeping the heap between calls spares a library thousands of page faults in a large collective, and doubles the
-# speed of several. Somebody who tunes them sets this.
+# Keeping the heap between calls spares a library thousands of page faults in a large collective, and doubles the speed
+# of several. A tuned installation sets this.
 KEEP_HEAP = {
     "MALLOC_MMAP_MAX_": "0",
     "MALLOC_TRIM_THRESHOLD_": str(1 << 32),

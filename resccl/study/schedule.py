@@ -98,11 +98,11 @@ def schedule(
 
     "paper": HPDS (ResCCL, section 3.2). Chunks less used first; a task may join the sub-pipeline of what it depends on,
     unless it stays inside a host and that one leaves it. So the first chunk takes a whole chain of links, one after the
-    other, and whoever needs one of them waits, however long the way still before it.
-    "critical": list scheduling in time, for n micro-batches. A link that falls idle takes, of the tasks that could
-    start, the one with the longest way still before it, by `seconds` (shape (tasks,), default 1 each). A sub-pipeline
-    comes after those of what its tasks depend on and of what their links did before.
-    "best": of "paper" and "critical", for 1 and for n micro-batches, the one with the least makespan for n.
+    other, and any task that needs one of them waits, however long its remaining path. "critical": list scheduling in
+    time, for n micro-batches. A link that falls idle takes, of the tasks that could start, the one with the longest way
+    still before it, by `seconds` (shape (tasks,), default 1 each). A sub-pipeline comes after those of what its tasks
+    depend on and of what their links did before. "best": of "paper" and "critical", for 1 and for n micro-batches, the
+    one with the least makespan for n.
     """
     lengths = np.ones(graph.tasks) if seconds is None else seconds
     if priority == "paper":
