@@ -19,6 +19,8 @@ from theseus_py.torch.extension import Extension
 ROOT = Path(__file__).resolve().parents[1]
 FIRST_RELEASE = "66eb53f"
 ADAPTER = ROOT / "csrc" / "bindings" / "c10d" / "module.cc"
+# Folders whose files do not compile as one unit.
+NOT_UNITY = re.compile(r"csrc/(base|bindings|device|rdma)/")
 
 
 def new_files() -> list[Path]:
@@ -42,20 +44,47 @@ def units_of(files: list[Path], compiled: set[Path]) -> list[Path]:
     return units
 
 
+def merged(units: list[Path], entries: list[dict[str, str]], folder: Path) -> list[Path]:
+    """Merge the units of each folder into one, so that clang-tidy reads their common headers once.
+
+    Writes the merged sources and the compile commands of all units into `folder`.
+    """
+    groups: dict[Path, list[Path]] = {}
+    for unit in units:
+        groups.setdefault(unit if NOT_UNITY.search(str(unit)) else unit.parent, []).append(unit)
+    commands = {Path(entry["file"]): entry for entry in entries}
+    folder.mkdir(exist_ok=True)
+    result = []
+    for number, group in enumerate(sorted(groups.values(), key=len, reverse=True)):
+        # Clang's analyzer skips included sources unless the name of the main file contains "UnifiedSource".
+        source = group[0] if len(group) == 1 else folder / f"UnifiedSource{number}.cc"
+        if len(group) > 1:
+            source.write_text("".join(f'#include "{unit}"\n' for unit in group))
+            entry = commands[group[0]]
+            command = entry["command"].replace(f"-c {group[0]}", f"-c {source}")
+            commands[source] = {**entry, "file": str(source), "command": command}
+        result.append(source)
+    (folder / "compile_commands.json").write_text(json.dumps(list(commands.values())))
+    return result
+
+
 def main(build: Path) -> int:
     """Check every unit, as many at once as there are cores."""
     files = new_files()
     entries = json.loads((build / "compile_commands.json").read_text())
     # Generated sources do not exist before a build.
     compiled = {ADAPTER, *filter(Path.exists, (Path(entry["file"]) for entry in entries))}
+    folder = build.resolve() / "merged"
+    units = merged(units_of(files, compiled), entries, folder)
     lines = json.dumps([{"name": str(file.relative_to(ROOT))} for file in files])
     tidy = [f"{sysconfig.get_path('scripts')}/clang-tidy", "--quiet", "--warnings-as-errors=*"]
+    tidy += [f"--config-file={ROOT / '.clang-tidy'}"]
     tidy += ["--header-filter=(csrc|tests)/", f"--line-filter={lines}", "--extra-arg=-Wno-unknown-warning-option"]
     # The c10d adapter is no part of the CMake build.
     adapter = Extension(ROOT / "csrc", Extension.installed(ROOT / "theseus_py").torch)
 
     def check(unit: Path) -> bool:
-        options = ["-p", str(build)]
+        options = ["-p", str(folder)]
         if unit == ADAPTER:
             options = ["--", *adapter.options(Path(sysconfig.get_path("include"))), *adapter.recorder_definitions()]
         done = subprocess.run([*tidy, str(unit), *options], capture_output=True, text=True, check=False)
@@ -64,7 +93,7 @@ def main(build: Path) -> int:
         return done.returncode == 0
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        passed = list(pool.map(check, units_of(files, compiled)))
+        passed = list(pool.map(check, units))
     print(f"{'ok' if all(passed) else 'FAILED':8}clang-tidy: {sum(passed)} of {len(passed)} units are clean")
     return 0 if all(passed) else 1
 
