@@ -153,7 +153,7 @@ def case_group() -> None:
 
 
 def case_init_all() -> None:
-    """One thread that drives all ranks, with SendRecv, whose twins are made with the communicators."""
+    """One thread that drives all ranks, with SendRecv, whose fallbacks are made with the communicators."""
     comms = (ctypes.c_void_p * RANKS)()
     nccl.check(nccl.ncclCommInitAll(comms, RANKS, None))
     outs = [np.zeros(COUNT, "uint8") for _ in range(RANKS)]
@@ -168,7 +168,7 @@ def case_init_all() -> None:
 
 
 def case_init_in_a_group() -> None:
-    """Communicators made in a group have their twins at its end."""
+    """Communicators made in a group have their fallbacks at its end."""
     unique_id = nccl.unique_id()
     comms = [ctypes.c_void_p() for _ in range(RANKS)]
     nccl.check(nccl.ncclGroupStart())
@@ -184,7 +184,7 @@ def case_init_in_a_group() -> None:
 
 
 def case_split() -> None:
-    """A communicator made from another one has a twin of its own."""
+    """A communicator made from another one has a fallback of its own."""
 
     def body(comm: ctypes.c_void_p, rank: int) -> None:
         child = ctypes.c_void_p()
@@ -226,7 +226,7 @@ def case_gather_refused() -> None:
 
 
 def case_async_error() -> None:
-    """An error of the twin's is the communicator's."""
+    """An error of the fallback's is the communicator's."""
 
     def body(comm: ctypes.c_void_p, rank: int) -> None:
         code, _ = all_reduce(comm)

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-PATIENCE = timedelta(seconds=60)
+WAIT_LIMIT = timedelta(seconds=60)
 OURS = 23207
 COUNTS = (1, 1000, 300_000)
 
@@ -60,7 +60,7 @@ class Rank:
         self.device = torch.device("cuda", rank)
         torch.cuda.set_device(self.device)
 
-    def join(self, *, eager: bool = False, timeout: timedelta = PATIENCE) -> None:
+    def join(self, *, eager: bool = False, timeout: timedelta = WAIT_LIMIT) -> None:
         """Make the default group; eager ones have their communicator at once."""
         store = dist.FileStore(self.store, self.ranks)
         device = {"device_id": self.device} if eager else {}

@@ -25,7 +25,7 @@ class Function:
     return_type: str
     parameters: tuple[str, ...]
     arguments: tuple[str, ...]
-    has_twin: bool
+    has_alias: bool
 
 
 def read_table() -> list[Function]:
@@ -42,7 +42,7 @@ def read_table() -> list[Function]:
                 return_type=match["type"],
                 parameters=() if parameters == ("void",) else parameters,
                 arguments=arguments,
-                has_twin=match["alone"] is None,
+                has_alias=match["alone"] is None,
             )
         )
     return found

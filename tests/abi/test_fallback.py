@@ -92,7 +92,7 @@ def test_nothing_is_loaded_without_need(run: Runner) -> None:
 
 
 def test_everything(run: Runner) -> None:
-    """`all` hands over each operation with its arguments, and makes the twins with the communicators, for ncclSend."""
+    """`all` forwards each operation, and creates the fallbacks together with the communicators, for ncclSend."""
     calls = run("everything", fallback="all")
     for rank in range(2):
         for name, what in (("AllReduce", 4), ("ReduceScatter", 0), ("Reduce", 1), ("Broadcast", 1), ("AllGather", 0)):
@@ -126,14 +126,14 @@ def test_the_network_is_the_other_ones(run: Runner) -> None:
 
 @pytest.mark.parametrize("case", ["init_all", "init_in_a_group"])
 def test_one_thread_drives_all_ranks(run: Runner, case: str) -> None:
-    """Communicators of one thread wait for each other; their twins end when they do."""
+    """Communicators of one thread wait for each other; their fallbacks end when they do."""
     calls = counted(run(case, fallback="AllReduce,SendRecv"))
     assert calls["ncclCommInitRank"] == 2
     assert calls.get("ncclCommAbort", 0) + calls.get("ncclCommDestroy", 0) == 2
 
 
 def test_split(run: Runner) -> None:
-    """The parent, on which nothing was handed over, has no twin."""
+    """The parent, on which nothing was handed over, has no fallback."""
     calls = run("split")
     assert counted(calls)["ncclCommInitRank"] == counted(calls)["ncclCommDestroy"] == 2
 
@@ -197,7 +197,7 @@ def test_its_errors_are_reported(run: Runner) -> None:
 
 
 def test_grouped_here_and_not_there(run: Runner) -> None:
-    """Twins are made communicator by communicator, in the order of the calls, whatever is grouped."""
+    """Fallbacks are made communicator by communicator, in the order of the calls, whatever is grouped."""
     calls = counted(run("two_groupings"))
     assert calls["ncclCommInitRank"] == calls["ncclAllReduce"] == 4
 
@@ -211,7 +211,7 @@ def test_settings_differ(run: Runner) -> None:
 
 
 def test_gpu_operations(run: Runner) -> None:
-    """Each rank's twin is made, used and ended on the rank's own device, whatever the thread works with."""
+    """Each rank's fallback is made, used and ended on the rank's own device, whatever the thread works with."""
     calls = run.on_gpus("operations", fallback="AllReduce")
     for rank, device in ((0, 1), (1, 3)):
         for name in ("ncclCommInitRank", "ncclAllReduce", "ncclCommDestroy"):
@@ -246,7 +246,7 @@ def test_gpu_windows_of_one_thread(run: Runner) -> None:
 
 
 def test_gpu_handles_are_not_mixed(run: Runner) -> None:
-    """A window goes to the twin that made it, or nowhere."""
+    """A window goes to the fallback that made it, or nowhere."""
     assert "ncclPutSignal" not in counted(run.on_gpus("foreign_windows"))
 
 

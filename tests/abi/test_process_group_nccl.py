@@ -29,7 +29,7 @@ SETTING = "THESEUS_TEST_TORCH_CUDA_PYTHON"
 # Not for that Python: settings, and PYTHONPATH or what would keep it from compiling PyTorch's modules once for all.
 DROPPED = ("THESEUS_", "NCCL_", "TORCH_", "PYTHON")
 # Importing PyTorch takes seconds, on a busy machine many.
-PATIENCE = 200.0
+WAIT_LIMIT = 200.0
 
 pytestmark = pytest.mark.timeout(280)
 
@@ -106,7 +106,7 @@ class Job:
 
     def results(self, stays: int | None) -> list[int]:
         """Return how each ended; kills what is left after a while, or after another one's failure."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_LIMIT
         try:
             waiting = [rank for rank in range(len(self.ranks)) if rank != stays]
             while waiting and time.monotonic() < deadline:

@@ -27,13 +27,13 @@ def recorded_symbols() -> dict[str, str]:
 
 
 def test_table_is_complete() -> None:
-    """The table lists each of NCCL's functions once, twin or not as NCCL has it, with arguments for its parameters."""
+    """The table lists each of NCCL's functions once, with NCCL's pnccl aliases, with arguments for its parameters."""
     functions = read_table()
     entries = re.findall(r"^NCCL_FUNCTION", TABLE.read_text(), re.MULTILINE)
     assert len(functions) == len(entries), "an entry is malformed"
     names = [function.name for function in functions]
     assert len(set(names)) == len(names) == 97
-    exported = set(names) | {"p" + function.name for function in functions if function.has_twin}
+    exported = set(names) | {"p" + function.name for function in functions if function.has_alias}
     assert exported == set(recorded_symbols())
     for function in functions:
         assert function.disposition in ("native", "either", "forward", "unsupported"), function
@@ -47,7 +47,7 @@ def test_headers_declare_the_table() -> None:
     declared = set()
     for header in ("nccl.h", "nccl_device.h"):
         declared |= set(re.findall(r"THESEUS_NCCL_DECLARE\([^,]+,\s*(nccl\w+)", (HEADERS / header).read_text()))
-    assert declared == {function.name for function in read_table() if function.has_twin}
+    assert declared == {function.name for function in read_table() if function.has_alias}
 
 
 @needs_binutils

@@ -77,7 +77,7 @@ def test_a_killed_rank_is_named_as_the_cause(bed: Testbed) -> None:
         bed.launch(python(code), on_line=lambda rank, line: None).wait(60)
 
 
-def test_all_that_ranks_print_is_heard(bed: Testbed) -> None:
+def test_all_output_of_ranks_is_captured(bed: Testbed) -> None:
     """More than a pipe holds, and a last line without its end."""
     lines: list[str] = []
     code = "import sys\nfor number in range(20000): print(number)\nsys.stdout.write('end')"

@@ -241,7 +241,7 @@ def test_the_next_removes_what_marker_and_guard_left(traffic: Traffic, kind: str
     traffic.arrives(0)
 
 
-def test_what_is_others_stays(traffic: Traffic, kind: str) -> None:
+def test_foreign_entries_are_kept(traffic: Traffic, kind: str) -> None:
     """Their tables and chains, before, during and after."""
     others = [sys.executable, "-c", _OTHERS]
     before = traffic.near.run([*others, "make"])

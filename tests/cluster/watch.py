@@ -13,7 +13,7 @@ from theseus_py.testbed import HostProcess, Testbed, Traffic
 
 # A frame carries 1448 bytes of data and takes 1514 of the rate.
 GOODPUT = 1448 / 1514
-PATIENCE = 30.0
+WAIT_LIMIT = 30.0
 _FLOW = str(Path(__file__).with_name("flow.py"))
 
 
@@ -26,9 +26,9 @@ def flow(bed: Testbed, source: int, sink: int, nic: int, port: int, dscp: int = 
 
 def until(condition: Callable[[], bool], what: str) -> None:
     """Waits for something that must come."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_LIMIT
     while not condition():
-        assert time.monotonic() < deadline, f"{what}: not within {PATIENCE:.0f} s"
+        assert time.monotonic() < deadline, f"{what}: not within {WAIT_LIMIT:.0f} s"
         time.sleep(0.02)
 
 
@@ -55,7 +55,7 @@ def reaches(measure: Callable[[], float], wanted: float, slack: float = 0.1) -> 
     """Measures until the value is no more than `slack` below what is wanted: other work of a busy machine takes rate
     away, but nothing can give it. Returns the last value, whatever it is.
     """
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_LIMIT
     while (value := measure()) < wanted * (1 - slack) and time.monotonic() < deadline:
         pass
     return value

@@ -16,12 +16,12 @@ from theseus_py.agent.client import AgentConnection
 from theseus_py.agent.ipc.wire import Role, socket_name
 from theseus_py.errors import TheseusError
 
-PATIENCE = 90.0  # bounds a wait for something that must come; nothing is measured
+WAIT_LIMIT = 90.0  # bounds a wait for something that must come; nothing is measured
 
 
 def eventually(condition: Callable[[], Any], what: str) -> Any:
     """Return the condition's first true value; fail where none comes."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_LIMIT
     while True:
         try:
             if value := condition():

@@ -18,7 +18,7 @@ from theseus_py import Communicator, _core, create_unique_id
 
 Result = TypeVar("Result")
 # Far more than any call here needs, even on a machine that is busy with other things.
-PATIENCE = 120.0
+WAIT_LIMIT = 120.0
 _KEPT = 3
 
 
@@ -76,7 +76,7 @@ class Pool:
         results: list[Any] = []
         for rank, future in enumerate(futures):
             try:
-                results.append(future.result(PATIENCE if not errors else 10))
+                results.append(future.result(WAIT_LIMIT if not errors else 10))
             except BaseException as error:
                 errors.append((rank, error))
         if errors:

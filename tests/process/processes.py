@@ -21,7 +21,7 @@ from flowsim._support.supervisor import Supervisor
 
 Report = dict[str, Any]
 # Far more than any step needs, even on a machine that is busy with other things.
-PATIENCE = 90.0
+WAIT_LIMIT = 90.0
 
 
 def two_hosts(rank: int) -> dict[str, str]:
@@ -77,7 +77,7 @@ class RankProcess:
         if line.startswith("{"):
             self._reports.put(json.loads(line))
 
-    def wait_for(self, kind: str, seconds: float = PATIENCE) -> Report:
+    def wait_for(self, kind: str, seconds: float = WAIT_LIMIT) -> Report:
         """The next report of that kind; those of other kinds wait. The test fails where none comes."""
         deadline = time.monotonic() + seconds
         for report in self._passed_over:
@@ -113,7 +113,7 @@ class RankProcess:
         """Send a signal."""
         self.process.send_signal(number)
 
-    def wait_for_end(self, seconds: float = PATIENCE) -> int:
+    def wait_for_end(self, seconds: float = WAIT_LIMIT) -> int:
         """The exit status; the test fails where the process does not end."""
         try:
             return self.process.wait(seconds)

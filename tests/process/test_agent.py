@@ -150,7 +150,7 @@ def test_the_leader_dies(cluster: Callable[[int], Cluster]) -> None:
         job.agree(job.hosts, count)
 
 
-def test_without_a_quorum_nothing_is_lost_and_nobody_hangs(cluster: Callable[[int], Cluster]) -> None:
+def test_without_a_quorum_nothing_is_lost_and_no_client_hangs(cluster: Callable[[int], Cluster]) -> None:
     """Appends say so after a bounded time; what was agreed can be read; it goes on when the others are back."""
     job = cluster(3)
     job.ranks["h0"].append(attribute("x"))
@@ -239,7 +239,7 @@ def test_a_stopped_agent_is_no_quorum_and_resumes(cluster: Callable[[int], Clust
     job.agree(job.hosts, 4)
 
 
-def test_the_first_word_on_members_counts(cluster: Callable[[int], Cluster]) -> None:
+def test_the_first_member_list_wins(cluster: Callable[[int], Cluster]) -> None:
     """Another secret is not taken while a rank that said the first is there; a guessable one never is."""
     job = cluster(1)
     before = job.status("h0")["log_id"]

@@ -145,28 +145,28 @@ def test_the_job_is_found(cluster: Make) -> None:
     assert first.job in refused.value.message and second.job in refused.value.message
 
 
-def test_strangers_get_nothing(cluster: Make) -> None:
+def test_unauthenticated_clients_get_nothing(cluster: Make) -> None:
     """Noise at an agent's port, silence, half a greeting: it goes on, and says nothing but its own greeting."""
     job = cluster(2)
     address = Address.parse(job.ranks["h0"].address)
     where = (address.addresses[0], address.port)
     open_ones = [socket.create_connection(where) for _ in range(100)]
-    for index, stranger in enumerate(open_ones):
-        stranger.sendall(
+    for index, outsider in enumerate(open_ones):
+        outsider.sendall(
             [b"", b"GET / HTTP/1.1\r\n\r\n" * 10, bytes(44), b"THSAGENT\2\0\0\0" + bytes(32) * 4][index % 4]
         )
     job.ranks["h0"].append(attribute("x"))
     job.agree(job.hosts, 1)
-    for stranger in open_ones:
-        stranger.settimeout(60)
+    for outsider in open_ones:
+        outsider.settimeout(60)
         answer = b""
         try:
-            while more := stranger.recv(1 << 16):
+            while more := outsider.recv(1 << 16):
                 answer += more
         except ConnectionResetError:
             pass
         assert len(answer) in (0, 76), answer
-        stranger.close()
+        outsider.close()
 
 
 def test_prometheus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

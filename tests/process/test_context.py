@@ -1,4 +1,4 @@
-"""The job's context on real processes: while schedules, values and removals rain, all run the same, and right.
+"""The job's context on real processes: while schedules, values and removals arrive, all run the same, and right.
 
 The same schedule for each request on all ranks, and every result exact.
 """
@@ -69,7 +69,7 @@ def schedules_run(trace: dict[str, Any]) -> list[tuple[int, str, str]]:
     return [(event["args"]["request"], event["name"], event["args"]["schedule"]) for event in bars]
 
 
-def rain(log: Log, draw: random.Random, names: Iterator[str], alive: list[tuple[str, str]]) -> None:
+def random_update(log: Log, draw: random.Random, names: Iterator[str], alive: list[tuple[str, str]]) -> None:
     """One random record."""
     match draw.randrange(4):
         case 0 | 1:
@@ -103,10 +103,10 @@ def test_all_ranks_run_the_same_schedules_while_the_context_changes(log: Log, pl
     with Ranks("follow_context", 4, place, environment(log), seed=seed, requests=1500) as ranks:
         ranks.wait_for("ready")
         for _ in range(150):
-            rain(log, draw, names, alive)
+            random_update(log, draw, names, alive)
         ranks.wait_for("ran")
         for _ in range(20):
-            rain(log, draw, names, alive)
+            random_update(log, draw, names, alive)
         ranks.tell(position=log.position)
         states = [report["state"] for report in ranks.wait_for("done")]
         assert [each.wait_for_end() for each in ranks.all] == [0] * 4
@@ -115,7 +115,7 @@ def test_all_ranks_run_the_same_schedules_while_the_context_changes(log: Log, pl
     runs = [schedules_run(trace) for trace in traces(log)]
     assert len(runs) == 4
     assert runs[1:] == runs[:1] * 3
-    # Vacuous unless the rain was felt: several schedules took part, and the context changed while requests ran.
+    # Check that the updates took effect: several schedules took part, and the context changed while requests ran.
     assert len({schedule for _, _, schedule in runs[0] if schedule.startswith("s")}) >= 3
     assert states[0]["epoch"] >= 3
 

@@ -1,4 +1,4 @@
-"""The job's context through real agents: records rain while agents are killed; ranks never notice nor disagree."""
+"""The job's context through real agents: records arrive while agents are killed; ranks never notice nor disagree."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from process.processes import PATIENCE, Ranks
-from process.test_context import Log, rain, schedules_run, traces
+from process.processes import WAIT_LIMIT, Ranks
+from process.test_context import Log, random_update, schedules_run, traces
 
 pytest.importorskip("pysyncobj", reason="agents need pysyncobj: pip install -e .")
 
@@ -46,7 +46,7 @@ class Job:
 
     def connect(self) -> AgentConnection:
         """An agent of the job that answers; the test fails where none does in time."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_LIMIT
         while time.monotonic() < deadline:
             try:
                 return connect(self.name)
@@ -56,7 +56,7 @@ class Job:
 
     def wait_for_log(self) -> None:
         """Until the agents have found each other and begun a log."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_LIMIT
         while time.monotonic() < deadline:
             with self.connect() as agent:
                 if agent.status()["log_id"] != 0:
@@ -74,8 +74,8 @@ def job(tmp_path: Path) -> Iterator[Job]:
         agent.close()
 
 
-class Rain:
-    """Stands in for a Log: what `rain` appends goes to the agents, whoever of them lives."""
+class AgentLog:
+    """Stands in for a Log: what `random_update` appends goes to the agents, whoever of them lives."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -100,10 +100,10 @@ def test_ranks_agree_while_agents_are_killed(job: Job, seed: int) -> None:
     with Ranks("follow_context", 4, job.place, job.environment, seed=seed, requests=1, until_told=True) as ranks:
         ranks.wait_for("ready")
         job.wait_for_log()
-        shower = Rain(job)
-        shower.append(kind="attribute", name="mode")
+        agent_log = AgentLog(job)
+        agent_log.append(kind="attribute", name="mode")
         for number in range(30):
-            rain(shower, draw, names, alive)  # type: ignore[arg-type]
+            random_update(agent_log, draw, names, alive)  # type: ignore[arg-type]
             if number in (10, 20):
                 victims = job.agents()
                 os.kill(draw.choice(victims).status()["pid"], signal.SIGKILL)
@@ -114,7 +114,7 @@ def test_ranks_agree_while_agents_are_killed(job: Job, seed: int) -> None:
         ranks.tell(position=status["position"])
         states = [report["state"] for report in ranks.wait_for("done")]
         assert [each.wait_for_end() for each in ranks.all] == [0] * 4
-    assert shower.taken > 10
+    assert agent_log.taken > 10
     assert len({(state["installed"], state["epoch"], state["log_id"]) for state in states}) == 1
     assert states[0]["installed"] >= status["position"]
     runs = [schedules_run(trace) for trace in traces(job.log)]

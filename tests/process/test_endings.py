@@ -136,7 +136,7 @@ def test_an_all_reduce_fails_though_the_ranks_in_between_are_late(transport: str
         assert_told(ranks[3], 1, ENDINGS["SIGKILL"])
 
 
-def test_a_polling_rank_hears_of_a_crash_and_then_sends_nothing_into_the_void() -> None:
+def test_a_polling_rank_learns_of_a_crash_and_its_sends_fail() -> None:
     with start("obey", 3, "shm") as ranks:
         end(ranks[1], "SIGKILL")
         for each, call, *arguments in [(ranks[0], "broadcast", 0), (ranks[2], "send", 1)]:

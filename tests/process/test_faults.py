@@ -179,20 +179,20 @@ def listening_ports(process: int) -> list[tuple[str, int]]:
     return found
 
 
-def test_strangers_at_the_port_do_no_harm() -> None:
+def test_unauthenticated_connections_do_no_harm() -> None:
     with Ranks("only_init", 3) as ranks:
         doors = listening_ports(ranks[0].process.pid)
         assert doors
-        strangers = []
+        outsiders = []
         ranks[0].tell()
         ranks[0].wait_for("joining")
         for said in (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", bytes(range(200, 208)), b"abc", b"", *[b""] * 50):
-            strangers.append(socket.create_connection(doors[0], 10))
-            strangers[-1].sendall(said)
+            outsiders.append(socket.create_connection(doors[0], 10))
+            outsiders[-1].sendall(said)
         socket.create_connection(doors[0], 10).close()
         ranks.tell(0)
         assert [each["error"] for each in ranks.wait_for("outcome")] == [None] * 3
-        for each in strangers:
+        for each in outsiders:
             each.close()
 
 

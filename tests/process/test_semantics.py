@@ -500,7 +500,7 @@ def test_revoke_ends_a_call_on_all_ranks(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
-def test_one_rank_needs_nobody(pool: Pool, collective: str) -> None:
+def test_one_rank_needs_no_peer(pool: Pool, collective: str) -> None:
     for in_place in (False, True):
         case = Case(collective, "float32", 100, in_place=in_place)
         inputs = draw_inputs(case, 1)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from process.agents import PATIENCE, eventually
+from process.agents import WAIT_LIMIT, eventually
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.agent.client import find
@@ -41,7 +41,7 @@ def start() -> Iterator[Start]:
         elif way != "forks_its_ranks":
             place |= {"NCCL_COMM_ID": f"127.0.0.1:{port}"}
         command = [*prefix, sys.executable, str(Path(__file__).with_name("starting.py")), way]
-        environment = {**os.environ, **place, "THESEUS_INIT_TIMEOUT": str(PATIENCE), **settings}
+        environment = {**os.environ, **place, "THESEUS_INIT_TIMEOUT": str(WAIT_LIMIT), **settings}
         started.append(subprocess.Popen(command, env=environment, stdin=-1, stdout=-1, text=True))
         return started[-1]
 
@@ -52,7 +52,7 @@ def start() -> Iterator[Start]:
 
 
 def said(rank: Rank) -> str:
-    return rank.communicate(timeout=2 * PATIENCE)[0].strip()
+    return rank.communicate(timeout=2 * WAIT_LIMIT)[0].strip()
 
 
 def listeners(pid: int) -> set[str]:

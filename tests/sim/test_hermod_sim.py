@@ -50,7 +50,7 @@ def test_the_papers_orders() -> None:
 
 
 @pytest.mark.parametrize("graph", [figure_a(), figure_c(), case_1(), case_1(backward=True), case_2(), case_3()])
-def test_hermod_lets_nobody_who_is_waited_for_wait_longer(graph: TrainingGraph) -> None:
+def test_hermod_delays_no_blocking_coflow(graph: TrainingGraph) -> None:
     """In the worked examples, what gates a computation is done no later than with fair sharing, taken together."""
     gating = [index for index, each in enumerate(graph.activities) if each.kind is not Kind.DP]
     first, fair = simulate(graph, LINK, HERMOD).finish, simulate(graph, LINK, FAIR).finish

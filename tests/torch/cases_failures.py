@@ -60,7 +60,7 @@ def case_wait_with_a_timeout_raises_and_the_work_goes_on() -> None:
     assert tensor.item() == dist.get_world_size()
 
 
-def case_group_timeout_ends_a_call_that_nobody_joins() -> None:
+def case_group_timeout_ends_a_call_that_no_peer_joins() -> None:
     group = dist.new_group(timeout=timedelta(seconds=1))
     if dist.get_rank() == 0:
         begun = time.monotonic()

@@ -62,7 +62,7 @@ class Pool:
         failures: list[str] = []
         for rank in range(self.ranks):
             pipe = self._pipes[rank]
-            # Once one rank has failed, the others may wait for it in vain.
+            # Once one rank has failed, the others may wait for it forever.
             if not pipe.poll(5.0 if failures else timeout):
                 failures.append(f"rank {rank}: no answer after {timeout} s")
                 # It writes to its standard error where it hangs.

@@ -34,7 +34,7 @@ import theseus_py.torch.factory  # noqa: F401  (so that ranks need not import it
 from theseus_py import _core
 
 # Nothing may take this long, except after a bug.
-PATIENCE = 30
+WAIT_LIMIT = 30
 SHORT_TIMEOUT = timedelta(seconds=0.5)
 
 
@@ -72,10 +72,10 @@ def run_rank(program: Program, backend: str, rank: int, folder: Path) -> NoRetur
     os.environ.update(program.settings[rank])
     _core.reload_settings()
     log = (folder / f"log{rank}").open("w", buffering=1)
-    fault, patience = program.fault, timedelta(seconds=PATIENCE)
+    fault, wait_limit = program.fault, timedelta(seconds=WAIT_LIMIT)
     store = dist.FileStore(str(folder / "store"), -1)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=program.size, timeout=patience)
-    groups = [dist.group.WORLD, *(dist.new_group(list(ranks), patience) for ranks in program.groups[1:])]
+    dist.init_process_group(backend, store=store, rank=rank, world_size=program.size, timeout=wait_limit)
+    groups = [dist.group.WORLD, *(dist.new_group(list(ranks), wait_limit) for ranks in program.groups[1:])]
     # A gloo rank may still be connecting when another one's constructor has returned.
     (folder / f"joined{rank}").touch()
     wait_for(*(folder / f"joined{each}" for each in range(program.size)))
@@ -111,7 +111,7 @@ def run(program: Program, backend: str, verbose: bool) -> list[Outcome]:
             run_rank(program, backend, rank, folder)
         ranks[os.pidfd_open(pid)] = rank, pid
     outcomes = [Outcome() for _ in range(program.size)]
-    deadline = time.monotonic() + 2 * PATIENCE
+    deadline = time.monotonic() + 2 * WAIT_LIMIT
     while ranks:
         ended = select.select(list(ranks), [], [], max(0, deadline - time.monotonic()))[0]
         for descriptor in ended or list(ranks):

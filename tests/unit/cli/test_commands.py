@@ -62,7 +62,7 @@ def native() -> None:
         ("nonsense", "nonsense"),
     ],
 )
-def test_bad_values_get_one_sentence(
+def test_bad_values_get_a_one_line_error(
     arguments: str, said: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Exit code 2, one line on standard error that names the value, nothing on standard output, no traceback."""

@@ -80,7 +80,7 @@ def test_a_program_is_compiled_and_runs(tmp_path: Path, how: str) -> None:
     assert "AllGather by 'mesh'" in done.stdout
 
 
-def test_a_wrong_plan_is_refused_in_a_sentence(tmp_path: Path) -> None:
+def test_a_wrong_plan_gets_a_one_line_error(tmp_path: Path) -> None:
     """The rank that would be wrong is named, nothing runs, and the command fails."""
     fields = plan().to_dict()
     for part in fields["rank_plans"]:
@@ -109,7 +109,7 @@ def test_a_wrong_plan_is_refused_in_a_sentence(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.sample(3)
-def test_bad_arguments_get_a_sentence(tmp_path: Path, arguments: str, said: str) -> None:
+def test_bad_arguments_get_a_one_line_error(tmp_path: Path, arguments: str, said: str) -> None:
     plan().save(tmp_path / "ring.plan")
     done = theseus(f"sched run {arguments.format(folder=tmp_path, file=tmp_path / 'ring.plan')}")
     assert done.returncode == 2, (done.stdout, done.stderr)

@@ -77,7 +77,7 @@ def test_a_changed_byte_ends_the_connection(at: int, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("junk", [b"", b"GET / HTTP/1.1\r\n\r\n", b"LEVELLER\x09\x00" + bytes(32), os.urandom(200)])
-def test_strangers_learn_nothing(junk: bytes) -> None:
+def test_unauthenticated_clients_learn_nothing(junk: bytes) -> None:
     """And the server goes on."""
 
     async def client(port: int) -> None:

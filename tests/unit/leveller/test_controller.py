@@ -45,7 +45,7 @@ def report_of(number: int, **jobs: tuple[int, float, FiveTuple]) -> Report:
 class TestState:
     """Reports in, levels out."""
 
-    def test_who_is_behind_goes_first(self) -> None:
+    def test_the_job_with_least_progress_goes_first(self) -> None:
         """Over hosts: a at 0.3 on one, b at 0.6 on another."""
         state = ControllerState(LowestRateFirst(3))
         for host, report in (("h1", report_of(5, a=(3, 10, ONE))), ("h2", report_of(9, b=(6, 10, OTHER)))):
@@ -228,7 +228,7 @@ class TestWire:
         with pytest.raises(BadMessage):
             decode(encode(Report(1, 1, [message])))
 
-    def test_what_is_right_comes_back(self) -> None:
+    def test_valid_input_round_trips(self) -> None:
         """As it was."""
         for message in (
             Hello(1, "h"),

@@ -46,7 +46,7 @@ def test_a_job_with_too_many_flows_loses_only_its_own() -> None:
     assert len(encode(report)) <= LONGEST and len(report.jobs[0].flows) > 1000 and len(report.jobs[1].flows) == 1
 
 
-def test_only_those_who_want_most_are_cut() -> None:
+def test_only_the_largest_demands_are_truncated() -> None:
     assert [fair_limit([1, 100, 4], room) for room in (3, 9, 20, 200)] == [1, 4, 15, 100]
 
 

@@ -77,7 +77,7 @@ def test_pruning_by_links_is_pruning_of_the_graph(view: ClusterView, count: int)
 
 
 @given(views(), st.lists(st.lists(st.floats(0, 1), min_size=6, max_size=6), max_size=6))
-def test_with_levels_enough_whoever_meets_is_in_order(view: ClusterView, later: list[list[float]]) -> None:
+def test_with_enough_levels_contending_flows_are_ordered(view: ClusterView, later: list[list[float]]) -> None:
     """Of two flows that share a link, that of the job further behind is strictly above; also when rates change."""
     policy = LowestRateFirst(len(order_of(view)) + 1)
     for rates in [None, *later]:
@@ -91,7 +91,7 @@ def test_with_levels_enough_whoever_meets_is_in_order(view: ClusterView, later: 
                     assert policy._levels > levels[one.id] > levels[other.id] >= 0
 
 
-def test_a_job_that_gets_ahead_sinks_and_raises_nobody() -> None:
+def test_a_job_that_gets_ahead_is_demoted_and_no_job_is_promoted() -> None:
     """A flow that is raised overtakes its own packets. Where the lowest level is reached, all begin anew."""
     policy, rates = LowestRateFirst(4), {"a": 0.1, "b": 0.2}
     found = []

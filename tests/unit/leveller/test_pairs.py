@@ -121,16 +121,16 @@ def test_what_ends_tell_each_other_finds_its_way(monkeypatch: pytest.MonkeyPatch
     ],
     ids=["short", "no port", "no message", "another's pair is gone", "another's pair is marked"],
 )
-def test_who_breaks_the_rules_is_dropped(kind: int, payload: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_protocol_violation_drops_the_connection(kind: int, payload: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also who speaks for a pair of another process, which stays."""
 
     async def body(pairs: QueuePairs, _: object) -> None:
         owner = await Process().greet()
         owner.pair()
         await until(lambda: pairs.flows)
-        stranger = await Process().greet()
-        stranger.say(kind, payload)
-        assert await stranger.reader.read() == b""
+        outsider = await Process().greet()
+        outsider.say(kind, payload)
+        assert await outsider.reader.read() == b""
         assert pairs.flows == {FLOW}
 
     with_agent(monkeypatch, body)

@@ -185,7 +185,7 @@ def test_the_old_path_stays_until_the_new_one_is_known() -> None:
     assert network.search.path_of(FLOW) == ("10.0.0.2>", "192.0.2.4", "192.0.2.3", "10.0.1.2")
 
 
-def test_paths_are_probed_again_as_long_as_somebody_asks() -> None:
+def test_paths_are_probed_again_while_they_are_requested() -> None:
     network = Network({1: "192.0.2.1", 2: "192.0.2.2"}, Limits(again=10.0, keep=100.0))
     network.search.want(FLOW, 0.0)
     network.run(50.0)

@@ -134,7 +134,7 @@ class TestProfiler:
             again.append(next(now for now in range(1, 400) if profiler.update(float(now), {"a": 2}, [], {})))
         assert 51 <= min(again) < 75 and 125 < max(again) <= 152
 
-    def test_who_completes_nothing_gives_up_the_place(self) -> None:
+    def test_a_job_without_progress_loses_its_profiling_slot(self) -> None:
         """A job that hangs does not hold up those it meets."""
         profiler = Profiler(iterations=2, limit=10.0)
         meets = {"a": ["b"], "b": ["a"]}

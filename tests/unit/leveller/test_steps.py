@@ -49,7 +49,7 @@ async def until(true: Callable[[], object]) -> None:
 
 
 @pytest.mark.usefixtures("name")
-def test_steps_are_heard() -> None:
+def test_steps_are_received() -> None:
     """With job, count, time and process; several at once are one."""
 
     async def body(jobs: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
@@ -78,7 +78,7 @@ def test_steps_before_an_agent_came_are_counted() -> None:
 
 
 @pytest.mark.usefixtures("name")
-def test_an_agent_that_is_gone_disturbs_nobody() -> None:
+def test_a_dead_agent_does_not_disturb_the_job() -> None:
     """And one that comes after it hears all steps."""
     listening(lambda *_: asyncio.sleep(0))
     for _ in range(3):
@@ -103,18 +103,18 @@ def test_an_agent_that_is_gone_disturbs_nobody() -> None:
         struct.pack("<II", 16, 4) + bytes(16),
     ],
 )
-def test_strangers_are_dropped(name: str, junk: bytes) -> None:
+def test_malformed_clients_are_dropped(name: str, junk: bytes) -> None:
     """Others are heard all the same."""
 
     async def body(_: TheseusJobs, said: list[tuple[int, int, float]]) -> None:
-        stranger = socket.socket(socket.AF_UNIX)
-        stranger.connect(name)
-        stranger.sendall(junk)
-        stranger.shutdown(socket.SHUT_WR)
+        outsider = socket.socket(socket.AF_UNIX)
+        outsider.connect(name)
+        outsider.sendall(junk)
+        outsider.shutdown(socket.SHUT_WR)
         progress.step()
         await until(lambda: said)
         assert len(said) == 1
-        stranger.close()
+        outsider.close()
 
     listening(body)
 

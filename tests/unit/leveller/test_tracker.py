@@ -186,7 +186,7 @@ def test_an_endless_line_is_cut_and_costs_no_more() -> None:
     assert [each.step for each in parser.feed(b"\n" + megatron(10).encode(), 0.0)] == [10]
 
 
-def test_a_number_beyond_reason_is_no_step() -> None:
+def test_an_implausible_number_is_not_a_step() -> None:
     assert steps(f"iter {'9' * 5000}: loss 1.0\niter 5: loss 1.0\n") == [5]
 
 

@@ -14,7 +14,7 @@ from theseus_py.agent.peers.bodies import Bodies
 from theseus_py.agent.peers.channel import LONGEST_FRAME, Address, Channel, Kind, key_of, listen_sockets
 from theseus_py.agent.peers.exchange import Exchange
 
-PATIENCE = 60.0
+WAIT_LIMIT = 60.0
 
 
 class End:
@@ -34,7 +34,7 @@ class End:
 
 
 async def eventually(condition: Callable[[], object]) -> None:
-    deadline = asyncio.get_running_loop().time() + PATIENCE
+    deadline = asyncio.get_running_loop().time() + WAIT_LIMIT
     while not condition():
         assert asyncio.get_running_loop().time() < deadline
         await asyncio.sleep(0.005)
@@ -118,7 +118,7 @@ class Meddler:
 
 
 @pytest.mark.parametrize("trick", ["flip", "repeat", "drop"])
-def test_what_somebody_in_between_changes_never_arrives(trick: str) -> None:
+def test_tampered_messages_are_not_delivered(trick: str) -> None:
     """A flipped bit, a repeated or a missing frame ends the connection before anything of it is believed."""
 
     async def scenario() -> None:

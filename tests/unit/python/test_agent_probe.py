@@ -20,16 +20,16 @@ from theseus_py.agent.peers.traffic import traffic_of
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.state import StateFolder
 
-PATIENCE = 60.0
+WAIT_LIMIT = 60.0
 KEY = key_of("job", b"s" * 32)
 # Rails of the hosts below: each is an address of its own on loopback.
 HERE = ["127.0.0.1", "127.0.1.1", "127.0.2.1"]
 THERE = ["127.0.0.2", "127.0.1.2", "127.0.2.2"]
-SICK, FINE, OTHER = range(3)
+DEGRADED, FINE, OTHER = range(3)
 
 
 async def eventually(condition: Callable[[], object]) -> None:
-    deadline = asyncio.get_running_loop().time() + PATIENCE
+    deadline = asyncio.get_running_loop().time() + WAIT_LIMIT
     while not condition():
         assert asyncio.get_running_loop().time() < deadline
         await asyncio.sleep(0.005)
@@ -42,7 +42,7 @@ def listen(ip: str, port: int = 0) -> socket.socket:
 
 
 class Pair:
-    """Host a probes host b; b listens at its rails FINE and OTHER, and what is at SICK is the test's."""
+    """Host a probes host b; b listens at its rails FINE and OTHER, and what is at DEGRADED is the test's."""
 
     def __init__(
         self, answering_key: bytes = KEY, traffic: Callable[[str], tuple[int, int] | None] = lambda _: None
@@ -90,13 +90,13 @@ class Pair:
 
 
 class Relay:
-    """What lies between a and b on the rail SICK: passes on `rate` bytes a second, after `meddle` had a look."""
+    """What lies between a and b on the rail DEGRADED: passes on `rate` bytes a second, after `meddle` had a look."""
 
     def __init__(self, pair: Pair, rate: float, meddle: Callable[[bytes], bytes] = bytes) -> None:
         self.pair, self.rate, self.meddle = pair, rate, meddle
 
     async def __aenter__(self) -> None:
-        listener = listen(THERE[SICK], self.pair.port)
+        listener = listen(THERE[DEGRADED], self.pair.port)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 << 10)
         self.tasks: set[asyncio.Task[None]] = set()
         self.server = await asyncio.start_server(self._pass, sock=listener, limit=16 << 10)
@@ -140,8 +140,8 @@ def test_a_slow_path_is_told_from_a_fast_one(rate: float, most: float) -> None:
 
     async def scenario() -> None:
         async with Pair() as pair, Relay(pair, rate):
-            ((dst, rail, found, reference, _),) = await pair.probe(SICK, FINE)
-            assert (dst, rail) == ("b", SICK)
+            ((dst, rail, found, reference, _),) = await pair.probe(DEGRADED, FINE)
+            assert (dst, rail) == ("b", DEGRADED)
             assert 0 < found < most * reference  # type: ignore[operator]
             rows = await pair.probe(FINE, OTHER)
             fast = next(row for row in rows if row[1] == FINE)
@@ -155,16 +155,16 @@ def test_a_dead_path_is_zero_and_two_are_nothing() -> None:
 
     async def scenario() -> None:
         async with Pair() as pair:
-            ((*_, found, reference, _at),) = await pair.probe(SICK, FINE)
+            ((*_, found, reference, _at),) = await pair.probe(DEGRADED, FINE)
             assert found == 0 and reference > 0  # type: ignore[operator]
         async with Pair() as pair:
-            with listen(THERE[SICK], pair.port):
-                ((*_, found, reference, _at),) = await pair.probe(SICK, OTHER)
+            with listen(THERE[DEGRADED], pair.port):
+                ((*_, found, reference, _at),) = await pair.probe(DEGRADED, OTHER)
                 assert found == 0 and reference > 0  # type: ignore[operator]
         async with Pair() as pair:
-            assert await pair.probe(FINE, SICK) == []
+            assert await pair.probe(FINE, DEGRADED) == []
         async with Pair() as pair:
-            ((*_, found, reference, _at),) = await pair.probe(SICK, None)
+            ((*_, found, reference, _at),) = await pair.probe(DEGRADED, None)
             assert (found, reference) == (0, None)
 
     run(scenario)
@@ -203,7 +203,7 @@ def test_the_rate_skips_what_a_bucket_lets_through() -> None:
         ((0, 9), None, (0, None)),
     ],
 )
-def test_flows_of_others_make_no_nic_sick_or_sound(
+def test_foreign_flows_do_not_change_health(
     probe: tuple[float, float], reference: tuple[float, float] | None, left: tuple[float, float | None] | None
 ) -> None:
     assert left_of(Measured(*probe), None if reference is None else Measured(*reference)) == left
@@ -260,7 +260,7 @@ def test_another_key_gets_no_probe() -> None:
     run(scenario)
 
 
-def test_a_stranger_hears_the_handshake_alone() -> None:
+def test_an_unauthenticated_client_sees_only_the_handshake() -> None:
     """Who cannot prove the key is let go at once, whatever it sends behind its proof."""
 
     async def scenario() -> None:
@@ -289,7 +289,7 @@ def test_an_answer_that_was_changed_is_no_result() -> None:
             return data[:-1] + bytes([data[-1] ^ 1]) if sent > 44 + 32 else data
 
         async with Pair() as pair, Relay(pair, 100e6, meddle):
-            assert await pair.probe(SICK, FINE) == []
+            assert await pair.probe(DEGRADED, FINE) == []
             assert pair.answered == 1 and sent > 44 + 32
 
     run(scenario)
@@ -347,7 +347,7 @@ def test_turns_are_rare_apart_and_fair() -> None:
             assert len(times) > 2 and min(gaps) >= 1.0 and max(gaps) < 7.5
 
 
-def test_a_probe_that_nobody_reports_does_not_hold_its_nics() -> None:
+def test_an_unreported_probe_releases_its_nics() -> None:
     """An agent that died in between costs a turn."""
     turns, request = Turns(), Request("a", "b", 0, 1)
     assert turns.take(request, 0.0)

@@ -118,7 +118,7 @@ def refused(call: Any, *words: str) -> None:
     ],
     ids=["column", "transposed", "reversed", "broadcast", "fortran"],
 )
-def test_what_is_not_contiguous_is_refused(alone: Communicator, view: Any) -> None:
+def test_non_contiguous_buffers_are_rejected(alone: Communicator, view: Any) -> None:
     array = view(np.arange(12, dtype=np.float32).reshape(4, 3))
     refused(lambda: alone.all_reduce(array, np.zeros(array.shape, np.float32)), "all_reduce", "send", "C-contiguous")
     interface = ArrayInterface(array)
@@ -154,7 +154,7 @@ def test_types_that_cannot_be_sent_are_refused_by_name(alone: Communicator, arra
 
 
 @pytest.mark.parametrize("thing", [3, "text", [1.0, 2.0], None, object()])
-def test_what_is_no_array_is_refused(alone: Communicator, thing: Any) -> None:
+def test_non_arrays_are_rejected(alone: Communicator, thing: Any) -> None:
     refused(lambda: alone.all_reduce(thing, np.zeros(1)), "all_reduce", "send", "NumPy array")
 
 

@@ -1,4 +1,4 @@
-"""Blame and health against flows whose rates are worked out by max-min fair sharing: only the sick are found."""
+"""Blame and health against flows whose rates are worked out by max-min fair sharing: only the degraded are found."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def both(host: int, rail: int, left: float) -> Left:
     return {(0, host, rail): left, (1, host, rail): left}
 
 
-def patience(left: float) -> float:
+def wait_limit(left: float) -> float:
     """Seconds within which a NIC of which so much is left is found: what lost little needs longer."""
     return 0.1 if left < 0.2 else 0.3 if left < 0.5 else 0.7 if left < 0.7 else 2.3
 
@@ -115,7 +115,7 @@ class Bench:
         self.changes += found
         return found
 
-    def sick(self) -> dict[tuple[int, int], float]:
+    def degraded(self) -> dict[tuple[int, int], float]:
         health = self.monitor.health
         return {(int(h), int(r)): float(health[h, r]) for h, r in zip(*np.nonzero(health < 1), strict=True)}
 
@@ -129,11 +129,11 @@ def test_one_slow_nic_is_found_whichever_way(left: float, ways: tuple[int, ...],
     bench = Bench()
     noise = random.Random(int(left * 100) + len(ways))
     slow: Left = {(way, 2, 1): left for way in ways}
-    seconds = patience(left)
+    seconds = wait_limit(left)
     first = bench.run(seconds, lambda: noisy(observe(all_pairs(), slow) if endless else collectives(slow), noise))
     assert first and first[0].changed == ((2, 1),)
-    assert set(bench.sick()) == {(2, 1)}
-    assert left - 2.5 / 16 <= bench.sick()[2, 1] <= left
+    assert set(bench.degraded()) == {(2, 1)}
+    assert left - 2.5 / 16 <= bench.degraded()[2, 1] <= left
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -151,13 +151,13 @@ def test_two_slow_nics_are_found_and_never_overestimated(seed: int, equal: bool)
         slow |= both(host, rail, rest)
     bench = Bench()
     bench.run(3.0, lambda: noisy(collectives(slow), draw))
-    sick = bench.sick()
-    assert set(sick) == set(nics) if equal else min(nics, key=left.__getitem__) in sick
-    assert set(sick) <= set(nics)
-    assert all(left[nic] - 3 / 16 <= health <= left[nic] for nic, health in sick.items())
+    degraded = bench.degraded()
+    assert set(degraded) == set(nics) if equal else min(nics, key=left.__getitem__) in degraded
+    assert set(degraded) <= set(nics)
+    assert all(left[nic] - 3 / 16 <= health <= left[nic] for nic, health in degraded.items())
 
 
-def test_idle_nics_are_never_sick() -> None:
+def test_idle_nics_are_never_degraded() -> None:
     bench = Bench()
     assert not bench.run(2.0, {})
     busy = {flow: np.inf for flow in all_pairs() if flow.rail == 0 and flow.src == 0}
@@ -166,7 +166,7 @@ def test_idle_nics_are_never_sick() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.sample(1)
-def test_applications_that_send_little_make_no_nic_sick(seed: int) -> None:
+def test_light_traffic_marks_no_nic_degraded(seed: int) -> None:
     draw = random.Random(seed)
     bench = Bench()
 
@@ -183,7 +183,7 @@ def test_applications_that_send_little_make_no_nic_sick(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.sample(1)
-def test_fair_sharing_alone_makes_no_nic_sick(seed: int) -> None:
+def test_fair_sharing_marks_no_nic_degraded(seed: int) -> None:
     """Flows of any pattern may be slow because others share their NICs: incast, a busy sender, both."""
     draw = random.Random(seed)
     bench = Bench()
@@ -203,7 +203,7 @@ def test_noise_around_a_threshold_changes_a_nic_at_most_once_a_second(center: fl
     bench.run(10, lambda: noisy(collectives(both(1, 0, round(draw.gauss(center, 0.1), 2))), draw))
     times = [change.at for change in bench.changes]
     assert times and all(later - earlier >= 1 for earlier, later in itertools.pairwise(times))
-    assert max(bench.sick().values()) <= center
+    assert max(bench.degraded().values()) <= center
 
 
 def test_noise_around_full_speed_does_not_flap() -> None:
@@ -218,15 +218,15 @@ def test_noise_around_full_speed_does_not_flap() -> None:
 def test_a_nic_that_dies_is_down_at_once_even_after_another_change() -> None:
     bench = Bench()
     bench.run(0.65, collectives(both(3, 3, 0.6)))
-    assert bench.sick() == {(3, 3): 9 / 16}
+    assert bench.degraded() == {(3, 3): 9 / 16}
     bench.run(0.65, collectives(both(3, 3, 0.0)))
-    assert bench.sick() == {(3, 3): 0.0}
+    assert bench.degraded() == {(3, 3): 0.0}
 
 
 def test_recovery_takes_a_steady_second() -> None:
     bench = Bench()
     bench.run(1.5, collectives(both(0, 1, 0.3)))
-    assert bench.sick() == {(0, 1): 4 / 16}
+    assert bench.degraded() == {(0, 1): 4 / 16}
     up = bench.run(3.0, collectives({}))
     assert [change.health[0][1] for change in up] == [1.0]
     assert up[0].at - 101.5 >= 0.9
@@ -240,29 +240,29 @@ def test_a_partial_recovery_raises_health_partly() -> None:
     bench = Bench()
     bench.run(1.5, collectives(both(0, 1, 0.1)))
     bench.run(5.0, collectives(both(0, 1, 0.5)))
-    assert 6 / 16 <= bench.sick()[0, 1] <= 8 / 16
+    assert 6 / 16 <= bench.degraded()[0, 1] <= 8 / 16
 
 
-def test_a_nic_that_nobody_uses_or_probes_is_tried_again_the_later_the_more_often_in_vain() -> None:
+def test_an_unused_unprobed_nic_is_retried_with_backoff() -> None:
     bench = Bench()
     bench.run(1.0, collectives(both(2, 2, 0.0)))
     rest = {flow: np.inf for flow in all_pairs() if flow.rail != 2}
     bench.run(2.0, observe(rest, {}))
-    assert bench.sick() == {(2, 2): 0.0}
+    assert bench.degraded() == {(2, 2): 0.0}
     assert {(flow.src, flow.dst) for flow in bench.monitor.probes} == {(2, 0), (0, 2)}
     waits = []
     for _ in range(3):
         began = bench.now
         while not bench.run(WINDOW, observe(rest, {})):
             pass
-        assert bench.sick() == {(2, 2): Settings().trial}
+        assert bench.degraded() == {(2, 2): Settings().trial}
         waits.append(bench.now - began)
         bench.run(0.1, collectives(both(2, 2, 0.0)))
-        assert bench.sick() == {(2, 2): 0.0}
+        assert bench.degraded() == {(2, 2): 0.0}
     assert waits[1] > 1.5 * waits[0] and waits[2] > 1.5 * waits[1]
 
 
-def test_probes_raise_a_nic_that_nobody_uses_and_a_dead_one_is_not_tried_in_vain() -> None:
+def test_probes_restore_an_unused_nic_and_a_dead_one_is_not_retried() -> None:
     bench = Bench()
     bench.run(1.0, collectives(both(2, 2, 0.0)))
     rest = {flow: np.inf for flow in all_pairs() if flow.rail != 2}
@@ -283,10 +283,10 @@ def test_probes_raise_a_nic_that_nobody_uses_and_a_dead_one_is_not_tried_in_vain
     for _ in range(5):
         assert not probed(0.97, 0.0)
     assert probed(0.97)
-    assert bench.sick() == {}
+    assert bench.degraded() == {}
 
 
-def test_a_host_that_is_slow_on_all_rails_has_no_sick_nics() -> None:
+def test_a_host_that_is_slow_on_all_rails_has_no_degraded_nics() -> None:
     slow: Left = {}
     for rail in range(RAILS):
         slow |= both(3, rail, 0.5)
@@ -294,19 +294,19 @@ def test_a_host_that_is_slow_on_all_rails_has_no_sick_nics() -> None:
 
 
 def test_what_ranks_avoid_by_themselves_is_not_taken_for_idle() -> None:
-    """A NIC at which nothing waits, because first aid sends all another way, has not recovered."""
+    """A NIC at which nothing waits, because failover sends all another way, has not recovered."""
     bench = Bench()
     bench.run(1.5, collectives(both(2, 2, 0.3)))
-    assert bench.sick() == {(2, 2): 4 / 16}
+    assert bench.degraded() == {(2, 2): 4 / 16}
     others = {flow: Observation(CAPACITY / 3, 0.95) for flow in all_pairs() if flow.rail != 2}
     avoided = {Flow(2, 0, 2): Observation(0.0, 0.01, WINDOW, True), Flow(0, 2, 2): Observation(0.0, 0.01, WINDOW, True)}
     assert not bench.run(4.0, {**others, **avoided})
-    assert bench.run(3.0, others)  # the same without a word of first aid: it could do more
+    assert bench.run(3.0, others)  # the same without a word of failover: it could do more
 
 
-@pytest.mark.parametrize(("part", "sick"), [(0.1, True), (0.4, False)])
-def test_what_ranks_avoid_is_probed_and_marked_if_it_gets_next_to_nothing(part: float, sick: bool) -> None:
-    """First aid leaves no flow that waits, so flows alone would never tell."""
+@pytest.mark.parametrize(("part", "degraded"), [(0.1, True), (0.4, False)])
+def test_what_ranks_avoid_is_probed_and_marked_if_it_gets_next_to_nothing(part: float, degraded: bool) -> None:
+    """Failover leaves no flow that waits, so flows alone would never tell."""
     bench = Bench()
     others = {flow: Observation(CAPACITY / 3, 0.95) for flow in all_pairs() if flow.rail != 2}
     avoided = {Flow(2, 3, 2): Observation(0.0, 0.01, WINDOW, True)}
@@ -314,16 +314,16 @@ def test_what_ranks_avoid_is_probed_and_marked_if_it_gets_next_to_nothing(part: 
     assert {Flow(2, 0, 2), Flow(0, 2, 2), Flow(3, 0, 2), Flow(0, 3, 2)} == set(bench.monitor.probes)
     results = {Flow(2, 0, 2): part, Flow(0, 2, 2): part, Flow(3, 0, 2): 0.9, Flow(0, 3, 2): 0.9}
     for number in range(2):
-        assert bench.sick() == {}
+        assert bench.degraded() == {}
         bench.monitor.step(bench.now + number * WINDOW, {**others, **avoided}, results)
-    assert set(bench.sick()) == ({(2, 2)} if sick else set())
+    assert set(bench.degraded()) == ({(2, 2)} if degraded else set())
 
 
-def test_who_is_avoided_for_the_sake_of_a_marked_nic_is_not_probed() -> None:
+def test_a_nic_avoided_because_of_a_marked_nic_is_not_probed() -> None:
     """Ranks avoid flows, and so both ends of them: only one end is slow."""
     bench = Bench()
     bench.run(1.0, collectives(both(2, 2, 0.0)))
-    assert bench.sick() == {(2, 2): 0.0}
+    assert bench.degraded() == {(2, 2): 0.0}
     others = {flow: Observation(CAPACITY / 3, 0.3) for flow in all_pairs() if 2 not in (flow.src, flow.dst)}
     avoided = {flow: Observation(0.0, 0.01, WINDOW, True) for flow in all_pairs() if (2, 2) in (flow[::2], flow[1:])}
     bench.run(1.5, {**others, **avoided})
@@ -348,23 +348,23 @@ def test_probes_without_news_are_wanted_less_and_less_often() -> None:
     probes_in(8.0, 0.1)
     assert 4 <= probes_in(12.0, 0.1) <= 8  # each way, every 4 s
     probes_in(5.0, 1.0)
-    assert bench.sick() == {}
+    assert bench.degraded() == {}
 
 
 def test_one_slow_flow_is_a_tie_until_another_tells() -> None:
     bench = Bench()
     slow = {Flow(0, 1, 2): Observation(CAPACITY * 0.2, 1.0)}
     bench.run(0.3, slow)
-    assert bench.sick() == {}
+    assert bench.degraded() == {}
     assert set(bench.monitor.probes) == {Flow(0, 2, 2), Flow(2, 0, 2), Flow(1, 2, 2), Flow(2, 1, 2)}
     bench.run(0.1, {**slow, Flow(0, 2, 2): Observation(CAPACITY * 0.02, 1.0)})
-    assert set(bench.sick()) == {(0, 2)}
+    assert set(bench.degraded()) == {(0, 2)}
 
 
-def test_a_tie_that_nobody_parts_blames_both() -> None:
+def test_an_unresolved_tie_blames_both() -> None:
     bench = Bench()
     bench.run(1.5, {Flow(0, 1, 2): Observation(CAPACITY * 0.2, 1.0)})
-    assert set(bench.sick()) == {(0, 2), (1, 2)}
+    assert set(bench.degraded()) == {(0, 2), (1, 2)}
 
 
 def test_probes_part_a_tie_before_it_is_over() -> None:
@@ -373,7 +373,7 @@ def test_probes_part_a_tie_before_it_is_over() -> None:
         bench.now += WINDOW
         sound = {Flow(0, 2, 2): 0.95, Flow(2, 0, 2): 0.95} if bench.now > 100.2 else {}
         bench.monitor.step(bench.now, {Flow(0, 1, 2): Observation(CAPACITY * 0.2, 1.0)}, sound)
-    assert set(bench.sick()) == {(1, 2)}
+    assert set(bench.degraded()) == {(1, 2)}
 
 
 def rough(observations: dict[Flow, Observation], noise: random.Random, speed: float = 1.0) -> dict[Flow, Observation]:
@@ -405,19 +405,19 @@ def test_where_speeds_are_learned_a_slow_nic_is_found_the_sooner_the_slower(left
     bench.run(3.0, lambda: rough(collectives({}), noise))
     first = bench.run(2.5, lambda: rough(collectives(both(2, 1, left)), noise))
     assert first and first[0].changed == ((2, 1),)
-    assert first[0].at - 103 <= patience(left) + 0.2
+    assert first[0].at - 103 <= wait_limit(left) + 0.2
     bench.run(3.0, lambda: rough(collectives(both(2, 1, left)), noise))
-    assert set(bench.sick()) == {(2, 1)}
-    assert left - 4 / 16 <= bench.sick()[2, 1] <= left
+    assert set(bench.degraded()) == {(2, 1)}
+    assert left - 4 / 16 <= bench.degraded()[2, 1] <= left
     bench.run(4.0, lambda: rough(collectives({}), noise))
-    assert bench.sick() == {}
+    assert bench.degraded() == {}
 
 
 def test_a_nic_that_was_slow_from_the_start_is_found_by_what_others_do() -> None:
     noise = random.Random(1)
     bench = Bench(Monitor(HOSTS, RAILS))
     bench.run(3.0, lambda: rough(collectives(both(1, 3, 0.4)), noise))
-    assert set(bench.sick()) == {(1, 3)}
+    assert set(bench.degraded()) == {(1, 3)}
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -19,7 +19,7 @@ from theseus_py.healing.solve import healthy_time, solve
 SIZE = 64 << 20
 
 
-def sick(hosts: int, rails: int, nics: dict[tuple[int, int], float]) -> np.ndarray:
+def degraded(hosts: int, rails: int, nics: dict[tuple[int, int], float]) -> np.ndarray:
     health = np.ones((hosts, rails))
     for nic, left in nics.items():
         health[nic] = left
@@ -38,7 +38,7 @@ def two_hosts(left: float) -> dict[tuple[int, int], float]:
     return {(1, 2): left, (3, 0): left}
 
 
-# Hosts, sick NICs, and what a linear program gave for AllReduce at p = 0.5, 0.1 and 0, to the digits it was noted with.
+# Hosts, degraded NICs, and the results of a linear program for AllReduce at p = 0.5, 0.1 and 0.
 TABLE = [
     (4, one, (1.03, 1.06, 1.067)),
     (8, one, (1.016, 1.029, 1.032)),
@@ -50,7 +50,7 @@ TABLE = [
 @pytest.mark.parametrize(("hosts", "nics", "expected"), TABLE)
 def test_unequal_shares_reach_what_is_possible(hosts, nics, expected) -> None:
     for left, time in zip((0.5, 0.1, 0.0), expected, strict=True):
-        health = sick(hosts, 4, nics(left))
+        health = degraded(hosts, 4, nics(left))
         best = solve("AllReduce", health).time / healthy_time("AllReduce", hosts, 4)
         assert best == pytest.approx(time, rel=0.01)
         assert best == pytest.approx(floor("AllReduce", health), rel=1e-4)
@@ -62,7 +62,7 @@ def test_of_the_best_splits_the_most_even_one_is_taken(collective: Collective, n
     """Rails that both ends have are all used: a vertex of the program leaves most of them out, and hosts then wait for
     each other.
     """
-    health = sick(4, 4, nics)
+    health = degraded(4, 4, nics)
     flows = solve(collective, health).flows
     for i, j in itertools.permutations(range(4), 2):
         assert ((flows[i, j] > 1e-4) == (np.minimum(health[i], health[j]) > 0)).all()
@@ -71,7 +71,7 @@ def test_of_the_best_splits_the_most_even_one_is_taken(collective: Collective, n
 @pytest.mark.parametrize("size", [1 << 20, 16 << 20, 64 << 20])
 @pytest.mark.parametrize("left", [0.5, 0.3, 0.0])
 def test_chunks_are_chosen_to_fit_the_split(size: int, left: float) -> None:
-    made = plan_for("AllReduce", sick(4, 4, one(left)), size)
+    made = plan_for("AllReduce", degraded(4, 4, one(left)), size)
     fewest = chunks_for("AllReduce", size, 4)
     assert fewest <= made.chunks <= 1.25 * fewest
     assert made.predicted <= 1.006 * made.parts[0].ideal
@@ -81,22 +81,22 @@ def test_chunks_are_chosen_to_fit_the_split(size: int, left: float) -> None:
 @pytest.mark.parametrize("collective", COLLECTIVES)
 @pytest.mark.parametrize("left", [0.8, 0.5, 0.25, 0.0])
 def test_whole_messages_cost_little(hosts, nics, collective: Collective, left: float) -> None:
-    made = plan(collective, sick(hosts, 4, nics(left)), chunks=chunks_for(collective, SIZE, hosts))
+    made = plan(collective, degraded(hosts, 4, nics(left)), chunks=chunks_for(collective, SIZE, hosts))
     assert made.floor * (1 - 1e-9) <= made.predicted <= 1.02 * made.floor
 
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_a_weak_nic_is_left_out_unless_that_costs_much(collective: Collective) -> None:
-    made = plan(collective, sick(4, 4, one(DROP_BELOW / 2)), chunks=chunks_for(collective, SIZE, 4))
+    made = plan(collective, degraded(4, 4, one(DROP_BELOW / 2)), chunks=chunks_for(collective, SIZE, 4))
     assert all(part.quotas[1, :, 2].sum() == 0 and part.quotas[:, 1, 2].sum() == 0 for part in made.parts)
     assert made.predicted <= 1.06 * made.floor
-    made = plan("AllReduce", sick(4, 4, two_of_a_host(0.19)), chunks=1024)
+    made = plan("AllReduce", degraded(4, 4, two_of_a_host(0.19)), chunks=1024)
     assert made.parts[0].quotas[1, :, 2].sum() > 0
     assert made.predicted <= 1.02 * made.floor
 
 
 def test_the_host_with_the_slow_nic_owns_less() -> None:
-    made = plan("AllReduce", sick(4, 4, one(0.1)), chunks=1000)
+    made = plan("AllReduce", degraded(4, 4, one(0.1)), chunks=1000)
     shares = made.parts[0].shares
     assert shares[1] < 130 < 280 < min(shares[0], shares[2], shares[3])
     assert sum(shares) == 1000
@@ -106,7 +106,7 @@ def test_the_host_with_the_slow_nic_owns_less() -> None:
 @pytest.mark.parametrize("rails", [2, 4, 8])
 def test_rerouting_moves_the_papers_part(left: float, rails: int) -> None:
     """That is f = (n - 1)(1 - p)/(n - 1 + p) of its bytes, evenly to the n - 1 others: n/(n - 1 + p) in all."""
-    made = plan("AllReduce", sick(4, rails, {(0, 0): left}), chunks=1024, kind="rerouted")
+    made = plan("AllReduce", degraded(4, rails, {(0, 0): left}), chunks=1024, kind="rerouted")
     out = made.parts[0].quotas[0].sum(axis=0)
     even = out.sum() / rails
     moved = (rails - 1) * (1 - left) / (rails - 1 + left)
@@ -117,7 +117,7 @@ def test_rerouting_moves_the_papers_part(left: float, rails: int) -> None:
 
 
 def test_two_hosts_share_evenly() -> None:
-    health = sick(2, 4, {(0, 0): 0.5})
+    health = degraded(2, 4, {(0, 0): 0.5})
     made = plan("AllReduce", health, chunks=512)
     assert made.parts[0].shares == (256, 256)
     assert made.predicted == pytest.approx(floor("AllReduce", health), rel=0.01)
@@ -194,7 +194,7 @@ def check_loads(made: Plan, health: np.ndarray) -> None:
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_arguments_are_short_ascii_and_deterministic(collective: Collective) -> None:
-    health = sick(8, 8, one(0.5))
+    health = degraded(8, 8, one(0.5))
     made = plan(collective, health, chunks=256, ranks_per_host=2)
     again = plan(collective, health.tolist(), chunks=256, ranks_per_host=2)
     assert made.arguments == again.arguments
@@ -207,7 +207,7 @@ def test_arguments_are_short_ascii_and_deterministic(collective: Collective) -> 
 @pytest.mark.parametrize("collective", ["AllReduce", "AllGather"])
 def test_large_clusters_are_planned_too(collective: Collective, left: float) -> None:
     """By weights: a table would be too long. Each NIC's load is rounded once or twice, not for each pair."""
-    health = sick(64, 8, {(5, 2): left, (9, 0): 0.75})
+    health = degraded(64, 8, {(5, 2): left, (9, 0): 0.75})
     made = plan(collective, health, chunks=4096 if collective == "AllReduce" else 64)
     assert made.parts[0].weights is not None
     assert len(made.arguments) <= 16384
@@ -229,10 +229,10 @@ def test_chunks_fit_messages() -> None:
 def test_the_generator_does_what_the_plan_says(collective: Collective, locals_: int, monkeypatch) -> None:
     """The arguments are those that csrc/compiler reads: its transfers load every pair and rail as planned."""
     resccl = pytest.importorskip("resccl", reason="the native library is not built: run make build")
-    made = plan(collective, sick(4, 4, one(0.5)), chunks=24, ranks_per_host=locals_)
+    made = plan(collective, degraded(4, 4, one(0.5)), chunks=24, ranks_per_host=locals_)
     check_generated(resccl, made, locals_)
     monkeypatch.setattr(importlib.import_module("theseus_py.healing.plan"), "LARGEST_TABLE", 0)
-    made = plan(collective, sick(4, 4, one(0.5)), chunks=24, ranks_per_host=locals_)
+    made = plan(collective, degraded(4, 4, one(0.5)), chunks=24, ranks_per_host=locals_)
     assert made.parts[0].weights is not None
     check_generated(resccl, made, locals_)
 
@@ -252,8 +252,8 @@ def check_generated(resccl: ModuleType, made: Plan, locals_: int) -> None:
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_a_text_says_how_long_its_plan_takes(collective: Collective) -> None:
-    made = plan(collective, sick(4, 4, one(0.5)), chunks=64)
-    assert predicted_time(collective, made.algorithm, sick(4, 4, one(0.5))) == pytest.approx(made.predicted)
-    assert predicted_time(collective, made.algorithm, sick(4, 4, one(0.1))) > 3
+    made = plan(collective, degraded(4, 4, one(0.5)), chunks=64)
+    assert predicted_time(collective, made.algorithm, degraded(4, 4, one(0.5))) == pytest.approx(made.predicted)
+    assert predicted_time(collective, made.algorithm, degraded(4, 4, one(0.1))) > 3
     with pytest.raises(ValueError, match="has no quotas"):
-        predicted_time(collective, "healed:hosts=4", sick(4, 4, {}))
+        predicted_time(collective, "healed:hosts=4", degraded(4, 4, {}))

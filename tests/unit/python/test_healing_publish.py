@@ -23,7 +23,7 @@ from theseus_py.healing.publish import (
 CLUSTER = Cluster(4, 4)
 
 
-def sick(**nics: float) -> np.ndarray:
+def degraded(**nics: float) -> np.ndarray:
     """`h1r2=0.5`: host 1, rail 2."""
     health = np.ones((4, 4))
     for name, left in nics.items():
@@ -72,7 +72,7 @@ def test_a_healthy_cluster_only_defines_the_attributes() -> None:
 
 def test_a_slow_nic_and_its_recovery() -> None:
     job = Job()
-    records = job.step(sick(h1r2=0.5))
+    records = job.step(degraded(h1r2=0.5))
     assert kinds(records) == ["update nic_health", "schedules", "update healing"]
     assert records[0]["elements"] == [[6, 0.5]]
     assert records[-1]["elements"] == [[0, 1]]
@@ -87,31 +87,31 @@ def test_a_slow_nic_and_its_recovery() -> None:
     assert re.match(r"healed:hosts=4;rails=4;chunks=\d+;shares=", first["algorithm"])
     assert kinds(job.step(np.ones((4, 4)))) == ["update nic_health", "update healing"]
     assert job.published.healing == 0
-    again = job.step(sick(h1r2=0.5))
+    again = job.step(degraded(h1r2=0.5))
     assert kinds(again) == ["update nic_health", "update healing"]
     assert again[-1]["elements"] == [[0, 1]]
 
 
 def test_a_second_nic_gets_a_map_of_its_own_and_a_dead_one_too() -> None:
     job = Job()
-    job.step(sick(h1r2=0.5))
-    records = job.step(sick(h1r2=0.5, h3r0=0.25))
+    job.step(degraded(h1r2=0.5))
+    records = job.step(degraded(h1r2=0.5, h3r0=0.25))
     assert kinds(records) == ["update nic_health", "schedules", "update healing"]
     assert job.published.healing == 2
-    job.step(sick(h1r2=0.0, h3r0=0.25))
+    job.step(degraded(h1r2=0.0, h3r0=0.25))
     assert job.published.healing == 3
     algorithm = job.published.maps[3]["heal.3.AllReduce.67108864"]
-    assert predicted_time("AllReduce", algorithm, sick(h1r2=0.0, h3r0=0.25)) < 1.15
+    assert predicted_time("AllReduce", algorithm, degraded(h1r2=0.0, h3r0=0.25)) < 1.15
 
 
 def test_the_plan_in_use_stays_while_it_is_good_enough() -> None:
     job = Job()
-    job.step(sick(h1r2=0.1))
+    job.step(degraded(h1r2=0.1))
     for left in (0.13, 0.05, 0.0, 0.17):
-        records = job.step(sick(h1r2=left))
+        records = job.step(degraded(h1r2=left))
         assert [record["name"] for record in records if record["kind"] != "attribute"] in ([], ["nic_health"])
     assert job.published.healing == 1
-    job.step(sick(h1r2=0.75))
+    job.step(degraded(h1r2=0.75))
     assert job.published.healing == 2
 
 
@@ -124,23 +124,23 @@ def test_a_cut_off_host_has_no_map() -> None:
 
 def test_the_gain_rule_has_hysteresis() -> None:
     job = Job(GainRule(least=0.15, keep=0.07), Cluster(4, 4))
-    assert kinds(job.step(sick(h0r0=0.875))) == ["update nic_health"]
-    job.step(sick(h0r0=0.5))
+    assert kinds(job.step(degraded(h0r0=0.875))) == ["update nic_health"]
+    job.step(degraded(h0r0=0.5))
     assert job.published.healing > 0
-    job.step(sick(h0r0=0.875))
+    job.step(degraded(h0r0=0.875))
     assert job.published.healing > 0
-    job.step(sick(h0r0=0.9375))
+    job.step(degraded(h0r0=0.9375))
     assert job.published.healing == 0
 
 
 def test_the_theta_rule_has_hysteresis() -> None:
     job = Job(ThetaRule(0.5))
-    assert kinds(job.step(sick(h0r0=0.5))) == ["update nic_health"]
-    job.step(sick(h0r0=0.4375))
+    assert kinds(job.step(degraded(h0r0=0.5))) == ["update nic_health"]
+    job.step(degraded(h0r0=0.4375))
     assert job.published.healing > 0
-    job.step(sick(h0r0=0.5625))
+    job.step(degraded(h0r0=0.5625))
     assert job.published.healing > 0
-    job.step(sick(h0r0=0.625))
+    job.step(degraded(h0r0=0.625))
     assert job.published.healing == 0
 
 
@@ -164,7 +164,7 @@ def test_schedules_come_before_the_number_and_removals_last() -> None:
     job = Job()
     for left in (0.0, 0.25, 0.3125, 0.375, 0.5, 0.5625, 0.625, 0.6875, 0.75):
         for host in range(2):
-            order = kinds(job.step(sick(**{f"h{host}r1": left})))
+            order = kinds(job.step(degraded(**{f"h{host}r1": left})))
             expected = ["update nic_health", "schedules", "update healing", "removals"]
             assert order == [name for name in expected if name in order]
 

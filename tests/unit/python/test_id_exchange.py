@@ -20,7 +20,7 @@ from theseus_py import id_exchange, launch
 from theseus_py.errors import InvalidArgument, InvalidUsage, RemoteError, SystemError_, TheseusError, Timeout
 from theseus_py.id_exchange import Exchange, ask, serve
 
-PATIENCE = 60.0
+WAIT_LIMIT = 60.0
 ID = bytes(range(128))
 
 
@@ -35,14 +35,14 @@ def first() -> Exchange:
     """Rank 0 of two, at a free port."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1] - 1
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_LIMIT
     return Exchange(secrets.token_hex(8), 1, 0, 2, False, "127.0.0.1", port, deadline, b"the launcher's secret")
 
 
 def connect(exchange: Exchange) -> socket.socket:
     while True:
         try:
-            return socket.create_connection(("127.0.0.1", exchange.port + 1), PATIENCE)
+            return socket.create_connection(("127.0.0.1", exchange.port + 1), WAIT_LIMIT)
         except ConnectionRefusedError:
             assert time.monotonic() < exchange.deadline
             time.sleep(0.005)
@@ -55,7 +55,7 @@ def drain(connection: socket.socket) -> bytes:
 
 def test_malformed_requests_and_silent_connections_get_no_id(pool: ThreadPoolExecutor, first: Exchange) -> None:
     served = pool.submit(serve, first, lambda: ID)
-    request = id_exchange._REQUEST.pack(first.name, 1, True, PATIENCE, bytes(16)) + bytes(32)
+    request = id_exchange._REQUEST.pack(first.name, 1, True, WAIT_LIMIT, bytes(16)) + bytes(32)
     with connect(first), connect(first):
         for data in variants(request, count=50):
             with connect(first) as connection, contextlib.suppress(OSError):
@@ -74,7 +74,7 @@ def test_neither_secret_nor_id_is_sent_and_no_damaged_answer_is_taken(
     connect(first).close()
     with socket.socket() as connection:
         _, transcript = id_exchange._request(second, connection, ("127.0.0.1", first.port + 1))
-        connection.settimeout(PATIENCE)
+        connection.settimeout(WAIT_LIMIT)
         answers = drain(connection)
     assert served.result() == ID
     assert first.secret not in transcript + answers and ID not in answers
@@ -134,7 +134,7 @@ def test_a_rank_0_without_an_id_tells_the_others_why(
     def create() -> bytes:
         raise SystemError_("no network interface matches")
 
-    monkeypatch.setattr(id_exchange, "_REPORT_SECONDS", PATIENCE)
+    monkeypatch.setattr(id_exchange, "_REPORT_SECONDS", WAIT_LIMIT)
     served = pool.submit(serve, first, create)
     with pytest.raises(RemoteError, match="rank 0 could not start: no network interface"):
         ask(replace(first, rank=1))

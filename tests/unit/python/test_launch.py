@@ -128,14 +128,14 @@ def run_exchange(environ: dict[str, str], rank_variable: str, ranks: int) -> lis
 EXPECTED = [bytes([number]).hex() * 128 for number in range(3)]
 
 
-def test_exchange_over_tcp_skips_a_port_that_is_taken_and_survives_strangers() -> None:
+def test_exchange_over_tcp_skips_a_busy_port_and_ignores_other_clients() -> None:
     with socket.socket() as squatter:
         squatter.bind(("127.0.0.1", 0))
         squatter.listen()
         port = squatter.getsockname()[1] - 1
         environ = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-        strangers = threading.Thread(target=knock, args=(port + 2,), daemon=True)
-        strangers.start()
+        outsiders = threading.Thread(target=knock, args=(port + 2,), daemon=True)
+        outsiders.start()
         assert run_exchange(environ, "RANK", 3) == [EXPECTED] * 3
 
 

@@ -19,7 +19,7 @@ def test_rates_are_read(text: str, bits: float | None) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "fast", "-1mbit", "1 mile"])
-def test_what_is_no_rate_is_refused(text: str) -> None:
+def test_invalid_rates_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="invalid rate"):
         parse_rate(text)
 

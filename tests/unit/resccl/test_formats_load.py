@@ -53,7 +53,7 @@ def test_plans_of_ours_are_loaded_as_well(tmp_path: Path) -> None:
         load(tmp_path / "a")
 
 
-def test_what_is_no_schedule_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_schedules_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "x.json"
     for text in ("", "hello", "{}", "[1]", json.dumps({"flows": []})):
         file.write_text(text)

@@ -280,7 +280,7 @@ GOOD = ring_allreduce(3)
         ("</gpu>", "<a><a><a><a><a><a><a><a/></a></a></a></a></a></a></a></gpu>", "nest deeper"),
     ],
 )
-def test_what_is_wrong_is_named(old: str, new: str, said: str) -> None:
+def test_errors_name_the_cause(old: str, new: str, said: str) -> None:
     assert old in GOOD
     with pytest.raises(FormatError, match=said) as refusal:
         load(GOOD.replace(old, new, 1))
@@ -296,7 +296,7 @@ def test_two_thread_blocks_on_one_connection_are_refused() -> None:
         load(msccl("broadcast", 1, gpus, inplace=1, outofplace=0, o=0, s=0))
 
 
-def test_a_message_that_nobody_takes_is_refused() -> None:
+def test_an_unreceived_message_is_rejected() -> None:
     gpus = [[(1, -1, 0, [step("s", "i0"), step("s", "i0")])], [(-1, 0, 0, [step("r", "i0")])]]
     with pytest.raises(FormatError, match="nothing receives"):
         load(msccl("broadcast", 1, gpus, inplace=1, outofplace=0, o=0, s=0))

@@ -74,7 +74,7 @@ def test_packets_are_received_by_who_reads_them() -> None:
 
 
 @pytest.mark.parametrize("ranks", [3, 4])
-def test_everybody_adds_up_what_everybody_sent_in_one_order(ranks: int) -> None:
+def test_all_ranks_sum_all_contributions_in_one_order(ranks: int) -> None:
     gpus = []
     for r in range(ranks):
         peers = [p for p in range(ranks) if p != r]
@@ -241,7 +241,7 @@ def damaged(change: Any) -> dict[str, Any]:
         (lambda d, g, t: g["channels"][0].update(connected_to=[5]), "connected_to"),
     ],
 )
-def test_what_is_wrong_is_named(change: Any, said: str) -> None:
+def test_errors_name_the_cause(change: Any, said: str) -> None:
     with pytest.raises(FormatError, match=said) as refusal:
         plan = load(damaged(change)).plan
         _core.verify(_core.encode_plan(plan))
@@ -260,7 +260,7 @@ def test_what_is_wrong_is_named(change: Any, said: str) -> None:
         (b"[]", "no object"),
     ],
 )
-def test_what_is_no_json_is_refused(text: bytes, said: str) -> None:
+def test_invalid_json_is_rejected(text: bytes, said: str) -> None:
     with pytest.raises(FormatError, match=said):
         import_mscclpp_json(text)
 

@@ -118,7 +118,7 @@ def test_broadcast_and_scatter() -> None:
         ([flow(0, 0, 0, 1, 0), flow(0, 1, 1, 2, 0)], "no known collective"),
     ],
 )
-def test_what_is_wrong_is_named(flows: list[Any], said: str) -> None:
+def test_errors_name_the_cause(flows: list[Any], said: str) -> None:
     with pytest.raises(FormatError, match=said) as refusal:
         load(flows)
     assert "t.json" in str(refusal.value)
