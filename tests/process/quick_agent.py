@@ -9,6 +9,7 @@ from unittest.mock import patch
 from theseus_py.agent.__main__ import main
 from theseus_py.agent.raft import replica
 
-seconds = float(sys.argv[1])
-with patch.multiple(replica, _SHORTEST_TIMEOUT=seconds, _LONGEST_TIMEOUT=2 * seconds):
-    sys.exit(main(sys.argv[2:]))
+if __name__ == "__main__":  # the agent's worker processes import this module too
+    seconds = float(sys.argv[1])
+    with patch.multiple(replica, _SHORTEST_TIMEOUT=seconds, _LONGEST_TIMEOUT=2 * seconds):
+        sys.exit(main(sys.argv[2:]))

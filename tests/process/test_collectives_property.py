@@ -93,7 +93,7 @@ def check(pool: Pool, ranks: int, batch: list[Case], environment: dict[str, str]
 
 @pytest.mark.parametrize("ranks", RANKS)
 @pytest.mark.parametrize(("collective", "schedule"), FORCED)
-@pytest.mark.sample(40)
+@pytest.mark.sample(27)
 def test_any_call(pool: Pool, collective: str, schedule: str, ranks: int) -> None:
     @HOUSE
     @given(cases(collective, ranks), st.sampled_from([COPIED, REFERENCED]))

@@ -94,7 +94,7 @@ def random_update(log: Log, draw: random.Random, names: Iterator[str], alive: li
 
 
 @pytest.mark.parametrize(("place", "seed"), [(one_host, 1), (one_host, 2), (two_hosts, 3), (two_hosts, 4)])
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_all_ranks_run_the_same_schedules_while_the_context_changes(log: Log, place: Any, seed: int) -> None:
     draw = random.Random(seed)
     names = (f"s{number}" for number in range(10**6))

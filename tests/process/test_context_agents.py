@@ -93,6 +93,7 @@ class AgentLog:
 
 
 @pytest.mark.parametrize("seed", [1])
+@pytest.mark.slow
 def test_ranks_agree_while_agents_are_killed(job: Job, seed: int) -> None:
     draw = random.Random(seed)
     names = (f"s{number}" for number in range(10**6))

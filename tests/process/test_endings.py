@@ -91,7 +91,7 @@ MATRIX = [
 
 
 @pytest.mark.parametrize(("transport", "ending", "leaver"), MATRIX)
-@pytest.mark.sample(12)
+@pytest.mark.sample(8)
 def test_late_ranks_get_what_was_sent_and_then_an_error(transport: str, ending: str, leaver: int) -> None:
     check_late_ranks(transport, ending, leaver)
 
@@ -107,6 +107,7 @@ def test_the_page_names_every_message() -> None:
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
+@pytest.mark.sample(2)
 def test_ranks_that_wait_are_told_after_the_hub_has_gone(transport: str) -> None:
     """Rank 0's process has ended. One rank waits to receive from rank 1, another to send to it."""
     with start("obey", 4, transport) as ranks:

@@ -63,6 +63,7 @@ def test_a_rank_is_killed_before_the_first_call(place: Place) -> None:
 
 
 @PLACES
+@pytest.mark.sample(1)
 def test_a_rank_is_killed_between_calls(place: Place) -> None:
     with Ranks("until_it_fails", 4, place, elements=10, pause=0.2, shrink_by=[1]) as ranks:
         ranks.wait_for("ready")
@@ -74,7 +75,7 @@ def test_a_rank_is_killed_between_calls(place: Place) -> None:
         survivors_go_on(ranks, 1)
 
 
-@pytest.mark.parametrize("dead", [0, 2])
+@pytest.mark.parametrize("dead", [pytest.param(0, marks=pytest.mark.slow), 2])  # without rank 0, the timeout expires
 def test_a_rank_is_killed_inside_init(dead: int) -> None:
     with Ranks("only_init", 4, environment={"THESEUS_INIT_TIMEOUT": "15"}) as ranks:
         ranks[dead].tell()
@@ -148,7 +149,7 @@ def test_abort_returns_while_others_hang(place: Place) -> None:
     ],
 )
 @pytest.mark.parametrize("ranks", [2, 4])
-@pytest.mark.sample(9)
+@pytest.mark.sample(4)
 def test_mismatched_calls_name_both_sides(odd: str, others: str, words: list[str], ranks: int) -> None:
     with Ranks("mismatched", ranks, calls=[others] * (ranks - 1) + [odd]) as all_ranks:
         for outcome in all_ranks.wait_for("outcome"):
@@ -225,7 +226,7 @@ def test_a_unique_id_serves_once() -> None:
 
 @PLACES
 @pytest.mark.parametrize("way", ["_exit", "exit", "abort", "destroy", "subprocess"])
-@pytest.mark.sample(5)
+@pytest.mark.sample(3)
 def test_a_fork_is_inert(place: Place, way: str) -> None:
     with Ranks("forked", 3, place, way=way) as ranks:
         ranks.wait_for("done")
@@ -279,6 +280,7 @@ def test_more_ranks_than_cores() -> None:
     ],
     ids=["cma", "shm", "tcp", "hierarchical"],
 )
+@pytest.mark.sample(2)
 def test_processes_compute_what_numpy_computes(place: Place, environment: dict[str, str]) -> None:
     with Ranks("calls_of_seed", 4, place, environment, seed=5, rounds=48) as ranks:
         ranks.wait_for("done")

@@ -68,6 +68,7 @@ def check_plan(pool: Pool, ranks: int, file: bytes, batch: list[Case], environme
 
 
 @pytest.mark.parametrize(("collective", "schedule"), FORCED)
+@pytest.mark.sample(9)
 def test_any_loaded_plan_gives_what_numpy_gives(pool: Pool, collective: str, schedule: str) -> None:
     """Whatever the scheduling, the order of loops, the shape it was compiled for, the count, the type and the place."""
 

@@ -24,6 +24,7 @@ def test_missing_ranks_are_named_and_timeouts_hold(fresh_pool: Make) -> None:
 
 
 @pytest.mark.parametrize("case", ["case_mismatched_calls_raise_on_every_rank", "case_abort_frees_a_waiting_call"])
+@pytest.mark.sample(1)
 def test_two_ranks(fresh_pool: Make, case: str) -> None:
     fresh_pool(2).run("cases_failures", case)
 

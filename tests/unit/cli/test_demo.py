@@ -103,6 +103,7 @@ def parts() -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("parts")
+@pytest.mark.slow
 def test_the_demo_runs(tmp_path: Path) -> None:
     """Right sums and equal losses; then a NIC gets slow, and all ranks switch to a plan around it, with no restart and
     the very losses and weights of a run without; pictures, numbers and a trace; nothing is left behind.
@@ -143,7 +144,6 @@ def test_the_demo_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("parts")
-@pytest.mark.slow
 def test_a_failing_rank_is_named(tmp_path: Path) -> None:
     """An interface that no rank has ends the demo with the rank and the reason, not with a traceback."""
     done = demo(tmp_path / "out", GLOO_SOCKET_IFNAME="nosuch0")
