@@ -75,7 +75,7 @@ def test_a_rank_is_killed_between_calls(place: Place) -> None:
         survivors_go_on(ranks, 1)
 
 
-@pytest.mark.parametrize("dead", [pytest.param(0, marks=pytest.mark.slow), 2])  # without rank 0, the timeout expires
+@pytest.mark.parametrize("dead", [0, pytest.param(2, marks=pytest.mark.slow)])  # 2 waits for the whole timeout
 def test_a_rank_is_killed_inside_init(dead: int) -> None:
     with Ranks("only_init", 4, environment={"THESEUS_INIT_TIMEOUT": "15"}) as ranks:
         ranks[dead].tell()
