@@ -22,6 +22,10 @@ bool fuses(const TaskGraph& graph, const Pipeline& pipeline, const RankEnds& end
 }  // namespace
 
 Result<Plan> compile(const Algorithm& algorithm, const Topology& topology, const CompileOptions& options, int rank) {
+  if (algorithm.rank != kAllRanks && (algorithm.rank != rank || options.scheduling != Scheduling::PerConnection)) {
+    return Status::argument("algorithm '" + algorithm.name + "' was built for the per-connection plan of rank " +
+                            std::to_string(algorithm.rank) + " alone");
+  }
   if (options.scheduling == Scheduling::PerConnection) return lower(algorithm, topology, rank);
   auto graph = build_tasks(algorithm, topology, options.fold);
   if (!graph.ok()) return graph.status();

@@ -150,6 +150,15 @@ Work hm_work(const RequestShape& request, const Shape& s, double halves) {
   return w;
 }
 
+// As hierarchical, with one exchange for each level of groups of 16 hosts, and up to 512 chunks or one for each rank.
+Work multilevel_work(const RequestShape& request, const Shape& s, double halves) {
+  Work w = hierarchical_work(request, s, halves);
+  const double chunks = request.collective == Collective::AllReduce ? std::min(2 * s.n, 512.0) : std::max(s.n, 512.0);
+  w.net_steps = halves * std::ceil(s.host_rounds / 4);
+  w.messages = 2 * halves * chunks;
+  return w;
+}
+
 Work one_shot_work(const Shape& s) {
   Work w;
   (s.many_hosts ? w.net_steps : w.shm_steps) = 1;
@@ -168,13 +177,13 @@ Work work_of(std::string_view name, const RequestShape& request) {
   if (name == "doubling" || name == "halving") return doubling_work(request, s);
   if (name == "halving_doubling") return halving_doubling_work(s);
   if (name == "hierarchical") return hierarchical_work(request, s, halves);
+  if (name == "multilevel") return multilevel_work(request, s, halves);
   if (name == "hm") return hm_work(request, s, halves);
   if (name == "pairwise" && !s.many_hosts) {
     Work w = direct_work(request, s, halves);
     w.shm_steps += 1;  // rounds gain nothing where there is no link to share
     return w;
   }
-  if (name == "pairwise") return direct_work(request, s, halves);
   return direct_work(request, s, halves);
 }
 
@@ -196,12 +205,38 @@ std::string in_microseconds(double score) {
 // Longest Fold that executors take (executor/host/execution.cc).
 constexpr int kMaxFolded = 64;
 
-// hm folds only the ranks of a host, but has the same limit: above it, it has not been compared with ring.
-bool folds_all(const std::string& algorithm, Collective collective) {
-  const bool reduces = collective == Collective::AllReduce || collective == Collective::ReduceScatter ||
-                       collective == Collective::Reduce;
-  return reduces &&
-         (algorithm == "one_shot" || algorithm == "direct" || algorithm == "hierarchical" || algorithm == "hm");
+// The most values that a rank folds at once.
+int fold_width(std::string_view algorithm, const RequestShape& request) {
+  const TopologySummary& t = request.topology;
+  if (!is_reducing(request.collective)) return 1;
+  if (algorithm == "one_shot" || algorithm == "direct") return t.ranks;
+  if (algorithm == "hierarchical") return std::max(t.hosts, t.ranks_per_host);
+  return algorithm == "hm" ? t.ranks_per_host : 2;
+}
+
+// Every rank builds all transfers of an algorithm that is not separable. With a chunk for each rank these are
+// ranks * ranks, which takes seconds and gigabytes at 2,048 ranks.
+constexpr int kMaxRanksForAllPairs = 128;
+
+bool too_large_to_build(std::string_view algorithm, const RequestShape& request, const Forced& forced) {
+  const Collective collective = request.collective;
+  if (request.topology.ranks <= kMaxRanksForAllPairs || request.topology.hosts == 1 || is_rooted(collective) ||
+      collective == Collective::AllToAll || !forced.allows(collective, "multilevel")) {
+    return false;
+  }
+  const bool one_chunk = algorithm == "tree" || (algorithm == "doubling" && collective == Collective::AllReduce);
+  return !one_chunk && algorithm != "multilevel";
+}
+
+// Elsewhere the other algorithms do as well with fewer messages; THESEUS_ALGO can still ask for it.
+bool is_for_multilevel(const RequestShape& request, const Forced& forced) {
+  const auto allowed_other = [&](const BuiltIn& entry) {
+    return entry.name != std::string_view("multilevel") && entry.makes(request.collective) &&
+           forced.allows(request.collective, entry.name);
+  };
+  return std::ranges::none_of(built_ins(), allowed_other) ||
+         (request.topology.ranks > kMaxFolded && request.topology.hosts > 1 && !is_rooted(request.collective) &&
+          request.collective != Collective::AllToAll);
 }
 
 std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, const CostConstants& costs) {
@@ -212,9 +247,16 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
     if (!forced.allows(request.collective, entry.name)) {
       candidate.usable = false;
       candidate.reason = "ruled out by THESEUS_ALGO";
-    } else if (request.topology.ranks > kMaxFolded && folds_all(entry.name, request.collective)) {
+    } else if (fold_width(entry.name, request) > kMaxFolded) {
       candidate.usable = false;
-      candidate.reason = "folds the values of all ranks at once, which executors do for at most 64";
+      candidate.reason = "folds the values of more than 64 ranks at once, which executors cannot";
+    } else if (too_large_to_build(entry.name, request, forced)) {
+      candidate.usable = false;
+      candidate.reason = "takes too long to build for more than " + std::to_string(kMaxRanksForAllPairs) + " ranks";
+    } else if (entry.name == std::string_view("multilevel") && !is_for_multilevel(request, forced)) {
+      candidate.usable = false;
+      candidate.reason =
+          "is chosen only for AllReduce, AllGather and ReduceScatter of more than 64 ranks on several hosts";
     } else if (entry.needs_even_hosts && request.topology.ranks_per_host == 0) {
       candidate.usable = false;
       candidate.reason = "needs the same number of ranks on every host";

@@ -31,6 +31,8 @@ struct Transfer {
   int16_t rail = -1;  // -1: the executor's default for the pair (rail = chunk index modulo rails)
 };
 
+inline constexpr int kAllRanks = -1;
+
 struct Algorithm {
   std::string name;  // "ring"
   Collective collective = Collective::AllReduce;
@@ -38,6 +40,10 @@ struct Algorithm {
   int chunks = 1;
   int root = 0;  // Broadcast, Reduce, Gather, Scatter
   std::vector<Transfer> transfers;
+  // A rank's plan follows from its own transfers alone: operands are ordered by their sending ranks, no instructions
+  // are fused, and no rank sends and receives a chunk in the same step.
+  bool separable = false;
+  int rank = kAllRanks;  // of a separable algorithm: `transfers` holds only those from and to this rank
 };
 
 }  // namespace theseus

@@ -2,8 +2,14 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <unordered_map>
 
 namespace theseus {
+
+NicId nic_of(const Topology& topology, int rank, int rail) {
+  if (!topology.nics.empty()) return topology.nics[static_cast<size_t>(rank) * topology.rails + rail];
+  return static_cast<NicId>(topology.host_of_rank[static_cast<size_t>(rank)]) * topology.rails + rail;
+}
 
 Topology single_host(int ranks, int rails) { return {std::vector<int>(static_cast<size_t>(ranks), 0), rails}; }
 
@@ -17,17 +23,12 @@ Topology uniform_hosts(int hosts, int ranks_per_host, int rails) {
 }
 
 std::vector<std::vector<int>> ranks_by_host(const Topology& topology) {
-  std::vector<int> names;
+  std::unordered_map<int, size_t> index_of;
   std::vector<std::vector<int>> hosts;
   for (size_t rank = 0; rank < topology.host_of_rank.size(); ++rank) {
-    const int name = topology.host_of_rank[rank];
-    const auto known = std::find(names.begin(), names.end(), name);
-    if (known == names.end()) {
-      names.push_back(name);
-      hosts.push_back({static_cast<int>(rank)});
-    } else {
-      hosts[static_cast<size_t>(known - names.begin())].push_back(static_cast<int>(rank));
-    }
+    const auto [index, fresh] = index_of.try_emplace(topology.host_of_rank[rank], hosts.size());
+    if (fresh) hosts.emplace_back();
+    hosts[index->second].push_back(static_cast<int>(rank));
   }
   return hosts;
 }

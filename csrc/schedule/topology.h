@@ -1,14 +1,22 @@
-// Which ranks share a host, and how many rails (NICs) join the hosts: all that a schedule needs to know of a cluster.
+// Which ranks share a host, and which NICs each of them uses: all that a schedule needs to know of a cluster.
 #pragma once
 
+#include <cstdint>
 #include <vector>
 
 namespace theseus {
 
+// Names a physical NIC, the same in all processes of a job.
+using NicId = uint64_t;
+
 struct Topology {
   std::vector<int> host_of_rank;  // any numbers; equal numbers share a host
-  int rails = 1;                  // rails of every host
+  int rails = 1;                  // NICs that every rank uses
+  // [rank * rails + rail]. Empty: the ranks of a host share its NICs, which are numbered host * rails + rail.
+  std::vector<NicId> nics = {};
 };
+
+NicId nic_of(const Topology& topology, int rank, int rail);
 
 // `ranks` ranks on one host.
 Topology single_host(int ranks, int rails = 1);

@@ -1,6 +1,7 @@
 #include "compiler/algorithms/registry.h"
 
 #include "compiler/algorithms/healed.h"
+#include "compiler/algorithms/multilevel/multilevel.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -33,6 +34,10 @@ Result<Algorithm> build_halving_doubling(Collective, const Topology& topology, i
 }
 Result<Algorithm> build_pairwise(Collective, const Topology& topology, int) { return pairwise(topology); }
 
+Result<Algorithm> build_multilevel(Collective collective, const Topology& topology, int root) {
+  return multilevel("", collective, topology, root, kAllRanks);
+}
+
 std::string names_for(Collective collective) {
   std::string names;
   for (const BuiltIn& entry : built_ins()) {
@@ -44,6 +49,9 @@ std::string names_for(Collective collective) {
 Status check_place(Collective collective, const Topology& topology, const TopologySummary& summary, int root) {
   if (summary.ranks < 1) return Status::argument("a topology needs at least one rank");
   if (topology.rails < 1) return Status::argument("a topology needs at least one rail");
+  if (!topology.nics.empty() && topology.nics.size() != topology.host_of_rank.size() * topology.rails) {
+    return Status::argument("a topology names one NIC for each rail of each rank, or none");
+  }
   if (is_rooted(collective) && (root < 0 || root >= summary.ranks)) {
     return Status::argument("root " + std::to_string(root) + " is not among the " + std::to_string(summary.ranks) +
                             " ranks");
@@ -70,6 +78,8 @@ std::span<const BuiltIn> built_ins() {
       {"hm", "full mesh inside hosts, a ring between the equal local ranks of all hosts", kAllReduce | kHalves, true,
        hierarchical_mesh},
       {"pairwise", "rounds of disjoint pairs", kAllToAll, false, build_pairwise},
+      {"multilevel", "direct exchanges in groups of up to 16 hosts, then between groups; balances unequal NICs",
+       kAllReduce | kHalves | bit(Collective::Broadcast) | kAllToAll, false, build_multilevel},
   };
   return table;
 }
@@ -81,19 +91,24 @@ const BuiltIn* find_built_in(const std::string& name) {
   return nullptr;
 }
 
-Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root) {
+Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root, int rank) {
   const TopologySummary summary = summary_of(topology);
   if (is_healed(name)) {
     THESEUS_TRY(check_place(collective, topology, summary, root));
     return healed(name.substr(name.find(':') + 1), collective, topology, root);
   }
-  const BuiltIn* entry = find_built_in(name);
+  const bool is_multilevel = name == "multilevel" || name.starts_with("multilevel:");
+  const BuiltIn* entry = find_built_in(is_multilevel ? "multilevel" : name);
   const std::string choice = "; for " + std::string(name_of(collective)) + " there are: " + names_for(collective);
   if (entry == nullptr) return Status::argument("there is no algorithm '" + name + "'" + choice);
   if (!entry->makes(collective)) {
     return Status::argument("algorithm '" + name + "' is not made for " + name_of(collective) + choice);
   }
   THESEUS_TRY(check_place(collective, topology, summary, root));
+  if (is_multilevel) {
+    if (rank < kAllRanks || rank >= summary.ranks) return Status::argument("there is no rank " + std::to_string(rank));
+    return multilevel(name.substr(std::min(name.size(), sizeof "multilevel")), collective, topology, root, rank);
+  }
   return entry->build(collective, topology, root);
 }
 

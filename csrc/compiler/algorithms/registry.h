@@ -26,6 +26,8 @@ const BuiltIn* find_built_in(const std::string& name);
 // InvalidArgument for an unknown name (the message lists those for this collective), an unsupported collective,
 // unsuitable hosts, or a root out of range. "healed:<arguments>" is not in the table, since no policy can choose it
 // without its arguments (healed.h).
-Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root = 0);
+// "multilevel" may be followed by ":<arguments>". With a `rank`, a separable algorithm has only that rank's transfers.
+Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root = 0,
+                        int rank = kAllRanks);
 
 }  // namespace theseus

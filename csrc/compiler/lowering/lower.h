@@ -18,8 +18,6 @@
 
 namespace theseus {
 
-inline constexpr int kAllRanks = -1;
-
 // Lowers the part of `rank`, or of all ranks. The result depends on the arguments only. Fails with InvalidArgument
 // where the algorithm is malformed (a rank out of range, a chunk sent by a rank that does not hold it, two copies that
 // arrive in one step, ...), naming the transfer. That the algorithm computes its collective is the verifier's business.

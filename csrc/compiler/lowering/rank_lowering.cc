@@ -10,6 +10,7 @@ namespace theseus {
 RankLowering::RankLowering(const ChunkedTransfers& grouped, int rank)
     : grouped_(grouped), rank_(rank), lowest_(static_cast<size_t>(grouped.space.ranks), -1) {
   plan_.rank = rank;
+  if (grouped.separable) std::iota(lowest_.begin(), lowest_.end(), 0);  // and so it stays
 }
 
 Result<RankPlan> RankLowering::run() {
@@ -54,7 +55,7 @@ void RankLowering::find_connections() {
 
 Status RankLowering::lower_chunk(int chunk) {
   const ChunkSpace& space = grouped_.space;
-  set_holders(chunk);
+  if (!grouped_.separable) set_holders(chunk);
   place_ = space.input(rank_, chunk);
   user_.clear();
   scratch_.clear();
@@ -96,13 +97,13 @@ Status RankLowering::lower_step(const Transfer* begin, const Transfer* end) {
     if (t->dst == rank_) arrivals_.push_back(t);
   }
   if (!arrivals_.empty()) add_arrivals(begin->chunk, begin->step);
-  advance_holders(begin, end);
+  if (!grouped_.separable) advance_holders(begin, end);
   return {};
 }
 
 Status RankLowering::check_step(const Transfer* begin, const Transfer* end) {
   for (const Transfer* t = begin; t != end; ++t) {
-    if (lowest(t->src) < 0) {
+    if (lowest(t->src) < 0 || (t->src == rank_ && place_.buffer == Buffer::None)) {
       return Status::argument(describe(*t) + ": rank " + std::to_string(t->src) + " does not hold that chunk yet");
     }
     const bool is_twice = t != begin && t[-1].src == t->src && t[-1].dst == t->dst;

@@ -125,6 +125,7 @@ Result<ChunkedTransfers> chunk_transfers(const Algorithm& algorithm, const Topol
   ChunkedTransfers grouped;
   grouped.space = *space;
   grouped.rails = topology.rails;
+  grouped.separable = algorithm.separable;
   group_by_chunk(algorithm, grouped);
   for (Transfer& t : grouped.transfers) {
     const bool same_host =
@@ -136,8 +137,8 @@ Result<ChunkedTransfers> chunk_transfers(const Algorithm& algorithm, const Topol
 }
 
 void classify(ChunkedTransfers& grouped) {
-  grouped.exchange_free = is_exchange_free(grouped);
-  grouped.fusable = grouped.several_hosts && has_relay(grouped) && is_lockstep(grouped);
+  grouped.exchange_free = grouped.separable || is_exchange_free(grouped);
+  grouped.fusable = !grouped.separable && grouped.several_hosts && has_relay(grouped) && is_lockstep(grouped);
 }
 
 }  // namespace theseus

@@ -1,0 +1,63 @@
+// The NICs of a communicator's hosts as lanes, and the load that a plan puts on them.
+//
+// Ranks of a host that have the same NICs form a group: one group if all share all NICs, one for each rank if every
+// rank has its own. A lane is one rail of one group. A message between two hosts uses the same lane at both ends, and
+// so stays on its rail. A rank outside the lane's group relays the message through one inside, the gateway.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <vector>
+
+#include "schedule/topology.h"
+
+namespace theseus {
+
+class Fabric {
+ public:
+  // `slow`: the percentage of its speed that a NIC has left.
+  Fabric(const Topology& topology, const std::map<NicId, int>& slow);
+
+  int hosts() const { return static_cast<int>(hosts_.size()); }
+  int lanes() const { return lanes_; }
+  const std::vector<int>& ranks_of(int host) const { return hosts_[host].ranks; }
+  int host_of(int rank) const { return host_of_[rank]; }
+  // The speed of a host's lanes that are worth using, in healthy NICs.
+  double capacity(int host) const { return hosts_[host].capacity; }
+
+  // The rail index of a lane, as its gateways count.
+  int16_t rail_of(int lane) const { return static_cast<int16_t>(lane % rails_); }
+  // The rank that serves the lane on this host: `preferred` if it is in the lane's group, else always the same one,
+  // which keeps a rank's connections few.
+  int gateway(int host, int lane, int preferred = -1) const;
+
+  // Books one message on the lane where it ends soonest at both hosts, and returns that lane.
+  int route(int from, int to);
+  // The time of all booked messages, over what they would take spread evenly over all lanes whatever their speed.
+  double time_over_even_split() const;
+
+ private:
+  struct Host {
+    std::vector<int> ranks;
+    std::vector<std::vector<int>> groups;
+    double capacity = 0;
+  };
+  // Times count messages at the speed of a healthy NIC.
+  struct Lane {
+    double speed = 1;
+    double cost = 1;  // of one message, as route() weighs it
+    double out = 0;   // sums of costs
+    double in = 0;
+  };
+  void add_lanes(Host& host, const Topology& topology, const std::map<NicId, int>& slow);
+
+  const int rails_;
+  int lanes_ = 0;  // of every host
+  std::vector<Host> hosts_;
+  std::vector<int> host_of_;
+  std::vector<Lane> lane_;  // [host * lanes_ + lane]
+  double slowest_ = 1;      // of all NICs and lanes
+  int64_t messages_ = 0;
+};
+
+}  // namespace theseus
