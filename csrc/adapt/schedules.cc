@@ -24,7 +24,7 @@ std::string slot_of(const std::string& name) {
 }  // namespace
 
 Result<Plan> compile_schedule(const LoadedSchedule& schedule, const Topology& topology, int root, int rank) {
-  Result<Algorithm> algorithm = build(schedule.algorithm, schedule.collective, topology, root);
+  Result<Algorithm> algorithm = build(schedule.algorithm, schedule.collective, topology, root, rank);
   if (!algorithm.ok()) return algorithm.status();
   CompileOptions options;
   options.scheduling = Scheduling::PerConnection;

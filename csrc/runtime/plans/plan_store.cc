@@ -126,7 +126,9 @@ Result<SchedulePlan> PlanStore::plan_of(uint64_t tag) {
 }
 
 Result<SchedulePlan> PlanStore::compile_algorithm(KnownPlan& known) const {
-  Result<Algorithm> built = build(known.algorithm, known.collective, team_.topology, known.root);
+  // Sub-pipelines are packed from the transfers of all ranks.
+  const int rank = scheduling_ == Scheduling::PerConnection ? team_.rank : kAllRanks;
+  Result<Algorithm> built = build(known.algorithm, known.collective, team_.topology, known.root, rank);
   if (!built.ok()) return built.status();
   CompileOptions options;
   options.scheduling = scheduling_;
