@@ -100,8 +100,8 @@ def built_in(name: str, collective: str, topology: Topology | str, root: int = 0
 def _estimated_transfers(name: str, collective: str, topology: Topology) -> int:
     """Most built-in algorithms send a chunk of each rank to every other, in a piece for each rail."""
     ranks, pieces = topology.ranks, topology.rails if topology.hosts > 1 else 1
-    if name == "tree" or (name, collective) == ("doubling", "AllReduce") or name.startswith("healed"):
-        return ranks  # few; or, for healed schedules, checked where they are made
+    if name == "tree" or (name, collective) == ("doubling", "AllReduce") or name.startswith(("healed", "multilevel")):
+        return ranks  # few, or checked by the generator
     if name in ("hierarchical", "hm") or collective == "AllToAll":
         pieces //= gcd(pieces, ranks // topology.hosts)
     elif collective in ROOTED:

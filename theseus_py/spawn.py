@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, ClassVar, NoReturn
 
 from flowsim._support.supervisor import RankFailed as RankFailed
 from flowsim._support.supervisor import Supervisor, exit_with_parent
@@ -38,9 +38,12 @@ class Layout:
     rails: int = 1
     # The prefix of the host names. Jobs whose virtual hosts have the same names share their paced NICs.
     prefix: str = "host"
+    # What one machine can start, with a loopback address for each rail of each host.
+    _LIMITS: ClassVar[dict[str, int]] = {"ranks": 1024, "hosts": 250, "rails": 16}
 
     def __post_init__(self) -> None:
-        for name, value, top in (("ranks", self.ranks, 1024), ("hosts", self.hosts, 250), ("rails", self.rails, 16)):
+        for name, top in self._LIMITS.items():
+            value = getattr(self, name)
             if not 1 <= value <= top:
                 raise ValueError(f"{name} must be between 1 and {top}, not {value}")
         if self.hosts > self.ranks:

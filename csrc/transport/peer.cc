@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <map>
 
+#include "base/hash.h"
 #include "base/log.h"
 #include "base/wire.h"
 
@@ -92,6 +93,11 @@ Topology topology_of(const std::vector<Peer>& peers) {
     rails = std::min(rails, peer.rails.size());
   }
   topology.rails = static_cast<int>(std::max<size_t>(1, rails));
+  // As in the agents' health map, a NIC is known by its host and its rail (theseus_py/healing/publish.py).
+  for (const Peer& peer : peers) {
+    const NicId first = hash_bytes(peer.host.data(), peer.host.size());
+    for (int rail = 0; rail < topology.rails; ++rail) topology.nics.push_back(first + rail);
+  }
   return topology;
 }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import typer
 from rich import box
@@ -36,7 +36,12 @@ def explain(
     from theseus_py.dtypes import Collective
     from theseus_py.spawn import Layout
 
-    layout = Layout(ranks, hosts, rails)
+    class Imagined(Layout):
+        """No rank is started, so only the library's own limits apply."""
+
+        _LIMITS: ClassVar[dict[str, int]] = {"ranks": 1 << 16, "hosts": 1 << 16, "rails": 64}
+
+    layout = Imagined(ranks, hosts, rails)
     name = collective_named(collective.removesuffix("_perf"))
     number = Collective.of(name)
     wanted = algo if algo is not None else os.environ.get("THESEUS_ALGO", os.environ.get("NCCL_ALGO", ""))

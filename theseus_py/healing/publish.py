@@ -3,6 +3,9 @@
 Each health map gets one schedule per collective and size class, usable while the attribute `healing` holds the map's
 number. `healing` is set last, so that no rank sees the number before the schedules. The number 0 means healthy, and
 restores the normal schedules. All state is in the log, so a new leader continues where the last one stopped.
+
+There are two kinds of schedule. The communicator of all ranks gets plans from a linear program, if the cluster is small
+and even enough. All other communicators get `multilevel` with the list of slow NICs, and derive their own plans.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ LONGEST_ARGUMENTS = 32768 - len("healed:")
 _SMALLEST = 256 << 10  # bytes; smaller requests are bound by latency
 _LARGEST = 1 << 30
 _STEPS = 16
+_MAX_PROGRAM_HOSTS = 32  # planning takes over a second at 64 hosts
+_MAX_LISTED_NICS = 1500  # what fits into LONGEST_ARGUMENTS
 _NAME = re.compile(r"heal\.(\d+)\.(\w+)\.(\d+)")
 
 
@@ -55,11 +60,18 @@ class ThetaRule:
 
 @dataclass(frozen=True)
 class Cluster:
-    """What the plans are for: communicators over all ranks of the job."""
+    """The job's hosts. `ranks_per_host` is 0 if they differ. `first_nics` has the id of each host's rail 0, which the
+    other rails follow; without it, only the communicator of all ranks of a small cluster is planned for.
+    """
 
     hosts: int
     rails: int
     ranks_per_host: int = 1
+    first_nics: tuple[int, ...] = ()
+
+    @property
+    def suits_linear_program(self) -> bool:
+        return self.ranks_per_host > 0 and self.hosts <= _MAX_PROGRAM_HOSTS
 
     @property
     def ranks(self) -> int:
@@ -155,6 +167,15 @@ class _Made:
     below: int
     algorithm: str
 
+    @property
+    def is_general(self) -> bool:
+        return self.algorithm.startswith("multilevel:")
+
+    @property
+    def slot(self) -> str:
+        """Returns the schedule's name without the map's number."""
+        return f"{self.collective}{'_any' if self.is_general else ''}.{self.low}"
+
 
 def _schedules(
     health: NDArray[np.float64], cluster: Cluster, rule: GainRule | ThetaRule, kind: Kind, healing: bool
@@ -163,6 +184,34 @@ def _schedules(
     worst = float(health.min())
     if worst == 1.0:
         return []
+    made = _programmed(health, cluster, rule, kind, healing) if cluster.suits_linear_program else []
+    has_sub_groups = bool(cluster.first_nics) and cluster.ranks > 2
+    # The gain of splitting each host's traffic over its NICs in proportion to their speeds.
+    gain = 1 - worst / max(float(health.mean(axis=1).min()), 1 / _STEPS / cluster.rails)
+    if (has_sub_groups or not cluster.suits_linear_program) and (made or rule.wants(worst, gain, healing)):
+        made += _general(health, cluster)
+    return made
+
+
+def _general(health: NDArray[np.float64], cluster: Cluster) -> list[_Made]:
+    """Returns schedules for any communicator (csrc/compiler/algorithms/multilevel/arguments.h)."""
+    first_nics = cluster.first_nics or range(0, health.size, cluster.rails)
+    slow = sorted((health[host, rail], host, rail) for host, rail in np.argwhere(health < 1).tolist())
+    nics = ",".join(
+        f"{(first_nics[host] + rail) % 2**64:x}:{int(speed * 100)}" for speed, host, rail in slow[:_MAX_LISTED_NICS]
+    )
+    return [
+        _Made(collective, low, below, f"multilevel:chunks={chunks_for('AllReduce', size, 1)};slow={nics}")
+        for collective in COLLECTIVES
+        for low, below, size in size_classes()
+    ]
+
+
+def _programmed(
+    health: NDArray[np.float64], cluster: Cluster, rule: GainRule | ThetaRule, kind: Kind, healing: bool
+) -> list[_Made]:
+    """Returns the linear program's schedules for the communicator of all ranks."""
+    worst = float(health.min())
     made: list[_Made] = []
     for collective in COLLECTIVES:
         if collective == "Broadcast" and cluster.hosts**2 * cluster.rails > LARGEST_TABLE:
@@ -198,11 +247,15 @@ _TOLERANCE = 0.03
 
 
 def _is_good_enough(current: Mapping[str, str], schedules: Sequence[_Made], health: NDArray[np.float64]) -> bool:
-    fresh = {f"{made.collective}.{made.low}": made for made in schedules}
+    fresh = {made.slot: made for made in schedules}
     if fresh.keys() != {name.split(".", 2)[2] for name in current}:
         return False
+    if all(made.is_general for made in schedules):
+        return sorted(current.values()) == sorted(made.algorithm for made in schedules)
     for name, algorithm in current.items():
         made = fresh[name.split(".", 2)[2]]
+        if made.is_general:
+            continue  # they stay as long as the programmed ones do
         best = predicted_time(made.collective, made.algorithm, health)
         if predicted_time(made.collective, algorithm, health) > (1 + _TOLERANCE) * best:
             return False
@@ -213,10 +266,13 @@ def _schedule(number: int, made: _Made, cluster: Cluster) -> Record:
     usable = f"{HEALING} == {number} and bytes >= {made.low}"
     if made.below:
         usable += f" and bytes < {made.below}"
-    usable += f" and ranks == {cluster.ranks} and hosts == {cluster.hosts}"
+    if not made.is_general:
+        usable += f" and ranks == {cluster.ranks} and hosts == {cluster.hosts}"
+    elif cluster.suits_linear_program:
+        usable += f" and ranks != {cluster.ranks}"
     return {
         "kind": "schedule",
-        "name": f"heal.{number}.{made.collective}.{made.low}",
+        "name": f"heal.{number}.{made.slot}",
         "collective": made.collective,
         "root": -1,
         "algorithm": made.algorithm,

@@ -225,6 +225,7 @@ def test_explain_names_the_choice_and_the_others() -> None:
     assert "ring" in done.stdout
     forced = theseus("explain all_reduce --bytes 8 --ranks 4 --algo ring")
     assert "chosen: ring" in forced.stdout
+    assert "chosen: multilevel" in theseus("explain all_reduce --bytes 1G --ranks 2048 --hosts 256 --rails 8").stdout
     wrong = theseus("explain all_reduce --algo rong")
     assert wrong.returncode == 2
     assert "rong" in wrong.stderr

@@ -192,3 +192,31 @@ def test_size_classes_have_no_gaps() -> None:
 def test_a_map_of_another_cluster_is_refused() -> None:
     with pytest.raises(ValueError, match="the cluster is not"):
         decide(Published(), np.ones((3, 4)), CLUSTER)
+
+
+def schedules_of(records: list[dict]) -> list[dict]:
+    return [record for record in records if record["kind"] == "schedule"]
+
+
+def test_sub_groups_get_the_slow_nics_by_id() -> None:
+    job = Job(cluster=Cluster(4, 4, 2, (0x100, 0x200, 0x300, 2**64 - 1)))
+    made = schedules_of(job.step(sick(h1r2=0.5, h3r1=0.0)))
+    general = [each for each in made if each["algorithm"].startswith("multilevel:")]
+    assert len(general) == len(made) // 2 == 5 * len(size_classes())
+    assert all(each["algorithm"].endswith(";slow=0:0,202:50") for each in general)
+    assert all(each["usable"].endswith("ranks != 8") for each in general)
+    assert job.step(sick(h1r2=0.5, h3r1=0.0)) == []
+
+
+@pytest.mark.parametrize("cluster", [Cluster(256, 8, 8), Cluster(4, 8, 0)], ids=["large", "uneven"])
+def test_without_the_linear_program_all_communicators_derive_their_plans(cluster: Cluster) -> None:
+    job, health = Job(cluster=cluster), np.ones((cluster.hosts, cluster.rails))
+    for speed, percent in ((0.25, 25), (0.5, 50)):
+        health[1, 2] = speed
+        made = schedules_of(job.step(health))
+        assert made and all(each["algorithm"].endswith(f";slow=a:{percent}") for each in made)
+        assert not any("ranks" in each["usable"] for each in made)
+        assert job.step(health) == []
+    health[1, 2] = 15 / 16  # gains less than the rule asks for
+    job.step(health)
+    assert job.published.healing == 0

@@ -177,14 +177,12 @@ class HealingMonitor:
         self._ask_for_probes(self._monitor, hosts)
         self._publish_capacity(self._monitor)
         ranks = {int(rows[host]["ranks"]) for host in hosts}
-        if self._due and len(ranks) > 1:
-            slow = bool((self._monitor.health < 1).any())
-            self.problem = "a NIC is slow, but healing needs the same number of ranks on every host" if slow else ""
-        elif self._due and (self._deciding is None or self._deciding.done()) and time.monotonic() >= self._retry_at:
+        if self._due and (self._deciding is None or self._deciding.done()) and time.monotonic() >= self._retry_at:
             self._due = False
-            request = self._request(
-                copy.deepcopy(self._published), self._monitor.health, Cluster(len(hosts), rails, *ranks)
-            )
+            # The ranks name NICs in the same way (csrc/transport/peer.cc).
+            first_nics = tuple(_core.hash_plan(host.encode()) for host in hosts)
+            cluster = Cluster(len(hosts), rails, ranks.pop() if len(ranks) == 1 else 0, first_nics)
+            request = self._request(copy.deepcopy(self._published), self._monitor.health, cluster)
             self._deciding = asyncio.ensure_future(self._decide(request))
 
     def _publish_capacity(self, monitor: Monitor) -> None:

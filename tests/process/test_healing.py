@@ -1,4 +1,4 @@
-"""A job on emulated GPUs heals itself: agents see a NIC become slow, and its ranks go around it."""
+"""A job heals itself, on emulated GPUs and in sub-groups: agents see a NIC become slow, and ranks go around it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def job(tmp_path: Path) -> Iterator[Job]:
 
 
 def test_ranks_go_around_a_slow_nic(job: Job) -> None:
-    """From the cap to the other schedule nobody but the agents does anything, and every sum is right."""
+    """The agents alone get from the cap to the other schedule, and every sum is right."""
 
     def place(rank: int) -> dict[str, str]:
         nics = f"127.0.{rank + 1}.1,127.0.{rank + 1}.2"
@@ -51,3 +51,22 @@ def test_ranks_go_around_a_slow_nic(job: Job) -> None:
             pass
         ranks[0].tell(stop=True)
         assert [each.wait_for_end() for each in ranks.all] == [0] * 3
+
+
+def test_a_sub_group_with_unequal_ranks_a_host_is_healed(job: Job) -> None:
+    """Ranks 0 to 2 span both hosts. Ranks 3 and 4 share a host, use no NIC, and keep their schedule."""
+    hosts, colors = [0, 0, 1, 1, 1], [0, 0, 0, 1, 1]
+
+    def place(rank: int) -> dict[str, str]:
+        nics = f"127.0.{hosts[rank] + 1}.1,127.0.{hosts[rank] + 1}.2"
+        return {"THESEUS_HOST": f"{job.name}-{hosts[rank]}", "THESEUS_NICS": nics}
+
+    job.environment["THESEUS_DEVICE"] = "host"
+    with Ranks("control_bodies.sum_in_groups", 5, place, job.environment, colors=colors) as ranks:
+        assert not any(report["name"].startswith("heal.") for report in ranks.wait_for("schedule"))
+        job.wait_for_log()
+        _core.set_nic_rate(f"{job.name}-1", 1, RATE // 10)
+        assert all(".AllReduce_any." in report["name"] for report in ranks.wait_for("schedule", 3, 4))
+        ranks[0].tell(stop=True)
+        assert [each.wait_for_end() for each in ranks.all] == [0] * 5
+        assert sum(report["kind"] == "schedule" for report in ranks[3].seen) == 1
