@@ -1,7 +1,7 @@
 """A plan from an MSCCL++ plan: one-sided accesses to shared memory become messages.
 
 A write to another rank's memory becomes a Send, and a Recv by that rank in the thread block that waits for the signal
-that follows the write, where it waits; for packets, in front of whoever reads them. A read of another rank's memory
+that follows the write, where it waits; for packets, in front of their reader. A read of another rank's memory
 becomes a Recv, and a Send by that rank in the thread block that signals before the read, where it signals. A race-free
 plan behaves the same. If no thread block waits or signals, one is added. Signals, waits and barriers then have no other
 meaning than the order of accesses to each chunk, which becomes dependencies.

@@ -43,8 +43,8 @@ class Memory:
         if not self.shared or buffer == "s":
             return (buffer, offset)
         if buffer == "i":
-            twin = self.space.output_twin(self.rank, offset)
-            return ("i", offset) if twin is None else ("o", twin)
+            alias = self.space.output_alias(self.rank, offset)
+            return ("i", offset) if alias is None else ("o", alias)
         # Only the root of a Reduce has an output; the others have the one memory all the same.
         if self.space.collective == "Reduce" and self.space.outputs(self.rank) == 0:
             return ("i", offset)
@@ -131,22 +131,22 @@ def read_the_copy(program: Program, order: Run) -> None:
     readers: dict[tuple[int, int], list[tuple[int, int]]] = {}
     for r, t, s in order.order:
         instruction = program.at((r, t, s))
-        twin = _twin(program.space, r, instruction.src)
-        copies = instruction.opcode == "Copy" and twin is not None and instruction.dst == ("o", twin)
-        if twin is not None and (r, twin) in copied and not copies:
-            instruction.src = ("o", twin)
-            _wait_for(instruction, t, [copied[r, twin]])
-            readers.setdefault((r, twin), []).append((t, s))
-        if copies and twin is not None:
-            copied.setdefault((r, twin), (t, s))
+        alias = _alias(program.space, r, instruction.src)
+        copies = instruction.opcode == "Copy" and alias is not None and instruction.dst == ("o", alias)
+        if alias is not None and (r, alias) in copied and not copies:
+            instruction.src = ("o", alias)
+            _wait_for(instruction, t, [copied[r, alias]])
+            readers.setdefault((r, alias), []).append((t, s))
+        if copies and alias is not None:
+            copied.setdefault((r, alias), (t, s))
         elif instruction.dst is not None:
-            target = instruction.dst[1] if instruction.dst[0] == "o" else _twin(program.space, r, instruction.dst)
+            target = instruction.dst[1] if instruction.dst[0] == "o" else _alias(program.space, r, instruction.dst)
             if target is not None and copied.pop((r, target), None) is not None:
                 _wait_for(instruction, t, readers.pop((r, target), []))
 
 
-def _twin(space: Space, rank: int, cell: Cell | None) -> int | None:
-    return space.output_twin(rank, cell[1]) if cell is not None and cell[0] == "i" else None
+def _alias(space: Space, rank: int, cell: Cell | None) -> int | None:
+    return space.output_alias(rank, cell[1]) if cell is not None and cell[0] == "i" else None
 
 
 def _wait_for(instruction: Instruction, t: int, others: list[tuple[int, int]]) -> None:
@@ -211,9 +211,9 @@ def order_twins(program: Program, order: Run) -> None:
         instruction = program.at((r, t, s))
         target = instruction.dst
         if instruction.src is not None and instruction.src[0] == "input":
-            twin = program.space.canonical(r, instruction.src)
-            if twin != target:
-                readers.setdefault((r, twin), []).append((t, s))
+            alias = program.space.canonical(r, instruction.src)
+            if alias != target:
+                readers.setdefault((r, alias), []).append((t, s))
             elif not scales:
                 continue
         if target is not None and target[0] == "output":

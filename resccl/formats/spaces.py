@@ -64,21 +64,21 @@ class Space:
         block = chunk // self.pieces
         return 1 << (block // self.ranks if self.collective == "AllToAll" else block)
 
-    def output_twin(self, rank: int, index: int) -> int | None:
+    def output_alias(self, rank: int, index: int) -> int | None:
         """The output index that is the same memory as input `index` when called in place; None if there is none."""
-        twin = index
+        alias = index
         if self.collective in ("AllGather", "Gather"):
-            twin = rank * self.pieces + index
+            alias = rank * self.pieces + index
         elif self.collective in ("ReduceScatter", "Scatter"):
-            twin = index - rank * self.pieces
-        return twin if 0 <= twin < self.outputs(rank) else None
+            alias = index - rank * self.pieces
+        return alias if 0 <= alias < self.outputs(rank) else None
 
     def canonical(self, rank: int, place: Place) -> Place:
         """One name for both names that a place has in place; AllToAll has no such form."""
         if place[0] != "input" or self.collective == "AllToAll":
             return place
-        twin = self.output_twin(rank, place[1])
-        return place if twin is None else ("output", twin)
+        alias = self.output_alias(rank, place[1])
+        return place if alias is None else ("output", alias)
 
 
 def too_many_chunks(space: Space, accesses: int) -> bool:

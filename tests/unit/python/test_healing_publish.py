@@ -200,12 +200,12 @@ def schedules_of(records: list[dict]) -> list[dict]:
 
 def test_sub_groups_get_the_slow_nics_by_id() -> None:
     job = Job(cluster=Cluster(4, 4, 2, (0x100, 0x200, 0x300, 2**64 - 1)))
-    made = schedules_of(job.step(sick(h1r2=0.5, h3r1=0.0)))
+    made = schedules_of(job.step(degraded(h1r2=0.5, h3r1=0.0)))
     general = [each for each in made if each["algorithm"].startswith("multilevel:")]
     assert len(general) == len(made) // 2 == 5 * len(size_classes())
     assert all(each["algorithm"].endswith(";slow=0:0,202:50") for each in general)
     assert all(each["usable"].endswith("ranks != 8") for each in general)
-    assert job.step(sick(h1r2=0.5, h3r1=0.0)) == []
+    assert job.step(degraded(h1r2=0.5, h3r1=0.0)) == []
 
 
 @pytest.mark.parametrize("cluster", [Cluster(256, 8, 8), Cluster(4, 8, 0)], ids=["large", "uneven"])
