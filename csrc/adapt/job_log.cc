@@ -196,9 +196,9 @@ Result<std::string> JobLog::plan_body(uint64_t hash, uint64_t bytes) const {
   if (file == nullptr) return Status::system("the plan " + std::string(name) + " has not arrived on this host");
   std::string body(bytes, '\0');
   const size_t read = std::fread(body.data(), 1, body.size(), file);
-  const bool at_end = std::fgetc(file) == EOF;
+  const bool whole = read == bytes && std::fgetc(file) == EOF;
   std::fclose(file);
-  if (read != bytes || !at_end || hash_bytes(body.data(), body.size()) != hash) {
+  if (!whole || hash_bytes(body.data(), body.size()) != hash) {
     return Status::system("the plan " + std::string(name) + " on this host does not match the hash in the job's log");
   }
   return body;

@@ -41,7 +41,7 @@ class WireReader {
   T number() {
     static_assert(std::is_arithmetic_v<T>);
     T value{};
-    if (const std::string_view bytes = take(sizeof value); ok_) std::memcpy(&value, bytes.data(), sizeof value);
+    take(sizeof value).copy(reinterpret_cast<char*>(&value), sizeof value);
     return value;
   }
   // One byte, 0 or 1; any other value fails.

@@ -144,6 +144,7 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
     if (ranks > 1) report_failed_start(id, rank, ranks, placed.status(), Deadline::after(settings::init_timeout()));
     return placed.status();
   }
+  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return (new Communicator(ranks, rank, *placed))->start_join([id](Impl& impl) {
     return join(impl, id, join_deadline(impl.config));
   });
@@ -222,6 +223,7 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
   }
   const int generation = impl_->children.next_shrink();
   Communicator* const made = new_child(static_cast<int>(survivors.size()), own, config);
+  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return made->start_join([&parent = *impl_, survivors, generation](Impl& child) {
     return join_shrink(child, parent, survivors, generation);
   });
@@ -237,6 +239,7 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
   THESEUS_TRY(impl_->control.derivable());
   const std::optional<UniqueId> passed = id == nullptr ? std::nullopt : std::optional(*id);
   const std::optional<UniqueId> created = impl_->children.take_grow_id();
+  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return new_child(ranks, rank_, config)->start_join([&parent = *impl_, passed, created](Impl& child) {
     return join_grow(child, parent, passed, created);
   });

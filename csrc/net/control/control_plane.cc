@@ -99,7 +99,7 @@ void ControlPlane::Leaf::start(Socket socket) {
   loop.run([self, shared] {
     FrameConnection::Callbacks callbacks;
     const std::weak_ptr<Leaf> weak = self;
-    callbacks.on_frame = [weak](Frame frame) {
+    callbacks.on_frame = [weak](const Frame& frame) {
       if (const auto leaf = weak.lock()) leaf->on_frame(frame);
     };
     callbacks.on_close = [weak](const std::string& why) {
@@ -184,7 +184,7 @@ void ControlPlane::Leaf::on_hub_lost(const Departure& departure) {
     std::lock_guard lock(mutex);
     waiting = sequence;
   }
-  finish_gather(waiting, Status::remote(departures->find(0)->message));
+  finish_gather(waiting, Status::remote(departures->message_of(0)));
 }
 
 // As ControlHub::expel. After rank 0 has left, the others do not depend on its process.
@@ -245,12 +245,12 @@ Result<ControlPlane::Leaf::Table> ControlPlane::Leaf::gather(const std::string& 
   gathered.reset();
   loop.post([self = shared_from_this(), number, blob] {
     if (self->hub_lost.load(std::memory_order_acquire)) {
-      return self->finish_gather(number, Status::remote(self->departures->find(0)->message));
+      return self->finish_gather(number, Status::remote(self->departures->message_of(0)));
     }
     self->send(kControlGather, WireWriter().number(number).text(blob).take());
   });
   while (true) {
-    if (gathered.has_value()) return *std::exchange(gathered, std::nullopt);
+    if (auto result = std::exchange(gathered, std::nullopt); result.has_value()) return std::move(*result);
     if (!failure.ok() && !despite_failure) return failure;
     if (left) return Status::usage("this rank has left the communicator");
     if (deadline.expired()) return deadline.status("the exchange between all ranks");
@@ -338,7 +338,7 @@ ControlPlane::ControlPlane(std::shared_ptr<Leaf> leaf) : leaf_(std::move(leaf)),
 ControlPlane::~ControlPlane() {
   // In a forked child the locks may be held by threads that are gone: leave everything as it is.
   if (generation_ != fork_generation()) {
-    new std::shared_ptr<Leaf>(std::move(leaf_));
+    new (std::nothrow) std::shared_ptr<Leaf>(std::move(leaf_));
     return;
   }
   close();

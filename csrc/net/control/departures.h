@@ -55,6 +55,8 @@ class Departures {
 
   size_t count() const { return count_.load(std::memory_order_acquire); }
   std::optional<Entry> find(int rank) const;
+  // How the rank left; empty if it has not.
+  std::string message_of(int rank) const { return find(rank).value_or(Entry()).message; }
   Entry at(size_t order) const;
   // The first that was not orderly.
   std::optional<Entry> first_abnormal() const;

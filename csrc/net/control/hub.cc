@@ -85,7 +85,7 @@ void ControlHub::accept(int rank, Socket socket) {
   }
   FrameConnection::Callbacks callbacks;
   const std::weak_ptr<ControlHub> weak = weak_from_this();
-  callbacks.on_frame = [weak, rank](Frame frame) {
+  callbacks.on_frame = [weak, rank](const Frame& frame) {
     if (const auto self = weak.lock()) self->on_frame(rank, frame);
   };
   callbacks.on_close = [weak, rank](const std::string& why) {
@@ -175,8 +175,9 @@ void ControlHub::introduce(int rank, const std::string& label) {
   if (!first_failure_.empty()) member.connection->send(kControlFail, first_failure_);
   // A rank that joins late needs the earlier departures too: after rank 0's, the end of the hub means something else.
   for (size_t other = 0; other < members_.size(); ++other) {
-    if (members_[other].state != State::Gone) continue;
-    member.connection->send(kControlGoodbye, encode_departure(static_cast<int>(other), *members_[other].departure));
+    const std::optional<Departure>& departure = members_[other].departure;
+    if (members_[other].state != State::Gone || !departure.has_value()) continue;
+    member.connection->send(kControlGoodbye, encode_departure(static_cast<int>(other), *departure));
   }
 }
 
@@ -192,7 +193,7 @@ void ControlHub::contribute(int rank, uint64_t sequence, std::string blob) {
   if (++gather.count < static_cast<int>(members_.size())) return review_gathers();
   WireWriter table;
   table.number(sequence);
-  for (const auto& entry : gather.blobs) table.text(*entry);
+  for (const auto& entry : gather.blobs) table.text(entry.value_or(""));
   gathers_.erase(sequence);
   broadcast(kControlTable, table.take(), -1);
 }
@@ -210,7 +211,7 @@ void ControlHub::review_gathers() {
   for (const auto& [sequence, gather] : gathers_) {
     for (size_t rank = 0; rank < members_.size(); ++rank) {
       if (gather.blobs[rank].has_value() || members_[rank].state != State::Gone) continue;
-      hopeless[sequence] = Status::remote(members_[rank].departure->message);
+      hopeless[sequence] = Status::remote(members_[rank].departure.value_or(Departure()).message);
       break;
     }
   }

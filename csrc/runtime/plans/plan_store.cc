@@ -24,7 +24,8 @@ KnownPlan& PlanStore::add(uint64_t family, uint64_t tag, ScheduleOrigin origin, 
 
 void PlanStore::require_padding(KnownPlan& plan, int chunks_per_block, bool in_place) const {
   plan.count_multiple = static_cast<size_t>(chunks_per_block);
-  plan.staging.emplace(buffer_shape(plan.collective, team_.ranks, plan.root, team_.rank), team_.rank, in_place);
+  plan.staging = std::make_unique<Staging>(buffer_shape(plan.collective, team_.ranks, plan.root, team_.rank),
+                                           team_.rank, in_place);
 }
 
 const KnownPlan& PlanStore::of_algorithm(const std::string& algorithm, Collective collective, int root) {

@@ -35,7 +35,7 @@ struct KnownPlan {
   std::string name;
   uint16_t signature = 0;              // part of every message's signature
   size_t count_multiple = 1;           // other counts run on padded copies of the buffers
-  std::optional<Staging> staging;      // for those copies
+  std::unique_ptr<Staging> staging;    // for those copies
   std::shared_ptr<const Plan> loaded;  // Loaded only
   bool any_placement = true;           // false: correct only in place, or only out of place
 

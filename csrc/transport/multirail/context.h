@@ -25,7 +25,9 @@ class MemoryRegistry {
   bool overlaps(const void* data, size_t bytes) const {
     const auto start = reinterpret_cast<uintptr_t>(data);
     auto last = ranges_.lower_bound(start + bytes);
-    return last != ranges_.begin() && (--last, last->first + last->second.bytes > start);
+    if (last == ranges_.begin()) return false;
+    --last;
+    return last->first + last->second.bytes > start;
   }
   // The region that holds the whole range, or null.
   const MemoryRegion* find(const void* data, size_t bytes) const {

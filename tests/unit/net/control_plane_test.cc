@@ -3,6 +3,7 @@
 
 #include <gtest/gtest.h>
 #include <signal.h>
+#include <spawn.h>
 #include <stdlib.h>
 
 #include <atomic>
@@ -47,7 +48,7 @@ void expect_failed(ControlPlane& control_plane, Code code, const std::string& pa
 
 void expect_departure(ControlPlane& control_plane, int rank, Departure::Kind kind, const std::string& part) {
   ASSERT_TRUE(eventually([&] { return control_plane.departures()->find(rank).has_value(); }));
-  const Departure departure = *control_plane.departures()->find(rank);
+  const Departure departure = control_plane.departures()->find(rank).value_or(Departures::Entry());
   EXPECT_EQ(departure.kind, kind);
   EXPECT_TRUE(departure.message.starts_with("rank " + std::to_string(rank) + " (host ")) << departure.message;
   EXPECT_NE(departure.message.find(part), std::string::npos) << departure.message;
@@ -59,7 +60,8 @@ TEST(ControlPlane, AllGatherGivesEverybodyEverything) {
     ControlPlanes control_planes = connect_all(ranks);
     run_ranks(ranks, [&](int rank) {
       for (int round = 0; round < 20; ++round) {
-        const std::string blob = std::to_string(rank) + "/" + std::to_string(round) + std::string(round * 1000, 'x');
+        const std::string blob =
+            std::to_string(rank) + "/" + std::to_string(round) + std::string(size_t{1000} * round, 'x');
         auto result = control_planes[static_cast<size_t>(rank)]->all_gather(blob, 30);
         ASSERT_TRUE(result.ok()) << result.status().message();
         ASSERT_EQ(result->size(), static_cast<size_t>(ranks));
@@ -238,7 +240,9 @@ Result<std::unique_ptr<ControlPlane>> join(const UniqueId& id, int rank, int ran
 // What a child does: joins, takes part in one gather, then leaves and ends at once, or lives until it is killed, or all
 // others have gone.
 TEST(ControlPlaneMember, DISABLED_Run) {
-  const std::string member = getenv(kMemberVariable);
+  const char* const variable = getenv(kMemberVariable);
+  ASSERT_NE(variable, nullptr);
+  const std::string member = variable;
   const size_t colon = member.find(':');
   auto control_plane = join(id_of(member.substr(colon + 1)), std::stoi(member), 3);
   if (!control_plane.ok()) _exit(3);
@@ -258,18 +262,15 @@ pid_t spawn_member(const UniqueId& id, int rank, bool leaves = false) {
   if (leaves) environment.push_back(std::string(kLeavesVariable) + "=1");
   for (char** entry = environ; *entry != nullptr; ++entry) environment.emplace_back(*entry);
   std::vector<char*> pointers;
+  pointers.reserve(environment.size() + 1);
   for (auto& entry : environment) pointers.push_back(entry.data());
   pointers.push_back(nullptr);
   char self[4096] = {};
   if (readlink("/proc/self/exe", self, sizeof self - 1) <= 0) return -1;
   const char* arguments[] = {self, "--gtest_also_run_disabled_tests", "--gtest_filter=ControlPlaneMember.DISABLED_Run",
                              "--gtest_brief=1", nullptr};
-  const pid_t child = vfork();
-  if (child == 0) {
-    execve(self, const_cast<char**>(arguments), pointers.data());
-    _exit(127);
-  }
-  return child;
+  pid_t child = -1;
+  return posix_spawn(&child, self, nullptr, nullptr, const_cast<char**>(arguments), pointers.data()) == 0 ? child : -1;
 }
 
 int exit_code_of(pid_t child) {

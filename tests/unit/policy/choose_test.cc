@@ -83,19 +83,34 @@ TEST(Choose, WhatIsChosenCanBeBuiltAndLowered) {
 
 TEST(Choose, ExplainsEveryCandidate) {
   const Choice choice = choose({Collective::AllReduce, 8, summary_of({{0, 0, 1}, 1})}, *parse_algo("^ring"));
-  ASSERT_EQ(choice.candidates.size(), 8u);
+  ASSERT_EQ(choice.candidates.size(), 9u);
   for (const Candidate& candidate : choice.candidates) {
     EXPECT_FALSE(candidate.reason.empty());
     const bool is_ring = candidate.algorithm == "ring";
     const bool needs_even = candidate.algorithm == "hierarchical" || candidate.algorithm == "hm";
-    const std::string expected = is_ring      ? "ruled out by THESEUS_ALGO"
+    const bool for_many = candidate.algorithm == "multilevel";
+    const std::string expected = for_many     ? "is chosen only for"
+                                 : is_ring    ? "ruled out by THESEUS_ALGO"
                                  : needs_even ? "needs the same number of ranks on every host"
                                               : "predicted ";
     EXPECT_EQ(candidate.reason.substr(0, expected.size()), expected) << candidate.algorithm;
-    EXPECT_EQ(candidate.usable, !is_ring && !needs_even);
+    EXPECT_EQ(candidate.usable, !is_ring && !needs_even && !for_many);
     EXPECT_EQ(candidate.usable, candidate.score > 0);
   }
   EXPECT_NE(choice.reason.find("predicted"), std::string::npos);
+}
+
+TEST(Choose, LargeJobsGetAnAlgorithmThatARankCanBuild) {
+  const auto chosen = [](Collective collective, size_t bytes, int hosts, const char* algo = "") {
+    return choose({collective, bytes, summary_of(uniform_hosts(hosts, 8, 8))}, *parse_algo(algo)).algorithm;
+  };
+  for (const Collective collective : {Collective::AllReduce, Collective::AllGather, Collective::ReduceScatter}) {
+    EXPECT_EQ(chosen(collective, 1 << 30, 256), "multilevel");
+  }
+  EXPECT_NE(chosen(Collective::AllReduce, 8, 256), "multilevel");
+  EXPECT_EQ(chosen(Collective::AllReduce, 1 << 30, 256, "ring"), "ring");
+  EXPECT_EQ(chosen(Collective::AllReduce, 1 << 30, 16, "hierarchical"), "hierarchical");
+  EXPECT_EQ(chosen(Collective::AllReduce, 1 << 30, 2, "multilevel"), "multilevel");
 }
 
 TEST(Choose, ReportsIgnoredForcedNames) {
