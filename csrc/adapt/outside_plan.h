@@ -15,7 +15,7 @@ struct PlanProperties {
   bool in_place = false;
   bool out_of_place = false;
   bool any_count = false;  // false: counts must be multiples of chunks_per_block
-  bool scales = false;  // correct even if inputs are scaled as they are read
+  bool scales = false;     // correct even if inputs are scaled as they are read
 };
 
 // Verifies the whole plan in a file. Returns the verifier's error if the plan is correct for no use.

@@ -21,7 +21,7 @@ namespace theseus {
 // Everything of one report, as theseus_py/agent/ipc/reports.py reads it.
 struct RankReportFacts {
   std::string communicator;  // its id
-  std::string name;  // the user's name for it; may be empty
+  std::string name;          // the user's name for it; may be empty
   int rank = 0;
   int ranks = 0;
   ContextState context;

@@ -25,7 +25,7 @@ struct LoadedSchedule {
   int root = -1;          // -1: any
   bool scales = true;     // false: no reduction that scales inputs
   bool any_count = true;  // false: counts that do not divide run on padded copies
-  Plan plan;  // this rank's part; for root 0 if the schedule takes any root
+  Plan plan;              // this rank's part; for root 0 if the schedule takes any root
 };
 
 // Compiles a schedule that names a built-in algorithm, for one root and one rank.

@@ -35,7 +35,7 @@ struct Step {
   Location src;
   Location dst;
   int32_t copies = -1;              // Send: index of the group of sends that carry the same data, if there are several
-  uint32_t loop_end = 0;  // index in its block where its loop over micro-batches ends
+  uint32_t loop_end = 0;            // index in its block where its loop over micro-batches ends
   std::span<RecvPort* const> fold;  // null: the local operand
   std::span<const Wait> waits;
 };

@@ -30,8 +30,8 @@ struct Shape {
   size_t scratch_bytes = 0;     // of all
   size_t scratch_lengths = 0;   // how many micro-batches of indices there are
   size_t longest_message = 0;   // bytes
-  size_t total = 0;  // the argument for can_reference()
-  bool streaming = false;  // received data bypasses the caches
+  size_t total = 0;             // the argument for can_reference()
+  bool streaming = false;       // received data bypasses the caches
   ReduceKernel reduce = nullptr;
   FoldKernel fold = nullptr;
   ScaleKernel scale = nullptr;

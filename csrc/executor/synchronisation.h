@@ -27,7 +27,7 @@ struct Wait {
 
 // One thread block. Immutable, so programs can share it.
 struct BlockOrder {
-  std::vector<uint32_t> loop_ends;  // by step: index in the block where its loop ends
+  std::vector<uint32_t> loop_ends;    // by step: index in the block where its loop ends
   std::vector<int32_t> copies;        // by step; Send: index of the group of sends of the same data, or -1
   std::vector<uint32_t> wait_begins;  // by step, and one more
   std::vector<Wait> waits;            // of all steps

@@ -25,7 +25,7 @@ struct SelectionRow {
   uint32_t size_class = 0;
   ScheduleOrigin origin = ScheduleOrigin::BuiltIn;
   bool may_share = false;  // large requests may run on shared buffers and bypass the plan
-  uint64_t since = 0;  // the first request that selected it
+  uint64_t since = 0;      // the first request that selected it
   std::string schedule;
 };
 

@@ -13,10 +13,10 @@ namespace theseus {
 
 // What happened to a request before it ran, as bit flags.
 enum class TteEvent : uint8_t {
-  Selection = 1,  // selected a plan: no equal call was cached
+  Selection = 1,   // selected a plan: no equal call was cached
   Agreement = 2,   // took part in an agreement, or installed one
   Wait = 4,        // had to wait for an agreement
-  Setup = 8,  // built a schedule's resources from scratch
+  Setup = 8,       // built a schedule's resources from scratch
   Migration = 16,  // built only the resources that differ from another schedule's
 };
 

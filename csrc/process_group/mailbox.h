@@ -103,7 +103,7 @@ class Mailbox {
     Posted send;  // where bytes follow the header
   };
   struct Peer {
-    Status gone;  // why it can no longer be sent to
+    Status gone;             // why it can no longer be sent to
     bool exhausted = false;  // and it will send nothing more
     std::deque<Outgoing> outgoing;
     std::optional<SendTransfer> writing;  // of the first of `outgoing`

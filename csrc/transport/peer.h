@@ -13,28 +13,28 @@
 namespace theseus {
 
 struct Peer {
-  std::string host;  // host_identity(): ranks with the same one share memory
+  std::string host;             // host_identity(): ranks with the same one share memory
   std::string domain;           // sharing_domain()
   std::string host_name;        // for messages
   std::string job;              // THESEUS_JOB_ID; may be empty
-  Id128 process;  // random, one per process
+  Id128 process;                // random, one per process
   int32_t pid = 0;              // means nothing outside `pid_namespace`
   uint64_t pid_namespace = 0;   // its inode; 0: unknown
   std::string unix_name;        // its ProcessServer's Unix listener
   std::vector<Address> server;  // its ProcessServer's addresses
   std::vector<Address> rails;   // where it listens on each rail
   uint32_t memory_tag = 0;      // high half of the ids of its shared allocations
-  uint32_t slot_bytes = 0;  // as its settings ask; the smallest wins
+  uint32_t slot_bytes = 0;      // as its settings ask; the smallest wins
   uint32_t slots = 0;
   bool shared_memory = true;    // false: THESEUS_SHM=0
   bool cross_memory = true;     // false: THESEUS_CMA=0
   std::string core_mask;        // cores it may run on
   int32_t core_quota = 0;       // cores that it may use at a time; 0: no limit
-  uint64_t probe = 0;  // address of `process` there, to test whether its memory can be read
+  uint64_t probe = 0;           // address of `process` there, to test whether its memory can be read
   std::string device = "host";  // where its buffers are: host, cuda or cuda-emu
   std::string device_uuid;      // of its GPU; empty on the host
   bool adapts = false;          // THESEUS_ADAPT; a communicator agrees on contexts where all its ranks do
-  bool real_nccl = false;  // THESEUS_NET: if all ranks set it, a multi-host communicator uses the real NCCL
+  bool real_nccl = false;       // THESEUS_NET: if all ranks set it, a multi-host communicator uses the real NCCL
 };
 
 std::string encode(const Peer& peer);

@@ -38,7 +38,7 @@ class CudaDepartures {
   Status copy(void* to, const void* from, size_t bytes);
 
   CudaDevice& device_;
-  cuda::Stream stream_ = nullptr;  // the device's own stream may be blocked by a barrier
+  cuda::Stream stream_ = nullptr;       // the device's own stream may be blocked by a barrier
   std::set<const device::U64*> ended_;  // incoming ends with a marker, by Link::posted
   std::atomic<int> marked_{-1};
 };

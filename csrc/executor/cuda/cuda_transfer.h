@@ -59,7 +59,7 @@ class CudaTransfers {
   int missed_rank(uint64_t word) const;
 
  private:
-  struct Pinned;  // memory for a launch's lists
+  struct Pinned;   // memory for a launch's lists
   struct Pool;     // of such memory
   struct Filled {  // a launch
     device::TransferRequest request{};
@@ -82,7 +82,7 @@ class CudaTransfers {
   int rails_;
   const CudaKernel* kernel_ = nullptr;
   device::TransferMismatch* found_ = nullptr;  // pinned; kMaxCudaBlocks
-  std::vector<DeviceMemory> cursors_;  // new launches use the last; queued ones may still use the others
+  std::vector<DeviceMemory> cursors_;          // new launches use the last; queued ones may still use the others
   std::shared_ptr<Pool> pool_;
   std::map<cuda::Stream, cuda::Event> events_;  // by the stream that they are recorded on
 };
