@@ -194,11 +194,10 @@ Result<std::string> JobLog::plan_body(uint64_t hash, uint64_t bytes) const {
   const std::string path = folder + "/" + name;
   std::FILE* file = std::fopen(path.c_str(), "rbe");
   if (file == nullptr) return Status::system("the plan " + std::string(name) + " has not arrived on this host");
-  std::string body(bytes, '\0');
-  const size_t read = std::fread(body.data(), 1, body.size(), file);
-  const bool whole = read == bytes && std::fgetc(file) == EOF;
+  std::string body(bytes + 1, '\0');  // one more, to notice a longer file
+  body.resize(std::fread(body.data(), 1, body.size(), file));
   std::fclose(file);
-  if (!whole || hash_bytes(body.data(), body.size()) != hash) {
+  if (body.size() != bytes || hash_bytes(body.data(), body.size()) != hash) {
     return Status::system("the plan " + std::string(name) + " on this host does not match the hash in the job's log");
   }
   return body;
