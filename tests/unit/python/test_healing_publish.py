@@ -217,6 +217,7 @@ def test_without_the_linear_program_all_communicators_derive_their_plans(cluster
         assert made and all(each["algorithm"].endswith(f";slow=a:{percent}") for each in made)
         assert not any("ranks" in each["usable"] for each in made)
         assert job.step(health) == []
-    health[1, 2] = 15 / 16  # gains less than the rule asks for
-    job.step(health)
-    assert job.published.healing == 0
+    for speed, healing in ((15 / 16, True), (1, False), (15 / 16, False)):  # 5.5 % keeps a plan, but starts none
+        health[1, 2] = speed
+        job.step(health)
+        assert (job.published.healing != 0) == healing
