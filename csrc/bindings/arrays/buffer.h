@@ -51,7 +51,7 @@ class Buffer {
   const ElementType& element() const { return element_; }
   size_t bytes() const { return count() * size_of(element_.type); }
   bool on_device() const { return on_device_; }  // its owner declares it CUDA memory
-  uintptr_t stream() const { return stream_; }  // its owner's stream, as the CUDA array interface numbers it; 0: none
+  uintptr_t stream() const { return stream_; }   // its owner's stream, as the CUDA array interface numbers it; 0: none
 
  private:
   bool borrow_protocol(PyObject* object, const Role& role);
