@@ -164,7 +164,9 @@ class TestController:
                 found = status(bed, tmp_path, address)
                 rates = {job["job"]: job["rate"] for job in found["jobs"]}
                 assert all(host["refused"] == 0 for host in found["hosts"])
-                return None not in rates.values() and rates["slow"] < 0.6 < rates["fast"]
+                # The agents report their jobs one by one, and a job has no rate at first.
+                slow_rate, fast_rate = rates.get("slow"), rates.get("fast")
+                return slow_rate is not None and fast_rate is not None and slow_rate < 0.6 < fast_rate
 
             until(behind, "the rates are not those of the jobs")
             until(lambda: (last_mark(slow), last_mark(fast)) == ("40", "0"), "the slow job is not marked higher")
