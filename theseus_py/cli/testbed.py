@@ -61,6 +61,7 @@ def run(
         str | None, typer.Option("--hosts", help="Hosts to run on, e.g. 0,2-3 (default: all).", metavar="HOSTS")
     ] = None,
     ranks_per_host: Annotated[int, typer.Option("--ranks-per-host", "-L", help="Ranks on each host.")] = 1,
+    own_nics: Annotated[bool, typer.Option("--own-nics", help="Divide a host's NICs among its ranks.")] = False,
     name: Name = "default",
 ) -> None:
     """Run a job with one rank per host and torchrun's variables set. Output lines are prefixed with the rank.
@@ -69,7 +70,7 @@ def run(
     """
     with _attach(name) as bed:
         chosen = None if hosts is None else _numbers(hosts)
-        bed.launch(command, hosts=chosen, ranks_per_host=ranks_per_host).wait()
+        bed.launch(command, hosts=chosen, ranks_per_host=ranks_per_host, own_nics=own_nics).wait()
 
 
 def cap(

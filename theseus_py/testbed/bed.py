@@ -101,6 +101,7 @@ class Testbed(DaemonClient):
         *,
         hosts: Sequence[int] | None = None,
         ranks_per_host: int = 1,
+        own_nics: bool = False,
         environment: Mapping[str, str] | None = None,
         descriptors: Sequence[Mapping[str, int]] | None = None,
         on_line: Callable[[int, str], None] | None = None,
@@ -108,7 +109,8 @@ class Testbed(DaemonClient):
         """Starts a job's ranks on `hosts` (default: all) with torchrun's variables, and returns at once.
 
         `environment` is added to this process's own. `descriptors` has one mapping per rank, as in start(). `on_line`
-        receives each line that a rank prints; by default, lines are printed with the rank as a prefix.
+        receives each line that a rank prints; by default, lines are printed with the rank as a prefix. With
+        `own_nics`, a host's NICs are divided among its ranks; otherwise every rank uses all.
         """
         chosen = list(range(self.shape.hosts)) if hosts is None else list(hosts)
         for host in chosen:
@@ -116,7 +118,7 @@ class Testbed(DaemonClient):
         if not chosen or ranks_per_host < 1:
             raise ValueError("a job needs at least one host and one rank on it")
         number = self.ask({"do": "job"})["job"]
-        variables = rank_environments(self.shape, chosen, ranks_per_host, number, environment or {})
+        variables = rank_environments(self.shape, chosen, ranks_per_host, number, environment or {}, own_nics)
         passed = descriptors or [{}] * len(variables)
         ranks = [
             (chosen[rank // ranks_per_host], *both) for rank, both in enumerate(zip(variables, passed, strict=True))

@@ -25,7 +25,12 @@ class JobFailed(RankFailed):
 
 
 def rank_environments(
-    shape: Shape, hosts: Sequence[int], ranks_per_host: int, number: int, extra: Mapping[str, str]
+    shape: Shape,
+    hosts: Sequence[int],
+    ranks_per_host: int,
+    number: int,
+    extra: Mapping[str, str],
+    own_nics: bool = False,
 ) -> list[dict[str, str]]:
     """Returns each rank's whole environment: this process's, then `extra`, then what makes it that rank.
 
@@ -36,10 +41,11 @@ def rank_environments(
     base.setdefault("OMP_NUM_THREADS", "1")
     base.setdefault("PYTHONUNBUFFERED", "1")
     base.setdefault("THESEUS_JOB_ID", f"job-{secrets.token_hex(4)}")
-    interfaces = ",".join(shape.interfaces())
     made = []
     for rank in range(len(hosts) * ranks_per_host):
         place = rank // ranks_per_host
+        names = shape.own_interfaces(rank % ranks_per_host, ranks_per_host) if own_nics else shape.interfaces()
+        interfaces = ",".join(names)
         fixed = {
             "RANK": str(rank),
             "WORLD_SIZE": str(len(hosts) * ranks_per_host),

@@ -12,7 +12,7 @@ from pyroute2 import IPRoute
 from theseus_py.testbed import kernel
 from theseus_py.testbed.shape import Shape
 
-__all__ = ["Switch", "build", "trunks"]
+__all__ = ["Switch", "build", "enable_routing", "trunks"]
 
 _SETTINGS = {
     "ip_forward": "1",
@@ -62,14 +62,19 @@ def trunks(shape: Shape, leaves: list[Switch], spines: list[Switch]) -> Iterator
             yield spine.route, spine.route.link_lookup(ifname=f"leaf{number}")[0]
 
 
+def enable_routing() -> None:
+    """Makes the caller's network namespace a router. Best effort: containers may show /proc/sys read-only."""
+    for name, value in _SETTINGS.items():
+        with suppress(OSError):
+            Path("/proc/sys/net/ipv4", name).write_text(value)
+
+
 def _router(fabric: int) -> Switch:
     namespace = kernel.enter_own_network()
     try:
         route = IPRoute()
         route.link("set", index=route.link_lookup(ifname="lo")[0], state="up")
-        for name, value in _SETTINGS.items():
-            with suppress(OSError):
-                Path("/proc/sys/net/ipv4", name).write_text(value)
+        enable_routing()
     finally:
         kernel.enter(fabric)
     return Switch(namespace, route)

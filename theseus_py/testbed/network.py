@@ -34,6 +34,7 @@ _QUEUE_SECONDS = 0.01
 # The bytes per second of a NIC capped at 0. tbf does not accept 0, and this is one packet per minute.
 _MIN_RATE = 1000
 _IPV4 = 0x0800
+_FIRST_TABLE = 100  # routing tables, one for each NIC of a host
 DIRECTIONS = ("both", "out", "in")
 
 # pyroute2 knows only pfifo, but the kernel uses the same format for both queues.
@@ -108,6 +109,8 @@ class Network:
             self._leaves, self._spines = leaf_spine.build(self.shape, self._fabric)
             for route, index in leaf_spine.trunks(self.shape, self._leaves, self._spines):
                 self._limit(route, index, self.shape.trunk)
+        else:
+            leaf_spine.enable_routing()
         switches = [self._switches(leaf, number) for number, leaf in enumerate(self._leaves)]
         management = self._switch(self._route, "mgmt")
         for host in range(self.shape.hosts):
@@ -142,12 +145,12 @@ class Network:
                     break
 
     def _switches(self, leaf: Switch, number: int) -> list[int]:
-        """A bridge a rail at one leaf, which routes from there where there are several."""
+        """A bridge a rail at one leaf, which routes between its rails and to other leaves."""
         found = []
         for nic in range(self.shape.nics):
             found.append(self._switch(leaf.route, f"tor{nic}"))
-            if self.shape.leaves > 1:
-                leaf.route.addr("add", index=found[-1], address=self.shape.leaf_address(number, nic), prefixlen=24)
+            leaf.route.link("set", index=found[-1], address=self.shape.leaf_hardware_address(nic))
+            leaf.route.addr("add", index=found[-1], address=self.shape.leaf_address(number, nic), prefixlen=24)
         return found
 
     def _switch(self, route: IPRoute, name: str) -> int:
@@ -183,8 +186,23 @@ class Network:
             if leaf != self.shape.leaf(host):
                 gateway = self.shape.leaf_address(self.shape.leaf(host), nic)
                 self._routes[host].route("add", dst=self.shape.leaf_network(leaf, nic), gateway=gateway)
+        if self.shape.nics > 1:
+            self._route_by_source(host, nic, switch)
         for route, index in ((self._routes[host], inner), (ports, outer)):
             self._limit(route, index, self.shape.rate)
+
+    def _route_by_source(self, host: int, nic: int, switch: int) -> None:
+        """Makes packets from a NIC's address leave by that NIC, also to another rail, as on hosts of real clusters."""
+        shape, route, index = self.shape, self._routes[host], self._ends[host, nic][0]
+        leaf, table = shape.leaf(host), _FIRST_TABLE + nic
+        address, gateway = shape.address(host, nic), shape.leaf_address(leaf, nic)
+        route.route("add", table=table, dst=shape.leaf_network(leaf, nic), oif=index, scope="link")
+        for network in shape.rail_networks():
+            route.route("add", table=table, dst=network, gateway=gateway)
+        route.rule("add", table=table, src=address, src_len=32)
+        route.neigh("add", dst=gateway, lladdr=shape.leaf_hardware_address(nic), ifindex=index, state="permanent")
+        hardware = shape.hardware_address(host, nic)
+        self._port(host).neigh("add", dst=address, lladdr=hardware, ifindex=switch, state="permanent")
 
     def _limit(self, route: IPRoute, index: int, rate: float | None) -> None:
         if rate is not None:

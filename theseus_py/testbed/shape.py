@@ -63,9 +63,17 @@ class Shape:
         """Returns the names of a host's NICs."""
         return [f"eth{nic}" for nic in range(self.nics)]
 
+    def own_interfaces(self, local_rank: int, ranks_per_host: int) -> list[str]:
+        """Returns a rank's even share of a host's NICs; at least one, which ranks share if they outnumber the NICs."""
+        first = local_rank * self.nics // ranks_per_host
+        return self.interfaces()[first : first + max(1, self.nics // ranks_per_host)]
+
     def address(self, host: int, nic: int) -> str:
         """Returns the IPv4 address of a NIC; NICs of one number at one leaf share a /24."""
-        return f"10.{77 + self.leaf(host) + (self.leaves > 1)}.{nic}.{host + 1}"
+        return f"{self._prefix(self.leaf(host), nic)}.{host + 1}"
+
+    def _prefix(self, leaf: int, nic: int) -> str:
+        return f"10.{77 + leaf + (self.leaves > 1)}.{nic}"
 
     def leaf(self, host: int) -> int:
         """Returns the leaf that a host is at."""
@@ -73,11 +81,15 @@ class Shape:
 
     def leaf_address(self, leaf: int, nic: int) -> str:
         """Returns the address of a leaf among the NICs of one number."""
-        return f"10.{78 + leaf}.{nic}.254"
+        return f"{self._prefix(leaf, nic)}.254"
 
     def leaf_network(self, leaf: int, nic: int) -> str:
         """Returns the network of the NICs of one number at a leaf."""
-        return f"10.{78 + leaf}.{nic}.0/24"
+        return f"{self._prefix(leaf, nic)}.0/24"
+
+    def rail_networks(self) -> list[str]:
+        """Returns for each leaf the network of all its NICs, of which there are at most 32."""
+        return [f"{self._prefix(leaf, 0)}.0/19" for leaf in range(self.leaves)]
 
     def trunk_addresses(self, leaf: int, spine: int) -> tuple[str, str]:
         """Returns the addresses of the link between a leaf and a spine, the leaf's first."""
@@ -86,6 +98,10 @@ class Shape:
     def hardware_address(self, host: int, nic: int) -> str:
         """Returns a NIC's MAC address."""
         return f"02:77:00:00:{nic:02x}:{host + 1:02x}"
+
+    def leaf_hardware_address(self, nic: int) -> str:
+        """Returns the MAC address of a leaf among the NICs of one number."""
+        return f"02:77:00:00:{nic:02x}:fe"
 
     def management_address(self, host: int) -> str:
         """Returns a host's address on the management network."""
