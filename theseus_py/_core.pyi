@@ -233,9 +233,10 @@ class FlowPage:
     """Another process's flow counters (flow_page_fd() there), read-only; the descriptor may be closed afterwards."""
 
     def __init__(self, fd: int) -> None: ...
-    # pid, identity (host_identity() of its host), host (its name), rates (bytes per second by rail; 0: not known)
+    # pid, identity (host_identity() of its host), host (its name), rates (bytes per second by own rail; 0: not known),
+    # nics (by rail: id, name, address, rate, backup)
     def head(self) -> dict[str, Any]: ...
-    # One row for each (peer host, rail): identity and host of the peer, rail, bytes (handed to the kernel),
+    # One row for each (rail, peer NIC): identity and host of the peer, rail, nic, peer_nic, bytes (handed over),
     # acknowledged (of them, by the peer's kernel), messages, backlogged_ns, backlogged_bytes (acknowledged meanwhile:
     # goodput is backlogged_bytes / backlogged_ns), backlogged_ports (now), suspect (ports that avoid the rail now),
     # rescued_messages, rescued_bytes (that went over another rail)

@@ -13,6 +13,7 @@
 #include "transport/rail/pacing.h"
 
 namespace py = pybind11;
+using pybind11::literals::operator""_a;
 
 namespace theseus::bindings {
 
@@ -23,6 +24,7 @@ py::dict row_of(const FlowSnapshot& flow) {
   row["identity"] = flow.identity;
   row["host"] = flow.host;
   row["rail"] = flow.rail;
+  row["peer_nic"] = flow.peer_nic;
   row["bytes"] = flow.bytes;
   row["acknowledged"] = flow.acknowledged;
   row["messages"] = flow.messages;
@@ -37,7 +39,13 @@ py::dict row_of(const FlowSnapshot& flow) {
 
 py::list rows_of(const FlowPageReader& page) {
   py::list rows;
-  for (const FlowSnapshot& flow : page.read().flows) rows.append(row_of(flow));
+  const FlowPageReader::Contents contents = page.read();
+  for (const FlowSnapshot& flow : contents.flows) {
+    const py::dict row = row_of(flow);
+    const auto rail = static_cast<size_t>(flow.rail);
+    row["nic"] = rail < contents.rails.size() ? contents.rails[rail].nic : 0;
+    rows.append(row);
+  }
   return rows;
 }
 
@@ -47,7 +55,14 @@ py::dict head_of(const FlowPageReader& page) {
   head["pid"] = contents.pid;
   head["identity"] = contents.identity;
   head["host"] = contents.host;
-  head["rates"] = contents.rates;
+  py::list rates, nics;
+  for (const RailDescription& rail : contents.rails) {
+    if (!rail.backup) rates.append(rail.rate);
+    nics.append(py::dict("id"_a = rail.nic, "name"_a = rail.name, "address"_a = rail.address, "rate"_a = rail.rate,
+                         "backup"_a = rail.backup));
+  }
+  head["rates"] = rates;
+  head["nics"] = nics;
   return head;
 }
 

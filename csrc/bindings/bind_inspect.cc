@@ -26,6 +26,21 @@ py::list settings_list() {
   return rows;
 }
 
+// A rail may lead to several NICs of a host, whose flows are backlogged at the same time.
+std::vector<FlowSnapshot> by_host_and_rail(const std::vector<FlowSnapshot>& sorted_flows) {
+  std::vector<FlowSnapshot> sums;
+  for (const FlowSnapshot& flow : sorted_flows) {
+    if (sums.empty() || sums.back().identity != flow.identity || sums.back().rail != flow.rail) {
+      sums.push_back(flow);
+      continue;
+    }
+    sums.back().bytes += flow.bytes;
+    sums.back().messages += flow.messages;
+    sums.back().backlogged_ns = std::max(sums.back().backlogged_ns, flow.backlogged_ns);
+  }
+  return sums;
+}
+
 // {"collectives": {name: {requests, bytes, failures}}, "flows": [{host, rail, bytes, messages, backlogged_seconds}]}
 py::dict counters() {
   const CounterSnapshot snapshot = take_snapshot();
@@ -38,7 +53,7 @@ py::dict counters() {
     collectives[name_of(each.collective)] = row;
   }
   py::list flows;
-  for (const FlowSnapshot& each : snapshot.flows) {
+  for (const FlowSnapshot& each : by_host_and_rail(snapshot.flows)) {
     py::dict row;
     row["host"] = each.host;
     row["rail"] = each.rail;

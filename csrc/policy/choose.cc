@@ -24,6 +24,7 @@ struct Work {
 // The shape of the cluster as the formulas below need it.
 struct Shape {
   double n, hosts, locals, rails, bytes;
+  double host_nics;  // more than `rails` where ranks have their own; only an algorithm in which all send uses them
   bool many_hosts;
   double rounds;       // log2(n), rounded up
   double host_rounds;  // log2(hosts), rounded up
@@ -36,6 +37,7 @@ Shape shape_of(const RequestShape& request) {
   s.hosts = std::max(t.hosts, 1);
   s.locals = t.ranks_per_host > 0 ? t.ranks_per_host : std::ceil(s.n / s.hosts);
   s.rails = std::max(t.rails, 1);
+  s.host_nics = std::max<double>(t.host_nics, s.rails);
   s.bytes = static_cast<double>(request.bytes);
   s.many_hosts = t.hosts > 1;
   s.rounds = std::ceil(std::log2(s.n));
@@ -47,7 +49,7 @@ Shape shape_of(const RequestShape& request) {
 Work direct_work(const RequestShape& request, const Shape& s, double halves) {
   const double share = s.bytes * (s.n - 1) / s.n;
   Work w;
-  w.rails = s.rails;
+  w.rails = is_rooted(request.collective) ? s.rails : s.host_nics;
   (s.many_hosts ? w.net_steps : w.shm_steps) = halves;
   w.messages = 2 * halves * (s.n - 1);
   w.moved = 2 * halves * share;
@@ -108,14 +110,14 @@ Work doubling_work(const RequestShape& request, const Shape& s) {
     w.messages = 2 * (s.n - 1);
     w.moved = 2 * s.bytes;
     w.net_bytes = s.bytes * s.locals * (s.hosts - 1) / s.hosts;
-    w.rails = s.rails;
+    w.rails = s.host_nics;
   }
   return w;
 }
 
 Work halving_doubling_work(const Shape& s) {
   Work w;
-  w.rails = s.rails;
+  w.rails = s.host_nics;
   w.net_steps = s.many_hosts ? 2 * s.host_rounds : 0;
   w.shm_steps = 2 * s.rounds - w.net_steps;
   w.messages = 4 * (s.n - 1);
@@ -127,7 +129,7 @@ Work halving_doubling_work(const Shape& s) {
 
 Work hierarchical_work(const RequestShape& request, const Shape& s, double halves) {
   Work w;
-  w.rails = s.rails;
+  w.rails = s.host_nics;
   const bool has_lanes = s.locals > 1;
   const bool is_chain = is_rooted(request.collective);
   const double ways = is_chain ? 1 : halves;

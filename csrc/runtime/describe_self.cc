@@ -13,6 +13,7 @@
 #include "net/process_server.h"
 #include "net/rdma.h"
 #include "runtime/executors/device_driver.h"
+#include "transport/process_nics.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {
@@ -45,8 +46,6 @@ Result<Peer> describe_self(const CommConfig& config) {
   if (!server.ok()) return server.status();
   Result<std::vector<Address>> addresses = (*server)->addresses();
   if (!addresses.ok()) return addresses.status();
-  Result<std::vector<Nic>> nics = local_nics();
-  if (!nics.ok()) return nics.status();
   Peer self;
   self.host = host_identity();
   self.domain = sharing_domain();
@@ -57,11 +56,7 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.pid_namespace = pid_namespace();
   self.unix_name = (*server)->unix_name();
   self.server = *addresses;
-  for (const Nic& nic : *nics) {
-    const Result<Address> rail = (*server)->listen_at(nic.addresses.front());
-    if (!rail.ok()) return rail.status();
-    self.rails.push_back(*rail);
-  }
+  THESEUS_TRY(describe_nics(self));
   self.memory_tag = SharedMemory::process_tag();
   self.slot_bytes = static_cast<uint32_t>(std::clamp<int64_t>(settings::slot_bytes(), 0, 64 << 20));
   self.slots = static_cast<uint32_t>(settings::slots());

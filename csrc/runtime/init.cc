@@ -16,6 +16,7 @@
 #include "runtime/impl.h"
 #include "runtime/joins.h"
 #include "runtime/priority/job_level.h"
+#include "transport/process_nics.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {
@@ -128,6 +129,7 @@ class Bootstrap {
     }
     THESEUS_TRY(exchange_peers(unique_id));
     THESEUS_TRY(impl_.control.connect(deadline_, impl_.runner.next_request()));
+    THESEUS_TRY(exchange_backups());
     THESEUS_TRY(build_links(team_.id, team_.links));
     if (impl_.config.side_links) THESEUS_TRY(build_links(derive_id(team_.id, "side links"), team_.side_links));
     if (Status opened = open_executor(); !opened.ok()) {
@@ -168,6 +170,24 @@ class Bootstrap {
     BufferOwners::instance().learn(team_.peers);
     team_.topology = topology_of(team_.peers);
     team_.uses_real_nccl = uses_real_nccl(team_);
+    return {};
+  }
+
+  // A rank learns its host's other NICs from the first exchange, and only then can listen on them. It does so on a
+  // single host too, for the communicators that follow.
+  Status exchange_backups() {
+    if (!lacks_backups(team_.peers)) return {};
+    adopt_backups(team_.peers, team_.rank);
+    Peer own = team_.peers[static_cast<size_t>(team_.rank)];
+    if (const Status described = describe_nics(own); !described.ok()) return impl_.control.fail(described);
+    const Result<std::vector<std::string>> all = impl_.control.plane()->all_gather(encode(own), deadline_);
+    if (!all.ok()) return all.status();
+    for (size_t rank = 0; rank < all->size(); ++rank) {
+      Result<Peer> peer = decode_peer((*all)[rank]);
+      if (!peer.ok()) return peer.status();
+      team_.peers[rank] = std::move(*peer);
+    }
+    team_.topology = topology_of(team_.peers);
     return {};
   }
 

@@ -2,12 +2,13 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <set>
 #include <unordered_map>
 
 namespace theseus {
 
 NicId nic_of(const Topology& topology, int rank, int rail) {
-  if (!topology.nics.empty()) return topology.nics[static_cast<size_t>(rank) * topology.rails + rail];
+  if (!topology.nics.empty()) return topology.nics[static_cast<size_t>(rank) * topology.all_rails() + rail];
   return static_cast<NicId>(topology.host_of_rank[static_cast<size_t>(rank)]) * topology.rails + rail;
 }
 
@@ -42,6 +43,12 @@ TopologySummary summary_of(const Topology& topology) {
   summary.ranks_per_host = hosts.empty() ? 0 : static_cast<int>(hosts[0].size());
   for (const auto& host : hosts) {
     if (host.size() != hosts[0].size()) summary.ranks_per_host = 0;
+    std::set<NicId> nics;
+    for (const int rank : host) {
+      for (int rail = 0; rail < topology.rails; ++rail) nics.insert(nic_of(topology, rank, rail));
+    }
+    const auto count = static_cast<int>(nics.size());
+    summary.host_nics = summary.host_nics == 0 ? count : std::min(summary.host_nics, count);
   }
   return summary;
 }

@@ -6,14 +6,19 @@
 
 namespace theseus {
 
-// Names a physical NIC, the same in all processes of a job.
+// Names a physical NIC, the same in all processes of a job. It has 48 bits, so that an attribute can hold it.
 using NicId = uint64_t;
+inline constexpr NicId kNicIdMask = (NicId{1} << 48) - 1;
 
 struct Topology {
   std::vector<int> host_of_rank;  // any numbers; equal numbers share a host
   int rails = 1;                  // NICs that every rank uses
-  // [rank * rails + rail]. Empty: the ranks of a host share its NICs, which are numbered host * rails + rail.
+  // [rank * all_rails() + rail]. Empty: the ranks of a host share its NICs, which are numbered host * rails + rail.
   std::vector<NicId> nics = {};
+  // Rails after the first `rails`: NICs that a rank can reach, but that are nearer to other ranks of its host.
+  int backup_rails = 0;
+
+  int all_rails() const { return rails + backup_rails; }
 };
 
 NicId nic_of(const Topology& topology, int rank, int rail);
@@ -32,6 +37,7 @@ struct TopologySummary {
   int hosts = 1;
   int ranks_per_host = 1;  // 0 where hosts have unequal numbers of ranks
   int rails = 1;
+  int host_nics = 0;  // the fewest NICs that the ranks of a host have together; 0: `rails`
 };
 TopologySummary summary_of(const Topology& topology);
 

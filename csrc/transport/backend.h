@@ -16,6 +16,7 @@
 #include <string>
 
 #include "base/result.h"
+#include "schedule/topology.h"
 #include "transport/message_header.h"
 #include "transport/wait_set.h"
 
@@ -34,6 +35,7 @@ struct Route {
   int channel = 0;
   RailAddress address;  // the peer's
   std::string path;     // NetBackend::describe_path
+  NicId peer_nic = 0;
 
   // "rank 3 (node7) over rail 1 (10.0.1.1 - 10.0.1.7:4321)"
   std::string describe() const {

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <map>
 
-#include "base/hash.h"
 #include "base/log.h"
 #include "base/wire.h"
 
@@ -22,6 +21,9 @@ std::string encode(const Peer& peer) {
   out.text(peer.unix_name);
   out.text(encode_addresses(peer.server));
   out.text(encode_addresses(peer.rails));
+  out.number(static_cast<uint32_t>(peer.nics.size()));
+  for (const NicId nic : peer.nics) out.number(nic);
+  out.number(peer.backups);
   out.number(peer.memory_tag);
   out.number(peer.slot_bytes);
   out.number(peer.slots);
@@ -51,6 +53,8 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.unix_name = in.text();
   Result<std::vector<Address>> server = decode_addresses(in.text());
   Result<std::vector<Address>> rails = decode_addresses(in.text());
+  for (auto left = in.number<uint32_t>(); left > 0 && in.ok(); --left) peer.nics.push_back(in.number<NicId>());
+  peer.backups = in.number<uint32_t>();
   peer.memory_tag = in.number<uint32_t>();
   peer.slot_bytes = in.number<uint32_t>();
   peer.slots = in.number<uint32_t>();
@@ -64,7 +68,8 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.adapts = in.number<uint8_t>() != 0;
   peer.real_nccl = in.number<uint8_t>() != 0;
   // The fewest slots of any rank size every FIFO, and THESEUS_SLOTS is at least 2.
-  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2) {
+  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2 ||
+      peer.backups > std::min(peer.nics.size(), rails->size())) {
     return Status::internal("a rank described itself in a form this build does not know (mixed versions?)");
   }
   peer.server = *server;
@@ -85,18 +90,19 @@ void separate_domains(std::vector<Peer>& peers) {
 Topology topology_of(const std::vector<Peer>& peers) {
   Topology topology;
   std::map<std::string, int> hosts;
-  size_t rails = SIZE_MAX;
+  size_t rails = SIZE_MAX, with_backups = SIZE_MAX;
   for (size_t rank = 0; rank < peers.size(); ++rank) {
     const Peer& peer = peers[rank];
     const std::string host = peer.shared_memory ? peer.host : peer.host + "#" + std::to_string(rank);
     topology.host_of_rank.push_back(hosts.try_emplace(host, static_cast<int>(hosts.size())).first->second);
-    rails = std::min(rails, peer.rails.size());
+    rails = std::min(rails, peer.rails.size() - peer.backups);
+    with_backups = std::min({with_backups, peer.rails.size(), peer.nics.size()});
   }
   topology.rails = static_cast<int>(std::max<size_t>(1, rails));
-  // As in the agents' health map, a NIC is known by its host and its rail (theseus_py/healing/publish.py).
+  if (peers.empty() || with_backups < static_cast<size_t>(topology.rails)) return topology;
+  topology.backup_rails = static_cast<int>(with_backups) - topology.rails;
   for (const Peer& peer : peers) {
-    const NicId first = hash_bytes(peer.host.data(), peer.host.size());
-    for (int rail = 0; rail < topology.rails; ++rail) topology.nics.push_back(first + rail);
+    topology.nics.insert(topology.nics.end(), peer.nics.begin(), peer.nics.begin() + topology.all_rails());
   }
   return topology;
 }

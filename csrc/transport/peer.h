@@ -23,6 +23,8 @@ struct Peer {
   std::string unix_name;        // its ProcessServer's Unix listener
   std::vector<Address> server;  // its ProcessServer's addresses
   std::vector<Address> rails;   // where it listens on each rail
+  std::vector<NicId> nics;      // by rail
+  uint32_t backups = 0;         // the last rails, which are other ranks' NICs (process_nics.h)
   uint32_t memory_tag = 0;      // high half of the ids of its shared allocations
   uint32_t slot_bytes = 0;      // as its settings ask; the smallest wins
   uint32_t slots = 0;

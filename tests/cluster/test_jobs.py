@@ -103,6 +103,45 @@ def test_ranks_meet_and_sum_over_all_nics() -> None:
                 assert nic_after.received - nic_before.received > 0.4 * data
 
 
+def test_a_rank_whose_own_nic_dies_fails_over_to_its_neighbours() -> None:
+    """The NIC stays dead to the end, and no agent helps."""
+    with Testbed(hosts=2, nics=2, rate="400mbit") as bed:
+        done: list[str] = []
+        job = bed.launch(
+            python(ALL_REDUCE.replace("TURNS", "12")),
+            ranks_per_host=2,
+            own_nics=True,
+            environment={"THESEUS_AGENT": "off"},
+            on_line=lambda rank, line: done.append(line),
+        )
+        while not done and job.running():
+            job.pump(0.01)
+        bed.cap(1, 1, 0.0)
+        assert all(nic.sent > 1 << 20 for host in bed.bytes() for nic in host), "the normal schedule leaves a NIC idle"
+        job.wait(120)
+        assert done == [f"done {turn}" for turn in range(12)]
+
+
+def test_a_flow_between_rails_uses_the_nics_of_its_two_addresses(bed: Testbed) -> None:
+    receive = "import socket; c = socket.create_server(('', 7000)).accept()[0]\nwhile c.recv(1 << 20): pass"
+    send = f"""
+remote, local = {bed.shape.address(1, 0)!r}, {bed.shape.address(0, 1)!r}
+import socket, time
+while True:
+    try:
+        to = socket.create_connection((remote, 7000), source_address=(local, 0))
+        break
+    except ConnectionRefusedError:
+        time.sleep(0.02)
+to.sendall(bytes(1 << 20))
+"""
+    ends = [bed.start(1, python(receive)), bed.start(0, python(send))]
+    assert [end.wait(30) for end in ends] == [0, 0]
+    source, sink, _ = bed.bytes()
+    assert source[1].sent > 1 << 20 > 100 * source[0].sent
+    assert sink[0].received > 1 << 20 > 100 * sink[1].received
+
+
 def test_caps_in_the_middle_change_no_result() -> None:
     """Two ranks a host; a NIC slows down, dies and heals while sums run, and all sums are right."""
     pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")

@@ -49,7 +49,7 @@ std::string names_for(Collective collective) {
 Status check_place(Collective collective, const Topology& topology, const TopologySummary& summary, int root) {
   if (summary.ranks < 1) return Status::argument("a topology needs at least one rank");
   if (topology.rails < 1) return Status::argument("a topology needs at least one rail");
-  if (!topology.nics.empty() && topology.nics.size() != topology.host_of_rank.size() * topology.rails) {
+  if (!topology.nics.empty() && topology.nics.size() != topology.host_of_rank.size() * topology.all_rails()) {
     return Status::argument("a topology names one NIC for each rail of each rank, or none");
   }
   if (is_rooted(collective) && (root < 0 || root >= summary.ranks)) {

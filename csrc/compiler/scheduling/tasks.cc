@@ -15,7 +15,7 @@ namespace {
 class LinkNumbers {
  public:
   LinkNumbers(const Topology& topology, std::vector<Link>& links)
-      : host_(topology.host_of_rank.size()), rails_(topology.rails), links_(links) {
+      : host_(topology.host_of_rank.size()), rails_(topology.all_rails()), links_(links) {
     const auto hosts = ranks_by_host(topology);
     for (size_t h = 0; h < hosts.size(); ++h) {
       for (const int rank : hosts[h]) host_[static_cast<size_t>(rank)] = static_cast<int32_t>(h);

@@ -16,9 +16,9 @@ Status check(const Algorithm& algorithm, const Topology& topology, const Transfe
     return Status::argument(who + "the algorithm has chunks 0 to " + std::to_string(algorithm.chunks - 1));
   }
   if (transfer.step < 0) return Status::argument(who + "steps count from 0");
-  if (transfer.rail < -1 || transfer.rail >= topology.rails) {
+  if (transfer.rail < -1 || transfer.rail >= topology.all_rails()) {
     return Status::argument(who + "rail " + std::to_string(transfer.rail) + " is none of the " +
-                            std::to_string(topology.rails) + " rails");
+                            std::to_string(topology.all_rails()) + " rails");
   }
   if (transfer.op == TransferOp::Reduce && !is_reducing(algorithm.collective)) {
     return Status::argument(who + name_of(algorithm.collective) + " does not reduce");
@@ -119,12 +119,12 @@ Result<ChunkedTransfers> chunk_transfers(const Algorithm& algorithm, const Topol
   for (const Transfer& t : algorithm.transfers) {
     const bool good = t.src >= 0 && t.src < algorithm.ranks && t.dst >= 0 && t.dst < algorithm.ranks &&
                       t.src != t.dst && t.chunk >= 0 && t.chunk < algorithm.chunks && t.step >= 0 && t.rail >= -1 &&
-                      t.rail < topology.rails && (t.op == TransferOp::Copy || is_reducing(algorithm.collective));
+                      t.rail < topology.all_rails() && (t.op == TransferOp::Copy || is_reducing(algorithm.collective));
     if (!good) return check(algorithm, topology, t);
   }
   ChunkedTransfers grouped;
   grouped.space = *space;
-  grouped.rails = topology.rails;
+  grouped.rails = topology.all_rails();
   grouped.separable = algorithm.separable;
   group_by_chunk(algorithm, grouped);
   for (Transfer& t : grouped.transfers) {

@@ -10,6 +10,8 @@
 #include "base/env.h"
 #include "base/os/cores.h"
 #include "net/process_server.h"
+#include "transport/process_nics.h"
+#include "transport/rail/flow_page.h"
 #include "transport/shm/shared_memory.h"
 #include "transport/tcp/backend.h"
 
@@ -79,17 +81,26 @@ Result<std::unique_ptr<Links>> Links::build(const CommId& communicator, int rank
 
 // The one place that chooses a network backend.
 Status Links::open_network(const CommId& communicator, std::shared_ptr<Departures> departures) {
-  Result<std::vector<Nic>> nics = local_nics();
-  if (!nics.ok()) return nics.status();
+  const Result<std::vector<ProcessNic>> known = process_nics();
+  if (!known.ok()) return known.status();
+  std::vector<RailDescription> rails;
+  std::vector<Nic> nics;
+  for (const ProcessNic& each : *known) {
+    rails.push_back(
+        {each.id, each.nic.name, each.listener.ip_string(), static_cast<uint64_t>(settings::nic_rate()), each.backup});
+    // Another thread may have added backups that the peers have not heard of.
+    if (nics.size() < peers_[rank_].rails.size()) nics.push_back(each.nic);
+  }
+  describe_rails(rails);
   Result<MultiRailOptions> options = MultiRailOptions::of_this_process(slot_bytes_, kMaxSlots);
   if (!options.ok()) return options.status();
   options->departures = std::move(departures);
   Result<std::unique_ptr<NetBackend>> backend =
-      TcpBackend::open(communicator, rank_, static_cast<int>(peers_.size()), std::move(*nics));
+      TcpBackend::open(communicator, rank_, static_cast<int>(peers_.size()), std::move(nics));
   if (!backend.ok()) return backend.status();
   std::vector<RemotePeer> remote;
   for (const Peer& peer : peers_) {
-    remote.push_back({peer.host_name, peer.host, {}});
+    remote.push_back({peer.host_name, peer.host, {}, peer.nics});
     for (const Address& rail : peer.rails) remote.back().rails.push_back(TcpBackend::address_of(rail));
   }
   network_ = std::make_unique<MultiRail>(std::move(*backend), rank_, std::move(remote), std::move(*options));

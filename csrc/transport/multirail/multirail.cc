@@ -5,7 +5,6 @@
 
 #include "base/env.h"
 #include "net/process_server.h"
-#include "transport/rail/flow_page.h"
 
 namespace theseus {
 namespace {
@@ -63,7 +62,6 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       departures_(context_, std::move(options.departures)),
       background_([this] { return progress_in_background(); }) {
   rails_.resize(static_cast<size_t>(context_.backend->rails()));
-  describe_rails(context_.backend->rails(), static_cast<uint64_t>(settings::nic_rate()));
 }
 
 int MultiRail::rails_to(int peer) const {
@@ -84,6 +82,7 @@ Result<Route> MultiRail::route_to(int peer, int rail, int channel) const {
   }
   rail %= rails;
   Route route{peer, other.host, other.identity, rail, channel, other.rails[static_cast<size_t>(rail)], {}};
+  if (static_cast<size_t>(rail) < other.nics.size()) route.peer_nic = other.nics[static_cast<size_t>(rail)];
   Result<std::string> path = context_.backend->describe_path(route);
   if (!path.ok()) return path.status();
   route.path = std::move(*path);

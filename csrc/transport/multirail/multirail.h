@@ -23,6 +23,7 @@ struct RemotePeer {
   std::string host;                // for error messages
   std::string identity;            // host_identity() of its host; flows are counted by it
   std::vector<RailAddress> rails;  // by rail
+  std::vector<NicId> nics = {};    // by rail, for the flow counters; may be empty
 };
 
 struct MultiRailOptions {

@@ -12,7 +12,7 @@ constexpr uint64_t kSilenceCheckNs = 1'000'000'000;
 RailSender::RailSender(const RailContext& context, Route route, size_t buffer_bytes)
     : route_(std::move(route)),
       throttle_(context, route_.rail, Direction::Egress),
-      meter_(flow_counters(route_.identity, route_.rail, route_.host)),
+      meter_(flow_counters(route_.identity, route_.rail, route_.host, route_.peer_nic)),
       connection_(context.backend->connect(route_, buffer_bytes, settings::heartbeat_timeout())) {}
 
 Status RailSender::establish() {

@@ -57,6 +57,7 @@ FlowSnapshot snapshot_of(const FlowCounters& flow) {
   one.identity = text(flow.identity);
   one.host = text(flow.host);
   one.rail = static_cast<int>(flow.rail);
+  one.peer_nic = flow.peer_nic;
   one.bytes = value(flow.bytes);
   one.acknowledged = value(flow.acknowledged);
   one.messages = value(flow.messages);

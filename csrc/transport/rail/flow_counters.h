@@ -1,5 +1,5 @@
-// Counts the bytes sent to one host over one rail, and the time that data waited. A NIC's health is its goodput while
-// backlogged, so an idle NIC never appears slow.
+// Counts the bytes sent over one rail to one NIC of another host, and the time that data waited. A NIC's health is its
+// goodput while backlogged, so an idle NIC never appears slow.
 //
 // Each process has one table, in a memfd (FlowPage) that the host's agent may read: relaxed atomics, each consistent by
 // itself. A flow is backlogged from the moment the backend refuses data until the peer's host has acknowledged all that
@@ -11,6 +11,8 @@
 #include <cstdint>
 #include <string>
 #include <vector>
+
+#include "schedule/topology.h"
 
 namespace theseus {
 
@@ -24,7 +26,8 @@ struct alignas(64) FlowCounters {
   std::atomic<uint32_t> suspect{0};           // ports whose messages take other rails for now
   std::atomic<uint64_t> rescued_messages{0};  // of this rail that went over another
   std::atomic<uint64_t> rescued_bytes{0};
-  uint64_t reserved[5] = {};
+  NicId peer_nic = 0;
+  uint64_t reserved[4] = {};
   std::atomic<uint64_t> bytes{0};         // handed to the kernel, headers included
   std::atomic<uint64_t> acknowledged{0};  // of them, by the peer's kernel
   std::atomic<uint64_t> messages{0};      // handed over whole
@@ -78,6 +81,7 @@ struct FlowSnapshot {
   std::string identity;
   std::string host;
   int rail = 0;
+  NicId peer_nic = 0;
   uint64_t bytes = 0;
   uint64_t acknowledged = 0;
   uint64_t messages = 0;
@@ -90,9 +94,10 @@ struct FlowSnapshot {
 };
 FlowSnapshot snapshot_of(const FlowCounters& flow);
 
-// The flow to the host of this identity over this rail. Made at first use, kept for the life of the process.
-// `host`: its name, where that differs.
-FlowCounters& flow_counters(const std::string& identity, int rail, const std::string& host = "");
+// The flow to the host of this identity, from this rail to that NIC. Made at first use, kept for the life of the
+// process. `host`: its name, where that differs.
+FlowCounters& flow_counters(const std::string& identity, int rail, const std::string& host = "", NicId peer_nic = 0);
+// In order of identity, rail and peer NIC.
 std::vector<FlowSnapshot> snapshot_flows();
 
 }  // namespace theseus

@@ -10,6 +10,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <tuple>
 #include <utility>
 
 #include "base/ids.h"
@@ -25,10 +26,11 @@ void set_text(char (&to)[FlowCounters::kNameBytes], const std::string& text) {
   std::memset(to + bytes, 0, FlowCounters::kNameBytes - bytes);
 }
 
-void fill_in(FlowCounters& row, const std::string& identity, int rail, const std::string& host) {
+void fill_in(FlowCounters& row, const std::string& identity, int rail, const std::string& host, NicId peer_nic) {
   set_text(row.identity, identity);
   set_text(row.host, host.empty() ? identity : host);
   row.rail = static_cast<uint32_t>(rail);
+  row.peer_nic = peer_nic;
 }
 
 // Never destroyed: ports of communicators that outlive main() still count.
@@ -36,7 +38,7 @@ struct Table {
   std::mutex mutex;  // guards the assignment of rows
   Fd fd;
   FlowPage* page = nullptr;
-  std::map<std::pair<std::string, int>, FlowCounters*> rows;
+  std::map<std::tuple<std::string, int, NicId>, FlowCounters*> rows;
   std::vector<std::unique_ptr<FlowCounters>> beside;  // where the page is full, or there is none
 
   Table() {
@@ -55,17 +57,17 @@ struct Table {
     fd = std::move(made);
   }
 
-  FlowCounters& row(const std::string& identity, int rail, const std::string& host) {
-    FlowCounters*& known = rows[{identity, rail}];
+  FlowCounters& row(const std::string& identity, int rail, const std::string& host, NicId peer_nic) {
+    FlowCounters*& known = rows[{identity, rail, peer_nic}];
     if (known != nullptr) return *known;
     const uint32_t used = page == nullptr ? FlowPage::kRows : page->rows.load(std::memory_order_relaxed);
     if (used < FlowPage::kRows) {
       known = &page->flows[used];
-      fill_in(*known, identity, rail, host);
+      fill_in(*known, identity, rail, host, peer_nic);
       page->rows.store(used + 1, std::memory_order_release);
     } else {
       known = beside.emplace_back(std::make_unique<FlowCounters>()).get();
-      fill_in(*known, identity, rail, host);
+      fill_in(*known, identity, rail, host, peer_nic);
     }
     return *known;
   }
@@ -89,10 +91,10 @@ std::string shorten_identity(const std::string& identity) {
          digest.substr(0, 32);
 }
 
-FlowCounters& flow_counters(const std::string& identity, int rail, const std::string& host) {
+FlowCounters& flow_counters(const std::string& identity, int rail, const std::string& host, NicId peer_nic) {
   const std::string key = shorten_identity(identity);
   const std::lock_guard lock(table().mutex);
-  return table().row(key, rail, host);
+  return table().row(key, rail, host, peer_nic);
 }
 
 std::vector<FlowSnapshot> snapshot_flows() {
@@ -104,11 +106,19 @@ std::vector<FlowSnapshot> snapshot_flows() {
 
 int flow_page_fd() { return table().fd.get(); }
 
-void describe_rails(int rails, uint64_t rate) {
+void describe_rails(const std::vector<RailDescription>& rails) {
+  const std::lock_guard lock(table().mutex);
   FlowPage* page = table().page;
   if (page == nullptr) return;
-  const uint32_t known = std::min(static_cast<uint32_t>(rails), FlowPage::kRails);
-  for (uint32_t rail = 0; rail < known; ++rail) page->rates[rail].store(rate, std::memory_order_relaxed);
+  const uint32_t known = std::min(static_cast<uint32_t>(rails.size()), FlowPage::kRails);
+  for (uint32_t rail = 0; rail < known; ++rail) {
+    FlowPage::Rail& entry = page->nics[rail];
+    entry.nic = rails[rail].nic;
+    entry.rate = rails[rail].rate;
+    entry.backup = rails[rail].backup ? 1 : 0;
+    set_text(entry.name, rails[rail].name);
+    set_text(entry.address, rails[rail].address);
+  }
   page->rails.store(known, std::memory_order_release);
 }
 
@@ -141,7 +151,8 @@ FlowPageReader::Contents FlowPageReader::read() const {
   contents.host = text_of(page_->host);
   const uint32_t rails = std::min(page_->rails.load(std::memory_order_acquire), FlowPage::kRails);
   for (uint32_t rail = 0; rail < rails; ++rail) {
-    contents.rates.push_back(page_->rates[rail].load(std::memory_order_relaxed));
+    const FlowPage::Rail& entry = page_->nics[rail];
+    contents.rails.push_back({entry.nic, text_of(entry.name), text_of(entry.address), entry.rate, entry.backup != 0});
   }
   const uint32_t rows = std::min(page_->rows.load(std::memory_order_acquire), FlowPage::kRows);
   contents.flows.reserve(rows);

@@ -15,7 +15,7 @@ namespace theseus {
 
 struct FlowPage {
   static constexpr uint64_t kMagic = 0x31574f4c46454854;  // "THEFLOW1"
-  static constexpr uint32_t kVersion = 1;
+  static constexpr uint32_t kVersion = 2;
   static constexpr uint32_t kRows = 16384;
   static constexpr uint32_t kRails = 64;
 
@@ -28,14 +28,28 @@ struct FlowPage {
   uint32_t reserved;
   char identity[FlowCounters::kNameBytes];  // host_identity(), in the form that its peers' rows have
   char host[FlowCounters::kNameBytes];
-  alignas(64) std::atomic<uint64_t> rates[kRails];  // bytes per second of each rail, as set; 0: not known
+  struct Rail {
+    NicId nic;
+    uint64_t rate;  // bytes per second, as set; 0: not known
+    uint64_t backup;
+    char name[FlowCounters::kNameBytes];
+    char address[FlowCounters::kNameBytes];
+  } nics[kRails];
   FlowCounters flows[kRows];
 };
 
 // The page of this process, made at first use. -1 if it cannot be made; the counters then lie in private memory.
 int flow_page_fd();
-// Says what rails this process has. `rate`: bytes per second of each, 0 where not known.
-void describe_rails(int rails, uint64_t rate);
+
+struct RailDescription {
+  NicId nic = 0;
+  std::string name;
+  std::string address;
+  uint64_t rate = 0;  // bytes per second; 0: not known
+  bool backup = false;
+};
+// Says what rails this process has.
+void describe_rails(const std::vector<RailDescription>& rails);
 // At most FlowCounters::kNameBytes - 1 bytes; different identities stay different.
 std::string shorten_identity(const std::string& identity);
 
@@ -46,7 +60,7 @@ class FlowPageReader {
     uint32_t pid = 0;
     std::string identity;
     std::string host;
-    std::vector<uint64_t> rates;  // by rail
+    std::vector<RailDescription> rails;
     std::vector<FlowSnapshot> flows;
   };
 

@@ -7,6 +7,7 @@
 #include "net/process_server.h"
 #include "runtime/communicator.h"
 #include "runtime/describe_self.h"
+#include "transport/process_nics.h"
 
 namespace theseus::joining_test {
 namespace {
@@ -73,6 +74,29 @@ TEST(Joining, RanksThatCannotShareMemoryCountAsSeparateHosts) {
   }
   separate_domains(peers);
   EXPECT_EQ(topology_of(peers).host_of_rank, (std::vector<int>{0, 1, 0, 1, 2}));
+}
+
+TEST(Joining, RanksWithOwnNicsExchangeBackupsOnce) {
+  const Address address = Address::parse("10.0.0.1").value();
+  std::vector<Peer> peers(4);
+  for (size_t rank = 0; rank < peers.size(); ++rank) {
+    peers[rank].host = rank < 2 ? "a" : "b";
+    peers[rank].slots = 2;
+    peers[rank].rails = {address};
+    peers[rank].nics = {rank};
+  }
+  EXPECT_TRUE(lacks_backups(peers));
+  for (size_t rank = 0; rank < peers.size(); ++rank) {
+    peers[rank].rails.push_back(address);
+    peers[rank].nics.push_back(rank ^ 1);
+    peers[rank].backups = 1;
+    peers[rank] = decode_peer(encode(peers[rank])).value();
+  }
+  EXPECT_FALSE(lacks_backups(peers));
+  const Topology topology = topology_of(peers);
+  EXPECT_EQ(topology.rails, 1);
+  EXPECT_EQ(nic_of(topology, 2, 1), 3u);
+  EXPECT_EQ(summary_of(topology).host_nics, 2);
 }
 
 TEST(Joining, TheConfigsTimeoutBoundsInit) {

@@ -23,8 +23,8 @@ FlowPageReader::Contents read_own_page() {
 
 // A reader sees whose page it is, and what was counted, by the peer's host and rail.
 TEST(FlowPage, ShowsWhatWasCounted) {
-  describe_rails(3, 25'000'000);
-  FlowCounters& flow = flow_counters("virtual:page-test", 2, "node7");
+  describe_rails({{11, "eth0", "10.0.0.1", 25'000'000, false}, {12, "eth1", "10.0.1.1", 0, true}});
+  FlowCounters& flow = flow_counters("virtual:page-test", 2, "node7", 77);
   flow.bytes = 300;
   flow.acknowledged = 200;
   flow.backlogged_ns = 7;
@@ -32,12 +32,19 @@ TEST(FlowPage, ShowsWhatWasCounted) {
   const FlowPageReader::Contents contents = read_own_page();
   EXPECT_EQ(contents.pid, static_cast<uint32_t>(getpid()));
   EXPECT_EQ(contents.identity, shorten_identity(host_identity()));
-  EXPECT_EQ(contents.rates, (std::vector<uint64_t>{25'000'000, 25'000'000, 25'000'000}));
+  ASSERT_EQ(contents.rails.size(), 2u);
+  EXPECT_EQ(contents.rails[0].rate, 25'000'000u);
+  EXPECT_FALSE(contents.rails[0].backup);
+  EXPECT_EQ(contents.rails[1].nic, 12u);
+  EXPECT_EQ(contents.rails[1].name, "eth1");
+  EXPECT_EQ(contents.rails[1].address, "10.0.1.1");
+  EXPECT_TRUE(contents.rails[1].backup);
   const auto found = std::find_if(contents.flows.begin(), contents.flows.end(),
                                   [](const FlowSnapshot& one) { return one.identity == "virtual:page-test"; });
   ASSERT_NE(found, contents.flows.end());
   EXPECT_EQ(found->host, "node7");
   EXPECT_EQ(found->rail, 2);
+  EXPECT_EQ(found->peer_nic, 77u);
   EXPECT_EQ(found->bytes, 300u);
   EXPECT_EQ(found->acknowledged, 200u);
   EXPECT_EQ(found->backlogged_ns, 7u);
@@ -87,7 +94,7 @@ TEST(FlowPage, TrustsNothingInIt) {
   ASSERT_TRUE(reader.ok()) << reader.status().message();
   const FlowPageReader::Contents contents = reader->read();
   EXPECT_EQ(contents.flows.size(), FlowPage::kRows);
-  EXPECT_EQ(contents.rates.size(), FlowPage::kRails);
+  EXPECT_EQ(contents.rails.size(), FlowPage::kRails);
   EXPECT_EQ(contents.identity.size(), FlowCounters::kNameBytes);
   EXPECT_EQ(contents.flows[0].host.size(), FlowCounters::kNameBytes);
   munmap(page, sizeof(FlowPage));
