@@ -144,6 +144,24 @@ TEST(Multilevel, AHostUsesASurplusNicInPlaceOfASlowOne) {
   EXPECT_EQ(time_of(build(name_for(16, slow), Collective::AllReduce, topology).value(), topology, slow), 16);
 }
 
+// Four data-parallel groups with one rank on each host run at once, and one of their NICs is slow.
+TEST(Multilevel, ALoneRankOfAHostSpreadsItsLossOverTheBackups) {
+  Topology topology = uniform_hosts(2, 1, 1);
+  topology.backup_rails = 3;
+  topology.nics = {0, 1, 2, 3, 4, 5, 6, 7};
+  for (const int percent : {50, 10, 0}) {
+    const Slow slow{{4, percent}};
+    const Algorithm sum = build(name_for(256, slow), Collective::AllReduce, topology).value();
+    EXPECT_TRUE(verify(lower(sum, topology).value(), {}).ok());
+    const double floor = 4 / (3 + percent / 100.0);
+    for (int rail = 0; rail < 4; ++rail) {
+      const double part = static_cast<double>(std::ranges::count(sum.transfers, rail, &Transfer::rail)) / 512;
+      EXPECT_LE(rail == 0 ? part * 100 : 1 + part, 1.05 * floor * (rail == 0 ? percent : 1)) << percent << " %";
+    }
+  }
+  EXPECT_FALSE(build(name_for(256, {{5, 0}}), Collective::AllReduce, topology).ok()) << "only a backup is slow";
+}
+
 TEST(Multilevel, IsRefusedWhereItGainsNothing) {
   const auto refusal = [](const Topology& topology, Collective collective, const Slow& slow) {
     return build(name_for(64, slow), collective, topology).status().message();

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 #include <limits>
+#include <numeric>
+#include <span>
 
 namespace theseus {
 namespace {
@@ -13,6 +15,7 @@ constexpr double kDispensablePart = 0.12;
 // A dead or left-out lane is still used where a pair of hosts has no other.
 constexpr double kMinLaneSpeed = 1e-3;
 constexpr double kLeftOutCost = 1e6;
+constexpr double kNoLaneCost = std::numeric_limits<double>::infinity();
 // Between lanes that the busier host finds about equal, the other host decides.
 constexpr double kTieBreak = 1.0 / 64;
 
@@ -35,11 +38,11 @@ Fabric::Fabric(const Topology& topology, const std::map<NicId, int>& slow)
   size_t groups = std::numeric_limits<size_t>::max();
   for (std::vector<int>& ranks : ranks_by_host(topology)) {
     Host host;
-    std::map<std::vector<NicId>, size_t> group_of;
+    std::map<std::vector<NicId>, size_t> index_of;
     for (const int rank : ranks) {
       host_of_[rank] = hosts();
       for (const NicId nic : nics_of(topology, rank)) slowest_ = std::min(slowest_, speed_of(nic, slow));
-      const auto [group, fresh] = group_of.try_emplace(nics_of(topology, rank), host.groups.size());
+      const auto [group, fresh] = index_of.try_emplace(nics_of(topology, rank), host.groups.size());
       if (fresh) host.groups.emplace_back();
       host.groups[group->second].push_back(rank);
     }
@@ -47,44 +50,59 @@ Fabric::Fabric(const Topology& topology, const std::map<NicId, int>& slow)
     groups = std::min(groups, host.groups.size());
     hosts_.push_back(std::move(host));
   }
-  lanes_ = static_cast<int>(groups) * rails_;
-  for (Host& host : hosts_) add_lanes(host, topology, slow);
+  own_lanes_ = static_cast<int>(groups) * rails_;
+  lanes_ = own_lanes_ + topology.backup_rails;
+  for (Host& host : hosts_) choose_nics(host, topology, slow);
+  const double worst_loss = std::ranges::max_element(hosts_, {}, &Host::loss)->loss;
+  for (Host& host : hosts_) add_lanes(host, worst_loss, slow);
 }
 
-void Fabric::add_lanes(Host& host, const Topology& topology, const std::map<NicId, int>& slow) {
+void Fabric::choose_nics(Host& host, const Topology& topology, const std::map<NicId, int>& slow) const {
   // A host with more groups than others uses the surplus in place of slower ones.
   const auto speed_of_group = [&](const std::vector<int>& group) {
     double sum = 0;
     for (const NicId nic : nics_of(topology, group[0])) sum += speed_of(nic, slow);
     return sum;
   };
-  const auto used = host.groups.begin() + lanes_ / rails_;
+  const auto used = host.groups.begin() + own_lanes_ / rails_;
   for (auto surplus = used; surplus != host.groups.end(); ++surplus) {
     const auto slowest = std::ranges::min_element(host.groups.begin(), used, {}, speed_of_group);
     if (speed_of_group(*surplus) > speed_of_group(*slowest)) std::swap(*surplus, *slowest);
   }
-  std::vector<NicId> nics;
-  nics.reserve(lanes_);
-  for (int lane = 0; lane < lanes_; ++lane)
-    nics.push_back(nic_of(topology, host.groups[lane / rails_][0], lane % rails_));
-  // Groups may have some NICs in common, which their lanes then share.
-  const auto share_of = [&](NicId nic) {
-    return speed_of(nic, slow) / static_cast<double>(std::ranges::count(nics, nic));
-  };
-  double total = 0;
-  for (const NicId nic : nics) total += share_of(nic);
-  for (const NicId nic : nics) {
-    const double speed = share_of(nic);
-    const bool left_out = speed_of(nic, slow) < kWeakSpeed && speed < kDispensablePart * (total - speed);
-    slowest_ = std::min(slowest_, speed);
-    lane_.push_back({.speed = speed, .cost = left_out ? kLeftOutCost : 1 / speed});
-    if (!left_out) host.capacity += speed;
+  for (int lane = 0; lane < lanes_; ++lane) {
+    host.nics.push_back(nic_of(topology, group_of(host, lane)[0], rail_of(lane)));
+    if (lane < own_lanes_) host.loss += 1 - speed_of(host.nics.back(), slow);
   }
 }
 
+void Fabric::add_lanes(Host& host, double worst_loss, const std::map<NicId, int>& slow) {
+  const std::span<const NicId> own = std::span(host.nics).first(own_lanes_);
+  const auto uses = [&](NicId nic) { return static_cast<double>(std::ranges::count(own, nic)); };
+  const auto backups = std::ranges::count_if(host.nics, [&](NicId nic) { return uses(nic) == 0; });
+  std::vector<double> speeds;
+  for (int lane = 0; lane < lanes_; ++lane) {
+    const NicId nic = host.nics[lane];
+    // Groups may have some NICs in common, which their lanes then share.
+    const double backup_share = uses(nic) == 0 ? worst_loss / static_cast<double>(own_lanes_ + backups) : 0;
+    speeds.push_back(speed_of(nic, slow) * (lane < own_lanes_ ? 1 / uses(nic) : backup_share));
+  }
+  const double total = std::reduce(speeds.begin(), speeds.end());
+  for (int lane = 0; lane < lanes_; ++lane) {
+    const double speed = speeds[lane];
+    const bool left_out = speed_of(host.nics[lane], slow) < kWeakSpeed && speed < kDispensablePart * (total - speed);
+    if (lane < own_lanes_) slowest_ = std::min(slowest_, speed);
+    lane_.push_back({.speed = speed, .cost = speed == 0 ? kNoLaneCost : left_out ? kLeftOutCost : 1 / speed});
+    if (!left_out && (lane < own_lanes_ || host.loss > 0)) host.capacity += speed;
+  }
+}
+
+const std::vector<int>& Fabric::group_of(const Host& host, int lane) const {
+  return host.groups[lane < own_lanes_ ? lane / rails_ : 0];
+}
+
 int Fabric::gateway(int host, int lane, int preferred) const {
-  const std::vector<int>& group = hosts_[host].groups[lane / rails_];
-  return std::ranges::binary_search(group, preferred) ? preferred : group[lane % rails_ % group.size()];
+  const std::vector<int>& group = group_of(hosts_[host], lane);
+  return std::ranges::binary_search(group, preferred) ? preferred : group[rail_of(lane) % group.size()];
 }
 
 // List scheduling. A lane's backlog acts as its price, so that traffic between healthy hosts
@@ -94,7 +112,8 @@ int Fabric::route(int from, int to) {
   Lane* const target = &lane_[static_cast<size_t>(to) * lanes_];
   int best = 0;
   double soonest = std::numeric_limits<double>::infinity();
-  for (int lane = 0; lane < lanes_; ++lane) {
+  const int lanes = hosts_[from].loss + hosts_[to].loss > 0 ? lanes_ : own_lanes_;
+  for (int lane = 0; lane < lanes; ++lane) {
     const double out = source[lane].out + source[lane].cost, in = target[lane].in + target[lane].cost;
     const double end = std::max(out, in) + kTieBreak * (out + in);
     if (end < soonest) {
@@ -110,8 +129,10 @@ int Fabric::route(int from, int to) {
 
 double Fabric::time_over_even_split() const {
   double time = 0;
-  for (const Lane& lane : lane_) time = std::max(time, std::max(lane.out, lane.in) / lane.cost / lane.speed);
-  return messages_ == 0 ? 1 : time * slowest_ * static_cast<double>(lane_.size()) / static_cast<double>(messages_);
+  for (const Lane& lane : lane_) {
+    if (lane.speed > 0) time = std::max(time, std::max(lane.out, lane.in) / lane.cost / lane.speed);
+  }
+  return messages_ == 0 ? 1 : time * slowest_ * hosts() * own_lanes_ / static_cast<double>(messages_);
 }
 
 }  // namespace theseus

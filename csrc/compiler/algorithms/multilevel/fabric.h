@@ -3,6 +3,10 @@
 // Ranks of a host that have the same NICs form a group: one group if all share all NICs, one for each rank if every
 // rank has its own. A lane is one rail of one group. A message between two hosts uses the same lane at both ends, and
 // so stays on its rail. A rank outside the lane's group relays the message through one inside, the gateway.
+//
+// A sub-group may have too few ranks on a host to relay around a slow NIC. It then gets backup lanes as well: the
+// host's NICs that belong to ranks outside the communicator. Those ranks need them too, so only messages to and from a
+// host with a slow NIC take a backup lane, and only as many as spread the loss evenly over all of the host's NICs.
 #pragma once
 
 #include <cstdint>
@@ -19,14 +23,16 @@ class Fabric {
   Fabric(const Topology& topology, const std::map<NicId, int>& slow);
 
   int hosts() const { return static_cast<int>(hosts_.size()); }
-  int lanes() const { return lanes_; }
+  int lanes() const { return own_lanes_; }
   const std::vector<int>& ranks_of(int host) const { return hosts_[host].ranks; }
   int host_of(int rank) const { return host_of_[rank]; }
   // The speed of a host's lanes that are worth using, in healthy NICs.
   double capacity(int host) const { return hosts_[host].capacity; }
 
   // The rail index of a lane, as its gateways count.
-  int16_t rail_of(int lane) const { return static_cast<int16_t>(lane % rails_); }
+  int16_t rail_of(int lane) const {
+    return static_cast<int16_t>(lane < own_lanes_ ? lane % rails_ : rails_ + lane - own_lanes_);
+  }
   // The rank that serves the lane on this host: `preferred` if it is in the lane's group, else always the same one,
   // which keeps a rank's connections few.
   int gateway(int host, int lane, int preferred = -1) const;
@@ -40,6 +46,8 @@ class Fabric {
   struct Host {
     std::vector<int> ranks;
     std::vector<std::vector<int>> groups;
+    std::vector<NicId> nics;  // by lane
+    double loss = 0;          // of its own lanes, in healthy NICs
     double capacity = 0;
   };
   // Times count messages at the speed of a healthy NIC.
@@ -49,10 +57,13 @@ class Fabric {
     double out = 0;   // sums of costs
     double in = 0;
   };
-  void add_lanes(Host& host, const Topology& topology, const std::map<NicId, int>& slow);
+  const std::vector<int>& group_of(const Host& host, int lane) const;
+  void choose_nics(Host& host, const Topology& topology, const std::map<NicId, int>& slow) const;
+  void add_lanes(Host& host, double worst_loss, const std::map<NicId, int>& slow);
 
   const int rails_;
-  int lanes_ = 0;  // of every host
+  int own_lanes_ = 0;  // of every host
+  int lanes_ = 0;      // with the backup lanes, which come last
   std::vector<Host> hosts_;
   std::vector<int> host_of_;
   std::vector<Lane> lane_;  // [host * lanes_ + lane]
