@@ -9,6 +9,7 @@
 #include "base/log.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
+#include "policy/expression.h"
 
 namespace theseus {
 namespace {
@@ -71,6 +72,13 @@ void Schedules::learn_awaited() {
 }
 
 void Schedules::make_ready(const Schedule& schedule) {
+  // Each health map has schedules for other communicators, and compiling them would delay the switch. A plan from
+  // outside is always checked, since its publisher waits for the verdict.
+  const TopologySummary shape = summary_of(topology_);
+  const ScheduleDefinition& definition = schedule.definition;
+  if (!definition.algorithm.empty() && never_holds(definition.usable, shape.ranks, shape.hosts, shape.rails)) {
+    return JobLog::instance().note_verdict(schedule.id, shape.ranks, "");
+  }
   Result<LoadedSchedule> made = make(schedule);
   if (made.ok() || made.status().code() != Code::SystemError) {
     JobLog::instance().note_verdict(schedule.id, static_cast<int>(topology_.host_of_rank.size()),

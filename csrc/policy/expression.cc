@@ -17,7 +17,36 @@ bool reads(const policy::Code& code) {
   });
 }
 
+// Whether the result of folded code is 0 wherever there is one. Operands precede their instruction.
+bool is_always_false(const policy::Code& code) {
+  std::vector<bool> is_false;
+  for (const policy::Instruction& each : code.instructions) {
+    switch (each.op) {
+      case policy::Op::Constant: is_false.push_back(each.constant() == 0); break;
+      case policy::Op::Truth: is_false.push_back(is_false[each.a]); break;
+      case policy::Op::And:
+      case policy::Op::Both: is_false.push_back(is_false[each.a] || is_false[each.b]); break;
+      case policy::Op::Or: is_false.push_back(is_false[each.a] && is_false[each.b]); break;
+      default: is_false.push_back(false);
+    }
+  }
+  return is_false.back();
+}
+
 }  // namespace
+
+bool never_holds(std::string_view usable, int ranks, int hosts, int rails) {
+  Result<policy::Parsed> parsed = policy::parse(usable);
+  if (!parsed.ok()) return false;
+  // Attributes are not folded, so they can all count as numbers.
+  const size_t names = parsed->names.size();
+  if (!policy::assign_types(parsed->code, std::vector<uint32_t>(names, 1), std::vector<uint32_t>(names, 0)).ok()) {
+    return false;
+  }
+  policy::Givens givens;
+  givens.fields = {{policy::Field::Ranks, ranks}, {policy::Field::Hosts, hosts}, {policy::Field::Rails, rails}};
+  return is_always_false(policy::fold(parsed->code, givens));
+}
 
 uint32_t length_of(const Attribute& attribute) {
   if (!attribute.values.empty()) return static_cast<uint32_t>(attribute.values.size());

@@ -85,4 +85,8 @@ class Expression {
   std::shared_ptr<const policy::Code> code_;    // with types
 };
 
+// Whether the policy `usable` is false on a communicator of this shape, whatever the request and the attributes are.
+// False where that cannot be shown.
+bool never_holds(std::string_view usable, int ranks, int hosts, int rails);
+
 }  // namespace theseus

@@ -541,5 +541,16 @@ TEST(Expression, NeedsItsAttributesLookedUp) {
   EXPECT_FALSE(expression.folded(attributes, {true}).evaluate(example_request(), attributes).ok());
 }
 
+TEST(Expression, APolicyCanBeFalseForACommunicatorWhateverItsRequests) {
+  for (const char* text : {"ranks != 8", "healing == 3 and bytes >= 1M and ranks != 8", "hosts == 4 and nic[5] < 1",
+                           "min(nic) < 1 and (rails > 4 or ranks < 8)", "bytes < ranks < 8", "false"}) {
+    EXPECT_TRUE(never_holds(text, 8, 2, 4)) << text;
+  }
+  for (const char* text : {"", "(", "ranks == 8", "healing == 3 and ranks == 8 and hosts == 2", "ranks != 8 or mode",
+                           "len(nic) == ranks", "not (mode and ranks != 8)", "0 if mode else ranks", "bytes < ranks"}) {
+    EXPECT_FALSE(never_holds(text, 8, 2, 4)) << text;
+  }
+}
+
 }  // namespace
 }  // namespace theseus
