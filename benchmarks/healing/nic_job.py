@@ -50,8 +50,9 @@ class NicJob:
         command: Sequence[str],
         ranks_per_host: int = 1,
         environment: Mapping[str, str] | None = None,
+        own_nics: bool = False,
     ) -> None:
-        """Starts `command` as every rank. Raises JobError."""
+        """Starts `command` as every rank. With `own_nics`, a host's NICs are divided among its ranks. Raises JobError."""
         self.name = name
         self._shape = shape
         self._caps: list[Cap] = []
@@ -72,6 +73,7 @@ class NicJob:
             self._job = self.bed.launch(
                 command,
                 ranks_per_host=ranks_per_host,
+                own_nics=own_nics,
                 environment=environment,
                 descriptors=[{CONTROL: end.fileno()} for end in remote],
                 on_line=lambda rank, line: None,
