@@ -236,6 +236,8 @@ class FlowPage:
     # pid, identity (host_identity() of its host), host (its name), rates (bytes per second by own rail; 0: not known),
     # nics (by rail: id, name, address, rate, backup)
     def head(self) -> dict[str, Any]: ...
+    # Four uint64 for each row of read(): backlogged_bytes, backlogged_ns, rescued_bytes, suspect
+    def counters(self) -> bytes: ...
     # One row for each (rail, peer NIC): identity and host of the peer, rail, nic, peer_nic, bytes (handed over),
     # acknowledged (of them, by the peer's kernel), messages, backlogged_ns, backlogged_bytes (acknowledged meanwhile:
     # goodput is backlogged_bytes / backlogged_ns), backlogged_ports (now), suspect (ports that avoid the rail now),

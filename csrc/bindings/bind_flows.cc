@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <memory>
 #include <string>
+#include <vector>
 
 #include "bindings/errors.h"
 #include "bindings/module.h"
@@ -47,6 +48,11 @@ py::list rows_of(const FlowPageReader& page) {
     rows.append(row);
   }
   return rows;
+}
+
+py::bytes counters_of(const FlowPageReader& page) {
+  const std::vector<uint64_t> values = page.counters();
+  return {reinterpret_cast<const char*>(values.data()), values.size() * sizeof(uint64_t)};
 }
 
 py::dict head_of(const FlowPageReader& page) {
@@ -101,6 +107,7 @@ void bind_flows(py::module_& module) {
       .def(py::init([](int fd) { return std::make_unique<FlowPageReader>(take(FlowPageReader::open(fd))); }),
            py::arg("fd"))
       .def("head", &head_of)
+      .def("counters", &counters_of)
       .def("read", &rows_of);
   module.def("flow_page_fd", &flow_page_fd);
   module.def("set_nic_rate", &set_nic_rate, py::arg("host"), py::arg("rail"), py::arg("rate"),

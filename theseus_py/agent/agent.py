@@ -39,7 +39,7 @@ __all__ = ["Agent", "Life", "MakeMonitor", "Monitor"]
 
 _log = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
-_IDLE_TICK_SECONDS = 0.030
+_IDLE_TICK_SECONDS = 0.1
 _MONITOR_SECONDS = 0.020
 _RETRY_SECONDS = 3.0
 _TROUBLE_SECONDS = 0.5
@@ -56,11 +56,13 @@ class Life:
 
 
 class Monitor(Protocol):
-    """Reads the ranks' flow pages and proposes records. `tick` is called about every 20 ms."""
+    """Reads the ranks' flow pages and proposes records. `tick` returns the seconds to its next call (None: 20 ms)."""
 
-    problem: str  # why the monitor cannot work; empty if it can
+    @property
+    def problem(self) -> str:
+        """Why the monitor cannot work; empty if it can."""
 
-    def tick(self) -> None: ...
+    def tick(self) -> float | None: ...
 
     def describe(self) -> dict[str, Any]: ...
 
@@ -172,10 +174,11 @@ class Agent:
             self._fail(error)
 
     async def _monitoring(self) -> None:
+        pause = None
         while self._monitor is not None:
-            await asyncio.sleep(_MONITOR_SECONDS)
+            await asyncio.sleep(pause or _MONITOR_SECONDS)
             try:
-                self._monitor.tick()
+                pause = self._monitor.tick()
                 self._monitor_failure = ""
             except Exception as error:
                 if not self._monitor_failure:
@@ -283,6 +286,8 @@ class Agent:
                 self.bodies.on_chunk(payload)
             elif kind == Kind.ROWS:
                 self.exchange.receive(host, payload)
+            elif kind == Kind.DIRECTIVE:
+                self.exchange.receive_directive(host, payload)
             elif kind == Kind.PROBE:
                 self.prober.on_probe(host, payload)
             elif kind == Kind.PROBED:

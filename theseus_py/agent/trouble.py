@@ -14,7 +14,7 @@ from theseus_py.errors import TheseusError
 __all__ = ["MONITORS_ATTRIBUTES", "Trouble", "policy_fault", "schedules_of"]
 
 #: The monitor defines these when it first needs them (theseus_py/healing/publish.py), so a policy may name them before.
-MONITORS_ATTRIBUTES = ("nic_health", "nic_capacity", "healing")
+MONITORS_ATTRIBUTES = ("nic_health", "nic_ids", "nic_capacity", "healing")
 
 # How long a problem may last before the ranks are told, to allow for starts, restarts and elections.
 _START_UP_SECONDS = 35.0

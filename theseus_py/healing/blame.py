@@ -2,13 +2,15 @@
 
 If all NICs have their full capacity and share it fairly, every backlogged flow has a bottleneck: a saturated NIC at one
 of its ends, where no other flow gets more. A flow without a bottleneck implies a degraded NIC at one of its ends. The
-blame goes to the smallest set of NICs that covers all such flows. Rails are independent and are analysed separately.
+blame goes to the smallest set of NICs that covers all such flows. NICs that no such flows connect are analysed
+separately.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -20,8 +22,17 @@ FULL = 0.85
 BUSY = 0.5
 # TCP is not perfectly fair: at a saturated NIC, a flow may get this fraction of another's rate without a fault.
 FAIR = 0.35
-# The search is exact up to this many NICs per rail. Beyond that it is greedy by the number of unexplained flows.
+# The search is exact up to this many NICs per component. Beyond that it is greedy by the number of unexplained flows.
 _MAX_EXACT = 4
+# If more flows than this are unexplained, only the slowest count.
+_MAX_UNEXPLAINED = 512
+# This many verified flows confirm the blame on a NIC that has unverified ones too.
+_CONFIRMING_FLOWS = 2
+
+Nic = tuple[int, int]  # host, rail
+Direction = NDArray[np.float64]  # [0 out, 1 in][host][rail]
+Vector = NDArray[np.float64]
+Indices = NDArray[np.int64]
 
 
 class Flow(NamedTuple):
@@ -30,6 +41,30 @@ class Flow(NamedTuple):
     src: int
     dst: int
     rail: int
+
+
+class CrossFlow(NamedTuple):
+    """From NIC `rail` of one host to a NIC with another number of another host."""
+
+    src: int
+    dst: int
+    rail: int
+    dst_rail: int
+
+
+AnyFlow = Flow | CrossFlow
+
+
+def flow_between(source: Nic, destination: Nic) -> AnyFlow:
+    """Returns the flow from one NIC to another."""
+    same = source[1] == destination[1]
+    hosts = source[0], destination[0]
+    return Flow(*hosts, source[1]) if same else CrossFlow(*hosts, source[1], destination[1])
+
+
+def ends_of(flow: tuple[int, ...]) -> tuple[Nic, Nic]:
+    """The inverse of `flow_between`."""
+    return (flow[0], flow[2]), (flow[1], flow[-1])
 
 
 class Observation(NamedTuple):
@@ -44,8 +79,15 @@ class Observation(NamedTuple):
     avoided: bool = False
 
 
-Nic = tuple[int, int]  # host, rail
-Direction = NDArray[np.float64]  # [0 out, 1 in][host][rail]
+class Flows(NamedTuple):
+    """Observations as columns, whose NICs are numbered host * rails + rail. `load`: see `bottleneck_load`."""
+
+    src: Indices
+    dst: Indices
+    goodput: Vector
+    backlogged: Vector
+    avoided: NDArray[np.bool_]
+    load: Vector
 
 
 @dataclass(frozen=True)
@@ -56,67 +98,152 @@ class Window:
     at_least: Direction  # the NIC's speed if its flows were backlogged one after another
     at_most: Direction  # its speed if they were all backlogged at once
     moved: Direction  # the bytes moved while backlogged, averaged over the whole window
-    avoided: frozenset[Nic]  # ends of flows that failover avoids, whose low backlog is no evidence
-    unexplained: tuple[Flow, ...]
-    blamed: frozenset[Nic]
-    tied: frozenset[Nic]  # NICs that explain the flows equally well
+    avoided: frozenset[Nic] = frozenset()  # ends of flows that failover avoids, whose low backlog is no evidence
+    unexplained: tuple[AnyFlow, ...] = ()
+    blamed: frozenset[Nic] = frozenset()
+    tied: frozenset[Nic] = frozenset()  # NICs that explain the flows equally well
+    rivals: Mapping[Nic, frozenset[Nic]] = field(default_factory=dict)  # for each tied NIC, all NICs of its tie
+    ways: Mapping[Nic, set[int]] = field(default_factory=dict)  # the directions with unexplained flows
+    # Blamed or tied NICs whose flows may yet be explained by other traffic to their destinations.
+    unverified: frozenset[Nic] = frozenset()
+    questions: tuple[Nic, ...] = ()  # the destinations whose traffic decides that, the most telling first
 
 
-def capacity_evidence(flows: Mapping[Flow, Observation], hosts: int, rails: int) -> tuple[Direction, ...]:
-    """Returns the bytes per second moved while backlogged, and the sum and maximum of the backlog fractions."""
-    moved, together, longest = (np.zeros((2, hosts, rails)) for _ in range(3))
-    for (src, dst, rail), (goodput, backlogged, *_) in flows.items():
-        share = min(max(backlogged, 0.0), 1.0)
-        for nic in _ends(Flow(src, dst, rail)):
-            moved[nic] += max(goodput, 0.0) * share
-            together[nic] += share
-            longest[nic] = max(longest[nic], share)
-    return moved, together, longest
+def totals(nic: Indices, goodput: Vector, backlogged: Vector, size: int) -> Vector:
+    """Returns, by NIC, the bytes per second moved while backlogged, and the sum and maximum of backlog fractions."""
+    sums = np.zeros((3, size))
+    sums[0] = np.bincount(nic, goodput * backlogged, size)
+    sums[1] = np.bincount(nic, backlogged, size)
+    np.maximum.at(sums[2], nic, backlogged)
+    return sums
+
+
+def bottleneck_load(nic: Indices, goodput: Vector, backlogged: Vector) -> Vector:
+    """Returns the bytes per second of each flow's NIC during the flow's backlog, if all backlogs began together.
+
+    It is 0 for a flow that got much less than another flow of the NIC, since that NIC is not its bottleneck.
+    """
+    if not len(nic):
+        return np.zeros(0)
+    order = np.argsort(2.0 * nic + backlogged)
+    nic, goodput, backlogged = nic[order], goodput[order], backlogged[order]
+    is_first = np.concatenate(([True], nic[1:] != nic[:-1]))
+    starts, group = np.flatnonzero(is_first), np.cumsum(is_first) - 1
+
+    def up_to(values: Vector) -> Vector:
+        sums: Vector = np.cumsum(values)
+        before: Vector = (sums - values)[starts][group]
+        return sums - before
+
+    # Flows with a shorter backlog count in proportion, and the others in full.
+    shorter = up_to(goodput * backlogged) / np.maximum(backlogged, 1e-9)
+    longer = np.add.reduceat(goodput, starts)[group] - up_to(goodput)
+    is_fair = goodput >= FAIR * np.maximum.reduceat(goodput, starts)[group]
+    load = np.empty(len(nic))
+    load[order] = (shorter + longer) * is_fair
+    return load
 
 
 def look(flows: Mapping[Flow, Observation], capacity: NDArray[np.float64], full: float = FULL) -> Window:
-    """Blames NICs for the flows of a window.
+    """Blames NICs for the flows of a window, all of which are known.
 
     `capacity` is in bytes per second, hosts x rails (0: unknown). `full` is the fraction that counts as saturated.
     """
-    hosts, rails = capacity.shape
-    moved, together, longest = capacity_evidence(flows, hosts, rails)
+    rails = capacity.shape[1]
+    ends = np.array([ends_of(flow) for flow in sorted(flows)], dtype=np.int64).reshape(-1, 2, 2)
+    src, dst = (ends[:, :, 0] * rails + ends[:, :, 1]).T
+    seen = np.array([Observation(*flows[flow]) for flow in sorted(flows)], dtype=np.float64).reshape(-1, 4)
+    goodput, backlogged = np.maximum(seen[:, 0], 0), np.clip(seen[:, 1], 0, 1)
+    table = Flows(src, dst, goodput, backlogged, seen[:, 3] > 0, bottleneck_load(src, goodput, backlogged))
+    sent = totals(src, goodput, backlogged, capacity.size)
+    return blame(sent, table, capacity, full, np.ones(capacity.size, dtype=np.bool_))
+
+
+def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float, whole: NDArray[np.bool_]) -> Window:
+    """Blames NICs for the flows that their senders could not explain.
+
+    `sent` has the `totals` of all that each NIC sent. `whole` marks the NICs of which `flows` has all incoming flows.
+    """
+    rails, limit = capacity.shape[1], full * capacity.ravel()
+    received = totals(flows.dst, flows.goodput, flows.backlogged, capacity.size)
+    moved, together, longest = np.stack((sent, received), axis=1).reshape(3, 2, *capacity.shape)
     speed = np.divide(moved, capacity, out=np.ones_like(moved), where=capacity > 0)
     at_least = np.divide(speed, np.minimum(together, 1.0), out=np.zeros_like(speed), where=together > 0)
     at_most = np.divide(speed, longest, out=np.zeros_like(speed), where=longest > 0)
-    at: dict[tuple[int, int, int], list[Observation]] = {}
-    for flow, seen in flows.items():
-        for nic in _ends(flow):
-            at.setdefault(nic, []).append(seen)
+    avoided_ends = np.concatenate((flows.src[flows.avoided], flows.dst[flows.avoided]))
+    avoided = frozenset(divmod(nic, rails) for nic in set(avoided_ends.tolist()))
 
-    def explains(nic: tuple[int, int, int], seen: Observation) -> bool:
-        # The load during this flow's backlog, assuming that all backlogs began together.
-        meanwhile = sum(other.goodput * min(1.0, other.backlogged / seen.backlogged) for other in at[nic])
-        is_full = capacity[nic[1:]] == 0 or meanwhile >= full * capacity[nic[1:]]
-        return bool(is_full and seen.goodput >= FAIR * max(other.goodput for other in at[nic]))
+    is_open = (flows.backlogged >= BUSY) & (flows.load < limit[flows.src])
+    if is_open.any():
+        is_open &= bottleneck_load(flows.dst, flows.goodput, flows.backlogged) < limit[flows.dst]
+    rows = np.flatnonzero(is_open)
+    if len(rows) > _MAX_UNEXPLAINED:
+        rows = rows[np.argsort(flows.load[rows])[:_MAX_UNEXPLAINED]]
+    pairs = list(zip(flows.src[rows].tolist(), flows.dst[rows].tolist(), strict=True))
+    sure, ties = _cover_components(pairs)
+    ways: dict[Nic, set[int]] = {}
+    partners: dict[int, list[int]] = {nic: [] for nic in (*sure, *ties)}  # the destinations of each one's flows
+    for pair in pairs:
+        for way, nic in enumerate(pair):
+            if nic in partners:
+                ways.setdefault(divmod(nic, rails), set()).add(way)
+                partners[nic].append(pair[1])
+    unverified = [
+        nic
+        for nic, dsts in partners.items()
+        if whole[dsts].sum() < min(len(dsts), _CONFIRMING_FLOWS) or (nic in dsts and not whole[nic])
+    ]
+    # Destinations that are already watched come before others, so that the questions stay until they are answered.
+    questions = [
+        dst
+        for nic in sorted(partners, key=lambda nic: -len(partners[nic]))
+        for dst in sorted(set(partners[nic]), key=lambda dst: (dst != nic, not whole[dst], dst))[
+            : _CONFIRMING_FLOWS + 1
+        ]
+    ]
 
-    unexplained = tuple(
-        flow
-        for flow, seen in sorted(flows.items())
-        if seen.backlogged >= BUSY and not any(explains(nic, seen) for nic in _ends(flow))
+    def named(nics: Iterable[int]) -> frozenset[Nic]:
+        return frozenset(divmod(nic, rails) for nic in nics)
+
+    return Window(
+        *(longest, at_least, at_most, speed, avoided),
+        unexplained=tuple(flow_between(divmod(src, rails), divmod(dst, rails)) for src, dst in pairs),
+        blamed=named(sure),
+        tied=named(ties),
+        rivals={divmod(nic, rails): named(tie) for nic, tie in ties.items()},
+        ways=ways,
+        unverified=named(unverified),
+        questions=tuple(divmod(nic, rails) for nic in dict.fromkeys(questions)),
     )
-    blamed: set[Nic] = set()
-    tied: set[Nic] = set()
-    for rail in sorted({flow.rail for flow in unexplained}):
-        sure, unsure = cover({(flow.src, flow.dst) for flow in unexplained if flow.rail == rail})
-        blamed |= {(host, rail) for host in sure}
-        tied |= {(host, rail) for host in unsure}
-    avoided = frozenset(nic[1:] for flow, seen in flows.items() if seen.avoided for nic in _ends(flow))
-    return Window(longest, at_least, at_most, speed, avoided, unexplained, frozenset(blamed), frozenset(tied))
 
 
-def _ends(flow: Flow) -> tuple[tuple[int, int, int], tuple[int, int, int]]:
-    return (0, flow.src, flow.rail), (1, flow.dst, flow.rail)
+def _cover_components(pairs: list[tuple[int, int]]) -> tuple[set[int], dict[int, frozenset[int]]]:
+    """Covers each connected component. Returns the NICs in every minimum cover, and the tie of each other one."""
+    parent: dict[int, int] = {}
+
+    def root(nic: int) -> int:
+        while (above := parent.setdefault(nic, nic)) != nic:
+            parent[nic] = parent[above]
+            nic = above
+        return nic
+
+    for src, dst in pairs:
+        parent[root(src)] = root(dst)
+    components: dict[int, list[tuple[int, int]]] = {}
+    for pair in pairs:
+        components.setdefault(root(pair[0]), []).append(pair)
+    sure: set[int] = set()
+    ties: dict[int, frozenset[int]] = {}
+    for component in components.values():
+        certain, tie = cover(component)
+        sure |= certain
+        ties |= dict.fromkeys(tie, tie)
+    return sure, ties
 
 
 def cover(pairs: Iterable[tuple[int, int]]) -> tuple[frozenset[int], frozenset[int]]:
-    """Returns the hosts that are in every minimum vertex cover of the pairs, and those that are in only some."""
-    edges = sorted({(min(pair), max(pair)) for pair in pairs})
+    """Returns the vertices that are in every minimum vertex cover of the pairs, and those that are in only some."""
+    edges = sorted({(a, b) if a < b else (b, a) for a, b in pairs})
     for size in range(_MAX_EXACT + 1):
         found = set(_covers(edges, size))
         if found:
@@ -129,16 +256,20 @@ def _covers(edges: list[tuple[int, int]], size: int) -> Iterable[frozenset[int]]
     if not edges:
         yield frozenset()
     elif size > 0:
-        for host in edges[0]:
-            for rest in _covers([edge for edge in edges if host not in edge], size - 1):
-                yield rest | {host}
+        for vertex in edges[0]:
+            for rest in _covers([edge for edge in edges if vertex not in edge], size - 1):
+                yield rest | {vertex}
 
 
 def _greedy(edges: list[tuple[int, int]]) -> frozenset[int]:
+    neighbours: dict[int, set[int]] = {}
+    for a, b in edges:
+        neighbours.setdefault(a, set()).add(b)
+        neighbours.setdefault(b, set()).add(a)
+    degrees = Counter({vertex: len(others) for vertex, others in neighbours.items()})
     chosen: set[int] = set()
-    while edges:
-        ends = [host for edge in edges for host in edge]
-        most = max(sorted(set(ends)), key=ends.count)
+    while degrees[most := max(degrees, key=degrees.__getitem__)] > 0:
         chosen.add(most)
-        edges = [edge for edge in edges if most not in edge]
+        degrees[most] = 0
+        degrees.subtract(neighbours[most] - chosen)
     return frozenset(chosen)

@@ -1,73 +1,64 @@
-"""Finds NICs that perform below expectation, over spans of several lengths.
+"""The leader's view of the hosts' verdicts: finds NICs that perform below expectation, over spans of several lengths.
 
 A large slowdown shows within a few windows, while a small one needs more. health.py draws the conclusions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterable, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
 
-from theseus_py.healing.blame import Direction, Flow, Nic, Observation, Window, look
-from theseus_py.healing.history import History
+from theseus_py.healing.blame import Direction, Flows, Indices, Nic, Vector, Window, blame, look
+from theseus_py.healing.capacity import Capacity
+from theseus_py.healing.history import stride_of
+from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
 
-# How many times a span is evaluated during its length.
-_LOOKS = 5
+__all__ = ["Evidence", "Limits"]
+
 # Indices of the span that measures a NIC's speed, and of the first span that refines a marked NIC's health.
 _STEADY = 1
 _FINE = 2
-
-
-@dataclass(frozen=True)
-class Limits:
-    """The thresholds below which a NIC is suspected, as fractions of a healthy NIC's speed."""
-
-    # Pairs of a span in windows and its threshold.
-    spans: tuple[tuple[int, float], ...] = ((3, 0.3), (10, 0.6), (30, 0.75), (100, 0.88))
-    # Scales the thresholds while the usual speed is unknown, or while another NIC is marked, since plans around that
-    # NIC load the others unevenly.
-    doubt: float = 0.75
-    sure: float = 1.5  # scales the shortest span's threshold if the capacity is given
-    # In doubtful cases, short spans count only for a NIC at or below this speed.
-    severe: float = 0.15
-    worse: float = 0.9  # a marked NIC is lowered again if it falls to this fraction of its health
-    much_worse: float = 0.25  # the same for short spans
+# A verdict counts for this many windows, if no newer one comes.
+_VALID_WINDOWS = 6
+# Every host reports its flows to each watched NIC, so the number of hosts times watched NICs is bounded.
+_WATCHED_FLOWS = 2048
+_MIN_WATCHED = 8
+# A NIC stays watched for this many windows after the last question, so that the guidance changes rarely.
+_WATCH_WINDOWS = 25
+_USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
 
 class Evidence:
-    """The evidence of recent windows about a cluster's NICs, hosts x rails.
+    """The evidence of recent windows about a cluster's NICs.
 
-    `capacity` is each NIC's bytes per second, or None to learn it. `usual` is a previously learned value, or 0.
+    `ids` has the id of each NIC, hosts x rails, and 0 where a host has fewer. `capacity` is each NIC's bytes per
+    second, or None to learn it. `usual` is a previously learned value, or 0.
     """
 
-    def __init__(
-        self, hosts: int, rails: int, capacity: NDArray[np.float64] | None, usual: float, limits: Limits
-    ) -> None:
-        self._limits = limits
-        longest = max(windows for windows, _ in limits.spans)
-        self._history = History(hosts, rails, longest, capacity, usual)
+    def __init__(self, ids: Indices, capacity: NDArray[np.float64] | None, usual: float, limits: Limits) -> None:
+        hosts, rails = ids.shape
+        self._ids, self._limits = ids, limits
+        self._order = np.argsort(ids.ravel())
+        self._sorted_ids = ids.ravel()[self._order].astype(np.float64)
+        self.capacity = Capacity(hosts, rails, capacity, usual)
+        self.guidance = Guidance(usual=self.capacity.usual)
+        self._verdicts: dict[int, tuple[int, Verdict]] = {}  # by host, with the window in which it came
+        self._watched: dict[Nic, int] = {}  # the serial of the guidance that began each watch
+        self._asked: dict[Nic, int] = {}  # the window of the last question
         self._nothing = look({}, np.zeros((hosts, rails)))
         self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
         self._windows = 0
-        self._health = np.ones((hosts, rails))  # before this window
+        self._marked: Mapping[Nic, float] = {}  # before this window
         # The estimated health of slow NICs: those that are certainly at fault, and those that are tied with another.
         self.suspects: dict[Nic, float] = {}
         self.ties: dict[Nic, float] = {}
+        self.rivals: dict[Nic, frozenset[Nic]] = {}
+        self.verified: set[Nic] = set()  # the suspects and ties that no other traffic can excuse
         # Ends of flows that failover avoids, if the other end is not known to be slow.
         self.avoided: frozenset[Nic] = frozenset()
-
-    @property
-    def usual(self) -> float:
-        """Returns the learned bytes per second; 0 if nothing has been learned."""
-        return self._history.usual
-
-    @property
-    def capacity(self) -> NDArray[np.float64]:
-        """Returns bytes a second of each NIC, as given or learned so far; 0: nothing seen yet."""
-        return self._history.capacity
 
     @property
     def steady(self) -> Window:
@@ -81,40 +72,69 @@ class Evidence:
 
     def is_doubtful(self, nic: Nic | None = None) -> bool:
         """Returns whether a slowdown could have another cause than a fault of `nic`."""
-        others = int(np.count_nonzero(self._health < 1)) - (nic is not None and bool(self._health[nic] < 1))
-        return not self._history.knows or others > 0
+        return not self.capacity.is_known or len(self._marked) > (nic in self._marked)
 
-    def forget(self) -> None:
+    def forget(self, marked: Iterable[Nic]) -> None:
         """Drops all windows, because the plans are about to change. The learned speed is kept."""
-        self._history.forget()
+        self._verdicts.clear()
         self._looks = [self._nothing for _ in self._looks]
+        self._guide(marked, self.guidance.epoch + 1)
 
-    def add(self, flows: Mapping[Flow, Observation], health: NDArray[np.float64]) -> None:
-        """Adds one window, and compares the NICs with `health` over all spans that end with it."""
-        history = self._history
-        history.add(flows)
-        self.suspects, self.ties = {}, {}
-        self._health = health
-        shortest = history.over(self._limits.spans[0][0])
-        self.avoided = frozenset(
-            (flow[way], flow.rail)
-            for flow, seen in shortest.items()
-            for way in range(2)
-            if seen.avoided and health[flow[1 - way], flow.rail] == 1
-        )
+    def add(self, verdicts: Mapping[int, Verdict], marked: Mapping[Nic, float]) -> None:
+        """Takes in the verdicts that came during one window, and compares the NICs with the health of `marked`."""
         self._windows += 1
+        self._marked = marked
+        spans = len(self._looks)
+        for host, verdict in verdicts.items():
+            if verdict.epoch == self.guidance.epoch and len(verdict.nics) == len(verdict.flows) == spans:
+                self._verdicts[host] = self._windows, verdict
+        valid = [verdict for at, verdict in self._verdicts.values() if at > self._windows - _VALID_WINDOWS]
+        answered = min((verdict.serial for verdict in valid), default=0)
+        whole = np.zeros(self._ids.shape, dtype=np.bool_)
+        for nic, serial in self._watched.items():
+            whole[nic] = serial <= answered
+        self.suspects, self.ties, self.rivals, self.verified = {}, {}, {}, set()
         for number, (windows, _) in enumerate(self._limits.spans):
-            if self._windows % max(1, windows // _LOOKS) == 0:
-                span = shortest if number == 0 else history.over(windows)
-                expected = history.expected(span)
-                known = len(history) >= windows and bool(expected.any())
-                self._looks[number] = look(span, expected, self._limit(number)) if known else self._nothing
+            # Twice as often as the hosts evaluate the span, and never two long spans in one step without need.
+            is_due = (self._windows + number) % max(1, stride_of(windows) // 2) == 0
+            if is_due or any(whole[nic] for nic in self._looks[number].questions if self._looks[number].unverified):
+                self._looks[number] = self._look(number, valid, whole.ravel())
             self._note_suspects(number)
         self._clear_slow_hosts()
+        self._guide(marked, self.guidance.epoch)
+
+    def _look(self, number: int, verdicts: list[Verdict], whole: NDArray[np.bool_]) -> Window:
+        nics = _table((verdict.nics[number] for verdict in verdicts), NIC_COLUMNS)
+        index, is_known = self._index(nics[0])
+        sent = np.zeros((3, self._ids.size))
+        sent[:, index[is_known]] = nics[1:, is_known]
+        rows = _table((verdict.flows[number] for verdict in verdicts), FLOW_COLUMNS)
+        ends, is_known = self._index(rows[:2])
+        is_known = is_known[0] & is_known[1]
+        (src, dst), (goodput, backlogged, avoided, load) = ends[:, is_known], rows[2:, is_known]
+        flows = Flows(src, dst, goodput, np.minimum(backlogged, 1.0), avoided > 0, load)
+        if number == 0:
+            self.capacity.learn(sent)
+            self._note_avoided(flows)
+        expected = self.capacity.expected(sent) if nics.size else None
+        if expected is None or not expected.any():
+            return self._nothing
+        return blame(sent, flows, expected, self._limit(number), whole)
+
+    def _index(self, ids: Vector) -> tuple[Indices, NDArray[np.bool_]]:
+        """Returns the index of each NIC id, and whether the NIC is one of the cluster's."""
+        place = np.minimum(np.searchsorted(self._sorted_ids, ids), len(self._order) - 1)
+        return self._order[place], (self._sorted_ids[place] == ids) & (ids > 0)
+
+    def _note_avoided(self, flows: Flows) -> None:
+        rails = self._ids.shape[1]
+        pairs = zip(flows.src[flows.avoided].tolist(), flows.dst[flows.avoided].tolist(), strict=True)
+        ends = [(divmod(src, rails), divmod(dst, rails)) for src, dst in pairs]
+        self.avoided = frozenset(pair[way] for pair in ends for way in range(2) if pair[1 - way] not in self._marked)
 
     def _limit(self, span: int) -> float:
-        sure = self._limits.sure if span == 0 and self._history.is_given else 1.0
-        return self._limits.spans[span][1] * sure * (self._limits.doubt if self.is_doubtful() else 1.0)
+        doubt = self._limits.doubt if self.is_doubtful() else 1.0
+        return self._limits.threshold(span, self.capacity.is_given) * doubt
 
     def _note_suspects(self, number: int) -> None:
         """Records the suspects of a span, using the shorter spans' evidence on the same NICs."""
@@ -123,31 +143,60 @@ class Evidence:
             limit = self._limit(number)
             if number < _FINE and self.is_doubtful(nic):
                 limit = min(limit, self._limits.severe)
-            health = self._health[nic]
+            health = self._marked.get(nic, 1.0)
             most = _least(nic, last, last.at_most)
             less = self._limits.worse if number >= _FINE else self._limits.much_worse
             if most > limit or (health < 1 and most > less * health):
                 continue
-            shorter = self._looks[min(number, _FINE) if health < 1 or number >= _FINE else 0 : number + 1]
-            left = min(_least(nic, last, each.at_least) for each in shorter)
             # A tied NIC is not judged by long spans, which may be mostly out of date.
-            marked = any(self._health[other] < 1 for other in last.tied if other[1] == nic[1])
-            found = self.suspects if nic in last.blamed else None if number > _STEADY or marked else self.ties
-            if found is not None:
-                found[nic] = min(left, found.get(nic, 1.0))
+            if nic in last.tied and (number > _STEADY or not last.rivals[nic].isdisjoint(self._marked)):
+                continue
+            shorter = self._looks[min(number, _FINE) if health < 1 or number >= _FINE else 0 : number + 1]
+            left = min(_least(nic, last, each.at_least, each) for each in shorter)
+            found = self.ties if nic in last.tied else self.suspects
+            found[nic] = min(left, found.get(nic, 1.0))
+            if nic in last.tied:
+                self.rivals[nic] = last.rivals[nic]
+            if nic not in last.unverified:
+                self.verified.add(nic)
 
     def _clear_slow_hosts(self) -> None:
         """Clears hosts whose NICs all seem equally slow. The cause lies elsewhere, and no plan would help."""
-        hosts, rails = self._health.shape
-        for host in range(hosts):
-            left = [self.suspects[host, rail] for rail in range(rails) if (host, rail) in self.suspects]
-            if rails > 1 and len(left) == rails and min(left) > self._limits.severe:
-                for rail in range(rails):
-                    del self.suspects[host, rail]
+        for host, count in Counter(host for host, _ in self.suspects).items():
+            if count > 1 and count == np.count_nonzero(self._ids[host]):
+                nics = [nic for nic in self.suspects if nic[0] == host]
+                if min(self.suspects[nic] for nic in nics) > self._limits.severe:
+                    for nic in nics:
+                        del self.suspects[nic]
+
+    def _guide(self, marked: Iterable[Nic], epoch: int) -> None:
+        """Updates the guidance. Open questions take precedence over marked NICs, and those over past questions."""
+        before = self.guidance
+        questions = [nic for window in self._looks for nic in window.questions]
+        self._asked = {nic: at for nic, at in self._asked.items() if at > self._windows - _WATCH_WINDOWS}
+        self._asked |= dict.fromkeys(questions, self._windows)
+        most = max(_MIN_WATCHED, _WATCHED_FLOWS // len(self._ids))
+        wanted = list(dict.fromkeys([*questions[: most // 2], *marked, *questions, *self._asked]))[:most]
+        usual = self.capacity.usual
+        is_same_speed = abs(usual - before.usual) <= _USUAL_TOLERANCE * usual
+        if epoch == before.epoch and is_same_speed and self._watched.keys() == set(wanted):
+            return
+        self._watched = {nic: self._watched.get(nic, before.serial + 1) for nic in wanted}
+        self.guidance = Guidance(before.serial + 1, epoch, usual, tuple(int(self._ids[nic]) for nic in wanted))
 
 
-def _least(nic: Nic, window: Window, speeds: Direction) -> float:
-    """Returns a NIC's lowest speed in the directions with unexplained flows; 1 if there are none."""
-    host, rail = nic
-    ways = {way for flow in window.unexplained if flow.rail == rail for way in range(2) if flow[way] == host}
-    return min((float(speeds[way, host, rail]) for way in ways if window.busy[way, host, rail] > 0), default=1.0)
+def _table(parts: Iterable[bytes], columns: int) -> Vector:
+    """Returns the columns of the hosts' tables, without rows that hold a negative number or no number."""
+    rows: Vector = np.frombuffer(b"".join(parts), dtype=np.float64).reshape(-1, columns)
+    if rows.size and not (rows.min() >= 0 and rows.max() < np.inf):
+        rows = rows[((rows >= 0) & (rows < np.inf)).all(axis=1)]
+    return rows.T
+
+
+def _least(nic: Nic, window: Window, speeds: Direction, source: Window | None = None) -> float:
+    """Returns a NIC's lowest speed in the directions with unexplained flows in `window`; 1 if there are none.
+
+    `speeds` belong to `source`, if that is another window.
+    """
+    busy = (source or window).busy
+    return min((float(speeds[way][nic]) for way in window.ways[nic] if busy[way][nic] > 0), default=1.0)

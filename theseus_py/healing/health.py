@@ -1,4 +1,4 @@
-"""Estimates the health of NICs from flow rates. This is a state machine whose caller supplies the time.
+"""Estimates the health of NICs from the hosts' verdicts. This is a state machine whose caller supplies the time.
 
 Health falls quickly and rises slowly. A NIC is compared with the others over several spans (evidence.py), and is
 *marked* while its health is below 1. Health rises after a steady second. Within a second of a change, only a much worse
@@ -9,16 +9,20 @@ a backoff.
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from theseus_py.healing.blame import BUSY, FULL, Flow, Nic, Observation, Window
-from theseus_py.healing.evidence import Evidence, Limits
+from theseus_py.healing.blame import BUSY, FULL, AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
+from theseus_py.healing.evidence import Evidence
+from theseus_py.healing.history import Counts
+from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
 
 STEPS = 16  # health is a multiple of 1 / STEPS
 # A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
@@ -106,65 +110,107 @@ class Monitor:
         *,
         health: Mapping[Nic, float] | None = None,
         usual: float = 0.0,
+        ids: Indices | None = None,
     ) -> None:
-        """`health` and `usual` continue from another monitor. Omitted NICs are healthy; 0 means nothing was learned."""
+        """`health` and `usual` continue from another monitor. Omitted NICs are healthy; 0 means nothing was learned.
+
+        `ids` has the id by which verdicts name each NIC, hosts x rails, and 0 where a host has fewer NICs. By default
+        the NICs are numbered from 1.
+        """
         self.settings = settings or Settings()
-        self._shape = hosts, rails
+        self.ids = np.arange(1, hosts * rails + 1).reshape(hosts, rails) if ids is None else ids
         given = None if capacity is None else np.zeros((hosts, rails)) + capacity
-        self._seen = Evidence(hosts, rails, given, usual, self.settings.limits)
+        self._seen = Evidence(self.ids, given, usual, self.settings.limits)
         self._changed_at = -math.inf
-        self._inherited = bool(health)
-        self._nics = {(host, rail): _Nic() for host in range(hosts) for rail in range(rails)}
-        for nic, found in (health or {}).items():
-            if nic in self._nics:
-                self._nics[nic].health = _rounded_down(found)
-        self.probes: tuple[Flow, ...] = ()  # flows to probe, to resolve what the last windows left open
+        self._nics: defaultdict[Nic, _Nic] = defaultdict(_Nic)
+        self._active: set[Nic] = set()  # the NICs that were marked, suspected, tied or avoided in the last step
+        self.marked: dict[Nic, float] = {}  # the health of the NICs below 1
+        for (host, rail), found in (health or {}).items():
+            if host < hosts and rail < rails and found < 1:
+                self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
+        self._inherited = True
+        self._rails_connect = False  # whether a probe has crossed rails
+        self._senders: _Senders | None = None
+        self.probes: tuple[AnyFlow, ...] = ()  # flows to probe, to resolve what the last windows left open
 
     @property
     def health(self) -> NDArray[np.float64]:
         """Returns the current health map."""
-        hosts, rails = self._shape
-        return np.array([[self._nics[host, rail].health for rail in range(rails)] for host in range(hosts)])
+        health = np.ones(self.ids.shape)
+        for nic, left in self.marked.items():
+            health[nic] = left
+        return health
 
     @property
     def usual(self) -> float:
         """Returns the learned bytes per second of a NIC; 0 if nothing has been learned."""
-        return self._seen.usual
+        return self._seen.capacity.usual
 
     @property
     def capacity(self) -> NDArray[np.float64]:
         """Returns bytes a second of each NIC, as given or learned so far; 0: nothing seen yet."""
-        return self._seen.capacity
+        return self._seen.capacity.of_nics
+
+    @property
+    def guidance(self) -> Guidance:
+        """Returns what the hosts need for their next verdicts."""
+        return self._seen.guidance
 
     def step(
         self,
         now: float,
-        observations: Mapping[Flow | tuple[int, int, int], Observation | tuple[float, ...]],
-        probes: Mapping[Flow, float] | None = None,
+        observations: Mapping[Any, Observation | tuple[float, ...]],
+        probes: Mapping[Any, float] | None = None,
     ) -> HealthChange | None:
-        """Processes the flows since the last step. Returns the new health map if it changed.
+        """Like `hear`, for a caller that has the flows of all hosts: runs the hosts' step as well.
 
         `observations` gives, by (source host, destination host, rail), the bytes per second while backlogged and the
-        fraction of time backlogged. Omitted flows were idle. `probes` gives the probes that have ended since the last
-        step, as fractions of a healthy NIC's speed.
+        fraction of time backlogged. A flow that crosses rails has the destination's rail as a fourth number. Omitted
+        flows were idle.
+        """
+        if self._senders is None:
+            rates = dict(zip(self.ids.ravel().tolist(), self.capacity.ravel().tolist(), strict=True))
+            judge = HostJudge(rates if self._seen.capacity.is_given else None, self.settings.limits)
+            self._senders = _Senders(self.ids, judge)
+        return self.hear(now, {0: self._senders.verdict(observations, self.guidance)}, probes)
+
+    def hear(
+        self, now: float, verdicts: Mapping[int, Verdict], probes: Mapping[Any, float] | None = None
+    ) -> HealthChange | None:
+        """The leader's step: processes the verdicts since the last one, by host. Returns the new map if it changed.
+
+        `probes` gives the probes that have ended since the last step, by flow, as fractions of a healthy NIC's speed.
         """
         if self._inherited:
             self._inherited = False
             for state in self._nics.values():
                 state.changed_at = now  # the real time is unknown, so all backoffs restart
-        self._seen.add({Flow(*flow): Observation(*seen) for flow, seen in observations.items()}, self.health)
-        window = self._seen.steady
+        seen = self._seen
+        seen.add(verdicts, self.marked)
+        window = seen.steady
         for flow, part in (probes or {}).items():
             self._take_probe(now, flow, part)
-        changed = tuple(nic for nic in sorted(self._nics) if self._consider(now, nic, window))
+        active = {*self.marked, *seen.suspects, *seen.ties, *seen.avoided, *window.tied}
+        backlog = self._healthy_backlog(window)
+        changed = tuple(nic for nic in sorted(active | self._active) if self._consider(now, nic, window, backlog))
+        self._active = active
+        if changed:
+            self.marked = {nic: state.health for nic, state in self._nics.items() if state.health < 1}
         self.probes = self._wanted_probes(now, window)
         if not changed:
             return None
         self._changed_at = now
-        self._seen.forget()
+        seen.forget(self.marked)
         return HealthChange(now, tuple(map(tuple, self.health.tolist())), changed)
 
-    def _consider(self, now: float, nic: Nic, window: Window) -> bool:
+    def _healthy_backlog(self, window: Window) -> float:
+        """Returns the typical backlog fraction of the healthy NICs in use, if a marked NIC must be compared with it."""
+        if not self.marked:
+            return 0.0
+        busy = window.busy.max(axis=0)[self.health == 1]
+        return float(np.median(busy[busy > 0])) if busy.any() else 0.0
+
+    def _consider(self, now: float, nic: Nic, window: Window, backlog: float) -> bool:
         """Updates one NIC from the windows. Returns whether its health changed."""
         state = self._nics[nic]
         self._note_avoided(now, nic, state)
@@ -174,7 +220,7 @@ class Monitor:
             return True
         if state.health == 1.0:
             return False
-        self._note_underload(now, nic, window)
+        self._note_underload(now, nic, window, backlog)
         seen = self._evidence(nic, window)
         if seen is not None:
             state.evidence_at = now
@@ -192,7 +238,7 @@ class Monitor:
             left = self._seen.ties[nic]
         state.suspected = 0 if left is None else state.suspected + 1
         state.suspected_since = math.inf if left is None else min(state.suspected_since, now)
-        if left is None or state.suspected < self.settings.in_a_row:
+        if left is None or state.suspected < self.settings.in_a_row or nic not in self._seen.verified:
             return False
         if self._seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt:
             return False
@@ -225,9 +271,7 @@ class Monitor:
         """Whether a tied NIC is blamed. After a timeout all are, except those that probes have found healthy."""
         if nic not in self._seen.ties or state.healthy_at >= state.tied_since:
             return False
-        rivals = [
-            its for other, its in self._nics.items() if other in self._seen.ties and other[1] == nic[1] and other != nic
-        ]
+        rivals = [self._nics[other] for other in self._seen.rivals[nic] if other != nic and other in self._seen.ties]
         alone = bool(rivals) and all(its.healthy_at >= its.tied_since for its in rivals)
         return alone or now - state.tied_since >= self.settings.tie_timeout
 
@@ -245,15 +289,18 @@ class Monitor:
             state.recovery_backoff = min(2 * max(state.recovery_backoff, settings.steady_up), settings.max_backoff)
         return self._set(now, state, left)
 
-    def _take_probe(self, now: float, flow: Flow, part: float) -> None:
+    def _take_probe(self, now: float, flow: AnyFlow, part: float) -> None:
         """Attributes a probe to one end if the other end is healthy. Any result postpones a retry."""
-        for way, nic in ((0, (flow.src, flow.rail)), (1, (flow.dst, flow.rail))):
-            other = (flow[1 - way], flow.rail)
-            state = self._nics.get(nic)
-            if state is not None and part >= _PROBE_HEALTHY:
+        ends = ends_of(flow)
+        # Some networks do not connect different rails, so such a probe may fail between healthy NICs.
+        if part == 0 and ends[0][1] != ends[1][1] and not self._rails_connect:
+            return
+        self._rails_connect |= ends[0][1] != ends[1][1]
+        for way, nic in enumerate(ends):
+            state = self._nics[nic]
+            if part >= _PROBE_HEALTHY:
                 state.healthy_at = now
-            watched = state is not None and (state.health < 1.0 or state.avoided_since < math.inf)
-            if state is not None and watched and self._nics[other].health == 1.0:
+            if (state.health < 1.0 or state.avoided_since < math.inf) and ends[1 - way] not in self.marked:
                 state.probed[way].append(part)
                 state.probed_at[way] = now
                 # Probes take bandwidth from the job, so they back off while the result is unchanged.
@@ -285,21 +332,19 @@ class Monitor:
         state.retry_backoff = 0.0
         return self._set(now, state, left)
 
-    def _note_underload(self, now: float, nic: Nic, window: Window) -> None:
+    def _note_underload(self, now: float, nic: Nic, window: Window, typical: float) -> None:
         """Records whether a marked NIC is underloaded.
 
         A plan loads it in proportion to its health, so it should be backlogged as long as the others. A much shorter
         backlog means that the NIC is faster than estimated.
         """
         state = self._nics[nic]
-        busy = window.busy.max(axis=0)
-        healthy = [float(busy[other]) for other, its in self._nics.items() if its.health == 1.0 and busy[other] > 0]
-        typical = float(np.median(healthy)) if healthy else 0.0
+        busy = max(window.busy[0][nic], window.busy[1][nic])
         if typical < BUSY and nic not in window.avoided:
             return
         # A recovered NIC is backlogged for the fraction `health` of the others' time; a degraded one for all of it.
         part = max(self.settings.underload_threshold, (1 + state.health) / 2)
-        underloaded = nic not in window.avoided and bool(busy[nic] < part * typical)
+        underloaded = nic not in window.avoided and bool(busy < part * typical)
         state.underloads.append((now, underloaded))
         while state.underloads[0][0] < now - 2 * _MAX_UNDERLOAD_SECONDS:
             state.underloads.popleft()
@@ -367,35 +412,61 @@ class Monitor:
         state.underloads.clear()
         return True
 
-    def _wanted_probes(self, now: float, window: Window) -> tuple[Flow, ...]:
+    def _wanted_probes(self, now: float, window: Window) -> tuple[AnyFlow, ...]:
         """Returns the flows to probe: those of tied NICs, and of marked NICs that are silent or underloaded."""
-        hosts, _ = self._shape
-        wanted: set[Flow] = set()
         settings = self.settings
-        avoided = {nic for nic, state in self._nics.items() if now - state.avoided_since >= settings.steady_up / 4}
-        uncertain = avoided | {
+        avoided = {nic for nic in self._active if now - self._nics[nic].avoided_since >= settings.steady_up / 4}
+        uncertain = {
             nic
-            for nic, state in self._nics.items()
-            if state.health < 1.0
-            and (
-                now - max(state.evidence_at, state.changed_at) >= settings.steady_up
-                or self._is_underloaded(now, state, settings.steady_up / 2)
-            )
+            for nic in self.marked
+            if now - max(self._nics[nic].evidence_at, self._nics[nic].changed_at) >= settings.steady_up
+            or self._is_underloaded(now, self._nics[nic], settings.steady_up / 2)
         }
-        for host, rail in window.tied | uncertain:
-            partners = [
-                other
-                for other in range(hosts)
-                if other != host and (other, rail) not in window.tied and self._nics[other, rail].health == 1.0
-            ]
-            # Both ends of an avoided flow count as avoided, so prefer partners that are not.
-            better = [other for other in partners if (other, rail) not in avoided] or partners
-            state = self._nics[host, rail]
-            for other in better[:1]:
-                for way, flow in enumerate((Flow(host, other, rail), Flow(other, host, rail))):
-                    if state.health == 1.0 or now - state.probed_at[way] >= state.probe_again[way]:
-                        wanted.add(flow)
+        wanted: set[AnyFlow] = set()
+        for nic in window.tied | avoided | uncertain:
+            state, partner = self._nics[nic], self._partner(nic, window.tied, avoided)
+            if partner is None:
+                continue
+            for way, flow in enumerate((flow_between(nic, partner), flow_between(partner, nic))):
+                if state.health == 1.0 or now - state.probed_at[way] >= state.probe_again[way]:
+                    wanted.add(flow)
         return tuple(sorted(wanted))
+
+    def _partner(self, nic: Nic, tied: frozenset[Nic], avoided: set[Nic]) -> Nic | None:
+        """Returns a healthy NIC of another host to probe `nic` with, on the same rail if there is one."""
+        hosts, rails = self.ids.shape
+        fallback = None
+        for rail, host in itertools.product((nic[1], *range(nic[1]), *range(nic[1] + 1, rails)), range(hosts)):
+            other = host, rail
+            if host == nic[0] or other in tied or other in self.marked or not self.ids[other]:
+                continue
+            # Both ends of an avoided flow count as avoided, so prefer partners that are not.
+            if other not in avoided:
+                return other
+            fallback = fallback or other
+        return fallback
+
+
+class _Senders:
+    """Stands for all hosts at once, where one caller has all flows."""
+
+    def __init__(self, ids: Indices, judge: HostJudge) -> None:
+        self._ids, self._judge = ids, judge
+        self._rows: dict[tuple[int, ...], int] = {}
+        self._ends = np.zeros((2, 0), dtype=np.int64)
+
+    def verdict(self, observations: Mapping[Any, Observation | tuple[float, ...]], guidance: Guidance) -> Verdict:
+        rows = [self._rows.setdefault(flow, len(self._rows)) for flow in observations]
+        if len(self._rows) > self._ends.shape[1]:
+            self._ends = np.array([[self._ids[nic] for nic in ends_of(flow)] for flow in self._rows]).T
+        whole = (seen if len(seen) == 4 else Observation(*seen) for seen in observations.values())  # type: ignore[arg-type]
+        table = np.zeros((len(self._rows), 4))
+        table[rows] = np.fromiter(itertools.chain.from_iterable(whole), np.float64).reshape(-1, 4)
+        goodput, backlogged, seconds, avoided = np.maximum(table.T, 0)
+        waited = np.minimum(backlogged, 1) * seconds
+        length = float(seconds.max(initial=0)) or Observation(0, 0).seconds
+        src, dst = self._ends
+        return self._judge.step(Counts(src, dst, goodput * waited, waited, avoided > 0, length), guidance)
 
 
 def _rounded_down(health: float) -> float:

@@ -5,7 +5,8 @@ number. `healing` is set last, so that no rank sees the number before the schedu
 restores the normal schedules. All state is in the log, so a new leader continues where the last one stopped.
 
 There are two kinds of schedule. The communicator of all ranks gets plans from a linear program, if the cluster is small
-and even enough. All other communicators get `multilevel` with the list of slow NICs, and derive their own plans.
+and even enough, and all ranks share all NICs. All other communicators get `multilevel` with the list of slow NICs,
+and derive their own plans.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from theseus_py.healing.solve import COLLECTIVES, Collective, NoWay, as_health
 Record = dict[str, Any]
 
 HEALTH = "nic_health"  # array, index host * rails + rail
+IDS = "nic_ids"  # the id of the NIC at each index of HEALTH; 0: none
 HEALING = "healing"  # the number of the map in use; 0: none
 CAPACITY = "nic_capacity"  # the learned bytes per second of a NIC; 0: unknown
 MAPS_KEPT = 8
@@ -60,18 +62,26 @@ class ThetaRule:
 
 @dataclass(frozen=True)
 class Cluster:
-    """The job's hosts. `ranks_per_host` is 0 if they differ. `first_nics` has the id of each host's rail 0, which the
-    other rails follow; without it, only the communicator of all ranks of a small cluster is planned for.
+    """The job's hosts. `ranks_per_host` is 0 if they differ. `shared`: every rank uses all NICs of its host.
+
+    `nics` has the id of each NIC by host and rail, and 0 where a host has fewer than `rails`. Without it, only the
+    communicator of all ranks of a small cluster is planned for.
     """
 
     hosts: int
     rails: int
     ranks_per_host: int = 1
-    first_nics: tuple[int, ...] = ()
+    nics: tuple[tuple[int, ...], ...] = ()
+    shared: bool = True
 
     @property
     def suits_linear_program(self) -> bool:
-        return self.ranks_per_host > 0 and self.hosts <= _MAX_PROGRAM_HOSTS
+        return self.shared and self.ranks_per_host > 0 and self.hosts <= _MAX_PROGRAM_HOSTS
+
+    @property
+    def has_nic(self) -> NDArray[np.bool_]:
+        """Returns whether each place of the health map stands for a NIC."""
+        return np.array(self.nics) > 0 if self.nics else np.ones((self.hosts, self.rails), dtype=np.bool_)
 
     @property
     def ranks(self) -> int:
@@ -88,12 +98,23 @@ class Published:
     maps: dict[int, dict[str, str]] = field(default_factory=dict)  # number: algorithm by schedule name, oldest first
     newest: int = 0
     defined: set[str] = field(default_factory=set)
+    ids: dict[int, int] = field(default_factory=dict)  # index: NIC id
+    length: int = 0  # of the attribute HEALTH
+
+    @property
+    def slow_nics(self) -> dict[int, float]:
+        """Returns the health of the NICs below 1, by id."""
+        return {self.ids[index]: value for index, value in self.health.items() if value < 1 and index in self.ids}
 
     def take(self, record: Mapping[str, Any]) -> None:
         """Takes in a record of the log, ours or not."""
         kind, name = record["kind"], str(record["name"])
         if kind == "attribute":
             self.defined.add(name)
+            if name == HEALTH:
+                self.length = int(record["length"])
+        elif kind == "update" and name == IDS:
+            self.ids |= {int(index): int(value) for index, value in record["elements"]}
         elif kind == "update" and name == HEALTH:
             self.health |= {int(index): float(value) for index, value in record["elements"]}
         elif kind == "update" and name == HEALING:
@@ -125,7 +146,7 @@ def decide(
     now = np.floor(as_health(health) * _STEPS + 1e-9) / _STEPS
     if now.shape != (cluster.hosts, cluster.rails):
         raise ValueError(f"the map is of {now.shape[0]} hosts of {now.shape[1]} rails, the cluster is not")
-    records = _definitions(published, cluster) + _health_records(published, now)
+    records = _definitions(published, cluster) + _health_records(published, now, cluster)
     schedules = _schedules(now, cluster, rule or GainRule(), kind, published.healing != 0)
     number = _number_for(published, schedules, now)
     if number not in (0, *published.maps):
@@ -185,9 +206,11 @@ def _schedules(
     if worst == 1.0:
         return []
     made = _programmed(health, cluster, rule, kind, healing) if cluster.suits_linear_program else []
-    has_sub_groups = bool(cluster.first_nics) and cluster.ranks > 2
+    has_sub_groups = bool(cluster.nics) and cluster.ranks > 2
     # The gain of splitting each host's traffic over its NICs in proportion to their speeds.
-    gain = 1 - worst / max(float(health.mean(axis=1).min()), 1 / _STEPS / cluster.rails)
+    has_nic = cluster.has_nic
+    means = health.mean(axis=1, where=has_nic | ~has_nic.any(axis=1, keepdims=True))
+    gain = 1 - worst / max(float(means.min()), 1 / _STEPS / cluster.rails)
     if (has_sub_groups or not cluster.suits_linear_program) and (made or rule.wants(worst, gain, healing)):
         made += _general(health, cluster)
     return made
@@ -195,11 +218,9 @@ def _schedules(
 
 def _general(health: NDArray[np.float64], cluster: Cluster) -> list[_Made]:
     """Returns schedules for any communicator (csrc/compiler/algorithms/multilevel/arguments.h)."""
-    first_nics = cluster.first_nics or range(0, health.size, cluster.rails)
+    ids = np.array(cluster.nics or range(health.size)).reshape(health.shape)
     slow = sorted((health[host, rail], host, rail) for host, rail in np.argwhere(health < 1).tolist())
-    nics = ",".join(
-        f"{(first_nics[host] + rail) % 2**64:x}:{int(speed * 100)}" for speed, host, rail in slow[:_MAX_LISTED_NICS]
-    )
+    nics = ",".join(f"{ids[host, rail]:x}:{int(speed * 100)}" for speed, host, rail in slow[:_MAX_LISTED_NICS])
     return [
         _Made(collective, low, below, f"multilevel:chunks={chunks_for('AllReduce', size, 1)};slow={nics}")
         for collective in COLLECTIVES
@@ -283,7 +304,9 @@ def _schedule(number: int, made: _Made, cluster: Cluster) -> Record:
 
 
 def _definitions(published: Published, cluster: Cluster) -> list[Record]:
-    return _defined(published, [(HEALTH, cluster.hosts * cluster.rails, 1.0), (HEALING, 1, 0.0)])
+    length = published.length or cluster.hosts * cluster.rails
+    ids = [(IDS, length, 0.0)] if cluster.nics else []
+    return _defined(published, [*ids, (HEALTH, length, 1.0), (HEALING, 1, 0.0)])
 
 
 def _defined(published: Published, wanted: Iterable[tuple[str, int, float]]) -> list[Record]:
@@ -294,13 +317,26 @@ def _defined(published: Published, wanted: Iterable[tuple[str, int, float]]) -> 
     ]
 
 
-def _health_records(published: Published, health: NDArray[np.float64]) -> list[Record]:
-    changed = [
-        [index, float(value)]
-        for index, value in enumerate(health.ravel())
-        if published.health.get(index, 1.0) != float(value)
-    ]
-    return [{"kind": "update", "name": HEALTH, "elements": changed}] if changed else []
+def _health_records(published: Published, health: NDArray[np.float64], cluster: Cluster) -> list[Record]:
+    """Returns the updates of the NICs' ids and health. Only NICs that have been slow have their id in the log."""
+    values = health.ravel().tolist()
+    places = {index: index for index, value in enumerate(values) if value < 1}  # in the map, by index in the log
+    if published.length not in (0, len(values)):
+        # An attribute keeps its length, so after the job's NICs have changed, the slowest take the first indices.
+        places = dict(enumerate(sorted(places, key=values.__getitem__)[: published.length]))
+    wanted = dict.fromkeys(published.health, 1.0) | {index: values[place] for index, place in places.items()}
+    records = _update(HEALTH, wanted, published.health, 1.0)
+    if not cluster.nics:
+        return records
+    ids = {index: cluster.nics[place // cluster.rails][place % cluster.rails] for index, place in places.items()}
+    slow = set(ids.values())
+    vacated = {index: 0 for index, nic in published.ids.items() if nic in slow}  # no NIC may have two indices
+    return _update(IDS, vacated | ids, published.ids, 0) + records
+
+
+def _update(name: str, wanted: Mapping[int, float], current: Mapping[int, float], initial: float) -> list[Record]:
+    changed = [[index, value] for index, value in sorted(wanted.items()) if current.get(index, initial) != value]
+    return [{"kind": "update", "name": name, "elements": changed}] if changed else []
 
 
 def _removals(published: Published, number: int) -> list[Record]:

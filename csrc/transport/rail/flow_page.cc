@@ -160,4 +160,17 @@ FlowPageReader::Contents FlowPageReader::read() const {
   return contents;
 }
 
+std::vector<uint64_t> FlowPageReader::counters() const {
+  const uint32_t rows = std::min(page_->rows.load(std::memory_order_acquire), FlowPage::kRows);
+  const auto value = [](const auto& counter) -> uint64_t { return counter.load(std::memory_order_relaxed); };
+  std::vector<uint64_t> values;
+  values.reserve(size_t{4} * rows);
+  for (uint32_t row = 0; row < rows; ++row) {
+    const FlowCounters& flow = page_->flows[row];
+    values.insert(values.end(), {value(flow.backlogged_bytes), value(flow.backlogged_ns), value(flow.rescued_bytes),
+                                 value(flow.suspect)});
+  }
+  return values;
+}
+
 }  // namespace theseus

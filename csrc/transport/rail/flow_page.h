@@ -71,6 +71,9 @@ class FlowPageReader {
   FlowPageReader& operator=(FlowPageReader&&) = delete;
 
   Contents read() const;
+  // What the agent needs in every window, without the strings. For each row: backlogged_bytes, backlogged_ns,
+  // rescued_bytes and suspect.
+  std::vector<uint64_t> counters() const;
 
  private:
   explicit FlowPageReader(const FlowPage* page) : page_(page) {}

@@ -21,6 +21,7 @@ from theseus_py.healing.publish import (
 )
 
 CLUSTER = Cluster(4, 4)
+IDS = tuple(tuple(0x100 * (host + 1) + rail for rail in range(4)) for host in range(4))
 
 
 def degraded(**nics: float) -> np.ndarray:
@@ -199,11 +200,11 @@ def schedules_of(records: list[dict]) -> list[dict]:
 
 
 def test_sub_groups_get_the_slow_nics_by_id() -> None:
-    job = Job(cluster=Cluster(4, 4, 2, (0x100, 0x200, 0x300, 2**64 - 1)))
+    job = Job(cluster=Cluster(4, 4, 2, IDS))
     made = schedules_of(job.step(degraded(h1r2=0.5, h3r1=0.0)))
     general = [each for each in made if each["algorithm"].startswith("multilevel:")]
     assert len(general) == len(made) // 2 == 5 * len(size_classes())
-    assert all(each["algorithm"].endswith(";slow=0:0,202:50") for each in general)
+    assert all(each["algorithm"].endswith(";slow=401:0,202:50") for each in general)
     assert all(each["usable"].endswith("ranks != 8") for each in general)
     assert job.step(degraded(h1r2=0.5, h3r1=0.0)) == []
 
@@ -221,3 +222,30 @@ def test_without_the_linear_program_all_communicators_derive_their_plans(cluster
         health[1, 2] = speed
         job.step(health)
         assert (job.published.healing != 0) == healing
+
+
+def test_the_ids_of_slow_nics_come_before_their_health() -> None:
+    job = Job(cluster=Cluster(4, 4, 2, IDS))
+    records = job.step(degraded(h1r2=0.5))
+    assert [(each["name"], each["elements"]) for each in records[:2]] == [
+        ("nic_ids", [[6, 0x202]]),
+        ("nic_health", [[6, 0.5]]),
+    ]
+    assert job.published.slow_nics == {0x202: 0.5}
+
+
+def test_with_own_nics_the_communicator_of_all_ranks_derives_its_plans() -> None:
+    made = schedules_of(Job(cluster=Cluster(4, 4, 4, IDS, shared=False)).step(degraded(h1r2=0.0)))
+    assert made and all(each["algorithm"].startswith("multilevel:") for each in made)
+    assert all(each["algorithm"].endswith(";slow=202:0") and "ranks" not in each["usable"] for each in made)
+
+
+def test_slow_nics_keep_their_health_when_the_job_gains_nics() -> None:
+    """The attributes keep their length, and no NIC has two indices."""
+    job = Job(cluster=Cluster(4, 1, 1, tuple(row[:1] for row in IDS)))
+    job.step([[1.0], [1.0], [0.5], [1.0]])
+    job.cluster = Cluster(4, 4, 4, IDS, shared=False)
+    job.step(degraded(h2r0=0.5, h3r3=0.25))
+    assert job.published.slow_nics == {0x300: 0.5, 0x403: 0.25}
+    assert sorted(nic for nic in job.published.ids.values() if nic) == [0x300, 0x403]
+    assert max(job.published.health) < job.published.length == 4

@@ -12,10 +12,12 @@ import contextlib
 import enum
 import hashlib
 import hmac
+import ipaddress
+import logging
 import random
 import socket
 import struct
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from flowsim._support.secure_channel import (
@@ -29,6 +31,7 @@ from flowsim._support.secure_channel import (
 
 __all__ = ["LONGEST_FRAME", "Address", "Channel", "Kind", "ProbeEnd", "key_of", "listen_sockets"]
 
+_log = logging.getLogger(__name__)
 LONGEST_FRAME = 8 << 20
 _PROTOCOL = Protocol(
     name="Theseus agent",
@@ -41,9 +44,11 @@ _PROTOCOL = Protocol(
     names_connector=True,
 )
 _TO_ACCEPTOR, _TO_CONNECTOR, _PROBE_KEY = b"to acceptor", b"to connector", b"of a probe"  # purposes of keys
-_PING_SECONDS = 0.1
-# Short enough that a link over a dead NIC reconnects over another before Raft elects a new leader (replica.py).
-_DEAD_SECONDS = 0.8
+_PING_SECONDS = 0.25
+# A link ends after this many pings without a frame: soon enough that a link over a dead NIC reconnects over another
+# before Raft elects a new leader (replica.py).
+_SILENT_PINGS = 3
+_MAX_ADDRESSES = 256
 _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
 _RETRY_SECONDS = 0.25
@@ -60,6 +65,8 @@ class Kind(enum.IntEnum):
     ROWS = 4
     PROBE = 5
     PROBED = 6
+    DIRECTIVE = 16
+    ADDRESSES = 17  # where else the sender listens; the channel handles it
 
 
 class Address:
@@ -112,10 +119,11 @@ def _listen_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
     return listeners
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class _Link:
     host: str
     stream: SecureStream
+    silent_pings: int = 0
 
 
 @dataclass(frozen=True)
@@ -144,12 +152,49 @@ class Channel:
         self._members: frozenset[str] = frozenset()
         self._links: dict[str, _Link] = {}
         self._servers: list[asyncio.Server] = []
+        self._port = 0
+        self._addresses: set[str] = set()  # that have, or failed to get, a listener
+        self._added: list[str] = []  # by listen_also
+        self._other_addresses: dict[str, list[str]] = {}  # those that other agents have added
         self._handshakes = HandshakeLimit()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, *listeners: socket.socket) -> None:
         for listener in listeners:
+            address, self._port = listener.getsockname()[:2]
+            self._addresses.add(address)
             self._servers.append(await asyncio.start_server(self._accept, sock=listener, limit=2 * LONGEST_FRAME))
+
+    def listen_also(self, addresses: Iterable[str]) -> None:
+        """Listens on more NICs, and tells the other agents, who may then probe them and reconnect over them.
+
+        An agent starts with the NICs of the rank that started it, but other ranks may have their own.
+        """
+        for address in addresses:
+            if address in self._addresses or not self._port:
+                continue
+            self._addresses.add(address)
+            try:
+                self._spawn(self.serve(*listen_sockets([address], self._port)))
+            except OSError as error:
+                _log.warning(
+                    "cannot listen at port %d of %s, so that NIC is not probed: %s", self._port, address, error
+                )
+                continue
+            self._added.append(address)
+            for host in self.connected:
+                self._announce(host)
+
+    def _announce(self, host: str) -> None:
+        if self._added:
+            self.send(host, Kind.ADDRESSES, ",".join(self._added).encode())
+
+    def _take_addresses(self, host: str, payload: bytes) -> None:
+        try:
+            texts = payload.decode().split(",")[:_MAX_ADDRESSES]
+            self._other_addresses[host] = [str(ipaddress.ip_address(text)) for text in texts]
+        except ValueError as error:
+            _log.warning("malformed frame from %s: %s", host, error)
 
     def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address]) -> None:
         """Starts accepting members' connections, and maintains one to each host in `dial`. Call it once."""
@@ -202,7 +247,8 @@ class Channel:
     async def _keep(self, host: str, address: Address) -> None:
         first = random.randrange(len(address.addresses))
         while self._key is not None:
-            ips = [*address.addresses[first:], *address.addresses[:first]]
+            known = [*address.addresses, *self._other_addresses.get(host, ())]
+            ips = [*known[first:], *known[:first]]
             first = (first + 1) % len(ips)
             with contextlib.suppress(*CONNECTION_ERRORS):
                 await self._run(await self._dial_any(host, ips, address.port))
@@ -283,21 +329,28 @@ class Channel:
             self._drop(old)  # the peer has restarted
         self._links[link.host] = link
         self._on_up(link.host)
+        self._announce(link.host)
         pinger = asyncio.ensure_future(self._ping(link))
         try:
             while True:
-                payload, (kind,) = await asyncio.wait_for(link.stream.receive_frame(), _DEAD_SECONDS)
-                if kind != Kind.PING and self._links.get(link.host) is link:
+                payload, (kind,) = await link.stream.receive_frame()
+                link.silent_pings = 0
+                if kind == Kind.ADDRESSES:
+                    self._take_addresses(link.host, payload)
+                elif kind != Kind.PING and self._links.get(link.host) is link:
                     self._on_frame(link.host, kind, payload)
         finally:
             pinger.cancel()
             self._drop(link)
 
     async def _ping(self, link: _Link) -> None:
+        """Counts pings instead of time, so that a stall of this process does not end its links."""
         with contextlib.suppress(Refused):  # the stream has dropped the connection, which ends _run
-            while True:
+            while link.silent_pings < _SILENT_PINGS:
+                link.silent_pings += 1
                 await asyncio.sleep(_PING_SECONDS)
                 link.stream.send_frame(b"", Kind.PING)
+            link.stream.drop()
 
     def _drop(self, link: _Link) -> None:
         link.stream.close()

@@ -1,9 +1,9 @@
 """Probes measure NICs that no plan uses. Such NICs produce no flow data, and trying one in a plan slows the job.
 
 The leader's agent asks for a probe of a flow (source host, destination host, rail). The source's agent opens a
-connection from its own address of that rail to the destination's, sends up to PROBE_BYTES, and learns how fast they
-arrived. It then repeats this over a reference rail that is considered healthy. The ratio gives the NIC's health
-regardless of how fast Python can send. Over the connections (channel.py, purpose "probe"):
+connection from the address of that NIC to that of a NIC of the destination, sends up to PROBE_BYTES, and learns how
+fast they arrived. It then repeats this over a reference path that is considered healthy. The ratio gives the NIC's
+health regardless of how fast Python can send. Over the connections (channel.py, purpose "probe"):
 
     source      -> u32 milliseconds that it waits for; then zeros
     destination -> u64 bytes that count, u64 ns that they took, u64 bytes in all, u64 bytes/s that its NIC took in from
@@ -18,18 +18,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
+import ipaddress
 import logging
 import math
 import socket
 import struct
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, NamedTuple
 
 from theseus_py.agent.peers.channel import Address, Channel, Kind, ProbeEnd
 from theseus_py.agent.peers.traffic import Traffic, traffic_of
 
-__all__ = ["PROBE_BYTES", "PROBE_SECONDS", "Measured", "Prober", "Request", "Turns", "goodput", "left_of"]
+__all__ = ["PROBE_BYTES", "PROBE_SECONDS", "Measured", "Path", "Prober", "Request", "Turns", "goodput", "left_of"]
 
 _log = logging.getLogger(__name__)
 PROBE_BYTES = 512 << 10
@@ -55,37 +56,59 @@ _MUCH = 0.5  # total NIC load, relative to the reference, above which contention
 _FAILURES = (OSError, TimeoutError, asyncio.TimeoutError, EOFError)
 
 
+class Path(NamedTuple):
+    """The addresses of two physical NICs."""
+
+    source: str
+    destination: str
+
+
 class Request(NamedTuple):
-    """One probe that the leader's agent asks for. `reference`: another rail of the same two hosts, or None."""
+    """One probe that the leader's agent asks for. `reference`: another rail of the source, or None.
+
+    `paths` has the NICs of the probe and of its reference. Without it, a rail is a place in both agents' addresses.
+    """
 
     src: str
     dst: str
     rail: int
     reference: int | None = None
+    paths: tuple[Path, ...] = ()
 
     def encode(self) -> bytes:
         """Returns the payload of Kind.PROBE. Its receiver is the source of the probe."""
         reference = _NO_REFERENCE if self.reference is None else self.reference
-        return _REQUEST.pack(self.rail, reference) + self.dst.encode()
+        texts = self.dst, *(address for path in self.paths for address in path)
+        return _REQUEST.pack(self.rail, reference) + "\0".join(texts).encode()
 
     @classmethod
     def decode(cls, src: str, payload: bytes) -> Request:
         """The inverse of `encode`. Raises ValueError or struct.error."""
         rail, reference = _REQUEST.unpack_from(payload)
-        dst = payload[_REQUEST.size :].decode()
+        dst, *addresses = payload[_REQUEST.size :].decode().split("\0")
         if rail in (reference, _NO_REFERENCE) or dst in ("", src):
             raise ValueError("a probe needs two different hosts, and a reference on another rail")
-        return cls(src, dst, rail, None if reference == _NO_REFERENCE else reference)
+        if len(addresses) not in (0, 2 if reference == _NO_REFERENCE else 4):
+            raise ValueError("a probe and its reference need two addresses each")
+        for address in addresses:
+            ipaddress.ip_address(address)
+        paths = tuple(map(Path, addresses[::2], addresses[1::2]))
+        return cls(src, dst, rail, None if reference == _NO_REFERENCE else reference, paths)
 
     @property
     def flow(self) -> tuple[str, str, int]:
         return self.src, self.dst, self.rail
 
     @property
-    def nics(self) -> set[tuple[str, int]]:
-        """Host and rail of each NIC that it uses."""
-        rails = {self.rail} if self.reference is None else {self.rail, self.reference}
-        return {(host, rail) for host in (self.src, self.dst) for rail in rails}
+    def rails(self) -> list[int]:
+        """The source's rails that it uses."""
+        return [self.rail] if self.reference is None else [self.rail, self.reference]
+
+    @property
+    def nics(self) -> set[tuple[str, int | str]]:
+        """The host, and the address or rail, of each NIC that it uses."""
+        ends: Sequence[tuple[int | str, int | str]] = self.paths or [(rail, rail) for rail in self.rails]
+        return {nic for here, there in ends for nic in ((self.src, here), (self.dst, there))}
 
 
 class Turns:
@@ -198,15 +221,20 @@ class Prober:
 
         Does nothing if the rail addresses are unknown.
         """
-        request = Request(src, dst, rail, reference)
-        if src == dst or rail == reference or not self._has_paths(request):
-            return
+        self.ask(Request(src, dst, rail, reference))
+
+    def ask(self, request: Request) -> bool:
+        """Like `want`. Returns whether the probe has begun."""
+        if request.src == request.dst or request.rail == request.reference or not self._has_paths(request):
+            return False
         if not self._turns.take(request, time.monotonic()):
-            return
-        if src == self._host:
+            return False
+        if request.src == self._host:
             self._begin(request, lambda: self._turns.done(request))
-        elif not self._channel.send(src, Kind.PROBE, request.encode()):
+        elif not self._channel.send(request.src, Kind.PROBE, request.encode()):
             self._turns.done(request)
+            return False
+        return True
 
     def on_probe(self, host: str, payload: bytes) -> None:
         """Handles the leader's Kind.PROBE. Raises ValueError or struct.error if it is malformed."""
@@ -243,18 +271,21 @@ class Prober:
     # --- At the source.
 
     def _has_paths(self, request: Request) -> bool:
-        rails = [request.rail] if request.reference is None else [request.rail, request.reference]
-        return all(self._path(request.src, request.dst, rail) is not None for rail in rails)
+        return all(self._path(request, rail) is not None for rail in request.rails)
 
-    def _path(self, src: str, dst: str, rail: int) -> tuple[str, str, int] | None:
-        """Returns the local address, the peer's address and the peer's port on a rail."""
-        here, there = self._address_of(src), self._address_of(dst)
-        if here is None or there is None or not 0 <= rail < min(len(here.addresses), len(there.addresses)):
+    def _path(self, request: Request, rail: int) -> tuple[str, str, int] | None:
+        """Returns the local address, the peer's address and the peer's port for one of a request's rails."""
+        here, there = self._address_of(request.src), self._address_of(request.dst)
+        if here is None or there is None:
+            return None
+        if request.paths:
+            return *request.paths[request.rails.index(rail)], there.port
+        if not 0 <= rail < min(len(here.addresses), len(there.addresses)):
             return None
         return here.addresses[rail], there.addresses[rail], there.port
 
     def _begin(self, request: Request, at_end: Callable[[], object]) -> None:
-        rails = {rail for _, rail in request.nics}
+        rails = set(request.rails)
         if self._busy & rails:
             at_end()
             return
@@ -287,7 +318,7 @@ class Prober:
 
     async def _measure(self, request: Request, rail: int) -> Measured:
         """Returns rate 0 if nothing arrives. Raises PermissionError if the listener fails authentication."""
-        path = self._path(request.src, request.dst, rail)
+        path = self._path(request, rail)
         if path is None:
             return Measured(0.0, 0.0)  # the members have changed
         meter = _Meter(lambda: self._traffic(path[0]), 0)

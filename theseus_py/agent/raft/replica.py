@@ -39,9 +39,8 @@ RETRY_REASONS = {
     FAIL_REASON.UNKNOWN_OUTCOME: "the leader lost track",
 }
 
-# The heartbeat period. Entries are sent in batches, because with one message per entry pysyncobj 0.3.17 sometimes
-# truncates applied entries.
-_PERIOD = 0.030
+# Heartbeats per shortest election timeout. They are most of an idle agent's work, and no entry waits for one.
+_HEARTBEATS = 6
 # Longer than a busy machine stalls an agent. With 0.3 to 0.6 s, five agents at a load of 10 on two cores held one
 # election per second.
 _SHORTEST_TIMEOUT, _LONGEST_TIMEOUT = 1.5, 2.5
@@ -166,10 +165,12 @@ class Replica:
         self._failure: Exception | None = None
         self._broadcast_progress = (0, 0)  # progress at the last broadcast
         self._transport = _ChannelTransport(send, voters)
+        period = _SHORTEST_TIMEOUT / _HEARTBEATS
         settings = SyncObjConf(
             autoTick=False,
+            # With one message per entry, pysyncobj 0.3.17 sometimes truncates applied entries.
             appendEntriesUseBatch=True,
-            appendEntriesPeriod=_PERIOD,
+            appendEntriesPeriod=period,
             raftMinTimeout=_SHORTEST_TIMEOUT,
             raftMaxTimeout=_LONGEST_TIMEOUT,
             leaderFallbackTimeout=_FALLBACK,
@@ -188,7 +189,7 @@ class Replica:
             lambda: _Machine(apply, own, others, conf=settings, transport=self._transport), self._journal
         )
         self._transport.term = lambda: self.term
-        self.tick_seconds = _PERIOD if not others else _PERIOD / 2
+        self.tick_seconds = period / 2
 
     def tick(self) -> None:
         """Runs one step of Raft. After an OSError (a full disk) the replica must be recreated."""

@@ -1,0 +1,156 @@
+"""The leader's part of the healing monitor: turns the hosts' reports into NIC health. Does no I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from theseus_py.agent.monitors.messages import Directive, ProbeRow, Report
+from theseus_py.agent.peers.probe import Path, Request
+from theseus_py.healing.blame import AnyFlow, Nic, ends_of
+from theseus_py.healing.health import Monitor
+from theseus_py.healing.layout import Inventory, Layout
+from theseus_py.healing.publish import Cluster, Published
+from theseus_py.healing.verdict import Verdict
+
+__all__ = ["Leader"]
+
+_log = logging.getLogger(__name__)
+_FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
+_SLOW_NICS_SHOWN = 64
+
+
+class Leader:
+    """`hosts` are the job's members. `published` is the state to continue from. `session` must be new to the hosts."""
+
+    def __init__(self, hosts: Sequence[str], published: Published, session: int) -> None:
+        self.hosts = tuple(hosts)
+        self._numbers = {host: number for number, host in enumerate(hosts)}
+        self._published = published
+        self._inventories: dict[str, tuple[str, Inventory]] = {}  # with the text that it came as
+        self._probed: dict[tuple[str, str, int], int] = {}  # when the last probe ended, by the clock of its source
+        self._probing: dict[tuple[str, str, int], AnyFlow] = {}
+        self._malformed: set[str] = set()
+        self.layout: Layout | None = None
+        self.monitor: Monitor | None = None  # exists once all hosts have reported their NICs
+        self.cluster = Cluster(len(hosts), 0)
+        self.directive = Directive(session)
+        self.outdated: list[str] = []  # the hosts whose last report answered an older directive
+        self.is_idle = True  # whether no report of the last step showed traffic
+
+    def step(self, now: float, rows: Mapping[str, Any]) -> bool:
+        """Processes the reports that came since the last step, by host. Returns whether the health map changed."""
+        reports = {host: report for host, each in rows.items() if (report := self._decode(host, each)) is not None}
+        is_rebuilt = self._take_inventories(reports)
+        session, serial = self.directive.session, self.directive.guidance.serial
+        self.outdated = [
+            host for host, its in reports.items() if (its.session, its.verdict.serial) != (session, serial)
+        ]
+        monitor = self.monitor
+        if monitor is None:
+            return False
+        verdicts: dict[int, Verdict] = {}
+        probes: dict[AnyFlow, float] = {}
+        for host, report in reports.items():
+            if report.session == session:
+                verdicts[self._numbers[host]] = report.verdict
+            for row in report.probes:
+                probes |= self._probe_result(host, row, monitor)
+        self.is_idle = all(verdict.is_idle for verdict in verdicts.values())
+        changed = monitor.hear(now, verdicts, probes) is not None or (is_rebuilt and bool(monitor.marked))
+        if changed or monitor.guidance != self.directive.guidance:
+            assert self.layout is not None
+            slow = self.layout.slow_nics(monitor.marked)[:_SLOW_NICS_SHOWN]
+            self.directive = Directive(session, monitor.guidance, tuple(slow))
+        return changed
+
+    def _decode(self, host: str, rows: Any) -> Report | None:
+        if host not in self._numbers:
+            return None
+        try:
+            return msgspec.convert(rows, Report)
+        except (ValueError, msgspec.DecodeError) as error:
+            self._reject(host, error)
+            return None
+
+    def _reject(self, host: str, error: Exception) -> None:
+        if host not in self._malformed:
+            self._malformed.add(host)
+            _log.warning("malformed report from %s; do all hosts run the same version? %s", host, error)
+
+    def _take_inventories(self, reports: Mapping[str, Report]) -> bool:
+        """Builds a new monitor if the job's NICs have changed, and returns whether it did."""
+        is_new = False
+        for host, report in reports.items():
+            if report.inventory != self._inventories.get(host, ("",))[0]:
+                try:
+                    self._inventories[host] = report.inventory, msgspec.json.decode(report.inventory, type=Inventory)
+                    is_new = True
+                except (ValueError, msgspec.DecodeError) as error:
+                    self._reject(host, error)
+        if not is_new or len(self._inventories) < len(self.hosts):
+            return False
+        layout = Layout(self.hosts, [self._inventories[host][1] for host in self.hosts])
+        if layout.rails == 0:
+            return False
+        if self.monitor is None or self.layout is None:
+            health, usual = self._published.slow_nics, self._published.capacity
+        else:
+            health = {self.layout.nic(nic).id: left for nic, left in self.monitor.marked.items()}
+            usual = self.monitor.usual
+        self.layout = layout
+        nics = tuple(map(tuple, layout.ids.tolist()))
+        self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
+        known = layout.by_place(health)
+        self.monitor = Monitor(
+            len(self.hosts), layout.rails, layout.capacity, health=known, usual=usual, ids=layout.ids
+        )
+        self._probing.clear()
+        slow = tuple(layout.slow_nics(known)[:_SLOW_NICS_SHOWN])
+        self.directive = Directive(self.directive.session + 1, self.monitor.guidance, slow)
+        return True
+
+    # --- Probes.
+
+    def wanted_probes(self) -> dict[AnyFlow, Request]:
+        """Returns the probes to ask for. One that may be too slow to fill a NIC gets a healthy path as a reference."""
+        monitor, layout = self.monitor, self.layout
+        if monitor is None or layout is None:
+            return {}
+        requests = {}
+        for flow in monitor.probes:
+            source, destination = ends_of(flow)
+            paths = [(source, destination)]
+            if not 0 < monitor.capacity[source] <= _FILLED_BY_A_PROBE:
+                paths += _references(monitor, source, destination)[:1]
+                if len(paths) == 1:
+                    continue
+            addresses = tuple(Path(layout.nic(here).address, layout.nic(there).address) for here, there in paths)
+            reference = paths[1][0][1] if len(paths) > 1 else None
+            requests[flow] = Request(self.hosts[flow.src], self.hosts[flow.dst], flow.rail, reference, addresses)
+        return requests
+
+    def probe_begun(self, flow: AnyFlow, request: Request) -> None:
+        self._probing[request.flow] = flow
+
+    def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, float]:
+        """Returns a new result as a fraction of its reference probe, or of the NIC's capacity."""
+        dst, rail, rate, reference, at = row
+        key = host, dst, rail
+        flow = self._probing.get(key)
+        is_new, self._probed[key] = self._probed.get(key) != at, at
+        if flow is None or not is_new:
+            return {}
+        known = [speed for speed in (float(monitor.capacity[flow.src, rail]), reference) if speed]
+        return {flow: min(1.0, rate / min(known))} if known else {}
+
+
+def _references(monitor: Monitor, source: Nic, destination: Nic) -> list[tuple[Nic, Nic]]:
+    """Returns the other rails between the same two hosts that are healthy at both ends."""
+    pairs = [((source[0], rail), (destination[0], rail)) for rail in range(monitor.ids.shape[1]) if rail != source[1]]
+    usable = [pair for pair in pairs if all(monitor.ids[nic] and nic not in monitor.marked for nic in pair)]
+    # The destination of a probe across rails may be healthy, but it may be the suspect as well.
+    return sorted(usable, key=lambda pair: pair[1] == destination)

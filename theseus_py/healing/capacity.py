@@ -1,0 +1,84 @@
+"""The speed to expect from a healthy NIC."""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+
+import numpy as np
+from numpy.typing import NDArray
+
+from theseus_py.healing.blame import Vector
+
+# The backlog fraction from which a NIC is a reference for the current speed of the others (usually with all peers at
+# once), and the fraction from which it measures the capacity.
+_MIN_BACKLOG = 0.05
+_FULL_TIME = 0.8
+# The quantile of the reference NICs to use. More than half may be slowed by sending to a slow NIC.
+_REFERENCE_QUANTILE = 0.75
+# Two NICs that send to each other are both slow if one is, so they are no reference.
+_MIN_REFERENCES = 3
+# A NIC counts as unused after this many windows without a backlog. Where ranks have their own NICs, many may be.
+_UNUSED_WINDOWS = 500
+# The usual speed is sampled over this many windows, and this many samples are kept, so that a bad phase does not become
+# the norm.
+_USUAL_WINDOWS = 3
+_LOOKS_KEPT = 512
+_FEW_LOOKS = 16
+
+
+class Capacity:
+    """`given` is each NIC's bytes per second, hosts x rails, or None to learn one value from the majority.
+
+    `usual` is a value that was learned before, or 0.
+    """
+
+    def __init__(self, hosts: int, rails: int, given: NDArray[np.float64] | None, usual: float = 0.0) -> None:
+        self.is_given = given is not None
+        self._unit = np.ones((hosts, rails)) if given is None else given
+        self._samples: deque[float] = deque([usual] * _FEW_LOOKS if usual > 0 else (), maxlen=_LOOKS_KEPT)
+        self._part = 1.0 if self.is_given else usual  # the usual speed, as a multiple of the unit
+        self._windows = 0
+        self._used_until = np.zeros(hosts * rails, dtype=np.int64)
+
+    @property
+    def of_nics(self) -> NDArray[np.float64]:
+        """Each NIC's typical bytes per second while backlogged; 0 if unknown."""
+        return self._part * self._unit
+
+    @property
+    def usual(self) -> float:
+        """The learned bytes per second; 0 if there is too little data or the capacity was given."""
+        return 0.0 if self.is_given or not self.is_known else self._part
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the usual speed is known, and not only the current one."""
+        return self.is_given or len(self._samples) >= _FEW_LOOKS
+
+    def learn(self, sent: Vector) -> None:
+        """Takes in the `blame.totals` of the shortest span. Call it once per window."""
+        self._windows += 1
+        self._used_until[sent[2] > 0] = self._windows + _UNUSED_WINDOWS
+        if self.is_given or self._windows % _USUAL_WINDOWS:
+            return
+        if (part := self._typical(sent, _FULL_TIME, 0.5, 1)) > 0:
+            self._samples.append(part)
+            self._part = statistics.median(self._samples)
+
+    def expected(self, sent: Vector) -> NDArray[np.float64]:
+        """Returns the bytes per second that a healthy NIC would have reached in a span; 0 if unknown.
+
+        It is at most the usual speed, and at most what the faster NICs reached in the same span, because a lack of CPU
+        time slows all NICs.
+        """
+        now = self._typical(sent, _MIN_BACKLOG, _REFERENCE_QUANTILE, _MIN_REFERENCES)
+        return (min(now, self._part) or now or self._part) * self._unit
+
+    def _typical(self, sent: Vector, backlog: float, quantile: float, fewest: int) -> float:
+        moved, _, longest = sent
+        telling = np.flatnonzero(longest >= backlog)
+        if len(telling) < fewest or 2 * len(telling) < np.count_nonzero(self._used_until > self._windows):
+            return 0.0
+        speeds = np.sort(moved[telling] / self._unit.ravel()[telling] / longest[telling])
+        return float(np.interp(quantile * (len(speeds) - 1), np.arange(len(speeds)), speeds))

@@ -1,0 +1,92 @@
+"""The job's physical NICs, and their places in the health map."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from theseus_py.healing.blame import Nic
+
+MAX_NICS_PER_HOST = 256
+
+
+class NicInfo(msgspec.Struct, frozen=True, array_like=True):
+    """A physical NIC. The ranks derive its id (csrc/schedule/topology.h)."""
+
+    id: Annotated[int, msgspec.Meta(gt=0, lt=1 << 53)]
+    name: str
+    address: str
+    rate: Annotated[float, msgspec.Meta(ge=0)]  # bytes per second; 0: not given
+
+
+class Inventory(msgspec.Struct, frozen=True, array_like=True):
+    """The NICs that a host's ranks use. `shared`: every rank lists all of them, in this order."""
+
+    host_name: str = ""
+    ranks: int = 0
+    shared: bool = True
+    nics: Annotated[tuple[NicInfo, ...], msgspec.Meta(max_length=MAX_NICS_PER_HOST)] = ()
+
+
+def inventory_of(host_name: str, ranks: Sequence[Sequence[NicInfo]]) -> Inventory:
+    """Returns a host's inventory from the NICs of each rank. The order does not depend on that of the ranks."""
+    lists = {tuple(nics) for nics in ranks if nics}
+    nics = list({nic.id: nic for each in sorted(lists, key=repr) for nic in each}.values())
+    shared = all(len(each) == len(nics) for each in lists) and len(lists) <= 1
+    if not shared:  # eth2 comes before eth10
+        nics.sort(key=lambda nic: (len(nic.name), nic.name, len(nic.address), nic.address))
+    return Inventory(host_name, len(ranks), shared, tuple(nics))
+
+
+class Layout:
+    """The NICs of all hosts as a table, hosts x rails. `ids` is 0 where a host has fewer NICs than another."""
+
+    def __init__(self, hosts: Sequence[str], inventories: Sequence[Inventory]) -> None:
+        self.hosts, self.inventories = tuple(hosts), tuple(inventories)
+        self.rails = max(len(inventory.nics) for inventory in inventories)
+        self.ids = np.zeros((len(hosts), self.rails), dtype=np.int64)
+        self._rates = np.ones(self.ids.shape)
+        self._places: dict[int, Nic] = {}
+        for host, inventory in enumerate(inventories):
+            for rail, nic in enumerate(inventory.nics):
+                self.ids[host, rail], self._rates[host, rail] = nic.id, nic.rate
+                self._places[nic.id] = host, rail
+
+    @property
+    def capacity(self) -> NDArray[np.float64] | None:
+        """Each NIC's bytes per second if all are given; None if the speed must be learned."""
+        return self._rates if (self._rates > 0).all() else None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether all hosts have equally many NICs, and every rank uses all of its host's."""
+        return all(inventory.shared and len(inventory.nics) == self.rails for inventory in self.inventories)
+
+    @property
+    def ranks_per_host(self) -> int:
+        """The number of ranks of each host; 0 if the hosts differ."""
+        counts = {inventory.ranks for inventory in self.inventories}
+        return counts.pop() if len(counts) == 1 else 0
+
+    def nic(self, place: Nic) -> NicInfo:
+        return self.inventories[place[0]].nics[place[1]]
+
+    def by_place(self, values: Mapping[int, float]) -> dict[Nic, float]:
+        """Returns values that are given by NIC id by host and rail, without those of unknown NICs."""
+        return {self._places[nic]: value for nic, value in values.items() if nic in self._places}
+
+    def slow_nics(self, marked: Mapping[Nic, float]) -> list[dict[str, Any]]:
+        """Describes the marked NICs, slowest first. `avoidable`: another NIC of the host can take over load."""
+        described = []
+        for (host, rail), health in sorted(marked.items(), key=lambda item: (item[1], item[0])):
+            inventory = self.inventories[host]
+            nic, best = inventory.nics[rail], max(marked.get((host, each), 1.0) for each in range(len(inventory.nics)))
+            names = {"host": self.hosts[host], "host_name": inventory.host_name, "nic": nic.name}
+            described.append(
+                {**names, "address": nic.address, "id": nic.id, "health": health, "avoidable": best > health}
+            )
+        return described

@@ -1,0 +1,162 @@
+"""A host's part of the monitor: judges the flows that the host sends, and gives the leader a short verdict.
+
+A verdict has the totals of each NIC, and only these flows: a few per NIC that the NIC's own load does not explain, a
+few that failover avoids, and those that go to a NIC which the leader watches. A sender cannot see whether other senders
+fill a destination, so the leader watches a NIC before it blames one, and for as long as the NIC is marked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from theseus_py.healing.blame import BUSY, Indices, Vector, bottleneck_load, totals
+from theseus_py.healing.history import Counts, History
+
+NIC_COLUMNS = 4  # the NIC's id, and its blame.totals
+FLOW_COLUMNS = 6  # the fields of blame.Flows, with NIC ids
+_FLOWS_PER_NIC = 4  # enough to tell a slow source from slow destinations
+_WINDOW_SECONDS = 0.020
+_LONGEST_WINDOW_SECONDS = 0.080
+_WINDOW_SECONDS_PER_HOST = 0.00125
+
+
+def window_seconds(hosts: int) -> float:
+    """Returns the time between two steps. It grows with the job, since the leader receives a verdict per host."""
+    return min(max(_WINDOW_SECONDS, hosts * _WINDOW_SECONDS_PER_HOST), _LONGEST_WINDOW_SECONDS)
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The thresholds below which a NIC is suspected, as fractions of a healthy NIC's speed."""
+
+    # Pairs of a span in windows and its threshold.
+    spans: tuple[tuple[int, float], ...] = ((3, 0.3), (10, 0.6), (30, 0.75), (100, 0.88))
+    # Scales the thresholds while the usual speed is unknown, or while another NIC is marked, since plans around that
+    # NIC load the others unevenly.
+    doubt: float = 0.75
+    sure: float = 1.5  # scales the shortest span's threshold if the capacity is given
+    # In doubtful cases, short spans count only for a NIC at or below this speed.
+    severe: float = 0.15
+    worse: float = 0.9  # a marked NIC is lowered again if it falls to this fraction of its health
+    much_worse: float = 0.25  # the same for short spans
+
+    def threshold(self, span: int, is_given: bool) -> float:
+        """Returns the threshold of a span, without doubt."""
+        return self.spans[span][1] * (self.sure if span == 0 and is_given else 1.0)
+
+
+class Guidance(msgspec.Struct, frozen=True, array_like=True):
+    """What the leader tells all hosts."""
+
+    serial: int = 0  # grows with every change
+    epoch: int = 0  # grows when the plans are about to change, which outdates all windows
+    usual: float = 0.0  # the learned bytes per second of a NIC; 0: unknown
+    watched: tuple[int, ...] = ()  # NIC ids
+
+
+class Verdict(msgspec.Struct, frozen=True, array_like=True):
+    """What a host tells the leader. For each span there are two tables of float64, which are empty without traffic."""
+
+    serial: int  # of the guidance that it answers
+    epoch: int
+    nics: tuple[bytes, ...]
+    flows: tuple[bytes, ...]
+
+    def __post_init__(self) -> None:
+        for tables, columns in ((self.nics, NIC_COLUMNS), (self.flows, FLOW_COLUMNS)):
+            for table in tables:
+                if len(table) % (8 * columns):
+                    raise ValueError(f"a table of {len(table)} bytes has no whole rows of {columns} numbers")
+
+    @property
+    def is_idle(self) -> bool:
+        return not any(self.nics)
+
+
+class _Span(NamedTuple):
+    nics: bytes
+    flows: Vector  # all that were backlogged or avoided
+
+
+class HostJudge:
+    """Judges the flows of one host. This is a state machine that does no I/O.
+
+    `rates` has the bytes per second of the host's NICs by id, where they are given.
+    """
+
+    def __init__(self, rates: Mapping[int, float] | None = None, limits: Limits | None = None) -> None:
+        self.rates = rates or {}
+        self._limits = limits or Limits()
+        self._history = History([windows for windows, _ in self._limits.spans])
+        self._guidance = Guidance()
+        self._ids = self._source = np.zeros(0, dtype=np.int64)
+        self._spans: list[_Span | None] = [None for _ in self._limits.spans]
+        self._chosen = [b"" for _ in self._spans]
+
+    def step(self, counts: Counts, guidance: Guidance) -> Verdict:
+        """Takes in one window, and returns the verdict on all spans."""
+        self._follow(guidance)
+        if len(counts.src) != len(self._source):
+            self._ids, self._source = np.unique(counts.src, return_inverse=True)
+        for number in self._history.add(counts):
+            self._spans[number] = self._evaluate(number, counts)
+            self._chosen[number] = self._choose(number)
+        return self.answer(guidance)
+
+    def answer(self, guidance: Guidance) -> Verdict:
+        """Returns the verdict on the windows so far, so that new guidance need not wait for the next window."""
+        self._follow(guidance)
+        nics = tuple(b"" if span is None else span.nics for span in self._spans)
+        return Verdict(guidance.serial, guidance.epoch, nics, tuple(self._chosen))
+
+    def _follow(self, guidance: Guidance) -> None:
+        if guidance == self._guidance:
+            return
+        if guidance.epoch != self._guidance.epoch:
+            self._history.forget()
+            self._spans = [None for _ in self._spans]
+        self._guidance = guidance
+        self._chosen = [self._choose(number) for number in range(len(self._spans))]
+
+    def _evaluate(self, number: int, counts: Counts) -> _Span | None:
+        rows, goodput, backlogged, avoided = self._history.over(number)
+        if not len(rows):
+            return None
+        source = self._source[rows]
+        nics = np.vstack((self._ids, totals(source, goodput, backlogged, len(self._ids))))
+        load = bottleneck_load(source, goodput, backlogged)
+        flows = np.array((counts.src[rows], counts.dst[rows], goodput, backlogged, avoided, load), dtype=np.float64)
+        return _Span(nics.T.tobytes(), flows)
+
+    def _choose(self, number: int) -> bytes:
+        """Returns the flows of a span that the leader needs to know."""
+        span = self._spans[number]
+        if span is None:
+            return b""
+        src, dst, goodput, backlogged, avoided, load = span.flows
+        # Without a known speed, no NIC counts as saturated, and the leader compares the NICs with each other.
+        usual = self._guidance.usual or math.inf
+        capacity = np.array([self.rates.get(nic) or usual for nic in self._ids.tolist()])
+        ours = np.searchsorted(self._ids, src)
+        limit = self._limits.threshold(number, bool(self.rates)) * capacity[ours]
+        chosen = np.isin(dst, self._guidance.watched) if self._guidance.watched else np.zeros(len(dst), dtype=np.bool_)
+        for wanted in ((backlogged >= BUSY) & (load < limit), avoided > 0):
+            chosen[_slowest(wanted & ~chosen, ours, goodput)] = True
+        return bytes(span.flows[:, chosen].T.tobytes())
+
+
+def _slowest(wanted: NDArray[np.bool_], nic: Indices, goodput: Vector) -> Indices:
+    """Returns the rows of the slowest few wanted flows of each NIC."""
+    rows = np.flatnonzero(wanted)
+    if len(rows) <= _FLOWS_PER_NIC:
+        return rows
+    rows = rows[np.lexsort((goodput[rows], nic[rows]))]
+    slowest: Indices = rows[np.arange(len(rows)) - np.searchsorted(nic[rows], nic[rows]) < _FLOWS_PER_NIC]
+    return slowest
