@@ -74,6 +74,7 @@ void JobLog::poll() {
   {
     const std::lock_guard lock(mutex_);
     if (!read_some()) return;
+    update_nic_health();
     listeners = listeners_;
   }
   for (const auto& weak : listeners) {
@@ -139,6 +140,17 @@ bool JobLog::read_some() {
   }
   tell_agent();
   return log_->position() > before;
+}
+
+void JobLog::update_nic_health() {
+  const Attribute* health = log_->find_attribute(kHealthAttribute);
+  const Attribute* ids = log_->find_attribute(kNicIdsAttribute);
+  if (health != nullptr && ids != nullptr) nic_health_ = std::make_shared<const NicHealth>(health->values, ids->values);
+}
+
+std::shared_ptr<const NicHealth> JobLog::nic_health() const {
+  const std::lock_guard lock(mutex_);
+  return nic_health_;
 }
 
 void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refusal) {

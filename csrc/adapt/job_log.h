@@ -17,6 +17,7 @@
 #include "base/shared_log.h"
 #include "context/log.h"
 #include "net/event_loop.h"
+#include "policy/balance/nic_health.h"
 
 namespace theseus {
 
@@ -41,6 +42,8 @@ class JobLog {
   uint64_t position() const;
   // InvalidArgument: there is no log, or it has not been read that far.
   Result<Snapshot> snapshot(uint64_t position, const ScheduleSet& loaded) const;
+  // The newest that has been read, which other ranks may not have yet. Never null.
+  std::shared_ptr<const NicHealth> nic_health() const;
   // Definitions of the schedules with ids from `first` on.
   std::vector<Schedule> schedules_from(uint32_t first) const;
   // The bytes of a plan that the log names by hash. SystemError: the plan has not arrived (yet).
@@ -57,6 +60,7 @@ class JobLog {
   bool read_some();
   void open_reader();
   Status take(const std::string& bytes);
+  void update_nic_health();
   void tell_agent() const;
 
   mutable std::mutex mutex_;
@@ -74,6 +78,7 @@ class JobLog {
   std::vector<uint64_t> hashes_;                              // of the records that were applied
   std::string problem_;                                       // why the agent's log is not followed
   std::map<std::pair<uint32_t, int>, std::string> verdicts_;  // the newest, by schedule and ranks
+  std::shared_ptr<const NicHealth> nic_health_ = std::make_shared<const NicHealth>();
   std::vector<std::weak_ptr<JobLogListener>> listeners_;
 };
 

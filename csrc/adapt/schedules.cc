@@ -106,6 +106,7 @@ Result<LoadedSchedule> Schedules::make(const Schedule& schedule) const {
   loaded.slot = slot_of(definition.name);
   loaded.collective = definition.collective;
   loaded.root = definition.root;
+  if (definition.collective == Collective::AllToAllV) return loaded;  // it is planned at each call
   if (definition.algorithm.empty()) {
     THESEUS_TRY(take_plan(schedule, loaded));
     return loaded;

@@ -16,7 +16,7 @@ enum class Collective : uint8_t {
   AllToAll,
   Gather,
   Scatter,
-  AllToAllV,  // uneven splits; runs as grouped point-to-point
+  AllToAllV,  // uneven splits; has algorithms, but no plans
   SendRecv,
   Barrier,
 };

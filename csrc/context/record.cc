@@ -4,6 +4,7 @@
 #include <cmath>
 
 #include "base/wire.h"
+#include "context/all_to_all_algorithm.h"
 
 namespace theseus {
 namespace {
@@ -99,8 +100,11 @@ Status check(const ScheduleDefinition& record) {
   THESEUS_TRY(check_name("a schedule", record.name));
   const std::string owner = "schedule " + record.name;
   if (static_cast<int>(record.collective) >= kCollectives) return Status::argument(owner + ": unknown collective");
-  if (record.collective == Collective::AllToAllV || record.collective == Collective::SendRecv) {
+  if (record.collective == Collective::SendRecv) {
     return Status::argument(owner + ": " + name_of(record.collective) + " runs point to point and takes no schedule");
+  }
+  if (record.collective == Collective::AllToAllV && !all_to_all_algorithm_named(record.algorithm).has_value()) {
+    return Status::argument(owner + ": AllToAllV needs one of the algorithms auto, direct, relay, and takes no plan");
   }
   if (record.root < -1 || (record.root >= 0 && !is_rooted(record.collective))) {
     return Status::argument(owner + ": root " + std::to_string(record.root) + " does not fit " +

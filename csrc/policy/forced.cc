@@ -5,6 +5,7 @@
 
 #include "base/collective_name.h"
 #include "compiler/algorithms/registry.h"
+#include "context/all_to_all_algorithm.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -12,6 +13,8 @@ namespace {
 
 // NCCL ignores an algorithm that the hardware lacks, and keeps the rest of the list.
 constexpr std::array kOnlyInNccl{"collnet", "collnetchain", "collnetdirect", "nvls", "nvlstree", "pat"};
+// Of the uneven all-to-all alone, so not in the compiler's table.
+constexpr std::string_view kRelay = name_of(AllToAllAlgorithm::Relay);
 
 std::string lowered(const std::string& text) {
   std::string result;
@@ -37,7 +40,7 @@ Result<Collective> parse_collective(const std::string& name) {
   std::string known;
   for (int i = 0; i < kCollectives; ++i) {
     const auto collective = static_cast<Collective>(i);
-    if (!has_plans(collective)) continue;
+    if (!has_plans(collective) && collective != Collective::AllToAllV) continue;
     if (collective_named(name) == collective) return collective;
     known += (known.empty() ? "" : ", ") + std::string(name_of(collective));
   }
@@ -52,9 +55,10 @@ Result<Forced::List> parse_list(std::string text) {
     text.erase(0, 1);
   }
   for (const std::string& name : split(text, ',')) {
-    if (find_built_in(name) == nullptr && std::ranges::count(kOnlyInNccl, name) == 0) {
+    if (find_built_in(name) == nullptr && name != kRelay && std::ranges::count(kOnlyInNccl, name) == 0) {
       std::string known;
-      for (const BuiltIn& entry : built_ins()) known += (known.empty() ? "" : ", ") + std::string(entry.name);
+      for (const BuiltIn& entry : built_ins()) known += std::string(entry.name) + ", ";
+      known += kRelay;
       return Status::argument("THESEUS_ALGO: there is no algorithm '" + name + "'; there are: " + known);
     }
     list.names.push_back(name);

@@ -43,6 +43,7 @@ constexpr NamedValue kValueNames[] = {
     {"alltoall", Kind::Collective, of(Collective::AllToAll)},
     {"gather", Kind::Collective, of(Collective::Gather)},
     {"scatter", Kind::Collective, of(Collective::Scatter)},
+    {"alltoallv", Kind::Collective, of(Collective::AllToAllV)},
     {"all_reduce", Kind::Collective, of(Collective::AllReduce), true},
     {"all_gather", Kind::Collective, of(Collective::AllGather), true},
     {"reduce_scatter", Kind::Collective, of(Collective::ReduceScatter), true},

@@ -183,13 +183,12 @@ Result<bool> Mailbox::write(int rank, Peer& peer) {
   while (!peer.outgoing.empty()) {
     Outgoing& frame = peer.outgoing.front();
     if (!peer.writing.has_value()) {
-      Result<std::vector<SendPort*>> ports = transport_.send_ports(rank);
-      if (!ports.ok()) return ports.status();
       const void* data = peer.writing_payload ? static_cast<const void*>(frame.send.data) : &frame.header;
       const size_t bytes = peer.writing_payload ? frame.send.bytes : sizeof frame.header;
-      peer.writing.emplace(std::move(*ports), data, bytes, transport_.piece_bytes(), frame_signature());
+      peer.writing = transport_.send(rank, data, bytes, frame_signature());
     }
     const Advance state = peer.writing->advance();
+    if (state == Advance::Failed) return peer.writing->status();
     progressed |= state != Advance::Blocked;
     if (state != Advance::Done) break;
     peer.writing.reset();
@@ -202,17 +201,14 @@ Result<bool> Mailbox::write(int rank, Peer& peer) {
   return progressed;
 }
 
-Status Mailbox::begin_reading(int rank, Peer& peer, void* data, size_t bytes) {
-  Result<std::vector<RecvPort*>> ports = transport_.recv_ports(rank);
-  if (!ports.ok()) return ports.status();
-  peer.reading.emplace(std::move(*ports), data, bytes, transport_.piece_bytes(), frame_signature());
-  return {};
+void Mailbox::begin_reading(int rank, Peer& peer, void* data, size_t bytes) {
+  peer.reading = transport_.receive(rank, data, bytes, frame_signature());
 }
 
 Result<bool> Mailbox::read(int rank, Peer& peer, bool anyway) {
   bool progressed = false;
   while (must_read(peer) || (anyway && !peer.exhausted)) {
-    if (!peer.reading.has_value()) THESEUS_TRY(begin_reading(rank, peer, &peer.header, sizeof peer.header));
+    if (!peer.reading.has_value()) begin_reading(rank, peer, &peer.header, sizeof peer.header);
     RecvTransfer& transfer = *peer.reading;  // NOLINT(bugprone-unchecked-optional-access): begun above
     const Advance state = transfer.advance();
     if (state == Advance::Failed) return transfer.status();
@@ -235,7 +231,8 @@ Status Mailbox::take_header(int rank, Peer& peer) {
     case Kind::Eager:
       if (header.bytes > kLargestEagerMessage) break;
       peer.target = take_receive(rank, header.tag);
-      return expect_payload(rank, peer);
+      expect_payload(rank, peer);
+      return {};
     case Kind::Offer: arrive({rank, header, {}, {}}); return {};
     case Kind::Accept:
     case Kind::Refuse: {
@@ -255,7 +252,8 @@ Status Mailbox::take_header(int rank, Peer& peer) {
       const auto receive = peer.accepted.find(header.id);
       if (receive == peer.accepted.end() || !check_fit(receive->second, rank, header).ok()) break;
       peer.target = std::move(peer.accepted.extract(receive).mapped());
-      return expect_payload(rank, peer);
+      expect_payload(rank, peer);
+      return {};
     }
     case Kind::Credit:
       if (header.bytes > peer.eager_ahead) break;
@@ -267,16 +265,13 @@ Status Mailbox::take_header(int rank, Peer& peer) {
 
 // Receives straight into the target if there is one that fits; otherwise into spare memory, since the bytes arrive
 // anyway.
-Status Mailbox::expect_payload(int rank, Peer& peer) {
+void Mailbox::expect_payload(int rank, Peer& peer) {
   const size_t bytes = peer.header.bytes;
-  if (bytes == 0) {
-    take_payload(rank, peer);
-    return {};
-  }
+  if (bytes == 0) return take_payload(rank, peer);
   const bool direct = peer.target.request != nullptr && check_fit(peer.target, rank, peer.header).ok();
   if (!direct) peer.spare.resize(bytes);
   peer.reading_payload = true;
-  return begin_reading(rank, peer, direct ? peer.target.data : peer.spare.data(), bytes);
+  begin_reading(rank, peer, direct ? peer.target.data : peer.spare.data(), bytes);
 }
 
 void Mailbox::take_payload(int rank, Peer& peer) {
@@ -377,7 +372,7 @@ void Mailbox::drain_departed(const std::function<bool(RecvPort&)>& exhausted) {
     if (peer.gone.ok() || !must_read(peer) || !peer.reading.has_value()) continue;
     Awaited awaited;
     peer.reading->list_awaited(awaited);
-    if (exhausted(*awaited.messages.front())) lose(rank, peer.gone);
+    if (awaited.messages.empty() || exhausted(*awaited.messages.front())) lose(rank, peer.gone);
   }
 }
 

@@ -57,9 +57,8 @@ class Mailbox {
   class Transport {
    public:
     virtual ~Transport() = default;
-    virtual Result<std::vector<SendPort*>> send_ports(int peer) = 0;
-    virtual Result<std::vector<RecvPort*>> recv_ports(int peer) = 0;
-    virtual size_t piece_bytes() const = 0;
+    virtual SendTransfer send(int peer, const void* data, size_t bytes, const SignatureTag& tag) = 0;
+    virtual RecvTransfer receive(int peer, void* data, size_t bytes, const SignatureTag& tag) = 0;
   };
 
   Mailbox(int rank, int size, Transport& transport) : rank_(rank), size_(size), transport_(transport) {}
@@ -133,9 +132,9 @@ class Mailbox {
   // `anyway`: also where nothing waits for a frame.
   Result<bool> read(int rank, Peer& peer, bool anyway);
   bool note(int rank, const Result<bool>& moved);
-  Status begin_reading(int rank, Peer& peer, void* data, size_t bytes);
+  void begin_reading(int rank, Peer& peer, void* data, size_t bytes);
   Status take_header(int rank, Peer& peer);
-  Status expect_payload(int rank, Peer& peer);
+  void expect_payload(int rank, Peer& peer);
   void take_payload(int rank, Peer& peer);
   void lose(int rank, const Status& why);
   bool alone() const;

@@ -39,9 +39,12 @@ class Messenger final : private Mailbox::Transport {
     CoflowTag coflow;  // of the thread that posted it
   };
 
-  Result<std::vector<SendPort*>> send_ports(int peer) override { return side_.links->send_ports(peer, 0); }
-  Result<std::vector<RecvPort*>> recv_ports(int peer) override { return side_.links->recv_ports(peer, 0); }
-  size_t piece_bytes() const override { return side_.links->slot_bytes(); }
+  SendTransfer send(int peer, const void* data, size_t bytes, const SignatureTag& tag) override {
+    return side_.routes.send(peer, 0, data, bytes, tag);
+  }
+  RecvTransfer receive(int peer, void* data, size_t bytes, const SignatureTag& tag) override {
+    return side_.routes.receive(peer, 0, data, bytes, tag);
+  }
 
   void serve();
   void pause(uint64_t idle_ns);

@@ -49,7 +49,7 @@ class GroupRun {
     THESEUS_TRY(check_streams());
     for (Job& job : jobs_) {
       if (priorities_in_use()) job.impl->runner.set_priority(job.coflow);
-      THESEUS_TRY(job.batch->start());
+      THESEUS_TRY(job.impl->runner.start_group(*job.batch));
     }
     const Status status = wait();
     if (status.ok()) return flush_sends();

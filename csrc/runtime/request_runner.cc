@@ -39,11 +39,11 @@ Status RequestRunner::run(const CheckedAllToAllV& call) {
     return Status::argument("all-to-all: this rank sends itself " + std::to_string(own.send_count) +
                             " elements and receives " + std::to_string(own.recv_count));
   }
-  THESEUS_TRY(handle_events());
-  const uint32_t id = take_request_id();
+  const Result<AllToAllRequest> request = begin_all_to_all(call.type);
+  if (!request.ok()) return request.status();
   const std::unique_ptr<Batch> batch = new_batch();
-  THESEUS_TRY(batch->add(call, id));
-  parts_.telemetry.first_instruction(id);
+  batch->add(call, *request);
+  parts_.telemetry.first_instruction(request->id);
   return execute(*batch);
 }
 
@@ -64,6 +64,20 @@ Status RequestRunner::add_to(Batch& batch, const CheckedCollective& collective) 
   Result<Request> request = prepare(collective);
   if (request.ok() && request->plan != nullptr) batch.add(std::move(*request));
   return request.status();
+}
+
+Status RequestRunner::start_group(Batch& batch) {
+  if (selector_->all_to_all().relays()) {
+    batch.allow_request(next_request_, [this] { return begin_all_to_all(DataType::Uint8); });
+  }
+  return batch.start();
+}
+
+Result<AllToAllRequest> RequestRunner::begin_all_to_all(DataType type) {
+  THESEUS_TRY(handle_events());
+  Result<AllToAllRequest> request = selector_->all_to_all().select(type, next_request_);
+  if (request.ok()) take_request_id();
+  return request;
 }
 
 Status RequestRunner::handle_due_events() {

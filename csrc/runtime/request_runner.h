@@ -41,6 +41,8 @@ class RequestRunner {
   static Status add_to(Batch& batch, const PointToPointCall& call) { return batch.add(call); }
   // Call before the first message of the calls that have this tag.
   void set_priority(const CoflowTag& tag);
+  // Batch::start(), for a batch whose sends and receives may turn out to be an uneven all-to-all.
+  Status start_group(Batch& batch);
 
  private:
   template <class Checked>
@@ -50,6 +52,7 @@ class RequestRunner {
   Status handle_events() { return next_request_ < next_event_ ? Status() : handle_due_events(); }
   Status handle_due_events();
   Result<Request> prepare(const CheckedCollective& collective);
+  Result<AllToAllRequest> begin_all_to_all(DataType type);
   Request bind(const CollectiveCall& call, const Selection& selection);
   uint32_t take_request_id();
   void set_priority_of_call();

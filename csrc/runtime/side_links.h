@@ -7,15 +7,16 @@
 
 #include "net/control/departures.h"
 #include "runtime/communicator.h"
-#include "runtime/ranks/links.h"
+#include "runtime/transfers/routes.h"
 
 namespace theseus {
 
-// The communicator owns both. Its user takes the links from one thread at a time, and stops before the communicator
+// The communicator owns them. Its user takes the links from one thread at a time, and stops before the communicator
 // ends.
 struct SideLinks {
   Links* links = nullptr;  // null with one rank, as is the next
   const Departures* departures = nullptr;
+  Routes routes;
 };
 SideLinks side_links_of(Communicator& communicator);
 

@@ -33,9 +33,9 @@ struct RequestSignature {
   Collective collective = Collective::AllReduce;
   DataType type = DataType::Int8;
   RedOp op = RedOp::Sum;
-  uint8_t reserved = 0;
-  uint16_t plan = 0;  // kLoadedPlan + its number, or low bits of the digest of a plan that the policy chose
-  int16_t rank = -1;  // the sender; for error messages, not compared
+  uint8_t next_rail = 0;  // of a transfer between hosts: where its next message follows; not compared
+  uint16_t plan = 0;      // kLoadedPlan + its number, or low bits of the digest of a plan that the policy chose
+  int16_t rank = -1;      // the sender; for error messages, not compared
 
   bool operator==(const RequestSignature&) const = default;
 };

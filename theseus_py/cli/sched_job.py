@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from flowsim._support.collectives import PLANNED, collective_named
+from flowsim._support.collectives import PLANNED, collective_named, find_collective
 from theseus_py.cli.console import Failure, core, say, warn
 from theseus_py.cli.effect import Refused, WaitOption, await_effect
 from theseus_py.cli.jobs import JobOption, agent_of
@@ -65,7 +65,7 @@ def add(  # lizard forgives: its parameters are the command's options
     """Publish a schedule to a running job. It is verified first; ranks switch at their next agreements."""
     fields: dict[str, Any]
     body: bytes | None = None
-    if is_built_in(source):
+    if is_built_in(source) or find_collective(collective) == "AllToAllV":  # which has no plans
         fields = {"algorithm": source, "collective": _collective_name(collective), "root": root}
         name = name or source.replace(":", "-")
     else:
@@ -134,4 +134,4 @@ def is_built_in(source: str) -> bool:
 def _collective_name(text: str) -> str:
     if not text:
         raise Failure("no collective given: pass --collective, since a built-in algorithm serves several", exit_code=2)
-    return collective_named(text, PLANNED)
+    return collective_named(text, (*PLANNED, "AllToAllV"))

@@ -3,95 +3,177 @@
 #include <algorithm>
 
 #include "device/copy.h"
+#include "policy/balance/group_vote.h"
 
 namespace theseus {
+namespace {
 
-SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request) {
-  const RequestSignature signature{
-      .count = count, .request = request, .collective = collective, .type = type, .rank = static_cast<int16_t>(rank)};
+SignatureTag tag_of_signature(const RequestSignature& signature) {
   const uint32_t base = base_hash(signature);
-  return {signature, base, request_hash(base, request)};
+  return {signature, base, request_hash(base, signature.request)};
 }
 
-SendTransfer::SendTransfer(std::vector<SendPort*> ports, const void* data, size_t bytes, size_t piece_bytes,
-                           const SignatureTag& tag)
-    : ports_(std::move(ports)),
+}  // namespace
+
+SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request) {
+  return tag_of_signature(
+      {.count = count, .request = request, .collective = collective, .type = type, .rank = static_cast<int16_t>(rank)});
+}
+
+// An all-to-all has no root, so the digest takes its place.
+SignatureTag relayed_tag(SignatureTag tag, int32_t digest) {
+  tag.signature.root = digest;
+  return tag_of_signature(tag.signature);
+}
+
+Status transfer_mismatch(const RequestSignature& own, const RequestSignature& other) {
+  if (own.collective != Collective::AllToAllV || describe(own) != describe(other)) return mismatch(own, other);
+  return Status::usage("mismatched calls: in AllToAllV, request " + std::to_string(own.request) +
+                       ", the send counts of the ranks on the host of rank " + std::to_string(other.rank) +
+                       " differ from the receive counts of the ranks on the host of rank " + std::to_string(own.rank));
+}
+
+SendTransfer::SendTransfer(const TransferRoute& route, const void* data, size_t bytes, const SignatureTag& tag,
+                           std::span<const uint64_t> weights)
+    : route_(route),
       data_(static_cast<const uint8_t*>(data)),
       bytes_(bytes),
-      piece_bytes_(piece_bytes),
-      tag_(tag) {}
+      tag_(tag),
+      striping_(bytes, route.piece_bytes, weights) {
+  open(0);
+}
+
+bool SendTransfer::open(size_t rail) {
+  const Result<SendPort*> port = route_.ports->send_port(route_.peer, static_cast<int>(rail), route_.channel);
+  if (port.ok()) {
+    port_ = *port;
+  } else {
+    status_ = port.status();
+  }
+  return port.ok();
+}
+
+size_t SendTransfer::cut() {
+  held_ = false;
+  cut_due_ = offset_ < bytes_;
+  return bytes_ = offset_;
+}
+
+bool SendTransfer::post(size_t bytes, size_t next_rail) {
+  tag_.signature.next_rail = static_cast<uint8_t>(next_rail);
+  port_->set_tag(tag_);
+  void* const slot = port_->acquire(bytes);
+  if (slot == nullptr) return false;
+  copy_bytes(slot, data_ + offset_, bytes);
+  port_->commit(bytes);
+  begun_ = true;
+  offset_ += bytes;
+  return true;
+}
+
+bool SendTransfer::post_next() {
+  if (!begun_ && (held_ || cut_due_)) return post(0, 0);  // the receiver needs the ballot in any case
+  if (held_) return false;
+  if (cut_due_) {
+    tag_.signature.request = kRestFollows;
+    tag_ = tag_of_signature(tag_.signature);
+    cut_due_ = !post(0, 0);
+    return !cut_due_;
+  }
+  const size_t total = bytes_ > kLargestPiecewiseFetch ? kFetchIfCrowded : bytes_;
+  if (!begun_ && route_.rails == 1 && bytes_ > route_.piece_bytes && port_->can_reference(data_, bytes_, total)) {
+    port_->set_tag(tag_);
+    if (!port_->post_reference(data_, bytes_)) return false;
+    ticket_ = port_->posted();
+    begun_ = true;
+    offset_ = bytes_;
+    return true;
+  }
+  const size_t rail = striping_.rail();
+  if (!post(striping_.piece(), striping_.next_rail())) return false;
+  striping_.pop();
+  return striping_.rail() == rail || open(striping_.rail());
+}
 
 Advance SendTransfer::advance() {
   bool progressed = false;
-  const size_t total = bytes_ > kLargestPiecewiseFetch ? kFetchIfCrowded : bytes_;
-  if (!begun_ && ports_.size() == 1 && bytes_ > piece_bytes_ && ports_[0]->can_reference(data_, bytes_, total)) {
-    ports_[0]->set_tag(tag_);
-    if (!ports_[0]->post_reference(data_, bytes_)) return Advance::Blocked;
-    ticket_ = ports_[0]->posted();
-    begun_ = true;
-    offset_ = bytes_;
-    progressed = true;
-  }
-  while (!posted_all()) {
-    SendPort& port = *ports_[turn_];
-    const size_t piece = std::min(piece_bytes_, bytes_ - offset_);
-    port.set_tag(tag_);
-    void* slot = port.acquire(piece);
-    if (slot == nullptr) return progressed ? Advance::Progressed : Advance::Blocked;
-    copy_bytes(slot, data_ + offset_, piece);
-    port.commit(piece);
-    begun_ = true;
-    offset_ += piece;
-    turn_ = (turn_ + 1) % ports_.size();
-    progressed = true;
-  }
-  if (ticket_ != 0 && ports_[0]->released() < ticket_) return progressed ? Advance::Progressed : Advance::Blocked;
-  return Advance::Done;
+  while (status_.ok() && !posted_all() && post_next()) progressed = true;
+  if (!status_.ok()) return Advance::Failed;
+  if (posted_all() && (ticket_ == 0 || port_->released() >= ticket_)) return Advance::Done;
+  return progressed ? Advance::Progressed : Advance::Blocked;
 }
 
 void SendTransfer::list_awaited(Awaited& awaited) const {
-  if (!posted_all() || ports_[0]->released() < ticket_) awaited.ranks.push_back(ports_[0]->peer());
+  if (status_.ok() && (!posted_all() || port_->released() < ticket_)) awaited.ranks.push_back(route_.peer);
 }
 
-RecvTransfer::RecvTransfer(std::vector<RecvPort*> ports, void* data, size_t bytes, size_t piece_bytes,
-                           const SignatureTag& tag)
-    : ports_(std::move(ports)),
-      data_(static_cast<uint8_t*>(data)),
-      bytes_(bytes),
-      piece_bytes_(piece_bytes),
-      tag_(tag) {}
+RecvTransfer::RecvTransfer(const TransferRoute& route, void* data, size_t bytes, const SignatureTag& tag)
+    : route_(route), data_(static_cast<uint8_t*>(data)), bytes_(bytes), tag_(tag) {
+  open(0);
+}
+
+bool RecvTransfer::open(size_t rail) {
+  const Result<RecvPort*> port =
+      rail < static_cast<size_t>(route_.rails)
+          ? route_.ports->recv_port(route_.peer, static_cast<int>(rail), route_.channel)
+          : Status::remote("malformed message from rank " + std::to_string(route_.peer) + ": it names rail " +
+                           std::to_string(rail) + " of " + std::to_string(route_.rails));
+  if (port.ok()) {
+    port_ = *port;
+    rail_ = rail;
+  } else {
+    status_ = port.status();
+  }
+  return port.ok();
+}
 
 Advance RecvTransfer::advance() {
   bool progressed = false;
-  while (!begun_ || offset_ < bytes_) {
-    RecvPort& port = *ports_[turn_];
-    const Message* message = port.peek();
-    if (message == nullptr) return progressed ? Advance::Progressed : Advance::Blocked;
-    if (!take(port, *message)) return status_.ok() ? Advance::Blocked : Advance::Failed;
-    turn_ = (turn_ + 1) % ports_.size();
-    begun_ = true;
+  while (status_.ok() && !done()) {
+    const Message* message = port_->peek();
+    if (message == nullptr || !take(*message)) break;
     progressed = true;
   }
-  return Advance::Done;
+  if (!status_.ok()) return Advance::Failed;
+  return done() ? Advance::Done : progressed ? Advance::Progressed : Advance::Blocked;
 }
 
-bool RecvTransfer::take(RecvPort& port, const Message& message) {
+void RecvTransfer::list_awaited(Awaited& awaited) const {
+  if (status_.ok()) awaited.messages.push_back(port_);
+}
+
+std::optional<uint32_t> RecvTransfer::ballot_of(const Message& message) const {
+  if (message.signature_hash == tag_.hash) return kNoBallot;
+  if (tag_.signature.collective != Collective::SendRecv) return std::nullopt;
+  const RequestSignature sent = port_->peer_signature();
+  return base_hash(sent) == tag_.base ? std::optional(sent.request) : std::nullopt;
+}
+
+bool RecvTransfer::take(const Message& message) {
+  const std::optional<uint32_t> ballot = ballot_of(message);
   const bool whole = message.kind != MessageKind::Copied;
-  const size_t expected = whole ? bytes_ : std::min(piece_bytes_, bytes_ - offset_);
-  if (message.signature_hash != tag_.hash || message.bytes != expected) {
-    status_ = mismatch(tag_.signature, port.peer_signature());
+  if (!ballot.has_value() || message.bytes > bytes_ - offset_ || (whole && message.bytes != bytes_)) {
+    status_ = transfer_mismatch(tag_.signature, port_->peer_signature());
+    return false;
+  }
+  if (*ballot == kRestFollows && cut_rule_ != CutRule::Accept) {
+    if (cut_rule_ == CutRule::Wait) return false;
+    status_ = Status::remote("rank " + std::to_string(route_.peer) + " has taken its send for part of an all-to-all");
     return false;
   }
   if (message.data != nullptr) {
     copy_bytes(data_ + offset_, message.data, message.bytes);
   } else if (message.bytes > 0) {
-    status_ = port.fetch(data_ + offset_, 0, message.bytes);
+    status_ = port_->fetch(data_ + offset_, 0, message.bytes);
     if (!status_.ok()) return false;
   }
-  if (whole && port.peek() == nullptr) return false;
+  if (whole && port_->peek() == nullptr) return false;
   offset_ += message.bytes;
-  port.release();
-  return true;
+  if (*ballot == kRestFollows) bytes_ = offset_;
+  if (!ballot_.has_value()) ballot_ = ballot;
+  const size_t next_rail = route_.rails > 1 && !done() ? port_->peer_signature().next_rail : rail_;
+  port_->release();
+  return next_rail == rail_ || open(next_rail);
 }
 
 }  // namespace theseus

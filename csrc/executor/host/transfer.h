@@ -1,65 +1,109 @@
 // Point-to-point transfers on the host: one send or one receive, resumable like an Execution.
 //
-// A transfer is cut into pieces of at most one slot. Both ends assign them to the given ports (one per rail) in round
-// robin, starting at the first. A transfer of no bytes is one empty message, so it keeps its place in the order between
-// two ranks.
+// A transfer is cut into messages of at most one slot. The sender chooses their lengths and rails (Striping), and the
+// receiver follows. A transfer of no bytes is one empty message, so it keeps its place in the order between two ranks.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
-#include <vector>
+#include <optional>
+#include <span>
 
 #include "base/result.h"
 #include "executor/binding.h"
-#include "transport/port.h"
+#include "policy/balance/striping.h"
+#include "transport/port_source.h"
 
 namespace theseus {
 
-// What both ends of a transfer must agree on. `request`: 0 for sends and receives.
+// What both ends of a transfer must agree on. Sends and receives have no request id: a send's `request` is its ballot
+// (policy/balance/group_vote.h), and a receive's is 0.
 SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request);
+// For a message of an uneven all-to-all that is relayed with the block `digest`.
+SignatureTag relayed_tag(SignatureTag tag, int32_t digest);
+// Like mismatch(), and also for ranks that only disagree on a block.
+Status transfer_mismatch(const RequestSignature& own, const RequestSignature& other);
+
+// The connections that a transfer may use. It opens rail 0 at once, and the others when it needs them.
+struct TransferRoute {
+  PortSource* ports;
+  int peer;
+  int channel;
+  int rails;
+  size_t piece_bytes;
+};
 
 class SendTransfer {
  public:
-  SendTransfer(std::vector<SendPort*> ports, const void* data, size_t bytes, size_t piece_bytes,
-               const SignatureTag& tag);
+  // `weights`: see Striping.
+  SendTransfer(const TransferRoute& route, const void* data, size_t bytes, const SignatureTag& tag,
+               std::span<const uint64_t> weights = {});
   Advance advance();
   // After Blocked: adds what it waits for.
   void list_awaited(Awaited& awaited) const;
+  const Status& status() const { return status_; }
+
+  // Before the first advance(): it sends only an empty message until resume() or cut().
+  void hold() { held_ = true; }
+  void resume() { held_ = false; }
+  // Ends the transfer early, and tells the receiver. Returns the bytes that it has sent.
+  size_t cut();
 
  private:
-  bool posted_all() const { return begun_ && offset_ == bytes_; }
+  bool posted_all() const { return begun_ && offset_ == bytes_ && !cut_due_; }
+  bool open(size_t rail);
+  bool post(size_t bytes, size_t next_rail);
+  // False: the next message has to wait.
+  bool post_next();
 
-  std::vector<SendPort*> ports_;
+  TransferRoute route_;
   const uint8_t* data_;
   size_t bytes_;
-  size_t piece_bytes_;
   SignatureTag tag_;
+  Striping striping_;
+  SendPort* port_ = nullptr;  // of the next message
   size_t offset_ = 0;
-  size_t turn_ = 0;
   bool begun_ = false;
+  bool held_ = false;
+  bool cut_due_ = false;
   uint64_t ticket_ = 0;  // of a transfer by reference
+  Status status_;
 };
 
 class RecvTransfer {
  public:
-  RecvTransfer(std::vector<RecvPort*> ports, void* data, size_t bytes, size_t piece_bytes, const SignatureTag& tag);
+  RecvTransfer(const TransferRoute& route, void* data, size_t bytes, const SignatureTag& tag);
   Advance advance();
   // After Blocked: adds what it waits for.
-  void list_awaited(Awaited& awaited) const { awaited.messages.push_back(ports_[turn_]); }
+  void list_awaited(Awaited& awaited) const;
   const Status& status() const { return status_; }
 
- private:
-  // False: the message does not fit (see status()), or was withdrawn.
-  bool take(RecvPort& port, const Message& message);
+  // What becomes of a transfer that its sender cuts: it fails, it waits for another rule, or it is done.
+  enum class CutRule : uint8_t { Refuse, Wait, Accept };
+  void set_cut_rule(CutRule rule) { cut_rule_ = rule; }
 
-  std::vector<RecvPort*> ports_;
+  // The sender's, once its first message has arrived.
+  std::optional<uint32_t> ballot() const { return ballot_; }
+  bool done() const { return ballot_.has_value() && offset_ == bytes_; }
+  // When done: all its bytes, or fewer if the sender has cut it.
+  size_t received() const { return offset_; }
+
+ private:
+  bool open(size_t rail);
+  // The ballot that a message carries; nothing if it belongs to another call.
+  std::optional<uint32_t> ballot_of(const Message& message) const;
+  // False: the message does not fit (see status()), has to wait, or was withdrawn.
+  bool take(const Message& message);
+
+  TransferRoute route_;
   uint8_t* data_;
   size_t bytes_;
-  size_t piece_bytes_;
   SignatureTag tag_;
+  RecvPort* port_ = nullptr;  // of the next message
+  size_t rail_ = 0;
   size_t offset_ = 0;
-  size_t turn_ = 0;
-  bool begun_ = false;
+  std::optional<uint32_t> ballot_;
+  CutRule cut_rule_ = CutRule::Refuse;
   Status status_;
 };
 

@@ -1,30 +1,26 @@
 #include "runtime/executors/batch.h"
 
-#include "executor/host/transfer.h"
+#include "base/hash.h"
 
 namespace theseus {
-namespace {
-
-constexpr int kCollectiveChannel = 0;
-constexpr int kPointToPointChannel = 1;
-
-}  // namespace
 
 Status Batch::add(const PointToPointCall& call) {
   const int rank = parts_.team.rank;
   add_stream(call.stream);
   transfer_calls_.push_back({Collective::SendRecv, call.bytes(), 0, call.sends ? "send" : "recv"});
+  (call.sends ? sent_bytes_ : received_bytes_) += call.bytes();
   if (call.peer == rank) {
     (call.sends ? to_self_ : from_self_).push_back(call);
     return {};
   }
   if (call.sends) THESEUS_TRY(parts_.departed.check_receiver(call.peer));
-  return add_transfer({call.sends, call.peer, call.data, call.bytes(), kPointToPointChannel,
-                       transfer_tag(rank, Collective::SendRecv, call.count, call.type, 0)});
+  add_transfer({call.sends, call.peer, call.data, call.bytes(), kPointToPointChannel,
+                transfer_tag(rank, Collective::SendRecv, call.count, call.type, 0)});
+  return {};
 }
 
 // A send to and a receive from every other rank, the nearest first.
-Status Batch::add(const CheckedAllToAllV& call, uint32_t id) {
+void Batch::add(const CheckedAllToAllV& call, const AllToAllRequest& request) {
   const int rank = parts_.team.rank;
   const int ranks = parts_.team.ranks;
   const size_t element = size_of(call.type);
@@ -34,19 +30,31 @@ Status Batch::add(const CheckedAllToAllV& call, uint32_t id) {
     const CheckedAllToAllV::Split& split = call.splits[static_cast<size_t>(peer)];
     const size_t count = sends ? split.send_count : split.recv_count;
     void* const data = sends ? send + split.send_offset * element : recv + split.recv_offset * element;
-    return add_transfer({sends, peer, data, count * element, kCollectiveChannel,
-                         transfer_tag(rank, Collective::AllToAllV, count, call.type, id)});
+    add_transfer({sends, peer, data, count * element, kCollectiveChannel,
+                  transfer_tag(rank, Collective::AllToAllV, count, call.type, request.id)});
   };
   add_stream(call.stream);
-  transfer_calls_.push_back({Collective::AllToAllV, std::max(call.sent, call.received) * element, id, "direct"});
+  record_all_to_all(request, std::max(call.sent, call.received) * element);
+  set_all_to_all(request);
   for (int distance = 1; distance < ranks; ++distance) {
-    THESEUS_TRY(add_split(true, (rank + distance) % ranks));
-    THESEUS_TRY(add_split(false, (rank + ranks - distance) % ranks));
+    add_split(true, (rank + distance) % ranks);
+    add_split(false, (rank + ranks - distance) % ranks);
   }
   if (const CheckedAllToAllV::Split& own = call.splits[static_cast<size_t>(rank)]; own.send_count > 0) {
     add_copy(recv + own.recv_offset * element, send + own.send_offset * element, own.send_count * element);
   }
-  return {};
+}
+
+// The built-in choice is named after what it did.
+void Batch::record_all_to_all(const AllToAllRequest& request, uint64_t bytes) {
+  const bool published = request.schedule != nullptr;
+  origin_ = published ? ScheduleOrigin::Context : ScheduleOrigin::BuiltIn;
+  transfer_calls_ = {{Collective::AllToAllV, bytes, request.id,
+                      published ? request.schedule->name : std::string(name_of(AllToAllAlgorithm::Direct))}};
+}
+
+void Batch::record_relay() {
+  if (origin_ == ScheduleOrigin::BuiltIn) transfer_calls_.front().schedule = name_of(AllToAllAlgorithm::Relay);
 }
 
 Status Batch::start() {
@@ -76,6 +84,11 @@ void Batch::finish(bool succeeded) {
   for (; next_request() != nullptr; pop_request()) telemetry.count_failure(next_request()->signature().collective);
   for (const CallRecord& call : transfer_calls_) {
     succeeded ? telemetry.count(call.collective, call.bytes) : telemetry.count_failure(call.collective);
+    if (call.collective != Collective::AllToAllV || call.bytes == 0) continue;
+    // No rank knows the total size, so each reports its own as if all had it.
+    telemetry.report_selection(call.collective, call.bytes * parts_.team.ranks,
+                               {hash_bytes(call.schedule.data(), call.schedule.size()), call.schedule, origin_},
+                               call.id);
   }
 }
 

@@ -5,11 +5,14 @@
 // in this order: add(), start(), advance() until Done or Failed, finish().
 #pragma once
 
+#include <functional>
 #include <vector>
 
 #include "runtime/calls/arguments.h"
 #include "runtime/executors/comm_parts.h"
 #include "runtime/executors/request.h"
+#include "runtime/plans/all_to_all_selector.h"
+#include "runtime/transfers/transfer_queues.h"
 
 namespace theseus {
 
@@ -19,8 +22,11 @@ class Batch {
 
   void add(Request request) { requests_.push_back(std::move(request)); }
   Status add(const PointToPointCall& call);
-  // `id`: the call's request id.
-  Status add(const CheckedAllToAllV& call, uint32_t id);
+  void add(const CheckedAllToAllV& call, const AllToAllRequest& request);
+  // Lets the sends and receives become a request if they form an all-to-all with those of all other ranks.
+  // `begin_request` gives it the id `next_request` and its algorithm.
+  using BeginRequest = std::function<Result<AllToAllRequest>()>;
+  virtual void allow_request(uint64_t /*next_request*/, const BeginRequest& /*begin_request*/) {}
   // The streams that the calls are queued on; none on the host.
   virtual std::vector<void*> streams() const { return {}; }
 
@@ -35,19 +41,11 @@ class Batch {
   void finish(bool succeeded);
 
  protected:
-  // A send to, or a receive from, another rank.
-  struct Transfer {
-    bool sends;
-    int peer;
-    void* data;
-    size_t bytes;
-    int channel;
-    SignatureTag tag;
-  };
-
   explicit Batch(const CommParts& parts) : parts_(parts) {}
 
-  virtual Status add_transfer(const Transfer& transfer) = 0;
+  virtual void add_transfer(const PeerTransfer& transfer) = 0;
+  // The transfers are those of this request. An executor that cannot relay runs them as they are.
+  virtual void set_all_to_all(const AllToAllRequest& /*request*/) {}
   // For data that this rank sends to itself.
   virtual void add_copy(void* to, const void* from, size_t bytes) = 0;
   virtual void add_stream(void* /*stream*/) {}
@@ -61,6 +59,12 @@ class Batch {
   void pop_request() { requests_[counted_++].lease.release(); }
   // The calls that the transfers and copies belong to.
   const std::vector<CallRecord>& transfer_calls() const { return transfer_calls_; }
+  // These calls are one uneven all-to-all of `bytes`, the larger of what this rank sends and receives.
+  void record_all_to_all(const AllToAllRequest& request, uint64_t bytes);
+  // Some of its traffic has been relayed.
+  void record_relay();
+  // For the sends and receives of a group.
+  uint64_t exchanged_bytes() const { return std::max(sent_bytes_, received_bytes_); }
   Advance fail(const Status& status) {
     status_ = status;
     return Advance::Failed;
@@ -73,6 +77,9 @@ class Batch {
   std::vector<Request> requests_;
   size_t counted_ = 0;
   std::vector<CallRecord> transfer_calls_;
+  uint64_t sent_bytes_ = 0;
+  uint64_t received_bytes_ = 0;
+  ScheduleOrigin origin_ = ScheduleOrigin::BuiltIn;  // of the schedule of an uneven all-to-all
   std::vector<PointToPointCall> to_self_;
   std::vector<PointToPointCall> from_self_;
   Status status_;

@@ -292,9 +292,8 @@ class CudaExecutor::CudaBatch final : public Batch {
  private:
   bool has_transfers() const { return !transfers_.empty() || !copies_.empty(); }
 
-  Status add_transfer(const Transfer& transfer) override {
+  void add_transfer(const PeerTransfer& transfer) override {
     transfers_.push_back({transfer.sends, transfer.peer, transfer.data, transfer.bytes, transfer.tag.signature});
-    return {};
   }
   void add_copy(void* to, const void* from, size_t bytes) override { copies_.push_back({to, from, bytes}); }
   void add_stream(void* stream) override {

@@ -1,16 +1,15 @@
 #include "runtime/executors/host_executor.h"
 
 #include <cstring>
-#include <list>
-#include <map>
 #include <optional>
 
 #include "base/env.h"
 #include "device/reduce.h"
 #include "executor/host/host_builder.h"
 #include "executor/host/shared_execution.h"
-#include "executor/host/transfer.h"
 #include "runtime/executors/device_driver.h"
+#include "runtime/transfers/all_to_all_run.h"
+#include "runtime/transfers/full_group.h"
 
 namespace theseus {
 namespace {
@@ -77,48 +76,32 @@ class CollectiveRun {
   uint64_t begun_ns_ = 0;              // 0: not traced
 };
 
-// The state of two things that advance side by side, neither of which has failed.
-Advance both(Advance one, Advance other) {
-  if (one == other) return one;
-  return one == Advance::Done ? other : other == Advance::Done ? one : Advance::Progressed;
-}
-
 class HostBatch final : public Batch {
  public:
-  HostBatch(const CommParts& parts, SharedExecution* shared) : Batch(parts), shared_(shared) {}
+  HostBatch(const CommParts& parts, SharedExecution* shared, GroupHistory& history)
+      : Batch(parts), shared_(shared), history_(history), queues_(Routes(parts.team, parts.team.links.get())) {}
+
+  void allow_request(uint64_t next_request, const BeginRequest& begin_request) override {
+    next_request_ = next_request;
+    begin_request_ = begin_request;
+  }
 
   Advance advance() override {
     const Advance collectives = advance_collectives();
     if (collectives == Advance::Failed) return collectives;
-    const Advance sends = advance_queues(sends_);
-    const Advance receives = advance_queues(receives_);
-    if (receives == Advance::Failed) return receives;
-    const Advance transfers = both(sends, receives);
-    if (transfers == Advance::Done && begun_ns_ != 0) trace_transfers();
-    return both(collectives, transfers);
+    const Advance transfers = transfers_done_ ? Advance::Done : advance_transfers();
+    return transfers == Advance::Failed ? transfers : both(collectives, transfers);
   }
 
   void list_awaited(Awaited& awaited) override {
     if (running_.has_value()) running_->list_awaited(awaited);
-    for (const auto& [peer, queue] : sends_) queue.front().list_awaited(awaited);
-    for (const auto& [peer, queue] : receives_) queue.front().list_awaited(awaited);
+    if (all_to_all_.has_value()) all_to_all_->list_awaited(awaited);
+    queues_.list_awaited(awaited);
   }
 
  private:
-  template <class Item>
-  using Queues = std::map<int, std::list<Item>>;  // by peer; none is empty
-
-  Status add_transfer(const Transfer& transfer) override {
-    Links& links = *parts().team.links;
-    const auto enqueue = [&](auto& queues, auto ports) -> Status {
-      if (!ports.ok()) return ports.status();
-      queues[transfer.peer].emplace_back(std::move(*ports), transfer.data, transfer.bytes, links.slot_bytes(),
-                                         transfer.tag);
-      return {};
-    };
-    return transfer.sends ? enqueue(sends_, links.send_ports(transfer.peer, transfer.channel))
-                          : enqueue(receives_, links.recv_ports(transfer.peer, transfer.channel));
-  }
+  void add_transfer(const PeerTransfer& transfer) override { transfers_.push_back(transfer); }
+  void set_all_to_all(const AllToAllRequest& request) override { request_ = request; }
 
   void add_copy(void* to, const void* from, size_t bytes) override {
     if (bytes > 0) std::memmove(to, from, bytes);
@@ -126,7 +109,20 @@ class HostBatch final : public Batch {
 
   Status begin() override {
     if (parts().telemetry.tracing()) begun_ns_ = now_ns();
+    if (begin_request_ && requests().empty() && FullGroup::is_full(parts().team, transfers_)) {
+      group_.emplace(parts().team, transfers_, next_request_, history_, queues_);
+    } else {
+      start_transfers(transfers_);
+    }
     return {};
+  }
+
+  void start_transfers(std::span<const PeerTransfer> transfers) {
+    if (request_.planner != nullptr) {
+      all_to_all_.emplace(parts().team, request_, transfers, queues_);
+    } else {
+      for (const PeerTransfer& transfer : transfers) queues_.add(transfer);
+    }
   }
 
   Advance advance_collectives() {
@@ -142,37 +138,60 @@ class HostBatch final : public Batch {
     return Advance::Done;
   }
 
-  template <class Item>
-  Advance advance_queues(Queues<Item>& queues) {
-    bool progressed = false;
-    for (auto entry = queues.begin(); entry != queues.end();) {
-      std::list<Item>& queue = entry->second;
-      const Advance state = queue.front().advance();
-      if constexpr (std::is_same_v<Item, RecvTransfer>) {  // a send cannot fail
-        if (state == Advance::Failed) return fail(queue.front().status());
-      }
-      progressed |= state != Advance::Blocked;
-      if (state != Advance::Done) {
-        ++entry;
-        continue;
-      }
-      queue.pop_front();
-      if (queue.empty()) entry = queues.erase(entry);
+  // The queues go first: the group and the all-to-all wait for what they deliver.
+  Advance advance_transfers() {
+    Advance state = queues_.advance();
+    if (state == Advance::Failed) return fail(queues_.status());
+    if (group_.has_value()) {
+      const Advance vote = advance_group(*group_);
+      return vote == Advance::Failed ? vote : both(state, vote);
     }
-    return queues.empty() ? Advance::Done : progressed ? Advance::Progressed : Advance::Blocked;
+    if (all_to_all_.has_value()) {
+      const Advance relays = all_to_all_->advance();
+      if (relays == Advance::Failed) return fail(all_to_all_->status());
+      state = both(state, relays);
+    }
+    if (state == Advance::Done) end_transfers();
+    return state;
   }
 
-  void trace_transfers() {
+  // Never Done: the queues may have new work.
+  Advance advance_group(FullGroup& group) {
+    if (const Advance state = group.advance(); state != Advance::Done) return state;
+    if (group.forms_all_to_all()) {
+      Result<AllToAllRequest> request = begin_request_();
+      if (!request.ok()) return fail(request.status());
+      request_ = std::move(*request);
+      record_all_to_all(request_, exchanged_bytes());
+      start_transfers(group.remainders(request_.id));
+    }
+    group_.reset();
+    return Advance::Progressed;
+  }
+
+  void end_transfers() {
+    transfers_done_ = true;
+    for (const PeerTransfer& transfer : transfers_) {
+      if (transfer.channel == kPointToPointChannel) history_.ledger.record(transfer.sends, transfer.peer);
+    }
+    if (all_to_all_.has_value() && all_to_all_->relayed()) record_relay();
+    if (begun_ns_ == 0) return;
     const uint64_t now = now_ns();
     for (const CallRecord& call : transfer_calls()) parts().telemetry.trace(call, begun_ns_, now);
-    begun_ns_ = 0;
   }
 
   SharedExecution* const shared_;
+  GroupHistory& history_;
   std::optional<CollectiveRun> running_;
-  Queues<SendTransfer> sends_;
-  Queues<RecvTransfer> receives_;
-  uint64_t begun_ns_ = 0;  // 0: the transfers are not traced, or have been
+  std::vector<PeerTransfer> transfers_;
+  TransferQueues queues_;
+  uint64_t next_request_ = 0;
+  BeginRequest begin_request_;      // empty: the transfers cannot become a request
+  std::optional<FullGroup> group_;  // while it is open whether they do
+  AllToAllRequest request_;
+  std::optional<AllToAllRun> all_to_all_;  // where messages may be relayed
+  bool transfers_done_ = false;
+  uint64_t begun_ns_ = 0;  // 0: the transfers are not traced
 };
 
 class NoPorts final : public PortSource {
@@ -196,7 +215,8 @@ class HostExecutor final : public Executor {
         check_buffer_(check_buffer),
         shared_(shared_execution_of(parts.team)),
         builder_(parts.team.rank, ports(), plans),
-        resources_(builder_, budget) {}
+        resources_(builder_, budget),
+        groups_{TransferLedger(parts.team.rank, parts.team.ranks)} {}
 
   bool synchronous() const override { return true; }
   Status check_buffer(const char* name, const void* pointer) const override { return check_buffer_(name, pointer); }
@@ -216,7 +236,7 @@ class HostExecutor final : public Executor {
     return {};
   }
 
-  std::unique_ptr<Batch> new_batch() override { return std::make_unique<HostBatch>(parts_, shared_.get()); }
+  std::unique_ptr<Batch> new_batch() override { return std::make_unique<HostBatch>(parts_, shared_.get(), groups_); }
   CollectiveCall barrier_call() override {
     return {.send = &barrier_byte_, .recv = &barrier_byte_, .count = 1, .type = DataType::Uint8};
   }
@@ -238,6 +258,7 @@ class HostExecutor final : public Executor {
   const std::unique_ptr<SharedExecution> shared_;
   HostBuilder builder_;
   ResourceTree resources_;
+  GroupHistory groups_;
   uint8_t barrier_byte_ = 0;
 };
 

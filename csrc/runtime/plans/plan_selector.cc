@@ -13,7 +13,8 @@ PlanSelector::PlanSelector(const Team& team, const Forced& forced, Adaptation* a
       adaptation_(adaptation),
       store_(store),
       resources_(resources),
-      telemetry_(telemetry) {}
+      telemetry_(telemetry),
+      all_to_all_(team, forced, adaptation) {}
 
 uint64_t PlanSelector::total_bytes(const CollectiveCall& call) const {
   const uint64_t bytes = static_cast<uint64_t>(call.count) * size_of(call.type);
@@ -43,6 +44,7 @@ PolicyRequest PlanSelector::policy_request(const CollectiveCall& call, RedOp op)
 
 void PlanSelector::invalidate() {
   cache_.clear();
+  all_to_all_.invalidate();
   store_.drop_removed(resources_);
   telemetry_.report_resources(resources_);
 }
@@ -141,6 +143,7 @@ Selection PlanSelector::describe(const CollectiveCall& call, const ResolvedOp& o
 }
 
 Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const {
+  if (call.collective == Collective::AllToAllV) return all_to_all_.explain(call.type, id);
   const Choice choice = choose_algorithm(call);
   Explanation explanation{choice.algorithm, choice.reason, {}};
   if (adaptation_ != nullptr) {

@@ -6,6 +6,7 @@
 #include "adapt/adaptation.h"
 #include "policy/choose.h"
 #include "runtime/calls/telemetry.h"
+#include "runtime/plans/all_to_all_selector.h"
 #include "runtime/plans/plan_store.h"
 #include "runtime/plans/selection_cache.h"
 
@@ -28,6 +29,7 @@ class PlanSelector {
   };
   // For a checked call with a count above 0, as request `id`. Builds or migrates the plan's resources.
   Result<Selected> select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  AllToAllSelector& all_to_all() { return all_to_all_; }
   // The context has changed: drops the cached selections and the removed schedules.
   void invalidate();
 
@@ -56,6 +58,7 @@ class PlanSelector {
   ResourceTree& resources_;
   Telemetry& telemetry_;
   SelectionCache cache_;
+  AllToAllSelector all_to_all_;
 };
 
 }  // namespace theseus

@@ -46,18 +46,9 @@ class Links final : public PortSource {
 
   Result<SendPort*> send_port(int peer, int rail, int channel) override;
   Result<RecvPort*> recv_port(int peer, int rail, int channel) override;
-  // One port for each rail to the peer.
-  Result<std::vector<SendPort*>> send_ports(int peer, int channel) {
-    return on_rails(&Links::send_port, peer, channel);
-  }
-  Result<std::vector<RecvPort*>> recv_ports(int peer, int channel) {
-    return on_rails(&Links::recv_port, peer, channel);
-  }
 
   // The connections to other hosts, which are the taker's from here on; null where there are none.
   std::unique_ptr<MultiRail> release_network() { return std::move(network_); }
-  // Rails that data to `peer` can be spread over.
-  int rails_to(int peer) const { return is_local(peer) ? 1 : topology_.rails; }
   bool is_local(int peer) const { return local_index_[peer] >= 0; }
   // Whether process_vm_readv works on every local peer (by trying it). Only if it does on all ranks may it be used.
   bool can_fetch() const;
@@ -106,16 +97,6 @@ class Links final : public PortSource {
   void close();
 
  private:
-  template <class End>
-  Result<std::vector<End*>> on_rails(Result<End*> (Links::*open)(int, int, int), int peer, int channel) {
-    std::vector<End*> ports;
-    for (int rail = 0; rail < rails_to(peer); ++rail) {
-      const Result<End*> port = (this->*open)(peer, rail, channel);
-      if (!port.ok()) return port.status();
-      ports.push_back(*port);
-    }
-    return ports;
-  }
   size_t largest_fetch() const;
   Status check_network() const;
   Links(int rank, const std::vector<Peer>& peers, const Topology& topology);

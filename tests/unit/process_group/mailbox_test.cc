@@ -43,12 +43,17 @@ class Pipe final : public SendPort, public RecvPort {
   Message message_;
 };
 
-struct Rank final : Mailbox::Transport {
+struct Rank final : Mailbox::Transport, PortSource {
   Rank(int rank, Pipe& out, Pipe& in) : other(1 - rank), out(out), in(in), mailbox(rank, 2, *this) {}
 
-  Result<std::vector<SendPort*>> send_ports(int /*peer*/) override { return std::vector<SendPort*>{&out}; }
-  Result<std::vector<RecvPort*>> recv_ports(int /*peer*/) override { return std::vector<RecvPort*>{&in}; }
-  size_t piece_bytes() const override { return kPiece; }
+  Result<SendPort*> send_port(int /*peer*/, int /*rail*/, int /*channel*/) override { return &out; }
+  Result<RecvPort*> recv_port(int /*peer*/, int /*rail*/, int /*channel*/) override { return &in; }
+  SendTransfer send(int peer, const void* data, size_t bytes, const SignatureTag& tag) override {
+    return {{this, peer, 0, 1, kPiece}, data, bytes, tag};
+  }
+  RecvTransfer receive(int peer, void* data, size_t bytes, const SignatureTag& tag) override {
+    return {{this, peer, 0, 1, kPiece}, data, bytes, tag};
+  }
 
   std::shared_ptr<Request> post(bool sends, int tag, std::vector<std::byte>& data) {
     Call call;

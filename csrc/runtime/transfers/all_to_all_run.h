@@ -1,0 +1,48 @@
+// An uneven all-to-all on the host whose large messages may be relayed.
+//
+// Small messages and those inside the host start at once. Meanwhile the ranks of the host give each other their counts,
+// from which each plans its part of the large ones (policy/balance/relay_planner.h). Every pair of ranks still
+// exchanges one direct message, an empty one if its bytes are relayed, so that calls that do not match are found there.
+#pragma once
+
+#include <vector>
+
+#include "executor/host/relay_execution.h"
+#include "runtime/plans/all_to_all_selector.h"
+#include "runtime/transfers/transfer_queues.h"
+
+namespace theseus {
+
+class AllToAllRun {
+ public:
+  // `transfers`: at most one send to and one receive from each other rank, on the collective channel, and both for
+  // every rank of this host. `request` has a planner. The caller advances `queues`, which outlive this.
+  AllToAllRun(const Team& team, AllToAllRequest request, std::span<const PeerTransfer> transfers,
+              TransferQueues& queues);
+
+  Advance advance();
+  // After Blocked: adds what it waits for, apart from the queues.
+  void list_awaited(Awaited& awaited) { relays_.list_awaited(awaited); }
+  const Status& status() const { return relays_.status().ok() ? status_ : relays_.status(); }
+
+  // Whether some of this host's traffic was relayed.
+  bool relayed() const { return relayed_; }
+
+ private:
+  // Where a rank of this host has its counts in `counts_`.
+  std::span<uint64_t> row_of(int rank);
+  Status start_large_messages();
+
+  const Team& team_;
+  const AllToAllRequest request_;
+  TransferQueues& queues_;
+  std::vector<uint64_t> counts_;                 // as RelayPlanner::plan takes them
+  std::vector<const RecvTransfer*> counts_due_;  // the rows that have not arrived
+  std::vector<PeerTransfer> large_;
+  RelayExecution relays_;
+  bool planned_ = false;
+  bool relayed_ = false;
+  Status status_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,142 @@
+"""Uneven all-to-all, and sends and receives, on processes that have their own NICs: exact results, and even loads."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from process.processes import Ranks
+from process.test_context import Log, environment, schedules_run, traces
+
+from theseus_py.errors import InvalidArgument
+
+Matrix = list[list[int]]
+LARGE = 60_000  # elements
+
+
+class Job:
+    """Ranks that run skew_bodies.serve."""
+
+    def __init__(self, ranks: Ranks, log: Log) -> None:
+        self.ranks, self.log = ranks, log
+        self.nics = [report["nics"][0] for report in ranks.wait_for("nics")]
+
+    def ask(self, do: str, **arguments: Any) -> list[dict[str, Any]]:
+        self.ranks.tell(do=do, **arguments)
+        return self.ranks.wait_for("done")
+
+    def loads(self, how: str, matrix: Matrix) -> tuple[list[float], ...]:
+        """Runs an exchange. Returns what each rank's NIC has sent, and received, in units of a LARGE message."""
+        reports = self.ask("exchange", how=how, matrix=matrix)
+        ends = (sum((Counter(dict(report[end])) for report in reports), Counter()) for end in ("sent", "received"))
+        return tuple([end[nic] / (4 * LARGE) for nic in self.nics] for end in ends)
+
+    def install(self, schedule: str = "auto") -> None:
+        self.ask("install", position=self.log.position, schedule=schedule)
+
+    def end(self) -> list[list[str]]:
+        """Returns the schedules of the uneven all-to-alls of each rank, after checking that their ids are equal."""
+        self.ranks.tell(do="end")
+        assert {each.wait_for_end() for each in self.ranks.all} == {0}
+        runs = [[bar for bar in schedules_run(trace) if bar[1] == "AllToAllV"] for trace in traces(self.log)]
+        assert len({tuple(request for request, _, _ in run) for run in runs}) == 1
+        return [[schedule for _, _, schedule in run] for run in runs]
+
+
+@contextlib.contextmanager
+def job_on(hosts: Sequence[int], folder: Path, **settings: str) -> Iterator[Job]:
+    def place(rank: int) -> dict[str, str]:
+        return {"THESEUS_HOST": f"host{hosts[rank]}", "THESEUS_NICS": f"127.0.{hosts[rank] + 1}.{rank + 1}"}
+
+    log = Log(folder)
+    with Ranks("skew_bodies.serve", len(hosts), place, {**environment(log), **settings}) as ranks:
+        yield Job(ranks, log)
+
+
+def about(*loads: float) -> Any:
+    return pytest.approx(loads, abs=0.05)  # message headers count too
+
+
+# Ranks 1 and 2 receive three times as much as their neighbours.
+HOT = [[LARGE, 3 * LARGE, 3 * LARGE, LARGE]] * 4
+EVEN = [[LARGE] * 4] * 4
+
+
+def transposed(matrix: Matrix) -> Matrix:
+    return [list(column) for column in zip(*matrix, strict=True)]
+
+
+def test_skew_is_measured_in_every_call_unless_a_policy_decides(tmp_path: Path) -> None:
+    # Without failover, so that a stalled process does not move bytes to another NIC.
+    with job_on([0, 0, 1, 1], tmp_path, THESEUS_FAILOVER="0") as job:
+        assert job.loads("call", HOT) == (about(4, 4, 4, 4), about(4, 4, 4, 4))
+        job.loads("call", EVEN)
+        assert job.loads("call", transposed(HOT)) == (about(4, 4, 4, 4), about(4, 4, 4, 4))
+        job.loads("call", [[1, 300, 300, 0]] * 4)
+        job.loads("one_group", HOT)
+        job.loads("one_group", [[1, 300, 300, 0]] * 4)  # too small to become a request
+
+        job.log.append(kind="attribute", name="skew")
+        job.log.append(kind="schedule", name="even", collective="AllToAllV", algorithm="direct", usable="skew < 1.4")
+        job.log.append(kind="schedule", name="hot", collective="AllToAllV", algorithm="relay", usable="skew >= 1.4")
+        job.install("even")
+        assert job.loads("call", HOT)[1] == about(2, 6, 6, 2)
+        assert job.loads("one_group", HOT)[1] == about(2, 6, 6, 2)
+        job.log.append(kind="update", name="skew", elements=[(0, 1.5)])
+        job.install("hot")
+        assert job.loads("call", HOT)[1] == about(4, 4, 4, 4)
+        assert job.end() == [["relay", "direct", "relay", "direct", "relay", "even", "even", "hot"]] * 4
+
+
+def test_a_slow_nic_gets_its_share_of_relays_and_of_sends(tmp_path: Path) -> None:
+    one_send = [[0, 0, 6 * LARGE, 0], [0] * 4, [0] * 4, [0] * 4]
+    with job_on([0, 0, 1, 1], tmp_path) as job:
+        job.log.append(kind="attribute", name="nic_ids", length=4)
+        job.log.append(kind="attribute", name="nic_health", length=4, initial=1)
+        job.log.append(kind="update", name="nic_ids", elements=list(enumerate(job.nics)))
+        for health, share in ((0.5, 1 / 3), (0.1, 0)):
+            job.log.append(kind="update", name="nic_health", elements=[(2, health)])
+            job.install()
+            # Failover may send some bytes again, so the slow NIC's share is checked loosely from above.
+            sent, received = job.loads("call", EVEN)
+            assert max(sent[2], received[2]) < 4 * share + 0.6
+            assert min(sent[3], received[3]) > 4 * (1 - share) - 0.6
+            # Its rank's neighbour is taken to need its own NIC too.
+            assert job.loads("without_empty_messages", one_send)[1][3] > 6 * (1 - 2 * share) - 0.6
+
+
+def test_groups_of_any_shape_deliver_and_only_matching_ones_become_requests(tmp_path: Path) -> None:
+    draw = random.Random(1)
+    hosts = [0, 1, 0, 2, 1, 0]
+
+    def matrix() -> Matrix:
+        counts = [[draw.choice([0, 5, 5000, draw.randrange(3 * LARGE)]) for _ in hosts] for _ in hosts]
+        counts[0][5], counts[2][1], counts[3][4] = 5, 0, 3 * LARGE
+        return counts
+
+    separate = ["without_empty_messages", "several_groups_against_one", "shifted_by_one_message"]
+    requests = ["call", "one_group", "late_rank"]
+    with job_on(hosts, tmp_path, THESEUS_SLOTS="2", THESEUS_SLOT_BYTES="8K") as job:
+        for first, second in zip(separate, requests, strict=True):
+            for how in (first, "one_group", second):
+                job.loads(how, matrix())
+        assert {len(schedules) for schedules in job.end()} == {6}
+
+
+def test_counts_that_do_not_match_are_an_error_on_every_rank(tmp_path: Path) -> None:
+    with job_on([0, 0, 1, 1], tmp_path) as job:
+        for how, sender, count in (("call", 0, LARGE + 1), ("call", 1, 3), ("call", 2, 3), ("one_group", 0, 3)):
+            expected = [list(row) for row in HOT]
+            expected[sender][3] = count
+            for report in job.ask("mismatch", matrix=HOT, expected=expected, how=how):
+                assert "mismatched calls" in report["error"]
+
+
+def test_a_schedule_needs_one_of_the_algorithms(tmp_path: Path) -> None:
+    with pytest.raises(InvalidArgument, match="AllToAllV needs one of the algorithms auto, direct, relay"):
+        Log(tmp_path).append(kind="schedule", name="typo", collective="AllToAllV", algorithm="relays")
