@@ -4,6 +4,8 @@ Hosts are network namespaces of this machine (`theseus testbed`), with four NICs
 job of its own that stays, on a testbed of its own; they take turns, in an order that changes. A slowdown is the median
 time over that of the same variant on healthy NICs. Beside it stands the floor: what no schedule could undercut. Results
 are compared with exact integers in every run.
+
+With --own-nics each rank has one NIC to itself, on 2 hosts of 4 ranks and then on 4 hosts of 2.
 """
 
 from __future__ import annotations
@@ -22,11 +24,13 @@ from benchmarks.healing.nic_caps import COLLECTIVES, FRACTIONS, HEALTHY, Scenari
 from benchmarks.healing.nic_job import JobError, NicJob
 from benchmarks.healing.nic_report import LABELS, Measured, bytes_table, draw, slowdown_table
 from benchmarks.healing.nic_training import STEPS, Plan, TrainingRuns
-from benchmarks.healing.nic_variants import ADAPTED, GIVEN, GLOO, Variant, known_variants, plan_for
+from benchmarks.healing.nic_variants import ADAPTED, GIVEN, GLOO, Variant, known_variants, plan_for, relaying_plan_for
 from theseus_py.testbed import Shape, missing, parse_rate
 
 QUICK_FRACTIONS = (1.0, 0.5, 0.1)
 TRAINING_FRACTIONS = (1.0, 0.1, 0.0)
+OWN_FRACTIONS = (1.0, 0.5, 0.1, 0.0)
+OWN_SHAPES = ((2, 4), (4, 2))  # hosts, and ranks and NICs of a host
 HEALTHY_TARGET = 95.0
 TRAINING_TARGET = 1.06
 # A run of this many times its healthy time is no longer waited for, and one of half of it is measured once.
@@ -39,6 +43,7 @@ def arguments() -> argparse.Namespace:
     made = parser(None)
     made.description = (__doc__ or "").split("\n")[0]
     made.add_argument("--ranks-per-host", type=int, default=1, metavar="L", help="ranks on each of the four hosts")
+    made.add_argument("--own-nics", action="store_true", help="each rank has a NIC of its own: 2 x 4 and 4 x 2 ranks")
     made.add_argument(
         "--bytes", type=parse_size, help="of a collective; 64M if not given, 32M for several ranks a host"
     )
@@ -53,7 +58,11 @@ def arguments() -> argparse.Namespace:
     made.add_argument("--training", action="store_true", help="instead, iterations of a DDP training run")
     given = made.parse_args()
     given.rounds = given.rounds or ((1 if given.training else 2) if given.quick else 5)
-    usual = (64 << 20) if given.ranks_per_host == 1 else (32 << 20)
+    if given.own_nics and (given.training or given.ranks_per_host != 1):
+        made.error("--own-nics sets the ranks of a host itself, and does not go with --training or --ranks-per-host")
+    if given.own_nics:
+        given.fractions, given.single = given.fractions or OWN_FRACTIONS, True
+    usual = (64 << 20) if given.ranks_per_host == 1 and not given.own_nics else (32 << 20)
     given.bytes = given.bytes or (16 << 20 if given.quick or given.training else usual)
     if not given.fractions:
         given.fractions = TRAINING_FRACTIONS if given.training else QUICK_FRACTIONS if given.quick else FRACTIONS
@@ -122,8 +131,11 @@ class Comparison:
             return None
         name = f"{scenario.name} {collective}"
         if (variant.name, scenario.name, collective) not in self._loaded:
-            shape, locals_ = self.measured.shape, self._given.ranks_per_host
-            job.load(name, plan_for(collective, self._given.bytes, shape, locals_, scenario.caps))
+            shape, size = self.measured.shape, self._given.bytes
+            if self._given.own_nics:
+                job.load(name, relaying_plan_for(collective, size, shape, scenario.caps))
+            else:
+                job.load(name, plan_for(collective, size, shape, self._given.ranks_per_host, scenario.caps))
             self._loaded.add((variant.name, scenario.name, collective))
             job.run(collective, self._given.bytes, name, self._limit(variant, collective))  # opens its connections
         return name
@@ -151,22 +163,23 @@ def results_of(measured: Measured, given: argparse.Namespace, chosen: list[Scena
     results = []
     shape = measured.shape
     assert shape.rate is not None
+    where = f"{shape.hosts} x {shape.nics}, " if given.own_nics else ""
     for collective in given.collectives:
         allowed = allowed_seconds(collective, given.bytes, shape.hosts, shape.nics, shape.rate)
         for name in names:
             seconds = measured.seconds(name, HEALTHY, collective)
             if seconds is not None and name != GLOO:
-                title = f"{LABELS[collective]}, healthy, {name}"
+                title = f"{where}{LABELS[collective]}, healthy, {name}"
                 results.append(Result(title, 100 * allowed / seconds, HEALTHY_TARGET, "% of the NICs", at_least=True))
     for name in (GIVEN, ADAPTED):
         for scenario in chosen:
             for collective in given.collectives:
-                target = scenario.target(collective)
+                target = scenario.target(collective, given.own_nics)
                 slowdown = measured.slowdown(name, scenario, collective)
                 if measured.stalled(name, scenario, collective):
                     slowdown = float("inf")
                 if target is not None and slowdown is not None:
-                    title = f"{LABELS[collective]}, {scenario.name}, {name}"
+                    title = f"{where}{LABELS[collective]}, {scenario.name}, {name}"
                     ratio = slowdown / measured.floor(scenario, collective)
                     results.append(Result(title, ratio, target, "x the floor"))
     return results
@@ -224,16 +237,34 @@ def progress(number: int, rounds: int) -> None:
     print(f"\rround {number + 1} of {rounds}", end="\n" * (number + 1 == rounds), file=sys.stderr, flush=True)
 
 
-def compare(given: argparse.Namespace, shape: Shape) -> int:
-    """Measures all variants and shows them; the exit status."""
+def compare(given: argparse.Namespace, shapes: list[Shape]) -> int:
+    """Measures all variants on each shape and shows them; the exit status."""
     machine = describe()
-    chosen = scenarios(given.fractions, more=not given.single)
-    setup = f"{shape.describe()}, {given.ranks_per_host} rank(s) a host, {format_size(given.bytes)}B of float32"
-    print(f"{in_words(machine)}; {setup}; medians of {given.rounds}")
+    setups, results, samples, failed = [], [], [], False
+    for shape in shapes:
+        ranks = "one rank a NIC" if given.own_nics else f"{given.ranks_per_host} rank(s) a host"
+        setups.append(f"{shape.describe()}, {ranks}, {format_size(given.bytes)}B of float32")
+        print(f"{in_words(machine)}; {setups[-1]}; medians of {given.rounds}")
+        chosen = scenarios(given.fractions, not given.single, shape.nics)
+        comparison, names = compare_on(given, shape, chosen)
+        results += results_of(comparison.measured, given, chosen, names)
+        samples += [
+            {"hosts": shape.hosts, "variant": key[0], "scenario": key[1], "collective": key[2], **asdict(run)}
+            for key, runs in comparison.measured.runs.items()
+            for run in runs
+        ]
+        failed |= bool(comparison.failed)
+    status = finish(given, machine, results, setup="; ".join(setups), samples=samples)
+    return 2 if failed else status
+
+
+def compare_on(given: argparse.Namespace, shape: Shape, chosen: list[Scenario]) -> tuple[Comparison, list[str]]:
+    """Measures all variants on one shape and prints their tables. Returns the measurements and the variants' names."""
+    ranks_per_host = shape.nics if given.own_nics else given.ranks_per_host
     with ExitStack() as stack:
         jobs: dict[str, tuple[Variant, NicJob]] = {}
         for variant in available(given):
-            job = variant.start(shape, given.bytes, given.ranks_per_host)
+            job = variant.start(shape, given.bytes, ranks_per_host, given.own_nics)
             jobs[variant.name] = (variant, stack.enter_context(job))
         comparison = Comparison(given, shape, jobs)
         comparison.warm()
@@ -251,13 +282,7 @@ def compare(given: argparse.Namespace, shape: Shape) -> int:
         print(f"{name} failed: {reason}")
     if given.png is not None:
         draw(given.png, measured, chosen, {name: variant.meaning for name, (variant, _) in jobs.items()})
-    samples = [
-        {"variant": key[0], "scenario": key[1], "collective": key[2], **asdict(run)}
-        for key, runs in measured.runs.items()
-        for run in runs
-    ]
-    status = finish(given, machine, results_of(measured, given, chosen, names), setup=setup, samples=samples)
-    return 2 if comparison.failed else status
+    return comparison, names
 
 
 def main() -> int:
@@ -269,8 +294,8 @@ def main() -> int:
         print("\n".join(lacking), file=sys.stderr)
         return 2
     try:
-        shape = Shape(4, 4, parse_rate(given.rate))
-        return train(given, shape) if given.training else compare(given, shape)
+        shapes = [Shape(*size, parse_rate(given.rate)) for size in (OWN_SHAPES if given.own_nics else [(4, 4)])]
+        return train(given, shapes[0]) if given.training else compare(given, shapes)
     except JobError as error:
         print(error, file=sys.stderr)
         return 2

@@ -40,9 +40,9 @@ class Scenario:
             return 1.0
         return self.caps[0].fraction if len(self.caps) == 1 else None
 
-    def target(self, collective: str) -> float | None:
+    def target(self, collective: str, own_nics: bool = False) -> float | None:
         """Returns how much above the floor an adapted collective may be; None where nothing was set."""
-        if self.single is None:
+        if self.single is None or (own_nics and self.caps):
             return 1.1
         return None if not self.caps or (collective == "all_reduce" and self.single > 0.5) else 1.05
 
@@ -50,14 +50,14 @@ class Scenario:
 HEALTHY = Scenario("healthy", ())
 
 
-def scenarios(fractions: Sequence[float], more: bool) -> list[Scenario]:
+def scenarios(fractions: Sequence[float], more: bool, nics: int = 4) -> list[Scenario]:
     """One NIC at each of `fractions`, the healthy first, and with `more` several slow ones. The slow NIC is not one of
     rank 0's host.
     """
     made = [HEALTHY]
     for fraction in fractions:
         if fraction < 1:
-            made.append(Scenario(f"1 NIC at {fraction:g}", (Cap(1, 2, fraction),)))
+            made.append(Scenario(f"1 NIC at {fraction:g}", (Cap(1, nics // 2, fraction),)))
     if more:
         for fraction in (0.1, 0.0):
             two_hosts = (Cap(1, 2, fraction), Cap(3, 1, fraction))

@@ -46,10 +46,10 @@ class Variant:
     settle_seconds: float = 0.0
     plans: bool = False
 
-    def start(self, shape: Shape, most_bytes: int, ranks_per_host: int) -> NicJob:
+    def start(self, shape: Shape, most_bytes: int, ranks_per_host: int, own_nics: bool = False) -> NicJob:
         """Starts a job that runs collectives. Raises JobError."""
         command = [sys.executable, str(_FOLDER / "nic_rank.py"), self.kind, str(most_bytes)]
-        return NicJob(self.name, shape, command, ranks_per_host, self.environment)
+        return NicJob(self.name, shape, command, ranks_per_host, self.environment, own_nics)
 
     def train(self, shape: Shape, gradient_bytes: int, compute: float) -> NicJob:
         """Starts a job that trains. Raises JobError."""
@@ -113,6 +113,17 @@ def _no_gloo() -> str | None:
     return None if importlib.util.find_spec("torch") else "torch is not installed"
 
 
+def relaying_plan_for(collective: str, size: int, shape: Shape, caps: Sequence[Cap]) -> bytes:
+    """Returns the plan file of a schedule made for these caps, where each NIC belongs to one rank."""
+    from resccl import Topology, _core
+    from theseus_py import healing
+
+    topology = Topology.uniform(shape.hosts, shape.nics).to_dict() | {"nics": list(range(shape.hosts * shape.nics))}
+    slow = ",".join(f"{cap.host * shape.nics + cap.nic:x}:{int(cap.fraction * 100)}" for cap in caps)
+    algorithm = f"multilevel:chunks={healing.chunks_for('AllReduce', size, 1)};slow={slow}"
+    return _core.compile_built_in(algorithm, _NAMES[collective], topology)
+
+
 def plan_for(collective: str, size: int, shape: Shape, ranks_per_host: int, caps: Sequence[Cap]) -> bytes:
     """Returns the plan file of a schedule made for these caps. Raises ValueError where there is none."""
     from resccl import Topology, _core
@@ -123,6 +134,4 @@ def plan_for(collective: str, size: int, shape: Shape, ranks_per_host: int, caps
     health = capacities(shape.hosts, shape.nics, caps)
     made = healing.plan_for(name, health, size, ranks_per_host=ranks_per_host)
     topology = Topology(tuple(rank // ranks_per_host for rank in range(ranks)), shape.nics)
-    # Not by resccl.built_in: a generated schedule has more steps than people may write.
-    algorithm = _core.built_in(made.algorithm, name, topology.to_dict(), 0)
-    return _core.compile(algorithm, topology.to_dict(), scheduling="per_connection")
+    return _core.compile_built_in(made.algorithm, name, topology.to_dict())

@@ -80,7 +80,7 @@ py::dict dict_of(const Algorithm& algorithm) {
 }
 
 Topology topology_of(const py::dict& dict) {
-  const Fields fields(dict, "topology", {"host_of_rank", "rails"});
+  const Fields fields(dict, "topology", {"host_of_rank", "rails", "nics"});
   Topology topology;
   topology.rails = fields.integer<int16_t>("rails", 1);
   if (topology.rails < 1) refuse("topology", "a host needs at least one rail");
@@ -88,6 +88,10 @@ Topology topology_of(const py::dict& dict) {
     topology.host_of_rank.push_back(integer<int32_t>(host, "topology", "host_of_rank"));
   }
   if (topology.host_of_rank.empty()) refuse("topology", "host_of_rank is empty");
+  for (const py::handle nic : fields.list("nics")) topology.nics.push_back(integer<int64_t>(nic, "topology", "nics"));
+  if (!topology.nics.empty() && topology.nics.size() != topology.host_of_rank.size() * topology.rails) {
+    refuse("topology", "nics needs one id for each rail of each rank");
+  }
   return topology;
 }
 

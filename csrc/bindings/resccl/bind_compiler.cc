@@ -53,6 +53,16 @@ py::dict built_in(const std::string& name, const std::string& collective, const 
   return dict_of(take(build(name, collective_of(collective), topology_of(topology), root)));
 }
 
+// As a rank of a job does it: only that rank's transfers are built, where the algorithm allows it.
+py::bytes compile_built_in(const std::string& name, const std::string& collective, const py::dict& topology_dict,
+                           int root, int rank) {
+  const Topology topology = topology_of(topology_dict);
+  const Algorithm algorithm = take(build(name, collective_of(collective), topology, root, rank));
+  CompileOptions options;
+  options.scheduling = Scheduling::PerConnection;
+  return serialize(take(compile(algorithm, topology, options, rank)));
+}
+
 py::bytes compile_algorithm(const py::dict& algorithm_dict, const py::dict& topology_dict,
                             const std::string& scheduling, const std::string& allocation, const std::string& loop,
                             bool fold, bool fuse, bool stagger, int rank) {
@@ -141,6 +151,8 @@ py::dict analyse(const py::dict& algorithm_dict, const py::dict& topology_dict, 
 void bind_compiler(py::module_& module) {
   module.def("built_in_names", &built_in_names);
   module.def("built_in", &built_in, py::arg("name"), py::arg("collective"), py::arg("topology"), py::arg("root") = 0);
+  module.def("compile_built_in", &compile_built_in, py::arg("name"), py::arg("collective"), py::arg("topology"),
+             py::arg("root") = 0, py::arg("rank") = kAllRanks);
   module.def("compile", &compile_algorithm, py::arg("algorithm"), py::arg("topology"), py::kw_only(),
              py::arg("scheduling") = "hpds", py::arg("allocation") = "state_based", py::arg("loop") = "micro_batches",
              py::arg("fold") = true, py::arg("fuse") = false, py::arg("stagger") = false, py::arg("rank") = kAllRanks);
