@@ -94,6 +94,7 @@ Status Links::open_network(const CommId& communicator, std::shared_ptr<Departure
   describe_rails(rails);
   Result<MultiRailOptions> options = MultiRailOptions::of_this_process(slot_bytes_, kMaxSlots);
   if (!options.ok()) return options.status();
+  options->own_rails = topology_.rails;
   options->departures = std::move(departures);
   Result<std::unique_ptr<NetBackend>> backend =
       TcpBackend::open(communicator, rank_, static_cast<int>(peers_.size()), std::move(nics));

@@ -13,6 +13,8 @@ constexpr uint64_t kAssessPerPortNs = 20'000;
 // A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms), and for
 // several times what the other paths need for one piece.
 constexpr uint64_t kStandstillNs = 50'000'000;
+// A path that has no like to compare with may wait behind the queues of all connections that share its two NICs.
+constexpr uint64_t kLoneStandstillNs = 250'000'000;
 constexpr double kPieceBytes = 64 << 10;
 constexpr double kStandstillFactor = 4;
 // A path offloads a slow one only with a rate this recent: a plan may have left an idle rail out for a reason.
@@ -27,12 +29,6 @@ constexpr uint64_t kMinTrialBackoffNs = 250'000'000;
 constexpr uint64_t kMaxTrialBackoffNs = 4'000'000'000;
 // An avoided path that was not needed for this long is restored without a trial: its measurements are stale.
 constexpr uint64_t kStaleNs = 3'000'000'000;
-
-uint64_t standstill_limit_ns(double best_other_rate) {
-  if (best_other_rate <= 0) return kStandstillNs;
-  const double piece_ns = kStandstillFactor * kPieceBytes * 1e9 / best_other_rate;
-  return std::max(kStandstillNs, static_cast<uint64_t>(std::min(piece_ns, 1e10)));
-}
 
 void set_avoided(RailSendPort& port, bool avoided) {
   port.pause(avoided);
@@ -54,6 +50,7 @@ void RailFailover::add(RailSendPort* port, int rails) {
   const Route& own = port->route();
   std::vector<Path>& paths = peers_[own.peer].paths;
   paths.resize(static_cast<size_t>(rails));
+  for (int rail = own_rails_; rail < rails; ++rail) paths[static_cast<size_t>(rail)].backup = true;
   Path& path = paths[static_cast<size_t>(own.rail)];
   path.ports.push_back(port);
   ++ports_;
@@ -88,10 +85,17 @@ void RailFailover::progress(uint64_t now) {
   }
 }
 
+uint64_t RailFailover::standstill_limit_ns(const Path& path, double best_other_rate) const {
+  if (path.backup || own_rails_ == 1) return kLoneStandstillNs;
+  if (best_other_rate <= 0) return kStandstillNs;
+  const double piece_ns = kStandstillFactor * kPieceBytes * 1e9 / best_other_rate;
+  return std::max(kStandstillNs, static_cast<uint64_t>(std::min(piece_ns, 1e10)));
+}
+
 double RailFailover::best_other_rate(const Peer& peer, const Path& path) {
   double best = 0;
   for (const Path& other : peer.paths) {
-    if (&other != &path) best = std::max(best, other.health.rate());
+    if (&other != &path && !other.backup && !path.backup) best = std::max(best, other.health.rate());
   }
   return best;
 }
@@ -146,7 +150,7 @@ void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
     return;
   }
   const double best = best_other_rate(peer, path);
-  const uint64_t limit = standstill_limit_ns(best);
+  const uint64_t limit = standstill_limit_ns(path, best);
   const bool stands_still = path.health.standstill_ns(now) > limit;
   if (path.health.state() == State::Bad) {
     // While all paths were avoided, this one may have been given messages of the others.

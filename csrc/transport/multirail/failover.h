@@ -6,6 +6,8 @@
 // - A path that stands still for more than a few round trips while another moves, or that is far slower, is avoided:
 //   its ports send nothing new, and all that has not arrived goes out again over the other paths' spare connections.
 // - A path that is somewhat slower has its waiting messages taken by idle paths.
+// - A backup rail is another rank's NIC, whose rate says nothing about this rank's. It serves only when a path stands
+//   still for much longer than congestion explains.
 // - An avoided path is restored when it has drained and a trial message passes it fast enough, or after seconds in
 //   which nothing was to be sent over it.
 //
@@ -28,7 +30,9 @@ namespace theseus {
 class RailFailover {
  public:
   using RouteTo = std::function<Result<Route>(int peer, int rail)>;
-  RailFailover(const RailContext& context, RouteTo route_to) : context_(context), route_to_(std::move(route_to)) {}
+  // The rails from `own_rails` on are backups.
+  RailFailover(const RailContext& context, int own_rails, RouteTo route_to)
+      : context_(context), own_rails_(own_rails), route_to_(std::move(route_to)) {}
 
   // The ports must still exist.
   ~RailFailover();
@@ -77,6 +81,7 @@ class RailFailover {
     Probe probe;
     Trial trial;
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
+    bool backup = false;
 
     bool can_resend() const { return spare != nullptr && spare->alive(); }
   };
@@ -99,12 +104,14 @@ class RailFailover {
   SpareSender* choose_spare(Peer& peer, const Path& path, bool only_idle, uint64_t now);
   bool idle(size_t rail) const;
   bool busy(const Peer& peer) const;
+  uint64_t standstill_limit_ns(const Path& path, double best_other_rate) const;
   static double best_other_rate(const Peer& peer, const Path& path);
   static double worst_good_rate(const Peer& peer, const Path& path);
   static bool heard_elsewhere(const Peer& peer, const Path& path, uint64_t now);
   static bool has_other(const Peer& peer, const Path& path);
 
   const RailContext& context_;
+  const int own_rails_;
   const RouteTo route_to_;
   std::map<int, Peer> peers_;
   size_t ports_ = 0;

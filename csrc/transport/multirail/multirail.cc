@@ -56,7 +56,7 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       failover_enabled_(options.failover),
       background_loop_(options.background),
       egress_(options.egress),
-      failover_(context_, [this](int peer, int rail) { return route_to(peer, rail, 0); }),
+      failover_(context_, options.own_rails, [this](int peer, int rail) { return route_to(peer, rail, 0); }),
       failover_receiver_(context_,
                          [this](int peer, int rail, int channel) { return open_recv_port(peer, rail, channel); }),
       departures_(context_, std::move(options.departures)),

@@ -6,6 +6,7 @@
 #pragma once
 
 #include <deque>
+#include <limits>
 #include <memory>
 #include <string>
 #include <unordered_map>
@@ -30,6 +31,7 @@ struct MultiRailOptions {
   size_t slot_bytes = 0;  // the longest message
   int slots = 0;          // messages that a sender can commit before its receiver takes any
   bool failover = true;
+  int own_rails = std::numeric_limits<int>::max();  // the rails after these are backups
   Clock clock = now_ns;
   Pacing* pacing = nullptr;                          // null: no virtual NICs
   EventLoop* background = nullptr;                   // the thread that makes progress between requests; null: none does
