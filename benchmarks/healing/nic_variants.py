@@ -116,11 +116,10 @@ def _no_gloo() -> str | None:
 def relaying_plan_for(collective: str, size: int, shape: Shape, caps: Sequence[Cap]) -> bytes:
     """Returns the plan file of a schedule made for these caps, where each NIC belongs to one rank."""
     from resccl import Topology, _core
-    from theseus_py import healing
+    from theseus_py.healing.plan import multilevel_for
 
     topology = Topology.uniform(shape.hosts, shape.nics).to_dict() | {"nics": list(range(shape.hosts * shape.nics))}
-    slow = ",".join(f"{cap.host * shape.nics + cap.nic:x}:{int(cap.fraction * 100)}" for cap in caps)
-    algorithm = f"multilevel:chunks={healing.chunks_for('AllReduce', size, 1)};slow={slow}"
+    algorithm = multilevel_for(size, [(cap.host * shape.nics + cap.nic, int(cap.fraction * 100)) for cap in caps])
     return _core.compile_built_in(algorithm, _NAMES[collective], topology)
 
 

@@ -27,6 +27,7 @@ _WORTH_A_WEAK_NIC = 0.12
 _WORTH_THE_PROGRAM = 0.01
 # The target message size. Messages may be up to four times larger, and are then sent in slot-sized pieces.
 _CHUNK_BYTES = 128 << 10
+_SMALLEST_CHUNK_BYTES = 32 << 10
 # Hosts * hosts * rails; quotas of larger clusters follow from weights.
 LARGEST_TABLE = 4096
 _FEWEST_CHUNKS = 64
@@ -156,6 +157,15 @@ def chunks_for(collective: Collective, size: int, ranks: int) -> int:
     blocks = 1 if collective in _OWNED else ranks
     wanted = min(max(size // _CHUNK_BYTES, _FEWEST_CHUNKS), _MAX_CHUNKS)
     return max(1, wanted // blocks)
+
+
+def multilevel_for(size: int, percents: Iterable[tuple[int, int]]) -> str:
+    """Returns the algorithm for `size` bytes that any communicator can take around slow NICs, given as pairs of a NIC's
+    id and the percentage of its speed that is left (csrc/compiler/algorithms/multilevel/arguments.h).
+    """
+    chunks = chunks_for("AllReduce", size, 1)
+    finest = max(chunks, min(size // _SMALLEST_CHUNK_BYTES, 4 * chunks))
+    return f"multilevel:chunks={chunks};finest={finest};slow=" + ",".join(f"{nic:x}:{left}" for nic, left in percents)
 
 
 def predicted_time(collective: Collective, algorithm: str, health: Health) -> float:

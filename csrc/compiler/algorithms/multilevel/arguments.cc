@@ -31,7 +31,7 @@ Status read_slow(std::string_view list, std::map<NicId, int>& slow) {
     int percent = 0;
     if (!read_number(take_until(rest, ':'), nic, 16) || !read_number(rest, percent) || percent < 0 || percent > 99 ||
         !slow.emplace(nic, percent).second) {
-      return invalid_field(entry, "each NIC once, with a percentage below 100, e.g. 9f03c2a1d4e5b677:50");
+      return invalid_field(entry, "each NIC once, with a percentage below 100, e.g. c2a1d4e5b677:50");
     }
   }
   return {};
@@ -45,12 +45,12 @@ Result<MultilevelArguments> parse_multilevel(std::string_view text) {
     const std::string_view field = take_until(text, ';');
     std::string_view value = field;
     const std::string_view name = take_until(value, '=');
+    int& number = name == "chunks" ? arguments.chunks : arguments.finest;
     if (name == "slow") {
       THESEUS_TRY(read_slow(value, arguments.slow));
-    } else if (name != "chunks") {
-      return invalid_field(field, "chunks=... or slow=...");
-    } else if (!read_number(value, arguments.chunks) || arguments.chunks < 1 ||
-               arguments.chunks > MultilevelArguments::kMaxChunks) {
+    } else if (name != "chunks" && name != "finest") {
+      return invalid_field(field, "chunks=..., finest=... or slow=...");
+    } else if (!read_number(value, number) || number < 1 || number > MultilevelArguments::kMaxChunks) {
       return invalid_field(field, "a number from 1 to " + std::to_string(MultilevelArguments::kMaxChunks));
     }
   }

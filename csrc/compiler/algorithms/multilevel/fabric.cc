@@ -11,13 +11,16 @@ namespace {
 // A weak NIC is left out, as its last message would end long after all others and its speed may be overestimated;
 // unless it has a large part of what its host has left.
 constexpr double kWeakSpeed = 0.2;
-constexpr double kDispensablePart = 0.12;
+constexpr double kDispensablePart = 0.05;
 // A dead or left-out lane is still used where a pair of hosts has no other.
 constexpr double kMinLaneSpeed = 1e-3;
 constexpr double kLeftOutCost = 1e6;
 constexpr double kNoLaneCost = std::numeric_limits<double>::infinity();
 // Between lanes that the busier host finds about equal, the other host decides.
 constexpr double kTieBreak = 1.0 / 64;
+// The connections of a NIC get equal parts of it, so they end together only if they carry equal loads. This weight
+// spreads each pair of hosts over all lanes.
+constexpr double kPairWeight = 0.5;
 
 std::vector<NicId> nics_of(const Topology& topology, int rank) {
   std::vector<NicId> nics;
@@ -90,7 +93,10 @@ void Fabric::add_lanes(Host& host, double worst_loss, const std::map<NicId, int>
   for (int lane = 0; lane < lanes_; ++lane) {
     const double speed = speeds[lane];
     const bool left_out = speed_of(host.nics[lane], slow) < kWeakSpeed && speed < kDispensablePart * (total - speed);
-    if (lane < own_lanes_) slowest_ = std::min(slowest_, speed);
+    if (lane < own_lanes_) {
+      slowest_ = std::min(slowest_, speed);
+      host.even &= host.loss == 0 && speed == speeds[0];
+    }
     lane_.push_back({.speed = speed, .cost = speed == 0 ? kNoLaneCost : left_out ? kLeftOutCost : 1 / speed});
     if (!left_out && (lane < own_lanes_ || host.loss > 0)) host.capacity += speed;
   }
@@ -107,32 +113,41 @@ int Fabric::gateway(int host, int lane, int preferred) const {
 
 // List scheduling. A lane's backlog acts as its price, so that traffic between healthy hosts
 // moves to the lanes that a host with a slow NIC cannot use.
-int Fabric::route(int from, int to) {
+int Fabric::route(int from, int to, bool reduced) {
+  ++messages_;
+  Pair& pair = pairs_[int64_t{from} * hosts() + to];
+  if (takes_turns(from, to)) return (pair.messages++ + from + to) % own_lanes_;
+  pair.costs.resize(lanes_);
   Lane* const source = &lane_[static_cast<size_t>(from) * lanes_];
   Lane* const target = &lane_[static_cast<size_t>(to) * lanes_];
+  const size_t kind = reduced ? 1 : 0;
+  const auto cost_of = [&](int lane) { return std::max(source[lane].cost, target[lane].cost); };
   int best = 0;
   double soonest = std::numeric_limits<double>::infinity();
   const int lanes = hosts_[from].loss + hosts_[to].loss > 0 ? lanes_ : own_lanes_;
   for (int lane = 0; lane < lanes; ++lane) {
-    const double out = source[lane].out + source[lane].cost, in = target[lane].in + target[lane].cost;
-    const double end = std::max(out, in) + kTieBreak * (out + in);
+    const double out = source[lane].out[kind] + source[lane].cost, in = target[lane].in[kind] + target[lane].cost;
+    const double end = std::max(out, in) + kTieBreak * (out + in) + kPairWeight * (pair.costs[lane] + cost_of(lane));
     if (end < soonest) {
       soonest = end;
       best = lane;
     }
   }
-  source[best].out += source[best].cost;
-  target[best].in += target[best].cost;
-  ++messages_;
+  source[best].out[kind] += source[best].cost;
+  target[best].in[kind] += target[best].cost;
+  pair.costs[best] += cost_of(best);
   return best;
 }
 
 double Fabric::time_over_even_split() const {
-  double time = 0;
+  if (messages_ == 0) return 1;
+  const double even = static_cast<double>(messages_) / hosts() / own_lanes_;
+  double time = even;  // of the lanes that take turns, too
   for (const Lane& lane : lane_) {
-    if (lane.speed > 0) time = std::max(time, std::max(lane.out, lane.in) / lane.cost / lane.speed);
+    const double busier = std::max(lane.out[0] + lane.out[1], lane.in[0] + lane.in[1]);
+    if (lane.speed > 0) time = std::max(time, busier / lane.cost / lane.speed);
   }
-  return messages_ == 0 ? 1 : time * slowest_ * hosts() * own_lanes_ / static_cast<double>(messages_);
+  return time * slowest_ / even;
 }
 
 }  // namespace theseus

@@ -9,8 +9,10 @@
 // host with a slow NIC take a backup lane, and only as many as spread the loss evenly over all of the host's NICs.
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <map>
+#include <unordered_map>
 #include <vector>
 
 #include "schedule/topology.h"
@@ -37,8 +39,16 @@ class Fabric {
   // which keeps a rank's connections few.
   int gateway(int host, int lane, int preferred = -1) const;
 
-  // Books one message on the lane where it ends soonest at both hosts, and returns that lane.
-  int route(int from, int to);
+  // Lets the lanes between two healthy hosts take turns, so that other hosts need not work them out. That balances them
+  // well only if each pair has many messages, and leaves no lanes free for a host with a slow NIC.
+  void take_turns() { in_turns_ = true; }
+  // Books one message and returns its lane. Messages that are `reduced` on arrival come early in a plan and the others
+  // late, so each kind is balanced by itself.
+  int route(int from, int to, bool reduced);
+  // The same for a message whose lane the caller does not need, as it is between two other hosts.
+  void count(int from, int to, bool reduced) {
+    takes_turns(from, to) ? (void)++messages_ : (void)route(from, to, reduced);
+  }
   // The time of all booked messages, over what they would take spread evenly over all lanes whatever their speed.
   double time_over_even_split() const;
 
@@ -49,14 +59,20 @@ class Fabric {
     std::vector<NicId> nics;  // by lane
     double loss = 0;          // of its own lanes, in healthy NICs
     double capacity = 0;
+    bool even = true;  // its own lanes are healthy and equally fast
   };
   // Times count messages at the speed of a healthy NIC.
   struct Lane {
     double speed = 1;
-    double cost = 1;  // of one message, as route() weighs it
-    double out = 0;   // sums of costs
-    double in = 0;
+    double cost = 1;                 // of one message, as route() weighs it
+    std::array<double, 2> out = {};  // sums of costs, by `reduced`
+    std::array<double, 2> in = {};
   };
+  struct Pair {
+    int messages = 0;
+    std::vector<double> costs;  // by lane
+  };
+  bool takes_turns(int from, int to) const { return in_turns_ && hosts_[from].even && hosts_[to].even; }
   const std::vector<int>& group_of(const Host& host, int lane) const;
   void choose_nics(Host& host, const Topology& topology, const std::map<NicId, int>& slow) const;
   void add_lanes(Host& host, double worst_loss, const std::map<NicId, int>& slow);
@@ -66,9 +82,11 @@ class Fabric {
   int lanes_ = 0;      // with the backup lanes, which come last
   std::vector<Host> hosts_;
   std::vector<int> host_of_;
-  std::vector<Lane> lane_;  // [host * lanes_ + lane]
-  double slowest_ = 1;      // of all NICs and lanes
+  std::vector<Lane> lane_;                   // [host * lanes_ + lane]
+  std::unordered_map<int64_t, Pair> pairs_;  // by from * hosts() + to
+  double slowest_ = 1;                       // of all NICs and lanes
   int64_t messages_ = 0;
+  bool in_turns_ = false;
 };
 
 }  // namespace theseus

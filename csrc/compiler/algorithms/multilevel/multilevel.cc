@@ -11,6 +11,10 @@ namespace theseus {
 namespace {
 
 constexpr int kMaxDefaultChunks = 512;
+// With fewer, the lag between two phases is shorter than the time that a few messages take.
+constexpr int kChunksOfAConnection = 16;
+// Every rank routes all messages of a plan up to this size, in each direction. That takes some 20 ns for each.
+constexpr int64_t kMaxBalancedMessages = 1 << 19;
 constexpr int64_t kMaxKeptTransfers = 1 << 24;
 constexpr int kMaxRanksOfAHost = 252;
 // A plan around slow NICs has to be predicted to take at most this part of an even split's time.
@@ -116,7 +120,7 @@ class MultilevelBuilder {
 
   // One message between two hosts, from gateway to gateway. `src` and `dst` are their own gateways if they can be.
   Transfer cross(int from, int to, int chunk, int32_t step, TransferOp op, int src = -1, int dst = -1) {
-    const int lane = fabric_.route(from, to);
+    const int lane = fabric_.route(from, to, op == TransferOp::Reduce);
     const Transfer transfer{
         fabric_.gateway(from, lane, src), fabric_.gateway(to, lane, dst), step, chunk, op, fabric_.rail_of(lane)};
     add(transfer);
@@ -132,7 +136,7 @@ class MultilevelBuilder {
     }
     for (const HostTree::Edge& edge : tree.edges()) {
       if (!keeps(edge.child) && !keeps(edge.parent)) {
-        fabric_.route(edge.child, edge.parent);
+        fabric_.count(edge.child, edge.parent, true);
         continue;
       }
       const int due = tick + edge.level * lag_of(tree);
@@ -158,7 +162,7 @@ class MultilevelBuilder {
     to_locals(root, chunk, tick);
     for (auto edge = tree.edges().rbegin(); edge != tree.edges().rend(); ++edge) {
       if (!keeps(edge->child) && !keeps(edge->parent)) {
-        fabric_.route(edge->parent, edge->child);
+        fabric_.count(edge->parent, edge->child, false);
         continue;
       }
       const int due = tick + (tree.levels() - edge->level) * lag_of(tree);
@@ -176,6 +180,7 @@ class MultilevelBuilder {
   void exchange(int src, int dst, int chunk, int tick) {
     const int from = fabric_.host_of(src), to = fabric_.host_of(dst);
     if (from == to) return add({src, dst, step_at(tick, 0), chunk, TransferOp::Copy, 0});
+    if (!keeps(from) && !keeps(to)) return fabric_.count(from, to, false);
     const Transfer message = cross(from, to, chunk, step_at(tick, 0), TransferOp::Copy, src, dst);
     add({src, message.src, step_at(tick - kLeadTicks, 0), chunk, TransferOp::Copy, 0});
     add({message.dst, dst, step_at(tick, kToLocalsStep), chunk, TransferOp::Copy, 0});
@@ -193,6 +198,14 @@ class MultilevelBuilder {
 int64_t blocks_of(Collective collective, int ranks) {
   if (collective == Collective::AllReduce || collective == Collective::Broadcast) return 1;
   return collective == Collective::AllToAll ? int64_t{ranks} * ranks : ranks;
+}
+
+int chunks_for(const MultilevelArguments& arguments, const Fabric& fabric, int ranks) {
+  const int chunks = arguments.chunks != 0
+                         ? arguments.chunks
+                         : std::min(kMaxDefaultChunks, 2 * std::max(ranks, fabric.hosts() * fabric.lanes()));
+  const int connections = std::min(fabric.hosts(), HostTree::kMaxFanOut) * fabric.lanes();
+  return std::max(chunks, std::min(arguments.finest, kChunksOfAConnection * connections));
 }
 
 Status check_multilevel_size(const Fabric& fabric, Collective collective, int ranks, int pieces, int rank) {
@@ -215,12 +228,12 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   if (!parsed.ok()) return parsed.status();
   Fabric fabric(topology, parsed->slow);
   const auto ranks = static_cast<int>(topology.host_of_rank.size());
-  const int chunks = parsed->chunks != 0
-                         ? parsed->chunks
-                         : std::min(kMaxDefaultChunks, 2 * std::max(ranks, fabric.hosts() * fabric.lanes()));
+  const int chunks = chunks_for(*parsed, fabric, ranks);
   const int pieces = blocks_of(collective, ranks) == 1 ? chunks : std::max(1, chunks / ranks);
   THESEUS_TRY(check_multilevel_size(fabric, collective, ranks, pieces, rank));
 
+  const int crossings = collective == Collective::AllToAll ? 1 : fabric.hosts();  // of one chunk
+  if (blocks_of(collective, ranks) * pieces * crossings > kMaxBalancedMessages) fabric.take_turns();
   MultilevelBuilder builder(fabric, ranks, rank);
   switch (collective) {
     case Collective::AllReduce: builder.all_reduce(pieces); break;
