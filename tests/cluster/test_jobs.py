@@ -122,6 +122,26 @@ def test_a_rank_whose_own_nic_dies_fails_over_to_its_neighbours() -> None:
         assert done == [f"done {turn}" for turn in range(12)]
 
 
+@pytest.mark.parametrize("source_routing", [True, False])
+def test_ranks_warn_if_traffic_leaves_by_another_nic(source_routing: bool) -> None:
+    """The ring has one connection from eth1 of each host to eth0 of the other."""
+    remove_rules = "import pyroute2\nfor table in (100, 101): pyroute2.IPRoute().rule('del', table=table)"
+    with Testbed(hosts=2, nics=2, rate="1gbit") as bed:
+        for host in range(0 if source_routing else 2):
+            assert bed.start(host, python(remove_rules)).wait(30) == 0
+        lines: list[str] = []
+        bed.launch(
+            python(ALL_REDUCE.replace("TURNS", "1")),
+            ranks_per_host=2,
+            own_nics=True,
+            environment={"THESEUS_AGENT": "off", "THESEUS_ALGO": "ring"},
+            on_line=lambda rank, line: lines.append(line),
+        ).wait(120)
+    warnings = [line for line in lines if "leaves this host by" in line]
+    assert len(warnings) == (0 if source_routing else 2)
+    assert all("from eth1" in line and "by eth0" in line and "ip rule add" in line for line in warnings)
+
+
 def test_a_flow_between_rails_uses_the_nics_of_its_two_addresses(bed: Testbed) -> None:
     receive = "import socket; c = socket.create_server(('', 7000)).accept()[0]\nwhile c.recv(1 << 20): pass"
     send = f"""

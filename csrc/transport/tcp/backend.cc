@@ -2,12 +2,15 @@
 
 #include <sys/eventfd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <climits>
 #include <map>
 #include <mutex>
 #include <tuple>
 
+#include "base/notice.h"
+#include "net/routing.h"
 #include "transport/tcp/recv_connection.h"
 #include "transport/tcp/send_connection.h"
 
@@ -96,6 +99,18 @@ Address TcpBackend::local_address(int rail, const Address& remote) const {
   return {};
 }
 
+// An address may also be on an interface that carries no traffic, such as lo, so only another rail's interface counts.
+void TcpBackend::warn_if_misrouted(int rail, const Address& local, const Address& remote) const {
+  static std::atomic<bool> warned{false};
+  if (nics_.size() < 2 || local.is_loopback() || warned.load()) return;
+  const std::string& own = nics_[static_cast<size_t>(rail)].name;
+  const std::string egress = egress_interface(local, remote);
+  if (egress == own || std::ranges::count(nics_, egress, &Nic::name) == 0 || warned.exchange(true)) return;
+  warn_user("traffic from " + own + " to " + remote.ip_string() + " leaves this host by " + egress +
+            ", so the NICs are loaded unevenly: give each NIC a routing table of its own (ip rule add from " +
+            local.ip_string() + " table N)");
+}
+
 Result<std::string> TcpBackend::describe_path(const Route& route) const {
   const Result<Address> remote = Address::decode(route.address);
   if (!remote.ok()) return remote.status();
@@ -113,6 +128,8 @@ Result<std::unique_ptr<MemoryRegion>> TcpBackend::register_memory(void* /*data*/
 
 std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t buffer_bytes, double timeout_seconds) {
   const Address remote = Address::decode(route.address).value();  // describe_path() has accepted it
+  const Address local = local_address(route.rail, remote);
+  warn_if_misrouted(route.rail, local, remote);
   const Hello hello{.communicator = communicator_,
                     .purpose = Purpose::Data,
                     .source = rank_,
@@ -120,8 +137,7 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
                     .rail = route.rail,
                     .channel = route.channel};
   return std::make_unique<TcpSendConnection>(
-      route, TcpConnector(route, local_address(route.rail, remote), remote, hello, timeout_seconds,
-                          static_cast<int>(buffer_bytes)));
+      route, TcpConnector(route, local, remote, hello, timeout_seconds, static_cast<int>(buffer_bytes)));
 }
 
 uint64_t TcpBackend::arrivals() const { return inbox_->arrivals(); }

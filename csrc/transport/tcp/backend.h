@@ -38,6 +38,7 @@ class TcpBackend final : public NetBackend {
   TcpBackend(ProcessServer& server, const CommId& communicator, int rank, std::vector<Nic> nics);
   // Of the rail's NIC, in the family of `remote`; invalid if it has none.
   Address local_address(int rail, const Address& remote) const;
+  void warn_if_misrouted(int rail, const Address& local, const Address& remote) const;
 
   ProcessServer& server_;
   const CommId communicator_;

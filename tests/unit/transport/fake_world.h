@@ -101,8 +101,8 @@ class FakeWorld {
  public:
   static constexpr double kRate = 25e6;
 
-  // Communicators take turns on rails through `egress`.
-  explicit FakeWorld(int rails, int communicators = 1, Egress* egress = nullptr, bool failover = true)
+  // Communicators take turns on rails through `egress`. The last `backups` rails are backups.
+  explicit FakeWorld(int rails, int communicators = 1, Egress* egress = nullptr, bool failover = true, int backups = 0)
       : network(rails, kRate) {
     for (int communicator = 0; communicator < communicators; ++communicator) {
       std::vector<std::unique_ptr<NetBackend>> backends;
@@ -116,6 +116,7 @@ class FakeWorld {
       const MultiRailOptions options{.slot_bytes = CheckedStream::kSlotBytes,
                                      .slots = 8,
                                      .failover = failover,
+                                     .own_rails = rails - backups,
                                      .clock = FakeNetwork::now,
                                      .egress = egress};
       for (int rank = 0; rank < 2; ++rank) {

@@ -70,6 +70,23 @@ TEST(MultiRail, FailsOverWhileTheOtherRailsAreIdle) {
   EXPECT_TRUE(avoided(0));
 }
 
+TEST(MultiRail, UsesABackupForADeadRailButNotForAPause) {
+  FakeWorld world(2, 1, nullptr, true, /*backups=*/1);
+  world.stream(0, 0).total = 1;
+  world.finish();
+  const uint64_t before = resent(0);
+  world.queue(100);
+  world.network.set_rate(0, 0);
+  world.run_for(150);
+  world.network.set_rate(0, FakeWorld::kRate);
+  world.finish();
+  EXPECT_EQ(resent(0), before);
+  world.network.set_rate(0, 0);
+  world.queue(100);
+  world.finish();
+  EXPECT_TRUE(avoided(0));
+}
+
 TEST(MultiRail, FailsOverFromConnectionsThatWereReset) {
   FakeWorld world(3);
   world.open_all();

@@ -1,0 +1,14 @@
+// Asks the kernel how it routes a connection.
+#pragma once
+
+#include <string>
+
+#include "net/address.h"
+
+namespace theseus {
+
+// The interface by which packets from `source` to `destination` leave. Binding a socket to a NIC's address does not
+// decide that. Empty if there is no route, or the kernel does not say.
+std::string egress_interface(const Address& source, const Address& destination);
+
+}  // namespace theseus
