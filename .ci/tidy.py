@@ -21,6 +21,8 @@ FIRST_RELEASE = "66eb53f"
 ADAPTER = ROOT / "csrc" / "bindings" / "c10d" / "module.cc"
 # Folders whose files do not compile as one unit.
 NOT_UNITY = re.compile(r"csrc/(base|bindings|device|rdma)/")
+# The static analyzer's budget for one function. With the default, 225,000, it takes nine tenths of the whole time.
+MAX_NODES = 30_000
 
 
 def new_files() -> list[Path]:
@@ -80,6 +82,7 @@ def main(build: Path) -> int:
     tidy = [f"{sysconfig.get_path('scripts')}/clang-tidy", "--quiet", "--warnings-as-errors=*"]
     tidy += [f"--config-file={ROOT / '.clang-tidy'}"]
     tidy += ["--header-filter=(csrc|tests)/", f"--line-filter={lines}", "--extra-arg=-Wno-unknown-warning-option"]
+    tidy += [f"--extra-arg={word}" for word in ("-Xclang", "-analyzer-config", "-Xclang", f"max-nodes={MAX_NODES}")]
     # The c10d adapter is no part of the CMake build.
     adapter = Extension(ROOT / "csrc", Extension.installed(ROOT / "theseus_py").torch)
 
