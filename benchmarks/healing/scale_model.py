@@ -23,9 +23,9 @@ def simulated_time(algorithm: dict[str, Any], ranks_per_host: int, nic_of: NDArr
     egress, ingress = (np.array([network.add_link(float(speed)) for speed in speeds]) for _ in range(2))
     source, target, rails = remote[:, 0], remote[:, 1], remote[:, 5]
     paths = np.stack([egress[nic_of[source, rails]], ingress[nic_of[target, rails]]], axis=1)
-    flows = network.add_flows(paths, 1.0).tolist()
     last_on: dict[tuple[int, int, int], int] = {}
     arrivals: dict[tuple[int, int], list[int]] = {}
+    flows = network.add_flows(paths, 1.0).tolist()
     for flow, (src, dst, _, chunk, _, rail) in zip(flows, remote.tolist(), strict=True):
         if (src, dst, rail) in last_on:
             network.add_dependency(last_on[src, dst, rail], flow)

@@ -111,13 +111,22 @@ int Fabric::gateway(int host, int lane, int preferred) const {
   return std::ranges::binary_search(group, preferred) ? preferred : group[rail_of(lane) % group.size()];
 }
 
+float* Fabric::pair_costs(int from, int to) {
+  std::vector<int>& places = hosts_[from].pairs;
+  if (places.empty()) places.assign(hosts_.size(), -1);
+  if (places[to] < 0) {
+    places[to] = static_cast<int>(pair_costs_.size());
+    pair_costs_.resize(pair_costs_.size() + lanes_);
+  }
+  return &pair_costs_[places[to]];
+}
+
 // List scheduling. A lane's backlog acts as its price, so that traffic between healthy hosts
 // moves to the lanes that a host with a slow NIC cannot use.
 int Fabric::route(int from, int to, bool reduced) {
   ++messages_;
-  Pair& pair = pairs_[int64_t{from} * hosts() + to];
-  if (takes_turns(from, to)) return (pair.messages++ + from + to) % own_lanes_;
-  pair.costs.resize(lanes_);
+  float* const pair = pair_costs(from, to);
+  if (takes_turns(from, to)) return (static_cast<int>(pair[0]++) + from + to) % own_lanes_;
   Lane* const source = &lane_[static_cast<size_t>(from) * lanes_];
   Lane* const target = &lane_[static_cast<size_t>(to) * lanes_];
   const size_t kind = reduced ? 1 : 0;
@@ -127,7 +136,7 @@ int Fabric::route(int from, int to, bool reduced) {
   const int lanes = hosts_[from].loss + hosts_[to].loss > 0 ? lanes_ : own_lanes_;
   for (int lane = 0; lane < lanes; ++lane) {
     const double out = source[lane].out[kind] + source[lane].cost, in = target[lane].in[kind] + target[lane].cost;
-    const double end = std::max(out, in) + kTieBreak * (out + in) + kPairWeight * (pair.costs[lane] + cost_of(lane));
+    const double end = std::max(out, in) + kTieBreak * (out + in) + kPairWeight * (pair[lane] + cost_of(lane));
     if (end < soonest) {
       soonest = end;
       best = lane;
@@ -135,7 +144,7 @@ int Fabric::route(int from, int to, bool reduced) {
   }
   source[best].out[kind] += source[best].cost;
   target[best].in[kind] += target[best].cost;
-  pair.costs[best] += cost_of(best);
+  pair[best] += static_cast<float>(cost_of(best));
   return best;
 }
 

@@ -12,7 +12,6 @@
 #include <array>
 #include <cstdint>
 #include <map>
-#include <unordered_map>
 #include <vector>
 
 #include "schedule/topology.h"
@@ -58,6 +57,7 @@ class Fabric {
     std::vector<std::vector<int>> groups;
     std::vector<NicId> nics;  // by lane
     double loss = 0;          // of its own lanes, in healthy NICs
+    std::vector<int> pairs;   // by receiving host: the place in pair_costs_, or -1. Empty until the host sends
     double capacity = 0;
     bool even = true;  // its own lanes are healthy and equally fast
   };
@@ -68,12 +68,9 @@ class Fabric {
     std::array<double, 2> out = {};  // sums of costs, by `reduced`
     std::array<double, 2> in = {};
   };
-  struct Pair {
-    int messages = 0;
-    std::vector<double> costs;  // by lane
-  };
   bool takes_turns(int from, int to) const { return in_turns_ && hosts_[from].even && hosts_[to].even; }
   const std::vector<int>& group_of(const Host& host, int lane) const;
+  float* pair_costs(int from, int to);
   void choose_nics(Host& host, const Topology& topology, const std::map<NicId, int>& slow) const;
   void add_lanes(Host& host, double worst_loss, const std::map<NicId, int>& slow);
 
@@ -82,9 +79,9 @@ class Fabric {
   int lanes_ = 0;      // with the backup lanes, which come last
   std::vector<Host> hosts_;
   std::vector<int> host_of_;
-  std::vector<Lane> lane_;                   // [host * lanes_ + lane]
-  std::unordered_map<int64_t, Pair> pairs_;  // by from * hosts() + to
-  double slowest_ = 1;                       // of all NICs and lanes
+  std::vector<Lane> lane_;         // [host * lanes_ + lane]
+  std::vector<float> pair_costs_;  // of the messages between two hosts, by lane; or only their number
+  double slowest_ = 1;             // of all NICs and lanes
   int64_t messages_ = 0;
   bool in_turns_ = false;
 };

@@ -13,7 +13,7 @@ namespace {
 constexpr int kMaxDefaultChunks = 512;
 // With fewer, the lag between two phases is shorter than the time that a few messages take.
 constexpr int kChunksOfAConnection = 16;
-// Every rank routes all messages of a plan up to this size, in each direction. That takes some 20 ns for each.
+// Every rank routes all messages of a plan up to this size, in each direction.
 constexpr int64_t kMaxBalancedMessages = 1 << 19;
 constexpr int64_t kMaxKeptTransfers = 1 << 24;
 constexpr int kMaxRanksOfAHost = 252;

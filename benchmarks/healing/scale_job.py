@@ -1,0 +1,51 @@
+"""The real job of cluster_scale.py: one rank and one agent on each of many virtual hosts, and a NIC that gets slow."""
+
+from __future__ import annotations
+
+import time
+from statistics import median
+
+from benchmarks.harness import Result, format_time
+from benchmarks.healing.nic_caps import Cap
+from benchmarks.healing.nic_job import JobError, NicJob
+from benchmarks.healing.nic_variants import ADAPTED, known_variants
+from theseus_py.testbed import Shape
+
+__all__ = ["JobError", "heal"]
+
+# Slow enough that a few cores can move what all NICs carry.
+_RATE = 50e6
+_NICS = 2
+_BYTES = 4 << 20
+_SLOW = Cap(1, 1, 0.1)
+_RUNS = 3
+_HEALING_SECONDS = 120.0
+# Failover alone leaves the slow host one of its two NICs, which doubles the time.
+_TARGET = 1.5
+
+
+def heal(hosts: int) -> list[Result]:
+    """Runs AllReduces before and after the cap, and checks every sum. Raises JobError."""
+    shape = Shape(hosts, _NICS, _RATE)
+    variant = next(each for each in known_variants() if each.name == ADAPTED)
+    with variant.start(shape, _BYTES, 1) as job:
+        job.run("all_reduce", _BYTES)  # opens the connections
+        healthy = _median_seconds(job)
+        job.cap([_SLOW])
+        capped = time.monotonic()
+        while not (schedule := job.explain("all_reduce", _BYTES)).startswith("heal."):
+            if time.monotonic() > capped + _HEALING_SECONDS:
+                raise JobError(f"{hosts} hosts still run {schedule} {_HEALING_SECONDS:g} s after the cap")
+            job.run("all_reduce", _BYTES)
+        switched = time.monotonic() - capped
+        job.run("all_reduce", _BYTES)
+        healed = _median_seconds(job)
+    print(
+        f"emulated, {shape.describe()}: AllReduce takes {format_time(healthy)} healthy and {format_time(healed)} with "
+        f"{schedule}, which was in use {format_time(switched)} after the cap\n"
+    )
+    return [Result(f"{hosts} virtual hosts: healed, emulated", healed / healthy, _TARGET, "x healthy")]
+
+
+def _median_seconds(job: NicJob) -> float:
+    return median(job.run("all_reduce", _BYTES).seconds for _ in range(_RUNS))
