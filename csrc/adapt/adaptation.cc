@@ -10,6 +10,7 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "context/agreement_tree.h"
+#include "resource/family.h"
 
 namespace theseus {
 namespace {
@@ -74,10 +75,10 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
     own->mailboxes_ = std::move(*opened);
   }
   if (settings::job_log().empty()) {
-    own->membership_ =
-        Membership::start(communicator, rank, peers, topology, [raw = own->links_.get()](int to, std::string bytes) {
-          raw->send(to, AgreementLinks::Kind::Member, std::move(bytes));
-        });
+    own->membership_ = Membership::start(communicator, rank, peers, topology, own->neighbours_,
+                                         [raw = own->links_.get()](int to, std::string bytes) {
+                                           raw->send(to, AgreementLinks::Kind::Member, std::move(bytes));
+                                         });
   }
   own->boundary_ns_ = now_ns();
   own->after_step(own->machine_->reach(1));
@@ -87,9 +88,11 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
 Offer Adaptation::offer() {
   schedules_->learn_awaited();
   Offer offer;
-  offer.log_id = JobLog::instance().id();
-  offer.position = JobLog::instance().position();
-  offer.loaded = schedules_->loaded();
+  Schedules::Held held = schedules_->held();
+  offered_ = held.progress.segment;
+  offer.log_id = offered_.log_id;
+  offer.position = held.progress.position;
+  offer.loaded = std::move(held.loaded);
   offer.next_k = next_k_;
   offer.time_us = wall_clock_us();
   state_.log_id = offer.log_id;
@@ -97,19 +100,21 @@ Offer Adaptation::offer() {
   return offer;
 }
 
+// Ranks that offered from different segments mean different schedules by one bit. The candidate's position then lies
+// before the later segment, or the digests differ, so the candidate is rejected.
 Confirmation Adaptation::decode(const Offer& candidate) {
   Confirmation confirmation;
   Result<Snapshot> snapshot = JobLog::instance().snapshot(candidate.position, candidate.loaded);
-  confirmation.acceptable = snapshot.ok() && candidate.position >= state_.installed;
-  if (snapshot.ok()) {
-    for (const Schedule& schedule : snapshot->schedules) {
-      confirmation.acceptable &= schedules_->find(schedule.id) != nullptr;
-    }
-    confirmation.lowest_digest = confirmation.highest_digest = snapshot->digest;
-    candidates_.push_back(std::move(*snapshot));
-    if (candidates_.size() > kMaxCandidates) candidates_.pop_front();
+  std::optional<LoadedSchedules> pinned;
+  if (snapshot.ok() && snapshot->segment() == offered_) pinned = schedules_->pin(*snapshot);
+  confirmation.acceptable = pinned.has_value();
+  if (!pinned.has_value()) {
+    confirmation.held_back_by = rank_;
+    return confirmation;
   }
-  if (!confirmation.acceptable) confirmation.held_back_by = rank_;
+  confirmation.lowest_digest = confirmation.highest_digest = snapshot->digest;
+  candidates_.push_back({std::move(*snapshot), std::move(*pinned)});
+  if (candidates_.size() > kMaxCandidates) candidates_.pop_front();
   return confirmation;
 }
 
@@ -276,26 +281,49 @@ bool Adaptation::install(const Decision& decision) {
 
 void Adaptation::install_candidate(const Decision& decision) {
   // A rejected candidate may precede the decided one.
-  while (!candidates_.empty() && candidates_.front().digest != decision.digest) candidates_.pop_front();
+  while (!candidates_.empty() && candidates_.front().snapshot.digest != decision.digest) candidates_.pop_front();
   if (candidates_.empty()) {
     broken_ = Status::internal("a context that was agreed on is gone");
     return;
   }
-  Snapshot next = std::move(candidates_.front());
+  Candidate next = std::move(candidates_.front());
   candidates_.pop_front();
-  // All ranks could run the installed schedules, so one that is missing from the next snapshot was removed.
-  for (const Schedule& schedule : installed_.schedules) {
-    const bool stays = std::any_of(next.schedules.begin(), next.schedules.end(),
-                                   [&](const Schedule& other) { return other.id == schedule.id; });
-    if (!stays) schedules_->drop(schedule.id);
+  if (next.snapshot.segment() == installed_.segment()) {
+    // All ranks could run the installed schedules, so one that is missing from the next snapshot was removed.
+    for (const Schedule& schedule : installed_.schedules) {
+      if (!next.schedules.contains(schedule.id)) schedules_->drop(installed_.segment(), schedule.id);
+    }
+  } else {
+    first_number_ += static_cast<uint32_t>(installed_.replaces.size());
+    selector_ = nullptr;
+    if (next.snapshot.log_id != installed_.log_id) hooks_ = {};  // attribute ids last only as long as the log
   }
-  installed_ = std::move(next);
+  installed_ = std::move(next.snapshot);
+  installed_schedules_ = std::move(next.schedules);
   state_.installed = installed_.position;
   ++state_.epoch;
 }
 
+SelectedSchedule Adaptation::select(const PolicyRequest& request, uint64_t id) {
+  SelectedSchedule selected = selector_->select(request, id);
+  if (selected.schedule >= 0) selected.schedule += static_cast<int32_t>(first_number_);
+  return selected;
+}
+
+std::shared_ptr<const LoadedSchedule> Adaptation::schedule(uint32_t number) const {
+  const auto found = installed_schedules_.find(number - first_number_);
+  return found == installed_schedules_.end() ? nullptr : found->second;
+}
+
+uint32_t Adaptation::oldest_replaced(uint32_t number) const {
+  return first_number_ + family_of(installed_.replaces, number - first_number_);
+}
+
 std::vector<ScheduleVerdict> Adaptation::explain(const PolicyRequest& request, uint64_t id) {
-  return selector_ == nullptr ? std::vector<ScheduleVerdict>{} : selector_->explain(request, id);
+  if (selector_ == nullptr) return {};
+  std::vector<ScheduleVerdict> verdicts = selector_->explain(request, id);
+  for (ScheduleVerdict& verdict : verdicts) verdict.schedule += first_number_;
+  return verdicts;
 }
 
 Status Adaptation::finish(const std::function<Status()>& pause) {

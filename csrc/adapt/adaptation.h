@@ -45,12 +45,14 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   // polls, and ends the wait by failing.
   Result<Arrival> arrive(uint64_t request, const std::function<Status()>& pause);
   bool has_schedules(Collective collective) const { return selector_ != nullptr && !selector_->empty(collective); }
-  SelectedSchedule select(const PolicyRequest& request, uint64_t id) { return selector_->select(request, id); }
+  // Schedules are known by numbers that are equal on all ranks and, unlike their ids, never reused.
+  SelectedSchedule select(const PolicyRequest& request, uint64_t id);
   std::vector<ScheduleVerdict> explain(const PolicyRequest& request, uint64_t id);
-  std::shared_ptr<const LoadedSchedule> schedule(uint32_t id) const { return schedules_->find(id); }
   const Snapshot& installed() const { return installed_; }
-  // Snapshot::replaces of the installed context.
-  const std::vector<int32_t>& replaces() const { return installed_.replaces; }
+  // Null unless it is installed.
+  std::shared_ptr<const LoadedSchedule> schedule(uint32_t number) const;
+  // The schedule at the root of an installed one's chain of replacements.
+  uint32_t oldest_replaced(uint32_t number) const;
   // Waits until no peer can need this rank for an agreement that has started here.
   Status finish(const std::function<Status()>& pause);
 
@@ -103,9 +105,14 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   mutable std::mutex mutex_;  // guards machine_, broken_, candidates_ and state_
   std::condition_variable decided_;
   std::unique_ptr<Agreement> machine_;
-  Status broken_;                    // a peer has violated the protocol
-  std::deque<Snapshot> candidates_;  // from decode(), for decisions that are not installed yet
+  Status broken_;  // a peer has violated the protocol
+  struct Candidate {
+    Snapshot snapshot;
+    LoadedSchedules schedules;
+  };
+  std::deque<Candidate> candidates_;  // from decode(), for decisions that are not installed yet
   ContextState state_;
+  LogSegment offered_;
   uint32_t next_k_ = 100;
   uint64_t begun_ns_ = 0;  // when this rank joined the current agreement; 0: it has not
   uint64_t decided_count_ = 0;
@@ -114,6 +121,8 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   // Under the communicator's lock.
   uint64_t next_event_ = 1;
   Snapshot installed_;
+  LoadedSchedules installed_schedules_;
+  uint32_t first_number_ = 0;  // of the installed segment's schedule 0
   Hooks hooks_;
   std::unique_ptr<Selector> selector_;
   uint64_t boundary_ = 1;  // the request before which the last agreement was installed

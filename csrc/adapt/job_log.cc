@@ -82,37 +82,50 @@ void JobLog::poll() {
   }
 }
 
-void JobLog::open_reader() {
+// Returns whether another segment has begun.
+bool JobLog::open_reader() {
   if (file_.empty()) {
     const uint64_t generation = AgentClient::instance().log_generation();
-    if (generation == generation_) return;
-    reader_ = AgentClient::instance().open_log();
-    if (reader_ != nullptr) generation_ = generation;
-  } else if (log_ == nullptr) {
-    Result<std::unique_ptr<SharedLogReader>> opened = SharedLogReader::open(file_);
-    if (opened.ok()) {
-      reader_ = std::move(*opened);
-    } else if (problem_.empty()) {  // reported once: the log may still appear, and is retried
-      problem_ = opened.status().message();
-      warn_of_setting("THESEUS_JOB_LOG=" + file_ + ": " + problem_ +
-                      "; until it can be read, schedules stay as built in");
-    }
-  } else {
-    return;
+    if (generation == generation_) return false;
+    std::unique_ptr<SharedLogReader> reader = AgentClient::instance().open_log();
+    if (reader == nullptr) return false;
+    generation_ = generation;
+    return follow(std::move(reader));
   }
-  if (reader_ == nullptr) return;
-  if (log_ == nullptr) log_ = std::make_unique<ContextLog>(reader_->log_id());
+  if (log_ != nullptr) return false;
+  Result<std::unique_ptr<SharedLogReader>> opened = SharedLogReader::open(file_);
+  if (opened.ok()) return follow(std::move(*opened));
+  if (problem_.empty()) {  // reported once: the log may still appear, and is retried
+    problem_ = opened.status().message();
+    warn_of_setting("THESEUS_JOB_LOG=" + file_ + ": " + problem_ +
+                    "; until it can be read, schedules stay as built in");
+  }
+  return false;
+}
+
+bool JobLog::follow(std::unique_ptr<SharedLogReader> reader) {
+  const LogSegment segment{reader->log_id(), reader->first()};
+  const bool same_log = log_ != nullptr && log_->id() == segment.log_id;
+  // A restarted agent may pass through a segment that this process has left.
+  if (same_log && segment.first < log_->segment().first) return false;
+  const bool begins = log_ == nullptr || log_->segment() != segment;
   problem_.clear();
-  if (reader_->log_id() != log_->id()) {
-    problem_ = "the agents have begun a new log, and ranks keep the old one";
+  reader_ = std::move(reader);
+  if (begins && same_log && segment.first < log_->position()) {
+    problem_ = "the agents have compacted a log that lacks records which the ranks have read";
     reader_ = nullptr;
+  } else if (begins) {
+    log_ = std::make_unique<ContextLog>(segment.log_id, segment.first);
+    hashes_.clear();
+    verdicts_.clear();
   }
   tell_agent();
+  return begins;
 }
 
 Status JobLog::take(const std::string& bytes) {
   const uint64_t hash = hash_bytes(bytes.data(), bytes.size());
-  if (const uint64_t index = reader_->position() - 1; index < hashes_.size()) {
+  if (const uint64_t index = reader_->position() - reader_->first() - 1; index < hashes_.size()) {
     return hash == hashes_[index] ? Status() : Status::usage("it was rewritten with different records");
   }
   Result<Record> record = decode_record(bytes);
@@ -121,31 +134,19 @@ Status JobLog::take(const std::string& bytes) {
   return {};
 }
 
-// Returns whether any record was read.
-bool JobLog::read_some() {
-  open_reader();
-  if (reader_ == nullptr || reader_->count() == reader_->position()) return false;
-  const uint64_t before = log_->position();
-  std::string bytes;
-  while (reader_ != nullptr) {
-    Result<bool> next = reader_->next(bytes);
-    if (next.ok() && !*next) break;
-    if (const Status status = next.ok() ? take(bytes) : next.status(); !status.ok()) {
-      // This process would interpret later records differently from others, so it keeps what it has.
-      problem_ =
-          "the job's log cannot be read beyond record " + std::to_string(log_->position()) + ": " + status.message();
-      THESEUS_WARN("%s; the context stays as it is", problem_.c_str());
-      reader_ = nullptr;
-    }
+Status JobLog::read_records() {
+  for (std::string bytes;;) {
+    const Result<bool> next = reader_->next(bytes);
+    if (!next.ok() || !*next) return next.status();
+    THESEUS_TRY(take(bytes));
   }
-  tell_agent();
-  return log_->position() > before;
 }
 
 void JobLog::update_nic_health() {
   const Attribute* health = log_->find_attribute(kHealthAttribute);
   const Attribute* ids = log_->find_attribute(kNicIdsAttribute);
-  if (health != nullptr && ids != nullptr) nic_health_ = std::make_shared<const NicHealth>(health->values, ids->values);
+  nic_health_ = health == nullptr || ids == nullptr ? std::make_shared<const NicHealth>()
+                                                    : std::make_shared<const NicHealth>(health->values, ids->values);
 }
 
 std::shared_ptr<const NicHealth> JobLog::nic_health() const {
@@ -153,8 +154,26 @@ std::shared_ptr<const NicHealth> JobLog::nic_health() const {
   return nic_health_;
 }
 
-void JobLog::note_verdict(uint32_t schedule, int ranks, const std::string& refusal) {
+// Returns whether the log has changed. A new segment is read under the same lock that begins it, so no agreement sees a
+// part of the records that restate the old one.
+bool JobLog::read_some() {
+  const bool begun = open_reader();
+  if (reader_ == nullptr || reader_->count() == reader_->position()) return begun;
+  const uint64_t before = log_->position();
+  if (const Status status = read_records(); !status.ok()) {
+    // This process would interpret later records differently from others, so it keeps what it has.
+    problem_ =
+        "the job's log cannot be read beyond record " + std::to_string(log_->position()) + ": " + status.message();
+    THESEUS_WARN("%s; the context stays as it is", problem_.c_str());
+    reader_ = nullptr;
+  }
+  tell_agent();
+  return begun || log_->position() > before;
+}
+
+void JobLog::note_verdict(const LogSegment& segment, uint32_t schedule, int ranks, const std::string& refusal) {
   const std::lock_guard lock(mutex_);
+  if (log_ == nullptr || log_->segment() != segment) return;
   // Among communicators of one size, one that can run the schedule wins.
   std::string& kept = verdicts_.try_emplace({schedule, ranks}, refusal.substr(0, kLongestRefusal)).first->second;
   if (refusal.empty()) kept.clear();
@@ -172,15 +191,10 @@ void JobLog::tell_agent() const {
   AgentClient::instance().set_standing(out.take());
 }
 
-uint64_t JobLog::id() const {
-  const std::lock_guard lock(mutex_);
-  return log_ == nullptr ? 0 : log_->id();
-}
-
-uint64_t JobLog::position() const {
+JobLog::Progress JobLog::progress() const {
   asked_.store(true, std::memory_order_relaxed);
   const std::lock_guard lock(mutex_);
-  return log_ == nullptr ? 0 : log_->position();
+  return log_ == nullptr ? Progress{} : Progress{log_->segment(), log_->position()};
 }
 
 Result<Snapshot> JobLog::snapshot(uint64_t position, const ScheduleSet& loaded) const {
@@ -189,12 +203,12 @@ Result<Snapshot> JobLog::snapshot(uint64_t position, const ScheduleSet& loaded) 
   return log_->snapshot(position, loaded);
 }
 
-std::vector<Schedule> JobLog::schedules_from(uint32_t first) const {
+JobLog::NewSchedules JobLog::schedules_from(const LogSegment& segment, uint32_t first) const {
   const std::lock_guard lock(mutex_);
-  std::vector<Schedule> found;
-  if (log_ == nullptr) return found;
-  for (uint32_t id = first; id < log_->schedules(); ++id) {
-    if (const Schedule* schedule = log_->schedule(id); schedule != nullptr) found.push_back(*schedule);
+  if (log_ == nullptr) return {};
+  NewSchedules found{{log_->segment(), log_->position()}, {}, log_->schedules()};
+  for (uint32_t id = segment == log_->segment() ? first : 0; id < found.next; ++id) {
+    if (!log_->removed(id, log_->position())) found.schedules.push_back(*log_->schedule(id));
   }
   return found;
 }

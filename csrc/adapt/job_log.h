@@ -1,8 +1,9 @@
 // This process's view of the job's log: one reader and one ContextLog for all communicators.
 //
 // The log comes from the node's agent (net/agent/agent_client.h), or from the file that THESEUS_JOB_LOG names. The
-// process stays with the first log that it finds. It follows a log that the agent has rewritten once that repeats every
-// record read so far. It refuses any other log, and tells the agent.
+// process follows the agent to each later segment: that of a compaction, or of the new log of a job that has gained
+// hosts. A segment that the agent has written anew must repeat every record read so far; else the process keeps what it
+// has, and tells the agent.
 #pragma once
 
 #include <atomic>
@@ -38,18 +39,26 @@ class JobLog {
   void start();
   void listen(std::weak_ptr<JobLogListener> listener);
 
-  uint64_t id() const;  // 0: none yet
-  uint64_t position() const;
+  struct Progress {
+    LogSegment segment;
+    uint64_t position = 0;
+  };
+  Progress progress() const;
   // InvalidArgument: there is no log, or it has not been read that far.
   Result<Snapshot> snapshot(uint64_t position, const ScheduleSet& loaded) const;
   // The newest that has been read, which other ranks may not have yet. Never null.
   std::shared_ptr<const NicHealth> nic_health() const;
-  // Definitions of the schedules with ids from `first` on.
-  std::vector<Schedule> schedules_from(uint32_t first) const;
+  struct NewSchedules {
+    Progress progress;
+    std::vector<Schedule> schedules;  // that are not removed
+    uint32_t next = 0;                // the first id that is not given yet
+  };
+  // The schedules with ids from `first` on; all of them if the log has left `segment`.
+  NewSchedules schedules_from(const LogSegment& segment, uint32_t first) const;
   // The bytes of a plan that the log names by hash. SystemError: the plan has not arrived (yet).
   Result<std::string> plan_body(uint64_t hash, uint64_t bytes) const;
   // Tells the agent that a communicator of `ranks` ranks has prepared a schedule, or why it cannot run it.
-  void note_verdict(uint32_t schedule, int ranks, const std::string& refusal);
+  void note_verdict(const LogSegment& segment, uint32_t schedule, int ranks, const std::string& refusal);
 
  private:
   JobLog() = default;
@@ -58,7 +67,9 @@ class JobLog {
   void poll_every(EventLoop& loop, double seconds);
   // These need the mutex.
   bool read_some();
-  void open_reader();
+  bool open_reader();
+  bool follow(std::unique_ptr<SharedLogReader> reader);
+  Status read_records();
   Status take(const std::string& bytes);
   void update_nic_health();
   void tell_agent() const;
@@ -75,7 +86,7 @@ class JobLog {
   std::unique_ptr<SharedLogReader> reader_;
   std::unique_ptr<ContextLog> log_;
   uint64_t generation_ = 0;                                   // AgentClient::log_generation() of the reader
-  std::vector<uint64_t> hashes_;                              // of the records that were applied
+  std::vector<uint64_t> hashes_;                              // of the segment's records that were applied
   std::string problem_;                                       // why the agent's log is not followed
   std::map<std::pair<uint32_t, int>, std::string> verdicts_;  // the newest, by schedule and ranks
   std::shared_ptr<const NicHealth> nic_health_ = std::make_shared<const NicHealth>();

@@ -75,7 +75,8 @@ void RankReport::tick() {
   if (adaptation == nullptr || !AgentClient::instance().connected()) return;
   RankReportFacts facts = fixed_;
   facts.context = adaptation->state();
-  facts.context.read = std::max(facts.context.read, JobLog::instance().position());  // agreements read it less often
+  facts.context.read =
+      std::max(facts.context.read, JobLog::instance().progress().position);  // agreements read it less often
   facts.resource_bytes = resource_bytes_.load(std::memory_order_relaxed);
   facts.resource_nodes = resource_nodes_.load(std::memory_order_relaxed);
   facts.tte = samples_.quantiles();

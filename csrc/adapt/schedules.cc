@@ -2,8 +2,8 @@
 
 #include <algorithm>
 #include <string_view>
+#include <utility>
 
-#include "adapt/job_log.h"
 #include "adapt/outside_plan.h"
 #include "adapt/worker.h"
 #include "base/log.h"
@@ -20,6 +20,12 @@ std::string slot_of(const std::string& name) {
   constexpr std::string_view kHealerPrefix = "heal.";
   const size_t map_end = name.starts_with(kHealerPrefix) ? name.find('.', kHealerPrefix.size()) : std::string::npos;
   return map_end == std::string::npos ? "" : name.substr(map_end);
+}
+
+bool is_made_from(const LoadedSchedule& loaded, const ScheduleDefinition& definition) {
+  return loaded.name == definition.name && loaded.collective == definition.collective &&
+         loaded.defined_root == definition.root && loaded.algorithm == definition.algorithm &&
+         loaded.plan_hash == definition.plan_hash;
 }
 
 }  // namespace
@@ -43,24 +49,47 @@ void Schedules::learn() {
   }
   // There may be many schedules, and the communicator may end before the last is prepared.
   Worker::preparer().post([weak = weak_from_this()] {
-    std::vector<Schedule> due;
+    Due due;
     if (const auto self = weak.lock()) due = self->take_due();
-    for (const Schedule& schedule : due) {
+    for (const Schedule& schedule : due.schedules) {
       const auto self = weak.lock();
       if (self == nullptr) return;
-      self->make_ready(schedule);
+      self->make_ready(due.segment, schedule);
     }
   });
 }
 
-std::vector<Schedule> Schedules::take_due() {
+JobLog::Progress Schedules::follow_log() {
+  JobLog& log = JobLog::instance();
+  if (const JobLog::Progress progress = log.progress(); progress.segment == segment_) return progress;
+  const JobLog::NewSchedules all = log.schedules_from(segment_, 0);
+  std::map<std::string, std::shared_ptr<const LoadedSchedule>> by_name;
+  for (auto& [id, schedule] : std::exchange(loaded_, {})) by_name[schedule->name] = schedule;
+  segment_ = all.progress.segment;
+  known_ = 0;
+  loaded_set_ = {};
+  awaited_.clear();
+  for (const Schedule& schedule : all.schedules) {
+    const auto old = by_name.find(schedule.definition.name);
+    if (old == by_name.end() || !is_made_from(*old->second, schedule.definition)) continue;
+    loaded_.emplace(schedule.id, old->second);
+    loaded_set_.set(schedule.id);
+    log.note_verdict(segment_, schedule.id, static_cast<int>(topology_.host_of_rank.size()), "");
+  }
+  return all.progress;
+}
+
+Schedules::Due Schedules::take_due() {
   const std::lock_guard lock(mutex_);
   learning_ = false;  // a later learn() starts another round
-  std::vector<Schedule> due = JobLog::instance().schedules_from(known_);
-  known_ += static_cast<uint32_t>(due.size());
-  for (auto& [id, schedule] : awaited_) due.push_back(std::move(schedule));
+  follow_log();
+  JobLog::NewSchedules found = JobLog::instance().schedules_from(segment_, known_);
+  if (found.progress.segment != segment_) return {};  // that change starts another round
+  known_ = found.next;
+  std::erase_if(found.schedules, [this](const Schedule& schedule) { return loaded_.contains(schedule.id); });
+  for (auto& [id, schedule] : awaited_) found.schedules.push_back(std::move(schedule));
   awaited_.clear();
-  return due;
+  return {segment_, std::move(found.schedules)};
 }
 
 void Schedules::learn_awaited() {
@@ -71,20 +100,20 @@ void Schedules::learn_awaited() {
   learn();
 }
 
-void Schedules::make_ready(const Schedule& schedule) {
+void Schedules::make_ready(const LogSegment& segment, const Schedule& schedule) {
   // Each health map has schedules for other communicators, and compiling them would delay the switch. A plan from
   // outside is always checked, since its publisher waits for the verdict.
   const TopologySummary shape = summary_of(topology_);
   const ScheduleDefinition& definition = schedule.definition;
   if (!definition.algorithm.empty() && never_holds(definition.usable, shape.ranks, shape.hosts, shape.rails)) {
-    return JobLog::instance().note_verdict(schedule.id, shape.ranks, "");
+    return JobLog::instance().note_verdict(segment, schedule.id, shape.ranks, "");
   }
   Result<LoadedSchedule> made = make(schedule);
   if (made.ok() || made.status().code() != Code::SystemError) {
-    JobLog::instance().note_verdict(schedule.id, static_cast<int>(topology_.host_of_rank.size()),
-                                    made.ok() ? "" : made.status().message());
+    JobLog::instance().note_verdict(segment, schedule.id, shape.ranks, made.ok() ? "" : made.status().message());
   }
   const std::lock_guard lock(mutex_);
+  if (segment != segment_) return;  // it is due again under its new id
   if (made.ok()) {
     loaded_.emplace(schedule.id, std::make_shared<const LoadedSchedule>(std::move(*made)));
     loaded_set_.set(schedule.id);
@@ -100,7 +129,8 @@ void Schedules::make_ready(const Schedule& schedule) {
 Result<LoadedSchedule> Schedules::make(const Schedule& schedule) const {
   const ScheduleDefinition& definition = schedule.definition;
   LoadedSchedule loaded;
-  loaded.id = schedule.id;
+  loaded.plan_hash = definition.plan_hash;
+  loaded.defined_root = definition.root;
   loaded.name = definition.name;
   loaded.algorithm = definition.algorithm;
   loaded.slot = slot_of(definition.name);
@@ -143,19 +173,27 @@ Status Schedules::take_plan(const Schedule& schedule, LoadedSchedule& loaded) co
   return {};
 }
 
-ScheduleSet Schedules::loaded() const {
+Schedules::Held Schedules::held() {
   const std::lock_guard lock(mutex_);
-  return loaded_set_;
+  const JobLog::Progress progress = follow_log();
+  return {progress, loaded_set_};
 }
 
-std::shared_ptr<const LoadedSchedule> Schedules::find(uint32_t id) const {
+std::optional<LoadedSchedules> Schedules::pin(const Snapshot& snapshot) const {
   const std::lock_guard lock(mutex_);
-  const auto found = loaded_.find(id);
-  return found == loaded_.end() ? nullptr : found->second;
+  if (snapshot.segment() != segment_) return std::nullopt;
+  LoadedSchedules pinned;
+  for (const Schedule& schedule : snapshot.schedules) {
+    const auto found = loaded_.find(schedule.id);
+    if (found == loaded_.end()) return std::nullopt;
+    pinned.insert(*found);
+  }
+  return pinned;
 }
 
-void Schedules::drop(uint32_t id) {
+void Schedules::drop(const LogSegment& segment, uint32_t id) {
   const std::lock_guard lock(mutex_);
+  if (segment != segment_) return;
   loaded_.erase(id);
   loaded_set_.set(id, false);
   awaited_.erase(id);

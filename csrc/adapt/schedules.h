@@ -6,8 +6,11 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
+#include <vector>
 
+#include "adapt/job_log.h"
 #include "context/log.h"
 #include "schedule/plan.h"
 #include "schedule/topology.h"
@@ -16,17 +19,19 @@ namespace theseus {
 
 // A schedule that this rank can run on this communicator. Immutable.
 struct LoadedSchedule {
-  uint32_t id = 0;
   std::string name;
   std::string algorithm;  // a built-in's name; empty: the plan came from outside
   // Schedules with the same slot replace each other without declaring it, so they share resources. Empty: none.
   std::string slot;
   Collective collective = Collective::AllReduce;
-  int root = -1;          // -1: any
-  bool scales = true;     // false: no reduction that scales inputs
-  bool any_count = true;  // false: counts that do not divide run on padded copies
-  Plan plan;              // this rank's part; for root 0 if the schedule takes any root
+  int root = -1;           // -1: any
+  bool scales = true;      // false: no reduction that scales inputs
+  bool any_count = true;   // false: counts that do not divide run on padded copies
+  Plan plan;               // this rank's part; for root 0 if the schedule takes any root
+  uint64_t plan_hash = 0;  // of a plan from outside
+  int defined_root = -1;   // as the log has it
 };
+using LoadedSchedules = std::map<uint32_t, std::shared_ptr<const LoadedSchedule>>;  // by id
 
 // Compiles a schedule that names a built-in algorithm, for one root and one rank.
 Result<Plan> compile_schedule(const LoadedSchedule& schedule, const Topology& topology, int root, int rank);
@@ -40,14 +45,25 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   void learn();
   // The same, but only if some plan was missing.
   void learn_awaited();
-  ScheduleSet loaded() const;
-  std::shared_ptr<const LoadedSchedule> find(uint32_t id) const;
+  struct Held {
+    JobLog::Progress progress;
+    ScheduleSet loaded;  // ids of that segment, given before that position
+  };
+  Held held();
+  // The schedules of a snapshot, which live as long as the result. Nothing if one is not loaded.
+  std::optional<LoadedSchedules> pin(const Snapshot& snapshot) const;
   // Releases a schedule whose removal was agreed on.
-  void drop(uint32_t id);
+  void drop(const LogSegment& segment, uint32_t id);
 
  private:
-  std::vector<Schedule> take_due();
-  void make_ready(const Schedule& schedule);
+  struct Due {
+    LogSegment segment;
+    std::vector<Schedule> schedules;
+  };
+  // Needs the mutex. Moves to the log's segment, and keeps the plans that are still defined under their new ids.
+  JobLog::Progress follow_log();
+  Due take_due();
+  void make_ready(const LogSegment& segment, const Schedule& schedule);
   Result<LoadedSchedule> make(const Schedule& schedule) const;
   Status take_plan(const Schedule& schedule, LoadedSchedule& loaded) const;
 
@@ -56,8 +72,9 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   const int slots_;
   mutable std::mutex mutex_;
   bool learning_ = false;
+  LogSegment segment_;  // of all ids below
   uint32_t known_ = 0;  // lower ids have been examined
-  std::map<uint32_t, std::shared_ptr<const LoadedSchedule>> loaded_;
+  LoadedSchedules loaded_;
   ScheduleSet loaded_set_;
   std::map<uint32_t, Schedule> awaited_;  // schedules whose plans have not arrived
 };

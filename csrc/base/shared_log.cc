@@ -17,7 +17,9 @@ namespace theseus {
 namespace {
 
 constexpr uint64_t kMagic = 0x31474f4c53454854;  // "THESLOG1"
+// Version 2 has Head::first. A file that begins at index 0 is the same in both, and says 1.
 constexpr uint32_t kVersion = 1;
+constexpr uint32_t kCompactedVersion = 2;
 constexpr uint64_t kHeadBytes = 4096;
 
 // First bytes of the file. The magic is written last: a file without it was never a log.
@@ -29,6 +31,11 @@ struct Head {
   uint64_t capacity;  // bytes of records
   std::atomic<uint64_t> count;
   std::atomic<uint32_t> frozen;
+  uint64_t first;
+
+  bool is_known() const {
+    return magic.load(std::memory_order_acquire) == kMagic && version == (first == 0 ? kVersion : kCompactedVersion);
+  }
 };
 static_assert(sizeof(Head) <= kHeadBytes && std::atomic<uint64_t>::is_always_lock_free);
 
@@ -134,8 +141,8 @@ struct SharedLogWriter::Impl {
   Head& head() const { return *mapping.head(); }
   uint64_t limit() const { return kHeadBytes + head().capacity; }
   Status lock_and_map(const std::string& path);
-  Status adopt(const std::string& path, uint64_t log_id);
-  Status begin(const std::string& path, uint64_t log_id, uint64_t capacity);
+  Status adopt(const std::string& path, uint64_t log_id, uint64_t first);
+  Status begin(const std::string& path, uint64_t log_id, uint64_t capacity, uint64_t first);
 };
 
 Status SharedLogWriter::Impl::lock_and_map(const std::string& path) {
@@ -162,12 +169,13 @@ Status SharedLogWriter::Impl::lock_and_map(const std::string& path) {
   return {};
 }
 
-Status SharedLogWriter::Impl::begin(const std::string& path, uint64_t log_id, uint64_t capacity) {
+Status SharedLogWriter::Impl::begin(const std::string& path, uint64_t log_id, uint64_t capacity, uint64_t first) {
   if (ftruncate(file.get(), kHeadBytes) != 0) return Status::from_errno("cannot make the job log " + path, errno);
-  head().version = kVersion;
+  head().version = first == 0 ? kVersion : kCompactedVersion;
+  head().first = first;
   head().log_id = log_id;
   head().capacity = capacity;
-  head().count.store(0, std::memory_order_relaxed);
+  head().count.store(first, std::memory_order_relaxed);
   head().frozen.store(0, std::memory_order_relaxed);
   head().magic.store(kMagic, std::memory_order_release);
   offsets = {kHeadBytes};
@@ -175,18 +183,19 @@ Status SharedLogWriter::Impl::begin(const std::string& path, uint64_t log_id, ui
 }
 
 // Takes over a log that an earlier writer left: whatever it had not published counts as never written.
-Status SharedLogWriter::Impl::adopt(const std::string& path, uint64_t log_id) {
-  if (head().magic.load(std::memory_order_acquire) != kMagic || head().version != kVersion) {
+Status SharedLogWriter::Impl::adopt(const std::string& path, uint64_t log_id, uint64_t first) {
+  if (!head().is_known()) {
     return Status::system(path + " is not a job log of this version; remove it");
   }
-  if (head().log_id != log_id) return Status::usage("the job log " + path + " is another log's");
+  if (head().log_id != log_id || head().first != first)
+    return Status::usage("the job log " + path + " is another log's");
   if (head().frozen.load(std::memory_order_acquire) != 0) {
     return Status::usage("the job log " + path + " is frozen: its agents' logs have forked");
   }
   offsets = {kHeadBytes};
   std::string bytes;
   const uint64_t count = head().count.load(std::memory_order_acquire);
-  for (uint64_t i = 0; i < count; ++i) {
+  for (uint64_t i = first; i < count; ++i) {
     uint64_t end = 0;
     THESEUS_TRY(read_record(file.get(), offsets.back(), limit(), bytes, &end));
     offsets.push_back(end);
@@ -198,16 +207,17 @@ SharedLogWriter::SharedLogWriter(std::unique_ptr<Impl> impl) : impl_(std::move(i
 SharedLogWriter::~SharedLogWriter() = default;
 
 Result<std::unique_ptr<SharedLogWriter>> SharedLogWriter::open(const std::string& path, uint64_t log_id,
-                                                               uint64_t capacity_bytes) {
+                                                               uint64_t capacity_bytes, uint64_t first) {
   auto impl = std::make_unique<Impl>();
   THESEUS_TRY(impl->lock_and_map(path));
   const bool fresh = impl->head().magic.load(std::memory_order_acquire) == 0;
-  THESEUS_TRY(fresh ? impl->begin(path, log_id, capacity_bytes) : impl->adopt(path, log_id));
+  THESEUS_TRY(fresh ? impl->begin(path, log_id, capacity_bytes, first) : impl->adopt(path, log_id, first));
   return std::unique_ptr<SharedLogWriter>(new SharedLogWriter(std::move(impl)));
 }
 
 uint64_t SharedLogWriter::log_id() const { return impl_->head().log_id; }
-uint64_t SharedLogWriter::count() const { return impl_->offsets.size() - 1; }
+uint64_t SharedLogWriter::first() const { return impl_->head().first; }
+uint64_t SharedLogWriter::count() const { return first() + impl_->offsets.size() - 1; }
 bool SharedLogWriter::frozen() const { return impl_->head().frozen.load(std::memory_order_acquire) != 0; }
 void SharedLogWriter::freeze() { impl_->head().frozen.store(1, std::memory_order_release); }
 int SharedLogWriter::fd() const { return impl_->readable.get(); }
@@ -216,14 +226,14 @@ Status SharedLogWriter::append(uint64_t index, std::string_view bytes) {
   if (frozen()) return Status::usage("the job log is frozen: its agents' logs have forked");
   if (bytes.size() > kLongestLogRecord) return Status::argument("a record of the job log is too long");
   Impl& log = *impl_;
-  if (index > count()) {
+  if (index > count() || index < first()) {
     return Status::usage("record " + std::to_string(index) + " of the job log leaves a gap: the next is " +
                          std::to_string(count()));
   }
   if (index < count()) {
     std::string stands;
     uint64_t end = 0;
-    THESEUS_TRY(read_record(log.file.get(), log.offsets[index], log.limit(), stands, &end));
+    THESEUS_TRY(read_record(log.file.get(), log.offsets[index - first()], log.limit(), stands, &end));
     if (stands == bytes) return {};
     freeze();
     return Status::usage("record " + std::to_string(index) +
@@ -273,13 +283,15 @@ Result<std::unique_ptr<SharedLogReader>> SharedLogReader::from_fd(Fd fd) {
   if (const int error = impl->mapping.map(impl->file.get(), PROT_READ); error != 0) {
     return Status::from_errno("cannot map the job log", error);
   }
-  if (impl->head().magic.load(std::memory_order_acquire) != kMagic || impl->head().version != kVersion) {
+  if (!impl->head().is_known()) {
     return Status::system("what should be the job log is none, or of another version");
   }
+  impl->position = impl->head().first;
   return std::unique_ptr<SharedLogReader>(new SharedLogReader(std::move(impl)));
 }
 
 uint64_t SharedLogReader::log_id() const { return impl_->head().log_id; }
+uint64_t SharedLogReader::first() const { return impl_->head().first; }
 uint64_t SharedLogReader::count() const { return impl_->head().count.load(std::memory_order_acquire); }
 uint64_t SharedLogReader::position() const { return impl_->position; }
 bool SharedLogReader::frozen() const { return impl_->head().frozen.load(std::memory_order_acquire) != 0; }

@@ -5,6 +5,8 @@
 // CRC, since the disk may have lost power. Records are written by index: an index below the count must repeat the
 // existing record (a restarted agent replays its journal); a different record freezes the log permanently.
 //
+// A file need not begin at index 0: compaction replaces it with one that begins where it ended (first()).
+//
 // Only the head is mapped. Records go by pwrite() and pread(), so that a full disk or a file cut short is an error and
 // no SIGBUS.
 #pragma once
@@ -24,15 +26,16 @@ inline constexpr uint32_t kLongestLogRecord = 16u << 20;
 
 class SharedLogWriter {
  public:
-  // Creates the file (mode 0600), or opens one of the same log id and version. One writer at a time (flock).
-  // InvalidUsage: another process writes it, it belongs to another log, or it is frozen. SystemError: no space, no
-  // permission, or a damaged file.
+  // Creates the file (mode 0600), or opens one of the same log id, first index and version. One writer at a time
+  // (flock). InvalidUsage: another process writes it, it belongs to another log, or it is frozen. SystemError: no
+  // space, no permission, or a damaged file.
   static Result<std::unique_ptr<SharedLogWriter>> open(const std::string& path, uint64_t log_id,
-                                                       uint64_t capacity_bytes = 64u << 20);
+                                                       uint64_t capacity_bytes = 64u << 20, uint64_t first = 0);
   ~SharedLogWriter();
 
   uint64_t log_id() const;
-  uint64_t count() const;
+  uint64_t first() const;
+  uint64_t count() const;  // the next index
   bool frozen() const;
   // Appends record number `index` (== count()), or checks an older one against what stands there. InvalidUsage: a gap,
   // or frozen (also by this call: what stands at `index` differs). SystemError: no room; nothing was appended.
@@ -56,8 +59,9 @@ class SharedLogReader {
   ~SharedLogReader();
 
   uint64_t log_id() const;
-  uint64_t count() const;     // records published; one load
-  uint64_t position() const;  // read so far
+  uint64_t first() const;     // the index of the file's first record
+  uint64_t count() const;     // the index after the last published record; one load
+  uint64_t position() const;  // the index of the next record to read
   bool frozen() const;
   // The next record into `bytes` (a copy); false where there is none yet. SystemError: the file is damaged from here
   // on.

@@ -134,9 +134,10 @@ py::dict describe(const Attribute& attribute) {
 // A ContextLog with the names of its attributes, which a ContextLog can look up but not list.
 class JobLog {
  public:
-  explicit JobLog(uint64_t id) : log_(id) {}
+  JobLog(uint64_t id, uint64_t first) : log_(id, first) {}
 
   uint64_t id() const { return log_.id(); }
+  uint64_t first() const { return log_.segment().first; }
   uint64_t position() const { return log_.position(); }
   void check(std::string_view bytes) const { bindings::check(log_.check(take(decode_record(bytes)))); }
   void apply(std::string_view bytes) {
@@ -168,6 +169,11 @@ class JobLog {
     }
     return rows;
   }
+  py::list restate() const {
+    py::list records;
+    for (const Record& record : log_.restate()) records.append(py::bytes(encode(record)));
+    return records;
+  }
   void forget_before(uint64_t position) { log_.forget_before(position); }
 
  private:
@@ -190,7 +196,9 @@ void bind_context(py::module_& module) {
   module.def("hash_plan", [](std::string_view bytes) { return hash_bytes(bytes.data(), bytes.size()); });
 
   py::class_<JobLog>(module, "ContextLog")
-      .def(py::init<uint64_t>(), py::arg("id"))
+      .def(py::init<uint64_t, uint64_t>(), py::arg("id"), py::arg("first") = 0)
+      .def_property_readonly("first", &JobLog::first)
+      .def("restate", &JobLog::restate)
       .def_property_readonly("id", &JobLog::id)
       .def_property_readonly("position", &JobLog::position)
       .def("check", &JobLog::check)
@@ -202,10 +210,10 @@ void bind_context(py::module_& module) {
       .def("forget_before", &JobLog::forget_before);
 
   py::class_<SharedLogWriter>(module, "SharedLogWriter")
-      .def(py::init([](const std::string& path, uint64_t log_id, uint64_t capacity) {
-             return take(SharedLogWriter::open(path, log_id, capacity));
+      .def(py::init([](const std::string& path, uint64_t log_id, uint64_t capacity, uint64_t first) {
+             return take(SharedLogWriter::open(path, log_id, capacity, first));
            }),
-           py::arg("path"), py::arg("log_id"), py::arg("capacity") = uint64_t{64} << 20)
+           py::arg("path"), py::arg("log_id"), py::arg("capacity") = uint64_t{64} << 20, py::arg("first") = 0)
       .def_property_readonly("log_id", &SharedLogWriter::log_id)
       .def_property_readonly("count", &SharedLogWriter::count)
       .def_property_readonly("frozen", &SharedLogWriter::frozen)
@@ -218,6 +226,7 @@ void bind_context(py::module_& module) {
       .def(py::init([](const std::string& path) { return take(SharedLogReader::open(path)); }), py::arg("path"))
       .def_static("from_fd", &reader_of, py::arg("fd"))
       .def_property_readonly("log_id", &SharedLogReader::log_id)
+      .def_property_readonly("first", &SharedLogReader::first)
       .def_property_readonly("count", &SharedLogReader::count)
       .def_property_readonly("position", &SharedLogReader::position)
       .def_property_readonly("frozen", &SharedLogReader::frozen)

@@ -21,6 +21,7 @@ PYBIND11_MODULE(_core, module) {
   bind_policy(module);
   bind_publish(module);
   bind_agreement(module);
+  bind_calls(module);
   bind_flows(module);
   bind_context(module);
 }

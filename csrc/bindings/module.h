@@ -14,6 +14,7 @@ void bind_agreement(pybind11::module_& module);
 void bind_context(pybind11::module_& module);
 void bind_driver(pybind11::module_& module);
 void bind_errors(pybind11::module_& module);
+void bind_calls(pybind11::module_& module);
 void bind_flows(pybind11::module_& module);
 void bind_group(pybind11::module_& module);
 void bind_gpu_kernels(pybind11::module_& module);

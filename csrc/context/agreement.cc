@@ -181,11 +181,12 @@ void Agreement::Impl::offer_up() {
 // The candidate is known. Whether it changes anything is decided by what all ranks know alike.
 void Agreement::Impl::judge() {
   send_down(Kind::Candidate);
-  const bool same_log = candidate.one_log && (installed.log_id == 0 || candidate.log_id == installed.log_id);
+  // Agents begin another log when the job gains hosts. It is installed once all ranks have it.
+  const bool same_log = candidate.log_id == installed.log_id;
   const bool differs = candidate.log_id != installed.log_id || candidate.position != installed.position ||
                        candidate.loaded != installed.loaded;
-  if (!same_log || !differs) return decide(false, -1, false);
-  if (rules.never_backwards && candidate.position < installed.position) {
+  if (!candidate.one_log || (candidate.log_id == 0 && !same_log) || !differs) return decide(false, -1, false);
+  if (rules.never_backwards && same_log && candidate.position < installed.position) {
     return decide(false, candidate.lowest_rank, false);
   }
   votes = holdings.decode(candidate);
@@ -213,7 +214,7 @@ void Agreement::Impl::decide(bool changed, int32_t held_back_by, bool digests_di
   candidate.time_us = time_us;
   const uint32_t k = number == 0 ? 1 : rules.one_k ? candidate.next_k : own.next_k;
   if (changed) {
-    assert(!rules.never_backwards || candidate.position >= installed.position);
+    assert(!rules.never_backwards || candidate.log_id != installed.log_id || candidate.position >= installed.position);
     installed = {candidate.log_id, candidate.position, candidate.loaded};
   }
   Decision decision{number,       boundary,       changed,     candidate, changed ? votes.lowest_digest : 0,

@@ -75,7 +75,9 @@ class AttributeHistory {
       }
     }
     updates_.push_back(position);
-    ++newest_.version;
+    const uint64_t version = std::max(newest_.version + 1, record.version);
+    forgotten_ += version - (newest_.version + 1);
+    newest_.version = version;
   }
 
   Attribute at(uint64_t position) const {
@@ -127,6 +129,7 @@ struct ScheduleEntry {
 
 struct ContextLog::Impl {
   uint64_t id = 0;
+  uint64_t first = 0;
   uint64_t position = 0;
   uint64_t kept_from = 0;
   size_t elements = 0;
@@ -190,6 +193,9 @@ Status ContextLog::Impl::check(const ExogenousUpdate& record) {
   if (known == nullptr) return Status::argument("attribute " + record.name + " is unknown; define it first");
   if (known->definition.hook != Hook::Exogenous) {
     return Status::argument("attribute " + record.name + " is advanced by its hook and cannot be set");
+  }
+  if (record.version != 0 && record.version <= known->version) {
+    return Status::argument("attribute " + record.name + " has a later version than the one that is restated");
   }
   for (const auto& [index, value] : record.elements) {
     if (index >= known->definition.length) {
@@ -264,6 +270,7 @@ void ContextLog::Impl::apply(const ScheduleRemoval& record) {
 uint64_t ContextLog::Impl::digest_of(const Snapshot& snapshot) const {
   Digest digest;
   digest.add(snapshot.log_id).add(snapshot.position);
+  if (snapshot.first != 0) digest.add(snapshot.first);
   digest.add(uint64_t{snapshot.attributes.size()});
   for (const Attribute& attribute : snapshot.attributes) {
     digest.add(attributes[attribute.id].definition_digest()).add(attribute.version);
@@ -277,12 +284,16 @@ uint64_t ContextLog::Impl::digest_of(const Snapshot& snapshot) const {
   return digest.value();
 }
 
-ContextLog::ContextLog(uint64_t id) : impl_(std::make_unique<Impl>()) { impl_->id = id; }
+ContextLog::ContextLog(uint64_t id, uint64_t first) : impl_(std::make_unique<Impl>()) {
+  impl_->id = id;
+  impl_->first = impl_->position = impl_->kept_from = first;
+}
 ContextLog::~ContextLog() = default;
 ContextLog::ContextLog(ContextLog&&) noexcept = default;
 ContextLog& ContextLog::operator=(ContextLog&&) noexcept = default;
 
 uint64_t ContextLog::id() const { return impl_->id; }
+LogSegment ContextLog::segment() const { return {impl_->id, impl_->first}; }
 uint64_t ContextLog::position() const { return impl_->position; }
 uint32_t ContextLog::schedules() const { return static_cast<uint32_t>(impl_->schedules.size()); }
 
@@ -323,6 +334,7 @@ Result<Snapshot> ContextLog::snapshot(uint64_t position, const ScheduleSet& load
   }
   Snapshot snapshot;
   snapshot.log_id = impl_->id;
+  snapshot.first = impl_->first;
   snapshot.position = position;
   const size_t attributes = count_until(impl_->defined_at, position);
   for (size_t i = 0; i < attributes; ++i) snapshot.attributes.push_back(impl_->attributes[i].at(position));
@@ -342,6 +354,33 @@ Result<Snapshot> ContextLog::snapshot(uint64_t position, const ScheduleSet& load
   for (size_t id = 0; id < known; ++id) snapshot.replaces.push_back(impl_->schedules[id].replaces);
   snapshot.digest = impl_->digest_of(snapshot);
   return snapshot;
+}
+
+std::vector<Record> ContextLog::restate() const {
+  std::vector<Record> records;
+  for (const AttributeHistory& history : impl_->attributes) {
+    const Attribute& attribute = history.newest();
+    records.emplace_back(attribute.definition);
+    if (attribute.version == 0) continue;
+    ExogenousUpdate update{attribute.definition.name, {}, attribute.version};
+    for (uint32_t i = 0; i < attribute.values.size(); ++i) {
+      // An update has at least one element. The bits are compared, because -0 equals 0.
+      if (i == 0 ||
+          std::bit_cast<uint64_t>(attribute.values[i]) != std::bit_cast<uint64_t>(attribute.definition.initial)) {
+        update.elements.emplace_back(i, attribute.values[i]);
+      }
+    }
+    records.emplace_back(std::move(update));
+  }
+  // By id: the name of the schedule, or that of the nearest one up its chain if it was removed.
+  std::vector<std::string> surviving;
+  for (const ScheduleEntry& entry : impl_->schedules) {
+    ScheduleDefinition definition = entry.schedule.definition;
+    definition.replaces = entry.replaces < 0 ? "" : surviving[static_cast<size_t>(entry.replaces)];
+    surviving.push_back(entry.removed_at == 0 ? definition.name : definition.replaces);
+    if (entry.removed_at == 0) records.emplace_back(std::move(definition));
+  }
+  return records;
 }
 
 void ContextLog::forget_before(uint64_t position) {

@@ -2,6 +2,10 @@
 //
 // Append-only and the same everywhere, so a position (number of records) gives the attributes, the versions of their
 // values and the schedules known; only which schedules are *loaded* differs out of order, hence a bitmap.
+//
+// Compaction continues the log in a new ContextLog that begins at the old one's last position, with the records of
+// restate(). Positions, attribute ids and versions go on; schedules get new ids, so an id means something only together
+// with its LogSegment.
 #pragma once
 
 #include <cstdint>
@@ -16,7 +20,7 @@
 
 namespace theseus {
 
-// What one job may ever define; removed schedules count, since ids are never reused.
+// What one segment may define; removed schedules count, since it never reuses an id.
 inline constexpr uint32_t kMaxSchedules = 1 << 16;
 inline constexpr uint32_t kMaxAttributes = 1 << 12;
 inline constexpr size_t kMaxElements = 1 << 20;  // of all attributes together
@@ -48,6 +52,13 @@ struct Schedule {
   ScheduleDefinition definition;
 };
 
+// The part of a log from one compaction to the next.
+struct LogSegment {
+  uint64_t log_id = 0;  // 0: no log
+  uint64_t first = 0;   // the position at which it begins
+  bool operator==(const LogSegment&) const = default;
+};
+
 // A copy of everything that selection needs, at one position; owns all it holds, so that the log may go.
 struct Snapshot {
   uint64_t log_id = 0;
@@ -56,16 +67,20 @@ struct Snapshot {
   std::vector<Schedule> schedules;    // loaded and not removed, ascending ids
   std::vector<int32_t> replaces;      // by schedule id, removed ones too: the id it replaces, or -1
   uint64_t digest = 0;                // over all of the above; equal on all ranks that may install it
+  uint64_t first = 0;                 // of its segment; in the digest, too
+
+  LogSegment segment() const { return {log_id, first}; }
 };
 
 class ContextLog {
  public:
-  explicit ContextLog(uint64_t id);
+  explicit ContextLog(uint64_t id, uint64_t first = 0);
   ~ContextLog();
   ContextLog(ContextLog&&) noexcept;
   ContextLog& operator=(ContextLog&&) noexcept;
 
   uint64_t id() const;
+  LogSegment segment() const;
   uint64_t position() const;
   uint32_t schedules() const;  // ids given so far
 
@@ -86,6 +101,9 @@ class ContextLog {
   Result<Snapshot> snapshot(uint64_t position, const ScheduleSet& loaded) const;
   // Old values of exogenous attributes below `position` may go; schedules and definitions stay.
   void forget_before(uint64_t position);
+  // The fewest records that give an empty log the same attributes, values and selections. A schedule that replaces a
+  // removed one gets the nearest one up that chain which still exists.
+  std::vector<Record> restate() const;
 
  private:
   struct Impl;

@@ -132,6 +132,7 @@ void write(WireWriter& out, const AttributeDefinition& record) {
 void write(WireWriter& out, const ExogenousUpdate& record) {
   out.text(record.name).number(static_cast<uint32_t>(record.elements.size()));
   for (const auto& [index, value] : record.elements) out.number(index).number(value);
+  if (record.version != 0) out.number(record.version);
 }
 
 void write(WireWriter& out, const ScheduleDefinition& record) {
@@ -162,6 +163,10 @@ ExogenousUpdate read_update(WireReader& in) {
   for (uint32_t i = 0; i < count && i <= kLongestArray && in.ok(); ++i) {
     const auto index = in.number<uint32_t>();
     record.elements.emplace_back(index, in.number<double>());
+  }
+  if (in.left() == sizeof record.version) {
+    record.version = in.number<uint64_t>();
+    if (record.version == 0) in.fail();
   }
   return record;
 }

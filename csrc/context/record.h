@@ -49,6 +49,7 @@ struct AttributeDefinition {
 struct ExogenousUpdate {
   std::string name;
   std::vector<std::pair<uint32_t, double>> elements;  // index, value
+  uint64_t version = 0;  // only in a compacted log: the version that the attribute had reached
   bool operator==(const ExogenousUpdate&) const = default;
 };
 

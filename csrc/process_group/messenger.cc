@@ -135,6 +135,7 @@ bool Messenger::step() {
   sending_ = mailbox_.sending();
   const uint64_t now = now_ns();
   if (moved) moved_at_ns_ = now;
+  record_wait(now);
   if (failure_.ok() && now >= next_check_ns_) check_timeout(now);
   return moved;
 }
@@ -156,6 +157,7 @@ bool Messenger::take_queued() {
     if (each.posted.sends && side_.links != nullptr && priorities_in_use()) {
       side_.links->set_urgency(urgency_of(each.coflow));
     }
+    side_.calls->enter_transfer(each.posted.sends, each.posted.peer, each.posted.bytes);
     mailbox_.post(std::move(each.posted));
   }
   if (cancelled.empty()) return true;
@@ -191,6 +193,19 @@ void Messenger::follow_departures(size_t known) {
     mailbox_.depart(gone.rank, Status::remote(gone.message));
   }
   if (failure_.ok()) mailbox_.drain_departed([this](RecvPort& port) { return side_.links->exhausted(port); });
+}
+
+// A send or receive that is merely posted holds no rank up.
+void Messenger::record_wait(uint64_t now) {
+  const Posted* longest = mailbox_.busy() ? mailbox_.longest_awaited() : nullptr;
+  if (longest != nullptr) {
+    const uint64_t since = longest->request->awaited_since_ns();
+    side_.calls->begin_wait(since);
+    side_.calls->show_wait({WaitKind::Call, 0, since, std::max(since, moved_at_ns_.load())}, {&longest->peer, 1});
+  } else if (waits_) {
+    side_.calls->end_wait(now);
+  }
+  waits_ = longest != nullptr;
 }
 
 // After a timeout this rank no longer knows what its peers have received, so its group fails, as with gloo.

@@ -53,6 +53,7 @@ class Messenger final : private Mailbox::Transport {
   bool take_queued();
   bool move();
   void follow_departures(size_t known);
+  void record_wait(uint64_t now);
   void check_timeout(uint64_t now);
   void fail(const Status& why);
 
@@ -68,6 +69,7 @@ class Messenger final : private Mailbox::Transport {
   Status failure_;
   size_t departures_seen_ = 0;
   uint64_t next_check_ns_ = 0;
+  bool waits_ = false;                    // as recorded for `theseus diagnose`
   std::atomic<uint64_t> moved_at_ns_{0};  // when a message last moved
   std::atomic<bool> sending_{false};      // Mailbox::sending() as of the last step
 

@@ -176,8 +176,9 @@ std::vector<std::string> Communicator::describe_peers() const {
 }
 
 SideLinks side_links_of(Communicator& communicator) {
-  const Communicator::Impl& impl = Communicator::Impl::of(communicator);
-  return {impl.team.side_links.get(), impl.control.departures().get(), Routes(impl.team, impl.team.side_links.get())};
+  Communicator::Impl& impl = Communicator::Impl::of(communicator);
+  return {impl.team.side_links.get(), impl.control.departures().get(), Routes(impl.team, impl.team.side_links.get()),
+          &impl.state.side_calls()};
 }
 
 }  // namespace theseus

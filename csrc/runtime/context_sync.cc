@@ -39,10 +39,16 @@ Result<bool> ContextSync::arrive(uint64_t id) {
   DepartedRanks::AgreementWait wait;
   const Result<Arrival> arrival = adaptation_->arrive(id, [&]() -> Status {
     THESEUS_TRY(parts_.control.check_alive());
+    parts_.state.calls().begin_wait(wait.since_ns);
+    parts_.state.calls().show_wait({WaitKind::Call, static_cast<uint32_t>(id), wait.since_ns, wait.since_ns});
     const auto gone = parts_.departed.blocks_agreement(wait, adaptation_->neighbours());
     if (gone.has_value()) return parts_.control.stop_for(*gone);
     return parts_.waiter.check_timeout(now_ns() - wait.since_ns, "agreement");
   });
+  if (!arrival.ok() || arrival->waited) {
+    parts_.state.calls().begin_wait(wait.since_ns);
+    parts_.state.calls().end_wait(now_ns());
+  }
   if (!arrival.ok()) return parts_.control.abandon(arrival.status());
   Telemetry& telemetry = parts_.telemetry;
   telemetry.note(TteEvent::Agreement);

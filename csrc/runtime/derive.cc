@@ -70,7 +70,10 @@ Result<std::vector<std::string>> gather_over(Communicator::Impl& parent, const s
   RankControl& control = parent.control;
   THESEUS_TRY(control.derivable());
   if (control.plane() == nullptr) return std::vector<std::string>{blob};
+  const uint64_t since = now_ns();
+  parent.state.calls().show_wait({WaitKind::Derive, 0, since, since});
   Result<std::vector<std::string>> all = control.plane()->all_gather(blob, deadline, control.revoked());
+  parent.state.calls().end_wait(now_ns());
   if (!all.ok() && was_interrupted()) return control.abandon(control.interrupt());
   return all;
 }

@@ -6,6 +6,7 @@
 #include <algorithm>
 
 #include "adapt/job_log.h"
+#include "adapt/job_name.h"
 #include "base/env.h"
 #include "base/os/cores.h"
 #include "drivers/nccl/library.h"
@@ -50,7 +51,8 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.host = host_identity();
   self.domain = sharing_domain();
   self.host_name = host_name();
-  self.job = settings::job_id();
+  self.job = job_name_of_process().text;
+  if (self.job.empty()) self.job = settings::job_id();
   self.process = process_id();
   self.pid = getpid();
   self.pid_namespace = pid_namespace();

@@ -39,7 +39,7 @@ struct Communicator::Impl {
   CommState state;
   RankControl control{team, state};
   DepartedRanks departed{team, control};
-  Waiter waiter{team, control, departed};
+  Waiter waiter{team, control, departed, state.calls()};
   Telemetry telemetry;
   ReduceOps ops;
   CallPriority priority;

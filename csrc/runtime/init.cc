@@ -233,6 +233,10 @@ class Bootstrap {
     if (adaptation != nullptr) impl_.plans->use_context(*adaptation);
     const std::string& name = impl_.config.name;
     const bool has_agent = adaptation != nullptr && settings::job_log().empty();
+    if (has_agent) impl_.state.calls().open(team_.id.to_string(), name, team_.rank, team_.ranks);
+    if (has_agent && team_.side_links != nullptr) {
+      impl_.state.side_calls().open(team_.id.to_string(), name, team_.rank, team_.ranks);
+    }
     impl_.telemetry.start(Trace::open(team_.rank, name.empty() ? team_.id.to_string().substr(0, 8) : name),
                           has_agent ? RankReport::start(team_.id, name, team_.rank, team_.ranks, adaptation) : nullptr);
     Executor& executor = *impl_.executor;

@@ -76,7 +76,8 @@ Status RequestRunner::start_group(Batch& batch) {
 Result<AllToAllRequest> RequestRunner::begin_all_to_all(DataType type) {
   THESEUS_TRY(handle_events());
   Result<AllToAllRequest> request = selector_->all_to_all().select(type, next_request_);
-  if (request.ok()) take_request_id();
+  if (!request.ok()) return request;
+  parts_.state.calls().enter({.collective = Collective::AllToAllV, .type = type, .request = take_request_id()});
   return request;
 }
 
@@ -120,6 +121,8 @@ inline Request RequestRunner::bind(const CollectiveCall& call, const Selection& 
   SignatureTag tag = selection.tag;
   tag.signature.request = take_request_id();
   tag.hash = request_hash(tag.base, tag.signature.request);
+  parts_.state.calls().enter(
+      {.collective = call.collective, .type = call.type, .count = call.count, .request = tag.signature.request});
   return {
       .plan = selection.plan,
       .parts = selection.parts,

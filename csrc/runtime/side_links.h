@@ -6,6 +6,7 @@
 #include <memory>
 
 #include "net/control/departures.h"
+#include "observe/call_page.h"
 #include "runtime/communicator.h"
 #include "runtime/transfers/routes.h"
 
@@ -14,9 +15,10 @@ namespace theseus {
 // The communicator owns them. Its user takes the links from one thread at a time, and stops before the communicator
 // ends.
 struct SideLinks {
-  Links* links = nullptr;  // null with one rank, as is the next
+  Links* links = nullptr;  // null with one rank, as are the departures
   const Departures* departures = nullptr;
   Routes routes;
+  CallRecorder* calls = nullptr;
 };
 SideLinks side_links_of(Communicator& communicator);
 

@@ -16,7 +16,7 @@ struct Peer {
   std::string host;             // host_identity(): ranks with the same one share memory
   std::string domain;           // sharing_domain()
   std::string host_name;        // for messages
-  std::string job;              // THESEUS_JOB_ID; may be empty
+  std::string job;              // the process's job name, or else THESEUS_JOB_ID; may be empty
   Id128 process;                // random, one per process
   int32_t pid = 0;              // means nothing outside `pid_namespace`
   uint64_t pid_namespace = 0;   // its inode; 0: unknown

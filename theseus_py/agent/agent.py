@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from theseus_py import _core
+from theseus_py.agent.evidence import collect, report_of
+from theseus_py.agent.ipc.calls import SAMPLE_SECONDS
 from theseus_py.agent.ipc.reports import RankReport
 from theseus_py.agent.ipc.server import Client, Server, result_payload
 from theseus_py.agent.ipc.standing import Standing
@@ -24,15 +26,17 @@ from theseus_py.agent.ipc.wire import Kind as Frame
 from theseus_py.agent.peers.bodies import Bodies
 from theseus_py.agent.peers.channel import Address, Channel, Kind, key_of
 from theseus_py.agent.peers.exchange import Exchange
+from theseus_py.agent.peers.inquiry import Inquiry
 from theseus_py.agent.peers.probe import Prober
-from theseus_py.agent.raft.job import JobState, Outcome
+from theseus_py.agent.raft.carry import Carry
+from theseus_py.agent.raft.job import COMPACTION, JobState, Outcome
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.raft.proposals import Proposals
 from theseus_py.agent.raft.recovery import Recovery
 from theseus_py.agent.raft.replica import Replica
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.status import status_of
-from theseus_py.agent.trouble import Trouble
+from theseus_py.agent.trouble import MONITORS_ATTRIBUTES, Trouble
 from theseus_py.errors import InternalError, SystemError_, TheseusError
 
 __all__ = ["Agent", "Life", "MakeMonitor", "Monitor"]
@@ -91,12 +95,17 @@ class Agent:
         self.bodies = Bodies(state.bodies, self.channel)
         self.exchange = Exchange(host, self.channel)
         self.prober = Prober(host, self.channel, self._probed_address)
-        self.members: Members | None = None
+        self._inquiry = Inquiry(host, self.channel, lambda: report_of(host, self._ranks))
+        self.members: Members | None = None  # of the Raft group that this agent is in
+        self._merged: Members | None = None  # all that it has heard of; its group follows
+        self._regrouping: asyncio.Task[None] | None = None
+        self._is_another_job = False  # than that of the log
+        self._compaction_asked: object = None
         self.replica: Replica | None = None
         self.trouble: str | None = None  # why there is no replica at the moment
         self._state = state
         self._life = life or Life()
-        self._member_sources: set[Client] = set()
+        self._member_sources: set[Client] = set()  # processes that are known to be of the merged list's job
         self._tasks: set[asyncio.Task[Any]] = set()
         self._own_nonce, self._own_ticket = secrets.randbits(64), 0
         self._server: Server | None = None
@@ -105,13 +114,11 @@ class Agent:
         self.log_files = 0  # how many times a log file has been opened for the ranks
         self.watch = Trouble(self)
         self._monitor_failure = ""
-        self._new_job_state()
-        self._monitor = None if make_monitor is None else make_monitor(self)
-
-    def _new_job_state(self) -> None:
-        self.log = JobState(self._state.log, self._welcome_all, self._on_record)
+        self.log = JobState(state.log, self._on_log, self._on_record)
         self.proposals = Proposals(self.log, self.bodies)
         self._recovery = Recovery()
+        self._carry = Carry(self.log, self.proposals, self.bodies, MONITORS_ATTRIBUTES, self._warn_of_loss)
+        self._monitor = None if make_monitor is None else make_monitor(self)
 
     # --- Life.
 
@@ -126,7 +133,10 @@ class Agent:
         kept = Members.from_saved(self._state.load("members.json"))
         if kept is not None and kept.address_of(self.host) is not None:
             self._recovery.keep(lambda: _core.SharedLogReader(str(self._state.log)))
+            self._merged = kept
             self._join(kept)
+        self._spawn(self._carry.run())
+        self._spawn(self._sample_calls())
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
         self._spawn(self._report_trouble())
@@ -168,10 +178,25 @@ class Agent:
             self.replica.tick()
             if self.replica.is_leader and self.replica.caught_up:
                 self._recovery.propose(self.replica, self.log)
+                self._compact(self.replica)
             self.log.flush()
             self.exchange.send(self.replica.leader)
         except Exception as error:
             self._fail(error)
+
+    def _compact(self, replica: Replica) -> None:
+        asked = (replica, replica.term, replica.compacted_until)
+        if replica.is_due_for_compaction and self.log.log_id and self._compaction_asked != asked:
+            self._compaction_asked = asked
+            replica.propose(COMPACTION, lambda _: None)
+
+    async def _sample_calls(self) -> None:
+        while True:
+            now = time.monotonic_ns()
+            for client in self._ranks:
+                if client.calls is not None:
+                    client.calls.sample(now)
+            await asyncio.sleep(SAMPLE_SECONDS)
 
     async def _monitoring(self) -> None:
         pause = None
@@ -203,7 +228,7 @@ class Agent:
     def _join(self, members: Members) -> None:
         """Joins the job's Raft group, starting from the journal."""
         self.members = members
-        self.channel.join(key_of(self.job, members.secret), members.hosts, members.to_dial(self.host))
+        self.channel.join(key_of(self.job, members.group_secret), members.hosts, members.to_dial(self.host))
         self._start_replica()
 
     def _start_replica(self) -> None:
@@ -216,7 +241,7 @@ class Agent:
                 lambda host, payload: self.channel.send(host, Kind.RAFT, payload),
                 self.log.apply,
             )
-        except OSError as error:
+        except (OSError, ValueError, TheseusError) as error:
             return self._fail(error)
         for host in self.channel.connected:
             self.replica.connected(host)
@@ -246,22 +271,53 @@ class Agent:
         self.proposals.replica = None
         self.proposals.close()
 
-    async def _start_over(self, members: Members) -> None:
-        """Discards the old log and starts over, for another or a larger job."""
+    def _merge(self, heard: Members) -> None:
+        """Adds a member list to the job's, and tells the ranks and the other agents if that changes it."""
+        if self.host not in heard.hosts:
+            _log.warning("ignoring a member list that does not include this host")
+            return
+        before = self._merged
+        merged = self._merged = (heard if before is None else before.merge(heard)).with_address(self.host, self.address)
+        if merged == before:
+            return
+        payload = merged.encode()
+        for client in self._ranks:
+            client.send(Frame.MEMBERS, payload)
+        if self._regrouping is not None and not self._regrouping.done():
+            return
+        if self.members is None or self.members.group_secret == merged.group_secret:
+            self._save(merged)
+            if self.members is None:
+                self._join(merged)
+            return
+        # Ranks tell only the hosts of communicators that still exist.
+        for host in [] if self._is_another_job else self.channel.connected:
+            self.channel.send(host, Kind.MEMBERS, payload)
+        self._regrouping = self._spawn(self._regroup())
+
+    async def _regroup(self) -> None:
+        """Begins a new log with the merged members. Ranks keep their context until all of them have the new log."""
         self.members = None
         self._stop_replica()
         await self.prober.stop()
         await self.channel.leave()
-        self.log.writer = None
+        assert self._merged is not None
+        if self._is_another_job:
+            self._carry.clear()
+        else:
+            self._carry.add(self.log.context)
+        self.log.reset()
         self.bodies.close()
-        self._state.forget()
-        self._state.save("port", int(self.address.rpartition(":")[2]))
-        self._save(members)
-        self._new_job_state()
-        self._join(members)
+        self._recovery = Recovery()
+        self.proposals.expect_new_log()
+        self._state.forget(keep_plans=not self._is_another_job)
+        self._is_another_job = False
+        self._save(self._merged)
+        self._join(self._merged)
 
     def _save(self, members: Members) -> None:
         try:
+            self._state.save("port", int(self.address.rpartition(":")[2]))
             self._state.save("members.json", members.to_save())
             self._save_ranks()
         except OSError as error:
@@ -288,6 +344,10 @@ class Agent:
                 self.exchange.receive(host, payload)
             elif kind == Kind.DIRECTIVE:
                 self.exchange.receive_directive(host, payload)
+            elif kind == Kind.MEMBERS:
+                self._merge(Members.decode(payload))
+            elif kind in (Kind.ASK, Kind.REPLY):
+                self._inquiry.on_frame(host, kind, payload)
             elif kind == Kind.PROBE:
                 self.prober.on_probe(host, payload)
             elif kind == Kind.PROBED:
@@ -307,6 +367,19 @@ class Agent:
         fields = _core.decode_record(record)
         if fields["kind"] == "schedule" and not fields["algorithm"]:
             self.bodies.want(fields["plan_hash"], fields["plan_bytes"])
+        elif fields["kind"] == "attribute":
+            self._carry.on_attribute(fields["name"])
+
+    def _on_log(self) -> None:
+        self.log_files += 1
+        if self.log.context is not None and self.log.first > 0:
+            self.bodies.keep_only({each["plan_hash"] for each in self.log.context.schedules()})
+        for client in [] if self._server is None else list(self._server.clients):
+            if client.greeted:
+                self._welcome(client)
+
+    def _warn_of_loss(self, text: str) -> None:
+        self.watch.warnings["carry"] = text
 
     def propose(self, fields: dict[str, Any], body: bytes | None = None) -> asyncio.Future[Outcome]:
         """Proposes a record for the monitor and returns its future outcome. Raises TheseusError if it is invalid."""
@@ -318,18 +391,15 @@ class Agent:
 
     def rank_flow_pages(self) -> list[tuple[int, int]]:
         """Returns a key and the flow page descriptor of each local rank's process that has one."""
-        ranks = [] if self._server is None else self._server.ranks
-        return [(client.nonce, client.flow_page) for client in ranks if client.flow_page is not None]
+        return [(client.nonce, client.flow_page) for client in self._ranks if client.flow_page is not None]
 
     def rank_reports(self) -> list[tuple[float, RankReport]]:
         """Returns the local ranks' latest reports, with their arrival times (time.monotonic)."""
-        ranks = [] if self._server is None else self._server.ranks
-        return [each for client in ranks for each in client.reports.newest()]
+        return [each for client in self._ranks for each in client.reports.newest()]
 
     def rank_standings(self) -> list[Standing]:
         """Returns the log position of each local process that has reported one."""
-        ranks = [] if self._server is None else self._server.ranks
-        return [client.standing for client in ranks if client.standing is not None]
+        return [client.standing for client in self._ranks if client.standing is not None]
 
     def describe_monitor(self) -> dict[str, Any] | None:
         """Returns the monitor's status."""
@@ -350,9 +420,14 @@ class Agent:
             self._end_at = None
             self._ranks_changed()
         self._welcome(client)
+        if client.role == Role.RANK and self._merged is not None and self._member_sources:
+            client.send(Frame.MEMBERS, self._merged.encode())
 
     def leave(self, client: Client) -> None:
-        self._member_sources.discard(client)
+        if client in self._member_sources:
+            # Only a host's first rank of a communicator sends lists, but the job goes on with the others.
+            self._member_sources |= {each for each in self._ranks if each.reports.newest()}
+            self._member_sources.discard(client)
         if client.role != Role.RANK:
             return
         self._ranks_changed()
@@ -381,35 +456,28 @@ class Agent:
         payload.text(self.job).text(self.host).text(str(self._state.bodies))
         client.send(Frame.WELCOME, payload.take(), None if self.log.writer is None else self.log.writer.fileno())
 
-    def _welcome_all(self) -> None:
-        self.log_files += 1
-        for client in [] if self._server is None else list(self._server.clients):
-            if client.greeted:
-                self._welcome(client)
-
-    def on_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None:
-        """Accepts a rank's member list. The first list stays valid while a rank that sent it is connected."""
+    def on_members(self, client: Client, payload: bytes) -> None:
+        """Merges a rank's member list. It replaces the list of a job whose processes are all gone."""
         try:
-            members = Members.of(secret, hosts)
+            heard = Members.decode(payload)
         except ValueError as error:
             raise BadFrame(str(error)) from None
-        if members.address_of(self.host) is None:
-            _log.warning("ignoring a member list that does not include this host")
-        elif members == self.members:
+        if self.host in heard.hosts:
+            if not self._member_sources and self._merged is not None and self._merged.secret != heard.secret:
+                self._merged, self._is_another_job = None, self.members is not None
             self._member_sources.add(client)
-        elif self.members is None:
-            self._member_sources = {client}
-            self._save(members)
-            self._join(members)
-        elif members.hosts > self.members.hosts or not self._member_sources:
-            self._member_sources = {client}
-            self._spawn(self._start_over(members))
-        else:
-            _log.warning("ranks sent different member lists; keeping the first")
+        before = self._merged
+        self._merge(heard)
+        if self._merged is not None and self._merged == before:
+            client.send(Frame.MEMBERS, self._merged.encode())
 
     def kept_log(self, descriptor: int) -> None:
         if self.log.log_id == 0:
             self._recovery.keep(lambda: _core.SharedLogReader.from_fd(os.dup(descriptor)))
+
+    def former_log(self, descriptor: int, plans: str) -> None:
+        with contextlib.suppress(TheseusError):
+            self._carry.add_file(_core.SharedLogReader.from_fd(os.dup(descriptor)), Path(plans))
 
     def append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None:
         self._spawn(self._append(client, ticket, record, descriptor))
@@ -421,6 +489,7 @@ class Agent:
             async with client.turn:
                 await self.proposals.examine(record, descriptor)
                 await self.proposals.log_begun()
+                await self._carry.finished()
                 agreeing = asyncio.ensure_future(self.proposals.agree(global_ticket, record))
             outcome = await agreeing
             if outcome[0] == 0 and self.log.frozen:
@@ -436,8 +505,15 @@ class Agent:
         client.send(Frame.RESULT, result_payload(ticket, *outcome))
 
     def query(self, client: Client, ticket: int, subject: str) -> None:
-        answer = self.status() if subject == "status" else {"error": f"unknown query '{subject}': expected 'status'"}
+        if subject == "evidence":
+            self._spawn(self._send_evidence(client, ticket))
+            return
+        unknown = {"error": f"unknown query '{subject}': expected 'status' or 'evidence'"}
+        answer = self.status() if subject == "status" else unknown
         client.send(Frame.ANSWER, Packer().u64(ticket).text(json.dumps(answer)).take())
+
+    async def _send_evidence(self, client: Client, ticket: int) -> None:
+        client.send(Frame.ANSWER, Packer().u64(ticket).text(await collect(self, self._inquiry)).take())
 
     def status(self) -> dict[str, Any]:
         """Returns everything that `theseus status` shows."""
@@ -445,4 +521,8 @@ class Agent:
 
     @property
     def rank_pids(self) -> list[int]:
-        return [] if self._server is None else sorted(client.pid for client in self._server.ranks)
+        return sorted(client.pid for client in self._ranks)
+
+    @property
+    def _ranks(self) -> list[Client]:
+        return [] if self._server is None else self._server.ranks

@@ -102,12 +102,16 @@ class AgentConnection:
 
     def status(self) -> dict[str, Any]:
         """Returns the agent's status (see agent/status.py)."""
+        answer: dict[str, Any] = json.loads(self.query("status"))
+        return answer
+
+    def query(self, subject: str) -> bytes:
+        """Returns the agent's answer on a subject, as JSON."""
         ticket = next(self._tickets)
-        self._send(Kind.QUERY, Packer().u64(ticket).text("status").take())
+        self._send(Kind.QUERY, Packer().u64(ticket).text(subject).take())
         reader = Unpacker(self._wait(_answers(Kind.ANSWER, ticket), _ANSWER_SECONDS).payload)
         reader.u64()
-        answer: dict[str, Any] = json.loads(reader.text())
-        return answer
+        return reader.raw()
 
     def append(self, fields: dict[str, Any], body: bytes | None = None) -> None:
         """Appends a record to the job log. Raises the reason for a rejection, or Timeout without a quorum."""

@@ -84,9 +84,11 @@ class StateFolder:
             json.dump(value, file)
         temporary.replace(self.path / name)
 
-    def forget(self) -> None:
+    def forget(self, *, keep_plans: bool = False) -> None:
         """Empties the folder: what is there belongs to a log that is over."""
         for entry in list(self.path.iterdir()):
+            if keep_plans and entry == self.bodies:
+                continue
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry, ignore_errors=True)
             else:

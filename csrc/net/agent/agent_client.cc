@@ -5,10 +5,12 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <deque>
 #include <map>
 #include <mutex>
 #include <optional>
 #include <utility>
+#include <vector>
 
 #include "base/clock.h"
 #include "base/log.h"
@@ -34,9 +36,12 @@ enum Kind : uint32_t {
   kFolder = 9,
   kStanding = 10,
   kTrouble = 11,
-  kKeptLog = 12
+  kKeptLog = 12,
+  kCallPage = 13,
+  kFormerLog = 14
 };
 constexpr uint32_t kRankRole = 0;
+constexpr size_t kListsKept = 16;
 
 constexpr double kTickSeconds = 0.1;
 constexpr double kRestartSeconds = 2;  // after an agent died
@@ -66,7 +71,7 @@ struct AgentClient::Impl {
   bool started = false;
   bool connected = false;
   uint64_t log_id = 0;
-  std::string address;
+  Contact contact;
   std::string folder;
   Fd open_folder;  // the same folder, for a rank in a container that does not see the agent's files
   Fd log;
@@ -77,13 +82,16 @@ struct AgentClient::Impl {
   EventLoop* loop = nullptr;
   std::string job, host, command;
   Fd flow_page;
+  Fd call_page;
+  Fd former_log;  // under another job name, with the folder of its plans
+  std::string former_folder;
   const uint64_t nonce = random_u64();  // makes this process's tickets unique
   std::optional<AgentSocket> socket;
   bool waits_to_write = false;
   std::vector<std::function<void()>> on_log;
   std::map<uint64_t, Pending> pending;  // by ticket
   uint64_t next_ticket = 1;
-  std::string members;  // the payload; empty: not set yet
+  std::deque<std::string> lists;  // the last ones of set_members(), which a lost agent may not have merged
   uint64_t start_after_ns = 0;
   double pause = kShortestPause;
   Fd claim;
@@ -103,6 +111,7 @@ struct AgentClient::Impl {
   void watch_absence();
   void take_trouble(const AgentFrame& frame);
   void begin();
+  void change_job(const std::string& name);
   void tick();
   void try_connect();
   void start_one();
@@ -123,6 +132,29 @@ void AgentClient::Impl::begin() {
                                                 : "the agent does not answer");
   loop->add_timer(kTickSeconds, [this] { tick(); });
   tick();
+}
+
+void AgentClient::Impl::change_job(const std::string& name) {
+  if (job.empty() || name == job) return;
+  if (socket.has_value()) lose("the job goes on as " + name);
+  job = name;
+  lists.clear();
+  standing.clear();
+  claim.reset();
+  absence.end();
+  absent_ns = 0;
+  pause = kShortestPause;
+  awaits_own_agent = false;
+  start_after_ns = 0;
+  started_up_ns = after(kStartUpSeconds);
+  expect_agent(kStartUpSeconds, "the agent does not answer");
+  const std::lock_guard lock(mutex);
+  if (log.valid()) {
+    former_log = std::move(log);
+    former_folder = folder;
+  }
+  log_id = 0;
+  contact = {};
 }
 
 void AgentClient::Impl::tick() {
@@ -178,9 +210,12 @@ void AgentClient::Impl::try_connect() {
   WireWriter hello;
   hello.number(kVersion).number(static_cast<uint32_t>(getpid())).number(kRankRole).number(nonce).text(job).text(host);
   send(kHello, hello.take(), flow_page.get());
+  if (call_page.valid()) send(kCallPage, "", call_page.get());
+  if (former_log.valid()) send(kFormerLog, WireWriter().text(former_folder).take(), former_log.get());
   if (log.valid()) send(kKeptLog, "", log.get());  // only this thread changes it
   if (!standing.empty()) send(kStanding, standing);
-  if (!members.empty()) send(kMembers, members);
+  if (!contact.members.empty()) send(kMembers, contact.members);
+  for (const std::string& list : lists) send(kMembers, list);
   for (const auto& [ticket, each] : pending) send(kAppend, each.payload, each.body.get());
 }
 
@@ -245,6 +280,11 @@ void AgentClient::Impl::take(AgentFrame frame) {
   if (frame.kind == kWelcome) return welcome(std::move(frame));
   if (frame.kind == kResult) return result(frame);
   if (frame.kind == kTrouble) return take_trouble(frame);
+  if (frame.kind == kMembers) {
+    const std::lock_guard lock(mutex);
+    contact.members = std::move(frame.payload);
+    return;
+  }
   if (frame.kind == kFolder) {
     const std::lock_guard lock(mutex);
     open_folder = std::move(frame.descriptor);
@@ -270,13 +310,15 @@ void AgentClient::Impl::welcome(AgentFrame frame) {
   awaits_own_agent = false;
   absent_ns = 0;
   absence.end();
+  former_log.reset();
   bool another = false;
   {
     const std::lock_guard lock(mutex);
     if (!connected) trouble = {};
     connected = true;
     another = id != log_id && id != 0;
-    address = std::move(reached);
+    contact.job = job;
+    contact.address = std::move(reached);
     folder = std::move(bodies);
     if (id != 0) {
       log_id = id;
@@ -333,7 +375,7 @@ AgentClient& AgentClient::instance() {
   return client;
 }
 
-void AgentClient::start(const std::string& job, const std::string& host, int flow_page_fd) {
+void AgentClient::start(const std::string& job, const std::string& host, int flow_page_fd, int call_page_fd) {
   if (is_forked_child()) return;
   {
     const std::lock_guard lock(impl_->mutex);
@@ -346,14 +388,21 @@ void AgentClient::start(const std::string& job, const std::string& host, int flo
     impl_->started = true;
     impl_->loop = &server.value()->loop();
   }
-  const int page = flow_page_fd < 0 ? -1 : fcntl(flow_page_fd, F_DUPFD_CLOEXEC, 0);
-  impl_->loop->post([impl = impl_, job, host, page] {
-    impl->job = job;
-    impl->host = host;
-    impl->command = agent_command();
-    impl->flow_page = Fd(page);
-    impl->begin();
+  const auto copy = [](int fd) { return fd < 0 ? -1 : fcntl(fd, F_DUPFD_CLOEXEC, 0); };
+  // At once on the watch thread, so that no change_job() comes in between.
+  impl_->loop->run([&] {
+    impl_->job = job;
+    impl_->host = host;
+    impl_->command = agent_command();
+    impl_->flow_page = Fd(copy(flow_page_fd));
+    impl_->call_page = Fd(copy(call_page_fd));
+    impl_->begin();
   });
+}
+
+void AgentClient::change_job(const std::string& job) {
+  const auto server = ProcessServer::get();
+  if (server.ok()) server.value()->loop().post([impl = impl_, job] { impl->change_job(job); });
 }
 
 bool AgentClient::connected() const {
@@ -376,9 +425,9 @@ AgentClient::Trouble AgentClient::trouble() const {
   return impl_->trouble;
 }
 
-std::string AgentClient::raft_address() const {
+AgentClient::Contact AgentClient::contact() const {
   const std::lock_guard lock(impl_->mutex);
-  return impl_->address;
+  return impl_->contact;
 }
 
 std::string AgentClient::body_folder() const {
@@ -429,15 +478,13 @@ void AgentClient::append(std::string record, Fd body, std::function<void(Status)
   });
 }
 
-void AgentClient::set_members(const std::string& secret, std::vector<std::pair<std::string, std::string>> hosts) {
+void AgentClient::set_members(std::string list) {
   const auto server = ProcessServer::get();
   if (!server.ok()) return;
-  WireWriter out;
-  out.text(secret).number(static_cast<uint32_t>(hosts.size()));
-  for (const auto& [host, address] : hosts) out.text(host).text(address);
-  server.value()->loop().post([impl = impl_, payload = out.take()] {
-    impl->members = payload;
-    impl->send(kMembers, payload);
+  server.value()->loop().post([impl = impl_, list = std::move(list)] {
+    if (impl->lists.size() == kListsKept) impl->lists.pop_front();
+    impl->lists.push_back(list);
+    impl->send(kMembers, list);
   });
 }
 

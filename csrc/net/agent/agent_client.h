@@ -10,8 +10,6 @@
 #include <functional>
 #include <memory>
 #include <string>
-#include <utility>
-#include <vector>
 
 #include "base/os/fd.h"
 #include "base/result.h"
@@ -23,14 +21,23 @@ class AgentClient {
  public:
   static AgentClient& instance();
 
-  // Connects from now on, for ever. `flow_page_fd`: this process's flow page, for the agent's monitor; -1: none. It is
-  // duplicated. Later calls change nothing.
-  void start(const std::string& job, const std::string& host, int flow_page_fd);
+  // Connects from now on, for ever. The descriptors are this process's pages for the agent, and are duplicated; -1:
+  // none. Later calls change nothing.
+  void start(const std::string& job, const std::string& host, int flow_page_fd, int call_page_fd = -1);
+  // Leaves the agent for that of another job name, and hands it the log read so far. Before start(), it does nothing.
+  void change_job(const std::string& job);
+
+  // The agent that has last welcomed this process. All is empty before that.
+  struct Contact {
+    std::string job;
+    std::string address;  // where other agents reach it; opaque
+    std::string members;  // its member list; opaque
+  };
+  Contact contact() const;
 
   bool connected() const;
-  uint64_t log_id() const;           // 0: none yet
-  std::string raft_address() const;  // where other agents reach this host's; opaque; empty: not known yet
-  std::string body_folder() const;   // plans by hash, 16 hexadecimal digits; empty: not known yet
+  uint64_t log_id() const;          // 0: none yet
+  std::string body_folder() const;  // plans by hash, 16 hexadecimal digits; empty: not known yet
   // A reader from the log's start; null until the log exists.
   std::unique_ptr<SharedLogReader> open_log() const;
   // Called on the watch thread when a log first becomes available (soon, where one is), or its id changes.
@@ -40,8 +47,8 @@ class AgentClient {
   // is called once, on the watch thread: InvalidArgument, InvalidUsage: refused, with the reason; Timeout: the agents
   // have no quorum, or did not answer (the record may yet be appended); SystemError: there is no agent.
   void append(std::string record, Fd body, std::function<void(Status)> done);
-  // The members: each host's name and raft_address(), the same on all hosts, and the job's secret.
-  void set_members(const std::string& secret, std::vector<std::pair<std::string, std::string>> hosts);
+  // Gives the agent a member list to merge with its own: the payload of MEMBERS.
+  void set_members(std::string list);
   // Sends a rank's state (adapt/rank_report.h). It is dropped if no agent is connected or the previous one is still
   // queued, as the next report supersedes it.
   void report(std::string payload);

@@ -9,6 +9,7 @@ Status Batch::add(const PointToPointCall& call) {
   add_stream(call.stream);
   transfer_calls_.push_back({Collective::SendRecv, call.bytes(), 0, call.sends ? "send" : "recv"});
   (call.sends ? sent_bytes_ : received_bytes_) += call.bytes();
+  parts_.state.calls().enter_transfer(call.sends, call.peer, call.bytes());
   if (call.peer == rank) {
     (call.sends ? to_self_ : from_self_).push_back(call);
     return {};

@@ -83,8 +83,14 @@ Status DeviceMonitor::poll(uint64_t now) {
     oldest_ = oldest->number;
     since_ns_ = now;
     parts_.control.report_waiting(nullptr);
+    parts_.state.calls().end_wait(now);
   }
   if (oldest_ == 0) return {};
+  if (stalled) {
+    parts_.state.calls().begin_wait(since_ns_);
+    const uint32_t request = oldest->tag.has_value() ? oldest->tag->signature.request : 0;
+    parts_.state.calls().show_wait({WaitKind::Call, request, since_ns_, since_ns_});
+  }
   if (now - since_ns_ > kLongWaitNs && oldest->tag.has_value()) parts_.control.report_waiting(&*oldest->tag);
   return parts_.waiter.check_timeout(now - since_ns_);
 }

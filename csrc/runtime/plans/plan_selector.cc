@@ -97,7 +97,7 @@ Result<PlanSelector::Pick> PlanSelector::pick_schedule(const CollectiveCall& cal
   if ((op.scaled && !schedule->scales) || (schedule->root >= 0 && schedule->root != call.root)) return picked;
   THESEUS_INFO(kLogTuning, "%s of %zu %s: schedule '%s'", name_of(call.collective), call.count, name_of(call.type),
                schedule->name.c_str());
-  picked.plan = &store_.of_schedule(*schedule, call.root);
+  picked.plan = &store_.of_schedule(static_cast<uint32_t>(selected.schedule), *schedule, call.root);
   return picked;
 }
 

@@ -38,20 +38,21 @@ const KnownPlan& PlanStore::of_algorithm(const std::string& algorithm, Collectiv
   return plan;
 }
 
-const KnownPlan& PlanStore::of_schedule(const LoadedSchedule& schedule, int root) {
+const KnownPlan& PlanStore::of_schedule(uint32_t number, const LoadedSchedule& schedule, int root) {
   if (!is_rooted(schedule.collective)) root = 0;
-  const uint64_t tag = resource_number(schedule.id, root);
+  const uint64_t tag = resource_number(number, root);
   if (const auto found = known_.find(tag); found != known_.end()) return found->second;
-  KnownPlan& plan = add(family_of_schedule(schedule, root), tag, ScheduleOrigin::Context, schedule.collective, root);
+  KnownPlan& plan =
+      add(family_of_schedule(number, schedule, root), tag, ScheduleOrigin::Context, schedule.collective, root);
   plan.name = schedule.name;
-  plan.signature = static_cast<uint16_t>(kLoadedPlan | kScheduledPlan | (schedule.id & (kScheduledPlan - 1)));
+  plan.signature = static_cast<uint16_t>(kLoadedPlan | kScheduledPlan | (number & (kScheduledPlan - 1)));
   if (!schedule.any_count) require_padding(plan, schedule.plan.chunks_per_block, /*in_place=*/false);
   return plan;
 }
 
-uint64_t PlanStore::family_of_schedule(const LoadedSchedule& schedule, int root) {
-  const uint32_t oldest = family_of(adaptation_->replaces(), schedule.id);
-  if (oldest != schedule.id || schedule.slot.empty()) return resource_number(oldest, root);
+uint64_t PlanStore::family_of_schedule(uint32_t number, const LoadedSchedule& schedule, int root) {
+  const uint32_t oldest = adaptation_->oldest_replaced(number);
+  if (oldest != number || schedule.slot.empty()) return resource_number(oldest, root);
   const auto [entry, added] = slot_families_.try_emplace({schedule.slot, root}, predefined_number(next_number_));
   if (added) ++next_number_;
   return entry->second;

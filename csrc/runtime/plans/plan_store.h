@@ -52,7 +52,7 @@ class PlanStore final : public ScheduleSource {
 
   // These add the plan at its first use. References stay valid until drop_removed() drops the plan.
   const KnownPlan& of_algorithm(const std::string& algorithm, Collective collective, int root);
-  const KnownPlan& of_schedule(const LoadedSchedule& schedule, int root);
+  const KnownPlan& of_schedule(uint32_t number, const LoadedSchedule& schedule, int root);
   // Null where no loaded plan has this id.
   const KnownPlan* of_loaded(int id) const;
 
@@ -79,7 +79,7 @@ class PlanStore final : public ScheduleSource {
   const Loaded* find_loaded(int id) const;
   KnownPlan& add(uint64_t family, uint64_t tag, ScheduleOrigin origin, Collective collective, int root);
   void require_padding(KnownPlan& plan, int chunks_per_block, bool in_place) const;
-  uint64_t family_of_schedule(const LoadedSchedule& schedule, int root);
+  uint64_t family_of_schedule(uint32_t number, const LoadedSchedule& schedule, int root);
   Result<SchedulePlan> compile_algorithm(KnownPlan& known) const;
   Result<SchedulePlan> plan_of_schedule(const KnownPlan& known) const;
 

@@ -11,7 +11,10 @@ Status CommState::failure() const {
 void CommState::set_failure(const Status& status) {
   {
     const std::lock_guard lock(mutex_);
-    if (failure_.ok()) failure_ = status;
+    if (failure_.ok()) {
+      failure_ = status;
+      calls_.fail(status.message());
+    }
   }
   failed_.store(true);
   if (has_action_.load()) action_();

@@ -8,6 +8,7 @@
 #include "base/clock.h"
 #include "base/os/fork.h"
 #include "base/result.h"
+#include "observe/call_page.h"
 
 namespace theseus {
 
@@ -45,6 +46,10 @@ class CommState {
   void expect_poll() { poll_expected_.store(true, std::memory_order_relaxed); }
   bool take_expected_poll() { return poll_expected_.exchange(false); }
 
+  // What `theseus diagnose` sees of this rank. The second is for the user of the side links.
+  CallRecorder& calls() { return calls_; }
+  CallRecorder& side_calls() { return side_calls_; }
+
  private:
   Status why_unusable() const;
 
@@ -56,6 +61,8 @@ class CommState {
   std::function<void()> action_;
   mutable std::mutex mutex_;  // guards failure_
   Status failure_;
+  CallRecorder calls_;
+  CallRecorder side_calls_;
 };
 
 }  // namespace theseus

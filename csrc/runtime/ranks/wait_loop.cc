@@ -3,6 +3,13 @@
 #include "base/env.h"
 
 namespace theseus {
+namespace {
+
+// The loop in which this thread has last backed off, and the communicators that show its wait.
+thread_local const WaitLoop* current_loop = nullptr;
+thread_local std::vector<CallRecorder*> showing_recorders;
+
+}  // namespace
 
 // With more ranks than cores, a spinning rank keeps the rank that it waits for from running. Yielding is short as well:
 // where ranks are in sessions of their own (torchrun), Linux's autogroups keep a yield from reaching the others at all.
@@ -19,9 +26,39 @@ Status Waiter::check_timeout(uint64_t waited_ns, const char* awaited) const {
   return Status::timeout(std::string("no ") + awaited + " after " + std::to_string(limit) + " s (THESEUS_TIMEOUT)");
 }
 
+bool Waiter::is_due_to_show() { return current_loop != nullptr && current_loop->shows_; }
+
+void Waiter::show(const Awaited& awaited) {
+  std::vector<int> peers = awaited.ranks;
+  for (const RecvPort* port : awaited.messages) peers.push_back(port->peer());
+  std::sort(peers.begin(), peers.end());
+  peers.erase(std::unique(peers.begin(), peers.end()), peers.end());
+  const uint32_t request = collective_ == nullptr ? 0 : collective_->signature.request;
+  calls_.show_wait({WaitKind::Call, request, current_loop->waiting_since_, current_loop->yielding_since_}, peers);
+  if (std::find(showing_recorders.begin(), showing_recorders.end(), &calls_) == showing_recorders.end()) {
+    showing_recorders.push_back(&calls_);
+  }
+}
+
+void WaitLoop::end_waiting() {
+  if (reported_) waiter_.control_.report_waiting(nullptr);
+  const uint64_t now = now_ns();
+  waiter_.calls_.end_wait(now);
+  current_loop = nullptr;
+  if (shown_at_ == 0) return;
+  for (CallRecorder* calls : showing_recorders) calls->end_wait(now);
+  showing_recorders.clear();
+}
+
 uint64_t WaitLoop::note_waiting(uint64_t now) {
   if (yielding_since_ == 0) yielding_since_ = now;
-  if (waiting_since_ == 0) waiting_since_ = now;
+  if (waiting_since_ == 0) {
+    waiting_since_ = now;
+    waiter_.calls_.begin_wait(now);
+  }
+  current_loop = this;
+  shows_ = now - std::max(waiting_since_, shown_at_) > kShownWaitNs;
+  if (shows_) shown_at_ = now;
   if (!reported_ && now - waiting_since_ > kLongWaitNs) {
     reported_ = true;
     waiter_.control_.report_waiting(waiter_.collective_);

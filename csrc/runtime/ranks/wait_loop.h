@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <vector>
 
 #include "base/clock.h"
 #include "executor/binding.h"
@@ -15,14 +16,16 @@ namespace theseus {
 
 // A rank that waits longer than this tells the hub (RankControl::report_waiting).
 inline constexpr uint64_t kLongWaitNs = 1'000'000'000;
+// A longer wait is shown in the call page, and shown anew after the same time.
+inline constexpr uint64_t kShownWaitNs = 100'000'000;
 
 // How the calls of one communicator wait. Used under the communicator's lock, except for the timeout.
 //
 // A `Run` below has advance(), status() for after Failed, and list_awaited() for after Blocked.
 class Waiter {
  public:
-  Waiter(const Team& team, RankControl& control, DepartedRanks& departed)
-      : team_(team), control_(control), departed_(departed) {}
+  Waiter(const Team& team, RankControl& control, DepartedRanks& departed, CallRecorder& calls)
+      : team_(team), control_(control), departed_(departed), calls_(calls) {}
 
   // Reads the settings, once the links exist.
   void configure();
@@ -37,9 +40,14 @@ class Waiter {
   template <class Run>
   Status complete(Run& run);
 
-  // Whether the ranks that `run` waits for can still do their part.
+  // Whether the ranks that `run` waits for can still do their part. In a long wait, also shows them to the agent.
   template <class Run>
   Status check_peers(Run& run, uint64_t waited_ns) {
+    if (waited_ns > kShownWaitNs && is_due_to_show()) {
+      Awaited awaited;
+      run.list_awaited(awaited);
+      show(awaited);
+    }
     if (!departed_.any()) return {};
     THESEUS_TRY(departed_.check_awaited([&run](Awaited& awaited) { run.list_awaited(awaited); }, waited_ns));
     return collective_ == nullptr ? Status() : departed_.check_collective(collective_->signature);
@@ -48,9 +56,14 @@ class Waiter {
  private:
   friend class WaitLoop;
 
+  // These concern the calling thread's WaitLoop, which in a group belongs to another communicator.
+  static bool is_due_to_show();
+  void show(const Awaited& awaited);
+
   const Team& team_;
   RankControl& control_;
   DepartedRanks& departed_;
+  CallRecorder& calls_;
   int spins_ = 0;          // empty polls before the first yield
   uint64_t yield_ns_ = 0;  // time of yielding before the first sleep
   std::atomic<double> timeout_{0};
@@ -62,7 +75,7 @@ class WaitLoop {
  public:
   explicit WaitLoop(Waiter& waiter) : waiter_(waiter) {}
   ~WaitLoop() {
-    if (reported_) waiter_.control_.report_waiting(nullptr);
+    if (waiting_since_ != 0) end_waiting();
   }
   WaitLoop(const WaitLoop&) = delete;
   WaitLoop& operator=(const WaitLoop&) = delete;
@@ -89,6 +102,8 @@ class WaitLoop {
   Status flush_sends();
 
  private:
+  friend class Waiter;
+
   // An empty poll over TCP costs a system call per connection, so after this many the kernel does the waiting.
   static constexpr int kNetworkSpins = 40;
   static constexpr int kSpinsWithoutPause = 64;
@@ -127,12 +142,15 @@ class WaitLoop {
 
   // Returns the time waited so far.
   uint64_t note_waiting(uint64_t now);
+  void end_waiting();
 
   Waiter& waiter_;
   int empty_polls_ = 0;  // since the last progress, as is the next
   uint64_t yielding_since_ = 0;
   uint64_t waiting_since_ = 0;
   bool reported_ = false;
+  uint64_t shown_at_ = 0;
+  bool shows_ = false;  // at this back-off
 };
 
 template <class Run>

@@ -238,7 +238,7 @@ TEST_F(AgentClientTest, GreetsAndGetsTheLog) {
   EXPECT_EQ(text_of(hello.descriptor), "flow page");
   agent.welcome(0, -1);
   ASSERT_TRUE(eventually([] { return AgentClient::instance().connected(); }));
-  EXPECT_EQ(AgentClient::instance().raft_address(), "10.0.0.1:4000");
+  EXPECT_EQ(AgentClient::instance().contact().address, "10.0.0.1:4000");
   EXPECT_EQ(AgentClient::instance().body_folder(), "/bodies");
   EXPECT_EQ(calls, 0);
   agent.welcome(77, log->fd());
@@ -288,9 +288,9 @@ TEST_F(AgentClientTest, StateIsResentToTheNextAgent) {
   auto agent = std::make_unique<FakeAgent>();
   const Hello before = read_hello(agent->meet());
   agent->welcome(0, -1);
-  AgentClient::instance().set_members("secret", {{"a", "x"}, {"b", "y"}});
+  AgentClient::instance().set_members("a list");
   const std::string members = agent->take().payload;
-  EXPECT_EQ(members, WireWriter().text("secret").number(2u).text("a").text("x").text("b").text("y").take());
+  EXPECT_EQ(members, "a list");
   const auto outcome = append("record", memory_with("the plan"));
   const Append asked = read_append(agent->take());
   agent.reset();  // died without an answer
@@ -357,7 +357,7 @@ TEST_F(AgentClientTest, AnAgentThatTalksNonsenseIsLeft) {
   agent.meet();
   agent.welcome(0, -1);
   EXPECT_TRUE(eventually([] { return AgentClient::instance().connected(); }));
-  EXPECT_EQ(AgentClient::instance().raft_address(), "10.0.0.1:4000");
+  EXPECT_EQ(AgentClient::instance().contact().address, "10.0.0.1:4000");
 }
 
 TEST(AgentStart, TheCommandGetsItsArgumentsAndLeavesNoChild) {

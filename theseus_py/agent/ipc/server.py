@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
+from theseus_py.agent.ipc.calls import CallWatch
 from theseus_py.agent.ipc.reports import Reports
 from theseus_py.agent.ipc.standing import Standing, read_standing
 from theseus_py.agent.ipc.wire import (
@@ -27,6 +28,7 @@ from theseus_py.agent.ipc.wire import (
     peer_is_same_user,
     peer_pid,
 )
+from theseus_py.errors import TheseusError
 
 __all__ = ["Client", "Handler", "Server", "bind"]
 
@@ -48,6 +50,7 @@ class Client:
         self.nonce = 0
         self.greeted = False
         self.flow_page: int | None = None
+        self.calls: CallWatch | None = None
         self.reports = Reports()
         self.standing: Standing | None = None
         self.reported_trouble = ("", "")
@@ -127,10 +130,11 @@ class Handler(Protocol):
     def accepts(self, job: str, host: str) -> bool: ...
     def greet(self, client: Client) -> None: ...
     def leave(self, client: Client) -> None: ...
-    def on_members(self, client: Client, secret: bytes, hosts: list[tuple[str, str]]) -> None: ...
+    def on_members(self, client: Client, payload: bytes) -> None: ...
     def append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None: ...
     def query(self, client: Client, ticket: int, subject: str) -> None: ...
     def kept_log(self, descriptor: int) -> None: ...
+    def former_log(self, descriptor: int, plans: str) -> None: ...
 
 
 def bind(name: str) -> socket.socket | None:
@@ -160,6 +164,8 @@ class Server:
             Kind.REPORT: self._report,
             Kind.STANDING: self._standing,
             Kind.KEPT_LOG: self._kept_log,
+            Kind.CALL_PAGE: self._call_page,
+            Kind.FORMER_LOG: self._former_log,
         }
         asyncio.get_running_loop().add_reader(listener, self._accept)
 
@@ -243,13 +249,7 @@ class Server:
         self._handler.greet(client)
 
     def _members(self, client: Client, frame: Frame) -> None:
-        reader = Unpacker(frame.payload)
-        secret, count = reader.raw(), reader.u32()
-        if not 0 < count <= 65536:
-            raise BadFrame("invalid member list")
-        hosts = [(reader.text(), reader.text()) for _ in range(count)]
-        reader.end()
-        self._handler.on_members(client, secret, hosts)
+        self._handler.on_members(client, frame.payload)
 
     def _append(self, client: Client, frame: Frame) -> None:
         reader = Unpacker(frame.payload)
@@ -275,6 +275,15 @@ class Server:
     def _kept_log(self, client: Client, frame: Frame) -> None:
         if client.role == Role.RANK and frame.descriptor is not None:
             self._handler.kept_log(frame.descriptor)
+
+    def _former_log(self, client: Client, frame: Frame) -> None:
+        if client.role == Role.RANK and frame.descriptor is not None:
+            self._handler.former_log(frame.descriptor, Unpacker(frame.payload).text())
+
+    def _call_page(self, client: Client, frame: Frame) -> None:
+        if client.role == Role.RANK and frame.descriptor is not None:
+            with contextlib.suppress(TheseusError):  # of another build: `theseus diagnose` then misses these ranks
+                client.calls = CallWatch(frame.descriptor, client.pid)
 
 
 def result_payload(ticket: int, code: int, sentence: str) -> bytes:

@@ -9,14 +9,17 @@ sides check the other's user id (SO_PEERCRED) before anything else.
     WELCOME  <-  u32 version, u64 log id (0: none yet), text address, text job, text host, text folder of the plans;
                  with the log's descriptor where there is a log. Comes again whenever any of this changes.
     FOLDER   <-  to ranks, before each WELCOME: the descriptor of that folder, whose path a container may not have
-    MEMBERS  ->  text secret, u32 number, number x (text host, text address); the same on every host
+    MEMBERS  ->  hosts that belong to the job (raft/members.py)
+    MEMBERS  <-  to ranks, when it changes: the merged list
     APPEND   ->  u64 ticket, text record; with the plan's descriptor where the record names a hash
     RESULT   <-  u64 ticket, u32 code (csrc/base/result.h), text sentence
-    QUERY    ->  u64 ticket, text subject ("status")
+    QUERY    ->  u64 ticket, text subject ("status" or "evidence")
     ANSWER   <-  u64 ticket, text JSON
     REPORT   ->  a rank's statistics (reports.py); not answered
     STANDING ->  how far a rank's process follows the log: standing.py
     KEPT_LOG ->  the descriptor of the log that an earlier agent gave the process: recovery.py
+    FORMER_LOG -> text folder of the plans, with the descriptor of the log of the process's former job name: carry.py
+    CALL_PAGE -> the descriptor of the process's call page: calls.py
     TROUBLE  <-  to ranks, when it changes: text why the job has lost its healing, text any other warning; empty: none
 """
 
@@ -73,6 +76,8 @@ class Kind(enum.IntEnum):
     STANDING = 10
     TROUBLE = 11
     KEPT_LOG = 12
+    CALL_PAGE = 13
+    FORMER_LOG = 14
 
 
 class Role(enum.IntEnum):

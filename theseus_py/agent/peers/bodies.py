@@ -11,7 +11,8 @@ import contextlib
 import itertools
 import os
 import struct
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from theseus_py import _core
@@ -26,6 +27,7 @@ _FETCH = struct.Struct("<QQQ")
 _CHUNK = struct.Struct("<QQ")
 _ANSWER_SECONDS = 3.0
 _RETRY_SECONDS = 0.5
+_PROPOSAL_SECONDS = 120.0  # a plan is stored before its record is proposed
 
 
 class Bodies:
@@ -54,6 +56,8 @@ class Bodies:
         if _core.hash_plan(body) != body_hash:
             raise InvalidArgument(f"the plan's bytes do not have the hash {body_hash:016x} that its record names")
         if self.has(body_hash):
+            with contextlib.suppress(OSError):
+                self.path(body_hash).touch()
             return
         temporary = self._folder / f".{body_hash:016x}.new"
         try:
@@ -70,6 +74,16 @@ class Bodies:
         """Fetches a plan in the background, retrying until it arrives."""
         if not self.has(body_hash) and body_hash not in self._wanted and size <= LONGEST_BODY:
             self._wanted[body_hash] = asyncio.ensure_future(self._fetch(body_hash, size))
+
+    def keep_only(self, hashes: Collection[int]) -> None:
+        """Stops fetching other plans, and removes those that were not stored recently."""
+        for body_hash in self._wanted.keys() - set(hashes):
+            self._wanted.pop(body_hash).cancel()
+        kept = {self.path(each) for each in hashes}
+        with contextlib.suppress(OSError):
+            for path in set(self._folder.iterdir()) - kept:
+                if path.stat().st_mtime < time.time() - _PROPOSAL_SECONDS:
+                    path.unlink()
 
     def close(self) -> None:
         for task in self._wanted.values():

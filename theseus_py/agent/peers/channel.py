@@ -65,6 +65,9 @@ class Kind(enum.IntEnum):
     ROWS = 4
     PROBE = 5
     PROBED = 6
+    MEMBERS = 7
+    ASK = 8
+    REPLY = 9
     DIRECTIVE = 16
     ADDRESSES = 17  # where else the sender listens; the channel handles it
 

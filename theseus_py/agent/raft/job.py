@@ -1,7 +1,14 @@
 """Applies committed Raft entries to the job log and writes it where the ranks read it.
 
-An entry is a type byte and a body. `B` has a log id; the first one begins the log, and later ones are ignored. `R` has
-a ticket and a record. `S` has a log id, an index and a record, which is restored if the log ends at that index.
+An entry is a type byte and a body:
+
+    B  a log id, and optionally a first position. The first one begins the log. A later one is ignored, unless it
+       continues the same log at a position that this one has not passed.
+    R  a ticket and a record.
+    S  a log id, an index and a record, which is restored if the log ends at that index.
+    C  nothing. It compacts the log: a new segment begins at the current position, with records that restate the
+       attributes and the schedules that still exist (csrc/context/log.h). Ranks get it as a new file.
+    P  a snapshot, which takes the place of all entries up to a C in the journal.
 
 All agents apply the same entries to the same log, so they reject the same ones. A rejected record leaves only its
 ticket's result. A ticket that is proposed again because its result was lost counts once.
@@ -9,24 +16,38 @@ ticket's result. A ticket that is proposed again because its result was lost cou
 
 from __future__ import annotations
 
+import contextlib
 import struct
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal
+
+import msgspec
 
 from theseus_py import _core
 from theseus_py.errors import InvalidUsage, SystemError_, TheseusError
 
-__all__ = ["TICKET_BYTES", "JobState", "Outcome", "beginning", "entry_of", "restored"]
+__all__ = ["COMPACTION", "TICKET_BYTES", "JobState", "Outcome", "beginning", "entry_of", "restored"]
 
 TICKET_BYTES = 16
 _PLACE = struct.Struct("<QQ")
 Outcome = tuple[int, str]  # code (csrc/base/result.h), sentence
+COMPACTION = b"C"
+_OUTCOMES_KEPT = 4096  # by a compaction; a ticket is proposed again only for a few seconds
 
 
-def beginning(log_id: int) -> bytes:
+class _Snapshot(msgspec.Struct):
+    version: Literal[1]
+    log_id: int
+    first: int
+    records: list[bytes]
+    outcomes: list[tuple[bytes, Outcome]]
+
+
+def beginning(log_id: int, first: int = 0) -> bytes:
     """Returns the entry that begins a log."""
-    return b"B" + struct.pack("<Q", log_id)
+    return b"B" + (_PLACE.pack(log_id, first) if first else struct.pack("<Q", log_id))
 
 
 def entry_of(ticket: bytes, record: bytes) -> bytes:
@@ -40,7 +61,7 @@ def restored(log_id: int, index: int, record: bytes) -> bytes:
 
 
 class JobState:
-    """The job log. `on_log()` is called when it begins, and `on_record(record)` for each accepted record."""
+    """The job log. `on_log()` is called for each new file, and `on_record(record)` for each accepted record."""
 
     def __init__(
         self, path: Path, on_log: Callable[[], None], on_record: Callable[[bytes], None], capacity: int = 64 << 20
@@ -54,6 +75,7 @@ class JobState:
         self.outcomes: dict[bytes, Outcome] = {}
         self._waiting: dict[bytes, Callable[[Outcome], None]] = {}
         self._unwritten: deque[tuple[int, bytes]] = deque()
+        self._segment_of_file = (0, 0)
         self._forked = False
         self._replays = False
 
@@ -66,8 +88,13 @@ class JobState:
         return 0 if self.context is None else self.context.position
 
     @property
+    def first(self) -> int:
+        """The position of the last compaction."""
+        return 0 if self.context is None else self.context.first
+
+    @property
     def written(self) -> int:
-        """How many records ranks can read."""
+        """The position up to which ranks can read."""
         return 0 if self.writer is None else self.writer.count
 
     def when_decided(self, ticket: bytes, callback: Callable[[Outcome], None]) -> None:
@@ -85,27 +112,58 @@ class JobState:
         self._replays = True
         self.outcomes.clear()
 
-    def apply(self, entry: bytes) -> None:
-        """Applies the next entry, which is untrusted."""
+    def reset(self) -> None:
+        """Expects another log. Proposals that wait for their outcomes go on waiting."""
+        self.context = self.writer = self.frozen = None
+        self._forked = self._replays = False
+        self.outcomes.clear()
+
+    def apply(self, entry: bytes) -> bytes | None:
+        """Applies the next entry, which is untrusted. A compaction returns the entry that stands for all so far."""
         kind, body = entry[:1], entry[1:]
-        if kind == b"B" and len(body) == 8:
-            self._begin(struct.unpack("<Q", body)[0])
+        if kind == b"B" and len(body) in (8, _PLACE.size):
+            self._begin(*_PLACE.unpack(body.ljust(_PLACE.size, b"\0")))
         elif kind == b"R" and len(body) >= TICKET_BYTES:
             ticket, record = body[:TICKET_BYTES], body[TICKET_BYTES:]
             if ticket not in self.outcomes:
                 self._decide(ticket, self._append(record))
         elif kind == b"S" and body.startswith(_PLACE.pack(self.log_id, self.position)):
             self._append(body[_PLACE.size :])
+        elif kind == b"P":
+            self._restore(msgspec.msgpack.decode(body, type=_Snapshot))
+        elif entry == COMPACTION and self.context is not None and not self._replays:
+            return self._compact(self.context)
+        return None
 
-    def _begin(self, log_id: int) -> None:
-        if log_id == 0 or not (self.context is None or self._replays):
-            return
-        if self.context is not None and self.context.id != log_id:
+    def _begin(self, log_id: int, first: int) -> None:
+        continues = log_id == self.log_id and self.first < first >= self.position
+        if log_id != 0 and (self.context is None or self._replays or continues):
+            self._begin_segment(log_id, first, [])
+
+    def _compact(self, context: _core.ContextLog) -> bytes:
+        outcomes = list(self.outcomes.items())[-_OUTCOMES_KEPT:]
+        snapshot = _Snapshot(1, context.id, context.position, context.restate(), outcomes)
+        self._restore(snapshot)
+        return b"P" + msgspec.msgpack.encode(snapshot)
+
+    def _restore(self, snapshot: _Snapshot) -> None:
+        self._begin_segment(snapshot.log_id, snapshot.first, snapshot.records)
+        self.outcomes = dict(snapshot.outcomes)
+        for ticket in self._waiting.keys() & self.outcomes.keys():
+            self._decide(ticket, self.outcomes[ticket])
+
+    def _begin_segment(self, log_id: int, first: int, records: list[bytes]) -> None:
+        context = _core.ContextLog(log_id, first)
+        for record in records:
+            context.apply(record)
+        if self._segment_of_file != (log_id, first):
             self.writer = None
         self._replays = False
-        self.context = _core.ContextLog(log_id)
-        self._unwritten.clear()
+        self.context = context
+        self._unwritten = deque(enumerate(records, first))
         self.flush()
+        for record in records:
+            self._on_record(record)
 
     def _append(self, record: bytes) -> Outcome:
         if self.context is None or self._replays:
@@ -132,7 +190,7 @@ class JobState:
             return
         try:
             if self.writer is None:
-                self._open_writer(self.context.id)
+                self._open_writer(self.context.id, self.context.first)
             assert self.writer is not None
             while self._unwritten:
                 self.writer.append(*self._unwritten[0])
@@ -143,27 +201,43 @@ class JobState:
             self.frozen = error.message
             self._forked = self._forked or (self.writer is not None and self.writer.frozen)
 
-    def _open_writer(self, log_id: int) -> None:
-        self._clear_remains(log_id)
-        self.writer = _core.SharedLogWriter(str(self._path), log_id, self._capacity)
+    def _open_writer(self, log_id: int, first: int) -> None:
+        if self._has_file_of(log_id, first):
+            self.writer = _core.SharedLogWriter(str(self._path), log_id, self._capacity, first)
+        else:
+            self.writer = self._write_file(log_id, first)
+        self._segment_of_file = log_id, first
         self._on_log()
 
-    def _clear_remains(self, log_id: int) -> None:
-        """Removes the file of a log that is over, or is damaged: it is written again from the journal."""
-        if not self._path.exists():
-            return
+    def _write_file(self, log_id: int, first: int) -> _core.SharedLogWriter:
+        """Replaces the file at once, so that no rank sees only some of the records that restate a log."""
+        temporary = self._path.with_suffix(".new")
+        capacity = self._capacity + sum(len(record) + 16 for _, record in self._unwritten)
+        try:
+            temporary.unlink(missing_ok=True)
+            writer = _core.SharedLogWriter(str(temporary), log_id, capacity, first)
+            for index, record in self._unwritten:
+                writer.append(index, record)
+            temporary.replace(self._path)
+        except (OSError, TheseusError) as error:
+            with contextlib.suppress(OSError):
+                temporary.unlink()
+            raise SystemError_(f"cannot write the job log: {error}") from error
+        self._unwritten.clear()
+        return writer
+
+    def _has_file_of(self, log_id: int, first: int) -> bool:
+        """Whether the file is this segment's, and intact. Raises InvalidUsage if this log was frozen."""
         try:
             reader = _core.SharedLogReader(str(self._path))
             while reader.next() is not None:
                 pass
         except SystemError_:
-            self._path.unlink()
-            return
-        if reader.log_id != log_id:
-            self._path.unlink()
-        elif reader.frozen:
+            return False
+        if reader.log_id == log_id and reader.frozen:
             self._forked = True
             raise InvalidUsage("the job's log was frozen before: agents' logs have forked")
+        return (reader.log_id, reader.first) == (log_id, first)
 
     def freeze(self, reason: str) -> None:
         """Stops showing new records of this log to the ranks."""

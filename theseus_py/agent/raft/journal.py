@@ -7,10 +7,13 @@ pysyncobj truncates the log at the entries of a leader's message and appends the
 between, a follower would forget entries that it has acknowledged, and could vote for a candidate that lacks them.
 Truncated entries are therefore only set aside: an identical entry restores one, a different entry drops them, and
 `settle` restores those that were not contradicted.
+
+After a compaction, the first entry is a snapshot that stands for itself and all entries before it.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import struct
 import zlib
@@ -37,8 +40,8 @@ class FileJournal:
 
     def __init__(self, folder: Path) -> None:
         """Opens or creates the journal. Raises OSError."""
-        self._meta_path = folder / "vote"
-        self._file = os.open(folder / "journal", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._meta_path, self._path = folder / "vote", folder / "journal"
+        self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._entries: list[Entry] = []
         self._ends: list[int] = []  # of each entry in the file
         self._aside: list[Entry] = []  # truncated entries that are still in the file
@@ -47,8 +50,8 @@ class FileJournal:
         self._term: int = meta.term
         self._vote: str | None = meta.vote
         # Raft would wait forever for committed entries beyond the end of the file.
-        last = self._entries[-1][1] if self._entries else 1
-        self._commit: int = max(1, min(meta.commit, last))
+        first, last = (self._entries[0][1], self._entries[-1][1]) if self._entries else (1, 1)
+        self._commit: int = max(first, min(meta.commit, last))
         self._saved = True
 
     def _load(self) -> None:
@@ -91,13 +94,10 @@ class FileJournal:
                 return
             self._aside.clear()
             os.ftruncate(self._file, self._end())
-        body = struct.pack("<QQ", idx, term) + command
-        record = struct.pack("<II", len(command), zlib.crc32(body)) + body
+        record = _encode((command, idx, term))
         offset = self._end()
-        written = 0
         try:
-            while written < len(record):
-                written += os.pwrite(self._file, record[written:], offset + written)
+            _write_all(self._file, record, offset)
         except OSError:
             os.ftruncate(self._file, offset)
             raise
@@ -126,9 +126,34 @@ class FileJournal:
             self._entries.append(entry)
         del self._aside[:count]
 
-    def deleteEntriesTo(self, entryTo: int) -> None:
-        """Would drop the oldest entries; a job's log is never compacted."""
-        raise NotImplementedError("a job's journal keeps all entries")
+    def term_at(self, index: int) -> int | None:
+        """Returns the term of an entry; None if the journal does not have it."""
+        place = index - self._entries[0][1]
+        return self._entries[place][2] if 0 <= place < len(self._entries) else None
+
+    def compact(self, snapshot: Entry) -> None:
+        """Replaces the entries up to the snapshot's, or all if that one is missing. On OSError nothing is changed."""
+        _, index, term = snapshot
+        later = self._entries[index - self._entries[0][1] + 1 :] if self.term_at(index) == term else []
+        entries = [snapshot, *later]
+        records = [_encode(each) for each in entries]
+        temporary = self._path.with_suffix(".next")
+        file = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        try:
+            _write_all(file, b"".join(records), 0)
+            temporary.replace(self._path)
+        except OSError:
+            os.close(file)
+            temporary.unlink(missing_ok=True)
+            raise
+        os.close(self._file)
+        self._file, self._entries, self._aside = file, entries, []
+        self._ends = list(itertools.accumulate(map(len, records)))
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """The bytes of the first entry, and of all others."""
+        return self._ends[0], self._end() - self._ends[0]
 
     @overload
     def __getitem__(self, item: int) -> Entry: ...
@@ -171,6 +196,18 @@ class FileJournal:
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
+
+
+def _encode(entry: Entry) -> bytes:
+    command, index, term = entry
+    body = struct.pack("<QQ", index, term) + command
+    return struct.pack("<II", len(command), zlib.crc32(body)) + body
+
+
+def _write_all(descriptor: int, data: bytes, offset: int) -> None:
+    written = 0
+    while written < len(data):
+        written += os.pwrite(descriptor, data[written:], offset + written)
 
 
 def _read_all(descriptor: int) -> bytes:

@@ -39,6 +39,10 @@ class Proposals:
         self._started_up = time.monotonic() + _START_UP_SECONDS
         self.replica: Replica | None = None
 
+    def expect_new_log(self) -> None:
+        """Lets records wait for the log again, as at the job's start."""
+        self._started_up = time.monotonic() + _START_UP_SECONDS
+
     def close(self) -> None:
         self._verifier.close()
 

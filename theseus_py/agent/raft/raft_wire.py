@@ -1,7 +1,8 @@
 """Raft's messages as they travel between agents: pysyncobj's dicts, as MessagePack of declared types.
 
-pysyncobj would unpickle snapshots and entries that arrive in parts. Neither occurs here (the log is never compacted,
-and entries are short), so their fields are not declared and a message that has one is refused.
+pysyncobj would unpickle snapshots and entries that arrive in parts. Neither occurs here (snapshots have a message of
+our own, and entries are short), so their fields are not declared and a message that has one is
+refused.
 """
 
 from __future__ import annotations
@@ -65,8 +66,16 @@ class _ProposalResult(_Message, tag="apply_command_response"):
     error: _Number | None = None
 
 
+class _SnapshotPart(_Message, tag="snapshot"):
+    index: _Number  # of the last entry that the snapshot stands for
+    index_term: _Number
+    offset: _Number
+    total: _Number
+    data: _Command
+
+
 _DECODER = msgspec.msgpack.Decoder(
-    _RequestVote | _Vote | _AppendEntries | _Acknowledgement | _Proposal | _ProposalResult
+    _RequestVote | _Vote | _AppendEntries | _Acknowledgement | _Proposal | _ProposalResult | _SnapshotPart
 )
 
 

@@ -19,6 +19,7 @@ class Recovery:
 
     def __init__(self) -> None:
         self._log_id = 0
+        self._first = 0
         self._records: list[bytes] = []
         self._proposed_by: tuple[Replica, int] | None = None
 
@@ -28,16 +29,17 @@ class Recovery:
             return
         with contextlib.suppress(TheseusError):
             reader = open_log()
-            self._log_id = reader.log_id
+            self._log_id, self._first = reader.log_id, reader.first
             while (record := reader.next()) is not None:
                 self._records.append(record)
 
     def propose(self, replica: Replica, log: JobState) -> None:
         """Proposes what the log lacks. For a leader that has caught up, at each tick; a repeated entry is ignored."""
-        if log.log_id == 0:
-            replica.propose(beginning(self._log_id or secrets.randbits(64) | 1), lambda _: None)
-        lacks = log.log_id in (0, self._log_id) and log.position < len(self._records)
+        if log.log_id == 0 or (log.log_id == self._log_id and log.first < self._first >= log.position):
+            replica.propose(beginning(self._log_id or secrets.randbits(64) | 1, self._first), lambda _: None)
+        end = self._first + len(self._records)
+        lacks = log.log_id in (0, self._log_id) and log.position < end
         if lacks and self._proposed_by != (replica, replica.term):
             self._proposed_by = (replica, replica.term)
-            for index in range(log.position, len(self._records)):
-                replica.propose(restored(self._log_id, index, self._records[index]), lambda _: None)
+            for index in range(max(log.position, self._first), end):
+                replica.propose(restored(self._log_id, index, self._records[index - self._first]), lambda _: None)

@@ -7,6 +7,9 @@ five agents vote; the others are read-only followers that forward their proposal
 On its own, pysyncobj delays a proposal until the next heartbeat, acknowledgements until the next tick, and commits
 until the heartbeat after that. This module triggers each step at once, so an entry takes round trips instead of
 heartbeats, at no cost to an idle job.
+
+Compaction is ours too, since pysyncobj's pickles: the state machine returns a snapshot when it applies the entry that
+asks for one, and the leader sends its own to a follower that lacks the entries before it.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from theseus_py.agent.raft.journal import FileJournal
+from theseus_py.agent.raft.journal import Entry, FileJournal
 from theseus_py.agent.raft.raft_wire import LONGEST_COMMAND, decode_message, encode_message
 
 __all__ = ["MOST_VOTERS", "RETRY_REASONS", "Replica", "voters_of"]
@@ -48,6 +51,10 @@ _FALLBACK = 4.0
 _FOREVER = 10.0**9
 _ACKNOWLEDGEMENT = "next_node_idx"
 _PROPOSAL = "apply_command"
+_SNAPSHOT = "snapshot"
+_RESEND_SECONDS = 1.0  # a follower goes on asking while a snapshot is on its way
+# The journal is compacted when it has this many entries, or this many bytes beyond those of its snapshot.
+_MOST_ENTRIES, _MOST_BYTES = 4096, 8 << 20
 _REGULAR = b"\0"  # first byte of a command of ours; pysyncobj itself appends no-ops
 
 
@@ -89,6 +96,10 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
         node = self._voters.get(host) or self._followers.get(host)
         message = decode_message(payload)
         kind = str(message["type"])
+        if kind == _SNAPSHOT:
+            if host in self._voters:
+                machine.take_snapshot_part(message)
+            return kind
         acknowledges = kind == _ACKNOWLEDGEMENT
         # pysyncobj would trust an acknowledgement that was sent to an earlier leader, although the log may have
         # changed.
@@ -96,15 +107,31 @@ class _ChannelTransport(Transport):  # type: ignore[misc]
             return kind
         with machine.never_sending_twice(node) if acknowledges and not message["reset"] else contextlib.nullcontext():
             self._onMessageReceived(node, message)
+        machine.keep_within_journal(node)
         return kind
 
 
 class _Machine(SyncObj):  # type: ignore[misc]
     """The replicated state machine: a sequence of byte strings."""
 
-    def __init__(self, apply: Callable[[bytes], None], *arguments: Any, **keywords: Any) -> None:
+    def __init__(self, apply: Callable[[bytes], bytes | None], *arguments: Any, **keywords: Any) -> None:
         self._apply = apply
+        self._snapshot_sent_at: dict[Node, float] = {}
+        self._arriving: tuple[int, bytearray] = (0, bytearray())  # a snapshot's index, and its parts so far
         super().__init__(*arguments, **keywords)
+        self._restore(self._journal[0])
+
+    @property
+    def _journal(self) -> FileJournal:
+        journal: FileJournal = self._SyncObj__raftLog
+        return journal
+
+    def _restore(self, first: Entry) -> None:
+        command, index, _ = first
+        if command.startswith(_REGULAR):
+            self._apply(command[len(_REGULAR) :])
+        self._SyncObj__raftLastApplied = index
+        self._SyncObj__raftCommitIndex = max(index, self.raftCommitIndex)
 
     def propose(self, data: bytes, done: Callable[[object, int], None]) -> None:
         self._applyCommand(_REGULAR + data, done)
@@ -112,7 +139,50 @@ class _Machine(SyncObj):  # type: ignore[misc]
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
         """Replaces pysyncobj's own, which unpickles the command."""
         if command.startswith(_REGULAR):
-            self._apply(command[len(_REGULAR) :])
+            index = self.raftLastApplied + 1
+            snapshot = self._apply(command[len(_REGULAR) :])
+            if snapshot is not None and (term := self._journal.term_at(index)) is not None:
+                self._journal.compact((_REGULAR + snapshot, index, term))
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        for node in list(self._SyncObj__raftNextIndex):
+            self.keep_within_journal(node)
+        super()._SyncObj__sendAppendEntries()
+
+    def keep_within_journal(self, node: Node) -> None:
+        """Sends the snapshot to a follower that needs entries before it, so that pysyncobj never sees such a one."""
+        first, last = self._journal[0][1], self._journal[-1][1]
+        ahead = self._SyncObj__raftNextIndex
+        if (index := ahead.get(node)) is not None and self._isLeader():
+            ahead[node] = min(max(index, first + 1), last + 1)
+            if index <= first and self.isNodeConnected(node):
+                self._send_snapshot(node)
+
+    def _send_snapshot(self, node: Node) -> None:
+        now = pysyncobj.syncobj.monotonicTime()
+        if now < self._snapshot_sent_at.get(node, -_FOREVER) + _RESEND_SECONDS:
+            return
+        self._snapshot_sent_at[node] = now
+        command, index, term = self._journal[0]
+        for offset in range(0, len(command), LONGEST_COMMAND):
+            part = {"offset": offset, "total": len(command), "data": command[offset : offset + LONGEST_COMMAND]}
+            self._SyncObj__transport.send(node, {"type": _SNAPSHOT, "index": index, "index_term": term, **part})
+
+    def take_snapshot_part(self, part: dict[str, Any]) -> None:
+        """Installs a snapshot once it is complete. Its entries are committed, so its sender's term is irrelevant."""
+        index, term = part["index"], part["index_term"]
+        if part["offset"] == 0:
+            self._arriving = (index, bytearray())
+        arriving, data = self._arriving
+        if (arriving, len(data)) != (index, part["offset"]):
+            return
+        data += part["data"]
+        if len(data) < part["total"]:
+            return
+        self._arriving = (0, bytearray())
+        if index > self.raftLastApplied and self._journal.term_at(index) != term and not self._isLeader():
+            self._journal.compact((bytes(data), index, term))
+            self._restore(self._journal[0])
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -152,11 +222,12 @@ class Replica:
         voters: Sequence[str],
         folder: Path,
         send: Callable[[str, bytes], bool],
-        apply: Callable[[bytes], None],
+        apply: Callable[[bytes], bytes | None],
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
         """Opens the journal in `folder`. Later ticks pass all committed entries to `apply`, from the first one on.
 
+        If `apply` returns an entry, that takes the place of all entries so far, in the journal and for followers.
         `send(host, bytes)` returns whether the message was sent. `soon` schedules a callback for after the current call
         (default: on the event loop). Raises OSError if the disk is full.
         """
@@ -176,7 +247,7 @@ class Replica:
             leaderFallbackTimeout=_FALLBACK,
             # Never split an entry: pysyncobj ends a series of parts too early when the size is at its limit.
             appendEntriesBatchSizeBytes=2 * LONGEST_COMMAND,
-            # Ids follow from positions, so nothing is ever compacted.
+            # pysyncobj's own compaction pickles.
             logCompactionMinEntries=10**9,
             logCompactionMinTime=_FOREVER,
             commandsWaitLeader=False,
@@ -243,6 +314,16 @@ class Replica:
             self._journal.settle()
         if kind == _PROPOSAL or self._machine.has_work:
             self._request_tick()
+
+    @property
+    def is_due_for_compaction(self) -> bool:
+        snapshot, rest = self._journal.sizes
+        return len(self._journal) > _MOST_ENTRIES or rest > snapshot + _MOST_BYTES
+
+    @property
+    def compacted_until(self) -> int:
+        """The index of the journal's first entry."""
+        return self._journal[0][1]
 
     @property
     def is_leader(self) -> bool:

@@ -1,0 +1,38 @@
+"""Collects the evidence for `theseus diagnose` from all agents. The command judges it (theseus_py/diagnosis)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+import msgspec
+
+from theseus_py.agent.ipc.server import Client
+from theseus_py.agent.peers.inquiry import Inquiry
+from theseus_py.agent.view import AgentView
+from theseus_py.diagnosis.evidence import Host
+
+__all__ = ["collect", "report_of"]
+
+
+def report_of(host: str, ranks: Iterable[Client]) -> bytes:
+    """Returns this host's report, a `Host` as JSON."""
+    now = time.monotonic_ns()
+    reports = [client.calls.report(now) for client in ranks if client.calls is not None]
+    return msgspec.json.encode(Host(host, reports[0][0] if reports else host, tuple(each for _, each in reports)))
+
+
+async def collect(agent: AgentView, inquiry: Inquiry) -> bytes:
+    """Returns an `Evidence` as JSON. The reports are not decoded, which would stall the agent of a large job."""
+    hosts = frozenset() if agent.members is None else agent.members.hosts
+    reports = await inquiry.ask(hosts)
+    monitor = agent.describe_monitor()
+    unwatched = "THESEUS_HEALING is off" if monitor is None else agent.monitor_problem
+    if agent.replica is None or not agent.replica.has_quorum:
+        unwatched = unwatched or "the job's agents have no quorum"
+    return msgspec.json.encode({
+        "hosts": [msgspec.Raw(each) for each in reports.values()],
+        "unanswered": sorted(hosts - reports.keys()),
+        "slow_nics": [] if monitor is None else monitor.get("slow", []),
+        "unwatched": unwatched,
+    })  # fmt: skip

@@ -1,0 +1,95 @@
+"""Reads the call page of a rank's process (csrc/observe/call_page.h) into evidence for `theseus diagnose`."""
+
+from __future__ import annotations
+
+from collections import deque
+from pathlib import Path
+from typing import Any
+
+from theseus_py import _core
+from theseus_py.diagnosis.evidence import HISTORY_SECONDS, Call, Member, Process, Sample, Wait
+
+__all__ = ["SAMPLE_SECONDS", "CallWatch"]
+
+SAMPLE_SECONDS = 0.5
+_CALLS_PER_SLOT = 32  # CallSlot::kCalls
+
+
+class CallWatch:
+    """One process's call page, and the history of its counters. Times are this host's monotonic clock in ns."""
+
+    def __init__(self, descriptor: int, pid: int) -> None:
+        """Maps the page. Raises InvalidArgument if it is none."""
+        self._page = _core.CallPage(descriptor)
+        self._pid = pid
+        self._read = 0  # the page's sum, which falls when a communicator is destroyed
+        self._waited = 0
+        self._samples: deque[tuple[int, int, int]] = deque(maxlen=int(HISTORY_SECONDS / SAMPLE_SECONDS) + 4)
+
+    def sample(self, now: int) -> None:
+        """Adds the counters to the history. Call it every SAMPLE_SECONDS."""
+        self._samples.append(self._counters(now))
+
+    def _counters(self, now: int) -> tuple[int, int, int]:
+        before, self._read = self._read, self._page.waited_ns(now)
+        self._waited += max(0, self._read - before)
+        return now, self._waited, self._page.calls
+
+    def report(self, now: int) -> tuple[str, Process]:
+        """Returns the host's name and the state of the process."""
+        page = self._page.read()
+        # A rank has a second slot for the transfers of its process group.
+        slots: dict[tuple[bytes, int], list[dict[str, Any]]] = {}
+        for slot in page["slots"]:
+            if 0 <= slot["rank"] < slot["ranks"]:
+                slots.setdefault((slot["communicator"], slot["rank"]), []).append(slot)
+        samples = (*self._samples, self._counters(now))
+        return _text(page["host_name"]), Process(
+            self._pid,
+            tuple(_member(each, now) for each in slots.values()),
+            tuple(Sample(_age(at, now), round(waited / 1e9, 4), calls) for at, waited, calls in samples),
+            stopped=_is_stopped(self._pid),
+            silent=_age(page["heartbeat_ns"], now),
+            unlisted=page["unlisted"],
+        )
+
+
+def _member(slots: list[dict[str, Any]], now: int) -> Member:
+    calls = [
+        Call(each["kind"], each["request"], each["count"], each["dtype"], each["peer"], each["order"], age)
+        for slot in slots
+        for each in slot["calls"]
+        for age in [_age(each["time_ns"], now)]
+    ]
+    waits = [
+        Wait(_age(w["since_ns"], now), _age(w["progress_ns"], now), w["request"], tuple(w["peers"]), w["derives"])
+        for slot in slots
+        if (w := slot["wait"]) is not None
+    ]
+    first = slots[0]
+    return Member(
+        _text(first["communicator"]),
+        first["rank"],
+        first["ranks"],
+        _text(first["name"]),
+        tuple(sorted(calls, key=lambda each: each.order)),
+        max((slot["calls"][0]["order"] for slot in slots if len(slot["calls"]) == _CALLS_PER_SLOT), default=0),
+        tuple(waits),
+        _text(b"".join(slot["failure"] for slot in slots)),
+    )
+
+
+def _age(at: int, now: int) -> float:
+    return round(max(0, now - at) / 1e9, 3)
+
+
+def _text(raw: bytes) -> str:
+    return raw.decode(errors="replace")
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+    except OSError:
+        return False  # it is in another pid namespace; its heartbeat still tells
+    return text[text.rindex(")") + 2] in "Tt"

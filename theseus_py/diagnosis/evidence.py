@@ -1,0 +1,99 @@
+"""What the agents report of their ranks. Times are seconds before the report, so the hosts' clocks need not agree."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+__all__ = ["HISTORY_SECONDS", "Call", "Evidence", "Host", "Member", "Process", "Sample", "SlowNic", "Wait"]
+
+HISTORY_SECONDS = 48.0  # the age of a process's oldest sample
+
+
+class Call(msgspec.Struct, frozen=True, array_like=True):
+    """A call that a rank has entered."""
+
+    kind: str  # a collective's name, "send" or "recv"
+    request: int = 0  # 0 for sends and receives
+    count: int = 0  # elements; bytes for sends and receives
+    dtype: str = "float32"
+    peer: int = -1  # of a send or receive; -1: any rank
+    order: int = 0  # among the calls of its process
+    age: float = 0.0
+
+    @property
+    def collective(self) -> str:
+        """What must be equal on all ranks, as text."""
+        return (
+            f"{self.kind} of {self.dtype}" if self.kind == "AllToAllV" else f"{self.kind} of {self.count} {self.dtype}"
+        )
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """A wait that is going on."""
+
+    seconds: float
+    stalled: float  # since data last moved
+    request: int = 0  # 0: the wait is for transfers, or for an uneven all-to-all
+    peers: tuple[int, ...] = ()  # whose messages or room the rank lacks; -1: any rank
+    derives: bool = False  # the rank is in a split or a grow
+
+
+class Member(msgspec.Struct, frozen=True):
+    """One rank of one communicator."""
+
+    communicator: str
+    rank: int
+    ranks: Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
+    name: str = ""
+    calls: tuple[Call, ...] = ()  # the last ones, oldest first
+    calls_from: int = 0  # `calls` has all of the rank's calls from this order on
+    waits: tuple[Wait, ...] = ()
+    failure: str = ""
+
+
+class Sample(msgspec.Struct, frozen=True, array_like=True):
+    """The counters of a process at one time."""
+
+    age: float
+    waited: float  # seconds that it had waited in calls
+    calls: int
+
+
+class Process(msgspec.Struct, frozen=True):
+    """A process with at least one rank."""
+
+    pid: int
+    members: tuple[Member, ...]
+    samples: tuple[Sample, ...] = ()  # oldest first
+    stopped: bool = False  # by a signal or a debugger
+    silent: float = 0.0  # since its last heartbeat
+    unlisted: int = 0  # ranks that its call page has no room for
+
+
+class Host(msgspec.Struct, frozen=True):
+    """One agent's report."""
+
+    host: str  # as in the job's member list
+    name: str
+    processes: tuple[Process, ...]
+
+
+class SlowNic(msgspec.Struct, frozen=True):
+    """A NIC that the healing monitor has found slow."""
+
+    host_name: str
+    nic: str
+    address: str
+    health: float
+    avoidable: bool = True
+
+
+class Evidence(msgspec.Struct, frozen=True):
+    """The reports of all hosts."""
+
+    hosts: tuple[Host, ...]
+    unanswered: tuple[str, ...] = ()  # hosts whose agent has not answered
+    slow_nics: tuple[SlowNic, ...] = ()
+    unwatched: str = ""  # why no monitor watches the NICs
