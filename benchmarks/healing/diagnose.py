@@ -53,6 +53,8 @@ class Trial:
                 findings = self._diagnose()
                 self._note("nothing wrong", began, findings, right=findings == [])
                 case()
+        except TimeoutError as error:
+            print(error, file=sys.stderr)
         finally:
             for pid in self.pids.values():
                 with contextlib.suppress(ProcessLookupError):
@@ -81,7 +83,7 @@ class Trial:
         deadline = time.monotonic() + RECOVERY_SECONDS
         while (findings := self._diagnose()) != []:
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the job did not become healthy: {findings}")
+                raise TimeoutError(f"the job did not become healthy: {findings and findings[0]['summary']}")
 
     def _note(self, case: str, began: float, findings: Findings | None, *, right: bool) -> None:
         seconds = time.monotonic() - began

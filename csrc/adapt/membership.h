@@ -38,6 +38,9 @@ class Membership : public std::enable_shared_from_this<Membership> {
   void stop();
   // On the watch thread.
   void receive(int from, const std::string& bytes);
+  // On rank 0's watch thread: the list of this communicator's agents, with a new secret. It is empty until every host
+  // has sent its address under the job's name.
+  std::string make_list() const;
 
  private:
   Membership() = default;
@@ -49,8 +52,6 @@ class Membership : public std::enable_shared_from_this<Membership> {
   void take_list(int from, WireReader& in);
   void introduce_host(const AgentClient::Contact& agent);
   void introduce_all(const AgentClient::Contact& agent);
-  // Empty until every host has sent its address under the job's name.
-  std::string make_list() const;
   bool is_oldest();
   void report_agent_problems();
   void warn_of_loss(int rank, const std::string& why) const;

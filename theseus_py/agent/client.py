@@ -37,13 +37,21 @@ __all__ = ["AgentConnection", "connect", "find"]
 _ANSWER_SECONDS = 15.0
 _RESULT_SECONDS = 45.0  # an append may wait for the job's start and for a plan's verification
 _HELLO_SECONDS = 5.0
+_QUICK_HELLO_SECONDS = 0.5
 
 
 class AgentConnection:
     """One connection, used by one thread. Close it, or use it in a `with` statement."""
 
     def __init__(
-        self, name: str, job: str = "", host: str = "", *, role: Role = Role.COMMAND, flow_page: int | None = None
+        self,
+        name: str,
+        job: str = "",
+        host: str = "",
+        *,
+        role: Role = Role.COMMAND,
+        flow_page: int | None = None,
+        hello_seconds: float = _HELLO_SECONDS,
     ) -> None:
         """Connects to an agent's abstract socket and sends HELLO. Empty names accept any agent.
 
@@ -60,7 +68,7 @@ class AgentConnection:
                 raise RemoteError("the agent is another user's")
             hello = Packer().u32(VERSION).u32(os.getpid()).u32(role).u64(secrets.randbits(64)).text(job).text(host)
             self._send(Kind.HELLO, hello.take(), flow_page)
-            self.refresh(_HELLO_SECONDS)
+            self.refresh(hello_seconds)
         except OSError as error:
             self.close()
             raise RemoteError(f"no agent listens at {name[1:]}: {error.strerror}") from error
@@ -204,6 +212,13 @@ def connect(job: str = "", host: str = "") -> AgentConnection:
     """
     if job and host:
         return AgentConnection(socket_name(job, host), job, host)
+    # Virtual hosts share a machine, and a stopped agent must not delay the search for another one of the job.
+    for name in listening_names() if job else []:
+        with contextlib.suppress(RemoteError, Timeout):
+            agent = AgentConnection(name, hello_seconds=_QUICK_HELLO_SECONDS)
+            if agent.job == job:
+                return agent
+            agent.close()
     agents = find()
     fitting = [each for each in agents if job in ("", each.job) and host in ("", each.host)]
     # Any agent of a job will do, since all share one log.

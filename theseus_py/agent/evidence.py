@@ -8,9 +8,10 @@ from collections.abc import Iterable
 import msgspec
 
 from theseus_py.agent.ipc.server import Client
+from theseus_py.agent.peers.channel import Address
 from theseus_py.agent.peers.inquiry import Inquiry
 from theseus_py.agent.view import AgentView
-from theseus_py.diagnosis.evidence import Host
+from theseus_py.diagnosis.evidence import Host, host_label
 
 __all__ = ["collect", "report_of"]
 
@@ -24,15 +25,16 @@ def report_of(host: str, ranks: Iterable[Client]) -> bytes:
 
 async def collect(agent: AgentView, inquiry: Inquiry) -> bytes:
     """Returns an `Evidence` as JSON. The reports are not decoded, which would stall the agent of a large job."""
-    hosts = frozenset() if agent.members is None else agent.members.hosts
-    reports = await inquiry.ask(hosts)
+    addresses = {} if agent.members is None else dict(agent.members.rows)
+    reports = await inquiry.ask(addresses)
+    silent = [host for host in addresses if host not in reports]
     monitor = agent.describe_monitor()
     unwatched = "THESEUS_HEALING is off" if monitor is None else agent.monitor_problem
     if agent.replica is None or not agent.replica.has_quorum:
         unwatched = unwatched or "the job's agents have no quorum"
     return msgspec.json.encode({
         "hosts": [msgspec.Raw(each) for each in reports.values()],
-        "unanswered": sorted(hosts - reports.keys()),
+        "unanswered": [host_label(host, Address.parse(addresses[host]).addresses[0]) for host in silent],
         "slow_nics": [] if monitor is None else monitor.get("slow", []),
         "unwatched": unwatched,
     })  # fmt: skip

@@ -6,9 +6,26 @@ from typing import Annotated
 
 import msgspec
 
-__all__ = ["HISTORY_SECONDS", "Call", "Evidence", "Host", "Member", "Process", "Sample", "SlowNic", "Wait"]
+__all__ = [
+    "HISTORY_SECONDS",
+    "Call",
+    "Evidence",
+    "Host",
+    "Member",
+    "Process",
+    "Sample",
+    "SlowNic",
+    "Wait",
+    "host_label",
+]
 
 HISTORY_SECONDS = 48.0  # the age of a process's oldest sample
+
+
+def host_label(host: str, otherwise: str) -> str:
+    """Returns the name that the user gave a member (THESEUS_HOST, NCCL_HOSTID). Other members' names are unreadable."""
+    kind, _, name = host.partition(":")
+    return name if kind in ("virtual", "named") else otherwise
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True):
@@ -88,12 +105,13 @@ class SlowNic(msgspec.Struct, frozen=True):
     address: str
     health: float
     avoidable: bool = True
+    host: str = ""  # as in the job's member list
 
 
 class Evidence(msgspec.Struct, frozen=True):
     """The reports of all hosts."""
 
     hosts: tuple[Host, ...]
-    unanswered: tuple[str, ...] = ()  # hosts whose agent has not answered
+    unanswered: tuple[str, ...] = ()  # names or addresses of the hosts whose agent has not answered
     slow_nics: tuple[SlowNic, ...] = ()
     unwatched: str = ""  # why no monitor watches the NICs

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from theseus_py.diagnosis.evidence import Call, Evidence, Member, Process
+from theseus_py.diagnosis.evidence import Call, Evidence, Member, Process, host_label
 
 __all__ = ["Actor", "Communicator", "Finding", "Job", "call_text", "names_of", "ranks_text"]
 
@@ -79,7 +79,12 @@ class Job:
     """All processes and communicators that the agents have reported."""
 
     def __init__(self, evidence: Evidence) -> None:
-        self.actors = [Actor(host.name, each) for host in evidence.hosts for each in host.processes if each.members]
+        self.actors = [
+            Actor(host_label(host.host, host.name), each)
+            for host in evidence.hosts
+            for each in host.processes
+            if each.members
+        ]
         self.actors.sort(key=lambda each: each.main.rank)
         self.communicators: dict[str, Communicator] = {}
         for actor in self.actors:

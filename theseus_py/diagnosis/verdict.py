@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from theseus_py.diagnosis.evidence import Call, Evidence, SlowNic
+from theseus_py.diagnosis.evidence import Call, Evidence, SlowNic, host_label
 from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job, call_text, names_of
 from theseus_py.diagnosis.lateness import is_undecided, late_ranks
 from theseus_py.diagnosis.waits import HANG_SECONDS, WaitGraph
@@ -17,7 +17,7 @@ from theseus_py.diagnosis.waits import HANG_SECONDS, WaitGraph
 __all__ = ["Verdict", "judge"]
 
 _FORMAT_VERSION = 1
-_NOTABLE_SECONDS = 0.3  # a wait of this length may be the start of a hang
+_NOTABLE_SECONDS = 0.1  # a wait without progress for this long may be the start of a hang
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,10 @@ def judge(evidence: Evidence) -> Verdict:
     findings += [_slow_nic(each) for each in evidence.slow_nics]
     findings += late_ranks(job)
     waits = (wait for actor in job.actors for member in actor.process.members for wait in member.waits)
-    undecided = not findings and (is_undecided(job) or any(_NOTABLE_SECONDS < w.seconds < HANG_SECONDS for w in waits))
+    may_hang = any(wait.stalled > _NOTABLE_SECONDS and wait.seconds < HANG_SECONDS for wait in waits)
+    undecided = (may_hang and not any("waiting" in each.facts for each in findings)) or (
+        not findings and is_undecided(job)
+    )
     return Verdict(
         findings, list(_notes(evidence, job)), undecided, len(evidence.hosts), len(job.actors), len(job.communicators)
     )
@@ -105,10 +108,10 @@ def _failure(communicator: Communicator) -> Finding:
 def _slow_nic(nic: SlowNic) -> Finding:
     speed = "is dead" if nic.health == 0 else f"runs at {nic.health:.0%} of its speed"
     detail = "Healed schedules can avoid it." if nic.avoidable else "Its host has no other NIC to take the load."
-    facts = {"host": nic.host_name, "nic": nic.nic, "address": nic.address, "health": nic.health}
-    return Finding(
-        "slow_nic", f"NIC {nic.nic} ({nic.address}) of host {nic.host_name} {speed}", (), None, [detail], facts
-    )
+    host = host_label(nic.host, nic.host_name)
+    name = nic.nic if nic.nic == nic.address else f"{nic.nic} ({nic.address})"
+    facts = {"host": host, "nic": nic.nic, "address": nic.address, "health": nic.health}
+    return Finding("slow_nic", f"NIC {name} of host {host} {speed}", details=[detail], facts=facts)
 
 
 def _finding_data(finding: Finding) -> dict[str, Any]:

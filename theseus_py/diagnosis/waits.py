@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from theseus_py.diagnosis.evidence import Call, Member, Wait
-from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job, names_of, ranks_text
+from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job, call_text, names_of, ranks_text
 
 __all__ = ["HANG_SECONDS", "WaitGraph"]
 
@@ -43,7 +43,10 @@ class _Barrier:
         if self.derives:
             return f"the split or grow of {self.communicator}"
         if not self.request:
-            return f"a transfer with rank {self.waiters[0][1].rank} of {self.communicator}"
+            member = self.waiters[0][1]
+            transfers = [call for call in member.calls if not call.request and call.peer in self.waiters[0][2].peers]
+            what = f" ({call_text(transfers[-1])})" if transfers else ""
+            return f"the other end of a transfer{what} of rank {member.rank} of {self.communicator}"
         calls = (call for _, member, _ in self.waiters for call in member.calls if call.request == self.request)
         call = next(calls, None)
         what = "" if call is None else f" ({call.collective})"
@@ -231,14 +234,15 @@ class WaitGraph:
             yield self._finding("not_entered", f"{names_of(actors)} {verb} not entered {barrier}", actors, barrier)
 
     def _unreported(self, barrier: _Barrier) -> Finding:
-        summary = f"{barrier} waits, and no agent reports {ranks_text(barrier.unreported)} of that communicator"
+        summary = f"no agent reports {ranks_text(barrier.unreported)}, needed for {barrier}"
         finding = self._finding("unreported", summary, [], barrier)
         finding.details.insert(0, "Such a rank has ended or left the communicator, or its agent does not answer.")
         finding.facts["unreported"] = barrier.unreported
         return finding
 
     def _stalled(self, barrier: _Barrier) -> Finding:
-        summary = f"all ranks have entered {barrier}, but no data has moved for {barrier.stalled:.1f} s"
+        who = "all ranks have" if barrier.request else "the peer has"
+        summary = f"{who} entered {barrier}, but no data has moved for {barrier.stalled:.1f} s"
         finding = self._finding("stalled", summary, [], barrier)
         peers = {peer for _, _, wait in barrier.waiters for peer in wait.peers if peer >= 0}
         if peers:

@@ -1,13 +1,17 @@
-"""Member lists of overlapping communicators merge into one, in whatever order they arrive."""
+"""Member lists of overlapping communicators merge into one, and an inquiry reaches all members."""
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from dataclasses import replace
 from functools import reduce
+from unittest.mock import Mock
 
 import pytest
 
+from theseus_py.agent.peers.channel import Kind
+from theseus_py.agent.peers.inquiry import Inquiry
 from theseus_py.agent.raft.members import Members
 
 
@@ -49,3 +53,24 @@ def test_a_truncated_list_is_refused() -> None:
     for size in (0, 10, 30, len(payload) - 1):
         with pytest.raises(ValueError, match="member list"):
             Members.decode(payload[:size])
+
+
+def test_an_agent_that_does_not_vote_gets_all_reports_past_a_stopped_voter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is connected only to the voters, of which the first one passes nothing on."""
+    monkeypatch.setattr("theseus_py.agent.peers.inquiry._ROUND_SECONDS", 0.01)
+    members = communicator("abcdefg", 7, 1)
+    inquiries: dict[str, Inquiry] = {}
+
+    def channel_of(host: str) -> Mock:
+        connected = sorted(each for each in members.hosts - {host} if {host, each} & set(members.voters))
+
+        def send(to: str, kind: int, payload: bytes) -> None:
+            if to in connected and to != "a":
+                inquiries[to].on_frame(host, kind, payload)
+
+        return Mock(connected=connected, send=send)
+
+    inquiries |= {host: Inquiry(host, channel_of(host), host.encode) for host in members.hosts}
+    assert asyncio.run(inquiries["g"].ask(members.hosts)) == {host: host.encode() for host in "bcdefg"}
+    with pytest.raises(ValueError, match=r"\w"):
+        inquiries["g"].on_frame("b", Kind.REPLY, b"short")

@@ -30,40 +30,40 @@ TEST(Joining, APeerRecordIsReadInFullOrRefused) {
   }
 }
 
-// The list of agents that rank 0 sends to rank 1, after malformed messages and then both hosts' addresses.
+// The list of agents that rank 0 makes, after malformed messages and then both hosts' addresses.
 std::string list_of_agents() {
   std::vector<Peer> peers(2);
   peers[0].host = "a";
   peers[1].host = "b";
-  const auto address_of = [](const char* host) {
-    return WireWriter().number(uint8_t{1}).text(host).text("10.0.0.1:4000").take();
+  const auto address = [] {
+    return WireWriter().number(uint8_t{1}).text(job_name_of_process().text).text("10.0.0.1:4000").take();
   };
-  std::string sent;
+  std::string list;
   ProcessServer::get().value()->loop().run([&] {
     const auto membership =
-        Membership::start({1, 2}, 0, peers, topology_of(peers), [&](int, const std::string& bytes) { sent = bytes; });
-    for (const std::string& bytes : testing::malformed_variants(address_of("b"))) {
+        Membership::start({1, 2}, 0, peers, topology_of(peers), {1}, [](int, const std::string&) {});
+    for (const std::string& bytes : testing::malformed_variants(address())) {
       for (const int from : {-1, 1, 2}) membership->receive(from, bytes);
     }
-    EXPECT_EQ(sent, "");
-    membership->receive(1, address_of("b"));
-    membership->receive(0, address_of("a"));
-    const std::string list = sent;
-    for (const std::string& bytes : testing::malformed_variants(list)) membership->receive(0, bytes);
-    EXPECT_EQ(sent, list);
+    EXPECT_EQ(membership->make_list(), "");
+    membership->receive(1, address());
+    const std::string lists = WireWriter().number(uint8_t{2}).text("another job").text("a list").take();
+    for (const std::string& bytes : testing::malformed_variants(lists)) membership->receive(0, bytes);
+    membership->receive(0, address());
+    list = membership->make_list();
     membership->stop();
   });
-  return sent;
+  return list;
 }
 
 TEST(Joining, MalformedMessagesLeaveTheListOfAgentsWholeAndItsSecretIsRandom) {
   const std::string list = list_of_agents();
   WireReader in(list);
-  EXPECT_EQ(in.number<uint8_t>(), 2);
   EXPECT_EQ(in.text().size(), 32u);
   EXPECT_EQ(in.number<uint32_t>(), 2u);
   for (const char* text : {"a", "10.0.0.1:4000", "b", "10.0.0.1:4000"}) EXPECT_EQ(in.text(), text);
-  EXPECT_NE(list_of_agents(), list) << "the same communicator, and another secret";
+  EXPECT_NE(WireReader(list_of_agents()).text(), WireReader(list).text())
+      << "the same communicator, and another secret";
 }
 
 TEST(Joining, RanksThatCannotShareMemoryCountAsSeparateHosts) {
