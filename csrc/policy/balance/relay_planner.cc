@@ -199,11 +199,9 @@ uint64_t RelayPlanner::direct_time(const Block& block) const {
   return time;
 }
 
-bool RelayPlanner::is_relayed(const Block& block, AllToAllAlgorithm algorithm) const {
-  if (block.total == 0) return false;
+bool RelayPlanner::gains_from_relays(const Block& block) const {
   const uint64_t capacity = sum_of(rail_capacities(block));
-  if (capacity == 0) return false;  // no rail has a good NIC at both ends
-  if (algorithm == AllToAllAlgorithm::Relay) return true;
+  if (block.total == 0 || capacity == 0) return false;
   const uint64_t relayed = scaled(block.total, NicHealth::kFullSpeed * kCapacityScale, capacity);
   return direct_time(block) > relayed + std::max(kLeastGain, relayed / 100 * kLeastGainPercent);
 }
@@ -231,23 +229,36 @@ std::vector<RelayPlanner::Lane> RelayPlanner::lanes_of(const Block& block) const
   return lanes;
 }
 
-// Lanes first take the messages that need no relay on them, then those that need one, then any.
-void RelayPlanner::fill_lanes(const Block& block, std::vector<Lane>& lanes) {
+// Lanes first take the messages that need no relay on them, then those that need one at the first end, then at the
+// other, then at both.
+uint64_t RelayPlanner::fill_lanes(const Block& block, bool relay_at_sender_first, std::vector<Lane>& lanes) {
   std::vector<uint64_t> left = block.bytes;
-  for (int relays = 0; relays <= 2; ++relays) {
+  uint64_t copied = 0;
+  for (unsigned pass = 0; pass < 4; ++pass) {
     for (Lane& lane : lanes) {
       for (size_t message = 0; message < left.size() && lane.filled < lane.bytes; ++message) {
         const int source = block.sources[message / block.destinations.size()];
         const int destination = block.destinations[message % block.destinations.size()];
-        const int needed = (source != lane.sender ? 1 : 0) + (destination != lane.receiver ? 1 : 0);
+        const unsigned at_sender = source != lane.sender ? 1 : 0;
+        const unsigned at_receiver = destination != lane.receiver ? 1 : 0;
         const uint64_t bytes = std::min(left[message], lane.bytes - lane.filled);
-        if (needed > relays || bytes == 0) continue;
+        const unsigned due = relay_at_sender_first ? at_sender + 2 * at_receiver : at_receiver + 2 * at_sender;
+        if (due != pass || bytes == 0) continue;
         lane.segments.push_back({source, destination, block.bytes[message] - left[message], bytes});
         lane.filled += bytes;
         left[message] -= bytes;
+        copied += bytes * (at_sender + at_receiver);
       }
     }
   }
+  return copied;
+}
+
+// If only the senders are skewed, relays at their end are enough, and likewise for the receivers.
+std::vector<RelayPlanner::Lane> RelayPlanner::filled_lanes(const Block& block) const {
+  std::vector<Lane> one = lanes_of(block);
+  std::vector<Lane> other = one;
+  return fill_lanes(block, true, one) < fill_lanes(block, false, other) ? one : other;
 }
 
 RelayPlan RelayPlanner::plan(int rank, std::span<const uint64_t> counts, AllToAllAlgorithm algorithm,
@@ -256,16 +267,20 @@ RelayPlan RelayPlanner::plan(int rank, std::span<const uint64_t> counts, AllToAl
   RelayPlan plan{std::vector(host_of_.size(), kNotRelayed), std::vector(host_of_.size(), kNotRelayed), {}};
   std::vector<OrderedStep> steps;
   const auto add_block = [&](const Block& block, size_t other, std::vector<int32_t>& digests) {
-    if (!is_relayed(block, algorithm)) return;
+    // No capacity: no rail has a good NIC at both ends.
+    if (block.total == 0 || sum_of(rail_capacities(block)) == 0) return;
     for (const int peer : hosts_[other].ranks) digests[peer] = block.digest();
-    std::vector<Lane> lanes = lanes_of(block);
-    fill_lanes(block, lanes);
+    const std::vector<Lane> lanes = filled_lanes(block);
     for (size_t lane = 0; lane < lanes.size(); ++lane) lanes[lane].add_steps(rank, lane, block, piece_bytes, steps);
   };
   for (size_t other = 0; other < hosts_.size(); ++other) {
     if (other == own) continue;
-    add_block(block_of(own, other, /*outgoing=*/true, counts), other, plan.sent_with);
-    add_block(block_of(other, own, /*outgoing=*/false, counts), other, plan.received_with);
+    const Block out = block_of(own, other, /*outgoing=*/true, counts);
+    const Block in = block_of(other, own, /*outgoing=*/false, counts);
+    // Both directions or neither: the acknowledgements of a lane's one flow would queue behind many direct flows.
+    if (algorithm == AllToAllAlgorithm::Auto && !gains_from_relays(out) && !gains_from_relays(in)) continue;
+    add_block(out, other, plan.sent_with);
+    add_block(in, other, plan.received_with);
   }
   std::ranges::sort(steps, {}, &OrderedStep::key);
   plan.steps.reserve(steps.size());

@@ -78,9 +78,11 @@ class RelayPlanner {
   std::vector<uint64_t> rail_capacities(const Block& block) const;
   Block block_of(size_t from, size_t to, bool outgoing, std::span<const uint64_t> counts) const;
   uint64_t direct_time(const Block& block) const;
-  bool is_relayed(const Block& block, AllToAllAlgorithm algorithm) const;
+  bool gains_from_relays(const Block& block) const;
   std::vector<Lane> lanes_of(const Block& block) const;
-  static void fill_lanes(const Block& block, std::vector<Lane>& lanes);
+  // Returns the bytes that pass between ranks of a host.
+  static uint64_t fill_lanes(const Block& block, bool relay_at_sender_first, std::vector<Lane>& lanes);
+  std::vector<Lane> filled_lanes(const Block& block) const;
 
   const Topology topology_;
   const NicHealth health_;

@@ -190,6 +190,24 @@ TEST(RelayPlanner, EvensOutBothSidesOfAHotRank) {
   }
 }
 
+TEST(RelayPlanner, RelaysOnlyAtTheEndThatIsSkewed) {
+  const ByteCounts loads{kMebibyte, 5 * kMebibyte, kMebibyte,     kMebibyte,
+                         kMebibyte, kMebibyte,     5 * kMebibyte, kMebibyte};
+  CountMatrix combine;
+  for (const uint64_t load : loads) combine.emplace_back(8, load);
+  for (const CountMatrix& matrix : {equal_rows(loads), combine}) {
+    // Three quarters of the 64 MiB between the hosts change ranks once.
+    EXPECT_EQ(RelaySimulation(two_hosts_of_four(), {}, matrix, AllToAllAlgorithm::Auto).copied, 48 * kMebibyte);
+  }
+}
+
+TEST(RelayPlanner, RelaysBothDirectionsBetweenTwoHostsOrNeither) {
+  ByteCounts row(8, kMebibyte);
+  row[5] *= 5;
+  RelaySimulation run(two_hosts_of_four(), {}, equal_rows(row), AllToAllAlgorithm::Auto);
+  EXPECT_EQ(std::tie(run.sent[0], run.sent[4]), std::tuple(8 * kMebibyte, 4 * kMebibyte));
+}
+
 TEST(RelayPlanner, AutoLeavesEvenAndSmallTrafficDirect) {
   const auto copied = [](const ByteCounts& row, AllToAllAlgorithm algorithm) {
     return RelaySimulation(two_hosts_of_four(), {}, equal_rows(row), algorithm).copied;
