@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from process.bodies import hear, join, main, say
 
-from theseus_py import Communicator, TheseusError, _core, group
+from theseus_py import Communicator, TheseusError, _core, device, group
 
 Matrix = list[list[int]]
 
@@ -42,6 +42,12 @@ class Exchange:
     def call(self) -> None:
         counts = [[len(part) for part in parts] for parts in (self.out, self.into)]
         self.communicator.all_to_all_v(np.concatenate(self.out), counts[0], self.received, counts[1])
+
+    def call_on_gpu(self) -> None:
+        counts = [[len(part) for part in parts] for parts in (self.out, self.into)]
+        send, recv = device.from_numpy(np.concatenate(self.out)), device.from_numpy(self.received)
+        self.communicator.all_to_all_v(send, counts[0], recv, counts[1])
+        self.received[:] = recv.numpy()
 
     def one_group(self, omit_empty: bool = False) -> None:
         with group():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import signal
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 from process.processes import Ranks
 from process.test_context import Log, environment, schedules_run, traces
+from process.test_gpu_buffers import KERNELS
 
 from theseus_py.errors import InvalidArgument
 
@@ -75,7 +77,7 @@ def test_skew_is_measured_in_every_call_unless_a_policy_decides(tmp_path: Path) 
     # Without failover, so that a stalled process does not move bytes to another NIC.
     with job_on([0, 0, 1, 1], tmp_path, THESEUS_FAILOVER="0") as job:
         assert job.loads("call", HOT) == (about(4, 4, 4, 4), about(4, 4, 4, 4))
-        job.loads("call", EVEN)
+        job.loads("call", EVEN)  # too early for the ranks to have agreed that the network is slow
         assert job.loads("call", transposed(HOT)) == (about(4, 4, 4, 4), about(4, 4, 4, 4))
         job.loads("call", [[1, 300, 300, 0]] * 4)
         job.loads("one_group", HOT)
@@ -93,13 +95,20 @@ def test_skew_is_measured_in_every_call_unless_a_policy_decides(tmp_path: Path) 
         assert job.end() == [["relay", "direct", "relay", "direct", "relay", "even", "even", "hot"]] * 4
 
 
+def test_on_a_slow_network_even_traffic_is_relayed_from_the_third_call(tmp_path: Path) -> None:
+    with job_on([0, 0, 1, 1], tmp_path, THESEUS_NIC_RATE="100Mbit") as job:
+        for how in ("call", "one_group", "call"):
+            job.loads(how, EVEN)
+        assert job.end() == [["direct", "direct", "relay"]] * 4
+
+
 def test_a_slow_nic_gets_its_share_of_relays_and_of_sends(tmp_path: Path) -> None:
     one_send = [[0, 0, 6 * LARGE, 0], [0] * 4, [0] * 4, [0] * 4]
     with job_on([0, 0, 1, 1], tmp_path) as job:
         job.log.append(kind="attribute", name="nic_ids", length=4)
         job.log.append(kind="attribute", name="nic_health", length=4, initial=1)
         job.log.append(kind="update", name="nic_ids", elements=list(enumerate(job.nics)))
-        for health, share in ((0.5, 1 / 3), (0.1, 0)):
+        for health, share in ((0.5, 1 / 3), (0.03, 0)):
             job.log.append(kind="update", name="nic_health", elements=[(2, health)])
             job.install()
             # Failover may send some bytes again, so the slow NIC's share is checked loosely from above.
@@ -135,6 +144,24 @@ def test_counts_that_do_not_match_are_an_error_on_every_rank(tmp_path: Path) -> 
             expected[sender][3] = count
             for report in job.ask("mismatch", matrix=HOT, expected=expected, how=how):
                 assert "mismatched calls" in report["error"]
+
+
+@pytest.mark.parametrize("how", ["call", "one_group"])
+def test_a_dead_gateway_is_an_error_on_every_other_rank(tmp_path: Path, how: str) -> None:
+    with job_on([0, 0, 1, 1], tmp_path) as job:
+        job.loads(how, HOT)
+        job.ranks.tell(3, do="exchange", how=how, matrix=HOT)
+        job.ranks[3].signal(signal.SIGKILL)
+        for report in job.ranks.wait_for("crash", 3):
+            assert "rank 3" in report["message"]
+
+
+def test_gpus_run_the_direct_algorithm_and_warn_of_it(tmp_path: Path) -> None:
+    settings = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS), "THESEUS_ALGO": "AllToAllV:relay"}
+    with job_on([0, 0, 1], tmp_path, **settings) as job:
+        job.ask("exchange", how="call_on_gpu", matrix=[row[:3] for row in HOT[:3]])
+        assert job.end() == [["direct"]] * 3
+    assert "runs 'direct' in place of 'relay'" in "".join(job.ranks[0].errors)
 
 
 def test_a_schedule_needs_one_of_the_algorithms(tmp_path: Path) -> None:

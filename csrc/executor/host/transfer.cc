@@ -26,6 +26,11 @@ SignatureTag relayed_tag(SignatureTag tag, int32_t digest) {
   return tag_of_signature(tag.signature);
 }
 
+SignatureTag slow_network_tag(SignatureTag tag) {
+  tag.signature.plan = 1;
+  return tag_of_signature(tag.signature);
+}
+
 Status transfer_mismatch(const RequestSignature& own, const RequestSignature& other) {
   if (own.collective != Collective::AllToAllV || describe(own) != describe(other)) return mismatch(own, other);
   return Status::usage("mismatched calls: in AllToAllV, request " + std::to_string(own.request) +
@@ -144,7 +149,9 @@ void RecvTransfer::list_awaited(Awaited& awaited) const {
 
 std::optional<uint32_t> RecvTransfer::ballot_of(const Message& message) const {
   if (message.signature_hash == tag_.hash) return kNoBallot;
-  if (tag_.signature.collective != Collective::SendRecv) return std::nullopt;
+  if (tag_.signature.collective == Collective::AllToAllV) {
+    return message.signature_hash == slow_network_tag(tag_).hash ? std::optional(kSlowNetworkBallot) : std::nullopt;
+  }
   const RequestSignature sent = port_->peer_signature();
   return base_hash(sent) == tag_.base ? std::optional(sent.request) : std::nullopt;
 }

@@ -21,6 +21,10 @@ namespace theseus {
 SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request);
 // For a message of an uneven all-to-all that is relayed with the block `digest`.
 SignatureTag relayed_tag(SignatureTag tag, int32_t digest);
+// For a send of an uneven all-to-all whose rank finds the network slow. Its receive takes it under the plain tag, and
+// has kSlowNetworkBallot.
+SignatureTag slow_network_tag(SignatureTag tag);
+inline constexpr uint32_t kSlowNetworkBallot = 2;
 // Like mismatch(), and also for ranks that only disagree on a block.
 Status transfer_mismatch(const RequestSignature& own, const RequestSignature& other);
 

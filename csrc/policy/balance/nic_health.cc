@@ -8,7 +8,7 @@ namespace {
 
 constexpr double kLargestNicId = 0x1p53;
 constexpr uint64_t kWeakNicSpeed = NicHealth::kFullSpeed / 5;
-constexpr uint64_t kDispensablePercent = 12;  // of what the other NICs carry
+constexpr uint64_t kDispensablePercent = 5;  // of what the other NICs carry
 
 // Of the first `rails` rails: the speed of the slower end, or 0 where it is dispensable.
 std::vector<uint64_t> useful_speeds(const Topology& topology, const NicHealth& health, int from, int to, int rails) {

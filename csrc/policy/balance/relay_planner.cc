@@ -14,6 +14,8 @@ constexpr uint64_t kCapacityScale = 840;
 // Relaying costs two more copies, so Auto asks for both of these gains. Times count bytes of a healthy NIC.
 constexpr uint64_t kLeastGainPercent = 4;
 constexpr uint64_t kLeastGain = 32 << 10;
+// Shorter flows end before they have built queues.
+constexpr uint64_t kLeastCompetingTime = 256 << 10;
 
 uint64_t sum_of(std::span<const uint64_t> values) { return std::accumulate(values.begin(), values.end(), uint64_t{0}); }
 
@@ -199,10 +201,11 @@ uint64_t RelayPlanner::direct_time(const Block& block) const {
   return time;
 }
 
-bool RelayPlanner::gains_from_relays(const Block& block) const {
+bool RelayPlanner::gains_from_relays(const Block& block, bool slow_network) const {
   const uint64_t capacity = sum_of(rail_capacities(block));
   if (block.total == 0 || capacity == 0) return false;
   const uint64_t relayed = scaled(block.total, NicHealth::kFullSpeed * kCapacityScale, capacity);
+  if (slow_network && relayed >= kLeastCompetingTime) return true;
   return direct_time(block) > relayed + std::max(kLeastGain, relayed / 100 * kLeastGainPercent);
 }
 
@@ -261,7 +264,7 @@ std::vector<RelayPlanner::Lane> RelayPlanner::filled_lanes(const Block& block) c
   return fill_lanes(block, true, one) < fill_lanes(block, false, other) ? one : other;
 }
 
-RelayPlan RelayPlanner::plan(int rank, std::span<const uint64_t> counts, AllToAllAlgorithm algorithm,
+RelayPlan RelayPlanner::plan(int rank, std::span<const uint64_t> counts, AllToAllAlgorithm algorithm, bool slow_network,
                              size_t piece_bytes) const {
   const size_t own = host_of_[rank];
   RelayPlan plan{std::vector(host_of_.size(), kNotRelayed), std::vector(host_of_.size(), kNotRelayed), {}};
@@ -278,7 +281,9 @@ RelayPlan RelayPlanner::plan(int rank, std::span<const uint64_t> counts, AllToAl
     const Block out = block_of(own, other, /*outgoing=*/true, counts);
     const Block in = block_of(other, own, /*outgoing=*/false, counts);
     // Both directions or neither: the acknowledgements of a lane's one flow would queue behind many direct flows.
-    if (algorithm == AllToAllAlgorithm::Auto && !gains_from_relays(out) && !gains_from_relays(in)) continue;
+    const bool relayed = algorithm == AllToAllAlgorithm::Relay || gains_from_relays(out, slow_network) ||
+                         gains_from_relays(in, slow_network);
+    if (!relayed) continue;
     add_block(out, other, plan.sent_with);
     add_block(in, other, plan.received_with);
   }

@@ -57,8 +57,10 @@ class RelayPlanner {
   const std::vector<int>& local_ranks(int rank) const { return hosts_[host_of_[rank]].ranks; }
 
   // `counts` has a row for each of local_ranks(rank): the bytes that it sends to each rank, then those that it receives
-  // from each. `algorithm` is Auto or Relay.
-  RelayPlan plan(int rank, std::span<const uint64_t> counts, AllToAllAlgorithm algorithm, size_t piece_bytes) const;
+  // from each. `algorithm` is Auto or Relay. With `slow_network`, on which a copy costs next to nothing, Auto also
+  // relays large blocks that are even: one flow on each NIC keeps it busier than many flows that compete.
+  RelayPlan plan(int rank, std::span<const uint64_t> counts, AllToAllAlgorithm algorithm, bool slow_network,
+                 size_t piece_bytes) const;
 
  private:
   struct Host {
@@ -78,7 +80,7 @@ class RelayPlanner {
   std::vector<uint64_t> rail_capacities(const Block& block) const;
   Block block_of(size_t from, size_t to, bool outgoing, std::span<const uint64_t> counts) const;
   uint64_t direct_time(const Block& block) const;
-  bool gains_from_relays(const Block& block) const;
+  bool gains_from_relays(const Block& block, bool slow_network) const;
   std::vector<Lane> lanes_of(const Block& block) const;
   // Returns the bytes that pass between ranks of a host.
   static uint64_t fill_lanes(const Block& block, bool relay_at_sender_first, std::vector<Lane>& lanes);

@@ -78,8 +78,12 @@ class CollectiveRun {
 
 class HostBatch final : public Batch {
  public:
-  HostBatch(const CommParts& parts, SharedExecution* shared, GroupHistory& history)
-      : Batch(parts), shared_(shared), history_(history), queues_(Routes(parts.team, parts.team.links.get())) {}
+  HostBatch(const CommParts& parts, SharedExecution* shared, GroupHistory& history, NetworkPace& pace)
+      : Batch(parts),
+        shared_(shared),
+        history_(history),
+        pace_(pace),
+        queues_(Routes(parts.team, parts.team.links.get())) {}
 
   void allow_request(uint64_t next_request, const BeginRequest& begin_request) override {
     next_request_ = next_request;
@@ -119,7 +123,7 @@ class HostBatch final : public Batch {
 
   void start_transfers(std::span<const PeerTransfer> transfers) {
     if (request_.planner != nullptr) {
-      all_to_all_.emplace(parts().team, request_, transfers, queues_);
+      all_to_all_.emplace(parts().team, request_, transfers, pace_, queues_);
     } else {
       for (const PeerTransfer& transfer : transfers) queues_.add(transfer);
     }
@@ -174,7 +178,10 @@ class HostBatch final : public Batch {
     for (const PeerTransfer& transfer : transfers_) {
       if (transfer.channel == kPointToPointChannel) history_.ledger.record(transfer.sends, transfer.peer);
     }
-    if (all_to_all_.has_value() && all_to_all_->relayed()) record_relay();
+    if (all_to_all_.has_value()) {
+      all_to_all_->finish();
+      if (all_to_all_->relayed()) record_relay();
+    }
     if (begun_ns_ == 0) return;
     const uint64_t now = now_ns();
     for (const CallRecord& call : transfer_calls()) parts().telemetry.trace(call, begun_ns_, now);
@@ -182,6 +189,7 @@ class HostBatch final : public Batch {
 
   SharedExecution* const shared_;
   GroupHistory& history_;
+  NetworkPace& pace_;
   std::optional<CollectiveRun> running_;
   std::vector<PeerTransfer> transfers_;
   TransferQueues queues_;
@@ -236,7 +244,9 @@ class HostExecutor final : public Executor {
     return {};
   }
 
-  std::unique_ptr<Batch> new_batch() override { return std::make_unique<HostBatch>(parts_, shared_.get(), groups_); }
+  std::unique_ptr<Batch> new_batch() override {
+    return std::make_unique<HostBatch>(parts_, shared_.get(), groups_, pace_);
+  }
   CollectiveCall barrier_call() override {
     return {.send = &barrier_byte_, .recv = &barrier_byte_, .count = 1, .type = DataType::Uint8};
   }
@@ -259,6 +269,7 @@ class HostExecutor final : public Executor {
   HostBuilder builder_;
   ResourceTree resources_;
   GroupHistory groups_;
+  NetworkPace pace_;
   uint8_t barrier_byte_ = 0;
 };
 

@@ -99,11 +99,11 @@ Advance FullGroup::advance() {
 // Transfers inside the host go on as they are, so their remainders are empty.
 std::vector<PeerTransfer> FullGroup::remainders(uint32_t request) const {
   std::vector<PeerTransfer> found;
+  found.reserve(parts_.size());
   for (const Part& part : parts_) {
     const PeerTransfer& whole = *part.transfer;
     const bool local = team_.links->is_local(whole.peer);
     const size_t bytes = whole.sends || local ? part.remaining : whole.bytes - part.receive->received();
-    if (bytes == 0 && !local) continue;
     found.push_back({whole.sends, whole.peer, static_cast<uint8_t*>(whole.data) + (whole.bytes - bytes), bytes,
                      kCollectiveChannel,
                      transfer_tag(team_.rank, Collective::AllToAllV, bytes, DataType::Uint8, request)});

@@ -88,7 +88,7 @@ RelayPlan plan_of_rank(const RelayPlanner& planner, int rank, const CountMatrix&
     counts.insert(counts.end(), sent[local].begin(), sent[local].end());
     for (const ByteCounts& row : received) counts.push_back(row[local]);
   }
-  return planner.plan(rank, counts, algorithm, kRelayPiece);
+  return planner.plan(rank, counts, algorithm, /*slow_network=*/false, kRelayPiece);
 }
 
 // Runs all ranks' steps in their order over connections of a single slot, and records what the NICs carry.
@@ -219,6 +219,17 @@ TEST(RelayPlanner, AutoLeavesEvenAndSmallTrafficDirect) {
   EXPECT_EQ(copied({0, 0, 0, 0, 0, kSmallestRelayed - 1, 0, 0}, AllToAllAlgorithm::Relay), 0);
   // Skew between hosts is none that relays could remove.
   EXPECT_EQ(copied({0, 0, 0, 0, kMebibyte, kMebibyte, kMebibyte, kMebibyte}, AllToAllAlgorithm::Auto), 0);
+}
+
+TEST(RelayPlanner, AutoRelaysLargeEvenTrafficOnASlowNetwork) {
+  const RelayPlanner planner(two_hosts_of_four(), {});
+  const auto is_relayed = [&](uint64_t bytes, bool slow_network) {
+    const ByteCounts counts(size_t{4} * 2 * 8, bytes);
+    return planner.plan(0, counts, AllToAllAlgorithm::Auto, slow_network, kRelayPiece).sent_with[4] != kNotRelayed;
+  };
+  EXPECT_TRUE(is_relayed(kMebibyte, true));
+  EXPECT_FALSE(is_relayed(kMebibyte, false));
+  EXPECT_FALSE(is_relayed(kSmallestRelayed, true));
 }
 
 TEST(RelayPlanner, LoadsNicsByTheirHealth) {
