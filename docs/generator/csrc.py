@@ -219,8 +219,9 @@ other algorithm.
 allows all but one, and `allreduce:ring;broadcast:^direct` applies to single collectives. If the setting leaves no
 usable algorithm, the library ignores it and logs that. Ranks with different values get an error that shows both.
 
-Send, receive and uneven all-to-all have no plan. They run as transfers between pairs of ranks, striped over all
-rails. A barrier is an AllReduce of one byte. Uneven all-to-all and barriers cannot be part of a group.""",
+Send, receive and uneven all-to-all have no compiled plan. They run as transfers between ranks, split over the rails
+by their health. Uneven all-to-all has [algorithms of its own](../guides/all-to-all.md): `auto`, `direct` and `relay`.
+A barrier is an AllReduce of one byte. Uneven all-to-all and barriers cannot be part of a group.""",
     )
 
 
