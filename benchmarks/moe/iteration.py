@@ -66,6 +66,8 @@ class AllReduce:
 
 
 Operation = Compute | AllToAll | Send | Receive | AllReduce
+# The flows that priorities can tell apart, by kind and local rank. Gradients come last: no operation follows them.
+_CLASSES: list[tuple[type[Operation], int]] = [(AllToAll, 0), (AllToAll, 1), (Send, 0), (Send, 1)]
 
 
 def group_of(rank: int, groups: Sequence[list[int]]) -> list[int]:
@@ -110,7 +112,7 @@ class _Model:
     ) -> None:
         self.network = flowsim.Network()
         self._capacities, self._burst = capacities, burst
-        self._priority = dict(zip((AllToAll, Send, AllReduce), priorities, strict=True))
+        self._priority = dict(zip(_CLASSES, priorities, strict=True))
         self._out = [self.network.add_link(capacity) for capacity in capacities]
         self._in = [self.network.add_link(capacity) for capacity in capacities]
         self._left = [operations(workload, rank) for rank in range(RANKS)]
@@ -127,7 +129,8 @@ class _Model:
         if kind is AllToAll:  # it follows a computation, during which the NICs have saved up a burst
             size -= min(size, self._burst * min(self._capacities[source], self._capacities[target]) / RANKS_PER_HOST)
         after = sorted({*after, *self._newest.get((sender, receiver), [])})
-        flow = flowsim.Flow([self._out[source], self._in[target]], size, self._priority[kind], after=after)
+        priority = self._priority.get((kind, sender % RANKS_PER_HOST), len(_CLASSES))
+        flow = flowsim.Flow([self._out[source], self._in[target]], size, priority, after=after)
         self._newest[sender, receiver] = [self.network.add(flow)]
         return self._newest[sender, receiver][0]
 
@@ -165,10 +168,11 @@ class _Model:
 
 def best_seconds(workload: Workload, capacities: Sequence[float], burst: float = 0.0) -> float:
     """Returns the time of an iteration under the best plans, which use a host's NICs like one link, and under the best
-    priorities between the three kinds of traffic.
+    priorities between the flows of a host. These let one of its ranks compute while the other communicates.
 
     capacities: by host, the bytes of payload that its NICs together carry in a second
     burst: the seconds of traffic that an idle NIC may pass at once
     """
-    models = (_Model(workload, capacities, burst, priorities) for priorities in itertools.product(range(3), repeat=3))
+    orders = itertools.product(range(len(_CLASSES)), repeat=len(_CLASSES))
+    models = (_Model(workload, capacities, burst, priorities) for priorities in orders)
     return min(float(model.network.run().finish.max()) for model in models)

@@ -243,7 +243,7 @@ TEST(RelayPlanner, LoadsNicsByTheirHealth) {
 }
 
 TEST(RelayPlanner, DeliversEveryByteOnceOnAnyTopology) {
-  std::mt19937_64 random(1);  // NOLINT(cert-msc32-c,cert-msc51-cpp): reproducible
+  std::mt19937_64 random(1);
   uint64_t copied = 0;
   for (int round = 0; round < 60; ++round) {
     std::vector<int> hosts(3 + random() % 9);

@@ -68,15 +68,16 @@ def test_only_skew_between_hosts_raises_the_bound(combine: bool) -> None:
 
 
 def test_the_model_adds_up_an_iteration_of_one_micro_batch() -> None:
-    """Four passes through a layer take turns with two hops of the pipeline, then the first stage reduces."""
+    """Four passes and two hops of the pipeline, with one rank of each host a hop behind the other; then gradients."""
     workload = Workload(micro_batches=1, tokens=0, activations=100, gradients=5000, forward_seconds=10)
-    assert best_seconds(workload, [1.0] * 4) == pytest.approx(2 * (10 + 20) + 2 * (2 * 100) + 5000)
+    assert best_seconds(workload, [1.0] * 4) == pytest.approx(2 * (10 + 20) + (2 + 1) * 100 + 5000)
 
 
 def test_the_model_follows_the_slowest_host_and_credits_bursts() -> None:
-    """Four passes of all-to-alls alone, in which the two ranks of a host send 500 or 300 bytes each."""
+    """All-to-alls alone. Each of a host's two ranks sends 500 and 300 bytes in each of its two passes."""
     workload = Workload(micro_batches=1, tokens=800, activations=0, gradients=0, forward_seconds=0)
     healthy = best_seconds(workload, [1.0] * 4)
-    assert 4 * 2 * (500 + 300) <= healthy <= 4 * 2 * (500 + 500)
+    one_stage = 2 * 2 * (500 + 300)
+    assert one_stage < healthy < 2 * one_stage  # the stages overlap in part
     assert best_seconds(workload, [1.0, 0.5, 1.0, 0.5]) == pytest.approx(2 * healthy)
     assert best_seconds(workload, [1.0] * 4, burst=1000) == 0
