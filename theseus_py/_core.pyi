@@ -259,6 +259,9 @@ class FlowPage:
 def flow_page_fd() -> int: ...
 
 # A running virtual host's NIC, bytes per second; None: no limit, 0: as good as dead. host: THESEUS_HOST or an identity.
+def nic_rate(host: str, rail: int, incoming: bool) -> int:
+    """The current bytes per second of a virtual NIC in one direction; 0: unlimited."""
+
 def set_nic_rate(host: str, rail: int, rate: float | None, direction: str = "both") -> None: ...
 
 # Policies (docs/guides/policies.md); both raise InvalidArgument, which names the column.

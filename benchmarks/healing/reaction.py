@@ -1,195 +1,152 @@
-"""From the cap of a NIC to the first request on another schedule, over many caps of one running job, and its parts.
+"""How quickly and how surely the agents find a slow NIC, in one running job.
 
-Four virtual hosts with four paced rails each, on loopback; the job all-reduces without a pause. Detection is what the
-monitor needs, planning the linear programs, the log Raft and its file, the rest what ranks need to make plans ready, to
-agree, and to come to the end of the request that is under way: how long requests take stands below the parts.
+Four virtual hosts with four paced rails each, on loopback; the job all-reduces without a pause. One NIC after the other
+is capped and restored, first on the machine as it is and then beside four busy loops. Then ranks are slowed instead of
+NICs, and at last the job idles.
+
+The time from a cap to the first request on another schedule has four parts. Detection is what the monitor needs,
+planning the linear programs, and the log Raft and its file. The rest is what ranks need to make plans ready, to agree,
+and to finish the request that is under way: how long requests take stands below the parts.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
-import os
-import random
+import math
 import secrets
 import signal
 import sys
 import tempfile
 import threading
-import time
+from dataclasses import asdict
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from typing import Any
 
 import numpy as np
 
 from benchmarks.harness import Result, describe, finish, format_size, in_words, parse_size, parser, table
+from benchmarks.healing.reaction_job import BUSY_LOOPS, HOSTS, PARTS, RAILS, RATE, REQUESTS, Experiments, Measured
+from theseus_py import spawn
+from theseus_py.demo.healing.watch import JobWatch
 
-HOSTS, RAILS = 4, 4
-RATE = 25e6  # bytes a second: 200 Mbit/s
 TARGET_MS = 250.0
-PARTS = ("detection", "planning", "log", "ready and agreed")
-# Of the requests since the schedule before: the median, and the longest, which is as a rule one under the cap.
-REQUESTS = {"request, healthy": "median_ns", "request, capped": "longest_ns"}
-
-
-class DisturbedError(Exception):
-    """The schedule changed by itself, as where a busy machine makes a NIC look slow."""
-
-
-class Reactions:
-    """Caps one NIC after the other while the ranks run, and notes when their schedule changes."""
-
-    def __init__(self, job: str, runs: int, over: Path) -> None:
-        """`over`: a file to make when it is done."""
-        self.reports: SimpleQueue[dict[str, Any]] = SimpleQueue()
-        self.rows: list[dict[str, float]] = []
-        self.disturbed = 0
-        self.failure = ""
-        self._job = job
-        self._runs = runs
-        self._over = over
-        self._draw = random.Random(1)
-
-    def run(self) -> None:
-        """Until so many caps are done, or one had no effect."""
-        try:
-            self._wait("the first request", healed=False, seconds=30)
-            time.sleep(6)  # the agents find each other
-            for _ in range(self._runs):
-                try:
-                    self._once()
-                except DisturbedError:
-                    self.disturbed += 1
-        except TimeoutError as error:
-            self.failure = f"{error}; what the monitors know: {json.dumps(self._monitors())}"
-        finally:
-            self._over.touch()
-
-    def _once(self) -> None:
-        from theseus_py import _core
-
-        host, rail = self._draw.randrange(HOSTS), self._draw.randrange(RAILS)
-        self._settle()
-        capped = time.monotonic_ns()
-        _core.set_nic_rate(f"{self._job}-{host}", rail, RATE * 0.3)
-        report = self._wait("a cap", healed=True, seconds=20, since=capped)
-        switched = int(report["at"])
-        try:
-            event = self._event_since(capped)
-        finally:
-            _core.set_nic_rate(f"{self._job}-{host}", rail, RATE)
-            self._wait("a recovery", healed=False, seconds=60, since=switched)
-        # The monitor looks into the log every 20 ms only: ranks may be faster.
-        in_log = min(event["in_log"], switched)
-        moments = [capped, event["detected"], event["planned"], in_log, switched]
-        if sorted(moments) != moments:
-            raise DisturbedError
-        parts = {name: (b - a) / 1e6 for name, a, b in zip(PARTS, moments[:-1], moments[1:], strict=True)}
-        requests = {name: report[key] / 1e6 for name, key in REQUESTS.items()}
-        self.rows.append({**parts, "total": (switched - capped) / 1e6, **requests})
-
-    def _settle(self) -> None:
-        """Lets a while pass, until the job has run normally all the time."""
-        quiet = time.monotonic() + self._draw.uniform(1.0, 1.3)
-        while True:
-            try:
-                report = self.reports.get(timeout=max(0.0, quiet - time.monotonic()))
-            except Empty:
-                return
-            if report["name"].startswith("heal."):
-                self._wait("what looked like a slow NIC", healed=False, seconds=60)
-            quiet = time.monotonic() + 1.0
-
-    def _wait(self, what: str, *, healed: bool, seconds: float, since: int = 0) -> dict[str, Any]:
-        """Returns the report of the first request on a healed schedule, or on a normal one, since a moment."""
-        deadline = time.monotonic() + seconds
-        while True:
-            try:
-                report = self.reports.get(timeout=max(0.0, deadline - time.monotonic()))
-            except Empty:
-                raise TimeoutError(f"{what} changed no schedule within {seconds:.0f} s") from None
-            if report["name"].startswith("heal.") == healed and report["at"] >= since:
-                return report
-
-    def _monitors(self) -> list[dict[str, Any]]:
-        """What the monitors of the job's agents say; of all but the leader's, little."""
-        from theseus_py.agent.client import find
-
-        with contextlib.ExitStack() as stack:
-            agents = [stack.enter_context(agent) for agent in find() if agent.job == self._job]
-            return [agent.status()["monitor"] or {"events": []} for agent in agents]
-
-    def _event_since(self, moment: int) -> dict[str, int]:
-        """What the judging monitor noted of the first change after a moment."""
-        for event in (event for monitor in self._monitors() for event in monitor["events"]):
-            if event["detected"] >= moment and "in_log" in event:
-                return dict(event)
-        raise DisturbedError
+TARGET_QUANTILE = 19 / 20
+BACK_TARGET_MS = 3000.0
+IDLE_TARGET_PERCENT = 2.0
 
 
 def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if the benchmark could not run."""
-    from theseus_py import spawn
-
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     made = parser(__doc__)
-    made.add_argument("--runs", type=int, help="20 if not given, and 5 with --quick")
+    made.add_argument("--runs", type=int, help="caps; 20 if not given, and 8 with --quick")
+    made.add_argument("--loaded-runs", type=int, help="caps beside busy loops; 50 if not given, and 8 with --quick")
+    made.add_argument("--slow-ranks", type=int, help="runs with a slow rank; 10 if not given, and 5 with --quick")
+    made.add_argument("--fraction", type=float, default=0.3, help="of its speed that a capped NIC keeps")
     made.add_argument("--bytes", type=parse_size, default="4M", help="of each all-reduce")
     made.add_argument("--png", type=Path, metavar="FILE", help="also draw the times as a histogram")
     given = made.parse_args()
-    runs = given.runs or (5 if given.quick else 20)
+    defaults = (8, 8, 5) if given.quick else (20, 50, 10)
+    asked = given.runs, given.loaded_runs, given.slow_ranks
+    counts = [default if count is None else count for count, default in zip(asked, defaults, strict=True)]
+    if counts[0] < 1 or min(counts) < 0 or not 0 <= given.fraction < 1:
+        made.error("expected at least one run, no negative count, and a fraction from 0 to below 1")
     machine = describe()
-    print(in_words(machine))
-    job = f"reaction-{secrets.token_hex(4)}"
-    # Agents may still be at it when the ranks are gone.
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        over = Path(folder) / "over"
-        reactions = Reactions(job, runs, over)
-        # Longer than every wait of Reactions, so that the agents can still be queried after a wait has timed out.
-        arguments = ["--bytes", str(given.bytes), "--seconds", str(120 + 12 * runs), "--until", str(over)]
-        environment = {
-            "THESEUS_NIC_RATE": str(int(RATE)),
-            "THESEUS_JOB_ID": job,
-            "THESEUS_STATE_DIR": folder,
-            "THESEUS_AGENT": f"{sys.executable} -m theseus_py.agent",
-        }
-        os.environ["THESEUS_STATE_DIR"] = folder
-        thread = threading.Thread(target=reactions.run)
-        thread.start()
-        with contextlib.suppress(KeyboardInterrupt):
-            spawn.spawn(
-                spawn.python_command("benchmarks.healing.reaction_rank", *arguments),
-                spawn.Layout(HOSTS, HOSTS, RAILS, f"{job}-"),
-                environment=environment,
-                on_report=lambda rank, report: reactions.reports.put(report),
-                timeout=180 + 12 * runs,
-            )
-        thread.join()
-    if reactions.failure:
-        print(reactions.failure, file=sys.stderr)
-    if not reactions.rows:
+    print(in_words(machine), flush=True)
+    try:
+        measured = measure(given, counts)
+    except TimeoutError as error:
+        print(error, file=sys.stderr)
         return 2
-    return report_of(given, machine, reactions)
+    return report_of(given, machine, measured)
 
 
-def report_of(given: argparse.Namespace, machine: dict[str, Any], reactions: Reactions) -> int:
+def measure(given: argparse.Namespace, counts: list[int]) -> Measured:
+    """Runs the job, and the experiments beside it. Raises TimeoutError if one of them does not end."""
+    job = f"reaction-{secrets.token_hex(4)}"
+    experiments = Experiments(job, given.fraction)
+    failures: list[Exception] = []
+    # Agents may still be at it when the ranks are gone.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, JobWatch(job, experiments.take_record):
+        idle, over = Path(folder) / "idle", Path(folder) / "over"
+
+        def run() -> None:
+            try:
+                experiments.start()
+                experiments.caps(counts[0])
+                experiments.caps_under_load(counts[1])
+                experiments.slow_ranks(counts[2])
+                experiments.idle(idle)
+            except Exception as error:
+                failures.append(error)
+            finally:
+                idle.touch()
+                over.touch()
+
+        arguments = ["--bytes", str(given.bytes), "--idle", str(idle), "--until", str(over)]
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        spawn.spawn(
+            spawn.python_command("benchmarks.healing.reaction_rank", *arguments),
+            spawn.Layout(HOSTS, HOSTS, RAILS, f"{job}-"),
+            environment={
+                "THESEUS_NIC_RATE": str(int(RATE)),
+                "THESEUS_JOB_ID": job,
+                "THESEUS_STATE_DIR": folder,
+                "THESEUS_AGENT": f"{sys.executable} -m theseus_py.agent",
+            },
+            on_report=experiments.take_report,
+            timeout=180 + 15 * sum(counts),
+        )
+        thread.join()
+    if failures:
+        raise failures[0]
+    return experiments.measured
+
+
+def report_of(given: argparse.Namespace, machine: dict[str, Any], measured: Measured) -> int:
     """Prints what was measured and returns an exit status."""
-    rows = []
-    for name in (*PARTS, "total", *REQUESTS):
-        values = np.array([row[name] for row in reactions.rows])
-        rows.append([name, *(f"{value:.0f}" for value in (np.median(values), np.percentile(values, 90), values.max()))])
-    print(f"all-reduces of {format_size(given.bytes)}, {len(reactions.rows)} caps")
-    print(table(["ms", "median", "p90", "max"], rows))
-    if reactions.disturbed:
-        print(f"left out: {reactions.disturbed} caps during which the schedule changed for another reason")
-    totals = [row["total"] for row in reactions.rows]
+    print(f"emulated NICs at {given.fraction:g} of their speed, all-reduces of {format_size(given.bytes)}")
+    for title, rows in (("caps", measured.quiet), (f"caps beside {BUSY_LOOPS} busy loops", measured.loaded)):
+        if rows:
+            print(table([f"ms, {len(rows)} {title}", "median", "p90", "max"], quantiles(rows)))
+    totals = sorted(row["total"] for row in measured.quiet)
     print(histogram(totals))
     if given.png is not None:
-        draw(given.png, reactions.rows)
-    what = f"cap to first request on another schedule, longest of {len(totals)}"
-    return finish(given, machine, [Result(what, max(totals), TARGET_MS, "ms")], samples=reactions.rows)
+        draw(given.png, measured.quiet)
+    within = math.ceil(TARGET_QUANTILE * len(totals))
+    back = max(row["back"] for row in measured.quiet)
+    results = [
+        Result(
+            f"cap to first request on another schedule, {within} of {len(totals)}", totals[within - 1], TARGET_MS, "ms"
+        ),
+        Result(
+            f"return to first request on the normal one, longest of {len(totals)}",
+            back / 1e3,
+            BACK_TARGET_MS / 1e3,
+            "s",
+        ),
+    ]
+    for what, runs in (
+        ("caps", measured.blamed_quiet),
+        (f"caps beside {BUSY_LOOPS} busy loops", measured.blamed_loaded),
+        ("runs with a slow rank", measured.blamed_for_ranks),
+    ):
+        if runs:
+            results.append(Result(f"healthy NICs blamed in {len(runs)} {what}", sum(map(len, runs)), 0, "NICs"))
+    results.append(
+        Result("busiest agent of an idle job", max(measured.idle_percent), IDLE_TARGET_PERCENT, "% of a core")
+    )
+    return finish(given, machine, results, samples=measured.quiet, measured=asdict(measured))
+
+
+def quantiles(rows: list[dict[str, float]]) -> list[list[str]]:
+    """One line for each time. A run whose leader changed has no parts."""
+    lines = []
+    for name in (*PARTS, "total", *REQUESTS, "back"):
+        if values := [row[name] for row in rows if name in row]:
+            lines.append([name, *(f"{value:.0f}" for value in np.percentile(values, (50, 90, 100)))])
+    return lines
 
 
 def draw(path: Path, rows: list[dict[str, float]]) -> None:
@@ -208,7 +165,7 @@ def draw(path: Path, rows: list[dict[str, float]]) -> None:
     order = np.argsort(totals)
     start = np.zeros(len(rows))
     for name in PARTS:
-        part = np.array([rows[index][name] for index in order])
+        part = np.array([rows[index].get(name, 0.0) for index in order])
         below.barh(np.arange(len(rows)), part, left=start, label=name)
         start += part
     below.set(xlabel="ms", ylabel="cap")

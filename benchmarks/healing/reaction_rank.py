@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import statistics
 import time
 from pathlib import Path
@@ -13,16 +14,16 @@ from theseus_py import Communicator, spawn
 
 
 def main() -> None:
-    """Entry point of a rank; it ends when its process is ended."""
+    """Entry point of a rank."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--bytes", type=int, required=True)
-    parser.add_argument("--seconds", type=float, required=True)
-    parser.add_argument("--until", type=Path, required=True, help="a file whose coming ends the run as well")
+    parser.add_argument("--idle", type=Path, required=True, help="a file whose creation ends the requests")
+    parser.add_argument("--until", type=Path, required=True, help="a file whose creation ends the rank")
     given = parser.parse_args()
     data, out = np.ones(given.bytes // 4, np.float32), np.empty(given.bytes // 4, np.float32)
     go_on = np.ones(1, np.int32)
     with Communicator.from_env() as communicator:
-        end = time.monotonic() + given.seconds
+        spawn.report("started", pid=os.getpid())
         before = ""
         took: list[int] = []  # ns, of the requests since the schedule changed
         while go_on[0]:
@@ -38,8 +39,10 @@ def main() -> None:
                     took.clear()
                 before = chosen
                 took.append(lasted)
-                go_on[0] = time.monotonic() < end and not given.until.exists()
+                go_on[0] = not given.idle.exists()
             communicator.broadcast(go_on, 0)
+        while not given.until.exists():
+            time.sleep(0.1)
 
 
 if __name__ == "__main__":

@@ -100,6 +100,14 @@ void set_nic_rate(const std::string& host, int rail, const py::object& rate, con
   check(status);
 }
 
+uint64_t nic_rate(const std::string& host, int rail, bool incoming) {
+  const auto ask = [&] {
+    const py::gil_scoped_release unlocked;
+    return Pacing::rate_of(host, rail, incoming ? Direction::Ingress : Direction::Egress);
+  };
+  return take(ask());
+}
+
 }  // namespace
 
 void bind_flows(py::module_& module) {
@@ -110,6 +118,7 @@ void bind_flows(py::module_& module) {
       .def("counters", &counters_of)
       .def("read", &rows_of);
   module.def("flow_page_fd", &flow_page_fd);
+  module.def("nic_rate", &nic_rate, py::arg("host"), py::arg("rail"), py::arg("incoming"));
   module.def("set_nic_rate", &set_nic_rate, py::arg("host"), py::arg("rail"), py::arg("rate"),
              py::arg("direction") = "both");
 }

@@ -199,9 +199,11 @@ class Agent:
             await asyncio.sleep(SAMPLE_SECONDS)
 
     async def _monitoring(self) -> None:
-        pause = None
+        pause, began = None, time.monotonic()
         while self._monitor is not None:
-            await asyncio.sleep(pause or _MONITOR_SECONDS)
+            period = pause or _MONITOR_SECONDS
+            await asyncio.sleep(max(period / 2, began + period - time.monotonic()))
+            began = time.monotonic()
             try:
                 pause = self._monitor.tick()
                 self._monitor_failure = ""
@@ -358,10 +360,10 @@ class Agent:
             self._fail(error)
 
     def _probed_address(self, host: str) -> Address | None:
-        """Returns the address of a host's agent; None for loopback addresses, where a probe would cross no NIC."""
+        """Returns the address of a host's agent; None for loopback addresses without virtual NICs to probe."""
         text = None if self.members is None else self.members.address_of(host)
         address = None if text is None else Address.parse(text)
-        return None if address is None or address.is_loopback else address
+        return None if address is None or (address.is_loopback and not self.prober.virtual_nics) else address
 
     def _on_record(self, record: bytes) -> None:
         fields = _core.decode_record(record)

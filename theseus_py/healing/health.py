@@ -2,9 +2,12 @@
 
 Health falls quickly and rises slowly. A NIC is compared with the others over several spans (evidence.py), and is
 *marked* while its health is below 1. Health rises after a steady second. Within a second of a change, only a much worse
-reading counts. Health is never overestimated: it is rounded down to sixteenths, and a measurement counts only as a
+reading counts. Health is never overestimated: it is rounded down, and a measurement counts only as a
 lower bound. An idle NIC keeps its health. A marked NIC that plans avoid is probed; without probes, it is retried after
 a backoff.
+
+A rank that is stopped or starved slows the flows of its NICs too. Where probes are available, they confirm a suspicion
+that a slow rank could explain, because the agents send them without the ranks.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,21 +25,28 @@ from numpy.typing import NDArray
 from theseus_py.healing.blame import BUSY, FULL, AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.history import Counts
+from theseus_py.healing.layout import STEPS, rounded_down
 from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
 
-STEPS = 16  # health is a multiple of 1 / STEPS
 # A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
 _PROBE_HEALTHY = 0.85
 _PROBE_DEGRADED = 0.2  # probes at or below this fraction mark a NIC that failover avoids
+_PROBE_SLOW = 0.6  # an unhindered probe below this fraction confirms any suspicion
 _PROBE_DISCOUNT = 0.9  # discounts a probe below full speed, to allow for bursts
 _PROBES = 3  # the number of recent probes that count, per direction
 # A NIC is underloaded if it was in this fraction of its windows.
 _MOSTLY = 0.75
+_RECOVERED = 1.3  # an underloaded NIC is healthy if its relative backlog is below this multiple of its health
 _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated, in seconds
 # A NIC must carry this fraction of its capacity for a window to count, and is credited with at most this multiple of
 # what it carried, because token buckets let bursts through at any speed.
 _MIN_LOAD = 0.1
 _BURST = 1.25
+# A probe refutes a suspicion if it exceeds the suspected health by this much.
+_REFUTING_MARGIN = 0.3
+_REFUTING_MARGIN_IF_HELD_BACK = 0.15
+_BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
+_CONFIRMED_DISCOUNT = 0.95
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
 
@@ -53,7 +63,8 @@ class Settings:
     windows_up: int = 8  # the minimum number of windows within steady_up
     min_gain: float = 1.25  # the smallest factor worth a raise: each change costs all ranks new plans
     tie_timeout: float = 1.2  # after this, all tied NICs are marked, unless probes clear them
-    max_probe_interval: float = 4.0  # the longest interval between probes of a marked NIC
+    confirm_timeout: float = 2.0  # a suspicion that lasts this long without a probe's result counts as confirmed
+    max_probe_interval: float = 2.0  # the longest interval between probes of a marked NIC
     retry_backoff: float = 5.0  # a marked NIC without evidence is retried after this; doubles with each retry
     max_backoff: float = 300.0
     backoff_factor_in_use: float = 6.0  # multiplies the backoff while plans still use the NIC
@@ -72,20 +83,41 @@ class HealthChange:
     changed: tuple[Nic, ...]
 
 
+class Probe(NamedTuple):
+    """A probe's rate, and the other traffic on its two NICs meanwhile, as fractions of a healthy NIC's speed."""
+
+    rate: float
+    others_at_source: float = 0.0
+    others_at_destination: float = 0.0
+
+
+@dataclass
+class _Suspicion:
+    """A suspicion that waits for probes."""
+
+    since: float
+    renewed: float = 0.0
+    left: float = 1.0
+    way: int = 0
+    # By direction: what the NIC carried during a probe, and whether a busy partner held the probe back.
+    probed: dict[int, tuple[float, bool]] = field(default_factory=dict)
+
+
 @dataclass
 class _Nic:
     health: float = 1.0
     changed_at: float = -math.inf
+    is_rising: bool = False  # whether the last change was a raise
     samples: deque[tuple[float, float]] = field(default_factory=deque)  # (time, health) of windows with evidence
     evidence_at: float = -math.inf
-    # Per direction (out, in): when the last probe ended, the interval to the next, and the results since the last
-    # change.
+    probe_again: float = 0.0  # the interval to the next probe of a direction that is known to be slow
+    # Per direction (out, in): when the last probe ended, and the results since the last change.
     probed_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])
-    probe_again: list[float] = field(default_factory=lambda: [0.0, 0.0])
     probed: list[deque[float]] = field(default_factory=lambda: [deque(maxlen=_PROBES) for _ in range(2)])
     retry_backoff: float = 0.0
     tied_since: float = math.inf
-    underloads: deque[tuple[float, bool]] = field(default_factory=deque)  # (time, whether underloaded) per window
+    # Per window: the time, and the NIC's backlog relative to that of the healthy NICs.
+    underloads: deque[tuple[float, float]] = field(default_factory=deque)
     recovered_at: float = -math.inf  # when health was last raised because of underload
     recovery_backoff: float = 0.0
     suspected: int = 0  # windows in a row
@@ -111,11 +143,14 @@ class Monitor:
         health: Mapping[Nic, float] | None = None,
         usual: float = 0.0,
         ids: Indices | None = None,
+        probing: bool = False,
+        shared: bool = True,
     ) -> None:
         """`health` and `usual` continue from another monitor. Omitted NICs are healthy; 0 means nothing was learned.
 
         `ids` has the id by which verdicts name each NIC, hosts x rails, and 0 where a host has fewer NICs. By default
-        the NICs are numbered from 1.
+        the NICs are numbered from 1. `probing`: the caller runs the probes that the monitor wants, so a suspicion can
+        wait for them. `shared`: every rank uses all NICs of its host, so a slow rank slows all of them alike.
         """
         self.settings = settings or Settings()
         self.ids = np.arange(1, hosts * rails + 1).reshape(hosts, rails) if ids is None else ids
@@ -128,6 +163,8 @@ class Monitor:
         for (host, rail), found in (health or {}).items():
             if host < hosts and rail < rails and found < 1:
                 self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
+        self._probing, self._shared = probing, shared
+        self._suspicions: dict[Nic, _Suspicion] = {}
         self._inherited = True
         self._rails_connect = False  # whether a probe has crossed rails
         self._senders: _Senders | None = None
@@ -160,7 +197,7 @@ class Monitor:
         self,
         now: float,
         observations: Mapping[Any, Observation | tuple[float, ...]],
-        probes: Mapping[Any, float] | None = None,
+        probes: Mapping[Any, float | Probe] | None = None,
     ) -> HealthChange | None:
         """Like `hear`, for a caller that has the flows of all hosts: runs the hosts' step as well.
 
@@ -175,7 +212,7 @@ class Monitor:
         return self.hear(now, {0: self._senders.verdict(observations, self.guidance)}, probes)
 
     def hear(
-        self, now: float, verdicts: Mapping[int, Verdict], probes: Mapping[Any, float] | None = None
+        self, now: float, verdicts: Mapping[int, Verdict], probes: Mapping[Any, float | Probe] | None = None
     ) -> HealthChange | None:
         """The leader's step: processes the verdicts since the last one, by host. Returns the new map if it changed.
 
@@ -189,18 +226,20 @@ class Monitor:
         seen.add(verdicts, self.marked)
         window = seen.steady
         for flow, part in (probes or {}).items():
-            self._take_probe(now, flow, part)
-        active = {*self.marked, *seen.suspects, *seen.ties, *seen.avoided, *window.tied}
+            self._take_probe(now, flow, part if isinstance(part, Probe) else Probe(part))
+        active = {*self.marked, *seen.suspects, *seen.ties, *seen.avoided, *window.tied, *self._suspicions}
         backlog = self._healthy_backlog(window)
         changed = tuple(nic for nic in sorted(active | self._active) if self._consider(now, nic, window, backlog))
         self._active = active
         if changed:
             self.marked = {nic: state.health for nic, state in self._nics.items() if state.health < 1}
-        self.probes = self._wanted_probes(now, window)
+        self.probes = self._wanted_probes(now, window, backlog)
         if not changed:
             return None
         self._changed_at = now
         seen.forget(self.marked)
+        for nic in changed:
+            self._suspicions.pop(nic, None)
         return HealthChange(now, tuple(map(tuple, self.health.tolist())), changed)
 
     def _healthy_backlog(self, window: Window) -> float:
@@ -233,16 +272,43 @@ class Monitor:
     def _suspect(self, now: float, nic: Nic, state: _Nic) -> bool:
         if (shown := self._shown_by_probes(nic, state)) is not None:
             return self._lower(now, state, _rounded_down(shown))
-        left = self._seen.suspects.get(nic)
-        if left is None and self._loses_tie(now, nic, state):
-            left = self._seen.ties[nic]
+        seen = self._seen
+        left = seen.suspects.get(nic)
+        if left is None and (self._probing or self._loses_tie(now, nic, state)):
+            left = seen.ties.get(nic)
         state.suspected = 0 if left is None else state.suspected + 1
         state.suspected_since = math.inf if left is None else min(state.suspected_since, now)
-        if left is None or state.suspected < self.settings.in_a_row or nic not in self._seen.verified:
-            return False
-        if self._seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt:
-            return False
-        return self._lower(now, state, _rounded_down(left))
+        if state.suspected < self.settings.in_a_row or nic not in seen.verified:
+            left = None
+        is_early = seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt
+        # A stopped receiver stalls the flows to its NICs, and a starved sender slows those from all of its NICs.
+        if self._probing and (left is None or is_early or not (self._shared and nic in seen.slow_senders)):
+            left = self._confirmed(now, nic, left) if state.health > 0 else None
+            is_early = False
+        return left is not None and not is_early and self._lower(now, state, _rounded_down(left))
+
+    def _confirmed(self, now: float, nic: Nic, left: float | None) -> float | None:
+        """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
+        if left is not None:
+            suspicion = self._suspicions.setdefault(nic, _Suspicion(now))
+            suspicion.renewed, suspicion.left = now, left
+            # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
+            suspicion.way = min(self._seen.ways[nic])
+        elif nic not in self._suspicions:
+            return None
+        suspicion = self._suspicions[nic]
+        confirmed = left if now - suspicion.since >= self.settings.confirm_timeout else None
+        if suspicion.way in suspicion.probed:
+            part, is_held_back = suspicion.probed[suspicion.way]
+            margin = _REFUTING_MARGIN_IF_HELD_BACK if is_held_back else _REFUTING_MARGIN
+            # A stall makes the flows' estimate 0, which says nothing about the NIC's real speed.
+            if part < min(_PROBE_HEALTHY, suspicion.left + margin) or (not is_held_back and part < _PROBE_SLOW):
+                confirmed = max(suspicion.left, _CONFIRMED_DISCOUNT * part)
+            else:
+                confirmed, suspicion.renewed = None, -math.inf
+        if now - suspicion.renewed > self.settings.steady_up:
+            del self._suspicions[nic]
+        return confirmed
 
     def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
         """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period."""
@@ -289,24 +355,56 @@ class Monitor:
             state.recovery_backoff = min(2 * max(state.recovery_backoff, settings.steady_up), settings.max_backoff)
         return self._set(now, state, left)
 
-    def _take_probe(self, now: float, flow: AnyFlow, part: float) -> None:
+    def _take_probe(self, now: float, flow: AnyFlow, probe: Probe) -> None:
         """Attributes a probe to one end if the other end is healthy. Any result postpones a retry."""
         ends = ends_of(flow)
         # Some networks do not connect different rails, so such a probe may fail between healthy NICs.
-        if part == 0 and ends[0][1] != ends[1][1] and not self._rails_connect:
-            return
-        self._rails_connect |= ends[0][1] != ends[1][1]
+        if ends[0][1] != ends[1][1]:
+            self._rails_connect |= probe.rate > 0
+            if not self._rails_connect:
+                return
         for way, nic in enumerate(ends):
-            state = self._nics[nic]
+            state, partner = self._nics[nic], ends[1 - way]
+            part = min(1.0, probe.rate + probe[1 + way])  # all that the NIC carried
+            is_held_back = probe[2 - way] >= _BUSY_PARTNER
             if part >= _PROBE_HEALTHY:
                 state.healthy_at = now
-            if (state.health < 1.0 or state.avoided_since < math.inf) and ends[1 - way] not in self.marked:
-                state.probed[way].append(part)
-                state.probed_at[way] = now
-                # Probes take bandwidth from the job, so they back off while the result is unchanged.
-                is_news = part >= max(self.settings.trial, self.settings.min_gain * state.health)
-                again = max(self.settings.steady_up, 2 * state.probe_again[way])
-                state.probe_again[way] = 0.0 if is_news else min(again, self.settings.max_probe_interval)
+            is_alone = partner not in self.marked and partner not in self._suspicions
+            if nic in self._suspicions and (is_alone or part >= _PROBE_HEALTHY):
+                self._suspicions[nic].probed[way] = part, is_held_back
+            if (state.health < 1.0 or state.avoided_since < math.inf) and partner not in self.marked:
+                # A probe cannot show more than its share of a busy partner. If that share is far above the NIC's
+                # health, the NIC is tried at full speed, unless such a trial has failed before.
+                is_far_above = part >= max(_PROBE_DEGRADED, 2 * state.health) and not state.recovery_backoff
+                if is_held_back and is_far_above and state.health < 1.0:
+                    part, state.recovered_at = 1.0, now
+                self._note_probe(now, state, way, part)
+
+    def _note_probe(self, now: float, state: _Nic, way: int, part: float) -> None:
+        was_slow = self._slow_ways(state)
+        state.probed[way].append(part)
+        state.probed_at[way] = now
+        if way in self._slow_ways(state):
+            # Probes take bandwidth from the job, so they back off while the result is unchanged.
+            again = max(self.settings.steady_up, 2 * state.probe_again)
+            state.probe_again = min(again, self.settings.max_probe_interval)
+        elif way in was_slow:
+            state.probe_again = 0.0  # the other direction has probably recovered too
+
+    def _slow_ways(self, state: _Nic) -> list[int]:
+        """Returns the directions whose last probe gave no reason to raise the health."""
+        news = min(_PROBE_HEALTHY, max(self.settings.trial, self.settings.min_gain * state.health))
+        return [way for way, results in enumerate(state.probed) if results and results[-1] < news]
+
+    def _ways_to_probe(self, now: float, state: _Nic) -> list[int]:
+        """While a marked NIC stays slow, only its slow directions are probed, in turn."""
+        slow = self._slow_ways(state)
+        if state.health == 1.0 or not slow:
+            return [0, 1]
+        if not all(state.probed):
+            return [way for way in range(2) if not state.probed[way]]
+        is_due = now - max(state.probed_at) >= state.probe_again
+        return [min(slow, key=state.probed_at.__getitem__)] if is_due else []
 
     def _raise_if_probed(self, now: float, state: _Nic) -> bool:
         """Raises health from probes. A probe is a lower bound, so the best of the recent ones counts.
@@ -317,7 +415,8 @@ class Monitor:
             return False
         least = min(max(way) for way in state.probed)
         if least >= _PROBE_HEALTHY:
-            return self._raise(now, state, 1.0)
+            state.retry_backoff = 0.0
+            return self._set(now, state, 1.0) if state.is_rising else self._raise(now, state, 1.0)
         enough = all(len(way) == _PROBES and min(way) >= self.settings.trial for way in state.probed)
         return enough and self._raise(now, state, _PROBE_DISCOUNT * least)
 
@@ -342,16 +441,15 @@ class Monitor:
         busy = max(window.busy[0][nic], window.busy[1][nic])
         if typical < BUSY and nic not in window.avoided:
             return
-        # A recovered NIC is backlogged for the fraction `health` of the others' time; a degraded one for all of it.
-        part = max(self.settings.underload_threshold, (1 + state.health) / 2)
-        underloaded = nic not in window.avoided and bool(busy < part * typical)
-        state.underloads.append((now, underloaded))
+        state.underloads.append((now, 1.0 if nic in window.avoided else float(busy) / typical))
         while state.underloads[0][0] < now - 2 * _MAX_UNDERLOAD_SECONDS:
             state.underloads.popleft()
 
-    def _is_underloaded(self, now: float, state: _Nic, seconds: float) -> bool:
-        """Whether the NIC was underloaded in most windows of the last `seconds`."""
-        recent = [underloaded for at, underloaded in state.underloads if at >= now - seconds]
+    def _is_underloaded(self, now: float, state: _Nic, seconds: float, part: float | None = None) -> bool:
+        """Whether the NIC's relative backlog was below `part` in most windows of the last `seconds`."""
+        # A recovered NIC is backlogged for the fraction `health` of the others' time; a degraded one for all of it.
+        part = part or max(self.settings.underload_threshold, (1 + state.health) / 2)
+        recent = [backlog < part for at, backlog in state.underloads if at >= now - seconds]
         covered = bool(recent) and state.underloads[0][0] <= now - 0.9 * seconds
         return covered and len(recent) >= self.settings.windows_up and float(np.mean(recent)) >= _MOSTLY
 
@@ -368,6 +466,9 @@ class Monitor:
         if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
             return False
         state.recovered_at = now
+        # Without a relapse to warn of it, a backlog as short as at full speed is trusted.
+        if not state.recovery_backoff and self._is_underloaded(now, state, backoff, _RECOVERED * state.health):
+            return self._set(now, state, 1.0)
         more = 2.0 if blind else settings.recovery_factor
         return self._set(now, state, min(1.0, max(_rounded_down(more * state.health), state.health + 1 / STEPS)))
 
@@ -404,16 +505,20 @@ class Monitor:
         return self._set(now, state, settings.trial if weak else min(1.0, 2 * state.health))
 
     def _set(self, now: float, state: _Nic, health: float) -> bool:
+        state.is_rising = health > state.health
         state.health, state.changed_at = health, now
         state.samples.clear()
         for way in state.probed:
             way.clear()
-        state.probe_again = [0.0, 0.0]
+        state.probe_again = 0.0
         state.underloads.clear()
         return True
 
-    def _wanted_probes(self, now: float, window: Window) -> tuple[AnyFlow, ...]:
-        """Returns the flows to probe: those of tied NICs, and of marked NICs that are silent or underloaded."""
+    def _wanted_probes(self, now: float, window: Window, backlog: float) -> tuple[AnyFlow, ...]:
+        """Returns the flows to probe: those of tied NICs, and of marked NICs that are silent, underloaded or rising.
+
+        If the healthy NICs have little `backlog`, an underload cannot show, and probes cost the job little.
+        """
         settings = self.settings
         avoided = {nic for nic in self._active if now - self._nics[nic].avoided_since >= settings.steady_up / 4}
         uncertain = {
@@ -421,15 +526,21 @@ class Monitor:
             for nic in self.marked
             if now - max(self._nics[nic].evidence_at, self._nics[nic].changed_at) >= settings.steady_up
             or self._is_underloaded(now, self._nics[nic], settings.steady_up / 2)
+            or 0 < backlog < BUSY
+            or (self._nics[nic].is_rising and not all(self._nics[nic].probed))
         }
         wanted: set[AnyFlow] = set()
-        for nic in window.tied | avoided | uncertain:
-            state, partner = self._nics[nic], self._partner(nic, window.tied, avoided)
+        # With `probing`, a tie that lasts becomes a suspicion.
+        asked = avoided | uncertain | (frozenset() if self._probing else window.tied)
+        for nic in asked | self._suspicions.keys():
+            partner = self._partner(nic, window.tied, avoided | self._suspicions.keys())
             if partner is None:
                 continue
-            for way, flow in enumerate((flow_between(nic, partner), flow_between(partner, nic))):
-                if state.health == 1.0 or now - state.probed_at[way] >= state.probe_again[way]:
-                    wanted.add(flow)
+            ways = set(self._ways_to_probe(now, self._nics[nic]) if nic in asked else ())
+            if (suspicion := self._suspicions.get(nic)) is not None:
+                ways |= {suspicion.way} - suspicion.probed.keys()
+            flows = flow_between(nic, partner), flow_between(partner, nic)
+            wanted.update(flows[way] for way in ways)
         return tuple(sorted(wanted))
 
     def _partner(self, nic: Nic, tied: frozenset[Nic], avoided: set[Nic]) -> Nic | None:
@@ -470,4 +581,4 @@ class _Senders:
 
 
 def _rounded_down(health: float) -> float:
-    return math.floor(min(max(health, 0.0), 1.0) * STEPS) / STEPS
+    return float(rounded_down(np.float64(health)))

@@ -12,6 +12,16 @@ from numpy.typing import NDArray
 from theseus_py.healing.blame import Nic
 
 MAX_NICS_PER_HOST = 256
+STEPS = 16  # health is a multiple of 1 / STEPS
+# Below this health the steps are finer, since a sixteenth is a large part of what is left.
+_FINE_BELOW = 0.125
+_FINE_STEPS = 64
+
+
+def rounded_down(health: Any) -> Any:
+    """Rounds a health, or an array of them, down to a value that the map can hold."""
+    steps = np.where(health < _FINE_BELOW, _FINE_STEPS, STEPS)
+    return np.floor(np.clip(health, 0.0, 1.0) * steps + 1e-9) / steps
 
 
 class NicInfo(msgspec.Struct, frozen=True, array_like=True):

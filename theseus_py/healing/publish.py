@@ -12,13 +12,14 @@ and derive their own plans.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from theseus_py.healing.layout import STEPS, rounded_down
 from theseus_py.healing.plan import LARGEST_TABLE, Kind, chunks_for, plan_for, predicted_time
 from theseus_py.healing.solve import COLLECTIVES, Collective, NoWay, as_health
 
@@ -32,7 +33,6 @@ MAPS_KEPT = 8
 LONGEST_ARGUMENTS = 32768 - len("healed:")
 _SMALLEST = 256 << 10  # bytes; smaller requests are bound by latency
 _LARGEST = 1 << 30
-_STEPS = 16
 _MAX_PROGRAM_HOSTS = 32  # planning takes over a second at 64 hosts
 _MAX_LISTED_NICS = 1500  # what fits into LONGEST_ARGUMENTS
 _NAME = re.compile(r"heal\.(\d+)\.(\w+)\.(\d+)")
@@ -138,19 +138,28 @@ def decide(
     cluster: Cluster,
     rule: GainRule | ThetaRule | None = None,
     kind: Kind = "unequal",
+    first: Collection[tuple[str, int]] = (),
 ) -> list[Record]:
     """Returns the records to append for the current health map, in order; none if the log is up to date.
 
-    `published` is not modified. It is updated when the records come back from the log.
+    `published` is not modified. It is updated when the records come back from the log. With `first`, only the linear
+    programs for those collectives and sizes are solved, so that a job that is not yet healed gets them sooner. The next
+    call without it completes the map.
     """
-    now = np.floor(as_health(health) * _STEPS + 1e-9) / _STEPS
+    now = rounded_down(as_health(health))
     if now.shape != (cluster.hosts, cluster.rails):
         raise ValueError(f"the map is of {now.shape[0]} hosts of {now.shape[1]} rails, the cluster is not")
     records = _definitions(published, cluster) + _health_records(published, now, cluster)
-    schedules = _schedules(now, cluster, rule or GainRule(), kind, published.healing != 0)
-    number = _number_for(published, schedules, now)
-    if number not in (0, *published.maps):
-        records += [_schedule(number, made, cluster) for made in schedules]
+    rule, is_healing = rule or GainRule(), published.healing != 0
+    if first and cluster.suits_linear_program and not is_healing and now.min() < 1:
+        schedules = _programmed(now, cluster, rule, kind, is_healing, first)
+        number = _number_with(published, schedules)
+    else:
+        schedules = _schedules(now, cluster, rule, kind, is_healing)
+        number = _number_for(published, schedules, now)
+    if number not in published.maps or _is_part_of(published.maps[number], schedules):
+        fresh = (_schedule(number, made, cluster) for made in schedules)
+        records += [record for record in fresh if record["name"] not in published.maps.get(number, ())]
     if number != published.healing:
         records.append({"kind": "update", "name": HEALING, "elements": [[0, number]]})
     return records + _removals(published, number)
@@ -210,7 +219,7 @@ def _schedules(
     # The gain of splitting each host's traffic over its NICs in proportion to their speeds.
     has_nic = cluster.has_nic
     means = health.mean(axis=1, where=has_nic | ~has_nic.any(axis=1, keepdims=True))
-    gain = 1 - worst / max(float(means.min()), 1 / _STEPS / cluster.rails)
+    gain = 1 - worst / max(float(means.min()), 1 / STEPS / cluster.rails)
     if (has_sub_groups or not cluster.suits_linear_program) and (made or rule.wants(worst, gain, healing)):
         made += _general(health, cluster)
     return made
@@ -229,15 +238,22 @@ def _general(health: NDArray[np.float64], cluster: Cluster) -> list[_Made]:
 
 
 def _programmed(
-    health: NDArray[np.float64], cluster: Cluster, rule: GainRule | ThetaRule, kind: Kind, healing: bool
+    health: NDArray[np.float64],
+    cluster: Cluster,
+    rule: GainRule | ThetaRule,
+    kind: Kind,
+    healing: bool,
+    only: Collection[tuple[str, int]] = (),
 ) -> list[_Made]:
-    """Returns the linear program's schedules for the communicator of all ranks."""
+    """Returns the linear program's schedules for the communicator of all ranks: all, or `only` for some requests."""
     worst = float(health.min())
     made: list[_Made] = []
     for collective in COLLECTIVES:
         if collective == "Broadcast" and cluster.hosts**2 * cluster.rails > LARGEST_TABLE:
             continue  # a part for each root would be too long
         for low, below, size in size_classes():
+            if only and not any(name == collective and low <= each < (below or np.inf) for name, each in only):
+                continue
             try:
                 best = plan_for(collective, health, size, ranks_per_host=cluster.ranks_per_host, kind=kind)
             except NoWay:
@@ -255,12 +271,27 @@ def _number_for(published: Published, schedules: Sequence[_Made], health: NDArra
         return 0
     wanted = sorted(made.algorithm for made in schedules)
     current = published.maps.get(published.healing)
-    if current is not None and _is_good_enough(current, schedules, health):
+    if current is not None and (_is_good_enough(current, schedules, health) or _is_part_of(current, schedules)):
         return published.healing
     for number, algorithms in published.maps.items():
         if sorted(algorithms.values()) == wanted:
             return number
     return published.newest + 1
+
+
+def _number_with(published: Published, schedules: Sequence[_Made]) -> int:
+    """Returns the newest map that has all these schedules, or a new one; 0 without schedules."""
+    wanted = {(made.slot, made.algorithm) for made in schedules}
+    known = [number for number, algorithms in published.maps.items() if wanted <= _by_slot(algorithms)]
+    return max(known, default=published.newest + 1) if wanted else 0
+
+
+def _is_part_of(algorithms: Mapping[str, str], schedules: Sequence[_Made]) -> bool:
+    return _by_slot(algorithms) <= {(made.slot, made.algorithm) for made in schedules}
+
+
+def _by_slot(algorithms: Mapping[str, str]) -> set[tuple[str, str]]:
+    return {(name.split(".", 2)[2], algorithm) for name, algorithm in algorithms.items()}
 
 
 # How much slower than a fresh plan the current one may be. A new plan costs a switch, and the map is coarse.

@@ -77,7 +77,8 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_idle(self) -> bool:
-        return not any(self.nics)
+        """Whether the shortest span had no traffic."""
+        return not any(self.nics[:1])
 
 
 class _Span(NamedTuple):
@@ -116,12 +117,17 @@ class HostJudge:
         nics = tuple(b"" if span is None else span.nics for span in self._spans)
         return Verdict(guidance.serial, guidance.epoch, nics, tuple(self._chosen))
 
+    def forget(self) -> None:
+        """Drops all windows."""
+        self._history.forget()
+        self._spans = [None for _ in self._spans]
+        self._chosen = [b"" for _ in self._spans]
+
     def _follow(self, guidance: Guidance) -> None:
         if guidance == self._guidance:
             return
         if guidance.epoch != self._guidance.epoch:
-            self._history.forget()
-            self._spans = [None for _ in self._spans]
+            self.forget()
         self._guidance = guidance
         self._chosen = [self._choose(number) for number in range(len(self._spans))]
 

@@ -3,6 +3,12 @@
 #include <algorithm>
 
 namespace theseus {
+namespace {
+
+// A process that runs samples a backlogged connection more often than this.
+constexpr uint64_t kMaxSampleGapNs = 30'000'000;
+
+}  // namespace
 
 void FlowCounters::add_backlog(uint64_t from, uint64_t to) {
   uint64_t until = backlogged_until.load(std::memory_order_relaxed);
@@ -31,7 +37,12 @@ void FlowMeter::sample(uint64_t now, uint64_t unacknowledged, uint64_t held_up_n
   if (held_up_ns > held_up_ns_) not_counted_ += held_up_ns - held_up_ns_;
   held_up_ns_ = std::max(held_up_ns_, held_up_ns);
   if (!backlogged_) return;
-  flow_.backlogged_bytes.fetch_add(fresh, std::memory_order_relaxed);
+  if (now > counted_until_ + kMaxSampleGapNs) {
+    counted_until_ = now;
+    not_counted_ = 0;
+  } else {
+    flow_.backlogged_bytes.fetch_add(fresh, std::memory_order_relaxed);
+  }
   if (now > counted_until_) {
     const uint64_t held_up = std::min(not_counted_, now - counted_until_);
     not_counted_ -= held_up;

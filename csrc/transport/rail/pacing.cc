@@ -33,6 +33,19 @@ void merge(const void* from, void* to) {
   stays.changes.store(old.changes);
 }
 
+Status visit_page(const std::string& host, int rail, const std::function<void(PacingPage&)>& use) {
+  if (rail < 0 || rail >= PacingPage::kRails) {
+    return Status::argument("host " + host + " has no virtual NIC " + std::to_string(rail));
+  }
+  const Deadline deadline = Deadline::after(kReachSeconds);
+  const auto visit = [&](void* page) { use(*static_cast<PacingPage*>(page)); };
+  Status status = HostPage::visit(kKind, host, deadline, visit);
+  if (status.code() == Code::RemoteError) status = HostPage::visit(kKind, "virtual:" + host, deadline, visit);
+  if (status.code() != Code::RemoteError) return status;
+  return Status::remote("no process of a host '" + host +
+                        "' with virtual NICs runs here: they exist while one with THESEUS_NIC_RATE does");
+}
+
 }  // namespace
 
 void Pacing::set_rate(int rail, uint64_t bytes_per_second, Direction direction) {
@@ -40,16 +53,15 @@ void Pacing::set_rate(int rail, uint64_t bytes_per_second, Direction direction) 
 }
 
 Status Pacing::set_rate_of(const std::string& host, int rail, uint64_t bytes_per_second, Direction direction) {
-  if (rail < 0 || rail >= PacingPage::kRails) {
-    return Status::argument("host " + host + " has no virtual NIC " + std::to_string(rail));
-  }
-  const Deadline deadline = Deadline::after(kReachSeconds);
-  const auto set = [&](void* page) { set_rate_in(*static_cast<PacingPage*>(page), rail, bytes_per_second, direction); };
-  Status status = HostPage::visit(kKind, host, deadline, set);
-  if (status.code() == Code::RemoteError) status = HostPage::visit(kKind, "virtual:" + host, deadline, set);
-  if (status.code() != Code::RemoteError) return status;
-  return Status::remote("no process of a host '" + host +
-                        "' with virtual NICs runs here: they exist while one with THESEUS_NIC_RATE does");
+  return visit_page(host, rail, [&](PacingPage& page) { set_rate_in(page, rail, bytes_per_second, direction); });
+}
+
+Result<uint64_t> Pacing::rate_of(const std::string& host, int rail, Direction direction) {
+  uint64_t rate = 0;
+  THESEUS_TRY(visit_page(host, rail, [&](const PacingPage& page) {
+    rate = (direction == Direction::Ingress ? page.nics[rail].ingress : page.nics[rail].egress).rate();
+  }));
+  return rate;
 }
 
 Result<std::unique_ptr<Pacing>> Pacing::open(const std::string& host, uint64_t bytes_per_second) {

@@ -45,6 +45,8 @@ class Pacing {
   // no process of such a host is there, InvalidArgument where it has no such rail.
   static Status set_rate_of(const std::string& host, int rail, uint64_t bytes_per_second,
                             Direction direction = Direction::Both);
+  // From outside as well: the current rate of Egress or Ingress.
+  static Result<uint64_t> rate_of(const std::string& host, int rail, Direction direction);
   // True in the process that hands out the page.
   bool is_owner() const { return page_->is_owner(); }
 

@@ -93,6 +93,21 @@ TEST(Counters, BacklogDoesNotCountTheReceiversPauses) {
   EXPECT_EQ(flow.backlogged_ns, 1500u);
 }
 
+// A sender that did not run is no slow network either.
+TEST(Counters, BacklogDoesNotCountTheSendersPauses) {
+  constexpr uint64_t kMs = 1'000'000;
+  FlowCounters& flow = flow_counters("stopped-host", 0);
+  FlowMeter meter(flow);
+  meter.handed_over(100, 1);
+  meter.begin_backlog(kMs);
+  meter.sample(6 * kMs, 80, 0, true);
+  meter.sample(106 * kMs, 50, 0, true);
+  meter.sample(111 * kMs, 40, 0, true);
+  EXPECT_EQ(flow.backlogged_ns, 10 * kMs);
+  EXPECT_EQ(flow.backlogged_bytes, 30u);
+  EXPECT_EQ(flow.acknowledged, 60u);
+}
+
 // A port that is gone leaves no backlog behind.
 TEST(Counters, BacklogEndsWithItsPort) {
   FlowCounters& flow = flow_counters("leaving-host", 0);

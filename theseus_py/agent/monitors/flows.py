@@ -16,6 +16,8 @@ from theseus_py.healing.layout import Inventory, NicInfo, inventory_of
 __all__ = ["FlowSums"]
 
 _COLUMNS = 4  # of FlowPage.counters: backlogged bytes, backlogged ns, rescued bytes, suspect ports
+# Failover's state stays as it is while a process sends nothing, so it counts only for this long.
+_AVOIDING_SECONDS = 1.0
 
 
 class _Process:
@@ -23,7 +25,7 @@ class _Process:
 
     def __init__(self, descriptor: int) -> None:
         self.page = _core.FlowPage(descriptor)
-        self.raw = b""
+        self.raw, self.changed_at = b"", 0.0
         self.counters = np.zeros((0, _COLUMNS), dtype=np.int64)
         self.rows = np.zeros(0, dtype=np.int64)  # for each row of the page, the row of the sums
         self.host_name = ""
@@ -61,7 +63,7 @@ class FlowSums:
         now = time.monotonic()
         seconds, self._read_at = now - self._read_at, now
         changes = [self._read(process) for process in processes]
-        added = np.zeros_like(self._sums)
+        added = np.zeros(self._sums.shape)
         for process, change in zip(processes, changes, strict=True):
             if change is not None:
                 np.maximum.at(added[1], process.rows, change[1])
@@ -89,7 +91,9 @@ class FlowSums:
     def _read(self, process: _Process) -> Any:
         """Returns the growth of a page's counters and its current suspect ports, by column; None if all are 0."""
         raw = process.page.counters()
-        if raw == process.raw and not process.counters[:, 3].any():
+        if raw != process.raw:
+            process.changed_at = self._read_at
+        elif self._read_at > process.changed_at + _AVOIDING_SECONDS or not process.counters[:, 3].any():
             return None
         counters = np.frombuffer(raw, dtype=np.int64).reshape(-1, _COLUMNS)
         if len(counters) != len(process.rows):

@@ -17,6 +17,7 @@ from theseus_py.agent.monitors.flows import FlowSums
 from theseus_py.agent.monitors.leader import Leader
 from theseus_py.agent.monitors.messages import Directive, Report
 from theseus_py.agent.monitors.publisher import Publisher
+from theseus_py.agent.peers.traffic import add_nic
 from theseus_py.healing.layout import Inventory
 from theseus_py.healing.publish import GainRule, ThetaRule
 from theseus_py.healing.verdict import HostJudge, Verdict, window_seconds
@@ -28,10 +29,11 @@ __all__ = ["HealingMonitor"]
 
 # After this time without traffic the monitor ticks less often.
 _IDLE_AFTER_SECONDS = 2.5
-_IDLE_TICK_SECONDS = 0.1
-# An unchanged report and a lost directive are repeated at this interval.
-_REPEAT_SECONDS = 0.5
-_LONGEST_WINDOW_SECONDS = 0.5  # a longer window is dropped: the agent did not run, and probably no rank did
+_IDLE_TICK_SECONDS = 0.3
+# In case they were lost, an unchanged report and an unanswered directive are repeated at these intervals.
+_REPORT_AGAIN_SECONDS = 2.0
+_DIRECT_AGAIN_SECONDS = 0.25
+_LONGEST_WINDOW_SECONDS = 0.5  # a longer one restarts the spans: the agent did not run, and probably no rank did
 
 
 class HealingMonitor:
@@ -43,8 +45,8 @@ class HealingMonitor:
         self._judge = HostJudge()
         self._inventory: tuple[Inventory | None, str] = None, ""  # with its JSON
         self._directive = Directive()
-        self._reported: tuple[Report | None, float] = None, 0.0
-        self._busy_at = time.monotonic()
+        self._reported: tuple[object, float] = None, 0.0  # the last report with its recipient, and when it was sent
+        self._sent_at = self._busy_at = time.monotonic()  # the last traffic of this host, and of any host known here
         self._leader: Leader | None = None
         self._directed: tuple[Directive | None, float] = None, 0.0
         self._publisher = Publisher(agent, rule or GainRule())
@@ -96,12 +98,21 @@ class HealingMonitor:
         if inventory is not self._inventory[0]:
             self._inventory = inventory, msgspec.json.encode(inventory).decode()
             self._judge.rates = {nic.id: nic.rate for nic in inventory.nics if nic.rate > 0}
+            virtual = {
+                nic.address: rail if inventory.shared else 0 for rail, nic in enumerate(inventory.nics) if nic.rate
+            }
+            # Virtual NICs that share an address cannot be told apart by a probe.
+            self._agent.prober.virtual_nics = virtual if len(virtual) == len(inventory.nics) else {}
+            for nic in inventory.nics:
+                add_nic(nic.address, nic.name)
             self._agent.channel.listen_also(nic.address for nic in inventory.nics)
         if counts.waited.any() or counts.avoided.any():
-            self._busy_at = now
-        if counts.seconds > _LONGEST_WINDOW_SECONDS:
-            return
-        self._report(self._judge.step(counts, self._directive.guidance))
+            self._sent_at = self._busy_at = now
+        if counts.seconds > _LONGEST_WINDOW_SECONDS or now > self._sent_at + _IDLE_AFTER_SECONDS:
+            self._judge.forget()
+            self._report(self._judge.answer(self._directive.guidance))
+        else:
+            self._report(self._judge.step(counts, self._directive.guidance))
 
     def _on_directive(self, host: str, fields: dict[str, Any]) -> None:
         """Answers at once, because the leader may be waiting for the answer to mark a NIC."""
@@ -119,13 +130,13 @@ class HealingMonitor:
 
     def _report(self, verdict: Verdict) -> None:
         agent, now = self._agent, time.monotonic()
-        probes: Any = tuple(map(tuple, agent.prober.rows()))
+        probes: Any = tuple((*row, *agent.prober.others(row[0], row[1])) for row in agent.prober.rows())
         report = Report(self._directive.session, self._inventory[1], verdict, probes)
-        if agent.replica is None or (report == self._reported[0] and now < self._reported[1] + _REPEAT_SECONDS):
-            return
-        self._reported = report, now
-        agent.exchange.publish(msgspec.to_builtins(report))
-        agent.exchange.send(agent.replica.leader)
+        leader = None if agent.replica is None else agent.replica.leader
+        if (report, leader) != self._reported[0] or now > self._reported[1] + _REPORT_AGAIN_SECONDS:
+            self._reported = (report, leader), now
+            agent.exchange.publish(msgspec.to_builtins(report))
+            agent.exchange.send(leader)
 
     # --- On the leader.
 
@@ -141,7 +152,7 @@ class HealingMonitor:
             self._busy_at = now
         self._publisher.update(leader.monitor, leader.cluster, changed)
         is_new = leader.directive is not self._directed[0]
-        if is_new or (leader.outdated and now > self._directed[1] + _REPEAT_SECONDS):
+        if is_new or (leader.outdated and now > self._directed[1] + _DIRECT_AGAIN_SECONDS):
             self._directed = leader.directive, now
             agent.exchange.direct(hosts if is_new else leader.outdated, msgspec.to_builtins(leader.directive))
         for flow, request in leader.wanted_probes().items():

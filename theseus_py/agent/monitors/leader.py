@@ -11,7 +11,7 @@ import msgspec
 from theseus_py.agent.monitors.messages import Directive, ProbeRow, Report
 from theseus_py.agent.peers.probe import Path, Request
 from theseus_py.healing.blame import AnyFlow, Nic, ends_of
-from theseus_py.healing.health import Monitor
+from theseus_py.healing.health import Monitor, Probe
 from theseus_py.healing.layout import Inventory, Layout
 from theseus_py.healing.publish import Cluster, Published
 from theseus_py.healing.verdict import Verdict
@@ -53,7 +53,7 @@ class Leader:
         if monitor is None:
             return False
         verdicts: dict[int, Verdict] = {}
-        probes: dict[AnyFlow, float] = {}
+        probes: dict[AnyFlow, Probe] = {}
         for host, report in reports.items():
             if report.session == session:
                 verdicts[self._numbers[host]] = report.verdict
@@ -105,8 +105,16 @@ class Leader:
         nics = tuple(map(tuple, layout.ids.tolist()))
         self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
         known = layout.by_place(health)
+        is_shared = all(inventory.shared and len(inventory.nics) > 1 for inventory in layout.inventories)
         self.monitor = Monitor(
-            len(self.hosts), layout.rails, layout.capacity, health=known, usual=usual, ids=layout.ids
+            len(self.hosts),
+            layout.rails,
+            layout.capacity,
+            health=known,
+            usual=usual,
+            ids=layout.ids,
+            probing=True,
+            shared=is_shared,
         )
         self._probing.clear()
         slow = tuple(layout.slow_nics(known)[:_SLOW_NICS_SHOWN])
@@ -136,16 +144,16 @@ class Leader:
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
         self._probing[request.flow] = flow
 
-    def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, float]:
+    def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
         """Returns a new result as a fraction of its reference probe, or of the NIC's capacity."""
-        dst, rail, rate, reference, at = row
+        dst, rail, rate, reference, at, *others = row
         key = host, dst, rail
         flow = self._probing.get(key)
         is_new, self._probed[key] = self._probed.get(key) != at, at
         if flow is None or not is_new:
             return {}
         known = [speed for speed in (float(monitor.capacity[flow.src, rail]), reference) if speed]
-        return {flow: min(1.0, rate / min(known))} if known else {}
+        return {flow: Probe(*(min(1.0, each / min(known)) for each in (rate, *others)))} if known else {}
 
 
 def _references(monitor: Monitor, source: Nic, destination: Nic) -> list[tuple[Nic, Nic]]:

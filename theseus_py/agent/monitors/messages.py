@@ -10,7 +10,7 @@ from theseus_py.healing.verdict import Guidance, Verdict
 
 __all__ = ["Directive", "ProbeRow", "Report"]
 
-ProbeRow = tuple[str, int, float, float | None, int]  # Prober.rows
+ProbeRow = tuple[str, int, float, float | None, int, float, float]  # Prober.rows, then Prober.others
 
 
 class Directive(msgspec.Struct, frozen=True):

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import logging
 import time
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -41,10 +40,13 @@ class _PlanRequest:
     cluster: Cluster
     gain: GainRule | None
     theta: ThetaRule | None
+    first: tuple[tuple[str, int], ...] = ()
 
 
 def _plan(request: _PlanRequest) -> list[Record]:
-    return decide(request.published, request.health, request.cluster, request.gain or request.theta)
+    return decide(
+        request.published, request.health, request.cluster, request.gain or request.theta, first=request.first
+    )
 
 
 class Publisher:
@@ -77,8 +79,12 @@ class Publisher:
         self._publish_capacity(monitor)
         if self._due and (self._deciding is None or self._deciding.done()) and time.monotonic() >= self._retry_at:
             self._due = False
-            request = self._request(copy.deepcopy(self.published), monitor.health, cluster)
-            self._deciding = asyncio.ensure_future(self._decide(request))
+            self._deciding = asyncio.ensure_future(self._decide(monitor.health, cluster))
+
+    def _requests_in_use(self, cluster: Cluster) -> tuple[tuple[str, int], ...]:
+        """Returns the collectives and sizes that this host's ranks have run in the communicator of all ranks."""
+        reports = [report for _, report in self._agent.rank_reports() if report.ranks == cluster.ranks]
+        return tuple({(each.collective, 1 << each.size_class) for report in reports for each in report.selections})
 
     def _publish_capacity(self, monitor: Monitor) -> None:
         """Publishes the learned capacity periodically, while all NICs are healthy."""
@@ -147,19 +153,25 @@ class Publisher:
             if self.published.healing != before and self.events and "in_log" not in self.events[-1]:
                 self.events[-1] |= {"in_log": time.monotonic_ns(), "map": self.published.healing}
 
-    async def _decide(self, request: _PlanRequest) -> None:
+    async def _decide(self, health: NDArray[np.float64], cluster: Cluster) -> None:
         """Plans and proposes the resulting records. A decision that fails or is rejected is repeated."""
         detected = self._detected
         try:
-            records = await asyncio.wait_for(self._planner.call(request), _PLAN_SECONDS)
-            outcomes = [self._agent.propose(record) for record in records]
-            if any(record["name"] == HEALING for record in records):
-                self.events.append({"detected": detected, "planned": time.monotonic_ns()})
-            for code, sentence in await asyncio.gather(*outcomes):
-                if code != 0:
-                    raise from_code(code, sentence)
-            self.read_log()
+            is_urgent = not self.published.healing and cluster.suits_linear_program
+            if is_urgent and (in_use := self._requests_in_use(cluster)):
+                await self._publish(replace(self._request(self.published, health, cluster), first=in_use), detected)
+            await self._publish(self._request(self.published, health, cluster), detected)
             self.succeeded()
         except (WorkerError, TheseusError, asyncio.TimeoutError) as error:
             self._due = True
             self._failed(error)
+
+    async def _publish(self, request: _PlanRequest, detected: int) -> None:
+        records = await asyncio.wait_for(self._planner.call(request), _PLAN_SECONDS)
+        outcomes = [self._agent.propose(record) for record in records]
+        if any(record["name"] == HEALING for record in records):
+            self.events.append({"detected": detected, "planned": time.monotonic_ns()})
+        for code, sentence in await asyncio.gather(*outcomes):
+            if code != 0:
+                raise from_code(code, sentence)
+        self.read_log()

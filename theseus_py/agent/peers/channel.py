@@ -45,9 +45,9 @@ _PROTOCOL = Protocol(
 )
 _TO_ACCEPTOR, _TO_CONNECTOR, _PROBE_KEY = b"to acceptor", b"to connector", b"of a probe"  # purposes of keys
 _PING_SECONDS = 0.25
-# A link ends after this many pings without a frame: soon enough that a link over a dead NIC reconnects over another
-# before Raft elects a new leader (replica.py).
-_SILENT_PINGS = 3
+# A link ends after this many periods without a frame: soon enough that a link over a dead NIC usually reconnects over
+# another before Raft elects a new leader (replica.py).
+_SILENT_PINGS = 4
 _MAX_ADDRESSES = 256
 _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
@@ -127,6 +127,7 @@ class _Link:
     host: str
     stream: SecureStream
     silent_pings: int = 0
+    has_sent: bool = False  # since the last round of pings
 
 
 @dataclass(frozen=True)
@@ -202,6 +203,7 @@ class Channel:
     def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address]) -> None:
         """Starts accepting members' connections, and maintains one to each host in `dial`. Call it once."""
         self._key, self._members = key, members
+        self._spawn(self._ping())
         for host, address in dial.items():
             self._spawn(self._keep(host, address))
 
@@ -228,6 +230,7 @@ class Channel:
             return False
         try:
             link.stream.send_frame(payload, kind)
+            link.has_sent = True
         except Refused:
             self._drop(link)
             return False
@@ -333,7 +336,6 @@ class Channel:
         self._links[link.host] = link
         self._on_up(link.host)
         self._announce(link.host)
-        pinger = asyncio.ensure_future(self._ping(link))
         try:
             while True:
                 payload, (kind,) = await link.stream.receive_frame()
@@ -343,17 +345,19 @@ class Channel:
                 elif kind != Kind.PING and self._links.get(link.host) is link:
                     self._on_frame(link.host, kind, payload)
         finally:
-            pinger.cancel()
             self._drop(link)
 
-    async def _ping(self, link: _Link) -> None:
-        """Counts pings instead of time, so that a stall of this process does not end its links."""
-        with contextlib.suppress(Refused):  # the stream has dropped the connection, which ends _run
-            while link.silent_pings < _SILENT_PINGS:
+    async def _ping(self) -> None:
+        """Pings idle links and ends silent ones. Counts rounds instead of time, so that its own stalls end none."""
+        while True:
+            await asyncio.sleep(_PING_SECONDS)
+            for link in list(self._links.values()):
                 link.silent_pings += 1
-                await asyncio.sleep(_PING_SECONDS)
-                link.stream.send_frame(b"", Kind.PING)
-            link.stream.drop()
+                if link.silent_pings >= _SILENT_PINGS:
+                    link.stream.drop()  # which ends _run
+                elif not link.has_sent:
+                    self.send(link.host, Kind.PING, b"")
+                link.has_sent = False
 
     def _drop(self, link: _Link) -> None:
         link.stream.close()

@@ -11,6 +11,9 @@ health regardless of how fast Python can send. Over the connections (channel.py,
 
 A probe that competes with ranks gets little bandwidth (measured: 1/26 of a NIC beside four flows). The other traffic on
 the busier NIC is therefore added to a reference, and a probe of a busy NIC is discarded.
+
+A virtual NIC (THESEUS_NIC_RATE) is a token bucket inside the ranks, which a probe does not pass. Each end therefore
+limits the result to its bucket's current rate.
 """
 
 from __future__ import annotations
@@ -27,8 +30,10 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, NamedTuple
 
+from theseus_py import _core
 from theseus_py.agent.peers.channel import Address, Channel, Kind, ProbeEnd
 from theseus_py.agent.peers.traffic import Traffic, traffic_of
+from theseus_py.errors import TheseusError
 
 __all__ = ["PROBE_BYTES", "PROBE_SECONDS", "Measured", "Path", "Prober", "Request", "Turns", "goodput", "left_of"]
 
@@ -38,6 +43,7 @@ PROBE_BYTES = 512 << 10
 _BURST_BYTES = 256 << 10
 PROBE_SECONDS = 0.5  # one connection, from its first packet to the answer
 _ANSWER_SECONDS = 0.05  # the part of it that is reserved for the answer
+_QUERY_SECONDS = 0.1  # for the rate of a virtual NIC
 _INTERVAL_SECONDS = 1.0
 _ASKED_SECONDS = 0.1  # a request for a flow stays valid this long
 _LOST_SECONDS = 2 * PROBE_SECONDS + 1.0  # an unreported probe is considered finished after this time
@@ -214,6 +220,9 @@ class Prober:
         self._busy: set[int] = set()  # rails
         self._tasks: set[asyncio.Task[None]] = set()
         self._results: dict[tuple[str, int], tuple[float, float | None, int]] = {}
+        self.virtual_nics: dict[str, int] = {}  # the rail of each of this host's virtual NICs, by address
+        self._others: dict[tuple[str, int], tuple[float, float]] = {}  # during the last measurement of each flow
+        self._virtual_rates: dict[tuple[str, bool], int] = {}
         channel.on_probe = self.answer
 
     def want(self, src: str, dst: str, rail: int, reference: int | None = None) -> None:
@@ -257,6 +266,10 @@ class Prober:
         oldest = time.monotonic_ns() - _KEPT_NS
         self._results = {flow: result for flow, result in self._results.items() if result[2] >= oldest}
         return [[*flow, *result] for flow, result in self._results.items()]
+
+    def others(self, dst: str, rail: int) -> tuple[float, float]:
+        """Returns the bytes per second of other traffic during the probe of a row: at its source and destination."""
+        return self._others.get((dst, rail), (0.0, 0.0))
 
     async def stop(self) -> None:
         """Cancels running probes and forgets all results."""
@@ -328,7 +341,21 @@ class Prober:
             raise
         except _FAILURES:
             there, own = Measured(0.0, 0.0), 0
-        return Measured(there.rate, max(meter.rate(own), there.others))
+        ends = (0.0, 0.0) if path[0] in self.virtual_nics else (meter.rate(own), there.others)
+        others = max(ends)
+        if rail == request.rail:
+            self._others[request.dst, rail] = ends[0] / _HEADERS, ends[1] / _HEADERS
+        return Measured(min(there.rate, await self._virtual_rate(path[0], incoming=False)), others)
+
+    async def _virtual_rate(self, address: str, *, incoming: bool) -> float:
+        """Returns the bytes per second of the virtual NIC with an address; infinite for any other NIC."""
+        if address not in self.virtual_nics:
+            return math.inf
+        # A rank serves the query. If that rank is stopped, the last answer stands.
+        with contextlib.suppress(TheseusError, TimeoutError, asyncio.TimeoutError):
+            query = asyncio.to_thread(_core.nic_rate, self._host, self.virtual_nics[address], incoming)
+            self._virtual_rates[address, incoming] = await asyncio.wait_for(query, _QUERY_SECONDS)
+        return self._virtual_rates.get((address, incoming)) or math.inf
 
     async def _push(self, source: str, ip: str, port: int) -> tuple[Measured, int]:
         """Returns the destination's measurement of one probe, and the bytes that arrived."""
@@ -364,7 +391,9 @@ class Prober:
         with contextlib.suppress(TimeoutError, asyncio.TimeoutError):
             await asyncio.wait_for(_collect(end.reader, arrivals), seconds)
         own = arrivals[-1][1]
-        payload = _ANSWER.pack(*goodput(arrivals, time.monotonic_ns()), own, int(meter.rate(own)))
+        (moved, ns), others = goodput(arrivals, time.monotonic_ns()), int(meter.rate(own))
+        most = await self._virtual_rate(raw.getsockname()[0], incoming=True) * ns / 1e9
+        payload = _ANSWER.pack(int(min(moved, most)), ns, own, others)
         end.writer.write(payload + _tag(end, payload))
         # Closing with unread bytes would reset the connection and could lose the answer.
         await asyncio.wait_for(_collect(end.reader, arrivals, PROBE_BYTES + 1), PROBE_SECONDS)

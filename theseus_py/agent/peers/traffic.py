@@ -7,7 +7,7 @@ from pathlib import Path
 
 from theseus_py import _core
 
-__all__ = ["Traffic", "traffic_of"]
+__all__ = ["Traffic", "add_nic", "traffic_of"]
 
 Traffic = tuple[int, int]  # bytes sent, bytes received
 # Not /sys/class/net: that shows the network namespace that it was mounted in.
@@ -23,6 +23,11 @@ def traffic_of(address: str) -> Traffic | None:
         return int(fields[8]), int(fields[0])
     except (OSError, ValueError, IndexError, StopIteration):
         return None
+
+
+def add_nic(address: str, name: str) -> None:
+    """Makes a NIC known that only other ranks list in their settings."""
+    _names()[address] = name
 
 
 @functools.cache

@@ -241,7 +241,7 @@ class Replica:
             autoTick=False,
             # With one message per entry, pysyncobj 0.3.17 sometimes truncates applied entries.
             appendEntriesUseBatch=True,
-            appendEntriesPeriod=period,
+            appendEntriesPeriod=period / 2,  # so that every regular tick sends a heartbeat
             raftMinTimeout=_SHORTEST_TIMEOUT,
             raftMaxTimeout=_LONGEST_TIMEOUT,
             leaderFallbackTimeout=_FALLBACK,
@@ -260,7 +260,7 @@ class Replica:
             lambda: _Machine(apply, own, others, conf=settings, transport=self._transport), self._journal
         )
         self._transport.term = lambda: self.term
-        self.tick_seconds = period / 2
+        self.tick_seconds = period
 
     def tick(self) -> None:
         """Runs one step of Raft. After an OSError (a full disk) the replica must be recreated."""
