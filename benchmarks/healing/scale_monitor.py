@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from theseus_py.agent.monitors.leader import Leader
-from theseus_py.agent.monitors.messages import Report
+from theseus_py.agent.monitors.messages import INVENTORY_SECONDS, Report
 from theseus_py.healing.history import Counts
 from theseus_py.healing.layout import Inventory, NicInfo
 from theseus_py.healing.publish import Published
@@ -38,9 +38,12 @@ def step_seconds(hosts: int, nics: int) -> tuple[float, float]:
     for step in range(_STEPS):
         if step in (0, _CAP_AT):
             counts = [_counts(ids, host, window, is_capped=step > 0) for host in range(hosts)]
+        is_due = step % round(INVENTORY_SECONDS / window) == 0
         directive, begin = leader.directive, time.process_time()
         payloads = [
-            msgspec.json.encode(Report(directive.session, inventory, judge.step(own, directive.guidance)))
+            msgspec.json.encode(
+                Report(directive.session, inventory if is_due else "", judge.step(own, directive.guidance))
+            )
             for judge, own, inventory in zip(judges, counts, inventories, strict=True)
         ]
         judged = time.process_time()

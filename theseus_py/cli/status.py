@@ -12,6 +12,7 @@ from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import Failure, out, say, styled
 from theseus_py.cli.jobs import JobOption
+from theseus_py.cli.top import slow_nic_lines
 
 
 def register(app: typer.Typer) -> None:
@@ -62,6 +63,8 @@ def show(found: dict[str, Any], *, with_log: bool) -> None:
     _show_trouble("no healing:", found.get("healing_lost", ""))  # a job may run an older agent
     for warning in found.get("warnings", ()):
         _show_trouble("warning:", warning)
+    for line in slow_nic_lines(found):
+        say(line)
     if found["missing_plans"]:
         out.print(f"  waits for plans: {', '.join(found['missing_plans'])}")
     for part in parts_of(found["communicators"]):

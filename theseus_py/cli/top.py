@@ -81,10 +81,22 @@ def picture(status: dict[str, Any], rates: Rates) -> Group:
         parts.append(styled(("healing is lost:", "bold red"), f" {status['healing_lost']}"))
     if (health := _health_of(status)) is not None:
         parts.append(_health_table(health))
-    parts.append(_flows_table(rates.take(status)))
+    parts += slow_nic_lines(status)
+    parts.append(_flows_table(rates.take(status), monitor.get("nics", [])))
     parts += parts_of(status["communicators"])
     parts += [_event_line(event) for event in monitor.get("events", [])[-5:]]
     return Group(*parts)
+
+
+def slow_nic_lines(status: dict[str, Any]) -> list[Text]:
+    """Returns one line for each slow NIC of the job."""
+    lines = []
+    for nic in (status.get("monitor") or {}).get("slow", ()):
+        text = f" {nic['nic']} of {nic['host']} runs at {nic['health']:.0%} of its speed"
+        if not nic["avoidable"]:
+            text += "; no plan can avoid it, because the job uses no faster NIC on that host"
+        lines.append(styled(("  slow NIC:", "bold yellow"), text))
+    return lines
 
 
 def _health_of(status: dict[str, Any]) -> list[list[float]] | None:
@@ -110,10 +122,11 @@ def _bar(value: float) -> Text:
     return styled(("█" * full + "·" * (_BAR - full), color), f" {value:.2f}")
 
 
-def _flows_table(rates: dict[tuple[str, int], tuple[float, float]]) -> Table:
+def _flows_table(rates: dict[tuple[str, int], tuple[float, float]], names: list[str]) -> Table:
     table = Table("to host", "NIC", "goodput while data waits", "waited", title="from this host")
     for (peer, rail), (goodput, share) in sorted(rates.items()):
-        table.add_row(peer, str(rail), f"{goodput / 1e6:.1f} MB/s", f"{100 * share:.0f} %")
+        name = names[rail] if rail < len(names) else str(rail)
+        table.add_row(peer, name, f"{goodput / 1e6:.1f} MB/s", f"{100 * share:.0f} %")
     return table
 
 

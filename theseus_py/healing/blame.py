@@ -9,7 +9,7 @@ separately.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -99,7 +99,7 @@ class Window:
     at_most: Direction  # its speed if they were all backlogged at once
     moved: Direction  # the bytes moved while backlogged, averaged over the whole window
     avoided: frozenset[Nic] = frozenset()  # ends of flows that failover avoids, whose low backlog is no evidence
-    unexplained: tuple[AnyFlow, ...] = ()
+    pairs: Sequence[tuple[int, int]] = ()  # the unexplained flows, by the indices of their NICs
     blamed: frozenset[Nic] = frozenset()
     tied: frozenset[Nic] = frozenset()  # NICs that explain the flows equally well
     rivals: Mapping[Nic, frozenset[Nic]] = field(default_factory=dict)  # for each tied NIC, all NICs of its tie
@@ -107,6 +107,11 @@ class Window:
     # Blamed or tied NICs whose flows may yet be explained by other traffic to their destinations.
     unverified: frozenset[Nic] = frozenset()
     questions: tuple[Nic, ...] = ()  # the destinations whose traffic decides that, the most telling first
+
+    @property
+    def unexplained(self) -> tuple[AnyFlow, ...]:
+        rails = self.busy.shape[2]
+        return tuple(flow_between(divmod(src, rails), divmod(dst, rails)) for src, dst in self.pairs)
 
 
 def totals(nic: Indices, goodput: Vector, backlogged: Vector, size: int) -> Vector:
@@ -183,11 +188,13 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
     sure, ties = _cover_components(pairs)
     ways: dict[Nic, set[int]] = {}
     partners: dict[int, list[int]] = {nic: [] for nic in (*sure, *ties)}  # the destinations of each one's flows
-    for pair in pairs:
-        for way, nic in enumerate(pair):
-            if nic in partners:
-                ways.setdefault(divmod(nic, rails), set()).add(way)
-                partners[nic].append(pair[1])
+    for src, dst in pairs:
+        if src in partners:
+            partners[src].append(dst)
+        if dst in partners:
+            partners[dst].append(dst)
+    for nic, dsts in partners.items():
+        ways[divmod(nic, rails)] = {int(dst == nic) for dst in set(dsts)}
     unverified = [
         nic
         for nic, dsts in partners.items()
@@ -207,7 +214,7 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
 
     return Window(
         *(longest, at_least, at_most, speed, avoided),
-        unexplained=tuple(flow_between(divmod(src, rails), divmod(dst, rails)) for src, dst in pairs),
+        pairs=pairs,
         blamed=named(sure),
         tied=named(ties),
         rivals={divmod(nic, rails): named(tie) for nic, tie in ties.items()},
@@ -219,6 +226,9 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
 
 def _cover_components(pairs: list[tuple[int, int]]) -> tuple[set[int], dict[int, frozenset[int]]]:
     """Covers each connected component. Returns the NICs in every minimum cover, and the tie of each other one."""
+    common = [nic for nic in (pairs[0] if pairs else ()) if all(nic in pair for pair in pairs)]
+    if len(common) == 1:  # the usual case, and the one with the most flows
+        return set(common), {}
     parent: dict[int, int] = {}
 
     def root(nic: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 
@@ -80,5 +81,6 @@ class Capacity:
         telling = np.flatnonzero(longest >= backlog)
         if len(telling) < fewest or 2 * len(telling) < np.count_nonzero(self._used_until > self._windows):
             return 0.0
-        speeds = np.sort(moved[telling] / self._unit.ravel()[telling] / longest[telling])
-        return float(np.interp(quantile * (len(speeds) - 1), np.arange(len(speeds)), speeds))
+        speeds = moved[telling] / self._unit.ravel()[telling] / longest[telling]
+        place = math.ceil(quantile * (len(speeds) - 1))
+        return float(np.partition(speeds, place)[place])

@@ -52,6 +52,7 @@ class Evidence:
         self._asked: dict[Nic, int] = {}  # the window of the last question
         self._nothing = look({}, np.zeros((hosts, rails)))
         self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
+        self._reported: tuple[Vector, Indices] = np.zeros(0), np.zeros(0, dtype=np.int64)  # NIC ids and their indices
         self._windows = 0
         self._marked: Mapping[Nic, float] = {}  # before this window
         # The estimated health of slow NICs: those that are certainly at fault, and those that are tied with another.
@@ -113,11 +114,14 @@ class Evidence:
             if number == 0:
                 self.avoided = frozenset()
             return self._nothing
-        nics = _table((verdict.nics[number] for verdict in verdicts), NIC_COLUMNS)
-        index, is_known = self._index(nics[0])
-        sent = np.zeros((3, self._ids.size))
-        sent[:, index[is_known]] = nics[1:, is_known]
-        rows = _table((verdict.flows[number] for verdict in verdicts), FLOW_COLUMNS)
+        nics = _table([verdict.nics[number] for verdict in verdicts], NIC_COLUMNS)
+        if not np.array_equal(nics[0], self._reported[0]):  # the same NICs report in most steps
+            index, is_known = self._index(nics[0])
+            self._reported = nics[0], np.where(is_known, index, self._ids.size)
+        sent = np.zeros((3, self._ids.size + 1))  # the last column takes unknown NICs
+        sent[:, self._reported[1]] = nics[1:]
+        sent = sent[:, :-1]
+        rows = _table([verdict.flows[number] for verdict in verdicts], FLOW_COLUMNS)
         ends, is_known = self._index(rows[:2])
         is_known = is_known[0] & is_known[1]
         (src, dst), (goodput, backlogged, avoided, load) = ends[:, is_known], rows[2:, is_known]
@@ -205,12 +209,15 @@ class Evidence:
         self.guidance = Guidance(before.serial + 1, epoch, usual, tuple(int(self._ids[nic]) for nic in wanted))
 
 
-def _table(parts: Iterable[bytes], columns: int) -> Vector:
-    """Returns the columns of the hosts' tables, without rows that hold a negative number or no number."""
-    rows: Vector = np.frombuffer(b"".join(parts), dtype=np.float64).reshape(-1, columns)
+def _table(parts: list[bytes], columns: int) -> Vector:
+    """Returns the columns of the hosts' tables, without malformed tables and rows."""
+    data = b"".join(parts)
+    if len(data) % (8 * columns):
+        data = b"".join(part for part in parts if len(part) % (8 * columns) == 0)
+    rows: Vector = np.frombuffer(data, dtype=np.float64).reshape(-1, columns)
     if rows.size and not (rows.min() >= 0 and rows.max() < np.inf):
         rows = rows[((rows >= 0) & (rows < np.inf)).all(axis=1)]
-    return rows.T
+    return np.transpose(rows)
 
 
 def _best_sibling(nic: Nic, window: Window) -> float:

@@ -61,19 +61,13 @@ class Guidance(msgspec.Struct, frozen=True, array_like=True):
     watched: tuple[int, ...] = ()  # NIC ids
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True):
+class Verdict(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a host tells the leader. For each span there are two tables of float64, which are empty without traffic."""
 
     serial: int  # of the guidance that it answers
     epoch: int
     nics: tuple[bytes, ...]
     flows: tuple[bytes, ...]
-
-    def __post_init__(self) -> None:
-        for tables, columns in ((self.nics, NIC_COLUMNS), (self.flows, FLOW_COLUMNS)):
-            for table in tables:
-                if len(table) % (8 * columns):
-                    raise ValueError(f"a table of {len(table)} bytes has no whole rows of {columns} numbers")
 
     @property
     def is_idle(self) -> bool:

@@ -67,6 +67,17 @@ def test_it_shows_health_flows_and_events() -> None:
     assert "planned within 40 ms, in the log 50 ms later" in text
 
 
+def test_slow_nics_are_named_and_so_is_one_that_no_plan_can_avoid() -> None:
+    slow = [
+        {"host": "a", "nic": "eth0", "health": 0.25, "avoidable": False},
+        {"host": "b", "nic": "eth3", "health": 0.5, "avoidable": True},
+    ]
+    lines = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow}}, Rates()).splitlines()
+    first, second = (line for line in lines if "slow NIC" in line)
+    assert "eth0 of a runs at 25%" in first and "no plan can avoid it" in first
+    assert "eth3 of b runs at 50%" in second and "no plan" not in second
+
+
 def test_a_job_without_monitor_or_map_is_shown_too() -> None:
     text = shown({**STATUS, "monitor": None, "attributes": [], "has_quorum": False}, Rates())
     assert "no quorum" in text

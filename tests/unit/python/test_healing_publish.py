@@ -249,3 +249,23 @@ def test_slow_nics_keep_their_health_when_the_job_gains_nics() -> None:
     assert job.published.slow_nics == {0x300: 0.5, 0x403: 0.25}
     assert sorted(nic for nic in job.published.ids.values() if nic) == [0x300, 0x403]
     assert max(job.published.health) < job.published.length == 4
+
+
+def test_the_requests_in_use_are_published_first_and_the_same_map_is_completed() -> None:
+    job, health = Job(cluster=Cluster(4, 4, 2, IDS)), degraded(h1r2=0.25)
+    for round_ in range(2):  # the second time, the map is known
+        first = decide(job.published, health, job.cluster, first=[("AllReduce", 4 << 20), ("Broadcast", 4)])
+        assert [each["name"] for each in schedules_of(first)] == ["heal.1.AllReduce.262144"][round_:]
+        assert first[-1] == {"kind": "update", "name": "healing", "elements": [[0, 1]]}
+        for record in first:
+            job.published.take(record)
+        job.log += first
+        rest = job.step(health)
+        assert kinds(rest) == ["schedules"][round_:]
+        assert len(job.published.maps[1]) == 2 * 5 * len(size_classes())
+        job.step(np.ones((4, 4)))
+
+
+def test_low_health_is_published_in_finer_steps() -> None:
+    (record, *_) = Job().step(degraded(h1r2=0.1, h2r0=0.3))
+    assert record["elements"] == [[6, 6 / 64], [8, 4 / 16]]

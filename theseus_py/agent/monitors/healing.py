@@ -15,7 +15,7 @@ import msgspec
 
 from theseus_py.agent.monitors.flows import FlowSums
 from theseus_py.agent.monitors.leader import Leader
-from theseus_py.agent.monitors.messages import Directive, Report
+from theseus_py.agent.monitors.messages import INVENTORY_SECONDS, Directive, Report
 from theseus_py.agent.monitors.publisher import Publisher
 from theseus_py.agent.peers.traffic import add_nic
 from theseus_py.healing.layout import Inventory
@@ -46,6 +46,7 @@ class HealingMonitor:
         self._inventory: tuple[Inventory | None, str] = None, ""  # with its JSON
         self._directive = Directive()
         self._reported: tuple[object, float] = None, 0.0  # the last report with its recipient, and when it was sent
+        self._introduced: tuple[object, float] = None, 0.0  # the same for the inventory
         self._sent_at = self._busy_at = time.monotonic()  # the last traffic of this host, and of any host known here
         self._leader: Leader | None = None
         self._directed: tuple[Directive | None, float] = None, 0.0
@@ -75,7 +76,7 @@ class HealingMonitor:
         agent, now = self._agent, time.monotonic()
         self._publisher.read_log()
         if agent.members is None or len(agent.members.rows) < 2:
-            self._leader = None
+            self._leader, self._directive = None, Directive()
             return _IDLE_TICK_SECONDS
         self._judge_host(now)
         if agent.replica is not None and agent.replica.is_leader:
@@ -135,6 +136,10 @@ class HealingMonitor:
         leader = None if agent.replica is None else agent.replica.leader
         if (report, leader) != self._reported[0] or now > self._reported[1] + _REPORT_AGAIN_SECONDS:
             self._reported = (report, leader), now
+            if (report.inventory, leader) != self._introduced[0] or now > self._introduced[1] + INVENTORY_SECONDS:
+                self._introduced = (report.inventory, leader), now
+            else:
+                report = msgspec.structs.replace(report, inventory="")
             agent.exchange.publish(msgspec.to_builtins(report))
             agent.exchange.send(leader)
 

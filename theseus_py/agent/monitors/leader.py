@@ -43,7 +43,7 @@ class Leader:
 
     def step(self, now: float, rows: Mapping[str, Any]) -> bool:
         """Processes the reports that came since the last step, by host. Returns whether the health map changed."""
-        reports = {host: report for host, each in rows.items() if (report := self._decode(host, each)) is not None}
+        reports = self._decode(rows)
         is_rebuilt = self._take_inventories(reports)
         session, serial = self.directive.session, self.directive.guidance.serial
         self.outdated = [
@@ -67,14 +67,15 @@ class Leader:
             self.directive = Directive(session, monitor.guidance, tuple(slow))
         return changed
 
-    def _decode(self, host: str, rows: Any) -> Report | None:
-        if host not in self._numbers:
-            return None
-        try:
-            return msgspec.convert(rows, Report)
-        except (ValueError, msgspec.DecodeError) as error:
-            self._reject(host, error)
-            return None
+    def _decode(self, rows: Mapping[str, Any]) -> dict[str, Report]:
+        reports = {}
+        for host, fields in rows.items():
+            try:
+                if host in self._numbers:
+                    reports[host] = msgspec.convert(fields, Report)
+            except msgspec.ValidationError as error:
+                self._reject(host, error)
+        return reports
 
     def _reject(self, host: str, error: Exception) -> None:
         if host not in self._malformed:
@@ -85,7 +86,7 @@ class Leader:
         """Builds a new monitor if the job's NICs have changed, and returns whether it did."""
         is_new = False
         for host, report in reports.items():
-            if report.inventory != self._inventories.get(host, ("",))[0]:
+            if report.inventory and report.inventory != self._inventories.get(host, ("",))[0]:
                 try:
                     self._inventories[host] = report.inventory, msgspec.json.decode(report.inventory, type=Inventory)
                     is_new = True

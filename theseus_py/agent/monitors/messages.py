@@ -8,8 +8,9 @@ import msgspec
 
 from theseus_py.healing.verdict import Guidance, Verdict
 
-__all__ = ["Directive", "ProbeRow", "Report"]
+__all__ = ["INVENTORY_SECONDS", "Directive", "ProbeRow", "Report"]
 
+INVENTORY_SECONDS = 1.0  # a host repeats its inventory at this interval, in case the leader has lost it
 ProbeRow = tuple[str, int, float, float | None, int, float, float]  # Prober.rows, then Prober.others
 
 
@@ -21,10 +22,11 @@ class Directive(msgspec.Struct, frozen=True):
     slow: tuple[dict[str, Any], ...] = ()  # Layout.slow_nics, for the status
 
 
-class Report(msgspec.Struct, frozen=True):
+class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """From a host to the leader."""
 
     session: int  # of the directive that the verdict answers
-    inventory: str  # an Inventory as JSON, which the leader decodes only when it changes
-    verdict: Verdict
+    # An Inventory as JSON, which the leader decodes only when it changes. Most reports leave it out.
+    inventory: str = ""
+    verdict: Verdict = Verdict(0, 0, (), ())
     probes: tuple[ProbeRow, ...] = ()

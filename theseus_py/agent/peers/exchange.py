@@ -1,6 +1,6 @@
 """Sends each monitor's latest report (`rows`) to the leader, and the leader's directives to the other agents.
 
-Nothing is queued: while a host's previous rows are in flight, newer rows replace the waiting ones.
+Nothing is queued: while a host's previous rows are in flight, newer rows replace the waiting ones, key by key.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ class Exchange:
 
     def publish(self, rows: Rows) -> None:
         """Sets this host's rows, a JSON object. The next `send` transmits them."""
-        self._latest = rows
+        self._latest = (self._latest or {}) | rows
 
     def send(self, leader: str | None) -> None:
         """Passes the latest rows on to the leader's agent, unless the last ones are still under way."""
         if self._latest is None or leader is None:
             return
         if leader == self._host:
-            self.rows[self._host] = self._latest
+            self.rows[self._host] = self.rows.get(self._host, {}) | self._latest
         elif self._channel.backlog(leader) > 0:
             return
         else:
@@ -48,7 +48,7 @@ class Exchange:
 
     def receive(self, host: str, payload: bytes) -> None:
         """Stores another agent's rows. Raises ValueError if they are malformed."""
-        self.rows[host] = _decode(payload)
+        self.rows[host] = self.rows.get(host, {}) | _decode(payload)
 
     def take(self) -> dict[str, Rows]:
         """Returns the rows that came since the last call, by host."""
