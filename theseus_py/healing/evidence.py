@@ -23,6 +23,7 @@ _STEADY = 1
 _FINE = 2
 # A verdict counts for this many windows, if no newer one comes.
 _VALID_WINDOWS = 6
+_FEW_HOSTS = 64
 # Every host reports its flows to each watched NIC, so the number of hosts times watched NICs is bounded.
 _WATCHED_FLOWS = 2048
 _MIN_WATCHED = 8
@@ -101,8 +102,9 @@ class Evidence:
         self.suspects, self.ties, self.rivals, self.ways = {}, {}, {}, {}
         self.verified, self.slow_senders = set(), set()
         for number, (windows, _) in enumerate(self._limits.spans):
-            # Twice as often as the hosts evaluate the span, and never two long spans in one step without need.
-            is_due = (self._windows + number) % max(1, stride_of(windows) // 2) == 0
+            # The hosts' windows are not in step with the leader's, so a small job looks twice as often as they do.
+            stride = stride_of(windows) // (2 if len(self._ids) <= _FEW_HOSTS else 1)
+            is_due = (self._windows + number) % max(1, stride) == 0
             if is_due or any(whole[nic] for nic in self._looks[number].questions if self._looks[number].unverified):
                 self._looks[number] = self._look(number, valid, whole.ravel())
             self._note_suspects(number)
@@ -129,6 +131,8 @@ class Evidence:
         if number == 0:
             self.capacity.learn(sent)
             self._note_avoided(flows)
+        if not len(src) and not self._marked:
+            return self._nothing
         expected = self.capacity.expected(sent)
         if not expected.any():
             return self._nothing

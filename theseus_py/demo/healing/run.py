@@ -50,7 +50,7 @@ class Timeline:
     contrast_steps: int = 5  # under the cap, of a job that does not heal; 0: no such job
 
 
-QUICK = Timeline(healthy=3.0, capped=3.0, restored=0.5, return_timeout=2.0, contrast_steps=0)
+QUICK = Timeline(healthy=3.0, capped=3.0, restored=0.5, return_timeout=4.0, contrast_steps=0)
 
 
 @dataclass

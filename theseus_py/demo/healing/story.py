@@ -168,7 +168,7 @@ class Story:
             )
         if value == 1 and "restored" in self.times and "detected" in self.times:
             self.note(
-                "cleared", at, f"NIC {rail} of host{host} was tried again, was steady for a second, and is trusted."
+                "cleared", at, f"NIC {rail} of host{host} has shown its full speed again, and is trusted."
             )
 
     # --- What comes out.
