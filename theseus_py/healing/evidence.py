@@ -31,6 +31,7 @@ _MIN_WATCHED = 8
 _WATCH_WINDOWS = 25
 # Data is acknowledged in pieces of up to 64 KiB, so a NIC must be able to send a few pieces per peer in a span.
 _MIN_SPAN_BYTES = 192 << 10
+_STALLED = 0.05  # a NIC that seems this slow may be waiting for a retransmission or for a receiver
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
 
@@ -181,9 +182,10 @@ class Evidence:
                 self.slow_senders.add(nic)
 
     def _sends_slowly(self, nic: Nic, span: int, limit: float) -> bool:
-        """Whether a NIC sent far less than its host's other NICs, in a span that held enough data to tell."""
+        """Whether a NIC is slow both ways and sent far less than its host's others, in a span with enough data."""
         window = self._looks[span]
-        if 0 not in window.ways[nic] or window.at_most[0][nic] > limit * _best_sibling(nic, window):
+        speed = window.at_most[0][nic]
+        if window.ways[nic] != {0, 1} or not _STALLED < speed <= limit * _best_sibling(nic, window):
             return False
         seconds = self._limits.spans[span][0] * window_seconds(len(self._ids))
         return bool(self.capacity.of_nics[nic] * seconds >= _MIN_SPAN_BYTES * (len(self._ids) - 1))

@@ -36,7 +36,6 @@ _PROBE_DISCOUNT = 0.9  # discounts a probe below full speed, to allow for bursts
 _PROBES = 3  # the number of recent probes that count, per direction
 # A NIC is underloaded if it was in this fraction of its windows.
 _MOSTLY = 0.75
-_RECOVERED = 1.3  # an underloaded NIC is healthy if its relative backlog is below this multiple of its health
 _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated, in seconds
 # A NIC must carry this fraction of its capacity for a window to count, and is credited with at most this multiple of
 # what it carried, because token buckets let bursts through at any speed.
@@ -282,7 +281,9 @@ class Monitor:
             left = None
         is_early = seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt
         # A stopped receiver stalls the flows to its NICs, and a starved sender slows those from all of its NICs.
-        if self._probing and (left is None or is_early or not (self._shared and nic in seen.slow_senders)):
+        # After a raise without proof, a probe also gives the better estimate.
+        is_clear = self._shared and nic in seen.slow_senders and now - state.recovered_at > _RELAPSE_SECONDS
+        if self._probing and (left is None or is_early or not is_clear):
             left = self._confirmed(now, nic, left) if state.health > 0 else None
             is_early = False
         return left is not None and not is_early and self._lower(now, state, _rounded_down(left))
@@ -445,10 +446,10 @@ class Monitor:
         while state.underloads[0][0] < now - 2 * _MAX_UNDERLOAD_SECONDS:
             state.underloads.popleft()
 
-    def _is_underloaded(self, now: float, state: _Nic, seconds: float, part: float | None = None) -> bool:
-        """Whether the NIC's relative backlog was below `part` in most windows of the last `seconds`."""
+    def _is_underloaded(self, now: float, state: _Nic, seconds: float) -> bool:
+        """Whether the NIC was underloaded in most windows of the last `seconds`."""
         # A recovered NIC is backlogged for the fraction `health` of the others' time; a degraded one for all of it.
-        part = part or max(self.settings.underload_threshold, (1 + state.health) / 2)
+        part = max(self.settings.underload_threshold, (1 + state.health) / 2)
         recent = [backlog < part for at, backlog in state.underloads if at >= now - seconds]
         covered = bool(recent) and state.underloads[0][0] <= now - 0.9 * seconds
         return covered and len(recent) >= self.settings.windows_up and float(np.mean(recent)) >= _MOSTLY
@@ -466,9 +467,6 @@ class Monitor:
         if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
             return False
         state.recovered_at = now
-        # Without a relapse to warn of it, a backlog as short as at full speed is trusted.
-        if not state.recovery_backoff and self._is_underloaded(now, state, backoff, _RECOVERED * state.health):
-            return self._set(now, state, 1.0)
         more = 2.0 if blind else settings.recovery_factor
         return self._set(now, state, min(1.0, max(_rounded_down(more * state.health), state.health + 1 / STEPS)))
 

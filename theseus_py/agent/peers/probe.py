@@ -13,7 +13,7 @@ A probe that competes with ranks gets little bandwidth (measured: 1/26 of a NIC 
 the busier NIC is therefore added to a reference, and a probe of a busy NIC is discarded.
 
 A virtual NIC (THESEUS_NIC_RATE) is a token bucket inside the ranks, which a probe does not pass. Each end therefore
-limits the result to its bucket's current rate.
+reports its bucket's current rate, and a probe that does not arrive has no result.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ _BURST_BYTES = 256 << 10
 PROBE_SECONDS = 0.5  # one connection, from its first packet to the answer
 _ANSWER_SECONDS = 0.05  # the part of it that is reserved for the answer
 _QUERY_SECONDS = 0.1  # for the rate of a virtual NIC
+_UNLIMITED = 1e15  # bytes per second
 _INTERVAL_SECONDS = 1.0
 _ASKED_SECONDS = 0.1  # a request for a flow stays valid this long
 _LOST_SECONDS = 2 * PROBE_SECONDS + 1.0  # an unreported probe is considered finished after this time
@@ -320,6 +321,8 @@ class Prober:
         self._own_turns[flow] = time.monotonic()
         try:
             probe = await self._measure(request, request.rail)
+            if probe.rate == 0 and self.virtual_nics:
+                return
             reference = None if request.reference is None else await self._measure(request, request.reference)
         except PermissionError as error:
             _log.warning("no probe of rail %d to %s: %s", request.rail, request.dst, error)
@@ -392,8 +395,9 @@ class Prober:
             await asyncio.wait_for(_collect(end.reader, arrivals), seconds)
         own = arrivals[-1][1]
         (moved, ns), others = goodput(arrivals, time.monotonic_ns()), int(meter.rate(own))
-        most = await self._virtual_rate(raw.getsockname()[0], incoming=True) * ns / 1e9
-        payload = _ANSWER.pack(int(min(moved, most)), ns, own, others)
+        if (address := raw.getsockname()[0]) in self.virtual_nics:
+            moved, ns = int(min(await self._virtual_rate(address, incoming=True), _UNLIMITED)), 10**9
+        payload = _ANSWER.pack(moved, ns, own, others)
         end.writer.write(payload + _tag(end, payload))
         # Closing with unread bytes would reset the connection and could lose the answer.
         await asyncio.wait_for(_collect(end.reader, arrivals, PROBE_BYTES + 1), PROBE_SECONDS)
