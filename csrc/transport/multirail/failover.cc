@@ -11,12 +11,15 @@ namespace {
 constexpr uint64_t kAssessNs = 2'000'000;
 constexpr uint64_t kAssessPerPortNs = 20'000;
 // A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms), and for
-// several times what the other paths need for one piece.
+// longer than a round, in which the best path to the peer moves a few pieces.
 constexpr uint64_t kStandstillNs = 50'000'000;
 // A path that has no like to compare with may wait behind the queues of all connections that share its two NICs.
 constexpr uint64_t kLoneStandstillNs = 250'000'000;
 constexpr double kPieceBytes = 64 << 10;
-constexpr double kStandstillFactor = 4;
+constexpr double kRoundPieces = 4;
+constexpr double kStandstillRounds = 1.5;
+constexpr uint64_t kUnknownRoundNsPerPeer = 20'000'000;
+constexpr uint64_t kMaxRoundNs = 2'000'000'000;
 // A path offloads a slow one only with a rate this recent: a plan may have left an idle rail out for a reason.
 constexpr uint64_t kMaxRateAgeNs = 1'000'000'000;
 // A trial message may share its NIC, so it passes at this fraction of the usual rate. The backoff between trials
@@ -70,7 +73,8 @@ void RailFailover::progress(uint64_t now) {
     assess_at_ns_ = now + std::max(kAssessNs, kAssessPerPortNs * ports_);
     active_ = false;
     for (auto& [rank, peer] : peers_) {
-      for (Path& path : peer.paths) measure(path, now);
+      peer.round_ns = round_ns(peer);
+      for (Path& path : peer.paths) measure(path, now, peer.round_ns);
       for (Path& path : peer.paths) decide(peer, path, now);
       peer.active = busy(peer);
       active_ |= peer.active;
@@ -85,17 +89,27 @@ void RailFailover::progress(uint64_t now) {
   }
 }
 
-uint64_t RailFailover::standstill_limit_ns(const Path& path, double best_other_rate) const {
-  if (path.backup || own_rails_ == 1) return kLoneStandstillNs;
-  if (best_other_rate <= 0) return kStandstillNs;
-  const double piece_ns = kStandstillFactor * kPieceBytes * 1e9 / best_other_rate;
-  return std::max(kStandstillNs, static_cast<uint64_t>(std::min(piece_ns, 1e10)));
+// Where many connections share a NIC, each gets its pieces far apart, and a rate over a shorter time is noise.
+uint64_t RailFailover::round_ns(const Peer& peer) const {
+  double steady = 0;
+  for (const Path& path : peer.paths) {
+    if (!path.backup) steady = std::max(steady, path.health.steady_rate());
+  }
+  if (steady <= 0) return std::min(kUnknownRoundNsPerPeer * peers_.size(), kMaxRoundNs);
+  return static_cast<uint64_t>(std::min(kRoundPieces * kPieceBytes * 1e9 / steady, static_cast<double>(kMaxRoundNs)));
+}
+
+uint64_t RailFailover::standstill_limit_ns(const Peer& peer, const Path& path) const {
+  const uint64_t least = path.backup || own_rails_ == 1 ? kLoneStandstillNs : kStandstillNs;
+  return std::max(least, static_cast<uint64_t>(kStandstillRounds * static_cast<double>(peer.round_ns)));
 }
 
 double RailFailover::best_other_rate(const Peer& peer, const Path& path) {
   double best = 0;
   for (const Path& other : peer.paths) {
-    if (&other != &path && !other.backup && !path.backup) best = std::max(best, other.health.rate());
+    if (&other != &path && !other.backup && !path.backup) {
+      best = std::max(best, std::min(other.health.rate(), other.health.steady_rate()));
+    }
   }
   return best;
 }
@@ -133,14 +147,14 @@ bool RailFailover::heard_elsewhere(const Route& route, uint64_t now) const {
          heard_elsewhere(found->second, found->second.paths[static_cast<size_t>(route.rail)], now);
 }
 
-void RailFailover::measure(Path& path, uint64_t now) {
+void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
   PathSample sample;
   for (RailSendPort* port : path.ports) {
     if (port->unsettled()) port->sample(now);
     port->add_to(sample);
   }
   if (path.spare != nullptr) path.spare->add_to(sample);
-  path.health.measure(now, sample);
+  path.health.measure(now, sample, window_ns);
 }
 
 void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
@@ -150,7 +164,7 @@ void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
     return;
   }
   const double best = best_other_rate(peer, path);
-  const uint64_t limit = standstill_limit_ns(path, best);
+  const uint64_t limit = standstill_limit_ns(peer, path);
   const bool stands_still = path.health.standstill_ns(now) > limit;
   if (path.health.state() == State::Bad) {
     // While all paths were avoided, this one may have been given messages of the others.

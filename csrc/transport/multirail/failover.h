@@ -89,10 +89,11 @@ class RailFailover {
     std::vector<Path> paths;  // by rail
     size_t next_path = 0;
     uint64_t queried_at_ns = 0;
+    uint64_t round_ns = 0;  // what its best path needs for a few pieces
     bool active = false;  // busy() at the last assessment
   };
 
-  static void measure(Path& path, uint64_t now);
+  static void measure(Path& path, uint64_t now, uint64_t window_ns);
   void decide(Peer& peer, Path& path, uint64_t now);
   void probe(Peer& peer, Path& path, uint64_t now);
   static void avoid(Path& path, uint64_t now);
@@ -104,7 +105,8 @@ class RailFailover {
   SpareSender* choose_spare(Peer& peer, const Path& path, bool only_idle, uint64_t now);
   bool idle(size_t rail) const;
   bool busy(const Peer& peer) const;
-  uint64_t standstill_limit_ns(const Path& path, double best_other_rate) const;
+  uint64_t round_ns(const Peer& peer) const;
+  uint64_t standstill_limit_ns(const Peer& peer, const Path& path) const;
   static double best_other_rate(const Peer& peer, const Path& path);
   static double worst_good_rate(const Peer& peer, const Path& path);
   static bool heard_elsewhere(const Peer& peer, const Path& path, uint64_t now);

@@ -7,6 +7,9 @@ namespace theseus {
 namespace {
 
 constexpr uint64_t kWindowNs = 20'000'000;  // of backlogged time, for one rate
+// The steady rate covers up to this time, and needs this many bytes.
+constexpr uint64_t kSteadyNs = 2'000'000'000;
+constexpr uint64_t kSteadyBytes = 32 << 10;
 // Measurements come more often than this while the process runs. After a longer gap it was descheduled and sent
 // nothing, so the gap says nothing about the path.
 constexpr uint64_t kMaxMeasurementGapNs = 30'000'000;
@@ -20,7 +23,7 @@ constexpr double kSlow = 0.4;
 
 }  // namespace
 
-void PathHealth::measure(uint64_t now, const PathSample& sample) {
+void PathHealth::measure(uint64_t now, const PathSample& sample, uint64_t min_window_ns) {
   const auto [acknowledged, arrived, in_flight, stalled_ns, backlogged] = sample;
   const uint64_t moved = acknowledged - acknowledged_;
   const uint64_t span = started_ ? now - measured_at_ns_ : 0;
@@ -34,6 +37,12 @@ void PathHealth::measure(uint64_t now, const PathSample& sample) {
   if (backlogged_ && continuous) {
     window_ns_ += span - stalled;
     window_bytes_ += moved;
+    steady_ns_ += span - stalled;
+    steady_bytes_ += moved;
+  }
+  if (steady_ns_ > kSteadyNs) {
+    steady_ns_ /= 2;
+    steady_bytes_ /= 2;
   }
   const bool any = moved > 0 || arrived != arrived_;
   const bool by_receiver = stalled_at_ns_ != 0 && now < stalled_at_ns_ + kReceiverStallNs;
@@ -47,11 +56,15 @@ void PathHealth::measure(uint64_t now, const PathSample& sample) {
   arrived_ = arrived;
   stalled_ns_ = stalled_ns;
   backlogged_ = backlogged;
-  if (window_ns_ < kWindowNs) return;
+  if (window_ns_ < std::max(kWindowNs, min_window_ns)) return;
   rate_ = static_cast<double>(window_bytes_) * 1e9 / static_cast<double>(window_ns_);
   window_ns_ = window_bytes_ = 0;
   rated_at_ns_ = now;
   fresh_ = true;
+}
+
+double PathHealth::steady_rate() const {
+  return steady_ns_ < kWindowNs || steady_bytes_ < kSteadyBytes ? 0 : static_cast<double>(steady_bytes_) * 1e9 / static_cast<double>(steady_ns_);
 }
 
 // The best of three consecutive windows counts, so that a pause of this process changes nothing.

@@ -18,7 +18,10 @@ class PathHealth {
  public:
   enum class State { Good, Slow, Bad };
 
-  void measure(uint64_t now, const PathSample& sample);
+  // `min_window_ns`: the least backlogged time over which a rate is taken.
+  void measure(uint64_t now, const PathSample& sample, uint64_t min_window_ns = 0);
+  // Bytes per second over the last seconds of backlog; 0: unknown.
+  double steady_rate() const;
   // The state that follows from the best rate of the other paths to the peer (bytes per second; 0: unknown).
   State compare(double best_other);
   State state() const { return state_; }
@@ -46,6 +49,8 @@ class PathHealth {
   uint64_t stalled_ns_ = 0;
   uint64_t stalled_at_ns_ = 0;
   uint64_t not_counted_ns_ = 0;
+  uint64_t steady_ns_ = 0;
+  uint64_t steady_bytes_ = 0;
   uint64_t window_ns_ = 0;
   uint64_t window_bytes_ = 0;
   bool fresh_ = false;  // a window has closed since the last comparison
