@@ -33,9 +33,8 @@ class NicHealth {
   std::map<NicId, uint64_t> slow_;
 };
 
-// Whether a NIC should carry nothing: its last message would end long after all others, and its speed may be
-// overestimated. `part` is what it adds to `total`, the capacity of all NICs that could carry the traffic.
-bool is_dispensable(uint64_t speed, uint64_t part, uint64_t total);
+// is_dispensable() of a speed in units of NicHealth::kFullSpeed.
+bool is_left_out(uint64_t speed, uint64_t part, uint64_t total);
 
 // By rail: the weight that a transfer between ranks of two hosts gives it. That is the speed of its slower end, or 0
 // where it is dispensable.

@@ -5,13 +5,11 @@
 #include <numeric>
 #include <span>
 
+#include "schedule/nic_speed.h"
+
 namespace theseus {
 namespace {
 
-// A weak NIC is left out, as its last message would end long after all others and its speed may be overestimated;
-// unless it has a large part of what its host has left.
-constexpr double kWeakSpeed = 0.2;
-constexpr double kDispensablePart = 0.05;
 // A dead or left-out lane is still used where a pair of hosts has no other.
 constexpr double kMinLaneSpeed = 1e-3;
 constexpr double kLeftOutCost = 1e6;
@@ -92,7 +90,7 @@ void Fabric::add_lanes(Host& host, double worst_loss, const std::map<NicId, int>
   const double total = std::reduce(speeds.begin(), speeds.end());
   for (int lane = 0; lane < lanes_; ++lane) {
     const double speed = speeds[lane];
-    const bool left_out = speed_of(host.nics[lane], slow) < kWeakSpeed && speed < kDispensablePart * (total - speed);
+    const bool left_out = is_dispensable(speed_of(host.nics[lane], slow), speed, total);
     if (lane < own_lanes_) {
       slowest_ = std::min(slowest_, speed);
       host.even &= host.loss == 0 && speed == speeds[0];
