@@ -246,7 +246,8 @@ class Monitor:
         if not self.marked:
             return 0.0
         busy = window.busy.max(axis=0)[self.health == 1]
-        return float(np.median(busy[busy > 0])) if busy.any() else 0.0
+        in_use = np.sort(busy[busy > 0])
+        return float(in_use[len(in_use) // 2]) if len(in_use) else 0.0
 
     def _consider(self, now: float, nic: Nic, window: Window, backlog: float) -> bool:
         """Updates one NIC from the windows. Returns whether its health changed."""

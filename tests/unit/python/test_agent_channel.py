@@ -183,6 +183,26 @@ def test_rows_go_to_the_leader_and_do_not_queue() -> None:
     run(scenario)
 
 
+def test_a_link_reconnects_over_an_address_that_was_added_later() -> None:
+    """The member list has only the NIC of the rank that started the agent, and that NIC may die."""
+
+    async def scenario() -> None:
+        a, b = await pair(key_of("job", b"s" * 32))
+        await eventually(lambda: a.channel.connected and b.channel.connected)
+        for end in (a, b):
+            end.channel.listen_also(["127.0.0.1", "127.0.0.9"])
+        await eventually(lambda: a.channel._other_addresses and b.channel._other_addresses)
+        assert b.channel._other_addresses == {"a": ["127.0.0.9"]}
+        for end in (a, b):
+            end.channel._servers[0].close()
+        a.channel._drop(a.channel._links["b"])
+        await eventually(lambda: a.events.count(("up", "b")) == 2)
+        for end in (a, b):
+            await end.channel.close()
+
+    run(scenario)
+
+
 def test_a_plan_comes_in_pieces_and_only_the_right_one_stays(tmp_path: Path) -> None:
     """Fetched from whoever has it; what has another hash is not kept."""
 

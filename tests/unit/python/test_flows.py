@@ -37,6 +37,8 @@ def test_a_nic_of_no_host() -> None:
     """A host that does not run, and a direction that is none, are named."""
     with pytest.raises(RemoteError, match="no-such-host"):
         _core.set_nic_rate("no-such-host", 0, 1e6)
+    with pytest.raises(RemoteError, match="no-such-host"):
+        _core.nic_rate("no-such-host", 0, incoming=True)
     with pytest.raises(InvalidArgument, match="sideways"):
         _core.set_nic_rate("no-such-host", 0, 1e6, "sideways")
     with pytest.raises(InvalidArgument, match="bytes per second"):
