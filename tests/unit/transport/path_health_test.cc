@@ -46,6 +46,22 @@ TEST(PathHealth, IgnoresASingleBadWindow) {
   }
 }
 
+// A connection that shares its NIC with many gets one piece every 100 ms. Short windows see it stand still.
+TEST(PathHealth, TakesTheRateOfRarePiecesOverALongerWindow) {
+  constexpr double kPiece = 64 << 10;
+  for (const auto& [window, expected] : {std::pair{0, State::Bad}, {400, State::Good}}) {
+    PathHealth path;
+    State worst = State::Good;
+    for (uint64_t millisecond = 1; millisecond <= 3000; ++millisecond) {
+      const auto acknowledged = millisecond / 100 * static_cast<uint64_t>(kPiece);
+      path.measure(millisecond * kMillisecond, {acknowledged, acknowledged, 1 << 20, 0, true}, window * kMillisecond);
+      worst = std::max(worst, path.compare(10 * kPiece));
+    }
+    EXPECT_EQ(worst, expected);
+    EXPECT_NEAR(path.steady_rate(), 10 * kPiece, kPiece);
+  }
+}
+
 // A path that has nothing to do never stands still, however long, nor one that has only just got something; one whose
 // bytes are not acknowledged does.
 TEST(PathHealth, StandsStillOnlyWithBytesInFlight) {
