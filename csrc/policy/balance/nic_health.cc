@@ -3,12 +3,12 @@
 #include <algorithm>
 #include <numeric>
 
+#include "schedule/nic_speed.h"
+
 namespace theseus {
 namespace {
 
 constexpr double kLargestNicId = 0x1p53;
-constexpr uint64_t kWeakNicSpeed = NicHealth::kFullSpeed / 5;
-constexpr uint64_t kDispensablePercent = 5;  // of what the other NICs carry
 
 // Of the first `rails` rails: the speed of the slower end, or 0 where it is dispensable.
 std::vector<uint64_t> useful_speeds(const Topology& topology, const NicHealth& health, int from, int to, int rails) {
@@ -21,7 +21,7 @@ std::vector<uint64_t> useful_speeds(const Topology& topology, const NicHealth& h
   const uint64_t total = std::accumulate(speeds.begin(), speeds.end(), uint64_t{0});
   const uint64_t fastest = std::ranges::max(speeds);
   for (uint64_t& speed : speeds) {
-    if (speed < fastest && is_dispensable(speed, speed, total)) speed = 0;
+    if (speed < fastest && is_left_out(speed, speed, total)) speed = 0;
   }
   return speeds;
 }
@@ -41,8 +41,9 @@ uint64_t NicHealth::speed_of(NicId nic) const {
   return found == slow_.end() ? kFullSpeed : found->second;
 }
 
-bool is_dispensable(uint64_t speed, uint64_t part, uint64_t total) {
-  return speed < kWeakNicSpeed && part * 100 < kDispensablePercent * (total - part);
+bool is_left_out(uint64_t speed, uint64_t part, uint64_t total) {
+  return is_dispensable(static_cast<double>(speed) / NicHealth::kFullSpeed, static_cast<double>(part),
+                        static_cast<double>(total));
 }
 
 std::vector<uint64_t> rail_weights(const Topology& topology, const NicHealth& health, int from, int to) {

@@ -136,7 +136,7 @@ RelayPlanner::Host RelayPlanner::describe_host(std::vector<int> ranks) const {
   const uint64_t fastest = std::ranges::max(host.speed);
   for (size_t i = 0; i < nics.size(); ++i) {
     const uint64_t speed = host.speed[i];
-    if (speed < fastest && is_dispensable(speed, std::min(speed * kCapacityScale, total), total)) host.capacity[i] = 0;
+    if (speed < fastest && is_left_out(speed, std::min(speed * kCapacityScale, total), total)) host.capacity[i] = 0;
   }
   return host;
 }
