@@ -13,7 +13,7 @@ from theseus_py.healing.blame import Vector
 
 # The backlog fraction from which a NIC is a reference for the current speed of the others (usually with all peers at
 # once), and the fraction from which it measures the capacity.
-MIN_BACKLOG = 0.05
+_MIN_BACKLOG = 0.05
 _FULL_TIME = 0.8
 # The quantile of the reference NICs to use. More than half may be slowed by sending to a slow NIC.
 _REFERENCE_QUANTILE = 0.75
@@ -73,7 +73,7 @@ class Capacity:
         It is at most the usual speed, and at most what the faster NICs reached in the same span, because a lack of CPU
         time slows all NICs.
         """
-        now = self._typical(sent, MIN_BACKLOG, _REFERENCE_QUANTILE, _MIN_REFERENCES)
+        now = self._typical(sent, _MIN_BACKLOG, _REFERENCE_QUANTILE, _MIN_REFERENCES)
         return (min(now, self._part) or now or self._part) * self._unit
 
     def _typical(self, sent: Vector, backlog: float, quantile: float, fewest: int) -> float:

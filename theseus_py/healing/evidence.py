@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import Direction, Flows, Indices, Nic, Vector, Window, blame, look
-from theseus_py.healing.capacity import MIN_BACKLOG, Capacity
+from theseus_py.healing.capacity import Capacity
 from theseus_py.healing.history import stride_of
-from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict, window_seconds
+from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
 
 __all__ = ["Evidence", "Limits"]
 
@@ -29,9 +29,6 @@ _WATCHED_FLOWS = 2048
 _MIN_WATCHED = 8
 # A NIC stays watched for this many windows after the last question, so that the guidance changes rarely.
 _WATCH_WINDOWS = 25
-# Data is acknowledged in pieces of up to 64 KiB, so a NIC must be able to send a few pieces per peer in a span.
-_MIN_SPAN_BYTES = 192 << 10
-_STALLED = 0.05  # a NIC that seems this slow may be waiting for a retransmission or for a receiver
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
 
@@ -63,7 +60,6 @@ class Evidence:
         self.rivals: dict[Nic, frozenset[Nic]] = {}
         self.verified: set[Nic] = set()  # the suspects and ties that no other traffic can excuse
         self.ways: dict[Nic, set[int]] = {}  # the directions in which they are slow
-        self.slow_senders: set[Nic] = set()  # the suspects that send much more slowly than the other NICs of their host
         # Ends of flows that failover avoids, if the other end is not known to be slow.
         self.avoided: frozenset[Nic] = frozenset()
 
@@ -101,7 +97,7 @@ class Evidence:
         for nic, serial in self._watched.items():
             whole[nic] = serial <= answered
         self.suspects, self.ties, self.rivals, self.ways = {}, {}, {}, {}
-        self.verified, self.slow_senders = set(), set()
+        self.verified = set()
         for number, (windows, _) in enumerate(self._limits.spans):
             # The hosts' windows are not in step with the leader's, so a small job looks twice as often as they do.
             stride = stride_of(windows) // (2 if len(self._ids) <= _FEW_HOSTS else 1)
@@ -178,17 +174,6 @@ class Evidence:
             if nic not in last.unverified:
                 self.verified.add(nic)
             self.ways.setdefault(nic, set()).update(last.ways[nic])
-            if number < _FINE and nic in last.blamed and self._sends_slowly(nic, number, limit):
-                self.slow_senders.add(nic)
-
-    def _sends_slowly(self, nic: Nic, span: int, limit: float) -> bool:
-        """Whether a NIC is slow both ways and sent far less than its host's others, in a span with enough data."""
-        window = self._looks[span]
-        speed = window.at_most[0][nic]
-        if window.ways[nic] != {0, 1} or not _STALLED < speed <= limit * _best_sibling(nic, window):
-            return False
-        seconds = self._limits.spans[span][0] * window_seconds(len(self._ids))
-        return bool(self.capacity.of_nics[nic] * seconds >= _MIN_SPAN_BYTES * (len(self._ids) - 1))
 
     def _clear_slow_hosts(self) -> None:
         """Clears hosts whose NICs all seem equally slow. The cause lies elsewhere, and no plan would help."""
@@ -224,14 +209,6 @@ def _table(parts: list[bytes], columns: int) -> Vector:
     if rows.size and not (rows.min() >= 0 and rows.max() < np.inf):
         rows = rows[((rows >= 0) & (rows < np.inf)).all(axis=1)]
     return np.transpose(rows)
-
-
-def _best_sibling(nic: Nic, window: Window) -> float:
-    """Returns the highest outgoing speed of the other NICs of a host, at most 1; 1 if none was backlogged."""
-    host, rail = nic
-    speeds = zip(window.at_most[0, host].tolist(), window.busy[0, host].tolist(), strict=True)
-    others = [speed for other, (speed, busy) in enumerate(speeds) if other != rail and busy >= MIN_BACKLOG]
-    return float(min(1.0, max(others, default=1.0)))
 
 
 def _least(nic: Nic, window: Window, speeds: Direction, source: Window | None = None) -> float:

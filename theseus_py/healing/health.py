@@ -6,8 +6,8 @@ reading counts. Health is never overestimated: it is rounded down, and a measure
 lower bound. An idle NIC keeps its health. A marked NIC that plans avoid is probed; without probes, it is retried after
 a backoff.
 
-A rank that is stopped or starved slows the flows of its NICs too. Where probes are available, they confirm a suspicion
-that a slow rank could explain, because the agents send them without the ranks.
+A rank that is stopped or starved slows the flows of its NICs too. Where probes are available, they therefore
+confirm every suspicion: the agents send them without the ranks.
 """
 
 from __future__ import annotations
@@ -143,13 +143,12 @@ class Monitor:
         usual: float = 0.0,
         ids: Indices | None = None,
         probing: bool = False,
-        shared: bool = True,
     ) -> None:
         """`health` and `usual` continue from another monitor. Omitted NICs are healthy; 0 means nothing was learned.
 
         `ids` has the id by which verdicts name each NIC, hosts x rails, and 0 where a host has fewer NICs. By default
         the NICs are numbered from 1. `probing`: the caller runs the probes that the monitor wants, so a suspicion can
-        wait for them. `shared`: every rank uses all NICs of its host, so a slow rank slows all of them alike.
+        wait for them.
         """
         self.settings = settings or Settings()
         self.ids = np.arange(1, hosts * rails + 1).reshape(hosts, rails) if ids is None else ids
@@ -162,7 +161,7 @@ class Monitor:
         for (host, rail), found in (health or {}).items():
             if host < hosts and rail < rails and found < 1:
                 self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
-        self._probing, self._shared = probing, shared
+        self._probing = probing
         self._suspicions: dict[Nic, _Suspicion] = {}
         self._inherited = True
         self._rails_connect = False  # whether a probe has crossed rails
@@ -278,18 +277,16 @@ class Monitor:
             left = seen.ties.get(nic)
         state.suspected = 0 if left is None else state.suspected + 1
         state.suspected_since = math.inf if left is None else min(state.suspected_since, now)
-        if state.suspected < self.settings.in_a_row or nic not in seen.verified:
-            left = None
-        is_early = seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt
-        # A stopped receiver stalls the flows to its NICs, and a starved sender slows those from all of its NICs.
-        # After a raise without proof, a probe also gives the better estimate.
-        is_clear = self._shared and nic in seen.slow_senders and now - state.recovered_at > _RELAPSE_SECONDS
-        if self._probing and (left is None or is_early or not is_clear):
-            left = self._confirmed(now, nic, left) if state.health > 0 else None
-            is_early = False
-        return left is not None and not is_early and self._lower(now, state, _rounded_down(left))
+        is_firm = state.suspected >= self.settings.in_a_row and nic in seen.verified
+        if self._probing:
+            # The probe decides, so it starts at the first sign. Ties are too frequent for that.
+            is_sign = state.health > 0 and (is_firm or nic in seen.suspects)
+            left = self._confirmed(now, nic, left if is_sign else None, is_firm)
+        elif not is_firm or (seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt):
+            return False
+        return left is not None and self._lower(now, state, _rounded_down(left))
 
-    def _confirmed(self, now: float, nic: Nic, left: float | None) -> float | None:
+    def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
         if left is not None:
             suspicion = self._suspicions.setdefault(nic, _Suspicion(now))
@@ -299,7 +296,7 @@ class Monitor:
         elif nic not in self._suspicions:
             return None
         suspicion = self._suspicions[nic]
-        confirmed = left if now - suspicion.since >= self.settings.confirm_timeout else None
+        confirmed = left if is_firm and now - suspicion.since >= self.settings.confirm_timeout else None
         if suspicion.way in suspicion.probed:
             part, is_held_back = suspicion.probed[suspicion.way]
             margin = _REFUTING_MARGIN_IF_HELD_BACK if is_held_back else _REFUTING_MARGIN

@@ -106,7 +106,6 @@ class Leader:
         nics = tuple(map(tuple, layout.ids.tolist()))
         self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
         known = layout.by_place(health)
-        is_shared = all(inventory.shared and len(inventory.nics) > 1 for inventory in layout.inventories)
         self.monitor = Monitor(
             len(self.hosts),
             layout.rails,
@@ -115,7 +114,6 @@ class Leader:
             usual=usual,
             ids=layout.ids,
             probing=True,
-            shared=is_shared,
         )
         self._probing.clear()
         slow = tuple(layout.slow_nics(known)[:_SLOW_NICS_SHOWN])

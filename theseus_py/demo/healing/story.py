@@ -167,9 +167,7 @@ class Story:
                 "backlogged flows are slow, while its peers are fast elsewhere.",
             )
         if value == 1 and "restored" in self.times and "detected" in self.times:
-            self.note(
-                "cleared", at, f"NIC {rail} of host{host} has shown its full speed again, and is trusted."
-            )
+            self.note("cleared", at, f"NIC {rail} of host{host} has shown its full speed again, and is trusted.")
 
     # --- What comes out.
 
