@@ -31,7 +31,6 @@ from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
 # A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
 _PROBE_HEALTHY = 0.85
 _PROBE_DEGRADED = 0.2  # probes at or below this fraction mark a NIC that failover avoids
-_PROBE_SLOW = 0.6  # an unhindered probe below this fraction confirms any suspicion
 _PROBE_DISCOUNT = 0.9  # discounts a probe below full speed, to allow for bursts
 _PROBES = 3  # the number of recent probes that count, per direction
 # A NIC is underloaded if it was in this fraction of its windows.
@@ -41,9 +40,11 @@ _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated,
 # what it carried, because token buckets let bursts through at any speed.
 _MIN_LOAD = 0.1
 _BURST = 1.25
-# A probe refutes a suspicion if it exceeds the suspected health by this much.
-_REFUTING_MARGIN = 0.3
-_REFUTING_MARGIN_IF_HELD_BACK = 0.15
+# A probe confirms a suspicion if the NIC carried at most this much more than the suspected health, or if it carried less
+# than _PROBE_SLOW while the probe got less than _SPARE_PART of what the NIC at the other end had to spare.
+_CONFIRMING_MARGIN = 0.15
+_PROBE_SLOW = 0.7
+_SPARE_PART = 0.6
 _BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
 _CONFIRMED_DISCOUNT = 0.95
 # If health falls again this soon after a raise, the raise was a mistake.
@@ -97,8 +98,8 @@ class _Suspicion:
     since: float
     renewed: float = 0.0
     left: float = 1.0
-    way: int = 0
-    # By direction: what the NIC carried during a probe, and whether a busy partner held the probe back.
+    way: int = 1
+    # By direction: what the NIC carried during a probe, and whether it was the probe's bottleneck.
     probed: dict[int, tuple[float, bool]] = field(default_factory=dict)
 
 
@@ -292,16 +293,14 @@ class Monitor:
             suspicion = self._suspicions.setdefault(nic, _Suspicion(now))
             suspicion.renewed, suspicion.left = now, left
             # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
-            suspicion.way = min(self._seen.ways[nic])
+            suspicion.way = min(suspicion.way, *self._seen.ways[nic])
         elif nic not in self._suspicions:
             return None
         suspicion = self._suspicions[nic]
         confirmed = left if is_firm and now - suspicion.since >= self.settings.confirm_timeout else None
         if suspicion.way in suspicion.probed:
-            part, is_held_back = suspicion.probed[suspicion.way]
-            margin = _REFUTING_MARGIN_IF_HELD_BACK if is_held_back else _REFUTING_MARGIN
-            # A stall makes the flows' estimate 0, which says nothing about the NIC's real speed.
-            if part < min(_PROBE_HEALTHY, suspicion.left + margin) or (not is_held_back and part < _PROBE_SLOW):
+            part, is_bottleneck = suspicion.probed[suspicion.way]
+            if is_bottleneck or part < min(_PROBE_HEALTHY, suspicion.left + _CONFIRMING_MARGIN):
                 confirmed = max(suspicion.left, _CONFIRMED_DISCOUNT * part)
             else:
                 confirmed, suspicion.renewed = None, -math.inf
@@ -370,7 +369,8 @@ class Monitor:
                 state.healthy_at = now
             is_alone = partner not in self.marked and partner not in self._suspicions
             if nic in self._suspicions and (is_alone or part >= _PROBE_HEALTHY):
-                self._suspicions[nic].probed[way] = part, is_held_back
+                is_bottleneck = part < _PROBE_SLOW and probe.rate < _SPARE_PART * (1 - probe[2 - way])
+                self._suspicions[nic].probed[way] = part, is_bottleneck
             if (state.health < 1.0 or state.avoided_since < math.inf) and partner not in self.marked:
                 # A probe cannot show more than its share of a busy partner. If that share is far above the NIC's
                 # health, the NIC is tried at full speed, unless such a trial has failed before.
@@ -526,10 +526,11 @@ class Monitor:
             or (self._nics[nic].is_rising and not all(self._nics[nic].probed))
         }
         wanted: set[AnyFlow] = set()
-        # With `probing`, a tie that lasts becomes a suspicion.
-        asked = avoided | uncertain | (frozenset() if self._probing else window.tied)
-        for nic in asked | self._suspicions.keys():
-            partner = self._partner(nic, window.tied, avoided | self._suspicions.keys())
+        # With `probing`, a tie that lasts becomes a suspicion. A suspect also explains why its peers are avoided.
+        suspected = set(self._suspicions)
+        asked = uncertain | (set() if suspected else avoided) | (set() if self._probing else window.tied)
+        for nic in asked | suspected:
+            partner = self._partner(nic, window.tied, suspected or avoided)
             if partner is None:
                 continue
             ways = set(self._ways_to_probe(now, self._nics[nic]) if nic in asked else ())

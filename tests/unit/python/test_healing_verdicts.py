@@ -142,6 +142,14 @@ def test_a_slow_rank_is_not_taken_for_a_slow_nic(symptom: str, shared: bool) -> 
     assert (1, 0) in Job([2] * 4, shared=shared).run(0.5, speeds, real({(1, 0): 0.05, (1, 1): 0.05}))
 
 
+@pytest.mark.parametrize(("probe", "is_slow"), [((0.02, 0.49, 0.47), True), ((0.35, 0.2, 0.6), False)])
+def test_a_probe_beside_the_jobs_traffic_is_judged_by_what_the_partner_had_to_spare(
+    probe: tuple[float, float, float], is_slow: bool
+) -> None:
+    slow = all_pairs(4, 2, lambda source, _: 0.2 if source == (1, 0) else 1.0)
+    assert Job([2] * 4).run(0.5, slow, lambda *_: probe) == ({(1, 0): 7 / 16} if is_slow else {})
+
+
 def test_a_nic_returns_although_a_busy_partner_holds_its_probes_back() -> None:
     job = Job([2] * 3)
     assert job.run(0.3, all_pairs(3, 2, lambda *ends: 0.1 if (1, 0) in ends else 1.0), real({(1, 0): 0.1}))
