@@ -162,8 +162,8 @@ class Evidence:
             less = self._limits.worse if number >= _FINE else self._limits.much_worse
             if most > limit or (health < 1 and most > less * health):
                 continue
-            # A tied NIC is not judged by long spans, which may be mostly out of date.
-            if nic in last.tied and (number > _STEADY or not last.rivals[nic].isdisjoint(self._marked)):
+            # A tie goes to a marked NIC. Others are not judged by long spans, which may be mostly out of date.
+            if health == 1 and nic in last.tied and (number > _STEADY or not last.rivals[nic].isdisjoint(self._marked)):
                 continue
             shorter = self._looks[min(number, _FINE) if health < 1 or number >= _FINE else 0 : number + 1]
             left = min(_least(nic, last, each.at_least, each) for each in shorter)

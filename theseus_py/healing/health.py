@@ -40,8 +40,8 @@ _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated,
 # what it carried, because token buckets let bursts through at any speed.
 _MIN_LOAD = 0.1
 _BURST = 1.25
-# A probe confirms a suspicion if the NIC carried at most this much more than the suspected health, or if it carried less
-# than _PROBE_SLOW while the probe got less than _SPARE_PART of what the NIC at the other end had to spare.
+# A probe confirms a suspicion if the NIC carried at most this much more than the suspected health, or if it carried
+# less than _PROBE_SLOW while the probe got less than _SPARE_PART of what the NIC at the other end had to spare.
 _CONFIRMING_MARGIN = 0.15
 _PROBE_SLOW = 0.7
 _SPARE_PART = 0.6
@@ -237,8 +237,7 @@ class Monitor:
             return None
         self._changed_at = now
         seen.forget(self.marked)
-        for nic in changed:
-            self._suspicions.pop(nic, None)
+        self._suspicions.clear()  # the marked NIC may explain them
         return HealthChange(now, tuple(map(tuple, self.health.tolist())), changed)
 
     def _healthy_backlog(self, window: Window) -> float:

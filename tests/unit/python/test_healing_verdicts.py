@@ -123,6 +123,7 @@ def test_probes_across_rails_find_which_end_of_one_pair_is_slow() -> None:
     job = Job([2, 2], shared=False)
     pair = {((0, 1), (1, 1)): 0.1, ((1, 1), (0, 1)): 0.1}
     assert set(job.run(3.0, pair, real({(1, 1): 0.1}))) == {(1, 1)}
+    assert job.run(3.0, dict.fromkeys(pair, 0.05), real({(1, 1): 0.05})) == {(1, 1): 3 / 64}
     assert Request("h1", "h0", 1, None, (Path("10.1.0.1", "10.0.0.0"),)) in job.requests
     for request in job.requests:
         assert Request.decode(request.src, request.encode()) == request
