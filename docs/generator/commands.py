@@ -42,6 +42,6 @@ def commands_page() -> str:
         "Commands",
         "the cli folders of " + ", ".join(PACKAGES),
         "Every command accepts `--help`. The exit status is 0 on success, 1 on failure, 2 for invalid arguments or\n"
-        "input, and 130 after an interrupt.",
+        "input, 3 if `theseus diagnose` has findings, and 130 after an interrupt.",
         *(part for app in apps for part in describe(app.info.name, typer.main.get_command(app))),
     )
