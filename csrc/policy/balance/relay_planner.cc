@@ -7,6 +7,15 @@
 #include "base/hash.h"
 
 namespace theseus {
+
+// A part of a message that goes over one lane.
+struct LaneSegment {
+  int source;
+  int destination;
+  uint64_t offset;
+  uint64_t bytes;
+};
+
 namespace {
 
 // Capacities are speeds times this, so that a NIC divides among the ranks that share it with little rounding.
@@ -23,14 +32,6 @@ uint64_t scaled(uint64_t value, uint64_t numerator, uint64_t denominator) {
   return static_cast<uint64_t>(__uint128_t{value} * numerator / denominator);
 }
 
-// A part of a message that goes over one lane.
-struct Segment {
-  int source;
-  int destination;
-  uint64_t offset;
-  uint64_t bytes;
-};
-
 // Lanes that interleave their pieces by this key advance at rates that let them all end together.
 struct OrderedStep {
   std::tuple<double, size_t, size_t, size_t> key;  // the part of its lane that precedes it, both hosts, the lane
@@ -38,7 +39,7 @@ struct OrderedStep {
 };
 
 // The step of `rank` for the pieces of a segment on the lane between two gateways; nothing if they do not pass it.
-std::optional<RelayStep> step_of(int rank, const Segment& segment, int sender, int receiver) {
+std::optional<RelayStep> step_of(int rank, const LaneSegment& segment, int sender, int receiver) {
   const auto unless_own = [rank](int other) { return other == rank ? RelayStep::kOwnBuffer : other; };
   RelayStep step{.source = segment.source, .destination = segment.destination};
   if (rank == sender) {
@@ -79,13 +80,13 @@ struct RelayPlanner::Lane {
   int rail;
   uint64_t bytes;
   uint64_t filled = 0;
-  std::vector<Segment> segments = {};
+  std::vector<LaneSegment> segments = {};
 
   void add_steps(int rank, size_t number, const Block& block, size_t piece_bytes,
                  std::vector<OrderedStep>& steps) const {
     const int32_t digest = block.digest();
     uint64_t position = 0;
-    for (const Segment& segment : segments) {
+    for (const LaneSegment& segment : segments) {
       std::optional<RelayStep> step = step_of(rank, segment, sender, receiver);
       for (uint64_t done = 0; step.has_value() && done < segment.bytes; done += piece_bytes) {
         step->rail = rail;
