@@ -71,12 +71,12 @@ struct CallPage {
   static constexpr uint32_t kSlots = 2048;
 
   uint64_t magic;
+  CallSlot::Word heartbeat_ns;
+  CallSlot::Word order;  // of the last call
   uint32_t slot_bytes;
   std::atomic<uint32_t> used;      // slots beyond these were never in use
   std::atomic<uint32_t> unlisted;  // ranks that found no slot
   std::array<char, 128> host_name;
-  CallSlot::Word heartbeat_ns;
-  alignas(64) CallSlot::Word order;
   std::array<CallSlot, kSlots> slots;
 };
 
