@@ -175,12 +175,12 @@ def draw(path: Path, rows: list[dict[str, float]]) -> None:
 
 
 def histogram(values: list[float], width: int = 50) -> str:
-    """One line for each `width` ms."""
+    """One line for each range of `width` ms that has a value."""
     counts: dict[int, int] = {}
     for value in values:
         counts[int(value // width)] = counts.get(int(value // width), 0) + 1
-    lines = range(min(counts), max(counts) + 1)
-    return "\n".join(f"{line * width:5d}-{(line + 1) * width:<5d} ms {'#' * counts.get(line, 0)}" for line in lines)
+    lines = sorted(counts)
+    return "\n".join(f"{line * width:5d}-{(line + 1) * width:<5d} ms {'#' * counts[line]}" for line in lines)
 
 
 if __name__ == "__main__":
