@@ -52,7 +52,7 @@ class NicJob:
         environment: Mapping[str, str] | None = None,
         own_nics: bool = False,
     ) -> None:
-        """Starts `command` as every rank. With `own_nics`, a host's NICs are divided among its ranks. Raises JobError."""
+        """Starts `command` as every rank. `own_nics` divides a host's NICs among its ranks. Raises JobError."""
         self.name = name
         self._shape = shape
         self._caps: list[Cap] = []

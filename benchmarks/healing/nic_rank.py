@@ -110,6 +110,17 @@ class Gloo:
         return [self._dist.broadcast(piece, 0, async_op=True) for piece in self._pieces(recv)]
 
 
+def _slow_nics() -> list[str]:
+    """Returns the addresses of the NICs that this host's agent calls slow."""
+    from theseus_py.agent.client import find
+
+    addresses = []
+    for agent in find():
+        with agent:
+            addresses += [nic["address"] for nic in (agent.status()["monitor"] or {}).get("slow", ())]
+    return addresses
+
+
 class Rank:
     """Obeys the commands."""
 
@@ -132,6 +143,8 @@ class Rank:
             return {"begin": begin, "end": end, "wrong": self._compare()}
         elif what == "load":
             self._endpoint.load(command["name"], base64.b64decode(command["plan"]))
+        elif what == "slow NICs":
+            return {"addresses": _slow_nics() if self._endpoint.rank == 0 else []}
         elif what == "explain":
             return {"chosen": self._endpoint.explain(command["collective"], command["bytes"] // 4)}
         else:

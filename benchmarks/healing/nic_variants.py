@@ -91,6 +91,11 @@ def known_variants() -> list[Variant]:
     ]
 
 
+def adapted_variant() -> Variant:
+    """The one with agents."""
+    return next(each for each in known_variants() if each.name == ADAPTED)
+
+
 def agent_command() -> str:
     """Returns the command that starts a node's agent, from where this package lies."""
     path = [os.path.abspath(entry) for entry in sys.path]

@@ -2,7 +2,8 @@
 
 Four virtual hosts with four paced rails each, on loopback; the job all-reduces without a pause. One NIC after the other
 is capped and restored, first on the machine as it is and then beside four busy loops. Then ranks are slowed instead of
-NICs, and at last the job idles.
+NICs, and at last the job idles. A probe of a paced rail reads the rail's rate, which makes blame easy. So a second job
+repeats the caps beside busy loops on the testbed, where probes have to measure.
 
 The time from a cap to the first request on another schedule has four parts. Detection is what the monitor needs,
 planning the linear programs, and the log Raft and its file. The rest is what ranks need to make plans ready, to agree,
@@ -25,7 +26,9 @@ from typing import Any
 import numpy as np
 
 from benchmarks.harness import Result, describe, finish, format_size, in_words, parse_size, parser, table
+from benchmarks.healing.nic_job import JobError
 from benchmarks.healing.reaction_job import BUSY_LOOPS, HOSTS, PARTS, RAILS, RATE, REQUESTS, Experiments, Measured
+from benchmarks.healing.reaction_testbed import LoadedCap, caps_on_testbed
 from theseus_py import spawn
 from theseus_py.demo.healing.watch import JobWatch
 
@@ -42,12 +45,13 @@ def main() -> int:
     made.add_argument("--runs", type=int, help="caps; 20 if not given, and 8 with --quick")
     made.add_argument("--loaded-runs", type=int, help="caps beside busy loops; 50 if not given, and 8 with --quick")
     made.add_argument("--slow-ranks", type=int, help="runs with a slow rank; 10 if not given, and 5 with --quick")
+    made.add_argument("--testbed-runs", type=int, help="caps on the testbed; 50 if not given, and 4 with --quick")
     made.add_argument("--fraction", type=float, default=0.3, help="of its speed that a capped NIC keeps")
     made.add_argument("--bytes", type=parse_size, default="4M", help="of each all-reduce")
     made.add_argument("--png", type=Path, metavar="FILE", help="also draw the times as a histogram")
     given = made.parse_args()
-    defaults = (8, 8, 5) if given.quick else (20, 50, 10)
-    asked = given.runs, given.loaded_runs, given.slow_ranks
+    defaults = (8, 8, 5, 4) if given.quick else (20, 50, 10, 50)
+    asked = given.runs, given.loaded_runs, given.slow_ranks, given.testbed_runs
     counts = [default if count is None else count for count, default in zip(asked, defaults, strict=True)]
     if counts[0] < 1 or min(counts) < 0 or not 0 <= given.fraction < 1:
         made.error("expected at least one run, no negative count, and a fraction from 0 to below 1")
@@ -55,10 +59,11 @@ def main() -> int:
     print(in_words(machine), flush=True)
     try:
         measured = measure(given, counts)
-    except TimeoutError as error:
+        on_testbed = caps_on_testbed(counts[3], given.fraction, given.bytes) if counts[3] else []
+    except (TimeoutError, JobError) as error:
         print(error, file=sys.stderr)
         return 2
-    return report_of(given, machine, measured)
+    return report_of(given, machine, measured, on_testbed)
 
 
 def measure(given: argparse.Namespace, counts: list[int]) -> Measured:
@@ -104,12 +109,17 @@ def measure(given: argparse.Namespace, counts: list[int]) -> Measured:
     return experiments.measured
 
 
-def report_of(given: argparse.Namespace, machine: dict[str, Any], measured: Measured) -> int:
+def report_of(
+    given: argparse.Namespace, machine: dict[str, Any], measured: Measured, on_testbed: list[LoadedCap]
+) -> int:
     """Prints what was measured and returns an exit status."""
     print(f"emulated NICs at {given.fraction:g} of their speed, all-reduces of {format_size(given.bytes)}")
     for title, rows in (("caps", measured.quiet), (f"caps beside {BUSY_LOOPS} busy loops", measured.loaded)):
         if rows:
             print(table([f"ms, {len(rows)} {title}", "median", "p90", "max"], quantiles(rows)))
+    if on_testbed:
+        rows = [{"total": cap.switch * 1e3, "back": cap.back * 1e3} for cap in on_testbed]
+        print(table([f"ms, {len(rows)} caps on the testbed, loaded", "median", "p90", "max"], quantiles(rows)))
     totals = sorted(row["total"] for row in measured.quiet)
     print(histogram(totals))
     if given.png is not None:
@@ -130,6 +140,7 @@ def report_of(given: argparse.Namespace, machine: dict[str, Any], measured: Meas
     for what, runs in (
         ("caps", measured.blamed_quiet),
         (f"caps beside {BUSY_LOOPS} busy loops", measured.blamed_loaded),
+        (f"caps on the testbed beside {BUSY_LOOPS} busy loops", [list(cap.blamed) for cap in on_testbed]),
         ("runs with a slow rank", measured.blamed_for_ranks),
     ):
         if runs:

@@ -83,7 +83,7 @@ class Experiments:
             self.measured.blamed_quiet.append(self._take_blamed())
 
     def caps_under_load(self, runs: int) -> None:
-        with _busy_loops():
+        with busy_loops():
             for _ in range(runs):
                 self.measured.loaded.append(self._cap())
                 self.measured.blamed_loaded.append(self._take_blamed())
@@ -177,7 +177,8 @@ class Experiments:
 
 
 @contextlib.contextmanager
-def _busy_loops() -> Iterator[None]:
+def busy_loops() -> Iterator[None]:
+    """Keeps the processors busy meanwhile."""
     # A loop ends by itself if this process is killed.
     program = f"import os\nwhile os.getppid() == {os.getpid()}: sum(range(100_000))"
     loops = [subprocess.Popen([sys.executable, "-c", program]) for _ in range(BUSY_LOOPS)]

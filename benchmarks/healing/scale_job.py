@@ -8,7 +8,7 @@ from statistics import median
 from benchmarks.harness import Result, format_time
 from benchmarks.healing.nic_caps import Cap
 from benchmarks.healing.nic_job import JobError, NicJob
-from benchmarks.healing.nic_variants import ADAPTED, known_variants
+from benchmarks.healing.nic_variants import adapted_variant
 from theseus_py.testbed import Shape
 
 __all__ = ["JobError", "heal"]
@@ -27,8 +27,7 @@ _TARGET = 1.5
 def heal(hosts: int) -> list[Result]:
     """Runs AllReduces before and after the cap, and checks every sum. Raises JobError."""
     shape = Shape(hosts, _NICS, _RATE)
-    variant = next(each for each in known_variants() if each.name == ADAPTED)
-    with variant.start(shape, _BYTES, 1) as job:
+    with adapted_variant().start(shape, _BYTES, 1) as job:
         job.run("all_reduce", _BYTES)  # opens the connections
         healthy = _median_seconds(job)
         job.cap([_SLOW])
