@@ -90,7 +90,7 @@ class RailFailover {
     size_t next_path = 0;
     uint64_t queried_at_ns = 0;
     uint64_t round_ns = 0;  // what its best path needs for a few pieces
-    bool active = false;  // busy() at the last assessment
+    bool active = false;    // busy() at the last assessment
   };
 
   static void measure(Path& path, uint64_t now, uint64_t window_ns);

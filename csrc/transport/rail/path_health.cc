@@ -64,7 +64,9 @@ void PathHealth::measure(uint64_t now, const PathSample& sample, uint64_t min_wi
 }
 
 double PathHealth::steady_rate() const {
-  return steady_ns_ < kWindowNs || steady_bytes_ < kSteadyBytes ? 0 : static_cast<double>(steady_bytes_) * 1e9 / static_cast<double>(steady_ns_);
+  return steady_ns_ < kWindowNs || steady_bytes_ < kSteadyBytes
+             ? 0
+             : static_cast<double>(steady_bytes_) * 1e9 / static_cast<double>(steady_ns_);
 }
 
 // The best of three consecutive windows counts, so that a pause of this process changes nothing.
