@@ -26,6 +26,7 @@ REPLACED = {
     "make demo": "make -n -C {root} demo",
     "make test": "make -n -C {root} test",
     "make finetune": "make -n -C {root} finetune",
+    "theseus diagnose": "theseus diagnose --help",
     "leveller controller --secret cluster.secret": "leveller controller --help",
     "leveller agent --secret cluster.secret --controller head-node": "leveller agent --help",
     "leveller status --secret cluster.secret --controller head-node": "leveller status --help",

@@ -13,7 +13,7 @@ constexpr uint64_t kAssessPerPortNs = 20'000;
 // A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms), and for
 // longer than a round, in which the best path to the peer moves a few pieces.
 constexpr uint64_t kStandstillNs = 50'000'000;
-// A path that has no like to compare with may wait behind the queues of all connections that share its two NICs.
+// A lone path may wait behind the queues of all connections that share its two NICs.
 constexpr uint64_t kLoneStandstillNs = 250'000'000;
 constexpr double kPieceBytes = 64 << 10;
 constexpr double kRoundPieces = 4;
@@ -100,7 +100,7 @@ uint64_t RailFailover::round_ns(const Peer& peer) const {
 }
 
 uint64_t RailFailover::standstill_limit_ns(const Peer& peer, const Path& path) const {
-  const uint64_t least = path.backup || own_rails_ == 1 ? kLoneStandstillNs : kStandstillNs;
+  const uint64_t least = is_lone(path) ? kLoneStandstillNs : kStandstillNs;
   return std::max(least, static_cast<uint64_t>(kStandstillRounds * static_cast<double>(peer.round_ns)));
 }
 
@@ -169,7 +169,7 @@ void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
   if (path.health.state() == State::Bad) {
     // While all paths were avoided, this one may have been given messages of the others.
     if (stands_still && path.spare != nullptr) path.spare->give_back();
-    return try_to_restore(path, worst_good_rate(peer, path), now);
+    return try_to_restore(path, worst_good_rate(peer, path), is_lone(path) ? limit : 0, now);
   }
   if (std::ranges::any_of(path.ports, &RailSendPort::lost)) return avoid(path, now);
   if (stands_still) {
@@ -224,8 +224,9 @@ void RailFailover::restore(Path& path) {
   path.trial.phase = Trial::Phase::None;
 }
 
-// Once an avoided path has drained it sends one message, which other paths carry as well.
-void RailFailover::try_to_restore(Path& path, double usual_rate, uint64_t now) {
+// Once an avoided path has drained it sends one message, which other paths carry as well. A lone path was avoided
+// only for standing still, and passes if it moves at all: a slow NIC is the monitor's to find.
+void RailFailover::try_to_restore(Path& path, double usual_rate, uint64_t min_allowed_ns, uint64_t now) {
   using Phase = Trial::Phase;
   const bool stale = now >= path.needed_at_ns + kStaleNs;
   bool drained = path.spare == nullptr || path.spare->in_flight_bytes() == 0;
@@ -249,7 +250,8 @@ void RailFailover::try_to_restore(Path& path, double usual_rate, uint64_t now) {
   if (trial.phase == Phase::Running) {
     const auto bytes = static_cast<double>(trial.port->meter().handed() - trial.from);
     const double allowed_ns = usual_rate > 0 ? bytes * 1e9 / (kTrialFraction * usual_rate) : 1e18;
-    if (static_cast<double>(now - trial.at_ns) <= allowed_ns + kTrialSlackNs) {
+    const uint64_t took_ns = now - trial.at_ns;
+    if (took_ns <= min_allowed_ns || static_cast<double>(took_ns) <= allowed_ns + kTrialSlackNs) {
       trial.passed_at_ns = now;
       return restore(path);
     }

@@ -98,13 +98,15 @@ class RailFailover {
   void probe(Peer& peer, Path& path, uint64_t now);
   static void avoid(Path& path, uint64_t now);
   static void restore(Path& path);
-  static void try_to_restore(Path& path, double usual_rate, uint64_t now);
+  static void try_to_restore(Path& path, double usual_rate, uint64_t min_allowed_ns, uint64_t now);
   bool resend(Peer& peer, uint64_t now);
   bool resend_one(Peer& peer, const Path& path, RailSendPort& port, Resend which, uint64_t now);
   static void drive_spares(Peer& peer, uint64_t now);
   SpareSender* choose_spare(Peer& peer, const Path& path, bool only_idle, uint64_t now);
   bool idle(size_t rail) const;
   bool busy(const Peer& peer) const;
+  // Whether no other path is comparable to it.
+  bool is_lone(const Path& path) const { return path.backup || own_rails_ == 1; }
   uint64_t round_ns(const Peer& peer) const;
   uint64_t standstill_limit_ns(const Peer& peer, const Path& path) const;
   static double best_other_rate(const Peer& peer, const Path& path);

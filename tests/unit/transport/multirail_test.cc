@@ -85,6 +85,10 @@ TEST(MultiRail, UsesABackupForADeadRailButNotForAPause) {
   world.queue(100);
   world.finish();
   EXPECT_TRUE(avoided(0));
+  world.network.set_rate(0, FakeWorld::kRate / 10);
+  world.queue(3000);
+  world.run_until([&] { return !avoided(0) || world.streams[0].done(); });
+  EXPECT_FALSE(avoided(0)) << "a rail that is merely slow stays on its backup";
 }
 
 TEST(MultiRail, FailsOverFromConnectionsThatWereReset) {
