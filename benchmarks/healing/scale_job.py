@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from statistics import median
 
@@ -27,6 +28,7 @@ _TARGET = 1.5
 def heal(hosts: int) -> list[Result]:
     """Runs AllReduces before and after the cap, and checks every sum. Raises JobError."""
     shape = Shape(hosts, _NICS, _RATE)
+    title = f"{hosts} virtual hosts: healed, emulated"
     with adapted_variant().start(shape, _BYTES, 1) as job:
         job.run("all_reduce", _BYTES)  # opens the connections
         healthy = _median_seconds(job)
@@ -34,7 +36,8 @@ def heal(hosts: int) -> list[Result]:
         capped = time.monotonic()
         while not (schedule := job.explain("all_reduce", _BYTES)).startswith("heal."):
             if time.monotonic() > capped + _HEALING_SECONDS:
-                raise JobError(f"{hosts} hosts still run {schedule} {_HEALING_SECONDS:g} s after the cap")
+                print(f"{hosts} hosts still run {schedule} {_HEALING_SECONDS:g} s after the cap\n")
+                return [Result(title, math.inf, _TARGET, "x healthy")]
             job.run("all_reduce", _BYTES)
         switched = time.monotonic() - capped
         job.run("all_reduce", _BYTES)
@@ -43,7 +46,7 @@ def heal(hosts: int) -> list[Result]:
         f"emulated, {shape.describe()}: AllReduce takes {format_time(healthy)} healthy and {format_time(healed)} with "
         f"{schedule}, which was in use {format_time(switched)} after the cap\n"
     )
-    return [Result(f"{hosts} virtual hosts: healed, emulated", healed / healthy, _TARGET, "x healthy")]
+    return [Result(title, healed / healthy, _TARGET, "x healthy")]
 
 
 def _median_seconds(job: NicJob) -> float:

@@ -16,8 +16,8 @@ from theseus_py.healing.publish import Published
 from theseus_py.healing.verdict import HostJudge, window_seconds
 
 _RATE = 25e9
-_STEPS = 140  # more than the monitor's longest span, before the cap
-_CAP_AT = 110
+_CAP_AT = 110  # steps; more than the monitor's longest span
+_CAPPED_SECONDS = 3.0  # no probe answers here, so a suspicion is confirmed when its probe times out
 _SLOW = (1, 2)  # host and rail
 
 
@@ -35,7 +35,7 @@ def step_seconds(hosts: int, nics: int) -> tuple[float, float]:
     judges = [HostJudge(dict.fromkeys(own, _RATE)) for own in ids.tolist()]
     leader, window = Leader(names, Published(), session=1), window_seconds(hosts)
     host_seconds, leader_seconds = [], []
-    for step in range(_STEPS):
+    for step in range(_CAP_AT + round(_CAPPED_SECONDS / window)):
         if step in (0, _CAP_AT):
             counts = [_counts(ids, host, window, is_capped=step > 0) for host in range(hosts)]
         is_due = step % round(INVENTORY_SECONDS / window) == 0
