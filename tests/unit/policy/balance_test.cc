@@ -250,7 +250,8 @@ TEST(RelayPlanner, DeliversEveryByteOnceOnAnyTopology) {
     for (int& host : hosts) host = static_cast<int>(random() % 4);
     Topology topology = with_own_nics(hosts, 1 + static_cast<int>(random() % 2));
     if (round % 3 == 0) {  // some ranks of a host share NICs
-      for (size_t i = 0; i < topology.nics.size(); ++i) topology.nics[i] = hosts[i / topology.rails] * 3 + random() % 3;
+      for (size_t i = 0; i < topology.nics.size(); ++i)
+        topology.nics[i] = NicId{3} * hosts[i / topology.rails] + random() % 3;
     }
     CountMatrix matrix(hosts.size(), ByteCounts(hosts.size()));
     for (ByteCounts& row : matrix) {
