@@ -6,10 +6,13 @@
 #include <unistd.h>
 
 #include <filesystem>
+#include <future>
+#include <memory>
 #include <string>
 #include <thread>
 #include <vector>
 
+#include "adapt/worker.h"
 #include "job_log_writer.h"
 #include "rank_threads.h"
 #include "runtime/impl.h"
@@ -52,17 +55,28 @@ inline std::string all_reduce(Communicator& communicator, size_t count) {
   return communicator.explain(Collective::AllReduce, count, DataType::Int64, 0).chosen;
 }
 
+// Returns when the plans that were due have been prepared, however long a busy machine takes.
+inline void wait_for_preparer() {
+  const auto done = std::make_shared<std::promise<void>>();
+  const std::future<void> future = done->get_future();
+  Worker::preparer().post([done] { done->set_value(); });
+  future.wait();
+}
+
 // Runs requests on all ranks until the log's end is installed; returns per rank what each request was to run.
 inline std::vector<std::vector<std::string>> run_until_installed(Ranks& ranks, size_t count) {
   std::vector<std::vector<std::string>> chosen(static_cast<size_t>(ranks.size()));
   const uint64_t end = job_log().count();
   ranks.run([&](Communicator& communicator) {
-    // What is installed is equal on all ranks between two requests, so all leave this loop together. A schedule may be
-    // ready a little later than its record is read, so a few agreements more.
+    // What is installed is equal on all ranks between two requests, so all leave this loop together. A schedule is
+    // ready later than its record is read, and is then installed within a few agreements.
     uint64_t enough = UINT64_MAX;
     for (;;) {
       const ContextState state = *communicator.context_state();
-      if (state.installed >= end && enough == UINT64_MAX) enough = state.agreements + 4;
+      if (state.installed >= end && enough == UINT64_MAX) {
+        wait_for_preparer();
+        enough = state.agreements + 4;
+      }
       if (state.agreements >= enough) break;
       chosen[static_cast<size_t>(communicator.rank())].push_back(all_reduce(communicator, count));
       std::this_thread::sleep_for(std::chrono::microseconds(200));
