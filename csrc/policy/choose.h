@@ -31,6 +31,7 @@ struct Choice {
   std::string algorithm;              // a name that build() takes
   std::string reason;                 // one sentence
   std::vector<Candidate> candidates;  // in the order of the registry; only those made for the collective
+  bool forced_set_aside = false;      // THESEUS_ALGO leaves no usable algorithm
 };
 
 // What the model assumes. One rank's costs inside a host, one host's costs between hosts.
@@ -46,7 +47,7 @@ struct CostConstants {
 inline constexpr CostConstants kCosts{};
 
 // The cheapest usable algorithm; ties go to the first in the registry. It always finds one for a collective that has
-// plans: if `forced` leaves none, it is ignored, and the reason notes that.
+// plans: if the lists of `forced` leave none, they are ignored, and the reason notes that.
 Choice choose(const RequestShape& request, const Forced& forced, const CostConstants& costs = kCosts);
 
 }  // namespace theseus

@@ -25,6 +25,7 @@ struct Forced {
     std::vector<std::string> names;
   };
   std::array<List, kCollectives> lists;  // by Collective
+  bool fixed_order = false;              // THESEUS_DETERMINISTIC: only algorithms that add in the fixed order
 
   bool allows(Collective collective, const std::string& algorithm) const;
 };

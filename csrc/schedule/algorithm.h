@@ -29,6 +29,8 @@ struct Transfer {
   int32_t chunk;
   TransferOp op = TransferOp::Copy;
   int16_t rail = -1;  // -1: the executor's default for the pair (rail = chunk index modulo rails)
+  // Separable algorithms only, where a rank cannot work it out: the lowest rank that has contributed to what is sent.
+  int32_t lowest = -1;
 };
 
 inline constexpr int kAllRanks = -1;
@@ -40,8 +42,8 @@ struct Algorithm {
   int chunks = 1;
   int root = 0;  // Broadcast, Reduce, Gather, Scatter
   std::vector<Transfer> transfers;
-  // A rank's plan follows from its own transfers alone: operands are ordered by their sending ranks, no instructions
-  // are fused, and no rank sends and receives a chunk in the same step.
+  // A rank's plan follows from its own transfers alone: operands are ordered by Transfer::lowest, or else by their
+  // sending ranks; no instructions are fused, and no rank sends and receives a chunk in the same step.
   bool separable = false;
   int rank = kAllRanks;  // of a separable algorithm: `transfers` holds only those from and to this rank
 };

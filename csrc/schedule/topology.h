@@ -17,6 +17,8 @@ struct Topology {
   std::vector<NicId> nics = {};
   // Rails after the first `rails`: NICs that a rank can reach, but that are nearer to other ranks of its host.
   int backup_rails = 0;
+  // THESEUS_DETERMINISTIC: plans for these ranks must add in the order of fixed_order.h.
+  bool fixed_order = false;
 
   int all_rails() const { return rails + backup_rails; }
 };

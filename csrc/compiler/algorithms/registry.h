@@ -23,10 +23,14 @@ std::span<const BuiltIn> built_ins();
 // Null where there is none of that name.
 const BuiltIn* find_built_in(const std::string& name);
 
+// Whether build() makes the algorithm add in the fixed order (schedule/fixed_order.h) for every placement of this shape.
+bool keeps_fixed_order(const BuiltIn& algorithm, Collective collective, const TopologySummary& shape);
+
 // InvalidArgument for an unknown name (the message lists those for this collective), an unsupported collective,
 // unsuitable hosts, or a root out of range. "healed:<arguments>" is not in the table, since no policy can choose it
 // without its arguments (healed.h).
 // "multilevel" may be followed by ":<arguments>". With a `rank`, a separable algorithm has only that rank's transfers.
+// With Topology::fixed_order, the result adds in the fixed order; an algorithm that cannot is refused.
 Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root = 0,
                         int rank = kAllRanks);
 
