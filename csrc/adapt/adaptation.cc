@@ -320,9 +320,12 @@ uint32_t Adaptation::oldest_replaced(uint32_t number) const {
 }
 
 std::vector<ScheduleVerdict> Adaptation::explain(const PolicyRequest& request, uint64_t id) {
-  if (selector_ == nullptr) return {};
-  std::vector<ScheduleVerdict> verdicts = selector_->explain(request, id);
+  std::vector<ScheduleVerdict> verdicts;
+  if (selector_ != nullptr) verdicts = selector_->explain(request, id);
   for (ScheduleVerdict& verdict : verdicts) verdict.schedule += first_number_;
+  for (const auto& [name, reason] : schedules_->refused(request.collective)) {
+    verdicts.push_back({.name = name, .reason = reason});
+  }
   return verdicts;
 }
 

@@ -14,12 +14,13 @@ int dependable_slots(const std::vector<Peer>& peers) {
   return static_cast<int>(slots < 4 ? slots : slots - slots / 2);
 }
 
-Result<PlanProperties> prove(const std::string& file, int slots) {
+Result<PlanProperties> prove(const std::string& file, int slots, const Topology& topology) {
   PlanProperties verdict;
   Result<Plan> whole = parse_plan(file);
   if (!whole.ok()) return whole.status();
   VerifyOptions options;
   options.slots = slots;
+  if (topology.fixed_order) options.fixed_order = topology.host_of_rank;
   options.any_count = true;
   const bool has_in_place = whole->collective != Collective::AllToAll;
   verdict.in_place = has_in_place;

@@ -18,8 +18,9 @@ struct PlanProperties {
   bool scales = false;     // correct even if inputs are scaled as they are read
 };
 
-// Verifies the whole plan in a file. Returns the verifier's error if the plan is correct for no use.
-Result<PlanProperties> prove(const std::string& file, int slots);
+// Verifies the whole plan in a file. Returns the verifier's error if the plan is correct for no use, or if
+// `topology` asks for the fixed order and the plan adds in another.
+Result<PlanProperties> prove(const std::string& file, int slots, const Topology& topology);
 
 // The slots that a sender can count on. A receiver may delay announcing up to half of the slots that it has released
 // (RecvPort::release), unless half of them is only one.

@@ -69,6 +69,7 @@ JobLog::Progress Schedules::follow_log() {
   known_ = 0;
   loaded_set_ = {};
   awaited_.clear();
+  refusals_.clear();
   for (const Schedule& schedule : all.schedules) {
     const auto old = by_name.find(schedule.definition.name);
     if (old == by_name.end() || !is_made_from(*old->second, schedule.definition)) continue;
@@ -120,6 +121,7 @@ void Schedules::make_ready(const LogSegment& segment, const Schedule& schedule) 
   } else if (made.status().code() == Code::SystemError) {
     awaited_.emplace(schedule.id, schedule);
   } else {
+    refusals_[schedule.id] = made.status().message();
     THESEUS_INFO(kLogTuning, "schedule '%s' is not for this communicator: %s", schedule.definition.name.c_str(),
                  made.status().message().c_str());
   }
@@ -158,7 +160,7 @@ Status Schedules::take_plan(const Schedule& schedule, LoadedSchedule& loaded) co
     return Status::argument("its plan is for " + std::to_string(plan->ranks) + " ranks, not " + std::to_string(ranks));
   }
   if (plan->collective != definition.collective) return Status::argument("its plan is for another collective");
-  Result<PlanProperties> properties = prove(*body, slots_);
+  Result<PlanProperties> properties = prove(*body, slots_, topology_);
   if (!properties.ok()) return properties.status();
   // A schedule that a policy may select must run both in place and out of place, since no rank knows another's buffers.
   const bool has_in_place = plan->collective != Collective::AllToAll;
@@ -189,6 +191,19 @@ std::optional<LoadedSchedules> Schedules::pin(const Snapshot& snapshot) const {
     pinned.insert(*found);
   }
   return pinned;
+}
+
+std::vector<std::pair<std::string, std::string>> Schedules::refused(Collective collective) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<std::pair<std::string, std::string>> found;
+  if (refusals_.empty()) return found;
+  const JobLog::NewSchedules all = JobLog::instance().schedules_from(segment_, refusals_.begin()->first);
+  if (all.progress.segment != segment_) return found;
+  for (const Schedule& schedule : all.schedules) {
+    if (schedule.definition.collective != collective || !refusals_.contains(schedule.id)) continue;
+    found.emplace_back(schedule.definition.name, refusals_.at(schedule.id));
+  }
+  return found;
 }
 
 void Schedules::drop(const LogSegment& segment, uint32_t id) {

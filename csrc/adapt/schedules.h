@@ -52,6 +52,8 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   Held held();
   // The schedules of a snapshot, which live as long as the result. Nothing if one is not loaded.
   std::optional<LoadedSchedules> pin(const Snapshot& snapshot) const;
+  // The name of each schedule of the log that this communicator cannot run, and the reason.
+  std::vector<std::pair<std::string, std::string>> refused(Collective collective) const;
   // Releases a schedule whose removal was agreed on.
   void drop(const LogSegment& segment, uint32_t id);
 
@@ -77,6 +79,7 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   LoadedSchedules loaded_;
   ScheduleSet loaded_set_;
   std::map<uint32_t, Schedule> awaited_;  // schedules whose plans have not arrived
+  std::map<uint32_t, std::string> refusals_;
 };
 
 }  // namespace theseus

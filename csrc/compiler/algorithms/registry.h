@@ -23,7 +23,8 @@ std::span<const BuiltIn> built_ins();
 // Null where there is none of that name.
 const BuiltIn* find_built_in(const std::string& name);
 
-// Whether build() makes the algorithm add in the fixed order (schedule/fixed_order.h) for every placement of this shape.
+// Whether build() makes the algorithm add in the fixed order (schedule/fixed_order.h) for every placement of this
+// shape.
 bool keeps_fixed_order(const BuiltIn& algorithm, Collective collective, const TopologySummary& shape);
 
 // InvalidArgument for an unknown name (the message lists those for this collective), an unsupported collective,

@@ -112,8 +112,8 @@ class Verifier {
 }  // namespace
 
 const char* name_of(FaultKind kind) {
-  static constexpr const char* names[kFaultKinds] = {"options",    "structure", "limit", "deadlock",
-                                                     "rendezvous", "race",      "value", "too_large"};
+  static constexpr const char* names[kFaultKinds] = {"options", "structure", "limit",     "deadlock", "rendezvous",
+                                                     "race",    "value",     "too_large", "order"};
   return static_cast<int>(kind) < kFaultKinds ? names[static_cast<int>(kind)] : "unknown";
 }
 

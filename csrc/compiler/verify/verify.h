@@ -27,6 +27,9 @@ struct VerifyOptions {
   bool out_of_place = true;
   // Every rank that ends with a reduced chunk has reduced it in the same order, so that all have the same bits.
   bool equal_bits = true;
+  // The host of each rank: every chunk is reduced in the fixed order of this placement (schedule/fixed_order.h).
+  // Empty: in any order.
+  std::vector<int> fixed_order = {};
   // Requests may scale what is read from Input (PreMulSum, floating Avg), where the collective reduces.
   bool scaled_input = true;
   // Right for any count. Else only for counts that divide into Plan::chunks_per_block equal chunks: then a plan may
@@ -46,9 +49,10 @@ enum class FaultKind : uint8_t {
   Race,        // two accesses to a place, one of them a write, that nothing orders
   Value,       // read before written, chunks mixed up, or a wrong result
   TooLarge,    // more work than work_limit allows
+  Order,       // the right sum, but not in VerifyOptions::fixed_order
 };
-inline constexpr int kFaultKinds = 8;
-// "options", "structure", "limit", "deadlock", "rendezvous", "race", "value", "too_large"
+inline constexpr int kFaultKinds = 9;
+// "options", "structure", "limit", "deadlock", "rendezvous", "race", "value", "too_large", "order"
 const char* name_of(FaultKind kind);
 
 // An instruction of a micro-batch in an interleaving.
@@ -71,7 +75,7 @@ struct Refusal {
   std::string text;
   // Instructions in an order in which they can be issued, with connections of `slots` slots (0: rendezvous) and
   // `micro_batches` micro-batches. Deadlock, rendezvous: afterwards nothing can go on. Race: the two accesses are the
-  // last two, in an order that the plan does not want; both could begin before either. Value: a complete run.
+  // last two, in an order that the plan does not want; both could begin before either. Value, order: a complete run.
   // Structure: where ends of a connection count differently, a run that gets stuck or leaves a message over; else
   // empty.
   std::vector<Occurrence> interleaving;

@@ -48,8 +48,8 @@ Verdict decode(const std::string& blob) {
   return verdict;
 }
 
-Verdict verdict_on(const std::string& file, int slots) {
-  Result<PlanProperties> proven = prove(file, slots);
+Verdict verdict_on(const std::string& file, const Team& team) {
+  Result<PlanProperties> proven = prove(file, dependable_slots(team.peers), team.topology);
   return proven.ok() ? Verdict{{}, *proven} : Verdict{proven.status(), {}};
 }
 
@@ -121,8 +121,7 @@ Result<LoadedPlan> load_plan_file(const std::string& file, const Team& team, Ran
   Plan part;
   own.status = read_own_part(file, team, description, part);
   if (own.status.ok()) own.status = check_runs(part);
-  if (own.status.ok() && is_first_of_host(team.topology, team.rank))
-    own = verdict_on(file, dependable_slots(team.peers));
+  if (own.status.ok() && is_first_of_host(team.topology, team.rank)) own = verdict_on(file, team);
   Result<std::vector<std::string>> verdicts = control.exchange(encode(own), deadline);
   if (!verdicts.ok()) return verdicts.status();
   for (size_t rank = 0; rank < verdicts->size(); ++rank) {
