@@ -21,7 +21,16 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-__all__ = ["MAX_DEPTH", "decode_text", "naming", "parse_json", "read_limited", "read_toml", "unicode_encoding"]
+__all__ = [
+    "MAX_DEPTH",
+    "decode_text",
+    "naming",
+    "parse_json",
+    "parse_toml",
+    "read_limited",
+    "read_toml",
+    "unicode_encoding",
+]
 
 T = TypeVar("T")
 
@@ -114,9 +123,14 @@ def parse_json(text: str, *, non_finite: bool = False) -> Any:
 
 def read_toml(file: Path, shape: type[T], max_bytes: int) -> T:
     """Returns a TOML file as `shape`, a msgspec Struct. OSError: as open()."""
+    return parse_toml(decode_text(read_limited(file, max_bytes)), shape)
+
+
+def parse_toml(text: str, shape: type[T]) -> T:
+    """Returns a TOML document as `shape`, a msgspec Struct."""
     import msgspec
 
-    text = re.sub(r"\r\n?", "\n", decode_text(read_limited(file, max_bytes)))
+    text = re.sub(r"\r\n?", "\n", text)
     bare = _TOML_TEXT.sub("", text)
     _check_depth(bare.encode().translate(_ONE_KIND_OF_BRACKET, _NO_STRUCTURE))
     if _TOML_DEEP_KEY.search(bare):

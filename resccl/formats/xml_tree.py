@@ -29,8 +29,9 @@ class Element:
 
 
 class _Reader:
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, max_depth: int) -> None:
         self.name = name
+        self.max_depth = max_depth
         self.root: Element | None = None
         self.open: list[Element] = []
         self.elements = 0
@@ -47,17 +48,17 @@ class _Reader:
         return FormatError(f"{self.name}, line {self.parser.CurrentLineNumber}: {why}")
 
     def doctype(self, name: str, system: str | None, public: str | None, internal: bool) -> None:
-        raise self.refuse("it declares a document type; schedules need none, remove the DOCTYPE")
+        raise self.refuse("it declares a document type; none is needed, remove the DOCTYPE")
 
     def entity(self, name: str, *_: object) -> None:
-        raise self.refuse(f"it declares the entity {shortened(name)!r}; schedules need none")
+        raise self.refuse(f"it declares the entity {shortened(name)!r}; none is needed")
 
     def start(self, tag: str, attributes: dict[str, str]) -> None:
         self.elements += 1
         if self.elements > MAX_ELEMENTS:
             raise self.refuse(f"it has more than {MAX_ELEMENTS} elements")
-        if len(self.open) >= MAX_DEPTH:
-            raise self.refuse(f"its elements nest deeper than {MAX_DEPTH}")
+        if len(self.open) >= self.max_depth:
+            raise self.refuse(f"its elements nest deeper than {self.max_depth}")
         element = Element(tag, attributes, self.parser.CurrentLineNumber)
         if self.open:
             self.open[-1].children.append(element)
@@ -73,9 +74,9 @@ class _Reader:
             raise self.refuse(f"it has text between its elements: {shortened(data.strip())!r}")
 
 
-def read_xml(data: bytes, name: str) -> Element:
+def read_xml(data: bytes, name: str, max_depth: int = MAX_DEPTH) -> Element:
     """The root element of the XML document `data`. FormatError names `name`, the line and what is wrong."""
-    reader = _Reader(name)
+    reader = _Reader(name, max_depth)
     document: str | bytes
     try:
         document = decode_text(data)  # whatever it declares: editors change the encoding and leave the declaration

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, fields
+from functools import cache
 
 import flowsim
+from resccl.fabric.model import Fabric
 from resccl.topology import Topology
 
 MEGABYTE = 1 << 20
@@ -105,6 +107,10 @@ class Wiring:
             ends = (("pair", src, dst),)
         return own + [self._link(*end, speed, gamma) for end in ends]
 
+    def flight(self, src: int, dst: int, rail: int) -> tuple[float, float]:
+        """Return the seconds that a message travels after it has left, and the bytes that it costs beyond its own."""
+        return 0.0, 0.0
+
     def links(self, *kinds: str) -> list[int]:
         """Return the links in use of some kinds: nic out, nic in, gpu out, gpu in, pair, tb."""
         return [link for (kind, _, _), link in self._links.items() if kind in kinds]
@@ -115,3 +121,34 @@ class Wiring:
             self._links[key] = self.network.add_link(speed, contention)
             self.names.append(f"{kind} {first}.{second}")
         return self._links[key]
+
+
+def ideal_hardware(fabric: Fabric) -> Hardware:
+    """Return hardware that adds no costs to those of a fabric's links."""
+    return Hardware(
+        thread_block_bandwidth=math.inf, local_start=0.0, network_start=0.0, contention=0.0, chunk=fabric.message_bytes
+    )
+
+
+class FabricWiring(Wiring):
+    """The wires of a fabric, in place of the hardware's bandwidths."""
+
+    def __init__(self, fabric: Fabric, hardware: Hardware) -> None:
+        super().__init__(fabric.topology, hardware)
+        self._route = cache(fabric.route)
+        self._wires = fabric.wires
+
+    def path(self, src: int, dst: int, rail: int, thread_block: int) -> list[int]:
+        bandwidth = self.hardware.thread_block_bandwidth
+        path = [] if math.isinf(bandwidth) else [self._link("tb", thread_block, 0, bandwidth, 0.0)]
+        for number in self._route(src, dst, rail).wires:
+            wire = self._wires[number]
+            if min(wire.src[0], wire.dst[0]) >= 0:
+                path.append(self._link("pair", number, 0, wire.speed, self.hardware.local_contention))
+            else:
+                path.append(self._link("nic out", number, 0, wire.speed, self.hardware.contention))
+        return path
+
+    def flight(self, src: int, dst: int, rail: int) -> tuple[float, float]:
+        route = self._route(src, dst, rail)
+        return route.latency, route.overhead

@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 
 import flowsim
 from resccl.collectives import ChunkSpace
+from resccl.fabric.model import Fabric
 from resccl.plan import Plan
-from resccl.study.hardware import Hardware, Message, Wiring, messages_of
+from resccl.study.hardware import FabricWiring, Hardware, Message, Wiring, ideal_hardware, messages_of
 from resccl.topology import Topology, topology_of
 
 _MAX_ACTIVITIES = 4_000_000
@@ -78,7 +79,7 @@ class Outcome:
 
 def simulate(
     plan: Plan,
-    topology: Topology | str | Sequence[int],
+    topology: Topology | Fabric | str | Sequence[int],
     size: float,
     hardware: Hardware | None = None,
     *,
@@ -86,22 +87,27 @@ def simulate(
     in_place: bool = True,
     events: bool = False,
 ) -> Outcome:
-    """Run a plan of all ranks on simulated links.
+    """Run a plan of all ranks on simulated links: those of `hardware`, or those of a Fabric.
 
     size: bytes of the collective's data: a rank's buffer, or for AllGather and ReduceScatter what all ranks' blocks
     have together, for AllToAll all blocks of all ranks. micro_batches: instead of what hardware.chunk makes of it.
     in_place: copies from input to output cost nothing. events: keep every instruction's time. ValueError: the plan is
     not whole, cannot end with hardware.slots, or is too large.
     """
-    costs = hardware or Hardware()
     fields = plan.to_dict()
-    where = topology_of(topology, int(fields["ranks"]))
+    wiring: Wiring
+    if isinstance(topology, Fabric):
+        topology_of(topology.topology, int(fields["ranks"]))
+        wiring = FabricWiring(topology, hardware or ideal_hardware(topology))
+    else:
+        wiring = Wiring(topology_of(topology, int(fields["ranks"])), hardware or Hardware())
+    costs = wiring.hardware
     message = messages_of(size, chunks_of(fields), costs)
     if micro_batches is not None:
         if micro_batches < 1:
             raise ValueError(f"there is at least one micro-batch, not {micro_batches}")
         message = Message(micro_batches, size / chunks_of(fields) / micro_batches)
-    return _Run(fields, where, costs, message, in_place).outcome(events)
+    return _Run(fields, wiring, message, in_place).outcome(events)
 
 
 def chunks_of(fields: Mapping[str, Any]) -> int:
@@ -122,17 +128,17 @@ class _Instruction:
     sends: int = -1
     path: list[int] = field(default_factory=list)
     between_hosts: bool = False
+    flight: float = 0.0
+    overhead: float = 0.0
     dependencies: list[tuple[int, int]] = field(default_factory=list)  # index of the instruction, distance
 
 
 class _Run:
-    def __init__(
-        self, fields: Mapping[str, Any], topology: Topology, costs: Hardware, message: Message, in_place: bool
-    ) -> None:
-        self.costs = costs
+    def __init__(self, fields: Mapping[str, Any], wiring: Wiring, message: Message, in_place: bool) -> None:
+        self.costs = wiring.hardware
         self.in_place = in_place
         self.message = message
-        self.wiring = Wiring(topology, costs)
+        self.wiring = wiring
         self.net = self.wiring.network
         self.by_sub_pipeline = fields["loop"] == "sub_pipelines"
         self.instructions: list[_Instruction] = []
@@ -169,6 +175,7 @@ class _Run:
                 peer, rail = int(connection["peer"]), int(connection.get("rail", 0))
                 each.sends = self._channel(rank, connection)
                 each.path = self.wiring.path(rank, peer, rail, len(self.blocks) + each.tb - len(first))
+                each.flight, each.overhead = self.wiring.flight(rank, peer, rail)
                 hosts = self.wiring.topology.host_of_rank
                 each.between_hosts = hosts[rank] != hosts[peer]
             each.dependencies = [
@@ -226,6 +233,7 @@ class _Run:
         self.take = np.full(shape, -1, dtype=np.int64)  # own work, at the TB's speed
         self.arrive = np.full(shape, -1, dtype=np.int64)  # own work and messages are there
         self.flow = np.full(shape, -1, dtype=np.int64)
+        self.landed = np.full(shape, -1, dtype=np.int64)  # its message is at the receiver
         copy = (
             0.0
             if math.isinf(self.costs.thread_block_bandwidth)
@@ -241,7 +249,10 @@ class _Run:
             if each.sends >= 0:
                 start = self.costs.start(each.between_hosts)
                 paths = np.tile(np.array(each.path, dtype=np.int32), (count, 1))
-                self.flow[index] = self.net.add_flows(paths, np.full(count, self.message.size), latency=start)
+                sizes = np.full(count, self.message.size + each.overhead)
+                self.landed[index] = self.flow[index] = flows = self.net.add_flows(paths, sizes, latency=start)
+                if each.flight:
+                    self.landed[index] = self.net.add_tasks(np.full(count, each.flight), after=flows[:, None])
         self.first = np.where(self.take >= 0, self.take, self.flow)
         own = np.where(self.arrive >= 0, self.arrive, self.take)
         self.last = np.where(self.flow >= 0, self.flow, own)
@@ -254,8 +265,8 @@ class _Run:
 
     def _connect(self) -> None:
         add = self.net.add_dependency
-        take, arrive, flow, first, last = (
-            each.tolist() for each in (self.take, self.arrive, self.flow, self.first, self.last)
+        take, arrive, flow, landed, first, last = (
+            each.tolist() for each in (self.take, self.arrive, self.flow, self.landed, self.first, self.last)
         )
         for index, each in enumerate(self.instructions):
             for m in range(self.message.micro_batches):
@@ -274,7 +285,7 @@ class _Run:
                 before = last[index][m]
         for (channel, number), (index, m) in self.send_at.items():
             receiver, batch = self.receive_at[channel, number]
-            add(flow[index][m], arrive[receiver][batch])
+            add(landed[index][m], arrive[receiver][batch])
             freed = self.receive_at.get((channel, number - self.costs.slots))
             if freed is not None:
                 add(arrive[freed[0]][freed[1]], flow[index][m])

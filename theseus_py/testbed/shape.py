@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
+
+from flowsim._support.units import format_rate, parse_rate
+
+__all__ = ["Shape", "Traffic", "format_rate", "parse_rate"]
 
 MOST_HOSTS = 250
 MOST_NICS = 32
@@ -11,7 +14,6 @@ MOST_LEAVES = 32
 MOST_SPINES = 32
 # 10.77.255.x is the management network, so no NIC has this number.
 _MANAGEMENT = 255
-_UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
 
 @dataclass(frozen=True)
@@ -115,22 +117,3 @@ class Shape:
             trunk = "no limit" if self.trunk is None else format_rate(self.trunk)
             order += f", {self.leaves} leaves and {self.spines} spine{'s' * (self.spines > 1)} with trunks of {trunk}"
         return f"{self.hosts} host{'s' * (self.hosts > 1)} x {self.nics} NIC{'s' * (self.nics > 1)} of {rate}{order}"
-
-
-def parse_rate(text: str) -> float | None:
-    """Returns bit/s of "200mbit", "1Gbit", "2.5gbit" or "25MB" (bytes); None of "none". Raises ValueError."""
-    if text.strip().lower() in ("none", "0"):
-        return None
-    match = re.fullmatch(r"\s*(\d+(?:\.\d*)?)\s*([kmgt]?)(bits?|bps|b)?(?:/s|ps)?\s*", text, re.IGNORECASE)
-    if match is None:
-        raise ValueError(f"invalid rate '{text}': expected e.g. 200mbit, 1gbit, 25MB (bytes) or none")
-    bits = 8.0 if match[3] == "B" else 1.0
-    return float(match[1]) * _UNITS[match[2].lower()] * bits
-
-
-def format_rate(rate: float) -> str:
-    """Returns a rate in bit/s as people write it: 200 Mbit/s."""
-    for factor, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
-        if rate >= factor:
-            return f"{rate / factor:g} {unit}bit/s"
-    return f"{rate:g} bit/s"

@@ -1,0 +1,126 @@
+"""From trees to a plan: the order of the messages on each connection.
+
+A thread block sends its messages in one fixed order, so a bad order leaves links idle although the trees would fill
+them. The order comes from list scheduling: whenever a connection is free, it takes the ready message with the longest
+way ahead.
+
+A connection also ends one micro-batch before it begins the next. *Lanes* let micro-batches overlap: a lane is a
+connection of its own, for the messages of one stretch of the schedule.
+"""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from resccl.compiler import compile
+from resccl.fabric.model import Fabric
+from resccl.lang import Algorithm
+from resccl.plan import Plan
+from resccl.synthesis.packing import climb
+from resccl.synthesis.timing import Queues
+from resccl.synthesis.ways import Integers, Ways
+from resccl.topology import Topology
+
+
+@dataclass(frozen=True)
+class Timetable:
+    """The messages of one micro-batch, in the order in which they start."""
+
+    chunks: int
+    way: Integers
+    chunk: Integers
+    reduces: NDArray[np.bool_]
+    start: NDArray[np.float64]
+
+
+def timetable(fabric: Fabric, ways: Ways, via: Integers, collective: str, message: float) -> Timetable:
+    """Return the messages of chunk c along tree `via[c]`: reductions towards the root, and copies away from it."""
+    way, chunk, reduces, source, target = _messages(ways, via, collective)
+    gates = 2 * via.size
+    ahead, beyond = [0.0] * len(way), [0.0] * gates
+    seconds = ways.message_seconds(message)[way].tolist()
+    for number in reversed(range(len(way))):
+        ahead[number] = seconds[number] + beyond[target[number]]
+        beyond[source[number]] = max(beyond[source[number]], ahead[number])
+    order, start = _list_schedule(Queues(fabric), ways, way.tolist(), source, target, ahead, message)
+    return Timetable(len(via), way[order], chunk[order], reduces[order], np.array(start))
+
+
+def _messages(
+    ways: Ways, via: Integers, collective: str
+) -> tuple[Integers, Integers, NDArray[np.bool_], list[int], list[int]]:
+    """Return way, chunk, op, source and target of each message, with none before one that it needs.
+
+    Sources and targets are gates: a chunk at a rank, as a partial sum or as the result. A message can start once all
+    messages to its source have arrived.
+    """
+    depth = climb(ways, via, np.ones(len(ways.src)))[1].ravel()
+    child = np.argsort(depth, kind="stable")[len(via) :]
+    chunk, way = child // ways.ranks, via.ravel()[child]
+    parent = chunk * ways.ranks + ways.src[way]
+    phases = []
+    if collective in ("ReduceScatter", "AllReduce"):
+        sums = np.where(depth[parent] == 0, parent, parent + via.size)  # at the root, the sum is the result
+        phases.append([each[::-1] for each in (ways.reverse[way], chunk, way >= 0, child + via.size, sums)])
+    if collective != "ReduceScatter":
+        phases.append([way, chunk, way < 0, parent, child])
+    way, chunk, reduces, source, target = (np.concatenate(column) for column in zip(*phases, strict=True))
+    return way, chunk, reduces, source.tolist(), target.tolist()
+
+
+def _list_schedule(
+    queues: Queues, ways: Ways, way: list[int], source: list[int], target: list[int], ahead: list[float], size: float
+) -> tuple[list[int], list[float]]:
+    """Return the messages in the order of their starts, and the starts."""
+    gates = max(*source, *target) + 1
+    awaited, opens = np.bincount(target, minlength=gates).tolist(), [0.0] * gates
+    behind: list[list[int]] = [[] for _ in range(gates)]
+    for number, gate in enumerate(source):
+        behind[gate].append(number)
+    ready: list[list[tuple[float, int]]] = [[] for _ in ways.routes]
+    taken = [False] * len(ways.routes)
+    # (time, 0, a gate that opens) or (time, 1, a way that is free)
+    events = [(0.0, 0, gate) for gate in range(gates) if behind[gate] and not awaited[gate]]
+    order, start = [], []
+    while events:
+        now, is_way, which = heapq.heappop(events)
+        if not is_way:
+            for number in behind[which]:
+                heapq.heappush(ready[way[number]], (-ahead[number], number))
+                if not taken[way[number]]:
+                    taken[way[number]] = True
+                    heapq.heappush(events, (now, 1, way[number]))
+        elif ready[which]:
+            number = heapq.heappop(ready[which])[1]
+            order.append(number)
+            start.append(now)
+            end, gate = queues.send(ways.routes[which], size, now), target[number]
+            heapq.heappush(events, (end, 1, which))
+            opens[gate] = max(opens[gate], end + ways.routes[which].latency)
+            awaited[gate] -= 1
+            if not awaited[gate] and behind[gate]:
+                heapq.heappush(events, (opens[gate], 0, gate))
+        else:
+            taken[which] = False
+    return order, start
+
+
+def to_plan(fabric: Fabric, ways: Ways, table: Timetable, lanes: int, name: str, collective: str, root: int) -> Plan:
+    """Compile a timetable, without verifying it. With several lanes, reductions and copies share none."""
+    lane = np.zeros(len(table.way), dtype=np.int64)
+    phases = [each for each in (table.reduces, ~table.reduces) if each.any()]
+    for number, phase in enumerate(phases if lanes > 1 else ()):
+        stretches, since = lanes // len(phases), table.start[phase] - table.start[phase].min()
+        lane[phase] = number * stretches + (since * stretches / (since.max() * (1 + 1e-9) or 1.0)).astype(np.int64)
+    # The runtime counts rails modulo those it has, and gives each number a connection of its own.
+    rail = ways.rail[table.way] + lane * fabric.rails
+    # With a step of its own for each message, and none adjacent, no two connections are folded or fused into one block.
+    step = 2 * np.arange(len(table.way))
+    algorithm = Algorithm(name, collective, fabric.ranks, table.chunks, root)
+    algorithm.add_array(np.stack([ways.src[table.way], ways.dst[table.way], step, table.chunk, table.reduces, rail], 1))
+    topology = Topology(fabric.host_of_rank, fabric.rails * lanes)
+    return compile(algorithm, topology, scheduling="per_connection", verify=False)

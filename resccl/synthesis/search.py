@@ -1,0 +1,202 @@
+"""The search: which schedules are tried, in which order, and when it ends."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib.util import find_spec
+
+import numpy as np
+
+from flowsim._support.collectives import collective_named
+from resccl.compiler import built_in, built_in_names, compile
+from resccl.errors import LimitError
+from resccl.fabric.model import Fabric
+from resccl.lang import Algorithm
+from resccl.plan import Plan
+from resccl.synthesis import greedy, order, packing
+from resccl.synthesis.bound import Bound, find_bound, partitions
+from resccl.synthesis.shares import Shares
+from resccl.synthesis.timing import predict_both
+from resccl.synthesis.ways import Integers, find_ways
+
+COLLECTIVES = ("AllGather", "ReduceScatter", "AllReduce", "Broadcast")
+MAX_RANKS = 1024
+#: Of a rank. All must be resident on a GPU at once, and an A100 has 108 multiprocessors.
+MAX_THREAD_BLOCKS = 96
+
+_MOST_TREES_A_ROOT = 32
+_MOST_EDGES = 1 << 17  # of all trees together, beyond one tree a root
+_SMALLEST_CHUNK = 1 << 10
+_GAIN = 0.002  # a smaller one is not worth another plan
+_CLOSE = 0.01  # so close to its busiest link, a plan is not refined
+_LATENCY_MATTERS = 30  # up to so many times the latency bound
+_FEW_STEPS = ("direct", "one_shot", "doubling", "tree")
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """A verified plan, its predicted time, and the time that no plan can beat.
+
+    `link_seconds` is the time that its busiest link needs for the data alone: what `seconds` approaches for large
+    sizes.
+    """
+
+    plan: Plan
+    seconds: float
+    bound_seconds: float
+    link_seconds: float
+    bound: Bound
+
+
+class _OutOfTime(Exception):
+    pass
+
+
+def synthesise(
+    fabric: Fabric, collective: str, size_bytes: int, root: int = 0, time_limit: float | None = None
+) -> Iterator[Schedule]:
+    """Yield verified schedules, each predicted to be faster than the one before. The same arguments give the same ones.
+
+    `size_bytes` is a rank's buffer; for AllGather and ReduceScatter all blocks together. After `time_limit` seconds the
+    search ends at its next step, but never before its first schedule. Wrong arguments raise at the call.
+    """
+    collective = collective_named(collective, COLLECTIVES)
+    if not 0 < size_bytes < 1 << 60:
+        raise ValueError(f"a collective has 1 byte or more, and less than 2^60; not {size_bytes}")
+    if not 0 <= root < fabric.ranks:
+        raise ValueError(f"root {root} is not among the ranks 0 to {fabric.ranks - 1}")
+    if time_limit is not None and not time_limit >= 0:
+        raise ValueError(f"the time limit is 0 seconds or more, not {time_limit}")
+    if fabric.ranks > MAX_RANKS:
+        raise LimitError(f"synthesis handles up to {MAX_RANKS} ranks, not {fabric.ranks}; use the built-in algorithms")
+    if find_spec("scipy") is None:
+        raise ImportError("synthesis needs SciPy: pip install 'theseus-ccl[synth]'")
+    deadline = math.inf if time_limit is None else time.monotonic() + time_limit
+    return _Search(fabric, collective, size_bytes, root if collective == "Broadcast" else 0, deadline).run()
+
+
+class _Search:
+    def __init__(self, fabric: Fabric, collective: str, size: int, root: int, deadline: float) -> None:
+        self.fabric, self.collective, self.size, self.root, self.deadline = fabric, collective, size, root, deadline
+        self.bound = find_bound(fabric, collective, root)
+        self.ways = find_ways(fabric)
+        self.roots = np.ones(fabric.ranks, dtype=np.int64)  # trees of each rank, for k = 1
+        if collective == "Broadcast":
+            self.roots = (np.arange(fabric.ranks) == root).astype(np.int64)
+        self.seconds = math.inf  # of the best schedule
+
+    def run(self) -> Iterator[Schedule]:
+        if self.fabric.ranks == 1:
+            plan = compile(Algorithm("copy", self.collective, 1), self.fabric.topology)
+            yield Schedule(plan, 0.0, 0.0, 0.0, self.bound)
+            return
+        with suppress(_OutOfTime):
+            small = self.size * self.bound.seconds_per_byte < _LATENCY_MATTERS * self.bound.latency
+            yield from self._refined(self._greedy_trees(self.roots), "greedy", refine=small)
+            if small:
+                yield from self._few_steps()
+            yield from self._packed()
+
+    def _check(self) -> None:
+        if self.seconds < math.inf and time.monotonic() > self.deadline:
+            raise _OutOfTime
+
+    def _message(self, chunks: int) -> float:
+        return self.size / chunks / math.ceil(self.size / chunks / self.fabric.message_bytes)
+
+    def _is_affordable(self, chunks: int) -> bool:
+        return chunks * self.fabric.ranks <= _MOST_EDGES and self.size / chunks >= _SMALLEST_CHUNK
+
+    def _judge(self, plan: Plan) -> tuple[list[Schedule], float, float]:
+        """Return the plan's schedule if it is the best so far, its seconds, and those of its busiest link."""
+        self._check()
+        seconds, link_seconds = predict_both(plan, self.fabric, self.size)
+        if seconds >= self.seconds * (1 - _GAIN):
+            return [], seconds, link_seconds
+        plan.verify(any_count=True, slots=2)
+        self.seconds = seconds
+        return [Schedule(plan, seconds, self.bound.seconds(self.size), link_seconds, self.bound)], seconds, link_seconds
+
+    def _few_steps(self) -> Iterator[Schedule]:
+        """Try one tree for all the data, and the built-in algorithms of few steps, which are no trees."""
+        if self.collective == "AllReduce":
+            first = (np.arange(self.fabric.ranks) == 0).astype(np.int64)
+            yield from self._refined(self._greedy_trees(first), "greedy")
+        for name, _, collectives in built_in_names():
+            all_pairs = name in ("direct", "one_shot")
+            if name not in _FEW_STEPS or self.collective not in collectives:
+                continue
+            if not all_pairs or 2 * self.fabric.ranks <= MAX_THREAD_BLOCKS:
+                algorithm = built_in(name, self.collective, self.fabric.topology, self.root)
+                plan = compile(algorithm, self.fabric.topology, scheduling="per_connection", verify=False)
+                if plan.thread_blocks <= MAX_THREAD_BLOCKS:
+                    yield from self._judge(plan)[0]
+
+    def _greedy_trees(self, roots: Integers) -> Integers:
+        fabric, ways, owners = self.fabric, self.ways, np.flatnonzero(roots).tolist()
+        message = self._message(len(owners))
+        delays = ways.message_seconds(message)
+        groups = [(host, len(fabric.hosts) + fabric.network.leaf_of_host[host]) for host in fabric.host_of_rank]
+        slowest_first = np.argsort(-delays, kind="stable").tolist()
+        connections = []
+        for way in slowest_first:
+            src, dst, route = int(ways.src[way]), int(ways.dst[way]), ways.routes[way]
+            holds = tuple((wire, (message + route.overhead) / fabric.wires[wire].speed) for wire in route.wires)
+            entered = [there for here, there in zip(groups[src], groups[dst], strict=True) if here != there]
+            connections.append(greedy.Connection(src, dst, holds, float(delays[way]), max(entered, default=-1)))
+        via = np.full((len(owners), fabric.ranks), -1, dtype=np.int64)
+        tick = max(float(delays.min()) / 4, float(delays.max()) / 64)
+        for _, number, chunk in greedy.spread(connections, owners, groups, tick, self._check):
+            via[chunk, connections[number].dst] = slowest_first[number]
+        return via
+
+    def _packed(self) -> Iterator[Schedule]:
+        """Pack k trees a root, for each k that relieves the busiest link by enough."""
+        likely = [side for groups in partitions(self.fabric) for side in groups]
+        shares = Shares(self.fabric, self.ways, self.roots, self.collective == "AllReduce", likely, self._check)
+        least, reached = self.size * self.bound.seconds_per_byte, math.inf
+        for k in range(1, _MOST_TREES_A_ROOT + 1):
+            chunks = k * int(self.roots.sum())
+            # Close at least a third of the gap, so that the bound is reached with few plans.
+            wanted = min(self.seconds * (1 - _GAIN), reached - max(_GAIN * self.seconds, (reached - least) / 3))
+            wanted = self.seconds * (1 - _GAIN) if reached == math.inf else wanted
+            if wanted < least or (k > 1 and not self._is_affordable(chunks)):
+                return
+            found = shares.find(k, least * chunks / self.size, wanted * chunks / self.size)
+            if found is not None:
+                reached = found[1] * self.size / chunks
+                yield from self._refined(self._trees(found[0], k, likely), "trees")
+
+    def _trees(self, shares: Integers, k: int, likely: list[packing.Mask]) -> Integers:
+        # Taking the hosts in turn uses up all parts of the fabric at one pace.
+        turn = [rank for rank in np.argsort(self.fabric.local_rank, kind="stable") if self.roots[rank]]
+        roots = np.tile(turn, k)
+        via = packing.pack(self.ways, shares, roots, likely, self._check)[np.argsort(roots, kind="stable")]
+        return packing.flatten(self.ways, via, self.ways.message_seconds(self._message(len(via))), self._check)
+
+    def _refined(self, via: Integers, method: str, refine: bool = True) -> Iterator[Schedule]:
+        """Yield the trees' plan; while links idle, overlap micro-batches with lanes, or cut a lone one finer."""
+        table = order.timetable(self.fabric, self.ways, via, self.collective, self._message(len(via)))
+        lanes, before = 1, math.inf
+        while True:
+            name = f"{method}({len(via)} chunks{f', {lanes} lanes' * (lanes > 1)})"
+            plan = order.to_plan(self.fabric, self.ways, table, lanes, name, self.collective, self.root)
+            if lanes > 1 and plan.thread_blocks > MAX_THREAD_BLOCKS:
+                return
+            better, seconds, link_seconds = self._judge(plan)
+            yield from better
+            hopeless = link_seconds * (1 + _CLOSE) >= self.seconds
+            if not refine or hopeless or (seconds > before * (1 - _GAIN) and lanes != 2):
+                return
+            before = seconds
+            if self.size / len(via) > self.fabric.message_bytes:
+                lanes *= 2
+            elif self._is_affordable(2 * len(via)):
+                via = np.repeat(via, 2, axis=0)
+                table = order.timetable(self.fabric, self.ways, via, self.collective, self._message(len(via)))
+            else:
+                return
