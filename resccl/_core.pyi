@@ -5,6 +5,7 @@ dst, step, chunk, op (0 copy, 1 reduce), rail (-1: the compiler's choice). A top
 rails. A plan crosses as the bytes of a plan file. Wrong arguments are ValueErrors that name the field.
 """
 
+from collections.abc import Sequence
 from typing import Any, TypedDict
 
 import numpy as np
@@ -75,4 +76,5 @@ def verify(
     max_thread_blocks: int = 0,
     max_connections: int = 0,
     work_limit: int = ...,
+    fixed_order: Sequence[int] = ...,
 ) -> None: ...

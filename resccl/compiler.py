@@ -89,12 +89,17 @@ def _blame_line(algorithm: Algorithm, error: ValueError) -> None:
         raise AlgorithmError(str(error), file, line) from error
 
 
-def built_in(name: str, collective: str, topology: Topology | str, root: int = 0) -> Algorithm:
-    """Return a built-in algorithm (`ring`, `hierarchical`, ...). ValueError lists those that make the collective."""
+def built_in(
+    name: str, collective: str, topology: Topology | str, root: int = 0, *, fixed_order: bool = False
+) -> Algorithm:
+    """Return a built-in algorithm (`ring`, `hierarchical`, ...). ValueError lists those that make the collective.
+
+    With `fixed_order`, it is built as under THESEUS_DETERMINISTIC, or refused if it cannot add in that order.
+    """
     where = Topology.parse(topology) if isinstance(topology, str) else topology
     collective = collective_named(collective, PLANNED)
     check_transfers(_estimated_transfers(name, collective, where), f"{collective} by '{name}' over {where}")
-    return Algorithm.from_dict(_core.built_in(name, collective, where.to_dict(), root))
+    return Algorithm.from_dict(_core.built_in(name, collective, where.to_dict() | {"fixed_order": fixed_order}, root))
 
 
 def _estimated_transfers(name: str, collective: str, topology: Topology) -> int:

@@ -25,8 +25,8 @@ class AlgorithmError(ResCCLError, ValueError):
 class VerificationError(ResCCLError, ValueError):
     """A plan that the verifier refuses.
 
-    `kind` is the promise that it breaks: structure, limit, deadlock, rendezvous, race or value. `rank`, `tb`, `step`
-    and `chunk` name the instruction at fault, `place` (buffer, index) the memory; None where it is no matter of one.
+    `kind` is the promise that it breaks: structure, limit, deadlock, rendezvous, race, value or order. `rank`, `tb`,
+    `step` and `chunk` name the instruction at fault, `place` (buffer, index) the memory; None where there is none.
     `interleaving` is an order of (rank, TB, step, micro-batch) that shows it, with connections of `slots` slots
     (0: rendezvous), `micro_batches` micro-batches, in place or not; `reference` is, for a race, the Send whose
     reference is still read when its source is overwritten. csrc/compiler/verify/verify.h says how an interleaving ends

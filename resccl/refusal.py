@@ -12,6 +12,7 @@ _ENDINGS = {
     "rendezvous": "and now nothing can go on",
     "race": "the last two touch the same place, and nothing orders them",
     "value": "and the result is wrong",
+    "order": "and the sum is complete, but in another order",
     "structure": "and the ends of a connection disagree",
 }
 

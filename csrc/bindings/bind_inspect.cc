@@ -94,7 +94,9 @@ py::dict choose_algorithm(int collective, uint64_t bytes, int ranks, int hosts, 
   request.collective = static_cast<Collective>(collective);
   request.bytes = bytes;
   request.topology = {ranks, hosts, ranks % hosts == 0 ? ranks / hosts : 0, rails};
-  const Choice choice = choose(request, take(parse_algo(algo)));
+  Forced forced = take(parse_algo(algo));
+  forced.fixed_order = settings::deterministic();
+  const Choice choice = choose(request, forced);
   py::list candidates;
   for (const Candidate& each : choice.candidates) {
     candidates.append(py::make_tuple(each.algorithm, each.usable, each.score, each.reason));

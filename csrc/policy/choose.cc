@@ -5,6 +5,7 @@
 #include <cstdio>
 #include <string_view>
 
+#include "schedule/fixed_order.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -97,6 +98,22 @@ Work tree_work(const RequestShape& request, const Shape& s) {
   return w;
 }
 
+// In the fixed order, a tree has one fold for each host and each level of groups.
+Work ordered_tree_work(const RequestShape& request, const Shape& s) {
+  const double ways = request.collective == Collective::AllReduce ? 2 : 1;
+  const bool is_star = s.hosts <= kMaxHostsInOneSum;
+  const double levels = is_star ? std::min(s.hosts - 1, 1.0) : std::ceil(s.host_rounds / 4);
+  const double children = is_star ? s.hosts - 1 : levels * (kMaxHostsInAGroup - 1);
+  Work w;
+  w.net_steps = ways * levels;
+  w.shm_steps = s.locals > 1 ? ways : 0;
+  w.messages = ways * (children + s.locals - 1);
+  w.moved = (w.messages + 1) * s.bytes;
+  w.net_bytes = ways * children * s.bytes;
+  w.senders = children;
+  return w;
+}
+
 Work doubling_work(const RequestShape& request, const Shape& s) {
   Work w;
   const bool is_power = std::exp2(s.rounds) == s.n;
@@ -155,7 +172,8 @@ Work hm_work(const RequestShape& request, const Shape& s, double halves) {
 // As hierarchical, with one exchange for each level of groups of 16 hosts, and up to 512 chunks or one for each rank.
 Work multilevel_work(const RequestShape& request, const Shape& s, double halves) {
   Work w = hierarchical_work(request, s, halves);
-  const double chunks = request.collective == Collective::AllReduce ? std::min(2 * s.n, 512.0) : std::max(s.n, 512.0);
+  const bool one_block = request.collective == Collective::AllReduce || request.collective == Collective::Reduce;
+  const double chunks = one_block ? std::min(2 * s.n, 512.0) : std::max(s.n, 512.0);
   w.net_steps = halves * std::ceil(s.host_rounds / 4);
   w.messages = 2 * halves * chunks;
   return w;
@@ -170,12 +188,12 @@ Work one_shot_work(const Shape& s) {
   return w;
 }
 
-Work work_of(std::string_view name, const RequestShape& request) {
+Work work_of(std::string_view name, const RequestShape& request, bool ordered) {
   const Shape s = shape_of(request);
   const double halves = request.collective == Collective::AllReduce ? 2 : 1;
   if (name == "one_shot") return one_shot_work(s);
   if (name == "ring") return ring_work(request, s, halves);
-  if (name == "tree") return tree_work(request, s);
+  if (name == "tree") return ordered ? ordered_tree_work(request, s) : tree_work(request, s);
   if (name == "doubling" || name == "halving") return doubling_work(request, s);
   if (name == "halving_doubling") return halving_doubling_work(s);
   if (name == "hierarchical") return hierarchical_work(request, s, halves);
@@ -242,11 +260,15 @@ bool is_for_multilevel(const RequestShape& request, const Forced& forced) {
 }
 
 std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, const CostConstants& costs) {
+  const bool ordered = forced.fixed_order && is_reducing(request.collective);
   std::vector<Candidate> candidates;
   for (const BuiltIn& entry : built_ins()) {
     if (!entry.makes(request.collective)) continue;
     Candidate candidate{entry.name, true, 0, {}};
-    if (!forced.allows(request.collective, entry.name)) {
+    if (ordered && !keeps_fixed_order(entry, request.collective, request.topology)) {
+      candidate.usable = false;
+      candidate.reason = "does not add in the order of THESEUS_DETERMINISTIC on these hosts";
+    } else if (!forced.allows(request.collective, entry.name)) {
       candidate.usable = false;
       candidate.reason = "ruled out by THESEUS_ALGO";
     } else if (fold_width(entry.name, request) > kMaxFolded) {
@@ -255,7 +277,7 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
     } else if (too_large_to_build(entry.name, request, forced)) {
       candidate.usable = false;
       candidate.reason = "takes too long to build for more than " + std::to_string(kMaxRanksForAllPairs) + " ranks";
-    } else if (entry.name == std::string_view("multilevel") && !is_for_multilevel(request, forced)) {
+    } else if (!ordered && entry.name == std::string_view("multilevel") && !is_for_multilevel(request, forced)) {
       candidate.usable = false;
       candidate.reason =
           "is chosen only for AllReduce, AllGather and ReduceScatter of more than 64 ranks on several hosts";
@@ -263,7 +285,7 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
       candidate.usable = false;
       candidate.reason = "needs the same number of ranks on every host";
     } else {
-      candidate.score = seconds(work_of(entry.name, request), request.topology.hosts > 1, costs);
+      candidate.score = seconds(work_of(entry.name, request, ordered), request.topology.hosts > 1, costs);
       candidate.reason = in_microseconds(candidate.score);
     }
     candidates.push_back(std::move(candidate));
@@ -288,7 +310,8 @@ Choice choose(const RequestShape& request, const Forced& forced, const CostConst
   const Candidate* best = best_of(choice.candidates);
   if (best == nullptr) {
     note = "; THESEUS_ALGO leaves none that can be used here, so it was set aside";
-    choice.candidates = rate(request, Forced{}, costs);
+    choice.candidates = rate(request, {.lists = {}, .fixed_order = forced.fixed_order}, costs);
+    choice.forced_set_aside = true;
     best = best_of(choice.candidates);
   }
   if (best == nullptr) {

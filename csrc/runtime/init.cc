@@ -90,7 +90,11 @@ bool uses_real_nccl(const Team& team) {
   const auto wants = [](const Peer& peer) { return peer.real_nccl; };
   if (summary_of(team.topology).hosts == 1 || !std::all_of(team.peers.begin(), team.peers.end(), wants)) return false;
   static std::once_flag warned;
-  std::call_once(warned, [] {
+  std::call_once(warned, [&team] {
+    if (team.topology.fixed_order) {
+      warn_user(
+          "with THESEUS_DETERMINISTIC, reductions between hosts use TCP; only other operations go to the real NCCL");
+    }
     THESEUS_WARN(
         "communicators of several hosts run on the real NCCL, as RDMA is faster than our TCP; THESEUS_NET=tcp keeps "
         "them "
@@ -99,13 +103,35 @@ bool uses_real_nccl(const Team& team) {
   return true;
 }
 
-// THESEUS_ALGO is equal on all ranks, so only rank 0 warns of a wrong one.
-Forced forced_algorithms(int rank) {
-  const Result<Forced> forced = parse_algo(settings::algo());
-  if (forced.ok()) return *forced;
+void warn_if_order_overrules(Forced forced, const Topology& topology) {
+  std::string overruled;
+  for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce}) {
+    const auto is_set_aside = [&](bool fixed_order) {
+      forced.fixed_order = fixed_order;
+      return choose({collective, 0, summary_of(topology)}, forced).forced_set_aside;
+    };
+    if (is_set_aside(true) && !is_set_aside(false))
+      overruled += (overruled.empty() ? "" : ", ") + std::string(name_of(collective));
+  }
+  if (overruled.empty()) return;
   static std::once_flag warned;
-  if (rank == 0) std::call_once(warned, warn_of_setting, forced.status().message() + "; the policy picks instead");
-  return {};
+  std::call_once(warned, warn_of_setting,
+                 "THESEUS_ALGO=" + settings::algo() + " is ignored for " + overruled +
+                     ": it allows no algorithm that adds in the order of THESEUS_DETERMINISTIC on these hosts; "
+                     "theseus explain lists those that do");
+}
+
+// THESEUS_ALGO is equal on all ranks, so only rank 0 warns of a wrong one.
+Forced forced_algorithms(const Team& team) {
+  const Result<Forced> parsed = parse_algo(settings::algo());
+  static std::once_flag warned;
+  if (!parsed.ok() && team.rank == 0) {
+    std::call_once(warned, warn_of_setting, parsed.status().message() + "; the policy picks instead");
+  }
+  Forced forced = parsed.ok() ? *parsed : Forced{};
+  forced.fixed_order = team.topology.fixed_order;
+  if (forced.fixed_order && team.rank == 0) warn_if_order_overrules(forced, team.topology);
+  return forced;
 }
 
 // "hpds" means the improved rules: the paper's own walk a ring, or the folds of direct, one chunk at a time
@@ -155,7 +181,8 @@ class Bootstrap {
     }
     const std::string must_agree = "THESEUS_ALGO=" + settings::algo() +
                                    ";THESEUS_SCHEDULING=" + settings::scheduling() +
-                                   ";THESEUS_FALLBACK=" + settings::fallback();
+                                   ";THESEUS_FALLBACK=" + settings::fallback() +
+                                   ";THESEUS_DETERMINISTIC=" + (settings::deterministic() ? "1" : "0");
     const Result<RendezvousResult> result =
         rendezvous(unique_id, team_.rank, team_.ranks, encode(*own), deadline_, must_agree);
     if (!result.ok()) return result.status();
@@ -168,9 +195,14 @@ class Bootstrap {
     }
     separate_domains(team_.peers);
     BufferOwners::instance().learn(team_.peers);
-    team_.topology = topology_of(team_.peers);
+    derive_topology();
     team_.uses_real_nccl = uses_real_nccl(team_);
     return {};
+  }
+
+  void derive_topology() {
+    team_.topology = topology_of(team_.peers);
+    team_.topology.fixed_order = settings::deterministic();
   }
 
   // A rank learns its host's other NICs from the first exchange, and only then can listen on them. It does so on a
@@ -187,7 +219,7 @@ class Bootstrap {
       if (!peer.ok()) return peer.status();
       team_.peers[rank] = std::move(*peer);
     }
-    team_.topology = topology_of(team_.peers);
+    derive_topology();
     return {};
   }
 
@@ -227,7 +259,7 @@ class Bootstrap {
   }
 
   Status become_ready() {
-    const Forced forced = forced_algorithms(team_.rank);
+    const Forced forced = forced_algorithms(team_);
     THESEUS_TRY(impl_.context.start());
     const std::shared_ptr<Adaptation>& adaptation = impl_.context.adaptation();
     if (adaptation != nullptr) impl_.plans->use_context(*adaptation);

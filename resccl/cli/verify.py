@@ -22,7 +22,9 @@ def verify(
     slots: Annotated[int, typer.Option("--slots", help="Messages that a connection holds; 0: rendezvous.", min=0)] = 8,
     topology: Annotated[
         str | None,
-        typer.Option("--topology", "-t", help="Topology, if the file holds an algorithm: 2x8.", metavar="HxG[xR]"),
+        typer.Option(
+            "--topology", "-t", help="Topology, for an algorithm or for --deterministic: 2x8.", metavar="HxG[xR]"
+        ),
     ] = None,
     any_count: Annotated[
         bool, typer.Option("--any-count", help="For every count, not only those that divide into equal chunks.")
@@ -30,6 +32,9 @@ def verify(
     equal_bits: Annotated[
         bool, typer.Option("--equal-bits/--any-order", help="All ranks reduce a chunk in one order.")
     ] = True,
+    deterministic: Annotated[
+        bool, typer.Option("--deterministic", help="Sums have the order of THESEUS_DETERMINISTIC on the topology.")
+    ] = False,
     most_blocks: Annotated[int, typer.Option("--max-tbs", help="Thread blocks that a rank may have; 0: any.")] = 0,
     full: Annotated[bool, typer.Option("--full", help="Print the whole interleaving.")] = False,
 ) -> None:
@@ -41,12 +46,18 @@ def verify(
     from resccl.errors import VerificationError
     from resccl.topology import Topology
 
-    loaded = load_plan(file, Topology.parse(topology) if topology else None)
+    where = Topology.parse(topology) if topology else None
+    if deterministic and where is None:
+        raise ValueError("--deterministic needs --topology, since the order depends on which ranks share a host")
+    hosts = where.host_of_rank if deterministic and where is not None else ()
+    loaded = load_plan(file, where)
     for note in loaded.notes:
         say(f"note: {note}")
     plan = loaded.plan
     try:
-        plan.verify(slots=slots, equal_bits=equal_bits, any_count=any_count, max_thread_blocks=most_blocks)
+        plan.verify(
+            slots=slots, equal_bits=equal_bits, any_count=any_count, max_thread_blocks=most_blocks, fixed_order=hosts
+        )
     except VerificationError as refusal:
         from resccl.refusal import lines_of
 
@@ -58,4 +69,5 @@ def verify(
     say(
         f"right: {plan.name}, {plan.collective} over {plan.ranks} ranks, {plan.thread_blocks} TBs, "
         f"with {slots} slots a connection, in place and out of place"
+        + (f", in the order of THESEUS_DETERMINISTIC on {topology}" if hosts else "")
     )

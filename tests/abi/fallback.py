@@ -119,6 +119,21 @@ def case_own_network() -> None:
     ranks_run(body)
 
 
+def case_own_reductions() -> None:
+    """The sums are ours, and the AllGather is the other's."""
+
+    def body(comm: ctypes.c_void_p, rank: int) -> None:
+        for name, more in (("ncclAllReduce", (SUM,)), ("ncclReduceScatter", (SUM,)), ("ncclReduce", (SUM, 1))):
+            out = np.zeros(COUNT, "uint8")
+            nccl.check(getattr(nccl, name)(pointer(ONES), pointer(out), size(COUNT), UINT8, *more, comm, None))
+            assert rank == 0 or (out == RANKS).all()
+        out = np.zeros(COUNT * RANKS, "uint8")
+        nccl.check(nccl.ncclAllGather(pointer(ONES), pointer(out), size(COUNT), UINT8, comm, None))
+        from_the_other(out[:COUNT])
+
+    ranks_run(body)
+
+
 def case_own_operators() -> None:
     """A reduction with an operator of ours stays here: its number means nothing there."""
 

@@ -124,6 +124,17 @@ def test_the_network_is_the_other_ones(run: Runner) -> None:
     assert run("own_network", THESEUS_NET="nccl", **(hosts | {"THESEUS_SHM": "1"})) == []
 
 
+def test_reductions_stay_here_in_deterministic_mode(run: Runner) -> None:
+    """Whether they are named or the whole network is the other's. Other operations still go there."""
+    log = run.folder / "log"
+    mode = {"THESEUS_DETERMINISTIC": "1", "NCCL_DEBUG": "WARN", "NCCL_DEBUG_FILE": str(log)}
+    hosts = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_SHM": "0", "THESEUS_HOST": "network", "THESEUS_NET": "nccl"}
+    assert "ncclAllReduce" not in counted(run("own_network", fallback="", **hosts, **mode))
+    calls = counted(run("own_reductions", fallback="all", **mode))
+    assert calls["ncclAllGather"] == 2 and not [name for name in calls if "Reduce" in name]
+    assert log.read_text().count("THESEUS_FALLBACK is ignored for reductions") == 1
+
+
 @pytest.mark.parametrize("case", ["init_all", "init_in_a_group"])
 def test_one_thread_drives_all_ranks(run: Runner, case: str) -> None:
     """Communicators of one thread wait for each other; their fallbacks end when they do."""

@@ -66,7 +66,8 @@ void bind_verifier(py::module_& module) {
   module.def(
       "verify",
       [](const py::bytes& plan, int slots, bool in_place, bool out_of_place, bool equal_bits, bool scaled_input,
-         bool any_count, int max_thread_blocks, int max_connections, uint64_t work_limit) {
+         bool any_count, int max_thread_blocks, int max_connections, uint64_t work_limit,
+         std::vector<int> fixed_order) {
         VerifyOptions options;
         options.slots = slots;
         options.in_place = in_place;
@@ -77,13 +78,15 @@ void bind_verifier(py::module_& module) {
         options.max_thread_blocks = max_thread_blocks;
         options.max_connections = max_connections;
         options.work_limit = work_limit;
+        options.fixed_order = std::move(fixed_order);
         verify_plan(plan, options);
       },
       py::arg("plan"), py::kw_only(), py::arg("slots") = otherwise.slots, py::arg("in_place") = otherwise.in_place,
       py::arg("out_of_place") = otherwise.out_of_place, py::arg("equal_bits") = otherwise.equal_bits,
       py::arg("scaled_input") = otherwise.scaled_input, py::arg("any_count") = otherwise.any_count,
       py::arg("max_thread_blocks") = otherwise.max_thread_blocks,
-      py::arg("max_connections") = otherwise.max_connections, py::arg("work_limit") = otherwise.work_limit);
+      py::arg("max_connections") = otherwise.max_connections, py::arg("work_limit") = otherwise.work_limit,
+      py::arg("fixed_order") = otherwise.fixed_order);
 }
 
 }  // namespace theseus::resccl

@@ -6,6 +6,8 @@
 #include "base/hash.h"
 #include "compiler/algorithms/healed_arguments.h"
 #include "compiler/algorithms/spread.h"
+#include "schedule/fixed_order.h"
+#include "schedule/places.h"
 
 namespace theseus {
 namespace {
@@ -78,6 +80,7 @@ class Healing {
         locals_(static_cast<int>(rank_at_[0].size())),
         rails_(arguments.rails),
         chunks_(arguments.chunks),
+        fixed_order_(topology.fixed_order),
         shares_(variant.shares) {}
 
   // Of the messages from i to j, `first(i, j)` bring something to be reduced or passed on by j.
@@ -186,6 +189,7 @@ class Healing {
   int32_t reduce(int owner, int lane, int u, int chunk) {
     int32_t ready = 0;
     int64_t earliest = kTicks;
+    const size_t first = transfers_.size();
     for (int host = 0; host < hosts_; ++host) {
       if (host == owner) continue;
       const Slot& slot = pair(host, owner).first[static_cast<size_t>(u)];
@@ -195,6 +199,9 @@ class Healing {
       const int32_t step = step_at(slot.arrival, (owner - host + hosts_) % hosts_);
       add(at(host, lane), at(owner, lane), step, chunk, TransferOp::Reduce, slot.rail);
       ready = std::max(ready, step);
+    }
+    for (size_t i = first; fixed_order_ && i < transfers_.size(); ++i) {
+      if (transfers_[i].dst == at(owner, lane)) transfers_[i].step = ready;
     }
     from_locals(owner, lane, chunk, step_at(earliest - kLead));
     return ready;
@@ -250,6 +257,7 @@ class Healing {
   const int locals_;
   const int rails_;
   const int chunks_;
+  const bool fixed_order_;
   const std::vector<int32_t>& shares_;
   std::vector<PairSlots> pairs_;  // [i * hosts + j]
   Transfers transfers_;
@@ -331,6 +339,10 @@ Result<Algorithm> healed(const std::string& arguments, Collective collective, co
   if (!parsed.ok()) return parsed.status();
   const TopologySummary summary = summary_of(topology);
   THESEUS_TRY(check_cluster(*parsed, summary));
+  if (topology.fixed_order && is_reducing(collective) && summary.hosts > kMaxHostsInOneSum) {
+    return Status::argument("healed: it keeps the order of THESEUS_DETERMINISTIC only for up to " +
+                            std::to_string(kMaxHostsInOneSum) + " hosts; use multilevel");
+  }
   THESEUS_TRY(check_size(*parsed, collective, summary));
   const int root_host = host_of(topology, root);
   const Result<const HealedVariant*> variant = variant_for(*parsed, collective, root_host);

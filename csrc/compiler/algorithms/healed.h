@@ -11,7 +11,8 @@
 // of arrival, the latter in order of departure; so a chunk whose part comes over a slow rail is a late one of its
 // owner, and others do not wait for it. A transfer's step is the time at which it arrives, so both ends of a connection
 // order its messages by that, and each connection has a thread block of its own: contributions to a chunk are added
-// one after the other, in the order of these times, which depends on the arguments alone.
+// one after the other, in the order of these times, which depends on the arguments alone. In the fixed order
+// (schedule/fixed_order.h) they wait in their slots for the last one instead, and one fold adds them in order of hosts.
 #pragma once
 
 #include <string>

@@ -1,7 +1,10 @@
 #include "compiler/algorithms/registry.h"
 
+#include <string_view>
+
 #include "compiler/algorithms/healed.h"
 #include "compiler/algorithms/multilevel/multilevel.h"
+#include "schedule/fixed_order.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -24,7 +27,10 @@ Result<Algorithm> build_ring(Collective collective, const Topology& topology, in
   return ring(collective, topology, root);
 }
 Result<Algorithm> build_tree(Collective collective, const Topology& topology, int root) {
-  return tree(collective, topology, root);
+  if (!topology.fixed_order || !is_reducing(collective)) return tree(collective, topology, root);
+  Result<Algorithm> algorithm = multilevel("chunks=1", collective, topology, root, kAllRanks);
+  if (algorithm.ok()) algorithm->name = "tree(fixed order)";
+  return algorithm;
 }
 Result<Algorithm> build_doubling(Collective collective, const Topology& topology, int) {
   return recursive_doubling(collective, topology);
@@ -44,6 +50,18 @@ std::string names_for(Collective collective) {
     if (entry.makes(collective)) names += (names.empty() ? "" : ", ") + std::string(entry.name);
   }
   return names.empty() ? "none" : names;
+}
+
+Status check_order(const BuiltIn& wanted, Collective collective, const TopologySummary& summary) {
+  if (keeps_fixed_order(wanted, collective, summary)) return {};
+  std::string names;
+  for (const BuiltIn& entry : built_ins()) {
+    if (!entry.makes(collective) || !keeps_fixed_order(entry, collective, summary)) continue;
+    if (!entry.needs_even_hosts || summary.ranks_per_host > 0)
+      names += (names.empty() ? "" : ", ") + std::string(entry.name);
+  }
+  return Status::argument("algorithm '" + std::string(wanted.name) + "' does not add in the order of " +
+                          "THESEUS_DETERMINISTIC on these hosts; these do: " + names);
 }
 
 Status check_place(Collective collective, const Topology& topology, const TopologySummary& summary, int root) {
@@ -79,7 +97,7 @@ std::span<const BuiltIn> built_ins() {
        hierarchical_mesh},
       {"pairwise", "rounds of disjoint pairs", kAllToAll, false, build_pairwise},
       {"multilevel", "direct exchanges in groups of up to 16 hosts, then between groups; balances unequal NICs",
-       kAllReduce | kHalves | bit(Collective::Broadcast) | kAllToAll, false, build_multilevel},
+       kAllReduce | kHalves | kTrees | kAllToAll, false, build_multilevel},
   };
   return table;
 }
@@ -89,6 +107,18 @@ const BuiltIn* find_built_in(const std::string& name) {
     if (name == entry.name) return &entry;
   }
   return nullptr;
+}
+
+bool keeps_fixed_order(const BuiltIn& algorithm, Collective collective, const TopologySummary& shape) {
+  const std::string_view name = algorithm.name;
+  if (!is_reducing(collective) || shape.ranks <= 2 || name == "multilevel" || name == "tree") return true;
+  if (shape.hosts > kMaxHostsInOneSum) return false;
+  // These fold all ranks at once.
+  if (name == "one_shot" || name == "direct") return shape.hosts == 1 || shape.hosts == shape.ranks;
+  // Its Reduce adds the root last.
+  if (name == "hierarchical") return collective != Collective::Reduce;
+  // A ring begins at another host for each chunk, which makes no difference only for two.
+  return name == "hm" && shape.hosts <= 2;
 }
 
 Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root, int rank) {
@@ -105,6 +135,7 @@ Result<Algorithm> build(const std::string& name, Collective collective, const To
     return Status::argument("algorithm '" + name + "' is not made for " + name_of(collective) + choice);
   }
   THESEUS_TRY(check_place(collective, topology, summary, root));
+  if (topology.fixed_order) THESEUS_TRY(check_order(*entry, collective, summary));
   if (is_multilevel) {
     if (rank < kAllRanks || rank >= summary.ranks) return Status::argument("there is no rank " + std::to_string(rank));
     return multilevel(name.substr(std::min(name.size(), sizeof "multilevel")), collective, topology, root, rank);

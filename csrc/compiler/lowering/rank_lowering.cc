@@ -10,7 +10,7 @@ namespace theseus {
 RankLowering::RankLowering(const ChunkedTransfers& grouped, int rank)
     : grouped_(grouped), rank_(rank), lowest_(static_cast<size_t>(grouped.space.ranks), -1) {
   plan_.rank = rank;
-  if (grouped.separable) std::iota(lowest_.begin(), lowest_.end(), 0);  // and so it stays
+  if (grouped.separable) std::iota(lowest_.begin(), lowest_.end(), 0);  // only this rank's changes
 }
 
 Result<RankPlan> RankLowering::run() {
@@ -55,7 +55,11 @@ void RankLowering::find_connections() {
 
 Status RankLowering::lower_chunk(int chunk) {
   const ChunkSpace& space = grouped_.space;
-  if (!grouped_.separable) set_holders(chunk);
+  if (grouped_.separable) {
+    lowest(rank_) = rank_;
+  } else {
+    set_holders(chunk);
+  }
   place_ = space.input(rank_, chunk);
   user_.clear();
   scratch_.clear();
@@ -97,7 +101,7 @@ Status RankLowering::lower_step(const Transfer* begin, const Transfer* end) {
     if (t->dst == rank_) arrivals_.push_back(t);
   }
   if (!arrivals_.empty()) add_arrivals(begin->chunk, begin->step);
-  if (!grouped_.separable) advance_holders(begin, end);
+  grouped_.separable ? advance_own() : advance_holders(begin, end);
   return {};
 }
 
@@ -149,12 +153,12 @@ void RankLowering::add_arrivals(int chunk, int step) {
   if (arrivals_.size() == 1) {
     instruction.opcode = has_local ? Opcode::RecvReduceCopy : Opcode::Recv;
     instruction.recv = incoming(*arrivals_[0]);
-    instruction.recv_is_left = has_local && lowest(arrivals_[0]->src) < lowest(rank_);
+    instruction.recv_is_left = has_local && lowest_in(*arrivals_[0]) < lowest(rank_);
   } else {
     instruction.opcode = Opcode::Fold;
     std::vector<std::pair<int32_t, int16_t>> operands;
     if (has_local) operands.emplace_back(lowest(rank_), kLocalOperand);
-    for (const Transfer* t : arrivals_) operands.emplace_back(lowest(t->src), incoming(*t));
+    for (const Transfer* t : arrivals_) operands.emplace_back(lowest_in(*t), incoming(*t));
     std::sort(operands.begin(), operands.end());
     for (const auto& [contributor, operand] : operands) instruction.fold.push_back(operand);
   }
@@ -214,6 +218,12 @@ void RankLowering::advance_holders(const Transfer* begin, const Transfer* end) {
     int32_t& held = lowest(receiver);
     const bool is_reduce = (t++)->op == TransferOp::Reduce;
     held = is_reduce && held >= 0 ? std::min(held, contributor) : contributor;
+  }
+}
+
+void RankLowering::advance_own() {
+  for (const Transfer* t : arrivals_) {
+    if (t->lowest >= 0) lowest(rank_) = t->op == TransferOp::Copy ? t->lowest : std::min(lowest(rank_), t->lowest);
   }
 }
 

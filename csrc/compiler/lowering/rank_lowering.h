@@ -56,6 +56,8 @@ class RankLowering {
   // The current version is about to be replaced, or is final: fuses its way in with its only way out, if it may.
   void close_version(bool is_final);
   void advance_holders(const Transfer* begin, const Transfer* end);
+  // The same for a separable algorithm, from what the arrivals state.
+  void advance_own();
 
   int32_t add(Draft draft);
   void read(Cell& cell, int32_t draft);
@@ -72,6 +74,7 @@ class RankLowering {
   size_t slot(bool is_outgoing, int peer, int rail) const;
   // The lowest rank whose contribution `rank`'s version of the chunk at hand holds; -1 where it holds none.
   int32_t& lowest(int rank) { return lowest_[static_cast<size_t>(rank)]; }
+  int32_t lowest_in(const Transfer& t) { return grouped_.separable && t.lowest >= 0 ? t.lowest : lowest(t.src); }
 
   const ChunkedTransfers& grouped_;
   const int rank_;

@@ -1,12 +1,19 @@
 #include "compiler/verify/values.h"
 
 #include <algorithm>
+#include <numeric>
+
+#include "schedule/fixed_order.h"
+#include "schedule/topology.h"
 
 namespace theseus {
 
-Trees::Trees(int ranks) : ranks_(ranks), table_(1024, kNothing), seen_in_(static_cast<size_t>(ranks), 0) {}
+Trees::Trees(int ranks, bool commutative)
+    : ranks_(ranks), commutative_(commutative), table_(1024, kNothing), seen_in_(static_cast<size_t>(ranks), 0) {}
 
 namespace {
+
+constexpr size_t kLongestOrderText = 160;
 
 size_t mixed(int32_t left, int32_t right) {
   uint64_t x =
@@ -18,6 +25,7 @@ size_t mixed(int32_t left, int32_t right) {
 }  // namespace
 
 int32_t Trees::combine(int32_t left, int32_t right, Event event, int32_t chunk) {
+  if (commutative_ && right != kNothing && right < left) std::swap(left, right);
   const size_t mask = table_.size() - 1;
   size_t at = mixed(left, right) & mask;
   for (; table_[at] != kNothing; at = (at + 1) & mask) {
@@ -95,6 +103,54 @@ int32_t Trees::smallest_with_both(int32_t tree, int rank) const {
   }
 }
 
+int32_t Trees::add_fixed_order(const std::vector<int>& host_of_rank) {
+  const auto add = [this](int32_t sum, int32_t next) { return sum == kNothing ? next : combine(sum, next, -1, -1); };
+  const auto hosts = ranks_by_host({host_of_rank});
+  std::vector<int32_t> sums;  // by group
+  for (const HostGroup& group : group_hosts(static_cast<int>(hosts.size()), kMaxHostsInOneSum)) {
+    int32_t sum = kNothing;
+    for (const int child : group.children) sum = add(sum, sums[static_cast<size_t>(child)]);
+    if (group.level < 0) {
+      for (const int rank : hosts[static_cast<size_t>(group.first)]) sum = add(sum, leaf(rank));
+    }
+    sums.push_back(sum);
+  }
+  return sums.back();
+}
+
+// The parts of the fixed order have the lowest numbers, since they were made first.
+int32_t Trees::first_departure(int32_t tree, int32_t fixed) const {
+  while (std::max(node(tree).left, node(tree).right) > fixed) {
+    tree = node(tree).left > fixed ? node(tree).left : node(tree).right;
+  }
+  return tree;
+}
+
+std::string Trees::text_of(int32_t tree) const {
+  std::vector<int32_t> lowest(static_cast<size_t>(std::max(tree, ranks_)) + 1);  // leaf, by tree
+  std::iota(lowest.begin(), lowest.end(), 0);
+  for (int32_t t = ranks_ + 1; t <= tree; ++t) lowest[t] = std::min(lowest[node(t).left], lowest[node(t).right]);
+  std::string text;
+  append_text(tree, lowest, text);
+  return text.size() > kLongestOrderText ? text.substr(0, kLongestOrderText) + "..." : text;
+}
+
+// Of two operands, the one with the lowest rank is written first.
+void Trees::append_text(int32_t tree, const std::vector<int32_t>& lowest, std::string& text) const {
+  std::vector<int32_t> addends;  // from the last to the second
+  while (!is_leaf(tree)) {
+    const auto [left, right] = node(tree);
+    addends.push_back(lowest[left] < lowest[right] ? right : left);
+    tree = lowest[left] < lowest[right] ? left : right;
+  }
+  text += std::to_string(tree - 1);
+  for (auto addend = addends.rbegin(); addend != addends.rend() && text.size() <= kLongestOrderText; ++addend) {
+    text += is_leaf(*addend) ? "+" : "+(";
+    append_text(*addend, lowest, text);
+    if (!is_leaf(*addend)) text += ")";
+  }
+}
+
 SymbolicMemory::SymbolicMemory(const PlanGraph& graph, const VerifyOptions& options, bool in_place, int slots)
     : graph_(graph),
       options_(options),
@@ -102,7 +158,8 @@ SymbolicMemory::SymbolicMemory(const PlanGraph& graph, const VerifyOptions& opti
       scaled_(options.scaled_input && is_reducing(graph.plan().collective)),
       reducing_(is_reducing(graph.plan().collective)),
       cells_(graph.plan()),
-      trees_(graph.plan().ranks),
+      trees_(graph.plan().ranks, !options.fixed_order.empty()),
+      fixed_order_(options.fixed_order.empty() ? Trees::kNothing : trees_.add_fixed_order(options.fixed_order)),
       memory_(static_cast<size_t>(cells_.total())),
       first_message_{0},
       sent_(graph.links().size(), 0),
@@ -256,6 +313,7 @@ std::optional<Refusal> SymbolicMemory::check_output(const Run& run, int rank, in
   if (const Trees::Finding finding = trees_.examine(value.tree); finding.flaw != Trees::Flaw::None) {
     return flawed(run, rank, index, finding);
   }
+  if (fixed_order_ != Trees::kNothing && value.tree != fixed_order_) return misordered(chunk, value.tree);
   int32_t& known = final_tree_[static_cast<size_t>(chunk)];
   if (known == Trees::kNothing) known = value.tree;
   if (!options_.equal_bits || known == value.tree) return {};
@@ -285,6 +343,24 @@ Refusal SymbolicMemory::flawed(const Run& run, int rank, int32_t index, const Tr
   Refusal refusal = graph_.refuse(FaultKind::Value, program, step, i.dst.buffer != Buffer::None ? i.dst : i.src,
                                   who() + graph_.describe(program, step) + what);
   refusal.chunk = trees_.chunk_of(finding.tree);
+  return refusal;
+}
+
+// Names an instruction that makes a sum which the fixed order does not have.
+Refusal SymbolicMemory::misordered(int32_t chunk, int32_t tree) const {
+  const int32_t departure = trees_.first_departure(tree, fixed_order_);
+  const Event event = trees_.event_of(departure);
+  const int32_t program = graph_.program_of(event);
+  const int32_t step = event - graph_.program(program).event;
+  const Instruction& i = graph_.instruction(program, step);
+  const int32_t made_for = trees_.chunk_of(departure);
+  Refusal refusal =
+      graph_.refuse(FaultKind::Order, program, step, i.dst.buffer != Buffer::None ? i.dst : i.src,
+                    who() + "chunk " + std::to_string(chunk) + " adds the ranks in the order " + trees_.text_of(tree) +
+                        ", but THESEUS_DETERMINISTIC needs " + trees_.text_of(fixed_order_) + "; the sum " +
+                        trees_.text_of(departure) + (made_for == chunk ? "" : " of chunk " + std::to_string(made_for)) +
+                        " is made by " + graph_.describe(program, step));
+  refusal.chunk = chunk;
   return refusal;
 }
 

@@ -19,7 +19,8 @@ class Trees {
  public:
   static constexpr int32_t kNothing = 0;
 
-  explicit Trees(int ranks);
+  // `commutative`: a + b and b + a are one tree.
+  Trees(int ranks, bool commutative);
   int32_t leaf(int rank) const { return rank + 1; }
   // `event` and `chunk` record where the tree was first made.
   int32_t combine(int32_t left, int32_t right, Event event, int32_t chunk);
@@ -36,6 +37,12 @@ class Trees {
   };
   // Whether each rank is a leaf exactly once. Asked again for the same tree, it answers at once.
   Finding examine(int32_t tree);
+  // Makes the tree of the fixed order. It must come before all others.
+  int32_t add_fixed_order(const std::vector<int>& host_of_rank);
+  // A smallest part of `tree` that is no part of the fixed order, which is the tree `fixed`.
+  int32_t first_departure(int32_t tree, int32_t fixed) const;
+  // "0+1+(2+3)", added from left to right; a long one is cut off.
+  std::string text_of(int32_t tree) const;
   // Where an inner tree was first made.
   Event event_of(int32_t tree) const { return made_[static_cast<size_t>(tree - ranks_ - 1)].event; }
   int32_t chunk_of(int32_t tree) const { return made_[static_cast<size_t>(tree - ranks_ - 1)].chunk; }
@@ -52,8 +59,10 @@ class Trees {
   const Node& node(int32_t tree) const { return nodes_[static_cast<size_t>(tree - ranks_ - 1)]; }
   void grow();
   int32_t smallest_with_both(int32_t tree, int rank) const;
+  void append_text(int32_t tree, const std::vector<int32_t>& lowest, std::string& text) const;
 
   const int32_t ranks_;
+  const bool commutative_;
   std::vector<Node> nodes_;
   std::vector<Made> made_;
   std::vector<int32_t> table_;  // open addressing: trees, or kNothing
@@ -104,6 +113,7 @@ class SymbolicMemory {
   void refuse(const Here& here, Place place, const std::string& why, FaultKind kind = FaultKind::Value);
   std::optional<Refusal> check_output(const Run& run, int rank, int32_t index);
   Refusal flawed(const Run& run, int rank, int32_t index, const Trees::Finding& finding) const;
+  Refusal misordered(int32_t chunk, int32_t tree) const;
   Refusal wrong(const Run& run, int rank, int32_t index, const std::string& why) const;
   std::string who() const { return in_place_ ? "in place: " : ""; }
 
@@ -114,6 +124,7 @@ class SymbolicMemory {
   const bool reducing_;
   Cells cells_;
   Trees trees_;
+  const int32_t fixed_order_;  // the tree that every result must be; kNothing: any
   std::vector<Value> memory_;
   // Messages under way: a ring a link, [first_message_[l], first_message_[l + 1]).
   std::vector<int64_t> first_message_;

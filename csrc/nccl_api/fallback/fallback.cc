@@ -25,6 +25,10 @@ constexpr Collective kForwardable[] = {Collective::AllReduce, Collective::AllGat
                                        Collective::Broadcast, Collective::Reduce,    Collective::AllToAll,
                                        Collective::Gather,    Collective::Scatter,   Collective::SendRecv};
 
+constexpr uint32_t kReductions = 1U << static_cast<int>(Collective::AllReduce) |
+                                 1U << static_cast<int>(Collective::ReduceScatter) |
+                                 1U << static_cast<int>(Collective::Reduce);
+
 std::string lower(std::string text) {
   std::transform(text.begin(), text.end(), text.begin(), [](unsigned char each) { return std::tolower(each); });
   return text;
@@ -130,13 +134,18 @@ void read_fallback() {
   static std::string known;  // warns once, not at each communicator
   const std::lock_guard lock(mutex);
   const std::string text = settings::fallback();
-  if (text == known) return;
+  const uint32_t kept = settings::deterministic() ? kReductions : 0;
+  if (kept_operations.exchange(kept, std::memory_order_relaxed) == kept && text == known) return;
   known = text;
   uint32_t operations = 0;
   std::istringstream words(text);
   for (std::string word; std::getline(words, word, ',');)
     if (!word.empty()) operations |= operations_of(word);
-  fallback_operations.store(operations, std::memory_order_relaxed);
+  if ((operations & kept) != 0) {
+    warn_of_setting(
+        "THESEUS_FALLBACK is ignored for reductions: the real NCCL does not add in the order of THESEUS_DETERMINISTIC");
+  }
+  fallback_operations.store(operations & ~kept, std::memory_order_relaxed);
 }
 
 ncclResult_t submit_fallback(Communicator* communicator, FallbackCall call) {

@@ -20,6 +20,8 @@ namespace theseus::nccl_api {
 
 // A set of Collective, as bits; read from the setting whenever a communicator is handed out.
 inline std::atomic<uint32_t> fallback_operations{0};
+// Those that never fall back. With THESEUS_DETERMINISTIC these are the reductions: NCCL adds in an order of its own.
+inline std::atomic<uint32_t> kept_operations{0};
 void read_fallback();
 
 inline bool falls_back(Collective collective) {
@@ -29,7 +31,8 @@ inline bool falls_back(Collective collective) {
 // SendRecv on a non-blocking one: there is no point at which all its ranks could create the fallback communicator.
 inline bool falls_back(const Communicator& communicator, Collective collective) {
   return falls_back(collective) ||
-         (communicator.forwards() && (collective != Collective::SendRecv || communicator.blocking()));
+         (communicator.forwards() && (collective != Collective::SendRecv || communicator.blocking()) &&
+          (kept_operations.load(std::memory_order_relaxed) >> static_cast<int>(collective) & 1) == 0);
 }
 
 // The arguments of one call; null or 0 for parameters that its function does not have.

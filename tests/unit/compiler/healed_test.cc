@@ -126,6 +126,31 @@ TEST(Healed, HostsMayBeInterleaved) {
   }
 }
 
+TEST(Healed, AddsInTheFixedOrderWhereTheTopologyAsksForIt) {
+  std::mt19937_64 random(9);
+  int in_another_order = 0;
+  for (int round = 0; round < 40; ++round) {
+    const Shape shape{round == 0 ? 32 : 2 + static_cast<int>(random() % 5), 1 + static_cast<int>(random() % 3),
+                      1 + static_cast<int>(random() % 3), 1 + static_cast<int>(random() % 13)};
+    Topology topology = uniform_hosts(shape.hosts, shape.locals, shape.rails);
+    std::shuffle(topology.host_of_rank.begin(), topology.host_of_rank.end(), random);
+    const Collective collective = round % 2 == 0 ? Collective::AllReduce : Collective::ReduceScatter;
+    const std::string name = "healed:" + random_arguments(shape, collective, random);
+    VerifyOptions options;
+    options.slots = 1;
+    options.fixed_order = topology.host_of_rank;
+    in_another_order += verify(whole_plan(*build(name, collective, topology), topology), options).ok() ? 0 : 1;
+    topology.fixed_order = true;
+    const Status status = verify(whole_plan(*build(name, collective, topology), topology), options);
+    ASSERT_TRUE(status.ok()) << name << ": " << status.message();
+  }
+  EXPECT_GT(in_another_order, 20);
+  Topology large = uniform_hosts(33, 1, 1);
+  large.fixed_order = true;
+  const std::string name = "healed:" + random_arguments({33, 1, 1, 4}, Collective::AllReduce, random);
+  EXPECT_NE(build(name, Collective::AllReduce, large).status().message().find("up to 32 hosts"), std::string::npos);
+}
+
 // Messages by (host, host, rail).
 std::map<std::tuple<int, int, int>, int> loads_of(const Algorithm& algorithm, const Topology& topology) {
   std::map<std::tuple<int, int, int>, int> loads;

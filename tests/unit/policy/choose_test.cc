@@ -20,6 +20,27 @@ TEST(Choose, TwoRanksOfOneHostAlwaysExchange) {
   }
 }
 
+TEST(Choose, InTheFixedOrderOffersOnlyWhatCanBeBuiltSo) {
+  for (Topology topology : {single_host(5), single_host(70), uniform_hosts(3, 1, 2), uniform_hosts(3, 2, 2),
+                            Topology{{0, 1, 1}}, uniform_hosts(40, 1, 1), uniform_hosts(256, 8, 1)}) {
+    topology.fixed_order = true;
+    for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce}) {
+      for (const std::string algo : {"", "ring"}) {
+        Forced forced = *parse_algo(algo);
+        forced.fixed_order = true;
+        const Choice choice = choose({collective, kMiB, summary_of(topology)}, forced);
+        EXPECT_NE(choice.algorithm, "");
+        EXPECT_EQ(choice.forced_set_aside, algo == "ring");
+        for (const Candidate& each : choice.candidates) {
+          EXPECT_TRUE(!each.usable || build(each.algorithm, collective, topology, 0, 0).ok()) << each.algorithm;
+        }
+      }
+    }
+  }
+  const Forced ring{parse_algo("ring")->lists, true};
+  EXPECT_EQ(choose({Collective::AllGather, kMiB, summary_of(single_host(4))}, ring).algorithm, "ring");
+}
+
 TEST(Choose, OneHostGoesFromOneShotToDirect) {
   for (const int ranks : {4, 8}) {
     EXPECT_EQ(chosen(Collective::AllReduce, 8, single_host(ranks)), "one_shot");

@@ -93,6 +93,16 @@ def test_compile_verify_and_show_what_it_wrote(source: str, transfers: int, resc
     assert "Thread blocks of rank 0" in resccl("show out.plan -t 2x2 --most 5")
 
 
+def test_verify_proves_the_order_of_additions_for_a_topology(resccl: Resccl, folder: Path) -> None:
+    """The same plan has the order of two hosts, and not that of one."""
+    resccl("compile hierarchical -c AllReduce -t 2x2 -o out.plan")
+    assert "in the order of THESEUS_DETERMINISTIC on 2x2" in resccl("verify out.plan --deterministic -t 2x2")
+    said = " ".join(resccl("verify out.plan --deterministic -t 1x4", 1).split())
+    assert "chunk 0 adds the ranks in the order 0+1+(2+3), but THESEUS_DETERMINISTIC needs 0+1+2+3" in said
+    assert "needs --topology" in resccl("verify out.plan --deterministic", 2)
+    assert "the plan has 4 ranks, the placement 6" in resccl("verify out.plan --deterministic -t 2x3", 2)
+
+
 @pytest.mark.parametrize(
     ("line", "said"),
     [

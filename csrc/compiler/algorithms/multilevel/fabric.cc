@@ -19,6 +19,8 @@ constexpr double kTieBreak = 1.0 / 64;
 // The connections of a NIC get equal parts of it, so they end together only if they carry equal loads. This weight
 // spreads each pair of hosts over all lanes.
 constexpr double kPairWeight = 0.5;
+// In messages: what it is worth that a sum need not move to another rank of the host.
+constexpr double kPreference = 0.5;
 
 std::vector<NicId> nics_of(const Topology& topology, int rank) {
   std::vector<NicId> nics;
@@ -121,7 +123,8 @@ float* Fabric::pair_costs(int from, int to) {
 
 // List scheduling. A lane's backlog acts as its price, so that traffic between healthy hosts
 // moves to the lanes that a host with a slow NIC cannot use.
-int Fabric::route(int from, int to, bool reduced) {
+template <class IsOpen>
+int Fabric::book(int from, int to, bool reduced, IsOpen is_open) {
   ++messages_;
   float* const pair = pair_costs(from, to);
   if (takes_turns(from, to)) return (static_cast<int>(pair[0]++) + from + to) % own_lanes_;
@@ -129,13 +132,14 @@ int Fabric::route(int from, int to, bool reduced) {
   Lane* const target = &lane_[static_cast<size_t>(to) * lanes_];
   const size_t kind = reduced ? 1 : 0;
   const auto cost_of = [&](int lane) { return std::max(source[lane].cost, target[lane].cost); };
-  int best = 0;
+  int best = -1;
   double soonest = std::numeric_limits<double>::infinity();
   const int lanes = hosts_[from].loss + hosts_[to].loss > 0 ? lanes_ : own_lanes_;
   for (int lane = 0; lane < lanes; ++lane) {
+    if (!is_open(lane)) continue;
     const double out = source[lane].out[kind] + source[lane].cost, in = target[lane].in[kind] + target[lane].cost;
     const double end = std::max(out, in) + kTieBreak * (out + in) + kPairWeight * (pair[lane] + cost_of(lane));
-    if (end < soonest) {
+    if (best < 0 || end < soonest) {
       soonest = end;
       best = lane;
     }
@@ -143,6 +147,38 @@ int Fabric::route(int from, int to, bool reduced) {
   source[best].out[kind] += source[best].cost;
   target[best].in[kind] += target[best].cost;
   pair[best] += static_cast<float>(cost_of(best));
+  return best;
+}
+
+int Fabric::route(int from, int to, bool reduced) {
+  return book(from, to, reduced, [](int) { return true; });
+}
+
+int Fabric::route(int from, int to, bool reduced, const std::vector<bool>& open) {
+  return book(from, to, reduced, [&](int lane) { return open[lane]; });
+}
+
+// A sender with a slow NIC does not count, since it may take another lane.
+int Fabric::lane_for_all(std::span<const int> senders, int host, int preferred) const {
+  const auto count = static_cast<double>(senders.size());
+  int best = 0;
+  double soonest = std::numeric_limits<double>::infinity();
+  for (int lane = 0; lane < (has_slow_nic(host) ? lanes_ : own_lanes_); ++lane) {
+    const Lane& target = lane_[static_cast<size_t>(host) * lanes_ + lane];
+    const double in = target.in[1] + count * target.cost;
+    double latest = in, mean_out = 0;
+    for (const int sender : senders) {
+      if (has_slow_nic(sender)) continue;
+      const Lane& source = lane_[static_cast<size_t>(sender) * lanes_ + lane];
+      latest = std::max(latest, source.out[1] + source.cost);
+      mean_out += (source.out[1] + source.cost) / count;
+    }
+    const double end = latest + kTieBreak * (in + mean_out) - (gateway(host, lane) == preferred ? kPreference : 0);
+    if (end < soonest) {
+      soonest = end;
+      best = lane;
+    }
+  }
   return best;
 }
 

@@ -12,6 +12,7 @@
 #include <array>
 #include <cstdint>
 #include <map>
+#include <span>
 #include <vector>
 
 #include "schedule/topology.h"
@@ -25,6 +26,8 @@ class Fabric {
 
   int hosts() const { return static_cast<int>(hosts_.size()); }
   int lanes() const { return own_lanes_; }
+  int lanes_with_backups() const { return lanes_; }
+  bool has_slow_nic(int host) const { return hosts_[host].loss > 0; }
   const std::vector<int>& ranks_of(int host) const { return hosts_[host].ranks; }
   int host_of(int rank) const { return host_of_[rank]; }
   // The speed of a host's lanes that are worth using, in healthy NICs.
@@ -44,7 +47,12 @@ class Fabric {
   // Books one message and returns its lane. Messages that are `reduced` on arrival come early in a plan and the others
   // late, so each kind is balanced by itself.
   int route(int from, int to, bool reduced);
-  // The same for a message whose lane the caller does not need, as it is between two other hosts.
+  // The same, among the lanes whose element of `open` is true. At least one must be.
+  int route(int from, int to, bool reduced, const std::vector<bool>& open);
+  // The best lane for a message from each of `senders` to `host`, all reduced by its gateway. A lane of the rank
+  // `preferred` wins a tie. Nothing is booked.
+  int lane_for_all(std::span<const int> senders, int host, int preferred) const;
+  // Books a message whose lane the caller does not need, as it is between two other hosts.
   void count(int from, int to, bool reduced) {
     takes_turns(from, to) ? (void)++messages_ : (void)route(from, to, reduced);
   }
@@ -70,6 +78,8 @@ class Fabric {
   };
   bool takes_turns(int from, int to) const { return in_turns_ && hosts_[from].even && hosts_[to].even; }
   const std::vector<int>& group_of(const Host& host, int lane) const;
+  template <class IsOpen>
+  int book(int from, int to, bool reduced, IsOpen is_open);
   float* pair_costs(int from, int to);
   void choose_nics(Host& host, const Topology& topology, const std::map<NicId, int>& slow) const;
   void add_lanes(Host& host, double worst_loss, const std::map<NicId, int>& slow);

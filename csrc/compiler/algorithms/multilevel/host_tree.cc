@@ -2,54 +2,28 @@
 
 #include <algorithm>
 #include <array>
-#include <cstdint>
 
 namespace theseus {
-namespace {
 
-// The smallest fan-out with which `levels` levels hold `hosts`.
-int fan_out_for(int hosts, int levels) {
-  for (int fan_out = 1;; ++fan_out) {
-    int64_t reach = 1;
-    for (int level = 0; level < levels; ++level) reach *= fan_out;
-    if (reach >= hosts) return fan_out;
-  }
-}
-
-}  // namespace
-
-HostTree::HostTree(const Fabric& fabric, std::vector<int> hosts, Load load)
+HostTree::HostTree(const Fabric& fabric, std::vector<int> hosts, Load load, int one_group, int spared)
     : fabric_(fabric),
       hosts_(std::move(hosts)),
+      nodes_(group_hosts(static_cast<int>(hosts_.size()), one_group)),
       share_(hosts_.size()),
       credit_(hosts_.size()),
       upper_roles_(hosts_.size()) {
-  const auto count = static_cast<int>(hosts_.size());
-  while (fan_out_for(count, levels_) > kMaxFanOut) ++levels_;
-  add_node(0, count, levels_ - 1);
   for (const Node& node : nodes_) {
-    if (node.level == 0) set_shares(node, load);
+    if (node.level == 0) set_shares(node, load, spared);
   }
-}
-
-// The smallest groups are as large as they can be: there a slow host can pass most of its work to the others.
-int HostTree::add_node(int first, int last, int level) {
-  Node node{first, last, level, {}};
-  const int count = last - first;
-  const int parts = level <= 0 ? count : fan_out_for((count + kMaxFanOut - 1) / kMaxFanOut, level);
-  for (int part = 0; level >= 0 && part < parts; ++part) {
-    node.children.push_back(add_node(first + count * part / parts, first + count * (part + 1) / parts, level - 1));
-  }
-  nodes_.push_back(std::move(node));
-  return static_cast<int>(nodes_.size()) - 1;
 }
 
 // In an AllReduce a host with the share w moves 1 + slope * w times the data each way. The shares are those with which
 // all hosts of the group end at the same time T, as far as a share of 0 allows: w = (T * capacity - 1) / slope.
-void HostTree::set_shares(const Node& group, Load load) {
+void HostTree::set_shares(const Node& group, Load load, int spared) {
   const int count = group.last - group.first;
-  const double slope = levels_ == 1 ? count - 2 : count;
+  const double slope = levels() == 1 ? count - 2 : count;
   const auto share_at = [&](double time, int index) {
+    if (index == spared && count > 1) return 0.0;
     const double capacity = fabric_.capacity(hosts_[index]);
     if (load == Load::OneWay) return capacity;
     return slope <= 0 ? 1 : std::max(0.0, (time * capacity - 1) / slope);
@@ -84,7 +58,7 @@ int HostTree::pick_by_share(const Node& group) {
 
 // Returns the index of the node's leader.
 int HostTree::balance(const Node& node) {
-  std::array<int, kMaxFanOut> leaders{};
+  std::array<int, kMaxHostsInOneSum> leaders{};
   const auto count = static_cast<int>(node.children.size());
   for (int child = 0; child < count; ++child) {
     leaders[child] = node.level == 0 ? node.first + child : balance(nodes_[node.children[child]]);
@@ -101,7 +75,7 @@ int HostTree::balance(const Node& node) {
 }
 
 void HostTree::rooted_at(int index, int turn) {
-  std::vector<int> digits(levels_);  // by level: the child that holds the root
+  std::vector<int> digits(levels());  // by level: the child that holds the root
   for (const Node* node = &nodes_.back(); node->level >= 0;) {
     int child = 0;
     while (nodes_[node->children[child]].last <= index) ++child;
@@ -115,7 +89,7 @@ void HostTree::rooted_at(int index, int turn) {
 // Each group is led by the host at the root's position, so the root has the same few peers for all its chunks. In a
 // group that is too small for that, the hosts take turns.
 int HostTree::mirror(const Node& node, const std::vector<int>& digits, int turn) {
-  std::array<int, kMaxFanOut> leaders{};
+  std::array<int, kMaxHostsInOneSum> leaders{};
   const auto count = static_cast<int>(node.children.size());
   for (int child = 0; child < count; ++child) {
     leaders[child] = node.level == 0 ? node.first + child : mirror(nodes_[node.children[child]], digits, turn);

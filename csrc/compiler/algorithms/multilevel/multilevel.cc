@@ -6,6 +6,7 @@
 #include "base/hash.h"
 #include "compiler/algorithms/multilevel/arguments.h"
 #include "compiler/algorithms/multilevel/host_tree.h"
+#include "schedule/places.h"
 
 namespace theseus {
 namespace {
@@ -26,6 +27,9 @@ constexpr int kLeadTicks = kPlanTicks / 8;  // a host prepares a message this lo
 // The steps of one tick. Arrivals from other hosts have one each: in a common step one thread block would fold them,
 // and wait for the slowest. All are even, since lower() fuses transfers of consecutive steps.
 constexpr int kToHubStep = 2 * HostTree::kMaxFanOut;  // and the next three, as a fold has at most 64 operands
+// A sum in the fixed order is one fold. Its operands may first reach a relay, and it may then move inside its host.
+constexpr int kToRelayStep = 0, kFoldStep = 2, kMoveStep = 4;
+constexpr int kOperandsOfAStep = 63;  // and the sum so far
 constexpr int kToLocalsStep = kToHubStep + 8;
 constexpr int kStepsOfATick = kToLocalsStep + 2;
 
@@ -34,27 +38,52 @@ int tick_of(int64_t index, int64_t count) { return static_cast<int>(index * kPla
 
 class MultilevelBuilder {
  public:
-  MultilevelBuilder(Fabric& fabric, int ranks, int rank)
+  MultilevelBuilder(Fabric& fabric, int ranks, int rank, bool ordered)
       : fabric_(fabric),
+        ordered_(ordered),
         ranks_(ranks),
         rank_(rank),
         own_host_(rank == kAllRanks ? -1 : fabric.host_of(rank)),
-        ready_(ranks) {}
+        ready_(ranks),
+        sums_(fabric.hosts()),
+        open_(fabric.lanes_with_backups()) {}
 
   void all_reduce(int chunks) {
-    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::BothWays);
+    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::BothWays, one_group());
     std::vector<size_t> led(fabric_.hosts());
     for (int chunk = 0; chunk < chunks; ++chunk) {
       const int host = tree.next();
       const int root = fabric_.ranks_of(host)[led[host]++ % fabric_.ranks_of(host).size()];
-      const int complete = reduce(tree, chunk, root, tick_of(chunk, chunks));
-      distribute(tree, chunk, root, complete);
+      const int tick = tick_of(chunk, chunks);
+      const Sum sum = ordered_ ? reduce_in_order(tree, chunk, root, tick) : reduce(tree, chunk, root, tick);
+      distribute(tree, chunk, sum.holder, sum.tick);
+    }
+  }
+
+  // Reduce, always in the fixed order. The root's host would receive from all others if it added them up, so they take
+  // turns at that and send it only the results. That does not pay for a single chunk, nor for a single other host.
+  void reduce_to(int root, int chunks) {
+    const int home = fabric_.host_of(root);
+    const bool adds_at_home = chunks == 1 || fabric_.hosts() <= 2;
+    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::OneWay, one_group(), home);
+    for (int chunk = 0; chunk < chunks; ++chunk) {
+      if (adds_at_home) tree.rooted_at(home, chunk);
+      const int host = adds_at_home ? home : tree.next();
+      const int preferred = chunks == 1 ? root : fabric_.ranks_of(host)[chunk % fabric_.ranks_of(host).size()];
+      Sum sum = reduce_in_order(tree, chunk, preferred, tick_of(chunk, chunks));
+      if (host != home) {
+        const int due = sum.tick + lag_of(tree);
+        const Transfer message = cross(host, home, chunk, step_at(due, 0), TransferOp::Copy, sum.holder);
+        move(sum, message.src, chunk);
+        sum = {message.dst, due};
+      }
+      move(sum, root, chunk);
     }
   }
 
   // ReduceScatter or AllGather: every rank is the root of its block's chunks.
   void blocks(int pieces, bool reduces) {
-    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::OneWay);
+    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::OneWay, one_group());
     size_t locals = 0;
     for (int host = 0; host < fabric_.hosts(); ++host) locals = std::max(locals, fabric_.ranks_of(host).size());
     const auto turns = static_cast<int>(locals) * pieces;
@@ -65,7 +94,11 @@ class MultilevelBuilder {
         const int chunk = root * pieces + turn / static_cast<int>(locals);
         const int tick = tick_of(int64_t{turn} * fabric_.hosts() + host, int64_t{turns} * fabric_.hosts());
         tree.rooted_at(host, turn);
-        reduces ? (void)reduce(tree, chunk, root, tick) : distribute(tree, chunk, root, tick);
+        if (!reduces) {
+          distribute(tree, chunk, root, tick);
+        } else {
+          move(ordered_ ? reduce_in_order(tree, chunk, root, tick) : reduce(tree, chunk, root, tick), root, chunk);
+        }
       }
     }
   }
@@ -98,6 +131,14 @@ class MultilevelBuilder {
   std::vector<Transfer> take() { return std::move(transfers_); }
 
  private:
+  // What has been added up of the chunk at hand: where, by when, and the lowest rank that is part of it.
+  struct Sum {
+    int holder = -1;  // -1: the ranks of the host have not been added yet
+    int tick = 0;
+    int lowest = -1;
+  };
+
+  int one_group() const { return ordered_ ? kMaxHostsInOneSum : HostTree::kMaxFanOut; }
   std::vector<int> hosts_but(int left_out) const {
     std::vector<int> hosts(fabric_.hosts());
     std::iota(hosts.begin(), hosts.end(), 0);
@@ -127,9 +168,8 @@ class MultilevelBuilder {
     return transfer;
   }
 
-  // Every host adds up its ranks' parts and its children's at one rank, its hub: the gateway to its parent. Returns the
-  // tick at which `root` has the sum.
-  int reduce(const HostTree& tree, int chunk, int root, int tick) {
+  // Every host adds up its ranks' parts and its children's at one rank, its hub: the gateway to its parent.
+  Sum reduce(const HostTree& tree, int chunk, int root, int tick) {
     for (int host = 0; host < fabric_.hosts(); ++host) {
       if (!keeps(host)) continue;
       for (const int rank : fabric_.ranks_of(host)) ready_[rank] = tick - kLeadTicks;
@@ -146,15 +186,94 @@ class MultilevelBuilder {
       to_hub(message.src, chunk);
     }
     to_hub(root, chunk);
-    return tick + (tree.levels() - 1) * lag_of(tree);
+    return {root, tick + (tree.levels() - 1) * lag_of(tree)};
   }
 
   void to_hub(int hub, int chunk) {
     if (!keeps(fabric_.host_of(hub))) return;
     int local = 0;
     for (const int rank : fabric_.ranks_of(fabric_.host_of(hub))) {
-      add({rank, hub, step_at(ready_[rank], kToHubStep + local++ / 63 * 2), chunk, TransferOp::Reduce, 0});
+      add({rank, hub, step_at(ready_[rank], kToHubStep + local++ / kOperandsOfAStep * 2), chunk, TransferOp::Reduce,
+           0});
     }
+  }
+
+  // The sum ends on the host of the tree's root, and at its rank `preferred` if that costs no time.
+  Sum reduce_in_order(const HostTree& tree, int chunk, int preferred, int tick) {
+    for (int host = 0; host < fabric_.hosts(); ++host) sums_[host] = {-1, tick - kLeadTicks, fabric_.ranks_of(host)[0]};
+    const std::vector<HostTree::Edge>& edges = tree.edges();
+    for (size_t next = 0; next < edges.size();) {
+      const HostTree::Edge& first = edges[next];
+      children_.clear();
+      do {
+        children_.push_back(edges[next++].child);
+      } while (next < edges.size() && edges[next].position > 1);
+      add_children(first.parent, chunk, preferred, tick + first.level * lag_of(tree));
+    }
+    const int host = fabric_.host_of(preferred);
+    if (edges.empty()) bring_sum(host, preferred, chunk);
+    return {sums_[host].holder, edges.empty() ? tick : sums_[host].tick};
+  }
+
+  // One fold at one rank, the hub, adds the sums of children_ and the parent's own. So they all take a lane of the hub.
+  // Only if the child or the parent has a slow NIC, a message may take any lane that leads to the hub.
+  void add_children(int parent, int chunk, int preferred, int due) {
+    const int hub = fabric_.gateway(parent, fabric_.lane_for_all(children_, parent, preferred));
+    bring_sum(parent, hub, chunk);
+    relays_.clear();
+    for (const int child : children_) {
+      const bool is_slow = fabric_.has_slow_nic(child) || fabric_.has_slow_nic(parent);
+      for (int lane = 0; lane < fabric_.lanes_with_backups(); ++lane) {
+        open_[lane] = is_slow ? way_to(hub, lane) >= 0 : fabric_.gateway(parent, lane) == hub;
+      }
+      const int lane = fabric_.route(child, parent, true, open_);
+      const int src = fabric_.gateway(child, lane), dst = way_to(hub, lane);
+      const int lowest = sums_[child].lowest;
+      bring_sum(child, src, chunk);
+      if (dst == hub) {
+        add({src, hub, step_at(due, kFoldStep), chunk, TransferOp::Reduce, fabric_.rail_of(lane), lowest});
+      } else {
+        add({src, dst, step_at(due, kToRelayStep), chunk, TransferOp::Copy, fabric_.rail_of(lane), lowest});
+        add({dst, hub, step_at(due, kFoldStep), chunk, TransferOp::Reduce, 0, lowest});
+        relays_.push_back(dst);
+      }
+      sums_[parent].lowest = std::min(sums_[parent].lowest, lowest);
+    }
+    sums_[parent].tick = due;
+  }
+
+  // The rank that takes an operand for `hub` from a lane; -1: none can. The usual gateway keeps connections few, but a
+  // rank holds one value of a chunk, and so can relay only one operand of a fold.
+  int way_to(int hub, int lane) const {
+    const int host = fabric_.host_of(hub), gateway = fabric_.gateway(host, lane);
+    if (std::ranges::count(relays_, gateway) == 0) return gateway;
+    return fabric_.gateway(host, lane, hub) == hub ? hub : -1;
+  }
+
+  // Afterwards `rank` holds what its host has added up.
+  void bring_sum(int host, int rank, int chunk) {
+    Sum& sum = sums_[host];
+    if (sum.holder >= 0) {
+      move(sum, rank, chunk);
+    } else if (keeps(host)) {
+      add_locals(fabric_.ranks_of(host), rank, chunk, sum.tick);
+    }
+    sum.holder = rank;
+  }
+
+  // With more ranks than one fold takes, the first rank adds those that come before the fold that `hub` is part of.
+  void add_locals(const std::vector<int>& ranks, int hub, int chunk, int tick) {
+    const auto hubs_fold = static_cast<int>(std::ranges::find(ranks, hub) - ranks.begin()) / kOperandsOfAStep;
+    const auto step_of = [&](int fold) { return step_at(tick, kToHubStep + 2 * fold); };
+    for (int local = 0; local < static_cast<int>(ranks.size()); ++local) {
+      const int fold = local / kOperandsOfAStep;
+      add({ranks[local], fold < hubs_fold ? ranks[0] : hub, step_of(fold), chunk, TransferOp::Reduce, 0, ranks[local]});
+    }
+    if (hubs_fold > 0) add({ranks[0], hub, step_of(hubs_fold), chunk, TransferOp::Reduce, 0, ranks[0]});
+  }
+
+  void move(const Sum& sum, int rank, int chunk) {
+    add({sum.holder, rank, step_at(sum.tick, kMoveStep), chunk, TransferOp::Copy, 0, sum.lowest});
   }
 
   // `root` has the chunk at `tick`. Each host gives it to all its ranks, so that any of them can send it on.
@@ -187,16 +306,22 @@ class MultilevelBuilder {
   }
 
   Fabric& fabric_;
+  const bool ordered_;  // sums are in the fixed order
   const int ranks_;
   const int rank_;
   const int own_host_;      // -1: all
   std::vector<int> ready_;  // by rank: the tick after which it has all that it is to add to the chunk at hand
+  std::vector<Sum> sums_;   // by host
+  // Of the fold at hand.
+  std::vector<int> children_;
+  std::vector<int> relays_;
+  std::vector<bool> open_;  // by lane
   std::vector<Transfer> transfers_;
 };
 
 // The blocks that a collective's data consists of.
 int64_t blocks_of(Collective collective, int ranks) {
-  if (collective == Collective::AllReduce || collective == Collective::Broadcast) return 1;
+  if (collective == Collective::AllReduce || is_rooted(collective)) return 1;
   return collective == Collective::AllToAll ? int64_t{ranks} * ranks : ranks;
 }
 
@@ -206,6 +331,15 @@ int chunks_for(const MultilevelArguments& arguments, const Fabric& fabric, int r
                          : std::min(kMaxDefaultChunks, 2 * std::max(ranks, fabric.hosts() * fabric.lanes()));
   const int connections = std::min(fabric.hosts(), HostTree::kMaxFanOut) * fabric.lanes();
   return std::max(chunks, std::min(arguments.finest, kChunksOfAConnection * connections));
+}
+
+// In the fixed order the operands of a chunk share a lane, so all lanes of the hosts that add need equally many chunks.
+int even_over_hubs(int chunks, const Fabric& fabric, Collective collective) {
+  if (chunks == 1) return 1;
+  const int spared = collective == Collective::Reduce && fabric.hosts() > 1 ? 1 : 0;
+  const int hosts = fabric.hosts() <= kMaxHostsInOneSum ? fabric.hosts() - spared : kMaxHostsInAGroup;
+  const int hubs = std::min(hosts * fabric.lanes(), MultilevelArguments::kMaxChunks);
+  return (chunks + hubs - 1) / hubs * hubs;
 }
 
 Status check_multilevel_size(const Fabric& fabric, Collective collective, int ranks, int pieces, int rank) {
@@ -228,15 +362,19 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   if (!parsed.ok()) return parsed.status();
   Fabric fabric(topology, parsed->slow);
   const auto ranks = static_cast<int>(topology.host_of_rank.size());
-  const int chunks = chunks_for(*parsed, fabric, ranks);
+  const bool ordered = collective == Collective::Reduce || (topology.fixed_order && is_reducing(collective));
+  const int wanted = chunks_for(*parsed, fabric, ranks);
+  const int chunks = ordered ? even_over_hubs(wanted, fabric, collective) : wanted;
   const int pieces = blocks_of(collective, ranks) == 1 ? chunks : std::max(1, chunks / ranks);
   THESEUS_TRY(check_multilevel_size(fabric, collective, ranks, pieces, rank));
 
   const int crossings = collective == Collective::AllToAll ? 1 : fabric.hosts();  // of one chunk
-  if (blocks_of(collective, ranks) * pieces * crossings > kMaxBalancedMessages) fabric.take_turns();
-  MultilevelBuilder builder(fabric, ranks, rank);
+  // A hub is chosen by the load of the lanes, so with hubs every rank must book all messages.
+  if (!ordered && blocks_of(collective, ranks) * pieces * crossings > kMaxBalancedMessages) fabric.take_turns();
+  MultilevelBuilder builder(fabric, ranks, rank, ordered);
   switch (collective) {
     case Collective::AllReduce: builder.all_reduce(pieces); break;
+    case Collective::Reduce: builder.reduce_to(root, pieces); break;
     case Collective::Broadcast: builder.broadcast(pieces, root); break;
     case Collective::AllToAll: builder.all_to_all(pieces); break;
     default: builder.blocks(pieces, collective == Collective::ReduceScatter);
@@ -252,7 +390,7 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   algorithm.collective = collective;
   algorithm.ranks = ranks;
   algorithm.chunks = static_cast<int>(blocks_of(collective, ranks)) * pieces;
-  algorithm.root = collective == Collective::Broadcast ? root : 0;
+  algorithm.root = is_rooted(collective) ? root : 0;
   algorithm.transfers = builder.take();
   algorithm.separable = true;
   algorithm.rank = rank;

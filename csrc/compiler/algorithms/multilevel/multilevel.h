@@ -6,7 +6,8 @@
 //
 // Chunks follow each other through time, and each phase of a chunk comes a fixed lag after the one before. So every
 // connection streams from beginning to end, and reduction overlaps distribution. A transfer's step is its time, which
-// fixes the order of additions.
+// fixes the order of additions. Where that must be the fixed order (schedule/fixed_order.h), all sums of a group of
+// hosts meet in one fold instead.
 //
 // All ranks work out the same messages between hosts, in O(hosts) memory, and each keeps only its own transfers.
 #pragma once
@@ -19,8 +20,9 @@
 
 namespace theseus {
 
-// AllReduce, AllGather, ReduceScatter, Broadcast and AllToAll; the transfers of `rank`, or of kAllRanks. `arguments`:
-// see arguments.h. InvalidArgument if they are malformed, or name slow NICs and the plan gains nothing here.
+// AllReduce, AllGather, ReduceScatter, Broadcast, Reduce and AllToAll; the transfers of `rank`, or of kAllRanks.
+// `arguments`: see arguments.h. InvalidArgument if they are malformed, or name slow NICs and the plan gains nothing
+// here.
 Result<Algorithm> multilevel(std::string_view arguments, Collective collective, const Topology& topology, int root,
                              int rank);
 
