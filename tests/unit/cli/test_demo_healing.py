@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from theseus_py.demo.healing import report
-from theseus_py.demo.healing.model import Model, round_gradient
+from theseus_py.demo.healing.model import Model
 from theseus_py.demo.healing.run import FRACTION, LAYOUT, NIC, Outcome
 from theseus_py.demo.healing.screen import Screen
 from theseus_py.demo.healing.story import Step, Story
@@ -58,18 +57,6 @@ def told_story() -> Story:
 
 def outcome(story: Story) -> Outcome:
     return Outcome(story, list(story.losses), 7, [])
-
-
-def test_rounded_gradients_add_up_to_the_same_bits_in_every_order() -> None:
-    """What makes 'the same loss' exact: also for gradients that are too large or tiny."""
-    numbers = np.random.default_rng(1)
-    parts = (numbers.standard_normal((4, 4096)) * 10.0 ** numbers.integers(-7, 3, (4, 4096))).astype(np.float32)
-    for part in parts:
-        round_gradient(part)
-    sums = {(((a + b) + c) + d).tobytes() for a, b, c, d in permutations(parts)}
-    sums.add(((parts[0] + parts[3]) + (parts[1] + parts[2])).tobytes())
-    assert len(sums) == 1
-    assert np.isfinite(parts).all()
 
 
 def test_the_model_learns_and_is_the_same_for_the_same_seed() -> None:

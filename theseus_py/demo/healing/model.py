@@ -1,9 +1,4 @@
-"""The demo's model: two layers in plain NumPy, and gradients whose sum is the same in every order.
-
-Schedules add up in different orders, and floating point then differs in its last bits. Gradients are therefore rounded
-to multiples of 2^-18, of which float32 adds four exactly. A run whose schedule changed midway must therefore end with
-the same bits as one whose schedule never did.
-"""
+"""The demo's model: two layers in plain NumPy."""
 
 from __future__ import annotations
 
@@ -18,8 +13,6 @@ WIDTH = 512
 HIDDEN = 1024
 BATCH = 8
 _CAUSES = 16  # the data's own dimensions, so that few steps are enough to learn something
-_QUANTUM = np.float32(2.0**18)
-_LARGEST = np.float32(8.0)  # four of them, in quanta, fit the 24 bits of a float32
 _RATE = np.float32(0.5)
 _MOMENTUM = np.float32(0.9)
 
@@ -38,7 +31,7 @@ class Model:
         self._outputs: Array = numbers.standard_normal((_CAUSES, WIDTH), np.float32) / np.float32(_CAUSES**0.5)
 
     def gradient(self, step: int, rank: int, out: Array) -> float:
-        """Writes the rounded gradient of this rank's batch into `out`; returns the loss."""
+        """Writes the gradient of this rank's batch into `out`; returns the loss."""
         causes = np.random.default_rng((self._seed, step, rank)).standard_normal((BATCH, _CAUSES), np.float32)
         inputs, wanted = causes @ self._inputs, causes @ self._outputs
         half = WIDTH * HIDDEN
@@ -48,7 +41,6 @@ class Model:
         back = error / np.float32(BATCH)
         np.matmul(hidden.T, back, out=out[half:].reshape(HIDDEN, WIDTH))
         np.matmul(inputs.T, (back @ second.T) * (1 - hidden * hidden), out=out[:half].reshape(WIDTH, HIDDEN))
-        round_gradient(out)
         return float(np.mean(error * error))
 
     def update(self, mean_gradient: Array) -> None:
@@ -60,11 +52,3 @@ class Model:
     def fingerprint(self) -> int:
         """CRC-32 of the weights' bits."""
         return zlib.crc32(self.weights.tobytes())
-
-
-def round_gradient(values: Array) -> None:
-    """Rounds in place to what four ranks add up exactly, whatever the order."""
-    np.clip(values, -_LARGEST, _LARGEST, out=values)
-    values *= _QUANTUM
-    np.rint(values, out=values)
-    values /= _QUANTUM

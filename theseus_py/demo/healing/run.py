@@ -230,6 +230,8 @@ def _spawn(
     options: RankOptions, layout: Layout, environment: Mapping[str, str], on_report: Callable[[int, Report], None]
 ) -> None:
     command = python_command("theseus_py.demo.healing.rank", json.dumps(asdict(options)))
+    # Four hosts of one rank add in the same order as one host of four, so all runs must end with the same bits.
+    environment = {**environment, "THESEUS_DETERMINISTIC": "1"}
     spawn(command, layout, on_report=on_report, environment=environment, timeout=_JOB_SECONDS)
 
 
