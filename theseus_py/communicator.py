@@ -36,21 +36,29 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Candidate:
-    """An algorithm that was considered for a request. `score` is the predicted time in seconds, if it is usable."""
+    """An algorithm that was considered for a request.
+
+    `score` is the predicted time in seconds, if it is usable. `measured` is the time that the tuner found, if any.
+    """
 
     algorithm: str
     usable: bool
     score: float
     reason: str
+    measured: float | None = None
 
 
 @dataclass(frozen=True)
 class Explanation:
-    """The algorithm that a request would use, and the reason."""
+    """The algorithm that a request would use, and the reason.
+
+    `settled` tells whether the tuner has ended its trials; it is None where such requests are not tuned.
+    """
 
     chosen: str
     reason: str
     candidates: tuple[Candidate, ...]
+    settled: bool | None = None
 
 
 class SupportsPlanBytes(Protocol):
@@ -289,7 +297,8 @@ class Communicator:
     def explain(self, collective: Collective | str, count: int, dtype: Any = "float32", root: int = 0) -> Explanation:
         """Return the algorithm that a request would use, the other candidates, and the reasons."""
         found = self._core.explain(int(Collective.of(collective)), count, int(data_type(dtype)), root)
-        return Explanation(found["chosen"], found["reason"], tuple(Candidate(*each) for each in found["candidates"]))
+        candidates = tuple(Candidate(*each) for each in found["candidates"])
+        return Explanation(found["chosen"], found["reason"], candidates, found["settled"])
 
     def context_state(self) -> dict[str, int] | None:
         """Return this rank's state in the job's context: ``installed`` (the agreed log position), ``epoch`` and more.

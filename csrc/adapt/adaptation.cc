@@ -95,6 +95,7 @@ Offer Adaptation::offer() {
   offer.loaded = std::move(held.loaded);
   offer.next_k = next_k_;
   offer.time_us = wall_clock_us();
+  offer.times = times_;
   state_.log_id = offer.log_id;
   state_.read = offer.position;
   return offer;
@@ -263,6 +264,7 @@ bool Adaptation::install(const Decision& decision) {
   if (decision.changed) install_candidate(decision);
   (void)hooks_.install(installed_, decision.boundary, decision.candidate.time_us);
   seconds_each_ = seconds_each(decision.boundary);
+  agreed_times_ = decision.candidate.times;
   boundary_ = decision.boundary;
   boundary_ns_ = now_ns();
   state_.agreements = decision.agreement + 1;
@@ -327,6 +329,11 @@ std::vector<ScheduleVerdict> Adaptation::explain(const PolicyRequest& request, u
     verdicts.push_back({.name = name, .reason = reason});
   }
   return verdicts;
+}
+
+void Adaptation::offer_times(TrialTimes times) {
+  const std::lock_guard lock(mutex_);
+  times_ = std::move(times);
 }
 
 Status Adaptation::finish(const std::function<Status()>& pause) {

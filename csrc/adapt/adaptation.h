@@ -12,6 +12,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "adapt/agreement_links.h"
@@ -49,10 +50,15 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   SelectedSchedule select(const PolicyRequest& request, uint64_t id);
   std::vector<ScheduleVerdict> explain(const PolicyRequest& request, uint64_t id);
   const Snapshot& installed() const { return installed_; }
+  const LoadedSchedules& installed_schedules() const { return installed_schedules_; }
   // Null unless it is installed.
   std::shared_ptr<const LoadedSchedule> schedule(uint32_t number) const;
   // The schedule at the root of an installed one's chain of replacements.
   uint32_t oldest_replaced(uint32_t number) const;
+  // The tuner's finished rounds, for all offers from now on.
+  void offer_times(TrialTimes times);
+  // The rounds that the last arrive() found finished on all ranks; once.
+  TrialTimes take_agreed_times() { return std::exchange(agreed_times_, {}); }
   // Waits until no peer can need this rank for an agreement that has started here.
   Status finish(const std::function<Status()>& pause);
 
@@ -102,7 +108,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   Mailboxes mailboxes_;                     // empty unless all ranks share one host
   std::shared_ptr<Membership> membership_;  // null without an agent
 
-  mutable std::mutex mutex_;  // guards machine_, broken_, candidates_ and state_
+  mutable std::mutex mutex_;  // guards machine_, broken_, candidates_, state_ and times_
   std::condition_variable decided_;
   std::unique_ptr<Agreement> machine_;
   Status broken_;  // a peer has violated the protocol
@@ -113,6 +119,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   std::deque<Candidate> candidates_;  // from decode(), for decisions that are not installed yet
   ContextState state_;
   LogSegment offered_;
+  TrialTimes times_;
   uint32_t next_k_ = 100;
   uint64_t begun_ns_ = 0;  // when this rank joined the current agreement; 0: it has not
   uint64_t decided_count_ = 0;
@@ -124,6 +131,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   LoadedSchedules installed_schedules_;
   uint32_t first_number_ = 0;  // of the installed segment's schedule 0
   Hooks hooks_;
+  TrialTimes agreed_times_;
   std::unique_ptr<Selector> selector_;
   uint64_t boundary_ = 1;  // the request before which the last agreement was installed
   uint64_t boundary_ns_ = 0;

@@ -30,6 +30,9 @@ struct LoadedSchedule {
   Plan plan;               // this rank's part; for root 0 if the schedule takes any root
   uint64_t plan_hash = 0;  // of a plan from outside
   int defined_root = -1;   // as the log has it
+
+  bool heals() const { return !slot.empty(); }
+  bool can_run(int call_root, bool scaled) const { return (scales || !scaled) && (root < 0 || root == call_root); }
 };
 using LoadedSchedules = std::map<uint32_t, std::shared_ptr<const LoadedSchedule>>;  // by id
 

@@ -117,12 +117,17 @@ py::dict explain(const Handle& handle, int collective, size_t count, int type, i
       handle.get()->explain(static_cast<Collective>(collective), count, static_cast<DataType>(type), root);
   py::list candidates;
   for (const Explanation::Candidate& candidate : explanation.candidates) {
-    candidates.append(py::make_tuple(candidate.algorithm, candidate.usable, candidate.score, candidate.reason));
+    const py::object measured = candidate.measured > 0 ? py::cast(candidate.measured) : py::none();
+    candidates.append(
+        py::make_tuple(candidate.algorithm, candidate.usable, candidate.score, candidate.reason, measured));
   }
   py::dict result;
   result["chosen"] = explanation.chosen;
   result["reason"] = explanation.reason;
   result["candidates"] = candidates;
+  result["settled"] = explanation.tuning == Explanation::Tuning::None
+                          ? py::none()
+                          : py::cast(explanation.tuning == Explanation::Tuning::Settled);
   return result;
 }
 

@@ -14,6 +14,7 @@ Offer meet(const Offer& a, const Offer& b) {
   Offer both;
   both.next_k = std::min(a.next_k, b.next_k);
   both.time_us = std::min(a.time_us, b.time_us);
+  both.times = meet(a.times, b.times);
   both.one_log = a.one_log && b.one_log && a.log_id == b.log_id;
   if (!both.one_log) {
     both.lowest_rank = 0;

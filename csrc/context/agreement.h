@@ -20,6 +20,7 @@
 #include "base/result.h"
 #include "context/agreement_tree.h"
 #include "context/log.h"
+#include "context/trial_times.h"
 
 namespace theseus {
 
@@ -37,10 +38,11 @@ struct Offer {
   uint64_t time_us = 0;
   bool one_log = true;       // false: ranks whose logs differ met; log_id, position and loaded are empty then
   int32_t lowest_rank = -1;  // the lowest rank among those at `position`, or 0 without one log; the machine fills it in
+  TrialTimes times = {};
   bool operator==(const Offer&) const = default;
 };
-// The paper's reducer, compact: min of positions, intersection of what is loaded, min of K, min of time. Commutative,
-// associative, idempotent.
+// The paper's reducer, compact: min of positions, intersection of what is loaded, min of K, min of time, and the
+// meet of the trials' times. Commutative, associative, idempotent.
 Offer meet(const Offer& a, const Offer& b);
 
 // Second round: do all ranks decode the candidate alike, and can all run it?

@@ -1,5 +1,6 @@
 #include "context/agreement_wire.h"
 
+#include <cmath>
 #include <utility>
 #include <vector>
 
@@ -30,10 +31,35 @@ bool read(WireReader& in, ScheduleSet& set) {
   return in.ok() && is_trimmed;
 }
 
+void write(WireWriter& out, const TrialTimes& times) {
+  out.number(static_cast<uint8_t>(times.size()));
+  for (const RoundTimes& round : times) {
+    out.number(round.round).number(static_cast<uint8_t>(round.seconds.size()));
+    for (const float seconds : round.seconds) out.number(seconds);
+  }
+}
+
+bool read(WireReader& in, TrialTimes& times) {
+  times.resize(in.number<uint8_t>());
+  if (times.size() > kMostRoundsInOffer) return false;
+  uint64_t before = 0;
+  for (RoundTimes& round : times) {
+    round.round = in.number<uint64_t>();
+    round.seconds.resize(in.number<uint8_t>());
+    if (round.round <= std::exchange(before, round.round) || round.seconds.size() > kMostTimesInRound) return false;
+    for (float& seconds : round.seconds) {
+      seconds = in.number<float>();
+      if (!std::isfinite(seconds) || seconds < 0) return false;
+    }
+  }
+  return in.ok();
+}
+
 void write(WireWriter& out, const Offer& offer) {
   out.number(offer.log_id).number(offer.position).number(offer.next_k).number(offer.time_us);
   out.number(static_cast<uint8_t>(offer.one_log)).number(offer.lowest_rank);
   write(out, offer.loaded);
+  write(out, offer.times);
 }
 
 bool read(WireReader& in, Offer& offer, int ranks) {
@@ -44,8 +70,8 @@ bool read(WireReader& in, Offer& offer, int ranks) {
   const auto one_log = in.number<uint8_t>();
   offer.one_log = one_log == 1;
   offer.lowest_rank = in.number<int32_t>();
-  return read(in, offer.loaded) && one_log <= 1 && offer.next_k >= 1 && offer.next_k <= kLargestK &&
-         offer.lowest_rank >= 0 && offer.lowest_rank < ranks;
+  return read(in, offer.loaded) && read(in, offer.times) && one_log <= 1 && offer.next_k >= 1 &&
+         offer.next_k <= kLargestK && offer.lowest_rank >= 0 && offer.lowest_rank < ranks;
 }
 
 void write(WireWriter& out, const Confirmation& vote) {

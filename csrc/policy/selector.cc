@@ -126,7 +126,7 @@ bool Selector::Impl::update(const Snapshot& snapshot) {
     is_any_stale = true;
     std::vector<const SchedulePolicy*> found;
     for (const auto& [id, policy] : policies) {
-      if (static_cast<int>(policy.collective()) == i) found.push_back(&policy);
+      if (static_cast<int>(policy.collective()) == i && !is_for_trial(policy.name())) found.push_back(&policy);
     }
     candidates[static_cast<size_t>(i)].assign(found, replaces, fixed);
   }
@@ -153,23 +153,28 @@ uint64_t Selector::errors() const { return impl_->errors; }
 
 std::vector<ScheduleVerdict> Selector::explain(const PolicyRequest& request, uint64_t request_id) {
   impl_->values.start(request_id);
+  std::vector<bool> moving = impl_->fixed;
+  moving.flip();
   std::vector<ScheduleVerdict> verdicts;
   for (const auto& [id, policy] : impl_->policies) {
     if (policy.collective() != request.collective) continue;
     const auto score = policy.evaluate(request, impl_->values);
-    verdicts.push_back({id, policy.name(), score.ok(), score.ok() ? *score : 0, score.status().message()});
+    verdicts.push_back(
+        {id, policy.name(), score.ok(), score.ok() ? *score : 0, score.status().message(), policy.reads(moving)});
+    if (score.ok() && is_for_trial(policy.name())) verdicts.back().reason = "runs only where it measures fastest";
   }
+  const auto competes = [](const ScheduleVerdict& each) { return each.usable && !is_for_trial(each.name); };
   const ScheduleVerdict* best = nullptr;
   for (const ScheduleVerdict& each : verdicts) {
-    if (each.usable && (best == nullptr || each.score > best->score)) best = &each;
+    if (competes(each) && (best == nullptr || each.score > best->score)) best = &each;
   }
   if (best == nullptr) return verdicts;
   const double highest = best->score;
   const std::string leader = best->name;
   std::map<uint32_t, ScheduleVerdict*> top;
   for (ScheduleVerdict& each : verdicts) {
-    if (each.usable && each.score == highest) top.emplace(each.schedule, &each);
-    if (each.usable && each.score < highest) each.reason = "its score is below that of " + leader;
+    if (competes(each) && each.score == highest) top.emplace(each.schedule, &each);
+    if (competes(each) && each.score < highest) each.reason = "its score is below that of " + leader;
   }
   for (const auto& [id, verdict] : top) {
     for (int32_t above = impl_->replaced_by(id); above >= 0; above = impl_->replaced_by(static_cast<uint32_t>(above))) {

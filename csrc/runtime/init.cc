@@ -134,10 +134,13 @@ Forced forced_algorithms(const Team& team) {
   return forced;
 }
 
-// "hpds" means the improved rules: the paper's own walk a ring, or the folds of direct, one chunk at a time
-// (compiler/scheduling/critical_path.h).
-Scheduling configured_scheduling() {
-  return settings::scheduling() == "hpds" ? Scheduling::HpdsImproved : Scheduling::PerConnection;
+void warn_of_idle_tuner(bool adapts) {
+  const bool only_file = !settings::tune() && !settings::tune_file().empty();
+  if (!only_file && (!settings::tune() || adapts)) return;
+  static std::once_flag warned;
+  std::call_once(warned, warn_user,
+                 only_file ? "THESEUS_TUNE_FILE has no effect without THESEUS_TUNE=1"
+                           : "THESEUS_TUNE has no effect, since a rank has THESEUS_ADAPT=off");
 }
 
 // Sets up the parts of a communicator, one step after the other.
@@ -163,6 +166,7 @@ class Bootstrap {
       return opened;
     }
     impl_.departed.tolerate();
+    THESEUS_TRY(share_tuning());
     THESEUS_TRY(wait_for_all());
     return become_ready();
   }
@@ -182,7 +186,8 @@ class Bootstrap {
     const std::string must_agree = "THESEUS_ALGO=" + settings::algo() +
                                    ";THESEUS_SCHEDULING=" + settings::scheduling() +
                                    ";THESEUS_FALLBACK=" + settings::fallback() +
-                                   ";THESEUS_DETERMINISTIC=" + (settings::deterministic() ? "1" : "0");
+                                   ";THESEUS_DETERMINISTIC=" + (settings::deterministic() ? "1" : "0") +
+                                   ";THESEUS_TUNE=" + (settings::tune() ? "1" : "0");
     const Result<RendezvousResult> result =
         rendezvous(unique_id, team_.rank, team_.ranks, encode(*own), deadline_, must_agree);
     if (!result.ok()) return result.status();
@@ -238,13 +243,21 @@ class Bootstrap {
     THESEUS_TRY(check_same_device_kind(team_));
     const Result<cuda::Driver*> driver = device_driver(impl_.config.host_memory);
     if (!driver.ok()) return driver.status();
-    impl_.plans = std::make_unique<PlanStore>(team_, configured_scheduling());
+    impl_.plans = std::make_unique<PlanStore>(team_);
     const auto budget = static_cast<size_t>(settings::resource_bytes());
     Result<std::unique_ptr<Executor>> executor =
         *driver == nullptr ? make_host_executor(impl_.parts(), *impl_.plans, budget, impl_.checker.host_buffers())
                            : open_cuda_executor(impl_.parts(), *impl_.plans, budget, **driver, impl_.config.device);
     if (executor.ok()) impl_.executor = std::move(*executor);
     return executor.status();
+  }
+
+  // Hosts may see different files, so rank 0's counts.
+  Status share_tuning() {
+    if (!settings::tune()) return {};
+    tuning_ = std::make_unique<TuningStore>(team_);
+    const Result<std::vector<std::string>> all = impl_.control.plane()->all_gather(tuning_->offer(), deadline_);
+    return all.ok() ? tuning_->take(all->front()) : all.status();
   }
 
   // A rank that could not map memory or open a port has told the control plane by the end of this exchange.
@@ -259,21 +272,25 @@ class Bootstrap {
   }
 
   Status become_ready() {
-    const Forced forced = forced_algorithms(team_);
     THESEUS_TRY(impl_.context.start());
     const std::shared_ptr<Adaptation>& adaptation = impl_.context.adaptation();
     if (adaptation != nullptr) impl_.plans->use_context(*adaptation);
+    if (team_.rank == 0 && team_.ranks > 1) warn_of_idle_tuner(adaptation != nullptr);
     const std::string& name = impl_.config.name;
     const bool has_agent = adaptation != nullptr && settings::job_log().empty();
     if (has_agent) impl_.state.calls().open(team_.id.to_string(), name, team_.rank, team_.ranks);
     if (has_agent && team_.side_links != nullptr) {
       impl_.state.side_calls().open(team_.id.to_string(), name, team_.rank, team_.ranks);
     }
-    impl_.telemetry.start(Trace::open(team_.rank, name.empty() ? team_.id.to_string().substr(0, 8) : name),
-                          has_agent ? RankReport::start(team_.id, name, team_.rank, team_.ranks, adaptation) : nullptr);
+    impl_.telemetry.start(
+        Trace::open(team_.rank, name.empty() ? team_.id.to_string().substr(0, 8) : name),
+        has_agent ? RankReport::start(team_.id, name, team_.rank, team_.topology, adaptation) : nullptr);
     Executor& executor = *impl_.executor;
-    impl_.selector = std::make_unique<PlanSelector>(team_, forced, adaptation.get(), *impl_.plans, executor.resources(),
-                                                    impl_.telemetry);
+    PlanSelector::Settings selection{
+        forced_algorithms(team_), settings::scheduling() == "hpds" ? Lowering::Hpds : Lowering::PerConnection,
+        std::move(tuning_), [&executor](void* stream) { return executor.can_time(stream); }};
+    impl_.selector = std::make_unique<PlanSelector>(team_, std::move(selection), adaptation.get(), *impl_.plans,
+                                                    executor.resources(), impl_.telemetry);
     if (team_.ranks > 1) JobLevelClient::start();
     impl_.waiter.configure();
     executor.start();
@@ -288,6 +305,7 @@ class Bootstrap {
   Communicator::Impl& impl_;
   Team& team_;
   const Deadline deadline_;
+  std::unique_ptr<TuningStore> tuning_;
   std::atomic<bool> met_{false};
 };
 

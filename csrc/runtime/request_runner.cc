@@ -87,6 +87,7 @@ Status RequestRunner::handle_due_events() {
   const Result<bool> changed = context_.arrive(next_request_);
   if (!changed.ok()) return changed.status();
   if (*changed) selector_->invalidate();
+  selector_->follow_trials();
   next_event_ = std::min(context_.next_event(), next_sample);
   return {};
 }
@@ -138,6 +139,7 @@ inline Request RequestRunner::bind(const CollectiveCall& call, const Selection& 
       .input_bytes = selection.input_bytes,
       .output_bytes = selection.output_bytes,
       .try_shared = selection.try_shared,
+      .timed = selection.timed,
       .padded_count = selection.padded_count,
       .stream = call.stream,
   };

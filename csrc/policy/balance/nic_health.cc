@@ -41,6 +41,16 @@ uint64_t NicHealth::speed_of(NicId nic) const {
   return found == slow_.end() ? kFullSpeed : found->second;
 }
 
+NicHealth installed_health(const Snapshot& context) {
+  const auto values_of = [&](std::string_view name) -> std::span<const double> {
+    for (const Attribute& attribute : context.attributes) {
+      if (attribute.definition.name == name) return attribute.values;
+    }
+    return {};
+  };
+  return {values_of(kHealthAttribute), values_of(kNicIdsAttribute)};
+}
+
 bool is_left_out(uint64_t speed, uint64_t part, uint64_t total) {
   return is_dispensable(static_cast<double>(speed) / NicHealth::kFullSpeed, static_cast<double>(part),
                         static_cast<double>(total));

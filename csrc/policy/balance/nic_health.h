@@ -9,6 +9,7 @@
 #include <string_view>
 #include <vector>
 
+#include "context/log.h"
 #include "schedule/topology.h"
 
 namespace theseus {
@@ -32,6 +33,8 @@ class NicHealth {
  private:
   std::map<NicId, uint64_t> slow_;
 };
+
+NicHealth installed_health(const Snapshot& context);
 
 // is_dispensable() of a speed in units of NicHealth::kFullSpeed.
 bool is_left_out(uint64_t speed, uint64_t part, uint64_t total);

@@ -14,7 +14,9 @@ void Telemetry::stop() {
 }
 
 void Telemetry::trace(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns) {
-  trace_->request(begin_ns, end_ns, call.collective, call.bytes, call.id, call.schedule);
+  if (call.timed && on_timed_) on_timed_(call.id, end_ns - begin_ns);
+  if (trace_ != nullptr && end_ns != 0)
+    trace_->request(begin_ns, end_ns, call.collective, call.bytes, call.id, call.schedule);
 }
 
 void Telemetry::trace_context_switch(uint64_t id, const ContextState& state) {
@@ -47,6 +49,10 @@ void Telemetry::end_timing(uint32_t id) {
 void Telemetry::report_selection(Collective collective, uint64_t bytes, const SelectionTable::Choice& choice,
                                  uint64_t id) {
   if (report_ != nullptr) report_->selections().note(collective, bytes, choice, id);
+}
+
+void Telemetry::report_studies(std::vector<StudySummary> studies) {
+  if (report_ != nullptr) report_->set_studies(std::move(studies));
 }
 
 void Telemetry::report_resources(const ResourceTree& tree) {

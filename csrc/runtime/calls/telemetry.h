@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <string_view>
 #include <vector>
@@ -21,6 +22,7 @@ struct CallRecord {
   uint64_t bytes;  // of the larger one of the caller's buffers
   uint32_t id;     // 0 for sends and receives, which have none
   std::string schedule;
+  bool timed = false;  // the tuner waits for its duration
 };
 
 class Telemetry {
@@ -34,8 +36,9 @@ class Telemetry {
   void count_failure(Collective collective) { counters_.count_failure(collective); }
 
   bool tracing() const { return trace_ != nullptr; }
-  // Only while tracing().
+  // A call has ended that is timed, or any while tracing(). Both times are 0 if they could not be measured.
   void trace(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns);
+  void on_timed(std::function<void(uint32_t id, uint64_t ns)> listener) { on_timed_ = std::move(listener); }
   void trace_context_switch(uint64_t id, const ContextState& state);
 
   // --- Time to execution: from a call to its first instruction.
@@ -62,6 +65,7 @@ class Telemetry {
   // --- For the agent's report.
   void report_selection(Collective collective, uint64_t bytes, const SelectionTable::Choice& choice, uint64_t id);
   void report_resources(const ResourceTree& tree);
+  void report_studies(std::vector<StudySummary> studies);
 
  private:
   void end_timing(uint32_t id);
@@ -70,6 +74,7 @@ class Telemetry {
   std::unique_ptr<TteRecorder> tte_;
   bool timing_ = false;  // `tte_` or `report_` waits for the first instruction
   std::shared_ptr<RankReport> report_;
+  std::function<void(uint32_t, uint64_t)> on_timed_;
   RequestCounters counters_;
 };
 

@@ -148,6 +148,12 @@ class CudaExecutor final : public Executor {
   ResourceTree& resources() override { return resources_; }
   Status check_plan(const Plan& plan) override { return builder_.check_plan(plan); }
 
+  bool can_time(void* stream) const override {
+    const Result<cuda::Capture> capture =
+        device_->driver().capture(device_->ordinal(), static_cast<cuda::Stream>(stream));
+    return !capture.ok() || capture->state == cuda::Capture::State::None;  // a failure is for the launch to report
+  }
+
   Status prepare(const Request& request) override {
     monitor_.record(request.signature());
     if (request.plan == nullptr) return {};
@@ -225,15 +231,18 @@ class CudaExecutor final : public Executor {
   }
 
   // Orders `stream` behind the communicator's last launch. Returns whether this launch is traced.
-  Result<bool> begin_launch(cuda::Stream stream) {
+  Result<bool> begin_launch(cuda::Stream stream, bool timed = false) {
     THESEUS_TRY(execution_.collect());
     THESEUS_TRY(execution_.begin(stream));
-    return trace_ != nullptr && !execution_.capturing();
+    if (execution_.capturing()) return false;
+    if (timed && trace_ == nullptr) trace_ = std::make_unique<DeviceTrace>(*device_, parts_.telemetry);
+    if (trace_ != nullptr) trace_->collect();
+    return timed || parts_.telemetry.tracing();
   }
 
   Status launch(Request& request) {
     auto* const stream = static_cast<cuda::Stream>(request.stream);
-    const Result<bool> traced = begin_launch(stream);
+    const Result<bool> traced = begin_launch(stream, request.timed);
     if (!traced.ok()) return traced.status();
     if (*traced) trace_->begin(stream, {request.record()});
     CudaCall call;
@@ -260,7 +269,7 @@ class CudaExecutor final : public Executor {
   CudaExecution execution_;
   CudaTransfers transfers_;
   DeviceMonitor monitor_;
-  std::unique_ptr<DeviceTrace> trace_;  // null: not tracing
+  std::unique_ptr<DeviceTrace> trace_;  // null until a launch is traced or timed
   DeviceMemory barrier_byte_;
   DeviceStaging staging_;
   CudaBuilder builder_;

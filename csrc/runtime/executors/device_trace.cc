@@ -18,8 +18,11 @@ DeviceTrace::~DeviceTrace() {
   if (last_ != nullptr) (void)device_.driver().destroy_event(device_.ordinal(), last_);
 }
 
-void DeviceTrace::begin(cuda::Stream stream, std::vector<CallRecord> calls) {
+void DeviceTrace::collect() {
   while (!bars_.empty() && reached(bars_.front().end)) write_oldest();
+}
+
+void DeviceTrace::begin(cuda::Stream stream, std::vector<CallRecord> calls) {
   bars_.push_back({mark(stream), nullptr, std::move(calls)});
 }
 
@@ -54,9 +57,8 @@ void DeviceTrace::write_oldest() {
   const Bar& bar = bars_.front();
   const uint64_t begin_ns = advance_to(bar.begin);
   const uint64_t end_ns = advance_to(bar.end);
-  if (begin_ns != 0 && end_ns != 0) {
-    for (const CallRecord& call : bar.calls) telemetry_.trace(call, begin_ns, end_ns);
-  }
+  const bool known = begin_ns != 0 && end_ns != 0;
+  for (const CallRecord& call : bar.calls) telemetry_.trace(call, known ? begin_ns : 0, known ? end_ns : 0);
   bars_.pop_front();
 }
 

@@ -1,5 +1,5 @@
-// Traces calls on a GPU (THESEUS_TRACE) by events on their streams, so a bar shows when a call ran, not when it was
-// made. Used under the communicator's lock.
+// Times calls on a GPU, for THESEUS_TRACE and the tuner, by events on their streams. So a bar shows when a call ran,
+// not when it was made. Used under the communicator's lock.
 #pragma once
 
 #include <deque>
@@ -20,6 +20,8 @@ class DeviceTrace {
   DeviceTrace(const DeviceTrace&) = delete;
   DeviceTrace& operator=(const DeviceTrace&) = delete;
 
+  // Reports the calls that have ended.
+  void collect();
   // Call before and after the work of one launch, on a stream that is not being captured.
   void begin(cuda::Stream stream, std::vector<CallRecord> calls);
   void end(cuda::Stream stream) { bars_.back().end = mark(stream); }

@@ -40,6 +40,8 @@ class Executor {
   virtual Status check_plan(const Plan& plan) = 0;
 
   // --- Calls.
+  // Whether a request on this stream runs once, and now. One that a graph captures does neither.
+  virtual bool can_time(void* /*stream*/) const { return true; }
   // Sees every collective in order, even an empty one, and does now what run() would have to wait for.
   virtual Status prepare(const Request& /*request*/) { return {}; }
   // Runs and counts a request that has a plan. A failure ends the communicator.

@@ -24,7 +24,7 @@ class CollectiveRun {
     Binding& binding = request.binding;
     if (request.op.scaled) binding.scalar = request.op.scalar;
     parts.waiter.set_collective(&binding.tag);
-    if (parts.telemetry.tracing()) [[unlikely]]
+    if (request.timed || parts.telemetry.tracing()) [[unlikely]]
       begun_ns_ = now_ns();
     if (request.try_shared && shared != nullptr && shared->due(binding.tag)) {
       shared_ = shared;
@@ -58,10 +58,10 @@ class CollectiveRun {
   void complete() {
     const Binding& binding = request_.binding;
     parts_.telemetry.count(request_.signature().collective, request_.bytes());
-    if (begun_ns_ != 0) [[unlikely]]
-      parts_.telemetry.trace(request_.record(), begun_ns_, now_ns());
     if (request_.padded_count != 0) [[unlikely]]
       request_.plan->staging->leave(binding, request_.padded_count, *held_.staging);
+    if (begun_ns_ != 0) [[unlikely]]
+      parts_.telemetry.trace(request_.record(), begun_ns_, now_ns());
     if (!request_.op.divide || request_.output_bytes == 0) return;
     divide_in_place(binding.type, binding.output, request_.output_bytes / size_of(binding.type), parts_.team.ranks);
   }
@@ -73,7 +73,7 @@ class CollectiveRun {
   Request& request_;
   const HostResources held_;
   SharedExecution* shared_ = nullptr;  // while it has the request
-  uint64_t begun_ns_ = 0;              // 0: not traced
+  uint64_t begun_ns_ = 0;              // 0: neither traced nor timed
 };
 
 class HostBatch final : public Batch {

@@ -15,9 +15,10 @@ struct Request {
   PartPointers parts = {};
   Binding binding;
   ResolvedOp op;
-  size_t input_bytes = 0;  // this and the next three as in Selection
+  size_t input_bytes = 0;  // this and the next four as in Selection
   size_t output_bytes = 0;
   bool try_shared = false;
+  bool timed = false;
   size_t padded_count = 0;
   void* stream = nullptr;
   // Pins `parts`, and is released under the communicator's lock. A request that completes before the resource tree is
@@ -26,7 +27,7 @@ struct Request {
 
   const RequestSignature& signature() const { return binding.tag.signature; }
   size_t bytes() const { return std::max(input_bytes, output_bytes); }
-  CallRecord record() const { return {signature().collective, bytes(), signature().request, plan->name}; }
+  CallRecord record() const { return {signature().collective, bytes(), signature().request, plan->name, timed}; }
 };
 
 }  // namespace theseus

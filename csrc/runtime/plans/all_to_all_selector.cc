@@ -15,13 +15,6 @@ AllToAllAlgorithm built_in_all_to_all(const Forced& forced) {
   return direct ? AllToAllAlgorithm::Direct : AllToAllAlgorithm::Relay;
 }
 
-std::span<const double> installed_values(const Adaptation& adaptation, std::string_view name) {
-  for (const Attribute& attribute : adaptation.installed().attributes) {
-    if (attribute.definition.name == name) return attribute.values;
-  }
-  return {};
-}
-
 }  // namespace
 
 AllToAllSelector::AllToAllSelector(const Team& team, const Forced& forced, Adaptation* adaptation)
@@ -48,10 +41,7 @@ int32_t AllToAllSelector::select_schedule(DataType type, uint64_t id) const {
 
 const std::shared_ptr<const RelayPlanner>& AllToAllSelector::planner() {
   if (!std::exchange(stale_, false)) return planner_;
-  NicHealth health;
-  if (adaptation_ != nullptr) {
-    health = {installed_values(*adaptation_, kHealthAttribute), installed_values(*adaptation_, kNicIdsAttribute)};
-  }
+  NicHealth health = adaptation_ == nullptr ? NicHealth() : installed_health(adaptation_->installed());
   if (planner_ == nullptr || planner_->health() != health) {
     planner_ = std::make_shared<const RelayPlanner>(team_.topology, std::move(health));
   }

@@ -1,6 +1,7 @@
 // What a communicator tells its user about plans.
 #pragma once
 
+#include <cstdint>
 #include <string>
 #include <vector>
 
@@ -33,10 +34,13 @@ struct Explanation {
     bool usable;
     double score;  // predicted seconds, lower is better; meaningless where not usable
     std::string reason;
+    double measured = 0;  // seconds, by the tuner; 0: not measured
   };
+  enum class Tuning : uint8_t { None, UnderWay, Settled };
   std::string chosen;
   std::string reason;
   std::vector<Candidate> candidates;
+  Tuning tuning = Tuning::None;
 };
 
 }  // namespace theseus

@@ -5,16 +5,21 @@
 
 namespace theseus {
 
-PlanSelector::PlanSelector(const Team& team, const Forced& forced, Adaptation* adaptation, PlanStore& store,
+PlanSelector::PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store,
                            ResourceTree& resources, Telemetry& telemetry)
     : rank_(team.rank),
       summary_(summary_of(team.topology)),
-      forced_(forced),
+      forced_(std::move(settings.forced)),
+      lowering_(settings.lowering),
+      can_time_(std::move(settings.can_time)),
       adaptation_(adaptation),
       store_(store),
       resources_(resources),
       telemetry_(telemetry),
-      all_to_all_(team, forced, adaptation) {}
+      all_to_all_(team, forced_, adaptation) {
+  if (adaptation == nullptr) return;
+  tuner_ = std::make_unique<PlanTuner>(team, forced_, lowering_, *adaptation, telemetry, std::move(settings.tuning));
+}
 
 uint64_t PlanSelector::total_bytes(const CollectiveCall& call) const {
   const uint64_t bytes = static_cast<uint64_t>(call.count) * size_of(call.type);
@@ -45,6 +50,7 @@ PolicyRequest PlanSelector::policy_request(const CollectiveCall& call, RedOp op)
 void PlanSelector::invalidate() {
   cache_.clear();
   all_to_all_.invalidate();
+  if (tuner_ != nullptr) tuner_->follow_context();
   store_.drop_removed(resources_);
   telemetry_.report_resources(resources_);
 }
@@ -59,12 +65,11 @@ Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, 
   const KnownPlan& plan = *picked->plan;
   Result<ResourceTree::Lease> lease = walk(call, op, plan);
   if (!lease.ok()) return lease.status();
-  Selection selection = describe(call, op, plan);
+  Selection selection = describe(call, op, *picked);
   selection.trail = lease->trail();
   selection.parts = lease->parts();
-  const std::string& name = plan.origin == ScheduleOrigin::BuiltIn ? plan.algorithm : plan.name;
-  telemetry_.report_selection(call.collective, total_bytes(call), {plan.tag, name, plan.origin, selection.try_shared},
-                              id);
+  telemetry_.report_selection(call.collective, total_bytes(call),
+                              {plan.tag, plan.label, plan.origin, selection.try_shared}, id);
   if (op.cacheable && picked->cacheable) cache_.insert(call, selection);
   return Selected{selection, std::move(*lease)};
 }
@@ -76,29 +81,53 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
     // A cached call skips the check of whether it is in place.
     return Pick{plan, plan->any_placement};
   }
-  Result<Pick> picked = pick_schedule(call, op, id);
-  if (!picked.ok() || picked->plan != nullptr) return picked;
+  const PolicyRequest request = policy_request(call, op.announced);
+  const Result<SelectedSchedule> selected = select_schedule(request, op.scaled, id);
+  if (!selected.ok()) return selected.status();
+  Pick picked{nullptr, selected->remembered};
+  // A policy that follows the request counter leaves nothing to settle on.
+  if (tuner_ != nullptr && tuner_->tunes(call.collective) && selected->remembered) {
+    const PlanTuner::Pick tuned = tuner_->pick({request, op.scaled, selected->schedule, id}, can_time_(call.stream));
+    if (tuned.reopened) cache_.clear();
+    picked.cacheable = tuned.settled;
+    picked.timed = tuned.timed;
+    if (tuned.variant != nullptr) {
+      picked.plan = tuned.schedule >= 0 ? &plan_of_schedule(call, tuned.schedule)
+                                        : &store_.of_algorithm(*tuned.variant, call.collective, call.root);
+      return picked;
+    }
+  }
+  if (selected->schedule >= 0) {
+    picked.plan = &plan_of_schedule(call, selected->schedule);
+    return picked;
+  }
   const Choice choice = choose_algorithm(call);
-  THESEUS_INFO(kLogTuning, "%s of %zu %s: %s (%s)", name_of(call.collective), call.count, name_of(call.type),
-               choice.algorithm.c_str(), choice.reason.c_str());
-  picked->plan = &store_.of_algorithm(choice.algorithm, call.collective, call.root);
+  if (picked.cacheable || !selected->remembered) {
+    THESEUS_INFO(kLogTuning, "%s of %zu %s: %s (%s)", name_of(call.collective), call.count, name_of(call.type),
+                 choice.algorithm.c_str(), choice.reason.c_str());
+  }
+  picked.plan = &store_.of_algorithm({choice.algorithm, lowering_}, call.collective, call.root);
+  picked.may_share = true;
   return picked;
 }
 
-// The plan is null where no schedule of the context applies.
-Result<PlanSelector::Pick> PlanSelector::pick_schedule(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
-  if (adaptation_ == nullptr || !adaptation_->has_schedules(call.collective)) return Pick{};
-  const SelectedSchedule selected = adaptation_->select(policy_request(call, op.announced), id);
-  Pick picked{nullptr, selected.remembered};
-  if (selected.schedule < 0) return picked;
+// The schedule is -1 where none of the context applies.
+Result<SelectedSchedule> PlanSelector::select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const {
+  if (adaptation_ == nullptr || !adaptation_->has_schedules(request.collective)) return SelectedSchedule{};
+  SelectedSchedule selected = adaptation_->select(request, id);
+  if (selected.schedule < 0) return selected;
   const auto schedule = adaptation_->schedule(static_cast<uint32_t>(selected.schedule));
   // No other plan may stand in: the other ranks run the one that was selected.
   if (schedule == nullptr) return Status::internal("a schedule that was agreed on is gone");
-  if ((op.scaled && !schedule->scales) || (schedule->root >= 0 && schedule->root != call.root)) return picked;
+  if (!schedule->can_run(request.root, scaled)) selected.schedule = -1;
+  return selected;
+}
+
+const KnownPlan& PlanSelector::plan_of_schedule(const CollectiveCall& call, int32_t number) {
+  const auto schedule = adaptation_->schedule(static_cast<uint32_t>(number));
   THESEUS_INFO(kLogTuning, "%s of %zu %s: schedule '%s'", name_of(call.collective), call.count, name_of(call.type),
                schedule->name.c_str());
-  picked.plan = &store_.of_schedule(static_cast<uint32_t>(selected.schedule), *schedule, call.root);
-  return picked;
+  return store_.of_schedule(static_cast<uint32_t>(number), *schedule, call.root);
 }
 
 Result<ResourceTree::Lease> PlanSelector::walk(const CollectiveCall& call, const ResolvedOp& op,
@@ -119,16 +148,18 @@ Result<ResourceTree::Lease> PlanSelector::walk(const CollectiveCall& call, const
 }
 
 // After the walk, which gives a built-in plan its signature.
-Selection PlanSelector::describe(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan) const {
+Selection PlanSelector::describe(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked) const {
+  const KnownPlan& plan = *picked.plan;
   const size_t block = call.count * size_of(call.type);
   const BufferShape buffers = buffer_shape(call.collective, summary_.ranks, call.root, rank_);
   Selection selection;
   selection.plan = &plan;
   selection.input_bytes = block * static_cast<size_t>(buffers.input_blocks);
   selection.output_bytes = block * static_cast<size_t>(buffers.output_blocks);
+  selection.timed = picked.timed;
   // By the total size, which is equal on all ranks. Their buffers differ: only the root of a Broadcast has an input.
-  selection.try_shared = plan.origin == ScheduleOrigin::BuiltIn &&
-                         SharedExecution::worth_trying(call.collective, total_bytes(call), summary_.ranks);
+  selection.try_shared =
+      picked.may_share && SharedExecution::worth_trying(call.collective, total_bytes(call), summary_.ranks);
   selection.padded_count = plan.padded_count(call.count);
   selection.op = op;
   selection.tag.signature = {.count = call.count,
@@ -146,13 +177,13 @@ Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const
   if (call.collective == Collective::AllToAllV) return all_to_all_.explain(call.type, id);
   const Choice choice = choose_algorithm(call);
   Explanation explanation{choice.algorithm, choice.reason, {}};
+  const PolicyRequest request = policy_request(call, RedOp::Sum);
+  const Result<SelectedSchedule> by_policy = select_schedule(request, /*scaled=*/false, id);
+  const int32_t selected = by_policy.ok() ? by_policy->schedule : -1;
   if (adaptation_ != nullptr) {
-    const PolicyRequest request = policy_request(call, RedOp::Sum);
     for (const ScheduleVerdict& verdict : adaptation_->explain(request, id)) {
       explanation.candidates.push_back({verdict.name, verdict.usable, verdict.score, verdict.reason});
     }
-    const int32_t selected =
-        adaptation_->has_schedules(call.collective) ? adaptation_->select(request, id).schedule : -1;
     if (const auto schedule = selected < 0 ? nullptr : adaptation_->schedule(static_cast<uint32_t>(selected))) {
       explanation.chosen = schedule->name;
       explanation.reason = "a schedule of the job's context, by its policy";
@@ -161,6 +192,7 @@ Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const
   for (const Candidate& candidate : choice.candidates) {
     explanation.candidates.push_back({candidate.algorithm, candidate.usable, candidate.score, candidate.reason});
   }
+  if (tuner_ != nullptr) tuner_->explain({request, false, selected, id}, explanation);
   return explanation;
 }
 

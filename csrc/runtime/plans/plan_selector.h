@@ -1,6 +1,6 @@
-// Selects the plan of a collective: the one that the caller named, else a schedule of the job's context, else a
-// built-in algorithm by the cost model. Selection is a pure function of what NCCL requires to be equal on all ranks, so
-// every rank selects the same plan. Used under the communicator's lock.
+// Selects the plan of a collective: the one that the caller named, else the tuner's, else a schedule of the job's
+// context, else a built-in algorithm by the cost model. Selection depends only on what NCCL requires to be equal on all
+// ranks and on what they have agreed on, so every rank selects the same plan. Used under the communicator's lock.
 #pragma once
 
 #include "adapt/adaptation.h"
@@ -8,15 +8,22 @@
 #include "runtime/calls/telemetry.h"
 #include "runtime/plans/all_to_all_selector.h"
 #include "runtime/plans/plan_store.h"
+#include "runtime/plans/plan_tuner.h"
 #include "runtime/plans/selection_cache.h"
 
 namespace theseus {
 
 class PlanSelector {
  public:
-  // `forced`: THESEUS_ALGO. `adaptation`: null where schedules do not change. All references outlive the selector.
-  PlanSelector(const Team& team, const Forced& forced, Adaptation* adaptation, PlanStore& store,
-               ResourceTree& resources, Telemetry& telemetry);
+  struct Settings {
+    Forced forced;                                // THESEUS_ALGO
+    Lowering lowering = Lowering::PerConnection;  // THESEUS_SCHEDULING
+    std::unique_ptr<TuningStore> tuning;          // null without THESEUS_TUNE
+    std::function<bool(void* stream)> can_time;   // see Executor
+  };
+  // `adaptation`: null where schedules do not change. All references outlive the selector.
+  PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store, ResourceTree& resources,
+               Telemetry& telemetry);
 
   // The selection of an equal earlier call, or null. Only calls that passed their checks are cached.
   const Selection* cached(const CollectiveCall& call) const { return cache_.find(call); }
@@ -32,6 +39,10 @@ class PlanSelector {
   AllToAllSelector& all_to_all() { return all_to_all_; }
   // The context has changed: drops the cached selections and the removed schedules.
   void invalidate();
+  // After an agreement, changed or not.
+  void follow_trials() {
+    if (tuner_ != nullptr) tuner_->follow_times();
+  }
 
   // Needs the communicator's lock only where there is an adaptation.
   Explanation explain(const CollectiveCall& call, uint64_t id) const;
@@ -39,12 +50,15 @@ class PlanSelector {
  private:
   struct Pick {
     const KnownPlan* plan = nullptr;
-    bool cacheable = true;  // the next equal call gets the same plan
+    bool cacheable = true;   // the next equal call gets the same plan
+    bool may_share = false;  // SharedExecution may bypass the plan
+    bool timed = false;
   };
   Result<Pick> pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
-  Result<Pick> pick_schedule(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  Result<SelectedSchedule> select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const;
+  const KnownPlan& plan_of_schedule(const CollectiveCall& call, int32_t number);
   Result<ResourceTree::Lease> walk(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
-  Selection describe(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan) const;
+  Selection describe(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked) const;
   // The bytes that all ranks together see, which is what policies compare.
   uint64_t total_bytes(const CollectiveCall& call) const;
   PolicyRequest policy_request(const CollectiveCall& call, RedOp op) const;
@@ -53,12 +67,15 @@ class PlanSelector {
   const int rank_;
   const TopologySummary summary_;
   const Forced forced_;
+  const Lowering lowering_;
+  const std::function<bool(void*)> can_time_;
   Adaptation* const adaptation_;
   PlanStore& store_;
   ResourceTree& resources_;
   Telemetry& telemetry_;
   SelectionCache cache_;
   AllToAllSelector all_to_all_;
+  std::unique_ptr<PlanTuner> tuner_;  // null without an adaptation
 };
 
 }  // namespace theseus

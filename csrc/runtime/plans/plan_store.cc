@@ -8,9 +8,22 @@
 #include "schedule/places.h"
 
 namespace theseus {
+namespace {
 
-PlanStore::PlanStore(const Team& team, Scheduling scheduling)
-    : team_(team), summary_(summary_of(team.topology)), scheduling_(scheduling) {}
+// HPDS means the improved rules: the paper's own walk a ring, or the folds of direct, one chunk at a time
+// (compiler/scheduling/critical_path.h).
+CompileOptions compile_options(Lowering lowering) {
+  CompileOptions options;
+  options.scheduling = lowering == Lowering::PerConnection ? Scheduling::PerConnection : Scheduling::HpdsImproved;
+  options.allocation = lowering == Lowering::HpdsFewest     ? TbAllocation::StateBased
+                       : lowering == Lowering::HpdsUnshared ? TbAllocation::PerConnection
+                                                            : TbAllocation::StateBasedApart;
+  return options;
+}
+
+}  // namespace
+
+PlanStore::PlanStore(const Team& team) : team_(team), summary_(summary_of(team.topology)) {}
 
 KnownPlan& PlanStore::add(uint64_t family, uint64_t tag, ScheduleOrigin origin, Collective collective, int root) {
   KnownPlan& plan = known_[tag];
@@ -28,13 +41,13 @@ void PlanStore::require_padding(KnownPlan& plan, int chunks_per_block, bool in_p
                                            team_.rank, in_place);
 }
 
-const KnownPlan& PlanStore::of_algorithm(const std::string& algorithm, Collective collective, int root) {
-  const auto [entry, added] =
-      algorithm_tags_.try_emplace({algorithm, collective, root}, predefined_number(next_number_));
+const KnownPlan& PlanStore::of_algorithm(const Variant& variant, Collective collective, int root) {
+  const auto [entry, added] = algorithm_tags_.try_emplace({variant, collective, root}, predefined_number(next_number_));
   if (!added) return known_.at(entry->second);
   ++next_number_;
   KnownPlan& plan = add(entry->second, entry->second, ScheduleOrigin::BuiltIn, collective, root);
-  plan.algorithm = algorithm;
+  plan.variant = variant;
+  plan.label = label_of(variant);
   return plan;
 }
 
@@ -44,7 +57,7 @@ const KnownPlan& PlanStore::of_schedule(uint32_t number, const LoadedSchedule& s
   if (const auto found = known_.find(tag); found != known_.end()) return found->second;
   KnownPlan& plan =
       add(family_of_schedule(number, schedule, root), tag, ScheduleOrigin::Context, schedule.collective, root);
-  plan.name = schedule.name;
+  plan.name = plan.label = schedule.name;
   plan.signature = static_cast<uint16_t>(kLoadedPlan | kScheduledPlan | (number & (kScheduledPlan - 1)));
   if (!schedule.any_count) require_padding(plan, schedule.plan.chunks_per_block, /*in_place=*/false);
   return plan;
@@ -87,7 +100,7 @@ Result<LoadedPlan> PlanStore::add_loaded(LoadedPlan description, Plan plan) {
   const uint64_t tag = predefined_number(next_number_++);
   const int root = is_rooted(description.collective) ? description.root : 0;
   KnownPlan& known = add(tag, tag, ScheduleOrigin::Loaded, description.collective, root);
-  known.name = description.name;
+  known.name = known.label = description.name;
   known.signature = static_cast<uint16_t>(kLoadedPlan + description.id);
   known.loaded = std::make_shared<const Plan>(std::move(plan));
   known.any_placement = description.in_place && description.out_of_place;
@@ -129,19 +142,17 @@ Result<SchedulePlan> PlanStore::plan_of(uint64_t tag) {
 
 Result<SchedulePlan> PlanStore::compile_algorithm(KnownPlan& known) const {
   // Sub-pipelines are packed from the transfers of all ranks.
-  const int rank = scheduling_ == Scheduling::PerConnection ? team_.rank : kAllRanks;
-  Result<Algorithm> built = build(known.algorithm, known.collective, team_.topology, known.root, rank);
+  const int rank = known.variant.lowering == Lowering::PerConnection ? team_.rank : kAllRanks;
+  Result<Algorithm> built = build(known.variant.name, known.collective, team_.topology, known.root, rank);
   if (!built.ok()) return built.status();
-  CompileOptions options;
-  options.scheduling = scheduling_;
-  options.allocation = TbAllocation::StateBasedApart;
+  CompileOptions options = compile_options(known.variant.lowering);
   // Fused messages cannot pass by reference inside a host. That costs nothing for a single chunk, which is small.
   options.fuse = summary_.ranks_per_host == 1 || built->chunks == 1;
   Result<Plan> plan = compile(*built, team_.topology, options, team_.rank);
   if (!plan.ok()) return plan.status();
   // Ranks hold different parts of the plan, so they compare a digest of its name.
   uint32_t digest = 0;
-  for (const char c : plan->name) digest = digest * 31 + static_cast<uint8_t>(c);
+  for (const char c : plan->name + known.label) digest = digest * 31 + static_cast<uint8_t>(c);
   known.name = plan->name;
   known.signature = static_cast<uint16_t>(digest) & (kLoadedPlan - 1);
   return SchedulePlan{std::make_shared<const Plan>(std::move(*plan)), /*share_slots=*/true};
@@ -167,6 +178,7 @@ size_t PlanStore::piece_bytes(const Program& program, const ResourceRequest& req
   const Links* const links = team_.links.get();
   if (links == nullptr) return kSingleRankPiece;
   const KnownPlan& plan = known_.at(request.schedule);
+  if (plan.variant.piece_bytes != 0) return plan.variant.piece_bytes;
   const bool both_ways = plan.collective == Collective::AllGather || plan.collective == Collective::AllToAll;
   const ShapeKey shape = shape_key_of(request.range);
   const size_t block_bytes = shape.count * size_of(shape.type);

@@ -12,9 +12,9 @@
 #include <vector>
 
 #include "adapt/adaptation.h"
-#include "compiler/scheduling/pipeline.h"
 #include "executor/schedule_source.h"
 #include "observe/selection_table.h"
+#include "policy/tuning/variant.h"
 #include "resource/tree.h"
 #include "runtime/calls/call.h"
 #include "runtime/plans/plan_info.h"
@@ -29,8 +29,9 @@ struct KnownPlan {
   uint64_t tag = 0;
   ScheduleOrigin origin = ScheduleOrigin::BuiltIn;
   Collective collective = Collective::AllReduce;
-  int root = 0;           // 0 where the collective has none
-  std::string algorithm;  // BuiltIn only
+  int root = 0;       // 0 where the collective has none
+  Variant variant;    // BuiltIn only
+  std::string label;  // for reports
   // A built-in algorithm gets the next two when it is first compiled.
   std::string name;
   uint16_t signature = 0;              // part of every message's signature
@@ -47,11 +48,11 @@ struct KnownPlan {
 
 class PlanStore final : public ScheduleSource {
  public:
-  // `team` outlives the store. `scheduling`: how built-in algorithms are compiled.
-  PlanStore(const Team& team, Scheduling scheduling);
+  // `team` outlives the store.
+  explicit PlanStore(const Team& team);
 
   // These add the plan at its first use. References stay valid until drop_removed() drops the plan.
-  const KnownPlan& of_algorithm(const std::string& algorithm, Collective collective, int root);
+  const KnownPlan& of_algorithm(const Variant& variant, Collective collective, int root);
   const KnownPlan& of_schedule(uint32_t number, const LoadedSchedule& schedule, int root);
   // Null where no loaded plan has this id.
   const KnownPlan* of_loaded(int id) const;
@@ -85,14 +86,13 @@ class PlanStore final : public ScheduleSource {
 
   const Team& team_;
   const TopologySummary summary_;
-  const Scheduling scheduling_;
   const Adaptation* adaptation_ = nullptr;
-  std::map<uint64_t, KnownPlan> known_;                                          // by tag
-  std::map<std::tuple<std::string, Collective, int>, uint64_t> algorithm_tags_;  // by name, collective and root
-  std::map<std::pair<std::string, int>, uint64_t> slot_families_;                // by LoadedSchedule::slot and root
-  uint64_t next_number_ = 0;                                                     // for predefined_number()
-  mutable std::mutex loaded_mutex_;                                              // guards the list
-  std::vector<std::unique_ptr<const Loaded>> loaded_;                            // by id - 1
+  std::map<uint64_t, KnownPlan> known_;                                      // by tag
+  std::map<std::tuple<Variant, Collective, int>, uint64_t> algorithm_tags_;  // with the root
+  std::map<std::pair<std::string, int>, uint64_t> slot_families_;            // by LoadedSchedule::slot and root
+  uint64_t next_number_ = 0;                                                 // for predefined_number()
+  mutable std::mutex loaded_mutex_;                                          // guards the list
+  std::vector<std::unique_ptr<const Loaded>> loaded_;                        // by id - 1
 };
 
 }  // namespace theseus

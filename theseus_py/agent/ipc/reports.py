@@ -2,29 +2,33 @@
 
 Payload of a REPORT, little-endian, `text` as in wire.py:
 
-    u32 version (1), u32 kind (0: state, 1: destroyed), text communicator, u32 rank, u32 ranks; then, for a state:
+    u32 version (2), u32 kind (0: state, 1: destroyed), text communicator, u32 rank, u32 ranks; then, for a state:
     text name, u64 epoch, u64 installed, u64 read, u64 agreements, u32 next K, u32 held back by (2^32-1: no rank),
     u64 bytes, u64 nodes of the resource tree, u64 samples, u32 p50, u32 p99 of the time to execution in ns,
-    u32 number, number x (text collective, u32 size class, u32 origin, u32 may share, u64 since, text schedule)
+    u32 number, number x (text collective, u32 size class, u32 origin, u32 may share, u64 since, text schedule),
+    u32 rails, u32 number (0 or the ranks), number x u32 host of the rank,
+    u32 number, number x (text collective, u64 bytes, u64 trials, u32 settled, text running,
+        u32 number, number x (text variant, u32 standing, u64 predicted ns, u64 measured ns))
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from itertools import groupby
 from typing import Any
 
 from theseus_py.agent.ipc.wire import BadFrame, Unpacker
 
-__all__ = ["RankReport", "Reports", "Selection", "communicators_of", "read_report"]
+__all__ = ["Entrant", "RankReport", "Reports", "Selection", "Study", "communicators_of", "read_report"]
 
-_VERSION = 1
+_VERSION = 2
 _MAX_RANKS = 1 << 24
 _MAX_SELECTIONS = 1024
 _LONGEST = 1 << 18  # bytes per report
 _MAX_COMMUNICATORS = 256  # per process
 _ORIGINS = ("built-in", "context", "loaded")
+_STANDINGS = ("waiting", "racing", "slower", "chosen", "removed")
 _NO_RANK = (1 << 32) - 1
 
 
@@ -38,6 +42,28 @@ class Selection:
     origin: str  # one of "built-in", "context", "loaded"
     may_share: bool  # large requests may go over shared buffers instead
     since: int  # request id
+
+
+@dataclass(frozen=True)
+class Entrant:
+    """A variant that the tuner tries. Times are in seconds, and None where there is none."""
+
+    variant: str
+    standing: str  # one of "waiting", "racing", "slower", "chosen", "removed"
+    predicted: float | None
+    measured: float | None
+
+
+@dataclass(frozen=True)
+class Study:
+    """The tuner's search for one collective and the size class of `bytes`."""
+
+    collective: str
+    bytes: int
+    trials: int  # requests
+    settled: bool
+    running: str  # the variant that runs between trials
+    entrants: tuple[Entrant, ...]  # the first would run without the tuner
 
 
 @dataclass(frozen=True)
@@ -60,6 +86,9 @@ class RankReport:
     p50_ns: int
     p99_ns: int
     selections: tuple[Selection, ...]
+    rails: int = 1
+    host_of_rank: tuple[int, ...] = ()  # only from the first rank of a host, and up to 1,024 ranks
+    studies: tuple[Study, ...] = ()
 
 
 def read_report(payload: bytes) -> RankReport | tuple[str, int] | None:
@@ -86,11 +115,16 @@ def read_report(payload: bytes) -> RankReport | tuple[str, int] | None:
     if count > _MAX_SELECTIONS:
         raise BadFrame("a report has too many size classes")
     selections = tuple(_selection(reader) for _ in range(count))
+    rails = reader.u32()
+    host_of_rank = tuple(reader.u32() for _ in range(reader.u32()))
+    if len(host_of_rank) not in (0, ranks):
+        raise BadFrame("a report places another number of ranks than its communicator has")
+    studies = tuple(_study(reader) for _ in range(reader.u32()))
     reader.end()
     return RankReport(
         communicator, name, rank, ranks, epoch, installed, read, agreements, next_k,
         None if held_back_by == _NO_RANK else held_back_by,
-        resource_bytes, resource_nodes, samples, p50_ns, p99_ns, selections,
+        resource_bytes, resource_nodes, samples, p50_ns, p99_ns, selections, rails, host_of_rank, studies,
     )  # fmt: skip
 
 
@@ -100,6 +134,19 @@ def _selection(reader: Unpacker) -> Selection:
         raise BadFrame("a report has an invalid size class or origin")
     since = reader.u64()
     return Selection(collective, size_class, _text(reader), _ORIGINS[origin], bool(may_share), since)
+
+
+def _study(reader: Unpacker) -> Study:
+    collective, size, trials, settled, running = _text(reader), reader.u64(), reader.u64(), reader.u32(), _text(reader)
+    entrants = tuple(_entrant(reader) for _ in range(reader.u32()))
+    return Study(collective, size, trials, bool(settled), running, entrants)
+
+
+def _entrant(reader: Unpacker) -> Entrant:
+    variant, standing = _text(reader), reader.u32()
+    if standing >= len(_STANDINGS):
+        raise BadFrame("a report has an invalid standing of a variant")
+    return Entrant(variant, _STANDINGS[standing], reader.u64() / 1e9 or None, reader.u64() / 1e9 or None)
 
 
 def _text(reader: Unpacker) -> str:
@@ -146,8 +193,11 @@ def communicators_of(reports: Iterable[tuple[float, RankReport]], now: float) ->
             "id": communicator,
             "name": newest.name,
             "ranks": newest.ranks,
+            "rails": newest.rails,
+            "host_of_rank": list(max((report.host_of_rank for _, report in told), key=len)),
             "local": [_rank_row(report, now - at) for at, report in told],
             "schedules": _merged(newest.selections),
+            "tuning": [asdict(study) for study in newest.studies],
         })  # fmt: skip
     return sorted(found, key=lambda each: (-each["ranks"], each["id"]))
 

@@ -1,0 +1,247 @@
+#include "policy/tuning/study.h"
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <limits>
+#include <utility>
+
+#include "context/trial_times.h"
+
+namespace theseus {
+namespace {
+
+// A class gets trials after this many requests and this much predicted time; before that, they could not pay.
+constexpr uint32_t kRequestsBeforeTrials = 4;
+constexpr double kSecondsBeforeTrials = 2e-3;
+
+// Short requests are timed in blocks of about this length, and final rounds of short blocks are repeated.
+constexpr double kBlockSeconds = 1e-3;
+constexpr double kLongestBlock = 256;
+constexpr double kRepeatSeconds = 0.04;
+constexpr double kMostRepeats = 8;
+
+constexpr int kMostRefinements = 2;
+constexpr size_t kMostFinalists = 5;
+constexpr uint32_t kMostSkips = 64;
+
+struct FinalRound {
+  double margin;  // a variant takes part if its time is at most this factor above the best
+  size_t passes;
+};
+constexpr std::array<FinalRound, 3> kFinalRounds{{{1.5, 2}, {1.15, 4}, {1.06, 8}}};
+// The champion gives way to a variant that takes at most this share of its time: between rounds, and for good.
+constexpr double kProvisionalShare = 0.9;
+constexpr double kWinningShare = 0.98;
+
+}  // namespace
+
+Study::Study(Collective collective, uint64_t bytes, Entrant fallback, SearchSpace space)
+    : summary_{.collective = collective, .bytes = bytes, .entrants = {std::move(fallback)}},
+      space_(std::move(space)),
+      samples_(1) {
+  settle(0);
+}
+
+size_t Study::enter(const Variant& variant, double predicted) {
+  std::vector<Entrant>& entrants = summary_.entrants;
+  const auto known = std::ranges::find_if(entrants, [&](const Entrant& entrant) {
+    return entrant.variant == variant && entrant.standing != Standing::Removed;
+  });
+  if (known != entrants.end()) return static_cast<size_t>(known - entrants.begin());
+  entrants.push_back({variant, predicted});
+  samples_.emplace_back();
+  summary_.settled = false;
+  return entrants.size() - 1;
+}
+
+void Study::adopt(const Variant& variant, double predicted, double measured) {
+  const size_t entrant = enter(variant, predicted);
+  summary_.entrants[entrant].measured = measured;
+  space_ = {};
+  settle(entrant);
+}
+
+// Without the champion, those that lost to it get another chance.
+void Study::remove(size_t entrant) {
+  summary_.entrants[entrant].standing = Standing::Removed;
+  if (entrant == champion_) {
+    champion_ = 0;
+    for (Entrant& other : summary_.entrants) {
+      if (other.standing == Standing::Slower) other.standing = Standing::Waiting;
+    }
+  }
+  if (entrant == summary_.running) summary_.running = champion_;
+  summary_.settled = settled();
+}
+
+bool Study::any_waiting() const {
+  return std::ranges::count(summary_.entrants, Standing::Waiting, &Entrant::standing) > 0;
+}
+
+bool Study::matters(double weight) {
+  requests_ = std::min(requests_ + 1, kRequestsBeforeTrials + 1);
+  seen_seconds_ += weight * summary_.entrants[0].predicted;
+  return requests_ > kRequestsBeforeTrials && seen_seconds_ >= kSecondsBeforeTrials;
+}
+
+size_t Study::running(const std::function<bool(size_t)>& usable) const {
+  return usable(summary_.running) ? summary_.running : usable(champion_) ? champion_ : 0;
+}
+
+Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable) {
+  if (round_.empty() && any_waiting() && matters(weight)) {
+    refinements_ = 0;
+    begin_screening(champion_);
+  }
+  if (round_.empty() || issued_ == round_requests()) return {running(usable)};
+  const size_t block = issued_ / (block_length_ + 1);
+  const size_t entrant = round_[position_of(block)];
+  if (const bool removed = summary_.entrants[entrant].standing == Standing::Removed; removed || !usable(entrant)) {
+    if (removed || ++skipped_ >= kMostSkips) {
+      issued_ = (block + 1) * (block_length_ + 1);
+      skipped_ = 0;
+    }
+    return {running(usable)};
+  }
+  skipped_ = 0;
+  ++summary_.trials;
+  if (issued_++ % (block_length_ + 1) == 0) return {entrant};
+  ++unrecorded_;
+  return {entrant, static_cast<uint32_t>(block)};
+}
+
+// The order changes with each pass, so that no variant always meets the same call of the job's iteration.
+size_t Study::position_of(size_t block) const {
+  const size_t size = round_.size();
+  const size_t pass = block / size;
+  const size_t place = pass % 2 == 0 ? block % size : size - 1 - block % size;
+  return (place + pass / 2) % size;
+}
+
+void Study::record(uint32_t block, double seconds, double weight) {
+  --unrecorded_;
+  if (seconds <= 0) return;
+  blocks_[block].seconds += seconds;
+  blocks_[block].weight += weight;
+}
+
+std::vector<double> Study::samples_of(size_t position) const {
+  std::vector<double> samples = samples_[round_[position]];
+  for (size_t block = 0; block < blocks_.size(); ++block) {
+    const Block& timed = blocks_[block];
+    if (position_of(block) == position && timed.weight > 0) samples.push_back(timed.seconds / timed.weight);
+  }
+  return samples;
+}
+
+// The lower median, because disturbances only add time.
+std::vector<float> Study::times() const {
+  std::vector<float> times;
+  for (size_t position = 0; position < round_.size(); ++position) {
+    std::vector<double> samples = samples_of(position);
+    std::ranges::sort(samples);
+    times.push_back(samples.empty() ? 0 : static_cast<float>(samples[(samples.size() - 1) / 2]));
+  }
+  return times;
+}
+
+double Study::time_of(size_t entrant) const {
+  const double measured = summary_.entrants[entrant].measured;
+  return measured > 0 ? measured : std::numeric_limits<double>::infinity();
+}
+
+std::vector<size_t> Study::racing_by_time() const {
+  std::vector<size_t> racing;
+  for (size_t entrant = 0; entrant < summary_.entrants.size(); ++entrant) {
+    if (entrant == champion_ || summary_.entrants[entrant].standing == Standing::Racing) racing.push_back(entrant);
+  }
+  std::ranges::sort(racing, {}, [this](size_t entrant) { return std::pair(time_of(entrant), entrant); });
+  return racing;
+}
+
+void Study::conclude(std::span<const float> agreed) {
+  for (size_t position = 0; position < round_.size(); ++position) {
+    samples_[round_[position]] = samples_of(position);
+    summary_.entrants[round_[position]].measured = agreed[position];
+  }
+  round_.clear();
+  const size_t leader = racing_by_time().front();
+  summary_.running = time_of(leader) < kProvisionalShare * time_of(champion_) ? leader : champion_;
+  if (finals_ == 0 && refinements_ < kMostRefinements && enter_neighbours(leader, SIZE_MAX)) ++refinements_;
+  any_waiting() ? begin_screening(leader) : begin_final();
+}
+
+bool Study::enter_neighbours(size_t entrant, size_t most_entrants) {
+  const size_t before = summary_.entrants.size();
+  const Entrant centre = summary_.entrants[entrant];
+  for (const Variant& variant : space_.neighbours_of(centre.variant)) {
+    if (summary_.entrants.size() < most_entrants) enter(variant, centre.predicted);
+  }
+  return summary_.entrants.size() > before;
+}
+
+// `control` runs again, so that old and new entrants are compared under the same load.
+void Study::begin_screening(size_t control) {
+  if (finals_ > 0 || summary_.entrants[control].standing == Standing::Chosen) samples_[control].clear();
+  finals_ = 0;
+  std::vector<size_t> entrants{control};
+  for (size_t entrant = 0; entrant < summary_.entrants.size() && entrants.size() < kMostTimesInRound; ++entrant) {
+    if (entrant == control || summary_.entrants[entrant].standing != Standing::Waiting) continue;
+    samples_[entrant].clear();
+    entrants.push_back(entrant);
+  }
+  begin_round(std::move(entrants), 1, /*may_repeat=*/false);
+}
+
+// One block can be disturbed. So neither the champion nor a published schedule is dropped before the first final round.
+void Study::begin_final() {
+  const std::vector<size_t> racing = racing_by_time();
+  const size_t leader = racing.front();
+  if (finals_ == kFinalRounds.size()) {
+    return settle(time_of(leader) < kWinningShare * time_of(champion_) ? leader : champion_);
+  }
+  const FinalRound& rules = kFinalRounds.at(finals_);
+  std::vector<size_t> finalists;
+  for (const size_t entrant : racing) {
+    const bool close = finalists.size() < kMostFinalists && time_of(entrant) <= rules.margin * time_of(leader);
+    const bool spared = finals_ == 0 && summary_.entrants[entrant].variant.published;
+    if (close || (finals_ == 0 && entrant == champion_) || (spared && finalists.size() + 1 < kMostTimesInRound)) {
+      finalists.push_back(entrant);
+    } else {
+      summary_.entrants[entrant].standing = Standing::Slower;
+    }
+    if (finals_ == 0) samples_[entrant].clear();
+  }
+  if (std::ranges::count(finalists, champion_) == 0) champion_ = summary_.running = leader;
+  if (finalists.size() == 1) return settle(champion_);
+  ++finals_;
+  begin_round(std::move(finalists), rules.passes, /*may_repeat=*/true);
+}
+
+void Study::begin_round(std::vector<size_t> entrants, size_t passes, bool may_repeat) {
+  double slowest = 0;
+  for (const size_t entrant : entrants) {
+    summary_.entrants[entrant].standing = Standing::Racing;
+    slowest = std::max(slowest, summary_.entrants[entrant].measured);
+  }
+  if (slowest == 0) slowest = summary_.entrants[0].predicted;
+  const double length = std::clamp(std::floor(kBlockSeconds / slowest), 1.0, kLongestBlock);
+  const double repeats = may_repeat ? std::clamp(kRepeatSeconds / (length * slowest), 1.0, kMostRepeats) : 1;
+  block_length_ = static_cast<size_t>(length);
+  blocks_.assign(entrants.size() * passes * static_cast<size_t>(repeats), {});
+  round_ = std::move(entrants);
+  issued_ = 0;
+}
+
+void Study::settle(size_t winner) {
+  for (Entrant& entrant : summary_.entrants) {
+    if (entrant.standing == Standing::Racing || entrant.standing == Standing::Chosen)
+      entrant.standing = Standing::Slower;
+  }
+  summary_.entrants[winner].standing = Standing::Chosen;
+  champion_ = summary_.running = winner;
+  summary_.settled = true;
+}
+
+}  // namespace theseus
