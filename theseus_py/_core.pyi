@@ -19,6 +19,7 @@ class _LiveExplanation(TypedDict):
     reason: str
     candidates: list[tuple[str, bool, float, str, float | None]]
     settled: bool | None
+    trials: int
 
 class Work:
     def done(self) -> bool: ...

@@ -52,13 +52,15 @@ class Candidate:
 class Explanation:
     """The algorithm that a request would use, and the reason.
 
-    `settled` tells whether the tuner has ended its trials; it is None where such requests are not tuned.
+    `settled` tells whether the tuner has ended its search; it is None where such requests are not tuned. `trials`
+    counts the requests that the search has taken.
     """
 
     chosen: str
     reason: str
     candidates: tuple[Candidate, ...]
     settled: bool | None = None
+    trials: int = 0
 
 
 class SupportsPlanBytes(Protocol):
@@ -298,7 +300,7 @@ class Communicator:
         """Return the algorithm that a request would use, the other candidates, and the reasons."""
         found = self._core.explain(int(Collective.of(collective)), count, int(data_type(dtype)), root)
         candidates = tuple(Candidate(*each) for each in found["candidates"])
-        return Explanation(found["chosen"], found["reason"], candidates, found["settled"])
+        return Explanation(found["chosen"], found["reason"], candidates, found["settled"], found["trials"])
 
     def context_state(self) -> dict[str, int] | None:
         """Return this rank's state in the job's context: ``installed`` (the agreed log position), ``epoch`` and more.

@@ -125,9 +125,8 @@ py::dict explain(const Handle& handle, int collective, size_t count, int type, i
   result["chosen"] = explanation.chosen;
   result["reason"] = explanation.reason;
   result["candidates"] = candidates;
-  result["settled"] = explanation.tuning == Explanation::Tuning::None
-                          ? py::none()
-                          : py::cast(explanation.tuning == Explanation::Tuning::Settled);
+  result["settled"] = explanation.settled;
+  result["trials"] = explanation.trials;
   return result;
 }
 

@@ -11,7 +11,7 @@ import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from theseus_py import _core
 from theseus_py.agent.ipc.absence import find_absences
@@ -32,7 +32,10 @@ from theseus_py.agent.ipc.wire import (
 )
 from theseus_py.errors import InvalidUsage, RemoteError, Timeout, from_code
 
-__all__ = ["AgentConnection", "connect", "find"]
+if TYPE_CHECKING:
+    from resccl import Plan
+
+__all__ = ["AgentConnection", "connect", "find", "plan_record"]
 
 _ANSWER_SECONDS = 15.0
 _RESULT_SECONDS = 45.0  # an append may wait for the job's start and for a plan's verification
@@ -186,6 +189,14 @@ class AgentConnection:
             if frames is None:
                 raise RemoteError("the agent closed the connection: it is another job's, or it ended")
             self._arrived += frames
+
+
+def plan_record(plan: Plan) -> tuple[dict[str, Any], bytes]:
+    """Returns the fields of a schedule's record that follow from its plan, and the body to append it with."""
+    body = plan.to_bytes()
+    rooted = plan.collective in ("Broadcast", "Reduce", "Gather", "Scatter")
+    fields = {"kind": "schedule", "collective": plan.collective, "root": plan.root if rooted else -1}
+    return fields | {"plan_hash": _core.hash_plan(body), "plan_bytes": len(body)}, body
 
 
 def _answers(kind: Kind, ticket: int) -> Any:

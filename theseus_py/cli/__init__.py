@@ -8,10 +8,25 @@ from collections.abc import Sequence
 import typer
 
 from flowsim._support.command import new_app, run_app
-from theseus_py.cli import agent, attr, demo, diagnose, env, explain, info, perf, run, sched, status, testbed, top
+from theseus_py.cli import (
+    agent,
+    anytime,
+    attr,
+    demo,
+    diagnose,
+    env,
+    explain,
+    info,
+    perf,
+    run,
+    sched,
+    status,
+    testbed,
+    top,
+)
 
 app = new_app("theseus", "Collective communication for clusters, GPUs and laptops: a drop-in for NCCL.")
-for command in (demo, perf, run, sched, attr, status, diagnose, top, agent, testbed, info, env, explain):
+for command in (demo, perf, run, sched, anytime, attr, status, diagnose, top, agent, testbed, info, env, explain):
     command.register(app)
 
 

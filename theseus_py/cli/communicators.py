@@ -58,6 +58,30 @@ def _schedule_table(communicators: list[dict[str, Any]]) -> Table:
     return table
 
 
+def tuning_tables(communicators: list[dict[str, Any]], collective: str) -> list[Table]:
+    """Returns a table for each size class of a collective that the tuner studies: measured beside predicted times."""
+    return [
+        _study_table(_name_of(each), study)
+        for each in communicators
+        for study in each.get("tuning", [])
+        if study["collective"] == collective
+    ]
+
+
+def _study_table(communicator: str, study: dict[str, Any]) -> Table:
+    state = "settled" if study["settled"] else "under way"
+    title = f"{communicator}: {study['collective']} of {size_text(study['bytes'])}, {state}, {study['trials']} trials"
+    table = Table("variant", "predicted", "measured", "standing", title=Text(title), min_width=len(title))
+    default = study["entrants"][0]
+    for each in sorted(study["entrants"], key=lambda each: (each["measured"] is None, each["measured"])):
+        times = (duration_text(each[key]) if each[key] else "-" for key in ("predicted", "measured"))
+        standing = each["standing"] + (", the default" if each is default else "")
+        table.add_row(
+            Text(each["variant"]), *times, standing, style="bold" if each["variant"] == study["running"] else None
+        )
+    return table
+
+
 def _name_of(communicator: dict[str, Any]) -> str:
     return str(communicator["name"] or communicator["id"][:8])
 

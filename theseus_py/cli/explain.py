@@ -10,7 +10,9 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from theseus_py.cli.console import core, out
+from theseus_py.cli.communicators import tuning_tables
+from theseus_py.cli.console import Failure, core, out
+from theseus_py.cli.jobs import JobOption, agent_of
 
 
 def register(app: typer.Typer) -> None:
@@ -29,6 +31,11 @@ def explain(
     algo: Annotated[
         str | None, typer.Option("--algo", help="Algorithms to allow, like THESEUS_ALGO (the default).", metavar="LIST")
     ] = None,
+    measured: Annotated[
+        bool,
+        typer.Option("--measured", help="Show what the tuner of a running job has measured, for all sizes."),
+    ] = False,
+    job: JobOption = "",
 ) -> None:
     """Show which algorithm a request would use, the other candidates, and the reasons."""
     from flowsim._support.collectives import collective_named
@@ -41,8 +48,11 @@ def explain(
 
         _LIMITS: ClassVar[dict[str, int]] = {"ranks": 1 << 16, "hosts": 1 << 16, "rails": 64}
 
-    layout = Imagined(ranks, hosts, rails)
     name = collective_named(collective.removesuffix("_perf"))
+    if measured or job:
+        _show_measured(name, job)
+        return
+    layout = Imagined(ranks, hosts, rails)
     number = Collective.of(name)
     wanted = algo if algo is not None else os.environ.get("THESEUS_ALGO", os.environ.get("NCCL_ALGO", ""))
     bytes_asked = parse_size(size)
@@ -62,6 +72,18 @@ def explain(
         predicted = _time_text(score) if usable else "not usable"
         table.add_row(algorithm, predicted, reason, style="bold" if algorithm == chosen else None)
     out.print(table)
+
+
+def _show_measured(collective: str, job: str) -> None:
+    with agent_of(job) as agent:
+        tables = tuning_tables(agent.status()["communicators"], collective)
+        if not tables:
+            raise Failure(
+                f"job '{agent.job}' has measured no {collective} on this host: start it with THESEUS_TUNE=1, "
+                "or wait until it has made such requests"
+            )
+    for table in tables:
+        out.print(table)
 
 
 def _time_text(seconds: float) -> str:

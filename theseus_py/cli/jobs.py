@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
@@ -14,6 +15,8 @@ from theseus_py.cli.console import Failure
 if TYPE_CHECKING:
     from theseus_py.agent.client import AgentConnection
 
+_RETRY_SECONDS = 0.2
+
 JobOption = Annotated[
     str,
     typer.Option("--job", help="Name of the job (default: THESEUS_JOB_ID, or the only running job).", metavar="NAME"),
@@ -21,13 +24,26 @@ JobOption = Annotated[
 
 
 @contextlib.contextmanager
-def agent_of(job: str) -> Iterator[AgentConnection]:
-    """Yields a connection to the job's agent. Raises Failure if no job or several jobs match, or a request fails."""
-    from theseus_py.agent.client import connect
+def agent_of(job: str, wait: float = 0) -> Iterator[AgentConnection]:
+    """Yields a connection to the job's agent, for which it waits up to `wait` seconds.
+
+    Raises Failure if no job or several jobs match, or a request fails.
+    """
     from theseus_py.errors import TheseusError
 
     try:
-        with connect(job or os.environ.get("THESEUS_JOB_ID", "")) as agent:
+        with _connect(job or os.environ.get("THESEUS_JOB_ID", ""), time.monotonic() + wait) as agent:
             yield agent
     except TheseusError as error:
         raise Failure(error.message) from error
+
+
+def _connect(job: str, deadline: float) -> AgentConnection:
+    from theseus_py.agent.client import connect
+    from theseus_py.errors import InvalidUsage
+
+    while time.monotonic() < deadline:
+        with contextlib.suppress(InvalidUsage):
+            return connect(job)
+        time.sleep(_RETRY_SECONDS)
+    return connect(job)

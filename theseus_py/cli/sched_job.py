@@ -63,6 +63,8 @@ def add(  # lizard forgives: its parameters are the command's options
     ] = True,
 ) -> None:
     """Publish a schedule to a running job. It is verified first; ranks switch at their next agreements."""
+    from theseus_py.agent.client import plan_record
+
     fields: dict[str, Any]
     body: bytes | None = None
     if is_built_in(source) or find_collective(collective) == "AllToAllV":  # which has no plans
@@ -76,10 +78,7 @@ def add(  # lizard forgives: its parameters are the command's options
         if file_sizes and loaded.size_policy:
             usable = f"{loaded.size_policy} and ({usable})" if usable else loaded.size_policy
             say(f"{source} names its sizes, so it is usable where {usable} (--all-sizes lifts that)")
-        body = plan.to_bytes()
-        rooted = plan.collective in ("Broadcast", "Reduce", "Gather", "Scatter")
-        fields = {"collective": plan.collective, "root": plan.root if rooted else -1}
-        fields |= {"plan_hash": core().hash_plan(body), "plan_bytes": len(body)}
+        fields, body = plan_record(plan)
         name = name or plan.name
     fields |= {"kind": "schedule", "name": name, "usable": usable, "score": score, "replaces": replaces}
     with agent_of(job) as agent:

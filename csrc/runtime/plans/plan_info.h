@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -36,11 +37,11 @@ struct Explanation {
     std::string reason;
     double measured = 0;  // seconds, by the tuner; 0: not measured
   };
-  enum class Tuning : uint8_t { None, UnderWay, Settled };
   std::string chosen;
   std::string reason;
   std::vector<Candidate> candidates;
-  Tuning tuning = Tuning::None;
+  std::optional<bool> settled = {};  // nothing: such requests are not tuned
+  uint64_t trials = 0;               // requests that the tuner has spent on them
 };
 
 }  // namespace theseus

@@ -242,7 +242,8 @@ void PlanTuner::explain(const Call& call, Explanation& explanation) const {
     }
     row->measured = entrant.measured;
   }
-  explanation.tuning = summary.settled ? Explanation::Tuning::Settled : Explanation::Tuning::UnderWay;
+  explanation.settled = summary.settled;
+  explanation.trials = summary.trials;
   if (summary.running == 0 && summary.trials == 0) return;
   explanation.chosen = label_of(summary.entrants[summary.running].variant);
   const std::string trials = std::to_string(summary.trials) + " trials";

@@ -144,6 +144,9 @@ Offer random_offer(Random& random) {
   offer.next_k = static_cast<uint32_t>(random.between(1, 3));
   offer.time_us = random.below(3);
   offer.lowest_rank = static_cast<int32_t>(random.below(4));
+  for (uint64_t round = 1; round <= 2; ++round) {
+    if (random.chance(0.5)) offer.times.push_back({round, {static_cast<float>(random.below(3)), 0.5F}});
+  }
   return offer;
 }
 

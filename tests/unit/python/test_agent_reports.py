@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from theseus_py.agent.ipc.reports import RankReport, Reports, Selection, communicators_of, read_report
+from theseus_py.agent.ipc.reports import Entrant, RankReport, Reports, Selection, Study, communicators_of, read_report
 from theseus_py.agent.ipc.wire import BadFrame, Packer
 from theseus_py.agent.metrics import families_of
 
 _ORIGINS = {"built-in": 0, "context": 1, "loaded": 2}
+_STANDINGS = {"waiting": 0, "racing": 1}
 
 REPORT = RankReport(
     communicator="0123456789abcdef" * 2, name="world", rank=1, ranks=4, epoch=3, installed=7, read=9, agreements=40,
@@ -21,11 +22,15 @@ REPORT = RankReport(
         Selection("AllGather", 20, "ring", "built-in", True, 5),
         Selection("AllReduce", 10, "even", "context", False, 2**40),
     ),
+    rails=2, host_of_rank=(0, 0, 1, 1),
+    studies=(Study("AllGather", 1 << 20, 18, False, "ring", (
+        Entrant("direct", "racing", 0.25, 0.5), Entrant("tune:mine", "waiting", None, None),
+    )),),
 )  # fmt: skip
 
 
 def head(report: RankReport, what: int) -> Packer:
-    return Packer().u32(1).u32(what).text(report.communicator).u32(report.rank).u32(report.ranks)
+    return Packer().u32(2).u32(what).text(report.communicator).u32(report.rank).u32(report.ranks)
 
 
 def encode(report: RankReport) -> bytes:
@@ -38,6 +43,16 @@ def encode(report: RankReport) -> bytes:
     for each in report.selections:
         out.text(each.collective).u32(each.size_class).u32(_ORIGINS[each.origin]).u32(each.may_share)
         out.u64(each.since).text(each.schedule)
+    out.u32(report.rails).u32(len(report.host_of_rank))
+    for host in report.host_of_rank:
+        out.u32(host)
+    out.u32(len(report.studies))
+    for study in report.studies:
+        out.text(study.collective).u64(study.bytes).u64(study.trials).u32(study.settled).text(study.running)
+        out.u32(len(study.entrants))
+        for entrant in study.entrants:
+            out.text(entrant.variant).u32(_STANDINGS[entrant.standing])
+            out.u64(round((entrant.predicted or 0) * 1e9)).u64(round((entrant.measured or 0) * 1e9))
     return out.take()
 
 
@@ -77,6 +92,7 @@ def test_what_cannot_be_is_refused() -> None:
     [
         replace(REPORT, rank=4),
         replace(REPORT, rank=0, ranks=0),
+        replace(REPORT, host_of_rank=(0, 1)),
         replace(REPORT, selections=(replace(REPORT.selections[0], size_class=64),)),
         replace(REPORT, selections=REPORT.selections * 600),
         replace(REPORT, name="x" * (1 << 18)),
@@ -89,7 +105,7 @@ def test_numbers_that_cannot_be_are_refused(wrong: RankReport) -> None:
 
 def test_another_version_is_passed_over() -> None:
     reports = Reports()
-    reports.take(Packer().u32(2).text("whatever").take(), 1.0)
+    reports.take(Packer().u32(3).text("whatever").take(), 1.0)
     assert reports.newest() == []
 
 

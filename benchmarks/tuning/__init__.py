@@ -1,0 +1,1 @@
+"""Benchmarks of schedules that improve while a job runs."""

@@ -1,0 +1,119 @@
+"""The online tuner: how soon it decides, its choice against the default and against trying everything, and its cost.
+
+In each case the tuner settles several times, on new communicators. Then every variant is timed, and the fastest ones
+run in interleaved rounds with the default and the tuner's choices. The best is picked on the even rounds, and all are
+compared on the odd ones. Hosts are virtual, and their rails are loopback TCP, paced where a rate is named.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+from benchmarks.harness import Result, describe, finish, format_size, format_time, in_words, parser, table
+from benchmarks.harness.verdict import Batch, medians
+from theseus_py import spawn
+
+
+@dataclass(frozen=True)
+class Case:
+    collective: str
+    size: int
+    layout: spawn.Layout
+    rate: str = "0"
+    model_errs: bool = False
+
+    def __str__(self) -> str:
+        rate = f" of {self.rate}" if self.rate != "0" else ""
+        return f"{self.collective} {format_size(self.size)}, {self.layout.describe()}{rate}"
+
+
+CASES = (
+    Case("AllReduce", 16 << 20, spawn.Layout(2)),
+    Case("AllGather", 32 << 20, spawn.Layout(2)),
+    Case("AllReduce", 8 << 20, spawn.Layout(2, hosts=2, rails=2)),
+    Case("AllReduce", 1 << 20, spawn.Layout(4, hosts=2, rails=2), "400Mbit"),
+    # The model assumes rails of 1 GB/s, so it saves steps where bytes are what counts.
+    Case("AllReduce", 32 << 10, spawn.Layout(4, hosts=4), "100Mbit", model_errs=True),
+)
+SETTLED_CASE = Case("AllReduce", 8, spawn.Layout(2))
+
+
+def run(case: Case, *arguments: str, tune: bool = True) -> list[spawn.Report]:
+    reports: list[spawn.Report] = []
+    with tempfile.TemporaryDirectory() as folder:
+        environment = {"THESEUS_ADAPT": "on", "THESEUS_AGENT": "off", "THESEUS_NIC_RATE": case.rate}
+        environment |= {"THESEUS_TUNE": str(int(tune)), "THESEUS_TUNE_FILE": f"{folder}/tuning"}
+        command = spawn.python_command("benchmarks.tuning.tuner_rank", case.collective, str(case.size), *arguments)
+        quiet = None if tune else lambda rank, line: None  # the file is unused then, and the library says so
+        spawn.spawn(
+            command, case.layout, environment=environment, timeout=900, on_stderr=quiet,
+            on_report=lambda rank, report: reports.append(report),
+        )  # fmt: skip
+    return reports
+
+
+def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
+    batches = [Batch(variant, case.collective, case.size, *rest, "") for variant, *rest in report["batches"]]
+    picking, times = (medians(each for each in batches if each.round % 2 == parity) for parity in (0, 1))
+    best = min(picking, key=lambda variant: picking[variant])
+    runs = report["tuned"]
+    default = runs[0]["default"]
+    worst, worst_first = (
+        max((each[key] for each in runs), key=lambda name: times[name]) for key in ("chosen", "first")
+    )
+    trials = max(each["first_trials"] / each["first_candidates"] for each in runs)
+    row = [
+        str(case), f"{runs[0]['first_candidates']} in {runs[0]['first_trials']}",
+        f"{times[worst_first] / times[best]:.3f}", f"{median(each['iterations'] for each in runs):.0f}",
+        f"{default} {format_time(times[default])}", f"{worst} {format_time(times[worst])}",
+        f"{best} {format_time(times[best])} (of {len(report['everything'])})",
+    ]  # fmt: skip
+    results = [
+        Result(f"{case}: choice over the best", times[worst] / times[best], 1.03, "x"),
+        Result(f"{case}: choice over the default", times[worst] / times[default], 1.03, "x"),
+    ]
+    if case.model_errs:  # short requests are timed in blocks, so they take more iterations
+        results.append(
+            Result(f"{case}: the model's pick over the choice", times[default] / times[worst], 1.03, "x", True)
+        )
+    else:
+        results.append(Result(f"{case}: iterations for 9 candidates", 9 * trials, 18, ""))
+    return row, results
+
+
+def settled_cost(rounds: int) -> Result:
+    """What the tuner adds to the time from a call to its first instruction, in alternating jobs."""
+    times: dict[bool, list[float]] = {False: [], True: []}
+    for _ in range(rounds):
+        for tune, found in times.items():
+            found += [report["ns"] for report in run(SETTLED_CASE, "--tte=100000", tune=tune)]
+    return Result("cost of a settled request", median(times[True]) - median(times[False]), 50, "ns")
+
+
+def main() -> int:
+    """Entry point: 0, or 1 if --check and a target is missed."""
+    options = parser(__doc__)
+    options.add_argument("--cases", type=int, nargs="+", choices=range(len(CASES)), help="run only these, by number")
+    given = options.parse_args()
+    machine = describe()
+    print(in_words(machine))
+    cases = [CASES[number] for number in given.cases or ((0, 4) if given.quick else range(len(CASES)))]
+    arguments = ("--runs=1", "--rounds=20") if given.quick else ("--runs=3", "--rounds=60")
+    rows, results, reports = [], [], {}
+    for case in cases:
+        (reports[str(case)],) = run(case, *arguments)
+        row, judged = judge(case, reports[str(case)])
+        rows.append(row)
+        results += judged
+    headers = ["emulated", "first round", "then / best", "settled after", "default", "worst choice", "best"]
+    print(table(headers, rows))
+    results.append(settled_cost(2 if given.quick else 5))
+    return finish(given, machine, results, cases=reports)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,77 @@
+"""What the ranks of test_tuner.py and test_anytime.py do: repeat collectives, and check every element."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import select
+import sys
+import time
+from typing import Any
+
+import numpy as np
+from process.bodies import hear, join, main, say
+
+from theseus_py import Communicator, _core, anytime, device, group
+
+
+def one_iteration(world: Communicator, how: str, count: int, number: int) -> None:
+    values = np.arange(count, dtype=np.int32) + number
+    expected = values * world.ranks + world.ranks * (world.ranks - 1) // 2
+    data = values + world.rank
+    if how == "gpu":
+        on_gpu = device.from_numpy(data)
+        world.all_reduce(on_gpu)
+        data = on_gpu.numpy()
+    elif how == "mixed":
+        if world.rank == number % 7:
+            time.sleep(0.001)
+        root = number % world.ranks
+        gathered, sent = np.zeros(count * world.ranks, np.int32), values + world.rank
+        with group():
+            world.all_gather(data.copy(), gathered)
+            world.broadcast(sent, root)
+        world.all_reduce(data, async_op=True).wait()
+        assert np.array_equal(gathered, np.concatenate([values + rank for rank in range(world.ranks)]))
+        assert np.array_equal(sent, values + root)
+    else:
+        world.all_reduce(data)
+    assert np.array_equal(data, expected)
+
+
+def explain(world: Communicator, count: int) -> dict[str, Any]:
+    return dataclasses.asdict(world.explain("AllReduce", count, "int32"))
+
+
+def settle(world: Communicator, count: int, how: str = "plain", position: int = 0) -> dict[str, Any]:
+    """Runs until the log is installed up to `position`, and no trial is left."""
+    for number in range(10**6):
+        installed = world.context_state()["installed"]
+        one_iteration(world, how, count, number)
+        if installed >= position and explain(world, count)["settled"] is not False:
+            break
+    return explain(world, count)
+
+
+def run_until_told(world: Communicator, count: int, attach: dict[str, Any] | None = None) -> dict[str, Any]:
+    attached = anytime.attach(**attach) if attach is not None and world.rank == 0 else None
+    told = np.zeros(1, np.int32)
+    while not told[0]:
+        one_iteration(world, "plain", count, 0)
+        if world.rank == 0:
+            told[0] = attached.poll() is not None if attached else bool(select.select([sys.stdin], [], [], 0)[0])
+        world.broadcast(told)
+    return {**explain(world, count), "status": attached and attached.returncode}
+
+
+def serve(rank: int, ranks: int) -> None:
+    commands = {each.__name__: each for each in (settle, run_until_told)}
+    with join(rank, ranks) as world:
+        if "THESEUS_NICS" in os.environ:
+            say("nics", nics=[nic["id"] for nic in _core.FlowPage(_core.flow_page_fd()).head()["nics"]])
+        while (command := hear())["do"] != "end":
+            say("done", **commands[command.pop("do")](world, **command))
+
+
+if __name__ == "__main__":
+    main(globals())
