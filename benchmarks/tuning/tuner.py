@@ -20,6 +20,8 @@ from theseus_py import spawn
 
 @dataclass(frozen=True)
 class Case:
+    """A collective on virtual hosts. `rate`: of each rail; 0 is unpaced."""
+
     collective: str
     size: int
     layout: spawn.Layout
@@ -43,6 +45,7 @@ SETTLED_CASE = Case("AllReduce", 8, spawn.Layout(2))
 
 
 def run(case: Case, *arguments: str, tune: bool = True) -> list[spawn.Report]:
+    """Runs the ranks of a case, and returns their reports."""
     reports: list[spawn.Report] = []
     with tempfile.TemporaryDirectory() as folder:
         environment = {"THESEUS_ADAPT": "on", "THESEUS_AGENT": "off", "THESEUS_NIC_RATE": case.rate}
@@ -57,6 +60,7 @@ def run(case: Case, *arguments: str, tune: bool = True) -> list[spawn.Report]:
 
 
 def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
+    """Returns a case's row of the table, and its results. Of several runs of the tuner, the worst counts."""
     batches = [Batch(variant, case.collective, case.size, *rest, "") for variant, *rest in report["batches"]]
     picking, times = (medians(each for each in batches if each.round % 2 == parity) for parity in (0, 1))
     best = min(picking, key=lambda variant: picking[variant])

@@ -35,9 +35,8 @@ class Case:
     def communicator(self, variant: str | None = None, shape: str = "") -> Communicator:
         """A new communicator that tunes afresh, or that the tuning file pins to `variant`."""
         if self.world.rank == 0:
-            self._file.write_text(
-                f"theseus-tuning 1\n{shape} {self.collective} {self.size} {variant} 0\n" * bool(variant)
-            )
+            line = f"{shape} {self.collective} {self.size} {variant} 0\n" if variant else ""
+            self._file.write_text(f"theseus-tuning 1\n{line}")
         made = self.world.split(0, self.world.rank)
         assert made is not None
         return made
@@ -92,6 +91,7 @@ def time_everything(case: Case, shape: str, seconds: float) -> dict[str, float]:
 
 
 def compare(case: Case, runs: int, rounds: int, seconds: float) -> None:
+    """Reports the tuner's choices, and batches of `seconds` each of them and of the fastest variants."""
     tuned = [tune(case) for _ in range(runs)]
     shape = case.shape()
     times = time_everything(case, shape, seconds / 2)

@@ -53,6 +53,12 @@ def settle(world: Communicator, count: int, how: str = "plain", position: int = 
     return explain(world, count)
 
 
+def first_round(world: Communicator, count: int, how: str) -> dict[str, Any]:
+    while not any(each["measured"] for each in explain(world, count)["candidates"]):
+        one_iteration(world, how, count, 0)
+    return explain(world, count)
+
+
 def run_until_told(world: Communicator, count: int, attach: dict[str, Any] | None = None) -> dict[str, Any]:
     attached = anytime.attach(**attach) if attach is not None and world.rank == 0 else None
     told = np.zeros(1, np.int32)
@@ -65,7 +71,7 @@ def run_until_told(world: Communicator, count: int, attach: dict[str, Any] | Non
 
 
 def serve(rank: int, ranks: int) -> None:
-    commands = {each.__name__: each for each in (settle, run_until_told)}
+    commands = {each.__name__: each for each in (settle, first_round, run_until_told)}
     with join(rank, ranks) as world:
         if "THESEUS_NICS" in os.environ:
             say("nics", nics=[nic["id"] for nic in _core.FlowPage(_core.flow_page_fd()).head()["nics"]])

@@ -106,9 +106,5 @@ def _judge(agent: AgentConnection, status: dict[str, Any], published: dict[str, 
             if verdict.refusal:
                 yield Event("refused", name, verdict.refusal)
             else:
-                yield Event(
-                    "replaced" if each.has_run else "withdrawn",
-                    name,
-                    measured=verdict.seconds,
-                    other=verdict.best_other,
-                )
+                kind: Literal["replaced", "withdrawn"] = "replaced" if each.has_run else "withdrawn"
+                yield Event(kind, name, measured=verdict.seconds, other=verdict.best_other)

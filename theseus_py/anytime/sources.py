@@ -37,6 +37,8 @@ class Skipped:
 
 
 class Source(Protocol):
+    """Anything that finds schedules for a job."""
+
     def poll(self, status: dict[str, Any], busy: set[str]) -> Iterator[Proposal | Skipped]:
         """Yields what is new. `busy` has the collectives with a schedule that still waits for its first trial."""
 
@@ -61,7 +63,7 @@ class Synthesiser:
     def poll(self, status: dict[str, Any], busy: set[str]) -> Iterator[Proposal]:
         for target in targets_of(status, *self._wanted):
             if target.collective not in self._threads:
-                links = fabric.of_job(target.topology, self._links)
+                links = fabric.for_job(target.topology, self._links)
                 thread = threading.Thread(target=self._search, args=(links, target), daemon=True)
                 self._threads[target.collective] = thread
                 thread.start()
