@@ -14,6 +14,9 @@ namespace {
 constexpr double kLargestPredictedLoss = 4;
 // The first round is filled to this many entrants with variants of the default.
 constexpr size_t kFirstRound = 9;
+// All thread blocks of a request must fit on the GPU at once, or it fails. Counting them takes the whole algorithm.
+constexpr size_t kMostTrialBlocks = 64;
+constexpr int kMostRanksForGpuTrials = 128;
 constexpr size_t kMostCachedOptions = 1024;
 
 Variant published_variant(const LoadedSchedule& schedule) {
@@ -54,6 +57,13 @@ std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Cho
   return StudyKey{call.request.collective, std::bit_width(call.request.bytes), std::move(fallback)};
 }
 
+bool PlanTuner::is_safe_to_try(const std::string& algorithm, const PolicyRequest& request) const {
+  if (team_.peers[0].device == "host") return true;
+  if (summary_.ranks > kMostRanksForGpuTrials) return false;
+  const Result<Algorithm> built = build(algorithm, request.collective, team_.topology, request.root);
+  return built.ok() && most_thread_blocks(*built, team_.topology) <= kMostTrialBlocks;
+}
+
 Study PlanTuner::new_study(const Call& call, const Variant& fallback, const Choice& choice) const {
   const Collective collective = call.request.collective;
   const uint64_t bytes = call.request.bytes;
@@ -61,7 +71,8 @@ Study PlanTuner::new_study(const Call& call, const Variant& fallback, const Choi
   if (store_ == nullptr) return {collective, bytes, {fallback, cheapest}, {}};
 
   const uint64_t slot_bytes = team_.peers[0].device == "host" ? team_.links->slot_bytes() : 0;
-  const SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
+  SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
+  if (!is_safe_to_try(choice.algorithm, call.request)) space.lowerings = {lowering_};
   Study study(collective, bytes, {fallback, cheapest}, space);
   if (const TunedChoice* const known = store_->find(collective, bytes);
       known != nullptr && !fallback.published && speeds_.empty()) {
@@ -72,8 +83,10 @@ Study PlanTuner::new_study(const Call& call, const Variant& fallback, const Choi
     }
   }
   std::vector<Candidate> by_cost = choice.candidates;
-  std::erase_if(by_cost,
-                [&](const Candidate& each) { return !each.usable || each.score > kLargestPredictedLoss * cheapest; });
+  std::erase_if(by_cost, [&](const Candidate& each) {
+    return !each.usable || each.score > kLargestPredictedLoss * cheapest ||
+           !is_safe_to_try(each.algorithm, call.request);
+  });
   std::ranges::sort(by_cost, {}, [](const Candidate& each) { return std::tie(each.score, each.algorithm); });
   for (const Candidate& candidate : by_cost) study.enter({candidate.algorithm, lowering_}, candidate.score);
   study.enter_neighbours(0, kFirstRound);

@@ -78,6 +78,7 @@ class PlanTuner {
 
   std::optional<StudyKey> key_of(const Call& call, const Choice& choice) const;
   Options options_of(const Call& call, bool& reopened);
+  bool is_safe_to_try(const std::string& algorithm, const PolicyRequest& request) const;
   Study new_study(const Call& call, const Variant& fallback, const Choice& choice) const;
   Tracked* find_round(uint64_t round);
   void record(uint32_t request, uint64_t ns);

@@ -4,6 +4,8 @@
 #include <map>
 #include <random>
 
+#include "compiler/algorithms/registry.h"
+#include "compiler/compile.h"
 #include "context/trial_times.h"
 #include "policy/tuning/study.h"
 #include "policy/tuning/tuning_file.h"
@@ -183,6 +185,25 @@ TEST(Variant, LabelsAreReadBack) {
   for (const char* wrong :
        {"", "+hpds", "ring+", "ring+32", "ring+32K+hpds", "ring+0K", "ring+99999999K", "ring+fast"}) {
     EXPECT_FALSE(parse_variant(wrong).has_value()) << wrong;
+  }
+}
+
+TEST(Variant, NoPlanHasMoreThreadBlocksThanItsBound) {
+  for (const Topology& topology : {single_host(5), uniform_hosts(3, 2, 2), uniform_hosts(4, 1, 3)}) {
+    for (const BuiltIn& entry : built_ins()) {
+      for (const Collective collective : {Collective::AllReduce, Collective::AllGather, Collective::Broadcast}) {
+        if (!entry.makes(collective)) continue;
+        const Result<Algorithm> algorithm = build(entry.name, collective, topology);
+        ASSERT_TRUE(algorithm.ok());
+        for (const Scheduling scheduling : {Scheduling::PerConnection, Scheduling::HpdsImproved}) {
+          const Result<Plan> plan = compile(*algorithm, topology, {scheduling, TbAllocation::PerConnection});
+          ASSERT_TRUE(plan.ok());
+          for (const RankPlan& part : plan->rank_plans) {
+            EXPECT_LE(part.thread_blocks.size(), most_thread_blocks(*algorithm, topology)) << entry.name;
+          }
+        }
+      }
+    }
   }
 }
 
