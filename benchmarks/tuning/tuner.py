@@ -61,7 +61,9 @@ def run(case: Case, *arguments: str, tune: bool = True) -> list[spawn.Report]:
 
 def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
     """Returns a case's row of the table, and its results. Of several runs of the tuner, the worst counts."""
-    batches = [Batch(variant, case.collective, case.size, *rest, "") for variant, *rest in report["batches"]]
+    batches = [
+        Batch(name, case.collective, case.size, number, seconds, "") for name, number, seconds in report["batches"]
+    ]
     picking, times = (medians(each for each in batches if each.round % 2 == parity) for parity in (0, 1))
     best = min(picking, key=lambda variant: picking[variant])
     runs = report["tuned"]

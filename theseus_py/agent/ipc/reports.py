@@ -194,7 +194,7 @@ def communicators_of(reports: Iterable[tuple[float, RankReport]], now: float) ->
             "name": newest.name,
             "ranks": newest.ranks,
             "rails": newest.rails,
-            "host_of_rank": list(max((report.host_of_rank for _, report in told), key=len)),
+            "host_of_rank": next((list(report.host_of_rank) for _, report in told if report.host_of_rank), []),
             "local": [_rank_row(report, now - at) for at, report in told],
             "schedules": _merged(newest.selections),
             "tuning": [asdict(study) for study in newest.studies],
