@@ -35,9 +35,17 @@ def measured(explanation: dict[str, Any]) -> set[str]:
     return {each["algorithm"] for each in explanation["candidates"] if each["measured"]}
 
 
-def slow_hosts(rank: int) -> dict[str, str]:
-    """A host for each rank, on a rail so slow that only the bytes count."""
-    return {"THESEUS_HOST": f"tuned{rank}", "THESEUS_NICS": f"127.0.{rank + 1}.1", "THESEUS_NIC_RATE": "200Mbit"}
+def paced_hosts(rank: int) -> dict[str, str]:
+    return {"THESEUS_HOST": f"tuned{rank}", "THESEUS_NICS": f"127.0.{rank + 1}.1", "THESEUS_NIC_RATE": "1Gbit"}
+
+
+def back_and_forth(hops: int) -> resccl.Plan:
+    """An AllReduce of two hosts whose time grows with `hops`, whether bytes or a busy machine's delays dominate."""
+    algorithm = resccl.Algorithm(f"hops{hops}", "AllReduce", 2, chunks=1)
+    algorithm.recv_reduce_copy(0, 1, step=0, chunk=0)
+    for step in range(1, hops):
+        algorithm.send(step % 2, 1 - step % 2, step=step, chunk=0)
+    return resccl.compile(algorithm, resccl.Topology.uniform(2, 1))
 
 
 @pytest.mark.parametrize("place", [one_host, two_hosts])
@@ -114,23 +122,26 @@ def test_it_begins_again_when_a_nic_of_the_communicator_changes(tmp_path: Path) 
 
 
 def test_a_schedule_for_trial_runs_only_while_it_is_the_fastest(tmp_path: Path) -> None:
-    """THESEUS_ALGO makes the default send twice the bytes of a ring; the tuner itself is off."""
+    """The tuner itself is off."""
     log = Log(tmp_path)
-    topology = resccl.Topology.uniform(4, 1)
-    ring = resccl.compile(resccl.built_in("ring", "AllReduce", topology), topology).to_bytes()
-    with Ranks("tuner_bodies.serve", 4, slow_hosts, {**environment(log), "THESEUS_ALGO": "one_shot"}) as ranks:
-        assert settle(ranks)["settled"] is None
-        log.append_plan(ring, name="tune:ring", collective="AllReduce")
-        found = settle(ranks, position=log.position)
-        while found["settled"] is None:  # the ranks are still verifying the plan
-            found = settle(ranks)
-        assert (found["chosen"], measured(found)) == ("tune:ring", {"one_shot", "tune:ring"})
 
-        log.append(kind="schedule", name="tune:tree", collective="AllReduce", algorithm="tree", score="5")
-        while "tune:tree" not in measured(found):
-            found = settle(ranks)
-        assert found["chosen"] == "tune:ring"
+    def until_measured(name: str) -> dict[str, Any]:
+        while name not in measured(found := settle(ranks)):  # the ranks may still be verifying the plan
+            pass
+        return found
 
-        log.append(kind="removal", name="tune:ring")
-        log.append(kind="removal", name="tune:tree")
-        assert settle(ranks, position=log.position)["chosen"] == "one_shot"
+    with Ranks("tuner_bodies.serve", 2, paced_hosts, environment(log)) as ranks:
+        log.append_plan(back_and_forth(10).to_bytes(), name="usual", collective="AllReduce")
+        while (found := settle(ranks))["chosen"] != "usual":
+            pass
+        assert found["settled"] is None
+
+        log.append_plan(back_and_forth(2).to_bytes(), name="tune:good", collective="AllReduce", score="-5")
+        found = until_measured("tune:good")
+        assert (found["chosen"], measured(found)) == ("tune:good", {"usual", "tune:good"})
+
+        log.append_plan(back_and_forth(40).to_bytes(), name="tune:poor", collective="AllReduce", score="5")
+        assert until_measured("tune:poor")["chosen"] == "tune:good"
+
+        log.append(kind="removal", name="tune:good")
+        assert settle(ranks, position=log.position)["chosen"] == "usual"

@@ -59,7 +59,10 @@ def first_round(world: Communicator, count: int, how: str) -> dict[str, Any]:
     return explain(world, count)
 
 
-def run_until_told(world: Communicator, count: int, attach: dict[str, Any] | None = None) -> dict[str, Any]:
+def run_until_told(world: Communicator, count: int, after: str, attach: dict[str, Any] | None = None) -> dict[str, Any]:
+    while explain(world, count)["chosen"] != after:
+        one_iteration(world, "plain", count, 0)
+    say("begun")
     attached = anytime.attach(**attach) if attach is not None and world.rank == 0 else None
     told = np.zeros(1, np.int32)
     while not told[0]:

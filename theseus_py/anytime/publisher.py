@@ -106,5 +106,6 @@ def _judge(agent: AgentConnection, status: dict[str, Any], published: dict[str, 
             if verdict.refusal:
                 yield Event("refused", name, verdict.refusal)
             else:
-                kind: Literal["replaced", "withdrawn"] = "replaced" if each.has_run else "withdrawn"
+                superseded = verdict.winner in published and published[verdict.winner].since > each.since
+                kind: Literal["replaced", "withdrawn"] = "replaced" if superseded else "withdrawn"
                 yield Event(kind, name, measured=verdict.seconds, other=verdict.best_other)

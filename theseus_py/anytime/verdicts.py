@@ -29,6 +29,7 @@ class Verdict:
     settled: bool = False
     seconds: float | None = None
     best_other: float | None = None
+    winner: str = ""  # the variant in use
     refusal: str = ""
 
 
@@ -79,4 +80,4 @@ def verdict_on(status: dict[str, Any], name: str, ranks: int) -> Verdict:
     others = [each["measured"] for each in study["entrants"] if each is not entrant and each["measured"]]
     lost = all(entrant["standing"] == "slower" for _, entrant in entries)
     state: Literal["running", "slower", "racing"] = "running" if in_use else "slower" if lost else "racing"
-    return Verdict(state, study["settled"], entrant["measured"], min(others, default=None))
+    return Verdict(state, study["settled"], entrant["measured"], min(others, default=None), study["running"])
