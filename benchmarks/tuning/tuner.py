@@ -82,12 +82,11 @@ def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
         Result(f"{case}: choice over the best", times[worst] / times[best], 1.03, "x"),
         Result(f"{case}: choice over the default", times[worst] / times[default], 1.03, "x"),
     ]
-    if case.model_errs:  # short requests are timed in blocks, so they take more iterations
+    results.append(Result(f"{case}: iterations for 9 candidates", 9 * trials, 18, ""))
+    if case.model_errs:
         results.append(
             Result(f"{case}: the model's pick over the choice", times[default] / times[worst], 1.03, "x", True)
         )
-    else:
-        results.append(Result(f"{case}: iterations for 9 candidates", 9 * trials, 18, ""))
     return row, results
 
 

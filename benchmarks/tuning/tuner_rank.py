@@ -67,7 +67,7 @@ def tune(case: Case) -> dict[str, object]:
             call()
             now = communicator.explain(case.collective, case.count)
             measured = [each for each in now.candidates if each.measured]
-            if measured and "first_trials" not in found:
+            if len(measured) > 1 and "first_trials" not in found:
                 found |= {"first_trials": before.trials, "first_candidates": len(measured), "first": now.chosen}
             if now.settled:
                 return found | {"chosen": now.chosen, "iterations": iteration, "candidates": len(measured)}

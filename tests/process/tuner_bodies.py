@@ -54,7 +54,7 @@ def settle(world: Communicator, count: int, how: str = "plain", position: int = 
 
 
 def first_round(world: Communicator, count: int, how: str) -> dict[str, Any]:
-    while not any(each["measured"] for each in explain(world, count)["candidates"]):
+    while sum(bool(each["measured"]) for each in explain(world, count)["candidates"]) < 2:
         one_iteration(world, how, count, 0)
     return explain(world, count)
 

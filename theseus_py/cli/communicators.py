@@ -64,7 +64,7 @@ def tuning_tables(communicators: list[dict[str, Any]], collective: str) -> list[
         _study_table(_name_of(each), study)
         for each in communicators
         for study in each.get("tuning", [])
-        if study["collective"] == collective
+        if study["collective"] == collective and (study["trials"] or study["settled"])
     ]
 
 

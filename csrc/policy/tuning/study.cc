@@ -18,6 +18,7 @@ constexpr double kSecondsBeforeTrials = 2e-3;
 // Short requests are timed in blocks of about this length, and final rounds of short blocks are repeated.
 constexpr double kBlockSeconds = 1e-3;
 constexpr double kLongestBlock = 256;
+constexpr size_t kLongestCalibration = 3;
 constexpr double kRepeatSeconds = 0.04;
 constexpr double kMostRepeats = 8;
 
@@ -92,7 +93,8 @@ size_t Study::running(const std::function<bool(size_t)>& usable) const {
 Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable) {
   if (round_.empty() && any_waiting() && matters(weight)) {
     refinements_ = 0;
-    begin_screening(champion_);
+    const bool is_short = summary_.entrants[0].predicted < kBlockSeconds;
+    is_short && !std::exchange(calibrated_, true) ? begin_calibration() : begin_screening(champion_);
   }
   if (round_.empty() || issued_ == round_requests()) return {running(usable)};
   const size_t block = issued_ / (block_length_ + 1);
@@ -105,7 +107,7 @@ Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable
     return {running(usable)};
   }
   skipped_ = 0;
-  ++summary_.trials;
+  if (round_.size() > 1) ++summary_.trials;
   if (issued_++ % (block_length_ + 1) == 0) return {entrant};
   ++unrecorded_;
   return {entrant, static_cast<uint32_t>(block)};
@@ -165,7 +167,8 @@ void Study::conclude(std::span<const float> agreed) {
     samples_[round_[position]] = samples_of(position);
     summary_.entrants[round_[position]].measured = agreed[position];
   }
-  round_.clear();
+  const bool was_alone = std::exchange(round_, {}).size() == 1;
+  if (was_alone && any_waiting()) return begin_screening(champion_);
   const size_t leader = racing_by_time().front();
   summary_.running = time_of(leader) < kProvisionalShare * time_of(champion_) ? leader : champion_;
   if (finals_ == 0 && refinements_ < kMostRefinements && enter_neighbours(leader, SIZE_MAX)) ++refinements_;
@@ -183,7 +186,7 @@ bool Study::enter_neighbours(size_t entrant, size_t most_entrants) {
 
 // `control` runs again, so that old and new entrants are compared under the same load.
 void Study::begin_screening(size_t control) {
-  if (finals_ > 0 || summary_.entrants[control].standing == Standing::Chosen) samples_[control].clear();
+  if (finals_ > 0 || refinements_ == 0) samples_[control].clear();
   finals_ = 0;
   std::vector<size_t> entrants{control};
   for (size_t entrant = 0; entrant < summary_.entrants.size() && entrants.size() < kMostTimesInRound; ++entrant) {
@@ -217,6 +220,12 @@ void Study::begin_final() {
   if (finalists.size() == 1) return settle(champion_);
   ++finals_;
   begin_round(std::move(finalists), rules.passes, /*may_repeat=*/true);
+}
+
+// The model can be far too hopeful, and blocks sized by it would then take very many iterations.
+void Study::begin_calibration() {
+  begin_round({champion_}, 1, /*may_repeat=*/false);
+  block_length_ = std::min(block_length_, kLongestCalibration);
 }
 
 void Study::begin_round(std::vector<size_t> entrants, size_t passes, bool may_repeat) {

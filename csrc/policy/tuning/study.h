@@ -1,8 +1,9 @@
 // The search for the fastest variant of one collective and size class, by trials on the job's own requests.
 //
 // Trials come in rounds. A round runs each of its variants for one or more blocks: a request to warm up, then timed
-// ones. Screening rounds give each new variant one block, first the entrants and then the neighbours of the fastest.
-// Final rounds interleave the close contenders for ever more blocks, and drop the slow ones.
+// ones. Short requests are first timed on the default, to size the blocks. Screening rounds give each new variant one
+// block, first the entrants and then the neighbours of the fastest. Final rounds interleave the close contenders for
+// ever more blocks, and drop the slow ones.
 //
 // Every decision follows from the order of the requests and from times that all ranks have agreed on, so all ranks
 // that make the same calls here run the same variant for the same request. A rank's own times only enter times().
@@ -89,6 +90,7 @@ class Study {
   double time_of(size_t entrant) const;
   std::vector<size_t> racing_by_time() const;
   void begin_round(std::vector<size_t> entrants, size_t passes, bool may_repeat);
+  void begin_calibration();
   void begin_screening(size_t control);
   void begin_final();
   void settle(size_t winner);
@@ -98,6 +100,7 @@ class Study {
   size_t champion_ = 0;  // the entrant to beat
   uint32_t requests_ = 0;
   double seen_seconds_ = 0;  // predicted, of the requests before the first trial
+  bool calibrated_ = false;
   int refinements_ = 0;
   size_t finals_ = 0;  // final rounds begun since the last screening
 

@@ -18,7 +18,7 @@ constexpr std::string_view kTuningMagic = "theseus-tuning";
 constexpr std::string_view kTuningVersion = "1";
 
 std::vector<std::string_view> tuning_fields(std::string_view line) {
-  constexpr std::string_view kBlanks = " \t\r";
+  constexpr std::string_view kBlanks = " \t";
   line = line.substr(0, line.find('#'));
   std::vector<std::string_view> fields;
   for (size_t begin = line.find_first_not_of(kBlanks); begin != std::string_view::npos;) {
@@ -96,9 +96,10 @@ Result<std::vector<TunedChoice>> parse_tuning(std::string_view text) {
   std::vector<TunedChoice> choices;
   bool has_header = false;
   for (int number = 1; !text.empty(); ++number) {
-    const size_t end = std::min(text.find('\n'), text.size() - 1);
-    const std::vector<std::string_view> fields = tuning_fields(text.substr(0, text[end] == '\n' ? end : end + 1));
-    text.remove_prefix(end + 1);
+    const size_t end = std::min(text.find_first_of("\r\n"), text.size());
+    const std::vector<std::string_view> fields = tuning_fields(text.substr(0, end));
+    text.remove_prefix(end);
+    text.remove_prefix(text.starts_with("\r\n") ? 2 : std::min<size_t>(1, text.size()));
     if (fields.empty()) continue;
     Status status;
     // Two writers that both found the file empty have each written a header.

@@ -131,9 +131,11 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   const auto usable = [&](size_t entrant) {
     return entrant == 0 || !study.summary().entrants[entrant].variant.published || options.schedules.contains(entrant);
   };
+  const uint64_t trials = study.summary().trials;
   const bool awaited_times = study.awaits_times();
   const Study::Turn turn = may_try ? study.next(options.weight, usable) : Study::Turn{study.running(usable)};
   if (!awaited_times && study.awaits_times()) offer_times();
+  if (trials == 0 && study.summary().trials > 0) report();
   if (turn.block.has_value()) {
     timings_[static_cast<uint32_t>(call.id)] = {options.tracked->round, *turn.block, options.weight};
     picked.timed = true;

@@ -173,6 +173,18 @@ TEST(Study, RareShortRequestsGetNoTrials) {
   EXPECT_EQ(study.summary().trials, 0U);
 }
 
+TEST(Study, BlocksAreSizedByMeasurementNotByTheModel) {
+  for (const auto& [seconds, trials] : {std::pair(5e-3, 4U), std::pair(0.95e-4, 22U)}) {
+    Study study(Collective::AllReduce, 4096, {{"default"}, 1e-5}, {});
+    study.enter({"other"}, 1e-5);
+    while (study.summary().entrants[1].measured == 0) {
+      if (const auto block = study.next(1, kAllUsable).block) study.record(*block, seconds, 1);
+      if (study.awaits_times()) study.conclude(study.times());
+    }
+    EXPECT_EQ(study.summary().trials, trials);
+  }
+}
+
 TEST(Variant, LabelsAreReadBack) {
   const SearchSpace space = search_space(8, 2, 1 << 20, 128 << 10);
   EXPECT_EQ(space.lowerings.size() * space.piece_bytes.size(), 12U);
@@ -211,7 +223,7 @@ TEST(TuningFile, IsReadAsWrittenAndAsEditorsSaveIt) {
   const std::string line = tuning_line({"shape", Collective::AllGather, 4096, {"ring", Lowering::Hpds, 8192}, 2e-6});
   EXPECT_EQ(line, "shape AllGather 4096 ring+hpds+8K 2000\n");
   for (const std::string& text :
-       {tuning_header() + line, tuning_header() + tuning_header() + line,
+       {tuning_header() + line, tuning_header() + tuning_header() + line, "theseus-tuning 1\r# old Mac\r" + line,
         std::string("\xEF\xBB\xBFtheseus-tuning 1\r\n\r\n shape\tall_gather 4096 ring+hpds+8K 2000")}) {
     const Result<std::vector<TunedChoice>> read = parse_tuning(text);
     ASSERT_TRUE(read.ok()) << read.status().message();
