@@ -48,7 +48,8 @@ def settle(world: Communicator, count: int, how: str = "plain", position: int = 
     for number in range(10**6):
         installed = world.context_state()["installed"]
         one_iteration(world, how, count, number)
-        if installed >= position and explain(world, count)["settled"] is not False:
+        states = [world.explain(name, count, "int32").settled for name in ("AllReduce", "AllGather", "Broadcast")]
+        if installed >= position and False not in states:
             break
     return explain(world, count)
 

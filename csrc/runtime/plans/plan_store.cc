@@ -151,9 +151,9 @@ Result<SchedulePlan> PlanStore::compile_algorithm(KnownPlan& known) const {
   Result<Plan> plan = compile(*built, team_.topology, options, team_.rank);
   if (!plan.ok()) return plan.status();
   // Ranks hold different parts of the plan, so they compare a digest of its name.
+  known.name = plan->name + known.label.substr(known.variant.name.size());
   uint32_t digest = 0;
-  for (const char c : plan->name + known.label) digest = digest * 31 + static_cast<uint8_t>(c);
-  known.name = plan->name;
+  for (const char c : known.name) digest = digest * 31 + static_cast<uint8_t>(c);
   known.signature = static_cast<uint16_t>(digest) & (kLoadedPlan - 1);
   return SchedulePlan{std::make_shared<const Plan>(std::move(*plan)), /*share_slots=*/true};
 }
