@@ -4,8 +4,9 @@ A thread block sends its messages in one fixed order, so a bad order leaves link
 them. The order comes from list scheduling: whenever a connection is free, it takes the ready message with the longest
 way ahead.
 
-A connection also ends one micro-batch before it begins the next. *Lanes* let micro-batches overlap: a lane is a
-connection of its own, for the messages of one stretch of the schedule.
+A connection also ends one micro-batch before it begins the next, so links idle at both ends of each. *Repeats* make
+micro-batches longer: each tree carries several chunks. *Lanes* let them overlap: a lane is a connection of its own, for
+the messages of one stretch of the schedule.
 """
 
 from __future__ import annotations
@@ -37,8 +38,12 @@ class Timetable:
     start: NDArray[np.float64]
 
 
-def timetable(fabric: Fabric, ways: Ways, via: Integers, collective: str, message: float) -> Timetable:
-    """Return the messages of chunk c along tree `via[c]`: reductions towards the root, and copies away from it."""
+def timetable(fabric: Fabric, ways: Ways, via: Integers, repeats: int, collective: str, message: float) -> Timetable:
+    """Return the messages along the trees: reductions towards the root, and copies away from it.
+
+    Each tree carries `repeats` chunks. They go as a pipeline, in which each repeat is due one period after the last.
+    """
+    via = np.repeat(via, repeats, axis=0)
     way, chunk, reduces, source, target = _messages(ways, via, collective)
     gates = 2 * via.size
     ahead, beyond = [0.0] * len(way), [0.0] * gates
@@ -46,7 +51,11 @@ def timetable(fabric: Fabric, ways: Ways, via: Integers, collective: str, messag
     for number in reversed(range(len(way))):
         ahead[number] = seconds[number] + beyond[target[number]]
         beyond[source[number]] = max(beyond[source[number]], ahead[number])
-    order, start = _list_schedule(Queues(fabric), ways, way.tolist(), source, target, ahead, message)
+    loaded = Queues(fabric)
+    for each in way[chunk % repeats == 0].tolist():
+        loaded.send(ways.routes[each], message, 0.0)
+    due = (chunk % repeats * loaded.drained - ahead).tolist()
+    order, start = _list_schedule(Queues(fabric), ways, way.tolist(), source, target, due, message)
     return Timetable(len(via), way[order], chunk[order], reduces[order], np.array(start))
 
 
@@ -73,7 +82,7 @@ def _messages(
 
 
 def _list_schedule(
-    queues: Queues, ways: Ways, way: list[int], source: list[int], target: list[int], ahead: list[float], size: float
+    queues: Queues, ways: Ways, way: list[int], source: list[int], target: list[int], due: list[float], size: float
 ) -> tuple[list[int], list[float]]:
     """Return the messages in the order of their starts, and the starts."""
     gates = max(*source, *target) + 1
@@ -90,7 +99,7 @@ def _list_schedule(
         now, is_way, which = heapq.heappop(events)
         if not is_way:
             for number in behind[which]:
-                heapq.heappush(ready[way[number]], (-ahead[number], number))
+                heapq.heappush(ready[way[number]], (due[number], number))
                 if not taken[way[number]]:
                     taken[way[number]] = True
                     heapq.heappush(events, (now, 1, way[number]))

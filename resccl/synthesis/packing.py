@@ -22,6 +22,7 @@ from resccl.synthesis.ways import Integers, Ways
 
 _NEW_SETS = 16
 _SWEEPS = 6
+_TRADING = 128  # trees in one assignment problem, whose cost grows with the cube
 
 
 def pack(ways: Ways, shares: Integers, roots: Integers, likely: Sequence[Mask], check: Callable[[], None]) -> Integers:
@@ -140,27 +141,35 @@ def flatten(ways: Ways, via: Integers, lengths: NDArray[np.float64], check: Call
 
     Every tree enters a rank once, so the trees can trade their ways into it: an assignment problem for each rank.
     """
-    from scipy.optimize import linear_sum_assignment
-
     via, lengths = via.copy(), lengths / lengths.max()
     total = float((climb(ways, via, lengths)[1] ** 2).sum())
+    shuffle = np.random.RandomState(0)  # the generator whose numbers NumPy keeps from release to release
     for _ in range(_SWEEPS):
-        before = total
+        gain = 0.0
         for rank in range(ways.ranks):
             check()
-            trees = np.flatnonzero(via[:, rank] >= 0)
-            offered, detached = via[trees, rank], via[trees]
-            if len(trees) < 2 or (offered == offered[0]).all():
-                continue
-            detached[:, rank] = -1
-            top, distance = climb(ways, detached, lengths)
-            below = top == rank
-            depth = distance[:, ways.src[offered]] + lengths[offered]
-            costs = depth * (below.sum(axis=1)[:, None] * depth + 2 * (distance * below).sum(axis=1)[:, None])
-            costs[below[:, ways.src[offered]]] = np.inf  # a cycle
-            rows, columns = linear_sum_assignment(costs)
-            total += float(costs[rows, columns].sum() - costs.trace())
-            via[trees, rank] = offered[columns]
-        if total > 0.97 * before:
+            trees = shuffle.permutation(np.flatnonzero(via[:, rank] >= 0))
+            for some in np.array_split(trees, len(trees) // (_TRADING + 1) + 1):
+                gain += _trade(ways, via, some, rank, lengths)
+        if gain < 0.03 * total:
             break
+        total -= gain
     return via
+
+
+def _trade(ways: Ways, via: Integers, trees: Integers, rank: int, lengths: NDArray[np.float64]) -> float:
+    """Deal these trees' ways into `rank` anew, and return the gain."""
+    from scipy.optimize import linear_sum_assignment
+
+    offered, detached = via[trees, rank], via[trees]
+    if len(trees) < 2 or (offered == offered[0]).all():
+        return 0.0
+    detached[:, rank] = -1
+    top, distance = climb(ways, detached, lengths)
+    below = top == rank
+    depth = distance[:, ways.src[offered]] + lengths[offered]
+    costs = depth * (below.sum(axis=1)[:, None] * depth + 2 * (distance * below).sum(axis=1)[:, None])
+    costs[below[:, ways.src[offered]]] = np.inf  # a cycle
+    rows, columns = linear_sum_assignment(costs)
+    via[trees, rank] = offered[columns]
+    return float(costs.trace() - costs[rows, columns].sum())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -29,10 +29,13 @@ MAX_RANKS = 1024
 MAX_THREAD_BLOCKS = 96
 
 _MOST_TREES_A_ROOT = 32
-_MOST_EDGES = 1 << 17  # of all trees together, beyond one tree a root
+_MOST_CHUNKS = 2048
+_MOST_EDGES = 1 << 18  # of all trees together, beyond one tree a root
 _SMALLEST_CHUNK = 1 << 10
 _GAIN = 0.002  # a smaller one is not worth another plan
-_CLOSE = 0.01  # so close to its busiest link, a plan is not refined
+_CLOSE = 0.01  # so close to what is possible, the search ends
+_LANES = (2, 4, 8)
+_BATCHES_FOR_LANES = 4  # fewer micro-batches have too little to overlap
 _LATENCY_MATTERS = 30  # up to so many times the latency bound
 _FEW_STEPS = ("direct", "one_shot", "doubling", "tree")
 
@@ -50,6 +53,17 @@ class Schedule:
     bound_seconds: float
     link_seconds: float
     bound: Bound
+
+
+@dataclass(frozen=True)
+class _Forest:
+    """Trees, how they were made, and the times of their plain plan."""
+
+    via: Integers
+    method: str
+    table: order.Timetable
+    seconds: float
+    link_seconds: float
 
 
 class _OutOfTime(Exception):
@@ -88,6 +102,7 @@ class _Search:
         if collective == "Broadcast":
             self.roots = (np.arange(fabric.ranks) == root).astype(np.int64)
         self.seconds = math.inf  # of the best schedule
+        self.forests: list[_Forest] = []
 
     def run(self) -> Iterator[Schedule]:
         if self.fabric.ranks == 1:
@@ -96,36 +111,54 @@ class _Search:
             return
         with suppress(_OutOfTime):
             small = self.size * self.bound.seconds_per_byte < _LATENCY_MATTERS * self.bound.latency
-            yield from self._refined(self._greedy_trees(self.roots), "greedy", refine=small)
+            yield from self._try_trees(self._greedy_trees(self.roots), "greedy")
             if small:
                 yield from self._few_steps()
             yield from self._packed()
+            last, fastest = self.forests[-1], min(self.forests, key=lambda forest: forest.seconds)
+            for forest in [last] if last is fastest else [last, fastest]:
+                yield from self._with_lanes(forest)
+                yield from self._with_repeats(forest)
 
     def _check(self) -> None:
         if self.seconds < math.inf and time.monotonic() > self.deadline:
             raise _OutOfTime
 
+    def _batches(self, chunks: int) -> int:
+        return math.ceil(self.size / chunks / self.fabric.message_bytes)
+
     def _message(self, chunks: int) -> float:
-        return self.size / chunks / math.ceil(self.size / chunks / self.fabric.message_bytes)
+        return self.size / chunks / self._batches(chunks)
 
-    def _is_affordable(self, chunks: int) -> bool:
-        return chunks * self.fabric.ranks <= _MOST_EDGES and self.size / chunks >= _SMALLEST_CHUNK
+    @property
+    def _most_chunks(self) -> int:
+        return min(_MOST_CHUNKS, _MOST_EDGES // self.fabric.ranks, self.size // _SMALLEST_CHUNK)
 
-    def _judge(self, plan: Plan) -> tuple[list[Schedule], float, float]:
-        """Return the plan's schedule if it is the best so far, its seconds, and those of its busiest link."""
+    def _try(self, plan: Plan) -> Generator[Schedule, None, tuple[float, float]]:
+        """Yield the plan if it is the best so far. Return its seconds, and those of its busiest link."""
         self._check()
         seconds, link_seconds = predict_both(plan, self.fabric, self.size)
-        if seconds >= self.seconds * (1 - _GAIN):
-            return [], seconds, link_seconds
-        plan.verify(any_count=True, slots=2)
-        self.seconds = seconds
-        return [Schedule(plan, seconds, self.bound.seconds(self.size), link_seconds, self.bound)], seconds, link_seconds
+        if seconds < self.seconds * (1 - _GAIN):
+            plan.verify(any_count=True, slots=2)
+            self.seconds = seconds
+            yield Schedule(plan, seconds, self.bound.seconds(self.size), link_seconds, self.bound)
+        return seconds, link_seconds
+
+    def _plan(self, table: order.Timetable, method: str, lanes: int) -> Plan:
+        name = f"{method}(chunks={table.chunks}{f',lanes={lanes}' * (lanes > 1)})"
+        return order.to_plan(self.fabric, self.ways, table, lanes, name, self.collective, self.root)
+
+    def _try_trees(self, via: Integers, method: str, repeats: int = 1) -> Iterator[Schedule]:
+        message = self._message(repeats * len(via))
+        table = order.timetable(self.fabric, self.ways, via, repeats, self.collective, message)
+        seconds, link_seconds = yield from self._try(self._plan(table, method, 1))
+        self.forests.append(_Forest(via, method, table, seconds, link_seconds))
 
     def _few_steps(self) -> Iterator[Schedule]:
         """Try one tree for all the data, and the built-in algorithms of few steps, which are no trees."""
         if self.collective == "AllReduce":
             first = (np.arange(self.fabric.ranks) == 0).astype(np.int64)
-            yield from self._refined(self._greedy_trees(first), "greedy")
+            yield from self._try_trees(self._greedy_trees(first), "greedy")
         for name, _, collectives in built_in_names():
             all_pairs = name in ("direct", "one_shot")
             if name not in _FEW_STEPS or self.collective not in collectives:
@@ -134,7 +167,7 @@ class _Search:
                 algorithm = built_in(name, self.collective, self.fabric.topology, self.root)
                 plan = compile(algorithm, self.fabric.topology, scheduling="per_connection", verify=False)
                 if plan.thread_blocks <= MAX_THREAD_BLOCKS:
-                    yield from self._judge(plan)[0]
+                    yield from self._try(plan)
 
     def _greedy_trees(self, roots: Integers) -> Integers:
         fabric, ways, owners = self.fabric, self.ways, np.flatnonzero(roots).tolist()
@@ -158,18 +191,19 @@ class _Search:
         """Pack k trees a root, for each k that relieves the busiest link by enough."""
         likely = [side for groups in partitions(self.fabric) for side in groups]
         shares = Shares(self.fabric, self.ways, self.roots, self.collective == "AllReduce", likely, self._check)
-        least, reached = self.size * self.bound.seconds_per_byte, math.inf
+        least = self.size * self.bound.seconds_per_byte
+        close, wanted = least * (1 + _CLOSE), math.inf
         for k in range(1, _MOST_TREES_A_ROOT + 1):
-            chunks = k * int(self.roots.sum())
-            # Close at least a third of the gap, so that the bound is reached with few plans.
-            wanted = min(self.seconds * (1 - _GAIN), reached - max(_GAIN * self.seconds, (reached - least) / 3))
-            wanted = self.seconds * (1 - _GAIN) if reached == math.inf else wanted
-            if wanted < least or (k > 1 and not self._is_affordable(chunks)):
+            chunks, wanted = k * int(self.roots.sum()), min(wanted, self.seconds * (1 - _GAIN))
+            if wanted < least or (k > 1 and chunks > self._most_chunks):
                 return
             found = shares.find(k, least * chunks / self.size, wanted * chunks / self.size)
             if found is not None:
+                yield from self._try_trees(self._trees(found[0], k, likely), "trees")
                 reached = found[1] * self.size / chunks
-                yield from self._refined(self._trees(found[0], k, likely), "trees")
+                if reached <= close or reached - least < _GAIN * self.seconds:
+                    return
+                wanted = max((reached + least) / 2, close)  # halving the gap reaches the bound with few plans
 
     def _trees(self, shares: Integers, k: int, likely: list[packing.Mask]) -> Integers:
         # Taking the hosts in turn uses up all parts of the fabric at one pace.
@@ -178,25 +212,32 @@ class _Search:
         via = packing.pack(self.ways, shares, roots, likely, self._check)[np.argsort(roots, kind="stable")]
         return packing.flatten(self.ways, via, self.ways.message_seconds(self._message(len(via))), self._check)
 
-    def _refined(self, via: Integers, method: str, refine: bool = True) -> Iterator[Schedule]:
-        """Yield the trees' plan; while links idle, overlap micro-batches with lanes, or cut a lone one finer."""
-        table = order.timetable(self.fabric, self.ways, via, self.collective, self._message(len(via)))
-        lanes, before = 1, math.inf
-        while True:
-            name = f"{method}({len(via)} chunks{f', {lanes} lanes' * (lanes > 1)})"
-            plan = order.to_plan(self.fabric, self.ways, table, lanes, name, self.collective, self.root)
-            if lanes > 1 and plan.thread_blocks > MAX_THREAD_BLOCKS:
+    def _can_gain(self, forest: _Forest) -> bool:
+        return max(forest.link_seconds, self.bound.latency) * (1 + _CLOSE) < self.seconds
+
+    def _with_lanes(self, forest: _Forest) -> Iterator[Schedule]:
+        before = math.inf
+        for lanes in _LANES if self._batches(len(forest.via)) >= _BATCHES_FOR_LANES else ():
+            if not self._can_gain(forest):
                 return
-            better, seconds, link_seconds = self._judge(plan)
-            yield from better
-            hopeless = link_seconds * (1 + _CLOSE) >= self.seconds
-            if not refine or hopeless or (seconds > before * (1 - _GAIN) and lanes != 2):
+            plan = self._plan(forest.table, forest.method, lanes)
+            if plan.thread_blocks > MAX_THREAD_BLOCKS:
+                return
+            seconds, _ = yield from self._try(plan)
+            if seconds > before * (1 - _CLOSE):
                 return
             before = seconds
-            if self.size / len(via) > self.fabric.message_bytes:
-                lanes *= 2
-            elif self._is_affordable(2 * len(via)):
-                via = np.repeat(via, 2, axis=0)
-                table = order.timetable(self.fabric, self.ways, via, self.collective, self._message(len(via)))
-            else:
+
+    def _with_repeats(self, forest: _Forest) -> Iterator[Schedule]:
+        """Repeats make fewer and longer micro-batches, and once there is only one, shorter messages."""
+        while self._can_gain(forest):
+            chunks = forest.table.chunks
+            idle = forest.seconds / max(forest.link_seconds, self.bound.latency) - 1
+            useful = max(2, min(self._batches(chunks), math.ceil(2 * idle / _CLOSE)))
+            factor = min(useful, self._most_chunks // chunks)
+            if factor < 2:
                 return
+            yield from self._try_trees(forest.via, forest.method, factor * chunks // len(forest.via))
+            if self.forests[-1].seconds > forest.seconds * (1 - _CLOSE):
+                return
+            forest = self.forests[-1]
