@@ -9,6 +9,7 @@
 #include <algorithm>
 #include <bit>
 #include <charconv>
+#include <cstdlib>
 #include <cstring>
 #include <fstream>
 
@@ -23,11 +24,11 @@ std::string trim(const std::string& text) {
   return text.substr(first, text.find_last_not_of(" \t") - first + 1);
 }
 
-std::vector<std::string> split_list(const std::string& text) {
+std::vector<std::string> split_list(const std::string& text, char separator = ',') {
   std::vector<std::string> entries;
   size_t start = 0;
   while (start <= text.size()) {
-    const size_t end = std::min(text.find(',', start), text.size());
+    const size_t end = std::min(text.find(separator, start), text.size());
     if (std::string entry = trim(text.substr(start, end - start)); !entry.empty()) entries.push_back(entry);
     start = end + 1;
   }
@@ -209,6 +210,20 @@ InterfaceRules rules_from_settings() {
   return rules;
 }
 
+// As the launchers in theseus_py/launch.py tell it.
+std::string local_rank_of_launcher() {
+  for (const char* variable : {"LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID"}) {
+    if (const char* value = std::getenv(variable); value != nullptr && *value != '\0') return trim(value);
+  }
+  return "";
+}
+
+Result<std::vector<Nic>> listed_nics(const std::vector<Interface>& interfaces) {
+  const Result<std::string> list = nics_of_local_rank(settings::nics(), local_rank_of_launcher());
+  if (!list.ok()) return list.status();
+  return resolve_nics(interfaces, *list, settings::socket_family());
+}
+
 bool is_routable(const Nic& nic) {
   return !nic.addresses.front().is_loopback() && !nic.addresses.front().is_link_local();
 }
@@ -291,12 +306,27 @@ Result<std::vector<Nic>> resolve_nics(const std::vector<Interface>& interfaces, 
   return nics;
 }
 
+Result<std::string> nics_of_local_rank(const std::string& lists, const std::string& local_rank) {
+  const std::vector<std::string> each = split_list(lists, ';');
+  if (each.size() <= 1) return each.empty() ? lists : each.front();
+  if (std::ranges::count(lists, ';') > std::ssize(each) - (trim(lists).ends_with(';') ? 0 : 1)) {
+    return Status::argument("THESEUS_NICS='" + lists + "' has an empty list; give every local rank a NIC");
+  }
+  size_t rank = 0;
+  const char* end = local_rank.data() + local_rank.size();
+  const auto parsed = std::from_chars(local_rank.data(), end, rank);
+  if (parsed.ec != std::errc() || parsed.ptr != end) {
+    return Status::argument("THESEUS_NICS has a list for each local rank, but this process's is " +
+                            (local_rank.empty() ? "unknown" : "'" + local_rank + "'") +
+                            ": start it with torchrun, mpirun or srun, or set LOCAL_RANK");
+  }
+  return each[rank % each.size()];
+}
+
 Result<std::vector<Nic>> local_nics() {
   auto interfaces = list_interfaces();
   if (!interfaces.ok()) return interfaces.status();
-  if (const std::string list = settings::nics(); !list.empty()) {
-    return resolve_nics(interfaces.value(), list, settings::socket_family());
-  }
+  if (!settings::nics().empty()) return listed_nics(interfaces.value());
   return choose_interfaces(interfaces.value(), rules_from_settings());
 }
 
@@ -307,7 +337,7 @@ Result<std::vector<Address>> control_addresses() {
   if (!nics.ok()) return nics.status();
   if (!is_routable(nics->front()) && !settings::nics().empty()) {
     // No other host can reach that address; the first rail's may do. A bad THESEUS_NICS is reported with the rails.
-    const auto rails = resolve_nics(interfaces.value(), settings::nics(), settings::socket_family());
+    const auto rails = listed_nics(interfaces.value());
     if (rails.ok() && is_routable(rails->front())) return rails->front().addresses;
   }
   return nics->front().addresses;

@@ -47,6 +47,10 @@ Result<std::vector<Nic>> choose_interfaces(const std::vector<Interface>& interfa
 Result<std::vector<Nic>> resolve_nics(const std::vector<Interface>& interfaces, const std::string& list,
                                       const std::string& family);
 
+// THESEUS_NICS may hold one list for each local rank, separated by ';'. Returns that of `local_rank`, counting modulo
+// the lists; `local_rank` is the launcher's text, and empty if there is none. A single list serves every rank.
+Result<std::string> nics_of_local_rank(const std::string& lists, const std::string& local_rank);
+
 // The rails of this process by its settings: THESEUS_NICS; for a virtual host (THESEUS_HOST) loopback; else
 // NCCL_SOCKET_IFNAME's choice.
 Result<std::vector<Nic>> local_nics();

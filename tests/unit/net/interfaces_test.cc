@@ -132,6 +132,19 @@ TEST(Interfaces, ListOfNics) {
   }
 }
 
+TEST(Interfaces, EachLocalRankTakesItsOwnList) {
+  const auto of = [](const char* lists, const char* local_rank) {
+    const auto list = nics_of_local_rank(lists, local_rank);
+    return list.ok() ? *list : "refused";
+  };
+  EXPECT_EQ(of("eth0,eth1; eth2;eth3", "0"), "eth0,eth1");
+  EXPECT_EQ(of("eth0,eth1; eth2;eth3", "1"), "eth2");
+  EXPECT_EQ(of("eth0,eth1; eth2;eth3;", "5"), "eth3");
+  EXPECT_EQ(of("eth0,eth1", ""), "eth0,eth1");
+  for (const char* unknown : {"", "-1", "1x"}) EXPECT_EQ(of("eth0;eth1", unknown), "refused") << unknown;
+  EXPECT_EQ(of("eth0;;eth2", "1"), "refused");
+}
+
 TEST(Interfaces, VirtualHostsUseLoopbackAndOthersNeverAdvertiseIt) {
   setenv("THESEUS_HOST", "a", 1);
   reload_settings();
