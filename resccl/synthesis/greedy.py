@@ -48,14 +48,20 @@ def spread(
         held[owner] |= 1 << chunk
         by_copies[1] |= 1 << chunk
     busy: dict[int, float] = defaultdict(float)
+    not_before = [0.0] * len(connections)
     events: list[tuple[float, int, int]] = []  # time, rank, the chunks that arrive
     found: list[tuple[float, int, int]] = []
     now = 0.0
     while len(found) < len(owners) * (ranks - 1):
         check()
         for number, (src, dst, holds, delay, enters) in enumerate(connections):
+            if not_before[number] > now + tick:
+                continue
             useful = held[src] & ~claimed[dst] & ~claimed_by_group[enters]
-            while useful and all(busy[resource] <= now + tick for resource, _ in holds):
+            while useful:
+                not_before[number] = max([busy[resource] for resource, _ in holds])
+                if not_before[number] > now + tick:
+                    break
                 copies = next(count for count, chunks in enumerate(by_copies) if chunks & useful)
                 bit = (rarest := by_copies[copies] & useful) & -rarest
                 useful ^= bit

@@ -22,7 +22,7 @@ from resccl.fabric.model import Fabric
 from resccl.lang import Algorithm
 from resccl.plan import Plan
 from resccl.synthesis.packing import climb
-from resccl.synthesis.timing import Queues
+from resccl.synthesis.timing import Queues, collector_paused
 from resccl.synthesis.ways import Integers, Ways
 from resccl.topology import Topology
 
@@ -38,6 +38,7 @@ class Timetable:
     start: NDArray[np.float64]
 
 
+@collector_paused()
 def timetable(fabric: Fabric, ways: Ways, via: Integers, repeats: int, collective: str, message: float) -> Timetable:
     """Return the messages along the trees: reductions towards the root, and copies away from it.
 

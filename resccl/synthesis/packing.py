@@ -5,7 +5,7 @@ A forest is an array `via` of shape (trees, ranks): the way by which each tree r
 Trees grow one after the other, as in Lovász's proof of Edmonds' theorem: an edge may enter a set of ranks that the tree
 has already reached only if the set has entries to spare. Testing every edge would take a maximum flow each. Instead the
 growth respects a list of known sets; when it gets stuck, flows find the sets that were overdrawn, and it resumes from
-the first tree that overdrew one.
+the first tree that overdrew one. Only a tree that keeps overdrawing has all its edges tested.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from resccl.synthesis.flows import Mask, cuts_below
 from resccl.synthesis.ways import Integers, Ways
 
 _NEW_SETS = 16
+_CHANCES = 3  # for a tree to grow untested
 _SWEEPS = 6
 _TRADING = 128  # trees in one assignment problem, whose cost grows with the cube
 
@@ -31,6 +32,7 @@ def pack(ways: Ways, shares: Integers, roots: Integers, likely: Sequence[Mask], 
     first = 0
     while (stuck := packer.grow_from(first, check)) is not None:
         first = packer.learn(stuck)
+        packer.faults[first] += 1
     return packer.via
 
 
@@ -41,6 +43,7 @@ class _Packer:
         self.leaving: list[list[tuple[int, int]]] = [[] for _ in range(ways.ranks)]
         for way in np.flatnonzero(shares).tolist():
             self.leaving[ways.src[way]].append((way, int(ways.dst[way])))
+        self.faults = [0] * len(roots)
         self.whole: list[int] = shares.tolist()
         self.left: list[int] = []  # of each way's share
         self.spare: list[int] = []  # entries of each set beyond those that the trees to come need
@@ -67,6 +70,7 @@ class _Packer:
         left, whole, sets_of = self.left, self.whole, self.sets_of
         root = rank = int(self.roots[tree])
         via, depth, reached_sets = [-1] * len(sets_of), 0, sets_of[root]
+        tested, closed = self.faults[tree] >= _CHANCES, list[Mask]()
         edges: list[tuple[float, int, int, int, int]] = []
         for _ in range(len(via) - 1):
             for way, dst in self.leaving[rank]:
@@ -75,7 +79,7 @@ class _Packer:
             while edges:
                 _, depth, way, src, rank = heapq.heappop(edges)
                 again = sets_of[rank] & ~sets_of[src] & reached_sets
-                if via[rank] < 0 and not again & self.tight:
+                if via[rank] < 0 and not again & self.tight and (not tested or self._is_safe(tree, way, closed)):
                     break
             else:
                 self.via[tree] = via
@@ -86,6 +90,19 @@ class _Packer:
             self._charge(again)
         self.via[tree] = via
         return True
+
+    def _is_safe(self, tree: int, way: int, closed: list[Mask]) -> bool:
+        """Return whether the later trees can do without this edge. `closed` collects sets with no entry to spare."""
+        ways, later = self.ways, self.roots[tree + 1 :]
+        src, dst = ways.src[way], ways.dst[way]
+        if any(side[dst] and not side[src] for side in closed):
+            return False
+        capacities = np.concatenate([self.left, np.ones(len(later))])
+        capacities[way] -= 1
+        edges = np.append(ways.src, np.full(len(later), ways.ranks)), np.append(ways.dst, later), capacities
+        short = list(cuts_below(len(later) - 0.5, edges, ways.ranks, [dst])) if len(later) else []
+        closed += short
+        return not short
 
     def _charge(self, sets: int) -> None:
         while sets:

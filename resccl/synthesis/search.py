@@ -19,6 +19,7 @@ from resccl.lang import Algorithm
 from resccl.plan import Plan
 from resccl.synthesis import greedy, order, packing
 from resccl.synthesis.bound import Bound, find_bound, partitions
+from resccl.synthesis.flows import Mask
 from resccl.synthesis.shares import Shares
 from resccl.synthesis.timing import predict_both
 from resccl.synthesis.ways import Integers, find_ways
@@ -205,7 +206,7 @@ class _Search:
                     return
                 wanted = max((reached + least) / 2, close)  # halving the gap reaches the bound with few plans
 
-    def _trees(self, shares: Integers, k: int, likely: list[packing.Mask]) -> Integers:
+    def _trees(self, shares: Integers, k: int, likely: list[Mask]) -> Integers:
         # Taking the hosts in turn uses up all parts of the fabric at one pace.
         turn = [rank for rank in np.argsort(self.fabric.local_rank, kind="stable") if self.roots[rank]]
         roots = np.tile(turn, k)

@@ -25,7 +25,8 @@ Vector = NDArray[np.float64]
 
 _PRECISION = 2e-4
 _NEW_CUTS = 64  # in one round
-_ROUNDS = 40
+_ROUNDS = 16
+_FRUGAL_ROUNDS = 4
 _NODES = 200  # of branch and bound; a limit in seconds would make the result depend on the machine
 _WINDOWS = (0, 2)  # how far a share may move beyond its two nearest integers
 _RELAXATIONS = (1.0, 1.01, 1.04, 1.15, 1.5, 2.0)  # of the time, where no rounding is found
@@ -59,14 +60,14 @@ class Shares:
     def find(self, k: int, least: float, most: float) -> tuple[Integers, float] | None:
         """Return the trees on each way and their time, if that can be below `most`. `least` is a known bound."""
         spread = None
-        while spread is None:
+        for _ in range(_ROUNDS):  # new cuts may need a longer time
             time = self._least_time(k, least, most)
             if time is None:
                 return None
             least, known = time, len(self.cuts)
             spread = self._without_violations(k, time, None, 0)
-            if spread is None and len(self.cuts) == known:
-                return None
+            if spread is not None or len(self.cuts) == known:
+                break
         for time in (least * factor for factor in _RELAXATIONS if least * factor <= most):
             near = spread if time == least else self._without_violations(k, time, None, 0)
             for window in _WINDOWS if near is not None else ():
@@ -100,23 +101,29 @@ class Shares:
         return best
 
     def _without_violations(self, k: int, time: float, near: Vector | None, window: int) -> Vector | None:
-        """Return evenly spread shares, or with `near` whole ones close to it, that no cut refutes."""
-        for _ in range(_ROUNDS):
-            found = self._spread(k, time) if near is None else self._round(k, time, near, window)
+        """Return evenly spread shares, or with `near` whole ones close to it, that no cut refutes.
+
+        The smallest shares load the wires least, but sparse ones can violate one cut after another. So after a few
+        rounds the shares fill the wires instead, and the trees will leave some unused.
+        """
+        for number in range(_ROUNDS):
+            fill = number >= _FRUGAL_ROUNDS
+            found = self._spread(k, time, fill) if near is None else self._round(k, time, near, window, fill)
             if found is None or not self._add_violated(k, found):
                 return found
         return None
 
-    def _spread(self, k: int, time: float) -> Vector | None:
-        found = self._solve(k, time, self.costs, further=self.evenness)
+    def _spread(self, k: int, time: float, fill: bool) -> Vector | None:
+        weights = np.where(np.arange(len(self.costs)) < self.columns, -1.0, 0.25) if fill else 1.0
+        found = self._solve(k, time, weights * self.costs, further=self.evenness)
         return None if found is None else found[: self.columns]
 
-    def _round(self, k: int, time: float, near: Vector, window: int) -> Vector | None:
+    def _round(self, k: int, time: float, near: Vector, window: int, fill: bool) -> Vector | None:
         low, high = np.floor(near + 1e-6), np.ceil(near - 1e-6)
         if window == 0 and (low == high).all() and self._satisfies_cuts(k, low):
             return low
         limits = np.maximum(low - window, 0), high + window
-        found = self._solve(k, time, 1.01 - (near - low), limits=limits)
+        found = self._solve(k, time, (-0.01 if fill else 1.01) - (near - low), limits=limits)
         return None if found is None else np.round(found)
 
     def _satisfies_cuts(self, k: int, shares: Vector) -> bool:

@@ -8,10 +8,12 @@ message, and each further one adds their period.
 
 from __future__ import annotations
 
+import gc
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import groupby, pairwise
 from typing import Any
 
@@ -22,6 +24,18 @@ from resccl.plan import Plan
 _SLOTS = 8
 _FEWEST_BATCHES, _MOST_BATCHES = 4, 32
 _INSTRUCTIONS = 60_000  # followed in all, if the fewest batches are no more
+
+
+@contextmanager
+def collector_paused() -> Iterator[None]:
+    """Millions of small objects without cycles make Python's garbage collector double the time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class Queues:
@@ -47,6 +61,7 @@ class Queues:
         return max(self._free, default=0.0)
 
 
+@collector_paused()
 def predict(plan: Plan, fabric: Fabric, size_bytes: float) -> float:
     """Return the seconds that a plan takes. ValueError: it is not for this many ranks, or cannot end.
 
@@ -55,6 +70,7 @@ def predict(plan: Plan, fabric: Fabric, size_bytes: float) -> float:
     return _Program(plan, fabric).seconds(size_bytes)
 
 
+@collector_paused()
 def predict_both(plan: Plan, fabric: Fabric, size_bytes: float) -> tuple[float, float]:
     """Return what `predict` does, and the seconds that the busiest wire needs for the plan's data alone."""
     program = _Program(plan, fabric)
@@ -75,7 +91,8 @@ class _Program:
         # Of each instruction: (who waits for it, so many micro-batches later, with this delay).
         self.waiters: list[list[tuple[int, int, float]]] = []
         self.handovers: list[tuple[int, int]] = []  # the last micro-batch of one, then the first of the other
-        self.ends: dict[tuple[int, ...], tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
+        # The sends and the receives of each connection, in each loop over micro-batches.
+        self.ends: dict[tuple[object, int], tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
         for part in fields["rank_plans"]:
             self._read_rank(part)
         for sends, receives in self.ends.values():
@@ -97,10 +114,10 @@ class _Program:
             for index, (each, loop) in enumerate(zip(block, loops, strict=True), start):
                 self.routes.append(routes[each["send"]] if each["send"] >= 0 else None)
                 if each["send"] >= 0:
-                    self.ends[(*keys[each["send"]], loop)][0].append(index)
+                    self.ends[keys[each["send"]], loop][0].append(index)
                 for connection in each["fold"] or (each["recv"],):
                     if connection >= 0:
-                        self.ends[(*keys[connection], loop)][1].append(index)
+                        self.ends[keys[connection], loop][1].append(index)
                 for tb, step, distance in each["dependencies"]:
                     self.waiters[first[tb] + step].append((index, distance, 0.0))
             self._order_block(start, loops)
