@@ -6,6 +6,8 @@ The same schedule gives the same SVG. What would be too much to look at is cut, 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +29,20 @@ _COLOURS = {"send": "#4878a8", "receive": "#7fb77e", "reduce": "#d98e4a", "insid
 
 def draw(path: Path, title: str, analysis: Analysis | None, line: Timeline | None) -> None:
     """Write the picture; the ending of `path` (.png or .svg) says what it is. ValueError: another ending."""
+    heights = [5.0, 4.0] if analysis is not None else []
+    if line is not None:
+        heights.append(1.2 + 0.22 * min(line.thread_blocks, _MAX_BLOCKS))
+    with picture(path, title, heights) as axes:
+        if analysis is not None:
+            _draw_dag(axes[0], analysis)
+            _draw_pipelines(axes[1], analysis)
+        if line is not None:
+            _draw_timeline(axes[-1], line)
+
+
+@contextmanager
+def picture(path: Path, title: str, heights: list[float]) -> Iterator[list[Axes]]:
+    """Yield panels of these heights in inches, one below the other, and then write them as PNG or SVG."""
     if path.suffix not in (".png", ".svg"):
         raise ValueError(f"{path}: pictures end in .png or .svg")
     import matplotlib
@@ -34,9 +50,6 @@ def draw(path: Path, title: str, analysis: Analysis | None, line: Timeline | Non
     matplotlib.use("Agg")
     import matplotlib.pyplot as pyplot
 
-    heights = [5.0, 4.0] if analysis is not None else []
-    if line is not None:
-        heights.append(1.2 + 0.22 * min(line.thread_blocks, _MAX_BLOCKS))
     with matplotlib.rc_context({"svg.hashsalt": "resccl", "font.size": 8}):
         figure, all_axes = pyplot.subplots(
             len(heights),
@@ -46,13 +59,8 @@ def draw(path: Path, title: str, analysis: Analysis | None, line: Timeline | Non
             height_ratios=heights,
             layout="constrained",
         )
-        axes = list(all_axes[:, 0])
         figure.suptitle(title, parse_math=False)
-        if analysis is not None:
-            _draw_dag(axes[0], analysis)
-            _draw_pipelines(axes[1], analysis)
-        if line is not None:
-            _draw_timeline(axes[-1], line)
+        yield list(all_axes[:, 0])
         figure.savefig(path, dpi=120, metadata={"Date": None} if path.suffix == ".svg" else None)
         pyplot.close(figure)
 

@@ -17,7 +17,7 @@ from generator.markdown import code, page
 #: For each package, the submodules that programs import besides the package itself.
 PUBLIC_MODULES = {
     "theseus_py": ("anytime", "context", "device", "errors", "launch", "testbed", "torch"),
-    "resccl": ("formats", "synth", "examples.hm"),
+    "resccl": ("fabric", "formats", "synthesis", "synth", "examples.hm"),
     "leveller": ("sim", "sim.optimum"),
     "hermod": ("torch", "graph.build", "graph.builtin", "graph.model", "sim"),
     "flowsim": (),

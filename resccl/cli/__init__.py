@@ -6,10 +6,10 @@ import sys
 from collections.abc import Sequence
 
 from flowsim._support.command import new_app, run_app
-from resccl.cli import compile, export, imports, show, simulate, tbs, verify
+from resccl.cli import compile, export, imports, show, simulate, synth, tbs, verify
 
 app = new_app("resccl", "Write collective algorithms, compile them to plans, and verify and inspect them.")
-for command in (compile, verify, imports, export, tbs, simulate, show):
+for command in (compile, synth, verify, imports, export, tbs, simulate, show):
     command.register(app)
 
 

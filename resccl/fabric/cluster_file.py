@@ -13,7 +13,7 @@ import msgspec
 from flowsim._support.files import parse_toml
 from flowsim._support.units import parse_rate
 from resccl.fabric import speeds
-from resccl.fabric.host import MAX_HOST_RANKS, MAX_NICS, Host, HostBuilder, Node
+from resccl.fabric.host import GPU_LINKS, MAX_HOST_RANKS, MAX_NICS, Host, HostBuilder, Node
 from resccl.fabric.model import MAX_RANKS, Fabric, Network
 from resccl.formats.common import FormatError, shortened
 
@@ -213,7 +213,7 @@ def _with_gpu_links(host: Host, entry: _Hosts, key: str) -> Host:
     field = f"{key}.{'links' if entry.links else 'nvswitch'}"
     if not host.has_gpus:
         raise _Wrong(field, "the host has no GPUs to join: set `gpus`")
-    kept = [link for link in host.links if link.kind not in ("nvlink", "xgmi")]
+    kept = [link for link in host.links if link.kind not in GPU_LINKS]
     notes = [note for note in host.notes if "NVLink" not in note]
     builder = HostBuilder(list(host.nodes), kept, list(host.nics), notes)
     if (speed := _speed(entry.nvswitch, f"{key}.nvswitch")) is not None:

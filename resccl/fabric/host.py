@@ -16,7 +16,7 @@ NodeKind = Literal["gpu", "process", "nvswitch", "pcie", "cpu", "nic", "port"]
 
 MAX_HOST_RANKS = 256
 MAX_NICS = 256
-_GPU_LINKS = ("nvlink", "xgmi")
+GPU_LINKS = ("nvlink", "xgmi")
 _FORWARDING = ("nvswitch", "pcie", "cpu", "nic")
 
 
@@ -150,7 +150,7 @@ class Host:
         """Return the shortest paths from each rank to the nodes that it reaches. Ranks and ports forward nothing."""
         leaving: list[list[int]] = [[] for _ in self.nodes]
         for directed in range(2 * len(self.links)):
-            if (self.links[directed // 2].kind in _GPU_LINKS) == over_gpu_links:
+            if (self.links[directed // 2].kind in GPU_LINKS) == over_gpu_links:
                 leaving[self.ends(directed)[0]].append(directed)
         found = []
         for start in self.ranks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
@@ -95,13 +95,17 @@ class Fabric:
         placed = tuple(number for number, host in enumerate(hosts) for _ in host.ranks)
         return cls(tuple(hosts), placed, network or Network((0,) * len(hosts)), stated=stated)
 
-    def repeated(self, hosts: int) -> Fabric:
-        """Return `hosts` copies of this fabric's one host, on one non-blocking switch."""
+    def repeated(self, hosts: int | None, ranks_per_host: int | None = None) -> Fabric:
+        """Return `hosts` copies of this fabric's one host on a non-blocking switch. None leaves a number as it is."""
+        if hosts is None and ranks_per_host is None:
+            return self
         if len(self.hosts) != 1:
-            raise ValueError(f"only one host can be repeated, and this topology has {len(self.hosts)}")
+            raise ValueError(f"this topology already has {len(self.hosts)} hosts: change their numbers in its file")
+        hosts = 1 if hosts is None else hosts
         if not 1 <= hosts <= MAX_RANKS:
             raise ValueError(f"a fabric has 1 to {MAX_RANKS} hosts, not {hosts}")
-        return Fabric.of(self.hosts * hosts, replace(self.network, leaf_of_host=(0,) * hosts))
+        host = self.hosts[0] if ranks_per_host is None else self.hosts[0].with_ranks(ranks_per_host)
+        return Fabric.of([host] * hosts, Network((0,) * hosts, latency=self.network.latency))
 
     @property
     def ranks(self) -> int:

@@ -14,7 +14,7 @@ from resccl.formats.common import FormatError, shortened
 _COLOUR = re.compile(r"(?:\x1b|\^\[|\\e|\\x1b|\\033|\ufffd|\u241b)?\[[0-9;]{0,12}m")
 _CELL = r"NV[1-9][0-9]{0,2}|PIX|PXB|PHB|NODE|SYS|SOC|C2C|X"
 _GPU = re.compile(r"GPU[0-9]{1,3}")
-_LEGEND = re.compile(r"\s*(NIC[0-9]{1,3})\s*:\s*(\S+)\s*")
+_LEGEND = re.compile(r"(NIC[0-9]{1,3}) ?: ?(\S+)")
 #: How far up the PCIe tree two devices meet: at one switch, at several, at a CPU, or not at all.
 _LEVEL = {"PIX": 0, "PXB": 1, "PHB": 2, "NODE": 2, "C2C": 2, "SYS": 3, "SOC": 3}
 _MOST_NVLINKS = 18  # of one GPU
@@ -46,12 +46,12 @@ def read_smi(text: str, name: str) -> Host:
         _check_symmetry(rows, columns)
     except ValueError as error:
         raise FormatError(f"{name}, {error}") from None
-    legend = dict(found.groups() for line in lines if (found := _LEGEND.fullmatch(_COLOUR.sub("", line))))
+    legend = {found[1]: found[2] for line in lines if (found := _LEGEND.fullmatch(" ".join(_words(line))))}
     return _build(rows, [shortened(legend.get(column, column), 40) for column in columns], _gpus(columns))
 
 
 def _words(line: str) -> list[str]:
-    return _COLOUR.sub(" ", line).replace("|", " ").lstrip("> \t").split()
+    return _COLOUR.sub(" ", line).replace("|", " ").replace("`", " ").lstrip("> \t").split()
 
 
 def _gpus(columns: list[str]) -> int:

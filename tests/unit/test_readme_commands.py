@@ -85,8 +85,8 @@ def shell(tmp_path: Path) -> dict[str, str]:
 
 
 def write_files(page: Path, folder: Path) -> None:
-    for code in blocks(page, "python"):
-        if named := re.match(r"# (\w+\.py)\n", code):
+    for code in blocks(page, "python") + blocks(page, "toml"):
+        if named := re.match(r"# (\w+\.(?:py|toml))\n", code):
             (folder / named[1]).write_text(code)
     (folder / "examples").symlink_to(ROOT / "examples")
     (folder / "my-program").write_text("#!/bin/sh\nexit 0\n")

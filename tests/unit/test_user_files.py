@@ -21,6 +21,7 @@ from hermod.graph.config import read_model
 from leveller.agent.config import read_config
 from leveller.cli.simulate import _read as read_scenario
 from leveller.probe.topology import TopologyFile
+from resccl.fabric import load as load_fabric
 from resccl.formats import load
 
 DATA = Path(__file__).parent / "resccl" / "data"
@@ -49,6 +50,7 @@ READERS: dict[str, tuple[Callable[[Path], object], str]] = {
     "msccl.xml": (schedule, XML),
     "mscclpp.json": (schedule, MSCCLPP),
     "teccl.json": (schedule, TECCL),
+    "topology.xml": (load_fabric, (DATA.with_name("topologies") / "dump.xml").read_text()),
 }
 every_reader = pytest.mark.parametrize("name", READERS)
 

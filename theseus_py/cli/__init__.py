@@ -23,10 +23,11 @@ from theseus_py.cli import (
     status,
     testbed,
     top,
+    topo,
 )
 
 app = new_app("theseus", "Collective communication for clusters, GPUs and laptops: a drop-in for NCCL.")
-for command in (demo, perf, run, sched, anytime, attr, status, diagnose, top, agent, testbed, info, env, explain):
+for command in (demo, perf, run, sched, anytime, attr, status, diagnose, top, agent, testbed, topo, info, env, explain):
     command.register(app)
 
 

@@ -15,6 +15,7 @@ import typer
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.cli.console import Failure
+from theseus_py.cli.topo import near_nics_setting
 from theseus_py.drop_in import library_path
 from theseus_py.errors import TheseusError
 from theseus_py.launch import discover
@@ -39,6 +40,9 @@ def run(
             "--replace-gloo", "--gloo", help="Also replace gloo for the CPU tensors of PyTorch's process groups."
         ),
     ] = False,
+    near_nics: Annotated[
+        bool, typer.Option("--near-nics", help="Give each local rank the NICs nearest to it, as theseus topo shows.")
+    ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
 
@@ -51,6 +55,8 @@ def run(
     if replace_gloo:
         check_autoload(os.environ)
         changes["THESEUS_REPLACE_GLOO"] = "1"
+    if near_nics:
+        changes["THESEUS_NICS"] = near_nics_setting(os.environ)
     if dry_run:
         print(shell_line(changes, command))
         return

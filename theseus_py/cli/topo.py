@@ -1,0 +1,82 @@
+"""`theseus topo [FILE]`: the links of this machine or of a described cluster, and each rank's near NICs."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from theseus_py.cli.console import say
+from theseus_py.errors import TheseusError
+from theseus_py.launch import discover
+
+SYSFS = Path("/sys")
+
+
+def register(app: typer.Typer) -> None:
+    """Adds the command."""
+    app.command("topo")(topo)
+
+
+def topo(
+    file: Annotated[
+        Path | None,
+        typer.Argument(
+            help="A cluster file, NCCL's topology XML, the output of nvidia-smi topo -m, or a sysfs folder. "
+            "Default: NCCL_TOPO_FILE, else this machine.",
+            metavar="[FILE]",
+        ),
+    ] = None,
+    hosts: Annotated[int | None, typer.Option("--hosts", help="Repeat the one host so many times.")] = None,
+    ranks: Annotated[int | None, typer.Option("--ranks-per-host", help="Default: every GPU, or one process.")] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the model as JSON.")] = False,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="Also draw it: NAME.png or NAME.svg.", metavar="FILE")
+    ] = None,
+) -> None:
+    """Show GPUs, links, NICs and the network with their speeds, and the NICs near each rank."""
+    from resccl.fabric import draw, load, show
+
+    source = file or source_of(os.environ)
+    fabric = load(source).repeated(hosts, ranks)
+    if output is not None:
+        draw.draw(output, fabric, f"{source.name}: {fabric}")
+    if as_json:
+        print(json.dumps(show.to_json(fabric), indent=1))
+        return
+    for line in (f"{source}: {fabric}", "", *show.lines_of(fabric)):
+        say(line)
+    if output is not None:
+        say(f"written: {output}")
+
+
+def source_of(environment: Mapping[str, str], sysfs: Path = SYSFS) -> Path:
+    """Returns what describes this machine."""
+    return Path(environment.get("NCCL_TOPO_FILE") or sysfs)
+
+
+def near_nics_setting(environment: Mapping[str, str], sysfs: Path = SYSFS) -> str:
+    """Returns THESEUS_NICS with a list for each local rank. A THESEUS_NICS that is set limits the choice."""
+    from resccl.fabric import load
+    from resccl.fabric.near import near_interfaces
+
+    source = source_of(environment, sysfs)
+    fabric = load(source)
+    if fabric.stated != "host":
+        raise ValueError(f"{source} is a cluster file; near NICs need a description of this host alone")
+    host = fabric.hosts[0]
+    processes = None
+    with suppress(TheseusError):
+        processes = discover(environment).local_ranks
+    visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "") if host.has_gpus else ""
+    if visible and not re.fullmatch(r"[0-9]{1,4}(,[0-9]{1,4})*", visible):
+        raise ValueError(f"near NICs need GPU numbers in CUDA_VISIBLE_DEVICES, not '{visible}'")
+    gpus = [int(gpu) for gpu in visible.split(",")] if visible else None
+    among = re.findall(r"[^,;\s]+", environment.get("THESEUS_NICS", "")) or None
+    return ";".join(",".join(names) for names in near_interfaces(host, sysfs, processes, gpus, among))
