@@ -29,13 +29,14 @@ _INSTRUCTIONS = 60_000  # followed in all, if the fewest batches are no more
 @contextmanager
 def collector_paused() -> Iterator[None]:
     """Millions of small objects without cycles make Python's garbage collector double the time."""
-    was_enabled = gc.isenabled()
+    if not gc.isenabled():  # whoever paused it, perhaps on another thread, also resumes it
+        yield
+        return
     gc.disable()
     try:
         yield
     finally:
-        if was_enabled:
-            gc.enable()
+        gc.enable()
 
 
 class Queues:
