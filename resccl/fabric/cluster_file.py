@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -19,6 +19,7 @@ from resccl.formats.common import FormatError, shortened
 
 VERSION = 1
 _MAX_SWITCHES = 4096
+_Shape = TypeVar("_Shape")
 _Ranks = Annotated[int, msgspec.Meta(ge=1, le=MAX_HOST_RANKS)]
 _Switches = Annotated[int, msgspec.Meta(ge=1, le=_MAX_SWITCHES)]
 
@@ -76,9 +77,9 @@ def read_cluster_file(text: str, name: str, read_host: Callable[[str], Host]) ->
         raise FormatError(f"{name}: {error}") from None
 
 
-def _parse(text: str, shape: type[_File] | type[_Version]) -> _File:
+def _parse(text: str, shape: type[_Shape]) -> _Shape:
     try:
-        return parse_toml(text, shape)  # type: ignore[return-value]
+        return parse_toml(text, shape)
     except msgspec.ValidationError as error:
         why, _, path = str(error).partition(" - at `$.")
         key = path.rstrip("`")

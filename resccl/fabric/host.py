@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import combinations
@@ -85,12 +85,9 @@ class Host:
     @cached_property
     def neighbours(self) -> tuple[tuple[int, int], ...]:
         """The pairs of local ranks that should send to each other; the others are better served by relays on NVLink."""
-        island = list(range(len(self.ranks)))
         pairs = list(combinations(range(len(self.ranks)), 2))
         joined = {(a, b) for a, b in pairs if self.ranks[b] in self._gpu_paths[a]}
-        for a, b in joined:
-            if (old := island[b]) != (new := island[a]):
-                island = [new if each == old else each for each in island]
+        island = {rank: group[0] for group in components(range(len(self.ranks)), joined) for rank in group}
         return tuple((a, b) for a, b in pairs if (a, b) in joined or island[a] != island[b])
 
     @cached_property
@@ -165,6 +162,16 @@ class Host:
                             queue.append(there)
             found.append(paths)
         return found
+
+
+def components(members: Iterable[int], pairs: Iterable[tuple[int, int]]) -> list[list[int]]:
+    """Return the groups that the pairs connect, in the order of `members`. Pairs with a non-member are ignored."""
+    group = {member: [member] for member in members}
+    for a, b in pairs:
+        if a in group and b in group and group[a] is not group[b]:
+            group[a] += group[b]
+            group.update(dict.fromkeys(group[b], group[a]))
+    return [sorted(each) for each in {id(each): each for each in group.values()}.values()]
 
 
 def backwards(path: Sequence[int]) -> tuple[int, ...]:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from resccl.fabric import speeds
 from resccl.fabric.host import Host, backwards, with_a_nic
@@ -17,6 +17,7 @@ MAX_RANKS = 1 << 15
 #: A node of the whole fabric: (host, node of that host), (LEAF, its number) or (SPINES, 0).
 Place = tuple[int, int]
 LEAF, SPINES = -1, -2
+Stated = Literal["host", "hosts", "ranks"]
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,7 @@ class Fabric:
     host_of_rank: tuple[int, ...]
     network: Network
     most_rails: int | None = None
-    stated: str = field(default="ranks", compare=False)
+    stated: Stated = field(default="ranks", compare=False)
 
     def __post_init__(self) -> None:
         counts = Counter(self.host_of_rank)
@@ -84,13 +85,13 @@ class Fabric:
             raise ValueError(f"{len(self.network.leaf_of_host)} hosts have a leaf, and there are {len(self.hosts)}")
 
     @classmethod
-    def of(cls, hosts: Sequence[Host], network: Network | None = None, stated: str = "hosts") -> Fabric:
+    def of(cls, hosts: Sequence[Host], network: Network | None = None, stated: Stated = "hosts") -> Fabric:
         """Return these hosts with consecutive ranks; by default on one non-blocking switch."""
         if sum(len(host.ranks) for host in hosts) > MAX_RANKS:
             raise ValueError(f"a fabric has at most {MAX_RANKS} ranks")
         if len(hosts) > 1:
-            connected = {id(host): host for host in hosts}
-            connected = {key: with_a_nic(host) for key, host in connected.items()}
+            distinct = {id(host): host for host in hosts}  # copies stay one object, which caches its paths
+            connected = {key: with_a_nic(host) for key, host in distinct.items()}
             hosts = [connected[id(host)] for host in hosts]
         placed = tuple(number for number, host in enumerate(hosts) for _ in host.ranks)
         return cls(tuple(hosts), placed, network or Network((0,) * len(hosts)), stated=stated)

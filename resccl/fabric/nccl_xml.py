@@ -123,9 +123,10 @@ class _Reader:
 
     def kind_of(self, element: Element) -> NodeKind | None:
         tags = {child.tag for child in element.children}
-        for tag, kind in (("gpu", "gpu"), ("pci", "pcie"), ("nic", "nic")):
+        by_child: dict[str, NodeKind] = {"gpu": "gpu", "pci": "pcie", "nic": "nic"}
+        for tag, kind in by_child.items():
             if tag in tags:
-                return kind  # type: ignore[return-value]
+                return kind
         pci_class = self.number(element, "class", 16)
         if pci_class is None:
             self.builder.note("devices without a class are taken for GPUs")

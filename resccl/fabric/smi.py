@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from resccl.fabric import speeds
-from resccl.fabric.host import MAX_HOST_RANKS, MAX_NICS, Host, HostBuilder, Node
+from resccl.fabric.host import MAX_HOST_RANKS, MAX_NICS, Host, HostBuilder, Node, components
 from resccl.formats.common import FormatError, shortened
 
 # The escape character itself is often lost or replaced on the way through a browser.
@@ -116,25 +116,14 @@ def _check_symmetry(rows: list[_Row], columns: list[str]) -> None:
             )
 
 
-def _groups(members: list[int], joined: set[tuple[int, int]]) -> list[list[int]]:
-    """Return the connected components."""
-    group = {member: member for member in members}
-    for a, b in combinations(members, 2):
-        if (a, b) in joined and (old := group[b]) != (new := group[a]):
-            group = {member: new if each == old else each for member, each in group.items()}
-    found: dict[int, list[int]] = {}
-    for member in members:
-        found.setdefault(group[member], []).append(member)
-    return list(found.values())
-
-
 def _build(rows: list[_Row], names: list[str], gpus: int) -> Host:
     builder = HostBuilder()
     builder.note("nvidia-smi states no speeds: NVLinks count as 25 GB/s each (Blackwell's have 50)")
     levels = {(a, b): _LEVEL.get(cell) for a, row in enumerate(rows) for b, cell in enumerate(row.cells) if a < b}
-    # NVLink hides where two GPUs are on PCIe; equal CPU affinity shows that they are at one CPU.
+    # NVLink hides where two GPUs are on PCIe. They are at one CPU if they have the same affinity and the same far NICs.
+    sides = [(rows[gpu].affinity, [levels[gpu, nic] == 3 for nic in range(gpus, len(names))]) for gpu in range(gpus)]
     for a, b in combinations(range(gpus), 2):
-        if levels[a, b] is None and rows[a].affinity == rows[b].affinity:
+        if levels[a, b] is None and sides[a] == sides[b]:
             levels[a, b] = 2
     within = [{pair for pair, level in levels.items() if level is not None and level <= most} for most in range(3)]
     nodes: dict[int, int] = {}
@@ -144,12 +133,12 @@ def _build(rows: list[_Row], names: list[str], gpus: int) -> Host:
             for member in members:
                 nodes[member] = builder.add_device(Node("gpu", ""), parent) if member < gpus else parent
             return
-        for group in _groups(members, within[level]):
+        for group in components(members, within[level]):
             is_new = len(group) > 1 and (level == 1 or len(group) < len(members))
             name = f"PCIe switch {len(builder.of_kind('pcie'))}"
             add(group, builder.add_device(Node("pcie", name), parent) if is_new else parent, level - 1)
 
-    for number, members in enumerate(_groups(list(range(len(names))), within[2])):
+    for number, members in enumerate(components(range(len(names)), within[2])):
         add(members, builder.add_cpu(f"CPU {number}"), 1)
     for nic in range(gpus, len(names)):
         builder.add_port(names[nic], nodes[nic], None)
@@ -161,7 +150,7 @@ def _join_gpus(builder: HostBuilder, rows: list[_Row], nodes: dict[int, int]) ->
     """NV18 to each of seven peers is more than a GPU has: these are the same 18 links, through a switch."""
     pairs = combinations(range(len(rows)), 2)
     counts = {(a, b): int(rows[a].cells[b][2:]) for a, b in pairs if rows[a].cells[b].startswith("NV")}
-    for number, island in enumerate(_groups(list(range(len(rows))), set(counts))):
+    for number, island in enumerate(components(range(len(rows)), counts)):
         most = {gpu: [count for pair, count in counts.items() if gpu in pair] for gpu in island}
         complete = all(pair in counts for pair in combinations(island, 2))
         if complete and len(island) > 2 and max(map(sum, most.values())) > _MOST_NVLINKS:

@@ -7,12 +7,13 @@ needs 2 (P - 1) messages between groups. GPUs that NVLink joins are taken not to
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from resccl.fabric.host import backwards
+from resccl.fabric.host import backwards, components
 from resccl.fabric.model import Fabric, Place
 from resccl.synthesis.flows import Mask, cuts_below
 
@@ -48,22 +49,17 @@ def find_bound(fabric: Fabric, collective: str, root: int = 0) -> Bound:
 
 def partitions(fabric: Fabric) -> list[list[Mask]]:
     """Return the ranks one by one, by their fastest links, by host and by leaf: the likely sides of tight cuts."""
-    host = np.array(fabric.host_of_rank)
-    labels = [np.arange(fabric.ranks), host, np.array(fabric.network.leaf_of_host)[host]]
-    pairs = [
-        (fabric.route(ranks[a], ranks[b]).speed, ranks[a], ranks[b])
-        for each, ranks in zip(fabric.hosts, fabric.ranks_of_host, strict=True)
-        for a, b in each.neighbours
-    ]
-    label = np.arange(fabric.ranks)
-    for speed in sorted({pair[0] for pair in pairs}, reverse=True):
-        for _, a, b in (pair for pair in pairs if pair[0] == speed):
-            if label[a] != label[b]:
-                label = np.where(label == label[b], label[a], label)
-        labels.append(label)
-    found = {tuple(sorted(tuple(np.flatnonzero(each == value)) for value in np.unique(each))) for each in labels}
-    everybody = np.arange(fabric.ranks)
-    return [[np.isin(everybody, group) for group in groups] for groups in sorted(found) if len(groups) > 1]
+    ranks = range(fabric.ranks)
+    speeds = {
+        (local[a], local[b]): fabric.route(local[a], local[b]).speed
+        for host, local in zip(fabric.hosts, fabric.ranks_of_host, strict=True)
+        for a, b in host.neighbours
+    }
+    leaves = [fabric.network.leaf_of_host[host] for host in fabric.host_of_rank]
+    joins = [[pair for pair, speed in speeds.items() if speed >= least] for least in {math.inf, *speeds.values()}]
+    joins.append([(leaves.index(leaf), rank) for rank, leaf in enumerate(leaves)])
+    found = {tuple(map(tuple, components(ranks, pairs))) for pairs in joins}
+    return [[np.isin(ranks, group) for group in groups] for groups in sorted(found) if len(groups) > 1]
 
 
 def _describe(fabric: Fabric, inside: Mask) -> str:

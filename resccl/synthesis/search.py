@@ -25,7 +25,7 @@ from resccl.synthesis.timing import predict_both
 from resccl.synthesis.ways import Integers, find_ways
 
 COLLECTIVES = ("AllGather", "ReduceScatter", "AllReduce", "Broadcast")
-MAX_RANKS = 1024
+MAX_RANKS = 512
 #: Of a rank. All must be resident on a GPU at once, and an A100 has 108 multiprocessors.
 MAX_THREAD_BLOCKS = 96
 

@@ -188,16 +188,14 @@ class Shares:
 
         Each group of like ways gets a further variable, the load of its busiest.
         """
-        examples = np.unique(self.ways.orbit, return_index=True)[1].tolist()
-        stands_for = dict(zip(self.ways.orbit.tolist(), self.ways.dst.tolist(), strict=True))
-        for way in np.flatnonzero(np.isin(self.ways.dst, self.ways.representatives)):
-            stands_for[int(self.ways.orbit[way])] = int(self.ways.dst[way])
+        arriving = np.flatnonzero(np.isin(self.ways.dst, self.ways.representatives))  # one way of each orbit
+        examples = arriving[np.argsort(self.ways.orbit[arriving])]
         routes = [self.ways.routes[way] for way in examples]
         slowest = min(route.speed for route in routes)
         costs = [max(slowest / route.speed, 1e-4) for route in routes]
         groups: dict[tuple[int, int], list[int]] = {}
         for column, route in enumerate(routes):
-            groups.setdefault((stands_for[column], len(route.wires)), []).append(column)
+            groups.setdefault((int(self.ways.dst[examples[column]]), len(route.wires)), []).append(column)
         rows: list[tuple[tuple[int, float], ...]] = []
         for columns in groups.values():
             fastest = max(routes[column].speed for column in columns)

@@ -99,9 +99,21 @@ def test_a_pasted_matrix() -> None:
         SMI.replace("\t", " | ").replace("\nGPU0", "\n|---|---|\nGPU0"),
         "```\n" + SMI.replace("\n", "\n> ") + "```",
         SMI.replace("SYS\tNODE", "SYSNODE"),
+        re.sub(r"\t\d+-\d+\t.*", "", SMI),
         SMI.replace("NIC0", "mlx5_0").replace("NIC1", "mlx5_1").replace("NIC2", "mlx5_bond_0").replace("SYS", "SOC"),
     ],
-    ids=["spaces", "one space", "colour", "lost escape", "no-break", "markdown", "quoted", "glued", "old driver"],
+    ids=[
+        "spaces",
+        "one space",
+        "colour",
+        "lost escape",
+        "no-break",
+        "markdown",
+        "quoted",
+        "glued",
+        "no affinity",
+        "old driver",
+    ],
 )
 def test_how_it_was_pasted_changes_nothing(read, pasted: str) -> None:
     assert read(pasted) == load(FILES / "smi.txt")

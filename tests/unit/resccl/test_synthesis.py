@@ -169,8 +169,8 @@ def test_wrong_arguments_are_refused_at_the_call() -> None:
     for arguments in (("AllToAll", 8), ("AllReduce", 0), ("Broadcast", 8, 2), ("AllReduce", 8, 0, float("nan"))):
         with pytest.raises(ValueError):
             synthesise(fabric, *arguments)
-    with pytest.raises(LimitError, match="1024 ranks"):
-        synthesise(for_job(Topology.uniform(129, 8)), "AllReduce", 8)
+    with pytest.raises(LimitError, match="512 ranks"):
+        synthesise(for_job(Topology.uniform(65, 8)), "AllReduce", 8)
     with pytest.raises(ValueError, match="3 ranks"):
         predict(compile(built_in("ring", "AllGather", "1x3"), "1x3"), fabric, 8)
 
