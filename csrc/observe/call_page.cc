@@ -1,18 +1,11 @@
 #include "observe/call_page.h"
 
-#include <fcntl.h>
-#include <sys/mman.h>
-#include <sys/stat.h>
-#include <unistd.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <cstring>
 #include <mutex>
 
 #include "base/clock.h"
 #include "base/ids.h"
-#include "base/os/fd.h"
 #include "base/os/fork.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
@@ -21,6 +14,7 @@ namespace theseus {
 namespace {
 
 constexpr double kCallPageHeartbeatSeconds = 0.1;
+constexpr const char* kCallPageName = "a call page";
 
 template <size_t kBytes>
 void put_text(std::array<char, kBytes>& to, const std::string& text) {
@@ -40,16 +34,13 @@ struct OwnCallPage {
 
   OwnCallPage() {
     Result<ProcessServer*> server = ProcessServer::get();
-    Fd made(memfd_create("theseus-calls", MFD_CLOEXEC | MFD_ALLOW_SEALING));
-    if (!server.ok() || !made || ftruncate(made.get(), sizeof(CallPage)) != 0) return;
-    fcntl(made.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL);
-    void* memory = mmap(nullptr, sizeof(CallPage), PROT_READ | PROT_WRITE, MAP_SHARED, made.get(), 0);
-    if (memory == MAP_FAILED) return;
-    page = static_cast<CallPage*>(memory);
+    Result<SealedPage> made = create_sealed_page("theseus-calls", sizeof(CallPage), kCallPageName);
+    if (!server.ok() || !made.ok()) return;
+    page = static_cast<CallPage*>(made->memory);
     page->magic = CallPage::kMagic;
     page->slot_bytes = sizeof(CallSlot);
     put_text(page->host_name, host_name());
-    fd = std::move(made);
+    fd = std::move(made->fd);
     const auto beat = [this] { page->heartbeat_ns.store(now_ns(), std::memory_order_relaxed); };
     beat();
     (*server)->loop().add_timer(kCallPageHeartbeatSeconds, beat);
@@ -167,23 +158,13 @@ void CallRecorder::fail(const std::string& message) {
 }
 
 Result<CallPageReader> CallPageReader::open(int fd) {
-  struct stat status{};
-  // Without the seal, the owner could shrink the file under the mapping.
-  const int seals = fcntl(fd, F_GET_SEALS);
-  if (seals < 0 || (seals & F_SEAL_SHRINK) == 0 || fstat(fd, &status) != 0 || status.st_size != sizeof(CallPage)) {
-    return Status::argument("the descriptor is not a call page of this version");
-  }
-  void* memory = mmap(nullptr, sizeof(CallPage), PROT_READ, MAP_SHARED, fd, 0);
-  if (memory == MAP_FAILED) return Status::from_errno("cannot map a call page", errno);
-  CallPageReader reader(static_cast<const CallPage*>(memory));
+  Result<ReadOnlyPage<CallPage>> page = read_sealed_page<CallPage>(fd, kCallPageName);
+  if (!page.ok()) return page.status();
+  CallPageReader reader(std::move(*page));
   if (reader.page_->magic != CallPage::kMagic || reader.page_->slot_bytes != sizeof(CallSlot)) {
     return Status::argument("the descriptor is not a call page of this version");
   }
   return reader;
-}
-
-CallPageReader::~CallPageReader() {
-  if (page_ != nullptr) munmap(const_cast<CallPage*>(page_), sizeof(CallPage));
 }
 
 std::span<const CallSlot> CallPageReader::slots() const {

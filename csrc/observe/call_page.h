@@ -10,8 +10,10 @@
 #include <cstdint>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
+#include "base/os/sealed_page.h"
 #include "base/result.h"
 #include "base/types.h"
 
@@ -155,9 +157,6 @@ class CallPageReader {
 
   // `fd` may be closed afterwards. InvalidArgument: no such page, or of another version.
   static Result<CallPageReader> open(int fd);
-  ~CallPageReader();
-  CallPageReader(CallPageReader&& other) noexcept : page_(other.page_) { other.page_ = nullptr; }
-  CallPageReader& operator=(CallPageReader&&) = delete;
 
   Contents read() const;
   // The calls of the process so far.
@@ -166,9 +165,9 @@ class CallPageReader {
   uint64_t waited_ns(uint64_t now) const;
 
  private:
-  explicit CallPageReader(const CallPage* page) : page_(page) {}
+  explicit CallPageReader(ReadOnlyPage<CallPage> page) : page_(std::move(page)) {}
   std::span<const CallSlot> slots() const;
-  const CallPage* page_;
+  ReadOnlyPage<CallPage> page_;
 };
 
 }  // namespace theseus

@@ -75,7 +75,7 @@ class Links final : public PortSource {
   void sleep(Ready&& ready, uint64_t waited_ns) {
     if (network_in_use_) {
       const uint64_t mixed = std::clamp(waited_ns, kShortestMixedSleepNs, kLongestMixedSleepNs);
-      network_->wait(segment_ != nullptr ? static_cast<long>(mixed) : kLongestSleepNs);
+      network_->wait(segment_ != nullptr ? static_cast<long>(mixed) : network_->idle_sleep_ns(waited_ns));
     } else if (segment_ != nullptr) {
       sleep_on(segment_->rank_page(local_index_[rank_]), ready);
     } else {

@@ -9,7 +9,8 @@ namespace {
 
 // Paths are assessed at most this often, and more rarely when there are many ports.
 constexpr uint64_t kAssessNs = 2'000'000;
-constexpr uint64_t kAssessPerPortNs = 20'000;
+constexpr uint64_t kAssessPerPortNs = 80'000;
+constexpr uint64_t kMaxAssessNs = 15'000'000;  // PathHealth takes twice as long a gap for a pause of the process
 // A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms), and for
 // longer than a round, in which the best path to the peer moves a few pieces.
 constexpr uint64_t kStandstillNs = 50'000'000;
@@ -70,7 +71,7 @@ void RailFailover::add(RailSendPort* port, int rails) {
 
 void RailFailover::progress(uint64_t now) {
   if (now >= assess_at_ns_) {
-    assess_at_ns_ = now + std::max(kAssessNs, kAssessPerPortNs * ports_);
+    assess_at_ns_ = now + std::clamp(kAssessPerPortNs * ports_, kAssessNs, kMaxAssessNs);
     active_ = false;
     for (auto& [rank, peer] : peers_) {
       peer.round_ns = round_ns(peer);

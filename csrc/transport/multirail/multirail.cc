@@ -14,6 +14,10 @@ constexpr uint64_t kReceiveAheadNs = 20'000;
 constexpr uint64_t kReceiveAheadPerPortNs = 2'000;
 // An idle virtual NIC saves up tokens for longer than this, so timers may fire this late at no cost.
 constexpr uint64_t kMinTimerSleepNs = 200'000;
+// After each sleep all connections are read, which takes about 4 us for each.
+constexpr uint64_t kMinIdleSleepNs = 500'000;
+constexpr uint64_t kMaxIdleSleepNs = 15'000'000;
+constexpr uint64_t kIdleSleepPerPortNs = 80'000;
 constexpr long kFlushSleepNs = 1'000'000;
 constexpr int kFlushSpins = 100;
 
@@ -232,6 +236,11 @@ bool MultiRail::unsettled() const {
     if (std::ranges::any_of(rail.senders.ports, &RailSendPort::unsettled)) return true;
   }
   return failover_.unsettled();
+}
+
+long MultiRail::idle_sleep_ns(uint64_t waited_ns) const {
+  const uint64_t wanted = std::min(waited_ns / 2, kIdleSleepPerPortNs * recv_ports_.size());
+  return static_cast<long>(std::clamp(wanted, kMinIdleSleepNs, kMaxIdleSleepNs));
 }
 
 void MultiRail::wait(long nanoseconds) {

@@ -1,8 +1,5 @@
 #include "transport/rail/flow_page.h"
 
-#include <fcntl.h>
-#include <sys/mman.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -14,11 +11,12 @@
 #include <utility>
 
 #include "base/ids.h"
-#include "base/os/fd.h"
 #include "net/interfaces.h"
 
 namespace theseus {
 namespace {
+
+constexpr const char* kFlowPageName = "a page of flow counters";
 
 void set_text(char (&to)[FlowCounters::kNameBytes], const std::string& text) {
   const size_t bytes = std::min(text.size(), FlowCounters::kNameBytes - 1);
@@ -42,19 +40,16 @@ struct Table {
   std::vector<std::unique_ptr<FlowCounters>> beside;  // where the page is full, or there is none
 
   Table() {
-    Fd made(memfd_create("theseus-flows", MFD_CLOEXEC | MFD_ALLOW_SEALING));
-    if (!made || ftruncate(made.get(), sizeof(FlowPage)) != 0) return;
-    fcntl(made.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL);
-    void* memory = mmap(nullptr, sizeof(FlowPage), PROT_READ | PROT_WRITE, MAP_SHARED, made.get(), 0);
-    if (memory == MAP_FAILED) return;
-    page = static_cast<FlowPage*>(memory);
+    Result<SealedPage> made = create_sealed_page("theseus-flows", sizeof(FlowPage), kFlowPageName);
+    if (!made.ok()) return;
+    page = static_cast<FlowPage*>(made->memory);
     page->version = FlowPage::kVersion;
     page->row_bytes = sizeof(FlowCounters);
     page->pid = static_cast<uint32_t>(getpid());
     set_text(page->identity, shorten_identity(host_identity()));
     set_text(page->host, host_name());
     page->magic = FlowPage::kMagic;
-    fd = std::move(made);
+    fd = std::move(made->fd);
   }
 
   FlowCounters& row(const std::string& identity, int rail, const std::string& host, NicId peer_nic) {
@@ -123,25 +118,15 @@ void describe_rails(const std::vector<RailDescription>& rails) {
 }
 
 Result<FlowPageReader> FlowPageReader::open(int fd) {
-  struct stat about{};
-  const int seals = fcntl(fd, F_GET_SEALS);
-  if (fstat(fd, &about) != 0 || about.st_size < static_cast<off_t>(sizeof(FlowPage)) || seals < 0 ||
-      (seals & F_SEAL_SHRINK) == 0) {
-    return Status::argument("descriptor " + std::to_string(fd) + " is not a page of flow counters");
-  }
-  void* memory = mmap(nullptr, sizeof(FlowPage), PROT_READ, MAP_SHARED, fd, 0);
-  if (memory == MAP_FAILED) return Status::from_errno("cannot map a page of flow counters", errno);
-  FlowPageReader reader(static_cast<const FlowPage*>(memory));
+  Result<ReadOnlyPage<FlowPage>> page = read_sealed_page<FlowPage>(fd, kFlowPageName);
+  if (!page.ok()) return page.status();
+  FlowPageReader reader(std::move(*page));
   if (reader.page_->magic != FlowPage::kMagic || reader.page_->version != FlowPage::kVersion ||
       reader.page_->row_bytes != sizeof(FlowCounters)) {
     return Status::argument("the page of flow counters of descriptor " + std::to_string(fd) +
                             " is of another version of the library");
   }
   return reader;
-}
-
-FlowPageReader::~FlowPageReader() {
-  if (page_ != nullptr) munmap(const_cast<FlowPage*>(page_), sizeof(FlowPage));
 }
 
 FlowPageReader::Contents FlowPageReader::read() const {

@@ -6,8 +6,10 @@
 #include <atomic>
 #include <cstdint>
 #include <string>
+#include <utility>
 #include <vector>
 
+#include "base/os/sealed_page.h"
 #include "base/result.h"
 #include "transport/rail/flow_counters.h"
 
@@ -66,9 +68,6 @@ class FlowPageReader {
 
   // `fd` may be closed afterwards. InvalidArgument: no such page, or of another version.
   static Result<FlowPageReader> open(int fd);
-  ~FlowPageReader();
-  FlowPageReader(FlowPageReader&& other) noexcept : page_(other.page_) { other.page_ = nullptr; }
-  FlowPageReader& operator=(FlowPageReader&&) = delete;
 
   Contents read() const;
   // What the agent needs in every window, without the strings. For each row: backlogged_bytes, backlogged_ns,
@@ -76,8 +75,8 @@ class FlowPageReader {
   std::vector<uint64_t> counters() const;
 
  private:
-  explicit FlowPageReader(const FlowPage* page) : page_(page) {}
-  const FlowPage* page_;
+  explicit FlowPageReader(ReadOnlyPage<FlowPage> page) : page_(std::move(page)) {}
+  ReadOnlyPage<FlowPage> page_;
 };
 
 }  // namespace theseus

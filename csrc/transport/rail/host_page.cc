@@ -1,6 +1,5 @@
 #include "transport/rail/host_page.h"
 
-#include <fcntl.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
@@ -14,6 +13,7 @@
 #include "base/ids.h"
 #include "base/log.h"
 #include "base/os/fd.h"
+#include "base/os/sealed_page.h"
 #include "net/process_server.h"
 #include "net/socket.h"
 
@@ -33,18 +33,8 @@ uint64_t magic_of(const void* page) {
   return magic;
 }
 
-Result<void*> map_page(const HostPage::Kind& kind, const Fd& fd) {
-  struct stat about{};
-  if (fstat(fd.get(), &about) != 0 || about.st_size < static_cast<off_t>(kind.bytes)) {
-    return Status::system(std::string("what another process handed out as ") + kind.what + " is none");
-  }
-  void* memory = mmap(nullptr, kind.bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd.get(), 0);
-  if (memory == MAP_FAILED) return Status::from_errno(std::string("cannot map ") + kind.what, errno);
-  return memory;
-}
-
 Result<void*> map_known(const HostPage::Kind& kind, const Fd& fd) {
-  Result<void*> page = map_page(kind, fd);
+  Result<void*> page = map_sealed_page(fd.get(), kind.bytes, PROT_READ | PROT_WRITE, kind.what);
   if (!page.ok() || magic_of(*page) == kind.magic) return page;
   munmap(*page, kind.bytes);
   return Status::system(std::string(kind.what) + " is of another version of the library");
@@ -81,16 +71,12 @@ struct HostPage::Share : std::enable_shared_from_this<HostPage::Share> {
   }
 
   Status create() {
-    const std::string cannot = std::string("cannot make ") + kind.what;
-    fd = Fd(memfd_create(kind.name, MFD_CLOEXEC | MFD_ALLOW_SEALING));
-    if (!fd) return descriptor_error(cannot, errno);
-    if (ftruncate(fd.get(), static_cast<off_t>(kind.bytes)) != 0) return Status::from_errno(cannot, errno);
-    fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL);
-    Result<void*> fresh = map_page(kind, fd);
+    Result<SealedPage> fresh = create_sealed_page(kind.name, kind.bytes, kind.what);
     if (!fresh.ok()) return fresh.status();
-    begin(*fresh);
-    std::memcpy(*fresh, &kind.magic, sizeof kind.magic);
-    use(*fresh);
+    fd = std::move(fresh->fd);
+    begin(fresh->memory);
+    std::memcpy(fresh->memory, &kind.magic, sizeof kind.magic);
+    use(fresh->memory);
     return {};
   }
 

@@ -100,10 +100,11 @@ Address TcpBackend::local_address(int rail, const Address& remote) const {
 }
 
 // An address may also be on an interface that carries no traffic, such as lo, so only another rail's interface counts.
-void TcpBackend::warn_if_misrouted(int rail, const Address& local, const Address& remote) const {
+void TcpBackend::warn_if_misrouted(const Route& route, const Address& local, const Address& remote) {
   static std::atomic<bool> warned{false};
   if (nics_.size() < 2 || local.is_loopback() || warned.load()) return;
-  const std::string& own = nics_[static_cast<size_t>(rail)].name;
+  if (!checked_routes_.emplace(route.rail, route.peer_nic).second) return;
+  const std::string& own = nics_[static_cast<size_t>(route.rail)].name;
   const std::string egress = egress_interface(local, remote);
   if (egress == own || std::ranges::count(nics_, egress, &Nic::name) == 0 || warned.exchange(true)) return;
   warn_user("traffic from " + own + " to " + remote.ip_string() + " leaves this host by " + egress +
@@ -129,7 +130,7 @@ Result<std::unique_ptr<MemoryRegion>> TcpBackend::register_memory(void* /*data*/
 std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t buffer_bytes, double timeout_seconds) {
   const Address remote = Address::decode(route.address).value();  // describe_path() has accepted it
   const Address local = local_address(route.rail, remote);
-  warn_if_misrouted(route.rail, local, remote);
+  warn_if_misrouted(route, local, remote);
   const Hello hello{.communicator = communicator_,
                     .purpose = Purpose::Data,
                     .source = rank_,

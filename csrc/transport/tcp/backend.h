@@ -2,6 +2,8 @@
 #pragma once
 
 #include <memory>
+#include <set>
+#include <utility>
 #include <vector>
 
 #include "base/ids.h"
@@ -38,13 +40,14 @@ class TcpBackend final : public NetBackend {
   TcpBackend(ProcessServer& server, const CommId& communicator, int rank, std::vector<Nic> nics);
   // Of the rail's NIC, in the family of `remote`; invalid if it has none.
   Address local_address(int rail, const Address& remote) const;
-  void warn_if_misrouted(int rail, const Address& local, const Address& remote) const;
+  void warn_if_misrouted(const Route& route, const Address& local, const Address& remote);
 
   ProcessServer& server_;
   const CommId communicator_;
   const int rank_;
   const std::vector<Nic> nics_;
   const std::shared_ptr<Inbox> inbox_;  // shared with the listener's handler, which may outlive this object briefly
+  std::set<std::pair<int, NicId>> checked_routes_;  // by rail and peer NIC
 };
 
 }  // namespace theseus
