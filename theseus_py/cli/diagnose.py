@@ -47,12 +47,14 @@ def _settled_verdict(agent: AgentConnection) -> Verdict:
     from theseus_py.diagnosis.evidence import Evidence
     from theseus_py.diagnosis.verdict import judge
 
-    deadline = time.monotonic() + _SETTLE_SECONDS
+    begin = time.monotonic()
+    asked = 0.0
     while True:
         try:
-            verdict = judge(msgspec.json.decode(agent.query("evidence"), type=Evidence))
+            verdict = judge(msgspec.json.decode(agent.query("evidence"), type=Evidence), asked)
         except msgspec.DecodeError as error:
             raise Failure(f"the job's agents are of another release ({error}); use that release's command") from None
-        if not verdict.undecided or time.monotonic() >= deadline:
+        if not verdict.undecided or time.monotonic() >= begin + _SETTLE_SECONDS:
             return verdict
+        asked = time.monotonic() - begin
         time.sleep(_POLL_SECONDS)

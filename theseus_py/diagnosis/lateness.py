@@ -75,11 +75,13 @@ def late_ranks(job: Job) -> list[Finding]:
     return []
 
 
-def is_undecided(job: Job) -> bool:
-    """Whether the samples are too few, or a rank has only just become late."""
+def is_undecided(job: Job, asked: float = 0.0) -> bool:
+    """Whether the samples are too few, or a rank has only just become late and has been so for `asked` seconds."""
     samples = [each.process.samples for each in job.actors]
     too_few = any(each and each[0].age < SHORTEST_WINDOW for each in samples)
-    return too_few or bool(_late(job, SHORTEST_WINDOW / _PARTS, 0.0))
+    length = SHORTEST_WINDOW / _PARTS
+    parts = [set(_late(job, length * (part + 1), length * part)) for part in range(max(1, round(asked / length)))]
+    return too_few or bool(set.intersection(*parts))
 
 
 def _finding(communicator: Communicator, actors: list[Actor], shares: dict[Actor, float], window: float) -> Finding:

@@ -54,8 +54,12 @@ class Verdict:
         }
 
 
-def judge(evidence: Evidence) -> Verdict:
-    """Returns what holds the job up."""
+def judge(evidence: Evidence, asked: float = 0.0) -> Verdict:
+    """Returns what holds the job up.
+
+    `asked`: the seconds since the first look. A healthy job always has waits that have only just begun, so only those
+    that were there at the first look leave the verdict undecided.
+    """
     job = Job(evidence)
     findings = [_failure(each) for each in job.communicators.values() if _failure_of(each)]
     findings += WaitGraph(job).findings()
@@ -66,9 +70,9 @@ def judge(evidence: Evidence) -> Verdict:
     findings += [_slow_nic(each) for each in evidence.slow_nics]
     findings += late_ranks(job)
     waits = (wait for actor in job.actors for member in actor.process.members for wait in member.waits)
-    may_hang = any(wait.stalled > _NOTABLE_SECONDS and wait.seconds < HANG_SECONDS for wait in waits)
+    may_hang = any(wait.stalled > _NOTABLE_SECONDS + asked and wait.seconds < HANG_SECONDS for wait in waits)
     undecided = (may_hang and not any("waiting" in each.facts for each in findings)) or (
-        not findings and is_undecided(job)
+        not findings and is_undecided(job, asked)
     )
     return Verdict(
         findings, list(_notes(evidence, job)), undecided, len(evidence.hosts), len(job.actors), len(job.communicators)

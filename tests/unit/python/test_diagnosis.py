@@ -131,6 +131,15 @@ def test_a_short_wait_is_undecided() -> None:
     scene.block(1, "dp1", seconds=1.5)
     verdict = judge(scene.evidence())
     assert (verdict.findings, verdict.undecided) == ([], True)
+    assert judge(scene.evidence(), asked=1.0).undecided
+    assert not judge(scene.evidence(), asked=1.5).undecided, "it began after the first look"
+
+
+def test_a_rank_that_was_late_only_after_the_first_look_is_not_waited_for() -> None:
+    scene = pairs()
+    scene.sample(lambda rank, age: 0.1 if rank == 5 and age < 1 else 0.6)
+    assert judge(scene.evidence(), asked=1.0).undecided
+    assert not judge(scene.evidence(), asked=2.0).undecided
 
 
 @pytest.mark.parametrize("state", [{"stopped": True}, {"silent": 4.0}])
