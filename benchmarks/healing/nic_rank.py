@@ -110,15 +110,15 @@ class Gloo:
         return [self._dist.broadcast(piece, 0, async_op=True) for piece in self._pieces(recv)]
 
 
-def _slow_nics() -> list[str]:
-    """Returns the addresses of the NICs that this host's agent calls slow."""
+def _monitor() -> dict[str, Any]:
+    """Returns the status of the monitor in this host's agent; nothing until that runs."""
     from theseus_py.agent.client import find
 
-    addresses = []
+    status: dict[str, Any] = {}
     for agent in find():
         with agent:
-            addresses += [nic["address"] for nic in (agent.status()["monitor"] or {}).get("slow", ())]
-    return addresses
+            status |= agent.status()["monitor"] or {}
+    return status
 
 
 class Rank:
@@ -144,7 +144,9 @@ class Rank:
         elif what == "load":
             self._endpoint.load(command["name"], base64.b64decode(command["plan"]))
         elif what == "slow NICs":
-            return {"addresses": _slow_nics() if self._endpoint.rank == 0 else []}
+            monitor = _monitor() if self._endpoint.rank == 0 else {}
+            addresses = [nic["address"] for nic in monitor.get("slow", ())]
+            return {"addresses": addresses, "watched": monitor.get("watched", False)}
         elif what == "explain":
             return {"chosen": self._endpoint.explain(command["collective"], command["bytes"] // 4)}
         else:

@@ -31,6 +31,7 @@ def heal(hosts: int) -> list[Result]:
     title = f"{hosts} virtual hosts: healed, emulated"
     with adapted_variant().start(shape, _BYTES, 1) as job:
         job.run("all_reduce", _BYTES)  # opens the connections
+        _wait_for_agents(job)
         healthy = _median_seconds(job)
         job.cap([_SLOW])
         capped = time.monotonic()
@@ -47,6 +48,15 @@ def heal(hosts: int) -> list[Result]:
         f"{schedule}, which was in use {format_time(switched)} after the cap\n"
     )
     return [Result(title, healed / healthy, _TARGET, "x healthy")]
+
+
+def _wait_for_agents(job: NicJob) -> None:
+    """An agent takes most of a second of processor time to start, which would count as the job's on shared cores."""
+    deadline = time.monotonic() + _HEALING_SECONDS
+    while not job.ask({"do": "slow NICs"})[0]["watched"]:
+        if time.monotonic() > deadline:
+            raise JobError(f"the agents do not watch the NICs {_HEALING_SECONDS:g} s after the start")
+        time.sleep(0.5)
 
 
 def _median_seconds(job: NicJob) -> float:

@@ -33,7 +33,7 @@ def step_seconds(hosts: int, nics: int) -> tuple[float, float]:
         for name, own in zip(names, ids.tolist(), strict=True)
     ]
     judges = [HostJudge(dict.fromkeys(own, _RATE)) for own in ids.tolist()]
-    leader, window = Leader(names, Published(), session=1), window_seconds(hosts)
+    leader, window = Leader(names, Published(), session=1), window_seconds(hosts, _RATE)
     host_seconds, leader_seconds = [], []
     for step in range(_CAP_AT + round(_CAPPED_SECONDS / window)):
         if step in (0, _CAP_AT):
@@ -41,13 +41,13 @@ def step_seconds(hosts: int, nics: int) -> tuple[float, float]:
         is_due = step % round(INVENTORY_SECONDS / window) == 0
         directive, begin = leader.directive, time.process_time()
         payloads = [
-            msgspec.json.encode(
+            msgspec.msgpack.encode(
                 Report(directive.session, inventory if is_due else "", judge.step(own, directive.guidance))
             )
             for judge, own, inventory in zip(judges, counts, inventories, strict=True)
         ]
         judged = time.process_time()
-        leader.step(step * window, dict(zip(names, map(msgspec.json.decode, payloads), strict=True)))
+        leader.step(step * window, dict(zip(names, payloads, strict=True)))
         leader_seconds.append(time.process_time() - judged)
         host_seconds.append((judged - begin) / hosts)
     if leader.monitor is None or set(leader.monitor.marked) != {_SLOW}:

@@ -33,7 +33,7 @@ from theseus_py.agent.raft.job import COMPACTION, JobState, Outcome
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.raft.proposals import Proposals
 from theseus_py.agent.raft.recovery import Recovery
-from theseus_py.agent.raft.replica import Replica
+from theseus_py.agent.raft.replica import Replica, slowness_of
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.status import status_of
 from theseus_py.agent.trouble import MONITORS_ATTRIBUTES, Trouble
@@ -92,6 +92,7 @@ class Agent:
         self.job, self.host = job, host
         self.address = channel_address
         self.channel = Channel(host, self._on_up, self._on_down, self._on_frame)
+        self.channel.stands_by = self._stands_by
         self.bodies = Bodies(state.bodies, self.channel)
         self.exchange = Exchange(host, self.channel)
         self.prober = Prober(host, self.channel, self._probed_address)
@@ -230,7 +231,8 @@ class Agent:
     def _join(self, members: Members) -> None:
         """Joins the job's Raft group, starting from the journal."""
         self.members = members
-        self.channel.join(key_of(self.job, members.group_secret), members.hosts, members.to_dial(self.host))
+        key = key_of(self.job, members.group_secret)
+        self.channel.join(key, members.hosts, members.to_dial(self.host), slowness_of(len(members.rows)))
         self._start_replica()
 
     def _start_replica(self) -> None:
@@ -242,6 +244,7 @@ class Agent:
                 self._state.raft,
                 lambda host, payload: self.channel.send(host, Kind.RAFT, payload),
                 self.log.apply,
+                slowness=slowness_of(len(self.members.rows)),
             )
         except (OSError, ValueError, TheseusError) as error:
             return self._fail(error)
@@ -325,6 +328,11 @@ class Agent:
         except OSError as error:
             _log.error("cannot save the member list, so a restart would lose it: %s", error)
 
+    def _stands_by(self, host: str) -> bool:
+        """A link between two followers matters only once their leader is lost."""
+        leader = None if self.replica is None else self.replica.leader
+        return leader is not None and leader != host and self.channel.is_connected(leader)
+
     def _on_up(self, host: str) -> None:
         if self.replica is not None:
             self.replica.connected(host)
@@ -345,7 +353,7 @@ class Agent:
             elif kind == Kind.ROWS:
                 self.exchange.receive(host, payload)
             elif kind == Kind.DIRECTIVE:
-                self.exchange.receive_directive(host, payload)
+                self.exchange.on_directive(host, payload)
             elif kind == Kind.MEMBERS:
                 self._merge(Members.decode(payload))
             elif kind in (Kind.ASK, Kind.REPLY):

@@ -185,7 +185,7 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
     if len(rows) > _MAX_UNEXPLAINED:
         rows = rows[np.argsort(flows.load[rows])[:_MAX_UNEXPLAINED]]
     pairs = list(zip(flows.src[rows].tolist(), flows.dst[rows].tolist(), strict=True))
-    sure, ties = _cover_components(pairs)
+    sure, ties = cover_components(pairs)
     ways: dict[Nic, set[int]] = {}
     partners: dict[int, list[int]] = {nic: [] for nic in (*sure, *ties)}  # the destinations of each one's flows
     for src, dst in pairs:
@@ -224,11 +224,11 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
     )
 
 
-def _cover_components(pairs: list[tuple[int, int]]) -> tuple[set[int], dict[int, frozenset[int]]]:
+def cover_components(pairs: list[tuple[int, int]]) -> tuple[set[int], dict[int, frozenset[int]]]:
     """Covers each connected component. Returns the NICs in every minimum cover, and the tie of each other one."""
-    common = [nic for nic in (pairs[0] if pairs else ()) if all(nic in pair for pair in pairs)]
+    common = set(pairs[0]).intersection(*pairs) if pairs else set()
     if len(common) == 1:  # the usual case, and the one with the most flows
-        return set(common), {}
+        return common, {}
     parent: dict[int, int] = {}
 
     def root(nic: int) -> int:

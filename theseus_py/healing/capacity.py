@@ -26,6 +26,8 @@ _UNUSED_WINDOWS = 500
 _USUAL_WINDOWS = 3
 _LOOKS_KEPT = 512
 _FEW_LOOKS = 16
+# No NIC exceeds its capacity. If recent samples are faster by this factor, the older ones were of a bad phase.
+_FASTER = 1.15
 
 
 class Capacity:
@@ -38,6 +40,7 @@ class Capacity:
         self.is_given = given is not None
         self._unit = np.ones((hosts, rails)) if given is None else given
         self._samples: deque[float] = deque([usual] * _FEW_LOOKS if usual > 0 else (), maxlen=_LOOKS_KEPT)
+        self._recent: deque[float] = deque(maxlen=_FEW_LOOKS)
         self._part = 1.0 if self.is_given else usual  # the usual speed, as a multiple of the unit
         self._windows = 0
         self._used_until = np.zeros(hosts * rails, dtype=np.int64)
@@ -57,15 +60,21 @@ class Capacity:
         """Whether the usual speed is known, and not only the current one."""
         return self.is_given or len(self._samples) >= _FEW_LOOKS
 
-    def learn(self, sent: Vector) -> None:
-        """Takes in the `blame.totals` of the shortest span. Call it once per window."""
+    def learn(self, sent: Vector, is_usual: bool) -> None:
+        """Takes in the `blame.totals` of the shortest span. Call it once per window.
+
+        While a NIC is slow, the job is not `is_usual`: the others may wait for it, so they can only raise a known speed.
+        """
         self._windows += 1
         self._used_until[sent[2] > 0] = self._windows + _UNUSED_WINDOWS
-        if self.is_given or self._windows % _USUAL_WINDOWS:
+        if self.is_given or self._windows % _USUAL_WINDOWS or (part := self._typical(sent, _FULL_TIME, 0.5, 1)) <= 0:
             return
-        if (part := self._typical(sent, _FULL_TIME, 0.5, 1)) > 0:
+        self._recent.append(part)
+        if is_usual or not self.is_known:
             self._samples.append(part)
-            self._part = statistics.median(self._samples)
+        if self.is_known and statistics.median(self._recent) > _FASTER * self._part and len(self._recent) == _FEW_LOOKS:
+            self._samples = deque(self._recent, maxlen=_LOOKS_KEPT)
+        self._part = statistics.median(self._samples)
 
     def expected(self, sent: Vector) -> NDArray[np.float64]:
         """Returns the bytes per second that a healthy NIC would have reached in a span; 0 if unknown.

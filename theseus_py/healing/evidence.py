@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from theseus_py.healing.blame import Direction, Flows, Indices, Nic, Vector, Window, blame, look
+from theseus_py.healing.blame import Direction, Flows, Indices, Nic, Vector, Window, blame, cover_components, look
 from theseus_py.healing.capacity import Capacity
 from theseus_py.healing.history import stride_of
 from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
@@ -29,6 +29,7 @@ _WATCHED_FLOWS = 2048
 _MIN_WATCHED = 8
 # A NIC stays watched for this many windows after the last question, so that the guidance changes rarely.
 _WATCH_WINDOWS = 25
+_FAR_BELOW_USUAL = 0.5
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
 
@@ -60,7 +61,7 @@ class Evidence:
         self.rivals: dict[Nic, frozenset[Nic]] = {}
         self.verified: set[Nic] = set()  # the suspects and ties that no other traffic can excuse
         self.ways: dict[Nic, set[int]] = {}  # the directions in which they are slow
-        # Ends of flows that failover avoids, if the other end is not known to be slow.
+        # The fewest NICs that explain the flows which failover avoids, beyond the marked ones.
         self.avoided: frozenset[Nic] = frozenset()
 
     @property
@@ -126,11 +127,16 @@ class Evidence:
         (src, dst), (goodput, backlogged, avoided, load) = ends[:, is_known], rows[2:, is_known]
         flows = Flows(src, dst, goodput, np.minimum(backlogged, 1.0), avoided > 0, load)
         if number == 0:
-            self.capacity.learn(sent)
+            self.capacity.learn(sent, is_usual=not self._marked)
             self._note_avoided(flows)
         if not len(src) and not self._marked:
             return self._nothing
         expected = self.capacity.expected(sent)
+        # The NICs that send to a slow one are slow too, and they may be most of those with a backlog.
+        if (usual := self.capacity.of_nics).flat[0] * _FAR_BELOW_USUAL > expected.flat[0]:
+            window = blame(sent, flows, usual, self._limit(number), whole)
+            if len(window.blamed) == 1 and not window.tied and len(window.pairs) > 1:
+                return window
         if not expected.any():
             return self._nothing
         return blame(sent, flows, expected, self._limit(number), whole)
@@ -143,8 +149,9 @@ class Evidence:
     def _note_avoided(self, flows: Flows) -> None:
         rails = self._ids.shape[1]
         pairs = zip(flows.src[flows.avoided].tolist(), flows.dst[flows.avoided].tolist(), strict=True)
-        ends = [(divmod(src, rails), divmod(dst, rails)) for src, dst in pairs]
-        self.avoided = frozenset(pair[way] for pair in ends for way in range(2) if pair[1 - way] not in self._marked)
+        marked = {host * rails + rail for host, rail in self._marked}
+        sure, ties = cover_components([pair for pair in pairs if marked.isdisjoint(pair)])
+        self.avoided = frozenset(divmod(nic, rails) for nic in (*sure, *ties))
 
     def _limit(self, span: int) -> float:
         doubt = self._limits.doubt if self.is_doubtful() else 1.0

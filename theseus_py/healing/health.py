@@ -24,14 +24,14 @@ from numpy.typing import NDArray
 
 from theseus_py.healing.blame import BUSY, FULL, AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
 from theseus_py.healing.evidence import Evidence
-from theseus_py.healing.history import Counts
 from theseus_py.healing.layout import STEPS, rounded_down
+from theseus_py.healing.senders import Senders
 from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
 
 # A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
 _PROBE_HEALTHY = 0.85
 _PROBE_DEGRADED = 0.2  # probes at or below this fraction mark a NIC that failover avoids
-_PROBE_DISCOUNT = 0.9  # discounts a probe below full speed, to allow for bursts
+_PROBE_DISCOUNT = 0.95  # discounts a probe below full speed, to allow for bursts
 _PROBES = 3  # the number of recent probes that count, per direction
 # A NIC is underloaded if it was in this fraction of its windows.
 _MOSTLY = 0.75
@@ -46,9 +46,9 @@ _CONFIRMING_MARGIN = 0.15
 _PROBE_SLOW = 0.7
 _SPARE_PART = 0.6
 _BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
-_CONFIRMED_DISCOUNT = 0.95
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
+_AVOIDED_GAP_SECONDS = 4.0  # failover's longest backoff (csrc/transport/multirail/failover.cc)
 
 
 @dataclass(frozen=True)
@@ -123,6 +123,8 @@ class _Nic:
     suspected: int = 0  # windows in a row
     suspected_since: float = math.inf
     avoided_since: float = math.inf  # by failover, so flows give little evidence
+    avoided_at: float = -math.inf
+    still_slow_at: float = -math.inf  # when a backlog last showed that the health is no underestimate
     healthy_at: float = -math.inf  # when a probe last reached full speed
 
 
@@ -166,7 +168,7 @@ class Monitor:
         self._suspicions: dict[Nic, _Suspicion] = {}
         self._inherited = True
         self._rails_connect = False  # whether a probe has crossed rails
-        self._senders: _Senders | None = None
+        self._senders: Senders | None = None
         self.probes: tuple[AnyFlow, ...] = ()  # flows to probe, to resolve what the last windows left open
 
     @property
@@ -207,7 +209,7 @@ class Monitor:
         if self._senders is None:
             rates = dict(zip(self.ids.ravel().tolist(), self.capacity.ravel().tolist(), strict=True))
             judge = HostJudge(rates if self._seen.capacity.is_given else None, self.settings.limits)
-            self._senders = _Senders(self.ids, judge)
+            self._senders = Senders(self.ids, judge)
         return self.hear(now, {0: self._senders.verdict(observations, self.guidance)}, probes)
 
     def hear(
@@ -227,6 +229,7 @@ class Monitor:
         for flow, part in (probes or {}).items():
             self._take_probe(now, flow, part if isinstance(part, Probe) else Probe(part))
         active = {*self.marked, *seen.suspects, *seen.ties, *seen.avoided, *window.tied, *self._suspicions}
+        active |= {nic for nic in self._active if self._nics[nic].avoided_since < math.inf}
         backlog = self._healthy_backlog(window)
         changed = tuple(nic for nic in sorted(active | self._active) if self._consider(now, nic, window, backlog))
         self._active = active
@@ -259,6 +262,8 @@ class Monitor:
         if state.health == 1.0:
             return False
         self._note_underload(now, nic, window, backlog)
+        if self._is_still_slow(nic, state, window):
+            state.still_slow_at = now
         seen = self._evidence(nic, window)
         if seen is not None:
             state.evidence_at = now
@@ -279,8 +284,9 @@ class Monitor:
         state.suspected_since = math.inf if left is None else min(state.suspected_since, now)
         is_firm = state.suspected >= self.settings.in_a_row and nic in seen.verified
         if self._probing:
-            # The probe decides, so it starts at the first sign. Ties are too frequent for that.
-            is_sign = state.health > 0 and (is_firm or nic in seen.suspects)
+            # The probe decides, so it starts at the first sign. Ties are too frequent for that, and so are the
+            # signs of a marked NIC, whose probes take bandwidth from the plan's bottleneck.
+            is_sign = state.health > 0 and (is_firm or (state.health == 1 and nic in seen.suspects))
             left = self._confirmed(now, nic, left if is_sign else None, is_firm)
         elif not is_firm or (seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt):
             return False
@@ -300,7 +306,7 @@ class Monitor:
         if suspicion.way in suspicion.probed:
             part, is_bottleneck = suspicion.probed[suspicion.way]
             if is_bottleneck or part < min(_PROBE_HEALTHY, suspicion.left + _CONFIRMING_MARGIN):
-                confirmed = max(suspicion.left, _CONFIRMED_DISCOUNT * part)
+                confirmed = max(suspicion.left, _PROBE_DISCOUNT * part)
             else:
                 confirmed, suspicion.renewed = None, -math.inf
         if now - suspicion.renewed > self.settings.steady_up:
@@ -308,12 +314,17 @@ class Monitor:
         return confirmed
 
     def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
-        """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period."""
+        """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period.
+
+        Failover tries the NIC again from time to time. Such gaps do not end the period, unless a probe clears the NIC.
+        """
         if state.health < 1.0:
             state.avoided_since = math.inf
         elif nic in self._seen.avoided:
-            state.avoided_since = min(state.avoided_since, now)
-        elif state.avoided_since < math.inf:
+            state.avoided_since, state.avoided_at = min(state.avoided_since, now), now
+        elif state.avoided_since < math.inf and (
+            state.healthy_at >= state.avoided_since or now - state.avoided_at > _AVOIDED_GAP_SECONDS
+        ):
             state.avoided_since = math.inf
             for way in state.probed:
                 way.clear()
@@ -327,7 +338,10 @@ class Monitor:
         best = [max(way) for way in state.probed if len(way) > 1]  # one may have lost its first packet
         if not best or min(best) > _PROBE_DEGRADED:
             return None
-        carried = max(float(self._seen.fine.moved[way][nic]) for way in range(2))
+        fine, is_known = self._seen.fine, self._seen.capacity.is_known
+        carried = max(
+            (float(fine.moved[way][nic]) for way in range(2) if is_known and fine.busy[way][nic]), default=0.0
+        )
         return min(best) if carried < max(_PROBE_DEGRADED, 2 * min(best)) else None
 
     def _loses_tie(self, now: float, nic: Nic, state: _Nic) -> bool:
@@ -372,8 +386,9 @@ class Monitor:
                 self._suspicions[nic].probed[way] = part, is_bottleneck
             if (state.health < 1.0 or state.avoided_since < math.inf) and partner not in self.marked:
                 # A probe cannot show more than its share of a busy partner. If that share is far above the NIC's
-                # health, the NIC is tried at full speed, unless such a trial has failed before.
-                is_far_above = part >= max(_PROBE_DEGRADED, 2 * state.health) and not state.recovery_backoff
+                # health and its recent probes, the NIC is tried at full speed, unless such a trial has failed before.
+                known = max((state.health, *state.probed[way]))
+                is_far_above = part >= max(_PROBE_DEGRADED, 2 * known) and not state.recovery_backoff
                 if is_held_back and is_far_above and state.health < 1.0:
                     part, state.recovered_at = 1.0, now
                 self._note_probe(now, state, way, part)
@@ -456,6 +471,8 @@ class Monitor:
         backoff = max(state.recovery_backoff, settings.steady_up)
         if state.health < settings.trial or now - state.changed_at < backoff:
             return False
+        if self._probing and self._slow_ways(state):
+            return False  # plans also underload a NIC on purpose, and a probe has measured this one
         # Plans that spread messages evenly backlog all NICs alike and give no evidence, so eventually raise anyway.
         blind = (
             bool(state.underloads)
@@ -466,6 +483,12 @@ class Monitor:
         state.recovered_at = now
         more = 2.0 if blind else settings.recovery_factor
         return self._set(now, state, min(1.0, max(_rounded_down(more * state.health), state.health + 1 / STEPS)))
+
+    def _is_still_slow(self, nic: Nic, state: _Nic, window: Window) -> bool:
+        """Whether a marked NIC was backlogged throughout, at a speed that would not be worth a raise."""
+        limit = min(_PROBE_HEALTHY, self.settings.min_gain * state.health)
+        is_used = state.health >= self.settings.trial
+        return is_used and any(window.busy[way][nic] >= FULL and window.at_most[way][nic] < limit for way in range(2))
 
     def _evidence(self, nic: Nic, window: Window) -> float | None:
         """Returns a marked NIC's measured speed in the slower direction in use; None without evidence."""
@@ -515,7 +538,8 @@ class Monitor:
         If the healthy NICs have little `backlog`, an underload cannot show, and probes cost the job little.
         """
         settings = self.settings
-        avoided = {nic for nic in self._active if now - self._nics[nic].avoided_since >= settings.steady_up / 4}
+        states = ((nic, self._nics[nic]) for nic in self._active)
+        avoided = {nic for nic, state in states if state.avoided_at - state.avoided_since >= settings.steady_up / 4}
         uncertain = {
             nic
             for nic in self.marked
@@ -524,12 +548,13 @@ class Monitor:
             or 0 < backlog < BUSY
             or (self._nics[nic].is_rising and not all(self._nics[nic].probed))
         }
+        uncertain = {nic for nic in uncertain if now - self._nics[nic].still_slow_at >= settings.steady_up}
         wanted: set[AnyFlow] = set()
-        # With `probing`, a tie that lasts becomes a suspicion. A suspect also explains why its peers are avoided.
+        # With `probing`, a tie that lasts becomes a suspicion.
         suspected = set(self._suspicions)
-        asked = uncertain | (set() if suspected else avoided) | (set() if self._probing else window.tied)
+        asked = uncertain | (avoided - suspected) | (set() if self._probing else window.tied)
         for nic in asked | suspected:
-            partner = self._partner(nic, window.tied, suspected or avoided)
+            partner = self._partner(nic, window.tied, suspected | avoided)
             if partner is None:
                 continue
             ways = set(self._ways_to_probe(now, self._nics[nic]) if nic in asked else ())
@@ -543,37 +568,16 @@ class Monitor:
         """Returns a healthy NIC of another host to probe `nic` with, on the same rail if there is one."""
         hosts, rails = self.ids.shape
         fallback = None
-        for rail, host in itertools.product((nic[1], *range(nic[1]), *range(nic[1] + 1, rails)), range(hosts)):
+        others = (*range(nic[0] + 1, hosts), *range(nic[0]))  # a NIC takes part in one probe at a time
+        for rail, host in itertools.product((nic[1], *range(nic[1]), *range(nic[1] + 1, rails)), others):
             other = host, rail
-            if host == nic[0] or other in tied or other in self.marked or not self.ids[other]:
+            if other in tied or other in self.marked or not self.ids[other]:
                 continue
             # Both ends of an avoided flow count as avoided, so prefer partners that are not.
             if other not in avoided:
                 return other
             fallback = fallback or other
         return fallback
-
-
-class _Senders:
-    """Stands for all hosts at once, where one caller has all flows."""
-
-    def __init__(self, ids: Indices, judge: HostJudge) -> None:
-        self._ids, self._judge = ids, judge
-        self._rows: dict[tuple[int, ...], int] = {}
-        self._ends = np.zeros((2, 0), dtype=np.int64)
-
-    def verdict(self, observations: Mapping[Any, Observation | tuple[float, ...]], guidance: Guidance) -> Verdict:
-        rows = [self._rows.setdefault(flow, len(self._rows)) for flow in observations]
-        if len(self._rows) > self._ends.shape[1]:
-            self._ends = np.array([[self._ids[nic] for nic in ends_of(flow)] for flow in self._rows]).T
-        whole = (seen if len(seen) == 4 else Observation(*seen) for seen in observations.values())  # type: ignore[arg-type]
-        table = np.zeros((len(self._rows), 4))
-        table[rows] = np.fromiter(itertools.chain.from_iterable(whole), np.float64).reshape(-1, 4)
-        goodput, backlogged, seconds, avoided = np.maximum(table.T, 0)
-        waited = np.minimum(backlogged, 1) * seconds
-        length = float(seconds.max(initial=0)) or Observation(0, 0).seconds
-        src, dst = self._ends
-        return self._judge.step(Counts(src, dst, goodput * waited, waited, avoided > 0, length), guidance)
 
 
 def _rounded_down(health: float) -> float:

@@ -23,13 +23,20 @@ NIC_COLUMNS = 4  # the NIC's id, and its blame.totals
 FLOW_COLUMNS = 6  # the fields of blame.Flows, with NIC ids
 _FLOWS_PER_NIC = 4  # enough to tell a slow source from slow destinations
 _WINDOW_SECONDS = 0.020
-_LONGEST_WINDOW_SECONDS = 0.080
-_WINDOW_SECONDS_PER_HOST = 0.00125
+# The leader receives a verdict per host and window.
+_LEADER_SECONDS_PER_HOST = 0.00125
+_MAX_LEADER_SECONDS = 0.080
+# A NIC serves its peers in turns, so rates are noise over less time than it needs to send this much to each.
+_BYTES_PER_PEER = 32 << 10
+_UNKNOWN_RATE = 5e6  # bytes per second
+_LONGEST_WINDOW_SECONDS = 0.4
 
 
-def window_seconds(hosts: int) -> float:
-    """Returns the time between two steps. It grows with the job, since the leader receives a verdict per host."""
-    return min(max(_WINDOW_SECONDS, hosts * _WINDOW_SECONDS_PER_HOST), _LONGEST_WINDOW_SECONDS)
+def window_seconds(hosts: int, rate: float = 0.0) -> float:
+    """Returns the time between two steps, for NICs of `rate` bytes per second (0: unknown)."""
+    for_leader = min(hosts * _LEADER_SECONDS_PER_HOST, _MAX_LEADER_SECONDS)
+    for_peers = min((hosts - 1) * _BYTES_PER_PEER / (rate or _UNKNOWN_RATE), _LONGEST_WINDOW_SECONDS)
+    return max(_WINDOW_SECONDS, for_leader, for_peers)
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from theseus_py.agent.peers.channel import Address
 from theseus_py.agent.raft.job import JobState, Outcome, beginning, entry_of
 from theseus_py.agent.raft.journal import Entry, FileJournal
 from theseus_py.agent.raft.members import Members
-from theseus_py.agent.raft.replica import Replica
+from theseus_py.agent.raft.replica import Replica, slowness_of
 from theseus_py.agent.state import StateFolder, start_time, state_root
 from theseus_py.errors import InvalidUsage
 
@@ -468,3 +468,13 @@ def test_a_proposal_waits_for_no_tick(tmp_path: Path, proposer: str, monkeypatch
     network.hurry(100)
     assert [len(applied) for applied in network.applied.values()] == [count + 1 for count in before]
     assert not network.soon, "an agent without work would never rest"
+
+
+def test_the_replica_of_a_large_job_has_fewer_heartbeats(tmp_path: Path) -> None:
+    periods = []
+    for hosts in (4, 4096):
+        (folder := tmp_path / str(hosts)).mkdir()
+        replica = Replica("a", ["a", "b"], folder, lambda *_: True, lambda _: None, slowness=slowness_of(hosts))
+        periods.append(replica.tick_seconds)
+        replica.close()
+    assert periods == [0.25, 0.5]

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from theseus_py import _core
+from theseus_py.agent.peers import channel
 from theseus_py.agent.peers.bodies import Bodies
 from theseus_py.agent.peers.channel import LONGEST_FRAME, Address, Channel, Kind, key_of, listen_sockets
 from theseus_py.agent.peers.exchange import Exchange
@@ -160,27 +161,47 @@ def test_rows_go_to_the_leader_and_do_not_queue() -> None:
         await eventually(lambda: a.channel.connected and b.channel.connected)
         at_leader, at_other = Exchange("a", a.channel), Exchange("b", b.channel)
         for number in range(100):
-            at_other.publish({"number": number})
+            at_other.publish(b"%d" % number)
         at_other.send(None)
         at_other.send("a")
         at_other.send("a")  # nothing new
-        at_leader.publish({"own": 1})
+        at_leader.publish(b"own")
         at_leader.send("a")
         await eventually(lambda: a.frames)
         await asyncio.sleep(0.05)
         for host, _, payload in a.frames:
             at_leader.receive(host, payload)
         assert len(a.frames) == 1
-        assert at_leader.rows == {"a": {"own": 1}, "b": {"number": 99}}
+        assert at_leader.reports == {"a": b"own", "b": b"99"}
         at_leader.forget("b")
-        assert at_leader.rows == {"a": {"own": 1}}
-        for strange in (b"", b"[]", b"noise"):
-            with pytest.raises(ValueError, match=r"\w"):
-                at_leader.receive("b", strange)
+        assert at_leader.reports == {"a": b"own"}
+        with pytest.raises(ValueError, match="too long"):
+            at_leader.receive("b", bytes(2 << 20))
         for end in (a, b):
             await end.channel.close()
 
     run(scenario)
+
+
+def test_a_silent_link_ends_but_later_if_it_only_stands_by(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channel, "_PING_SECONDS", 0.02)
+
+    async def periods_until_down(stands_by: bool) -> int:
+        a, b = await pair(key_of("job", b"s" * 32))
+        a.channel.stands_by = b.channel.stands_by = lambda host: True
+        await eventually(lambda: a.channel.connected and b.channel.connected)
+        link = a.channel._links["b"]
+        await eventually(lambda: link.silent_periods > 10)
+        await eventually(lambda: link.silent_periods < 10)  # a ping or its answer has come
+        assert a.events == [("up", "b")]
+        a.channel.stands_by = lambda host: stands_by
+        b.channel._links["a"].stream.send_frame = lambda *_: None  # type: ignore[method-assign]
+        await eventually(lambda: ("down", "b") in a.events)
+        for end in (a, b):
+            await end.channel.close()
+        return link.silent_periods
+
+    assert asyncio.run(periods_until_down(False)) < 20 < asyncio.run(periods_until_down(True))
 
 
 def test_a_link_reconnects_over_an_address_that_was_added_later() -> None:

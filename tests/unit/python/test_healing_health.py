@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from theseus_py.healing.blame import Flow, Observation, cover, look
-from theseus_py.healing.health import HealthChange, Monitor, Settings
+from theseus_py.healing.health import HealthChange, Monitor, Probe, Settings
 
 CAPACITY = 25e6
 WINDOW = 0.02
@@ -249,7 +249,7 @@ def test_an_unused_unprobed_nic_is_retried_with_backoff() -> None:
     rest = {flow: np.inf for flow in all_pairs() if flow.rail != 2}
     bench.run(2.0, observe(rest, {}))
     assert bench.degraded() == {(2, 2): 0.0}
-    assert {(flow.src, flow.dst) for flow in bench.monitor.probes} == {(2, 0), (0, 2)}
+    assert {(flow.src, flow.dst) for flow in bench.monitor.probes} == {(2, 3), (3, 2)}
     waits = []
     for _ in range(3):
         began = bench.now
@@ -418,6 +418,81 @@ def test_a_nic_that_was_slow_from_the_start_is_found_by_what_others_do() -> None
     bench = Bench(Monitor(HOSTS, RAILS))
     bench.run(3.0, lambda: rough(collectives(both(1, 3, 0.4)), noise))
     assert set(bench.degraded()) == {(1, 3)}
+
+
+def ring(speed: float, rails: range = range(RAILS)) -> dict[Flow, Observation]:
+    flows = (Flow(host, (host + 1) % HOSTS, rail) for host in range(HOSTS) for rail in rails)
+    return dict.fromkeys(flows, Observation(speed * CAPACITY, 1.0))
+
+
+def test_nics_that_wait_for_a_slow_one_do_not_lower_the_usual_speed() -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, health={(1, 1): 0.0}, usual=CAPACITY))
+    bench.run(2.0, ring(0.5, range(2, RAILS)))
+    assert bench.monitor.usual == CAPACITY
+
+
+def test_a_speed_that_was_learned_in_a_bad_phase_is_replaced() -> None:
+    bench = Bench(Monitor(HOSTS, RAILS))
+    bench.run(3.0, ring(0.5))
+    assert bench.monitor.usual == pytest.approx(CAPACITY / 2)
+    bench.run(1.0, ring(1.0))
+    assert bench.monitor.usual == pytest.approx(CAPACITY)
+
+
+def to_and_from(nic: tuple[int, int], hosts: int, seen: Observation) -> dict[Flow, Observation]:
+    pairs = (pair for pair in itertools.permutations(range(hosts), 2) if nic[0] in pair)
+    return {Flow(*pair, nic[1]): seen for pair in pairs}
+
+
+def test_a_slow_nic_is_found_although_all_backlogged_nics_wait_for_it() -> None:
+    """With two rails, its senders are half of all NICs, and their speed is no measure of the machine's."""
+    bench = Bench(Monitor(8, 2, usual=CAPACITY))
+    bench.run(0.3, to_and_from((1, 1), 8, Observation(0.1 * CAPACITY / 7, 1.0)))
+    assert bench.degraded() == {(1, 1): 6 / 64}
+
+
+def test_avoided_flows_lead_to_their_common_nic_without_a_known_speed() -> None:
+    """Messages to many peers fit into the sockets, so no backlog teaches the speed; and failover's state has gaps."""
+    bench = Bench(Monitor(16, 2, probing=True))
+    avoided = to_and_from((1, 1), 16, Observation(0.0, 0.0, WINDOW, True))
+    for _ in range(2):
+        assert bench.degraded() == {}
+        bench.run(0.4, avoided)
+        bench.run(0.4, {})
+        assert set(bench.monitor.probes) == {Flow(1, 2, 1), Flow(2, 1, 1)}
+        bench.monitor.step(bench.now, {}, dict.fromkeys(bench.monitor.probes, 0.1))
+    assert bench.degraded() == {(1, 1): 6 / 64}
+
+
+def run_with_probes(bench: Bench, seconds: int, flows: dict[Flow, Observation], probe: Probe) -> int:
+    """Answers the wanted probes once a second, and returns their number."""
+    count = 0
+    for _ in range(seconds):
+        bench.run(1.0, flows)
+        count += len(bench.monitor.probes)
+        inward = Probe(probe.rate, probe.others_at_destination, probe.others_at_source)
+        bench.monitor.step(
+            bench.now, flows, {flow: probe if flow.src == 1 else inward for flow in bench.monitor.probes}
+        )
+    return count
+
+
+def test_a_nic_at_half_speed_keeps_the_health_that_probes_have_measured() -> None:
+    """Neither a plan that underloads it nor a probe that a busy partner holds back is a sign of recovery."""
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.0}, probing=True))
+    flows = ring(1.0, range(2, RAILS))
+    run_with_probes(bench, 2, flows, Probe(0.48))
+    run_with_probes(bench, 2, flows, Probe(0.36, 0.0, 0.55))
+    assert bench.degraded() == {(1, 1): 7 / 16}
+    flows |= {Flow(1, 2, 1): Observation(CAPACITY / 2, 0.4)}
+    run_with_probes(bench, 5, flows, Probe(0.48))
+    assert bench.degraded() == {(1, 1): 7 / 16}
+
+
+def test_a_marked_nic_that_is_saturated_is_not_probed() -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
+    flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 0.3)}
+    assert run_with_probes(bench, 3, flows, Probe(0.2, 0.3)) == 0
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -72,7 +72,7 @@ class Job:
                 name: Report(directive.session, inventory, verdict, tuple(probes[name]))
                 for name, inventory, verdict in zip(self.names, self.inventories, self.verdicts, strict=True)
             }
-            self.leader.step(self.now, msgspec.json.decode(msgspec.json.encode(reports)))
+            self.leader.step(self.now, {name: msgspec.msgpack.encode(each) for name, each in reports.items()})
         return self.leader.monitor.marked
 
     @staticmethod
@@ -175,7 +175,11 @@ def test_malformed_reports_change_nothing() -> None:
     session = job.leader.directive.session
     strange = np.array([[nic_id((0, 0)), 99, 0, 1, 0, 0], [nic_id((0, 0)), nic_id((1, 0)), np.nan, 1, 0, 0]]).tobytes()
     verdicts = [Verdict(0, 0, (b"abc",) * 4, (strange,) * 4), Verdict(0, 0, (), ())]
-    reports = [{}, {"session": "x"}, *(msgspec.to_builtins(Report(session, "[", each)) for each in verdicts)]
+    reports = [
+        b"",
+        b"\xc1",
+        *map(msgspec.msgpack.encode, ({}, ["x"], *(Report(session, "[", each) for each in verdicts))),
+    ]
     for step, report in enumerate(reports * 5):
         assert not job.leader.step(job.now + step, {"h0": report, "no member": report})
 

@@ -33,7 +33,7 @@ _IDLE_TICK_SECONDS = 0.3
 # In case they were lost, an unchanged report and an unanswered directive are repeated at these intervals.
 _REPORT_AGAIN_SECONDS = 2.0
 _DIRECT_AGAIN_SECONDS = 0.25
-_LONGEST_WINDOW_SECONDS = 0.5  # a longer one restarts the spans: the agent did not run, and probably no rank did
+_LATE_SECONDS = 0.5  # a window that ends later restarts the spans: the agent did not run, and probably no rank did
 
 
 class HealingMonitor:
@@ -45,6 +45,7 @@ class HealingMonitor:
         self._judge = HostJudge()
         self._inventory: tuple[Inventory | None, str] = None, ""  # with its JSON
         self._directive = Directive()
+        self._window = 0.0
         self._reported: tuple[object, float] = None, 0.0  # the last report with its recipient, and when it was sent
         self._introduced: tuple[object, float] = None, 0.0  # the same for the inventory
         self._sent_at = self._busy_at = time.monotonic()  # the last traffic of this host, and of any host known here
@@ -62,6 +63,7 @@ class HealingMonitor:
         monitor = None if self._leader is None else self._leader.monitor
         return {
             "judges": monitor is not None,
+            "watched": self._directive.window > 0,  # a leader has heard from all hosts
             "health": None if monitor is None else monitor.health.tolist(),
             "capacity": None if monitor is None else monitor.capacity.tolist(),
             "map": self._publisher.published.healing,
@@ -85,7 +87,8 @@ class HealingMonitor:
             self._leader = None
             self._publisher.succeeded()
         is_idle = now > self._busy_at + _IDLE_AFTER_SECONDS
-        return _IDLE_TICK_SECONDS if is_idle else window_seconds(len(agent.members.rows))
+        self._window = self._directive.window or window_seconds(len(agent.members.rows))
+        return max(self._window, _IDLE_TICK_SECONDS if is_idle else 0.0)
 
     def close(self) -> None:
         """Ends the planner."""
@@ -109,20 +112,20 @@ class HealingMonitor:
             self._agent.channel.listen_also(nic.address for nic in inventory.nics)
         if counts.waited.any() or counts.avoided.any():
             self._sent_at = self._busy_at = now
-        if counts.seconds > _LONGEST_WINDOW_SECONDS or now > self._sent_at + _IDLE_AFTER_SECONDS:
+        if counts.seconds > self._window + _LATE_SECONDS or now > self._sent_at + _IDLE_AFTER_SECONDS:
             self._judge.forget()
             self._report(self._judge.answer(self._directive.guidance))
         else:
             self._report(self._judge.step(counts, self._directive.guidance))
 
-    def _on_directive(self, host: str, fields: dict[str, Any]) -> None:
+    def _on_directive(self, host: str, payload: bytes) -> None:
         """Answers at once, because the leader may be waiting for the answer to mark a NIC."""
         replica = self._agent.replica
         if replica is None or host != replica.leader:
             return
         try:
-            directive = msgspec.convert(fields, Directive)
-        except msgspec.ValidationError as error:
+            directive = msgspec.msgpack.decode(payload, type=Directive)
+        except (msgspec.DecodeError, RecursionError) as error:
             raise ValueError(f"invalid directive: {error}") from None
         if directive.session != self._directive.session:
             self._judge = HostJudge(self._judge.rates)
@@ -140,7 +143,7 @@ class HealingMonitor:
                 self._introduced = (report.inventory, leader), now
             else:
                 report = msgspec.structs.replace(report, inventory="")
-            agent.exchange.publish(msgspec.to_builtins(report))
+            agent.exchange.publish(msgspec.msgpack.encode(report))
             agent.exchange.send(leader)
 
     # --- On the leader.
@@ -159,7 +162,7 @@ class HealingMonitor:
         is_new = leader.directive is not self._directed[0]
         if is_new or (leader.outdated and now > self._directed[1] + _DIRECT_AGAIN_SECONDS):
             self._directed = leader.directive, now
-            agent.exchange.direct(hosts if is_new else leader.outdated, msgspec.to_builtins(leader.directive))
+            agent.exchange.direct(hosts if is_new else leader.outdated, msgspec.msgpack.encode(leader.directive))
         for flow, request in leader.wanted_probes().items():
             if agent.prober.ask(request):
                 leader.probe_begun(flow, request)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import msgspec
 
@@ -14,13 +13,14 @@ from theseus_py.healing.blame import AnyFlow, Nic, ends_of
 from theseus_py.healing.health import Monitor, Probe
 from theseus_py.healing.layout import Inventory, Layout
 from theseus_py.healing.publish import Cluster, Published
-from theseus_py.healing.verdict import Verdict
+from theseus_py.healing.verdict import Verdict, window_seconds
 
 __all__ = ["Leader"]
 
 _log = logging.getLogger(__name__)
 _FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
 _SLOW_NICS_SHOWN = 64
+_REPORTS = msgspec.msgpack.Decoder(Report)
 
 
 class Leader:
@@ -41,9 +41,9 @@ class Leader:
         self.outdated: list[str] = []  # the hosts whose last report answered an older directive
         self.is_idle = True  # whether no report of the last step showed traffic
 
-    def step(self, now: float, rows: Mapping[str, Any]) -> bool:
+    def step(self, now: float, payloads: Mapping[str, bytes]) -> bool:
         """Processes the reports that came since the last step, by host. Returns whether the health map changed."""
-        reports = self._decode(rows)
+        reports = self._decode(payloads)
         is_rebuilt = self._take_inventories(reports)
         session, serial = self.directive.session, self.directive.guidance.serial
         self.outdated = [
@@ -62,18 +62,22 @@ class Leader:
         self.is_idle = all(verdict.is_idle for verdict in verdicts.values())
         changed = monitor.hear(now, verdicts, probes) is not None or (is_rebuilt and bool(monitor.marked))
         if changed or monitor.guidance != self.directive.guidance:
-            assert self.layout is not None
-            slow = self.layout.slow_nics(monitor.marked)[:_SLOW_NICS_SHOWN]
-            self.directive = Directive(session, monitor.guidance, tuple(slow))
+            self._direct(session)
         return changed
 
-    def _decode(self, rows: Mapping[str, Any]) -> dict[str, Report]:
+    def _direct(self, session: int) -> None:
+        assert self.layout is not None and self.monitor is not None
+        slow = self.layout.slow_nics(self.monitor.marked)[:_SLOW_NICS_SHOWN]
+        rate = self.monitor.usual if self.layout.capacity is None else float(self.layout.capacity.max())
+        self.directive = Directive(session, self.monitor.guidance, tuple(slow), window_seconds(len(self.hosts), rate))
+
+    def _decode(self, payloads: Mapping[str, bytes]) -> dict[str, Report]:
         reports = {}
-        for host, fields in rows.items():
+        for host, payload in payloads.items():
             try:
                 if host in self._numbers:
-                    reports[host] = msgspec.convert(fields, Report)
-            except msgspec.ValidationError as error:
+                    reports[host] = _REPORTS.decode(payload)
+            except (ValueError, msgspec.DecodeError, RecursionError) as error:
                 self._reject(host, error)
         return reports
 
@@ -105,19 +109,17 @@ class Leader:
         self.layout = layout
         nics = tuple(map(tuple, layout.ids.tolist()))
         self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
-        known = layout.by_place(health)
         self.monitor = Monitor(
             len(self.hosts),
             layout.rails,
             layout.capacity,
-            health=known,
+            health=layout.by_place(health),
             usual=usual,
             ids=layout.ids,
             probing=True,
         )
         self._probing.clear()
-        slow = tuple(layout.slow_nics(known)[:_SLOW_NICS_SHOWN])
-        self.directive = Directive(self.directive.session + 1, self.monitor.guidance, slow)
+        self._direct(self.directive.session + 1)
         return True
 
     # --- Probes.

@@ -1,8 +1,8 @@
-"""What the agents' healing monitors send to each other (peers/exchange.py)."""
+"""What the agents' healing monitors send to each other (peers/exchange.py), as MessagePack."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -20,9 +20,10 @@ class Directive(msgspec.Struct, frozen=True):
     session: int = 0  # identifies the leader's Monitor, whose guidance counts from 0
     guidance: Guidance = Guidance()
     slow: tuple[dict[str, Any], ...] = ()  # Layout.slow_nics, for the status
+    window: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0  # seconds between two verdicts; 0: not known yet
 
 
-class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+class Report(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """From a host to the leader."""
 
     session: int  # of the directive that the verdict answers

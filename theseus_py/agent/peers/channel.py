@@ -17,6 +17,7 @@ import logging
 import random
 import socket
 import struct
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -45,9 +46,12 @@ _PROTOCOL = Protocol(
 )
 _TO_ACCEPTOR, _TO_CONNECTOR, _PROBE_KEY = b"to acceptor", b"to connector", b"of a probe"  # purposes of keys
 _PING_SECONDS = 0.25
-# A link ends after this many periods without a frame: soon enough that a link over a dead NIC usually reconnects over
-# another before Raft elects a new leader (replica.py).
-_SILENT_PINGS = 4
+# A link is pinged after so many periods without a frame, and ends after so many unanswered pings: soon enough that a
+# link over a dead NIC usually reconnects over another before Raft elects a new leader (replica.py). Raft's heartbeats
+# keep the leader's links busy, so a healthy job pings only the links that stand by, and rarely.
+_PATIENCE = 2, 2
+_PATIENCE_ON_STANDBY = 20, 8
+_ANSWER_WANTED = b"?"  # the payload of a ping; that of its answer is empty
 _MAX_ADDRESSES = 256
 _HANDSHAKE_SECONDS = 2.0
 _NEXT_SECONDS = 0.3  # until the next address is dialled as well
@@ -126,8 +130,9 @@ def _listen_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
 class _Link:
     host: str
     stream: SecureStream
-    silent_pings: int = 0
-    has_sent: bool = False  # since the last round of pings
+    ip: str = ""  # that was dialled
+    silent_periods: int = 0
+    unanswered_pings: int = 0
 
 
 @dataclass(frozen=True)
@@ -152,6 +157,7 @@ class Channel:
         self._host = host
         self._on_up, self._on_down, self._on_frame = on_up, on_down, on_frame
         self.on_probe: Callable[[ProbeEnd], Awaitable[None]] | None = None  # serves one probe connection
+        self.stands_by: Callable[[str], bool] = lambda host: False  # whether nothing depends on the link to a host now
         self._key: bytes | None = None
         self._members: frozenset[str] = frozenset()
         self._links: dict[str, _Link] = {}
@@ -200,10 +206,13 @@ class Channel:
         except ValueError as error:
             _log.warning("malformed frame from %s: %s", host, error)
 
-    def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address]) -> None:
-        """Starts accepting members' connections, and maintains one to each host in `dial`. Call it once."""
+    def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address], slowness: float = 1.0) -> None:
+        """Starts accepting members' connections, and maintains one to each host in `dial`. Call it once.
+
+        `slowness` multiplies the time for which a link may be silent.
+        """
         self._key, self._members = key, members
-        self._spawn(self._ping())
+        self._spawn(self._ping(slowness * _PING_SECONDS))
         for host, address in dial.items():
             self._spawn(self._keep(host, address))
 
@@ -230,7 +239,6 @@ class Channel:
             return False
         try:
             link.stream.send_frame(payload, kind)
-            link.has_sent = True
         except Refused:
             self._drop(link)
             return False
@@ -240,6 +248,9 @@ class Channel:
         """Bytes that wait to go to a host; 0 without a connection."""
         link = self._links.get(host)
         return 0 if link is None else link.stream.backlog
+
+    def is_connected(self, host: str) -> bool:
+        return host in self._links
 
     @property
     def connected(self) -> list[str]:
@@ -256,9 +267,12 @@ class Channel:
             known = [*address.addresses, *self._other_addresses.get(host, ())]
             ips = [*known[first:], *known[:first]]
             first = (first + 1) % len(ips)
+            not_before = time.monotonic() + _RETRY_SECONDS * (0.5 + random.random())
             with contextlib.suppress(*CONNECTION_ERRORS):
-                await self._run(await self._dial_any(host, ips, address.port))
-            await asyncio.sleep(_RETRY_SECONDS * (0.5 + random.random()))
+                link = await self._dial_any(host, ips, address.port)
+                first = (known.index(link.ip) + 1) % len(known)  # if the link ends, its NIC may be the cause
+                await self._run(link)
+            await asyncio.sleep(not_before - time.monotonic())
 
     async def _dial_any(self, host: str, ips: list[str], port: int) -> _Link:
         """Dials one address after the other, without waiting long for any: a dead NIC neither answers nor refuses."""
@@ -284,7 +298,7 @@ class Channel:
             handshake = self._handshake(reader, writer)
             await handshake.connect(name=self._host.encode())
             keys = handshake.key(_TO_ACCEPTOR), handshake.key(_TO_CONNECTOR)
-            return _Link(host, SecureStream(_PROTOCOL, reader, writer, *keys))
+            return _Link(host, SecureStream(_PROTOCOL, reader, writer, *keys), ip)
         except BaseException:
             writer.close()
             raise
@@ -339,25 +353,29 @@ class Channel:
         try:
             while True:
                 payload, (kind,) = await link.stream.receive_frame()
-                link.silent_pings = 0
-                if kind == Kind.ADDRESSES:
+                link.silent_periods = link.unanswered_pings = 0
+                if kind == Kind.PING:
+                    if payload == _ANSWER_WANTED:
+                        self.send(link.host, Kind.PING, b"")
+                elif kind == Kind.ADDRESSES:
                     self._take_addresses(link.host, payload)
-                elif kind != Kind.PING and self._links.get(link.host) is link:
+                elif self._links.get(link.host) is link:
                     self._on_frame(link.host, kind, payload)
         finally:
             self._drop(link)
 
-    async def _ping(self) -> None:
+    async def _ping(self, period: float) -> None:
         """Pings idle links and ends silent ones. Counts rounds instead of time, so that its own stalls end none."""
         while True:
-            await asyncio.sleep(_PING_SECONDS)
+            await asyncio.sleep(period)
             for link in list(self._links.values()):
-                link.silent_pings += 1
-                if link.silent_pings >= _SILENT_PINGS:
+                link.silent_periods += 1
+                periods, pings = _PATIENCE_ON_STANDBY if self.stands_by(link.host) else _PATIENCE
+                if link.unanswered_pings >= pings:
                     link.stream.drop()  # which ends _run
-                elif not link.has_sent:
-                    self.send(link.host, Kind.PING, b"")
-                link.has_sent = False
+                elif link.silent_periods >= periods:
+                    link.unanswered_pings += 1
+                    self.send(link.host, Kind.PING, _ANSWER_WANTED)
 
     def _drop(self, link: _Link) -> None:
         link.stream.close()

@@ -28,7 +28,7 @@ from pysyncobj.transport import Transport
 from theseus_py.agent.raft.journal import Entry, FileJournal
 from theseus_py.agent.raft.raft_wire import LONGEST_COMMAND, decode_message, encode_message
 
-__all__ = ["MOST_VOTERS", "RETRY_REASONS", "Replica", "voters_of"]
+__all__ = ["MOST_VOTERS", "RETRY_REASONS", "Replica", "slowness_of", "voters_of"]
 
 MOST_VOTERS = 5
 # A second attempt may succeed.
@@ -48,6 +48,8 @@ _HEARTBEATS = 6
 # election per second.
 _SHORTEST_TIMEOUT, _LONGEST_TIMEOUT = 1.5, 2.5
 _FALLBACK = 4.0
+_HOSTS_AT_FULL_PACE = 16
+_MAX_SLOWNESS = 2.0  # an election must end before a proposal gives up (proposals.py)
 _FOREVER = 10.0**9
 _ACKNOWLEDGEMENT = "next_node_idx"
 _PROPOSAL = "apply_command"
@@ -61,6 +63,11 @@ _REGULAR = b"\0"  # first byte of a command of ours; pysyncobj itself appends no
 def voters_of(hosts: Sequence[str]) -> list[str]:
     """Returns the hosts whose agents vote: the first ones."""
     return list(hosts[: min(len(hosts), MOST_VOTERS)])
+
+
+def slowness_of(hosts: int) -> float:
+    """Returns the factor on Raft's timeouts and on the time between heartbeats, which cost the leader one per host."""
+    return min(max(1.0, hosts / _HOSTS_AT_FULL_PACE), _MAX_SLOWNESS)
 
 
 class _ChannelTransport(Transport):  # type: ignore[misc]
@@ -224,6 +231,7 @@ class Replica:
         send: Callable[[str, bytes], bool],
         apply: Callable[[bytes], bytes | None],
         soon: Callable[[Callable[[], None]], object] | None = None,
+        slowness: float = 1.0,
     ) -> None:
         """Opens the journal in `folder`. Later ticks pass all committed entries to `apply`, from the first one on.
 
@@ -236,15 +244,16 @@ class Replica:
         self._failure: Exception | None = None
         self._broadcast_progress = (0, 0)  # progress at the last broadcast
         self._transport = _ChannelTransport(send, voters)
-        period = _SHORTEST_TIMEOUT / _HEARTBEATS
+        period = slowness * _SHORTEST_TIMEOUT / _HEARTBEATS
         settings = SyncObjConf(
             autoTick=False,
             # With one message per entry, pysyncobj 0.3.17 sometimes truncates applied entries.
             appendEntriesUseBatch=True,
             appendEntriesPeriod=period / 2,  # so that every regular tick sends a heartbeat
-            raftMinTimeout=_SHORTEST_TIMEOUT,
-            raftMaxTimeout=_LONGEST_TIMEOUT,
-            leaderFallbackTimeout=_FALLBACK,
+            raftMinTimeout=slowness * _SHORTEST_TIMEOUT,
+            raftMaxTimeout=slowness * _LONGEST_TIMEOUT,
+            connectionTimeout=_FOREVER,  # unused with our transport, but checked against the election timeout
+            leaderFallbackTimeout=slowness * _FALLBACK,
             # Never split an entry: pysyncobj ends a series of parts too early when the size is at its limit.
             appendEntriesBatchSizeBytes=2 * LONGEST_COMMAND,
             # pysyncobj's own compaction pickles.
