@@ -7,6 +7,7 @@ answered when inputs and outputs are set, "go" when the result is there and has 
 from __future__ import annotations
 
 import base64
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -121,6 +122,18 @@ def _monitor() -> dict[str, Any]:
     return status
 
 
+def _be_nice(niceness: int) -> None:
+    """Lowers this rank's priority. Where Linux shares the processors among sessions, only the session's counts."""
+    os.nice(niceness)
+    session = Path("/proc/self/autogroup")
+    while session.exists() and os.getsid(0) == os.getpid():
+        try:
+            session.write_text(str(niceness))
+            return
+        except BlockingIOError:  # the kernel takes ten such changes a second
+            time.sleep(0.05)
+
+
 class Rank:
     """Obeys the commands."""
 
@@ -147,6 +160,8 @@ class Rank:
             monitor = _monitor() if self._endpoint.rank == 0 else {}
             addresses = [nic["address"] for nic in monitor.get("slow", ())]
             return {"addresses": addresses, "watched": monitor.get("watched", False)}
+        elif what == "nice":
+            _be_nice(command["by"])
         elif what == "explain":
             return {"chosen": self._endpoint.explain(command["collective"], command["bytes"] // 4)}
         else:

@@ -20,6 +20,8 @@ _NICS = 2
 _BYTES = 4 << 20
 _SLOW = Cap(1, 1, 0.1)
 _RUNS = 3
+# A real host has a core for its agent. As one among 128 processes, the leader would miss its heartbeats.
+_RANK_NICENESS = 15
 _HEALING_SECONDS = 120.0
 # Failover alone leaves the slow host one of its two NICs, which doubles the time.
 _TARGET = 1.5
@@ -32,6 +34,7 @@ def heal(hosts: int) -> list[Result]:
     with adapted_variant().start(shape, _BYTES, 1) as job:
         job.run("all_reduce", _BYTES)  # opens the connections
         _wait_for_agents(job)
+        job.ask({"do": "nice", "by": _RANK_NICENESS})
         healthy = _median_seconds(job)
         job.cap([_SLOW])
         capped = time.monotonic()

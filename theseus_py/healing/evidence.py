@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from theseus_py.healing.blame import Direction, Flows, Indices, Nic, Vector, Window, blame, cover_components, look
+from theseus_py.healing.blame import BUSY, Direction, Flows, Indices, Nic, Vector, Window, blame, cover_components, look
 from theseus_py.healing.capacity import Capacity
 from theseus_py.healing.history import stride_of
 from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
@@ -29,6 +29,8 @@ _WATCHED_FLOWS = 2048
 _MIN_WATCHED = 8
 # A NIC stays watched for this many windows after the last question, so that the guidance changes rarely.
 _WATCH_WINDOWS = 25
+_MIN_STRAGGLING_FLOWS = 6
+_STRAGGLING_PART = 0.75
 _FAR_BELOW_USUAL = 0.5
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
@@ -129,6 +131,7 @@ class Evidence:
         if number == 0:
             self.capacity.learn(sent, is_usual=not self._marked)
             self._note_avoided(flows)
+            self._note_straggler(flows)
         if not len(src) and not self._marked:
             return self._nothing
         expected = self.capacity.expected(sent)
@@ -152,6 +155,15 @@ class Evidence:
         marked = {host * rails + rail for host, rail in self._marked}
         sure, ties = cover_components([pair for pair in pairs if marked.isdisjoint(pair)])
         self.avoided = frozenset(divmod(nic, rails) for nic in (*sure, *ties))
+
+    def _note_straggler(self, flows: Flows) -> None:
+        """Adds to `avoided` the NIC at which most backlogged flows end, if no known speed can tell whether it is slow."""
+        ends = np.array((flows.src, flows.dst))[:, flows.backlogged >= BUSY]
+        if self.capacity.is_known or ends.shape[1] < _MIN_STRAGGLING_FLOWS:
+            return
+        counts = np.bincount(ends.ravel())
+        if counts.max() >= _STRAGGLING_PART * ends.shape[1]:
+            self.avoided |= {divmod(int(counts.argmax()), self._ids.shape[1])}
 
     def _limit(self, span: int) -> float:
         doubt = self._limits.doubt if self.is_doubtful() else 1.0

@@ -316,15 +316,13 @@ class Monitor:
     def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
         """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period.
 
-        Failover tries the NIC again from time to time. Such gaps do not end the period, unless a probe clears the NIC.
+        Failover tries the NIC again from time to time. Such gaps do not end the period.
         """
         if state.health < 1.0:
             state.avoided_since = math.inf
         elif nic in self._seen.avoided:
             state.avoided_since, state.avoided_at = min(state.avoided_since, now), now
-        elif state.avoided_since < math.inf and (
-            state.healthy_at >= state.avoided_since or now - state.avoided_at > _AVOIDED_GAP_SECONDS
-        ):
+        elif state.avoided_since < math.inf and now - state.avoided_at > _AVOIDED_GAP_SECONDS:
             state.avoided_since = math.inf
             for way in state.probed:
                 way.clear()
@@ -411,6 +409,10 @@ class Monitor:
 
     def _ways_to_probe(self, now: float, state: _Nic) -> list[int]:
         """While a marked NIC stays slow, only its slow directions are probed, in turn."""
+        if state.health == 1.0 and self._probing:  # failover may go on avoiding a NIC that probes have cleared
+            since = now - 2 * self.settings.max_probe_interval
+            is_cleared = (bool(results) and results[-1] > _PROBE_DEGRADED for results in state.probed)
+            return [way for way, cleared in enumerate(is_cleared) if not cleared or state.probed_at[way] < since]
         slow = self._slow_ways(state)
         if state.health == 1.0 or not slow:
             return [0, 1]

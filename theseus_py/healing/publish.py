@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.layout import STEPS, rounded_down
-from theseus_py.healing.plan import LARGEST_TABLE, Kind, chunks_for, plan_for, predicted_time
+from theseus_py.healing.plan import LARGEST_TABLE, Kind, chunks_for, multilevel_for, plan_for, predicted_time
 from theseus_py.healing.solve import COLLECTIVES, Collective, NoWay, as_health
 
 Record = dict[str, Any]
@@ -229,9 +229,9 @@ def _general(health: NDArray[np.float64], cluster: Cluster) -> list[_Made]:
     """Returns schedules for any communicator (csrc/compiler/algorithms/multilevel/arguments.h)."""
     ids = np.array(cluster.nics or range(health.size)).reshape(health.shape)
     slow = sorted((health[host, rail], host, rail) for host, rail in np.argwhere(health < 1).tolist())
-    nics = ",".join(f"{ids[host, rail]:x}:{int(speed * 100)}" for speed, host, rail in slow[:_MAX_LISTED_NICS])
+    percents = [(int(ids[host, rail]), int(speed * 100)) for speed, host, rail in slow[:_MAX_LISTED_NICS]]
     return [
-        _Made(collective, low, below, f"multilevel:chunks={chunks_for('AllReduce', size, 1)};slow={nics}")
+        _Made(collective, low, below, multilevel_for(size, percents))
         for collective in COLLECTIVES
         for low, below, size in size_classes()
     ]

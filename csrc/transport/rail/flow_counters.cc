@@ -1,6 +1,7 @@
 #include "transport/rail/flow_counters.h"
 
 #include <algorithm>
+#include <utility>
 
 namespace theseus {
 namespace {
@@ -36,8 +37,9 @@ void FlowMeter::sample(uint64_t now, uint64_t unacknowledged, uint64_t held_up_n
   if (fresh > 0) flow_.acknowledged.fetch_add(fresh, std::memory_order_relaxed);
   if (held_up_ns > held_up_ns_) not_counted_ += held_up_ns - held_up_ns_;
   held_up_ns_ = std::max(held_up_ns_, held_up_ns);
+  const bool never_drained = acknowledged_ < std::exchange(handed_at_sample_, handed_);
   if (!backlogged_) return;
-  if (now > counted_until_ + kMaxSampleGapNs) {
+  if (now > counted_until_ + kMaxSampleGapNs && !never_drained) {
     counted_until_ = now;
     not_counted_ = 0;
   } else {

@@ -4,7 +4,8 @@
 // Each process has one table, in a memfd (FlowPage) that the host's agent may read: relaxed atomics, each consistent by
 // itself. A flow is backlogged from the moment the backend refuses data until the peer's host has acknowledged all that
 // was handed over. Time in which an unpaced receiver had no room is left out, as a peer that does not read is not a
-// slow NIC. So is a long gap between two samples, in which the sender did not run. Bytes and time are taken at the same
+// slow NIC. So is a long gap between two samples, in which the sender did not run, unless the backend
+// had data throughout. Bytes and time are taken at the same
 // samples, so their quotient holds over any interval.
 #pragma once
 
@@ -71,6 +72,7 @@ class FlowMeter {
  private:
   FlowCounters& flow_;
   uint64_t handed_ = 0;
+  uint64_t handed_at_sample_ = 0;
   uint64_t acknowledged_ = 0;
   uint64_t held_up_ns_ = 0;
   uint64_t counted_until_ = 0;

@@ -451,10 +451,11 @@ def test_a_slow_nic_is_found_although_all_backlogged_nics_wait_for_it() -> None:
     assert bench.degraded() == {(1, 1): 6 / 64}
 
 
-def test_avoided_flows_lead_to_their_common_nic_without_a_known_speed() -> None:
-    """Messages to many peers fit into the sockets, so no backlog teaches the speed; and failover's state has gaps."""
+@pytest.mark.parametrize("seen", [Observation(0.0, 0.0, WINDOW, True), Observation(0.1 * CAPACITY / 15, 1.0)])
+def test_flows_lead_to_their_common_nic_without_a_known_speed(seen: Observation) -> None:
+    """Messages to many peers fit into the sockets, so only those of the slow NIC wait, or are avoided, with gaps."""
     bench = Bench(Monitor(16, 2, probing=True))
-    avoided = to_and_from((1, 1), 16, Observation(0.0, 0.0, WINDOW, True))
+    avoided = to_and_from((1, 1), 16, seen)
     for _ in range(2):
         assert bench.degraded() == {}
         bench.run(0.4, avoided)
