@@ -63,7 +63,7 @@ class Capacity:
     def learn(self, sent: Vector, is_usual: bool) -> None:
         """Takes in the `blame.totals` of the shortest span. Call it once per window.
 
-        While a NIC is slow, the job is not `is_usual`: the others may wait for it, so they can only raise a known speed.
+        While a NIC is slow, the job is not `is_usual`: the others may wait for it, and only raise a known speed.
         """
         self._windows += 1
         self._used_until[sent[2] > 0] = self._windows + _UNUSED_WINDOWS

@@ -29,9 +29,10 @@ _WATCHED_FLOWS = 2048
 _MIN_WATCHED = 8
 # A NIC stays watched for this many windows after the last question, so that the guidance changes rarely.
 _WATCH_WINDOWS = 25
+# A NIC stands out if this part of the backlogged flows end at it, and there are this many.
 _MIN_STRAGGLING_FLOWS = 6
 _STRAGGLING_PART = 0.75
-_FAR_BELOW_USUAL = 0.5
+_FAR_BELOW_USUAL = 0.5  # a current speed below this fraction of the usual one may be the work of a single NIC
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
 
@@ -157,7 +158,7 @@ class Evidence:
         self.avoided = frozenset(divmod(nic, rails) for nic in (*sure, *ties))
 
     def _note_straggler(self, flows: Flows) -> None:
-        """Adds to `avoided` the NIC at which most backlogged flows end, if no known speed can tell whether it is slow."""
+        """Adds to `avoided` the NIC at which most backlogged flows end, while no known speed can judge it."""
         ends = np.array((flows.src, flows.dst))[:, flows.backlogged >= BUSY]
         if self.capacity.is_known or ends.shape[1] < _MIN_STRAGGLING_FLOWS:
             return

@@ -26,12 +26,10 @@ from theseus_py.healing.blame import BUSY, FULL, AnyFlow, Indices, Nic, Observat
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.layout import STEPS, rounded_down
 from theseus_py.healing.senders import Senders
+from theseus_py.healing.suspicion import PROBE_DISCOUNT, PROBE_HEALTHY, Suspicion
 from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
 
-# A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
-_PROBE_HEALTHY = 0.85
 _PROBE_DEGRADED = 0.2  # probes at or below this fraction mark a NIC that failover avoids
-_PROBE_DISCOUNT = 0.95  # discounts a probe below full speed, to allow for bursts
 _PROBES = 3  # the number of recent probes that count, per direction
 # A NIC is underloaded if it was in this fraction of its windows.
 _MOSTLY = 0.75
@@ -40,11 +38,6 @@ _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated,
 # what it carried, because token buckets let bursts through at any speed.
 _MIN_LOAD = 0.1
 _BURST = 1.25
-# A probe confirms a suspicion if the NIC carried at most this much more than the suspected health, or if it carried
-# less than _PROBE_SLOW while the probe got less than _SPARE_PART of what the NIC at the other end had to spare.
-_CONFIRMING_MARGIN = 0.15
-_PROBE_SLOW = 0.7
-_SPARE_PART = 0.6
 _BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
@@ -89,18 +82,6 @@ class Probe(NamedTuple):
     rate: float
     others_at_source: float = 0.0
     others_at_destination: float = 0.0
-
-
-@dataclass
-class _Suspicion:
-    """A suspicion that waits for probes."""
-
-    since: float
-    renewed: float = 0.0
-    left: float = 1.0
-    way: int = 1
-    # By direction: what the NIC carried during a probe, and whether it was the probe's bottleneck.
-    probed: dict[int, tuple[float, bool]] = field(default_factory=dict)
 
 
 @dataclass
@@ -165,7 +146,7 @@ class Monitor:
             if host < hosts and rail < rails and found < 1:
                 self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
         self._probing = probing
-        self._suspicions: dict[Nic, _Suspicion] = {}
+        self._suspicions: dict[Nic, Suspicion] = {}
         self._inherited = True
         self._rails_connect = False  # whether a probe has crossed rails
         self._senders: Senders | None = None
@@ -295,23 +276,19 @@ class Monitor:
     def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
         if left is not None:
-            suspicion = self._suspicions.setdefault(nic, _Suspicion(now))
-            suspicion.renewed, suspicion.left = now, left
+            suspicion = self._suspicions.setdefault(nic, Suspicion(now))
+            suspicion.renewed, suspicion.left, suspicion.signs = now, left, suspicion.signs + 1
             # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
             suspicion.way = min(suspicion.way, *self._seen.ways[nic])
         elif nic not in self._suspicions:
             return None
         suspicion = self._suspicions[nic]
-        confirmed = left if is_firm and now - suspicion.since >= self.settings.confirm_timeout else None
-        if suspicion.way in suspicion.probed:
-            part, is_bottleneck = suspicion.probed[suspicion.way]
-            if is_bottleneck or part < min(_PROBE_HEALTHY, suspicion.left + _CONFIRMING_MARGIN):
-                confirmed = max(suspicion.left, _PROBE_DISCOUNT * part)
-            else:
-                confirmed, suspicion.renewed = None, -math.inf
-        if now - suspicion.renewed > self.settings.steady_up:
+        suspicion.windows += 1
+        if suspicion.is_refuted or now - suspicion.renewed > self.settings.steady_up:
             del self._suspicions[nic]
-        return confirmed
+            return None
+        is_overdue = left is not None and is_firm and now - suspicion.since >= self.settings.confirm_timeout
+        return suspicion.health if is_overdue or not suspicion.wants_probe else None
 
     def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
         """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period.
@@ -376,12 +353,11 @@ class Monitor:
             state, partner = self._nics[nic], ends[1 - way]
             part = min(1.0, probe.rate + probe[1 + way])  # all that the NIC carried
             is_held_back = probe[2 - way] >= _BUSY_PARTNER
-            if part >= _PROBE_HEALTHY:
+            if part >= PROBE_HEALTHY:
                 state.healthy_at = now
             is_alone = partner not in self.marked and partner not in self._suspicions
-            if nic in self._suspicions and (is_alone or part >= _PROBE_HEALTHY):
-                is_bottleneck = part < _PROBE_SLOW and probe.rate < _SPARE_PART * (1 - probe[2 - way])
-                self._suspicions[nic].probed[way] = part, is_bottleneck
+            if nic in self._suspicions and (is_alone or part >= PROBE_HEALTHY):
+                self._suspicions[nic].take_probe(way, part, probe.rate, probe[2 - way])
             if (state.health < 1.0 or state.avoided_since < math.inf) and partner not in self.marked:
                 # A probe cannot show more than its share of a busy partner. If that share is far above the NIC's
                 # health and its recent probes, the NIC is tried at full speed, unless such a trial has failed before.
@@ -404,7 +380,7 @@ class Monitor:
 
     def _slow_ways(self, state: _Nic) -> list[int]:
         """Returns the directions whose last probe gave no reason to raise the health."""
-        news = min(_PROBE_HEALTHY, max(self.settings.trial, self.settings.min_gain * state.health))
+        news = min(PROBE_HEALTHY, max(self.settings.trial, self.settings.min_gain * state.health))
         return [way for way, results in enumerate(state.probed) if results and results[-1] < news]
 
     def _ways_to_probe(self, now: float, state: _Nic) -> list[int]:
@@ -429,11 +405,11 @@ class Monitor:
         if not all(state.probed):
             return False
         least = min(max(way) for way in state.probed)
-        if least >= _PROBE_HEALTHY:
+        if least >= PROBE_HEALTHY:
             state.retry_backoff = 0.0
             return self._set(now, state, 1.0) if state.is_rising else self._raise(now, state, 1.0)
         enough = all(len(way) == _PROBES and min(way) >= self.settings.trial for way in state.probed)
-        return enough and self._raise(now, state, _PROBE_DISCOUNT * least)
+        return enough and self._raise(now, state, PROBE_DISCOUNT * least)
 
     def _raise(self, now: float, state: _Nic, left: float) -> bool:
         """Raises a NIC's health if the gain is large enough."""
@@ -488,7 +464,7 @@ class Monitor:
 
     def _is_still_slow(self, nic: Nic, state: _Nic, window: Window) -> bool:
         """Whether a marked NIC was backlogged throughout, at a speed that would not be worth a raise."""
-        limit = min(_PROBE_HEALTHY, self.settings.min_gain * state.health)
+        limit = min(PROBE_HEALTHY, self.settings.min_gain * state.health)
         is_used = state.health >= self.settings.trial
         return is_used and any(window.busy[way][nic] >= FULL and window.at_most[way][nic] < limit for way in range(2))
 
@@ -560,8 +536,8 @@ class Monitor:
             if partner is None:
                 continue
             ways = set(self._ways_to_probe(now, self._nics[nic]) if nic in asked else ())
-            if (suspicion := self._suspicions.get(nic)) is not None:
-                ways |= {suspicion.way} - suspicion.probed.keys()
+            if (suspicion := self._suspicions.get(nic)) is not None and suspicion.wants_probe:
+                ways.add(suspicion.way)
             flows = flow_between(nic, partner), flow_between(partner, nic)
             wanted.update(flows[way] for way in ways)
         return tuple(sorted(wanted))

@@ -93,7 +93,7 @@ TEST(Counters, BacklogDoesNotCountTheReceiversPauses) {
   EXPECT_EQ(flow.backlogged_ns, 1500u);
 }
 
-// A sender that did not run is no slow network either.
+// A sender that did not run is no slow network either, unless its socket had data all the time.
 TEST(Counters, BacklogDoesNotCountTheSendersPauses) {
   constexpr uint64_t kMs = 1'000'000;
   FlowCounters& flow = flow_counters("stopped-host", 0);
@@ -101,11 +101,15 @@ TEST(Counters, BacklogDoesNotCountTheSendersPauses) {
   meter.handed_over(100, 1);
   meter.begin_backlog(kMs);
   meter.sample(6 * kMs, 80, 0, true);
-  meter.sample(106 * kMs, 50, 0, true);
+  meter.handed_over(50, 1);
+  meter.sample(106 * kMs, 50, 0, true);  // all that it held at the last sample is gone
   meter.sample(111 * kMs, 40, 0, true);
   EXPECT_EQ(flow.backlogged_ns, 10 * kMs);
   EXPECT_EQ(flow.backlogged_bytes, 30u);
-  EXPECT_EQ(flow.acknowledged, 60u);
+  EXPECT_EQ(flow.acknowledged, 110u);
+  meter.sample(211 * kMs, 15, 0, true);
+  EXPECT_EQ(flow.backlogged_ns, 110 * kMs);
+  EXPECT_EQ(flow.backlogged_bytes, 55u);
 }
 
 // A port that is gone leaves no backlog behind.

@@ -490,6 +490,18 @@ def test_a_nic_at_half_speed_keeps_the_health_that_probes_have_measured() -> Non
     assert bench.degraded() == {(1, 1): 7 / 16}
 
 
+@pytest.mark.parametrize(("lasts", "probes_needed"), [(True, 1), (False, 2)])
+def test_one_slow_probe_does_not_confirm_a_passing_suspicion(lasts: bool, probes_needed: int) -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, probing=True))
+    slow = collectives(both(1, 1, 0.1))
+    bench.run(0.06, slow)
+    for _ in range(probes_needed):
+        bench.run(0.3, slow if lasts else collectives({}))
+        assert bench.degraded() == {}
+        bench.monitor.step(bench.now, {}, dict.fromkeys(bench.monitor.probes, 0.5))
+    assert bench.degraded() == {(1, 1): 7 / 16}
+
+
 def test_a_marked_nic_that_is_saturated_is_not_probed() -> None:
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
     flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 0.3)}

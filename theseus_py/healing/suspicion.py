@@ -1,0 +1,49 @@
+"""A suspicion that a NIC is slow, and the probes that confirm or refute it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+# A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
+PROBE_HEALTHY = 0.85
+PROBE_DISCOUNT = 0.95  # discounts a probe below full speed, to allow for bursts
+# A probe supports a suspicion if the NIC carried at most this much more than the suspected health, or if it carried
+# less than _PROBE_SLOW while the probe got less than _SPARE_PART of what the NIC at the other end had to spare.
+_CONFIRMING_MARGIN = 0.15
+_PROBE_SLOW = 0.7
+_SPARE_PART = 0.6
+# On a busy machine, about one probe in ten of a healthy NIC is slow. One probe therefore confirms only a suspicion that
+# has held in this fraction of its windows. Any other needs two.
+_LASTING = 0.5
+
+
+@dataclass
+class Suspicion:
+    """`left` is the suspected health, and `way` the direction to probe (0: out, 1: in)."""
+
+    since: float
+    renewed: float = 0.0
+    left: float = 1.0
+    way: int = 1
+    windows: int = 0  # since it began
+    signs: int = 0  # the windows that renewed it
+    # By direction, for each probe: what the NIC carried, and whether it was the probe's bottleneck.
+    _probed: tuple[list[tuple[float, bool]], ...] = field(default_factory=lambda: ([], []))
+
+    def take_probe(self, way: int, carried: float, rate: float, others_at_partner: float) -> None:
+        """Takes in a probe that reached `rate`, while the NIC `carried` so much in all."""
+        self._probed[way].append((carried, carried < _PROBE_SLOW and rate < _SPARE_PART * (1 - others_at_partner)))
+
+    @property
+    def is_refuted(self) -> bool:
+        limit = min(PROBE_HEALTHY, self.left + _CONFIRMING_MARGIN)
+        return any(carried >= limit and not is_bottleneck for carried, is_bottleneck in self._probed[self.way])
+
+    @property
+    def wants_probe(self) -> bool:
+        return len(self._probed[self.way]) < (1 if self.signs >= _LASTING * self.windows else 2)
+
+    @property
+    def health(self) -> float:
+        """The best estimate so far. Flows and probes both give lower bounds."""
+        return max((self.left, *(PROBE_DISCOUNT * carried for carried, _ in self._probed[self.way])))
