@@ -3,6 +3,7 @@
 
 #include <gtest/gtest.h>
 
+#include <array>
 #include <map>
 #include <numeric>
 #include <random>
@@ -237,6 +238,19 @@ TEST(FixedOrder, LoadsTheBusiestNicLittleMoreThanAnyOrder) {
       }
     }
     EXPECT_LE(time_of("multilevel", Collective::Reduce, topology, {}), 1.15 / nics);
+  }
+}
+
+TEST(FixedOrder, LoadsAllRailsOfUnevenHostsAlike) {
+  const Topology topology = ordered({{0, 1, 2, 1, 1, 0, 2}, 4});
+  for (const Collective collective : kReductions) {
+    std::map<int, std::array<int, 4>> received;  // by host and rail
+    const Algorithm algorithm = build("multilevel", collective, topology).value();
+    for (const Transfer& t : algorithm.transfers) {
+      const int host = topology.host_of_rank[t.dst];
+      if (topology.host_of_rank[t.src] != host) ++received[host][t.rail];
+    }
+    for (const auto& [host, rails] : received) EXPECT_EQ(std::ranges::count(rails, rails[0]), 4) << name_of(collective);
   }
 }
 

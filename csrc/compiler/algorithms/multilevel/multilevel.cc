@@ -6,6 +6,7 @@
 #include "base/hash.h"
 #include "compiler/algorithms/multilevel/arguments.h"
 #include "compiler/algorithms/multilevel/host_tree.h"
+#include "compiler/algorithms/spread.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -73,7 +74,8 @@ class MultilevelBuilder {
       Sum sum = reduce_in_order(tree, chunk, preferred, tick_of(chunk, chunks));
       if (host != home) {
         const int due = sum.tick + lag_of(tree);
-        const Transfer message = cross(host, home, chunk, step_at(due, 0), TransferOp::Copy, sum.holder);
+        const int lane = route_with_fold(host, home, false, [](int) { return true; });
+        const Transfer message = cross_on(lane, host, home, chunk, step_at(due, 0), TransferOp::Copy);
         move(sum, message.src, chunk);
         sum = {message.dst, due};
       }
@@ -161,7 +163,9 @@ class MultilevelBuilder {
 
   // One message between two hosts, from gateway to gateway. `src` and `dst` are their own gateways if they can be.
   Transfer cross(int from, int to, int chunk, int32_t step, TransferOp op, int src = -1, int dst = -1) {
-    const int lane = fabric_.route(from, to, op == TransferOp::Reduce);
+    return cross_on(fabric_.route(from, to, op == TransferOp::Reduce), from, to, chunk, step, op, src, dst);
+  }
+  Transfer cross_on(int lane, int from, int to, int chunk, int32_t step, TransferOp op, int src = -1, int dst = -1) {
     const Transfer transfer{
         fabric_.gateway(from, lane, src), fabric_.gateway(to, lane, dst), step, chunk, op, fabric_.rail_of(lane)};
     add(transfer);
@@ -215,18 +219,14 @@ class MultilevelBuilder {
     return {sums_[host].holder, edges.empty() ? tick : sums_[host].tick};
   }
 
-  // One fold at one rank, the hub, adds the sums of children_ and the parent's own. So they all take a lane of the hub.
-  // Only if the child or the parent has a slow NIC, a message may take any lane that leads to the hub.
+  // One fold at one rank, the hub, adds the sums of children_ and the parent's own.
   void add_children(int parent, int chunk, int preferred, int due) {
-    const int hub = fabric_.gateway(parent, fabric_.lane_for_all(children_, parent, preferred));
+    fold_lane_ = fabric_.lane_for_all(children_, parent, preferred);
+    const int hub = fabric_.gateway(parent, fold_lane_);
     bring_sum(parent, hub, chunk);
     relays_.clear();
     for (const int child : children_) {
-      const bool is_slow = fabric_.has_slow_nic(child) || fabric_.has_slow_nic(parent);
-      for (int lane = 0; lane < fabric_.lanes_with_backups(); ++lane) {
-        open_[lane] = is_slow ? way_to(hub, lane) >= 0 : fabric_.gateway(parent, lane) == hub;
-      }
-      const int lane = fabric_.route(child, parent, true, open_);
+      const int lane = route_with_fold(child, parent, true, [&](int each) { return way_to(hub, each) >= 0; });
       const int src = fabric_.gateway(child, lane), dst = way_to(hub, lane);
       const int lowest = sums_[child].lowest;
       bring_sum(child, src, chunk);
@@ -240,6 +240,16 @@ class MultilevelBuilder {
       sums_[parent].lowest = std::min(sums_[parent].lowest, lowest);
     }
     sums_[parent].tick = due;
+  }
+
+  // Between healthy hosts, the messages of a fold share one lane, so that no lane waits for another. Other messages may
+  // take any lane that `is_open`.
+  template <class IsOpen>
+  int route_with_fold(int from, int to, bool reduced, IsOpen is_open) {
+    const bool is_slow = fabric_.has_slow_nic(from) || fabric_.has_slow_nic(to);
+    for (int lane = 0; lane < fabric_.lanes_with_backups(); ++lane)
+      open_[lane] = is_slow ? is_open(lane) : lane == fold_lane_;
+    return fabric_.route(from, to, reduced, open_);
   }
 
   // The rank that takes an operand for `hub` from a lane; -1: none can. The usual gateway keeps connections few, but a
@@ -313,6 +323,7 @@ class MultilevelBuilder {
   std::vector<int> ready_;  // by rank: the tick after which it has all that it is to add to the chunk at hand
   std::vector<Sum> sums_;   // by host
   // Of the fold at hand.
+  int fold_lane_ = 0;
   std::vector<int> children_;
   std::vector<int> relays_;
   std::vector<bool> open_;  // by lane
@@ -333,13 +344,20 @@ int chunks_for(const MultilevelArguments& arguments, const Fabric& fabric, int r
   return std::max(chunks, std::min(arguments.finest, kChunksOfAConnection * connections));
 }
 
-// In the fixed order the operands of a chunk share a lane, so all lanes of the hosts that add need equally many chunks.
-int even_over_hubs(int chunks, const Fabric& fabric, Collective collective) {
-  if (chunks == 1) return 1;
-  const int spared = collective == Collective::Reduce && fabric.hosts() > 1 ? 1 : 0;
-  const int hosts = fabric.hosts() <= kMaxHostsInOneSum ? fabric.hosts() - spared : kMaxHostsInAGroup;
-  const int hubs = std::min(hosts * fabric.lanes(), MultilevelArguments::kMaxChunks);
-  return (chunks + hubs - 1) / hubs * hubs;
+// The pieces of a block in the fixed order. There the operands of a chunk share a lane, so each host that adds needs
+// equally many chunks for each of its lanes.
+int even_over_lanes(int pieces, const Fabric& fabric, Collective collective) {
+  int unit = 0;
+  if (collective == Collective::ReduceScatter) {
+    for (int host = 0; host < fabric.hosts(); ++host)
+      unit = std::gcd(unit, static_cast<int>(fabric.ranks_of(host).size()));
+    unit = pieces_per_rank(unit, fabric.lanes());
+  } else if (pieces > 1) {
+    const int spared = collective == Collective::Reduce ? 1 : 0;
+    const int hosts = fabric.hosts() <= kMaxHostsInOneSum ? fabric.hosts() - spared : kMaxHostsInAGroup;
+    unit = std::min(hosts * fabric.lanes(), MultilevelArguments::kMaxChunks);
+  }
+  return unit == 0 || fabric.hosts() == 1 ? pieces : (pieces + unit - 1) / unit * unit;
 }
 
 Status check_multilevel_size(const Fabric& fabric, Collective collective, int ranks, int pieces, int rank) {
@@ -363,9 +381,9 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   Fabric fabric(topology, parsed->slow);
   const auto ranks = static_cast<int>(topology.host_of_rank.size());
   const bool ordered = collective == Collective::Reduce || (topology.fixed_order && is_reducing(collective));
-  const int wanted = chunks_for(*parsed, fabric, ranks);
-  const int chunks = ordered ? even_over_hubs(wanted, fabric, collective) : wanted;
-  const int pieces = blocks_of(collective, ranks) == 1 ? chunks : std::max(1, chunks / ranks);
+  const int chunks = chunks_for(*parsed, fabric, ranks);
+  int pieces = blocks_of(collective, ranks) == 1 ? chunks : std::max(1, chunks / ranks);
+  if (ordered) pieces = even_over_lanes(pieces, fabric, collective);
   THESEUS_TRY(check_multilevel_size(fabric, collective, ranks, pieces, rank));
 
   const int crossings = collective == Collective::AllToAll ? 1 : fabric.hosts();  // of one chunk
