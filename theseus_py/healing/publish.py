@@ -6,7 +6,7 @@ restores the normal schedules. All state is in the log, so a new leader continue
 
 There are two kinds of schedule. The communicator of all ranks gets plans from a linear program, if the cluster is small
 and even enough, and all ranks share all NICs. All other communicators get `multilevel` with the list of slow NICs,
-and derive their own plans.
+and derive their own plans. So does every Reduce.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,6 +35,7 @@ _SMALLEST = 256 << 10  # bytes; smaller requests are bound by latency
 _LARGEST = 1 << 30
 _MAX_PROGRAM_HOSTS = 32  # planning takes over a second at 64 hosts
 _MAX_LISTED_NICS = 1500  # what fits into LONGEST_ARGUMENTS
+_GENERAL: tuple[Collective | Literal["Reduce"], ...] = (*COLLECTIVES, "Reduce")  # Reduce has no linear program
 _NAME = re.compile(r"heal\.(\d+)\.(\w+)\.(\d+)")
 
 
@@ -192,7 +193,7 @@ def size_classes() -> list[tuple[int, int, int]]:
 
 @dataclass(frozen=True)
 class _Made:
-    collective: Collective
+    collective: Collective | Literal["Reduce"]
     low: int
     below: int
     algorithm: str
@@ -232,7 +233,7 @@ def _general(health: NDArray[np.float64], cluster: Cluster) -> list[_Made]:
     percents = [(int(ids[host, rail]), int(speed * 100)) for speed, host, rail in slow[:_MAX_LISTED_NICS]]
     return [
         _Made(collective, low, below, multilevel_for(size, percents))
-        for collective in COLLECTIVES
+        for collective in _GENERAL
         for low, below, size in size_classes()
     ]
 
@@ -306,7 +307,7 @@ def _is_good_enough(current: Mapping[str, str], schedules: Sequence[_Made], heal
         return sorted(current.values()) == sorted(made.algorithm for made in schedules)
     for name, algorithm in current.items():
         made = fresh[name.split(".", 2)[2]]
-        if made.is_general:
+        if made.is_general or made.collective == "Reduce":
             continue  # they stay as long as the programmed ones do
         best = predicted_time(made.collective, made.algorithm, health)
         if predicted_time(made.collective, algorithm, health) > (1 + _TOLERANCE) * best:
@@ -320,7 +321,7 @@ def _schedule(number: int, made: _Made, cluster: Cluster) -> Record:
         usable += f" and bytes < {made.below}"
     if not made.is_general:
         usable += f" and ranks == {cluster.ranks} and hosts == {cluster.hosts}"
-    elif cluster.suits_linear_program:
+    elif cluster.suits_linear_program and made.collective != "Reduce":
         usable += f" and ranks != {cluster.ranks}"
     return {
         "kind": "schedule",

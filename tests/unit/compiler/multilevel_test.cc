@@ -168,6 +168,10 @@ TEST(Multilevel, IsRefusedWhereItGainsNothing) {
   };
   EXPECT_NE(refusal(own_nics(4, 2), Collective::AllReduce, {{99, 10}}).find("no slow NIC"), std::string::npos);
   EXPECT_NE(refusal(own_nics(4, 1), Collective::AllGather, {{1, 10}}).find("no faster way"), std::string::npos);
+  for (const Collective collective : {Collective::Broadcast, Collective::Reduce}) {
+    EXPECT_NE(refusal(own_nics(4, 2), collective, {{99, 10}}), "");
+    EXPECT_TRUE(build(name_for(64, {{99, 10}}), collective, own_nics(4, 2), 3).ok()) << "root 0 decides for all";
+  }
 }
 
 TEST(Multilevel, ARankOf2048HasAtMost256Connections) {

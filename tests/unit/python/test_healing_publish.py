@@ -203,9 +203,9 @@ def test_sub_groups_get_the_slow_nics_by_id() -> None:
     job = Job(cluster=Cluster(4, 4, 2, IDS))
     made = schedules_of(job.step(degraded(h1r2=0.5, h3r1=0.0)))
     general = [each for each in made if each["algorithm"].startswith("multilevel:")]
-    assert len(general) == len(made) // 2 == 5 * len(size_classes())
+    assert len(general) == 6 * len(size_classes()) and len(made) == 11 * len(size_classes())
     assert all(each["algorithm"].endswith(";slow=401:0,202:50") for each in general)
-    assert all(each["usable"].endswith("ranks != 8") for each in general)
+    assert all(each["usable"].endswith("ranks != 8") != (each["collective"] == "Reduce") for each in general)
     assert job.step(degraded(h1r2=0.5, h3r1=0.0)) == []
 
 
@@ -262,7 +262,7 @@ def test_the_requests_in_use_are_published_first_and_the_same_map_is_completed()
         job.log += first
         rest = job.step(health)
         assert kinds(rest) == ["schedules"][round_:]
-        assert len(job.published.maps[1]) == 2 * 5 * len(size_classes())
+        assert len(job.published.maps[1]) == (5 + 6) * len(size_classes())
         job.step(np.ones((4, 4)))
 
 

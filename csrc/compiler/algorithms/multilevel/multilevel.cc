@@ -397,7 +397,10 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
     case Collective::AllToAll: builder.all_to_all(pieces); break;
     default: builder.blocks(pieces, collective == Collective::ReduceScatter);
   }
-  if (!parsed->slow.empty() && fabric.time_over_even_split() > kWorthwhileTime) {
+  // A schedule for any root is accepted on its plan for root 0. Other roots are built at their first call, which must
+  // not fail.
+  const bool may_refuse = !parsed->slow.empty() && (!is_rooted(collective) || root == 0);
+  if (may_refuse && fabric.time_over_even_split() > kWorthwhileTime) {
     return Status::argument("multilevel: this communicator has no slow NIC, or no faster way around it");
   }
   Algorithm algorithm;
