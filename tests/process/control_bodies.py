@@ -56,5 +56,13 @@ def sum_in_groups(rank: int, ranks: int, colors: list[int]) -> None:
     world.destroy()
 
 
+def explain_once_chosen(rank: int, ranks: int, name: str) -> None:
+    """Makes requests until `name` is chosen for them, and reports why other candidates are unusable."""
+    with join(rank, ranks) as communicator:
+        while (found := communicator.explain("all_reduce", 1)).chosen != name:
+            communicator.all_reduce(np.ones(1, np.float32))
+        say("unusable", **{each.algorithm: each.reason for each in found.candidates if not each.usable})
+
+
 if __name__ == "__main__":
     main(globals())
