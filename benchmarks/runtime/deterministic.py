@@ -62,7 +62,8 @@ def run_job(options: Options, **settings: str) -> Outcome:
             "THESEUS_JOB_ID": job,
             "THESEUS_STATE_DIR": state,
             "THESEUS_AGENT": theseus_py.AGENT_COMMAND if adapts else "off",
-            "THESEUS_ADAPT": "on" if adapts else "off",
+            "THESEUS_ADAPT": "on" if adapts else "auto",
+            "THESEUS_TUNE": str(int(options.tunes)),
             "THESEUS_HEALING": "gain" if options.heals else "off",
             "THESEUS_NIC_RATE": str(options.rate),
         }
@@ -88,7 +89,9 @@ def jobs_for_bits(quick: bool) -> dict[str, Options]:
     jobs["uneven, interleaved"] = uneven
     jobs["3 x 2, swaps"] = Options(even(3, 2), 2, sizes=sizes, swaps=SWAPS)
     jobs["4 x 1, healing"] = Options(even(4, 1), 4, RATE, sizes=SIZES[:-1], heals=True)
+    jobs["3 x 2, tuner"] = Options(even(3, 2), 2, sizes=SIZES[:-1], tunes=True)
     if not quick:
+        jobs["1 x 4, tuner"] = Options(even(1, 4), sizes=SIZES[:-1], tunes=True)
         jobs["sub-groups"] = Options(even(3, 3), 2, members=(7, 0, 4, 8, 1), sizes=sizes)
         jobs["1 x 5, swaps"] = Options(even(1, 5), sizes=sizes, swaps=SWAPS)
         jobs["3 x 2, healing"] = Options(even(3, 2), 4, 4 * RATE, sizes=sizes, heals=True)

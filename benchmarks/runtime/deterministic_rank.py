@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 import theseus_py
 from benchmarks.runtime.order_oracle import Floats, fixed_order_sum, rounded, to_bits
-from theseus_py import Communicator, _core, context, device
+from theseus_py import Communicator, Explanation, _core, context, device
 from theseus_py.dtypes import Collective, RedOp, data_type
 from theseus_py.spawn import die_with_parent, end_with, report
 
@@ -41,6 +41,7 @@ class Options:
     sizes: Sequence[int] = ()  # whose results are compared
     swaps: Sequence[str] = ()  # algorithms that are published, one after the other
     heals: bool = False
+    tunes: bool = False
     timed: dict[str, int] = field(default_factory=dict)  # size by collective
     rounds: int = 0
 
@@ -67,9 +68,9 @@ class Results:
         self._draw = np.random.default_rng(0)  # the same on all ranks
         self._seen: dict[tuple[str, str], tuple[NDArray[np.int64], NDArray[np.int64]]] = {}
 
-    def chosen(self, collective: str, size: int) -> str:
-        """Returns the schedule that a request of float32 would get."""
-        return self.communicator.explain(collective, self._count(collective, size, "float32")).chosen
+    def explain(self, collective: str, size: int) -> Explanation:
+        """Of a request of float32."""
+        return self.communicator.explain(collective, self._count(collective, size, "float32"))
 
     def run_all(self, sizes: Sequence[int]) -> None:
         for size, collective, dtype in itertools.product(sizes, COLLECTIVES, DTYPES):
@@ -148,6 +149,8 @@ class Rank:
         self._compare_and_time("healthy")
         for number, algorithm in enumerate(options.swaps):
             self._swap(f"swap.{algorithm}", algorithm, number)
+        for collective in COLLECTIVES if options.tunes else ():
+            self._tune(collective, max(options.sizes))
         if options.heals:
             self._heal()
             self._compare_and_time("healed")
@@ -186,7 +189,7 @@ class Rank:
             context.sync()
 
         def is_settled(results: Results) -> bool:
-            found = results.communicator.explain("AllReduce", size // 4)
+            found = results.explain("AllReduce", size)
             refused = any(each.algorithm == name and "DETERMINISTIC" in each.reason for each in found.candidates)
             # Ranks learn of a refusal at different times.
             agreed = np.array([found.chosen == name or refused])
@@ -198,6 +201,14 @@ class Rank:
             for each, dtype in itertools.product(self._options.sizes, DTYPES):
                 results.run("AllReduce", each, dtype)
 
+    def _tune(self, collective: str, size: int) -> None:
+        """Repeats a request until the tuner has tried its variants on it."""
+        for results in self._both.values():
+            while not results.explain(collective, size).settled:
+                results.run(collective, size)
+            tried = results.explain(collective, size).candidates
+            results.schedules |= {each.algorithm for each in tried if each.measured is not None}
+
     def _heal(self) -> None:
         """Caps a NIC, and goes on until the agents have published schedules around it."""
         options = self._options
@@ -206,7 +217,7 @@ class Rank:
             _core.set_nic_rate(f"{os.environ['THESEUS_JOB_ID']}-1", 1, options.rate * _SLOW)
 
         def is_healed(results: Results) -> bool:
-            return all(results.chosen(each, size).startswith("heal.") for each in COLLECTIVES)
+            return all(results.explain(each, size).chosen.startswith("heal.") for each in COLLECTIVES)
 
         for results in self._both.values():
             _reduce_until(results, min(size, 2 << 20), is_healed)
@@ -226,7 +237,7 @@ class Rank:
                 call.get(collective, communicator.reduce)(send, recv)
                 communicator.barrier()
                 seconds[mode].append(time.perf_counter() - begin)
-        chosen = {mode: results.chosen(collective, size) for mode, results in self._both.items()}
+        chosen = {mode: results.explain(collective, size).chosen for mode, results in self._both.items()}
         timed = {mode: each[1:] for mode, each in seconds.items()}
         report("time", phase=phase, collective=collective, size=size, seconds=timed, chosen=chosen)
 

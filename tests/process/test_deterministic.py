@@ -33,7 +33,7 @@ def pool() -> Iterator[Pool]:
 @pytest.mark.parametrize(
     ("options", "environment"),
     [
-        pytest.param(Options(even(1, 3), sizes=SIZES), {}, id="one host"),
+        pytest.param(Options(even(1, 3), sizes=SIZES, tunes=True), {}, id="one host, tuned"),
         pytest.param(
             Options([0, 1, 2, 1, 0], 2, members=(4, 3, 1, 2), sizes=SIZES),
             {"THESEUS_SCHEDULING": "hpds"},

@@ -5,38 +5,22 @@
 
 #include <array>
 #include <map>
-#include <numeric>
 #include <random>
-#include <sstream>
 
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "compiler/verify/verify.h"
+#include "unit/compiler/slow_nics.h"
 
 namespace theseus::fixed_order_test {
 namespace {
 
 constexpr Collective kReductions[] = {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce};
-using Slow = std::map<NicId, int>;
+using namespace slow_nics;
 
 Topology ordered(Topology topology) {
   topology.fixed_order = true;
   return topology;
-}
-
-// Rank r has the NIC r to itself.
-Topology own_nics(int hosts, int ranks_per_host) {
-  Topology topology = uniform_hosts(hosts, ranks_per_host, 1);
-  topology.nics.resize(topology.host_of_rank.size());
-  std::iota(topology.nics.begin(), topology.nics.end(), 0);
-  return topology;
-}
-
-std::string around(const Slow& slow, int chunks) {
-  std::ostringstream name;
-  name << "multilevel:chunks=" << chunks << ";slow=";
-  for (const auto& [nic, percent] : slow) name << std::hex << nic << ":" << std::dec << percent << ",";
-  return name.str();
 }
 
 // "" if the plan is right and has the order.
@@ -194,8 +178,8 @@ TEST(FixedOrder, MultilevelKeepsItAroundSlowNicsAndEachRankAloneGetsItsPart) {
     const int root = static_cast<int>(random() % ranks), chunks = 1 + static_cast<int>(random() % 24);
     Slow slow;
     for (int nic = 0; nic < 3; ++nic) slow[topology.nics[random() % topology.nics.size()]] = random() % 2 * 30;
-    std::string name = around(slow, chunks);
-    build(name, collective, topology, root).ok() ? (void)++healed : (void)(name = around({}, chunks));
+    std::string name = name_for(chunks, slow);
+    build(name, collective, topology, root).ok() ? (void)++healed : (void)(name = name_for(chunks, {}));
     SCOPED_TRACE("round " + std::to_string(round) + ": " + name);
     const Algorithm algorithm = build(name, collective, topology, root).value();
     expect_fixed_order(algorithm, topology);
@@ -209,19 +193,9 @@ TEST(FixedOrder, MultilevelKeepsItAroundSlowNicsAndEachRankAloneGetsItsPart) {
 }
 
 // The time of the busiest NIC, for one unit of data at the speed of a healthy NIC.
-double time_of(const std::string& name, Collective collective, const Topology& topology, const Slow& slow) {
+double unit_time(const std::string& name, Collective collective, const Topology& topology, const Slow& slow) {
   const Algorithm algorithm = build(name, collective, topology).value();
-  std::map<std::pair<NicId, bool>, double> messages;
-  for (const Transfer& t : algorithm.transfers) {
-    if (topology.host_of_rank[t.src] == topology.host_of_rank[t.dst]) continue;
-    ++messages[{nic_of(topology, t.src, t.rail), true}];
-    ++messages[{nic_of(topology, t.dst, t.rail), false}];
-  }
-  double time = 0;
-  for (const auto& [end, count] : messages) {
-    time = std::max(time, count * 100 / (slow.contains(end.first) ? slow.at(end.first) : 100));
-  }
-  return time / algorithm.chunks;
+  return time_of(algorithm, topology, slow) / algorithm.chunks;
 }
 
 TEST(FixedOrder, LoadsTheBusiestNicLittleMoreThanAnyOrder) {
@@ -232,12 +206,12 @@ TEST(FixedOrder, LoadsTheBusiestNicLittleMoreThanAnyOrder) {
     for (const Slow& slow : {Slow{}, Slow{{nics, 50}}, Slow{{nics, 0}}, Slow{{0, 10}, {nics + 1, 10}}}) {
       for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter}) {
         SCOPED_TRACE(std::string(name_of(collective)) + " of " + std::to_string(topology.host_of_rank.size()) +
-                     " ranks, " + std::to_string(nics) + " NICs a host, " + around(slow, 512));
-        EXPECT_LE(time_of(around(slow, 512), collective, ordered(topology), slow),
-                  1.15 * time_of(around(slow, 512), collective, topology, slow));
+                     " ranks, " + std::to_string(nics) + " NICs a host, " + name_for(512, slow));
+        EXPECT_LE(unit_time(name_for(512, slow), collective, ordered(topology), slow),
+                  1.15 * unit_time(name_for(512, slow), collective, topology, slow));
       }
     }
-    EXPECT_LE(time_of("multilevel", Collective::Reduce, topology, {}), 1.15 / nics);
+    EXPECT_LE(unit_time("multilevel", Collective::Reduce, topology, {}), 1.15 / nics);
   }
 }
 
@@ -258,7 +232,7 @@ TEST(FixedOrder, ARankOf2048HasAtMost256Connections) {
   for (const Topology& topology : {ordered(uniform_hosts(256, 8, 8)), ordered(own_nics(256, 8))}) {
     for (const Collective collective : kReductions) {
       for (const int rank : {0, 10}) {
-        const std::string name = collective == Collective::Reduce ? "multilevel" : around({{9, 10}}, 512);
+        const std::string name = collective == Collective::Reduce ? "multilevel" : name_for(512, {{9, 10}});
         const Algorithm part = build(name, collective, topology, 0, rank).value();
         EXPECT_LE(lower(part, topology, rank).value().rank_plans[0].connections.size(), 256U) << name_of(collective);
       }

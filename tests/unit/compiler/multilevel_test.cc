@@ -1,52 +1,20 @@
 // The algorithm multilevel: right in every shape, near the floor around slow NICs, and small for one rank of many.
 #include <gtest/gtest.h>
 
-#include <map>
-#include <numeric>
 #include <random>
-#include <sstream>
 
 #include "compiler/algorithms/registry.h"
 #include "compiler/lowering/lower.h"
 #include "compiler/verify/verify.h"
 #include "unit/compiler/simulator.h"
+#include "unit/compiler/slow_nics.h"
 
 namespace theseus::multilevel_test {
 namespace {
 
 constexpr Collective kCollectivesMade[] = {Collective::AllReduce, Collective::AllGather, Collective::ReduceScatter,
                                            Collective::Broadcast, Collective::AllToAll};
-using Slow = std::map<NicId, int>;
-
-// Rank r has the NIC r to itself.
-Topology own_nics(int hosts, int ranks_per_host) {
-  Topology topology = uniform_hosts(hosts, ranks_per_host, 1);
-  topology.nics.resize(topology.host_of_rank.size());
-  std::iota(topology.nics.begin(), topology.nics.end(), 0);
-  return topology;
-}
-
-std::string name_for(int chunks, const Slow& slow = {}) {
-  std::ostringstream name;
-  name << "multilevel:chunks=" << chunks << ";slow=";
-  for (const auto& [nic, percent] : slow) name << std::hex << nic << ":" << std::dec << percent << ",";
-  return name.str();
-}
-
-// The time of the busiest NIC, in messages at full speed.
-double time_of(const Algorithm& algorithm, const Topology& topology, const Slow& slow) {
-  std::map<std::pair<NicId, bool>, double> messages;
-  for (const Transfer& t : algorithm.transfers) {
-    if (topology.host_of_rank[t.src] == topology.host_of_rank[t.dst]) continue;
-    ++messages[{nic_of(topology, t.src, t.rail), true}];
-    ++messages[{nic_of(topology, t.dst, t.rail), false}];
-  }
-  double time = 0;
-  for (const auto& [end, count] : messages) {
-    time = std::max(time, count * 100 / (slow.contains(end.first) ? slow.at(end.first) : 100));
-  }
-  return time;
-}
+using namespace slow_nics;
 
 // Hosts of unequal sizes with their ranks shuffled; each rank takes its rails from its host's few NICs in some way.
 Topology random_topology(int hosts, std::mt19937_64& random) {
