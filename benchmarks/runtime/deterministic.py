@@ -25,6 +25,7 @@ SLOWDOWN = 1.15
 RATE = 25_000_000  # bytes per second of a paced NIC
 MB = 1 << 20
 SIZES = (1, 28, 1000, 40_000, 300_000, 4 * MB + 12, 64 * MB)
+UNEVEN = (0, 1, 2, 1, 1, 0)  # the host of each rank
 SWAPS = ("tree", "ring", "multilevel", "halving_doubling", "hierarchical")
 _JOB_SECONDS = 600
 
@@ -85,7 +86,7 @@ def jobs_for_bits(quick: bool) -> dict[str, Options]:
     sizes = SIZES[:-1] if quick else SIZES
     shapes = [(1, 4)] if quick else [(1, 2), (1, 3), (1, 8), (1, 16), (2, 1), (2, 2), (3, 3), (4, 4), (16, 1)]
     jobs = {f"{hosts} x {ranks}": Options(even(hosts, ranks), 2, sizes=sizes) for hosts, ranks in shapes}
-    uneven = Options([0, 1, 2, 1, 1, 0], 2, sizes=sizes)
+    uneven = Options(UNEVEN, 2, sizes=sizes)
     jobs["uneven, interleaved"] = uneven
     jobs["3 x 2, swaps"] = Options(even(3, 2), 2, sizes=sizes, swaps=SWAPS)
     jobs["4 x 1, healing"] = Options(even(4, 1), 4, RATE, sizes=SIZES[:-1], heals=True)
@@ -112,9 +113,10 @@ def jobs_for_time(quick: bool) -> dict[str, Options]:
         "1 x 8": replace(in_memory, hosts=even(1, 8)),
         "2 x 2, loopback": replace(in_memory, hosts=even(2, 2)),
         "4 x 1, loopback": replace(in_memory, hosts=even(4, 1)),
-        "4 x 1, paced": replace(paced, hosts=even(4, 1), heals=True),
         "4 x 4, paced": replace(paced, hosts=even(4, 4)),
-        "uneven, paced": replace(paced, hosts=[0, 1, 2, 1, 1, 0], heals=True),
+        "uneven, paced": replace(paced, hosts=UNEVEN),
+        "4 x 1, one NIC at 10 %": replace(paced, hosts=even(4, 1), heals=True),
+        "uneven, one NIC at 10 %": replace(paced, hosts=UNEVEN, heals=True),
     }
 
 
@@ -132,10 +134,9 @@ def judge_time(name: str, timed: Report) -> Result:
     """Takes the median of the rounds' ratios."""
     seconds, chosen = timed["seconds"], timed["chosen"]
     ratio = median(fixed / free for fixed, free in zip(seconds["fixed"], seconds["free"], strict=True))
-    case = f"{name}{', one NIC at 10 %' if timed['phase'] == 'healed' else ''}"
     request = f"{timed['collective']} {format_size(timed['size'])}"
     compared = f"{chosen['fixed']} against {chosen['free']}, {format_time(median(seconds['free']))}"
-    return Result(f"{case}: {request} ({compared})", ratio, SLOWDOWN, "x")
+    return Result(f"{name}: {request} ({compared})", ratio, SLOWDOWN, "x")
 
 
 def arguments() -> argparse.Namespace:

@@ -146,14 +146,16 @@ class Rank:
 
     def run(self) -> None:
         options = self._options
-        self._compare_and_time("healthy")
+        self._compare()
         for number, algorithm in enumerate(options.swaps):
             self._swap(f"swap.{algorithm}", algorithm, number)
         for collective in COLLECTIVES if options.tunes else ():
             self._tune(collective, max(options.sizes))
         if options.heals:
             self._heal()
-            self._compare_and_time("healed")
+            self._compare()
+        for collective, size in options.timed.items():
+            self._time(collective, size)
         report("bits", **{mode: results.summary() for mode, results in self._both.items()})
         for communicator in [each.communicator for each in self._both.values()] + self._worlds:
             communicator.destroy()
@@ -175,11 +177,9 @@ class Rank:
         assert group is not None
         return Results(group, [options.hosts[rank] for rank in members])
 
-    def _compare_and_time(self, phase: str) -> None:
+    def _compare(self) -> None:
         for results in self._both.values():
             results.run_all(self._options.sizes)
-        for collective, size in self._options.timed.items():
-            self._time(phase, collective, size)
 
     def _swap(self, name: str, algorithm: str, score: int) -> None:
         """Publishes an algorithm for AllReduce, which then runs wherever it is not refused."""
@@ -222,7 +222,7 @@ class Rank:
         for results in self._both.values():
             _reduce_until(results, min(size, 2 << 20), is_healed)
 
-    def _time(self, phase: str, collective: str, size: int) -> None:
+    def _time(self, collective: str, size: int) -> None:
         """The modes take turns. The first round is not counted, since it compiles and connects."""
         ranks = self._both["fixed"].communicator.ranks
         send = np.ones(size // 4 // ranks * ranks, np.float32)
@@ -239,7 +239,7 @@ class Rank:
                 seconds[mode].append(time.perf_counter() - begin)
         chosen = {mode: results.explain(collective, size).chosen for mode, results in self._both.items()}
         timed = {mode: each[1:] for mode, each in seconds.items()}
-        report("time", phase=phase, collective=collective, size=size, seconds=timed, chosen=chosen)
+        report("time", collective=collective, size=size, seconds=timed, chosen=chosen)
 
 
 def _reduce_until(results: Results, size: int, done: Callable[[Results], bool]) -> None:

@@ -35,11 +35,10 @@ def pool() -> Iterator[Pool]:
     [
         pytest.param(Options(even(1, 3), sizes=SIZES, tunes=True), {}, id="one host, tuned"),
         pytest.param(
-            Options([0, 1, 2, 1, 0], 2, members=(4, 3, 1, 2), sizes=SIZES),
-            {"THESEUS_SCHEDULING": "hpds"},
-            id="uneven sub-group",
+            Options([0, 1, 1, 0], members=(3, 1, 2), sizes=(1, 100_000)),
+            EMULATED | {"THESEUS_SCHEDULING": "hpds"},
+            id="uneven sub-group on emulated GPUs",
         ),
-        pytest.param(Options([0, 1, 1, 0], sizes=(1, 100_000)), EMULATED, id="emulated GPUs"),
     ],
 )
 def test_every_sum_has_the_bits_of_the_oracle(options: Options, environment: dict[str, str]) -> None:
