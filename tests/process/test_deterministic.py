@@ -33,7 +33,7 @@ def pool() -> Iterator[Pool]:
 @pytest.mark.parametrize(
     ("options", "environment"),
     [
-        pytest.param(Options(even(1, 3), sizes=SIZES, tunes=True), {}, id="one host, tuned"),
+        pytest.param(Options(even(1, 3), sizes=SIZES), {}, id="one host"),
         pytest.param(
             Options([0, 1, 1, 0], members=(3, 1, 2), sizes=(1, 100_000)),
             EMULATED | {"THESEUS_SCHEDULING": "hpds"},
