@@ -83,7 +83,7 @@ def run_job(bed: Testbed, iterations: int, *options: str) -> Run:
 def solve(cluster: Path, plan: Path) -> float:
     """Runs our solver as a user would, and returns its seconds."""
     start = time.time()
-    arguments = ("synth", str(cluster), "--collective", "AllReduce", "--bytes", str(SIZE), "-o", str(plan))
+    arguments = ("synth", "AllReduce", "--topology", str(cluster), "--bytes", str(SIZE), "-o", str(plan))
     subprocess.run(python_command("resccl.cli", *arguments), check=True, stdout=subprocess.DEVNULL)
     return time.time() - start
 
