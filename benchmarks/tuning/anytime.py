@@ -124,7 +124,7 @@ def draw(path: Path, runs: dict[str, Run]) -> None:
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, rows = pyplot.subplots(2, 1, figsize=(8, 6), layout="constrained", sharex=True, sharey=True)
+    figure, rows = pyplot.subplots(2, 1, figsize=(10, 6), layout="constrained", sharex=True, sharey=True)
     for axes, solver in zip(rows, ("our solver", "slow solver"), strict=True):
         for name in ("default", f"{solver}, waiting", f"{solver}, attached"):
             run = runs[name]
@@ -133,7 +133,7 @@ def draw(path: Path, runs: dict[str, Run]) -> None:
         for number, when in enumerate(runs[f"{solver}, attached"].swaps):
             axes.axvline(when, color="grey", linestyle=":", label=None if number else "swap")
         axes.set(ylabel="iteration, ms", ylim=(0, None))
-        axes.legend(loc="center right")
+        axes.legend(loc="upper left", bbox_to_anchor=(1, 1))
     rows[0].set_title(f"emulated: {HOSTS} hosts, 2 leaves, NICs of {RATE}, a trunk of {TRUNK}")
     rows[-1].set_xlabel("seconds since the solver's start")
     figure.savefig(path, dpi=100)
