@@ -325,9 +325,10 @@ SpareSender* RailFailover::choose_spare(Peer& peer, const Path& path, bool only_
     const Path& other = peer.paths[rail];
     if (!usable(other) || !other.spare->ready()) continue;
     if (only_idle && now > other.health.rated_at_ns() + kMaxRateAgeNs) continue;
-    if (other.health.state() == State::Bad && (any_healthy || other.health.heard_at_ns() + kStandstillNs < now)) {
-      continue;
-    }
+    // Silence counts only with bytes in flight. Else paths that wait for each other's spares would never be heard
+    // again.
+    const bool silent = other.spare->in_flight_bytes() > 0 && other.health.heard_at_ns() + kStandstillNs < now;
+    if (other.health.state() == State::Bad && (any_healthy || silent)) continue;
     if (idle(rail)) {
       chosen = rail;
       break;

@@ -271,5 +271,22 @@ TEST(MultiRail, LosesNothingUnderRandomFaults) {
   }
 }
 
+// On an overloaded host both rails may stand still in turn, so that each is avoided with messages left for the other.
+TEST(MultiRail, FinishesAfterAllRailsWereAvoided) {
+  for (uint64_t seed = 1; seed <= 40 && !HasFailure(); ++seed) {
+    SCOPED_TRACE(seed);
+    std::mt19937_64 random(seed);
+    FakeWorld world(2);
+    world.open_all();
+    for (int event = 0; event < 10; ++event) {
+      world.queue(random() % 12);
+      for (int rail = 0; rail < 2; ++rail) world.network.set_rate(rail, random() % 3 == 0 ? kRate : 0);
+      world.run_for(random() % 120);
+    }
+    for (int rail = 0; rail < 2; ++rail) world.network.set_rate(rail, kRate);
+    world.finish();
+  }
+}
+
 }  // namespace
 }  // namespace theseus::multirail_test
