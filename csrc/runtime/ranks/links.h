@@ -69,6 +69,8 @@ class Links final : public PortSource {
       set_urgency(Ranking().of(urgency_.key));
     return network_->progress();
   }
+  // How often a call that uses the network polls in vain before it sleeps.
+  int network_spins() const { return network_->empty_polls(); }
   // Sleeps a short while, until something may have moved; `ready` is asked once more before. `waited_ns`: how long the
   // caller has found nothing so far.
   template <class Ready>

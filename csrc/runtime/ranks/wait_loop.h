@@ -104,13 +104,12 @@ class WaitLoop {
  private:
   friend class Waiter;
 
-  // An empty poll over TCP costs a system call per connection, so after this many the kernel does the waiting.
-  static constexpr int kNetworkSpins = 40;
   static constexpr int kSpinsWithoutPause = 64;
 
   // Counts an empty poll. False: the time for spinning is over.
   bool spin() {
-    const int limit = waiter_.team_.uses_network() ? std::min(waiter_.spins_, kNetworkSpins) : waiter_.spins_;
+    const Team& team = waiter_.team_;
+    const int limit = team.uses_network() ? std::min(waiter_.spins_, team.links->network_spins()) : waiter_.spins_;
     if (++empty_polls_ >= limit) return false;
     if (empty_polls_ <= kSpinsWithoutPause) return true;
 #if defined(__x86_64__) || defined(__i386__)

@@ -8,7 +8,8 @@ namespace theseus {
 namespace {
 
 constexpr uint64_t kReadSparesNs = 1'000'000;  // unless a wait has reported data
-constexpr uint64_t kReceiptEvery = 4;          // messages
+constexpr uint64_t kReadSparesPerPeerNs = 50'000;
+constexpr uint64_t kReceiptEvery = 4;  // messages
 // A sender runs one window ahead on each port of a plan. It opens one spare connection a rail, and another if its first
 // attempt was cut.
 constexpr size_t kMaxUnclaimedMessages = 4096;
@@ -42,7 +43,7 @@ void FailoverReceiver::claim(RailRecvPort* port) {
 
 Status FailoverReceiver::progress(uint64_t now) {
   if (now < read_at_ns_ || peers_.empty()) return {};
-  read_at_ns_ = now + kReadSparesNs;
+  read_at_ns_ = now + std::max(kReadSparesNs, kReadSparesPerPeerNs * peers_.size());
   const uint64_t arrivals = context_.backend->arrivals();
   const bool arrived = std::exchange(arrivals_seen_, arrivals) != arrivals;
   for (auto& [rank, peer] : peers_) {

@@ -11,9 +11,12 @@ namespace {
 
 // Connections that no request waits for are read this often, plus a share for each.
 constexpr uint64_t kReceiveAheadNs = 20'000;
-constexpr uint64_t kReceiveAheadPerPortNs = 2'000;
+constexpr uint64_t kReceiveAheadPerPortNs = 8'000;  // several times what reading one takes
 // An idle virtual NIC saves up tokens for longer than this, so timers may fire this late at no cost.
 constexpr uint64_t kMinTimerSleepNs = 200'000;
+// An empty poll costs a system call for each connection that a request waits for.
+constexpr int kMaxEmptyPolls = 40;
+constexpr int kEmptyReads = 480;
 // After each sleep all connections are read, which takes about 4 us for each.
 constexpr uint64_t kMinIdleSleepNs = 500'000;
 constexpr uint64_t kMaxIdleSleepNs = 15'000'000;
@@ -236,6 +239,10 @@ bool MultiRail::unsettled() const {
     if (std::ranges::any_of(rail.senders.ports, &RailSendPort::unsettled)) return true;
   }
   return failover_.unsettled();
+}
+
+int MultiRail::empty_polls() const {
+  return std::clamp(kEmptyReads / static_cast<int>(std::max<size_t>(recv_ports_.size(), 1)), 1, kMaxEmptyPolls);
 }
 
 long MultiRail::idle_sleep_ns(uint64_t waited_ns) const {

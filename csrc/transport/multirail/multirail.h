@@ -66,6 +66,8 @@ class MultiRail {
   Status progress();
   // Sleeps until progress() may have work, or for `nanoseconds` (negative: no limit).
   void wait(long nanoseconds);
+  // After this many polls that found nothing, wait() is cheaper.
+  int empty_polls() const;
   // How long to wait() in a call that has found nothing for `waited_ns`, and that waits for this network only.
   long idle_sleep_ns(uint64_t waited_ns) const;
   // Returns when all committed messages are handed over to the backend.
