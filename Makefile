@@ -48,7 +48,7 @@ finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts wh
 test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sample of each long matrix
 	@THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -q -n $(WORKERS) $(PYTEST_ARGS)
 
-test-all:  ## the same with the full matrices, as in CI
+test-all:  ## the same with the full matrices
 	@$(MAKE) test ALL=1
 
 # The CUDA tests that are too large or too slow even for test-all. None of them needs a GPU.

@@ -26,6 +26,10 @@ Status check_name(const char* what, std::string_view name) {
                           " letters, digits, '.', '_', '-' or ':'");
 }
 
+Status check_schedule_name(const char* what, std::string_view name) {
+  return check_name(what, is_for_trial(name) && name.size() <= kLongestName ? name.substr(kTrialPrefix.size()) : name);
+}
+
 Status check_text(const std::string& owner, const char* what, std::string_view text, size_t longest) {
   if (text.size() <= longest) return {};
   return Status::argument(owner + ": " + what + " is " + std::to_string(text.size()) + " bytes long, at most " +
@@ -97,7 +101,7 @@ bool is_rooted(Collective collective) {
 }
 
 Status check(const ScheduleDefinition& record) {
-  THESEUS_TRY(check_name("a schedule", record.name));
+  THESEUS_TRY(check_schedule_name("a schedule", record.name));
   const std::string owner = "schedule " + record.name;
   if (static_cast<int>(record.collective) >= kCollectives) return Status::argument(owner + ": unknown collective");
   if (record.collective == Collective::SendRecv) {
@@ -117,12 +121,12 @@ Status check(const ScheduleDefinition& record) {
     return Status::argument(owner + ": it has neither an algorithm nor a plan; give one");
   }
   if (record.replaces.empty()) return {};
-  THESEUS_TRY(check_name("the schedule it replaces", record.replaces));
+  THESEUS_TRY(check_schedule_name("the schedule it replaces", record.replaces));
   if (record.replaces == record.name) return Status::argument(owner + ": it cannot replace itself");
   return {};
 }
 
-Status check(const ScheduleRemoval& record) { return check_name("a schedule", record.name); }
+Status check(const ScheduleRemoval& record) { return check_schedule_name("a schedule", record.name); }
 
 void write(WireWriter& out, const AttributeDefinition& record) {
   out.text(record.name).number(static_cast<uint8_t>(record.hook)).number(record.length).number(record.initial);

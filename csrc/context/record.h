@@ -22,6 +22,11 @@ inline constexpr size_t kLongestArguments = 32768;  // bytes of ScheduleDefiniti
 inline constexpr uint32_t kLongestArray = 65536;
 inline constexpr size_t kLongestRecord = 1 << 20;
 
+// A schedule's name may begin with this. No policy selects it then: it runs only where the tuner measures it to be the
+// fastest.
+inline constexpr std::string_view kTrialPrefix = "tune/";
+inline bool is_for_trial(std::string_view schedule) { return schedule.starts_with(kTrialPrefix); }
+
 // What moves an attribute. All but Exogenous are endogenous: advanced by every rank alike, over installed values.
 enum class Hook : uint8_t {
   Exogenous,   // set_exo

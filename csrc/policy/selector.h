@@ -8,16 +8,12 @@
 #include <cstdint>
 #include <memory>
 #include <string>
-#include <string_view>
 #include <vector>
 
 #include "context/hooks.h"
 #include "policy/expression.h"
 
 namespace theseus {
-
-// No policy selects a schedule of such a name. It runs only where the tuner measures it to be the fastest.
-inline bool is_for_trial(std::string_view schedule) { return schedule.starts_with("tune:"); }
 
 struct SelectedSchedule {
   int32_t schedule = -1;   // id; -1: none is usable, a predefined one runs

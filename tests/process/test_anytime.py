@@ -58,19 +58,19 @@ def test_an_outside_solver_is_followed_until_the_job_ends(job: Job, tmp_path: Pa
                 assert "for 3 ranks" in until("skipped", "other job")["reason"]
 
                 back_and_forth(8).save(folder / "first.plan")
-                until("running", "tune:first")
+                until("running", "tune/first")
                 back_and_forth(2).save(folder / "second.json")
-                until("replaced", "tune:first")
+                until("replaced", "tune/first")
                 back_and_forth(24).save(folder / "third.plan")
-                assert until("withdrawn", "tune:third")["measured"] > 0
+                assert until("withdrawn", "tune/third")["measured"] > 0
 
                 shown = CliRunner().invoke(app, ["explain", "AllReduce", "--job", job.name])
-                assert "tune:second" in shown.output and "the default" in shown.output, shown.output
+                assert "tune/second" in shown.output and "the default" in shown.output, shown.output
                 with job.connect() as agent:
                     usual, left = [each["name"] for each in agent.status()["schedules"] if not each["removed"]]
                 ranks.tell(do="end")
                 assert {each["chosen"] for each in ranks.wait_for("done")} == {left}
-                assert usual == "usual" and left.startswith("tune:second")
+                assert usual == "usual" and left.startswith("tune/second")
             until("ended", "")
             assert command.wait(WAIT_LIMIT) == 0
         finally:
@@ -83,7 +83,7 @@ def test_a_rank_attaches_our_synthesiser(job: Job, tmp_path: Path) -> None:  # n
     with slow_job(job, attach={"topology": str(cluster), "collective": "AllReduce"}) as ranks:
         done = ranks.wait_for("done")
     assert done[0]["status"] == 0, ranks[0].errors
-    assert len({each["chosen"] for each in done}) == 1 and done[0]["chosen"].startswith("tune:")
+    assert len({each["chosen"] for each in done}) == 1 and done[0]["chosen"].startswith("tune/")
 
 
 def test_wrong_paths_are_named_at_once(tmp_path: Path) -> None:

@@ -136,12 +136,12 @@ def test_a_schedule_for_trial_runs_only_while_it_is_the_fastest(tmp_path: Path) 
             pass
         assert found["settled"] is None
 
-        log.append_plan(back_and_forth(2).to_bytes(), name="tune:good", collective="AllReduce", score="-5")
-        found = until_measured("tune:good")
-        assert (found["chosen"], measured(found)) == ("tune:good", {"usual", "tune:good"})
+        log.append_plan(back_and_forth(2).to_bytes(), name="tune/good", collective="AllReduce", score="-5")
+        found = until_measured("tune/good")
+        assert (found["chosen"], measured(found)) == ("tune/good", {"usual", "tune/good"})
 
-        log.append_plan(back_and_forth(40).to_bytes(), name="tune:poor", collective="AllReduce", score="5")
-        assert until_measured("tune:poor")["chosen"] == "tune:good"
+        log.append_plan(back_and_forth(40).to_bytes(), name="tune/poor", collective="AllReduce", score="5")
+        assert until_measured("tune/poor")["chosen"] == "tune/good"
 
-        log.append(kind="removal", name="tune:good")
+        log.append(kind="removal", name="tune/good")
         assert settle(ranks, position=log.position)["chosen"] == "usual"

@@ -13,7 +13,7 @@ from theseus_py.anytime.sources import Proposal, Skipped, Source
 from theseus_py.anytime.verdicts import verdict_on
 from theseus_py.errors import InvalidArgument, RemoteError
 
-_TRIAL_PREFIX = "tune:"  # is_for_trial() in csrc/policy/selector.h
+_TRIAL_PREFIX = "tune/"  # kTrialPrefix in csrc/context/record.h
 _POLL_SECONDS = 0.1
 # How long a schedule that the job does not try holds up the next one, or the end.
 _PATIENCE_SECONDS = 30.0

@@ -24,7 +24,7 @@ REPORT = RankReport(
     ),
     rails=2, host_of_rank=(0, 0, 1, 1),
     studies=(Study("AllGather", 1 << 20, 18, False, "ring", (
-        Entrant("direct", "racing", 0.25, 0.5), Entrant("tune:mine", "waiting", None, None),
+        Entrant("direct", "racing", 0.25, 0.5), Entrant("tune/mine", "waiting", None, None),
     )),),
 )  # fmt: skip
 
