@@ -51,6 +51,9 @@ struct Selector::Impl {
   // By attribute id: which of those that do not move with requests have other values now.
   std::vector<bool> take_values(const std::vector<Attribute>& attributes);
 
+  // Each schedule of the collective by itself, without comparing them.
+  std::vector<ScheduleVerdict> evaluate_all(const PolicyRequest& request);
+
   // The id that a schedule replaces, or -1.
   int32_t replaced_by(uint32_t id) const { return id < replaces.size() ? replaces[id] : -1; }
 
@@ -151,18 +154,23 @@ bool Selector::empty(Collective collective) const { return impl_->candidates[sta
 
 uint64_t Selector::errors() const { return impl_->errors; }
 
-std::vector<ScheduleVerdict> Selector::explain(const PolicyRequest& request, uint64_t request_id) {
-  impl_->values.start(request_id);
-  std::vector<bool> moving = impl_->fixed;
+std::vector<ScheduleVerdict> Selector::Impl::evaluate_all(const PolicyRequest& request) {
+  std::vector<bool> moving = fixed;
   moving.flip();
   std::vector<ScheduleVerdict> verdicts;
-  for (const auto& [id, policy] : impl_->policies) {
+  for (const auto& [id, policy] : policies) {
     if (policy.collective() != request.collective) continue;
-    const auto score = policy.evaluate(request, impl_->values);
+    const auto score = policy.evaluate(request, values);
     verdicts.push_back(
         {id, policy.name(), score.ok(), score.ok() ? *score : 0, score.status().message(), policy.reads(moving)});
     if (score.ok() && is_for_trial(policy.name())) verdicts.back().reason = "runs only where it measures fastest";
   }
+  return verdicts;
+}
+
+std::vector<ScheduleVerdict> Selector::explain(const PolicyRequest& request, uint64_t request_id) {
+  impl_->values.start(request_id);
+  std::vector<ScheduleVerdict> verdicts = impl_->evaluate_all(request);
   const auto competes = [](const ScheduleVerdict& each) { return each.usable && !is_for_trial(each.name); };
   const ScheduleVerdict* best = nullptr;
   for (const ScheduleVerdict& each : verdicts) {

@@ -272,6 +272,7 @@ class Bootstrap {
   }
 
   Status become_ready() {
+    Forced forced = forced_algorithms(team_);
     THESEUS_TRY(impl_.context.start());
     const std::shared_ptr<Adaptation>& adaptation = impl_.context.adaptation();
     if (adaptation != nullptr) impl_.plans->use_context(*adaptation);
@@ -287,7 +288,7 @@ class Bootstrap {
         has_agent ? RankReport::start(team_.id, name, team_.rank, team_.topology, adaptation) : nullptr);
     Executor& executor = *impl_.executor;
     PlanSelector::Settings selection{
-        forced_algorithms(team_), settings::scheduling() == "hpds" ? Lowering::Hpds : Lowering::PerConnection,
+        std::move(forced), settings::scheduling() == "hpds" ? Lowering::Hpds : Lowering::PerConnection,
         std::move(tuning_), [&executor](void* stream) { return executor.can_time(stream); }};
     impl_.selector = std::make_unique<PlanSelector>(team_, std::move(selection), adaptation.get(), *impl_.plans,
                                                     executor.resources(), impl_.telemetry);

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from theseus_py.agent.client import AgentConnection, plan_record
 from theseus_py.anytime.sources import Proposal, Skipped, Source
-from theseus_py.anytime.verdicts import verdict_on
+from theseus_py.anytime.verdicts import schedule_named, verdict_on
 from theseus_py.errors import InvalidArgument, RemoteError
 
 _TRIAL_PREFIX = "tune/"  # kTrialPrefix in csrc/context/record.h
@@ -82,7 +82,7 @@ def _publish(
     label = re.sub(r"[^A-Za-z0-9_.-]+", "-", found.label).strip("-")[:_LONGEST_LABEL]
     name = f"{_TRIAL_PREFIX}{label}.{record['plan_hash'] >> 32:08x}"
     # An earlier run of this command may have left it there.
-    if name not in published and not any(each["name"] == name and not each["removed"] for each in status["schedules"]):
+    if name not in published and not schedule_named(status, name):
         try:
             agent.append({**record, "name": name, "usable": found.policy}, body)
         except InvalidArgument as error:
@@ -101,7 +101,7 @@ def _judge(agent: AgentConnection, status: dict[str, Any], published: dict[str, 
             yield Event("running", name, measured=verdict.seconds, other=verdict.best_other)
         elif verdict.state in ("slower", "refused"):
             del published[name]
-            if any(other["name"] == name and not other["removed"] for other in status["schedules"]):
+            if schedule_named(status, name):
                 agent.append({"kind": "removal", "name": name})
             if verdict.refusal:
                 yield Event("refused", name, verdict.refusal)

@@ -55,13 +55,17 @@ def targets_of(status: dict[str, Any], ranks: int | None, collective: str | None
     return [Target(name, size or used, topology) for name, used in wanted if size or used >= SMALLEST_TARGET]
 
 
+def schedule_named(status: dict[str, Any], name: str) -> dict[str, Any] | None:
+    """Returns the job's schedule of that name, unless it is removed."""
+    return next((each for each in status["schedules"] if each["name"] == name and not each["removed"]), None)
+
+
 def verdict_on(status: dict[str, Any], name: str, ranks: int) -> Verdict:
     """Returns how the schedule `name`, for communicators of `ranks` ranks, stands on this host."""
-    for schedule in status["schedules"]:
-        if schedule["name"] == name and not schedule["removed"]:
-            for each in schedule["verdicts"]:
-                if each["ranks"] == ranks and each["refusal"]:
-                    return Verdict("refused", refusal=each["refusal"])
+    schedule = schedule_named(status, name)
+    for each in schedule["verdicts"] if schedule else []:
+        if each["ranks"] == ranks and each["refusal"]:
+            return Verdict("refused", refusal=each["refusal"])
     # A class whose requests were too few for any trial has no say.
     entries = [
         (study, entrant)

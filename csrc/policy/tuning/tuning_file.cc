@@ -31,9 +31,8 @@ std::vector<std::string_view> tuning_fields(std::string_view line) {
 
 std::optional<uint64_t> whole_number(std::string_view text) {
   uint64_t value = 0;
-  const char* const end = text.data() + text.size();
-  const std::from_chars_result read = std::from_chars(text.data(), end, value);
-  return read.ec == std::errc() && read.ptr == end ? std::optional(value) : std::nullopt;
+  const std::from_chars_result read = std::from_chars(text.data(), text.data() + text.size(), value);
+  return read.ec == std::errc() && read.ptr == text.data() + text.size() ? std::optional(value) : std::nullopt;
 }
 
 Status bad_field(std::string_view field, const char* expected) {
@@ -70,6 +69,7 @@ std::string shape_name(const Topology& topology, std::string_view device, uint64
   const TopologySummary summary = summary_of(topology);
   Digest layout;
   layout.add(slot_bytes).add(static_cast<uint64_t>(summary.host_nics));
+  if (topology.fixed_order) layout.add(std::string_view("fixed order"));  // it changes what some algorithms do
   for (const std::vector<int>& ranks : ranks_by_host(topology)) {
     layout.add(uint64_t{ranks.size()});
     for (const int rank : ranks) layout.add(static_cast<uint64_t>(rank));
