@@ -4,6 +4,7 @@
 #include <array>
 #include <cmath>
 #include <limits>
+#include <map>
 #include <utility>
 
 #include "context/trial_times.h"
@@ -20,27 +21,32 @@ constexpr double kBlockSeconds = 1e-3;
 constexpr double kLongestBlock = 256;
 constexpr size_t kLongestCalibration = 3;
 constexpr double kRepeatSeconds = 0.04;
-constexpr double kMostRepeats = 8;
 
 constexpr int kMostRefinements = 2;
-constexpr size_t kMostFinalists = 5;
 constexpr uint32_t kMostSkips = 64;
 
 struct FinalRound {
   double margin;  // a variant takes part if its time is at most this factor above the best
+  size_t most_finalists;
   size_t passes;
+  size_t most_repeats;
 };
-constexpr std::array<FinalRound, 3> kFinalRounds{{{1.5, 2}, {1.15, 4}, {1.06, 8}}};
+// The first is wide, because the machine's speed may have changed between the screening of two variants.
+constexpr std::array<FinalRound, 3> kFinalRounds{{{2, 12, 2, 2}, {1.2, 6, 4, 4}, {1.06, 5, 8, 4}}};
 // The champion gives way to a variant that takes at most this share of its time: between rounds, and for good.
 constexpr double kProvisionalShare = 0.9;
 constexpr double kWinningShare = 0.98;
 
+// The lower one, because disturbances only add time. 0 if there are no values.
+double median_of(std::vector<double> values) {
+  std::ranges::sort(values);
+  return values.empty() ? 0 : values[(values.size() - 1) / 2];
+}
+
 }  // namespace
 
 Study::Study(Collective collective, uint64_t bytes, Entrant fallback, SearchSpace space)
-    : summary_{.collective = collective, .bytes = bytes, .entrants = {std::move(fallback)}},
-      space_(std::move(space)),
-      samples_(1) {
+    : summary_{.collective = collective, .bytes = bytes, .entrants = {std::move(fallback)}}, space_(std::move(space)) {
   settle(0);
 }
 
@@ -51,7 +57,6 @@ size_t Study::enter(const Variant& variant, double predicted) {
   });
   if (known != entrants.end()) return static_cast<size_t>(known - entrants.begin());
   entrants.push_back({variant, predicted});
-  samples_.emplace_back();
   summary_.settled = false;
   return entrants.size() - 1;
 }
@@ -128,23 +133,24 @@ void Study::record(uint32_t block, double seconds, double weight) {
   blocks_[block].weight += weight;
 }
 
-std::vector<double> Study::samples_of(size_t position) const {
-  std::vector<double> samples = samples_[round_[position]];
-  for (size_t block = 0; block < blocks_.size(); ++block) {
-    const Block& timed = blocks_[block];
-    if (position_of(block) == position && timed.weight > 0) samples.push_back(timed.seconds / timed.weight);
-  }
-  return samples;
-}
-
-// The lower median, because disturbances only add time.
+// Each block is compared with the fastest of its pass, which cancels slow changes of the machine's speed.
 std::vector<float> Study::times() const {
-  std::vector<float> times;
-  for (size_t position = 0; position < round_.size(); ++position) {
-    std::vector<double> samples = samples_of(position);
-    std::ranges::sort(samples);
-    times.push_back(samples.empty() ? 0 : static_cast<float>(samples[(samples.size() - 1) / 2]));
+  const size_t size = round_.size();
+  std::vector<double> fastest;
+  std::vector<std::vector<double>> ratios(size);
+  for (size_t first = 0; first < blocks_.size(); first += size) {
+    std::map<size_t, double> pass;  // by position
+    for (size_t block = first; block < first + size; ++block) {
+      if (blocks_[block].weight > 0) pass[position_of(block)] = blocks_[block].seconds / blocks_[block].weight;
+    }
+    if (pass.empty()) continue;
+    fastest.push_back(std::ranges::min_element(pass, {}, [](const auto& entry) { return entry.second; })->second);
+    for (const auto& [position, seconds] : pass) ratios[position].push_back(seconds / fastest.back());
   }
+  const double scale = median_of(fastest);
+  std::vector<float> times;
+  times.reserve(size);
+  for (const std::vector<double>& each : ratios) times.push_back(static_cast<float>(scale * median_of(each)));
   return times;
 }
 
@@ -164,7 +170,6 @@ std::vector<size_t> Study::racing_by_time() const {
 
 void Study::conclude(std::span<const float> agreed) {
   for (size_t position = 0; position < round_.size(); ++position) {
-    samples_[round_[position]] = samples_of(position);
     summary_.entrants[round_[position]].measured = agreed[position];
   }
   const bool was_alone = std::exchange(round_, {}).size() == 1;
@@ -186,15 +191,12 @@ bool Study::enter_neighbours(size_t entrant, size_t most_entrants) {
 
 // `control` runs again, so that old and new entrants are compared under the same load.
 void Study::begin_screening(size_t control) {
-  if (finals_ > 0 || refinements_ == 0) samples_[control].clear();
   finals_ = 0;
   std::vector<size_t> entrants{control};
   for (size_t entrant = 0; entrant < summary_.entrants.size() && entrants.size() < kMostTimesInRound; ++entrant) {
-    if (entrant == control || summary_.entrants[entrant].standing != Standing::Waiting) continue;
-    samples_[entrant].clear();
-    entrants.push_back(entrant);
+    if (entrant != control && summary_.entrants[entrant].standing == Standing::Waiting) entrants.push_back(entrant);
   }
-  begin_round(std::move(entrants), 1, /*may_repeat=*/false);
+  begin_round(std::move(entrants), 1, 1);
 }
 
 // One block can be disturbed. So neither the champion nor a published schedule is dropped before the first final round.
@@ -207,28 +209,27 @@ void Study::begin_final() {
   const FinalRound& rules = kFinalRounds.at(finals_);
   std::vector<size_t> finalists;
   for (const size_t entrant : racing) {
-    const bool close = finalists.size() < kMostFinalists && time_of(entrant) <= rules.margin * time_of(leader);
+    const bool close = finalists.size() < rules.most_finalists && time_of(entrant) <= rules.margin * time_of(leader);
     const bool spared = finals_ == 0 && summary_.entrants[entrant].variant.published;
     if (close || (finals_ == 0 && entrant == champion_) || (spared && finalists.size() + 1 < kMostTimesInRound)) {
       finalists.push_back(entrant);
     } else {
       summary_.entrants[entrant].standing = Standing::Slower;
     }
-    if (finals_ == 0) samples_[entrant].clear();
   }
   if (std::ranges::count(finalists, champion_) == 0) champion_ = summary_.running = leader;
   if (finalists.size() == 1) return settle(champion_);
   ++finals_;
-  begin_round(std::move(finalists), rules.passes, /*may_repeat=*/true);
+  begin_round(std::move(finalists), rules.passes, rules.most_repeats);
 }
 
 // The model can be far too hopeful, and blocks sized by it would then take very many iterations.
 void Study::begin_calibration() {
-  begin_round({champion_}, 1, /*may_repeat=*/false);
+  begin_round({champion_}, 1, 1);
   block_length_ = std::min(block_length_, kLongestCalibration);
 }
 
-void Study::begin_round(std::vector<size_t> entrants, size_t passes, bool may_repeat) {
+void Study::begin_round(std::vector<size_t> entrants, size_t passes, size_t most_repeats) {
   double slowest = 0;
   for (const size_t entrant : entrants) {
     summary_.entrants[entrant].standing = Standing::Racing;
@@ -236,7 +237,7 @@ void Study::begin_round(std::vector<size_t> entrants, size_t passes, bool may_re
   }
   if (slowest == 0) slowest = summary_.entrants[0].predicted;
   const double length = std::clamp(std::floor(kBlockSeconds / slowest), 1.0, kLongestBlock);
-  const double repeats = may_repeat ? std::clamp(kRepeatSeconds / (length * slowest), 1.0, kMostRepeats) : 1;
+  const double repeats = std::clamp(kRepeatSeconds / (length * slowest), 1.0, static_cast<double>(most_repeats));
   block_length_ = static_cast<size_t>(length);
   blocks_.assign(entrants.size() * passes * static_cast<size_t>(repeats), {});
   round_ = std::move(entrants);

@@ -86,10 +86,9 @@ class Study {
   bool matters(double weight);
   size_t round_requests() const { return blocks_.size() * (block_length_ + 1); }
   size_t position_of(size_t block) const;
-  std::vector<double> samples_of(size_t position) const;
   double time_of(size_t entrant) const;
   std::vector<size_t> racing_by_time() const;
-  void begin_round(std::vector<size_t> entrants, size_t passes, bool may_repeat);
+  void begin_round(std::vector<size_t> entrants, size_t passes, size_t most_repeats);
   void begin_calibration();
   void begin_screening(size_t control);
   void begin_final();
@@ -109,8 +108,7 @@ class Study {
   size_t block_length_ = 1;  // timed requests
   size_t issued_ = 0;
   size_t unrecorded_ = 0;
-  uint32_t skipped_ = 0;                      // requests in a row that the due entrant could not run
-  std::vector<std::vector<double>> samples_;  // by entrant: this rank's blocks of earlier rounds
+  uint32_t skipped_ = 0;  // requests in a row that the due entrant could not run
 };
 
 }  // namespace theseus

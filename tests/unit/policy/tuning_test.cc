@@ -132,6 +132,27 @@ TEST(Study, NoiseNeverMakesItChooseWorseThanTheDefault) {
   EXPECT_GE(best, 190);
 }
 
+// The machine changes between two speeds every 10 to 60 requests.
+TEST(Study, ChangesOfTheMachinesSpeedRarelyMislead) {
+  int best = 0;
+  for (unsigned seed = 0; seed < 200; ++seed) {
+    std::mt19937 random(seed);
+    const Times exact = by_label({{"default", 0.011}, {"best", 0.010}}, 0.012);
+    bool slow = false;
+    uint64_t left = 0;
+    Job job({"a", "b", "c", "best", "d", "e", "f", "g"});
+    job.settle([&](const Variant& variant, size_t rank) {
+      if (rank == 0 && left-- == 0) {
+        slow = !slow;
+        left = 5 + random() % 25;
+      }
+      return exact(variant, rank) * (slow ? 1.6 : 1);
+    });
+    best += job.running() == "best" ? 1 : 0;
+  }
+  EXPECT_GE(best, 180);
+}
+
 TEST(Study, ALaterScheduleRacesOnlyAgainstTheChampion) {
   Job job({});
   const Times times = by_label({{"default", 0.3}, {"first", 0.2}, {"second", 0.1}, {"poor", 0.5}});
