@@ -239,7 +239,9 @@ void RailSendPort::detach_if_requested() {
 }
 
 void RailSendPort::check_silence(uint64_t now, bool heard_elsewhere) {
-  if (!status_.ok()) return;
+  // Once other rails have delivered everything, a plan that avoids this one may send the peer nothing more, so no rail
+  // hears of it. The connection must outlast that, because a lost one is never opened again.
+  if (!status_.ok() || window_.acknowledged() == posted()) return;
   if (const Status silent = sender_.check_silence(now, heard_elsewhere); !silent.ok()) lose(silent, !failover_);
 }
 

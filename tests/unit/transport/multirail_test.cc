@@ -168,6 +168,22 @@ TEST(MultiRail, FailsWhenEveryRailIsSilentForTheHeartbeatTimeout) {
   EXPECT_GE(static_cast<double>(FakeNetwork::now() - since), settings::heartbeat_timeout() * 1e9);
 }
 
+// A healed plan sends this peer nothing for as long as the outage lasts.
+TEST(MultiRail, TakesBackARailAfterALongOutageWithoutTraffic) {
+  FakeWorld world(2);
+  world.open_all();
+  world.queue(100);
+  world.run_for(10);
+  world.network.set_rate(1, 0);
+  world.finish();
+  ASSERT_TRUE(avoided(1));
+  EXPECT_TRUE(run_to_failure(world).ok());
+  world.network.set_rate(1, kRate);
+  const uint64_t enough = FakeNetwork::now() + 2000 * kMillisecondNs;
+  load_until(world, [&] { return !avoided(1) || FakeNetwork::now() > enough; });
+  EXPECT_FALSE(avoided(1));
+}
+
 TEST(MultiRail, WithoutFailoverAResetIsAFailure) {
   FakeWorld world(2, 1, nullptr, /*failover=*/false);
   world.open_all();
