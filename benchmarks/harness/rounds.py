@@ -127,7 +127,9 @@ class Rounds:
         for (name, cell, number, timing), (before, after) in zip(self._raw, self._latencies, strict=True):
             alone = self._oversubscribed or timing.kept_waiting <= usual[name, cell] + DISTURBED_SHARE
             where = placement(before, after, near) if alone else "disturbed"
-            batches.append(Batch(name, *cell, number, timing.seconds, where, timing.kept_waiting, before))
+            batches.append(
+                Batch(name, *cell, number, timing.seconds, where, timing.kept_waiting, before, timing.cpu_seconds)
+            )
         return batches
 
     def _estimate(self, contender: Contender, cell: Cell) -> None:

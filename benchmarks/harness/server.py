@@ -22,10 +22,14 @@ class LoopError(RuntimeError):
 
 @dataclass(frozen=True)
 class Timing:
-    """Seconds per call, and the share of them in which something else had a rank's processor; both the worst rank's."""
+    """Seconds per call, the share of them in which others had a rank's processor, and its CPU seconds per call.
+
+    Each is the worst rank's.
+    """
 
     seconds: float
     kept_waiting: float = 0.0
+    cpu_seconds: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -118,8 +122,7 @@ class LoopServer:
         answer = self._answer(timeout)
         if not answer.startswith("ok "):
             raise LoopError(f"{self.name}: {answer}")
-        _, seconds, waited = answer.split()
-        return Timing(float(seconds), float(waited))
+        return Timing(*map(float, answer.split()[1:]))
 
     def _answer(self, timeout: float) -> str:
         # A long poll interval keeps this process off the processors while the ranks are being timed.

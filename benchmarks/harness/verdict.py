@@ -22,6 +22,7 @@ class Batch:
     placement: str
     kept_waiting: float = 0.0
     flag_latency: float = 0.0
+    cpu_seconds: float = 0.0
 
 
 @dataclass(frozen=True)

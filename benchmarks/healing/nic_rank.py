@@ -162,12 +162,17 @@ class Rank:
         elif what == "slow NICs":
             monitor = _monitor() if self._endpoint.rank == 0 else {}
             addresses = [nic["address"] for nic in monitor.get("slow", ())]
-            return {"addresses": addresses, "watched": monitor.get("watched", False)}
+            return {"addresses": addresses, "watched": monitor.get("watched", False), "monitor": monitor}
         elif what == "tag":
             import hermod
 
             hermod.configure(**command["pipeline"])
             self._tag = hermod.coflow(**command["coflow"])
+        elif what == "register":
+            from theseus_py import empty
+
+            self._recv = empty(self._recv.size)
+            self._expected.move_input(empty(self._recv.size))
         elif what == "nice":
             _be_nice(command["by"])
         elif what == "explain":

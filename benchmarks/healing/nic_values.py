@@ -18,6 +18,11 @@ class Expected:
     def _problem(self, collective: str, count: int) -> Problem:
         return Problem(COLLECTIVES[collective], ELEMENT_TYPES["float"], "sum", self._ranks, 0, count)
 
+    def move_input(self, memory: Array) -> None:
+        """From now on the input lies there."""
+        memory[:] = self._input
+        self._input = memory
+
     def buffers(self, collective: str, count: int, recv: Array) -> tuple[Array, Array]:
         """Returns the input and the reset output, a view of `recv`. A broadcast runs in place on the output."""
         shape = self._problem(collective, count).shape(self._rank)

@@ -111,7 +111,7 @@ class Ports final : public PortSource {
 class OnePlan final : public ScheduleSource {
  public:
   Result<SchedulePlan> plan_of(uint64_t) override { return SchedulePlan{plan, true}; }
-  size_t piece_bytes(const Program&, const ResourceRequest&) override { return kSlotBytes; }
+  size_t piece_bytes(const ResourceRequest&) override { return kSlotBytes; }
   std::shared_ptr<const Plan> plan;  // of the schedule that is selected now
 };
 

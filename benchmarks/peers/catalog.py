@@ -28,6 +28,8 @@ ALLOW_ROOT = {
     "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
 }
 
+OPEN_MPI_4_SHARED = ("--mca", "pml", "ob1", "--mca", "btl", "vader,self")
+
 DEBIAN_LIBRARIES = "usr/lib/x86_64-linux-gnu"
 
 
@@ -103,7 +105,7 @@ def _open_mpi_5(*transport: str) -> Callable[[Peer, int], Launch]:
     return launch
 
 
-def _open_mpi_4(peer: Peer, ranks: int) -> Launch:
+def _open_mpi_4(peer: Peer, ranks: int, transport: Sequence[str] = OPEN_MPI_4_SHARED) -> Launch:
     libraries = peer.folder / DEBIAN_LIBRARIES
     environment = {
         **ALLOW_ROOT,
@@ -115,7 +117,7 @@ def _open_mpi_4(peer: Peer, ranks: int) -> Launch:
         "LD_LIBRARY_PATH": str(libraries),
     }
     command = [str(peer.folder / "usr/bin/mpirun.openmpi"), *_open_mpi_flags(ranks)]
-    return Launch([*command, "--mca", "pml", "ob1", "--mca", "btl", "vader,self", str(peer.loop)], environment)
+    return Launch([*command, *transport, str(peer.loop)], environment)
 
 
 def _hydra(executable: str, libraries: str, environment: Mapping[str, str]) -> Callable[[Peer, int], Launch]:
@@ -222,6 +224,41 @@ PEERS = (
         library=f"{DEBIAN_LIBRARIES}/libmpich.so.12",
     ),
 )
+
+
+def _with(launch: Launch, **environment: str) -> Launch:
+    return Launch(launch.command, {**launch.environment, **environment})
+
+
+def over_tcp(peer: Peer, rails: int) -> Launch:
+    """Two ranks of one of TCP_PEERS that talk over loopback TCP, with a connection a rail if the library can."""
+    open_mpi = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
+    open_mpi += ["--mca", "btl_tcp_links", str(rails)]
+    fabric = {"FI_PROVIDER": "tcp", "FI_TCP_IFACE": "lo"}
+    if peer.name == "ompi4":
+        return _open_mpi_4(peer, 2, open_mpi)
+    if peer.name == "ompi5_sm":
+        return _open_mpi_5(*open_mpi)(peer, 2)
+    if peer.name == "gloo":
+        return _with(peer.launch(peer, 2), GLOO_SOCKET_IFNAME=",".join(["lo"] * rails))
+    if peer.name == "impi":
+        providers = str(peer.folder / "lib")
+        return _with(
+            peer.launch(peer, 2),
+            I_MPI_FABRICS="ofi",
+            I_MPI_COLL_INTRANODE="pt2pt",
+            FI_PROVIDER_PATH=providers,
+            **fabric,
+        )
+    return _with(peer.launch(peer, 2), MPIR_CVAR_NOLOCAL="1", MPIR_CVAR_CH4_NETMOD="ofi", **fabric)
+
+
+# By the name that they have over TCP.
+TCP_PEERS = {
+    peer.name.removesuffix("_sm"): peer
+    for peer in PEERS
+    if peer.name in ("gloo", "ompi4", "ompi5_sm", "impi", "mpich5")
+}
 
 # Named in every report, since no installation step for them is scripted here.
 NOT_SCRIPTED = {

@@ -95,19 +95,21 @@ def kept_waiting() -> float:
 
 
 def timed(ranks: Ranks, collective: str, size: int, iterations: int) -> str:
-    """Seconds per call, the slowest rank's, after a fifth as many calls to warm up; and the share of them lost."""
+    """Seconds per call, the slowest rank's, after a fifth as many calls to warm up; then as in loop.h."""
     call, _ = ranks.call(collective, size)
     dist.barrier()
     for _ in range(min(iterations // 5 + 1, 1000)):
         call()
     dist.barrier()
     waited = kept_waiting()
+    used = time.process_time()
     begin = time.monotonic()
     for _ in range(iterations):
         call()
     whole = time.monotonic() - begin
+    processor = maximum((time.process_time() - used) / iterations)
     share = maximum((kept_waiting() - waited) / whole)
-    return f"{maximum(whole / iterations):.9e} {share:.4f}"
+    return f"{maximum(whole / iterations):.9e} {share:.4f} {processor:.9e}"
 
 
 def go_ahead() -> None:

@@ -12,9 +12,9 @@
 static const char* const kNames[LOOP_COLLECTIVE_COUNT] = {"allreduce", "allgather", "reduce_scatter", "broadcast",
                                                           "alltoall"};
 
-static double now_seconds(void) {
+static double seconds_of(clockid_t clock) {
   struct timespec now;
-  clock_gettime(CLOCK_MONOTONIC, &now);
+  clock_gettime(clock, &now);
   return (double)now.tv_sec + 1e-9 * (double)now.tv_nsec;
 }
 
@@ -145,7 +145,7 @@ static int run_many(const struct loop_library* library, struct loop_rank* self, 
 // One fifth of the iterations warms up, at most 1,000 calls: the caches and pools of the library have been cold since
 // its last batch.
 static int time_batch(const struct loop_library* library, struct loop_rank* self, const struct batch* batch,
-                      double* seconds, double* share) {
+                      double* seconds, double* share, double* processor) {
   long warmup = batch->iterations / 5 + 1;
   int code = library->barrier(self);
   if (code == 0) {
@@ -155,15 +155,20 @@ static int time_batch(const struct loop_library* library, struct loop_rank* self
     code = library->barrier(self);
   }
   double waited = kept_waiting_seconds();
-  double begin = now_seconds();
+  double used = seconds_of(CLOCK_PROCESS_CPUTIME_ID);
+  double begin = seconds_of(CLOCK_MONOTONIC);
   if (code == 0) {
     code = run_many(library, self, batch, batch->iterations);
   }
-  double whole = now_seconds() - begin;
+  double whole = seconds_of(CLOCK_MONOTONIC) - begin;
+  *processor = (seconds_of(CLOCK_PROCESS_CPUTIME_ID) - used) / (double)batch->iterations;
   *seconds = whole / (double)batch->iterations;
   *share = (kept_waiting_seconds() - waited) / whole;
   if (code == 0) {
     code = library->maximum(self, share);
+  }
+  if (code == 0) {
+    code = library->maximum(self, processor);
   }
   return code == 0 ? library->maximum(self, seconds) : code;
 }
@@ -174,6 +179,7 @@ static void serve(const struct loop_library* library, struct loop_rank* self, FI
     struct batch batch;
     double value = 0;
     double share = 0;
+    double processor = 0;
     int code = 0;
     const char* problem = NULL;
     if (parse(line, self, &batch) != 0) {
@@ -182,7 +188,7 @@ static void serve(const struct loop_library* library, struct loop_rank* self, FI
       code = check_once(library, self, &batch, &value);
       problem = value > 0 ? "wrong result" : NULL;
     } else {
-      code = time_batch(library, self, &batch, &value, &share);
+      code = time_batch(library, self, &batch, &value, &share, &processor);
     }
     if (results == NULL) {
       continue;
@@ -192,7 +198,7 @@ static void serve(const struct loop_library* library, struct loop_rank* self, FI
     } else if (problem != NULL) {
       fprintf(results, "error %s: %s", problem, line);
     } else {
-      fprintf(results, "ok %.9e %.4f\n", value, share);
+      fprintf(results, "ok %.9e %.4f %.9e\n", value, share, processor);
     }
     fflush(results);
   }

@@ -5,8 +5,9 @@
 //
 //   FOLDER/command.R   one line per batch, written by the harness to every rank R:
 //                      "<collective> <bytes> <iterations> time" or "<collective> <bytes> <iterations> check" or "quit"
-//   FOLDER/result      one line per batch, written by rank 0: "ready <ranks>", "ok <seconds per call> <share>" or
-//                      "error <reason>"; <share> is the part of the time in which a rank was kept from its processor
+//   FOLDER/result      one line per batch, written by rank 0: "ready <ranks>", "error <reason>" or
+//                      "ok <seconds per call> <share> <CPU seconds per call>", each the worst rank's; <share> is the
+//                      part of the time in which a rank was kept from its processor
 //
 // <bytes> is the "size" column of nccl-tests: the whole buffer for allreduce and broadcast, the output of all ranks
 // together for allgather, the input of all ranks together for reduce_scatter, and one rank's input for alltoall.

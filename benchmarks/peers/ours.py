@@ -42,11 +42,11 @@ def build_loop(folder: Path) -> Path:
     return program
 
 
-def build_bound() -> Path:
-    """Compile the loop that needs no library, which shows what the memory allows. Raises InstallError."""
-    program = bench_folder() / "bound_loop"
+def build_limit(name: str) -> Path:
+    """Compile a loop that needs no library and shows what the machine allows. Raises InstallError."""
+    program = bench_folder() / name
     program.parent.mkdir(parents=True, exist_ok=True)
-    compile_loop(program, ("loop.c", "bound_loop.c"), SOURCES, [])
+    compile_loop(program, ("loop.c", f"{name}.c"), SOURCES, [])
     return program
 
 

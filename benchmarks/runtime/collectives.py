@@ -12,45 +12,40 @@ import contextlib
 import dataclasses
 import signal
 import sys
-from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 
-from benchmarks.harness import Probe, describe, format_size, format_time, parse_size, parser, table, write_json
-from benchmarks.harness.rounds import HOPELESS, Contender, Rounds, by_cell, from_server
-from benchmarks.harness.server import COLLECTIVES, LoopError, LoopServer
-from benchmarks.harness.verdict import LEVEL, Batch, Cell, compare, geometric_mean, medians, standing
+from benchmarks.harness import Probe, describe, format_size, format_time, parser, table, write_json
+from benchmarks.harness.rounds import HOPELESS, Rounds, by_cell, from_server
+from benchmarks.harness.server import COLLECTIVES, LoopServer
+from benchmarks.harness.verdict import Batch, medians
 from benchmarks.peers import ours
 from benchmarks.peers.catalog import NOT_SCRIPTED, PEERS, bench_folder, oversubscribed
 from benchmarks.peers.install import InstallError
+from benchmarks.runtime.comparison import (
+    comparable,
+    enough,
+    is_ahead,
+    judge,
+    parse,
+    show_medians,
+    show_run,
+    show_verdict,
+    started,
+)
 
-SIZES = (8, 1 << 10, 64 << 10, 1 << 20, 16 << 20, 64 << 20)
-QUICK_SIZES = (8, 64 << 10, 1 << 20)
-TARGET_MEAN = {2: 1.3}
+PEER_NAMES = [peer.name for peer in PEERS]
+COLUMNS = [ours.NAME, ours.ZERO_COPY, ours.BOUND, *PEER_NAMES]
+TARGET_MEAN = {2: 1.5, 4: 1.3}
 ZERO_COPY_LIMIT = 1.4
-FEWEST = 3
 
 
 def arguments() -> argparse.Namespace:
-    """The command line, with the defaults of --quick filled in."""
+    """The command line, with its defaults."""
     made = parser(__doc__)
     made.add_argument("--ranks", type=int, choices=(2, 4), default=2, help="ranks, all on this machine")
-    made.add_argument("--collectives", nargs="+", choices=COLLECTIVES, default=list(COLLECTIVES))
-    made.add_argument("--sizes", nargs="+", type=parse_size, help="as nccl-tests counts; 8 to 64M if not given")
-    made.add_argument("--rounds", type=int, help="20 if not given, and 10 with --quick")
-    made.add_argument("--batch-ms", type=float, help="length of a batch; 20 if not given, and 2 with --quick")
     made.add_argument("--alloc", choices=("private", "nccl"), default="private", help="nccl: ncclMemAlloc as well")
-    made.add_argument(
-        "--peers", nargs="*", metavar="NAME", choices=[peer.name for peer in PEERS], help="all, if not given"
-    )
-    made.add_argument("--ahead", action="store_true", help="put ranks before other work of a busy machine; needs root")
-    made.add_argument("--theseus", type=Path, metavar="FOLDER", help="holds include/nccl.h and lib/libnccl.so.2")
     made.add_argument("--only-peers", action="store_true", help="measure the peers alone")
-    given = made.parse_args()
-    given.sizes = given.sizes or list(QUICK_SIZES if given.quick else SIZES)
-    given.rounds = given.rounds or (10 if given.quick else 20)
-    given.batch_ms = given.batch_ms or (2 if given.quick else 20)
-    return given
+    return parse(made, PEER_NAMES)
 
 
 def planned(given: argparse.Namespace, missing: dict[str, str]) -> list[LoopServer]:
@@ -61,9 +56,9 @@ def planned(given: argparse.Namespace, missing: dict[str, str]) -> list[LoopServ
         launches[ours.NAME] = ours.launch(program, given.ranks, shared_buffers=False)
         if given.alloc == "nccl":
             launches[ours.ZERO_COPY] = ours.launch(program, given.ranks, shared_buffers=True)
-            launches[ours.BOUND] = ours.launch(ours.build_bound(), given.ranks, shared_buffers=False)
+            launches[ours.BOUND] = ours.launch(ours.build_limit("bound_loop"), given.ranks, shared_buffers=False)
     for peer in PEERS:
-        if given.peers is not None and peer.name not in given.peers:
+        if peer.name not in given.peers:
             continue
         reason = peer.missing()
         if reason:
@@ -74,74 +69,20 @@ def planned(given: argparse.Namespace, missing: dict[str, str]) -> list[LoopServ
     return [LoopServer(name, launch, given.ranks, largest, given.ahead) for name, launch in launches.items()]
 
 
-def started(servers: Sequence[LoopServer], stack: contextlib.ExitStack, missing: dict[str, str]) -> list[Contender]:
-    """Start the servers; one that does not start goes to `missing`."""
-    contenders = []
-    for server in servers:
-        stack.enter_context(server)
-        try:
-            server.start()
-            contenders.append(from_server(server, ["allreduce"] if server.name == ours.BOUND else COLLECTIVES))
-        except LoopError as error:
-            missing[server.name] = str(error)
-    return contenders
-
-
 def measure(given: argparse.Namespace, missing: dict[str, str]) -> Rounds:
     """Run everything; failures on the way go to `missing`."""
     probe = Probe(bench_folder())
     cells = [(collective, size) for collective in given.collectives for size in given.sizes]
     with contextlib.ExitStack() as stack:
-        contenders = started(planned(given, missing), stack, missing)
+        contenders = [
+            from_server(server, ["allreduce"] if server.name == ours.BOUND else COLLECTIVES)
+            for server in started(planned(given, missing), stack, missing)
+        ]
         rounds = Rounds(contenders, cells, probe, given.batch_ms / 1000, oversubscribed(given.ranks))
         rounds.calibrate()
         rounds.run(given.rounds, progress=sys.stderr.isatty())
     missing.update(rounds.failed)
     return rounds
-
-
-def show_medians(batches: Sequence[Batch]) -> str:
-    """The median time of every library in every cell."""
-    names = list(dict.fromkeys(sorted((batch.library for batch in batches), key=_column)))
-    rows = []
-    for (collective, size), inside in by_cell(batches).items():
-        times = medians(inside)
-        best = min((times[name] for name in times if name not in (ours.BOUND, ours.ZERO_COPY)), default=0.0)
-        marks = [
-            format_time(times[name]) + ("*" if times[name] == best else " ") if name in times else "-" for name in names
-        ]
-        rows.append([f"{collective} {format_size(size)}", *marks])
-    return table(["median (* best)", *names], rows)
-
-
-def _column(name: str) -> int:
-    order = [ours.NAME, ours.ZERO_COPY, ours.BOUND, *(peer.name for peer in PEERS)]
-    return order.index(name)
-
-
-def judge(batches: Sequence[Batch]) -> list[Cell]:
-    """The verdict of every cell that has one."""
-    peers = [peer.name for peer in PEERS]
-    return [cell for inside in by_cell(batches).values() if (cell := compare(inside, ours.NAME, peers))]
-
-
-def show_verdict(cells: Sequence[Cell], ranks: int) -> str:
-    """Ratios, cell by cell, and their geometric mean."""
-    rows = [
-        [
-            f"{cell.collective} {format_size(cell.size)}",
-            format_time(cell.ours),
-            format_time(cell.theirs),
-            cell.best_peer,
-            f"{cell.ratio:.2f}",
-            standing(cell.ratio),
-        ]
-        for cell in cells
-    ]
-    mean = geometric_mean([cell.ratio for cell in cells])
-    behind = sum(cell.ratio < LEVEL for cell in cells)
-    summary = f"{ranks} ranks: geometric mean {mean:.2f}, {len(cells) - behind} of {len(cells)} cells level or ahead"
-    return table(["cell", ours.NAME, "best peer", "", "ratio", ""], rows) + "\n" + summary
 
 
 def show_zero_copy(batches: Sequence[Batch]) -> tuple[str, bool]:
@@ -159,65 +100,20 @@ def show_zero_copy(batches: Sequence[Batch]) -> tuple[str, bool]:
     return table(["cell", "private", "ncclMemAlloc", "memory bound", "times the bound"], rows), kept
 
 
-def enough(batches: Sequence[Batch], where: str) -> list[Batch]:
-    """The batches under one placement, of the cells in which every library has at least three of them."""
-    kept: list[Batch] = []
-    for inside in by_cell(batches).values():
-        chosen = [batch for batch in inside if batch.placement == where]
-        names = {batch.library for batch in inside}
-        if all(sum(batch.library == name for batch in chosen) >= FEWEST for name in names):
-            kept += chosen
-    return kept
-
-
-def comparable(batches: Sequence[Batch]) -> list[Batch]:
-    """The near batches; of a library with too few of those in a cell also its disturbed ones, which is said."""
-    kept: list[Batch] = []
-    disturbed: Counter[str] = Counter()
-    for inside in by_cell(batches).values():
-        for name in dict.fromkeys(batch.library for batch in inside):
-            mine = [batch for batch in inside if batch.library == name]
-            near = [batch for batch in mine if batch.placement == "near"]
-            if len(near) < FEWEST:
-                near = [batch for batch in mine if batch.placement in ("near", "disturbed")]
-                disturbed[name] += len(near) >= FEWEST
-            kept += near if len(near) >= FEWEST else []
-    if +disturbed:
-        cells = ", ".join(f"{name} in {count} cells" for name, count in (+disturbed).items())
-        print(f"other work was in the way, so disturbed batches count as well for {cells}")
-    lost = len(by_cell(batches)) - len(by_cell(kept))
-    if lost:
-        print(f"{lost} cells were too seldom near to be judged: give more --rounds")
-    return kept
-
-
-def show_run(rounds: Rounds, batches: Sequence[Batch]) -> str:
-    """How many batches there were, by placement, and the latency that counts as near."""
-    kinds = [batch.placement for batch in batches]
-    counts = ", ".join(f"{kinds.count(kind)} {kind}" for kind in dict.fromkeys(kinds))
-    return f"batches: {counts}; flag latency {rounds.near_latency * 1e9:.0f} ns one way counts as near"
-
-
-def met_targets(cells: Sequence[Cell], ranks: int) -> bool:
-    """True if no cell is behind and the geometric mean is what is asked for at this number of ranks."""
-    mean = geometric_mean([cell.ratio for cell in cells])
-    return bool(cells) and all(cell.ratio >= LEVEL for cell in cells) and mean >= TARGET_MEAN.get(ranks, LEVEL)
-
-
 def report(given: argparse.Namespace, rounds: Rounds, missing: dict[str, str]) -> bool:
     """Print the tables, write the JSON; True if the targets are met."""
     batches = rounds.batches()
     print(show_run(rounds, batches))
     compared, far = comparable(batches), enough(batches, "far")
-    cells = judge(compared)
-    met = met_targets(cells, given.ranks)
-    print(show_medians(compared))
+    cells = judge(compared, PEER_NAMES)
+    met = is_ahead(cells, TARGET_MEAN[given.ranks])
+    print(show_medians(compared, COLUMNS, PEER_NAMES))
     if cells:
-        print("\n" + show_verdict(cells, given.ranks))
+        print("\n" + show_verdict(cells, f"{given.ranks} ranks"))
     if far:
-        print("\nfar placement\n" + show_medians(far))
-        if judge(far):
-            print("\n" + show_verdict(judge(far), given.ranks))
+        print("\nfar placement\n" + show_medians(far, COLUMNS, PEER_NAMES))
+        if judge(far, PEER_NAMES):
+            print("\n" + show_verdict(judge(far, PEER_NAMES), f"{given.ranks} ranks"))
     if given.alloc == "nccl":
         text, kept = show_zero_copy(compared)
         print("\n" + text)

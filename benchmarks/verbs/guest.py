@@ -77,6 +77,15 @@ def bandwidth(quick: bool) -> Iterator[Result]:
                 yield Result(f"{job.name}, {collective}", share, 90, "% of ib_write_bw", at_least=True)
 
 
+def show_top(job: NicJob) -> None:
+    """Prints what `theseus top` has of the NICs. Raises JobError if it has no counters."""
+    monitor = job.ask({"do": "slow NICs"})[0]["monitor"]
+    if not any(moved > 0 for _, _, moved, *_ in monitor["flows"]):
+        raise JobError(f"{job.name}: the agent has counted no bytes")
+    slow = [f"{nic['nic']} at {nic['health']:.0%}" for nic in monitor["slow"]]
+    print(f"  the agent counts {len(monitor['flows'])} flows, and finds slow: {', '.join(slow) or 'none'}", flush=True)
+
+
 def slowdown(variant_name: str, shape: Shape, cap: Cap, calls: int) -> float:
     """Returns the time of an AllReduce under a cap over its healthy time."""
     variant = next(each for each in known_variants() if each.name == variant_name)
@@ -93,7 +102,10 @@ def slowdown(variant_name: str, shape: Shape, cap: Cap, calls: int) -> float:
         settled = time.monotonic() + variant.settle_seconds
         while time.monotonic() < settled:
             timed(job, "all_reduce", shape)
-        return median(timed(job, "all_reduce", shape) for _ in range(calls)) / healthy
+        capped = median(timed(job, "all_reduce", shape) for _ in range(calls))
+        if variant.name == ADAPTED:
+            show_top(job)
+        return capped / healthy
 
 
 def healing(quick: bool) -> Iterator[Result]:
@@ -126,6 +138,7 @@ def faults(quick: bool) -> Iterator[Result]:
     shape, rounds = Shape(2 if quick else 4, 2, RATE), 10 if quick else 100
     job, bed = start("faults", shape)
     with job, ThreadPoolExecutor(1) as pool:
+        job.ask({"do": "register"})  # so that a late write would hit the buffers themselves
         timed(job, "all_reduce", shape)
         breaking = pool.submit(break_links, bed, rounds)
         runs: list[Run] = []

@@ -17,7 +17,8 @@ from pathlib import Path
 from benchmarks.harness import describe, format_size, in_words, parser, table, write_json
 
 PROGRAM = Path(__file__).resolve().parents[2] / "build" / "tests" / "test_verbs"
-SIZES = (64, 8 << 10, 128 << 10)
+# Bytes, and whether the buffers are registered.
+CASES = ((64, False), (8 << 10, False), (128 << 10, False), (128 << 10, True))
 LINE_BYTES_PER_SECOND = 400e9 / 8
 # The model of a core: 3 GHz, and one instruction a cycle.
 INSTRUCTIONS_PER_SECOND = 3e9
@@ -41,12 +42,13 @@ def inclusive_costs(profile: str) -> dict[tuple[str, str], int]:
     return costs
 
 
-def count(function: str, size: int, messages: int) -> float:
+def count(function: str, size: int, registered: bool, messages: int) -> float:
     """Returns the instructions a message inside one function of the test, without those of the emulator."""
     with tempfile.NamedTemporaryFile("r") as profile:
         flags = [f"--toggle-collect=theseus::{function}*", "--compress-strings=no", "--compress-pos=no"]
         command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={profile.name}", *flags]
         sizes = {"THESEUS_TEST_MESSAGES": str(messages), "THESEUS_TEST_MESSAGE_BYTES": str(size)}
+        sizes["THESEUS_TEST_REGISTERED"] = str(int(registered))
         test = [str(PROGRAM), "--gtest_filter=VerbsCost.*"]
         subprocess.run(
             [*command, *test], env={**os.environ, **sizes, **_VECTOR_COPIES}, capture_output=True, check=True
@@ -68,11 +70,12 @@ def main() -> int:
     machine = describe()
     print(f"{in_words(machine)}; cores are modelled, at 3 GHz and one instruction a cycle")
     messages = 100 if given.quick else 1000
-    counts = {size: [count(end, size, messages) for end in ("counted_send", "counted_receive")] for size in SIZES}
-    rows = []
-    for size, ends in counts.items():
+    counts, rows = {}, []
+    for size, registered in CASES:
+        name = format_size(size) + (", registered" if registered else "")
+        counts[name] = ends = [count(end, size, registered, messages) for end in ("counted_send", "counted_receive")]
         cores = sum(ends) * LINE_BYTES_PER_SECOND / size / INSTRUCTIONS_PER_SECOND
-        rows.append([format_size(size), *(f"{end:.0f}" for end in ends), f"{cores:.3g}"])
+        rows.append([name, *(f"{end:.0f}" for end in ends), f"{cores:.3g}"])
     print(table(["message", "instructions to send", "to receive", "cores for 400 Gbit/s each way"], rows))
     write_json(given.json, {"machine": machine, "instructions": counts})
     return 0

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <string>
 
+#include "executor/early_receives.h"
+
 namespace theseus {
 
 size_t BlockCode::bytes() const {
@@ -31,6 +33,7 @@ Result<std::unique_ptr<Program>> Program::bind(const Plan& plan, const RankPlan&
   program->rendezvous_safe_ = plan.rendezvous_safe;
   program->copy_groups_ = order.copy_groups();
   THESEUS_TRY(program->resolve_ports(part, ports));
+  if (std::ranges::any_of(program->recv_ports_, &Port::remote)) program->early_ = early_receives(plan, part);
   program->blocks_.reserve(part.thread_blocks.size());
   program->code_.reserve(part.thread_blocks.size());
   for (size_t tb = 0; tb < part.thread_blocks.size(); ++tb) {
@@ -46,10 +49,14 @@ Result<std::unique_ptr<Program>> Program::bind(const Plan& plan, const RankPlan&
     }
     const std::vector<uint32_t>& loop_ends = order.blocks()[tb]->loop_ends;
     const auto count = static_cast<uint32_t>(block.instructions.size());
-    program->blocks_.push_back({program->code_.back()->steps.data(), count, count == 0 ? 0 : loop_ends.front()});
+    const std::vector<Step>& steps = program->code_.back()->steps;
+    const bool posts = std::ranges::any_of(steps, &Step::early);
+    program->blocks_.push_back({steps.data(), count, count == 0 ? 0 : loop_ends.front(), posts});
+    program->posts_ |= posts;
   }
   program->send_by_connection_ = {};
   program->recv_by_connection_ = {};
+  program->early_ = {};
   return program;
 }
 
@@ -103,6 +110,8 @@ Step Program::step_of(const Instruction& instruction) const {
   if (instruction.recv >= 0) step.recv = recv_by_connection_[static_cast<size_t>(instruction.recv)];
   step.src = locate(instruction.src);
   step.dst = locate(instruction.dst);
+  const auto chunk = static_cast<size_t>(instruction.dst.index);
+  step.early = step.dst.buffer == Buffer::Output && chunk < early_.size() && early_[chunk] && step.recv->remote();
   return step;
 }
 
@@ -114,7 +123,7 @@ bool Program::equals(const BlockCode& known, const ThreadBlock& block, const Blo
     const Step& there = known.steps[i];
     const Step here = step_of(instruction);
     if (here.opcode != there.opcode || here.recv_is_left != there.recv_is_left || here.send != there.send ||
-        here.recv != there.recv || here.src != there.src || here.dst != there.dst) {
+        here.recv != there.recv || here.src != there.src || here.dst != there.dst || here.early != there.early) {
       return false;
     }
     const auto same = [this](int16_t operand, RecvPort* port) { return operand_of(operand) == port; };

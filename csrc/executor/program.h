@@ -30,6 +30,7 @@ struct Location {
 struct Step {
   Opcode opcode = Opcode::Nop;
   bool recv_is_left = false;
+  bool early = false;  // it receives from another host, and its destination may be posted (early_receives.h)
   SendPort* send = nullptr;
   RecvPort* recv = nullptr;
   Location src;
@@ -67,6 +68,7 @@ class Program {
     const Step* steps;
     uint32_t count;
     uint32_t loop_end;  // of its first loop
+    bool posts;         // a step is `early`
   };
   std::span<const Block> blocks() const { return blocks_; }
   int chunks_per_block() const { return chunks_per_block_; }
@@ -77,6 +79,8 @@ class Program {
   bool rendezvous_safe() const { return rendezvous_safe_; }
   // Only plain sends, receives and copies between Input and Output: every message may be one reference of any length.
   bool only_copies() const { return only_copies_ && rendezvous_safe_ && scratch_chunks_ == 0; }
+  // Whether any block does.
+  bool posts() const { return posts_; }
   // Whether any instruction combines values.
   bool reduces() const { return reduces_; }
   std::span<SendPort* const> send_ports() const { return send_ports_; }
@@ -98,13 +102,15 @@ class Program {
   std::vector<std::shared_ptr<const BlockCode>> code_;  // by block
   std::vector<SendPort*> send_ports_;
   std::vector<RecvPort*> recv_ports_;
-  std::vector<SendPort*> send_by_connection_;  // both only while it is built
+  std::vector<SendPort*> send_by_connection_;  // these three only while it is built
   std::vector<RecvPort*> recv_by_connection_;
+  std::vector<bool> early_;
   int chunks_per_block_ = 1;
   int scratch_chunks_ = 0;
   int copy_groups_ = 0;
   bool rendezvous_safe_ = false;
   bool scratch_holds_chunks_ = false;
+  bool posts_ = false;
   bool reduces_ = false;
   bool only_copies_ = true;
 };

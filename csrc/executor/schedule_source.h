@@ -22,7 +22,7 @@ class ScheduleSource {
   virtual ~ScheduleSource() = default;
   virtual Result<SchedulePlan> plan_of(uint64_t schedule) = 0;
   // The longest message, in bytes; equal on all ranks.
-  virtual size_t piece_bytes(const Program& program, const ResourceRequest& request) = 0;
+  virtual size_t piece_bytes(const ResourceRequest& request) = 0;
 };
 
 // `scales`: the input is multiplied first (Avg, PreMulSum).

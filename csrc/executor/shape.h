@@ -1,6 +1,7 @@
 // How a request's elements are cut for a program. It depends only on count, type, operation and piece size.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 
@@ -9,6 +10,9 @@
 #include "executor/program.h"
 
 namespace theseus {
+
+// Up to this size a message is always copied: that is cheaper than polling another connection's slot.
+inline constexpr size_t kLargestUnshared = 2048;
 
 struct ShapeKey {
   size_t count = 0;        // elements of one block
@@ -36,6 +40,18 @@ struct Shape {
   FoldKernel fold = nullptr;
   ScaleKernel scale = nullptr;
 };
+
+struct ElementRange {
+  size_t offset;
+  size_t length;
+};
+
+// A whole chunk of the input or the output, whose blocks have `count` elements.
+inline ElementRange chunk_range(const Shape& shape, size_t count, const Location& location) {
+  const auto piece = static_cast<size_t>(location.piece);
+  return {static_cast<size_t>(location.block) * count + piece * shape.chunk + std::min(piece, shape.longer),
+          shape.chunk + (piece < shape.longer ? 1 : 0)};
+}
 
 Shape shape_of(const Program& program, const ShapeKey& key);
 

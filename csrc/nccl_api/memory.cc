@@ -20,6 +20,7 @@
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
 #include "runtime/executors/device_driver.h"
+#include "transport/host_ranges.h"
 
 namespace theseus::nccl_api {
 namespace {
@@ -31,6 +32,7 @@ struct Registration {
   ncclComm_t comm;
   void* pointer;
   bool lent = false;     // Communicator::register_buffer() has taken it
+  bool on_host = false;  // it is among the HostRanges
   void* real = nullptr;  // the real NCCL's handle for the same buffer
 };
 
@@ -63,6 +65,8 @@ struct Registrations {
       if (registration.kind == Kind::Buffer)
         registration.real = register_in_real_nccl(*communicator, registration.pointer, bytes);
     }
+    registration.on_host = !cuda::ProgramsGpus::get().hold(registration.pointer);
+    if (registration.on_host) HostRanges::add(registration.pointer, bytes);
     const std::lock_guard lock(mutex);
     if (handle == nullptr) handle = reinterpret_cast<void*>(++last);
     entries[reinterpret_cast<uintptr_t>(handle)] = registration;
@@ -82,6 +86,7 @@ struct Registrations {
     std::unique_lock lock(mutex);
     const auto entry = entries.extract(reinterpret_cast<uintptr_t>(handle));
     lock.unlock();
+    if (entry && entry.mapped().on_host) HostRanges::remove(entry.mapped().pointer);
     Communicator* const communicator = nccl_api::find(comm);
     if (entry && communicator != nullptr) withdraw(*communicator, entry.mapped());
     return !entry.empty();
@@ -149,7 +154,11 @@ ncclResult_t register_with_real_nccl(ncclComm_t comm, Communicator* communicator
 void forget_registrations(ncclComm_t comm) {
   Registrations& all = registrations();
   const std::lock_guard lock(all.mutex);
-  std::erase_if(all.entries, [comm](const auto& entry) { return entry.second.comm == comm; });
+  std::erase_if(all.entries, [comm](const auto& entry) {
+    const Registration& registration = entry.second;
+    if (registration.comm == comm && registration.on_host) HostRanges::remove(registration.pointer);
+    return registration.comm == comm;
+  });
 }
 
 ncclResult_t ncclMemAlloc(void** ptr, size_t size) noexcept {

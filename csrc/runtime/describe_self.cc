@@ -34,11 +34,11 @@ uint64_t pid_namespace() {
   return stat("/proc/self/ns/pid", &info) == 0 ? info.st_ino : 0;
 }
 
-// This library copies a GPU's data for other hosts through host memory, which is far slower than GPUDirect.
-bool wants_real_nccl(const cuda::Driver& driver) {
+// The real NCCL may have a way to use an RDMA device that this library cannot, such as a vendor's plugin.
+bool wants_real_nccl(const cuda::Driver& driver, const Peer& self) {
   const std::string net = settings::net();
   if (net != "auto") return net == "nccl";
-  if (driver.emulated() || !has_rdma()) return false;
+  if (driver.emulated() || self.rdma.usable || !has_rdma()) return false;
   return nccl::Library::get().ok();
 }
 
@@ -77,7 +77,7 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
   self.device_uuid.assign(info->uuid.begin(), info->uuid.end());
   self.gpu = {true, info->sm, has_nvlink(info->name, info->sm), max_blocks(config)};
   self.multiprocessors = info->multiprocessors;
-  self.real_nccl = wants_real_nccl(**driver);
+  self.real_nccl = wants_real_nccl(**driver, self);
   return {};
 }
 

@@ -10,6 +10,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <memory>
 #include <optional>
 #include <span>
@@ -43,10 +44,32 @@ struct Route {
   }
 };
 
-// A range of the caller's memory, registered on every rail until this object is destroyed.
-class MemoryRegion {
+// A range of a GPU's memory, which a NIC may reach but the processor cannot.
+class GpuBuffer {
  public:
+  virtual ~GpuBuffer() = default;
+
+  // A dma-buf of exactly this range; -1 if there is none.
+  virtual int dmabuf() const = 0;
+  // Between this range and host memory, either way. Waits for the copy. Thread-safe.
+  virtual Status copy(void* to, const void* from, size_t bytes) const = 0;
+};
+
+inline constexpr int kAllRails = -1;
+
+// Memory to register.
+struct MemoryRange {
+  void* data = nullptr;
+  size_t bytes = 0;
+  int rail = kAllRails;               // only this rail's connections may then be given it
+  const GpuBuffer* device = nullptr;  // null: host memory; else it outlives the registration
+};
+
+// A range of the caller's memory, registered until this object is destroyed.
+struct MemoryRegion {
   virtual ~MemoryRegion() = default;
+
+  const GpuBuffer* device = nullptr;
 };
 
 // Memory of a payload. A backend accesses unregistered memory only during a call; its NIC may access registered memory
@@ -54,11 +77,25 @@ class MemoryRegion {
 struct Payload {
   uint8_t* data = nullptr;
   const MemoryRegion* region = nullptr;  // null: unregistered
+
+  const GpuBuffer* device() const { return region == nullptr ? nullptr : region->device; }
+  Payload operator+(size_t offset) const { return {data + offset, region}; }
 };
+
+// Only one of the two may be on a GPU, and only then can it fail.
+inline Status copy_payload(const Payload& to, const Payload& from, size_t bytes) {
+  if (bytes == 0) return {};
+  if (const GpuBuffer* const device = to.device() != nullptr ? to.device() : from.device(); device != nullptr) {
+    return device->copy(to.data, from.data, bytes);
+  }
+  std::memcpy(to.data, from.data, bytes);
+  return {};
+}
 
 struct OutgoingMessage {
   const MessageHeader* header = nullptr;  // unregistered
   Payload payload;
+  bool copy = false;  // take even a registered payload by copying it, since detach() is likely to follow
 
   size_t length() const { return sizeof(MessageHeader) + header->bytes; }
 };
@@ -84,6 +121,8 @@ class SendConnection {
   // The caller is about to reuse registered payloads that are not delivered. The backend copies them, or ends the
   // connection: a late transfer must never carry the new contents.
   virtual void detach() = 0;
+  // Copies the registered payloads that the NIC has not begun to read. True if it is reading none.
+  virtual bool try_detach() = 0;
   // The next receipt, if one has arrived. An error ends the connection.
   virtual Result<std::optional<Receipt>> next_receipt() = 0;
   // The receiver finds the end of the connection behind the bytes taken so far.
@@ -91,6 +130,8 @@ class SendConnection {
   // Adds the events after which establish() or send(), or next_receipt(), may make progress.
   virtual void wait_for_room(WaitSet& waits) const = 0;
   virtual void wait_for_receipt(WaitSet& waits) const = 0;
+  // Adds the event that undelivered_bytes() falls, if there is one.
+  virtual void wait_for_delivery(WaitSet& /*waits*/) const {}
 
   // --- Measurements, of an open connection. They may cost a system call.
 
@@ -110,6 +151,8 @@ class SendConnection {
   virtual void limit_unsent(size_t bytes) = 0;
   // For the bytes that follow. Cheap when nothing changes.
   virtual void set_dscp(uint8_t dscp) = 0;
+  // The receiver calls offer() for every message, so each payload may wait for that.
+  virtual void expect_offers() {}
 };
 
 // Takes the messages of a RecvConnection.
@@ -135,6 +178,11 @@ class RecvConnection {
   virtual bool inside_message() const = 0;
   // Discards the rest of the current payload. Its memory is not written after the call.
   virtual void discard_message() = 0;
+  // The sink will put the payload of this message, if it fits, into this registered buffer, so the NIC may write it
+  // there ahead of its header. An empty buffer offers nothing. Sequence numbers rise from call to call.
+  virtual void offer(uint64_t /*sequence*/, const Payload& /*buffer*/, size_t /*capacity*/) {}
+  // The NIC writes none of the buffers offered so far after the call. This may cost the connection its queue pairs.
+  virtual void withdraw_offers() {}
   // Null while the connection is open; ok if it ended between two messages, else the reason.
   virtual const Status* end() const = 0;
   // False if there is no room for it now. Later calls of receive() complete it, if necessary.
@@ -154,7 +202,12 @@ class NetBackend {
   virtual Result<RailAddress> listen(int rail) = 0;
   // Names both ends of a route, for error messages. An error if its rail cannot reach its address.
   virtual Result<std::string> describe_path(const Route& route) const = 0;
-  virtual Result<std::unique_ptr<MemoryRegion>> register_memory(void* data, size_t bytes) = 0;
+
+  // Whether NICs can access the caller's memory themselves. If not, the next two always fail.
+  virtual bool registers_memory() const { return false; }
+  virtual Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& /*range*/) { return no_rdma(); }
+  // Whether the rail's NIC is near enough to the GPU with this PCI address to access its memory. From any thread.
+  virtual Status check_gpu_direct(int /*rail*/, const std::string& /*gpu*/) const { return no_rdma(); }
 
   // Begins to connect, and gives up after `timeout_seconds`. `buffer_bytes`: a hint of how much the backend should
   // queue. `route` outlives the connection.
@@ -173,6 +226,9 @@ class NetBackend {
   virtual void linger() {}
   // A failure outside any connection, such as a peer with more than kMaxUnclaimedChannels unaccepted ones on a rail.
   virtual Status status() const = 0;
+
+ private:
+  static Status no_rdma() { return Status::usage("the network has no RDMA"); }
 };
 
 inline Status too_many_channels(int peer) {

@@ -79,9 +79,24 @@ class Port {
   // The rank at the other end.
   int peer() const { return peer_; }
   void set_peer(int peer) { peer_ = peer; }
+  // Whether that rank is on another host.
+  bool remote() const { return remote_; }
+
+ protected:
+  void set_remote() { remote_ = true; }
 
  private:
   int peer_ = -1;
+  bool remote_ = false;
+};
+
+// Between hosts, a shorter payload is copied: that costs less than keeping track of the caller's memory.
+inline constexpr size_t kSmallestBorrowed = 16 << 10;
+
+// How soon a sender needs its memory back from a remote port.
+enum class Recall {
+  Now,       // the port copies what it has yet to send, and so waits for no receiver
+  WhenSent,  // the port copies only what failover may have to resend
 };
 
 class SendPort : public Port {
@@ -99,7 +114,10 @@ class SendPort : public Port {
   // `total`: bytes of the request that this message is part of; what pays depends on it. kNeverFetch: only where the
   // receiver can read the memory as its own.
   virtual bool can_reference(const void* data, size_t bytes, size_t total) const = 0;
+  // A remote port takes any memory up to slot_bytes(), whatever can_reference() says, and borrows it until recall().
   virtual bool post_reference(const void* data, size_t bytes) = 0;
+  // True once the port no longer reads the memory of the messages up to `ticket`, a value of posted().
+  virtual bool recall(uint64_t ticket, Recall /*when*/) { return released() >= ticket; }
   // Publishes again what `other`, a port of the same rank, has in one of its slots (message number `ticket`, the value
   // of its posted() after the commit), so that one copy serves several receivers. can_share: the slot still holds it.
   // share: false where no slot is free, try again. `other` keeps its slot until this receiver has released it as well.
@@ -129,9 +147,9 @@ class RecvPort : public Port {
   virtual Status fetch(void* dst, size_t offset, size_t bytes) = 0;
   // The sender may see it a little later, but no later than when peek() finds nothing, or half of the slots wait.
   virtual void release() = 0;
-  // Has the oldest message that has no buffer yet arrive in `data`, where peek() then finds it. False if the port
-  // cannot use that memory; the caller then copies, as usual.
-  virtual bool post_buffer(void* /*data*/, size_t /*bytes*/) { return false; }
+  // On a remote port, the oldest message that has no buffer yet will lie in `data`, if it fits there. The port may
+  // write that memory at any time until the message is released. Null: the message lies in the port's own memory.
+  virtual void post_buffer(void* /*data*/, size_t /*bytes*/) {}
   // The signature that the peeked message was sent under (slow path, to name a mismatch).
   virtual RequestSignature peer_signature() = 0;
   virtual Status progress() = 0;

@@ -77,6 +77,8 @@ TEST(VerbsAbi, Numbers) {
                                        {kReadyToSend, IBV_QPS_RTS},
                                        {kLocalWrite, IBV_ACCESS_LOCAL_WRITE},
                                        {kRemoteWrite, IBV_ACCESS_REMOTE_WRITE},
+                                       {kRemoteRead, IBV_ACCESS_REMOTE_READ},
+                                       {kRead, IBV_WR_RDMA_READ},
                                        {kRelaxedOrdering, IBV_ACCESS_RELAXED_ORDERING},
                                        {kWriteWithImmediate, IBV_WR_RDMA_WRITE_WITH_IMM},
                                        {kState, IBV_QP_STATE},

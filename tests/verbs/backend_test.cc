@@ -83,6 +83,7 @@ TEST_P(VerbsFailover, AnotherRailTakesOverUntilTheNicReturns) {
   VerbsWorld world;
   world.open_all();
   world.streams[0].use_registered_buffers();
+  world.streams[1].use_unregistered_buffers();
   world.exchange(20);
   world.link(1, 0, GetParam());
   world.exchange(40);
@@ -111,7 +112,10 @@ TEST(VerbsBackend, LinksThatFlapLoseNothing) {
   std::mt19937_64 random(6);
   VerbsWorld world;
   world.open_all();
+  world.streams[0].recalls = true;
+  world.streams[0].use_registered_buffers();
   world.streams[1].use_registered_buffers();
+  world.streams[2].use_unregistered_buffers();
   for (int round = 0; round < 24 && !HasFailure(); ++round) {
     for (CheckedStream& stream : world.streams) stream.total += random() % 12;
     for (uint64_t turn = random() % 150; turn > 0; --turn) ASSERT_TRUE(world.step().ok());
@@ -141,6 +145,7 @@ TEST(VerbsBackend, MalformedFramesEndTheConnection) {
   const std::pair<Signal, std::string> frames[] = {
       {Signal::Data, WireWriter().number(uint64_t{1}).raw("a gap").take()},
       {Signal::Reset, WireWriter().number(uint64_t{1} << 40).take()},
+      {Signal::Reset, WireWriter().number(uint64_t{8}).number(uint64_t{0}).number(uint64_t{9}).take()},
       {Signal::Open, "short"},
       {Signal::Opened, ""},
   };

@@ -9,6 +9,24 @@
 namespace theseus::verbs {
 namespace {
 
+TEST(VerbsSelection, DistancesOnPcie) {
+  const std::string above = "/sys/devices/pci0000:00/0000:00:01.0/0000:01:00.0";  // a root port, and a switch
+  const PciPlace gpu{above + "/0000:02:08.0/0000:03:00.0", 0};
+  EXPECT_EQ(pci_distance(gpu, {above + "/0000:02:10.0/0000:04:00.1", 0}), PciDistance::Pix);
+  EXPECT_EQ(pci_distance(gpu, {above + "/0000:02:10.0/0000:05:00.0/0000:06:00.0/0000:07:00.0", 0}), PciDistance::Pxb);
+  EXPECT_EQ(pci_distance(gpu, {"/sys/devices/pci0000:00/0000:00:02.0/0000:09:00.0", 0}), PciDistance::Phb);
+  EXPECT_EQ(pci_distance(gpu, {"/sys/devices/pci0000:40/0000:40:01.0/0000:41:00.0", 0}), PciDistance::Phb);
+  EXPECT_EQ(pci_distance(gpu, {"/sys/devices/pci0000:80/0000:80:01.0/0000:81:00.0", 1}), PciDistance::Sys);
+  EXPECT_EQ(pci_distance(gpu, {}), PciDistance::Sys);
+}
+
+TEST(VerbsSelection, LevelsOfGpuDirect) {
+  EXPECT_EQ(parse_pci_distance("phb").value(), PciDistance::Phb);
+  EXPECT_EQ(parse_pci_distance("0").value(), PciDistance::Loc);
+  EXPECT_EQ(parse_pci_distance("5").value(), PciDistance::Sys);
+  EXPECT_NE(parse_pci_distance("near").status().message().find("NCCL_NET_GDR_LEVEL='near'"), std::string::npos);
+}
+
 TEST(VerbsSelection, PortsByNcclsList) {
   EXPECT_TRUE(selects_port("", "mlx5_0", 1));
   EXPECT_TRUE(selects_port("mlx5", "mlx5_10", 1));

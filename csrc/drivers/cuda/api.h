@@ -202,6 +202,9 @@ class Driver {
   // Also in the process that exported it. May wait for the device.
   virtual Result<void*> import_mappable(int device, const Fd& descriptor, size_t bytes) = 0;
 
+  // --- memory for NICs. A dma-buf of whole pages of one allocation. The emulator's must begin with the allocation.
+  virtual Result<Fd> export_dmabuf(int device, void* memory, size_t bytes) = 0;
+
   // --- streams and events. Objects belong to the device that they were made for. Streams made here do not wait for the
   // default stream, nor it for them.
   enum class Priority { Low, High };

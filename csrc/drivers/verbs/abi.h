@@ -16,8 +16,8 @@ enum : int { kPortActive = 4 };
 enum : uint8_t { kEthernet = 2, kGrhRequired = 1 };  // a link layer, and a flag of ports
 enum : int { kReliableConnection = 2 };
 enum : int { kInit = 1, kReadyToReceive = 2, kReadyToSend = 3 };
-enum : int { kLocalWrite = 1, kRemoteWrite = 2, kRelaxedOrdering = 1 << 20 };
-enum : int { kWriteWithImmediate = 1 };
+enum : int { kLocalWrite = 1, kRemoteWrite = 2, kRemoteRead = 4, kRelaxedOrdering = 1 << 20 };
+enum : int { kWriteWithImmediate = 1, kRead = 4 };
 enum : int {
   kState = 1 << 0,
   kAccess = 1 << 3,

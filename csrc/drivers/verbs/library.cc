@@ -19,6 +19,7 @@ Result<Library> load_library() {
   THESEUS_VERBS_FUNCTIONS(THESEUS_FIND)
 #undef THESEUS_FIND
   found.reg_mr_iova2 = reinterpret_cast<decltype(found.reg_mr_iova2)>(dlsym(handle, "ibv_reg_mr_iova2"));
+  found.reg_dmabuf_mr = reinterpret_cast<decltype(found.reg_dmabuf_mr)>(dlsym(handle, "ibv_reg_dmabuf_mr"));
   // Kernels before 5.12 would give registered pages to a child. It fails if the program has registered memory already.
   (void)found.fork_init();
   return found;

@@ -38,6 +38,8 @@ struct Library {
 #undef THESEUS_MEMBER
   // The only one that takes optional access flags. Null before rdma-core 28.
   abi::Memory* (*reg_mr_iova2)(abi::Domain*, void*, size_t, uint64_t, unsigned) = nullptr;
+  // Null before rdma-core 34.
+  abi::Memory* (*reg_dmabuf_mr)(abi::Domain*, uint64_t, size_t, uint64_t, int, int) = nullptr;
 };
 
 // Loaded at the first call, and never unloaded. The error says what to install.

@@ -4,6 +4,7 @@
 #include <sys/resource.h>
 
 #include <algorithm>
+#include <cctype>
 #include <cerrno>
 #include <filesystem>
 #include <fstream>
@@ -27,6 +28,12 @@ std::string first_line(const std::string& path) {
 std::string pci_path(const std::string& sysfs_folder) {
   std::error_code none;
   return fs::canonical(sysfs_folder + "/device", none);
+}
+
+PciPlace pci_place(const std::string& path) {
+  PciPlace place{path};
+  std::ifstream(path + "/numa_node") >> place.numa_node;
+  return place;
 }
 
 void stop_blocking(int fd) { fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_NONBLOCK); }
@@ -165,6 +172,14 @@ void Port::refresh() {
 Result<PortAddress> Port::address() const {
   const std::lock_guard lock(mutex_);
   return address_;
+}
+
+PciDistance Port::distance_to(const std::string& address) const {
+  std::string name = address;
+  std::ranges::transform(name, name.begin(), [](unsigned char letter) { return std::tolower(letter); });
+  std::error_code none;
+  return pci_distance(pci_place(pci_path(context_->device->path)),
+                      pci_place(fs::canonical("/sys/bus/pci/devices/" + name, none)));
 }
 
 bool Port::backs(const std::string& interface) const {

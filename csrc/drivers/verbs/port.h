@@ -37,6 +37,8 @@ class Port {
   bool up() const { return up_.load(std::memory_order_acquire); }
   // Whether this network interface is the port's own: the Ethernet one of RoCE, or IPoIB.
   bool backs(const std::string& interface) const;
+  // To the device with this PCI address, such as "0000:3B:00.0".
+  PciDistance distance_to(const std::string& address) const;
 
   // For the one thread that watches these descriptors. Neither function blocks.
   int event_fd() const { return context_->event_fd; }

@@ -41,6 +41,20 @@ Result<std::unique_ptr<Registration>> Registration::make(const Port& port, void*
   return std::make_unique<Registration>(memory);
 }
 
+// Without relaxed ordering, since a read has to flush the writes before it.
+Result<std::unique_ptr<Registration>> Registration::make_on_device(const Port& port, void* data, size_t bytes,
+                                                                   int dmabuf) {
+  constexpr int kFlags = abi::kLocalWrite | abi::kRemoteWrite | abi::kRemoteRead;
+  abi::Memory* memory = nullptr;
+  if (dmabuf >= 0 && library()->reg_dmabuf_mr != nullptr) {
+    memory = library()->reg_dmabuf_mr(port.domain(), 0, bytes, reinterpret_cast<uintptr_t>(data), dmabuf, kFlags);
+  }
+  if (memory == nullptr) memory = library()->reg_mr(port.domain(), data, bytes, kFlags);
+  if (memory != nullptr) return std::make_unique<Registration>(memory);
+  return Status::system(creation_failure(port, "register a GPU's memory", errno).message() +
+                        "; that needs Linux 5.12 with NVIDIA's open driver, or the module nvidia_peermem");
+}
+
 Result<std::shared_ptr<CompletionQueue>> CompletionQueue::make(const Port& port, int entries, uint64_t key) {
   abi::Queue* const queue =
       // NOLINTNEXTLINE(performance-no-int-to-ptr): a key that verbs only hands back
@@ -109,8 +123,11 @@ Status QueuePair::connect(const PairAddress& peer, uint8_t traffic_class) {
     attributes.path.is_global = 1;
     attributes.path.route = {peer.port.gid, 0, own.gid_index, kHopLimit, traffic_class};
   }
+  const bool to_itself = peer.number == address_.number && peer.port.gid == own.gid && peer.port.lid == own.lid;
+  attributes.access = abi::kRemoteRead;
   THESEUS_TRY(modify(attributes,
-                     abi::kAddress | abi::kMtu | abi::kPeerNumber | abi::kReceivePsn | abi::kPeerReads | abi::kRnrTimer,
+                     abi::kAddress | abi::kMtu | abi::kPeerNumber | abi::kReceivePsn | abi::kPeerReads |
+                         abi::kRnrTimer | (to_itself ? abi::kAccess : 0),
                      what));
   attributes = {};
   attributes.state = abi::kReadyToSend;
@@ -123,18 +140,30 @@ Status QueuePair::connect(const PairAddress& peer, uint8_t traffic_class) {
 }
 
 Status QueuePair::write(const Write& write) {
-  abi::Segment segment = write.from;
   abi::SendRequest request{};
   request.id = write.id;
-  request.segments = &segment;
-  request.segment_count = segment.length == 0 ? 0 : 1;  // a segment's length of 0 would mean 2 GiB
   request.opcode = abi::kWriteWithImmediate;
   request.immediate = htonl(write.immediate);
   request.remote_address = write.to;
   request.remote_key = write.remote_key;
+  return post(request, write.from);
+}
+
+Status QueuePair::read(uint64_t id, const abi::Segment& into, uint64_t from, uint32_t remote_key) {
+  abi::SendRequest request{};
+  request.id = id;
+  request.opcode = abi::kRead;
+  request.remote_address = from;
+  request.remote_key = remote_key;
+  return post(request, into);
+}
+
+Status QueuePair::post(abi::SendRequest request, abi::Segment segment) {
+  request.segments = &segment;
+  request.segment_count = segment.length == 0 ? 0 : 1;  // a segment's length of 0 would mean 2 GiB
   abi::SendRequest* refused = nullptr;
   const int error = pair_->context->post_send(pair_, &request, &refused);
-  return error == 0 ? Status() : Status::from_errno("cannot post a write", error);
+  return error == 0 ? Status() : Status::from_errno("cannot post a work request", error);
 }
 
 Status QueuePair::post_receives(uint32_t count) {

@@ -1,5 +1,5 @@
-// Registered memory, completion queues and reliable queue pairs, each released by its destructor. The only operation is
-// an RDMA write with an immediate value, which completes at both ends.
+// Registered memory, completion queues and reliable queue pairs, each released by its destructor. Data moves by RDMA
+// writes with an immediate value, which complete at both ends.
 #pragma once
 
 #include <cstddef>
@@ -15,6 +15,8 @@ class Registration {
  public:
   enum class Access { Read, RemoteWrite };
   static Result<std::unique_ptr<Registration>> make(const Port& port, void* data, size_t bytes, Access access);
+  // Of a GPU's memory, for remote writes and reads: by `dmabuf` unless that is -1, else by the module nvidia_peermem.
+  static Result<std::unique_ptr<Registration>> make_on_device(const Port& port, void* data, size_t bytes, int dmabuf);
   explicit Registration(abi::Memory* memory) : memory_(memory) {}
   ~Registration() { library()->dereg_mr(memory_); }
   Registration(const Registration&) = delete;
@@ -77,10 +79,13 @@ class QueuePair {
   // May block for a second while the kernel resolves the peer's address.
   Status connect(const PairAddress& peer, uint8_t traffic_class);
   Status write(const Write& write);
+  // Reads `into.length` bytes at `from`. Only a pair that is connected to itself allows it.
+  Status read(uint64_t id, const abi::Segment& into, uint64_t from, uint32_t remote_key);
   // Replaces receives that have completed.
   Status post_receives(uint32_t count);
 
  private:
+  Status post(abi::SendRequest request, abi::Segment segment);
   Status modify(abi::PairAttributes attributes, int mask, const std::string& what);
 
   const Port& port_;

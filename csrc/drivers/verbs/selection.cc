@@ -3,7 +3,10 @@
 #include <arpa/inet.h>
 
 #include <algorithm>
+#include <array>
+#include <cctype>
 #include <charconv>
+#include <filesystem>
 
 namespace theseus::verbs {
 namespace {
@@ -91,6 +94,34 @@ Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rul
   return Status::system("it has no GID for RoCE v" + std::to_string(rules.roce_version) +
                         (rules.range.empty() ? "" : " in NCCL_IB_ADDR_RANGE=" + rules.range) +
                         ": give its network interface an address, or set NCCL_IB_GID_INDEX");
+}
+
+// A path names the root complex and then every bridge. A switch is two of them: its upstream and a downstream port.
+PciDistance pci_distance(const PciPlace& a, const PciPlace& b) {
+  if (a.path.empty() || b.path.empty()) return PciDistance::Sys;
+  const std::filesystem::path first(a.path), second(b.path);
+  const auto [rest_a, rest_b] = std::ranges::mismatch(first, second);
+  const auto is_device = [](const std::filesystem::path& part) { return std::ranges::count(part.native(), ':') == 2; };
+  if (rest_a != first.begin() && is_device(*std::prev(rest_a))) {
+    const auto longer = std::max(std::distance(rest_a, first.end()), std::distance(rest_b, second.end()));
+    return longer <= 2 ? PciDistance::Pix : PciDistance::Pxb;
+  }
+  return a.numa_node == b.numa_node ? PciDistance::Phb : PciDistance::Sys;
+}
+
+std::string_view name_of(PciDistance distance) {
+  constexpr std::array kNames = {"LOC", "PIX", "PXB", "PHB", "SYS"};
+  return kNames.at(static_cast<size_t>(distance));
+}
+
+Result<PciDistance> parse_pci_distance(std::string_view text) {
+  const auto same_letter = [](char a, char b) { return std::toupper(static_cast<unsigned char>(a)) == b; };
+  for (int level = 0; level <= static_cast<int>(PciDistance::Sys); ++level) {
+    const auto distance = static_cast<PciDistance>(level);
+    if (text == std::to_string(level) || std::ranges::equal(text, name_of(distance), same_letter)) return distance;
+  }
+  if (text == "5") return PciDistance::Sys;  // the number that it had in older versions of NCCL
+  return Status::argument("NCCL_NET_GDR_LEVEL='" + std::string(text) + "' is none of LOC, PIX, PXB, PHB and SYS");
 }
 
 std::string text_of(const Gid& gid) {

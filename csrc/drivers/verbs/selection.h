@@ -34,6 +34,21 @@ struct GidRules {
 // setting to change.
 Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rules);
 
+// How far two PCI devices are apart, in NCCL's terms: below one switch, below several, through a processor, or through
+// two. Loc, the same device, is never the result: as a limit it allows nothing.
+enum class PciDistance { Loc, Pix, Pxb, Phb, Sys };
+
+struct PciPlace {
+  std::string path;    // in sysfs, without links; empty: unknown
+  int numa_node = -1;  // -1: unknown
+};
+
+PciDistance pci_distance(const PciPlace& a, const PciPlace& b);
+// "PXB".
+std::string_view name_of(PciDistance distance);
+// A value of NCCL_NET_GDR_LEVEL: such a name in any case, or its number.
+Result<PciDistance> parse_pci_distance(std::string_view text);
+
 // "10.0.0.1" or "fe80::1".
 std::string text_of(const Gid& gid);
 

@@ -11,13 +11,14 @@ namespace {
 
 // Below this a copy is cheaper than waiting for the receiver to be done with the buffer.
 constexpr size_t kSmallestReference = 4096;
-// Up to this size a separate copy is cheaper than polling another connection's slot.
-constexpr size_t kLargestUnshared = 2048;
 
 // From this size on, a copy inside a rank bypasses the caches: no cache would hold the data until it is read again.
 constexpr size_t kSmallestStreamed = 4 << 20;
 // The same for data that arrives in pieces (Shape::streaming), if a piece is long enough to pay for the fence.
 constexpr size_t kSmallestStreamedPiece = 16 << 10;
+
+// How far ahead of a block its buffers are posted: further than a sender can be.
+constexpr uint64_t kPostedSteps = 64;
 
 }  // namespace
 
@@ -59,6 +60,13 @@ void Execution::begin(const Binding& binding) {
   }
   for (auto& group : copies_) group = {};
   for (SendPort* port : program_->send_ports()) port->set_tag(binding_.tag);
+  posting_ = program_->posts() && shape_->longest_message >= kSmallestBorrowed;
+  if (!posting_) [[likely]]
+    return;
+  posted_ = states_;
+  for (size_t i = 0; i < states_.size(); ++i) {
+    if (program_->blocks()[i].posts) post_buffers(i);
+  }
 }
 
 void Execution::resize_arena(size_t bytes) {
@@ -68,7 +76,7 @@ void Execution::resize_arena(size_t bytes) {
 }
 
 size_t Execution::bytes() const {
-  size_t bytes = sizeof *this + arena_bytes_ + states_.capacity() * sizeof(BlockState) +
+  size_t bytes = sizeof *this + arena_bytes_ + (states_.capacity() + posted_.capacity()) * sizeof(BlockState) +
                  references_.capacity() * sizeof(references_[0]) + copies_.capacity() * sizeof(copies_[0]) +
                  scratch_lengths_.capacity() * sizeof(size_t);
   for (const auto& room : bounces_) bytes += sizeof room + room.capacity();
@@ -80,11 +88,12 @@ Advance Execution::advance() {
   for (size_t index = 0; index < states_.size(); ++index) progressed |= run_block(index);
   if (!status_.ok()) [[unlikely]]
     return Advance::Failed;
-  if (unfinished_ == 0) return Advance::Done;
+  if (unfinished_ == 0 && borrowed_.recall_all(Recall::WhenSent)) return Advance::Done;
   return progressed ? Advance::Progressed : Advance::Blocked;
 }
 
 void Execution::list_awaited(Awaited& awaited) {
+  if (unfinished_ == 0) borrowed_.list_receivers(awaited.ranks);
   for (size_t index = 0; index < states_.size(); ++index) {
     BlockState& state = states_[index];
     if (state.over) continue;
@@ -103,24 +112,33 @@ void Execution::list_awaited(Awaited& awaited) {
   }
 }
 
+// Null at the end of the block.
+inline const Step* Execution::next_step(const Program::Block& block, BlockState& state) const {
+  while (state.micro_batch < shape_->micro_batches) {
+    if (state.position != state.loop_end) return &block.steps[state.position];
+    state.position = state.loop_begin;
+    if (++state.micro_batch == shape_->micro_batches && state.loop_end < block.count) {
+      state.position = state.loop_begin = state.loop_end;
+      state.loop_end = block.steps[state.position].loop_end;
+      state.micro_batch = 0;
+    }
+  }
+  return nullptr;
+}
+
 // Runs one thread block until it blocks; true if anything moved.
 bool Execution::run_block(size_t index) {
   const Program::Block& block = program_->blocks()[index];
   BlockState& state = states_[index];
   if (state.over) return false;
   bool progressed = false;
-  while (state.micro_batch < shape_->micro_batches) {
-    if (state.position == state.loop_end) {
-      state.position = state.loop_begin;
-      if (++state.micro_batch == shape_->micro_batches && state.loop_end < block.count) next_loop(block, state);
-      continue;
-    }
-    const Step& step = block.steps[state.position];
-    if (!step.waits.empty() && !satisfied(step, state.micro_batch)) return progressed;
-    if (!execute(step, state)) return progressed;
+  while (const Step* const step = next_step(block, state)) {
+    if (!step->waits.empty() && !satisfied(*step, state.micro_batch)) return progressed;
+    if (!execute(*step, state)) return progressed;
     ++state.position;
     ++state.issued;
     progressed = true;
+    if (posting_ && block.posts) post_buffers(index);
   }
   if (finished(state) < state.issued) return progressed;
   state.over = true;
@@ -128,10 +146,22 @@ bool Execution::run_block(size_t index) {
   return true;
 }
 
-void Execution::next_loop(const Program::Block& block, BlockState& state) {
-  state.position = state.loop_begin = state.loop_end;
-  state.loop_end = block.steps[state.position].loop_end;
-  state.micro_batch = 0;
+// A port gives its buffers to its messages in order, so every message of the block gets one, if only an empty one.
+void Execution::post_buffers(size_t index) {
+  BlockState& ahead = posted_[index];
+  for (; ahead.issued < states_[index].issued + kPostedSteps; ++ahead.position, ++ahead.issued) {
+    const Step* const step = next_step(program_->blocks()[index], ahead);
+    if (step == nullptr) return;
+    if (step->early) {
+      const Range range = range_of(step->dst, ahead.micro_batch);
+      step->recv->post_buffer(address(step->dst, range.offset), range.length * shape_->element);
+    } else if (step->recv != nullptr) {
+      step->recv->post_buffer(nullptr, 0);
+    }
+    for (RecvPort* port : step->fold) {
+      if (port != nullptr) port->post_buffer(nullptr, 0);
+    }
+  }
 }
 
 // The number of a block's instructions that are finished: those before the oldest Send whose reference the receiver has
@@ -170,7 +200,7 @@ bool Execution::execute(const Step& step, BlockState& state) {
     case Opcode::RecvReduceCopySend: return receive_send(step, state);
     case Opcode::Fold: return fold(step, state);
     case Opcode::Copy:
-    case Opcode::Reduce: local(step, state); return true;
+    case Opcode::Reduce: return local(step, state);
   }
   return true;
 }
@@ -182,6 +212,8 @@ bool Execution::send(const Step& step, BlockState& state) {
   if (by_reference_ && bytes > kSmallestReference && step.send->can_reference(source, bytes, shape_->total)) {
     return post_reference(step, state, source, bytes);
   }
+  const bool scales = binding_.scalar != nullptr && step.src.buffer == Buffer::Input;
+  if (!scales && BorrowedMemory::pays(*step.send, bytes)) return borrowed_.send(*step.send, source, bytes);
   SharedCopy* copy = nullptr;
   if (step.copies >= 0 && bytes > kLargestUnshared) {
     copy = &copies_[step.copies][state.micro_batch % kSharedCopies];
@@ -192,7 +224,7 @@ bool Execution::send(const Step& step, BlockState& state) {
   }
   void* slot = step.send->acquire(bytes);
   if (slot == nullptr) return false;
-  if (binding_.scalar != nullptr && step.src.buffer == Buffer::Input) {
+  if (scales) {
     shape_->scale(slot, source, range.length, binding_.scalar);
   } else {
     copy_bytes(slot, source, bytes);
@@ -211,7 +243,7 @@ bool Execution::post_reference(const Step& step, BlockState& state, const void* 
   return true;
 }
 
-void Execution::copy_received(void* destination, const void* source, size_t bytes) const {
+void Execution::copy_piece(void* destination, const void* source, size_t bytes) const {
   if (shape_->streaming && bytes >= kSmallestStreamedPiece) {
     copy_streaming(destination, source, bytes);
   } else {
@@ -226,12 +258,14 @@ bool Execution::receive(const Step& step, BlockState& state) {
   const size_t length = step.dst.buffer == Buffer::Scratch ? message->bytes / shape_->element : range.length;
   if (message->bytes != length * shape_->element) return mismatch(*step.recv), false;
   void* destination = address(step.dst, range.offset);
+  const bool in_place = message->data == destination && step.opcode == Opcode::Recv;
+  if (!in_place && !borrowed_.recall(destination, message->bytes)) return false;
   if (step.opcode == Opcode::Recv) {
     if (message->data == nullptr) {
       if (Status status = step.recv->fetch(destination, 0, message->bytes); !status.ok())
         return status_ = status, false;
-    } else {
-      copy_received(destination, message->data, message->bytes);
+    } else if (!in_place) {
+      copy_piece(destination, message->data, message->bytes);
     }
   } else {
     const Range source = range_of(step.src, state.micro_batch);
@@ -256,34 +290,34 @@ bool Execution::receive_send(const Step& step, BlockState& state) {
   if (message == nullptr) return false;
   const size_t bytes = message->bytes;
   const size_t length = bytes / shape_->element;
-  void* slot = step.send->acquire(bytes);
-  if (slot == nullptr) return false;
+  const bool reduces = step.opcode != Opcode::RecvCopySend;
+  const Location& sized = reduces ? step.src : step.dst;
+  const Range range = range_of(sized, state.micro_batch);
+  if (sized.buffer != Buffer::Scratch && sized.buffer != Buffer::None && range.length != length) {
+    return mismatch(*step.recv), false;
+  }
+  const bool stores = step.opcode != Opcode::RecvReduceSend && step.dst.buffer != Buffer::None;
+  void* const stored = stores ? address(step.dst, range_of(step.dst, state.micro_batch).offset) : nullptr;
+  const bool borrows = stores && BorrowedMemory::pays(*step.send, bytes);
+  void* const slot = step.send->acquire(borrows ? 0 : bytes);
+  if (slot == nullptr || (stores && stored != message->data && !borrowed_.recall(stored, bytes))) return false;
   const void* other = contents(*step.recv, *message, 1);
   if (other == nullptr) return false;
-  if (step.opcode == Opcode::RecvCopySend) {
-    const Range range = range_of(step.dst, state.micro_batch);
-    if (step.dst.buffer != Buffer::None) {
-      if (step.dst.buffer != Buffer::Scratch && range.length != length) return mismatch(*step.recv), false;
-      copy_bytes(address(step.dst, range.offset), other, bytes);
-    }
-    copy_bytes(slot, other, bytes);
-  } else {
-    const Range range = range_of(step.src, state.micro_batch);
-    if (step.src.buffer != Buffer::Scratch && range.length != length) return mismatch(*step.recv), false;
+  void* const target = stores ? stored : slot;
+  if (reduces) {
     const void* own = operand(step.src, {range.offset, length}, 0);
-    void* target = step.opcode == Opcode::RecvReduceCopySend
-                       ? address(step.dst, range_of(step.dst, state.micro_batch).offset)
-                       : slot;
-    if (step.recv_is_left) {
-      shape_->reduce(target, other, own, length);
-    } else {
-      shape_->reduce(target, own, other, length);
-    }
-    if (target != slot) copy_bytes(slot, target, bytes);
+    shape_->reduce(target, step.recv_is_left ? other : own, step.recv_is_left ? own : other, length);
+  } else if (target != other) {
+    copy_bytes(target, other, bytes);
   }
+  if (stores && !borrows) copy_bytes(slot, target, bytes);
   if (!intact(*step.recv, *message)) return false;
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = length;
-  step.send->commit(bytes);
+  if (!borrows) {
+    step.send->commit(bytes);
+  } else if (!borrowed_.send(*step.send, stored, bytes)) {  // though acquire() has found room
+    return status_ = step.send->progress(), false;
+  }
   step.recv->release();
   return true;
 }
@@ -300,6 +334,8 @@ bool Execution::fold(const Step& step, BlockState& state) {
     // Scratch takes the length of the data that is stored there.
     if (step.dst.buffer == Buffer::Scratch) length = messages[i]->bytes / shape_->element;
   }
+  void* const destination = address(step.dst, range.offset);
+  if (!borrowed_.recall(destination, length * shape_->element)) return false;
   std::array<const void*, kMaxOperands> operands;
   for (size_t i = 0; i < count; ++i) {
     if (RecvPort* const port = step.fold[i]; port == nullptr) {
@@ -310,7 +346,7 @@ bool Execution::fold(const Step& step, BlockState& state) {
       if (operands[i] == nullptr) return false;
     }
   }
-  shape_->fold(address(step.dst, range.offset), operands.data(), static_cast<int>(count), length);
+  shape_->fold(destination, operands.data(), static_cast<int>(count), length);
   for (size_t i = 0; i < count; ++i) {
     if (step.fold[i] != nullptr && !intact(*step.fold[i], *messages[i])) return false;
   }
@@ -321,31 +357,31 @@ bool Execution::fold(const Step& step, BlockState& state) {
   return true;
 }
 
-void Execution::local(const Step& step, BlockState& state) {
+bool Execution::local(const Step& step, BlockState& state) {
   const Range range = range_of(step.src, state.micro_batch);
   void* destination = address(step.dst, range_of(step.dst, state.micro_batch).offset);
   const void* source = operand(step.src, range, 0);
+  const bool writes = step.opcode == Opcode::Reduce || destination != source;
+  if (writes && !borrowed_.recall(destination, range.length * shape_->element)) return false;
   if (step.opcode == Opcode::Reduce) {
     shape_->reduce(destination, destination, source, range.length);
-  } else if (destination != source) {
+  } else if (writes) {
     const size_t bytes = range.length * shape_->element;
     if (bytes >= kSmallestStreamed) {
       copy_streaming(destination, source, bytes);
     } else {
-      copy_bytes(destination, source, bytes);
+      copy_piece(destination, source, bytes);
     }
   }
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = range.length;
+  return true;
 }
 
 Execution::Range Execution::range_of(const Location& location, uint32_t micro_batch) {
   if (location.buffer == Buffer::Scratch) {
     return {shape_->scratch_rounds > 1 ? micro_batch * shape_->piece : 0, scratch_length(location, micro_batch)};
   }
-  const size_t piece = static_cast<size_t>(location.piece);
-  const size_t length = shape_->chunk + (piece < shape_->longer ? 1 : 0);
-  const size_t start =
-      static_cast<size_t>(location.block) * binding_.count + piece * shape_->chunk + std::min(piece, shape_->longer);
+  const auto [start, length] = chunk_range(*shape_, binding_.count, location);
   const size_t skipped = std::min(length, micro_batch * shape_->piece);
   return {start + skipped, std::min(shape_->piece, length - skipped)};
 }

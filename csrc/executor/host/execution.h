@@ -3,7 +3,8 @@
 //
 // Thread blocks are resumable programs. advance() runs each until it would block and never waits itself, so one thread
 // can drive many executions. An instruction is issued when its operands are there, and is finished at once, except that
-// a Send by reference is finished when the receiver has released it.
+// a Send by reference is finished when the receiver has released it. Between hosts, long messages are sent from the
+// request's buffers (BorrowedMemory) and received into them (early_receives.h).
 #pragma once
 
 #include <array>
@@ -14,6 +15,7 @@
 
 #include "base/result.h"
 #include "executor/binding.h"
+#include "executor/host/borrowed_memory.h"
 #include "executor/program.h"
 #include "executor/shape.h"
 
@@ -43,10 +45,7 @@ class Execution {
   size_t bytes() const;
 
  private:
-  struct Range {
-    size_t offset;  // elements
-    size_t length;
-  };
+  using Range = ElementRange;
   struct BlockState {       // half a cache line
     uint32_t position = 0;  // in the block's steps
     uint32_t micro_batch = 0;
@@ -76,17 +75,18 @@ class Execution {
   void adopt(const Program& program, const Shape& shape);
   void begin(const Binding& binding);
   bool run_block(size_t index);
-  void next_loop(const Program::Block& block, BlockState& state);
+  const Step* next_step(const Program::Block& block, BlockState& state) const;
+  void post_buffers(size_t index);
   bool satisfied(const Step& step, uint32_t micro_batch);
   uint64_t finished(BlockState& state);
   bool execute(const Step& step, BlockState& state);
   bool send(const Step& step, BlockState& state);
   bool post_reference(const Step& step, BlockState& state, const void* source, size_t bytes);
   bool receive(const Step& step, BlockState& state);
-  void copy_received(void* destination, const void* source, size_t bytes) const;
+  void copy_piece(void* destination, const void* source, size_t bytes) const;
   bool receive_send(const Step& step, BlockState& state);
   bool fold(const Step& step, BlockState& state);
-  void local(const Step& step, BlockState& state);
+  bool local(const Step& step, BlockState& state);
 
   // How many elements one micro-batch of a Scratch index holds.
   size_t& scratch_length(const Location& location, uint32_t micro_batch) {
@@ -109,7 +109,10 @@ class Execution {
   Binding binding_;
   const Shape* shape_ = nullptr;
   bool by_reference_ = false;
+  bool posting_ = false;
   std::vector<BlockState> states_;
+  std::vector<BlockState> posted_;  // by block: how far its receives have their buffers
+  BorrowedMemory borrowed_;
   std::vector<std::array<PostedReference, kMaxReferences>> references_;  // by block: a ring
   std::vector<std::array<SharedCopy, kSharedCopies>> copies_;            // by group and micro-batch
   size_t unfinished_ = 0;

@@ -101,8 +101,10 @@ std::shared_ptr<Part> HostBuilder::shape_part(const ResourceRequest& request, co
   const Program& program = *part_at<HostProgram>(above, Layer::Buffer).program;
   auto part = std::make_shared<HostShape>();
   ShapeKey key = shape_key_of(request.range);
-  key.piece_bytes = part->piece_bytes = schedules_.piece_bytes(program, request);
+  key.piece_bytes = part->piece_bytes = schedules_.piece_bytes(request);
   part->shape = shape_of(program, key);
+  part->flat = flatten(program, part->shape, key.count);
+  if (!part->flat.empty()) part->flattened = part_at<HostProgram>(above, Layer::Buffer).program;
   return part;
 }
 

@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "executor/host/execution.h"
+#include "executor/host/flat_execution.h"
 #include "executor/program.h"
 #include "executor/schedule_source.h"
 #include "executor/shape.h"
@@ -42,8 +43,10 @@ struct HostProgram final : Part {
 };
 
 struct HostShape final : Part {
-  size_t bytes() const override { return sizeof *this; }
+  size_t bytes() const override { return sizeof *this + flat.capacity() * sizeof(FlatStep); }
   Shape shape;
+  std::vector<FlatStep> flat;                // empty: an Execution runs it
+  std::shared_ptr<const Program> flattened;  // what that points into; the part above may be built anew
   size_t piece_bytes = 0;
 };
 

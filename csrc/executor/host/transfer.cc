@@ -1,6 +1,7 @@
 #include "executor/host/transfer.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "device/copy.h"
 #include "policy/balance/group_vote.h"
@@ -67,10 +68,14 @@ size_t SendTransfer::cut() {
 bool SendTransfer::post(size_t bytes, size_t next_rail) {
   tag_.signature.next_rail = static_cast<uint8_t>(next_rail);
   port_->set_tag(tag_);
-  void* const slot = port_->acquire(bytes);
-  if (slot == nullptr) return false;
-  copy_bytes(slot, data_ + offset_, bytes);
-  port_->commit(bytes);
+  if (BorrowedMemory::pays(*port_, bytes)) {
+    if (!borrowed_.send(*port_, data_ + offset_, bytes)) return false;
+  } else {
+    void* const slot = port_->acquire(bytes);
+    if (slot == nullptr) return false;
+    copy_bytes(slot, data_ + offset_, bytes);
+    port_->commit(bytes);
+  }
   begun_ = true;
   offset_ += bytes;
   return true;
@@ -104,7 +109,9 @@ Advance SendTransfer::advance() {
   bool progressed = false;
   while (status_.ok() && !posted_all() && post_next()) progressed = true;
   if (!status_.ok()) return Advance::Failed;
-  if (posted_all() && (ticket_ == 0 || port_->released() >= ticket_)) return Advance::Done;
+  // At once, since the receiver may take this transfer only after one that is queued behind it.
+  if (posted_all() && (ticket_ == 0 || port_->released() >= ticket_) && borrowed_.recall_all(Recall::Now))
+    return Advance::Done;
   return progressed ? Advance::Progressed : Advance::Blocked;
 }
 
@@ -132,9 +139,16 @@ bool RecvTransfer::open(size_t rail) {
   return port.ok();
 }
 
+// Only the next message is known to be this transfer's, and to come over this port.
+void RecvTransfer::post_buffer() {
+  const size_t room = std::min(bytes_ - offset_, route_.piece_bytes);
+  if (!std::exchange(posted_, true) && room >= kSmallestBorrowed) port_->post_buffer(data_ + offset_, room);
+}
+
 Advance RecvTransfer::advance() {
   bool progressed = false;
   while (status_.ok() && !done()) {
+    post_buffer();
     const Message* message = port_->peek();
     if (message == nullptr || !take(*message)) break;
     progressed = true;
@@ -169,7 +183,7 @@ bool RecvTransfer::take(const Message& message) {
     return false;
   }
   if (message.data != nullptr) {
-    copy_bytes(data_ + offset_, message.data, message.bytes);
+    if (message.data != data_ + offset_) copy_bytes(data_ + offset_, message.data, message.bytes);
   } else if (message.bytes > 0) {
     status_ = port_->fetch(data_ + offset_, 0, message.bytes);
     if (!status_.ok()) return false;
@@ -180,6 +194,7 @@ bool RecvTransfer::take(const Message& message) {
   if (!ballot_.has_value()) ballot_ = ballot;
   const size_t next_rail = route_.rails > 1 && !done() ? port_->peer_signature().next_rail : rail_;
   port_->release();
+  posted_ = false;
   return next_rail == rail_ || open(next_rail);
 }
 

@@ -11,6 +11,7 @@
 
 #include "base/result.h"
 #include "executor/binding.h"
+#include "executor/host/borrowed_memory.h"
 #include "policy/balance/striping.h"
 #include "transport/port_source.h"
 
@@ -71,6 +72,7 @@ class SendTransfer {
   bool held_ = false;
   bool cut_due_ = false;
   uint64_t ticket_ = 0;  // of a transfer by reference
+  BorrowedMemory borrowed_;
   Status status_;
 };
 
@@ -94,6 +96,7 @@ class RecvTransfer {
 
  private:
   bool open(size_t rail);
+  void post_buffer();
   // The ballot that a message carries; nothing if it belongs to another call.
   std::optional<uint32_t> ballot_of(const Message& message) const;
   // False: the message does not fit (see status()), has to wait, or was withdrawn.
@@ -104,6 +107,7 @@ class RecvTransfer {
   size_t bytes_;
   SignatureTag tag_;
   RecvPort* port_ = nullptr;  // of the next message
+  bool posted_ = false;       // that message has its buffer
   size_t rail_ = 0;
   size_t offset_ = 0;
   std::optional<uint32_t> ballot_;

@@ -58,7 +58,7 @@ class Batch {
   // The first collective that has not been counted, or null. pop_request() says that it has been now.
   Request* next_request() { return counted_ < requests_.size() ? &requests_[counted_] : nullptr; }
   std::span<Request> open_requests() { return std::span(requests_).subspan(counted_); }  // it and those behind it
-  void pop_request() { requests_[counted_++].lease.release(); }
+  void pop_request() { requests_[counted_++].lease.reset(); }
   // The calls that the transfers and copies belong to.
   const std::vector<CallRecord>& transfer_calls() const { return transfer_calls_; }
   // These calls are one uneven all-to-all of `bytes`, the larger of what this rank sends and receives.

@@ -5,6 +5,7 @@
 
 #include "base/env.h"
 #include "device/reduce.h"
+#include "executor/host/copy_choice.h"
 #include "executor/host/host_builder.h"
 #include "executor/host/shared_execution.h"
 #include "runtime/executors/device_driver.h"
@@ -14,22 +15,48 @@
 namespace theseus {
 namespace {
 
+// Counts a request whose plan has run, and finishes its output.
+inline void finish_request(const CommParts& parts, const Request& request) {
+  parts.telemetry.count(request.signature().collective, request.bytes());
+  if (!request.op.divide || request.output_bytes == 0) return;
+  const Binding& binding = request.binding;
+  divide_in_place(binding.type, binding.output, request.output_bytes / size_of(binding.type), parts.team.ranks);
+}
+
+// What only communicators inside one host have.
+struct OneHost {
+  OneHost(const Team& team, std::vector<bool> same_process)
+      : shared(*team.links->segment(), team.rank, team.ranks, std::move(same_process)),
+        copies(*team.links->segment(), team.rank) {}
+
+  SharedExecution shared;
+  CopyChoice copies;
+};
+
+// Equal on all ranks.
+bool has_choice_of_copies(const Request& request, const Program& program) {
+  const KnownPlan& plan = *request.plan;
+  return (plan.collective == Collective::AllGather || plan.collective == Collective::AllToAll) &&
+         request.binding.count * size_of(request.binding.type) >= CopyChoice::kSmallestBlock &&
+         plan.origin == ScheduleOrigin::BuiltIn && plan.variant.piece_bytes == 0 && program.only_copies();
+}
+
 // A running collective. It first tries to work on the ranks' buffers directly, where that may pay; otherwise, or if the
 // buffers turn out not to be shared, it runs its plan.
 class CollectiveRun {
  public:
-  // `shared` is null unless all ranks are on one host. The request must not move until complete().
-  CollectiveRun(const CommParts& parts, SharedExecution* shared, Request& request)
-      : parts_(parts), request_(request), held_(host_resources(request.parts)) {
+  // `one_host` is null unless all ranks are on one host. The request must not move until complete().
+  CollectiveRun(const CommParts& parts, OneHost* one_host, Request& request)
+      : parts_(parts), one_host_(one_host), request_(request), held_(host_resources(request.parts)) {
     Binding& binding = request.binding;
     if (request.op.scaled) binding.scalar = request.op.scalar;
     parts.waiter.set_collective(&binding.tag);
     if (request.timed || parts.telemetry.tracing()) [[unlikely]]
       begun_ns_ = now_ns();
-    if (request.try_shared && shared != nullptr && shared->due(binding.tag)) {
-      shared_ = shared;
-      shared->start({binding, request.signature().collective, request.signature().root, request.input_bytes,
-                     request.output_bytes});
+    if (request.try_shared && one_host != nullptr && one_host->shared.due(binding.tag)) {
+      shared_ = &one_host->shared;
+      shared_->start({binding, request.signature().collective, request.signature().root, request.input_bytes,
+                      request.output_bytes});
     } else if (request.padded_count != 0) [[unlikely]] {
       start_plan(request.plan->staging->enter(binding, request.padded_count, *held_.staging));
     } else {
@@ -54,33 +81,46 @@ class CollectiveRun {
   }
   const Status& status() const { return shared_ != nullptr ? shared_->status() : held_.execution->status(); }
 
-  // After Done: counts the request and finishes its output.
+  // After Done.
   void complete() {
     const Binding& binding = request_.binding;
-    parts_.telemetry.count(request_.signature().collective, request_.bytes());
+    if (trial_begun_ns_ != 0) one_host_->copies.record(now_ns() - trial_begun_ns_);
     if (request_.padded_count != 0) [[unlikely]]
       request_.plan->staging->leave(binding, request_.padded_count, *held_.staging);
     if (begun_ns_ != 0) [[unlikely]]
       parts_.telemetry.trace(request_.record(), begun_ns_, now_ns());
-    if (!request_.op.divide || request_.output_bytes == 0) return;
-    divide_in_place(binding.type, binding.output, request_.output_bytes / size_of(binding.type), parts_.team.ranks);
+    finish_request(parts_, request_);
   }
 
  private:
-  void start_plan(const Binding& binding) const { held_.execution->start(*held_.program, *held_.shape, binding); }
+  void start_plan(const Binding& binding) {
+    const Program& program = *held_.program;
+    if (one_host_ == nullptr || !has_choice_of_copies(request_, program)) {
+      return held_.execution->start(program, *held_.shape, binding);
+    }
+    const CopyChoice::Pick pick = one_host_->copies.next(
+        request_.plan->collective, binding.count * size_of(binding.type), parts_.team.links->may_fetch());
+    chosen_shape_ =
+        shape_for(pick.way, program, {binding.count, parts_.team.links->slot_bytes(), binding.type, binding.op});
+    if (pick.timed) trial_begun_ns_ = now_ns();
+    held_.execution->start(program, *chosen_shape_, binding);
+  }
 
   const CommParts& parts_;
+  OneHost* const one_host_;
   Request& request_;
   const HostResources held_;
   SharedExecution* shared_ = nullptr;  // while it has the request
   uint64_t begun_ns_ = 0;              // 0: neither traced nor timed
+  uint64_t trial_begun_ns_ = 0;        // 0: no trial of the CopyChoice
+  std::optional<Shape> chosen_shape_;
 };
 
 class HostBatch final : public Batch {
  public:
-  HostBatch(const CommParts& parts, SharedExecution* shared, GroupHistory& history, NetworkPace& pace)
+  HostBatch(const CommParts& parts, OneHost* one_host, GroupHistory& history, NetworkPace& pace)
       : Batch(parts),
-        shared_(shared),
+        one_host_(one_host),
         history_(history),
         pace_(pace),
         queues_(Routes(parts.team, parts.team.links.get())) {}
@@ -131,7 +171,7 @@ class HostBatch final : public Batch {
 
   Advance advance_collectives() {
     for (bool completed_one = false; next_request() != nullptr; completed_one = true) {
-      if (!running_.has_value()) running_.emplace(parts(), shared_, *next_request());
+      if (!running_.has_value()) running_.emplace(parts(), one_host_, *next_request());
       const Advance state = running_->advance();
       if (state == Advance::Failed) return fail(running_->status());
       if (state != Advance::Done) return completed_one ? Advance::Progressed : state;
@@ -187,7 +227,7 @@ class HostBatch final : public Batch {
     for (const CallRecord& call : transfer_calls()) parts().telemetry.trace(call, begun_ns_, now);
   }
 
-  SharedExecution* const shared_;
+  OneHost* const one_host_;
   GroupHistory& history_;
   NetworkPace& pace_;
   std::optional<CollectiveRun> running_;
@@ -207,12 +247,12 @@ class NoPorts final : public PortSource {
   Result<RecvPort*> recv_port(int, int, int) override { return Status::internal("one rank has no peers"); }
 };
 
-std::unique_ptr<SharedExecution> shared_execution_of(const Team& team) {
+std::unique_ptr<OneHost> one_host_of(const Team& team) {
   if (!team.on_one_host()) return nullptr;
   std::vector<bool> same_process;
   same_process.reserve(team.peers.size());
   for (const Peer& peer : team.peers) same_process.push_back(peer.process == team.peers[team.rank].process);
-  return std::make_unique<SharedExecution>(*team.links->segment(), team.rank, team.ranks, std::move(same_process));
+  return std::make_unique<OneHost>(team, std::move(same_process));
 }
 
 class HostExecutor final : public Executor {
@@ -221,7 +261,7 @@ class HostExecutor final : public Executor {
       : parts_(parts),
         links_(parts.team.links.get()),
         check_buffer_(check_buffer),
-        shared_(shared_execution_of(parts.team)),
+        one_host_(one_host_of(parts.team)),
         builder_(parts.team.rank, ports(), plans),
         resources_(builder_, budget),
         groups_{TransferLedger(parts.team.rank, parts.team.ranks)} {}
@@ -235,17 +275,20 @@ class HostExecutor final : public Executor {
 
   Status run(Request& request) override {
     parts_.telemetry.first_instruction(request.signature().request);
-    CollectiveRun running(parts_, shared_.get(), request);
-    if (const Status status = parts_.waiter.complete(running); !status.ok()) [[unlikely]] {
-      parts_.telemetry.count_failure(request.signature().collective);
-      return parts_.control.abandon(status);
+    const HostShape& shape = part_at<HostShape>(request.parts, Layer::Range);
+    const bool plain = !request.op.scaled && !request.timed && !request.try_shared && request.padded_count == 0;
+    if (shape.flat.empty() || !plain || parts_.telemetry.tracing()) return run_plan(request);
+    FlatExecution running(shape.flat, shape.shape, request.binding);
+    const Advance state = running.advance();
+    if (state != Advance::Done || parts_.team.uses_network()) {
+      if (const Status status = complete_flat(running, request); !status.ok()) return fail(request, status);
     }
-    running.complete();
+    finish_request(parts_, request);
     return {};
   }
 
   std::unique_ptr<Batch> new_batch() override {
-    return std::make_unique<HostBatch>(parts_, shared_.get(), groups_, pace_);
+    return std::make_unique<HostBatch>(parts_, one_host_.get(), groups_, pace_);
   }
   CollectiveCall barrier_call() override {
     return {.send = &barrier_byte_, .recv = &barrier_byte_, .count = 1, .type = DataType::Uint8};
@@ -259,13 +302,29 @@ class HostExecutor final : public Executor {
   }
 
  private:
+  [[gnu::noinline]] Status run_plan(Request& request) {
+    CollectiveRun running(parts_, one_host_.get(), request);
+    if (const Status status = parts_.waiter.complete(running); !status.ok()) return fail(request, status);
+    running.complete();
+    return {};
+  }
+  [[gnu::noinline]] Status complete_flat(FlatExecution& running, const Request& request) {
+    parts_.waiter.set_collective(&request.binding.tag);
+    Status status = parts_.waiter.complete(running);
+    parts_.waiter.set_collective(nullptr);
+    return status;
+  }
+  [[gnu::cold]] Status fail(const Request& request, const Status& status) {
+    parts_.telemetry.count_failure(request.signature().collective);
+    return parts_.control.abandon(status);
+  }
   PortSource& ports() { return links_ != nullptr ? static_cast<PortSource&>(*links_) : no_ports_; }
 
   const CommParts parts_;
   Links* const links_;  // null with one rank
   NoPorts no_ports_;
   const HostBufferCheck check_buffer_;
-  const std::unique_ptr<SharedExecution> shared_;
+  const std::unique_ptr<OneHost> one_host_;
   HostBuilder builder_;
   ResourceTree resources_;
   GroupHistory groups_;

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <optional>
 
 #include "executor/binding.h"
 #include "runtime/calls/telemetry.h"
@@ -24,7 +25,7 @@ struct Request {
   void* stream = nullptr;
   // Pins `parts`, and is released under the communicator's lock. A request that completes before the resource tree is
   // used again needs none.
-  ResourceTree::Lease lease = {};
+  std::optional<ResourceTree::Lease> lease = std::nullopt;
 
   const RequestSignature& signature() const { return binding.tag.signature; }
   size_t bytes() const { return std::max(input_bytes, output_bytes); }

@@ -87,7 +87,7 @@ LibraryChoice choose_library(std::span<const Peer> peers, bool deterministic) {
   if (!no_pass.empty()) return {GpuLibrary::Nccl, no_pass};
   if (all_want_real_network(peers) && !deterministic) {
     return {GpuLibrary::Nccl,
-            "Theseus copies data for other hosts through host memory (THESEUS_NET=verbs or tcp uses it all the same)"};
+            "THESEUS_NET is nccl, or Theseus cannot use the RDMA devices (THESEUS_NET=verbs says why)"};
   }
   return {GpuLibrary::Both, "`theseus check` has passed for every GPU"};
 }

@@ -114,7 +114,7 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
     picked.plan = &plan_of_schedule(call, schedule);
   } else if (tuned.variant != nullptr) {
     if (*tuned.variant == real_nccl_variant()) return picked;
-    picked.plan = &store_.of_algorithm(*tuned.variant, call.collective, call.root);
+    picked.plan = &store_.of_algorithm(*tuned.variant, call.collective, call.root, total_bytes(call));
   } else if (!nccl) {
     picked.plan = &plan_of_choice(call, tuned.choice != nullptr ? *tuned.choice : choose_algorithm(call),
                                   picked.cacheable || !selected->remembered);
@@ -128,7 +128,7 @@ const KnownPlan& PlanSelector::plan_of_choice(const CollectiveCall& call, const 
     THESEUS_INFO(kLogTuning, "%s of %zu %s: %s (%s)", name_of(call.collective), call.count, name_of(call.type),
                  choice.algorithm.c_str(), choice.reason.c_str());
   }
-  return store_.of_algorithm({choice.algorithm, lowering_}, call.collective, call.root);
+  return store_.of_algorithm({choice.algorithm, lowering_}, call.collective, call.root, total_bytes(call));
 }
 
 // The schedule is -1 where none of the context applies.

@@ -10,6 +10,9 @@
 namespace theseus {
 namespace {
 
+// Up to this size, a message for each rail costs more than the rails save.
+constexpr uint64_t kLargestOnOneRail = 64 << 10;
+
 // HPDS means the improved rules: the paper's own walk a ring, or the folds of direct, one chunk at a time
 // (compiler/scheduling/critical_path.h).
 CompileOptions compile_options(Lowering lowering) {
@@ -41,12 +44,15 @@ void PlanStore::require_padding(KnownPlan& plan, int chunks_per_block, bool in_p
                                            team_.rank, in_place);
 }
 
-const KnownPlan& PlanStore::of_algorithm(const Variant& variant, Collective collective, int root) {
-  const auto [entry, added] = algorithm_tags_.try_emplace({variant, collective, root}, predefined_number(next_number_));
+const KnownPlan& PlanStore::of_algorithm(const Variant& variant, Collective collective, int root, uint64_t bytes) {
+  const bool one_rail = summary_.hosts > 1 && summary_.rails > 1 && bytes <= kLargestOnOneRail;
+  const auto [entry, added] =
+      algorithm_tags_.try_emplace({variant, collective, root, one_rail}, predefined_number(next_number_));
   if (!added) return known_.at(entry->second);
   ++next_number_;
   KnownPlan& plan = add(entry->second, entry->second, ScheduleOrigin::BuiltIn, collective, root);
   plan.variant = variant;
+  plan.one_rail = one_rail;
   plan.label = label_of(variant);
   return plan;
 }
@@ -144,12 +150,14 @@ Result<SchedulePlan> PlanStore::compile_algorithm(KnownPlan& known) const {
   // Sub-pipelines are packed from the transfers of all ranks.
   const bool sliced = runs_in_slices(team_.topology);
   const int rank = known.variant.lowering == Lowering::PerConnection && !sliced ? team_.rank : kAllRanks;
-  Result<Algorithm> built = build(known.variant.name, known.collective, team_.topology, known.root, rank);
+  Topology topology = team_.topology;
+  if (known.one_rail) topology.backup_rails += std::exchange(topology.rails, 1) - 1;
+  Result<Algorithm> built = build(known.variant.name, known.collective, topology, known.root, rank);
   if (!built.ok()) return built.status();
   CompileOptions options = compile_options(known.variant.lowering);
   // Fused messages cannot pass by reference inside a host. That costs nothing for a single chunk, which is small.
   options.fuse = summary_.ranks_per_host == 1 || built->chunks == 1;
-  Result<Plan> plan = compile(*built, team_.topology, sliced ? kSlicedPlans : options, team_.rank);
+  Result<Plan> plan = compile(*built, topology, sliced ? kSlicedPlans : options, team_.rank);
   if (!plan.ok()) return plan.status();
   // Ranks hold different parts of the plan, so they compare a digest of its name.
   known.name = plan->name + known.label.substr(known.variant.name.size());
@@ -173,20 +181,13 @@ Result<SchedulePlan> PlanStore::plan_of_schedule(const KnownPlan& known) const {
   return SchedulePlan{std::make_shared<const Plan>(std::move(*plan)), /*share_slots=*/true, sliced};
 }
 
-// The size of a slot; or of a whole block, where every rank reads its peers' memory directly and no slot is used.
-size_t PlanStore::piece_bytes(const Program& program, const ResourceRequest& request) {
+size_t PlanStore::piece_bytes(const ResourceRequest& request) {
   // A single rank has no slots, but a scaled input still passes through a buffer of one piece.
   constexpr size_t kSingleRankPiece = 256 << 10;
   const Links* const links = team_.links.get();
   if (links == nullptr) return kSingleRankPiece;
   const KnownPlan& plan = known_.at(request.schedule);
-  if (plan.variant.piece_bytes != 0) return plan.variant.piece_bytes;
-  const bool both_ways = plan.collective == Collective::AllGather || plan.collective == Collective::AllToAll;
-  const ShapeKey shape = shape_key_of(request.range);
-  const size_t block_bytes = shape.count * size_of(shape.type);
-  const bool reads_directly = plan.origin == ScheduleOrigin::BuiltIn && both_ways && summary_.hosts == 1 &&
-                              program.only_copies() && links->fetches(block_bytes);
-  return reads_directly ? std::max(links->slot_bytes(), block_bytes) : links->slot_bytes();
+  return plan.variant.piece_bytes != 0 ? plan.variant.piece_bytes : links->slot_bytes();
 }
 
 }  // namespace theseus

@@ -29,9 +29,10 @@ struct KnownPlan {
   uint64_t tag = 0;
   ScheduleOrigin origin = ScheduleOrigin::BuiltIn;
   Collective collective = Collective::AllReduce;
-  int root = 0;       // 0 where the collective has none
-  Variant variant;    // BuiltIn only
-  std::string label;  // for reports
+  int root = 0;           // 0 where the collective has none
+  Variant variant;        // BuiltIn only
+  bool one_rail = false;  // BuiltIn only: for requests that are too small to be spread over the rails
+  std::string label;      // for reports
   // A built-in algorithm gets the next two when it is first compiled.
   std::string name;
   uint16_t signature = 0;              // part of every message's signature
@@ -52,7 +53,7 @@ class PlanStore final : public ScheduleSource {
   explicit PlanStore(const Team& team);
 
   // These add the plan at its first use. References stay valid until drop_removed() drops the plan.
-  const KnownPlan& of_algorithm(const Variant& variant, Collective collective, int root);
+  const KnownPlan& of_algorithm(const Variant& variant, Collective collective, int root, uint64_t bytes);
   const KnownPlan& of_schedule(uint32_t number, const LoadedSchedule& schedule, int root);
   // Null where no loaded plan has this id.
   const KnownPlan* of_loaded(int id) const;
@@ -70,7 +71,7 @@ class PlanStore final : public ScheduleSource {
   Status check_loaded(const CollectiveCall& call, std::optional<bool> in_place, bool scaled) const;
 
   Result<SchedulePlan> plan_of(uint64_t tag) override;
-  size_t piece_bytes(const Program& program, const ResourceRequest& request) override;
+  size_t piece_bytes(const ResourceRequest& request) override;
 
  private:
   struct Loaded {
@@ -87,12 +88,12 @@ class PlanStore final : public ScheduleSource {
   const Team& team_;
   const TopologySummary summary_;
   const Adaptation* adaptation_ = nullptr;
-  std::map<uint64_t, KnownPlan> known_;                                      // by tag
-  std::map<std::tuple<Variant, Collective, int>, uint64_t> algorithm_tags_;  // with the root
-  std::map<std::pair<std::string, int>, uint64_t> slot_families_;            // by LoadedSchedule::slot and root
-  uint64_t next_number_ = 0;                                                 // for predefined_number()
-  mutable std::mutex loaded_mutex_;                                          // guards the list
-  std::vector<std::unique_ptr<const Loaded>> loaded_;                        // by id - 1
+  std::map<uint64_t, KnownPlan> known_;                                            // by tag
+  std::map<std::tuple<Variant, Collective, int, bool>, uint64_t> algorithm_tags_;  // with the root
+  std::map<std::pair<std::string, int>, uint64_t> slot_families_;                  // by LoadedSchedule::slot and root
+  uint64_t next_number_ = 0;                                                       // for predefined_number()
+  mutable std::mutex loaded_mutex_;                                                // guards the list
+  std::vector<std::unique_ptr<const Loaded>> loaded_;                              // by id - 1
 };
 
 }  // namespace theseus

@@ -23,7 +23,7 @@
 namespace theseus {
 
 // process_vm_readv costs a system call: below this a copy through a slot is quicker.
-inline constexpr size_t kSmallestFetch = 32 << 10;
+inline constexpr size_t kSmallestFetch = 16 << 10;
 
 // A rank that waits for sockets is not woken by a doorbell, so it looks at shared memory by itself: after these times
 // at least and at most, and between them after as long as it has waited already. Many ranks that look often take the
@@ -54,8 +54,8 @@ class Links final : public PortSource {
   // Whether process_vm_readv works on every local peer (by trying it). Only if it does on all ranks may it be used.
   bool can_fetch() const;
   void allow_fetch(bool allowed) { fetch_allowed_ = allowed; }
-  // Whether every local peer's memory is read directly for requests of `total` bytes a rank. Equal on all local ranks.
-  bool fetches(size_t total) const { return fetch_allowed_ && total >= kSmallestFetch && total <= largest_fetch(); }
+  // Equal on all local ranks.
+  bool may_fetch() const { return fetch_allowed_; }
   const char* transport_to(int peer) const;
   size_t slot_bytes() const { return slot_bytes_; }
   int local_ranks() const { return local_ranks_; }

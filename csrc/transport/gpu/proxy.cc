@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <chrono>
 #include <utility>
+
+#include "base/log.h"
 #include "base/os/thread.h"
 
 namespace theseus {
@@ -16,6 +18,8 @@ constexpr int kSpinPolls = 40;
 // Sockets end a sleep, kernels do not: it sleeps for as long as it has waited already, within these bounds.
 constexpr uint64_t kMinProxySleepNs = 20'000;
 constexpr uint64_t kMaxProxySleepNs = 1'000'000;
+// Before Ampere, a NIC reads pinned host memory faster.
+constexpr int kFirstFastReadSm = 80;
 // How often a wait checks its deadline.
 constexpr auto kFlushCheck = std::chrono::milliseconds(20);
 
@@ -29,10 +33,50 @@ Proxy::Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links,
       device_(device),
       links_(std::move(links)),
       slot_bytes_(slot_bytes),
-      on_failure_(std::move(on_failure)) {}
+      on_failure_(std::move(on_failure)) {
+  links_->post_all_buffers();
+}
+
+// The NICs let go of the slots before these are freed.
+Proxy::~Proxy() {
+  stop();
+  links_.reset();
+  if (copy_stream_ != nullptr) (void)driver_.destroy_stream(device_, copy_stream_);
+}
+
+// On the caller's thread: a call of the driver may block, and the proxy's thread must not.
+Result<std::unique_ptr<DeviceSlots>> Proxy::make_device_slots(const Connection& connection) {
+  if (!links_->registers_memory()) return Status::usage("the network has no RDMA");
+  const Result<cuda::DeviceInfo> gpu = driver_.device_info(device_);
+  if (!gpu.ok()) return gpu.status();
+  THESEUS_TRY(links_->check_gpu_direct(links_->backend_rail(connection.peer, connection.rail), gpu->pci));
+  if (connection.outgoing && !driver_.emulated() && gpu->sm < kFirstFastReadSm) {
+    return Status::usage("NICs read this GPU's memory too slowly");
+  }
+  if (copy_stream_ == nullptr) {
+    const Result<cuda::Stream> stream = driver_.create_stream(device_, cuda::Driver::Priority::High);
+    if (!stream.ok()) return stream.status();
+    copy_stream_ = *stream;
+  }
+  return DeviceSlots::make(driver_, device_, copy_stream_, size_t{ProxyEnd::kSlots} * slot_bytes_);
+}
+
+void Proxy::report_path(const Connection& connection, const Status& no_gpu_direct) const {
+  if (!links_->registers_memory()) return;
+  THESEUS_INFO(kLogNet, "GPU %d %s rank %d on rail %d %s%s", device_,
+               connection.outgoing ? "sends to" : "receives from", connection.peer, connection.rail,
+               no_gpu_direct.ok() ? "by GPUDirect" : "through host memory: ", no_gpu_direct.message().c_str());
+}
 
 Result<ProxyEnd*> Proxy::connect(const Connection& connection) {
-  Wanted wanted{connection, nullptr, nullptr, {}};
+  Wanted wanted{connection, nullptr, nullptr, nullptr, {}};
+  if (Result<std::unique_ptr<DeviceSlots>> slots = make_device_slots(connection); slots.ok()) {
+    wanted.device_slots = std::move(*slots);
+  } else if (slots.status().code() == Code::InvalidArgument) {
+    return slots.status();  // a malformed setting
+  } else {
+    report_path(connection, slots.status());
+  }
   ProxyEnd* end = nullptr;
   if (connection.outgoing) {
     Result<std::unique_ptr<ProxySender>> made = ProxySender::make(driver_, device_, slot_bytes_);
@@ -159,6 +203,10 @@ Status Proxy::attach(Wanted& wanted) {
     wanted.receiver->attach(*port);
     ends_.push_back(std::move(wanted.receiver));
   }
+  const bool direct = wanted.device_slots != nullptr;
+  const Status refusal = ends_.back()->register_slots(*links_, links_->backend_rail(connection.peer, connection.rail),
+                                                      std::move(wanted.device_slots));
+  if (direct) report_path(connection, refusal);
   return {};
 }
 
@@ -176,8 +224,8 @@ Result<bool> Proxy::advance_ends() {
   return moved;
 }
 
-void Proxy::handle_departures() {
-  if (departures_ == nullptr || departures_->count() == 0) return;
+Status Proxy::handle_departures() {
+  if (departures_ == nullptr || departures_->count() == 0) return {};
   for (const auto& end : ends_) {
     Awaited awaited;
     end->list_awaited(awaited);
@@ -187,8 +235,9 @@ void Proxy::handle_departures() {
     }
     if (awaited.messages.empty() || !links_->exhausted(*awaited.messages.front())) continue;
     marked_.store(awaited.messages.front()->peer(), std::memory_order_release);
-    end->post_end_marker();
+    THESEUS_TRY(end->post_end_marker());
   }
+  return {};
 }
 
 Result<bool> Proxy::pump() {
@@ -202,7 +251,7 @@ Result<bool> Proxy::pump() {
       polls = 0;
       continue;
     }
-    const bool pending = links_->pending();
+    const bool pending = links_->pending() || links_->delivering_registered();
     backlogged_.store(pending, std::memory_order_relaxed);
     if (!pending) quiet_passes_.fetch_add(1, std::memory_order_release);
     if (settled() && !pending) {
@@ -213,7 +262,7 @@ Result<bool> Proxy::pump() {
       sched_yield();
       continue;
     }
-    handle_departures();
+    THESEUS_TRY(handle_departures());
     const uint64_t now = now_ns();
     if (polls == kSpinPolls) since = now;
     links_->wait(static_cast<long>(std::clamp(now - since, kMinProxySleepNs, kMaxProxySleepNs)));

@@ -1,4 +1,4 @@
-// Connects a rank's kernels to ranks on other hosts. A thread moves messages between pinned memory that kernels can
+// Connects a rank's kernels to ranks on other hosts. A thread moves messages between memory that kernels can
 // reach (ProxyEnd) and the rank's MultiRail, which the proxy takes over. So kernels have what the host executor has:
 // rails, failover, pacing, counters.
 //
@@ -37,7 +37,7 @@ class Proxy {
   Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links, uint32_t slot_bytes,
         std::function<void(const Status&)> on_failure);
   // No kernel uses an end any more.
-  ~Proxy() { stop(); }
+  ~Proxy();
   Proxy(const Proxy&) = delete;
   Proxy& operator=(const Proxy&) = delete;
 
@@ -74,22 +74,26 @@ class Proxy {
     const Connection& connection;
     std::unique_ptr<ProxySender> sender;  // one of the two
     std::unique_ptr<ProxyReceiver> receiver;
+    std::unique_ptr<DeviceSlots> device_slots;  // null: no GPUDirect
     Status status;
     bool done = false;
   };
   void work();
+  Result<std::unique_ptr<DeviceSlots>> make_device_slots(const Connection& connection);
+  void report_path(const Connection& connection, const Status& no_gpu_direct) const;
   Status attach(Wanted& wanted);
   void attach_wanted();
   // Until nothing is left to move (true), or there is something else to do.
   Result<bool> pump();
   Result<bool> advance_ends();
-  void handle_departures();
+  Status handle_departures();
   bool settled() const;
 
   cuda::Driver& driver_;
   const int device_;
   std::unique_ptr<MultiRail> links_;
   const uint32_t slot_bytes_;
+  cuda::Stream copy_stream_ = nullptr;  // made with the first DeviceSlots
   const std::function<void(const Status&)> on_failure_;
   std::atomic<bool> interrupted_{false};         // the thread has something else to do than to move messages
   std::vector<std::unique_ptr<ProxyEnd>> ends_;  // the thread's alone, while there is one

@@ -1,7 +1,9 @@
 #include "transport/gpu/proxy_end.h"
 
+#include <algorithm>
 #include <cstring>
 #include <string>
+#include <utility>
 
 #include "drivers/cuda/deferred_free.h"
 #include "transport/gpu/end_marker.h"
@@ -39,13 +41,44 @@ ProxyEnd::ProxyEnd(cuda::Driver& driver, int device, void* memory, uint32_t slot
 
 ProxyEnd::~ProxyEnd() { cuda::DeferredFreeList::of(driver_, device_).add_pinned(memory_); }
 
+Status ProxyEnd::register_slots(MultiRail& links, int rail, std::unique_ptr<DeviceSlots> on_device) {
+  Status refusal;
+  if (on_device != nullptr) {
+    const Result<const MemoryRegion*> region =
+        links.register_memory({on_device->data(), on_device->bytes(), rail, on_device.get()});
+    on_device->close_dmabuf();
+    if (region.ok()) {
+      region_ = *region;
+      link_.slots = on_device->data();
+      device_slots_ = std::move(on_device);
+      return {};
+    }
+    refusal = region.status();
+  }
+  const Result<const MemoryRegion*> pinned =
+      links.register_memory({link_.slots, size_t{kSlots} * link_.slot_bytes, rail});
+  if (pinned.ok()) region_ = *pinned;
+  return refusal;
+}
+
 Result<std::unique_ptr<ProxySender>> ProxySender::make(cuda::Driver& driver, int device, uint32_t slot_bytes) {
   Result<void*> memory = allocate(driver, device, slot_bytes);
   if (!memory.ok()) return memory.status();
   return std::unique_ptr<ProxySender>(new ProxySender(driver, device, *memory, slot_bytes));
 }
 
-// A message is the port's as soon as it is copied, so the kernel may have its slot back.
+bool ProxySender::send(uint32_t bytes) {
+  const Payload from = slot(moved_);
+  port_->set_tag(tag_);
+  if (from.region != nullptr) return port_->post_reference(from.data, bytes);
+  void* const room = port_->acquire(bytes);
+  if (room == nullptr) return false;
+  std::memcpy(room, from.data, bytes);
+  port_->commit(bytes);
+  return true;
+}
+
+// The kernel has a slot back as soon as it is copied, or else when the NIC has delivered it.
 Result<bool> ProxySender::advance() {
   bool moved = false;
   for (; !settled(); ++moved_) {
@@ -57,21 +90,19 @@ Result<bool> ProxySender::advance() {
       return Status::internal("a kernel posted a message of " + std::to_string(bytes) + " bytes in a slot of " +
                               std::to_string(link().slot_bytes));
     }
-    void* const room = port_->acquire(bytes);
-    port_full_ = room == nullptr;
-    if (port_full_) break;
-    std::memcpy(room, slot(), bytes);
     tag_.hash = static_cast<uint32_t>(posted >> 32) & 0xffff;
-    port_->set_tag(tag_);
-    port_->commit(bytes);
-    store_release(taken(), number);
+    port_full_ = !send(bytes);
+    if (port_full_) break;
     moved = true;
   }
-  return moved;
+  if (returned_ == moved_) return moved;
+  const uint64_t returned = slot(0).region != nullptr ? std::max(returned_, port_->released()) : moved_;
+  store_release(taken(), returned);
+  return std::exchange(returned_, returned) != returned || moved;
 }
 
 void ProxySender::list_awaited(Awaited& awaited) {
-  if (port_full_) port_->list_blockers(awaited.ranks);
+  if (port_full_ || (!settled() && moved_ == returned_ + kSlots)) port_->list_blockers(awaited.ranks);
 }
 
 Result<std::unique_ptr<ProxyReceiver>> ProxyReceiver::make(cuda::Driver& driver, int device, uint32_t slot_bytes) {
@@ -81,6 +112,9 @@ Result<std::unique_ptr<ProxyReceiver>> ProxyReceiver::make(cuda::Driver& driver,
 }
 
 Result<bool> ProxyReceiver::advance() {
+  for (const uint64_t end = load_acquire(taken()) + kSlots; posted_ < end && !ended_; ++posted_) {
+    port_->post_buffer(slot(posted_).data, link().slot_bytes);
+  }
   bool moved = false;
   for (; !settled(); ++moved_) {
     if (!has_room()) break;
@@ -90,7 +124,6 @@ Result<bool> ProxyReceiver::advance() {
       return Status::internal("a message of " + std::to_string(message->bytes) + " bytes came for slots of " +
                               std::to_string(link().slot_bytes));
     }
-    if (message->bytes > 0) std::memcpy(slot(), message->data, message->bytes);
     store_release(word(),
                   device::posted_word(moved_ + 1, message->signature_hash, static_cast<uint32_t>(message->bytes)));
     port_->release();
@@ -99,17 +132,16 @@ Result<bool> ProxyReceiver::advance() {
   return moved;
 }
 
-bool ProxyReceiver::has_room() const { return !ended_ && moved_ < load_acquire(taken()) + kSlots; }
-
 void ProxyReceiver::list_awaited(Awaited& awaited) {
   if (!settled() && has_room() && port_->peek() == nullptr) awaited.messages.push_back(port_);
 }
 
-void ProxyReceiver::post_end_marker() {
-  const device::TransferHead head = end_marker_head(port_->peer());
-  std::memcpy(slot(), &head, sizeof head);
+Status ProxyReceiver::post_end_marker() {
+  device::TransferHead head = end_marker_head(port_->peer());
+  THESEUS_TRY(copy_payload(slot(moved_), {reinterpret_cast<uint8_t*>(&head)}, sizeof head));
   store_release(word(), device::posted_word(moved_ + 1, 0, kEndMarkerBytes));
   ended_ = true;
+  return {};
 }
 
 }  // namespace theseus

@@ -1,6 +1,7 @@
 // One end of a connection to a rank on another host, as this rank's kernels see it: a device::Link whose memory is
 // pinned host memory of the rank. Kernels send and take messages there as they do in a block of a peer on the same host
 // (Simple protocol; there are no lines); the proxy's thread moves them between there and a port of MultiRail.
+// With RDMA the NIC reads and writes the slots itself, and with GPUDirect they lie in the GPU's memory.
 //
 // announce() comes from any thread, all else from the proxy's.
 #pragma once
@@ -12,7 +13,8 @@
 #include "base/result.h"
 #include "device/kernel_abi.h"
 #include "drivers/cuda/api.h"
-#include "transport/port.h"
+#include "transport/gpu/device_slots.h"
+#include "transport/multirail/multirail.h"
 
 namespace theseus {
 
@@ -28,6 +30,10 @@ class ProxyEnd {
   // For kernels. Valid as long as this object.
   const device::Link& link() const { return link_; }
 
+  // Before the first advance(): registers the slots with the rail's NIC, in `on_device` if that is given and can be
+  // registered. Returns why it cannot.
+  Status register_slots(MultiRail& links, int rail, std::unique_ptr<DeviceSlots> on_device);
+
   // This many more messages will pass. Without an expected message, the peer's orderly close must not count as a
   // failure.
   void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_relaxed); }
@@ -39,7 +45,7 @@ class ProxyEnd {
   // Adds what the last advance() stopped for, unless that was the kernel.
   virtual void list_awaited(Awaited& awaited) = 0;
   // Of a receiver that awaits a message: posts the end marker (transport/gpu/end_marker.h) in its place.
-  virtual void post_end_marker() {}
+  virtual Status post_end_marker() { return {}; }
 
  protected:
   // Pinned memory of one end, cleared.
@@ -47,7 +53,8 @@ class ProxyEnd {
   // Takes the memory over, and gives it back when no kernel of the device waits for others.
   ProxyEnd(cuda::Driver& driver, int device, void* memory, uint32_t slot_bytes);
 
-  uint8_t* slot() const { return link_.slots + slot_index() * link_.slot_bytes; }
+  // Of the message with this index, counted from 0.
+  Payload slot(uint64_t message) const { return {link_.slots + message % kSlots * link_.slot_bytes, region_}; }
   device::U64* word() const { return link_.posted + slot_index(); }
   device::U64* taken() const { return link_.taken; }
 
@@ -60,6 +67,8 @@ class ProxyEnd {
   const int device_;
   void* memory_;
   device::Link link_{};
+  std::unique_ptr<DeviceSlots> device_slots_;
+  const MemoryRegion* region_ = nullptr;  // of the slots
   std::atomic<uint64_t> announced_{0};
 };
 
@@ -74,7 +83,10 @@ class ProxySender final : public ProxyEnd {
 
  private:
   using ProxyEnd::ProxyEnd;
+  bool send(uint32_t bytes);
+
   SendPort* port_ = nullptr;
+  uint64_t returned_ = 0;  // messages whose slots the kernel has back
   bool port_full_ = false;
   SignatureTag tag_;
 };
@@ -86,13 +98,14 @@ class ProxyReceiver final : public ProxyEnd {
   void attach(RecvPort* port) { port_ = port; }
   Result<bool> advance() override;
   void list_awaited(Awaited& awaited) override;
-  void post_end_marker() override;
+  Status post_end_marker() override;
 
  private:
   using ProxyEnd::ProxyEnd;
-  bool has_room() const;
+  bool has_room() const { return !ended_ && moved_ < posted_; }
 
   RecvPort* port_ = nullptr;
+  uint64_t posted_ = 0;  // messages whose slots the port has
   bool ended_ = false;
 };
 

@@ -57,7 +57,7 @@ void MultiRail::PortQueue<Port>::serve_in_turn(const Serve& serve) {
 
 MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<RemotePeer> peers,
                      MultiRailOptions options)
-    : context_{std::move(backend), std::move(options.clock), options.slot_bytes, options.slots, options.pacing, {}},
+    : context_{std::move(backend), std::move(options.clock), options.slot_bytes, options.slots, options.pacing},
       rank_(rank),
       peers_(std::move(peers)),
       failover_enabled_(options.failover),
@@ -87,7 +87,7 @@ Result<Route> MultiRail::route_to(int peer, int rail, int channel) const {
     return Status::system("no network interface leads to rank " + std::to_string(peer) + " (" + other.host +
                           "): see NCCL_SOCKET_IFNAME and THESEUS_NICS");
   }
-  rail %= rails;
+  rail = backend_rail(peer, rail);
   Route route{peer, other.host, other.identity, rail, channel, other.rails[static_cast<size_t>(rail)], {}};
   if (static_cast<size_t>(rail) < other.nics.size()) route.peer_nic = other.nics[static_cast<size_t>(rail)];
   Result<std::string> path = context_.backend->describe_path(route);
@@ -136,20 +136,16 @@ Result<RecvPort*> MultiRail::recv_port(int peer, int rail, int channel) {
   return *port;
 }
 
-Status MultiRail::register_memory(void* data, size_t bytes) {
+Result<const MemoryRegion*> MultiRail::register_memory(const MemoryRange& range) {
   background_.reclaim();
-  if (data == nullptr || bytes == 0 || context_.memory.overlaps(data, bytes)) {
-    return Status::argument("cannot register " + std::to_string(bytes) +
-                            " bytes with the network: the range is empty or overlaps a registered one");
-  }
-  Result<std::unique_ptr<MemoryRegion>> region = context_.backend->register_memory(data, bytes);
-  if (region.ok()) context_.memory.add(data, bytes, std::move(*region));
-  return region.status();
+  return context_.memory.add(range);
 }
 
-void MultiRail::deregister_memory(void* data) {
+bool MultiRail::delivering_registered() {
   background_.reclaim();
-  context_.memory.remove(data);
+  return std::ranges::any_of(send_ports_, [this](const auto& each) {
+    return each.second->window().has_registered() && !departures_.has_left(each.second->peer());
+  });
 }
 
 void MultiRail::set_urgency(const Urgency& urgency) {
@@ -198,8 +194,10 @@ void MultiRail::announce_waiting() {
 }
 
 void MultiRail::receive_ahead(uint64_t now) {
+  const bool all = receive_ahead_at_ns_ == 0 || context_.paced();  // a sleep ends only for what is not read yet
   for (Rail& rail : rails_) {
-    rail.receivers.serve_in_turn([this](RailRecvPort& port) {
+    rail.receivers.serve_in_turn([&](RailRecvPort& port) {
+      if (port.in_use(now) && !all) return false;
       const uint64_t before = port.bytes_read();
       record(port.progress(), port.peer());
       return port.bytes_read() != before;
@@ -287,6 +285,12 @@ Status MultiRail::flush(const Deadline& deadline) {
   announce_waiting();
   failover_receiver_.flush_receipts();
   Status status = status_;  // the background thread may write it from here on
+  // That thread must not call a GPU's driver, as a copy of a registered payload may.
+  if (context_.backend->registers_memory()) {
+    if (std::ranges::any_of(send_ports_, [](const auto& each) { return each.second->window().has_registered(); }))
+      return status;
+    context_.memory.release_ended();
+  }
   if (background_loop_ != nullptr && unsettled()) background_.lend(*background_loop_);
   return status;
 }
@@ -321,6 +325,7 @@ bool MultiRail::exhausted(RecvPort& port) {
 void MultiRail::shut_down() {
   background_.reclaim();
   for (const auto& [key, port] : send_ports_) port->shut_down();
+  for (const auto& [key, port] : recv_ports_) port->shut_down();
   failover_.shut_down();
   context_.backend->linger();
 }

@@ -5,6 +5,7 @@
 // can move, and only wait() and flush() sleep. One thread at a time uses the object and its ports.
 #pragma once
 
+#include <algorithm>
 #include <deque>
 #include <limits>
 #include <memory>
@@ -53,10 +54,19 @@ class MultiRail {
   // True until a port is asked for.
   bool empty() const { return send_ports_.empty() && recv_ports_.empty(); }
 
-  // Lets ports send from and receive into this host memory without a copy (SendPort::post_reference,
-  // RecvPort::post_buffer). Ranges must not overlap, and stay registered until their messages are released.
-  Status register_memory(void* data, size_t bytes);
-  void deregister_memory(void* data);
+  // Lets NICs read and write this memory (SendPort::post_reference, RecvPort::post_buffer) for as long as this object
+  // exists. Ranges must not overlap. HostRanges need no such call.
+  Result<const MemoryRegion*> register_memory(const MemoryRange& range);
+  // These three from any thread. backend_rail(): the rail that send_port() and recv_port() take for this one.
+  bool registers_memory() const { return context_.backend->registers_memory(); }
+  int backend_rail(int peer, int rail) const { return rail % std::max(rails_to(peer), 1); }
+  Status check_gpu_direct(int rail, const std::string& gpu) const {
+    return context_.backend->check_gpu_direct(rail, gpu);
+  }
+  // Before the first port, on all ranks or none: every message gets a post_buffer(), which its sender may wait for.
+  void post_all_buffers() { context_.offers_always = true; }
+  // Whether a NIC has yet to deliver a registered payload to a rank that has not left.
+  bool delivering_registered();
 
   // The urgency of all that is sent from now on. Between two chunks, this host's less urgent connections on the same
   // rail yield to the more urgent. As long as every urgency is the default, all share.
@@ -78,7 +88,8 @@ class MultiRail {
   void list_pending(std::vector<int>& ranks);
   // Whether the peer of `port`, one of this object's, has left and all that it sent there has been taken.
   bool exhausted(RecvPort& port);
-  // This rank sends no more: its peers find the end of each connection behind what was handed over.
+  // This rank sends no more: its peers find the end of each connection behind what was handed over. The host
+  // memory that ports have borrowed is the caller's again.
   void shut_down();
 
  private:

@@ -1,10 +1,15 @@
 #include "transport/multirail/recv_port.h"
 
+#include <algorithm>
+
 namespace theseus {
 namespace {
 
 constexpr size_t kPacedRecvBuffer = 256 << 10;
 constexpr size_t kRecvBuffer = 512 << 10;
+constexpr uint64_t kInUseNs = 1'000'000;
+// A message that comes over another rail costs the own connection its offers, and more such messages tend to follow.
+constexpr uint64_t kNoOffersNs = 2'000'000'000;
 
 }  // namespace
 
@@ -15,10 +20,15 @@ RailRecvPort::RailRecvPort(const RailContext& context, Route route, BackgroundPr
       throttle_(context, route_.rail, Direction::Ingress),
       buffer_(route_, context.slots, context.slot_bytes, failover) {
   set_peer(route_.peer);
+  set_remote();
 }
 
 const Message* RailRecvPort::peek() {
-  if (buffer_.empty()) receive_some();
+  if (buffer_.empty()) {
+    buffer_.set_reading_ahead(context_.paced());
+    receive_some();
+    buffer_.set_reading_ahead(true);
+  }
   if (buffer_.empty()) {
     if (connected() && !other_rail_ && status_.ok() && !open()) {
       status_ = Status::remote("rank " + std::to_string(route_.peer) + " (" + route_.host +
@@ -37,10 +47,36 @@ Status RailRecvPort::fetch(void* /*dst*/, size_t /*offset*/, size_t /*bytes*/) {
   return Status::internal("a message from another host cannot be fetched from its sender's memory");
 }
 
-bool RailRecvPort::post_buffer(void* data, size_t bytes) {
-  const MemoryRegion* const region = context_.memory.find(data, bytes);
-  if (region != nullptr) buffer_.post_buffer({static_cast<uint8_t*>(data), region}, bytes);
-  return region != nullptr;
+void RailRecvPort::post_buffer(void* data, size_t bytes) {
+  owner_.reclaim();
+  buffer_.post_buffer({context_.memory.payload(data, bytes), bytes});
+  if (connected()) offer_buffers();
+}
+
+void RailRecvPort::offer_buffers() {
+  if (offer_from_ns_ != 0 && context_.now() >= offer_from_ns_) offer_from_ns_ = 0;
+  for (offered_ = std::max(offered_, buffer_.released()); offered_ < buffer_.posted(); ++offered_) {
+    const ReorderBuffer::PostedBuffer buffer = buffer_.unfilled_buffer(offered_);
+    if (buffer.memory.region != nullptr && offer_from_ns_ == 0) {
+      connection_->offer(offered_, buffer.memory, buffer.capacity);
+    } else if (context_.offers_always) {
+      connection_->offer(offered_, {}, 0);
+    }
+  }
+}
+
+bool RailRecvPort::in_use(uint64_t now) {
+  if (std::exchange(released_seen_, buffer_.released()) != buffer_.released()) in_use_until_ns_ = now + kInUseNs;
+  return now < in_use_until_ns_;
+}
+
+void RailRecvPort::shut_down() {
+  if (buffer_.posted() == buffer_.released()) return;
+  if (connected()) {
+    connection_->withdraw_offers();
+    connection_->discard_message();
+  }
+  buffer_.drop_buffers();
 }
 
 RequestSignature RailRecvPort::peer_signature() {
@@ -60,6 +96,7 @@ bool RailRecvPort::accept() {
   if (std::exchange(arrivals_seen_, arrivals) == arrivals) return false;
   connection_ = context_.backend->accept(route_.peer, route_.rail, route_.channel,
                                          context_.paced() ? kPacedRecvBuffer : kRecvBuffer);
+  if (connected()) offer_buffers();
   return connected();
 }
 
@@ -89,6 +126,9 @@ void RailRecvPort::set_other_rail(bool available) {
 }
 
 Status RailRecvPort::insert(MessageSlot message) {
+  // The own connection may carry the message too, and its late write must not land in a buffer that was handed out.
+  if (connected()) connection_->withdraw_offers();
+  offer_from_ns_ = context_.now() + kNoOffersNs;
   if (buffer_.receiving(message.header().sequence)) {
     connection_->discard_message();
     buffer_.abandon_message();

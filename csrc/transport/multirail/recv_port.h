@@ -18,7 +18,7 @@ class RailRecvPort final : public RecvPort {
   const Message* peek() override;
   Status fetch(void* dst, size_t offset, size_t bytes) override;
   void release() override { buffer_.pop(); }
-  bool post_buffer(void* data, size_t bytes) override;
+  void post_buffer(void* data, size_t bytes) override;
   RequestSignature peer_signature() override;
   Status progress() override;
 
@@ -27,6 +27,10 @@ class RailRecvPort final : public RecvPort {
   bool connected() const { return connection_ != nullptr; }
   bool open() const { return connected() && connection_->end() == nullptr; }
   void add_waits(WaitSet& waits) const;
+  // Whether its user has taken a message just now, and so is about to read the connection itself.
+  bool in_use(uint64_t now);
+  // The posted buffers are the caller's again.
+  void shut_down();
 
   // --- For failover.
 
@@ -39,6 +43,7 @@ class RailRecvPort final : public RecvPort {
  private:
   bool accept();
   void receive_some();
+  void offer_buffers();
   void on_end(const Status& reason);
   bool readable() const;
 
@@ -50,6 +55,10 @@ class RailRecvPort final : public RecvPort {
   std::unique_ptr<RecvConnection> connection_;
   uint64_t arrivals_seen_ = 0;
   uint64_t bytes_read_ = 0;
+  uint64_t offered_ = 0;        // offer_buffers() has dealt with the messages below
+  uint64_t offer_from_ns_ = 0;  // until then, offers are empty
+  uint64_t released_seen_ = 0;  // by in_use()
+  uint64_t in_use_until_ns_ = 0;
   bool other_rail_ = false;
   Status status_;
   Status lost_;  // how the own connection broke

@@ -1,7 +1,7 @@
 #include "transport/multirail/reorder_buffer.h"
 
 #include <algorithm>
-#include <cstring>
+#include <utility>
 
 namespace theseus {
 namespace {
@@ -20,18 +20,28 @@ ReorderBuffer::ReorderBuffer(const Route& route, int slots, size_t slot_bytes, b
 
 const MessageSlot* ReorderBuffer::front() {
   MessageSlot& slot = at(released_);
-  if (posted_.empty() || slot.borrowed()) [[likely]]
+  if (dropped_) return nullptr;
+  const PostedBuffer buffer = buffer_of(released_);
+  if (slot.borrowed() || !buffer.holds(slot.header())) [[likely]]
     return &slot;
-  // The message came before its buffer was posted, out of order, or over another rail.
-  const PostedBuffer& buffer = posted_.front();
-  if (slot.header().bytes > buffer.capacity) {
-    status_ = Status::usage("a message of " + std::to_string(slot.header().bytes) + " bytes from " + route_.describe() +
-                            " does not fit the receive buffer of " + std::to_string(buffer.capacity) + " bytes");
+  // The message came before its buffer was posted, or over another rail.
+  if (Status copied = copy_payload(buffer.memory, slot.payload(), slot.header().bytes); !copied.ok()) {
+    status_ = std::move(copied);
     return nullptr;
   }
-  std::memcpy(buffer.memory.data, slot.payload().data, slot.header().bytes);
   slot.borrow(buffer.memory);
   return &slot;
+}
+
+ReorderBuffer::PostedBuffer ReorderBuffer::unfilled_buffer(uint64_t sequence) const {
+  return duplicate(sequence) || receiving(sequence) ? PostedBuffer() : buffer_of(sequence);
+}
+
+void ReorderBuffer::drop_buffers() {
+  if (status_.ok()) status_ = Status::usage("the connection from " + route_.describe() + " is closed");
+  dropped_ = true;
+  posted_.clear();
+  incoming_ = nullptr;
 }
 
 void ReorderBuffer::pop() {
@@ -59,14 +69,14 @@ Payload ReorderBuffer::begin_message(const MessageHeader& header) {
   last_dscp_ = header.dscp;
   if (duplicate(header.sequence)) return {};
   const bool in_order = header.sequence == complete_;
-  const size_t position = complete_ - released_;
-  const bool in_place = in_order && position < posted_.size() && header.bytes <= posted_[position].capacity;
+  const PostedBuffer buffer = buffer_of(header.sequence);
+  const bool in_place = buffer.holds(header);
   MessageSlot& slot = in_order ? at(complete_) : incoming_early_;
   if (!slot.reserve(in_place ? 0 : header.bytes, slot_bytes_)) {
     status_ = Status::system("no memory for messages from " + route_.describe());
     return {};
   }
-  if (in_place) slot.borrow(posted_[position].memory);
+  if (in_place) slot.borrow(buffer.memory);
   slot.set_header(header);
   incoming_ = &slot;
   return slot.payload();

@@ -26,15 +26,34 @@ class ReorderBuffer final : public MessageSink {
   uint64_t complete() const { return complete_; }  // messages that have arrived without a gap
   uint64_t released() const { return released_; }
   bool empty() const { return complete_ == released_; }
-  // The oldest message, unless empty(). Null if it does not fit the buffer that was posted for it.
+  // The oldest message, unless empty(). Null if it cannot be copied to the GPU that its buffer is on.
   const MessageSlot* front();
   void pop();
-  // The oldest message that has no buffer yet will lie in this one.
-  void post_buffer(const Payload& buffer, size_t capacity) { posted_.push_back({buffer, capacity}); }
+
+  struct PostedBuffer {
+    Payload memory;
+    size_t capacity = 0;
+
+    bool holds(const MessageHeader& header) const { return capacity > 0 && header.bytes <= capacity; }
+  };
+  // As RecvPort::post_buffer().
+  void post_buffer(const PostedBuffer& buffer) { posted_.push_back(buffer); }
+  // The messages below have had their post_buffer().
+  uint64_t posted() const { return released_ + posted_.size(); }
+  // Of a message that has not begun to arrive; else empty.
+  PostedBuffer unfilled_buffer(uint64_t sequence) const;
+  // No posted buffer is accessed any more, and no message is handed out.
+  void drop_buffers();
 
   // --- The port's own connection.
 
-  bool has_room() const override { return status_.ok() && !full() && early_.size() < kMaxEarly; }
+  // Without reading ahead, a message begins only if it is awaited or has a buffer. It is then still in the cache when
+  // it is used, and does not miss a buffer that is about to be posted.
+  void set_reading_ahead(bool ahead) { reading_ahead_ = ahead; }
+  bool has_room() const override {
+    return status_.ok() && !full() && early_.size() < kMaxEarly &&
+           (reading_ahead_ || empty() || buffer_of(complete_).capacity > 0);
+  }
   Payload begin_message(const MessageHeader& header) override;
   void end_message() override;
   // The message that had begun will not end.
@@ -53,11 +72,10 @@ class ReorderBuffer final : public MessageSink {
 
  private:
   static constexpr size_t kMaxEarly = 64;  // the own connection is not read beyond this
-  struct PostedBuffer {
-    Payload memory;
-    size_t capacity = 0;
-  };
 
+  PostedBuffer buffer_of(uint64_t sequence) const {
+    return sequence >= released_ && sequence < posted() ? posted_[sequence - released_] : PostedBuffer();
+  }
   bool full() const { return complete_ - released_ >= ring_.size(); }
   MessageSlot& at(uint64_t sequence) { return ring_[sequence % ring_.size()]; }
   bool valid(const MessageHeader& header) const;
@@ -75,6 +93,8 @@ class ReorderBuffer final : public MessageSink {
   MessageSlot* incoming_ = nullptr;        // what the own connection fills: a slot of the ring, or incoming_early_
   MessageSlot incoming_early_;
   std::deque<PostedBuffer> posted_;  // for the messages from released_ on
+  bool dropped_ = false;
+  bool reading_ahead_ = true;
   uint8_t last_dscp_ = 0;
 };
 

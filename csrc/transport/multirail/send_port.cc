@@ -19,6 +19,8 @@ constexpr uint64_t kBacklogBytes = 32 << 10;
 constexpr uint64_t kSampleMessages = 8;
 constexpr uint64_t kSampleBytes = 32 << 10;
 
+constexpr uint64_t kBytesCopiedInAPoll = 4 << 10;
+
 // A chunk is what a port sends in one turn on the rail.
 constexpr uint64_t kChunkNs = 1'000'000;
 constexpr double kMinChunk = 32 << 10;
@@ -39,6 +41,7 @@ RailSendPort::RailSendPort(const RailContext& context, Route route, BackgroundPr
       window_(context.slots, context.slot_bytes, failover),
       sender_(context, std::move(route), context.paced() ? kMinSendBuffer : kMaxSendBuffer) {
   set_peer(sender_.route().peer);
+  set_remote();
   connect_some();
 }
 
@@ -57,7 +60,7 @@ MessageSlot* RailSendPort::next_slot(size_t bytes) {
   }
   if (window_.needs_allocation() && worth_sampling()) sample(context_.now());
   MessageSlot* const slot = window_.reserve(bytes);
-  if (slot == nullptr && status_.ok()) status_ = Status::system("no memory for messages to " + route().describe());
+  if (slot == nullptr) fail_for_memory();
   return slot;
 }
 
@@ -82,20 +85,51 @@ void RailSendPort::commit(size_t bytes) {
   if (posted() - window_.handed_over() == 1 || !meter().backlogged()) send_some();
 }
 
-bool RailSendPort::can_reference(const void* data, size_t bytes, size_t /*total*/) const {
-  return bytes <= slot_bytes() && context_.memory.find(data, bytes) != nullptr;
-}
-
 bool RailSendPort::post_reference(const void* data, size_t bytes) {
   MessageSlot* const slot = next_slot(0);
   if (slot == nullptr) return false;
-  slot->borrow({static_cast<uint8_t*>(const_cast<void*>(data)), context_.memory.find(data, bytes)});
+  slot->borrow(context_.memory.payload(data, bytes));
   commit(bytes);
   return true;
 }
 
+bool RailSendPort::recall(uint64_t ticket, Recall when) {
+  owner_.reclaim();
+  if (!window_.borrows_below(ticket)) return true;
+  if (when == Recall::WhenSent && window_.handed_over() < ticket) return false;
+  if (window_.acknowledged() < window_.handed_over()) sample(context_.now());  // cheaper than a copy
+  if (when == Recall::WhenSent && !window_.has_registered()) await_delivery(ticket);
+  if (sender_.open() && window_.nic_reads_below(ticket)) {
+    // A NIC completes a write sooner than it is copied, unless the receiver has no room.
+    if (when == Recall::WhenSent && !sender_.connection().stalled_by_receiver()) return false;
+    if (!sender_.connection().try_detach()) return false;
+  }
+  if (window_.own_payloads(ticket)) return true;
+  fail_for_memory();
+  return false;
+}
+
+// Polls for at most as long as copying the undelivered payloads would take.
+void RailSendPort::await_delivery(uint64_t ticket) {
+  if (context_.paced()) return;
+  const uint64_t polls = (ticket - std::min(ticket, window_.acknowledged())) * slot_bytes() / kBytesCopiedInAPoll;
+  for (uint64_t poll = 0; poll < polls && sender_.open() && window_.borrows_below(ticket); ++poll)
+    sample(context_.now());
+}
+
+void RailSendPort::fail_for_memory() {
+  if (status_.ok()) status_ = Status::system("no memory for messages to " + route().describe());
+}
+
+void RailSendPort::shut_down() {
+  if (sender_.open() && window_.nic_reads_below(posted())) sender_.connection().detach();
+  if (!window_.own_payloads(posted())) fail_for_memory();
+  sender_.shut_down();
+}
+
 uint64_t RailSendPort::released() {
   owner_.reclaim();
+  if (window_.has_registered() && window_.acknowledged() < window_.handed_over()) sample(context_.now());
   return window_.has_borrowed() ? window_.acknowledged() : window_.handed_over();
 }
 
@@ -112,6 +146,7 @@ void RailSendPort::advance() {
 void RailSendPort::connect_some() {
   if (!status_.ok()) return;
   if (const Status established = sender_.establish(); !established.ok()) lose(established, !failover_);
+  if (sender_.open() && context_.offers_always) sender_.connection().expect_offers();
 }
 
 void RailSendPort::send_some() {
@@ -261,8 +296,9 @@ void RailSendPort::add_waits(WaitSet& waits) const {
     waits.until(turn_.recheck_ns());
   } else if (sender_.open() && !sendable && window_.full()) {
     waits.until(retry_at_ns_);
-  } else if (window_.has_borrowed()) {
-    waits.until(sample_at_ns_);  // the caller waits for the acknowledgement
+  } else if (window_.has_registered()) {  // the caller waits for the acknowledgement
+    waits.until(sample_at_ns_);
+    if (sender_.open()) sender_.connection().wait_for_delivery(waits);
   }
 }
 

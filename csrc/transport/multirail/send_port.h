@@ -25,9 +25,9 @@ class RailSendPort final : public SendPort {
   void set_tag(const SignatureTag& tag) override { tag_ = &tag; }
   void* acquire(size_t bytes) override;
   void commit(size_t bytes) override;
-  // Only from registered memory (MultiRail::register_memory), and at most slot_bytes().
-  bool can_reference(const void* data, size_t bytes, size_t total) const override;
+  bool can_reference(const void* /*data*/, size_t /*bytes*/, size_t /*total*/) const override { return false; }
   bool post_reference(const void* data, size_t bytes) override;
+  bool recall(uint64_t ticket, Recall when) override;
   uint64_t posted() const override { return window_.posted(); }
   uint64_t released() override;
   Status progress() override;
@@ -54,7 +54,8 @@ class RailSendPort final : public SendPort {
   // Whether the port needs attention even if no request waits for it.
   bool unsettled() const { return window_.acknowledged() != posted() || window_.has_tail() || meter().backlogged(); }
   void add_waits(WaitSet& waits) const;
-  void shut_down() { sender_.shut_down(); }
+  // The host memory that it has borrowed is the caller's again.
+  void shut_down();
 
   // --- For failover.
 
@@ -88,6 +89,8 @@ class RailSendPort final : public SendPort {
   bool send_once(size_t limit);
   void fit_chunk(uint64_t now);
   void detach_if_requested();
+  void await_delivery(uint64_t ticket);
+  void fail_for_memory();
   void lose(const Status& reason, bool fatal);
 
   const RailContext& context_;

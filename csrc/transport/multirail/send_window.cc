@@ -17,16 +17,53 @@ SendWindow::SendWindow(int slots, size_t slot_bytes, bool failover)
 
 MessageSlot* SendWindow::reserve(size_t bytes) {
   MessageSlot& slot = at(posted_).slot;
-  if (!slot.valid() && !free_.empty()) {
-    slot = std::move(free_.back());
-    free_.pop_back();
-  }
+  if (!slot.valid()) slot = take_free_slot();
   return slot.reserve(bytes, slot_bytes_) ? &slot : nullptr;
+}
+
+MessageSlot SendWindow::take_free_slot() {
+  if (free_.empty()) return {};
+  MessageSlot slot = std::move(free_.back());
+  free_.pop_back();
+  return slot;
+}
+
+bool SendWindow::borrows_below(uint64_t end) const {
+  for (uint64_t sequence = acked_; borrowed_ > 0 && sequence < end; ++sequence) {
+    if (at(sequence).slot.borrowed()) return true;
+  }
+  return false;
+}
+
+bool SendWindow::nic_reads_below(uint64_t end) const {
+  for (uint64_t sequence = acked_; registered_ > 0 && sequence < end; ++sequence) {
+    if (at(sequence).slot.registered() && begun(sequence)) return true;
+  }
+  return false;
+}
+
+bool SendWindow::own_payloads(uint64_t end) {
+  for (uint64_t sequence = acked_; borrowed_ > 0 && sequence < end; ++sequence) {
+    MessageSlot& slot = at(sequence).slot;
+    if (!slot.borrowed() || slot.payload().device() != nullptr) continue;
+    MessageSlot own = take_free_slot();
+    if (!own.copy(slot, slot_bytes_)) return false;
+    count_returned(slot);
+    free_.push_back(std::exchange(slot, std::move(own)));
+  }
+  settle();
+  return true;
+}
+
+void SendWindow::count_returned(const MessageSlot& slot) {
+  borrowed_ -= slot.borrowed() ? 1 : 0;
+  registered_ -= slot.registered() ? 1 : 0;
 }
 
 MessageHeader& SendWindow::commit(size_t bytes) {
   MessageSlot& slot = at(posted_).slot;
   borrowed_ += slot.borrowed() ? 1 : 0;
+  registered_ += slot.registered() ? 1 : 0;
   MessageHeader& header = slot.set_header({});
   header.bytes = static_cast<uint32_t>(bytes);
   header.sequence = posted_++;
@@ -39,7 +76,8 @@ SendWindow::Batch SendWindow::next_batch(std::span<OutgoingMessage> out, size_t 
   size_t bytes = 0;
   const auto add = [&](const MessageSlot& slot) {
     bytes += slot.length() - (batch.count == 0 ? batch.offset : 0);
-    out[batch.count++] = slot.outgoing();
+    out[batch.count] = slot.outgoing();
+    out[batch.count++].copy = paused_;
   };
   if (tail_.valid()) add(tail_);
   uint64_t most = paused_ ? static_cast<uint64_t>(allowance_) : UINT64_MAX;
@@ -60,19 +98,19 @@ size_t SendWindow::on_sent(size_t bytes) {
     bytes -= rest;
     if (tail_offset_ == tail_.length()) free_.push_back(std::move(tail_));
   }
-  bool begun = offset_ > 0;
+  bool partly_sent = offset_ > 0;
   offset_ += bytes;
   size_t completed = 0;
   for (; next_ != posted_; ++next_) {
     Entry& entry = at(next_);
-    if (entry.flags != 0 && !begun) continue;
+    if (entry.flags != 0 && !partly_sent) continue;
     const size_t length = entry.slot.length();
     if (offset_ < length) break;
     offset_ -= length;
     entry.flags |= kSent;
     entry.end = sent_ - offset_;
     ++completed;
-    begun = false;
+    partly_sent = false;
     if (allowance_ > 0) --allowance_;
   }
   settle();
@@ -110,17 +148,15 @@ void SendWindow::settle() {
   ever_handed_ = std::max(ever_handed_, handed_);
   for (; acked_ != handed_; ++acked_) {
     Entry& entry = at(acked_);
-    const bool borrowed = entry.slot.borrowed();
+    const bool registered = entry.slot.registered();
     const bool sent = (entry.flags & kSent) != 0;
-    const bool delivered = sent && ((!failover_ && !borrowed) || entry.end <= delivered_);
+    const bool delivered = sent && ((!failover_ && !registered) || entry.end <= delivered_);
     if (!delivered && (entry.flags & kArrived) == 0 && acked_ >= receipt_complete_) break;
     if (delivered) delivered_messages_ = acked_ + 1;
-    const bool begun = sent || (acked_ == next_ && offset_ > 0);
+    const bool nic_reads = registered && begun(acked_) && !delivered;
     if (acked_ == next_ && !pass_over(entry)) break;
-    if (borrowed) {
-      --borrowed_;
-      detach_ |= begun && !delivered;
-    }
+    count_returned(entry.slot);
+    detach_ |= nic_reads;
     if (entry.slot.valid()) free_.push_back(std::move(entry.slot));
     entry.end = 0;
     entry.flags = 0;
@@ -152,8 +188,7 @@ std::optional<uint64_t> SendWindow::next_to_resend(Resend which) const {
   for (uint64_t sequence = acked_; sequence < end; ++sequence) {
     const uint8_t flags = at(sequence).flags;
     if ((flags & (kAssigned | kResent | kArrived)) != 0) continue;
-    const bool begun = (flags & kSent) != 0 || (sequence == next_ && offset_ > 0);
-    if (which == Resend::All || (!begun && (which == Resend::Waiting || sequence < next_))) return sequence;
+    if (which == Resend::All || (!begun(sequence) && (which == Resend::Waiting || sequence < next_))) return sequence;
   }
   return std::nullopt;
 }

@@ -2,7 +2,7 @@
 //
 // Messages have sequence numbers. They go out in order on the port's own connection, unless failover gives one to a
 // spare connection. With failover, a message is retained until it has arrived, so that another rail can resend it; the
-// backend's buffer bounds how much that is. A payload in the caller's memory is always retained so. Slots are reused
+// backend's buffer bounds how much that is. A payload in registered memory is always retained so. Slots are reused
 // last in, first out, while they are still in the cache.
 #pragma once
 
@@ -28,6 +28,12 @@ class SendWindow {
   // Whether some message has never been handed over. Unlike handed_over(), this ignores lost connections.
   bool never_handed_over() const { return ever_handed_ != posted_; }
   bool has_borrowed() const { return borrowed_ > 0; }
+  bool has_registered() const { return registered_ > 0; }
+  // Of the messages below `end`: whether one has its payload in the caller's memory, and whether a NIC may read that.
+  bool borrows_below(uint64_t end) const;
+  bool nic_reads_below(uint64_t end) const;
+  // Copies those payloads, unless they are on a GPU. False if there is no memory.
+  bool own_payloads(uint64_t end);
   bool full() const { return posted_ - acked_ == ring_.size(); }
   bool needs_allocation() const { return !at(posted_).slot.valid() && free_.empty(); }
   // The slot of the next message, unless the window is full(). Null if there is no memory.
@@ -54,7 +60,7 @@ class SendWindow {
   // Of the messages that wait for this connection.
   uint64_t waiting_bytes() const;
   bool has_tail() const { return tail_.valid(); }
-  // True once after a borrowed payload was freed that the connection may still read (SendConnection::detach).
+  // True once after a registered payload was freed that the connection may still read (SendConnection::detach).
   bool take_detach_request() { return std::exchange(detach_, false); }
 
   // --- Failover.
@@ -89,6 +95,11 @@ class SendWindow {
   const Entry& at(uint64_t sequence) const { return ring_[sequence & (ring_.size() - 1)]; }
   bool retained(uint64_t sequence) const { return sequence >= acked_ && sequence < posted_; }
   uint64_t resend_end() const { return std::max(receipt_released_, delivered_messages_) + kMaxOvertaking; }
+  bool begun(uint64_t sequence) const {
+    return (at(sequence).flags & kSent) != 0 || (sequence == next_ && offset_ > 0);
+  }
+  MessageSlot take_free_slot();
+  void count_returned(const MessageSlot& slot);
   void mark(uint64_t sequence, Flag flag);
   void settle();
   bool pass_over(Entry& entry);
@@ -101,7 +112,8 @@ class SendWindow {
   uint64_t handed_ = 0;
   uint64_t ever_handed_ = 0;  // the highest handed_ so far
   uint64_t acked_ = 0;
-  size_t borrowed_ = 0;  // retained messages with a borrowed payload
+  size_t borrowed_ = 0;    // retained messages with a borrowed payload
+  size_t registered_ = 0;  // those of them in registered memory
   // The own connection: acked_ <= next_ <= posted_.
   uint64_t next_ = 0;                // it has sent or skipped all messages below
   size_t offset_ = 0;                // bytes of next_ that it has taken

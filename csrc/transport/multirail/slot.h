@@ -6,7 +6,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstdlib>
-#include <cstring>
 #include <memory>
 #include <new>
 #include <utility>
@@ -40,16 +39,17 @@ class MessageSlot {
   }
   // After reserve(): the payload is in the caller's memory instead.
   void borrow(const Payload& payload) { borrowed_ = payload; }
-  // Becomes a copy of `other` that owns its payload; false if there is no memory.
+  // Becomes a copy of `other` that owns its payload; false if there is no memory, or a GPU has failed.
   bool copy(const MessageSlot& other, size_t slot_bytes) {
     if (!reserve(other.header().bytes, slot_bytes)) return false;
     set_header(other.header());
-    std::memcpy(payload().data, other.payload().data, other.header().bytes);
-    return true;
+    return copy_payload(payload(), other.payload(), other.header().bytes).ok();
   }
 
   bool valid() const { return memory_ != nullptr; }
   bool borrowed() const { return borrowed_.data != nullptr; }
+  // Whether a NIC may access the payload between calls.
+  bool registered() const { return borrowed_.region != nullptr; }
   MessageHeader& set_header(const MessageHeader& header) { return *new (memory_.get()) MessageHeader(header); }
   MessageHeader& header() const { return *reinterpret_cast<MessageHeader*>(memory_.get()); }
   Payload payload() const { return borrowed() ? borrowed_ : Payload{memory_.get() + sizeof(MessageHeader), nullptr}; }

@@ -57,6 +57,13 @@ struct alignas(64) BufferBoard {
   RequestSignature announced;            // what `signature` is the hash of, but for the request; for messages
 };
 
+// The times of a rank's latest trials, by kind of request and way of copying (executor/host/copy_choice.h).
+inline constexpr size_t kCopyKinds = 16;
+inline constexpr size_t kCopyWays = 3;
+struct alignas(64) CopyTimes {
+  std::atomic<uint64_t> nanoseconds[kCopyKinds][kCopyWays];
+};
+
 // Written by its rank, read by the others.
 struct alignas(128) RankPage {
   std::atomic<uint32_t> doorbell;  // futex word; incremented to wake the rank
@@ -66,6 +73,7 @@ struct alignas(128) RankPage {
   // peer that learns of the departure sets it too.
   std::atomic<uint32_t> withdrawn;
   BufferBoard boards[2];
+  CopyTimes copy_times;
 };
 
 // One message on its way, one cache line: the payload lies beside its flag while it is small.

@@ -12,6 +12,7 @@
 #include <unordered_map>
 
 #include "base/ids.h"
+#include "transport/host_ranges.h"
 
 namespace theseus {
 namespace {
@@ -86,6 +87,7 @@ Result<void*> SharedMemory::allocate(size_t bytes) {
   Registry& r = registry();
   const std::lock_guard lock(r.mutex);
   r.own[reinterpret_cast<uintptr_t>(base)] = {size, fd, new_id(r)};
+  HostRanges::add(base, size);
   return base;
 }
 
@@ -96,6 +98,7 @@ Status SharedMemory::free(void* pointer) {
   const auto found = r.own.find(reinterpret_cast<uintptr_t>(pointer));
   if (found == r.own.end())
     return Status::argument("this pointer did not come from ncclMemAlloc, or was freed already");
+  HostRanges::remove(pointer);
   munmap(pointer, found->second.bytes);
   close(found->second.fd);
   r.own.erase(found);

@@ -69,11 +69,6 @@ Result<std::string> TcpBackend::describe_path(const Route& route) const {
                         " of rank " + std::to_string(route.peer) + " (" + route.host + "): see NCCL_SOCKET_FAMILY");
 }
 
-// The kernel copies in send() and recv(), so it needs nothing registered.
-Result<std::unique_ptr<MemoryRegion>> TcpBackend::register_memory(void* /*data*/, size_t /*bytes*/) {
-  return std::make_unique<MemoryRegion>();
-}
-
 std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t buffer_bytes, double timeout_seconds) {
   const Address remote = Address::decode(route.address).value();  // describe_path() has accepted it
   const Address local = local_address(route.rail, remote);

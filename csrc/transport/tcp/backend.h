@@ -26,7 +26,6 @@ class TcpBackend final : public NetBackend {
   int rails() const override { return static_cast<int>(nics_.size()); }
   Result<RailAddress> listen(int rail) override;
   Result<std::string> describe_path(const Route& route) const override;
-  Result<std::unique_ptr<MemoryRegion>> register_memory(void* data, size_t bytes) override;
   std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout_seconds) override;
   uint64_t arrivals() const override;
   std::unique_ptr<RecvConnection> accept(int peer, int rail, int channel, size_t buffer_bytes) override;

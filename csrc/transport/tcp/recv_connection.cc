@@ -30,7 +30,9 @@ Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
   iovec parts[2];
   int count = 0;
   const size_t direct = destination_ == nullptr ? 0 : std::min(missing_, limit);
-  const size_t ahead = std::min(staging_.size() - staged_to_, limit - direct);
+  // A long message is mostly followed by another, whose payload should not pass through the staging area.
+  const size_t wanted = direct > 0 && long_message_ ? sizeof(MessageHeader) : staging_.size();
+  const size_t ahead = std::min({wanted, staging_.size() - staged_to_, limit - direct});
   if (direct > 0) parts[count++] = {destination_, direct};
   if (direct < limit) parts[count++] = {staging_.data() + staged_to_, ahead};
   const ssize_t got =
@@ -57,6 +59,7 @@ void TcpRecvConnection::parse_staged(MessageSink& sink) {
       staged_from_ += sizeof header;
       destination_ = sink.begin_message(header).data;
       missing_ = header.bytes;
+      long_message_ = header.bytes > kStagingBytes;
     }
     const size_t bytes = std::min(missing_, staged_to_ - staged_from_);
     if (destination_ != nullptr) std::memcpy(destination_, staging_.data() + staged_from_, bytes);

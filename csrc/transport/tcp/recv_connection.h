@@ -38,6 +38,7 @@ class TcpRecvConnection final : public RecvConnection {
   std::optional<Status> end_;
   uint8_t* destination_ = nullptr;  // of the next byte of the current payload; null: it is discarded
   size_t missing_ = 0;              // bytes of the current payload
+  bool long_message_ = false;
   std::vector<uint8_t> staging_;
   size_t staged_from_ = 0;
   size_t staged_to_ = 0;

@@ -17,6 +17,7 @@ class TcpSendConnection final : public SendConnection {
   Result<bool> establish() override;
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) override;
   void detach() override {}  // the kernel has copied what it took
+  bool try_detach() override { return true; }
   Result<std::optional<Receipt>> next_receipt() override;
   void shut_down() override;
   void wait_for_room(WaitSet& waits) const override;

@@ -6,6 +6,7 @@
 #include <bit>
 #include <utility>
 
+#include "base/env.h"
 #include "base/log.h"
 #include "transport/connector.h"
 
@@ -33,12 +34,14 @@ class VerbsSendConnection final : public SendConnection {
     return stream_->send(messages, offset, limit);
   }
   void detach() override { stream_->detach(); }
+  bool try_detach() override { return stream_->try_detach(); }
   Result<std::optional<Receipt>> next_receipt() override { return stream_->next_receipt(); }
   void shut_down() override { stream_->close(); }
   void wait_for_room(WaitSet& waits) const override {
     open_ ? stream_->wait_for_room(waits) : connector_.wait_for_progress(waits);
   }
   void wait_for_receipt(WaitSet& waits) const override { stream_->wait_for_receipt(waits); }
+  void wait_for_delivery(WaitSet& waits) const override { stream_->wait_for_delivery(waits); }
   std::optional<uint64_t> undelivered_bytes() override { return stream_->undelivered_bytes(); }
   bool stalled_by_receiver() override { return stream_->stalled_by_receiver(); }
   double silent_seconds() override { return stream_->silent_seconds(); }
@@ -48,6 +51,7 @@ class VerbsSendConnection final : public SendConnection {
   void set_dscp(uint8_t dscp) override {
     if (std::exchange(dscp_, dscp) != dscp) stream_->set_dscp(dscp);
   }
+  void expect_offers() override { stream_->expect_offers(); }
 
  private:
   TcpConnector connector_;
@@ -99,7 +103,7 @@ Result<std::unique_ptr<NetBackend>> VerbsBackend::open(const CommId& communicato
     const verbs::Port& port = *ports[static_cast<size_t>(hello.rail)];
     auto stream = std::make_shared<verbs::StreamReceiver>(service, port, std::move(*ring), wakeup);
     stream->start(std::move(socket));
-    inbox->put(hello, std::make_unique<verbs::VerbsRecvConnection>(std::move(stream)));
+    inbox->put(hello, std::make_unique<verbs::VerbsRecvConnection>(std::move(stream), port, hello.rail));
   };
   (*server)->register_handler(communicator, Purpose::Verbs, rank, accept);
   return std::unique_ptr<NetBackend>(std::move(backend));
@@ -117,15 +121,32 @@ Result<std::string> VerbsBackend::describe_path(const Route& route) const {
   return ports_[static_cast<size_t>(route.rail)]->name() + ", set up through " + remote->to_string();
 }
 
-Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(void* data, size_t bytes) {
+Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const MemoryRange& range) {
+  using verbs::Registration;
+  // Under a limit, buffers that are merely faster when registered would take the room of rings that have to be.
+  if (range.device == nullptr) THESEUS_TRY(verbs::check_locked_memory(SIZE_MAX));
   auto region = std::make_unique<verbs::RailRegistrations>();
-  for (const verbs::Port* port : ports_) {
-    Result<std::unique_ptr<verbs::Registration>> made =
-        verbs::Registration::make(*port, data, bytes, verbs::Registration::Access::Read);
+  region->by_rail.resize(ports_.size());
+  for (size_t rail = 0; rail < ports_.size(); ++rail) {
+    if (range.rail != kAllRails && std::cmp_not_equal(rail, range.rail)) continue;
+    Result<std::unique_ptr<Registration>> made =
+        range.device != nullptr
+            ? Registration::make_on_device(*ports_[rail], range.data, range.bytes, range.device->dmabuf())
+            : Registration::make(*ports_[rail], range.data, range.bytes, Registration::Access::RemoteWrite);
     if (!made.ok()) return made.status();
-    region->by_rail.push_back(std::move(*made));
+    region->by_rail[rail] = std::move(*made);
   }
   return std::unique_ptr<MemoryRegion>(std::move(region));
+}
+
+Status VerbsBackend::check_gpu_direct(int rail, const std::string& gpu) const {
+  const Result<verbs::PciDistance> limit = verbs::parse_pci_distance(settings::gdr_level());
+  if (!limit.ok()) return limit.status();
+  const verbs::Port& port = *ports_[static_cast<size_t>(rail)];
+  const verbs::PciDistance distance = port.distance_to(gpu);
+  if (distance <= *limit) return {};
+  return Status::usage("the distance from RDMA port " + port.name() + " to GPU " + gpu + " is " +
+                       std::string(name_of(distance)) + ", and NCCL_NET_GDR_LEVEL is " + std::string(name_of(*limit)));
 }
 
 std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t buffer_bytes, double timeout_seconds) {

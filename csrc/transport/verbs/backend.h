@@ -23,7 +23,9 @@ class VerbsBackend final : public NetBackend {
   int rails() const override { return static_cast<int>(ports_.size()); }
   Result<RailAddress> listen(int rail) override;
   Result<std::string> describe_path(const Route& route) const override;
-  Result<std::unique_ptr<MemoryRegion>> register_memory(void* data, size_t bytes) override;
+  bool registers_memory() const override { return true; }
+  Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& range) override;
+  Status check_gpu_direct(int rail, const std::string& gpu) const override;
   std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout_seconds) override;
   uint64_t arrivals() const override { return inbox_->arrivals(); }
   std::unique_ptr<RecvConnection> accept(int peer, int rail, int channel, size_t buffer_bytes) override;

@@ -1,6 +1,7 @@
 #include "transport/verbs/receiver.h"
 
 #include <algorithm>
+#include <ranges>
 
 namespace theseus::verbs {
 
@@ -12,26 +13,71 @@ void StreamReceiver::start(Socket socket) {
 void StreamReceiver::close() {
   const std::lock_guard lock(mutex_);
   on_close({});
+  report_progress();  // the acknowledgement of the last write may have been lost with its lane
   close_side_channel();
 }
 
-StreamReceiver::State StreamReceiver::state() {
+StreamReceiver::State StreamReceiver::state(std::deque<Range>& placed) {
   const std::lock_guard lock(mutex_);
   take_completions();
+  placed.insert(placed.end(), placed_.begin(), placed_.end());
+  placed_.clear();
   return {arrived_, overflow_.empty() ? end_ : std::nullopt};
 }
 
-void StreamReceiver::consume(uint64_t position) {
+void StreamReceiver::consume(uint64_t position, uint64_t passed) {
   const std::lock_guard lock(mutex_);
   consumed_ = position;
+  for (; !offers_.empty() && offers_.front().sequence < passed; offers_.pop_front()) {
+    if (offers_sent_ > 0) --offers_sent_;
+  }
   if (!overflow_.empty()) fill_from_overflow();
   if (consumed_ - credited_ < ring_->size() / 4) return;
-  const auto lane = lanes_.find(credit_lane_);
-  if (lane == lanes_.end() || credits_in_flight_ == kCreditsInFlight) return report_progress();
+  if (!lanes_.contains(credit_lane_) || writes_in_flight_ == kReceiverWrites) return report_progress();
   credited_ = consumed_;
-  ++credits_in_flight_;
-  const Status posted = lane->second->write({request_id(credit_lane_, false), static_cast<uint32_t>(consumed_)});
-  if (!posted.ok()) break_lane(credit_lane_, posted);
+  write({request_id(credit_lane_, false), immediate(consumed_)});
+}
+
+void StreamReceiver::write(const Write& write) {
+  ++writes_in_flight_;
+  if (const Status posted = lanes_.at(credit_lane_)->write(write); !posted.ok()) break_lane(credit_lane_, posted);
+}
+
+void StreamReceiver::offer(const Offer& offer) {
+  const std::lock_guard lock(mutex_);
+  // A sender that waits for an empty offer is content with any later one.
+  if (offers_.size() > offers_sent_ && offers_.back().capacity == 0) offers_.pop_back();
+  offers_.push_back(offer);
+  send_offers();
+}
+
+void StreamReceiver::send_offers() {
+  while (offers_sent_ < offers_.size() && writes_in_flight_ < kOffersInFlight && lanes_.contains(credit_lane_)) {
+    const uint32_t index = next_entry_++ % kOfferTableEntries;
+    Offer* const entry = ring_->offers() + index;
+    *entry = offers_[offers_sent_++];
+    write({request_id(credit_lane_, false),
+           immediate(index, /*flag=*/true),
+           {reinterpret_cast<uintptr_t>(entry), sizeof(Offer), ring_->registration().local_key()},
+           remote_table_ + index * sizeof(Offer),
+           remote_key_});
+  }
+  if (offers_sent_ < offers_.size()) arm();  // the user may not come back before the sender needs them
+}
+
+void StreamReceiver::withdraw_offers() {
+  const std::lock_guard lock(mutex_);
+  if (offers_.empty()) return;
+  take_completions();
+  const auto sent = std::ranges::subrange(offers_.begin(), offers_.begin() + static_cast<ptrdiff_t>(offers_sent_));
+  if (std::ranges::any_of(sent, [](const Offer& each) { return each.capacity > 0; })) {
+    signal(Signal::Withdrawn, WireWriter().number(lanes_.begin()->first).take());
+    drop_lanes();
+    report_progress();
+  }
+  offers_ = {{.sequence = offers_.back().sequence}};
+  offers_sent_ = 0;
+  send_offers();
 }
 
 void StreamReceiver::send_receipt(const Receipt& receipt) {
@@ -53,23 +99,33 @@ void StreamReceiver::take_completions() {
     if (lane == lanes_.end()) return;
     if (completion.status != 0) return break_lane(lane->first, failure_of(completion));
     if (!is_receive(completion.id)) {
-      --credits_in_flight_;
+      --writes_in_flight_;
       return;
     }
     const uint64_t end = advanced(arrived_, immediate_of(completion));
     if (end - consumed_ > ring_->size())
       return break_lane(lane->first, Status::internal("a write went beyond its credit"));
+    if (is_flagged(immediate_of(completion)) && end > arrived_) placed_.push_back({arrived_, end});
     arrived_ = end;
     credit_lane_ = lane->first;
     if (const Status posted = lane->second->post_receives(1); !posted.ok()) break_lane(lane->first, posted);
   });
+  send_offers();
 }
 
 // The sender answers with a Reset, and repeats what was not acknowledged.
 void StreamReceiver::break_lane(uint32_t lane, const Status& why) {
-  lanes_.erase(lane);
+  drop_lanes();
   signal(Signal::Broken, WireWriter().number(lane).text(why.message()).take());
   report_progress();
+}
+
+// A later lane's write would be taken to follow the last completion that was seen, so none opens before the Reset.
+void StreamReceiver::drop_lanes() {
+  lanes_.clear();
+  writes_in_flight_ = 0;
+  offers_sent_ = 0;
+  awaits_reset_ = true;
 }
 
 void StreamReceiver::report_progress() {
@@ -81,29 +137,38 @@ bool StreamReceiver::on_signal(Signal signal, WireReader& in) {
   switch (signal) {
     case Signal::Open: return open_lane(in);
     case Signal::Data: return take_data(in);
-    case Signal::Reset: {
-      // Writes that were acknowledged are in the ring, even if their completions are lost with the lane.
-      const auto acknowledged = in.number<uint64_t>();
-      if (!in.at_end() || acknowledged > consumed_ + ring_->size()) return false;
-      take_completions();
-      lanes_.clear();
-      credits_in_flight_ = 0;
-      arrived_ = std::max(arrived_, acknowledged);
-      report_progress();
-      return true;
-    }
+    case Signal::Reset: return take_reset(in);
     default: return false;
   }
+}
+
+// Writes that were acknowledged have arrived, even if their completions are lost with the lane.
+bool StreamReceiver::take_reset(WireReader& in) {
+  const auto acknowledged = in.number<uint64_t>();
+  if (!in.ok() || acknowledged > consumed_ + ring_->size()) return false;
+  take_completions();
+  drop_lanes();
+  awaits_reset_ = false;
+  while (in.left() > 0) {
+    const Range range{in.number<uint64_t>(), in.number<uint64_t>()};
+    if (!in.ok() || range.begin >= range.end || range.end > acknowledged) return false;
+    if (range.end > arrived_) placed_.push_back({std::max(range.begin, arrived_), range.end});
+    arrived_ = std::max(arrived_, range.end);
+  }
+  arrived_ = std::max(arrived_, acknowledged);
+  report_progress();
+  return true;
 }
 
 bool StreamReceiver::open_lane(WireReader& in) {
   const auto lane = in.number<uint32_t>();
   const auto traffic_class = in.number<uint8_t>();
+  remote_table_ = in.number<uint64_t>();
+  remote_key_ = in.number<uint32_t>();
   const PairAddress peer = decode_pair_address(in);
   if (!in.at_end() || lanes_.size() == kMaxLanes || lanes_.contains(lane)) return false;
-  if (end_.has_value()) return true;
-  const Result<std::shared_ptr<QueuePair>> pair =
-      make_pair(lane, kCreditsInFlight, 2 * kWritesInFlight, Registration::Access::RemoteWrite);
+  if (end_.has_value() || awaits_reset_) return true;
+  const Result<std::shared_ptr<QueuePair>> pair = make_pair(lane, kReceiverWrites, 2 * kWritesInFlight);
   if (!pair.ok()) {
     break_lane(lane, pair.status());
     return true;
@@ -139,14 +204,14 @@ bool StreamReceiver::take_data(WireReader& in) {
 
 void StreamReceiver::fill_from_overflow() {
   const size_t bytes = std::min<size_t>(overflow_.size(), consumed_ + ring_->size() - arrived_);
-  ring_->put(arrived_, overflow_.data(), bytes);
+  (void)ring_->put(arrived_, {reinterpret_cast<uint8_t*>(overflow_.data())}, bytes);
   overflow_.erase(0, bytes);
   arrived_ += bytes;
 }
 
 void StreamReceiver::on_close(const Status& why) {
   take_completions();
-  lanes_.clear();
+  drop_lanes();
   if (!end_.has_value()) end_ = why;
 }
 
@@ -158,42 +223,65 @@ void StreamReceiver::on_turn(uint64_t /*now*/) {
 
 Moved VerbsRecvConnection::receive(MessageSink& sink, size_t limit) {
   if (end_.has_value()) return {};
-  const StreamReceiver::State state = stream_->state();
+  const StreamReceiver::State state = stream_->state(placed_);
   const uint64_t start = position_;
   const uint64_t stop = start + std::min<uint64_t>(state.arrived - start, limit);
-  while (position_ < stop && (inside_message() || sink.has_room())) {
+  while (position_ < stop && (inside_message() || sink.has_room()) && !end_.has_value()) {
     inside_message() ? take_payload(sink, stop - position_) : take_header(sink, stop - position_);
   }
-  if (position_ != start) stream_->consume(position_);
-  if (state.end.has_value() && position_ == state.arrived) {
+  if (position_ != start) stream_->consume(position_, passed_);
+  if (state.end.has_value() && position_ == state.arrived && !end_.has_value()) {
     const bool cut = state.end->ok() && (inside_message() || header_bytes_ > 0);
-    end_ = cut ? Status::remote("it closed in the middle of a message") : *state.end;
-    destination_ = nullptr;
-    missing_ = 0;
+    end_with(cut ? Status::remote("it closed in the middle of a message") : *state.end);
   }
   return {position_ - start, position_ == stop && position_ != start && stop != state.arrived};
 }
 
+void VerbsRecvConnection::end_with(const Status& why) {
+  end_ = why;
+  destination_ = {};
+  missing_ = 0;
+}
+
+void VerbsRecvConnection::offer(uint64_t sequence, const Payload& buffer, size_t capacity) {
+  if (sequence < passed_ || end_.has_value()) return;
+  if (capacity == 0) return stream_->offer({sequence});
+  stream_->offer({sequence, reinterpret_cast<uintptr_t>(buffer.data), RailRegistrations::of(buffer, rail_).remote_key(),
+                  static_cast<uint32_t>(capacity)});
+}
+
 void VerbsRecvConnection::take_header(MessageSink& sink, size_t bytes) {
   bytes = std::min(bytes, sizeof header_ - header_bytes_);
-  stream_->ring().get(position_, reinterpret_cast<uint8_t*>(&header_) + header_bytes_, bytes);
+  (void)stream_->ring().get(position_, {reinterpret_cast<uint8_t*>(&header_) + header_bytes_}, bytes);
   position_ += bytes;
   header_bytes_ += bytes;
   if (header_bytes_ < sizeof header_) return;
   header_bytes_ = 0;
-  destination_ = sink.begin_message(header_).data;
+  destination_ = sink.begin_message(header_);
   missing_ = header_.bytes;
+  unflushed_ = false;
   if (missing_ == 0) take_payload(sink, 0);
 }
 
 void VerbsRecvConnection::take_payload(MessageSink& sink, size_t bytes) {
+  while (!placed_.empty() && placed_.front().end <= position_) placed_.pop_front();
+  const bool placed = !placed_.empty() && placed_.front().begin <= position_;
   bytes = std::min(bytes, missing_);
-  if (destination_ != nullptr) stream_->ring().get(position_, destination_, bytes);
+  if (!placed_.empty()) bytes = std::min(bytes, (placed ? placed_.front().end : placed_.front().begin) - position_);
+  Status status;
+  if (destination_.data != nullptr && !placed) {
+    status = stream_->ring().get(position_, destination_ + (header_.bytes - missing_), bytes);
+  }
+  unflushed_ |= placed && destination_.device() != nullptr;
   position_ += bytes;
   missing_ -= bytes;
-  if (destination_ == nullptr) return;
-  destination_ = missing_ > 0 ? destination_ + bytes : nullptr;
-  if (missing_ == 0) sink.end_message();
+  const bool complete = missing_ == 0 && destination_.data != nullptr;
+  if (complete && unflushed_ && status.ok()) status = flusher_.flush(destination_);
+  if (!status.ok()) return end_with(status);
+  if (missing_ == 0) passed_ = std::max(passed_, header_.sequence + 1);
+  if (!complete) return;
+  destination_ = {};
+  sink.end_message();
 }
 
 bool VerbsRecvConnection::send_receipt(const Receipt& receipt) {

@@ -18,8 +18,6 @@ constexpr uint64_t kLaneStandstillNs = 2'500'000'000;
 constexpr uint64_t kCreditCheckNs = 500'000'000;
 constexpr uint64_t kMinLaneBackoffNs = 100'000'000;
 constexpr uint64_t kMaxLaneBackoffNs = 2'000'000'000;
-// A shorter payload is copied: that costs less than the write of its own that its header would need.
-constexpr size_t kMinBorrowedBytes = 16 << 10;
 constexpr size_t kMaxQueuedReceipts = 4096;
 
 // NCCL_IB_TC is the whole byte, with the two bits of ECN.
@@ -75,7 +73,11 @@ void StreamSender::close() {
 bool StreamSender::delivering() {
   const std::lock_guard lock(mutex_);
   advance();
-  return end_.ok() && acknowledged_ != sendable_end();
+  return end_.ok() && !receiver_has_all();
+}
+
+bool StreamSender::receiver_has_all() const {
+  return acknowledged_ == sendable_end() || (lane_ != 0 && placements_.waits_at(acknowledged_));
 }
 
 bool StreamSender::finish() {
@@ -97,21 +99,22 @@ size_t StreamSender::room() const {
 }
 
 // Skips `offset` bytes, and lowers that by what it has skipped. Returns the bytes taken.
-size_t StreamSender::append(const Payload& payload, size_t bytes, size_t& offset, size_t limit) {
+size_t StreamSender::append(const Payload& payload, size_t bytes, bool copy, size_t& offset, size_t limit) {
   const size_t skipped = std::min(offset, bytes);
   offset -= skipped;
   bytes = std::min(bytes - skipped, limit);
   if (bytes == 0) return 0;
-  const uint8_t* const data = payload.data + skipped;
-  if (payload.region != nullptr && bytes >= kMinBorrowedBytes && lane_ != 0) {
-    const auto& registrations = static_cast<const RailRegistrations*>(payload.region)->by_rail;
-    const uint32_t key = registrations[static_cast<size_t>(route_.rail)]->local_key();
-    borrowed_.push_back({written_, {reinterpret_cast<uintptr_t>(data), static_cast<uint32_t>(bytes), key}});
+  if (payload.region != nullptr && !copy && (bytes >= kSmallestBorrowed || payload.device() != nullptr)) {
+    borrowed_.push_back({{written_, written_ + bytes}, payload + skipped});
   } else {
-    ring_->put(written_, data, bytes);
+    put(written_, payload + skipped, bytes);
   }
   written_ += bytes;
   return bytes;
+}
+
+void StreamSender::put(uint64_t position, const Payload& from, size_t bytes) {
+  if (Status copied = ring_->put(position, from, bytes); !copied.ok()) copy_failure_ = std::move(copied);
 }
 
 Result<Moved> StreamSender::send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) {
@@ -125,14 +128,20 @@ Result<Moved> StreamSender::send(std::span<const OutgoingMessage> messages, size
   size_t left = taken;
   for (const OutgoingMessage& message : messages) {
     auto* const header = reinterpret_cast<uint8_t*>(const_cast<MessageHeader*>(message.header));
-    left -= append({header, nullptr}, sizeof(MessageHeader), offset, left);
-    left -= append(message.payload, message.header->bytes, offset, left);
+    const size_t rest_of_header = sizeof(MessageHeader) - std::min(offset, sizeof(MessageHeader));
+    const size_t of_header = append({header}, sizeof(MessageHeader), message.copy, offset, left);
+    if (of_header > 0 && of_header == rest_of_header) {
+      placements_.add_payload(message.header->sequence, {written_, written_ + message.header->bytes});
+    }
+    left -= of_header;
+    left -= append(message.payload, message.header->bytes, message.copy, offset, left);
   }
   if (taken > 0) advance();
   return Moved{taken, taken == offered};
 }
 
 void StreamSender::advance() {
+  if (!copy_failure_.ok()) on_close(copy_failure_);
   if (!end_.ok()) return;
   if (lane_ != 0) post_writes();
   // Without this, what waits would be sent only at the service's next turn if the user stays away.
@@ -140,7 +149,7 @@ void StreamSender::advance() {
   poll([this](const abi::Completion& completion) { take_completion(completion); });
   if (closing_ || (!failure_.ok() && !working_->has_other(route_))) send_over_side_channel();
   if (closing_ && acknowledged_ == written_) return on_close({});
-  if (closing_ || !failure_.ok()) return;
+  if (closing_ || !failure_.ok() || !copy_failure_.ok()) return;
   choose_lane();
   if (lane_ != 0) post_writes();
 }
@@ -151,8 +160,12 @@ void StreamSender::take_completion(const abi::Completion& completion) {
   if (completion.status != 0) return fail_lanes(failure_of(completion));
   ++events_;
   if (is_receive(completion.id)) {
-    consumed_ = std::min(advanced(consumed_, immediate_of(completion)), written_);
-    acknowledge(consumed_);
+    if (const uint32_t value = immediate_of(completion); is_flagged(value)) {
+      placements_.add_offer(ring_->offers()[value / 2 % kOfferTableEntries]);
+    } else {
+      consumed_ = std::min(advanced(consumed_, value), written_);
+      acknowledge(consumed_);
+    }
     if (const Status posted = lane->second.pair->post_receives(1); !posted.ok()) fail_lanes(posted);
     return;
   }
@@ -164,9 +177,8 @@ void StreamSender::take_completion(const abi::Completion& completion) {
 void StreamSender::acknowledge(uint64_t position) {
   acknowledged_ = std::max(acknowledged_, position);
   sent_ = std::max(sent_, acknowledged_);
-  while (!borrowed_.empty() && borrowed_.front().position + borrowed_.front().memory.length <= acknowledged_) {
-    borrowed_.pop_front();
-  }
+  while (!borrowed_.empty() && borrowed_.front().range.end <= acknowledged_) borrowed_.pop_front();
+  placements_.forget(consumed_);
 }
 
 void StreamSender::choose_lane() {
@@ -183,25 +195,28 @@ void StreamSender::post_writes() {
   while (lane_ != 0 && sent_ < sendable_end() && writes_in_flight_ < kWritesInFlight) {
     uint64_t bytes = std::min<uint64_t>({sendable_end() - sent_, ring_->run_from(sent_), longest});
     abi::Segment from{reinterpret_cast<uintptr_t>(ring_->at(sent_)), 0, ring_->registration().local_key()};
-    while (borrowed != borrowed_.end() && borrowed->position + borrowed->memory.length <= sent_) ++borrowed;
-    if (borrowed != borrowed_.end() && borrowed->position > sent_) {
-      bytes = std::min(bytes, borrowed->position - sent_);
+    while (borrowed != borrowed_.end() && borrowed->range.end <= sent_) ++borrowed;
+    if (borrowed != borrowed_.end() && borrowed->range.begin > sent_) {
+      bytes = std::min(bytes, borrowed->range.begin - sent_);
     } else if (borrowed != borrowed_.end()) {
-      const uint64_t done = sent_ - borrowed->position;
-      bytes = std::min(bytes, borrowed->memory.length - done);
-      from = {borrowed->memory.address + done, 0, borrowed->memory.key};
+      bytes = std::min(bytes, borrowed->range.end - sent_);
+      from = {reinterpret_cast<uintptr_t>(borrowed->memory.data) + (sent_ - borrowed->range.begin), 0,
+              RailRegistrations::of(borrowed->memory, route_.rail).local_key()};
     }
-    from.length = static_cast<uint32_t>(bytes);
-    post(from);
+    const Placements::Target target = placements_.target_of(sent_, bytes);
+    if (target.bytes == 0) return;
+    from.length = static_cast<uint32_t>(target.bytes);
+    post(from, target);
   }
 }
 
-void StreamSender::post(const abi::Segment& from) {
-  const uint64_t to = remote_ring_ + ring_->offset_of(sent_);
+void StreamSender::post(const abi::Segment& from, const Placements::Target& target) {
+  const bool placed = target.address != 0;
+  const uint64_t to = placed ? target.address : remote_ring_ + ring_->offset_of(sent_);
   sent_ += from.length;
   ++writes_in_flight_;
   const Status posted = lanes_.at(lane_).pair->write(
-      {request_id(lane_, false, sent_), static_cast<uint32_t>(sent_), from, to, remote_key_});
+      {request_id(lane_, false, sent_), immediate(sent_, placed), from, to, placed ? target.key : remote_key_});
   if (!posted.ok()) fail_lanes(posted);
 }
 
@@ -211,43 +226,50 @@ void StreamSender::send_over_side_channel() {
     warn_user("no RDMA path leads to " + route_.describe() +
               ", so TCP carries the data until one does: " + failure_.message());
   }
-  while (sent_ < sendable_end()) {
+  copy_borrowed(sent_);
+  while (sent_ < sendable_end() && copy_failure_.ok()) {
     const auto bytes = std::min<size_t>({sendable_end() - sent_, ring_->run_from(sent_), kMaxWriteBytes});
     signal(Signal::Data,
            WireWriter().number(sent_).raw({reinterpret_cast<const char*>(ring_->at(sent_)), bytes}).take());
     sent_ += bytes;
   }
+  placements_.pass(sent_);
 }
 
 // A write that is under way may still read the caller's memory, so its lane has to go.
 void StreamSender::detach() {
+  if (try_detach()) return;
   const std::lock_guard lock(mutex_);
-  advance();
-  if (borrowed_.empty()) return;
-  if (borrowed_.front().position < sent_) return fail_lanes(Status::remote("another rail was faster"));
-  copy_borrowed();
+  if (!borrowed_.empty()) replace_lanes();
 }
 
-void StreamSender::copy_borrowed() {
-  for (const Borrowed& each : borrowed_) {
-    const uint64_t done = acknowledged_ - std::min(acknowledged_, each.position);
-    // NOLINTNEXTLINE(performance-no-int-to-ptr): verbs holds addresses as integers
-    ring_->put(each.position + done, reinterpret_cast<const uint8_t*>(each.memory.address + done),
-               each.memory.length - done);
+bool StreamSender::try_detach() {
+  const std::lock_guard lock(mutex_);
+  advance();
+  copy_borrowed(sent_);
+  return borrowed_.empty();
+}
+
+void StreamSender::copy_borrowed(uint64_t from) {
+  while (!borrowed_.empty() && borrowed_.back().range.end > from) {
+    auto& [range, memory] = borrowed_.back();
+    const uint64_t begin = std::max(range.begin, from);
+    put(begin, memory + (begin - range.begin), range.end - begin);
+    range.end = begin;
+    if (range.end <= std::max(range.begin, acknowledged_)) borrowed_.pop_back();
   }
-  borrowed_.clear();
 }
 
 // ---- Lanes ----
 
 void StreamSender::open_lane() {
   const uint32_t lane = ++last_lane_;
-  const Result<std::shared_ptr<QueuePair>> pair =
-      make_pair(lane, kWritesInFlight, 2 * kCreditsInFlight, Registration::Access::Read);
+  const Result<std::shared_ptr<QueuePair>> pair = make_pair(lane, kWritesInFlight, kSenderReceives);
   if (!pair.ok()) return fail_lanes(pair.status());
   lanes_[lane] = {*pair, dscp_};
   WireWriter out;
   out.number(lane).number(traffic_class_of(dscp_));
+  out.number(reinterpret_cast<uint64_t>(ring_->offers())).number(ring_->registration().remote_key());
   encode(out, (*pair)->address());
   signal(Signal::Open, out.take());
 }
@@ -265,12 +287,14 @@ bool StreamSender::take_opened(WireReader& in) {
     lanes_[id].connected = true;
     ++events_;
     if (failure_.ok()) {
-      if (lane_ == 0) lane_ = id;
+      if (lane_ == 0) {
+        lane_ = id;
+        post({}, {});  // the receiver's offers wait for a sign that this end is connected
+      }
     } else {
       // After a failure, a lane must first show that it works.
       ++writes_in_flight_;
-      const Status posted =
-          lanes_[id].pair->write({request_id(id, false, acknowledged_), static_cast<uint32_t>(acknowledged_)});
+      const Status posted = lanes_[id].pair->write({request_id(id, false, acknowledged_), immediate(acknowledged_)});
       if (!posted.ok()) return fail_lanes(posted);
     }
     advance();
@@ -280,12 +304,22 @@ bool StreamSender::take_opened(WireReader& in) {
 
 void StreamSender::drop_lanes() {
   lanes_.clear();
-  copy_borrowed();
+  copy_borrowed(acknowledged_);
   // The side channel loses nothing, so only what a lane has carried is repeated.
   if (lane_ != 0) sent_ = acknowledged_;
   lane_ = 0;
   writes_in_flight_ = 0;
-  signal(Signal::Reset, WireWriter().number(acknowledged_).take());
+  WireWriter out;
+  out.number(acknowledged_);
+  for (const Range& range : placements_.reset(acknowledged_)) out.number(range.begin).number(range.end);
+  signal(Signal::Reset, out.take());
+}
+
+// Nothing says that the path has failed, so there is no backoff.
+void StreamSender::replace_lanes() {
+  if (!failure_.ok()) return fail_lanes(failure_);
+  drop_lanes();
+  open_lane();
 }
 
 void StreamSender::fail_lanes(const Status& why) {
@@ -312,7 +346,7 @@ void StreamSender::on_turn(uint64_t now) {
   advance();
   if (!end_.ok()) return;
   if (acknowledged_ != before) wakeup_->raise();
-  if (acknowledged_ != rated_bytes_ || acknowledged_ == sendable_end()) {
+  if (acknowledged_ != rated_bytes_ || receiver_has_all()) {
     // Turns also follow single completions, too closely for a rate.
     if (now >= heard_at_ns_ + kMinLaneBackoffNs / 4) {
       rate_ = static_cast<double>(acknowledged_ - std::exchange(rated_bytes_, acknowledged_)) * 1e9 /
@@ -333,7 +367,7 @@ void StreamSender::on_turn(uint64_t now) {
     fail_lanes(Status::remote("nothing comes through from RDMA port " + port_.name() +
                               ": check that it reaches the peer's port of the same rail (ib_write_bw)"));
   } else if (awaits_credit && writes_in_flight_ == 0 && now > moved_at_ns_ + kCreditCheckNs) {
-    post({});
+    post({}, {});
   }
 }
 
@@ -355,6 +389,11 @@ bool StreamSender::on_signal(Signal signal, WireReader& in) {
     const std::string why = in.text();
     understood = in.at_end();
     if (understood && lanes_.contains(lane)) fail_lanes(Status::remote("at the peer, " + why));
+  }
+  if (signal == Signal::Withdrawn) {
+    const auto lane = in.number<uint32_t>();
+    understood = in.at_end();
+    if (understood && lanes_.contains(lane)) replace_lanes();
   }
   if (signal == Signal::Receipt && in.left() == sizeof(Receipt)) {
     // Each receipt repeats what the earlier ones of its port said.
@@ -404,15 +443,24 @@ void StreamSender::wait_for_receipt(WaitSet& waits) {
   waits.readable(wakeup_->fd());
 }
 
+void StreamSender::wait_for_delivery(WaitSet& waits) {
+  const std::lock_guard lock(mutex_);
+  arm();
+  advance();
+  if (std::exchange(reported_, acknowledged_) != acknowledged_) wakeup_->raise();
+  waits.readable(wakeup_->fd());
+}
+
 uint64_t StreamSender::undelivered_bytes() {
   const std::lock_guard lock(mutex_);
   advance();
+  reported_ = acknowledged_;
   return written_ - acknowledged_;
 }
 
 bool StreamSender::stalled_by_receiver() {
   const std::lock_guard lock(mutex_);
-  return acknowledged_ != written_ && acknowledged_ == sendable_end();
+  return acknowledged_ != written_ && receiver_has_all();
 }
 
 // A dead lane is mended here. Only a side channel that does not deliver says that the peer's host is gone.
@@ -441,6 +489,11 @@ void StreamSender::limit_unsent(size_t bytes) {
 void StreamSender::set_dscp(uint8_t dscp) {
   const std::lock_guard lock(mutex_);
   dscp_ = dscp;
+}
+
+void StreamSender::expect_offers() {
+  const std::lock_guard lock(mutex_);
+  placements_.expect_offers();
 }
 
 }  // namespace theseus::verbs

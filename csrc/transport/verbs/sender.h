@@ -8,6 +8,7 @@
 #include <set>
 
 #include "transport/backend.h"
+#include "transport/verbs/placement.h"
 #include "transport/verbs/service.h"
 
 namespace theseus::verbs {
@@ -24,11 +25,6 @@ class WorkingRails {
   std::map<int, std::set<int>> rails_;  // by peer
 };
 
-// Memory that is registered on every rail of a backend.
-struct RailRegistrations final : MemoryRegion {
-  std::vector<std::unique_ptr<Registration>> by_rail;
-};
-
 // Thread-safe. Functions without a comment are those of SendConnection.
 class StreamSender final : public Endpoint {
  public:
@@ -43,9 +39,11 @@ class StreamSender final : public Endpoint {
 
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
   void detach();
+  bool try_detach();
   Result<std::optional<Receipt>> next_receipt();
   void wait_for_room(WaitSet& waits);
   void wait_for_receipt(WaitSet& waits);
+  void wait_for_delivery(WaitSet& waits);
   uint64_t undelivered_bytes();
   bool stalled_by_receiver();
   double silent_seconds();
@@ -53,6 +51,7 @@ class StreamSender final : public Endpoint {
   void limit_undelivered(size_t bytes);
   void limit_unsent(size_t bytes);
   void set_dscp(uint8_t dscp);
+  void expect_offers();
 
  private:
   struct Lane {
@@ -62,8 +61,8 @@ class StreamSender final : public Endpoint {
   };
   // Bytes of the stream that are still in the caller's memory. Their part of the ring is unused.
   struct Borrowed {
-    uint64_t position;
-    abi::Segment memory;
+    Range range;
+    Payload memory;
   };
 
   bool on_signal(Signal signal, WireReader& in) override;
@@ -74,8 +73,10 @@ class StreamSender final : public Endpoint {
   bool take_progress(WireReader& in);
 
   size_t room() const;
-  size_t append(const Payload& payload, size_t bytes, size_t& offset, size_t limit);
+  size_t append(const Payload& payload, size_t bytes, bool copy, size_t& offset, size_t limit);
   uint64_t sendable_end() const { return closing_ ? written_ : std::min(written_, consumed_ + ring_->size()); }
+  // Whether all that the receiver has room for has arrived.
+  bool receiver_has_all() const;
   // Takes completions and sends what can be sent.
   void advance();
   void take_completion(const abi::Completion& completion);
@@ -83,16 +84,19 @@ class StreamSender final : public Endpoint {
   void choose_lane();
   void open_lane();
   void post_writes();
-  void post(const abi::Segment& from);
+  void post(const abi::Segment& from, const Placements::Target& target);
   void send_over_side_channel();
-  void copy_borrowed();
+  void put(uint64_t position, const Payload& from, size_t bytes);
+  void copy_borrowed(uint64_t from);
   void drop_lanes();
+  void replace_lanes();
   void fail_lanes(const Status& why);
   void recover();
 
   const Route route_;
   const std::shared_ptr<WorkingRails> working_;
-  Status end_;  // why nothing more can be sent
+  Status end_;           // why nothing more can be sent
+  Status copy_failure_;  // of a GPU; the ring then lacks bytes, so none may be sent
   bool closing_ = false;
   std::deque<Receipt> receipts_;
 
@@ -102,6 +106,8 @@ class StreamSender final : public Endpoint {
   uint64_t acknowledged_ = 0;
   uint64_t consumed_ = 0;
   std::deque<Borrowed> borrowed_;
+  Placements placements_;
+  uint64_t reported_ = 0;  // acknowledged_ as the user last heard of it
   size_t most_undelivered_;
   size_t most_unsent_;
 

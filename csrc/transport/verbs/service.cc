@@ -92,10 +92,9 @@ void Endpoint::end_side_channel(const Status& why) {
   wakeup_->raise();
 }
 
-Result<std::shared_ptr<QueuePair>> Endpoint::make_pair(uint32_t lane, uint32_t sends, uint32_t receives,
-                                                       Registration::Access access) {
+Result<std::shared_ptr<QueuePair>> Endpoint::make_pair(uint32_t lane, uint32_t sends, uint32_t receives) {
   THESEUS_TRY(port_.address().status());
-  THESEUS_TRY(ring_->register_with(port_, access));
+  THESEUS_TRY(ring_->register_with(port_));
   if (queue_ == nullptr) {
     Result<std::shared_ptr<CompletionQueue>> queue = CompletionQueue::make(port_, kQueueEntries, key_);
     if (!queue.ok()) return queue.status();

@@ -58,8 +58,7 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   void close_side_channel();
   void signal(Signal signal, std::string payload = {});
   // With its completion queue and the ring's registration, if it is the first.
-  Result<std::shared_ptr<QueuePair>> make_pair(uint32_t lane, uint32_t sends, uint32_t receives,
-                                               Registration::Access access);
+  Result<std::shared_ptr<QueuePair>> make_pair(uint32_t lane, uint32_t sends, uint32_t receives);
   // Calls `done` with the mutex held, on another thread. Not at all if the endpoint has gone.
   void connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class,
                     std::function<void(const Status&)> done);

@@ -4,9 +4,14 @@
 
 #include <algorithm>
 #include <cerrno>
-#include <cstring>
 
 namespace theseus::verbs {
+namespace {
+
+constexpr size_t kTableBytes = 4096;
+static_assert(kOfferTableEntries * sizeof(Offer) <= kTableBytes);
+
+}  // namespace
 
 void encode(WireWriter& out, const PairAddress& address) {
   for (const uint8_t byte : address.port.gid) out.number(byte);
@@ -28,31 +33,32 @@ PairAddress decode_pair_address(WireReader& in) {
 
 // Whole pages of its own, since a child of fork() does not get registered ones.
 Result<std::unique_ptr<Ring>> Ring::make(size_t bytes) {
-  void* const memory = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  void* const memory = mmap(nullptr, bytes + kTableBytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (memory == MAP_FAILED) return Status::from_errno("no memory for a connection over RDMA", errno);
   return std::make_unique<Ring>(static_cast<uint8_t*>(memory), bytes);
 }
 
 Ring::~Ring() {
   registration_.reset();
-  munmap(memory_, bytes_);
+  munmap(memory_, bytes_ + kTableBytes);
 }
 
-void Ring::put(uint64_t position, const void* data, size_t bytes) const {
+Status Ring::put(uint64_t position, const Payload& from, size_t bytes) const {
   const size_t first = std::min(bytes, run_from(position));
-  std::memcpy(at(position), data, first);
-  std::memcpy(memory_, static_cast<const uint8_t*>(data) + first, bytes - first);
+  THESEUS_TRY(copy_payload({at(position)}, from, first));
+  return copy_payload({memory_}, from + first, bytes - first);
 }
 
-void Ring::get(uint64_t position, void* data, size_t bytes) const {
+Status Ring::get(uint64_t position, const Payload& to, size_t bytes) const {
   const size_t first = std::min(bytes, run_from(position));
-  std::memcpy(data, at(position), first);
-  std::memcpy(static_cast<uint8_t*>(data) + first, memory_, bytes - first);
+  THESEUS_TRY(copy_payload(to, {at(position)}, first));
+  return copy_payload(to + first, {memory_}, bytes - first);
 }
 
-Status Ring::register_with(const Port& port, Registration::Access access) {
+Status Ring::register_with(const Port& port) {
   if (registration_ != nullptr) return {};
-  Result<std::unique_ptr<Registration>> made = Registration::make(port, memory_, bytes_, access);
+  Result<std::unique_ptr<Registration>> made =
+      Registration::make(port, memory_, bytes_ + kTableBytes, Registration::Access::RemoteWrite);
   if (made.ok()) registration_ = std::move(*made);
   return made.status();
 }

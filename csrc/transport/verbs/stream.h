@@ -9,6 +9,9 @@
 // last acknowledged byte. Meanwhile the stream stands still, so that the multi-rail layer resends over other rails. If
 // there is none, the side channel carries the data.
 //
+// A payload may bypass both rings and still takes up its positions: it is read from registered memory, and *placed* in
+// a buffer that the receiver has offered (placement.h).
+//
 // A late write cannot land in a reused part of the ring: the sender's Reset precedes everything that replaces its lost
 // writes, and the receiver destroys its queue pairs when it reads that.
 #pragma once
@@ -16,21 +19,24 @@
 #include <cstdint>
 #include <memory>
 #include <string>
+#include <vector>
 
 #include "base/wire.h"
 #include "drivers/verbs/queues.h"
+#include "transport/backend.h"
 
 namespace theseus::verbs {
 
 // Frames of the side channel. A lane is a queue pair of the connection; there is one for each traffic class in use.
 enum class Signal : uint32_t {
-  Open = 1,  // sender: lane, traffic class, PairAddress
-  Reset,     // sender: all lanes are given up
-  Data,      // sender: position, bytes
-  Opened,    // receiver: lane, the ring's address and key, PairAddress
-  Broken,    // receiver: lane, why
-  Progress,  // receiver: bytes arrived, bytes consumed
-  Receipt,   // receiver: a theseus::Receipt
+  Open = 1,   // sender: lane, traffic class, the address and key of its table of offers, PairAddress
+  Reset,      // sender: all lanes are given up; bytes acknowledged, and the Ranges of them that were placed
+  Data,       // sender: position, bytes
+  Opened,     // receiver: lane, the ring's address and key, PairAddress
+  Broken,     // receiver: all lanes are destroyed; one of them, why
+  Progress,   // receiver: bytes arrived, bytes consumed
+  Receipt,    // receiver: a theseus::Receipt
+  Withdrawn,  // receiver: all lanes are destroyed, though they worked; one of them
 };
 
 inline constexpr size_t kMinRingBytes = 64 << 10;
@@ -40,26 +46,63 @@ inline constexpr size_t kMaxWriteBytes = 64 << 10;
 inline constexpr size_t kMaxLanes = 8;
 inline constexpr uint32_t kWritesInFlight = 64;
 inline constexpr uint32_t kCreditsInFlight = 8;  // twice what a full ring earns
+inline constexpr uint32_t kOffersInFlight = 16;
+inline constexpr uint32_t kReceiverWrites = kCreditsInFlight + kOffersInFlight;
+inline constexpr uint32_t kSenderReceives = 64;
 // Room for a flush of all lanes, and for as many completions of lanes that were destroyed.
-inline constexpr int kQueueEntries = 2 * kMaxLanes * (2 * kWritesInFlight + kCreditsInFlight);
+inline constexpr int kQueueEntries = 2 * kMaxLanes * (2 * kWritesInFlight + kReceiverWrites);
 
-// The id of a work request: its lane, whether it is a receive, and the low bits of the position that a write ends at.
+// An immediate value holds the low bits of a position, and a flag. From the sender, the flag says that the write was
+// placed. From the receiver, it says that the value is no credit but the index of a new offer.
+constexpr uint32_t immediate(uint64_t value, bool flag = false) {
+  return static_cast<uint32_t>(value << 1) | (flag ? 1 : 0);
+}
+constexpr bool is_flagged(uint32_t immediate) { return (immediate & 1) != 0; }
+
+// The id of a work request: its lane, whether it is a receive, and the position that a write ends at, as an immediate.
 constexpr uint64_t request_id(uint32_t lane, bool receive, uint64_t position = 0) {
-  return uint64_t{lane} << 33 | uint64_t{receive} << 32 | static_cast<uint32_t>(position);
+  return uint64_t{lane} << 33 | uint64_t{receive} << 32 | immediate(position);
 }
 constexpr uint32_t lane_of(uint64_t id) { return static_cast<uint32_t>(id >> 33); }
 constexpr bool is_receive(uint64_t id) { return (id >> 32 & 1) != 0; }
 
-// The position with these low bits if it is ahead of `known`, else `known`.
-constexpr uint64_t advanced(uint64_t known, uint32_t low_bits) {
-  const auto ahead = static_cast<int32_t>(low_bits - static_cast<uint32_t>(known));
+// The position in an immediate value if it is ahead of `known`, else `known`.
+constexpr uint64_t advanced(uint64_t known, uint32_t value) {
+  const int32_t ahead = static_cast<int32_t>((value & ~1U) - immediate(known)) / 2;
   return ahead > 0 ? known + static_cast<uint64_t>(ahead) : known;
 }
+
+// Positions of the stream.
+struct Range {
+  uint64_t begin = 0;
+  uint64_t end = 0;
+};
+
+// A buffer for the payload of one message, as the receiver writes it into the sender's table.
+struct Offer {
+  uint64_t sequence = 0;
+  uint64_t address = 0;
+  uint32_t key = 0;
+  uint32_t capacity = 0;  // 0: there is none
+};
+// So many that an entry is reused only after the sender has read it.
+inline constexpr uint32_t kOfferTableEntries = 128;
+static_assert(kOfferTableEntries > kSenderReceives + kReceiverWrites);
+
+// Memory that is registered on some rails of a backend.
+struct RailRegistrations final : MemoryRegion {
+  static const Registration& of(const Payload& payload, int rail) {
+    return *static_cast<const RailRegistrations*>(payload.region)->by_rail[static_cast<size_t>(rail)];
+  }
+
+  std::vector<std::unique_ptr<Registration>> by_rail;
+};
 
 void encode(WireWriter& out, const PairAddress& address);
 PairAddress decode_pair_address(WireReader& in);
 
-// The memory of one end, indexed by positions in the stream. It is registered when the first lane opens.
+// The memory of one end, indexed by positions in the stream, and behind it a table of offers. It is registered
+// when the first lane opens.
 class Ring {
  public:
   // `bytes`: a power of two.
@@ -74,10 +117,12 @@ class Ring {
   uint8_t* at(uint64_t position) const { return memory_ + offset_of(position); }
   // How many bytes follow `position` before the ring wraps.
   size_t run_from(uint64_t position) const { return bytes_ - offset_of(position); }
-  void put(uint64_t position, const void* data, size_t bytes) const;
-  void get(uint64_t position, void* data, size_t bytes) const;
+  // These fail only with a GPU's memory.
+  Status put(uint64_t position, const Payload& from, size_t bytes) const;
+  Status get(uint64_t position, const Payload& to, size_t bytes) const;
+  Offer* offers() const { return reinterpret_cast<Offer*>(memory_ + bytes_); }
 
-  Status register_with(const Port& port, Registration::Access access);
+  Status register_with(const Port& port);
   const Registration& registration() const { return *registration_; }
 
  private:

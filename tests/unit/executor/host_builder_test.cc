@@ -35,7 +35,7 @@ class Plans final : public ScheduleSource {
     if (found == plans.end()) return Status::usage("schedule " + std::to_string(schedule) + " is not loaded");
     return SchedulePlan{found->second, true};
   }
-  size_t piece_bytes(const Program&, const ResourceRequest&) override { return kSlotBytes; }
+  size_t piece_bytes(const ResourceRequest&) override { return kSlotBytes; }
 
   std::map<uint64_t, std::shared_ptr<const Plan>> plans;
   int asked = 0;

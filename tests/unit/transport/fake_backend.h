@@ -111,6 +111,7 @@ class FakeNetwork {
   uint64_t connections() const { return links_.size(); }
 
   int detaches = 0;
+  int registrations = 0;
 
  private:
   static inline uint64_t now_ns_ = 1'000'000'000;
@@ -147,7 +148,7 @@ class FakeSendConnection final : public SendConnection {
     };
     for (const OutgoingMessage& message : messages) {
       take(message.header, sizeof(MessageHeader), false);
-      take(message.payload.data, message.header->bytes, message.payload.region != nullptr);
+      take(message.payload.data, message.header->bytes, message.payload.region != nullptr && !message.copy);
     }
     link_->queued_bytes += taken;
     return Moved{taken, taken == std::min(offered, limit)};
@@ -155,6 +156,10 @@ class FakeSendConnection final : public SendConnection {
   void detach() override {
     ++network_.detaches;
     link_->copy_registered();
+  }
+  bool try_detach() override {
+    link_->copy_registered();
+    return true;
   }
   Result<std::optional<Receipt>> next_receipt() override {
     if (link_->broken || link_->receiver_gone) return reset();
@@ -244,7 +249,9 @@ class FakeBackend final : public NetBackend {
   int rails() const override { return network_.rails(); }
   Result<RailAddress> listen(int /*rail*/) override { return address_; }
   Result<std::string> describe_path(const Route& route) const override { return address_ + " - " + route.address; }
-  Result<std::unique_ptr<MemoryRegion>> register_memory(void* /*data*/, size_t /*bytes*/) override {
+  bool registers_memory() const override { return true; }
+  Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& /*range*/) override {
+    ++network_.registrations;
     return std::make_unique<MemoryRegion>();
   }
   std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double /*timeout*/) override {

@@ -3,6 +3,8 @@
 
 #include <gtest/gtest.h>
 
+#include <atomic>
+#include <cstring>
 #include <deque>
 #include <functional>
 #include <memory>
@@ -16,6 +18,18 @@ namespace theseus::testing {
 
 inline constexpr uint64_t kMillisecondNs = 1'000'000;
 
+// Host memory in the role of a GPU's, which counts the copies that the processor makes.
+struct CountedGpu final : GpuBuffer {
+  int dmabuf() const override { return -1; }
+  Status copy(void* to, const void* from, size_t bytes) const override {
+    ++copies;
+    std::memcpy(to, from, bytes);
+    return {};
+  }
+
+  mutable std::atomic<int> copies{0};
+};
+
 // Messages from one rank to the other on one port.
 class CheckedStream {
  public:
@@ -28,12 +42,16 @@ class CheckedStream {
         recv_(**receiver.recv_port(source, rail, channel)),
         id_(static_cast<uint64_t>(source) + 2 * static_cast<uint64_t>(rail + 16 * channel)) {}
 
-  // From now on payloads lie in registered buffers on both sides, which are overwritten as soon as they are released.
-  void use_registered_buffers() {
-    send_buffers_.resize(kBuffers * kSlotBytes);
-    recv_buffers_.resize(kBuffers * kSlotBytes);
-    EXPECT_TRUE(sender_.register_memory(send_buffers_.data(), send_buffers_.size()).ok());
-    EXPECT_TRUE(receiver_.register_memory(recv_buffers_.data(), recv_buffers_.size()).ok());
+  // From now on payloads lie in buffers on both sides, which are overwritten as soon as they are released.
+  void use_registered_buffers(const GpuBuffer* gpu = nullptr) {
+    allocate_buffers();
+    EXPECT_TRUE(sender_.register_memory({send_buffers_.data(), send_buffers_.size(), kAllRails, gpu}).ok());
+    EXPECT_TRUE(receiver_.register_memory({recv_buffers_.data(), recv_buffers_.size(), kAllRails, gpu}).ok());
+    for (uint64_t index = 0; index < kBuffers; ++index) post(received + index);
+  }
+  void use_unregistered_buffers() {
+    allocate_buffers();
+    recalls = true;
     for (uint64_t index = 0; index < kBuffers; ++index) post(received + index);
   }
 
@@ -57,12 +75,17 @@ class CheckedStream {
   uint64_t sent = 0;
   uint64_t received = 0;
   bool reading = true;
+  bool recalls = false;    // a send buffer is recalled when it is needed; else the stream waits for its release
   bool full_size = false;  // else sizes vary, from 0 on
 
  private:
   static constexpr uint64_t kBuffers = 6;
   static char* buffer(std::vector<char>& buffers, uint64_t index) { return &buffers[index % kBuffers * kSlotBytes]; }
 
+  void allocate_buffers() {
+    send_buffers_.resize(kBuffers * kSlotBytes);
+    recv_buffers_.resize(kBuffers * kSlotBytes);
+  }
   std::string contents(uint64_t index) const {
     const uint64_t hash = (id_ * 1'000'003 + index + 1) * 0x9e3779b97f4a7c15;
     const size_t size = full_size ? kSlotBytes : (hash >> 20) % ((hash >> 60) % 3 == 0 ? 64 : kSlotBytes + 1);
@@ -77,15 +100,15 @@ class CheckedStream {
     return true;
   }
   bool send_reference() {
-    if (sent >= send_.released() + kBuffers) return false;
+    const uint64_t ticket = sent < kBuffers ? 0 : sent - kBuffers + 1;
+    if (recalls ? !send_.recall(ticket, Recall::Now) : send_.released() < ticket) return false;
     char* const data = buffer(send_buffers_, sent);
     const size_t bytes = contents(sent).copy(data, kSlotBytes);
-    EXPECT_TRUE(send_.can_reference(data, bytes, bytes));
     return send_.post_reference(data, bytes);
   }
   void post(uint64_t index) {
     std::memset(buffer(recv_buffers_, index), 0, kSlotBytes);
-    EXPECT_TRUE(recv_.post_buffer(buffer(recv_buffers_, index), kSlotBytes));
+    recv_.post_buffer(buffer(recv_buffers_, index), kSlotBytes);
   }
 
   MultiRail& sender_;

@@ -232,37 +232,6 @@ TEST(MultiRail, DetachesARegisteredBufferThatArrivedOverAnotherRail) {
   world.finish();
 }
 
-TEST(MultiRail, UsesOnlyMemoryThatIsRegistered) {
-  FakeWorld world(1);
-  std::vector<char> memory(300);
-  SendPort& send = **world.rank(0).send_port(1, 0, 0);
-  RecvPort& recv = **world.rank(0).recv_port(1, 0, 0);
-  ASSERT_TRUE(world.rank(0).register_memory(&memory[100], 100).ok());
-  EXPECT_TRUE(send.can_reference(&memory[100], 100, 100));
-  EXPECT_FALSE(send.can_reference(&memory[99], 2, 2));
-  EXPECT_FALSE(recv.post_buffer(&memory[150], 51));
-  EXPECT_EQ(world.rank(0).register_memory(&memory[199], 2).code(), Code::InvalidArgument);
-  EXPECT_EQ(world.rank(0).register_memory(memory.data(), 101).code(), Code::InvalidArgument);
-  EXPECT_TRUE(world.rank(0).register_memory(&memory[200], 100).ok());
-  world.rank(0).deregister_memory(&memory[100]);
-  EXPECT_FALSE(send.can_reference(&memory[100], 100, 100));
-}
-
-TEST(MultiRail, RefusesAMessageThatExceedsItsReceiveBuffer) {
-  FakeWorld world(1);
-  std::vector<char> memory(16, 'x');
-  ASSERT_TRUE(world.rank(1).register_memory(memory.data(), memory.size()).ok());
-  RecvPort& recv = **world.rank(1).recv_port(0, 0, 0);
-  ASSERT_TRUE(recv.post_buffer(memory.data(), 8));
-  SendPort& send = **world.rank(0).send_port(1, 0, 0);
-  std::memset(send.acquire(9), 'y', 9);
-  send.commit(9);
-  world.network.tick();
-  EXPECT_EQ(recv.peek(), nullptr);
-  EXPECT_NE(recv.progress().message().find("does not fit the receive buffer of 8 bytes"), std::string::npos);
-  EXPECT_EQ(memory, std::vector<char>(16, 'x'));
-}
-
 // Whatever happens to all rails but one, every message arrives once, in order and intact.
 TEST(MultiRail, LosesNothingUnderRandomFaults) {
   for (uint64_t seed = 1; seed <= 100 && !HasFailure(); ++seed) {
@@ -273,7 +242,10 @@ TEST(MultiRail, LosesNothingUnderRandomFaults) {
     FakeWorld world(rails);
     world.open_all(1 + below(2));
     for (CheckedStream& stream : world.streams) {
-      if (below(2) == 0) stream.use_registered_buffers();
+      const int buffers = below(4);
+      stream.recalls = buffers == 1;
+      if (buffers <= 1) stream.use_registered_buffers();
+      if (buffers == 2) stream.use_unregistered_buffers();
     }
     for (int event = 0; event < 8; ++event) {
       world.queue(below(12));

@@ -141,10 +141,10 @@ TEST(Tcp, HoldsAllSlotsBeforeTheReceiverLooks) {
 }
 
 // Header and payload lie apart, so that they are gathered on one side and scattered on the other.
-TEST(Tcp, SendsFromAndReceivesIntoRegisteredBuffers) {
+TEST(Tcp, SendsFromAndReceivesIntoTheCallersBuffers) {
   TcpWorld world(2, 2, testing::CheckedStream::kSlotBytes, 8);
   testing::CheckedStream stream(*world.links[0], *world.links[1], 0, 0, 0);
-  stream.use_registered_buffers();
+  stream.use_unregistered_buffers();
   stream.total = 200;
   while (!stream.done() && !HasFailure()) {
     stream.step();

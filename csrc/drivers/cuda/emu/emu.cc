@@ -247,6 +247,11 @@ Result<void*> Emulator::import_mappable(int device, const Fd& descriptor, size_t
   return memory_.import_mappable(device, descriptor, bytes);
 }
 
+Result<Fd> Emulator::export_dmabuf(int device, void* memory, size_t bytes) {
+  THESEUS_TRY(check(device));
+  return memory_.export_dmabuf(memory, bytes);
+}
+
 Result<KernelCompiler*> Emulator::compiler() {
   THESEUS_TRY(check_not_forked());
   if (faults_.takes_compiler())

@@ -128,6 +128,18 @@ Result<void*> EmuMemory::import_mappable(int device, const Fd& descriptor, size_
   return base;
 }
 
+Result<Fd> EmuMemory::export_dmabuf(const void* memory, size_t bytes) {
+  const std::lock_guard lock(mutex_);
+  const auto found = allocations_.find(reinterpret_cast<uintptr_t>(memory));
+  if (found == allocations_.end() || found->second.origin != Origin::Allocated || bytes % kPage != 0 ||
+      bytes > found->second.bytes) {
+    return cuda_error("cannot export " + hex(memory) + " as a dma-buf: it is not whole pages of device memory");
+  }
+  Fd copy(fcntl(found->second.file.get(), F_DUPFD_CLOEXEC, 0));
+  if (!copy) return descriptor_error("cannot export device memory", errno);
+  return copy;
+}
+
 bool EmuMemory::is_imported_mapping(const void* memory) {
   const std::lock_guard lock(mutex_);
   const auto found = containing(memory);

@@ -26,6 +26,7 @@ class EmuMemory {
   Result<void*> allocate_mappable(int device, size_t bytes);
   Result<MappableExport> export_mappable(const void* pointer);
   Result<void*> import_mappable(int device, const Fd& descriptor, size_t bytes);
+  Result<Fd> export_dmabuf(const void* memory, size_t bytes);
   bool is_imported_mapping(const void* memory);
   // Of any of these kinds.
   Status release(int device, void* memory);

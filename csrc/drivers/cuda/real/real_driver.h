@@ -46,6 +46,7 @@ class RealDriver final : public Driver {
   Result<void*> allocate_mappable(int device, size_t bytes) override;
   Result<MappableExport> export_mappable(int device, const void* pointer) override;
   Result<void*> import_mappable(int device, const Fd& descriptor, size_t bytes) override;
+  Result<Fd> export_dmabuf(int device, void* memory, size_t bytes) override;
 
   Result<Stream> create_stream(int device, Priority priority) override;
   Status destroy_stream(int device, Stream stream) override;

@@ -92,6 +92,15 @@ Result<void*> RealDriver::import_mappable(int device, const Fd& descriptor, size
   return map_handle(device, handle, {bytes, /*imported=*/true}, {device});
 }
 
+Result<Fd> RealDriver::export_dmabuf(int device, void* memory, size_t bytes) {
+  constexpr int kDmaBufHandle = 1;
+  if (table_.cuMemGetHandleForAddressRange == nullptr) return cuda_error("this driver has no dma-buf");
+  int descriptor = -1;
+  THESEUS_TRY(call(device, "export device memory as a dma-buf", table_.cuMemGetHandleForAddressRange,
+                   static_cast<void*>(&descriptor), address(memory), bytes, kDmaBufHandle, 0ULL));
+  return Fd(descriptor);
+}
+
 // Unlike cuMemFree, unmapping is not promised to wait for the kernels that use the memory.
 Status RealDriver::unmap(int device, void* base, const Mapping& mapping) {
   const size_t bytes = mapping.bytes;

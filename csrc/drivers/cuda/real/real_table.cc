@@ -64,6 +64,8 @@ Status initialise(const Symbols& symbols, const std::string& library, DriverTabl
 #include "drivers/cuda/real_mapping_functions.def"
   if (table.version >= 12000)
     table.cuLaunchKernelEx = reinterpret_cast<decltype(table.cuLaunchKernelEx)>(symbols.plain("cuLaunchKernelEx"));
+  table.cuMemGetHandleForAddressRange =
+      reinterpret_cast<decltype(table.cuMemGetHandleForAddressRange)>(symbols.plain("cuMemGetHandleForAddressRange"));
   const CUresult result = init(0);
   if (result == kCudaSuccess) return {};
   if (result == kCudaNoDevice)

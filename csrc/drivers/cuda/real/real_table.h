@@ -81,6 +81,8 @@ struct DriverTable {
   bool maps_memory = false;  // the second list is complete
   // Null before CUDA 12, which brought memory synchronisation domains.
   CUresult (*cuLaunchKernelEx)(const CUlaunchConfig*, CUfunction, void**, void**) = nullptr;
+  // Null before CUDA 11.7.
+  CUresult (*cuMemGetHandleForAddressRange)(void*, CUdeviceptr, size_t, int, unsigned long long) = nullptr;
   int version = 0;  // of the driver: 12040 is CUDA 12.4
 
   // "cannot X: out of memory (CUDA_ERROR_OUT_OF_MEMORY)", as UnhandledCudaError.

@@ -8,6 +8,7 @@
 #include <poll.h>
 #include <sys/eventfd.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/un.h>
 #include <unistd.h>
 
@@ -342,6 +343,15 @@ ibv_mr* ibv_reg_mr(ibv_pd* domain, void* address, size_t length, int access) {
     const uint32_t key = ++device().last_key;
     return (device().regions[key] = {new ibv_mr{domain->context, domain, address, length, 0, key, key}, access}).first;
   });
+}
+
+// An emulated GPU's memory is a file that the process has mapped at `address`.
+ibv_mr* ibv_reg_dmabuf_mr(ibv_pd* domain, uint64_t offset, size_t length, uint64_t address, int fd, int access) {
+  struct stat file{};
+  if (fstat(fd, &file) != 0) return nullptr;
+  if (offset + length > static_cast<uint64_t>(file.st_size) || (address - offset) % 4096 != 0)
+    return refuse<ibv_mr>(EINVAL);
+  return ibv_reg_mr(domain, reinterpret_cast<void*>(address), length, access);  // NOLINT(performance-no-int-to-ptr)
 }
 
 int ibv_dereg_mr(ibv_mr* region) {

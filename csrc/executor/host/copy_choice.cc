@@ -1,0 +1,70 @@
+#include "executor/host/copy_choice.h"
+
+#include <algorithm>
+#include <bit>
+#include <utility>
+
+namespace theseus {
+namespace {
+
+constexpr uint32_t kCopyPeriod = 512;  // requests
+// The first of them is not timed: it finds the caches as another way has left them.
+constexpr uint32_t kTrialsOfAWay = 3;
+constexpr size_t kSizeClasses = kCopyKinds / 2;
+// Smaller outputs are read again from the caches, which no timing of the request would show.
+constexpr size_t kSmallestStreamedBlock = 4 << 20;
+
+// Classes are a factor of four wide, and one begins at kSmallestStreamedBlock.
+size_t block_class_of(size_t block_bytes) {
+  const auto doublings = static_cast<size_t>(std::bit_width(block_bytes / CopyChoice::kSmallestBlock)) - 1;
+  return std::min(doublings / 2, kSizeClasses - 1);
+}
+
+}  // namespace
+
+CopyChoice::Pick CopyChoice::next(Collective collective, size_t block_bytes, bool may_fetch) {
+  const size_t index = 2 * block_class_of(block_bytes) + (collective == Collective::AllToAll ? 1 : 0);
+  const size_t first = may_fetch ? 0 : 1;
+  const size_t end = block_bytes >= kSmallestStreamedBlock ? kCopyWays : kCopyWays - 1;
+  if (end - first == 1) return {CopyWay::Slots, false};
+  Kind& kind = kinds_[index];
+  const size_t request = kind.requests;
+  kind.requests = (kind.requests + 1) % kCopyPeriod;
+  const size_t trials = (end - first) * kTrialsOfAWay;
+  if (request < trials) {
+    timed_kind_ = index;
+    timed_way_ = first + request / kTrialsOfAWay;
+    return {static_cast<CopyWay>(timed_way_), request % kTrialsOfAWay != 0};
+  }
+  if (request == trials) {
+    for (size_t way = first; way < end; ++way) {
+      segment_.rank_page(rank_).copy_times.nanoseconds[index][way].store(std::exchange(kind.nanoseconds[way], 0));
+    }
+  } else if (request == trials + 1) {
+    kind.best = fastest(index, first, end);
+  }
+  return {kind.best, false};
+}
+
+void CopyChoice::record(uint64_t nanoseconds) { kinds_[timed_kind_].nanoseconds[timed_way_] += nanoseconds; }
+
+// A way's time is that of the rank that came last, which has waited for no other.
+CopyWay CopyChoice::fastest(size_t kind, size_t first, size_t end) const {
+  std::pair best(UINT64_MAX, first);
+  for (int rank = 0; rank < static_cast<int>(segment_.geometry().ranks); ++rank) {
+    for (size_t way = first; way < end; ++way) {
+      best = std::min(best, {segment_.rank_page(rank).copy_times.nanoseconds[kind][way].load(), way});
+    }
+  }
+  return static_cast<CopyWay>(best.second);
+}
+
+Shape shape_for(CopyWay way, const Program& program, ShapeKey key) {
+  if (way == CopyWay::Fetch) key.piece_bytes = std::max(key.piece_bytes, key.count * size_of(key.type));
+  Shape shape = shape_of(program, key);
+  shape.total = way == CopyWay::Fetch ? 0 : kNeverFetch;
+  shape.streaming = way == CopyWay::Streamed;
+  return shape;
+}
+
+}  // namespace theseus

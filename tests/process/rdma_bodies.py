@@ -1,0 +1,57 @@
+"""Ranks of test_rdma.py."""
+
+from __future__ import annotations
+
+import time
+
+import numpy as np
+from process.bodies import join, main, say
+
+import theseus_py
+from theseus_py import device, group
+
+COUNT = 300_001
+
+
+def exchange(world, allocate):
+    """Collectives and transfers whose buffers are overwritten as soon as each call returns."""
+    values = np.arange(COUNT, dtype=np.int32)
+    data, both = allocate(COUNT, "int32"), allocate(2 * COUNT, "int32")
+    for number in range(3):
+        data[:] = values + world.rank + number
+        world.all_reduce(data)
+        assert (data == 2 * (values + number) + 1).all()
+        data[:] = values * (world.rank + number)
+        world.all_gather(data, both)
+        data[:] = -1
+        assert (both == np.concatenate([values * number, values * (1 + number)])).all()
+        with group():
+            world.send(both[:COUNT], 1 - world.rank)
+            world.recv(data, 1 - world.rank)
+        both[:] = -1
+        assert (data == values * number).all()
+
+
+def on_host(rank, ranks):
+    with join(rank, ranks) as world:
+        time.sleep(0.3 * rank)  # the first rank sends before this one has posted anything
+        exchange(world, np.empty)
+        for _ in range(2):  # the second buffers get the addresses of the first
+            exchange(world, theseus_py.empty)
+        with world.split(0, -rank) as child:
+            exchange(child, theseus_py.empty)
+    say("done")
+
+
+def on_gpus(rank, ranks):
+    values = np.arange(COUNT, dtype=np.int32)
+    with join(rank, ranks) as world:
+        for number in range(3):
+            data = device.from_numpy(values + rank + number)
+            world.all_reduce(data)
+            assert (data.numpy() == 2 * (values + number) + 1).all()
+    say("done")
+
+
+if __name__ == "__main__":
+    main(globals())

@@ -1,0 +1,62 @@
+"""Whole communicators over the emulated libibverbs: two hosts, each a process."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+import pytest
+from process.processes import Ranks
+from process.test_gpu_buffers import KERNELS
+
+VERBS = Path(__file__).resolve().parents[2] / "build" / "tests" / "verbs"
+GPUS = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
+
+pytestmark = pytest.mark.skipif(
+    not (VERBS / "libibverbs.so.1").exists(),
+    reason="the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build",
+)
+
+
+def start(body, log, **settings):
+    common = {"THESEUS_NET": "verbs", "LD_LIBRARY_PATH": str(VERBS), "VERBS_WIRE": uuid.uuid4().hex}
+    common |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "NET", "NCCL_SOCKET_IFNAME": "=lo", **settings}
+
+    def place(rank):
+        return {"THESEUS_HOST": f"h{rank}", "VERBS_PROCESS": str(rank), "NCCL_DEBUG_FILE": f"{log}{rank}"}
+
+    return Ranks(f"rdma_bodies.{body}", 2, place, common)
+
+
+def log_of(body, folder, **settings):
+    with start(body, folder / "log", **settings) as ranks:
+        ranks.wait_for("done")
+    return (folder / "log0").read_text()
+
+
+def test_each_shared_buffer_is_registered_once_and_no_other(tmp_path):
+    log = log_of("on_host", tmp_path)
+    if "will be copied" in log:
+        pytest.skip("locked memory is limited here, so no buffer is registered")
+    assert log.count("is registered with the NICs") == 6
+
+
+@pytest.mark.parametrize(
+    ("settings", "path"),
+    [
+        ({"NCCL_NET_GDR_LEVEL": "SYS"}, "by GPUDirect"),
+        ({"NCCL_NET_GDR_LEVEL": "SYS", "NCCL_DMABUF_ENABLE": "0"}, "by GPUDirect"),
+        ({}, "through host memory: the distance from RDMA port emulated0 to GPU emu:0 is SYS"),
+    ],
+    ids=["dma-buf", "peermem", "far"],
+)
+def test_gpus_use_gpudirect_where_the_nic_is_near_enough(tmp_path, settings, path):
+    log = log_of("on_gpus", tmp_path, **GPUS, **settings)
+    assert f"sends to rank 1 on rail 0 {path}" in log
+    assert f"receives from rank 1 on rail 0 {path}" in log
+    assert "cannot flush" not in log
+
+
+def test_a_malformed_level_is_named(tmp_path):
+    with start("on_gpus", tmp_path / "log", **GPUS, NCCL_NET_GDR_LEVEL="near") as ranks:
+        assert any("NCCL_NET_GDR_LEVEL='near'" in report["message"] for report in ranks.wait_for("crash"))
