@@ -18,10 +18,22 @@ enum { kMaxRails = 8, kPiece = 256 << 10, kBuffer = 512 << 10, kSmallestStriped 
 static int sockets[kMaxRails];
 static int rails;
 
+// Accepted sockets inherit the options. Larger buffers, as the kernel would choose them, push data out of the caches.
+static int new_socket(void) {
+  const int made = socket(AF_INET, SOCK_STREAM, 0);
+  const int on = 1;
+  const int buffer = kBuffer;
+  setsockopt(made, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+  setsockopt(made, IPPROTO_TCP, TCP_CONGESTION, "cubic", 5);
+  setsockopt(made, SOL_SOCKET, SO_SNDBUF, &buffer, sizeof buffer);
+  setsockopt(made, SOL_SOCKET, SO_RCVBUF, &buffer, sizeof buffer);
+  return made;
+}
+
 static int accept_all(const char* link, struct sockaddr_in address) {
   socklen_t length = sizeof address;
   char port[16];
-  int listener = socket(AF_INET, SOCK_STREAM, 0);
+  int listener = new_socket();
   if (bind(listener, (struct sockaddr*)&address, length) != 0 || listen(listener, kMaxRails) != 0 ||
       getsockname(listener, (struct sockaddr*)&address, &length) != 0) {
     return -1;
@@ -47,7 +59,7 @@ static int connect_all(const char* link, struct sockaddr_in address) {
   address.sin_port = htons((uint16_t)atoi(port));
   int code = 0;
   for (int rail = 0; rail < rails && code == 0; ++rail) {
-    sockets[rail] = socket(AF_INET, SOCK_STREAM, 0);
+    sockets[rail] = new_socket();
     code = connect(sockets[rail], (struct sockaddr*)&address, sizeof address);
   }
   return code;
@@ -68,15 +80,6 @@ static const char* start(int* argc, char*** argv, struct loop_rank* self) {
   const struct sockaddr_in loopback = {.sin_family = AF_INET, .sin_addr = {htonl(INADDR_LOOPBACK)}};
   if ((self->rank == 0 ? accept_all(link, loopback) : connect_all(link, loopback)) != 0) {
     return "the two ranks cannot connect";
-  }
-  for (int rail = 0; rail < rails; ++rail) {
-    const int on = 1;
-    setsockopt(sockets[rail], IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-    setsockopt(sockets[rail], IPPROTO_TCP, TCP_CONGESTION, "cubic", 5);
-    // Larger buffers, as the kernel would choose them, push the data out of the caches.
-    const int buffer = kBuffer;
-    setsockopt(sockets[rail], SOL_SOCKET, SO_SNDBUF, &buffer, sizeof buffer);
-    setsockopt(sockets[rail], SOL_SOCKET, SO_RCVBUF, &buffer, sizeof buffer);
   }
   return NULL;
 }

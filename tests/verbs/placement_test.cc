@@ -143,6 +143,12 @@ TEST_P(VerbsProxy, KernelsExchangeMessagesWhileARailFails) {
   for (const ProxyEnd* end : {out, in}) EXPECT_EQ(proxy_test::emulator().pointer_info(end->link().slots)->kind, kind);
   sender.announce({{out, 1}}, kMessages);
   receiver.announce({{in, 1}}, kMessages);
+  std::atomic<bool> done{false};
+  const std::jthread watchdog([&] {
+    for (const Deadline deadline = Deadline::after(60); !done && !failed; ::poll(nullptr, 0, 10)) {
+      if (deadline.expired()) on_failure(deadline.status("waiting for the kernels"));
+    }
+  });
   std::thread sending([&] {
     proxy_test::Kernel kernel(out->link(), failed);
     for (uint64_t number = 0; number < kMessages && kernel.send(contents(number), 0); ++number) {
@@ -155,6 +161,7 @@ TEST_P(VerbsProxy, KernelsExchangeMessagesWhileARailFails) {
     EXPECT_TRUE(bytes == contents(number)) << number;
     if (number == kMessages / 2) world.link(0, 0, LinkState::Down);
   }
+  done = true;
   sending.join();
   EXPECT_TRUE(sender.flush(Deadline::after(60)).ok());
 }

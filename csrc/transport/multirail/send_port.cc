@@ -19,7 +19,8 @@ constexpr uint64_t kBacklogBytes = 32 << 10;
 constexpr uint64_t kSampleMessages = 8;
 constexpr uint64_t kSampleBytes = 32 << 10;
 
-constexpr uint64_t kBytesCopiedInAPoll = 4 << 10;
+constexpr uint64_t kBytesCopiedInAPoll = 16 << 10;
+constexpr uint64_t kMessagesInACall = 4;
 
 // A chunk is what a port sends in one turn on the rail.
 constexpr uint64_t kChunkNs = 1'000'000;
@@ -74,13 +75,17 @@ void* RailSendPort::acquire(size_t bytes) {
   return slot == nullptr ? nullptr : slot->payload().data;
 }
 
-void RailSendPort::commit(size_t bytes) {
+void RailSendPort::append(size_t bytes) {
   MessageHeader& header = window_.commit(bytes);
   header.dscp = turn_.urgency().dscp;
   if (tag_ != nullptr) {
     header.signature_hash = tag_->hash;
     header.signature = tag_->signature;
   }
+}
+
+void RailSendPort::commit(size_t bytes) {
+  append(bytes);
   // A backend that refused the message before need not be asked again for each new one.
   if (posted() - window_.handed_over() == 1 || !meter().backlogged()) send_some();
 }
@@ -89,13 +94,17 @@ bool RailSendPort::post_reference(const void* data, size_t bytes) {
   MessageSlot* const slot = next_slot(0);
   if (slot == nullptr) return false;
   slot->borrow(context_.memory.payload(data, bytes));
-  commit(bytes);
+  // The next of a run of full messages is about to follow, and one system call takes several faster than one each.
+  const bool defers =
+      bytes == slot_bytes() && !slot->registered() && posted() + 1 < window_.handed_over() + kMessagesInACall;
+  defers ? append(bytes) : commit(bytes);
   return true;
 }
 
 bool RailSendPort::recall(uint64_t ticket, Recall when) {
   owner_.reclaim();
   if (!window_.borrows_below(ticket)) return true;
+  if (window_.handed_over() < ticket && !meter().backlogged()) send_some();
   if (when == Recall::WhenSent && window_.handed_over() < ticket) return false;
   if (window_.acknowledged() < window_.handed_over()) sample(context_.now());  // cheaper than a copy
   if (when == Recall::WhenSent && !window_.has_registered()) await_delivery(ticket);
@@ -112,14 +121,12 @@ bool RailSendPort::recall(uint64_t ticket, Recall when) {
 // Polls for at most as long as copying the undelivered payloads would take.
 void RailSendPort::await_delivery(uint64_t ticket) {
   if (context_.paced()) return;
-  const uint64_t polls = (ticket - std::min(ticket, window_.acknowledged())) * slot_bytes() / kBytesCopiedInAPoll;
+  const uint64_t polls = (meter().handed() - meter().acknowledged()) / kBytesCopiedInAPoll;
   for (uint64_t poll = 0; poll < polls && sender_.open() && window_.borrows_below(ticket); ++poll)
     sample(context_.now());
 }
 
-void RailSendPort::fail_for_memory() {
-  if (status_.ok()) status_ = Status::system("no memory for messages to " + route().describe());
-}
+void RailSendPort::fail_for_memory() { fail(Status::system("no memory for messages to " + route().describe())); }
 
 void RailSendPort::shut_down() {
   if (sender_.open() && window_.nic_reads_below(posted())) sender_.connection().detach();

@@ -63,8 +63,9 @@ class RailSendPort final : public SendPort {
   // The connection broke, and its messages need another rail.
   bool lost() const { return !lost_.ok(); }
   // There is no other rail: the port fails.
-  void give_up() {
-    if (status_.ok()) status_ = lost_;
+  void give_up() { fail(lost_); }
+  void fail(const Status& why) {
+    if (status_.ok()) status_ = why;
   }
   // Whether bytes are in flight on the own connection, or should be.
   bool in_flight() const;
@@ -89,6 +90,7 @@ class RailSendPort final : public SendPort {
   bool send_once(size_t limit);
   void fit_chunk(uint64_t now);
   void detach_if_requested();
+  void append(size_t bytes);
   void await_delivery(uint64_t ticket);
   void fail_for_memory();
   void lose(const Status& reason, bool fatal);

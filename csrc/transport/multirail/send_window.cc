@@ -47,7 +47,7 @@ bool SendWindow::own_payloads(uint64_t end) {
     MessageSlot& slot = at(sequence).slot;
     if (!slot.borrowed() || slot.payload().device() != nullptr) continue;
     MessageSlot own = take_free_slot();
-    if (!own.copy(slot, slot_bytes_)) return false;
+    if (!own.copy(slot, slot_bytes_).ok()) return false;
     count_returned(slot);
     free_.push_back(std::exchange(slot, std::move(own)));
   }
@@ -169,7 +169,7 @@ bool SendWindow::pass_over(Entry& entry) {
   if (offset_ > 0) {
     if (!entry.slot.borrowed()) {
       tail_ = std::move(entry.slot);
-    } else if (!tail_.copy(entry.slot, slot_bytes_)) {
+    } else if (!tail_.copy(entry.slot, slot_bytes_).ok()) {
       return false;
     }
     tail_offset_ = std::exchange(offset_, 0);

@@ -39,11 +39,11 @@ class MessageSlot {
   }
   // After reserve(): the payload is in the caller's memory instead.
   void borrow(const Payload& payload) { borrowed_ = payload; }
-  // Becomes a copy of `other` that owns its payload; false if there is no memory, or a GPU has failed.
-  bool copy(const MessageSlot& other, size_t slot_bytes) {
-    if (!reserve(other.header().bytes, slot_bytes)) return false;
+  // Becomes a copy of `other` that owns its payload. SystemError if there is no memory; else a GPU's error.
+  Status copy(const MessageSlot& other, size_t slot_bytes) {
+    if (!reserve(other.header().bytes, slot_bytes)) return Status::system("no memory for a message");
     set_header(other.header());
-    return copy_payload(payload(), other.payload(), other.header().bytes).ok();
+    return copy_payload(payload(), other.payload(), other.header().bytes);
   }
 
   bool valid() const { return memory_ != nullptr; }

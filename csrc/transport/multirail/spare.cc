@@ -15,7 +15,10 @@ SpareSender::SpareSender(const RailContext& context, Route route)
 }
 
 bool SpareSender::resend(RailSendPort& port, uint64_t sequence) {
-  if (!message_.copy(port.window().message(sequence), context_.slot_bytes)) return false;
+  if (const Status copied = message_.copy(port.window().message(sequence), context_.slot_bytes); !copied.ok()) {
+    if (copied.code() != Code::SystemError) port.fail(copied);  // memory may come back, but a GPU does not
+    return false;
+  }
   sender_.connection().set_dscp(message_.header().dscp);
   port.update(&SendWindow::assign, sequence);
   port.flow().rescued_messages.fetch_add(1, std::memory_order_relaxed);

@@ -67,6 +67,7 @@ void StreamSender::close() {
   closing_ = true;
   working_->set(route_, false);
   drop_lanes();
+  copy_borrowed(acknowledged_);
   advance();
 }
 
@@ -240,7 +241,9 @@ void StreamSender::send_over_side_channel() {
 void StreamSender::detach() {
   if (try_detach()) return;
   const std::lock_guard lock(mutex_);
-  if (!borrowed_.empty()) replace_lanes();
+  if (borrowed_.empty()) return;
+  replace_lanes();
+  copy_borrowed(acknowledged_);
 }
 
 bool StreamSender::try_detach() {
@@ -304,7 +307,6 @@ bool StreamSender::take_opened(WireReader& in) {
 
 void StreamSender::drop_lanes() {
   lanes_.clear();
-  copy_borrowed(acknowledged_);
   // The side channel loses nothing, so only what a lane has carried is repeated.
   if (lane_ != 0) sent_ = acknowledged_;
   lane_ = 0;

@@ -102,6 +102,19 @@ TEST_F(CallersBuffers, RegistrationsMustNotOverlap) {
   EXPECT_TRUE(links.register_memory({&memory[200], 100}).ok());
 }
 
+TEST(GpuBuffers, AFailedCopyForAResendFailsTheSender) {
+  testing::CountedGpu gpu;
+  gpu.fails = true;
+  FakeWorld world(2);
+  world.stream(0, 0).use_registered_buffers(&gpu);
+  world.queue(100);
+  world.run_for(10);
+  world.network.set_rate(0, 0);
+  Status status;
+  for (int tick = 0; tick < 10'000 && status.ok(); ++tick) status = world.step();
+  EXPECT_EQ(status.message(), "the GPU has fallen off the bus");
+}
+
 TEST(HostRanges, AStartThatIsAddedTwiceKeepsItsShorterLength) {
   std::vector<char> memory(100);
   HostRanges::add(memory.data(), 100);

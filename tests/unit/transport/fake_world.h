@@ -23,11 +23,13 @@ struct CountedGpu final : GpuBuffer {
   int dmabuf() const override { return -1; }
   Status copy(void* to, const void* from, size_t bytes) const override {
     ++copies;
+    if (fails) return {Code::UnhandledCudaError, "the GPU has fallen off the bus"};
     std::memcpy(to, from, bytes);
     return {};
   }
 
   mutable std::atomic<int> copies{0};
+  bool fails = false;
 };
 
 // Messages from one rank to the other on one port.
