@@ -7,9 +7,8 @@
 namespace theseus {
 namespace {
 
-constexpr uint32_t kCopyPeriod = 512;  // requests
-// The first of them is not timed: it finds the caches as another way has left them.
-constexpr uint32_t kTrialsOfAWay = 3;
+// A period is this many times as long as the trials of one way.
+constexpr size_t kPeriodInTrials = 128;
 constexpr size_t kSizeClasses = kCopyKinds / 2;
 // Smaller outputs are read again from the caches, which no timing of the request would show.
 constexpr size_t kSmallestStreamedBlock = 4 << 20;
@@ -20,21 +19,27 @@ size_t block_class_of(size_t block_bytes) {
   return std::min(doublings / 2, kSizeClasses - 1);
 }
 
+// The first half of them is not timed: it passes once through all slots, which another way has left cold.
+size_t trials_of_a_way(size_t block_class) { return block_class < 3 ? 16 : 4; }
+
 }  // namespace
 
 CopyChoice::Pick CopyChoice::next(Collective collective, size_t block_bytes, bool may_fetch) {
-  const size_t index = 2 * block_class_of(block_bytes) + (collective == Collective::AllToAll ? 1 : 0);
+  const size_t block_class = block_class_of(block_bytes);
+  const size_t index = 2 * block_class + (collective == Collective::AllToAll ? 1 : 0);
   const size_t first = may_fetch ? 0 : 1;
   const size_t end = block_bytes >= kSmallestStreamedBlock ? kCopyWays : kCopyWays - 1;
   if (end - first == 1) return {CopyWay::Slots, false};
   Kind& kind = kinds_[index];
   const size_t request = kind.requests;
-  kind.requests = (kind.requests + 1) % kCopyPeriod;
-  const size_t trials = (end - first) * kTrialsOfAWay;
+  const size_t each = trials_of_a_way(block_class);
+  kind.requests = (kind.requests + 1) % (kPeriodInTrials * each);
+  const size_t trials = (end - first) * each;
   if (request < trials) {
     timed_kind_ = index;
-    timed_way_ = first + request / kTrialsOfAWay;
-    return {static_cast<CopyWay>(timed_way_), request % kTrialsOfAWay != 0};
+    timed_way_ = first + request / each;
+    timed_bytes_ = block_bytes;
+    return {static_cast<CopyWay>(timed_way_), request % each >= each / 2};
   }
   if (request == trials) {
     for (size_t way = first; way < end; ++way) {
@@ -46,7 +51,10 @@ CopyChoice::Pick CopyChoice::next(Collective collective, size_t block_bytes, boo
   return {kind.best, false};
 }
 
-void CopyChoice::record(uint64_t nanoseconds) { kinds_[timed_kind_].nanoseconds[timed_way_] += nanoseconds; }
+// By the MiB, since the requests of a kind differ in size.
+void CopyChoice::record(uint64_t nanoseconds) {
+  kinds_[timed_kind_].nanoseconds[timed_way_] += (nanoseconds << 20) / timed_bytes_;
+}
 
 // A way's time is that of the rank that came last, which has waited for no other.
 CopyWay CopyChoice::fastest(size_t kind, size_t first, size_t end) const {

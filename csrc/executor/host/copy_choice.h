@@ -37,7 +37,7 @@ class CopyChoice {
 
  private:
   struct Kind {
-    uint32_t requests = 0;  // of this period
+    size_t requests = 0;  // of this period
     CopyWay best = CopyWay::Slots;
     std::array<uint64_t, kCopyWays> nanoseconds = {};
   };
@@ -49,6 +49,7 @@ class CopyChoice {
   std::array<Kind, kCopyKinds> kinds_;
   size_t timed_kind_ = 0;
   size_t timed_way_ = 0;
+  size_t timed_bytes_ = 1;
 };
 
 // `key.piece_bytes`: a slot.

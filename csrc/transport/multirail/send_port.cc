@@ -20,7 +20,6 @@ constexpr uint64_t kSampleMessages = 8;
 constexpr uint64_t kSampleBytes = 32 << 10;
 
 constexpr uint64_t kBytesCopiedInAPoll = 16 << 10;
-constexpr uint64_t kMessagesInACall = 4;
 
 // A chunk is what a port sends in one turn on the rail.
 constexpr uint64_t kChunkNs = 1'000'000;
@@ -94,10 +93,9 @@ bool RailSendPort::post_reference(const void* data, size_t bytes) {
   MessageSlot* const slot = next_slot(0);
   if (slot == nullptr) return false;
   slot->borrow(context_.memory.payload(data, bytes));
-  // The next of a run of full messages is about to follow, and one system call takes several faster than one each.
-  const bool defers =
-      bytes == slot_bytes() && !slot->registered() && posted() + 1 < window_.handed_over() + kMessagesInACall;
-  defers ? append(bytes) : commit(bytes);
+  // A full message is rarely the last, and one system call takes several faster than one each. They go when the slots
+  // are taken, or at the next progress().
+  bytes == slot_bytes() && !slot->registered() ? append(bytes) : commit(bytes);
   return true;
 }
 

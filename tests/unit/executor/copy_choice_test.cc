@@ -32,14 +32,14 @@ class CopyChoices : public ::testing::Test {
 };
 
 TEST_F(CopyChoices, FollowTheFastestWayAsItChanges) {
-  EXPECT_GT(run(512, 8 << 20, {10, 20, 30})[CopyWay::Fetch], 500);
-  EXPECT_GT(run(512, 8 << 20, {30, 20, 10})[CopyWay::Streamed], 500);
-  EXPECT_GT(run(512, 8 << 20, {30, 10, 20})[CopyWay::Slots], 500);
+  EXPECT_GT(run(512, 4 << 20, {100, 200, 300})[CopyWay::Fetch], 490);
+  EXPECT_GT(run(512, 4 << 20, {300, 200, 100})[CopyWay::Streamed], 490);
+  EXPECT_GT(run(512, 4 << 20, {300, 100, 200})[CopyWay::Slots], 490);
 }
 
 TEST_F(CopyChoices, TryOnlyWhatIsAllowed) {
-  EXPECT_EQ(run(100, 1 << 20, {30, 20, 10})[CopyWay::Streamed], 0);
-  EXPECT_EQ(run(100, 8 << 20, {10, 20, 30}, /*may_fetch=*/false)[CopyWay::Fetch], 0);
+  EXPECT_EQ(run(100, 1 << 20, {300, 200, 100})[CopyWay::Streamed], 0);
+  EXPECT_EQ(run(100, 8 << 20, {100, 200, 300}, /*may_fetch=*/false)[CopyWay::Fetch], 0);
 }
 
 }  // namespace
