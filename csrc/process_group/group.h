@@ -137,6 +137,9 @@ class Group {
   // What this group's traffic is part of, by the names of coflow_type_of().
   virtual Error bind_coflow(std::string_view type) = 0;
 
+  // As pooled_buffer(). The memory may outlive the group.
+  virtual std::shared_ptr<void> allocate(size_t bytes) = 0;
+
   // Both are idempotent. shutdown() first lets the collectives and sends that are under way finish; abort() fails them.
   virtual void shutdown() = 0;
   virtual void abort() = 0;

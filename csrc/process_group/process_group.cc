@@ -6,6 +6,7 @@
 #include "base/notice.h"
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
+#include "process_group/buffer_pool.h"
 #include "process_group/checks.h"
 #include "process_group/collectives.h"
 #include "process_group/messenger.h"
@@ -87,6 +88,7 @@ class ProcessGroup final : public Group {
   int size() const override { return size_; }
   void set_timeout(double seconds) override { timeout_ = seconds; }
   double timeout() const override { return timeout_; }
+  std::shared_ptr<void> allocate(size_t bytes) override { return pooled_buffer(bytes); }
 
   Started start(Call call) override {
     const char* name = name_of(call.operation);

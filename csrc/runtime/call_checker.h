@@ -19,7 +19,7 @@ class CallChecker {
     plans_ = &plans;
     executor_.store(&executor, std::memory_order_release);
   }
-  // For a twin, before its first call: it takes the handles of the communicator that it serves.
+  // For a companion, before its first call: it takes the handles of the communicator that it serves.
   void use_ops(const ReduceOps& ops) { ops_ = &ops; }
   const HostBufferCheck& host_buffers() const { return host_buffers_; }
 

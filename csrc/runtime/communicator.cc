@@ -75,15 +75,15 @@ std::shared_ptr<Work> dispatch_async(Communicator::Impl& impl, Call call) {
   return enqueue(*route->impl, route->impl->checker.check(call), kind_of(call));
 }
 
-// Applies a setting of the caller's to the twin too, now or when there is one.
-Status set_on_twin(Communicator::Impl& impl, std::function<Status(Communicator::Impl&)> set) {
+// Applies a setting of the caller's to the companion too, now or when there is one.
+Status set_on_companion(Communicator::Impl& impl, std::function<Status(Communicator::Impl&)> set) {
   if (!impl.follows_buffers) return {};
-  std::unique_lock lock(impl.twin_mutex);
-  if (Communicator* const twin = impl.twin.load(); twin != nullptr) {
+  std::unique_lock lock(impl.companion_mutex);
+  if (Communicator* const companion = impl.companion.load(); companion != nullptr) {
     lock.unlock();
-    return set(Communicator::Impl::of(*twin));
+    return set(Communicator::Impl::of(*companion));
   }
-  impl.twin_setup.push_back(std::move(set));
+  impl.companion_setup.push_back(std::move(set));
   return {};
 }
 
@@ -137,12 +137,12 @@ std::shared_ptr<Work> Communicator::barrier_async() { return enqueue<BarrierCall
 Result<LoadedPlan> Communicator::load_plan(const std::string& file) {
   Result<LoadedPlan> loaded = run_alone(*impl_, "load_plan", [&] { return load_on(*impl_, file); });
   if (!loaded.ok()) return loaded;
-  // Both must number their plans alike, so a twin that refuses one has failed.
-  THESEUS_TRY(set_on_twin(*impl_, [file](Impl& twin) {
-    const std::lock_guard lock(twin.queue.running());
-    THESEUS_TRY(twin.state.usable());
-    const Status status = load_on(twin, file).status();
-    return status.ok() ? status : twin.control.fail(status);
+  // Both must number their plans alike, so a companion that refuses one has failed.
+  THESEUS_TRY(set_on_companion(*impl_, [file](Impl& companion) {
+    const std::lock_guard lock(companion.queue.running());
+    THESEUS_TRY(companion.state.usable());
+    const Status status = load_on(companion, file).status();
+    return status.ok() ? status : companion.control.fail(status);
   }));
   return loaded;
 }
@@ -153,13 +153,14 @@ Result<std::vector<std::string>> Communicator::exchange(const std::string& blob)
 }
 
 bool Communicator::in_progress() const {
-  const Communicator* const twin = impl_->twin.load();
-  return !impl_->queue.idle() || (twin != nullptr && twin->in_progress());
+  const Communicator* const companion = impl_->companion.load();
+  return !impl_->queue.idle() || (companion != nullptr && companion->in_progress());
 }
 
 Status Communicator::failure() const {
   if (impl_->state.failed()) return impl_->state.failure();
-  if (const Communicator* const twin = impl_->twin.load(); twin != nullptr) THESEUS_TRY(twin->failure());
+  if (const Communicator* const companion = impl_->companion.load(); companion != nullptr)
+    THESEUS_TRY(companion->failure());
   Executor* const executor = impl_->joined_executor();
   return executor == nullptr ? Status() : executor->poll_failure();
 }
@@ -194,13 +195,13 @@ Status Communicator::destroy_op(int op) { return impl_->ops.destroy(op); }
 
 Status Communicator::bind_coflow(CoflowType type) {
   THESEUS_TRY(impl_->priority.bind(type));
-  return set_on_twin(*impl_, [type](Impl& twin) { return twin.priority.bind(type); });
+  return set_on_companion(*impl_, [type](Impl& companion) { return companion.priority.bind(type); });
 }
 
 void Communicator::set_timeout(double seconds) {
   impl_->waiter.set_timeout(seconds);
-  (void)set_on_twin(*impl_, [seconds](Impl& twin) {
-    twin.waiter.set_timeout(seconds);
+  (void)set_on_companion(*impl_, [seconds](Impl& companion) {
+    companion.waiter.set_timeout(seconds);
     return Status();
   });
 }

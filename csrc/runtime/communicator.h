@@ -30,9 +30,9 @@ namespace theseus {
 // Under THESEUS_DEVICE=auto: when a communicator gets ready for GPU memory (runtime/routing.h).
 enum class GpuUse : uint8_t {
   AtFirstBuffer,
-  IfInUse,  // when it joins, if the programs of all ranks have initialised CUDA
-  Named,    // when it joins, if all ranks have the GPU that they name
-  Twin,     // it is the GPU twin of another
+  IfInUse,    // when it joins, if the programs of all ranks have initialised CUDA
+  Named,      // when it joins, if all ranks have the GPU that they name
+  Companion,  // it is the GPU companion of another
 };
 
 struct CommConfig {

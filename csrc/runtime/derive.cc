@@ -115,11 +115,11 @@ Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, 
               {parent.control.departures(), survivors});
 }
 
-Status join_twin(Communicator::Impl& twin, const Communicator::Impl& parent, const Deadline& deadline) {
+Status join_companion(Communicator::Impl& companion, const Communicator::Impl& parent, const Deadline& deadline) {
   ParentRanks ranks{parent.control.departures(), std::vector<int>(static_cast<size_t>(parent.team.ranks)),
                     &parent.state};
   std::iota(ranks.members.begin(), ranks.members.end(), 0);
-  return join(twin, child_id(parent.team, ranks.members, "twin"), deadline, ranks);
+  return join(companion, child_id(parent.team, ranks.members, "companion"), deadline, ranks);
 }
 
 Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,

@@ -66,7 +66,7 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
   if (!driver.ok() || *driver == nullptr) return driver.status();
   const Result<cuda::DeviceInfo> info = (*driver)->device_info(config.device);
   // A program on host memory may give any number as its GPU.
-  if (!info.ok()) return offers && config.gpu_use != GpuUse::Twin ? Status() : info.status();
+  if (!info.ok()) return offers && config.gpu_use != GpuUse::Companion ? Status() : info.status();
   if (offers) {
     self.offer = gpu_offer(*info, config.gpu_use != GpuUse::IfInUse);
     self.offer.shares_memory = shares_gpu_memory(**driver, config.device);

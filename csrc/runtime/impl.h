@@ -36,11 +36,11 @@ struct Communicator::Impl {
   Executor* joined_executor() const { return state.phase() == Phase::Joining ? nullptr : executor.get(); }
   RealComm* joined_nccl() const { return state.phase() == Phase::Joining ? nullptr : real_nccl.get(); }
 
-  // --- The twin (routing.h). Both are collective.
-  Status join_host_twin(const Deadline& deadline);
+  // --- The companion (routing.h). Both are collective.
+  Status join_host_companion(const Deadline& deadline);
   // Joins it at the first call: now, at the end of the open group, or in the background if it does not block.
-  Result<Impl*> gpu_twin(int device);
-  // This communicator, or its GPU twin.
+  Result<Impl*> gpu_companion(int device);
+  // This communicator, or its GPU companion.
   Impl& gpu_side();
 
   Communicator& self;
@@ -63,15 +63,15 @@ struct Communicator::Impl {
   RequestRunner runner{parts(), checker, context, priority};
   CallQueue queue{team, state, control};
 
-  const bool follows_buffers = !config.host_memory && config.gpu_use != GpuUse::Twin && theseus::follows_buffers();
-  std::atomic<Communicator*> twin{nullptr};
+  const bool follows_buffers = !config.host_memory && config.gpu_use != GpuUse::Companion && theseus::follows_buffers();
+  std::atomic<Communicator*> companion{nullptr};
   std::atomic<bool> last_on_gpu{false};  // where the last call with data went
-  // Repeats for a later twin what the caller has set on this communicator.
-  std::vector<std::function<Status(Impl&)>> twin_setup;
-  std::mutex twin_mutex;  // guards that list, and the creation of the twin
+  // Repeats for a later companion what the caller has set on this communicator.
+  std::vector<std::function<Status(Impl&)>> companion_setup;
+  std::mutex companion_mutex;  // guards that list, and the creation of the companion
 
  private:
-  Communicator* new_twin(CommConfig twin_config);
+  Communicator* new_companion(CommConfig companion_config);
 };
 
 }  // namespace theseus

@@ -98,8 +98,7 @@ bool uses_real_nccl(const Team& team) {
     }
     THESEUS_WARN(
         "communicators of several hosts run on the real NCCL, as RDMA is faster than our TCP; THESEUS_NET=tcp keeps "
-        "them "
-        "here");
+        "them here");
   });
   return true;
 }
@@ -300,9 +299,9 @@ class Bootstrap {
   }
 
   Status become_ready() {
-    if (impl_.config.gpu_use == GpuUse::Twin) THESEUS_TRY(team_.gpu_failure);
+    if (impl_.config.gpu_use == GpuUse::Companion) THESEUS_TRY(team_.gpu_failure);
     if (impl_.follows_buffers && has_kernels(team_.library)) {
-      if (const Status joined = impl_.join_host_twin(deadline_); !joined.ok()) return impl_.control.fail(joined);
+      if (const Status joined = impl_.join_host_companion(deadline_); !joined.ok()) return impl_.control.fail(joined);
     }
     Forced forced = forced_algorithms(team_);
     THESEUS_TRY(impl_.context.start(impl_.executor->size_check()));

@@ -28,7 +28,7 @@ Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline&
 Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key);
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
                    int generation);
-Status join_twin(Communicator::Impl& twin, const Communicator::Impl& parent, const Deadline& deadline);
+Status join_companion(Communicator::Impl& companion, const Communicator::Impl& parent, const Deadline& deadline);
 // `passed`: the id that this rank's caller gave. `created`: the one that the parent made here.
 Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,
                  const std::optional<UniqueId>& created);

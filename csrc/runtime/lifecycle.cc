@@ -115,10 +115,10 @@ Status change_memory(Communicator::Impl& impl, Status (Executor::*change)(), Sta
   return {};
 }
 
-// Ends the calls of a communicator that its twin and the real NCCL are running.
+// Ends the calls of a communicator that its companion and the real NCCL are running.
 void stop_companions(Communicator::Impl& impl, const Status& why, const std::string& how) {
   if (RealComm* const real = impl.joined_nccl(); real != nullptr) real->begin_abort();
-  if (Communicator* const twin = impl.twin.load(); twin != nullptr) twin->stop(why, how);
+  if (Communicator* const companion = impl.companion.load(); companion != nullptr) companion->stop(why, how);
 }
 
 Status not_live() { return Status::argument("this communicator was destroyed before, or never was one"); }
@@ -136,42 +136,42 @@ Communicator::Communicator(int ranks, int rank, CommConfig config)
 
 Communicator::~Communicator() {
   unregister(this);
-  (void)abort(impl_->twin.exchange(nullptr));
+  (void)abort(impl_->companion.exchange(nullptr));
 }
 
-Communicator* Communicator::Impl::new_twin(CommConfig twin_config) {
-  twin_config.side_links = false;
-  auto* const made = new Communicator(team.ranks, team.rank, std::move(twin_config));
+Communicator* Communicator::Impl::new_companion(CommConfig companion_config) {
+  companion_config.side_links = false;
+  auto* const made = new Communicator(team.ranks, team.rank, std::move(companion_config));
   made->impl_->checker.use_ops(ops);
-  twin = made;
+  companion = made;
   return made;
 }
 
-Status Communicator::Impl::join_host_twin(const Deadline& deadline) {
+Status Communicator::Impl::join_host_companion(const Deadline& deadline) {
   CommConfig own = config;
   own.name += own.name.empty() ? "host" : ":host";
   own.host_memory = true;
   own.device = -1;
-  std::unique_lock lock(twin_mutex);
-  Impl& made = *new_twin(std::move(own))->impl_;
-  for (const auto& repeat : std::exchange(twin_setup, {})) THESEUS_TRY(repeat(made));
+  std::unique_lock lock(companion_mutex);
+  Impl& made = *new_companion(std::move(own))->impl_;
+  for (const auto& repeat : std::exchange(companion_setup, {})) THESEUS_TRY(repeat(made));
   lock.unlock();
-  return join_twin(made, *this, deadline);
+  return join_companion(made, *this, deadline);
 }
 
-Result<Communicator::Impl*> Communicator::Impl::gpu_twin(int device) {
-  if (Communicator* const known = twin.load(); known != nullptr) return known->impl_.get();
+Result<Communicator::Impl*> Communicator::Impl::gpu_companion(int device) {
+  if (Communicator* const known = companion.load(); known != nullptr) return known->impl_.get();
   if (state.phase() == Phase::Joining) THESEUS_TRY(queue.drain());
   THESEUS_TRY(state.usable());
   THESEUS_TRY(team.gpu_failure);
-  const std::lock_guard lock(twin_mutex);
-  if (twin.load() != nullptr) return twin.load()->impl_.get();
+  const std::lock_guard lock(companion_mutex);
+  if (companion.load() != nullptr) return companion.load()->impl_.get();
   CommConfig own = config;
-  own.gpu_use = GpuUse::Twin;
+  own.gpu_use = GpuUse::Companion;
   own.device = device;
-  Communicator& made = *new_twin(std::move(own));
-  THESEUS_TRY(made.schedule_join([this, setup = std::exchange(twin_setup, {})](Impl& child) -> Status {
-    if (Status joined = join_twin(child, *this, join_deadline(config)); !joined.ok()) {
+  Communicator& made = *new_companion(std::move(own));
+  THESEUS_TRY(made.schedule_join([this, setup = std::exchange(companion_setup, {})](Impl& child) -> Status {
+    if (Status joined = join_companion(child, *this, join_deadline(config)); !joined.ok()) {
       if (joined.code() != Code::Timeout) return joined;
       return Status::timeout(joined.message() +
                              ". This communicator began on host memory, so all ranks must make its first call with GPU "
@@ -184,7 +184,7 @@ Result<Communicator::Impl*> Communicator::Impl::gpu_twin(int device) {
 }
 
 Communicator::Impl& Communicator::Impl::gpu_side() {
-  Communicator* const other = twin.load();
+  Communicator* const other = companion.load();
   return other != nullptr && !other->config_.host_memory ? *other->impl_ : *this;
 }
 
@@ -343,9 +343,9 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
 Status Communicator::finalize() {
   if (impl_->state.phase() == Phase::Finalized) return Status::usage("this communicator was finalized before");
   const Status status = leave(*impl_, "finalized its communicator");
-  Communicator* const twin = impl_->twin.load();
-  const Status of_twin = twin == nullptr ? Status() : twin->finalize();
-  return status.ok() ? of_twin : status;
+  Communicator* const companion = impl_->companion.load();
+  const Status of_companion = companion == nullptr ? Status() : companion->finalize();
+  return status.ok() ? of_companion : status;
 }
 
 Status Communicator::destroy(Communicator* communicator) {
@@ -358,7 +358,7 @@ Status Communicator::destroy(Communicator* communicator) {
   impl.queue.stop();
   // After a failure the real NCCL is aborted instead, because it would wait for its kernels.
   if (status.ok() && !impl.state.failed() && impl.real_nccl != nullptr) status = impl.real_nccl->destroy();
-  if (Status of_twin = destroy(impl.twin.exchange(nullptr)); status.ok()) status = std::move(of_twin);
+  if (Status of_companion = destroy(impl.companion.exchange(nullptr)); status.ok()) status = std::move(of_companion);
   delete communicator;
   return failed_before ? Status() : status;
 }
@@ -387,7 +387,7 @@ void Communicator::abort_kernels() {
   impl_->executor->drain(Deadline::after(kAbortDrainSeconds));
   impl_->executor->abort_work();
   if (impl_->real_nccl != nullptr) impl_->real_nccl->begin_abort();
-  if (Communicator* const twin = impl_->twin.load(); twin != nullptr) twin->abort_kernels();
+  if (Communicator* const companion = impl_->companion.load(); companion != nullptr) companion->abort_kernels();
 }
 
 Status Communicator::suspend(std::function<void(const Status&)> done) {
@@ -428,8 +428,8 @@ DeviceBytes Communicator::device_bytes() const {
 Status Communicator::revoke() {
   THESEUS_TRY(impl_->control.revoke());
   if (RealComm* const real = impl_->joined_nccl(); real != nullptr) real->begin_abort();
-  Communicator* const twin = impl_->twin.load();
-  return twin == nullptr ? Status() : twin->revoke();
+  Communicator* const companion = impl_->companion.load();
+  return companion == nullptr ? Status() : companion->revoke();
 }
 
 void Communicator::stop(const Status& why, const std::string& how) {

@@ -42,14 +42,14 @@ bool is_being_captured(const Communicator::Impl& impl, void* stream) {
 Result<Destination> to_gpu(Communicator::Impl& impl, GpuLibrary library, int device) {
   impl.last_on_gpu.store(true, std::memory_order_relaxed);
   if (library != GpuLibrary::None) return Destination{&impl, true};
-  const Result<Communicator::Impl*> twin = impl.gpu_twin(std::max(device, 0));
-  if (!twin.ok()) return twin.status();
-  return Destination{*twin, true};
+  const Result<Communicator::Impl*> companion = impl.gpu_companion(std::max(device, 0));
+  if (!companion.ok()) return companion.status();
+  return Destination{*companion, true};
 }
 
 Destination to_host(Communicator::Impl& impl, GpuLibrary library) {
   impl.last_on_gpu.store(false, std::memory_order_relaxed);
-  return {has_kernels(library) ? &Communicator::Impl::of(*impl.twin.load()) : &impl};
+  return {has_kernels(library) ? &Communicator::Impl::of(*impl.companion.load()) : &impl};
 }
 
 Result<Destination> route_by_buffers(Communicator::Impl& impl, GpuLibrary library, const UsedBuffers& buffers) {

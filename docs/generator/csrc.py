@@ -108,7 +108,7 @@ be quoted, and `#` starts a comment. The file must be UTF-8 or UTF-16, and at mo
 _NOTES = {
     "ncclCommSuspend": "frees [GPU memory](../guides/gpu.md#memory); calls are rejected until `ncclCommResume`",
     "ncclCommMemStats": "the GPU memory that the communicator holds now",
-    "ncclCommRegister": "GPUs read a buffer from `ncclMemAlloc` in place; no effect on the host",
+    "ncclCommRegister": "GPUs read a buffer from `ncclMemAlloc` in place, and NICs one in host memory",
     "ncclCommWindowRegister": "recorded on host memory; on GPUs, forwarded to the real NCCL if all ranks have it",
     "ncclMemAlloc": "shared memory that local peers access without a copy; on GPUs, forwarded to the real NCCL if any",
     "ncclSetEncryption": "only mode NONE; other modes return `ncclInvalidUsage`",

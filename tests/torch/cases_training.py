@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -74,6 +76,38 @@ def case_ddp_equals_gloo() -> None:
         copies = [torch.empty_like(parameter) for _ in range(dist.get_world_size())]
         dist.all_gather(copies, parameter)
         assert all(torch.equal(copy, parameter) for copy in copies)
+
+
+def shared_mappings() -> list[range]:
+    """Where the buffers lie that the ranks of this host share."""
+    lines = [line for line in Path("/proc/self/maps").read_text().splitlines() if "theseus-buffer" in line]
+    return [range(*(int(end, 16) for end in line.split()[0].split("-"))) for line in lines]
+
+
+def case_buffers_of_ddp_and_fsdp2_are_shared() -> None:
+    """With the compiled adapter; and FSDP2, which asks at each step, gets the same ones again."""
+    from torch.distributed.fsdp import fully_shard
+
+    if os.environ.get("THESEUS_TORCH_ADAPTER") == "python":
+        return
+    model = DistributedDataParallel(nn.Linear(512, 512, bias=False), gradient_as_bucket_view=True)
+    for _ in range(3):
+        model.zero_grad(set_to_none=False)
+        model(torch.full((1, 512), float(dist.get_rank()))).sum().backward()
+    gradient = model.module.weight.grad
+    assert gradient.unique().tolist() == [(dist.get_world_size() - 1) / 2]
+    assert any(gradient.data_ptr() in mapping for mapping in shared_mappings())
+
+    before = len(shared_mappings())
+    sharded = fully_shard(nn.Linear(768, 512, bias=False))
+    sharded.set_allocate_memory_from_process_group_for_comm(True)
+    counts = []
+    for _ in range(8):
+        sharded.zero_grad()
+        sharded(torch.full((1, 768), float(dist.get_rank()))).sum().backward()
+        counts.append(len(shared_mappings()))
+    assert sharded.weight.grad.to_local().unique().tolist() == [(dist.get_world_size() - 1) / 2]
+    assert counts[-1] == counts[-3] > before
 
 
 def case_ddp_options() -> None:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from theseus_py.cli.console import Failure
+from theseus_py.cli.console import Failure, core
 from theseus_py.cli.names import collective_of
 
 _SIZE = "SIZE"
@@ -81,6 +81,7 @@ def perf(  # lizard forgives: its parameters are the command's options
         root=_root(root),
         threads=threads,
     )
+    core().settings_warnings()  # reading the settings prints them; the output of ranks is shown only if one fails
     writing = launcher.JsonFile.create(json_file) if json_file is not None and launcher.is_first() else None
     try:
         wrong, data = launcher.run(options, ranks, hosts, rails, emit=_print_line)

@@ -10,6 +10,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import torch
+
 import theseus_py
 from theseus_py.settings import setting
 from theseus_py.torch import extension, rendezvous
@@ -49,6 +51,12 @@ def compiled_adapter() -> ModuleType | None:
     return module
 
 
+def _offer_buckets() -> None:
+    """DDP asks a backend for its buckets only under this setting, which would also change what it does with NCCL."""
+    if not torch.cuda.is_available():
+        os.environ.setdefault("DDP_DISABLE_COMM_MEM", "0")
+
+
 def create(
     store: Any, rank: int, size: int, timeout: float, name: str, global_ranks: Sequence[int], label: str = "theseus"
 ) -> Any:
@@ -58,5 +66,6 @@ def create(
         from theseus_py.torch.backend import ProcessGroupTheseus
 
         return ProcessGroupTheseus(store, rank, size, timeout, name=name)
+    _offer_buckets()
     group = rendezvous.join(store, rank, size, timeout, name)
     return adapter.BackendTheseus(group.capsule(), label, list(global_ranks or range(size)))

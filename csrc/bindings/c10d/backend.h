@@ -184,6 +184,20 @@ class Backend final : public c10d::Backend {
   void shutdown() override { group_->shutdown(); }
   void abort() override { group_->abort(); }
 
+  // DDP takes its buckets from here, and FSDP2 its buffers if it is told to. Only GPUs have an index.
+  bool supportsTensorAlloc(c10::DeviceIndex index) override { return index < 0; }
+
+  at::Tensor allocateTensor(long size, at::TensorOptions options) override {
+    // Smaller buffers are copied anyway, and each takes a file descriptor.
+    constexpr size_t kSmallestPooled = 256 << 10;
+    const size_t bytes = static_cast<size_t>(std::max(size, 0L)) * options.dtype().itemsize();
+    std::shared_ptr<void> memory =
+        options.device().is_cpu() && bytes >= kSmallestPooled ? group_->allocate(bytes) : nullptr;
+    if (memory == nullptr) return at::empty({size}, options);
+    void* const data = memory.get();
+    return at::from_blob(data, {size}, [memory = std::move(memory)](void*) mutable { memory.reset(); }, options);
+  }
+
   bool supportsSplitting() const override { return true; }
 
   c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store, const std::vector<int>& ranks,

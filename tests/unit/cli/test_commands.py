@@ -245,3 +245,9 @@ def test_explain_names_the_choice_and_the_others() -> None:
     wrong = theseus("explain all_reduce --algo rong")
     assert wrong.returncode == 2
     assert "rong" in wrong.stderr
+
+
+def test_perf_warns_of_a_bad_setting_once() -> None:
+    done = theseus("perf all_reduce -b 8 -e 8", THESEUS_NET="roce")
+    assert done.returncode == 0
+    assert done.stderr.count("THESEUS_NET=roce is none of") == 1
