@@ -28,6 +28,8 @@ from theseus_py.testbed import Shape
 # Low, because one emulated processor moves the packets of all NICs.
 RATE = 20e6
 CALL_SECONDS = 1.0
+# The planner starts slowly on the one processor, which it shares with all ranks and NICs.
+HEALING_SECONDS = 30.0
 RANK = Path(__file__).resolve().parents[1] / "healing" / "nic_rank.py"
 COLLECTIVES = ("all_reduce", "all_gather", "reduce_scatter", "broadcast", "reduce", "alltoall", "gather", "scatter")
 NO_AGENT = {"THESEUS_AGENT": "off"}
@@ -86,6 +88,11 @@ def show_top(job: NicJob) -> None:
     print(f"  the agent counts {len(monitor['flows'])} flows, and finds slow: {', '.join(slow) or 'none'}", flush=True)
 
 
+def is_healed(job: NicJob, shape: Shape) -> bool:
+    """Failover alone comes near a healed schedule's time, so the time does not tell."""
+    return job.explain("all_reduce", size_for("all_reduce", shape)).startswith("heal")
+
+
 def slowdown(variant_name: str, shape: Shape, cap: Cap, calls: int) -> float:
     """Returns the time of an AllReduce under a cap over its healthy time."""
     variant = next(each for each in known_variants() if each.name == variant_name)
@@ -100,7 +107,10 @@ def slowdown(variant_name: str, shape: Shape, cap: Cap, calls: int) -> float:
         healthy = median(timed(job, "all_reduce", shape) for _ in range(calls))
         job.cap([cap])
         settled = time.monotonic() + variant.settle_seconds
-        while time.monotonic() < settled:
+        while time.monotonic() < settled or (variant.name == ADAPTED and not is_healed(job, shape)):
+            if time.monotonic() > settled + HEALING_SECONDS:
+                show_top(job)
+                raise JobError(f"{job.name}: no healed schedule runs")
             timed(job, "all_reduce", shape)
         capped = median(timed(job, "all_reduce", shape) for _ in range(calls))
         if variant.name == ADAPTED:

@@ -30,6 +30,26 @@ def _batch(command: str, lines: Sequence[str]) -> None:
 def make_topology(hosts: int, nics: int) -> None:
     """Creates the devices, once in a guest. Beds of any smaller shape use the first of them."""
     subprocess.run([SCRIPTS / "rxe-topology", str(hosts), str(nics)], check=True)
+    _route_over_links(hosts, nics)
+
+
+def _route_over_links(hosts: int, nics: int) -> None:
+    """Makes TCP from a NIC's address take that NIC. The agents' probes would else take the loopback interface.
+
+    A link that goes down loses its routes.
+    """
+    _batch("ip -n switch -batch -", [f"address add 10.{nic}.0.254/24 dev rail{nic}" for nic in range(nics)])
+    subprocess.run(["ip", "netns", "exec", "switch", "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"], check=True)
+    lines = ["rule add preference 100 lookup local", "rule delete preference 0"]
+    for table, (host, nic) in enumerate(itertools.product(range(hosts), range(nics)), start=1000):
+        address, device = f"10.{nic}.0.{host + 1}", f"h{host}n{nic}"
+        lines += [
+            f"route add 10.{nic}.0.0/24 dev {device} table {table}",
+            f"route add default via 10.{nic}.0.254 dev {device} onlink table {table}",
+            f"rule add preference 10 from {address} to {address} lookup local",
+            f"rule add preference 20 iif lo from {address} to 10.0.0.0/8 lookup {table}",
+        ]
+    _batch("ip -batch -", lines)
 
 
 class RxeBed:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from contextlib import suppress
 
 from leveller.channel import Channel, Refused, serve
 from leveller.controller.state import ControllerState
@@ -45,8 +44,12 @@ class ControllerServer:
         """Runs rounds until cancelled."""
         while True:
             await self.round()
-            with suppress(asyncio.TimeoutError, TimeoutError):
-                await asyncio.wait_for(self._hurry.wait(), self._period)
+            # Before Python 3.12, wait_for() swallows a cancellation that comes together with the event.
+            timer = asyncio.get_running_loop().call_later(self._period, self._hurry.set)
+            try:
+                await self._hurry.wait()
+            finally:
+                timer.cancel()
             self._hurry.clear()
             await asyncio.sleep(_SHORTEST_ROUND)
 

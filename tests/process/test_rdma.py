@@ -37,7 +37,7 @@ def log_of(body, folder, **settings):
 def test_each_shared_buffer_is_registered_once_and_no_other(tmp_path):
     log = log_of("on_host", tmp_path)
     if "will be copied" in log:
-        pytest.skip("locked memory is limited here, so no buffer is registered")
+        pytest.skip("no buffer is registered under a limit of locked memory: run ulimit -l unlimited")
     assert log.count("is registered with the NICs") == 6
 
 

@@ -98,8 +98,10 @@ class CollectiveRun {
     if (one_host_ == nullptr || !has_choice_of_copies(request_, program)) {
       return held_.execution->start(program, *held_.shape, binding);
     }
-    const CopyChoice::Pick pick = one_host_->copies.next(
-        request_.plan->collective, binding.count * size_of(binding.type), parts_.team.links->may_fetch());
+    const size_t block_bytes = binding.count * size_of(binding.type);
+    const bool may_fetch =
+        parts_.team.links->may_fetch() && held_.shape->chunk * held_.shape->element >= kSmallestFetch;
+    const CopyChoice::Pick pick = one_host_->copies.next(request_.plan->collective, block_bytes, may_fetch);
     chosen_shape_ =
         shape_for(pick.way, program, {binding.count, parts_.team.links->slot_bytes(), binding.type, binding.op});
     if (pick.timed) trial_begun_ns_ = now_ns();

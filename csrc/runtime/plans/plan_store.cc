@@ -1,9 +1,13 @@
 #include "runtime/plans/plan_store.h"
 
 #include <algorithm>
+#include <bit>
+#include <cmath>
+#include <utility>
 
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
+#include "policy/choose.h"
 #include "resource/family.h"
 #include "schedule/places.h"
 
@@ -12,6 +16,12 @@ namespace {
 
 // Up to this size, a message for each rail costs more than the rails save.
 constexpr uint64_t kLargestOnOneRail = 64 << 10;
+
+// Each host inside a chain delays it by one piece, and each piece costs a message. The sum is least at this size.
+size_t chain_piece_bytes(size_t bytes, int forwarding_hosts) {
+  const double best = std::sqrt(static_cast<double>(bytes) * kCosts.net_message / kCosts.net_byte / forwarding_hosts);
+  return std::max(kSmallestBorrowed, std::bit_floor(static_cast<size_t>(best)));
+}
 
 // HPDS means the improved rules: the paper's own walk a ring, or the folds of direct, one chunk at a time
 // (compiler/scheduling/critical_path.h).
@@ -187,7 +197,12 @@ size_t PlanStore::piece_bytes(const ResourceRequest& request) {
   const Links* const links = team_.links.get();
   if (links == nullptr) return kSingleRankPiece;
   const KnownPlan& plan = known_.at(request.schedule);
-  return plan.variant.piece_bytes != 0 ? plan.variant.piece_bytes : links->slot_bytes();
+  if (plan.variant.piece_bytes != 0) return plan.variant.piece_bytes;
+  if (plan.variant.name != "ring" || !is_rooted(plan.collective) || summary_.hosts <= 2) return links->slot_bytes();
+  const ShapeKey shape = shape_key_of(request.range);
+  const size_t rails = plan.one_rail ? 1 : static_cast<size_t>(summary_.rails);
+  return std::min(links->slot_bytes(),
+                  chain_piece_bytes(shape.count * size_of(shape.type) / rails, summary_.hosts - 2));
 }
 
 }  // namespace theseus

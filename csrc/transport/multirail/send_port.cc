@@ -103,7 +103,8 @@ bool RailSendPort::recall(uint64_t ticket, Recall when) {
   owner_.reclaim();
   if (!window_.borrows_below(ticket)) return true;
   if (window_.handed_over() < ticket && !meter().backlogged()) send_some();
-  if (when == Recall::WhenSent && window_.handed_over() < ticket) return false;
+  // A connection that was lost since may have had a receiver that has all and has left.
+  if (when == Recall::WhenSent && window_.handed_over() < ticket && window_.never_handed_over()) return false;
   if (window_.acknowledged() < window_.handed_over()) sample(context_.now());  // cheaper than a copy
   if (when == Recall::WhenSent && !window_.has_registered()) await_delivery(ticket);
   if (sender_.open() && window_.nic_reads_below(ticket)) {

@@ -37,7 +37,9 @@ void PathHealth::measure(uint64_t now, const PathSample& sample, uint64_t min_wi
   if (backlogged_ && continuous) {
     window_ns_ += span - stalled;
     window_bytes_ += moved;
-    steady_ns_ += span - stalled;
+    // A standstill counts only once it has ended. Else it would lower the rate by which its own length is judged.
+    unmoved_ns_ += span - stalled;
+    if (moved > 0) steady_ns_ += std::exchange(unmoved_ns_, 0);
     steady_bytes_ += moved;
   }
   if (steady_ns_ > kSteadyNs) {

@@ -51,6 +51,7 @@ class PathHealth {
   uint64_t not_counted_ns_ = 0;
   uint64_t steady_ns_ = 0;
   uint64_t steady_bytes_ = 0;
+  uint64_t unmoved_ns_ = 0;  // of backlog since the last acknowledgement
   uint64_t window_ns_ = 0;
   uint64_t window_bytes_ = 0;
   bool fresh_ = false;  // a window has closed since the last comparison

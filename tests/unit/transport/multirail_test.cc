@@ -232,6 +232,17 @@ TEST(MultiRail, DetachesARegisteredBufferThatArrivedOverAnotherRail) {
   world.finish();
 }
 
+// No other rail has a rate, so the failing one's own says how long a standstill may last. The clock is the network's.
+TEST(MultiRail, FailsOverSoonFromTheOnlyRailInUse) {
+  FakeWorld world(2);
+  const testing::CheckedStream& stream = world.stream(0, 0);
+  world.queue(100);
+  world.run_for(15);
+  world.network.set_rate(0, 0);
+  world.run_for(500);
+  EXPECT_TRUE(stream.done());
+}
+
 // Whatever happens to all rails but one, every message arrives once, in order and intact.
 TEST(MultiRail, LosesNothingUnderRandomFaults) {
   for (uint64_t seed = 1; seed <= 100 && !HasFailure(); ++seed) {
