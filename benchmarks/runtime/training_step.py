@@ -88,7 +88,9 @@ class Training:
     def seconds_in_collectives(self, batch: torch.Tensor) -> float:
         """Of a step in which they do not overlap with computation."""
         self._stopwatch = stopwatch = Stopwatch()
-        timed = {name: stopwatch.around(getattr(dist, name)) for name in ("all_gather_single", "reduce_scatter_single")}
+        timed: dict[str, Any] = {
+            name: stopwatch.around(getattr(dist, name)) for name in ("all_gather_single", "reduce_scatter_single")
+        }
         with mock.patch.multiple(dist, **timed):
             self.step(batch)
         self._stopwatch = None

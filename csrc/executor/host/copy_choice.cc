@@ -19,8 +19,15 @@ size_t block_class_of(size_t block_bytes) {
   return std::min(doublings / 2, kSizeClasses - 1);
 }
 
-// The first half of them is not timed: it passes once through all slots, which another way has left cold.
+// The first quarter of them is not timed, since another way has left the slots cold. Of the rest, the median counts.
 size_t trials_of_a_way(size_t block_class) { return block_class < 3 ? 16 : 4; }
+
+uint64_t take_median(std::vector<uint64_t>& values) {
+  std::ranges::sort(values);
+  const uint64_t median = values.empty() ? UINT64_MAX : values[values.size() / 2];
+  values.clear();
+  return median;
+}
 
 }  // namespace
 
@@ -39,11 +46,11 @@ CopyChoice::Pick CopyChoice::next(Collective collective, size_t block_bytes, boo
     timed_kind_ = index;
     timed_way_ = first + request / each;
     timed_bytes_ = block_bytes;
-    return {static_cast<CopyWay>(timed_way_), request % each >= each / 2};
+    return {static_cast<CopyWay>(timed_way_), request % each >= each / 4};
   }
   if (request == trials) {
     for (size_t way = first; way < end; ++way) {
-      segment_.rank_page(rank_).copy_times.nanoseconds[index][way].store(std::exchange(kind.nanoseconds[way], 0));
+      segment_.rank_page(rank_).copy_times.nanoseconds[index][way].store(take_median(kind.nanoseconds[way]));
     }
   } else if (request == trials + 1) {
     kind.best = fastest(index, first, end);
@@ -53,7 +60,7 @@ CopyChoice::Pick CopyChoice::next(Collective collective, size_t block_bytes, boo
 
 // By the MiB, since the requests of a kind differ in size.
 void CopyChoice::record(uint64_t nanoseconds) {
-  kinds_[timed_kind_].nanoseconds[timed_way_] += (nanoseconds << 20) / timed_bytes_;
+  kinds_[timed_kind_].nanoseconds[timed_way_].push_back((nanoseconds << 20) / timed_bytes_);
 }
 
 // A way's time is that of the rank that came last, which has waited for no other.

@@ -8,6 +8,7 @@
 
 #include <array>
 #include <cstdint>
+#include <vector>
 
 #include "executor/shape.h"
 #include "transport/shm/segment.h"
@@ -39,7 +40,7 @@ class CopyChoice {
   struct Kind {
     size_t requests = 0;  // of this period
     CopyWay best = CopyWay::Slots;
-    std::array<uint64_t, kCopyWays> nanoseconds = {};
+    std::array<std::vector<uint64_t>, kCopyWays> nanoseconds;
   };
 
   CopyWay fastest(size_t kind, size_t first, size_t end) const;

@@ -20,6 +20,11 @@ constexpr size_t kSmallestStreamedPiece = 16 << 10;
 // How far ahead of a block its buffers are posted: further than a sender can be.
 constexpr uint64_t kPostedSteps = 64;
 
+void reduce_received(const Shape& shape, const Step& step, void* to, const void* own, const void* other,
+                     size_t length) {
+  shape.reduce(to, step.recv_is_left ? other : own, step.recv_is_left ? own : other, length);
+}
+
 }  // namespace
 
 void Execution::start(const Program& program, const Shape& shape, const Binding& binding) {
@@ -272,11 +277,7 @@ bool Execution::receive(const Step& step, BlockState& state) {
     const void* own = operand(step.src, {source.offset, length}, 0);
     const void* other = contents(*step.recv, *message, 1);
     if (other == nullptr) return false;
-    if (step.recv_is_left) {
-      shape_->reduce(destination, other, own, length);
-    } else {
-      shape_->reduce(destination, own, other, length);
-    }
+    reduce_received(*shape_, step, destination, own, other, length);
   }
   if (!intact(*step.recv, *message)) return false;
   if (step.dst.buffer == Buffer::Scratch) scratch_length(step.dst, state.micro_batch) = length;
@@ -305,8 +306,7 @@ bool Execution::receive_send(const Step& step, BlockState& state) {
   if (other == nullptr) return false;
   void* const target = stores ? stored : slot;
   if (reduces) {
-    const void* own = operand(step.src, {range.offset, length}, 0);
-    shape_->reduce(target, step.recv_is_left ? other : own, step.recv_is_left ? own : other, length);
+    reduce_received(*shape_, step, target, operand(step.src, {range.offset, length}, 0), other, length);
   } else if (target != other) {
     copy_bytes(target, other, bytes);
   }
