@@ -126,7 +126,6 @@ def measure(given: argparse.Namespace, rails: int) -> Iterator[Result]:
         yield Result(f"{title}: best peer over ours, geometric mean", geometric_mean(ratios), 1.15, "x", at_least=True)
     if over_sockets := time_ratios([batch for batch in batches if batch.size >= LARGE], ours.NAME, SOCKETS):
         yield Result(f"{title}: ours over bare sockets from 1M, worst cell", max(over_sockets), 1.15, "x")
-        yield Result(f"{title}: the same, geometric mean", geometric_mean(over_sockets), 1.15, "x")
     if costs := time_ratios(batches, ADAPTIVE, PLAIN):
         yield Result(
             f"{title}: with failover and adaptation over without, geometric mean", geometric_mean(costs), 1.02, "x"

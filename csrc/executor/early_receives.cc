@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "schedule/places.h"
+
 namespace theseus {
 namespace {
 

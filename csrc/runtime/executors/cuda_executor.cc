@@ -406,11 +406,15 @@ class CudaExecutor final : public Executor {
     return {};
   }
 
+  static ResourceTree::Lease take_lease(Request& request) {
+    return std::move(request.lease).value_or(ResourceTree::Lease());
+  }
+
   Status launch(std::span<Request> requests) {
     Request& first = requests.front();
     auto* const stream = static_cast<cuda::Stream>(first.stream);
     // Resources that were replaced go as soon as their requests are done; that is worth asking the driver.
-    const uint64_t changes = first.lease->trail().changes;
+    const uint64_t changes = first.lease.has_value() ? first.lease->trail().changes : tree_changes_;
     if (std::exchange(tree_changes_, changes) != changes) THESEUS_TRY(execution_.oldest_unfinished().status());
     const Result<bool> traced = begin_launch(stream, first.timed);
     if (!traced.ok()) return traced.status();
@@ -422,9 +426,9 @@ class CudaExecutor final : public Executor {
     if (status.ok() && first.padded_count != 0) status = staging_.leave(first, calls_.front().binding, stream);
     if (*traced) trace_->end(stream);
     // Even after a failure, what was queued uses the leases.
-    for (Request& request : requests.subspan(1)) held.leases.push_back(std::move(*request.lease));
+    for (Request& request : requests.subspan(1)) held.leases.push_back(take_lease(request));
     const bool holds = !held.leases.empty() || !held.buffers.empty();
-    const Status ended = execution_.end(stream, std::move(*first.lease), first.binding.tag,
+    const Status ended = execution_.end(stream, take_lease(first), first.binding.tag,
                                         holds ? std::make_shared<Held>(std::move(held)) : nullptr);
     return status.ok() ? ended : status;
   }
