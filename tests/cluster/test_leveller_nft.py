@@ -114,7 +114,7 @@ class Host:
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         process = self._bed.start(self._number, command, environment=environment, stdout=output, stderr=output)
         os.close(output)
-        return process, lambda: file.read_text().splitlines()
+        return process, lambda: file.read_text().split("\n")[:-1]  # the last may be partly written
 
     def run(self, command: Sequence[str]) -> str:
         """Runs a program to its end, which has to be a good one; returns what it said."""
