@@ -343,6 +343,8 @@ Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank
   options.host_memory = true;
   options.side_links = true;
   options.init_timeout = config.init_timeout;
+  options.patience = config.patience;
+  options.gloo_names = config.gloo_names;
   const Result<Communicator*> communicator = Communicator::init(id, size, rank, options);
   if (!communicator.ok()) return communicator.status();
   const auto end = [on_release = config.on_release](ProcessGroup* group) {

@@ -17,6 +17,8 @@ struct GroupConfig {
   // Is called with the function that ends the group, when the last reference is dropped. That function may wait for
   // threads that enter Python.
   void (*on_release)(const std::function<void()>& end) = nullptr;
+  double patience = 0;          // see CommConfig
+  std::string gloo_names = {};  // see CommConfig
 };
 
 // Joins the group `id` as `rank` of `size`, and returns when all ranks have.

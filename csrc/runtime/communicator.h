@@ -49,6 +49,10 @@ struct CommConfig {
   int max_blocks = 0;        // ncclConfig_t::maxCTAs; 0: not set
   GpuUse gpu_use = GpuUse::AtFirstBuffer;
   std::shared_ptr<const void> nccl_config;  // the caller's ncclConfig_t, for the real NCCL; may be null
+  // Above 0: silence alone fails nothing, so a paused rank is waited for until a call times out. Waits for a peer that
+  // no call's timeout ends take this many seconds, instead of THESEUS_HEARTBEAT_TIMEOUT.
+  double patience = 0;
+  std::string gloo_names = {};  // GLOO_SOCKET_IFNAME, where that applies (net/interfaces.h)
 };
 
 class Communicator {
