@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import pwd
 import re
+import shutil
 import statistics
 import sys
 import tempfile
@@ -37,10 +40,10 @@ class Run:
         return [self.step_ends[step - 1] - self.step_ends[step - 2] for step in range(first, last + 1)]
 
 
-def schedules_in_use(bed: Testbed) -> set[str]:
+def schedules_in_use(bed: Testbed, user: str | None) -> set[str]:
     """Ask the agent of host 0."""
     with tempfile.TemporaryFile() as answer:
-        if bed.start(0, [*THESEUS, "status", "--json"], stdout=answer.fileno()).wait(60) != 0:
+        if bed.start(0, [*THESEUS, "status", "--json"], stdout=answer.fileno(), user=user).wait(60) != 0:
             return set()
         answer.seek(0)
         rows = [row for each in json.load(answer).get("communicators", []) for row in each["schedules"]]
@@ -64,12 +67,16 @@ def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespac
             bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
             print(f"  NIC {SLOW_NIC} of host {SLOW_HOST} now runs at {FRACTION:.0%} of its speed")
         if cap_after is not None and step == options.steps - 2:
-            run.schedules = schedules_in_use(bed)
+            run.schedules = schedules_in_use(bed, options.user)
 
     print(f"{name}:", flush=True)
+    if options.user is not None:
+        shutil.rmtree(output, ignore_errors=True)  # the user could not replace another's files
+        output.mkdir()
+        shutil.chown(output, options.user)
     arguments = ["--model", options.model, "--steps", str(options.steps), "--output", str(output)]
     arguments += ["--text", str(options.text.resolve())] if options.text else []
-    bed.launch([*prefix, sys.executable, str(SCRIPT), *arguments], on_line=on_line).wait()
+    bed.launch([*prefix, sys.executable, str(SCRIPT), *arguments], on_line=on_line, user=options.user).wait()
     history = json.loads((output / "trainer_state.json").read_text())["log_history"]
     run.losses = [entry["loss"] for entry in history if "loss" in entry]
     return run
@@ -90,6 +97,15 @@ def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
     return bool(healed) and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
 
 
+def is_user(name: str) -> bool:
+    """Whether this machine has such a user."""
+    try:
+        pwd.getpwnam(name)
+    except KeyError:
+        return False
+    return True
+
+
 def main() -> int:
     """Parse the options, run both jobs and compare them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
@@ -99,15 +115,22 @@ def main() -> int:
     parser.add_argument("--hosts", type=int, default=2, help="with one rank and four NICs each")
     parser.add_argument("--rate", default="200mbit", help="of each NIC")
     parser.add_argument("--output", type=Path, default=Path("build/finetune"), help="for both runs' models and logs")
+    parser.add_argument("--user", help="as root: run the ranks as this user, who must be able to read this Python")
     parser.add_argument("--check", action="store_true", help=f"also fail above a slowdown of {SLOWDOWN_TARGET}")
     options = parser.parse_args()
     if options.steps < 3 * (WARM_UP + 1) or options.hosts <= SLOW_HOST:
         parser.error(f"it takes at least {3 * (WARM_UP + 1)} steps and {SLOW_HOST + 1} hosts")
     if options.text is not None and not options.text.is_file():
         parser.error(f"there is no file {options.text}")
+    if options.user is not None and (os.geteuid() != 0 or not is_user(options.user)):
+        parser.error("--user is for root, and takes the name of a user of this machine")
+    options.output.mkdir(parents=True, exist_ok=True)
     # Virtual hosts do not reach the internet.
     if not Path(options.model).is_dir():
         options.model = snapshot_download(options.model, allow_patterns=["*.json", "*.txt", "*.safetensors"])
+        if options.user is not None:  # who cannot read root's cache
+            copy = options.output / "pretrained"
+            options.model = shutil.copytree(options.model, copy, copy_function=shutil.copyfile, dirs_exist_ok=True)
     options.model, options.output = str(Path(options.model).resolve()), options.output.resolve()
     cap_after = options.steps // 3
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import signal
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import pytest
 from cluster.watch import is_gone, until
 
 import theseus_py
-from theseus_py.testbed import JobFailed, Shape, Testbed
+from theseus_py.testbed import JobFailed, Shape, Testbed, TestbedError
 
 SHOW = """
 import json, os
@@ -40,6 +41,21 @@ with Communicator.from_env() as communicator:
 def python(code: str) -> list[str]:
     folder = str(Path(theseus_py.__path__[0]).parent)
     return [sys.executable, "-c", f"import sys; sys.path[0] = {folder!r}\n{code}"]
+
+
+def test_only_root_runs_ranks_as_another_user(bed: Testbed) -> None:
+    """They have that user's ids and home, and their host's network."""
+    said: list[str] = []
+    command = ["/bin/sh", "-c", "echo $(id -u) $(id -G) $HOME $USER $(ls /sys/class/net)"]
+    if os.geteuid() != 0:
+        with pytest.raises(TestbedError, match="make it as root"):
+            bed.launch(command, user="nobody")
+        return
+    bed.launch(command, hosts=[1], user="nobody", on_line=lambda _, line: said.append(line)).wait(60)
+    nobody = pwd.getpwnam("nobody")
+    assert said == [f"{nobody.pw_uid} {nobody.pw_gid} {nobody.pw_dir} nobody eth0 eth1 lo mgmt0"]
+    with pytest.raises(TestbedError, match="no user named 'no such user'"):
+        bed.launch(command, user="no such user")
 
 
 def test_ranks_know_their_places(bed: Testbed, monkeypatch: pytest.MonkeyPatch) -> None:

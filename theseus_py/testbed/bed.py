@@ -105,12 +105,13 @@ class Testbed(DaemonClient):
         environment: Mapping[str, str] | None = None,
         descriptors: Sequence[Mapping[str, int]] | None = None,
         on_line: Callable[[int, str], None] | None = None,
+        user: str | None = None,
     ) -> Job:
         """Starts a job's ranks on `hosts` (default: all) with torchrun's variables, and returns at once.
 
         `environment` is added to this process's own. `descriptors` has one mapping per rank, as in start(). `on_line`
         receives each line that a rank prints; by default, lines are printed with the rank as a prefix. With
-        `own_nics`, a host's NICs are divided among its ranks; otherwise every rank uses all.
+        `own_nics`, a host's NICs are divided among its ranks; otherwise every rank uses all. `user` is as in start().
         """
         chosen = list(range(self.shape.hosts)) if hosts is None else list(hosts)
         for host in chosen:
@@ -123,7 +124,7 @@ class Testbed(DaemonClient):
         ranks = [
             (chosen[rank // ranks_per_host], *both) for rank, both in enumerate(zip(variables, passed, strict=True))
         ]
-        return Job(self, command, ranks, on_line)
+        return Job(self, command, ranks, on_line, user)
 
     # --- The network.
 

@@ -72,11 +72,13 @@ class DaemonClient:
         stderr: int | None = None,
         descriptors: Mapping[str, int] | None = None,
         folder: str | None = None,
+        user: str | None = None,
     ) -> HostProcess:
         """Starts a command on a host and returns at once.
 
         `environment` replaces this process's own. `stdout` and `stderr` are descriptors (default: this process's). Each
-        of `descriptors` is passed on, with its number in the environment variable of that name. Raises TestbedError if
+        of `descriptors` is passed on, with its number in the environment variable of that name. In a testbed of
+        root's, the command can run as another `user`, with that user's HOME, USER and LOGNAME. Raises TestbedError if
         the command cannot be started.
         """
         named = dict(descriptors or {})
@@ -87,6 +89,7 @@ class DaemonClient:
             "environment": dict(os.environ if environment is None else environment),
             "folder": folder or os.getcwd(),
             "variables": list(named),
+            "user": user,
         }
         output = [1 if stdout is None else stdout, 2 if stderr is None else stderr]
         answer = self.ask(message, [*output, *named.values()])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import selectors
 import signal
 import socket
@@ -95,6 +96,7 @@ class TestbedDaemon:
 
     def __init__(self, shape: Shape, name: str | None) -> None:
         self._user = os.getuid()
+        self._may_change_user = self._user == 0 and _may_make_namespaces()
         self._listener = None if name is None else _listen(name)
         self.owner: socket.socket | None = None
         self._fabric = enter_namespaces()
@@ -176,11 +178,18 @@ class TestbedDaemon:
         namespace = self._network.hosts[host]
         passed = dict(zip(message["variables"], descriptors[2:], strict=True))
         environment = {**message["environment"], **{name: str(number) for name, number in passed.items()}}
+        account = self._account(message.get("user"))
+        if account is not None:
+            environment.update(HOME=account.pw_dir, USER=account.pw_name, LOGNAME=account.pw_name)
 
         def settle() -> None:
             kernel.enter(namespace)
             kernel.enter_own_mounts()
             kernel.show_own_proc_and_sys()
+            if account is not None:  # last, as the steps above need root
+                os.initgroups(account.pw_name, account.pw_gid)
+                os.setgid(account.pw_gid)
+                os.setuid(account.pw_uid)
 
         try:
             process = subprocess.Popen(
@@ -199,6 +208,16 @@ class TestbedDaemon:
         client.processes[process.pid] = process
         self._selector.register(os.pidfd_open(process.pid), selectors.EVENT_READ, (client, process))
         return {"pid": process.pid}
+
+    def _account(self, user: str | None) -> pwd.struct_passwd | None:
+        if user is None:
+            return None
+        if not self._may_change_user:
+            raise TestbedError(f"cannot run as {user}: this testbed is in a user namespace; make it as root")
+        try:
+            return pwd.getpwnam(user)
+        except KeyError:
+            raise TestbedError(f"there is no user named '{user}'") from None
 
     def _signal(self, client: _Client, message: wire.Message) -> None:
         """Signals a process, and what it started in its session, as a terminal would."""

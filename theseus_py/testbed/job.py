@@ -76,6 +76,7 @@ class Hosts(Protocol):
         stdout: int,
         stderr: int,
         descriptors: Mapping[str, int],
+        user: str | None,
     ) -> Process: ...
 
 
@@ -88,13 +89,16 @@ class Job:
         command: Sequence[str],
         ranks: Sequence[tuple[int, Mapping[str, str], Mapping[str, int]]],
         on_line: Callable[[int, str], None] | None,
+        user: str | None = None,
     ) -> None:
         """Starts `command` once for each (host, environment, descriptors) of `ranks`. Use Testbed.launch instead."""
         self.supervisor = Supervisor()
 
         def start(rank: int, output: int) -> Process:
             host, variables, passed = ranks[rank]
-            return bed.start(host, command, environment=variables, stdout=output, stderr=output, descriptors=passed)
+            return bed.start(
+                host, command, environment=variables, stdout=output, stderr=output, descriptors=passed, user=user
+            )
 
         try:
             for rank in range(len(ranks)):
