@@ -26,6 +26,7 @@ ROOT = Path(__file__).resolve().parent
 # Those with native files: an extension `_core` each; theseus_py also holds the libraries and their headers.
 # leveller has one library, which goes before programs that use RDMA; where there are headers of verbs.
 PACKAGES = ("theseus_py", "resccl", "hermod", "flowsim")
+STARTUP_FILES = ("theseus_startup.pth", "_theseus_startup.py")
 
 
 def find_tool(name: str) -> str | None:
@@ -143,6 +144,8 @@ class CleanBuild(build):
 
 setup(
     ext_modules=[Extension(f"{package}._core", sources=[]) for package in PACKAGES],
+    # Beside the packages, where Python reads .pth files; this path leads there in wheels and editable installs alike.
+    data_files=[("../purelib", [f"theseus_py/torch/startup/{name}" for name in STARTUP_FILES])],
     cmdclass={"build": CleanBuild, "build_ext": CMakeBuild},
     options={"build": {"build_base": "build/python-package"}},
 )

@@ -89,7 +89,7 @@ def main(build: Path) -> int:
     def check(unit: Path) -> bool:
         options = ["-p", str(folder)]
         if unit == ADAPTER:
-            options = ["--", *adapter.options(Path(sysconfig.get_path("include"))), *adapter.recorder_definitions()]
+            options = ["--", *adapter.options(Path(sysconfig.get_path("include")))]
         done = subprocess.run([*tidy, str(unit), *options], capture_output=True, text=True, check=False)
         if done.returncode != 0:
             print(done.stdout or done.stderr, end="", flush=True)

@@ -102,7 +102,7 @@ void bind_call(py::module_& module) {
       .def("then", &GroupCall::then)
       .def_property_readonly("source", [](const GroupCall& call) { return call.ended ? call.source : pg::kAnySource; })
       .def_property_readonly("failure", [](const GroupCall& call) {
-        return call.ended && call.error ? std::optional(call.error.message) : std::nullopt;
+        return call.ended && call.error ? std::optional<std::string>(call.error.message) : std::nullopt;
       });
   py::enum_<pg::Operation>(module, "ProcessGroupOperation")
       .value("ALL_REDUCE", pg::Operation::AllReduce)

@@ -3,7 +3,8 @@
 // All logic of the torch backend is behind this interface. Two thin adapters describe torch's tensors to it: the
 // c10d::Backend of bindings/c10d, which is compiled against the installed torch, and a Python ProcessGroup for machines
 // without a compiler. The first is not linked to libtheseus.so.0, so this header includes the standard library alone
-// and every function in it is virtual or inline.
+// and every function in it is virtual or inline. No std::string crosses the interface, because some releases of torch
+// are built with another layout of it.
 #pragma once
 
 #include <cstddef>
@@ -16,6 +17,20 @@
 #include <vector>
 
 namespace theseus::pg {
+
+// A string whose layout does not depend on _GLIBCXX_USE_CXX11_ABI.
+class Text {
+ public:
+  Text() = default;
+  Text(const std::string& text) : characters_(text.begin(), text.end()) {}
+  operator std::string() const { return {characters_.begin(), characters_.end()}; }
+  bool operator==(std::string_view other) const {
+    return other == std::string_view(characters_.data(), characters_.size());
+  }
+
+ private:
+  std::vector<char> characters_;
+};
 
 // A dense tensor in host memory. The views need to be valid only during Group::start(), the memory until the call ends.
 struct Tensor {
@@ -63,7 +78,7 @@ struct Error {
     Backend,
   };
   Kind kind = Kind::None;
-  std::string message;
+  Text message;
 
   explicit operator bool() const { return kind != Kind::None; }
 };
@@ -85,7 +100,7 @@ struct Call {
   double timeout = 0;     // seconds; not positive: the group's
   bool blocking = false;  // the caller will wait at once, so a collective may run on its thread
   // Takes the result of AllGatherVariable; returns why it cannot, or nothing. Runs on any thread.
-  std::function<std::string(const Gathered&)> deliver;
+  std::function<Text(const Gathered&)> deliver;
   // Runs once, on any thread, when the call has ended or was refused; before its Work is done. `source`: of a Receive.
   std::function<void(const Error& error, int source)> on_end;
   // Owns the tensors. Released after the call has ended, and never by a thread that moves data: freeing a tensor may

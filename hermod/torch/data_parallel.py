@@ -65,20 +65,19 @@ def watch_fsdp(model: nn.Module, layers: Layers) -> None:
 
     Before torch had hooks for that (set_custom_all_gather), its groups count as gathering parameters altogether.
     """
-    try:
-        from torch.distributed.fsdp import FSDPModule
-    except ImportError:  # FSDP2 had another address before torch 2.6
-        from torch.distributed._composable.fsdp import FSDPModule  # type: ignore[attr-defined]
-    sharded = [each for each in model.modules() if isinstance(each, FSDPModule)]
+    # By the name of its class, since that has a public module only from torch 2.6 on.
+    sharded: list[Any] = [
+        each for each in model.modules() if "FSDPModule" in (cls.__name__ for cls in type(each).__mro__)
+    ]
     inside = {id(parameter): each for each in sharded for parameter in each.parameters()}
     for module in sharded:
         own = [parameter for parameter in module.parameters() if inside[id(parameter)] is module]
         if not own:
             continue
-        mesh = own[0].device_mesh  # type: ignore[attr-defined]
+        mesh = own[0].device_mesh
         if hasattr(module, "set_custom_all_gather"):
-            module.set_custom_all_gather(_Gather(layers.lowest(own)))  # type: ignore[arg-type]
-            module.set_custom_reduce_scatter(_Scatter(layers.lowest(own)))  # type: ignore[arg-type]
+            module.set_custom_all_gather(_Gather(layers.lowest(own)))
+            module.set_custom_reduce_scatter(_Scatter(layers.lowest(own)))
         else:
             bind(mesh.get_group(mesh.ndim - 1), "param")
         if mesh.ndim > 1:  # replicas of the shards, too: their sums of gradients have a group of their own

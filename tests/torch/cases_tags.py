@@ -12,7 +12,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
@@ -102,6 +101,25 @@ def case_ddp() -> None:
     assert last == [f"micro_batch=1, type='dp', layer={layer}, backward=True" for layer in (2, 1, 0, 0)], last
 
 
+def case_ddp_tags_reach_the_backend() -> None:
+    """Seen from a communication hook, since the Python adapter stands outside the dispatcher."""
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+    seen: Seen = []
+
+    def hook(state, bucket):
+        seen.append(("ALL_REDUCE", hermod.current()))
+        return allreduce_hook(state, bucket)
+
+    model = DistributedDataParallel(Model(), bucket_cap_mb=1e-4)
+    hermod.torch.watch(model)
+    hermod.bind(dist.group.WORLD, None)
+    model.register_comm_hook(None, hook)
+    check_equal(train(model), train(DistributedDataParallel(Model(), bucket_cap_mb=1e-4)))
+    last = tags(seen, "ALL_REDUCE")[-LAYERS - 1 :]
+    assert last == [f"micro_batch=1, type='dp', layer={layer}, backward=True" for layer in (2, 1, 0, 0)], last
+
+
 def case_ddp_keeps_its_communication_hook() -> None:
     from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
@@ -150,6 +168,8 @@ def case_a_watched_model_is_copied_saved_scripted_and_exported() -> None:
 
 
 def case_fsdp2() -> None:
+    from torch.distributed.fsdp import fully_shard
+
     def sharded() -> nn.Module:
         model = Model()
         for layer in model.layers:

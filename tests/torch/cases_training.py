@@ -142,8 +142,9 @@ def case_ddp_comm_hooks() -> None:
 
 
 def case_fsdp2_equals_one_process() -> None:
-    from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import DTensor
+    # Their addresses in every release.
+    from torch.distributed._composable.fsdp import fully_shard
+    from torch.distributed._tensor import DTensor
 
     def build() -> nn.Module:
         torch.manual_seed(0)

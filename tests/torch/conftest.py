@@ -35,26 +35,33 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.fixture(scope="session")
-def _pools() -> Iterator[dict[tuple[int, str], Any]]:
-    pools: dict[tuple[int, str], Any] = {}
+def _pools() -> Iterator[dict[tuple[int, str, str], Any]]:
+    pools: dict[tuple[int, str, str], Any] = {}
     yield pools
     for pool in pools.values():
         pool.close(kill=True)  # test_programs.py tests how ranks exit
 
 
 @pytest.fixture
-def run(_pools: dict[tuple[int, str], Any]) -> Callable[..., list[Any]]:
+def run(_pools: dict[tuple[int, str, str], Any]) -> Callable[..., list[Any]]:
     """A function that runs a case on the shared ranks of a world size, and returns the results by rank."""
 
     def run_case(
-        ranks: int, module: str, case: str, *arguments: Any, timeout: float = 90.0, adapter: str = "compiled"
+        ranks: int,
+        module: str,
+        case: str,
+        *arguments: Any,
+        timeout: float = 90.0,
+        adapter: str = "compiled",
+        backend: str = "theseus",
     ) -> list[Any]:
-        if (ranks, adapter) not in _pools:
-            _pools[ranks, adapter] = load_pool().Pool(ranks, THESEUS_TORCH_ADAPTER=adapter)
+        key = ranks, adapter, backend
+        if key not in _pools:
+            _pools[key] = load_pool().Pool(ranks, backend=backend, THESEUS_TORCH_ADAPTER=adapter)
         try:
-            return list(_pools[ranks, adapter].run(module, case, *arguments, timeout=timeout))
+            return list(_pools[key].run(module, case, *arguments, timeout=timeout))
         except BaseException:
-            _pools.pop((ranks, adapter)).close(kill=True)
+            _pools.pop(key).close(kill=True)
             raise
 
     return run_case

@@ -22,17 +22,22 @@ WORKER = Path(__file__).with_name("worker.py")
 
 
 class Pool:
-    """`ranks` worker processes in one group, each at the end of a pipe."""
+    """`ranks` worker processes in one group, each at the end of a pipe.
 
-    def __init__(self, ranks: int, timeout: float = 240.0, **settings: str) -> None:
+    They ask for `backend`: "theseus", "gloo", which Theseus then replaces, or "real gloo".
+    """
+
+    def __init__(self, ranks: int, timeout: float = 240.0, backend: str = "theseus", **settings: str) -> None:
         self.ranks = ranks
         self._folder = tempfile.TemporaryDirectory()
         address = str(Path(self._folder.name) / "pool")
         self._listener = Listener(address, "AF_UNIX", backlog=ranks)
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "THESEUS_TORCH_ADAPTER": "compiled", **settings}
+        if backend == "gloo":
+            environment["THESEUS_REPLACE_GLOO"] = "1"
         store = str(Path(self._folder.name) / "store")
         # One folder up, so that `torch` means PyTorch and not this folder.
-        command = [sys.executable, str(WORKER), address, store, str(ranks)]
+        command = [sys.executable, str(WORKER), backend.removeprefix("real "), address, store, str(ranks)]
         self._supervisor = Supervisor()
         for rank in range(ranks):
             self._supervisor.start([*command, str(rank)], env=environment)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import theseus_py
+from theseus_py.torch import extension as extension_module
 from theseus_py.torch.extension import Extension, Unavailable
 
 PACKAGE = Path(theseus_py.__file__).parent
@@ -27,7 +28,6 @@ def extension(tmp_path, monkeypatch):
     )
     compiler.chmod(0o755)
     monkeypatch.setenv("CXX", str(compiler))
-    monkeypatch.setattr(Extension, "recorder_definitions", lambda _: [])
     return Extension(sources, installed.torch)
 
 
@@ -38,7 +38,7 @@ def runs(tmp_path):
 def test_many_ranks_compile_once(extension, tmp_path):
     said = []
     with ThreadPoolExecutor(8) as pool:
-        files = set(pool.map(lambda _: extension.find_or_build(tmp_path / "cache", said.append), range(8)))
+        files = set(pool.map(lambda _: extension.find_or_build([tmp_path / "cache"], said.append), range(8)))
     assert [file.read_text() for file in files] == ["module\n"]
     assert runs(tmp_path) == len(said) == 1
 
@@ -54,17 +54,67 @@ def test_a_refusal_is_remembered_until_a_retry(extension, tmp_path):
     (tmp_path / "broken").touch()
     for _ in range(2):
         with pytest.raises(Unavailable, match=r"see .*\.log; `python -m theseus_py.torch` tries again"):
-            extension.find_or_build(tmp_path / "cache", print)
+            extension.find_or_build([tmp_path / "cache"], print)
     assert runs(tmp_path) == 1
     (tmp_path / "broken").unlink()
-    assert extension.find_or_build(tmp_path / "cache", print, retry=True).exists()
+    assert extension.find_or_build([tmp_path / "cache"], print, retry=True).exists()
 
 
 def test_nothing_is_loaded_from_where_others_can_write(extension, tmp_path):
-    extension.find_or_build(tmp_path / "cache", print)
+    extension.find_or_build([tmp_path / "cache"], print)
     (tmp_path / "cache").chmod(0o777)
     with pytest.raises(Unavailable, match="other users can write"):
-        extension.find_or_build(tmp_path / "cache", print)
+        extension.find_or_build([tmp_path / "cache"], print)
+
+
+@pytest.mark.parametrize("fault", ["not writable", "noexec"])
+def test_the_next_cache_is_used_and_the_line_says_why(extension, tmp_path, monkeypatch, fault):
+    caches, said = [tmp_path / "home" / "cache", tmp_path / "temporary"], []
+    if fault == "noexec":
+        extension.find_or_build(caches, print)
+        monkeypatch.setattr(extension_module, "_is_noexec", lambda path: tmp_path / "home" in path.parents)
+    else:
+        (tmp_path / "home").touch()  # root may write to any folder
+    for _ in range(2):
+        assert extension.find_or_build(caches, said.append).parent == caches[1]
+    assert runs(tmp_path) == len(said) == 1
+    assert f"because {caches[0]} {'is mounted noexec' if fault == 'noexec' else 'cannot be written'}" in said[0]
+    with pytest.raises(Unavailable, match="set XDG_CACHE_HOME to a folder of your own"):
+        extension.find_or_build(caches[:1], print)
+
+
+def test_other_users_can_load_what_root_compiles_for_an_image(extension):
+    mask = os.umask(0o077)
+    try:
+        assert extension.build_into_package().stat().st_mode & 0o777 == 0o755
+    finally:
+        os.umask(mask)
+
+
+def torch_like(extension, folder, version, commit="a" * 40):
+    (folder / "lib").mkdir(parents=True)
+    (folder / "version.py").write_text(f"__version__ = '{version}'\ngit_version = '{commit}'\n")
+    for library in ("libc10.so", "libtorch_cpu.so"):
+        (folder / "lib" / library).write_text(folder.name)
+    return Extension(extension.sources, folder)
+
+
+def test_the_builds_of_a_release_share_an_adapter_and_no_others_do(extension, tmp_path):
+    def name(folder, *arguments):
+        return torch_like(extension, tmp_path / folder, *arguments).file_name
+
+    assert name("cpu", "2.16.0+cpu") == name("cuda", "2.16.0+cu132")
+    others = [name("patch", "2.16.1"), name("fork", "2.16.0", "b" * 40), name("release", "2.16.0")]
+    others += [name(folder, "2.16.0a0+git1234") for folder in ("own build", "another")]
+    others += [name(folder, "2.16.0", "Unknown") for folder in ("one distributor", "other distributor")]
+    assert len(set(others)) == len(others)
+
+
+def test_the_package_keeps_an_adapter_for_each_release_until_the_sources_change(extension, tmp_path):
+    releases = [torch_like(extension, tmp_path / each, each) for each in ("2.15.0", "2.16.0")]
+    assert {each.build_into_package() for each in releases} == set(extension.sources.glob("*.so"))
+    (extension.sources / "new.h").write_text("\n")
+    assert [releases[0].build_into_package()] == list(extension.sources.glob("*.so"))
 
 
 def test_without_a_compiler_programs_run_and_are_told_once(tmp_path):

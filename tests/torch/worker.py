@@ -1,4 +1,4 @@
-"""One rank of a Pool: python worker.py ADDRESS STORE RANKS RANK."""
+"""One rank of a Pool: python worker.py BACKEND ADDRESS STORE RANKS RANK."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def load(name: str) -> Any:
 
 
 def main() -> None:
-    address, store_file, ranks, rank = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
+    backend, address, store_file = sys.argv[1:4]
+    ranks, rank = map(int, sys.argv[4:])
     # kill -USR1 shows where a rank hangs.
     faulthandler.register(signal.SIGUSR1)
     faulthandler.enable()
@@ -40,13 +41,14 @@ def main() -> None:
         import torch
         import torch.distributed as dist
 
-        import theseus_py.torch  # noqa: F401
+        if backend == "theseus":
+            import theseus_py.torch  # noqa: F401
 
         load("gloo_control")
         torch.set_num_threads(1)
         store = dist.FileStore(store_file, ranks)
         timeout = datetime.timedelta(seconds=60)
-        dist.init_process_group("theseus", store=store, rank=rank, world_size=ranks, timeout=timeout)
+        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
         pipe.send((True, None))
     except BaseException:
         pipe.send((False, traceback.format_exc()))

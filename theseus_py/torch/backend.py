@@ -13,11 +13,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import PrefixStore
 
 from theseus_py import _core
-from theseus_py.errors import TheseusError
-from theseus_py.torch import rendezvous
+from theseus_py.errors import InvalidArgument, TheseusError
+from theseus_py.torch import compat, groups, rendezvous
 from theseus_py.torch.work import Work, seconds_of, torch_error
 
 Tensor = torch.Tensor
@@ -32,9 +31,9 @@ def _flat(tensors: Any) -> list[Tensor]:
 
 def _describe(tensor: Tensor) -> _core._TensorDescription:
     if tensor.layout != torch.strided:
-        raise ValueError(f"{tensor.layout} tensors need the compiled torch backend; convert with to_dense()")
+        raise InvalidArgument(f"{tensor.layout} tensors need the compiled torch backend; convert with to_dense()")
     if not tensor.is_cpu:
-        raise ValueError(f"the tensor is on {tensor.device}; the theseus backend takes CPU tensors")
+        raise InvalidArgument(f"the tensor is on {tensor.device}; the theseus backend takes CPU tensors")
     element = str(tensor.dtype).removeprefix("torch."), tensor.element_size()
     return tensor.data_ptr(), *element, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
 
@@ -42,8 +41,8 @@ def _describe(tensor: Tensor) -> _core._TensorDescription:
 def _arguments(opts: Any, timeout: Any = None, op: Any = None, root: int | None = None) -> dict[str, Any]:
     """Return a call's options; torch passes an object, or a bare root, reduction or timeout in its place."""
     blocking, root_tensor = False, 0
-    if hasattr(opts, "asyncOp"):
-        blocking, timeout, op = not opts.asyncOp, opts.timeout, getattr(opts, "reduceOp", None)
+    if hasattr(opts, "timeout"):
+        blocking, timeout, op = not getattr(opts, "asyncOp", True), opts.timeout, getattr(opts, "reduceOp", None)
         root, root_tensor = getattr(opts, "rootRank", 0), getattr(opts, "rootTensor", 0)
     elif isinstance(opts, timedelta):
         timeout = opts
@@ -56,7 +55,7 @@ def _arguments(opts: Any, timeout: Any = None, op: Any = None, root: int | None 
         kind = getattr(op, "op", op)
         arguments["reduction"] = kind.value
         if kind == dist.ReduceOp.PREMUL_SUM:
-            arguments["factor"] = float(op.factor)
+            arguments["factor"] = compat.premul_factor(op)
     return arguments
 
 
@@ -64,7 +63,7 @@ def _arguments(opts: Any, timeout: Any = None, op: Any = None, root: int | None 
 _ProcessGroup: Any = dist.ProcessGroup
 
 
-class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
+class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: ignore[misc]
     """A process group of CPU tensors."""
 
     supports_splitting = False
@@ -72,10 +71,18 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
     supports_time_estimate = False
 
     def __init__(
-        self, store: Any, rank: int, size: int, timeout: timedelta | float | None = None, *, name: str = ""
+        self,
+        store: Any,
+        rank: int,
+        size: int,
+        timeout: timedelta | float | None = None,
+        *,
+        name: str = "",
+        label: str = groups.NAME,
     ) -> None:
         """Join the group; returns when all its ranks have."""
         super().__init__(rank, size)
+        self.label = label
         self._store = store
         self._group_name = name
         self._group_desc = "undefined"
@@ -90,7 +97,10 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
         except TheseusError as error:
             raise torch_error(error) from None
         self._sequence += 1
-        return Work(call, inputs if operation == Operation.SEND else outputs)
+        work = Work(call, inputs if operation == Operation.SEND else outputs)
+        # DDP and the functional collectives hold their work in C++.
+        held_in_cpp = operation not in (Operation.SEND, Operation.RECEIVE, Operation.END_BATCH)
+        return compat.work_of_future(work.get_future()) if held_in_cpp and not compat.keeps_python_work() else work
 
     # --- Reductions.
 
@@ -129,6 +139,9 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
         arguments = _arguments(opts, timeout)
         return self._start(Operation.GATHER, inputs, outputs if arguments["peer"] == self.rank() else [], **arguments)
 
+    def gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
+        return self.gather(torch.atleast_1d(output.detach()).tensor_split(self.size()), input, opts)
+
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         arguments = _arguments(opts, timeout)
         return self._start(Operation.SCATTER, inputs if arguments["peer"] == self.rank() else [], outputs, **arguments)
@@ -149,9 +162,10 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
         return self._start(Operation.ALL_TO_ALL_SINGLE, input, output, **splits, **_arguments(opts, timeout))
 
     # The coalesced forms, and the names that torch used before or uses in C++.
-    _allgather_base = all_gather_single_coalesced = allgather_into_tensor_coalesced = all_gather_single
-    _reduce_scatter_base = reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced = reduce_scatter_single
+    all_gather_single_coalesced = allgather_into_tensor_coalesced = all_gather_single
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced = reduce_scatter_single
     alltoall_base = all_to_all_single
+    gather_into_tensor = gather_single
 
     # --- Point to point.
 
@@ -175,21 +189,16 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
         except TheseusError as error:
             raise torch_error(error) from None
 
-    def _start_coalescing(self, device: Any = None) -> None:
+    def startCoalescing(self, device: Any = None) -> None:
         self._group.begin_batch()
 
-    def _end_coalescing(self, device: Any = None) -> dist.Work:
+    def endCoalescing(self, device: Any = None) -> dist.Work:
         return self._start(Operation.END_BATCH, [], [])
-
-    startCoalescing = _start_coalescing
-    endCoalescing = _end_coalescing
 
     # --- The group itself.
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._group.timeout = seconds_of(timeout)
-
-    _set_default_timeout = set_timeout
 
     def bind_coflow(self, type: str | None) -> None:
         """Tag the group's traffic with a coflow kind; see `hermod.bind`."""
@@ -213,21 +222,22 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
         """Make a group of `new_ranks`, in that order; ranks outside get None."""
         ranks = list(new_ranks)
         if not ranks or len(set(ranks)) != len(ranks) or min(ranks) < 0 or max(ranks) >= self.size():
-            raise ValueError(f"split_group: {ranks} is not a selection of the {self.size()} ranks of this group")
+            raise InvalidArgument(f"split_group: {ranks} is not a selection of the {self.size()} ranks of this group")
         if self.rank() not in ranks:
             return None
         name = group_name or f"{self._group_name}:split:{','.join(map(str, ranks))}"
-        store = PrefixStore(f"{name}/", self._store)
-        part = type(self)(store, ranks.index(self.rank()), len(ranks), timeout or self._group.timeout, name=name)
+        store = dist.PrefixStore(f"{name}/", self._store)
+        rank, limit = ranks.index(self.rank()), timeout or self._group.timeout
+        part = type(self)(store, rank, len(ranks), limit, name=name, label=self.label)
         part.setGroupDesc(group_desc or self._group_desc)
         return part
 
     # --- Identity, as torch asks for it.
 
     def name(self) -> str:
-        return "theseus"
+        return groups.NAME
 
-    getBackendName = _get_backend_name = name
+    getBackendName = name
 
     def getSize(self) -> int:
         return int(self.size())
@@ -250,17 +260,8 @@ class ProcessGroupTheseus(_ProcessGroup):  # type: ignore[misc]
     def get_group_store(self) -> Any:
         return self._store
 
-    @property
-    def _device_types(self) -> list[torch.device]:
-        return [torch.device("cpu")]
-
-    def _get_backend(self, device: torch.device) -> Any:
-        if torch.device(device).type != "cpu":
-            raise RuntimeError(f"this group serves CPU tensors alone, not {device}: mixing needs the compiled backend")
-        return self
-
-    def _set_sequence_number_for_group(self) -> None:
-        self._sequence = 0
-
-    def _get_sequence_number_for_group(self) -> int:
+    def getSequenceNumberForGroup(self) -> int:
         return self._sequence
+
+    group_name = property(getGroupName)
+    group_desc = property(getGroupDesc)

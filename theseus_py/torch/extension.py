@@ -1,8 +1,9 @@
-"""Compiles the c10d::Backend against the installed torch, and finds it again.
+"""Compiles the c10d::Backend against a torch, and finds it again.
 
-torch's C++ interface changes with every release, so the adapter (csrc/bindings/c10d) ships as source. setup.py runs
-this file to compile it into the package where torch is already installed; otherwise the first process group compiles it
-into the user's cache. The file therefore imports the standard library alone, and not torch either.
+torch's C++ interface changes with every release, so the adapter (csrc/bindings/c10d) ships as source, and in wheels
+also compiled for some releases. The builds run this file as `extension.py PACKAGE [TORCH ...]`, with the folders of
+those packages; for any other torch the first process group compiles it into a cache. The file therefore imports the
+standard library alone, and not torch either.
 """
 
 from __future__ import annotations
@@ -10,31 +11,30 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import importlib.util
+import mmap
 import os
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
 _MODULE = "theseus_c10d"
-_RECORDER = "_ZN4c10d14FlightRecorderIN3c105EventEE"
-_GROUP_NAME = "RKSt5tupleIJNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEESA_EE"
-# See csrc/bindings/c10d/flight_recorder.h. A mangled name holds the signature, so a changed function is not found.
-_RECORDER_ANCHOR = "_ZN4c10d13dump_fr_traceB5cxx11Ebbb"
-_RECORDER_SYMBOLS = {
-    "GET": f"{_RECORDER}3getEv",
-    "RANKS": f"{_RECORDER}15record_pg_ranksE{_GROUP_NAME}St6vectorImSaImEE",
-    "RETIRE": f"{_RECORDER}9retire_idESt8optionalImES5_b",
-}
+_OPTIONS = "-std=c++20 -O2 -DNDEBUG -DUSE_DISTRIBUTED -fPIC -fvisibility=hidden -Werror=overloaded-virtual"
 
 
 class Unavailable(Exception):
     """The compiled backend is unavailable. The message gives the reason and the remedy."""
+
+
+class _UnusableCache(Unavailable):
+    """Another folder may do."""
 
 
 @dataclass(frozen=True)
@@ -53,50 +53,98 @@ class Extension:
         return cls(package / "lib" / "c10d", Path(spec.origin).parent)
 
     @property
-    def file_name(self) -> str:
-        """Differs for every Python, every build of torch and every version of the sources."""
-        digest = hashlib.sha256(Path(__file__).read_bytes())
-        try:
-            digest.update((self.torch / "version.py").read_bytes())
-            with self._libtorch.open("rb") as library:
-                digest.update(library.read(4096))  # the ELF header, the layout and the build id
-        except OSError as error:
-            raise Unavailable(f"this torch has no C++ library to build against: {error}") from error
-        for source in sorted([*self.sources.rglob("*.h"), *self.sources.rglob("*.cc")]):
-            digest.update(source.read_bytes())
-        return f"{_MODULE}-{digest.hexdigest()[:20]}{sysconfig.get_config_var('EXT_SUFFIX')}"
+    def prefix(self) -> str:
+        """What the names of all modules that are compiled from these sources begin with."""
+        files = sorted([*self.sources.rglob("*.h"), *self.sources.rglob("*.cc")])
+        return f"{_MODULE}-{_digest([_OPTIONS.encode(), *(file.read_bytes() for file in files)])}-"
 
     @property
-    def _libtorch(self) -> Path:
-        return self.torch / "lib" / "libtorch_cpu.so"
+    def file_name(self) -> str:
+        """Differs for every Python, every version of the sources and every torch.
 
-    def find_or_build(self, cache: Path, announce: Callable[[str], None], *, retry: bool = False) -> Path:
-        """Return the compiled module: the package's, the cache's, or a new one. Safe to call concurrently.
+        The builds of one release for different accelerators share a name. Any other build has its own.
+        """
+        try:
+            text = (self.torch / "version.py").read_text()
+            identity = [self._string_abi().encode()]
+            release = re.search(r"^__version__ = '([\d.]+)(?:\+\w+)?'$", text, re.MULTILINE)
+            commit = re.search(r"^git_version = '([0-9a-f]{40})'$", text, re.MULTILINE)
+            if release and commit:
+                identity.append(commit[1].encode())
+            else:
+                with (self.torch / "lib" / "libtorch_cpu.so").open("rb") as library:
+                    identity += [text.encode(), library.read(4096)]  # the ELF header, the layout and the build id
+        except (OSError, ValueError) as error:
+            raise Unavailable(f"this torch has no C++ library to build against: {error}") from error
+        version = release[1] if release else "other"
+        return f"{self.prefix}{version}-{_digest(identity)}{sysconfig.get_config_var('EXT_SUFFIX')}"
 
-        A failed compilation is cached, so that later jobs start at once; `retry` ignores that.
+    def load(self, caches: Sequence[Path], announce: Callable[[str], None]) -> ModuleType:
+        """Import the package's module, else one from the caches, else a new one. torch.distributed must be imported."""
+        packaged = self.sources / self.file_name
+        if os.path.exists(packaged):
+            try:
+                return _import(packaged)
+            except ImportError as error:
+                # A distributor's build of the same release may use another pybind11.
+                reason = f"{packaged} does not load into this build of torch ({error})"
+                try:
+                    return self._load_cached(caches, announce)
+                except Unavailable as second:
+                    raise Unavailable(f"{reason}, and {second}") from error
+        return self._load_cached(caches, announce)
+
+    def _load_cached(self, caches: Sequence[Path], announce: Callable[[str], None]) -> ModuleType:
+        path = self.find_or_build(caches, announce)
+        try:
+            return _import(path)
+        except ImportError as error:
+            raise Unavailable(
+                f"{path} does not load ({error}); delete it, and set CXX to the kind of compiler that built torch"
+            ) from error
+
+    def find_or_build(self, caches: Sequence[Path], announce: Callable[[str], None], *, retry: bool = False) -> Path:
+        """Return the module in the first of `caches` that is usable, compiling it if none has it.
+
+        Safe to call concurrently. A failed compilation is cached, so that later jobs start at once; `retry` ignores it.
         """
         name = self.file_name
-        if (self.sources / name).exists():
-            return self.sources / name
-        target, log = cache / name, cache / f"{name}.log"
-        if target.exists():
-            _check_private(cache)
-            return target
-        command = self.command()
+        found = [each / name for each in caches if os.access(each / name, os.R_OK) and _is_private(each)]
+        if loadable := [file for file in found if not _is_noexec(file)]:
+            return loadable[0]
+        if not found:
+            self.command()  # without a compiler, no cache helps
+        reasons: list[str] = []
+        for cache in caches:
+            try:
+                because = f", because {reasons[0]}" if reasons else ""
+                return self._build_in(cache, found, lambda text, why=because: announce(text + why), retry)  # type: ignore[misc]
+            except _UnusableCache as reason:
+                reasons.append(str(reason))
+        raise Unavailable(f"{', and '.join(reasons)}; set XDG_CACHE_HOME to a folder of your own without noexec")
+
+    def _build_in(self, cache: Path, copies: Sequence[Path], announce: Callable[[str], None], retry: bool) -> Path:
+        target = cache / self.file_name
+        log = target.with_name(f"{target.name}.log")
         try:
-            cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-            _check_private(cache)
-            with (cache / f"{name}.lock").open("w") as lock:
+            # Others may read it: an image is often built by root and run by another user.
+            cache.mkdir(mode=0o755, parents=True, exist_ok=True)
+            if not _is_private(cache):
+                raise _UnusableCache(f"other users can write to {cache}")
+            if _is_noexec(cache):
+                raise _UnusableCache(f"{cache} is mounted noexec")
+            with target.with_name(f"{target.name}.lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
-                if target.exists():
+                if os.access(target, os.R_OK):
                     return target
-                if retry or not log.exists() or not log.read_text(errors="replace").startswith(shlex.join(command)):
-                    announce(
-                        f"compiling the torch backend for this torch, once, into {cache}; that takes half a minute"
-                    )
+                if copies:
+                    announce(f"the torch backend is loaded from a copy in {cache}")
+                    _publish(target, lambda partial: bool(shutil.copyfile(copies[0], partial)))
+                elif retry or not _has_failed(log, self.command()):
+                    announce(f"compiling the torch backend for this torch, once and in about a minute, into {cache}")
                     self.compile(target, log)
         except OSError as error:
-            raise Unavailable(f"cannot compile into {cache}: {error.strerror}; set XDG_CACHE_HOME") from error
+            raise _UnusableCache(f"{cache} cannot be written ({error.strerror})") from error
         if not target.exists():
             raise Unavailable(f"it does not compile, see {log}; `python -m theseus_py.torch` tries again")
         return target
@@ -107,91 +155,133 @@ class Extension:
         if shutil.which(compiler[0]) is None:
             raise Unavailable(f"there is no C++ compiler ({compiler[0]}); install g++, or set CXX")
         python = Path(sysconfig.get_path("include"))
-        if not (python / "Python.h").exists():
+        if not os.path.exists(python / "Python.h"):
             raise Unavailable("Python's headers are missing; install python3-dev")
-        return [*compiler, *self.options(python)]
+        # Ours come last, so that an environment's -std does not replace them.
+        return [*compiler, *shlex.split(os.environ.get("CXXFLAGS", "")), *self.options(python)]
 
     def options(self, python_headers: Path) -> list[str]:
         """The options that a tool needs to parse the sources."""
         folders = self.torch / "include", self.torch / "include/torch/csrc/api/include", python_headers
         headers = ["-I", str(self.sources), *(f"-isystem{folder}" for folder in folders)]
-        return ["-std=c++20", "-O2", "-DNDEBUG", "-DUSE_DISTRIBUTED", "-fPIC", "-fvisibility=hidden", *headers]
+        return [*_OPTIONS.split(), self._string_abi(), *self._pybind11_abi(), *headers]
+
+    def _string_abi(self) -> str:
+        tagged = _search(self.torch / "lib" / "libc10.so", rb"St7__cxx11")
+        return f"-D_GLIBCXX_USE_CXX11_ABI={1 if tagged else 0}"
+
+    def _pybind11_abi(self) -> list[str]:
+        """pybind11 2 shares its types only between modules of one compiler version, unless it is told otherwise."""
+        library = self.torch / "lib" / "libtorch_python.so"
+        tags = library.exists() and _search(library, rb"__pybind11_internals_v\d+(_[a-z]+)(_[a-z]+)(_cxxabi\d+)__")
+        names = "COMPILER_TYPE", "STDLIB", "BUILD_ABI"
+        return [f'-DPYBIND11_{name}="{tag}"' for name, tag in zip(names, tags[1:], strict=True)] if tags else []
 
     def compile(self, target: Path, log: Path) -> None:
         """Create `target` atomically, or write `log` if compilation fails."""
-        partial = target.with_name(f"{target.name}.{os.urandom(4).hex()}.partial")
-        files = [str(self.sources / "bindings" / "c10d" / "module.cc"), "-shared", "-o", str(partial)]
+        source = str(self.sources / "bindings" / "c10d" / "module.cc")
         # No run path: torch has loaded its libraries before this module is imported.
-        libraries = ["-L", str(self._libtorch.parent), "-ltorch_cpu", "-lc10"]
-        command = [*self.command(), *self.recorder_definitions(), *files, *libraries]
+        libraries = ["-L", str(self.torch / "lib"), "-ltorch_cpu", "-lc10", "-ldl"]
+        libraries += shlex.split(os.environ.get("LDFLAGS", ""))
         environment = {name: value for name, value in os.environ.items() if name != "LD_PRELOAD"}
-        try:
-            done = subprocess.run(command, capture_output=True, env=environment, check=False)
-            if done.returncode == 0:
-                partial.replace(target)
-                log.unlink(missing_ok=True)
-            else:
+
+        def run(partial: Path) -> bool:
+            # The flight recorder depends on torch's internals far more than the rest does.
+            for extra in ([], ["-DTHESEUS_WITHOUT_RECORDER"]):
+                command = [*self.command(), *extra, source, "-shared", "-o", str(partial), *libraries]
+                done = subprocess.run(command, capture_output=True, env=environment, check=False)
+                if done.returncode == 0:
+                    log.unlink(missing_ok=True)
+                    return True
                 log.write_bytes(shlex.join(command).encode() + b"\n" + done.stdout + done.stderr)
-        finally:
-            partial.unlink(missing_ok=True)
+                if b"flight_recorder.h" not in done.stderr:
+                    break
+            return False
 
-    def recorder_definitions(self) -> list[str]:
-        """Defines the offsets of the flight recorder's functions; empty if the symbol table lacks them."""
-        if shutil.which("nm") is None:
-            return []
-        listing = subprocess.run(["nm", "-p", "--defined-only", self._libtorch], capture_output=True, check=False)
-        addresses: dict[str, int] = {}
-        for symbol in (_RECORDER_ANCHOR, *_RECORDER_SYMBOLS.values()):
-            end = listing.stdout.find(f" {symbol}\n".encode())
-            if end < 0:
-                return []
-            addresses[symbol] = int(listing.stdout[listing.stdout.rfind(b"\n", 0, end) + 1 : end].split()[0], 16)
-        anchor = addresses[_RECORDER_ANCHOR]
-        return [f"-DTHESEUS_RECORDER_{name}={addresses[symbol] - anchor}" for name, symbol in _RECORDER_SYMBOLS.items()]
+        _publish(target, run)
 
-
-def _check_private(cache: Path) -> None:
-    """Rejects a cache that other users can write to, because code is loaded from it."""
-    status = cache.stat()
-    if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
-        raise Unavailable(f"other users can write to {cache}; run `chmod go-w` on it, or set XDG_CACHE_HOME")
-
-
-def cache_folder() -> Path:
-    """The folder for the backend that is compiled on first use."""
-    root = os.environ.get("XDG_CACHE_HOME", "")
-    return Path(root if os.path.isabs(root) else os.path.expanduser("~/.cache")) / "theseus" / "torch"
-
-
-def load(path: Path) -> ModuleType:
-    """Import the compiled module; torch.distributed must be imported."""
-    spec = importlib.util.spec_from_file_location(_MODULE, path)
-    assert spec is not None and spec.loader is not None
-    try:
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-    except ImportError as error:
-        raise Unavailable(f"{path} does not load ({error}); delete it to have it compiled again") from error
-    return module
-
-
-def _build_into_package(package: Path) -> None:
-    """Compiles during installation. A failure is not an error, because the first use tries again."""
-    try:
-        extension = Extension.installed(package)
-        target, log = extension.sources / extension.file_name, extension.sources / "compile.log"
-        for other in extension.sources.glob(f"{_MODULE}-*"):
-            if other != target:
+    def build_into_package(self) -> Path:
+        """Compile beside the sources, for all users, and delete what was compiled from other sources."""
+        target, log = self.sources / self.file_name, self.sources / "compile.log"
+        prefix = self.prefix
+        for other in self.sources.glob(f"{_MODULE}-*"):
+            if not other.name.startswith(prefix):
                 other.unlink()
         if not target.exists():
-            extension.compile(target, log)
+            self.compile(target, log)
         if not target.exists():
             failure = log.read_text(errors="replace")
             log.unlink()
             raise Unavailable(failure)
+        return target
+
+
+def _digest(parts: Iterable[bytes]) -> str:
+    return hashlib.sha256(b"\0".join(parts)).hexdigest()[:10]
+
+
+def _search(file: Path, pattern: bytes) -> list[str]:
+    """Return the first match in a file, and its groups; nothing if there is none."""
+    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as contents:
+        found = re.search(pattern, contents)
+        return [each.decode() for each in (found[0], *found.groups())] if found else []
+
+
+def _has_failed(log: Path, command: Sequence[str]) -> bool:
+    return log.exists() and log.read_text(errors="replace").startswith(shlex.join(command))
+
+
+def _publish(target: Path, write: Callable[[Path], bool]) -> None:
+    """Have `write` fill a file, which becomes `target` if it succeeds."""
+    partial = target.with_name(f"{target.name}.{os.urandom(4).hex()}.partial")
+    try:
+        if write(partial):
+            partial.chmod(0o755)
+            partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def _is_private(cache: Path) -> bool:
+    """Whether only this user and root can write to a cache, which code is loaded from."""
+    return all(each.st_uid in (0, os.geteuid()) for each in (cache.lstat(), cache.stat())) and not (
+        cache.stat().st_mode & 0o022
+    )
+
+
+def _is_noexec(path: Path) -> bool:
+    return bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
+
+
+def cache_folders() -> list[Path]:
+    """The folders for a backend that is compiled on first use: the user's cache, then a temporary folder."""
+    root = os.environ.get("XDG_CACHE_HOME", "")
+    root = root if os.path.isabs(root) else os.path.expanduser("~/.cache")
+    folders = [Path(root, "theseus", "torch")] if os.path.isabs(root) else []
+    try:
+        temporary = tempfile.gettempdir()
+    except FileNotFoundError:  # none is writable
+        temporary = "/tmp"
+    return [*folders, Path(temporary, f"theseus-torch-{os.geteuid()}")]
+
+
+def _import(path: Path) -> ModuleType:
+    spec = importlib.util.spec_from_file_location(_MODULE, path)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _main(package: Path, *torches: Path) -> None:
+    """Without `torches` a failure is no error, because the first use tries again."""
+    try:
+        for each in [Extension(package / "lib" / "c10d", torch) for torch in torches] or [Extension.installed(package)]:
+            each.build_into_package()
     except Unavailable as reason:
         print(f"the torch backend is not compiled now: {reason}", file=sys.stderr)
+        sys.exit(1 if torches else 0)
 
 
 if __name__ == "__main__":
-    _build_into_package(Path(sys.argv[1]))
+    _main(*map(Path, sys.argv[1:]))

@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import torch
-
 import theseus_py
 from theseus_py.settings import setting
-from theseus_py.torch import extension, rendezvous
+from theseus_py.torch import compat, extension, groups, rendezvous
+from theseus_py.torch.notices import say, say_once
 
 
-def say(text: str) -> None:
-    """Print one line for the user."""
-    print(f"theseus: {text}\n", end="", file=sys.stderr, flush=True)
+def installed_extension() -> extension.Extension:
+    """Return the compiled adapter's sources, for this interpreter's torch. Raises extension.Unavailable."""
+    return extension.Extension.installed(Path(theseus_py.__file__).parent)
 
 
 def compiled_file(*, retry: bool = False) -> Path:
-    """Return the compiled adapter, compiling it if need be. Raises extension.Unavailable."""
-    found = extension.Extension.installed(Path(theseus_py.__file__).parent)
-    return found.find_or_build(extension.cache_folder(), say, retry=retry)
+    """Return the compiled adapter; if need be it is compiled, into the package if that can be written.
+
+    Raises extension.Unavailable.
+    """
+    adapter = installed_extension()
+    packaged = adapter.sources / adapter.file_name
+    if packaged.exists():
+        return packaged
+    if os.access(adapter.sources, os.W_OK):
+        return adapter.build_into_package()
+    return adapter.find_or_build(extension.cache_folders(), say, retry=retry)
 
 
 @functools.cache
@@ -34,38 +40,45 @@ def compiled_adapter() -> ModuleType | None:
     wanted = setting("THESEUS_TORCH_ADAPTER")
     if wanted == "python":
         return None
-    first_of_host = os.environ.get("LOCAL_RANK", "0") == "0"
+    local_rank = 0 if os.environ.get("LOCAL_RANK", "0") == "0" else 1
     try:
-        module = extension.load(compiled_file())
+        module = installed_extension().load(extension.cache_folders(), say)
     except extension.Unavailable as reason:
         if wanted == "compiled":
             raise RuntimeError(f"THESEUS_TORCH_ADAPTER=compiled, but {reason}") from None
-        if first_of_host:
-            say(
-                f"the torch backend runs without its compiled part: {reason}. Until then, a group cannot mix backends, "
-                "and sparse tensors, tensor subclasses, torch.compile, the profiler and the flight recorder do not work"
-            )
+        say_once(
+            f"the torch backend runs without its compiled part: {reason}. Until then, a group cannot mix backends, "
+            "and sparse tensors, tensor subclasses, torch.compile, the profiler and the flight recorder do not work",
+            local_rank,
+        )
         return None
-    if not module.records_flights and first_of_host:
-        say("torch's flight recorder will not see this job: its functions were not found in this torch's symbol table")
+    if module.torch_records_flights and not module.records_flights:
+        say_once("torch's flight recorder may not see this job: it was not found in this build of torch", local_rank)
     return module
 
 
-def _offer_buckets() -> None:
-    """DDP asks a backend for its buckets only under this setting, which would also change what it does with NCCL."""
-    if not torch.cuda.is_available():
-        os.environ.setdefault("DDP_DISABLE_COMM_MEM", "0")
-
-
 def create(
-    store: Any, rank: int, size: int, timeout: float, name: str, global_ranks: Sequence[int], label: str = "theseus"
+    store: Any,
+    rank: int,
+    size: int,
+    timeout: float,
+    name: str,
+    global_ranks: Sequence[int],
+    label: str = groups.NAME,
+    subclass: Any = None,
 ) -> Any:
-    """Join a group. `global_ranks` is empty for the world; `label` is the backend that the program asked for."""
+    """Join a group.
+
+    `global_ranks` is empty for the world, `label` is the backend that the program asked for, and `subclass` is made
+    instead of the compiled adapter's class.
+    """
     adapter = compiled_adapter()
+    groups.extend_process_groups()
+    if adapter is None or adapter.records_flights:
+        compat.leave_recording_to(groups.NAME)
     if adapter is None:
         from theseus_py.torch.backend import ProcessGroupTheseus
 
-        return ProcessGroupTheseus(store, rank, size, timeout, name=name)
-    _offer_buckets()
+        return ProcessGroupTheseus(store, rank, size, timeout, name=name, label=label)
     group = rendezvous.join(store, rank, size, timeout, name)
-    return adapter.BackendTheseus(group.capsule(), label, list(global_ranks or range(size)))
+    return (subclass or adapter.BackendTheseus)(group.capsule(), label, list(global_ranks or range(size)))

@@ -12,11 +12,12 @@ from torch.futures import Future
 
 from theseus_py import _core
 from theseus_py.errors import InvalidArgument, TheseusError
+from theseus_py.torch import compat
 
 
 def torch_error(error: TheseusError) -> Exception:
-    """Return what torch's users expect: ValueError for a call that was refused, else DistBackendError."""
-    return (ValueError if isinstance(error, InvalidArgument) else dist.DistBackendError)(str(error))
+    """Return what torch's users expect: DistBackendError, unless the call was refused."""
+    return error if isinstance(error, InvalidArgument) else dist.DistBackendError(str(error))
 
 
 def seconds_of(timeout: timedelta | float | None) -> float:
@@ -26,7 +27,7 @@ def seconds_of(timeout: timedelta | float | None) -> float:
     return timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
 
 
-class Work(dist.Work):
+class Work(compat.PrivateWorkMethods, dist.Work):
     """A running or finished call of the group."""
 
     def __init__(self, call: _core.ProcessGroupCall, results: list[torch.Tensor]) -> None:
@@ -61,9 +62,6 @@ class Work(dist.Work):
         return self._results
 
     def source_rank(self) -> int:
-        return self._call.source
-
-    def _source_rank(self) -> int:
         return self._call.source
 
     def get_future(self) -> Future[Any]:

@@ -1,6 +1,10 @@
 // A process group (process_group/group.h) as a c10d::Backend. Each method only describes its call.
+//
+// Methods that only some releases of torch have carry no `override`. Where torch changes the signature of one, the
+// compiler's check for hidden virtual functions fails the build.
 #pragma once
 
+#include <algorithm>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
 #include "bindings/c10d/flight_recorder.h"
@@ -15,8 +19,9 @@ class Backend final : public c10d::Backend {
   using OpType = c10d::OpType;
 
  public:
-  // Joins the group of a split: store, rank, size and options of the new one.
-  using Join = c10::intrusive_ptr<c10d::Backend> (*)(const c10::intrusive_ptr<c10d::Store>&, int, int, const Options&);
+  // Joins the group of a split: store, rank, size, options, global ranks and label of the new one.
+  using Join = c10::intrusive_ptr<c10d::Backend> (*)(const c10::intrusive_ptr<c10d::Store>&, int, int, const Options&,
+                                                     const std::vector<uint64_t>&, const std::string&);
 
   // `label`: the backend that the program asked for, which the profiler and the flight recorder show.
   Backend(std::shared_ptr<pg::Group> group, std::string label, std::vector<uint64_t> global_ranks, Join join)
@@ -24,19 +29,13 @@ class Backend final : public c10d::Backend {
         group_(std::move(group)),
         label_(std::move(label)),
         global_ranks_(std::move(global_ranks)),
-        recorder_(std::make_shared<GroupRecorder>(global_ranks_)),
+        recorder_(std::make_shared<GroupRecorder>(global_ranks_, rank_)),
         join_(join) {}
 
   pg::Group& group() const { return *group_; }
+  const std::string& label() const { return label_; }
 
   const std::string getBackendName() const override { return "theseus"; }
-
-  c10::intrusive_ptr<Options> getBackendOptions() override {
-    auto options = c10::make_intrusive<Options>(label_, timeout());
-    options->group_name = getGroupUid();
-    options->global_ranks_in_group = global_ranks_;
-    return options;
-  }
 
   // --- Reductions.
 
@@ -46,8 +45,8 @@ class Backend final : public c10d::Backend {
   }
 
   Handle allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override {
-    TORCH_CHECK_VALUE(options.reduceOp.op_ == c10d::ReduceOp::SUM,
-                      "all_reduce: sparse tensors can be reduced by ReduceOp.SUM only");
+    if (options.reduceOp.op_ != c10d::ReduceOp::SUM)
+      refuse("all_reduce: sparse tensors can be reduced by ReduceOp.SUM only");
     const auto sum = std::make_shared<SparseSum>(tensors);
     pg::Call call = call_of(Operation::AllGatherVariable, options);
     call.deliver = [&sum = *sum](const pg::Gathered& gathered) { return sum.write(gathered); };
@@ -91,7 +90,19 @@ class Backend final : public c10d::Backend {
   }
 
   Handle allgather(Lists& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
-    return start(call_of(Operation::AllGather, options), {OpType::ALLGATHER, "all_gather"}, inputs, joined(outputs));
+    const Kind kind{OpType::ALLGATHER, "all_gather"};
+    const size_t count = inputs.size();
+    const auto holds_all = [&](const Tensors& list) { return list.size() == count * size_; };
+    if (count < 2 || outputs.size() != count || !std::ranges::all_of(outputs, holds_all))
+      return start(call_of(Operation::AllGather, options), kind, inputs, joined(outputs));
+    // gloo's form for several inputs: each list receives them all, by rank and then by input.
+    Tensors by_input;
+    for (const Tensors& list : outputs) {
+      for (size_t i = 0; i < list.size(); ++i) by_input.push_back(list[i % size_ * count + i / size_]);
+    }
+    const Handle work = start(call_of(Operation::AllGather, options), kind, joined(Lists(count, inputs)), by_input);
+    static_cast<Work&>(*work).set_future_value(c10::IValue(outputs));
+    return work;
   }
 
   Handle _allgather_base(at::Tensor& output, at::Tensor& input, const c10d::AllgatherOptions& options) override {
@@ -103,8 +114,8 @@ class Backend final : public c10d::Backend {
   Handle allgather_coalesced(Lists& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
     Lists by_input(inputs.size());
     for (const Tensors& of_rank : outputs) {
-      TORCH_CHECK_VALUE(of_rank.size() == inputs.size(), "all_gather_coalesced: a list of ", of_rank.size(),
-                        " outputs for ", inputs.size(), " inputs");
+      if (of_rank.size() != inputs.size())
+        refuse("all_gather_coalesced: a list of ", of_rank.size(), " outputs for ", inputs.size(), " inputs");
       for (size_t i = 0; i < inputs.size(); ++i) by_input[i].push_back(of_rank[i]);
     }
     const Handle work = start(call_of(Operation::AllGather, options), {OpType::ALLGATHER_COALESCED, "all_gather"},
@@ -149,7 +160,7 @@ class Backend final : public c10d::Backend {
   }
 
   Handle recv(Tensors& tensors, int source, int tag) override {
-    TORCH_CHECK_VALUE(source >= 0, "recv: rank ", source, " is not one of the ", size_, " ranks of this group");
+    if (source < 0) refuse("recv: rank ", source, " is not one of the ", size_, " ranks of this group");
     return start({.operation = Operation::Receive, .peer = source, .tag = tag}, {OpType::RECV, "recv", true}, {},
                  tensors);
   }
@@ -177,41 +188,64 @@ class Backend final : public c10d::Backend {
 
   // --- The group itself.
 
-  void setTimeout(std::chrono::milliseconds time) override { group_->set_timeout(seconds_of(time)); }
-  // torch only requires that all ranks start from the same number.
-  void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return collectives_; }
-  void shutdown() override { group_->shutdown(); }
-  void abort() override { group_->abort(); }
 
-  // DDP takes its buckets from here, and FSDP2 its buffers if it is told to. Only GPUs have an index.
-  bool supportsTensorAlloc(c10::DeviceIndex index) override { return index < 0; }
+  // NOLINTBEGIN(modernize-use-override): see the top of the file.
 
-  at::Tensor allocateTensor(long size, at::TensorOptions options) override {
+  // torch only requires that all ranks start from the same number.
+  void setSequenceNumberForGroup() {}
+  void setTimeout(std::chrono::milliseconds time) { group_->set_timeout(seconds_of(time)); }
+  void shutdown() { group_->shutdown(); }
+  void abort() { group_->abort(); }
+
+  c10::intrusive_ptr<Options> getBackendOptions() {
+    auto options = c10::make_intrusive<Options>(label_, timeout());
+    describe_group(*options, group_name_of(*this), global_ranks_);
+    return options;
+  }
+
+  Handle gather_single(at::Tensor& output, at::Tensor& input, const c10d::GatherOptions& options) {
+    const bool root = options.rootRank == rank_;
+    Tensors parts = root ? at::atleast_1d(output.detach()).tensor_split(size_) : Tensors();
+    const Handle work = start(call_of(Operation::Gather, options), {OpType::GATHER, "gather"}, {input}, parts);
+    if (root) static_cast<Work&>(*work).set_future_value(Tensors{output});
+    return work;
+  }
+
+  // DDP and FSDP2 take their buffers from here if they are told to. Only GPUs have an index.
+  bool supportsTensorAlloc(c10::DeviceIndex index) { return index < 0; }
+
+  at::Tensor allocateTensor(long size, at::TensorOptions options) {
     // Smaller buffers are copied anyway, and each takes a file descriptor.
     constexpr size_t kSmallestPooled = 256 << 10;
     const size_t bytes = static_cast<size_t>(std::max(size, 0L)) * options.dtype().itemsize();
     std::shared_ptr<void> memory =
         options.device().is_cpu() && bytes >= kSmallestPooled ? group_->allocate(bytes) : nullptr;
-    if (memory == nullptr) return at::empty({size}, options);
-    void* const data = memory.get();
-    return at::from_blob(data, {size}, [memory = std::move(memory)](void*) mutable { memory.reset(); }, options);
+    return memory == nullptr ? at::empty({size}, options) : tensor_over(std::move(memory), size, options);
   }
 
-  bool supportsSplitting() const override { return true; }
+  bool supportsSplitting() const { return true; }
 
   c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store, const std::vector<int>& ranks,
-                                          const c10::intrusive_ptr<Options>& options) override {
-    Options part(label_, options->timeout);
-    part.group_name = options->group_name;
+                                          const c10::intrusive_ptr<Options>& options) {
+    std::vector<uint64_t> global_ranks;
     for (const int rank : ranks) {
-      TORCH_CHECK_VALUE(rank >= 0 && rank < size_, "split_group: rank ", rank, " is not one of the ", size_, " ranks");
-      part.global_ranks_in_group.push_back(global_ranks_[rank]);
+      if (rank < 0 || rank >= size_) refuse("split_group: rank ", rank, " is not one of the ", size_, " ranks");
+      global_ranks.push_back(global_ranks_[rank]);
     }
     const auto own = std::find(ranks.begin(), ranks.end(), rank_);
     if (own == ranks.end()) return {};
-    return join_(store, static_cast<int>(own - ranks.begin()), static_cast<int>(ranks.size()), part);
+    return join_(store, static_cast<int>(own - ranks.begin()), static_cast<int>(ranks.size()), *options, global_ranks,
+                 label_);
   }
+
+  c10::intrusive_ptr<c10d::Backend> merge(const c10::intrusive_ptr<c10d::Store>& store,
+                                          const c10::intrusive_ptr<Options>& options, const int& rank,
+                                          const int& size) {
+    return join_(store, rank, size, *options, {}, label_);
+  }
+
+  // NOLINTEND(modernize-use-override)
 
  private:
   // The names of a call in torch's tools.
@@ -237,7 +271,7 @@ class Backend final : public c10d::Backend {
 
   template <class CallOptions>
   static pg::Call call_of(Operation operation, const CallOptions& options) {
-    pg::Call call{.operation = operation, .timeout = seconds_of(options.timeout), .blocking = !options.asyncOp};
+    pg::Call call{.operation = operation, .timeout = seconds_of(options.timeout), .blocking = is_blocking(options)};
     if constexpr (requires { options.rootRank; }) call.peer = static_cast<int>(options.rootRank);
     if constexpr (requires { options.rootTensor; }) call.root_tensor = static_cast<int>(options.rootTensor);
     if constexpr (requires { options.reduceOp; }) {
@@ -249,7 +283,7 @@ class Backend final : public c10d::Backend {
 
   static double factor_of(const c10d::ReduceOp& reduction) {
     const auto* given = static_cast<const c10d::NCCLPreMulSumSupplement*>(reduction.supplement_.get());
-    TORCH_CHECK_VALUE(given != nullptr, "ReduceOp.PREMUL_SUM needs its factor");
+    if (given == nullptr) refuse("ReduceOp.PREMUL_SUM needs its factor");
     return given->tensor_factor.defined() ? given->tensor_factor.item<double>() : given->double_factor;
   }
 
@@ -286,12 +320,12 @@ class Backend final : public c10d::Backend {
     auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner)});
     if (counted) {
       const std::string other_name = recorded_name(call);
-      pending->entry = recorder_->begin(getGroupUid(), getGroupDesc(),
+      pending->entry = recorder_->begin(group_name_of(*this), getGroupDesc(),
                                         {other_name.empty() ? title.data() : other_name.c_str(), work->inputs(),
                                          work->outputs(), point_to_point, collectives, transfers, timeout()});
     }
     call.on_end = [&ended = *pending](const pg::Error& error, int source) {
-      ended.recorder->retire(ended.entry);
+      ended.recorder->retire(ended.entry, static_cast<bool>(error));
       ended.work->end(error, source);
     };
     call.owner = std::move(pending);

@@ -1,9 +1,8 @@
 // Entries in torch's flight recorder, the one that gloo writes and _dump_fr_trace() reads.
 //
-// libtorch_cpu.so declares the recorder in a public header but does not export it. The build (theseus_py/torch/
-// extension.py) therefore looks its functions up in that library's symbol table, by names that include their
-// signatures, and passes their distances from an exported function as THESEUS_RECORDER_*. The compiled module is only
-// ever loaded beside that very library. Where the lookup fails, nothing is recorded.
+// Some releases declare the recorder in a public header but do not export it; there it is looked up in the symbol table
+// of torch's library. Where that fails, or the recorder has changed so that this file compiles only with
+// THESEUS_WITHOUT_RECORDER, nothing is recorded.
 //
 // Entries are written into the recorder's ring in place. Its own function for that makes a system call and several
 // allocations for each entry, which together cost more than all the rest of a call.
@@ -18,13 +17,25 @@
 #include <tuple>
 #include <vector>
 
-#ifdef THESEUS_RECORDER_GET
+// That header came with the recorder for CPU backends.
+#if __has_include(<torch/csrc/distributed/c10d/FlightRecorderDetail.hpp>)
+#define THESEUS_TORCH_HAS_RECORDER true
+#else
+#define THESEUS_TORCH_HAS_RECORDER false
+#endif
+
+#if THESEUS_TORCH_HAS_RECORDER && !defined(THESEUS_WITHOUT_RECORDER)
+#define THESEUS_RECORDS
 #include <c10/util/thread_name.h>
 
 #include <torch/csrc/distributed/c10d/FlightRecorder.hpp>
+
+#include "bindings/c10d/hidden_symbol.h"
 #endif
 
 namespace theseus::c10d_adapter {
+
+inline constexpr bool kTorchHasRecorder = THESEUS_TORCH_HAS_RECORDER;
 
 // The fields of an entry that describe a call.
 struct RecordedCall {
@@ -37,23 +48,25 @@ struct RecordedCall {
   std::chrono::milliseconds timeout;
 };
 
-#ifdef THESEUS_RECORDER_GET
+#ifdef THESEUS_RECORDS
 
-class GroupRecorder {
-  using Recorder = c10d::FlightRecorder<c10::Event>;
-
+// A template, so that it can ask which members the recorder has.
+template <class Recorder>
+class GroupRecorderOf {
  public:
-  static constexpr bool kAvailable = true;
   struct Entry {
-    Recorder::TraceIdentifier id;
+    std::optional<size_t> slot;
+    std::pair<size_t, size_t> id;
     int64_t collective = -1;
   };
 
-  explicit GroupRecorder(std::vector<uint64_t> ranks) : ranks_(std::move(ranks)) {}
+  static bool available() { return recorder() != nullptr; }
+
+  GroupRecorderOf(std::vector<uint64_t> ranks, int rank) : ranks_(std::move(ranks)), rank_(rank) {}
 
   Entry begin(const std::string& group_name, const std::string& description, const RecordedCall& call) {
+    if (recorder_ == nullptr || !recorder_->enabled_) return {};
     Recorder& ring = *recorder_;
-    if (!ring.enabled_) return {};
     // torch names a group after it has made the backend.
     std::call_once(named_, [&] { introduce({group_name, description}); });
     const int64_t collective = call.point_to_point ? -1 : static_cast<int64_t>(call.collectives);
@@ -61,42 +74,67 @@ class GroupRecorder {
     // Before the lock, since it takes Python's.
     auto stack = torch::CapturedTraceback::gather(/*python=*/true, /*script=*/false, ring.capture_cpp_stack_);
     const std::lock_guard lock(ring.mutex_);
-    Recorder::Entry& slot =
-        ring.entries_.size() < ring.max_entries_ ? ring.entries_.emplace_back() : ring.entries_[ring.next_];
-    ring.next_ = (ring.next_ + 1) % ring.max_entries_;
+    const size_t index = ring.next_;
+    Slot& slot = ring.entries_.size() < ring.max_entries_ ? ring.entries_.emplace_back() : ring.entries_[index];
+    ring.next_ = (index + 1) % ring.max_entries_;
     slot.id_ = ring.id_++;
-    slot.reset_epoch_ = ring.reset_epoch_;
+    if constexpr (kHasEpochs) slot.reset_epoch_ = ring.reset_epoch_;
     slot.traceback_.swap(stack);
     describe(call, slot);
-    return {{slot.id_, slot.reset_epoch_}, collective};
+    return {index, id_of(slot), collective};
   }
 
-  void retire(const Entry& entry) {
-    if (!entry.id.id.has_value()) return;
+  void retire(const Entry& entry, bool failed) {
+    if (!entry.slot.has_value()) return;
     if (entry.collective >= 0) status_->lastCompletedSeq = entry.collective;
-    using Retire = void(Recorder*, std::optional<size_t>, std::optional<size_t>, bool);
-    hidden<Retire>(THESEUS_RECORDER_RETIRE)(recorder_, entry.id.id, entry.id.reset_epoch, false);
+    const std::lock_guard lock(recorder_->mutex_);
+    if (*entry.slot >= recorder_->entries_.size()) return;
+    Slot& slot = recorder_->entries_[*entry.slot];
+    if (id_of(slot) != entry.id) return;  // the ring has wrapped
+    slot.retired_ = true;
+    // As gloo's entries in such a release.
+    if constexpr (requires { &Recorder::retire_completed; }) {
+      if (!failed) slot.time_discovered_started_ = slot.time_discovered_completed_ = c10::getTime();
+    }
   }
 
  private:
   using Name = std::tuple<std::string, std::string>;
+  using Slot = typename Recorder::Entry;
+  static constexpr bool kHasEpochs = requires(Slot slot) { slot.reset_epoch_; };
 
-  // Under the Itanium ABI a member function is called like a function whose first argument is the object.
-  template <class Function>
-  static Function* hidden(intptr_t distance) {
-    // NOLINTNEXTLINE(performance-no-int-to-ptr)
-    return reinterpret_cast<Function*>(reinterpret_cast<intptr_t>(&c10d::dump_fr_trace) + distance);
+  static std::pair<size_t, size_t> id_of(const Slot& slot) {
+    if constexpr (kHasEpochs) return {slot.reset_epoch_, slot.id_};
+    return {0, slot.id_};
   }
+
+  // Recorder::get() is inline, so a call of it here would make a second recorder.
+  static Recorder* recorder() {
+    static Recorder* const found = []() -> Recorder* {
+      void* const by_backend =
+          dlsym(RTLD_DEFAULT, "_ZN4c10d17getFlightRecorderERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE");
+      if (by_backend != nullptr) return reinterpret_cast<Recorder* (*)(const std::string&)>(by_backend)("gloo");
+      void* const only = hidden_function(anchor(), "_ZN4c10d14FlightRecorderIN3c105EventEE3getEv");
+      return only == nullptr ? nullptr : reinterpret_cast<Recorder* (*)()>(only)();
+    }();
+    return found;
+  }
+
+  static const void* anchor() { return reinterpret_cast<const void*>(&c10d::opTypeToString); }
 
   void introduce(Name name) {
     name_ = std::move(name);
-    hidden<void(Recorder*, const Name&, std::vector<uint64_t>)>(THESEUS_RECORDER_RANKS)(recorder_, name_, ranks_);
     const std::lock_guard lock(recorder_->mutex_);
+    recorder_->pg_name_to_ranks_[name_] = ranks_;
     recorder_->all_pg_status_[number_] = status_;
+    // It names this process's dump file.
+    if constexpr (requires { recorder_->setRank(0); }) {
+      if (recorder_->getRank() < 0) recorder_->setRank(static_cast<int>(ranks_.at(rank_)));
+    }
   }
 
   // Sets every field but those of the ring; the slot may hold another backend's old entry.
-  void describe(const RecordedCall& call, Recorder::Entry& slot) const {
+  void describe(const RecordedCall& call, Slot& slot) const {
     thread_local const std::string thread_name = c10::getThreadName();
     slot.pg_id_ = number_;
     slot.pg_name_ = name_;
@@ -134,26 +172,30 @@ class GroupRecorder {
     return next++;
   }
 
-  Recorder* recorder_ = hidden<Recorder*()>(THESEUS_RECORDER_GET)();
+  Recorder* recorder_ = recorder();
   size_t number_ = next_number();
   std::vector<uint64_t> ranks_;
+  int rank_;
   std::once_flag named_;
   Name name_;
   std::shared_ptr<c10d::ProcessGroupStatus> status_ = std::make_shared<c10d::ProcessGroupStatus>();
 };
 
+using GroupRecorder = GroupRecorderOf<c10d::FlightRecorder<c10::Event>>;
+
 #else
 
 class GroupRecorder {
  public:
-  static constexpr bool kAvailable = false;
   struct Entry {};
 
-  explicit GroupRecorder(const std::vector<uint64_t>& /*ranks*/) {}
+  static bool available() { return false; }
+
+  GroupRecorder(const std::vector<uint64_t>& /*ranks*/, int /*rank*/) {}
   Entry begin(const std::string& /*group_name*/, const std::string& /*description*/, const RecordedCall& /*call*/) {
     return {};
   }
-  void retire(const Entry& /*entry*/) {}
+  void retire(const Entry& /*entry*/, bool /*failed*/) {}
 };
 
 #endif

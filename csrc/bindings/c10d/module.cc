@@ -14,11 +14,11 @@ namespace theseus::c10d_adapter {
 namespace {
 
 c10::intrusive_ptr<c10d::Backend> join(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-                                       const c10d::Backend::Options& options) {
+                                       const c10d::Backend::Options& options, const std::vector<uint64_t>& global_ranks,
+                                       const std::string& label) {
   const py::gil_scoped_acquire gil;
   const py::object create = py::module_::import("theseus_py.torch.factory").attr("create");
-  return create(store, rank, size, seconds_of(options.timeout), options.group_name, options.global_ranks_in_group,
-                options.backend)
+  return create(store, rank, size, seconds_of(options.timeout), group_name_in(options), global_ranks, label)
       .cast<c10::intrusive_ptr<c10d::Backend>>();
 }
 
@@ -42,7 +42,8 @@ c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, 
 
 PYBIND11_MODULE(theseus_c10d, module) {
   using namespace theseus::c10d_adapter;
-  module.attr("records_flights") = GroupRecorder::kAvailable;
+  module.attr("torch_records_flights") = kTorchHasRecorder;
+  module.attr("records_flights") = GroupRecorder::available();
   // torch's own bindings of these do not wait, call a running call a success, and cannot return an exception.
   py::class_<Work, c10d::Work, c10::intrusive_ptr<Work>>(module, "WorkTheseus")
       .def(
@@ -51,7 +52,12 @@ PYBIND11_MODULE(theseus_c10d, module) {
       .def("exception", &python_exception_of);
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
       .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
+      .def_property_readonly("label", &Backend::label)
       .def_property_readonly("options", &Backend::getBackendOptions)
+      // gloo has these in releases where a backend need not.
+      .def("shutdown", &Backend::shutdown, py::call_guard<py::gil_scoped_release>())
+      .def("abort", &Backend::abort, py::call_guard<py::gil_scoped_release>())
+      .def("_set_sequence_number_for_group", &Backend::setSequenceNumberForGroup)
       .def("bind_coflow",
            [](const Backend& backend, const std::optional<std::string>& type) {
              raise(backend.group().bind_coflow(type.value_or("none")));

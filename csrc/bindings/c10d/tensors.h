@@ -2,33 +2,25 @@
 #pragma once
 
 #include <ATen/ATen.h>
+#include <c10/core/CPUAllocator.h>
 
-#include <array>
 #include <cstring>
 
-#include "process_group/group.h"
+#include "bindings/c10d/compat.h"
+#include "bindings/c10d/errors.h"
 
 namespace theseus::c10d_adapter {
 
 using Tensors = std::vector<at::Tensor>;
 using Views = c10::SmallVector<pg::Tensor, 2>;
 
-inline std::string_view name_of(at::ScalarType type) {
-  static const auto names = [] {
-    std::array<std::string, static_cast<size_t>(at::ScalarType::Undefined)> all;
-    for (size_t i = 0; i < all.size(); ++i) all[i] = c10::getDtypeNames(static_cast<at::ScalarType>(i)).first;
-    return all;
-  }();
-  return names.at(static_cast<size_t>(type));
-}
-
 inline Views views_of(const Tensors& tensors, const char* call) {
   Views views;
   for (const at::Tensor& tensor : tensors) {
-    TORCH_CHECK_VALUE(tensor.layout() == at::kStrided, call, ": ", tensor.layout(),
-                      " tensors are not supported; convert with to_dense()");
-    TORCH_CHECK_VALUE(tensor.is_cpu(), call, ": the tensor is on ", tensor.device(),
-                      "; the theseus backend takes CPU tensors");
+    if (tensor.layout() != at::kStrided)
+      refuse(call, ": ", tensor.layout(), " tensors are not supported; convert with to_dense()");
+    if (!tensor.is_cpu())
+      refuse(call, ": the tensor is on ", tensor.device(), "; Theseus takes only CPU tensors, also in place of gloo");
     views.push_back({tensor.data_ptr(),
                      name_of(tensor.scalar_type()),
                      tensor.element_size() * size_t{1},
@@ -40,10 +32,26 @@ inline Views views_of(const Tensors& tensors, const char* call) {
   return views;
 }
 
+// A tensor over `memory` that is like any other: resizing its storage moves it to ordinary memory.
+inline at::Tensor tensor_over(std::shared_ptr<void> memory, int64_t size, const at::TensorOptions& options) {
+  using Owner = std::shared_ptr<void>;
+  void* const data = memory.get();
+  c10::DataPtr owned(
+      data, new Owner(std::move(memory)), [](void* owner) { delete static_cast<Owner*>(owner); }, at::kCPU);
+  const c10::Storage storage(c10::Storage::use_byte_size_t(), size * options.dtype().itemsize(), std::move(owned),
+                             c10::GetCPUAllocator(), /*resizable=*/true);
+  return at::empty({0}, options).set_(storage, 0, {size}, {1});
+}
+
 // A sparse all-reduce gathers every rank's entries, and each rank adds them up in the same order.
 class SparseSum {
  public:
-  explicit SparseSum(Tensors tensors) : tensors_(std::move(tensors)) {}
+  explicit SparseSum(Tensors tensors) : tensors_(std::move(tensors)) {
+    for (const at::Tensor& tensor : tensors_) {
+      if (!tensor.is_sparse() || tensor.sizes() != tensors_[0].sizes() || tensor.dtype() != tensors_[0].dtype())
+        refuse("all_reduce: the tensors of a sparse sum differ in layout, shape or type");
+    }
+  }
 
   // What this rank contributes: its shape, indices and values.
   Tensors parts() const {

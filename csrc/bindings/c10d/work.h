@@ -1,33 +1,11 @@
 // A call of the group as torch's Work.
 #pragma once
 
-#include <pybind11/pybind11.h>
-
 #include <torch/csrc/distributed/c10d/Work.hpp>
 
 #include "bindings/c10d/tensors.h"
 
 namespace theseus::c10d_adapter {
-
-// ValueError for a call that was refused, DistBackendError for one that failed.
-inline std::exception_ptr exception_of(const pg::Error& error) {
-  const c10::SourceLocation here{__func__, __FILE__, __LINE__};
-  switch (error.kind) {
-    case pg::Error::Kind::None: return nullptr;
-    case pg::Error::Kind::Argument: return std::make_exception_ptr(c10::ValueError(here, error.message));
-    default: return std::make_exception_ptr(c10::DistBackendError(here, error.message));
-  }
-}
-
-// For the thread that made the call or waited for it, where a signal handler's exception may be pending.
-inline void raise(const pg::Error& error) {
-  if (!error) return;
-  if (error.kind == pg::Error::Kind::Interrupted) {
-    const pybind11::gil_scoped_acquire gil;
-    if (PyErr_Occurred() != nullptr || PyErr_CheckSignals() != 0) throw pybind11::error_already_set();
-  }
-  std::rethrow_exception(exception_of(error));
-}
 
 inline double seconds_of(std::chrono::milliseconds time) { return std::chrono::duration<double>(time).count(); }
 

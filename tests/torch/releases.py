@@ -1,0 +1,143 @@
+"""Runs a short suite on releases of PyTorch, with both adapters: python tests/torch/releases.py [RELEASE ...].
+
+uv installs each release into a venv of its own under build/torch, which sees this environment's other packages. Without
+arguments, all releases run and the table in the PyTorch guide is rewritten. A cell that is not "ok" fails the run,
+unless gloo fails the same cases and the guide says so.
+"""
+
+import argparse
+import importlib.metadata
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+from pool import Pool
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+GUIDE = ROOT / "docs" / "guides" / "pytorch.md"
+RELEASES = ("2.4.1", "2.6.0", "2.9.1", "2.13.0", "2.14.1", "2.15.0", "2.16.0")
+ALIASES = {"oldest": RELEASES[0], "newest": RELEASES[-1]}
+ADAPTERS = ("compiled", "python")
+OK, NOT_ON_GLOO = "ok", "n/a"
+# The backend that the ranks ask for, a module of cases, and which of those.
+COLUMNS = {
+    "DDP": ("theseus", "cases_training", r"ddp_\w+"),
+    "FSDP2": ("theseus", "cases_training", r"fsdp2_equals\w+"),
+    "point-to-point": ("theseus", "cases_messages", r"\w+"),
+    "Hermod": ("theseus", "cases_tags", r"ddp\w*|experts"),
+    "`--replace-gloo`": ("gloo", "cases_gloo", r"\w+"),
+}
+PROGRAMS = "drawn programs"
+
+
+def python_of(release):
+    """Return an interpreter that has this release."""
+    if importlib.metadata.version("torch").partition("+")[0] == release:
+        return sys.executable
+    uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ["PATH"]]))
+    if uv is None:
+        sys.exit("uv is missing: pip install uv")
+    venv = ROOT / "build" / "torch" / release
+    python = venv / "bin" / "python"
+    subprocess.run([uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, venv], check=True)
+    subprocess.run([uv, "pip", "install", "--quiet", "--python", python, f"torch=={release}"], check=True)
+    [packages] = venv.glob("lib/python*/site-packages")
+    (packages / "project.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
+    return python
+
+
+def failure_of(pools, settings, module, cases):
+    """Run cases on the ranks with these settings; return the first failure's text."""
+    key = tuple(settings.items())
+    try:
+        if key not in pools:
+            pools[key] = Pool(2, **settings)
+        for case in cases:
+            pools[key].run(module, case, timeout=200)
+    except AssertionError as error:
+        if key in pools:
+            pools.pop(key).close(kill=True)
+        return str(error)
+    return None
+
+
+def cells_of(adapter, programs):
+    """Return a row of the table, for this interpreter's torch."""
+    cells, pools = {}, {}
+    for column, (backend, module, pattern) in COLUMNS.items():
+        cases = re.findall(rf"^def (case_(?:{pattern}))\(", (HERE / f"{module}.py").read_text(), re.MULTILINE)
+        assert cases, column
+        if column == "Hermod" and adapter == "python":  # these cases watch torch's dispatcher
+            cases = ["case_ddp_tags_reach_the_backend"]
+        settings = {"backend": backend, "THESEUS_TORCH_ADAPTER": adapter}
+        failure = failure_of(pools, settings, module, cases)
+        if failure and column == "FSDP2" and failure_of(pools, {"backend": "real gloo"}, module, cases):
+            cells[column] = NOT_ON_GLOO
+            continue
+        cells[column] = "FAILED" if failure else OK
+        if failure:
+            print(f"{column}, {adapter} adapter: {failure}", file=sys.stderr)
+    for pool in pools.values():
+        pool.close(kill=True)
+    command = [sys.executable, HERE / "differential" / "compare.py", "--count", str(programs)]
+    environment = {**os.environ, "THESEUS_TORCH_ADAPTER": adapter}
+    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
+    agree = done.stdout.endswith(f"{programs} programs agree with gloo, 0 differ\n")
+    if not agree:
+        print(done.stdout, file=sys.stderr)
+    return {**cells, PROGRAMS: f"{programs} {OK}" if agree else "FAILED"}
+
+
+def rows_of(release, programs):
+    """Return the table's rows of a release, as lists of cells."""
+    python = python_of(release)
+    # The ranks start many times, so bytecode is cached even if the environment disables that.
+    environment = {**os.environ, "THESEUS_AGENT": "off", "OPENBLAS_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""}
+    subprocess.run([python, "-m", "theseus_py.torch"], env=environment, stdout=subprocess.DEVNULL, check=True)
+    command = [python, __file__, "--here", "--programs", str(programs)]
+    output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
+    version, rows = json.loads(output.splitlines()[-1])
+    assert version.partition("+")[0] == release, f"{python} has torch {version}"
+    return [[release, adapter, *cells.values()] for adapter, cells in rows.items()]
+
+
+def line_of(cells):
+    return f"| {' | '.join(cells)} |\n"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("releases", nargs="*", help="versions, 'oldest' or 'newest'")
+    parser.add_argument("--programs", type=int, default=100, help="drawn programs for each adapter")
+    parser.add_argument("--here", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.here:
+        rows = {adapter: cells_of(adapter, options.programs) for adapter in ADAPTERS}
+        print(json.dumps([importlib.metadata.version("torch"), rows]))
+        return 0
+    header = line_of(["torch", "adapter", *COLUMNS, PROGRAMS])
+    table = header + "|---" * (len(COLUMNS) + 3) + "|\n"
+    print(table, end="", flush=True)
+    rows = []
+    for release in options.releases or RELEASES:
+        for row in rows_of(ALIASES.get(release, release), options.programs):
+            print(line_of(row), end="", flush=True)
+            rows.append(row)
+    guide = GUIDE.read_text()
+    if not options.releases:
+        table += "".join(map(line_of, rows))
+        guide, found = re.subn(r"^\| torch \| adapter .*\n(\|.*\n)*", lambda _: table, guide, flags=re.MULTILINE)
+        assert found == 1, f"{GUIDE} has no table of releases"
+        GUIDE.write_text(guide)
+    unlisted = [row for row in rows if NOT_ON_GLOO in row and line_of(row[:-1]).strip() not in guide]
+    return 1 if unlisted or any("FAILED" in row for row in rows) else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
