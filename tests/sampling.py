@@ -2,8 +2,9 @@
 
 - `@pytest.mark.sample(n)` keeps n cases of a parametrized test, chosen to cover as many parameter values as possible.
 - `@pytest.mark.slow` leaves out a test or one case. Use it only if a quicker test covers the same code.
+  THESEUS_TEST_SLOW=1 keeps these in the sample, as CI does.
 - `sized(full, sample)` chooses the size of a loop, such as the number of random examples.
-- `SLOW_CPP` lists the C++ tests that count as slow.
+- `SLOW_CPP` lists the cases of C++ matrices that are outside the sample.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 SAMPLE = os.environ.get("THESEUS_TEST_SAMPLE") == "1"
+SLOW = os.environ.get("THESEUS_TEST_SLOW") == "1"
 
 SLOW_CPP = (
     # The full product of algorithms, types and operations. The cases with 2 and 3 ranks stay.
@@ -50,7 +52,8 @@ def left_out(items: Sequence[pytest.Item]) -> set[pytest.Item]:
     dropped = set()
     matrices = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("slow") or any(fnmatchcase(item.name, pattern) for pattern in SLOW_CPP):
+        slow = item.get_closest_marker("slow") and not SLOW
+        if slow or any(fnmatchcase(item.name, pattern) for pattern in SLOW_CPP):
             dropped.add(item)
         elif marker := item.get_closest_marker("sample"):
             matrices[item.nodeid.partition("[")[0], marker.args[0]].append(item)

@@ -1,0 +1,67 @@
+"""Fails if a test was skipped that .ci/skips.txt does not name, or if a step ran no test.
+
+Usage: skips.py FOLDER STEP..., where each step has left reports in JUnit's format in FOLDER/STEP, from pytest or
+GoogleTest. A test that one step skips and another runs counts as run.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import NamedTuple
+from xml.etree import ElementTree
+
+LIST = Path(__file__).with_name("skips.txt")
+
+
+class Case(NamedTuple):
+    """One run of a test."""
+
+    name: str
+    verdict: str  # passed, failed or skipped
+    reason: str = ""
+
+
+def cases_in(report: Path) -> Iterator[Case]:
+    """The tests of a report. A C++ test has its own name in both kinds."""
+    for case in ElementTree.parse(report).iter("testcase"):
+        group, name = case.get("classname", ""), case.get("name", "")
+        if case.get("status") == "notrun":  # programs that tests start, which GoogleTest calls disabled
+            continue
+        full = name if group.endswith("_test.cc") or not group else f"{group}.{name}"
+        skipped = case.find("skipped")
+        if case.find("failure") is not None or case.find("error") is not None:
+            yield Case(full, "failed")
+        elif skipped is not None and skipped.get("type") != "pytest.xfail":
+            yield Case(full, "skipped", " ".join(f"{skipped.get('message', '')} {skipped.text or ''}".split()))
+        else:
+            yield Case(full, "passed")
+
+
+def is_listed(case: Case, lines: Sequence[str]) -> bool:
+    """Whether a line `pattern of the name | part of the reason` covers a skip."""
+    entries = (line.partition(" | ") for line in lines if not line.startswith("#"))
+    return any(reason and reason in case.reason and fnmatchcase(case.name, pattern) for pattern, _, reason in entries)
+
+
+def main(folder: Path, steps: Sequence[str], listed: Sequence[str]) -> int:
+    """Print what is wrong, and the totals of all steps."""
+    by_step = {step: [case for file in (folder / step).glob("*.xml") for case in cases_in(file)] for step in steps}
+    cases = [case for each in by_step.values() for case in each]
+    ran = {case.name for case in cases if case.verdict != "skipped"}
+    skipped = {case.name: case for case in cases if case.name not in ran}
+    findings = [f"{step} passed no test" for step, each in by_step.items() if all(c.verdict != "passed" for c in each)]
+    findings += [
+        f"skipped, and not in {LIST.name}: {case.name} | {case.reason}"
+        for case in skipped.values()
+        if not is_listed(case, listed)
+    ]
+    failed = {case.name for case in cases if case.verdict == "failed"}
+    print(*findings, f"{len(ran - failed)} passed, {len(failed)} failed, {len(skipped)} skipped", sep="\n")
+    return 1 if findings or failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), sys.argv[2:], LIST.read_text().splitlines()))
