@@ -1,21 +1,21 @@
 """Which rank this process is, and how the ranks of one launch agree on a unique id.
 
 `discover` is a pure function of the environment. The order is: explicit arguments, torchrun (RANK, WORLD_SIZE), Open
-MPI (OMPI_COMM_WORLD_*), PMI (MPICH, Intel MPI), SLURM.
+MPI (OMPI_COMM_WORLD_*), PMI (MPICH, Intel MPI), SLURM. The PMI variables that srun itself sets count as SLURM's.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-import re
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
+from theseus_py import _slurm
 from theseus_py.errors import InvalidArgument, InvalidUsage
 
-__all__ = ["Place", "discover", "exchange_unique_id"]
+__all__ = ["Place", "discover", "exchange_unique_id", "launched"]
 
 _MAX_RANKS = 65536  # csrc/net/rendezvous/rendezvous_wire.h
 _BATCH_JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
@@ -81,9 +81,14 @@ def discover(environ: Mapping[str, str], *, rank: int | None = None, ranks: int 
         return _checked(place, environ)
     for launcher in _LAUNCHERS:
         found_rank = _integer(environ, launcher.rank)
-        found_ranks = _integer(environ, launcher.ranks)
-        if found_rank is None or found_ranks is None:
+        found_ranks = _ranks(environ, launcher)
+        if found_rank is None or found_ranks is None or (launcher.source == "PMI" and _is_pmi_of_srun(environ)):
             continue
+        if launcher.source == "SLURM" and found_ranks > 1 and _slurm.in_shell(environ):
+            raise InvalidUsage(
+                f"this Slurm job has room for {found_ranks} tasks, but no launcher has started this process: put srun, "
+                "torchrun or mpirun before its command"
+            )
         local_rank = _integer(environ, launcher.local_rank)
         local_ranks = _local_ranks(environ, launcher)
         if local_rank is None:
@@ -98,6 +103,32 @@ def discover(environ: Mapping[str, str], *, rank: int | None = None, ranks: int 
     )
 
 
+def launched(environ: Mapping[str, str]) -> Place | None:
+    """Return this process's place if a launcher started it. A batch script is no launcher, even with one task."""
+    try:
+        place = discover(environ)
+    except InvalidUsage:
+        return None
+    return None if place.source == "SLURM" and _slurm.in_shell(environ) else place
+
+
+def _ranks(environ: Mapping[str, str], launcher: _Launcher) -> int | None:
+    # Under srun --preserve-env, SLURM_NTASKS stays the allocation's.
+    if launcher.source == "SLURM" and not _slurm.in_shell(environ):
+        return _integer(environ, "SLURM_STEP_NUM_TASKS") or _integer(environ, launcher.ranks)
+    return _integer(environ, launcher.ranks)
+
+
+def _is_pmi_of_srun(environ: Mapping[str, str]) -> bool:
+    """Srun's PMI gives neither local ranks nor an address. The mpiexec of MPICH and Intel MPI sets MPI_LOCALRANKID."""
+    if "MPI_LOCALRANKID" in environ or "SLURM_PROCID" not in environ or _slurm.in_shell(environ):
+        return False
+    if environ.get("PMI_JOBID", "").startswith(f"{environ.get('SLURM_JOB_ID')}."):
+        return True
+    same_size = _integer(environ, "PMI_SIZE") == _ranks(environ, _LAUNCHERS[-1])
+    return same_size and environ["PMI_RANK"] == environ["SLURM_PROCID"]
+
+
 def _checked(place: Place, environ: Mapping[str, str]) -> Place:
     if place.ranks < 1 or not 0 <= place.rank < place.ranks:
         raise InvalidArgument(f"{place.source} gives rank {place.rank} of {place.ranks} ranks, which is out of range")
@@ -105,8 +136,9 @@ def _checked(place: Place, environ: Mapping[str, str]) -> Place:
     port = _integer(environ, "MASTER_PORT")
     if port is not None and not 0 < port < 65536:
         raise InvalidArgument(f"MASTER_PORT={port} is not a port")
-    if address is None and place.source == "SLURM":
-        address = _first_host(environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST") or "")
+    if address is None and place.local_ranks != place.ranks:
+        # The step that mpirun starts its daemons in may leave out the node of rank 0.
+        address = _slurm.first_node(environ, of_step=place.source not in ("Open MPI", "PMI"))
     if port is None and address is not None:
         # The port is the same on every rank and differs between jobs.
         port = 20000 + int.from_bytes(hashlib.sha256(os.fsencode(place.job)).digest()[:2], "big") % 20000
@@ -125,12 +157,7 @@ def _integer(environ: Mapping[str, str], name: str) -> int | None:
 
 
 def _local_ranks(environ: Mapping[str, str], launcher: _Launcher) -> int | None:
-    if launcher.source != "SLURM":
-        return _integer(environ, launcher.local_ranks)
-    # "4", or "4(x2),3" over the nodes: only an even spread tells every rank the same number.
-    text = environ.get("SLURM_STEP_TASKS_PER_NODE") or environ.get("SLURM_NTASKS_PER_NODE") or ""
-    match = re.fullmatch(r"(\d{1,9})(\(x\d+\))?", text.strip())
-    return int(match.group(1)) if match else None
+    return _slurm.local_tasks(environ) if launcher.source == "SLURM" else _integer(environ, launcher.local_ranks)
 
 
 def _job(environ: Mapping[str, str], names: tuple[str, ...]) -> str:
@@ -140,11 +167,6 @@ def _job(environ: Mapping[str, str], names: tuple[str, ...]) -> str:
     elif not any(parts):  # a batch script has set RANK and WORLD_SIZE itself, often with the same port in every job
         parts += [environ[name] for name in _BATCH_JOB_IDS if name in environ]
     return "/".join([*parts, environ.get("MASTER_ADDR", ""), environ.get("MASTER_PORT", "")])
-
-
-def _first_host(nodes: str) -> str | None:
-    """Return the first name of SLURM's compact list: "gpu[07-09,12],cpu1" gives gpu07."""
-    return re.sub(r"\[(\d+)[^\[\]]*\]", r"\1", nodes).partition(",")[0] or None
 
 
 _exchanges: dict[str, int] = {}

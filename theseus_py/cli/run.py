@@ -19,7 +19,7 @@ from theseus_py.cli.console import Failure
 from theseus_py.cli.topo import near_nics_setting
 from theseus_py.drop_in import NET_PLUGIN, library_path
 from theseus_py.errors import TheseusError
-from theseus_py.launch import discover
+from theseus_py.launch import launched
 
 
 def register(app: typer.Typer) -> None:
@@ -124,7 +124,9 @@ def settings_for(environment: Mapping[str, str], library: Path, job: str | None)
 def default_name(environment: Mapping[str, str]) -> str | None:
     """Returns a name for an unnamed job; None if each rank runs this command, since their names would differ."""
     try:
-        identity = discover(environment).job
+        place = launched(environment)
     except TheseusError:
+        place = None
+    if place is None:
         return None if environment.get("NCCL_COMM_ID") else f"job-{secrets.token_hex(4)}"
-    return f"job-{hashlib.sha256(os.fsencode(identity)).hexdigest()[:8]}" if identity.strip("/") else None
+    return f"job-{hashlib.sha256(os.fsencode(place.job)).hexdigest()[:8]}" if place.job.strip("/") else None

@@ -14,7 +14,7 @@ import typer
 
 from theseus_py.cli.console import say
 from theseus_py.errors import TheseusError
-from theseus_py.launch import discover
+from theseus_py.launch import launched
 
 SYSFS = Path("/sys")
 
@@ -73,7 +73,10 @@ def near_nics_setting(environment: Mapping[str, str], sysfs: Path = SYSFS) -> st
     host = fabric.hosts[0]
     processes = None
     with suppress(TheseusError):
-        processes = discover(environment).local_ranks
+        place = launched(environment)
+        # srun's one task on a node is usually torchrun, which starts more.
+        if place is not None and (place.source, place.local_ranks) != ("SLURM", 1):
+            processes = place.local_ranks
     visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "") if host.has_gpus else ""
     if visible and not re.fullmatch(r"[0-9]{1,4}(,[0-9]{1,4})*", visible):
         raise ValueError(f"near NICs need GPU numbers in CUDA_VISIBLE_DEVICES, not '{visible}'")

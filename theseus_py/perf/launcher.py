@@ -12,7 +12,6 @@ from typing import Any
 
 import theseus_py
 from theseus_py import launch
-from theseus_py.errors import InvalidUsage
 from theseus_py.perf import report as reports
 from theseus_py.perf.options import SweepOptions
 from theseus_py.perf.report import RankPlace, Row, Timing
@@ -119,7 +118,7 @@ def run(
 
     ValueError: options that do not fit together. LaunchFailed: a rank failed.
     """
-    place = _launched(os.environ)
+    place = launch.launched(os.environ)
     collector = Collector(options, emit)
     if place is None:
         processes = 1 if options.threads > 1 else _DEFAULT_RANKS
@@ -141,16 +140,8 @@ def run(
 
 def is_first() -> bool:
     """Whether this process writes results: rank 0 of a launch, or the one that starts ranks itself."""
-    place = _launched(os.environ)
+    place = launch.launched(os.environ)
     return place is None or place.rank == 0
-
-
-def _launched(environment: Mapping[str, str]) -> launch.Place | None:
-    """This process's place where torchrun, mpirun or srun started it."""
-    try:
-        return launch.discover(environment)
-    except InvalidUsage:
-        return None
 
 
 def _run_launched(options: SweepOptions, collector: Collector, rank: int) -> None:

@@ -62,6 +62,57 @@ def test_first_launcher_in_the_order_wins(
     assert (place.local_rank, place.local_ranks) == (local_rank, local_ranks)
 
 
+ALLOCATION = {
+    "SLURM_JOB_ID": "11",
+    "SLURM_JOB_NODELIST": "rack[1-2]n[03-04],cpu1",
+    "SLURM_NTASKS": "8",
+    "SLURM_PROCID": "0",
+    "SLURM_LOCALID": "0",
+}
+SALLOC = ALLOCATION | {"SLURM_STEP_ID": "4294967290", "SLURM_STEP_NUM_TASKS": "1", "SLURM_STEP_NODELIST": "rack1n03"}
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        {"PMI_RANK": "5", "PMI_SIZE": "6"},
+        {"PMI_RANK": "0", "PMI_SIZE": "1", "PMI_JOBID": "11.3"},  # of an outer step
+        {"PMIX_RANK": "5", "PMIX_NAMESPACE": "slurm.pmix.11.0"},
+        {"SLURM_NTASKS": "64", "SLURM_STEP_NUM_TASKS": "6"},  # --preserve-env
+    ],
+)
+def test_a_task_of_srun_has_one_place_whatever_its_options(extra: dict[str, str]) -> None:
+    assert launch.discover(SLURM | extra) == launch.discover(SLURM)
+
+
+@pytest.mark.parametrize(("node", "tasks"), [("0", 2), ("1", 2), ("2", 1), ("4", 3), ("5", None), ("", None)])
+def test_nodes_may_have_different_numbers_of_tasks(node: str, tasks: int | None) -> None:
+    environ = SLURM | {"SLURM_NTASKS": "11", "SLURM_STEP_TASKS_PER_NODE": "2(x2),1,3(x2)", "SLURM_NODEID": node}
+    assert launch.discover(environ).local_ranks == tasks
+
+
+def test_tasks_on_one_node_need_no_name_that_resolves() -> None:
+    assert launch.discover(SLURM | {"SLURM_STEP_TASKS_PER_NODE": "6"}).address is None
+
+
+@pytest.mark.parametrize("shell", [ALLOCATION, SALLOC], ids=["sbatch", "salloc"])
+def test_the_shell_of_an_allocation_is_no_task(shell: dict[str, str]) -> None:
+    with pytest.raises(InvalidUsage, match="put srun"):
+        launch.discover(shell)
+    assert launch.launched(shell) is None
+    alone = shell | {"SLURM_NTASKS": "1"}
+    assert launch.discover(alone).ranks == 1
+    assert launch.launched(alone) is None
+    assert launch.launched(shell | TORCHRUN) == launch.discover(TORCHRUN | {"SLURM_JOB_ID": "11"})
+
+
+def test_ranks_of_mpirun_in_an_allocation_meet_at_its_first_node() -> None:
+    beside_mpirun = launch.discover(ALLOCATION | OPEN_MPI)
+    below_daemon = launch.discover(ALLOCATION | OPEN_MPI | {"SLURM_STEP_ID": "0", "SLURM_STEP_NODELIST": "cpu1"})
+    assert beside_mpirun == below_daemon
+    assert beside_mpirun.address == "rack1n03"
+
+
 def test_explicit_arguments_win() -> None:
     place = launch.discover(TORCHRUN, rank=0, ranks=2)
     assert (place.source, place.rank, place.ranks) == ("arguments", 0, 2)
