@@ -8,10 +8,11 @@ import json
 import os
 import secrets
 import socket
+import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from theseus_py import _core
 from theseus_py.agent.ipc.absence import find_absences
@@ -135,10 +136,10 @@ class AgentConnection:
         with contextlib.ExitStack() as stack:
             descriptor = None
             if body is not None:
-                descriptor = os.memfd_create("theseus-plan", os.MFD_CLOEXEC)
-                stack.callback(os.close, descriptor)
-                with os.fdopen(os.dup(descriptor), "wb") as file:
-                    file.write(body)
+                file = stack.enter_context(_unnamed_file())
+                file.write(body)
+                file.flush()
+                descriptor = file.fileno()
             self._send(Kind.APPEND, Packer().u64(ticket).text(record).take(), descriptor)
         return ticket
 
@@ -199,6 +200,13 @@ def plan_record(plan: Plan) -> tuple[dict[str, Any], bytes]:
     return fields | {"plan_hash": _core.hash_plan(body), "plan_bytes": len(body)}, body
 
 
+def _unnamed_file() -> IO[bytes]:
+    try:
+        return os.fdopen(os.memfd_create("theseus-plan", os.MFD_CLOEXEC), "wb")
+    except (OSError, AttributeError):  # a sandbox refuses it, or Python was built for an older C library
+        return tempfile.TemporaryFile()
+
+
 def _answers(kind: Kind, ticket: int) -> Any:
     return lambda frame: frame.kind == kind and len(frame.payload) >= 8 and frame.payload[:8] == _ticket(ticket)
 
@@ -224,7 +232,8 @@ def connect(job: str = "", host: str = "") -> AgentConnection:
     if job and host:
         return AgentConnection(socket_name(job, host), job, host)
     # Virtual hosts share a machine, and a stopped agent must not delay the search for another one of the job.
-    for name in listening_names() if job else []:
+    # Where /proc is hidden there is no list, but this host's agent has a known name.
+    for name in (listening_names() or [socket_name(job, _core.host_identity())]) if job else []:
         with contextlib.suppress(RemoteError, Timeout):
             agent = AgentConnection(name, hello_seconds=_QUICK_HELLO_SECONDS)
             if agent.job == job:
@@ -241,9 +250,15 @@ def connect(job: str = "", host: str = "") -> AgentConnection:
     if chosen is not None:
         return chosen
     if not fitting:
-        for absence in find_absences():
-            if job in ("", absence.job):
-                raise InvalidUsage(f"job '{absence.job}' has no agent on host {absence.host}: {absence.reason}")
-        seen = f"; there are agents of: {names}" if names else ""
-        raise InvalidUsage(f"no agent of job '{job}' runs here{seen}" if job else f"no agent runs here{seen}")
+        raise InvalidUsage(_why_no_agent(job, names))
     raise InvalidUsage(f"agents of several jobs run here: pass --job with one of {names}")
+
+
+def _why_no_agent(job: str, other_jobs: str) -> str:
+    for absence in find_absences():
+        if job in ("", absence.job):
+            return f"job '{absence.job}' has no agent on host {absence.host}: {absence.reason}"
+    if not job and not os.access("/proc/net/unix", os.R_OK):
+        return "without /proc, agents cannot be listed: pass --job with the job's THESEUS_JOB_ID"
+    seen = f"; there are agents of: {other_jobs}" if other_jobs else ""
+    return f"no agent of job '{job}' runs here{seen}" if job else f"no agent runs here{seen}"

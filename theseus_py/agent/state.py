@@ -16,7 +16,6 @@ import json
 import os
 import shutil
 import stat
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -26,15 +25,37 @@ from theseus_py.errors import InvalidUsage, SystemError_
 
 __all__ = ["StateFolder", "is_alive", "start_time", "state_root"]
 
+_ADVICE = "set THESEUS_STATE_DIR to a new folder inside one that this user can write"
+
 
 def state_root(setting: str = "") -> Path:
-    """Returns the folder of this user's jobs: the setting's, else in XDG_RUNTIME_DIR, else in the temporary one."""
+    """Returns the folder of this user's jobs: the setting's, else the first usual one that this user can have.
+
+    In a container the variables often name folders that are missing, read-only or root's.
+    """
+    own = f"theseus-{os.getuid()}"
     if setting:
+        with contextlib.suppress(OSError):
+            if Path(setting).lstat().st_mode & stat.S_ISVTX:  # for all users, like /tmp
+                return Path(setting) / own
         return Path(setting)
-    runtime = os.environ.get("XDG_RUNTIME_DIR")
-    if runtime and Path(runtime).is_dir():
-        return Path(runtime) / "theseus"
-    return Path(tempfile.gettempdir()) / f"theseus-{os.getuid()}"
+    usual = [
+        Path(os.environ.get("XDG_RUNTIME_DIR", "")) / "theseus",
+        *(Path(os.environ.get(name, "")) / own for name in ("TMPDIR", "TEMP", "TMP")),
+        *(Path(folder) / own for folder in ("/tmp", "/var/tmp", "/dev/shm")),
+        Path(os.environ.get("HOME", "")) / ".theseus-state",
+    ]
+    return next((root for root in usual if root.is_absolute() and _can_have(root)), Path("/tmp") / own)
+
+
+def _can_have(root: Path) -> bool:
+    try:
+        _check(root)
+    except FileNotFoundError:
+        return os.access(root.parent, os.W_OK | os.X_OK)
+    except (OSError, InvalidUsage):
+        return False
+    return os.access(root, os.W_OK)
 
 
 class StateFolder:
@@ -55,7 +76,7 @@ class StateFolder:
                 folder.mkdir(mode=0o700, exist_ok=True)
                 _check(folder)
         except OSError as error:
-            raise SystemError_(f"the agent cannot keep its state in {root} ({error}); set THESEUS_STATE_DIR") from error
+            raise SystemError_(f"the agent cannot keep its state in {root} ({error}); {_ADVICE}") from error
 
     @property
     def log(self) -> Path:
@@ -140,5 +161,5 @@ def _check(folder: Path) -> None:
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise InvalidUsage(
             f"{folder} is not a folder of this user alone (owner {status.st_uid}, mode {status.st_mode & 0o777:o}): "
-            "remove it, or set THESEUS_STATE_DIR"
+            f"{_ADVICE}"
         )

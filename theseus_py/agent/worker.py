@@ -7,6 +7,7 @@ agent decodes nothing else from a worker, because workers read untrusted plans.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import multiprocessing
 import os
 import signal
@@ -110,7 +111,8 @@ def _types_of(function: Callable[[Any], Any]) -> tuple[Any, Any]:
 def _serve(function: Callable[[Any], Any], connection: socket.socket, parent: int, niceness: int) -> None:
     exit_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    os.nice(niceness)
+    with contextlib.suppress(OSError):  # a sandbox may refuse it
+        os.nice(niceness)
     requests = msgspec.msgpack.Decoder(_types_of(function)[0])
     with connection, connection.makefile("rb") as stream:
         while len(header := stream.read(_HEADER.size)) == _HEADER.size:

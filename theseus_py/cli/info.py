@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import importlib.metadata
 import importlib.util
 import os
@@ -83,13 +85,20 @@ def _machine(native: ModuleType) -> list[tuple[str, str]]:
     rows = [
         ("device", _device()),
         ("host", f"{native.host_name()}, identity {native.host_identity()}"),
-        ("cores", f"{len(os.sched_getaffinity(0))} of {os.cpu_count()}"),
+        ("cores", _cores()),
     ]
     try:
         rails = native.local_rails()
     except Exception as error:
         return [*rows, ("network rails", f"none: {error}")]
     return [*rows, *((f"rail {number}", f"{name} {', '.join(found)}") for number, (name, found) in enumerate(rails))]
+
+
+def _cores() -> str:
+    try:
+        return f"{len(os.sched_getaffinity(0))} of {os.cpu_count()}"
+    except OSError:
+        return f"at most {os.cpu_count()}"
 
 
 def _device() -> str:
@@ -106,8 +115,10 @@ def _device() -> str:
 
 
 def _limits() -> list[tuple[str, str]]:
-    shared = os.statvfs("/dev/shm") if Path("/dev/shm").is_dir() else None
-    free = "not there" if shared is None else f"{shared.f_bavail * shared.f_frsize / 2**20:,.0f} MB free"
+    free = "not there"
+    with contextlib.suppress(OSError):
+        shared = os.statvfs("/dev/shm")
+        free = f"{shared.f_bavail * shared.f_frsize / 2**20:,.0f} MB free"
     return [
         ("/dev/shm", free),
         ("open files", _limit(resource.RLIMIT_NOFILE)),
@@ -125,8 +136,12 @@ def _limit(kind: int) -> str:
 
 
 def _cross_memory() -> str:
-    file = Path("/proc/sys/kernel/yama/ptrace_scope")
-    scope = file.read_text().strip() if file.exists() else "0"
+    nothing = ctypes.c_ulong(0)
+    if ctypes.CDLL(None).process_vm_readv(os.getpid(), None, nothing, None, nothing, nothing) != 0:
+        return "process_vm_readv is refused: copies through shared memory instead"
+    scope = "0"
+    with contextlib.suppress(OSError):
+        scope = Path("/proc/sys/kernel/yama/ptrace_scope").read_text().strip()
     return (
         "allowed"
         if scope == "0"

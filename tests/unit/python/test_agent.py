@@ -296,6 +296,20 @@ def test_folders_of_different_names_never_meet(tmp_path: Path) -> None:
     assert all(path.resolve().is_relative_to(tmp_path / "state") for path in paths)
 
 
+def test_the_state_avoids_folders_that_the_user_cannot_have(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    own = f"theseus-{os.getuid()}"
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
+    assert state_root() == tmp_path / own
+    (tmp_path / "run" / "theseus").mkdir(parents=True)
+    (tmp_path / "run" / "theseus").chmod(0o755)
+    assert state_root() == tmp_path / own
+    (tmp_path / own).touch()
+    assert not state_root().is_relative_to(tmp_path)
+    (tmp_path / "run").chmod(0o1777)
+    assert state_root(str(tmp_path / "run")) == tmp_path / "run" / own
+
+
 def test_the_state_is_where_the_user_alone_is(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The setting first, then the session's folder, then one that carries the user's number; links are not followed."""
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
