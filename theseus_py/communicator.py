@@ -219,6 +219,8 @@ class Communicator:
         no launcher is detected.
         """
         place = launch.discover(os.environ if environ is None else environ)
+        if place.address is not None:
+            _core.note_root(os.fsencode(place.address).decode(errors="replace"))
         unique_id = launch.exchange_unique_id(place, _core.create_fresh_unique_id)
         return cls.init(
             unique_id, place.ranks, place.rank, blocking=blocking, name=name, device=device, host_memory=host_memory

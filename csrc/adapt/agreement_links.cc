@@ -129,9 +129,9 @@ void AgreementLinks::State::connect(int to, size_t path) {
   hello.source = rank;
   hello.destination = to;
   hello.rail = static_cast<int32_t>(path);
-  std::vector<Address> remote = peer.server;
+  std::vector<Address> remote = server_of(own, peer);
   Address local;
-  if (!is_local && path < peer.rails.size() && path < own.rails.size()) {
+  if (!is_local && !shares_loopback(own, peer) && path < peer.rails.size() && path < own.rails.size()) {
     remote = {peer.rails[path]};
     local = own.rails[path].with_port(0);
     if (local.family() != remote.front().family()) local = {};

@@ -1,6 +1,5 @@
 #include "adapt/publish.h"
 
-#include <sys/mman.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -10,6 +9,7 @@
 
 #include "base/hash.h"
 #include "base/os/fd.h"
+#include "base/os/memory_file.h"
 #include "net/agent/agent_client.h"
 #include "policy/expression.h"
 
@@ -75,10 +75,10 @@ class Publication final : public Work {
 };
 
 Result<Fd> memory_file(const std::string& bytes) {
-  Fd fd(memfd_create("theseus-plan", MFD_CLOEXEC));
-  if (!fd.valid()) return Status::from_errno("cannot allocate memory for a plan", errno);
+  Result<Fd> fd = create_unnamed_file("theseus-plan", "the file for a plan");
+  if (!fd.ok()) return fd;
   for (size_t written = 0; written < bytes.size();) {
-    const ssize_t count = write(fd.get(), bytes.data() + written, bytes.size() - written);
+    const ssize_t count = write(fd->get(), bytes.data() + written, bytes.size() - written);
     if (count < 0) return Status::from_errno("cannot allocate memory for a plan", errno);
     written += static_cast<size_t>(count);
   }

@@ -170,10 +170,13 @@ void bind_communicator(py::module_& module) {
     const UniqueId id = take(BlockingCall::run({}, Communicator::create_unique_id));
     return py::bytes(id.bytes, sizeof(id.bytes));
   });
-  module.def("create_fresh_unique_id", [] {
-    const UniqueId id = take(create_fresh_unique_id());
-    return py::bytes(id.bytes, sizeof(id.bytes));
-  });
+  module.def(
+      "create_fresh_unique_id",
+      [](const std::string& gloo_names) {
+        const UniqueId id = take(create_fresh_unique_id(gloo_names));
+        return py::bytes(id.bytes, sizeof(id.bytes));
+      },
+      py::arg("gloo_names") = "");
   py::class_<Handle> communicator(module, "Communicator");
   communicator.def_static("init", &init, py::arg("unique_id"), py::arg("ranks"), py::arg("rank"), py::arg("blocking"),
                           py::arg("name"), py::arg("device") = -1, py::arg("host_memory") = false);

@@ -128,6 +128,7 @@ void bind_inspect(py::module_& module) {
   module.def("api_functions", &api_functions);
   module.def("host_identity", &host_identity);
   module.def("host_name", &host_name);
+  module.def("note_root", &note_root);
   module.def("local_rails", &local_rails);
   module.def("explain", &choose_algorithm, py::arg("collective"), py::arg("bytes"), py::arg("ranks"), py::arg("hosts"),
              py::arg("rails"), py::arg("algo") = "", py::arg("gpus") = py::none());

@@ -164,9 +164,11 @@ std::shared_ptr<GroupCall> start_call(pg::Group& group, pg::Operation operation,
 }
 
 std::shared_ptr<pg::Group> join_process_group(const py::bytes& unique_id, int size, int rank, std::string name,
-                                              double timeout, double init_timeout) {
+                                              double timeout, double init_timeout, double patience,
+                                              std::string gloo_names) {
   const UniqueId id = unique_id_of(unique_id);
-  const pg::GroupConfig config{std::move(name), timeout, init_timeout, &signal_raised, &end_released_group};
+  const pg::GroupConfig config{std::move(name),     timeout,  init_timeout,         &signal_raised,
+                               &end_released_group, patience, std::move(gloo_names)};
   return take(BlockingCall::run({}, [&] { return pg::join_group(id, size, rank, config); }));
 }
 
@@ -181,7 +183,8 @@ void bind_process_group(py::module_& module) {
   bind_call(module);
   const py::call_guard<py::gil_scoped_release> released;
   py::class_<pg::Group, std::shared_ptr<pg::Group>>(module, "ProcessGroup")
-      .def(py::init(&join_process_group))
+      .def(py::init(&join_process_group), py::arg("unique_id"), py::arg("size"), py::arg("rank"), py::arg("name"),
+           py::arg("timeout"), py::arg("init_timeout"), py::arg("patience") = 0.0, py::arg("gloo_names") = "")
       .def("capsule", &capsule_of)
       .def("start", &start_call)
       .def("begin_batch", &pg::Group::begin_batch)

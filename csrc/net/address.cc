@@ -147,6 +147,12 @@ Address Address::with_port(uint16_t port) const {
   return copy;
 }
 
+Address Address::on_link_of(const Address& own) const {
+  Address result = *this;
+  if (scope_ != 0 && own.scope_ != 0) result.scope_ = own.scope_;
+  return result;
+}
+
 bool Address::is_loopback() const {
   if (family_ == AF_INET) return ip_[0] == 127;
   return family_ == AF_INET6 && same_ip(loopback(AF_INET6, 0));

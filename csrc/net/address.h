@@ -31,6 +31,9 @@ class Address {
   bool valid() const { return family_ != AF_UNSPEC; }
   uint16_t port() const { return port_; }
   Address with_port(uint16_t port) const;
+  // The scope of a link-local IPv6 address numbers an interface of its own host. This gives it that of `own`, if that
+  // has one; other addresses stay as they are.
+  Address on_link_of(const Address& own) const;
   bool is_loopback() const;
   bool is_link_local() const;
   bool same_ip(const Address& other) const;

@@ -1,19 +1,16 @@
 #include "net/interfaces.h"
 
-#include <ifaddrs.h>
-#include <net/if.h>
 #include <netinet/in.h>
-#include <sys/stat.h>
-#include <unistd.h>
 
 #include <algorithm>
-#include <bit>
+#include <array>
 #include <charconv>
 #include <cstdlib>
-#include <cstring>
-#include <fstream>
+#include <mutex>
+#include <string_view>
 
 #include "base/env.h"
+#include "net/routing.h"
 
 namespace theseus {
 namespace {
@@ -63,6 +60,7 @@ std::vector<Address> usable_addresses(const Interface& interface, const std::str
     }
     if (chosen != nullptr) best.push_back(chosen->with_port(0));
   }
+  if (best.size() == 2 && best[0].is_link_local() && !best[1].is_link_local()) std::swap(best[0], best[1]);
   return best;
 }
 
@@ -139,21 +137,85 @@ std::vector<Nic> collect(const std::vector<Interface>& interfaces, const std::st
   return nics;
 }
 
+bool is_link_local(const Nic& nic) { return nic.addresses.front().is_link_local(); }
+
+bool is_routable(const Nic& nic) { return !nic.addresses.front().is_loopback() && !is_link_local(nic); }
+
+// Whether it serves containers or a VPN, by its kind or by the names that their tools give it.
+bool is_overlay(const Interface& interface) {
+  static constexpr auto kPrefixes = std::to_array<std::string_view>(
+      {"docker", "virbr",     "br-",   "cni",   "flannel", "cali", "cilium", "lxc",       "lxd", "podman",
+       "kube-",  "nodelocal", "weave", "vxlan", "tun",     "tap",  "wg",     "tailscale", "zt",  "dummy"});
+  return interface.kind == Interface::Kind::Overlay ||
+         std::ranges::any_of(kPrefixes, [&](std::string_view prefix) { return interface.name.starts_with(prefix); });
+}
+
+bool is_nic(const Interface& interface) { return !interface.name.starts_with("lo") && !is_overlay(interface); }
+
+std::string stem_of(const std::string& name) { return name.substr(0, name.find_last_not_of("0123456789") + 1); }
+
+// The interface that has `rules.source`, and then the other NICs. A veth may lead anywhere, so it counts as a NIC only
+// if it is named like the first: eth1 beside eth0.
+std::vector<Nic> choose_by_source(const std::vector<Interface>& interfaces, const InterfaceRules& rules) {
+  const auto is_source = [&](const InterfaceAddress& own) { return own.address.same_ip(rules.source); };
+  const auto first = std::ranges::find_if(
+      interfaces, [&](const Interface& interface) { return std::ranges::any_of(interface.addresses, is_source); });
+  if (first == interfaces.end()) return {};
+  std::vector<Address> addresses = usable_addresses(*first, rules.family, false);
+  if (std::erase_if(addresses, [&](const Address& own) { return own.family() == rules.source.family(); }) == 0)
+    return {};
+  addresses.insert(addresses.begin(), rules.source.with_port(0));
+  std::vector<Nic> nics = collect(interfaces, rules.family, false, [&](const Interface& interface) {
+    return &interface != &*first && is_nic(interface) &&
+           (interface.kind != Interface::Kind::Veth || stem_of(interface.name) == stem_of(first->name));
+  });
+  std::erase_if(nics, is_link_local);
+  nics.insert(nics.begin(), {first->name, std::move(addresses)});
+  return nics;
+}
+
 std::vector<Nic> choose_by_default(const std::vector<Interface>& interfaces, const InterfaceRules& rules,
                                    bool allow_loopback6) {
-  const auto by_pattern = [&](const char* text) {
-    const Pattern pattern = parse_pattern(text);
-    return collect(interfaces, rules.family, allow_loopback6,
-                   [&](const Interface& interface) { return pattern_matches(pattern, interface); });
+  const auto all = [&](auto wanted) { return collect(interfaces, rules.family, allow_loopback6, wanted); };
+  const auto routable = [&](auto wanted) {
+    std::vector<Nic> nics = all(wanted);
+    std::erase_if(nics, is_link_local);
+    return nics;
   };
-  std::vector<Nic> nics = by_pattern("ib");
-  if (nics.empty() && rules.root) {
-    nics =
-        collect(towards(interfaces, *rules.root), rules.family, allow_loopback6, [](const Interface&) { return true; });
+  const auto named = [](const char* prefix) {
+    return [prefix](const Interface& interface) { return interface.name.starts_with(prefix); };
+  };
+  const auto is_tunnel_or_bridge = [](const Interface& interface) {
+    return is_overlay(interface) && !interface.name.starts_with("docker") && !interface.name.starts_with("virbr");
+  };
+  // Every veth gets a link-local IPv6 address, whether or not it leads anywhere.
+  const auto may_be_cabled = [](const Interface& interface) {
+    return is_nic(interface) &&
+           (interface.kind == Interface::Kind::Plain || !usable_addresses(interface, "AF_INET", false).empty());
+  };
+  const std::vector<Interface> near_root = rules.root ? towards(interfaces, *rules.root) : std::vector<Interface>();
+  for (const std::vector<Nic>& nics :
+       {routable(named("ib")), collect(near_root, rules.family, allow_loopback6, [](const Interface&) { return true; }),
+        choose_by_source(interfaces, rules), routable(is_nic), routable(is_tunnel_or_bridge), all(may_be_cabled),
+        routable(named("docker")), all(named("lo")), all(named("virbr"))}) {
+    if (!nics.empty()) return nics;
   }
-  for (const char* pattern : {"^docker,lo,virbr", "docker", "lo", "virbr"}) {
-    if (nics.empty()) nics = by_pattern(pattern);
-  }
+  return {};
+}
+
+// A prefix or an exclusion ("^lo,docker") also matches what its author did not think of, such as containers' veths.
+std::vector<Nic> choose_by_pattern(const std::vector<Interface>& interfaces, const Pattern& pattern,
+                                   const std::string& family, bool allow_loopback6) {
+  std::vector<Nic> nics = collect(narrowed(interfaces, pattern), family, allow_loopback6,
+                                  [&](const Interface& interface) { return pattern_matches(pattern, interface); });
+  if (std::ranges::none_of(nics, is_routable)) return nics;
+  std::erase_if(nics, [&](const Nic& nic) {
+    const auto means_it = [&](const std::string& entry) {
+      const auto subnet = parse_subnet(entry);
+      return subnet ? nic.addresses.front().in_subnet(subnet->address, subnet->prefix_length) : entry == nic.name;
+    };
+    return is_link_local(nic) && std::ranges::none_of(pattern.entries, means_it);
+  });
   return nics;
 }
 
@@ -198,7 +260,67 @@ Result<Nic> resolve_nic(const std::vector<Interface>& interfaces, const std::str
                           "', which is neither an interface nor an address of this host (" + candidates + ")");
 }
 
-InterfaceRules rules_from_settings() {
+// What this process knows of its network beyond the settings: see note_root() and nics_beyond_settings().
+class Hints {
+ public:
+  static Hints& instance() {
+    static Hints& hints = *new Hints;
+    return hints;
+  }
+
+  void note(const std::string& host) {
+    const std::lock_guard lock(mutex_);
+    if (addresses_.empty() && std::ranges::count(hosts_, host) == 0) hosts_.push_back(host);
+  }
+
+  // Asks the routing table anew each time, since the own addresses may change.
+  Address source() {
+    if (const char* master = std::getenv("MASTER_ADDR"); master != nullptr && *master != '\0') note(master);
+    const std::lock_guard lock(mutex_);
+    while (addresses_.empty() && looked_up_ < hosts_.size()) {
+      if (auto found = Address::resolve(hosts_[looked_up_++]); found.ok()) addresses_ = std::move(*found);
+      std::erase_if(addresses_, [](const Address& address) { return !reaches(address); });
+    }
+    const auto reached = std::ranges::find_if(addresses_, reaches);
+    return reached == addresses_.end() ? Address() : source_address(*reached);
+  }
+
+  void keep(const std::string& nics) {
+    const std::lock_guard lock(mutex_);
+    if (nics_.empty()) nics_ = nics;
+  }
+
+  std::string kept() {
+    const std::lock_guard lock(mutex_);
+    return nics_;
+  }
+
+ private:
+  // A link-local source for another destination is a pod's way out through NAT, which no peer can answer.
+  static bool reaches(const Address& root) {
+    const Address source = source_address(root);
+    return source.valid() && !source.is_loopback() && source.is_link_local() == root.is_link_local();
+  }
+
+  std::mutex mutex_;
+  std::vector<std::string> hosts_;
+  size_t looked_up_ = 0;
+  std::vector<Address> addresses_;
+  std::string nics_;
+};
+
+// In the form of THESEUS_NICS: by name, unless the name alone would give another address.
+std::string as_list(const std::vector<Nic>& nics, const std::vector<Interface>& interfaces) {
+  std::string list;
+  for (const Nic& nic : nics) {
+    const Result<Nic> named = resolve_nic(interfaces, nic.name, settings::socket_family());
+    const bool by_name = named.ok() && named->addresses.front() == nic.addresses.front();
+    list += (list.empty() ? "" : ",") + (by_name ? nic.name : nic.addresses.front().ip_string());
+  }
+  return list;
+}
+
+InterfaceRules rules_from_settings(const std::vector<Interface>& interfaces) {
   InterfaceRules rules{settings::socket_ifname(), settings::socket_family(), std::nullopt};
   if (const std::string root = settings::comm_id(); !root.empty()) {
     // A host that resolves its own name to 127.0.1.1 is still reached by others over a real interface.
@@ -207,15 +329,30 @@ InterfaceRules rules_from_settings() {
     if (addresses.ok() && (local || !addresses->front().is_loopback())) rules.root = addresses->front();
   }
   if (!settings::host().empty() && rules.ifname.empty()) rules.ifname = "=lo";
+  // Looking up a name can take long, so it is left out where there is nothing to choose.
+  size_t choices = 0;
+  for (const Interface& interface : interfaces) {
+    choices += std::ranges::count_if(interface.addresses,
+                                     [](const InterfaceAddress& own) { return !own.address.is_loopback(); });
+  }
+  if (choices > 1 && parse_pattern(rules.ifname).entries.empty()) rules.source = Hints::instance().source();
   return rules;
 }
 
 // As the launchers in theseus_py/launch.py tell it.
 std::string local_rank_of_launcher() {
-  for (const char* variable : {"LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID"}) {
-    if (const char* value = std::getenv(variable); value != nullptr && *value != '\0') return trim(value);
+  const auto value_of = [](const char* variable) {
+    const char* value = std::getenv(variable);
+    return trim(value == nullptr ? "" : value);
+  };
+  for (const char* variable : {"LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}) {
+    if (!value_of(variable).empty()) return value_of(variable);
   }
-  return "";
+  // Every child of a batch script, or of salloc's shell (a step with an id of ten digits), has SLURM_LOCALID=0.
+  constexpr size_t kDigitsOfSpecialSteps = 10;
+  const std::string step = value_of("SLURM_STEP_ID");
+  const bool in_shell = step.empty() ? !value_of("SLURM_JOB_NODELIST").empty() : step.size() >= kDigitsOfSpecialSteps;
+  return in_shell && value_of("SLURM_NTASKS") != "1" ? "" : value_of("SLURM_LOCALID");
 }
 
 Result<std::vector<Nic>> listed_nics(const std::vector<Interface>& interfaces) {
@@ -224,58 +361,7 @@ Result<std::vector<Nic>> listed_nics(const std::vector<Interface>& interfaces) {
   return resolve_nics(interfaces, *list, settings::socket_family());
 }
 
-bool is_routable(const Nic& nic) {
-  return !nic.addresses.front().is_loopback() && !nic.addresses.front().is_link_local();
-}
-
-std::string network_namespace() {
-  std::string boot;
-  std::ifstream("/proc/sys/kernel/random/boot_id") >> boot;
-  struct stat network{};
-  stat("/proc/self/ns/net", &network);
-  return boot + ":" + std::to_string(network.st_ino);
-}
-
-// The effective user id as the parent of this user namespace has it: root in two containers may be two users.
-uint64_t outer_user() {
-  const uint64_t own = geteuid();
-  std::ifstream map("/proc/self/uid_map");
-  for (uint64_t inside = 0, outside = 0, count = 0; map >> inside >> outside >> count;) {
-    if (own >= inside && own - inside < count) return outside + own - inside;
-  }
-  return own;
-}
-
 }  // namespace
-
-Result<std::vector<Interface>> list_interfaces() {
-  ifaddrs* list = nullptr;
-  if (getifaddrs(&list) != 0) return Status::from_errno("cannot list the network interfaces", errno);
-  std::vector<Interface> interfaces;
-  for (const ifaddrs* entry = list; entry != nullptr; entry = entry->ifa_next) {
-    const Address address = Address::from_sockaddr(entry->ifa_addr);
-    if (!address.valid()) continue;
-    auto found = std::find_if(interfaces.begin(), interfaces.end(),
-                              [&](const Interface& interface) { return interface.name == entry->ifa_name; });
-    if (found == interfaces.end()) {
-      const bool running = (entry->ifa_flags & IFF_UP) != 0 && (entry->ifa_flags & IFF_RUNNING) != 0;
-      found = interfaces.insert(interfaces.end(), Interface{entry->ifa_name, {}, running});
-    }
-    int prefix_length = 0;
-    if (entry->ifa_netmask != nullptr && address.family() == AF_INET) {
-      sockaddr_in mask;
-      std::memcpy(&mask, entry->ifa_netmask, sizeof mask);
-      prefix_length = std::popcount(mask.sin_addr.s_addr);
-    } else if (entry->ifa_netmask != nullptr) {
-      sockaddr_in6 mask;
-      std::memcpy(&mask, entry->ifa_netmask, sizeof mask);
-      for (const uint8_t byte : mask.sin6_addr.s6_addr) prefix_length += std::popcount(byte);
-    }
-    found->addresses.push_back({address, prefix_length});
-  }
-  freeifaddrs(list);
-  return interfaces;
-}
 
 Result<std::vector<Nic>> choose_interfaces(const std::vector<Interface>& interfaces, const InterfaceRules& rules) {
   if (!rules.family.empty() && rules.family != "AF_INET" && rules.family != "AF_INET6") {
@@ -284,11 +370,9 @@ Result<std::vector<Nic>> choose_interfaces(const std::vector<Interface>& interfa
   const Pattern pattern = parse_pattern(rules.ifname);
   for (const bool allow_loopback6 : {false, true}) {
     // "", "^" and "=" name nothing, and so choose nothing: as if unset.
-    std::vector<Nic> nics =
-        pattern.entries.empty()
-            ? choose_by_default(interfaces, rules, allow_loopback6)
-            : collect(narrowed(interfaces, pattern), rules.family, allow_loopback6,
-                      [&](const Interface& interface) { return pattern_matches(pattern, interface); });
+    std::vector<Nic> nics = pattern.entries.empty()
+                                ? choose_by_default(interfaces, rules, allow_loopback6)
+                                : choose_by_pattern(interfaces, pattern, rules.family, allow_loopback6);
     if (!nics.empty()) return nics;
   }
   return no_match(interfaces, rules, pattern);
@@ -305,6 +389,27 @@ Result<std::vector<Nic>> resolve_nics(const std::vector<Interface>& interfaces, 
   if (nics.empty()) return Status::argument("THESEUS_NICS='" + list + "' names no interface");
   return nics;
 }
+
+Result<std::vector<Nic>> resolve_gloo_names(const std::vector<Interface>& interfaces, const std::string& list,
+                                            const std::string& family) {
+  std::string candidates;
+  for (const Interface& interface : interfaces) candidates += (candidates.empty() ? "" : ", ") + interface.name;
+  const auto refuse = [&](const std::string& what) {
+    return Status::argument("GLOO_SOCKET_IFNAME names " + what + "; the interfaces with an address are " + candidates);
+  };
+  std::vector<Nic> nics;
+  for (const std::string& name : split_list(list)) {
+    const auto interface = std::ranges::find(interfaces, name, &Interface::name);
+    if (interface == interfaces.end()) return refuse("'" + name + "', which does not exist or has no address");
+    std::vector<Address> addresses = usable_addresses(*interface, family, false);
+    if (addresses.empty()) addresses = usable_addresses(*interface, "", true);  // NCCL_SOCKET_FAMILY is not gloo's
+    nics.push_back({name, std::move(addresses)});
+  }
+  if (nics.empty()) return refuse("no interface");
+  return nics;
+}
+
+void note_root(const std::string& host) { Hints::instance().note(host); }
 
 Result<std::string> nics_of_local_rank(const std::string& lists, const std::string& local_rank) {
   const std::vector<std::string> each = split_list(lists, ';');
@@ -323,17 +428,26 @@ Result<std::string> nics_of_local_rank(const std::string& lists, const std::stri
   return each[rank % each.size()];
 }
 
-Result<std::vector<Nic>> local_nics() {
+Result<std::vector<Nic>> local_nics(const std::string& gloo_names) {
   auto interfaces = list_interfaces();
   if (!interfaces.ok()) return interfaces.status();
   if (!settings::nics().empty()) return listed_nics(interfaces.value());
-  return choose_interfaces(interfaces.value(), rules_from_settings());
+  const InterfaceRules rules = gloo_names.empty() ? rules_from_settings(*interfaces) : InterfaceRules();
+  Result<std::vector<Nic>> nics = gloo_names.empty()
+                                      ? choose_interfaces(*interfaces, rules)
+                                      : resolve_gloo_names(*interfaces, gloo_names, settings::socket_family());
+  if (nics.ok() && (!gloo_names.empty() || rules.source.valid())) Hints::instance().keep(as_list(*nics, *interfaces));
+  return nics;
 }
 
-Result<std::vector<Address>> control_addresses() {
+std::string nics_beyond_settings() { return settings::nics().empty() ? Hints::instance().kept() : ""; }
+
+Result<std::vector<Address>> control_addresses(const std::string& gloo_names) {
   auto interfaces = list_interfaces();
   if (!interfaces.ok()) return interfaces.status();
-  auto nics = choose_interfaces(interfaces.value(), rules_from_settings());
+  const bool as_gloo = !gloo_names.empty() && (settings::nics().empty() || settings::socket_ifname().empty());
+  auto nics = as_gloo ? resolve_gloo_names(*interfaces, gloo_names, settings::socket_family())
+                      : choose_interfaces(*interfaces, rules_from_settings(*interfaces));
   if (!nics.ok()) return nics.status();
   if (!is_routable(nics->front()) && !settings::nics().empty()) {
     // No other host can reach that address; the first rail's may do. A bad THESEUS_NICS is reported with the rails.
@@ -341,20 +455,6 @@ Result<std::vector<Address>> control_addresses() {
     if (rails.ok() && is_routable(rails->front())) return rails->front().addresses;
   }
   return nics->front().addresses;
-}
-
-std::string host_identity() {
-  if (std::string name = settings::host(); !name.empty()) return "virtual:" + name;
-  if (std::string name = settings::host_id(); !name.empty()) return "named:" + name;
-  return network_namespace();
-}
-
-std::string sharing_domain() { return network_namespace() + ":" + std::to_string(outer_user()); }
-
-std::string host_name() {
-  char name[256] = "";
-  if (gethostname(name, sizeof name - 1) != 0 || name[0] == '\0') return "localhost";
-  return name;
 }
 
 }  // namespace theseus

@@ -28,6 +28,23 @@ Status say(const Socket& socket, const Hello& hello, const Deadline& deadline) {
   return socket.send_all(&hello, sizeof hello, deadline);
 }
 
+// The address that this process last advertised first. Peers' link-local addresses are on its link.
+struct Advertised {
+  std::mutex mutex;
+  Address address;
+};
+
+Advertised& advertised() {
+  static Advertised& instance = *new Advertised;
+  return instance;
+}
+
+std::vector<Address> on_own_link(std::vector<Address> addresses) {
+  const std::lock_guard lock(advertised().mutex);
+  for (Address& address : addresses) address = address.on_link_of(advertised().address);
+  return addresses;
+}
+
 }  // namespace
 
 ProcessServer::Key ProcessServer::key_of(const CommId& communicator, Purpose purpose, int destination) {
@@ -210,8 +227,8 @@ void ProcessServer::on_accept_failure(std::function<void(const Status&)> callbac
   loop_->run([&] { on_accept_failure_ = std::move(callback); });
 }
 
-Result<std::vector<Address>> ProcessServer::addresses() {
-  auto addresses = control_addresses();
+Result<std::vector<Address>> ProcessServer::addresses(const std::string& gloo_names) {
+  auto addresses = control_addresses(gloo_names);
   if (!addresses.ok()) return addresses;
   std::vector<Address> reachable;
   Status failure;
@@ -222,7 +239,16 @@ Result<std::vector<Address>> ProcessServer::addresses() {
     if (failure.ok()) failure = bound.status();
   }
   if (reachable.empty()) return failure;
+  const std::lock_guard lock(advertised().mutex);
+  advertised().address = reachable.front();
   return reachable;
+}
+
+Address ProcessServer::loopback_address() {
+  for (const int family : {AF_INET, AF_INET6}) {
+    if (const Result<Address> bound = listen_at(Address::loopback(family, 0)); bound.ok()) return *bound;
+  }
+  return {};
 }
 
 Result<Address> ProcessServer::listen_at(const Address& address) {
@@ -251,13 +277,13 @@ Result<Socket> ProcessServer::connect(const std::vector<Address>& to, const Hell
   if (source.valid()) {
     for (const Address& address : to) {
       if (address.family() != source.family()) continue;
-      auto socket = Socket::connect(address, deadline, source);
+      auto socket = Socket::connect(address.on_link_of(source), deadline, source);
       if (socket.ok()) THESEUS_TRY(say(socket.value(), hello, deadline));
       return socket;
     }
     return Status::system("no address of the peer is of the same family as " + source.ip_string() + " here");
   }
-  auto socket = Socket::connect_any(to, deadline);
+  auto socket = Socket::connect_any(on_own_link(to), deadline);
   if (!socket.ok()) return socket;
   THESEUS_TRY(say(socket.value(), hello, deadline));
   return socket;

@@ -84,7 +84,9 @@ class ProcessServer {
   void on_accept_failure(std::function<void(const Status&)> callback);
 
   // Listens on control_addresses(), and returns them with their ports: where peers reach this process.
-  Result<std::vector<Address>> addresses();
+  Result<std::vector<Address>> addresses(const std::string& gloo_names = "");
+  // Where processes of this network namespace reach this one, whatever becomes of its other addresses; may be invalid.
+  Address loopback_address();
   // Name of the abstract Unix listener, for processes of this host and user.
   const std::string& unix_name() const { return unix_name_; }
 

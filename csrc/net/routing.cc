@@ -9,6 +9,7 @@
 #include <cstring>
 
 #include "base/os/fd.h"
+#include "net/socket.h"
 
 namespace theseus {
 namespace {
@@ -65,6 +66,15 @@ std::string egress_interface(const Address& source, const Address& destination) 
     at += RTA_ALIGN(attribute.rta_len);
   }
   return {};
+}
+
+// Connecting a datagram socket only looks up the route, and needs no netlink.
+Address source_address(const Address& destination) {
+  const Socket probe{Fd(socket(destination.family(), SOCK_DGRAM | SOCK_CLOEXEC, 0))};
+  sockaddr_storage address{};
+  const socklen_t length = destination.with_port(1).to_sockaddr(&address);
+  if (!probe.valid() || connect(probe.fd(), reinterpret_cast<sockaddr*>(&address), length) != 0) return {};
+  return probe.local_address().with_port(0);
 }
 
 }  // namespace theseus

@@ -11,4 +11,7 @@ namespace theseus {
 // decide that. Empty if there is no route, or the kernel does not say.
 std::string egress_interface(const Address& source, const Address& destination);
 
+// The address from which this host would send to `destination`; invalid without a route. Sends nothing.
+Address source_address(const Address& destination);
+
 }  // namespace theseus

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cerrno>
 #include <climits>
 #include <cstring>
@@ -22,7 +23,7 @@ namespace {
 constexpr int kStreamFlags = SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK;
 constexpr int kRtoMaxMs = 44;  // TCP_RTO_MAX_MS of Linux 6.15 and newer, which headers lack; at least 1000
 constexpr int kLongestRetryMs = 1000;
-constexpr int kUserTimeoutMs = 600'000;  // what a process leaves behind that ends meanwhile stays as long
+std::atomic<int> user_timeout_ms{600'000};  // what a process leaves behind that ends meanwhile stays as long
 
 Result<Socket> open_socket(int family, const std::string& purpose) {
   const int descriptor = ::socket(family, kStreamFlags, 0);
@@ -237,12 +238,18 @@ void Socket::set_data_options(int buffer_bytes) const {
   // Otherwise TCP waits, after an outage, for up to as long as that lasted before it sends again; and then it would
   // give up after so many tries.
   set_option(fd(), IPPROTO_TCP, kRtoMaxMs, kLongestRetryMs);
-  set_option(fd(), IPPROTO_TCP, TCP_USER_TIMEOUT, kUserTimeoutMs);
+  set_option(fd(), IPPROTO_TCP, TCP_USER_TIMEOUT, user_timeout_ms.load());
   if (buffer_bytes <= 0) return;
   set_send_buffer(buffer_bytes);
   set_option(fd(), SOL_SOCKET, SO_RCVBUF, buffer_bytes);
   // That ends the kernel's tuning of the window, which on an accepted socket would stay at its first 64 to 128 KB.
   set_option(fd(), IPPROTO_TCP, TCP_WINDOW_CLAMP, 2 * buffer_bytes);
+}
+
+void Socket::allow_stall(double seconds) {
+  const auto wanted = static_cast<int>(std::min<double>(seconds * 1e3, INT_MAX));
+  for (int seen = user_timeout_ms; seen < wanted && !user_timeout_ms.compare_exchange_weak(seen, wanted);) {
+  }
 }
 
 // SO_SNDBUF itself ignores that limit, and the kernel doubles its value.

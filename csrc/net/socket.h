@@ -46,6 +46,8 @@ class Socket {
   // For data connections: cubic where permitted, a second at most between tries of what is lost (from Linux 6.15 on),
   // for ten minutes, buffer sizes (0: the kernel's). Best effort.
   void set_data_options(int buffer_bytes) const;
+  // Lets data connections that are made from now on stand still for `seconds`, if that is more than those ten minutes.
+  static void allow_stall(double seconds);
   // At most what net.ipv4.tcp_wmem allows: operators lower that to fit their switches' queues.
   void set_send_buffer(int bytes) const;
 

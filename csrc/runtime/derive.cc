@@ -81,7 +81,9 @@ Result<std::vector<std::string>> gather_over(Communicator::Impl& parent, const s
 // The id that the members of a child derive alike. The first member hosts the rendezvous.
 UniqueId child_id(const Team& parent, const std::vector<int>& members, const std::string& label) {
   if (members.size() == 1) return {};
-  return derive_unique_id(derive_id(parent.id, label), parent.peers[static_cast<size_t>(members.front())].server);
+  const Peer& first = parent.peers[static_cast<size_t>(members.front())];
+  return derive_unique_id(derive_id(parent.id, label),
+                          server_of(parent.peers[static_cast<size_t>(parent.rank)], first));
 }
 
 }  // namespace

@@ -84,11 +84,12 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
 Result<Peer> describe_self(const CommConfig& config) {
   Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
-  Result<std::vector<Address>> addresses = (*server)->addresses();
+  Result<std::vector<Address>> addresses = (*server)->addresses(config.gloo_names);
   if (!addresses.ok()) return addresses.status();
   Peer self;
   self.host = host_identity();
   self.domain = sharing_domain();
+  self.network = network_identity();
   self.host_name = host_name();
   self.job = job_name_of_process().text;
   if (self.job.empty()) self.job = settings::job_id();
@@ -97,6 +98,9 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.pid_namespace = pid_namespace();
   self.unix_name = (*server)->unix_name();
   self.server = *addresses;
+  self.loopback = (*server)->loopback_address();
+  if (settings::nics().empty()) self.gloo_names = config.gloo_names;
+  self.patience = config.patience;
   THESEUS_TRY(describe_nics(self));
   self.memory_tag = SharedMemory::process_tag();
   self.slot_bytes = static_cast<uint32_t>(std::clamp<int64_t>(settings::slot_bytes(), 0, 64 << 20));

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <map>
 #include <mutex>
+#include <set>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -32,8 +33,10 @@ class BufferOwners {
     return owners;
   }
 
-  void learn(const std::vector<Peer>& peers) {
+  // `patience`: see CommConfig.
+  void learn(const std::vector<Peer>& peers, double patience) {
     const std::lock_guard lock(mutex_);
+    seconds_ = std::max({seconds_, patience, settings::heartbeat_timeout()});
     for (const Peer& peer : peers) unix_names_[peer.memory_tag] = peer.unix_name;
   }
 
@@ -55,26 +58,32 @@ class BufferOwners {
  private:
   int fetch(uint64_t id) {
     std::string name;
+    Deadline deadline = Deadline::never();
     {
       const std::lock_guard lock(mutex_);
       const auto found = unix_names_.find(static_cast<uint32_t>(id >> 32));
       if (found == unix_names_.end()) return -1;
       name = found->second;
+      deadline = Deadline::after(seconds_);
     }
     Hello hello;
     hello.communicator = {id, kBuffers};
     hello.purpose = Purpose::Buffer;
     hello.tag = id;
-    Result<Socket> socket = ProcessServer::connect_unix(name, hello, Deadline::after(5));
+    Result<Socket> socket = ProcessServer::connect_unix(name, hello, deadline);
     if (!socket.ok() || !socket->peer_is_same_user()) return -1;
     char byte = 0;
-    Result<Fd> fd = socket->recv_descriptor(&byte, 1, Deadline::after(5));
-    return fd.ok() ? fd->release() : -1;
+    while (true) {  // the owner may be paused
+      Result<Fd> fd = socket->recv_descriptor(&byte, 1, deadline.at_most(kInterruptPollMs * 1e-3));
+      if (fd.ok()) return fd->release();
+      if (fd.status().code() != Code::Timeout || deadline.expired() || poll_interrupt()) return -1;
+    }
   }
 
   static constexpr uint64_t kBuffers = 0x425546464552;  // no communicator: "BUFFER"
   std::mutex mutex_;
   std::map<uint32_t, std::string> unix_names_;  // by memory tag
+  double seconds_ = 0;                          // for an owner to answer
 };
 
 Status check_same_device_kind(const Team& team) {
@@ -151,6 +160,17 @@ void warn_of_idle_tuner(bool tunes, bool adapts) {
                            : "THESEUS_TUNE has no effect, since a rank has THESEUS_ADAPT=off");
 }
 
+// `can_fetch`: "0" or "1", by rank.
+void tell_of_refused_fetch(const std::vector<Peer>& peers, const std::vector<std::string>& can_fetch) {
+  if (!std::ranges::all_of(peers, [](const Peer& peer) { return peer.cross_memory && peer.device == "host"; })) return;
+  static std::once_flag told;
+  std::call_once(told, tell_user,
+                 "large messages inside a host are copied twice, because rank " +
+                     std::to_string(std::ranges::find(can_fetch, "0") - can_fetch.begin()) +
+                     " may not read its peers' memory with process_vm_readv (ptrace rights, seccomp or pid "
+                     "namespaces); THESEUS_CMA=0 silences this");
+}
+
 // Sets up the parts of a communicator, one step after the other.
 class Bootstrap {
  public:
@@ -174,8 +194,7 @@ class Bootstrap {
       derive_topology();
     }
     THESEUS_TRY(exchange_backups());
-    THESEUS_TRY(build_links(team_.id, team_.links));
-    if (impl_.config.side_links) THESEUS_TRY(build_links(derive_id(team_.id, "side links"), team_.side_links));
+    THESEUS_TRY(build_links());
     if (Status opened = open_executor(); !opened.ok()) {
       impl_.control.plane()->fail(opened);
       return opened;
@@ -192,6 +211,7 @@ class Bootstrap {
  private:
   // A rank that cannot describe itself tells the others why.
   Status exchange_peers(const UniqueId& unique_id) {
+    if (impl_.config.gloo_names.empty()) note_root_of(unique_id);
     const Status serving = BufferOwners::instance().serve();
     const Result<Peer> own = serving.ok() ? describe_self(impl_.config) : serving;
     if (!own.ok()) {
@@ -214,7 +234,7 @@ class Bootstrap {
       team_.peers.push_back(std::move(*peer));
     }
     separate_domains(team_.peers);
-    BufferOwners::instance().learn(team_.peers);
+    BufferOwners::instance().learn(team_.peers, impl_.config.patience);
     derive_topology();
     team_.uses_real_nccl = uses_real_nccl(team_);
     return {};
@@ -262,13 +282,56 @@ class Bootstrap {
     return {};
   }
 
-  // The failure of another rank ends the wait for that rank, and is the cause that this one reports.
-  Status build_links(const CommId& id, std::unique_ptr<Links>& links) {
-    Result<std::unique_ptr<Links>> built = Links::build(
-        id, team_.rank, team_.peers, team_.topology, impl_.control.departures(), impl_.state.until_failed(deadline_));
-    if (!built.ok()) return impl_.control.fail(built.status());
-    links = std::move(*built);
+  // Shared memory first. A host on which some rank cannot have it uses the network instead.
+  Status build_links() {
+    const Deadline deadline = impl_.state.until_failed(deadline_);
+    std::vector<std::pair<CommId, std::unique_ptr<Links>*>> sets{{team_.id, &team_.links}};
+    if (impl_.config.side_links) sets.emplace_back(derive_id(team_.id, "side links"), &team_.side_links);
+    // After a failure all hosts begin anew, since the topology has changed.
+    for (int attempt = 0;; ++attempt) {
+      Status shared;
+      for (const auto& [id, links] : sets) {
+        *links = std::make_unique<Links>(team_.rank, team_.peers, team_.topology);
+        const Status opened = (*links)->open_segment(derive_id(id, std::to_string(attempt)), deadline);
+        if (shared.ok()) shared = opened;
+      }
+      const Result<bool> changed = give_up_shared_memory(shared);
+      for (const auto& [id, links] : sets) (*links)->stop_sharing_segment();
+      if (!changed.ok()) return impl_.control.fail(changed.status());
+      if (!*changed) break;
+    }
+    for (const auto& [id, links] : sets) {
+      if (const Status opened = (*links)->open_network(id, impl_.control.departures()); !opened.ok()) {
+        return impl_.control.fail(opened);
+      }
+    }
     return {};
+  }
+
+  // Collective. Separates the ranks of each host on which a rank's `shared` is an error, and returns whether there was
+  // one.
+  Result<bool> give_up_shared_memory(const Status& shared) {
+    const std::vector<int> hosts = team_.topology.host_of_rank;
+    if (std::ranges::max(hosts) + 1 == team_.ranks) return false;
+    const Result<std::vector<std::string>> all = impl_.control.plane()->all_gather(shared.message(), deadline_);
+    if (!all.ok()) return all.status();
+    const auto first = std::ranges::find_if(*all, [](const std::string& why) { return !why.empty(); });
+    if (first == all->end()) return false;
+    std::set<int> without;
+    for (size_t rank = 0; rank < all->size(); ++rank) {
+      if (!(*all)[rank].empty()) without.insert(hosts[rank]);
+    }
+    for (size_t rank = 0; rank < all->size(); ++rank) {
+      if (without.contains(hosts[rank])) team_.peers[rank].shared_memory = false;
+    }
+    derive_topology();
+    static std::once_flag warned;
+    if (first - all->begin() == team_.rank) {
+      std::call_once(warned, warn_user,
+                     "the ranks on " + host_name() + " use the network instead of shared memory: " + *first +
+                         "; NCCL_SHM_DISABLE=1 silences this");
+    }
+    return true;
   }
 
   // The one place that decides between host and GPU.
@@ -301,6 +364,7 @@ class Bootstrap {
         impl_.control.plane()->all_gather(team_.links->can_fetch() ? "1" : "0", deadline_);
     if (!all.ok()) return all.status();
     const bool all_can_fetch = std::find(all->begin(), all->end(), "0") == all->end();
+    if (!all_can_fetch && team_.rank == 0) tell_of_refused_fetch(team_.peers, *all);
     team_.links->allow_fetch(all_can_fetch);
     if (team_.side_links != nullptr) team_.side_links->allow_fetch(all_can_fetch);
     return {};

@@ -110,7 +110,10 @@ Status TcpConnector::retry(int error) {
   const std::string what = "cannot reach " + route_.describe();
   if (!is_path_error(error) && error != EAGAIN) return Status::from_errno(what, error);
   const uint64_t now = now_ns();
-  if (now >= give_up_ns_) return Status::remote(what + ": " + std::strerror(error));
+  if (now >= give_up_ns_) {
+    return Status::remote(what + ": " + std::strerror(error) +
+                          (error == ETIMEDOUT ? " (THESEUS_HEARTBEAT_TIMEOUT)" : ""));
+  }
   retry_at_ns_ = std::min(now + backoff_ns_, give_up_ns_);
   backoff_ns_ = std::min(backoff_ns_ * 2, kMaxConnectBackoffNs);
   return {};

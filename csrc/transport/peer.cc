@@ -27,6 +27,16 @@ GpuProfile common_gpu(const std::vector<Peer>& peers) {
 
 }  // namespace
 
+// Machines that were cloned while running have one boot id, but not one address.
+bool shares_loopback(const Peer& own, const Peer& peer) {
+  return peer.loopback.valid() && own.network == peer.network && !own.server.empty() && !peer.server.empty() &&
+         own.server.front().same_ip(peer.server.front());
+}
+
+std::vector<Address> server_of(const Peer& own, const Peer& peer) {
+  return shares_loopback(own, peer) ? std::vector<Address>{peer.loopback} : peer.server;
+}
+
 std::string encode(const Peer& peer) {
   WireWriter out;
   out.text(peer.host);
@@ -66,6 +76,7 @@ std::string encode(const Peer& peer) {
   out.number(peer.rdma.usable).number(peer.rdma.required).number(peer.rdma.expected).text(peer.rdma.why_not);
   out.number(static_cast<uint8_t>(peer.adapts));
   out.number(static_cast<uint8_t>(peer.real_nccl));
+  out.text(peer.network).text(peer.loopback.encode()).text(peer.gloo_names).number(peer.patience);
   return out.take();
 }
 
@@ -111,6 +122,10 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.rdma = {in.flag(), in.flag(), in.flag(), in.text()};
   peer.adapts = in.number<uint8_t>() != 0;
   peer.real_nccl = in.number<uint8_t>() != 0;
+  peer.network = in.text();
+  if (const Result<Address> loopback = Address::decode(in.text()); loopback.ok()) peer.loopback = *loopback;
+  peer.gloo_names = in.text();
+  peer.patience = in.number<double>();
   // The fewest slots of any rank size every FIFO, and THESEUS_SLOTS is at least 2.
   if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2 || (peer.rdma.usable && server->empty()) ||
       peer.backups > std::min(peer.nics.size(), rails->size())) {

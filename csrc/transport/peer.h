@@ -34,6 +34,7 @@ struct RdmaOffer {
 struct Peer {
   std::string host;             // host_identity(): ranks with the same one share memory
   std::string domain;           // sharing_domain()
+  std::string network;          // network_identity()
   std::string host_name;        // for messages
   std::string job;              // the process's job name, or else THESEUS_JOB_ID; may be empty
   Id128 process;                // random, one per process
@@ -41,6 +42,9 @@ struct Peer {
   uint64_t pid_namespace = 0;   // its inode; 0: unknown
   std::string unix_name;        // its ProcessServer's Unix listener
   std::vector<Address> server;  // its ProcessServer's addresses
+  Address loopback;             // its ProcessServer's; may be invalid
+  std::string gloo_names;       // CommConfig's
+  double patience = 0;          // CommConfig's
   std::vector<Address> rails;   // where it listens on each rail
   std::vector<NicId> nics;      // by rail
   uint32_t backups = 0;         // the last rails, which are other ranks' NICs (process_nics.h)
@@ -61,6 +65,11 @@ struct Peer {
   bool adapts = false;     // THESEUS_ADAPT; a communicator agrees on contexts where all its ranks do
   bool real_nccl = false;  // THESEUS_NET: if all ranks set it, a multi-host communicator uses the real NCCL
 };
+
+// Whether `own` reaches `peer` over loopback. Such ranks do not depend on an outside address, which may change.
+bool shares_loopback(const Peer& own, const Peer& peer);
+// Where `own` reaches the ProcessServer of `peer`.
+std::vector<Address> server_of(const Peer& own, const Peer& peer);
 
 std::string encode(const Peer& peer);
 Result<Peer> decode_peer(const std::string& bytes);

@@ -20,7 +20,7 @@ constexpr size_t kMaxRailsWithBackups = 8;
 
 struct Backups {
   std::mutex mutex;
-  std::vector<ProcessNic> nics;
+  std::map<std::string, std::vector<ProcessNic>> nics;  // by Peer::gloo_names
 };
 
 Backups& backups() {
@@ -74,8 +74,8 @@ verbs::Port* port_of(const Nic& nic) {
 }
 
 // Without their ids and listeners.
-Result<std::vector<ProcessNic>> own_nics() {
-  const Result<std::vector<Nic>> chosen = local_nics();
+Result<std::vector<ProcessNic>> own_nics(const std::string& gloo_names) {
+  const Result<std::vector<Nic>> chosen = local_nics(gloo_names);
   if (!chosen.ok()) return chosen.status();
   std::vector<ProcessNic> nics;
   for (const Nic& nic : *chosen) nics.push_back({.nic = nic, .listener = {}, .port = port_of(nic)});
@@ -106,10 +106,10 @@ NicId nic_id(const std::string& host_identity, const Address& address, int repea
   return hash_bytes(name.data(), name.size()) & kNicIdMask;
 }
 
-Result<std::vector<ProcessNic>> process_nics() {
+Result<std::vector<ProcessNic>> process_nics(const std::string& gloo_names) {
   const Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
-  const Result<std::vector<ProcessNic>> own = own_nics();
+  const Result<std::vector<ProcessNic>> own = own_nics(gloo_names);
   if (!own.ok()) return own.status();
   const std::string host = host_identity();
   std::vector<ProcessNic> nics;
@@ -122,14 +122,14 @@ Result<std::vector<ProcessNic>> process_nics() {
     nics.push_back({each.nic, nic_id(host, address, static_cast<int>(repeat)), *listener, false, each.port});
   }
   const std::lock_guard lock(backups().mutex);
-  for (const ProcessNic& backup : backups().nics) {
+  for (const ProcessNic& backup : backups().nics[gloo_names]) {
     if (std::ranges::count(nics, backup.id, &ProcessNic::id) == 0) nics.push_back(backup);
   }
   return nics;
 }
 
 Status describe_nics(Peer& self) {
-  const Result<std::vector<ProcessNic>> nics = process_nics();
+  const Result<std::vector<ProcessNic>> nics = process_nics(self.gloo_names);
   if (!nics.ok()) return nics.status();
   self.rails.clear();
   self.nics.clear();
@@ -184,7 +184,7 @@ void adopt_backups(const std::vector<Peer>& peers, int rank) {
   if (!server.ok() || !interfaces.ok()) return;
   const Peer& self = peers[static_cast<size_t>(rank)];
   const std::lock_guard lock(backups().mutex);
-  std::vector<ProcessNic>& known = backups().nics;
+  std::vector<ProcessNic>& known = backups().nics[self.gloo_names];
   for (size_t distance = 1; distance < peers.size(); ++distance) {
     const Peer& other = peers[(static_cast<size_t>(rank) + distance) % peers.size()];
     for (size_t rail = 0; other.host == self.host && rail < own_rails(other); ++rail) {

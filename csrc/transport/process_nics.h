@@ -2,7 +2,7 @@
 //
 // Its own are those that the settings name. A backup is a NIC that another rank on this host has as its own. Plans use
 // a backup only where no rank of the communicator can relay; failover uses it when the own NIC stalls. Backups are only
-// ever appended, so a rail means the same NIC in all communicators of the process.
+// ever appended, so a rail means the same NIC in all communicators of the process that follow the same settings.
 //
 // On a host with RDMA, and without THESEUS_NICS, there is one rail for each RDMA port. A port whose network interface
 // is not among the chosen ones shares the first of those, for the case that a peer has only TCP.
@@ -29,8 +29,8 @@ struct ProcessNic {
 // The id of the NIC with this address on this host. `repeat` counts earlier rails of the process with the same address.
 NicId nic_id(const std::string& host_identity, const Address& address, int repeat = 0);
 
-// Listens on each of them. From any thread.
-Result<std::vector<ProcessNic>> process_nics();
+// Listens on each of them. From any thread. `gloo_names`: see local_nics().
+Result<std::vector<ProcessNic>> process_nics(const std::string& gloo_names = "");
 // Fills in `rails`, `nics`, `backups` and `rdma`. Fails if THESEUS_NET=verbs cannot be met.
 Status describe_nics(Peer& self);
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
+import os
 import sys
 import threading
 from collections.abc import Iterator
@@ -22,6 +24,8 @@ from theseus_py.errors import TheseusError
 
 _TICKETS = "theseus/tickets"
 _ID, _ERROR = b"id:", b"error:"
+_GLOO_PREFIXES = ("GLOO_", "TORCH_GLOO_")
+_FOREVER = 1e9  # seconds
 # Rank 0 may still be answering for a group that a rank of this process has already joined and destroyed.
 _used_ids: set[tuple[bytes, int]] = set()
 
@@ -29,20 +33,60 @@ _used_ids: set[tuple[bytes, int]] = set()
 def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.ProcessGroup:
     """Return when all ranks have joined. DistBackendError says why not, within `timeout` seconds."""
     limit = _join_limit(timeout)
+    names = _gloo_interfaces()
+    if rank == 0:
+        _tell_of_idle_variables()
+    _note_host_of(store)
+    options = (name, timeout, limit, _patience(timeout), names)
     try:
         if rank > 0:
-            return _core.ProcessGroup(_ask(store, rank, limit), size, rank, name, timeout, limit)
+            return _core.ProcessGroup(_ask(store, rank, limit), size, rank, *options)
         try:
-            unique_id = _core.create_fresh_unique_id()
+            unique_id = _core.create_fresh_unique_id(names)
         except TheseusError as error:
             # A failed rank 0 has no join to wait in, so give the other ranks a moment to draw their tickets.
             with _answering(store, size, _ERROR + str(error).encode()):
                 threading.Event().wait(min(limit, 2.0) if size > 1 else 0)
             raise
         with _answering(store, size, _ID + unique_id):
-            return _core.ProcessGroup(unique_id, size, 0, name, timeout, limit)
+            return _core.ProcessGroup(unique_id, size, 0, *options)
     except TheseusError as error:
         raise dist.DistBackendError(f"cannot join the process group: {error}") from error
+
+
+def _gloo_interfaces() -> str:
+    """Like gloo, this reads the environment for each group, and takes a single character for no name."""
+    names = os.environ.get("GLOO_SOCKET_IFNAME", "").strip()
+    return os.fsencode(names).decode(errors="replace") if len(names) > 1 else ""
+
+
+@functools.cache
+def _tell_of_idle_variables() -> None:
+    idle = sorted(name for name, value in os.environ.items() if name.startswith(_GLOO_PREFIXES) and value)
+    idle = [name for name in idle if name != "GLOO_SOCKET_IFNAME"]
+    transport = os.environ.get("GLOO_DEVICE_TRANSPORT", "").upper()
+    if transport == "TCP":
+        idle.remove("GLOO_DEVICE_TRANSPORT")
+    if idle:
+        unencrypted = "; their traffic is not encrypted" if "TLS" in transport else ""
+        verb = "has" if len(idle) == 1 else "have"
+        line = f"theseus: warning: {', '.join(idle)} {verb} no effect on groups that Theseus runs{unencrypted}\n"
+        print(line, end="", file=sys.stderr, flush=True)
+
+
+def _note_host_of(store: Any) -> None:
+    """All ranks reach the host of a TCP store, so the interface that leads there is a good one."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    if isinstance(store, dist.TCPStore):
+        _core.note_root(store.host)
+
+
+def _patience(timeout: float) -> float:
+    """Gloo has no heartbeats: it waits for a paused rank until a call times out."""
+    if not settings.is_default("THESEUS_HEARTBEAT_TIMEOUT"):
+        return 0.0
+    return timeout if timeout > 0 else _FOREVER
 
 
 def _join_limit(timeout: float) -> float:

@@ -7,15 +7,16 @@
 #include <cerrno>
 #include <utility>
 
+#include "base/os/memory_file.h"
+
 namespace theseus {
 
 Result<SealedPage> create_sealed_page(const char* name, size_t bytes, const std::string& what) {
-  const std::string cannot = "cannot make " + what;
-  Fd fd(memfd_create(name, MFD_CLOEXEC | MFD_ALLOW_SEALING));
-  if (!fd) return descriptor_error(cannot, errno);
-  if (ftruncate(fd.get(), static_cast<off_t>(bytes)) != 0 ||
-      fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
-    return Status::from_errno(cannot, errno);
+  Result<Fd> file = create_memory_file(name, bytes, what, MFD_ALLOW_SEALING);
+  if (!file.ok()) return file.status();
+  Fd fd = std::move(*file);
+  if (fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
+    return Status::from_errno("cannot seal " + what, errno);
   }
   const Result<void*> memory = map_sealed_page(fd.get(), bytes, PROT_READ | PROT_WRITE, what);
   if (!memory.ok()) return memory.status();

@@ -1,10 +1,12 @@
 #include "executor/cuda/cuda_kernels.h"
 
 #include <algorithm>
+#include <mutex>
 #include <utility>
 
 #include "base/clock.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "base/os/exit.h"
 #include "base/os/thread.h"
 #include "drivers/cuda/device_activity.h"
@@ -101,10 +103,11 @@ Result<cuda::KernelImage> CudaKernels::image_of(const KernelText& text) {
   compiled_.fetch_add(1, std::memory_order_relaxed);
   const Status stored = files_.store(key, {reinterpret_cast<const char*>(image->data()), image->size()});
   if (!stored.ok()) {
-    THESEUS_WARN(
-        "%s; the kernel will be compiled again in the next process (THESEUS_KERNEL_CACHE names another "
-        "folder, or is off)",
-        stored.message().c_str());
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   stored.message() +
+                       "; every process compiles its kernels anew, until THESEUS_KERNEL_CACHE names a folder that it "
+                       "can write (off silences this)");
   }
   return image;
 }

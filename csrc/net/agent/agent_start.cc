@@ -16,6 +16,7 @@
 #include <cstring>
 
 #include "base/env.h"
+#include "net/interfaces.h"
 
 extern char** environ;
 
@@ -31,6 +32,13 @@ uint64_t hash_names(const std::string& job, const std::string& host) {
   add('\0');
   for (const char byte : host) add(byte);
   return value;
+}
+
+// A shell command that gives the agent this process's rails. Interfaces may have any name.
+std::string nics_for_agent() {
+  std::string quoted;
+  for (const char each : nics_beyond_settings()) quoted += each == '\'' ? std::string("'\\''") : std::string(1, each);
+  return quoted.empty() ? "" : "export THESEUS_NICS='" + quoted + "'; ";
 }
 
 }  // namespace
@@ -78,7 +86,7 @@ Result<int> start_agent(const std::string& command, const std::string& job, cons
   posix_spawnattr_setsigdefault(&attributes, &all);
   posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSID | POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF);
   // The shell exits at once, so the agent is reparented and never becomes a zombie of the application.
-  const std::string script = command + " \"$@\" &";
+  const std::string script = nics_for_agent() + command + " \"$@\" &";
   const char* arguments[] = {"sh", "-c", script.c_str(), "sh", "--job", job.c_str(), "--host", host.c_str(), nullptr};
   pid_t pid = -1;
   const int error = posix_spawn(&pid, "/bin/sh", &actions, &attributes, const_cast<char**>(arguments), environ);

@@ -4,7 +4,6 @@
 #include <atomic>
 #include <chrono>
 #include <condition_variable>
-#include <cstdio>
 #include <mutex>
 #include <optional>
 #include <utility>
@@ -89,6 +88,7 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   std::function<void(const std::string&)> on_calls;
   SilenceClock clock;
   double silent = 0;
+  bool patient = false;
   std::optional<Departure> hub_exit;  // what rank 0 announced for the end of its process
   EventLoop::TimerId timer = 0;
 };
@@ -197,11 +197,7 @@ void ControlPlane::Leaf::give_up_on_hub(const std::string& what) {
 
 void ControlPlane::Leaf::tick() {
   silent += clock.tick();
-  if (silent > timeout) {
-    char text[64];
-    std::snprintf(text, sizeof text, "gave no sign of life for %.3g s", timeout);
-    return give_up_on_hub(text);
-  }
+  if (silent > timeout && !patient) return give_up_on_hub(silence_text(timeout));
   std::string progress;
   {
     std::lock_guard lock(mutex);
@@ -289,12 +285,13 @@ void ControlPlane::Leaf::stop(const Departure* departure) {
 namespace {
 
 // Rank 0 connects like any other rank, but through a socket pair.
-Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<ControlHub>* hub) {
+Result<Socket> open_hub(const CommId& communicator, int ranks, const std::optional<Patience>& patience,
+                        std::shared_ptr<ControlHub>* hub) {
   auto server = ProcessServer::get();
   if (!server.ok()) return server.status();
   auto ends = Socket::pair();
   if (!ends.ok()) return ends.status();
-  *hub = std::make_shared<ControlHub>(server.value(), communicator, ranks);
+  *hub = std::make_shared<ControlHub>(server.value(), communicator, ranks, patience);
   (*hub)->open();
   server.value()->loop().run([&] { (*hub)->accept(0, std::move(ends->first)); });
   return std::move(ends->second);
@@ -303,7 +300,8 @@ Result<Socket> open_hub(const CommId& communicator, int ranks, std::shared_ptr<C
 }  // namespace
 
 Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& communicator, int rank, int ranks,
-                                                            const std::vector<Address>& hub, const Deadline& deadline) {
+                                                            const std::vector<Address>& hub, const Deadline& deadline,
+                                                            const std::optional<Patience>& patience) {
   auto server = ProcessServer::get();
   if (!server.ok()) return server.status();
   Hello hello;
@@ -312,7 +310,8 @@ Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& commun
   hello.source = rank;
   hello.destination = 0;
   std::shared_ptr<ControlHub> own_hub;
-  auto socket = rank == 0 ? open_hub(communicator, ranks, &own_hub) : ProcessServer::connect(hub, hello, deadline);
+  auto socket =
+      rank == 0 ? open_hub(communicator, ranks, patience, &own_hub) : ProcessServer::connect(hub, hello, deadline);
   if (!socket.ok() && (rank == 0 || deadline.cancelled())) return socket.status();
   if (!socket.ok()) {
     return Status(socket.status().code(),
@@ -329,6 +328,7 @@ Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& commun
   if (welcome->type != kControlWelcome) return Status::internal("rank 0 sent a malformed welcome");
   auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
                                      std::move(own_hub));
+  leaf->patient = patience.has_value();
   leaf->start(std::move(socket).value());
   return std::unique_ptr<ControlPlane>(new ControlPlane(std::move(leaf)));
 }

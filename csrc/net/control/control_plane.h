@@ -3,13 +3,14 @@
 // Rank 0's process is the hub. Every rank holds one connection to it, served by the watch threads, so that heartbeats
 // go out while the ranks' own threads compute or wait. The hub broadcasts two kinds of event. A departure
 // (net/control/departures.h): a rank left, or its connection ended. A failure, which ends the communicator for all: a
-// rank reported one, or sent no heartbeat for THESEUS_HEARTBEAT_TIMEOUT. If rank 0 leaves but its process lives on, the
-// hub serves until all ranks have left.
+// rank reported one, or sent no heartbeat for THESEUS_HEARTBEAT_TIMEOUT (unless there is Patience). If rank 0 leaves
+// but its process lives on, the hub serves until all ranks have left.
 #pragma once
 
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -33,12 +34,19 @@ struct Progress {
   uint32_t signature_hash = 0;
 };
 
+// Makes a control plane wait for silent ranks, which may be paused. Ranks that end are still noticed at once.
+struct Patience {
+  // Whether the hub still waits for a rank that has not come in time. Called on the watch thread.
+  std::function<bool(int rank)> may_still_come;
+};
+
 class ControlPlane {
  public:
   // Joins the control plane. Rank 0 opens the hub, at its ProcessServer, which is what `hub` names (ignored by rank 0).
   // Returns when the hub has answered; ranks that do not come within the heartbeat timeout count as dead.
   static Result<std::unique_ptr<ControlPlane>> connect(const CommId& communicator, int rank, int ranks,
-                                                       const std::vector<Address>& hub, const Deadline& deadline);
+                                                       const std::vector<Address>& hub, const Deadline& deadline,
+                                                       const std::optional<Patience>& patience = std::nullopt);
   // As close().
   ~ControlPlane();
 

@@ -52,6 +52,10 @@ std::string process_label() { return "host " + host_name() + ", pid " + std::to_
 
 double heartbeat_period(double timeout) { return std::clamp(timeout / 4, 0.01, 1.0); }
 
+std::string silence_text(double timeout) {
+  return "gave no sign of life for " + seconds_text(timeout) + " (THESEUS_HEARTBEAT_TIMEOUT)";
+}
+
 double SilenceClock::tick() {
   const uint64_t now = now_ns();
   const double gap = static_cast<double>(now - last_ns_) * 1e-9;
@@ -59,11 +63,12 @@ double SilenceClock::tick() {
   return std::min(gap, 2 * period_);
 }
 
-ControlHub::ControlHub(ProcessServer* server, const CommId& communicator, int ranks)
+ControlHub::ControlHub(ProcessServer* server, const CommId& communicator, int ranks, std::optional<Patience> patience)
     : server_(server),
       communicator_(communicator),
       members_(static_cast<size_t>(ranks)),
       timeout_(settings::heartbeat_timeout()),
+      patience_(std::move(patience)),
       clock_(heartbeat_period(timeout_)) {}
 
 void ControlHub::open() {
@@ -272,11 +277,13 @@ void ControlHub::tick() {
     if (member.state == State::Gone) continue;
     member.silent += heard;
     if (member.silent <= timeout_) continue;
-    expel(static_cast<int>(i),
-          member.state == State::Absent
-              ? "did not come to the communicator's control plane within " + seconds_text(timeout_) +
-                    ": it has ended, or cannot reach the address of rank 0 (see NCCL_SOCKET_IFNAME)"
-              : "gave no sign of life for " + seconds_text(timeout_));
+    if (patience_ && (member.state == State::Present || patience_->may_still_come(static_cast<int>(i)))) continue;
+    expel(static_cast<int>(i), member.state == State::Absent
+                                   ? "did not come to the communicator's control plane within " +
+                                         seconds_text(timeout_) +
+                                         " (THESEUS_HEARTBEAT_TIMEOUT): it has ended, or cannot reach the address of "
+                                         "rank 0 (see NCCL_SOCKET_IFNAME)"
+                                   : silence_text(timeout_));
   }
   broadcast(kControlHeartbeat, slowest(), -1);
 }

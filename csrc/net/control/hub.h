@@ -50,10 +50,12 @@ class SilenceClock {
 };
 // Signs of life go out this often: 1 Hz, or faster where the limit is short.
 double heartbeat_period(double timeout);
+// What follows a rank's name when it was silent for `timeout` seconds.
+std::string silence_text(double timeout);
 
 class ControlHub : public std::enable_shared_from_this<ControlHub> {
  public:
-  ControlHub(ProcessServer* server, const CommId& communicator, int ranks);
+  ControlHub(ProcessServer* server, const CommId& communicator, int ranks, std::optional<Patience> patience);
   // Registers with the process server, which keeps it until the end.
   void open();
   // Takes a rank's connection, on the watch thread.
@@ -101,6 +103,7 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   std::map<uint64_t, Gather> gathers_;
   std::string first_failure_;  // payload of kControlFail, for ranks that join later; empty: none
   double timeout_;
+  std::optional<Patience> patience_;
   SilenceClock clock_;
   EventLoop::TimerId timer_ = 0;
   bool ended_ = false;

@@ -80,10 +80,14 @@ Status unreachable(const IdContent& id, const Status& cause) {
   const std::string who = id.kind == IdKind::Fresh     ? "the process that made this unique id"
                           : id.kind == IdKind::Derived ? "the process that serves this communicator's start"
                                                        : "rank 0 (NCCL_COMM_ID)";
-  const bool hint = id.kind == IdKind::Fresh && id.addresses.front().is_loopback();
+  const Address& first = id.addresses.front();
+  const bool hint = id.kind == IdKind::Fresh && (first.is_loopback() || cause.code() == Code::Timeout ||
+                                                 cause.message().find("refused") == std::string::npos);
   return {cause.code(),
           who + " does not answer at " + text_of(id.addresses) + ": " + cause.message() +
-              (hint ? "; if it runs on another host, name a routable interface in NCCL_SOCKET_IFNAME" : "")};
+              (hint ? "; if it runs on another host, name a routable interface in NCCL_SOCKET_IFNAME there (for "
+                      "PyTorch's groups in GLOO_SOCKET_IFNAME, which comes first)"
+                    : "")};
 }
 
 // The serving process of a fresh id listens before the id exists, so a refusal is final, but for a moment's overload.
@@ -170,10 +174,10 @@ Result<UniqueId> create_unique_id() {
   return encode_unique_id(*content);
 }
 
-Result<UniqueId> create_fresh_unique_id() {
+Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names) {
   auto service = RendezvousService::get();
   if (!service.ok()) return service.status();
-  auto addresses = (*service)->server().addresses();
+  auto addresses = (*service)->server().addresses(gloo_names);
   if (!addresses.ok()) return addresses.status();
   const Id128 nonce = random_id();
   (*service)->expect(nonce);
@@ -182,6 +186,14 @@ Result<UniqueId> create_fresh_unique_id() {
 
 UniqueId derive_unique_id(const Id128& nonce, const std::vector<Address>& addresses) {
   return encode_unique_id({nonce, IdKind::Derived, addresses});
+}
+
+void note_root_of(const UniqueId& id) {
+  const Result<IdContent> content = decode_unique_id(id);
+  if (!content.ok()) return;
+  for (const Address& address : content->addresses) {
+    if (!address.is_link_local()) note_root(address.ip_string());
+  }
 }
 
 Status start_rendezvous_service() { return RendezvousService::get().status(); }

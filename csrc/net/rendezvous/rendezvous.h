@@ -19,7 +19,8 @@
 namespace theseus {
 
 // A fresh id, served by this process, whatever NCCL_COMM_ID is: for callers that pass the id on themselves.
-Result<UniqueId> create_fresh_unique_id();
+// `gloo_names`: see control_addresses().
+Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names = "");
 // The same; but with NCCL_COMM_ID set, the id of that address and this job, which rank 0 serves.
 Result<UniqueId> create_unique_id();
 
@@ -28,6 +29,9 @@ Result<UniqueId> create_unique_id();
 // running with start_rendezvous_service() done (any rendezvous() call does that). May be used again after it is
 // complete.
 UniqueId derive_unique_id(const Id128& nonce, const std::vector<Address>& addresses);
+
+// Lets the process that serves `id` be the job's root (note_root()).
+void note_root_of(const UniqueId& id);
 
 // Makes this process answer for derived ids. Idempotent.
 Status start_rendezvous_service();

@@ -300,7 +300,8 @@ class HostExecutor final : public Executor {
   }
   Status flush() override {
     if (links_ == nullptr) return {};
-    return links_->flush(parts_.state.until_failed(Deadline::after(settings::heartbeat_timeout())));
+    const double patience = parts_.team.peers[static_cast<size_t>(parts_.team.rank)].patience;
+    return links_->flush(parts_.state.until_failed(Deadline::after(std::max(patience, settings::heartbeat_timeout()))));
   }
 
  private:

@@ -6,8 +6,6 @@
 
 #include <algorithm>
 #include <climits>
-#include <condition_variable>
-#include <mutex>
 
 #include "base/env.h"
 #include "base/os/cores.h"
@@ -92,18 +90,8 @@ Links::Links(int rank, const std::vector<Peer>& peers, const Topology& topology)
 
 Links::~Links() = default;
 
-Result<std::unique_ptr<Links>> Links::build(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                            const Topology& topology, const std::shared_ptr<Departures>& departures,
-                                            const Deadline& deadline) {
-  auto links = std::unique_ptr<Links>(new Links(rank, peers, topology));
-  THESEUS_TRY(links->build_segment(communicator, peers, deadline));
-  if (links->local_ranks_ < static_cast<int>(peers.size())) {
-    THESEUS_TRY(links->open_network(communicator, departures));
-  }
-  return links;
-}
-
 Status Links::open_network(const CommId& communicator, std::shared_ptr<Departures> departures) {
+  if (local_ranks_ == static_cast<int>(peers_.size())) return {};
   Result<MultiRailOptions> options = MultiRailOptions::of_this_process(slot_bytes_, kMaxSlots);
   if (!options.ok()) return options.status();
   options->own_rails = topology_.rails;
@@ -114,24 +102,15 @@ Status Links::open_network(const CommId& communicator, std::shared_ptr<Departure
   return network.status();
 }
 
-Status Links::build_segment(const CommId& communicator, const std::vector<Peer>& peers, const Deadline& deadline) {
+Status Links::open_segment(const CommId& id, const Deadline& deadline) {
   if (local_ranks_ < 2) return {};
   SegmentGeometry geometry;
   geometry.ranks = static_cast<uint32_t>(local_ranks_);
   geometry.slot_bytes = static_cast<uint32_t>(slot_bytes_);
-  for (const Peer& peer : peers) geometry.slots = std::min(geometry.slots, peer.slots);
-  std::vector<int> locals;
-  for (size_t other = 0; other < peers.size(); ++other) {
-    if (is_local(static_cast<int>(other))) locals.push_back(static_cast<int>(other));
-  }
-  if (locals.front() == rank_) {
-    Result<std::unique_ptr<Segment>> segment = Segment::create(geometry);
-    if (!segment.ok()) return segment.status();
-    segment_ = std::move(*segment);
-    THESEUS_TRY(share_segment(communicator, locals, deadline));
-  } else {
-    THESEUS_TRY(fetch_segment(communicator, locals.front(), peers[locals.front()], geometry, deadline));
-  }
+  for (const Peer& peer : peers_) geometry.slots = std::min(geometry.slots, peer.slots);
+  const auto leader = static_cast<int>(std::ranges::find(local_index_, 0) - local_index_.begin());
+  THESEUS_TRY(leader == rank_ ? share_segment(id, geometry)
+                              : fetch_segment(id, leader, peers_[leader], geometry, deadline));
   segment_->rank_page(local_index_[rank_]).pid.store(getpid(), std::memory_order_release);
   cores_.emplace(*segment_, local_index_[rank_]);
   return {};
@@ -147,44 +126,26 @@ bool Links::is_core_needed(uint32_t request, Awaited& awaited) {
   return awaited.ranks.empty() || cores_->is_core_needed(awaited.ranks);
 }
 
-// The leader's side: hands the descriptor to whoever asks with the communicator's id, until all have it.
-Status Links::share_segment(const CommId& communicator, const std::vector<int>& locals, const Deadline& deadline) {
+// The leader's side. Without a descriptor to send, closing the connection tells the rank that asks.
+Status Links::share_segment(const CommId& id, const SegmentGeometry& geometry) {
   Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
-  struct State {
-    std::mutex mutex;
-    std::condition_variable changed;
-    size_t served = 0;
-    Status status;
-  };
-  auto state = std::make_shared<State>();
-  const int fd = segment_->fd();
-  (*server)->register_handler(communicator, Purpose::Descriptor, rank_, [state, fd](const Hello&, Socket socket) {
-    Status sent = socket.peer_is_same_user() ? socket.send_descriptor(fd, "S", 1, Deadline::after(1))
-                                             : Status::system("a process of another user asked for the shared segment");
-    const std::lock_guard lock(state->mutex);
-    if (sent.ok()) {
-      ++state->served;
-    } else if (state->status.ok()) {
-      state->status = sent;
-    }
-    state->changed.notify_all();
+  Result<std::unique_ptr<Segment>> segment = Segment::create(geometry);
+  if (segment.ok()) segment_ = std::move(*segment);
+  const int fd = segment.ok() ? segment_->fd() : -1;
+  shared_as_ = id;
+  (*server)->register_handler(id, Purpose::Descriptor, rank_, [fd](const Hello&, const Socket& socket) {
+    if (fd >= 0 && socket.peer_is_same_user()) (void)socket.send_descriptor(fd, "S", 1, Deadline::after(1)).ok();
   });
-  Status status;
-  {
-    std::unique_lock lock(state->mutex);
-    while (state->served + 1 < locals.size() && state->status.ok() && !deadline.expired()) {
-      state->changed.wait_for(lock, std::chrono::milliseconds(50));
-    }
-    status = state->status;
-    if (status.ok() && state->served + 1 < locals.size()) {
-      status = deadline.status("waiting for the local ranks to map the shared segment");
-    }
-  }
-  (*server)->unregister_handler(communicator, Purpose::Descriptor, rank_);
-  // The handler may still be running with fd; once the loop has taken another turn it is not.
-  (*server)->loop().run([] {});
-  return status;
+  return segment.status();
+}
+
+void Links::stop_sharing_segment() {
+  if (!shared_as_.has_value()) return;
+  ProcessServer& server = *ProcessServer::get().value();
+  // On the watch thread, so that the handler is not using the descriptor afterwards.
+  server.loop().run([&server, id = *shared_as_, this] { server.unregister_handler(id, Purpose::Descriptor, rank_); });
+  shared_as_.reset();
 }
 
 Status Links::fetch_segment(const CommId& communicator, int leader, const Peer& peer, const SegmentGeometry& geometry,

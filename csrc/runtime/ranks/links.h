@@ -41,11 +41,15 @@ inline void nap(uint64_t waited_ns) {
 
 class Links final : public PortSource {
  public:
-  // `peers` by rank. Builds the host's segment together with the other local ranks (collective among them).
-  static Result<std::unique_ptr<Links>> build(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                              const Topology& topology, const std::shared_ptr<Departures>& departures,
-                                              const Deadline& deadline);
+  // `peers` by rank. Usable after open_segment() and open_network().
+  Links(int rank, const std::vector<Peer>& peers, const Topology& topology);
   ~Links() override;
+
+  // The lowest local rank makes the host's segment, and hands it to the others, which wait for it here. It goes on
+  // doing so, or refusing them, until stop_sharing_segment().
+  Status open_segment(const CommId& id, const Deadline& deadline);
+  void stop_sharing_segment();
+  Status open_network(const CommId& communicator, std::shared_ptr<Departures> departures);
 
   Result<SendPort*> send_port(int peer, int rail, int channel) override;
   Result<RecvPort*> recv_port(int peer, int rail, int channel) override;
@@ -114,10 +118,7 @@ class Links final : public PortSource {
  private:
   size_t largest_fetch() const;
   Status check_network() const;
-  Links(int rank, const std::vector<Peer>& peers, const Topology& topology);
-  Status open_network(const CommId& communicator, std::shared_ptr<Departures> departures);
-  Status build_segment(const CommId& communicator, const std::vector<Peer>& peers, const Deadline& deadline);
-  Status share_segment(const CommId& communicator, const std::vector<int>& locals, const Deadline& deadline);
+  Status share_segment(const CommId& id, const SegmentGeometry& geometry);
   Status fetch_segment(const CommId& communicator, int leader, const Peer& peer, const SegmentGeometry& geometry,
                        const Deadline& deadline);
   ReferencePolicy references_to(int peer) const;
@@ -140,6 +141,7 @@ class Links final : public PortSource {
   int local_cores_ = 1;
   size_t slot_bytes_ = 0;
   std::unique_ptr<Segment> segment_;
+  std::optional<CommId> shared_as_;       // while the segment is handed out
   std::vector<std::map<int, Pair>> shm_;  // by rank and channel
   std::optional<CoreSharing> cores_;      // with a segment
   std::unique_ptr<MultiRail> network_;

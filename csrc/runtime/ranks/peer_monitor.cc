@@ -100,7 +100,7 @@ std::string PeerMonitor::State::name_of(int peer) const {
 void PeerMonitor::State::probe(int peer) {
   if (peer == rank || probed[static_cast<size_t>(peer)].exchange(true)) return;
   const Peer& other = peers[static_cast<size_t>(peer)];
-  std::vector<Address> addresses = other.server;
+  std::vector<Address> addresses = server_of(peers[static_cast<size_t>(rank)], other);
   addresses.insert(addresses.end(), other.rails.begin(), other.rails.end());
   Hello hello;
   hello.communicator = communicator;
@@ -182,10 +182,11 @@ void PeerMonitor::State::start_timer() {
 void PeerMonitor::State::tick() {
   send_to_watchers(kMonitorAlive, position());
   const double elapsed = clock.tick();
+  const bool patient = peers[static_cast<size_t>(rank)].patience > 0;
   for (auto& [peer, other] : monitored) {
     other.silent += elapsed;
-    if (other.connection != nullptr && other.silent <= settings::heartbeat_timeout()) continue;
-    ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " gave no sign of life (THESEUS_HEARTBEAT_TIMEOUT)"});
+    if (other.connection != nullptr && (patient || other.silent <= settings::heartbeat_timeout())) continue;
+    ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " " + silence_text(settings::heartbeat_timeout())});
   }
 }
 

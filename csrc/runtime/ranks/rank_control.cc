@@ -4,10 +4,30 @@
 #include "net/process_server.h"
 
 namespace theseus {
+namespace {
+
+// A rank may be paused between the rendezvous and the control plane. Its kernel then still accepts connections.
+Patience patience_with(const Team& team, const Deadline& deadline) {
+  std::vector<std::vector<Address>> servers;
+  if (team.rank == 0) {
+    for (const Peer& peer : team.peers) servers.push_back(server_of(team.peers[0], peer));
+  }
+  // Without the cancel flag of `deadline`, which the hub may outlive.
+  return {[servers = std::move(servers), end = Deadline::after(deadline.remaining())](int rank) {
+    constexpr double kConnectSeconds = 0.02;
+    if (end.expired()) return false;
+    const auto socket = Socket::connect_any(servers[static_cast<size_t>(rank)], Deadline::after(kConnectSeconds));
+    return socket.status().code() != Code::RemoteError;
+  }};
+}
+
+}  // namespace
 
 Status RankControl::connect(const Deadline& deadline, const std::atomic<uint64_t>& next_request) {
+  const Peer& own = team_.peers[static_cast<size_t>(team_.rank)];
   Result<std::unique_ptr<ControlPlane>> plane =
-      ControlPlane::connect(team_.id, team_.rank, team_.ranks, team_.peers[0].server, deadline);
+      ControlPlane::connect(team_.id, team_.rank, team_.ranks, server_of(own, team_.peers[0]), deadline,
+                            own.patience > 0 ? std::optional(patience_with(team_, deadline)) : std::nullopt);
   if (!plane.ok()) return plane.status();
   plane_ = std::move(*plane);
   departures_ = plane_->departures();

@@ -23,6 +23,7 @@ struct RailContext {
   int slots = 0;
   Pacing* pacing = nullptr;  // null: no virtual NICs
   mutable MemoryRegistry memory{*backend};
+  double patience = 0;         // see MultiRailOptions
   bool offers_always = false;  // MultiRail::post_all_buffers()
   bool threaded = false;       // ports defer long messages to ParallelRails
 

@@ -59,6 +59,7 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       departures_(context_, std::move(options.departures)),
       background_([this] { return progress_in_background(); }) {
   rails_.resize(static_cast<size_t>(context_.backend->rails()));
+  context_.patience = options.patience;
   context_.threaded =
       options.threads > 0 && rails_.size() > 1 && context_.backend->has_independent_connections() && !context_.paced();
 }

@@ -25,7 +25,7 @@ namespace theseus {
 
 struct RemotePeer {
   std::string host;                // for error messages
-  std::string identity;            // host_identity() of its host; flows are counted by it
+  std::string identity;            // host_identity() of its host; flows are counted by it, and hidden if empty
   std::vector<RailAddress> rails;  // by rail
   std::vector<NicId> nics = {};    // by rail, for the flow counters; may be empty
 };
@@ -43,6 +43,7 @@ struct MultiRailOptions {
   int threads = 0;                                   // RailThreads that may help with long messages
   // The urgency of a coflow's key at the job's present level; called from any thread. Null: levels do not change.
   std::function<Urgency(uint64_t key)> rank_anew = nullptr;
+  double patience = 0;  // seconds for which the only way to a peer may be silent, if above THESEUS_HEARTBEAT_TIMEOUT
 
   // With the failover, virtual NICs and watch thread that this process's settings give.
   static Result<MultiRailOptions> of_this_process(size_t slot_bytes, int slots);

@@ -287,7 +287,8 @@ void RailSendPort::check_silence(uint64_t now, bool heard_elsewhere) {
   // Once other rails have delivered everything, a plan that avoids this one may send the peer nothing more, so no rail
   // hears of it. The connection must outlast that, because a lost one is never opened again.
   if (!status_.ok() || window_.acknowledged() == posted()) return;
-  if (const Status silent = sender_.check_silence(now, heard_elsewhere); !silent.ok()) lose(silent, !failover_);
+  const Status silent = sender_.check_silence(now, heard_elsewhere, failover_ ? 0 : context_.patience);
+  if (!silent.ok()) lose(silent, !failover_);
 }
 
 void RailSendPort::lose(const Status& reason, bool fatal) {

@@ -1,5 +1,7 @@
 #include "transport/multirail/sender.h"
 
+#include <algorithm>
+
 #include "base/env.h"
 
 namespace theseus {
@@ -28,11 +30,12 @@ Result<Moved> RailSender::send(std::span<const OutgoingMessage> messages, size_t
 }
 
 // A timeout in the backend, such as TCP_USER_TIMEOUT, would also end connections whose receiver is merely late to read.
-Status RailSender::check_silence(uint64_t now, bool heard_elsewhere) {
+Status RailSender::check_silence(uint64_t now, bool heard_elsewhere, double patience) {
   if (!open_ || now < silence_check_ns_) return {};
   silence_check_ns_ = now + kSilenceCheckNs;
-  if (heard_elsewhere || connection_->silent_seconds() <= settings::heartbeat_timeout()) return {};
-  return Status::remote("lost the connection while sending to " + route_.describe() + ": Connection timed out");
+  if (heard_elsewhere || connection_->silent_seconds() <= std::max(patience, settings::heartbeat_timeout())) return {};
+  return Status::remote("lost the connection while sending to " + route_.describe() +
+                        ": Connection timed out (THESEUS_HEARTBEAT_TIMEOUT)");
 }
 
 void RailSender::close() {

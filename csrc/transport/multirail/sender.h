@@ -28,9 +28,9 @@ class RailSender {
   // After an error of these three, the caller closes the connection.
   Status establish();
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
-  // An error if the peer's host has ignored retransmissions for the heartbeat timeout. While it is heard on another
-  // rail, this one may still recover. Checks once a second.
-  Status check_silence(uint64_t now, bool heard_elsewhere);
+  // An error if the peer's host has ignored retransmissions for the heartbeat timeout, and for `patience` seconds.
+  // While it is heard on another rail, this one may still recover. Checks once a second.
+  Status check_silence(uint64_t now, bool heard_elsewhere, double patience = 0);
 
   void close();
   void shut_down();

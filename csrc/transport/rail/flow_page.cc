@@ -37,7 +37,7 @@ struct Table {
   Fd fd;
   FlowPage* page = nullptr;
   std::map<std::tuple<std::string, int, NicId>, FlowCounters*> rows;
-  std::vector<std::unique_ptr<FlowCounters>> beside;  // where the page is full, or there is none
+  std::vector<std::unique_ptr<FlowCounters>> beside;  // where the page is full or missing, or the flow has no identity
 
   Table() {
     Result<SealedPage> made = create_sealed_page("theseus-flows", sizeof(FlowPage), kFlowPageName);
@@ -55,7 +55,8 @@ struct Table {
   FlowCounters& row(const std::string& identity, int rail, const std::string& host, NicId peer_nic) {
     FlowCounters*& known = rows[{identity, rail, peer_nic}];
     if (known != nullptr) return *known;
-    const uint32_t used = page == nullptr ? FlowPage::kRows : page->rows.load(std::memory_order_relaxed);
+    const uint32_t used =
+        page == nullptr || identity.empty() ? FlowPage::kRows : page->rows.load(std::memory_order_relaxed);
     if (used < FlowPage::kRows) {
       known = &page->flows[used];
       fill_in(*known, identity, rail, host, peer_nic);

@@ -1,6 +1,5 @@
 #include "transport/shm/segment.h"
 
-#include <fcntl.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -10,6 +9,8 @@
 #include <mutex>
 #include <new>
 #include <tuple>
+
+#include "base/os/memory_file.h"
 
 namespace theseus {
 namespace {
@@ -114,16 +115,11 @@ Segment::~Segment() { close(fd_); }
 
 Result<std::unique_ptr<Segment>> Segment::create(const SegmentGeometry& geometry) {
   const size_t bytes = total_bytes(geometry);
-  const int fd = memfd_create("theseus", MFD_CLOEXEC);
-  if (fd < 0) return Status::from_errno("cannot create the shared segment (see ulimit -n)", errno);
-  if (ftruncate(fd, static_cast<off_t>(bytes)) != 0) {
-    const int error = errno;
-    close(fd);
-    return Status::from_errno(
-        "cannot size the shared segment to " + std::to_string(bytes >> 20) + " MiB (see ulimit -f)", error);
-  }
+  Result<Fd> file = create_memory_file("theseus", bytes, "the shared segment");
+  if (!file.ok()) return file.status();
+  const int fd = file->release();
   // The part that every request touches is reserved now, so that a full memory is an error here and not SIGBUS later.
-  if (const int error = posix_fallocate(fd, 0, static_cast<off_t>(controls_offset(geometry))); error != 0) {
+  if (const int error = reserve_in_file(fd, 0, controls_offset(geometry)); error != 0) {
     close(fd);
     return Status::from_errno("no memory for the shared segment", error);
   }
@@ -175,8 +171,10 @@ Status Segment::open_channel(int channel) {
   // Allocating the last page extends the file and never shrinks it, in whichever order ranks do so.
   const size_t bytes = more_bytes(geometry_);
   const size_t offset = total_ + index * (bytes + kPage);
-  if (const int error = posix_fallocate(fd_, static_cast<off_t>(offset + bytes), kPage); error != 0) {
-    return Status::from_errno("no room for another channel in the shared segment (see ulimit -f)", error);
+  if (const int error = reserve_in_file(fd_, offset + bytes, kPage); error != 0) {
+    return Status::from_errno(
+        "no room for another channel in the shared segment" + std::string(error == EFBIG ? " (see ulimit -f)" : ""),
+        error);
   }
   Result<std::shared_ptr<Mapping>> mapping = Mapping::of(fd_, offset, bytes);
   if (!mapping.ok()) return mapping.status();

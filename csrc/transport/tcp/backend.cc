@@ -40,6 +40,9 @@ Result<RailAddress> TcpBackend::listen(int rail) {
 }
 
 Address TcpBackend::local_address(int rail, const Address& remote) const {
+  // Ranks of one network namespace (shares_loopback()).
+  const Address& first = nics_[static_cast<size_t>(rail)].addresses.front();
+  if (remote.is_loopback() && !first.is_loopback()) return remote.with_port(0);
   for (const Address& address : nics_[static_cast<size_t>(rail)].addresses) {
     if (address.family() == remote.family()) return address;
   }
@@ -79,8 +82,8 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
                     .destination = route.peer,
                     .rail = route.rail,
                     .channel = route.channel};
-  return std::make_unique<TcpSendConnection>(
-      route, TcpConnector(route, local, remote, hello, timeout_seconds, static_cast<int>(buffer_bytes)));
+  return std::make_unique<TcpSendConnection>(route, TcpConnector(route, local, remote.on_link_of(local), hello,
+                                                                 timeout_seconds, static_cast<int>(buffer_bytes)));
 }
 
 uint64_t TcpBackend::arrivals() const { return inbox_->arrivals(); }

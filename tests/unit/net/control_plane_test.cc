@@ -312,6 +312,16 @@ TEST(ControlPlane, RankZeroMayEndItsProcessOnceItHasLeft) {
   }
 }
 
+TEST(ControlPlane, APatientHubWaitsForARankOnlyWhileThatMayStillCome) {
+  Heartbeat heartbeat("0.05");
+  const auto asked = std::make_shared<std::atomic<int>>(0);
+  const Patience patience{[asked](int) { return ++*asked < 3; }};
+  const auto control_plane = ControlPlane::connect(random_id(), 0, 2, {}, Deadline::after(30), patience);
+  ASSERT_TRUE(control_plane.ok());
+  expect_failed(**control_plane, Code::RemoteError, "THESEUS_HEARTBEAT_TIMEOUT");
+  EXPECT_EQ(*asked, 3);
+}
+
 TEST(ControlPlane, AStoppedProcessIsMissedAfterTheHeartbeatTimeoutOnly) {
   Heartbeat heartbeat("1.5");
   const UniqueId id = create_unique_id().value();

@@ -90,6 +90,36 @@ TEST(Interfaces, DefaultOrder) {
   EXPECT_EQ(choose({}, ""), "error");
 }
 
+TEST(Interfaces, LinkLocalAddressesAndOverlaysComeLast) {
+  using enum Interface::Kind;
+  const Interface lo{"lo", {at("127.0.0.1", 8)}};
+  const Interface egress{"v4if0", {at("169.254.172.2", 22)}, true, Veth};
+  const Interface veth{"veth12ab", {at("fe80::5", 64)}, true, Veth};
+  const Interface vpn{"office", {at("10.8.0.2", 32)}, true, Overlay};
+  const Interface eth0{"eth0", {at("169.254.1.1", 16), at("fd00::1", 64)}};
+  const Interface ib0{"ib0", {at("fe80::7", 64)}};
+  const std::vector<Interface> all{lo, egress, veth, vpn, ib0, eth0};
+  EXPECT_EQ(choose(all, ""), "eth0");
+  EXPECT_EQ(choose_interfaces(all, {})->front().addresses.front().ip_string(), "fd00::1");
+  EXPECT_EQ(choose(all, "^lo,office"), "eth0");
+  EXPECT_EQ(choose(all, "eth,v4if0"), "v4if0 eth0");
+  EXPECT_EQ(choose({lo, egress, veth, vpn}, ""), "office");
+  EXPECT_EQ(choose({lo, egress, veth}, ""), "v4if0");
+  EXPECT_EQ(choose({lo, veth}, ""), "lo");
+}
+
+TEST(Interfaces, TheWayToTheRootComesFirst) {
+  const std::vector<Interface> host{{"lo", {at("127.0.0.1", 8), at("10.77.0.1", 32)}},
+                                    {"enp1s0", {at("10.0.0.1", 24)}},
+                                    {"wg0", {at("10.8.0.2", 32)}}};
+  for (const char* source : {"10.77.0.1", "10.8.0.2"}) {
+    const auto nics = choose_interfaces(host, {"", "", std::nullopt, Address::parse(source).value()});
+    ASSERT_EQ(nics->size(), 2U);
+    EXPECT_EQ(nics->front().addresses.front().ip_string(), source);
+    EXPECT_EQ(nics->back().name, "enp1s0");
+  }
+}
+
 TEST(Interfaces, FamiliesAndAddresses) {
   EXPECT_EQ(choose(crowded_host(), "", "AF_INET6"), "eth0");
   EXPECT_EQ(choose(crowded_host(), "=bond0", "AF_INET6"), "error");
