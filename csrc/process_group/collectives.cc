@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <numeric>
 
+#include "process_group/aliases.h"
 #include "process_group/reducer.h"
 
 namespace theseus::pg {
@@ -25,11 +26,6 @@ Counts offsets_of(const Counts& counts) {
 }
 
 bool all_equal(const Counts& counts) { return std::ranges::adjacent_find(counts, std::not_equal_to()) == counts.end(); }
-
-bool overlap(const Tensor& a, const Tensor& b) {
-  const auto begin = [](const Tensor& tensor) { return reinterpret_cast<uintptr_t>(tensor.data); };
-  return begin(a) < begin(b) + bytes_of(b) && begin(b) < begin(a) + bytes_of(a);
-}
 
 // An all-to-all with parts of any size. The received parts are contiguous.
 struct Exchange {
@@ -73,6 +69,9 @@ Status gather_variable(Communicator& communicator, const std::byte* own, const C
   return refusal.empty() ? Status() : Status::usage(std::move(refusal));
 }
 
+// However a call's tensors overlap, its result is as if all inputs were read before any output is written, and the
+// outputs were then written in their order. Lists with a tensor for each rank are always copied, which ensures that.
+// Of the other outputs, only those that need it are staged.
 class Planner {
  public:
   Planner(const Call& call, int rank, int size, Job& job)
@@ -82,23 +81,18 @@ class Planner {
     const std::span<const Tensor> inputs = call_.inputs;
     const std::span<const Tensor> outputs = call_.outputs;
     switch (call_.operation) {
-      case Operation::AllReduce: return all_reduce(outputs);
+      case Operation::AllReduce: return all_reduce(outputs, Aliases({}, outputs).contains(0));
       case Operation::AllReduceCoalesced:
-        for (const Tensor& tensor : outputs) THESEUS_TRY(all_reduce({&tensor, 1}));
-        break;
+      case Operation::AllGatherSingle:
+      case Operation::ReduceScatterSingle: return coalesced(inputs, outputs);
       case Operation::Reduce: return reduce(outputs[0]);
       case Operation::Broadcast: broadcast(outputs); break;
       case Operation::AllGather:
         for (size_t i = 0; i < inputs.size(); ++i) all_gather(inputs[i], outputs.subspan(i * size_, size_));
         break;
-      case Operation::AllGatherSingle:
-        for (size_t i = 0; i < inputs.size(); ++i) all_gather_single(inputs[i], outputs[i]);
-        break;
       case Operation::AllGatherVariable: all_gather_variable(inputs); break;
-      case Operation::ReduceScatter: return reduce_scatter(job_.flattened(inputs), counts_of(inputs), outputs[0]);
-      case Operation::ReduceScatterSingle:
-        for (size_t i = 0; i < inputs.size(); ++i) THESEUS_TRY(reduce_scatter_single(inputs[i], outputs[i]));
-        break;
+      case Operation::ReduceScatter:
+        return reduce_scatter(job_.flattened(inputs), counts_of(inputs), outputs[0], /*staged=*/false);
       case Operation::Gather:
         copy(Collective::Gather, job_.readable(inputs[0]), job_.scattered(outputs), inputs[0]);
         break;
@@ -131,28 +125,48 @@ class Planner {
               .root = call_.peer});
   }
 
-  // The runtime takes overlapping buffers only where `in_place` holds; else the input is copied, as gloo does.
-  const std::byte* readable_beside(const Tensor& input, const Tensor& output, bool in_place) {
-    return overlap(input, output) && !in_place ? job_.flattened({&input, 1}) : job_.readable(input);
+  // The runtime takes overlapping buffers only where `in_place` holds.
+  static bool collide(const Tensor& input, const Tensor& output, bool in_place) {
+    return !in_place && extent_of(input).overlaps(extent_of(output));
+  }
+
+  std::byte* result_of(const Tensor& output, bool staged) {
+    return staged ? job_.staged(output) : job_.writable(output, false);
   }
 
   bool is_own_block(const Tensor& part, const Tensor& whole) const {
     return part.data == static_cast<std::byte*>(whole.data) + rank_ * bytes_of(part);
   }
 
-  Status all_reduce(std::span<const Tensor> replicas) {
+  // The parts run in turn, so none may write to memory that another one uses.
+  Status coalesced(std::span<const Tensor> inputs, std::span<const Tensor> outputs) {
+    const Aliases aliases(inputs, outputs);
+    for (size_t i = 0; i < outputs.size(); ++i) {
+      if (call_.operation == Operation::AllReduceCoalesced) {
+        THESEUS_TRY(all_reduce(outputs.subspan(i, 1), aliases.contains(i)));
+      } else if (call_.operation == Operation::AllGatherSingle) {
+        all_gather_single(inputs[i], outputs[i], aliases.contains(i));
+      } else {
+        THESEUS_TRY(reduce_scatter_single(inputs[i], outputs[i], aliases.contains(i)));
+      }
+    }
+    return {};
+  }
+
+  Status all_reduce(std::span<const Tensor> replicas, bool staged) {
     const Tensor& first = replicas[0];
     const Result<Reducer> reducer = Reducer::of(call_, first);
     if (!reducer.ok()) return reducer.status();
     const size_t bytes = bytes_of(first);
-    std::byte* memory = job_.writable(first, true);
+    std::byte* memory = staged ? job_.staged(first) : job_.writable(first, true);
+    const std::byte* send = staged && replicas.size() == 1 ? job_.readable(first) : memory;
     if (replicas.size() > 1) reducer->fold(job_, job_.flattened(replicas), replicas.size(), bytes, memory);
     if (reducer->bitwise()) {
       std::byte* operands = job_.allocate(size_ * bytes);
-      copy(Collective::AllGather, memory, operands, first);
+      copy(Collective::AllGather, send, operands, first);
       reducer->fold(job_, operands, size_, bytes, memory);
     } else {
-      reducer->add(job_, Collective::AllReduce, memory, memory, count_of(first));
+      reducer->add(job_, Collective::AllReduce, send, memory, count_of(first));
     }
     for (const Tensor& replica : replicas.subspan(1)) job_.write_at_end(replica, memory);
     return {};
@@ -174,10 +188,16 @@ class Planner {
 
   void broadcast(std::span<const Tensor> replicas) {
     const Tensor& chosen = replicas[call_.root_tensor];
-    std::byte* memory = is_root() ? job_.readable(chosen) : job_.writable(chosen, false);
+    const bool staged = Aliases({}, replicas).contains(static_cast<size_t>(call_.root_tensor));
+    std::byte* memory = nullptr;
+    if (staged) {
+      memory = is_root() ? job_.flattened({&chosen, 1}) : job_.allocate(bytes_of(chosen));
+    } else {
+      memory = is_root() ? job_.readable(chosen) : job_.writable(chosen, false);
+    }
     copy(Collective::Broadcast, memory, memory, chosen);
     for (const Tensor& replica : replicas) {
-      if (&replica != &chosen) job_.write_at_end(replica, memory);
+      if (staged || &replica != &chosen) job_.write_at_end(replica, memory);
     }
   }
 
@@ -189,9 +209,11 @@ class Planner {
     job_.add(Exchange{send, Counts(size_, count_of(input)), Counts(size_), recv, std::move(counts), element_of(input)});
   }
 
-  void all_gather_single(const Tensor& input, const Tensor& output) {
-    const std::byte* send = readable_beside(input, output, is_own_block(input, output));
-    copy(Collective::AllGather, send, job_.writable(output, false), input);
+  // Where the two collide, the smaller one is copied.
+  void all_gather_single(const Tensor& input, const Tensor& output, bool staged) {
+    const bool copied = !staged && collide(input, output, is_own_block(input, output));
+    const std::byte* send = copied ? job_.flattened({&input, 1}) : job_.readable(input);
+    copy(Collective::AllGather, send, result_of(output, staged), input);
   }
 
   void all_gather_variable(std::span<const Tensor> inputs) {
@@ -202,16 +224,16 @@ class Planner {
     });
   }
 
-  Status reduce_scatter_single(const Tensor& input, const Tensor& output) {
-    const std::byte* send = readable_beside(input, output, is_own_block(output, input));
-    return reduce_scatter(send, Counts(size_, count_of(output)), output);
+  Status reduce_scatter_single(const Tensor& input, const Tensor& output, bool staged) {
+    return reduce_scatter(job_.readable(input), Counts(size_, count_of(output)), output,
+                          staged || collide(input, output, is_own_block(output, input)));
   }
 
   // All ranks have the same `counts`, so all take the same branch.
-  Status reduce_scatter(const std::byte* send, const Counts& counts, const Tensor& output) {
+  Status reduce_scatter(const std::byte* send, const Counts& counts, const Tensor& output, bool staged) {
     const Result<Reducer> reducer = Reducer::of(call_, output);
     if (!reducer.ok()) return reducer.status();
-    std::byte* recv = job_.writable(output, false);
+    std::byte* recv = result_of(output, staged);
     if (reducer->bitwise()) {
       std::byte* operands = job_.allocate(size_ * bytes_of(output));
       THESEUS_TRY(exchange(send, counts, operands, Counts(size_, count_of(output)), output));
@@ -250,7 +272,7 @@ class Planner {
   }
 
   Status all_to_all_single(const Tensor& input, const Tensor& output) {
-    const std::byte* send = readable_beside(input, output, false);
+    const std::byte* send = collide(input, output, false) ? job_.flattened({&input, 1}) : job_.readable(input);
     std::byte* recv = job_.writable(output, false);
     if (!call_.input_splits.empty() || !call_.output_splits.empty()) {
       return exchange(send, split(input, call_.input_splits), recv, split(output, call_.output_splits));

@@ -28,9 +28,11 @@ class Job {
   std::byte* flattened(std::span<const Tensor> tensors);
   // Where the result for `tensor` goes. `with_value`: the memory must hold the tensor's value first.
   std::byte* writable(const Tensor& tensor, bool with_value);
+  // Where the result for `tensor` goes, if its own memory must stay as it is until all steps have run.
+  std::byte* staged(const Tensor& tensor) { return scattered({&tensor, 1}); }
   // Where the results for `tensors` go, one after the other.
   std::byte* scattered(std::span<const Tensor> tensors);
-  // Has `tensor` written from `contiguous` at the end.
+  // Has `tensor` written from `contiguous` at the end. Where such tensors overlap, the last one wins.
   void write_at_end(const Tensor& tensor, const std::byte* contiguous);
 
   const Status& status() const { return status_; }

@@ -74,6 +74,17 @@ bool is_expanded(const Tensor& tensor) {
   return false;
 }
 
+Extent extent_of(const Tensor& tensor) {
+  if (count_of(tensor) == 0) return {};
+  const auto first = reinterpret_cast<uintptr_t>(tensor.data);
+  Extent extent{first, first + tensor.element_bytes};
+  for (size_t dimension = 0; dimension < tensor.sizes.size(); ++dimension) {
+    const int64_t reach = (tensor.sizes[dimension] - 1) * tensor.strides[dimension];
+    (reach < 0 ? extent.begin : extent.end) += static_cast<uintptr_t>(reach) * tensor.element_bytes;
+  }
+  return extent;
+}
+
 Layout::Layout(const Tensor& tensor)
     : data_(static_cast<std::byte*>(tensor.data)),
       element_bytes_(tensor.element_bytes),

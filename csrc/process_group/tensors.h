@@ -1,6 +1,7 @@
 // Tensors as the runtime needs them: element types that it knows, and contiguous memory.
 #pragma once
 
+#include <algorithm>
 #include <optional>
 
 #include "base/result.h"
@@ -25,6 +26,15 @@ inline size_t bytes_of(const Tensor& tensor) { return count_of(tensor) * tensor.
 bool is_plain(const Tensor& tensor);
 // Whether several elements share one location, so that no result can be written to them.
 bool is_expanded(const Tensor& tensor);
+
+// The addresses from a tensor's first byte to behind its last, with the gaps that its strides leave.
+struct Extent {
+  uintptr_t begin = 0;
+  uintptr_t end = 0;
+
+  bool overlaps(const Extent& other) const { return std::max(begin, other.begin) < std::min(end, other.end); }
+};
+Extent extent_of(const Tensor& tensor);
 
 // Copies between any tensor and contiguous memory. Unlike a Tensor, it stays valid after the call that described it.
 class Layout {
