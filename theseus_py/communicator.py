@@ -498,6 +498,9 @@ def group() -> Iterator[None]:
     Sends and receives in one group never block each other, whatever their order. Raises the first error of the queued
     calls. If the block itself raises, the calls queued so far still run, because peers wait for them, and then the
     block's error propagates.
+
+    Only the collectives of one communicator run in order. If other calls overlap in host memory that one of them
+    writes, the later one raises InvalidArgument, and no call of the group runs.
     """
     _core.group_start()
     try:

@@ -35,7 +35,7 @@ std::shared_ptr<Work> queue(cuda::Driver& driver, const Communicator& communicat
 // without a stream waits itself.
 template <class Now, class Later>
 py::object run(Handle& handle, bool asynchronous, std::optional<void*> stream, Buffer&& first, Buffer&& second, Now now,
-               Later later) {
+               Later later, bool point_to_point = false) {
   if (asynchronous) [[unlikely]] {
     if (group_depth() > 0) {
       throw StatusError(
@@ -59,8 +59,7 @@ py::object run(Handle& handle, bool asynchronous, std::optional<void*> stream, B
   }
   const Status status = handle.wait_in(now);
   if (group_depth() > 0) {
-    hold_for_group(std::move(first));
-    hold_for_group(std::move(second));
+    if (status.ok()) hold_for_group(std::move(first), std::move(second), point_to_point ? nullptr : handle.peek());
   } else if (status.code() == Code::InProgress) [[unlikely]] {
     handle.hold(std::move(first));
     handle.hold(std::move(second));
@@ -320,6 +319,7 @@ py::object all_to_all_v(Handle& handle, py::handle send, const std::vector<int64
   Buffer input = handle.borrow(send, {"all_to_all_v", "send", false});
   Buffer output = handle.borrow(recv, {"all_to_all_v", "recv", true});
   check_types("all_to_all_v", input, output);
+  if (input.overlaps(output)) refuse({"all_to_all_v", "recv", true}, "overlaps send; there is no in-place form");
   Splits out({"all_to_all_v", "send_counts", false}, input, send_counts, communicator->ranks());
   Splits in({"all_to_all_v", "recv_counts", false}, output, recv_counts, communicator->ranks());
   AllToAllVCall call;
@@ -347,7 +347,7 @@ py::object send(Handle& handle, py::handle data, int peer, bool asynchronous, py
   return run(
       handle, asynchronous, on, std::move(buffer), Buffer(),
       [&] { return communicator->send(memory, count, type, peer, on); },
-      [&] { return communicator->send_async(memory, count, type, peer); });
+      [&] { return communicator->send_async(memory, count, type, peer); }, /*point_to_point=*/true);
 }
 
 py::object recv(Handle& handle, py::handle data, int peer, bool asynchronous, py::handle stream) {
@@ -360,7 +360,7 @@ py::object recv(Handle& handle, py::handle data, int peer, bool asynchronous, py
   return run(
       handle, asynchronous, on, std::move(buffer), Buffer(),
       [&] { return communicator->recv(memory, count, type, peer, on); },
-      [&] { return communicator->recv_async(memory, count, type, peer); });
+      [&] { return communicator->recv_async(memory, count, type, peer); }, /*point_to_point=*/true);
 }
 
 py::object barrier(Handle& handle, bool asynchronous) {

@@ -114,7 +114,9 @@ class WorkHandle {
 // Throws InvalidArgument if the length is wrong.
 UniqueId unique_id_of(const pybind11::bytes& bytes);
 
-// Buffers of calls queued in this thread's group, until its outermost end.
-void hold_for_group(Buffer&& buffer);
+// Keeps the buffers of a call that is queued in this thread's group, until its outermost end. Throws, and fails the
+// group, if the call would race with an earlier one for host memory. `ordered_by`: the communicator of a collective,
+// whose collectives run in order; null for a send or receive.
+void hold_for_group(Buffer&& first, Buffer&& second, const Communicator* ordered_by);
 
 }  // namespace theseus::bindings

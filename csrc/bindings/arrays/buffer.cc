@@ -1,5 +1,6 @@
 #include "bindings/arrays/buffer.h"
 
+#include <algorithm>
 #include <optional>
 #include <unordered_map>
 #include <utility>
@@ -123,6 +124,7 @@ Buffer& Buffer::operator=(Buffer&& other) noexcept {
   data_ = std::exchange(other.data_, nullptr);
   elements_ = std::exchange(other.elements_, 0);
   element_ = other.element_;
+  output_ = other.output_;
   on_device_ = other.on_device_;
   stream_ = other.stream_;
   view_ = other.view_;
@@ -137,8 +139,15 @@ void Buffer::release() {
   owner_ = py::object();
 }
 
+bool Buffer::overlaps(const Buffer& other) const {
+  const auto own = reinterpret_cast<uintptr_t>(data_);
+  const auto others = reinterpret_cast<uintptr_t>(other.data_);
+  return std::max(own, others) < std::min(own + bytes(), others + other.bytes());
+}
+
 Buffer Buffer::borrow(PyObject* object, const Role& role) {
   Buffer buffer;
+  buffer.output_ = role.output;
   if (PyObject_CheckBuffer(object) && buffer.borrow_protocol(object, role)) return buffer;
   py::handle handle(object);
   if (buffer.borrow_torch(handle, role)) return buffer;
