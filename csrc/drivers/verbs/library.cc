@@ -7,6 +7,13 @@
 namespace theseus::verbs {
 namespace {
 
+// False also before rdma-core 35, which cannot tell.
+bool kernel_copies_registered_pages(void* library) {
+  constexpr int kForkUnneeded = 2;  // enum ibv_fork_status
+  const auto status = reinterpret_cast<int (*)()>(dlsym(library, "ibv_is_fork_initialized"));
+  return status != nullptr && status() == kForkUnneeded;
+}
+
 Result<Library> load_library() {
   void* const handle = dlopen("libibverbs.so.1", RTLD_NOW | RTLD_LOCAL);
   if (handle == nullptr) {
@@ -20,8 +27,9 @@ Result<Library> load_library() {
 #undef THESEUS_FIND
   found.reg_mr_iova2 = reinterpret_cast<decltype(found.reg_mr_iova2)>(dlsym(handle, "ibv_reg_mr_iova2"));
   found.reg_dmabuf_mr = reinterpret_cast<decltype(found.reg_dmabuf_mr)>(dlsym(handle, "ibv_reg_dmabuf_mr"));
-  // Kernels before 5.12 would give registered pages to a child. It fails if the program has registered memory already.
-  (void)found.fork_init();
+  // Kernels before 5.12 would give registered pages to a child. ibv_fork_init() prevents that by leaving them out of
+  // the child, which then crashes on them, so it is a last resort. It fails if memory has been registered already.
+  if (!kernel_copies_registered_pages(handle)) (void)found.fork_init();
   return found;
 }
 

@@ -31,7 +31,7 @@ PairAddress decode_pair_address(WireReader& in) {
   return address;
 }
 
-// Whole pages of its own, since a child of fork() does not get registered ones.
+// Whole pages of its own, since before Linux 5.12 a child of fork() does not get registered ones.
 Result<std::unique_ptr<Ring>> Ring::make(size_t bytes) {
   void* const memory = mmap(nullptr, bytes + kTableBytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (memory == MAP_FAILED) return Status::from_errno("no memory for a connection over RDMA", errno);
