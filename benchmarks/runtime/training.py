@@ -1,7 +1,7 @@
 """The time that a DDP and an FSDP2 training step spend in collectives, on Theseus and on gloo.
 
 Two ranks train a transformer of 13 million parameters, on one host and on two emulated hosts that talk over loopback
-TCP. Both backends run in the same processes, in turns.
+TCP. Both backends run in the same processes, in turns. DDP is asked for shared buckets, unless DDP_DISABLE_COMM_MEM=1.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ TARGETS = {1: 0.5, 2: 1.0}
 def measure(hosts: int, rounds: int) -> dict[str, dict[str, dict[str, list[float]]]]:
     """Seconds of each round, by wrapper, backend and what was timed. Raises CalledProcessError."""
     environment = {**os.environ, **KEEP_HEAP, "THESEUS_BENCH_HOSTS": str(hosts), "GLOO_SOCKET_IFNAME": "lo"}
+    environment.setdefault("DDP_DISABLE_COMM_MEM", "0")
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(
             start_ranks(2, "free", sys.executable, str(RANK), folder, str(rounds)), env=environment, check=True

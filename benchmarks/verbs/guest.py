@@ -208,7 +208,9 @@ def train(backend: str, shape: Shape) -> tuple[set[str], int]:
     """Returns the digests of the ranks' weights, and the bytes of RoCE that one NIC sent. Another drops all midway."""
     bed = RxeBed(shape)
     command = [sys.executable, str(TRAINING_RANK), backend, str(GRADIENT_BYTES), "0"]
-    with NicJob(backend, shape, command, environment={**NO_AGENT, "GLOO_SOCKET_IFNAME": "lo"}, bed=bed) as job:
+    # With shared buckets, which the NICs read and write themselves.
+    environment = {**NO_AGENT, "GLOO_SOCKET_IFNAME": "lo", "DDP_DISABLE_COMM_MEM": "0"}
+    with NicJob(backend, shape, command, environment=environment, bed=bed) as job:
         bed.count_marks()
         states: tuple[LinkState, ...] = ("up", "silent", "up")
         for state in states:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -74,8 +75,9 @@ def shared_mappings() -> list[range]:
     return [range(*(int(end, 16) for end in line.split()[0].split("-"))) for line in lines]
 
 
+@mock.patch.dict(os.environ, DDP_DISABLE_COMM_MEM="0")
 def case_buffers_of_ddp_and_fsdp2_are_shared() -> None:
-    """With the compiled adapter; and FSDP2, which asks at each step, gets the same ones again."""
+    """On request, with the compiled adapter; and FSDP2, which asks at each step, gets the same ones again."""
     from torch.distributed.fsdp import fully_shard
 
     if os.environ.get("THESEUS_TORCH_ADAPTER") == "python":
