@@ -3,7 +3,8 @@
     python tests/torch/differential/compare.py --count 2000
     python tests/torch/differential/compare.py --first 17 --count 1 --verbose
 
-Ranks are forked from this process, which has imported torch and done nothing else with it.
+Ranks are forked from this process, which has imported torch and started none of its threads. Each program draws its
+adapter, unless THESEUS_TORCH_ADAPTER names one. What the installed torch's gloo cannot do is not drawn.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import argparse
 import collections
 import gc
 import json
+import math
 import os
 import pprint
 import select
@@ -28,6 +30,7 @@ from typing import Any, NoReturn
 import calls
 import torch
 import torch.distributed as dist
+from probe import lacking_features
 from programs import Program, draw
 
 import theseus_py.torch.factory  # noqa: F401  (so that ranks need not import it)
@@ -36,6 +39,8 @@ from theseus_py import _core
 # Nothing may take this long, except after a bug.
 WAIT_LIMIT = 30
 SHORT_TIMEOUT = timedelta(seconds=0.5)
+# Of the faulty rank, where it is not 0.
+STATUSES = {"exit": 3, "raise": 1, "kill": -signal.SIGKILL}
 
 
 @dataclass
@@ -47,24 +52,51 @@ class Outcome:
     status: int = 0  # as os.waitstatus_to_exitcode has it
 
 
-def wait_for(*paths: Path) -> None:
-    while not all(path.exists() for path in paths):
+def wait_for(*paths: Path, seconds: float = math.inf) -> None:
+    deadline = time.monotonic() + seconds
+    while not all(path.exists() for path in paths) and time.monotonic() < deadline:
         time.sleep(0.002)
 
 
-def end_as_drawn(ending: str, others_done: list[Path]) -> NoReturn:
+def meet(prefix: Path, rank: int, size: int) -> None:
+    """A barrier that needs no group."""
+    Path(f"{prefix}{rank}").touch()
+    wait_for(*(Path(f"{prefix}{each}") for each in range(size)))
+
+
+def end_as_drawn(ending: str, backend: str, others_done: list[Path]) -> NoReturn:
     """The faulty rank's end. Where it raises or exits, the interpreter ends as a user's would."""
     if ending == "absent":
-        wait_for(*others_done)
+        # gloo's sends and receives keep the timeout that the group began with, so there the rank leaves in the end.
+        wait_for(*others_done, seconds=1.5 * SHORT_TIMEOUT.total_seconds() if backend == "gloo" else math.inf)
     elif ending == "destroy":
         dist.destroy_process_group()
     elif ending == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
+    elif backend == "gloo":
+        os._exit(STATUSES.get(ending, 0))  # the control need not spend seconds on torch's exit handlers
     elif ending == "raise":
         raise RuntimeError("the drawn fault")
     elif ending in ("return", "exit"):
-        sys.exit(0 if ending == "return" else 3)
+        sys.exit(STATUSES.get(ending, 0))
     os._exit(0)
+
+
+def join(program: Program, backend: str, rank: int, folder: Path, step: int) -> list[Any]:
+    """Make the program's groups, before `step`."""
+    wait_limit = timedelta(seconds=WAIT_LIMIT)
+    store = dist.FileStore(str(folder / f"store{step}"), -1)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=program.size, timeout=wait_limit)
+    groups = [dist.group.WORLD, *(dist.new_group(list(ranks), wait_limit) for ranks in program.groups[1:])]
+    # A gloo rank may still be connecting when another one's constructor has returned.
+    meet(folder / f"joined{step}-", rank, program.size)
+    return groups
+
+
+def hand_over_to_child() -> None:
+    """Returns in a forked child; the parent ends as that does."""
+    if child := os.fork():
+        os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) & 0xFF)
 
 
 def run_rank(program: Program, backend: str, rank: int, folder: Path) -> NoReturn:
@@ -72,26 +104,31 @@ def run_rank(program: Program, backend: str, rank: int, folder: Path) -> NoRetur
     os.environ.update(program.settings[rank])
     _core.reload_settings()
     log = (folder / f"log{rank}").open("w", buffering=1)
-    fault, wait_limit = program.fault, timedelta(seconds=WAIT_LIMIT)
-    store = dist.FileStore(str(folder / "store"), -1)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=program.size, timeout=wait_limit)
-    groups = [dist.group.WORLD, *(dist.new_group(list(ranks), wait_limit) for ranks in program.groups[1:])]
-    # A gloo rank may still be connecting when another one's constructor has returned.
-    (folder / f"joined{rank}").touch()
-    wait_for(*(folder / f"joined{each}" for each in range(program.size)))
+    fault, retired = program.fault, []
+    groups = join(program, backend, rank, folder, 0)
     for number, step in enumerate(program.steps):
+        if number in program.restarts:
+            meet(folder / f"leaving{number}-", rank, program.size)
+            dist.destroy_process_group()
+            hand_over_to_child()
+            # The old groups stay referenced: freeing one of gloo's would wait for threads that the child lacks.
+            retired.append(groups)
+            groups = join(program, backend, rank, folder, number)
         if fault is not None and fault.step == number:
             if fault.ending == "absent":
                 # Only now may timeouts be short: no rank is still in a step that has to succeed.
-                (folder / f"there{rank}").touch()
-                wait_for(*(folder / f"there{each}" for each in range(program.size)))
+                meet(folder / "there", rank, program.size)
                 for ranks, group in zip(program.groups, groups, strict=True):
                     if rank in ranks and fault.rank in ranks:
                         dist.distributed_c10d._set_pg_timeout(SHORT_TIMEOUT, group)
             if fault.rank == rank:
-                end_as_drawn(fault.ending, [folder / f"done{each}" for each in range(program.size) if each != rank])
+                others = [folder / f"done{each}" for each in range(program.size) if each != rank]
+                end_as_drawn(fault.ending, backend, others)
         try:
-            print(json.dumps({"results": calls.run_step(program, step, rank, groups)}), file=log)
+            print(
+                json.dumps({"results": calls.run_step(program, step, rank, groups, control=backend == "gloo")}),
+                file=log,
+            )
         except Exception as error:
             print(json.dumps({"error": f"{type(error).__name__}: {error}"}), file=log)
             os._exit(1)
@@ -106,6 +143,7 @@ def run(program: Program, backend: str, verbose: bool) -> list[Outcome]:
     for rank in range(program.size):
         pid = os.fork()
         if pid == 0:
+            os.setpgid(0, 0)
             if not verbose:
                 os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
             run_rank(program, backend, rank, folder)
@@ -117,7 +155,7 @@ def run(program: Program, backend: str, verbose: bool) -> list[Outcome]:
         for descriptor in ended or list(ranks):
             rank, pid = ranks.pop(descriptor)
             if not ended:
-                os.kill(pid, signal.SIGKILL)
+                os.killpg(pid, signal.SIGKILL)  # with the children that it has forked
                 outcomes[rank].error = "it hangs"
             outcomes[rank].status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             os.close(descriptor)
@@ -145,7 +183,7 @@ def differences(program: Program, control: list[Outcome], ours: list[Outcome]) -
         if program.fault is None:
             right = all(each.status == 0 and len(each.results) == len(program.steps) for each in (theirs, own))
         elif rank == program.fault.rank:
-            status = {"exit": 3, "raise": 1, "kill": -signal.SIGKILL}.get(program.fault.ending, 0)
+            status = STATUSES.get(program.fault.ending, 0)
             right = own.error is None and len(own.results) == program.fault.step and own.status == status
         else:
             timed_out = "timeout" in (own.error or "") and program.fault.ending != "absent"
@@ -166,9 +204,13 @@ def main() -> int:
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     gc.freeze()
+    lacking = lacking_features()
+    if options.verbose:
+        print("this torch's gloo lacks", sorted(lacking))
+    adapter = {"python": "python", "compiled": "compiled"}.get(os.environ.get("THESEUS_TORCH_ADAPTER", ""))
     counts: collections.Counter[str] = collections.Counter()
     for seed in range(options.first, options.first + options.count):
-        program = draw(seed)
+        program = draw(seed, lacking, adapter)
         if options.verbose:
             pprint.pprint(program, width=160)
         sys.stdout.flush()
