@@ -20,7 +20,8 @@ def empty(shape: int | tuple[int, ...], dtype: Any = "float32") -> np.ndarray[An
     """Return an uninitialised C-ordered NumPy array in memory that the ranks of a host share.
 
     Collectives on it need no copy between processes. `dtype` is any NumPy dtype, or a name such as "bfloat16" (needs
-    ml_dtypes). The memory is freed with the last array that refers to it. Raises SystemError_ if memory runs out.
+    ml_dtypes). The memory is freed with the last array that refers to it. A forked child gets a private copy, which
+    fork() makes at once. Raises SystemError_ if memory runs out.
     """
     import numpy as np
 

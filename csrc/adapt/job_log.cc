@@ -8,6 +8,7 @@
 #include "base/hash.h"
 #include "base/log.h"
 #include "base/notice.h"
+#include "base/os/per_process.h"
 #include "base/wire.h"
 #include "net/agent/agent_client.h"
 #include "net/agent/agent_start.h"
@@ -27,8 +28,7 @@ constexpr size_t kLongestRefusal = 500;
 }  // namespace
 
 JobLog& JobLog::instance() {
-  static JobLog& log = *new JobLog;  // the watch thread's timer outlives static destructors
-  return log;
+  return per_process([] { return new JobLog; });
 }
 
 bool JobLog::wanted() {

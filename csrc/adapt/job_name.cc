@@ -3,6 +3,8 @@
 #include <mutex>
 #include <tuple>
 
+#include "base/os/per_process.h"
+
 namespace theseus {
 namespace {
 
@@ -11,10 +13,8 @@ struct OwnJobName {
   JobName name;
 };
 
-// Never destroyed: the watch thread outlives static destructors.
 OwnJobName& own_job_name() {
-  static auto& own = *new OwnJobName;
-  return own;
+  return per_process([] { return new OwnJobName; });
 }
 
 }  // namespace

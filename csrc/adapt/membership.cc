@@ -7,6 +7,7 @@
 
 #include "base/env.h"
 #include "base/notice.h"
+#include "base/os/per_process.h"
 #include "base/random.h"
 #include "net/process_server.h"
 #include "observe/call_page.h"
@@ -45,6 +46,7 @@ std::shared_ptr<Membership> Membership::start(const CommId& communicator, int ra
   std::shared_ptr<Membership> own(new Membership);
   own->loop_ = &(*server)->loop();
   own->rank_ = rank;
+  forbid_restart_after_fork("agents");  // a child would inherit the AgentClient
   // All ranks begin with rank 0's name, because `theseus run` generates a different one on each host. Only a process
   // that has another name from an earlier communicator needs to send a message.
   own->job_ = peers[0].job.empty() ? communicator.to_string() : peers[0].job;
@@ -156,14 +158,14 @@ std::string Membership::make_list() const {
 
 // The process's oldest communicator represents the job. Usually that is the one with all ranks.
 bool Membership::is_oldest() {
-  static auto& oldest = *new std::weak_ptr<Membership>;
+  auto& oldest = per_process([] { return new std::weak_ptr<Membership>; });
   if (oldest.expired()) oldest = weak_from_this();
   return oldest.lock().get() == this;
 }
 
 void Membership::report_agent_problems() {
   const AgentClient::Trouble trouble = AgentClient::instance().trouble();
-  static auto& warned = *new std::set<std::string>;
+  auto& warned = per_process([] { return new std::set<std::string>; });
   if (!trouble.warning.empty() && warned.insert(trouble.warning).second) warn_user(trouble.warning);
   if (trouble.lost.empty() || std::exchange(loss_reported_, true)) return;
   if (rank_ == 0) return warn_of_loss(0, trouble.lost);
@@ -171,7 +173,7 @@ void Membership::report_agent_problems() {
 }
 
 void Membership::warn_of_loss(int rank, const std::string& why) const {
-  static bool warned = false;
+  bool& warned = per_process([] { return new bool(false); });
   if (std::exchange(warned, true)) return;
   const char* lost = settings::healing() == "off" ? "gets no new schedules" : "has lost its healing";
   warn_user("job '" + job_ + "' " + lost + ": on the host of rank " + std::to_string(rank) + ", " + why +

@@ -10,6 +10,7 @@
 #include "base/hash.h"
 #include "base/os/fd.h"
 #include "base/os/memory_file.h"
+#include "base/os/per_process.h"
 #include "net/agent/agent_client.h"
 #include "policy/expression.h"
 
@@ -25,8 +26,7 @@ struct Outstanding {
 };
 
 Outstanding& outstanding() {
-  static Outstanding& all = *new Outstanding;
-  return all;
+  return per_process([] { return new Outstanding; });
 }
 
 class Publication final : public Work {

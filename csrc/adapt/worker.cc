@@ -2,19 +2,17 @@
 
 #include <thread>
 
+#include "base/os/per_process.h"
 #include "base/os/thread.h"
 
 namespace theseus {
 
-// Never destroyed: their threads outlive static destructors.
 Worker& Worker::connector() {
-  static Worker& worker = *new Worker;
-  return worker;
+  return per_process([] { return new Worker; });
 }
 
 Worker& Worker::preparer() {
-  static Worker& worker = *new Worker;
-  return worker;
+  return per_process([] { return new Worker; });
 }
 
 void Worker::post(std::function<void()> function) {

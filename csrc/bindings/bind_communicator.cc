@@ -173,7 +173,7 @@ void bind_communicator(py::module_& module) {
   module.def(
       "create_fresh_unique_id",
       [](const std::string& gloo_names) {
-        const UniqueId id = take(create_fresh_unique_id(gloo_names));
+        const UniqueId id = take(Communicator::create_fresh_unique_id(gloo_names));
         return py::bytes(id.bytes, sizeof(id.bytes));
       },
       py::arg("gloo_names") = "");

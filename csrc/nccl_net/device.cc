@@ -2,6 +2,7 @@
 
 #include <fstream>
 
+#include "base/os/fork.h"
 #include "runtime/describe_self.h"
 #include "runtime/priority/job_level.h"
 #include "transport/process_nics.h"
@@ -29,6 +30,7 @@ int megabits_of(const ProcessNic& nic) {
 }
 
 Result<Device> open_device() {
+  forbid_restart_after_fork("the net plugin");
   const Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
   CommConfig config;

@@ -7,6 +7,7 @@
 #include "base/clock.h"
 #include "base/ids.h"
 #include "base/os/fork.h"
+#include "base/os/per_process.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
 
@@ -47,10 +48,8 @@ struct OwnCallPage {
   }
 };
 
-// Never destroyed: the watch thread outlives static destructors.
 OwnCallPage& own_call_page() {
-  static auto& own = *new OwnCallPage;
-  return own;
+  return per_process([] { return new OwnCallPage; });
 }
 
 std::vector<CallPageReader::Call> last_calls(const CallSlot& slot) {

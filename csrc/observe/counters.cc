@@ -2,6 +2,8 @@
 
 #include <mutex>
 
+#include "base/os/per_process.h"
+
 namespace theseus {
 
 namespace {
@@ -16,8 +18,7 @@ struct ProcessCounters {
 };
 
 ProcessCounters& process_counters() {
-  static auto* all = new ProcessCounters;  // never destroyed: threads count until the very end
-  return *all;
+  return per_process([] { return new ProcessCounters; });
 }
 
 void add_to(Sums& sums, const RequestCounters& counters) {

@@ -8,6 +8,7 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/os/per_process.h"
 #include "net/interfaces.h"
 
 namespace theseus {
@@ -20,8 +21,7 @@ struct Document {
 };
 
 Document& document() {
-  static Document& instance = *new Document;
-  return instance;
+  return per_process([] { return new Document; });
 }
 
 // Names of schedules and collectives are letters, digits and a few signs; anything else is left out.

@@ -6,7 +6,7 @@
 #include <mutex>
 #include <set>
 
-#include "base/os/fork.h"
+#include "base/os/per_process.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus::pg {
@@ -17,14 +17,21 @@ class BufferPool {
   void* take(size_t bytes) {
     const std::lock_guard lock(mutex_);
     if (returned_.contains(bytes)) recurring_.insert(bytes);
-    if (const auto idle = idle_.extract(bytes)) return idle.mapped();
+    if (const auto idle = idle_.extract(bytes)) {
+      SharedMemory::set_inherited(idle.mapped(), true);
+      return idle.mapped();
+    }
     release_single_use();
     const Result<void*> memory = SharedMemory::allocate(bytes);
     return memory.ok() ? *memory : nullptr;
   }
 
   void give_back(void* memory, size_t bytes) {
-    if (!check_not_forked().ok()) return;  // the parent still uses the pages
+    if (stamp_.inherited()) {
+      (void)SharedMemory::free(memory).ok();  // a forked child's private copy
+      return;
+    }
+    SharedMemory::set_inherited(memory, false);
     const std::lock_guard lock(mutex_);
     returned_.insert(bytes);
     idle_.emplace(bytes, memory);
@@ -41,6 +48,7 @@ class BufferPool {
     });
   }
 
+  const ProcessStamp stamp_;
   std::mutex mutex_;
   std::multimap<size_t, void*> idle_;  // by size
   std::set<size_t> returned_;          // sizes
@@ -50,10 +58,10 @@ class BufferPool {
 }  // namespace
 
 std::shared_ptr<void> pooled_buffer(size_t bytes) {
-  static BufferPool& pool = *new BufferPool;  // tensors may outlive static destructors
-  void* const memory = check_not_forked().ok() ? pool.take(bytes) : nullptr;
+  BufferPool& pool = per_process([] { return new BufferPool; });
+  void* const memory = pool.take(bytes);
   if (memory == nullptr) return nullptr;
-  return {memory, [bytes](void* returned) { pool.give_back(returned, bytes); }};
+  return {memory, [&pool, bytes](void* returned) { pool.give_back(returned, bytes); }};
 }
 
 }  // namespace theseus::pg

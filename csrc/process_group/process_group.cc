@@ -6,6 +6,7 @@
 #include "base/notice.h"
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
+#include "base/os/per_process.h"
 #include "process_group/buffer_pool.h"
 #include "process_group/checks.h"
 #include "process_group/collectives.h"
@@ -49,6 +50,7 @@ class InterruptibleWork final : public Work {
       : request_(std::move(request)), queued_(std::move(queued)), check_(check) {}
 
   bool done() override {
+    if (stamp_.inherited()) return collected_;
     ask();
     return request_->done();
   }
@@ -57,9 +59,12 @@ class InterruptibleWork final : public Work {
     return request_->then(std::move(callback));
   }
   Error wait(double seconds) override {
+    if (stamp_.inherited()) return collected_ ? Error() : failure_of("wait", stamp_.check());
     ask();
     const Interruptible signals(check_, false);
-    return signals.marked(request_->wait(seconds));
+    Error error = signals.marked(request_->wait(seconds));
+    if (!error) collected_.store(true, std::memory_order_relaxed);
+    return error;
   }
 
  private:
@@ -68,6 +73,9 @@ class InterruptibleWork final : public Work {
     if (!has_callback_.load(std::memory_order_relaxed) || !request_->done()) end_slack(queued_);
   }
 
+  // A forked child is sure to have the results only if the parent had waited for them.
+  const ProcessStamp stamp_;
+  std::atomic<bool> collected_{false};
   std::atomic<bool> has_callback_{false};
   std::shared_ptr<Request> request_;
   std::shared_ptr<theseus::Work> queued_;
@@ -126,6 +134,7 @@ class ProcessGroup final : public Group {
   }
 
   void begin_batch() override {
+    if (inherited()) return;
     const std::lock_guard lock(state_);
     batch_.clear();
     batching_ = true;
@@ -143,6 +152,7 @@ class ProcessGroup final : public Group {
   Error bind_coflow(std::string_view name) override {
     const Result<CoflowType> type = parse_coflow_type(name);
     if (!type.ok()) return {Error::Kind::Argument, type.status().message()};
+    if (inherited()) return failure_of("bind_coflow", stamp_.check());
     const std::lock_guard lock(state_);
     if (communicator_ == nullptr) return failure_of("bind_coflow", why_closed_);
     messenger_.bind_coflow(*type);
@@ -150,12 +160,15 @@ class ProcessGroup final : public Group {
   }
 
   void shutdown() override {
-    if (is_forked_child()) return;
+    if (inherited()) return;
     if (!settle()) return abort();
     close(Status::usage("this process group was destroyed"), &Communicator::destroy);
   }
 
   void abort() override { abort_because("aborted its process group"); }
+
+  // In a forked child, the threads and locks are the parent's.
+  bool inherited() const { return stamp_.inherited(); }
 
   // See settle_all_groups().
   void prepare_exit(bool failing) {
@@ -181,7 +194,7 @@ class ProcessGroup final : public Group {
   }
 
   void abort_because(const std::string& how) {
-    if (is_forked_child()) return;
+    if (inherited()) return;
     const Status why = Status::usage("this process group was aborted");
     stop(why, how);
     close(why, &Communicator::abort);
@@ -193,7 +206,7 @@ class ProcessGroup final : public Group {
   }
 
   Status usable() const {
-    THESEUS_TRY(check_not_forked());
+    THESEUS_TRY(stamp_.check());
     if (!closed_.load(std::memory_order_acquire)) return {};
     const std::lock_guard lock(state_);
     return why_closed_;
@@ -304,6 +317,7 @@ class ProcessGroup final : public Group {
     callbacks_->release_owners();
   }
 
+  const ProcessStamp stamp_;
   const int rank_;
   const int size_;
   bool (*const interrupted_)(bool);
@@ -329,10 +343,8 @@ struct Registry {
   std::vector<std::weak_ptr<ProcessGroup>> groups;
 };
 
-// Never destroyed: groups may end while the process does.
 Registry& registry() {
-  static Registry& instance = *new Registry;
-  return instance;
+  return per_process([] { return new Registry; });
 }
 
 }  // namespace
@@ -348,7 +360,7 @@ Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank
   const Result<Communicator*> communicator = Communicator::init(id, size, rank, options);
   if (!communicator.ok()) return communicator.status();
   const auto end = [on_release = config.on_release](ProcessGroup* group) {
-    if (is_forked_child()) return;  // its threads and locks are the parent's
+    if (group->inherited()) return;
     const std::function<void()> wait = [group] {
       group->shutdown();
       delete group;
@@ -363,7 +375,6 @@ Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank
 }
 
 void settle_all_groups(bool failing) {
-  if (is_forked_child()) return;
   std::unique_lock lock(registry().mutex);
   const std::vector<std::weak_ptr<ProcessGroup>> groups = registry().groups;
   lock.unlock();

@@ -6,7 +6,6 @@
 #include <optional>
 #include <utility>
 
-#include "base/os/fork.h"
 #include "net/rendezvous/rendezvous.h"
 
 namespace theseus {
@@ -21,7 +20,6 @@ class ChildIds {
     if (grow_id_.has_value()) {
       return Status::usage("the last id of this communicator has not been used yet: call ncclCommGrow first");
     }
-    THESEUS_TRY(check_not_forked());
     Result<UniqueId> id = create_unique_id();
     if (id.ok()) grow_id_ = *id;
     return id;

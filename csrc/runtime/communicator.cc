@@ -65,6 +65,7 @@ template <class Call>
 
 template <class Call>
 Status dispatch(Communicator::Impl& impl, const Call& call) {
+  THESEUS_TRY(impl.state.stamp().check());
   if (impl.follows_buffers) [[unlikely]]
     return dispatch_by_buffers(impl, call);
   return dispatch_here(impl, call);
@@ -72,6 +73,7 @@ Status dispatch(Communicator::Impl& impl, const Call& call) {
 
 template <class Call>
 std::shared_ptr<Work> dispatch_async(Communicator::Impl& impl, Call call) {
+  if (impl.state.stamp().inherited()) return finished_work(impl.state.stamp().check());
   const Result<Destination> route = impl.follows_buffers ? destination_of(impl, call) : Destination{&impl};
   if (!route.ok()) return finished_work(route.status());
   if (route->empty) return finished_work(impl.checker.check(call).status());
@@ -99,6 +101,7 @@ Result<LoadedPlan> load_on(Communicator::Impl& impl, const std::string& file) {
 // For collective calls over the control plane, which wait for all queued calls and cannot be queued themselves.
 template <class Run>
 auto run_alone(Communicator::Impl& impl, const std::string& name, Run run) -> decltype(run()) {
+  THESEUS_TRY(impl.state.stamp().check());
   if (group_depth() > 0) return Status::usage(name + " cannot be part of a group");
   THESEUS_TRY(impl.queue.drain());
   const std::lock_guard lock(impl.queue.running());
@@ -121,7 +124,10 @@ Status Communicator::recv(void* data, size_t count, DataType type, int peer, voi
   return dispatch(*impl_, PointToPointCall{false, data, count, type, peer, stream});
 }
 
-Status Communicator::barrier() { return dispatch_here(*impl_, BarrierCall{}); }
+Status Communicator::barrier() {
+  THESEUS_TRY(impl_->state.stamp().check());
+  return dispatch_here(*impl_, BarrierCall{});
+}
 
 std::shared_ptr<Work> Communicator::submit_async(const CollectiveCall& call) { return dispatch_async(*impl_, call); }
 
@@ -137,7 +143,10 @@ std::shared_ptr<Work> Communicator::recv_async(void* data, size_t count, DataTyp
   return dispatch_async(*impl_, PointToPointCall{false, data, count, type, peer});
 }
 
-std::shared_ptr<Work> Communicator::barrier_async() { return enqueue<BarrierCall>(*impl_, BarrierCall{}); }
+std::shared_ptr<Work> Communicator::barrier_async() {
+  if (impl_->state.stamp().inherited()) return finished_work(impl_->state.stamp().check());
+  return enqueue<BarrierCall>(*impl_, BarrierCall{});
+}
 
 Result<LoadedPlan> Communicator::load_plan(const std::string& file) {
   Result<LoadedPlan> loaded = run_alone(*impl_, "load_plan", [&] { return load_on(*impl_, file); });
@@ -158,11 +167,13 @@ Result<std::vector<std::string>> Communicator::exchange(const std::string& blob)
 }
 
 bool Communicator::in_progress() const {
+  if (impl_->state.stamp().inherited()) return false;
   const Communicator* const companion = impl_->companion.load();
   return !impl_->queue.idle() || (companion != nullptr && companion->in_progress());
 }
 
 Status Communicator::failure() const {
+  THESEUS_TRY(impl_->state.stamp().check());
   if (impl_->state.failed()) return impl_->state.failure();
   if (const Communicator* const companion = impl_->companion.load(); companion != nullptr)
     THESEUS_TRY(companion->failure());
@@ -199,6 +210,7 @@ Result<int> Communicator::create_premulsum(DataType type, const void* scalar, bo
 Status Communicator::destroy_op(int op) { return impl_->ops.destroy(op); }
 
 Status Communicator::bind_coflow(CoflowType type) {
+  THESEUS_TRY(impl_->state.stamp().check());
   THESEUS_TRY(impl_->priority.bind(type));
   return set_on_companion(*impl_, [type](Impl& companion) { return companion.priority.bind(type); });
 }
@@ -212,21 +224,25 @@ void Communicator::set_timeout(double seconds) {
 }
 
 void Communicator::record_tte(size_t capacity) {
+  if (impl_->state.stamp().inherited()) return;
   const std::lock_guard lock(impl_->queue.running());
   impl_->telemetry.record_tte(capacity);
 }
 
 std::vector<TteSample> Communicator::take_tte() {
+  if (impl_->state.stamp().inherited()) return {};
   const std::lock_guard lock(impl_->queue.running());
   return impl_->telemetry.recorded_tte();
 }
 
 std::optional<ContextState> Communicator::context_state() const {
+  if (impl_->state.stamp().inherited()) return {};
   if (impl_->state.phase() == Phase::Joining || impl_->context.adaptation() == nullptr) return {};
   return impl_->context.adaptation()->state();
 }
 
 Explanation Communicator::explain(Collective collective, size_t count, DataType type, int root) const {
+  if (impl_->state.stamp().inherited()) return {};
   if (Impl& other = impl_->gpu_side(); &other != impl_.get()) return other.self.explain(collective, count, type, root);
   if (impl_->state.phase() == Phase::Joining || impl_->selector == nullptr) return {};
   const bool selects = impl_->team.library != GpuLibrary::Nccl && collective != Collective::AllToAllV;

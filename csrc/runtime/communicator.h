@@ -59,6 +59,8 @@ class Communicator {
  public:
   struct Impl;  // csrc/runtime only
   static Result<UniqueId> create_unique_id();
+  // The same, but never the one of NCCL_COMM_ID. `gloo_names`: the interfaces of GLOO_SOCKET_IFNAME, if they apply.
+  static Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names = {});
 
   // Joins the communicator `id` as `rank` of `ranks`. A blocking call returns a ready communicator or an error. Inside
   // a group, or non-blocking, it returns at once; the communicator is ready when in_progress() is false and

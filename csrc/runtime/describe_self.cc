@@ -9,6 +9,7 @@
 #include "adapt/job_name.h"
 #include "base/env.h"
 #include "base/os/cores.h"
+#include "base/os/per_process.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "drivers/nccl/library.h"
 #include "net/interfaces.h"
@@ -25,8 +26,7 @@ namespace {
 
 // Ranks of one process share it; processes never do, not even after fork.
 const Id128& process_id() {
-  static const Id128 id = random_id();
-  return id;
+  return per_process([] { return new Id128(random_id()); });
 }
 
 uint64_t pid_namespace() {

@@ -9,6 +9,7 @@
 #include "base/log.h"
 #include "base/notice.h"
 #include "base/os/interrupt.h"
+#include "base/os/per_process.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
 #include "net/rendezvous/rendezvous.h"
@@ -29,8 +30,7 @@ namespace {
 class BufferOwners {
  public:
   static BufferOwners& instance() {
-    static BufferOwners& owners = *new BufferOwners;
-    return owners;
+    return per_process([] { return new BufferOwners; });
   }
 
   // `patience`: see CommConfig.
@@ -42,17 +42,16 @@ class BufferOwners {
 
   // Starts serving this process's buffers and fetching those of others, once per process.
   Status serve() {
-    static const Status status = [this]() -> Status {
+    return per_process([this] {
       Result<ProcessServer*> server = ProcessServer::get();
-      if (!server.ok()) return server.status();
+      if (!server.ok()) return new Status(server.status());
       (*server)->register_fallback(Purpose::Buffer, [](const Hello& hello, Socket socket) {
         Fd fd(socket.peer_is_same_user() ? SharedMemory::descriptor(hello.tag) : -1);
         if (fd.valid()) (void)socket.send_descriptor(fd.get(), "B", 1, Deadline::after(1)).ok();
       });
       SharedMemory::set_fetch([this](uint64_t id) { return fetch(id); });
-      return {};
-    }();
-    return status;
+      return new Status;
+    });
   }
 
  private:

@@ -22,7 +22,7 @@ namespace {
 constexpr double kAbortDrainSeconds = 0.5;
 
 struct LiveHandles {
-  std::mutex mutex;
+  ForkMutex mutex;
   std::unordered_set<const void*> handles;
 };
 
@@ -41,7 +41,6 @@ bool unregister(Communicator* communicator) {
 // Only sets how the ranks will have ended. They leave when their connections close, so exit handlers and static
 // destructors that run later can still communicate.
 void announce_process_exit(int status, void* /*argument*/) {
-  if (is_forked_child()) return;
   std::unique_lock lock(live().mutex, std::defer_lock);
   // exit() may come from a signal handler that interrupted the lock's holder.
   for (const Deadline deadline = Deadline::after(1); !lock.try_lock(); sched_yield()) {
@@ -49,10 +48,16 @@ void announce_process_exit(int status, void* /*argument*/) {
   }
   for (const void* handle : live().handles) {
     Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
-    if (impl.state.phase() != Phase::Ready) continue;
+    if (impl.state.stamp().inherited() || impl.state.phase() != Phase::Ready) continue;
     impl.executor->drain(Deadline::after(settings::heartbeat_timeout()));
     impl.control.announce_exit(status & 0xff);
   }
+}
+
+// Like any new process, a child has the settings of its environment at its first communicator.
+Status start_in_forked_child() {
+  if (is_forked_child()) reload_settings();
+  return restart_after_fork();
 }
 
 Status check_size(int ranks) {
@@ -98,6 +103,7 @@ Status leave(Communicator::Impl& impl, const char* how) {
 Status change_memory(Communicator::Impl& impl, Status (Executor::*change)(), Status (RealComm::*change_nccl)(),
                      std::function<void(const Status&)> done) {
   const auto attempt = [&impl, change, change_nccl]() -> Status {
+    THESEUS_TRY(impl.state.stamp().check());
     THESEUS_TRY(impl.queue.drain());
     const std::lock_guard lock(impl.queue.running());
     if (impl.executor != nullptr && impl.executor->synchronous() && impl.real_nccl == nullptr) return {};
@@ -194,8 +200,13 @@ bool Communicator::is_live(const void* handle) {
 }
 
 Result<UniqueId> Communicator::create_unique_id() {
-  THESEUS_TRY(check_not_forked());
+  THESEUS_TRY(start_in_forked_child());
   return theseus::create_unique_id();
+}
+
+Result<UniqueId> Communicator::create_fresh_unique_id(const std::string& gloo_names) {
+  THESEUS_TRY(start_in_forked_child());
+  return theseus::create_fresh_unique_id(gloo_names);
 }
 
 Status Communicator::schedule_join(std::function<Status(Impl&)> join) {
@@ -228,7 +239,7 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
     return Status::argument("rank " + std::to_string(rank) + " is out of range: there are " + std::to_string(ranks) +
                             " ranks, counted from 0");
   }
-  THESEUS_TRY(check_not_forked());
+  THESEUS_TRY(start_in_forked_child());
   Result<CommConfig> placed = with_device(config);
   if (!placed.ok()) {
     if (ranks > 1) report_failed_start(id, rank, ranks, placed.status(), Deadline::after(settings::init_timeout()));
@@ -243,6 +254,7 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
 Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices, bool host_memory,
                                                           GpuUse gpu_use) {
   THESEUS_TRY(check_size(ranks));
+  THESEUS_TRY(start_in_forked_child());
   const Result<UniqueId> id = ranks > 1 ? create_fresh_unique_id() : UniqueId{};
   if (!id.ok()) return id.status();
   std::vector<Communicator*> communicators;
@@ -290,6 +302,7 @@ Result<Communicator*> Communicator::split(int color, int key, const CommConfig* 
 }
 
 Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, const CommConfig* config, bool abort) {
+  THESEUS_TRY(impl_->state.stamp().check());
   std::unordered_set<int> out;
   for (const int rank : excluded) {
     if (rank < 0 || rank >= ranks_)
@@ -324,7 +337,10 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
   });
 }
 
-Result<UniqueId> Communicator::create_grow_id() { return impl_->children.create_grow_id(); }
+Result<UniqueId> Communicator::create_grow_id() {
+  THESEUS_TRY(impl_->state.stamp().check());
+  return impl_->children.create_grow_id();
+}
 
 Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const CommConfig* config) {
   if (ranks <= ranks_) {
@@ -341,6 +357,7 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
 }
 
 Status Communicator::finalize() {
+  THESEUS_TRY(impl_->state.stamp().check());
   if (impl_->state.phase() == Phase::Finalized) return Status::usage("this communicator was finalized before");
   const Status status = leave(*impl_, "finalized its communicator");
   Communicator* const companion = impl_->companion.load();
@@ -351,7 +368,7 @@ Status Communicator::finalize() {
 Status Communicator::destroy(Communicator* communicator) {
   if (communicator == nullptr) return {};
   if (!unregister(communicator)) return not_live();
-  if (is_forked_child()) return {};
+  if (communicator->impl_->state.stamp().inherited()) return {};
   Impl& impl = *communicator->impl_;
   const bool failed_before = impl.state.failed();  // then the caller has had the error already
   Status status = impl.state.phase() == Phase::Finalized ? Status() : leave(impl, "destroyed its communicator");
@@ -366,7 +383,7 @@ Status Communicator::destroy(Communicator* communicator) {
 Status Communicator::abort(Communicator* communicator) {
   if (communicator == nullptr) return {};
   if (!unregister(communicator)) return not_live();
-  if (is_forked_child()) return {};
+  if (communicator->impl_->state.stamp().inherited()) return {};
   Impl& impl = *communicator->impl_;
   communicator->abort_kernels();
   impl.state.abort();
@@ -383,7 +400,7 @@ Status Communicator::abort(Communicator* communicator) {
 }
 
 void Communicator::abort_kernels() {
-  if (is_forked_child() || impl_->state.phase() != Phase::Ready) return;
+  if (impl_->state.stamp().inherited() || impl_->state.phase() != Phase::Ready) return;
   impl_->executor->drain(Deadline::after(kAbortDrainSeconds));
   impl_->executor->abort_work();
   if (impl_->real_nccl != nullptr) impl_->real_nccl->begin_abort();
@@ -426,6 +443,7 @@ DeviceBytes Communicator::device_bytes() const {
 }
 
 Status Communicator::revoke() {
+  THESEUS_TRY(impl_->state.stamp().check());
   THESEUS_TRY(impl_->control.revoke());
   if (RealComm* const real = impl_->joined_nccl(); real != nullptr) real->begin_abort();
   Communicator* const companion = impl_->companion.load();
@@ -433,6 +451,7 @@ Status Communicator::revoke() {
 }
 
 void Communicator::stop(const Status& why, const std::string& how) {
+  if (impl_->state.stamp().inherited()) return;
   (void)impl_->control.stop(own_rank_name(rank_) + " " + how, why);
   stop_companions(*impl_, why, how);
 }

@@ -7,6 +7,7 @@
 #include <mutex>
 
 #include "base/log.h"
+#include "base/os/fork.h"
 #include "base/os/memory_file.h"
 #include "drivers/cuda/deferred_free.h"
 #include "drivers/cuda/real/program_gpus.h"
@@ -54,7 +55,7 @@ class HostAllocator {
     return error == 0 ? Status() : Status::from_errno("fallocate is refused", error);
   }
 
-  std::mutex mutex_;
+  ForkMutex mutex_;
   std::map<void*, size_t> private_sizes_;
 };
 

@@ -3,6 +3,7 @@
 #include <chrono>
 
 #include "base/clock.h"
+#include "base/os/fork.h"
 #include "base/os/interrupt.h"
 #include "base/os/thread.h"
 #include "runtime/priority/coflow.h"
@@ -37,6 +38,7 @@ class ProgressThread::QueuedWork final : public Work {
 
   // Whoever asks needs the result.
   bool done() const override {
+    if (stamp_.inherited()) return true;
     const bool ended = done_.load(std::memory_order_acquire);
     ended ? slack_->collected(call_) : slack_->needed();
     return ended;
@@ -51,6 +53,7 @@ class ProgressThread::QueuedWork final : public Work {
   }
 
   Status status() const override {
+    THESEUS_TRY(stamp_.check());
     if (!done()) return in_progress_status();
     return status_;
   }
@@ -73,6 +76,7 @@ class ProgressThread::QueuedWork final : public Work {
   }
 
  private:
+  const ProcessStamp stamp_;  // in a forked child the work never runs, so there it has failed
   std::function<Status()> run_;
   const CoflowTag coflow_;  // of the thread that submitted it
   const std::shared_ptr<QueueSlack> slack_;

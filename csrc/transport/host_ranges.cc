@@ -4,6 +4,8 @@
 #include <map>
 #include <mutex>
 
+#include "base/os/fork.h"
+
 namespace theseus {
 namespace {
 
@@ -12,7 +14,7 @@ struct RangeTable {
     HostRanges::Range range;
     size_t users = 0;
   };
-  std::mutex mutex;
+  ForkMutex mutex;
   std::map<uintptr_t, Entry> entries;  // by start
   uint64_t last_id = 0;
   std::atomic<uint64_t> removals{0};

@@ -10,6 +10,7 @@
 #include "base/hash.h"
 #include "base/log.h"
 #include "base/notice.h"
+#include "base/os/per_process.h"
 #include "net/process_server.h"
 
 namespace theseus {
@@ -24,8 +25,7 @@ struct Backups {
 };
 
 Backups& backups() {
-  static auto* instance = new Backups;
-  return *instance;
+  return per_process([] { return new Backups; });
 }
 
 // The interface's name where there is one, which people know better than its address.
@@ -63,8 +63,8 @@ bool is_port_of(const verbs::Port& port, const Nic& nic) {
 // Remembered, since a port that is down no longer tells.
 verbs::Port* port_of(const Nic& nic) {
   if (!check_ports().ok()) return nullptr;
-  static auto& mutex = *new std::mutex;
-  static auto& known = *new std::map<std::string, verbs::Port*>;
+  auto& mutex = per_process([] { return new std::mutex; });
+  auto& known = per_process([] { return new std::map<std::string, verbs::Port*>; });
   const std::lock_guard lock(mutex);
   const auto [entry, added] = known.try_emplace(nic.addresses.front().ip_string(), nullptr);
   for (verbs::Port* port : verbs::ports().usable) {

@@ -12,6 +12,7 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/os/per_process.h"
 
 namespace theseus::verbs {
 namespace {
@@ -208,8 +209,7 @@ std::vector<uint64_t> Port::take_completed() const {
 }
 
 const Ports& ports() {
-  static const auto& found = *new Ports(find_ports());
-  return found;
+  return per_process([] { return new Ports(find_ports()); });
 }
 
 Status check_locked_memory(size_t bytes) {

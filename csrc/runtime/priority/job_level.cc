@@ -15,6 +15,7 @@
 #include "base/log.h"
 #include "base/os/fork.h"
 #include "base/os/peer_user.h"
+#include "base/os/per_process.h"
 #include "base/wire.h"
 #include "net/interfaces.h"
 #include "net/process_server.h"
@@ -122,7 +123,7 @@ class Client {
 }  // namespace
 
 void JobLevelClient::start(const std::string& socket_name) {
-  static std::atomic<bool> started{false};
+  std::atomic<bool>& started = per_process([] { return new std::atomic<bool>(false); });
   const std::string job = settings::leveller_job();
   if (job.empty() || is_forked_child() || started.exchange(true)) return;
   const Result<ProcessServer*> server = ProcessServer::get();

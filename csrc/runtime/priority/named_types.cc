@@ -3,6 +3,7 @@
 #include <map>
 #include <mutex>
 
+#include "base/os/fork.h"
 #include "runtime/priority/coflow.h"
 
 namespace theseus {
@@ -40,7 +41,7 @@ class NamedTypes {
     std::weak_ptr<Type> shared;
     std::shared_ptr<Type> untaken;  // keeps it until the first communicator comes
   };
-  std::mutex mutex_;
+  ForkMutex mutex_;
   std::map<std::string, Entry> entries_;
 };
 

@@ -27,6 +27,7 @@ void CommState::on_failure(std::function<void()> action) {
 }
 
 Status CommState::why_unusable() const {
+  THESEUS_TRY(stamp_.check());
   if (failed()) return failure();
   if (phase() == Phase::Finalized) return Status::usage("this communicator was finalized");
   return Status::usage("this communicator is still joining: wait until it is ready");

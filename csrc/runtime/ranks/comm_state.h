@@ -23,9 +23,12 @@ class CommState {
   // Ok, or why no call may start.
   Status usable() const {
     if (!failed() && phase() == Phase::Ready) [[likely]]
-      return check_not_forked();
+      return stamp_.check();
     return why_unusable();
   }
+
+  // A forked child may neither use nor end its parent's communicator: even its locks may be held for good.
+  const ProcessStamp& stamp() const { return stamp_; }
 
   bool failed() const { return failed_.load(std::memory_order_acquire); }
   Status failure() const;
@@ -53,6 +56,7 @@ class CommState {
  private:
   Status why_unusable() const;
 
+  const ProcessStamp stamp_;
   std::atomic<Phase> phase_{Phase::Joining};
   std::atomic<bool> failed_{false};
   std::atomic<bool> aborted_{false};

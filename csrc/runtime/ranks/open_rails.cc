@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "base/env.h"
+#include "base/os/per_process.h"
 #include "runtime/priority/coflow.h"
 #include "transport/process_nics.h"
 #include "transport/rail/flow_page.h"
@@ -16,7 +17,7 @@ namespace {
 // The agent knows one list of rails for each process, and GLOO_SOCKET_IFNAME may give some communicators another. The
 // first list stays. False: `rails` are others, so their flows must not be shown as those of that list.
 bool describe_own_rails(const std::vector<RailDescription>& rails, const std::string& gloo_names) {
-  static const auto& first = *new std::pair(gloo_names, rails);
+  const auto& first = per_process([&] { return new std::pair(gloo_names, rails); });
   const auto same = [](const RailDescription& a, const RailDescription& b) { return a.nic == b.nic; };
   if (gloo_names != first.first && !std::ranges::equal(rails, first.second, same)) return false;
   describe_rails(rails);

@@ -8,6 +8,7 @@
 
 #include "adapt/worker.h"
 #include "base/env.h"
+#include "base/os/per_process.h"
 #include "net/control/hub.h"
 #include "net/frames.h"
 #include "net/process_server.h"
@@ -34,8 +35,7 @@ struct FormerRank {
   Departure departure;
 };
 std::deque<FormerRank>& former_ranks() {
-  static auto& ranks = *new std::deque<FormerRank>;
-  return ranks;
+  return per_process([] { return new std::deque<FormerRank>; });
 }
 
 void answer_for_former_rank(const Hello& hello, const Socket& socket) {
@@ -211,7 +211,7 @@ Result<std::unique_ptr<PeerMonitor>> PeerMonitor::open(const CommId& communicato
   if (!server.ok()) return server.status();
   auto state = std::make_shared<State>(communicator, rank, peers, control_plane, next_request, **server);
   // Ranks probe only after all have joined, so a connection without a handler is for a rank that has left.
-  static std::once_flag registered;
+  std::once_flag& registered = per_process([] { return new std::once_flag; });
   std::call_once(registered, [&] { (*server)->register_fallback(Purpose::Monitor, answer_for_former_rank); });
   (*server)->register_handler(communicator, Purpose::Monitor, rank, [state](const Hello& hello, Socket socket) {
     state->accept(hello.source, std::move(socket));

@@ -92,7 +92,10 @@ bool RankControl::revoked() const {
   return state_.phase() == Phase::Ready && (revoked_here_.load() || (plane_ != nullptr && plane_->revoked()));
 }
 
-Status RankControl::derivable() const { return revoked() ? check_not_forked() : state_.usable(); }
+Status RankControl::derivable() const {
+  THESEUS_TRY(state_.stamp().check());
+  return revoked() ? Status() : state_.usable();
+}
 
 void RankControl::announce_departure(Departure::Kind kind, const std::string& how) {
   announce({kind, own_rank_name(team_.rank) + " " + how});

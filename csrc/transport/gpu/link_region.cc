@@ -45,6 +45,7 @@ Status Region::allocate_on_device(cuda::Stream stream, size_t zeroed, bool expor
 Status Region::allocate_on_host() {
   const Result<void*> memory = SharedMemory::allocate(bytes_);
   if (!memory.ok()) return memory.status();
+  SharedMemory::set_inherited(*memory, false);
   Status pinned = driver_.with_device(device_, [&] { return driver_.register_host(*memory, bytes_); });
   if (pinned.ok()) {
     memory_ = *memory;

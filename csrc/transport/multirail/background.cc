@@ -5,6 +5,8 @@
 #include <mutex>
 #include <set>
 
+#include "base/os/per_process.h"
+
 namespace theseus {
 namespace {
 
@@ -21,8 +23,7 @@ struct BackgroundRegistry {
 };
 
 BackgroundRegistry& background_registry() {
-  static auto* instance = new BackgroundRegistry;
-  return *instance;
+  return per_process([] { return new BackgroundRegistry; });
 }
 
 }  // namespace

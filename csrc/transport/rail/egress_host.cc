@@ -2,6 +2,7 @@
 #include <mutex>
 
 #include "base/log.h"
+#include "base/os/per_process.h"
 #include "net/interfaces.h"
 #include "transport/rail/egress.h"
 
@@ -34,10 +35,10 @@ Result<std::unique_ptr<Egress>> Egress::open(const std::string& host) {
 }
 
 Egress& Egress::for_this_host() {
-  static auto* mutex = new std::mutex;
-  static auto* known = new std::map<std::string, std::unique_ptr<Egress>>;
-  const std::lock_guard lock(*mutex);
-  std::unique_ptr<Egress>& egress = (*known)[host_identity()];
+  auto& mutex = per_process([] { return new std::mutex; });
+  auto& known = per_process([] { return new std::map<std::string, std::unique_ptr<Egress>>; });
+  const std::lock_guard lock(mutex);
+  std::unique_ptr<Egress>& egress = known[host_identity()];
   if (egress == nullptr) {
     Result<std::unique_ptr<Egress>> opened = open(host_identity());
     if (!opened.ok()) {

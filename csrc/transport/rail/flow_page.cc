@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "base/ids.h"
+#include "base/os/per_process.h"
 #include "net/interfaces.h"
 
 namespace theseus {
@@ -70,8 +71,7 @@ struct Table {
 };
 
 Table& table() {
-  static auto* instance = new Table;
-  return *instance;
+  return per_process([] { return new Table; });
 }
 
 std::string text_of(const char (&bytes)[FlowCounters::kNameBytes]) {

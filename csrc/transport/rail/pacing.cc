@@ -5,6 +5,7 @@
 
 #include "base/clock.h"
 #include "base/env.h"
+#include "base/os/per_process.h"
 #include "net/interfaces.h"
 
 namespace theseus {
@@ -79,10 +80,10 @@ Result<std::unique_ptr<Pacing>> Pacing::open(const std::string& host, uint64_t b
 Result<Pacing*> Pacing::for_this_host() {
   const double rate = settings::nic_rate();
   if (rate <= 0) return static_cast<Pacing*>(nullptr);
-  static auto* mutex = new std::mutex;
-  static auto* known = new std::map<std::string, std::unique_ptr<Pacing>>;
-  const std::lock_guard lock(*mutex);
-  std::unique_ptr<Pacing>& pacing = (*known)[host_identity()];
+  auto& mutex = per_process([] { return new std::mutex; });
+  auto& known = per_process([] { return new std::map<std::string, std::unique_ptr<Pacing>>; });
+  const std::lock_guard lock(mutex);
+  std::unique_ptr<Pacing>& pacing = known[host_identity()];
   if (pacing == nullptr) {
     Result<std::unique_ptr<Pacing>> opened = open(host_identity(), static_cast<uint64_t>(rate));
     if (!opened.ok()) return opened.status();

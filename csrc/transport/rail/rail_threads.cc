@@ -10,6 +10,7 @@
 #include "base/clock.h"
 #include "base/notice.h"
 #include "base/os/futex.h"
+#include "base/os/per_process.h"
 #include "base/os/thread.h"
 
 namespace theseus {
@@ -22,8 +23,7 @@ constexpr int kMaxSpareThreads = 7;
 }  // namespace
 
 RailThreads& RailThreads::of_this_process() {
-  static auto* const instance = new RailThreads;
-  return *instance;
+  return per_process([] { return new RailThreads; });
 }
 
 // Half of a rank's cores stay with the program, which computes beside asynchronous calls.

@@ -6,12 +6,17 @@
 #include <unistd.h>
 
 #include <cerrno>
+#include <cstring>
 #include <map>
+#include <memory>
 #include <mutex>
 #include <string>
+#include <string_view>
 #include <unordered_map>
+#include <utility>
 
 #include "base/ids.h"
+#include "base/os/fork.h"
 #include "transport/host_ranges.h"
 
 namespace theseus {
@@ -19,8 +24,10 @@ namespace {
 
 struct Allocation {
   size_t bytes;
-  int fd;
-  uint64_t id;
+  int fd;       // -1: private memory, which a fork has made of it
+  uint64_t id;  // 0 for private memory
+  bool inherited = true;
+  void* snapshot = nullptr;  // during fork(): the child's copy
 };
 
 struct Mapping {
@@ -28,14 +35,17 @@ struct Mapping {
   uint64_t bytes;
 };
 
+void take_snapshots();
+void drop_snapshots();
+void adopt_snapshots();
+
 struct Registry {
-  std::mutex mutex;
   std::map<uintptr_t, Allocation> own;          // by address
   std::unordered_map<uint64_t, Mapping> peers;  // by allocation id; base null: tried and failed
   SharedMemory::Fetch fetch;
   uint32_t process_tag = 0;
-  pid_t tagged_pid = 0;
   uint32_t next = 1;
+  ForkMutex mutex{{take_snapshots, drop_snapshots, adopt_snapshots}};
 };
 
 // Never destroyed: buffers may outlive static destructors.
@@ -44,13 +54,54 @@ Registry& registry() {
   return instance;
 }
 
-// A forked child takes a tag of its own, also for the buffers that it inherited: ranks with one tag would map each
-// other's buffers by the same ids.
+// NOLINTNEXTLINE(performance-no-int-to-ptr)
+void* pointer_to(uintptr_t base) { return reinterpret_cast<void*>(base); }
+
+// The parent makes the copies before the fork. A private mapping of the file would be cheaper, but would show the child
+// what the parent writes later.
+void take_snapshots() {
+  for (auto& [base, allocation] : registry().own) {
+    if (allocation.fd < 0 || !allocation.inherited) continue;
+    void* const copy = mmap(nullptr, allocation.bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (copy == MAP_FAILED) continue;
+    madvise(copy, allocation.bytes, MADV_HUGEPAGE);
+    allocation.snapshot = std::memcpy(copy, pointer_to(base), allocation.bytes);
+  }
+}
+
+void drop_snapshots() {
+  for (auto& [base, allocation] : registry().own) {
+    if (allocation.snapshot != nullptr) munmap(std::exchange(allocation.snapshot, nullptr), allocation.bytes);
+  }
+}
+
+// Without a snapshot the addresses stay reserved, and touching them is a crash instead of a write to the parent.
+void make_private(void* memory, Allocation& allocation) {
+  close(std::exchange(allocation.fd, -1));
+  allocation.id = 0;
+  const size_t bytes = allocation.bytes;
+  void* const snapshot = std::exchange(allocation.snapshot, nullptr);
+  if (snapshot != nullptr && mremap(snapshot, bytes, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, memory) == memory) return;
+  static_cast<void>(mmap(memory, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED | MAP_NORESERVE, -1, 0));
+  if (!allocation.inherited) return;
+  constexpr std::string_view kLine =
+      "theseus: there was no memory to copy a shared buffer for this forked process, which will crash if it uses it\n";
+  [[maybe_unused]] const ssize_t written = write(STDERR_FILENO, kLine.data(), kLine.size());
+}
+
+void adopt_snapshots() {
+  Registry& r = registry();
+  for (auto& [base, allocation] : r.own) {
+    if (allocation.fd >= 0) make_private(pointer_to(base), allocation);
+  }
+  // Emptied without freeing, which is not safe in a fork handler. The child does not inherit the peers' mappings.
+  std::construct_at(&r.peers);
+  std::construct_at(&r.fetch);
+  r.process_tag = 0;  // ranks with one tag would map each other's buffers by the same ids
+}
+
 uint32_t tag_of(Registry& r) {
-  if (r.tagged_pid == getpid()) return r.process_tag;
-  r.tagged_pid = getpid();
-  for (r.process_tag = 0; r.process_tag == 0;) r.process_tag = static_cast<uint32_t>(random_id().low);
-  for (auto& [base, allocation] : r.own) allocation.id = uint64_t{r.process_tag} << 32 | (allocation.id & UINT32_MAX);
+  while (r.process_tag == 0) r.process_tag = static_cast<uint32_t>(random_id().low);
   return r.process_tag;
 }
 
@@ -61,7 +112,10 @@ Mapping map_descriptor(int fd) {
   Mapping mapping{nullptr, 0};
   if (fstat(fd, &info) == 0 && info.st_size > 0) {
     void* base = mmap(nullptr, info.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    if (base != MAP_FAILED) mapping = {static_cast<uint8_t*>(base), static_cast<uint64_t>(info.st_size)};
+    if (base != MAP_FAILED) {
+      madvise(base, info.st_size, MADV_DONTFORK);
+      mapping = {static_cast<uint8_t*>(base), static_cast<uint64_t>(info.st_size)};
+    }
   }
   close(fd);
   return mapping;
@@ -100,9 +154,16 @@ Status SharedMemory::free(void* pointer) {
     return Status::argument("this pointer did not come from ncclMemAlloc, or was freed already");
   HostRanges::remove(pointer);
   munmap(pointer, found->second.bytes);
-  close(found->second.fd);
+  if (found->second.fd >= 0) close(found->second.fd);
   r.own.erase(found);
   return {};
+}
+
+void SharedMemory::set_inherited(void* pointer, bool inherited) {
+  Registry& r = registry();
+  const std::lock_guard lock(r.mutex);
+  const auto found = r.own.find(reinterpret_cast<uintptr_t>(pointer));
+  if (found != r.own.end()) found->second.inherited = inherited;
 }
 
 SharedMemory::Span SharedMemory::find(const void* data, size_t bytes) {
@@ -112,7 +173,7 @@ SharedMemory::Span SharedMemory::find(const void* data, size_t bytes) {
   auto above = r.own.upper_bound(address);
   if (above == r.own.begin()) return {};
   const auto& [base, allocation] = *--above;
-  if (address + bytes > base + allocation.bytes) return {};
+  if (allocation.id == 0 || address + bytes > base + allocation.bytes) return {};
   return {allocation.id, address - base};
 }
 
@@ -153,7 +214,7 @@ int SharedMemory::descriptor(uint64_t id) {
   Registry& r = registry();
   const std::lock_guard lock(r.mutex);
   for (const auto& [base, allocation] : r.own) {
-    if (allocation.id == id) return fcntl(allocation.fd, F_DUPFD_CLOEXEC, 0);
+    if (allocation.id == id && allocation.fd >= 0) return fcntl(allocation.fd, F_DUPFD_CLOEXEC, 0);
   }
   return -1;
 }

@@ -3,6 +3,9 @@
 // Every allocation is a memfd with an id that no other allocation of any process of this host has. A receiver that
 // meets an id for the first time fetches the descriptor from its owner and keeps the mapping until the owner's
 // process is gone from its communicators.
+//
+// To a program it behaves as private memory does. A child of fork() gets a copy of it as it was at the fork, at the
+// same address; that copy is shared with nobody.
 #pragma once
 
 #include <cstddef>
@@ -24,6 +27,8 @@ class SharedMemory {
   static Result<void*> allocate(size_t bytes);
   // InvalidArgument for anything that allocate() did not return.
   static Status free(void* pointer);
+  // False: `pointer`, from allocate(), holds nothing of the program's. Children lack it, which saves fork() the copy.
+  static void set_inherited(void* pointer, bool inherited);
   // The allocation of this process that holds [data, data + bytes).
   static Span find(const void* data, size_t bytes);
 

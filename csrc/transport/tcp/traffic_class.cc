@@ -9,6 +9,8 @@
 #include <mutex>
 #include <set>
 
+#include "base/os/per_process.h"
+
 namespace theseus {
 namespace {
 
@@ -21,8 +23,7 @@ struct ClassRegistry {
 };
 
 ClassRegistry& class_registry() {
-  static auto* instance = new ClassRegistry;
-  return *instance;
+  return per_process([] { return new ClassRegistry; });
 }
 
 void read(const sockaddr_storage& from, std::array<uint8_t, 16>& address, uint16_t& port) {

@@ -13,6 +13,7 @@
 
 #include "base/clock.h"
 #include "base/os/fork.h"
+#include "base/os/per_process.h"
 #include "base/os/thread.h"
 
 namespace theseus::verbs {
@@ -121,15 +122,13 @@ void Endpoint::arm() {
 
 Result<Service*> Service::get() {
   THESEUS_TRY(check_not_forked());
-  static const auto& service = *new Result<Service*>([]() -> Result<Service*> {
+  return per_process([] {
     const Result<EventLoop*> loop = EventLoop::start();
-    if (!loop.ok()) return loop.status();
-    std::atexit([] {
-      if (const Result<Service*> running = get(); running.ok()) (*running)->finish_all();
-    });
-    return new Service(**loop);
-  }());
-  return service;
+    if (!loop.ok()) return new Result<Service*>(loop.status());
+    auto* const service = new Service(**loop);
+    on_exit([](int /*status*/, void* running) { static_cast<Service*>(running)->finish_all(); }, service);
+    return new Result<Service*>(service);
+  });
 }
 
 Service::Service(EventLoop& loop) : loop_(loop) {
@@ -146,6 +145,7 @@ Service::Service(EventLoop& loop) : loop_(loop) {
 
 // A program may end right after its last call, and expects what it sent to arrive.
 void Service::finish_all() {
+  if (stamp_.inherited()) return;
   const Deadline deadline = Deadline::after(kLingerSeconds);
   for (bool done = false; !done && !deadline.expired(); ::poll(nullptr, 0, 1)) {
     done = true;

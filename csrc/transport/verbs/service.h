@@ -11,6 +11,7 @@
 #include <string>
 
 #include "base/os/fd.h"
+#include "base/os/fork.h"
 #include "net/frames.h"
 #include "transport/verbs/stream.h"
 
@@ -107,6 +108,7 @@ class Service {
   void run_blocking(std::function<void()> call);
   void work_off_blocking();
 
+  const ProcessStamp stamp_;
   EventLoop& loop_;
   std::map<uint64_t, std::shared_ptr<Endpoint>> endpoints_;  // by key; the service's thread alone touches it
   std::mutex blocking_mutex_;

@@ -32,7 +32,7 @@ Emulator::Emulator(EmulatorOptions options)
       memory_(options_.devices, options_.memory_bytes),
       contexts_(options_.devices),
       rooms_(options_.devices) {
-  arm_fork_guard();
+  forbid_restart_after_fork("a GPU");
   faults_.use_one_queue(options_.one_queue);
   faults_.delay_at_random(options_.delay_seed);
   for (int device = 0; device < options_.devices && !options_.peer_access; ++device)

@@ -43,7 +43,7 @@ Result<std::unique_ptr<Driver>> open_real_driver(const std::string& library) {
 
 RealDriver::RealDriver(const DriverTable& table, int devices)
     : table_(table), contexts_(devices), has_domains_(devices) {
-  arm_fork_guard();
+  forbid_restart_after_fork("a GPU");
 }
 
 RealDriver::~RealDriver() {

@@ -1,0 +1,29 @@
+"""A forked child has its own copy of all memory, cannot disturb its parent, and can make communicators of its own."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+from pathlib import Path
+
+import pytest
+from process.agents import WAIT_LIMIT
+
+from flowsim._support.supervisor import Supervisor
+
+
+def run(name: str, hosts: int, **settings: str) -> None:
+    environment = {**os.environ, "JOB": secrets.token_hex(4), "THESEUS_NICS": "127.0.0.1", **settings}
+    supervisor = Supervisor()
+    supervisor.start([sys.executable, str(Path(__file__).with_name("forking.py")), name, str(hosts)], env=environment)
+    try:
+        assert supervisor.children[0].process.wait(2 * WAIT_LIMIT) == 0
+    finally:
+        supervisor.close(wait=0)
+
+
+@pytest.mark.parametrize("hosts", [1, 2])
+@pytest.mark.parametrize("name", ["snapshots", "generations", "beside_the_parent"])
+def test_program(name: str, hosts: int) -> None:
+    run(name, hosts)
