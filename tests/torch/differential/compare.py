@@ -33,8 +33,8 @@ import torch.distributed as dist
 from probe import lacking_features
 from programs import Program, draw
 
-import theseus_py.torch.factory  # noqa: F401  (so that ranks need not import it)
 from theseus_py import _core
+from theseus_py.torch import factory
 
 # Nothing may take this long, except after a bug.
 WAIT_LIMIT = 30
@@ -203,6 +203,8 @@ def main() -> int:
     os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", THESEUS_AGENT="off")
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
+    factory.compiled_adapter()  # compiled and loaded once, instead of by each rank
+    factory.compiled_adapter.cache_clear()
     gc.freeze()
     lacking = lacking_features()
     if options.verbose:

@@ -7,7 +7,7 @@ import random
 import torch
 from programs import Call
 
-import theseus_py
+from theseus_py.buffers import empty
 
 # Tensors are cut from this, which costs less than drawing each.
 _NOISE = torch.randint(0, 20, (1 << 22,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
@@ -26,7 +26,7 @@ def numbers(call: Call, seed: int, count: int) -> torch.Tensor:
 
 def _bytes(history: str, slot: tuple[int, int], size: int, *, control: bool) -> torch.Tensor:
     if history == "library" and not control:
-        return torch.from_numpy(theseus_py.empty(size, "uint8"))
+        return torch.from_numpy(empty(size, "uint8"))
     if history == "share_memory":
         return torch.empty(size, dtype=torch.uint8).share_memory_()
     if history in ("fresh", "library"):
