@@ -1,10 +1,16 @@
 #include "transport/peer.h"
 
+#include <unistd.h>
+
 #include <algorithm>
 #include <map>
+#include <mutex>
+#include <utility>
 
 #include "base/log.h"
+#include "base/notice.h"
 #include "base/wire.h"
+#include "net/interfaces.h"
 
 namespace theseus {
 namespace {
@@ -138,6 +144,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
 
 void separate_domains(std::vector<Peer>& peers) {
   std::map<std::string, std::string> first_domain;  // by host
+  bool first = true;
   for (Peer& peer : peers) {
     // IPC handles of GPU memory name their process by its pid.
     const std::string domain =
@@ -145,6 +152,13 @@ void separate_domains(std::vector<Peer>& peers) {
     if (first_domain.try_emplace(peer.host, domain).first->second == domain) continue;
     THESEUS_INFO(kLogInit, "process %d on %s has another user or namespace than other ranks there: using TCP", peer.pid,
                  peer.host_name.c_str());
+    if (std::exchange(first, false) && peer.shared_memory && peer.pid == getpid() && peer.domain == sharing_domain()) {
+      static std::once_flag told;
+      std::call_once(told, tell_user,
+                     "some ranks on " + peer.host_name +
+                         " use the network instead of shared memory, because they have "
+                         "different users or namespaces");
+    }
     peer.host += "#" + derive_id({}, domain).to_string().substr(0, 8);
   }
 }

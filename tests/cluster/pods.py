@@ -241,6 +241,13 @@ def other_calls_are_refused() -> None:
         assert run([host] * 2, sums, prepare, THESEUS_CMA="0") == []
 
 
+def ranks_of_two_users() -> None:
+    """A user namespace without a mapping makes its processes nobody."""
+    prepare = lambda rank: rank == 1 and LIBC.unshare(0x10000000)  # noqa: E731
+    (line,) = run([Host()] * 2, sums, prepare)
+    assert "different users" in line, line
+
+
 def netlink_is_refused() -> None:
     def prepare(_: int) -> None:
         refuse(errno.EPERM, "socket", first_argument=socket.AF_NETLINK)

@@ -20,6 +20,7 @@ import pytest
         "shared_memory_is_refused",
         "one_host_of_two_lacks_shared_memory",
         "other_calls_are_refused",
+        "ranks_of_two_users",
         "netlink_is_refused",
         "proc_is_hidden",
         "agents_meet_by_the_rails_of_their_ranks",

@@ -24,7 +24,12 @@ void Waiter::configure() {
 Status Waiter::check_timeout(uint64_t waited_ns, const char* awaited) const {
   const double limit = timeout_.load(std::memory_order_relaxed);
   if (limit <= 0 || static_cast<double>(waited_ns) <= limit * 1e9) return {};
-  return Status::timeout(std::string("no ") + awaited + " after " + std::to_string(limit) + " s (THESEUS_TIMEOUT)");
+  const std::string what = std::string("no ") + awaited + " after " + std::to_string(limit) + " s";
+  if (team_.side_links == nullptr) return Status::timeout(what + " (THESEUS_TIMEOUT)");
+  // Only process groups have side links, and they set their own timeout.
+  const bool patient = team_.peers[static_cast<size_t>(team_.rank)].patience > 0;
+  return Status::timeout(what + " (the process group's timeout" +
+                         (patient ? "; with THESEUS_HEARTBEAT_TIMEOUT set, a paused rank is named sooner)" : ")"));
 }
 
 bool Waiter::is_due_to_show() { return current_loop != nullptr && current_loop->shows_; }
