@@ -141,12 +141,19 @@ void Membership::introduce_all(const AgentClient::Contact& agent) {
 std::string Membership::make_list() const {
   std::string secret(kAgentSecretBytes, '\0');
   fill_random(secret.data(), secret.size());
-  const auto count = static_cast<uint32_t>(leaders_.size());
+  // In the order in which schedules number hosts: by first rank. Ranks without shared memory count as hosts of their
+  // own there, but have one agent.
+  std::vector<std::string> hosts;
+  std::set<std::string> seen;
+  for (const int leader : leaders_) {
+    const std::string& host = hosts_[static_cast<size_t>(leader)];
+    if (seen.insert(host).second) hosts.push_back(host);
+  }
+  const auto count = static_cast<uint32_t>(hosts.size());
   WireWriter out;
   out.text(secret).number(count);
-  // In the order in which schedules number hosts: by first rank.
-  for (const int leader : leaders_) {
-    const auto agent = agents_.find(hosts_[static_cast<size_t>(leader)]);
+  for (const std::string& host : hosts) {
+    const auto agent = agents_.find(host);
     if (agent == agents_.end() || agent->second.job != job_) return "";
     out.text(agent->first).text(agent->second.address);
   }

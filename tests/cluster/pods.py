@@ -265,7 +265,9 @@ def proc_is_hidden() -> None:
 
 
 def agents_meet_by_the_rails_of_their_ranks() -> None:
-    """The first interface looks as good as eth0, and the usual folders of the agents' state cannot be written."""
+    """The first interface looks as good as eth0, the usual folders of the agents' state cannot be written, and the
+    ranks of one host have no shared memory.
+    """
 
     def body(_: int) -> None:
         from theseus_py.agent.client import connect
@@ -281,7 +283,14 @@ def agents_meet_by_the_rails_of_their_ranks() -> None:
             communicator.barrier()
 
     hosts = pair(["10.0.0.1/24"], ["10.0.0.2/24"], {"side0": "192.168.9.1/24"})
-    settings = {"XDG_RUNTIME_DIR": "/sys", "TMPDIR": "/missing", "HOME": "/missing", "THESEUS_STATE_DIR": ""}
+    hosts.append(hosts[0])
+    settings = {
+        "THESEUS_SHM": "0",
+        "XDG_RUNTIME_DIR": "/sys",
+        "TMPDIR": "/missing",
+        "HOME": "/missing",
+        "THESEUS_STATE_DIR": "",
+    }
     run(
         hosts,
         body,

@@ -76,10 +76,10 @@ def _tell_of_idle_variables() -> None:
 
 def _note_host_of(store: Any) -> None:
     """All ranks reach the host of a TCP store, so the interface that leads there is a good one."""
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    if isinstance(store, dist.TCPStore):
-        _core.note_root(store.host)
+    while (inner := getattr(store, "underlying_store", None)) is not None:
+        store = inner
+    if isinstance(host := getattr(store, "host", None), str):
+        _core.note_root(host)
 
 
 def _patience(timeout: float) -> float:

@@ -24,6 +24,7 @@ bool can_read_memory(const Peer& own, const Peer& peer) {
   if (peer.pid_namespace != own.pid_namespace) return false;
   Id128 value;
   const iovec local{&value, sizeof value};
+  // NOLINTNEXTLINE(performance-no-int-to-ptr)
   const iovec remote{reinterpret_cast<void*>(peer.probe), sizeof value};
   return process_vm_readv(peer.pid, &local, 1, &remote, 1, 0) == sizeof value && value == peer.process;
 }
