@@ -10,6 +10,7 @@
 #include <string_view>
 
 #include "base/env.h"
+#include "base/os/per_process.h"
 #include "net/routing.h"
 
 namespace theseus {
@@ -264,8 +265,7 @@ Result<Nic> resolve_nic(const std::vector<Interface>& interfaces, const std::str
 class Hints {
  public:
   static Hints& instance() {
-    static Hints& hints = *new Hints;
-    return hints;
+    return per_process([] { return new Hints; });
   }
 
   void note(const std::string& host) {

@@ -10,6 +10,7 @@
 #include <mutex>
 
 #include "base/log.h"
+#include "base/os/per_process.h"
 #include "base/os/thread.h"
 #include "net/interfaces.h"
 
@@ -35,8 +36,7 @@ struct Advertised {
 };
 
 Advertised& advertised() {
-  static Advertised& instance = *new Advertised;
-  return instance;
+  return per_process([] { return new Advertised; });
 }
 
 std::vector<Address> on_own_link(std::vector<Address> addresses) {

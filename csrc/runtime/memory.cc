@@ -39,8 +39,9 @@ class HostAllocator {
   }
 
   Status free(void* memory) {
-    const std::lock_guard lock(mutex_);
+    std::unique_lock lock(mutex_);
     const auto found = private_sizes_.extract(memory);
+    lock.unlock();
     if (found.empty()) return SharedMemory::free(memory);
     munmap(memory, found.mapped());
     return {};
