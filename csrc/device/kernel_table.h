@@ -16,9 +16,15 @@ struct KernelTable {
 };
 
 // In rising order: a processor that has one has all before it.
-enum class InstructionSet : int { Baseline = 0, Avx2 = 1, Avx512 = 2 };
+#if defined(__x86_64__)
+enum class InstructionSet : int { Baseline, Avx2, Avx512 };
+#elif defined(__aarch64__)
+enum class InstructionSet : int { Baseline, Neon };
+#else
+enum class InstructionSet : int { Baseline };
+#endif
 
-// The best this processor and its operating system run. Baseline anywhere but on x86-64.
+// The best this processor and its operating system run.
 InstructionSet best_instruction_set();
 
 // `set` must not exceed best_instruction_set().
@@ -28,6 +34,8 @@ extern const KernelTable kBaselineKernels;
 #if defined(__x86_64__)
 extern const KernelTable kAvx2Kernels;
 extern const KernelTable kAvx512Kernels;
+#elif defined(__aarch64__)
+extern const KernelTable kNeonKernels;
 #endif
 
 }  // namespace theseus

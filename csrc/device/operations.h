@@ -34,7 +34,7 @@ struct FormatCodec {
 template <class Format>
 struct Codec : FormatCodec<Format> {};
 
-#if THESEUS_VECTOR_BYTES > 16
+#if defined(THESEUS_CONVERTS_HALF)
 
 template <>
 struct Codec<Half> {

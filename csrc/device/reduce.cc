@@ -16,6 +16,8 @@ InstructionSet best_instruction_set() {
     return InstructionSet::Avx512;
   }
   return InstructionSet::Avx2;
+#elif defined(__aarch64__)
+  return InstructionSet::Neon;
 #else
   return InstructionSet::Baseline;
 #endif
@@ -25,6 +27,8 @@ const KernelTable& kernel_table(InstructionSet set) {
 #if defined(__x86_64__)
   if (set == InstructionSet::Avx512) return kAvx512Kernels;
   if (set == InstructionSet::Avx2) return kAvx2Kernels;
+#elif defined(__aarch64__)
+  if (set == InstructionSet::Neon) return kNeonKernels;
 #endif
   static_cast<void>(set);
   return kBaselineKernels;
@@ -89,7 +93,12 @@ void write_scalar(DataType type, double value, void* out) {
     case DataType::Bfloat16: return write_narrow<Brain>(single, out);
     case DataType::Float8e4m3: return write_narrow<Float8E4M3>(single, out);
     case DataType::Float8e5m2: return write_narrow<Float8E5M2>(single, out);
-    default: const auto whole = static_cast<int64_t>(value); __builtin_memcpy(out, &whole, size_of(type));
+    case DataType::Int8:
+    case DataType::Uint8:
+    case DataType::Int32:
+    case DataType::Uint32:
+    case DataType::Int64:
+    case DataType::Uint64: const auto whole = static_cast<int64_t>(value); __builtin_memcpy(out, &whole, size_of(type));
   }
 }
 

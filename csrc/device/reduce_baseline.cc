@@ -1,4 +1,4 @@
-// The kernels with what every processor of the architecture has (SSE2 on x86-64, NEON on aarch64).
+// The kernels without intrinsics: the compiler takes what every processor of the architecture has, such as SSE2.
 #define THESEUS_VECTOR_BYTES 16
 #include "device/reduce_kernels.h"
 

@@ -2,6 +2,7 @@
 // include
 //   THESEUS_TARGET        the function attribute that enables the instruction set (may be empty)
 //   THESEUS_VECTOR_BYTES  the width of its registers: 16, 32 or 64
+//   THESEUS_NEON          only for NEON, whose width is also the baseline's
 // Everything sits in an unnamed namespace, so that the linker cannot hand one set's code to another.
 #pragma once
 
@@ -9,9 +10,15 @@
 
 #if defined(__x86_64__)
 #include <immintrin.h>
+#elif defined(THESEUS_NEON)
+#include <arm_neon.h>
 #endif
 
 #include "device/dtypes.h"
+
+#if THESEUS_VECTOR_BYTES > 16 || defined(THESEUS_NEON)
+#define THESEUS_CONVERTS_HALF
+#endif
 
 // Vectors wider than the default registers are passed only between functions that are always inlined.
 #pragma GCC diagnostic ignored "-Wpsabi"
@@ -177,6 +184,23 @@ THESEUS_LANES_INLINE void narrow(VectorLanes::Bits lanes, Codes16& codes) {
   codes = bits_as<Codes16>(narrow_to_16(lanes));
 }
 
+#elif defined(THESEUS_NEON)
+
+THESEUS_LANES_INLINE Codes16 spread(Codes8 codes) {
+  return bits_as<Codes16>(vget_low_u16(vmovl_u8(vreinterpret_u8_u32(vdup_n_u32(bits_as<uint32_t>(codes))))));
+}
+THESEUS_LANES_INLINE VectorLanes::Bits widen(Codes16 codes) {
+  return bits_as<VectorLanes::Bits>(vmovl_u16(bits_as<uint16x4_t>(codes)));
+}
+THESEUS_LANES_INLINE VectorLanes::Bits widen(Codes8 codes) { return widen(spread(codes)); }
+THESEUS_LANES_INLINE void narrow(VectorLanes::Bits lanes, Codes8& codes) {
+  const uint16x4_t words = vmovn_u32(bits_as<uint32x4_t>(lanes));
+  codes = bits_as<Codes8>(vget_lane_u32(vreinterpret_u32_u8(vmovn_u16(vcombine_u16(words, words))), 0));
+}
+THESEUS_LANES_INLINE void narrow(VectorLanes::Bits lanes, Codes16& codes) {
+  codes = bits_as<Codes16>(vmovn_u32(bits_as<uint32x4_t>(lanes)));
+}
+
 #else
 
 THESEUS_LANES_INLINE VectorLanes::Bits widen(Codes8 codes) {
@@ -195,9 +219,19 @@ THESEUS_LANES_INLINE void narrow(VectorLanes::Bits lanes, Codes16& codes) {
 
 #endif
 
-#if THESEUS_VECTOR_BYTES > 16
-
 // ---- Between codes of fp16 and floats ----
+
+#if defined(THESEUS_NEON)
+
+// These round as the thread's mode says, like the arithmetic between them.
+THESEUS_LANES_INLINE Vector<float> from_half(Codes16 codes) {
+  return bits_as<Vector<float>>(vcvt_f32_f16(bits_as<float16x4_t>(codes)));
+}
+THESEUS_LANES_INLINE Codes16 to_half(Vector<float> value) {
+  return bits_as<Codes16>(vcvt_f16_f32(bits_as<float32x4_t>(value)));
+}
+
+#elif defined(THESEUS_CONVERTS_HALF)
 
 // The processor's own fp16 conversion, with rounding to nearest even whatever the thread's mode is.
 #if THESEUS_VECTOR_BYTES == 64

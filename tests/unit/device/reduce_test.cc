@@ -5,6 +5,8 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
+#include <cfenv>
 #include <string>
 
 #include "device/kernel_table.h"
@@ -16,6 +18,14 @@ namespace {
 using reference::CodeSource;
 
 const RedOp kOps[] = {RedOp::Sum, RedOp::Prod, RedOp::Max, RedOp::Min};
+
+#if defined(__x86_64__)
+constexpr std::array kSets = {"baseline", "avx2", "avx512"};
+#elif defined(__aarch64__)
+constexpr std::array kSets = {"baseline", "neon"};
+#else
+constexpr std::array kSets = {"baseline"};
+#endif
 
 // Every test of this fixture runs for every element type and for every instruction set of this processor.
 class ReduceTest : public testing::TestWithParam<std::tuple<int, int>> {
@@ -49,11 +59,11 @@ class ReduceTest : public testing::TestWithParam<std::tuple<int, int>> {
 };
 
 std::string case_name(const testing::TestParamInfo<std::tuple<int, int>>& info) {
-  const char* const sets[] = {"baseline", "avx2", "avx512"};
-  return std::string(name_of(static_cast<DataType>(std::get<0>(info.param)))) + "_" + sets[std::get<1>(info.param)];
+  return std::string(name_of(static_cast<DataType>(std::get<0>(info.param)))) + "_" + kSets[std::get<1>(info.param)];
 }
 
-INSTANTIATE_TEST_SUITE_P(All, ReduceTest, testing::Combine(testing::Range(0, kDataTypes), testing::Range(0, 3)),
+INSTANTIATE_TEST_SUITE_P(All, ReduceTest,
+                         testing::Combine(testing::Range(0, kDataTypes), testing::Range<int>(0, kSets.size())),
                          case_name);
 
 // Every pair of 8-bit codes; every pair of special codes and many random ones of wider types.
@@ -231,6 +241,27 @@ TEST(ReduceKernels, LookUp) {
     EXPECT_EQ(reduce_kernel(static_cast<DataType>(type), RedOp::Avg), nullptr);
     EXPECT_EQ(fold_kernel(static_cast<DataType>(type), RedOp::PreMulSum), nullptr);
   }
+}
+
+// All tables give the same bits, so only a side effect shows which instructions ran: the processor's conversion to fp16
+// flags an overflow, and the baseline's integer arithmetic does not.
+TEST(ReduceKernels, TheProcessorConvertsHalfBeyondTheBaseline) {
+  const auto flags_overflow = [](ReduceKernel sum) {
+    uint16_t largest = 0x7bff;
+    std::feclearexcept(FE_OVERFLOW);
+    sum(&largest, &largest, &largest, 1);
+    const bool flagged = std::fetestexcept(FE_OVERFLOW) != 0;
+    EXPECT_EQ(largest, 0x7c00);
+    return flagged;
+  };
+  for (int set = 0; set <= static_cast<int>(best_instruction_set()); ++set) {
+    const KernelTable& table = kernel_table(static_cast<InstructionSet>(set));
+    const ReduceKernel sum = table.reduce[static_cast<int>(DataType::Float16)][static_cast<int>(RedOp::Sum)];
+    EXPECT_EQ(flags_overflow(sum), set > 0) << kSets[set];
+  }
+#if defined(__aarch64__)
+  EXPECT_TRUE(flags_overflow(reduce_kernel(DataType::Float16, RedOp::Sum))) << "callers do not get NEON";
+#endif
 }
 
 // Max and Min by hand, so that the reference is checked too.
