@@ -28,7 +28,7 @@ Document& document() {
 std::string quoted(const std::string& text) {
   std::string out = "\"";
   for (const char c : text) {
-    if (c >= ' ' && c != '"' && c != '\\' && c != 0x7f) out += c;
+    if (c >= ' ' && c <= '~' && c != '"' && c != '\\') out += c;
   }
   return out + "\"";
 }

@@ -1,14 +1,12 @@
 #include "transport/gpu/device_slots.h"
 
-#include <unistd.h>
-
 #include "base/env.h"
+#include "base/os/page_size.h"
 #include "drivers/cuda/deferred_free.h"
 
 namespace theseus {
 namespace {
 
-size_t page_bytes() { return static_cast<size_t>(sysconf(_SC_PAGESIZE)); }
 size_t to_next_page(uintptr_t offset) { return (page_bytes() - offset % page_bytes()) % page_bytes(); }
 
 }  // namespace

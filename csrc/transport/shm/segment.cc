@@ -11,11 +11,13 @@
 #include <tuple>
 
 #include "base/os/memory_file.h"
+#include "base/os/page_size.h"
 
 namespace theseus {
 namespace {
 
 constexpr uint64_t kMagic = 0x32474553'53454854;  // "THESSEG2"
+// The unit of the layout. The system's pages may be larger.
 constexpr size_t kPage = 4096;
 // Slots of one connection start at different cache sets.
 constexpr size_t kSlotPadding = 576;
@@ -170,7 +172,7 @@ Status Segment::open_channel(int channel) {
   if (more_[index] != nullptr) return {};
   // Allocating the last page extends the file and never shrinks it, in whichever order ranks do so.
   const size_t bytes = more_bytes(geometry_);
-  const size_t offset = total_ + index * (bytes + kPage);
+  const size_t offset = round_up(total_, page_bytes()) + index * round_up(bytes + kPage, page_bytes());
   if (const int error = reserve_in_file(fd_, offset + bytes, kPage); error != 0) {
     return Status::from_errno(
         "no room for another channel in the shared segment" + std::string(error == EFBIG ? " (see ulimit -f)" : ""),

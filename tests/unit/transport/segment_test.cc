@@ -7,6 +7,7 @@
 #include <cerrno>
 #include <thread>
 
+#include "base/os/page_size.h"
 #include "unit/transport/shm_testing.h"
 
 namespace theseus {
@@ -23,8 +24,8 @@ int status_of(pid_t child) {
 }
 
 bool is_mapped(const void* address) {
-  const auto page = reinterpret_cast<uintptr_t>(address) & ~uintptr_t{4095};
-  return msync(reinterpret_cast<void*>(page), 4096, MS_ASYNC) == 0;
+  const auto page = reinterpret_cast<uintptr_t>(address) & ~(page_bytes() - 1);
+  return msync(reinterpret_cast<void*>(page), page_bytes(), MS_ASYNC) == 0;
 }
 
 struct Region {
@@ -78,6 +79,17 @@ TEST(Segment, ControlsAreAlignedToLines) {
     EXPECT_EQ(reinterpret_cast<uintptr_t>(&control.released) % 64, 0u);
     EXPECT_EQ(reinterpret_cast<uintptr_t>(&control.lines[0]) % 64, 0u);
     EXPECT_GE(reinterpret_cast<uintptr_t>(&control.lines[0]), reinterpret_cast<uintptr_t>(&control.released) + 64);
+  }
+}
+
+// Each further channel is a mapping of its own, so it must start at a page of the file, however large pages are.
+TEST(Segment, FurtherChannelsStartAtPages) {
+  Result<std::unique_ptr<Segment>> segment = Segment::create(geometry_of(3, 5, 1088));
+  ASSERT_TRUE(segment.ok());
+  for (int channel = kShmChannels; channel < kShmChannels + 3; ++channel) {
+    const Status opened = (*segment)->open_channel(channel);
+    ASSERT_TRUE(opened.ok()) << opened.message();
+    EXPECT_EQ(reinterpret_cast<uintptr_t>(&(*segment)->control(channel, 0, 0)) % page_bytes(), 0u);
   }
 }
 

@@ -14,6 +14,7 @@
 
 #include "base/ids.h"
 #include "base/os/fork.h"
+#include "base/os/page_size.h"
 
 namespace theseus::cuda {
 namespace {
@@ -216,8 +217,10 @@ uint64_t EmuMemory::used(int device) {
 }
 
 void EmuMemory::fill(void* memory, uint8_t value, size_t bytes) {
-  const bool drops = value == 0 && reinterpret_cast<uintptr_t>(memory) % kPage == 0 && find(memory).exportable;
-  size_t dropped = drops ? bytes / kPage * kPage : 0;
+  // The system rounds the length up to its own pages.
+  const size_t page = page_bytes();
+  const bool drops = value == 0 && reinterpret_cast<uintptr_t>(memory) % page == 0 && find(memory).exportable;
+  size_t dropped = drops ? bytes / page * page : 0;
   if (dropped > 0 && madvise(memory, dropped, MADV_REMOVE) != 0) dropped = 0;
   std::memset(static_cast<char*>(memory) + dropped, value, bytes - dropped);
 }

@@ -37,7 +37,8 @@ std::string find_include(const fs::path& library) {
   std::error_code error;
   const fs::path folder = fs::weakly_canonical(library, error).parent_path();
   for (const fs::path& candidate :
-       {folder / "../include", folder / "../../cuda_runtime/include", folder / "../targets/x86_64-linux/include"})
+       {folder / "../include", folder / "../../cuda_runtime/include", folder / "../targets/x86_64-linux/include",
+        folder / "../targets/sbsa-linux/include"})
     if (fs::exists(candidate / "cuda_fp16.h", error)) return candidate.lexically_normal().string();
   return "";
 }
