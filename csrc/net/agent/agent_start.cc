@@ -1,5 +1,6 @@
 #include "net/agent/agent_start.h"
 
+#include <dirent.h>
 #include <fcntl.h>
 #include <signal.h>
 #include <spawn.h>
@@ -13,6 +14,7 @@
 #include <cinttypes>
 #include <cstddef>
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
 
 #include "base/env.h"
@@ -24,6 +26,22 @@ namespace theseus {
 namespace {
 
 constexpr size_t kErrorBytesKept = 1000;
+
+// The agent outlives the rank, and must not keep the application's pipes and sockets open.
+void close_other_descriptors(posix_spawn_file_actions_t& actions) {
+#if __GLIBC_PREREQ(2, 34)
+  posix_spawn_file_actions_addclosefrom_np(&actions, 3);
+#else
+  // The wheels are built for an older glibc. It ignores a descriptor that is closed by the time of the spawn.
+  DIR* const listing = opendir("/proc/self/fd");
+  if (listing == nullptr) return;
+  while (const dirent* entry = readdir(listing)) {
+    const auto descriptor = static_cast<int>(std::strtol(entry->d_name, nullptr, 10));
+    if (descriptor > 2) posix_spawn_file_actions_addclose(&actions, descriptor);
+  }
+  closedir(listing);
+#endif
+}
 
 uint64_t hash_names(const std::string& job, const std::string& host) {
   uint64_t value = 0xcbf29ce484222325u;  // FNV-1a
@@ -74,9 +92,7 @@ Result<int> start_agent(const std::string& command, const std::string& job, cons
   posix_spawn_file_actions_addopen(&actions, 0, "/dev/null", O_RDWR, 0);
   posix_spawn_file_actions_adddup2(&actions, 0, 1);
   if (errors < 0) posix_spawn_file_actions_adddup2(&actions, 0, 2);
-#if __GLIBC_PREREQ(2, 34)
-  posix_spawn_file_actions_addclosefrom_np(&actions, 3);
-#endif
+  close_other_descriptors(actions);
   posix_spawnattr_t attributes;
   posix_spawnattr_init(&attributes);
   sigset_t none, all;

@@ -109,8 +109,13 @@ Result<ProcessEnd> run_program(const std::vector<std::string>& arguments, const 
   posix_spawn_file_actions_addopen(&actions, STDIN_FILENO, "/dev/null", O_RDONLY, 0);
   posix_spawn_file_actions_adddup2(&actions, input.get(), STDOUT_FILENO);
   posix_spawn_file_actions_adddup2(&actions, input.get(), STDERR_FILENO);
-  posix_spawn_file_actions_addchdir_np(&actions, folder.c_str());
   std::vector<std::string> words = arguments;
+#if __GLIBC_PREREQ(2, 29)
+  posix_spawn_file_actions_addchdir_np(&actions, folder.c_str());
+#else
+  // The wheels are built for an older glibc.
+  words.insert(words.begin(), {"/bin/sh", "-c", R"(cd "$0" && exec "$@")", folder});
+#endif
   std::vector<std::string> variables = child_environment(folder);
   pid_t child = 0;
   const int error =
