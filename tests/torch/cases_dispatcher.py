@@ -106,6 +106,14 @@ def case_futures_hold_what_gloo_gives():
     torch.testing.assert_close(*on_both(job))
 
 
+def case_a_future_tells_whether_the_call_succeeded():
+    assert dist.all_reduce(torch.ones(1), async_op=True).get_future_result().wait() == 0
+    if dist.get_rank() == 0:
+        assert dist.irecv(torch.zeros(1), 1).get_future_result().wait() != 0
+    else:
+        dist.send(torch.ones(2), 0)
+
+
 def case_mixed_backends_keep_both():
     group = dist.new_group(backend="cpu:theseus,cuda:gloo")
     assert [group._get_backend(torch.device(each)).name() for each in ("cpu", "cuda")] == ["theseus", "gloo"]

@@ -138,6 +138,17 @@ def case_a_refused_call_raises_what_gloo_raises():
     assert summed(dist.group.WORLD)
 
 
+def case_gather_into_one_tensor():
+    rank, size = dist.get_rank(), dist.get_world_size()
+    for shape in ((size, 2), (2 * size,)):
+        output, own = torch.zeros(shape), torch.tensor([2.0 * rank, 2 * rank + 1])
+        if hasattr(dist, "gather_single"):
+            dist.gather_single(own, output if rank == 1 else None, dst=1)
+        else:
+            dist.gather(own, list(output.view(size, 2)) if rank == 1 else None, dst=1)
+        assert output.flatten().tolist() == (list(range(2 * size)) if rank == 1 else [0] * 2 * size)
+
+
 def case_all_gather_takes_several_inputs():
     group, rank, size = ProcessGroupGloo(*place(), LIMIT), dist.get_rank(), dist.get_world_size()
     outputs = [[torch.zeros(1) for _ in range(3 * size)] for _ in range(3)]

@@ -167,7 +167,7 @@ class Extension:
         return [*_OPTIONS.split(), self._string_abi(), *self._pybind11_abi(), *headers]
 
     def _string_abi(self) -> str:
-        tagged = _search(self.torch / "lib" / "libc10.so", rb"St7__cxx11")
+        tagged = _search(self.torch / "lib" / "libc10.so", rb"_ZN3c10\w+B5cxx11")
         return f"-D_GLIBCXX_USE_CXX11_ABI={1 if tagged else 0}"
 
     def _pybind11_abi(self) -> list[str]:

@@ -189,6 +189,8 @@ class Backend final : public c10d::Backend {
   // --- The group itself.
 
   uint64_t getSequenceNumberForGroup() override { return collectives_; }
+  // As with gloo, there is nothing to switch on.
+  void enableCollectivesTiming() override {}
 
   // NOLINTBEGIN(modernize-use-override): see the top of the file.
 

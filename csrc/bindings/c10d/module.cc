@@ -1,5 +1,6 @@
 // The Python module of the c10d::Backend. CMake does not build it: its sources are installed with the package, and
 // theseus_py/torch/extension.py compiles them against the installed torch and that torch's pybind11.
+#include <pybind11/chrono.h>
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -50,6 +51,12 @@ PYBIND11_MODULE(theseus_c10d, module) {
           "synchronize", [](Work& work) { work.wait(kNoTimeout); }, py::call_guard<py::gil_scoped_release>())
       .def("is_success", [](Work& work) { return work.isCompleted() && work.isSuccess(); })
       .def("exception", &python_exception_of);
+  using Options = c10d::Backend::Options;
+  if (py::detail::get_type_info(typeid(Options)) == nullptr) {  // early releases have no Python class for them
+    py::class_<Options, c10::intrusive_ptr<Options>>(module, "Options")
+        .def_readonly("backend", &Options::backend)
+        .def_readwrite("_timeout", &Options::timeout);
+  }
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
       .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
       .def_property_readonly("label", &Backend::label)

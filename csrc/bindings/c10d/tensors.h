@@ -20,7 +20,7 @@ inline Views views_of(const Tensors& tensors, const char* call) {
     if (tensor.layout() != at::kStrided)
       refuse(call, ": ", tensor.layout(), " tensors are not supported; convert with to_dense()");
     if (!tensor.is_cpu())
-      refuse(call, ": the tensor is on ", tensor.device(), "; Theseus takes only CPU tensors, also in place of gloo");
+      refuse(call, ": the tensor is on ", tensor.device(), "; the theseus backend takes CPU tensors");
     views.push_back({tensor.data_ptr(),
                      name_of(tensor.scalar_type()),
                      tensor.element_size() * size_t{1},

@@ -55,6 +55,16 @@ class Work final : public c10d::Work {
     return future_;
   }
 
+  // A future of a c10d::WorkResult. hasFutureResult() stays false, or torch's hooks would make one for every call.
+  // NOLINTNEXTLINE(modernize-use-override): not every release has it.
+  c10::intrusive_ptr<c10::ivalue::Future> getFutureResult() {
+    constexpr int64_t kSuccess = 0;
+    constexpr int64_t kCommunicationError = 2;
+    return getFuture()->then(
+        [](c10::ivalue::Future& ended) { return c10::IValue(ended.hasError() ? kCommunicationError : kSuccess); },
+        c10::IntType::get());
+  }
+
  private:
   void complete_future() {
     const std::exception_ptr failure = exception();
