@@ -8,7 +8,7 @@ import os
 
 import calls
 import torch.distributed as dist
-from programs import COLLECTIVES, Call, Feature, Program, Step, reductions_of, styles_of, types_of
+from programs import COLLECTIVES, REDUCING, Call, Feature, Program, Step, reductions_of, styles_of, types_of
 
 
 def _works(call: Call) -> bool:
@@ -30,6 +30,9 @@ def _try_all() -> list[Feature]:
         for dtype in ("int32", "float32"):
             variants |= {op: dataclasses.replace(plain, dtype=dtype, reduction=op) for op in reductions_of(kind, dtype)}
         lacking += [(kind, name) for name, call in variants.items() if not _works(call)]
+        # A gloo that takes a bitwise reduction of floats ignores the reduction, and sums.
+        if kind in REDUCING and _works(dataclasses.replace(plain, reduction="BAND")):
+            lacking += [(kind, op) for op in (*reductions_of(kind, "int32"), "AVG") if op != "SUM"]
     return lacking
 
 
