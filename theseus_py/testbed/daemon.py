@@ -206,7 +206,7 @@ class TestbedDaemon:
         except (OSError, subprocess.SubprocessError) as error:
             raise TestbedError(f"cannot start {message['command'][0]}: {error}") from error
         client.processes[process.pid] = process
-        self._selector.register(os.pidfd_open(process.pid), selectors.EVENT_READ, (client, process))
+        self._selector.register(kernel.open_process(process.pid), selectors.EVENT_READ, (client, process))
         return {"pid": process.pid}
 
     def _account(self, user: str | None) -> pwd.struct_passwd | None:
