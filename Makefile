@@ -11,10 +11,21 @@ VENV := .venv
 BIN := $(VENV)/bin
 BUILD := build
 CUDA_VENV := $(BUILD)/cuda-venv
+WHEEL_VENV := $(BUILD)/wheel/tools
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 # $(call pip_install,ARGUMENTS): prints pip's output only if it fails.
 define pip_install
 mkdir -p $(BUILD); $(PIP) install --progress-bar off -c constraints.txt $(1) >$(BUILD)/install.log 2>&1 || { tail -40 $(BUILD)/install.log; exit 1; }
+endef
+# $(call apt_install,FILE:PACKAGE ...): installs the packages whose files are missing, or says which they are.
+define apt_install
+mkdir -p $(BUILD); missing=""; \
+for each in $(1); do [ -e "$${each%:*}" ] || missing="$$missing $${each#*:}"; done; \
+if [ -n "$$missing" ] && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
+  echo "installing$$missing"; \
+  { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $$missing; } \
+    >$(BUILD)/apt.log 2>&1 || { tail -3 $(BUILD)/apt.log; echo "could not be installed:$$missing"; }; \
+elif [ -n "$$missing" ]; then echo "missing, as Debian and Ubuntu name them:$$missing"; fi
 endef
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 WORKERS ?= 2
@@ -24,20 +35,24 @@ SEEDS ?= 1-200
 SEEDED_TESTS ?= GpuRandomProgram.*:GpuOrder.*:GpuSuspendInAGroup.*:GpuLaunches.TheCollectivesOfAGroupShareOne:GpuSendRecv.SharesStreamsWithCollectives:GpuSendRecv.GraphsRunCapturedGroups:GpuHosts.GraphsRunCapturedCollectives
 FINETUNE_ARGS ?=
 BENCH_ARGS ?= --quick
+# Empty: every Python that conda-forge has, and every check.
+WHEEL_PYTHONS ?=
+WHEEL_CHECKS ?=
 PACKAGES = theseus_py resccl leveller hermod flowsim
 CPP_FILES = find csrc tests -name '*.h' -o -name '*.cc' -o -name '*.cuh' 2>/dev/null | sort
 SANITIZED = address,undefined
 # Folders of tests/unit that asan and tsan run; empty: all. `make tsan SANITIZED_TESTS="transport runtime"`
 SANITIZED_TESTS ?=
 SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED)))
+AARCH64_TESTS ?= device transport executor
 # make reads a bare comma as the end of an argument, and drops a bare blank.
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-all test-cuda test-nccl test-rdma test-seeds lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized clean distclean
+.PHONY: help demo finetune test test-all test-cuda test-nccl test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized clean distclean
 
 help:  ## list the commands
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
 	@$(BIN)/theseus demo
@@ -70,6 +85,14 @@ test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtua
 	@$(if $(ALL),RXE_VM_CLOCK=0 tests/rdma/rxe-vm 'tests/rdma/rxe-topology 2 2 && tests/rdma/leveller.sh')
 	@$(if $(ALL),$(BIN)/python -m benchmarks rdma --check)
 
+test-aarch64: $(VENV)/.tools gtest  ## cross-compile for aarch64, and run the tests of reductions, transport and executor under qemu-user
+	@$(call apt_install,/usr/bin/aarch64-linux-gnu-g++:g++-aarch64-linux-gnu /usr/bin/qemu-aarch64:qemu-user /usr/src/googletest:googletest)
+	@$(BIN)/cmake -S . -B $(BUILD)/aarch64 -G Ninja -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(BIN)/ninja \
+	  --toolchain $(CURDIR)/cmake/aarch64.cmake -DTHESEUS_BINDINGS=OFF >/dev/null
+	@$(BIN)/cmake --build $(BUILD)/aarch64 --parallel $(JOBS) --target $(addprefix test_,$(AARCH64_TESTS)) theseus_wheel
+	@GTEST_FILTER=-$$(sed 's/ *#.*//; /^$$/d' tests/not_under_qemu.txt | paste -sd:) $(BIN)/ctest --test-dir $(BUILD)/aarch64 \
+	  --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(AARCH64_TESTS)))$$'
+
 # All tools run even if one fails, so that one run shows every finding.
 lint: $(VENV)/.dev  ## check style, types, layers and complexity
 	@status=0; \
@@ -78,7 +101,7 @@ lint: $(VENV)/.dev  ## check style, types, layers and complexity
 	check "ruff check"    $(BIN)/ruff check .; \
 	check "ruff format"   $(BIN)/ruff format --check .; \
 	check "clang-format"  $(BIN)/clang-format --dry-run -Werror $$files /dev/null; \
-	check "lizard"        $(BIN)/lizard -l cpp -l python -w -m -C 25 -L 80 -a 10 csrc $(wildcard $(PACKAGES)); \
+	check "lizard"        $(BIN)/lizard -l cpp -l python -w -m -C 25 -L 80 -a 10 csrc wheels $(wildcard $(PACKAGES)); \
 	if [ -d theseus_py ]; then \
 	  check "mypy"          $(BIN)/mypy; \
 	  check "import-linter" $(BIN)/lint-imports --no-cache; \
@@ -99,14 +122,7 @@ build: $(VENV)/.tools  ## build the libraries and the Python extensions into the
 
 # GoogleTest and the headers of verbs come from the system; if they cannot be installed, the build names the tests that it omits.
 gtest:
-	@mkdir -p $(BUILD); missing=""; \
-	[ -e /usr/include/gtest/gtest.h ] || missing="libgtest-dev"; \
-	[ -e /usr/include/infiniband/verbs.h ] || missing="$$missing libibverbs-dev"; \
-	if [ -n "$$missing" ] && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	  echo "installing $$missing, for the C++ tests"; \
-	  { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $$missing; } \
-	    >$(BUILD)/apt.log 2>&1 || { tail -3 $(BUILD)/apt.log; echo "$$missing could not be installed"; }; \
-	fi
+	@$(call apt_install,/usr/include/gtest/gtest.h:libgtest-dev /usr/include/infiniband/verbs.h:libibverbs-dev)
 
 tests-build: gtest build
 	@$(BIN)/cmake $(BUILD) >$(BUILD)/configure.log 2>&1 || { cat $(BUILD)/configure.log; exit 1; }
@@ -121,9 +137,11 @@ bench: $(VENV)/.dev build  ## run every benchmark (BENCH_ARGS=--quick)
 docs: $(VENV)/.dev build  ## regenerate the reference pages from the code
 	@$(BIN)/python docs/generate.py
 
-wheel: $(VENV)/.tools  ## build a wheel into dist/
-	@$(PIP) wheel --quiet --no-deps --no-build-isolation -w dist .
-	@ls dist/*.whl
+wheel: $(WHEEL_VENV)/.made  ## build manylinux wheels into dist/; needs micromamba (WHEEL_PYTHONS="3.11 newest")
+	@PATH="$(CURDIR)/$(WHEEL_VENV)/bin:$$PATH" THESEUS_JOBS=$(JOBS) $(WHEEL_VENV)/bin/python -m wheels.build $(WHEEL_PYTHONS)
+
+test-wheel: $(WHEEL_VENV)/.made  ## check the wheels in dist/: their symbols, a small job, and fine-tuning on the newest torch
+	@$(WHEEL_VENV)/bin/python -m wheels.check $(WHEEL_CHECKS)
 
 asan:  ## run the C++ tests under AddressSanitizer and UBSan
 	@$(MAKE) sanitized SANITIZED=address,undefined
@@ -166,6 +184,12 @@ $(VENV)/.finetune: $(VENV)/.demo
 $(VENV)/.dev: $(VENV)/.demo
 	@echo "installing the test and lint tools"
 	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)dev]')
+	@touch $@
+
+$(WHEEL_VENV)/.made: constraints.txt
+	@echo "installing the tools for wheels into $(WHEEL_VENV)"
+	@$(PYTHON) -m venv $(WHEEL_VENV)
+	@$(WHEEL_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt auditwheel cmake ninja uv wheel
 	@touch $@
 
 # The CUDA build of PyTorch without NVIDIA's libraries, for which tests/abi/fake_cuda stands in.

@@ -97,7 +97,7 @@ class CMakeBuild(build_ext):
         return sorted(str(path) for path in found if path.is_file())
 
     def _configure(self, cmake: str, build_dir: Path) -> None:
-        """Configure; afresh where the folder is another tree's, generator's or Python's: CMake would refuse it."""
+        """Configure; afresh where the folder is another tree's or generator's: CMake would refuse it."""
         arguments = [f"-DPython_EXECUTABLE={sys.executable}", f"-Dpybind11_DIR={self._pybind11()}"]
         if self.debug:
             arguments.append("-DCMAKE_BUILD_TYPE=Debug")
@@ -108,12 +108,11 @@ class CMakeBuild(build_ext):
             # Named each time: under build isolation the remembered one lies in a folder that is gone.
             arguments.append(f"-DCMAKE_MAKE_PROGRAM={ninja}")
         cached = cached_settings(build_dir)
-        same = (
-            cached.get("CMAKE_GENERATOR") == generator
-            and cached.get("CMAKE_HOME_DIRECTORY") == str(ROOT)
-            and cached.get("Python_EXECUTABLE", sys.executable) == sys.executable
-        )
+        same = cached.get("CMAKE_GENERATOR") == generator and cached.get("CMAKE_HOME_DIRECTORY") == str(ROOT)
         fresh = [] if same or not cached else ["--fresh"]
+        if cached.get("Python_EXECUTABLE", sys.executable) != sys.executable:
+            # Only the extensions depend on Python, so the libraries stay.
+            fresh += ["-U*Python*", "-U*PYTHON*"]
         extra = shlex.split(os.environ.get("THESEUS_CMAKE_ARGS", ""))
         self._call([cmake, "-S", str(ROOT), "-B", str(build_dir), "-G", generator, *fresh, *arguments, *extra])
 

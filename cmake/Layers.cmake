@@ -45,6 +45,9 @@ foreach(layer IN LISTS THESEUS_SIDE_LAYERS)
   endif()
   theseus_layer(${layer} theseus_base)
 endforeach()
+if(TARGET theseus_rdma)
+  target_include_directories(theseus_rdma SYSTEM PUBLIC "${THESEUS_VERBS_INCLUDE}")
+endif()
 
 theseus_embed(drivers drivers/cuda/emu_device.h)
 theseus_embed(device device/kernel_abi.h device/block.cuh device/flags.cuh device/numbers.cuh device/accesses.cuh
