@@ -16,7 +16,9 @@
 #include <utility>
 
 #include "base/ids.h"
+#include "base/log.h"
 #include "base/os/fork.h"
+#include "base/os/memory_file.h"
 #include "transport/host_ranges.h"
 
 namespace theseus {
@@ -24,7 +26,7 @@ namespace {
 
 struct Allocation {
   size_t bytes;
-  int fd;       // -1: private memory, which a fork has made of it
+  int fd;       // -1: private memory, as in a forked child or a sandbox
   uint64_t id;  // 0 for private memory
   bool inherited = true;
   void* snapshot = nullptr;  // during fork(): the child's copy
@@ -123,24 +125,29 @@ Mapping map_descriptor(int fd) {
 
 }  // namespace
 
-Result<void*> SharedMemory::allocate(size_t bytes) {
+Result<void*> SharedMemory::allocate(size_t bytes, Sharing sharing) {
   constexpr size_t page = 4096;
   const size_t size = (bytes + page - 1) / page * page + (bytes == 0 ? page : 0);
   if (size < bytes)
     return Status::argument("cannot allocate " + std::to_string(bytes) + " bytes: not an address space");
-  const int fd = memfd_create("theseus-buffer", MFD_CLOEXEC);
-  if (fd < 0) return Status::from_errno("cannot create a shared buffer (see ulimit -n)", errno);
-  const int reserved = ftruncate(fd, static_cast<off_t>(size)) != 0 ? errno : posix_fallocate(fd, 0, size);
-  void* base = reserved == 0 ? mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0) : MAP_FAILED;
-  if (base == MAP_FAILED) {
-    const int error = reserved != 0 ? reserved : errno;
-    close(fd);
-    return Status::from_errno("no memory for a shared buffer of " + std::to_string(size) + " bytes", error);
+  const std::string lacking = "no memory for a shared buffer of " + std::to_string(size) + " bytes";
+  Result<Fd> file = create_memory_file("theseus-buffer", size, "a shared buffer");
+  // Reserved now, so that a full memory is an error here and not SIGBUS later.
+  if (const int error = file.ok() ? posix_fallocate(file->get(), 0, static_cast<off_t>(size)) : 0; error != 0) {
+    file = Status::from_errno(lacking, error);
+    if (error == ENOSPC || error == ENOMEM) return file.status();
   }
+  const bool shared = file.ok();
+  if (!shared && sharing == Sharing::Required) return file.status();
+  if (!shared) THESEUS_INFO(kLogInit, "allocating private memory: %s", file.status().message().c_str());
+  void* const base = mmap(nullptr, size, PROT_READ | PROT_WRITE, shared ? MAP_SHARED : MAP_PRIVATE | MAP_ANONYMOUS,
+                          shared ? file->get() : -1, 0);
+  if (base == MAP_FAILED) return Status::from_errno(lacking, errno);
+  const int fd = shared ? file->release() : -1;
   madvise(base, size, MADV_HUGEPAGE);
   Registry& r = registry();
   const std::lock_guard lock(r.mutex);
-  r.own[reinterpret_cast<uintptr_t>(base)] = {size, fd, new_id(r)};
+  r.own[reinterpret_cast<uintptr_t>(base)] = {size, fd, shared ? new_id(r) : 0};
   HostRanges::add(base, size);
   return base;
 }

@@ -23,8 +23,11 @@ class SharedMemory {
     uint64_t offset = 0;
   };
 
+  // IfPossible: where a sandbox or a limit refuses sharing, the memory is private.
+  enum class Sharing : uint8_t { Required, IfPossible };
+
   // Page-aligned; never 0 bytes. Error: what is missing.
-  static Result<void*> allocate(size_t bytes);
+  static Result<void*> allocate(size_t bytes, Sharing sharing = Sharing::Required);
   // InvalidArgument for anything that allocate() did not return.
   static Status free(void* pointer);
   // False: `pointer`, from allocate(), holds nothing of the program's. Children lack it, which saves fork() the copy.
