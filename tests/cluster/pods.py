@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import io
 import os
 import resource
 import signal
@@ -302,12 +303,17 @@ def agents_meet_by_the_rails_of_their_ranks() -> None:
     )
 
 
-def torch_body(body: Body, master: str) -> Body:
+def torch_body(body: Body, master: str, backend: str = "gloo") -> Body:
     import torch
     import torch.distributed as dist
 
     def joined(rank: int) -> None:
-        dist.init_process_group("theseus", f"tcp://{master}:29400", rank=rank, world_size=2)
+        os.environ["THESEUS_REPLACE_GLOO"] = "1"
+        _core.reload_settings()
+        with contextlib.redirect_stderr(io.StringIO()) as said:
+            dist.init_process_group(backend, f"tcp://{master}:29400", rank=rank, world_size=2)
+        sys.stderr.writelines(line for line in said.getvalue().splitlines(True) if "this job asks for gloo" not in line)
+        sys.stderr.flush()
         body(rank)
         total = torch.ones(1 << 18)
         dist.all_reduce(total)
@@ -337,6 +343,9 @@ def torch_follows_gloo() -> None:
     # Each kind of communicator keeps to its own variable.
     both = {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "data", "MASTER_ADDR": "10.0.1.1"}
     assert run(hosts, torch_body(sums_over("data"), "10.0.0.1"), **both) == []
+    # A program that names Theseus follows NCCL's variable first.
+    other = {"GLOO_SOCKET_IFNAME": "eth9", "NCCL_SOCKET_IFNAME": "data"}
+    assert run(hosts, torch_body(bool, "10.0.0.1", "theseus"), **other) == []
     # Without any variable, the way to the store counts.
     assert run(hosts, torch_body(bool, "10.0.1.1")) == []
     run(hosts, refused, GLOO_SOCKET_IFNAME="eth")

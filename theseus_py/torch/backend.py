@@ -87,7 +87,7 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         self._group_name = name
         self._group_desc = "undefined"
         self._sequence = 0
-        self._group = rendezvous.join(store, rank, size, seconds_of(timeout), name)
+        self._group = rendezvous.join(store, rank, size, seconds_of(timeout), name, label)
 
     def _start(self, operation: Operation, inputs: Any, outputs: Any, **arguments: Any) -> dist.Work:
         inputs, outputs = _flat(inputs), _flat(outputs)

@@ -80,5 +80,5 @@ def create(
         from theseus_py.torch.backend import ProcessGroupTheseus
 
         return ProcessGroupTheseus(store, rank, size, timeout, name=name, label=label)
-    group = rendezvous.join(store, rank, size, timeout, name)
+    group = rendezvous.join(store, rank, size, timeout, name, label)
     return (subclass or adapter.BackendTheseus)(group.capsule(), label, list(global_ranks or range(size)))

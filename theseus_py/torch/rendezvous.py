@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from theseus_py import _core, settings
 from theseus_py.errors import TheseusError
+from theseus_py.torch.notices import say
 
 _TICKETS = "theseus/tickets"
 _ID, _ERROR = b"id:", b"error:"
@@ -30,10 +31,15 @@ _FOREVER = 1e9  # seconds
 _used_ids: set[tuple[bytes, int]] = set()
 
 
-def join(store: Any, rank: int, size: int, timeout: float, name: str) -> _core.ProcessGroup:
-    """Return when all ranks have joined. DistBackendError says why not, within `timeout` seconds."""
+def join(store: Any, rank: int, size: int, timeout: float, name: str, label: str) -> _core.ProcessGroup:
+    """Return when all ranks have joined. DistBackendError says why not, within `timeout` seconds.
+
+    `label` is the backend that the program asked for.
+    """
+    # A program that names Theseus has always been able to choose with NCCL's variable.
+    follows_gloo = label == "gloo" or not settings.setting("NCCL_SOCKET_IFNAME")
     limit = _join_limit(timeout)
-    names = _gloo_interfaces()
+    names = _gloo_interfaces() if follows_gloo else ""
     if rank == 0:
         _tell_of_idle_variables()
     _note_host_of(store)
@@ -70,8 +76,7 @@ def _tell_of_idle_variables() -> None:
     if idle:
         unencrypted = "; their traffic is not encrypted" if "TLS" in transport else ""
         verb = "has" if len(idle) == 1 else "have"
-        line = f"theseus: warning: {', '.join(idle)} {verb} no effect on groups that Theseus runs{unencrypted}\n"
-        print(line, end="", file=sys.stderr, flush=True)
+        say(f"warning: {', '.join(idle)} {verb} no effect on groups that Theseus runs{unencrypted}")
 
 
 def _note_host_of(store: Any) -> None:
