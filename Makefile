@@ -30,7 +30,15 @@ endef
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 WORKERS ?= 2
 ALL ?=
+SLOW ?=
 PYTEST_ARGS ?=
+# A folder for the reports of pytest and GoogleTest, which CI checks for skipped tests.
+REPORTS ?=
+PYTEST = $(BIN)/python -m pytest -q $(if $(REPORTS),--junitxml=$(REPORTS)/pytest.xml)
+GTEST_REPORTS = $(if $(REPORTS),GTEST_OUTPUT=xml:$(REPORTS)/)
+DEMO_ARGS ?=
+# Empty: all that the PyTorch guide lists.
+RELEASES ?=
 SEEDS ?= 1-200
 SEEDED_TESTS ?= GpuRandomProgram.*:GpuOrder.*:GpuSuspendInAGroup.*:GpuLaunches.TheCollectivesOfAGroupShareOne:GpuSendRecv.SharesStreamsWithCollectives:GpuSendRecv.GraphsRunCapturedGroups:GpuHosts.GraphsRunCapturedCollectives
 FINETUNE_ARGS ?=
@@ -55,33 +63,36 @@ help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
-	@$(BIN)/theseus demo
+	@$(BIN)/theseus demo $(DEMO_ARGS)
 
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)
 
 # pytest also runs and counts the C++ tests (tests/conftest.py). The tests start hundreds of Python processes, so
 # bytecode is cached even if the environment disables that.
-test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sample of each long matrix
-	@THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -q -n $(WORKERS) $(PYTEST_ARGS)
+test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sample of each long matrix (SLOW=1: also the slow ones)
+	@THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) THESEUS_TEST_SLOW=$(SLOW) PYTHONDONTWRITEBYTECODE= $(PYTEST) -n $(WORKERS) $(PYTEST_ARGS)
 
 test-all:  ## the same with the full matrices
 	@$(MAKE) test ALL=1
 
+test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters (RELEASES="oldest newest")
+	@$(BIN)/python tests/torch/releases.py $(RELEASES)
+
 # The CUDA tests that are too large or too slow even for test-all. None of them needs a GPU.
 test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on every kernel, their PTX run
 	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python KERNEL_GATES=all \
-	  $(BIN)/python -m pytest -q tests/abi/test_process_group_nccl.py tests/abi/test_auto.py tests/abi/test_cupy.py tests/device $(PYTEST_ARGS)
+	  $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_auto.py tests/abi/test_cupy.py tests/device $(PYTEST_ARGS)
 
 test-seeds: $(VENV)/.dev tests-build  ## GPU tests on the strict emulator under random delays (SEEDS=1-200)
 	@$(BUILD)/tests/test_emu --seeds=$(SEEDS) --gtest_filter='$(SEEDED_TESTS)' --gtest_brief=1 --gtest_break_on_failure
 
 test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2 on our library
 	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=1 \
-	  $(BIN)/python -m pytest -q tests/abi/test_process_group_nccl.py $(PYTEST_ARGS)
+	  $(PYTEST) tests/abi/test_process_group_nccl.py $(PYTEST_ARGS)
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
-	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real tests/test_verbs --gtest_brief=1'
+	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'
 	@$(if $(ALL),RXE_VM_CLOCK=0 tests/rdma/rxe-vm 'tests/rdma/rxe-topology 2 2 && tests/rdma/leveller.sh')
 	@$(if $(ALL),$(BIN)/python -m benchmarks rdma --check)
 
@@ -154,7 +165,7 @@ sanitized: $(VENV)/.tools gtest
 	  -DTHESEUS_SANITIZE=$(SANITIZED) >/dev/null
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(if $(strip $(SANITIZED_TESTS)),$(addprefix test_,$(SANITIZED_TESTS)),theseus_tests)
-	@$(BIN)/ctest --test-dir $(SANITIZED_BUILD) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
+	@$(GTEST_REPORTS) $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
 
 clean:  ## remove what was built; .venv stays
 	@rm -rf $(BUILD) dist out theseus-demo theseus_py/lib theseus_py/include leveller/lib $(addsuffix /_core*.so,$(PACKAGES)) ./*.egg-info
