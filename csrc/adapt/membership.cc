@@ -46,7 +46,6 @@ std::shared_ptr<Membership> Membership::start(const CommId& communicator, int ra
   std::shared_ptr<Membership> own(new Membership);
   own->loop_ = &(*server)->loop();
   own->rank_ = rank;
-  forbid_restart_after_fork("agents");  // a child would inherit the AgentClient
   // All ranks begin with rank 0's name, because `theseus run` generates a different one on each host. Only a process
   // that has another name from an earlier communicator needs to send a message.
   own->job_ = peers[0].job.empty() ? communicator.to_string() : peers[0].job;

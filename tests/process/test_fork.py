@@ -11,6 +11,7 @@ import pytest
 from process.agents import WAIT_LIMIT
 
 from flowsim._support.supervisor import Supervisor
+from theseus_py import AGENT_COMMAND
 
 
 def run(name: str, hosts: int, **settings: str) -> None:
@@ -27,3 +28,7 @@ def run(name: str, hosts: int, **settings: str) -> None:
 @pytest.mark.parametrize("name", ["snapshots", "generations", "beside_the_parent"])
 def test_program(name: str, hosts: int) -> None:
     run(name, hosts)
+
+
+def test_each_generation_has_agents(tmp_path: Path) -> None:
+    run("with_agents", 2, THESEUS_AGENT=AGENT_COMMAND, THESEUS_STATE_DIR=str(tmp_path))

@@ -15,6 +15,7 @@
 #include "base/clock.h"
 #include "base/log.h"
 #include "base/os/fork.h"
+#include "base/os/per_process.h"
 #include "base/random.h"
 #include "base/wire.h"
 #include "net/agent/agent_absence.h"
@@ -371,8 +372,7 @@ void AgentClient::Impl::expire() {
 AgentClient::AgentClient() : impl_(new Impl) {}
 
 AgentClient& AgentClient::instance() {
-  static AgentClient& client = *new AgentClient;
-  return client;
+  return per_process([] { return new AgentClient; });
 }
 
 void AgentClient::start(const std::string& job, const std::string& host, int flow_page_fd, int call_page_fd) {
