@@ -1,5 +1,6 @@
 """Cases that run on every rank: when asynchronous calls end, what their callbacks may do, and what they keep alive."""
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -48,3 +49,27 @@ def case_tensors_are_released_when_their_call_has_been_waited_for():
     dist.all_reduce(tensor, async_op=True).wait()
     del tensor
     assert storage.expired()
+
+
+def case_a_call_keeps_the_storage_that_its_tensor_gives_up():
+    group, store = dist.new_group(), dist.distributed_c10d._get_default_store()
+    tensor, key = torch.ones(1 << 20), f"replaced in {dist.get_pg_count()}"
+    storage = StorageWeakRef(tensor.untyped_storage())
+    if dist.get_rank() > 0:
+        store.wait([key])
+    work = dist.all_reduce(tensor, group=group, async_op=True)
+    if dist.get_rank() == 0:
+        tensor.set_(torch.zeros(2))
+        kept = not storage.expired()
+        store.set(key, "")
+        assert kept
+    work.wait()
+
+
+def case_a_tensor_beyond_its_storage_is_refused():
+    for remaining in (0, 16):
+        whole = torch.ones(8)
+        view = whole[2:]
+        whole.untyped_storage().resize_(remaining)
+        with pytest.raises(ValueError, match=f"needs 32 bytes, but its storage was freed or shrunk to {remaining}"):
+            dist.all_reduce(view)

@@ -34,6 +34,10 @@ def _describe(tensor: Tensor) -> _core._TensorDescription:
         raise InvalidArgument(f"{tensor.layout} tensors need the compiled torch backend; convert with to_dense()")
     if not tensor.is_cpu:
         raise InvalidArgument(f"the tensor is on {tensor.device}; the theseus backend takes CPU tensors")
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    needed, held = (tensor.storage_offset() + last + 1) * tensor.element_size(), tensor.untyped_storage().nbytes()
+    if tensor.numel() > 0 and held < needed:
+        raise InvalidArgument(f"a tensor needs {needed} bytes, but its storage was freed or shrunk to {held}")
     element = str(tensor.dtype).removeprefix("torch."), tensor.element_size()
     return tensor.data_ptr(), *element, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
 
@@ -92,15 +96,14 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
     def _start(self, operation: Operation, inputs: Any, outputs: Any, **arguments: Any) -> dist.Work:
         inputs, outputs = _flat(inputs), _flat(outputs)
         described = [_describe(each) for each in inputs], [_describe(each) for each in outputs]
+        # The storages too: the program may give a tensor another one while the call runs.
+        owner = inputs, outputs, [each.untyped_storage() for each in (*inputs, *outputs)]
         try:
-            call = self._group.start(operation, *described, (inputs, outputs), **arguments)
+            call = self._group.start(operation, *described, owner, **arguments)
         except TheseusError as error:
             raise torch_error(error) from None
         self._sequence += 1
-        work = Work(call, inputs if operation == Operation.SEND else outputs)
-        # DDP and the functional collectives hold their work in C++.
-        held_in_cpp = operation not in (Operation.SEND, Operation.RECEIVE, Operation.END_BATCH)
-        return compat.work_of_future(work.get_future()) if held_in_cpp and not compat.keeps_python_work() else work
+        return Work(call, inputs if operation == Operation.SEND else outputs)
 
     # --- Reductions.
 

@@ -7,6 +7,7 @@ anything else becomes an UnsupportedTorch.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import inspect
 import weakref
@@ -198,7 +199,7 @@ def premul_factor(op: Any) -> float:
 
 
 @functools.cache
-def keeps_python_work() -> bool:
+def _keeps_python_work() -> bool:
     """Return whether torch's C++ code keeps a Work of a Python class alive. If not, its methods are lost."""
     made: list[Any] = []
 
@@ -210,20 +211,36 @@ def keeps_python_work() -> bool:
 
     try:
         held = _ProcessGroup.barrier(Probe(0, 1), dist.BarrierOptions())
-    except (RuntimeError, TypeError):  # only releases that are known to lose it get the slower handle
+    except (RuntimeError, TypeError):  # not one of the old releases that lose it
         return True
     return held is not None and made[0]() is not None
 
 
-def work_of_future(future: Any) -> dist.Work:
-    """Return a Work of torch's own class, which ends with the future."""
-    with _needed_to("run without its compiled part"):
-        work: dist.Work = torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
-    return work
+def _is_held_in_cpp(work: Any) -> bool:
+    """Read the C++ reference count, which no function gives. Only for the old releases, whose layout is settled."""
+    address = ctypes.c_void_p.from_address(id(work) + object.__basicsize__).value  # pybind11's pointer to the object
+    assert address is not None
+    return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value > 1  # behind the vtable
+
+
+_held_in_cpp: list[Any] = []
 
 
 class PrivateWorkMethods:
-    """The private names under which torch calls the methods of the Python adapter's Work."""
+    """What torch's internals need of the Python adapter's Work."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._may_be_lost = not _keeps_python_work()
+        for work in list(_held_in_cpp):
+            if not _is_held_in_cpp(work):
+                with contextlib.suppress(ValueError):  # another thread was first
+                    _held_in_cpp.remove(work)
+
+    def __del__(self) -> None:
+        """Stay alive for DDP and the functional collectives, which hold their work in C++."""
+        if self._may_be_lost and _is_held_in_cpp(self):
+            _held_in_cpp.append(self)
 
     def _source_rank(self: Any) -> Any:
         return self.source_rank()

@@ -263,6 +263,7 @@ class Backend final : public c10d::Backend {
     std::shared_ptr<GroupRecorder> recorder;
     GroupRecorder::Entry entry;
     std::shared_ptr<void> more;
+    c10::SmallVector<c10::Storage, 2> storages;  // the program may give a tensor another one while the call runs
   };
 
   static Tensors joined(const Lists& lists) {
@@ -319,7 +320,12 @@ class Backend final : public c10d::Backend {
     title.append(kind.name, kind.name + std::strlen(kind.name) + 1);
     auto work = c10::make_intrusive<Work>(rank_, kind.type, at::hasCallbacks() ? title.data() : nullptr,
                                           std::move(inputs), std::move(outputs), kind.in_place, collectives);
-    auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner)});
+    auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner), {}});
+    for (const Tensors* tensors : {&work->inputs(), &work->outputs()}) {
+      for (const at::Tensor& tensor : *tensors) {
+        if (tensor.has_storage()) pending->storages.push_back(tensor.storage());
+      }
+    }
     if (counted) {
       const std::string other_name = recorded_name(call);
       pending->entry = recorder_->begin(group_name_of(*this), getGroupDesc(),

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <ATen/ATen.h>
+#include <ATen/EmptyTensor.h>
 #include <c10/core/CPUAllocator.h>
 
 #include <cstring>
@@ -21,6 +22,12 @@ inline Views views_of(const Tensors& tensors, const char* call) {
       refuse(call, ": ", tensor.layout(), " tensors are not supported; convert with to_dense()");
     if (!tensor.is_cpu())
       refuse(call, ": the tensor is on ", tensor.device(), "; the theseus backend takes CPU tensors");
+    const size_t needed = at::detail::computeStorageNbytes(tensor.sizes(), tensor.strides(), tensor.element_size(),
+                                                           tensor.storage_offset());
+    if (tensor.storage().nbytes() < needed) {
+      refuse(call, ": a tensor needs ", needed, " bytes, but its storage was freed or shrunk to ",
+             tensor.storage().nbytes());
+    }
     views.push_back({tensor.data_ptr(),
                      name_of(tensor.scalar_type()),
                      tensor.element_size() * size_t{1},
