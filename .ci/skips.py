@@ -1,7 +1,8 @@
 """Fails if a test was skipped that .ci/skips.txt does not name, or if a step ran no test.
 
 Usage: skips.py FOLDER STEP..., where each step has left reports in JUnit's format in FOLDER/STEP, from pytest or
-GoogleTest. A test that one step skips and another runs counts as run.
+GoogleTest. A test that pytest skips and another step runs counts as run. GoogleTest's own steps differ in what they run
+on, so their skips always count.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ class Case(NamedTuple):
     name: str
     verdict: str  # passed, failed or skipped
     reason: str = ""
+    by_pytest: bool = True
 
 
 def cases_in(report: Path) -> Iterator[Case]:
@@ -35,7 +37,8 @@ def cases_in(report: Path) -> Iterator[Case]:
         if case.find("failure") is not None or case.find("error") is not None:
             yield Case(full, "failed")
         elif skipped is not None and skipped.get("type") != "pytest.xfail":
-            yield Case(full, "skipped", " ".join(f"{skipped.get('message', '')} {skipped.text or ''}".split()))
+            reason = " ".join(f"{skipped.get('message', '')} {skipped.text or ''}".split())
+            yield Case(full, "skipped", reason, case.get("status") is None)
         else:
             yield Case(full, "passed")
 
@@ -51,7 +54,9 @@ def main(folder: Path, steps: Sequence[str], listed: Sequence[str]) -> int:
     by_step = {step: [case for file in (folder / step).glob("*.xml") for case in cases_in(file)] for step in steps}
     cases = [case for each in by_step.values() for case in each]
     ran = {case.name for case in cases if case.verdict != "skipped"}
-    skipped = {case.name: case for case in cases if case.name not in ran}
+    skipped = {
+        case.name: case for case in cases if case.verdict == "skipped" and not (case.by_pytest and case.name in ran)
+    }
     findings = [f"{step} passed no test" for step, each in by_step.items() if all(c.verdict != "passed" for c in each)]
     findings += [
         f"skipped, and not in {LIST.name}: {case.name} | {case.reason}"

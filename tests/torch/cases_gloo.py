@@ -17,6 +17,7 @@ COMPILED = os.environ["THESEUS_TORCH_ADAPTER"] == "compiled"
 # What a group from gloo's constructor runs on.
 DIRECT = "theseus" if COMPILED else "gloo"
 _numbers = itertools.count()
+_kept = []  # see gloo_control.py
 
 
 def place():
@@ -40,6 +41,10 @@ def said(text):
     with mock.patch.object(notices, "_said", set()), contextlib.redirect_stderr(io.StringIO()) as errors:
         yield
     assert errors.getvalue().count(text) == (dist.get_rank() == 0), errors.getvalue()
+
+
+# Early releases fix a group's type when it is made.
+ASSEMBLED = DIRECT if hasattr(dist.ProcessGroup, "_set_default_backend") else "gloo"
 
 
 def empty_group(store, rank, size):
@@ -88,23 +93,48 @@ def case_a_group_that_a_framework_assembles_trains():
     backend._set_sequence_number_for_group()
     group._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, backend)
     del backend
-    assert (group.name(), group._get_backend(CPU).name()) == ("gloo", DIRECT)
+    assert (group.name(), group._get_backend(CPU).name()) == ("gloo", ASSEMBLED)
     assert summed(group)
     dist.barrier(group)
-    if hasattr(group, "_set_default_backend"):  # before, DDP's logger insists on gloo's own class
-        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1), process_group=group)
-        model(torch.full((2,), 2.0 * dist.get_rank())).backward()
-        assert model.module.weight.grad.tolist() == [[dist.get_world_size() - 1] * 2]
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1), process_group=group)
+    model(torch.full((2,), 2.0 * dist.get_rank())).backward()
+    assert model.module.weight.grad.tolist() == [[dist.get_world_size() - 1] * 2]
+    _kept.append(group)
+
+
+def assemble_for_both_devices():
+    group, backend = empty_group(*place()), ProcessGroupGloo(*place(), LIMIT)
+    for device in (CPU, torch.device("cuda"))[: 1 + torch.cuda.is_available()]:
+        group._register_backend(device, dist.ProcessGroup.BackendType.GLOO, backend)
+    return group
 
 
 def case_gpu_tensors_of_an_assembled_group_stay_on_gloo():
-    group, backend = empty_group(*place()), ProcessGroupGloo(*place(), LIMIT)
-    notice = said("other devices than the CPU stay on gloo") if COMPILED else contextlib.nullcontext()
-    with notice, mock.patch("torch.cuda.is_available", return_value=True):
-        for device in (CPU, torch.device("cuda")):
-            group._register_backend(device, dist.ProcessGroup.BackendType.GLOO, backend)
-    assert [group._get_backend(torch.device(each)).name() for each in ("cpu", "cuda")] == [DIRECT, "gloo"]
+    with said(" on gloo"), mock.patch("torch.cuda.is_available", return_value=True):
+        group = assemble_for_both_devices()
+    assert [group._get_backend(torch.device(each)).name() for each in ("cpu", "cuda")] == [ASSEMBLED, "gloo"]
     assert summed(group)
+
+
+def case_only_some_ranks_see_a_gpu():
+    with mock.patch("torch.cuda.is_available", return_value=dist.get_rank() == 1):
+        assert summed(assemble_for_both_devices())
+        if COMPILED:
+            with said("only some ranks of a gloo group see a GPU"):
+                assert summed(dist.new_group(backend="gloo"))
+
+
+def case_another_plugin_keeps_its_device():
+    def create(store, rank, size, timeout):
+        return type("Plugin", (ProcessGroupGloo,), {})(store, rank, size, timeout)
+
+    dist.Backend.register_backend("plugin", create, devices=["cuda"])
+    with said("groups that also use plugin stay on gloo"):
+        group = dist.new_group(backend="cpu:gloo,cuda:plugin")
+    assert group._get_backend(CPU).name() == "gloo"
+    assert summed(group)
+    with pytest.raises(ValueError, match="cannot hold theseus and plugin in one group"):
+        dist.new_group(backend="cpu:theseus,cuda:plugin")
 
 
 def case_what_stays_on_gloo_is_said_once():
@@ -150,8 +180,7 @@ def case_gather_into_one_tensor():
 
 
 def case_all_gather_takes_several_inputs():
-    group, rank, size = ProcessGroupGloo(*place(), LIMIT), dist.get_rank(), dist.get_world_size()
+    group, rank, size = dist.group.WORLD, dist.get_rank(), dist.get_world_size()
     outputs = [[torch.zeros(1) for _ in range(3 * size)] for _ in range(3)]
-    result = group.allgather(outputs, [torch.tensor([3.0 * rank + i]) for i in range(3)]).get_future().wait()
-    assert [[each.item() for each in part] for part in (*outputs, *result)] == [list(range(3 * size))] * 6
-    dist.barrier()
+    group.allgather(outputs, [torch.tensor([3.0 * rank + i]) for i in range(3)]).wait()
+    assert [[each.item() for each in part] for part in outputs] == [list(range(3 * size))] * 3

@@ -166,6 +166,33 @@ def case_fsdp2_equals_one_process() -> None:
         torch.testing.assert_close(parameter.full_tensor(), other.detach(), rtol=1e-3, atol=1e-5)
 
 
+def case_fsdp2_equals_itself_and_is_tagged_when_watched() -> None:
+    from unittest import mock
+
+    from torch.distributed._composable.fsdp import fully_shard
+
+    import hermod.torch
+    from hermod.torch import data_parallel
+
+    def build() -> nn.Module:
+        torch.manual_seed(0)
+        return fully_shard(nn.Linear(8, 4), mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+
+    expected, model, kinds = train(build(), 2, clip=False), build(), []
+
+    def gather(*args: Any, original: Any = dist.all_gather_into_tensor, **kwargs: Any) -> Any:
+        kinds.append(hermod.current().type)
+        return original(*args, **kwargs)
+
+    # Releases without hooks for FSDP2's calls get their whole group bound.
+    with mock.patch.object(data_parallel, "bind", lambda _, kind: kinds.append(kind)):
+        watch = hermod.torch.watch(model)
+    with mock.patch.object(dist, "all_gather_into_tensor", gather):
+        assert train(model, 2, clip=False) == expected
+    watch.remove()
+    assert "param" in kinds, kinds
+
+
 def case_fsdp2_state_dict() -> None:
     from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
     from torch.distributed.fsdp import fully_shard

@@ -2,7 +2,7 @@
 
 uv installs each release into a venv of its own under build/torch, which sees this environment's other packages. Without
 arguments, all releases run and the table in the PyTorch guide is rewritten. A cell that is not "ok" fails the run,
-unless gloo fails the same cases and the guide says so.
+except FSDP2 in the releases of FSDP2_NEEDS_GPUS, where gloo must fail too.
 """
 
 import argparse
@@ -22,6 +22,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 GUIDE = ROOT / "docs" / "guides" / "pytorch.md"
 RELEASES = ("2.4.1", "2.6.0", "2.9.1", "2.13.0", "2.14.1", "2.15.0", "2.16.0")
+FSDP2_NEEDS_GPUS = ("2.4.1",)
 ALIASES = {"oldest": RELEASES[0], "newest": RELEASES[-1]}
 ADAPTERS = ("compiled", "python")
 OK, NOT_ON_GLOO = "ok", "n/a"
@@ -36,9 +37,13 @@ COLUMNS = {
 PROGRAMS = "drawn programs"
 
 
+def own_release():
+    return importlib.metadata.version("torch").partition("+")[0]
+
+
 def python_of(release):
     """Return an interpreter that has this release."""
-    if importlib.metadata.version("torch").partition("+")[0] == release:
+    if own_release() == release:
         return sys.executable
     uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ["PATH"]]))
     if uv is None:
@@ -76,10 +81,10 @@ def cells_of(adapter, programs):
         if column == "Hermod" and adapter == "python":  # these cases watch torch's dispatcher
             cases = ["case_ddp_tags_reach_the_backend"]
         settings = {"backend": backend, "THESEUS_TORCH_ADAPTER": adapter}
-        failure = failure_of(pools, settings, module, cases)
-        if failure and column == "FSDP2" and failure_of(pools, {"backend": "real gloo"}, module, cases):
-            cells[column] = NOT_ON_GLOO
+        if column == "FSDP2" and own_release() in FSDP2_NEEDS_GPUS:
+            cells[column] = NOT_ON_GLOO if failure_of(pools, {"backend": "real gloo"}, module, cases) else "FAILED"
             continue
+        failure = failure_of(pools, settings, module, cases)
         cells[column] = "FAILED" if failure else OK
         if failure:
             print(f"{column}, {adapter} adapter: {failure}", file=sys.stderr)
@@ -103,7 +108,7 @@ def rows_of(release, programs):
     command = [python, __file__, "--here", "--programs", str(programs)]
     output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     version, rows = json.loads(output.splitlines()[-1])
-    assert version.partition("+")[0] == release, f"{python} has torch {version}"
+    assert version == release, f"{python} has torch {version}"
     return [[release, adapter, *cells.values()] for adapter, cells in rows.items()]
 
 
@@ -119,7 +124,7 @@ def main():
     options = parser.parse_args()
     if options.here:
         rows = {adapter: cells_of(adapter, options.programs) for adapter in ADAPTERS}
-        print(json.dumps([importlib.metadata.version("torch"), rows]))
+        print(json.dumps([own_release(), rows]))
         return 0
     header = line_of(["torch", "adapter", *COLUMNS, PROGRAMS])
     table = header + "|---" * (len(COLUMNS) + 3) + "|\n"
@@ -129,14 +134,14 @@ def main():
         for row in rows_of(ALIASES.get(release, release), options.programs):
             print(line_of(row), end="", flush=True)
             rows.append(row)
-    guide = GUIDE.read_text()
     if not options.releases:
         table += "".join(map(line_of, rows))
-        guide, found = re.subn(r"^\| torch \| adapter .*\n(\|.*\n)*", lambda _: table, guide, flags=re.MULTILINE)
+        guide, found = re.subn(
+            r"^\| torch \| adapter .*\n(\|.*\n)*", lambda _: table, GUIDE.read_text(), flags=re.MULTILINE
+        )
         assert found == 1, f"{GUIDE} has no table of releases"
         GUIDE.write_text(guide)
-    unlisted = [row for row in rows if NOT_ON_GLOO in row and line_of(row[:-1]).strip() not in guide]
-    return 1 if unlisted or any("FAILED" in row for row in rows) else 0
+    return 1 if any("FAILED" in row for row in rows) else 0
 
 
 if __name__ == "__main__":

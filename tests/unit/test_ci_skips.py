@@ -23,6 +23,10 @@ def reports(tmp_path_factory):
     for step, inside in (("skips", '<skipped message="no device"/>'), ("runs", "")):
         (folder / step).mkdir()
         (folder / step / "report.xml").write_text(GOOGLETEST.format(inside))
+    (folder / "elsewhere").mkdir()
+    (folder / "elsewhere" / "report.xml").write_text(
+        '<testsuite><testcase classname="test_a" name="test_gpu"/></testsuite>'
+    )
     return folder
 
 
@@ -33,7 +37,8 @@ def reports(tmp_path_factory):
         (["python"], ["test_a.* | no GPU"], "test_b"),
         (["python"], ["test_a.* | another reason", "test_b | no module"], "test_a.test_gpu | no GPU"),
         (["skips"], ["*", "# * | no device"], "Ports.Pin | no device"),
-        (["skips", "runs"], [], None),
+        (["skips", "runs"], [], "Ports.Pin | no device"),
+        (["python", "elsewhere"], ["test_b | no module"], None),
         (["runs", "absent"], [], "absent passed no test"),
     ],
 )

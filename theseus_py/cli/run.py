@@ -7,6 +7,7 @@ import os
 import secrets
 import shlex
 import shutil
+import site
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
@@ -59,6 +60,7 @@ def run(  # lizard forgives: its parameters are the command's options
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
     changes = plugin_settings(os.environ, job) if net_plugin else drop_in_settings(os.environ, job)
     if replace_gloo:
+        check_autoload(os.environ)
         changes["THESEUS_REPLACE_GLOO"] = "1"
     if near_nics:
         changes["THESEUS_NICS"] = near_nics_setting(os.environ)
@@ -79,6 +81,14 @@ def shell_line(settings: Mapping[str, str], command: list[str]) -> str:
     program = shlex.quote(command[0]) if "=" not in command[0] else "''" + shlex.quote(command[0])
     assignments = [f"{name}={shlex.quote(value)}" for name, value in settings.items()]
     return " ".join([*assignments, program, *map(shlex.quote, command[1:])])
+
+
+def check_autoload(environment: Mapping[str, str]) -> None:
+    """Raises Failure if neither torch nor our .pth file would load the backend, as after `pip install --target`."""
+    folders = [*site.getsitepackages(), site.getusersitepackages()]
+    has_hook = any(os.path.exists(Path(each, "theseus_startup.pth")) for each in folders)
+    if not has_hook and environment.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+        raise Failure("--replace-gloo needs torch to load its extensions: unset TORCH_DEVICE_BACKEND_AUTOLOAD")
 
 
 def find_library(name: str = "libnccl.so.2") -> Path:

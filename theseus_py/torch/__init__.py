@@ -4,7 +4,7 @@
     dist.init_process_group("theseus")
 
 No import is needed if the package is installed: torch (2.5 and later) calls `autoload` when it is imported, and torch
-2.14 and later finds `register` by name. For older torch, `import theseus_py.torch` registers the backend.
+2.14 and later finds `register` by name. For older torch, `import theseus_py.torch` after `import torch` does it.
 """
 
 from __future__ import annotations

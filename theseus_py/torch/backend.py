@@ -130,6 +130,12 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         return self._start(Operation.BROADCAST, [], tensors, **_arguments(opts, timeout, root=root))
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
+        inputs, outputs = _flat(inputs), _flat(outputs)
+        count, size = len(inputs), self.size()
+        if count > 1 and len(outputs) == count * count * size:
+            # gloo's form for several inputs: each list receives them all, by rank and then by input.
+            lists = (outputs[start : start + count * size] for start in range(0, len(outputs), count * size))
+            inputs, outputs = inputs * count, [each[i::count] for each in lists for i in range(count)]
         return self._start(Operation.ALL_GATHER, inputs, outputs, **_arguments(opts, timeout))
 
     def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:

@@ -97,6 +97,18 @@ def backends_by_device(asked: str) -> dict[str, str]:
         }
 
 
+def shares_our_type(name: str) -> bool:
+    """Return whether a backend has the BackendType CUSTOM. A group gives all devices its first backend of a type."""
+    return bool(getattr(dist.Backend, "backend_type_map", {}).get(name) == dist.ProcessGroup.BackendType.CUSTOM)
+
+
+def add_gloo_for_gpus(group: Any, gloo: Callable[[], Any]) -> None:
+    """Give a group the backend that `gloo` makes for its CUDA tensors, unless it has one."""
+    with _needed_to("replace gloo"):
+        if not serves_other_devices(group):
+            group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.GLOO, gloo())
+
+
 def cpu_backend(group: Any) -> Any:
     """Return the backend of a group's CPU tensors, or None."""
     with _needed_to("find a group's backend"):
@@ -162,11 +174,12 @@ def gloo_options(given: Any) -> tuple[timedelta, bool]:
             return given._timeout, True
 
 
-def wrap_assembly(backend_for: Callable[[Any, Any], Any], backend_of: Callable[[Any], Any]) -> None:
+def wrap_assembly(backend_for: Callable[[Any, Any, bool], Any], backend_of: Callable[[Any], Any]) -> None:
     """Hook the methods with which a program gives a ProcessGroup its backends.
 
-    `backend_for(device, backend)` returns what is registered instead, or None for a backend that is not ours. Ours is
-    never given the type GLOO, because torch's DDP logger would cast it to gloo's class.
+    `backend_for(device, backend, needs_gloo)` returns what is registered instead, or None for a backend that is not
+    ours. Ours is never given the type GLOO, because torch's DDP logger would cast it to gloo's class. `needs_gloo`: the
+    group has that type for good.
     """
     with _needed_to("replace gloo"):
         register, kinds = _ProcessGroup._register_backend, dist.ProcessGroup.BackendType
@@ -174,7 +187,7 @@ def wrap_assembly(backend_for: Callable[[Any, Any], Any], backend_of: Callable[[
     name = _ProcessGroup.name
 
     def register_backend(group: Any, device: Any, backend_type: Any, backend: Any = None) -> None:
-        chosen = backend_for(device, backend)
+        chosen = backend_for(device, backend, set_default is None and name(group) == "gloo")
         if chosen is not backend or backend is None:
             return register(group, device, backend_type, chosen or backend)  # type: ignore[no-any-return]
         register(group, device, kinds.CUSTOM, backend)

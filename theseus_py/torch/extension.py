@@ -26,7 +26,7 @@ from pathlib import Path
 from types import ModuleType
 
 _MODULE = "theseus_c10d"
-_OPTIONS = "-std=c++20 -O2 -DNDEBUG -DUSE_DISTRIBUTED -fPIC -fvisibility=hidden -Werror=overloaded-virtual"
+_OPTIONS = "-std=c++20 -O2 -DNDEBUG -DUSE_DISTRIBUTED -fPIC -fvisibility=hidden"
 
 
 class Unavailable(Exception):
@@ -79,29 +79,23 @@ class Extension:
         version = release[1] if release else "other"
         return f"{self.prefix}{version}-{_digest(identity)}{sysconfig.get_config_var('EXT_SUFFIX')}"
 
-    def load(self, caches: Sequence[Path], announce: Callable[[str], None]) -> ModuleType:
+    def load(self, caches: Sequence[Path], announce: Callable[[str], None], *, retry: bool = False) -> ModuleType:
         """Import the package's module, else one from the caches, else a new one. torch.distributed must be imported."""
-        packaged = self.sources / self.file_name
+        packaged, before = self.sources / self.file_name, ""
         if os.path.exists(packaged):
             try:
                 return _import(packaged)
             except ImportError as error:
                 # A distributor's build of the same release may use another pybind11.
-                reason = f"{packaged} does not load into this build of torch ({error})"
-                try:
-                    return self._load_cached(caches, announce)
-                except Unavailable as second:
-                    raise Unavailable(f"{reason}, and {second}") from error
-        return self._load_cached(caches, announce)
-
-    def _load_cached(self, caches: Sequence[Path], announce: Callable[[str], None]) -> ModuleType:
-        path = self.find_or_build(caches, announce)
+                before = f"{packaged} does not load into this build of torch ({error}), and "
         try:
+            path = self.find_or_build(caches, announce, retry=retry)
             return _import(path)
+        except Unavailable as reason:
+            raise Unavailable(f"{before}{reason}") from reason
         except ImportError as error:
-            raise Unavailable(
-                f"{path} does not load ({error}); delete it, and set CXX to the kind of compiler that built torch"
-            ) from error
+            advice = "delete it, and set CXX to the kind of compiler that built torch"
+            raise Unavailable(f"{before}{path} does not load ({error}); {advice}") from error
 
     def find_or_build(self, caches: Sequence[Path], announce: Callable[[str], None], *, retry: bool = False) -> Path:
         """Return the module in the first of `caches` that is usable, compiling it if none has it.

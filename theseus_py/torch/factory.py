@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 from collections.abc import Sequence
@@ -10,6 +11,8 @@ from types import ModuleType
 from typing import Any
 
 import theseus_py
+from theseus_py import launch
+from theseus_py.errors import TheseusError
 from theseus_py.settings import setting
 from theseus_py.torch import compat, extension, groups, rendezvous
 from theseus_py.torch.notices import say, say_once
@@ -26,12 +29,18 @@ def compiled_file(*, retry: bool = False) -> Path:
     Raises extension.Unavailable.
     """
     adapter = installed_extension()
-    packaged = adapter.sources / adapter.file_name
-    if packaged.exists():
-        return packaged
     if os.access(adapter.sources, os.W_OK):
-        return adapter.build_into_package()
-    return adapter.find_or_build(extension.cache_folders(), say, retry=retry)
+        adapter.build_into_package()
+    return Path(str(adapter.load(extension.cache_folders(), say, retry=retry).__file__))
+
+
+def _local_rank() -> int:
+    if "LOCAL_RANK" in os.environ:
+        return int(os.environ["LOCAL_RANK"] != "0")
+    with contextlib.suppress(TheseusError):
+        if place := launch.launched(os.environ):
+            return place.local_rank or 0
+    return 0
 
 
 @functools.cache
@@ -40,7 +49,7 @@ def compiled_adapter() -> ModuleType | None:
     wanted = setting("THESEUS_TORCH_ADAPTER")
     if wanted == "python":
         return None
-    local_rank = 0 if os.environ.get("LOCAL_RANK", "0") == "0" else 1
+    local_rank = _local_rank()
     try:
         module = installed_extension().load(extension.cache_folders(), say)
     except extension.Unavailable as reason:

@@ -24,7 +24,7 @@ GLOO = "gloo"
 _REPLACED = "this job asks for gloo; its CPU tensors go through Theseus instead"
 _OTHER_DEVICES = "tensors on other devices than the CPU stay on gloo"
 _RECONFIGURABLE = "groups with enable_reconfigure stay on gloo"
-_NEEDS_COMPILED = "stay on gloo without the compiled torch backend: `python -m theseus_py.torch` compiles it"
+_SOME_GPUS = "only some ranks of a gloo group see a GPU, so that group takes only CPU tensors"
 _keep = contextvars.ContextVar("keep", default=False)
 
 
@@ -34,6 +34,23 @@ def _is_replaced() -> bool:
     from theseus_py.settings import setting
 
     return setting("THESEUS_REPLACE_GLOO") == "1"
+
+
+def _needs_compiled(which: str) -> str:
+    from theseus_py.settings import setting
+
+    chosen = setting("THESEUS_TORCH_ADAPTER") == "python"
+    remedy = "unset THESEUS_TORCH_ADAPTER" if chosen else "`python -m theseus_py.torch` compiles it"
+    return f"{which} stay on gloo without the compiled torch backend: {remedy}"
+
+
+def _all_see_gpus(backend: Any) -> bool:
+    """Collective. A second, real gloo for GPU tensors can be made only if all ranks make it."""
+    seeing = torch.tensor([int(torch.cuda.is_available())])
+    backend.allreduce([seeing]).wait()
+    if 0 < seeing.item() < backend.size():
+        say_once(_SOME_GPUS, backend.rank())
+    return bool(seeing.item() == backend.size())
 
 
 @contextlib.contextmanager
@@ -46,15 +63,16 @@ def kept() -> Iterator[None]:
         _keep.reset(token)
 
 
-def replacement(asked: str, rank: int, *, reconfigurable: bool) -> str | None:
-    """Return the backends with ours for CPU tensors, where gloo would take those and is to be replaced."""
+def replacement(asked: str, rank: int, *, reconfigurable: bool, bound: bool) -> str | None:
+    """Return the backends with ours for CPU tensors, where gloo would take those and is to be replaced.
+
+    gloo for GPUs is left to `add_gpus`, unless the group is `bound` to a device.
+    """
     if not _is_replaced():
         return None
     from theseus_py.torch import factory
 
     backends = compat.backends_by_device(asked)
-    if not torch.cuda.is_available() and backends.get("cuda") == backends.get("cpu") == GLOO:
-        del backends["cuda"]
     if backends.get("cpu") != GLOO:
         if GLOO in backends.values():
             say_once(_OTHER_DEVICES, rank)
@@ -64,14 +82,32 @@ def replacement(asked: str, rank: int, *, reconfigurable: bool) -> str | None:
     if reconfigurable:
         say_once(_RECONFIGURABLE, rank)
         return None
-    if len(backends) > 1 and factory.compiled_adapter() is None:
-        say_once(f"groups that also serve GPUs {_NEEDS_COMPILED}", rank)
+    if clashing := [name for name in backends.values() if compat.shares_our_type(name)]:
+        say_once(
+            f"groups that also use {clashing[0]} stay on gloo: torch cannot hold it and Theseus in one group", rank
+        )
+        return None
+    needs_gpus = backends.get("cuda") == GLOO and torch.cuda.is_available()
+    if backends.get("cuda") == GLOO and not (bound and needs_gpus):
+        del backends["cuda"]
+    if (len(backends) > 1 or needs_gpus) and factory.compiled_adapter() is None:
+        say_once(_needs_compiled("groups that also serve GPUs"), rank)
         return None
     say_once(_REPLACED, rank)
     backends["cpu"] = groups.NAME
     if GLOO in backends.values():
         say_once(_OTHER_DEVICES, rank)
     return groups.NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
+
+
+def add_gpus(group: Any, asked: str, store: Any, timeout: timedelta, rank: int) -> None:
+    """Collective. Complete a replaced group whose GPU tensors gloo would have taken too."""
+    if compat.backends_by_device(asked).get("cuda") != GLOO or not _all_see_gpus(groups.backend_of(group)):
+        return
+    say_once(_OTHER_DEVICES, rank)
+    place = dist.PrefixStore("cuda/", store), group.rank(), group.size(), timeout
+    with kept():
+        compat.add_gloo_for_gpus(group, lambda: dist.ProcessGroupGloo(*place))
 
 
 def hook_constructor() -> None:
@@ -98,13 +134,17 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return None  # gloo says what is wrong
     options = given.pop("options", None) or given.pop("timeout", dist.default_pg_timeout)
     if given.pop("enable_reconfigure", False) or getattr(options, "enable_reconfigure", False):
-        return say_once(_RECONFIGURABLE, rank)
+        say_once(_RECONFIGURABLE, rank)
+        return None
     if cls is not dist.ProcessGroupGloo:
-        return say_once(f"groups of {cls.__name__}, a subclass of ProcessGroupGloo, stay on gloo", rank)
+        say_once(f"groups of {cls.__name__}, a subclass of ProcessGroupGloo, stay on gloo", rank)
+        return None
     if given:
-        return say_once(f"groups of ProcessGroupGloo with the arguments {', '.join(given)} stay on gloo", rank)
+        say_once(f"groups of ProcessGroupGloo with the arguments {', '.join(given)} stay on gloo", rank)
+        return None
     if factory.compiled_adapter() is None:
-        return say_once(f"groups that the program makes with ProcessGroupGloo {_NEEDS_COMPILED}", rank)
+        say_once(_needs_compiled("groups that the program makes with ProcessGroupGloo"), rank)
+        return None
     timeout, selects_devices = _timeout_and_devices(options)
     say_once(_REPLACED, rank)
     if selects_devices:
@@ -113,6 +153,7 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     ranks = getattr(options, "global_ranks_in_group", [])
     backend = factory.create(store, rank, size, timeout, name, ranks if len(ranks) == size else [], GLOO, _stand_in())
     backend.make_gloo = functools.cache(functools.partial(cls, *args, **kwargs))
+    backend.all_see_gpus = _all_see_gpus(backend)
     return backend
 
 
@@ -134,13 +175,16 @@ def _stand_in() -> type:
         # For isinstance(), by which torch and frameworks choose their code. C++ casts see the true type.
         __class__ = property(lambda _: dist.ProcessGroupGloo)  # type: ignore[assignment]
 
-    def backend_for(device: torch.device, backend: Any) -> Any:
+    def backend_for(device: torch.device, backend: Any, needs_gloo: bool) -> Any:
         if type(backend) is not BackendInPlaceOfGloo:
             return None
         kind = torch.device(device).type
-        if kind == "cpu" or (kind == "cuda" and not torch.cuda.is_available()):
+        if needs_gloo:
+            say_once("with this torch, a ProcessGroup that the program assembles stays on gloo", backend.rank())
+        elif kind == "cpu" or (kind == "cuda" and not backend.all_see_gpus):
             return backend
-        say_once(_OTHER_DEVICES, backend.rank())
+        else:
+            say_once(_OTHER_DEVICES, backend.rank())
         with kept():
             return backend.make_gloo()
 

@@ -59,11 +59,13 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     asked = arguments["backend"]
     # All ranks come here for every group, so the first of the world speaks for the job.
     rank = dist.get_rank() if dist.is_initialized() else arguments["group_rank"]
-    replacement = gloo.replacement(asked, rank, reconfigurable=arguments.get("enable_reconfigure", False))
+    reconfigurable, bound = arguments.get("enable_reconfigure", False), arguments.get("device_id") is not None
+    replacement = gloo.replacement(asked, rank, reconfigurable=reconfigurable, bound=bound)
     if replacement is not None:
         arguments["backend"] = dist.Backend(replacement)
     if NAME in str(arguments["backend"]).lower():
         add_plugin()
+        _check_mixture(str(arguments["backend"]))
     token = _label.set(NAME if replacement is None else gloo.GLOO)
     try:
         with gloo.kept():
@@ -82,7 +84,14 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     if replacement is not None and isinstance(group, dist.ProcessGroup):
         # Frameworks choose their code by this name, so the program keeps seeing the one that it asked for.
         compat.rename_backend(group, asked, store)
+        gloo.add_gpus(group, asked, store, arguments.get("timeout") or dist.default_pg_timeout, rank)
     return made
+
+
+def _check_mixture(backends: str) -> None:
+    for name in compat.backends_by_device(backends).values() if "," in backends else ():
+        if name != NAME and compat.shares_our_type(name):
+            raise ValueError(f"torch cannot hold theseus and {name} in one group ('{backends}'): make a group for each")
 
 
 def monitored_barrier(

@@ -1,7 +1,6 @@
 // A process group (process_group/group.h) as a c10d::Backend. Each method only describes its call.
 //
-// Methods that only some releases of torch have carry no `override`. Where torch changes the signature of one, the
-// compiler's check for hidden virtual functions fails the build.
+// Methods that only some releases of torch have carry no `override`; the end of the file checks them instead.
 #pragma once
 
 #include <algorithm>
@@ -351,5 +350,27 @@ class Backend final : public c10d::Backend {
   std::atomic<size_t> collectives_{0};
   std::atomic<size_t> transfers_{0};
 };
+
+// If torch changed the signature of one, it would call its own default without a word.
+#define THESEUS_OVERRIDES_IF_PRESENT(method)                                                 \
+  static_assert(                                                                             \
+      []<class Base>(Base*) {                                                                \
+        if constexpr (requires { &Base::method; })                                           \
+          return std::is_convertible_v<decltype(&Base::method), decltype(&Backend::method)>; \
+        return true;                                                                         \
+      }(static_cast<c10d::Backend*>(nullptr)),                                               \
+      "torch has changed c10d::Backend::" #method)
+THESEUS_OVERRIDES_IF_PRESENT(setSequenceNumberForGroup);
+THESEUS_OVERRIDES_IF_PRESENT(setTimeout);
+THESEUS_OVERRIDES_IF_PRESENT(shutdown);
+THESEUS_OVERRIDES_IF_PRESENT(abort);
+THESEUS_OVERRIDES_IF_PRESENT(getBackendOptions);
+THESEUS_OVERRIDES_IF_PRESENT(gather_single);
+THESEUS_OVERRIDES_IF_PRESENT(supportsTensorAlloc);
+THESEUS_OVERRIDES_IF_PRESENT(allocateTensor);
+THESEUS_OVERRIDES_IF_PRESENT(supportsSplitting);
+THESEUS_OVERRIDES_IF_PRESENT(split);
+THESEUS_OVERRIDES_IF_PRESENT(merge);
+#undef THESEUS_OVERRIDES_IF_PRESENT
 
 }  // namespace theseus::c10d_adapter
