@@ -87,9 +87,9 @@ test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGrou
 test-seeds: $(VENV)/.dev tests-build  ## GPU tests on the strict emulator under random delays (SEEDS=1-200)
 	@$(BUILD)/tests/test_emu --seeds=$(SEEDS) --gtest_filter='$(SEEDED_TESTS)' --gtest_brief=1 --gtest_break_on_failure
 
-test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2 on our library
-	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=1 \
-	  $(PYTEST) tests/abi/test_process_group_nccl.py $(PYTEST_ARGS)
+test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2, and CuPy, on our library
+	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=1 \
+	  THESEUS_TEST_SLOW=$(SLOW) $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py $(PYTEST_ARGS)
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
 	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'

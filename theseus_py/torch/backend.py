@@ -149,7 +149,8 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         return self._start(Operation.GATHER, inputs, outputs if arguments["peer"] == self.rank() else [], **arguments)
 
     def gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
-        return self.gather(torch.atleast_1d(output.detach()).tensor_split(self.size()), input, opts)
+        rows = output.detach() if output.dim() > 0 else output.detach()[None]
+        return self.gather(rows.tensor_split(self.size()), input, opts)
 
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         arguments = _arguments(opts, timeout)
@@ -235,7 +236,7 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         if self.rank() not in ranks:
             return None
         name = group_name or f"{self._group_name}:split:{','.join(map(str, ranks))}"
-        store = dist.PrefixStore(f"{name}/", self._store)
+        store = compat.PrefixStore(f"{name}/", self._store)
         rank, limit = ranks.index(self.rank()), timeout or self._group.timeout
         part = type(self)(store, rank, len(ranks), limit, name=name, label=self.label)
         part.setGroupDesc(group_desc or self._group_desc)

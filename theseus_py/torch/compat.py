@@ -24,6 +24,7 @@ Wrapper = Callable[[Callable[[], Any], dict[str, Any]], Any]
 # torch's stubs describe only one release.
 _c10d: Any = c10d
 _ProcessGroup: Any = dist.ProcessGroup
+PrefixStore, Store = _c10d.PrefixStore, _c10d.Store
 _CPU = torch.device("cpu")
 
 
@@ -83,7 +84,8 @@ def plugins() -> dict[str, Any]:
 
 def leave_recording_to(name: str) -> None:
     """Keep torch from attaching its own flight recorder hook to the groups of a backend."""
-    getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(name)
+    if hasattr(c10d, "_FR_SELF_RECORDING_BACKENDS"):
+        _c10d._FR_SELF_RECORDING_BACKENDS.add(name)
 
 
 # --- Groups.

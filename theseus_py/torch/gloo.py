@@ -84,7 +84,7 @@ def replacement(asked: str, rank: int, *, reconfigurable: bool, bound: bool) -> 
         return None
     if clashing := [name for name in backends.values() if compat.shares_our_type(name)]:
         say_once(
-            f"groups that also use {clashing[0]} stay on gloo: torch cannot hold it and Theseus in one group", rank
+            f"groups that also use {clashing[0]} stay on gloo: torch cannot put Theseus beside it", rank
         )
         return None
     needs_gpus = backends.get("cuda") == GLOO and torch.cuda.is_available()
@@ -105,7 +105,7 @@ def add_gpus(group: Any, asked: str, store: Any, timeout: timedelta, rank: int) 
     if compat.backends_by_device(asked).get("cuda") != GLOO or not _all_see_gpus(groups.backend_of(group)):
         return
     say_once(_OTHER_DEVICES, rank)
-    place = dist.PrefixStore("cuda/", store), group.rank(), group.size(), timeout
+    place = compat.PrefixStore("cuda/", store), group.rank(), group.size(), timeout
     with kept():
         compat.add_gloo_for_gpus(group, lambda: dist.ProcessGroupGloo(*place))
 
@@ -130,7 +130,7 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
     given = dict(zip(("store", "rank", "size", "timeout", "enable_reconfigure"), args, strict=False), **kwargs)
     store, rank, size = (given.pop(name, None) for name in ("store", "rank", "size"))
-    if not (isinstance(store, dist.Store) and isinstance(rank, int) and isinstance(size, int)):
+    if not (isinstance(store, compat.Store) and isinstance(rank, int) and isinstance(size, int)):
         return None  # gloo says what is wrong
     options = given.pop("options", None) or given.pop("timeout", dist.default_pg_timeout)
     if given.pop("enable_reconfigure", False) or getattr(options, "enable_reconfigure", False):
@@ -173,7 +173,7 @@ def _stand_in() -> type:
 
     class BackendInPlaceOfGloo(adapter.BackendTheseus):  # type: ignore[misc]
         # For isinstance(), by which torch and frameworks choose their code. C++ casts see the true type.
-        __class__ = property(lambda _: dist.ProcessGroupGloo)  # type: ignore[assignment]
+        __class__ = property(lambda _: dist.ProcessGroupGloo)
 
     def backend_for(device: torch.device, backend: Any, needs_gloo: bool) -> Any:
         if type(backend) is not BackendInPlaceOfGloo:
