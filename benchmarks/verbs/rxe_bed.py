@@ -88,10 +88,13 @@ class RxeBed:
         stdout: int,
         stderr: int,
         descriptors: Mapping[str, int],
+        user: str | None = None,
     ) -> subprocess.Popen[bytes]:
         """Starts a process; each of `descriptors` is inherited, with its number in the variable of that name."""
         variables = {**environment, **{name: str(number) for name, number in descriptors.items()}}
-        return subprocess.Popen(command, env=variables, stdout=stdout, stderr=stderr, pass_fds=[*descriptors.values()])
+        return subprocess.Popen(
+            command, env=variables, stdout=stdout, stderr=stderr, pass_fds=[*descriptors.values()], user=user
+        )
 
     def cap(self, host: int, nic: int, fraction: float) -> None:
         """Limits a NIC to a positive `fraction` of its rate, in both directions."""
