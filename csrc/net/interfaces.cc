@@ -436,6 +436,11 @@ Result<std::vector<Nic>> local_nics(const std::string& gloo_names) {
   Result<std::vector<Nic>> nics = gloo_names.empty()
                                       ? choose_interfaces(*interfaces, rules)
                                       : resolve_gloo_names(*interfaces, gloo_names, settings::socket_family());
+  // Rails pair up by their numbers, and the root's own host may not know which NIC leads to it.
+  if (nics.ok() && rules.source.valid()) {
+    std::ranges::stable_sort(
+        *nics, {}, [&](const Nic& nic) { return std::ranges::find(*interfaces, nic.name, &Interface::name); });
+  }
   if (nics.ok() && (!gloo_names.empty() || rules.source.valid())) Hints::instance().keep(as_list(*nics, *interfaces));
   return nics;
 }

@@ -65,8 +65,9 @@ Result<std::vector<Nic>> resolve_gloo_names(const std::vector<Interface>& interf
 Result<std::string> nics_of_local_rank(const std::string& lists, const std::string& local_rank);
 
 // Tells this process of a host (a name or an address) that all ranks of its job reach, such as that of rank 0. Without
-// a setting, the interface that leads there is the first rail. The first such host that is not loopback holds, so that
-// a rail stays the same NIC in all communicators. MASTER_ADDR counts after those noted. Nothing is sent to it.
+// a setting, the interface that leads there has the control address, and is a rail. The first such host that is not
+// loopback holds, so that a rail stays the same NIC in all communicators. MASTER_ADDR counts after those noted. Nothing
+// is sent to it.
 void note_root(const std::string& host);
 
 // The rails of this process: THESEUS_NICS; else `gloo_names` (GLOO_SOCKET_IFNAME, for a group of the torch backend);

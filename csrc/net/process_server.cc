@@ -58,9 +58,8 @@ Result<ProcessServer*> ProcessServer::get() {
 
 Result<ProcessServer*> ProcessServer::get_forkable() {
   THESEUS_TRY(check_not_forked());
-  static auto* mutex = new std::mutex;
   static ProcessServer* server = nullptr;
-  std::lock_guard lock(*mutex);
+  const std::lock_guard lock(per_process([] { return new std::mutex; }));
   if (server == nullptr || server->generation_ != fork_generation()) {
     auto created = create();
     if (!created.ok()) return created;

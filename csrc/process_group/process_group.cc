@@ -50,9 +50,11 @@ class InterruptibleWork final : public Work {
       : request_(std::move(request)), queued_(std::move(queued)), check_(check) {}
 
   bool done() override {
-    if (stamp_.inherited()) return collected_;
+    if (stamp_.inherited()) return collected_ || seen_done_;
     ask();
-    return request_->done();
+    const bool ended = request_->done();
+    seen_done_.store(ended, std::memory_order_relaxed);
+    return ended;
   }
   bool then(std::function<void()> callback) override {
     has_callback_.store(true, std::memory_order_relaxed);
@@ -76,6 +78,7 @@ class InterruptibleWork final : public Work {
   // A forked child is sure to have the results only if the parent had waited for them.
   const ProcessStamp stamp_;
   std::atomic<bool> collected_{false};
+  std::atomic<bool> seen_done_{false};
   std::atomic<bool> has_callback_{false};
   std::shared_ptr<Request> request_;
   std::shared_ptr<theseus::Work> queued_;

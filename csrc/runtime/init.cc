@@ -1,6 +1,7 @@
 #include "runtime/init.h"
 
 #include <algorithm>
+#include <limits>
 #include <map>
 #include <mutex>
 #include <set>
@@ -36,7 +37,7 @@ class BufferOwners {
   // `patience`: see CommConfig.
   void learn(const std::vector<Peer>& peers, double patience) {
     const std::lock_guard lock(mutex_);
-    seconds_ = std::max({seconds_, patience, settings::heartbeat_timeout()});
+    seconds_ = std::min(seconds_, std::max(patience, settings::heartbeat_timeout()));
     for (const Peer& peer : peers) unix_names_[peer.memory_tag] = peer.unix_name;
   }
 
@@ -82,7 +83,8 @@ class BufferOwners {
   static constexpr uint64_t kBuffers = 0x425546464552;  // no communicator: "BUFFER"
   std::mutex mutex_;
   std::map<uint32_t, std::string> unix_names_;  // by memory tag
-  double seconds_ = 0;                          // for an owner to answer
+  // For an owner to answer. A fetch knows no communicator, so the least patient one sets the limit.
+  double seconds_ = std::numeric_limits<double>::max();
 };
 
 Status check_same_device_kind(const Team& team) {

@@ -171,7 +171,7 @@ def dead_ends_are_no_rails() -> None:
     hosts = pair(["10.0.0.1/24"], ["10.0.0.2/24"], dead_ends)
     cable("eth1", hosts[0], ["10.0.1.1/24"], hosts[1], ["10.0.1.2/24"])
     assert run(hosts, sums_over("eth0", "eth1"), MASTER_ADDR="10.0.0.1") == []
-    assert run(hosts, sums_over("eth1", "eth0"), MASTER_ADDR="10.0.1.1") == []
+    assert run(hosts, sums_over("eth0", "eth1"), MASTER_ADDR="10.0.1.1") == []
 
 
 def ipv6_pods() -> None:

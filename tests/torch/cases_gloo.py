@@ -124,6 +124,21 @@ def case_only_some_ranks_see_a_gpu():
                 assert summed(dist.new_group(backend="gloo"))
 
 
+def case_a_rank_that_would_choose_otherwise_says_so():
+    store, rank, size = place()
+    if rank == 0:
+        store.set("theseus/in place of gloo/constructed", "gloo" if COMPILED else "theseus")
+    else:
+        with pytest.raises(RuntimeError, match="give all ranks the compiled torch backend"):
+            ProcessGroupGloo(store, rank, size, LIMIT)
+
+
+def case_a_default_device_does_not_matter():
+    with torch.device("meta"):
+        group = dist.new_group(backend="gloo")
+    assert summed(group)
+
+
 def case_another_plugin_keeps_its_device():
     def create(store, rank, size, timeout):
         return type("Plugin", (ProcessGroupGloo,), {})(store, rank, size, timeout)

@@ -41,3 +41,10 @@ def test_the_comparison_sees_wrong_data_and_a_rank_that_does_not_fail(compare):
     passes[rank] = compare.Outcome([["a"]] * len(program.steps))
     assert "gloo has ['a'], we ['b']" in compare.differences(program, outcomes(), wrong)[0]
     assert "it has to fail" in compare.differences(program, outcomes(), passes)[0]
+
+
+def test_on_the_pinned_torch_almost_everything_is_drawn():
+    """The probe would take a defect in the drawn calls for something that gloo lacks."""
+    command = [sys.executable, FOLDER / "compare.py", "--count", "0", "--verbose"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stdout.startswith("this torch's gloo lacks [('gather', 'complex64')]\n")

@@ -44,9 +44,21 @@ def _needs_compiled(which: str) -> str:
     return f"{which} stay on gloo without the compiled torch backend: {remedy}"
 
 
+def _check_agreement(store: Any, rank: int, key: str, choice: str) -> None:
+    """Collective. Ranks that chose differently, by what their hosts have, would wait for each other in vain."""
+    key = f"theseus/in place of gloo/{key}"
+    if rank == 0:
+        store.set(key, choice)
+    elif (first := store.get(key).decode()) != choice:
+        raise RuntimeError(
+            f"in place of gloo, rank 0 would use '{first}' and rank {rank} '{choice}': give all ranks the compiled "
+            "torch backend (`python -m theseus_py.torch`), and a device_id to all or none"
+        )
+
+
 def _all_see_gpus(backend: Any) -> bool:
     """Collective. A second, real gloo for GPU tensors can be made only if all ranks make it."""
-    seeing = torch.tensor([int(torch.cuda.is_available())])
+    seeing = torch.tensor([int(torch.cuda.is_available())], device="cpu")
     backend.allreduce([seeing]).wait()
     if 0 < seeing.item() < backend.size():
         say_once(_SOME_GPUS, backend.rank())
@@ -63,15 +75,17 @@ def kept() -> Iterator[None]:
         _keep.reset(token)
 
 
-def replacement(asked: str, rank: int, *, reconfigurable: bool, bound: bool) -> str | None:
+def replacement(arguments: dict[str, Any], rank: int) -> str | None:
     """Return the backends with ours for CPU tensors, where gloo would take those and is to be replaced.
 
-    gloo for GPUs is left to `add_gpus`, unless the group is `bound` to a device.
+    `arguments` are those that torch makes the group with, and `rank` is the world's. gloo for GPUs is left to
+    `add_gpus`, unless the group is bound to a device.
     """
     if not _is_replaced():
         return None
     from theseus_py.torch import factory
 
+    asked, bound = arguments["backend"], arguments.get("device_id") is not None
     backends = compat.backends_by_device(asked)
     if backends.get("cpu") != GLOO:
         if GLOO in backends.values():
@@ -79,25 +93,28 @@ def replacement(asked: str, rank: int, *, reconfigurable: bool, bound: bool) -> 
         elif groups.NAME not in backends.values() and not any("nccl" in each for each in backends.values()):
             say_once(f"the backend '{asked}' is not gloo, so it is not replaced", rank)
         return None
-    if reconfigurable:
+    if arguments.get("enable_reconfigure"):
         say_once(_RECONFIGURABLE, rank)
         return None
     if clashing := [name for name in backends.values() if compat.shares_our_type(name)]:
-        say_once(
-            f"groups that also use {clashing[0]} stay on gloo: torch cannot put Theseus beside it", rank
-        )
+        say_once(f"groups that also use {clashing[0]} stay on gloo: torch cannot put Theseus beside it", rank)
         return None
     needs_gpus = backends.get("cuda") == GLOO and torch.cuda.is_available()
     if backends.get("cuda") == GLOO and not (bound and needs_gpus):
         del backends["cuda"]
-    if (len(backends) > 1 or needs_gpus) and factory.compiled_adapter() is None:
+    stays = (len(backends) > 1 or needs_gpus) and factory.compiled_adapter() is None
+    backends["cpu"] = groups.NAME
+    ours = groups.NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
+    if arguments["group_rank"] is not None:  # a member
+        key = f"{arguments['group_name']}/{asked}"
+        _check_agreement(arguments["store"], arguments["group_rank"], key, GLOO if stays else ours)
+    if stays:
         say_once(_needs_compiled("groups that also serve GPUs"), rank)
         return None
     say_once(_REPLACED, rank)
-    backends["cpu"] = groups.NAME
     if GLOO in backends.values():
         say_once(_OTHER_DEVICES, rank)
-    return groups.NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
+    return ours
 
 
 def add_gpus(group: Any, asked: str, store: Any, timeout: timedelta, rank: int) -> None:
@@ -142,6 +159,7 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if given:
         say_once(f"groups of ProcessGroupGloo with the arguments {', '.join(given)} stay on gloo", rank)
         return None
+    _check_agreement(store, rank, "constructed", GLOO if factory.compiled_adapter() is None else groups.NAME)
     if factory.compiled_adapter() is None:
         say_once(_needs_compiled("groups that the program makes with ProcessGroupGloo"), rank)
         return None

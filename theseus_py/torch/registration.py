@@ -59,8 +59,7 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     asked = arguments["backend"]
     # All ranks come here for every group, so the first of the world speaks for the job.
     rank = dist.get_rank() if dist.is_initialized() else arguments["group_rank"]
-    reconfigurable, bound = arguments.get("enable_reconfigure", False), arguments.get("device_id") is not None
-    replacement = gloo.replacement(asked, rank, reconfigurable=reconfigurable, bound=bound)
+    replacement = gloo.replacement(arguments, rank)
     if replacement is not None:
         arguments["backend"] = dist.Backend(replacement)
     if NAME in str(arguments["backend"]).lower():

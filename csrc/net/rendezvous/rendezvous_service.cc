@@ -8,6 +8,7 @@
 
 #include "base/env.h"
 #include "base/log.h"
+#include "base/os/per_process.h"
 #include "base/sha256.h"
 
 namespace theseus {
@@ -60,9 +61,8 @@ std::string other_job_note(const std::string& other, const std::string& own) {
 Result<RendezvousService*> RendezvousService::get() {
   auto server = ProcessServer::get_forkable();
   if (!server.ok()) return server.status();
-  static auto* mutex = new std::mutex;
   static RendezvousService* service = nullptr;
-  std::lock_guard lock(*mutex);
+  const std::lock_guard lock(per_process([] { return new std::mutex; }));
   if (service == nullptr || service->server_ != server.value()) {  // a forked child has a server of its own
     service = new RendezvousService(server.value());
     server.value()->register_fallback(Purpose::Rendezvous, [self = service](const Hello& hello, Socket socket) {

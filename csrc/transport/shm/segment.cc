@@ -10,6 +10,7 @@
 #include <new>
 #include <tuple>
 
+#include "base/os/fork.h"
 #include "base/os/memory_file.h"
 #include "base/os/page_size.h"
 
@@ -90,7 +91,7 @@ class Segment::Mapping {
  private:
   using Key = std::tuple<pid_t, dev_t, ino_t, size_t>;
   struct Table {
-    std::mutex mutex;
+    ForkMutex mutex;
     std::map<Key, std::weak_ptr<Mapping>> mappings;
   };
   // Never destroyed: communicators may outlive static destructors.
