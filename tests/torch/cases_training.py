@@ -181,16 +181,16 @@ def case_fsdp2_equals_itself_and_is_tagged_when_watched() -> None:
     expected, model, kinds = train(build(), 2, clip=False), build(), []
 
     def gather(*args: Any, original: Any = dist.all_gather_into_tensor, **kwargs: Any) -> Any:
-        kinds.append(hermod.current().type)
+        kinds.append(str(hermod.current()))
         return original(*args, **kwargs)
 
     # Releases without hooks for FSDP2's calls get their whole group bound.
-    with mock.patch.object(data_parallel, "bind", lambda _, kind: kinds.append(kind)):
+    with mock.patch.object(data_parallel, "bind", lambda _, kind: kinds.append(f"type={kind!r}")):
         watch = hermod.torch.watch(model)
     with mock.patch.object(dist, "all_gather_into_tensor", gather):
         assert train(model, 2, clip=False) == expected
     watch.remove()
-    assert "param" in kinds, kinds
+    assert any("type='param'" in each for each in kinds), kinds
 
 
 def case_fsdp2_state_dict() -> None:
