@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <utility>
 
 #include "base/env.h"
 #include "net/process_server.h"
@@ -212,6 +213,7 @@ void MultiRail::receive_ahead(uint64_t now) {
       if (port.in_use(now) && !all) return false;
       const uint64_t before = port.bytes_read();
       record(port.progress(), port.peer());
+      received_ahead_ |= port.bytes_read() != before;
       return port.bytes_read() != before;
     });
     for (RailSendPort* port : rail.senders.ports) {
@@ -264,7 +266,9 @@ long MultiRail::idle_sleep_ns(uint64_t waited_ns) const {
 
 void MultiRail::wait(long nanoseconds) {
   background_.reclaim();
-  if (parallel_.take_received()) return;
+  // What progress() has read since the caller last looked would wake no poll.
+  const bool received = std::exchange(received_ahead_, false);
+  if (parallel_.take_received() || received) return;
   waits_.clear();
   bool awaits_connection = false;
   for (const Rail& rail : rails_) {

@@ -134,6 +134,7 @@ class MultiRail {
   FailoverReceiver failover_receiver_;
   RailDepartures departures_;
   uint64_t receive_ahead_at_ns_ = 0;
+  bool received_ahead_ = false;  // since the last wait()
   WaitSet waits_;
   Status status_;
   BackgroundProgress background_;  // last, so that it stops first

@@ -295,6 +295,27 @@ TEST(Tcp, WakesUpForANewConnection) {
   sender.join();
 }
 
+// The second message is read by progress(), after the caller has looked for it.
+TEST(Tcp, DoesNotSleepOnAMessageThatWasReadAhead) {
+  TcpWorld world(2, 1, 4096, 2);
+  RecvPort* recv = *world.links[1]->recv_port(0, 0, 0);
+  SendPort* send = *world.links[0]->send_port(1, 0, 0);
+  const auto send_one = [&] {
+    send->acquire(8);
+    send->commit(8);
+    EXPECT_TRUE(world.links[0]->flush(Deadline::after(10)).ok());
+  };
+  send_one();
+  while (recv->peek() == nullptr) ASSERT_TRUE(world.links[1]->progress().ok());
+  recv->release();
+  world.links[1]->wait(0);
+  world.links[1]->wait(0);  // after a sleep, progress() reads all ports
+  send_one();
+  ASSERT_TRUE(world.links[1]->progress().ok());
+  world.links[1]->wait(600'000'000'000);  // the runner's own timeout is what fails this test
+  while (recv->peek() == nullptr) ASSERT_TRUE(world.links[1]->progress().ok());
+}
+
 // Asking for a connection that cannot be is an error, not a crash.
 TEST(Tcp, RefusesInvalidRanks) {
   TcpWorld world(2, 1, 4096, 2);
