@@ -176,6 +176,7 @@ Result<Communicator::Impl*> Communicator::Impl::gpu_companion(int device) {
   own.gpu_use = GpuUse::Companion;
   own.device = device;
   Communicator& made = *new_companion(std::move(own));
+  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the std::function owns the closure.
   THESEUS_TRY(made.schedule_join([this, setup = std::exchange(companion_setup, {})](Impl& child) -> Status {
     if (Status joined = join_companion(child, *this, join_deadline(config)); !joined.ok()) {
       if (joined.code() != Code::Timeout) return joined;
