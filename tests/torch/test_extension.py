@@ -75,8 +75,10 @@ def test_the_next_cache_is_used_and_the_line_says_why(extension, tmp_path, monke
         monkeypatch.setattr(extension_module, "_is_noexec", lambda path: tmp_path / "home" in path.parents)
     else:
         (tmp_path / "home").touch()  # root may write to any folder
-    for _ in range(2):
-        assert extension.find_or_build(caches, said.append).parent == caches[1]
+        with pytest.raises(Unavailable, match="cannot be written"):
+            extension.find_or_build(caches, print)
+    for retry in (fault == "not writable", False):
+        assert extension.find_or_build(caches, said.append, retry=retry).parent == caches[1]
     assert runs(tmp_path) == len(said) == 1
     assert f"because {caches[0]} {'is mounted noexec' if fault == 'noexec' else 'cannot be written'}" in said[0]
     with pytest.raises(Unavailable, match="set XDG_CACHE_HOME to a folder of your own"):

@@ -100,7 +100,8 @@ class Extension:
     def find_or_build(self, caches: Sequence[Path], announce: Callable[[str], None], *, retry: bool = False) -> Path:
         """Return the module in the first of `caches` that is usable, compiling it if none has it.
 
-        Safe to call concurrently. A failed compilation is cached, so that later jobs start at once; `retry` ignores it.
+        Safe to call concurrently. A failed compilation is cached, so that later jobs start at once. `retry` ignores it,
+        and may compile into any of `caches`; else only the first is compiled into.
         """
         name = self.file_name
         found = [each / name for each in caches if os.access(each / name, os.R_OK) and _is_private(each)]
@@ -109,7 +110,8 @@ class Extension:
         if not found:
             self.command()  # without a compiler, no cache helps
         reasons: list[str] = []
-        for cache in caches:
+        # A temporary folder rarely outlives its container, so no job waits for a compilation into that.
+        for cache in caches if found or retry else caches[:1]:
             try:
                 because = f", because {reasons[0]}" if reasons else ""
                 return self._build_in(cache, found, lambda text, why=because: announce(text + why), retry)  # type: ignore[misc]
