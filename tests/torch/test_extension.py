@@ -128,7 +128,7 @@ tensor = torch.ones(2)
 dist.all_reduce(tensor, group=dist.new_group())
 print(type(dist.group.WORLD).__name__, tensor.tolist())
 """
-    environment = {**os.environ, "CXX": "no-such-compiler", "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    environment = {**os.environ, "CXX": "no-such-compiler", "XDG_CACHE_HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True, text=True, check=True
     )
