@@ -36,7 +36,6 @@ PYTEST_ARGS ?=
 REPORTS ?=
 PYTEST = $(BIN)/python -m pytest -q $(if $(REPORTS),--junitxml=$(REPORTS)/pytest.xml)
 GTEST_REPORTS = $(if $(REPORTS),GTEST_OUTPUT=xml:$(REPORTS)/)
-DEMO_ARGS ?=
 # Empty: all that the PyTorch guide lists.
 RELEASES ?=
 SEEDS ?= 1-200
@@ -63,7 +62,7 @@ help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
-	@$(BIN)/theseus demo $(DEMO_ARGS)
+	@$(BIN)/theseus demo
 
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)
@@ -165,7 +164,7 @@ sanitized: $(VENV)/.tools gtest
 	  -DTHESEUS_SANITIZE=$(SANITIZED) >/dev/null
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(if $(strip $(SANITIZED_TESTS)),$(addprefix test_,$(SANITIZED_TESTS)),theseus_tests)
-	@$(GTEST_REPORTS) $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
+	@$(GTEST_REPORTS) $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
 
 clean:  ## remove what was built; .venv stays
 	@rm -rf $(BUILD) dist out theseus-demo theseus_py/lib theseus_py/include leveller/lib $(addsuffix /_core*.so,$(PACKAGES)) ./*.egg-info
