@@ -69,6 +69,8 @@ class CMakeBuild(build_ext):
         self._call([cmake, "--build", str(build_dir), "--target", "theseus_wheel", "--parallel", jobs])
         self._call([cmake, "--install", str(build_dir), "--component", "wheel", "--prefix", str(self._destination())])
         self._compile_torch_backend()
+        if getattr(self, "editable_mode", False):
+            self.run_command("install_data")  # STARTUP_FILES, which setuptools leaves out of an editable install
 
     def get_outputs(self) -> list[str]:
         """Return the installed native files; for an editable install they lie in the tree and are not recorded."""
