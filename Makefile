@@ -88,7 +88,8 @@ test-seeds: $(VENV)/.dev tests-build  ## GPU tests on the strict emulator under 
 
 test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2, and CuPy, on our library
 	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=1 \
-	  THESEUS_TEST_SLOW=$(SLOW) $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py $(PYTEST_ARGS)
+	  THESEUS_TEST_SLOW=$(SLOW) $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py \
+	  tests/abi/test_auto.py::test_an_unchanged_torch_job $(PYTEST_ARGS)
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
 	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'

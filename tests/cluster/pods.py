@@ -25,6 +25,7 @@ from pyroute2 import IPRoute
 
 import theseus_py
 from theseus_py import Communicator, _core
+from theseus_py.settings import seconds
 from theseus_py.testbed import kernel
 
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -310,14 +311,15 @@ def torch_body(body: Body, master: str, backend: str = "gloo") -> Body:
     def joined(rank: int) -> None:
         os.environ["THESEUS_REPLACE_GLOO"] = "1"
         _core.reload_settings()
+        size = int(os.environ["WORLD_SIZE"])
         with contextlib.redirect_stderr(io.StringIO()) as said:
-            dist.init_process_group(backend, f"tcp://{master}:29400", rank=rank, world_size=2)
+            dist.init_process_group(backend, f"tcp://{master}:29400", rank=rank, world_size=size)
         sys.stderr.writelines(line for line in said.getvalue().splitlines(True) if "this job asks for gloo" not in line)
         sys.stderr.flush()
         body(rank)
         total = torch.ones(1 << 18)
         dist.all_reduce(total)
-        assert total.eq(2).all()
+        assert total.eq(size).all()
         dist.destroy_process_group()
 
     return joined
@@ -352,28 +354,24 @@ def torch_follows_gloo() -> None:
 
 
 def paused_ranks() -> None:
-    """Heartbeats are due after 0.2 s here. Each rank in turn is stopped for longer, while the other is in a call."""
+    """Ranks are stopped for longer than the heartbeats' limit, while a rank of their host and of another wait."""
     import torch
     import torch.distributed as dist
-
-    from theseus_py import settings
-    from theseus_py.torch import rendezvous
 
     def pause() -> None:
         own = os.getpid()
         if (waker := os.fork()) == 0:
-            time.sleep(0.8)
+            time.sleep(seconds("THESEUS_HEARTBEAT_TIMEOUT") + 2)
             os.kill(own, signal.SIGCONT)
             os._exit(0)
         os.kill(own, signal.SIGSTOP)
         os.waitpid(waker, 0)
 
     def pauses(rank: int) -> None:
-        for paused in (0, 1):
-            dist.barrier()
-            if rank == paused:
-                pause()
-            dist.all_reduce(torch.ones(1 << 20))
+        dist.barrier()
+        if rank in (0, 3):
+            pause()
+        dist.all_reduce(torch.ones(1 << 20))
 
     def fails_with(text: str, event: Callable[[], object]) -> Body:
         def body(rank: int) -> None:
@@ -389,16 +387,12 @@ def paused_ranks() -> None:
 
         return body
 
-    def as_if_unset(_: int) -> None:
-        is_default = settings.is_default
-        rendezvous.settings.is_default = lambda name: name == "THESEUS_HEARTBEAT_TIMEOUT" or is_default(name)
-
-    os.environ.update(THESEUS_TORCH_ADAPTER="python", THESEUS_HEARTBEAT_TIMEOUT="0.2", THESEUS_CMA="0")
+    os.environ.update(THESEUS_TORCH_ADAPTER="python", THESEUS_CMA="0")
     a, b = pair(["10.0.0.1/24"], ["10.0.0.2/24"], {})
-    for hosts in ([a, a], [a, b]):
-        assert run(hosts, torch_body(pauses, "10.0.0.1"), as_if_unset) == []
-    run([a, b], torch_body(fails_with("ended abruptly", lambda: os._exit(0)), "10.0.0.1"), as_if_unset)
-    run([a, b], torch_body(fails_with("(THESEUS_HEARTBEAT_TIMEOUT)", pause), "10.0.0.1"))
+    assert run([a, a, b, b], torch_body(pauses, "10.0.0.1")) == []
+    run([a, b], torch_body(fails_with("ended abruptly", lambda: os._exit(0)), "10.0.0.1"))
+    impatient = torch_body(fails_with("(THESEUS_HEARTBEAT_TIMEOUT)", pause), "10.0.0.1")
+    run([a, b], impatient, THESEUS_HEARTBEAT_TIMEOUT="0.2")
 
 
 def gloo_habits() -> None:

@@ -124,15 +124,6 @@ def case_only_some_ranks_see_a_gpu():
                 assert summed(dist.new_group(backend="gloo"))
 
 
-def case_a_rank_that_would_choose_otherwise_says_so():
-    store, rank, size = place()
-    if rank == 0:
-        store.set("theseus/in place of gloo/constructed", "gloo" if COMPILED else "theseus")
-    else:
-        with pytest.raises(RuntimeError, match="give all ranks the compiled torch backend"):
-            ProcessGroupGloo(store, rank, size, LIMIT)
-
-
 def case_a_default_device_does_not_matter():
     with torch.device("meta"):
         group = dist.new_group(backend="gloo")
@@ -197,5 +188,8 @@ def case_gather_into_one_tensor():
 def case_all_gather_takes_several_inputs():
     group, rank, size = dist.group.WORLD, dist.get_rank(), dist.get_world_size()
     outputs = [[torch.zeros(1) for _ in range(3 * size)] for _ in range(3)]
-    group.allgather(outputs, [torch.tensor([3.0 * rank + i]) for i in range(3)]).wait()
+    result = group.allgather(outputs, [torch.tensor([3.0 * rank + i]) for i in range(3)]).get_future().wait()
     assert [[each.item() for each in part] for part in outputs] == [list(range(3 * size))] * 3
+    # A future of Python's cannot hand nested lists to torch's C++ code, so that adapter's is flat.
+    flat = itertools.chain(*result) if COMPILED else result
+    assert [each.item() for each in flat] == list(range(3 * size)) * 3

@@ -73,6 +73,30 @@ print(dist.get_backend(group))
     assert [err.count("theseus: ") for _, _, err in results] == [1, 0]
 
 
+def test_ranks_with_different_adapters_say_so_and_a_restart_in_the_same_store_works(run_ranks):
+    program = """
+os.environ["THESEUS_TORCH_ADAPTER"] = os.environ["ADAPTERS"].split()[rank]
+time.sleep(rank == 0)  # rank 1 looks into the store first
+try:
+    print(dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=float(os.environ["LIMIT"]))).name())
+except RuntimeError as error:
+    print(error)
+"""
+    mixed = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1", ADAPTERS="compiled python", LIMIT="3")
+    assert "give all ranks the compiled torch backend" in mixed[1][1], mixed
+    program += "store.set(str(rank), 'done'); store.wait(['0', '1'])"
+    alike = run_ranks(program, 2, THESEUS_REPLACE_GLOO="1", ADAPTERS="python python", LIMIT="60")
+    assert [out for _, out, _ in alike] == ["gloo"] * 2, alike
+
+
+def test_a_rank_names_the_flag_if_rank_0_does_not_come(run_ranks):
+    program = """
+print(failure_of(lambda: dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=1))))
+"""
+    [(_, out, _)] = run_ranks(program, 2, [1], THESEUS_REPLACE_GLOO="1")
+    assert "within 1 s (all ranks need THESEUS_REPLACE_GLOO=1)" in out
+
+
 def test_a_join_names_who_is_missing_and_leaves_nothing_stale(run_ranks):
     """One store serves all attempts, as it does when torchrun restarts a job."""
     alone = "print(failure_of(lambda: join(seconds=0.5)))"

@@ -81,7 +81,9 @@ def shell(tmp_path: Path) -> dict[str, str]:
     path = os.pathsep.join([str(programs), inherited.get("PATH", os.defpath)])
     package = Path(theseus_py.__path__[0]).parent
     python_path = os.pathsep.join(filter(None, [str(package), inherited.get("PYTHONPATH")]))
-    return {**inherited, "PATH": path, "PYTHONPATH": python_path, "OMP_NUM_THREADS": "1"}
+    # torch waits forever for the lock that a killed compilation of an extension has left in its shared folder.
+    own = {"OMP_NUM_THREADS": "1", "TORCH_EXTENSIONS_DIR": str(tmp_path / "extensions")}
+    return {**inherited, "PATH": path, "PYTHONPATH": python_path, **own}
 
 
 def write_files(page: Path, folder: Path) -> None:

@@ -1,4 +1,7 @@
 // The multi-rail layer over the verbs backend.
+#include <sys/wait.h>
+#include <unistd.h>
+
 #include <cstring>
 #include <random>
 
@@ -23,6 +26,17 @@ TEST(VerbsBackend, SendsFromRegisteredBuffers) {
   VerbsWorld world;
   world.stream(0, 0).use_registered_buffers();
   world.exchange(100);
+}
+
+TEST(VerbsBackend, AForkedChildReadsRegisteredMemory) {
+  std::vector<char> buffer(size_t{1} << 20, 7);
+  VerbsWorld world;
+  ASSERT_TRUE(world.ranks[0]->register_memory({buffer.data(), buffer.size(), kAllRails, nullptr}).ok());
+  const pid_t child = fork();
+  if (child == 0) _exit(std::ranges::count(buffer, 7) == std::ssize(buffer) ? 0 : 1);
+  int status = -1;
+  ASSERT_EQ(waitpid(child, &status, 0), child);
+  EXPECT_EQ(status, 0);
 }
 
 TEST(VerbsBackend, ALateReceiverHoldsTheSenderUp) {

@@ -93,7 +93,9 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         self._sequence = 0
         self._group = rendezvous.join(store, rank, size, seconds_of(timeout), name, label)
 
-    def _start(self, operation: Operation, inputs: Any, outputs: Any, **arguments: Any) -> dist.Work:
+    def _start(
+        self, operation: Operation, inputs: Any, outputs: Any, result: Any = None, **arguments: Any
+    ) -> dist.Work:
         inputs, outputs = _flat(inputs), _flat(outputs)
         described = [_describe(each) for each in inputs], [_describe(each) for each in outputs]
         # The storages too: the program may give a tensor another one while the call runs.
@@ -103,7 +105,7 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         except TheseusError as error:
             raise torch_error(error) from None
         self._sequence += 1
-        return Work(call, inputs if operation == Operation.SEND else outputs)
+        return Work(call, result or (inputs if operation == Operation.SEND else outputs))
 
     # --- Reductions.
 
@@ -131,12 +133,12 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         inputs, outputs = _flat(inputs), _flat(outputs)
-        count, size = len(inputs), self.size()
+        count, size, result = len(inputs), self.size(), outputs
         if count > 1 and len(outputs) == count * count * size:
             # gloo's form for several inputs: each list receives them all, by rank and then by input.
             lists = (outputs[start : start + count * size] for start in range(0, len(outputs), count * size))
             inputs, outputs = inputs * count, [each[i::count] for each in lists for i in range(count)]
-        return self._start(Operation.ALL_GATHER, inputs, outputs, **_arguments(opts, timeout))
+        return self._start(Operation.ALL_GATHER, inputs, outputs, result, **_arguments(opts, timeout))
 
     def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         return self.allgather(list(zip(*outputs, strict=True)), inputs, opts)

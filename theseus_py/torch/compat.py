@@ -64,7 +64,7 @@ def _wrap(name: str, wrapper: Wrapper, *needed: str) -> bool:
 
 def wrap_group_creation(wrapper: Wrapper) -> bool:
     """Hook the function that makes every group, which returns it and its store. False if torch has no such one."""
-    return _wrap("_new_process_group_helper", wrapper, "backend", "group_rank", "group_name", "store")
+    return _wrap("_new_process_group_helper", wrapper, "backend", "group_rank", "group_size", "group_name", "store")
 
 
 def wrap_monitored_barrier(wrapper: Wrapper) -> None:

@@ -111,13 +111,14 @@ class Extension:
             self.command()  # without a compiler, no cache helps
         reasons: list[str] = []
         # A temporary folder rarely outlives its container, so no job waits for a compilation into that.
-        for cache in caches if found or retry else caches[:1]:
+        for cache in caches if found or retry else [each for each in caches[:1] if each != _temporary_cache()]:
             try:
                 because = f", because {reasons[0]}" if reasons else ""
                 return self._build_in(cache, found, lambda text, why=because: announce(text + why), retry)  # type: ignore[misc]
             except _UnusableCache as reason:
                 reasons.append(str(reason))
-        raise Unavailable(f"{', and '.join(reasons)}; set XDG_CACHE_HOME to a folder of your own without noexec")
+        cause = ", and ".join(reasons) or "this user has no home folder"
+        raise Unavailable(f"{cause}; set XDG_CACHE_HOME to a folder of your own without noexec")
 
     def _build_in(self, cache: Path, copies: Sequence[Path], announce: Callable[[str], None], retry: bool) -> Path:
         target = cache / self.file_name
@@ -249,16 +250,20 @@ def _is_noexec(path: Path) -> bool:
     return bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
 
 
+def _temporary_cache() -> Path:
+    try:
+        temporary = tempfile.gettempdir()
+    except FileNotFoundError:  # none is writable
+        temporary = "/tmp"
+    return Path(temporary, f"theseus-torch-{os.geteuid()}")
+
+
 def cache_folders() -> list[Path]:
     """The folders for a backend that is compiled on first use: the user's cache, then a temporary folder."""
     root = os.environ.get("XDG_CACHE_HOME", "")
     root = root if os.path.isabs(root) else os.path.expanduser("~/.cache")
     folders = [Path(root, "theseus", "torch")] if os.path.isabs(root) else []
-    try:
-        temporary = tempfile.gettempdir()
-    except FileNotFoundError:  # none is writable
-        temporary = "/tmp"
-    return [*folders, Path(temporary, f"theseus-torch-{os.geteuid()}")]
+    return [*folders, _temporary_cache()]
 
 
 def _import(path: Path) -> ModuleType:

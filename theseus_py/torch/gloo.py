@@ -44,15 +44,24 @@ def _needs_compiled(which: str) -> str:
     return f"{which} stay on gloo without the compiled torch backend: {remedy}"
 
 
-def _check_agreement(store: Any, rank: int, key: str, choice: str) -> None:
-    """Collective. Ranks that chose differently, by what their hosts have, would wait for each other in vain."""
-    key = f"theseus/in place of gloo/{key}"
+def _check_agreement(store: Any, rank: int, size: int, timeout: float, name: str, choice: str) -> None:
+    """Collective. Ranks that chose differently, by what their hosts have, would wait for each other in vain.
+
+    Each rank removes its own key, since a later job may use the same store with another adapter.
+    """
+    from theseus_py.torch import rendezvous
+
+    prefix = f"theseus/in place of gloo/{name}/"
     if rank == 0:
-        store.set(key, choice)
-    elif (first := store.get(key).decode()) != choice:
+        for other in range(1, size):
+            store.set(f"{prefix}{other}", choice)
+        return
+    hint = "all ranks need THESEUS_REPLACE_GLOO=1"
+    first = rendezvous.take_from_rank_0(store, f"{prefix}{rank}", rendezvous.join_limit(timeout), hint).decode()
+    if first != choice:
         raise RuntimeError(
-            f"in place of gloo, rank 0 would use '{first}' and rank {rank} '{choice}': give all ranks the compiled "
-            "torch backend (`python -m theseus_py.torch`), and a device_id to all or none"
+            f"rank 0 would use {first}, and rank {rank} {choice}: give all ranks the compiled torch backend (`python "
+            "-m theseus_py.torch`), the same THESEUS_TORCH_ADAPTER, the same backend, and a device_id to all or none"
         )
 
 
@@ -106,8 +115,9 @@ def replacement(arguments: dict[str, Any], rank: int) -> str | None:
     backends["cpu"] = groups.NAME
     ours = groups.NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
     if arguments["group_rank"] is not None:  # a member
-        key = f"{arguments['group_name']}/{asked}"
-        _check_agreement(arguments["store"], arguments["group_rank"], key, GLOO if stays else ours)
+        place = arguments["store"], arguments["group_rank"], arguments["group_size"]
+        timeout = (arguments.get("timeout") or dist.default_pg_timeout).total_seconds()
+        _check_agreement(*place, timeout, arguments["group_name"], f"'{GLOO if stays else ours}' for '{asked}'")
     if stays:
         say_once(_needs_compiled("groups that also serve GPUs"), rank)
         return None
@@ -159,11 +169,12 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if given:
         say_once(f"groups of ProcessGroupGloo with the arguments {', '.join(given)} stay on gloo", rank)
         return None
-    _check_agreement(store, rank, "constructed", GLOO if factory.compiled_adapter() is None else groups.NAME)
-    if factory.compiled_adapter() is None:
+    timeout, selects_devices = _timeout_and_devices(options)
+    stays = factory.compiled_adapter() is None
+    _check_agreement(store, rank, size, timeout, "constructed", GLOO if stays else groups.NAME)
+    if stays:
         say_once(_needs_compiled("groups that the program makes with ProcessGroupGloo"), rank)
         return None
-    timeout, selects_devices = _timeout_and_devices(options)
     say_once(_REPLACED, rank)
     if selects_devices:
         say_once("the devices in gloo's options are not used; GLOO_SOCKET_IFNAME selects the interfaces", rank)

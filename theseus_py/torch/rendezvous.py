@@ -38,7 +38,7 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str, label: str
     """
     # A program that names Theseus has always been able to choose with NCCL's variable.
     follows_gloo = label == "gloo" or not settings.setting("NCCL_SOCKET_IFNAME")
-    limit = _join_limit(timeout)
+    limit = join_limit(timeout)
     names = _gloo_interfaces() if follows_gloo else ""
     if rank == 0:
         _tell_of_idle_variables()
@@ -94,12 +94,27 @@ def _patience(timeout: float) -> float:
     return timeout if timeout > 0 else _FOREVER
 
 
-def _join_limit(timeout: float) -> float:
+def join_limit(timeout: float) -> float:
     """The group's timeout, or THESEUS_INIT_TIMEOUT where that is set and shorter."""
     limit = settings.seconds("THESEUS_INIT_TIMEOUT")
     if timeout <= 0:
         return limit
     return timeout if settings.is_default("THESEUS_INIT_TIMEOUT") else min(timeout, limit)
+
+
+def take_from_rank_0(store: Any, key: str, limit: float, hint: str = "") -> bytes:
+    """Wait for a key that rank 0 sets, and remove it if the store can."""
+    try:
+        store.wait([key], timedelta(seconds=limit))
+        value: bytes = store.get(key)
+    except RuntimeError as error:
+        raise dist.DistBackendError(
+            f"cannot join the process group: rank 0 did not come within {limit:g} s{hint and f' ({hint})'}, "
+            f"or the store failed: {error}"
+        ) from error
+    with contextlib.suppress(RuntimeError, NotImplementedError):
+        store.delete_key(key)
+    return value
 
 
 def _answer_key(ticket: int) -> str:
@@ -108,17 +123,8 @@ def _answer_key(ticket: int) -> str:
 
 def _ask(store: Any, rank: int, limit: float) -> bytes:
     while True:
-        key = _answer_key(store.add(_TICKETS, 1))
-        try:
-            store.wait([key], timedelta(seconds=limit))
-            answer: bytes = store.get(key)
-        except RuntimeError as error:
-            raise dist.DistBackendError(
-                f"cannot join the process group: rank 0 did not come within {limit:g} s, or the store failed: {error}"
-            ) from error
-        # The id grants access to the group, so it is removed from the store. Not every store can delete.
-        with contextlib.suppress(RuntimeError, NotImplementedError):
-            store.delete_key(key)
+        # The id grants access to the group, so it must not stay in the store.
+        answer = take_from_rank_0(store, _answer_key(store.add(_TICKETS, 1)), limit)
         if not answer.startswith(_ID):
             reason = answer.removeprefix(_ERROR).decode(errors="replace")
             raise dist.DistBackendError(f"rank 0 could not start the process group: {reason}")

@@ -223,7 +223,7 @@ def _attach_future(caller: Caller, started: Started) -> None:
 
 def _digest(call: Call, value: Any) -> str:
     if not isinstance(value, torch.Tensor):
-        return str(value)[:40] + str(len(str(value)))
+        return f"{str(value)[:40]} {zlib.crc32(str(value).encode()):08x}"
     dense = value.to_dense() if value.is_sparse else value
     if call.reduction == "AVG":
         dense = (dense.double() * 600).round().long()  # each library rounds elsewhere; it is a multiple of 1/60 here
@@ -252,12 +252,15 @@ def _in_child(task: Callable[[], Any], meanwhile: Callable[[], None] = lambda: N
     return json.loads(text)
 
 
-def _finish(caller: Caller, started: Started) -> None:
-    """Wait for a call, and at once overwrite its inputs: its peers must not need them any more."""
+def _finish(caller: Caller, started: Started, *, keeps_results: bool) -> None:
+    """Wait for a call, and at once overwrite its memory: its peers must not need that any more."""
     while caller.call.style == "poll" and not started.works[0].is_completed():
         time.sleep(0.0005)
     for handle in (*started.works, *started.futures):
         handle.wait()
+    if not keeps_results:
+        copies = [each.clone() if isinstance(each, torch.Tensor) else each for each in started.results()]
+        started.results = lambda: copies
     caller.memory.overwrite(spared=started.results())
 
 
@@ -284,5 +287,5 @@ def run_step(program: Program, step: Step, rank: int, groups: list[Any], *, cont
     if step.fork == "during":
         _in_child(overwrite)
     for caller, started in under_way[:: -1 if step.reverse_waits else 1]:
-        _finish(caller, started)
+        _finish(caller, started, keeps_results=step.fork == "after")
     return list(_in_child(digests, meanwhile=overwrite)) if step.fork == "after" else digests()

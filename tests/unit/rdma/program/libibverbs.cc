@@ -7,6 +7,7 @@
 // ibv_start_poll functions of their own: LEVELLER's shim brings those.
 #include <poll.h>
 #include <sys/eventfd.h>
+#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/un.h>
@@ -39,6 +40,14 @@ constexpr uint32_t kMostRequests = 1024;  // of a queue
 int number_from(const char* variable) {
   const char* const text = std::getenv(variable);
   return text == nullptr ? 0 : static_cast<int>(std::strtol(text, nullptr, 10));
+}
+
+// As in rdma-core 35 to 50: ibv_fork_init() keeps registered pages from children, even where the kernel copies them.
+std::atomic<bool> fork_protected{false};
+
+void keep_from_children(void* address, size_t length) {
+  const size_t offset = reinterpret_cast<uintptr_t>(address) % static_cast<size_t>(getpagesize());
+  madvise(static_cast<char*>(address) - offset, offset + length, MADV_DONTFORK);
 }
 
 int new_event_fd() { return eventfd(0, EFD_CLOEXEC | EFD_SEMAPHORE); }
@@ -290,7 +299,12 @@ int ibv_close_device(ibv_context* context) {
   return 0;
 }
 
-int ibv_fork_init() { return 0; }
+int ibv_fork_init() {
+  fork_protected = true;
+  return 0;
+}
+
+ibv_fork_status ibv_is_fork_initialized() { return IBV_FORK_UNNEEDED; }
 
 int ibv_query_device(ibv_context*, ibv_device_attr* attributes) {
   *attributes = {};
@@ -339,6 +353,7 @@ void ibv_ack_async_event(ibv_async_event*) {}
 
 ibv_mr* ibv_reg_mr(ibv_pd* domain, void* address, size_t length, int access) {
   if ((access & IBV_ACCESS_REMOTE_WRITE) != 0 && (access & IBV_ACCESS_LOCAL_WRITE) == 0) return refuse<ibv_mr>(EINVAL);
+  if (fork_protected) keep_from_children(address, length);
   return locked([&](auto&) {
     const uint32_t key = ++device().last_key;
     return (device().regions[key] = {new ibv_mr{domain->context, domain, address, length, 0, key, key}, access}).first;
