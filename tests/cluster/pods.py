@@ -263,7 +263,14 @@ def proc_is_hidden() -> None:
     """Hosts must still be told apart, and the ranks of one must still share memory."""
     a, b = pair(["10.0.0.1/24"], ["10.0.0.2/24"], {})
     prepare = lambda _: hide("/proc", "/sys", "/dev/shm")  # noqa: E731
-    assert run([a, a, b, b], sums, prepare, MASTER_ADDR="10.0.0.1", THESEUS_CMA="0") == []
+
+    def body(rank: int) -> None:
+        with Communicator.from_env() as communicator:
+            check_sums(communicator)
+            peers = communicator.describe_peers()
+        assert [peer for peer in range(4) if peer != rank and ", shm" in peers[peer]] == [rank ^ 1], peers
+
+    assert run([a, a, b, b], body, prepare, MASTER_ADDR="10.0.0.1", THESEUS_CMA="0") == []
 
 
 def agents_meet_by_the_rails_of_their_ranks() -> None:

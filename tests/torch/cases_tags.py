@@ -160,7 +160,8 @@ def case_a_watched_model_is_copied_saved_scripted_and_exported() -> None:
     torch.save(model, saved)
     assert b"hermod" not in pickle.dumps(model)
     saved.seek(0)
-    for other in (copy.deepcopy(model), torch.load(saved, weights_only=False), torch.jit.script(model)):
+    scripted = [torch.jit.script(model)] if hasattr(torch.jit, "script") else []  # the newest releases have none
+    for other in (copy.deepcopy(model), torch.load(saved, weights_only=False), *scripted):
         assert torch.equal(other(batch), expected)
         assert hermod.current() == place
     assert torch.equal(torch.export.export(model, (batch,)).module()(batch), expected)

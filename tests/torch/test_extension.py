@@ -85,6 +85,15 @@ def test_the_next_cache_is_used_and_the_line_says_why(extension, tmp_path, monke
         extension.find_or_build(caches[:1], print)
 
 
+def test_a_job_of_a_user_without_a_home_does_not_compile_into_the_temporary_folder(extension, tmp_path, monkeypatch):
+    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
+    monkeypatch.setattr("os.path.expanduser", lambda path: path)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with pytest.raises(Unavailable, match="no home folder; set XDG_CACHE_HOME"):
+        extension.find_or_build(extension_module.cache_folders(), print)
+    assert extension.find_or_build(extension_module.cache_folders(), print, retry=True).exists()
+
+
 def test_other_users_can_load_what_root_compiles_for_an_image(extension):
     mask = os.umask(0o077)
     try:
