@@ -17,6 +17,7 @@ include(Libraries)
 include(Rdma)
 include(Bindings)
 include(Tests)
+include(GpuMachine)
 
 # What a wheel holds, and so what setup.py asks for: everything but the tests.
 add_custom_target(theseus_wheel)

@@ -142,7 +142,8 @@ class Nccl:
         for name in ("ncclGetErrorString", "ncclGetLastError"):
             getattr(self.library, name).restype = ctypes.c_char_p
         for name in ("ncclTeamWorld", "ncclTeamLsa", "ncclTeamRail", "ncclTeamCft", "ncclTeamCftMultimem"):
-            getattr(self.library, name).restype = Team
+            if hasattr(self.library, name):  # not in NVIDIA's older releases
+                getattr(self.library, name).restype = Team
 
     def __getattr__(self, name: str) -> Any:
         """Give the C function of that name."""

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from abi import fake_machine
 from abi.fake_cuda.build import build as build_runtime
 from abi.test_process_group_nccl import python as python
+from gpu_machine import machine as gpu_machine
 from process.processes import Ranks, one_host
 from process.test_context import Log
 from process.test_context_agents import Job
@@ -25,6 +25,7 @@ from theseus_py.spawn import free_port
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("c++") is None, reason="no C++ compiler: install g++"),
+    pytest.mark.skipif(not gpu_machine.FAKE_NCCL.exists(), reason="the emulated machine is not built: run make test"),
 ]
 
 THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
@@ -38,9 +39,9 @@ SMALL, LARGE = 1 << 10, 1 << 16
 class Machine:
     """The fake machine with a state of its own."""
 
-    def __init__(self, libraries: Path, ours: Path, state: Path) -> None:
+    def __init__(self, ours: Path, state: Path) -> None:
         self.state = state
-        self.environment = fake_machine.environment(libraries, state)
+        self.environment = gpu_machine.environment(state)
         self.preload = {"LD_PRELOAD": str(ours.resolve() / "libnccl.so.2")}
         self.checks = state / "theseus" / "checks"
         self.said = ""
@@ -80,20 +81,15 @@ class Machine:
         return self.said.count("\n") == 1 and self.said.startswith(start) and all(word in self.said for word in words)
 
 
-@pytest.fixture(scope="session")
-def libraries(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return fake_machine.build(folder, tmp_path_factory.mktemp("fake_machine"))
-
-
 @pytest.fixture
-def machine(libraries: Path, folder: Path, tmp_path: Path) -> Machine:
-    return Machine(libraries, folder, tmp_path)
+def machine(folder: Path, tmp_path: Path) -> Machine:
+    return Machine(folder, tmp_path)
 
 
 @pytest.fixture(scope="session")
-def first_job(libraries: Path, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Machine:
+def first_job(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Machine:
     """A machine on which each rank of the first job has been started by `theseus run`, all at once."""
-    machine = Machine(libraries, folder, tmp_path_factory.mktemp("first_job"))
+    machine = Machine(folder, tmp_path_factory.mktemp("first_job"))
     machine.job(launcher=[*THESEUS, "run", "--"], settings={"THESEUS_AGENT": "off"})
     return machine
 
@@ -197,18 +193,18 @@ def test_cuda_means_our_kernels(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("way", ["theseus run", "import"])
-def test_an_unchanged_torch_job(checked: Machine, libraries: Path, folder: Path, python: str, way: str) -> None:
+def test_an_unchanged_torch_job(checked: Machine, folder: Path, python: str, way: str) -> None:
     """Once on both libraries, and once unchecked."""
     find = "import importlib.util; print(importlib.util.find_spec('torch').submodule_search_locations[0])"
     torch = Path(checked.run(python, "-c", find).stdout.strip())
     runtime = build_runtime(torch, checked.state, folder.resolve() / "libtheseus.so.0")
     settings = {
-        "LD_PRELOAD": f"{libraries / 'libcuda.so.1'}:{runtime['LD_PRELOAD']}",
-        "LD_LIBRARY_PATH": f"{libraries}:{runtime['LD_LIBRARY_PATH']}",
+        "LD_PRELOAD": f"{gpu_machine.LIBRARIES / 'libcuda.so.1'}:{runtime['LD_PRELOAD']}",
+        "LD_LIBRARY_PATH": f"{checked.environment['LD_LIBRARY_PATH']}:{runtime['LD_LIBRARY_PATH']}",
         "THESEUS_AGENT": "off",
     }
     torchrun = ["torch.distributed.run", "--master-port", str(free_port()), "--nproc-per-node", "2"]
-    job = fake_machine.HERE / "torch_job.py"
+    job = Path(__file__).with_name("torch_job.py")
     if way == "import":
         shutil.rmtree(checked.checks)
         settings["PYTHONPATH"] = str(Path(_core.__file__).parents[1])
@@ -380,7 +376,7 @@ def test_it_notices_when_the_real_nccl_slows_down(two_hosts_on_nccl: tuple[Ranks
 @pytest.mark.slow
 def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machine) -> None:
     """The real NCCL slows down too, but stays faster than any of our plans that uses the slow NIC fully."""
-    job, count, rate = Job(checked.state), 4 * LARGE, 25_000_000
+    job, count, rate = Job(checked.state), 4 * LARGE, 10_000_000
     settings = {**job.environment, **checked.environment, **checked.preload, **tuned(checked)}
     settings |= {"THESEUS_HEALING": "gain", "THESEUS_NIC_RATE": str(rate)}
 
@@ -389,11 +385,12 @@ def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machin
 
     try:
         with Ranks("nccl_job.repeating", 3, place, settings) as ranks:
+            on_nccl(ranks, count, 1)
+            job.wait_for_log()  # first, because agents that start would slow the tuner's trials down
             settle(ranks, count, checked.state / "tuning")
             assert on_nccl(ranks, count) == 10
-            job.wait_for_log()
             _core.set_nic_rate(f"{job.name}-1", 1, rate // 10)
-            (checked.state / "delay").write_text("0 100")
+            (checked.state / "delay").write_text("0 250")
             until(lambda: on_nccl(ranks, count, 30) == 0)
             assert "heal." in str(job.agents()[0].status())
             _core.set_nic_rate(f"{job.name}-1", 1, rate)

@@ -119,7 +119,7 @@ def test_the_network_is_the_other_ones(run: Runner) -> None:
     log = run.folder / "log"
     calls = counted(run("network", THESEUS_NET="nccl", NCCL_DEBUG="WARN", NCCL_DEBUG_FILE=str(log), **hosts))
     assert {calls[name] for name in ("ncclCommInitRank", "ncclAllReduce", "ncclSend", "ncclRecv")} == {2}
-    assert log.read_text().count("THESEUS_NET=tcp keeps them here") == 1
+    assert log.with_suffix(".theseus").read_text().count("THESEUS_NET=tcp keeps them here") == 1
     assert run("own_network", THESEUS_NET="tcp", **hosts) == []
     assert run("own_network", **hosts) == []  # an emulated GPU has no use for RDMA
     assert run("own_network", THESEUS_NET="nccl", **(hosts | {"THESEUS_SHM": "1"})) == []
@@ -133,7 +133,7 @@ def test_reductions_stay_here_in_deterministic_mode(run: Runner) -> None:
     assert "ncclAllReduce" not in counted(run("own_network", fallback="", **hosts, **mode))
     calls = counted(run("own_reductions", fallback="all", **mode))
     assert calls["ncclAllGather"] == 2 and not [name for name in calls if "Reduce" in name]
-    assert log.read_text().count("THESEUS_FALLBACK is ignored for reductions") == 1
+    assert log.with_suffix(".theseus").read_text().count("THESEUS_FALLBACK is ignored for reductions") == 1
 
 
 @pytest.mark.parametrize("case", ["init_all", "init_in_a_group"])
@@ -154,7 +154,7 @@ def test_words_that_are_no_operation(run: Runner) -> None:
     """A warning that names the word; the others count."""
     calls = run("one_operation", fallback="Dance,allreduce", NCCL_DEBUG="WARN", NCCL_DEBUG_FILE=str(run.folder / "log"))
     assert counted(calls)["ncclAllReduce"] == 4
-    warnings = [line for line in (run.folder / "log").read_text().splitlines() if "THESEUS_FALLBACK" in line]
+    warnings = [line for line in (run.folder / "log.theseus").read_text().splitlines() if "THESEUS_FALLBACK" in line]
     assert len(warnings) == 1 and "'Dance'" in warnings[0]
 
 

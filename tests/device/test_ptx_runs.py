@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 from device.kernels import ARCHITECTURES, EVERY
 from device.nvrtc import Nvrtc
-from device.ptx.compiler import install
-from device.ptx.instructions import UnknownPtx, statement
+from device.ptx_compiler import RUNNER, install
 from emu.program import run_emulated
 
 from benchmarks.gpu.row import GOOD, Row
@@ -24,7 +23,10 @@ TYPES = {TURING: ["FLOAT16"], 80: ["BFLOAT16"], 90: ["FLOAT16", "FLOAT32"], 100:
 SUITES = {80: "GpuSendRecv.*", 90: "GpuBits.EqualTheHosts", 100: "GpuMismatch.*"}
 ALL_SUITES = "GpuBits.*:GpuMatrix.*:GpuSendRecv.*:GpuFailure.*:GpuMismatch.*:GpuLoadedPlans.*:GpuHosts.*"
 
-pytestmark = pytest.mark.timeout(2 * LIMIT)
+pytestmark = [
+    pytest.mark.timeout(2 * LIMIT),
+    pytest.mark.skipif(not RUNNER.exists(), reason="the PTX runner is not built: run make test"),
+]
 
 
 def arithmetic(settings: dict[str, str], **arguments: list[str]) -> str:
@@ -63,10 +65,3 @@ def test_the_emulators_tests_pass(nvrtc: Nvrtc, sm: int, tmp_path: Path) -> None
 def test_wrong_ptx_is_found(nvrtc: Nvrtc, tmp_path: Path, right: str, wrong: str, said: str) -> None:
     """So it is the PTX that runs, under a GPU's rules."""
     assert said in arithmetic(install(tmp_path, nvrtc.path, 90, (right, wrong)), types=["FLOAT32"], ops=["SUM"])
-
-
-@pytest.mark.parametrize("opcode", ["add.rn.ftz.f32", "add.sat.s32", "cvt.rz.f16.f32", "ld.local.u32", "membar.sys"])
-def test_unknown_modifiers_are_refused(opcode: str) -> None:
-    """One that was overlooked could hide a difference."""
-    with pytest.raises(UnknownPtx, match=opcode):
-        statement(opcode, ["a", "b", "c"])

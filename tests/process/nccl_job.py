@@ -18,7 +18,7 @@ FLOAT = 7
 cuda = ctypes.CDLL("libcuda.so.1")
 nccl = Nccl(Path())
 # By its path, as PyTorch loads it: its calls of its own functions then lead to the preloaded library.
-real_nccl = ctypes.CDLL(f"{os.environ['LD_LIBRARY_PATH']}/libnccl.so.2")
+real_nccl = ctypes.CDLL(f"{os.environ['LD_LIBRARY_PATH'].split(':')[1]}/libnccl.so.2")
 
 
 def say(kind: str, **values: Any) -> None:

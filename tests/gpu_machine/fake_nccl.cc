@@ -1,6 +1,6 @@
-// A "real" NCCL that works, on the GPUs of driver.cc: AllReduce (sums of floats), Broadcast, AllGather, send and recv.
+// A "real" NCCL that works, on the emulated GPUs: AllReduce (sums of floats), Broadcast, AllGather, send and recv.
 // It is 2.27, which has no AllToAll. Messages are files in the folder FAKE_MACHINE, and kernels are host functions on
-// the caller's stream. (../fake_nccl.c only records what it is asked.)
+// the caller's stream. (../abi/fake_nccl.c only records what it is asked.)
 //
 // It is as unkind as NCCL: a group launches nothing before its end, and both the creation of a communicator and its
 // first collective wait for all ranks and for the device. The file `delay` holds a number of bytes and of milliseconds:

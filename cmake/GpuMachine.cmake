@@ -1,0 +1,31 @@
+# The emulated GPU machine of tests/gpu_machine, and the PTX runner of tests/ptx: build/tests/gpu_machine/*.so.
+
+if(NOT THESEUS_TESTS OR THESEUS_SANITIZE OR CMAKE_CROSSCOMPILING)
+  return()
+endif()
+
+# theseus_machine_library(NAME PATTERN LIBRARIES...): from the files of tests/ that match PATTERN.
+function(theseus_machine_library name pattern)
+  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/${pattern}")
+  add_library(${name} SHARED ${sources})
+  target_include_directories(${name} PRIVATE "${PROJECT_SOURCE_DIR}/tests" "${PROJECT_SOURCE_DIR}/csrc")
+  target_link_libraries(${name} PRIVATE ${ARGN} Threads::Threads ${CMAKE_DL_LIBS})
+  set(folder "${CMAKE_BINARY_DIR}/tests/gpu_machine")
+  set_target_properties(${name} PROPERTIES
+    LIBRARY_OUTPUT_DIRECTORY "${folder}" INSTALL_RPATH "${folder};${CMAKE_LIBRARY_OUTPUT_DIRECTORY}")
+  # Only the runner computes.
+  target_compile_options(${name} PRIVATE $<IF:$<STREQUAL:${name},ptx>,-O2,-O0>)
+  add_dependencies(theseus_tests ${name})
+endfunction()
+
+theseus_machine_library(ptx "ptx/*.cc")
+theseus_machine_library(ptx_kernel "gpu_machine/ptx_kernel.cc" ptx)
+theseus_machine_library(fake_cuda "gpu_machine/driver/*.cc" ptx theseus)
+theseus_machine_library(fake_cudart "gpu_machine/runtime/*.cc" fake_cuda)
+theseus_machine_library(fake_nvml "gpu_machine/nvml.cc")
+theseus_machine_library(fake_nccl "gpu_machine/fake_nccl.cc" fake_cuda)
+set_target_properties(fake_cuda PROPERTIES OUTPUT_NAME cuda SOVERSION 1)
+set_target_properties(fake_nvml PROPERTIES OUTPUT_NAME nvidia-ml SOVERSION 1)
+set_target_properties(fake_nccl PROPERTIES
+  OUTPUT_NAME nccl SOVERSION 2 LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests/gpu_machine/fake_nccl")
+target_compile_options(fake_nccl PRIVATE -O1)

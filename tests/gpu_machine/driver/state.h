@@ -1,0 +1,77 @@
+// libcuda.so.1 on top of the library's strict emulator: what its files share. README.md has its settings.
+#pragma once
+
+#include <cstdio>
+#include <map>
+#include <mutex>
+#include <optional>
+
+#include "drivers/cuda/emu/emu.h"
+#include "gpu_machine/cuda.h"
+
+namespace gpu_machine {
+
+using theseus::Result;
+using theseus::Status;
+
+theseus::cuda::Emulator& gpus();
+bool is_initialised();
+// The device of the calling thread's context, or -1.
+int current();
+// Whether NVIDIA's NCCL runs on this machine (FAKE_PTX), and needs more than the strict emulator allows.
+bool serves_real_nccl();
+// The current device, which the emulator compares with the handle's. For NVIDIA's NCCL it is the handle's own, as in
+// CUDA.
+int device_of(const void* handle);
+// Appends a line to the file `calls` in the folder FAKE_MACHINE, if that is set.
+void note(const char* call);
+// For a call that a capture forbids unless the thread's capture mode is relaxed. It spoils the capture.
+int check_not_capturing();
+
+// An error number says little, so the test's log gets the sentence.
+inline int told(const Status& status) {
+  if (!status.ok()) std::fprintf(stderr, "fake driver: %s\n", status.message().c_str());
+  return status.ok() ? kSuccess : kInvalidValue;
+}
+
+template <class T>
+int give(const Result<T>& result, T* out) {
+  if (result.ok()) *out = *result;
+  return told(result.status());
+}
+
+template <class T>
+int set(T* out, const std::type_identity_t<T>& value) {
+  if (out != nullptr) *out = value;
+  return kSuccess;
+}
+
+// A map for all threads. Never destroy one: programs call the driver at exit.
+template <class Key, class Value>
+class Table {
+ public:
+  void put(const Key& key, Value value) {
+    const std::lock_guard lock(mutex_);
+    entries_.insert_or_assign(key, std::move(value));
+  }
+  std::optional<Value> get(const Key& key) {
+    const std::lock_guard lock(mutex_);
+    const auto found = entries_.find(key);
+    return found == entries_.end() ? std::nullopt : std::optional(found->second);
+  }
+  void erase(const Key& key) {
+    const std::lock_guard lock(mutex_);
+    entries_.erase(key);
+  }
+
+ private:
+  std::mutex mutex_;
+  std::map<Key, Value> entries_;
+};
+
+#define CUDA_TRY(call)                                                            \
+  do {                                                                            \
+    if (const int cuda_error = (call); cuda_error != kSuccess) return cuda_error; \
+  } while (false)
+
+}  // namespace gpu_machine

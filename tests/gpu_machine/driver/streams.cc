@@ -1,0 +1,79 @@
+// Streams, events, and the work on them that is no kernel.
+#include "gpu_machine/driver/state.h"
+
+namespace gpu_machine {
+namespace {
+
+using Edge = theseus::cuda::Driver::Edge;
+
+auto& devices = *new Table<const void*, int>;  // of streams and events
+
+template <class Handle>
+int give_on_current(const Result<Handle>& made, Handle* out) {
+  if (made.ok()) devices.put(*made, current());
+  return give(made, out);
+}
+
+int ready(const Result<bool>& done) { return done.ok() && !*done ? kNotReady : told(done.status()); }
+Edge edge_of(unsigned flags) { return flags != 0 ? Edge::External : Edge::Plain; }
+
+}  // namespace
+
+int device_of(const void* handle) { return serves_real_nccl() ? devices.get(handle).value_or(current()) : current(); }
+
+extern "C" {
+
+// The emulator waits for a device only where it frees memory.
+int cuCtxSynchronize() {
+  void* memory = nullptr;
+  CUDA_TRY(cuMemAlloc_v2(&memory, 1));
+  return cuMemFree_v2(memory);
+}
+
+int cuStreamCreateWithPriority(Stream* out, unsigned flags, int /*priority*/) {
+  const bool blocking = (flags & 1) == 0;
+  return give_on_current(blocking ? gpus().create_blocking_stream(current()) : gpus().create_stream(current()), out);
+}
+int cuStreamDestroy_v2(Stream stream) {
+  const int device = device_of(stream);
+  devices.erase(stream);
+  return told(gpus().destroy_stream(device, stream));
+}
+int cuStreamSynchronize(Stream stream) { return told(gpus().synchronize(device_of(stream), stream)); }
+int cuStreamQuery(Stream stream) { return ready(gpus().query(device_of(stream), stream)); }
+int cuStreamWaitEvent(Stream stream, Event event, unsigned flags) {
+  return told(gpus().wait(device_of(stream), stream, event, edge_of(flags)));
+}
+
+int cuEventCreate(Event* out, unsigned flags) {
+  const bool timing = (flags & 2) == 0;
+  if (timing) note("timer");
+  return give_on_current(gpus().create_event(current(), timing), out);
+}
+int cuEventDestroy_v2(Event event) {
+  const int device = device_of(event);
+  devices.erase(event);
+  return told(gpus().destroy_event(device, event));
+}
+int cuEventRecordWithFlags(Event event, Stream stream, unsigned flags) {
+  return told(gpus().record(device_of(stream), event, stream, edge_of(flags)));
+}
+int cuEventQuery(Event event) { return ready(gpus().query(device_of(event), event)); }
+int cuEventSynchronize(Event event) { return told(gpus().synchronize(device_of(event), event)); }
+int cuEventElapsedTime(float* out, Event from, Event to) {
+  return give(gpus().elapsed(device_of(from), from, to), out);
+}
+
+int cuMemcpyAsync(void* to, const void* from, size_t bytes, Stream stream) {
+  return told(gpus().copy(device_of(stream), to, from, bytes, stream));
+}
+int cuMemsetD8Async(void* to, uint8_t value, size_t bytes, Stream stream) {
+  return told(gpus().fill(device_of(stream), to, value, bytes, stream));
+}
+int cuLaunchHostFunc(Stream stream, void (*call)(void*), void* argument) {
+  return told(gpus().call_host(device_of(stream), stream, call, argument));
+}
+
+}  // extern "C"
+
+}  // namespace gpu_machine

@@ -1,0 +1,75 @@
+"""Installs releases of NVIDIA's NCCL from PyPI and unpacks the PTX of their kernels: nccl_wheel.py FOLDER VERSION...
+
+FOLDER/VERSION gets the unchanged wheel, and `ptx`, which tests/ptx runs. None of it belongs in the repository.
+"""
+
+import re
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import lz4.block
+import zstandard
+from elftools.elf.elffile import ELFFile
+
+# The kernels that call each other across modules, and those that stand alone.
+SECTIONS = ("__nv_relfatbin", ".nv_fatbin")
+FATBIN_MAGIC, PTX, LZ4, ZSTANDARD = 0xBA55ED50, 1, 0x2000, 0x8000
+FATBIN = struct.Struct("<I2xHQ")  # magic, bytes of the header, bytes of the entries
+ENTRY = struct.Struct("<H2xIQI8xI8xQ8xQ")  # kind, bytes of the header, padded, packed, architecture, flags, unpacked
+EXPORT = re.compile(
+    rb"\n\.(?:(?:visible|weak) \.(?:(?:entry|func) +(?:\([^)]*\) *)?|(?:global|const|shared) (?:\.\w+ (?:\d+ )?)+)"
+    rb"|entry )([\w$]+)"
+)
+
+
+def ptx_entries(section):
+    """Yields the architecture of each module of PTX, and its text."""
+    position = 0
+    while position + FATBIN.size <= len(section):
+        magic, header, size = FATBIN.unpack_from(section, position)
+        if magic != FATBIN_MAGIC:  # padding
+            position += 8
+            continue
+        entry, position = position + header, position + header + size
+        while entry < position:
+            kind, header, padded, packed, architecture, flags, unpacked = ENTRY.unpack_from(section, entry)
+            if kind == PTX:
+                yield architecture, text_of(section[entry + header :][: packed or padded], flags, unpacked)
+            entry += header + padded
+
+
+def text_of(data, flags, unpacked):
+    if flags & ZSTANDARD:
+        data = zstandard.decompress(data, unpacked)
+    elif flags & LZ4:
+        data = lz4.block.decompress(data, unpacked)
+    return bytes(data).rstrip(b"\0")
+
+
+def unpack(library, folder):
+    folder.mkdir(exist_ok=True)
+    with library.open("rb") as file:
+        sections = filter(None, map(ELFFile(file).get_section_by_name, SECTIONS))
+        modules = [each for section in sections for each in ptx_entries(memoryview(section.data()))]
+    newest = max(architecture for architecture, _ in modules)
+    index = []
+    for number, text in enumerate(text for architecture, text in modules if architecture == newest):
+        (folder / f"{number}.ptx").write_bytes(text)
+        index += [f"{symbol.decode()} {number}.ptx\n" for symbol in EXPORT.findall(text)]
+    (folder / "index").write_text("".join(index))
+
+
+def install(folder, version):
+    if (folder / "ptx" / "index").exists():
+        return
+    cuda = 13 if tuple(map(int, version.split("."))) >= (2, 28) else 12
+    options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--upgrade", "--target", folder]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, f"nvidia-nccl-cu{cuda}=={version}"], check=True)
+    unpack(folder / "nvidia" / "nccl" / "lib" / "libnccl.so.2", folder / "ptx")
+
+
+if __name__ == "__main__":
+    for each in sys.argv[2:]:
+        install(Path(sys.argv[1], each), each)

@@ -1,0 +1,314 @@
+// The CUDA runtime over the emulated driver, as far as NCCL uses it. Signatures are those of CUDA 13; a function whose
+// name ends in _cuda12 is for callers that were built with CUDA 12.
+#include <cstring>
+#include <map>
+#include <mutex>
+#include <string>
+#include <utility>
+
+#include "gpu_machine/cuda.h"
+#include "gpu_machine/runtime/lookup.h"
+
+namespace gpu_machine {
+namespace {
+
+thread_local int last_error = kSuccess;
+
+int kept(int error) {
+  if (error != kSuccess && error != kNotReady) last_error = error;
+  return error;
+}
+
+template <class Call, class... Arguments>
+int started(Call call, Arguments... arguments) {
+  cuInit(0);
+  return kept(call(arguments...));
+}
+
+// From CUDA 12 on, choosing a device creates its context.
+int use_device(int device) {
+  Context context = 0;
+  const int error = started(cuDevicePrimaryCtxRetain, &context, device);
+  return error != kSuccess ? error : cuCtxSetCurrent(context);
+}
+
+// A thread that has chosen no device gets a context on the first.
+template <class Call, class... Arguments>
+int in_context(Call call, Arguments... arguments) {
+  int device = 0;
+  if (cuCtxGetDevice(&device) != kSuccess) use_device(0);
+  return kept(call(arguments...));
+}
+
+struct Kernels {
+  std::mutex mutex;
+  std::map<const void*, Function> by_stub;
+};
+
+Kernels& kernels() {
+  static Kernels& all = *new Kernels;
+  return all;
+}
+
+// Also takes the handle itself.
+Function kernel_of(const void* stub) {
+  const std::lock_guard lock(kernels().mutex);
+  const auto found = kernels().by_stub.find(stub);
+  return found != kernels().by_stub.end() ? found->second : static_cast<Function>(const_cast<void*>(stub));
+}
+
+}  // namespace
+
+struct RuntimeLaunchConfig {
+  Dimensions grid, block;
+  size_t shared_bytes;
+  Stream stream;
+  const LaunchAttribute* attributes;
+  unsigned attribute_count;
+};
+
+struct PointerAttributes {
+  int type;
+  int device;
+  const void* on_device;
+  const void* on_host;
+};
+
+// cudaDeviceProp, as far as CUDA 12 and 13 agree on it.
+struct DeviceProperties {
+  char name[256];
+  char uuid[16];
+  char luid[16];
+  size_t memory_bytes;
+  char limits[64];
+  int major, minor;
+};
+
+// NOLINTBEGIN(bugprone-reserved-identifier): the names are CUDA's.
+extern "C" {
+
+// ---- Errors, versions and devices
+
+int cudaGetLastError() { return std::exchange(last_error, kSuccess); }
+int cudaPeekAtLastError() { return last_error; }
+const char* cudaGetErrorString(int error) { return error == kSuccess ? "no error" : "a fake runtime's error"; }
+int cudaDriverGetVersion(int* version) { return cuDriverGetVersion(version); }
+int cudaRuntimeGetVersion(int* version) { return cuDriverGetVersion(version); }
+
+int cudaGetDriverEntryPoint(const char* name, void** out, uint64_t /*flags*/, int* status) {
+  cuInit(0);
+  *out = driver_function(name);
+  if (status != nullptr) *status = kSuccess;
+  return kSuccess;
+}
+int cudaGetDriverEntryPointByVersion(const char* name, void** out, unsigned /*version*/, uint64_t flags, int* status) {
+  return cudaGetDriverEntryPoint(name, out, flags, status);
+}
+
+int cudaGetDeviceCount(int* count) { return started(cuDeviceGetCount, count); }
+int cudaSetDevice(int device) { return use_device(device); }
+int cudaGetDevice(int* device) {
+  if (cuCtxGetDevice(device) != kSuccess) *device = 0;
+  return kSuccess;
+}
+int cudaDeviceGetAttribute(int* value, int attribute, int device) {
+  return started(cuDeviceGetAttribute, value, attribute, device);
+}
+int cudaGetDeviceProperties(DeviceProperties* out, int device) {
+  constexpr int kMajor = 75;
+  *out = {};
+  if (const int error = cudaDeviceGetAttribute(&out->major, kMajor, device)) return error;
+  cuDeviceGetName(out->name, sizeof out->name, device);
+  cuDeviceGetUuid_v2(out->uuid, device);
+  return cuDeviceTotalMem_v2(&out->memory_bytes, device);
+}
+int cudaGetDeviceProperties_v2(DeviceProperties* out, int device) { return cudaGetDeviceProperties(out, device); }
+int cudaDeviceGetPCIBusId(char* id, int bytes, int device) { return started(cuDeviceGetPCIBusId, id, bytes, device); }
+int cudaDeviceGetByPCIBusId(int* device, const char* id) {
+  int count = 0;
+  cudaGetDeviceCount(&count);
+  for (*device = 0; *device < count; ++*device) {
+    char own[32];
+    cuDeviceGetPCIBusId(own, sizeof own, *device);
+    if (strcasecmp(own, id) == 0) return kSuccess;
+  }
+  return kept(kInvalidDevice);
+}
+int cudaDeviceCanAccessPeer(int* can, int device, int peer) {
+  return started(cuDeviceCanAccessPeer, can, device, peer);
+}
+int cudaDeviceEnablePeerAccess(int peer, unsigned flags) { return in_context(cuCtxEnablePeerAccess, peer + 1, flags); }
+int cudaDeviceSetLimit(int /*limit*/, size_t /*value*/) { return kSuccess; }
+int cudaDeviceSynchronize() { return in_context(cuCtxSynchronize); }
+
+// ---- Memory
+
+int cudaMalloc(void** out, size_t bytes) { return in_context(cuMemAlloc_v2, out, bytes); }
+int cudaFree(void* memory) { return in_context(cuMemFree_v2, memory); }
+int cudaHostAlloc(void** out, size_t bytes, unsigned flags) { return in_context(cuMemHostAlloc, out, bytes, flags); }
+int cudaMallocHost(void** out, size_t bytes) { return cudaHostAlloc(out, bytes, 0); }
+int cudaFreeHost(void* memory) { return in_context(cuMemFreeHost, memory); }
+int cudaHostRegister(void* memory, size_t bytes, unsigned flags) {
+  return in_context(cuMemHostRegister_v2, memory, bytes, flags);
+}
+int cudaHostUnregister(void* memory) { return in_context(cuMemHostUnregister, memory); }
+int cudaHostGetDevicePointer(void** out, void* memory, unsigned flags) {
+  return in_context(cuMemHostGetDevicePointer_v2, out, memory, flags);
+}
+int cudaIpcGetMemHandle(IpcHandle* out, void* memory) { return in_context(cuIpcGetMemHandle, out, memory); }
+int cudaIpcOpenMemHandle(void** out, IpcHandle handle, unsigned flags) {
+  return in_context(cuIpcOpenMemHandle_v2, out, handle, flags);
+}
+int cudaIpcCloseMemHandle(void* memory) { return in_context(cuIpcCloseMemHandle, memory); }
+
+// A pool keeps what is freed, and freeing must not wait for the device.
+int cudaMemPoolCreate(void** pool, const void* /*properties*/) {
+  *pool = static_cast<void*>(pool);
+  return kSuccess;
+}
+int cudaMemPoolSetAttribute(void* /*pool*/, int /*attribute*/, void* /*value*/) { return kSuccess; }
+int cudaMemPoolDestroy(void* /*pool*/) { return kSuccess; }
+int cudaMallocFromPoolAsync(void** out, size_t bytes, void* /*pool*/, Stream /*stream*/) {
+  int mode = 2;  // relaxed
+  cuThreadExchangeStreamCaptureMode(&mode);
+  const int error = cudaMalloc(out, bytes);
+  cuThreadExchangeStreamCaptureMode(&mode);
+  return error;
+}
+int cudaFreeAsync(void* /*memory*/, Stream /*stream*/) { return kSuccess; }
+
+int cudaPointerGetAttributes(PointerAttributes* out, const void* pointer) {
+  const int attributes[] = {kMemoryType, kOrdinal};
+  void* values[] = {&out->type, &out->device};
+  const int error = started(cuPointerGetAttributes, 2U, attributes, values, pointer);
+  out->on_device = out->type != 0 ? pointer : nullptr;
+  out->on_host = out->type != 2 ? pointer : nullptr;
+  return error;
+}
+
+int cudaMemcpyAsync(void* to, const void* from, size_t bytes, int /*direction*/, Stream stream) {
+  return in_context(cuMemcpyAsync, to, from, bytes, stream);
+}
+int cudaMemcpy(void* to, const void* from, size_t bytes, int direction) {
+  const int error = cudaMemcpyAsync(to, from, bytes, direction, nullptr);
+  return error != kSuccess ? error : kept(cuStreamSynchronize(nullptr));
+}
+int cudaMemsetAsync(void* to, int value, size_t bytes, Stream stream) {
+  return in_context(cuMemsetD8Async, to, static_cast<uint8_t>(value), bytes, stream);
+}
+int cudaMemset(void* to, int value, size_t bytes) { return cudaMemsetAsync(to, value, bytes, nullptr); }
+
+// ---- Streams and events
+
+int cudaStreamCreateWithFlags(Stream* out, unsigned flags) {
+  return in_context(cuStreamCreateWithPriority, out, flags, 0);
+}
+int cudaStreamDestroy(Stream stream) { return in_context(cuStreamDestroy_v2, stream); }
+int cudaStreamSynchronize(Stream stream) { return in_context(cuStreamSynchronize, stream); }
+int cudaStreamQuery(Stream stream) { return in_context(cuStreamQuery, stream); }
+int cudaStreamWaitEvent(Stream stream, Event event, unsigned flags) {
+  return in_context(cuStreamWaitEvent, stream, event, flags);
+}
+int cudaStreamGetId(Stream stream, uint64_t* id) {
+  *id = reinterpret_cast<uint64_t>(stream);
+  return kSuccess;
+}
+int cudaLaunchHostFunc(Stream stream, void (*call)(void*), void* argument) {
+  return in_context(cuLaunchHostFunc, stream, call, argument);
+}
+int cudaEventCreateWithFlags(Event* out, unsigned flags) { return in_context(cuEventCreate, out, flags); }
+int cudaEventCreate(Event* out) { return cudaEventCreateWithFlags(out, 0); }
+int cudaEventDestroy(Event event) { return in_context(cuEventDestroy_v2, event); }
+int cudaEventRecord(Event event, Stream stream) { return in_context(cuEventRecordWithFlags, event, stream, 0U); }
+int cudaEventQuery(Event event) { return in_context(cuEventQuery, event); }
+int cudaEventSynchronize(Event event) { return in_context(cuEventSynchronize, event); }
+
+// ---- Graphs
+
+int cudaThreadExchangeStreamCaptureMode(int* mode) { return cuThreadExchangeStreamCaptureMode(mode); }
+int cudaStreamGetCaptureInfo_v2(Stream stream, int* state, uint64_t* id, Graph** graph, Node*** last, size_t* count) {
+  return in_context(cuStreamGetCaptureInfo_v2, stream, state, id, graph, last, count);
+}
+int cudaStreamGetCaptureInfo(Stream stream, int* state, uint64_t* id, Graph** graph, Node*** last, const void** edges,
+                             size_t* count) {
+  if (edges != nullptr) *edges = nullptr;  // all are of the default kind
+  return cudaStreamGetCaptureInfo_v2(stream, state, id, graph, last, count);
+}
+int cudaStreamGetCaptureInfo_v3(Stream stream, int* state, uint64_t* id, Graph** graph, Node*** last,
+                                const void** edges, size_t* count) {
+  return cudaStreamGetCaptureInfo(stream, state, id, graph, last, edges, count);
+}
+int cudaStreamIsCapturing(Stream stream, int* state) {
+  return cudaStreamGetCaptureInfo_v2(stream, state, nullptr, nullptr, nullptr, nullptr);
+}
+int cudaStreamUpdateCaptureDependencies_cuda12(Stream stream, Node** nodes, size_t count, unsigned flags) {
+  return in_context(cuStreamUpdateCaptureDependencies, stream, nodes, count, flags);
+}
+int cudaStreamUpdateCaptureDependencies(Stream stream, Node** nodes, const void* /*edges*/, size_t count,
+                                        unsigned flags) {
+  return cudaStreamUpdateCaptureDependencies_cuda12(stream, nodes, count, flags);
+}
+int cudaGraphAddDependencies_cuda12(Graph* graph, Node** from, Node** to, size_t count) {
+  return kept(cuGraphAddDependencies(graph, from, to, count));
+}
+int cudaGraphAddDependencies(Graph* graph, Node** from, Node** to, const void* /*edges*/, size_t count) {
+  return cudaGraphAddDependencies_cuda12(graph, from, to, count);
+}
+int cudaGraphAddEventRecordNode(Node** out, Graph* graph, Node** after, size_t count, Event event) {
+  return kept(cuGraphAddEventRecordNode(out, graph, after, count, event));
+}
+int cudaGraphAddEventWaitNode(Node** out, Graph* graph, Node** after, size_t count, Event event) {
+  return kept(cuGraphAddEventWaitNode(out, graph, after, count, event));
+}
+int cudaGraphAddHostNode(Node** out, Graph* graph, Node** after, size_t count, const HostWork* work) {
+  return kept(cuGraphAddHostNode(out, graph, after, count, work));
+}
+int cudaUserObjectCreate(UserObject** out, void* argument, void (*destroy)(void*), unsigned references,
+                         unsigned flags) {
+  return kept(cuUserObjectCreate(out, argument, destroy, references, flags));
+}
+int cudaGraphRetainUserObject(Graph* graph, UserObject* object, unsigned count, unsigned flags) {
+  return kept(cuGraphRetainUserObject(graph, object, count, flags));
+}
+
+// ---- Kernels
+
+void* __cudaRegisterFatBinary(void* /*binary*/) {
+  static void* handle[8];
+  return static_cast<void*>(handle);
+}
+void __cudaRegisterFatBinaryEnd(void* /*handle*/) {}
+void __cudaUnregisterFatBinary(void* /*handle*/) {}
+void __cudaRegisterVar() {}
+void __cudaRegisterFunction(void* /*handle*/, const void* stub, char* /*on_device*/, const char* name) {
+  const std::lock_guard lock(kernels().mutex);
+  fake_ptx_kernel(&kernels().by_stub[stub], name);
+}
+int cudaGetFuncBySymbol(Function* out, const void* stub) {
+  *out = kernel_of(stub);
+  return kSuccess;
+}
+
+// No static shared memory, no stack, and no limits that matter.
+int cudaFuncGetAttributes(void* out, const void* stub) {
+  constexpr size_t kBytesInAllVersions = 56;
+  std::memset(out, 0, kBytesInAllVersions);
+  return in_context(cuFuncGetAttribute, static_cast<int*>(out), 0, kernel_of(stub));
+}
+int cudaFuncSetAttribute(const void* /*stub*/, int /*attribute*/, int /*value*/) { return kSuccess; }
+
+int cudaLaunchKernelExC(const RuntimeLaunchConfig* given, const void* stub, void** parameters) {
+  const LaunchConfig config{given->grid,   given->block,      static_cast<unsigned>(given->shared_bytes),
+                            given->stream, given->attributes, given->attribute_count};
+  return in_context(cuLaunchKernelEx, &config, kernel_of(stub), parameters, nullptr);
+}
+int cudaLaunchKernel(const void* stub, Dimensions grid, Dimensions block, void** parameters, size_t shared_bytes,
+                     Stream stream) {
+  const RuntimeLaunchConfig config{grid, block, shared_bytes, stream, nullptr, 0};
+  return cudaLaunchKernelExC(&config, stub, parameters);
+}
+
+}  // extern "C"
+// NOLINTEND(bugprone-reserved-identifier)
+
+}  // namespace gpu_machine

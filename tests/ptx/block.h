@@ -1,0 +1,33 @@
+// Runs PTX on the CPU: the kernels of this library as NVRTC compiles them, and those of the real NCCL.
+//
+// One thread runs a TB. The lanes of a warp run in lockstep, part at a branch and join again, as on a GPU. A warp runs
+// until it waits at a barrier or polls. Memory has the host's order and warps take turns, so a missing fence or
+// barrier may well go unnoticed here.
+#pragma once
+
+#include <cstdint>
+
+namespace ptx {
+
+class Program;
+struct Symbol;
+
+struct Launch {
+  Program* program = nullptr;
+  Symbol* kernel = nullptr;
+  const void* parameters = nullptr;  // laid out as Symbol::parameters says
+  uint32_t blocks = 1;
+  uint32_t threads = 1;  // of a TB
+  uint32_t dynamic_shared_bytes = 0;
+};
+
+void run_block(const Launch& launch, uint32_t block);
+
+// For a module of the emulator, which is compiled for each test and so should include little.
+Program* program_of(const char* text);
+Symbol* kernel_of(Program* program, const char* name);
+
+// For tests of the runner: runs one TB of the entry `kernel` of a text.
+extern "C" void ptx_run_kernel(const char* text, uint32_t threads, const void* parameters);
+
+}  // namespace ptx
