@@ -1,6 +1,7 @@
 #include "base/log.h"
 
 #include <fcntl.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -33,20 +34,30 @@ std::string short_host() {
   return std::string(name, std::strcspn(name, "."));
 }
 
+struct LogFile {
+  std::mutex mutex;
+  std::string pattern;
+  std::string path;
+  int descriptor = STDOUT_FILENO;
+  off_t start = 0;  // of this process's lines
+};
+
+LogFile& log_file() {
+  static LogFile& file = *new LogFile;
+  return file;
+}
+
 // The file of an earlier pattern stays open: another thread may be writing to it.
 int open_log(const std::string& pattern) {
-  static std::mutex* mutex = new std::mutex;
-  static std::string* opened = new std::string;
-  static int descriptor = STDOUT_FILENO;
-  std::lock_guard lock(*mutex);
-  if (pattern == *opened) return descriptor;
-  *opened = pattern;
-  descriptor = STDOUT_FILENO;
-  if (pattern.empty()) return descriptor;
-  const std::string path = expand_log_path(pattern, short_host(), getpid());
-  const int file = open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
-  if (file >= 0) descriptor = file;
-  return descriptor;
+  LogFile& file = log_file();
+  const std::lock_guard lock(file.mutex);
+  if (pattern == file.pattern) return file.descriptor;
+  file.pattern = pattern;
+  file.path = expand_log_path(pattern, short_host(), getpid());
+  const int opened = pattern.empty() ? -1 : open(file.path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
+  file.descriptor = opened >= 0 ? opened : STDOUT_FILENO;
+  file.start = opened >= 0 ? lseek(opened, 0, SEEK_END) : 0;
+  return file.descriptor;
 }
 
 const char* word_of(LogLevel level) {
@@ -129,6 +140,27 @@ void reload_log() {
   output.store(open_log(level > LogLevel::Version ? settings::debug_file() : ""), std::memory_order_relaxed);
   subsystems.store(parse_log_subsystems(settings::debug_subsys()), std::memory_order_relaxed);
   level_limit.store(static_cast<int>(level), std::memory_order_release);
+}
+
+// A device, or a link such as /dev/stderr, stays. The descriptor keeps its number, because threads may be writing.
+void vacate_log_file() {
+  LogFile& file = log_file();
+  const std::lock_guard lock(file.mutex);
+  struct stat named{};
+  if (file.descriptor == STDOUT_FILENO || file.start < 0 || lstat(file.path.c_str(), &named) != 0 ||
+      !S_ISREG(named.st_mode))
+    return;
+  const int own = open((file.path + ".theseus").c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
+  if (own < 0) return;
+  dup3(own, file.descriptor, O_CLOEXEC);
+  close(own);
+  const int old = open(file.path.c_str(), O_RDONLY | O_CLOEXEC);
+  char lines[4096];
+  for (ssize_t got = 0; (got = pread(old, lines, sizeof lines, file.start)) > 0; file.start += got) {
+    if (write(file.descriptor, lines, static_cast<size_t>(got)) != got) break;
+  }
+  if (old >= 0) close(old);
+  file.start = -1;
 }
 
 bool log_enabled(LogLevel level, uint32_t subsystem) {

@@ -46,6 +46,9 @@ inline void log_format(LogLevel level, uint32_t subsystem, const char* file, int
 void set_log_device(int device);
 // Levels, subsystems and file are taken from the settings again (reload_settings() calls this).
 void reload_log();
+// For the real NCCL, which will truncate NCCL_DEBUG_FILE: this library's lines move to a file with the
+// suffix .theseus.
+void vacate_log_file();
 
 // Pure helpers, for tests. An unknown level is None; unknown subsystems are ignored.
 LogLevel parse_log_level(const std::string& text);

@@ -1,5 +1,5 @@
 // Passes the arguments of a collective to the runtime. Every call takes this path, so on success it uses no lock,
-// allocation or string.
+// allocation or string, unless the call has options.
 #pragma once
 
 #include <cstddef>
@@ -33,7 +33,8 @@ inline ncclResult_t finish_call(const Status& status) {
 
 [[gnu::always_inline]] inline ncclResult_t run_collective(const char* function, Collective collective, const void* send,
                                                           void* recv, size_t count, ncclDataType_t datatype, int op,
-                                                          int root, ncclComm_t comm, cudaStream_t stream) {
+                                                          int root, ncclComm_t comm, cudaStream_t stream,
+                                                          const CallOptions* options = nullptr) {
   Communicator* communicator = check_call(comm, datatype);
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call(function, comm, static_cast<int>(datatype));
@@ -48,7 +49,8 @@ inline ncclResult_t finish_call(const Status& status) {
                     .type = static_cast<DataType>(datatype),
                     .op = op,
                     .root = root,
-                    .stream = stream});
+                    .stream = stream,
+                    .options = options == nullptr ? nullptr : options->nccl_config});
   }
   const CollectiveCall call{.collective = collective,
                             .send = send,
@@ -58,7 +60,8 @@ inline ncclResult_t finish_call(const Status& status) {
                             .op = op,
                             .root = root,
                             .stream = stream,
-                            .falls_back = falls_back(collective)};
+                            .falls_back = falls_back(collective),
+                            .options = options};
   if (op >= kFirstDeferredOp) [[unlikely]] {
     return finish_call(submit_deferred(comm, communicator, call));
   }

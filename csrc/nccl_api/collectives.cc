@@ -6,6 +6,20 @@
 #include "nccl_api/config.h"
 
 namespace theseus::nccl_api {
+namespace {
+
+// Options first: a call whose options are refused must not run. `arguments` are those of run_collective.
+template <class... Arguments>
+ncclResult_t run_configured(const char* function, Collective collective, const ncclCollConfig_t* config,
+                            Arguments... arguments) {
+  Result<CallOptions> options = read_call_config(function, config);
+  if (!options.ok()) return note_group_error(fail(options.status()));
+  options->exchanges_in_place = collective == Collective::AllToAll;
+  return run_collective(function, collective, arguments...,
+                        config != nullptr || options->exchanges_in_place ? &*options : nullptr);
+}
+
+}  // namespace
 
 ncclResult_t refuse_call(const char* function, ncclComm_t comm, int datatype) {
   if (usable(comm) == nullptr) return note_group_error(refuse_handle(function, comm));
@@ -49,6 +63,11 @@ ncclResult_t ncclReduceScatter(const void* sendbuff, void* recvbuff, size_t recv
 
 ncclResult_t ncclAlltoAll(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, ncclComm_t comm,
                           cudaStream_t stream) noexcept {
+  // NCCL accepts one buffer for both directions, and nccl-tests times such calls.
+  if (sendbuff == recvbuff) [[unlikely]] {
+    return run_configured("ncclAlltoAll", Collective::AllToAll, nullptr, sendbuff, recvbuff, count, datatype, 0, 0,
+                          comm, stream);
+  }
   return run_collective("ncclAlltoAll", Collective::AllToAll, sendbuff, recvbuff, count, datatype, 0, 0, comm, stream);
 }
 
@@ -62,63 +81,55 @@ ncclResult_t ncclScatter(const void* sendbuff, void* recvbuff, size_t count, ncc
   return run_collective("ncclScatter", Collective::Scatter, sendbuff, recvbuff, count, datatype, 0, root, comm, stream);
 }
 
-// Options first: a call whose options are refused must not run.
-#define CHECK_OPTIONS(function)                                                      \
-  do {                                                                               \
-    if (const Status checked = check_coll_config(function, config); !checked.ok()) { \
-      return note_group_error(fail(checked));                                        \
-    }                                                                                \
-  } while (0)
-
 ncclResult_t ncclAllReduceConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype,
                                  ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream,
                                  const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclAllReduceConfig");
-  return nccl_api::ncclAllReduce(sendbuff, recvbuff, count, datatype, op, comm, stream);
+  return run_configured("ncclAllReduceConfig", Collective::AllReduce, config, sendbuff, recvbuff, count, datatype, op,
+                        0, comm, stream);
 }
 
 ncclResult_t ncclBroadcastConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, int root,
                                  ncclComm_t comm, cudaStream_t stream, const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclBroadcastConfig");
-  return nccl_api::ncclBroadcast(sendbuff, recvbuff, count, datatype, root, comm, stream);
+  return run_configured("ncclBroadcastConfig", Collective::Broadcast, config, sendbuff, recvbuff, count, datatype, 0,
+                        root, comm, stream);
 }
 
 ncclResult_t ncclReduceConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype,
                               ncclRedOp_t op, int root, ncclComm_t comm, cudaStream_t stream,
                               const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclReduceConfig");
-  return nccl_api::ncclReduce(sendbuff, recvbuff, count, datatype, op, root, comm, stream);
+  return run_configured("ncclReduceConfig", Collective::Reduce, config, sendbuff, recvbuff, count, datatype, op, root,
+                        comm, stream);
 }
 
 ncclResult_t ncclAllGatherConfig(const void* sendbuff, void* recvbuff, size_t sendcount, ncclDataType_t datatype,
                                  ncclComm_t comm, cudaStream_t stream, const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclAllGatherConfig");
-  return nccl_api::ncclAllGather(sendbuff, recvbuff, sendcount, datatype, comm, stream);
+  return run_configured("ncclAllGatherConfig", Collective::AllGather, config, sendbuff, recvbuff, sendcount, datatype,
+                        0, 0, comm, stream);
 }
 
 ncclResult_t ncclReduceScatterConfig(const void* sendbuff, void* recvbuff, size_t recvcount, ncclDataType_t datatype,
                                      ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream,
                                      const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclReduceScatterConfig");
-  return nccl_api::ncclReduceScatter(sendbuff, recvbuff, recvcount, datatype, op, comm, stream);
+  return run_configured("ncclReduceScatterConfig", Collective::ReduceScatter, config, sendbuff, recvbuff, recvcount,
+                        datatype, op, 0, comm, stream);
 }
 
 ncclResult_t ncclAlltoAllConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype,
                                 ncclComm_t comm, cudaStream_t stream, const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclAlltoAllConfig");
-  return nccl_api::ncclAlltoAll(sendbuff, recvbuff, count, datatype, comm, stream);
+  return run_configured("ncclAlltoAllConfig", Collective::AllToAll, config, sendbuff, recvbuff, count, datatype, 0, 0,
+                        comm, stream);
 }
 
 ncclResult_t ncclGatherConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, int root,
                               ncclComm_t comm, cudaStream_t stream, const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclGatherConfig");
-  return nccl_api::ncclGather(sendbuff, recvbuff, count, datatype, root, comm, stream);
+  return run_configured("ncclGatherConfig", Collective::Gather, config, sendbuff, recvbuff, count, datatype, 0, root,
+                        comm, stream);
 }
 
 ncclResult_t ncclScatterConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, int root,
                                ncclComm_t comm, cudaStream_t stream, const ncclCollConfig_t* config) noexcept {
-  CHECK_OPTIONS("ncclScatterConfig");
-  return nccl_api::ncclScatter(sendbuff, recvbuff, count, datatype, root, comm, stream);
+  return run_configured("ncclScatterConfig", Collective::Scatter, config, sendbuff, recvbuff, count, datatype, 0, root,
+                        comm, stream);
 }
 
 }  // namespace theseus::nccl_api

@@ -96,6 +96,16 @@ std::shared_ptr<const void> lasting_copy(const ncclConfig_t& options) {
   return {copy, &copy->options};
 }
 
+// Without the extensions of other vendors, whose size is unknown.
+std::shared_ptr<const void> lasting_copy(const ncclCollConfig_t& options) {
+  const auto copy = std::make_shared<std::pair<ncclCollConfig_t, std::string>>(options, "");
+  auto& [own, selection] = *copy;
+  if (own.algSelection != nullptr) own.algSelection = selection.assign(own.algSelection).c_str();
+  own.ext = nullptr;
+  own.size = std::min(own.size, sizeof own);
+  return {copy, &own};
+}
+
 }  // namespace
 
 Result<CommConfig> read_config(const char* function, const ncclConfig_t* config) {
@@ -122,8 +132,8 @@ Result<CommConfig> read_config(const char* function, const ncclConfig_t* config)
   return result;
 }
 
-Status check_coll_config(const char* function, const ncclCollConfig_t* config) {
-  if (config == nullptr) return {};
+Result<CallOptions> read_call_config(const char* function, const ncclCollConfig_t* config) {
+  if (config == nullptr) return CallOptions{};
   ncclCollConfig_t options = kDefaultCollConfig;
   THESEUS_TRY(copy_options(function, config, "NCCL_COLLCONFIG_INITIALIZER", options));
   THESEUS_TRY(check_range(function, "minCTAs", options.minCTAs, 1, INT_MAX));
@@ -134,10 +144,11 @@ Status check_coll_config(const char* function, const ncclCollConfig_t* config) {
   THESEUS_TRY(check_range(function, "forceAlgSelection", options.forceAlgSelection, 0, 1));
   THESEUS_TRY(
       check_range(function, "CTAPolicy", options.CTAPolicy, 0, NCCL_CTA_POLICY_EFFICIENCY | NCCL_CTA_POLICY_ZERO));
-  if (options.version >= NCCL_VERSION(2, 32, 0) && options.launchCompletionEvent != nullptr) {
-    return wrong(function, "config.launchCompletionEvent must be NULL: on host memory no kernel is launched");
-  }
-  return {};
+  if (options.version < NCCL_VERSION(2, 32, 0)) options.launchCompletionEvent = nullptr;
+  const bool selects = options.algSelection != nullptr && *options.algSelection != '\0';
+  const bool limits = options.minCTAs != kUnset || options.maxCTAs != kUnset || options.nvlsCTAs != kUnset ||
+                      options.cgaClusterSize != kUnset || options.CTAPolicy != kUnset;
+  return CallOptions{lasting_copy(options), options.launchCompletionEvent, selects || limits};
 }
 
 }  // namespace theseus::nccl_api

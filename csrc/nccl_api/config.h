@@ -11,7 +11,7 @@ namespace theseus::nccl_api {
 // InvalidArgument: no initializer, a size under the head's, or a value out of range; the message names the member.
 Result<CommConfig> read_config(const char* function, const ncclConfig_t* config);
 
-// Checks the options of one call; NULL is fine. On host memory they change nothing.
-Status check_coll_config(const char* function, const ncclCollConfig_t* config);
+// The same for the options of one call.
+Result<CallOptions> read_call_config(const char* function, const ncclCollConfig_t* config);
 
 }  // namespace theseus::nccl_api

@@ -41,6 +41,11 @@ Result<CheckedCollective> CallChecker::check(const CollectiveCall& call) const {
   CheckedCollective checked{call, *op};
   if (!is_rooted(call.collective)) checked.call.root = 0;
   if (!reduces) checked.call.op = 0;
+  if (call.options != nullptr) {
+    checked.options = *call.options;
+    checked.call.options = nullptr;
+    checked.call.falls_back |= checked.options.restricts;
+  }
   return checked;
 }
 

@@ -4,6 +4,8 @@
 
 #include <functional>
 #include <memory>
+#include <set>
+#include <vector>
 
 #include "base/os/owned_mutex.h"
 #include "runtime/progress_thread.h"
@@ -26,6 +28,10 @@ class CallQueue {
   }
   // Queues work that has no handle: a failure becomes the communicator's, and the caller polls for the outcome.
   void submit_detached(std::function<Status()> run);
+  // The same for several queues: `work` runs once, when each has done what was queued before. It gets those whose
+  // communicators have not failed meanwhile.
+  using JointWork = std::function<Status(const std::set<CallQueue*>&)>;
+  static void submit_jointly(const std::vector<CallQueue*>& queues, const JointWork& work);
 
   // An interrupt of either wait fails the communicator.
   Status await(Work& work);

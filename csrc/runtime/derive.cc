@@ -4,6 +4,7 @@
 #include <numeric>
 #include <set>
 
+#include "base/log.h"
 #include "base/os/interrupt.h"
 #include "base/wire.h"
 #include "net/rendezvous/rendezvous.h"
@@ -16,20 +17,25 @@ namespace {
 // "SPLITKEY". Without it, color 0 and key 0 are the same bytes as a grow without ids.
 constexpr uint64_t kSplit = 0x59454b54494c5053;
 
-// Key and parent rank of the ranks that chose `color`, in the order of their new ranks.
-Result<std::vector<std::pair<int, int>>> members_of(int color, const std::vector<std::string>& blobs) {
-  std::vector<std::pair<int, int>> members;
+struct SplitMembers {
+  std::vector<std::pair<int, int>> keyed;  // key and parent rank, in the order of their new ranks
+  bool all_share = true;                   // the real NCCL's connections: all ranks of the parent, of any color
+};
+
+Result<SplitMembers> members_of(int color, const std::vector<std::string>& blobs) {
+  SplitMembers members;
   for (size_t rank = 0; rank < blobs.size(); ++rank) {
     WireReader in(blobs[rank]);
     const auto magic = in.number<uint64_t>();
     const int its_color = in.number<int>();
     const int its_key = in.number<int>();
+    members.all_share &= in.number<uint8_t>() != 0;
     if (!in.at_end() || magic != kSplit) {
       return Status::usage("rank " + std::to_string(rank) + " is in another call than split");
     }
-    if (its_color == color) members.emplace_back(its_key, static_cast<int>(rank));
+    if (its_color == color) members.keyed.emplace_back(its_key, static_cast<int>(rank));
   }
-  std::sort(members.begin(), members.end());
+  std::ranges::sort(members.keyed);
   return members;
 }
 
@@ -86,6 +92,15 @@ UniqueId child_id(const Team& parent, const std::vector<int>& members, const std
                           server_of(parent.peers[static_cast<size_t>(parent.rank)], first));
 }
 
+// Without it, the ranks of the child give the real NCCL a new id.
+void keep_derived(Communicator::Impl& child, Result<std::unique_ptr<RealComm>> derived) {
+  if (derived.ok()) {
+    child.derived_nccl = std::move(*derived);
+  } else {
+    THESEUS_WARN("the real NCCL has derived no communicator: %s", derived.status().message().c_str());
+  }
+}
+
 }  // namespace
 
 Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key) {
@@ -93,16 +108,25 @@ Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int col
   // Released before the members meet, which may take long: an abort of the parent waits for this lock.
   std::unique_lock lock(parent.queue.running());
   const int generation = parent.children.next_split();
-  const Result<std::vector<std::string>> blobs = gather_over(
-      parent, WireWriter().number(kSplit).number(color).number(key).take(), child.state.until_aborted(deadline));
+  RealComm* const real = parent.joined_nccl();
+  // Only on request, because a wait inside NCCL has no time limit and does not notice a rank that dies.
+  const uint8_t shares = parent.config.split_share && real != nullptr && real->can_split() ? 1 : 0;
+  const Result<std::vector<std::string>> blobs =
+      gather_over(parent, WireWriter().number(kSplit).number(color).number(key).number(shares).take(),
+                  child.state.until_aborted(deadline));
   if (!blobs.ok()) return blobs.status();
-  const Result<std::vector<std::pair<int, int>>> keyed = members_of(color, *blobs);
-  if (!keyed.ok() || color < 0) return keyed.status();
-  const auto own = std::find(keyed->begin(), keyed->end(), std::pair(key, parent.team.rank));
-  if (own == keyed->end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
-  child.set_ranks(static_cast<int>(keyed->size()), static_cast<int>(own - keyed->begin()));
+  const Result<SplitMembers> members = members_of(color, *blobs);
+  if (!members.ok()) return members.status();
+  const std::vector<std::pair<int, int>>& keyed = members->keyed;
+  const auto own = std::ranges::find(keyed, std::pair(key, parent.team.rank));
+  if (own == keyed.end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
+  child.set_ranks(static_cast<int>(keyed.size()), static_cast<int>(own - keyed.begin()));
+  if (real != nullptr && members->all_share) {
+    keep_derived(child, real->split(color, key, child.nccl_place(), child.state.until_aborted(deadline)));
+  }
+  if (color < 0) return {};
   ParentRanks ranks{parent.control.departures(), {}};
-  for (const auto& [its_key, rank] : *keyed) ranks.members.push_back(rank);
+  for (const auto& [its_key, rank] : keyed) ranks.members.push_back(rank);
   const UniqueId unique_id =
       child_id(parent.team, ranks.members, "split " + std::to_string(generation) + " color " + std::to_string(color));
   lock.unlock();

@@ -193,6 +193,10 @@ class GroupRun {
   }
 
   Status check_peers(uint64_t waited_ns) {
+    // An abort waits for this run, even if its communicator's share is done.
+    for (const Job& job : jobs_) {
+      if (job.impl->state.aborted() && job.impl->state.failed()) return job.impl->state.failure();
+    }
     for (Job& job : stage_) {
       if (job.done) continue;
       if (job.impl->state.failed()) return job.impl->state.failure();
@@ -244,6 +248,34 @@ Status run_calls(const std::vector<GroupedCall>& calls, const std::vector<Commun
   return run.run();
 }
 
+bool may_launch(const GroupedCall& grouped) {
+  if (!grouped.impl->follows_buffers) return grouped.impl->config.device >= 0;
+  const auto* const collective = std::get_if<CheckedCollective>(&grouped.call);
+  return collective != nullptr ? collective->call.on_gpu : std::get<PointToPointCall>(grouped.call).on_gpu;
+}
+
+// Kernels must be launched in one order on all ranks, so the communicators on GPUs run their calls together.
+void submit_calls(const std::vector<GroupedCall>& calls, const std::vector<Communicator::Impl*>& communicators) {
+  if (communicators.empty()) return;
+  // By their queues, because a communicator that was aborted meanwhile is gone.
+  std::map<CallQueue*, Communicator::Impl*> owners;
+  for (Communicator::Impl* impl : communicators) owners.emplace(&impl->queue, impl);
+  const auto run = [calls, owners](const std::set<CallQueue*>& queues) {
+    std::vector<Communicator::Impl*> own;
+    own.reserve(queues.size());
+    for (CallQueue* queue : queues) own.push_back(owners.at(queue));
+    std::ranges::sort(own);
+    return run_calls(calls, own);
+  };
+  std::vector<CallQueue*> on_gpus;
+  for (Communicator::Impl* impl : communicators) {
+    const bool launches =
+        std::ranges::any_of(calls, [impl](const GroupedCall& each) { return each.impl == impl && may_launch(each); });
+    launches ? on_gpus.push_back(&impl->queue) : CallQueue::submit_jointly({&impl->queue}, run);
+  }
+  CallQueue::submit_jointly(on_gpus, run);
+}
+
 Status run_group(const Group& group) {
   THESEUS_TRY(run_joins(group.joins));
   std::vector<Communicator::Impl*> blocking;
@@ -252,9 +284,7 @@ Status run_group(const Group& group) {
     auto& kind = call.impl->config.blocking ? blocking : non_blocking;
     if (std::find(kind.begin(), kind.end(), call.impl) == kind.end()) kind.push_back(call.impl);
   }
-  for (Communicator::Impl* impl : non_blocking) {
-    impl->queue.submit_detached([calls = group.calls, impl] { return run_calls(calls, {impl}); });
-  }
+  submit_calls(group.calls, non_blocking);
   std::sort(blocking.begin(), blocking.end());
   for (Communicator::Impl* impl : blocking) THESEUS_TRY(impl->queue.drain());
   THESEUS_TRY(run_calls(group.calls, blocking));

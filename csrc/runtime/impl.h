@@ -32,6 +32,9 @@ struct Communicator::Impl {
     self.rank_ = team.rank = rank;
   }
   CommParts parts() { return {team, state, control, departed, waiter, telemetry}; }
+  RealComm::Place nccl_place() const {
+    return {team.ranks, team.rank, config.device, config.nccl_config, config.blocking};
+  }
   // For threads that may run beside the join: null until it has succeeded.
   Executor* joined_executor() const { return state.phase() == Phase::Joining ? nullptr : executor.get(); }
   RealComm* joined_nccl() const { return state.phase() == Phase::Joining ? nullptr : real_nccl.get(); }
@@ -58,7 +61,8 @@ struct Communicator::Impl {
   std::unique_ptr<PlanStore> plans;  // the join makes these three
   std::unique_ptr<Executor> executor;
   std::unique_ptr<PlanSelector> selector;
-  std::unique_ptr<RealComm> real_nccl;  // null unless the team's library includes it
+  std::unique_ptr<RealComm> real_nccl;     // null unless the team's library includes it
+  std::unique_ptr<RealComm> derived_nccl;  // of a child, until its join takes it
   CallChecker checker{team, ops, config.blocking, config.host_memory};
   RequestRunner runner{parts(), checker, context, priority};
   CallQueue queue{team, state, control};

@@ -242,11 +242,9 @@ class Bootstrap {
   }
 
   Status choose_gpu_library(std::vector<Peer>& peers) {
-    const CommConfig& config = impl_.config;
     Result<std::unique_ptr<RealComm>> real =
-        GpuJoin(team_, peers)
-            .start(impl_.control, {team_.ranks, team_.rank, config.device, config.nccl_config},
-                   impl_.state.until_failed(deadline_));
+        GpuJoin(team_, peers, std::move(impl_.derived_nccl))
+            .start(impl_.control, impl_.nccl_place(), impl_.state.until_failed(deadline_));
     impl_.last_on_gpu = team_.library != GpuLibrary::None;
     if (real.ok()) impl_.real_nccl = std::move(*real);
     return real.status();
@@ -399,7 +397,7 @@ class Bootstrap {
     impl_.waiter.configure();
     executor.start();
     impl_.checker.start(executor, *impl_.plans);
-    impl_.runner.start(executor, *impl_.selector, impl_.real_nccl.get());
+    impl_.runner.start(executor, *impl_.selector, impl_.real_nccl.get(), impl_.config.device);
     impl_.state.enter(Phase::Ready);
     THESEUS_INFO(kLogInit, "communicator %s%s: rank %d of %d is ready", team_.id.to_string().c_str(),
                  name.empty() ? "" : (" (" + name + ")").c_str(), team_.rank, team_.ranks);

@@ -11,6 +11,7 @@
 #include "drivers/cuda/real/program_gpus.h"
 #include "net/rendezvous/rendezvous.h"
 #include "runtime/executors/device_driver.h"
+#include "runtime/gpu/gpu_join.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
 #include "runtime/init.h"
@@ -119,6 +120,27 @@ Status change_memory(Communicator::Impl& impl, Status (Executor::*change)(), Sta
   if (group_depth() == 0) return run();
   group_add({&impl.state, run});
   return {};
+}
+
+// Under the lock, which an abort from another thread waits for before it frees the communicator.
+Status finalize_nccl(Communicator::Impl& impl) {
+  const auto run = [&impl] {
+    const std::lock_guard lock(impl.queue.running());
+    return impl.real_nccl->finalize();
+  };
+  if (!impl.config.blocking) {
+    impl.queue.submit_detached(run);
+    return in_progress_status();
+  }
+  if (group_depth() > 0) {
+    group_add({&impl.state, run});
+    return {};
+  }
+  if (!shares_process(impl.team)) return run();
+  // NCCL would wait for the other ranks, which this thread may finalize next. It finalizes when it is destroyed.
+  const std::lock_guard lock(impl.queue.running());
+  NcclActivity* const activity = impl.real_nccl->activity();
+  return activity == nullptr ? Status() : activity->wait();
 }
 
 // Ends the calls of a communicator that its companion and the real NCCL are running.
@@ -362,8 +384,9 @@ Status Communicator::finalize() {
   if (impl_->state.phase() == Phase::Finalized) return Status::usage("this communicator was finalized before");
   const Status status = leave(*impl_, "finalized its communicator");
   Communicator* const companion = impl_->companion.load();
-  const Status of_companion = companion == nullptr ? Status() : companion->finalize();
-  return status.ok() ? of_companion : status;
+  Status of_companion = companion == nullptr ? Status() : companion->finalize();
+  THESEUS_TRY(status);
+  return of_companion.ok() && impl_->real_nccl != nullptr ? finalize_nccl(*impl_) : std::move(of_companion);
 }
 
 Status Communicator::destroy(Communicator* communicator) {
@@ -372,7 +395,8 @@ Status Communicator::destroy(Communicator* communicator) {
   if (communicator->impl_->state.stamp().inherited()) return {};
   Impl& impl = *communicator->impl_;
   const bool failed_before = impl.state.failed();  // then the caller has had the error already
-  Status status = impl.state.phase() == Phase::Finalized ? Status() : leave(impl, "destroyed its communicator");
+  Status status =
+      impl.state.phase() == Phase::Finalized ? impl.queue.drain() : leave(impl, "destroyed its communicator");
   impl.queue.stop();
   // After a failure the real NCCL is aborted instead, because it would wait for its kernels.
   if (status.ok() && !impl.state.failed() && impl.real_nccl != nullptr) status = impl.real_nccl->destroy();
@@ -401,10 +425,12 @@ Status Communicator::abort(Communicator* communicator) {
 }
 
 void Communicator::abort_kernels() {
-  if (impl_->state.stamp().inherited() || impl_->state.phase() != Phase::Ready) return;
-  impl_->executor->drain(Deadline::after(kAbortDrainSeconds));
-  impl_->executor->abort_work();
-  if (impl_->real_nccl != nullptr) impl_->real_nccl->begin_abort();
+  if (impl_->state.stamp().inherited()) return;
+  if (impl_->state.phase() == Phase::Ready) {
+    impl_->executor->drain(Deadline::after(kAbortDrainSeconds));
+    impl_->executor->abort_work();
+  }
+  if (RealComm* const real = impl_->joined_nccl(); real != nullptr) real->begin_abort();
   if (Communicator* const companion = impl_->companion.load(); companion != nullptr) companion->abort_kernels();
 }
 

@@ -3,14 +3,17 @@
 #include <algorithm>
 #include <array>
 #include <functional>
+#include <mutex>
 #include <optional>
 
 #include "base/env.h"
+#include "base/notice.h"
 #include "schedule/places.h"
 
 namespace theseus {
 
-void RequestRunner::start(Executor& executor, PlanSelector& selector, RealComm* nccl) {
+void RequestRunner::start(Executor& executor, PlanSelector& selector, RealComm* nccl, int device) {
+  device_ = device;
   nccl_ = nccl;
   executor_ = &executor;
   selector_ = &selector;
@@ -20,7 +23,7 @@ void RequestRunner::start(Executor& executor, PlanSelector& selector, RealComm* 
 
 // Only a synchronous executor may skip the lease, since its request completes before the resource tree is used again.
 Status RequestRunner::check_and_run(const CollectiveCall& call) {
-  if (synchronous_ && !call.on_gpu && !parts_.departed.any()) {
+  if (synchronous_ && !call.on_gpu && call.options == nullptr && !parts_.departed.any()) {
     parts_.telemetry.begin_call();
     THESEUS_TRY(handle_events());
     const Selection* known = selector_->cached(call);
@@ -124,9 +127,38 @@ Result<bool> RequestRunner::always_on_nccl(const CollectiveCall& call) const {
                        "check` pass on every host, or set THESEUS_DEVICE=cuda to use the kernels unchecked");
 }
 
-// Gives the request its id. From then on it counts on all ranks, whatever becomes of it.
+// A launch event that the real NCCL does not record is recorded before the launch, as NCCL does with an old CUDA.
 Result<Request> RequestRunner::prepare(const CheckedCollective& collective) {
-  const auto& [call, op] = collective;
+  const CollectiveCall& call = collective.call;
+  const auto event = static_cast<cuda::Event>(collective.options.launch_event);
+  if (event != nullptr && synchronous_ && !call.on_gpu && call.count > 0) {
+    return Status::argument("config.launchCompletionEvent must be NULL: on host memory no kernel is launched");
+  }
+  const bool in_place = collective.options.exchanges_in_place && call.send == call.recv && call.count > 0;
+  Result<Request> request = in_place ? select_in_place(collective) : select(call, collective.op);
+  if (event == nullptr || !request.ok() || (request->on_nccl && RealComm::records_launches())) return request;
+  const Result<cuda::Driver*> driver = cuda::driver();
+  if (!driver.ok() || *driver == nullptr) return request;
+  const Status recorded = (*driver)->record(device_, event, static_cast<cuda::Stream>(call.stream));
+  return recorded.ok() ? std::move(request) : parts_.control.fail(recorded);
+}
+
+Result<Request> RequestRunner::select_in_place(const CheckedCollective& all_to_all) {
+  CollectiveCall call = all_to_all.call;
+  if (synchronous_ && !call.on_gpu) {
+    const auto* const input = static_cast<const char*>(call.send);
+    all_to_all.input_copy.assign(input,
+                                 input + call.count * size_of(call.type) * static_cast<size_t>(parts_.team.ranks));
+    call.send = all_to_all.input_copy.data();
+  } else {
+    static std::once_flag warned;
+    std::call_once(warned, warn_user, "ncclAlltoAll in place on a GPU has undefined results, as it has with NCCL");
+  }
+  return select(call, all_to_all.op);
+}
+
+// Gives the request its id. From then on it counts on all ranks, whatever becomes of it.
+Result<Request> RequestRunner::select(const CollectiveCall& call, const ResolvedOp& op) {
   THESEUS_TRY(parts_.state.usable());
   if (call.on_gpu && nccl_ != nullptr) {
     const Result<bool> forwarded = always_on_nccl(call);

@@ -19,7 +19,7 @@ class RequestRunner {
       : parts_(parts), checker_(checker), context_(context), priority_(priority) {}
 
   // The communicator has joined. Until then every call fails. `nccl` may be null.
-  void start(Executor& executor, PlanSelector& selector, RealComm* nccl);
+  void start(Executor& executor, PlanSelector& selector, RealComm* nccl, int device);
   // The id of the next collective, counted from 1. From any thread.
   const std::atomic<uint64_t>& next_request() const { return next_request_; }
 
@@ -55,6 +55,8 @@ class RequestRunner {
   }
   Status handle_events() { return next_request_ < next_event_ ? Status() : handle_due_events(); }
   Status handle_due_events();
+  Result<Request> select(const CollectiveCall& call, const ResolvedOp& op);
+  Result<Request> select_in_place(const CheckedCollective& all_to_all);
   // Whether the collective goes to the real NCCL without a selection.
   Result<bool> always_on_nccl(const CollectiveCall& call) const;
   template <class... Call>
@@ -75,6 +77,7 @@ class RequestRunner {
   Executor* executor_ = nullptr;
   PlanSelector* selector_ = nullptr;
   RealComm* nccl_ = nullptr;
+  int device_ = -1;
   bool synchronous_ = false;  // of the executor
   Request repeated_;          // clearing a new one takes longer than a small message
   std::atomic<uint64_t> next_request_{1};

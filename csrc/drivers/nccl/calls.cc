@@ -44,7 +44,12 @@ Status run(const Library& library, void* comm, const Call& call) {
   const char* const name = function_name(call.collective, call.sends);
   void* const address = function_address(library, call.collective, call.sends);
   if (address == nullptr) return lacks(library, name);
+  void* const configured = call.options == nullptr ? nullptr : library.function((std::string(name) + "Config").c_str());
   const auto with = [&]<class... Arguments>(Arguments... arguments) {
+    if (configured != nullptr) {
+      const auto function = reinterpret_cast<int (*)(Arguments..., void*, void*, const void*)>(configured);
+      return status_of(library, name, function(arguments..., comm, call.stream, call.options.get()));
+    }
     const auto function = reinterpret_cast<int (*)(Arguments..., void*, void*)>(address);
     return status_of(library, name, function(arguments..., comm, call.stream));
   };

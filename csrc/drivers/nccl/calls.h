@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <memory>
 
 #include "base/types.h"
 #include "drivers/nccl/library.h"
@@ -19,10 +20,13 @@ struct Call {
   int op = 0;    // an ncclRedOp_t of the real NCCL
   int root = 0;  // the peer, of SendRecv
   void* stream = nullptr;
+  std::shared_ptr<const void> options = nullptr;  // an ncclCollConfig_t, which a version before 2.31 does not get
 };
 
 // Whether this version has a function for the collective.
 bool has_function(const Library& library, Collective collective);
+// Whether this version records the launchCompletionEvent of a call's options.
+inline bool records_launches(const Library& library) { return library.version() >= 23200; }
 // `comm` is a communicator of the real NCCL. A non-blocking one may give InProgress.
 Status run(const Library& library, void* comm, const Call& call);
 

@@ -37,6 +37,7 @@ Result<int> check(void* handle, const std::string& path) {
     return Status::usage(path + " is NCCL " + version_text(version) + "; 2.16.2 to any later 2.x is needed");
   }
   THESEUS_TRY(bind_to_itself(handle));
+  vacate_log_file();
   return version;
 }
 

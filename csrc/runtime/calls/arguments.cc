@@ -81,6 +81,7 @@ Status check_arguments(const CollectiveCall& call, const BufferShape& shape, int
   if (shape.output_blocks > 0 && call.recv == nullptr) return Status::argument("recvbuff is NULL, but count is not 0");
   const size_t input = bytes_of_blocks(call, shape.input_blocks);
   const size_t output = bytes_of_blocks(call, shape.output_blocks);
+  if (call.send == call.recv && call.options != nullptr && call.options->exchanges_in_place) return {};
   return buffers_are_valid(call, input, output, rank) ? Status() : overlap_error(call.collective);
 }
 

@@ -16,6 +16,8 @@ namespace theseus {
 struct CheckedCollective {
   CollectiveCall call;
   ResolvedOp op;
+  CallOptions options = {};
+  mutable std::vector<char> input_copy = {};  // of an AllToAll in place, once its turn has come
 };
 
 struct CheckedAllToAllV {

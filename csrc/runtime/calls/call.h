@@ -6,6 +6,7 @@
 #pragma once
 
 #include <cstddef>
+#include <memory>
 
 #include "base/types.h"
 
@@ -15,6 +16,14 @@ namespace theseus {
 struct DeviceBytes {
   uint64_t suspendable = 0;
   uint64_t persistent = 0;
+};
+
+// What only the C API can say about one call.
+struct CallOptions {
+  std::shared_ptr<const void> nccl_config;  // its ncclCollConfig_t; may be null
+  void* launch_event = nullptr;             // the launchCompletionEvent in that
+  bool restricts = false;                   // it limits the algorithm or the TBs, in terms that only NCCL knows
+  bool exchanges_in_place = false;          // an AllToAll may have one buffer for both directions
 };
 
 // `count` is as NCCL defines it: elements per rank for AllGather, ReduceScatter, AllToAll, Gather and Scatter, and
@@ -31,6 +40,7 @@ struct CollectiveCall {
   void* stream = nullptr;
   bool falls_back = false;  // THESEUS_FALLBACK: it goes to the communicator's real NCCL, if that has one
   bool on_gpu = false;
+  const CallOptions* options = nullptr;  // read only during the call
 };
 
 // All-to-all with uneven splits. The arrays hold one count or offset per rank, in elements, and are read only during

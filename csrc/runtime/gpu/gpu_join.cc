@@ -7,8 +7,16 @@
 
 namespace theseus {
 
-GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers)
-    : team_(team), peers_(peers), choice_(choose_library(peers, settings::deterministic())) {}
+bool shares_process(const Team& team) {
+  if (team.peers.empty()) return false;
+  return std::ranges::count(team.peers, team.peers[static_cast<size_t>(team.rank)].process, &Peer::process) > 1;
+}
+
+GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived)
+    : team_(team),
+      peers_(peers),
+      choice_(choose_library(peers, settings::deterministic())),
+      real_(std::move(derived)) {}
 
 Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const RealComm::Place& place,
                                                  const Deadline& deadline) {
@@ -16,8 +24,9 @@ Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const Rea
   if (choice_.library == GpuLibrary::Nccl || choice_.library == GpuLibrary::Both) {
     THESEUS_TRY(try_real_nccl(control, place, deadline));
   }
+  if (choice_.library == GpuLibrary::None || choice_.library == GpuLibrary::Ours) real_ = nullptr;
   apply();
-  if (choice_.library == GpuLibrary::Nccl) real_->show_activity(**cuda::driver());
+  if (choice_.library == GpuLibrary::Nccl) real_->show_activity(**cuda::driver(), shares_process(team_));
   return std::move(real_);
 }
 
@@ -44,6 +53,10 @@ Status GpuJoin::try_compiler(RankControl& control, const Deadline& deadline) {
 }
 
 Status GpuJoin::try_real_nccl(RankControl& control, const RealComm::Place& place, const Deadline& deadline) {
+  const Result<std::vector<std::string>> derived = control.exchange(real_ != nullptr ? "derived" : "", deadline);
+  if (!derived.ok()) return derived.status();
+  if (std::ranges::none_of(*derived, &std::string::empty)) return {};
+  real_ = nullptr;
   // This library has read the variable and listens at that address, where NCCL would otherwise listen too.
   unsetenv("NCCL_COMM_ID");
   const Result<std::string> id = team_.rank == 0 ? RealComm::create_id() : std::string();
@@ -51,16 +64,14 @@ Status GpuJoin::try_real_nccl(RankControl& control, const RealComm::Place& place
   if (!ids.ok()) return ids.status();
   Status own = id.status();
   if (!ids->front().empty()) {
-    Result<std::unique_ptr<RealComm>> joined = RealComm::join(ids->front(), place, **cuda::driver(), deadline);
+    Result<std::unique_ptr<RealComm>> joined = RealComm::join(ids->front(), place, deadline);
     own = joined.status();
     if (joined.ok()) real_ = std::move(*joined);
   }
   // The other ranks may be waiting for this one inside NCCL, and then never come here.
   constexpr double kPatienceSeconds = 30;
   const Status agreed = agree(control, own, GpuLibrary::Ours, own.ok() ? deadline : deadline.at_most(kPatienceSeconds));
-  if (!agreed.ok()) return own.ok() ? agreed : own;
-  if (choice_.library == GpuLibrary::None || choice_.library == GpuLibrary::Ours) real_ = nullptr;
-  return {};
+  return agreed.ok() || own.ok() ? agreed : own;
 }
 
 void GpuJoin::apply() {

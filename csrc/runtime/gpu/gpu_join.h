@@ -10,10 +10,14 @@
 
 namespace theseus {
 
+// Whether this process has another rank of the team, which the calling thread may drive too.
+bool shares_process(const Team& team);
+
 class GpuJoin {
  public:
-  // `peers`: those of the team, or for a single rank its own record.
-  GpuJoin(Team& team, std::vector<Peer>& peers);
+  // `peers`: those of the team, or for a single rank its own record. `derived`: what the real NCCL has made of the
+  // parent's communicator, or null.
+  GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived);
 
   // Collective, once the control plane is connected. Afterwards the team has its library, and the peers describe GPUs
   // only if this library's kernels run. Returns the real NCCL's communicator, or null.

@@ -6,8 +6,8 @@
 
 namespace theseus {
 
-NcclActivity::NcclActivity(cuda::Driver& driver, int device)
-    : driver_(driver), device_(device), activity_(cuda::DeviceActivity::of(driver, device)) {
+NcclActivity::NcclActivity(cuda::Driver& driver, int device, bool always)
+    : driver_(driver), device_(device), always_(always), activity_(cuda::DeviceActivity::of(driver, device)) {
   activity_.add(*this);
 }
 
@@ -17,7 +17,7 @@ NcclActivity::~NcclActivity() {
 }
 
 void NcclActivity::begin() {
-  launching_ = process_has_kernels();
+  launching_ = always_ || process_has_kernels();
   if (launching_) activity_.begin_launch();
 }
 
@@ -38,6 +38,8 @@ Status NcclActivity::mark(cuda::Stream stream) {
   last_ = *event;
   return driver_.record(device_, *event, stream);
 }
+
+Status NcclActivity::wait() { return last_ == nullptr ? Status() : driver_.synchronize(device_, last_.load()); }
 
 bool NcclActivity::busy() const {
   if (captured_ || last_ == nullptr) return captured_;

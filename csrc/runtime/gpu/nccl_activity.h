@@ -11,7 +11,8 @@ namespace theseus {
 
 class NcclActivity final : public cuda::DeviceActivity::Source {
  public:
-  NcclActivity(cuda::Driver& driver, int device);
+  // `always`: follow the kernels also in a process without such communicators, for wait().
+  NcclActivity(cuda::Driver& driver, int device, bool always);
   ~NcclActivity();
   NcclActivity(const NcclActivity&) = delete;
   NcclActivity& operator=(const NcclActivity&) = delete;
@@ -20,12 +21,15 @@ class NcclActivity final : public cuda::DeviceActivity::Source {
   void begin();
   Status end(void* stream);
   bool busy() const override;
+  // For the kernels that it has followed, outside graphs.
+  Status wait();
 
  private:
   Status mark(cuda::Stream stream);
 
   cuda::Driver& driver_;
   const int device_;
+  const bool always_;
   cuda::DeviceActivity& activity_;
   bool launching_ = false;
   std::atomic<cuda::Event> last_{nullptr};  // NCCL runs a communicator's kernels in order, so one event is enough

@@ -14,7 +14,8 @@ void NcclBatch::add_call(const nccl::Call& call, const ResolvedOp& op) {
 
 void NcclBatch::add(const CheckedCollective& collective, const Request& request) {
   const CollectiveCall& call = collective.call;
-  add_call({call.collective, false, call.send, call.recv, call.count, call.type, 0, call.root, call.stream},
+  add_call({call.collective, false, call.send, call.recv, call.count, call.type, 0, call.root, call.stream,
+            collective.options.nccl_config},
            collective.op);
   const BufferShape shape = buffer_shape(call.collective, parts_.team.ranks, call.root, parts_.team.rank);
   const auto blocks = static_cast<size_t>(std::max(shape.input_blocks, shape.output_blocks));
@@ -58,7 +59,7 @@ Status NcclBatch::submit() {
 }
 
 Status NcclBatch::finish(Status status) {
-  if (status.ok()) status = comm_.settle();
+  if (status.ok()) status = comm_.settle_calls();
   const Status ordered =
       comm_.activity() == nullptr ? executor_.end_foreign(streams_) : comm_.activity()->end(streams_.front());
   if (status.ok()) status = ordered;
@@ -69,8 +70,12 @@ Status NcclBatch::finish(Status status) {
   return status;
 }
 
-// NCCL launches its kernels at the end of its group, so the executors hear of the end only after that.
 Status NcclBatch::run(std::span<NcclBatch* const> batches) {
+  return batches.front()->comm_.in_context([&batches] { return run_in_context(batches); });
+}
+
+// NCCL launches its kernels at the end of its group, so the executors hear of the end only after that.
+Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches) {
   Status status;
   size_t begun = 0;
   while (status.ok() && begun < batches.size()) {

@@ -29,6 +29,7 @@ class NcclBatch {
   static Status run(std::span<NcclBatch* const> batches);
 
  private:
+  static Status run_in_context(std::span<NcclBatch* const> batches);
   void add_call(const nccl::Call& call, const ResolvedOp& op);
   Status begin();
   Status submit();

@@ -3,11 +3,13 @@
 #include <sched.h>
 
 #include <array>
+#include <atomic>
 #include <chrono>
 #include <future>
 #include <utility>
 
 #include "base/os/thread.h"
+#include "drivers/cuda/real/program_gpus.h"
 
 namespace theseus {
 namespace {
@@ -31,15 +33,14 @@ Result<std::string> RealComm::create_id() {
   return std::string(id.bytes.data(), id.bytes.size());
 }
 
-Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Place& place, cuda::Driver& driver,
-                                                 const Deadline& deadline) {
+Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Place& place, const Deadline& deadline) {
   using Made = Result<std::unique_ptr<RealComm>>;
   RealId real_id;
   if (id.size() != real_id.bytes.size()) return Status::internal("rank 0 sent a malformed id of the real NCCL");
   std::ranges::copy(id, real_id.bytes.begin());
-  std::packaged_task<Made()> task([real_id, place, &driver]() -> Made {
+  std::packaged_task<Made()> task([real_id, place, limit = deadline.with_cancel(nullptr)]() -> Made {
     become_library_thread("theseus-nccl");
-    THESEUS_TRY(driver.set_current_device(place.device));
+    THESEUS_TRY((*cuda::driver())->set_current_device(place.device));
     void* comm = nullptr;
     const Status begun =
         accepted(place.config == nullptr
@@ -48,7 +49,7 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Pl
                                   place.config.get()));
     THESEUS_TRY(begun);
     std::unique_ptr<RealComm> made(new RealComm(place, comm));
-    THESEUS_TRY(made->settle());
+    THESEUS_TRY(made->settle(limit));
     return made;
   });
   std::future<Made> made = task.get_future();
@@ -57,6 +58,28 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Pl
     if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
   }
   return made.get();
+}
+
+bool RealComm::can_split() { return handle() != nullptr && real_library().function("ncclCommSplit") != nullptr; }
+
+Result<std::unique_ptr<RealComm>> RealComm::split(int color, int key, const Place& child, const Deadline& deadline) {
+  void* const comm = handle();
+  if (comm == nullptr) return real_comm_ended();
+  // A non-blocking communicator fills it in later, perhaps after this call has given up.
+  void*& made = children_.emplace_back(nullptr);
+  THESEUS_TRY(in_context([&] {
+    return accepted(nccl::call(real_library(), "ncclCommSplit", comm, color, key, &made, child.config.get()));
+  }));
+  THESEUS_TRY(settle(deadline));
+  if (color < 0) return std::unique_ptr<RealComm>();
+  for (; std::atomic_ref(made).load() == nullptr; sched_yield()) {
+    THESEUS_TRY(settle(deadline));
+    if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
+  }
+  std::unique_ptr<RealComm> real(new RealComm(child, made));
+  real->family_aborted_ = family_aborted_;
+  THESEUS_TRY(real->settle(deadline));
+  return real;
 }
 
 RealComm::~RealComm() {
@@ -68,10 +91,17 @@ Status RealComm::group_start() { return nccl::call(real_library(), "ncclGroupSta
 
 Status RealComm::group_end() { return accepted(nccl::call(real_library(), "ncclGroupEnd")); }
 
+bool RealComm::records_launches() { return nccl::records_launches(real_library()); }
+
+Status RealComm::in_context(const std::function<Status()>& work) const {
+  return cuda::ProgramsGpus::get().current_device() >= 0 ? work() : (*cuda::driver())->with_device(place_.device, work);
+}
+
 // NCCL copies an operator into each call, so it can be destroyed at once, even inside a group.
 Status RealComm::submit(const nccl::Call& call, const ResolvedOp& op) {
   void* const comm = handle();
   if (comm == nullptr) return real_comm_ended();
+  THESEUS_TRY(check_family());
   const nccl::Library& library = real_library();
   if (!nccl::has_function(library, call.collective)) return submit_as_transfers(comm, call);
   nccl::Call resolved = call;
@@ -119,19 +149,35 @@ Status RealComm::state() {
   return nccl::status_of(real_library(), "an operation of the real NCCL", error);
 }
 
-Status RealComm::settle() {
+Status RealComm::settle(const Deadline& deadline) {
   for (;; sched_yield()) {
     if (Status status = state(); status.code() != Code::InProgress) return status;
+    if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
   }
 }
 
-Status RealComm::async_error() { return handle() == nullptr ? Status() : state(); }
+// NCCL_COMM_BLOCKING=0 makes NCCL's communicator non-blocking even if the caller's is not.
+Status RealComm::settle_calls() {
+  if (Status status = state(); status.code() != Code::InProgress) return place_.blocking ? Status() : status;
+  return settle();
+}
+
+Status RealComm::check_family() const {
+  if (!family_aborted_->load()) return {};
+  return Status::usage("a communicator that shares its connections with this one (splitShare) was aborted or revoked");
+}
+
+Status RealComm::async_error() {
+  if (handle() == nullptr) return {};
+  THESEUS_TRY(check_family());
+  return state();
+}
 
 template <class... Arguments>
 Status RealComm::call_if_known(const char* function, Arguments... arguments) {
   void* const comm = handle();
   if (comm == nullptr || real_library().function(function) == nullptr) return {};
-  Status status = nccl::call(real_library(), function, comm, arguments...);
+  Status status = in_context([&] { return nccl::call(real_library(), function, comm, arguments...); });
   return status.code() == Code::InProgress ? settle() : std::move(status);
 }
 
@@ -144,18 +190,23 @@ uint64_t RealComm::memory_statistic(int which) {
   return call_if_known("ncclCommMemStats", which, &value).ok() ? value : 0;
 }
 
+Status RealComm::finalize() { return call_if_known("ncclCommFinalize"); }
+
 Status RealComm::destroy() {
   std::unique_lock lock(mutex_);
   void* const comm = std::exchange(handle_, nullptr);
   lock.unlock();
-  return comm == nullptr ? Status() : accepted(nccl::call(real_library(), "ncclCommDestroy", comm));
+  if (comm == nullptr) return {};
+  return in_context([comm] { return accepted(nccl::call(real_library(), "ncclCommDestroy", comm)); });
 }
 
 void RealComm::begin_abort() {
   const std::lock_guard lock(mutex_);
   if (handle_ == nullptr) return;
-  aborting_ = std::thread([comm = std::exchange(handle_, nullptr)] {
+  family_aborted_->store(true);
+  aborting_ = std::thread([device = place_.device, comm = std::exchange(handle_, nullptr)] {
     become_library_thread("theseus-nccl");
+    (void)(*cuda::driver())->set_current_device(device);
     (void)nccl::call(real_library(), "ncclCommAbort", comm);
   });
 }

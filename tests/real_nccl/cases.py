@@ -1,0 +1,199 @@
+"""The ranks of test_machine.py and test_hand_over.py."""
+
+import ctypes
+import threading
+from ctypes import byref, c_void_p
+
+import numpy as np
+from abi.binding import IN_PROGRESS, SUCCESS, SUM, CollConfig, pointer, size
+
+from real_nccl.rank import with_values
+
+INT32, FLOAT32 = 2, 7
+
+
+def all_reduce(rank, comm, data, kind=FLOAT32):
+    return rank.nccl.ncclAllReduce(pointer(data), pointer(data), size(len(data)), kind, SUM, comm, rank.stream)
+
+
+def check_sum(rank, comm, count):
+    data = rank.on_gpu(np.arange(count, dtype=np.float32) % 251)
+    rank.check(all_reduce(rank, comm, data), comm)
+    rank.synchronize()
+    assert (data == np.arange(count) % 251 * rank.ranks).all()
+
+
+def sums_and_messages(rank, counts=(1, 1000, 70001)):
+    """Returns the number of NCCL's kernels."""
+    comm, nccl = rank.join(), rank.nccl
+    to, source = (rank.number + 1) % rank.ranks, (rank.number - 1) % rank.ranks
+    for count in counts:
+        check_sum(rank, comm, count)
+        sent, received = (rank.on_gpu(np.arange(count, dtype=np.int32) + each) for each in (rank.number, -9))
+        rank.check(nccl.ncclGroupStart())
+        rank.check(nccl.ncclSend(pointer(sent), size(count), INT32, to, comm, rank.stream))
+        rank.check(nccl.ncclRecv(pointer(received), size(count), INT32, source, comm, rank.stream))
+        rank.check(nccl.ncclGroupEnd())
+        rank.synchronize()
+        assert (received == np.arange(count) + source).all()
+    rank.check(nccl.ncclCommDestroy(comm))
+    return rank.cuda.fake_nccl_launches()
+
+
+def graph_launched_again(rank):
+    comm, data = rank.join(), rank.on_gpu(np.ones(3000, np.float32))
+    with rank.captured(rank.stream) as graph:
+        rank.check(all_reduce(rank, comm, data))
+        rank.check(all_reduce(rank, comm, data))
+    sums = [float(data[-1])]
+    for _ in range(2):
+        rank.driver("cuGraphLaunch", graph, rank.stream)
+        check_sum(rank, comm, 10)
+        sums.append(float(data[-1]))
+    rank.driver("cuGraphDestroy", graph)
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    return sums
+
+
+def abort_ends_a_kernel(rank, finalizes=False):
+    """Rank 1 never makes the second call."""
+    comm = rank.join(blocking=0)
+    check_sum(rank, comm, 8)
+    if rank.number == 0:
+        rank.check(all_reduce(rank, comm, rank.on_gpu(np.ones(8, np.float32))), comm)
+        assert not rank.is_idle(rank.stream)
+        assert not finalizes or rank.nccl.ncclCommFinalize(comm) == IN_PROGRESS
+    rank.meet()
+    rank.check(rank.nccl.ncclCommAbort(comm))
+    rank.synchronize()
+
+
+def groups_over_two_communicators(rank, rounds=40):
+    """In opposite orders on one stream, the kernels would wait for each other."""
+    comms = [rank.join(blocking=0) for _ in range(2)]
+    floats, integers = rank.on_gpu(np.zeros(8, np.float32)), rank.on_gpu(np.zeros(8, np.int32))
+    for turn in range(rounds):
+        floats[:], integers[:] = turn, -turn
+        rank.check(rank.nccl.ncclGroupStart())
+        assert {all_reduce(rank, comms[0], floats), all_reduce(rank, comms[1], integers, INT32)} <= {0, IN_PROGRESS}
+        rank.check(rank.nccl.ncclGroupEnd(), *comms)
+        rank.synchronize()
+        assert (floats == 2 * turn).all() and (integers == -2 * turn).all()
+
+
+def gpus_with_a_context(rank, blocking):
+    comm = rank.join(blocking=blocking)
+    check_sum(rank, comm, 8)
+    child = c_void_p()
+    rank.nccl.check(rank.child_of(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child), None), comm, child))
+    rank.check(rank.nccl.ncclCommFinalize(child), child)
+    rank.check(rank.nccl.ncclCommDestroy(child))
+    rank.meet()
+    rank.check(rank.nccl.ncclCommAbort(comm))
+
+    def is_active(device):
+        active = ctypes.c_int()
+        rank.driver("cuDevicePrimaryCtxGetState", device, byref(ctypes.c_int()), byref(active))
+        return active.value
+
+    return [device for device in range(rank.ranks) if is_active(device)]
+
+
+def finalize_waits(rank, blocking):
+    """The stream is held up until a moment after ncclCommFinalize has been called."""
+    comm, gate = rank.join(blocking=blocking), threading.Event()
+    check_sum(rank, comm, 8)
+    hold = ctypes.CFUNCTYPE(None, c_void_p)(lambda _: gate.wait() and None)
+    data = rank.on_gpu(np.ones(8, np.float32))
+    rank.driver("cuLaunchHostFunc", rank.stream, hold, None)
+    rank.check(all_reduce(rank, comm, data), comm)
+    threading.Timer(0.5, gate.set).start()
+    rank.check(rank.nccl.ncclCommFinalize(comm), comm)
+    seen = data.tolist()
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    return seen
+
+
+def one_thread_finalizes_two_ranks(rank, grouped):
+    nccl, comms, arrays = rank.nccl, (c_void_p * 2)(), []
+    rank.check(nccl.ncclCommInitAll(comms, 2, None))
+    rank.check(nccl.ncclGroupStart())
+    for device, comm in enumerate(comms):
+        rank.use_gpu(device)
+        rank.stream = rank.new_stream()
+        arrays.append(rank.on_gpu(np.ones(8, np.float32)))
+        rank.check(all_reduce(rank, c_void_p(comm), arrays[-1]))
+    rank.check(nccl.ncclGroupEnd())
+    assert not grouped or nccl.ncclGroupStart() == SUCCESS
+    for comm in comms:
+        rank.check(nccl.ncclCommFinalize(c_void_p(comm)))
+    assert not grouped or nccl.ncclGroupEnd() == SUCCESS
+    sums = [float(each[-1]) for each in arrays]
+    for comm in comms:
+        rank.check(nccl.ncclCommDestroy(c_void_p(comm)))
+    return sums
+
+
+def memory_of_children(rank, shares):
+    """Returns the MiB that two children add on this GPU."""
+
+    def free_bytes():
+        free = size(0)
+        rank.driver("cuMemGetInfo_v2", byref(free), byref(size(0)))
+        return free.value
+
+    comm, child = rank.join(splitShare=shares), c_void_p()
+    check_sum(rank, comm, 8)
+    before = free_bytes()
+    for _ in range(2):
+        rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child), None))
+        check_sum(rank, child, 8)
+    return (before - free_bytes()) >> 20
+
+
+def parent_of_a_revoked_child(rank):
+    comm, child = rank.join(splitShare=1), c_void_p()
+    rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child), None))
+    rank.meet()
+    rank.check(rank.nccl.ncclCommRevoke(child, 0))
+    return [all_reduce(rank, comm, rank.on_gpu(np.ones(8, np.float32))), rank.nccl.last_error()]
+
+
+def blocking_by_its_config(rank):
+    check_sum(rank, rank.join(blocking=1), 8)
+
+
+def options_of_a_call(rank, blocking):
+    """Returns the TBs without and with maxCTAs=1, and whether the launch event waited for the stream."""
+    comm, data, gate = rank.join(blocking=blocking), rank.on_gpu(np.ones(1 << 17, np.float32)), threading.Event()
+    event = rank.made_by("cuEventCreate", 2)
+
+    def call(**options):
+        arguments = pointer(data), pointer(data), size(len(data)), FLOAT32, SUM, comm, rank.stream
+        rank.check(rank.nccl.ncclAllReduceConfig(*arguments, with_values(CollConfig.default(), options)), comm)
+        return rank.cuda.fake_last_grid()
+
+    blocks = [call(), call(maxCTAs=1)]
+    rank.synchronize()
+    hold = ctypes.CFUNCTYPE(None, c_void_p)(lambda _: gate.wait() and None)
+    rank.driver("cuLaunchHostFunc", rank.stream, hold, None)
+    call(launchCompletionEvent=event)
+    waited = rank.cuda.cuEventQuery(event) != SUCCESS
+    gate.set()
+    rank.synchronize()
+    assert (data == 8).all() and rank.cuda.cuEventQuery(event) == SUCCESS
+    return {"blocks": blocks, "waited": waited}
+
+
+def all_to_all_in_place(rank):
+    comm, data = rank.join(), rank.on_gpu(np.zeros(2000, np.int32))
+    rank.check(rank.nccl.ncclAlltoAll(pointer(data), pointer(data), size(1000), INT32, comm, rank.stream))
+    check_sum(rank, comm, 8)
+
+
+def all_to_all_in_place_on_the_host(rank, blocking):
+    """Behind a call that writes the buffer, and that a non-blocking communicator has not run yet."""
+    comm, data = rank.join(blocking=blocking), np.arange(200_000, dtype=np.int32)
+    assert all_reduce(rank, comm, data, INT32) in (SUCCESS, IN_PROGRESS)
+    rank.check(rank.nccl.ncclAlltoAll(pointer(data), pointer(data), size(100_000), INT32, comm, None), comm)
+    assert (data == 2 * np.tile(np.arange(100_000) + 100_000 * rank.number, 2)).all()

@@ -1,0 +1,24 @@
+import os
+from pathlib import Path
+
+import pytest
+from gpu_machine.machine import RealNccl
+
+# The Makefile installs the same.
+OLDEST, NEWEST = "2.21.5", "2.32.7"
+
+
+def release_of(version):
+    if "THESEUS_TEST_REAL_NCCL" not in os.environ:
+        pytest.skip("NVIDIA's NCCL is not unpacked for the emulated machine: run make test-real-nccl")
+    return RealNccl(Path(os.environ["THESEUS_TEST_REAL_NCCL"], version).resolve())
+
+
+@pytest.fixture
+def newest():
+    return release_of(NEWEST)
+
+
+@pytest.fixture(params=[OLDEST, NEWEST])
+def release(request):
+    return release_of(request.param)

@@ -1,0 +1,86 @@
+"""What a program gets from NVIDIA's NCCL, it also gets under Theseus. Most cases run on NCCL alone as their control."""
+
+import re
+
+import pytest
+from abi.binding import INVALID_USAGE
+
+from real_nccl.jobs import ALONE, run
+
+BOTH_MODES = pytest.mark.parametrize("blocking", [0, 1])
+
+
+@pytest.mark.parametrize("engine", ["nccl", "cuda"])
+def test_a_group_launches_non_blocking_communicators_in_one_order(newest, engine):
+    run(newest, engine, "cases.groups_over_two_communicators")
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("engine", [ALONE, "nccl"])
+def test_a_rank_has_a_context_only_on_its_own_gpu(newest, engine, blocking):
+    """NCCL 2.21 alone makes one on GPU 0."""
+    assert run(newest, engine, "cases.gpus_with_a_context", blocking=blocking) == [[0], [1]]
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("engine", [ALONE, "nccl", "cuda"])
+def test_finalize_waits_for_queued_calls(newest, engine, blocking):
+    assert run(newest, engine, "cases.finalize_waits", blocking=blocking) == [[2] * 8] * 2
+
+
+@pytest.mark.parametrize("grouped", [False, True])
+def test_one_thread_finalizes_two_ranks(release, grouped):
+    assert run(release, "nccl", "cases.one_thread_finalizes_two_ranks", ranks=1, grouped=grouped) == [[2, 2]]
+
+
+@pytest.mark.parametrize("finalizes", [False, True])
+def test_an_abort_ends_a_kernel_and_a_finalize(newest, finalizes):
+    run(newest, "nccl", "cases.abort_ends_a_kernel", finalizes=finalizes)
+
+
+def test_children_share_what_they_share_with_nccl_alone(newest):
+    def added(engine, shares):
+        return run(newest, engine, "cases.memory_of_children", shares=shares)[0]
+
+    assert added("nccl", 1) == added(ALONE, 1) < added(ALONE, 0)
+
+
+def test_a_parent_whose_abort_flag_a_child_has_set_refuses_calls(newest):
+    for result, message in run(newest, "nccl", "cases.parent_of_a_revoked_child"):
+        assert result == INVALID_USAGE and "splitShare" in message
+
+
+def test_a_blocking_config_holds_although_nccl_lets_its_variable_win(newest):
+    run(newest, "nccl", "cases.blocking_by_its_config", settings={"NCCL_COMM_BLOCKING": "0"})
+
+
+@BOTH_MODES
+def test_the_options_of_a_call_reach_nccl(newest, blocking):
+    for engine in (ALONE, "nccl"):
+        results = run(newest, engine, "cases.options_of_a_call", blocking=blocking)
+        assert results == [{"blocks": [2, 1], "waited": True}] * 2
+
+
+def test_our_kernels_record_the_launch_event(newest):
+    assert [each["waited"] for each in run(newest, "cuda", "cases.options_of_a_call", blocking=1)] == [True] * 2
+
+
+@pytest.mark.parametrize("engine", [ALONE, "nccl", "cuda"])
+def test_all_to_all_in_place_is_accepted(newest, engine):
+    run(newest, engine, "cases.all_to_all_in_place")
+
+
+@BOTH_MODES
+def test_all_to_all_in_place_is_right_on_host_memory(newest, blocking):
+    run(newest, "host", "cases.all_to_all_in_place_on_the_host", blocking=blocking)
+
+
+def test_each_library_keeps_its_log(newest, tmp_path):
+    settings = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_FILE": str(tmp_path / "log.%p")}
+    run(newest, "nccl", "cases.sums_and_messages", settings=settings, counts=[])
+    ours = sorted(tmp_path.glob("*.theseus"))
+    assert len(ours) == 2
+    for file in ours:
+        assert "Init COMPLETE" in file.with_suffix("").read_text()
+        lines = file.read_text().splitlines()
+        assert lines and all(re.match(r"\S+:\d+:\d+ \[\d\] NCCL ", line) for line in lines), lines
