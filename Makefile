@@ -11,6 +11,9 @@ VENV := .venv
 BIN := $(VENV)/bin
 BUILD := build
 CUDA_VENV := $(BUILD)/cuda-venv
+REAL_NCCL := $(BUILD)/nccl
+# The oldest and the newest release that tests/real_nccl runs.
+NCCL_RELEASES := 2.21.5 2.32.7
 WHEEL_VENV := $(BUILD)/wheel/tools
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 # $(call pip_install,ARGUMENTS): prints pip's output only if it fails.
@@ -56,10 +59,10 @@ AARCH64_TESTS ?= device transport executor
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-all test-cuda test-nccl test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized clean distclean
+.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
 	@$(BIN)/theseus demo
@@ -86,10 +89,14 @@ test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGrou
 test-seeds: $(VENV)/.dev tests-build  ## GPU tests on the strict emulator under random delays (SEEDS=1-200)
 	@$(BUILD)/tests/test_emu --seeds=$(SEEDS) --gtest_filter='$(SEEDED_TESTS)' --gtest_brief=1 --gtest_break_on_failure
 
-test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2, and CuPy, on our library
+test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## a sample of test-cuda: PyTorch's backends nccl and nccl2, and CuPy, on our library
 	@THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=1 \
 	  THESEUS_TEST_SLOW=$(SLOW) $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py \
 	  tests/abi/test_auto.py::test_an_unchanged_torch_job $(PYTEST_ARGS)
+
+test-real-nccl: $(VENV)/.dev tests-build  ## NVIDIA's NCCL on emulated GPUs, alone and under Theseus (ALL=1: the full matrices)
+	@$(BIN)/python tests/gpu_machine/nccl_wheel.py $(REAL_NCCL) $(NCCL_RELEASES)
+	@THESEUS_TEST_REAL_NCCL=$(REAL_NCCL) THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) PYTHONDONTWRITEBYTECODE= $(PYTEST) tests/real_nccl $(PYTEST_ARGS)
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
 	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'
@@ -160,11 +167,13 @@ asan:  ## run the C++ tests under AddressSanitizer and UBSan
 tsan:  ## run the C++ tests under ThreadSanitizer
 	@$(MAKE) sanitized SANITIZED=thread
 
-sanitized: $(VENV)/.tools gtest
+sanitized-build: $(VENV)/.tools gtest
 	@$(BIN)/cmake -S . -B $(SANITIZED_BUILD) -G Ninja -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(BIN)/ninja \
 	  -DTHESEUS_SANITIZE=$(SANITIZED) >/dev/null
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(if $(strip $(SANITIZED_TESTS)),$(addprefix test_,$(SANITIZED_TESTS)),theseus_tests)
+
+sanitized: sanitized-build
 	@$(GTEST_REPORTS) $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(strip $(or $(SANITIZED_TESTS),.*))))$$'
 
 clean:  ## remove what was built; .venv stays

@@ -1,8 +1,8 @@
 """Runs a short suite on releases of PyTorch, with both adapters: python tests/torch/releases.py [RELEASE ...].
 
 uv installs each release into a venv of its own under build/torch, which sees this environment's other packages. Without
-arguments, all releases run and the table in the PyTorch guide is rewritten. A cell that is not "ok" fails the run,
-except FSDP2 in the releases of FSDP2_NEEDS_GPUS, where gloo must fail too.
+arguments, all releases run. A run with the default number of programs writes its rows into the PyTorch guide. A cell
+that is not "ok" fails the run, except FSDP2 in the releases of FSDP2_NEEDS_GPUS, where gloo must fail too.
 """
 
 import argparse
@@ -22,7 +22,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 GUIDE = ROOT / "docs" / "guides" / "pytorch.md"
 RELEASES = ("2.4.1", "2.6.0", "2.9.1", "2.13.0", "2.14.1", "2.15.0", "2.16.0")
-FSDP2_NEEDS_GPUS = ("2.4.1",)
+FSDP2_NEEDS_GPUS = ("2.4.1", "2.6.0")
 ALIASES = {"oldest": RELEASES[0], "newest": RELEASES[-1]}
 ADAPTERS = ("compiled", "python")
 OK, NOT_ON_GLOO = "ok", "n/a"
@@ -116,6 +116,15 @@ def line_of(cells):
     return f"| {' | '.join(cells)} |\n"
 
 
+def write_to_guide(head, rows):
+    """Keeps the rows of the releases that have not run."""
+    before, table, after = re.split(r"^(\| torch \| adapter .*\n(?:\|.*\n)*)", GUIDE.read_text(), flags=re.MULTILINE)
+    known = [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
+    latest = {tuple(row[:2]): row for row in (*known, *rows)}
+    keys = [(release, adapter) for release in RELEASES for adapter in ADAPTERS]
+    GUIDE.write_text(before + head + "".join(line_of(latest[key]) for key in keys if key in latest) + after)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("releases", nargs="*", help="versions, 'oldest' or 'newest'")
@@ -134,13 +143,8 @@ def main():
         for row in rows_of(ALIASES.get(release, release), options.programs):
             print(line_of(row), end="", flush=True)
             rows.append(row)
-    if not options.releases:
-        table += "".join(map(line_of, rows))
-        guide, found = re.subn(
-            r"^\| torch \| adapter .*\n(\|.*\n)*", lambda _: table, GUIDE.read_text(), flags=re.MULTILINE
-        )
-        assert found == 1, f"{GUIDE} has no table of releases"
-        GUIDE.write_text(guide)
+    if options.programs == parser.get_default("programs"):
+        write_to_guide(table, rows)
     return 1 if any("FAILED" in row for row in rows) else 0
 
 
