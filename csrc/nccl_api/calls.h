@@ -31,10 +31,16 @@ inline ncclResult_t finish_call(const Status& status) {
   return note_group_error(fail(status));
 }
 
-[[gnu::always_inline]] inline ncclResult_t run_collective(const char* function, Collective collective, const void* send,
-                                                          void* recv, size_t count, ncclDataType_t datatype, int op,
-                                                          int root, ncclComm_t comm, cudaStream_t stream,
-                                                          const CallOptions* options = nullptr) {
+struct CalledFunction {
+  const char* name;
+  Collective collective;
+  const CallOptions* options = nullptr;
+};
+
+[[gnu::always_inline]] inline ncclResult_t run_collective(CalledFunction called, const void* send, void* recv,
+                                                          size_t count, ncclDataType_t datatype, int op, int root,
+                                                          ncclComm_t comm, cudaStream_t stream) {
+  const auto [function, collective, options] = called;
   Communicator* communicator = check_call(comm, datatype);
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call(function, comm, static_cast<int>(datatype));

@@ -15,8 +15,8 @@ ncclResult_t run_configured(const char* function, Collective collective, const n
   Result<CallOptions> options = read_call_config(function, config);
   if (!options.ok()) return note_group_error(fail(options.status()));
   options->exchanges_in_place = collective == Collective::AllToAll;
-  return run_collective(function, collective, arguments...,
-                        config != nullptr || options->exchanges_in_place ? &*options : nullptr);
+  const bool matter = config != nullptr || options->exchanges_in_place;
+  return run_collective({function, collective, matter ? &*options : nullptr}, arguments...);
 }
 
 }  // namespace
@@ -29,36 +29,37 @@ ncclResult_t refuse_call(const char* function, ncclComm_t comm, int datatype) {
 
 ncclResult_t ncclAllReduce(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, ncclRedOp_t op,
                            ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclAllReduce", Collective::AllReduce, sendbuff, recvbuff, count, datatype, op, 0, comm,
+  return run_collective({"ncclAllReduce", Collective::AllReduce}, sendbuff, recvbuff, count, datatype, op, 0, comm,
                         stream);
 }
 
 ncclResult_t ncclBroadcast(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, int root,
                            ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclBroadcast", Collective::Broadcast, sendbuff, recvbuff, count, datatype, 0, root, comm,
+  return run_collective({"ncclBroadcast", Collective::Broadcast}, sendbuff, recvbuff, count, datatype, 0, root, comm,
                         stream);
 }
 
 ncclResult_t ncclBcast(void* buff, size_t count, ncclDataType_t datatype, int root, ncclComm_t comm,
                        cudaStream_t stream) noexcept {
-  return run_collective("ncclBcast", Collective::Broadcast, buff, buff, count, datatype, 0, root, comm, stream);
+  return run_collective({"ncclBcast", Collective::Broadcast}, buff, buff, count, datatype, 0, root, comm, stream);
 }
 
 ncclResult_t ncclReduce(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, ncclRedOp_t op,
                         int root, ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclReduce", Collective::Reduce, sendbuff, recvbuff, count, datatype, op, root, comm, stream);
+  return run_collective({"ncclReduce", Collective::Reduce}, sendbuff, recvbuff, count, datatype, op, root, comm,
+                        stream);
 }
 
 ncclResult_t ncclAllGather(const void* sendbuff, void* recvbuff, size_t sendcount, ncclDataType_t datatype,
                            ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclAllGather", Collective::AllGather, sendbuff, recvbuff, sendcount, datatype, 0, 0, comm,
+  return run_collective({"ncclAllGather", Collective::AllGather}, sendbuff, recvbuff, sendcount, datatype, 0, 0, comm,
                         stream);
 }
 
 ncclResult_t ncclReduceScatter(const void* sendbuff, void* recvbuff, size_t recvcount, ncclDataType_t datatype,
                                ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclReduceScatter", Collective::ReduceScatter, sendbuff, recvbuff, recvcount, datatype, op, 0,
-                        comm, stream);
+  return run_collective({"ncclReduceScatter", Collective::ReduceScatter}, sendbuff, recvbuff, recvcount, datatype, op,
+                        0, comm, stream);
 }
 
 ncclResult_t ncclAlltoAll(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, ncclComm_t comm,
@@ -68,17 +69,19 @@ ncclResult_t ncclAlltoAll(const void* sendbuff, void* recvbuff, size_t count, nc
     return run_configured("ncclAlltoAll", Collective::AllToAll, nullptr, sendbuff, recvbuff, count, datatype, 0, 0,
                           comm, stream);
   }
-  return run_collective("ncclAlltoAll", Collective::AllToAll, sendbuff, recvbuff, count, datatype, 0, 0, comm, stream);
+  return run_collective({"ncclAlltoAll", Collective::AllToAll}, sendbuff, recvbuff, count, datatype, 0, 0, comm,
+                        stream);
 }
 
 ncclResult_t ncclGather(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, int root,
                         ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclGather", Collective::Gather, sendbuff, recvbuff, count, datatype, 0, root, comm, stream);
+  return run_collective({"ncclGather", Collective::Gather}, sendbuff, recvbuff, count, datatype, 0, root, comm, stream);
 }
 
 ncclResult_t ncclScatter(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype, int root,
                          ncclComm_t comm, cudaStream_t stream) noexcept {
-  return run_collective("ncclScatter", Collective::Scatter, sendbuff, recvbuff, count, datatype, 0, root, comm, stream);
+  return run_collective({"ncclScatter", Collective::Scatter}, sendbuff, recvbuff, count, datatype, 0, root, comm,
+                        stream);
 }
 
 ncclResult_t ncclAllReduceConfig(const void* sendbuff, void* recvbuff, size_t count, ncclDataType_t datatype,
