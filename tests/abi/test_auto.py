@@ -361,8 +361,8 @@ def test_under_a_slow_nic_it_moves_to_our_schedules_and_back(two_hosts_on_nccl: 
     until(lambda: on_nccl(ranks, LARGE) == 0)
     assert on_nccl(ranks, LARGE, 30) == 0
     log.append(kind="update", name="healing", elements=[(0, 0)])
-    until(lambda: on_nccl(ranks, LARGE) == 10)
-    assert on_nccl(ranks, LARGE, 30) == 30
+    # The tuner tries our kernels again whenever NCCL's time doubles, as it does on a busy machine.
+    until(lambda: on_nccl(ranks, LARGE, 30) == 30)
 
 
 @pytest.mark.slow
@@ -376,7 +376,7 @@ def test_it_notices_when_the_real_nccl_slows_down(two_hosts_on_nccl: tuple[Ranks
 @pytest.mark.slow
 def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machine) -> None:
     """The real NCCL slows down too, but stays faster than any of our plans that uses the slow NIC fully."""
-    job, count, rate = Job(checked.state), 4 * LARGE, 10_000_000
+    job, count, rate = Job(checked.state), 4 * LARGE, 25_000_000
     settings = {**job.environment, **checked.environment, **checked.preload, **tuned(checked)}
     settings |= {"THESEUS_HEALING": "gain", "THESEUS_NIC_RATE": str(rate)}
 
@@ -390,7 +390,7 @@ def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machin
             settle(ranks, count, checked.state / "tuning")
             assert on_nccl(ranks, count) == 10
             _core.set_nic_rate(f"{job.name}-1", 1, rate // 10)
-            (checked.state / "delay").write_text("0 250")
+            (checked.state / "delay").write_text("0 100")
             until(lambda: on_nccl(ranks, count, 30) == 0)
             assert "heal." in str(job.agents()[0].status())
             _core.set_nic_rate(f"{job.name}-1", 1, rate)

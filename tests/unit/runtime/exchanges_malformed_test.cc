@@ -97,7 +97,7 @@ TEST_F(MalformedExchange, LoadPlanAcceptsOnlyAWellFormedApproval) {
 
 TEST_F(MalformedExchange, SplitAcceptsAnyColorAndKeyAndNothingElse) {
   const std::string valid = answer(split_by(1000), {""}).sent;
-  const std::string tag = valid.substr(0, valid.size() - 2 * sizeof(int));
+  const std::string tag = valid.substr(0, valid.size() - 2 * sizeof(int) - sizeof(uint8_t));
   for (const int color : {7, -1}) {
     for (const std::string& bytes : variants_of(valid)) {
       const Status status = answer(split_by(color), {bytes}).status;
