@@ -27,10 +27,17 @@ from theseus_py.cli import (
     topo,
 )
 
-app = new_app("theseus", "Collective communication for clusters, GPUs and laptops: a drop-in for NCCL.")
-_RUNNING = (demo, perf, run, check, sched, anytime, attr)
-for command in (*_RUNNING, status, diagnose, top, agent, testbed, topo, info, env, explain):
+app = new_app(
+    "theseus",
+    "Collective communication for clusters, GPUs and laptops: a drop-in for NCCL.\n\n"
+    "The settings that most jobs need, if any: THESEUS_NICS, THESEUS_DEVICE, THESEUS_JOB_ID, THESEUS_TIMEOUT, "
+    "THESEUS_TUNE and THESEUS_DETERMINISTIC. 'theseus env' shows the values of all settings.",
+)
+_FIRST = (run, status, diagnose, perf)
+for command in (*_FIRST, demo, check, sched, anytime, attr, top, agent, testbed, topo, info, env, explain):
     command.register(app)
+for registered in (*app.registered_commands[len(_FIRST) :], *app.registered_groups):
+    registered.rich_help_panel = "More commands"
 
 
 @app.callback(invoke_without_command=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import typer
@@ -62,11 +61,12 @@ def explain(
         return
     layout = Imagined(ranks, hosts, rails)
     number = Collective.of(name)
-    wanted = algo if algo is not None else os.environ.get("THESEUS_ALGO", os.environ.get("NCCL_ALGO", ""))
     bytes_asked = parse_size(size)
     native = core()
     from theseus_py import gpu_model
+    from theseus_py.settings import setting
 
+    wanted = algo if algo is not None else setting("THESEUS_ALGO")
     gpus = None if gpu is None else gpu_model.NAMED.get(gpu.lower())
     if gpu is not None and gpus is None:
         raise Failure(f"--gpu: there is no model of '{gpu}'; there are {', '.join(gpu_model.NAMED)}", exit_code=2)

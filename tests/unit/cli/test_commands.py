@@ -231,6 +231,20 @@ def test_info_names_the_libraries_and_the_coverage() -> None:
 
 
 @pytest.mark.usefixtures("native")
+def test_explain_reads_the_settings_file_as_a_job_does(tmp_path: Path) -> None:
+    (tmp_path / "nccl.conf").write_text("NCCL_ALGO=ring\n")
+    line = "explain all_reduce --bytes 8 --ranks 4"
+    assert "chosen: ring" not in theseus(line).stdout
+    assert "chosen: ring" in theseus(line, NCCL_CONF_FILE=str(tmp_path / "nccl.conf")).stdout
+
+
+def test_help_shows_four_commands_and_six_settings_first() -> None:
+    first, _, rest = theseus("--help", COLUMNS="200").stdout.partition("More commands")
+    assert all(f" {name} " in first for name in ("run", "status", "diagnose", "perf", "THESEUS_NICS,"))
+    assert " testbed " in rest and " testbed " not in first
+
+
+@pytest.mark.usefixtures("native")
 def test_explain_names_the_choice_and_the_others() -> None:
     """What was chosen is usable and has the lowest predicted time; --algo changes it, and a wrong name is refused."""
     done = theseus("explain all_reduce --bytes 64M --ranks 4 --hosts 2 --rails 2")
