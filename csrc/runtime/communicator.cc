@@ -12,14 +12,17 @@ namespace theseus {
 namespace {
 
 template <class Checked>
+std::function<Status()> in_turn(Communicator::Impl& impl, Checked checked) {
+  return [&impl, call = std::move(checked)] {
+    const std::lock_guard lock(impl.queue.running());
+    return impl.runner.run(call);
+  };
+}
+
+template <class Checked>
 std::shared_ptr<Work> enqueue(Communicator::Impl& impl, Result<Checked> checked, uint64_t kind = kNoKindOfCall) {
   if (!checked.ok()) return finished_work(checked.status());
-  return impl.queue.submit(
-      [&impl, call = std::move(*checked)] {
-        const std::lock_guard lock(impl.queue.running());
-        return impl.runner.run(call);
-      },
-      kind);
+  return impl.queue.submit(in_turn(impl, std::move(*checked)), kind);
 }
 
 // Only collectives on host memory have slack: a GPU's result is waited for on a stream, unseen.
@@ -38,9 +41,8 @@ template <class Call>
   auto checked = impl.checker.check(call);
   if (!checked.ok()) return grouped ? group_error(checked.status()) : checked.status();
   if (grouped) return group_add(impl, *checked);
-  const std::shared_ptr<Work> work = enqueue(impl, std::move(checked));
-  if (impl.config.blocking) return impl.queue.await(*work);
-  impl.state.expect_poll();
+  if (impl.config.blocking) return impl.queue.await(*enqueue(impl, std::move(checked)));
+  impl.queue.submit_detached(in_turn(impl, std::move(*checked)));
   return in_progress_status();
 }
 

@@ -139,7 +139,7 @@ class GroupRun {
       batches.push_back(job.nccl.get());
       job.done = true;
     }
-    return NcclBatch::run(batches);
+    return NcclBatch::run(batches, [this] { return check_aborts(); });
   }
 
   // With two ranks of a communicator on one stream, the first kernel would wait for the second, which is behind it.
@@ -192,11 +192,16 @@ class GroupRun {
     return all_done ? Advance::Done : progressed ? Advance::Progressed : Advance::Blocked;
   }
 
-  Status check_peers(uint64_t waited_ns) {
-    // An abort waits for this run, even if its communicator's share is done.
+  // An abort waits for this run, even if its communicator's share is done.
+  Status check_aborts() const {
     for (const Job& job : jobs_) {
       if (job.impl->state.aborted() && job.impl->state.failed()) return job.impl->state.failure();
     }
+    return {};
+  }
+
+  Status check_peers(uint64_t waited_ns) {
+    THESEUS_TRY(check_aborts());
     for (Job& job : stage_) {
       if (job.done) continue;
       if (job.impl->state.failed()) return job.impl->state.failure();

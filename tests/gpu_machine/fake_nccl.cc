@@ -174,7 +174,8 @@ int ncclCommDestroy(Comm* comm) { return comm->wait_for_device(), kSuccess; }
 int ncclCommAbort(Comm* comm) { return comm->aborted = true, ncclCommDestroy(comm); }
 int ncclCommGetAsyncError(Comm* comm, int* error) {
   if (comm->polls_left == 1) comm->on_done();
-  return *error = comm->polls_left > 0 && --comm->polls_left > 0 ? kInProgress : kSuccess, kSuccess;
+  if (comm->polls_left > 0) --comm->polls_left;
+  return *error = comm->polls_left > 0 ? kInProgress : kSuccess, kSuccess;
 }
 int ncclCommRegister(Comm*, void* buffer, size_t, void** handle) { return ++registered, *handle = buffer, kSuccess; }
 int ncclCommDeregister(Comm*, void*) { return --registered, kSuccess; }

@@ -94,70 +94,82 @@ Word reverse(Sources in) {
 Word leading_zeros(Sources in) { return std::countl_zero(in.u(in.a)) - (64 - in.type.bits); }
 Word shift_of(Sources in) { return std::min<uint32_t>(in.b, 64); }
 
-const Table kOfIntegers{
-    {"add", of_words([](Sources in) { return in.a + in.b; })},
-    {"sub", of_words([](Sources in) { return in.a - in.b; })},
-    {"neg", of_words([](Sources in) { return -in.a; })},
-    {"abs", of_words([](Sources in) { return in.s(in.a) < 0 ? -in.a : in.a; })},
-    {"mul.lo", of_words([](Sources in) { return in.a * in.b; })},
-    {"mul.hi", of_words([](Sources in) { return in.high_product(); })},
-    {"mul.wide", of_words([](Sources in) { return in.type.extended(in.a) * in.type.extended(in.b); })},
-    {"mad.lo", of_words([](Sources in) { return in.a * in.b + in.c; })},
-    {"mad.hi", of_words([](Sources in) { return in.high_product() + in.c; })},
-    {"mad.wide", of_words([](Sources in) { return in.type.extended(in.a) * in.type.extended(in.b) + in.c; })},
-    {"div", of_words([](Sources in) -> Word { return in.number(in.a) / in.divisor(); })},
-    {"rem", of_words([](Sources in) -> Word { return in.number(in.a) % in.divisor(); })},
-    {"min", of_words([](Sources in) { return in.less(in.a, in.b) ? in.a : in.b; })},
-    {"max", of_words([](Sources in) { return in.less(in.a, in.b) ? in.b : in.a; })},
-    {"min.relu", of_words([](Sources in) { return std::max<int64_t>(std::min(in.s(in.a), in.s(in.b)), 0); })},
-    {"and", of_words([](Sources in) { return in.a & in.b; })},
-    {"or", of_words([](Sources in) { return in.a | in.b; })},
-    {"xor", of_words([](Sources in) { return in.a ^ in.b; })},
-    {"not", of_words([](Sources in) { return ~in.a; })},
-    {"shl", of_words([](Sources in) { return shift_of(in) < 64 ? in.a << shift_of(in) : 0; })},
-    {"shr", of_words([](Sources in) { return static_cast<Word>(in.number(in.a) >> shift_of(in)); })},
-    {"shf.l.wrap", of_words([](Sources in) { return in.pair() << (in.c & 31) >> 32; })},
-    {"shf.r.wrap", of_words([](Sources in) { return in.pair() >> (in.c & 31); })},
-    {"bfe", of_words([](Sources in) { return extract(in); })},
-    {"bfi", of_words([](Sources in) { return insert(in); })},
-    {"brev", of_words([](Sources in) { return reverse(in); })},
-    {"clz", of_words([](Sources in) { return leading_zeros(in); })},
-    {"popc", of_words([](Sources in) { return std::popcount(in.u(in.a)); })},
-    {"prmt", of_words([](Sources in) { return permute(in); })},
-    {"setp.eq", of_words([](Sources in) { return in.u(in.a ^ in.b) == 0; })},
-    {"setp.ne", of_words([](Sources in) { return in.u(in.a ^ in.b) != 0; })},
-    {"setp.lt", of_words([](Sources in) { return in.less(in.a, in.b); })},
-    {"setp.le", of_words([](Sources in) { return !in.less(in.b, in.a); })},
-    {"setp.gt", of_words([](Sources in) { return in.less(in.b, in.a); })},
-    {"setp.ge", of_words([](Sources in) { return !in.less(in.a, in.b); })},
-};
+const Table& of_integers() {
+  static const Table kTable{
+      {"add", of_words([](Sources in) { return in.a + in.b; })},
+      {"sub", of_words([](Sources in) { return in.a - in.b; })},
+      {"neg", of_words([](Sources in) { return -in.a; })},
+      {"abs", of_words([](Sources in) { return in.s(in.a) < 0 ? -in.a : in.a; })},
+      {"mul.lo", of_words([](Sources in) { return in.a * in.b; })},
+      {"mul.hi", of_words([](Sources in) { return in.high_product(); })},
+      {"mul.wide", of_words([](Sources in) { return in.type.extended(in.a) * in.type.extended(in.b); })},
+      {"mad.lo", of_words([](Sources in) { return in.a * in.b + in.c; })},
+      {"mad.hi", of_words([](Sources in) { return in.high_product() + in.c; })},
+      {"mad.wide", of_words([](Sources in) { return in.type.extended(in.a) * in.type.extended(in.b) + in.c; })},
+      {"div", of_words([](Sources in) -> Word { return in.number(in.a) / in.divisor(); })},
+      {"rem", of_words([](Sources in) -> Word { return in.number(in.a) % in.divisor(); })},
+      {"min", of_words([](Sources in) { return in.less(in.a, in.b) ? in.a : in.b; })},
+      {"max", of_words([](Sources in) { return in.less(in.a, in.b) ? in.b : in.a; })},
+      {"min.relu", of_words([](Sources in) { return std::max<int64_t>(std::min(in.s(in.a), in.s(in.b)), 0); })},
+      {"and", of_words([](Sources in) { return in.a & in.b; })},
+      {"or", of_words([](Sources in) { return in.a | in.b; })},
+      {"xor", of_words([](Sources in) { return in.a ^ in.b; })},
+      {"not", of_words([](Sources in) { return ~in.a; })},
+      {"shl", of_words([](Sources in) { return shift_of(in) < 64 ? in.a << shift_of(in) : 0; })},
+      {"shr", of_words([](Sources in) { return static_cast<Word>(in.number(in.a) >> shift_of(in)); })},
+      {"shf.l.wrap", of_words([](Sources in) { return in.pair() << (in.c & 31) >> 32; })},
+      {"shf.r.wrap", of_words([](Sources in) { return in.pair() >> (in.c & 31); })},
+      {"bfe", of_words([](Sources in) { return extract(in); })},
+      {"bfi", of_words([](Sources in) { return insert(in); })},
+      {"brev", of_words([](Sources in) { return reverse(in); })},
+      {"clz", of_words([](Sources in) { return leading_zeros(in); })},
+      {"popc", of_words([](Sources in) { return std::popcount(in.u(in.a)); })},
+      {"prmt", of_words([](Sources in) { return permute(in); })},
+      {"setp.eq", of_words([](Sources in) { return in.u(in.a ^ in.b) == 0; })},
+      {"setp.ne", of_words([](Sources in) { return in.u(in.a ^ in.b) != 0; })},
+      {"setp.lt", of_words([](Sources in) { return in.less(in.a, in.b); })},
+      {"setp.le", of_words([](Sources in) { return !in.less(in.b, in.a); })},
+      {"setp.gt", of_words([](Sources in) { return in.less(in.b, in.a); })},
+      {"setp.ge", of_words([](Sources in) { return !in.less(in.a, in.b); })},
+  };
+  return kTable;
+}
 
-const Instruction::Run kAdd = of_floats([](double a, double b) { return a + b; });
-const Instruction::Run kMultiply = of_floats([](double a, double b) { return a * b; });
-const Table kOfFloats{
-    {"add", kAdd},
-    {"add.rn", kAdd},
-    {"mul", kMultiply},
-    {"mul.rn", kMultiply},
-    {"div.rn", of_floats([](double a, double b) { return a / b; })},
-    {"min", of_floats([](double a, double b) { return smaller(a, b); })},
-    {"max", of_floats([](double a, double b) { return larger(a, b); })},
-    {"fma.rn", of_words([](Sources in) { return fused_multiply_add(in); })},
-    {"setp.nan", of_words([](Sources in) { return std::isunordered(in.type.value(in.a), in.type.value(in.b)); })},
-};
+const Table& of_floating_types() {
+  static const Instruction::Run kAdd = of_floats([](double a, double b) { return a + b; });
+  static const Instruction::Run kMultiply = of_floats([](double a, double b) { return a * b; });
+  static const Table kTable{
+      {"add", kAdd},
+      {"add.rn", kAdd},
+      {"mul", kMultiply},
+      {"mul.rn", kMultiply},
+      {"div.rn", of_floats([](double a, double b) { return a / b; })},
+      {"min", of_floats([](double a, double b) { return smaller(a, b); })},
+      {"max", of_floats([](double a, double b) { return larger(a, b); })},
+      {"fma.rn", of_words([](Sources in) { return fused_multiply_add(in); })},
+      {"setp.nan", of_words([](Sources in) { return std::isunordered(in.type.value(in.a), in.type.value(in.b)); })},
+  };
+  return kTable;
+}
 
-const Table kOfAnyType{
-    {"mov", of_words([](Sources in) { return in.a; })},
-    {"selp", of_words([](Sources in) { return (in.c & 1) != 0 ? in.a : in.b; })},
-};
+const Table& of_any_type() {
+  static const Table kTable{
+      {"mov", of_words([](Sources in) { return in.a; })},
+      {"selp", of_words([](Sources in) { return (in.c & 1) != 0 ? in.a : in.b; })},
+  };
+  return kTable;
+}
 
 // Forms that do not end in their type, or have only one.
-const Table kByWholeOpcode{
-    {"prmt.b32.f4e", of_words([](Sources in) { return in.pair() >> (in.c & 3) * 8; })},
-    {"bfind.shiftamt.u32", of_words([](Sources in) {
-       return static_cast<uint32_t>(in.a) == 0 ? -1 : std::countl_zero(static_cast<uint32_t>(in.a));
-     })},
-};
+const Table& by_whole_opcode() {
+  static const Table kTable{
+      {"prmt.b32.f4e", of_words([](Sources in) { return in.pair() >> (in.c & 3) * 8; })},
+      {"bfind.shiftamt.u32", of_words([](Sources in) {
+         return static_cast<uint32_t>(in.a) == 0 ? -1 : std::countl_zero(static_cast<uint32_t>(in.a));
+       })},
+  };
+  return kTable;
+}
 
 // mov between a register and a vector of its parts, of which the first has the low bits.
 void unpack(const Instruction& instruction, Lanes& lanes) {
@@ -172,8 +184,8 @@ void pack(const Instruction& instruction, Lanes& lanes) {
   const int parts = instruction.elements, bits = instruction.type.bits / parts;
   lanes.each([&](int lane) {
     Word whole = 0;
-    for (int part = 0; part < parts; ++part) {
-      whole |= (lanes[instruction.operands[part + 1]][lane] & ones(bits)) << part * bits;
+    for (int part = 0, shift = 0; part < parts && shift < 64; ++part, shift += bits) {
+      whole |= (lanes[instruction.operands[part + 1]][lane] & ones(bits)) << shift;
     }
     lanes[instruction.operands[0]][lane] = whole;
   });
@@ -190,11 +202,9 @@ Word converted(Type from, Type to, Word word) {
   if (!from.is_float() && !to.is_float()) return to.extended(from.extended(word));
   if (!to.is_float()) return truncated(from, to, from.value(word));
   if (!from.is_float()) return to.code(static_cast<double>(Sources{from, 0, 0, 0, 0}.number(word)));
-  Word out = 0;
-  for (int element = 0; element < to.elements; ++element) {
-    out |= to.code(from.value(word >> element * from.bits), /*saturates=*/to.bits == 8) << element * to.bits;
-  }
-  return out;
+  const auto element = [&](Word bits) { return to.code(from.value(bits), /*saturates=*/to.bits == 8); };
+  if (to.elements == 1 || to.bits > 16 || from.bits > 16) return element(word);
+  return element(word) | element(word >> from.bits) << to.bits;
 }
 
 void convert(const Instruction& instruction, Lanes& lanes) {
@@ -222,7 +232,7 @@ bool select_from(const Table& table, std::string_view form, Instruction& instruc
 
 bool select_arithmetic(Instruction& instruction) {
   std::string_view form = instruction.opcode;
-  if (select_from(kByWholeOpcode, form, instruction)) return true;
+  if (select_from(by_whole_opcode(), form, instruction)) return true;
   if (!take_type(form, instruction.type)) return false;
   if (form == "mov" && instruction.elements > 1) {
     instruction.run = instruction.vector_first ? unpack : pack;
@@ -232,8 +242,8 @@ bool select_arithmetic(Instruction& instruction) {
     instruction.run = convert;
     return take_type(form, instruction.result) && is_known_conversion(form, instruction.type, instruction.result);
   }
-  return select_from(kOfAnyType, form, instruction) ||
-         select_from(instruction.type.is_float() ? kOfFloats : kOfIntegers, form, instruction);
+  return select_from(of_any_type(), form, instruction) ||
+         select_from(instruction.type.is_float() ? of_floating_types() : of_integers(), form, instruction);
 }
 
 }  // namespace ptx

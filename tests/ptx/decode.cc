@@ -127,9 +127,8 @@ class Decoder {
       operands(made);
     } catch (const Unknown&) {
       tokens_ = at_operands;
-      const char* const start = word.data();
       while (tokens_.peek() != ";") tokens_.take();
-      made.opcode = {start, tokens_.take().data()};
+      made.opcode = between(word, tokens_.take());
       made.run = refuse;
       made.flow = Flow::Next;
     }

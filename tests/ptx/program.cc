@@ -23,7 +23,7 @@ void read_parameters(Tokens& tokens, Symbol& function) {
 }
 
 void read_function(Tokens& tokens, Module& module, Symbol::Kind kind) {
-  const char* const start = tokens.peek().data();
+  const std::string_view start = tokens.peek();
   Symbol read;
   read_parameters(tokens, read);
   const std::string_view name = tokens.take();
@@ -34,7 +34,7 @@ void read_function(Tokens& tokens, Module& module, Symbol::Kind kind) {
   if (tokens.take_if(";")) return;
   function.kind = kind;
   function.module = &module;
-  function.text = {start, tokens.peek().data()};
+  function.text = between(start, tokens.peek());
   function.parameters = read.parameters;
   function.parameter_bytes = read.parameter_bytes;
   function.body = tokens.take_braces();

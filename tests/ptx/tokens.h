@@ -31,6 +31,9 @@ inline uint64_t number_of(std::string_view word) {
 
 inline bool is_number(std::string_view word) { return !word.empty() && word[0] >= '0' && word[0] <= '9'; }
 
+// The text from the start of one token up to the start of a later one.
+inline std::string_view between(std::string_view first, std::string_view next) { return {first.begin(), next.begin()}; }
+
 class Tokens {
  public:
   explicit Tokens(std::string_view text) : rest_(text) { advance(); }

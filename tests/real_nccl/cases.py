@@ -163,6 +163,13 @@ def blocking_by_its_config(rank):
     check_sum(rank, rank.join(blocking=1), 8)
 
 
+def launch_event_on_host_memory(rank):
+    comm, data = rank.join(blocking=0), np.ones(8, np.float32)
+    options = with_values(CollConfig.default(), {"launchCompletionEvent": rank.made_by("cuEventCreate", 2)})
+    result = rank.nccl.ncclAllReduceConfig(pointer(data), pointer(data), size(8), FLOAT32, SUM, comm, None, options)
+    return rank.outcome(result, comm)
+
+
 def options_of_a_call(rank, blocking):
     """Returns the TBs without and with maxCTAs=1, and whether the launch event waited for the stream."""
     comm, data, gate = rank.join(blocking=blocking), rank.on_gpu(np.ones(1 << 17, np.float32)), threading.Event()

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from abi.binding import INVALID_USAGE
+from abi.binding import INVALID_ARGUMENT, INVALID_USAGE
 
 from real_nccl.jobs import ALONE, run
 
@@ -59,6 +59,10 @@ def test_the_options_of_a_call_reach_nccl(newest, blocking):
     for engine in (ALONE, "nccl"):
         results = run(newest, engine, "cases.options_of_a_call", blocking=blocking)
         assert results == [{"blocks": [2, 1], "waited": True}] * 2
+
+
+def test_a_queued_call_that_is_refused_is_reported(newest):
+    assert run(newest, "host", "cases.launch_event_on_host_memory") == [INVALID_ARGUMENT] * 2
 
 
 def test_our_kernels_record_the_launch_event(newest):

@@ -31,8 +31,10 @@ Status NcclActivity::end(void* stream) {
 Status NcclActivity::mark(cuda::Stream stream) {
   const Result<cuda::Capture> capture = driver_.capture(device_, stream);
   if (!capture.ok()) return capture.status();
-  if (capture->state != cuda::Capture::State::None) captured_ = true;
-  if (captured_) return {};
+  if (capture->state != cuda::Capture::State::None) {
+    captured_ = true;
+    return {};
+  }
   const Result<cuda::Event> event = last_ != nullptr ? last_.load() : driver_.create_event(device_);
   if (!event.ok()) return event.status();
   last_ = *event;

@@ -58,8 +58,8 @@ Status NcclBatch::submit() {
   return {};
 }
 
-Status NcclBatch::finish(Status status) {
-  if (status.ok()) status = comm_.settle_calls();
+Status NcclBatch::finish(Status status, const Check& check) {
+  if (status.ok()) status = comm_.settle_calls(check);
   const Status ordered =
       comm_.activity() == nullptr ? executor_.end_foreign(streams_) : comm_.activity()->end(streams_.front());
   if (status.ok()) status = ordered;
@@ -70,12 +70,12 @@ Status NcclBatch::finish(Status status) {
   return status;
 }
 
-Status NcclBatch::run(std::span<NcclBatch* const> batches) {
-  return batches.front()->comm_.in_context([&batches] { return run_in_context(batches); });
+Status NcclBatch::run(std::span<NcclBatch* const> batches, const Check& check) {
+  return batches.front()->comm_.in_context([&] { return run_in_context(batches, check); });
 }
 
 // NCCL launches its kernels at the end of its group, so the executors hear of the end only after that.
-Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches) {
+Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches, const Check& check) {
   Status status;
   size_t begun = 0;
   while (status.ok() && begun < batches.size()) {
@@ -90,7 +90,7 @@ Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches) {
   }
   const Status ended = grouped ? RealComm::group_end() : Status();
   if (status.ok()) status = ended;
-  for (NcclBatch* batch : batches.first(begun)) status = batch->finish(status);
+  for (NcclBatch* batch : batches.first(begun)) status = batch->finish(status, check);
   return status;
 }
 

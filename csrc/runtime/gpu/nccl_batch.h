@@ -25,15 +25,17 @@ class NcclBatch {
   // Whether the tuner waits for the duration of its one call.
   bool timed() const { return !records_.empty() && records_.front().timed; }
 
-  // Queues the batches, each of another communicator or rank, in one group of the real NCCL.
-  static Status run(std::span<NcclBatch* const> batches);
+  // Queues the batches, each of another communicator or rank, in one group of the real NCCL. An error of `check`
+  // ends the wait for a non-blocking communicator.
+  using Check = std::function<Status()>;
+  static Status run(std::span<NcclBatch* const> batches, const Check& check = {});
 
  private:
-  static Status run_in_context(std::span<NcclBatch* const> batches);
+  static Status run_in_context(std::span<NcclBatch* const> batches, const Check& check);
   void add_call(const nccl::Call& call, const ResolvedOp& op);
   Status begin();
   Status submit();
-  Status finish(Status status);
+  Status finish(Status status, const Check& check);
 
   RealComm& comm_;
   Executor& executor_;

@@ -8,6 +8,7 @@
 #include <future>
 #include <utility>
 
+#include "base/env.h"
 #include "base/os/thread.h"
 #include "drivers/cuda/real/program_gpus.h"
 
@@ -157,9 +158,12 @@ Status RealComm::settle(const Deadline& deadline) {
 }
 
 // NCCL_COMM_BLOCKING=0 makes NCCL's communicator non-blocking even if the caller's is not.
-Status RealComm::settle_calls() {
-  if (Status status = state(); status.code() != Code::InProgress) return place_.blocking ? Status() : status;
-  return settle();
+Status RealComm::settle_calls(const std::function<Status()>& check) {
+  if (place_.blocking && settings::comm_blocking()) return {};
+  for (;; sched_yield()) {
+    if (Status status = state(); status.code() != Code::InProgress) return status;
+    if (check) THESEUS_TRY(check());
+  }
 }
 
 Status RealComm::check_family() const {

@@ -53,8 +53,9 @@ class RealComm {
   Status submit(const nccl::Call& call, const ResolvedOp& op);
   // Waits until a non-blocking communicator has queued its calls on their streams.
   Status settle(const Deadline& deadline = Deadline::never());
-  // The same after calls. As with NCCL, a blocking communicator's earlier failure is not theirs.
-  Status settle_calls();
+  // The same after calls. As with NCCL, a blocking communicator's earlier failure is not theirs. An error of
+  // `check` ends the wait.
+  Status settle_calls(const std::function<Status()>& check);
   // For a communicator whose executor does not see NCCL's kernels. activity() is null until then.
   void show_activity(cuda::Driver& driver, bool always) {
     activity_ = std::make_unique<NcclActivity>(driver, place_.device, always);

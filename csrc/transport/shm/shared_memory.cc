@@ -84,7 +84,8 @@ void make_private(void* memory, Allocation& allocation) {
   const size_t bytes = allocation.bytes;
   void* const snapshot = std::exchange(allocation.snapshot, nullptr);
   if (snapshot != nullptr && mremap(snapshot, bytes, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, memory) == memory) return;
-  static_cast<void>(mmap(memory, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED | MAP_NORESERVE, -1, 0));
+  constexpr int kFlags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED | MAP_NORESERVE;
+  if (mmap(memory, bytes, PROT_NONE, kFlags, -1, 0) == MAP_FAILED) munmap(memory, bytes);
   if (!allocation.inherited) return;
   constexpr std::string_view kLine =
       "theseus: there was no memory to copy a shared buffer for this forked process, which will crash if it uses it\n";

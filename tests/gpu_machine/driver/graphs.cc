@@ -42,7 +42,11 @@ namespace {
 
 enum CaptureMode : uint8_t { kGlobal, kThreadLocal, kRelaxed };
 
-auto& captures = *new Table<uint64_t, Graph*>;  // by id
+// By id.
+Table<uint64_t, Graph*>& captures() {
+  static auto& all = *new Table<uint64_t, Graph*>;
+  return all;
+}
 std::atomic<int> global_captures;
 thread_local int own_captures;
 thread_local int capture_mode = kGlobal;
@@ -52,7 +56,7 @@ EmuStream& emulated(Stream stream) { return *reinterpret_cast<EmuStream*>(stream
 
 Graph* graph_on(Stream stream) {
   const Result<theseus::cuda::Capture> capture = gpus().capture(device_of(stream), stream);
-  return capture.ok() ? captures.get(capture->id).value_or(nullptr) : nullptr;
+  return capture.ok() ? captures().get(capture->id).value_or(nullptr) : nullptr;
 }
 
 void count_capture(int mode, int change) {
@@ -128,7 +132,7 @@ int cuStreamBeginCapture(Stream stream, int mode) {
   graph->emulated = emulated(stream).graph();
   graph->device = device_of(stream);
   graph->mode = mode;
-  captures.put(graph->emulated->id(), graph);
+  captures().put(graph->emulated->id(), graph);
   count_capture(mode, 1);
   return kSuccess;
 }
@@ -136,7 +140,7 @@ int cuStreamBeginCapture(Stream stream, int mode) {
 int cuStreamEndCapture(Stream stream, Graph** out) {
   Graph* const graph = graph_on(stream);
   if (graph == nullptr) return kInvalidValue;
-  captures.erase(graph->emulated->id());
+  captures().erase(graph->emulated->id());
   count_capture(graph->mode, -1);
   CUDA_TRY(told(emulated(stream).join_capture(graph->emulated, graph->loose_ends)));
   CUDA_TRY(told(gpus().end_capture(graph->device, stream).status()));
@@ -149,7 +153,7 @@ int cuStreamGetCaptureInfo_v2(Stream stream, int* state, uint64_t* id, Graph** o
   CUDA_TRY(give(gpus().capture(device_of(stream), stream), &capture));
   set(state, static_cast<int>(capture.state));
   set(id, capture.id);
-  Graph* const graph = captures.get(capture.id).value_or(nullptr);
+  Graph* const graph = captures().get(capture.id).value_or(nullptr);
   set(out, graph);
   if (graph == nullptr) return set(count, 0);
   const std::lock_guard lock(graph->mutex);
@@ -198,7 +202,9 @@ int cuGraphAddHostNode(Node** out, Graph* graph, Node** after, size_t count, con
 // Only an object that one graph owns.
 int cuUserObjectCreate(UserObject** out, void* argument, void (*destroy)(void*), unsigned references,
                        unsigned /*flags*/) {
-  return references == 1 ? set(out, new UserObject{{destroy, argument}}) : kNotSupported;
+  if (references != 1) return kNotSupported;
+  *out = new UserObject{{destroy, argument}};
+  return kSuccess;
 }
 int cuGraphRetainUserObject(Graph* graph, UserObject* object, unsigned count, unsigned flags) {
   if (const bool moves = flags == 1; count != 1 || !moves) return kNotSupported;

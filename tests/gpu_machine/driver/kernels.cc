@@ -17,7 +17,10 @@ namespace {
 using theseus::cuda::KernelImage;
 using theseus::cuda::Module;
 
-auto& ptx_names = *new Table<Function, std::string>;
+Table<Function, std::string>& ptx_names() {
+  static auto& all = *new Table<Function, std::string>;
+  return all;
+}
 std::atomic<long> launches;
 
 ptx::Program& ptx_program() {
@@ -69,7 +72,8 @@ int launch_ptx(const LaunchConfig& config, const std::string& name, void** param
 }
 
 int launch_emulated(const LaunchConfig& config, Function function, void** parameters) {
-  static const std::string fate = std::getenv("FAKE_KERNELS") != nullptr ? std::getenv("FAKE_KERNELS") : "0";
+  static const char* const given = std::getenv("FAKE_KERNELS");
+  static const std::string fate = given != nullptr ? given : "0";
   if (fate == "skip") return kSuccess;
   if (fate != "0") {
     const auto wait = [](void*) { fate == "hang" ? pause() : usleep(1000 * std::stoi(fate)); };
@@ -86,7 +90,7 @@ extern "C" {
 
 int fake_ptx_kernel(Function* out, const char* name) {
   *out = reinterpret_cast<Function>(new char);
-  ptx_names.put(*out, name);
+  ptx_names().put(*out, name);
   return kSuccess;
 }
 
@@ -105,7 +109,7 @@ int cuModuleGetFunction(Function* out, Module module, const char* name) {
   return give(gpus().function(current(), module, name), out);
 }
 int cuFuncGetAttribute(int* out, int /*attribute*/, Function function) {
-  if (ptx_names.get(function).has_value()) CUDA_TRY(told(ptx_runner(current()).status()));
+  if (ptx_names().get(function).has_value()) CUDA_TRY(told(ptx_runner(current()).status()));
   return set(out, 0);
 }
 int cuFuncSetAttribute(Function function, int /*attribute*/, int bytes) {
@@ -123,7 +127,7 @@ int cuLaunchKernelEx(const LaunchConfig* config, Function function, void** param
     if (attribute.id != kLaunchCompletionEvent) continue;
     CUDA_TRY(cuEventRecordWithFlags(static_cast<Event>(attribute.value[0]), config->stream, 0));
   }
-  const std::optional<std::string> name = ptx_names.get(function);
+  const std::optional<std::string> name = ptx_names().get(function);
   return name.has_value() ? launch_ptx(*config, *name, parameters, extra)
                           : launch_emulated(*config, function, parameters);
 }

@@ -47,12 +47,16 @@ struct Mapping {
 };
 
 std::mutex mappings_mutex;
-auto& mappings = *new std::map<const char*, Mapping>;  // by their ends
+// By their ends.
+std::map<const char*, Mapping>& mappings() {
+  static auto& all = *new std::map<const char*, Mapping>;
+  return all;
+}
 
 std::optional<Mapping> mapping_of(const void* pointer) {
   const std::lock_guard lock(mappings_mutex);
-  const auto found = mappings.upper_bound(static_cast<const char*>(pointer));
-  return found != mappings.end() && found->second.start <= pointer ? std::optional(found->second) : std::nullopt;
+  const auto found = mappings().upper_bound(static_cast<const char*>(pointer));
+  return found != mappings().end() && found->second.start <= pointer ? std::optional(found->second) : std::nullopt;
 }
 
 Result<PointerInfo> describe(const void* pointer) {
@@ -80,7 +84,7 @@ int cuMemGetInfo_v2(size_t* left, size_t* total) {
   CUDA_TRY(cuDeviceTotalMem_v2(total, current()));
   size_t used = gpus().allocated_bytes(current());
   const std::lock_guard lock(mappings_mutex);
-  for (const auto& [end, mapping] : mappings) {
+  for (const auto& [end, mapping] : mappings()) {
     const auto [type, id] = mapping.physical->properties.location;
     used += type == kOnDevice && id == current() ? mapping.bytes : 0;
   }
@@ -162,7 +166,8 @@ int cuMemCreate(Physical** out, size_t bytes, const CUmemAllocationProp* propert
   if (!is_aligned(nullptr, bytes) || !file || ftruncate(file.get(), static_cast<off_t>(bytes)) != 0) {
     return kInvalidValue;
   }
-  return set(out, new Physical{std::move(file), *properties, bytes});
+  *out = new Physical{std::move(file), *properties, bytes};
+  return kSuccess;
 }
 int cuMemRelease(Physical* handle) {
   handle->release();
@@ -185,7 +190,8 @@ int cuMemImportFromShareableHandle(Physical** out, intptr_t descriptor, int kind
   struct stat status{};
   if (kind != 1 || fstat(file.get(), &status) != 0) return kInvalidValue;
   const CUmemAllocationProp properties{1, kind, {kOnDevice, current()}};
-  return set(out, new Physical{std::move(file), properties, static_cast<size_t>(status.st_size)});
+  *out = new Physical{std::move(file), properties, static_cast<size_t>(status.st_size)};
+  return kSuccess;
 }
 
 int cuMemAddressReserve(void** out, size_t bytes, size_t alignment, void* /*wanted*/, uint64_t /*flags*/) {
@@ -204,7 +210,7 @@ int cuMemMap(char* start, size_t bytes, size_t offset, Physical* handle, uint64_
   }
   if (gpus().pointer_info(start)->kind == PointerKind::Unregistered) CUDA_TRY(told(gpus().register_host(start, bytes)));
   const std::lock_guard lock(mappings_mutex);
-  mappings.emplace(start + bytes, Mapping{handle->retained(), start, bytes});
+  mappings().emplace(start + bytes, Mapping{handle->retained(), start, bytes});
   return kSuccess;
 }
 int cuMemSetAccess(void* start, size_t bytes, const void* /*devices*/, size_t /*count*/) {
@@ -214,8 +220,8 @@ int cuMemSetAccess(void* start, size_t bytes, const void* /*devices*/, size_t /*
 int cuMemUnmap(char* start, size_t bytes) {
   if (!is_aligned(start, bytes)) return kInvalidValue;
   const std::lock_guard lock(mappings_mutex);
-  const auto end = mappings.upper_bound(start + bytes);
-  for (auto each = mappings.upper_bound(start); each != end; each = mappings.erase(each)) {
+  const auto end = mappings().upper_bound(start + bytes);
+  for (auto each = mappings().upper_bound(start); each != end; each = mappings().erase(each)) {
     each->second.physical->release();
   }
   return inaccessible(start, bytes);

@@ -6,11 +6,15 @@ namespace {
 
 using Edge = theseus::cuda::Driver::Edge;
 
-auto& devices = *new Table<const void*, int>;  // of streams and events
+// Of streams and events.
+Table<const void*, int>& devices() {
+  static auto& all = *new Table<const void*, int>;
+  return all;
+}
 
 template <class Handle>
 int give_on_current(const Result<Handle>& made, Handle* out) {
-  if (made.ok()) devices.put(*made, current());
+  if (made.ok()) devices().put(*made, current());
   return give(made, out);
 }
 
@@ -19,7 +23,7 @@ Edge edge_of(unsigned flags) { return flags != 0 ? Edge::External : Edge::Plain;
 
 }  // namespace
 
-int device_of(const void* handle) { return serves_real_nccl() ? devices.get(handle).value_or(current()) : current(); }
+int device_of(const void* handle) { return serves_real_nccl() ? devices().get(handle).value_or(current()) : current(); }
 
 extern "C" {
 
@@ -36,7 +40,7 @@ int cuStreamCreateWithPriority(Stream* out, unsigned flags, int /*priority*/) {
 }
 int cuStreamDestroy_v2(Stream stream) {
   const int device = device_of(stream);
-  devices.erase(stream);
+  devices().erase(stream);
   return told(gpus().destroy_stream(device, stream));
 }
 int cuStreamSynchronize(Stream stream) { return told(gpus().synchronize(device_of(stream), stream)); }
@@ -52,7 +56,7 @@ int cuEventCreate(Event* out, unsigned flags) {
 }
 int cuEventDestroy_v2(Event event) {
   const int device = device_of(event);
-  devices.erase(event);
+  devices().erase(event);
   return told(gpus().destroy_event(device, event));
 }
 int cuEventRecordWithFlags(Event event, Stream stream, unsigned flags) {

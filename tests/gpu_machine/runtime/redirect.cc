@@ -63,7 +63,7 @@ void write_jump(char* at, void* target) {
   std::memcpy(code + 2, static_cast<void*>(&target), sizeof target);
   const auto page_bytes = static_cast<size_t>(getpagesize());
   char* const page = at - reinterpret_cast<uintptr_t>(at) % page_bytes;
-  mprotect(page, page_bytes, PROT_READ | PROT_WRITE | PROT_EXEC);
+  mprotect(page, page_bytes, PROT_READ | PROT_WRITE);
   std::memcpy(at, code, sizeof code);
   mprotect(page, page_bytes, PROT_READ | PROT_EXEC);
 }
