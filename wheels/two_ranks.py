@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 
 import theseus_py
+from theseus_py.errors import InvalidArgument
 
 RANKS = 2
 
@@ -39,7 +40,7 @@ def run_rank() -> None:
         assert np.array_equal(data, 2 * np.arange(1 << 20) + 1), "wrong sums"
         try:
             communicator.broadcast(data, root=RANKS)
-        except theseus_py.InvalidArgument:
+        except InvalidArgument:
             pass
         else:
             sys.exit("a root that is no rank was accepted")

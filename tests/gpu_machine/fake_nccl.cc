@@ -35,7 +35,10 @@ struct UniqueId {
   char text[128];
 };
 
-std::string path_of(const std::string& name) { return std::string(getenv("FAKE_MACHINE")) + "/" + name; }
+std::string path_of(const std::string& name) {
+  const char* const folder = getenv("FAKE_MACHINE");
+  return std::string(folder != nullptr ? folder : ".") + "/" + name;
+}
 
 struct Comm {
   std::string id;

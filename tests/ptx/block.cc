@@ -4,6 +4,7 @@
 
 #include <chrono>
 #include <cstring>
+#include <sstream>
 #include <thread>
 #include <tuple>
 #include <utility>
@@ -82,7 +83,8 @@ struct Warp {
   Memory::OfWarp* memory;
   Mask live;
   std::vector<Path> paths;
-  int barrier = -1;  // at which all its lanes have arrived
+  int barrier = -1;       // at which all its lanes have arrived
+  bool released = false;  // from a barrier, and has not run since
 };
 
 class Block {
@@ -123,7 +125,7 @@ class Block {
       const uint64_t before = instructions_;
       progressed_ = false;
       for (Warp& warp : warps_) run_warp(warp);
-      if (instructions_ == before) trap("all threads of a TB wait at barriers that cannot complete");
+      if (instructions_ == before) trap("all threads of a TB wait at barriers that cannot complete" + waits());
       idle_ = progressed_ ? 0 : idle_ + instructions_ - before;
       if (idle_ < kIdleInstructions) continue;
       idle_ = 0;
@@ -132,11 +134,27 @@ class Block {
   }
 
  private:
+  std::string waits() {
+    std::ostringstream text;
+    for (const Warp& warp : warps_) {
+      for (const Path& path : warp.paths) {
+        text << "\n  thread " << warp.memory->specials[kThread][std::countr_zero(path.lanes)] << " and "
+             << std::popcount(path.lanes) - 1 << " more: " << path.last().opcode << ' '
+             << barrier_operand(warp, path, 0) << ", " << barrier_operand(warp, path, 1) << " in "
+             << path.stack.back().code->function->name;
+      }
+    }
+    return text.str();
+  }
+
   void run_warp(Warp& warp) {
     for (bool goes_on = true; goes_on;) {
       Path* const path = choose_path(warp);
       if (path == nullptr) return;
-      goes_on = run_path(warp, *path);
+      // Warps leave a barrier together, one basic block each. NCCL 2.21 relies on that: right behind a barrier, all
+      // warps read a flag that the first is about to overwrite with what it loads from global memory.
+      const bool one_block = std::exchange(warp.released, false);
+      goes_on = run_path(warp, *path, one_block) && !one_block;
       join_paths(warp);
       release_warp_syncs(warp);
       arrive_if_all_wait(warp);
@@ -158,7 +176,7 @@ class Block {
   }
 
   // Runs basic blocks until the warp has a choice. Returns false if other warps should have their turn.
-  bool run_path(Warp& warp, Path& path) {
+  bool run_path(Warp& warp, Path& path, bool one_block) {
     select(warp, path);
     Frame& frame = path.stack.back();
     do {
@@ -168,7 +186,7 @@ class Block {
       if (chosen != 0 && (chosen != path.lanes || block.last.flow != Flow::Branch)) return part(warp, path, chosen);
       frame.block = chosen == 0 ? frame.block + 1 : block.target;
       if (yields(path, block)) return false;
-    } while (warp.paths.size() == 1);
+    } while (!one_block && warp.paths.size() == 1);
     return true;
   }
 
@@ -378,6 +396,7 @@ class Block {
     for (Warp& warp : warps_) {
       if (!has_arrived(warp)) continue;
       warp.barrier = -1;
+      warp.released = true;
       std::ranges::for_each(warp.paths, resume);
     }
   }

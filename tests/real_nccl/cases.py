@@ -159,6 +159,18 @@ def parent_of_a_revoked_child(rank):
     return [all_reduce(rank, comm, rank.on_gpu(np.ones(8, np.float32))), rank.nccl.last_error()]
 
 
+def non_blocking_children(rank):
+    """Threads that have called NCCL end, and new ones take their storage."""
+    for _ in range(4):
+        comm, child = rank.join(blocking=0), c_void_p()
+        rank.nccl.check(rank.child_of(rank.nccl.ncclCommSplit(comm, rank.number, 0, byref(child), None), comm, child))
+        for each in (child, comm):
+            rank.check(all_reduce(rank, each, rank.on_gpu(np.ones(8, np.float32))), each)
+            rank.check(rank.nccl.ncclCommFinalize(each), each)
+        for each in (child, comm):
+            rank.check(rank.nccl.ncclCommDestroy(each))
+
+
 def blocking_by_its_config(rank):
     check_sum(rank, rank.join(blocking=1), 8)
 

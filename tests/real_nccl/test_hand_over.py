@@ -50,6 +50,10 @@ def test_a_parent_whose_abort_flag_a_child_has_set_refuses_calls(newest):
         assert result == INVALID_USAGE and "splitShare" in message
 
 
+def test_non_blocking_communicators_outlive_the_threads_that_made_them(release):
+    run(release, "nccl", "cases.non_blocking_children")
+
+
 def test_a_blocking_config_holds_although_nccl_lets_its_variable_win(newest):
     run(newest, "nccl", "cases.blocking_by_its_config", settings={"NCCL_COMM_BLOCKING": "0"})
 

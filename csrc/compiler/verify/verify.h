@@ -1,6 +1,6 @@
 // Proves a plan, whole, before anything runs it: for any number of micro-batches and every interleaving.
 //
-// Why one abstract run of one micro-batch is enough (DESIGN 4.3; the steps below are what the parts check):
+// Why one abstract run of one micro-batch is enough (the steps below are what the parts check):
 //   - Each end of a connection belongs to one TB, so whatever an instruction waits for stays there once it is there:
 //     if one run completes, every run does (verify_run.h).
 //   - That run ends with empty connections, so n micro-batches can run one after the other; hence no interleaving of

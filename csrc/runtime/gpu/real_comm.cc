@@ -150,20 +150,29 @@ Status RealComm::state() {
   return nccl::status_of(real_library(), "an operation of the real NCCL", error);
 }
 
-Status RealComm::settle(const Deadline& deadline) {
-  for (;; sched_yield()) {
-    if (Status status = state(); status.code() != Code::InProgress) return status;
-    if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
+// Older releases keep a non-blocking call's state in the calling thread's storage until the communicator's next call.
+// That may come from another thread, or when this one has ended, so a harmless call follows here.
+Status RealComm::await(const std::function<Status()>& check) {
+  Status status = state();
+  for (; status.code() == Code::InProgress; status = state()) {
+    if (check) THESEUS_TRY(check());
+    sched_yield();
   }
+  THESEUS_TRY(status);
+  const std::lock_guard lock(mutex_);
+  int ranks = 0;
+  if (handle_ == nullptr || real_library().function("ncclCommCount") == nullptr) return {};
+  return nccl::call(real_library(), "ncclCommCount", handle_, &ranks);
+}
+
+Status RealComm::settle(const Deadline& deadline) {
+  return await(
+      [&] { return deadline.expired() ? deadline.status("the real NCCL to create its communicator") : Status(); });
 }
 
 // NCCL_COMM_BLOCKING=0 makes NCCL's communicator non-blocking even if the caller's is not.
 Status RealComm::settle_calls(const std::function<Status()>& check) {
-  if (place_.blocking && settings::comm_blocking()) return {};
-  for (;; sched_yield()) {
-    if (Status status = state(); status.code() != Code::InProgress) return status;
-    if (check) THESEUS_TRY(check());
-  }
+  return place_.blocking && settings::comm_blocking() ? Status() : await(check);
 }
 
 Status RealComm::check_family() const {
@@ -194,7 +203,10 @@ uint64_t RealComm::memory_statistic(int which) {
   return call_if_known("ncclCommMemStats", which, &value).ok() ? value : 0;
 }
 
-Status RealComm::finalize() { return call_if_known("ncclCommFinalize"); }
+Status RealComm::finalize() {
+  THESEUS_TRY(call_if_known("ncclCommFinalize"));
+  return settle_calls({});
+}
 
 Status RealComm::destroy() {
   std::unique_lock lock(mutex_);

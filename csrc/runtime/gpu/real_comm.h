@@ -81,6 +81,7 @@ class RealComm {
   RealComm(Place place, void* handle) : place_(std::move(place)), handle_(handle) {}
   // Ok, InProgress, or the error.
   Status state();
+  Status await(const std::function<Status()>& check);
   Status check_family() const;
   template <class... Arguments>
   Status call_if_known(const char* function, Arguments... arguments);
