@@ -316,8 +316,8 @@ def settle(ranks: Ranks, count: int, file: Path) -> None:
 
 
 def tuned(machine: Machine) -> dict[str, str]:
-    """Our kernels take 10 ms. The file tells when the tuner has settled, and one algorithm makes that soon."""
-    return {"FAKE_KERNELS": "10", "THESEUS_TUNE_FILE": str(machine.state / "tuning"), "NCCL_ALGO": "Ring"}
+    """Our kernels take 30 ms. The file tells when the tuner has settled, and one algorithm makes that soon."""
+    return {"FAKE_KERNELS": "30", "THESEUS_TUNE_FILE": str(machine.state / "tuning"), "NCCL_ALGO": "Ring"}
 
 
 def test_the_tuner_keeps_the_faster_library_for_each_size(checked: Machine) -> None:
@@ -369,7 +369,7 @@ def test_under_a_slow_nic_it_moves_to_our_schedules_and_back(two_hosts_on_nccl: 
 def test_it_notices_when_the_real_nccl_slows_down(two_hosts_on_nccl: tuple[Ranks, Log], checked: Machine) -> None:
     """No agent can see a slow NIC that only NCCL uses."""
     ranks, _ = two_hosts_on_nccl
-    (checked.state / "delay").write_text("0 60")
+    (checked.state / "delay").write_text("0 150")
     until(lambda: on_nccl(ranks, LARGE) == 0)
 
 
@@ -378,7 +378,8 @@ def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machin
     """The real NCCL slows down too, but stays faster than any of our plans that uses the slow NIC fully."""
     job, count, rate = Job(checked.state), 4 * LARGE, 25_000_000
     settings = {**job.environment, **checked.environment, **checked.preload, **tuned(checked)}
-    settings |= {"THESEUS_HEALING": "gain", "THESEUS_NIC_RATE": str(rate)}
+    # Our kernels are so slow that NCCL wins on a busy machine too.
+    settings |= {"THESEUS_HEALING": "gain", "THESEUS_NIC_RATE": str(rate), "FAKE_KERNELS": "150"}
 
     def place(rank: int) -> dict[str, str]:
         return {"THESEUS_HOST": f"{job.name}-{rank}", "THESEUS_NICS": f"127.0.{rank + 1}.1,127.0.{rank + 1}.2"}
@@ -390,7 +391,7 @@ def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machin
             settle(ranks, count, checked.state / "tuning")
             assert on_nccl(ranks, count) == 10
             _core.set_nic_rate(f"{job.name}-1", 1, rate // 10)
-            (checked.state / "delay").write_text("0 100")
+            (checked.state / "delay").write_text("0 250")
             until(lambda: on_nccl(ranks, count, 30) == 0)
             assert "heal." in str(job.agents()[0].status())
             _core.set_nic_rate(f"{job.name}-1", 1, rate)

@@ -34,10 +34,13 @@ app = new_app(
     "THESEUS_TUNE and THESEUS_DETERMINISTIC. 'theseus env' shows the values of all settings.",
 )
 _FIRST = (run, status, diagnose, perf)
+_OTHERS = "More commands"
 for command in (*_FIRST, demo, check, sched, anytime, attr, top, agent, testbed, topo, info, env, explain):
     command.register(app)
-for registered in (*app.registered_commands[len(_FIRST) :], *app.registered_groups):
-    registered.rich_help_panel = "More commands"
+for single in app.registered_commands[len(_FIRST) :]:
+    single.rich_help_panel = _OTHERS
+for group in app.registered_groups:
+    group.rich_help_panel = _OTHERS
 
 
 @app.callback(invoke_without_command=True)
