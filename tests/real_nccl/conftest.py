@@ -19,6 +19,11 @@ def newest():
     return release_of(NEWEST)
 
 
+@pytest.fixture
+def oldest():
+    return release_of(OLDEST)
+
+
 @pytest.fixture(params=[OLDEST, NEWEST])
 def release(request):
     return release_of(request.param)

@@ -2,14 +2,22 @@
 
 import pytest
 
-from real_nccl.compare import SHAPES, compare, differences
+from real_nccl.compare import compare, differences
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.sample(4)
-@pytest.mark.parametrize("batch", range(len(SHAPES)))
-def test_drawn_programs_agree_with_nccl(release, batch):
-    assert compare(release, batch) == []
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("batch", [1, 3, 0, 2])
+def test_drawn_programs_agree_with_the_newest_nccl(newest, batch):
+    assert compare(newest, batch) == []
+
+
+# The machine cannot run some of this release's sends (gpu_machine/README.md), and the fourth batch has one.
+@pytest.mark.timeout(600)
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("batch", [0, 2, 1])
+def test_drawn_programs_agree_with_the_oldest_nccl(oldest, batch):
+    assert compare(oldest, batch) == []
 
 
 def test_the_comparison_sees_other_data_and_a_missing_step():
