@@ -56,6 +56,8 @@ def main():
         RealNccl(options.release.resolve()),
         range(options.first // BATCH, -(-(options.first + options.count) // BATCH)),
     )
+    if not release.library.exists():
+        parser.error(f"there is no {release.library}: make test-real-nccl installs the releases into build/nccl")
     failed = set()
     for batch in batches:
         try:
