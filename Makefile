@@ -48,7 +48,7 @@ BENCH_ARGS ?= --quick
 # Empty: every Python that conda-forge has, and every check.
 WHEEL_PYTHONS ?=
 WHEEL_CHECKS ?=
-PACKAGES = theseus_py resccl leveller hermod flowsim
+PACKAGES = theseus_py resccl leveller hermod flowsim theseus_common
 CPP_FILES = find csrc tests -name '*.h' -o -name '*.cc' -o -name '*.cuh' 2>/dev/null | sort
 SANITIZED = address,undefined
 # Folders of tests/unit that asan and tsan run; empty: all. `make tsan SANITIZED_TESTS="transport runtime"`

@@ -45,7 +45,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Loads the engine at first use: all commands import flowsim._support, and most need neither it nor NumPy."""
+    """Loads the engine at first use: all commands import theseus_common, and most need neither it nor NumPy."""
     if name in (*_MODULES, "_core"):
         return import_module(f"{__name__}.{name}")
     for module in _MODULES if name in __all__ else ():

@@ -1,4 +1,4 @@
-"""Authenticated TCP between agents, commands and the controller (see flowsim/_support/secure_channel.py)."""
+"""Authenticated TCP between agents, commands and the controller (see theseus_common/secure_channel.py)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ import struct
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from flowsim._support.files import naming, read_limited
-from flowsim._support.secure_channel import (
+from leveller.core.marking import Marking
+from leveller.wire import LONGEST, BadMessage, Message, decode, encode
+from theseus_common.files import naming, read_limited
+from theseus_common.secure_channel import (
     CONNECTION_ERRORS,
     Handshake,
     HandshakeLimit,
@@ -20,8 +22,6 @@ from flowsim._support.secure_channel import (
     Refused,
     SecureStream,
 )
-from leveller.core.marking import Marking
-from leveller.wire import LONGEST, BadMessage, Message, decode, encode
 
 __all__ = ["Channel", "Refused", "connect", "read_secret", "serve"]
 

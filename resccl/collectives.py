@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from flowsim._support.collectives import PLANNED, collective_named
 from resccl.errors import LimitError
+from theseus_common.collectives import PLANNED, collective_named
 
 Integers = NDArray[np.int64]
 

@@ -11,7 +11,6 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from flowsim._support.collectives import PLANNED, collective_named
 from resccl import _core
 from resccl.check import find_fault
 from resccl.collectives import ROOTED, check_transfers
@@ -19,6 +18,7 @@ from resccl.errors import AlgorithmError, VerificationError
 from resccl.lang import Algorithm
 from resccl.plan import Plan
 from resccl.topology import Topology, topology_of
+from theseus_common.collectives import PLANNED, collective_named
 
 Scheduling = Literal["hpds", "hpds_improved", "round_robin", "algorithm_level", "stage_level", "per_connection"]
 Allocation = Literal[

@@ -27,10 +27,10 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from flowsim._support.collectives import PLANNED, collective_named
 from resccl.check import Fault, find_fault
 from resccl.collectives import ChunkSpace, check_transfers
 from resccl.errors import AlgorithmError
+from theseus_common.collectives import PLANNED, collective_named
 
 _COLUMNS = ("src", "dst", "step", "chunk", "op", "rail")
 _MAX_STEPS = 1 << 24

@@ -8,9 +8,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from flowsim._support.files import decode_text, naming, parse_json, read_limited, unicode_encoding
 from resccl import _core
 from resccl.errors import LimitError
+from theseus_common.files import decode_text, naming, parse_json, read_limited, unicode_encoding
 
 _MAGIC = b"THSPLAN\0"
 _FORMAT = "theseus plan"

@@ -6,7 +6,7 @@ import importlib
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
-from flowsim._support.collectives import COLLECTIVES, collective_named
+from theseus_common.collectives import COLLECTIVES, collective_named
 from theseus_py.errors import InvalidArgument
 
 if TYPE_CHECKING:

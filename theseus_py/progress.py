@@ -8,7 +8,7 @@ import threading
 import time
 import warnings
 
-from flowsim._support.frames import Packer, frame, peer_credentials
+from theseus_common.frames import Packer, frame, peer_credentials
 
 __all__ = ["step"]
 

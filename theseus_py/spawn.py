@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar, NoReturn
 
-from flowsim._support.supervisor import RankFailed as RankFailed
-from flowsim._support.supervisor import Supervisor, exit_with_parent
-from flowsim._support.supervisor import python_command as python_command
+from theseus_common.supervisor import RankFailed as RankFailed
+from theseus_common.supervisor import Supervisor, exit_with_parent
+from theseus_common.supervisor import python_command as python_command
 
 Report = dict[str, Any]
 # Private to this file, and so without the prefix of the settings.

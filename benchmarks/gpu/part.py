@@ -9,7 +9,7 @@ import sys
 
 from benchmarks.gpu.row import BAD, Row, shorten
 from benchmarks.gpu.runner import ROWS_VARIABLE
-from flowsim._support.supervisor import exit_with_parent
+from theseus_common.supervisor import exit_with_parent
 
 
 def main() -> int:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.gpu.row import BAD, LEFT_OUT, Row, shorten
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 
 ROOT = Path(__file__).resolve().parents[2]
 ROWS_VARIABLE = "GPU_CHECK_ROWS"

@@ -11,7 +11,7 @@ from benchmarks.harness.report import (
     table,
     write_json,
 )
-from flowsim._support.units import parse_size
+from theseus_common.units import parse_size
 
 __all__ = [
     "Probe",

@@ -25,9 +25,9 @@ import numpy as np
 from benchmarks.harness import Result, describe, finish, format_time, in_words, parser, table
 from benchmarks.healing import scale_job, scale_monitor
 from benchmarks.healing.scale_model import simulated_time
-from flowsim._support.supervisor import python_command
 from resccl import Plan
 from resccl import _core as compiler
+from theseus_common.supervisor import python_command
 from theseus_py import _core
 from theseus_py.dtypes import Collective
 from theseus_py.healing.plan import multilevel_for

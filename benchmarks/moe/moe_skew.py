@@ -22,7 +22,7 @@ from benchmarks.healing.nic_job import JobError, NicJob
 from benchmarks.healing.nic_variants import agent_command
 from benchmarks.moe.loads import Load, bound_seconds, inside_hosts, of_sample, one_hot_rank, spread_over_skew
 from benchmarks.moe.traces import read_trace
-from flowsim._support.files import naming
+from theseus_common.files import naming
 from theseus_py.testbed import Shape, missing
 from theseus_py.testbed.shape import parse_rate
 

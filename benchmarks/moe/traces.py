@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from flowsim._support.files import decode_text, naming, read_limited
+from theseus_common.files import decode_text, naming, read_limited
 
 _MAX_BYTES = 64 << 20
 _OWNERS = ("rank", "expert")

@@ -17,7 +17,7 @@ from pathlib import Path
 if not __package__:
     sys.path[0] = str(Path(__file__).resolve().parents[2])
 
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 
 
 def place(rank: int, ranks: int) -> dict[str, str]:

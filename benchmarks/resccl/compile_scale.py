@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
-from flowsim._support.supervisor import python_command
+from theseus_common.supervisor import python_command
 
 COLLECTIVES = ("AllGather", "ReduceScatter", "AllReduce")
 RANKS_PER_HOST = 8

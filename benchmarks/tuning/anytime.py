@@ -20,8 +20,8 @@ from statistics import median
 
 from benchmarks.harness import Result, describe, finish, format_time, in_words, parser, table
 from benchmarks.tuning.anytime_rank import COMPUTE_SECONDS
-from flowsim._support.supervisor import python_command
 from resccl import Plan, Topology, fabric, synthesis
+from theseus_common.supervisor import python_command
 from theseus_py.testbed import Testbed, missing
 
 HOSTS, RATE, TRUNK = 8, "400mbit", "100mbit"

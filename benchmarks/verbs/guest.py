@@ -21,8 +21,8 @@ from benchmarks.healing.nic_job import JobError, NicJob, Run
 from benchmarks.healing.nic_variants import ADAPTED, known_variants
 from benchmarks.verbs.plugin import plugin
 from benchmarks.verbs.rxe_bed import LinkState, RxeBed, make_topology
-from flowsim._support.frames import frame
 from leveller.jobs import theseus as leveller_protocol
+from theseus_common.frames import frame
 from theseus_py.testbed import Shape
 
 # Low, because one emulated processor moves the packets of all NICs.

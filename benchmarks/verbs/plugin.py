@@ -11,8 +11,8 @@ from benchmarks.harness import Result
 from benchmarks.healing.nic_job import JobError
 from benchmarks.verbs.net_harness import STEPS, TwoProcesses
 from benchmarks.verbs.rxe_bed import LinkState, RxeBed
-from flowsim._support.frames import frame
 from leveller.jobs import theseus as leveller_protocol
+from theseus_common.frames import frame
 from theseus_py.drop_in import NET_PLUGIN, library_path
 from theseus_py.testbed import Shape
 

@@ -1,4 +1,4 @@
-// The names of collectives as users type them. In Python: flowsim/_support/collectives.py.
+// The names of collectives as users type them. In Python: theseus_common/collectives.py.
 #pragma once
 
 #include <optional>

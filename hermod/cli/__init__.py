@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from pkgutil import iter_modules
 
-from flowsim._support.command import new_app, run_app
+from theseus_common.command import new_app, run_app
 
 app = new_app("hermod", "Inside a training job, the coflow that a GPU waits for goes first.")
 for _module in sorted(each.name for each in iter_modules(__path__)):

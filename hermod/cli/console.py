@@ -1,5 +1,5 @@
 """Where the commands print."""
 
-from flowsim._support.console import out, say, warn
+from theseus_common.console import out, say, warn
 
 __all__ = ["out", "say", "warn"]

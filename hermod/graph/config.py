@@ -8,12 +8,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from flowsim._support.files import decode_text, naming, parse_json, read_limited
 from hermod.graph.crosscheck import doubts_about
 from hermod.graph.families import FAMILIES, Family
 from hermod.graph.keys import Config, number
 from hermod.graph.layers import MOST_LAYERS, block_kinds, layer_pattern, mixers_of, moe_layers
 from hermod.graph.model import LatentAttention, Model
+from theseus_common.files import decode_text, naming, parse_json, read_limited
 
 __all__ = ["layer_pattern", "model_of", "read_model"]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from flowsim._support.files import decode_text, parse_json, read_limited
 from hermod.graph.keys import Config
 from hermod.graph.model import Model
 from hermod.graph.sizes import parameters
+from theseus_common.files import decode_text, parse_json, read_limited
 
 __all__ = ["doubts_about"]
 

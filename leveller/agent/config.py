@@ -7,11 +7,11 @@ from pathlib import Path
 
 import msgspec
 
-from flowsim._support.files import naming, read_toml
 from leveller.agent.jobs import JobFacts
 from leveller.jobs.processes import Rule
 from leveller.tracker.source import format_of
 from leveller.wire import Gpus, Name, Positive, Seconds
+from theseus_common.files import naming, read_toml
 
 __all__ = ["Config", "JobEntry", "read_config"]
 

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
-from flowsim._support.command import new_app, run_app
 from leveller.cli import agent, controller, explain, run, simulate, status
+from theseus_common.command import new_app, run_app
 
 #: Modules of this folder with a function register(app).
 COMMANDS: tuple[ModuleType, ...] = (controller, agent, run, status, explain, simulate)

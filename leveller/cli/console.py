@@ -1,6 +1,6 @@
 """Output and errors of the commands."""
 
-from flowsim._support.command import Failure
-from flowsim._support.console import out, say, table_of
+from theseus_common.command import Failure
+from theseus_common.console import out, say, table_of
 
 __all__ = ["Failure", "out", "say", "table_of"]

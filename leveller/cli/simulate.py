@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from flowsim._support.files import naming, read_toml
 from leveller.cli.console import Failure, out, say, table_of
+from theseus_common.files import naming, read_toml
 
 EXAMPLES = ("two", "three", "cluster")
 _MAX_BYTES = 4 << 20

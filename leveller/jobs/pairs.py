@@ -28,9 +28,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from flowsim._support.frames import frame
 from leveller.core.model import FiveTuple
 from leveller.enforce.effective import Effective
+from theseus_common.frames import frame
 
 __all__ = ["HELLO", "PEER_BYTES", "End", "QueuePairs", "address_of_gid"]
 

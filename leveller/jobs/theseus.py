@@ -28,11 +28,11 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from flowsim._support.frames import BadFrame, Unpacker, frame, peer_credentials, read_frame
 from leveller.core.model import FiveTuple
 from leveller.core.owners import LONGEST_NAME, Claim, is_job_name
 from leveller.jobs import pairs
 from leveller.jobs.processes import user_name
+from theseus_common.frames import BadFrame, Unpacker, frame, peer_credentials, read_frame
 
 __all__ = ["NAME", "BadFrame", "TheseusJobs", "parse_connections", "parse_hello"]
 

@@ -8,8 +8,8 @@ from typing import Annotated, Protocol
 
 import msgspec
 
-from flowsim._support.files import naming, read_toml
 from leveller.core.model import FiveTuple
+from theseus_common.files import naming, read_toml
 
 __all__ = ["Paths", "TopologyFile"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from flowsim._support.command import new_app, run_app
 from resccl.cli import compile, export, imports, show, simulate, synth, tbs, verify
+from theseus_common.command import new_app, run_app
 
 app = new_app("resccl", "Write collective algorithms, compile them to plans, and verify and inspect them.")
 for command in (compile, synth, verify, imports, export, tbs, simulate, show):

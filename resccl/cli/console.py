@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from flowsim._support.command import Failure
-from flowsim._support.console import err, out, say, table_of
+from theseus_common.command import Failure
+from theseus_common.console import err, out, say, table_of
 
 __all__ = [
     "CollectiveOption",

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from flowsim._support.units import parse_size
 from resccl.cli.console import CollectiveOption, RootOption, SetOption, TopologyOption, out, say, table_of
+from theseus_common.units import parse_size
 
 if TYPE_CHECKING:
     from resccl.plan import Plan

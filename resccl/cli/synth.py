@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from flowsim._support.units import parse_size
 from resccl.cli.console import Failure, say
+from theseus_common.units import parse_size
 
 if TYPE_CHECKING:
     from resccl.fabric import Fabric

@@ -10,12 +10,12 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from flowsim._support.files import parse_toml
-from flowsim._support.units import parse_rate
 from resccl.fabric import speeds
 from resccl.fabric.host import GPU_LINKS, MAX_HOST_RANKS, MAX_NICS, Host, HostBuilder, Node
 from resccl.fabric.model import MAX_RANKS, Fabric, Network
 from resccl.formats.common import FormatError, shortened
+from theseus_common.files import parse_toml
+from theseus_common.units import parse_rate
 
 VERSION = 1
 _MAX_SWITCHES = 4096

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from flowsim._support.units import format_rate
 from resccl.draw import picture
 from resccl.fabric.host import GPU_LINKS, Host
 from resccl.fabric.model import Fabric
 from resccl.fabric.show import format_numbers, format_speed, kinds_of_host, links_below
+from theseus_common.units import format_rate
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

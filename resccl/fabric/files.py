@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from flowsim._support.files import decode_text, naming, read_limited, unicode_encoding
 from resccl.fabric.cluster_file import read_cluster_file
 from resccl.fabric.host import Host
 from resccl.fabric.model import Fabric
@@ -13,6 +12,7 @@ from resccl.fabric.nccl_xml import read_nccl_xml
 from resccl.fabric.smi import is_smi, read_smi
 from resccl.fabric.sysfs import read_sysfs
 from resccl.formats.common import FormatError, shortened
+from theseus_common.files import decode_text, naming, read_limited, unicode_encoding
 
 MAX_BYTES = 4 << 20
 _TOML = re.compile(r"""^[ \t]*(?:\[\[?[ \t]*(?:hosts|network)|["']?(?:version|hosts)["']?[ \t]*=)""", re.MULTILINE)

@@ -7,10 +7,10 @@ from dataclasses import asdict
 from itertools import groupby
 from typing import Any
 
-from flowsim._support.units import format_rate
 from resccl.fabric import speeds
 from resccl.fabric.host import GPU_LINKS, Host, Link
 from resccl.fabric.model import Fabric
+from theseus_common.units import format_rate
 
 JSON_VERSION = 1
 _NAMES = {"nvlink": "NVLink", "xgmi": "xGMI"}

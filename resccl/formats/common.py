@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from flowsim._support.collectives import PLANNED, find_collective
 from resccl.errors import ResCCLError
+from theseus_common.collectives import PLANNED, find_collective
 
 NO_LIMIT = (1 << 64) - 1
 """`max_bytes` of a schedule that has no upper bound; larger bounds saturate here."""

@@ -6,7 +6,6 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from flowsim._support.files import decode_text, naming, read_limited, unicode_encoding
 from resccl.errors import ResCCLError
 from resccl.formats.common import MAX_FILE_BYTES, FormatError, Imported
 from resccl.formats.json_tree import read_json
@@ -14,6 +13,7 @@ from resccl.formats.msccl_plan import import_msccl_xml
 from resccl.formats.mscclpp_plan import import_mscclpp_json
 from resccl.formats.teccl_json import import_teccl_json
 from resccl.plan import Plan
+from theseus_common.files import decode_text, naming, read_limited, unicode_encoding
 
 MAX_FILES = 10_000
 _SUFFIXES = (".xml", ".json", ".plan")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from flowsim._support.files import decode_text, naming, parse_json
 from resccl.formats.common import FormatError, shortened
+from theseus_common.files import decode_text, naming, parse_json
 
 
 def read_json(data: bytes, name: str) -> Any:

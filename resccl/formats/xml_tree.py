@@ -10,8 +10,8 @@ import re
 from dataclasses import dataclass, field
 from xml.parsers import expat
 
-from flowsim._support.files import decode_text
 from resccl.formats.common import FormatError, shortened
+from theseus_common.files import decode_text
 
 MAX_DEPTH = 8
 MAX_ELEMENTS = 500_000

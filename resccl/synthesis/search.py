@@ -11,7 +11,6 @@ from importlib.util import find_spec
 
 import numpy as np
 
-from flowsim._support.collectives import collective_named
 from resccl.compiler import built_in, built_in_names, compile
 from resccl.errors import LimitError
 from resccl.fabric.model import Fabric
@@ -23,6 +22,7 @@ from resccl.synthesis.flows import Mask
 from resccl.synthesis.shares import Shares
 from resccl.synthesis.timing import predict_both
 from resccl.synthesis.ways import Integers, find_ways
+from theseus_common.collectives import collective_named
 
 COLLECTIVES = ("AllGather", "ReduceScatter", "AllReduce", "Broadcast")
 MAX_RANKS = 512

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 
 Report = dict[str, Any]
 # Far more than any step needs, even on a machine that is busy with other things.

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from process.agents import Cluster, attribute, eventually
 
-from flowsim._support.command import run_app
 from resccl import Plan, Topology, built_in, compile
+from theseus_common.command import run_app
 from theseus_py import _core
 from theseus_py.agent.client import connect
 from theseus_py.agent.peers.channel import Address

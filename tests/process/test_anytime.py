@@ -18,7 +18,7 @@ from process.test_tuner import COUNT, back_and_forth, paced_hosts
 from typer.testing import CliRunner
 
 import resccl
-from flowsim._support.supervisor import python_command
+from theseus_common.supervisor import python_command
 from theseus_py import anytime
 from theseus_py.agent.client import plan_record
 from theseus_py.cli import app

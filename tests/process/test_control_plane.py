@@ -17,9 +17,9 @@ import pytest
 from process.agents import Cluster, eventually
 from process.processes import Ranks
 
-from flowsim._support.command import run_app
 from resccl import built_in, compile
 from resccl.formats import export_msccl_xml
+from theseus_common.command import run_app
 from theseus_py.agent.client import connect, find
 from theseus_py.cli import app
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from process.agents import WAIT_LIMIT
 
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 from theseus_py import AGENT_COMMAND
 
 

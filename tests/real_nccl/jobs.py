@@ -8,7 +8,7 @@ from pathlib import Path
 
 from abi.binding import library_folder
 
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 
 TESTS = Path(__file__).resolve().parents[1]
 ALONE = "NCCL alone"

@@ -10,12 +10,12 @@ import pytest
 
 pytest.importorskip("flowsim._core", reason="the native library is not built: run make build")
 
-from flowsim._support.command import run_app
 from leveller.cli import app
 from leveller.core.levels import LowestRateFirst
 from leveller.sim import simulate
 from leveller.sim.clusters import generate
 from leveller.sim.optimum import bound
+from theseus_common.command import run_app
 
 
 def test_the_shape_of_the_trace() -> None:

@@ -16,7 +16,7 @@ from multiprocessing.connection import Connection, Listener
 from pathlib import Path
 from typing import Any
 
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 
 WORKER = Path(__file__).with_name("worker.py")
 

@@ -15,7 +15,6 @@ import hermod.cli
 import leveller.cli
 import resccl
 import resccl.cli
-from flowsim._support.files import MAX_DEPTH, parse_json, read_limited
 from hermod.graph.builtin import CONFIGS
 from hermod.graph.config import read_model
 from leveller.agent.config import read_config
@@ -23,6 +22,7 @@ from leveller.cli.simulate import _read as read_scenario
 from leveller.probe.topology import TopologyFile
 from resccl.fabric import load as load_fabric
 from resccl.formats import load
+from theseus_common.files import MAX_DEPTH, parse_json, read_limited
 
 DATA = Path(__file__).parent / "resccl" / "data"
 XML, MSCCLPP, TECCL = (

@@ -13,7 +13,7 @@ this package runs inside the agent:
 A rank's collectives never wait for the agent.
 """
 
-from flowsim._support.aliases import alias_modules
+from theseus_common.aliases import alias_modules
 
 # Release 0.1.0 had these modules directly in this package.
 _MOVED = {

@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from flowsim._support.supervisor import exit_with_parent
+from theseus_common.supervisor import exit_with_parent
 
 __all__ = ["Worker", "WorkerDied", "WorkerError"]
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import subprocess
 
-from flowsim._support.supervisor import python_command
+from theseus_common.supervisor import python_command
 
 __all__ = ["attach"]
 

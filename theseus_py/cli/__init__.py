@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import typer
 
-from flowsim._support.command import new_app, run_app
+from theseus_common.command import new_app, run_app
 from theseus_py.cli import (
     agent,
     anytime,

@@ -59,8 +59,8 @@ def anytime(  # lizard forgives: its parameters are the command's options
     job: JobOption = "",
 ) -> None:
     """Attach a synthesiser to a running job. The job tries each schedule, and keeps it only if it is faster."""
-    from flowsim._support.collectives import collective_named
-    from flowsim._support.units import parse_size
+    from theseus_common.collectives import collective_named
+    from theseus_common.units import parse_size
     from theseus_py.anytime.publisher import follow
     from theseus_py.anytime.sources import Folder, Synthesiser
     from theseus_py.anytime.verdicts import SYNTHESISED

@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 from types import ModuleType
 
-from flowsim._support.command import Failure
-from flowsim._support.console import err, out, say, styled, warn
+from theseus_common.command import Failure
+from theseus_common.console import err, out, say, styled, warn
 
 __all__ = ["Failure", "core", "err", "out", "say", "styled", "warn"]
 

@@ -45,8 +45,8 @@ def explain(
     job: JobOption = "",
 ) -> None:
     """Show which algorithm a request would use, the other candidates, and the reasons."""
-    from flowsim._support.collectives import collective_named
-    from flowsim._support.units import parse_size
+    from theseus_common.collectives import collective_named
+    from theseus_common.units import parse_size
     from theseus_py.dtypes import Collective
     from theseus_py.spawn import Layout
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from flowsim._support.collectives import collective_named
+from theseus_common.collectives import collective_named
 
 
 def collective_of(text: str) -> str:

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from flowsim._support.collectives import PLANNED, collective_named, find_collective
+from theseus_common.collectives import PLANNED, collective_named, find_collective
 from theseus_py.cli.console import Failure, core, say, warn
 from theseus_py.cli.effect import Refused, WaitOption, await_effect
 from theseus_py.cli.jobs import JobOption, agent_of

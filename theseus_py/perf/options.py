@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
-from flowsim._support.units import parse_size as parse_size
+from theseus_common.units import parse_size as parse_size
 from theseus_py.perf.collectives import COLLECTIVES
 from theseus_py.perf.values import ELEMENT_TYPES
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from flowsim._support.collectives import find_collective
+from theseus_common.collectives import find_collective
 from theseus_py.perf.collectives import COLLECTIVES, CollectiveKind
 from theseus_py.perf.options import OPERATIONS, SweepOptions
 from theseus_py.perf.report import Timing

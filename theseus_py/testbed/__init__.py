@@ -15,7 +15,7 @@ the testbed, and everything disappears when it exits.
 
 from __future__ import annotations
 
-from flowsim._support.aliases import alias_modules
+from theseus_common.aliases import alias_modules
 from theseus_py.testbed.bed import Testbed, missing
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.errors import TestbedError

@@ -13,7 +13,7 @@ from functools import cache
 from types import TracebackType
 from typing import Any
 
-from flowsim._support.supervisor import python_command
+from theseus_common.supervisor import python_command
 from theseus_py.testbed import wire
 from theseus_py.testbed.client import DaemonClient
 from theseus_py.testbed.client import HostProcess as HostProcess

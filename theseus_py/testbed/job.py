@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Protocol, cast
 
-from flowsim._support.supervisor import Process, RankFailed, Supervisor
+from theseus_common.supervisor import Process, RankFailed, Supervisor
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.shape import Shape

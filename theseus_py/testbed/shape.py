@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from flowsim._support.units import format_rate, parse_rate
+from theseus_common.units import format_rate, parse_rate
 
 __all__ = ["Shape", "Traffic", "format_rate", "parse_rate"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import resccl
-from flowsim._support.collectives import COLLECTIVES
-from flowsim._support.command import run_app
+from theseus_common.collectives import COLLECTIVES
+from theseus_common.command import run_app
 from theseus_py import _core
 from theseus_py.cli import app
 from theseus_py.dtypes import Collective

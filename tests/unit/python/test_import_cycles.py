@@ -34,7 +34,9 @@ def check(folder: Path) -> None:
     TopologicalSorter({name: imports_of(file, files) for name, file in files.items()}).prepare()
 
 
-@pytest.mark.parametrize("package", ["theseus_py", "resccl", "leveller", "hermod", "flowsim", "benchmarks"])
+@pytest.mark.parametrize(
+    "package", ["theseus_py", "resccl", "leveller", "hermod", "flowsim", "theseus_common", "benchmarks"]
+)
 def test_package_has_no_import_cycle(package: str) -> None:
     check(ROOT / package)
 

@@ -12,7 +12,7 @@ import pytest
 
 import leveller.channel
 import theseus_py.agent.peers.channel
-from flowsim._support.secure_channel import Handshake, HandshakeLimit, Protocol, Refused, SecureStream
+from theseus_common.secure_channel import Handshake, HandshakeLimit, Protocol, Refused, SecureStream
 
 AGENT, LEVELLER = theseus_py.agent.peers.channel._PROTOCOL, leveller.channel._PROTOCOL
 

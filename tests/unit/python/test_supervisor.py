@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from flowsim._support.supervisor import Supervisor
+from theseus_common.supervisor import Supervisor
 
 
 def test_a_child_that_floods_its_pipe_cannot_defeat_the_timeout() -> None:

@@ -32,7 +32,7 @@ import re
 import socket
 from dataclasses import dataclass, field
 
-from flowsim._support.frames import HEADER, BadFrame, Packer, Unpacker, frame, parse_header, peer_credentials
+from theseus_common.frames import HEADER, BadFrame, Packer, Unpacker, frame, parse_header, peer_credentials
 
 __all__ = [
     "LONGEST_ANSWER",

@@ -1,4 +1,4 @@
-"""Authenticated TCP connections between the agents of a job, one per pair (see flowsim/_support/secure_channel.py).
+"""Authenticated TCP connections between the agents of a job, one per pair (see theseus_common/secure_channel.py).
 
 A frame's header is a u32 length and a u8 kind. An agent dials the members that precede it in the member list, trying
 one address after another. A connector that proves the role "probe" does not join: its connection only measures the
@@ -21,7 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from flowsim._support.secure_channel import (
+from theseus_common.secure_channel import (
     CONNECTION_ERRORS,
     Handshake,
     HandshakeLimit,

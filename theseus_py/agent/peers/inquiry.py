@@ -13,7 +13,7 @@ import contextlib
 import secrets
 from collections.abc import Callable, Iterable
 
-from flowsim._support.frames import BadFrame, Packer, Unpacker
+from theseus_common.frames import BadFrame, Packer, Unpacker
 from theseus_py.agent.peers.channel import LONGEST_FRAME, Channel, Kind
 
 __all__ = ["Inquiry"]

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import typer
 
-from flowsim._support.console import err, styled
+from theseus_common.console import err, styled
 
 __all__ = ["Failure", "new_app", "run_app"]
 

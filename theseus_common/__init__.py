@@ -1,0 +1,1 @@
+"""Private code that the other packages share: files, the command shell, processes, frames and the secure channel."""
