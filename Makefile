@@ -54,7 +54,7 @@ SANITIZED = address,undefined
 # Folders of tests/unit that asan and tsan run; empty: all. `make tsan SANITIZED_TESTS="transport runtime"`
 SANITIZED_TESTS ?=
 SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED)))
-AARCH64_TESTS ?= device transport executor
+AARCH64_TESTS ?= kernels transport executor
 # make reads a bare comma as the end of an argument, and drops a bare blank.
 comma := ,
 space := $(subst ,, )

@@ -3,10 +3,10 @@
 
 # Lowest layer first. bindings/ is no library: see Bindings.cmake.
 set(THESEUS_LAYERS
-  base drivers net device priority context schedule compiler transport policy observe resource executor adapt
-  runtime process_group nccl_api nccl_net)
+  base drivers bootstrap kernels priority context schedule compiler transport policy observe resource executor hot_swap
+  runtime process_group nccl_api net_plugin)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
-set(THESEUS_SIDE_LAYERS flowsim rdma)
+set(THESEUS_SIDE_LAYERS flowsim leveller_shim)
 find_path(THESEUS_VERBS_INCLUDE infiniband/verbs.h)
 
 # A folder with no source yet, or none at all, is an INTERFACE library: its first .cc file is found at the next build.
@@ -16,8 +16,8 @@ function(theseus_layer layer)
   list(FILTER sources EXCLUDE REGEX "/shim/hooks\\.cc$")
   if(sources)
     add_library(theseus_${layer} STATIC ${sources})
-    # Files of device have instruction sets of their own. Of base and rdma, the shim takes only the files that it calls.
-    if(layer MATCHES "^(device|base|rdma)$")
+    # Files of kernels have instruction sets of their own. Of base and leveller_shim, the shim takes only the files that it calls.
+    if(layer MATCHES "^(kernels|base|leveller_shim)$")
       set_target_properties(theseus_${layer} PROPERTIES UNITY_BUILD OFF)
     endif()
     set(scope PUBLIC)
@@ -39,17 +39,17 @@ foreach(layer IN LISTS THESEUS_LAYERS)
   list(PREPEND below theseus_${layer})
 endforeach()
 foreach(layer IN LISTS THESEUS_SIDE_LAYERS)
-  if(layer STREQUAL "rdma" AND NOT THESEUS_VERBS_INCLUDE)
-    message(STATUS "csrc/rdma left out: there are no headers of verbs (Debian, Ubuntu: apt-get install libibverbs-dev)")
+  if(layer STREQUAL "leveller_shim" AND NOT THESEUS_VERBS_INCLUDE)
+    message(STATUS "csrc/leveller_shim left out: there are no headers of verbs (Debian, Ubuntu: apt-get install libibverbs-dev)")
     continue()
   endif()
   theseus_layer(${layer} theseus_base)
 endforeach()
-if(TARGET theseus_rdma)
-  target_include_directories(theseus_rdma SYSTEM PUBLIC "${THESEUS_VERBS_INCLUDE}")
+if(TARGET theseus_leveller_shim)
+  target_include_directories(theseus_leveller_shim SYSTEM PUBLIC "${THESEUS_VERBS_INCLUDE}")
 endif()
 
 theseus_embed(drivers drivers/cuda/emu_device.h)
-theseus_embed(device device/kernel_abi.h device/block.cuh device/flags.cuh device/numbers.cuh device/accesses.cuh
-  device/pairs.cuh device/packs.cuh device/arithmetic.cuh device/frame.cuh device/ll.cuh device/move_lines.cuh
-  device/move_memory.cuh device/step.cuh device/interpret.cuh device/divide.cuh device/transfer.cuh)
+theseus_embed(kernels kernels/kernel_abi.h kernels/block.cuh kernels/flags.cuh kernels/numbers.cuh kernels/accesses.cuh
+  kernels/pairs.cuh kernels/packs.cuh kernels/arithmetic.cuh kernels/frame.cuh kernels/ll.cuh kernels/move_lines.cuh
+  kernels/move_memory.cuh kernels/step.cuh kernels/interpret.cuh kernels/divide.cuh kernels/transfer.cuh)

@@ -38,7 +38,7 @@ function(theseus_test_program name)
   target_include_directories(test_${name} PRIVATE "${PROJECT_SOURCE_DIR}/tests")
   set_target_properties(test_${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests")
   # Tests take longer to compile than to run, but for those that compute: kernels, references, simulations.
-  if(name MATCHES "^(device|executor|context|compiler)$")
+  if(name MATCHES "^(kernels|executor|context|compiler)$")
     target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-O1>)
   else()
     target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-Og>)
@@ -75,10 +75,10 @@ if(sources)
 endif()
 
 # The emulator as a libibverbs.so.1, and the verbs backend's contract, which runs on that or on real devices.
-if(TARGET theseus_rdma)
-  set(folder "${PROJECT_SOURCE_DIR}/tests/unit/rdma/program")
+if(TARGET theseus_leveller_shim)
+  set(folder "${PROJECT_SOURCE_DIR}/tests/unit/leveller_shim/program")
   add_library(verbs_emulated SHARED "${folder}/libibverbs.cc")
-  target_link_libraries(verbs_emulated PRIVATE theseus_rdma)
+  target_link_libraries(verbs_emulated PRIVATE theseus_leveller_shim)
   target_link_options(verbs_emulated PRIVATE "LINKER:--version-script=${folder}/libibverbs.map")
   set_target_properties(verbs_emulated PROPERTIES
     OUTPUT_NAME ibverbs SOVERSION 1 LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests/verbs")

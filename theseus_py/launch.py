@@ -17,7 +17,7 @@ from theseus_py.errors import InvalidArgument, InvalidUsage
 
 __all__ = ["Place", "discover", "exchange_unique_id", "launched"]
 
-_MAX_RANKS = 65536  # csrc/net/rendezvous/rendezvous_wire.h
+_MAX_RANKS = 65536  # csrc/bootstrap/rendezvous/rendezvous_wire.h
 _BATCH_JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 
 

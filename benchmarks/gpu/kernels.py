@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from theseus_py import _core
 
-# What one text needs on both sides; the library's own is in csrc/device.
+# What one text needs on both sides; the library's own is in csrc/kernels.
 _WORDS = """
 #pragma once
 #if defined(__CUDACC__)

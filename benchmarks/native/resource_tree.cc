@@ -16,10 +16,10 @@
 #include <string>
 #include <vector>
 
+#include "bootstrap/process_server.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "executor/host/host_builder.h"
-#include "net/process_server.h"
 #include "resource/tree.h"
 #include "transport/multirail/multirail.h"
 #include "transport/tcp/backend.h"

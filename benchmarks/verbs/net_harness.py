@@ -1,4 +1,4 @@
-"""Calls a net plugin as NCCL's proxy does. The interface is declared here a second time, apart from csrc/nccl_net.
+"""Calls a net plugin as NCCL's proxy does. The interface is declared here a second time, apart from csrc/net_plugin.
 
 As a program (`LIBRARY send|receive`) it is one end of a checked stream; `TwoProcesses` starts both.
 """

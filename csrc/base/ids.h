@@ -31,7 +31,7 @@ Id128 random_id();
 Id128 derive_id(const Id128& parent, std::string_view label);
 
 // 128 opaque bytes that name one communicator to be: where its rendezvous listens, and the secret that proves
-// membership. Good for one communicator. net/rendezvous/rendezvous.h reads and writes them.
+// membership. Good for one communicator. bootstrap/rendezvous/rendezvous.h reads and writes them.
 struct UniqueId {
   char bytes[128];
 };

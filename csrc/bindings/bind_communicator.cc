@@ -8,7 +8,7 @@
 #include "base/env.h"
 #include "bindings/handle.h"
 #include "bindings/module.h"
-#include "net/rendezvous/rendezvous.h"
+#include "bootstrap/rendezvous/rendezvous.h"
 #include "runtime/priority/coflow.h"
 
 namespace py = pybind11;

@@ -7,7 +7,7 @@
 #include "base/env.h"
 #include "bindings/errors.h"
 #include "bindings/module.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 #include "observe/counters.h"
 #include "policy/choose.h"
 

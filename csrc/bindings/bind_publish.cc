@@ -2,10 +2,10 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
-#include "adapt/publish.h"
 #include "bindings/errors.h"
 #include "bindings/handle.h"
 #include "bindings/module.h"
+#include "hot_swap/publish.h"
 
 namespace py = pybind11;
 

@@ -6,8 +6,8 @@
 #include <cstdint>
 
 #include "base/types.h"
-#include "device/reduce.h"
 #include "executor/program.h"
+#include "kernels/reduce.h"
 
 namespace theseus {
 

@@ -8,8 +8,8 @@
 #include "base/ids.h"
 #include "base/os/fork.h"
 #include "base/os/per_process.h"
-#include "net/interfaces.h"
-#include "net/process_server.h"
+#include "bootstrap/interfaces.h"
+#include "bootstrap/process_server.h"
 
 namespace theseus {
 namespace {

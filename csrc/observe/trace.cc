@@ -9,7 +9,7 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "base/os/per_process.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 
 namespace theseus {
 namespace {

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <array>
 
-#include "device/reduce.h"
+#include "kernels/reduce.h"
 
 namespace theseus::pg {
 namespace {

@@ -6,7 +6,7 @@
 #include <optional>
 #include <utility>
 
-#include "net/rendezvous/rendezvous.h"
+#include "bootstrap/rendezvous/rendezvous.h"
 
 namespace theseus {
 

@@ -16,10 +16,10 @@
 #include <string>
 #include <vector>
 
-#include "adapt/context_state.h"
 #include "base/ids.h"
 #include "base/result.h"
 #include "base/work.h"
+#include "hot_swap/context_state.h"
 #include "observe/tte.h"
 #include "priority/coflow.h"
 #include "runtime/calls/call.h"
@@ -52,7 +52,7 @@ struct CommConfig {
   // Above 0: silence alone fails nothing, so a paused rank is waited for until a call times out. Waits for a peer that
   // no call's timeout ends take this many seconds, instead of THESEUS_HEARTBEAT_TIMEOUT.
   double patience = 0;
-  std::string gloo_names = {};  // GLOO_SOCKET_IFNAME, where that applies (net/interfaces.h)
+  std::string gloo_names = {};  // GLOO_SOCKET_IFNAME, where that applies (bootstrap/interfaces.h)
 };
 
 class Communicator {

@@ -1,10 +1,10 @@
-// Takes a communicator through the agreements on the job's context (adapt/adaptation.h), and ends the wait for one when
-// the communicator fails, a rank has left, or the timeout passes. Used under the communicator's lock.
+// Takes a communicator through the agreements on the job's context (hot_swap/adaptation.h), and ends the wait for one
+// when the communicator fails, a rank has left, or the timeout passes. Used under the communicator's lock.
 #pragma once
 
 #include <memory>
 
-#include "adapt/adaptation.h"
+#include "hot_swap/adaptation.h"
 #include "runtime/executors/comm_parts.h"
 
 namespace theseus {

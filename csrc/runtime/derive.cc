@@ -7,7 +7,7 @@
 #include "base/log.h"
 #include "base/os/interrupt.h"
 #include "base/wire.h"
-#include "net/rendezvous/rendezvous.h"
+#include "bootstrap/rendezvous/rendezvous.h"
 #include "runtime/impl.h"
 #include "runtime/init.h"
 

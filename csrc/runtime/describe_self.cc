@@ -5,16 +5,16 @@
 
 #include <algorithm>
 
-#include "adapt/job_log.h"
-#include "adapt/job_name.h"
 #include "base/env.h"
 #include "base/os/cores.h"
 #include "base/os/per_process.h"
+#include "bootstrap/interfaces.h"
+#include "bootstrap/process_server.h"
+#include "bootstrap/rdma.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "drivers/nccl/library.h"
-#include "net/interfaces.h"
-#include "net/process_server.h"
-#include "net/rdma.h"
+#include "hot_swap/job_log.h"
+#include "hot_swap/job_name.h"
 #include "runtime/executors/device_driver.h"
 #include "runtime/gpu/library_choice.h"
 #include "transport/gpu/ipc_blocks.h"

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "net/control/departures.h"
+#include "bootstrap/control/departures.h"
 #include "runtime/communicator.h"
 
 namespace theseus {

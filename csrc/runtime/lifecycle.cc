@@ -8,8 +8,8 @@
 
 #include "base/env.h"
 #include "base/os/fork.h"
+#include "bootstrap/rendezvous/rendezvous.h"
 #include "drivers/cuda/real/program_gpus.h"
-#include "net/rendezvous/rendezvous.h"
 #include "runtime/executors/device_driver.h"
 #include "runtime/gpu/gpu_join.h"
 #include "runtime/group.h"

@@ -5,7 +5,7 @@
 
 #include <memory>
 
-#include "net/control/departures.h"
+#include "bootstrap/control/departures.h"
 #include "observe/call_page.h"
 #include "runtime/communicator.h"
 #include "runtime/transfers/routes.h"

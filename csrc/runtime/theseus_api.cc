@@ -1,7 +1,7 @@
 // The C API of theseus.h, exported by libtheseus.so.0.
 #include "runtime/include/theseus.h"
 
-#include "adapt/publish.h"
+#include "hot_swap/publish.h"
 #include "runtime/priority/coflow.h"
 
 namespace theseus {

@@ -6,7 +6,7 @@
 //
 // So only one value for each host crosses the network, as in any bandwidth-optimal schedule, and any rank can do any
 // of the sums, which leaves healing free to move them. a + b and b + a have the same bits, and a Fold rounds after
-// every step as a chain of reductions does (device/reduce.h): the order is the shape of this tree and nothing else.
+// every step as a chain of reductions does (kernels/reduce.h): the order is the shape of this tree and nothing else.
 //
 // Stored results depend on it, so it must not change.
 #pragma once

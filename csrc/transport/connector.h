@@ -2,9 +2,9 @@
 #pragma once
 
 #include "base/result.h"
-#include "net/address.h"
-#include "net/process_server.h"
-#include "net/socket.h"
+#include "bootstrap/address.h"
+#include "bootstrap/process_server.h"
+#include "bootstrap/socket.h"
 #include "transport/backend.h"
 
 namespace theseus {

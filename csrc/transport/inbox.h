@@ -11,7 +11,7 @@
 #include <utility>
 
 #include "base/os/fd.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 #include "transport/backend.h"
 
 namespace theseus {

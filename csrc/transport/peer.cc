@@ -10,7 +10,7 @@
 #include "base/log.h"
 #include "base/notice.h"
 #include "base/wire.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 
 namespace theseus {
 namespace {

@@ -7,7 +7,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "net/address.h"
+#include "bootstrap/address.h"
 #include "schedule/topology.h"
 
 namespace theseus {

@@ -11,7 +11,7 @@
 #include "base/log.h"
 #include "base/notice.h"
 #include "base/os/per_process.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 
 namespace theseus {
 namespace {

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/result.h"
+#include "bootstrap/interfaces.h"
 #include "drivers/verbs/port.h"
-#include "net/interfaces.h"
 #include "transport/peer.h"
 
 namespace theseus {

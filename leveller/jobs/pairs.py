@@ -1,6 +1,6 @@
 """RDMA queue pairs of processes that `leveller run` started, whose traffic class can change while they are connected.
 
-The library that is loaded before such a process (csrc/rdma/shim/frames.h) says which pairs there are, over the socket
+The library that is loaded before such a process (csrc/leveller_shim/shim/frames.h) says which pairs there are, over the socket
 of theseus.py, in frames of fixed length:
 
     HELLO  16  ->  u32 version

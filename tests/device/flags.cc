@@ -7,7 +7,7 @@
 #include <cstdio>
 #include <initializer_list>
 
-#include "device/interpret.cuh"
+#include "kernels/interpret.cuh"
 #include "unit/executor/device_run.h"
 
 using namespace theseus::device;

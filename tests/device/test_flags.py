@@ -29,12 +29,12 @@ PROGRAMS = {"flags.cc": ["link", "finished"], "transfers.cc": ["posted", "taken"
 
 def build(folder: Path, source: str, flag: str | None) -> Path:
     """Compile `source` under ThreadSanitizer, with `flag` of flags.cuh weakened; return the program."""
-    shutil.copytree(CSRC / "device", folder / "device")
+    shutil.copytree(CSRC / "kernels", folder / "kernels")
     if flag is not None:
-        text = (folder / "device" / "flags.cuh").read_text()
+        text = (folder / "kernels" / "flags.cuh").read_text()
         right, wrong = WEAKENED[flag]
         assert text.count(right) == 1, f"flags.cuh no longer has '{right}' once"
-        (folder / "device" / "flags.cuh").write_text(text.replace(right, wrong))
+        (folder / "kernels" / "flags.cuh").write_text(text.replace(right, wrong))
     program = folder / "flags"
     options = ["-std=c++20", "-O1", "-g1", "-fsanitize=thread", "-pthread"]
     includes = [f"-I{path}" for path in (folder, CSRC, REPOSITORY / "tests")]

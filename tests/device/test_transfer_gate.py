@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 from device.nvrtc import Nvrtc
 
-DEVICE = Path(__file__).resolve().parents[2] / "csrc" / "device"
-HEADERS = {f"device/{path.name}": path.read_text() for path in [DEVICE / "kernel_abi.h", *sorted(DEVICE.glob("*.cuh"))]}
-KERNEL = """#include "device/transfer.cuh"
+DEVICE = Path(__file__).resolve().parents[2] / "csrc" / "kernels"
+HEADERS = {
+    f"kernels/{path.name}": path.read_text() for path in [DEVICE / "kernel_abi.h", *sorted(DEVICE.glob("*.cuh"))]
+}
+KERNEL = """#include "kernels/transfer.cuh"
 using namespace theseus::device;
 THESEUS_KERNEL(theseus_transfer, TransferRequest, request) {
   THESEUS_SHARED(TransferJob, job);

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <cstdio>
 
-#include "device/transfer.cuh"
+#include "kernels/transfer.cuh"
 #include "unit/executor/transfer_world.h"
 
 using namespace theseus::device;

@@ -7,10 +7,10 @@
 #include <string>
 #include <vector>
 
-#include "adapt/outside_plan.h"
 #include "drivers/cuda/emu/emu.h"
 #include "executor/cuda/cuda_device.h"
 #include "gpu_ranks.h"
+#include "hot_swap/outside_plan.h"
 #include "unit/executor/device_world.h"
 
 namespace theseus::testing {

@@ -16,12 +16,12 @@ CSRC = REPOSITORY / "csrc"
 # Highest first; a folder may include itself and what stands after it.
 # fmt: off
 LAYERS = [
-    "bindings", "nccl_net", "nccl_api", "process_group", "runtime", "adapt", "executor", "resource", "observe",
-    "policy", "transport", "compiler", "schedule", "context", "priority", "device", "net", "drivers", "base",
+    "bindings", "net_plugin", "nccl_api", "process_group", "runtime", "hot_swap", "executor", "resource", "observe",
+    "policy", "transport", "compiler", "schedule", "context", "priority", "kernels", "bootstrap", "drivers", "base",
 ]
 # fmt: on
 # Beside the layers: on base alone, included by nothing but their own bindings.
-SIDE_LAYERS = ["flowsim", "rdma"]
+SIDE_LAYERS = ["flowsim", "leveller_shim"]
 # The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and
 # those of a later entry. Sub-folders of one entry do not include each other.
 ROOMS = {
@@ -29,7 +29,7 @@ ROOMS = {
     "executor": ["host cuda", "."],
     "compiler": [".", "lowering", "scheduling algorithms codegen verify"],
     "transport": ["gpu", "multirail", "rail tcp verbs shm", "."],
-    "net": ["agent control rendezvous", "."],
+    "bootstrap": ["agent control rendezvous", "."],
 }
 # The network backends of transport. No other sub-folder of it includes one: they meet only in transport/backend.h.
 BACKENDS = {"tcp", "verbs"}
@@ -206,8 +206,8 @@ def test_cmake_links_the_same_layers() -> None:
 @pytest.mark.parametrize(
     ("check", "sources"),
     [
-        (layer_faults, {"base/a.h": '#include "net/b.h"', "net/b.h": ""}),
-        (layer_faults, {"base/a.h": "#include <net/b.h>", "net/b.h": ""}),
+        (layer_faults, {"base/a.h": '#include "bootstrap/b.h"', "bootstrap/b.h": ""}),
+        (layer_faults, {"base/a.h": "#include <bootstrap/b.h>", "bootstrap/b.h": ""}),
         (layer_faults, {"base/a.h": '#include "b.h"', "base/b.h": ""}),
         (layer_faults, {"attic/a.h": ""}),
         (layer_faults, {"flowsim/a.h": '#include "schedule/b.h"', "schedule/b.h": ""}),
@@ -219,7 +219,7 @@ def test_cmake_links_the_same_layers() -> None:
         (room_faults, {"transport/multirail/a.h": '#include "transport/tcp/b.h"', "transport/tcp/b.h": ""}),
         (room_faults, {"transport/rail/a.h": '#include "transport/tcp/b.h"', "transport/tcp/b.h": ""}),
         (room_faults, {"transport/tcp/a.h": '#include "transport/rail/b.h"', "transport/rail/b.h": ""}),
-        (room_faults, {"net/attic/a.h": ""}),
+        (room_faults, {"bootstrap/attic/a.h": ""}),
         (cycle_faults, {"base/a.h": '#include "base/b.h"', "base/b.h": '#include "base/a.h"'}),
         (size_faults, {f"base/{number}.h": "" for number in range(MAX_FILES + 1)}),
         (impurity_faults, {"policy/a.h": "#include <thread>"}),

@@ -5,7 +5,7 @@
 #include <cstring>
 #include <random>
 
-#include "net/frames.h"
+#include "bootstrap/frames.h"
 #include "unit/transport/tcp_testing.h"
 #include "world.h"
 

@@ -14,7 +14,7 @@
 
 #include "transport/multirail/multirail.h"
 #include "transport/verbs/backend.h"
-#include "unit/rdma/program/links.h"
+#include "unit/leveller_shim/program/links.h"
 #include "unit/transport/fake_world.h"
 
 namespace theseus::testing {

@@ -6,7 +6,8 @@
 
 namespace theseus {
 
-// Whether the calling thread is the one that sends the heartbeats (net/process_server.h), and so must never block.
+// Whether the calling thread is the one that sends the heartbeats (bootstrap/process_server.h), and so must never
+// block.
 inline thread_local bool is_watch_thread = false;
 
 // The first thing that such a thread does: the application's signals are not for it. `name`: at most 15 characters.

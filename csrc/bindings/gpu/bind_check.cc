@@ -5,8 +5,8 @@
 #include "base/env.h"
 #include "bindings/errors.h"
 #include "bindings/module.h"
+#include "bootstrap/interfaces.h"
 #include "drivers/cuda/real/program_gpus.h"
-#include "net/interfaces.h"
 #include "runtime/gpu/library_choice.h"
 #include "runtime/gpu/verdict.h"
 

@@ -70,7 +70,7 @@ py::bytes compile_kernel(cuda::NvrtcCompiler& compiler, const KernelText& text, 
 KernelText emptied(const KernelText& text) {
   KernelText empty = text;
   empty.text =
-      "#include \"device/interpret.cuh\"\nusing namespace theseus::device;\n"
+      "#include \"kernels/interpret.cuh\"\nusing namespace theseus::device;\n"
       "THESEUS_KERNEL(" +
       text.kernel + ", Request, request) {}\n";
   return empty;

@@ -1,4 +1,4 @@
-// A rank's part of a plan in the form that kernels read (device/kernel_abi.h): steps of moves, loops over the
+// A rank's part of a plan in the form that kernels read (kernels/kernel_abi.h): steps of moves, loops over the
 // micro-batches made explicit, and waits as counts of finished steps.
 //
 // An instruction is a step with one move, unless the part is fused. Then consecutive instructions share a step, and so
@@ -15,7 +15,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "device/kernel_abi.h"
+#include "kernels/kernel_abi.h"
 #include "schedule/plan.h"
 
 namespace theseus {

@@ -46,7 +46,7 @@ std::string widths_of(const FlatProgram& program) {
 
 KernelText interpreter_text() {
   return text_with("theseus_interpret", "interpret.cu",
-                   "#include \"device/interpret.cuh\"\n"
+                   "#include \"kernels/interpret.cuh\"\n"
                    "using namespace theseus::device;\n"
                    "THESEUS_KERNEL(theseus_interpret, RequestGroup, group) {\n"
                    "  THESEUS_SHARED(Frame, frame);\n"
@@ -55,7 +55,7 @@ KernelText interpreter_text() {
 
 KernelText division_text() {
   return text_with("theseus_divide", "divide.cu",
-                   "#include \"device/divide.cuh\"\n"
+                   "#include \"kernels/divide.cuh\"\n"
                    "using namespace theseus::device;\n"
                    "THESEUS_KERNEL(theseus_divide, Division, division) {\n"
                    "  divide(division);\n}\n");
@@ -63,7 +63,7 @@ KernelText division_text() {
 
 KernelText transfer_text() {
   return text_with("theseus_transfer", "transfer.cu",
-                   "#include \"device/transfer.cuh\"\n"
+                   "#include \"kernels/transfer.cuh\"\n"
                    "using namespace theseus::device;\n"
                    "THESEUS_KERNEL(theseus_transfer, TransferRequest, request) {\n"
                    "  THESEUS_SHARED(TransferJob, job);\n"
@@ -81,7 +81,7 @@ std::string specialisation_of(const FlatProgram& program, const PlanKernel& kern
 
 KernelText plan_text(const std::string& specialisation) {
   return text_with("theseus_plan", "plan.cu",
-                   "#include \"device/interpret.cuh\"\n"
+                   "#include \"kernels/interpret.cuh\"\n"
                    "using namespace theseus::device;\n"
                    "THESEUS_KERNEL(theseus_plan, Request, request) {\n"
                    "  THESEUS_SHARED(Frame, frame);\n"

@@ -8,7 +8,7 @@
 
 #include "base/types.h"
 #include "compiler/codegen/flatten.h"
-#include "device/kernel_abi.h"
+#include "kernels/kernel_abi.h"
 
 namespace theseus {
 

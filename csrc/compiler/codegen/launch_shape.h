@@ -5,7 +5,7 @@
 #include <cstdint>
 
 #include "compiler/codegen/flatten.h"
-#include "device/kernel_abi.h"
+#include "kernels/kernel_abi.h"
 #include "schedule/plan.h"
 
 namespace theseus {

@@ -4,7 +4,7 @@
 #include <map>
 #include <utility>
 
-#include "device/kernel_abi.h"
+#include "kernels/kernel_abi.h"
 
 namespace theseus {
 namespace {

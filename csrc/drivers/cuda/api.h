@@ -126,7 +126,7 @@ inline constexpr size_t kMaxParameterBytes = 4096;
 // A text of C++/CUDA and the headers that it includes by these very names; nothing else is on the include path but, for
 // the real compiler, CUDA's own headers where they were found, and for the emulator "drivers/cuda/emu_device.h".
 struct SourceText {
-  std::string name;  // "device/step.cuh"
+  std::string name;  // "kernels/step.cuh"
   std::string text;
 };
 struct KernelSource {

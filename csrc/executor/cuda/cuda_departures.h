@@ -8,8 +8,8 @@
 #include <cstdint>
 #include <set>
 
+#include "bootstrap/control/departures.h"
 #include "executor/cuda/cuda_device.h"
-#include "net/control/departures.h"
 
 namespace theseus {
 

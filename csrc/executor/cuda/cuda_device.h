@@ -15,12 +15,12 @@
 #include <vector>
 
 #include "base/result.h"
-#include "device/kernel_abi.h"
 #include "drivers/cuda/api.h"
 #include "drivers/cuda/deferred_free.h"
 #include "executor/cuda/cuda_geometry.h"
 #include "executor/cuda/device_memory.h"
 #include "executor/cuda/residency.h"
+#include "kernels/kernel_abi.h"
 #include "schedule/plan.h"
 #include "transport/gpu/ipc_blocks.h"
 #include "transport/gpu/proxy.h"

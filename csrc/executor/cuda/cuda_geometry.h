@@ -8,7 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "device/kernel_abi.h"
+#include "kernels/kernel_abi.h"
 #include "transport/gpu/ipc_blocks.h"
 
 namespace theseus {

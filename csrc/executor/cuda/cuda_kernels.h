@@ -20,9 +20,9 @@
 #include "base/result.h"
 #include "base/types.h"
 #include "compiler/codegen/kernel_text.h"
-#include "device/kernel_abi.h"
 #include "drivers/cuda/api.h"
 #include "executor/cuda/kernel_files.h"
+#include "kernels/kernel_abi.h"
 
 namespace theseus {
 

@@ -4,7 +4,7 @@
 #include <array>
 #include <cstring>
 
-#include "device/copy.h"
+#include "kernels/copy.h"
 
 namespace theseus {
 namespace {

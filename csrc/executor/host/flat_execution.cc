@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <array>
 
-#include "device/copy.h"
+#include "kernels/copy.h"
 
 namespace theseus {
 namespace {

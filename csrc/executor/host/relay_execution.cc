@@ -3,8 +3,8 @@
 #include <algorithm>
 #include <tuple>
 
-#include "device/copy.h"
 #include "executor/host/transfer.h"
+#include "kernels/copy.h"
 
 namespace theseus {
 namespace {

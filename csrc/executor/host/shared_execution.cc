@@ -4,7 +4,7 @@
 #include <array>
 #include <cstring>
 
-#include "device/copy.h"
+#include "kernels/copy.h"
 #include "transport/shm/doorbell.h"
 #include "transport/shm/shared_memory.h"
 

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "device/copy.h"
+#include "kernels/copy.h"
 #include "policy/balance/group_vote.h"
 
 namespace theseus {

@@ -2,7 +2,7 @@
 
 #include <cstring>
 
-#include "device/reduce.h"
+#include "kernels/reduce.h"
 #include "runtime/calls/arguments.h"
 
 namespace theseus {

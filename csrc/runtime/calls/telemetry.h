@@ -8,7 +8,7 @@
 #include <string_view>
 #include <vector>
 
-#include "adapt/rank_report.h"
+#include "hot_swap/rank_report.h"
 #include "observe/counters.h"
 #include "observe/trace.h"
 #include "observe/tte.h"

@@ -5,7 +5,7 @@
 
 #include "base/os/exit.h"
 #include "base/os/thread.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 
 namespace theseus {
 

@@ -15,9 +15,9 @@
 #include <shared_mutex>
 #include <thread>
 
+#include "bootstrap/event_loop.h"
 #include "executor/cuda/cuda_departures.h"
 #include "executor/cuda/cuda_transfer.h"
-#include "net/event_loop.h"
 #include "runtime/executors/call_history.h"
 #include "runtime/executors/comm_parts.h"
 

@@ -4,10 +4,10 @@
 #include <optional>
 
 #include "base/env.h"
-#include "device/reduce.h"
 #include "executor/host/copy_choice.h"
 #include "executor/host/host_builder.h"
 #include "executor/host/shared_execution.h"
+#include "kernels/reduce.h"
 #include "runtime/executors/device_driver.h"
 #include "runtime/transfers/all_to_all_run.h"
 #include "runtime/transfers/full_group.h"

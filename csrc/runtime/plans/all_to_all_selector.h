@@ -5,7 +5,7 @@
 #include <memory>
 #include <string>
 
-#include "adapt/adaptation.h"
+#include "hot_swap/adaptation.h"
 #include "policy/balance/relay_planner.h"
 #include "policy/forced.h"
 #include "runtime/plans/plan_info.h"

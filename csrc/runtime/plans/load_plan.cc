@@ -2,10 +2,10 @@
 
 #include <algorithm>
 
-#include "adapt/outside_plan.h"
 #include "base/env.h"
 #include "base/hash.h"
 #include "base/wire.h"
+#include "hot_swap/outside_plan.h"
 #include "schedule/places.h"
 
 namespace theseus {

@@ -4,7 +4,7 @@
 // the same plan. Used under the communicator's lock.
 #pragma once
 
-#include "adapt/adaptation.h"
+#include "hot_swap/adaptation.h"
 #include "policy/choose.h"
 #include "runtime/calls/telemetry.h"
 #include "runtime/plans/all_to_all_selector.h"

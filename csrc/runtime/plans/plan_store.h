@@ -11,8 +11,8 @@
 #include <tuple>
 #include <vector>
 
-#include "adapt/adaptation.h"
 #include "executor/schedule_source.h"
+#include "hot_swap/adaptation.h"
 #include "observe/selection_table.h"
 #include "policy/tuning/variant.h"
 #include "resource/tree.h"

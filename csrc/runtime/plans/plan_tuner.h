@@ -17,7 +17,7 @@
 #include <tuple>
 #include <vector>
 
-#include "adapt/adaptation.h"
+#include "hot_swap/adaptation.h"
 #include "policy/balance/nic_health.h"
 #include "policy/choose.h"
 #include "policy/tuning/study.h"

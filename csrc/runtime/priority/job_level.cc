@@ -17,8 +17,8 @@
 #include "base/os/peer_user.h"
 #include "base/os/per_process.h"
 #include "base/wire.h"
-#include "net/interfaces.h"
-#include "net/process_server.h"
+#include "bootstrap/interfaces.h"
+#include "bootstrap/process_server.h"
 #include "runtime/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 

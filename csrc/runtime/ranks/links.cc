@@ -9,7 +9,7 @@
 
 #include "base/env.h"
 #include "base/os/cores.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 #include "runtime/ranks/open_rails.h"
 #include "transport/process_nics.h"
 #include "transport/rail/rail_threads.h"

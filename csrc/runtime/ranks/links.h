@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "base/clock.h"
-#include "net/control/control_plane.h"
+#include "bootstrap/control/control_plane.h"
 #include "priority/coflow.h"
 #include "runtime/priority/coflow.h"
 #include "runtime/priority/queue_slack.h"

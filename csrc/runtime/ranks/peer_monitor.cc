@@ -6,12 +6,12 @@
 #include <optional>
 #include <string>
 
-#include "adapt/worker.h"
 #include "base/env.h"
 #include "base/os/per_process.h"
-#include "net/control/hub.h"
-#include "net/frames.h"
-#include "net/process_server.h"
+#include "bootstrap/control/hub.h"
+#include "bootstrap/frames.h"
+#include "bootstrap/process_server.h"
+#include "hot_swap/worker.h"
 
 namespace theseus {
 namespace {

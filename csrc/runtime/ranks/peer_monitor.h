@@ -13,8 +13,8 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "net/control/control_plane.h"
-#include "net/control/departures.h"
+#include "bootstrap/control/control_plane.h"
+#include "bootstrap/control/departures.h"
 #include "transport/peer.h"
 
 namespace theseus {

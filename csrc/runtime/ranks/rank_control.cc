@@ -1,7 +1,7 @@
 #include "runtime/ranks/rank_control.h"
 
 #include "base/os/interrupt.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 
 namespace theseus {
 namespace {

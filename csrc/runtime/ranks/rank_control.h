@@ -11,7 +11,7 @@
 #include <string>
 #include <vector>
 
-#include "net/control/control_plane.h"
+#include "bootstrap/control/control_plane.h"
 #include "runtime/ranks/comm_state.h"
 #include "runtime/ranks/peer_monitor.h"
 #include "runtime/ranks/team.h"

@@ -1,6 +1,6 @@
 #include "runtime/transfers/routes.h"
 
-#include "adapt/job_log.h"
+#include "hot_swap/job_log.h"
 #include "policy/balance/nic_health.h"
 
 namespace theseus {

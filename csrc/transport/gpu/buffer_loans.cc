@@ -7,9 +7,9 @@
 #include <utility>
 
 #include "base/log.h"
+#include "bootstrap/process_server.h"
 #include "drivers/cuda/deferred_free.h"
 #include "drivers/cuda/device_activity.h"
-#include "net/process_server.h"
 
 namespace theseus {
 namespace {

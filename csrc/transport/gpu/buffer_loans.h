@@ -14,8 +14,8 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "bootstrap/socket.h"
 #include "drivers/cuda/api.h"
-#include "net/socket.h"
 
 namespace theseus {
 

@@ -4,7 +4,7 @@
 // does, it finds a message that matches no call, reports a fault and ends.
 #pragma once
 
-#include "device/kernel_abi.h"
+#include "kernels/kernel_abi.h"
 
 namespace theseus {
 

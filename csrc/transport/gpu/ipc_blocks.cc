@@ -12,7 +12,7 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "base/wire.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 
 namespace theseus {
 namespace {

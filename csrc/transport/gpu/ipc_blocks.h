@@ -18,8 +18,8 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "bootstrap/control/departures.h"
 #include "drivers/cuda/api.h"
-#include "net/control/departures.h"
 #include "transport/gpu/link_region.h"
 
 namespace theseus {

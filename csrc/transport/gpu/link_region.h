@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/result.h"
+#include "bootstrap/socket.h"
 #include "drivers/cuda/api.h"
-#include "net/socket.h"
 
 namespace theseus {
 

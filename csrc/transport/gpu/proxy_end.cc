@@ -16,7 +16,7 @@ constexpr size_t kPostedAt = 64;
 constexpr size_t kSlotsAt = 256;
 static_assert(kPostedAt + ProxyEnd::kSlots * sizeof(device::U64) <= kSlotsAt);
 
-// Kernels use load_posted() and its like (device/flags.cuh); this is the other side of the same flags.
+// Kernels use load_posted() and its like (kernels/flags.cuh); this is the other side of the same flags.
 uint64_t load_acquire(const device::U64* flag) { return __atomic_load_n(flag, __ATOMIC_ACQUIRE); }
 void store_release(device::U64* flag, uint64_t value) { __atomic_store_n(flag, value, __ATOMIC_RELEASE); }
 

@@ -11,8 +11,8 @@
 #include <memory>
 
 #include "base/result.h"
-#include "device/kernel_abi.h"
 #include "drivers/cuda/api.h"
+#include "kernels/kernel_abi.h"
 #include "transport/gpu/device_slots.h"
 #include "transport/multirail/multirail.h"
 

@@ -8,7 +8,7 @@
 #include <atomic>
 #include <functional>
 
-#include "net/event_loop.h"
+#include "bootstrap/event_loop.h"
 
 namespace theseus {
 

@@ -1,4 +1,4 @@
-// What the departures of ranks (net/control/departures.h) mean for connections between hosts.
+// What the departures of ranks (bootstrap/control/departures.h) mean for connections between hosts.
 //
 // A rank that leaves closes its connections, which is no failure. What it sent may still be in flight when its
 // departure is known.
@@ -8,7 +8,7 @@
 #include <memory>
 #include <unordered_map>
 
-#include "net/control/departures.h"
+#include "bootstrap/control/departures.h"
 #include "transport/multirail/failover_receiver.h"
 #include "transport/multirail/recv_port.h"
 

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "base/env.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 
 namespace theseus {
 namespace {

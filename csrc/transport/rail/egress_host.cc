@@ -3,7 +3,7 @@
 
 #include "base/log.h"
 #include "base/os/per_process.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 #include "transport/rail/egress.h"
 
 namespace theseus {

@@ -12,7 +12,7 @@
 
 #include "base/ids.h"
 #include "base/os/per_process.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 
 namespace theseus {
 namespace {

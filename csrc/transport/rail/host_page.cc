@@ -14,8 +14,8 @@
 #include "base/log.h"
 #include "base/os/fd.h"
 #include "base/os/sealed_page.h"
-#include "net/process_server.h"
-#include "net/socket.h"
+#include "bootstrap/process_server.h"
+#include "bootstrap/socket.h"
 
 namespace theseus {
 namespace {

@@ -6,7 +6,7 @@
 #include "base/clock.h"
 #include "base/env.h"
 #include "base/os/per_process.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 
 namespace theseus {
 namespace {

@@ -4,7 +4,7 @@
 #include <atomic>
 
 #include "base/notice.h"
-#include "net/routing.h"
+#include "bootstrap/routing.h"
 #include "transport/tcp/recv_connection.h"
 #include "transport/tcp/send_connection.h"
 

@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "base/ids.h"
-#include "net/interfaces.h"
-#include "net/process_server.h"
+#include "bootstrap/interfaces.h"
+#include "bootstrap/process_server.h"
 #include "transport/inbox.h"
 
 namespace theseus {

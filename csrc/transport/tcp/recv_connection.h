@@ -7,7 +7,7 @@
 #include <optional>
 #include <vector>
 
-#include "net/socket.h"
+#include "bootstrap/socket.h"
 #include "transport/backend.h"
 #include "transport/tcp/traffic_class.h"
 

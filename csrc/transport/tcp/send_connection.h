@@ -3,7 +3,7 @@
 
 #include <optional>
 
-#include "net/socket.h"
+#include "bootstrap/socket.h"
 #include "transport/backend.h"
 #include "transport/connector.h"
 #include "transport/tcp/traffic_class.h"

@@ -12,7 +12,7 @@
 
 #include "base/os/fd.h"
 #include "base/os/fork.h"
-#include "net/frames.h"
+#include "bootstrap/frames.h"
 #include "transport/verbs/stream.h"
 
 namespace theseus::verbs {

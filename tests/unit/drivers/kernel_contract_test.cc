@@ -6,7 +6,7 @@
 namespace theseus::cuda {
 namespace {
 
-// The words that one text needs on both sides; the library's own are in device/.
+// The words that one text needs on both sides; the library's own are in kernels/.
 const char* const kWords = R"(
 #pragma once
 #if defined(__CUDACC__)

@@ -2,8 +2,8 @@
 // and the parameters (emu::Entry).
 #pragma once
 
-#include "device/divide.cuh"
-#include "device/interpret.cuh"
+#include "kernels/divide.cuh"
+#include "kernels/interpret.cuh"
 
 namespace theseus::testing {
 

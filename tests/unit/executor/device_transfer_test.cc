@@ -3,8 +3,8 @@
 
 #include <string>
 
-#include "device/transfer.cuh"
 #include "device_run.h"
+#include "kernels/transfer.cuh"
 #include "transfer_world.h"
 
 namespace theseus::device_transfer_test {

@@ -14,10 +14,10 @@
 #include <vector>
 
 #include "compiler/codegen/launch_shape.h"
-#include "device/kernel_abi.h"
 #include "device_kernels.h"
 #include "device_run.h"
 #include "executor/host/execution.h"
+#include "kernels/kernel_abi.h"
 #include "shm_world.h"
 #include "unit/collectives.h"
 

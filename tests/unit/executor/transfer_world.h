@@ -10,8 +10,8 @@
 #include <tuple>
 #include <vector>
 
-#include "device/kernel_abi.h"
 #include "device_run.h"
+#include "kernels/kernel_abi.h"
 
 namespace theseus::testing {
 

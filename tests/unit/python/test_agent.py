@@ -265,7 +265,7 @@ def test_no_bytes_make_a_reader_do_more_than_refuse() -> None:
 
 
 def test_names_are_those_of_the_native_client() -> None:
-    """tests/unit/net/agent_client_test.cc has the same number."""
+    """tests/unit/bootstrap/agent_client_test.cc has the same number."""
     assert name_hash("job", "host") == 0x9E3F6179450B8C06
     assert name_hash("ab", "c") != name_hash("a", "bc")
 

@@ -34,7 +34,7 @@ def head(report: RankReport, what: int) -> Packer:
 
 
 def encode(report: RankReport) -> bytes:
-    """Write a report as csrc/adapt/rank_report.cc does."""
+    """Write a report as csrc/hot_swap/rank_report.cc does."""
     out = head(report, 0).text(report.name)
     out.u64(report.epoch).u64(report.installed).u64(report.read).u64(report.agreements)
     out.u32(report.next_k).u32(2**32 - 1 if report.held_back_by is None else report.held_back_by)

@@ -2,10 +2,10 @@
 #include <gtest/gtest.h>
 
 #include "base/wire.h"
+#include "bootstrap/control/control_plane.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "malformed.h"
-#include "net/control/control_plane.h"
 #include "rank_threads.h"
 
 namespace theseus::exchanges_malformed_test {

@@ -9,8 +9,8 @@
 #include "base/env.h"
 #include "base/ids.h"
 #include "base/wire.h"
+#include "bootstrap/socket.h"
 #include "malformed.h"
-#include "net/socket.h"
 #include "runtime/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 

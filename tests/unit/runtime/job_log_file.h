@@ -12,7 +12,7 @@
 #include <thread>
 #include <vector>
 
-#include "adapt/worker.h"
+#include "hot_swap/worker.h"
 #include "job_log_writer.h"
 #include "rank_threads.h"
 #include "runtime/impl.h"

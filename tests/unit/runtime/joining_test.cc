@@ -1,10 +1,10 @@
 // What ranks exchange when they join, and how long they wait for each other.
 #include <gtest/gtest.h>
 
-#include "adapt/membership.h"
 #include "base/wire.h"
+#include "bootstrap/process_server.h"
+#include "hot_swap/membership.h"
 #include "malformed.h"
-#include "net/process_server.h"
 #include "runtime/communicator.h"
 #include "runtime/describe_self.h"
 #include "transport/process_nics.h"

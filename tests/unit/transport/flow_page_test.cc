@@ -10,7 +10,7 @@
 #include <string>
 
 #include "base/os/fd.h"
-#include "net/interfaces.h"
+#include "bootstrap/interfaces.h"
 
 namespace theseus {
 namespace {

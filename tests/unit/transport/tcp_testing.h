@@ -15,7 +15,7 @@
 
 #include "base/clock.h"
 #include "base/ids.h"
-#include "net/process_server.h"
+#include "bootstrap/process_server.h"
 #include "transport/multirail/multirail.h"
 #include "transport/tcp/backend.h"
 

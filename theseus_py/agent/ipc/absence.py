@@ -1,4 +1,4 @@
-"""Finds jobs whose agent cannot start: a rank answers in its place (csrc/net/agent/agent_absence.h)."""
+"""Finds jobs whose agent cannot start: a rank answers in its place (csrc/bootstrap/agent/agent_absence.h)."""
 
 from __future__ import annotations
 

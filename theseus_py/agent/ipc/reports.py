@@ -1,4 +1,4 @@
-"""Per-communicator reports that ranks send every second (csrc/adapt/rank_report.h), and their summary.
+"""Per-communicator reports that ranks send every second (csrc/hot_swap/rank_report.h), and their summary.
 
 Payload of a REPORT, little-endian, `text` as in wire.py:
 

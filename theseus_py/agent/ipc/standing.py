@@ -1,4 +1,4 @@
-"""How far the ranks' processes follow the job's log, and which schedules they can run (csrc/adapt/job_log.cc).
+"""How far the ranks' processes follow the job's log, and which schedules they can run (csrc/hot_swap/job_log.cc).
 
 Payload of a STANDING, little-endian, `text` as in wire.py:
 

@@ -1,4 +1,4 @@
-"""The protocol between the agent and ranks (csrc/net/agent/agent_client.cc) or commands, over an abstract Unix socket.
+"""The protocol between the agent and ranks (csrc/bootstrap/agent/agent_client.cc) or commands, over an abstract Unix socket.
 
 A stream of frames, little-endian: u32 length of the payload, u32 type, payload. The type's highest bit says that one
 descriptor comes along (SCM_RIGHTS); descriptors come in the order of their frames. `text` is u32 length and bytes. Both
@@ -97,7 +97,7 @@ class Frame:
 
 
 def name_hash(job: str, host: str) -> int:
-    """Returns FNV-1a over both names, as csrc/net/agent/agent_client.cc computes it."""
+    """Returns FNV-1a over both names, as csrc/bootstrap/agent/agent_client.cc computes it."""
     value = 0xCBF29CE484222325
     for byte in job.encode() + b"\0" + host.encode():
         value = ((value ^ byte) * 0x100000001B3) & 0xFFFFFFFFFFFFFFFF

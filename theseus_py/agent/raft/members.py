@@ -1,6 +1,6 @@
 """The members of a job: each host's agent, its address, and the shared secret.
 
-Each communicator reports its own hosts (csrc/adapt/membership.h), and agents merge all lists that they hear of. The
+Each communicator reports its own hosts (csrc/hot_swap/membership.h), and agents merge all lists that they hear of. The
 merge is commutative, associative and idempotent, so all agents that communicators connect end with the same list.
 
 Payload of MEMBERS, little-endian, `text` as in ipc/wire.py:

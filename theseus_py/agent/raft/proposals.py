@@ -19,7 +19,7 @@ from theseus_py.errors import InvalidArgument, TheseusError, Timeout
 
 __all__ = ["ANSWER_SECONDS", "Proposals"]
 
-# How long an append may take to be agreed on; csrc/net/agent/agent_client.cc waits a little longer.
+# How long an append may take to be agreed on; csrc/bootstrap/agent/agent_client.cc waits a little longer.
 ANSWER_SECONDS = 6.0
 # For this long after the agent's start, records wait for the agents to connect and begin the log.
 _START_UP_SECONDS = 25.0

@@ -1,0 +1,445 @@
+#include "bootstrap/control/control_plane.h"
+
+#include <algorithm>
+#include <atomic>
+#include <chrono>
+#include <condition_variable>
+#include <mutex>
+#include <optional>
+#include <utility>
+
+#include "base/env.h"
+#include "base/os/fork.h"
+#include "base/os/interrupt.h"
+#include "base/wire.h"
+#include "bootstrap/control/hub.h"
+#include "bootstrap/frames.h"
+#include "bootstrap/process_server.h"
+
+namespace theseus {
+namespace {
+
+constexpr size_t kMaxQueuedToHub = size_t{1} << 30;
+
+size_t largest_frame(int ranks) { return 64 + static_cast<size_t>(ranks) * (kMaxGatherBlob + 4); }
+
+}  // namespace
+
+std::string own_rank_name(int rank) { return "rank " + std::to_string(rank) + " (" + process_label() + ")"; }
+
+// One rank's end. Shared by its ControlPlane and the watch thread's callbacks; the mutex guards what both touch.
+struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
+  using Table = std::vector<std::string>;
+
+  // `own_hub`: of rank 0, whose process holds the hub; null elsewhere.
+  Leaf(EventLoop& event_loop, int rank_, int ranks_, const std::string& hub_label, std::shared_ptr<ControlHub> own_hub)
+      : loop(event_loop),
+        rank(rank_),
+        ranks(ranks_),
+        hub_name("rank 0 (" + hub_label + ")"),
+        departures(std::make_shared<Departures>(ranks_)),
+        hub(std::move(own_hub)),
+        timeout(settings::heartbeat_timeout()),
+        clock(heartbeat_period(timeout)) {}
+
+  void start(Socket socket);
+  void send(uint32_t type, std::string payload);
+  void on_frame(const Frame& frame);
+  // False: the frame is malformed.
+  bool dispatch(const Frame& frame);
+  void on_hub_lost(const Departure& departure);
+  void give_up_on_hub(const std::string& what);
+  void tick();
+  // On the watch thread: records the failure, and wakes the threads that wait for one.
+  void record(const Status& failure, bool revocation = false);
+  // Under the mutex.
+  void set_failure(const Status& status, bool revocation);
+  Result<Table> gather(const std::string& blob, const Deadline& deadline, bool despite_failure);
+  void finish_gather(uint64_t sequence, Result<Table> outcome);
+  // Null: leaves without notice.
+  void stop(const Departure* departure);
+
+  EventLoop& loop;
+  const int rank;
+  const int ranks;
+  const std::string hub_name;
+  const std::shared_ptr<Departures> departures;
+  const std::shared_ptr<ControlHub> hub;
+  const double timeout;
+
+  std::mutex mutex;
+  std::condition_variable changed;
+  Status failure;
+  bool revoked = false;
+  uint64_t sequence = 0;                  // of the last gather
+  std::optional<Result<Table>> gathered;  // its outcome
+  std::vector<std::function<void(const Status&)>> callbacks;
+  Progress slowest;
+  bool left = false;
+
+  std::atomic<bool> has_failed{false};
+  std::atomic<bool> hub_lost{false};
+  std::atomic<uint64_t> request{0};
+  std::atomic<uint32_t> signature_hash{0};
+  std::string description;  // of that request; guarded by the mutex
+
+  // The watch thread alone touches what follows.
+  std::shared_ptr<FrameConnection> connection;
+  std::function<void(const std::string&)> on_calls;
+  SilenceClock clock;
+  double silent = 0;
+  bool patient = false;
+  std::optional<Departure> hub_exit;  // what rank 0 announced for the end of its process
+  EventLoop::TimerId timer = 0;
+};
+
+void ControlPlane::Leaf::start(Socket socket) {
+  const auto self = shared_from_this();
+  auto shared = std::make_shared<Socket>(std::move(socket));
+  loop.run([self, shared] {
+    FrameConnection::Callbacks callbacks;
+    const std::weak_ptr<Leaf> weak = self;
+    callbacks.on_frame = [weak](const Frame& frame) {
+      if (const auto leaf = weak.lock()) leaf->on_frame(frame);
+    };
+    callbacks.on_close = [weak](const std::string& why) {
+      const auto leaf = weak.lock();
+      if (leaf == nullptr) return;
+      if (!leaf->connection->ended_by_peer()) return leaf->give_up_on_hub("was disconnected: " + why);
+      leaf->on_hub_lost(leaf->hub_exit.value_or(Departure::abrupt(leaf->hub_name)));
+    };
+    self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks),
+                                             kMaxQueuedToHub, std::move(callbacks));
+    self->clock.tick();
+    self->timer = self->loop.add_timer(heartbeat_period(self->timeout), [self] { self->tick(); });
+  });
+}
+
+void ControlPlane::Leaf::send(uint32_t type, std::string payload) {
+  if (hub != nullptr && connection->is_open()) return hub->on_frame(0, {type, std::move(payload)});
+  connection->send(type, payload);
+}
+
+void ControlPlane::Leaf::on_frame(const Frame& frame) {
+  silent = 0;
+  if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control plane");
+}
+
+bool ControlPlane::Leaf::dispatch(const Frame& frame) {
+  WireReader reader(frame.payload);
+  switch (frame.type) {
+    case kControlHeartbeat: {
+      std::lock_guard lock(mutex);
+      slowest.rank = reader.number<int32_t>();
+      slowest.request = reader.number<uint64_t>();
+      slowest.signature_hash = reader.number<uint32_t>();
+      break;
+    }
+    case kControlTable: {
+      const auto number = reader.number<uint64_t>();
+      Table table;
+      for (int i = 0; i < ranks && reader.ok(); ++i) table.push_back(reader.text());
+      if (reader.at_end()) finish_gather(number, std::move(table));
+      break;
+    }
+    case kControlGatherFailed: {
+      const auto number = reader.number<uint64_t>();
+      const Status why = read_failure(reader);
+      if (reader.at_end()) finish_gather(number, why);
+      break;
+    }
+    case kControlFail: {
+      const bool revocation = reader.number<uint8_t>() != 0;
+      const Status why = read_failure(reader);
+      if (reader.at_end()) record(why, revocation);
+      break;
+    }
+    case kControlGoodbye: {
+      const auto who = reader.number<int32_t>();
+      Departure departure = Departure::read(reader);
+      if (who < 0 || who >= ranks || who == rank) return false;
+      if (reader.at_end()) departures->add(who, std::move(departure));
+      break;
+    }
+    case kControlExiting: hub_exit = Departure::read(reader); break;
+    case kControlCalls: {
+      std::unique_lock lock(mutex);
+      if (left || !on_calls) return true;
+      lock.unlock();
+      on_calls(frame.payload);
+      return true;
+    }
+    default: return false;
+  }
+  return reader.at_end();
+}
+
+// The end of the hub is the end of rank 0's process, which may have left the communicator before.
+void ControlPlane::Leaf::on_hub_lost(const Departure& departure) {
+  loop.remove_timer(timer);
+  hub_lost.store(true, std::memory_order_release);
+  departures->add(0, departure);
+  uint64_t waiting;
+  {
+    std::lock_guard lock(mutex);
+    waiting = sequence;
+  }
+  finish_gather(waiting, Status::remote(departures->message_of(0)));
+}
+
+// As ControlHub::expel. After rank 0 has left, the others do not depend on its process.
+void ControlPlane::Leaf::give_up_on_hub(const std::string& what) {
+  connection->close();
+  const std::string message = hub_name + " " + what;
+  if (!departures->find(0).has_value()) record(Status::remote(message));
+  on_hub_lost({Departure::Kind::Abnormal, message});
+}
+
+void ControlPlane::Leaf::tick() {
+  silent += clock.tick();
+  if (silent > timeout && !patient) return give_up_on_hub(silence_text(timeout));
+  std::string progress;
+  {
+    std::lock_guard lock(mutex);
+    progress = WireWriter()
+                   .number(request.load(std::memory_order_relaxed))
+                   .number(signature_hash.load(std::memory_order_relaxed))
+                   .text(description)
+                   .take();
+  }
+  send(kControlHeartbeat, std::move(progress));
+}
+
+void ControlPlane::Leaf::set_failure(const Status& status, bool revocation) {
+  if (!failure.ok()) return;
+  failure = status;
+  revoked = revocation;
+  has_failed.store(true, std::memory_order_release);
+}
+
+void ControlPlane::Leaf::record(const Status& status, bool revocation) {
+  std::vector<std::function<void(const Status&)>> waiting;
+  Status first;
+  {
+    std::lock_guard lock(mutex);
+    if (left) return;
+    set_failure(status, revocation);
+    first = failure;
+    waiting.swap(callbacks);
+    changed.notify_all();
+  }
+  for (const auto& callback : waiting) callback(first);
+}
+
+Result<ControlPlane::Leaf::Table> ControlPlane::Leaf::gather(const std::string& blob, const Deadline& deadline,
+                                                             bool despite_failure) {
+  if (blob.size() > kMaxGatherBlob) return Status::argument("an exchange between ranks is limited to 1 MiB a rank");
+  std::unique_lock lock(mutex);
+  if (left) return Status::usage("this rank has left the communicator");
+  if (!failure.ok() && !despite_failure) return failure;
+  const uint64_t number = ++sequence;
+  gathered.reset();
+  loop.post([self = shared_from_this(), number, blob] {
+    if (self->hub_lost.load(std::memory_order_acquire)) {
+      return self->finish_gather(number, Status::remote(self->departures->message_of(0)));
+    }
+    self->send(kControlGather, WireWriter().number(number).text(blob).take());
+  });
+  while (true) {
+    if (auto result = std::exchange(gathered, std::nullopt); result.has_value()) return std::move(*result);
+    if (!failure.ok() && !despite_failure) return failure;
+    if (left) return Status::usage("this rank has left the communicator");
+    if (deadline.expired()) return deadline.status("the exchange between all ranks");
+    changed.wait_for(lock, std::chrono::milliseconds(deadline.at_most(kInterruptPollMs * 1e-3).poll_milliseconds()));
+    lock.unlock();
+    if (poll_interrupt()) return interrupted_status();
+    lock.lock();
+  }
+}
+
+void ControlPlane::Leaf::finish_gather(uint64_t number, Result<Table> outcome) {
+  std::lock_guard lock(mutex);
+  if (number != sequence || number == 0) return;  // of a call that has given up
+  // The hub may be gone before the caller has picked up what it sent.
+  if (gathered.has_value()) return;
+  gathered = std::move(outcome);
+  changed.notify_all();
+}
+
+void ControlPlane::Leaf::stop(const Departure* departure) {
+  {
+    std::lock_guard lock(mutex);
+    left = true;
+    changed.notify_all();
+  }
+  // After this nothing runs on the watch thread for this rank: run() comes behind whatever runs there now.
+  loop.run([this, departure] {
+    loop.remove_timer(timer);
+    if (departure != nullptr) send(kControlGoodbye, departure->encode());
+    connection->close_after_send();
+    std::lock_guard lock(mutex);
+    callbacks.clear();
+  });
+}
+
+namespace {
+
+// Rank 0 connects like any other rank, but through a socket pair.
+Result<Socket> open_hub(const CommId& communicator, int ranks, const std::optional<Patience>& patience,
+                        std::shared_ptr<ControlHub>* hub) {
+  auto server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  auto ends = Socket::pair();
+  if (!ends.ok()) return ends.status();
+  *hub = std::make_shared<ControlHub>(server.value(), communicator, ranks, patience);
+  (*hub)->open();
+  server.value()->loop().run([&] { (*hub)->accept(0, std::move(ends->first)); });
+  return std::move(ends->second);
+}
+
+}  // namespace
+
+Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& communicator, int rank, int ranks,
+                                                            const std::vector<Address>& hub, const Deadline& deadline,
+                                                            const std::optional<Patience>& patience) {
+  auto server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  Hello hello;
+  hello.communicator = communicator;
+  hello.purpose = Purpose::ControlPlane;
+  hello.source = rank;
+  hello.destination = 0;
+  std::shared_ptr<ControlHub> own_hub;
+  auto socket =
+      rank == 0 ? open_hub(communicator, ranks, patience, &own_hub) : ProcessServer::connect(hub, hello, deadline);
+  if (!socket.ok() && (rank == 0 || deadline.cancelled())) return socket.status();
+  if (!socket.ok()) {
+    return Status(socket.status().code(),
+                  "rank 0 has ended, or advertises an address that this rank cannot reach (see NCCL_SOCKET_IFNAME on "
+                  "its host): " +
+                      socket.status().message());
+  }
+  THESEUS_TRY(send_frame(socket.value(), kControlIntroduce, WireWriter().text(process_label()).take(), deadline));
+  auto welcome = recv_frame(socket.value(), 4096, deadline);
+  if (!welcome.ok()) {
+    return Status(welcome.status().code(),
+                  "rank 0 does not answer on the control plane: " + welcome.status().message());
+  }
+  if (welcome->type != kControlWelcome) return Status::internal("rank 0 sent a malformed welcome");
+  auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
+                                     std::move(own_hub));
+  leaf->patient = patience.has_value();
+  leaf->start(std::move(socket).value());
+  return std::unique_ptr<ControlPlane>(new ControlPlane(std::move(leaf)));
+}
+
+ControlPlane::ControlPlane(std::shared_ptr<Leaf> leaf) : leaf_(std::move(leaf)), generation_(fork_generation()) {}
+
+ControlPlane::~ControlPlane() {
+  // In a forked child the locks may be held by threads that are gone: leave everything as it is.
+  if (generation_ != fork_generation()) {
+    new (std::nothrow) std::shared_ptr<Leaf>(std::move(leaf_));
+    return;
+  }
+  close();
+}
+
+Result<std::vector<std::string>> ControlPlane::all_gather(const std::string& blob, double timeout_s) {
+  return all_gather(blob, Deadline::after(timeout_s));
+}
+
+Result<std::vector<std::string>> ControlPlane::all_gather(const std::string& blob, const Deadline& deadline,
+                                                          bool despite_failure) {
+  THESEUS_TRY(check_not_forked());
+  return leaf_->gather(blob, deadline, despite_failure);
+}
+
+void ControlPlane::fail(const Status& status, bool revocation) {
+  if (is_forked_child() || status.ok()) return;
+  {
+    std::lock_guard lock(leaf_->mutex);
+    if (leaf_->left) return;
+    leaf_->set_failure(status, revocation);
+  }
+  leaf_->loop.post([leaf = leaf_, status, revocation] {
+    leaf->send(kControlFail, encode_failure(status, revocation));
+    leaf->record(status, revocation);
+  });
+}
+
+bool ControlPlane::revoked() const {
+  if (is_forked_child()) return false;
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->revoked;
+}
+
+Status ControlPlane::status() const {
+  THESEUS_TRY(check_not_forked());
+  if (!failed()) return {};
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->failure;
+}
+
+bool ControlPlane::failed() const { return leaf_->has_failed.load(std::memory_order_acquire); }
+
+const std::shared_ptr<Departures>& ControlPlane::departures() const { return leaf_->departures; }
+
+bool ControlPlane::hub_lost() const { return leaf_->hub_lost.load(std::memory_order_acquire); }
+
+void ControlPlane::on_failure(std::function<void(const Status&)> callback) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, callback = std::move(callback)]() mutable {
+    Status failure;
+    {
+      std::lock_guard lock(leaf->mutex);
+      if (leaf->left) return;
+      failure = leaf->failure;
+      if (failure.ok()) return leaf->callbacks.push_back(std::move(callback));
+    }
+    callback(failure);
+  });
+}
+
+void ControlPlane::set_progress(uint64_t request, uint32_t signature_hash, std::string description) {
+  if (is_forked_child()) return;
+  std::lock_guard lock(leaf_->mutex);
+  leaf_->description = std::move(description);
+  leaf_->request.store(request, std::memory_order_relaxed);
+  leaf_->signature_hash.store(signature_hash, std::memory_order_relaxed);
+}
+
+Status ControlPlane::show_calls(const std::string& calls, double timeout_s) {
+  THESEUS_TRY(check_not_forked());
+  std::unique_lock lock(leaf_->mutex);
+  const auto settled = [this] { return leaf_->left || !leaf_->failure.ok(); };
+  if (!settled()) leaf_->loop.post([leaf = leaf_, calls] { leaf->send(kControlCalls, calls); });
+  leaf_->changed.wait_for(lock, std::chrono::duration<double>(timeout_s), settled);
+  return leaf_->failure;
+}
+
+void ControlPlane::on_calls(std::function<void(const std::string&)> callback) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, callback = std::move(callback)] { leaf->on_calls = callback; });
+}
+
+Progress ControlPlane::slowest() const {
+  if (is_forked_child()) return {};
+  std::lock_guard lock(leaf_->mutex);
+  return leaf_->slowest;
+}
+
+void ControlPlane::leave(const Departure& departure) {
+  if (!is_forked_child()) leaf_->stop(&departure);
+}
+
+void ControlPlane::close() {
+  leave({Departure::Kind::Orderly, own_rank_name(leaf_->rank) + " has left the communicator"});
+}
+
+void ControlPlane::announce_exit(const Departure& departure) { leaf_->send(kControlExiting, departure.encode()); }
+
+void ControlPlane::drop() {
+  if (!is_forked_child()) leaf_->stop(nullptr);
+}
+
+}  // namespace theseus

@@ -1,0 +1,334 @@
+#include "bootstrap/rendezvous/rendezvous_service.h"
+
+#include <unistd.h>
+
+#include <algorithm>
+#include <cstdio>
+#include <mutex>
+
+#include "base/env.h"
+#include "base/log.h"
+#include "base/os/per_process.h"
+#include "base/sha256.h"
+
+namespace theseus {
+namespace {
+
+constexpr double kJoinSeconds = 10;  // from hello to a complete join request
+constexpr size_t kMaxJoinBytes = 2 * kMaxRendezvousBlob;
+constexpr size_t kMaxQueuedBytes = size_t{1} << 30;
+constexpr size_t kMaxRemembered = 65536;
+constexpr size_t kMaxDerivedSessions = 4096;
+constexpr size_t kMaxNotes = 16;
+constexpr double kMaxWaitSeconds = 1e9;
+
+void send_error(const std::shared_ptr<FrameConnection>& connection, const Status& status) {
+  connection->send(kRendezvousError, encode_rendezvous_error(status));
+  connection->close_after_send();
+}
+
+std::string secret_mismatch(bool joiner_has_secret) {
+  if (settings::join_secret().empty()) return "it has THESEUS_JOIN_SECRET set, but the process that it joins has not";
+  return joiner_has_secret ? "its THESEUS_JOIN_SECRET differs from that of the process that it joins"
+                           : "it has no THESEUS_JOIN_SECRET, but the process that it joins requires it";
+}
+
+std::string name_of(const JoinRequest& request) {
+  return "rank " + std::to_string(request.rank) + " (" + request.label + ")";
+}
+
+// The first NAME=value of two lists that differs: "THESEUS_ALGO=ring" and "THESEUS_ALGO=".
+std::pair<std::string, std::string> first_difference(const std::string& left, const std::string& right) {
+  size_t start = 0;
+  while (true) {
+    const size_t left_end = std::min(left.find(';', start), left.size());
+    const size_t right_end = std::min(right.find(';', start), right.size());
+    const std::string left_item = left.substr(start, left_end - start);
+    const std::string right_item = right.substr(start, right_end - start);
+    if (left_item != right_item || left_end == left.size()) return {left_item, right_item};
+    start = left_end + 1;
+  }
+}
+
+}  // namespace
+
+std::string other_job_note(const std::string& other, const std::string& own) {
+  const auto named = [](const std::string& job) { return job.empty() ? std::string("no name") : job; };
+  return "another job (" + named(other) + ") uses the same NCCL_COMM_ID as this one (" + named(own) +
+         "): give each job its own port, and all ranks of one job the same THESEUS_JOB_ID";
+}
+
+Result<RendezvousService*> RendezvousService::get() {
+  auto server = ProcessServer::get_forkable();
+  if (!server.ok()) return server.status();
+  static RendezvousService* service = nullptr;
+  const std::lock_guard lock(per_process([] { return new std::mutex; }));
+  if (service == nullptr || service->server_ != server.value()) {  // a forked child has a server of its own
+    service = new RendezvousService(server.value());
+    server.value()->register_fallback(Purpose::Rendezvous, [self = service](const Hello& hello, Socket socket) {
+      self->accept(hello, std::move(socket));
+    });
+    server.value()->on_accept_failure([self = service](const Status& cause) { self->fail_waiting_sessions(cause); });
+  }
+  return service;
+}
+
+void RendezvousService::expect(const Id128& nonce) {
+  server_->loop().run([this, nonce] {
+    sessions_[nonce] = std::make_shared<Session>();
+    expected_.push_back(nonce);
+    if (expected_.size() <= kMaxRemembered) return;
+    if (const auto oldest = sessions_.find(expected_.front()); oldest != sessions_.end()) {
+      if (oldest->second->joiners.empty()) sessions_.erase(oldest);
+    }
+    expected_.pop_front();
+  });
+}
+
+bool RendezvousService::has_ranks_to_tell(const Id128& nonce, int ranks) {
+  bool some = false;
+  server_->loop().run([&] {
+    const auto found = sessions_.find(nonce);
+    some = found != sessions_.end() && found->second->state == State::Failed &&
+           found->second->told.size() < static_cast<size_t>(ranks);
+  });
+  return some;
+}
+
+void RendezvousService::accept(const Hello& hello, Socket socket) {
+  EventLoop& loop = server_->loop();
+  // The connection's first frame must be a complete join, soon; until then a timer stands by to close it.
+  const auto timer = std::make_shared<EventLoop::TimerId>(0);
+  const auto connection = std::make_shared<std::weak_ptr<FrameConnection>>();
+  FrameConnection::Callbacks callbacks;
+  const Id128 nonce = hello.communicator;
+  const JoinChallenge challenge{random_id(), job_name()};
+  callbacks.on_frame = [this, &loop, nonce, random = challenge.random, timer, connection](const Frame& frame) {
+    const auto open = connection->lock();
+    if (open == nullptr || *timer == 0) return;  // only the first frame counts
+    loop.remove_timer(*timer);
+    *timer = 0;
+    admit(nonce, random, open, frame);
+  };
+  // Until the join, only these callbacks refer to the connection; afterwards the table does.
+  callbacks.on_close = [this, &loop, nonce, timer, connection](const std::string&) {
+    if (*timer != 0) loop.remove_timer(*timer);
+    const auto found = sessions_.find(nonce);
+    if (found == sessions_.end()) return;
+    const SessionPointer session = found->second;
+    for (const auto& [rank, joiner] : session->joiners) {
+      if (!joiner.connection->is_open()) return left(nonce, session, rank);
+    }
+  };
+  const auto open =
+      FrameConnection::open(loop, std::move(socket), kMaxJoinBytes, kMaxQueuedBytes, std::move(callbacks));
+  *connection = open;
+  *timer = loop.add_timer(kJoinSeconds, [&loop, timer, connection] {
+    loop.remove_timer(*timer);
+    *timer = 0;
+    if (const auto silent = connection->lock()) silent->close();
+  });
+  open->send(kRendezvousChallenge, challenge.encode());
+}
+
+// A refusal leaves the session as it is: a process without the secret must not be able to fail a start.
+void RendezvousService::admit(const Id128& nonce, const Id128& challenge,
+                              const std::shared_ptr<FrameConnection>& connection, const Frame& frame) {
+  auto request = JoinRequest::decode(signed_message(frame.payload));
+  if (frame.type != kRendezvousJoin || !request.ok()) return connection->close();
+  if (!has_valid_signature(kRendezvousJoin, nonce, challenge, frame.payload)) {
+    const std::string reason =
+        "rank " + std::to_string(request->rank) + " at " + connection->peer() +
+        " was refused: " + secret_mismatch(request->has_secret) + "; give all ranks of a job the same value" +
+        (request->kind == IdKind::Fixed && request->job != job_name() ? ", and each job its own NCCL_COMM_ID" : "");
+    THESEUS_WARN(reason);
+    refusals_.push_back({nonce, reason});
+    if (refusals_.size() > kMaxNotes) refusals_.pop_front();
+    return send_error(connection, Status::usage(reason));
+  }
+  if (request->kind == IdKind::Fixed && std::find(jobs_.begin(), jobs_.end(), request->job) == jobs_.end()) {
+    if (!jobs_.empty()) THESEUS_WARN(other_job_note(request->job, jobs_.front()));
+    jobs_.push_back(request->job);
+    if (jobs_.size() > kMaxNotes) jobs_.pop_front();
+  }
+  join(nonce, connection, std::move(request).value());
+}
+
+RendezvousService::SessionPointer RendezvousService::find_session(const Id128& nonce, const JoinRequest& request) {
+  if (const auto found = sessions_.find(nonce); found != sessions_.end()) {
+    SessionPointer session = found->second;
+    if (!session->derived || !session->told.contains(request.rank)) return session;
+    forget(nonce, session);  // this rank knows of the failure, and begins another attempt
+  }
+  if (request.kind == IdKind::Fresh || derived_sessions_ >= kMaxDerivedSessions) return nullptr;
+  auto session = std::make_shared<Session>();
+  session->derived = true;
+  ++derived_sessions_;
+  sessions_[nonce] = session;
+  return session;
+}
+
+// Checks a joiner against the earlier ones. A conflict fails every rank, as the server cannot know which is right.
+Status RendezvousService::check_join(const Session& session, const JoinRequest& request) {
+  if (session.joiners.empty()) return {};
+  const JoinRequest& first = session.joiners.begin()->second.request;
+  if (request.ranks != first.ranks) {
+    return Status::usage("the ranks disagree about how many there are: " + name_of(first) + " says " +
+                         std::to_string(first.ranks) + ", " + name_of(request) + " says " +
+                         std::to_string(request.ranks));
+  }
+  if (const auto other = session.joiners.find(request.rank); other != session.joiners.end()) {
+    return Status::usage("rank " + std::to_string(request.rank) + " joined twice: from " + other->second.request.label +
+                         " and from " + request.label + "; each rank needs its own number");
+  }
+  if (request.must_agree != first.must_agree) {
+    const auto [theirs, ours] = first_difference(first.must_agree, request.must_agree);
+    return Status::usage("settings differ that have to be equal on all ranks: " + name_of(first) + " has " + theirs +
+                         ", " + name_of(request) + " has " + ours);
+  }
+  return {};
+}
+
+void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameConnection>& connection,
+                             JoinRequest request) {
+  const SessionPointer session = find_session(nonce, request);
+  if (session == nullptr) {
+    return send_error(connection, Status::usage("the process that answers for this unique id does not know it: it is "
+                                                "stale, of another job; get a new one with ncclGetUniqueId"));
+  }
+  if (session->state == State::Done) {
+    return send_error(connection,
+                      Status::usage("this unique id was used for a communicator before; each needs its own, "
+                                    "from ncclGetUniqueId"));
+  }
+  if (session->state == State::Failed) {
+    session->told.insert(request.rank);
+    return send_error(connection, Status(session->failure.code(),
+                                         "the communicator of this unique id could not be "
+                                         "built: " +
+                                             session->failure.message()));
+  }
+  if (!request.failure.ok()) {
+    session->told.insert(request.rank);
+    const Status failure = Status::remote(name_of(request) + " could not start: " + request.failure.message());
+    fail_and_remember(nonce, session, failure, request.timeout);
+    return send_error(connection, request.failure);
+  }
+  if (const Status wrong = check_join(*session, request); !wrong.ok()) {
+    send_error(connection, wrong);
+    session->told.insert(request.rank);
+    return fail_and_remember(nonce, session, wrong, request.timeout);
+  }
+  THESEUS_INFO(kLogBootstrap, "%s of %d joined", name_of(request).c_str(), request.ranks);
+  const double timeout = request.timeout;
+  const double allowed = request.allowed;
+  const auto ranks = static_cast<size_t>(request.ranks);
+  const int rank = request.rank;
+  session->joiners.emplace(rank, Joiner{connection, std::move(request)});
+  if (session->joiners.size() == ranks) return complete(nonce, session);
+  limit_time(nonce, session, timeout, allowed);
+}
+
+// The most impatient joiner's timeout counts.
+void RendezvousService::limit_time(const Id128& nonce, const SessionPointer& session, double timeout, double allowed) {
+  const double bounded = std::min(timeout, kMaxWaitSeconds);
+  const uint64_t deadline = now_ns() + static_cast<uint64_t>(bounded * 1e9);
+  if (deadline >= session->deadline_ns) return;
+  session->deadline_ns = deadline;
+  EventLoop& loop = server_->loop();
+  if (session->timer != 0) loop.remove_timer(session->timer);
+  session->timer = loop.add_timer(
+      bounded, [this, nonce, session, allowed] { fail(nonce, session, timeout_of(nonce, *session, allowed)); });
+}
+
+// Names the missing ranks, and what may have kept them out.
+Status RendezvousService::timeout_of(const Id128& nonce, const Session& session, double allowed) const {
+  const JoinRequest& first = session.joiners.begin()->second.request;
+  std::string missing;
+  int count = 0;
+  for (int rank = 0; rank < first.ranks; ++rank) {
+    if (session.joiners.contains(rank)) continue;
+    if (++count <= 16) missing += (count == 1 ? "" : ", ") + std::to_string(rank);
+  }
+  if (count > 16) missing += " and " + std::to_string(count - 16) + " more";
+  char seconds[32];
+  std::snprintf(seconds, sizeof seconds, allowed < 100 ? "%.3g" : "%.0f", allowed);
+  std::string message = (count == 1 ? "rank " : "ranks ") + missing + " of " + std::to_string(first.ranks) +
+                        " did not join within " + seconds + " s (THESEUS_INIT_TIMEOUT, or the caller's own timeout)";
+  const auto refusal =
+      std::find_if(refusals_.rbegin(), refusals_.rend(), [&](const Refusal& each) { return each.nonce == nonce; });
+  if (refusal != refusals_.rend()) message += "; " + refusal->reason;
+  const auto other = std::find_if(jobs_.rbegin(), jobs_.rend(), [&](const auto& job) { return job != first.job; });
+  if (first.kind == IdKind::Fixed && other != jobs_.rend()) message += "; " + other_job_note(*other, first.job);
+  return Status::timeout(message);
+}
+
+void RendezvousService::complete(const Id128& nonce, const SessionPointer& session) {
+  RendezvousTable table{random_id(), {}};
+  for (const auto& [rank, joiner] : session->joiners) table.blobs.push_back(joiner.request.blob);
+  const std::string bytes = table.encode();
+  const std::string digest = sha256(bytes);
+  const auto joiners = std::move(session->joiners);
+  end(nonce, session, State::Done);
+  for (const auto& [rank, joiner] : joiners) {
+    joiner.connection->send(kRendezvousTable,
+                            rendezvous_signature(kRendezvousTable, nonce, joiner.request.random, digest) + bytes);
+    joiner.connection->close_after_send();
+  }
+}
+
+void RendezvousService::fail(const Id128& nonce, const SessionPointer& session, const Status& failure) {
+  THESEUS_WARN(failure.message());
+  session->failure = failure;
+  const auto joiners = std::move(session->joiners);
+  end(nonce, session, State::Failed);
+  for (const auto& [rank, joiner] : joiners) {
+    session->told.insert(rank);
+    send_error(joiner.connection, failure);
+  }
+}
+
+// A derived id is forgotten when it fails, but ranks that join within `seconds` still get the reason.
+void RendezvousService::fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure,
+                                          double seconds) {
+  fail(nonce, session, failure);
+  if (!session->derived) return;
+  sessions_[nonce] = session;
+  ++derived_sessions_;
+  session->timer =
+      server_->loop().add_timer(std::min(seconds, kMaxWaitSeconds), [this, nonce, session] { forget(nonce, session); });
+}
+
+// The missing ranks cannot connect until these connections are closed; then they get the reason.
+void RendezvousService::fail_waiting_sessions(const Status& cause) {
+  const Status failure(cause.code(), "the process that serves this communicator's start (pid " +
+                                         std::to_string(getpid()) + "): " + cause.message());
+  const auto sessions = sessions_;  // failing changes the table
+  for (const auto& [nonce, session] : sessions) {
+    if (session->joiners.empty()) continue;
+    fail_and_remember(nonce, session, failure, session->joiners.begin()->second.request.timeout);
+  }
+}
+
+// Stops the session's timer. A derived id may be used again from then on.
+void RendezvousService::forget(const Id128& nonce, const SessionPointer& session) {
+  if (session->timer != 0) server_->loop().remove_timer(session->timer);
+  session->timer = 0;
+  if (!session->derived) return;
+  sessions_.erase(nonce);
+  --derived_sessions_;
+}
+
+void RendezvousService::left(const Id128& nonce, const SessionPointer& session, int rank) {
+  const std::string name = name_of(session->joiners.at(rank).request);
+  session->joiners.erase(rank);
+  fail(nonce, session, Status::remote(name + " ended, or gave up, while the communicator was being built"));
+}
+
+void RendezvousService::end(const Id128& nonce, const SessionPointer& session, State state) {
+  session->state = state;
+  session->joiners.clear();
+  forget(nonce, session);
+}
+
+}  // namespace theseus

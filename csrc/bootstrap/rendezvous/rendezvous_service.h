@@ -1,0 +1,84 @@
+// The serving side of the rendezvous (bootstrap/rendezvous/rendezvous.h): a state machine on the watch thread.
+#pragma once
+
+#include <deque>
+#include <list>
+#include <map>
+#include <memory>
+#include <set>
+#include <string>
+#include <unordered_map>
+
+#include "base/ids.h"
+#include "base/result.h"
+#include "bootstrap/event_loop.h"
+#include "bootstrap/frames.h"
+#include "bootstrap/process_server.h"
+#include "bootstrap/rendezvous/rendezvous_wire.h"
+
+namespace theseus {
+
+// Explains that two job_name()s met at one NCCL_COMM_ID.
+std::string other_job_note(const std::string& other, const std::string& own);
+
+class RendezvousService {
+ public:
+  // The service of this process, started at first use.
+  static Result<RendezvousService*> get();
+
+  ProcessServer& server() { return *server_; }
+
+  // From now on ranks may join under `nonce`, once.
+  void expect(const Id128& nonce);
+  // Whether the start under `nonce` has failed here, and some of its `ranks` have not been notified yet.
+  bool has_ranks_to_tell(const Id128& nonce, int ranks);
+
+ private:
+  struct Joiner {
+    std::shared_ptr<FrameConnection> connection;
+    JoinRequest request;
+  };
+  enum class State { Waiting, Done, Failed };
+  struct Session {
+    State state = State::Waiting;
+    bool derived = false;
+    Status failure;
+    std::set<int> told;  // ranks that have received `failure`
+    std::map<int, Joiner> joiners;
+    EventLoop::TimerId timer = 0;
+    uint64_t deadline_ns = UINT64_MAX;
+  };
+  using SessionPointer = std::shared_ptr<Session>;
+  struct Refusal {
+    Id128 nonce;
+    std::string reason;
+  };
+
+  explicit RendezvousService(ProcessServer* server) : server_(server) {}
+  void accept(const Hello& hello, Socket socket);
+  void admit(const Id128& nonce, const Id128& challenge, const std::shared_ptr<FrameConnection>& connection,
+             const Frame& frame);
+  void join(const Id128& nonce, const std::shared_ptr<FrameConnection>& connection, JoinRequest request);
+  SessionPointer find_session(const Id128& nonce, const JoinRequest& request);
+  static Status check_join(const Session& session, const JoinRequest& request);
+  void limit_time(const Id128& nonce, const SessionPointer& session, double timeout, double allowed);
+  Status timeout_of(const Id128& nonce, const Session& session, double allowed) const;
+  void complete(const Id128& nonce, const SessionPointer& session);
+  void fail(const Id128& nonce, const SessionPointer& session, const Status& failure);
+  void fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure, double seconds);
+  void fail_waiting_sessions(const Status& cause);
+  void forget(const Id128& nonce, const SessionPointer& session);
+  void left(const Id128& nonce, const SessionPointer& session, int rank);
+  void end(const Id128& nonce, const SessionPointer& session, State state);
+
+  ProcessServer* server_;
+  // The watch thread alone touches what follows.
+  std::unordered_map<Id128, SessionPointer> sessions_;
+  std::list<Id128> expected_;  // registered ids, oldest first: the memory of used ids is bounded
+  size_t derived_sessions_ = 0;
+  // The newest few of each, to explain a timeout.
+  std::deque<Refusal> refusals_;
+  std::deque<std::string> jobs_;  // that joined by NCCL_COMM_ID
+};
+
+}  // namespace theseus

@@ -1,0 +1,98 @@
+#include "bootstrap/rendezvous/unique_id.h"
+
+#include <algorithm>
+#include <chrono>
+#include <cstdlib>
+#include <cstring>
+#include <thread>
+
+#include "base/clock.h"
+#include "base/env.h"
+#include "base/log.h"
+#include "base/os/interrupt.h"
+#include "base/wire.h"
+
+namespace theseus {
+namespace {
+
+constexpr uint32_t kIdMagic = 0x49554854;  // "THUI"
+constexpr uint32_t kIdVersion = 1;
+constexpr size_t kIdAddresses = 2;
+constexpr auto kResolvePause = std::chrono::milliseconds(250);
+
+// The names of new pods and virtual machines resolve some seconds after their processes have started.
+Result<std::vector<Address>> resolve_with_retries(const std::string& text) {
+  const Deadline deadline = Deadline::after(settings::init_timeout());
+  for (bool first = true;; first = false) {
+    auto addresses = Address::resolve(text);
+    if (addresses.ok() || addresses.status().code() != Code::SystemError || deadline.expired()) return addresses;
+    if (first) THESEUS_WARN("NCCL_COMM_ID: " + addresses.status().message() + "; retrying");
+    if (poll_interrupt()) return interrupted_status();
+    std::this_thread::sleep_for(kResolvePause);
+  }
+}
+
+}  // namespace
+
+UniqueId encode_unique_id(const IdContent& content) {
+  WireWriter writer;
+  writer.number(kIdMagic).number(kIdVersion).number(content.nonce.high).number(content.nonce.low);
+  writer.number(static_cast<uint32_t>(content.kind));
+  const size_t count = std::min(content.addresses.size(), kIdAddresses);
+  writer.text(encode_addresses({content.addresses.begin(), content.addresses.begin() + static_cast<long>(count)}));
+  const std::string bytes = writer.take();
+  static_assert(4 + 4 + 16 + 4 + 4 + kIdAddresses * Address::kWireBytes <= sizeof(UniqueId));
+  UniqueId id{};
+  std::memcpy(id.bytes, bytes.data(), bytes.size());
+  return id;
+}
+
+Result<IdContent> decode_unique_id(const UniqueId& id) {
+  if (std::all_of(std::begin(id.bytes), std::end(id.bytes), [](char byte) { return byte == 0; })) {
+    return Status::argument(
+        "the unique id is all zero: one process has to get it from ncclGetUniqueId and send it to the others");
+  }
+  WireReader reader(std::string_view(id.bytes, sizeof id.bytes));
+  if (reader.number<uint32_t>() != kIdMagic || reader.number<uint32_t>() != kIdVersion) {
+    return Status::argument(
+        "the unique id is not one of this library's (it comes from another NCCL, or was damaged on its way)");
+  }
+  IdContent content;
+  content.nonce.high = reader.number<uint64_t>();
+  content.nonce.low = reader.number<uint64_t>();
+  content.kind = static_cast<IdKind>(reader.number<uint32_t>());
+  auto addresses = decode_addresses(reader.text());
+  const bool known = content.kind == IdKind::Fresh || content.kind == IdKind::Derived || content.kind == IdKind::Fixed;
+  if (!reader.ok() || !known || !addresses.ok() || addresses->empty() || addresses->size() > kIdAddresses) {
+    return Status::argument("the unique id was damaged on its way");
+  }
+  content.addresses = std::move(addresses).value();
+  return content;
+}
+
+std::string job_name() {
+  if (const std::string name = settings::job_id(); !name.empty()) return "THESEUS_JOB_ID=" + name;
+  std::string names;
+  for (const char* variable :
+       {"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid", "TORCHELASTIC_RUN_ID"}) {
+    const char* value = std::getenv(variable);
+    if (value == nullptr || *value == '\0') continue;
+    names.append(names.empty() ? "" : " ").append(variable).append("=").append(value);
+  }
+  return names;
+}
+
+Result<IdContent> fixed_id() {
+  const std::string text = settings::comm_id();
+  const Status malformed = Status::argument("NCCL_COMM_ID=" + text + " is not host:port");
+  if (text.find(':') == std::string::npos) return malformed;
+  auto addresses = resolve_with_retries(text);
+  if (!addresses.ok()) return Status::argument("NCCL_COMM_ID=" + text + ": " + addresses.status().message());
+  const uint16_t port = addresses->front().port();
+  if (port == 0) return malformed;
+  // Not of the host's name or address, which ranks may spell differently.
+  const Id128 nonce = derive_id({}, std::to_string(port) + " " + job_name());
+  return IdContent{nonce, IdKind::Fixed, std::move(addresses).value()};
+}
+
+}  // namespace theseus

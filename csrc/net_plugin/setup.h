@@ -1,0 +1,37 @@
+// listen, connect and accept, up to an open control connection. Nothing here waits for another process.
+#pragma once
+
+#include <deque>
+#include <memory>
+#include <mutex>
+
+#include "net_plugin/control.h"
+
+namespace theseus::nccl_net {
+
+class Listener {
+ public:
+  // Fills in the kHandleBytes of `handle`.
+  Listener(const Device& device, void* handle);
+  ~Listener();
+  Listener(const Listener&) = delete;
+  Listener& operator=(const Listener&) = delete;
+
+  // The oldest connection whose ends know each other, or null.
+  Result<std::shared_ptr<Control>> accept();
+
+ private:
+  struct Arrived {
+    std::mutex mutex;
+    std::deque<std::shared_ptr<Control>> controls;
+  };
+
+  const Device& device_;
+  const Id128 id_ = random_id();
+  const std::shared_ptr<Arrived> arrived_ = std::make_shared<Arrived>();
+};
+
+// Null until the ends know each other; the caller repeats it with the same handle. From any thread.
+Result<std::shared_ptr<Control>> connect_to(const Device& device, const void* handle);
+
+}  // namespace theseus::nccl_net

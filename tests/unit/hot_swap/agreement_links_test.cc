@@ -1,0 +1,79 @@
+// Garbage, cut and oversized frames on the links for agreements.
+#include "hot_swap/agreement_links.h"
+
+#include <gtest/gtest.h>
+#include <sys/socket.h>
+
+#include "base/wire.h"
+#include "bootstrap/process_server.h"
+#include "malformed.h"
+
+namespace theseus::agreement_links_test {
+namespace {
+
+using Kind = AgreementLinks::Kind;
+
+std::string message(uint64_t sequence, Kind kind, const std::string& bytes) {
+  WireWriter out;
+  out.number(static_cast<uint32_t>(sizeof sequence + bytes.size())).number(static_cast<uint32_t>(kind));
+  return out.number(sequence).take() + bytes;
+}
+
+// Sends each stream to rank 0 of two on a connection of its own. Returns the delivered messages, framed again.
+std::vector<std::string> delivered(const std::vector<std::string>& streams, int source = 1) {
+  const Deadline deadline = Deadline::after(60);
+  const std::vector<Peer> peers(2);
+  Hello hello;
+  hello.communicator = random_id();
+  hello.purpose = Purpose::Agreement;
+  hello.source = source;
+  hello.destination = 0;
+  std::vector<std::string> messages;
+  const auto receive = [&](int from, Kind kind, const std::string& bytes) {
+    EXPECT_EQ(from, 1);
+    EXPECT_TRUE(kind == Kind::Agreement || kind == Kind::Member || kind == Kind::Wake);
+    messages.push_back(message(messages.size(), kind, bytes));
+  };
+  const auto links = AgreementLinks::open(hello.communicator, 0, peers, single_host(2), receive).value();
+  for (const std::string& bytes : streams) {
+    const Socket socket =
+        ProcessServer::connect_unix(ProcessServer::get().value()->unix_name(), hello, deadline).value();
+    (void)socket.send_all(bytes.data(), bytes.size(), deadline).ok();  // the receiver may close first
+    shutdown(socket.fd(), SHUT_WR);
+    char byte = 0;
+    EXPECT_EQ(socket.recv_all(&byte, 1, deadline).code(), Code::RemoteError);
+  }
+  links->close();
+  return messages;
+}
+
+TEST(AgreementLinks, DeliverOnlyWhatWasSentAndInOrder) {
+  const std::string valid = message(0, Kind::Member, "first") + message(1, Kind::Agreement, "second");
+  for (const std::string& bytes : testing::malformed_variants(valid, 100)) {
+    const std::vector<std::string> messages = delivered({bytes});
+    size_t at = 0;
+    for (const std::string& each : messages) {
+      at = bytes.find(each, at);
+      ASSERT_NE(at, std::string::npos);
+    }
+    ASSERT_TRUE(!bytes.starts_with(valid) || messages.size() == 2);
+  }
+}
+
+TEST(AgreementLinks, TheSecondPathMakesUpForAMalformedFirst) {
+  const std::vector<std::string> valid = {message(0, Kind::Member, "first"), message(1, Kind::Wake, "")};
+  std::string far_ahead;
+  for (uint64_t sequence = 10; sequence < 5000; ++sequence) far_ahead += message(sequence, Kind::Wake, "");
+  // NOLINTNEXTLINE(bugprone-invalid-enum-default-initialization): no kind has this value, which is the point
+  for (const std::string& first : {valid[0], valid[0].substr(0, 12), far_ahead, message(0, Kind{}, "unknown kind"),
+                                   message(0, Kind::Member, std::string(size_t{1} << 20, 'x'))}) {
+    EXPECT_EQ(delivered({first, valid[0] + valid[1]}), valid);
+  }
+}
+
+TEST(AgreementLinks, RefuseARankOutsideTheCommunicator) {
+  for (const int source : {-1, 2, INT32_MAX}) EXPECT_TRUE(delivered({message(0, Kind::Wake, "")}, source).empty());
+}
+
+}  // namespace
+}  // namespace theseus::agreement_links_test
