@@ -3,7 +3,7 @@
 
 # Lowest layer first. bindings/ is no library: see Bindings.cmake.
 set(THESEUS_LAYERS
-  base drivers bootstrap kernels priority context schedule compiler transport policy observe resource executor hot_swap
+  base drivers bootstrap kernels priority context schedule compiler transport select observe resource executor hot_swap
   runtime process_group nccl_api net_plugin)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
 set(THESEUS_SIDE_LAYERS flowsim leveller_shim)

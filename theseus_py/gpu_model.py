@@ -1,6 +1,6 @@
 """The cost model for GPUs: the predicted time of a kernel, from its structure and published constants.
 
-Its figures are modelled, not measured. The fields below are those of csrc/policy/gpu/kernel_time.h.
+Its figures are modelled, not measured. The fields below are those of csrc/select/cost/kernel_time.h.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@
 #include "bindings/module.h"
 #include "bootstrap/interfaces.h"
 #include "observe/counters.h"
-#include "policy/choose.h"
+#include "select/cost/choose.h"
 
 namespace py = pybind11;
 

@@ -9,8 +9,8 @@
 
 #include "bindings/errors.h"
 #include "bindings/module.h"
-#include "policy/expression.h"
-#include "policy/names.h"
+#include "select/expression/expression.h"
+#include "select/expression/names.h"
 
 namespace py = pybind11;
 

@@ -24,7 +24,7 @@
 #include "hot_swap/mailboxes.h"
 #include "hot_swap/membership.h"
 #include "hot_swap/schedules.h"
-#include "policy/selector.h"
+#include "select/selector.h"
 
 namespace theseus {
 

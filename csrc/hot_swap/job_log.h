@@ -18,7 +18,7 @@
 #include "base/shared_log.h"
 #include "bootstrap/event_loop.h"
 #include "context/log.h"
-#include "policy/balance/nic_health.h"
+#include "select/balance/nic_health.h"
 
 namespace theseus {
 

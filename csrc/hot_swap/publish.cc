@@ -12,7 +12,7 @@
 #include "base/os/memory_file.h"
 #include "base/os/per_process.h"
 #include "bootstrap/agent/agent_client.h"
-#include "policy/expression.h"
+#include "select/expression/expression.h"
 
 namespace theseus {
 namespace {

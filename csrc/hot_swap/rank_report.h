@@ -17,7 +17,7 @@
 #include "hot_swap/adaptation.h"
 #include "observe/selection_table.h"
 #include "observe/tte_samples.h"
-#include "policy/tuning/study.h"
+#include "select/tuning/study.h"
 
 namespace theseus {
 

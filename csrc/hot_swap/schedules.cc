@@ -9,7 +9,7 @@
 #include "compiler/compile.h"
 #include "hot_swap/outside_plan.h"
 #include "hot_swap/worker.h"
-#include "policy/expression.h"
+#include "select/expression/expression.h"
 
 namespace theseus {
 namespace {

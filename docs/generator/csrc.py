@@ -207,7 +207,7 @@ def algorithms_page() -> str:
 work for any number of ranks and rails. The compiler lowers each to a plan, and the tests verify the plans for many
 topologies.""",
         table(["name", "method", "collectives", "ranks per host"], rows),
-        """`choose` in `csrc/policy/choose.cc` selects the algorithm with a cost model. Its inputs are equal on all
+        """`choose` in `csrc/select/cost/choose.cc` selects the algorithm with a cost model. Its inputs are equal on all
 ranks: collective, size, ranks, hosts, rails and the kind of GPUs ([their model](../internals/gpu-model.md)).
 `theseus explain` shows the candidates for a request and their
 predicted times. A reduction step combines at most 64 operands, which limits reductions by `one_shot` and `direct` to 64

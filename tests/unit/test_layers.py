@@ -17,7 +17,7 @@ CSRC = REPOSITORY / "csrc"
 # fmt: off
 LAYERS = [
     "bindings", "net_plugin", "nccl_api", "process_group", "runtime", "hot_swap", "executor", "resource", "observe",
-    "policy", "transport", "compiler", "schedule", "context", "priority", "kernels", "bootstrap", "drivers", "base",
+    "select", "transport", "compiler", "schedule", "context", "priority", "kernels", "bootstrap", "drivers", "base",
 ]
 # fmt: on
 # Beside the layers: on base alone, included by nothing but their own bindings.
@@ -34,7 +34,7 @@ ROOMS = {
 # The network backends of transport. No other sub-folder of it includes one: they meet only in transport/backend.h.
 BACKENDS = {"tcp", "verbs"}
 MAX_FILES = 30  # in one folder
-PURE = {"policy", "compiler", "schedule", "context", "priority", "flowsim"}
+PURE = {"select", "compiler", "schedule", "context", "priority", "flowsim"}
 # What reads a clock, holds a thread or touches the world outside.
 IMPURE_HEADERS = re.compile(
     r"sys/.*|unistd\.h|fcntl\.h|poll\.h|pthread\.h|netdb\.h|netinet/.*|arpa/.*|time\.h|signal\.h|dlfcn\.h|"
@@ -222,7 +222,7 @@ def test_cmake_links_the_same_layers() -> None:
         (room_faults, {"bootstrap/attic/a.h": ""}),
         (cycle_faults, {"base/a.h": '#include "base/b.h"', "base/b.h": '#include "base/a.h"'}),
         (size_faults, {f"base/{number}.h": "" for number in range(MAX_FILES + 1)}),
-        (impurity_faults, {"policy/a.h": "#include <thread>"}),
+        (impurity_faults, {"select/a.h": "#include <thread>"}),
         (impurity_faults, {"compiler/a.cc": '#include "base/clock.h"', "base/clock.h": "# include <chrono>"}),
         (impurity_faults, {"schedule/a.cc": "#include <sys/mman.h>"}),
         (python_faults, {"base/a.h": "#include <Python.h>"}),

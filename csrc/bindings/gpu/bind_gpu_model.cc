@@ -5,7 +5,7 @@
 #include "bindings/module.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
-#include "policy/gpu/plan_kernel.h"
+#include "select/cost/plan_kernel.h"
 
 namespace py = pybind11;
 

@@ -1,4 +1,4 @@
-// Runs one rank's steps of a relayed all-to-all (policy/balance/relay_planner.h), resumable like an Execution.
+// Runs one rank's steps of a relayed all-to-all (select/balance/relay_planner.h), resumable like an Execution.
 //
 // A gateway copies each piece from the slot that it arrived in to a slot of the next connection, so a relay needs no
 // memory of its own. Every connection keeps the order of the steps, and different connections advance independently.
@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "executor/binding.h"
-#include "policy/balance/relay_planner.h"
+#include "select/balance/relay_planner.h"
 #include "transport/port_source.h"
 
 namespace theseus {

@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "kernels/copy.h"
-#include "policy/balance/group_vote.h"
+#include "select/balance/group_vote.h"
 
 namespace theseus {
 namespace {

@@ -12,13 +12,13 @@
 #include "base/result.h"
 #include "executor/binding.h"
 #include "executor/host/borrowed_memory.h"
-#include "policy/balance/striping.h"
+#include "select/balance/striping.h"
 #include "transport/port_source.h"
 
 namespace theseus {
 
 // What both ends of a transfer must agree on. Sends and receives have no request id: a send's `request` is its ballot
-// (policy/balance/group_vote.h), and a receive's is 0.
+// (select/balance/group_vote.h), and a receive's is 0.
 SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request);
 // For a message of an uneven all-to-all that is relayed with the block `digest`.
 SignatureTag relayed_tag(SignatureTag tag, int32_t digest);

@@ -2,8 +2,8 @@
 
 #include <algorithm>
 
-#include "policy/tuning/variant.h"
 #include "schedule/places.h"
+#include "select/tuning/variant.h"
 
 namespace theseus {
 

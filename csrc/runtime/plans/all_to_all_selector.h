@@ -6,10 +6,10 @@
 #include <string>
 
 #include "hot_swap/adaptation.h"
-#include "policy/balance/relay_planner.h"
-#include "policy/forced.h"
 #include "runtime/plans/plan_info.h"
 #include "runtime/ranks/team.h"
+#include "select/balance/relay_planner.h"
+#include "select/forced.h"
 
 namespace theseus {
 

@@ -5,12 +5,12 @@
 #pragma once
 
 #include "hot_swap/adaptation.h"
-#include "policy/choose.h"
 #include "runtime/calls/telemetry.h"
 #include "runtime/plans/all_to_all_selector.h"
 #include "runtime/plans/plan_store.h"
 #include "runtime/plans/plan_tuner.h"
 #include "runtime/plans/selection_cache.h"
+#include "select/cost/choose.h"
 
 namespace theseus {
 

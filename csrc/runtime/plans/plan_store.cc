@@ -7,9 +7,9 @@
 
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
-#include "policy/choose.h"
 #include "resource/family.h"
 #include "schedule/places.h"
+#include "select/cost/choose.h"
 
 namespace theseus {
 namespace {

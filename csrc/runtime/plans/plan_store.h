@@ -14,12 +14,12 @@
 #include "executor/schedule_source.h"
 #include "hot_swap/adaptation.h"
 #include "observe/selection_table.h"
-#include "policy/tuning/variant.h"
 #include "resource/tree.h"
 #include "runtime/calls/call.h"
 #include "runtime/plans/plan_info.h"
 #include "runtime/plans/staging.h"
 #include "runtime/ranks/team.h"
+#include "select/tuning/variant.h"
 
 namespace theseus {
 

@@ -18,12 +18,12 @@
 #include <vector>
 
 #include "hot_swap/adaptation.h"
-#include "policy/balance/nic_health.h"
-#include "policy/choose.h"
-#include "policy/tuning/study.h"
 #include "runtime/calls/telemetry.h"
 #include "runtime/plans/plan_info.h"
 #include "runtime/plans/tuning_store.h"
+#include "select/balance/nic_health.h"
+#include "select/cost/choose.h"
+#include "select/tuning/study.h"
 
 namespace theseus {
 

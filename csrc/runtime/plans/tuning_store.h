@@ -4,8 +4,8 @@
 #include <string>
 #include <vector>
 
-#include "policy/tuning/tuning_file.h"
 #include "runtime/ranks/team.h"
+#include "select/tuning/tuning_file.h"
 
 namespace theseus {
 

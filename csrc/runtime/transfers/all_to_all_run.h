@@ -1,7 +1,7 @@
 // An uneven all-to-all on the host whose large messages may be relayed.
 //
 // Small messages and those inside the host start at once. Meanwhile the ranks of the host give each other their counts,
-// from which each plans its part of the large ones (policy/balance/relay_planner.h). Every pair of ranks still
+// from which each plans its part of the large ones (select/balance/relay_planner.h). Every pair of ranks still
 // exchanges one direct message, an empty one if its bytes are relayed, so that calls that do not match are found there.
 #pragma once
 

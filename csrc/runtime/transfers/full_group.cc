@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "base/clock.h"
-#include "policy/balance/relay_planner.h"
+#include "select/balance/relay_planner.h"
 
 namespace theseus {
 namespace {

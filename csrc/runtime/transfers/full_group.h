@@ -1,5 +1,5 @@
 // A group with one send to and one receive from every other rank, while it is open whether all ranks are in such a
-// group (policy/balance/group_vote.h).
+// group (select/balance/group_vote.h).
 //
 // The transfers run as ordinary ones, so the group ends whatever the peers do. Only its large sends to other hosts are
 // held back, for a limited time. If the groups form an all-to-all, these sends are cut and their remainders become one.
@@ -7,8 +7,8 @@
 
 #include <vector>
 
-#include "policy/balance/group_vote.h"
 #include "runtime/transfers/transfer_queues.h"
+#include "select/balance/group_vote.h"
 
 namespace theseus {
 

@@ -1,7 +1,7 @@
 #include "runtime/transfers/routes.h"
 
 #include "hot_swap/job_log.h"
-#include "policy/balance/nic_health.h"
+#include "select/balance/nic_health.h"
 
 namespace theseus {
 
