@@ -54,7 +54,7 @@ SANITIZED = address,undefined
 # Folders of tests/unit that asan and tsan run; empty: all. `make tsan SANITIZED_TESTS="transport runtime"`
 SANITIZED_TESTS ?=
 SANITIZED_BUILD = $(BUILD)/sanitize-$(firstword $(subst $(comma), ,$(SANITIZED)))
-AARCH64_TESTS ?= kernels transport executor
+AARCH64_TESTS ?= kernels transport engines
 # make reads a bare comma as the end of an argument, and drops a bare blank.
 comma := ,
 space := $(subst ,, )
@@ -103,7 +103,7 @@ test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtua
 	@$(if $(ALL),RXE_VM_CLOCK=0 tests/rdma/rxe-vm 'tests/rdma/rxe-topology 2 2 && tests/rdma/leveller.sh')
 	@$(if $(ALL),$(BIN)/python -m benchmarks rdma --check)
 
-test-aarch64: $(VENV)/.tools gtest  ## cross-compile for aarch64, and run the tests of reductions, transport and executor under qemu-user
+test-aarch64: $(VENV)/.tools gtest  ## cross-compile for aarch64, and run the tests of reductions, transport and engines under qemu-user
 	@$(call apt_install,/usr/bin/aarch64-linux-gnu-g++:g++-aarch64-linux-gnu /usr/bin/qemu-aarch64:qemu-user /usr/src/googletest:googletest)
 	@$(BIN)/cmake -S . -B $(BUILD)/aarch64 -G Ninja -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(BIN)/ninja \
 	  --toolchain $(CURDIR)/cmake/aarch64.cmake -DTHESEUS_BINDINGS=OFF >/dev/null

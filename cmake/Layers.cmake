@@ -3,8 +3,8 @@
 
 # Lowest layer first. bindings/ is no library: see Bindings.cmake.
 set(THESEUS_LAYERS
-  base drivers bootstrap kernels priority context schedule compiler transport select observe resource executor hot_swap
-  runtime process_group nccl_api net_plugin)
+  base drivers bootstrap kernels priority context schedule compiler transport select observe resource
+  hot_swap ranks engines runtime process_group nccl_api net_plugin)
 # Beside them: on base alone, used by nobody but their own extension, and no part of libtheseus.so.0.
 set(THESEUS_SIDE_LAYERS flowsim leveller_shim)
 find_path(THESEUS_VERBS_INCLUDE infiniband/verbs.h)
@@ -19,6 +19,14 @@ function(theseus_layer layer)
     # Files of kernels have instruction sets of their own. Of base and leveller_shim, the shim takes only the files that it calls.
     if(layer MATCHES "^(kernels|base|leveller_shim)$")
       set_target_properties(theseus_${layer} PROPERTIES UNITY_BUILD OFF)
+    endif()
+    # As one unit, the engines would leave all cores but one idle at the end of a build.
+    if(layer STREQUAL "engines")
+      set_target_properties(theseus_engines PROPERTIES UNITY_BUILD_MODE GROUP)
+      foreach(source IN LISTS sources)
+        string(REGEX MATCH "/csrc/engines/(host|cuda)/" matched "${source}")
+        set_source_files_properties("${source}" PROPERTIES UNITY_GROUP "part_${CMAKE_MATCH_1}")
+      endforeach()
     endif()
     set(scope PUBLIC)
   else()

@@ -38,7 +38,7 @@ function(theseus_test_program name)
   target_include_directories(test_${name} PRIVATE "${PROJECT_SOURCE_DIR}/tests")
   set_target_properties(test_${name} PROPERTIES RUNTIME_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/tests")
   # Tests take longer to compile than to run, but for those that compute: kernels, references, simulations.
-  if(name MATCHES "^(kernels|executor|context|compiler)$")
+  if(name MATCHES "^(kernels|engines|context|compiler)$")
     target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-O1>)
   else()
     target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-Og>)
@@ -70,7 +70,7 @@ if(sources)
   target_link_libraries(test_emu PRIVATE theseus_runtime GTest::gtest)
   # Emulated kernels are loaded with variables of their own for each thread, in which LeakSanitizer loses its way (and ends
   # the process) where it looks for pointers.
-  set_property(TEST emu executor APPEND PROPERTY
+  set_property(TEST emu engines APPEND PROPERTY
     ENVIRONMENT "LSAN_OPTIONS=use_tls=0:suppressions=${PROJECT_SOURCE_DIR}/tests/emu/no_leaks.txt")
 endif()
 

@@ -19,7 +19,7 @@
 #include "bootstrap/process_server.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
-#include "executor/host/host_builder.h"
+#include "engines/host/execution/host_builder.h"
 #include "resource/tree.h"
 #include "transport/multirail/multirail.h"
 #include "transport/tcp/backend.h"

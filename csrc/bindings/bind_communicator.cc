@@ -9,7 +9,7 @@
 #include "bindings/handle.h"
 #include "bindings/module.h"
 #include "bootstrap/rendezvous/rendezvous.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 namespace py = pybind11;
 

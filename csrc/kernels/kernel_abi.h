@@ -1,5 +1,5 @@
 // What the host lays out in memory and kernels read: plain structs, the same for g++, NVRTC and the emulator, so this
-// file includes nothing. Names follow schedule/plan.h and executor/shape.h; enumerations have their values.
+// file includes nothing. Names follow schedule/plan.h and engines/program/shape.h; enumerations have their values.
 //
 // Unless noted otherwise, pointers name the rank's device memory, which is zeroed before its first use. Several ranks
 // may share a device or a process; no two ranks share a struct.
@@ -106,7 +106,7 @@ struct alignas(kVectorBytes) Operand {
   I32 block;   // of Input or Output
   I32 piece;   // in that block; of Scratch: the index
 };
-inline constexpr U32 kMaxOperands = 64;        // sources of a move, as in executor/program.h
+inline constexpr U32 kMaxOperands = 64;        // sources of a move, as in engines/program/program.h
 inline constexpr U32 kMaxStepOperands = 128;   // of all moves of a step
 inline constexpr U32 kMaxUnrolledSources = 8;  // that a generated kernel loads all at once
 
@@ -265,7 +265,7 @@ struct Division {
 // So a transfer of other size or type than the receiver's is found out by its first message. The messages are dealt to
 // `ways` links in turn. What fits into one LL message goes as such; the receiver takes either protocol.
 
-// The values on which both ends must agree (executor/cuda/cuda_transfer.h), and the sending rank.
+// The values on which both ends must agree (engines/cuda/execution/cuda_transfer.h), and the sending rank.
 struct TransferHead {
   U64 count;  // elements
   U32 request;

@@ -3,7 +3,7 @@
 #include <mutex>
 
 #include "nccl_api/errors.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus::nccl_api {
 

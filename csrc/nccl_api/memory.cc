@@ -11,6 +11,7 @@
 
 #include "drivers/cuda/deferred_free.h"
 #include "drivers/cuda/real/program_gpus.h"
+#include "engines/device_driver.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
 #include "nccl_api/fallback/comms.h"
@@ -19,7 +20,6 @@
 #include "nccl_api/fallback/real_handles.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
-#include "runtime/executors/device_driver.h"
 #include "transport/host_ranges.h"
 
 namespace theseus::nccl_api {

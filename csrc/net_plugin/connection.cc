@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "runtime/ranks/open_rails.h"
+#include "ranks/open_rails.h"
 
 namespace theseus::nccl_net {
 namespace {

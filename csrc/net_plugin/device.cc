@@ -3,8 +3,8 @@
 #include <fstream>
 
 #include "base/os/fork.h"
+#include "ranks/priority/job_level.h"
 #include "runtime/describe_self.h"
-#include "runtime/priority/job_level.h"
 #include "transport/process_nics.h"
 
 namespace theseus::nccl_net {

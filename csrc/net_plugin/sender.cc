@@ -4,7 +4,7 @@
 #include <cstring>
 
 #include "base/env.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus::nccl_net {
 namespace {

@@ -11,7 +11,7 @@
 #include <map>
 #include <optional>
 
-#include "executor/host/transfer.h"
+#include "engines/host/execution/transfer.h"
 #include "process_group/request.h"
 
 namespace theseus::pg {

@@ -7,7 +7,7 @@
 #include "base/env.h"
 #include "base/os/interrupt.h"
 #include "base/os/thread.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus::pg {
 namespace {

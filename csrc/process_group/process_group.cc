@@ -12,7 +12,7 @@
 #include "process_group/collectives.h"
 #include "process_group/messenger.h"
 #include "process_group/monitored_barrier.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 #include "runtime/progress_thread.h"
 
 namespace theseus::pg {

@@ -3,8 +3,8 @@
 
 #include <atomic>
 
-#include "runtime/calls/arguments.h"
-#include "runtime/executors/host_executor.h"
+#include "engines/host/host_engine.h"
+#include "ranks/calls/arguments.h"
 
 namespace theseus {
 

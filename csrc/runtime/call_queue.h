@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "base/os/owned_mutex.h"
+#include "ranks/rank_control.h"
 #include "runtime/progress_thread.h"
-#include "runtime/ranks/rank_control.h"
 
 namespace theseus {
 

@@ -2,9 +2,9 @@
 #include "runtime/communicator.h"
 
 #include "base/env.h"
+#include "engines/plans/load_plan.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
-#include "runtime/plans/load_plan.h"
 #include "runtime/routing.h"
 #include "runtime/side_links.h"
 

@@ -19,11 +19,11 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "base/work.h"
+#include "engines/plans/plan_info.h"
 #include "hot_swap/context_state.h"
 #include "observe/tte.h"
 #include "priority/coflow.h"
-#include "runtime/calls/call.h"
-#include "runtime/plans/plan_info.h"
+#include "ranks/calls/call.h"
 
 namespace theseus {
 
@@ -156,7 +156,7 @@ class Communicator {
   Result<int> create_premulsum(DataType type, const void* scalar, bool pointed = false);
   Status destroy_op(int op);
 
-  // Sets the coflow type of requests whose own tag has none (runtime/priority/coflow.h); None unsets it.
+  // Sets the coflow type of requests whose own tag has none (ranks/priority/coflow.h); None unsets it.
   Status bind_coflow(CoflowType type);
 
   // Seconds after which a call fails with Timeout; <= 0: never. The default is THESEUS_TIMEOUT.

@@ -4,8 +4,8 @@
 
 #include <memory>
 
+#include "engines/comm_parts.h"
 #include "hot_swap/adaptation.h"
-#include "runtime/executors/comm_parts.h"
 
 namespace theseus {
 

@@ -1,7 +1,7 @@
 // Groups: calls of one thread that run together at the outermost group_end(). Private to csrc/runtime.
 #pragma once
 
-#include "runtime/calls/arguments.h"
+#include "ranks/calls/arguments.h"
 #include "runtime/communicator.h"
 #include "runtime/joins.h"
 

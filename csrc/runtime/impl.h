@@ -4,10 +4,10 @@
 
 #include <memory>
 
+#include "engines/device_driver.h"
 #include "runtime/call_queue.h"
 #include "runtime/child_ids.h"
 #include "runtime/communicator.h"
-#include "runtime/executors/device_driver.h"
 #include "runtime/request_runner.h"
 
 namespace theseus {

@@ -5,7 +5,7 @@
 #include <functional>
 #include <vector>
 
-#include "runtime/ranks/comm_state.h"
+#include "ranks/comm_state.h"
 
 namespace theseus {
 

@@ -3,8 +3,8 @@
 
 #include "drivers/cuda/deferred_free.h"
 #include "drivers/cuda/real/program_gpus.h"
+#include "engines/device_driver.h"
 #include "runtime/communicator.h"
-#include "runtime/executors/device_driver.h"
 #include "transport/shm/shared_memory.h"
 
 namespace theseus {

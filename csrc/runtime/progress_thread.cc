@@ -6,7 +6,7 @@
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
 #include "base/os/thread.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus {
 namespace {

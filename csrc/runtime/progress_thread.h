@@ -10,7 +10,7 @@
 #include <thread>
 
 #include "base/work.h"
-#include "runtime/priority/queue_slack.h"
+#include "ranks/priority/queue_slack.h"
 
 namespace theseus {
 

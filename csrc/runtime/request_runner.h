@@ -5,11 +5,11 @@
 #include <atomic>
 #include <memory>
 
+#include "engines/nccl/nccl_batch.h"
+#include "engines/plans/plan_selector.h"
+#include "ranks/priority/call_priority.h"
 #include "runtime/call_checker.h"
 #include "runtime/context_sync.h"
-#include "runtime/gpu/nccl_batch.h"
-#include "runtime/plans/plan_selector.h"
-#include "runtime/priority/call_priority.h"
 
 namespace theseus {
 

@@ -6,9 +6,9 @@
 #include <memory>
 
 #include "bootstrap/control/departures.h"
+#include "engines/host/transfers/routes.h"
 #include "observe/call_page.h"
 #include "runtime/communicator.h"
-#include "runtime/transfers/routes.h"
 
 namespace theseus {
 

@@ -2,7 +2,7 @@
 #include "runtime/include/theseus.h"
 
 #include "hot_swap/publish.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 namespace theseus {
 namespace {

@@ -10,7 +10,7 @@ u32 length and bytes.
 
 Another greeting, and what follows it, is that of a process whose RDMA queue pairs can be marked: see pairs.py.
 
-The library (csrc/runtime/priority/job_level.cc) lists the connections that it marks itself. `theseus_py.step()` reports
+The library (csrc/ranks/priority/job_level.cc) lists the connections that it marks itself. `theseus_py.step()` reports
 steps over a separate connection. There is one socket per network namespace. A client is identified by SO_PEERCRED, not
 by the `pid` that it sends, and it can only name a job of its own user.
 """

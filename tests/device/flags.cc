@@ -8,7 +8,7 @@
 #include <initializer_list>
 
 #include "kernels/interpret.cuh"
-#include "unit/executor/device_run.h"
+#include "unit/engines/device_run.h"
 
 using namespace theseus::device;
 using theseus::testing::KernelLaunch;

@@ -4,7 +4,7 @@
 #include <cstdio>
 
 #include "kernels/transfer.cuh"
-#include "unit/executor/transfer_world.h"
+#include "unit/engines/transfer_world.h"
 
 using namespace theseus::device;
 

@@ -9,7 +9,7 @@
 #include <fstream>
 #include <iterator>
 
-#include "executor/cuda/cuda_kernels.h"
+#include "engines/cuda/execution/cuda_kernels.h"
 #include "gpu_ranks.h"
 
 namespace theseus {

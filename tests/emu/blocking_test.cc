@@ -3,7 +3,7 @@
 #include <gtest/gtest.h>
 
 #include "base/env.h"
-#include "executor/cuda/cuda_kernels.h"
+#include "engines/cuda/execution/cuda_kernels.h"
 #include "runtime/impl.h"
 #include "strict.h"
 #include "unit/runtime/rank_processes.h"

@@ -8,10 +8,10 @@
 #include <vector>
 
 #include "drivers/cuda/emu/emu.h"
-#include "executor/cuda/cuda_device.h"
+#include "engines/cuda/execution/cuda_device.h"
 #include "gpu_ranks.h"
 #include "hot_swap/outside_plan.h"
-#include "unit/executor/device_world.h"
+#include "unit/engines/device_world.h"
 
 namespace theseus::testing {
 

@@ -4,7 +4,7 @@
 
 #include <filesystem>
 
-#include "executor/cuda/cuda_kernels.h"
+#include "engines/cuda/execution/cuda_kernels.h"
 #include "gpu_ranks.h"
 
 namespace theseus {

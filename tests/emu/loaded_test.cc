@@ -11,7 +11,7 @@
 #include "compiler/compile.h"
 #include "gpu_plans.h"
 #include "schedule/places.h"
-#include "unit/executor/request.h"
+#include "unit/engines/request.h"
 
 namespace theseus {
 namespace {

@@ -1,6 +1,6 @@
 // Runs every built-in algorithm, type and operation on 1 to 8 ranks through communicators, and compares the bits with
 // the host executor's for the same plan. It samples the product pairwise: each algorithm meets each type and each
-// operation, each type each operation, and each number of ranks all of them. tests/unit/executor/device_matrix_test.cc
+// operation, each type each operation, and each number of ranks all of them. tests/unit/engines/device_matrix_test.cc
 // runs the whole product, with the same kernels.
 #include <gtest/gtest.h>
 
@@ -11,7 +11,7 @@
 #include "gpu_plans.h"
 #include "gpu_ranks.h"
 #include "schedule/places.h"
-#include "unit/executor/request.h"
+#include "unit/engines/request.h"
 
 namespace theseus {
 namespace {

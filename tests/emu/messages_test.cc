@@ -3,7 +3,7 @@
 #include <gtest/gtest.h>
 
 #include "drivers/cuda/emu/emu.h"
-#include "executor/cuda/cuda_kernels.h"
+#include "engines/cuda/execution/cuda_kernels.h"
 #include "strict.h"
 
 namespace theseus {

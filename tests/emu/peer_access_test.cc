@@ -3,7 +3,7 @@
 #include <stdlib.h>
 
 #include "base/env.h"
-#include "executor/cuda/cuda_geometry.h"
+#include "engines/cuda/execution/cuda_geometry.h"
 #include "mail.h"
 #include "strict.h"
 #include "unit/runtime/rank_processes.h"

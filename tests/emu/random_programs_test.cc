@@ -7,7 +7,7 @@
 
 #include "base/env.h"
 #include "strict.h"
-#include "unit/executor/device_world.h"
+#include "unit/engines/device_world.h"
 
 namespace theseus::random_programs_test {
 namespace {

@@ -16,8 +16,9 @@ CSRC = REPOSITORY / "csrc"
 # Highest first; a folder may include itself and what stands after it.
 # fmt: off
 LAYERS = [
-    "bindings", "net_plugin", "nccl_api", "process_group", "runtime", "hot_swap", "executor", "resource", "observe",
-    "select", "transport", "compiler", "schedule", "context", "priority", "kernels", "bootstrap", "drivers", "base",
+    "bindings", "net_plugin", "nccl_api", "process_group", "runtime", "engines", "ranks", "hot_swap", "resource",
+    "observe", "select", "transport", "compiler", "schedule", "context", "priority", "kernels", "bootstrap", "drivers",
+    "base",
 ]
 # fmt: on
 # Beside the layers: on base alone, included by nothing but their own bindings.
@@ -25,8 +26,8 @@ SIDE_LAYERS = ["flowsim", "leveller_shim"]
 # The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and
 # those of a later entry. Sub-folders of one entry do not include each other.
 ROOMS = {
-    "runtime": [".", "gpu", "executors", "transfers", "plans", "ranks", "calls priority include"],
-    "executor": ["host cuda", "."],
+    "engines": ["host cuda nccl", ".", "plans", "program"],
+    "ranks": [".", "calls priority"],
     "compiler": [".", "lowering", "scheduling algorithms codegen verify"],
     "transport": ["gpu", "multirail", "rail tcp verbs shm", "."],
     "bootstrap": ["agent control rendezvous", "."],
@@ -214,8 +215,8 @@ def test_cmake_links_the_same_layers() -> None:
         (layer_faults, {"runtime/a.h": '#include "flowsim/b.h"', "flowsim/b.h": ""}),
         (layer_faults, {"bindings/resccl/a.cc": '#include "flowsim/b.h"', "flowsim/b.h": ""}),
         (layer_faults, {"bindings/flowsim/a.cc": '#include "runtime/b.h"', "runtime/b.h": ""}),
-        (room_faults, {"runtime/ranks/a.h": '#include "runtime/b.h"', "runtime/b.h": ""}),
-        (room_faults, {"executor/cuda/a.h": '#include "executor/host/b.h"', "executor/host/b.h": ""}),
+        (room_faults, {"ranks/calls/a.h": '#include "ranks/b.h"', "ranks/b.h": ""}),
+        (room_faults, {"engines/cuda/a.h": '#include "engines/host/b.h"', "engines/host/b.h": ""}),
         (room_faults, {"transport/multirail/a.h": '#include "transport/tcp/b.h"', "transport/tcp/b.h": ""}),
         (room_faults, {"transport/rail/a.h": '#include "transport/tcp/b.h"', "transport/tcp/b.h": ""}),
         (room_faults, {"transport/tcp/a.h": '#include "transport/rail/b.h"', "transport/rail/b.h": ""}),

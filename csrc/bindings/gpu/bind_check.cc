@@ -7,8 +7,8 @@
 #include "bindings/module.h"
 #include "bootstrap/interfaces.h"
 #include "drivers/cuda/real/program_gpus.h"
-#include "runtime/gpu/library_choice.h"
-#include "runtime/gpu/verdict.h"
+#include "engines/nccl/library_choice.h"
+#include "engines/nccl/verdict.h"
 
 namespace py = pybind11;
 

@@ -12,7 +12,7 @@
 #include "bindings/module.h"
 #include "drivers/cuda/emu/emu.h"
 #include "drivers/nccl/library.h"
-#include "executor/cuda/cuda_kernels.h"
+#include "engines/cuda/execution/cuda_kernels.h"
 
 namespace py = pybind11;
 

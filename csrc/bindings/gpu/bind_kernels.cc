@@ -10,8 +10,8 @@
 #include "bindings/module.h"
 #include "compiler/codegen/kernel_text.h"
 #include "drivers/cuda/real/nvrtc.h"
-#include "executor/cuda/cuda_kernels.h"
-#include "executor/cuda/kernel_files.h"
+#include "engines/cuda/execution/cuda_kernels.h"
+#include "engines/cuda/execution/kernel_files.h"
 #include "schedule/plan.h"
 
 namespace py = pybind11;

@@ -8,7 +8,7 @@
 #include "base/env.h"
 #include "base/os/interrupt.h"
 #include "bindings/errors.h"
-#include "runtime/executors/device_driver.h"
+#include "engines/device_driver.h"
 
 namespace py = pybind11;
 

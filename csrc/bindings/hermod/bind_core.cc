@@ -8,8 +8,8 @@
 #include "bindings/hermod/module.h"
 #include "priority/ageing.h"
 #include "priority/marks.h"
-#include "runtime/priority/coflow.h"
-#include "runtime/priority/named_types.h"
+#include "ranks/priority/coflow.h"
+#include "ranks/priority/named_types.h"
 
 namespace py = pybind11;
 

@@ -5,8 +5,8 @@
 #include <string_view>
 
 #include "bindings/hermod/module.h"
-#include "runtime/priority/coflow.h"
-#include "runtime/priority/coflow_place.h"
+#include "ranks/priority/coflow.h"
+#include "ranks/priority/coflow_place.h"
 
 namespace theseus::hermod {
 namespace {

@@ -61,7 +61,7 @@ class Departures {
   // The first that was not orderly.
   std::optional<Entry> first_abnormal() const;
 
-  // Asks for the rank to be monitored directly (runtime/ranks/peer_monitor.h), as the hub may be gone. Cheap to repeat.
+  // Asks for the rank to be monitored directly (ranks/peer_monitor.h), as the hub may be gone. Cheap to repeat.
   void probe(int rank) const;
   void set_prober(std::function<void(int)> prober);
 

@@ -114,7 +114,8 @@ struct Launch {
   Stream stream = nullptr;
   const void* parameters = nullptr;
   size_t parameter_bytes = 0;  // at most kMaxParameterBytes
-  // No TB starts until all fit, or the launch fails. The library's own launches are plain (executor/cuda/residency.h).
+  // No TB starts until all fit, or the launch fails. The library's own launches are plain
+  // (engines/cuda/execution/residency.h).
   bool cooperative = false;
   // Of a kernel that communicates: the memory in which it keeps its progress, which no other running kernel may have.
   // The strict emulator checks that. From Hopper on, such a kernel runs in the remote memory synchronisation domain,

@@ -7,9 +7,9 @@
 #include <unordered_map>
 
 #include "base/log.h"
+#include "engines/device_driver.h"
 #include "nccl_api/fallback/offer.h"
 #include "nccl_api/fallback/real_nccl.h"
-#include "runtime/executors/device_driver.h"
 
 namespace theseus::nccl_api {
 namespace {

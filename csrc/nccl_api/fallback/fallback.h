@@ -1,7 +1,7 @@
 // Forwards calls to the real NCCL, on a fallback communicator (comms.h): the operations that THESEUS_FALLBACK names
 // (the ranks compare it at the rendezvous), and the functions that only the real NCCL has (forward.h).
 //
-// Under THESEUS_DEVICE=auto, a communicator on GPUs joins the real NCCL itself (runtime/gpu/real_comm.h), and runs
+// Under THESEUS_DEVICE=auto, a communicator on GPUs joins the real NCCL itself (engines/nccl/real_comm.h), and runs
 // collectives there. That one then also serves as the fallback communicator.
 //
 // Any other fallback communicator is created at the first forwarded call that all ranks make. Only some ranks make a

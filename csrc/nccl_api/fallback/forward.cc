@@ -3,13 +3,13 @@
 #include <string>
 #include <string_view>
 
+#include "engines/device_driver.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
 #include "nccl_api/fallback/fallback.h"
 #include "nccl_api/fallback/real_handles.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
-#include "runtime/executors/device_driver.h"
 
 namespace theseus::nccl_api {
 namespace {

@@ -244,7 +244,7 @@ std::string in_microseconds(double score) {
   return text;
 }
 
-// Longest Fold that executors take (executor/host/execution.cc).
+// Longest Fold that executors take (engines/host/execution/execution.cc).
 constexpr int kMaxFolded = 64;
 
 // The most values that a rank folds at once.

@@ -40,8 +40,9 @@ struct SegmentGeometry {
   uint32_t slot_bytes = 128 << 10;
 };
 
-// The location of a rank's buffers in one request, for peers that can map them (executor/host/shared_execution.h). Two
-// boards alternate: no rank posts for request r + 2 before all have read the posts for r.
+// The location of a rank's buffers in one request, for peers that can map them
+// (engines/host/execution/shared_execution.h). Two boards alternate: no rank posts for request r + 2 before all have
+// read the posts for r.
 struct alignas(64) BufferBoard {
   uint64_t send_allocation;  // 0: private memory
   uint64_t send_offset;
@@ -57,7 +58,7 @@ struct alignas(64) BufferBoard {
   RequestSignature announced;            // what `signature` is the hash of, but for the request; for messages
 };
 
-// The times of a rank's latest trials, by kind of request and way of copying (executor/host/copy_choice.h).
+// The times of a rank's latest trials, by kind of request and way of copying (engines/host/execution/copy_choice.h).
 inline constexpr size_t kCopyKinds = 16;
 inline constexpr size_t kCopyWays = 3;
 struct alignas(64) CopyTimes {

@@ -2,7 +2,7 @@
 #include <cstring>
 #include <string>
 
-#include "executor/cuda/cuda_kernels.h"
+#include "engines/cuda/execution/cuda_kernels.h"
 #include "gpu_machine/driver/state.h"
 
 namespace gpu_machine {

@@ -1,5 +1,5 @@
 // What the code generator makes of plans: steps, launch shapes and kernel texts. That these compute the right thing is
-// tested where they run (tests/unit/executor/device_*_test.cc).
+// tested where they run (tests/unit/engines/device_*_test.cc).
 #include "compiler/codegen/kernel_text.h"
 
 #include <gtest/gtest.h>

@@ -1,5 +1,5 @@
 // A history is bounded, and takes any bytes for another rank's. What it names: tests/emu/mismatch_test.cc.
-#include "runtime/executors/call_history.h"
+#include "engines/call_history.h"
 
 #include <gtest/gtest.h>
 

@@ -1,5 +1,5 @@
 // Which tag a request has: that of the thread that made it, when it made it.
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>

@@ -1,4 +1,4 @@
-#include "runtime/priority/job_level.h"
+#include "ranks/priority/job_level.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>
@@ -11,7 +11,7 @@
 #include "base/wire.h"
 #include "bootstrap/socket.h"
 #include "malformed.h"
-#include "runtime/priority/coflow.h"
+#include "ranks/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 
 namespace theseus {

@@ -1,5 +1,5 @@
 // Requests on padded copies: what goes in, where it lies, and what comes back.
-#include "runtime/plans/staging.h"
+#include "engines/plans/staging.h"
 
 #include <gtest/gtest.h>
 

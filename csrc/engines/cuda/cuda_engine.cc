@@ -1,0 +1,537 @@
+#include "engines/cuda/cuda_engine.h"
+
+#include <algorithm>
+#include <map>
+#include <mutex>
+#include <optional>
+
+#include "base/env.h"
+#include "base/os/interrupt.h"
+#include "engines/cuda/device_monitor.h"
+#include "engines/cuda/device_opening.h"
+#include "engines/cuda/device_trace.h"
+#include "engines/cuda/execution/cuda_transfer.h"
+#include "engines/cuda/execution/registered_buffers.h"
+
+namespace theseus {
+namespace {
+
+// Checks the buffers of calls. A kernel that follows a pointer into pageable memory brings the whole process down.
+class BufferCheck {
+ public:
+  explicit BufferCheck(cuda::Driver& driver) : driver_(driver) {}
+
+  Status operator()(const char* name, const void* pointer) const {
+    if (is_known(pointer)) return {};
+    const Result<cuda::PointerInfo> info = driver_.pointer_info(pointer);
+    if (!info.ok()) return info.status();
+    if (info->kind == cuda::PointerKind::Unregistered) {
+      return Status::argument(std::string(name) +
+                              " is neither GPU memory nor pinned: THESEUS_DEVICE=host is for host memory");
+    }
+    // Freed memory stays known, so a wrong pointer can pass. On the emulator, whose addresses the host soon reuses, it
+    // often would.
+    if (info->kind == cuda::PointerKind::Device && !driver_.emulated()) remember(*info);
+    return {};
+  }
+
+ private:
+  bool is_known(const void* pointer) const {
+    const auto address = reinterpret_cast<uintptr_t>(pointer);
+    const std::lock_guard lock(mutex_);
+    const auto next = starts_by_end_.upper_bound(address);
+    return next != starts_by_end_.end() && next->second <= address;
+  }
+
+  void remember(const cuda::PointerInfo& info) const {
+    constexpr size_t kMostAllocations = 4096;
+    const auto start = reinterpret_cast<uintptr_t>(info.base);
+    const std::lock_guard lock(mutex_);
+    if (starts_by_end_.size() >= kMostAllocations) starts_by_end_.clear();
+    starts_by_end_[start + info.bytes] = start;
+  }
+
+  cuda::Driver& driver_;
+  mutable std::mutex mutex_;
+  mutable std::map<uintptr_t, uintptr_t> starts_by_end_;
+};
+
+// Staging (plans/staging.h) in a GPU's memory: the copies are queued on the request's stream.
+class DeviceStaging {
+ public:
+  explicit DeviceStaging(CudaDevice& device) : device_(device) {}
+
+  // Points `staged` at padded buffers, and copies the input there.
+  Status enter(const Request& request, Binding& staged, cuda::Stream stream) {
+    const Staging& staging = *request.plan->staging;
+    const size_t bytes = staging.bytes(request.binding, request.padded_count);
+    if (memory_.empty() || memory_.back().bytes() < bytes) {
+      Result<DeviceMemory> larger = device_.allocate(bytes);
+      if (!larger.ok()) return larger.status();
+      memory_.push_back(std::move(*larger));
+    }
+    auto* const memory = static_cast<uint8_t*>(memory_.back().get());
+    THESEUS_TRY(device_.driver().fill(device_.ordinal(), memory, 0, bytes, stream));
+    staged = staging.place(staged, request.padded_count, memory);
+    return copy_blocks(staging.blocks().input_blocks, const_cast<void*>(staged.input), staged, request.binding.input,
+                       request.binding, stream);
+  }
+
+  Status leave(const Request& request, const Binding& staged, cuda::Stream stream) {
+    return copy_blocks(request.plan->staging->blocks().output_blocks, request.binding.output, request.binding,
+                       staged.output, staged, stream);
+  }
+
+  // No request may use the memory any more.
+  void clear() { memory_.clear(); }
+
+ private:
+  // Blocks are `count` elements of their binding apart. The padding is not copied.
+  Status copy_blocks(int blocks, void* to, const Binding& target, const void* from, const Binding& source,
+                     cuda::Stream stream) {
+    const size_t element = size_of(source.type);
+    for (size_t block = 0; block < static_cast<size_t>(blocks); ++block) {
+      THESEUS_TRY(device_.driver().copy(device_.ordinal(), static_cast<uint8_t*>(to) + block * target.count * element,
+                                        static_cast<const uint8_t*>(from) + block * source.count * element,
+                                        std::min(source.count, target.count) * element, stream));
+    }
+    return {};
+  }
+
+  CudaDevice& device_;
+  std::vector<DeviceMemory> memory_;  // new requests use the last one; queued ones may still use the others
+};
+
+class CudaExecutor final : public Executor {
+ public:
+  CudaExecutor(const CommParts& parts, ScheduleSource& plans, size_t budget, std::unique_ptr<CudaDevice> device,
+               DeviceMemory barrier_byte, std::unique_ptr<BufferLoans> loans)
+      : parts_(parts),
+        device_(std::move(device)),
+        kernels_(CudaKernels::of(device_->driver(), device_->info())),
+        execution_(*device_, kernels_),
+        transfers_(*device_, kernels_, execution_, static_cast<int>(parts.team.peers.size()), parts.team.topology.rails,
+                   parts.team.topology.gpu.max_blocks),
+        monitor_(parts, *device_, execution_, transfers_),
+        registered_(*device_, std::move(loans)),
+        buffer_check_(device_->driver()),
+        barrier_byte_(std::move(barrier_byte)),
+        staging_(*device_),
+        builder_(parts.team.rank, parts.team.topology.gpu.max_blocks, *device_, kernels_, plans),
+        resources_(builder_, budget) {
+    if (parts.team.links != nullptr && !parts.team.on_one_host()) start_proxy();
+    parts.state.on_failure([&device = *device_] { device.abort(); });  // kernels that wait for peers return
+  }
+
+  // Waits for the kernels, which releases their leases. After a failure they do not wait for peers.
+  ~CudaExecutor() override {
+    (void)execution_.settle();
+    trace_.reset();
+    if (proxy() != nullptr) proxy()->stop();
+    if (!parts_.state.failed()) device_->leave();
+  }
+
+  bool synchronous() const override { return false; }
+  bool on_gpu() const override { return !device_->driver().emulated(); }
+
+  Status check_buffer(const char* name, const void* pointer) const override { return buffer_check_(name, pointer); }
+
+  Status poll_failure() override { return monitor_.check(); }
+
+  // The driver is asked only once a rank has left.
+  Result<bool> may_be_running() const override {
+    if (!parts_.departed.any()) return true;
+    const Result<CudaExecution::Unfinished> oldest = execution_.oldest_unfinished();
+    if (!oldest.ok()) return oldest.status();
+    return oldest->number != 0;
+  }
+
+  void drain(const Deadline& deadline) override {
+    if (proxy() != nullptr) proxy()->drain(deadline);
+  }
+
+  void abort_work() override { device_->abort(); }
+
+  // Graphs keep what they use of the cached memory, and there is no telling how much that is.
+  DeviceBytes device_bytes() const override {
+    const DevicePool::Bytes pool = device_->pool().bytes();
+    const size_t kept = execution_.has_captured() ? pool.cached : 0;
+    return {device_->link_bytes() + pool.spare + pool.cached - kept, pool.lasting + kept};
+  }
+
+  const char* transport_to(int peer) const override {
+    return peer == parts_.team.rank ? nullptr : device_->transport_to(peer);
+  }
+
+  ResourceTree& resources() override { return resources_; }
+  Status check_plan(const Plan& plan) override { return builder_.check_plan(plan); }
+  PlanCheck size_check() override { return builder_.size_check(); }
+
+  bool can_time(void* stream) const override {
+    const Result<cuda::Capture> capture = capture_of(static_cast<cuda::Stream>(stream));
+    return !capture.ok() || capture->state == cuda::Capture::State::None;  // a failure is for the launch to report
+  }
+
+  Status in_call(const std::function<Status()>& call) override {
+    OpenCall open{this};
+    OpenCall* const outer = std::exchange(open_call_, &open);
+    std::optional<Status> outcome;
+    const Status entered = on_device([&] { return outcome.emplace(call()); });
+    open_call_ = outer;
+    return outcome.has_value() ? *outcome : parts_.control.fail(entered);
+  }
+
+  Status prepare(const Request& request) override {
+    monitor_.record(request.signature());
+    return request.plan == nullptr ? Status() : poll_failure();
+  }
+
+  Status run(Request& request) override { return run_together({&request, 1}); }
+
+  std::unique_ptr<Batch> new_batch() override;
+
+  Status begin_foreign(std::span<void* const> streams, const std::vector<CallRecord>& calls) override {
+    auto* const first = static_cast<cuda::Stream>(streams.front());
+    return on_device([&]() -> Status {
+      for (void* other : streams.subspan(1)) THESEUS_TRY(begin_on(static_cast<cuda::Stream>(other)));
+      const Result<bool> traced = begin_launch(first, calls.front().timed);
+      if (!traced.ok()) return traced.status();
+      THESEUS_TRY(execution_.admit(0, 0, first));
+      tracing_foreign_ = *traced;
+      if (*traced) trace_->begin(first, calls);
+      return {};
+    });
+  }
+
+  // The end is recorded on each stream behind that of the one before, so the last record covers them all.
+  Status end_foreign(std::span<void* const> streams) override {
+    auto* const first = static_cast<cuda::Stream>(streams.front());
+    return on_device([&]() -> Status {
+      if (tracing_foreign_) trace_->end(first);
+      THESEUS_TRY(execution_.end(first, nullptr));
+      for (void* other : streams.subspan(1)) {
+        THESEUS_TRY(begin_on(static_cast<cuda::Stream>(other)));
+        THESEUS_TRY(execution_.end(static_cast<cuda::Stream>(other), nullptr));
+      }
+      return {};
+    });
+  }
+
+  CollectiveCall barrier_call() override {
+    void* const byte = barrier_byte_.get();
+    return {.send = byte, .recv = byte, .count = 1, .type = DataType::Uint8, .stream = device_->stream()};
+  }
+
+  Status synchronize() override {
+    const auto poll = [this](Status& error) {
+      const Result<bool> idle = execution_.idle();
+      error = idle.ok() ? poll_failure() : idle.status();
+      if (!error.ok()) return Advance::Failed;
+      return *idle ? Advance::Done : Advance::Blocked;
+    };
+    // The monitor's thread checks for departed ranks.
+    const Status status = WaitLoop(parts_.waiter).run(poll, [](uint64_t) { return Status(); });
+    return status.ok() ? status : parts_.control.fail(status);
+  }
+
+  void set_urgency(const Urgency& urgency) override {
+    if (proxy() != nullptr) proxy()->set_urgency(urgency);
+  }
+
+  bool register_buffer(const void* data, size_t bytes) override { return registered_.add(data, bytes); }
+
+  void deregister_buffer(const void* data) override {
+    // Requests hold their buffers until they are known to be done.
+    if (execution_.oldest_unfinished().ok()) (void)execution_.collect();
+    registered_.remove(data);
+  }
+
+  Status suspend() override {
+    THESEUS_TRY(synchronize());
+    if (parts_.team.links != nullptr) {
+      const auto paused = monitor_.pause();
+      THESEUS_TRY(device_->disconnect(exchange()));
+    }
+    suspended_ = true;
+    if (!execution_.has_captured()) {
+      staging_.clear();
+      const size_t budget = resources_.budget();
+      resources_.set_budget(0);
+      resources_.set_budget(budget);
+    }
+    device_->pool().free_spare();
+    return {};
+  }
+
+  Status resume() override {
+    const Status status = parts_.team.links == nullptr ? Status() : device_->connect(exchange());
+    suspended_ = !status.ok();
+    return status.ok() ? status : parts_.control.fail(status);
+  }
+
+  void start() override {
+    monitor_.start();
+    // Creating it waits for a stream, which could later be queued behind a kernel that waits for a peer.
+    if (parts_.telemetry.tracing() || parts_.team.tunes)
+      trace_ = std::make_unique<DeviceTrace>(*device_, parts_.telemetry);
+  }
+
+  // Like a send on the host, the proxy waits for a receiver that is late.
+  Status flush() override {
+    for (const uint64_t since = now_ns(); proxy() != nullptr;) {
+      const Status flushed = proxy()->flush(Deadline::after(kInterruptPollMs * 1e-3));
+      if (flushed.ok()) break;
+      THESEUS_TRY(parts_.control.check_alive());
+      THESEUS_TRY(flushed.code() == Code::Timeout ? parts_.waiter.check_timeout(now_ns() - since) : flushed);
+    }
+    return {};
+  }
+
+  void close_network() override {
+    if (proxy() != nullptr) proxy()->abort();
+  }
+
+  void stop() override { monitor_.stop(); }
+
+ private:
+  class CudaBatch;
+  // What the driver has said during in_call().
+  struct OpenCall {
+    const CudaExecutor* executor;
+    cuda::Stream stream = nullptr;
+    std::optional<cuda::Capture> capture = std::nullopt;
+  };
+  static inline thread_local OpenCall* open_call_ = nullptr;
+
+  // The tuner asks, and then the launch.
+  Result<cuda::Capture> capture_of(cuda::Stream stream) const {
+    OpenCall* const open = open_call_ != nullptr && open_call_->executor == this ? open_call_ : nullptr;
+    if (open != nullptr && open->capture.has_value() && open->stream == stream) return *open->capture;
+    Result<cuda::Capture> capture = device_->driver().capture(device_->ordinal(), stream);
+    if (open != nullptr && capture.ok()) *open = {this, stream, *capture};
+    return capture;
+  }
+
+  Status begin_on(cuda::Stream stream) {
+    const Result<cuda::Capture> capture = capture_of(stream);
+    return capture.ok() ? execution_.begin(stream, *capture) : capture.status();
+  }
+
+  Proxy* proxy() const { return device_->proxy(); }  // null: all ranks are on one host
+
+  Status on_device(const std::function<Status()>& work) {
+    return device_->driver().with_device(device_->ordinal(), work);
+  }
+
+  P2pLinks::Exchange exchange() const {
+    return [this](const std::string& text) {
+      return parts_.control.exchange(text, Deadline::after(settings::init_timeout()));
+    };
+  }
+
+  void start_proxy() {
+    const auto on_failure = [&control = parts_.control](const Status& why) { (void)control.fail(why); };
+    device_->use_proxy(std::make_unique<Proxy>(device_->driver(), device_->ordinal(),
+                                               parts_.team.links->release_network(), device_->geometry().slot_bytes,
+                                               on_failure));
+    proxy()->follow(parts_.control.departures());
+  }
+
+  // Orders `stream` behind the communicator's last launch. Returns whether this launch is traced.
+  Result<bool> begin_launch(cuda::Stream stream, bool timed = false) {
+    if (suspended_) return Status::usage("this communicator is suspended: resume it first");
+    THESEUS_TRY(execution_.collect());
+    registered_.poll();
+    THESEUS_TRY(begin_on(stream));
+    if (execution_.capturing()) return false;
+    kernels_.load_compiled();
+    if (timed && trace_ == nullptr) trace_ = std::make_unique<DeviceTrace>(*device_, parts_.telemetry);
+    if (trace_ != nullptr) trace_->collect();
+    return timed || parts_.telemetry.tracing();
+  }
+
+  // How many of the first requests can share a launch. Each has a plan.
+  size_t count_together(std::span<const Request> requests) const {
+    const auto needs_own_launch = [&](const Request& request) {
+      return request.padded_count != 0 || request.op.divide || request.timed || parts_.telemetry.tracing();
+    };
+    size_t count = 0;
+    while (count < std::min<size_t>(requests.size(), device::kMaxGroupedRequests) &&
+           requests[count].stream == requests.front().stream && !needs_own_launch(requests[count])) {
+      ++count;
+    }
+    return std::max<size_t>(count, 1);
+  }
+
+  Status run_together(std::span<Request> requests) {
+    for (const Request& request : requests) parts_.telemetry.first_instruction(request.signature().request);
+    parts_.state.expect_poll();
+    const Status status = on_device([this, &requests] { return launch(requests); });
+    for (const Request& request : requests) {
+      if (status.ok()) {
+        parts_.telemetry.count(request.signature().collective, request.bytes());
+      } else {
+        parts_.telemetry.count_failure(request.signature().collective);
+      }
+    }
+    return status.ok() ? status : parts_.control.fail(status);
+  }
+
+  // What a launch keeps until it is done, besides the lease of its first request.
+  struct Held {
+    std::vector<ResourceTree::Lease> leases;
+    std::vector<std::shared_ptr<RegisteredBuffer>> buffers;
+  };
+
+  const device::U64* views_of(const void* data, size_t bytes, Held& held) {
+    std::shared_ptr<RegisteredBuffer> buffer = registered_.find(data, bytes);
+    if (buffer == nullptr) return nullptr;
+    return static_cast<const device::U64*>(held.buffers.emplace_back(std::move(buffer))->views.get());
+  }
+
+  Status fill_call(const Request& request, CudaCall& call, Held& held) {
+    call.resources = cuda_resources(request.parts);
+    call.binding = request.binding;
+    call.scalar_at = request.op.scalar_at;
+    if (request.op.scaled && call.scalar_at == nullptr) call.binding.scalar = request.op.scalar;
+    if (request.op.divide) call.divide_by = parts_.team.ranks;
+    if (request.padded_count != 0) {
+      THESEUS_TRY(staging_.enter(request, call.binding, static_cast<cuda::Stream>(request.stream)));
+    } else {
+      call.input_views = views_of(request.binding.input, request.input_bytes, held);
+      call.output_views = views_of(request.binding.output, request.output_bytes, held);
+    }
+    const size_t output_blocks = request.output_bytes / size_of(request.binding.type) / request.binding.count;
+    call.output_elements = output_blocks * call.binding.count;
+    return {};
+  }
+
+  static ResourceTree::Lease take_lease(Request& request) {
+    return std::move(request.lease).value_or(ResourceTree::Lease());
+  }
+
+  Status launch(std::span<Request> requests) {
+    Request& first = requests.front();
+    auto* const stream = static_cast<cuda::Stream>(first.stream);
+    // Resources that were replaced go as soon as their requests are done; that is worth asking the driver.
+    const uint64_t changes = first.lease.has_value() ? first.lease->trail().changes : tree_changes_;
+    if (std::exchange(tree_changes_, changes) != changes) THESEUS_TRY(execution_.oldest_unfinished().status());
+    const Result<bool> traced = begin_launch(stream, first.timed);
+    if (!traced.ok()) return traced.status();
+    if (*traced) trace_->begin(stream, {first.record()});
+    Held held;
+    calls_.assign(requests.size(), {});
+    for (size_t i = 0; i < requests.size(); ++i) THESEUS_TRY(fill_call(requests[i], calls_[i], held));
+    Status status = execution_.launch(calls_, stream);
+    if (status.ok() && first.padded_count != 0) status = staging_.leave(first, calls_.front().binding, stream);
+    if (*traced) trace_->end(stream);
+    // Even after a failure, what was queued uses the leases.
+    for (Request& request : requests.subspan(1)) held.leases.push_back(take_lease(request));
+    const bool holds = !held.leases.empty() || !held.buffers.empty();
+    const Status ended = execution_.end(stream, take_lease(first), first.binding.tag,
+                                        holds ? std::make_shared<Held>(std::move(held)) : nullptr);
+    return status.ok() ? ended : status;
+  }
+
+  const CommParts parts_;
+  const std::unique_ptr<CudaDevice> device_;
+  CudaKernels& kernels_;
+  CudaExecution execution_;
+  CudaTransfers transfers_;
+  DeviceMonitor monitor_;
+  std::unique_ptr<DeviceTrace> trace_;  // null until a launch is traced or timed
+  RegisteredBuffers registered_;
+  BufferCheck buffer_check_;
+  bool suspended_ = false;
+  bool tracing_foreign_ = false;  // between begin_foreign() and end_foreign()
+  uint64_t tree_changes_ = 0;     // at the last launch
+  DeviceMemory barrier_byte_;
+  DeviceStaging staging_;
+  CudaBuilder builder_;
+  ResourceTree resources_;
+  std::vector<CudaCall> calls_;  // of the launch under way; a member so that a repeated call allocates nothing
+};
+
+// A communicator's kernels run one after the other: on every rank first the collectives, as one launch for each
+// run of them on one stream, then all transfers as one launch.
+class CudaExecutor::CudaBatch final : public Batch {
+ public:
+  explicit CudaBatch(CudaExecutor& executor) : Batch(executor.parts_), executor_(executor) {}
+
+  std::vector<void*> streams() const override {
+    std::vector<void*> all(streams_.begin(), streams_.end());
+    for (const Request& request : requests()) all.push_back(request.stream);
+    return all;
+  }
+
+  Advance advance() override {
+    while (!open_requests().empty()) {
+      const std::span<Request> together = open_requests().first(executor_.count_together(open_requests()));
+      const Status status = executor_.run_together(together);
+      for (size_t i = 0; i < together.size(); ++i) pop_request();
+      if (!status.ok()) return fail(status);
+    }
+    const Status status = has_transfers() ? executor_.on_device([this] { return launch_transfers(); }) : Status();
+    return status.ok() ? Advance::Done : fail(status);
+  }
+
+ private:
+  bool has_transfers() const { return !transfers_.empty() || !copies_.empty(); }
+
+  void add_transfer(const PeerTransfer& transfer) override {
+    transfers_.push_back({transfer.sends, transfer.peer, transfer.data, transfer.bytes, transfer.tag.signature});
+  }
+  void add_copy(void* to, const void* from, size_t bytes) override { copies_.push_back({to, from, bytes}); }
+  void add_stream(void* stream) override {
+    auto* const added = static_cast<cuda::Stream>(stream);
+    if (std::find(streams_.begin(), streams_.end(), added) == streams_.end()) streams_.push_back(added);
+  }
+
+  Status begin() override {
+    if (!has_transfers()) return {};
+    const Status ready = executor_.transfers_.make_ready(transfers_);
+    // The other ranks must hear of it, or they would wait in their kernels.
+    return ready.ok() ? executor_.poll_failure() : parts().control.fail(ready);
+  }
+
+  Status launch_transfers() {
+    parts().state.expect_poll();
+    const cuda::Stream stream = streams_.front();
+    const Result<bool> traced = executor_.begin_launch(stream);
+    if (!traced.ok()) return traced.status();
+    if (*traced) executor_.trace_->begin(stream, transfer_calls());
+    std::shared_ptr<void> held;
+    const Status status = executor_.transfers_.launch(transfers_, copies_, streams_, held);
+    if (*traced) executor_.trace_->end(stream);
+    const Status ended = executor_.execution_.end(stream, std::move(held));
+    return status.ok() ? ended : status;
+  }
+
+  CudaExecutor& executor_;
+  std::vector<CudaTransfer> transfers_;
+  std::vector<CudaCopy> copies_;
+  std::vector<cuda::Stream> streams_;  // of the transfers, each once, in the order of the calls
+};
+
+std::unique_ptr<Batch> CudaExecutor::new_batch() { return std::make_unique<CudaBatch>(*this); }
+
+}  // namespace
+
+Result<std::unique_ptr<Executor>> open_cuda_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
+                                                     cuda::Driver& driver, int ordinal, const Deadline& deadline) {
+  Result<std::unique_ptr<CudaDevice>> device = open_device(parts, driver, ordinal, deadline);
+  if (!device.ok()) return device.status();
+  // Loading a kernel waits for those that run, which may wait for a peer that waits for this rank's next launch.
+  CudaKernels& kernels = CudaKernels::of(driver, (*device)->info());
+  THESEUS_TRY(kernels.interpreter().status());
+  THESEUS_TRY(kernels.division().status());
+  if (parts.team.ranks > 1) THESEUS_TRY(kernels.transfer().status());
+  Result<std::unique_ptr<BufferLoans>> loans = open_loans(parts.team, **device);
+  if (!loans.ok()) return loans.status();
+  Result<DeviceMemory> barrier_byte = (*device)->zeroed(1);
+  if (!barrier_byte.ok()) return barrier_byte.status();
+  return std::unique_ptr<Executor>(std::make_unique<CudaExecutor>(parts, plans, budget, std::move(*device),
+                                                                  std::move(*barrier_byte), std::move(*loans)));
+}
+
+}  // namespace theseus

@@ -1,0 +1,40 @@
+// The steps of a communicator's join that THESEUS_DEVICE=auto adds: the ranks choose their GPU library, and try whether
+// it starts. What does not start never fails the join, since the program may only ever pass host memory.
+#pragma once
+
+#include <memory>
+
+#include "engines/nccl/library_choice.h"
+#include "engines/nccl/real_comm.h"
+#include "ranks/rank_control.h"
+
+namespace theseus {
+
+// Whether this process has another rank of the team, which the calling thread may drive too.
+bool shares_process(const Team& team);
+
+class GpuJoin {
+ public:
+  // `peers`: those of the team, or for a single rank its own record. `derived`: what the real NCCL has made of the
+  // parent's communicator, or null.
+  GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived);
+
+  // Collective, once the control plane is connected. Afterwards the team has its library, and the peers describe GPUs
+  // only if this library's kernels run. Returns the real NCCL's communicator, or null.
+  Result<std::unique_ptr<RealComm>> start(RankControl& control, const RealComm::Place& place, const Deadline& deadline);
+
+ private:
+  Status try_compiler(RankControl& control, const Deadline& deadline);
+  Status try_real_nccl(RankControl& control, const RealComm::Place& place, const Deadline& deadline);
+  // Collective: if one of the libraries has failed to start on any rank, all do without it. `other` is the one that
+  // remains where both were chosen.
+  Status agree(RankControl& control, const Status& own, GpuLibrary other, const Deadline& deadline);
+  void apply();
+
+  Team& team_;
+  std::vector<Peer>& peers_;
+  LibraryChoice choice_;
+  std::unique_ptr<RealComm> real_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,117 @@
+#include "engines/nccl/library_choice.h"
+
+#include <algorithm>
+#include <atomic>
+#include <map>
+
+#include "base/env.h"
+#include "base/notice.h"
+#include "drivers/nccl/library.h"
+#include "engines/nccl/verdict.h"
+
+namespace theseus {
+namespace {
+
+// GpuOffer::announced of this process.
+std::atomic<uint8_t>& announced_libraries() {
+  static std::atomic<uint8_t> bits{0};
+  return bits;
+}
+
+uint8_t bit_of(GpuLibrary library) { return static_cast<uint8_t>(1U << static_cast<unsigned>(library)); }
+
+std::string rank_and_host(std::span<const Peer> peers, size_t rank) {
+  return "rank " + std::to_string(rank) + " on " + peers[rank].host_name;
+}
+
+// The three below are empty if there is nothing to say.
+std::string shared_gpu(std::span<const Peer> peers) {
+  std::map<std::pair<std::string, std::string>, size_t> users;  // by host and GPU
+  for (size_t rank = 0; rank < peers.size(); ++rank) {
+    const size_t first = users.try_emplace({peers[rank].host, peers[rank].device_uuid}, rank).first->second;
+    if (first == rank) continue;
+    return "ranks " + std::to_string(first) + " and " + std::to_string(rank) + " share a GPU, which NCCL refuses";
+  }
+  return "";
+}
+
+std::string missing_nccl(std::span<const Peer> peers) {
+  for (size_t rank = 0; rank < peers.size(); ++rank) {
+    const int version = peers[rank].offer.nccl_version;
+    if (version == 0) return rank_and_host(peers, rank) + " finds no real NCCL (THESEUS_NCCL names one)";
+    if (version == peers[0].offer.nccl_version) continue;
+    return rank_and_host(peers, rank) + " has NCCL " + nccl::version_text(version) + " and rank 0 has " +
+           nccl::version_text(peers[0].offer.nccl_version);
+  }
+  return "";
+}
+
+std::string missing_pass(std::span<const Peer> peers) {
+  for (size_t rank = 0; rank < peers.size(); ++rank) {
+    const GpuOffer& offer = peers[rank].offer;
+    if (offer.passed) continue;
+    const std::string gpu = "the GPU of " + rank_and_host(peers, rank);
+    return offer.failure.empty() ? "`theseus check` has not run for " + gpu
+                                 : "`theseus check` failed for " + gpu + " (" + offer.failure + ")";
+  }
+  return "";
+}
+
+}  // namespace
+
+GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed) {
+  const std::optional<CheckVerdict> verdict = read_verdict(gpu);
+  const Result<nccl::Library>& real = nccl::Library::get();
+  return {.made = true,
+          .needed = needed,
+          .passed = verdict.has_value() && verdict->passed,
+          .failure = verdict.has_value() ? verdict->reason : "",
+          .nccl_version = real.ok() ? real->version() : 0,
+          .tunes = settings::tune() != "off" && settings::adapt() != "off",
+          .announced = announced_libraries().load()};
+}
+
+bool all_want_real_network(std::span<const Peer> peers) {
+  return std::ranges::all_of(peers, &Peer::real_nccl) &&
+         summary_of(topology_of({peers.begin(), peers.end()})).hosts > 1;
+}
+
+LibraryChoice choose_library(std::span<const Peer> peers, bool deterministic) {
+  if (!std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.made; })) return {};
+  std::string no_nccl = shared_gpu(peers);
+  const bool needed = std::ranges::any_of(peers, [](const Peer& peer) { return peer.offer.needed; });
+  if (!no_nccl.empty() && !needed) return {};
+  if (no_nccl.empty()) no_nccl = missing_nccl(peers);
+  const std::string no_pass = missing_pass(peers);
+  if (!no_nccl.empty()) return {GpuLibrary::Ours, no_nccl + (no_pass.empty() ? "" : ", although " + no_pass)};
+  if (!no_pass.empty()) return {GpuLibrary::Nccl, no_pass};
+  if (all_want_real_network(peers) && !deterministic) {
+    return {GpuLibrary::Nccl,
+            "THESEUS_NET is nccl, or Theseus cannot use the RDMA devices (THESEUS_NET=verbs says why)"};
+  }
+  return {GpuLibrary::Both, "`theseus check` has passed for every GPU"};
+}
+
+std::string describe(const LibraryChoice& choice, int nccl_version, bool tunes) {
+  const std::string real = "NCCL " + nccl::version_text(nccl_version);
+  std::string what = "Theseus's kernels";
+  if (choice.library == GpuLibrary::Nccl) what = real;
+  if (choice.library == GpuLibrary::Both) {
+    what = tunes ? real + " or " + what + ", whichever is faster,"
+                 : real + ", and on " + what + " for published schedules,";
+  }
+  return "GPU calls run on " + what + " because " + choice.why;
+}
+
+void announce(const LibraryChoice& choice, std::span<const Peer> peers, int rank, bool tunes) {
+  const uint8_t bit = bit_of(choice.library);
+  const bool known = std::ranges::any_of(peers, [bit](const Peer& peer) { return (peer.offer.announced & bit) != 0; });
+  announced_libraries() |= bit;
+  if (rank == 0 && !known) tell_user(describe(choice, peers[0].offer.nccl_version, tunes));
+}
+
+bool process_has_kernels() {
+  return (announced_libraries() & (bit_of(GpuLibrary::Ours) | bit_of(GpuLibrary::Both))) != 0;
+}
+
+}  // namespace theseus

@@ -1,0 +1,37 @@
+// Under THESEUS_DEVICE=auto: which library runs a communicator's calls on GPU memory. The choice follows from the
+// ranks' Peer records alone, so all ranks make the same one.
+#pragma once
+
+#include <span>
+#include <string>
+
+#include "drivers/cuda/api.h"
+#include "ranks/team.h"
+
+namespace theseus {
+
+// What this process can do on one of its GPUs. Loads the real NCCL, and nothing of this library's GPU path.
+GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed);
+
+struct LibraryChoice {
+  GpuLibrary library = GpuLibrary::None;
+  std::string why;
+};
+
+// Unless a rank needs its GPU, ranks that share one are taken for a host program, since NCCL does not allow that.
+// `deterministic`: THESEUS_DETERMINISTIC.
+LibraryChoice choose_library(std::span<const Peer> peers, bool deterministic);
+
+// Whether the ranks are on several hosts, and all want the real NCCL's network (THESEUS_NET).
+bool all_want_real_network(std::span<const Peer> peers);
+
+// One sentence: what runs, and why.
+std::string describe(const LibraryChoice& choice, int nccl_version, bool tunes);
+
+// Prints that sentence on rank 0, unless an earlier communicator of one of the processes has printed the same choice.
+void announce(const LibraryChoice& choice, std::span<const Peer> peers, int rank, bool tunes);
+
+// Whether a communicator of this process has chosen this library's kernels.
+bool process_has_kernels();
+
+}  // namespace theseus

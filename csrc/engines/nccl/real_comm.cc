@@ -1,0 +1,235 @@
+#include "engines/nccl/real_comm.h"
+
+#include <sched.h>
+
+#include <array>
+#include <atomic>
+#include <chrono>
+#include <future>
+#include <utility>
+
+#include "base/env.h"
+#include "base/os/thread.h"
+#include "drivers/cuda/real/program_gpus.h"
+
+namespace theseus {
+namespace {
+
+// ncclUniqueId, which NCCL takes by value.
+struct RealId {
+  std::array<char, 128> bytes{};
+};
+
+const nccl::Library& real_library() { return *nccl::Library::get(); }
+
+Status accepted(Status status) { return status.code() == Code::InProgress ? Status() : std::move(status); }
+
+Status real_comm_ended() { return Status::usage("this communicator was aborted or revoked"); }
+
+}  // namespace
+
+Result<std::string> RealComm::create_id() {
+  RealId id;
+  THESEUS_TRY(nccl::call(real_library(), "ncclGetUniqueId", &id));
+  return std::string(id.bytes.data(), id.bytes.size());
+}
+
+Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Place& place, const Deadline& deadline) {
+  using Made = Result<std::unique_ptr<RealComm>>;
+  RealId real_id;
+  if (id.size() != real_id.bytes.size()) return Status::internal("rank 0 sent a malformed id of the real NCCL");
+  std::ranges::copy(id, real_id.bytes.begin());
+  std::packaged_task<Made()> task([real_id, place, limit = deadline.with_cancel(nullptr)]() -> Made {
+    become_library_thread("theseus-nccl");
+    THESEUS_TRY((*cuda::driver())->set_current_device(place.device));
+    void* comm = nullptr;
+    const Status begun =
+        accepted(place.config == nullptr
+                     ? nccl::call(real_library(), "ncclCommInitRank", &comm, place.ranks, real_id, place.rank)
+                     : nccl::call(real_library(), "ncclCommInitRankConfig", &comm, place.ranks, real_id, place.rank,
+                                  place.config.get()));
+    THESEUS_TRY(begun);
+    std::unique_ptr<RealComm> made(new RealComm(place, comm));
+    THESEUS_TRY(made->settle(limit));
+    return made;
+  });
+  std::future<Made> made = task.get_future();
+  std::thread(std::move(task)).detach();
+  while (made.wait_for(std::chrono::milliseconds(20)) != std::future_status::ready) {
+    if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
+  }
+  return made.get();
+}
+
+bool RealComm::can_split() { return handle() != nullptr && real_library().function("ncclCommSplit") != nullptr; }
+
+Result<std::unique_ptr<RealComm>> RealComm::split(int color, int key, const Place& child, const Deadline& deadline) {
+  void* const comm = handle();
+  if (comm == nullptr) return real_comm_ended();
+  // A non-blocking communicator fills it in later, perhaps after this call has given up.
+  void*& made = children_.emplace_back(nullptr);
+  THESEUS_TRY(in_context([&] {
+    return accepted(nccl::call(real_library(), "ncclCommSplit", comm, color, key, &made, child.config.get()));
+  }));
+  THESEUS_TRY(settle(deadline));
+  if (color < 0) return std::unique_ptr<RealComm>();
+  for (; std::atomic_ref(made).load() == nullptr; sched_yield()) {
+    THESEUS_TRY(settle(deadline));
+    if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
+  }
+  std::unique_ptr<RealComm> real(new RealComm(child, made));
+  real->family_aborted_ = family_aborted_;
+  THESEUS_TRY(real->settle(deadline));
+  return real;
+}
+
+RealComm::~RealComm() {
+  begin_abort();
+  if (aborting_.joinable()) aborting_.join();
+}
+
+Status RealComm::group_start() { return nccl::call(real_library(), "ncclGroupStart"); }
+
+Status RealComm::group_end() { return accepted(nccl::call(real_library(), "ncclGroupEnd")); }
+
+bool RealComm::records_launches() { return nccl::records_launches(real_library()); }
+
+Status RealComm::in_context(const std::function<Status()>& work) const {
+  return cuda::ProgramsGpus::get().current_device() >= 0 ? work() : (*cuda::driver())->with_device(place_.device, work);
+}
+
+// NCCL copies an operator into each call, so it can be destroyed at once, even inside a group.
+Status RealComm::submit(const nccl::Call& call, const ResolvedOp& op) {
+  void* const comm = handle();
+  if (comm == nullptr) return real_comm_ended();
+  THESEUS_TRY(check_family());
+  const nccl::Library& library = real_library();
+  if (!nccl::has_function(library, call.collective)) return submit_as_transfers(comm, call);
+  nccl::Call resolved = call;
+  resolved.op = static_cast<int>(op.announced);
+  if (op.announced != RedOp::PreMulSum) return accepted(nccl::run(library, comm, resolved));
+  const int residence = op.scalar_at != nullptr ? 0 : 1;  // ncclScalarDevice, ncclScalarHostImmediate
+  const void* const scalar = op.scalar_at != nullptr ? op.scalar_at : op.scalar;
+  THESEUS_TRY(nccl::call(library, "ncclRedOpCreatePreMulSum", &resolved.op, scalar, static_cast<int>(call.type),
+                         residence, comm));
+  const Status ran = accepted(nccl::run(library, comm, resolved));
+  const Status destroyed = nccl::call(library, "ncclRedOpDestroy", resolved.op, comm);
+  return ran.ok() ? destroyed : ran;
+}
+
+// AllToAll, Gather and Scatter, before NCCL 2.28.
+Status RealComm::submit_as_transfers(void* comm, const nccl::Call& call) const {
+  const bool gathers = call.collective == Collective::Gather;
+  const bool scatters = call.collective == Collective::Scatter;
+  const auto flows = [&](int from, int to) { return gathers ? to == call.root : !scatters || from == call.root; };
+  THESEUS_TRY(group_start());
+  Status status;
+  for (int peer = 0; status.ok() && peer < place_.ranks; ++peer) {
+    const size_t offset = static_cast<size_t>(peer) * call.count * size_of(call.type);
+    nccl::Call transfer{Collective::SendRecv, true, nullptr, nullptr, call.count, call.type, 0, peer, call.stream};
+    if (flows(place_.rank, peer)) {
+      transfer.send = static_cast<const char*>(call.send) + (gathers ? 0 : offset);
+      status = accepted(nccl::run(real_library(), comm, transfer));
+    }
+    if (status.ok() && flows(peer, place_.rank)) {
+      transfer.sends = false;
+      transfer.recv = static_cast<char*>(call.recv) + (scatters ? 0 : offset);
+      status = accepted(nccl::run(real_library(), comm, transfer));
+    }
+  }
+  const Status ended = group_end();
+  return status.ok() ? ended : status;
+}
+
+Status RealComm::state() {
+  const std::lock_guard lock(mutex_);
+  if (handle_ == nullptr) return real_comm_ended();
+  int error = 0;
+  THESEUS_TRY(nccl::call(real_library(), "ncclCommGetAsyncError", handle_, &error));
+  if (static_cast<Code>(error) == Code::InProgress) return {Code::InProgress, ""};
+  return nccl::status_of(real_library(), "an operation of the real NCCL", error);
+}
+
+// Older releases keep a non-blocking call's state in the calling thread's storage until the communicator's next call.
+// That may come from another thread, or when this one has ended, so a harmless call follows here.
+Status RealComm::await(const std::function<Status()>& check) {
+  Status status = state();
+  for (; status.code() == Code::InProgress; status = state()) {
+    if (check) THESEUS_TRY(check());
+    sched_yield();
+  }
+  THESEUS_TRY(status);
+  const std::lock_guard lock(mutex_);
+  int ranks = 0;
+  if (handle_ == nullptr || real_library().function("ncclCommCount") == nullptr) return {};
+  return nccl::call(real_library(), "ncclCommCount", handle_, &ranks);
+}
+
+Status RealComm::settle(const Deadline& deadline) {
+  return await(
+      [&] { return deadline.expired() ? deadline.status("the real NCCL to create its communicator") : Status(); });
+}
+
+// NCCL_COMM_BLOCKING=0 makes NCCL's communicator non-blocking even if the caller's is not.
+Status RealComm::settle_calls(const std::function<Status()>& check) {
+  return place_.blocking && settings::comm_blocking() ? Status() : await(check);
+}
+
+Status RealComm::check_family() const {
+  if (!family_aborted_->load()) return {};
+  return Status::usage("a communicator that shares its connections with this one (splitShare) was aborted or revoked");
+}
+
+Status RealComm::async_error() {
+  if (handle() == nullptr) return {};
+  THESEUS_TRY(check_family());
+  return state();
+}
+
+template <class... Arguments>
+Status RealComm::call_if_known(const char* function, Arguments... arguments) {
+  void* const comm = handle();
+  if (comm == nullptr || real_library().function(function) == nullptr) return {};
+  Status status = in_context([&] { return nccl::call(real_library(), function, comm, arguments...); });
+  return status.code() == Code::InProgress ? settle() : std::move(status);
+}
+
+Status RealComm::suspend() { return call_if_known("ncclCommSuspend", /*NCCL_SUSPEND_MEM*/ 1); }
+
+Status RealComm::resume() { return call_if_known("ncclCommResume"); }
+
+uint64_t RealComm::memory_statistic(int which) {
+  uint64_t value = 0;
+  return call_if_known("ncclCommMemStats", which, &value).ok() ? value : 0;
+}
+
+Status RealComm::finalize() {
+  THESEUS_TRY(call_if_known("ncclCommFinalize"));
+  return settle_calls({});
+}
+
+Status RealComm::destroy() {
+  std::unique_lock lock(mutex_);
+  void* const comm = std::exchange(handle_, nullptr);
+  lock.unlock();
+  if (comm == nullptr) return {};
+  return in_context([comm] { return accepted(nccl::call(real_library(), "ncclCommDestroy", comm)); });
+}
+
+void RealComm::begin_abort() {
+  const std::lock_guard lock(mutex_);
+  if (handle_ == nullptr) return;
+  family_aborted_->store(true);
+  aborting_ = std::thread([device = place_.device, comm = std::exchange(handle_, nullptr)] {
+    become_library_thread("theseus-nccl");
+    (void)(*cuda::driver())->set_current_device(device);
+    (void)nccl::call(real_library(), "ncclCommAbort", comm);
+  });
+}
+
+void* RealComm::handle() {
+  const std::lock_guard lock(mutex_);
+  return handle_;
+}
+
+}  // namespace theseus

@@ -1,0 +1,100 @@
+// The real NCCL's communicator that belongs to one of this library's, under THESEUS_DEVICE=auto. It is created while
+// the communicator joins: NCCL then loads its kernels and waits for the GPU, which is not safe once a kernel may be
+// waiting for a peer, and only then do all ranks take part whatever they call later.
+#pragma once
+
+#include <atomic>
+#include <deque>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <thread>
+
+#include "base/clock.h"
+#include "drivers/cuda/api.h"
+#include "drivers/nccl/calls.h"
+#include "engines/nccl/nccl_activity.h"
+#include "ranks/calls/reduce_ops.h"
+
+namespace theseus {
+
+class RealComm {
+ public:
+  // Rank 0 makes it, and all ranks pass it to join().
+  static Result<std::string> create_id();
+  struct Place {
+    int ranks = 1;
+    int rank = 0;
+    int device = 0;
+    std::shared_ptr<const void> config;  // the caller's ncclConfig_t; may be null
+    bool blocking = true;
+  };
+  // Collective. NCCL cannot be interrupted, so at the deadline it is left behind on a thread of its own.
+  static Result<std::unique_ptr<RealComm>> join(const std::string& id, const Place& place, const Deadline& deadline);
+  // Collective. NCCL derives the child, which shares this one's connections (splitShare). Null for a negative color.
+  Result<std::unique_ptr<RealComm>> split(int color, int key, const Place& child, const Deadline& deadline);
+  // Whether split() can be called.
+  bool can_split();
+  // Waits for an abort that has begun, or aborts unless destroy() was called.
+  ~RealComm();
+  RealComm(const RealComm&) = delete;
+  RealComm& operator=(const RealComm&) = delete;
+
+  // --- Under the communicator's lock.
+  // Groups are per thread, and may hold calls of several communicators. Call settle() on each of them afterwards.
+  static Status group_start();
+  static Status group_end();
+  static bool records_launches();
+  // NCCL restores the thread's device after its work, which for a thread without a context creates one on GPU 0. Such a
+  // thread runs `work` in this communicator's context.
+  Status in_context(const std::function<Status()>& work) const;
+  // `op` replaces call.op. A collective that this version of NCCL lacks becomes sends and receives.
+  Status submit(const nccl::Call& call, const ResolvedOp& op);
+  // Waits until a non-blocking communicator has queued its calls on their streams.
+  Status settle(const Deadline& deadline = Deadline::never());
+  // The same after calls. As with NCCL, a blocking communicator's earlier failure is not theirs. An error of
+  // `check` ends the wait.
+  Status settle_calls(const std::function<Status()>& check);
+  // For a communicator whose executor does not see NCCL's kernels. activity() is null until then.
+  void show_activity(cuda::Driver& driver, bool always) {
+    activity_ = std::make_unique<NcclActivity>(driver, place_.device, always);
+  }
+  NcclActivity* activity() const { return activity_.get(); }
+  // Collective. These do nothing before NCCL 2.29.
+  Status suspend();
+  Status resume();
+  // Both wait for the queued calls.
+  Status finalize();
+  Status destroy();
+
+  // --- From any thread.
+  Status async_error();  // InProgress while a non-blocking one has calls outstanding
+  // Makes NCCL's kernels exit. Returns at once: they may be queued behind kernels that another abort must end.
+  void begin_abort();
+  // ncclCommMemStats; 0 where NCCL does not tell.
+  uint64_t memory_statistic(int which);
+  // The ncclComm_t; null once it has ended.
+  void* handle();
+
+ private:
+  RealComm(Place place, void* handle) : place_(std::move(place)), handle_(handle) {}
+  // Ok, InProgress, or the error.
+  Status state();
+  Status await(const std::function<Status()>& check);
+  Status check_family() const;
+  template <class... Arguments>
+  Status call_if_known(const char* function, Arguments... arguments);
+  Status submit_as_transfers(void* comm, const nccl::Call& call) const;
+
+  const Place place_;
+  std::unique_ptr<NcclActivity> activity_;
+  std::deque<void*> children_;  // the handles that NCCL has derived
+  // Communicators that share connections also share NCCL's abort flag, which makes all their kernels end early.
+  std::shared_ptr<std::atomic<bool>> family_aborted_ = std::make_shared<std::atomic<bool>>(false);
+  std::mutex mutex_;  // guards the two below
+  void* handle_;
+  std::thread aborting_;
+};
+
+}  // namespace theseus

@@ -1,0 +1,53 @@
+// Selects the algorithm of an uneven all-to-all: that of a schedule of the job's context, else the built-in one. Like
+// PlanSelector it reads only what is equal on all ranks, which the counts are not. Used under the communicator's lock.
+#pragma once
+
+#include <memory>
+#include <string>
+
+#include "engines/plans/plan_info.h"
+#include "hot_swap/adaptation.h"
+#include "ranks/team.h"
+#include "select/balance/relay_planner.h"
+#include "select/forced.h"
+
+namespace theseus {
+
+// An uneven all-to-all that has its id and its algorithm.
+struct AllToAllRequest {
+  uint32_t id = 0;
+  AllToAllAlgorithm algorithm = AllToAllAlgorithm::Direct;
+  std::shared_ptr<const LoadedSchedule> schedule;  // null: the built-in choice
+  std::shared_ptr<const RelayPlanner> planner;     // null: nothing is relayed
+};
+
+class AllToAllSelector {
+ public:
+  // `forced`: THESEUS_ALGO. `adaptation`: null where schedules do not change. Both pointers outlive the selector.
+  AllToAllSelector(const Team& team, const Forced& forced, Adaptation* adaptation);
+
+  // Whether this communicator's ranks can gain from relaying. If not, every algorithm is the direct one.
+  bool relays() const { return relays_; }
+  Result<AllToAllRequest> select(DataType type, uint64_t id);
+  // The context has changed.
+  void invalidate() { stale_ = true; }
+  Explanation explain(DataType type, uint64_t id) const;
+
+ private:
+  PolicyRequest policy_request(DataType type) const;
+  int32_t select_schedule(DataType type, uint64_t id) const;
+  // For the installed health, which all ranks have agreed on.
+  const std::shared_ptr<const RelayPlanner>& planner();
+
+  const Team& team_;
+  Adaptation* const adaptation_;
+  const int hosts_;
+  const bool on_host_;
+  const bool own_nics_;
+  const bool relays_;
+  const AllToAllAlgorithm built_in_;
+  std::shared_ptr<const RelayPlanner> planner_;
+  bool stale_ = true;
+};
+
+}  // namespace theseus

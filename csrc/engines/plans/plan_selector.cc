@@ -1,0 +1,221 @@
+#include "engines/plans/plan_selector.h"
+
+#include "base/log.h"
+#include "engines/program/sharing.h"
+#include "schedule/places.h"
+
+namespace theseus {
+namespace {
+
+constexpr uint64_t kNcclTag = UINT64_MAX;  // in reports; no plan has it
+
+}  // namespace
+
+PlanSelector::PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store,
+                           ResourceTree& resources, Telemetry& telemetry)
+    : rank_(team.rank),
+      summary_(summary_of(team.topology)),
+      has_nccl_(team.library == GpuLibrary::Both),
+      forced_(std::move(settings.forced)),
+      lowering_(settings.lowering),
+      can_time_(std::move(settings.can_time)),
+      adaptation_(adaptation),
+      store_(store),
+      resources_(resources),
+      telemetry_(telemetry),
+      all_to_all_(team, forced_, adaptation) {
+  if (adaptation == nullptr) return;
+  tuner_ = std::make_unique<PlanTuner>(team, forced_, lowering_, *adaptation, telemetry, std::move(settings.tuning));
+}
+
+uint64_t PlanSelector::total_bytes(const CollectiveCall& call) const {
+  const uint64_t bytes = static_cast<uint64_t>(call.count) * size_of(call.type);
+  switch (call.collective) {
+    case Collective::AllReduce:
+    case Collective::Broadcast:
+    case Collective::Reduce: return bytes;
+    default: return bytes * static_cast<uint64_t>(summary_.ranks);
+  }
+}
+
+Choice PlanSelector::choose_algorithm(const CollectiveCall& call) const {
+  return choose({call.collective, total_bytes(call), summary_}, forced_);
+}
+
+PolicyRequest PlanSelector::policy_request(const CollectiveCall& call, RedOp op) const {
+  return {.collective = call.collective,
+          .type = call.type,
+          .op = op,
+          .root = call.root,
+          .count = call.count,
+          .bytes = total_bytes(call),
+          .ranks = summary_.ranks,
+          .hosts = summary_.hosts,
+          .rails = summary_.rails};
+}
+
+void PlanSelector::invalidate() {
+  cache_.clear();
+  all_to_all_.invalidate();
+  if (tuner_ != nullptr) tuner_->follow_context();
+  store_.drop_removed(resources_);
+  telemetry_.report_resources(resources_);
+}
+
+Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
+  telemetry_.note(TteEvent::Selection);
+  if (const Selection* known = cached(call); known != nullptr && op.cacheable) {
+    if (known->on_nccl) return Selected{*known, {}};
+    if (ResourceTree::Lease lease = resources_.recall(known->trail)) return Selected{*known, std::move(lease)};
+  }
+  const Result<Pick> picked = pick(call, op, id);
+  if (!picked.ok()) return picked.status();
+  const KnownPlan* const plan = picked->plan;
+  Result<ResourceTree::Lease> lease = plan == nullptr ? ResourceTree::Lease() : walk(call, op, *plan);
+  if (!lease.ok()) return lease.status();
+  Selection selection = describe(call, op, *picked);
+  SelectionTable::Choice reported{kNcclTag, real_nccl_variant().name, ScheduleOrigin::BuiltIn};
+  if (plan != nullptr) {
+    selection.trail = lease->trail();
+    selection.parts = lease->parts();
+    reported = {plan->tag, plan->label, plan->origin, selection.try_shared};
+  }
+  telemetry_.report_selection(call.collective, total_bytes(call), reported, id);
+  if (op.cacheable && picked->cacheable) cache_.insert(call, selection);
+  return Selected{selection, std::move(*lease)};
+}
+
+// NCCL adds in an order of its own.
+bool PlanSelector::may_use_nccl(Collective collective) const {
+  return has_nccl_ && !(forced_.fixed_order && is_reducing(collective));
+}
+
+Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
+  if (call.plan != 0) {
+    const KnownPlan* plan = store_.of_loaded(call.plan);
+    if (plan == nullptr) return Status::internal("a plan that was checked is gone");
+    // A cached call skips the check of whether it is in place.
+    return Pick{plan, plan->any_placement};
+  }
+  const PolicyRequest request = policy_request(call, op.announced);
+  const Result<SelectedSchedule> selected = select_schedule(request, op.scaled, id);
+  if (!selected.ok()) return selected.status();
+  Pick picked{nullptr, selected->remembered};
+  const bool nccl = may_use_nccl(call.collective);
+  PlanTuner::Pick tuned;
+  // A policy that follows the request counter leaves nothing to settle on.
+  if (tuner_ != nullptr && tuner_->tunes(call.collective) && selected->remembered) {
+    tuned = tuner_->pick({request, op.scaled, selected->schedule, id, nccl}, can_time_(call.stream));
+    if (tuned.reopened) cache_.clear();
+    picked.cacheable = tuned.settled;
+    picked.timed = tuned.timed;
+  }
+  if (const int32_t schedule = tuned.variant != nullptr ? tuned.schedule : selected->schedule; schedule >= 0) {
+    picked.plan = &plan_of_schedule(call, schedule);
+  } else if (tuned.variant != nullptr) {
+    if (*tuned.variant == real_nccl_variant()) return picked;
+    picked.plan = &store_.of_algorithm(*tuned.variant, call.collective, call.root, total_bytes(call));
+  } else if (!nccl) {
+    picked.plan = &plan_of_choice(call, tuned.choice != nullptr ? *tuned.choice : choose_algorithm(call),
+                                  picked.cacheable || !selected->remembered);
+    picked.may_share = true;
+  }
+  return picked;
+}
+
+const KnownPlan& PlanSelector::plan_of_choice(const CollectiveCall& call, const Choice& choice, bool logged) {
+  if (logged) {
+    THESEUS_INFO(kLogTuning, "%s of %zu %s: %s (%s)", name_of(call.collective), call.count, name_of(call.type),
+                 choice.algorithm.c_str(), choice.reason.c_str());
+  }
+  return store_.of_algorithm({choice.algorithm, lowering_}, call.collective, call.root, total_bytes(call));
+}
+
+// The schedule is -1 where none of the context applies.
+Result<SelectedSchedule> PlanSelector::select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const {
+  if (adaptation_ == nullptr || !adaptation_->has_schedules(request.collective)) return SelectedSchedule{};
+  SelectedSchedule selected = adaptation_->select(request, id);
+  if (selected.schedule < 0) return selected;
+  const auto schedule = adaptation_->schedule(static_cast<uint32_t>(selected.schedule));
+  // No other plan may stand in: the other ranks run the one that was selected.
+  if (schedule == nullptr) return Status::internal("a schedule that was agreed on is gone");
+  if (!schedule->can_run(request.root, scaled)) selected.schedule = -1;
+  return selected;
+}
+
+const KnownPlan& PlanSelector::plan_of_schedule(const CollectiveCall& call, int32_t number) {
+  const auto schedule = adaptation_->schedule(static_cast<uint32_t>(number));
+  THESEUS_INFO(kLogTuning, "%s of %zu %s: schedule '%s'", name_of(call.collective), call.count, name_of(call.type),
+               schedule->name.c_str());
+  return store_.of_schedule(static_cast<uint32_t>(number), *schedule, call.root);
+}
+
+Result<ResourceTree::Lease> PlanSelector::walk(const CollectiveCall& call, const ResolvedOp& op,
+                                               const KnownPlan& plan) {
+  const size_t count = std::max(call.count, plan.padded_count(call.count));
+  Result<ResourceTree::Lease> lease =
+      resources_.walk({plan.family, plan.tag, {}, range_key_of(count, call.type, op.op, op.scaled)});
+  if (!lease.ok()) return lease;
+  bool changed = false;
+  for (const Layer layer : {Layer::Schedule, Layer::Buffer, Layer::Range}) {
+    const Visit visit = resources_.last_visits()[static_cast<size_t>(layer)];
+    if (visit == Visit::Built && layer != Layer::Range) telemetry_.note(TteEvent::Setup);
+    if (visit == Visit::Migrated || visit == Visit::Copied) telemetry_.note(TteEvent::Migration);
+    changed |= visit != Visit::Reused;
+  }
+  if (changed) telemetry_.report_resources(resources_);
+  return lease;
+}
+
+// After the walk, which gives a built-in plan its signature.
+Selection PlanSelector::describe(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked) const {
+  const KnownPlan* const plan = picked.plan;
+  const size_t block = call.count * size_of(call.type);
+  const BufferShape buffers = buffer_shape(call.collective, summary_.ranks, call.root, rank_);
+  Selection selection;
+  selection.plan = plan;
+  selection.on_nccl = plan == nullptr;
+  selection.input_bytes = block * static_cast<size_t>(buffers.input_blocks);
+  selection.output_bytes = block * static_cast<size_t>(buffers.output_blocks);
+  selection.timed = picked.timed;
+  // By the total size, which is equal on all ranks. Their buffers differ: only the root of a Broadcast has an input.
+  selection.try_shared = picked.may_share && worth_sharing(call.collective, total_bytes(call), summary_.ranks);
+  selection.padded_count = plan == nullptr ? 0 : plan->padded_count(call.count);
+  selection.op = op;
+  selection.tag.signature = {.count = call.count,
+                             .root = call.root,
+                             .collective = call.collective,
+                             .type = call.type,
+                             .op = op.announced,
+                             .plan = plan == nullptr ? uint16_t{0} : plan->signature,
+                             .rank = static_cast<int16_t>(rank_)};
+  selection.tag.base = base_hash(selection.tag.signature);
+  return selection;
+}
+
+Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const {
+  if (call.collective == Collective::AllToAllV) return all_to_all_.explain(call.type, id);
+  const Choice choice = choose_algorithm(call);
+  Explanation explanation{choice.algorithm, choice.reason, {}};
+  const bool nccl = may_use_nccl(call.collective);
+  if (nccl) explanation = {real_nccl_variant().name, "the real NCCL, until the tuner finds something faster", {}};
+  const PolicyRequest request = policy_request(call, RedOp::Sum);
+  const Result<SelectedSchedule> by_policy = select_schedule(request, /*scaled=*/false, id);
+  const int32_t selected = by_policy.ok() ? by_policy->schedule : -1;
+  if (adaptation_ != nullptr) {
+    for (const ScheduleVerdict& verdict : adaptation_->explain(request, id)) {
+      explanation.candidates.push_back({verdict.name, verdict.usable, verdict.score, verdict.reason});
+    }
+    if (const auto schedule = selected < 0 ? nullptr : adaptation_->schedule(static_cast<uint32_t>(selected))) {
+      explanation.chosen = schedule->name;
+      explanation.reason = "a schedule of the job's context, by its policy";
+    }
+  }
+  for (const Candidate& candidate : choice.candidates) {
+    explanation.candidates.push_back({candidate.algorithm, candidate.usable, candidate.score, candidate.reason});
+  }
+  if (tuner_ != nullptr) tuner_->explain({request, false, selected, id, nccl}, choice, explanation);
+  return explanation;
+}
+
+}  // namespace theseus

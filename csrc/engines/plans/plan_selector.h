@@ -1,0 +1,85 @@
+// Selects the plan of a collective: the one that the caller named, else the tuner's, else a schedule of the job's
+// context, else the real NCCL where the communicator has both, else a built-in algorithm by the cost model. Selection
+// depends only on what NCCL requires to be equal on all ranks and on what they have agreed on, so every rank selects
+// the same plan. Used under the communicator's lock.
+#pragma once
+
+#include "engines/plans/all_to_all_selector.h"
+#include "engines/plans/plan_store.h"
+#include "engines/plans/plan_tuner.h"
+#include "engines/plans/selection_cache.h"
+#include "hot_swap/adaptation.h"
+#include "ranks/calls/telemetry.h"
+#include "select/cost/choose.h"
+
+namespace theseus {
+
+class PlanSelector {
+ public:
+  struct Settings {
+    Forced forced;                                // THESEUS_ALGO
+    Lowering lowering = Lowering::PerConnection;  // THESEUS_SCHEDULING
+    std::unique_ptr<TuningStore> tuning;          // null without THESEUS_TUNE
+    std::function<bool(void* stream)> can_time;   // see Executor
+  };
+  // `adaptation`: null where schedules do not change. All references outlive the selector.
+  PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store, ResourceTree& resources,
+               Telemetry& telemetry);
+
+  // The selection of an equal earlier call, or null. Only calls that passed their checks are cached.
+  const Selection* cached(const CollectiveCall& call) const { return cache_.find(call); }
+  // Whether the resources of a cached selection still exist. If so, they do until the next select() or invalidate().
+  bool touch(const Selection& selection) { return resources_.touch(selection.trail); }
+
+  struct Selected {
+    Selection selection;
+    ResourceTree::Lease lease;  // pins the resources
+  };
+  // For a checked call with a count above 0, as request `id`. Builds or migrates the plan's resources.
+  Result<Selected> select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  AllToAllSelector& all_to_all() { return all_to_all_; }
+  // The context has changed: drops the cached selections and the removed schedules.
+  void invalidate();
+  // After an agreement, changed or not.
+  void follow_trials() {
+    if (tuner_ != nullptr) tuner_->follow_times();
+  }
+
+  // Needs the communicator's lock only where there is an adaptation.
+  Explanation explain(const CollectiveCall& call, uint64_t id) const;
+
+ private:
+  struct Pick {
+    const KnownPlan* plan = nullptr;  // null: the real NCCL
+    bool cacheable = true;            // the next equal call gets the same plan
+    bool may_share = false;           // SharedExecution may bypass the plan
+    bool timed = false;
+  };
+  Result<Pick> pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  Result<SelectedSchedule> select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const;
+  const KnownPlan& plan_of_schedule(const CollectiveCall& call, int32_t number);
+  Result<ResourceTree::Lease> walk(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
+  Selection describe(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked) const;
+  // The bytes that all ranks together see, which is what policies compare.
+  uint64_t total_bytes(const CollectiveCall& call) const;
+  PolicyRequest policy_request(const CollectiveCall& call, RedOp op) const;
+  Choice choose_algorithm(const CollectiveCall& call) const;
+  const KnownPlan& plan_of_choice(const CollectiveCall& call, const Choice& choice, bool logged);
+  bool may_use_nccl(Collective collective) const;
+
+  const int rank_;
+  const TopologySummary summary_;
+  const bool has_nccl_;
+  const Forced forced_;
+  const Lowering lowering_;
+  const std::function<bool(void*)> can_time_;
+  Adaptation* const adaptation_;
+  PlanStore& store_;
+  ResourceTree& resources_;
+  Telemetry& telemetry_;
+  SelectionCache cache_;
+  AllToAllSelector all_to_all_;
+  std::unique_ptr<PlanTuner> tuner_;  // null without an adaptation
+};
+
+}  // namespace theseus

@@ -1,0 +1,115 @@
+// The online tuner of one communicator: it keeps a Study for each collective and size class, has the executor time the
+// trials, and exchanges the times through the agreement. Used under the communicator's lock.
+//
+// With THESEUS_TUNE, the entrants are the built-in algorithms and all usable schedules. Without it, only schedules that
+// were published for trial (is_for_trial) race against what would run anyway.
+//
+// Where the communicator has the real NCCL, that is the entrant to beat. NCCL's traffic does not pass this library's
+// flow counters, so between hosts its time is watched: when it doubles, the trials begin again, and their traffic shows
+// the agents a slow NIC.
+//
+// Ranks drop cached selections at different times, so nothing here may depend on whether a settled request asks again.
+#pragma once
+
+#include <map>
+#include <memory>
+#include <optional>
+#include <tuple>
+#include <vector>
+
+#include "engines/plans/plan_info.h"
+#include "engines/plans/tuning_store.h"
+#include "hot_swap/adaptation.h"
+#include "ranks/calls/telemetry.h"
+#include "select/balance/nic_health.h"
+#include "select/cost/choose.h"
+#include "select/tuning/study.h"
+
+namespace theseus {
+
+class PlanTuner {
+ public:
+  // `store`: null without THESEUS_TUNE. `lowering`: that of untuned plans. All references outlive the tuner.
+  PlanTuner(const Team& team, const Forced& forced, Lowering lowering, Adaptation& adaptation, Telemetry& telemetry,
+            std::unique_ptr<TuningStore> store);
+  ~PlanTuner();
+  PlanTuner(const PlanTuner&) = delete;
+  PlanTuner& operator=(const PlanTuner&) = delete;
+
+  bool tunes(Collective collective) const { return store_ != nullptr || adaptation_.has_trials(collective); }
+
+  struct Call {
+    PolicyRequest request;
+    bool scaled = false;    // see ResolvedOp
+    int32_t schedule = -1;  // the one that would run without the tuner; -1: a built-in algorithm
+    uint64_t id = 0;
+    bool nccl = false;  // the real NCCL may run it, and does without the tuner unless there is a schedule
+  };
+  struct Pick {
+    const Variant* variant = nullptr;  // null: what would run without the tuner. Valid until the next call
+    int32_t schedule = -1;             // of a published variant
+    const Choice* choice = nullptr;    // of the cost model. Valid as long as `variant`
+    bool timed = false;
+    bool settled = true;    // the next equal call gets the same variant
+    bool reopened = false;  // selections that were settled are no longer
+  };
+  // `may_try`: false for a request that cannot be timed.
+  Pick pick(const Call& call, bool may_try);
+
+  // After the context has changed.
+  void follow_context();
+  // After an agreement: ends the rounds that it has decided.
+  void follow_times();
+  // Adds the measurements to the candidates, and names the variant in use.
+  void explain(const Call& call, const Choice& choice, Explanation& explanation) const;
+
+ private:
+  using StudyKey = std::tuple<Collective, int, Variant>;  // with the size class, and what runs without the tuner
+  struct Tracked {
+    Study study;
+    uint64_t round = 0;  // the number of its current round
+  };
+  // What follows from the arguments of a call and the installed context.
+  struct Options {
+    Tracked* tracked = nullptr;           // null: the call is not tuned
+    double weight = 1;                    // see Study::next
+    std::map<size_t, int32_t> schedules;  // by entrant: the published ones that can run the call
+    Choice choice = {};
+  };
+  using CallKey = std::tuple<Collective, uint64_t, DataType, RedOp, int, bool>;
+  struct Timing {
+    uint64_t round;
+    uint32_t block;
+    double weight;
+  };
+
+  std::optional<StudyKey> key_of(const Call& call, const Choice& choice) const;
+  Options options_of(const Call& call, bool& reopened);
+  bool is_safe_to_try(const std::string& algorithm, const PolicyRequest& request) const;
+  Study new_study(const Call& call, const Variant& fallback, const Choice& choice) const;
+  bool adopt_stored(Study& study, const Call& call, const Choice& choice, const SearchSpace& space) const;
+  void follow_health();
+  Tracked* find_round(uint64_t round);
+  void record(uint32_t request, uint64_t ns);
+  void offer_times();
+  void report();
+  std::vector<uint64_t> nic_speeds() const;
+
+  const Team& team_;
+  const TopologySummary summary_;
+  const Forced forced_;
+  const Lowering lowering_;
+  Adaptation& adaptation_;
+  Telemetry& telemetry_;
+  const std::unique_ptr<TuningStore> store_;
+
+  NicHealth health_;
+  std::vector<uint64_t> speeds_;  // of this communicator's NICs; empty: all are healthy
+  std::map<StudyKey, Tracked> studies_;
+  std::map<CallKey, Options> options_;  // a cache
+  std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet
+  uint64_t rounds_ = 0;
+  bool store_outdated_ = false;  // a watched variant has slowed down
+};
+
+}  // namespace theseus

@@ -1,0 +1,111 @@
+#include "engines/plans/tuning_store.h"
+
+#include <fcntl.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <bit>
+#include <cerrno>
+#include <mutex>
+
+#include "base/env.h"
+#include "base/notice.h"
+#include "base/os/fd.h"
+
+namespace theseus {
+namespace {
+
+constexpr off_t kLongestTuningFile = 16 << 20;
+
+bool is_same_class(const TunedChoice& choice, Collective collective, uint64_t bytes) {
+  return choice.collective == collective && std::bit_width(choice.bytes) == std::bit_width(bytes);
+}
+
+Result<size_t> tuning_file_size(const Fd& file) {
+  struct stat info{};
+  if (fstat(file.get(), &info) != 0) return Status::from_errno("cannot read it", errno);
+  if (!S_ISREG(info.st_mode)) return Status::argument("it is not a regular file");
+  if (info.st_size > kLongestTuningFile) return Status::argument("it is longer than 16 MB");
+  return static_cast<size_t>(info.st_size);
+}
+
+// One write, so that the lines of several communicators and jobs do not mix.
+Status append_tuning_line(const std::string& path, std::string line) {
+  const Fd file(open(path.c_str(), O_RDWR | O_APPEND | O_CREAT | O_CLOEXEC | O_NONBLOCK, 0666));
+  if (!file.valid()) return Status::from_errno("cannot write it", errno);
+  const Result<size_t> size = tuning_file_size(file);
+  if (!size.ok()) return size.status();
+  char last = '\n';
+  if (*size == 0) {
+    line.insert(0, tuning_header());
+  } else if (pread(file.get(), &last, 1, static_cast<off_t>(*size - 1)) == 1 && last != '\n') {
+    line.insert(0, "\n");
+  }
+  const ssize_t written = write(file.get(), line.data(), line.size());
+  if (written == static_cast<ssize_t>(line.size())) return {};
+  return Status::from_errno("cannot write it", written < 0 ? errno : ENOSPC);
+}
+
+}  // namespace
+
+TuningStore::TuningStore(const Team& team)
+    : path_(team.rank == 0 ? settings::tune_file() : ""),
+      shape_(shape_name(team.topology, team.peers[0].device + (team.library == GpuLibrary::Both ? "+nccl" : ""),
+                        team.links->slot_bytes())) {
+  if (path_.empty()) return;
+  if (const Status status = read(); !status.ok()) give_up(status);
+}
+
+Status TuningStore::read() {
+  const Fd file(open(path_.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK));
+  if (!file.valid()) return errno == ENOENT ? Status() : Status::from_errno("cannot read it", errno);
+  const Result<size_t> size = tuning_file_size(file);
+  if (!size.ok()) return size.status();
+  std::string text(*size, '\0');
+  const ssize_t got = pread(file.get(), text.data(), text.size(), 0);
+  if (got != static_cast<ssize_t>(text.size())) return Status::from_errno("cannot read it", got < 0 ? errno : EIO);
+  return take(text);
+}
+
+void TuningStore::give_up(const Status& why) {
+  static std::once_flag warned;
+  std::call_once(warned, warn_user,
+                 "THESEUS_TUNE_FILE=" + path_ + ": " + why.message() +
+                     "; the job tunes without it and leaves it unchanged. Correct the file or name another");
+  path_.clear();
+}
+
+std::string TuningStore::offer() const {
+  std::string text = choices_.empty() ? "" : tuning_header();
+  for (const TunedChoice& choice : choices_) text += tuning_line(choice);
+  return text;
+}
+
+Status TuningStore::take(const std::string& offer_of_rank_0) {
+  Result<std::vector<TunedChoice>> all = parse_tuning(offer_of_rank_0);
+  if (!all.ok()) return all.status();
+  choices_.clear();
+  for (TunedChoice& choice : *all) {
+    if (choice.shape != shape_) continue;
+    std::erase_if(choices_,
+                  [&](const TunedChoice& old) { return is_same_class(old, choice.collective, choice.bytes); });
+    choices_.push_back(std::move(choice));
+  }
+  return {};
+}
+
+const TunedChoice* TuningStore::find(Collective collective, uint64_t bytes) const {
+  const auto found = std::ranges::find_if(
+      choices_, [&](const TunedChoice& choice) { return is_same_class(choice, collective, bytes); });
+  return found == choices_.end() ? nullptr : &*found;
+}
+
+void TuningStore::keep(Collective collective, uint64_t bytes, const Variant& variant, double seconds) {
+  const TunedChoice* const known = find(collective, bytes);
+  if (path_.empty() || (known != nullptr && known->variant == variant)) return;
+  const Status status = append_tuning_line(path_, tuning_line({shape_, collective, bytes, variant, seconds}));
+  if (!status.ok()) give_up(status);
+}
+
+}  // namespace theseus

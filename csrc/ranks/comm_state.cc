@@ -1,0 +1,36 @@
+#include "ranks/comm_state.h"
+
+namespace theseus {
+
+Status CommState::failure() const {
+  const std::lock_guard lock(mutex_);
+  return failure_;
+}
+
+// Here and in on_failure(), each side sets its flag before it reads the other's, so at least one runs the action.
+void CommState::set_failure(const Status& status) {
+  {
+    const std::lock_guard lock(mutex_);
+    if (failure_.ok()) {
+      failure_ = status;
+      calls_.fail(status.message());
+    }
+  }
+  failed_.store(true);
+  if (has_action_.load()) action_();
+}
+
+void CommState::on_failure(std::function<void()> action) {
+  action_ = std::move(action);
+  has_action_.store(true);
+  if (failed_.load()) action_();
+}
+
+Status CommState::why_unusable() const {
+  THESEUS_TRY(stamp_.check());
+  if (failed()) return failure();
+  if (phase() == Phase::Finalized) return Status::usage("this communicator was finalized");
+  return Status::usage("this communicator is still joining: wait until it is ready");
+}
+
+}  // namespace theseus

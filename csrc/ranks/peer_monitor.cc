@@ -1,0 +1,236 @@
+#include "ranks/peer_monitor.h"
+
+#include <deque>
+#include <map>
+#include <mutex>
+#include <optional>
+#include <string>
+
+#include "base/env.h"
+#include "base/os/per_process.h"
+#include "bootstrap/control/hub.h"
+#include "bootstrap/frames.h"
+#include "bootstrap/process_server.h"
+#include "hot_swap/worker.h"
+
+namespace theseus {
+namespace {
+
+// The monitored rank sends all frames.
+enum MonitorFrame : uint32_t {
+  kMonitorAlive = 1,  // {next request}
+  kMonitorExiting,    // {departure} that holds once the connection ends
+  kMonitorLeft,       // {departure}
+};
+constexpr size_t kMaxMonitorFrame = 4096;
+constexpr size_t kMaxMonitorQueue = 1 << 20;
+constexpr double kMonitorPeriodSeconds = 0.1;
+constexpr size_t kMaxFormerRanks = 1024;
+
+// The last ranks of this process that left their communicators, for peers that ask afterwards. Only the watch thread
+// uses the list. It is never destroyed, since that thread outlives static destructors.
+struct FormerRank {
+  CommId communicator;
+  int rank;
+  Departure departure;
+};
+std::deque<FormerRank>& former_ranks() {
+  return per_process([] { return new std::deque<FormerRank>; });
+}
+
+void answer_for_former_rank(const Hello& hello, const Socket& socket) {
+  for (const FormerRank& former : former_ranks()) {
+    if (former.communicator != hello.communicator || former.rank != hello.destination) continue;
+    (void)send_frame(socket, kMonitorLeft, former.departure.encode(), Deadline::after(0));
+    return;
+  }
+}
+
+}  // namespace
+
+// Everything but probe() runs on the watch thread. The references are valid until `left`.
+struct PeerMonitor::State : std::enable_shared_from_this<PeerMonitor::State> {
+  struct Monitored {
+    std::shared_ptr<FrameConnection> connection;  // null: it has ended, or was never made
+    std::optional<Departure> ending;              // what the end of the connection means
+    double silent = 0;                            // seconds
+  };
+
+  State(const CommId& communicator, int rank, const std::vector<Peer>& peers, const ControlPlane& control_plane,
+        const std::atomic<uint64_t>& next_request, ProcessServer& server)
+      : communicator(communicator),
+        rank(rank),
+        peers(peers),
+        control_plane(control_plane),
+        next_request(next_request),
+        server(server),
+        probed(peers.size()) {}
+
+  void probe(int peer);
+  void connected(int peer, Result<Socket> socket);
+  void on_frame(int peer, const Frame& frame);
+  void ended(int peer, const Departure& presumed);
+  void accept(int peer, Socket socket);
+  void send_to_watchers(uint32_t type, const std::string& payload);
+  void start_timer();
+  void tick();
+  void leave(const Departure& departure);
+  std::string name_of(int peer) const;
+  std::string position() const { return WireWriter().number(next_request.load()).take(); }
+
+  const CommId communicator;
+  const int rank;
+  const std::vector<Peer>& peers;
+  const ControlPlane& control_plane;
+  const std::atomic<uint64_t>& next_request;
+  ProcessServer& server;
+  std::vector<std::atomic<bool>> probed;  // by rank
+  std::map<int, Monitored> monitored;
+  std::map<int, std::shared_ptr<FrameConnection>> watchers;
+  SilenceClock clock{kMonitorPeriodSeconds};
+  EventLoop::TimerId timer = 0;
+  bool left = false;
+};
+
+std::string PeerMonitor::State::name_of(int peer) const {
+  const Peer& other = peers[static_cast<size_t>(peer)];
+  return "rank " + std::to_string(peer) + " (host " + other.host_name + ", pid " + std::to_string(other.pid) + ")";
+}
+
+void PeerMonitor::State::probe(int peer) {
+  if (peer == rank || probed[static_cast<size_t>(peer)].exchange(true)) return;
+  const Peer& other = peers[static_cast<size_t>(peer)];
+  std::vector<Address> addresses = server_of(peers[static_cast<size_t>(rank)], other);
+  addresses.insert(addresses.end(), other.rails.begin(), other.rails.end());
+  Hello hello;
+  hello.communicator = communicator;
+  hello.purpose = Purpose::Monitor;
+  hello.source = rank;
+  hello.destination = peer;
+  Worker::connector().post([self = shared_from_this(), peer, hello, addresses = std::move(addresses)] {
+    auto socket = std::make_shared<Result<Socket>>(
+        ProcessServer::connect(addresses, hello, Deadline::after(settings::heartbeat_timeout())));
+    self->server.loop().post([self, peer, socket] { self->connected(peer, std::move(*socket)); });
+  });
+}
+
+void PeerMonitor::State::connected(int peer, Result<Socket> socket) {
+  if (left) return;
+  if (socket.status().code() == Code::SystemError) {  // a local error says nothing about the peer
+    probed[static_cast<size_t>(peer)].store(false);
+    return;
+  }
+  start_timer();
+  if (!socket.ok()) {
+    return ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " has ended: " + socket.status().message()});
+  }
+  FrameConnection::Callbacks callbacks;
+  callbacks.on_frame = [weak = weak_from_this(), peer](const Frame& frame) {
+    if (const auto self = weak.lock()) self->on_frame(peer, frame);
+  };
+  callbacks.on_close = [weak = weak_from_this(), peer](const std::string&) {
+    if (const auto self = weak.lock()) self->ended(peer, Departure::abrupt(self->name_of(peer)));
+  };
+  monitored[peer].connection = FrameConnection::open(server.loop(), std::move(*socket), kMaxMonitorFrame,
+                                                     kMaxMonitorQueue, std::move(callbacks));
+}
+
+void PeerMonitor::State::on_frame(int peer, const Frame& frame) {
+  monitored[peer].silent = 0;
+  WireReader in(frame.payload);
+  if (frame.type == kMonitorAlive) {
+    const auto position = in.number<uint64_t>();
+    if (in.at_end()) return control_plane.departures()->note_position(position);
+  } else if (frame.type == kMonitorExiting || frame.type == kMonitorLeft) {
+    const Departure departure = Departure::read(in);
+    if (in.at_end()) {
+      monitored[peer].ending = departure;
+      if (frame.type == kMonitorLeft) control_plane.departures()->add(peer, departure);
+      return;
+    }
+  }
+  ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " sent a malformed message to its monitor"});
+}
+
+// While the hub exists, it decides: it knows better how a rank ended, and a rank that is unreachable from here may be
+// alive.
+void PeerMonitor::State::ended(int peer, const Departure& presumed) {
+  Monitored& other = monitored[peer];
+  if (other.connection != nullptr) std::exchange(other.connection, nullptr)->close();
+  if (!other.ending.has_value()) other.ending = presumed;
+  if (control_plane.hub_lost()) control_plane.departures()->add(peer, *other.ending);
+}
+
+void PeerMonitor::State::accept(int peer, Socket socket) {
+  if (left || peer < 0 || peer >= static_cast<int>(peers.size())) return;
+  std::shared_ptr<FrameConnection>& connection = watchers[peer];
+  if (connection != nullptr) connection->close();
+  connection = FrameConnection::open(server.loop(), std::move(socket), 0, kMaxMonitorQueue,
+                                     {[](const Frame&) {}, [](const std::string&) {}});
+  connection->send(kMonitorAlive, position());
+  start_timer();
+}
+
+void PeerMonitor::State::send_to_watchers(uint32_t type, const std::string& payload) {
+  for (const auto& [peer, connection] : watchers) connection->send(type, payload);
+}
+
+void PeerMonitor::State::start_timer() {
+  if (timer == 0) timer = server.loop().add_timer(kMonitorPeriodSeconds, [self = shared_from_this()] { self->tick(); });
+}
+
+void PeerMonitor::State::tick() {
+  send_to_watchers(kMonitorAlive, position());
+  const double elapsed = clock.tick();
+  const bool patient = peers[static_cast<size_t>(rank)].patience > 0;
+  for (auto& [peer, other] : monitored) {
+    other.silent += elapsed;
+    if (other.connection != nullptr && (patient || other.silent <= settings::heartbeat_timeout())) continue;
+    ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " " + silence_text(settings::heartbeat_timeout())});
+  }
+}
+
+void PeerMonitor::State::leave(const Departure& departure) {
+  if (std::exchange(left, true)) return;
+  if (timer != 0) server.loop().remove_timer(timer);
+  send_to_watchers(kMonitorLeft, departure.encode());
+  for (const auto& [peer, connection] : watchers) connection->close_after_send();
+  for (const auto& [peer, other] : monitored) {
+    if (other.connection != nullptr) other.connection->close();
+  }
+  if (former_ranks().size() == kMaxFormerRanks) former_ranks().pop_front();
+  former_ranks().push_back({communicator, rank, departure});
+  server.unregister_handler(communicator, Purpose::Monitor, rank);
+}
+
+Result<std::unique_ptr<PeerMonitor>> PeerMonitor::open(const CommId& communicator, int rank,
+                                                       const std::vector<Peer>& peers,
+                                                       const ControlPlane& control_plane,
+                                                       const std::atomic<uint64_t>& next_request) {
+  Result<ProcessServer*> server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  auto state = std::make_shared<State>(communicator, rank, peers, control_plane, next_request, **server);
+  // Ranks probe only after all have joined, so a connection without a handler is for a rank that has left.
+  std::once_flag& registered = per_process([] { return new std::once_flag; });
+  std::call_once(registered, [&] { (*server)->register_fallback(Purpose::Monitor, answer_for_former_rank); });
+  (*server)->register_handler(communicator, Purpose::Monitor, rank, [state](const Hello& hello, Socket socket) {
+    state->accept(hello.source, std::move(socket));
+  });
+  control_plane.departures()->set_prober([raw = state.get()](int peer) { raw->probe(peer); });
+  return std::unique_ptr<PeerMonitor>(new PeerMonitor(std::move(state)));
+}
+
+PeerMonitor::~PeerMonitor() {
+  state_->control_plane.departures()->set_prober(nullptr);
+  leave({Departure::Kind::Orderly, own_rank_name(state_->rank) + " has left the communicator"});
+}
+
+void PeerMonitor::leave(const Departure& departure) {
+  state_->server.loop().run([&] { state_->leave(departure); });
+}
+
+void PeerMonitor::announce_exit(const Departure& departure) {
+  state_->send_to_watchers(kMonitorExiting, departure.encode());
+}
+
+}  // namespace theseus

@@ -1,0 +1,35 @@
+// The ranks of a communicator and this rank's connections to them. Filled while the communicator joins, constant after.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "base/ids.h"
+#include "ranks/links.h"
+#include "schedule/topology.h"
+#include "transport/peer.h"
+
+namespace theseus {
+
+// Under THESEUS_DEVICE=auto: what runs the calls on GPU memory (engines/nccl/library_choice.h).
+enum class GpuLibrary : uint8_t { None, Nccl, Ours, Both };
+inline bool has_kernels(GpuLibrary library) { return library == GpuLibrary::Ours || library == GpuLibrary::Both; }
+
+struct Team {
+  int rank = 0;
+  int ranks = 1;
+  CommId id;                // zero with one rank
+  std::vector<Peer> peers;  // by rank; empty with one rank
+  Topology topology;
+  GpuLibrary library = GpuLibrary::None;
+  Status gpu_failure;                 // why there is none although the ranks have GPUs in use
+  bool tunes = false;                 // THESEUS_TUNE, with its default for this communicator
+  bool uses_real_nccl = false;        // for all its collectives (THESEUS_NET)
+  std::unique_ptr<Links> links;       // null with one rank
+  std::unique_ptr<Links> side_links;  // null unless CommConfig::side_links
+
+  bool on_one_host() const { return links != nullptr && links->local_ranks() == ranks; }
+  bool uses_network() const { return links != nullptr && links->uses_network(); }
+};
+
+}  // namespace theseus
