@@ -11,9 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from benchmarks.resccl import solve
 from resccl import Algorithm, Analysis, Topology, analyse, synth
 from resccl.examples import hm
-from resccl.study import Graph, Hardware, makespan, schedule, solve
+from resccl.study import Graph, Hardware, makespan, schedule
 from resccl.study.schedule import Priority, improved_algorithm, link_loads, longest_ways, seconds_of
 
 Maker = Callable[[int, int, int], Algorithm]
