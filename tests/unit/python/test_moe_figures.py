@@ -1,4 +1,4 @@
-"""What benchmarks/moe_skew.py and hybrid.py read and compare with: traces, the bound, and the fluid model."""
+"""What the benchmarks moe_skew and hybrid read and compare with: traces, the bound, and the fluid model."""
 
 from __future__ import annotations
 
