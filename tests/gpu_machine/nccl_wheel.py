@@ -22,6 +22,10 @@ EXPORT = re.compile(
     rb"\n\.(?:(?:visible|weak) \.(?:(?:entry|func) +(?:\([^)]*\) *)?|(?:global|const|shared) (?:\.\w+ (?:\d+ )?)+)"
     rb"|entry )([\w$]+)"
 )
+# Both ways to read a peer's step, one right behind the other: the source runs only one of them.
+HOISTED_POLL = re.compile(
+    rb"(multimem\.ld_reduce\S+) (%rd\d+), (\[%rd\d+\]);[\s/]*(ld\.volatile\.global\.u64) (%rd\d+), \3;"
+)
 
 
 def ptx_entries(section):
@@ -48,6 +52,19 @@ def text_of(data, flags, unpacked):
     return bytes(data).rstrip(b"\0")
 
 
+def with_polls_in_their_loops(text):
+    """Undoes a miscompilation in ncclDevFunc_SendRecv of NCCL 2.21.5, which README.md describes."""
+    while poll := HOISTED_POLL.search(text):
+        end = text.index(b"\n}\n", poll.end())
+        rest = text[poll.end() : end]
+        for load, register in (poll.group(1, 2), poll.group(4, 5)):
+            rest, copies = re.subn(rb"mov\.u64\s+(%rd\d+), " + register + b";", load + rb" \1, " + poll[3] + b";", rest)
+            if not copies or re.search(register + rb"\b", rest):
+                raise ValueError(f"{register.decode()} is not only copied after {poll[0].decode()}")
+        text = text[: poll.start()] + rest + text[end:]
+    return text
+
+
 def unpack(library, folder):
     folder.mkdir(exist_ok=True)
     with library.open("rb") as file:
@@ -56,18 +73,20 @@ def unpack(library, folder):
     newest = max(architecture for architecture, _ in modules)
     index = []
     for number, text in enumerate(text for architecture, text in modules if architecture == newest):
-        (folder / f"{number}.ptx").write_bytes(text)
+        (folder / f"{number}.ptx").write_bytes(with_polls_in_their_loops(text))
         index += [f"{symbol.decode()} {number}.ptx\n" for symbol in EXPORT.findall(text)]
     (folder / "index").write_text("".join(index))
 
 
 def install(folder, version):
-    if (folder / "ptx" / "index").exists():
-        return
-    cuda = 13 if tuple(map(int, version.split("."))) >= (2, 28) else 12
-    options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--upgrade", "--target", folder]
-    subprocess.run([sys.executable, "-m", "pip", "install", *options, f"nvidia-nccl-cu{cuda}=={version}"], check=True)
-    unpack(folder / "nvidia" / "nccl" / "lib" / "libnccl.so.2", folder / "ptx")
+    library, index = folder / "nvidia" / "nccl" / "lib" / "libnccl.so.2", folder / "ptx" / "index"
+    if not index.exists():
+        cuda = 13 if tuple(map(int, version.split("."))) >= (2, 28) else 12
+        options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--upgrade", "--target", folder]
+        wheel = f"nvidia-nccl-cu{cuda}=={version}"
+        subprocess.run([sys.executable, "-m", "pip", "install", *options, wheel], check=True)
+    if not index.exists() or index.stat().st_mtime < Path(__file__).stat().st_mtime:
+        unpack(library, index.parent)
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ def test_drawn_programs_agree_with_the_newest_nccl(newest, batch):
     assert compare(newest, batch) == []
 
 
-# The machine cannot run some of this release's sends (gpu_machine/README.md), and the fourth batch has one.
+# Batches 3 and 4 reach the polls that nccl_wheel.py puts back into their loops.
 @pytest.mark.timeout(600)
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("batch", [0, 2, 1])
+@pytest.mark.parametrize("batch", [4, 2, 1, 3, 0])
 def test_drawn_programs_agree_with_the_oldest_nccl(oldest, batch):
     assert compare(oldest, batch) == []
 
