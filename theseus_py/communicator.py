@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Protocol
 
-from theseus_py import _core, launch
+from theseus_py import _core, launch, settings
 from theseus_py.dtypes import Collective, DataType, data_type, encode_scalar
 from theseus_py.errors import InvalidArgument, TheseusError
 
@@ -218,7 +218,7 @@ class Communicator:
         Each call creates a new communicator, so all ranks must call it the same number of times. Raises InvalidUsage if
         no launcher is detected.
         """
-        place = launch.discover(os.environ if environ is None else environ)
+        place = launch.discover(settings.environment() if environ is None else environ)
         if place.address is not None:
             _core.note_root(os.fsencode(place.address).decode(errors="replace"))
         unique_id = launch.exchange_unique_id(place, _core.create_fresh_unique_id)

@@ -9,6 +9,7 @@ import time
 import warnings
 
 from theseus_common.frames import Packer, frame, peer_credentials
+from theseus_py.settings import environment
 
 __all__ = ["step"]
 
@@ -70,9 +71,9 @@ class _Progress:
 
 
 def _job() -> str:
-    for name in ("LEVELLER_JOB", "THESEUS_JOB_ID"):
-        if os.environ.get(name):
-            return os.environ[name]
+    given = environment()
+    if name := given.get("LEVELLER_JOB") or given.get("THESEUS_JOB_ID"):
+        return name
     address = os.environ.get("MASTER_ADDR", "")
     return f"{address}:{os.environ.get('MASTER_PORT', '')}" if address else ""
 

@@ -1,14 +1,33 @@
-"""Reads single settings of the native library (csrc/base/env.def), which also applies the settings files."""
+"""Reads the settings of the native library (csrc/base/env.def), which also applies the settings files.
+
+The library reads them once, on first use. So code that runs at import looks at os.environ instead: the program may
+still change it.
+"""
 
 from __future__ import annotations
 
-__all__ = ["is_default", "requires_gpu", "seconds", "setting"]
+import os
+
+__all__ = ["environment", "is_default", "requires_gpu", "seconds", "setting"]
+
+
+def _rows() -> list[tuple[str, str, str, str, str]]:
+    from theseus_py import _core  # callers can be imported without the extension
+
+    return _core.describe_settings()
 
 
 def _row(name: str) -> tuple[str, str, str, str, str]:
-    from theseus_py import _core  # callers can be imported without the extension
+    return next(row for row in _rows() if row[0] == name)
 
-    return next(row for row in _core.describe_settings() if row[0] == name)
+
+def environment() -> dict[str, str]:
+    """Returns os.environ plus the settings that only a file gives, for code that also reads a launcher's variables.
+
+    A secret in a file is left out, because the library describes it with a placeholder.
+    """
+    from_files = {name: value for name, value, _, source, _ in _rows() if source == "file" and "SECRET" not in name}
+    return {**from_files, **os.environ}
 
 
 def setting(name: str) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from typing import Annotated
 
 import typer
 
 from theseus_py.cli.console import Failure, core, err
+from theseus_py.settings import setting
 
 
 def register(app: typer.Typer) -> None:
@@ -42,7 +42,7 @@ def agent(
     from theseus_py.agent.ipc.wire import socket_name
     from theseus_py.agent.main import Options, run
 
-    job = job or os.environ.get("THESEUS_JOB_ID", "")
+    job = job or setting("THESEUS_JOB_ID")
     if not job:
         raise Failure("no job given: pass --job NAME, or set THESEUS_JOB_ID", exit_code=2)
     host = host or core().host_identity()

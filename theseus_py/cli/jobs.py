@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from theseus_py.cli.console import Failure
+from theseus_py.settings import setting
 
 if TYPE_CHECKING:
     from theseus_py.agent.client import AgentConnection
@@ -32,7 +32,7 @@ def agent_of(job: str, wait: float = 0) -> Iterator[AgentConnection]:
     from theseus_py.errors import TheseusError
 
     try:
-        with _connect(job or os.environ.get("THESEUS_JOB_ID", ""), time.monotonic() + wait) as agent:
+        with _connect(job or setting("THESEUS_JOB_ID"), time.monotonic() + wait) as agent:
             yield agent
     except TheseusError as error:
         raise Failure(error.message) from error

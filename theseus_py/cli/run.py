@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from theseus_py import AGENT_COMMAND
+from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
 from theseus_py.cli.topo import near_nics_setting
@@ -58,12 +58,13 @@ def run(  # lizard forgives: its parameters are the command's options
     """
     if shutil.which(command[0]) is None:
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
-    changes = plugin_settings(os.environ, job) if net_plugin else drop_in_settings(os.environ, job)
+    environment = settings.environment()
+    changes = plugin_settings(environment, job) if net_plugin else drop_in_settings(environment, job)
     if replace_gloo:
-        check_autoload(os.environ)
+        check_autoload(environment)
         changes["THESEUS_REPLACE_GLOO"] = "1"
     if near_nics:
-        changes["THESEUS_NICS"] = near_nics_setting(os.environ)
+        changes["THESEUS_NICS"] = near_nics_setting(environment)
     if dry_run:
         print(shell_line(changes, command))
         return
@@ -75,11 +76,11 @@ def run(  # lizard forgives: its parameters are the command's options
         raise Failure(f"cannot run '{command[0]}': {error.strerror}", exit_code=126) from error
 
 
-def shell_line(settings: Mapping[str, str], command: list[str]) -> str:
-    """Returns the shell command line for these settings and this command."""
+def shell_line(variables: Mapping[str, str], command: list[str]) -> str:
+    """Returns the shell command line for these variables and this command."""
     # Unquoted, a shell would take a program called a=b for one more setting.
     program = shlex.quote(command[0]) if "=" not in command[0] else "''" + shlex.quote(command[0])
-    assignments = [f"{name}={shlex.quote(value)}" for name, value in settings.items()]
+    assignments = [f"{name}={shlex.quote(value)}" for name, value in variables.items()]
     return " ".join([*assignments, program, *map(shlex.quote, command[1:])])
 
 

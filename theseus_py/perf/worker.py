@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from theseus_py import launch
+from theseus_py import launch, settings
 from theseus_py.perf.options import SweepOptions
 from theseus_py.perf.report import RankPlace, Row
 from theseus_py.perf.sweep import row_count, run_sweep
@@ -27,9 +27,8 @@ def gpu_of(local_rank: int) -> int | None:
     Ranks of several processes on one GPU take turns there, milliseconds each; threads of one process run together.
     """
     from theseus_py import device
-    from theseus_py.settings import requires_gpu
 
-    gpus = device.count() if requires_gpu() else 0
+    gpus = device.count() if settings.requires_gpu() else 0
     return local_rank % gpus if gpus else None
 
 
@@ -44,7 +43,7 @@ def run_process(
     """
     from theseus_py.communicator import Communicator, create_unique_id
 
-    place = launch.discover(os.environ)
+    place = launch.discover(settings.environment())
     unique_id = launch.exchange_unique_id(place, create_unique_id)
     errors: list[BaseException] = []
 
@@ -82,7 +81,7 @@ def sweep_on(
     from theseus_py.perf.endpoint import CommunicatorEndpoint
 
     endpoint = CommunicatorEndpoint(communicator)
-    host = os.environ.get("THESEUS_HOST") or socket.gethostname()
+    host = settings.setting("THESEUS_HOST") or socket.gethostname()
     mine = RankPlace(**{"rank": endpoint.rank, "pid": os.getpid(), "host": host[:64], **endpoint.memory.describe()})
     texts = endpoint.gather_text(json.dumps(dataclasses.asdict(mine)))
     if endpoint.rank == 0:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Protocol, cast
 
 from theseus_common.supervisor import Process, RankFailed, Supervisor
+from theseus_py.settings import setting
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.shape import Shape
@@ -40,7 +41,7 @@ def rank_environments(
     base = {name: value for name, value in {**os.environ, **extra}.items() if name not in _DROPPED}
     base.setdefault("OMP_NUM_THREADS", "1")
     base.setdefault("PYTHONUNBUFFERED", "1")
-    base.setdefault("THESEUS_JOB_ID", f"job-{secrets.token_hex(4)}")
+    base.setdefault("THESEUS_JOB_ID", setting("THESEUS_JOB_ID") or f"job-{secrets.token_hex(4)}")
     made = []
     for rank in range(len(hosts) * ranks_per_host):
         place = rank // ranks_per_host

@@ -1,4 +1,4 @@
-"""The protocol between the agent and ranks (csrc/bootstrap/agent/agent_client.cc) or commands, over an abstract Unix socket.
+"""The agent's protocol with ranks (csrc/bootstrap/agent/agent_client.cc) and commands, over an abstract Unix socket.
 
 A stream of frames, little-endian: u32 length of the payload, u32 type, payload. The type's highest bit says that one
 descriptor comes along (SCM_RIGHTS); descriptors come in the order of their frames. `text` is u32 length and bytes. Both
