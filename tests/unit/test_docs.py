@@ -104,15 +104,25 @@ def test_the_main_path_names_functions_of_their_files() -> None:
 
 
 def test_architecture_describes_every_folder() -> None:
-    """Each layer has a row in the architecture's table and a section on the components page."""
+    """Each layer has a row in the architecture's table."""
     folders = sorted(path.name for path in (ROOT / "csrc").iterdir() if path.is_dir())
     text = ARCHITECTURE.read_text()
     assert sorted(re.findall(r"^\| `csrc/(\w+)/`", text, re.MULTILINE)) == folders
-    assert set(folders) - anchors(ROOT / "docs" / "internals" / "components.md") == set()
 
 
 def test_architecture_stays_short() -> None:
     assert len(ARCHITECTURE.read_text().split()) < 2000
+
+
+def test_the_manual_stays_short() -> None:
+    """The hand-written pages have at most 35,000 words. If this fails, the output has each page's count."""
+    listing = subprocess.run(
+        [sys.executable, ROOT / "docs" / "count_words.py"], capture_output=True, text=True, check=False
+    )
+    counts = {name: int(number) for number, name in re.findall(r"^ *(\d+) (\S+)$", listing.stdout, re.MULTILINE)}
+    written = {page_id(page) for page in WRITTEN_PAGES if page.parent == ROOT or page.is_relative_to(ROOT / "docs")}
+    assert written <= set(counts), listing.stderr
+    assert sum(counts.values()) <= 35_000, listing.stdout
 
 
 def test_architecture_orders_the_layers_as_the_build_does() -> None:

@@ -6,7 +6,7 @@
         anytime.attach(topology="cluster.toml")
 
 Each schedule is published for trial: the ranks time it on the job's own requests, and keep it only where it is the
-fastest. See docs/guides/anytime.md.
+fastest. See docs/guides/synthesis.md.
 """
 
 from __future__ import annotations
