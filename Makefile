@@ -59,7 +59,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -94,9 +94,14 @@ test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## a sample of test-cuda
 	  THESEUS_TEST_SLOW=$(SLOW) $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_cupy.py \
 	  tests/abi/test_auto.py::test_an_unchanged_torch_job $(PYTEST_ARGS)
 
-test-real-nccl: $(VENV)/.dev tests-build  ## NVIDIA's NCCL on emulated GPUs, alone and under Theseus (ALL=1: the full matrices)
+REAL_NCCL_TESTS ?= tests/real_nccl
+test-real-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## NVIDIA's NCCL on emulated GPUs, alone and under Theseus (ALL=1: the full matrices)
 	@$(BIN)/python tests/gpu_machine/nccl_wheel.py $(REAL_NCCL) $(NCCL_RELEASES)
-	@THESEUS_TEST_REAL_NCCL=$(REAL_NCCL) THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) PYTHONDONTWRITEBYTECODE= $(PYTEST) tests/real_nccl $(PYTEST_ARGS)
+	@THESEUS_TEST_REAL_NCCL=$(REAL_NCCL) THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) \
+	  PYTHONDONTWRITEBYTECODE= $(PYTEST) $(REAL_NCCL_TESTS) $(PYTEST_ARGS)
+
+test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus
+	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
 	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'
@@ -212,7 +217,7 @@ $(WHEEL_VENV)/.made: constraints.txt
 	@$(WHEEL_VENV)/bin/pip --disable-pip-version-check install -q -c constraints.txt auditwheel cmake ninja uv wheel
 	@touch $@
 
-# The CUDA build of PyTorch without NVIDIA's libraries, for which tests/abi/fake_cuda stands in.
+# The CUDA build of PyTorch without NVIDIA's libraries, for which tests/gpu_machine and the stubs of tests/abi/fake_cuda stand in.
 $(CUDA_VENV)/.made:
 	@echo "installing PyTorch's CUDA build and CuPy into $(CUDA_VENV): 1.7 GB"
 	@$(PYTHON) -m venv $(CUDA_VENV)

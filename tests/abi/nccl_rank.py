@@ -1,4 +1,4 @@
-"""What the cases of process_group_nccl.py share: the fake CUDA runtime, and a rank's tensors."""
+"""What the cases of process_group_nccl.py share: the emulated CUDA runtime, and a rank's tensors."""
 
 from __future__ import annotations
 
@@ -16,23 +16,24 @@ BACKEND = os.environ.get("BACKEND", "nccl")
 
 
 class Cuda:
-    """The fake CUDA runtime's own functions."""
+    """The emulated runtime's own functions."""
 
     def __init__(self) -> None:
         """Find it: it is preloaded."""
         self.library = ctypes.CDLL(None)
-        self.library.fake_cuda_launches.restype = ctypes.c_long
+        self.library.fake_skipped_launches.restype = ctypes.c_long
 
     @contextlib.contextmanager
     def untouched(self) -> Iterator[None]:
         """Fail where a kernel was launched: it did not run, so the results mean nothing."""
-        before = self.library.fake_cuda_launches()
+        before = self.library.fake_skipped_launches()
         yield
-        assert self.library.fake_cuda_launches() == before, "a CUDA kernel was launched, which the fake does not run"
+        assert self.library.fake_skipped_launches() == before, "a CUDA kernel was launched, which the fake does not run"
 
     def hold(self, held: bool) -> None:
-        """Keep events that are recorded from now on from completing, as a kernel that does not end does; or let go."""
-        self.library.fake_cuda_hold(int(held))
+        """If `held`, keep events that are recorded from now on from completing, as a kernel that does not end does."""
+        if held:
+            self.library.fake_hold_events()
 
 
 CUDA = Cuda()

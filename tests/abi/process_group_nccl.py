@@ -1,7 +1,7 @@
-"""One rank of PyTorch's own ProcessGroupNCCL over our libnccl.so.2 on the fake CUDA of fake_cuda/. Run by
-test_process_group_nccl.py: CASE RANK RANKS STORE_FILE.
+"""One rank of PyTorch's own backends on the emulated machine: CASE RANK RANKS STORE_FILE. Run by
+test_process_group_nccl.py and real_nccl/test_torch.py.
 
-CUDA kernels do not run here, so tensors are made and checked on the CPU, and what would need a kernel is left out:
+PyTorch's kernels do not run here, so tensors are made and checked on the CPU, and what would need one is left out:
 `Cuda.untouched` fails where a case launched one after all.
 """
 

@@ -3,24 +3,23 @@
 Needs a PyTorch that was built with CUDA, in an environment of its own, since the project's may be the CPU build:
 `make test-cuda` makes one (without NVIDIA's libraries) and names it in THESEUS_TEST_TORCH_CUDA_PYTHON.
 
-CUDA itself is a fake (fake_cuda/), in two ways. On `host` its streams do everything at once. On `cuda-emu` they are the
-emulator's: calls return before our kernels have run, and failures reach PyTorch by ncclCommGetAsyncError.
+CUDA is that of tests/gpu_machine. On `host` the tensors lie in host memory, and a call of ours returns when it is done.
+On `cuda` it returns before our kernels have run, and failures reach PyTorch by ncclCommGetAsyncError.
+real_nccl/test_torch.py adds NVIDIA's NCCL.
 """
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from types import ModuleType
 
 import pytest
-from process.test_gpu_buffers import KERNELS
+from abi.fake_cuda.build import build
+from gpu_machine import machine
 
 import theseus_py
 
@@ -31,18 +30,8 @@ DROPPED = ("THESEUS_", "NCCL_", "TORCH_", "PYTHON")
 # Importing PyTorch takes seconds, on a busy machine many.
 WAIT_LIMIT = 200.0
 
-# The sample is what CI runs: each test that runs on the emulator, with both backends.
+# The sample is what CI runs: each test that runs our kernels, with both backends.
 pytestmark = [pytest.mark.timeout(280), pytest.mark.sample(2)]
-
-
-def _load_builder() -> ModuleType:
-    path = Path(__file__).with_name("fake_cuda") / "build.py"
-    spec = importlib.util.spec_from_file_location("theseus_fake_cuda_build", path)
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    return module
 
 
 @pytest.fixture(scope="session")
@@ -56,7 +45,7 @@ def python() -> str:
     return found
 
 
-@pytest.fixture(scope="session", params=[pytest.param("host", marks=pytest.mark.slow), "cuda-emu"])
+@pytest.fixture(scope="session", params=[pytest.param("host", marks=pytest.mark.slow), "cuda"])
 def device(request: pytest.FixtureRequest) -> str:
     """THESEUS_DEVICE."""
     return str(request.param)
@@ -74,22 +63,24 @@ def only_on(device: str) -> pytest.MarkDecorator:
 
 
 @pytest.fixture(scope="session")
-def environment(python: str, device: str, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Put the fake CUDA and our library in front of PyTorch."""
+def stubs(python: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The folder with what stands in for NVIDIA's other libraries."""
     if any(shutil.which(tool) is None for tool in ("cc", "nm", "readelf")):
-        pytest.skip("cannot build the fake CUDA: install gcc and binutils")
+        pytest.skip("cannot build the stubs of NVIDIA's libraries: install gcc and binutils")
     find = "import importlib.util; print(importlib.util.find_spec('torch').submodule_search_locations[0])"
     torch = Path(subprocess.run([python, "-c", find], capture_output=True, text=True, check=True).stdout.strip())
     if not (torch / "lib" / "libtorch_cuda.so").exists():
         pytest.skip(f"the PyTorch in {torch} is built without CUDA: run make test-cuda")
-    emulator = (folder / "libtheseus.so.0").resolve() if device == "cuda-emu" else None
-    fake = _load_builder().build(torch, tmp_path_factory.mktemp("fake_cuda"), emulator)
-    fake["LD_PRELOAD"] += f":{(folder / 'libnccl.so.2').resolve()}"
+    return build(torch, tmp_path_factory.mktemp("stubs"))["LD_LIBRARY_PATH"]
+
+
+def environment_for(backend: str, stubs: str, of_machine: dict[str, str]) -> dict[str, str]:
+    """All that a rank gets."""
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith(DROPPED)},
-        **fake,
-        "THESEUS_DEVICE": device,
-        "THESEUS_KERNEL_CACHE": str(KERNELS),
+        **of_machine,
+        "LD_LIBRARY_PATH": f"{of_machine['LD_LIBRARY_PATH']}:{stubs}",
+        "BACKEND": backend,
         "OMP_NUM_THREADS": "1",
         "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",  # else the watchdog waits a minute before it aborts
         "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "false",
@@ -99,13 +90,14 @@ def environment(python: str, device: str, folder: Path, tmp_path_factory: pytest
 class Job:
     """The ranks of one case. A rank that reads its standard input stays until the others have ended."""
 
-    def __init__(self, python: str, environment: dict[str, str], store: Path, case: Sequence[str], ranks: int) -> None:
-        """Start them."""
+    def __init__(self, python: str, environments: Sequence[dict[str, str]], store: Path, case: Sequence[str]) -> None:
+        """Start one in each environment."""
+        ranks = len(environments)
         self.logs = [store.with_name(f"rank{rank}.txt") for rank in range(ranks)]
         self.ranks = [
             subprocess.Popen(
                 [python, str(SCRIPT), case[0], str(rank), str(ranks), str(store), *case[1:]],
-                env=environment,
+                env=environments[rank],
                 stdin=subprocess.PIPE,
                 stdout=log.open("w"),
                 stderr=subprocess.STDOUT,
@@ -146,20 +138,28 @@ class Runner:
         self.python, self.environment, self.folder = python, environment, folder
 
     def __call__(
-        self, ranks: int, *case: str, stays: int | None = None, killed: int | None = None, **more: str
+        self, ranks: int, *case: str, stays: int | None = None, killed: int | None = None, hosts: int = 1, **more: str
     ) -> None:
         """Run a case; fail the test where a rank does not end well. `killed`: the rank that kills itself."""
         if stays is not None and self.environment["BACKEND"] == "nccl2":
             # Its watchdog would end the rank that stays, as soon as the others are gone.
             more.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
-        job = Job(self.python, {**self.environment, **more}, self.folder / "store", case, ranks)
+        environments = [{**self.environment, **more} for _ in range(ranks)]
+        if hosts > 1:
+            for rank, each in enumerate(environments):
+                each["NCCL_HOSTID"] = each["THESEUS_HOST"] = f"host{rank * hosts // ranks}"
+        job = Job(self.python, environments, self.folder / "store", case)
         expected = [-9 if rank == killed else 0 for rank in range(ranks)]
         assert job.results(stays) == expected, job.said()
 
 
 @pytest.fixture
-def run(python: str, environment: dict[str, str], backend: str, tmp_path: Path) -> Runner:
-    return Runner(python, {**environment, "BACKEND": backend}, tmp_path)
+def run(python: str, stubs: str, folder: Path, device: str, backend: str, tmp_path: Path) -> Runner:
+    of_machine = {**machine.with_runtime(tmp_path), "THESEUS_DEVICE": device}
+    of_machine["LD_PRELOAD"] += f":{(folder / 'libnccl.so.2').resolve()}"
+    if device == "host":
+        of_machine["FAKE_HOST_MEMORY"] = "1"
+    return Runner(python, environment_for(backend, stubs, of_machine), tmp_path)
 
 
 @pytest.fixture
@@ -224,7 +224,7 @@ def test_the_watchdog_frees_a_waiting_call(run: Runner, interruptible: dict[str,
     run(2, "watchdog_frees_a_waiting_call", stays=1, TORCH_NCCL_ASYNC_ERROR_HANDLING="2", **interruptible)
 
 
-@only_on("cuda-emu")
+@only_on("cuda")
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("who", ["caller", "watchdog"])
 def test_abort_ends_a_kernel(run: Runner, who: str) -> None:
@@ -232,7 +232,7 @@ def test_abort_ends_a_kernel(run: Runner, who: str) -> None:
     run(2, "kernel_is_aborted", who, stays=1, TORCH_NCCL_ASYNC_ERROR_HANDLING="2")
 
 
-@only_on("cuda-emu")
+@only_on("cuda")
 def test_an_import_is_enough(run: Runner, tmp_path: Path) -> None:
     """`import theseus_py` before torch, and nothing of ours preloaded."""
     (tmp_path / "sitecustomize.py").write_text("import theseus_py")
@@ -241,7 +241,7 @@ def test_an_import_is_enough(run: Runner, tmp_path: Path) -> None:
     run(2, "training", LD_PRELOAD=fakes, PYTHONPATH=path, THESEUS_AGENT="off")
 
 
-@only_on("cuda-emu")
+@only_on("cuda")
 def test_hermod_tags_groups_and_models(run: Runner) -> None:
     """hermod.bind and hermod.torch.watch set the priority of what the GPUs send to other hosts."""
     run(2, "hermod", THESEUS_SHM="0", PYTHONPATH=str(Path(theseus_py.__path__[0]).parent))
@@ -256,8 +256,8 @@ def test_a_rank_is_killed(run: Runner, raises: dict[str, str]) -> None:
     ("device", "other", "words"),
     [
         pytest.param("host", "1001", ["1000", "1001"], marks=pytest.mark.slow),
-        ("cuda-emu", "1001", ["1000", "1001"]),  # found by a kernel
-        ("cuda-emu", "77777", ["1000", "77777"]),
+        ("cuda", "1001", ["1000", "1001"]),  # found by a kernel
+        ("cuda", "77777", ["1000", "77777"]),
     ],
     indirect=["device"],
 )

@@ -22,6 +22,7 @@ struct UserObject;
 enum Error : uint16_t {
   kSuccess = 0,
   kInvalidValue = 1,
+  kOutOfMemory = 2,
   kNotInitialized = 3,
   kInvalidDevice = 101,
   kInvalidContext = 201,
@@ -77,6 +78,8 @@ int cuDeviceCanAccessPeer(int* can, int device, int peer);
 int cuDevicePrimaryCtxRetain(Context* context, int device);
 int cuCtxGetCurrent(Context* context);
 int cuCtxSetCurrent(Context context);
+int cuCtxPushCurrent_v2(Context context);
+int cuCtxPopCurrent_v2(Context* context);
 int cuCtxGetDevice(int* device);
 int cuCtxSynchronize();
 int cuCtxEnablePeerAccess(Context peer, unsigned flags);

@@ -4,11 +4,12 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from process.test_gpu_buffers import KERNELS
+from gpu_machine.system import KERNELS
 
 HERE = Path(__file__).resolve().parent
 LIBRARIES = Path(os.environ.get("THESEUS_BUILD_DIR", HERE.parents[1] / "build")) / "tests" / "gpu_machine"
 FAKE_NCCL = LIBRARIES / "fake_nccl" / "libnccl.so.2"
+RUNTIME = LIBRARIES / "libfake_cudart.so"
 GPUS = 4
 
 
@@ -24,6 +25,11 @@ def environment(state, nccl=FAKE_NCCL):
         "THESEUS_KERNELS": "interpreted",
         "THESEUS_KERNEL_CACHE": str(KERNELS),
     }
+
+
+def with_runtime(state):
+    """For a program that uses the CUDA runtime, such as PyTorch or CuPy."""
+    return {**environment(state), "LD_PRELOAD": str(RUNTIME), "FAKE_GPUS": str(GPUS), "FAKE_DRIVER": "13000"}
 
 
 def topology():
@@ -57,7 +63,7 @@ class RealNccl:
         (state / "topology.xml").write_text(topology())
         return {
             **environment(state, self.library),
-            "LD_PRELOAD": ":".join(map(str, [LIBRARIES / "libfake_cudart.so", *preloaded])),
+            "LD_PRELOAD": ":".join(map(str, [RUNTIME, *preloaded])),
             "FAKE_PTX": str(self.folder / "ptx"),
             "FAKE_GPUS": str(GPUS),
             "FAKE_DRIVER": "13000",

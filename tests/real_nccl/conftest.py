@@ -1,4 +1,5 @@
 import os
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -27,3 +28,15 @@ def oldest():
 @pytest.fixture(params=[OLDEST, NEWEST])
 def release(request):
     return release_of(request.param)
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Counts the cases of test_torch.py by backend and library."""
+    ran, passed = Counter(), Counter()
+    for outcome in ("passed", "failed", "xfailed"):
+        for report in terminalreporter.getreports(outcome):
+            if stack := dict(getattr(report, "user_properties", ())).get("stack"):
+                ran[stack] += 1
+                passed[stack] += report.passed
+    for stack in sorted(ran):
+        terminalreporter.write_line(f"{stack}: {passed[stack]} of {ran[stack]} cases pass")

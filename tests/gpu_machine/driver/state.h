@@ -8,6 +8,7 @@
 
 #include "drivers/cuda/emu/emu.h"
 #include "gpu_machine/cuda.h"
+#include "gpu_machine/table.h"
 
 namespace gpu_machine {
 
@@ -45,29 +46,6 @@ int set(T* out, const std::type_identity_t<T>& value) {
   if (out != nullptr) *out = value;
   return kSuccess;
 }
-
-// A map for all threads. Never destroy one: programs call the driver at exit.
-template <class Key, class Value>
-class Table {
- public:
-  void put(const Key& key, Value value) {
-    const std::lock_guard lock(mutex_);
-    entries_.insert_or_assign(key, std::move(value));
-  }
-  std::optional<Value> get(const Key& key) {
-    const std::lock_guard lock(mutex_);
-    const auto found = entries_.find(key);
-    return found == entries_.end() ? std::nullopt : std::optional(found->second);
-  }
-  void erase(const Key& key) {
-    const std::lock_guard lock(mutex_);
-    entries_.erase(key);
-  }
-
- private:
-  std::mutex mutex_;
-  std::map<Key, Value> entries_;
-};
 
 #define CUDA_TRY(call)                                                            \
   do {                                                                            \

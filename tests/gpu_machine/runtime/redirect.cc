@@ -1,6 +1,6 @@
-// NVIDIA's libnccl.so.2 has the CUDA runtime linked in, which talks to the driver through private tables. When the
-// library is loaded, the runtime's entry points become jumps to runtime.cc, in memory only. This needs the library's
-// symbol table, which its wheels keep, and x86-64.
+// NVIDIA's libnccl.so.2 and CuPy have the CUDA runtime linked in, which talks to the driver through private tables.
+// When such a library is loaded, the runtime's entry points become jumps to runtime.cc, in memory only. This needs the
+// library's symbol table, which its wheels keep, and x86-64.
 #include <dlfcn.h>
 #include <elf.h>
 #include <fcntl.h>
@@ -86,7 +86,8 @@ void redirect_runtime(const Dl_info& library) {
 // hook of gprof just early enough.
 extern "C" void __gmon_start__() {  // NOLINT(bugprone-reserved-identifier)
   Dl_info caller{};
-  if (dladdr(__builtin_return_address(0), &caller) != 0 && std::strstr(caller.dli_fname, "libnccl.so") != nullptr) {
-    gpu_machine::redirect_runtime(caller);
+  if (dladdr(__builtin_return_address(0), &caller) == 0) return;
+  for (const char* name : {"libnccl.so", "cupy_backends/cuda/api/runtime."}) {
+    if (std::strstr(caller.dli_fname, name) != nullptr) gpu_machine::redirect_runtime(caller);
   }
 }

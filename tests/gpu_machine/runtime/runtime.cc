@@ -1,13 +1,17 @@
-// The CUDA runtime over the emulated driver, as far as NCCL uses it. Signatures are those of CUDA 13; a function whose
-// name ends in _cuda12 is for callers that were built with CUDA 12.
+// The CUDA runtime over the emulated driver, as far as NCCL and PyTorch's backends use it. Signatures are those of CUDA
+// 13; a function whose name ends in _cuda12 is for callers that were built with CUDA 12.
+#include <dlfcn.h>
+
+#include <atomic>
+#include <cstdlib>
 #include <cstring>
-#include <map>
-#include <mutex>
+#include <optional>
 #include <string>
 #include <utility>
 
 #include "gpu_machine/cuda.h"
 #include "gpu_machine/runtime/lookup.h"
+#include "gpu_machine/table.h"
 
 namespace gpu_machine {
 namespace {
@@ -40,22 +44,66 @@ int in_context(Call call, Arguments... arguments) {
   return kept(call(arguments...));
 }
 
-struct Kernels {
-  std::mutex mutex;
-  std::map<const void*, Function> by_stub;
-};
-
-Kernels& kernels() {
-  static Kernels& all = *new Kernels;
+// One for each pair of types.
+template <class Key, class Value>
+Table<Key, Value>& table() {
+  static auto& all = *new Table<Key, Value>;
   return all;
+}
+constexpr auto stream_devices = table<Stream, int>;
+constexpr auto event_devices = table<Event, int>;
+constexpr auto kernels = table<const void*, Function>;  // by their stubs on the host
+
+template <class Handle, class Call, class... Arguments>
+int create(Call call, Handle* out, Arguments... arguments) {
+  int device = 0;
+  const int error = in_context(call, out, arguments...);
+  if (error == kSuccess && cuCtxGetDevice(&device) == kSuccess) table<Handle, int>().put(*out, device);
+  return error;
+}
+
+// A stream or an event belongs to its device, whichever is current. PyTorch's watchdog chooses none.
+template <class Handle, class Call, class... Arguments>
+int on_device_of(Handle handle, Call call, Arguments... arguments) {
+  const std::optional<int> device = table<Handle, int>().get(handle);
+  if (!device.has_value()) return in_context(call, arguments...);
+  Context context = 0;
+  cuDevicePrimaryCtxRetain(&context, *device);
+  cuCtxPushCurrent_v2(context);
+  const int error = call(arguments...);
+  cuCtxPopCurrent_v2(&context);
+  return kept(error);
+}
+
+template <class Handle, class Call>
+int destroy(Call call, Handle handle) {
+  const auto forget_and_call = [&] {
+    table<Handle, int>().erase(handle);
+    return call(handle);
+  };
+  return on_device_of(handle, forget_and_call);
 }
 
 // Also takes the handle itself.
 Function kernel_of(const void* stub) {
-  const std::lock_guard lock(kernels().mutex);
-  const auto found = kernels().by_stub.find(stub);
-  return found != kernels().by_stub.end() ? found->second : static_cast<Function>(const_cast<void*>(stub));
+  return kernels().get(stub).value_or(static_cast<Function>(const_cast<void*>(stub)));
 }
+
+// Only NCCL's PTX is unpacked.
+bool has_ptx(const void* stub) {
+  Dl_info library{};
+  return dladdr(stub, &library) == 0 || std::strstr(library.dli_fname, "libnccl.so") != nullptr;
+}
+
+// The driver finishes a copy of ordinary memory before it returns, so such memory needs no stream.
+bool allocates_on_host() {
+  static const bool on_host = std::getenv("FAKE_HOST_MEMORY") != nullptr;
+  return on_host;
+}
+
+std::atomic<long> skipped_launches;
+std::atomic<bool> holding;
+constexpr auto held_events = table<Event, bool>;
 
 }  // namespace
 
@@ -66,6 +114,9 @@ struct RuntimeLaunchConfig {
   const LaunchAttribute* attributes;
   unsigned attribute_count;
 };
+
+// Between <<<...>>> and the kernel's stub.
+static thread_local RuntimeLaunchConfig pushed_config;
 
 struct PointerAttributes {
   int type;
@@ -80,18 +131,35 @@ struct DeviceProperties {
   char uuid[16];
   char luid[16];
   size_t memory_bytes;
-  char limits[64];
+  size_t shared_bytes;
+  int registers, lanes;
+  size_t pitch;
+  int most_threads, most_in_block[3], most_in_grid[3];
+  size_t constant_bytes;
   int major, minor;
+};
+
+struct DevicePropertiesOfCuda13 : DeviceProperties {
+  size_t texture_alignments[2];
+  int multiprocessors;
 };
 
 // NOLINTBEGIN(bugprone-reserved-identifier): the names are CUDA's.
 extern "C" {
+
+// ---- For tests
+
+// How many launches of kernels without PTX, such as PyTorch's, have succeeded without running.
+long fake_skipped_launches() { return skipped_launches; }
+// Events that are recorded from now on never count as complete in a query, as if behind a kernel that does not end.
+void fake_hold_events() { holding = true; }
 
 // ---- Errors, versions and devices
 
 int cudaGetLastError() { return std::exchange(last_error, kSuccess); }
 int cudaPeekAtLastError() { return last_error; }
 const char* cudaGetErrorString(int error) { return error == kSuccess ? "no error" : "a fake runtime's error"; }
+const char* cudaGetErrorName(int error) { return error == kSuccess ? "cudaSuccess" : "cudaErrorFake"; }
 int cudaDriverGetVersion(int* version) { return cuDriverGetVersion(version); }
 int cudaRuntimeGetVersion(int* version) { return cuDriverGetVersion(version); }
 
@@ -114,15 +182,20 @@ int cudaGetDevice(int* device) {
 int cudaDeviceGetAttribute(int* value, int attribute, int device) {
   return started(cuDeviceGetAttribute, value, attribute, device);
 }
-int cudaGetDeviceProperties(DeviceProperties* out, int device) {
+int cudaGetDeviceProperties_v2(DeviceProperties* out, int device) {
   constexpr int kMajor = 75;
-  *out = {};
+  *out = {{},       {}, {}, 0, 48 << 10, 64 << 10, 32, INT32_MAX, 1024, {1024, 1024, 64}, {INT32_MAX, 65535, 65535},
+          64 << 10, 0,  0};
   if (const int error = cudaDeviceGetAttribute(&out->major, kMajor, device)) return error;
   cuDeviceGetName(out->name, sizeof out->name, device);
   cuDeviceGetUuid_v2(out->uuid, device);
   return cuDeviceTotalMem_v2(&out->memory_bytes, device);
 }
-int cudaGetDeviceProperties_v2(DeviceProperties* out, int device) { return cudaGetDeviceProperties(out, device); }
+int cudaGetDeviceProperties(DevicePropertiesOfCuda13* out, int device) {
+  constexpr int kMultiprocessors = 16;
+  if (const int error = cudaGetDeviceProperties_v2(out, device)) return error;
+  return cudaDeviceGetAttribute(&out->multiprocessors, kMultiprocessors, device);
+}
 int cudaDeviceGetPCIBusId(char* id, int bytes, int device) { return started(cuDeviceGetPCIBusId, id, bytes, device); }
 int cudaDeviceGetByPCIBusId(int* device, const char* id) {
   int count = 0;
@@ -139,12 +212,37 @@ int cudaDeviceCanAccessPeer(int* can, int device, int peer) {
 }
 int cudaDeviceEnablePeerAccess(int peer, unsigned flags) { return in_context(cuCtxEnablePeerAccess, peer + 1, flags); }
 int cudaDeviceSetLimit(int /*limit*/, size_t /*value*/) { return kSuccess; }
-int cudaDeviceSynchronize() { return in_context(cuCtxSynchronize); }
+int cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) {
+  return in_context(cuCtxGetStreamPriorityRange, lowest, highest);
+}
+// The emulated cuCtxSynchronize keeps other threads out of the driver. In CUDA one of them can abort the kernel that
+// this call waits for, so the streams are waited for first.
+int cudaDeviceSynchronize() {
+  int current = 0;
+  cudaGetDevice(&current);
+  for (const auto& [stream, device] : stream_devices().all()) {
+    if (device == current && stream_devices().get(stream).has_value())
+      on_device_of(stream, cuStreamSynchronize, stream);
+  }
+  in_context(cuStreamSynchronize, nullptr);
+  return in_context(cuCtxSynchronize);
+}
 
 // ---- Memory
 
-int cudaMalloc(void** out, size_t bytes) { return in_context(cuMemAlloc_v2, out, bytes); }
-int cudaFree(void* memory) { return in_context(cuMemFree_v2, memory); }
+int cudaMemGetInfo(size_t* left, size_t* total) { return in_context(cuMemGetInfo_v2, left, total); }
+int cudaMalloc(void** out, size_t bytes) {
+  constexpr int kAlignment = 512, kPoison = 0xA5;
+  if (!allocates_on_host()) return in_context(cuMemAlloc_v2, out, bytes);
+  if (posix_memalign(out, kAlignment, bytes) != 0) return kept(kOutOfMemory);
+  std::memset(*out, kPoison, bytes);
+  return kSuccess;
+}
+int cudaFree(void* memory) {
+  if (!allocates_on_host()) return in_context(cuMemFree_v2, memory);
+  std::free(memory);
+  return kSuccess;
+}
 int cudaHostAlloc(void** out, size_t bytes, unsigned flags) { return in_context(cuMemHostAlloc, out, bytes, flags); }
 int cudaMallocHost(void** out, size_t bytes) { return cudaHostAlloc(out, bytes, 0); }
 int cudaFreeHost(void* memory) { return in_context(cuMemFreeHost, memory); }
@@ -187,47 +285,65 @@ int cudaPointerGetAttributes(PointerAttributes* out, const void* pointer) {
 }
 
 int cudaMemcpyAsync(void* to, const void* from, size_t bytes, int /*direction*/, Stream stream) {
-  return in_context(cuMemcpyAsync, to, from, bytes, stream);
+  return on_device_of(stream, cuMemcpyAsync, to, from, bytes, stream);
 }
 int cudaMemcpy(void* to, const void* from, size_t bytes, int direction) {
   const int error = cudaMemcpyAsync(to, from, bytes, direction, nullptr);
   return error != kSuccess ? error : kept(cuStreamSynchronize(nullptr));
 }
 int cudaMemsetAsync(void* to, int value, size_t bytes, Stream stream) {
-  return in_context(cuMemsetD8Async, to, static_cast<uint8_t>(value), bytes, stream);
+  if (!allocates_on_host())
+    return on_device_of(stream, cuMemsetD8Async, to, static_cast<uint8_t>(value), bytes, stream);
+  std::memset(to, value, bytes);
+  return kSuccess;
 }
 int cudaMemset(void* to, int value, size_t bytes) { return cudaMemsetAsync(to, value, bytes, nullptr); }
 
 // ---- Streams and events
 
-int cudaStreamCreateWithFlags(Stream* out, unsigned flags) {
-  return in_context(cuStreamCreateWithPriority, out, flags, 0);
+int cudaStreamCreateWithPriority(Stream* out, unsigned flags, int priority) {
+  return create(cuStreamCreateWithPriority, out, flags, priority);
 }
-int cudaStreamDestroy(Stream stream) { return in_context(cuStreamDestroy_v2, stream); }
-int cudaStreamSynchronize(Stream stream) { return in_context(cuStreamSynchronize, stream); }
-int cudaStreamQuery(Stream stream) { return in_context(cuStreamQuery, stream); }
+int cudaStreamCreateWithFlags(Stream* out, unsigned flags) { return cudaStreamCreateWithPriority(out, flags, 0); }
+int cudaStreamCreate(Stream* out) { return cudaStreamCreateWithFlags(out, 0); }
+int cudaStreamGetPriority(Stream /*stream*/, int* priority) {
+  *priority = 0;
+  return kSuccess;
+}
+int cudaStreamDestroy(Stream stream) { return destroy(cuStreamDestroy_v2, stream); }
+int cudaStreamSynchronize(Stream stream) { return on_device_of(stream, cuStreamSynchronize, stream); }
+int cudaStreamQuery(Stream stream) { return on_device_of(stream, cuStreamQuery, stream); }
 int cudaStreamWaitEvent(Stream stream, Event event, unsigned flags) {
-  return in_context(cuStreamWaitEvent, stream, event, flags);
+  return on_device_of(stream, cuStreamWaitEvent, stream, event, flags);
 }
 int cudaStreamGetId(Stream stream, uint64_t* id) {
   *id = reinterpret_cast<uint64_t>(stream);
   return kSuccess;
 }
 int cudaLaunchHostFunc(Stream stream, void (*call)(void*), void* argument) {
-  return in_context(cuLaunchHostFunc, stream, call, argument);
+  return on_device_of(stream, cuLaunchHostFunc, stream, call, argument);
 }
-int cudaEventCreateWithFlags(Event* out, unsigned flags) { return in_context(cuEventCreate, out, flags); }
+int cudaEventCreateWithFlags(Event* out, unsigned flags) { return create(cuEventCreate, out, flags); }
 int cudaEventCreate(Event* out) { return cudaEventCreateWithFlags(out, 0); }
-int cudaEventDestroy(Event event) { return in_context(cuEventDestroy_v2, event); }
-int cudaEventRecord(Event event, Stream stream) { return in_context(cuEventRecordWithFlags, event, stream, 0U); }
-int cudaEventQuery(Event event) { return in_context(cuEventQuery, event); }
-int cudaEventSynchronize(Event event) { return in_context(cuEventSynchronize, event); }
+int cudaEventDestroy(Event event) { return destroy(cuEventDestroy_v2, event); }
+int cudaEventRecordWithFlags(Event event, Stream stream, unsigned flags) {
+  if (holding) held_events().put(event, true);
+  return on_device_of(stream, cuEventRecordWithFlags, event, stream, flags);
+}
+int cudaEventRecord(Event event, Stream stream) { return cudaEventRecordWithFlags(event, stream, 0); }
+int cudaEventQuery(Event event) {
+  return held_events().get(event).has_value() ? kNotReady : on_device_of(event, cuEventQuery, event);
+}
+int cudaEventSynchronize(Event event) { return on_device_of(event, cuEventSynchronize, event); }
+int cudaEventElapsedTime(float* out, Event from, Event to) {
+  return on_device_of(from, cuEventElapsedTime, out, from, to);
+}
 
 // ---- Graphs
 
 int cudaThreadExchangeStreamCaptureMode(int* mode) { return cuThreadExchangeStreamCaptureMode(mode); }
 int cudaStreamGetCaptureInfo_v2(Stream stream, int* state, uint64_t* id, Graph** graph, Node*** last, size_t* count) {
-  return in_context(cuStreamGetCaptureInfo_v2, stream, state, id, graph, last, count);
+  return on_device_of(stream, cuStreamGetCaptureInfo_v2, stream, state, id, graph, last, count);
 }
 int cudaStreamGetCaptureInfo(Stream stream, int* state, uint64_t* id, Graph** graph, Node*** last, const void** edges,
                              size_t* count) {
@@ -242,7 +358,7 @@ int cudaStreamIsCapturing(Stream stream, int* state) {
   return cudaStreamGetCaptureInfo_v2(stream, state, nullptr, nullptr, nullptr, nullptr);
 }
 int cudaStreamUpdateCaptureDependencies_cuda12(Stream stream, Node** nodes, size_t count, unsigned flags) {
-  return in_context(cuStreamUpdateCaptureDependencies, stream, nodes, count, flags);
+  return on_device_of(stream, cuStreamUpdateCaptureDependencies, stream, nodes, count, flags);
 }
 int cudaStreamUpdateCaptureDependencies(Stream stream, Node** nodes, const void* /*edges*/, size_t count,
                                         unsigned flags) {
@@ -281,9 +397,11 @@ void __cudaRegisterFatBinaryEnd(void* /*handle*/) {}
 void __cudaUnregisterFatBinary(void* /*handle*/) {}
 void __cudaRegisterVar() {}
 void __cudaRegisterFunction(void* /*handle*/, const void* stub, char* /*on_device*/, const char* name) {
-  const std::lock_guard lock(kernels().mutex);
-  fake_ptx_kernel(&kernels().by_stub[stub], name);
+  Function kernel = nullptr;
+  fake_ptx_kernel(&kernel, name);
+  kernels().put(stub, kernel);
 }
+char __cudaInitModule(void* /*handle*/) { return 1; }
 int cudaGetFuncBySymbol(Function* out, const void* stub) {
   *out = kernel_of(stub);
   return kSuccess;
@@ -298,6 +416,10 @@ int cudaFuncGetAttributes(void* out, const void* stub) {
 int cudaFuncSetAttribute(const void* /*stub*/, int /*attribute*/, int /*value*/) { return kSuccess; }
 
 int cudaLaunchKernelExC(const RuntimeLaunchConfig* given, const void* stub, void** parameters) {
+  if (!has_ptx(stub)) {
+    ++skipped_launches;
+    return kSuccess;
+  }
   const LaunchConfig config{given->grid,   given->block,      static_cast<unsigned>(given->shared_bytes),
                             given->stream, given->attributes, given->attribute_count};
   return in_context(cuLaunchKernelEx, &config, kernel_of(stub), parameters, nullptr);
@@ -306,6 +428,27 @@ int cudaLaunchKernel(const void* stub, Dimensions grid, Dimensions block, void**
                      Stream stream) {
   const RuntimeLaunchConfig config{grid, block, shared_bytes, stream, nullptr, 0};
   return cudaLaunchKernelExC(&config, stub, parameters);
+}
+
+// What the compiler makes of <<<...>>>.
+unsigned __cudaPushCallConfiguration(Dimensions grid, Dimensions block, size_t shared_bytes, Stream stream) {
+  pushed_config = {grid, block, shared_bytes, stream, nullptr, 0};
+  return kSuccess;
+}
+int __cudaPopCallConfiguration(Dimensions* grid, Dimensions* block, size_t* shared_bytes, Stream* stream) {
+  *grid = pushed_config.grid;
+  *block = pushed_config.block;
+  *shared_bytes = pushed_config.shared_bytes;
+  *stream = pushed_config.stream;
+  return kSuccess;
+}
+int __cudaGetKernel(const void** out, const void* stub) {
+  *out = stub;
+  return kSuccess;
+}
+int __cudaLaunchKernel(const void* stub, Dimensions grid, Dimensions block, void** parameters, size_t shared_bytes,
+                       Stream stream) {
+  return cudaLaunchKernel(stub, grid, block, parameters, shared_bytes, stream);
 }
 
 }  // extern "C"
