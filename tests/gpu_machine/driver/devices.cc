@@ -62,7 +62,9 @@ int cuInit(unsigned /*flags*/) {
 }
 int cuDriverGetVersion(int* version) { return set(version, number_from("FAKE_DRIVER", 12040)); }
 int cuGetErrorName(int /*error*/, const char** name) { return set(name, "CUDA_ERROR_FAKE"); }
-int cuGetErrorString(int /*error*/, const char** text) { return set(text, "a fake driver's error"); }
+int cuGetErrorString(int error, const char** text) {
+  return set(text, error == kOutOfMemory ? "out of memory" : "a fake driver's error");
+}
 
 int cuDeviceGetCount(int* count) { return initialised ? set(count, gpus().device_count()) : kNotInitialized; }
 int cuDeviceGet(int* device, int ordinal) {

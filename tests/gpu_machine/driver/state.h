@@ -31,8 +31,9 @@ int check_not_capturing();
 
 // An error number says little, so the test's log gets the sentence.
 inline int told(const Status& status) {
-  if (!status.ok()) std::fprintf(stderr, "fake driver: %s\n", status.message().c_str());
-  return status.ok() ? kSuccess : kInvalidValue;
+  if (status.ok()) return kSuccess;
+  std::fprintf(stderr, "fake driver: %s\n", status.message().c_str());
+  return status.message().starts_with("out of memory") ? kOutOfMemory : kInvalidValue;
 }
 
 template <class T>
