@@ -7,8 +7,9 @@ still change it.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
-__all__ = ["environment", "is_default", "requires_gpu", "seconds", "setting"]
+__all__ = ["environment", "is_default", "requires_gpu", "restore_defaults", "seconds", "setting"]
 
 
 def _rows() -> list[tuple[str, str, str, str, str]]:
@@ -28,6 +29,17 @@ def environment() -> dict[str, str]:
     """
     from_files = {name: value for name, value, _, source, _ in _rows() if source == "file" and "SECRET" not in name}
     return {**from_files, **os.environ}
+
+
+def restore_defaults(chosen: Callable[[str], bool]) -> None:
+    """Gives the chosen settings their defaults in this process, whatever the environment and the files say."""
+    from theseus_py import _core
+
+    for name in [name for name in os.environ if chosen(name)]:
+        del os.environ[name]
+    _core.reload_settings()
+    os.environ.update({name: default for name, _, default, source, _ in _rows() if source == "file" and chosen(name)})
+    _core.reload_settings()
 
 
 def setting(name: str) -> str:

@@ -20,7 +20,7 @@ import msgspec
 from theseus_py.drop_in import has_driver
 from theseus_py.spawn import Layout, RankFailed, Report, python_command, spawn
 
-__all__ = ["TIME_LIMIT", "CheckError", "Gpu", "Machine", "Verdict", "check", "check_once", "survey"]
+__all__ = ["TIME_LIMIT", "CheckError", "Gpu", "Machine", "Verdict", "check", "check_once", "stamps", "survey"]
 
 # With the survey before it and the time to kill the ranks, a check takes less than a minute.
 TIME_LIMIT = 45.0
@@ -88,9 +88,26 @@ def survey() -> Machine | None:
     return found
 
 
-def check(machine: Machine, time_limit: float = TIME_LIMIT) -> Verdict:
-    """Check the GPUs and store the verdict. Raises CheckError if it cannot be stored."""
+def stamps(machine: Machine) -> dict[str, tuple[int, int]]:
+    """Return, by path, values that change whenever a verdict is stored."""
+    found = {}
+    for gpu in machine.gpus:
+        with contextlib.suppress(OSError):
+            status = os.stat(gpu.path)
+            found[gpu.path] = (status.st_ino, status.st_mtime_ns)
+    return found
+
+
+def check(machine: Machine, time_limit: float = TIME_LIMIT, since: dict[str, tuple[int, int]] | None = None) -> Verdict:
+    """Check the GPUs and store the verdict. Raises CheckError if it cannot be stored.
+
+    If another process has checked them after the `stamps` in `since` were taken, its verdict is returned instead.
+    """
     with _locked(machine):
+        if since is not None and len(stamps(machine).items() - since.items()) == len(machine.gpus):
+            now = survey()
+            if now is not None and now.is_checked:
+                return min((gpu.verdict for gpu in now.gpus if gpu.verdict), key=lambda verdict: verdict.passed)
         return _check_and_store(machine, time_limit)
 
 
