@@ -6,7 +6,7 @@ restores the normal schedules. All state is in the log, so a new leader continue
 
 There are two kinds of schedule. The communicator of all ranks gets plans from a linear program, if the cluster is small
 and even enough, and all ranks share all NICs. All other communicators get `multilevel` with the list of slow NICs,
-and derive their own plans. So does every Reduce.
+and derive their own plans. So does every Reduce. The benchmark `planners` shows what the linear program gains.
 """
 
 from __future__ import annotations
