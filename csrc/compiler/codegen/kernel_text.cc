@@ -8,7 +8,7 @@
 
 namespace theseus {
 
-std::span<const EmbeddedText> embedded_device();
+std::span<const EmbeddedText> embedded_kernels();
 
 namespace {
 
@@ -24,7 +24,7 @@ KernelText text_with(const char* kernel, std::string name, std::string text) {
   result.kernel = kernel;
   result.name = std::move(name);
   result.text = std::move(text);
-  for (const EmbeddedText& header : embedded_device()) result.headers.emplace_back(header.name, header.text);
+  for (const EmbeddedText& header : embedded_kernels()) result.headers.emplace_back(header.name, header.text);
   result.threads = kThreads;
   return result;
 }

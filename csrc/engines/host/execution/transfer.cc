@@ -7,19 +7,6 @@
 #include "select/balance/group_vote.h"
 
 namespace theseus {
-namespace {
-
-SignatureTag tag_of_signature(const RequestSignature& signature) {
-  const uint32_t base = base_hash(signature);
-  return {signature, base, request_hash(base, signature.request)};
-}
-
-}  // namespace
-
-SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request) {
-  return tag_of_signature(
-      {.count = count, .request = request, .collective = collective, .type = type, .rank = static_cast<int16_t>(rank)});
-}
 
 // An all-to-all has no root, so the digest takes its place.
 SignatureTag relayed_tag(SignatureTag tag, int32_t digest) {

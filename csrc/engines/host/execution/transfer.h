@@ -11,15 +11,13 @@
 
 #include "base/result.h"
 #include "engines/host/execution/borrowed_memory.h"
+#include "engines/peer_transfer.h"
 #include "ranks/calls/binding.h"
 #include "select/balance/striping.h"
 #include "transport/port_source.h"
 
 namespace theseus {
 
-// What both ends of a transfer must agree on. Sends and receives have no request id: a send's `request` is its ballot
-// (select/balance/group_vote.h), and a receive's is 0.
-SignatureTag transfer_tag(int rank, Collective collective, size_t count, DataType type, uint32_t request);
 // For a message of an uneven all-to-all that is relayed with the block `digest`.
 SignatureTag relayed_tag(SignatureTag tag, int32_t digest);
 // For a send of an uneven all-to-all whose rank finds the network slow. Its receive takes it under the plain tag, and
