@@ -1,7 +1,7 @@
 """RDMA queue pairs of processes that `leveller run` started, whose traffic class can change while they are connected.
 
-The library that is loaded before such a process (csrc/leveller_shim/shim/frames.h) says which pairs there are, over the socket
-of theseus.py, in frames of fixed length:
+The library that is loaded before such a process (csrc/leveller_shim/shim/frames.h) says which pairs there are,
+over the socket of theseus.py, in frames of fixed length:
 
     HELLO  16  ->  u32 version
     PAIR   17  ->  own and peer's end, u32 UDP source port, u32 traffic class, u32 the one the program chose, u32 errno

@@ -1,4 +1,7 @@
-"""What an agent makes of processes that tell it of queue pairs. With real ones: tests/unit/leveller_shim/test_program.py."""
+"""What an agent makes of processes that tell it of queue pairs.
+
+With real ones: tests/unit/leveller_shim/test_program.py.
+"""
 
 from __future__ import annotations
 
