@@ -95,7 +95,10 @@ py::list init_all(int ranks, const std::vector<int>& devices, bool host_memory) 
                                        std::to_string(ranks) + " ranks; each needs one"));
   }
   const std::vector<Communicator*> communicators = take(BlockingCall::run({}, [&] {
-    return Communicator::init_all(ranks, devices, host_memory, devices.empty() ? GpuUse::AtFirstBuffer : GpuUse::Named);
+    CommConfig config;
+    config.host_memory = host_memory;
+    if (!devices.empty()) config.gpu_use = GpuUse::Named;
+    return Communicator::init_all(ranks, devices, config);
   }));
   py::list handles;
   for (Communicator* communicator : communicators) handles.append(std::make_unique<Handle>(communicator));

@@ -4,7 +4,17 @@
 
 namespace theseus {
 
-Status Batch::add(const PointToPointCall& call) {
+Status Batch::add(Request request) {
+  if (const auto* call = std::get_if<const PointToPointCall*>(&request.call)) return add_point_to_point(**call);
+  if (const auto* call = std::get_if<const CheckedAllToAllV*>(&request.call)) {
+    add_all_to_all(**call, request.all_to_all);
+  } else if (request.plan != nullptr) {
+    requests_.push_back(std::move(request));
+  }
+  return {};
+}
+
+Status Batch::add_point_to_point(const PointToPointCall& call) {
   const int rank = parts_.team.rank;
   add_stream(call.stream);
   transfer_calls_.push_back({Collective::SendRecv, call.bytes(), 0, call.sends ? "send" : "recv"});
@@ -21,7 +31,7 @@ Status Batch::add(const PointToPointCall& call) {
 }
 
 // A send to and a receive from every other rank, the nearest first.
-void Batch::add(const CheckedAllToAllV& call, const AllToAllRequest& request) {
+void Batch::add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& request) {
   const int rank = parts_.team.rank;
   const int ranks = parts_.team.ranks;
   const size_t element = size_of(call.type);
@@ -47,7 +57,7 @@ void Batch::add(const CheckedAllToAllV& call, const AllToAllRequest& request) {
 }
 
 // The built-in choice is named after what it did.
-void Batch::record_all_to_all(const AllToAllRequest& request, uint64_t bytes) {
+void Batch::record_all_to_all(const AllToAllChoice& request, uint64_t bytes) {
   const bool published = request.schedule != nullptr;
   origin_ = published ? ScheduleOrigin::Context : ScheduleOrigin::BuiltIn;
   transfer_calls_ = {{Collective::AllToAllV, bytes, request.id,

@@ -11,9 +11,7 @@
 
 #include "engines/comm_parts.h"
 #include "engines/peer_transfer.h"
-#include "engines/plans/all_to_all_selector.h"
 #include "engines/request.h"
-#include "ranks/calls/arguments.h"
 
 namespace theseus {
 
@@ -21,12 +19,10 @@ class Batch {
  public:
   virtual ~Batch() = default;
 
-  void add(Request request) { requests_.push_back(std::move(request)); }
-  Status add(const PointToPointCall& call);
-  void add(const CheckedAllToAllV& call, const AllToAllRequest& request);
+  Status add(Request request);
   // Lets the sends and receives become a request if they form an all-to-all with those of all other ranks.
   // `begin_request` gives it the id `next_request` and its algorithm.
-  using BeginRequest = std::function<Result<AllToAllRequest>()>;
+  using BeginRequest = std::function<Result<AllToAllChoice>()>;
   virtual void allow_request(uint64_t /*next_request*/, const BeginRequest& /*begin_request*/) {}
   // The streams that the calls are queued on; none on the host.
   virtual std::vector<void*> streams() const { return {}; }
@@ -45,12 +41,12 @@ class Batch {
   explicit Batch(const CommParts& parts) : parts_(parts) {}
 
   virtual void add_transfer(const PeerTransfer& transfer) = 0;
-  // The transfers are those of this request. An executor that cannot relay runs them as they are.
-  virtual void set_all_to_all(const AllToAllRequest& /*request*/) {}
+  // The transfers are those of this request. An engine that cannot relay runs them as they are.
+  virtual void set_all_to_all(const AllToAllChoice& /*request*/) {}
   // For data that this rank sends to itself.
   virtual void add_copy(void* to, const void* from, size_t bytes) = 0;
   virtual void add_stream(void* /*stream*/) {}
-  // The executor's share of start().
+  // The engine's share of start().
   virtual Status begin() = 0;
 
   const CommParts& parts() const { return parts_; }
@@ -62,7 +58,7 @@ class Batch {
   // The calls that the transfers and copies belong to.
   const std::vector<CallRecord>& transfer_calls() const { return transfer_calls_; }
   // These calls are one uneven all-to-all of `bytes`, the larger of what this rank sends and receives.
-  void record_all_to_all(const AllToAllRequest& request, uint64_t bytes);
+  void record_all_to_all(const AllToAllChoice& request, uint64_t bytes);
   // Some of its traffic has been relayed.
   void record_relay();
   // For the sends and receives of a group.
@@ -73,6 +69,8 @@ class Batch {
   }
 
  private:
+  Status add_point_to_point(const PointToPointCall& call);
+  void add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& request);
   Status add_copies_to_self();
 
   const CommParts& parts_;

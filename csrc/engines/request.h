@@ -1,32 +1,45 @@
-// A collective that is ready to run: its arguments are checked, its plan is selected, and it has an id.
+// A call that is ready to run: its arguments are checked, and its engine and plan are selected.
 #pragma once
 
 #include <algorithm>
 #include <optional>
+#include <variant>
 
+#include "engines/plans/all_to_all_selector.h"
 #include "engines/plans/plan_store.h"
 #include "engines/plans/selection_cache.h"
+#include "ranks/calls/arguments.h"
 #include "ranks/calls/binding.h"
 #include "ranks/calls/telemetry.h"
 
 namespace theseus {
 
+enum class EngineKind : uint8_t { Host, Cuda, Nccl };
+
+// The call outlives the requests that point to it.
+using CheckedCall = std::variant<const CheckedCollective*, const PointToPointCall*, const CheckedAllToAllV*>;
+
 struct Request {
-  const KnownPlan* plan = nullptr;  // null: the count is 0, or the request is for the real NCCL
+  EngineKind engine = EngineKind::Host;
+  CheckedCall call;                // null for a repeated collective on the host, which needs only what follows
+  AllToAllChoice all_to_all = {};  // of an uneven all-to-all
+
+  // --- Of a collective.
+  const KnownPlan* plan = nullptr;  // null: the count is 0, or the engine is the real NCCL
   PartPointers parts = {};
-  Binding binding;
-  ResolvedOp op;
-  size_t input_bytes = 0;  // this and the next five as in Selection
+  Binding binding = {};
+  ResolvedOp op = {};
+  size_t input_bytes = 0;  // this and the next four as in Selection
   size_t output_bytes = 0;
   bool try_shared = false;
   bool timed = false;
-  bool on_nccl = false;
   size_t padded_count = 0;
   void* stream = nullptr;
   // Pins `parts`, and is released under the communicator's lock. A request that completes before the resource tree is
   // used again needs none.
   std::optional<ResourceTree::Lease> lease = std::nullopt;
 
+  bool is_collective() const { return std::holds_alternative<const CheckedCollective*>(call); }
   const RequestSignature& signature() const { return binding.tag.signature; }
   size_t bytes() const { return std::max(input_bytes, output_bytes); }
   CallRecord record() const { return {signature().collective, bytes(), signature().request, plan->name, timed}; }

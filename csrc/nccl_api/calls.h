@@ -5,7 +5,6 @@
 #include <cstddef>
 
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
 #include "nccl_api/redops.h"
@@ -45,19 +44,6 @@ struct CalledFunction {
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call(function, comm, static_cast<int>(datatype));
   }
-  // The real NCCL does not know operators created here, so all ranks run calls with them here.
-  if (op < ncclNumOps && falls_back(*communicator, collective)) [[unlikely]] {
-    return forward(communicator, function,
-                   {.collective = collective,
-                    .send = send,
-                    .recv = recv,
-                    .count = count,
-                    .type = static_cast<DataType>(datatype),
-                    .op = op,
-                    .root = root,
-                    .stream = stream,
-                    .options = options == nullptr ? nullptr : options->nccl_config});
-  }
   const CollectiveCall call{.collective = collective,
                             .send = send,
                             .recv = recv,
@@ -66,7 +52,6 @@ struct CalledFunction {
                             .op = op,
                             .root = root,
                             .stream = stream,
-                            .falls_back = falls_back(collective),
                             .options = options};
   if (op >= kFirstDeferredOp) [[unlikely]] {
     return finish_call(submit_deferred(comm, communicator, call));

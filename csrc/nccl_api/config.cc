@@ -112,6 +112,7 @@ Result<CommConfig> read_config(const char* function, const ncclConfig_t* config)
   CommConfig result;
   result.blocking = settings::comm_blocking();
   result.gpu_use = GpuUse::IfInUse;
+  result.forwards = true;
   if (config == nullptr) return result;
   ncclConfig_t options = kDefaultConfig;
   THESEUS_TRY(copy_options(function, config, "NCCL_CONFIG_INITIALIZER", options));

@@ -25,7 +25,7 @@ ncclResult_t end_communicator(const char* function, ncclComm_t comm, Ending endi
     end_after_group(communicator, ending);
     return ncclSuccess;
   }
-  return report(end_both(communicator, ending));
+  return report(forget_and_end(communicator, ending));
 }
 
 }  // namespace

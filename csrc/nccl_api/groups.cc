@@ -35,21 +35,10 @@ void drop_failed_inits(const std::vector<ncclComm_t*>& inits) {
 Status run_endings(const std::vector<std::pair<Communicator*, Ending>>& endings) {
   Status first;
   for (const auto& [communicator, ending] : endings) {
-    Status status = end_both(communicator, ending);
+    Status status = forget_and_end(communicator, ending);
     if (first.ok()) first = std::move(status);
   }
   return first;
-}
-
-// The real NCCL's share of a group, after this library's: fallback communicators for new ones, then the forwarded
-// calls.
-Status end_fallback_group(const std::vector<ncclComm_t*>& inits, bool run) {
-  std::vector<Communicator*> made;
-  for (const ncclComm_t* out : inits)
-    if (Communicator* communicator = find(*out); communicator != nullptr) made.push_back(communicator);
-  const Status early = run ? create_early_fallback_comms(made) : Status();
-  Status forwarded = end_forwarded_group(run && early.ok());
-  return early.ok() ? std::move(forwarded) : early;
 }
 
 }  // namespace
@@ -80,7 +69,7 @@ ncclResult_t ncclGroupEnd() noexcept {
   const GroupState over = std::exchange(group, GroupState{});
   if (!ran.ok() && ran.code() != Code::InProgress) drop_failed_inits(over.inits);
   const bool good = over.error == ncclSuccess && (ran.ok() || ran.code() == Code::InProgress);
-  const Status forwarded = end_fallback_group(over.inits, good);
+  const Status forwarded = end_forwarded_group(good);
   const Status ended = run_endings(over.endings);
   if (over.error != ncclSuccess) {
     set_last_error(over.message);

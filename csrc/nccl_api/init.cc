@@ -7,7 +7,6 @@
 #include "nccl_api/api.h"
 #include "nccl_api/config.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/groups.h"
 #include "nccl_api/handles.h"
 #include "nccl_api/lifecycle.h"
@@ -32,17 +31,6 @@ ncclResult_t init_rank(const char* function, ncclComm_t* comm, int nranks, const
   return return_handle(function, made, made.ok() ? std::max(0, made.value()->config().device) : 0, comm);
 }
 
-// Destroys communicators that were just returned, because a later step of their creation has failed.
-ncclResult_t undo_init(const Status& why, ncclComm_t* comms, int count) {
-  for (int i = 0; i < count; ++i) {
-    if (Communicator* communicator = release(comms[i]); communicator != nullptr) {
-      (void)end_both(communicator, Ending::Abort);
-    }
-    comms[i] = nullptr;
-  }
-  return fail(why);
-}
-
 }  // namespace
 
 UniqueId from_nccl(const ncclUniqueId& id) {
@@ -57,9 +45,7 @@ ncclUniqueId to_nccl(const UniqueId& id) {
   return result;
 }
 
-ncclResult_t return_handle(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out,
-                           bool alone) {
-  read_fallback();
+ncclResult_t return_handle(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out) {
   if (!made.ok()) return note_group_error(fail(made.status()));
   Communicator* communicator = made.value();
   if (communicator == nullptr) return ncclSuccess;  // ncclCommSplit with NCCL_SPLIT_NOCOLOR
@@ -72,10 +58,6 @@ ncclResult_t return_handle(const char* function, const Result<Communicator*>& ma
   if (group_depth() > 0) {
     note_group_init(out);
     return ncclSuccess;
-  }
-  if (alone) {
-    if (const Status created = create_early_fallback_comms({communicator}); !created.ok())
-      return undo_init(created, out, 1);
   }
   return communicator->blocking() || !communicator->in_progress() ? ncclSuccess : ncclInProgress;
 }
@@ -123,18 +105,18 @@ ncclResult_t ncclCommInitAll(ncclComm_t* comm, int ndev, const int* devlist) noe
     }
   }
   const std::vector<int> devices = devlist == nullptr ? std::vector<int>() : std::vector<int>(devlist, devlist + ndev);
-  const Result<std::vector<Communicator*>> made =
-      Communicator::init_all(ndev, devices, /*host_memory=*/false, GpuUse::IfInUse);
+  CommConfig config;
+  config.gpu_use = GpuUse::IfInUse;
+  config.forwards = true;
+  const Result<std::vector<Communicator*>> made = Communicator::init_all(ndev, devices, config);
   if (!made.ok()) return note_group_error(fail(made.status()));
   ncclResult_t result = ncclSuccess;
   for (int i = 0; i < ndev; ++i) {
     const int device = devlist == nullptr ? i : devlist[i];
-    const ncclResult_t handed = return_handle(kFunction, made.value()[static_cast<size_t>(i)], device, &comm[i], false);
+    const ncclResult_t handed = return_handle(kFunction, made.value()[static_cast<size_t>(i)], device, &comm[i]);
     if (result == ncclSuccess) result = handed;
   }
-  if (result != ncclSuccess || group_depth() > 0) return result;
-  const Status created = create_early_fallback_comms(*made);
-  return created.ok() ? result : undo_init(created, comm, ndev);
+  return result;
 }
 
 }  // namespace theseus::nccl_api

@@ -7,10 +7,8 @@
 namespace theseus::nccl_api {
 
 // Returns a new communicator to the caller in *out (NULL on failure). The result is ncclInProgress while a non-blocking
-// one joins. `alone` false: more of its ranks follow on this thread, and the caller creates the fallback communicators
-// of all (fallback/fallback.h).
-ncclResult_t return_handle(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out,
-                           bool alone = true);
+// one joins.
+ncclResult_t return_handle(const char* function, const Result<Communicator*>& made, int device, ncclComm_t* out);
 
 UniqueId from_nccl(const ncclUniqueId& id);
 ncclUniqueId to_nccl(const UniqueId& id);

@@ -14,7 +14,6 @@
 #include "engines/device_driver.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback/comms.h"
 #include "nccl_api/fallback/fallback.h"
 #include "nccl_api/fallback/forward.h"
 #include "nccl_api/fallback/real_handles.h"
@@ -252,8 +251,7 @@ ncclResult_t ncclWinGetUserPtr(ncclComm_t comm, ncclWindow_t win, void** outUser
   if (win != nullptr && RealHandles::all().owner(win) == communicator) {
     const RealNccl& nccl = *real_nccl();
     if (nccl.ncclWinGetUserPtr == nullptr) return fail(lacks(nccl, kFunction));
-    return report(
-        real_status(nccl, kFunction, nccl.ncclWinGetUserPtr(fallback_comm_of(communicator), win, outUserPtr)));
+    return report(real_status(nccl, kFunction, nccl.ncclWinGetUserPtr(real_comm_of(*communicator), win, outUserPtr)));
   }
   *outUserPtr = registrations().find(Kind::Window, comm, win);
   if (*outUserPtr != nullptr) return ncclSuccess;

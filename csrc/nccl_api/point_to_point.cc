@@ -9,16 +9,6 @@ ncclResult_t ncclSend(const void* sendbuff, size_t count, ncclDataType_t datatyp
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call("ncclSend", comm, static_cast<int>(datatype));
   }
-  if (falls_back(*communicator, Collective::SendRecv)) [[unlikely]] {
-    return forward(communicator, "ncclSend",
-                   {.collective = Collective::SendRecv,
-                    .sends = true,
-                    .send = sendbuff,
-                    .count = count,
-                    .type = static_cast<DataType>(datatype),
-                    .root = peer,
-                    .stream = stream});
-  }
   return finish_call(communicator->send(sendbuff, count, static_cast<DataType>(datatype), peer, stream));
 }
 
@@ -27,15 +17,6 @@ ncclResult_t ncclRecv(void* recvbuff, size_t count, ncclDataType_t datatype, int
   Communicator* communicator = check_call(comm, datatype);
   if (communicator == nullptr) [[unlikely]] {
     return refuse_call("ncclRecv", comm, static_cast<int>(datatype));
-  }
-  if (falls_back(*communicator, Collective::SendRecv)) [[unlikely]] {
-    return forward(communicator, "ncclRecv",
-                   {.collective = Collective::SendRecv,
-                    .recv = recvbuff,
-                    .count = count,
-                    .type = static_cast<DataType>(datatype),
-                    .root = peer,
-                    .stream = stream});
   }
   return finish_call(communicator->recv(recvbuff, count, static_cast<DataType>(datatype), peer, stream));
 }

@@ -3,7 +3,6 @@
 
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/handles.h"
 
 namespace theseus::nccl_api {
@@ -13,8 +12,7 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* asyncError) no
   Communicator* communicator = find(comm);
   if (communicator == nullptr) return refuse_handle(kFunction, comm);
   if (asyncError == nullptr) return invalid_argument(kFunction, "asyncError is NULL");
-  Status error = communicator->async_error();
-  if (error.ok()) error = fallback_comm_error(communicator);
+  const Status error = communicator->async_error();
   if (!error.ok()) {
     *asyncError = fail(error);  // stores the message for ncclGetLastError
   } else {

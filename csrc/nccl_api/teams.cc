@@ -1,5 +1,5 @@
 // The host-side functions of the device API that work without device code: properties, teams, arithmetic. Once a
-// communicator has a fallback communicator (fallback/comms.h), kernels use that one, so it answers these queries.
+// communicator has a fallback communicator (fallback/fallback.h), kernels use that one, so it answers these queries.
 #include <algorithm>
 #include <cstddef>
 #include <cstring>
@@ -8,7 +8,7 @@
 
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
-#include "nccl_api/fallback/comms.h"
+#include "nccl_api/fallback/fallback.h"
 #include "nccl_api/fallback/forward.h"
 #include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/handles.h"
@@ -35,12 +35,12 @@ ncclTeam_t self_of(const char* function, ncclComm_t comm) {
   return kEmptyTeam;
 }
 
-// The fallback communicator's answer; nothing if there is none, or the real NCCL lacks the function.
+// The answer of the real NCCL's communicator; nothing if there is none, or the real NCCL lacks the function.
 template <auto Function, class... Arguments>
 auto ask_real_nccl(ncclComm_t comm, Arguments... arguments) {
   using Answer = decltype(((*real_nccl()).*Function)(comm, arguments...));
   const Communicator* communicator = find(comm);
-  const ncclComm_t real_comm = communicator == nullptr ? nullptr : fallback_comm_of(communicator);
+  const ncclComm_t real_comm = communicator == nullptr ? nullptr : real_comm_of(*communicator);
   if (real_comm == nullptr || (*real_nccl()).*Function == nullptr) return std::optional<Answer>();
   return std::optional<Answer>(((*real_nccl()).*Function)(real_comm, arguments...));
 }
@@ -90,7 +90,7 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
   if (props->magic != NCCL_API_MAGIC || props->size < kHead) {
     return invalid_argument(kFunction, "props was not initialised: start from NCCL_COMM_PROPERTIES_INITIALIZER");
   }
-  if (fallback_comm_of(communicator) != nullptr) {
+  if (real_comm_of(*communicator) != nullptr) {
     // NCCL refuses a struct newer than itself, and the caller chose the struct by the version that this library
     // reports.
     const unsigned version = props->version;

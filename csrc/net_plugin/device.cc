@@ -3,8 +3,8 @@
 #include <fstream>
 
 #include "base/os/fork.h"
+#include "engines/set/describe_self.h"
 #include "ranks/priority/job_level.h"
-#include "runtime/describe_self.h"
 #include "transport/process_nics.h"
 
 namespace theseus::nccl_net {

@@ -45,6 +45,10 @@ class CommState {
   Deadline until_failed(const Deadline& deadline) const { return deadline.with_cancel(&failed_); }
   Deadline until_aborted(const Deadline& deadline) const { return deadline.with_cancel(&aborted_); }
 
+  // The seconds after which a call fails; <= 0: never.
+  double timeout() const { return timeout_.load(std::memory_order_relaxed); }
+  void set_timeout(double seconds) { timeout_.store(seconds, std::memory_order_relaxed); }
+
   // A call has returned before its end, so the next poll of the asynchronous error is about that call.
   void expect_poll() { poll_expected_.store(true, std::memory_order_relaxed); }
   bool take_expected_poll() { return poll_expected_.exchange(false); }
@@ -61,6 +65,7 @@ class CommState {
   std::atomic<bool> failed_{false};
   std::atomic<bool> aborted_{false};
   std::atomic<bool> poll_expected_{false};
+  std::atomic<double> timeout_{0};
   std::atomic<bool> has_action_{false};
   std::function<void()> action_;
   mutable std::mutex mutex_;  // guards failure_

@@ -21,8 +21,7 @@ bool depends_on_every_rank(Collective collective) {
 
 void DepartedRanks::tolerate() {
   departures().listen([this](const Departures::Entry& gone) {
-    team_.links->withdraw_references(gone.rank);
-    if (team_.side_links != nullptr) team_.side_links->withdraw_references(gone.rank);
+    control_.withdraw_references(gone.rank);
     any_.store(true, std::memory_order_release);
   });
 }
@@ -46,7 +45,8 @@ Status DepartedRanks::check_collective(const RequestSignature& request) {
   return blocked ? control_.stop_for(main_departure()) : Status();
 }
 
-Status DepartedRanks::check_awaited(const std::function<void(Awaited&)>& list_awaited, uint64_t waited_ns) {
+Status DepartedRanks::check_awaited(Links& links, const std::function<void(Awaited&)>& list_awaited,
+                                    uint64_t waited_ns) {
   // Counted first: a rank that leaves after the listing may have done its part in between.
   const size_t known = departures().count();
   Awaited awaited;
@@ -61,7 +61,7 @@ Status DepartedRanks::check_awaited(const std::function<void(Awaited&)>& list_aw
   }
   for (RecvPort* port : awaited.messages) {
     const auto gone = has_left(port->peer());
-    if (gone.has_value() && team_.links->exhausted(*port)) return control_.stop_for(*gone);
+    if (gone.has_value() && links.exhausted(*port)) return control_.stop_for(*gone);
   }
   return {};
 }

@@ -27,8 +27,8 @@ class DepartedRanks {
   Status check_rank(int rank);
   // For a collective that has not finished: fails if it depends on a rank that left before beginning it.
   Status check_collective(const RequestSignature& request);
-  // For a blocked request on the host.
-  Status check_awaited(const std::function<void(Awaited&)>& list_awaited, uint64_t waited_ns);
+  // For a request on the host that is blocked on `links`.
+  Status check_awaited(Links& links, const std::function<void(Awaited&)>& list_awaited, uint64_t waited_ns);
   // Before a call starts, under the communicator's lock: fails if its data is for a rank that has left.
   Status check_receiver(int peer);
   Status check_receivers(const CollectiveCall& call);

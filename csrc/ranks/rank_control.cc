@@ -51,6 +51,18 @@ void RankControl::close() {
   monitor_.reset();
 }
 
+void RankControl::close_links() {
+  for (Links* links : {team_.links.get(), second_links_.load()}) {
+    if (links != nullptr) links->close();
+  }
+}
+
+void RankControl::withdraw_references(int rank) {
+  for (Links* links : {team_.links.get(), team_.side_links.get(), second_links_.load()}) {
+    if (links != nullptr) links->withdraw_references(rank);
+  }
+}
+
 Status RankControl::fail(const Status& status) {
   state_.set_failure(status);
   if (plane_ != nullptr && !state_.aborted()) plane_->fail(state_.failure());
@@ -59,7 +71,7 @@ Status RankControl::fail(const Status& status) {
 
 Status RankControl::abandon(const Status& status) {
   Status first = fail(status);
-  if (team_.links != nullptr) team_.links->close();
+  close_links();
   return first;
 }
 

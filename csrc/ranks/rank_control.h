@@ -30,6 +30,14 @@ class RankControl {
   ControlPlane* plane() const { return plane_.get(); }
   const std::shared_ptr<Departures>& departures() const { return departures_; }
 
+  // A communicator that works on two kinds of memory has links besides its team's. They outlive this object.
+  void add_links(Links& links) {
+    if (&links != team_.links.get()) second_links_.store(&links);
+  }
+  // As in Links, for both. The first is under the communicator's lock.
+  void close_links();
+  void withdraw_references(int rank);
+
   // These return the communicator's first failure, which may be an earlier one.
   Status fail(const Status& status);
   // fail(), and closes the links because a request is left unfinished. Under the communicator's lock.
@@ -66,6 +74,7 @@ class RankControl {
   std::unique_ptr<ControlPlane> plane_;
   std::shared_ptr<Departures> departures_;
   std::unique_ptr<PeerMonitor> monitor_;
+  std::atomic<Links*> second_links_{nullptr};
   std::atomic<bool> revoked_here_{false};
 };
 

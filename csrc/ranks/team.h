@@ -1,4 +1,5 @@
-// The ranks of a communicator and this rank's connections to them. Filled while the communicator joins, constant after.
+// The ranks of a communicator and this rank's connections to them, for one kind of memory. Filled while its engine
+// starts, constant after.
 #pragma once
 
 #include <memory>
@@ -13,6 +14,7 @@ namespace theseus {
 
 // Under THESEUS_DEVICE=auto: what runs the calls on GPU memory (engines/nccl/library_choice.h).
 enum class GpuLibrary : uint8_t { None, Nccl, Ours, Both };
+inline bool has_nccl(GpuLibrary library) { return library == GpuLibrary::Nccl || library == GpuLibrary::Both; }
 inline bool has_kernels(GpuLibrary library) { return library == GpuLibrary::Ours || library == GpuLibrary::Both; }
 
 struct Team {
@@ -24,7 +26,6 @@ struct Team {
   GpuLibrary library = GpuLibrary::None;
   Status gpu_failure;                 // why there is none although the ranks have GPUs in use
   bool tunes = false;                 // THESEUS_TUNE, with its default for this communicator
-  bool uses_real_nccl = false;        // for all its collectives (THESEUS_NET)
   std::unique_ptr<Links> links;       // null with one rank
   std::unique_ptr<Links> side_links;  // null unless CommConfig::side_links
 

@@ -18,11 +18,10 @@ void Waiter::configure() {
   crowded_ = crowded && team_.on_one_host() && settings::spin() > 0;
   spins_ = static_cast<int>(crowded ? std::min<int64_t>(settings::spin(), crowded_ ? 1 : 20) : settings::spin());
   yield_ns_ = crowded ? 50'000 : 200'000;
-  set_timeout(settings::timeout());
 }
 
 Status Waiter::check_timeout(uint64_t waited_ns, const char* awaited) const {
-  const double limit = timeout_.load(std::memory_order_relaxed);
+  const double limit = state_.timeout();
   if (limit <= 0 || static_cast<double>(waited_ns) <= limit * 1e9) return {};
   const std::string what = std::string("no ") + awaited + " after " + std::to_string(limit) + " s";
   if (team_.side_links == nullptr) return Status::timeout(what + " (THESEUS_TIMEOUT)");

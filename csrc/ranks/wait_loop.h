@@ -5,7 +5,6 @@
 #include <sched.h>
 
 #include <algorithm>
-#include <atomic>
 #include <vector>
 
 #include "base/clock.h"
@@ -25,13 +24,11 @@ inline constexpr uint64_t kCrowdedPollNs = 5'000;
 // A `Run` below has advance(), status() for after Failed, and list_awaited() for after Blocked.
 class Waiter {
  public:
-  Waiter(const Team& team, RankControl& control, DepartedRanks& departed, CallRecorder& calls)
-      : team_(team), control_(control), departed_(departed), calls_(calls) {}
+  Waiter(const Team& team, RankControl& control, DepartedRanks& departed, CommState& state)
+      : team_(team), control_(control), departed_(departed), state_(state), calls_(state.calls()) {}
 
   // Reads the settings, once the links exist.
   void configure();
-  // <= 0: none.
-  void set_timeout(double seconds) { timeout_.store(seconds, std::memory_order_relaxed); }
   Status check_timeout(uint64_t waited_ns, const char* awaited = "end") const;
 
   // Names the collective that waits from now on; null: none does.
@@ -50,7 +47,8 @@ class Waiter {
       show(awaited);
     }
     if (!departed_.any()) return {};
-    THESEUS_TRY(departed_.check_awaited([&run](Awaited& awaited) { run.list_awaited(awaited); }, waited_ns));
+    const auto list_awaited = [&run](Awaited& awaited) { run.list_awaited(awaited); };
+    THESEUS_TRY(departed_.check_awaited(*team_.links, list_awaited, waited_ns));
     return collective_ == nullptr ? Status() : departed_.check_collective(collective_->signature);
   }
 
@@ -66,12 +64,12 @@ class Waiter {
   const Team& team_;
   RankControl& control_;
   DepartedRanks& departed_;
+  const CommState& state_;
   CallRecorder& calls_;
   int spins_ = 0;          // empty polls before the first yield
   uint64_t yield_ns_ = 0;  // time of yielding before the first sleep
   bool crowded_ = false;   // this communicator is inside one host that has fewer cores than ranks
   Awaited awaited_;        // kept for its memory
-  std::atomic<double> timeout_{0};
   const SignatureTag* collective_ = nullptr;
 };
 

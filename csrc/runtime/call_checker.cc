@@ -4,19 +4,15 @@
 
 namespace theseus {
 
-// Memory that a graph allocates does not exist while the graph is captured.
 Status CallChecker::check_buffer(const char* name, const void* pointer, void* stream) const {
-  const Executor* const executor = executor_.load(std::memory_order_acquire);
-  if (executor == nullptr) return host_buffers_(name, pointer);
-  Status status = executor->check_buffer(name, pointer);
-  return status.ok() || executor->can_time(stream) ? status : Status();
+  const DataPath* const path = engines_.path_for(/*on_gpu=*/false);
+  return path == nullptr ? host_buffers_(name, pointer) : path->engine().check_buffer(name, pointer, stream);
 }
 
 // The progress thread queues the calls of a non-blocking communicator.
 Status CallChecker::check_stream(void* stream, bool on_gpu) const {
   if (blocking_ || stream != cuda::per_thread_stream()) return {};
-  const Executor* const executor = executor_.load(std::memory_order_acquire);
-  if (!on_gpu && (executor == nullptr || executor->synchronous())) return {};
+  if (!on_gpu && (engines_.follows_buffers() || engines_.streams() == nullptr)) return {};
   return Status::usage(
       "a non-blocking communicator does not take the per-thread default stream: name a stream, or make the "
       "communicator blocking");
@@ -25,17 +21,20 @@ Status CallChecker::check_stream(void* stream, bool on_gpu) const {
 Result<CheckedCollective> CallChecker::check(const CollectiveCall& call) const {
   const BufferShape shape = buffer_shape(call.collective, team_.ranks, call.root, team_.rank);
   THESEUS_TRY(check_arguments(call, shape, team_.rank, team_.ranks));
-  const bool unseen = call.count > 0 && !call.on_gpu;
+  // Routing has seen buffers on a GPU, and the real NCCL has rules of its own. But see EngineRules for the operators.
+  const bool forwarded =
+      engines_.forwards(call.collective) && call.plan == 0 && call.op <= static_cast<int>(RedOp::Avg);
+  const bool unseen = call.count > 0 && !call.on_gpu && !forwarded;
   if (unseen && shape.input_blocks > 0) THESEUS_TRY(check_buffer("sendbuff", call.send, call.stream));
   if (unseen && shape.output_blocks > 0) THESEUS_TRY(check_buffer("recvbuff", call.recv, call.stream));
-  const Executor* const executor = executor_.load(std::memory_order_acquire);
   THESEUS_TRY(check_stream(call.stream, call.on_gpu));
   const bool reduces = is_reducing(call.collective);
-  const Result<ResolvedOp> op = reduces ? ops_->resolve(call.op, call.type, team_.ranks) : ResolvedOp{};
+  const Result<ResolvedOp> op = reduces ? ops_.resolve(call.op, call.type, team_.ranks) : ResolvedOp{};
   if (!op.ok()) return op.status();
   if (call.plan != 0) {
-    if (executor == nullptr) return Status::usage("this communicator is still joining, and has loaded no plan");
-    THESEUS_TRY(plans_->check_loaded(call, is_in_place(call, shape), op->scaled));
+    const DataPath* const path = engines_.first_path();
+    if (path == nullptr) return Status::usage("this communicator is still joining, and has loaded no plan");
+    THESEUS_TRY(path->plans().check_loaded(call, is_in_place(call, shape), op->scaled));
   }
   // Arguments that the collective ignores may differ between ranks, so they stay out of its signature.
   CheckedCollective checked{call, *op};
@@ -44,14 +43,19 @@ Result<CheckedCollective> CallChecker::check(const CollectiveCall& call) const {
   if (call.options != nullptr) {
     checked.options = *call.options;
     checked.call.options = nullptr;
-    checked.call.falls_back |= checked.options.restricts;
   }
   return checked;
 }
 
 Result<CheckedAllToAllV> CallChecker::check(const AllToAllVCall& call) const {
   Result<CheckedAllToAllV> checked = check_arguments(call, team_.ranks);
-  if (!checked.ok() || call.on_gpu) return checked;
+  if (!checked.ok()) return checked;
+  const CheckedAllToAllV::Split& own = checked->splits[static_cast<size_t>(team_.rank)];
+  if (own.send_count != own.recv_count) {
+    return Status::argument("all-to-all: this rank sends itself " + std::to_string(own.send_count) +
+                            " elements and receives " + std::to_string(own.recv_count));
+  }
+  if (call.on_gpu) return checked;
   if (checked->sent > 0) THESEUS_TRY(check_buffer("sendbuff", call.send, call.stream));
   if (checked->received > 0) THESEUS_TRY(check_buffer("recvbuff", call.recv, call.stream));
   return checked;
@@ -60,7 +64,7 @@ Result<CheckedAllToAllV> CallChecker::check(const AllToAllVCall& call) const {
 Result<PointToPointCall> CallChecker::check(const PointToPointCall& call) const {
   THESEUS_TRY(check_arguments(call, team_.ranks));
   THESEUS_TRY(check_stream(call.stream, call.on_gpu));
-  if (call.count > 0 && !call.on_gpu)
+  if (call.count > 0 && !call.on_gpu && !engines_.forwards(Collective::SendRecv))
     THESEUS_TRY(check_buffer(call.sends ? "sendbuff" : "recvbuff", call.data, call.stream));
   return call;
 }

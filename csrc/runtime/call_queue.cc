@@ -97,7 +97,7 @@ Status CallQueue::drain() {
 
 void CallQueue::close_links() {
   const std::lock_guard lock(running_);
-  if (state_.phase() != Phase::Joining && team_.links != nullptr) team_.links->close();
+  if (state_.phase() != Phase::Joining) control_.close_links();
 }
 
 }  // namespace theseus

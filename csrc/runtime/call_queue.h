@@ -15,7 +15,7 @@ namespace theseus {
 
 class CallQueue {
  public:
-  CallQueue(const Team& team, CommState& state, RankControl& control) : team_(team), state_(state), control_(control) {}
+  CallQueue(CommState& state, RankControl& control) : state_(state), control_(control) {}
 
   // "The communicator's lock", held by the thread that runs a call.
   OwnedMutex& running() { return running_; }
@@ -43,7 +43,6 @@ class CallQueue {
   void close_links();
 
  private:
-  const Team& team_;
   CommState& state_;
   RankControl& control_;
   OwnedMutex running_;

@@ -2,7 +2,7 @@
 #include "runtime/communicator.h"
 
 #include "base/env.h"
-#include "engines/plans/load_plan.h"
+#include "engines/device_driver.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
 #include "runtime/routing.h"
@@ -11,11 +11,39 @@
 namespace theseus {
 namespace {
 
+// Under the communicator's lock, as are the next two.
+template <class Checked>
+Status run_checked(Communicator::Impl& impl, const Checked& call) {
+  if constexpr (std::is_same_v<Checked, BarrierCall>) {
+    return impl.engines.barrier();
+  } else {
+    return impl.engines.run(&call);
+  }
+}
+
+template <class Call>
+[[gnu::noinline]] Status check_and_run_anew(Communicator::Impl& impl, const Call& call) {
+  const auto checked = impl.checker.check(call);
+  return checked.ok() ? run_checked(impl, *checked) : checked.status();
+}
+
+template <class Call>
+Status check_and_run(Communicator::Impl& impl, const Call& call) {
+  if constexpr (std::is_same_v<Call, CollectiveCall>) {
+    if (DataPath* const host = impl.engines.host_path(); host != nullptr && !call.on_gpu) [[likely]] {
+      THESEUS_TRY(host->begin_call());
+      if (Request* const request = host->repeat(call); request != nullptr) [[likely]]
+        return host->run_collective(*request);
+    }
+  }
+  return check_and_run_anew(impl, call);
+}
+
 template <class Checked>
 std::function<Status()> in_turn(Communicator::Impl& impl, Checked checked) {
   return [&impl, call = std::move(checked)] {
     const std::lock_guard lock(impl.queue.running());
-    return impl.runner.run(call);
+    return run_checked(impl, call);
   };
 }
 
@@ -51,7 +79,7 @@ Status dispatch_here(Communicator::Impl& impl, const Call& call) {
   if (group_depth() > 0 || !impl.config.blocking || !impl.queue.idle()) [[unlikely]]
     return defer(impl, call);
   const std::lock_guard lock(impl.queue.running());
-  return impl.runner.check_and_run(call);
+  return check_and_run(impl, call);
 }
 
 template <class Call>
@@ -59,7 +87,7 @@ template <class Call>
   const Result<Destination> route = destination_of(impl, call);
   if (route.ok() && !route->empty) {
     call.on_gpu = route->on_gpu;
-    return dispatch_here(*route->impl, call);
+    return dispatch_here(impl, call);
   }
   const Status status = route.ok() ? impl.checker.check(call).status() : route.status();
   return status.ok() || group_depth() == 0 ? status : group_error(status);
@@ -68,7 +96,7 @@ template <class Call>
 template <class Call>
 Status dispatch(Communicator::Impl& impl, const Call& call) {
   THESEUS_TRY(impl.state.stamp().check());
-  if (impl.follows_buffers) [[unlikely]]
+  if (impl.engines.follows_buffers()) [[unlikely]]
     return dispatch_by_buffers(impl, call);
   return dispatch_here(impl, call);
 }
@@ -76,28 +104,11 @@ Status dispatch(Communicator::Impl& impl, const Call& call) {
 template <class Call>
 std::shared_ptr<Work> dispatch_async(Communicator::Impl& impl, Call call) {
   if (impl.state.stamp().inherited()) return finished_work(impl.state.stamp().check());
-  const Result<Destination> route = impl.follows_buffers ? destination_of(impl, call) : Destination{&impl};
+  const Result<Destination> route = impl.engines.follows_buffers() ? destination_of(impl, call) : Destination{};
   if (!route.ok()) return finished_work(route.status());
   if (route->empty) return finished_work(impl.checker.check(call).status());
   call.on_gpu = route->on_gpu;
-  return enqueue(*route->impl, route->impl->checker.check(call), kind_of(call));
-}
-
-// Applies a setting of the caller's to the companion too, now or when there is one.
-Status set_on_companion(Communicator::Impl& impl, std::function<Status(Communicator::Impl&)> set) {
-  if (!impl.follows_buffers) return {};
-  std::unique_lock lock(impl.companion_mutex);
-  if (Communicator* const companion = impl.companion.load(); companion != nullptr) {
-    lock.unlock();
-    return set(Communicator::Impl::of(*companion));
-  }
-  impl.companion_setup.push_back(std::move(set));
-  return {};
-}
-
-Result<LoadedPlan> load_on(Communicator::Impl& impl, const std::string& file) {
-  return load_plan_file(file, impl.team, impl.control, *impl.plans,
-                        [&](const Plan& plan) { return impl.executor->check_plan(plan); });
+  return enqueue(impl, impl.checker.check(call), kind_of(call));
 }
 
 // For collective calls over the control plane, which wait for all queued calls and cannot be queued themselves.
@@ -151,16 +162,7 @@ std::shared_ptr<Work> Communicator::barrier_async() {
 }
 
 Result<LoadedPlan> Communicator::load_plan(const std::string& file) {
-  Result<LoadedPlan> loaded = run_alone(*impl_, "load_plan", [&] { return load_on(*impl_, file); });
-  if (!loaded.ok()) return loaded;
-  // Both must number their plans alike, so a companion that refuses one has failed.
-  THESEUS_TRY(set_on_companion(*impl_, [file](Impl& companion) {
-    const std::lock_guard lock(companion.queue.running());
-    THESEUS_TRY(companion.state.usable());
-    const Status status = load_on(companion, file).status();
-    return status.ok() ? status : companion.control.fail(status);
-  }));
-  return loaded;
+  return run_alone(*impl_, "load_plan", [&] { return impl_->engines.load_plan(file); });
 }
 
 Result<std::vector<std::string>> Communicator::exchange(const std::string& blob) {
@@ -168,31 +170,18 @@ Result<std::vector<std::string>> Communicator::exchange(const std::string& blob)
                    [&] { return impl_->control.exchange(blob, Deadline::after(settings::init_timeout())); });
 }
 
-bool Communicator::in_progress() const {
-  if (impl_->state.stamp().inherited()) return false;
-  const Communicator* const companion = impl_->companion.load();
-  return !impl_->queue.idle() || (companion != nullptr && companion->in_progress());
-}
+bool Communicator::in_progress() const { return !impl_->state.stamp().inherited() && !impl_->queue.idle(); }
 
 Status Communicator::failure() const {
   THESEUS_TRY(impl_->state.stamp().check());
-  if (impl_->state.failed()) return impl_->state.failure();
-  if (const Communicator* const companion = impl_->companion.load(); companion != nullptr)
-    THESEUS_TRY(companion->failure());
-  Executor* const executor = impl_->joined_executor();
-  return executor == nullptr ? Status() : executor->poll_failure();
+  return impl_->state.failed() ? impl_->state.failure() : impl_->engines.poll_failure();
 }
 
 Status Communicator::async_error() const {
   const bool busy = !blocking() && in_progress();  // read first: a call fails before it ends
   THESEUS_TRY(failure());
   if (busy) return in_progress_status();
-  if (Impl& other = impl_->gpu_side(); &other != impl_.get()) return other.self.async_error();
-  if (RealComm* const real = impl_->joined_nccl(); real != nullptr) THESEUS_TRY(real->async_error());
-  // Only NCCL knows whether its kernels need a rank that has left.
-  if (impl_->joined_nccl() != nullptr && impl_->team.library == GpuLibrary::Nccl && impl_->last_on_gpu) return {};
-  const Executor* const executor = impl_->joined_executor();
-  const Result<bool> running = executor == nullptr ? false : executor->may_be_running();
+  const Result<bool> running = impl_->engines.may_be_running();
   if (!running.ok()) return running.status();
   // The first poll after a call is about that call, which may have succeeded although a rank is gone.
   if (!*running && !impl_->state.take_expected_poll()) {
@@ -202,10 +191,9 @@ Status Communicator::async_error() const {
 }
 
 Result<int> Communicator::create_premulsum(DataType type, const void* scalar, bool pointed) {
-  const Executor* const executor = impl_->joined_executor();
-  const bool on_gpu = impl_->follows_buffers
+  const bool on_gpu = follows_buffers()
                           ? pointed && cuda::ProgramsGpus::get().locate(scalar).kind == cuda::PointerKind::Device
-                          : executor != nullptr && !executor->synchronous();
+                          : impl_->engines.streams() != nullptr;
   return impl_->ops.create_premulsum(type, scalar, pointed && on_gpu);
 }
 
@@ -213,73 +201,79 @@ Status Communicator::destroy_op(int op) { return impl_->ops.destroy(op); }
 
 Status Communicator::bind_coflow(CoflowType type) {
   THESEUS_TRY(impl_->state.stamp().check());
-  THESEUS_TRY(impl_->priority.bind(type));
-  return set_on_companion(*impl_, [type](Impl& companion) { return companion.priority.bind(type); });
+  return impl_->priority.bind(type);
 }
 
-void Communicator::set_timeout(double seconds) {
-  impl_->waiter.set_timeout(seconds);
-  (void)set_on_companion(*impl_, [seconds](Impl& companion) {
-    companion.waiter.set_timeout(seconds);
-    return Status();
-  });
-}
+void Communicator::set_timeout(double seconds) { impl_->state.set_timeout(seconds); }
 
 void Communicator::record_tte(size_t capacity) {
-  if (impl_->state.stamp().inherited()) return;
+  if (impl_->state.stamp().inherited() || impl_->engines.first_path() == nullptr) return;
   const std::lock_guard lock(impl_->queue.running());
-  impl_->telemetry.record_tte(capacity);
+  impl_->engines.first_path()->parts().telemetry.record_tte(capacity);
 }
 
 std::vector<TteSample> Communicator::take_tte() {
-  if (impl_->state.stamp().inherited()) return {};
+  if (impl_->state.stamp().inherited() || impl_->engines.first_path() == nullptr) return {};
   const std::lock_guard lock(impl_->queue.running());
-  return impl_->telemetry.recorded_tte();
+  return impl_->engines.first_path()->parts().telemetry.recorded_tte();
 }
 
 std::optional<ContextState> Communicator::context_state() const {
-  if (impl_->state.stamp().inherited()) return {};
-  if (impl_->state.phase() == Phase::Joining || impl_->context.adaptation() == nullptr) return {};
-  return impl_->context.adaptation()->state();
+  const DataPath* const path = impl_->engines.first_path();
+  if (impl_->state.stamp().inherited() || path == nullptr || path->adaptation() == nullptr) return {};
+  return path->adaptation()->state();
 }
 
 Explanation Communicator::explain(Collective collective, size_t count, DataType type, int root) const {
   if (impl_->state.stamp().inherited()) return {};
-  if (Impl& other = impl_->gpu_side(); &other != impl_.get()) return other.self.explain(collective, count, type, root);
-  if (impl_->state.phase() == Phase::Joining || impl_->selector == nullptr) return {};
-  const bool selects = impl_->team.library != GpuLibrary::Nccl && collective != Collective::AllToAllV;
-  if (!selects && impl_->real_nccl != nullptr && impl_->last_on_gpu) {
-    return {real_nccl_variant().name, "such calls on GPU memory always run on the real NCCL", {}};
-  }
-  std::unique_lock lock(impl_->queue.running(), std::defer_lock);
-  if (impl_->context.adaptation() != nullptr) lock.lock();
-  return impl_->selector->explain({.collective = collective, .count = count, .type = type, .root = root},
-                                  impl_->runner.next_request());
+  return impl_->engines.explain({.collective = collective, .count = count, .type = type, .root = root},
+                                {impl_->queue.running(), std::defer_lock});
 }
 
 const CommId& Communicator::id() const { return impl_->team.id; }
 
-bool Communicator::on_gpu() const {
-  const Impl& side = impl_->gpu_side();
-  const Executor* const executor = side.joined_executor();
-  return executor != nullptr && (executor->on_gpu() || side.real_nccl != nullptr);
-}
+bool Communicator::on_gpu() const { return impl_->engines.on_gpu(); }
 
 int Communicator::gpu() const {
-  const Impl& side = impl_->gpu_side();
-  if (&side != impl_.get() || on_gpu()) return side.config.device;
+  if (impl_->engines.found_gpu() || on_gpu()) return impl_->engines.device();
   const Result<cuda::Driver*> driver = required_driver(config_.host_memory);
   return driver.ok() && *driver != nullptr ? config_.device : -1;
 }
 
-bool Communicator::follows_buffers() const { return impl_->follows_buffers; }
+bool Communicator::follows_buffers() const { return impl_->engines.follows_buffers(); }
 
-void* Communicator::real_nccl() const {
-  RealComm* const real = impl_->gpu_side().joined_nccl();
-  return real == nullptr ? nullptr : real->handle();
+Status Communicator::join_real_nccl(const std::vector<Communicator*>& communicators, bool& unavailable) {
+  std::atomic<bool> on_any{false};
+  std::vector<Join> joins;
+  for (Communicator* communicator : communicators) {
+    Impl& impl = *communicator->impl_;
+    if (impl.engines.nccl() != nullptr) continue;
+    joins.push_back({&impl.state, [&impl, &on_any] {
+                       bool here = false;
+                       Status status = run_alone(impl, "joining NCCL", [&] { return impl.engines.start_nccl(here); });
+                       if (here) on_any = true;
+                       return status;
+                     }});
+  }
+  Status status = run_joins(joins);
+  unavailable = on_any;
+  return status;
 }
 
-bool Communicator::forwards() const { return impl_->state.phase() != Phase::Joining && impl_->team.uses_real_nccl; }
+void* Communicator::real_nccl() const {
+  const NcclEngine* const engine = impl_->engines.nccl();
+  return engine == nullptr ? nullptr : engine->comm().handle();
+}
+
+Status Communicator::with_real_nccl(const std::function<Status()>& use) {
+  THESEUS_TRY(impl_->queue.drain());
+  const std::lock_guard lock(impl_->queue.running());
+  return impl_->engines.nccl()->comm().in_context(use);
+}
+
+Status Communicator::settle_real_nccl() {
+  return impl_->engines.nccl()->comm().settle([this] { return impl_->control.check_alive(); });
+}
 
 std::vector<std::string> Communicator::describe_peers() const {
   const Team& team = impl_->team;
@@ -287,8 +281,8 @@ std::vector<std::string> Communicator::describe_peers() const {
   for (size_t rank = 0; rank < team.peers.size(); ++rank) {
     const Peer& peer = team.peers[rank];
     std::string line = "rank " + std::to_string(rank) + ": " + peer.host_name + ", process " + std::to_string(peer.pid);
-    const Executor* const executor = impl_->joined_executor();
-    const char* transport = executor == nullptr ? nullptr : executor->transport_to(static_cast<int>(rank));
+    const StreamEngine* const streams = impl_->engines.streams();
+    const char* transport = streams == nullptr ? nullptr : streams->transport_to(static_cast<int>(rank));
     if (transport == nullptr && team.links != nullptr) transport = team.links->transport_to(static_cast<int>(rank));
     if (transport != nullptr) line += std::string(", ") + transport;
     for (const Address& rail : peer.rails) line += ", " + rail.ip_string();

@@ -24,36 +24,9 @@
 #include "observe/tte.h"
 #include "priority/coflow.h"
 #include "ranks/calls/call.h"
+#include "ranks/comm_config.h"
 
 namespace theseus {
-
-// Under THESEUS_DEVICE=auto: when a communicator gets ready for GPU memory (runtime/routing.h).
-enum class GpuUse : uint8_t {
-  AtFirstBuffer,
-  IfInUse,    // when it joins, if the programs of all ranks have initialised CUDA
-  Named,      // when it joins, if all ranks have the GPU that they name
-  Companion,  // it is the GPU companion of another
-};
-
-struct CommConfig {
-  bool blocking = true;  // false: init and calls return InProgress; poll in_progress() and async_error()
-  std::string name;      // ncclConfig_t::commName, torch's "default_pg:0"
-  int traffic_class = -1;
-  bool split_share = false;
-  bool shrink_share = false;
-  int device = -1;           // this rank's GPU, where buffers are on GPUs; -1: the calling thread's
-  bool host_memory = false;  // true: buffers are host memory despite THESEUS_DEVICE; children inherit it
-  double init_timeout = 0;   // seconds that init, split or shrink waits for the other ranks; <= 0: THESEUS_INIT_TIMEOUT
-  bool side_links = false;   // also make the links of runtime/side_links.h; the same on all ranks
-  int min_blocks = 0;        // ncclConfig_t::minCTAs; 0: not set
-  int max_blocks = 0;        // ncclConfig_t::maxCTAs; 0: not set
-  GpuUse gpu_use = GpuUse::AtFirstBuffer;
-  std::shared_ptr<const void> nccl_config;  // the caller's ncclConfig_t, for the real NCCL; may be null
-  // Above 0: silence alone fails nothing, so a paused rank is waited for until a call times out. Waits for a peer that
-  // no call's timeout ends take this many seconds, instead of THESEUS_HEARTBEAT_TIMEOUT.
-  double patience = 0;
-  std::string gloo_names = {};  // GLOO_SOCKET_IFNAME, where that applies (bootstrap/interfaces.h)
-};
 
 class Communicator {
  public:
@@ -67,9 +40,9 @@ class Communicator {
   // async_error() is ok. The caller owns the handle until destroy() or abort().
   static Result<Communicator*> init(const UniqueId& id, int ranks, int rank, const CommConfig& config);
   // Makes all `ranks` ranks of a communicator for one thread (ncclCommInitAll).
-  // `devices`: the GPU of each rank, where buffers are on GPUs; empty: 0, 1, 2, ...
+  // `devices`: the GPU of each rank, where buffers are on GPUs; empty: 0, 1, 2, ... It replaces that of `config`.
   static Result<std::vector<Communicator*>> init_all(int ranks, const std::vector<int>& devices = {},
-                                                     bool host_memory = false, GpuUse gpu_use = GpuUse::AtFirstBuffer);
+                                                     const CommConfig& config = {});
   // Whether `handle` is a communicator that has not been destroyed or aborted.
   static bool is_live(const void* handle);
 
@@ -115,10 +88,6 @@ class Communicator {
   int gpu() const;
   // Whether each call goes where its buffers are (runtime/routing.h).
   bool follows_buffers() const;
-  // The ncclComm_t of the real NCCL that it has joined under THESEUS_DEVICE=auto, or null.
-  void* real_nccl() const;
-  // Whether its collectives go to the real NCCL (THESEUS_NET); the same on all ranks. False until ready.
-  bool forwards() const;
   bool blocking() const { return config_.blocking; }
   const CommConfig& config() const { return config_; }
 
@@ -142,6 +111,17 @@ class Communicator {
   std::shared_ptr<Work> send_async(const void* data, size_t count, DataType type, int peer);
   std::shared_ptr<Work> recv_async(void* data, size_t count, DataType type, int peer);
   std::shared_ptr<Work> barrier_async();
+
+  // For the functions that only the real NCCL has. The first is collective: it joins NCCL for those that have not. The
+  // ranks of a communicator that one thread drives must come in one call. Sets `unavailable` if a rank has no NCCL or
+  // another version of it.
+  static Status join_real_nccl(const std::vector<Communicator*>& communicators, bool& unavailable);
+  // Its ncclComm_t, or null.
+  void* real_nccl() const;
+  // Runs `use` after the queued calls, with this rank's GPU as the thread's. There must be a real_nccl().
+  Status with_real_nccl(const std::function<Status()>& use);
+  // Waits until a non-blocking NCCL has done what it was asked.
+  Status settle_real_nccl();
 
   // Collective: every rank passes the same plan file (schedule/plan.h), and all accept it or all refuse it for the same
   // reason. InvalidArgument: the files differ, or the plan is malformed, incorrect, or for another number of ranks.
@@ -179,9 +159,7 @@ class Communicator {
   ~Communicator();
 
   Communicator* new_child(int ranks, int rank, const CommConfig* config) const;
-  // Runs `join` now, at the end of the group, or on the progress thread.
-  Status schedule_join(std::function<Status(Impl&)> join);
-  // The same. If it fails now, the handle is deleted.
+  // Runs `join` now, at the end of the group, or on the progress thread. If it fails now, the handle is deleted.
   Result<Communicator*> start_join(std::function<Status(Impl&)> join);
 
   int rank_ = 0;

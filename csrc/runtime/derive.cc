@@ -4,7 +4,6 @@
 #include <numeric>
 #include <set>
 
-#include "base/log.h"
 #include "base/os/interrupt.h"
 #include "base/wire.h"
 #include "bootstrap/rendezvous/rendezvous.h"
@@ -92,15 +91,6 @@ UniqueId child_id(const Team& parent, const std::vector<int>& members, const std
                           server_of(parent.peers[static_cast<size_t>(parent.rank)], first));
 }
 
-// Without it, the ranks of the child give the real NCCL a new id.
-void keep_derived(Communicator::Impl& child, Result<std::unique_ptr<RealComm>> derived) {
-  if (derived.ok()) {
-    child.derived_nccl = std::move(*derived);
-  } else {
-    THESEUS_WARN("the real NCCL has derived no communicator: %s", derived.status().message().c_str());
-  }
-}
-
 }  // namespace
 
 Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key) {
@@ -108,9 +98,8 @@ Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int col
   // Released before the members meet, which may take long: an abort of the parent waits for this lock.
   std::unique_lock lock(parent.queue.running());
   const int generation = parent.children.next_split();
-  RealComm* const real = parent.joined_nccl();
   // Only on request, because a wait inside NCCL has no time limit and does not notice a rank that dies.
-  const uint8_t shares = parent.config.split_share && real != nullptr && real->can_split() ? 1 : 0;
+  const uint8_t shares = parent.config.split_share && parent.engines.can_share_nccl() ? 1 : 0;
   const Result<std::vector<std::string>> blobs =
       gather_over(parent, WireWriter().number(kSplit).number(color).number(key).number(shares).take(),
                   child.state.until_aborted(deadline));
@@ -121,9 +110,7 @@ Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int col
   const auto own = std::ranges::find(keyed, std::pair(key, parent.team.rank));
   if (own == keyed.end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
   child.set_ranks(static_cast<int>(keyed.size()), static_cast<int>(own - keyed.begin()));
-  if (real != nullptr && members->all_share) {
-    keep_derived(child, real->split(color, key, child.nccl_place(), child.state.until_aborted(deadline)));
-  }
+  if (members->all_share) parent.engines.derive_nccl(child.engines, color, key, child.state.until_aborted(deadline));
   if (color < 0) return {};
   ParentRanks ranks{parent.control.departures(), {}};
   for (const auto& [its_key, rank] : keyed) ranks.members.push_back(rank);
@@ -139,13 +126,6 @@ Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, 
   for (const int rank : survivors) label += " " + std::to_string(rank);
   return join(child, child_id(parent.team, survivors, label), join_deadline(child.config),
               {parent.control.departures(), survivors});
-}
-
-Status join_companion(Communicator::Impl& companion, const Communicator::Impl& parent, const Deadline& deadline) {
-  ParentRanks ranks{parent.control.departures(), std::vector<int>(static_cast<size_t>(parent.team.ranks)),
-                    &parent.state};
-  std::iota(ranks.members.begin(), ranks.members.end(), 0);
-  return join(companion, child_id(parent.team, ranks.members, "companion"), deadline, ranks);
 }
 
 Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,

@@ -2,8 +2,8 @@
 #pragma once
 
 #include "ranks/calls/arguments.h"
+#include "ranks/joins.h"
 #include "runtime/communicator.h"
-#include "runtime/joins.h"
 
 namespace theseus {
 

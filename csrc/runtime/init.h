@@ -13,13 +13,10 @@
 
 namespace theseus {
 
-Deadline join_deadline(const CommConfig& config);
-
 // The members of a child, as their parent knows them. The rendezvous would wait in vain for one that has left.
 struct ParentRanks {
   std::shared_ptr<Departures> departures;  // null: there is no parent, or it has one rank
   std::vector<int> members;
-  const CommState* state = nullptr;  // if set, the child gives up when the parent is aborted
 };
 Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline& deadline,
             const ParentRanks& parent = {});
@@ -28,7 +25,6 @@ Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline&
 Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key);
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
                    int generation);
-Status join_companion(Communicator::Impl& companion, const Communicator::Impl& parent, const Deadline& deadline);
 // `passed`: the id that this rank's caller gave. `created`: the one that the parent made here.
 Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,
                  const std::optional<UniqueId>& created);

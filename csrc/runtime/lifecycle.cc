@@ -11,7 +11,6 @@
 #include "bootstrap/rendezvous/rendezvous.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "engines/device_driver.h"
-#include "engines/nccl/gpu_join.h"
 #include "runtime/group.h"
 #include "runtime/impl.h"
 #include "runtime/init.h"
@@ -50,7 +49,7 @@ void announce_process_exit(int status, void* /*argument*/) {
   for (const void* handle : live().handles) {
     Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
     if (impl.state.stamp().inherited() || impl.state.phase() != Phase::Ready) continue;
-    impl.executor->drain(Deadline::after(settings::heartbeat_timeout()));
+    impl.engines.drain(Deadline::after(settings::heartbeat_timeout()));
     impl.control.announce_exit(status & 0xff);
   }
 }
@@ -79,6 +78,7 @@ Result<CommConfig> with_device(CommConfig config) {
   const Result<int> device = *driver == nullptr ? -1 : (*driver)->current_device();
   if (!device.ok()) return device.status();
   config.device = *device;
+  if (*driver == nullptr && config.forwards) config.caller_device = cuda::ProgramsGpus::get().current_device();
   return config;
 }
 
@@ -86,31 +86,20 @@ Result<CommConfig> with_device(CommConfig config) {
 Status leave(Communicator::Impl& impl, const char* how) {
   (void)impl.queue.drain();  // an interrupt becomes the failure below
   const std::lock_guard lock(impl.queue.running());
-  Executor* const executor = impl.executor.get();  // null if the join has not got that far
-  if (executor != nullptr) (void)executor->synchronize();
-  Status outcome = impl.state.failure();
-  if (outcome.ok() && executor != nullptr) {
-    impl.context.finish();
-    outcome = executor->flush();
-  }
+  Status outcome = impl.engines.finish();
   impl.state.enter(Phase::Finalized);
   impl.control.announce_departure(Departure::Kind::Orderly, how);
-  if (impl.team.links != nullptr) impl.team.links->close();
-  if (executor != nullptr) executor->close_network();
+  impl.engines.close_network();
   return outcome;
 }
 
 // Ranks of one thread wait for each other here, so a group runs each on a thread of its own, like joins.
-Status change_memory(Communicator::Impl& impl, Status (Executor::*change)(), Status (RealComm::*change_nccl)(),
-                     std::function<void(const Status&)> done) {
-  const auto attempt = [&impl, change, change_nccl]() -> Status {
+Status change_memory(Communicator::Impl& impl, Status (EngineSet::*change)(), std::function<void(const Status&)> done) {
+  const auto attempt = [&impl, change]() -> Status {
     THESEUS_TRY(impl.state.stamp().check());
     THESEUS_TRY(impl.queue.drain());
     const std::lock_guard lock(impl.queue.running());
-    if (impl.executor != nullptr && impl.executor->synchronous() && impl.real_nccl == nullptr) return {};
-    THESEUS_TRY(impl.state.usable());
-    THESEUS_TRY((*impl.executor.*change)());
-    return impl.real_nccl == nullptr ? Status() : (*impl.real_nccl.*change_nccl)();
+    return (impl.engines.*change)();
   };
   const auto run = [attempt, done = std::move(done)] {
     Status status = attempt();
@@ -122,31 +111,28 @@ Status change_memory(Communicator::Impl& impl, Status (Executor::*change)(), Sta
   return {};
 }
 
-// Under the lock, which an abort from another thread waits for before it frees the communicator.
-Status finalize_nccl(Communicator::Impl& impl) {
-  const auto run = [&impl] {
+// Runs under the lock, which an abort from another thread waits for before it frees the communicator.
+Status finalize_engines(Communicator::Impl& impl) {
+  const bool deferred = !impl.config.blocking || group_depth() > 0;
+  const std::function<Status()> finalize = impl.engines.finalizer(/*may_wait=*/deferred);
+  if (!finalize) return {};
+  const auto run = [&impl, finalize] {
     const std::lock_guard lock(impl.queue.running());
-    return impl.real_nccl->finalize();
+    return finalize();
   };
-  if (!impl.config.blocking) {
-    impl.queue.submit_detached(run);
-    return in_progress_status();
-  }
-  if (group_depth() > 0) {
+  if (!deferred) return run();
+  if (impl.config.blocking) {
     group_add({&impl.state, run});
     return {};
   }
-  if (!shares_process(impl.team)) return run();
-  // NCCL would wait for the other ranks, which this thread may finalize next. It finalizes when it is destroyed.
-  const std::lock_guard lock(impl.queue.running());
-  NcclActivity* const activity = impl.real_nccl->activity();
-  return activity == nullptr ? Status() : activity->wait();
+  impl.queue.submit_detached(run);
+  return in_progress_status();
 }
 
-// Ends the calls of a communicator that its companion and the real NCCL are running.
-void stop_companions(Communicator::Impl& impl, const Status& why, const std::string& how) {
-  if (RealComm* const real = impl.joined_nccl(); real != nullptr) real->begin_abort();
-  if (Communicator* const companion = impl.companion.load(); companion != nullptr) companion->stop(why, how);
+// Whether a child can be made. Its exchange must not overtake those of a queued call that starts the GPU's engines.
+Status prepare_child(Communicator::Impl& parent) {
+  THESEUS_TRY(parent.control.derivable());
+  return parent.engines.found_gpu() && !parent.engines.takes_gpu_memory() ? parent.queue.drain() : Status();
 }
 
 Status not_live() { return Status::argument("this communicator was destroyed before, or never was one"); }
@@ -162,60 +148,7 @@ Communicator::Communicator(int ranks, int rank, CommConfig config)
   live().handles.insert(this);
 }
 
-Communicator::~Communicator() {
-  unregister(this);
-  (void)abort(impl_->companion.exchange(nullptr));
-}
-
-Communicator* Communicator::Impl::new_companion(CommConfig companion_config) {
-  companion_config.side_links = false;
-  auto* const made = new Communicator(team.ranks, team.rank, std::move(companion_config));
-  made->impl_->checker.use_ops(ops);
-  companion = made;
-  return made;
-}
-
-Status Communicator::Impl::join_host_companion(const Deadline& deadline) {
-  CommConfig own = config;
-  own.name += own.name.empty() ? "host" : ":host";
-  own.host_memory = true;
-  own.device = -1;
-  std::unique_lock lock(companion_mutex);
-  Impl& made = *new_companion(std::move(own))->impl_;
-  for (const auto& repeat : std::exchange(companion_setup, {})) THESEUS_TRY(repeat(made));
-  lock.unlock();
-  return join_companion(made, *this, deadline);
-}
-
-Result<Communicator::Impl*> Communicator::Impl::gpu_companion(int device) {
-  if (Communicator* const known = companion.load(); known != nullptr) return known->impl_.get();
-  if (state.phase() == Phase::Joining) THESEUS_TRY(queue.drain());
-  THESEUS_TRY(state.usable());
-  THESEUS_TRY(team.gpu_failure);
-  const std::lock_guard lock(companion_mutex);
-  if (companion.load() != nullptr) return companion.load()->impl_.get();
-  CommConfig own = config;
-  own.gpu_use = GpuUse::Companion;
-  own.device = device;
-  Communicator& made = *new_companion(std::move(own));
-  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the std::function owns the closure.
-  THESEUS_TRY(made.schedule_join([this, setup = std::exchange(companion_setup, {})](Impl& child) -> Status {
-    if (Status joined = join_companion(child, *this, join_deadline(config)); !joined.ok()) {
-      if (joined.code() != Code::Timeout) return joined;
-      return Status::timeout(joined.message() +
-                             ". This communicator began on host memory, so all ranks must make its first call with GPU "
-                             "memory: choose each rank's GPU before creating it (cudaSetDevice; device= in Python)");
-    }
-    for (const auto& repeat : setup) THESEUS_TRY(repeat(child));
-    return {};
-  }));
-  return made.impl_.get();
-}
-
-Communicator::Impl& Communicator::Impl::gpu_side() {
-  Communicator* const other = companion.load();
-  return other != nullptr && !other->config_.host_memory ? *other->impl_ : *this;
-}
+Communicator::~Communicator() { unregister(this); }
 
 bool Communicator::is_live(const void* handle) {
   const std::lock_guard lock(live().mutex);
@@ -232,7 +165,7 @@ Result<UniqueId> Communicator::create_fresh_unique_id(const std::string& gloo_na
   return theseus::create_fresh_unique_id(gloo_names);
 }
 
-Status Communicator::schedule_join(std::function<Status(Impl&)> join) {
+Result<Communicator*> Communicator::start_join(std::function<Status(Impl&)> join) {
   Impl& impl = *impl_;
   auto run = [&impl, join = std::move(join)] {
     Status status = join(impl);
@@ -243,17 +176,11 @@ Status Communicator::schedule_join(std::function<Status(Impl&)> join) {
     impl.queue.submit_detached(std::move(run));
   } else if (group_depth() > 0) {
     group_add({&impl.state, std::move(run)});
-  } else {
-    return run();
+  } else if (Status status = run(); !status.ok()) {
+    delete this;
+    return status;
   }
-  return {};
-}
-
-Result<Communicator*> Communicator::start_join(std::function<Status(Impl&)> join) {
-  Status status = schedule_join(std::move(join));
-  if (status.ok()) return this;
-  delete this;
-  return status;
+  return this;
 }
 
 Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank, const CommConfig& config) {
@@ -274,8 +201,8 @@ Result<Communicator*> Communicator::init(const UniqueId& id, int ranks, int rank
   });
 }
 
-Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices, bool host_memory,
-                                                          GpuUse gpu_use) {
+Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::vector<int>& devices,
+                                                          const CommConfig& common) {
   THESEUS_TRY(check_size(ranks));
   THESEUS_TRY(start_in_forked_child());
   const Result<UniqueId> id = ranks > 1 ? create_fresh_unique_id() : UniqueId{};
@@ -283,10 +210,11 @@ Result<std::vector<Communicator*>> Communicator::init_all(int ranks, const std::
   std::vector<Communicator*> communicators;
   std::vector<Join> joins;
   for (int rank = 0; rank < ranks; ++rank) {
-    CommConfig config;
-    config.host_memory = host_memory;
-    config.gpu_use = gpu_use;
-    if (!host_memory) config.device = devices.empty() ? rank : devices[static_cast<size_t>(rank)];
+    CommConfig config = common;
+    config.device = config.host_memory ? -1 : devices.empty() ? rank : devices[static_cast<size_t>(rank)];
+    if (config.forwards && settings::device() == "host" && cuda::ProgramsGpus::get().in_use()) {
+      config.caller_device = config.device;
+    }
     Impl& impl = *communicators.emplace_back(new Communicator(ranks, rank, config))->impl_;
     joins.push_back({&impl.state, [&impl, &id] { return join(impl, *id, join_deadline(impl.config)); }});
   }
@@ -303,6 +231,7 @@ Communicator* Communicator::new_child(int ranks, int rank, const CommConfig* con
   own.device = found_gpu ? gpu() : config_.device;
   own.gpu_use = found_gpu ? GpuUse::Named : config_.gpu_use;
   own.host_memory = config_.host_memory;
+  own.caller_device = config_.caller_device;
   return new Communicator(ranks, rank, own);
 }
 
@@ -311,7 +240,7 @@ Result<Communicator*> Communicator::split(int color, int key, const CommConfig* 
     return Status::argument("split color " + std::to_string(color) +
                             " is negative: use NCCL_SPLIT_NOCOLOR (-1) to stay out");
   }
-  THESEUS_TRY(impl_->control.derivable());
+  THESEUS_TRY(prepare_child(*impl_));
   const auto join = [&parent = *impl_, color, key](Impl& child) { return join_split(child, parent, color, key); };
   if (color >= 0) return new_child(1, 0, config)->start_join(join);
   // This rank takes part in the exchange, with a child that lives only that long.
@@ -340,8 +269,7 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
     (void)impl_->control.stop(
         lost.has_value() ? lost->message : own_rank_name(rank_) + " aborted its calls to shrink the communicator",
         Status::usage("this communicator was shrunk with abort"));
-    stop_companions(*impl_, Status::usage("this communicator was shrunk with abort"),
-                    "aborted its calls to shrink the communicator");
+    impl_->engines.abort_nccl();
     impl_->queue.close_links();
   } else {
     THESEUS_TRY(impl_->control.derivable());
@@ -370,7 +298,7 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
     return Status::argument("a communicator of " + std::to_string(ranks_) + " ranks cannot grow to " +
                             std::to_string(ranks) + ": nRanks must be above the present number");
   }
-  THESEUS_TRY(impl_->control.derivable());
+  THESEUS_TRY(prepare_child(*impl_));
   const std::optional<UniqueId> passed = id == nullptr ? std::nullopt : std::optional(*id);
   const std::optional<UniqueId> created = impl_->children.take_grow_id();
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
@@ -382,11 +310,8 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
 Status Communicator::finalize() {
   THESEUS_TRY(impl_->state.stamp().check());
   if (impl_->state.phase() == Phase::Finalized) return Status::usage("this communicator was finalized before");
-  const Status status = leave(*impl_, "finalized its communicator");
-  Communicator* const companion = impl_->companion.load();
-  Status of_companion = companion == nullptr ? Status() : companion->finalize();
-  THESEUS_TRY(status);
-  return of_companion.ok() && impl_->real_nccl != nullptr ? finalize_nccl(*impl_) : std::move(of_companion);
+  THESEUS_TRY(leave(*impl_, "finalized its communicator"));
+  return finalize_engines(*impl_);
 }
 
 Status Communicator::destroy(Communicator* communicator) {
@@ -398,9 +323,7 @@ Status Communicator::destroy(Communicator* communicator) {
   Status status =
       impl.state.phase() == Phase::Finalized ? impl.queue.drain() : leave(impl, "destroyed its communicator");
   impl.queue.stop();
-  // After a failure the real NCCL is aborted instead, because it would wait for its kernels.
-  if (status.ok() && !impl.state.failed() && impl.real_nccl != nullptr) status = impl.real_nccl->destroy();
-  if (Status of_companion = destroy(impl.companion.exchange(nullptr)); status.ok()) status = std::move(of_companion);
+  if (status.ok() && !impl.state.failed()) status = impl.engines.destroy();
   delete communicator;
   return failed_before ? Status() : status;
 }
@@ -426,61 +349,43 @@ Status Communicator::abort(Communicator* communicator) {
 
 void Communicator::abort_kernels() {
   if (impl_->state.stamp().inherited()) return;
-  if (impl_->state.phase() == Phase::Ready) {
-    impl_->executor->drain(Deadline::after(kAbortDrainSeconds));
-    impl_->executor->abort_work();
-  }
-  if (RealComm* const real = impl_->joined_nccl(); real != nullptr) real->begin_abort();
-  if (Communicator* const companion = impl_->companion.load(); companion != nullptr) companion->abort_kernels();
+  if (impl_->state.phase() == Phase::Ready) impl_->engines.drain(Deadline::after(kAbortDrainSeconds));
+  impl_->engines.abort_work();
 }
 
 Status Communicator::suspend(std::function<void(const Status&)> done) {
-  return change_memory(impl_->gpu_side(), &Executor::suspend, &RealComm::suspend, std::move(done));
+  return change_memory(*impl_, &EngineSet::suspend, std::move(done));
 }
 
 Status Communicator::resume(std::function<void(const Status&)> done) {
-  return change_memory(impl_->gpu_side(), &Executor::resume, &RealComm::resume, std::move(done));
+  return change_memory(*impl_, &EngineSet::resume, std::move(done));
 }
 
 bool Communicator::register_buffer(const void* data, size_t bytes) {
-  Impl& side = impl_->gpu_side();
-  Executor* const executor = side.joined_executor();
-  // A call on host memory holds the lock for as long as it waits.
-  if (executor == nullptr || executor->synchronous()) return false;
-  const std::lock_guard lock(side.queue.running());
-  return executor->register_buffer(data, bytes);
+  StreamEngine* const streams = impl_->engines.streams();
+  if (streams == nullptr) return false;
+  const std::lock_guard lock(impl_->queue.running());
+  return streams->register_buffer(data, bytes);
 }
 
 void Communicator::deregister_buffer(const void* data) {
-  Impl& side = impl_->gpu_side();
-  const std::lock_guard lock(side.queue.running());
-  side.executor->deregister_buffer(data);
+  const std::lock_guard lock(impl_->queue.running());
+  impl_->engines.streams()->deregister_buffer(data);
 }
 
-DeviceBytes Communicator::device_bytes() const {
-  constexpr int kSuspendable = 0, kPersistent = 2;  // ncclCommMemStat_t
-  const Impl& side = impl_->gpu_side();
-  const Executor* const executor = side.joined_executor();
-  DeviceBytes bytes = executor == nullptr ? DeviceBytes{} : executor->device_bytes();
-  if (RealComm* const real = side.joined_nccl(); real != nullptr) {
-    bytes.suspendable += real->memory_statistic(kSuspendable);
-    bytes.persistent += real->memory_statistic(kPersistent);
-  }
-  return bytes;
-}
+DeviceBytes Communicator::device_bytes() const { return impl_->engines.device_bytes(); }
 
 Status Communicator::revoke() {
   THESEUS_TRY(impl_->state.stamp().check());
   THESEUS_TRY(impl_->control.revoke());
-  if (RealComm* const real = impl_->joined_nccl(); real != nullptr) real->begin_abort();
-  Communicator* const companion = impl_->companion.load();
-  return companion == nullptr ? Status() : companion->revoke();
+  impl_->engines.abort_nccl();
+  return {};
 }
 
 void Communicator::stop(const Status& why, const std::string& how) {
   if (impl_->state.stamp().inherited()) return;
   (void)impl_->control.stop(own_rank_name(rank_) + " " + how, why);
-  stop_companions(*impl_, why, how);
+  impl_->engines.abort_nccl();
 }
 
 }  // namespace theseus

@@ -82,6 +82,7 @@ std::string encode(const Peer& peer) {
   out.number(peer.rdma.usable).number(peer.rdma.required).number(peer.rdma.expected).text(peer.rdma.why_not);
   out.number(static_cast<uint8_t>(peer.adapts));
   out.number(static_cast<uint8_t>(peer.real_nccl));
+  out.number(static_cast<uint8_t>(peer.forwards));
   out.text(peer.network).text(peer.loopback.encode()).text(peer.gloo_names).number(peer.patience);
   return out.take();
 }
@@ -128,6 +129,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.rdma = {in.flag(), in.flag(), in.flag(), in.text()};
   peer.adapts = in.number<uint8_t>() != 0;
   peer.real_nccl = in.number<uint8_t>() != 0;
+  peer.forwards = in.number<uint8_t>() != 0;
   peer.network = in.text();
   if (const Result<Address> loopback = Address::decode(in.text()); loopback.ok()) peer.loopback = *loopback;
   peer.gloo_names = in.text();

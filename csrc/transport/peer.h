@@ -64,6 +64,7 @@ struct Peer {
   RdmaOffer rdma;
   bool adapts = false;     // THESEUS_ADAPT; a communicator agrees on contexts where all its ranks do
   bool real_nccl = false;  // THESEUS_NET: if all ranks set it, a multi-host communicator uses the real NCCL
+  bool forwards = false;   // CommConfig's
 };
 
 // Whether `own` reaches `peer` over loopback. Such ranks do not depend on an outside address, which may change.

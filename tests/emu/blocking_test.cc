@@ -190,7 +190,8 @@ TEST(GpuFree, IsNeverPartOfACollective) {
   EXPECT_OK(ranks.run({data[0]->sum(), data[1]->sum()}));
   EXPECT_OK(driver().call_host(0, foreign.get(), hold, &open));
   for (size_t first = 0; first < data.size(); first += 2) {
-    for (int rank = 0; rank < 2; ++rank) Communicator::Impl::of(ranks[rank]).executor->resources().set_budget(0);
+    for (int rank = 0; rank < 2; ++rank)
+      Communicator::Impl::of(ranks[rank]).engines.first_path()->engine().resources().set_budget(0);
     EXPECT_OK(ranks.run({data[first]->sum(), data[first + 1]->sum()}));
   }
   open.store(true);

@@ -47,7 +47,7 @@ class Rank {
   void leave() { EXPECT_OK(Communicator::destroy(communicator_)); }
 
   Communicator& communicator() { return *communicator_; }
-  ResourceTree& tree() { return Communicator::Impl::of(*communicator_).executor->resources(); }
+  ResourceTree& tree() { return Communicator::Impl::of(*communicator_).engines.first_path()->engine().resources(); }
   uint64_t requests() const { return requests_; }
 
   // Queues an AllReduce or a Broadcast in the buffer `place`. Returns the schedule that it runs.

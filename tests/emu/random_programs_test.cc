@@ -108,7 +108,9 @@ TEST(GpuRandomProgram, LeavesTheHostsBits) {
   faults.use_one_queue(random() % 2 == 0);
   if (random() % 4 == 0) faults.refuse_peers(0, 1);
   const Result<std::vector<Communicator*>> gpus = Communicator::init_all(ranks);
-  const Result<std::vector<Communicator*>> hosts = Communicator::init_all(ranks, {}, /*host_memory=*/true);
+  CommConfig on_host;
+  on_host.host_memory = true;
+  const Result<std::vector<Communicator*>> hosts = Communicator::init_all(ranks, {}, on_host);
   ASSERT_TRUE(gpus.ok() && hosts.ok()) << gpus.status().message() << hosts.status().message();
   on_threads(ranks, [&](size_t rank) { run_rank(*(*gpus)[rank], *(*hosts)[rank], steps); });
   on_threads(ranks, [&](size_t rank) {

@@ -26,7 +26,7 @@ SIDE_LAYERS = ["flowsim", "leveller_shim"]
 # The sub-folders of a layer, highest first; "." is the layer's own files. A file may include its own sub-folder and
 # those of a later entry. Sub-folders of one entry do not include each other.
 ROOMS = {
-    "engines": ["host cuda nccl", ".", "plans", "program"],
+    "engines": ["set", "host cuda nccl", ".", "plans", "program"],
     "ranks": [".", "calls priority"],
     "compiler": [".", "lowering", "scheduling algorithms codegen verify"],
     "transport": ["gpu", "multirail", "rail tcp verbs shm", "."],

@@ -1,7 +1,5 @@
 #include "compiler/algorithms/registry.h"
 
-#include <string_view>
-
 #include "compiler/algorithms/healed.h"
 #include "compiler/algorithms/multilevel/multilevel.h"
 #include "schedule/fixed_order.h"
@@ -44,6 +42,18 @@ Result<Algorithm> build_multilevel(Collective collective, const Topology& topolo
   return multilevel("", collective, topology, root, kAllRanks);
 }
 
+bool in_any_order(Collective /*collective*/, const TopologySummary& /*shape*/) { return true; }
+bool in_own_order(Collective /*collective*/, const TopologySummary& /*shape*/) { return false; }
+bool folds_all_at_once(Collective /*collective*/, const TopologySummary& shape) {
+  return shape.hosts <= kMaxHostsInOneSum && (shape.hosts == 1 || shape.hosts == shape.ranks);
+}
+// Its Reduce adds the root last.
+bool folds_host_by_host(Collective collective, const TopologySummary& shape) {
+  return shape.hosts <= kMaxHostsInOneSum && collective != Collective::Reduce;
+}
+// A ring begins at another host for each chunk, which makes no difference only for two.
+bool rings_between_hosts(Collective /*collective*/, const TopologySummary& shape) { return shape.hosts <= 2; }
+
 std::string names_for(Collective collective) {
   std::string names;
   for (const BuiltIn& entry : built_ins()) {
@@ -82,22 +92,27 @@ Status check_place(Collective collective, const Topology& topology, const Topolo
 // Nothing that ends with the program: threads may still make plans then.
 std::span<const BuiltIn> built_ins() {
   static constexpr BuiltIn table[] = {
-      {"one_shot", "everyone sends all to everyone and folds", kAllReduce, false, build_one_shot},
-      {"direct", "each chunk straight from its owner to all; reduced by its owner",
-       kAllReduce | kHalves | kTrees | kAllToAll | kRooted, false, build_direct},
-      {"ring", "a ring per rail; a chain for rooted collectives", kAllReduce | kHalves | kTrees, false, build_ring},
-      {"tree", "binomial tree", kAllReduce | kTrees, false, build_tree},
-      {"doubling", "recursive doubling of whole messages", kAllReduce | bit(Collective::AllGather), false,
-       build_doubling},
-      {"halving", "recursive halving", bit(Collective::ReduceScatter), false, build_doubling},
-      {"halving_doubling", "recursive halving, then doubling", kAllReduce, false, build_halving_doubling},
-      {"hierarchical", "ranks of a host share the work, equal local ranks meet over their rails",
-       kAllReduce | kHalves | kTrees, true, hierarchical},
-      {"hm", "full mesh inside hosts, a ring between the equal local ranks of all hosts", kAllReduce | kHalves, true,
-       hierarchical_mesh},
-      {"pairwise", "rounds of disjoint pairs", kAllToAll, false, build_pairwise},
-      {"multilevel", "direct exchanges in groups of up to 16 hosts, then between groups; balances unequal NICs",
-       kAllReduce | kHalves | kTrees | kAllToAll, false, build_multilevel},
+      {"one_shot", Pattern::OneShot, "everyone sends all to everyone and folds", kAllReduce, false, build_one_shot,
+       folds_all_at_once},
+      {"direct", Pattern::Direct, "each chunk straight from its owner to all; reduced by its owner",
+       kAllReduce | kHalves | kTrees | kAllToAll | kRooted, false, build_direct, folds_all_at_once},
+      {"ring", Pattern::Ring, "a ring per rail; a chain for rooted collectives", kAllReduce | kHalves | kTrees, false,
+       build_ring, in_own_order},
+      {"tree", Pattern::Tree, "binomial tree", kAllReduce | kTrees, false, build_tree, in_any_order},
+      {"doubling", Pattern::Doubling, "recursive doubling of whole messages", kAllReduce | bit(Collective::AllGather),
+       false, build_doubling, in_own_order},
+      {"halving", Pattern::Doubling, "recursive halving", bit(Collective::ReduceScatter), false, build_doubling,
+       in_own_order},
+      {"halving_doubling", Pattern::HalvingDoubling, "recursive halving, then doubling", kAllReduce, false,
+       build_halving_doubling, in_own_order},
+      {"hierarchical", Pattern::Hierarchical, "ranks of a host share the work, equal local ranks meet over their rails",
+       kAllReduce | kHalves | kTrees, true, hierarchical, folds_host_by_host},
+      {"hm", Pattern::HierarchicalMesh, "full mesh inside hosts, a ring between the equal local ranks of all hosts",
+       kAllReduce | kHalves, true, hierarchical_mesh, rings_between_hosts},
+      {"pairwise", Pattern::Pairwise, "rounds of disjoint pairs", kAllToAll, false, build_pairwise, in_own_order},
+      {"multilevel", Pattern::Multilevel,
+       "direct exchanges in groups of up to 16 hosts, then between groups; balances unequal NICs",
+       kAllReduce | kHalves | kTrees | kAllToAll, false, build_multilevel, in_any_order},
   };
   return table;
 }
@@ -110,15 +125,7 @@ const BuiltIn* find_built_in(const std::string& name) {
 }
 
 bool keeps_fixed_order(const BuiltIn& algorithm, Collective collective, const TopologySummary& shape) {
-  const std::string_view name = algorithm.name;
-  if (!is_reducing(collective) || shape.ranks <= 2 || name == "multilevel" || name == "tree") return true;
-  if (shape.hosts > kMaxHostsInOneSum) return false;
-  // These fold all ranks at once.
-  if (name == "one_shot" || name == "direct") return shape.hosts == 1 || shape.hosts == shape.ranks;
-  // Its Reduce adds the root last.
-  if (name == "hierarchical") return collective != Collective::Reduce;
-  // A ring begins at another host for each chunk, which makes no difference only for two.
-  return name == "hm" && shape.hosts <= 2;
+  return !is_reducing(collective) || shape.ranks <= 2 || algorithm.keeps_order(collective, shape);
 }
 
 Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root, int rank) {

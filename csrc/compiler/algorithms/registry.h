@@ -9,12 +9,29 @@
 
 namespace theseus {
 
+// How an algorithm moves its data. The cost models switch over it without a default, so a new one cannot be forgotten.
+enum class Pattern : uint8_t {
+  OneShot,
+  Direct,
+  Ring,
+  Tree,
+  Doubling,
+  HalvingDoubling,
+  Hierarchical,
+  HierarchicalMesh,
+  Pairwise,
+  Multilevel,
+};
+
 struct BuiltIn {
   const char* name;
+  Pattern pattern;
   const char* summary;    // for people
   uint32_t collectives;   // bit per Collective
   bool needs_even_hosts;  // hosts with equal numbers of ranks
   Result<Algorithm> (*build)(Collective, const Topology&, int root);
+  // See keeps_fixed_order(); asked only for reductions of more than two ranks.
+  bool (*keeps_order)(Collective, const TopologySummary&);
 
   bool makes(Collective collective) const { return (collectives >> static_cast<int>(collective) & 1) != 0; }
 };

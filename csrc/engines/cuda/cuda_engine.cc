@@ -102,10 +102,10 @@ class DeviceStaging {
   std::vector<DeviceMemory> memory_;  // new requests use the last one; queued ones may still use the others
 };
 
-class CudaExecutor final : public Executor {
+class CudaEngine final : public StreamEngine {
  public:
-  CudaExecutor(const CommParts& parts, ScheduleSource& plans, size_t budget, std::unique_ptr<CudaDevice> device,
-               DeviceMemory barrier_byte, std::unique_ptr<BufferLoans> loans)
+  CudaEngine(const CommParts& parts, ScheduleSource& plans, size_t budget, std::unique_ptr<CudaDevice> device,
+             DeviceMemory barrier_byte, std::unique_ptr<BufferLoans> loans)
       : parts_(parts),
         device_(std::move(device)),
         kernels_(CudaKernels::of(device_->driver(), device_->info())),
@@ -124,17 +124,20 @@ class CudaExecutor final : public Executor {
   }
 
   // Waits for the kernels, which releases their leases. After a failure they do not wait for peers.
-  ~CudaExecutor() override {
+  ~CudaEngine() override {
     (void)execution_.settle();
     trace_.reset();
     if (proxy() != nullptr) proxy()->stop();
     if (!parts_.state.failed()) device_->leave();
   }
 
-  bool synchronous() const override { return false; }
   bool on_gpu() const override { return !device_->driver().emulated(); }
 
-  Status check_buffer(const char* name, const void* pointer) const override { return buffer_check_(name, pointer); }
+  // Memory that a graph allocates does not exist while the graph is captured.
+  Status check_buffer(const char* name, const void* pointer, void* stream) const override {
+    Status status = buffer_check_(name, pointer);
+    return status.ok() || can_time(stream) ? status : Status();
+  }
 
   Status poll_failure() override { return monitor_.check(); }
 
@@ -219,7 +222,8 @@ class CudaExecutor final : public Executor {
 
   CollectiveCall barrier_call() override {
     void* const byte = barrier_byte_.get();
-    return {.send = byte, .recv = byte, .count = 1, .type = DataType::Uint8, .stream = device_->stream()};
+    return {
+        .send = byte, .recv = byte, .count = 1, .type = DataType::Uint8, .stream = device_->stream(), .on_gpu = true};
   }
 
   Status synchronize() override {
@@ -297,7 +301,7 @@ class CudaExecutor final : public Executor {
   class CudaBatch;
   // What the driver has said during in_call().
   struct OpenCall {
-    const CudaExecutor* executor;
+    const CudaEngine* engine;
     cuda::Stream stream = nullptr;
     std::optional<cuda::Capture> capture = std::nullopt;
   };
@@ -305,7 +309,7 @@ class CudaExecutor final : public Executor {
 
   // The tuner asks, and then the launch.
   Result<cuda::Capture> capture_of(cuda::Stream stream) const {
-    OpenCall* const open = open_call_ != nullptr && open_call_->executor == this ? open_call_ : nullptr;
+    OpenCall* const open = open_call_ != nullptr && open_call_->engine == this ? open_call_ : nullptr;
     if (open != nullptr && open->capture.has_value() && open->stream == stream) return *open->capture;
     Result<cuda::Capture> capture = device_->driver().capture(device_->ordinal(), stream);
     if (open != nullptr && capture.ok()) *open = {this, stream, *capture};
@@ -454,9 +458,9 @@ class CudaExecutor final : public Executor {
 
 // A communicator's kernels run one after the other: on every rank first the collectives, as one launch for each
 // run of them on one stream, then all transfers as one launch.
-class CudaExecutor::CudaBatch final : public Batch {
+class CudaEngine::CudaBatch final : public Batch {
  public:
-  explicit CudaBatch(CudaExecutor& executor) : Batch(executor.parts_), executor_(executor) {}
+  explicit CudaBatch(CudaEngine& engine) : Batch(engine.parts_), engine_(engine) {}
 
   std::vector<void*> streams() const override {
     std::vector<void*> all(streams_.begin(), streams_.end());
@@ -466,12 +470,12 @@ class CudaExecutor::CudaBatch final : public Batch {
 
   Advance advance() override {
     while (!open_requests().empty()) {
-      const std::span<Request> together = open_requests().first(executor_.count_together(open_requests()));
-      const Status status = executor_.run_together(together);
+      const std::span<Request> together = open_requests().first(engine_.count_together(open_requests()));
+      const Status status = engine_.run_together(together);
       for (size_t i = 0; i < together.size(); ++i) pop_request();
       if (!status.ok()) return fail(status);
     }
-    const Status status = has_transfers() ? executor_.on_device([this] { return launch_transfers(); }) : Status();
+    const Status status = has_transfers() ? engine_.on_device([this] { return launch_transfers(); }) : Status();
     return status.ok() ? Advance::Done : fail(status);
   }
 
@@ -489,36 +493,36 @@ class CudaExecutor::CudaBatch final : public Batch {
 
   Status begin() override {
     if (!has_transfers()) return {};
-    const Status ready = executor_.transfers_.make_ready(transfers_);
+    const Status ready = engine_.transfers_.make_ready(transfers_);
     // The other ranks must hear of it, or they would wait in their kernels.
-    return ready.ok() ? executor_.poll_failure() : parts().control.fail(ready);
+    return ready.ok() ? engine_.poll_failure() : parts().control.fail(ready);
   }
 
   Status launch_transfers() {
     parts().state.expect_poll();
     const cuda::Stream stream = streams_.front();
-    const Result<bool> traced = executor_.begin_launch(stream);
+    const Result<bool> traced = engine_.begin_launch(stream);
     if (!traced.ok()) return traced.status();
-    if (*traced) executor_.trace_->begin(stream, transfer_calls());
+    if (*traced) engine_.trace_->begin(stream, transfer_calls());
     std::shared_ptr<void> held;
-    const Status status = executor_.transfers_.launch(transfers_, copies_, streams_, held);
-    if (*traced) executor_.trace_->end(stream);
-    const Status ended = executor_.execution_.end(stream, std::move(held));
+    const Status status = engine_.transfers_.launch(transfers_, copies_, streams_, held);
+    if (*traced) engine_.trace_->end(stream);
+    const Status ended = engine_.execution_.end(stream, std::move(held));
     return status.ok() ? ended : status;
   }
 
-  CudaExecutor& executor_;
+  CudaEngine& engine_;
   std::vector<CudaTransfer> transfers_;
   std::vector<CudaCopy> copies_;
   std::vector<cuda::Stream> streams_;  // of the transfers, each once, in the order of the calls
 };
 
-std::unique_ptr<Batch> CudaExecutor::new_batch() { return std::make_unique<CudaBatch>(*this); }
+std::unique_ptr<Batch> CudaEngine::new_batch() { return std::make_unique<CudaBatch>(*this); }
 
 }  // namespace
 
-Result<std::unique_ptr<Executor>> open_cuda_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
-                                                     cuda::Driver& driver, int ordinal, const Deadline& deadline) {
+Result<std::unique_ptr<StreamEngine>> open_cuda_engine(const CommParts& parts, ScheduleSource& plans, size_t budget,
+                                                       cuda::Driver& driver, int ordinal, const Deadline& deadline) {
   Result<std::unique_ptr<CudaDevice>> device = open_device(parts, driver, ordinal, deadline);
   if (!device.ok()) return device.status();
   // Loading a kernel waits for those that run, which may wait for a peer that waits for this rank's next launch.
@@ -530,8 +534,8 @@ Result<std::unique_ptr<Executor>> open_cuda_executor(const CommParts& parts, Sch
   if (!loans.ok()) return loans.status();
   Result<DeviceMemory> barrier_byte = (*device)->zeroed(1);
   if (!barrier_byte.ok()) return barrier_byte.status();
-  return std::unique_ptr<Executor>(std::make_unique<CudaExecutor>(parts, plans, budget, std::move(*device),
-                                                                  std::move(*barrier_byte), std::move(*loans)));
+  return std::unique_ptr<StreamEngine>(std::make_unique<CudaEngine>(parts, plans, budget, std::move(*device),
+                                                                    std::move(*barrier_byte), std::move(*loans)));
 }
 
 }  // namespace theseus

@@ -1,16 +1,16 @@
-// The executor for buffers on a GPU: a call launches kernels on the caller's stream and returns.
+// The engine for buffers on a GPU: a call launches kernels on the caller's stream and returns.
 #pragma once
 
 #include <memory>
 
 #include "drivers/cuda/api.h"
-#include "engines/engine.h"
+#include "engines/stream_engine.h"
 
 namespace theseus {
 
 // Collective. Opens GPU `ordinal`, and takes over the links' connections to other hosts for its proxy.
-// `plans` outlives the executor. `budget`: of its resource tree, in bytes.
-Result<std::unique_ptr<Executor>> open_cuda_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
-                                                     cuda::Driver& driver, int ordinal, const Deadline& deadline);
+// `plans` outlives the engine. `budget`: of its resource tree, in bytes.
+Result<std::unique_ptr<StreamEngine>> open_cuda_engine(const CommParts& parts, ScheduleSource& plans, size_t budget,
+                                                       cuda::Driver& driver, int ordinal, const Deadline& deadline);
 
 }  // namespace theseus

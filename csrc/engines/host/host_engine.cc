@@ -147,7 +147,7 @@ class HostBatch final : public Batch {
 
  private:
   void add_transfer(const PeerTransfer& transfer) override { transfers_.push_back(transfer); }
-  void set_all_to_all(const AllToAllRequest& request) override { request_ = request; }
+  void set_all_to_all(const AllToAllChoice& request) override { request_ = request; }
 
   void add_copy(void* to, const void* from, size_t bytes) override {
     if (bytes > 0) std::memmove(to, from, bytes);
@@ -205,7 +205,7 @@ class HostBatch final : public Batch {
   Advance advance_group(FullGroup& group) {
     if (const Advance state = group.advance(); state != Advance::Done) return state;
     if (group.forms_all_to_all()) {
-      Result<AllToAllRequest> request = begin_request_();
+      Result<AllToAllChoice> request = begin_request_();
       if (!request.ok()) return fail(request.status());
       request_ = std::move(*request);
       record_all_to_all(request_, exchanged_bytes());
@@ -238,7 +238,7 @@ class HostBatch final : public Batch {
   uint64_t next_request_ = 0;
   BeginRequest begin_request_;      // empty: the transfers cannot become a request
   std::optional<FullGroup> group_;  // while it is open whether they do
-  AllToAllRequest request_;
+  AllToAllChoice request_;
   std::optional<AllToAllRun> all_to_all_;  // where messages may be relayed
   bool transfers_done_ = false;
   uint64_t begun_ns_ = 0;  // 0: the transfers are not traced
@@ -257,9 +257,9 @@ std::unique_ptr<OneHost> one_host_of(const Team& team) {
   return std::make_unique<OneHost>(team, std::move(same_process));
 }
 
-class HostExecutor final : public Executor {
+class HostEngine final : public PlanEngine {
  public:
-  HostExecutor(const CommParts& parts, ScheduleSource& plans, size_t budget, const HostBufferCheck& check_buffer)
+  HostEngine(const CommParts& parts, ScheduleSource& plans, size_t budget, const HostBufferCheck& check_buffer)
       : parts_(parts),
         links_(parts.team.links.get()),
         check_buffer_(check_buffer),
@@ -268,8 +268,9 @@ class HostExecutor final : public Executor {
         resources_(builder_, budget),
         groups_{TransferLedger(parts.team.rank, parts.team.ranks)} {}
 
-  bool synchronous() const override { return true; }
-  Status check_buffer(const char* name, const void* pointer) const override { return check_buffer_(name, pointer); }
+  Status check_buffer(const char* name, const void* pointer, void* /*stream*/) const override {
+    return check_buffer_(name, pointer);
+  }
   ResourceTree& resources() override { return resources_; }
   Status check_plan(const Plan& plan) override {
     return Program::build(plan, parts_.team.rank, ports(), /*share_slots=*/false).status();
@@ -349,9 +350,9 @@ Status HostBufferCheck::operator()(const char* name, const void* pointer) const 
                           " is memory of a GPU, but this communicator works on host memory: set THESEUS_DEVICE=cuda");
 }
 
-std::unique_ptr<Executor> make_host_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
+std::unique_ptr<PlanEngine> make_host_engine(const CommParts& parts, ScheduleSource& plans, size_t budget,
                                              const HostBufferCheck& check_buffer) {
-  return std::make_unique<HostExecutor>(parts, plans, budget, check_buffer);
+  return std::make_unique<HostEngine>(parts, plans, budget, check_buffer);
 }
 
 }  // namespace theseus

@@ -1,4 +1,4 @@
-// The executor for buffers in host memory: the thread that makes a call also runs it, in the wait loop.
+// The engine for buffers in host memory: the thread that makes a call also runs it, in the wait loop.
 #pragma once
 
 #include <memory>
@@ -20,8 +20,8 @@ class HostBufferCheck {
   const cuda::ProgramsGpus& gpus_ = cuda::ProgramsGpus::get();
 };
 
-// `plans` outlives the executor. `budget`: of its resource tree, in bytes.
-std::unique_ptr<Executor> make_host_executor(const CommParts& parts, ScheduleSource& plans, size_t budget,
+// `plans` outlives the engine. `budget`: of its resource tree, in bytes.
+std::unique_ptr<PlanEngine> make_host_engine(const CommParts& parts, ScheduleSource& plans, size_t budget,
                                              const HostBufferCheck& check_buffer);
 
 }  // namespace theseus

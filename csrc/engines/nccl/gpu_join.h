@@ -24,11 +24,9 @@ class GpuJoin {
   Result<std::unique_ptr<RealComm>> start(RankControl& control, const RealComm::Place& place, const Deadline& deadline);
 
  private:
-  Status try_compiler(RankControl& control, const Deadline& deadline);
-  Status try_real_nccl(RankControl& control, const RealComm::Place& place, const Deadline& deadline);
-  // Collective: if one of the libraries has failed to start on any rank, all do without it. `other` is the one that
-  // remains where both were chosen.
-  Status agree(RankControl& control, const Status& own, GpuLibrary other, const Deadline& deadline);
+  // If one of the libraries has failed to start on any rank, all do without it. `other` is the one that remains where
+  // both were chosen.
+  Status note_start(RankControl& control, const Status& outcome, GpuLibrary other);
   void apply();
 
   Team& team_;

@@ -7,6 +7,10 @@
 
 namespace theseus {
 
+void NcclBatch::add(const Request& request) {
+  std::visit([&](const auto* call) { add(*call, request); }, request.call);
+}
+
 void NcclBatch::add_call(const nccl::Call& call, const ResolvedOp& op) {
   calls_.emplace_back(call, op);
   if (std::ranges::find(streams_, call.stream) == streams_.end()) streams_.push_back(call.stream);
@@ -23,13 +27,13 @@ void NcclBatch::add(const CheckedCollective& collective, const Request& request)
                       real_nccl_variant().name, request.timed});
 }
 
-void NcclBatch::add(const PointToPointCall& call) {
+void NcclBatch::add(const PointToPointCall& call, const Request& /*request*/) {
   add_call({Collective::SendRecv, call.sends, call.data, call.data, call.count, call.type, 0, call.peer, call.stream},
            {});
   records_.push_back({Collective::SendRecv, call.bytes(), 0, real_nccl_variant().name});
 }
 
-void NcclBatch::add(const CheckedAllToAllV& call) {
+void NcclBatch::add(const CheckedAllToAllV& call, const Request& /*request*/) {
   const size_t element = size_of(call.type);
   streams_ = {call.stream};  // also where this rank moves nothing
   for (int peer = 0; peer < parts_.team.ranks; ++peer) {
@@ -47,21 +51,14 @@ void NcclBatch::add(const CheckedAllToAllV& call) {
       {Collective::AllToAllV, std::max(call.sent, call.received) * element, 0, real_nccl_variant().name});
 }
 
-Status NcclBatch::begin() {
-  if (comm_.activity() == nullptr) return executor_.begin_foreign(streams_, records_);
-  comm_.activity()->begin();
-  return {};
-}
-
 Status NcclBatch::submit() {
   for (const auto& [call, op] : calls_) THESEUS_TRY(comm_.submit(call, op));
   return {};
 }
 
 Status NcclBatch::finish(Status status, const Check& check) {
-  if (status.ok()) status = comm_.settle_calls(check);
-  const Status ordered =
-      comm_.activity() == nullptr ? executor_.end_foreign(streams_) : comm_.activity()->end(streams_.front());
+  if (status.ok()) status = comm_.settle(check);
+  const Status ordered = engine_.end_launch(streams_);
   if (status.ok()) status = ordered;
   for (const CallRecord& call : records_) {
     status.ok() ? parts_.telemetry.count(call.collective, call.bytes) : parts_.telemetry.count_failure(call.collective);
@@ -74,13 +71,13 @@ Status NcclBatch::run(std::span<NcclBatch* const> batches, const Check& check) {
   return batches.front()->comm_.in_context([&] { return run_in_context(batches, check); });
 }
 
-// NCCL launches its kernels at the end of its group, so the executors hear of the end only after that.
+// NCCL launches its kernels at the end of its group, so the engines hear of the end only after that.
 Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches, const Check& check) {
   Status status;
   size_t begun = 0;
   while (status.ok() && begun < batches.size()) {
     NcclBatch& batch = *batches[begun];
-    status = batch.begin();
+    status = batch.engine_.begin_launch(batch.streams_, batch.records_);
     if (status.ok()) ++begun;
   }
   const bool grouped = status.ok() && (batches.size() > 1 || batches.front()->calls_.size() > 1);

@@ -1,27 +1,21 @@
 // Consecutive calls of one communicator that go to the real NCCL. Where this library's kernels serve the communicator
-// too, the executor orders the batch between them like a launch of its own, on whichever streams they are. So all ranks
+// too, their engine orders the batch between them like a launch of its own, on whichever streams they are. So all ranks
 // run the kernels of both libraries in call order, one at a time, and neither can wait for the other.
 #pragma once
 
 #include <span>
 #include <vector>
 
-#include "engines/engine.h"
-#include "engines/nccl/real_comm.h"
-#include "ranks/calls/arguments.h"
+#include "engines/nccl/nccl_engine.h"
 
 namespace theseus {
 
 class NcclBatch {
  public:
-  // The arguments outlive the batch, which lives under the communicator's lock.
-  NcclBatch(RealComm& comm, Executor& executor, const CommParts& parts)
-      : comm_(comm), executor_(executor), parts_(parts) {}
+  // The batch lives under the communicator's lock.
+  explicit NcclBatch(NcclEngine& engine) : engine_(engine), comm_(engine.comm()), parts_(engine.parts()) {}
 
-  // `request`: what the runner has made of the collective.
-  void add(const CheckedCollective& collective, const Request& request);
-  void add(const PointToPointCall& call);
-  void add(const CheckedAllToAllV& call);
+  void add(const Request& request);
   // Whether the tuner waits for the duration of its one call.
   bool timed() const { return !records_.empty() && records_.front().timed; }
 
@@ -33,12 +27,14 @@ class NcclBatch {
  private:
   static Status run_in_context(std::span<NcclBatch* const> batches, const Check& check);
   void add_call(const nccl::Call& call, const ResolvedOp& op);
-  Status begin();
+  void add(const CheckedCollective& collective, const Request& request);
+  void add(const PointToPointCall& call, const Request& request);
+  void add(const CheckedAllToAllV& call, const Request& request);
   Status submit();
   Status finish(Status status, const Check& check);
 
+  NcclEngine& engine_;
   RealComm& comm_;
-  Executor& executor_;
   const CommParts& parts_;
   std::vector<std::pair<nccl::Call, ResolvedOp>> calls_;
   std::vector<CallRecord> records_;

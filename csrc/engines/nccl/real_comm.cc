@@ -11,6 +11,7 @@
 #include "base/env.h"
 #include "base/os/thread.h"
 #include "drivers/cuda/real/program_gpus.h"
+#include "drivers/cuda/real/real.h"
 
 namespace theseus {
 namespace {
@@ -23,6 +24,23 @@ struct RealId {
 const nccl::Library& real_library() { return *nccl::Library::get(); }
 
 Status accepted(Status status) { return status.code() == Code::InProgress ? Status() : std::move(status); }
+
+// NCCL works on real GPUs even under THESEUS_DEVICE=host, where this library has no driver.
+Result<cuda::Driver*> nccl_driver() {
+  static const Result<cuda::Driver*> driver = []() -> Result<cuda::Driver*> {
+    if (Result<cuda::Driver*> own = cuda::driver(); !own.ok() || *own != nullptr) return own;
+    Result<std::unique_ptr<cuda::Driver>> opened = cuda::open_real_driver();
+    if (!opened.ok()) return opened.status();
+    return opened->release();
+  }();
+  return driver;
+}
+
+Status select_gpu(int device) {
+  if (device < 0) return {};
+  const Result<cuda::Driver*> driver = nccl_driver();
+  return driver.ok() ? (*driver)->set_current_device(device) : driver.status();
+}
 
 Status real_comm_ended() { return Status::usage("this communicator was aborted or revoked"); }
 
@@ -41,7 +59,7 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Pl
   std::ranges::copy(id, real_id.bytes.begin());
   std::packaged_task<Made()> task([real_id, place, limit = deadline.with_cancel(nullptr)]() -> Made {
     become_library_thread("theseus-nccl");
-    THESEUS_TRY((*cuda::driver())->set_current_device(place.device));
+    THESEUS_TRY(select_gpu(place.device));
     void* comm = nullptr;
     const Status begun =
         accepted(place.config == nullptr
@@ -50,7 +68,7 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Pl
                                   place.config.get()));
     THESEUS_TRY(begun);
     std::unique_ptr<RealComm> made(new RealComm(place, comm));
-    THESEUS_TRY(made->settle(limit));
+    THESEUS_TRY(made->await_creation(limit));
     return made;
   });
   std::future<Made> made = task.get_future();
@@ -71,15 +89,15 @@ Result<std::unique_ptr<RealComm>> RealComm::split(int color, int key, const Plac
   THESEUS_TRY(in_context([&] {
     return accepted(nccl::call(real_library(), "ncclCommSplit", comm, color, key, &made, child.config.get()));
   }));
-  THESEUS_TRY(settle(deadline));
+  THESEUS_TRY(await_creation(deadline));
   if (color < 0) return std::unique_ptr<RealComm>();
   for (; std::atomic_ref(made).load() == nullptr; sched_yield()) {
-    THESEUS_TRY(settle(deadline));
+    THESEUS_TRY(await_creation(deadline));
     if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
   }
   std::unique_ptr<RealComm> real(new RealComm(child, made));
   real->family_aborted_ = family_aborted_;
-  THESEUS_TRY(real->settle(deadline));
+  THESEUS_TRY(real->await_creation(deadline));
   return real;
 }
 
@@ -95,7 +113,8 @@ Status RealComm::group_end() { return accepted(nccl::call(real_library(), "ncclG
 bool RealComm::records_launches() { return nccl::records_launches(real_library()); }
 
 Status RealComm::in_context(const std::function<Status()>& work) const {
-  return cuda::ProgramsGpus::get().current_device() >= 0 ? work() : (*cuda::driver())->with_device(place_.device, work);
+  if (place_.device < 0 || place_.device == cuda::ProgramsGpus::get().current_device()) return work();
+  return (*nccl_driver())->with_device(place_.device, work);
 }
 
 // NCCL copies an operator into each call, so it can be destroyed at once, even inside a group.
@@ -165,13 +184,13 @@ Status RealComm::await(const std::function<Status()>& check) {
   return nccl::call(real_library(), "ncclCommCount", handle_, &ranks);
 }
 
-Status RealComm::settle(const Deadline& deadline) {
+Status RealComm::await_creation(const Deadline& deadline) {
   return await(
       [&] { return deadline.expired() ? deadline.status("the real NCCL to create its communicator") : Status(); });
 }
 
 // NCCL_COMM_BLOCKING=0 makes NCCL's communicator non-blocking even if the caller's is not.
-Status RealComm::settle_calls(const std::function<Status()>& check) {
+Status RealComm::settle(const std::function<Status()>& check) {
   return place_.blocking && settings::comm_blocking() ? Status() : await(check);
 }
 
@@ -191,7 +210,7 @@ Status RealComm::call_if_known(const char* function, Arguments... arguments) {
   void* const comm = handle();
   if (comm == nullptr || real_library().function(function) == nullptr) return {};
   Status status = in_context([&] { return nccl::call(real_library(), function, comm, arguments...); });
-  return status.code() == Code::InProgress ? settle() : std::move(status);
+  return status.code() == Code::InProgress ? await({}) : std::move(status);
 }
 
 Status RealComm::suspend() { return call_if_known("ncclCommSuspend", /*NCCL_SUSPEND_MEM*/ 1); }
@@ -205,7 +224,7 @@ uint64_t RealComm::memory_statistic(int which) {
 
 Status RealComm::finalize() {
   THESEUS_TRY(call_if_known("ncclCommFinalize"));
-  return settle_calls({});
+  return settle();
 }
 
 Status RealComm::destroy() {
@@ -222,7 +241,7 @@ void RealComm::begin_abort() {
   family_aborted_->store(true);
   aborting_ = std::thread([device = place_.device, comm = std::exchange(handle_, nullptr)] {
     become_library_thread("theseus-nccl");
-    (void)(*cuda::driver())->set_current_device(device);
+    (void)select_gpu(device);
     (void)nccl::call(real_library(), "ncclCommAbort", comm);
   });
 }

@@ -1,6 +1,4 @@
-// The real NCCL's communicator that belongs to one of this library's, under THESEUS_DEVICE=auto. It is created while
-// the communicator joins: NCCL then loads its kernels and waits for the GPU, which is not safe once a kernel may be
-// waiting for a peer, and only then do all ranks take part whatever they call later.
+// The real NCCL's communicator that belongs to one of this library's.
 #pragma once
 
 #include <atomic>
@@ -26,7 +24,7 @@ class RealComm {
   struct Place {
     int ranks = 1;
     int rank = 0;
-    int device = 0;
+    int device = -1;                     // -1: the program has chosen no GPU
     std::shared_ptr<const void> config;  // the caller's ncclConfig_t; may be null
     bool blocking = true;
   };
@@ -46,17 +44,15 @@ class RealComm {
   static Status group_start();
   static Status group_end();
   static bool records_launches();
-  // NCCL restores the thread's device after its work, which for a thread without a context creates one on GPU 0. Such a
-  // thread runs `work` in this communicator's context.
+  // Runs `work` with this communicator's GPU as the thread's. NCCL's device API needs that. Other functions restore the
+  // thread's device after their work, which for a thread without a context creates one on GPU 0.
   Status in_context(const std::function<Status()>& work) const;
   // `op` replaces call.op. A collective that this version of NCCL lacks becomes sends and receives.
   Status submit(const nccl::Call& call, const ResolvedOp& op);
-  // Waits until a non-blocking communicator has queued its calls on their streams.
-  Status settle(const Deadline& deadline = Deadline::never());
-  // The same after calls. As with NCCL, a blocking communicator's earlier failure is not theirs. An error of
-  // `check` ends the wait.
-  Status settle_calls(const std::function<Status()>& check);
-  // For a communicator whose executor does not see NCCL's kernels. activity() is null until then.
+  // Waits until a non-blocking communicator has queued its calls on their streams. As with NCCL, a blocking
+  // communicator's earlier failure is not theirs. An error of `check` ends the wait.
+  Status settle(const std::function<Status()>& check = {});
+  // For a communicator whose CUDA engine does not see NCCL's kernels. activity() is null until then.
   void show_activity(cuda::Driver& driver, bool always) {
     activity_ = std::make_unique<NcclActivity>(driver, place_.device, always);
   }
@@ -82,6 +78,7 @@ class RealComm {
   // Ok, InProgress, or the error.
   Status state();
   Status await(const std::function<Status()>& check);
+  Status await_creation(const Deadline& deadline);
   Status check_family() const;
   template <class... Arguments>
   Status call_if_known(const char* function, Arguments... arguments);

@@ -48,8 +48,8 @@ const std::shared_ptr<const RelayPlanner>& AllToAllSelector::planner() {
   return planner_;
 }
 
-Result<AllToAllRequest> AllToAllSelector::select(DataType type, uint64_t id) {
-  AllToAllRequest request{static_cast<uint32_t>(id), built_in_, nullptr, nullptr};
+Result<AllToAllChoice> AllToAllSelector::select(DataType type, uint64_t id) {
+  AllToAllChoice request{static_cast<uint32_t>(id), built_in_, nullptr, nullptr};
   if (const int32_t selected = select_schedule(type, id); selected >= 0) {
     request.schedule = adaptation_->schedule(static_cast<uint32_t>(selected));
     // No other algorithm may stand in: the other ranks run the one that was selected.

@@ -13,8 +13,8 @@
 
 namespace theseus {
 
-// An uneven all-to-all that has its id and its algorithm.
-struct AllToAllRequest {
+// The id and the algorithm of an uneven all-to-all.
+struct AllToAllChoice {
   uint32_t id = 0;
   AllToAllAlgorithm algorithm = AllToAllAlgorithm::Direct;
   std::shared_ptr<const LoadedSchedule> schedule;  // null: the built-in choice
@@ -28,7 +28,7 @@ class AllToAllSelector {
 
   // Whether this communicator's ranks can gain from relaying. If not, every algorithm is the direct one.
   bool relays() const { return relays_; }
-  Result<AllToAllRequest> select(DataType type, uint64_t id);
+  Result<AllToAllChoice> select(DataType type, uint64_t id);
   // The context has changed.
   void invalidate() { stale_ = true; }
   Explanation explain(DataType type, uint64_t id) const;

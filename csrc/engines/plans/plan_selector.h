@@ -20,7 +20,7 @@ class PlanSelector {
     Forced forced;                                // THESEUS_ALGO
     Lowering lowering = Lowering::PerConnection;  // THESEUS_SCHEDULING
     std::unique_ptr<TuningStore> tuning;          // null without THESEUS_TUNE
-    std::function<bool(void* stream)> can_time;   // see Executor
+    std::function<bool(void* stream)> can_time;   // see StreamEngine
   };
   // `adaptation`: null where schedules do not change. All references outlive the selector.
   PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store, ResourceTree& resources,

@@ -3,6 +3,7 @@
 #include <string>
 #include <string_view>
 
+#include "drivers/nccl/calls.h"
 #include "engines/device_driver.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"

@@ -1,9 +1,8 @@
 // The functions that nccl_api.def marks `forward`: the device API and one-sided transfers, which only the real NCCL
-// has. On a GPU they go to the fallback communicator; on host memory they are refused.
+// has. On a GPU they go to its communicator (fallback.h); on host memory they are refused.
 //
-// The first of them that all ranks call, ncclCommWindowRegister or ncclDevCommCreate, creates the fallback
-// communicator. The others concern only some ranks, and come after one of these. In a group they run at its end, as in
-// the real NCCL.
+// All ranks call ncclCommWindowRegister and ncclDevCommCreate. The others concern only some ranks, and come after one
+// of these.
 #pragma once
 
 #include <functional>
@@ -31,13 +30,13 @@ struct Named {
   void see(const Other&) {}
 };
 
-// Checks the call's handles, and runs it, with the fallback communicator if it takes a communicator.
+// Checks the call's handles, and runs it, with the real NCCL's communicator if it takes a communicator.
 ncclResult_t forward_call(const char* function, const Named& named,
                           std::function<Status(const RealNccl&, ncclComm_t real_comm)> run);
 // The error for a function that this version of the real NCCL does not have.
 Status lacks(const RealNccl& nccl, const char* function);
 
-// Replaces a communicator by its fallback communicator, and passes other arguments unchanged.
+// Replaces a communicator by the real NCCL's, and passes other arguments unchanged.
 inline ncclComm_t as_real(ncclComm_t, ncclComm_t real_comm) { return real_comm; }
 template <class Other>
 Other as_real(Other argument, ncclComm_t) {

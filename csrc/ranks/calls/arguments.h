@@ -18,6 +18,8 @@ struct CheckedCollective {
   ResolvedOp op;
   CallOptions options = {};
   mutable std::vector<char> input_copy = {};  // of an AllToAll in place, once its turn has come
+
+  bool exchanges_in_place() const { return options.exchanges_in_place && call.send == call.recv && call.count > 0; }
 };
 
 struct CheckedAllToAllV {

@@ -38,7 +38,6 @@ struct CollectiveCall {
   int root = 0;
   int plan = 0;  // LoadedPlan::id; 0: the policy selects
   void* stream = nullptr;
-  bool falls_back = false;  // THESEUS_FALLBACK: it goes to the communicator's real NCCL, if that has one
   bool on_gpu = false;
   const CallOptions* options = nullptr;  // read only during the call
 };

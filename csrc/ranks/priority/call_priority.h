@@ -29,14 +29,11 @@ class CallPriority {
     return merged({.type = type}, current_coflow());
   }
 
-  // Makes urgency() that of `tag`, and returns whether it changed. Both under the communicator's lock.
-  bool update(const CoflowTag& tag) {
+  // Makes urgency() that of `tag`. Both under the communicator's lock.
+  void update(const CoflowTag& tag) {
     if (!ranking_.current()) [[unlikely]]
       ranking_ = Ranking();
-    const Urgency next = ranking_.of(coflow_key(tag));
-    if (next == urgency_) return false;
-    urgency_ = next;
-    return true;
+    urgency_ = ranking_.of(coflow_key(tag));
   }
   const Urgency& urgency() const { return urgency_; }
 

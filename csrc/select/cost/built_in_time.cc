@@ -117,21 +117,31 @@ Outline halving_outline(Collective collective, int ranks) {
   return outline;
 }
 
-Outline outline_of(std::string_view algorithm, Collective collective, int ranks) {
+// In the fixed order, the tree of one host is a fold at its root.
+Outline star_outline(Collective collective, int ranks) {
+  if (collective != Collective::AllReduce) return direct_outline(collective, ranks);
+  const int upper = ranks - ranks / 2;
+  return {1, {awaiting(folding(ranks - 1, ranks - 1))}, ranks - 1.0, 1.0 * upper, 2};
+}
+
+Outline outline_of(Pattern pattern, bool ordered, Collective collective, int ranks) {
   if (ranks == 1) return {1, {starting(spreading(1, 0))}};
-  if (algorithm == "one_shot") {
-    return {1, {starting(spreading(0, ranks - 1)), awaiting(folding(ranks - 1, 0))}, ranks - 1.0, pairs_across(ranks)};
-  }
-  if (algorithm == "star" && collective == Collective::AllReduce) {
-    const int upper = ranks - ranks / 2;
-    return {1, {awaiting(folding(ranks - 1, ranks - 1))}, ranks - 1.0, 1.0 * upper, 2};
-  }
-  if (algorithm == "ring") return ring_outline(collective, ranks);
-  if (algorithm == "hierarchical" && is_rooted(collective)) return two_level_outline(collective, ranks);
-  if (algorithm == "tree") return tree_outline(collective, ranks);
-  if (algorithm == "doubling" && collective == Collective::AllReduce) return doubling_outline(ranks);
-  if (algorithm == "doubling" || algorithm == "halving" || algorithm == "halving_doubling") {
-    return halving_outline(collective, ranks);
+  switch (pattern) {
+    case Pattern::OneShot:
+      return {
+          1, {starting(spreading(0, ranks - 1)), awaiting(folding(ranks - 1, 0))}, ranks - 1.0, pairs_across(ranks)};
+    case Pattern::Ring: return ring_outline(collective, ranks);
+    case Pattern::Tree: return ordered ? star_outline(collective, ranks) : tree_outline(collective, ranks);
+    case Pattern::Doubling:
+      return collective == Collective::AllReduce ? doubling_outline(ranks) : halving_outline(collective, ranks);
+    case Pattern::HalvingDoubling: return halving_outline(collective, ranks);
+    case Pattern::Hierarchical:
+      return is_rooted(collective) ? two_level_outline(collective, ranks) : direct_outline(collective, ranks);
+    // Inside one host these are all the same.
+    case Pattern::Direct:
+    case Pattern::HierarchicalMesh:
+    case Pattern::Pairwise:
+    case Pattern::Multilevel: break;
   }
   return direct_outline(collective, ranks);
 }
@@ -155,12 +165,12 @@ double outline_seconds(Outline outline, uint64_t block_bytes, int ranks, const G
 
 }  // namespace
 
-double built_in_seconds(std::string_view algorithm, Collective collective, uint64_t bytes, int ranks,
+double built_in_seconds(Pattern pattern, bool ordered, Collective collective, uint64_t bytes, int ranks,
                         const GpuProfile& gpu) {
   const bool one_block =
       collective == Collective::AllReduce || collective == Collective::Broadcast || collective == Collective::Reduce;
   const uint64_t block_bytes = one_block ? bytes : bytes / static_cast<uint64_t>(ranks);
-  Outline outline = outline_of(algorithm, collective, ranks);
+  Outline outline = outline_of(pattern, ordered, collective, ranks);
   const double seconds = outline_seconds(outline, block_bytes, ranks, gpu);
   if (outline.hops_from_leaf == 0) return seconds;
   // A rank that only sends can be slower than the root, since stores to a peer are slower than loads.

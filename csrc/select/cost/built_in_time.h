@@ -3,16 +3,15 @@
 #pragma once
 
 #include <cstdint>
-#include <string_view>
 
 #include "base/types.h"
+#include "compiler/algorithms/registry.h"
 #include "schedule/topology.h"
 
 namespace theseus {
 
-// `bytes`: as in RequestShape. "star" is the tree of THESEUS_DETERMINISTIC. An algorithm that is not known here counts
-// as `direct`.
-double built_in_seconds(std::string_view algorithm, Collective collective, uint64_t bytes, int ranks,
+// `ordered`: it adds in the order of THESEUS_DETERMINISTIC. `bytes`: as in RequestShape.
+double built_in_seconds(Pattern pattern, bool ordered, Collective collective, uint64_t bytes, int ranks,
                         const GpuProfile& gpu);
 
 }  // namespace theseus

@@ -190,23 +190,24 @@ Work one_shot_work(const Shape& s) {
   return w;
 }
 
-Work work_of(std::string_view name, const RequestShape& request, bool ordered) {
+Work work_of(Pattern pattern, const RequestShape& request, bool ordered) {
   const Shape s = shape_of(request);
   const double halves = request.collective == Collective::AllReduce ? 2 : 1;
-  if (name == "one_shot") return one_shot_work(s);
-  if (name == "ring") return ring_work(request, s, halves);
-  if (name == "tree") return ordered ? ordered_tree_work(request, s) : tree_work(request, s);
-  if (name == "doubling" || name == "halving") return doubling_work(request, s);
-  if (name == "halving_doubling") return halving_doubling_work(s);
-  if (name == "hierarchical") return hierarchical_work(request, s, halves);
-  if (name == "multilevel") return multilevel_work(request, s, halves);
-  if (name == "hm") return hm_work(request, s, halves);
-  if (name == "pairwise" && !s.many_hosts) {
-    Work w = direct_work(request, s, halves);
-    w.shm_steps += 1;  // rounds gain nothing where there is no link to share
-    return w;
+  switch (pattern) {
+    case Pattern::OneShot: return one_shot_work(s);
+    case Pattern::Ring: return ring_work(request, s, halves);
+    case Pattern::Tree: return ordered ? ordered_tree_work(request, s) : tree_work(request, s);
+    case Pattern::Doubling: return doubling_work(request, s);
+    case Pattern::HalvingDoubling: return halving_doubling_work(s);
+    case Pattern::Hierarchical: return hierarchical_work(request, s, halves);
+    case Pattern::Multilevel: return multilevel_work(request, s, halves);
+    case Pattern::HierarchicalMesh: return hm_work(request, s, halves);
+    case Pattern::Direct:
+    case Pattern::Pairwise: break;
   }
-  return direct_work(request, s, halves);
+  Work w = direct_work(request, s, halves);
+  if (pattern == Pattern::Pairwise && !s.many_hosts) w.shm_steps += 1;  // rounds gain nothing without a link to share
+  return w;
 }
 
 double seconds(const Work& work, bool many_hosts, const CostConstants& costs) {
@@ -227,14 +228,12 @@ CostConstants costs_with_gpus(CostConstants costs, const GpuProfile& gpu) {
   return costs;
 }
 
-double predict(std::string_view algorithm, const RequestShape& request, bool ordered, const CostConstants& costs) {
+double predict(Pattern pattern, const RequestShape& request, bool ordered, const CostConstants& costs) {
   const TopologySummary& t = request.topology;
   if (t.gpu.present && t.hosts == 1) {
-    // In the fixed order, the tree of one host is a fold at its root.
-    const bool is_star = ordered && algorithm == "tree";
-    return built_in_seconds(is_star ? "star" : algorithm, request.collective, request.bytes, t.ranks, t.gpu);
+    return built_in_seconds(pattern, ordered, request.collective, request.bytes, t.ranks, t.gpu);
   }
-  return seconds(work_of(algorithm, request, ordered), t.hosts > 1,
+  return seconds(work_of(pattern, request, ordered), t.hosts > 1,
                  t.gpu.present ? costs_with_gpus(costs, t.gpu) : costs);
 }
 
@@ -248,32 +247,33 @@ std::string in_microseconds(double score) {
 constexpr int kMaxFolded = 64;
 
 // The most values that a rank folds at once.
-int fold_width(std::string_view algorithm, const RequestShape& request) {
+int fold_width(Pattern pattern, const RequestShape& request) {
   const TopologySummary& t = request.topology;
   if (!is_reducing(request.collective)) return 1;
-  if (algorithm == "one_shot" || algorithm == "direct") return t.ranks;
-  if (algorithm == "hierarchical") return std::max(t.hosts, t.ranks_per_host);
-  return algorithm == "hm" ? t.ranks_per_host : 2;
+  if (pattern == Pattern::OneShot || pattern == Pattern::Direct) return t.ranks;
+  if (pattern == Pattern::Hierarchical) return std::max(t.hosts, t.ranks_per_host);
+  return pattern == Pattern::HierarchicalMesh ? t.ranks_per_host : 2;
 }
 
 // Every rank builds all transfers of an algorithm that is not separable. With a chunk for each rank these are
 // ranks * ranks, which takes seconds and gigabytes at 2,048 ranks.
 constexpr int kMaxRanksForAllPairs = 128;
 
-bool too_large_to_build(std::string_view algorithm, const RequestShape& request, const Forced& forced) {
+bool too_large_to_build(Pattern pattern, const RequestShape& request, const Forced& forced) {
   const Collective collective = request.collective;
   if (request.topology.ranks <= kMaxRanksForAllPairs || request.topology.hosts == 1 || is_rooted(collective) ||
       collective == Collective::AllToAll || !forced.allows(collective, "multilevel")) {
     return false;
   }
-  const bool one_chunk = algorithm == "tree" || (algorithm == "doubling" && collective == Collective::AllReduce);
-  return !one_chunk && algorithm != "multilevel";
+  const bool one_chunk =
+      pattern == Pattern::Tree || (pattern == Pattern::Doubling && collective == Collective::AllReduce);
+  return !one_chunk && pattern != Pattern::Multilevel;
 }
 
 // Elsewhere the other algorithms do as well with fewer messages; THESEUS_ALGO can still ask for it.
 bool is_for_multilevel(const RequestShape& request, const Forced& forced) {
   const auto allowed_other = [&](const BuiltIn& entry) {
-    return entry.name != std::string_view("multilevel") && entry.makes(request.collective) &&
+    return entry.pattern != Pattern::Multilevel && entry.makes(request.collective) &&
            forced.allows(request.collective, entry.name);
   };
   return std::ranges::none_of(built_ins(), allowed_other) ||
@@ -293,13 +293,13 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
     } else if (!forced.allows(request.collective, entry.name)) {
       candidate.usable = false;
       candidate.reason = "ruled out by THESEUS_ALGO";
-    } else if (fold_width(entry.name, request) > kMaxFolded) {
+    } else if (fold_width(entry.pattern, request) > kMaxFolded) {
       candidate.usable = false;
       candidate.reason = "folds the values of more than 64 ranks at once, which executors cannot";
-    } else if (too_large_to_build(entry.name, request, forced)) {
+    } else if (too_large_to_build(entry.pattern, request, forced)) {
       candidate.usable = false;
       candidate.reason = "takes too long to build for more than " + std::to_string(kMaxRanksForAllPairs) + " ranks";
-    } else if (!ordered && entry.name == std::string_view("multilevel") && !is_for_multilevel(request, forced)) {
+    } else if (!ordered && entry.pattern == Pattern::Multilevel && !is_for_multilevel(request, forced)) {
       candidate.usable = false;
       candidate.reason =
           "is chosen only for AllReduce, AllGather and ReduceScatter of more than 64 ranks on several hosts";
@@ -307,7 +307,7 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
       candidate.usable = false;
       candidate.reason = "needs the same number of ranks on every host";
     } else {
-      candidate.score = predict(entry.name, request, ordered, costs);
+      candidate.score = predict(entry.pattern, request, ordered, costs);
       candidate.reason = in_microseconds(candidate.score);
     }
     candidates.push_back(std::move(candidate));

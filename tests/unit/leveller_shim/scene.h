@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "leveller_shim/device.h"
-#include "leveller_shim/verbs/emu.h"
+#include "unit/leveller_shim/emulator/emu.h"
 
 namespace theseus::rdma {
 

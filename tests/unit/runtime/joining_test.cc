@@ -3,10 +3,10 @@
 
 #include "base/wire.h"
 #include "bootstrap/process_server.h"
+#include "engines/set/describe_self.h"
 #include "hot_swap/membership.h"
 #include "malformed.h"
 #include "runtime/communicator.h"
-#include "runtime/describe_self.h"
 #include "transport/process_nics.h"
 
 namespace theseus::joining_test {

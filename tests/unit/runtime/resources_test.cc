@@ -17,7 +17,9 @@ using testing::run_until_installed;
 using testing::schedule;
 using testing::sum_up_to;
 
-ResourceTree& tree_of(Communicator& communicator) { return Communicator::Impl::of(communicator).executor->resources(); }
+ResourceTree& tree_of(Communicator& communicator) {
+  return Communicator::Impl::of(communicator).engines.first_path()->engine().resources();
+}
 
 // Tags of the job log's schedules that anything is held for.
 std::vector<uint64_t> scheduled_tags(Communicator& communicator) {

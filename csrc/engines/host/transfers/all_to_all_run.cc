@@ -16,7 +16,7 @@ constexpr uint64_t kSmallestTimedCall = 256 << 10;
 
 }  // namespace
 
-AllToAllRun::AllToAllRun(const Team& team, AllToAllRequest request, std::span<const PeerTransfer> transfers,
+AllToAllRun::AllToAllRun(const Team& team, AllToAllChoice request, std::span<const PeerTransfer> transfers,
                          NetworkPace& pace, TransferQueues& queues)
     : team_(team),
       request_(std::move(request)),

@@ -24,7 +24,7 @@ class AllToAllRun {
  public:
   // `transfers`: one send to and one receive from each other rank, on the collective channel. `request` has a planner.
   // `pace` and `queues` outlive this, and the caller advances `queues`.
-  AllToAllRun(const Team& team, AllToAllRequest request, std::span<const PeerTransfer> transfers, NetworkPace& pace,
+  AllToAllRun(const Team& team, AllToAllChoice request, std::span<const PeerTransfer> transfers, NetworkPace& pace,
               TransferQueues& queues);
 
   Advance advance();
@@ -44,7 +44,7 @@ class AllToAllRun {
   Status start_large_messages();
 
   const Team& team_;
-  const AllToAllRequest request_;
+  const AllToAllChoice request_;
   NetworkPace& pace_;
   TransferQueues& queues_;
   std::vector<uint64_t> counts_;                 // as RelayPlanner::plan takes them

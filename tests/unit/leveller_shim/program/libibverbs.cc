@@ -25,8 +25,8 @@
 #include <string>
 #include <thread>
 
-#include "leveller_shim/verbs/emu.h"
 #include "links.h"
+#include "unit/leveller_shim/emulator/emu.h"
 
 #undef ibv_reg_mr
 #undef ibv_query_port

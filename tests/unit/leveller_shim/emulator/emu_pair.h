@@ -3,7 +3,7 @@
 
 #include <cstring>
 
-#include "leveller_shim/verbs/emu.h"
+#include "unit/leveller_shim/emulator/emu.h"
 
 namespace theseus {
 

@@ -18,10 +18,11 @@ class ContextSync {
   // Null where schedules do not change.
   const std::shared_ptr<Adaptation>& adaptation() const { return adaptation_; }
 
-  // The first request id that needs arrive().
+  // The first position that needs arrive().
   uint64_t next_event() const { return adaptation_ == nullptr ? UINT64_MAX : adaptation_->next_event(); }
-  // Does what is due before request `id`, and returns whether the context has changed.
-  Result<bool> arrive(uint64_t id);
+  // Does what is due before request `id`, which has `position` among those that follow this context. Returns whether
+  // the context has changed.
+  Result<bool> arrive(uint64_t position, uint64_t id);
   // Before this rank leaves: waits until no peer needs it for an agreement that has started.
   void finish();
   // Before the links are destroyed. The watch thread may hold the adaptation a moment longer.

@@ -1,4 +1,4 @@
-#include "runtime/joins.h"
+#include "ranks/joins.h"
 
 #include <chrono>
 #include <future>

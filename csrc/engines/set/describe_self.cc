@@ -1,4 +1,4 @@
-#include "runtime/describe_self.h"
+#include "engines/set/describe_self.h"
 
 #include <sys/stat.h>
 #include <unistd.h>
@@ -66,7 +66,7 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
   if (!driver.ok() || *driver == nullptr) return driver.status();
   const Result<cuda::DeviceInfo> info = (*driver)->device_info(config.device);
   // A program on host memory may give any number as its GPU.
-  if (!info.ok()) return offers && config.gpu_use != GpuUse::Companion ? Status() : info.status();
+  if (!info.ok()) return offers && config.gpu_use != GpuUse::Found ? Status() : info.status();
   if (offers) {
     self.offer = gpu_offer(*info, config.gpu_use != GpuUse::IfInUse);
     self.offer.shares_memory = shares_gpu_memory(**driver, config.device);
@@ -111,6 +111,7 @@ Result<Peer> describe_self(const CommConfig& config) {
   self.core_quota = core_quota();
   self.probe = reinterpret_cast<uint64_t>(&process_id());
   self.adapts = JobLog::wanted();
+  self.forwards = config.forwards;
   THESEUS_TRY(describe_gpu(config, self));
   return self;
 }

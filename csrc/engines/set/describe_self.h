@@ -1,7 +1,7 @@
 // The Peer record that this process sends to the other ranks at the rendezvous.
 #pragma once
 
-#include "runtime/communicator.h"
+#include "ranks/comm_config.h"
 #include "transport/peer.h"
 
 namespace theseus {

@@ -2,7 +2,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "leveller_shim/verbs/emu_pair.h"
+#include "unit/leveller_shim/emulator/emu_pair.h"
 
 namespace theseus {
 namespace {

@@ -3,7 +3,7 @@
 #include <cerrno>
 
 #include "leveller_shim/verbs/attributes.h"
-#include "leveller_shim/verbs/emu_pair.h"
+#include "unit/leveller_shim/emulator/emu_pair.h"
 
 namespace theseus {
 namespace {

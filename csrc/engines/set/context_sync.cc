@@ -1,4 +1,4 @@
-#include "runtime/context_sync.h"
+#include "engines/set/context_sync.h"
 
 #include <algorithm>
 #include <mutex>
@@ -34,10 +34,10 @@ Status ContextSync::start(PlanCheck fits) {
   return started.status();
 }
 
-Result<bool> ContextSync::arrive(uint64_t id) {
-  if (id < next_event()) return false;
+Result<bool> ContextSync::arrive(uint64_t position, uint64_t id) {
+  if (position < next_event()) return false;
   DepartedRanks::AgreementWait wait;
-  const Result<Arrival> arrival = adaptation_->arrive(id, [&]() -> Status {
+  const Result<Arrival> arrival = adaptation_->arrive(position, [&]() -> Status {
     THESEUS_TRY(parts_.control.check_alive());
     parts_.state.calls().begin_wait(wait.since_ns);
     parts_.state.calls().show_wait({WaitKind::Call, static_cast<uint32_t>(id), wait.since_ns, wait.since_ns});

@@ -1,11 +1,11 @@
-#include "leveller_shim/verbs/emu.h"
+#include "unit/leveller_shim/emulator/emu.h"
 
 #include <algorithm>
 #include <cerrno>
 #include <cstring>
 #include <utility>
 
-#include "leveller_shim/verbs/emu_pair.h"
+#include "unit/leveller_shim/emulator/emu_pair.h"
 
 namespace theseus {
 

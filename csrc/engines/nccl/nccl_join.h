@@ -1,0 +1,20 @@
+// How the ranks of a communicator create the real NCCL's.
+#pragma once
+
+#include <memory>
+
+#include "engines/nccl/real_comm.h"
+#include "ranks/rank_control.h"
+
+namespace theseus {
+
+// Collective, as is the next. The error of the first rank whose `own` is one, and that rank's number in its message.
+Status first_failure(RankControl& control, const Status& own, const Deadline& deadline);
+
+// All ranks get a communicator, or none does; only an exchange that fails also fails this library's. `derived`: what
+// NCCL has made of the parent's, or null. Sets `unavailable` if a rank has no NCCL, or another version of it.
+Result<std::unique_ptr<RealComm>> join_real_nccl(RankControl& control, const RealComm::Place& place,
+                                                 std::unique_ptr<RealComm> derived, const Deadline& deadline,
+                                                 bool& unavailable);
+
+}  // namespace theseus

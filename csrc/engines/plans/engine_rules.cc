@@ -1,0 +1,75 @@
+#include "engines/plans/engine_rules.h"
+
+#include <strings.h>
+
+#include <mutex>
+#include <sstream>
+#include <string>
+#include <utility>
+
+#include "base/collective_name.h"
+#include "base/env.h"
+#include "base/notice.h"
+
+namespace theseus {
+namespace {
+
+constexpr Operations only(Collective collective) { return 1U << static_cast<int>(collective); }
+
+constexpr Operations kReductions =
+    only(Collective::AllReduce) | only(Collective::ReduceScatter) | only(Collective::Reduce);
+constexpr Operations kForwardable = kReductions | only(Collective::AllGather) | only(Collective::Broadcast) |
+                                    only(Collective::AllToAll) | only(Collective::Gather) | only(Collective::Scatter) |
+                                    only(Collective::SendRecv);
+
+// NCCL adds in an order of its own.
+Operations kept_operations() { return settings::deterministic() ? kReductions : 0; }
+
+Operations operations_named(const std::string& word) {
+  if (strcasecmp(word.c_str(), "all") == 0) return kForwardable;
+  const std::optional<Collective> named = collective_named(word);
+  if (named.has_value() && contains(kForwardable, *named)) return only(*named);
+  warn_of_setting("THESEUS_FALLBACK: '" + word + "' is not an operation: expected e.g. AllReduce, SendRecv or all");
+  return 0;
+}
+
+}  // namespace
+
+Operations fallback_operations() {
+  static std::mutex mutex;
+  static std::pair<std::string, Operations> parsed_for;  // so that it warns once, not at each communicator
+  static Operations operations = 0;
+  const std::lock_guard lock(mutex);
+  const std::pair now(settings::fallback(), kept_operations());
+  if (std::exchange(parsed_for, now) == now) return operations;
+  operations = 0;
+  std::istringstream words(now.first);
+  for (std::string word; std::getline(words, word, ',');) {
+    if (!word.empty()) operations |= operations_named(word);
+  }
+  if ((operations & now.second) != 0) {
+    warn_of_setting(
+        "THESEUS_FALLBACK is ignored for reductions: the real NCCL does not add in the order of THESEUS_DETERMINISTIC");
+  }
+  return operations &= ~now.second;
+}
+
+Operations network_operations() { return kForwardable & ~kept_operations(); }
+
+Result<bool> EngineRules::needs_nccl(const CheckedCollective& collective) const {
+  const CollectiveCall& call = collective.call;
+  const bool needs_plan = call.plan != 0 || (settings::deterministic() && is_reducing(call.collective));
+  if (call.on_gpu && library == GpuLibrary::Nccl) {
+    if (!needs_plan) return true;
+    return Status::usage(std::string(call.plan != 0 ? "a loaded plan" : "a reduction under THESEUS_DETERMINISTIC") +
+                         " needs Theseus's kernels, but this communicator's GPU calls run on the real NCCL: let "
+                         "`theseus check` pass on every host, or set THESEUS_DEVICE=cuda to use the kernels unchecked");
+  }
+  if (needs_plan) return false;
+  const bool forwarded_here = forwards(call.collective, call.on_gpu);
+  if (call.on_gpu && library == GpuLibrary::Both) return forwarded_here || collective.options.restricts;
+  // The scalar of such an operator is where this communicator's own engine reads it, which NCCL may not reach.
+  return forwarded_here && collective.op.announced != RedOp::PreMulSum;
+}
+
+}  // namespace theseus

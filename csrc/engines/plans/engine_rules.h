@@ -1,0 +1,41 @@
+// The first step of selection: the calls that run on the real NCCL whatever the policies and the tuner say. The rules
+// read only what is equal on all ranks.
+#pragma once
+
+#include <cstdint>
+
+#include "ranks/calls/arguments.h"
+#include "ranks/team.h"
+
+namespace theseus {
+
+// A set of Collective, as bits.
+using Operations = uint32_t;
+inline bool contains(Operations operations, Collective collective) {
+  return (operations >> static_cast<int>(collective) & 1) != 0;
+}
+
+// Those that THESEUS_FALLBACK names. Warns of words that it must ignore.
+Operations fallback_operations();
+// Those of a communicator between hosts that has the real NCCL's network (THESEUS_NET).
+Operations network_operations();
+
+struct EngineRules {
+  GpuLibrary library = GpuLibrary::None;
+  Operations forwarded = 0;
+  bool follows_buffers = false;  // then only calls on GPU memory are forwarded
+
+  // An error: the call needs kernels that the communicator does not have.
+  Result<bool> needs_nccl(const CheckedCollective& collective) const;
+  // Sends and receives are not tuned, and both ends must use one library. So they take the real NCCL if there is one.
+  Result<bool> needs_nccl(const PointToPointCall& call) const {
+    return (call.on_gpu && has_nccl(library)) || forwards(Collective::SendRecv, call.on_gpu);
+  }
+  Result<bool> needs_nccl(const CheckedAllToAllV& call) const { return call.on_gpu && has_nccl(library); }
+
+  bool forwards(Collective collective, bool on_gpu) const {
+    return contains(forwarded, collective) && (on_gpu || !follows_buffers);
+  }
+};
+
+}  // namespace theseus

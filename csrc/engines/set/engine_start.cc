@@ -1,0 +1,219 @@
+// How the engines of an EngineSet start: when the communicator joins, or at the first call that needs them.
+#include <algorithm>
+#include <mutex>
+
+#include "base/env.h"
+#include "base/log.h"
+#include "base/notice.h"
+#include "bootstrap/interfaces.h"
+#include "engines/nccl/gpu_join.h"
+#include "engines/nccl/nccl_join.h"
+#include "engines/set/describe_self.h"
+#include "engines/set/engine_set.h"
+#include "engines/set/path_setup.h"
+
+namespace theseus {
+namespace {
+
+bool has_offers(const std::vector<Peer>& peers) {
+  return std::ranges::any_of(peers, [](const Peer& peer) { return peer.offer.made; });
+}
+
+void warn_of_real_network() {
+  if (settings::deterministic()) {
+    warn_user(
+        "with THESEUS_DETERMINISTIC, reductions between hosts use TCP; only other operations go to the real NCCL");
+  }
+  THESEUS_WARN(
+      "communicators of several hosts run on the real NCCL, without healing or priorities; THESEUS_NET=tcp keeps them "
+      "here");
+}
+
+// `named`: by THESEUS_FALLBACK on this rank.
+Operations forwarded_operations(const Team& team, Operations named) {
+  const bool all_forward = std::ranges::all_of(team.peers, &Peer::forwards);
+  const bool can_use_network = has_offers(team.peers) ? team.library == GpuLibrary::Both : all_forward;
+  if (team.ranks == 1 || !can_use_network || !all_want_real_network(team.peers)) return all_forward ? named : 0;
+  static std::once_flag warned;
+  if (!has_offers(team.peers)) std::call_once(warned, warn_of_real_network);
+  return network_operations();
+}
+
+// The ranks' records and the topology, as a data path begins with them.
+void prepare_team(Team& team) {
+  if (team.ranks == 1) {
+    team.topology = single_host(1);
+    return;
+  }
+  team.tunes = team.tunes || settings::tune() == "on";
+  separate_domains(team.peers);
+  derive_topology(team);
+}
+
+}  // namespace
+
+Deadline join_deadline(const CommConfig& config) {
+  return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
+}
+
+Status EngineSet::start(const Deadline& deadline) {
+  Team& first = teams_[0];
+  prepare_team(first);
+  Result<std::unique_ptr<RealComm>> real = choose_library(first, config_, deadline);
+  if (!real.ok()) return real.status();
+  last_on_gpu_ = first.library != GpuLibrary::None;
+  THESEUS_TRY(add_path(first, config_, deadline));
+  if (paths_.front()->has_agent()) {
+    shared_.state.calls().open(first.id.to_string(), config_.name, first.rank, first.ranks);
+    if (first.side_links != nullptr) {
+      shared_.state.side_calls().open(first.id.to_string(), config_.name, first.rank, first.ranks);
+    }
+  }
+  if (has_kernels(first.library)) {
+    if (const Status added = add_host_path(deadline); !added.ok()) return shared_.control.fail(added);
+  }
+  return adopt_library(first, std::move(*real));
+}
+
+RealComm::Place EngineSet::nccl_place() const {
+  const bool has_gpu = follows_buffers_ || on_gpu();
+  return {team().ranks, team().rank, has_gpu ? device() : config_.caller_device, config_.nccl_config, config_.blocking};
+}
+
+Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const CommConfig& config,
+                                                            const Deadline& deadline) {
+  std::vector<Peer> alone(1);
+  if (team.ranks == 1 && offers_gpu(config)) {
+    alone[0].host_name = host_name();
+    THESEUS_TRY(describe_gpu(config, alone[0]));
+  }
+  std::vector<Peer>& peers = team.ranks == 1 ? alone : team.peers;
+  std::unique_ptr<RealComm> derived = std::move(derived_nccl_);
+  if (!has_offers(peers)) return std::unique_ptr<RealComm>();
+  Result<std::unique_ptr<RealComm>> real =
+      GpuJoin(team, peers, std::move(derived))
+          .start(shared_.control, nccl_place(), shared_.state.until_failed(deadline));
+  if (real.ok()) prepare_team(team);
+  return real;
+}
+
+// Fills in the second team. Its ranks have met already, so their new records go over the control plane.
+Status EngineSet::meet_again(const CommConfig& config, const Deadline& deadline) {
+  Team& second = teams_[1];
+  second.rank = team().rank;
+  second.ranks = team().ranks;
+  if (second.ranks > 1) {
+    second.id = derive_id(team().id, "second data path");
+    const Result<Peer> own = describe_self(config);
+    if (!own.ok()) return own.status();
+    const Result<std::vector<std::string>> records = shared_.control.plane()->all_gather(encode(*own), deadline);
+    if (!records.ok()) return records.status();
+    for (const std::string& record : *records) {
+      Result<Peer> peer = decode_peer(record);
+      if (!peer.ok()) return Status::usage("rank " + std::to_string(second.peers.size()) + " is in another call");
+      second.peers.push_back(std::move(*peer));
+    }
+  }
+  prepare_team(second);
+  return {};
+}
+
+Status EngineSet::add_path(Team& team, const CommConfig& config, const Deadline& deadline) {
+  std::unique_ptr<DataPath> made;
+  const Status status = set_up_path(made, team, shared_, config, deadline);
+  if (made == nullptr) return status;
+  DataPath& path = *paths_.emplace_back(std::move(made));
+  THESEUS_TRY(status);
+  for (const std::string& file : plan_files_) THESEUS_TRY(path.load_plan(file).status());
+  (path.kind() == EngineKind::Host ? host_ : gpu_) = &path;
+  first_ = paths_.front().get();
+  return {};
+}
+
+Status EngineSet::add_host_path(const Deadline& deadline) {
+  CommConfig on_host = config_;
+  on_host.name += on_host.name.empty() ? "host" : ":host";
+  on_host.host_memory = true;
+  on_host.side_links = false;
+  THESEUS_TRY(meet_again(on_host, deadline));
+  return add_path(teams_[1], on_host, deadline);
+}
+
+void EngineSet::add_nccl(std::unique_ptr<RealComm> comm) {
+  StreamEngine* const kernels = streams() != nullptr && streams()->on_gpu() ? streams() : nullptr;
+  owned_nccl_ = std::make_unique<NcclEngine>(std::move(comm), path_for(/*on_gpu=*/true)->parts(), kernels);
+  nccl_ = owned_nccl_.get();
+}
+
+// The last step of a start, once the team's data path is there.
+Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm) {
+  if (comm != nullptr) add_nccl(std::move(comm));
+  rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_};
+  unchecked_ = follows_buffers_ ? 0 : rules_.forwarded;
+  library_ = team.library;
+  // Not all ranks make a send or a receive, so that cannot be the call that starts the engine.
+  bool unavailable = false;
+  return rules_.forwards(Collective::SendRecv, takes_gpu_memory()) ? start_nccl(unavailable) : Status();
+}
+
+Status EngineSet::start_nccl(bool& unavailable) {
+  if (nccl() != nullptr) return {};
+  Result<std::unique_ptr<RealComm>> joined = join_real_nccl(
+      shared_.control, nccl_place(), nullptr, shared_.state.until_failed(join_deadline(config_)), unavailable);
+  if (joined.ok()) add_nccl(std::move(*joined));
+  return joined.status();
+}
+
+// A library that does not start leaves the communicator usable on host memory. Any other error fails it.
+Status EngineSet::start_gpu() {
+  Team& second = teams_[1];
+  for (const Team& each : teams_) THESEUS_TRY(each.gpu_failure);
+  CommConfig on_gpu = config_;
+  on_gpu.gpu_use = GpuUse::Found;
+  on_gpu.device = device();
+  on_gpu.side_links = false;
+  const Deadline deadline = shared_.state.until_failed(join_deadline(config_));
+  if (const Status met = meet_again(on_gpu, deadline); !met.ok()) {
+    const char* const advice =
+        ". This communicator began on host memory, so all ranks must make its first call with GPU memory: choose each "
+        "rank's GPU before creating it (cudaSetDevice; device= in Python)";
+    return shared_.control.fail({met.code(), met.message() + advice});
+  }
+  Result<std::unique_ptr<RealComm>> real = choose_library(second, on_gpu, deadline);
+  if (!real.ok()) return shared_.control.fail(real.status());
+  THESEUS_TRY(second.gpu_failure);
+  if (second.library == GpuLibrary::None) {
+    return shared_.control.fail(Status::usage("mismatched calls: not all ranks pass GPU memory"));
+  }
+  Status status = has_kernels(second.library) ? add_path(second, on_gpu, deadline) : Status();
+  plan_files_.clear();
+  if (status.ok()) status = adopt_library(second, std::move(*real));
+  return status.ok() ? status : shared_.control.fail(status);
+}
+
+bool EngineSet::lacks_engine(const CheckedCall& call) const {
+  if (follows_buffers_ && is_on_gpu(call) && !takes_gpu_memory()) return true;
+  if (rules_.forwarded == 0 || nccl() != nullptr) return false;
+  const Result<bool> needed = needs_nccl(call);
+  return needed.ok() && *needed;
+}
+
+Status EngineSet::start_for(const CheckedCall& call) {
+  if (follows_buffers_ && is_on_gpu(call) && !takes_gpu_memory()) THESEUS_TRY(start_gpu());
+  bool unavailable = false;
+  return lacks_engine(call) ? start_nccl(unavailable) : Status();
+}
+
+bool EngineSet::can_share_nccl() const { return has_nccl(library_) && nccl()->comm().can_split(); }
+
+// Without it, the ranks of the child give the real NCCL a new id.
+void EngineSet::derive_nccl(EngineSet& child, int color, int key, const Deadline& deadline) {
+  Result<std::unique_ptr<RealComm>> derived = nccl()->comm().split(color, key, child.nccl_place(), deadline);
+  if (derived.ok()) {
+    child.derived_nccl_ = std::move(*derived);
+  } else {
+    THESEUS_WARN("the real NCCL has derived no communicator: %s", derived.status().message().c_str());
+  }
+}
+
+}  // namespace theseus
