@@ -19,7 +19,7 @@ enum { kMark = 77, kMagic = 0x600DC033, kWindowMagic = 0x600D71D0, kMax = 64, kP
 enum { kSuccess = 0, kUnhandledCudaError = 1, kInvalidArgument = 4 };
 
 typedef struct { char internal[128]; } UniqueId;
-typedef struct { int magic, ranks, rank, id; } Comm;
+typedef struct { int magic, ranks, rank, id, calls; } Comm;
 typedef struct { int magic, rank; void* memory; } Window;
 typedef struct { int ranks, rank, stride; } Team;
 
@@ -61,11 +61,12 @@ static int check(const char* function, const Comm* comm) {
 
 static const size_t kBytes[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
 
-static int run(const char* function, void* out, size_t count, int type, int what, const Comm* comm, void* stream) {
+static int run(const char* function, void* out, size_t count, int type, int what, Comm* comm, void* stream) {
   const int checked = check(function, comm);
   if (checked != kSuccess) return checked;
   note("%s rank=%d count=%zu type=%d what=%d stream=%zu%s\n", function, comm->rank, count, type, what, (size_t)stream,
        device_text());
+  ++comm->calls;
   if (out != NULL) memset(out, kMark, count * kBytes[type]);
   return kSuccess;
 }
@@ -125,13 +126,16 @@ int ncclCommInitRank(Comm** comm, int ranks, UniqueId id, int rank) {
        device_text());
   if (fails("ncclCommInitRank")) return kUnhandledCudaError;
   *comm = malloc(sizeof **comm);
-  **comm = (Comm){kMagic, ranks, rank, id.internal[127]};
+  **comm = (Comm){kMagic, ranks, rank, id.internal[127], 0};
   pthread_mutex_lock(&mutex);
   ++come[(*comm)->id];
   pthread_cond_broadcast(&changed);
   pthread_mutex_unlock(&mutex);
   group.comms[group.inits++] = *comm;
   return depth > 0 ? kSuccess : finish_group();
+}
+int ncclCommInitRankConfig(Comm** comm, int ranks, UniqueId id, int rank, const void* config) {
+  return (void)config, ncclCommInitRank(comm, ranks, id, rank);
 }
 static int end(const char* function, Comm* comm) {
   const int checked = check(function, comm);
@@ -145,7 +149,7 @@ int ncclCommDestroy(Comm* comm) { return end("ncclCommDestroy", comm); }
 int ncclCommAbort(Comm* comm) { return end("ncclCommAbort", comm); }
 int ncclCommGetAsyncError(Comm* comm, int* error) {
   const int checked = check("ncclCommGetAsyncError", comm);
-  *error = checked == kUnhandledCudaError ? checked : kSuccess;
+  *error = checked == kUnhandledCudaError && comm->calls > 0 ? checked : kSuccess;
   return checked == kInvalidArgument ? checked : kSuccess;
 }
 int ncclAllReduce(const void* in, void* out, size_t n, int type, int op, Comm* comm, void* stream) {

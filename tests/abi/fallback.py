@@ -16,7 +16,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from abi.binding import AVG, SUM, Array, Config, Nccl, UniqueId, pointer, run_as_threads, size
+from abi.binding import AVG, IN_PROGRESS, SUM, Array, Config, Nccl, UniqueId, pointer, run_as_threads, size
 
 MARK, RANKS, COUNT, UINT8, STREAM = 77, 2, 40, 1, 4096
 # What every rank sends; long enough for a block a rank.
@@ -226,16 +226,13 @@ def case_refused() -> None:
     ranks_run(body)
 
 
-def case_gather_refused() -> None:
-    """An NCCL that is too old for one function."""
+def case_gather() -> None:
+    """On an NCCL that is too old to have the function."""
 
     def body(comm: ctypes.c_void_p, rank: int) -> None:
         out = np.zeros(COUNT * RANKS, "uint8")
-        code = nccl.ncclGather(pointer(ONES), pointer(out), size(COUNT), UINT8, 0, comm, None)
-        nccl.refused(code, 5, "ncclGather", "22707")
-        code, out = all_reduce(comm)
-        nccl.check(code)
-        from_the_other(out)
+        nccl.check(nccl.ncclGather(pointer(ONES), pointer(out), size(COUNT), UINT8, 0, comm, None))
+        assert (out == (MARK if rank == 0 else 0)).all()
 
     ranks_run(body)
 
@@ -255,18 +252,26 @@ def case_async_error() -> None:
 
 
 def case_non_blocking() -> None:
-    """SendRecv cannot go there on a communicator that was not ready when it was made."""
+    """Sends go there from a communicator that joins in the background."""
     unique_id = nccl.unique_id()
 
     def rank_main(rank: int) -> None:
-        config, comm, state = Config.default(), ctypes.c_void_p(), ctypes.c_int(7)
+        config, comm, out = Config.default(), ctypes.c_void_p(), np.zeros(COUNT, "uint8")
         config.blocking = 0
-        nccl.ncclCommInitRankConfig(ctypes.byref(comm), RANKS, unique_id, rank, ctypes.byref(config))
-        while state.value == 7:
-            nccl.check(nccl.ncclCommGetAsyncError(comm, ctypes.byref(state)))
-        nccl.check(state.value)
-        nccl.refused(nccl.ncclSend(pointer(ONES), size(COUNT), UINT8, 1 - rank, comm, None), 5, "blocking")
-        nccl.check(nccl.ncclCommAbort(comm))
+
+        def complete(result: int) -> None:
+            state = ctypes.c_int(result)
+            while state.value == IN_PROGRESS:
+                nccl.check(nccl.ncclCommGetAsyncError(comm, ctypes.byref(state)))
+            nccl.check(state.value)
+
+        complete(nccl.ncclCommInitRankConfig(ctypes.byref(comm), RANKS, unique_id, rank, ctypes.byref(config)))
+        if rank == 0:
+            complete(nccl.ncclRecv(pointer(out), size(COUNT), UINT8, 1, comm, None))
+            from_the_other(out)
+        else:
+            complete(nccl.ncclSend(pointer(ONES), size(COUNT), UINT8, 0, comm, None))
+        nccl.check(nccl.ncclCommDestroy(comm))
 
     run_as_threads(RANKS, rank_main)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from abi.binding import IN_PROGRESS
 from abi.fake_cuda.build import build as build_runtime
 from abi.test_process_group_nccl import python as python
 from gpu_machine import machine as gpu_machine
@@ -256,6 +257,50 @@ for ranks in (ranks, init_all(2, [0, 1])):
 
 def test_python_communicators_take_both_kinds_of_array(checked: Machine) -> None:
     done = checked.run(sys.executable, "-c", PYTHON)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("cuda_first", [True, False])
+def test_calls_on_both_kinds_of_memory_take_turns_while_the_tuner_runs(checked: Machine, cuda_first: bool) -> None:
+    checked.job("both_memories", {"THESEUS_TUNE": "1"}, cuda_first=cuda_first)
+    assert checked.said_only(ON_BOTH), checked.said
+
+
+def test_a_first_gpu_call_that_one_rank_makes_alone_says_what_to_do(machine: Machine) -> None:
+    with machine.start("alone_on_the_gpu", {"THESEUS_INIT_TIMEOUT": "5"}, aborts=False) as ranks:
+        report = ranks[0].wait_for("done")
+        ranks[1].tell()
+        ranks[1].wait_for("done")
+    assert report["code"] != 0 and "all ranks must make its first call with GPU memory" in report["message"]
+
+
+def test_an_abort_ends_the_wait_of_a_first_gpu_call(machine: Machine) -> None:
+    with machine.start("alone_on_the_gpu", {"THESEUS_INIT_TIMEOUT": "3600"}, aborts=True) as ranks:
+        assert ranks[0].wait_for("done")["code"] == IN_PROGRESS
+        ranks[1].tell()
+        ranks[1].wait_for("done")
+
+
+LATE_PLAN = """
+import numpy as np, resccl, theseus_py
+from concurrent.futures import ThreadPoolExecutor
+from theseus_py import device
+
+def run(rank):
+    plan = rank.load_plan(resccl.compile(resccl.built_in("ring", "AllReduce", "1x2"), "1x2").to_bytes())
+    on_host = np.ones(8, "float32")
+    rank.all_reduce(on_host, plan=plan)
+    on_gpu = device.from_numpy(on_host, rank.rank)
+    rank.all_reduce(on_gpu, plan=plan)
+    assert (on_gpu.numpy() == 4).all()
+    rank.destroy()
+
+list(ThreadPoolExecutor(2).map(run, theseus_py.init_all(2)))
+"""
+
+
+def test_a_plan_that_was_loaded_on_host_memory_runs_on_the_gpu_later(checked: Machine) -> None:
+    done = checked.run(sys.executable, "-c", LATE_PLAN)
     assert done.returncode == 0, done.stderr
 
 

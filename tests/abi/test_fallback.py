@@ -159,8 +159,8 @@ def test_words_that_are_no_operation(run: Runner) -> None:
 
 
 def test_non_blocking(run: Runner) -> None:
-    """A refusal, not a hang."""
-    assert run("non_blocking", fallback="SendRecv") == []
+    calls = counted(run("non_blocking", fallback="SendRecv"))
+    assert (calls["ncclCommInitRank"], calls["ncclSend"], calls["ncclRecv"]) == (2, 1, 1)
 
 
 def test_found_without_being_named(run: Runner, tmp_path: Path) -> None:
@@ -196,8 +196,9 @@ def test_unusable_libraries_are_refused(run: Runner, tmp_path: Path) -> None:
 
 
 def test_a_function_that_it_does_not_have(run: Runner, tmp_path: Path) -> None:
-    """An older NCCL does what it can."""
-    run("gather_refused", fallback="all", THESEUS_NCCL=str(compile_fake(tmp_path / "older", 22707)))
+    """A Gather becomes sends and receives."""
+    calls = counted(run("gather", fallback="all", THESEUS_NCCL=str(compile_fake(tmp_path / "older", 22707))))
+    assert (calls["ncclSend"], calls["ncclRecv"]) == (2, 2)
 
 
 def test_its_errors_are_reported(run: Runner) -> None:

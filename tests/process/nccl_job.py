@@ -239,6 +239,38 @@ def abandoned(rank: int, ranks: int) -> None:
     say("done")
 
 
+def both_memories(rank: int, ranks: int, cuda_first: bool) -> None:
+    """Enough calls on each kind of memory for several agreements, in changing proportions."""
+    if cuda_first:
+        use_gpu(rank)
+    own = Rank.join(rank, ranks)
+    for _ in range(50):
+        own.all_reduce(on_host([1]))
+    use_gpu(rank)
+    own.stream, arrays = new_stream(), (on_host([0] * 64), on_gpu([0] * 64))
+    for number in range(400):
+        data = arrays[number % 3 == 0 if number < 200 else number % 7 != 0]
+        data[:] = number + rank
+        own.all_reduce(data)
+        own.expect(data, 2 * number + 1)
+    own.end()
+    say("done")
+
+
+def alone_on_the_gpu(rank: int, ranks: int, aborts: bool) -> None:
+    """The communicator begins on host memory, and only rank 0 passes it GPU memory."""
+    own = Rank.join(rank, ranks, blocking=not aborts)
+    code = message = None
+    if rank == 0:
+        use_gpu(0)
+        code = nccl.ncclSend(pointer(on_gpu([1])), size(1), FLOAT, 1, own.comm, None)
+        message = nccl.last_error()
+    else:
+        input()
+    nccl.check(nccl.ncclCommAbort(own.comm))
+    say("done", code=code, message=message)
+
+
 def repeating(rank: int, ranks: int) -> None:
     """Runs as many AllReduces as it is told to, and reports how many of them the real NCCL got."""
     use_gpu(rank % 2)

@@ -216,3 +216,27 @@ def all_to_all_in_place_on_the_host(rank, blocking):
     assert all_reduce(rank, comm, data, INT32) in (SUCCESS, IN_PROGRESS)
     rank.check(rank.nccl.ncclAlltoAll(pointer(data), pointer(data), size(100_000), INT32, comm, None), comm)
     assert (data == 2 * np.tile(np.arange(100_000) + 100_000 * rank.number, 2)).all()
+
+
+def forwarded_between_own_calls(rank, blocking):
+    """Each call needs the one before, and is on another stream. Returns the number of NCCL's kernels."""
+    comm, data = rank.join(blocking=blocking), rank.on_gpu(np.full(3000, rank.number, np.float32))
+    streams = [rank.new_stream() for _ in range(4)]
+
+    def alternate():
+        for step, stream in enumerate(streams):
+            rank.stream = stream
+            if step % 2:
+                yield all_reduce(rank, comm, data)
+            else:
+                yield rank.nccl.ncclBcast(pointer(data), size(len(data)), FLOAT32, 1, comm, stream)
+
+    for result in alternate():
+        rank.check(result, comm)
+    rank.check(rank.nccl.ncclGroupStart())
+    assert set(alternate()) <= {SUCCESS, IN_PROGRESS}
+    rank.check(rank.nccl.ncclGroupEnd(), comm)
+    rank.synchronize()
+    assert (data == 16).all()
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    return rank.cuda.fake_nccl_launches()

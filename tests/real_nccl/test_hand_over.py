@@ -83,6 +83,18 @@ def test_all_to_all_in_place_is_right_on_host_memory(newest, blocking):
     run(newest, "host", "cases.all_to_all_in_place_on_the_host", blocking=blocking)
 
 
+@BOTH_MODES
+def test_forwarded_calls_keep_their_order_with_our_kernels(newest, blocking):
+    settings = {"THESEUS_FALLBACK": "AllReduce"}
+    assert run(newest, "cuda", "cases.forwarded_between_own_calls", settings=settings, blocking=blocking) == [4, 4]
+
+
+@BOTH_MODES
+def test_a_communicator_on_host_memory_forwards_on_the_gpu_of_its_creator(newest, blocking):
+    settings = {"THESEUS_FALLBACK": "all"}
+    assert run(newest, "host", "cases.gpus_with_a_context", settings=settings, blocking=blocking) == [[0], [1]]
+
+
 def test_each_library_keeps_its_log(newest, tmp_path):
     settings = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_FILE": str(tmp_path / "log.%p")}
     run(newest, "nccl", "cases.sums_and_messages", settings=settings, counts=[])
