@@ -195,7 +195,7 @@ def algorithms_page() -> str:
     entries = re.findall(r"\{(\"\w+\",.*?)\}", body[1] if body else "", re.DOTALL)
     rows = []
     for entry in entries:
-        name, summary, mask, even, _ = split_arguments(entry + ")", 0)
+        name, _pattern, summary, mask, even, *_ = split_arguments(entry + ")", 0)
         hosts = "equal on all hosts" if even == "true" else "any"
         rows.append([f"`{literal(name)}`", literal(summary), ", ".join(collectives_of(mask, masks)), hosts])
     if not rows:

@@ -52,7 +52,7 @@ def main(nvrtc: str, sm: int, spoil: tuple[str, str], runner: str) -> None:
     """Take the emulator's command line for g++, in the folder where it has put the text and its headers."""
     if "--version" not in sys.argv:
         source = Path(sys.argv[sys.argv.index("-o") - 1])
-        headers = {str(header): header.read_text() for header in Path("device").glob("*")}
+        headers = {str(header): header.read_text() for header in Path("kernels").glob("*")}
         source.write_text(module_of(Nvrtc(nvrtc).compile(source.read_text(), headers, sm).ptx.replace(*spoil)))
     os.execvp(
         "g++",

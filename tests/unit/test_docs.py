@@ -202,7 +202,7 @@ def test_generated_pages_leave_nothing_out() -> None:
     counts = {
         "settings.md": ("csrc/base/env.def", r"^SETTING_\w+\(|^TOOL_VARIABLE\("),
         "nccl-api.md": ("csrc/nccl_api/nccl_api.def", r"^NCCL_FUNCTION\w*\("),
-        "algorithms.md": ("csrc/compiler/algorithms/registry.cc", r'^      \{"\w+", "'),
+        "algorithms.md": ("csrc/compiler/algorithms/registry.cc", r'^      \{"\w+", Pattern::'),
     }
     for page, (source, row) in counts.items():
         expected = len(re.findall(row, (ROOT / source).read_text(), re.MULTILINE))
