@@ -11,8 +11,8 @@ from rich.table import Table
 from theseus_py.cli import attr
 from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import Failure, out, say, styled
-from theseus_py.cli.jobs import JobOption
 from theseus_py.cli.top import slow_nic_lines
+from theseus_py.settings import setting
 
 
 def register(app: typer.Typer) -> None:
@@ -21,7 +21,9 @@ def register(app: typer.Typer) -> None:
 
 
 def status(
-    job: JobOption = "",
+    job: Annotated[
+        str, typer.Option("--job", help="Name of the job (default: THESEUS_JOB_ID, or all jobs).", metavar="NAME")
+    ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print everything as JSON, one object per agent.")] = False,
 ) -> None:
     """Show the jobs of this host: agents, quorum, communicators, log, schedules, attributes."""
@@ -29,6 +31,7 @@ def status(
     from theseus_py.agent.ipc.absence import find_absences
     from theseus_py.errors import TheseusError
 
+    job = job or setting("THESEUS_JOB_ID")
     seen: set[str] = set()
     for agent in find():
         with agent:

@@ -40,8 +40,10 @@ def test_run_keeps_the_name_of_the_file_unless_the_environment_has_one(run: Run)
     assert "THESEUS_JOB_ID=mine " in run(THESEUS, "run", "--dry-run", "true", THESEUS_JOB_ID="mine")
 
 
-def test_a_command_looks_for_the_job_of_the_file(run: Run) -> None:
-    assert f"no agent of job '{JOB}'" in run(THESEUS, "diagnose")
+@pytest.mark.parametrize("command", ["diagnose", "status"])
+def test_a_command_looks_for_the_job_of_the_file_unless_it_is_given_one(run: Run, command: str) -> None:
+    assert f"no agent of job '{JOB}'" in run(THESEUS, command)
+    assert "no agent of job 'named'" in run(THESEUS, command, "--job", "named")
 
 
 def test_agent_serves_the_job_of_the_file(run: Run) -> None:
