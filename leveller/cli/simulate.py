@@ -84,7 +84,7 @@ def simulate(
     from leveller.core.levels import LowestRateFirst
     from leveller.core.model import LevelPolicy
     from leveller.sim import simulate as run
-    from leveller.sim.optimum import bound
+    from leveller.sim.optimum import bound, least_over_weight
     from leveller.sim.simulate import ideal_time
 
     jobs, capacities = _scenario(file, example, seed)
@@ -115,8 +115,12 @@ def simulate(
         table.add_row(job.id, *(f"{each.rates[job.id]:.3f}" for each in outcomes.values()))
     table.add_row("lowest R", *(f"{each.least:.3f}" for each in outcomes.values()), style="bold")
     table.add_row("average R", *(f"{each.mean:.3f}" for each in outcomes.values()))
+    weighted = any(job.weight != 1 for job in jobs)
+    if weighted:
+        table.add_row("lowest R / weight", *(f"{least_over_weight(jobs, each):.3f}" for each in outcomes.values()))
     out.print(table)
-    say(f"No schedule gives all jobs more than {limit:.3f}. {length:g} s were simulated.")
+    most = f"{limit:.3f} times their weight" if weighted else f"{limit:.3f}"
+    say(f"No schedule gives all jobs more than {most}. {length:g} s were simulated.")
 
 
 def _scenario(file: Path | None, example: str, seed: int) -> tuple[list[Any], dict[str, float]]:

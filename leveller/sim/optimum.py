@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 
 from leveller.core.levels import LowestRateFirst
 from leveller.sim.jobs import Job
-from leveller.sim.simulate import ideal_time, simulate
+from leveller.sim.simulate import Outcome, ideal_time, simulate
 
-__all__ = ["Best", "best", "bound"]
+__all__ = ["Best", "best", "bound", "least_over_weight"]
 
 
 def bound(jobs: Sequence[Job], capacities: Mapping[str, float]) -> float:
@@ -32,9 +32,15 @@ def bound(jobs: Sequence[Job], capacities: Mapping[str, float]) -> float:
     return min([highest, *(1.0 / share for share in asked.values())])
 
 
+def least_over_weight(jobs: Sequence[Job], outcome: Outcome) -> float:
+    """Returns the lowest R over weight, which is what `bound` limits."""
+    rates = outcome.rates
+    return min(rates[job.id] / job.weight for job in jobs)
+
+
 @dataclass(frozen=True)
 class Best:
-    """`bound`: the lowest R is at most that. `found`: that of the best schedule tried. The best lies between."""
+    """The lowest R over weight is at most `bound`, and is `found` in the best schedule tried. The best lies between."""
 
     bound: float
     found: float
@@ -55,7 +61,8 @@ def best(jobs: Sequence[Job], capacities: Mapping[str, float], iterations: int =
             replace(job, start=job.start + time * ((attempt * (place + 1) * 0.38) % 1.0))
             for place, (job, time) in enumerate(zip(jobs, ideal, strict=True))
         ]
-        found = max(found, simulate(shifted, capacities, LowestRateFirst(len(jobs)), duration).least)
+        outcome = simulate(shifted, capacities, LowestRateFirst(len(jobs)), duration)
+        found = max(found, least_over_weight(jobs, outcome))
         if found >= limit * 0.999:
             break
     return Best(limit, found)

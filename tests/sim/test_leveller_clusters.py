@@ -12,9 +12,9 @@ pytest.importorskip("flowsim._core", reason="the native library is not built: ru
 
 from leveller.cli import app
 from leveller.core.levels import LowestRateFirst
-from leveller.sim import simulate
+from leveller.sim import Job, Phase, simulate
 from leveller.sim.clusters import generate
-from leveller.sim.optimum import bound
+from leveller.sim.optimum import Best, best, bound
 from theseus_common.command import run_app
 
 
@@ -65,6 +65,17 @@ def test_the_command_simulates_a_file(tmp_path: Path, capsys: pytest.CaptureFixt
     assert told["bound"] == pytest.approx(6 / 7)
     assert told["rates"]["fair"] == pytest.approx({"one": 0.75, "two": 0.75}, rel=0.01)
     assert told["rates"]["lowest-rate-first"] == pytest.approx({"one": 6 / 7, "two": 6 / 7}, rel=0.01)
+
+
+def test_the_bound_of_weighted_jobs_is_on_r_over_weight(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A job that only computes has an R of 1, whatever its weight."""
+    file = tmp_path / "jobs.toml"
+    file.write_text("[links]\n[[job]]\nname = 'a'\nweight = 2\nphases = [{compute = 1}]")
+    printed = run(capsys, str(file))[1]
+    assert next(line for line in printed.splitlines() if "lowest R / weight" in line).count("0.500") == 4
+    assert "more than 0.500 times their weight" in printed
+    assert "weight" not in run(capsys, "--example", "two")[1]
+    assert best([Job("a", [Phase(1.0)], weight=2.0)], {}) == Best(0.5, 0.5)
 
 
 @pytest.mark.parametrize(
