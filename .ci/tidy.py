@@ -17,7 +17,7 @@ from pathlib import Path
 from theseus_py.torch.extension import Extension
 
 ROOT = Path(__file__).resolve().parents[1]
-FIRST_RELEASE = "66eb53f"
+FIRST_RELEASE, SECOND_RELEASE = "66eb53f", "b0018f6"
 ADAPTER = ROOT / "csrc" / "bindings" / "c10d" / "module.cc"
 # Folders whose files do not compile as one unit.
 NOT_UNITY = re.compile(r"csrc/(base|bindings|kernels|leveller_shim)/|tests/gpu_machine/[^/]*$")
@@ -25,14 +25,33 @@ NOT_UNITY = re.compile(r"csrc/(base|bindings|kernels|leveller_shim)/|tests/gpu_m
 MAX_NODES = 30_000
 
 
+def git(*arguments: str) -> list[str]:
+    """The lines that a command prints."""
+    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).splitlines()
+
+
+def added(*until: str) -> list[str]:
+    """The files added between the first release and a commit, or the working tree."""
+    return git("diff", "--name-only", "-M", "--diff-filter=A", FIRST_RELEASE, *until)
+
+
+def old_files() -> set[str]:
+    """All names that the files have had which were not new at the second release.
+
+    Moves are followed commit by commit, because one diff takes a file that was both edited and moved for a new one.
+    """
+    names = set(git("ls-tree", "-r", "--name-only", SECOND_RELEASE)) - set(added(SECOND_RELEASE))
+    moves = git("log", "--reverse", "-M", "--diff-filter=R", "--name-status", "--format=", f"{SECOND_RELEASE}..")
+    for _, before, after in (line.split("\t") for line in moves if line):
+        if before in names:
+            names.add(after)
+    return names
+
+
 def new_files() -> list[Path]:
-    """Those added since the release, and those that git does not track yet."""
-    commands = [
-        ["diff", "--name-only", "-M", "--diff-filter=A", FIRST_RELEASE],
-        ["ls-files", "-o", "--exclude-standard"],
-    ]
-    names = [name for each in commands for name in subprocess.check_output(["git", *each], cwd=ROOT, text=True).split()]
-    return [ROOT / name for name in names if name.endswith((".cc", ".h"))]
+    """Those added since the first release, and those that git does not track yet."""
+    names = {*added(), *git("ls-files", "-o", "--exclude-standard")} - old_files()
+    return [ROOT / name for name in sorted(names) if name.endswith((".cc", ".h"))]
 
 
 def units_of(files: list[Path], compiled: set[Path]) -> list[Path]:
