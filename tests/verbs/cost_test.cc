@@ -1,4 +1,4 @@
-// What benchmarks/verbs_cost.py counts with callgrind: the instructions inside the functions named counted_*.
+// What the benchmark verbs_cost counts with callgrind: the instructions inside the functions named counted_*.
 // THESEUS_TEST_MESSAGES is their number, and THESEUS_TEST_MESSAGE_BYTES their size. With THESEUS_TEST_REGISTERED=1 the
 // buffers are registered.
 #include "world.h"
