@@ -38,7 +38,8 @@ struct Registration {
 // Only a matter of speed, so a refusal is no error.
 void* register_in_real_nccl(const Communicator& communicator, void* buffer, size_t bytes) {
   void* const real_comm = communicator.real_nccl();
-  if (real_comm == nullptr || !cuda::ProgramsGpus::get().hold(buffer)) return nullptr;
+  if (real_comm == nullptr || !communicator.follows_buffers() || !cuda::ProgramsGpus::get().hold(buffer))
+    return nullptr;
   void* handle = nullptr;
   return nccl::call(*nccl::Library::get(), "ncclCommRegister", real_comm, buffer, bytes, &handle).ok() ? handle
                                                                                                        : nullptr;

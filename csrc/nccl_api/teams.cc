@@ -1,5 +1,5 @@
 // The host-side functions of the device API that work without device code: properties, teams, arithmetic. Once a
-// communicator has a fallback communicator (fallback/fallback.h), kernels use that one, so it answers these queries.
+// communicator has a NCCL communicator (fallback/fallback.h), kernels use that one, so it answers these queries.
 #include <algorithm>
 #include <cstddef>
 #include <cstring>
@@ -104,7 +104,7 @@ ncclResult_t ncclCommQueryProperties(ncclComm_t comm, ncclCommProperties_t* prop
   filled.nRanks = communicator->ranks();
   filled.cudaDev = slot_of(comm)->device;
   filled.nvmlDev = -1;
-  // The first use of the device API creates the fallback communicator, which then knows the other properties.
+  // The first use of the device API creates the NCCL communicator, which then knows the other properties.
   const RealNccl* real = communicator->on_gpu() ? real_nccl_of_gpus() : nullptr;
   filled.deviceApiSupport = real != nullptr && real->ncclDevCommCreate != nullptr;
   filled.nLsaTeams = communicator->ranks();

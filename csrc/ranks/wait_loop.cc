@@ -64,7 +64,8 @@ uint64_t WaitLoop::note_waiting(uint64_t now) {
   current_loop = this;
   shows_ = now - std::max(waiting_since_, shown_at_) > kShownWaitNs;
   if (shows_) shown_at_ = now;
-  if (!reported_ && now - waiting_since_ > kLongWaitNs) {
+  // Repeated, because the monitor of the communicator's GPU withdraws the report when a kernel ends.
+  if ((!reported_ || (shows_ && waiter_.collective_ != nullptr)) && now - waiting_since_ > kLongWaitNs) {
     reported_ = true;
     waiter_.control_.report_waiting(waiter_.collective_);
   }

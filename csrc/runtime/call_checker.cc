@@ -27,7 +27,7 @@ Result<CheckedCollective> CallChecker::check(const CollectiveCall& call) const {
   const bool unseen = call.count > 0 && !call.on_gpu && !forwarded;
   if (unseen && shape.input_blocks > 0) THESEUS_TRY(check_buffer("sendbuff", call.send, call.stream));
   if (unseen && shape.output_blocks > 0) THESEUS_TRY(check_buffer("recvbuff", call.recv, call.stream));
-  THESEUS_TRY(check_stream(call.stream, call.on_gpu));
+  THESEUS_TRY(check_stream(call.stream, call.on_gpu || forwarded));
   const bool reduces = is_reducing(call.collective);
   const Result<ResolvedOp> op = reduces ? ops_.resolve(call.op, call.type, team_.ranks) : ResolvedOp{};
   if (!op.ok()) return op.status();
@@ -63,8 +63,9 @@ Result<CheckedAllToAllV> CallChecker::check(const AllToAllVCall& call) const {
 
 Result<PointToPointCall> CallChecker::check(const PointToPointCall& call) const {
   THESEUS_TRY(check_arguments(call, team_.ranks));
-  THESEUS_TRY(check_stream(call.stream, call.on_gpu));
-  if (call.count > 0 && !call.on_gpu && !engines_.forwards(Collective::SendRecv))
+  const bool for_gpu = call.on_gpu || engines_.forwards(Collective::SendRecv);
+  THESEUS_TRY(check_stream(call.stream, for_gpu));
+  if (call.count > 0 && !for_gpu)
     THESEUS_TRY(check_buffer(call.sends ? "sendbuff" : "recvbuff", call.data, call.stream));
   return call;
 }

@@ -5,6 +5,7 @@
 #include <optional>
 #include <utility>
 
+#include "base/os/interrupt.h"
 #include "base/os/per_process.h"
 
 namespace theseus {
@@ -93,6 +94,25 @@ Status CallQueue::drain() {
   thread_.drain();
   close_links();
   return status;
+}
+
+QueueTurn::QueueTurn(CallQueue& queue) {
+  const auto signal = std::make_shared<std::promise<void>>();
+  reached_or_dropped_ = signal->get_future();
+  queue.submit([signal, reached = reached_, ended = ended_.get_future().share()] {
+    reached->store(true);
+    signal->set_value();
+    ended.wait();
+    return Status();
+  });
+}
+
+Status QueueTurn::await(const Deadline& deadline) {
+  while (reached_or_dropped_.wait_for(std::chrono::milliseconds(kInterruptPollMs)) != std::future_status::ready) {
+    if (poll_interrupt()) return interrupted_status();
+    if (deadline.expired()) return deadline.status("the earlier calls of the communicator");
+  }
+  return reached_->load() ? Status() : Status::usage("this communicator was aborted");
 }
 
 void CallQueue::close_links() {

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <functional>
+#include <future>
 #include <memory>
 #include <set>
 #include <vector>
@@ -47,6 +48,21 @@ class CallQueue {
   RankControl& control_;
   OwnedMutex running_;
   ProgressThread thread_;
+};
+
+// A place in the order of a queue's calls, for work that runs on another thread. Later calls wait until it ends.
+class QueueTurn {
+ public:
+  explicit QueueTurn(CallQueue& queue);
+
+  // An error if the queue was stopped first, in which case its communicator may be gone.
+  Status await(const Deadline& deadline);
+  void end() { ended_ = {}; }
+
+ private:
+  const std::shared_ptr<std::atomic<bool>> reached_ = std::make_shared<std::atomic<bool>>(false);
+  std::future<void> reached_or_dropped_;
+  std::promise<void> ended_;  // never set: its destruction is the signal
 };
 
 }  // namespace theseus

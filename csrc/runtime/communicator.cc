@@ -23,6 +23,7 @@ Status run_checked(Communicator::Impl& impl, const Checked& call) {
 
 template <class Call>
 [[gnu::noinline]] Status check_and_run_anew(Communicator::Impl& impl, const Call& call) {
+  impl.engines.note_caller();
   const auto checked = impl.checker.check(call);
   return checked.ok() ? run_checked(impl, *checked) : checked.status();
 }
@@ -30,7 +31,8 @@ template <class Call>
 template <class Call>
 Status check_and_run(Communicator::Impl& impl, const Call& call) {
   if constexpr (std::is_same_v<Call, CollectiveCall>) {
-    if (DataPath* const host = impl.engines.host_path(); host != nullptr && !call.on_gpu) [[likely]] {
+    DataPath* const host = impl.engines.host_path();
+    if (host != nullptr && !call.on_gpu && !impl.engines.forwards(call.collective)) [[likely]] {
       THESEUS_TRY(host->begin_call());
       if (Request* const request = host->repeat(call); request != nullptr) [[likely]]
         return host->run_collective(*request);
@@ -66,6 +68,7 @@ uint64_t kind_of(const Call& call) {
 template <class Call>
 [[gnu::noinline]] Status defer(Communicator::Impl& impl, const Call& call) {
   const bool grouped = group_depth() > 0;
+  impl.engines.note_caller();
   auto checked = impl.checker.check(call);
   if (!checked.ok()) return grouped ? group_error(checked.status()) : checked.status();
   if (grouped) return group_add(impl, *checked);
@@ -244,18 +247,18 @@ bool Communicator::follows_buffers() const { return impl_->engines.follows_buffe
 
 Status Communicator::join_real_nccl(const std::vector<Communicator*>& communicators, bool& unavailable) {
   std::atomic<bool> on_any{false};
-  std::vector<Join> joins;
+  std::vector<EngineStart> starts;
   for (Communicator* communicator : communicators) {
     Impl& impl = *communicator->impl_;
     if (impl.engines.nccl() != nullptr) continue;
-    joins.push_back({&impl.state, [&impl, &on_any] {
-                       bool here = false;
-                       Status status = run_alone(impl, "joining NCCL", [&] { return impl.engines.start_nccl(here); });
-                       if (here) on_any = true;
-                       return status;
-                     }});
+    starts.push_back({&impl.engines, [&impl, &on_any] {
+                        bool here = false;
+                        Status status = run_alone(impl, "joining NCCL", [&] { return impl.engines.start_nccl(here); });
+                        if (here) on_any = true;
+                        return status;
+                      }});
   }
-  Status status = run_joins(joins);
+  Status status = run_starts(starts);
   unavailable = on_any;
   return status;
 }

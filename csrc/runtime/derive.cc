@@ -93,10 +93,12 @@ UniqueId child_id(const Team& parent, const std::vector<int>& members, const std
 
 }  // namespace
 
-Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key) {
+Status join_split(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn, int color, int key) {
   const Deadline deadline = join_deadline(child.config);
+  if (turn != nullptr) THESEUS_TRY(turn->await(child.state.until_aborted(deadline)));
   // Released before the members meet, which may take long: an abort of the parent waits for this lock.
   std::unique_lock lock(parent.queue.running());
+  if (turn != nullptr) turn->end();
   const int generation = parent.children.next_split();
   // Only on request, because a wait inside NCCL has no time limit and does not notice a rank that dies.
   const uint8_t shares = parent.config.split_share && parent.engines.can_share_nccl() ? 1 : 0;
@@ -128,10 +130,12 @@ Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, 
               {parent.control.departures(), survivors});
 }
 
-Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,
-                 const std::optional<UniqueId>& created) {
+Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,
+                 const std::optional<UniqueId>& passed, const std::optional<UniqueId>& created) {
   const Deadline deadline = join_deadline(child.config);
+  if (turn != nullptr) THESEUS_TRY(turn->await(child.state.until_aborted(deadline)));
   std::unique_lock lock(parent.queue.running());
+  if (turn != nullptr) turn->end();
   const Result<std::vector<std::string>> blobs = gather_over(
       parent, WireWriter().text(bytes_of(passed)).text(bytes_of(created)).take(), child.state.until_aborted(deadline));
   if (!blobs.ok()) return blobs.status();

@@ -9,6 +9,7 @@
 
 #include "base/clock.h"
 #include "bootstrap/control/departures.h"
+#include "runtime/call_queue.h"
 #include "runtime/communicator.h"
 
 namespace theseus {
@@ -21,12 +22,13 @@ struct ParentRanks {
 Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline& deadline,
             const ParentRanks& parent = {});
 
-// In derive.cc. With a negative `color`, the child only takes part in the exchange.
-Status join_split(Communicator::Impl& child, Communicator::Impl& parent, int color, int key);
+// In derive.cc. `turn`: null, or the place of the exchange in the parent's queue.
+// With a negative `color`, the child only takes part in the exchange.
+Status join_split(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn, int color, int key);
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
                    int generation);
 // `passed`: the id that this rank's caller gave. `created`: the one that the parent made here.
-Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, const std::optional<UniqueId>& passed,
-                 const std::optional<UniqueId>& created);
+Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,
+                 const std::optional<UniqueId>& passed, const std::optional<UniqueId>& created);
 
 }  // namespace theseus

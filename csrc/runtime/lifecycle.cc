@@ -129,10 +129,13 @@ Status finalize_engines(Communicator::Impl& impl) {
   return in_progress_status();
 }
 
-// Whether a child can be made. Its exchange must not overtake those of a queued call that starts the GPU's engines.
-Status prepare_child(Communicator::Impl& parent) {
-  THESEUS_TRY(parent.control.derivable());
-  return parent.engines.found_gpu() && !parent.engines.takes_gpu_memory() ? parent.queue.drain() : Status();
+// The exchange that makes a child and those of a call that starts an engine must have one order on all ranks. Null:
+// the calling thread's order is enough.
+std::shared_ptr<QueueTurn> turn_for_child(Communicator::Impl& parent, const CommConfig* config) {
+  if (!parent.engines.may_start_later()) return nullptr;
+  if (!(config != nullptr ? *config : parent.config).blocking) return std::make_shared<QueueTurn>(parent.queue);
+  (void)parent.queue.drain();  // an interrupt fails the parent, and so the exchange
+  return nullptr;
 }
 
 Status not_live() { return Status::argument("this communicator was destroyed before, or never was one"); }
@@ -240,8 +243,11 @@ Result<Communicator*> Communicator::split(int color, int key, const CommConfig* 
     return Status::argument("split color " + std::to_string(color) +
                             " is negative: use NCCL_SPLIT_NOCOLOR (-1) to stay out");
   }
-  THESEUS_TRY(prepare_child(*impl_));
-  const auto join = [&parent = *impl_, color, key](Impl& child) { return join_split(child, parent, color, key); };
+  THESEUS_TRY(impl_->control.derivable());
+  const auto join = [&parent = *impl_, turn = turn_for_child(*impl_, config), color, key](Impl& child) {
+    return join_split(child, parent, turn.get(), color, key);
+  };
+  // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   if (color >= 0) return new_child(1, 0, config)->start_join(join);
   // This rank takes part in the exchange, with a child that lives only that long.
   const std::shared_ptr<Communicator> child(new_child(1, 0, config), [](Communicator* unused) { delete unused; });
@@ -298,12 +304,13 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
     return Status::argument("a communicator of " + std::to_string(ranks_) + " ranks cannot grow to " +
                             std::to_string(ranks) + ": nRanks must be above the present number");
   }
-  THESEUS_TRY(prepare_child(*impl_));
+  THESEUS_TRY(impl_->control.derivable());
   const std::optional<UniqueId> passed = id == nullptr ? std::nullopt : std::optional(*id);
   const std::optional<UniqueId> created = impl_->children.take_grow_id();
+  const std::shared_ptr<QueueTurn> turn = turn_for_child(*impl_, config);
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
-  return new_child(ranks, rank_, config)->start_join([&parent = *impl_, passed, created](Impl& child) {
-    return join_grow(child, parent, passed, created);
+  return new_child(ranks, rank_, config)->start_join([&parent = *impl_, turn, passed, created](Impl& child) {
+    return join_grow(child, parent, turn.get(), passed, created);
   });
 }
 

@@ -34,14 +34,15 @@ bool is_being_captured(const Communicator::Impl& impl, void* stream) {
   return capture.ok() && capture->state != cuda::Capture::State::None;
 }
 
-Destination to_gpu(Communicator::Impl& impl, int device) {
+Result<Destination> to_gpu(Communicator::Impl& impl, int device) {
+  if (impl.state.phase() != Phase::Joining) THESEUS_TRY(impl.team.gpu_failure);
   impl.engines.note_gpu_call(device);
-  return {.on_gpu = true};
+  return Destination{.on_gpu = true};
 }
 
-Destination to_host(Communicator::Impl& impl) {
+Result<Destination> to_host(Communicator::Impl& impl) {
   impl.engines.note_host_call();
-  return {};
+  return Destination{};
 }
 
 Result<Destination> route_by_buffers(Communicator::Impl& impl, const UsedBuffers& buffers) {

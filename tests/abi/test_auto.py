@@ -281,6 +281,17 @@ def test_an_abort_ends_the_wait_of_a_first_gpu_call(machine: Machine) -> None:
         ranks[1].wait_for("done")
 
 
+def test_a_rank_that_dies_ends_the_wait_of_a_first_gpu_call(machine: Machine) -> None:
+    with machine.start("dies_inside_nccl", {"THESEUS_INIT_TIMEOUT": "3600"}) as ranks:
+        message = ranks[0].wait_for("done")["message"]
+    assert message.startswith("rank 1 ") and "ended abruptly" in message
+
+
+def test_a_non_blocking_communicator_without_a_gpu_library_still_takes_host_memory(machine: Machine) -> None:
+    report = machine.job("first_error", {"FAKE_NCCL_FAIL": "1"}, blocking=False)
+    assert "cannot work on GPU memory" in report["message"]
+
+
 LATE_PLAN = """
 import numpy as np, resccl, theseus_py
 from concurrent.futures import ThreadPoolExecutor

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import signal
 import sys
 from collections.abc import Callable
 from ctypes import byref, c_void_p
@@ -163,9 +164,9 @@ def host_only(rank: int, ranks: int, gpu: int | None) -> None:
     say("done")
 
 
-def first_error(rank: int, ranks: int) -> None:
+def first_error(rank: int, ranks: int, blocking: bool = True) -> None:
     use_gpu(rank)
-    own = Rank.join(rank, ranks)
+    own = Rank.join(rank, ranks, blocking)
     data = on_gpu([1])
     code = nccl.ncclAllReduce(pointer(data), pointer(data), size(1), FLOAT, SUM, own.comm, None)
     message = nccl.last_error()
@@ -269,6 +270,19 @@ def alone_on_the_gpu(rank: int, ranks: int, aborts: bool) -> None:
         input()
     nccl.check(nccl.ncclCommAbort(own.comm))
     say("done", code=code, message=message)
+
+
+def dies_inside_nccl(rank: int, ranks: int) -> None:
+    """At the first GPU call, rank 1 fails to join NCCL and is then killed, while rank 0 waits for it there."""
+    own = Rank.join(rank, ranks)
+    if rank == 1:
+        os.putenv("FAKE_NCCL_FAIL", "1")
+        signal.alarm(2)
+    use_gpu(rank)
+    data = on_gpu([1])
+    nccl.ncclAllReduce(pointer(data), pointer(data), size(1), FLOAT, SUM, own.comm, None)
+    say("done", message=nccl.last_error())
+    os._exit(0)  # a thread is left behind in NCCL
 
 
 def repeating(rank: int, ranks: int) -> None:

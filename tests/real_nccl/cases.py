@@ -240,3 +240,31 @@ def forwarded_between_own_calls(rank, blocking):
     assert (data == 16).all()
     rank.check(rank.nccl.ncclCommDestroy(comm))
     return rank.cuda.fake_nccl_launches()
+
+
+def forwarded_between_own_transfers(rank):
+    """The receive would wait for a send that is queued behind it, if the AllReduce parted them."""
+    comm, peer = rank.join(), 1 - rank.number
+    sent, received, summed = (rank.on_gpu(np.full(8, each, np.float32)) for each in (rank.number, -1, 1))
+    rank.check(rank.nccl.ncclGroupStart())
+    rank.check(rank.nccl.ncclRecv(pointer(received), size(8), FLOAT32, peer, comm, rank.stream))
+    rank.check(all_reduce(rank, comm, summed))
+    rank.check(rank.nccl.ncclSend(pointer(sent), size(8), FLOAT32, peer, comm, rank.stream))
+    rank.check(rank.nccl.ncclGroupEnd())
+    rank.synchronize()
+    assert (received == peer).all() and (summed == 2).all()
+
+
+def split_beside_a_first_forwarded_call(rank, rounds=3):
+    """Neither is waited for before the other is made, and both exchange over the parent's control plane."""
+    for split_first in [True, False] * rounds:
+        comm, child, data = rank.join(blocking=0), c_void_p(), rank.on_gpu(np.ones(8, np.float32))
+        assert split_first or all_reduce(rank, comm, data) == IN_PROGRESS
+        result = rank.nccl.ncclCommSplit(comm, 0, 0, byref(child), None)
+        assert not split_first or all_reduce(rank, comm, data) == IN_PROGRESS
+        rank.nccl.check(rank.child_of(result, comm, child))
+        rank.check(IN_PROGRESS, comm)
+        rank.synchronize()
+        assert (data == 2).all()
+        for each in (child, comm):
+            rank.check(rank.nccl.ncclCommDestroy(each))

@@ -95,6 +95,11 @@ def test_a_communicator_on_host_memory_forwards_on_the_gpu_of_its_creator(newest
     assert run(newest, "host", "cases.gpus_with_a_context", settings=settings, blocking=blocking) == [[0], [1]]
 
 
+@pytest.mark.parametrize("case", ["forwarded_between_own_transfers", "split_beside_a_first_forwarded_call"])
+def test_a_forwarded_call_disturbs_no_other(newest, case):
+    run(newest, "cuda", f"cases.{case}", settings={"THESEUS_FALLBACK": "AllReduce"})
+
+
 def test_each_library_keeps_its_log(newest, tmp_path):
     settings = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_FILE": str(tmp_path / "log.%p")}
     run(newest, "nccl", "cases.sums_and_messages", settings=settings, counts=[])

@@ -10,6 +10,7 @@
 #include "base/collective_name.h"
 #include "base/env.h"
 #include "base/notice.h"
+#include "schedule/places.h"
 
 namespace theseus {
 namespace {

@@ -2,10 +2,11 @@
 
 #include <algorithm>
 
+#include "base/env.h"
 #include "base/notice.h"
+#include "drivers/cuda/real/program_gpus.h"
 #include "engines/device_driver.h"
 #include "engines/nccl/gpu_join.h"
-#include "ranks/joins.h"
 #include "select/tuning/variant.h"
 
 namespace theseus {
@@ -16,7 +17,13 @@ EngineSet::EngineSet(std::array<Team, 2>& teams, const SharedParts& shared, cons
       config_(config),
       follows_buffers_(!config.host_memory && theseus::follows_buffers()),
       named_(config.forwards ? fallback_operations() : 0),
-      unchecked_(follows_buffers_ ? 0 : named_) {}
+      unchecked_(follows_buffers_ ? 0 : named_),
+      caller_device_(config.caller_device) {}
+
+void EngineSet::note_caller() {
+  if (unchecked_ == 0 || caller_device_ >= 0 || nccl() != nullptr || settings::device() != "host") return;
+  caller_device_ = cuda::ProgramsGpus::get().current_device();
+}
 
 void EngineSet::note_gpu_call(int device) {
   last_on_gpu_.store(true, std::memory_order_relaxed);
@@ -27,7 +34,7 @@ void EngineSet::note_gpu_call(int device) {
 bool EngineSet::on_gpu() const { return takes_gpu_memory() || (streams() != nullptr && streams()->on_gpu()); }
 
 bool EngineSet::may_launch(bool on_gpu) const {
-  return follows_buffers_ ? on_gpu : config_.device >= 0 || (named_ != 0 && config_.caller_device >= 0);
+  return follows_buffers_ ? on_gpu : config_.device >= 0 || (named_ != 0 && caller_device_ >= 0);
 }
 
 DataPath* EngineSet::path_for(bool on_gpu) const {
@@ -76,7 +83,7 @@ Status EngineSet::prepare_launch(const CheckedCollective& collective, const Requ
 
 Status EngineSet::run(const CheckedCall& call) {
   THESEUS_TRY(shared_.state.usable());
-  if (lacks_engine(call)) THESEUS_TRY(run_joins({{&shared_.state, [&] { return start_for(call); }}}));
+  if (lacks_engine(call)) THESEUS_TRY(run_starts({{this, [&] { return start_for(call); }}}));
   DataPath& path = *path_for(is_on_gpu(call));
   std::optional<NcclBatch> for_nccl;
   const auto select_and_run = [&]() -> Status {

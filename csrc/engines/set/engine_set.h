@@ -35,7 +35,7 @@ class EngineSet {
   Status start(const Deadline& deadline);
   // Whether the call needs an engine that is not there yet.
   bool lacks_engine(const CheckedCall& call) const;
-  // Starts that engine. Call it through run_joins(), which lets the wait be interrupted.
+  // Starts that engine. This and the next are for run_starts().
   Status start_for(const CheckedCall& call);
   // Joins the real NCCL unless that is done. `unavailable`: see join_real_nccl().
   Status start_nccl(bool& unavailable);
@@ -49,6 +49,10 @@ class EngineSet {
   // Then: whether there are engines for GPU memory, and whether they have been there since the join.
   bool takes_gpu_memory() const { return library_.load() != GpuLibrary::None; }
   bool joined_with_gpu() const { return team().library != GpuLibrary::None; }
+  // Whether a later call may start an engine, and so make exchanges over the control plane.
+  bool may_start_later() const { return follows_buffers_ ? !takes_gpu_memory() : unchecked_ != 0 && nccl() == nullptr; }
+  // On the thread that makes a call: the real NCCL will take that thread's GPU, if the communicator has none.
+  void note_caller();
   // A call has memory of this GPU, or host memory.
   void note_gpu_call(int device);
   void note_host_call() { last_on_gpu_.store(false, std::memory_order_relaxed); }
@@ -149,6 +153,7 @@ class EngineSet {
   std::atomic<GpuLibrary> library_{GpuLibrary::None};
   std::atomic<Operations> unchecked_;
   std::atomic<int> found_device_{-1};
+  std::atomic<int> caller_device_;
   std::atomic<bool> last_on_gpu_{false};  // where the last call with data went
 };
 
@@ -157,6 +162,13 @@ inline bool is_on_gpu(const CheckedCall& call) {
   if (const auto* transfer = std::get_if<const PointToPointCall*>(&call)) return (*transfer)->on_gpu;
   return std::get<const CheckedAllToAllV*>(call)->on_gpu;
 }
+
+struct EngineStart {
+  EngineSet* engines;
+  std::function<Status()> run;
+};
+// Runs each on a thread of its own. An interrupt, or a rank that dies, ends all and fails their communicators.
+Status run_starts(const std::vector<EngineStart>& starts);
 
 // For a wait for the other ranks that begins now.
 Deadline join_deadline(const CommConfig& config);

@@ -5,12 +5,14 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "base/notice.h"
+#include "base/os/interrupt.h"
 #include "bootstrap/interfaces.h"
 #include "engines/nccl/gpu_join.h"
 #include "engines/nccl/nccl_join.h"
 #include "engines/set/describe_self.h"
 #include "engines/set/engine_set.h"
 #include "engines/set/path_setup.h"
+#include "ranks/joins.h"
 
 namespace theseus {
 namespace {
@@ -56,6 +58,24 @@ Deadline join_deadline(const CommConfig& config) {
   return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
 }
 
+Status run_starts(const std::vector<EngineStart>& starts) {
+  if (starts.empty()) return {};
+  std::vector<Join> joins;
+  joins.reserve(starts.size());
+  for (const EngineStart& start : starts) joins.push_back({&start.engines->shared().state, start.run});
+  // A wait inside the real NCCL does not notice a rank that dies.
+  Status status = run_joins(joins, [&starts]() -> Status {
+    for (const EngineStart& start : starts) {
+      const SharedParts& shared = start.engines->shared();
+      if (const auto lost = shared.departed.first_abnormal(); lost.has_value()) return shared.control.stop_for(*lost);
+    }
+    return {};
+  });
+  if (status.ok() || !was_interrupted()) return status;
+  for (const EngineStart& start : starts) (void)start.engines->shared().control.interrupt();
+  return status;
+}
+
 Status EngineSet::start(const Deadline& deadline) {
   Team& first = teams_[0];
   prepare_team(first);
@@ -77,7 +97,7 @@ Status EngineSet::start(const Deadline& deadline) {
 
 RealComm::Place EngineSet::nccl_place() const {
   const bool has_gpu = follows_buffers_ || on_gpu();
-  return {team().ranks, team().rank, has_gpu ? device() : config_.caller_device, config_.nccl_config, config_.blocking};
+  return {team().ranks, team().rank, has_gpu ? device() : caller_device_.load(), config_.nccl_config, config_.blocking};
 }
 
 Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const CommConfig& config,
@@ -120,7 +140,7 @@ Status EngineSet::meet_again(const CommConfig& config, const Deadline& deadline)
 
 Status EngineSet::add_path(Team& team, const CommConfig& config, const Deadline& deadline) {
   std::unique_ptr<DataPath> made;
-  const Status status = set_up_path(made, team, shared_, config, deadline);
+  Status status = set_up_path(made, team, shared_, config, deadline);
   if (made == nullptr) return status;
   DataPath& path = *paths_.emplace_back(std::move(made));
   THESEUS_TRY(status);
@@ -164,7 +184,7 @@ Status EngineSet::start_nccl(bool& unavailable) {
   return joined.status();
 }
 
-// A library that does not start leaves the communicator usable on host memory. Any other error fails it.
+// A library that does not start leaves a blocking communicator usable on host memory. Any other error fails it.
 Status EngineSet::start_gpu() {
   Team& second = teams_[1];
   for (const Team& each : teams_) THESEUS_TRY(each.gpu_failure);

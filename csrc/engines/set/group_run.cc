@@ -6,8 +6,6 @@
 #include <set>
 #include <tuple>
 
-#include "ranks/joins.h"
-
 namespace theseus {
 namespace {
 
@@ -19,23 +17,32 @@ namespace {
 class GroupRun {
  public:
   // Batches keep the order of their first calls, as do the kernels that they launch on one stream.
-  Status add(const GroupMember& member) {
-    const CommId& id = member.engines->team().id;
-    if (std::ranges::find(communicators_, id) == communicators_.end()) communicators_.push_back(id);
-    Result<Request> request = member.engines->select(member.call);
-    if (!request.ok()) return request.status();
-    if (request->engine != Kind::Nccl) return job_for(member, request->engine).batch->add(std::move(*request));
-    if (request->is_collective()) {
-      job_for(member, Kind::Nccl, request->timed).nccl->add(*request);
-    } else {
-      nccl_transfers_.emplace_back(&member, std::move(*request));
+  Status add(const GroupMember& member, Request request) {
+    if (request.engine != Kind::Nccl) return job_for(member, request.engine).batch->add(std::move(request));
+    job_for(member, Kind::Nccl, request.timed).nccl->add(request);
+    return {};
+  }
+
+  Status add_all(std::span<const GroupMember> calls) {
+    std::vector<std::pair<const GroupMember*, Request>> selected;
+    selected.reserve(calls.size());
+    bool has_nccl_call = false;
+    for (const GroupMember& member : calls) {
+      const CommId& id = member.engines->team().id;
+      if (std::ranges::find(communicators_, id) == communicators_.end()) communicators_.push_back(id);
+      Result<Request> request = member.engines->select(member.call);
+      if (!request.ok()) return request.status();
+      has_nccl_call |= request->engine == Kind::Nccl;
+      selected.emplace_back(&member, std::move(*request));
     }
+    // Ranks list their sends and receives in different orders, so these must be one batch, behind the collectives.
+    if (has_nccl_call)
+      std::ranges::stable_partition(selected, [](const auto& each) { return each.second.is_collective(); });
+    for (auto& [member, request] : selected) THESEUS_TRY(add(*member, std::move(request)));
     return {};
   }
 
   Status run() {
-    // Ranks list their sends and receives in different orders, so these follow the collectives.
-    for (const auto& [member, request] : nccl_transfers_) job_for(*member, Kind::Nccl).nccl->add(request);
     const bool staged = std::ranges::count(jobs_, Kind::Nccl, &Job::kind) > 0;
     if (staged) order_for_stages();
     THESEUS_TRY(check_streams());
@@ -202,7 +209,6 @@ class GroupRun {
   }
 
   std::vector<CommId> communicators_;  // in the order of their first calls
-  std::vector<std::pair<const GroupMember*, Request>> nccl_transfers_;
   std::vector<Job> jobs_;
   std::span<Job> stage_;  // the jobs that run now
 };
@@ -210,18 +216,18 @@ class GroupRun {
 // Ranks of one thread wait for each other, so each communicator starts its engines on a thread of its own.
 Status start_missing_engines(std::span<const GroupMember> calls) {
   std::set<EngineSet*> lacking;
-  std::vector<Join> joins;
+  std::vector<EngineStart> starts;
   for (const GroupMember& first : calls) {
     EngineSet* const engines = first.engines;
     if (!engines->lacks_engine(first.call) || !lacking.insert(engines).second) continue;
-    joins.push_back({&engines->shared().state, [calls, engines]() -> Status {
-                       for (const GroupMember& each : calls) {
-                         if (each.engines == engines) THESEUS_TRY(engines->start_for(each.call));
-                       }
-                       return {};
-                     }});
+    starts.push_back({engines, [calls, engines]() -> Status {
+                        for (const GroupMember& each : calls) {
+                          if (each.engines == engines) THESEUS_TRY(engines->start_for(each.call));
+                        }
+                        return {};
+                      }});
   }
-  return joins.empty() ? Status() : run_joins(joins);
+  return run_starts(starts);
 }
 
 }  // namespace
@@ -229,7 +235,7 @@ Status start_missing_engines(std::span<const GroupMember> calls) {
 Status run_together(std::span<const GroupMember> calls) {
   THESEUS_TRY(start_missing_engines(calls));
   GroupRun run;
-  for (const GroupMember& call : calls) THESEUS_TRY(run.add(call));
+  THESEUS_TRY(run.add_all(calls));
   return run.run();
 }
 

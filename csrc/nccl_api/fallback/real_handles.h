@@ -16,7 +16,7 @@ class RealHandles {
   static RealHandles& all();
 
   void add_window(ncclWindow_t window, const Communicator* communicator);
-  // The communicator whose fallback communicator made the window; null if the real NCCL made no such window.
+  // The communicator whose NCCL communicator made the window; null if the real NCCL made no such window.
   const Communicator* owner(ncclWindow_t window);
   void remove_window(ncclWindow_t window);
 
@@ -28,7 +28,7 @@ class RealHandles {
   // Returns whether the real NCCL allocated it. If so, the caller must free it.
   bool take_memory(void* memory);
 
-  // Drops the handles of a fallback communicator that ends.
+  // Drops the handles of a NCCL communicator that ends.
   void forget(const Communicator* communicator);
 
  private:
