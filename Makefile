@@ -59,7 +59,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -102,6 +102,13 @@ test-real-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## NVIDIA's NCCL on
 
 test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py
+
+MACHINE = $(CURDIR)/$(BUILD)/tests/gpu_machine
+STAND_IN = LD_LIBRARY_PATH=$(MACHINE) THESEUS_NVRTC=$(MACHINE)/libcuda.so.1 FAKE_GPUS=$${FAKE_GPUS:-4} THESEUS_TEST_SAMPLE=$(if $(ALL),0,1)
+STAND_IN_TESTS ?= tests/emu tests/abi/test_gpu_calls.py $$(grep -rl --include='test_*.py' gpu_settings tests/process tests/unit)
+test-stand-in: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## the GPU tests, with the emulated machine as the system's driver (FAKE_GPUS=4)
+	@$(STAND_IN) $(PYTEST) -n $(WORKERS) $(STAND_IN_TESTS) $(PYTEST_ARGS)
+	@$(STAND_IN) LD_PRELOAD=$(MACHINE)/libfake_cudart.so THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python $(PYTEST) tests/abi/test_cupy.py
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
 	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'

@@ -2,6 +2,7 @@
 
 `tests/unit/<folder>/*_test.cc` are compiled into one GoogleTest program per folder, `build/tests/test_<folder>`.
 Each of a file's tests becomes a pytest item. The selected tests of a file run in one process, when the first is due.
+Those of tests/emu that take the system's GPUs run in a second one, because a process has one driver.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ import os
 import re
 import signal
 import subprocess
-import sysconfig
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 import sampling
+from gpu_machine.system import gpu_settings, takes_system_gpus, with_nvrtc
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
@@ -89,7 +90,7 @@ def tests_of(source: Path) -> list[str]:
     return [test for test in tests if suite_of(test) in mine - earlier]
 
 
-def run_program(program: Path, tests: Iterable[str]) -> dict[str, tuple[str, str]]:
+def run_program(program: Path, tests: Iterable[str], variables: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """Run some tests of a program; return each one's verdict (OK, FAILED or SKIPPED) and output, even if it crashes."""
     command = [str(program), "--gtest_color=no", f"--gtest_filter={':'.join(tests)}"]
     try:
@@ -100,7 +101,7 @@ def run_program(program: Path, tests: Iterable[str]) -> dict[str, tuple[str, str
             text=True,
             errors="replace",
             timeout=PROGRAM_LIMIT,
-            env=with_nvrtc(settings_free(os.environ)),
+            env={**with_nvrtc(settings_free(os.environ)), **variables},
         )
         text, ending = done.stdout, describe_exit(done.returncode)
     except subprocess.TimeoutExpired as late:
@@ -113,12 +114,6 @@ def run_program(program: Path, tests: Iterable[str]) -> dict[str, tuple[str, str
 def settings_free(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the library's settings, which Python tests may have changed for themselves."""
     return {name: value for name, value in environment.items() if not name.startswith(("THESEUS_", "NCCL_"))}
-
-
-def with_nvrtc(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment in which a program that is no Python finds the NVRTC of this one."""
-    folders = [environment.get("LD_LIBRARY_PATH"), f"{sysconfig.get_path('platlib')}/nvidia/cuda_nvrtc/lib"]
-    return {**environment, "LD_LIBRARY_PATH": os.pathsep.join(filter(None, folders))}
 
 
 def describe_exit(code: int) -> str:
@@ -162,8 +157,13 @@ class CppFile(pytest.File):
     def result_of(self, name: str) -> tuple[str, str]:
         """Return one test's result; the first call runs all selected tests of the file."""
         if self.results is None:
-            selected = [item.name for item in self.session.items if item.parent is self]
-            self.results = run_program(program_of(self.path.parent), selected or [name])
+            selected = [item.name for item in self.session.items if item.parent is self] or [name]
+            on_system = [test for test in selected if self.path.parent.name == "emu" and takes_system_gpus(test)]
+            others = [test for test in selected if test not in on_system]
+            program = program_of(self.path.parent)
+            self.results = run_program(program, others, {}) if others else {}
+            if on_system:
+                self.results |= run_program(program, on_system, gpu_settings(1))
         return self.results.get(name, ("FAILED", "the program ended before it came to this test"))
 
 

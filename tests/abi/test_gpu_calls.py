@@ -1,4 +1,4 @@
-"""What NCCL's functions ask of a GPU's driver: on the strict emulator, and on a fake libcuda that counts its calls."""
+"""What NCCL's functions ask of a GPU's driver: on GPUs, and on a fake libcuda that counts its calls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from abi.test_fallback import compile_driver
-from process.test_gpu_buffers import KERNELS
+from gpu_machine.system import EMULATED, gpu_settings
 
 HERE = Path(__file__).resolve().parent
 MOST_DRIVER_CALLS = 6
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(shutil.which("c++") is None, reason="no C++ comp
 def run_case(folder: Path, case: str, **settings: str) -> str:
     """Run a case of gpu_calls.py, by default on the emulator; return what it prints."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("THESEUS_", "NCCL_"))}
-    environment |= {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)} | settings
+    environment |= EMULATED | settings
     command = [sys.executable, str(HERE / "gpu_calls.py"), str(folder), case]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
@@ -29,10 +29,11 @@ def run_case(folder: Path, case: str, **settings: str) -> str:
 
 
 def test_aborts_in_a_group_do_not_wait_for_each_other(folder: Path) -> None:
-    run_case(folder, "grouped_abort")
+    run_case(folder, "grouped_abort", **gpu_settings(2))
 
 
 def test_suspension_frees_what_the_statistics_say(folder: Path) -> None:
+    """It reads GPU memory from the host, which only the emulator allows."""
     run_case(folder, "suspend")
 
 

@@ -130,7 +130,7 @@ std::string results_of(const std::string& test, const char* setting, const char*
 // GPUs and the host choose algorithms by different costs, so the order of additions must be fixed.
 TEST(GpuBits, EqualTheHosts) {
   setenv("THESEUS_DETERMINISTIC", "1", 1);
-  const std::string own = results_of("Results", "THESEUS_DEVICE", "cuda-emu");
+  const std::string own = results_of("Results", "THESEUS_DEVICE", testing::driver().emulated() ? "cuda-emu" : "cuda");
   EXPECT_FALSE(own.empty());
   EXPECT_TRUE(results_of("Results", "THESEUS_DEVICE", "host") == own);
   unsetenv("THESEUS_DETERMINISTIC");

@@ -48,7 +48,7 @@ class GpuDefaultStreams : public ::testing::Test {
 // What a user has on an ordinary stream is done before a collective on the default one, as with any kernel there. Two
 // ranks on one stream could never meet, so one of them is on a stream of its own.
 TEST_F(GpuDefaultStreams, TheLegacyOneWaitsForBlockingStreams) {
-  auto& emulator = static_cast<cuda::Emulator&>(driver());
+  auto& emulator = testing::emulator();
   Result<cuda::Stream> blocking = emulator.create_blocking_stream(0);
   ASSERT_TRUE(blocking.ok()) << blocking.status().message();
   Hold hold;

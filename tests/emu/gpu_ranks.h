@@ -1,12 +1,15 @@
-// Communicators on emulated GPUs: memory, streams, and ranks in one process.
+// Communicators on GPUs: memory, streams, and ranks in one process.
 #pragma once
 
 #include <gtest/gtest.h>
 
+#include <cstdio>
+#include <cstdlib>
 #include <cstring>
 #include <vector>
 
 #include "drivers/cuda/api.h"
+#include "drivers/cuda/emu/emu.h"
 #include "runtime/communicator.h"
 #include "unit/collectives.h"
 #include "unit/runtime/rank_threads.h"
@@ -17,6 +20,14 @@ inline cuda::Driver& driver() {
   Result<cuda::Driver*> found = cuda::driver();
   EXPECT_TRUE(found.ok() && *found != nullptr) << found.status().message();
   return **found;
+}
+
+inline cuda::Emulator& emulator() {
+  if (!driver().emulated()) {
+    std::fputs("this test needs the emulator: say so in tests/emu/gpus.txt\n", stderr);
+    std::abort();
+  }
+  return static_cast<cuda::Emulator&>(driver());
 }
 
 // A copy of a host array in a GPU's memory.

@@ -45,7 +45,7 @@ TEST(GpuLaunches, LargeUnevenRequestsRunOnAllSlices) {
 
 TEST(GpuLaunches, TheCollectivesOfAGroupShareOne) {
   GpuRanks ranks({0, 1});
-  cuda::EmulatorFaults& faults = static_cast<cuda::Emulator&>(testing::driver()).faults();
+  cuda::EmulatorFaults& faults = testing::emulator().faults();
   faults.fail_launches(2, 1);  // a third launch would fail
   expect_right_together(ranks, {{Collective::AllReduce, 2, 5},
                                 {Collective::AllGather, 2, 200'001},

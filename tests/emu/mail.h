@@ -172,7 +172,7 @@ class Exchanges {
 
 // A group that is captured into a graph runs whenever the graph does, and others may run between.
 inline void check_graphs() {
-  auto& emulator = static_cast<cuda::Emulator&>(driver());
+  auto& emulator = testing::emulator();
   GpuRanks ranks({0, 1});
   constexpr size_t kCount = 50'000;
   std::vector<int32_t> numbers[2] = {std::vector<int32_t>(kCount), std::vector<int32_t>(kCount)};

@@ -1,4 +1,5 @@
-// The tests of this folder run on emulated GPUs. Settings are read once a process, so this comes first.
+// The tests of this folder run on emulated GPUs, unless pytest gives them the system's (gpus.txt). Settings are read
+// once a process, so this comes first.
 //
 // --seeds=FIRST-LAST runs the chosen tests once for each of these seeds of the emulator's delays.
 #include <gtest/gtest.h>

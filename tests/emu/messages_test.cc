@@ -13,7 +13,7 @@ using testing::driver;
 using testing::GpuMemory;
 using testing::GpuRanks;
 
-cuda::EmulatorFaults& faults() { return static_cast<cuda::Emulator&>(driver()).faults(); }
+cuda::EmulatorFaults& faults() { return testing::emulator().faults(); }
 
 void expect_sentence(const Status& refused, Code code, const std::vector<std::string>& words) {
   EXPECT_EQ(refused.code(), code) << refused.message();

@@ -76,7 +76,7 @@ TEST_F(GpuMismatch, OfACallWithoutElementsIsNamed) {
 
 // All ranks have made the same calls, so the histories cannot name one.
 TEST_F(GpuMismatch, OfGraphsEndsWithAdvice) {
-  auto& emulator = static_cast<cuda::Emulator&>(testing::driver());
+  auto& emulator = testing::emulator();
   testing::on_threads(kRanks, [&](int rank) {
     const cuda::Stream stream = ranks_.stream(rank).get();
     EXPECT_OK(emulator.begin_capture(rank, stream));

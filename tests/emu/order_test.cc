@@ -98,7 +98,7 @@ TEST(GpuOrder, AGroupHoldsSeveralCollectives) {
 
 // A collective that is captured into a graph runs whenever the graph does, and others may run between.
 TEST(GpuOrder, GraphsRunCapturedCollectives) {
-  auto& emulator = static_cast<cuda::Emulator&>(driver());
+  auto& emulator = testing::emulator();
   GpuRanks ranks({0, 1});
   std::vector<int32_t> ones(600, 1), results(600);
   std::vector<std::unique_ptr<GpuMemory>> memory;
@@ -162,7 +162,7 @@ TEST(GpuFailure, AbortEndsAKernelThatWaits) {
 
 // A replay makes no call into the library, so the library has to end its kernel unasked.
 TEST(GpuFailure, AReplayedGraphEndsWhenItsPeerHasGone) {
-  auto& emulator = static_cast<cuda::Emulator&>(driver());
+  auto& emulator = testing::emulator();
   GpuRanks ranks({0, 1});
   std::vector<int32_t> ones(600, 1);
   GpuMemory memory[2] = {{0, ones.data(), 2400}, {1, ones.data(), 2400}};

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from gpu_machine.system import with_nvrtc
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PROGRAM = Path(os.environ.get("THESEUS_BUILD_DIR", REPOSITORY / "build")) / "tests" / "test_emu"
@@ -19,6 +20,7 @@ def run_emulated(tests: str, settings: Mapping[str, str], *flags: str) -> str:
     if not PROGRAM.exists():
         pytest.skip(f"{PROGRAM} is not built: install GoogleTest (libgtest-dev), then run make test")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("THESEUS_", "NCCL_"))}
+    environment = with_nvrtc(environment)
     command = [PROGRAM, f"--gtest_filter={tests}", "--gtest_also_run_disabled_tests", *flags]
     done = subprocess.run(command, env={**environment, **settings}, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]

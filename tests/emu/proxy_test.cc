@@ -221,7 +221,7 @@ TEST_F(GpuHosts, FailOverFromASlowRail) {
 
 // A captured collective runs whenever its graph does, and others may run between.
 TEST_F(GpuHosts, GraphsRunCapturedCollectives) {
-  auto& emulator = static_cast<cuda::Emulator&>(driver());
+  auto& emulator = testing::emulator();
   GpuRanks ranks({0, 1});
   std::vector<int32_t> ones(600, 1), results(600);
   std::vector<std::unique_ptr<GpuMemory>> memory;

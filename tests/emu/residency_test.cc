@@ -12,6 +12,7 @@ namespace theseus::residency_test {
 namespace {
 
 using testing::driver;
+using testing::emulator;
 using testing::GpuMemory;
 using testing::GpuRanks;
 
@@ -65,8 +66,6 @@ class GpuResidency : public ::testing::Test {
     emulator().limit_room(kDevice, 2 * static_cast<uint64_t>(info->multiprocessors));
   }
   void TearDown() override { emulator().limit_room(kDevice, 0); }
-
-  static cuda::Emulator& emulator() { return static_cast<cuda::Emulator&>(driver()); }
 
   Side x, y;
 };

@@ -156,7 +156,7 @@ TEST(GpuSendRecv, KeepsToTheLimitOfThreadBlocks) {
     }
     EXPECT_OK(group_end());
     mails.finish();
-    EXPECT_EQ(static_cast<cuda::Emulator&>(driver()).faults().last_grid(), blocks) << name;
+    EXPECT_EQ(testing::emulator().faults().last_grid(), blocks) << name;
   }
 }
 

@@ -13,8 +13,6 @@
 
 namespace theseus::testing {
 
-inline cuda::Emulator& emulator() { return static_cast<cuda::Emulator&>(driver()); }
-
 // Lets the other ranks get far ahead. A test that sleeps too briefly passes without showing anything, but never fails.
 inline void come_late() { std::this_thread::sleep_for(std::chrono::milliseconds(200)); }
 

@@ -4,10 +4,15 @@ import functools
 import os
 import subprocess
 import sys
+import sysconfig
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
 from pathlib import Path
 
+TESTS = Path(__file__).resolve().parents[1]
 # Where tests/emu keeps the kernels that it compiled: each takes seconds.
-KERNELS = Path(__file__).resolve().parents[2] / "build" / "tests" / "kernels"
+KERNELS = TESTS.parent / "build" / "tests" / "kernels"
+EMULATED = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
 COUNT = """import ctypes
 driver, count = ctypes.CDLL("libcuda.so.1"), ctypes.c_int()
 print(count.value if driver.cuInit(0) == 0 and driver.cuDeviceGetCount(ctypes.byref(count)) == 0 else 0)"""
@@ -22,6 +27,28 @@ def system_gpus() -> int:
 
 def gpu_settings(gpus: int) -> dict[str, str]:
     """The settings that give Theseus's own kernels at least so many GPUs."""
-    settings = {"THESEUS_DEVICE": "cuda" if system_gpus() >= gpus else "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
+    if system_gpus() < gpus:
+        return dict(EMULATED)
     # Some tests drop all inherited settings, and this one belongs to the system.
-    return settings | {name: os.environ[name] for name in ["THESEUS_NVRTC"] if name in os.environ}
+    inherited = {name: os.environ[name] for name in ["THESEUS_NVRTC"] if name in os.environ}
+    # As on the emulator. Loading a generated kernel would wait for ever for a stream that a test holds.
+    return {**EMULATED, "THESEUS_DEVICE": "cuda", "THESEUS_KERNELS": "interpreted", **inherited}
+
+
+@functools.cache
+def needs() -> dict[str, str]:
+    """What the C++ tests of tests/emu need, by pattern."""
+    rows = (line.split() for line in (TESTS / "emu" / "gpus.txt").read_text().splitlines() if line and line[0] != "#")
+    return {pattern: need for need, pattern in rows}
+
+
+def takes_system_gpus(test: str) -> bool:
+    """Whether a C++ test of tests/emu runs on the system's GPUs."""
+    need = next(need for pattern, need in needs().items() if fnmatchcase(test, pattern))
+    return need != "emulator" and system_gpus() >= int(need)
+
+
+def with_nvrtc(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment in which a program that is no Python finds the NVRTC of this one."""
+    folders = [environment.get("LD_LIBRARY_PATH"), f"{sysconfig.get_path('platlib')}/nvidia/cuda_nvrtc/lib"]
+    return {**environment, "LD_LIBRARY_PATH": os.pathsep.join(filter(None, folders))}

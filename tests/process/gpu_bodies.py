@@ -1,4 +1,4 @@
-"""What tests of GPU buffers run in a process of its own, where THESEUS_DEVICE=cuda-emu holds from the start."""
+"""What tests of GPU buffers run in a process of its own, where THESEUS_DEVICE holds from the start."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import numpy as np
 
 import theseus_py
 from theseus_py import Communicator, _core, create_unique_id, device, errors, group, init_all
+from theseus_py.settings import setting
 
 
 def refused(call: Callable[[], Any], error: type[Exception], *words: str) -> None:
@@ -180,7 +181,12 @@ def refusals() -> None:
     def body(communicator: Communicator, stream: device.Stream) -> None:
         host = np.zeros(4, np.float32)
         array = device.from_numpy(host)
-        out = ("is in host memory", "THESEUS_DEVICE=cuda-emu", "theseus_py.device", "THESEUS_DEVICE=host")
+        out = (
+            "is in host memory",
+            f"THESEUS_DEVICE={setting('THESEUS_DEVICE')}",
+            "theseus_py.device",
+            "THESEUS_DEVICE=host",
+        )
         refused(lambda: communicator.all_reduce(host), errors.InvalidArgument, "all_reduce: send", *out)
         refused(lambda: communicator.all_reduce(array, host), errors.InvalidArgument, "all_reduce: recv", *out)
         refused(lambda: communicator.broadcast(b"1234"), errors.InvalidArgument, "broadcast: data")

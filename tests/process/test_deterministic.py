@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from gpu_machine.system import gpu_settings
 from process.pool import Pool
 from process.processes import Ranks
 from process.test_context import Log
-from process.test_gpu_buffers import KERNELS
 
 import resccl
 from benchmarks.runtime.deterministic import RATE, even, run_job
@@ -20,7 +20,6 @@ from theseus_py.errors import InvalidArgument
 
 MODE = {"THESEUS_DETERMINISTIC": "1"}
 SIZES = (1, 1000, 300_000)
-EMULATED = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
 
 
 @pytest.fixture
@@ -36,8 +35,8 @@ def pool() -> Iterator[Pool]:
         pytest.param(Options(even(1, 3), sizes=SIZES), {}, id="one host"),
         pytest.param(
             Options([0, 1, 1, 0], members=(3, 1, 2), sizes=(1, 100_000)),
-            EMULATED | {"THESEUS_SCHEDULING": "hpds"},
-            id="uneven sub-group on emulated GPUs",
+            gpu_settings(1) | {"THESEUS_SCHEDULING": "hpds"},
+            id="uneven sub-group on GPUs",
         ),
     ],
 )

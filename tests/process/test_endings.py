@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from gpu_machine.system import gpu_settings
 from process.ending_bodies import ELEMENTS, MANY
 from process.processes import RankProcess, Ranks
-from process.test_gpu_buffers import KERNELS
 
 # What the others' error says of each ending.
 ENDINGS = {
@@ -37,7 +37,7 @@ def start(body: str, ranks: int, transport: str, environment: dict[str, str] | N
 
     settings = {"THESEUS_HEARTBEAT_TIMEOUT": "600", "THESEUS_AGENT": "off", "OPENBLAS_NUM_THREADS": "1"}
     if "gpu" in transport:
-        settings |= {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
+        settings |= gpu_settings(1)
     return Ranks(f"ending_bodies.{body}", ranks, place, settings | (environment or {}), **arguments)
 
 

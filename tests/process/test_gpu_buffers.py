@@ -1,4 +1,4 @@
-"""Buffers on GPUs, emulated: arrays and streams of theseus_py.device, and what communicators take and refuse."""
+"""Buffers on GPUs: arrays and streams of theseus_py.device, and what communicators take and refuse."""
 
 from __future__ import annotations
 
@@ -10,31 +10,29 @@ from typing import Any
 
 import numpy as np
 import pytest
+from gpu_machine.system import EMULATED, TESTS, gpu_settings, system_gpus
 
 from theseus_py import Communicator, create_unique_id, device, errors
 
-TESTS = Path(__file__).resolve().parents[1]
-# Where tests/emu keeps the kernels that it compiled: each takes seconds.
-KERNELS = TESTS.parent / "build" / "tests" / "kernels"
-BODIES = [
-    "arrays",
-    "memory_goes_back",
-    "streams",
-    "collectives",
-    "stream_order",
-    "refusals",
-    "pinned",
-    "host_memory",
-]
+# With the number of GPUs that each needs.
+BODIES = {
+    "arrays": 4,
+    "memory_goes_back": 1,
+    "streams": 2,
+    "collectives": 3,
+    "stream_order": 2,
+    "refusals": 2,
+    "pinned": 2,
+    "host_memory": 1,
+}
 
 
 def run_body(body: str, **settings: str) -> None:
     """Run a body of gpu_bodies.py in a process of its own."""
     path = os.pathsep.join([str(TESTS), *sys.path])
-    environment = {**os.environ, "THESEUS_DEVICE": "cuda-emu", "PYTHONPATH": path, "THESEUS_KERNEL_CACHE": str(KERNELS)}
     done = subprocess.run(
         [sys.executable, "-m", "process.gpu_bodies", body],
-        env={**environment, "THESEUS_EMU_MEMORY": "256M", **settings},
+        env={**os.environ, "PYTHONPATH": path, "THESEUS_EMU_MEMORY": "256M", **settings},
         capture_output=True,
         text=True,
         timeout=250,
@@ -44,20 +42,26 @@ def run_body(body: str, **settings: str) -> None:
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_on_emulated_gpus(body: str) -> None:
+def test_on_gpus(body: str) -> None:
     """Each body keeps what it says."""
-    run_body(body)
+    run_body(body, **gpu_settings(BODIES[body]))
 
 
 def test_averages_run_on_generated_kernels() -> None:
     """FSDP's gradients are averages: they do not stay with the interpreting kernel."""
-    run_body("averages_are_generated", THESEUS_KERNELS="generated")
+    run_body("averages_are_generated", **gpu_settings(1) | {"THESEUS_KERNELS": "generated"})
 
 
 def test_a_program_that_ends_first_leaves_no_compiler_behind(tmp_path: Path) -> None:
     """The kernel that is being made in the background is finished, and the compiler's folder taken away."""
-    run_body("ends_while_compiling", THESEUS_KERNELS="generated", THESEUS_KERNEL_CACHE="off", TMPDIR=str(tmp_path))
+    settings = {**EMULATED, "THESEUS_KERNEL_CACHE": "off"}  # only the emulator's compiler has a folder
+    run_body("ends_while_compiling", **settings, THESEUS_KERNELS="generated", TMPDIR=str(tmp_path))
     assert not list(tmp_path.iterdir())
+
+
+without_gpus = pytest.mark.skipif(
+    system_gpus() > 0, reason="this machine has a GPU: set CUDA_VISIBLE_DEVICES= to hide it"
+)
 
 
 class OnGpu:
@@ -72,6 +76,7 @@ class OnGpu:
     }
 
 
+@without_gpus
 def test_communicators_on_the_host_refuse_gpu_memory() -> None:
     """One sentence that names the argument and the way out; nothing is read."""
     with Communicator.init(create_unique_id(), 1, 0) as communicator:
@@ -83,6 +88,7 @@ def test_communicators_on_the_host_refuse_gpu_memory() -> None:
         assert (data == 1).all()
 
 
+@without_gpus
 def test_the_host_has_no_gpus() -> None:
     """Without THESEUS_DEVICE nothing is loaded, and what needs a GPU says what to set."""
     assert device.count() == 0

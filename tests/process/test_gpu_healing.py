@@ -1,13 +1,13 @@
-"""Published schedules on emulated GPUs: healing through a neighbour's NIC, and a plan that no GPU has room for."""
+"""Published schedules on GPUs: healing through a neighbour's NIC, and a plan that no GPU has room for."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
+from gpu_machine.system import gpu_settings
 from process.processes import Ranks, one_host
 from process.test_context import Log
-from process.test_gpu_buffers import KERNELS
 
 import resccl
 
@@ -15,7 +15,7 @@ COUNT = 1 << 14
 
 
 def on_gpus(log: Log) -> dict[str, str]:
-    return {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS), "THESEUS_JOB_LOG": str(log.path)}
+    return {**gpu_settings(1), "THESEUS_JOB_LOG": str(log.path)}
 
 
 def own_nics(rank: int) -> dict[str, str]:

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from gpu_machine.system import gpu_settings
 from process.processes import Ranks
 from process.test_context_agents import Job
-from process.test_gpu_buffers import KERNELS
 
 pytest.importorskip("pysyncobj", reason="agents need pysyncobj: pip install -e .")
 
@@ -21,14 +21,9 @@ RATE = 25_000_000  # bytes a second of a NIC
 
 @pytest.fixture
 def job(tmp_path: Path) -> Iterator[Job]:
-    """A job whose hosts have two NICs and emulated GPUs."""
+    """A job whose hosts have two NICs and GPUs."""
     made = Job(tmp_path)
-    made.environment.update(
-        THESEUS_HEALING="gain",
-        THESEUS_DEVICE="cuda-emu",
-        THESEUS_KERNEL_CACHE=str(KERNELS),
-        THESEUS_NIC_RATE=str(RATE),
-    )
+    made.environment.update(gpu_settings(1), THESEUS_HEALING="gain", THESEUS_NIC_RATE=str(RATE))
     yield made
     for agent in made.agents():
         os.kill(agent.status()["pid"], signal.SIGKILL)

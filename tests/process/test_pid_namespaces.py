@@ -6,8 +6,8 @@ import os
 import subprocess
 
 import pytest
+from gpu_machine.system import gpu_settings
 from process.processes import Ranks
-from process.test_gpu_buffers import KERNELS
 
 # Without address randomisation a rank that reads itself by mistake finds memory at its peer's addresses.
 CONTAINER = ["unshare", "--pid", "--fork", "--kill-child", *(["-Ur"] if os.getuid() else []), "setarch", "-R"]
@@ -21,6 +21,6 @@ def test_ranks_that_are_all_process_one_exchange_the_right_data(memory: str) -> 
         pytest.skip("cannot create pid namespaces: install util-linux and run as root")
     environment = {"THESEUS_AGENT": "off"}
     if memory == "gpu":
-        environment |= {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
+        environment |= gpu_settings(1)
     with Ranks("namespace_bodies.exchange", 2, environment=environment, launcher=CONTAINER, memory=memory) as ranks:
         assert [(each["pid"], each["values"]) for each in ranks.wait_for("result")] == [(1, [22.0])] * 2

@@ -6,11 +6,10 @@ import uuid
 from pathlib import Path
 
 import pytest
+from gpu_machine.system import EMULATED
 from process.processes import Ranks
-from process.test_gpu_buffers import KERNELS
 
 VERBS = Path(__file__).resolve().parents[2] / "build" / "tests" / "verbs"
-GPUS = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS)}
 
 pytestmark = pytest.mark.skipif(
     not (VERBS / "libibverbs.so.1").exists(),
@@ -41,6 +40,7 @@ def test_each_shared_buffer_is_registered_once_and_no_other(tmp_path):
     assert log.count("is registered with the NICs") == 6
 
 
+# The emulated libibverbs cannot reach the memory of a real GPU.
 @pytest.mark.parametrize(
     ("settings", "path"),
     [
@@ -51,12 +51,12 @@ def test_each_shared_buffer_is_registered_once_and_no_other(tmp_path):
     ids=["dma-buf", "peermem", "far"],
 )
 def test_gpus_use_gpudirect_where_the_nic_is_near_enough(tmp_path, settings, path):
-    log = log_of("on_gpus", tmp_path, **GPUS, **settings)
+    log = log_of("on_gpus", tmp_path, **EMULATED, **settings)
     assert f"sends to rank 1 on rail 0 {path}" in log
     assert f"receives from rank 1 on rail 0 {path}" in log
     assert "cannot flush" not in log
 
 
 def test_a_malformed_level_is_named(tmp_path):
-    with start("on_gpus", tmp_path / "log", **GPUS, NCCL_NET_GDR_LEVEL="near") as ranks:
+    with start("on_gpus", tmp_path / "log", **EMULATED, NCCL_NET_GDR_LEVEL="near") as ranks:
         assert any("NCCL_NET_GDR_LEVEL='near'" in report["message"] for report in ranks.wait_for("crash"))

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from gpu_machine.system import gpu_settings
 from process.processes import Ranks
 from process.test_context import Log, environment, schedules_run, traces
-from process.test_gpu_buffers import KERNELS
 
 from theseus_py.errors import InvalidArgument
 
@@ -157,7 +157,7 @@ def test_a_dead_gateway_is_an_error_on_every_other_rank(tmp_path: Path, how: str
 
 
 def test_gpus_run_the_direct_algorithm_and_warn_of_it(tmp_path: Path) -> None:
-    settings = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS), "THESEUS_ALGO": "AllToAllV:relay"}
+    settings = {**gpu_settings(1), "THESEUS_ALGO": "AllToAllV:relay"}
     with job_on([0, 0, 1], tmp_path, **settings) as job:
         job.ask("exchange", how="call_on_gpu", matrix=[row[:3] for row in HOT[:3]])
         assert job.end() == [["direct"]] * 3

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from gpu_machine.system import gpu_settings
 from process.processes import Ranks, one_host, two_hosts
 from process.test_context import Log, environment, schedules_run, traces
 
@@ -61,8 +62,8 @@ def test_all_ranks_run_the_same_variants_in_groups_and_with_late_ranks(tmp_path:
         assert len({schedule for _, its, schedule in runs[0] if its == collective}) > 1
 
 
-def test_it_measures_on_emulated_gpus() -> None:
-    settings = {**TUNE, "THESEUS_DEVICE": "cuda-emu", "THESEUS_ALGO": "ring,direct"}
+def test_it_measures_on_gpus() -> None:
+    settings = {**TUNE, **gpu_settings(1), "THESEUS_ALGO": "ring,direct"}
     with Ranks("tuner_bodies.serve", 2, one_host, settings) as ranks:
         ranks.tell(do="first_round", count=4 * COUNT, how="gpu")
         first, second = ranks.wait_for("done")

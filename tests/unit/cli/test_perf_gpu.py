@@ -1,4 +1,4 @@
-"""`theseus perf` and benchmarks/gpu_check.py on emulated GPUs: the whole CUDA path, on a processor."""
+"""`theseus perf` and benchmarks/gpu_check.py on GPUs: the whole CUDA path."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from gpu_machine.system import EMULATED, gpu_settings, system_gpus
 
 from theseus_py.perf.collectives import COLLECTIVES
 from theseus_py.perf.values import ELEMENT_TYPES, Problem
@@ -19,14 +20,13 @@ from theseus_py.perf.values import ELEMENT_TYPES, Problem
 pytest.importorskip("theseus_py._core", reason="the native library is not built: run make build")
 
 ROOT = Path(__file__).resolve().parents[3]
-# Where tests/emu keeps the kernels that it compiled: each takes seconds.
-KERNELS = ROOT / "build" / "tests" / "kernels"
 
 
-def emulated(command: list[str], **more: str) -> subprocess.CompletedProcess[str]:
+def run(command: list[str], **more: str) -> subprocess.CompletedProcess[str]:
+    """Run Python, by default on emulated GPUs."""
     inherited = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
     path = os.pathsep.join([str(ROOT), *sys.path])
-    settings = {"THESEUS_DEVICE": "cuda-emu", "THESEUS_KERNEL_CACHE": str(KERNELS), "COLUMNS": "200", **more}
+    settings = {**EMULATED, "COLUMNS": "200", **more}
     return subprocess.run(
         [sys.executable, *command],
         env={**inherited, "PYTHONPATH": path, **settings},
@@ -41,7 +41,7 @@ def emulated(command: list[str], **more: str) -> subprocess.CompletedProcess[str
 def perf(line: str, file: Path, **more: str) -> dict[str, list[dict[str, object]]]:
     """Run the command; check that all results were right; return its devices and rows."""
     code = "from theseus_py.cli import main; main()"
-    done = emulated(["-c", code, "perf", *line.split(), "-n", "2", "-w", "1", "-J", str(file)], **more)
+    done = run(["-c", code, "perf", *line.split(), "-n", "2", "-w", "1", "-J", str(file)], **more)
     assert done.returncode == 0, done.stderr
     assert "Out of bounds values : 0 OK" in done.stdout
     report = json.loads(file.read_text())
@@ -50,19 +50,20 @@ def perf(line: str, file: Path, **more: str) -> dict[str, list[dict[str, object]
 
 def test_ranks_as_processes(tmp_path: Path) -> None:
     """A process a rank, a GPU each, memory passed between them; the table says what they ran on."""
-    found = perf("all_reduce -g 2 -b 8 -e 4K -f 512", tmp_path / "x.json")
+    found = perf("all_reduce -g 2 -b 8 -e 4K -f 512", tmp_path / "x.json", **gpu_settings(2))
     assert [row["size"] for row in found["rows"]] == [8, 4096]
     assert [each["device"] for each in found["devices"]] == [0, 1]
-    assert all(str(each["device_hex"]).startswith("emu:") for each in found["devices"])
+    assert all(str(each["device_hex"]).startswith("emu:") == (system_gpus() < 2) for each in found["devices"])
     assert "host memory" not in {each["device_info"] for each in found["devices"]}
 
 
 def test_ranks_as_threads(tmp_path: Path) -> None:
     """One process, ranks as threads; in processes of several threads each, ranks count on."""
-    found = perf("all_gather -g 2 -t 3 -b 1K -e 1K -o sum", tmp_path / "x.json")
+    found = perf("all_gather -g 2 -t 3 -b 1K -e 1K -o sum", tmp_path / "x.json", **gpu_settings(4))
     assert [each["rank"] for each in found["devices"]] == [0, 1, 2, 3, 4, 5]
     assert len({each["pid"] for each in found["devices"]}) == 2
-    assert [each["device"] for each in found["devices"]] == [0, 1, 2, 3, 0, 1]  # the emulator shows four
+    gpus = max(system_gpus(), 4)  # the emulator shows four
+    assert [each["device"] for each in found["devices"]] == [rank % gpus for rank in range(6)]
 
 
 def test_ranks_of_one_process_share_a_gpu(tmp_path: Path) -> None:
@@ -93,7 +94,7 @@ communicator.destroy()
 
 def test_the_trace_shows_when_requests_ran(tmp_path: Path) -> None:
     """In order and on the host's clock; those that their stream held up, after that and not at their call."""
-    done = emulated(["-c", TRACED], THESEUS_TRACE=str(tmp_path / "trace.json"))
+    done = run(["-c", TRACED], **gpu_settings(1), THESEUS_TRACE=str(tmp_path / "trace.json"))
     assert done.returncode == 0, done.stderr
     bars = [event for event in json.loads((tmp_path / "trace.json").read_text())["traceEvents"] if event["ph"] == "X"]
     assert [(bar["args"]["request"], bar["args"]["bytes"]) for bar in bars] == [(1, 400), (2, 400), (3, 40)]
@@ -121,7 +122,7 @@ def test_gpu_check_prints_and_writes_its_table(tmp_path: Path) -> None:
     """The parts that need no kernels, as the whole script runs them."""
     parts = ["contract: devices", "contract: memory", "contract: ipc", "contract: streams", "contract: graphs"]
     out, data = tmp_path / "table.md", tmp_path / "x.json"
-    done = emulated([CHECK, "--quick", "--check", "--parts", *parts, "--out", str(out), "--json", str(data)])
+    done = run([CHECK, "--quick", "--check", "--parts", *parts, "--out", str(out), "--json", str(data)])
     assert done.returncode == 0, done.stdout + done.stderr
     rows = json.loads(data.read_text())["rows"]
     assert {row["part"] for row in rows} == set(parts)
@@ -153,12 +154,12 @@ def test_contract_tests_that_do_not_pass_are_reported(script: str | None, verdic
 
 def test_gpu_check_without_a_gpu_says_one_sentence() -> None:
     """Exit status 0, so that `make bench` goes on; 1 with --check."""
-    done = emulated([CHECK], THESEUS_DEVICE="")
-    if "GPUs:" in done.stdout:
+    if system_gpus():
         pytest.skip("this machine has a GPU: set CUDA_VISIBLE_DEVICES= to hide it")
+    done = run([CHECK], THESEUS_DEVICE="")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("No GPU to check: ") and done.stdout.count("\n") == 1
-    assert emulated([CHECK, "--check"], THESEUS_DEVICE="").returncode == 1
+    assert run([CHECK, "--check"], THESEUS_DEVICE="").returncode == 1
 
 
 def write_part(folder: Path, body: str) -> None:
