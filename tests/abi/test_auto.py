@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from abi.binding import IN_PROGRESS
 from abi.fake_cuda.build import build as build_runtime
 from abi.test_process_group_nccl import python as python
 from gpu_machine import machine as gpu_machine
+from process.agents import kill_agents
 from process.processes import Ranks, one_host
 from process.test_context import Log
 from process.test_context_agents import Job
@@ -454,9 +454,7 @@ def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machin
             (checked.state / "delay").unlink()
             until(lambda: on_nccl(ranks, count, 30) == 30)
     finally:
-        for agent in job.agents():
-            os.kill(agent.status()["pid"], signal.SIGKILL)
-            agent.close()
+        kill_agents(job.name)
 
 
 # ---- The verdict's file

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
+import signal
 import subprocess
 import sys
 import time
@@ -12,11 +14,26 @@ from pathlib import Path
 from typing import Any
 
 from theseus_py import _core
-from theseus_py.agent.client import AgentConnection
+from theseus_py.agent.client import AgentConnection, find
 from theseus_py.agent.ipc.wire import Role, socket_name
 from theseus_py.errors import TheseusError
 
 WAIT_LIMIT = 90.0  # bounds a wait for something that must come; nothing is measured
+
+
+def statuses_of(job: str) -> list[dict[str, Any]]:
+    """Return the status of each agent of a job. Agents end with their ranks, so one may go while it is asked."""
+    found = []
+    for agent in find():
+        with agent, contextlib.suppress(TheseusError):
+            found += [agent.status()] if agent.job == job else []
+    return found
+
+
+def kill_agents(job: str) -> None:
+    for status in statuses_of(job):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(status["pid"], signal.SIGKILL)
 
 
 def eventually(condition: Callable[[], Any], what: str) -> Any:

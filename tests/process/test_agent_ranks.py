@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from process.agents import attribute, eventually, update
+from process.agents import attribute, eventually, statuses_of, update
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.agent.client import AgentConnection, find
@@ -76,12 +76,7 @@ class Job:
 
     def agents(self) -> list[dict[str, Any]]:
         """Return the status of each agent of this job."""
-        found = []
-        for agent in find():
-            with agent:
-                if agent.job == self.name:
-                    found.append(agent.status())
-        return found
+        return statuses_of(self.name)
 
     def together(self) -> list[dict[str, Any]] | None:
         """Return both agents' status once they have a log, and each other."""

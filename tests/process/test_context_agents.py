@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from process.agents import kill_agents
 from process.processes import WAIT_LIMIT, Ranks
 from process.test_context import Log, random_update, schedules_run, traces
 
@@ -69,9 +70,7 @@ class Job:
 def job(tmp_path: Path) -> Iterator[Job]:
     made = Job(tmp_path)
     yield made
-    for agent in made.agents():
-        os.kill(agent.status()["pid"], signal.SIGKILL)
-        agent.close()
+    kill_agents(made.name)
 
 
 class AgentLog:

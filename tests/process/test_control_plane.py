@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from process.agents import Cluster, eventually
+from process.agents import Cluster, eventually, kill_agents, statuses_of
 from process.processes import Ranks
 
 from resccl import built_in, compile
 from resccl.formats import export_msccl_xml
 from theseus_common.command import run_app
-from theseus_py.agent.client import connect, find
+from theseus_py.agent.client import connect
 from theseus_py.cli import app
 
 Theseus = Callable[..., tuple[int, str]]
@@ -37,17 +37,11 @@ class Job:
             host = rank % hosts + 1
             return {"THESEUS_HOST": f"{self.name}-{host}", "THESEUS_NICS": f"127.0.{host}.1,127.0.{host}.2"}
 
-        stack.callback(self.kill_agents)
+        stack.callback(kill_agents, self.name)
         self.ranks = stack.enter_context(Ranks("control_bodies.publish_and_run", 2, place, environment | settings))
 
     def statuses(self) -> list[dict[str, Any]]:
-        with ExitStack() as stack:
-            return [agent.status() for agent in map(stack.enter_context, find()) if agent.job == self.name]
-
-    def kill_agents(self) -> None:
-        for status in self.statuses():
-            with suppress(ProcessLookupError):
-                os.kill(status["pid"], signal.SIGKILL)
+        return statuses_of(self.name)
 
     def chosen(self, count: int) -> str:
         self.ranks[0].tell(count=count)

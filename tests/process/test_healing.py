@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from gpu_machine.system import gpu_settings
+from process.agents import kill_agents
 from process.processes import Ranks
 from process.test_context_agents import Job
 
@@ -25,9 +24,7 @@ def job(tmp_path: Path) -> Iterator[Job]:
     made = Job(tmp_path)
     made.environment.update(gpu_settings(1), THESEUS_HEALING="gain", THESEUS_NIC_RATE=str(RATE))
     yield made
-    for agent in made.agents():
-        os.kill(agent.status()["pid"], signal.SIGKILL)
-        agent.close()
+    kill_agents(made.name)
 
 
 def test_ranks_go_around_a_slow_nic(job: Job) -> None:

@@ -67,9 +67,14 @@ class FakeAgent {
     EXPECT_EQ(listen(listener_.get(), 8), 0);
   }
 
-  // Takes the next client, and its hello.
+  // Takes this process's next connection, and its hello. A search for agents in a parallel test connects here too.
   AgentFrame meet() {
-    client_ = Fd(accept4(listener_.get(), nullptr, nullptr, SOCK_CLOEXEC));
+    ucred caller{};
+    do {
+      client_ = Fd(accept4(listener_.get(), nullptr, nullptr, SOCK_CLOEXEC));
+      socklen_t size = sizeof caller;
+      if (getsockopt(client_.get(), SOL_SOCKET, SO_PEERCRED, &caller, &size) != 0) break;
+    } while (caller.pid != getpid());
     EXPECT_TRUE(client_.valid());
     return take();
   }
