@@ -36,6 +36,9 @@ std::shared_ptr<Work> queue(cuda::Driver& driver, const Communicator& communicat
 template <class Now, class Later>
 py::object run(Handle& handle, bool asynchronous, std::optional<void*> stream, Buffer&& first, Buffer&& second, Now now,
                Later later, bool point_to_point = false) {
+  if (first.on_device() || second.on_device()) [[unlikely]] {
+    for (const Buffer* buffer : {&first, &second}) check_known(*buffer, *handle.get(), stream.value_or(nullptr));
+  }
   if (asynchronous) [[unlikely]] {
     if (group_depth() > 0) {
       throw StatusError(

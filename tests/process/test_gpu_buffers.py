@@ -76,12 +76,12 @@ class OnGpu:
     }
 
 
-@without_gpus
 def test_communicators_on_the_host_refuse_gpu_memory() -> None:
     """One sentence that names the argument and the way out; nothing is read."""
+    way_out = "allocated with CUDA" if system_gpus() else "THESEUS_DEVICE=cuda"
     with Communicator.init(create_unique_id(), 1, 0) as communicator:
         assert communicator.device is None
-        with pytest.raises(errors.InvalidArgument, match=r"all_reduce: send is in GPU memory.*THESEUS_DEVICE=cuda"):
+        with pytest.raises(errors.InvalidArgument, match=f"all_reduce: send is in GPU memory.*{way_out}"):
             communicator.all_reduce(OnGpu(), np.zeros(4, np.float32))
         data = np.ones(4, np.float32)
         communicator.all_reduce(data, stream=12345)  # streams are not looked at there

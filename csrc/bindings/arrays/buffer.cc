@@ -124,7 +124,7 @@ Buffer& Buffer::operator=(Buffer&& other) noexcept {
   data_ = std::exchange(other.data_, nullptr);
   elements_ = std::exchange(other.elements_, 0);
   element_ = other.element_;
-  output_ = other.output_;
+  role_ = other.role_;
   on_device_ = other.on_device_;
   stream_ = other.stream_;
   view_ = other.view_;
@@ -147,7 +147,7 @@ bool Buffer::overlaps(const Buffer& other) const {
 
 Buffer Buffer::borrow(PyObject* object, const Role& role) {
   Buffer buffer;
-  buffer.output_ = role.output;
+  buffer.role_ = role;
   if (PyObject_CheckBuffer(object) && buffer.borrow_protocol(object, role)) return buffer;
   py::handle handle(object);
   if (buffer.borrow_torch(handle, role)) return buffer;

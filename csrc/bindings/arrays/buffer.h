@@ -50,7 +50,8 @@ class Buffer {
   size_t count() const { return elements_ * element_.parts; }  // as the runtime counts them
   const ElementType& element() const { return element_; }
   size_t bytes() const { return count() * size_of(element_.type); }
-  bool output() const { return output_; }  // the call writes it
+  const Role& role() const { return role_; }
+  bool output() const { return role_.output; }  // the call writes it
   bool overlaps(const Buffer& other) const;
   bool on_device() const { return on_device_; }  // its owner declares it CUDA memory
   uintptr_t stream() const { return stream_; }   // its owner's stream, as the CUDA array interface numbers it; 0: none
@@ -68,7 +69,7 @@ class Buffer {
   void* data_ = nullptr;
   size_t elements_ = 0;
   ElementType element_;
-  bool output_ = false;
+  Role role_{};
   bool on_device_ = false;
   uintptr_t stream_ = 0;
   Py_buffer view_{};        // view_.obj set: the buffer protocol is in use

@@ -8,6 +8,7 @@
 #include "base/env.h"
 #include "base/os/interrupt.h"
 #include "bindings/errors.h"
+#include "drivers/cuda/real/program_gpus.h"
 #include "engines/device_driver.h"
 
 namespace py = pybind11;
@@ -91,6 +92,19 @@ void check_place(const Role& role, const Buffer& buffer, cuda::Driver* driver) {
   refuse(role, "is in host memory, but THESEUS_DEVICE=" + settings::device() +
                    " has this communicator work on GPUs: pass an array of theseus_py.device, CuPy or numba or a torch "
                    "CUDA tensor, make a communicator with host_memory=True, or set THESEUS_DEVICE=host");
+}
+
+void check_known(const Buffer& buffer, const Communicator& communicator, void* stream) {
+  if (!buffer.on_device() || buffer.elements() == 0 || !communicator.follows_buffers()) return;
+  if (cuda::ProgramsGpus::get().locate(buffer.data()).kind != cuda::PointerKind::Unregistered) return;
+  // Memory that a graph allocates is unknown to the driver until the graph runs.
+  if (stream != nullptr && communicator.on_gpu()) {
+    const Result<cuda::Capture> capture = gpu_driver()->capture(communicator.gpu(), static_cast<cuda::Stream>(stream));
+    if (capture.ok() && capture->state != cuda::Capture::State::None) return;
+  }
+  refuse(buffer.role(),
+         "is in GPU memory by its own account (__cuda_array_interface__, or a CUDA tensor), but the CUDA driver does "
+         "not know its address: pass memory that this process has allocated with CUDA and not freed, or a host array");
 }
 
 Result<std::shared_ptr<Work>> work_of_stream(cuda::Driver& driver, int device, void* stream) {

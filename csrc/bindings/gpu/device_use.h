@@ -23,6 +23,9 @@ void* stream_of(const char* function, pybind11::handle stream, const Buffer& buf
 // Refuses memory that the communicator cannot work on: host memory if there is a `driver`, GPU memory if it is null.
 void check_place(const Role& role, const Buffer& buffer, cuda::Driver* driver);
 
+// Under THESEUS_DEVICE=auto: refuses what its owner calls GPU memory, but the runtime would read as host memory.
+void check_known(const Buffer& buffer, const Communicator& communicator, void* stream);
+
 // Work that is done when `stream` has finished what it holds now. `communicator` must live while the work is used.
 Result<std::shared_ptr<Work>> work_of_stream(cuda::Driver& driver, int device, void* stream);
 
