@@ -112,7 +112,8 @@ Status join_split(Communicator::Impl& child, Communicator::Impl& parent, QueueTu
   const auto own = std::ranges::find(keyed, std::pair(key, parent.team.rank));
   if (own == keyed.end()) return Status::internal("rank 0 relayed a wrong color or key for this rank's split");
   child.set_ranks(static_cast<int>(keyed.size()), static_cast<int>(own - keyed.begin()));
-  if (members->all_share) parent.engines.derive_nccl(child.engines, color, key, child.state.until_aborted(deadline));
+  if (members->all_share)
+    parent.engines.derive_nccl(child.engines, RealComm::Split{color, key}, child.state.until_aborted(deadline));
   if (color < 0) return {};
   ParentRanks ranks{parent.control.departures(), {}};
   for (const auto& [its_key, rank] : keyed) ranks.members.push_back(rank);
@@ -120,6 +121,17 @@ Status join_split(Communicator::Impl& child, Communicator::Impl& parent, QueueTu
       child_id(parent.team, ranks.members, "split " + std::to_string(generation) + " color " + std::to_string(color));
   lock.unlock();
   return join(child, unique_id, deadline, ranks);
+}
+
+// The survivors have no exchange of their own yet, so unlike a split this relies on equal options, as NCCL does.
+Status share_with_survivors(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,
+                            const std::vector<int>& excluded) {
+  const Deadline deadline = child.state.until_aborted(join_deadline(child.config));
+  if (turn != nullptr) THESEUS_TRY(turn->await(deadline));
+  const std::lock_guard lock(parent.queue.running());
+  if (turn != nullptr) turn->end();
+  if (parent.engines.can_share_nccl()) parent.engines.derive_nccl(child.engines, RealComm::Shrink{excluded}, deadline);
+  return {};
 }
 
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,

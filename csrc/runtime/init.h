@@ -25,6 +25,9 @@ Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline&
 // In derive.cc. `turn`: null, or the place of the exchange in the parent's queue.
 // With a negative `color`, the child only takes part in the exchange.
 Status join_split(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn, int color, int key);
+// Before join_shrink(), for shrinkShare: the real NCCL derives the child's communicator, if the parent has one.
+Status share_with_survivors(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,
+                            const std::vector<int>& excluded);
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
                    int generation);
 // `passed`: the id that this rank's caller gave. `created`: the one that the parent made here.

@@ -287,9 +287,13 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
     if (!out.contains(rank)) survivors.push_back(rank);
   }
   const int generation = impl_->children.next_shrink();
+  // Like NCCL, it shares nothing with a parent that was aborted or revoked.
+  const bool shares = config_.shrink_share && !abort && !impl_->control.revoked();
+  const std::shared_ptr<QueueTurn> turn = shares ? turn_for_child(*impl_, config) : nullptr;
   Communicator* const made = new_child(static_cast<int>(survivors.size()), own, config);
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
-  return made->start_join([&parent = *impl_, survivors, generation](Impl& child) {
+  return made->start_join([&parent = *impl_, shares, turn, excluded, survivors, generation](Impl& child) -> Status {
+    if (shares) THESEUS_TRY(share_with_survivors(child, parent, turn.get(), excluded));
     return join_shrink(child, parent, survivors, generation);
   });
 }

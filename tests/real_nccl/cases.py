@@ -134,21 +134,35 @@ def one_thread_finalizes_two_ranks(rank, grouped):
     return sums
 
 
+def free_bytes(rank):
+    free = size(0)
+    rank.driver("cuMemGetInfo_v2", byref(free), byref(size(0)))
+    return free.value
+
+
 def memory_of_children(rank, shares):
     """Returns the MiB that two children add on this GPU."""
-
-    def free_bytes():
-        free = size(0)
-        rank.driver("cuMemGetInfo_v2", byref(free), byref(size(0)))
-        return free.value
-
     comm, child = rank.join(splitShare=shares), c_void_p()
     check_sum(rank, comm, 8)
-    before = free_bytes()
+    before = free_bytes(rank)
     for _ in range(2):
         rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, byref(child), None))
         check_sum(rank, child, 8)
-    return (before - free_bytes()) >> 20
+    return (before - free_bytes(rank)) >> 20
+
+
+def memory_of_a_shrunk_child(rank, shares, blocking=1):
+    """Returns the MiB that a child without the last rank adds on this GPU."""
+    comm, child, last = rank.join(shrinkShare=shares, blocking=blocking), c_void_p(), rank.ranks - 1
+    check_sum(rank, comm, 8)
+    before = free_bytes(rank)
+    if rank.number != last:
+        result = rank.nccl.ncclCommShrink(comm, byref(ctypes.c_int(last)), 1, byref(child), None, 0)
+        rank.nccl.check(rank.child_of(result, comm, child))
+        rank.check(all_reduce(rank, child, data := rank.on_gpu(np.ones(8, np.float32))), child)
+        rank.synchronize()
+        assert (data == last).all()
+    return (before - free_bytes(rank)) >> 20
 
 
 def parent_of_a_revoked_child(rank):

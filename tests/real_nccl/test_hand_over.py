@@ -45,6 +45,13 @@ def test_children_share_what_they_share_with_nccl_alone(newest):
     assert added("nccl", 1) == added(ALONE, 1) < added(ALONE, 0)
 
 
+def test_a_shrunk_child_shares_what_it_shares_with_nccl_alone(newest):
+    def added(engine, shares, blocking=1):
+        return run(newest, engine, "cases.memory_of_a_shrunk_child", ranks=3, shares=shares, blocking=blocking)[0]
+
+    assert added("nccl", 1) == added("nccl", 1, blocking=0) == added(ALONE, 1) < added(ALONE, 0)
+
+
 def test_a_parent_whose_abort_flag_a_child_has_set_refuses_calls(newest):
     for result, message in run(newest, "nccl", "cases.parent_of_a_revoked_child"):
         assert result == INVALID_USAGE and "splitShare" in message

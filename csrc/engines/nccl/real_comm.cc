@@ -81,16 +81,23 @@ Result<std::unique_ptr<RealComm>> RealComm::join(const std::string& id, const Pl
 
 bool RealComm::can_split() { return handle() != nullptr && real_library().function("ncclCommSplit") != nullptr; }
 
-Result<std::unique_ptr<RealComm>> RealComm::split(int color, int key, const Place& child, const Deadline& deadline) {
+Result<std::unique_ptr<RealComm>> RealComm::derive(Members members, const Place& child, const Deadline& deadline) {
   void* const comm = handle();
   if (comm == nullptr) return real_comm_ended();
   // A non-blocking communicator fills it in later, perhaps after this call has given up.
   void*& made = children_.emplace_back(nullptr);
+  const Split* const split = std::get_if<Split>(&members);
   THESEUS_TRY(in_context([&] {
-    return accepted(nccl::call(real_library(), "ncclCommSplit", comm, color, key, &made, child.config.get()));
+    const void* const config = child.config.get();
+    if (split != nullptr) {
+      return accepted(nccl::call(real_library(), "ncclCommSplit", comm, split->color, split->key, &made, config));
+    }
+    std::vector<int>& excluded = std::get<Shrink>(members).excluded;
+    return accepted(nccl::call(real_library(), "ncclCommShrink", comm, excluded.data(),
+                               static_cast<int>(excluded.size()), &made, config, /*NCCL_SHRINK_DEFAULT*/ 0));
   }));
   THESEUS_TRY(await_creation(deadline));
-  if (color < 0) return std::unique_ptr<RealComm>();
+  if (split != nullptr && split->color < 0) return std::unique_ptr<RealComm>();
   for (; std::atomic_ref(made).load() == nullptr; sched_yield()) {
     THESEUS_TRY(await_creation(deadline));
     if (deadline.expired()) return deadline.status("the real NCCL to create its communicator");
@@ -196,7 +203,8 @@ Status RealComm::settle(const std::function<Status()>& check) {
 
 Status RealComm::check_family() const {
   if (!family_aborted_->load()) return {};
-  return Status::usage("a communicator that shares its connections with this one (splitShare) was aborted or revoked");
+  return Status::usage(
+      "a communicator that shares its connections with this one (splitShare, shrinkShare) was aborted or revoked");
 }
 
 Status RealComm::async_error() {

@@ -8,6 +8,8 @@
 #include <mutex>
 #include <string>
 #include <thread>
+#include <variant>
+#include <vector>
 
 #include "base/clock.h"
 #include "drivers/cuda/api.h"
@@ -30,9 +32,18 @@ class RealComm {
   };
   // Collective. NCCL cannot be interrupted, so at the deadline it is left behind on a thread of its own.
   static Result<std::unique_ptr<RealComm>> join(const std::string& id, const Place& place, const Deadline& deadline);
-  // Collective. NCCL derives the child, which shares this one's connections (splitShare). Null for a negative color.
-  Result<std::unique_ptr<RealComm>> split(int color, int key, const Place& child, const Deadline& deadline);
-  // Whether split() can be called.
+  struct Split {
+    int color;
+    int key;
+  };
+  struct Shrink {
+    std::vector<int> excluded;
+  };
+  using Members = std::variant<Split, Shrink>;
+  // Collective, without excluded ranks. NCCL derives the child, which shares this one's connections (splitShare,
+  // shrinkShare). Null for a negative color. Before NCCL 2.27, a shrink is an error.
+  Result<std::unique_ptr<RealComm>> derive(Members members, const Place& child, const Deadline& deadline);
+  // Whether derive() can be called.
   bool can_split();
   // Waits for an abort that has begun, or aborts unless destroy() was called.
   ~RealComm();

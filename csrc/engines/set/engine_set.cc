@@ -109,7 +109,7 @@ Status EngineSet::barrier() {
 Result<LoadedPlan> EngineSet::load_plan(const std::string& file) {
   Result<LoadedPlan> loaded = paths_.front()->load_plan(file);
   if (!loaded.ok()) return loaded;
-  if (follows_buffers_ && !takes_gpu_memory()) plan_files_.push_back(file);
+  if (lacks_gpu()) plan_files_.push_back(file);
   const Status second = paths_.size() > 1 ? paths_.back()->load_plan(file).status() : Status();
   return second.ok() ? std::move(loaded) : shared_.control.fail(second);
 }

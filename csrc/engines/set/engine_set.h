@@ -39,9 +39,9 @@ class EngineSet {
   Status start_for(const CheckedCall& call);
   // Joins the real NCCL unless that is done. `unavailable`: see join_real_nccl().
   Status start_nccl(bool& unavailable);
-  // Whether a split can share the real NCCL's connections, and the split itself. The child's start() takes the result.
+  // Whether a child can share the real NCCL's connections, and the call that does it. Its start() takes the result.
   bool can_share_nccl() const;
-  void derive_nccl(EngineSet& child, int color, int key, const Deadline& deadline);
+  void derive_nccl(EngineSet& child, const RealComm::Members& members, const Deadline& deadline);
 
   // --- Where buffers are, from any thread.
   // Under THESEUS_DEVICE=auto, on a machine with an NVIDIA driver: each call goes where its buffers are.
@@ -50,7 +50,7 @@ class EngineSet {
   bool takes_gpu_memory() const { return library_.load() != GpuLibrary::None; }
   bool joined_with_gpu() const { return team().library != GpuLibrary::None; }
   // Whether a later call may start an engine, and so make exchanges over the control plane.
-  bool may_start_later() const { return follows_buffers_ ? !takes_gpu_memory() : unchecked_ != 0 && nccl() == nullptr; }
+  bool may_start_later() const { return lacks_gpu() || ((named_ | unchecked_) != 0 && nccl() == nullptr); }
   // On the thread that makes a call: the real NCCL will take that thread's GPU, if the communicator has none.
   void note_caller();
   // A call has memory of this GPU, or host memory.
@@ -119,6 +119,7 @@ class EngineSet {
   void stop();
 
  private:
+  bool lacks_gpu() const { return follows_buffers_ && !takes_gpu_memory(); }
   std::array<Engine*, 2> gpu_engines() const { return {streams(), nccl()}; }
   Result<bool> needs_nccl(const CheckedCall& call) const;
   Status prepare_launch(const CheckedCollective& collective, const Request& request) const;

@@ -64,15 +64,23 @@ Status run_starts(const std::vector<EngineStart>& starts) {
   joins.reserve(starts.size());
   for (const EngineStart& start : starts) joins.push_back({&start.engines->shared().state, start.run});
   // A wait inside the real NCCL does not notice a rank that dies.
-  Status status = run_joins(joins, [&starts]() -> Status {
+  bool cancelled = false;
+  Status status = run_joins(joins, [&]() -> Status {
     for (const EngineStart& start : starts) {
       const SharedParts& shared = start.engines->shared();
-      if (const auto lost = shared.departed.first_abnormal(); lost.has_value()) return shared.control.stop_for(*lost);
+      const std::optional<Departures::Entry> lost = shared.departed.first_abnormal();
+      cancelled = lost.has_value();
+      if (cancelled) return shared.control.stop_for(*lost);
     }
     return {};
   });
-  if (status.ok() || !was_interrupted()) return status;
-  for (const EngineStart& start : starts) (void)start.engines->shared().control.interrupt();
+  if (status.ok() || (!cancelled && !was_interrupted())) return status;
+  // All of these communicators have failed here, and their other ranks must hear of it.
+  for (const EngineStart& start : starts) {
+    RankControl& control = start.engines->shared().control;
+    const std::string why = own_rank_name(start.engines->team().rank) + " gave up a group of calls: ";
+    (void)(cancelled ? control.stop(why + status.message(), status) : control.interrupt());
+  }
   return status;
 }
 
@@ -194,6 +202,10 @@ Status EngineSet::start_gpu() {
   on_gpu.side_links = false;
   const Deadline deadline = shared_.state.until_failed(join_deadline(config_));
   if (const Status met = meet_again(on_gpu, deadline); !met.ok()) {
+    // The other ranks are waiting elsewhere, are in another exchange, or have finished without such a call.
+    const bool finished =
+        met.code() == Code::RemoteError && shared_.departed.any() && !shared_.departed.first_abnormal();
+    if (met.code() != Code::Timeout && met.code() != Code::InvalidUsage && !finished) return shared_.control.fail(met);
     const char* const advice =
         ". This communicator began on host memory, so all ranks must make its first call with GPU memory: choose each "
         "rank's GPU before creating it (cudaSetDevice; device= in Python)";
@@ -212,14 +224,14 @@ Status EngineSet::start_gpu() {
 }
 
 bool EngineSet::lacks_engine(const CheckedCall& call) const {
-  if (follows_buffers_ && is_on_gpu(call) && !takes_gpu_memory()) return true;
+  if (lacks_gpu() && is_on_gpu(call)) return true;
   if (rules_.forwarded == 0 || nccl() != nullptr) return false;
   const Result<bool> needed = needs_nccl(call);
   return needed.ok() && *needed;
 }
 
 Status EngineSet::start_for(const CheckedCall& call) {
-  if (follows_buffers_ && is_on_gpu(call) && !takes_gpu_memory()) THESEUS_TRY(start_gpu());
+  if (lacks_gpu() && is_on_gpu(call)) THESEUS_TRY(start_gpu());
   bool unavailable = false;
   return lacks_engine(call) ? start_nccl(unavailable) : Status();
 }
@@ -227,8 +239,8 @@ Status EngineSet::start_for(const CheckedCall& call) {
 bool EngineSet::can_share_nccl() const { return has_nccl(library_) && nccl()->comm().can_split(); }
 
 // Without it, the ranks of the child give the real NCCL a new id.
-void EngineSet::derive_nccl(EngineSet& child, int color, int key, const Deadline& deadline) {
-  Result<std::unique_ptr<RealComm>> derived = nccl()->comm().split(color, key, child.nccl_place(), deadline);
+void EngineSet::derive_nccl(EngineSet& child, const RealComm::Members& members, const Deadline& deadline) {
+  Result<std::unique_ptr<RealComm>> derived = nccl()->comm().derive(members, child.nccl_place(), deadline);
   if (derived.ok()) {
     child.derived_nccl_ = std::move(*derived);
   } else {

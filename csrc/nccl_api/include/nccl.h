@@ -131,8 +131,8 @@ typedef enum {
 /* ---- Options -------------------------------------------------------------------------------------------------- */
 
 /* Options of a communicator. Start from NCCL_CONFIG_INITIALIZER and set members by name. The library reads no more than
- * `size` bytes, and no member newer than `version`, so that older programs keep working. On host memory `blocking`,
- * `splitShare`, `shrinkShare` and `commName` have an effect; the others are accepted. */
+ * `size` bytes, and no member newer than `version`, so that older programs keep working. On host memory `blocking`
+ * and `commName` have an effect; the others are accepted. */
 typedef struct ncclConfig_v23100 {
   size_t size;          /* set by the initializer */
   unsigned int magic;   /* set by the initializer */
