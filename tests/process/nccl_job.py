@@ -285,6 +285,40 @@ def dies_inside_nccl(rank: int, ranks: int) -> None:
     os._exit(0)  # a thread is left behind in NCCL
 
 
+def left_alone_on_the_gpu(rank: int, ranks: int, ending: str) -> None:
+    """Rank 1 ends its communicator in place of the first GPU call."""
+    own = Rank.join(rank, ranks)
+    if rank == 1:
+        nccl.check(getattr(nccl, ending)(own.comm))
+        return
+    use_gpu(0)
+    data = on_gpu([1])
+    code = nccl.ncclAllReduce(pointer(data), pointer(data), size(1), FLOAT, SUM, own.comm, None)
+    say("done", code=code, message=nccl.last_error())
+
+
+def dies_beside_another_start(rank: int, ranks: int) -> None:
+    """Rank 0 makes its first GPU calls with ranks 1 and 2 in one group. Rank 1 dies as in dies_inside_nccl."""
+    world, pairs = Rank.join(rank, ranks), []
+    for other in (1, 2):
+        nccl.check(nccl.ncclCommSplit(world.comm, 0 if rank in (0, other) else -1, 0, byref(pair := c_void_p()), None))
+        pairs += [pair] if pair else []
+    use_gpu(rank % 2)
+    data = on_gpu([1])
+    world.all_reduce(on_host([1]))
+    if rank == 1:
+        os.putenv("FAKE_NCCL_FAIL", "1")
+        signal.alarm(2)
+    if rank == 2:
+        input()
+        data = on_host([1])
+    nccl.check(nccl.ncclGroupStart())
+    for pair in pairs:
+        nccl.ncclAllReduce(pointer(data), pointer(data), size(1), FLOAT, SUM, pair, None)
+    say("done", code=nccl.ncclGroupEnd(), message=nccl.last_error())
+    input()  # the end of this process would tell the others too
+
+
 def repeating(rank: int, ranks: int) -> None:
     """Runs as many AllReduces as it is told to, and reports how many of them the real NCCL got."""
     use_gpu(rank % 2)
