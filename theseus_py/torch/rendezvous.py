@@ -11,6 +11,7 @@ import atexit
 import contextlib
 import functools
 import os
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -26,6 +27,8 @@ from theseus_py.torch.notices import say
 _TICKETS = "theseus/tickets"
 _ID, _ERROR = b"id:", b"error:"
 _GLOO_PREFIXES = ("GLOO_", "TORCH_GLOO_")
+# How a store without delete_key says so, in Python and in C++.
+_NO_SUCH_METHOD = re.compile("pure virtual function|not implemented|unimplemented|not supported", re.IGNORECASE)
 _FOREVER = 1e9  # seconds
 # Rank 0 may still be answering for a group that a rank of this process has already joined and destroyed.
 _used_ids: set[tuple[bytes, int]] = set()
@@ -112,8 +115,11 @@ def take_from_rank_0(store: Any, key: str, limit: float, hint: str = "") -> byte
             f"cannot join the process group: rank 0 did not come within {limit:g} s{hint and f' ({hint})'}, "
             f"or the store failed: {error}"
         ) from error
-    with contextlib.suppress(RuntimeError, NotImplementedError):
+    try:
         store.delete_key(key)
+    except RuntimeError as error:
+        if not isinstance(error, NotImplementedError) and not _NO_SUCH_METHOD.search(str(error)):
+            raise dist.DistBackendError(f"cannot join the process group: the store failed: {error}") from error
     return value
 
 
