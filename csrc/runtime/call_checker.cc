@@ -21,9 +21,8 @@ Status CallChecker::check_stream(void* stream, bool on_gpu) const {
 Result<CheckedCollective> CallChecker::check(const CollectiveCall& call) const {
   const BufferShape shape = buffer_shape(call.collective, team_.ranks, call.root, team_.rank);
   THESEUS_TRY(check_arguments(call, shape, team_.rank, team_.ranks));
-  // Routing has seen buffers on a GPU, and the real NCCL has rules of its own. But see EngineRules for the operators.
-  const bool forwarded =
-      engines_.forwards(call.collective) && call.plan == 0 && call.op <= static_cast<int>(RedOp::Avg);
+  // Routing has seen buffers on a GPU, and the real NCCL has rules of its own.
+  const bool forwarded = engines_.forwards(call.collective) && EngineRules::can_forward(call);
   const bool unseen = call.count > 0 && !call.on_gpu && !forwarded;
   if (unseen && shape.input_blocks > 0) THESEUS_TRY(check_buffer("sendbuff", call.send, call.stream));
   if (unseen && shape.output_blocks > 0) THESEUS_TRY(check_buffer("recvbuff", call.recv, call.stream));

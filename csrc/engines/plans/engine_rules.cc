@@ -69,8 +69,7 @@ Result<bool> EngineRules::needs_nccl(const CheckedCollective& collective) const 
   if (needs_plan) return false;
   const bool forwarded_here = forwards(call.collective, call.on_gpu);
   if (call.on_gpu && library == GpuLibrary::Both) return forwarded_here || collective.options.restricts;
-  // The scalar of such an operator is where this communicator's own engine reads it, which NCCL may not reach.
-  return forwarded_here && collective.op.announced != RedOp::PreMulSum;
+  return forwarded_here && can_forward(call);
 }
 
 }  // namespace theseus

@@ -33,6 +33,10 @@ struct EngineRules {
   }
   Result<bool> needs_nccl(const CheckedAllToAllV& call) const { return call.on_gpu && has_nccl(library); }
 
+  // A loaded plan needs this library. So does a PreMulSum: NCCL may not reach the place where its scalar is kept.
+  static bool can_forward(const CollectiveCall& call) {
+    return call.plan == 0 && call.op <= static_cast<int>(RedOp::Avg);
+  }
   bool forwards(Collective collective, bool on_gpu) const {
     return contains(forwarded, collective) && (on_gpu || !follows_buffers);
   }
