@@ -40,7 +40,7 @@ using LoadedSchedules = std::map<uint32_t, std::shared_ptr<const LoadedSchedule>
 // Compiles a schedule that names a built-in algorithm, for one root and one rank.
 Result<Plan> compile_schedule(const LoadedSchedule& schedule, const Topology& topology, int root, int rank);
 
-// Whether this rank's executor can run its part of a plan. Called on any thread, perhaps after the communicator's end.
+// Whether this rank's engine can run its part of a plan. Called on any thread, perhaps after the communicator's end.
 using PlanCheck = std::function<Status(const Plan&)>;
 
 class Schedules : public std::enable_shared_from_this<Schedules> {

@@ -1,4 +1,4 @@
-// The interface through which an executor builds the parts that the resource tree keeps (Theseus, "Switching cheaply").
+// The interface through which an engine builds the parts that the resource tree keeps (Theseus, "Switching cheaply").
 //
 //   L0 Global     one per communicator: the arena that all schedules work in, queues
 //   L1 Schedule   a family of schedules that replace each other: synchronisation
@@ -30,7 +30,7 @@ struct BufferKey {
   uint64_t generation = 0;
 };
 
-// What offsets depend on: a range of the buffer, and a form that only the executor interprets.
+// What offsets depend on: a range of the buffer, and a form that only the engine interprets.
 struct RangeKey {
   uint64_t offset = 0;
   uint64_t length = 0;

@@ -28,7 +28,7 @@ struct Transfer {
   int32_t step;
   int32_t chunk;
   TransferOp op = TransferOp::Copy;
-  int16_t rail = -1;  // -1: the executor's default for the pair (rail = chunk index modulo rails)
+  int16_t rail = -1;  // -1: the engine's default for the pair (rail = chunk index modulo rails)
   // Separable algorithms only, where a rank cannot work it out: the lowest rank that has contributed to what is sent.
   int32_t lowest = -1;
 };

@@ -73,7 +73,7 @@ class PartChecker {
     if (part_.rank < 0 || part_.rank >= plan_.ranks) return Status::argument(who + "there is no such rank");
     size_t instructions = 0;
     for (const ThreadBlock& tb : part_.thread_blocks) instructions += tb.instructions.size();
-    // The executor allocates the scratch that a plan asks for, so a plan may ask only for what it can use.
+    // The engine allocates the scratch that a plan asks for, so a plan may ask only for what it can use.
     if (part_.scratch_chunks < 0 || static_cast<size_t>(part_.scratch_chunks) > instructions) {
       return Status::argument(who + std::to_string(part_.scratch_chunks) + " scratch chunks for " +
                               std::to_string(instructions) + " instructions");

@@ -1,7 +1,7 @@
-// A plan: the compiled form of an algorithm, as data. An executor runs it, the verifier proves it.
+// A plan: the compiled form of an algorithm, as data. An engine runs it, the verifier proves it.
 //
 // Every rank has thread blocks (TBs); a TB is a list of instructions, run for every micro-batch in the order that
-// Plan::loop names. Executors on the host run TBs as resumable programs, executors on a GPU as thread blocks.
+// Plan::loop names. Engines on the host run TBs as resumable programs, engines on a GPU as thread blocks.
 // Micro-batch m covers elements
 // [m*S, (m+1)*S) of every chunk, where S is what one slot holds; pieces of shorter chunks may be empty, and still move
 // (as headers), so that both ends of a connection always count alike.
@@ -100,7 +100,7 @@ struct Plan {
   int root = 0;
   int chunks_per_block = 1;  // pieces that `count` elements are cut into
   // True where the plan ends with zero slots as well, i.e. every Send may wait until its receiver has taken the data.
-  // Then an executor may pass references to the user's buffers instead of copies.
+  // Then an engine may pass references to the user's buffers instead of copies.
   bool rendezvous_safe = false;
   LoopOrder loop = LoopOrder::MicroBatches;
   std::vector<RankPlan> rank_plans;  // all ranks, or only those that were lowered

@@ -24,7 +24,7 @@ from resccl.formats.program import Connection, Event, Instruction, Program, Rank
 from resccl.formats.reduction_order import same_order_everywhere
 
 MAX_OPERANDS = 64
-"""Of a Fold: what an executor takes (csrc/engines/program)."""
+"""Of a Fold: what an engine takes (csrc/engines/program)."""
 
 _Home = tuple[int, int]  # (rank, thread block)
 _Key = tuple[int, int, int]  # position in the trace, before (-1), at (0) or after it (1, 2), running number

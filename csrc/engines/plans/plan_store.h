@@ -1,5 +1,5 @@
 // The plans that one communicator can run, by tag: built-in algorithms, schedules of the job's context, and plans that
-// load_plan() brought. An executor's builder asks the store for a plan's instructions, which are compiled on demand.
+// load_plan() brought. An engine's builder asks the store for a plan's instructions, which are compiled on demand.
 // Used under the communicator's lock, except for check_loaded().
 #pragma once
 

@@ -1,4 +1,4 @@
-// The online tuner of one communicator: it keeps a Study for each collective and size class, has the executor time the
+// The online tuner of one communicator: it keeps a Study for each collective and size class, has the engine time the
 // trials, and exchanges the times through the agreement. Used under the communicator's lock.
 //
 // With THESEUS_TUNE, the entrants are the built-in algorithms and all usable schedules. Without it, only schedules that

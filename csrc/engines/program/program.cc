@@ -84,7 +84,7 @@ Status Program::note(const ThreadBlock& block) {
   for (const Instruction& instruction : block.instructions) {
     if (instruction.fold.size() > kMaxOperands) {
       return Status::usage("a plan folds " + std::to_string(instruction.fold.size()) +
-                           " values at once; this executor takes at most " + std::to_string(kMaxOperands));
+                           " values at once; this engine takes at most " + std::to_string(kMaxOperands));
     }
     switch (instruction.opcode) {
       case Opcode::Nop:

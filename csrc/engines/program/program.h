@@ -1,4 +1,4 @@
-// A rank's part of a plan, resolved to ports, as the host executor runs it.
+// A rank's part of a plan, resolved to ports, as the host engine runs it.
 //
 // Programs share thread blocks: a schedule that replaces another builds only those that differ.
 #pragma once

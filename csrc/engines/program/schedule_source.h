@@ -1,4 +1,4 @@
-// What the builders of both executors get from their communicator: plans, and the keys of requests' ranges.
+// What the builders of both engines get from their communicator: plans, and the keys of requests' ranges.
 #pragma once
 
 #include <cstdint>

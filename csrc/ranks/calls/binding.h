@@ -1,4 +1,4 @@
-// What both executors share at run time: the arguments that a plan runs with, and the result of one step.
+// What both engines share at run time: the arguments that a plan runs with, and the result of one step.
 #pragma once
 
 #include <cstddef>

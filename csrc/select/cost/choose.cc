@@ -243,7 +243,7 @@ std::string in_microseconds(double score) {
   return text;
 }
 
-// Longest Fold that executors take (engines/host/execution/execution.cc).
+// Longest Fold that engines take (engines/host/execution/execution.cc).
 constexpr int kMaxFolded = 64;
 
 // The most values that a rank folds at once.
@@ -295,7 +295,7 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
       candidate.reason = "ruled out by THESEUS_ALGO";
     } else if (fold_width(entry.pattern, request) > kMaxFolded) {
       candidate.usable = false;
-      candidate.reason = "folds the values of more than 64 ranks at once, which executors cannot";
+      candidate.reason = "folds the values of more than 64 ranks at once, which engines cannot";
     } else if (too_large_to_build(entry.pattern, request, forced)) {
       candidate.usable = false;
       candidate.reason = "takes too long to build for more than " + std::to_string(kMaxRanksForAllPairs) + " ranks";

@@ -49,7 +49,7 @@ struct SearchSpace {
   std::vector<Variant> neighbours_of(const Variant& variant) const;
 };
 
-// For requests of `bytes`. `slot_bytes`: 0 where the executor cannot shorten its pieces.
+// For requests of `bytes`. `slot_bytes`: 0 where the engine cannot shorten its pieces.
 SearchSpace search_space(int ranks, int hosts, uint64_t bytes, uint64_t slot_bytes);
 
 // No lowering of the algorithm, which holds the transfers of all ranks, gives a rank more thread blocks than this.

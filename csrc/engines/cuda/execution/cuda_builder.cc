@@ -12,7 +12,7 @@ namespace {
 Status check_folds(const RankPlan& part) {
   if (fits_kernels(part)) return {};
   return Status::usage("a plan folds more than " + std::to_string(device::kMaxOperands) +
-                       " values at once, the most that this executor takes");
+                       " values at once, the most that this engine takes");
 }
 
 // Messages of each connection in a micro-batch.

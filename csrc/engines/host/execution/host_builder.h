@@ -1,4 +1,4 @@
-// The resource tree's builder for the host executor: what the four layers hold where TBs are resumable programs and
+// The resource tree's builder for the host engine: what the four layers hold where TBs are resumable programs and
 // connections belong to the communicator.
 //
 //   L0 Global     an Execution: the arena for Scratch, states of thread blocks; and room for staged copies
