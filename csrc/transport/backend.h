@@ -37,6 +37,7 @@ struct Route {
   RailAddress address;  // the peer's
   std::string path;     // NetBackend::describe_path
   NicId peer_nic = 0;
+  uint32_t generation = 0;  // how often its sender has connected before
 
   // "rank 3 (node7) over rail 1 (10.0.1.1 - 10.0.1.7:4321)"
   std::string describe() const {
@@ -127,6 +128,8 @@ class SendConnection {
   virtual Result<std::optional<Receipt>> next_receipt() = 0;
   // The receiver finds the end of the connection behind the bytes taken so far.
   virtual void shut_down() = 0;
+  // The connection is about to be replaced. Destroying it then sends nothing more, and is no orderly end.
+  virtual void abort() {}
   // Adds the events after which establish() or send(), or next_receipt(), may make progress.
   virtual void wait_for_room(WaitSet& waits) const = 0;
   virtual void wait_for_receipt(WaitSet& waits) const = 0;
@@ -140,6 +143,8 @@ class SendConnection {
   virtual std::optional<uint64_t> undelivered_bytes() = 0;
   // Whether bytes wait only because the receiver has no room. False when the peer does not answer.
   virtual bool stalled_by_receiver() = 0;
+  // An error if the connection has broken, which send() would only find with something to send.
+  virtual Status status() { return {}; }
   // For how long the peer's host has not answered retransmissions; 0 if there are none.
   virtual double silent_seconds() = 0;
   // The recent rate of delivery in bytes per second; 0 where that is unknown.
@@ -205,6 +210,9 @@ class NetBackend {
 
   // Whether different threads may send and receive on different open connections at once.
   virtual bool has_independent_connections() const { return false; }
+  // Whether a broken connection can be replaced: its receiver can still read all that was delivered, and accept()
+  // returns the connections of a route in the order of their generations. Such a backend ignores offers.
+  virtual bool can_reconnect() const { return false; }
   // Whether NICs can access the caller's memory themselves. If not, the next two always fail.
   virtual bool registers_memory() const { return false; }
   virtual Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& /*range*/) { return no_rdma(); }

@@ -17,6 +17,8 @@ namespace {
 
 constexpr uint64_t kMinConnectBackoffNs = 10'000'000;
 constexpr uint64_t kMaxConnectBackoffNs = 500'000'000;
+// The kernel doubles the time between its own attempts, and would miss the end of an outage by as long as that lasted.
+constexpr uint64_t kAttemptNs = 1'000'000'000;
 
 void set_option(int fd, int level, int option, int value) { setsockopt(fd, level, option, &value, sizeof value); }
 
@@ -47,7 +49,8 @@ TcpConnector::TcpConnector(const Route& route, const Address& local, const Addre
       backoff_ns_(kMinConnectBackoffNs) {}
 
 void TcpConnector::wait_for_progress(WaitSet& waits) const {
-  socket_.valid() ? waits.writable(socket_.fd()) : waits.until(retry_at_ns_);
+  if (socket_.valid()) waits.writable(socket_.fd());
+  if (!socket_.valid() || !connected_) waits.until(retry_at_ns_);
 }
 
 Result<bool> TcpConnector::advance() {
@@ -60,7 +63,9 @@ Result<bool> TcpConnector::advance() {
     pollfd entry{socket_.fd(), POLLOUT, 0};
     if (poll(&entry, 1, 0) <= 0) {
       // Where packets are dropped, no error ever comes.
-      if (now_ns() >= give_up_ns_) THESEUS_TRY(retry(ETIMEDOUT));
+      if (now_ns() < retry_at_ns_) return false;
+      backoff_ns_ = kMinConnectBackoffNs;  // the attempt has waited itself
+      THESEUS_TRY(retry(ETIMEDOUT));
       return false;
     }
     int error = 0;
@@ -82,6 +87,7 @@ Status TcpConnector::begin() {
   socket_ = Socket(Fd(descriptor));
   connected_ = false;
   hello_sent_ = 0;
+  retry_at_ns_ = std::min(now_ns() + kAttemptNs, give_up_ns_);
   set_option(descriptor, IPPROTO_TCP, TCP_NODELAY, 1);
   socket_.set_data_options(buffer_bytes_);
   choose_congestion_control(descriptor, settings::tcp_congestion());

@@ -39,7 +39,7 @@ class TcpConnector {
   bool connected_ = false;
   int buffer_bytes_;
   uint64_t give_up_ns_;
-  uint64_t retry_at_ns_ = 0;
+  uint64_t retry_at_ns_ = 0;  // of the next attempt, also if the present one gets no answer
   uint64_t backoff_ns_;
 };
 

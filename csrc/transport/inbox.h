@@ -7,6 +7,7 @@
 #include <climits>
 #include <map>
 #include <mutex>
+#include <string>
 #include <tuple>
 #include <utility>
 
@@ -20,24 +21,42 @@ namespace theseus {
 template <class Connection>
 class Inbox {
  public:
-  void put(const Hello& hello, Connection connection) {
+  // A connection replaces a waiting one of the same generation, whose set-up was cut. Earlier generations are kept,
+  // since they may hold messages that count as delivered.
+  void put(const Hello& hello, Connection connection, uint64_t generation = 0) {
     const std::lock_guard lock(mutex_);
+    const Key key{hello.source, hello.rail, hello.channel};
+    if (const auto taken = taken_.find(key); taken != taken_.end() && generation < taken->second) return;
     const auto first = waiting_.lower_bound({hello.source, hello.rail, INT_MIN});
     const auto last = waiting_.upper_bound({hello.source, hello.rail, INT_MAX});
     if (static_cast<size_t>(std::distance(first, last)) >= kMaxUnclaimedChannels) {
-      flooded_by_.store(hello.source, std::memory_order_release);
-      return;
+      if (failure_.ok()) failure_ = too_many_channels(hello.source);
+    } else if (waiting_[key].size() >= kMaxGenerations) {
+      if (failure_.ok()) failure_ = too_many_generations(hello);
+    } else {
+      std::swap(waiting_[key][generation], connection);
+      arrivals_.fetch_add(1, std::memory_order_release);
+      if (event_) eventfd_write(event_.get(), 1);
     }
-    // A sender whose first attempt was cut connects again, and the newer connection replaces the older.
-    std::swap(waiting_[{hello.source, hello.rail, hello.channel}], connection);
-    arrivals_.fetch_add(1, std::memory_order_release);
-    if (event_) eventfd_write(event_.get(), 1);
+    failed_.store(!failure_.ok(), std::memory_order_release);
   }
 
+  // Whether take() would return a connection that follows another.
+  bool holds_reconnection(int source, int rail, int channel) const {
+    const std::lock_guard lock(mutex_);
+    const auto found = waiting_.find({source, rail, channel});
+    return found != waiting_.end() && found->second.begin()->first > 0;
+  }
+
+  // The earliest generation. Still earlier ones are dropped from now on.
   Connection take(int source, int rail, int channel) {
     const std::lock_guard lock(mutex_);
-    auto node = waiting_.extract({source, rail, channel});
-    return node.empty() ? Connection() : std::move(node.mapped());
+    const auto found = waiting_.find({source, rail, channel});
+    if (found == waiting_.end()) return Connection();
+    auto node = found->second.extract(found->second.begin());
+    if (node.key() > 0) taken_[found->first] = node.key();
+    if (found->second.empty()) waiting_.erase(found);
+    return std::move(node.mapped());
   }
 
   // Readable after an arrival; -1 if no descriptor is left, which poll() ignores.
@@ -55,15 +74,27 @@ class Inbox {
 
   uint64_t arrivals() const { return arrivals_.load(std::memory_order_acquire); }
   Status status() const {
-    const int peer = flooded_by_.load(std::memory_order_acquire);
-    return peer < 0 ? Status() : too_many_channels(peer);
+    if (!failed_.load(std::memory_order_acquire)) return {};
+    const std::lock_guard lock(mutex_);
+    return failure_;
   }
 
  private:
+  using Key = std::tuple<int, int, int>;  // source, rail, channel
+  static constexpr size_t kMaxGenerations = 256;
+
+  static Status too_many_generations(const Hello& hello) {
+    return Status::system("a connection from rank " + std::to_string(hello.source) + " on rail " +
+                          std::to_string(hello.rail) + " broke more than " + std::to_string(kMaxGenerations) +
+                          " times before this rank read from it: look for a firewall that resets connections");
+  }
+
   std::atomic<uint64_t> arrivals_{0};
-  std::atomic<int> flooded_by_{-1};
-  std::mutex mutex_;  // guards what follows
-  std::map<std::tuple<int, int, int>, Connection> waiting_;
+  std::atomic<bool> failed_{false};
+  mutable std::mutex mutex_;                               // guards what follows
+  std::map<Key, std::map<uint64_t, Connection>> waiting_;  // by generation
+  std::map<Key, uint64_t> taken_;                          // the last generation
+  Status failure_;
   Fd event_;
 };
 

@@ -26,7 +26,7 @@ struct MessageHeader {
   uint32_t kind = kMessage;
   uint8_t dscp = 0;  // the receiver marks its acknowledgements with it
   uint8_t reserved[3] = {};
-  uint64_t more_reserved = 0;
+  uint64_t resumed_at = 0;  // in a connection's first message: the bytes that the port's earlier connections took
 };
 static_assert(sizeof(RequestSignature) == 24);
 static_assert(sizeof(MessageHeader) == 64);
@@ -41,7 +41,7 @@ struct Receipt {
   uint64_t complete = 0;  // all messages below have arrived
   uint64_t released = 0;  // all messages below have been consumed
   uint64_t early = 0;     // bit i: message complete + 1 + i has arrived too
-  uint64_t read = 0;      // bytes read from the port's own connection
+  uint64_t read = 0;      // bytes read from the port's own connections; see MessageHeader::resumed_at
 
   bool operator==(const Receipt&) const = default;
 };

@@ -2,8 +2,11 @@
 
 #include <sched.h>
 
+#include <algorithm>
+#include <chrono>
 #include <mutex>
 #include <set>
+#include <thread>
 
 #include "base/os/per_process.h"
 
@@ -11,10 +14,11 @@ namespace theseus {
 namespace {
 
 constexpr double kPeriodSeconds = 0.02;
+constexpr auto kDeliveryPoll = std::chrono::microseconds(200);
 constexpr int kIdleTicks = 50;  // before the timer stops
 
 struct BackgroundRegistry {
-  std::mutex mutex;  // guards `all`, and is held while the watch thread makes progress
+  std::mutex mutex;  // guards `all`, and is held while a thread makes progress for others
   std::set<BackgroundProgress*> all;
   std::atomic<bool> running{false};
   // Only the watch thread touches what follows.
@@ -28,7 +32,8 @@ BackgroundRegistry& background_registry() {
 
 }  // namespace
 
-BackgroundProgress::BackgroundProgress(std::function<bool()> progress) : progress_(std::move(progress)) {
+BackgroundProgress::BackgroundProgress(std::function<Work()> progress, const void* communicator)
+    : progress_(std::move(progress)), communicator_(communicator) {
   const std::lock_guard lock(background_registry().mutex);
   background_registry().all.insert(this);
 }
@@ -61,27 +66,32 @@ void BackgroundProgress::start_timer(EventLoop& loop) {
   loop.post([&registry, &loop] {
     registry.idle = 0;
     registry.timer = loop.add_timer(kPeriodSeconds, [&registry, &loop] {
-      registry.idle = progress_all() ? 0 : registry.idle + 1;
+      registry.idle = progress_all() != Work::None ? 0 : registry.idle + 1;
       if (registry.idle < kIdleTicks) return;
       registry.running.store(false);
       loop.remove_timer(registry.timer);
-      if (progress_all()) start_timer(loop);
+      if (progress_all() != Work::None) start_timer(loop);
     });
   });
 }
 
-// Returns whether any needs to run again.
-bool BackgroundProgress::progress_all() {
+void BackgroundProgress::deliver(const void* communicator, const Deadline& deadline) {
+  while (progress_all(communicator) == Work::Delivering && !deadline.expired())
+    std::this_thread::sleep_for(kDeliveryPoll);
+}
+
+BackgroundProgress::Work BackgroundProgress::progress_all(const void* communicator) {
   const std::lock_guard lock(background_registry().mutex);
-  bool any = false;
+  Work most = Work::None;
   for (BackgroundProgress* each : background_registry().all) {
+    if (communicator != nullptr && each->communicator_ != communicator) continue;
     int expected = kLent;
     if (!each->state_.compare_exchange_strong(expected, kBorrowed)) continue;
-    const bool again = each->progress_();
-    each->state_.store(again ? kLent : kSettled, std::memory_order_release);
-    any |= again;
+    const Work left = each->progress_();
+    each->state_.store(left != Work::None ? kLent : kSettled, std::memory_order_release);
+    most = std::max(most, left);
   }
-  return any;
+  return most;
 }
 
 }  // namespace theseus

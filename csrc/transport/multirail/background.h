@@ -8,14 +8,18 @@
 #include <atomic>
 #include <functional>
 
+#include "base/clock.h"
 #include "bootstrap/event_loop.h"
 
 namespace theseus {
 
 class BackgroundProgress {
  public:
-  // `progress` runs on the watch thread, and returns whether it needs to run again.
-  explicit BackgroundProgress(std::function<bool()> progress);
+  // Delivering: it also holds messages that a peer still needs, and that would be lost with it.
+  enum class Work { None, Some, Delivering };
+  // `progress` runs on another thread while this is lent, and returns what is left. `communicator`: any address that
+  // identifies it.
+  BackgroundProgress(std::function<Work()> progress, const void* communicator);
   // Returns when the watch thread no longer runs it.
   ~BackgroundProgress();
   BackgroundProgress(const BackgroundProgress&) = delete;
@@ -28,13 +32,17 @@ class BackgroundProgress {
   }
   void lend(EventLoop& loop);
 
+  // Before a rank leaves: drives what the communicator (null: any) has lent until nothing is Delivering.
+  static void deliver(const void* communicator, const Deadline& deadline);
+
  private:
   enum State : int { kOwned, kLent, kSettled, kBorrowed };
   void take_back();
   static void start_timer(EventLoop& loop);
-  static bool progress_all();
+  static Work progress_all(const void* communicator = nullptr);
 
-  const std::function<bool()> progress_;
+  const std::function<Work()> progress_;
+  const void* const communicator_;
   bool lent_ = false;  // the owner's view
   std::atomic<int> state_{kOwned};
 };

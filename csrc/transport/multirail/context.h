@@ -24,6 +24,7 @@ struct RailContext {
   Pacing* pacing = nullptr;  // null: no virtual NICs
   mutable MemoryRegistry memory{*backend};
   double patience = 0;         // see MultiRailOptions
+  bool reconnects = false;     // broken connections are replaced (sender.h)
   bool offers_always = false;  // MultiRail::post_all_buffers()
   bool threaded = false;       // ports defer long messages to ParallelRails
 

@@ -24,14 +24,14 @@ bool RailDepartures::exhausted(RailRecvPort& port, FailoverReceiver& spares) {
   const std::optional<Departures::Entry> gone = departures_ == nullptr ? std::nullopt : departures_->find(port.peer());
   if (!gone.has_value()) return false;
   const uint64_t now = context_.now();
-  if (!port.connected()) {
-    if (now < gone->known_ns + kLateConnectionNs) return false;
-    context_.backend->flush_arrivals();
-  }
+  if (!port.connected() && now < gone->known_ns + kLateConnectionNs) return false;
+  const bool was_open = port.open();
+  if (!was_open) context_.backend->flush_arrivals();
+  (void)port.progress();  // finds a later connection; MultiRail reports a failure
   spares.expect_data();
   if (!spares.progress(now).ok()) return port.peek() == nullptr;  // nothing more can be read from them
   if (port.peek() != nullptr) return false;
-  return !(port.open() || spares.receives_from(port.peer())) || stalled(port, now);
+  return !(was_open || port.open() || spares.receives_from(port.peer())) || stalled(port, now);
 }
 
 bool RailDepartures::stalled(const RailRecvPort& port, uint64_t now) {

@@ -20,6 +20,7 @@ class RailDepartures {
   RailDepartures(const RailContext& context, std::shared_ptr<Departures> departures)
       : context_(context), departures_(std::move(departures)) {}
 
+  Departures* get() const { return departures_.get(); }
   bool has_left(int peer) const { return departures_ != nullptr && departures_->find(peer).has_value(); }
   // Whether a broken connection with `peer` is, or may still turn out to be, the result of its departure.
   bool explains_failure(int peer);

@@ -50,7 +50,7 @@ RailFailover::~RailFailover() {
   }
 }
 
-// Spare connections open with the first port to a peer, on its rail and the next. Once a rail fails it is too late.
+// Spare connections open with the first port to a peer, on its rail and the next, so that failover need not wait.
 void RailFailover::add(RailSendPort* port, int rails) {
   const Route& own = port->route();
   std::vector<Path>& paths = peers_[own.peer].paths;
@@ -59,15 +59,46 @@ void RailFailover::add(RailSendPort* port, int rails) {
   Path& path = paths[static_cast<size_t>(own.rail)];
   path.ports.push_back(port);
   ++ports_;
-  for (const int rail : {own.rail, (own.rail + 1) % rails}) {
-    std::unique_ptr<SpareSender>& spare = paths[static_cast<size_t>(rail)].spare;
-    if (spare != nullptr) continue;
-    Result<Route> route = route_to_(own.peer, rail);
-    if (!route.ok()) continue;
-    route->channel = kSpareChannel;
-    spare = std::make_unique<SpareSender>(context_, std::move(*route));
-  }
+  for (const int rail : {own.rail, (own.rail + 1) % rails}) open_spare(own.peer, peers_[own.peer], rail);
   if (path.health.state() == State::Bad) set_avoided(*port, true);
+}
+
+void RailFailover::open_spare(int rank, Peer& peer, int rail) {
+  std::unique_ptr<SpareSender>& spare = peer.paths[static_cast<size_t>(rail)].spare;
+  if (spare != nullptr) return;
+  Result<Route> route = route_to_(rank, rail);
+  if (!route.ok()) return;
+  route->channel = kSpareChannel;
+  spare = std::make_unique<SpareSender>(context_, std::move(*route));
+}
+
+// Only while messages wait, so that a peer that has left is not connected to again.
+void RailFailover::renew_spares(int rank, Peer& peer, uint64_t now) {
+  const auto most_ns = static_cast<uint64_t>(RailSender::silence_limit() * 1e9);
+  bool needed = false;
+  bool stuck = false;
+  for (const Path& path : peer.paths) {
+    // By then failover would have delivered a message over the next rail.
+    const uint64_t limit = std::min(2 * standstill_limit_ns(peer, path), most_ns);
+    for (const RailSendPort* port : path.ports) {
+      needed |= port->unsettled() && port->status().ok();
+      stuck |= port->waiting_ns(now) > limit && port->sender().unheard_ns(now) > limit;
+    }
+  }
+  for (size_t rail = 0; needed && rail < peer.paths.size(); ++rail) {
+    if (stuck) open_spare(rank, peer, static_cast<int>(rail));
+    if (peer.paths[rail].spare != nullptr) peer.paths[rail].spare->reconnect(now);
+  }
+}
+
+std::vector<const RailSender*> RailFailover::spares_to(int peer) const {
+  std::vector<const RailSender*> senders;
+  const auto found = peers_.find(peer);
+  if (found == peers_.end()) return senders;
+  for (const Path& path : found->second.paths) {
+    if (path.spare != nullptr) senders.push_back(&path.spare->sender());
+  }
+  return senders;
 }
 
 void RailFailover::progress(uint64_t now) {
@@ -77,6 +108,7 @@ void RailFailover::progress(uint64_t now) {
     for (auto& [rank, peer] : peers_) {
       peer.round_ns = round_ns(peer);
       for (Path& path : peer.paths) measure(path, now, peer.round_ns);
+      if (context_.reconnects) renew_spares(rank, peer, now);
       for (Path& path : peer.paths) decide(peer, path, now);
       peer.active = busy(peer);
       active_ |= peer.active;
@@ -133,7 +165,9 @@ bool RailFailover::has_other(const Peer& peer, const Path& path) {
 
 bool RailFailover::has_other_rail(const Route& route) const {
   const auto found = peers_.find(route.peer);
-  return found != peers_.end() && has_other(found->second, found->second.paths[static_cast<size_t>(route.rail)]);
+  return found != peers_.end() && std::ranges::any_of(found->second.paths, [&route](const Path& path) {
+           return path.spare != nullptr && path.spare->alive() && path.spare->sender().route().rail != route.rail;
+         });
 }
 
 bool RailFailover::heard_elsewhere(const Peer& peer, const Path& path, uint64_t now) {
@@ -242,7 +276,10 @@ void RailFailover::try_to_restore(Path& path, double usual_rate, uint64_t min_al
   const bool stale = now >= path.needed_at_ns + kStaleNs;
   bool drained = path.spare == nullptr || path.spare->in_flight_bytes() == 0;
   for (const RailSendPort* port : path.ports) {
-    if (port->lost()) return;
+    if (port->lost()) {
+      path.trial.phase = Phase::None;
+      return;
+    }
     drained &= !port->in_flight();
     if (port->unsettled() && !stale) path.needed_at_ns = now;
   }

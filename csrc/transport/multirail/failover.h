@@ -10,6 +10,7 @@
 //   still for much longer than congestion explains.
 // - An avoided path is restored when it has drained and a trial message passes it fast enough, or after seconds in
 //   which nothing was to be sent over it.
+// - Where connections are replaced, a path that stays still gets spare connections on all rails, not only on the next.
 //
 // The receiver (FailoverReceiver) takes each message once and in order. Its receipts bound how far resent messages may
 // run ahead of it.
@@ -48,6 +49,8 @@ class RailFailover {
   bool has_other_rail(const Route& route) const;
   // Whether the route's peer gave a sign of life over another rail within the heartbeat timeout.
   bool heard_elsewhere(const Route& route, uint64_t now) const;
+  // The spare connections to a peer.
+  std::vector<const RailSender*> spares_to(int peer) const;
   // Whether progress() has work even if no request waits.
   bool unsettled() const;
   // When progress() should be called next, at the latest.
@@ -84,7 +87,7 @@ class RailFailover {
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
     bool backup = false;
 
-    bool can_resend() const { return spare != nullptr && spare->alive(); }
+    bool can_resend() const { return spare != nullptr && spare->sender().open(); }
   };
   struct Peer {
     std::vector<Path> paths;  // by rail
@@ -94,6 +97,8 @@ class RailFailover {
     bool active = false;    // busy() at the last assessment
   };
 
+  void open_spare(int rank, Peer& peer, int rail);
+  void renew_spares(int rank, Peer& peer, uint64_t now);
   static void measure(Path& path, uint64_t now, uint64_t window_ns);
   void decide(Peer& peer, Path& path, uint64_t now);
   void probe(Peer& peer, Path& path, uint64_t now);

@@ -10,9 +10,9 @@ namespace {
 constexpr uint64_t kReadSparesNs = 1'000'000;  // unless a wait has reported data
 constexpr uint64_t kReadSparesPerPeerNs = 50'000;
 constexpr uint64_t kReceiptEvery = 4;  // messages
-// A sender runs one window ahead on each port of a plan. It opens one spare connection a rail, and another if its first
-// attempt was cut.
+// A sender runs one window ahead on each port of a plan.
 constexpr size_t kMaxUnclaimedMessages = 4096;
+// More wait in the backend until these have been read.
 constexpr size_t kMaxSparesPerRail = 8;
 
 }  // namespace
@@ -58,6 +58,7 @@ Status FailoverReceiver::progress(uint64_t now) {
       peer.expect_until_ns = 0;
       changed = true;
     }
+    drop_superseded(peer);
     if (changed) update_other_rails(peer);
     send_receipts(peer, false);
   }
@@ -65,15 +66,31 @@ Status FailoverReceiver::progress(uint64_t now) {
 }
 
 void FailoverReceiver::accept_spares(int rank, Peer& peer) {
+  const auto on_message = [this, rank, &peer](SpareReceiver& by, MessageSlot message) {
+    return deliver(rank, peer, by, std::move(message));
+  };
   for (int rail = 0; rail < static_cast<int>(peer.rails); ++rail) {
-    auto connection = context_.backend->accept(rank, rail, kSpareChannel, SpareReceiver::kBufferBytes);
-    if (connection == nullptr || peer.spares.size() >= kMaxSparesPerRail * peer.rails) continue;
-    peer.spares.push_back(std::make_unique<SpareReceiver>(context_, rail, std::move(connection),
-                                                          [this, rank, &peer](SpareReceiver& by, MessageSlot message) {
-                                                            return deliver(rank, peer, by, std::move(message));
-                                                          }));
-    update_other_rails(peer);
+    while (peer.spares.size() < kMaxSparesPerRail * peer.rails) {
+      auto connection = context_.backend->accept(rank, rail, kSpareChannel, SpareReceiver::kBufferBytes);
+      if (connection == nullptr) break;
+      for (const auto& earlier : peer.spares) {
+        if (earlier->rail() == rail) earlier->supersede();
+      }
+      peer.spares.push_back(std::make_unique<SpareReceiver>(context_, rail, std::move(connection), on_message));
+      update_other_rails(peer);
+    }
   }
+  if (peer.spares.size() == kMaxSparesPerRail * peer.rails) arrivals_seen_ = 0;
+}
+
+void FailoverReceiver::drop_superseded(Peer& peer) {
+  std::erase_if(peer.spares, [&peer](const auto& spare) {
+    if (spare->alive() || !spare->superseded()) return false;
+    for (auto& [port, report] : peer.reports) {
+      if (report.by == spare.get()) report = {nullptr, report.highest, {}, true};
+    }
+    return true;
+  });
 }
 
 Status FailoverReceiver::deliver(int rank, Peer& peer, SpareReceiver& spare, MessageSlot message) {
@@ -144,7 +161,8 @@ void FailoverReceiver::update_other_rails(Peer& peer) {
     bool available = false;
     for (int rail = 0; rail < static_cast<int>(peer.rails); ++rail) {
       if (rail == port->route().rail) continue;
-      const auto spare = std::ranges::find(peer.spares, rail, &SpareReceiver::rail);
+      const auto spare = std::ranges::find_if(
+          peer.spares, [rail](const auto& each) { return each->rail() == rail && !each->superseded(); });
       available |= spare == peer.spares.end() ? expected : (*spare)->alive();
     }
     port->set_other_rail(available);

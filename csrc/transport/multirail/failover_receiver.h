@@ -53,6 +53,7 @@ class FailoverReceiver {
   };
 
   void accept_spares(int rank, Peer& peer);
+  static void drop_superseded(Peer& peer);
   Status deliver(int rank, Peer& peer, SpareReceiver& spare, MessageSlot message);
   void send_receipts(Peer& peer, bool all);
   void update_other_rails(Peer& peer);

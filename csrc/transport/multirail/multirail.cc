@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <sstream>
 #include <utility>
 
 #include "base/env.h"
@@ -22,6 +23,8 @@ constexpr int kEmptyReads = 480;
 constexpr uint64_t kMinIdleSleepNs = 500'000;
 constexpr uint64_t kMaxIdleSleepNs = 15'000'000;
 constexpr uint64_t kIdleSleepPerPortNs = 80'000;
+// After an outage, a new connection may take this long: an attempt that was lost, and the backoff.
+constexpr uint64_t kReconnectGraceNs = 1'600'000'000;
 constexpr long kFlushSleepNs = 1'000'000;
 constexpr int kFlushSpins = 100;
 
@@ -58,9 +61,10 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       failover_receiver_(context_,
                          [this](int peer, int rail, int channel) { return open_recv_port(peer, rail, channel); }),
       departures_(context_, std::move(options.departures)),
-      background_([this] { return progress_in_background(); }) {
+      background_([this] { return progress_in_background(); }, departures_.get()) {
   rails_.resize(static_cast<size_t>(context_.backend->rails()));
   context_.patience = options.patience;
+  context_.reconnects = failover_enabled_ && departures_.get() != nullptr && context_.backend->can_reconnect();
   context_.threaded =
       options.threads > 0 && rails_.size() > 1 && context_.backend->has_independent_connections() && !context_.paced();
 }
@@ -170,10 +174,42 @@ void MultiRail::record(const Status& status, int peer) {
   if (status.code() != Code::RemoteError || peer < 0 || !departures_.explains_failure(peer)) status_ = status;
 }
 
-// A broken connection is a failure only if no other rail leads to its peer.
+// A broken connection is a failure only if neither its successor nor another rail can lead to its peer.
 void MultiRail::record_state(RailSendPort& port) {
-  if (port.lost() && !failover_.has_other_rail(port.route())) port.give_up();
+  if (port.lost() &&
+      (context_.reconnects ? departures_.has_left(port.peer()) : !failover_.has_other_rail(port.route()))) {
+    port.give_up();
+  }
   record(port.status(), port.peer());
+}
+
+void MultiRail::check_connections(uint64_t now) {
+  for (Rail& rail : rails_) {
+    for (RailSendPort* port : rail.senders.ports) {
+      port->sample_if_due(now);
+      port->check_connection(now, !context_.reconnects && failover_.heard_elsewhere(port->route(), now));
+      if (context_.reconnects && port->waiting_ns(now) > kReconnectGraceNs) port->fail(check_reachable(*port, now));
+      record_state(*port);
+    }
+  }
+}
+
+// An error once no connection to the port's peer has delivered anything for the time limit. Patience is for outages,
+// not for an address that has never worked. The time to notice a silent connection and to replace it is no outage.
+Status MultiRail::check_reachable(const RailSendPort& port, uint64_t now) const {
+  const bool patient = context_.patience > settings::heartbeat_timeout() && port.window().acknowledged() > 0;
+  const double seconds = patient ? context_.patience : settings::heartbeat_timeout();
+  const auto limit_ns = static_cast<uint64_t>((seconds + RailSender::silence_limit()) * 1e9) + kReconnectGraceNs;
+  if (std::min(port.waiting_ns(now), port.sender().unheard_ns(now)) <= limit_ns) return {};
+  std::string tried = port.sender().last_failure();
+  for (const RailSender* spare : failover_.spares_to(port.peer())) {
+    if (spare->unheard_ns(now) <= limit_ns) return {};
+    if (spare->route().rail != port.route().rail) tried += "; " + spare->last_failure();
+  }
+  std::ostringstream text;
+  text << "no path to rank " << port.peer() << " (" << port.route().host << ") has worked for " << seconds << " s ("
+       << (patient ? "the group's timeout" : "THESEUS_HEARTBEAT_TIMEOUT") << "): " << tried;
+  return Status::remote(text.str());
 }
 
 void MultiRail::move_in_parallel() {
@@ -216,12 +252,8 @@ void MultiRail::receive_ahead(uint64_t now) {
       received_ahead_ |= port.bytes_read() != before;
       return port.bytes_read() != before;
     });
-    for (RailSendPort* port : rail.senders.ports) {
-      port->sample_if_due(now);
-      port->check_silence(now, failover_.heard_elsewhere(port->route(), now));
-      record_state(*port);
-    }
   }
+  check_connections(now);
   record(context_.backend->status(), -1);
   receive_ahead_at_ns_ = now + kReceiveAheadNs + kReceiveAheadPerPortNs * recv_ports_.size();
 }
@@ -239,13 +271,23 @@ Status MultiRail::progress() {
 }
 
 // Only sends. A failure is reported by the user's next call.
-bool MultiRail::progress_in_background() {
+BackgroundProgress::Work MultiRail::progress_in_background() {
+  using Work = BackgroundProgress::Work;
   send_all(true);
   if (takes_turns_ && rank_anew_) mark_undelivered_if_raised(rank_anew_(urgency_.key));
   const uint64_t now = context_.now();
-  for (const auto& [key, port] : send_ports_) port->sample_if_due(now);
+  check_connections(now);
   failover_.progress(now);
-  return unsettled();
+  if (std::ranges::any_of(send_ports_, [this](const auto& each) { return delivering(*each.second); }))
+    return Work::Delivering;
+  return unsettled() ? Work::Some : Work::None;
+}
+
+// Behind virtual NICs, delivery takes a call of the receiver, which may never come.
+bool MultiRail::delivering(const RailSendPort& port) const {
+  if (!context_.reconnects || context_.paced() || port.window().acknowledged() == port.posted()) return false;
+  if (port.lost()) departures_.get()->probe(port.peer());
+  return port.status().ok() && !port.stalled_by_receiver() && !departures_.has_left(port.peer());
 }
 
 bool MultiRail::unsettled() const {
@@ -275,7 +317,7 @@ void MultiRail::wait(long nanoseconds) {
     for (const RailSendPort* port : rail.senders.ports) port->add_waits(waits_);
     for (const RailRecvPort* port : rail.receivers.ports) {
       port->add_waits(waits_);
-      awaits_connection |= !port->connected();
+      awaits_connection |= !port->connected() || context_.reconnects;
     }
   }
   if (awaits_connection) context_.backend->wait_for_arrival(waits_);

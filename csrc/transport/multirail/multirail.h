@@ -36,14 +36,16 @@ struct MultiRailOptions {
   bool failover = true;
   int own_rails = std::numeric_limits<int>::max();  // the rails after these are backups
   Clock clock = now_ns;
-  Pacing* pacing = nullptr;                          // null: no virtual NICs
-  EventLoop* background = nullptr;                   // the thread that makes progress between requests; null: none does
-  Egress* egress = nullptr;                          // where communicators take turns on rails; null: this host's
-  std::shared_ptr<Departures> departures = nullptr;  // the connections of these ranks may end without a failure
-  int threads = 0;                                   // RailThreads that may help with long messages
+  Pacing* pacing = nullptr;         // null: no virtual NICs
+  EventLoop* background = nullptr;  // the thread that makes progress between requests; null: none does
+  Egress* egress = nullptr;         // where communicators take turns on rails; null: this host's
+  // The connections of these ranks may end without a failure. Null: only a broken connection tells that a peer has
+  // ended, so none is replaced.
+  std::shared_ptr<Departures> departures = nullptr;
+  int threads = 0;  // RailThreads that may help with long messages
   // The urgency of a coflow's key at the job's present level; called from any thread. Null: levels do not change.
   std::function<Urgency(uint64_t key)> rank_anew = nullptr;
-  double patience = 0;  // seconds for which the only way to a peer may be silent, if above THESEUS_HEARTBEAT_TIMEOUT
+  double patience = 0;  // seconds for which a peer may be out of reach, if above THESEUS_HEARTBEAT_TIMEOUT
 
   // With the failover, virtual NICs and watch thread that this process's settings give.
   static Result<MultiRailOptions> of_this_process(size_t slot_bytes, int slots);
@@ -97,6 +99,11 @@ class MultiRail {
   void list_pending(std::vector<int>& ranks);
   // Whether the peer of `port`, one of this object's, has left and all that it sent there has been taken.
   bool exhausted(RecvPort& port);
+  // Before a rank leaves, from any thread: waits until the peers' hosts have what was flushed, so that it can still be
+  // resent. It does not wait for a receiver that has no room. `communicator`: its departures; null: all of the process.
+  static void deliver(const Departures* communicator, const Deadline& deadline) {
+    BackgroundProgress::deliver(communicator, deadline);
+  }
   // This rank sends no more: its peers find the end of each connection behind what was handed over. The host
   // memory that ports have borrowed is the caller's again.
   void shut_down();
@@ -110,12 +117,15 @@ class MultiRail {
   bool unsettled() const;
   void record(const Status& status, int peer);
   void record_state(RailSendPort& port);
+  void check_connections(uint64_t now);
+  Status check_reachable(const RailSendPort& port, uint64_t now) const;
   void move_in_parallel();
   void send_all(bool also_deferred);
   void receive_ahead(uint64_t now);
   void announce_waiting();
   void mark_undelivered_if_raised(const Urgency& urgency);
-  bool progress_in_background();
+  BackgroundProgress::Work progress_in_background();
+  bool delivering(const RailSendPort& port) const;
 
   RailContext context_;  // first, so that the backend outlives the connections
   const int rank_;

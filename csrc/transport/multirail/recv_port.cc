@@ -31,7 +31,7 @@ const Message* RailRecvPort::peek() {
     buffer_.set_reading_ahead(true);
   }
   if (buffer_.empty()) {
-    if (connected() && !other_rail_ && status_.ok() && !open()) {
+    if (connected() && !other_rail_ && status_.ok() && !open() && (!context_.reconnects || connection_->end()->ok())) {
       status_ = Status::remote("rank " + std::to_string(route_.peer) + " (" + route_.host +
                                ") closed its connection on rail " + std::to_string(route_.rail) +
                                " while a message from it was awaited");
@@ -89,7 +89,21 @@ RequestSignature RailRecvPort::peer_signature() {
 
 Status RailRecvPort::progress() {
   receive_some();
+  if (context_.reconnects && connected()) follow_reconnections();
   return status();
+}
+
+// What the sender counts as delivered has arrived before the successor did, so an empty read after that is the end.
+void RailRecvPort::follow_reconnections() {
+  for (;;) {
+    if (successor_ == nullptr) successor_ = accept();
+    if (successor_ == nullptr || !receive_some()) return;
+    buffer_.abandon_message();
+    buffer_.resume();
+    connection_ = std::move(successor_);
+    read_before_ = bytes_read_;
+    receive_some();
+  }
 }
 
 bool RailRecvPort::receive_deferred() {
@@ -98,30 +112,40 @@ bool RailRecvPort::receive_deferred() {
   return !buffer_.empty() || !open();
 }
 
-bool RailRecvPort::accept() {
+std::unique_ptr<RecvConnection> RailRecvPort::accept() {
   const uint64_t arrivals = context_.backend->arrivals();
-  if (std::exchange(arrivals_seen_, arrivals) == arrivals) return false;
-  connection_ = context_.backend->accept(route_.peer, route_.rail, route_.channel,
-                                         context_.paced() ? kPacedRecvBuffer : kRecvBuffer);
-  if (connected()) offer_buffers();
-  return connected();
+  if (arrivals == arrivals_seen_) return nullptr;
+  std::unique_ptr<RecvConnection> next = context_.backend->accept(route_.peer, route_.rail, route_.channel,
+                                                                  context_.paced() ? kPacedRecvBuffer : kRecvBuffer);
+  if (next == nullptr) arrivals_seen_ = arrivals;  // else another may wait behind it
+  return next;
 }
 
-void RailRecvPort::receive_some() {
+// True if the connection has nothing more to give for now, although there is room.
+bool RailRecvPort::receive_some() {
   owner_.reclaim();
   buffer_.fill_ring();
-  if (!connected() && !accept()) return;
+  if (!connected()) {
+    connection_ = accept();
+    if (!connected()) return false;
+    offer_buffers();
+  }
+  bool drained = false;
   for (bool more = true; more && status_.ok() && buffer_.status().ok();) {
-    const Moved moved = connection_->receive(buffer_, throttle_.allowance());
+    const size_t limit = throttle_.allowance();
+    const Moved moved = connection_->receive(buffer_, limit);
     throttle_.charge(moved.bytes);
     bytes_read_ += moved.bytes;
     more = moved.more;
+    drained = limit > 0 && moved.bytes == 0;
   }
   connection_->set_dscp(buffer_.last_dscp());
   if (const Status* const end = connection_->end(); end != nullptr && !end->ok() && lost_.ok()) on_end(*end);
+  return drained && (connection_->inside_message() || buffer_.has_room());
 }
 
 void RailRecvPort::on_end(const Status& reason) {
+  if (context_.reconnects) return buffer_.abandon_message();
   lost_ = Status(reason.code(), "lost the connection from " + route_.describe() + ": " + reason.message());
   buffer_.abandon_message();
   set_other_rail(other_rail_);
@@ -149,7 +173,7 @@ Receipt RailRecvPort::receipt() const {
           .complete = buffer_.complete(),
           .released = buffer_.released(),
           .early = buffer_.early_mask(),
-          .read = bytes_read_};
+          .read = buffer_.resumed_at() + bytes_read_ - read_before_};
 }
 
 bool RailRecvPort::readable() const {
@@ -157,7 +181,8 @@ bool RailRecvPort::readable() const {
 }
 
 void RailRecvPort::add_waits(WaitSet& waits) const {
-  if (readable() && !throttle_.add_wait(waits)) connection_->wait_for_data(waits);
+  if (!readable() || throttle_.add_wait(waits)) return;
+  successor_ == nullptr ? connection_->wait_for_data(waits) : waits.until(0);
 }
 
 }  // namespace theseus

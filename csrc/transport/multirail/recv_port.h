@@ -1,4 +1,7 @@
 // The receiving end of a connection from another host: a backend's connection that fills a ReorderBuffer.
+//
+// When its sender has connected again, the port first reads all that the earlier connection has delivered. It does not
+// time out: the sender does, and the control plane reports a sender that has ended.
 #pragma once
 
 #include <memory>
@@ -26,7 +29,7 @@ class RailRecvPort final : public RecvPort {
   const Status& status() const { return buffer_.status().ok() ? status_ : buffer_.status(); }
   uint64_t bytes_read() const { return bytes_read_; }
   bool connected() const { return connection_ != nullptr; }
-  bool open() const { return connected() && connection_->end() == nullptr; }
+  bool open() const { return connected() && (connection_->end() == nullptr || successor_ != nullptr); }
   void add_waits(WaitSet& waits) const;
   // Whether its user has taken a message just now, and so is about to read the connection itself.
   bool in_use(uint64_t now);
@@ -45,12 +48,14 @@ class RailRecvPort final : public RecvPort {
   // A message that came over a spare connection. InternalError if it cannot belong to this port.
   Status insert(MessageSlot message);
   Receipt receipt() const;
-  // Whether messages may still come over another rail. If not, the end of the own connection is a failure.
+  // Whether messages may still come over another rail. If not, the end of the own connection is a failure, unless
+  // it has broken and can be replaced.
   void set_other_rail(bool available);
 
  private:
-  bool accept();
-  void receive_some();
+  std::unique_ptr<RecvConnection> accept();
+  bool receive_some();
+  void follow_reconnections();
   void offer_buffers();
   void on_end(const Status& reason);
   bool readable() const;
@@ -61,8 +66,10 @@ class RailRecvPort final : public RecvPort {
   Throttle throttle_;
   ReorderBuffer buffer_;
   std::unique_ptr<RecvConnection> connection_;
+  std::unique_ptr<RecvConnection> successor_;
   uint64_t arrivals_seen_ = 0;
   uint64_t bytes_read_ = 0;
+  uint64_t read_before_ = 0;    // from earlier connections
   uint64_t offered_ = 0;        // offer_buffers() has dealt with the messages below
   uint64_t offer_from_ns_ = 0;  // until then, offers are empty
   uint64_t released_seen_ = 0;  // by in_use()

@@ -52,7 +52,8 @@ void ReorderBuffer::pop() {
 bool ReorderBuffer::valid(const MessageHeader& header) const {
   return header.magic == MessageHeader::kMagic && header.kind == MessageHeader::kMessage &&
          header.bytes <= slot_bytes_ &&
-         (failover_ ? header.sequence < complete_ + kMaxGap : header.sequence == complete_);
+         (failover_ ? header.sequence < complete_ + kMaxGap
+                    : header.sequence == complete_ || (resumed_ && header.sequence < complete_));
 }
 
 Status ReorderBuffer::malformed() const {
@@ -67,6 +68,7 @@ Payload ReorderBuffer::begin_message(const MessageHeader& header) {
     return {};
   }
   last_dscp_ = header.dscp;
+  resumed_at_ = std::max(resumed_at_, header.resumed_at);
   if (duplicate(header.sequence)) return {};
   const bool in_order = header.sequence == complete_;
   const PostedBuffer buffer = buffer_of(header.sequence);

@@ -59,6 +59,10 @@ class ReorderBuffer final : public MessageSink {
   // The message that had begun will not end.
   void abandon_message() { incoming_ = nullptr; }
   uint8_t last_dscp() const { return last_dscp_; }
+  // Another connection follows. It may repeat messages.
+  void resume() { resumed_ = true; }
+  // The highest MessageHeader::resumed_at so far.
+  uint64_t resumed_at() const { return resumed_at_; }
   // Moves early messages into the ring, where pop() has made room.
   void fill_ring();
 
@@ -71,7 +75,9 @@ class ReorderBuffer final : public MessageSink {
   uint64_t early_mask() const;
 
  private:
-  static constexpr size_t kMaxEarly = 64;  // the own connection is not read beyond this
+  // The own connection is not read beyond this. A sender's window cannot run so far past a message that it has yet to
+  // resend, which may come last on that connection.
+  static constexpr size_t kMaxEarly = 256;
 
   PostedBuffer buffer_of(uint64_t sequence) const {
     return sequence >= released_ && sequence < posted() ? posted_[sequence - released_] : PostedBuffer();
@@ -93,6 +99,8 @@ class ReorderBuffer final : public MessageSink {
   MessageSlot* incoming_ = nullptr;        // what the own connection fills: a slot of the ring, or incoming_early_
   MessageSlot incoming_early_;
   std::deque<PostedBuffer> posted_;  // for the messages from released_ on
+  uint64_t resumed_at_ = 0;
+  bool resumed_ = false;
   bool dropped_ = false;
   bool reading_ahead_ = true;
   uint8_t last_dscp_ = 0;

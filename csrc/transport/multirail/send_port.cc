@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <utility>
 
 namespace theseus {
 namespace {
@@ -29,6 +30,8 @@ constexpr double kFirstChunk = 128 << 10;
 constexpr uint64_t kFitChunkNs = 100'000'000;
 // A backend that has taken nothing for this long waits for the peer, not for the rail: others need not yield to it.
 constexpr uint64_t kStuckNs = 20'000'000;
+// After so long without a check the process was not running, and has not tried the network.
+constexpr uint64_t kPauseNs = 5'000'000'000;
 
 }  // namespace
 
@@ -38,7 +41,7 @@ RailSendPort::RailSendPort(const RailContext& context, Route route, BackgroundPr
       owner_(owner),
       turn_(turn),
       failover_(failover),
-      window_(context.slots, context.slot_bytes, failover),
+      window_(context.slots, context.slot_bytes, retains()),
       sender_(context, std::move(route), context.paced() ? kMinSendBuffer : kMaxSendBuffer) {
   set_peer(sender_.route().peer);
   set_remote();
@@ -153,7 +156,12 @@ bool RailSendPort::advance() {
 
 void RailSendPort::connect_some() {
   if (!status_.ok()) return;
-  if (const Status established = sender_.establish(); !established.ok()) lose(established, !failover_);
+  if (const Status established = sender_.establish(); !established.ok()) {
+    // A local error on the only rail, which has never worked, is a wrong setting rather than an outage.
+    const bool may_pass = context_.reconnects && (established.code() == Code::RemoteError || route().generation > 0);
+    lose(established, !failover_ && !may_pass);
+  }
+  if (sender_.open()) lost_ = {};
   if (sender_.open() && context_.offers_always) sender_.connection().expect_offers();
   // Full buffers on a slow NIC delay acknowledgements for so long that failover would take its paths for dead.
   if (failover_) fit_buffer(0);
@@ -200,7 +208,7 @@ bool RailSendPort::send_once(size_t limit) {
   if (batch.count == 0) return false;
   const Result<Moved> moved = sender_.send({messages.data(), batch.count}, batch.offset, limit);
   if (!moved.ok()) {
-    lose(moved.status(), !failover_ || moved.status().code() != Code::RemoteError);
+    lose(moved.status(), !retains() || moved.status().code() != Code::RemoteError);
     return false;
   }
   if (moved->bytes > 0) sender_.meter().handed_over(moved->bytes, window_.on_sent(moved->bytes));
@@ -252,18 +260,18 @@ void RailSendPort::sample(uint64_t now) {
   // The backend may have taken everything while the NIC still has most of it to send.
   if (*undelivered >= kBacklogBytes) sender_.meter().begin_backlog(now);
   sender_.meter().sample(now, *undelivered, stalled_ns_, window_.sendable() && !turn_.yields());
-  if (!by_receipt()) window_.on_delivered(meter().acknowledged());
+  if (!by_receipt()) window_.on_delivered(window_.sent_bytes() - (meter().handed() - meter().acknowledged()));
   detach_if_requested();
 }
 
 bool RailSendPort::in_flight() const {
-  return sender_.open() && (window_.delivered_bytes() < meter().handed() || window_.sendable());
+  return sender_.open() && (window_.undelivered_bytes() > 0 || window_.sendable());
 }
 
 void RailSendPort::add_to(PathSample& sample) const {
   sample.acknowledged += meter().acknowledged();
-  sample.arrived += window_.delivered_bytes();
-  if (sender_.open()) sample.in_flight += meter().handed() - window_.delivered_bytes();
+  sample.arrived += window_.arrived_bytes();
+  sample.in_flight += window_.undelivered_bytes();
   if (!turn_.yields()) sample.in_flight += window_.waiting_bytes();
   sample.stalled_ns += stalled_ns_;
   sample.backlogged |= meter().backlogged();
@@ -283,26 +291,47 @@ void RailSendPort::detach_if_requested() {
   if (window_.take_detach_request() && sender_.open()) sender_.connection().detach();
 }
 
-void RailSendPort::check_silence(uint64_t now, bool heard_elsewhere) {
+// An open connection with nothing undelivered may be waiting for its turn on the rail, or for a receipt.
+bool RailSendPort::waits_for_network() const {
+  if (window_.acknowledged() == posted()) return false;
+  const bool idle = sender_.open() && meter().acknowledged() == meter().handed();
+  const bool held_back = window_.sendable() && (turn_.yields() || turn_.held() || context_.paced());
+  return !idle || !(held_back || (by_receipt() && !pending()));
+}
+
+void RailSendPort::check_connection(uint64_t now, bool heard_elsewhere) {
+  if (!status_.ok()) return;
+  const bool moved = std::exchange(awaited_, window_.acknowledged()) != window_.acknowledged();
+  const bool paused = now > std::exchange(checked_at_ns_, now) + kPauseNs;
+  if (!waits_for_network()) {
+    waiting_since_ns_ = 0;
+  } else if (waiting_since_ns_ == 0 || moved || paused) {
+    waiting_since_ns_ = now;
+  }
   // Once other rails have delivered everything, a plan that avoids this one may send the peer nothing more, so no rail
-  // hears of it. The connection must outlast that, because a lost one is never opened again.
-  if (!status_.ok() || window_.acknowledged() == posted()) return;
-  const Status silent = sender_.check_silence(now, heard_elsewhere, failover_ ? 0 : context_.patience);
-  if (!silent.ok()) lose(silent, !failover_);
+  // hears of it. A connection that cannot be replaced must outlast that.
+  if (window_.acknowledged() == posted() && !context_.reconnects) return;
+  const Status checked = sender_.check(now, heard_elsewhere, failover_ ? 0 : context_.patience);
+  if (!checked.ok()) lose(checked, !retains());
+  if (lost()) sender_.reconnect(now);
 }
 
 void RailSendPort::lose(const Status& reason, bool fatal) {
   lost_ = reason;
   if (fatal) status_ = reason;
   sample(context_.now());
-  sender_.close();
+  sender_.close(reason);
   window_.on_connection_lost();
+  buffer_bytes_ = chunk_bytes_ = 0;
+  fit_chunk_at_ns_ = full_since_ns_ = 0;
+  stalled_ = false;
 }
 
 void RailSendPort::add_waits(WaitSet& waits) const {
   if (!status_.ok()) return;
   const bool sendable = sender_.open() && window_.sendable();
   sender_.add_waits(waits, sendable && !turn_.held());
+  if (window_.acknowledged() != posted()) waits.until(context_.now() + RailSender::kCheckNs);
   if (sendable && turn_.held()) {
     waits.until(turn_.recheck_ns());
   } else if (sender_.open() && !sendable && window_.full()) {

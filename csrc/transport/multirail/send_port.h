@@ -47,21 +47,30 @@ class RailSendPort final : public SendPort {
   // Asks the backend what has been delivered.
   void sample(uint64_t now);
   void sample_if_due(uint64_t now) {
-    if (now >= sample_at_ns_ && (meter().backlogged() || window_.acknowledged() != posted())) sample(now);
+    if (now >= sample_at_ns_ && unsettled()) sample(now);
   }
   // Until the port next sends.
   void mark_undelivered(uint8_t dscp) {
     if (sender_.open() && meter().acknowledged() < meter().handed()) sender_.connection().set_dscp(dscp);
   }
-  void check_silence(uint64_t now, bool heard_elsewhere);
+  // Closes a connection that has broken or is silent, and begins to replace it.
+  void check_connection(uint64_t now, bool heard_elsewhere);
+  // For how long, as of the last check, messages have waited for the network and none has been acknowledged.
+  uint64_t waiting_ns(uint64_t now) const { return waiting_since_ns_ == 0 ? 0 : now - waiting_since_ns_; }
+  const RailSender& sender() const { return sender_; }
   // Whether a message has yet to be handed over to the backend, on any rail.
   bool pending() const { return window_.handed_over() != posted(); }
   // Whether a message waits for the rail, rather than for the receiver.
   bool waits_for_rail(uint64_t now) const;
+  bool stalled_by_receiver() const { return stalled_; }
   // Whether advance() has work, now or later.
   bool busy() const { return window_.sendable() || sender_.connecting(); }
-  // Whether the port needs attention even if no request waits for it.
-  bool unsettled() const { return window_.acknowledged() != posted() || window_.has_tail() || meter().backlogged(); }
+  // Whether the port needs attention even if no request waits for it. A message that another rail has delivered may
+  // still be on trial here, or in a connection that needs to be replaced.
+  bool unsettled() const {
+    return window_.acknowledged() != posted() || window_.has_tail() || meter().backlogged() ||
+           (context_.reconnects && meter().acknowledged() != meter().handed());
+  }
   void add_waits(WaitSet& waits) const;
   // The host memory that it has borrowed is the caller's again.
   void shut_down();
@@ -69,9 +78,9 @@ class RailSendPort final : public SendPort {
   // --- For failover.
 
   FlowCounters& flow() { return sender_.meter().flow(); }
-  // The connection broke, and its messages need another rail.
+  // The connection broke, and no other has opened yet.
   bool lost() const { return !lost_.ok(); }
-  // There is no other rail: the port fails.
+  // Nothing else can carry its messages: the port fails.
   void give_up() { fail(lost_); }
   void fail(const Status& why) {
     if (status_.ok()) status_ = why;
@@ -90,9 +99,11 @@ class RailSendPort final : public SendPort {
   void on_receipt(const Receipt& receipt);
 
  private:
+  bool retains() const { return failover_ || context_.reconnects; }
   bool by_receipt() const { return failover_ && context_.paced(); }
   MessageSlot* next_slot(size_t bytes);
   bool worth_sampling() const;
+  bool waits_for_network() const;
   void connect_some();
   void send_some();
   bool send_chunk();
@@ -115,6 +126,9 @@ class RailSendPort final : public SendPort {
   Status lost_;
   uint64_t retry_at_ns_ = 0;  // while the window is full: when to sample again
   uint64_t sample_at_ns_ = 0;
+  uint64_t waiting_since_ns_ = 0;  // for the message `awaited_` to be acknowledged; 0: none waits
+  uint64_t awaited_ = 0;
+  uint64_t checked_at_ns_ = 0;
   size_t buffer_bytes_ = 0;  // as fit_buffer() last set it
   // Only while communicators take turns on the rail.
   size_t chunk_bytes_ = 0;  // sent in one turn

@@ -76,6 +76,7 @@ SendWindow::Batch SendWindow::next_batch(std::span<OutgoingMessage> out, size_t 
   size_t bytes = 0;
   const auto add = [&](const MessageSlot& slot) {
     bytes += slot.length() - (batch.count == 0 ? batch.offset : 0);
+    if (sent_ == resumed_at_ && batch.count == 0) slot.header().resumed_at = resumed_at_;
     out[batch.count] = slot.outgoing();
     out[batch.count++].copy = paused_;
   };
@@ -127,7 +128,9 @@ void SendWindow::on_connection_lost() {
   offset_ = 0;
   for (uint64_t sequence = acked_; sequence != posted_; ++sequence) at(sequence).flags &= static_cast<uint8_t>(~kSent);
   handed_ = acked_;
-  next_ = posted_;
+  next_ = acked_;
+  lost_bytes_ += undelivered_bytes();
+  resumed_at_ = delivered_ = sent_;
   settle();
 }
 

@@ -1,9 +1,9 @@
 // The messages of one send port, from commit until their memory is free. No clock and no I/O.
 //
 // Messages have sequence numbers. They go out in order on the port's own connection, unless failover gives one to a
-// spare connection. With failover, a message is retained until it has arrived, so that another rail can resend it; the
-// backend's buffer bounds how much that is. A payload in registered memory is always retained so. Slots are reused
-// last in, first out, while they are still in the cache.
+// spare connection. With failover, a message is retained until it has arrived, so that another rail or the next
+// connection can resend it; the backend's buffer bounds how much that is. A payload in registered memory is always
+// retained so. Slots are reused last in, first out, while they are still in the cache.
 #pragma once
 
 #include <cstdint>
@@ -52,11 +52,13 @@ class SendWindow {
   Batch next_batch(std::span<OutgoingMessage> out, size_t limit);
   // The connection took `bytes` of that batch. Returns how many messages that completed.
   size_t on_sent(size_t bytes);
-  // The connection's first `bytes` have arrived.
+  // The first `bytes` that the port's connections took have arrived, or were lost with an earlier one.
   void on_delivered(uint64_t bytes);
-  // The connection broke: all that has not arrived needs another rail.
+  // The connection broke: all that has not arrived needs another rail, or the next connection.
   void on_connection_lost();
-  uint64_t delivered_bytes() const { return delivered_; }
+  uint64_t sent_bytes() const { return sent_; }
+  uint64_t undelivered_bytes() const { return sent_ - delivered_; }
+  uint64_t arrived_bytes() const { return delivered_ - lost_bytes_; }
   // Of the messages that wait for this connection.
   uint64_t waiting_bytes() const;
   bool has_tail() const { return tail_.valid(); }
@@ -119,6 +121,8 @@ class SendWindow {
   size_t offset_ = 0;                // bytes of next_ that it has taken
   uint64_t sent_ = 0;                // bytes
   uint64_t delivered_ = 0;           // bytes
+  uint64_t lost_bytes_ = 0;          // of delivered_
+  uint64_t resumed_at_ = 0;          // sent_ when the last connection broke
   uint64_t delivered_messages_ = 0;  // one past the last message that it has delivered
   // A partly sent message that has arrived over another rail: the connection still needs the rest to stay in step.
   MessageSlot tail_;

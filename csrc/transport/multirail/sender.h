@@ -1,9 +1,15 @@
-// A backend's send connection with pacing and flow counters: what data ports and spare connections have in common.
+// The connections of one route, one after the other, with pacing and flow counters: what data ports and spare
+// connections have in common.
+//
+// With RailContext::reconnects, a connection that breaks or stays silent is replaced, with backoff and any number of
+// times. Its owner resends what was not delivered.
 #pragma once
 
+#include <algorithm>
 #include <memory>
 #include <optional>
 #include <span>
+#include <string>
 
 #include "transport/multirail/context.h"
 #include "transport/rail/flow_counters.h"
@@ -12,6 +18,11 @@ namespace theseus {
 
 class RailSender {
  public:
+  static constexpr uint64_t kCheckNs = 50'000'000;  // check() does nothing more often
+
+  // Seconds after which a silent connection is replaced.
+  static double silence_limit();
+
   // Begins to connect.
   RailSender(const RailContext& context, Route route, size_t buffer_bytes);
 
@@ -28,22 +39,41 @@ class RailSender {
   // After an error of these three, the caller closes the connection.
   Status establish();
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
-  // An error if the peer's host has ignored retransmissions for the heartbeat timeout, and for `patience` seconds.
-  // While it is heard on another rail, this one may still recover. Checks once a second.
-  Status check_silence(uint64_t now, bool heard_elsewhere, double patience = 0);
+  // An error if the connection has broken with bytes undelivered, or if the peer's host has ignored them for too long.
+  // A connection that cannot be replaced is kept while the peer is heard on another rail, and for `patience` seconds.
+  Status check(uint64_t now, bool heard_elsewhere, double patience = 0);
 
-  void close();
+  void close(const Status& why);
+  // Begins to connect if the connection is closed, may be replaced, and its backoff has passed.
+  void reconnect(uint64_t now);
   void shut_down();
   // Adds what establish() waits for, or send() if there is something to send.
   void add_waits(WaitSet& waits, bool sending) const;
 
+  // For how long, as of the last check, the peer's host has neither taken bytes nor said that it has no room for them.
+  uint64_t unheard_ns(uint64_t now) const { return now - std::min(now, heard_at_ns_); }
+  // The last failure, for an error message. It names the route.
+  std::string last_failure() const { return failure_.ok() ? "cannot reach " + route_.describe() : failure_.message(); }
+
  private:
-  const Route route_;
+  void note_delivery(uint64_t now);
+
+  const RailContext& context_;
+  Route route_;
+  const size_t buffer_bytes_;
   Throttle throttle_;
   FlowMeter meter_;
   std::unique_ptr<SendConnection> connection_;  // null: closed
   bool open_ = false;
-  uint64_t silence_check_ns_ = 0;
+  bool shut_down_ = false;
+  Status failure_;  // the last one
+  uint64_t heard_at_ns_ = 0;
+  uint64_t acknowledged_ = 0;     // bytes, by then
+  uint64_t silent_since_ns_ = 0;  // 0: the peer answers
+  uint64_t check_at_ns_ = 0;
+  uint64_t establish_at_ns_ = 0;
+  uint64_t reconnect_at_ns_ = 0;
+  uint64_t backoff_ns_ = 0;
 };
 
 }  // namespace theseus

@@ -11,7 +11,11 @@ constexpr uint64_t kReadReceiptsNs = 300'000;
 
 SpareSender::SpareSender(const RailContext& context, Route route)
     : context_(context), sender_(context, std::move(route), kSpareBuffer) {
-  if (!sender_.establish().ok()) lose();
+  establish();
+}
+
+void SpareSender::establish() {
+  if (const Status established = sender_.establish(); !established.ok()) lose(established);
 }
 
 bool SpareSender::resend(RailSendPort& port, uint64_t sequence) {
@@ -42,7 +46,7 @@ void SpareSender::load(const Route& route, RailSendPort* port) {
 }
 
 void SpareSender::progress(uint64_t now, bool heard_elsewhere, const OnReceipt& on_receipt) {
-  if (sender_.connecting() && !sender_.establish().ok()) lose();
+  if (sender_.connecting()) establish();
   while (loaded_ && send_once()) {
   }
   if (loaded_) sender_.meter().begin_backlog(now);
@@ -51,7 +55,7 @@ void SpareSender::progress(uint64_t now, bool heard_elsewhere, const OnReceipt& 
     read_receipts(on_receipt);
   }
   if (sender_.open() && now >= sample_at_ns_ && (in_flight_bytes() > 0 || sender_.meter().backlogged())) sample(now);
-  if (!sender_.check_silence(now, heard_elsewhere).ok()) lose();
+  if (const Status checked = sender_.check(now, heard_elsewhere); !checked.ok()) lose(checked);
 }
 
 // True if the backend took all that it was offered.
@@ -61,7 +65,7 @@ bool SpareSender::send_once() {
   const OutgoingMessage message = message_.outgoing();
   const Result<Moved> moved = sender_.send({&message, 1}, sent_, limit);
   if (!moved.ok()) {
-    lose();
+    lose(moved.status());
     return false;
   }
   sent_ += moved->bytes;
@@ -78,10 +82,11 @@ bool SpareSender::send_once() {
 void SpareSender::read_receipts(const OnReceipt& on_receipt) {
   for (;;) {
     const Result<std::optional<Receipt>> next = sender_.connection().next_receipt();
-    if (!next.ok()) return lose();
+    if (!next.ok()) return lose(next.status());
     const std::optional<Receipt>& receipt = *next;
     if (!receipt.has_value()) return;
-    if (receipt->magic != Receipt::kMagic) return lose();
+    if (receipt->magic != Receipt::kMagic)
+      return lose(Status::remote("malformed receipt from " + sender_.route().describe()));
     on_receipt(*receipt);
   }
 }
@@ -128,9 +133,9 @@ void SpareSender::give_back() {
   }
 }
 
-void SpareSender::lose() {
+void SpareSender::lose(const Status& why) {
   give_back();
-  sender_.close();
+  sender_.close(why);
   loaded_ = false;
 }
 
@@ -148,12 +153,15 @@ SpareReceiver::SpareReceiver(const RailContext& context, int rail, std::unique_p
       deliver_(std::move(deliver)) {}
 
 Status SpareReceiver::progress() {
+  bool drained = false;
   for (bool more = true; more && status_.ok();) {
-    const Moved moved = connection_->receive(*this, throttle_.allowance());
+    const size_t limit = throttle_.allowance();
+    const Moved moved = connection_->receive(*this, limit);
     throttle_.charge(moved.bytes);
     more = moved.more;
+    drained = limit > 0 && moved.bytes == 0;
   }
-  if (!status_.ok() || connection_->end() != nullptr) connection_.reset();
+  if (!status_.ok() || connection_->end() != nullptr || (superseded_ && drained)) connection_.reset();
   return status_;
 }
 

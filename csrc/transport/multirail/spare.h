@@ -16,12 +16,14 @@ class SpareSender {
   // Begins to connect.
   SpareSender(const RailContext& context, Route route);
 
-  // Sends, passes on receipts, and tells ports what has arrived. If the connection breaks, or is silent for long while
-  // the peer is not heard elsewhere, its messages go back to their ports.
+  // Sends, passes on receipts, and tells ports what has arrived. If the connection is lost (RailSender::check), its
+  // messages go back to their ports.
   using OnReceipt = std::function<void(const Receipt&)>;
   void progress(uint64_t now, bool heard_elsewhere, const OnReceipt& on_receipt);
   // The connection is open, or may still open.
   bool alive() const { return sender_.connecting() || sender_.open(); }
+  const RailSender& sender() const { return sender_; }
+  void reconnect(uint64_t now) { sender_.reconnect(now); }
   // It is open, and has nothing to send.
   bool ready() const { return sender_.open() && !loaded_; }
   bool busy() const { return loaded_ || sender_.connecting() || in_flight_bytes() > 0; }
@@ -47,7 +49,8 @@ class SpareSender {
   bool send_once();
   void read_receipts(const OnReceipt& on_receipt);
   void sample(uint64_t now);
-  void lose();
+  void establish();
+  void lose(const Status& why);
 
   const RailContext& context_;
   RailSender sender_;
@@ -73,6 +76,9 @@ class SpareReceiver final : private MessageSink {
   // Reads what has arrived. Not ok after a malformed message.
   Status progress();
   bool alive() const { return connection_ != nullptr; }
+  // Its sender has connected again, so it ends once it has been read, even if its end never arrives.
+  void supersede() { superseded_ = true; }
+  bool superseded() const { return superseded_; }
   // False if there is no room for it now.
   bool send_receipt(const Receipt& receipt) { return alive() && connection_->send_receipt(receipt); }
   int rail() const { return rail_; }
@@ -90,6 +96,7 @@ class SpareReceiver final : private MessageSink {
   Deliver deliver_;
   MessageSlot message_;
   Status status_;
+  bool superseded_ = false;
 };
 
 }  // namespace theseus

@@ -65,8 +65,13 @@ class FlowMeter {
   void sample(uint64_t now, uint64_t unacknowledged, uint64_t held_up_ns, bool waiting);
   uint64_t handed() const { return handed_; }
   uint64_t acknowledged() const { return acknowledged_; }
-  // Gives up counting: the connection is gone.
+  // Ends the backlog.
   void leave();
+  // The connection is gone, and what it has not delivered will never be acknowledged.
+  void lose() {
+    handed_ = handed_at_sample_ = acknowledged_;
+    leave();
+  }
   FlowCounters& flow() { return flow_; }
 
  private:

@@ -28,7 +28,7 @@ Result<std::unique_ptr<NetBackend>> TcpBackend::open(const CommId& communicator,
       communicator, Purpose::Data, rank,
       [inbox = backend->inbox_, ranks, rails = backend->rails()](const Hello& hello, Socket socket) {
         if (hello.source < 0 || hello.source >= ranks || hello.rail < 0 || hello.rail >= rails) return;
-        inbox->put(hello, std::move(socket));
+        inbox->put(hello, std::move(socket), hello.tag);
       });
   return std::unique_ptr<NetBackend>(std::move(backend));
 }
@@ -81,7 +81,8 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
                     .source = rank_,
                     .destination = route.peer,
                     .rail = route.rail,
-                    .channel = route.channel};
+                    .channel = route.channel,
+                    .tag = route.generation};
   return std::make_unique<TcpSendConnection>(route, TcpConnector(route, local, remote.on_link_of(local), hello,
                                                                  timeout_seconds, static_cast<int>(buffer_bytes)));
 }
@@ -89,6 +90,8 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
 uint64_t TcpBackend::arrivals() const { return inbox_->arrivals(); }
 
 std::unique_ptr<RecvConnection> TcpBackend::accept(int peer, int rail, int channel, size_t buffer_bytes) {
+  // An earlier generation that has delivered anything has reached this host, but its hello may be unread.
+  if (inbox_->holds_reconnection(peer, rail, channel)) flush_arrivals();
   Socket socket = inbox_->take(peer, rail, channel);
   if (!socket.valid()) return nullptr;
   socket.set_data_options(static_cast<int>(buffer_bytes));

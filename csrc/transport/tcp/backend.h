@@ -25,6 +25,7 @@ class TcpBackend final : public NetBackend {
 
   int rails() const override { return static_cast<int>(nics_.size()); }
   bool has_independent_connections() const override { return true; }
+  bool can_reconnect() const override { return true; }
   Result<RailAddress> listen(int rail) override;
   Result<std::string> describe_path(const Route& route) const override;
   std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout_seconds) override;

@@ -3,6 +3,7 @@
 #include <linux/sockios.h>
 #include <linux/tcp.h>
 #include <netinet/in.h>
+#include <poll.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <sys/uio.h>
@@ -17,6 +18,7 @@ namespace {
 
 // With a smaller send buffer, TCP waits for delayed acknowledgements.
 constexpr int kMinBufferSegments = 8;
+constexpr uint8_t kClosed = 7;  // TCP_CLOSE, whose header clashes with linux/tcp.h
 
 // False if the kernel is too old to fill in the first `needed` bytes.
 bool read_tcp_info(int fd, tcp_info* info, size_t needed) {
@@ -108,6 +110,11 @@ Status TcpSendConnection::failure(int error) const {
 
 void TcpSendConnection::shut_down() { shutdown(socket_.fd(), SHUT_WR); }
 
+void TcpSendConnection::abort() {
+  const linger reset{.l_onoff = 1, .l_linger = 0};
+  if (socket_.valid()) setsockopt(socket_.fd(), SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
+}
+
 void TcpSendConnection::wait_for_room(WaitSet& waits) const {
   socket_.valid() ? waits.writable(socket_.fd()) : connector_.wait_for_progress(waits);
 }
@@ -125,14 +132,26 @@ bool TcpSendConnection::stalled_by_receiver() {
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_notsent_bytes) + sizeof info.tcpi_notsent_bytes)) {
     return false;
   }
-  // Unanswered window probes mean that the network is at fault, not the receiver.
-  return info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1;
+  // Unanswered window probes mean that the network is at fault, not the receiver. A reset leaves bytes unsent too.
+  return info.tcpi_unacked == 0 && info.tcpi_notsent_bytes > 0 && info.tcpi_probes <= 1 && info.tcpi_state != kClosed;
+}
+
+Status TcpSendConnection::status() {
+  int error = 0;
+  socklen_t size = sizeof error;
+  // SO_ERROR alone would also report ICMP errors that TCP is about to overcome.
+  pollfd entry{socket_.fd(), 0, 0};
+  if (poll(&entry, 1, 0) <= 0 || (entry.revents & POLLHUP) == 0) return {};
+  getsockopt(socket_.fd(), SOL_SOCKET, SO_ERROR, &error, &size);
+  return failure(error == 0 ? ECONNRESET : error);
 }
 
 double TcpSendConnection::silent_seconds() {
   tcp_info info{};
   if (!read_tcp_info(socket_.fd(), &info, offsetof(tcp_info, tcpi_pmtu))) return 0;
-  return info.tcpi_unacked > 0 && info.tcpi_retransmits > 0 ? info.tcpi_last_ack_recv / 1e3 : 0;
+  // Probes take the place of retransmissions while the receiver has no room, or the own link is down.
+  const bool unanswered = (info.tcpi_unacked > 0 && info.tcpi_retransmits > 0) || info.tcpi_probes > 1;
+  return unanswered ? info.tcpi_last_ack_recv / 1e3 : 0;
 }
 
 double TcpSendConnection::delivery_rate() {

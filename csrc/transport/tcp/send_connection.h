@@ -20,11 +20,13 @@ class TcpSendConnection final : public SendConnection {
   bool try_detach() override { return true; }
   Result<std::optional<Receipt>> next_receipt() override;
   void shut_down() override;
+  void abort() override;
   void wait_for_room(WaitSet& waits) const override;
   void wait_for_receipt(WaitSet& waits) const override { waits.readable(socket_.fd()); }
 
   std::optional<uint64_t> undelivered_bytes() override;
   bool stalled_by_receiver() override;
+  Status status() override;
   double silent_seconds() override;
   double delivery_rate() override;
 

@@ -9,6 +9,7 @@
 #include <deque>
 #include <map>
 #include <memory>
+#include <set>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -34,13 +35,15 @@ struct FakeLink {
   std::string delivered;  // not read
   std::deque<Receipt> receipts;
   uint64_t delivered_at_ns = 0;
+  size_t acknowledging = 0;  // delivered in the last tick, which the sender does not know yet
   bool broken = false;
+  bool forgotten = false;  // nothing passes any more, not even its end
   bool sender_gone = false;
   bool receiver_gone = false;
 
   size_t deliver(size_t limit) {
     size_t moved = 0;
-    while (!queue.empty() && !broken && moved < limit && delivered.size() < recv_capacity) {
+    while (!queue.empty() && !broken && !forgotten && moved < limit && delivered.size() < recv_capacity) {
       Piece& piece = queue.front();
       const size_t bytes = std::min({piece.bytes - piece.delivered, limit - moved, recv_capacity - delivered.size()});
       const char* from =
@@ -80,16 +83,33 @@ class FakeNetwork {
     for (const auto& link : links_) link->broken |= link->rail == rail;
   }
 
+  // As by a firewall: the rail's present connections drop everything from now on, and report no error.
+  void forget_connections(int rail) {
+    for (const auto& link : links_) link->forgotten |= link->rail == rail;
+  }
+  // The rail's new connections are refused.
+  void set_refusing(int rail, bool refusing) { refusing ? (void)refusing_.insert(rail) : (void)refusing_.erase(rail); }
+  bool connects(int rail) const { return rate(rail) > 0 && !refusing_.contains(rail); }
+  bool passes(const FakeLink& link) const { return rate(link.rail) > 0 && !link.forgotten; }
+  // Those that either end still has.
+  const std::vector<std::shared_ptr<FakeLink>>& links() const { return links_; }
+
   // The connections of a rank on a rail share its rate.
   void tick() {
-    now_ns_ += kTickNs;
+    now_ns_ += tick_ns;
+    std::erase_if(links_, [](const auto& link) { return link.use_count() == 1; });
     std::map<std::pair<int, int>, size_t> used;
     for (size_t i = 0; i < links_.size(); ++i) {
       FakeLink& link = *links_[(i + ticks_) % links_.size()];
+      if (!passes(link) || link.broken) continue;
+      link.acknowledging = 0;
+      link.delivered_at_ns = now_ns_;
+      if (link.queue.empty()) continue;
       size_t& bytes = used[{link.source, link.rail}];
-      const size_t moved = link.deliver(static_cast<size_t>(rate(link.rail) * kTickNs / 1e9) - bytes);
+      const size_t moved =
+          link.deliver(static_cast<size_t>(rate(link.rail) * static_cast<double>(tick_ns) / 1e9) - bytes);
       bytes += moved;
-      if (moved > 0 || link.queue.empty()) link.delivered_at_ns = now_ns_;
+      if (late_acknowledgements) link.acknowledging = moved;
     }
     ++ticks_;
   }
@@ -101,38 +121,56 @@ class FakeNetwork {
     link->send_capacity = buffer_bytes;
     link->delivered_at_ns = now_ns_;
     links_.push_back(link);
-    unaccepted_[{route.address, source, route.rail, route.channel}] = link;
+    unaccepted_[{route.address, source, route.rail, route.channel}].push_back(link);
+    ++connections_;
     return link;
   }
   std::shared_ptr<FakeLink> accept(const RailAddress& address, int source, int rail, int channel) {
-    auto node = unaccepted_.extract({address, source, rail, channel});
-    return node.empty() ? nullptr : node.mapped();
+    auto& waiting = unaccepted_[{address, source, rail, channel}];
+    if (waiting.empty()) return nullptr;
+    std::shared_ptr<FakeLink> link = std::move(waiting.front());
+    waiting.pop_front();
+    return link;
   }
-  uint64_t connections() const { return links_.size(); }
+  uint64_t connections() const { return connections_; }
 
+  uint64_t tick_ns = kTickNs;
+  bool late_acknowledgements = false;  // by a tick, so that a fault may lose them
   int detaches = 0;
   int registrations = 0;
 
  private:
   static inline uint64_t now_ns_ = 1'000'000'000;
   std::vector<double> rates_;
+  std::set<int> refusing_;
   std::vector<std::shared_ptr<FakeLink>> links_;
-  std::map<std::tuple<RailAddress, int, int, int>, std::shared_ptr<FakeLink>> unaccepted_;
+  std::map<std::tuple<RailAddress, int, int, int>, std::deque<std::shared_ptr<FakeLink>>> unaccepted_;
+  uint64_t connections_ = 0;
   size_t ticks_ = 0;
 };
 
 class FakeSendConnection final : public SendConnection {
  public:
-  FakeSendConnection(FakeNetwork& network, const Route& route, std::shared_ptr<FakeLink> link)
-      : network_(network), route_(route), link_(std::move(link)) {}
+  FakeSendConnection(FakeNetwork& network, const Route& route, int source, size_t buffer_bytes, double timeout)
+      : network_(network),
+        route_(route),
+        source_(source),
+        buffer_bytes_(buffer_bytes),
+        give_up_ns_(FakeNetwork::now() + static_cast<uint64_t>(timeout * 1e9)) {}
   ~FakeSendConnection() override {
+    if (link_ == nullptr) return;
     link_->copy_registered();
     link_->sender_gone = true;
   }
 
-  Result<bool> establish() override { return network_.rate(link_->rail) > 0; }
+  Result<bool> establish() override {
+    if (network_.connects(route_.rail)) link_ = network_.connect(route_, source_, buffer_bytes_);
+    if (link_ == nullptr && FakeNetwork::now() >= give_up_ns_)
+      return Status::remote("cannot reach " + route_.describe());
+    return link_ != nullptr;
+  }
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) override {
-    if (link_->broken || link_->receiver_gone) return reset();
+    THESEUS_TRY(status());
     const size_t room = link_->send_capacity - std::min(link_->send_capacity, link_->queued_bytes);
     size_t taken = 0, offered = 0;
     const auto take = [&](const void* data, size_t bytes, bool registered) {
@@ -162,22 +200,31 @@ class FakeSendConnection final : public SendConnection {
     return true;
   }
   Result<std::optional<Receipt>> next_receipt() override {
-    if (link_->broken || link_->receiver_gone) return reset();
-    if (link_->receipts.empty() || network_.rate(link_->rail) == 0) return std::optional<Receipt>();
+    THESEUS_TRY(status());
+    if (link_->receipts.empty() || !network_.passes(*link_)) return std::optional<Receipt>();
     const Receipt receipt = link_->receipts.front();
     link_->receipts.pop_front();
     return std::optional(receipt);
   }
   void shut_down() override { link_->sender_gone = true; }
+  void abort() override {
+    if (link_ == nullptr) return;
+    link_->forgotten |= !network_.passes(*link_);  // the reset is lost
+    link_->broken = true;
+  }
   void wait_for_room(WaitSet& waits) const override { waits.until(0); }
   void wait_for_receipt(WaitSet& waits) const override { waits.until(0); }
 
-  std::optional<uint64_t> undelivered_bytes() override { return link_->queued_bytes; }
+  std::optional<uint64_t> undelivered_bytes() override { return link_->queued_bytes + link_->acknowledging; }
   bool stalled_by_receiver() override {
-    return network_.rate(link_->rail) > 0 && link_->queued_bytes > 0 && link_->delivered.size() >= link_->recv_capacity;
+    return network_.passes(*link_) && link_->queued_bytes > 0 && link_->delivered.size() >= link_->recv_capacity;
+  }
+  Status status() override {
+    if (!link_->broken && !link_->receiver_gone) return {};
+    return Status::remote("connection reset on the way to " + route_.describe());
   }
   double silent_seconds() override {
-    return network_.rate(link_->rail) > 0 ? 0 : static_cast<double>(FakeNetwork::now() - link_->delivered_at_ns) / 1e9;
+    return network_.passes(*link_) ? 0 : static_cast<double>(FakeNetwork::now() - link_->delivered_at_ns) / 1e9;
   }
   double delivery_rate() override { return network_.rate(link_->rail); }
   void limit_undelivered(size_t bytes) override { link_->send_capacity = bytes; }
@@ -185,11 +232,12 @@ class FakeSendConnection final : public SendConnection {
   void set_dscp(uint8_t /*dscp*/) override {}
 
  private:
-  Status reset() const { return Status::remote("connection reset on the way to " + route_.describe()); }
-
   FakeNetwork& network_;
   const Route& route_;
-  const std::shared_ptr<FakeLink> link_;
+  const int source_;
+  const size_t buffer_bytes_;
+  const uint64_t give_up_ns_;
+  std::shared_ptr<FakeLink> link_;  // null until it is established
 };
 
 class FakeRecvConnection final : public RecvConnection {
@@ -217,9 +265,10 @@ class FakeRecvConnection final : public RecvConnection {
       if (std::exchange(destination_, nullptr) != nullptr) sink.end_message();
     }
     data.erase(0, read);
-    const bool drained =
-        data.size() < sizeof(MessageHeader) && (link_->broken || (link_->sender_gone && link_->queue.empty()));
-    if (drained && !end_.has_value()) {
+    const bool drained = data.size() < sizeof(MessageHeader) && !link_->forgotten &&
+                         (link_->broken || (link_->sender_gone && link_->queue.empty()));
+    // As over TCP, the end is found only by a read, behind all that has arrived.
+    if (drained && !end_.has_value() && (inside_message() ? data.empty() : sink.has_room())) {
       end_ = link_->broken || inside_message() ? Status::remote("connection reset") : Status();
     }
     return {read, false};
@@ -249,13 +298,14 @@ class FakeBackend final : public NetBackend {
   int rails() const override { return network_.rails(); }
   Result<RailAddress> listen(int /*rail*/) override { return address_; }
   Result<std::string> describe_path(const Route& route) const override { return address_ + " - " + route.address; }
+  bool can_reconnect() const override { return true; }
   bool registers_memory() const override { return true; }
   Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& /*range*/) override {
     ++network_.registrations;
     return std::make_unique<MemoryRegion>();
   }
-  std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double /*timeout*/) override {
-    return std::make_unique<FakeSendConnection>(network_, route, network_.connect(route, rank_, buffer_bytes));
+  std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout) override {
+    return std::make_unique<FakeSendConnection>(network_, route, rank_, buffer_bytes, timeout);
   }
   uint64_t arrivals() const override { return network_.connections(); }
   std::unique_ptr<RecvConnection> accept(int peer, int rail, int channel, size_t /*buffer_bytes*/) override {

@@ -126,8 +126,10 @@ class FakeWorld {
  public:
   static constexpr double kRate = 25e6;
 
-  // Communicators take turns on rails through `egress`. The last `backups` rails are backups.
-  explicit FakeWorld(int rails, int communicators = 1, Egress* egress = nullptr, bool failover = true, int backups = 0)
+  // Communicators take turns on rails through `egress`. The last `backups` rails are backups. With `departures`, as
+  // under a control plane, broken connections are replaced.
+  explicit FakeWorld(int rails, int communicators = 1, Egress* egress = nullptr, bool failover = true, int backups = 0,
+                     const std::shared_ptr<Departures>& departures = nullptr)
       : network(rails, kRate) {
     for (int communicator = 0; communicator < communicators; ++communicator) {
       std::vector<std::unique_ptr<NetBackend>> backends;
@@ -143,7 +145,8 @@ class FakeWorld {
                                      .failover = failover,
                                      .own_rails = rails - backups,
                                      .clock = FakeNetwork::now,
-                                     .egress = egress};
+                                     .egress = egress,
+                                     .departures = departures};
       for (int rank = 0; rank < 2; ++rank) {
         ranks_.push_back(std::make_unique<MultiRail>(std::move(backends[rank]), rank, peers, options));
       }

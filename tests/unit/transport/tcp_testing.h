@@ -3,6 +3,7 @@
 
 #include <dirent.h>
 #include <gtest/gtest.h>
+#include <linux/filter.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
@@ -61,8 +62,25 @@ class TcpWorld {
   // Breaks every connection that leaves over the rail's address, as a NIC that goes down for long does.
   // Only their sending ends are reset: that would discard acknowledged bytes at a receiver, which no network does.
   int break_connections(int rail) const {
+    return for_each_end(rail, true, [](int fd) {
+      sockaddr reset{};
+      reset.sa_family = AF_UNSPEC;
+      return syscall(SYS_connect, fd, &reset, sizeof reset) == 0;
+    });
+  }
+  // As a firewall that forgets them: the receiving ends of the rail's present connections drop every packet.
+  int forget_connections(int rail) const {
+    return for_each_end(rail, false, [](int fd) {
+      sock_filter drop = BPF_STMT(BPF_RET | BPF_K, 0);
+      const sock_fprog program{1, &drop};
+      return syscall(SYS_setsockopt, fd, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program) == 0;
+    });
+  }
+  // Returns for how many `change` succeeded. By syscall(): ThreadSanitizer takes a foreign thread's use of a descriptor
+  // for a race.
+  int for_each_end(int rail, bool sending, const std::function<bool(int fd)>& change) const {
     const Address listener = Address::decode(peers[0].rails[rail]).value();
-    int broken = 0;
+    int changed = 0;
     DIR* directory = opendir("/proc/self/fd");
     while (const dirent* entry = readdir(directory)) {
       const int fd = atoi(entry->d_name);
@@ -71,16 +89,13 @@ class TcpWorld {
       if (fd <= 2 || syscall(SYS_getsockname, fd, &own, &own_length) != 0 || own.sin_family != AF_INET ||
           syscall(SYS_getpeername, fd, &peer, &peer_length) != 0 ||
           ntohl(own.sin_addr.s_addr) != INADDR_LOOPBACK + static_cast<uint32_t>(rail) ||
-          ntohs(peer.sin_port) != listener.port()) {
+          ntohs((sending ? peer : own).sin_port) != listener.port()) {
         continue;
       }
-      sockaddr reset{};
-      reset.sa_family = AF_UNSPEC;
-      // Not connect(): ThreadSanitizer takes a foreign thread's use of a descriptor for a race.
-      if (syscall(SYS_connect, fd, &reset, sizeof reset) == 0) ++broken;
+      if (change(fd)) ++changed;
     }
     closedir(directory);
-    return broken;
+    return changed;
   }
 
   CommId communicator;

@@ -1,0 +1,116 @@
+// Real TCP connections that are reset or forgotten. simulation_test.cc covers the same rules under many more faults.
+#include <gtest/gtest.h>
+
+#include <memory>
+#include <string>
+
+#include "transport/inbox.h"
+#include "unit/transport/fake_world.h"
+#include "unit/transport/tcp_testing.h"
+
+namespace theseus::tcp_reconnection_test {
+namespace {
+
+using testing::CheckedStream;
+
+class TcpReconnection : public ::testing::TestWithParam<int> {
+ protected:
+  TcpReconnection()
+      : departures(std::make_shared<Departures>(2)),
+        world(2, GetParam(), CheckedStream::kSlotBytes, 8,
+              [this](MultiRailOptions& options) { options.departures = departures; }),
+        stream(sender(), receiver(), 0, 0, 0) {}
+
+  MultiRail& sender() { return *world.links[0]; }
+  MultiRail& receiver() { return *world.links[1]; }
+  void reset_all() const {
+    for (int rail = 0; rail < GetParam(); ++rail) world.break_connections(rail);
+  }
+  template <class Done>
+  void run_until(const Done& done, bool receiving = true) {
+    stream.reading = receiving;
+    for (const Deadline deadline = Deadline::after(60); !done() && !HasFailure();) {
+      stream.step();
+      ASSERT_EQ(sender().progress().message(), "");
+      ASSERT_EQ(receiving ? receiver().progress().message() : "", "");
+      ASSERT_FALSE(deadline.expired());
+    }
+  }
+
+  std::shared_ptr<Departures> departures;
+  testing::TcpWorld world;
+  CheckedStream stream;
+};
+
+TEST_P(TcpReconnection, SurvivesResetsOfAllConnectionsUnderLoad) {
+  stream.total = 2000;
+  for (uint64_t count = 100; count < stream.total; count += 100) {
+    run_until([&] { return stream.received >= count; });
+    reset_all();
+  }
+  run_until([&] { return stream.done(); });
+}
+
+TEST_P(TcpReconnection, AReceiverThatIsAwayFindsWhatEachConnectionDelivered) {
+  for (int resets = 0; resets < 5; ++resets) {
+    ++stream.total;
+    run_until([&] { return stream.sent == stream.total && !sender().pending(); }, false);
+    reset_all();
+  }
+  run_until([&] { return stream.done(); });
+}
+
+TEST_P(TcpReconnection, ARankThatLeavesFirstDeliversItsLastMessage) {
+  stream.total = 1;
+  run_until([&] { return stream.done(); });
+  world.forget_connections(0);
+  stream.total = 2;
+  stream.step();
+  ASSERT_TRUE(sender().flush(Deadline::after(60)).ok());
+  reset_all();
+  MultiRail::deliver(departures.get(), Deadline::after(60));
+  sender().shut_down();
+  for (const Deadline deadline = Deadline::after(60); !stream.done() && !deadline.expired();) {
+    (void)receiver().progress();  // fails once all is read, since the sender has closed
+    stream.step();
+  }
+  EXPECT_TRUE(stream.done());
+}
+
+TEST_P(TcpReconnection, ReplacesConnectionsThatAFirewallHasForgotten) {
+  stream.total = 50;
+  run_until([&] { return stream.done(); });
+  for (int rail = 0; rail < GetParam(); ++rail) ASSERT_GT(world.forget_connections(rail), 0);
+  stream.total = 100;
+  run_until([&] { return stream.done(); });
+}
+
+INSTANTIATE_TEST_SUITE_P(Rails, TcpReconnection, ::testing::Values(1, 2));
+
+TEST(Inbox, HandsOutGenerationsInOrderAndDropsALateOne) {
+  Inbox<std::string> inbox;
+  Hello hello;
+  hello.source = 1;
+  inbox.put(hello, "third", 2);
+  inbox.put(hello, "cut", 1);
+  inbox.put(hello, "second", 1);
+  EXPECT_TRUE(inbox.holds_reconnection(1, 0, 0));
+  EXPECT_EQ(inbox.take(1, 0, 0), "second");
+  inbox.put(hello, "first", 0);
+  EXPECT_EQ(inbox.take(1, 0, 0), "third");
+  EXPECT_EQ(inbox.take(1, 0, 0), "");
+}
+
+TEST(Inbox, FailsRatherThanDropUnreadGenerations) {
+  Inbox<std::string> inbox;
+  Hello hello;
+  hello.source = 1;
+  for (uint64_t generation = 0; generation <= 256; ++generation) {
+    EXPECT_TRUE(inbox.status().ok());
+    inbox.put(hello, "unread", generation);
+  }
+  EXPECT_NE(inbox.status().message().find("broke more than 256 times"), std::string::npos);
+}
+
+}  // namespace
+}  // namespace theseus::tcp_reconnection_test
