@@ -55,8 +55,10 @@ void FrameConnection::read_some() {
   const ssize_t got = recv(socket_.fd(), buffer, sizeof buffer, 0);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return;
   ended_by_peer_ = got <= 0;
+  if (got < 0) was_reset_ = true;
   if (ended_by_peer_) return fail(got == 0 ? "it closed the connection" : std::strerror(errno));
   if (closing_) return;  // the callbacks are gone
+  if (callbacks_->on_bytes) callbacks_->on_bytes();
   inbound_.feed(buffer, static_cast<size_t>(got));
   deliver();
 }
@@ -89,7 +91,9 @@ bool FrameConnection::flush() {
       wait_to_write(true);
       return true;
     } else if (errno != EINTR) {
-      // The peer's last frames (a goodbye, a failure) may still be unread; the read will find the end.
+      // The peer's last frames (a goodbye, a failure) may still be unread; the read will find the end. It will
+      // not get the error, which a socket reports once. EPIPE follows that report, or a clean end.
+      if (errno != EPIPE) was_reset_ = true;
       outbound_.clear();
       sent_ = 0;
       wait_to_write(false);
@@ -133,6 +137,14 @@ void FrameConnection::close() {
   const auto self = shared_from_this();
   loop_.unwatch(socket_.fd());
   socket_.close();
+}
+
+void FrameConnection::reset() {
+  callbacks_ = nullptr;
+  if (!is_open()) return;
+  const auto self = shared_from_this();
+  loop_.unwatch(socket_.fd());
+  socket_.reset();
 }
 
 void FrameConnection::fail(const std::string& why) {

@@ -27,6 +27,8 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
     std::function<void(Frame)> on_frame;
     // The peer closed, reset, or broke the protocol; not called after close(). No callback follows.
     std::function<void(const std::string& why)> on_close;
+    // Optional: bytes have arrived, which may be part of a frame only.
+    std::function<void()> on_bytes = nullptr;
   };
 
   // The peer is closed down when it sends a frame of more than `max_bytes`, or lets `max_queued` bytes pile up.
@@ -37,10 +39,17 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   // Closes when all is sent, or the peer took longer than 30 s to read it. No callback follows.
   void close_after_send();
   void close();
+  // As Socket::reset().
+  void reset();
+  // Whether the socket has yet to take some of what was sent.
+  bool has_backlog() const { return !outbound_.empty(); }
   bool is_open() const { return socket_.valid(); }
   // For on_close: the connection ended at the peer's side, and was not closed here for breaking the protocol.
   bool ended_by_peer() const { return ended_by_peer_; }
+  // For on_close: it ended with an error, which the network can cause, and not with the end of the peer's stream.
+  bool was_reset() const { return was_reset_; }
   const std::string& peer() const { return peer_; }
+  Address remote_address() const { return socket_.remote_address(); }
 
  private:
   FrameConnection(EventLoop& loop, Socket socket, size_t max_bytes, size_t max_queued, Callbacks callbacks);
@@ -62,6 +71,7 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   bool waits_to_write_ = false;
   bool closing_ = false;
   bool ended_by_peer_ = false;
+  bool was_reset_ = false;
 };
 
 }  // namespace theseus

@@ -35,7 +35,8 @@ enum class Purpose : uint32_t {
   Monitor = 8,
   Loans = 9,
   Verbs = 10,
-  NetPlugin = 11
+  NetPlugin = 11,
+  Resume = 12  // a further connection of a FrameSession
 };
 
 // First bytes on every connection between processes. Little-endian, as all of our wire formats.

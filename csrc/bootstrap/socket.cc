@@ -64,9 +64,7 @@ Status finish_connect(const Socket& socket, const sockaddr* address, socklen_t l
     if (errno == EISCONN) return {};
     if (errno != EINPROGRESS && errno != EALREADY) return connect_failure(to, errno);
     if (!wait_for(socket.fd(), POLLOUT, deadline)) return deadline.status("connecting to " + to);
-    int error = 0;
-    socklen_t size = sizeof error;
-    getsockopt(socket.fd(), SOL_SOCKET, SO_ERROR, &error, &size);
+    const int error = socket.connect_error();
     return error == 0 ? Status() : connect_failure(to, error);
   }
   return {};
@@ -89,14 +87,123 @@ Status transfer_failure(const char* what, int error) {
   return Status::from_errno(std::string("failed while ") + what, error);
 }
 
+// The attempts of Socket::connect_any.
+class ConnectRace {
+ public:
+  ConnectRace(const std::vector<Address>& to, const Deadline& deadline)
+      : to_(to), deadline_(deadline), sockets_(2 * to.size()) {}
+
+  Result<Socket> run() {
+    const double lead = std::min(kLeadSeconds, deadline_.remaining() / static_cast<double>(to_.size() + 1));
+    Deadline next_address = Deadline::after(0);
+    Deadline renewal = Deadline::after(kRenewSeconds);
+    for (size_t begun = 0;;) {
+      while (begun < to_.size() && (next_address.expired() || !any_pending())) {
+        begin(2 * begun++);
+        next_address = Deadline::after(lead);
+      }
+      if (!any_pending()) return failure_;
+      if (renewal.expired()) {
+        for (size_t slot = 0; slot < sockets_.size(); slot += 2) {
+          if (sockets_[slot].valid()) begin(slot + 1);
+        }
+        renewal = Deadline::after(kRenewSeconds);
+        continue;
+      }
+      const Deadline pause = deadline_.at_most(renewal.remaining());
+      Socket winner = wait(begun < to_.size() ? pause.at_most(next_address.remaining()) : pause);
+      if (winner.valid()) return winner;
+      if (!deadline_.expired()) continue;
+      if (failure_.code() == Code::RemoteError && !deadline_.cancelled()) return failure_;
+      return deadline_.status("connecting to " + to_.back().to_string());
+    }
+  }
+
+ private:
+  static constexpr double kLeadSeconds = 0.25;
+  static constexpr double kRenewSeconds = 1;
+  // After a refusal the listener is most likely gone, and addresses that swallow packets must not hide that.
+  static constexpr double kAfterRefusalSeconds = 5;
+
+  bool any_pending() const { return std::ranges::any_of(sockets_, &Socket::valid); }
+
+  void begin(size_t slot) {
+    Result<Socket> socket = Socket::open_tcp(to_[slot / 2]);
+    if (!socket.ok()) return note(socket.status());
+    sockets_[slot] = std::move(*socket);
+    if (const int error = sockets_[slot].start_connect(to_[slot / 2]); error != 0) give_up(slot / 2, error);
+  }
+
+  Socket wait(const Deadline& until) {
+    std::vector<pollfd> entries;
+    std::vector<size_t> slots;
+    for (size_t slot = 0; slot < sockets_.size(); ++slot) {
+      if (!sockets_[slot].valid()) continue;
+      entries.push_back({sockets_[slot].fd(), POLLOUT, 0});
+      slots.push_back(slot);
+    }
+    if (poll(entries.data(), entries.size(), until.poll_milliseconds()) <= 0) return {};
+    for (size_t i = 0; i < entries.size(); ++i) {
+      Socket& socket = sockets_[slots[i]];
+      if (entries[i].revents == 0 || !socket.valid()) continue;
+      const int error = socket.connect_error();
+      if (error == 0) return std::move(socket);
+      give_up(slots[i] / 2, error);
+    }
+    return {};
+  }
+
+  void give_up(size_t address, int error) {
+    sockets_[2 * address].close();
+    sockets_[2 * address + 1].close();
+    note(connect_failure(to_[address].to_string(), error));
+    if (error == ECONNREFUSED) deadline_ = deadline_.at_most(kAfterRefusalSeconds);
+  }
+
+  void note(const Status& failure) {
+    if (failure_.code() != Code::RemoteError) failure_ = failure;
+  }
+
+  const std::vector<Address>& to_;
+  Deadline deadline_;
+  // Two for each address: the first attempt, and the latest, because TCP doubles its pauses during an outage.
+  std::vector<Socket> sockets_;
+  Status failure_ = Status::argument("there is no address to connect to");
+};
+
 }  // namespace
 
-Result<Socket> Socket::connect(const Address& to, const Deadline& deadline, const Address& source) {
+Result<Socket> Socket::open_tcp(const Address& to) {
   if (!to.valid() || to.port() == 0)
     return Status::argument("cannot connect to " + to.to_string() + ": no such address");
   auto socket = open_socket(to.family(), "connect to " + to.to_string());
+  if (socket.ok()) set_option(socket->fd(), IPPROTO_TCP, TCP_NODELAY, 1);
+  return socket;
+}
+
+int Socket::start_connect(const Address& to) const {
+  sockaddr_storage address;
+  const socklen_t length = to.to_sockaddr(&address);
+  if (::connect(fd(), reinterpret_cast<sockaddr*>(&address), length) == 0) return 0;
+  return errno == EINPROGRESS || errno == EINTR ? 0 : errno;
+}
+
+int Socket::connect_error() const {
+  int error = 0;
+  socklen_t size = sizeof error;
+  getsockopt(fd(), SOL_SOCKET, SO_ERROR, &error, &size);
+  return error;
+}
+
+void Socket::reset() {
+  const linger at_once{1, 0};
+  setsockopt(fd(), SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
+  close();
+}
+
+Result<Socket> Socket::connect(const Address& to, const Deadline& deadline, const Address& source) {
+  auto socket = open_tcp(to);
   if (!socket.ok()) return socket;
-  set_option(socket->fd(), IPPROTO_TCP, TCP_NODELAY, 1);
   sockaddr_storage address;
   if (source.valid()) {
     // The kernel then picks the port together with the destination, so that ports do not run out.
@@ -112,16 +219,7 @@ Result<Socket> Socket::connect(const Address& to, const Deadline& deadline, cons
 }
 
 Result<Socket> Socket::connect_any(const std::vector<Address>& to, const Deadline& deadline) {
-  Status failure = Status::argument("there is no address to connect to");
-  std::string tried;
-  for (size_t i = 0; i < to.size(); ++i) {
-    // Each address gets its share of the time left, so that one that swallows packets does not use it all.
-    const double share = deadline.remaining() / static_cast<double>(to.size() - i);
-    auto socket = connect(to[i], i + 1 < to.size() ? deadline.at_most(std::min(share, 10.0)) : deadline);
-    if (socket.ok() || deadline.cancelled()) return socket;
-    if (failure.code() != Code::RemoteError) failure = socket.status();
-  }
-  return failure;
+  return ConnectRace(to, deadline).run();
 }
 
 Result<Socket> Socket::listen(const Address& at, int backlog) {

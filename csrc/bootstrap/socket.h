@@ -20,8 +20,13 @@ class Socket {
   // TCP with TCP_NODELAY. `source`: the local address to bind to (port 0), if valid. RemoteError: refused or
   // unreachable. Timeout. SystemError: a local failure, such as a lack of descriptors. Each error names the address.
   static Result<Socket> connect(const Address& to, const Deadline& deadline, const Address& source = {});
-  // The first of `to` that answers.
+  // The first of `to` that answers. An address gets a short lead over the next, and a new attempt every second.
   static Result<Socket> connect_any(const std::vector<Address>& to, const Deadline& deadline);
+  // For connecting without waiting: call start_connect(), and connect_error() once the socket is writable. Both give
+  // an errno, or 0.
+  static Result<Socket> open_tcp(const Address& to);
+  int start_connect(const Address& to) const;
+  int connect_error() const;
   // TCP listener. IPv6 any-address listens for IPv4 too.
   static Result<Socket> listen(const Address& at, int backlog = 1024);
   // Abstract Unix stream sockets (no file, gone with the process); `name` without the leading zero byte.
@@ -33,6 +38,8 @@ class Socket {
   int fd() const { return fd_.get(); }
   bool valid() const { return fd_.valid(); }
   void close() { fd_.reset(); }
+  // Closes so that the peer sees a reset, not the end of the stream. Unsent data is lost.
+  void reset();
 
   Result<Socket> accept(const Deadline& deadline) const;
   // Invalid for Unix sockets.

@@ -1,17 +1,19 @@
 #include "ranks/peer_monitor.h"
 
+#include <algorithm>
 #include <deque>
 #include <map>
 #include <mutex>
 #include <optional>
 #include <string>
+#include <utility>
 
 #include "base/env.h"
 #include "base/os/per_process.h"
-#include "bootstrap/control/hub.h"
+#include "base/wire.h"
+#include "bootstrap/frame_session.h"
 #include "bootstrap/frames.h"
 #include "bootstrap/process_server.h"
-#include "hot_swap/worker.h"
 
 namespace theseus {
 namespace {
@@ -19,7 +21,7 @@ namespace {
 // The monitored rank sends all frames.
 enum MonitorFrame : uint32_t {
   kMonitorAlive = 1,  // {next request}
-  kMonitorExiting,    // {departure} that holds once the connection ends
+  kMonitorExiting,    // {departure} that holds once the session ends
   kMonitorLeft,       // {departure}
 };
 constexpr size_t kMaxMonitorFrame = 4096;
@@ -44,16 +46,28 @@ void answer_for_former_rank(const Hello& hello, const Socket& socket) {
     (void)send_frame(socket, kMonitorLeft, former.departure.encode(), Deadline::after(0));
     return;
   }
+  FrameSession::refuse(socket);
 }
 
 }  // namespace
 
+std::vector<Address> listeners_of(const Peer& own, const Peer& peer) {
+  std::vector<Address> addresses = server_of(own, peer);
+  if (shares_loopback(own, peer)) return addresses;
+  for (const Address& rail : peer.rails) {
+    if (!rail.is_loopback() && std::ranges::find(addresses, rail) == addresses.end()) addresses.push_back(rail);
+  }
+  if (own.server.empty()) return addresses;
+  for (Address& address : addresses) address = address.on_link_of(own.server.front());
+  return addresses;
+}
+
 // Everything but probe() runs on the watch thread. The references are valid until `left`.
 struct PeerMonitor::State : std::enable_shared_from_this<PeerMonitor::State> {
   struct Monitored {
-    std::shared_ptr<FrameConnection> connection;  // null: it has ended, or was never made
-    std::optional<Departure> ending;              // what the end of the connection means
-    double silent = 0;                            // seconds
+    std::shared_ptr<FrameSession> session;  // null: it has ended
+    std::optional<Departure> ending;        // what the end of the session means
+    bool answered = false;
   };
 
   State(const CommId& communicator, int rank, const std::vector<Peer>& peers, const ControlPlane& control_plane,
@@ -67,10 +81,11 @@ struct PeerMonitor::State : std::enable_shared_from_this<PeerMonitor::State> {
         probed(peers.size()) {}
 
   void probe(int peer);
-  void connected(int peer, Result<Socket> socket);
+  FrameSession::Options options_for(int peer) const;
+  void dial(int peer);
   void on_frame(int peer, const Frame& frame);
   void ended(int peer, const Departure& presumed);
-  void accept(int peer, Socket socket);
+  void accept(const Hello& hello, Socket socket);
   void send_to_watchers(uint32_t type, const std::string& payload);
   void start_timer();
   void tick();
@@ -86,8 +101,7 @@ struct PeerMonitor::State : std::enable_shared_from_this<PeerMonitor::State> {
   ProcessServer& server;
   std::vector<std::atomic<bool>> probed;  // by rank
   std::map<int, Monitored> monitored;
-  std::map<int, std::shared_ptr<FrameConnection>> watchers;
-  SilenceClock clock{kMonitorPeriodSeconds};
+  std::map<int, std::shared_ptr<FrameSession>> watchers;
   EventLoop::TimerId timer = 0;
   bool left = false;
 };
@@ -99,44 +113,45 @@ std::string PeerMonitor::State::name_of(int peer) const {
 
 void PeerMonitor::State::probe(int peer) {
   if (peer == rank || probed[static_cast<size_t>(peer)].exchange(true)) return;
-  const Peer& other = peers[static_cast<size_t>(peer)];
-  std::vector<Address> addresses = server_of(peers[static_cast<size_t>(rank)], other);
-  addresses.insert(addresses.end(), other.rails.begin(), other.rails.end());
+  server.loop().post([self = shared_from_this(), peer] { self->dial(peer); });
+}
+
+FrameSession::Options PeerMonitor::State::options_for(int peer) const {
+  FrameSession::Options options;
+  options.addresses = listeners_of(peers[static_cast<size_t>(rank)], peers[static_cast<size_t>(peer)]);
+  options.max_frame_bytes = kMaxMonitorFrame;
+  options.max_kept_bytes = kMaxMonitorQueue;
+  options.timeout = settings::heartbeat_timeout();
+  options.on_frame = [](const Frame&) {};
+  options.on_end = [](FrameSession::End, const std::string&) {};
+  return options;
+}
+
+void PeerMonitor::State::dial(int peer) {
+  if (left) return;
   Hello hello;
   hello.communicator = communicator;
   hello.purpose = Purpose::Monitor;
   hello.source = rank;
   hello.destination = peer;
-  Worker::connector().post([self = shared_from_this(), peer, hello, addresses = std::move(addresses)] {
-    auto socket = std::make_shared<Result<Socket>>(
-        ProcessServer::connect(addresses, hello, Deadline::after(settings::heartbeat_timeout())));
-    self->server.loop().post([self, peer, socket] { self->connected(peer, std::move(*socket)); });
-  });
-}
-
-void PeerMonitor::State::connected(int peer, Result<Socket> socket) {
-  if (left) return;
-  if (socket.status().code() == Code::SystemError) {  // a local error says nothing about the peer
-    probed[static_cast<size_t>(peer)].store(false);
-    return;
-  }
-  start_timer();
-  if (!socket.ok()) {
-    return ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " has ended: " + socket.status().message()});
-  }
-  FrameConnection::Callbacks callbacks;
-  callbacks.on_frame = [weak = weak_from_this(), peer](const Frame& frame) {
+  FrameSession::Options options = options_for(peer);
+  options.on_frame = [weak = weak_from_this(), peer](const Frame& frame) {
     if (const auto self = weak.lock()) self->on_frame(peer, frame);
   };
-  callbacks.on_close = [weak = weak_from_this(), peer](const std::string&) {
-    if (const auto self = weak.lock()) self->ended(peer, Departure::abrupt(self->name_of(peer)));
+  options.on_end = [weak = weak_from_this(), peer](FrameSession::End, const std::string& why) {
+    const auto self = weak.lock();
+    if (self == nullptr) return;
+    // A rank that never answered may have exited in good order, before anybody asked.
+    self->ended(peer, self->monitored[peer].answered
+                          ? Departure::abrupt(self->name_of(peer))
+                          : Departure{Departure::Kind::Abnormal, self->name_of(peer) + " has ended: " + why});
   };
-  monitored[peer].connection = FrameConnection::open(server.loop(), std::move(*socket), kMaxMonitorFrame,
-                                                     kMaxMonitorQueue, std::move(callbacks));
+  monitored[peer].session = FrameSession::dial(server, hello, {}, std::move(options));
+  start_timer();
 }
 
 void PeerMonitor::State::on_frame(int peer, const Frame& frame) {
-  monitored[peer].silent = 0;
+  monitored[peer].answered = true;
   WireReader in(frame.payload);
   if (frame.type == kMonitorAlive) {
     const auto position = in.number<uint64_t>();
@@ -156,37 +171,41 @@ void PeerMonitor::State::on_frame(int peer, const Frame& frame) {
 // alive.
 void PeerMonitor::State::ended(int peer, const Departure& presumed) {
   Monitored& other = monitored[peer];
-  if (other.connection != nullptr) std::exchange(other.connection, nullptr)->close();
+  if (other.session != nullptr) std::exchange(other.session, nullptr)->close();
   if (!other.ending.has_value()) other.ending = presumed;
   if (control_plane.hub_lost()) control_plane.departures()->add(peer, *other.ending);
 }
 
-void PeerMonitor::State::accept(int peer, Socket socket) {
-  if (left || peer < 0 || peer >= static_cast<int>(peers.size())) return;
-  std::shared_ptr<FrameConnection>& connection = watchers[peer];
-  if (connection != nullptr) connection->close();
-  connection = FrameConnection::open(server.loop(), std::move(socket), 0, kMaxMonitorQueue,
-                                     {[](const Frame&) {}, [](const std::string&) {}});
-  connection->send(kMonitorAlive, position());
+void PeerMonitor::State::accept(const Hello& hello, Socket socket) {
+  if (left || hello.source < 0 || hello.source >= static_cast<int>(peers.size())) return;
+  std::shared_ptr<FrameSession>& session = watchers[hello.source];
+  if (session != nullptr) return session->offer(hello, std::move(socket));
+  session = FrameSession::accept(server, hello, std::move(socket), options_for(hello.source));
+  session->send(kMonitorAlive, position());
   start_timer();
 }
 
 void PeerMonitor::State::send_to_watchers(uint32_t type, const std::string& payload) {
-  for (const auto& [peer, connection] : watchers) connection->send(type, payload);
+  for (const auto& [peer, session] : watchers) session->send(type, payload);
 }
 
 void PeerMonitor::State::start_timer() {
-  if (timer == 0) timer = server.loop().add_timer(kMonitorPeriodSeconds, [self = shared_from_this()] { self->tick(); });
+  if (timer != 0) return;
+  const double period = std::min(kMonitorPeriodSeconds, heartbeat_period(settings::heartbeat_timeout()));
+  timer = server.loop().add_timer(period, [self = shared_from_this()] { self->tick(); });
 }
 
 void PeerMonitor::State::tick() {
-  send_to_watchers(kMonitorAlive, position());
-  const double elapsed = clock.tick();
+  for (const auto& [peer, session] : watchers) session->heartbeat(kMonitorAlive, position());
   const bool patient = peers[static_cast<size_t>(rank)].patience > 0;
   for (auto& [peer, other] : monitored) {
-    other.silent += elapsed;
-    if (other.connection != nullptr && (patient || other.silent <= settings::heartbeat_timeout())) continue;
-    ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " " + silence_text(settings::heartbeat_timeout())});
+    if (other.session == nullptr) {
+      ended(peer, {});  // the hub may be lost by now
+      continue;
+    }
+    other.session->heartbeat();
+    if (patient || !other.session->overdue()) continue;
+    ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " " + other.session->silence_text()});
   }
 }
 
@@ -194,9 +213,9 @@ void PeerMonitor::State::leave(const Departure& departure) {
   if (std::exchange(left, true)) return;
   if (timer != 0) server.loop().remove_timer(timer);
   send_to_watchers(kMonitorLeft, departure.encode());
-  for (const auto& [peer, connection] : watchers) connection->close_after_send();
+  for (const auto& [peer, session] : watchers) session->close();
   for (const auto& [peer, other] : monitored) {
-    if (other.connection != nullptr) other.connection->close();
+    if (other.session != nullptr) other.session->close();
   }
   if (former_ranks().size() == kMaxFormerRanks) former_ranks().pop_front();
   former_ranks().push_back({communicator, rank, departure});
@@ -213,9 +232,8 @@ Result<std::unique_ptr<PeerMonitor>> PeerMonitor::open(const CommId& communicato
   // Ranks probe only after all have joined, so a connection without a handler is for a rank that has left.
   std::once_flag& registered = per_process([] { return new std::once_flag; });
   std::call_once(registered, [&] { (*server)->register_fallback(Purpose::Monitor, answer_for_former_rank); });
-  (*server)->register_handler(communicator, Purpose::Monitor, rank, [state](const Hello& hello, Socket socket) {
-    state->accept(hello.source, std::move(socket));
-  });
+  (*server)->register_handler(communicator, Purpose::Monitor, rank,
+                              [state](const Hello& hello, Socket socket) { state->accept(hello, std::move(socket)); });
   control_plane.departures()->set_prober([raw = state.get()](int peer) { raw->probe(peer); });
   return std::unique_ptr<PeerMonitor>(new PeerMonitor(std::move(state)));
 }

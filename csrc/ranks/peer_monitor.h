@@ -13,11 +13,15 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "bootstrap/address.h"
 #include "bootstrap/control/control_plane.h"
 #include "bootstrap/control/departures.h"
 #include "transport/peer.h"
 
 namespace theseus {
+
+// All addresses at which `own` may reach the ProcessServer of `peer`, the preferred ones first.
+std::vector<Address> listeners_of(const Peer& own, const Peer& peer);
 
 class PeerMonitor {
  public:

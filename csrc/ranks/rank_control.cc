@@ -21,13 +21,21 @@ Patience patience_with(const Team& team, const Deadline& deadline) {
   }};
 }
 
+std::vector<std::vector<Address>> listeners_for_hub(const Team& team) {
+  std::vector<std::vector<Address>> listeners;
+  if (team.rank == 0) {
+    for (const Peer& peer : team.peers) listeners.push_back(listeners_of(team.peers[0], peer));
+  }
+  return listeners;
+}
+
 }  // namespace
 
 Status RankControl::connect(const Deadline& deadline, const std::atomic<uint64_t>& next_request) {
   const Peer& own = team_.peers[static_cast<size_t>(team_.rank)];
-  Result<std::unique_ptr<ControlPlane>> plane =
-      ControlPlane::connect(team_.id, team_.rank, team_.ranks, server_of(own, team_.peers[0]), deadline,
-                            own.patience > 0 ? std::optional(patience_with(team_, deadline)) : std::nullopt);
+  Result<std::unique_ptr<ControlPlane>> plane = ControlPlane::connect(
+      team_.id, team_.rank, team_.ranks, listeners_of(own, team_.peers[0]), deadline,
+      own.patience > 0 ? std::optional(patience_with(team_, deadline)) : std::nullopt, listeners_for_hub(team_));
   if (!plane.ok()) return plane.status();
   plane_ = std::move(*plane);
   departures_ = plane_->departures();

@@ -13,7 +13,7 @@
 #include "base/os/interrupt.h"
 #include "base/wire.h"
 #include "bootstrap/control/hub.h"
-#include "bootstrap/frames.h"
+#include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
 
 namespace theseus {
@@ -32,21 +32,22 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   using Table = std::vector<std::string>;
 
   // `own_hub`: of rank 0, whose process holds the hub; null elsewhere.
-  Leaf(EventLoop& event_loop, int rank_, int ranks_, const std::string& hub_label, std::shared_ptr<ControlHub> own_hub)
+  Leaf(EventLoop& event_loop, int rank_, int ranks_, bool patient_, std::shared_ptr<ControlHub> own_hub)
       : loop(event_loop),
         rank(rank_),
         ranks(ranks_),
-        hub_name("rank 0 (" + hub_label + ")"),
         departures(std::make_shared<Departures>(ranks_)),
         hub(std::move(own_hub)),
-        timeout(settings::heartbeat_timeout()),
-        clock(heartbeat_period(timeout)) {}
+        patient(patient_) {}
 
-  void start(Socket socket);
+  void start(ProcessServer& server, const Hello& hello, Socket socket, const std::vector<Address>& addresses);
+  Status await_welcome(const Deadline& deadline);
+  void finish_welcome(const Status& outcome);
   void send(uint32_t type, std::string payload);
   void on_frame(const Frame& frame);
   // False: the frame is malformed.
   bool dispatch(const Frame& frame);
+  void on_end(FrameSession::End how, const std::string& why);
   void on_hub_lost(const Departure& departure);
   void give_up_on_hub(const std::string& what);
   void tick();
@@ -62,13 +63,13 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   EventLoop& loop;
   const int rank;
   const int ranks;
-  const std::string hub_name;
   const std::shared_ptr<Departures> departures;
   const std::shared_ptr<ControlHub> hub;
-  const double timeout;
+  const bool patient;
 
   std::mutex mutex;
   std::condition_variable changed;
+  std::optional<Status> welcome;
   Status failure;
   bool revoked = false;
   uint64_t sequence = 0;                  // of the last gather
@@ -84,45 +85,70 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   std::string description;  // of that request; guarded by the mutex
 
   // The watch thread alone touches what follows.
-  std::shared_ptr<FrameConnection> connection;
+  std::shared_ptr<FrameSession> session;
+  std::string hub_name;  // empty until the hub's welcome
   std::function<void(const std::string&)> on_calls;
-  SilenceClock clock;
-  double silent = 0;
-  bool patient = false;
   std::optional<Departure> hub_exit;  // what rank 0 announced for the end of its process
   EventLoop::TimerId timer = 0;
 };
 
-void ControlPlane::Leaf::start(Socket socket) {
-  const auto self = shared_from_this();
-  auto shared = std::make_shared<Socket>(std::move(socket));
-  loop.run([self, shared] {
-    FrameConnection::Callbacks callbacks;
-    const std::weak_ptr<Leaf> weak = self;
-    callbacks.on_frame = [weak](const Frame& frame) {
-      if (const auto leaf = weak.lock()) leaf->on_frame(frame);
-    };
-    callbacks.on_close = [weak](const std::string& why) {
-      const auto leaf = weak.lock();
-      if (leaf == nullptr) return;
-      if (!leaf->connection->ended_by_peer()) return leaf->give_up_on_hub("was disconnected: " + why);
-      leaf->on_hub_lost(leaf->hub_exit.value_or(Departure::abrupt(leaf->hub_name)));
-    };
-    self->connection = FrameConnection::open(self->loop, std::move(*shared), largest_frame(self->ranks),
-                                             kMaxQueuedToHub, std::move(callbacks));
-    self->clock.tick();
-    self->timer = self->loop.add_timer(heartbeat_period(self->timeout), [self] { self->tick(); });
+void ControlPlane::Leaf::start(ProcessServer& server, const Hello& hello, Socket socket,
+                               const std::vector<Address>& addresses) {
+  const double timeout = settings::heartbeat_timeout();
+  FrameSession::Options options;
+  if (hub == nullptr) options.addresses = addresses;
+  options.max_frame_bytes = largest_frame(ranks);
+  options.max_kept_bytes = kMaxQueuedToHub;
+  options.timeout = timeout;
+  options.on_frame = [weak = weak_from_this()](const Frame& frame) {
+    if (const auto leaf = weak.lock()) leaf->on_frame(frame);
+  };
+  options.on_end = [weak = weak_from_this()](FrameSession::End how, const std::string& why) {
+    if (const auto leaf = weak.lock()) leaf->on_end(how, why);
+  };
+  std::string introduction = WireWriter().text(process_label()).take();
+  loop.run([&] {
+    session = FrameSession::dial(server, hello, std::move(socket), std::move(options));
+    timer = loop.add_timer(heartbeat_period(timeout), [self = shared_from_this()] { self->tick(); });
+    send(kControlIntroduce, std::move(introduction));
   });
 }
 
+Status ControlPlane::Leaf::await_welcome(const Deadline& deadline) {
+  std::unique_lock lock(mutex);
+  while (!welcome.has_value()) {
+    if (deadline.expired()) return deadline.status("waiting for its welcome");
+    changed.wait_for(lock, std::chrono::milliseconds(deadline.at_most(1).poll_milliseconds()));
+  }
+  return *welcome;
+}
+
+void ControlPlane::Leaf::finish_welcome(const Status& outcome) {
+  std::lock_guard lock(mutex);
+  if (!welcome.has_value()) welcome = outcome;
+  changed.notify_all();
+}
+
 void ControlPlane::Leaf::send(uint32_t type, std::string payload) {
-  if (hub != nullptr && connection->is_open()) return hub->on_frame(0, {type, std::move(payload)});
-  connection->send(type, payload);
+  if (hub != nullptr && session->is_open()) return hub->on_frame(0, {type, std::move(payload)});
+  session->send(type, std::move(payload));
 }
 
 void ControlPlane::Leaf::on_frame(const Frame& frame) {
-  silent = 0;
-  if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control plane");
+  if (!hub_name.empty()) {
+    if (!dispatch(frame)) give_up_on_hub("sent a malformed message on the control plane");
+  } else if (frame.type == kControlWelcome) {
+    hub_name = "rank 0 (" + WireReader(frame.payload).text() + ")";
+    finish_welcome({});
+  } else {
+    finish_welcome(Status::internal("it sent a malformed welcome"));
+  }
+}
+
+void ControlPlane::Leaf::on_end(FrameSession::End how, const std::string& why) {
+  if (hub_name.empty()) return finish_welcome(Status::remote(why));
+  if (how == FrameSession::End::Broken) return give_up_on_hub("was disconnected: " + why);
+  on_hub_lost(hub_exit.value_or(Departure::abrupt(hub_name)));
 }
 
 bool ControlPlane::Leaf::dispatch(const Frame& frame) {
@@ -189,15 +215,19 @@ void ControlPlane::Leaf::on_hub_lost(const Departure& departure) {
 
 // As ControlHub::expel. After rank 0 has left, the others do not depend on its process.
 void ControlPlane::Leaf::give_up_on_hub(const std::string& what) {
-  connection->close();
   const std::string message = hub_name + " " + what;
-  if (!departures->find(0).has_value()) record(Status::remote(message));
+  const bool fails = !departures->find(0).has_value();
+  if (fails) {
+    // A hub that comes back would otherwise tell the others that this process was killed.
+    session->send(kControlFail, encode_failure(Status::remote(message)));
+    session->send(kControlGoodbye, Departure{Departure::Kind::Stopped, message}.encode());
+  }
+  session->close();
+  if (fails) record(Status::remote(message));
   on_hub_lost({Departure::Kind::Abnormal, message});
 }
 
 void ControlPlane::Leaf::tick() {
-  silent += clock.tick();
-  if (silent > timeout && !patient) return give_up_on_hub(silence_text(timeout));
   std::string progress;
   {
     std::lock_guard lock(mutex);
@@ -207,7 +237,9 @@ void ControlPlane::Leaf::tick() {
                    .text(description)
                    .take();
   }
-  send(kControlHeartbeat, std::move(progress));
+  session->heartbeat(kControlHeartbeat, progress);
+  // Until the welcome, the deadline of connect() applies: rank 0 may be late.
+  if (session->overdue() && !patient && !hub_name.empty()) give_up_on_hub(session->silence_text());
 }
 
 void ControlPlane::Leaf::set_failure(const Status& status, bool revocation) {
@@ -276,7 +308,7 @@ void ControlPlane::Leaf::stop(const Departure* departure) {
   loop.run([this, departure] {
     loop.remove_timer(timer);
     if (departure != nullptr) send(kControlGoodbye, departure->encode());
-    connection->close_after_send();
+    session->close();
     std::lock_guard lock(mutex);
     callbacks.clear();
   });
@@ -285,15 +317,11 @@ void ControlPlane::Leaf::stop(const Departure* departure) {
 namespace {
 
 // Rank 0 connects like any other rank, but through a socket pair.
-Result<Socket> open_hub(const CommId& communicator, int ranks, const std::optional<Patience>& patience,
-                        std::shared_ptr<ControlHub>* hub) {
-  auto server = ProcessServer::get();
-  if (!server.ok()) return server.status();
+Result<Socket> open_hub(ProcessServer& server, const Hello& hello, ControlHub& hub) {
   auto ends = Socket::pair();
   if (!ends.ok()) return ends.status();
-  *hub = std::make_shared<ControlHub>(server.value(), communicator, ranks, patience);
-  (*hub)->open();
-  server.value()->loop().run([&] { (*hub)->accept(0, std::move(ends->first)); });
+  hub.open();
+  server.loop().run([&] { hub.accept(hello, std::move(ends->first)); });
   return std::move(ends->second);
 }
 
@@ -301,7 +329,8 @@ Result<Socket> open_hub(const CommId& communicator, int ranks, const std::option
 
 Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& communicator, int rank, int ranks,
                                                             const std::vector<Address>& hub, const Deadline& deadline,
-                                                            const std::optional<Patience>& patience) {
+                                                            const std::optional<Patience>& patience,
+                                                            std::vector<std::vector<Address>> listeners) {
   auto server = ProcessServer::get();
   if (!server.ok()) return server.status();
   Hello hello;
@@ -310,8 +339,8 @@ Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& commun
   hello.source = rank;
   hello.destination = 0;
   std::shared_ptr<ControlHub> own_hub;
-  auto socket =
-      rank == 0 ? open_hub(communicator, ranks, patience, &own_hub) : ProcessServer::connect(hub, hello, deadline);
+  if (rank == 0) own_hub = std::make_shared<ControlHub>(*server, communicator, ranks, patience, std::move(listeners));
+  auto socket = rank == 0 ? open_hub(**server, hello, *own_hub) : ProcessServer::connect(hub, hello, deadline);
   if (!socket.ok() && (rank == 0 || deadline.cancelled())) return socket.status();
   if (!socket.ok()) {
     return Status(socket.status().code(),
@@ -319,17 +348,12 @@ Result<std::unique_ptr<ControlPlane>> ControlPlane::connect(const CommId& commun
                   "its host): " +
                       socket.status().message());
   }
-  THESEUS_TRY(send_frame(socket.value(), kControlIntroduce, WireWriter().text(process_label()).take(), deadline));
-  auto welcome = recv_frame(socket.value(), 4096, deadline);
-  if (!welcome.ok()) {
-    return Status(welcome.status().code(),
-                  "rank 0 does not answer on the control plane: " + welcome.status().message());
+  auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, patience.has_value(), std::move(own_hub));
+  leaf->start(**server, hello, std::move(*socket), hub);
+  if (const Status welcome = leaf->await_welcome(deadline); !welcome.ok()) {
+    leaf->stop(nullptr);
+    return Status(welcome.code(), "rank 0 does not answer on the control plane: " + welcome.message());
   }
-  if (welcome->type != kControlWelcome) return Status::internal("rank 0 sent a malformed welcome");
-  auto leaf = std::make_shared<Leaf>(server.value()->loop(), rank, ranks, WireReader(welcome->payload).text(),
-                                     std::move(own_hub));
-  leaf->patient = patience.has_value();
-  leaf->start(std::move(socket).value());
   return std::unique_ptr<ControlPlane>(new ControlPlane(std::move(leaf)));
 }
 

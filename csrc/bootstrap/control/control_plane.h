@@ -1,8 +1,8 @@
 // The control plane of a communicator: liveness, failures and small exchanges. It carries no data of collectives.
 //
-// Rank 0's process is the hub. Every rank holds one connection to it, served by the watch threads, so that heartbeats
-// go out while the ranks' own threads compute or wait. The hub broadcasts two kinds of event. A departure
-// (bootstrap/control/departures.h): a rank left, or its connection ended. A failure, which ends the communicator for
+// Rank 0's process is the hub. Every rank holds one FrameSession with it, served by the watch threads, so that
+// heartbeats go out while the ranks' own threads compute or wait. The hub broadcasts two kinds of event. A departure
+// (bootstrap/control/departures.h): a rank left, or its process ended. A failure, which ends the communicator for
 // all: a rank reported one, or sent no heartbeat for THESEUS_HEARTBEAT_TIMEOUT (unless there is Patience). If rank 0
 // leaves but its process lives on, the hub serves until all ranks have left.
 #pragma once
@@ -44,9 +44,11 @@ class ControlPlane {
  public:
   // Joins the control plane. Rank 0 opens the hub, at its ProcessServer, which is what `hub` names (ignored by rank 0).
   // Returns when the hub has answered; ranks that do not come within the heartbeat timeout count as dead.
+  // `listeners`, for rank 0: each rank's ProcessServer. Without them the hub takes a reset for that rank's end.
   static Result<std::unique_ptr<ControlPlane>> connect(const CommId& communicator, int rank, int ranks,
                                                        const std::vector<Address>& hub, const Deadline& deadline,
-                                                       const std::optional<Patience>& patience = std::nullopt);
+                                                       const std::optional<Patience>& patience = std::nullopt,
+                                                       std::vector<std::vector<Address>> listeners = {});
   // As close().
   ~ControlPlane();
 

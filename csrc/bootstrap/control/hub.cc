@@ -50,60 +50,51 @@ Status read_failure(WireReader& in) {
 
 std::string process_label() { return "host " + host_name() + ", pid " + std::to_string(getpid()); }
 
-double heartbeat_period(double timeout) { return std::clamp(timeout / 4, 0.01, 1.0); }
-
-std::string silence_text(double timeout) {
-  return "gave no sign of life for " + seconds_text(timeout) + " (THESEUS_HEARTBEAT_TIMEOUT)";
-}
-
-double SilenceClock::tick() {
-  const uint64_t now = now_ns();
-  const double gap = static_cast<double>(now - last_ns_) * 1e-9;
-  last_ns_ = now;
-  return std::min(gap, 2 * period_);
-}
-
-ControlHub::ControlHub(ProcessServer* server, const CommId& communicator, int ranks, std::optional<Patience> patience)
+ControlHub::ControlHub(ProcessServer* server, const CommId& communicator, int ranks, std::optional<Patience> patience,
+                       std::vector<std::vector<Address>> listeners)
     : server_(server),
       communicator_(communicator),
       members_(static_cast<size_t>(ranks)),
       timeout_(settings::heartbeat_timeout()),
       patience_(std::move(patience)),
-      clock_(heartbeat_period(timeout_)) {}
+      listeners_(std::move(listeners)),
+      clock_(heartbeat_period(timeout_)) {
+  listeners_.resize(members_.size());
+}
 
 void ControlHub::open() {
   const auto self = shared_from_this();
-  server_->register_handler(communicator_, Purpose::ControlPlane, 0, [self](const Hello& hello, Socket socket) {
-    self->accept(hello.source, std::move(socket));
-  });
+  server_->register_handler(communicator_, Purpose::ControlPlane, 0,
+                            [self](const Hello& hello, Socket socket) { self->accept(hello, std::move(socket)); });
   server_->loop().run([self] {
     self->timer_ = self->server_->loop().add_timer(heartbeat_period(self->timeout_), [self] { self->tick(); });
   });
 }
 
-void ControlHub::accept(int rank, Socket socket) {
-  if (ended_ || rank < 0 || rank >= static_cast<int>(members_.size())) return;
+void ControlHub::accept(const Hello& hello, Socket socket) {
+  const int rank = hello.source;
+  if (ended_ || rank < 0 || rank >= static_cast<int>(members_.size())) return FrameSession::refuse(socket);
   Member& member = members_[static_cast<size_t>(rank)];
-  if (member.state != State::Absent || member.connection != nullptr) {
-    THESEUS_WARN("rank %d connects to the control plane twice; the second connection is dropped", rank);
-    return;
-  }
-  FrameConnection::Callbacks callbacks;
+  if (member.session != nullptr) return member.session->offer(hello, std::move(socket));
+  if (member.state != State::Absent) return FrameSession::refuse(socket);
+  FrameSession::Options options;
+  options.addresses = std::move(listeners_[static_cast<size_t>(rank)]);
+  options.max_frame_bytes = kMaxFrame;
+  options.max_kept_bytes = kMaxQueuedToRank;
+  options.timeout = timeout_;
   const std::weak_ptr<ControlHub> weak = weak_from_this();
-  callbacks.on_frame = [weak, rank](const Frame& frame) {
+  options.on_frame = [weak, rank](const Frame& frame) {
     if (const auto self = weak.lock()) self->on_frame(rank, frame);
   };
-  callbacks.on_close = [weak, rank](const std::string& why) {
-    if (const auto self = weak.lock()) self->connection_ended(rank, why);
+  options.on_end = [weak, rank](FrameSession::End how, const std::string& why) {
+    if (const auto self = weak.lock()) self->session_ended(rank, how, why);
   };
-  member.connection =
-      FrameConnection::open(server_->loop(), std::move(socket), kMaxFrame, kMaxQueuedToRank, std::move(callbacks));
+  member.session = FrameSession::accept(*server_, hello, std::move(socket), std::move(options));
 }
 
 void ControlHub::on_frame(int rank, const Frame& frame) {
   Member& member = members_[static_cast<size_t>(rank)];
   if (ended_ || member.state == State::Gone) return;
-  member.silent = 0;
   const bool in_order = (member.state == State::Absent) == (frame.type == kControlIntroduce);
   if (!in_order || !dispatch(rank, frame)) expel(rank, "sent a malformed message on the control plane");
 }
@@ -176,13 +167,13 @@ void ControlHub::introduce(int rank, const std::string& label) {
   member.state = State::Present;
   member.label = label;
   member.progress.rank = rank;
-  member.connection->send(kControlWelcome, WireWriter().text(process_label()).take());
-  if (!first_failure_.empty()) member.connection->send(kControlFail, first_failure_);
+  member.session->send(kControlWelcome, WireWriter().text(process_label()).take());
+  if (!first_failure_.empty()) member.session->send(kControlFail, first_failure_);
   // A rank that joins late needs the earlier departures too: after rank 0's, the end of the hub means something else.
   for (size_t other = 0; other < members_.size(); ++other) {
     const std::optional<Departure>& departure = members_[other].departure;
     if (members_[other].state != State::Gone || !departure.has_value()) continue;
-    member.connection->send(kControlGoodbye, encode_departure(static_cast<int>(other), *departure));
+    member.session->send(kControlGoodbye, encode_departure(static_cast<int>(other), *departure));
   }
 }
 
@@ -223,10 +214,10 @@ void ControlHub::review_gathers() {
   for (const auto& [sequence, failure] : hopeless) fail_gather(sequence, failure);
 }
 
-void ControlHub::connection_ended(int rank, const std::string& why) {
+void ControlHub::session_ended(int rank, FrameSession::End how, const std::string& why) {
   const Member& member = members_[static_cast<size_t>(rank)];
   if (ended_ || member.state == State::Gone) return;
-  if (!member.connection->ended_by_peer()) return expel(rank, "was disconnected: " + why);
+  if (how == FrameSession::End::Broken) return expel(rank, "was disconnected: " + why);
   const Departure departure = member.departure.value_or(Departure::abrupt(name_of(rank)));
   if (departure.kind != Departure::Kind::Orderly) THESEUS_WARN(departure.message);
   depart(rank, departure);
@@ -237,7 +228,7 @@ void ControlHub::depart(int rank, const Departure& departure) {
   if (member.state == State::Gone) return;
   member.state = State::Gone;
   member.departure = departure;
-  if (member.connection != nullptr) member.connection->close_after_send();
+  if (member.session != nullptr) member.session->close();
   broadcast(kControlGoodbye, encode_departure(rank, departure), rank);
   review_gathers();
   end_if_empty();
@@ -247,7 +238,7 @@ void ControlHub::depart(int rank, const Departure& departure) {
 void ControlHub::expel(int rank, const std::string& what) {
   const Status failure = Status::remote(name_of(rank) + " " + what);
   const Member& member = members_[static_cast<size_t>(rank)];
-  if (member.connection != nullptr) member.connection->send(kControlFail, encode_failure(failure));
+  if (member.session != nullptr) member.session->send(kControlFail, encode_failure(failure));
   failed(rank, failure);
   depart(rank, {Departure::Kind::Abnormal, failure.message()});
 }
@@ -261,31 +252,31 @@ void ControlHub::failed(int source, const Status& failure, bool revocation) {
 }
 
 void ControlHub::broadcast(uint32_t type, const std::string& payload, int except) {
+  const auto frame = std::make_shared<const Frame>(Frame{type, payload});
   for (size_t rank = 0; rank < members_.size(); ++rank) {
     if (members_[rank].state == State::Present && static_cast<int>(rank) != except) {
-      // A send that finds the peer gone may call connection_ended(), which changes states but never the vector.
-      members_[rank].connection->send(type, payload);
+      // A send that breaks the session calls session_ended(), which changes states but never the vector.
+      members_[rank].session->send(frame);
     }
   }
 }
 
 void ControlHub::tick() {
   const auto self = shared_from_this();
-  const double heard = clock_.tick();
-  for (size_t i = 0; i < members_.size(); ++i) {
-    Member& member = members_[i];
-    if (member.state == State::Gone) continue;
-    member.silent += heard;
-    if (member.silent <= timeout_) continue;
-    if (patience_ && (member.state == State::Present || patience_->may_still_come(static_cast<int>(i)))) continue;
-    expel(static_cast<int>(i), member.state == State::Absent
-                                   ? "did not come to the communicator's control plane within " +
-                                         seconds_text(timeout_) +
-                                         " (THESEUS_HEARTBEAT_TIMEOUT): it has ended, or cannot reach the address of "
-                                         "rank 0 (see NCCL_SOCKET_IFNAME)"
-                                   : silence_text(timeout_));
+  waited_ += clock_.tick();
+  const std::string heartbeat = slowest();
+  for (int rank = 0; rank < static_cast<int>(members_.size()); ++rank) {
+    const Member& member = members_[static_cast<size_t>(rank)];
+    if (member.state == State::Present) {
+      member.session->heartbeat(kControlHeartbeat, heartbeat);
+      if (member.session->overdue() && !patience_) expel(rank, member.session->silence_text());
+    } else if (member.state == State::Absent && waited_ > silence_limit(timeout_)) {
+      if (patience_ && patience_->may_still_come(rank)) continue;
+      expel(rank, "did not come to the communicator's control plane within " + seconds_text(timeout_) +
+                      " (THESEUS_HEARTBEAT_TIMEOUT): it has ended, or cannot reach the address of rank 0 (see "
+                      "NCCL_SOCKET_IFNAME)");
+    }
   }
-  broadcast(kControlHeartbeat, slowest(), -1);
 }
 
 void ControlHub::end_if_empty() {

@@ -11,7 +11,7 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "bootstrap/control/control_plane.h"
-#include "bootstrap/frames.h"
+#include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
 
 namespace theseus {
@@ -26,7 +26,7 @@ enum ControlPlaneFrame : uint32_t {
   kControlFail,           // leaf, and hub to all others: {revocation, code, message}
   kControlGoodbye,        // leaf: {departure}; hub: {rank, departure}
   kControlCalls,          // leaf, and hub to all others: a rank's calls, see ControlPlane::show_calls
-  kControlExiting,        // leaf, and hub for rank 0: {departure} that holds once the connection ends
+  kControlExiting,        // leaf, and hub for rank 0: {departure} that holds once the session ends
 };
 
 std::string encode_failure(const Status& failure, bool revocation = false);
@@ -36,30 +36,14 @@ Status read_failure(WireReader& in);
 // "host h, pid p".
 std::string process_label();
 
-// Counts the time in which the watch thread could have received heartbeats. A pause of the whole process or machine
-// makes one late tick, which counts as at most two.
-class SilenceClock {
- public:
-  explicit SilenceClock(double period) : period_(period) {}
-  // Seconds since the last call, at most two periods.
-  double tick();
-
- private:
-  double period_;
-  uint64_t last_ns_ = now_ns();
-};
-// Signs of life go out this often: 1 Hz, or faster where the limit is short.
-double heartbeat_period(double timeout);
-// What follows a rank's name when it was silent for `timeout` seconds.
-std::string silence_text(double timeout);
-
 class ControlHub : public std::enable_shared_from_this<ControlHub> {
  public:
-  ControlHub(ProcessServer* server, const CommId& communicator, int ranks, std::optional<Patience> patience);
+  ControlHub(ProcessServer* server, const CommId& communicator, int ranks, std::optional<Patience> patience,
+             std::vector<std::vector<Address>> listeners);
   // Registers with the process server, which keeps it until the end.
   void open();
   // Takes a rank's connection, on the watch thread.
-  void accept(int rank, Socket socket);
+  void accept(const Hello& hello, Socket socket);
   // Takes a rank's message, on the watch thread. Rank 0 calls it directly: its process may end at any moment, and what
   // lay in its socket to the hub would never be passed on.
   void on_frame(int rank, const Frame& frame);
@@ -68,10 +52,9 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   enum class State { Absent, Present, Gone };
   struct Member {
     State state = State::Absent;
-    std::shared_ptr<FrameConnection> connection;
+    std::shared_ptr<FrameSession> session;
     std::string label;
     std::optional<Departure> departure;  // Gone: how; else what it announced for its exit
-    double silent = 0;                   // seconds
     Progress progress;
     std::string waits_in;  // what it has waited in for long; empty: it does not
   };
@@ -87,7 +70,7 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   void contribute(int rank, uint64_t sequence, std::string blob);
   void fail_gather(uint64_t sequence, const Status& failure);
   void review_gathers();
-  void connection_ended(int rank, const std::string& why);
+  void session_ended(int rank, FrameSession::End how, const std::string& why);
   void depart(int rank, const Departure& departure);
   void expel(int rank, const std::string& what);
   void failed(int source, const Status& failure, bool revocation = false);
@@ -104,7 +87,9 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   std::string first_failure_;  // payload of kControlFail, for ranks that join later; empty: none
   double timeout_;
   std::optional<Patience> patience_;
+  std::vector<std::vector<Address>> listeners_;  // by rank, until it has come; may be empty
   SilenceClock clock_;
+  double waited_ = 0;  // seconds, for the ranks that are absent
   EventLoop::TimerId timer_ = 0;
   bool ended_ = false;
   bool showed_calls_ = false;

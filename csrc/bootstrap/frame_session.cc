@@ -1,0 +1,401 @@
+#include "bootstrap/frame_session.h"
+
+#include <sys/epoll.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstdio>
+#include <cstring>
+#include <iterator>
+#include <map>
+#include <mutex>
+#include <tuple>
+#include <utility>
+
+#include "base/log.h"
+#include "base/os/per_process.h"
+#include "base/result.h"
+#include "base/wire.h"
+
+namespace theseus {
+namespace {
+
+// All other frames are numbered by their position, from 0 on the first connection.
+enum SessionFrame : uint32_t {
+  kSessionHeartbeat = 0xffffff00,  // {frames received, whether the sender misses heartbeats, type, payload}
+  kSessionAnswer,                  // the accepting end, on every connection that is offered
+  kSessionResume,                  // {number of the next frame}; the dialling end chooses a connection with it
+  kSessionEnd,                     // nothing follows; in place of an answer: there is no such session
+};
+constexpr size_t kSessionHeaderBytes = 16;
+// Between heartbeats, so that large exchanges do not pile up at the sender.
+constexpr size_t kAcknowledgeBytes = 64 << 10;
+// A process that is being killed may close its listener after its connections, so the first retries come soon.
+constexpr double kFirstRetrySeconds = 0.01;
+constexpr double kOverdueRetrySeconds = 0.5;
+constexpr double kAttemptSeconds = 2;
+constexpr double kLeastClosingSeconds = 30;
+constexpr size_t kMaxOffers = 32;
+
+// The accepting ends of this process. Only the watch thread uses the map, which is never destroyed, since that thread
+// outlives static destructors.
+using SessionKey = std::tuple<uint64_t, uint64_t, uint64_t, int32_t, int32_t>;
+std::map<SessionKey, std::shared_ptr<FrameSession>>& accepted_sessions() {
+  return per_process([] { return new std::map<SessionKey, std::shared_ptr<FrameSession>>; });
+}
+
+// The tag is 0 on a session's first connection, and the session's purpose on all others.
+SessionKey session_key(const Hello& hello) {
+  const uint64_t purpose = hello.tag != 0 ? hello.tag : static_cast<uint64_t>(hello.purpose);
+  return {hello.communicator.high, hello.communicator.low, purpose, hello.source, hello.destination};
+}
+
+size_t cost_of(const Frame& frame) { return frame.payload.size() + kSessionHeaderBytes; }
+
+}  // namespace
+
+double heartbeat_period(double timeout) { return std::clamp(timeout / 4, 0.01, 1.0); }
+
+double silence_limit(double timeout) { return timeout + 2 * heartbeat_period(timeout); }
+
+double SilenceClock::tick() {
+  const uint64_t now = now_ns();
+  const double gap = static_cast<double>(now - last_ns_) * 1e-9;
+  last_ns_ = now;
+  return std::min(gap, 2 * period_);
+}
+
+FrameSession::FrameSession(ProcessServer& server, const Hello& hello, bool dials, Options options)
+    : loop_(server.loop()),
+      hello_(hello),
+      dials_(dials),
+      options_(std::move(options)),
+      period_(heartbeat_period(options_.timeout)),
+      clock_(period_) {
+  std::call_once(per_process([] { return new std::once_flag; }),
+                 [&] { server.register_fallback(Purpose::Resume, route); });
+  for (const Address& address : options_.addresses) {
+    const auto same = [&](const Target& target) { return target.address == address; };
+    if (std::ranges::none_of(targets_, same)) targets_.push_back({address, ""});
+  }
+}
+
+std::shared_ptr<FrameSession> FrameSession::dial(ProcessServer& server, const Hello& hello, Socket socket,
+                                                 Options options) {
+  std::shared_ptr<FrameSession> session(new FrameSession(server, hello, true, std::move(options)));
+  if (socket.valid()) {
+    session->proven_ = socket.remote_address();
+    session->connection_ = session->watch(std::move(socket));
+  } else {
+    session->search();
+  }
+  return session;
+}
+
+std::shared_ptr<FrameSession> FrameSession::accept(ProcessServer& server, const Hello& hello, Socket socket,
+                                                   Options options) {
+  std::shared_ptr<FrameSession> session(new FrameSession(server, hello, false, std::move(options)));
+  accepted_sessions()[session_key(hello)] = session;
+  session->proven_ = socket.remote_address();
+  if (hello.tag == 0) {
+    session->connection_ = session->watch(std::move(socket));
+  } else {
+    session->offer(hello, std::move(socket));
+  }
+  return session;
+}
+
+void FrameSession::route(const Hello& hello, Socket socket) {
+  const auto found = accepted_sessions().find(session_key(hello));
+  if (found == accepted_sessions().end()) return refuse(socket);
+  found->second->offer(hello, std::move(socket));
+}
+
+// The peer dials several addresses at once, so only it can say which connection counts.
+void FrameSession::offer(const Hello& hello, Socket socket) {
+  if (state_ == State::Ended) return refuse(socket);
+  if (hello.tag == 0) return socket.reset();  // a first connection that a later one has overtaken
+  const auto offered = [](const Attempt& attempt) { return attempt.target == kOffered; };
+  if (static_cast<size_t>(std::ranges::count_if(attempts_, offered)) == kMaxOffers) {
+    discard(std::ranges::find_if(attempts_, offered));
+  }
+  Attempt& attempt = attempts_.emplace_back();
+  attempt.target = kOffered;
+  attempt.connection = watch(std::move(socket));
+  attempt.connection->send(kSessionAnswer, {});
+}
+
+void FrameSession::refuse(const Socket& socket) { (void)send_frame(socket, kSessionEnd, {}, Deadline::after(0)); }
+
+void FrameSession::send(uint32_t type, std::string payload) {
+  send(std::make_shared<const Frame>(Frame{type, std::move(payload)}));
+}
+
+void FrameSession::send(std::shared_ptr<const Frame> frame) {
+  if (!is_open()) return;
+  kept_bytes_ += cost_of(*frame);
+  if (kept_bytes_ > options_.max_kept_bytes) return end(End::Broken, "it does not read what it is sent");
+  kept_.push_back(std::move(frame));
+  if (connection_ != nullptr) connection_->send(kept_.back()->type, kept_.back()->payload);
+}
+
+void FrameSession::heartbeat(uint32_t type, std::string_view payload) {
+  if (state_ == State::Ended) return;
+  silent_ += clock_.tick();
+  // Behind a backlog a heartbeat would tell nothing new, and pile up for as long as the peer is paused.
+  if (connection_ != nullptr && !connection_->has_backlog()) acknowledge(type, payload);
+  if (silent_ > 2 * period_ && search_timer_ == 0) search();
+}
+
+void FrameSession::acknowledge(uint32_t type, std::string_view payload) {
+  bytes_to_acknowledge_ = 0;
+  const auto misses = static_cast<uint8_t>(silent_ > 2 * period_);
+  connection_->send(kSessionHeartbeat, WireWriter().number(received_).number(misses).number(type).raw(payload).take());
+}
+
+bool FrameSession::overdue() const { return silent_ > silence_limit(options_.timeout); }
+
+std::string FrameSession::silence_text() const {
+  char seconds[32];
+  std::snprintf(seconds, sizeof seconds, "%.3g", options_.timeout);
+  std::string text = std::string("gave no sign of life for ") + seconds + " s (THESEUS_HEARTBEAT_TIMEOUT)";
+  const char* separator = "; tried ";
+  for (const Target& target : targets_) {
+    if (target.outcome.empty()) continue;
+    text += std::exchange(separator, ", ") + target.address.to_string() + " (" + target.outcome + ")";
+  }
+  return text;
+}
+
+void FrameSession::close() {
+  if (!is_open()) return;
+  state_ = State::Closing;
+  if (connection_ == nullptr && !ever_heard_ && kept_.empty()) return end(End::Closed, "");
+  const Deadline deadline = Deadline::after(std::max(kLeastClosingSeconds, silence_limit(options_.timeout)));
+  closing_timer_ = loop_.add_timer(period_, [self = shared_from_this(), deadline] {
+    deadline.expired() ? self->end(End::Closed, "") : self->heartbeat();
+  });
+  if (connection_ != nullptr) connection_->send(kSessionEnd, {});
+}
+
+// The connection's callbacks own the session until that connection is closed.
+std::shared_ptr<FrameConnection> FrameSession::watch(Socket socket) {
+  const auto self = shared_from_this();
+  const auto from = std::make_shared<const FrameConnection*>();
+  FrameConnection::Callbacks callbacks;
+  callbacks.on_frame = [self, from](const Frame& frame) { self->on_frame(*from, frame); };
+  callbacks.on_close = [self, from](const std::string& why) { self->on_close(*from, why); };
+  // A frame that takes long to arrive is no silence. It would otherwise start anew on one connection after another.
+  callbacks.on_bytes = [self, from] {
+    if (*from == self->connection_.get()) self->heard();
+  };
+  // The session applies its own limit to what is queued.
+  auto connection = FrameConnection::open(loop_, std::move(socket), options_.max_frame_bytes + kSessionHeaderBytes,
+                                          SIZE_MAX, std::move(callbacks));
+  *from = connection.get();
+  return connection;
+}
+
+FrameSession::AttemptRef FrameSession::attempt_of(const FrameConnection* connection) {
+  return std::ranges::find_if(attempts_, [&](const Attempt& each) { return each.connection.get() == connection; });
+}
+
+void FrameSession::heard() {
+  clock_.tick();
+  silent_ = 0;
+  ever_heard_ = true;
+}
+
+void FrameSession::on_frame(const FrameConnection* from, const Frame& frame) {
+  if (from != connection_.get()) {
+    const auto attempt = attempt_of(from);
+    if (frame.type == kSessionEnd) return failed(attempt, "it has closed the session", true);
+    const bool chosen = dials_ || (attempt->target == kOffered && frame.type == kSessionResume);
+    if (!chosen) return discard(attempt);
+    adopt(attempt);
+  }
+  if (!dispatch(frame)) end(End::Broken, "it sent a malformed message");
+}
+
+bool FrameSession::dispatch(const Frame& frame) {
+  switch (frame.type) {
+    case kSessionHeartbeat: return on_heartbeat(frame);
+    case kSessionAnswer: return dials_;
+    case kSessionResume: {
+      WireReader in(frame.payload);
+      arriving_ = in.number<uint64_t>();
+      return in.at_end() && arriving_ <= received_;
+    }
+    case kSessionEnd: end(End::Closed, "it closed the connection"); return true;
+    default: break;
+  }
+  bytes_to_acknowledge_ += cost_of(frame);
+  const bool is_new = arriving_++ == received_;
+  if (is_new) ++received_;
+  if (bytes_to_acknowledge_ >= kAcknowledgeBytes && !connection_->has_backlog()) acknowledge(0, {});
+  if (is_new) deliver(frame);
+  return true;
+}
+
+bool FrameSession::on_heartbeat(const Frame& frame) {
+  WireReader in(frame.payload);
+  const auto received = in.number<uint64_t>();
+  const bool misses = in.number<uint8_t>() != 0;
+  const auto type = in.number<uint32_t>();
+  if (!in.ok() || received > acknowledged_ + kept_.size()) return false;
+  for (; acknowledged_ < received; ++acknowledged_) {
+    kept_bytes_ -= cost_of(*kept_.front());
+    kept_.pop_front();
+  }
+  // After an outage, TCP may resume one direction long before the other.
+  if (!misses) {
+    stop_search();
+  } else if (dials_ && search_timer_ == 0) {
+    search();
+  }
+  if (type != 0) deliver({type, frame.payload.substr(sizeof received + sizeof(uint8_t) + sizeof type)});
+  return true;
+}
+
+void FrameSession::deliver(const Frame& frame) const {
+  if (is_open()) options_.on_frame(frame);
+}
+
+void FrameSession::on_close(const FrameConnection* from, const std::string& why) {
+  if (from != connection_.get()) return failed(attempt_of(from), why, false);
+  if (!from->ended_by_peer()) return end(End::Broken, why);
+  if (!from->was_reset() || targets_.empty()) return end(End::Closed, why);
+  THESEUS_INFO(kLogBootstrap, "lost the control connection with %s: %s", from->peer().c_str(), why.c_str());
+  connection_ = nullptr;
+  search();
+}
+
+void FrameSession::adopt(AttemptRef attempt) {
+  // With a reset, because the peer would take a clean end for the end of this process.
+  if (connection_ != nullptr) connection_->reset();
+  connection_ = std::move(attempt->connection);
+  attempts_.erase(attempt);
+  stop_search();
+  while (!attempts_.empty()) discard(attempts_.begin());
+  proven_ = connection_->remote_address();
+  if (ever_heard_) THESEUS_INFO(kLogBootstrap, "resumed the control connection with %s", connection_->peer().c_str());
+  heard();
+  connection_->send(kSessionResume, WireWriter().number(acknowledged_).take());
+  for (const auto& frame : kept_) connection_->send(frame->type, frame->payload);
+  if (state_ == State::Closing) connection_->send(kSessionEnd, {});
+}
+
+// The first round runs from the loop, so that no callback comes from inside a call of the session's owner.
+void FrameSession::search() {
+  loop_.remove_timer(search_timer_);
+  search_timer_ = loop_.add_timer(0, [self = shared_from_this()] { self->search_round(kFirstRetrySeconds); });
+}
+
+// Fresh attempts go beside the older ones, because TCP doubles its own pauses and would miss the end of an outage.
+void FrameSession::search_round(double next_seconds) {
+  const double pause = overdue() ? kOverdueRetrySeconds : period_ / 2;
+  loop_.remove_timer(search_timer_);
+  search_timer_ = loop_.add_timer(std::min(next_seconds, pause), [self = shared_from_this(), next_seconds, pause] {
+    self->search_round(std::min(2 * next_seconds, pause));
+  });
+  // The kernel of a paused process queues connections, and a long pause must not fill that queue.
+  const double connected_pause = overdue() ? silent_ / 2 : period_;
+  const uint64_t now = now_ns();
+  std::vector<bool> waiting(targets_.size());
+  for (auto next = attempts_.begin(); next != attempts_.end();) {
+    const auto attempt = next++;
+    if (attempt->target == kOffered) continue;
+    const double age = static_cast<double>(now - attempt->begun_ns) * 1e-9;
+    const bool is_connected = attempt->connection != nullptr;
+    if (age < (is_connected ? connected_pause : pause / 2)) {
+      waiting[attempt->target] = true;
+    } else if (age > kAttemptSeconds) {
+      is_connected ? discard(attempt) : failed(attempt, "no answer", false);
+      if (state_ == State::Ended) return;
+    }
+  }
+  const bool all = dials_ || !has_proven_target();
+  for (size_t i = 0; i < targets_.size() && state_ != State::Ended; ++i) {
+    if (!waiting[i] && (all || is_proven(targets_[i]))) connect(i);
+  }
+}
+
+void FrameSession::stop_search() {
+  if (search_timer_ == 0) return;
+  loop_.remove_timer(std::exchange(search_timer_, 0));
+  for (auto next = attempts_.begin(); next != attempts_.end();) {
+    if (const auto attempt = next++; attempt->target != kOffered) discard(attempt);
+  }
+  for (Target& target : targets_) target = {target.address, ""};
+}
+
+void FrameSession::connect(size_t target) {
+  Target& to = targets_[target];
+  Result<Socket> socket = Socket::open_tcp(to.address);
+  if (!socket.ok()) {  // a local error says nothing about the peer
+    to.outcome = socket.status().message();
+    return;
+  }
+  if (to.outcome.empty()) to.outcome = "no answer";
+  const auto attempt = attempts_.emplace(attempts_.end());
+  attempt->target = target;
+  attempt->connecting = std::move(*socket);
+  if (const int error = attempt->connecting.start_connect(to.address); error != 0) return connected(attempt, error);
+  loop_.watch(attempt->connecting.fd(), EPOLLOUT, [self = shared_from_this(), attempt](uint32_t) {
+    self->connected(attempt, attempt->connecting.connect_error());
+  });
+}
+
+void FrameSession::connected(AttemptRef attempt, int error) {
+  if (error != 0) return failed(attempt, std::strerror(error), error == ECONNREFUSED);
+  Target& target = targets_[attempt->target];
+  target = {target.address, "connected, but no answer"};
+  if (dials_) {
+    Hello hello = hello_;
+    hello.tag = static_cast<uint64_t>(hello_.purpose);
+    if (ever_heard_) hello.purpose = Purpose::Resume;
+    const Status said = attempt->connecting.send_all(&hello, sizeof hello, Deadline::after(0));
+    if (!said.ok()) return failed(attempt, said.message(), false);
+  }
+  attempt->connection = watch(std::move(attempt->connecting));
+}
+
+// An address that has never carried the session may lead to a firewall or to another host. Its refusal counts only if
+// no better address is known, and all others have failed too.
+void FrameSession::failed(AttemptRef attempt, const std::string& why, bool refused) {
+  const size_t index = attempt->target;
+  discard(attempt);
+  if (index == kOffered) return;
+  Target& target = targets_[index];
+  target = {target.address, why, true, refused};
+  const bool all_failed = !has_proven_target() && std::ranges::all_of(targets_, &Target::failed);
+  for (const Target& each : targets_) {
+    if (!each.refused || !(all_failed || is_proven(each))) continue;
+    return end(End::Refused, "cannot connect to " + each.address.to_string() + ": " + each.outcome);
+  }
+}
+
+void FrameSession::discard(AttemptRef attempt) {
+  if (attempt->connection != nullptr) attempt->connection->reset();
+  if (attempt->connecting.valid()) loop_.unwatch(attempt->connecting.fd());
+  attempts_.erase(attempt);
+}
+
+bool FrameSession::has_proven_target() const {
+  return std::ranges::any_of(targets_, [this](const Target& target) { return is_proven(target); });
+}
+
+void FrameSession::end(End how, const std::string& why) {
+  const auto self = shared_from_this();
+  const bool was_open = std::exchange(state_, State::Ended) == State::Open;
+  loop_.remove_timer(closing_timer_);
+  stop_search();
+  while (!attempts_.empty()) discard(attempts_.begin());
+  if (connection_ != nullptr) std::exchange(connection_, nullptr)->close();
+  kept_.clear();
+  const auto found = accepted_sessions().find(session_key(hello_));
+  if (found != accepted_sessions().end() && found->second == self) accepted_sessions().erase(found);
+  if (was_open) options_.on_end(how, why);
+}
+
+}  // namespace theseus
