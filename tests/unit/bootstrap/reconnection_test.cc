@@ -171,15 +171,17 @@ struct Ends {
 
   Ends(const Relay& relay, size_t max_kept_bytes) {
     const auto options = [&](int end) {
-      return FrameSession::Options{{end == 0 ? server().loopback_address() : relay.address()},
-                                   1 << 20,
-                                   max_kept_bytes,
-                                   600,
-                                   [this, end](const Frame& frame) {
-                                     EXPECT_EQ(frame.type, ++received[end]);
-                                     EXPECT_TRUE(frame.payload == payload_of(frame.type));
-                                   },
-                                   [this](FrameSession::End, const std::string&) { ++ended; }};
+      FrameSession::Options made;
+      made.addresses = {end == 0 ? server().loopback_address() : relay.address()};
+      made.max_frame_bytes = 1 << 20;
+      made.max_kept_bytes = max_kept_bytes;
+      made.timeout = 600;
+      made.on_frame = [this, end](const Frame& frame) {
+        EXPECT_EQ(frame.type, ++received[end]);
+        EXPECT_TRUE(frame.payload == payload_of(frame.type));
+      };
+      made.on_end = [this](FrameSession::End, const std::string&) { ++ended; };
+      return made;
     };
     server().register_handler(hello.communicator, hello.purpose, 0,
                               [this, accepting = options(0)](const Hello& said, Socket socket) {
