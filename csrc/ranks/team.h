@@ -20,7 +20,7 @@ inline bool has_kernels(GpuLibrary library) { return library == GpuLibrary::Ours
 struct Team {
   int rank = 0;
   int ranks = 1;
-  CommId id;                // zero with one rank
+  CommId id;                // the same on all ranks
   std::vector<Peer> peers;  // by rank; empty with one rank
   Topology topology;
   GpuLibrary library = GpuLibrary::None;

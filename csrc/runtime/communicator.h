@@ -80,7 +80,7 @@ class Communicator {
 
   int rank() const { return rank_; }
   int ranks() const { return ranks_; }
-  // Once ready: the same on all ranks and unique to the communicator; zero with one rank.
+  // Once ready: the same on all ranks and unique to the communicator.
   const CommId& id() const;
   // Whether it takes buffers on a real GPU. False until ready.
   bool on_gpu() const;

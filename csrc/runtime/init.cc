@@ -92,6 +92,8 @@ class Bootstrap {
     if (team_.ranks > 1) {
       THESEUS_TRY(exchange_peers(unique_id));
       THESEUS_TRY(impl_.control.connect(deadline_, impl_.next_request));
+    } else {
+      team_.id = random_id();
     }
     THESEUS_TRY(impl_.engines.start(deadline_));
     if (team_.ranks > 1) JobLevelClient::start();

@@ -62,6 +62,15 @@ def case_grouped_abort() -> None:
             nccl.check(nccl.ncclCommAbort(comms[0]))
 
 
+def case_two_alone() -> None:
+    comms, data = [nccl.alone(), nccl.alone()], [buffer(), buffer()]
+    with group():
+        for comm in comms:
+            nccl.check(all_reduce(comm, *data))
+    for comm in comms:
+        nccl.check(nccl.ncclCommDestroy(comm))
+
+
 def case_suspend() -> None:
     comms, data = two_ranks(), [buffer(), buffer()]
     held = [statistic(comms[0], which) for which in range(4)]

@@ -32,6 +32,10 @@ def test_aborts_in_a_group_do_not_wait_for_each_other(folder: Path) -> None:
     run_case(folder, "grouped_abort", **gpu_settings(2))
 
 
+def test_communicators_of_one_rank_may_share_a_stream_in_a_group(folder: Path) -> None:
+    run_case(folder, "two_alone", **gpu_settings(1))
+
+
 def test_suspension_frees_what_the_statistics_say(folder: Path) -> None:
     """It reads GPU memory from the host, which only the emulator allows."""
     run_case(folder, "suspend")

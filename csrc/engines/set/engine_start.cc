@@ -130,8 +130,8 @@ Status EngineSet::meet_again(const CommConfig& config, const Deadline& deadline)
   Team& second = teams_[1];
   second.rank = team().rank;
   second.ranks = team().ranks;
+  second.id = derive_id(team().id, "second data path");
   if (second.ranks > 1) {
-    second.id = derive_id(team().id, "second data path");
     const Result<Peer> own = describe_self(config);
     if (!own.ok()) return own.status();
     const Result<std::vector<std::string>> records = shared_.control.plane()->all_gather(encode(*own), deadline);

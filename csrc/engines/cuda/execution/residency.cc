@@ -17,10 +17,8 @@ Residency& Residency::of(cuda::Driver& driver, int device) {
 
 std::unique_ptr<Residency::Member> Residency::join(const DeviceSharers& sharers) {
   const std::lock_guard lock(mutex_);
-  // Communicators of one rank have no id that tells them apart.
-  auto found = std::find_if(claims_.begin(), claims_.end(), [&](const Claim& claim) {
-    return sharers.ranks > 1 && claim.sharers.ranks > 1 && claim.sharers.communicator == sharers.communicator;
-  });
+  auto found =
+      std::ranges::find(claims_, sharers.communicator, [](const Claim& claim) { return claim.sharers.communicator; });
   if (found == claims_.end()) found = claims_.insert(claims_.end(), Claim{.sharers = sharers});
   auto member = std::unique_ptr<Member>(new Member(*this, *found));
   member->passed_ = found->gates;
