@@ -2,6 +2,7 @@
 
 import ctypes
 import threading
+import time
 from ctypes import byref, c_void_p
 
 import numpy as np
@@ -282,3 +283,21 @@ def split_beside_a_first_forwarded_call(rank, rounds=3):
         assert (data == 2).all()
         for each in (child, comm):
             rank.check(rank.nccl.ncclCommDestroy(each))
+
+
+def event_recorded_again(rank):
+    """Whether a stream still waits for a held record after a later record, on another stream, is reached."""
+    held, waiting, event = rank.new_stream(), rank.new_stream(), rank.made_by("cuEventCreate", 2)
+    gate = threading.Event()
+    hold = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: gate.wait())
+    rank.driver("cuLaunchHostFunc", held, hold, None)
+    rank.driver("cuEventRecordWithFlags", event, held, 0)
+    rank.driver("cuStreamWaitEvent", waiting, event, 0)
+    rank.driver("cuEventRecordWithFlags", event, rank.stream, 0)
+    rank.driver("cuEventSynchronize", event)
+    time.sleep(0.1)
+    waits = not rank.is_idle(waiting)
+    gate.set()
+    for stream in (held, waiting):
+        rank.driver("cuStreamSynchronize", stream)
+    return waits

@@ -45,6 +45,11 @@ def test_a_graph_runs_only_when_it_is_launched(release, hosts):
     assert run(release, ALONE, "cases.graph_launched_again", hosts=hosts) == [[1, 4, 16]] * 2
 
 
+def test_a_later_record_of_an_event_ends_no_wait(newest):
+    """NCCL orders the kernels of all streams with one event."""
+    assert run(newest, ALONE, "cases.event_recorded_again", ranks=1) == [True]
+
+
 def test_an_abort_ends_a_kernel(newest):
     run(newest, ALONE, "cases.abort_ends_a_kernel")
 

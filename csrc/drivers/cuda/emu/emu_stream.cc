@@ -11,7 +11,8 @@ uint64_t EmuEvent::record() {
   std::lock_guard lock(mutex_);
   captured_ = false;
   graph_.reset();
-  return ++recorded_;
+  pending_.insert(++recorded_);
+  return recorded_;
 }
 
 void EmuEvent::capture(const std::shared_ptr<EmuGraph>& graph, EmuGraph::Nodes nodes) {
@@ -23,24 +24,21 @@ void EmuEvent::capture(const std::shared_ptr<EmuGraph>& graph, EmuGraph::Nodes n
 
 void EmuEvent::reach(uint64_t record) {
   std::lock_guard lock(mutex_);
-  // Records on different streams may be reached in any order.
-  if (record >= reached_) {
-    reached_ = record;
-    reached_ns_ = now_ns();
-  }
+  pending_.erase(record);
+  if (record == recorded_) reached_ns_ = now_ns();
   reached_changed_.notify_all();
 }
 
 void EmuEvent::wait_for(uint64_t record) {
   std::unique_lock lock(mutex_);
-  reached_changed_.wait(lock, [&] { return reached_ >= record; });
+  reached_changed_.wait(lock, [&] { return !pending_.contains(record); });
 }
 
 EmuEvent::Last EmuEvent::last() const {
   std::lock_guard lock(mutex_);
   std::shared_ptr<EmuGraph> graph = graph_.lock();
   if (graph != nullptr && !graph->capturing()) graph = nullptr;
-  return {recorded_, captured_, std::move(graph), nodes_, reached_ >= recorded_, reached_ns_};
+  return {recorded_, captured_, std::move(graph), nodes_, !pending_.contains(recorded_), reached_ns_};
 }
 
 void EmuStream::start(EmuThreads& threads) {

@@ -8,6 +8,7 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <vector>
 
 #include "base/result.h"
@@ -40,8 +41,8 @@ class EmuEvent {
   mutable std::mutex mutex_;
   std::condition_variable reached_changed_;
   uint64_t recorded_ = 0;
-  uint64_t reached_ = 0;
-  uint64_t reached_ns_ = 0;
+  std::set<uint64_t> pending_;  // records on different streams may be reached in any order
+  uint64_t reached_ns_ = 0;     // of the last record
   bool captured_ = false;
   std::weak_ptr<EmuGraph> graph_;
   EmuGraph::Nodes nodes_;
