@@ -10,7 +10,7 @@ import numpy as np
 from abi.binding import IN_PROGRESS, SUCCESS, CollConfig, Config, pointer, size
 
 from real_nccl import programs
-from real_nccl.programs import AVG, INTEGER_TYPES, PRE_MUL_SUM, REDUCING, SUM, draw_program
+from real_nccl.programs import AVG, INTEGER_TYPES, PRE_MUL_SUM, REDUCING, SUM, TYPES_BEFORE_FP8, draw_program
 from real_nccl.rank import with_values
 
 # The numbers 0, 1, 2 and -1 by ncclDataType_t; integers also have their extremes, which wrap around. Sums and products
@@ -130,6 +130,9 @@ class Run:
             self.see("create op", self.nccl.ncclRedOpCreatePreMulSum(byref(op), pointer(two), call.type, 1, comm))
             cleanup.callback(lambda: self.see("destroy op", self.nccl.ncclRedOpDestroy(op, comm)))
             buffers.op = op.value
+        # NCCL refuses to scale FP8 on one rank: its choice of that kernel, on the host, is under __CUDA_ARCH__.
+        if ranks == 1 and call.type >= TYPES_BEFORE_FP8 and call.op in (AVG, PRE_MUL_SUM) and call.count > 0:
+            buffers.op = SUM
         if call.registered:
             handle, array = c_void_p(), buffers.arrays[-1]
             self.see("register", self.nccl.ncclCommRegister(comm, pointer(array), size(array.nbytes), byref(handle)))

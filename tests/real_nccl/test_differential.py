@@ -3,6 +3,7 @@
 import pytest
 
 from real_nccl.compare import compare, differences
+from real_nccl.programs import Calls, draw_program
 
 
 @pytest.mark.timeout(600)
@@ -18,6 +19,15 @@ def test_drawn_programs_agree_with_the_newest_nccl(newest, batch):
 @pytest.mark.parametrize("batch", [4, 2, 1, 3, 0])
 def test_drawn_programs_agree_with_the_oldest_nccl(oldest, batch):
     assert compare(oldest, batch) == []
+
+
+def test_the_send_that_crashes_the_oldest_nccl_stays_on_its_rank():
+    def distances(version):
+        steps = [step for step in draw_program(125, 3, version).steps if isinstance(step, Calls)]
+        return [call.root for step in steps for call in step.calls if call.function == "Shift"]
+
+    assert distances((2, 22, 3)) == [2, 2, 10, 4]
+    assert distances((2, 21, 5)) == [2, 2, 10, 0]
 
 
 def test_the_comparison_sees_other_data_and_a_missing_step():
