@@ -39,7 +39,7 @@ constexpr size_t kMaxOffers = 32;
 
 // The accepting ends of this process. Only the watch thread uses the map, which is never destroyed, since that thread
 // outlives static destructors.
-using SessionKey = std::tuple<uint64_t, uint64_t, uint64_t, int32_t, int32_t>;
+using SessionKey = std::tuple<uint64_t, uint64_t, uint64_t, int32_t, int32_t, int32_t, int32_t>;
 std::map<SessionKey, std::shared_ptr<FrameSession>>& accepted_sessions() {
   return per_process([] { return new std::map<SessionKey, std::shared_ptr<FrameSession>>; });
 }
@@ -47,7 +47,13 @@ std::map<SessionKey, std::shared_ptr<FrameSession>>& accepted_sessions() {
 // The tag is 0 on a session's first connection, and the session's purpose on all others.
 SessionKey session_key(const Hello& hello) {
   const uint64_t purpose = hello.tag != 0 ? hello.tag : static_cast<uint64_t>(hello.purpose);
-  return {hello.communicator.high, hello.communicator.low, purpose, hello.source, hello.destination};
+  return {hello.communicator.high,
+          hello.communicator.low,
+          purpose,
+          hello.source,
+          hello.destination,
+          hello.rail,
+          hello.channel};
 }
 
 size_t cost_of(const Frame& frame) { return frame.payload.size() + kSessionHeaderBytes; }
@@ -283,6 +289,7 @@ void FrameSession::adopt(AttemptRef attempt) {
   connection_->send(kSessionResume, WireWriter().number(acknowledged_).take());
   for (const auto& frame : kept_) connection_->send(frame->type, frame->payload);
   if (state_ == State::Closing) connection_->send(kSessionEnd, {});
+  if (is_open() && options_.on_connect) options_.on_connect();
 }
 
 // The first round runs from the loop, so that no callback comes from inside a call of the session's owner.
@@ -332,8 +339,12 @@ void FrameSession::stop_search() {
 void FrameSession::connect(size_t target) {
   Target& to = targets_[target];
   Result<Socket> socket = Socket::open_tcp(to.address);
-  if (!socket.ok()) {  // a local error says nothing about the peer
-    to.outcome = socket.status().message();
+  const auto index =
+      static_cast<size_t>(std::ranges::find(options_.addresses, to.address) - options_.addresses.begin());
+  const Status opened =
+      socket.ok() && index < options_.sources.size() ? socket->bind_source(options_.sources[index]) : socket.status();
+  if (!opened.ok()) {  // a local error says nothing about the peer
+    to.outcome = opened.message();
     return;
   }
   if (to.outcome.empty()) to.outcome = "no answer";

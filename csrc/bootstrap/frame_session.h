@@ -58,10 +58,12 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   struct Options {
     // The peer's listeners. Without any, a reset cannot be told from the peer's end, and counts as that.
     std::vector<Address> addresses;
+    std::vector<Address> sources;  // to send from, by address; the kernel chooses where there is none
     size_t max_frame_bytes = 0;
     size_t max_kept_bytes = 0;  // the session breaks if the peer leaves more unacknowledged
     double timeout = 0;         // THESEUS_HEARTBEAT_TIMEOUT
     std::function<void(const Frame&)> on_frame;
+    std::function<void()> on_connect;  // may be null; the kernel has all that was sent so far
     // No callback follows, nor one after close().
     std::function<void(End, const std::string& why)> on_end;
   };
@@ -87,6 +89,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   std::string silence_text() const;
   // Returns at once. The session goes on, for a bounded time, until the peer has all that was sent.
   void close();
+  bool is_connected() const { return connection_ != nullptr; }
   bool is_open() const { return state_ == State::Open; }
 
  private:

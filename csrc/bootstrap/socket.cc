@@ -181,6 +181,16 @@ Result<Socket> Socket::open_tcp(const Address& to) {
   return socket;
 }
 
+Status Socket::bind_source(const Address& source) const {
+  if (!source.valid()) return {};
+  // The kernel then picks the port together with the destination, so that ports do not run out.
+  set_option(fd(), IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1);
+  sockaddr_storage address;
+  const socklen_t length = source.to_sockaddr(&address);
+  if (bind(fd(), reinterpret_cast<sockaddr*>(&address), length) == 0) return {};
+  return Status::from_errno("cannot send from the local address " + source.ip_string(), errno);
+}
+
 int Socket::start_connect(const Address& to) const {
   sockaddr_storage address;
   const socklen_t length = to.to_sockaddr(&address);
@@ -204,15 +214,8 @@ void Socket::reset() {
 Result<Socket> Socket::connect(const Address& to, const Deadline& deadline, const Address& source) {
   auto socket = open_tcp(to);
   if (!socket.ok()) return socket;
+  THESEUS_TRY(socket->bind_source(source));
   sockaddr_storage address;
-  if (source.valid()) {
-    // The kernel then picks the port together with the destination, so that ports do not run out.
-    set_option(socket->fd(), IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1);
-    const socklen_t length = source.to_sockaddr(&address);
-    if (bind(socket->fd(), reinterpret_cast<sockaddr*>(&address), length) != 0) {
-      return Status::from_errno("cannot send from the local address " + source.ip_string(), errno);
-    }
-  }
   const socklen_t length = to.to_sockaddr(&address);
   THESEUS_TRY(finish_connect(socket.value(), reinterpret_cast<sockaddr*>(&address), length, to.to_string(), deadline));
   return socket;

@@ -26,6 +26,8 @@ class Socket {
   // an errno, or 0.
   static Result<Socket> open_tcp(const Address& to);
   int start_connect(const Address& to) const;
+  // Before connecting: sends from this local address. An invalid one leaves the choice to the kernel.
+  Status bind_source(const Address& source) const;
   int connect_error() const;
   // TCP listener. IPv6 any-address listens for IPv4 too.
   static Result<Socket> listen(const Address& at, int backlog = 1024);

@@ -1,42 +1,38 @@
 #include "hot_swap/agreement_links.h"
 
 #include <algorithm>
+#include <array>
 #include <atomic>
 #include <chrono>
 #include <map>
 #include <thread>
+#include <utility>
 
 #include "base/env.h"
 #include "base/log.h"
 #include "base/wire.h"
-#include "bootstrap/frames.h"
+#include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
-#include "hot_swap/worker.h"
 
 namespace theseus {
 namespace {
 
 constexpr size_t kLargestMessage = 1 << 20;
-constexpr size_t kMaxQueued = 16 << 20;
-constexpr int kMaxPaths = 2;
+constexpr size_t kMaxKept = 16 << 20;
+constexpr size_t kMaxPaths = 2;
 
 }  // namespace
 
-// Everything except `post` runs on the watch thread.
+// Everything except `unsent` belongs to the watch thread.
 struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::State> {
   struct Path {
-    std::shared_ptr<FrameConnection> connection;
-    bool failed = false;
-    std::vector<std::string> waiting;  // until the path is connected
+    std::shared_ptr<FrameSession> session;
+    int generation = 0;  // sessions before this one
   };
-  struct Outgoing {
-    std::vector<Path> paths;
+  struct Link {
+    std::array<Path, kMaxPaths> paths;
     uint64_t next = 0;
-    size_t unsent = 0;  // messages that no path has taken yet
-  };
-  struct Incoming {
-    uint64_t next = 0;
-    std::vector<std::shared_ptr<FrameConnection>> connections;
+    size_t unsent = 0;  // messages that no connection has taken yet
   };
 
   CommId communicator;
@@ -45,36 +41,75 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   Topology topology;
   Receive receive;
   ProcessServer* server = nullptr;
-  std::map<int, Outgoing> outgoing;
-  std::map<int, Incoming> incoming;
+  std::map<int, Link> outgoing;
+  std::map<int, Link> incoming;
+  EventLoop::TimerId timer = 0;
   bool closed = false;
   std::atomic<size_t> unsent{0};  // over all peers, including messages still posted to the watch thread
 
-  void accept(int from, Socket socket);
+  size_t rails_to(int other) const;
+  FrameSession::Options options_for(int other, size_t path);
+  void accept(const Hello& hello, Socket socket);
   void take(int from, const Frame& frame);
-  void send(int to, Kind kind, std::string bytes);
-  void settle(Outgoing& peer);
-  void connect(int to, size_t path);
-  void connected(int to, size_t path, Socket socket);
+  void send(int to, Kind kind, const std::string& bytes);
+  void settle(Link& link);
+  void dial(int to, size_t path);
+  void for_each_session(const std::function<void(FrameSession&)>& visit) const;
   void close();
 };
 
-void AgreementLinks::State::accept(int from, Socket socket) {
-  if (closed || from < 0 || from >= static_cast<int>(peers.size())) return;
-  if (incoming[from].connections.size() >= kMaxPaths) return;
-  FrameConnection::Callbacks callbacks;
-  callbacks.on_frame = [weak = weak_from_this(), from](const Frame& frame) {
-    if (const auto state = weak.lock()) state->take(from, frame);
+// 0: the ranks do not need the network.
+size_t AgreementLinks::State::rails_to(int other) const {
+  const auto own = static_cast<size_t>(rank), peer = static_cast<size_t>(other);
+  if (topology.host_of_rank[own] == topology.host_of_rank[peer] || shares_loopback(peers[own], peers[peer])) return 0;
+  return std::min(peers[own].rails.size(), peers[peer].rails.size());
+}
+
+FrameSession::Options AgreementLinks::State::options_for(int other, size_t path) {
+  const Peer& own = peers[static_cast<size_t>(rank)];
+  const Peer& peer = peers[static_cast<size_t>(other)];
+  FrameSession::Options options;
+  for (size_t rail = path; rail < rails_to(other); rail += kMaxPaths) {
+    options.addresses.push_back(peer.rails[rail]);
+    const bool fits = own.rails[rail].family() == peer.rails[rail].family();
+    options.sources.push_back(fits ? own.rails[rail].with_port(0) : Address());
+  }
+  if (options.addresses.empty()) options.addresses = server_of(own, peer);
+  options.max_frame_bytes = kLargestMessage;
+  options.max_kept_bytes = kMaxKept;
+  options.timeout = settings::heartbeat_timeout();
+  options.on_frame = [](const Frame&) {};
+  options.on_end = [](FrameSession::End, const std::string&) {};
+  if (timer == 0) {
+    timer = server->loop().add_timer(heartbeat_period(options.timeout), [self = shared_from_this()] {
+      self->for_each_session([](FrameSession& session) { session.heartbeat(); });
+    });
+  }
+  return options;
+}
+
+void AgreementLinks::State::accept(const Hello& hello, Socket socket) {
+  const int from = hello.source;
+  const auto index = static_cast<size_t>(hello.rail);
+  if (closed || from < 0 || from >= static_cast<int>(peers.size()) || index >= kMaxPaths)
+    return FrameSession::refuse(socket);
+  Path& path = incoming[from].paths[index];
+  if (path.session != nullptr && path.session->is_open()) {
+    if (hello.channel == path.generation) return path.session->offer(hello, std::move(socket));
+    if (hello.channel < path.generation) return FrameSession::refuse(socket);
+    path.session->close();
+  }
+  FrameSession::Options options = options_for(from, index);
+  options.on_frame = [self = weak_from_this(), from](const Frame& frame) {
+    if (const auto state = self.lock()) state->take(from, frame);
   };
-  callbacks.on_close = [](const std::string&) {};
-  incoming[from].connections.push_back(
-      FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMaxQueued, std::move(callbacks)));
+  path = {FrameSession::accept(*server, hello, std::move(socket), std::move(options)), hello.channel};
 }
 
 // Every path carries all messages in order, so any number but the next belongs to a copy or to a malformed frame.
 void AgreementLinks::State::take(int from, const Frame& frame) {
   if (closed) return;
-  Incoming& peer = incoming[from];
+  Link& peer = incoming[from];
   WireReader in(frame.payload);
   const auto sequence = in.number<uint64_t>();
   const auto kind = static_cast<Kind>(frame.type);
@@ -83,103 +118,64 @@ void AgreementLinks::State::take(int from, const Frame& frame) {
   receive(from, kind, frame.payload.substr(sizeof sequence));
 }
 
-void AgreementLinks::State::send(int to, Kind kind, std::string bytes) {
+void AgreementLinks::State::send(int to, Kind kind, const std::string& bytes) {
   if (closed) return;
-  Outgoing& peer = outgoing[to];
-  const bool is_local =
-      topology.host_of_rank[static_cast<size_t>(to)] == topology.host_of_rank[static_cast<size_t>(rank)];
-  if (peer.paths.empty()) {
-    const size_t rails =
-        is_local ? 1
-                 : std::min(peers[static_cast<size_t>(rank)].rails.size(), peers[static_cast<size_t>(to)].rails.size());
-    peer.paths.resize(std::clamp<size_t>(rails, 1, kMaxPaths));
-    for (size_t path = 0; path < peer.paths.size(); ++path) connect(to, path);
+  Link& link = outgoing[to];
+  const auto frame = std::make_shared<const Frame>(
+      Frame{static_cast<uint32_t>(kind), WireWriter().number(link.next++).raw(bytes).take()});
+  for (size_t path = 0; path < std::clamp<size_t>(rails_to(to), 1, kMaxPaths); ++path) {
+    if (link.paths[path].session == nullptr) dial(to, path);
+    std::shared_ptr(link.paths[path].session)->send(frame);  // a copy: its end may reset the path's
   }
-  WireWriter out;
-  out.number(peer.next++);
-  const std::string payload = out.take() + bytes;
-  for (Path& path : peer.paths) {
-    if (path.failed) continue;
-    if (path.connection == nullptr) {
-      path.waiting.push_back(std::string(1, static_cast<char>(kind)) + payload);
-    } else {
-      path.connection->send(static_cast<uint32_t>(kind), payload);
+  ++link.unsent;
+  settle(link);
+}
+
+void AgreementLinks::State::settle(Link& link) {
+  const auto connected = [](const Path& path) { return path.session != nullptr && path.session->is_connected(); };
+  const auto open = [](const Path& path) { return path.session != nullptr && path.session->is_open(); };
+  if (std::ranges::any_of(link.paths, connected) || std::ranges::none_of(link.paths, open))
+    unsent -= std::exchange(link.unsent, 0);
+}
+
+void AgreementLinks::State::dial(int to, size_t path) {
+  Path& own = outgoing[to].paths[path];
+  const Hello hello{.communicator = communicator,
+                    .purpose = Purpose::Agreement,
+                    .source = rank,
+                    .destination = to,
+                    .rail = static_cast<int32_t>(path),
+                    .channel = own.generation++};
+  FrameSession::Options options = options_for(to, path);
+  options.on_connect = [self = weak_from_this(), to] {
+    if (const auto state = self.lock()) state->settle(state->outgoing[to]);
+  };
+  options.on_end = [self = weak_from_this(), to, path](FrameSession::End how, const std::string& why) {
+    const auto state = self.lock();
+    if (state == nullptr) return;
+    THESEUS_INFO(kLogNet, "agreements with rank %d: %s", to, why.c_str());
+    // A path that is dead for hours overflows, while the other delivers. It starts again with the next message.
+    if (how == FrameSession::End::Broken) state->outgoing[to].paths[path].session = nullptr;
+    state->settle(state->outgoing[to]);
+  };
+  own.session = FrameSession::dial(*server, hello, Socket(), std::move(options));
+}
+
+void AgreementLinks::State::for_each_session(const std::function<void(FrameSession&)>& visit) const {
+  for (const auto* links : {&outgoing, &incoming}) {
+    for (const auto& [other, link] : *links) {
+      for (const Path& path : link.paths) {
+        if (const std::shared_ptr<FrameSession> session = path.session) visit(*session);
+      }
     }
   }
-  ++peer.unsent;
-  settle(peer);
-}
-
-void AgreementLinks::State::settle(Outgoing& peer) {
-  const auto open = [](const Path& path) { return !path.failed && path.connection != nullptr; };
-  const auto failed = [](const Path& path) { return path.failed; };
-  if (std::ranges::any_of(peer.paths, open) || std::ranges::all_of(peer.paths, failed)) {
-    unsent -= std::exchange(peer.unsent, 0);
-  }
-}
-
-void AgreementLinks::State::connect(int to, size_t path) {
-  const Peer& peer = peers[static_cast<size_t>(to)];
-  const Peer& own = peers[static_cast<size_t>(rank)];
-  const bool is_local =
-      topology.host_of_rank[static_cast<size_t>(to)] == topology.host_of_rank[static_cast<size_t>(rank)];
-  Hello hello;
-  hello.communicator = communicator;
-  hello.purpose = Purpose::Agreement;
-  hello.source = rank;
-  hello.destination = to;
-  hello.rail = static_cast<int32_t>(path);
-  std::vector<Address> remote = server_of(own, peer);
-  Address local;
-  if (!is_local && !shares_loopback(own, peer) && path < peer.rails.size() && path < own.rails.size()) {
-    remote = {peer.rails[path]};
-    local = own.rails[path].with_port(0);
-    if (local.family() != remote.front().family()) local = {};
-  }
-  Worker::connector().post(
-      [state = shared_from_this(), to, path, hello, remote, local, is_local, name = peer.unix_name] {
-        const Deadline deadline = Deadline::after(settings::heartbeat_timeout());
-        Result<Socket> socket = is_local ? ProcessServer::connect_unix(name, hello, deadline)
-                                         : ProcessServer::connect(remote, hello, deadline, local);
-        auto shared = std::make_shared<Socket>(socket.ok() ? std::move(*socket) : Socket());
-        if (!socket.ok()) THESEUS_INFO(kLogNet, "agreements with rank %d: %s", to, socket.status().message().c_str());
-        state->server->loop().post([state, to, path, shared] { state->connected(to, path, std::move(*shared)); });
-      });
-}
-
-void AgreementLinks::State::connected(int to, size_t path, Socket socket) {
-  if (closed) return;
-  Path& own = outgoing[to].paths[path];
-  if (!socket.valid()) {
-    own.failed = true;
-    own.waiting.clear();
-    return settle(outgoing[to]);
-  }
-  FrameConnection::Callbacks callbacks;
-  callbacks.on_frame = [](const Frame&) {};
-  callbacks.on_close = [weak = weak_from_this(), to, path](const std::string&) {
-    if (const auto state = weak.lock()) state->outgoing[to].paths[path].failed = true;
-  };
-  own.connection =
-      FrameConnection::open(server->loop(), std::move(socket), kLargestMessage, kMaxQueued, std::move(callbacks));
-  for (const std::string& message : own.waiting) {
-    own.connection->send(static_cast<uint32_t>(message[0]), std::string_view(message).substr(1));
-  }
-  own.waiting.clear();
-  settle(outgoing[to]);
 }
 
 // Sent messages are still delivered: a peer may need them for its last agreement.
 void AgreementLinks::State::close() {
   closed = true;
-  for (auto& [to, peer] : outgoing) {
-    for (Path& path : peer.paths) {
-      if (path.connection != nullptr) path.connection->close_after_send();
-    }
-  }
-  for (auto& [from, peer] : incoming) {
-    for (const auto& connection : peer.connections) connection->close();
-  }
+  server->loop().remove_timer(std::exchange(timer, 0));
+  for_each_session([](FrameSession& session) { session.close(); });
 }
 
 Result<std::unique_ptr<AgreementLinks>> AgreementLinks::open(const CommId& communicator, int rank,
@@ -196,7 +192,7 @@ Result<std::unique_ptr<AgreementLinks>> AgreementLinks::open(const CommId& commu
   state->server = *server;
   (*server)->register_handler(communicator, Purpose::Agreement, rank,
                               [weak = std::weak_ptr<State>(state)](const Hello& hello, Socket socket) {
-                                if (const auto state = weak.lock()) state->accept(hello.source, std::move(socket));
+                                if (const auto state = weak.lock()) state->accept(hello, std::move(socket));
                               });
   return std::unique_ptr<AgreementLinks>(new AgreementLinks(std::move(state)));
 }
@@ -217,8 +213,7 @@ void AgreementLinks::flush() {
 
 void AgreementLinks::send(int to, Kind kind, std::string bytes) {
   ++state_->unsent;
-  state_->server->loop().post(
-      [state = state_, to, kind, bytes = std::move(bytes)]() mutable { state->send(to, kind, std::move(bytes)); });
+  state_->server->loop().post([state = state_, to, kind, bytes = std::move(bytes)] { state->send(to, kind, bytes); });
 }
 
 }  // namespace theseus

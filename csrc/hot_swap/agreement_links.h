@@ -1,5 +1,6 @@
 // Carries agreement messages between the ranks of a communicator. It uses the data rails, so a broken control network
-// does no harm, and sends each message over two rails where there are two.
+// does no harm. Where there are several, each message takes two FrameSessions, one over the even rails and one over the
+// odd, so that a slow or dead NIC does not delay it.
 //
 // Messages are numbered per receiver, delivered in order, and deduplicated. The watch thread does all the work, so a
 // rank answers while its application computes.
@@ -31,8 +32,7 @@ class AgreementLinks {
   // When it returns, no callback is running (except one that calls it) and none follows. Idempotent.
   void close();
 
-  // From any thread. An undeliverable message is dropped; a rank that waits for it learns the cause from the control
-  // plane.
+  // From any thread. A message to a rank that has ended is dropped.
   void send(int to, Kind kind, std::string bytes);
   // Waits at most a second until the kernel has everything sent so far. Not on the watch thread.
   void flush();

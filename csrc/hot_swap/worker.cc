@@ -7,10 +7,6 @@
 
 namespace theseus {
 
-Worker& Worker::connector() {
-  return per_process([] { return new Worker; });
-}
-
 Worker& Worker::preparer() {
   return per_process([] { return new Worker; });
 }

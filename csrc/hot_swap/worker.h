@@ -1,4 +1,4 @@
-// A per-process thread for work that must block neither requests nor the watch thread: connecting and compiling.
+// A per-process thread for work that must block neither requests nor the watch thread, such as compiling.
 #pragma once
 
 #include <condition_variable>
@@ -10,8 +10,6 @@ namespace theseus {
 
 class Worker {
  public:
-  // Opens connections; may wait for a peer for seconds.
-  static Worker& connector();
   // Prepares plans.
   static Worker& preparer();
 

@@ -40,8 +40,9 @@ std::vector<std::string> delivered(const std::vector<std::string>& streams, int 
         ProcessServer::connect_unix(ProcessServer::get().value()->unix_name(), hello, deadline).value();
     (void)socket.send_all(bytes.data(), bytes.size(), deadline).ok();  // the receiver may close first
     shutdown(socket.fd(), SHUT_WR);
-    char byte = 0;
-    EXPECT_EQ(socket.recv_all(&byte, 1, deadline).code(), Code::RemoteError);
+    Status read;
+    for (char byte = 0; read.ok();) read = socket.recv_all(&byte, 1, deadline);  // the session's own frames
+    EXPECT_EQ(read.code(), Code::RemoteError);
   }
   links->close();
   return messages;
