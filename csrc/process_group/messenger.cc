@@ -73,7 +73,7 @@ bool Messenger::finish_sends() {
   return true;
 }
 
-void Messenger::close(const Status& why) {
+void Messenger::close(const Status& why, bool delivers) {
   std::unique_lock lock(mutex_);
   if (closed_.ok()) closed_ = why;
   std::thread thread = std::move(thread_);
@@ -81,6 +81,10 @@ void Messenger::close(const Status& why) {
   lock.unlock();
   if (thread.joinable()) thread.join();
   const std::lock_guard driving(driving_);
+  if (delivers && failure_.ok() && side_.links != nullptr) {
+    side_.links->lend();
+    deliver_last_messages(communicator_);
+  }
   fail(why);
   take_queued();
 }
@@ -184,7 +188,10 @@ bool Messenger::move() {
     fail(status);
     return true;
   }
-  return mailbox_.confirm_written(unsent.ranks) || moved;
+  const bool confirmed = mailbox_.confirm_written(unsent.ranks);
+  // What is pending then belongs to sends that have ended, and whose connection has broken since.
+  if (!mailbox_.busy() && !unsent.ranks.empty()) links.lend();
+  return confirmed || moved;
 }
 
 void Messenger::follow_departures(size_t known) {

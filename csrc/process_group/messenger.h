@@ -31,7 +31,8 @@ class Messenger final : private Mailbox::Transport {
   // Waits for outstanding sends for as long as they make progress. Returns false if some have not been received.
   bool finish_sends();
   // Fails all that is posted, now and later, and ends the thread. Idempotent.
-  void close(const Status& why);
+  // `delivers`: first waits until the messages of ended sends have reached their hosts.
+  void close(const Status& why, bool delivers);
 
  private:
   struct Queued {

@@ -306,7 +306,7 @@ class ProcessGroup final : public Group {
       closed_.store(true, std::memory_order_release);
       batch_.clear();
     }
-    messenger_.close(why);
+    messenger_.close(why, /*delivers=*/end == &Communicator::destroy);
     queue_.drain();
     {
       const std::lock_guard running(running_);

@@ -104,6 +104,10 @@ class Links final : public PortSource {
     set_urgency(Ranking().of(urgency_.key));
   }
   Status flush(const Deadline& deadline) { return network_in_use_ ? network_->flush(deadline) : Status(); }
+  // As MultiRail::lend(). A failure is reported at the next use.
+  void lend() {
+    if (network_in_use_) (void)network_->lend();
+  }
   // Whether the kernel has yet to take something that was sent, and the ranks that this is for.
   bool pending() const { return network_in_use_ && network_->pending(); }
   void list_awaited(Awaited& awaited) const { network_->list_pending(awaited.ranks); }

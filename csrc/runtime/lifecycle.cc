@@ -2,6 +2,7 @@
 // exit).
 #include <sched.h>
 
+#include <algorithm>
 #include <cstdlib>
 #include <unordered_set>
 #include <utility>
@@ -14,6 +15,8 @@
 #include "runtime/group.h"
 #include "runtime/impl.h"
 #include "runtime/init.h"
+#include "runtime/side_links.h"
+#include "transport/multirail/multirail.h"
 
 namespace theseus {
 namespace {
@@ -38,6 +41,13 @@ bool unregister(Communicator* communicator) {
   return live().handles.erase(communicator) > 0;
 }
 
+void deliver_last_messages(const Communicator::Impl& impl) {
+  if (impl.control.departures() == nullptr) return;
+  const double limit = std::max(settings::heartbeat_timeout(), impl.config.patience);
+  const Deadline deadline = Deadline::after(MultiRail::seconds_to_outlast(limit));
+  MultiRail::deliver(*impl.control.departures(), impl.state.until_failed(deadline));
+}
+
 // Only sets how the ranks will have ended. They leave when their connections close, so exit handlers and static
 // destructors that run later can still communicate.
 void announce_process_exit(int status, void* /*argument*/) {
@@ -50,6 +60,7 @@ void announce_process_exit(int status, void* /*argument*/) {
     Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
     if (impl.state.stamp().inherited() || impl.state.phase() != Phase::Ready) continue;
     impl.engines.drain(Deadline::after(settings::heartbeat_timeout()));
+    if ((status & 0xff) == 0) deliver_last_messages(impl);
     impl.control.announce_exit(status & 0xff);
   }
 }
@@ -87,6 +98,7 @@ Status leave(Communicator::Impl& impl, const char* how) {
   (void)impl.queue.drain();  // an interrupt becomes the failure below
   const std::lock_guard lock(impl.queue.running());
   Status outcome = impl.engines.finish();
+  deliver_last_messages(impl);
   impl.state.enter(Phase::Finalized);
   impl.control.announce_departure(Departure::Kind::Orderly, how);
   impl.engines.close_network();
@@ -141,6 +153,8 @@ std::shared_ptr<QueueTurn> turn_for_child(Communicator::Impl& parent, const Comm
 Status not_live() { return Status::argument("this communicator was destroyed before, or never was one"); }
 
 }  // namespace
+
+void deliver_last_messages(Communicator& communicator) { deliver_last_messages(Communicator::Impl::of(communicator)); }
 
 // The new handle is live, and has yet to join.
 Communicator::Communicator(int ranks, int rank, CommConfig config)

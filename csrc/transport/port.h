@@ -1,4 +1,4 @@
-// The two ends of a directed connection, as executors see them: a FIFO of messages, each at most slot_bytes() long.
+// The two ends of a directed connection, as engines see them: a FIFO of messages, each at most slot_bytes() long.
 //
 // A sender fills the memory that acquire() returns and commits it; at least slots() messages fit before the receiver
 // has taken any. A receiver peeks at the oldest message and releases it. Nothing here blocks: null means "not yet", and

@@ -1,5 +1,5 @@
 // A region: one allocation that a rank keeps for one peer on its host, and that kernels of both write. It lies in the
-// rank's GPU, or in pinned host memory where the two GPUs do not reach each other. The executor defines the contents.
+// rank's GPU, or in pinned host memory where the two GPUs do not reach each other. The engine defines the contents.
 //
 // A region lives as long as either end holds it: inside a process by a reference count, between processes by the
 // connection over which it was handed out. The importer closes that after unmapping, as does the kernel when a process

@@ -1,5 +1,5 @@
 // Connects a rank's kernels to ranks on other hosts. A thread moves messages between memory that kernels can
-// reach (ProxyEnd) and the rank's MultiRail, which the proxy takes over. So kernels have what the host executor has:
+// reach (ProxyEnd) and the rank's MultiRail, which the proxy takes over. So kernels have what the host engine has:
 // rails, failover, pacing, counters.
 //
 // Kernels cannot wake a thread, so it polls with backoff while announced messages are outstanding. Otherwise it sleeps

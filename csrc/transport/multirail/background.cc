@@ -8,6 +8,7 @@
 #include <set>
 #include <thread>
 
+#include "base/os/interrupt.h"
 #include "base/os/per_process.h"
 
 namespace theseus {
@@ -75,13 +76,20 @@ void BackgroundProgress::start_timer(EventLoop& loop) {
   });
 }
 
+// A signal handler that calls exit() may have interrupted the lock's holder.
 void BackgroundProgress::deliver(const void* communicator, const Deadline& deadline) {
-  while (progress_all(communicator) == Work::Delivering && !deadline.expired())
-    std::this_thread::sleep_for(kDeliveryPoll);
+  for (; !deadline.expired() && !poll_interrupt(); std::this_thread::sleep_for(kDeliveryPoll)) {
+    const std::unique_lock lock(background_registry().mutex, std::try_to_lock);
+    if (lock.owns_lock() && progress_lent(communicator) != Work::Delivering) return;
+  }
 }
 
-BackgroundProgress::Work BackgroundProgress::progress_all(const void* communicator) {
+BackgroundProgress::Work BackgroundProgress::progress_all() {
   const std::lock_guard lock(background_registry().mutex);
+  return progress_lent(nullptr);
+}
+
+BackgroundProgress::Work BackgroundProgress::progress_lent(const void* communicator) {
   Work most = Work::None;
   for (BackgroundProgress* each : background_registry().all) {
     if (communicator != nullptr && each->communicator_ != communicator) continue;

@@ -32,14 +32,16 @@ class BackgroundProgress {
   }
   void lend(EventLoop& loop);
 
-  // Before a rank leaves: drives what the communicator (null: any) has lent until nothing is Delivering.
+  // Before a rank leaves: drives what the communicator has lent until nothing is Delivering.
   static void deliver(const void* communicator, const Deadline& deadline);
 
  private:
   enum State : int { kOwned, kLent, kSettled, kBorrowed };
   void take_back();
   static void start_timer(EventLoop& loop);
-  static Work progress_all(const void* communicator = nullptr);
+  static Work progress_all();
+  // Under the registry's lock. Null: of all communicators.
+  static Work progress_lent(const void* communicator);
 
   const std::function<Work()> progress_;
   const void* const communicator_;

@@ -194,12 +194,16 @@ void MultiRail::check_connections(uint64_t now) {
   }
 }
 
+double MultiRail::seconds_to_outlast(double outage_seconds) {
+  return outage_seconds + RailSender::silence_limit() + kReconnectGraceNs / 1e9;
+}
+
 // An error once no connection to the port's peer has delivered anything for the time limit. Patience is for outages,
-// not for an address that has never worked. The time to notice a silent connection and to replace it is no outage.
+// not for an address that has never worked.
 Status MultiRail::check_reachable(const RailSendPort& port, uint64_t now) const {
   const bool patient = context_.patience > settings::heartbeat_timeout() && port.window().acknowledged() > 0;
   const double seconds = patient ? context_.patience : settings::heartbeat_timeout();
-  const auto limit_ns = static_cast<uint64_t>((seconds + RailSender::silence_limit()) * 1e9) + kReconnectGraceNs;
+  const auto limit_ns = static_cast<uint64_t>(seconds_to_outlast(seconds) * 1e9);
   if (std::min(port.waiting_ns(now), port.sender().unheard_ns(now)) <= limit_ns) return {};
   std::string tried = port.sender().last_failure();
   for (const RailSender* spare : failover_.spares_to(port.peer())) {
@@ -287,7 +291,8 @@ BackgroundProgress::Work MultiRail::progress_in_background() {
 bool MultiRail::delivering(const RailSendPort& port) const {
   if (!context_.reconnects || context_.paced() || port.window().acknowledged() == port.posted()) return false;
   if (port.lost()) departures_.get()->probe(port.peer());
-  return port.status().ok() && !port.stalled_by_receiver() && !departures_.has_left(port.peer());
+  if (!port.status().ok() || port.sender().stalled() || departures_.has_left(port.peer())) return false;
+  return std::ranges::none_of(failover_.spares_to(port.peer()), &RailSender::stalled);
 }
 
 bool MultiRail::unsettled() const {
@@ -343,6 +348,11 @@ Status MultiRail::flush(const Deadline& deadline) {
     if (deadline.expired()) return deadline.status("handing over messages to the network");
     wait(kFlushSleepNs);
   }
+  return lend();
+}
+
+Status MultiRail::lend() {
+  background_.reclaim();
   announce_waiting();
   failover_receiver_.flush_receipts();
   Status status = status_;  // the background thread may write it from here on

@@ -91,19 +91,23 @@ class MultiRail {
   int empty_polls() const;
   // How long to wait() in a call that has found nothing for `waited_ns`, and that waits for this network only.
   long idle_sleep_ns(uint64_t waited_ns) const;
-  // Returns when all committed messages are handed over to the backend.
+  // Returns when all committed messages are handed over to the backend, and lends.
   Status flush(const Deadline& deadline);
+  // The user stops calling progress(). The background thread takes over until the next use.
+  Status lend();
   // Whether a committed message has yet to be handed over.
   bool pending();
   // Adds the ranks that such messages are for.
   void list_pending(std::vector<int>& ranks);
   // Whether the peer of `port`, one of this object's, has left and all that it sent there has been taken.
   bool exhausted(RecvPort& port);
-  // Before a rank leaves, from any thread: waits until the peers' hosts have what was flushed, so that it can still be
-  // resent. It does not wait for a receiver that has no room. `communicator`: its departures; null: all of the process.
-  static void deliver(const Departures* communicator, const Deadline& deadline) {
-    BackgroundProgress::deliver(communicator, deadline);
+  // Before a rank leaves, from any thread: waits until the peers' hosts have what was lent, so that it can still be
+  // resent. It does not wait for a receiver that has no room. It covers every MultiRail with these departures.
+  static void deliver(const Departures& departures, const Deadline& deadline) {
+    BackgroundProgress::deliver(&departures, deadline);
   }
+  // For how long an outage of this length may hold messages up: a connection may then be silent, and must be replaced.
+  static double seconds_to_outlast(double outage_seconds);
   // This rank sends no more: its peers find the end of each connection behind what was handed over. The host
   // memory that ports have borrowed is the caller's again.
   void shut_down();

@@ -62,7 +62,6 @@ class RailSendPort final : public SendPort {
   bool pending() const { return window_.handed_over() != posted(); }
   // Whether a message waits for the rail, rather than for the receiver.
   bool waits_for_rail(uint64_t now) const;
-  bool stalled_by_receiver() const { return stalled_; }
   // Whether advance() has work, now or later.
   bool busy() const { return window_.sendable() || sender_.connecting(); }
   // Whether the port needs attention even if no request waits for it. A message that another rail has delivered may

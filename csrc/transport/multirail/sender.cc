@@ -54,8 +54,10 @@ Status RailSender::check(uint64_t now, bool heard_elsewhere, double patience) {
   const bool undelivered = meter_.acknowledged() != meter_.handed() && connection_->undelivered_bytes() != 0;
   if (undelivered) THESEUS_TRY(connection_->status());
   // The backend's silence may include a time in which nothing was sent, so it is timed here.
-  if (!undelivered || connection_->silent_seconds() <= 0) {
-    if (undelivered && connection_->stalled_by_receiver()) heard_at_ns_ = now;
+  const bool silent = undelivered && connection_->silent_seconds() > 0;
+  stalled_ = undelivered && !silent && connection_->stalled_by_receiver();
+  if (stalled_) heard_at_ns_ = now;
+  if (!silent) {
     silent_since_ns_ = 0;
     return {};
   }
@@ -71,6 +73,7 @@ void RailSender::note_delivery(uint64_t now) {
   if (std::exchange(acknowledged_, meter_.acknowledged()) == meter_.acknowledged()) return;
   heard_at_ns_ = now;
   silent_since_ns_ = backoff_ns_ = 0;
+  stalled_ = false;
   failure_ = {};
 }
 
@@ -82,6 +85,7 @@ void RailSender::close(const Status& why) {
   backoff_ns_ = std::clamp(2 * backoff_ns_, kMinReconnectBackoffNs, kMaxReconnectBackoffNs);
   reconnect_at_ns_ = now + backoff_ns_;
   silent_since_ns_ = 0;
+  stalled_ = false;
   meter_.lose();
   if (context_.reconnects && connection_ != nullptr) connection_->abort();
   connection_.reset();

@@ -52,6 +52,8 @@ class RailSender {
 
   // For how long, as of the last check, the peer's host has neither taken bytes nor said that it has no room for them.
   uint64_t unheard_ns(uint64_t now) const { return now - std::min(now, heard_at_ns_); }
+  // Whether, at the last check, bytes waited only because the receiver had no room.
+  bool stalled() const { return open_ && stalled_; }
   // The last failure, for an error message. It names the route.
   std::string last_failure() const { return failure_.ok() ? "cannot reach " + route_.describe() : failure_.message(); }
 
@@ -65,6 +67,7 @@ class RailSender {
   FlowMeter meter_;
   std::unique_ptr<SendConnection> connection_;  // null: closed
   bool open_ = false;
+  bool stalled_ = false;
   bool shut_down_ = false;
   Status failure_;  // the last one
   uint64_t heard_at_ns_ = 0;
