@@ -30,10 +30,10 @@ def find(named: Path | None) -> Path:
     raise NotBuilt(f"no lib/libnccl.so.2 with include/nccl.h in {places}: run make build, or name one by --theseus")
 
 
-def build_loop(folder: Path) -> Path:
+def build_loop(folder: Path, name: str = "theseus_loop") -> Path:
     """Compile the loop against the library in `folder`; the path of the program. Raises InstallError."""
-    program = bench_folder() / "theseus_loop"
-    note = bench_folder() / "theseus_loop.from"
+    program = bench_folder() / name
+    note = bench_folder() / f"{name}.from"
     if not note.exists() or note.read_text() != str(folder):
         program.unlink(missing_ok=True)
     program.parent.mkdir(parents=True, exist_ok=True)

@@ -147,7 +147,8 @@ void FrameSession::send(std::shared_ptr<const Frame> frame) {
 
 void FrameSession::heartbeat(uint32_t type, std::string_view payload) {
   if (state_ == State::Ended) return;
-  silent_ += clock_.tick();
+  const double elapsed = clock_.tick();
+  if (ever_heard_ || connection_ != nullptr || !std::ranges::all_of(targets_, &Target::untried)) silent_ += elapsed;
   // Behind a backlog a heartbeat would tell nothing new, and pile up for as long as the peer is paused.
   if (connection_ != nullptr && !connection_->has_backlog()) acknowledge(type, payload);
   if (silent_ > 2 * period_ && search_timer_ == 0) search();
@@ -343,10 +344,11 @@ void FrameSession::connect(size_t target) {
       static_cast<size_t>(std::ranges::find(options_.addresses, to.address) - options_.addresses.begin());
   const Status opened =
       socket.ok() && index < options_.sources.size() ? socket->bind_source(options_.sources[index]) : socket.status();
-  if (!opened.ok()) {  // a local error says nothing about the peer
-    to.outcome = opened.message();
+  if (!opened.ok()) {
+    to = {to.address, opened.message(), true, false, true};
     return;
   }
+  if (to.untried) to = {to.address, ""};
   if (to.outcome.empty()) to.outcome = "no answer";
   const auto attempt = attempts_.emplace(attempts_.end());
   attempt->target = target;

@@ -106,6 +106,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
     std::string outcome;  // of its latest attempts; empty: none was made
     bool failed = false;
     bool refused = false;
+    bool untried = false;  // for a local error, which says nothing about the peer
   };
   using AttemptRef = std::list<Attempt>::iterator;
   static constexpr size_t kOffered = SIZE_MAX;

@@ -345,9 +345,7 @@ void Adaptation::offer_times(TrialTimes times) {
 
 Status Adaptation::finish(const std::function<Status()>& pause) {
   std::unique_lock lock(mutex_);
-  THESEUS_TRY(wait(lock, [&] { return !machine_->under_way(); }, pause));
-  unlock_and_flush(lock);
-  return {};
+  return wait(lock, [&] { return !machine_->under_way() && links_->flushed(); }, pause);
 }
 
 ContextState Adaptation::state() const {

@@ -20,6 +20,7 @@ namespace {
 constexpr size_t kLargestMessage = 1 << 20;
 constexpr size_t kMaxKept = 16 << 20;
 constexpr size_t kMaxPaths = 2;
+constexpr double kRefusalSeconds = 60;  // by then the peers know that a rank has left
 
 }  // namespace
 
@@ -70,11 +71,16 @@ FrameSession::Options AgreementLinks::State::options_for(int other, size_t path)
   const Peer& peer = peers[static_cast<size_t>(other)];
   FrameSession::Options options;
   for (size_t rail = path; rail < rails_to(other); rail += kMaxPaths) {
-    options.addresses.push_back(peer.rails[rail]);
+    options.addresses.push_back(peer.rails[rail].on_link_of(own.rails[rail]));
     const bool fits = own.rails[rail].family() == peer.rails[rail].family();
     options.sources.push_back(fits ? own.rails[rail].with_port(0) : Address());
   }
-  if (options.addresses.empty()) options.addresses = server_of(own, peer);
+  if (options.addresses.empty()) {
+    options.addresses = server_of(own, peer);
+    for (Address& address : options.addresses) {
+      if (!own.server.empty()) address = address.on_link_of(own.server.front());
+    }
+  }
   options.max_frame_bytes = kLargestMessage;
   options.max_kept_bytes = kMaxKept;
   options.timeout = settings::heartbeat_timeout();
@@ -119,7 +125,10 @@ void AgreementLinks::State::take(int from, const Frame& frame) {
 }
 
 void AgreementLinks::State::send(int to, Kind kind, const std::string& bytes) {
-  if (closed) return;
+  if (closed) {
+    --unsent;
+    return;
+  }
   Link& link = outgoing[to];
   const auto frame = std::make_shared<const Frame>(
       Frame{static_cast<uint32_t>(kind), WireWriter().number(link.next++).raw(bytes).take()});
@@ -173,9 +182,18 @@ void AgreementLinks::State::for_each_session(const std::function<void(FrameSessi
 
 // Sent messages are still delivered: a peer may need them for its last agreement.
 void AgreementLinks::State::close() {
-  closed = true;
-  server->loop().remove_timer(std::exchange(timer, 0));
+  if (std::exchange(closed, true)) return;
+  server->loop().remove_timer(timer);
   for_each_session([](FrameSession& session) { session.close(); });
+  // Without a handler, connections would be parked unanswered, and their sessions would dial again and again.
+  server->register_handler(communicator, Purpose::Agreement, rank,
+                           [](const Hello&, const Socket& socket) { FrameSession::refuse(socket); });
+  const auto expiry = std::make_shared<EventLoop::TimerId>();
+  *expiry =
+      server->loop().add_timer(kRefusalSeconds, [expiry, server = server, communicator = communicator, rank = rank] {
+        server->unregister_handler(communicator, Purpose::Agreement, rank);
+        server->loop().remove_timer(*expiry);
+      });
 }
 
 Result<std::unique_ptr<AgreementLinks>> AgreementLinks::open(const CommId& communicator, int rank,
@@ -200,13 +218,14 @@ Result<std::unique_ptr<AgreementLinks>> AgreementLinks::open(const CommId& commu
 AgreementLinks::~AgreementLinks() { close(); }
 
 void AgreementLinks::close() {
-  state_->server->unregister_handler(state_->communicator, Purpose::Agreement, state_->rank);
   state_->server->loop().run([this] { state_->close(); });
 }
 
+bool AgreementLinks::flushed() const { return state_->unsent == 0; }
+
 void AgreementLinks::flush() {
   constexpr auto kPause = std::chrono::microseconds(50);
-  for (const Deadline deadline = Deadline::after(1); state_->unsent > 0 && !deadline.expired();) {
+  for (const Deadline deadline = Deadline::after(1); !flushed() && !deadline.expired();) {
     std::this_thread::sleep_for(kPause);
   }
 }

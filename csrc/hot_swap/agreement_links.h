@@ -34,7 +34,9 @@ class AgreementLinks {
 
   // From any thread. A message to a rank that has ended is dropped.
   void send(int to, Kind kind, std::string bytes);
-  // Waits at most a second until the kernel has everything sent so far. Not on the watch thread.
+  // Whether the kernel has everything sent so far. A link's first messages wait until its peer has answered.
+  bool flushed() const;
+  // Waits for that, for at most a second. Not on the watch thread.
   void flush();
 
  private:

@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "base/env.h"
+#include "base/log.h"
 #include "base/os/interrupt.h"
 #include "base/os/thread.h"
 #include "ranks/priority/coflow.h"
@@ -83,7 +84,8 @@ void Messenger::close(const Status& why, bool delivers) {
   const std::lock_guard driving(driving_);
   if (delivers && failure_.ok() && side_.links != nullptr) {
     side_.links->lend();
-    deliver_last_messages(communicator_);
+    if (const Status delivered = deliver_last_messages(communicator_); !delivered.ok())
+      THESEUS_WARN(delivered.message());
   }
   fail(why);
   take_queued();

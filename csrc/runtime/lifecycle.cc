@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "base/env.h"
+#include "base/log.h"
 #include "base/os/fork.h"
 #include "bootstrap/rendezvous/rendezvous.h"
 #include "drivers/cuda/real/program_gpus.h"
@@ -41,11 +42,12 @@ bool unregister(Communicator* communicator) {
   return live().handles.erase(communicator) > 0;
 }
 
-void deliver_last_messages(const Communicator::Impl& impl) {
-  if (impl.control.departures() == nullptr) return;
+Status deliver_last_messages(const Communicator::Impl& impl) {
+  if (impl.control.departures() == nullptr) return {};
   const double limit = std::max(settings::heartbeat_timeout(), impl.config.patience);
   const Deadline deadline = Deadline::after(MultiRail::seconds_to_outlast(limit));
-  MultiRail::deliver(*impl.control.departures(), impl.state.until_failed(deadline));
+  const Status delivered = MultiRail::deliver(*impl.control.departures(), impl.state.until_failed(deadline));
+  return !delivered.ok() && impl.state.failed() ? impl.state.failure() : delivered;
 }
 
 // Only sets how the ranks will have ended. They leave when their connections close, so exit handlers and static
@@ -60,7 +62,8 @@ void announce_process_exit(int status, void* /*argument*/) {
     Communicator::Impl& impl = Communicator::Impl::of(*static_cast<Communicator*>(const_cast<void*>(handle)));
     if (impl.state.stamp().inherited() || impl.state.phase() != Phase::Ready) continue;
     impl.engines.drain(Deadline::after(settings::heartbeat_timeout()));
-    if ((status & 0xff) == 0) deliver_last_messages(impl);
+    const Status delivered = (status & 0xff) == 0 ? deliver_last_messages(impl) : Status();
+    if (!delivered.ok()) THESEUS_WARN(delivered.message());
     impl.control.announce_exit(status & 0xff);
   }
 }
@@ -98,7 +101,7 @@ Status leave(Communicator::Impl& impl, const char* how) {
   (void)impl.queue.drain();  // an interrupt becomes the failure below
   const std::lock_guard lock(impl.queue.running());
   Status outcome = impl.engines.finish();
-  deliver_last_messages(impl);
+  if (outcome.ok()) outcome = deliver_last_messages(impl);
   impl.state.enter(Phase::Finalized);
   impl.control.announce_departure(Departure::Kind::Orderly, how);
   impl.engines.close_network();
@@ -154,7 +157,9 @@ Status not_live() { return Status::argument("this communicator was destroyed bef
 
 }  // namespace
 
-void deliver_last_messages(Communicator& communicator) { deliver_last_messages(Communicator::Impl::of(communicator)); }
+Status deliver_last_messages(Communicator& communicator) {
+  return deliver_last_messages(Communicator::Impl::of(communicator));
+}
 
 // The new handle is live, and has yet to join.
 Communicator::Communicator(int ranks, int rank, CommConfig config)

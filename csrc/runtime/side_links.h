@@ -23,6 +23,6 @@ struct SideLinks {
 SideLinks side_links_of(Communicator& communicator);
 // Waits until other hosts have what all links of the communicator have lent (MultiRail::deliver). Once links are
 // closed, they no longer resend what a failing connection has taken but not delivered.
-void deliver_last_messages(Communicator& communicator);
+Status deliver_last_messages(Communicator& communicator);
 
 }  // namespace theseus

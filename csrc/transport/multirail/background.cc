@@ -77,10 +77,15 @@ void BackgroundProgress::start_timer(EventLoop& loop) {
 }
 
 // A signal handler that calls exit() may have interrupted the lock's holder.
-void BackgroundProgress::deliver(const void* communicator, const Deadline& deadline) {
-  for (; !deadline.expired() && !poll_interrupt(); std::this_thread::sleep_for(kDeliveryPoll)) {
-    const std::unique_lock lock(background_registry().mutex, std::try_to_lock);
-    if (lock.owns_lock() && progress_lent(communicator) != Work::Delivering) return;
+Status BackgroundProgress::deliver(const void* communicator, const Deadline& deadline) {
+  for (bool delivering = false;; std::this_thread::sleep_for(kDeliveryPoll)) {
+    if (const std::unique_lock lock(background_registry().mutex, std::try_to_lock); lock.owns_lock()) {
+      delivering = progress_lent(communicator) == Work::Delivering;
+      if (!delivering) return {};
+    }
+    if (poll_interrupt()) return interrupted_status();
+    if (deadline.expired())
+      return delivering ? deadline.status("delivering the last messages to other hosts") : Status();
   }
 }
 

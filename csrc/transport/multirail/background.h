@@ -33,7 +33,7 @@ class BackgroundProgress {
   void lend(EventLoop& loop);
 
   // Before a rank leaves: drives what the communicator has lent until nothing is Delivering.
-  static void deliver(const void* communicator, const Deadline& deadline);
+  static Status deliver(const void* communicator, const Deadline& deadline);
 
  private:
   enum State : int { kOwned, kLent, kSettled, kBorrowed };

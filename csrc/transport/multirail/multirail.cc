@@ -291,7 +291,7 @@ BackgroundProgress::Work MultiRail::progress_in_background() {
 bool MultiRail::delivering(const RailSendPort& port) const {
   if (!context_.reconnects || context_.paced() || port.window().acknowledged() == port.posted()) return false;
   if (port.lost()) departures_.get()->probe(port.peer());
-  if (!port.status().ok() || port.sender().stalled() || departures_.has_left(port.peer())) return false;
+  if (port.sender().stalled() || departures_.has_left(port.peer())) return false;
   return std::ranges::none_of(failover_.spares_to(port.peer()), &RailSender::stalled);
 }
 

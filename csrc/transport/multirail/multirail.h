@@ -103,8 +103,8 @@ class MultiRail {
   bool exhausted(RecvPort& port);
   // Before a rank leaves, from any thread: waits until the peers' hosts have what was lent, so that it can still be
   // resent. It does not wait for a receiver that has no room. It covers every MultiRail with these departures.
-  static void deliver(const Departures& departures, const Deadline& deadline) {
-    BackgroundProgress::deliver(&departures, deadline);
+  static Status deliver(const Departures& departures, const Deadline& deadline) {
+    return BackgroundProgress::deliver(&departures, deadline);
   }
   // For how long an outage of this length may hold messages up: a connection may then be silent, and must be replaced.
   static double seconds_to_outlast(double outage_seconds);

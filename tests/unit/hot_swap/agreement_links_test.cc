@@ -1,4 +1,4 @@
-// Garbage, cut and oversized frames on the links for agreements.
+// Garbage, cut and oversized frames on the links for agreements, and a peer that has left.
 #include "hot_swap/agreement_links.h"
 
 #include <gtest/gtest.h>
@@ -70,6 +70,18 @@ TEST(AgreementLinks, TheSecondPathMakesUpForAMalformedFirst) {
                                    message(0, Kind::Member, std::string(size_t{1} << 20, 'x'))}) {
     EXPECT_EQ(delivered({first, valid[0] + valid[1]}), valid);
   }
+}
+
+TEST(AgreementLinks, DropWhatIsSentToARankThatHasClosedItsLinks) {
+  std::vector<Peer> peers(2);
+  for (Peer& peer : peers) peer.server = {ProcessServer::get().value()->loopback_address()};
+  const CommId communicator = random_id();
+  const auto ignore = [](int, Kind, const std::string&) {};
+  const auto links = AgreementLinks::open(communicator, 0, peers, single_host(2), ignore).value();
+  AgreementLinks::open(communicator, 1, peers, single_host(2), ignore).value()->close();
+  links->send(1, Kind::Wake, "");
+  for (const Deadline deadline = Deadline::after(30); !links->flushed() && !deadline.expired();) links->flush();
+  EXPECT_TRUE(links->flushed());
 }
 
 TEST(AgreementLinks, RefuseARankOutsideTheCommunicator) {

@@ -68,7 +68,7 @@ TEST_P(TcpReconnection, ARankThatLeavesFirstDeliversItsLastMessage) {
   stream.step();
   ASSERT_TRUE(sender().flush(Deadline::after(60)).ok());
   reset_all();
-  MultiRail::deliver(*departures, Deadline::after(60));
+  ASSERT_TRUE(MultiRail::deliver(*departures, Deadline::after(60)).ok());
   sender().shut_down();
   for (const Deadline deadline = Deadline::after(60); !stream.done() && !deadline.expired();) {
     (void)receiver().progress();  // fails once all is read, since the sender has closed
