@@ -236,6 +236,7 @@ bool FrameSession::dispatch(const Frame& frame) {
     case kSessionEnd: end(End::Closed, "it closed the connection"); return true;
     default: break;
   }
+  if (frame.payload.size() > options_.max_frame_bytes) return false;  // the connection allows for a heartbeat's header
   bytes_to_acknowledge_ += cost_of(frame);
   const bool is_new = arriving_++ == received_;
   if (is_new) ++received_;

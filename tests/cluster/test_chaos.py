@@ -19,7 +19,6 @@ from theseus_py.testbed import Testbed
 
 HOSTS = 3
 WAIT_LIMIT = 90.0  # bounds a wait for something that must come; nothing is measured
-NO_RESETS = "ss -K resets no connection here: it needs iproute2 and CONFIG_INET_DIAG_DESTROY"
 RANK = """
 import os, sys
 import torch, torch.distributed as dist
@@ -106,21 +105,21 @@ class Chaos:
         kill_agents(self.name)
 
 
-def can_reset_connections() -> bool:
+@pytest.fixture(autouse=True, scope="module")
+def _can_reset_connections() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
-        port = client.getsockname()[1]
-        if not shutil.which("ss"):
-            return False
-        subprocess.run(["ss", "-K", "-t", f"src 127.0.0.1:{port}"], capture_output=True, check=False)
-        return client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
+        if shutil.which("ss"):
+            subprocess.run(
+                ["ss", "-K", "-t", f"src 127.0.0.1:{client.getsockname()[1]}"], capture_output=True, check=False
+            )
+        if client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0:
+            pytest.skip("ss -K resets no connection here: install iproute2, on a kernel with CONFIG_INET_DIAG_DESTROY")
 
 
 @pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(60))
 def test_a_job_lives_while_a_path_does(seed: int, tmp_path: Path) -> None:
-    if not can_reset_connections():
-        pytest.skip(NO_RESETS)
     draw = random.Random(seed)
     with Testbed(hosts=HOSTS, nics=[1, 4, 2][seed % 3], rate=200e6) as bed:
         chaos = Chaos(bed, draw, tmp_path)
@@ -163,8 +162,6 @@ if ending == "destroy":
 
 @pytest.mark.parametrize(("call", "ending"), [("send", "destroy"), ("broadcast", "exit")])
 def test_a_rank_that_leaves_in_an_outage_delivers_its_last_message(call: str, ending: str, tmp_path: Path) -> None:
-    if not can_reset_connections():
-        pytest.skip(NO_RESETS)
     said: list[tuple[int, str]] = []
     with Testbed(hosts=2, nics=1, rate=200e6) as bed:
         command = [sys.executable, "-c", LEAVING, str(tmp_path / "go"), call, ending]
