@@ -23,6 +23,11 @@ using testing::FakeWorld;
 using testing::kMillisecondNs;
 
 constexpr uint64_t kLimitMs = 2000;  // THESEUS_HEARTBEAT_TIMEOUT
+#if defined(__SANITIZE_THREAD__) || defined(__SANITIZE_ADDRESS__)
+constexpr const char* kSeeds = "1-20";  // a seed takes up to fifty times as long there
+#else
+constexpr const char* kSeeds = "1-500";
+#endif
 
 class Simulation {
  public:
@@ -196,7 +201,7 @@ class SimulationTest : public ::testing::Test {
 
 TEST_F(SimulationTest, MessagesArriveOnceAndInOrderWhileAnyPathWorks) {
   const char* const seeds = std::getenv("THESEUS_TEST_SEEDS");
-  const std::string range = seeds == nullptr ? "1-500" : seeds;
+  const std::string range = seeds == nullptr ? kSeeds : seeds;
   const uint64_t last = std::stoull(range.substr(range.find('-') + 1));
   for (uint64_t seed = std::stoull(range); seed <= last && !HasFailure(); ++seed) {
     SCOPED_TRACE("THESEUS_TEST_SEEDS=" + std::to_string(seed));
