@@ -68,10 +68,7 @@ Result<bool> TcpConnector::advance() {
       THESEUS_TRY(retry(ETIMEDOUT));
       return false;
     }
-    int error = 0;
-    socklen_t size = sizeof error;
-    getsockopt(socket_.fd(), SOL_SOCKET, SO_ERROR, &error, &size);
-    if (error != 0) {
+    if (const int error = socket_.connect_error(); error != 0) {
       THESEUS_TRY(retry(error));
       return false;
     }

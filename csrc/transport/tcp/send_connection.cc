@@ -137,12 +137,10 @@ bool TcpSendConnection::stalled_by_receiver() {
 }
 
 Status TcpSendConnection::status() {
-  int error = 0;
-  socklen_t size = sizeof error;
   // SO_ERROR alone would also report ICMP errors that TCP is about to overcome.
   pollfd entry{socket_.fd(), 0, 0};
   if (poll(&entry, 1, 0) <= 0 || (entry.revents & POLLHUP) == 0) return {};
-  getsockopt(socket_.fd(), SOL_SOCKET, SO_ERROR, &error, &size);
+  const int error = socket_.connect_error();
   return failure(error == 0 ? ECONNRESET : error);
 }
 
