@@ -1,10 +1,12 @@
-// What tells the children of a communicator apart: all ranks count its splits and shrinks alike, and a grow has an id.
+// What tells the children of a communicator apart: their members count splits and shrinks alike; a grow has an id.
 #pragma once
 
 #include <atomic>
+#include <map>
 #include <mutex>
 #include <optional>
 #include <utility>
+#include <vector>
 
 #include "bootstrap/rendezvous/rendezvous.h"
 
@@ -13,7 +15,11 @@ namespace theseus {
 class ChildIds {
  public:
   int next_split() { return splits_++; }
-  int next_shrink() { return shrinks_++; }
+  // An excluded rank does not see a shrink, so only those with the same survivors can be counted together.
+  int next_shrink(const std::vector<int>& survivors) {
+    const std::lock_guard lock(mutex_);
+    return shrinks_[survivors]++;
+  }
 
   Result<UniqueId> create_grow_id() {
     const std::lock_guard lock(mutex_);
@@ -31,8 +37,8 @@ class ChildIds {
 
  private:
   std::atomic<int> splits_{0};
-  std::atomic<int> shrinks_{0};
   std::mutex mutex_;
+  std::map<std::vector<int>, int> shrinks_;
   std::optional<UniqueId> grow_id_;  // created and not used yet
 };
 

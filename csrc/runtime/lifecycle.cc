@@ -305,7 +305,7 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
     if (rank == rank_) own = static_cast<int>(survivors.size());
     if (!out.contains(rank)) survivors.push_back(rank);
   }
-  const int generation = impl_->children.next_shrink();
+  const int generation = impl_->children.next_shrink(survivors);
   // Like NCCL, it shares nothing with a parent that was aborted or revoked.
   const bool shares = config_.shrink_share && !abort && !impl_->control.revoked();
   const std::shared_ptr<QueueTurn> turn = shares ? turn_for_child(*impl_, config) : nullptr;

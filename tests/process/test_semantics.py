@@ -437,6 +437,24 @@ def test_shrink_of_living_ranks(pool: Pool, excluded: list[int]) -> None:
     pool.run(4, lambda rank: communicators[rank].destroy())
 
 
+def test_a_rank_that_one_shrink_excluded_takes_part_in_the_next(pool: Pool) -> None:
+    communicators = pool.join(4)
+    exclusions = [2, 1, 2, 0]
+
+    def body(rank: int) -> list[float]:
+        sums = []
+        for excluded in exclusions:
+            if rank != excluded:
+                with communicators[rank].shrink([excluded]) as left:
+                    data = np.full(1000, rank + 1.0)
+                    left.all_reduce(data)
+                    sums.append(float(data[0]))
+        return sums
+
+    assert pool.run(4, body) == [[9 - each for each in exclusions if each != rank] for rank in range(4)]
+    pool.run(4, lambda rank: communicators[rank].destroy())
+
+
 # --- Ends.
 
 LAST_WORDS = [order for n in (1, 2, 3) for order in itertools.product(["finalize", "destroy", "abort"], repeat=n)]
