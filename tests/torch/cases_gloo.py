@@ -17,7 +17,7 @@ COMPILED = os.environ["THESEUS_TORCH_ADAPTER"] == "compiled"
 # What a group from gloo's constructor runs on.
 DIRECT = "theseus" if COMPILED else "gloo"
 _numbers = itertools.count()
-_kept = []  # see gloo_control.py
+_kept = []  # destroying a group of gloo can deadlock: see gloo_control.py
 
 
 def place():
@@ -27,6 +27,8 @@ def place():
 
 
 def summed(group):
+    if group.name() == "gloo":
+        _kept.append(group)
     tensor = torch.ones(3)
     group.allreduce([tensor]).wait()
     dist.barrier()  # gloo fails a rank that is still connecting when its peer closes the group
@@ -99,7 +101,6 @@ def case_a_group_that_a_framework_assembles_trains():
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1), process_group=group)
     model(torch.full((2,), 2.0 * dist.get_rank())).backward()
     assert model.module.weight.grad.tolist() == [[dist.get_world_size() - 1] * 2]
-    _kept.append(group)
 
 
 def assemble_for_both_devices():

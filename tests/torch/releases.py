@@ -73,8 +73,8 @@ def failure_of(pools, settings, module, cases):
 
 
 def cells_of(adapter, programs):
-    """Return a row of the table, for this interpreter's torch."""
-    cells, pools = {}, {}
+    """Return a row of the table for this interpreter's torch, and why cells have failed."""
+    cells, pools, failures = {}, {}, []
     for column, (backend, module, pattern) in COLUMNS.items():
         cases = re.findall(rf"^def (case_(?:{pattern}))\(", (HERE / f"{module}.py").read_text(), re.MULTILINE)
         assert cases, column
@@ -87,7 +87,7 @@ def cells_of(adapter, programs):
         failure = failure_of(pools, settings, module, cases)
         cells[column] = "FAILED" if failure else OK
         if failure:
-            print(f"{column}, {adapter} adapter: {failure}", file=sys.stderr)
+            failures.append(f"{column}: {failure}")
     for pool in pools.values():
         pool.close(kill=True)
     command = [sys.executable, HERE / "differential" / "compare.py", "--count", str(programs)]
@@ -95,12 +95,12 @@ def cells_of(adapter, programs):
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     agree = done.stdout.endswith(f"{programs} programs agree with gloo, 0 differ\n")
     if not agree:
-        print(done.stdout, file=sys.stderr)
-    return {**cells, PROGRAMS: f"{programs} {OK}" if agree else "FAILED"}
+        failures.append(f"{PROGRAMS}, exit status {done.returncode}: {done.stdout}")
+    return {**cells, PROGRAMS: f"{programs} {OK}" if agree else "FAILED"}, failures
 
 
 def rows_of(release, programs):
-    """Return the table's rows of a release, as lists of cells."""
+    """Return the table's rows of a release, as lists of cells, and why cells have failed."""
     python = python_of(release)
     # The ranks start many times, so bytecode is cached even if the environment disables that.
     environment = {**os.environ, "THESEUS_AGENT": "off", "OPENBLAS_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""}
@@ -109,7 +109,8 @@ def rows_of(release, programs):
     output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     version, rows = json.loads(output.splitlines()[-1])
     assert version == release, f"{python} has torch {version}"
-    return [[release, adapter, *cells.values()] for adapter, cells in rows.items()]
+    failures = [f"torch {release}, {adapter} adapter, {text}" for adapter, (_, texts) in rows.items() for text in texts]
+    return [[release, adapter, *cells.values()] for adapter, (cells, _) in rows.items()], failures
 
 
 def line_of(cells):
@@ -138,14 +139,18 @@ def main():
     header = line_of(["torch", "adapter", *COLUMNS, PROGRAMS])
     table = header + "|---" * (len(COLUMNS) + 3) + "|\n"
     print(table, end="", flush=True)
-    rows = []
+    rows, failures = [], []
     for release in options.releases or RELEASES:
-        for row in rows_of(ALIASES.get(release, release), options.programs):
-            print(line_of(row), end="", flush=True)
-            rows.append(row)
+        new_rows, new_failures = rows_of(ALIASES.get(release, release), options.programs)
+        print("".join(map(line_of, new_rows)), end="", flush=True)
+        rows += new_rows
+        failures += new_failures
     if options.programs == parser.get_default("programs"):
         write_to_guide(table, rows)
-    return 1 if any("FAILED" in row for row in rows) else 0
+    # Last, because the ranks print pages of warnings.
+    failed = [row for row in rows if "FAILED" in row]
+    sys.stderr.writelines([*(f"{text}\n" for text in failures), *map(line_of, failed)])
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":
