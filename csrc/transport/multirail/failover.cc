@@ -354,11 +354,12 @@ bool RailFailover::resend(Peer& peer, uint64_t now) {
   return resent;
 }
 
-// Messages that merely wait are offloaded to idle rails only.
+// Messages that merely wait are offloaded to idle rails only. One that its own connection has skipped needs any rail.
 bool RailFailover::resend_one(Peer& peer, const Path& path, RailSendPort& port, Resend which, uint64_t now) {
   const std::optional<uint64_t> sequence = port.next_to_resend(which);
   if (!sequence.has_value()) return false;
-  SpareSender* const spare = choose_spare(peer, path, which == Resend::Waiting, now);
+  const bool merely_waits = which == Resend::Waiting && port.next_to_resend(Resend::Skipped) != sequence;
+  SpareSender* const spare = choose_spare(peer, path, merely_waits, now);
   return spare != nullptr && spare->resend(port, *sequence);
 }
 

@@ -209,6 +209,9 @@ TEST_F(SimulationTest, MessagesArriveOnceAndInOrderWhileAnyPathWorks) {
   }
 }
 
+// The rail that took a slow path's message dies, and no other rail has a recent rate.
+TEST_F(SimulationTest, WhatASlowPathHasSkippedTakesAnyRail) { Simulation(8395).run(); }
+
 TEST_F(SimulationTest, ASeedReplays) {
   for (uint64_t seed = 1; seed <= 10; ++seed) {
     const auto first = Simulation(seed).run();
