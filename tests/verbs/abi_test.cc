@@ -26,6 +26,7 @@ TEST(VerbsAbi, StructsThatWeAllocateAreLargeEnough) {
 }
 
 TEST(VerbsAbi, DevicesAndPorts) {
+  EXPECT_FIELD(Device, transport_type, ibv_device, transport_type);
   EXPECT_FIELD(Device, name, ibv_device, name);
   EXPECT_FIELD(Device, path, ibv_device, ibdev_path);
   EXPECT_FIELD(DeviceAttributes, ports, ibv_device_attr, phys_port_cnt);
@@ -69,6 +70,8 @@ TEST(VerbsAbi, QueuePairs) {
 
 TEST(VerbsAbi, Numbers) {
   const std::pair<int, int> pairs[] = {{kPortActive, IBV_PORT_ACTIVE},
+                                       {kTransportIb, IBV_TRANSPORT_IB},
+                                       {kInfiniband, IBV_LINK_LAYER_INFINIBAND},
                                        {kEthernet, IBV_LINK_LAYER_ETHERNET},
                                        {kGrhRequired, IBV_QPF_GRH_REQUIRED},
                                        {kReliableConnection, IBV_QPT_RC},

@@ -5,6 +5,7 @@
 #include "world.h"
 
 int main(int count, char** arguments) {
+  if (theseus::testing::on_real_verbs()) GTEST_FLAG_SET(filter, "-Emulated*");
   ::testing::InitGoogleTest(&count, arguments);
   if (!theseus::testing::on_real_verbs()) {
     setenv("VERBS_HOSTS", "2", 1);

@@ -25,6 +25,14 @@ inline bool on_real_verbs() { return std::getenv("THESEUS_TEST_VERBS") != nullpt
 
 #define EMULATOR(function) reinterpret_cast<decltype(&(function))>(dlsym(RTLD_DEFAULT, #function))
 
+// For tests of what Soft-RoCE cannot be made to do. Their suites are named Emulated*, and a run on it leaves them out.
+class OnEmulator : public ::testing::Test {
+ protected:
+  void SetUp() override {
+    ASSERT_FALSE(on_real_verbs()) << "unset THESEUS_TEST_VERBS, or add --gtest_filter=-Emulated*";
+  }
+};
+
 inline std::string device_name(int rank, int rail) { return "rxe" + std::to_string(rank) + "_" + std::to_string(rail); }
 
 inline verbs::Port& port_of(int rank, int rail) {

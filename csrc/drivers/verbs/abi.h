@@ -13,7 +13,9 @@ using Gid = std::array<uint8_t, 16>;
 namespace abi {
 
 enum : int { kPortActive = 4 };
-enum : uint8_t { kEthernet = 2, kGrhRequired = 1 };  // a link layer, and a flag of ports
+enum : int { kTransportIb = 0 };                    // also of RoCE
+enum : uint8_t { kInfiniband = 1, kEthernet = 2 };  // link layers
+enum : uint8_t { kGrhRequired = 1 };                // a flag of ports
 enum : int { kReliableConnection = 2 };
 enum : int { kInit = 1, kReadyToReceive = 2, kReadyToSend = 3 };
 enum : int { kLocalWrite = 1, kRemoteWrite = 2, kRemoteRead = 4, kRelaxedOrdering = 1 << 20 };

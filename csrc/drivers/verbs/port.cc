@@ -132,6 +132,12 @@ Result<PortAddress> Port::query() const {
   if (const int error = library()->query_port(context_, port, &attributes); error != 0) {
     return Status::from_errno("cannot query RDMA port " + name_, error);
   }
+  // EFA and usNIC have no reliable connections, and iWARP makes them only through its connection manager.
+  if (context_->device->transport_type != abi::kTransportIb ||
+      (attributes.link_layer != abi::kInfiniband && attributes.link_layer != abi::kEthernet)) {
+    return Status::system("RDMA port " + name_ +
+                          " is neither InfiniBand nor RoCE: select others with NCCL_IB_HCA, or set THESEUS_NET=tcp");
+  }
   if (attributes.state != abi::kPortActive) {
     return Status::remote("RDMA port " + name_ + " is down: check its cable and its switch port (ibv_devinfo)");
   }

@@ -32,7 +32,7 @@ class Port {
   abi::Context* context() const { return context_; }
   abi::Domain* domain() const { return domain_; }
   abi::Channel* channel() const { return channel_; }
-  // Fails while the port is down or has no usable GID, naming it and the way out.
+  // Fails while the port is down, is neither InfiniBand nor RoCE, or has no usable GID, naming it and the way out.
   Result<PortAddress> address() const;
   bool up() const { return up_.load(std::memory_order_acquire); }
   // Whether this network interface is the port's own: the Ethernet one of RoCE, or IPoIB.

@@ -54,6 +54,7 @@ int new_event_fd() { return eventfd(0, EFD_CLOEXEC | EFD_SEMAPHORE); }
 
 struct Nic : ibv_device {
   ibv_gid gid{};
+  uint8_t link_layer = IBV_LINK_LAYER_ETHERNET;
   LinkState link = LinkState::Up;
   std::vector<ibv_context*> contexts;
 };
@@ -318,7 +319,7 @@ int ibv_query_port(ibv_context* context, uint8_t, _compat_ibv_port_attr* compati
       locked([&](auto&) { return nic_of(context).link; }) == LinkState::Down ? IBV_PORT_DOWN : IBV_PORT_ACTIVE;
   attributes.max_mtu = attributes.active_mtu = IBV_MTU_4096;
   attributes.gid_tbl_len = 1;
-  attributes.link_layer = IBV_LINK_LAYER_ETHERNET;
+  attributes.link_layer = nic_of(context).link_layer;
   return 0;
 }
 
@@ -449,6 +450,16 @@ void emulated_verbs_set_link(const char* name, LinkState state) {
       for (size_t i = 0; tells && i < nic.contexts.size(); ++i) eventfd_write(nic.contexts[i]->async_fd, 1);
     }
   });
+}
+
+void* emulated_verbs_open_unlisted(int transport, int link_layer) {
+  static auto& all = *new std::deque<Nic>;
+  Nic& nic = all.emplace_back();
+  std::string("unlisted").copy(nic.name, sizeof nic.name - 1);
+  nic.transport_type = static_cast<ibv_transport_type>(transport);
+  nic.link_layer = static_cast<uint8_t>(link_layer);
+  nic.gid = device().nics.front().gid;
+  return ibv_open_device(&nic);
 }
 
 void emulated_verbs_deliver() {

@@ -9,6 +9,8 @@ enum class LinkState {
 
 extern "C" {
 void emulated_verbs_set_link(const char* name, LinkState state);
+// The ibv_context of a new device, "unlisted", that no list has and that carries nothing.
+void* emulated_verbs_open_unlisted(int transport, int link_layer);
 // Returns when all packets have arrived and been acknowledged.
 void emulated_verbs_deliver();
 // A bit for each class selector (DSCP / 8) that one of the device's queue pairs has last sent with.
