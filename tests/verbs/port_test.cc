@@ -28,5 +28,15 @@ TEST_F(EmulatedPort, OnlyInfinibandAndRoceAreUsable) {
   }
 }
 
+TEST_F(EmulatedPort, FollowsTheGidThatItsIndexNamed) {
+  setenv("NCCL_IB_GID_INDEX", "0", 1);
+  Port& port = unlisted_port(IBV_TRANSPORT_IB, IBV_LINK_LAYER_ETHERNET);
+  EMULATOR(emulated_verbs_move_gid)(port.context(), 2);
+  port.take_events();
+  unsetenv("NCCL_IB_GID_INDEX");
+  ASSERT_TRUE(port.up()) << port.address().status().message();
+  EXPECT_EQ(port.address()->gid_index, 2);
+}
+
 }  // namespace
 }  // namespace theseus::verbs

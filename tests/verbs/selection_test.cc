@@ -62,6 +62,20 @@ TEST(VerbsSelection, GidsByVersionFamilyAndRange) {
   EXPECT_EQ(choose_gid(table_of({"fe80::1"}), {})->index, 1);
 }
 
+TEST(VerbsSelection, AGidThatWasChosenByIndexIsFollowed) {
+  const char* const own = "::ffff:10.2.0.7";
+  const char* const other = "::ffff:192.168.1.9";
+  for (const int index : {0, 1}) {
+    const GidRules rules{.index = index, .range = {}};
+    const GidEntry earlier[] = {table_of({own})[index], table_of({other})[index]};
+    EXPECT_EQ(choose_gid(table_of({other, own}), rules, earlier)->index, 2 + index);
+    EXPECT_EQ(choose_gid(table_of({own, own}), rules, earlier)->index, index);
+    EXPECT_EQ(choose_gid(table_of({"fe80::1", other}), rules, earlier)->index, 2 + index);
+    EXPECT_EQ(text_of(choose_gid(table_of({"::ffff:10.9.0.1"}), rules, earlier)->gid), "10.9.0.1");
+    EXPECT_FALSE(choose_gid({}, rules, earlier).ok());
+  }
+}
+
 TEST(VerbsSelection, AMissingGidNamesTheSetting) {
   const auto table = table_of({"::ffff:10.2.0.7"});
   const auto says = [&table](const GidRules& rules, const char* words) {

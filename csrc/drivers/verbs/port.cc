@@ -126,7 +126,7 @@ std::string Port::sysfs(const std::string& file) const {
   return first_line(std::string(context_->device->path) + "/ports/" + std::to_string(number_) + "/" + file);
 }
 
-Result<PortAddress> Port::query() const {
+Result<PortAddress> Port::query() {
   const auto port = static_cast<uint8_t>(number_);
   abi::PortAttributes attributes{};
   if (const int error = library()->query_port(context_, port, &attributes); error != 0) {
@@ -157,8 +157,11 @@ Result<PortAddress> Port::query() const {
   }
   const GidRules rules{address.ethernet ? static_cast<int>(settings::ib_gid_index()) : 0, settings::ib_addr_family(),
                        settings::ib_addr_range(), static_cast<int>(settings::ib_roce_version())};
-  const Result<GidEntry> chosen = choose_gid(table, rules);
+  const Result<GidEntry> chosen = choose_gid(table, rules, used_gids_);
   if (!chosen.ok()) return Status::system("RDMA port " + name_ + " cannot be used: " + chosen.status().message());
+  const auto is_chosen = [&chosen](const GidEntry& used) { return used.same_but_for_index(*chosen); };
+  if (address.ethernet && rules.index >= 0 && std::ranges::none_of(used_gids_, is_chosen))
+    used_gids_.push_back(*chosen);
   address.gid = chosen->gid;
   address.gid_index = static_cast<uint8_t>(chosen->index);
   return address;

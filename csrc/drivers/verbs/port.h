@@ -51,7 +51,7 @@ class Port {
  private:
   Port(abi::Context* context, int number, abi::Domain* domain, abi::Channel* channel);
   std::string sysfs(const std::string& file) const;
-  Result<PortAddress> query() const;
+  Result<PortAddress> query();
   void refresh();
 
   abi::Context* const context_;
@@ -59,6 +59,7 @@ class Port {
   abi::Domain* const domain_;
   abi::Channel* const channel_;
   const std::string name_;
+  std::vector<GidEntry> used_gids_;  // under NCCL_IB_GID_INDEX, oldest first; only query() touches it
   std::atomic<bool> up_{false};
   mutable std::mutex mutex_;
   Result<PortAddress> address_ = PortAddress{};

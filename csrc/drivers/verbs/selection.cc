@@ -72,9 +72,16 @@ bool selects_port(std::string_view list, std::string_view device, int port) {
   return excludes;
 }
 
-Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rules) {
+Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rules, std::span<const GidEntry> earlier) {
   if (rules.index >= 0) {
     const auto found = std::ranges::find(table, rules.index, &GidEntry::index);
+    for (const GidEntry& used : earlier) {
+      if (found != table.end() && found->same_but_for_index(used)) break;
+      // From the end: where versions are unknown, an address is listed for v1 and then for v2.
+      const auto moved = std::find_if(table.rbegin(), table.rend(),
+                                      [&used](const GidEntry& entry) { return entry.same_but_for_index(used); });
+      if (moved != table.rend()) return *moved;
+    }
     if (found != table.end()) return *found;
     return Status::system("it has no GID " + std::to_string(rules.index) + ": unset NCCL_IB_GID_INDEX");
   }

@@ -19,6 +19,10 @@ struct GidEntry {
   int index = 0;
   Gid gid = {};
   int roce_version = 0;  // 0: unknown, as in some containers
+
+  bool same_but_for_index(const GidEntry& other) const {
+    return gid == other.gid && roce_version == other.roce_version;
+  }
 };
 
 // Of RoCE ports.
@@ -29,10 +33,14 @@ struct GidRules {
   int roce_version = 2;            // NCCL_IB_ROCE_VERSION_NUM
 };
 
-// The first entry of the wanted version, family and range that is not link-local; without one, of the other family;
-// and last a link-local one, which works inside a subnet. `table`: the entries that are not zero. The error names the
-// setting to change.
-Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rules);
+// With an index in `rules`: the first of `earlier` that is still in the table, at whatever index, else the entry at
+// that index. An address that is removed and restored moves, since open queue pairs hold its old entry.
+//
+// Otherwise the first entry of the wanted version, family and range that is not link-local; without one, of the other
+// family; and last a link-local one, which works inside a subnet. `table`: the entries that are not zero. The error
+// names the setting to change.
+Result<GidEntry> choose_gid(std::span<const GidEntry> table, const GidRules& rules,
+                            std::span<const GidEntry> earlier = {});
 
 // How far two PCI devices are apart, in NCCL's terms: below one switch, below several, through a processor, or through
 // two. Loc, the same device, is never the result: as a limit it allows nothing.

@@ -54,6 +54,7 @@ int new_event_fd() { return eventfd(0, EFD_CLOEXEC | EFD_SEMAPHORE); }
 
 struct Nic : ibv_device {
   ibv_gid gid{};
+  int gid_index = 0;  // the entries before it are empty
   uint8_t link_layer = IBV_LINK_LAYER_ETHERNET;
   LinkState link = LinkState::Up;
   std::vector<ibv_context*> contexts;
@@ -318,13 +319,13 @@ int ibv_query_port(ibv_context* context, uint8_t, _compat_ibv_port_attr* compati
   attributes.state =
       locked([&](auto&) { return nic_of(context).link; }) == LinkState::Down ? IBV_PORT_DOWN : IBV_PORT_ACTIVE;
   attributes.max_mtu = attributes.active_mtu = IBV_MTU_4096;
-  attributes.gid_tbl_len = 1;
+  attributes.gid_tbl_len = nic_of(context).gid_index + 1;
   attributes.link_layer = nic_of(context).link_layer;
   return 0;
 }
 
-int ibv_query_gid(ibv_context* context, uint8_t, int, ibv_gid* gid) {
-  *gid = nic_of(context).gid;
+int ibv_query_gid(ibv_context* context, uint8_t, int index, ibv_gid* gid) {
+  *gid = index < nic_of(context).gid_index ? ibv_gid{} : nic_of(context).gid;
   return 0;
 }
 
@@ -461,6 +462,8 @@ void* emulated_verbs_open_unlisted(int transport, int link_layer) {
   nic.gid = device().nics.front().gid;
   return ibv_open_device(&nic);
 }
+
+void emulated_verbs_move_gid(void* context, int index) { nic_of(static_cast<ibv_context*>(context)).gid_index = index; }
 
 void emulated_verbs_deliver() {
   locked([](auto&) { device().deliver_all(); });

@@ -11,6 +11,8 @@ extern "C" {
 void emulated_verbs_set_link(const char* name, LinkState state);
 // The ibv_context of a new device, "unlisted", that no list has and that carries nothing.
 void* emulated_verbs_open_unlisted(int transport, int link_layer);
+// Of such a device.
+void emulated_verbs_move_gid(void* context, int index);
 // Returns when all packets have arrived and been acknowledged.
 void emulated_verbs_deliver();
 // A bit for each class selector (DSCP / 8) that one of the device's queue pairs has last sent with.
