@@ -154,6 +154,21 @@ TEST(VerbsBackend, EachClassHasItsQueuePair) {
   }
 }
 
+using EmulatedFirmware = testing::OnEmulator;
+
+TEST_F(EmulatedFirmware, SlowSetUpIsNoFailureAndHoldsNoOtherConnectionUp) {
+  EMULATOR(emulated_verbs_stall)("rxe1_0");
+  VerbsWorld world;
+  world.stream(0, 0).total = 1;
+  const Deadline beyond_standstill = Deadline::after(3.5);
+  world.run_until([&] { return beyond_standstill.expired(); });
+  CheckedStream& other = world.stream(0, 1);
+  other.total = 1;
+  world.run_until([&] { return other.done(); });
+  EXPECT_EQ(EMULATOR(emulated_verbs_end_stall)(), 0);
+  world.exchange(20);
+}
+
 TEST(VerbsBackend, MalformedFramesEndTheConnection) {
   using verbs::Signal;
   const std::pair<Signal, std::string> frames[] = {

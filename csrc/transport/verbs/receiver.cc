@@ -123,6 +123,7 @@ void StreamReceiver::break_lane(uint32_t lane, const Status& why) {
 // A later lane's write would be taken to follow the last completion that was seen, so none opens before the Reset.
 void StreamReceiver::drop_lanes() {
   lanes_.clear();
+  unmade_lanes_.clear();
   writes_in_flight_ = 0;
   offers_sent_ = 0;
   awaits_reset_ = true;
@@ -166,15 +167,23 @@ bool StreamReceiver::open_lane(WireReader& in) {
   remote_table_ = in.number<uint64_t>();
   remote_key_ = in.number<uint32_t>();
   const PairAddress peer = decode_pair_address(in);
-  if (!in.at_end() || lanes_.size() == kMaxLanes || lanes_.contains(lane)) return false;
+  if (!in.at_end() || lanes_.size() + unmade_lanes_.size() == kMaxLanes) return false;
+  if (lanes_.contains(lane) || unmade_lanes_.contains(lane)) return false;
   if (end_.has_value() || awaits_reset_) return true;
-  const Result<std::shared_ptr<QueuePair>> pair = make_pair(lane, kReceiverWrites, 2 * kWritesInFlight);
-  if (!pair.ok()) {
-    break_lane(lane, pair.status());
-    return true;
-  }
-  lanes_[lane] = *pair;
-  connect_pair(*pair, peer, traffic_class, [this, lane](const Status& connected) {
+  unmade_lanes_.insert(lane);
+  const auto made = [this, lane, peer, traffic_class](Result<std::shared_ptr<QueuePair>> pair) {
+    if (unmade_lanes_.erase(lane) == 0) return;
+    if (!pair.ok()) return break_lane(lane, pair.status());
+    connect_lane(lane, std::move(*pair), peer, traffic_class);
+  };
+  make_pair_later(lane, kReceiverWrites, 2 * kWritesInFlight, made);
+  return true;
+}
+
+void StreamReceiver::connect_lane(uint32_t lane, std::shared_ptr<QueuePair> pair, const PairAddress& peer,
+                                  uint8_t traffic_class) {
+  lanes_[lane] = pair;
+  connect_pair(std::move(pair), peer, traffic_class, [this, lane](const Status& connected) {
     if (!lanes_.contains(lane)) return;
     if (!connected.ok()) return break_lane(lane, connected);
     WireWriter out;
@@ -182,7 +191,6 @@ bool StreamReceiver::open_lane(WireReader& in) {
     encode(out, lanes_[lane]->address());
     signal(Signal::Opened, out.take());
   });
-  return true;
 }
 
 // A lane may have brought some of it meanwhile.

@@ -5,6 +5,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <vector>
 
 #include "transport/backend.h"
@@ -42,6 +43,7 @@ class StreamReceiver final : public Endpoint {
   void on_close(const Status& why) override;
   void on_turn(uint64_t now) override;
   bool open_lane(WireReader& in);
+  void connect_lane(uint32_t lane, std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class);
   bool take_reset(WireReader& in);
   bool take_data(WireReader& in);
   void fill_from_overflow();
@@ -53,7 +55,8 @@ class StreamReceiver final : public Endpoint {
   void report_progress();
 
   std::map<uint32_t, std::shared_ptr<QueuePair>> lanes_;
-  uint32_t credit_lane_ = 0;  // the last that data came over; 0: the side channel
+  std::set<uint32_t> unmade_lanes_;  // asked for, and still without a queue pair
+  uint32_t credit_lane_ = 0;         // the last that data came over; 0: the side channel
   uint32_t writes_in_flight_ = 0;
   bool awaits_reset_ = false;  // lanes were destroyed, perhaps with completions, and the sender has yet to hear of it
   uint64_t arrived_ = 0;

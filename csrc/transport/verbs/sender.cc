@@ -14,6 +14,8 @@ namespace {
 
 // A NIC gives up only after half a minute with NCCL's settings, and Soft-RoCE never.
 constexpr uint64_t kLaneStandstillNs = 2'500'000'000;
+// Set-up says nothing about the path: it queues behind all other connections for the firmware of both NICs.
+constexpr uint64_t kLaneSetUpNs = 30'000'000'000;
 // A sender without credit checks its lane this often, since the credit may have been lost with it.
 constexpr uint64_t kCreditCheckNs = 500'000'000;
 constexpr uint64_t kMinLaneBackoffNs = 100'000'000;
@@ -269,7 +271,7 @@ void StreamSender::open_lane() {
   const uint32_t lane = ++last_lane_;
   const Result<std::shared_ptr<QueuePair>> pair = make_pair(lane, kWritesInFlight, kSenderReceives);
   if (!pair.ok()) return fail_lanes(pair.status());
-  lanes_[lane] = {*pair, dscp_};
+  lanes_[lane] = {*pair, dscp_, now_ns()};
   WireWriter out;
   out.number(lane).number(traffic_class_of(dscp_));
   out.number(reinterpret_cast<uint64_t>(ring_->offers())).number(ring_->registration().remote_key());
@@ -355,9 +357,11 @@ void StreamSender::on_turn(uint64_t now) {
               static_cast<double>(now - std::exchange(heard_at_ns_, now));
     }
   }
-  const bool opening = std::ranges::any_of(lanes_, [](const auto& each) { return !each.second.connected; });
+  const auto is_overdue = [now](const auto& each) {
+    return !each.second.connected && now > each.second.opened_at_ns + kLaneSetUpNs;
+  };
   const bool awaits_credit = lane_ != 0 && sent_ != written_;
-  if (std::exchange(events_seen_, events_) != events_ || !(opening || writes_in_flight_ > 0 || awaits_credit)) {
+  if (std::exchange(events_seen_, events_) != events_ || !(writes_in_flight_ > 0 || awaits_credit)) {
     moved_at_ns_ = now;
   }
   if (closing_) return;
@@ -368,6 +372,9 @@ void StreamSender::on_turn(uint64_t now) {
   } else if (now > moved_at_ns_ + kLaneStandstillNs) {
     fail_lanes(Status::remote("nothing comes through from RDMA port " + port_.name() +
                               ": check that it reaches the peer's port of the same rail (ib_write_bw)"));
+  } else if (std::ranges::any_of(lanes_, is_overdue)) {
+    fail_lanes(Status::remote("a queue pair of RDMA port " + port_.name() +
+                              " was not set up in time: check the peer and the control network (NCCL_SOCKET_IFNAME)"));
   } else if (awaits_credit && writes_in_flight_ == 0 && now > moved_at_ns_ + kCreditCheckNs) {
     post({}, {});
   }

@@ -57,6 +57,7 @@ class StreamSender final : public Endpoint {
   struct Lane {
     std::shared_ptr<QueuePair> pair;
     uint8_t dscp = 0;
+    uint64_t opened_at_ns = 0;
     bool connected = false;
   };
   // Bytes of the stream that are still in the caller's memory. Their part of the ring is unused.

@@ -95,13 +95,28 @@ void Endpoint::end_side_channel(const Status& why) {
 
 Result<std::shared_ptr<QueuePair>> Endpoint::make_pair(uint32_t lane, uint32_t sends, uint32_t receives) {
   THESEUS_TRY(port_.address().status());
+  const std::lock_guard lock(making_mutex_);
   THESEUS_TRY(ring_->register_with(port_));
-  if (queue_ == nullptr) {
+  if (made_queue_ == nullptr) {
     Result<std::shared_ptr<CompletionQueue>> queue = CompletionQueue::make(port_, kQueueEntries, key_);
     if (!queue.ok()) return queue.status();
-    queue_ = std::move(*queue);
+    made_queue_ = std::move(*queue);
+    queue_.store(made_queue_.get(), std::memory_order_release);
   }
-  return QueuePair::make(port_, queue_, sends, receives, request_id(lane, /*receive=*/true));
+  return QueuePair::make(port_, made_queue_, sends, receives, request_id(lane, /*receive=*/true));
+}
+
+// The NIC's commands run without the mutex, which the service's thread takes at every turn.
+void Endpoint::make_pair_later(uint32_t lane, uint32_t sends, uint32_t receives,
+                               std::function<void(Result<std::shared_ptr<QueuePair>>)> done) {
+  service_.run_blocking([weak = weak_from_this(), lane, sends, receives, done = std::move(done)] {
+    const std::shared_ptr<Endpoint> self = weak.lock();
+    if (self == nullptr) return;
+    Result<std::shared_ptr<QueuePair>> pair = self->make_pair(lane, sends, receives);
+    const std::lock_guard lock(self->mutex_);
+    done(std::move(pair));
+    self->wakeup_->raise();
+  });
 }
 
 void Endpoint::connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class,
@@ -117,7 +132,8 @@ void Endpoint::connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& 
 }
 
 void Endpoint::arm() {
-  if (queue_ != nullptr && !std::exchange(armed_, true)) queue_->arm();
+  const CompletionQueue* const queue = queue_.load(std::memory_order_acquire);
+  if (queue != nullptr && !std::exchange(armed_, true)) queue->arm();
 }
 
 Result<Service*> Service::get() {

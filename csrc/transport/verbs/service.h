@@ -2,6 +2,7 @@
 // failures, reconnects, and keeps data moving while the connection's user is elsewhere.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <deque>
 #include <functional>
@@ -53,22 +54,26 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   // At the end of the process, without the mutex, until it returns true.
   virtual bool finish() { return true; }
 
+  // With its completion queue and the ring's registration, if it is the first. With or without the mutex.
+  Result<std::shared_ptr<QueuePair>> make_pair(uint32_t lane, uint32_t sends, uint32_t receives);
+
   // These need the mutex.
   // From here on the service keeps the endpoint alive, until either end closes the side channel.
   void open_side_channel(Socket socket);
   void close_side_channel();
   void signal(Signal signal, std::string payload = {});
-  // With its completion queue and the ring's registration, if it is the first.
-  Result<std::shared_ptr<QueuePair>> make_pair(uint32_t lane, uint32_t sends, uint32_t receives);
-  // Calls `done` with the mutex held, on another thread. Not at all if the endpoint has gone.
+  // These two call `done` with the mutex held, on another thread. Not at all if the endpoint has gone.
+  void make_pair_later(uint32_t lane, uint32_t sends, uint32_t receives,
+                       std::function<void(Result<std::shared_ptr<QueuePair>>)> done);
   void connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class,
                     std::function<void(const Status&)> done);
   // Calls `each` for all completions so far.
   template <class Each>
   void poll(const Each& each) {
     abi::Completion room[16];
-    for (size_t count = std::size(room); queue_ != nullptr && count == std::size(room);) {
-      const std::span<abi::Completion> completions = queue_->poll(room);
+    const CompletionQueue* const queue = queue_.load(std::memory_order_acquire);
+    for (size_t count = std::size(room); queue != nullptr && count == std::size(room);) {
+      const std::span<abi::Completion> completions = queue->poll(room);
       count = completions.size();
       for (const abi::Completion& completion : completions) each(completion);
     }
@@ -88,7 +93,9 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
 
   Service& service_;
   const uint64_t key_;
-  std::shared_ptr<CompletionQueue> queue_;
+  std::mutex making_mutex_;  // for the ring's registration and `made_queue_`; `mutex_` is never taken under it
+  std::shared_ptr<CompletionQueue> made_queue_;
+  std::atomic<const CompletionQueue*> queue_{nullptr};  // the same, for those who hold only `mutex_`
   bool armed_ = false;
   std::shared_ptr<FrameConnection> side_channel_;  // the service's thread alone touches it
 };
@@ -104,7 +111,7 @@ class Service {
   void finish_all();
   void give_turns();
   void take_completions(const Port& port);
-  // Connecting a queue pair can block, so it runs on a few threads that end when there is no more of it.
+  // Making or connecting a queue pair can block, so it runs on a few threads that end when there is no more of it.
   void run_blocking(std::function<void()> call);
   void work_off_blocking();
 

@@ -22,6 +22,7 @@
 #include <deque>
 #include <map>
 #include <mutex>
+#include <set>
 #include <string>
 #include <thread>
 
@@ -115,6 +116,10 @@ class Device {
   std::map<ibv_cq*, uint64_t> armed;                    // with the completions before
   std::map<uint32_t, std::pair<ibv_mr*, int>> regions;  // by key, with their access
   uint32_t last_key = 0;
+  std::string stalled_nic;
+  std::thread::id stalling_thread;
+  std::set<ibv_qp*> recent_pairs;  // made since the last stall began
+  int recent_pairs_destroyed = 0;
 
  private:
   // The GIDs are IPv4 addresses: 127.0.0.1 and 127.0.0.2 for the two processes, else 10.<nic>.0.<host + 1>.
@@ -245,12 +250,18 @@ ibv_cq* create_cq(ibv_context* context, int entries, void* user, ibv_comp_channe
 
 ibv_qp* create_qp(ibv_pd* domain, const ibv_qp_init_attr* wanted) {
   if (std::max(wanted->cap.max_send_wr, wanted->cap.max_recv_wr) > kMostRequests) return refuse<ibv_qp>(EINVAL);
+  const auto stalls = [&](auto&) {
+    return device().stalled_nic == nic_of(domain->context).name &&
+           device().stalling_thread != std::this_thread::get_id();
+  };
+  while (locked(stalls)) poll(nullptr, 0, 10 * kTickMilliseconds);
   return locked([&](auto& verbs) {
     ibv_qp* const made = verbs.create_qp(wanted->send_cq, wanted->recv_cq, wanted->cap.max_send_wr,
                                          wanted->cap.max_recv_wr, wanted->sq_sig_all != 0, wanted->srq);
     made->context = domain->context;
     made->pd = domain;
     device().pairs.push_back(made);
+    device().recent_pairs.insert(made);
     return made;
   });
 }
@@ -430,6 +441,7 @@ ibv_qp* ibv_create_qp(ibv_pd* domain, ibv_qp_init_attr* wanted) { return create_
 int ibv_destroy_qp(ibv_qp* pair) {
   return locked([&](auto& verbs) {
     std::erase(device().pairs, pair);
+    device().recent_pairs_destroyed += static_cast<int>(device().recent_pairs.erase(pair));
     verbs.destroy_qp(pair);
     return 0;
   });
@@ -464,6 +476,22 @@ void* emulated_verbs_open_unlisted(int transport, int link_layer) {
 }
 
 void emulated_verbs_move_gid(void* context, int index) { nic_of(static_cast<ibv_context*>(context)).gid_index = index; }
+
+void emulated_verbs_stall(const char* name) {
+  locked([&](auto&) {
+    device().stalled_nic = name;
+    device().stalling_thread = std::this_thread::get_id();
+    device().recent_pairs.clear();
+    device().recent_pairs_destroyed = 0;
+  });
+}
+
+int emulated_verbs_end_stall() {
+  return locked([](auto&) {
+    device().stalled_nic.clear();
+    return device().recent_pairs_destroyed;
+  });
+}
 
 void emulated_verbs_deliver() {
   locked([](auto&) { device().deliver_all(); });
