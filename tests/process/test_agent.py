@@ -150,6 +150,21 @@ def test_the_leader_dies(cluster: Callable[[int], Cluster]) -> None:
         job.agree(job.hosts, count)
 
 
+def test_a_flood_of_appends_keeps_its_order_when_the_leader_dies(cluster: Callable[[int], Cluster]) -> None:
+    """Some go to the dead leader and some wait for the next one; each is appended once, and none overtakes another."""
+    job = cluster(3)
+    job.ranks["h0"].append(attribute("x"))
+    leader = job.leader(job.hosts)
+    others = [host for host in job.hosts if host != leader]
+    rank = job.ranks[others[0]]
+    tickets = [rank.post(update("x", i)) for i in range(500)]
+    job.kill(leader)
+    tickets += [rank.post(update("x", i)) for i in range(500, 1500)]
+    for ticket in tickets:
+        rank.wait_for(ticket)
+    assert [record["elements"] for record in job.agree(others, 1501)[1:]] == [[(0, float(i))] for i in range(1500)]
+
+
 def test_without_a_quorum_nothing_is_lost_and_no_client_hangs(cluster: Callable[[int], Cluster]) -> None:
     """Appends say so after a bounded time; what was agreed can be read; it goes on when the others are back."""
     job = cluster(3)

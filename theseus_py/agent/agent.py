@@ -19,7 +19,7 @@ from theseus_py import _core
 from theseus_py.agent.evidence import collect, report_of
 from theseus_py.agent.ipc.calls import SAMPLE_SECONDS
 from theseus_py.agent.ipc.reports import RankReport
-from theseus_py.agent.ipc.server import Client, Server, result_payload
+from theseus_py.agent.ipc.server import Client, Server
 from theseus_py.agent.ipc.standing import Standing
 from theseus_py.agent.ipc.wire import VERSION, BadFrame, Packer, Role
 from theseus_py.agent.ipc.wire import Kind as Frame
@@ -397,7 +397,7 @@ class Agent:
         if body is not None:
             self.bodies.store(fields["plan_hash"], body)
         self._own_ticket += 1
-        return self._spawn(self.proposals.agree(struct.pack("<QQ", self._own_nonce, self._own_ticket), record))
+        return self.proposals.agree(struct.pack("<QQ", self._own_nonce, self._own_ticket), record)
 
     def rank_flow_pages(self) -> list[tuple[int, int]]:
         """Returns a key and the flow page descriptor of each local rank's process that has one."""
@@ -490,29 +490,36 @@ class Agent:
             self._carry.add_file(_core.SharedLogReader.from_fd(os.dup(descriptor)), Path(plans))
 
     def append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None:
-        self._spawn(self._append(client, ticket, record, descriptor))
+        client.appends.append((ticket, record, descriptor))
+        if len(client.appends) == 1:
+            self._spawn(self._take_appends(client))
+
+    async def _take_appends(self, client: Client) -> None:
+        """One task takes all appends of a client, so they keep their order."""
+        while client.appends:
+            await self._append(client, *client.appends[0])
+            client.appends.popleft()
 
     async def _append(self, client: Client, ticket: int, record: bytes, descriptor: int | None) -> None:
-        global_ticket = struct.pack("<QQ", client.nonce, ticket)
-        outcome: Outcome
         try:
-            async with client.turn:
-                await self.proposals.examine(record, descriptor)
-                await self.proposals.log_begun()
-                await self._carry.finished()
-                agreeing = asyncio.ensure_future(self.proposals.agree(global_ticket, record))
-            outcome = await agreeing
-            if outcome[0] == 0 and self.log.frozen:
-                outcome = (SystemError_.code, f"the record is agreed on, but ranks cannot read it: {self.log.frozen}")
+            await self.proposals.examine(record, descriptor)
+            await self.proposals.log_begun()
+            await self._carry.finished()
+            agreed = self.proposals.agree(struct.pack("<QQ", client.nonce, ticket), record)
+            agreed.add_done_callback(lambda _: self._answer(client, ticket, agreed.result()))
         except TheseusError as error:
-            outcome = (error.code, error.message)
+            client.send_result(ticket, error.code, error.message)
         except Exception as error:
             _log.exception("an append failed")
-            outcome = (InternalError.code, f"the agent failed: {error!r}")
+            client.send_result(ticket, InternalError.code, f"the agent failed: {error!r}")
         finally:
             if descriptor is not None:
                 os.close(descriptor)
-        client.send(Frame.RESULT, result_payload(ticket, *outcome))
+
+    def _answer(self, client: Client, ticket: int, outcome: Outcome) -> None:
+        if outcome[0] == 0 and self.log.frozen:
+            outcome = (SystemError_.code, f"the record is agreed on, but ranks cannot read it: {self.log.frozen}")
+        client.send_result(ticket, *outcome)
 
     def query(self, client: Client, ticket: int, subject: str) -> None:
         if subject == "evidence":

@@ -2,12 +2,19 @@
 
 Checks that need only the record (its form, policies and plan) run here, before other agents see it. Checks that depend
 on the log (names, ranges, cycles) run on all agents when the record is applied.
+
+Records are proposed in batches of a bounded size, one batch at a time, so a backlog cannot starve Raft's heartbeats on
+the same event loop. A batch begins with each proposer's oldest undecided record, so a record that a lost leader has
+dropped is not overtaken by a later one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
+from collections import OrderedDict
+from dataclasses import dataclass
 from typing import Any
 
 from theseus_py import _core
@@ -19,13 +26,22 @@ from theseus_py.errors import InvalidArgument, TheseusError, Timeout
 
 __all__ = ["ANSWER_SECONDS", "Proposals"]
 
-# How long an append may take to be agreed on; csrc/bootstrap/agent/agent_client.cc waits a little longer.
+# How long an append waits while nothing is agreed on; csrc/bootstrap/agent/agent_client.cc waits a little longer.
 ANSWER_SECONDS = 6.0
 # For this long after the agent's start, records wait for the agents to connect and begin the log.
 _START_UP_SECONDS = 25.0
 # A proposal without a result is repeated after this time.
 _REPROPOSE_SECONDS = 0.7
 _SOON_SECONDS = 0.05
+_BATCH_RECORDS = 128  # shared among the proposers, of which each gets at least one
+_PROPOSER_BYTES = 8  # a ticket begins with its proposer's nonce
+
+
+@dataclass(frozen=True)
+class _Pending:
+    record: bytes
+    since: float
+    outcome: asyncio.Future[Outcome]
 
 
 class Proposals:
@@ -37,6 +53,10 @@ class Proposals:
         self._verifier = Verifier()
         self._answer_seconds = answer_seconds
         self._started_up = time.monotonic() + _START_UP_SECONDS
+        self._queues: dict[bytes, OrderedDict[bytes, _Pending]] = {}  # by proposer, then by ticket
+        self._in_flight: set[bytes] = set()  # the undecided tickets of the last batch
+        self._next_batch: asyncio.TimerHandle | None = None
+        self._last_outcome_at = 0.0
         self.replica: Replica | None = None
 
     def expect_new_log(self) -> None:
@@ -78,38 +98,74 @@ class Proposals:
         while self._job.log_id == 0 and time.monotonic() < self._started_up:
             await asyncio.sleep(_SOON_SECONDS)
 
-    async def agree(self, ticket: bytes, record: bytes) -> Outcome:
-        """Proposes a record until it has an outcome, for at most `answer_seconds`."""
-        decided: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        again = asyncio.Event()
+    def agree(self, ticket: bytes, record: bytes) -> asyncio.Future[Outcome]:
+        """Queues a record and returns its future outcome, which is a timeout after `answer_seconds` of no progress."""
+        queue = self._queues.setdefault(ticket[:_PROPOSER_BYTES], OrderedDict())
+        if ticket in queue:  # a client that reconnects sends its appends again
+            return queue[ticket].outcome
+        pending = queue[ticket] = _Pending(record, time.monotonic(), asyncio.get_running_loop().create_future())
+        if not self._in_flight:
+            self._propose_within(0)
+        self._job.when_decided(ticket, lambda outcome: self._on_outcome(ticket, outcome))
+        return pending.outcome
 
-        def on_outcome(outcome: Outcome) -> None:
-            if not decided.done():
-                decided.set_result(outcome)
+    def _on_outcome(self, ticket: bytes, outcome: Outcome) -> None:
+        self._last_outcome_at = time.monotonic()
+        self._finish(ticket, outcome)
 
-        self._job.when_decided(ticket, on_outcome)
-        try:
-            deadline = time.monotonic() + self._answer_seconds
-            while not decided.done():
-                if time.monotonic() >= deadline:
-                    return (Timeout.code, self._timeout_reason())
-                again.clear()
-                if self.replica is not None and self._job.log_id != 0:  # before the log's beginning it would be refused
-                    self.replica.propose(entry_of(ticket, record), lambda _: again.set())
-                await self._wait(decided, again)
-            return decided.result()
-        finally:
-            self._job.forget(ticket)
+    def _finish(self, ticket: bytes, outcome: Outcome) -> None:
+        proposer = ticket[:_PROPOSER_BYTES]
+        pending = self._queues[proposer].pop(ticket)
+        if not self._queues[proposer]:
+            del self._queues[proposer]
+        self._job.forget(ticket)
+        if not pending.outcome.cancelled():
+            pending.outcome.set_result(outcome)
+        self._in_flight.discard(ticket)
+        if not self._in_flight:
+            self._propose_within(0)
 
-    async def _wait(self, decided: asyncio.Future[Outcome], again: asyncio.Event) -> None:
-        failed = asyncio.ensure_future(again.wait())
-        either: list[asyncio.Future[Any]] = [decided, failed]
-        try:
-            await asyncio.wait(either, timeout=_REPROPOSE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-            if failed.done() and not decided.done():
-                await asyncio.wait([decided], timeout=_SOON_SECONDS)
-        finally:
-            failed.cancel()
+    def _propose_within(self, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        when = loop.time() + seconds
+        if self._next_batch is not None:
+            if self._next_batch.when() <= when:
+                return
+            self._next_batch.cancel()
+        self._next_batch = loop.call_at(when, self._propose_batch)
+
+    def _propose_batch(self) -> None:
+        self._expire()
+        self._next_batch = None
+        batch: set[bytes] = set()
+        self._in_flight = batch
+        if not self._queues:
+            return
+        # Without a leader, or before the log's beginning, they would be refused.
+        if self.replica is None or self.replica.leader is None or self._job.log_id == 0:
+            return self._propose_within(_SOON_SECONDS)
+
+        def failed(_: str) -> None:
+            if self._in_flight is batch:
+                self._propose_within(_SOON_SECONDS)
+
+        self._propose_within(_REPROPOSE_SECONDS)
+        share = max(1, _BATCH_RECORDS // len(self._queues))
+        oldest = [each for queue in self._queues.values() for each in itertools.islice(queue.items(), share)]
+        for ticket, pending in oldest:
+            batch.add(ticket)
+            try:
+                self.replica.propose(entry_of(ticket, pending.record), failed)
+            except ValueError as error:  # too long
+                self._finish(ticket, (InvalidArgument.code, str(error)))
+
+    def _expire(self) -> None:
+        limit = time.monotonic() - self._answer_seconds
+        if self._last_outcome_at > limit:
+            return
+        for queue in list(self._queues.values()):
+            for ticket, _ in list(itertools.takewhile(lambda each: each[1].since <= limit, queue.items())):
+                self._finish(ticket, (Timeout.code, self._timeout_reason()))
 
     def _timeout_reason(self) -> str:
         if self.replica is None:
