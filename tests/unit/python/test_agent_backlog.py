@@ -1,15 +1,13 @@
-"""A backlog of appends: what the agent proposes at a time, and when it stops reading a client."""
+"""A backlog of appends: what the agent proposes at a time."""
 
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
 
 from theseus_py import _core
-from theseus_py.agent.ipc.server import Client
 from theseus_py.agent.raft.job import JobState, beginning, entry_of
 from theseus_py.agent.raft.proposals import Proposals
 
@@ -52,26 +50,5 @@ def test_a_backlog_is_proposed_in_bounded_batches_and_only_to_a_leader(tmp_path:
                 job.apply(sent.pop(0))
         assert await asyncio.gather(*outcomes) == [(0, "")] * 1001
         assert [each for each in job.outcomes if each in flood] == flood
-
-    asyncio.run(run())
-
-
-def test_a_client_with_too_many_unanswered_appends_is_not_read() -> None:
-    async def run() -> None:
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            ours.setblocking(False)
-            read: list[bytes] = []
-            client = Client(ours)
-            client.start_reading(lambda: read.append(ours.recv(1)))
-            for _ in range(4096):
-                client.count_append()
-            theirs.send(b"x")
-            await asyncio.sleep(0.05)
-            assert not read
-            for number in range(2048):
-                client.send_result(number, 0, "")
-            await until(lambda: read)
-            client.close()
 
     asyncio.run(run())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import socket
 import time
@@ -35,7 +34,6 @@ __all__ = ["Client", "Handler", "Server", "bind"]
 
 _MAX_CLIENTS = 4096
 _MAX_QUEUED = 128 << 20
-_MAX_UNANSWERED = 4096  # appends of one client; its socket is then not read until half of them have their results
 
 
 class Client:
@@ -57,31 +55,14 @@ class Client:
         self.standing: Standing | None = None
         self.reported_trouble = ("", "")
         self.appends: deque[tuple[int, bytes, int | None]] = deque()  # not yet examined: ticket, record, descriptor
-        self._unanswered = 0
-        self._on_readable: Callable[[], None] = lambda: None
-        self._paused = False
 
     @property
     def is_open(self) -> bool:
         return self._connection.fileno() >= 0
 
-    def start_reading(self, on_readable: Callable[[], None]) -> None:
-        self._on_readable, self._paused = on_readable, False
-        self._loop.add_reader(self._connection, on_readable)
-
-    def count_append(self) -> None:
-        """Notes an append that `send_result` will answer, and stops reading if too many wait."""
-        self._unanswered += 1
-        if self._unanswered >= _MAX_UNANSWERED and not self._paused and self.is_open:
-            self._paused = True
-            self._loop.remove_reader(self._connection)
-
     def send_result(self, ticket: int, code: int, sentence: str) -> None:
         """Answers an append."""
         self.send(Kind.RESULT, Packer().u64(ticket).u32(code).text(sentence).take())
-        self._unanswered -= 1
-        if self._paused and self._unanswered <= _MAX_UNANSWERED // 2 and self.is_open:
-            self.start_reading(self._on_readable)
 
     def send(self, kind: int, payload: bytes, descriptor: int | None = None) -> None:
         """Queues a frame with a duplicate of `descriptor`. The caller keeps the original."""
@@ -216,7 +197,7 @@ class Server:
             client = Client(connection)
             self.clients.add(client)
             reader = FrameReader(LONGEST_REQUEST)
-            client.start_reading(functools.partial(self._read, client, connection, reader))
+            asyncio.get_running_loop().add_reader(connection, self._read, client, connection, reader)
 
     def _read(self, client: Client, connection: socket.socket, reader: FrameReader) -> None:
         try:
@@ -279,7 +260,6 @@ class Server:
         ticket, record = reader.u64(), reader.raw()
         reader.end()
         descriptor, frame.descriptor = frame.descriptor, None  # the handler now owns it
-        client.count_append()
         self._handler.append(client, ticket, record, descriptor)
 
     def _query(self, client: Client, frame: Frame) -> None:
