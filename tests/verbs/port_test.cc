@@ -1,5 +1,6 @@
 // Which ports count as usable, on devices that only the emulator can make.
 #include "drivers/verbs/port.h"
+#include "base/env.h"
 
 #include <infiniband/verbs.h>
 
@@ -30,10 +31,12 @@ TEST_F(EmulatedPort, OnlyInfinibandAndRoceAreUsable) {
 
 TEST_F(EmulatedPort, FollowsTheGidThatItsIndexNamed) {
   setenv("NCCL_IB_GID_INDEX", "0", 1);
+  reload_settings();
   Port& port = unlisted_port(IBV_TRANSPORT_IB, IBV_LINK_LAYER_ETHERNET);
   EMULATOR(emulated_verbs_move_gid)(port.context(), 2);
   port.take_events();
   unsetenv("NCCL_IB_GID_INDEX");
+  reload_settings();
   ASSERT_TRUE(port.up()) << port.address().status().message();
   EXPECT_EQ(port.address()->gid_index, 2);
 }
