@@ -83,6 +83,8 @@ def cells_of(adapter, programs):
         settings = {"backend": backend, "THESEUS_TORCH_ADAPTER": adapter}
         if column == "FSDP2" and own_release() in FSDP2_NEEDS_GPUS:
             cells[column] = NOT_ON_GLOO if failure_of(pools, {"backend": "real gloo"}, module, cases) else "FAILED"
+            if cells[column] == "FAILED":
+                failures.append(f"{column}: gloo runs it, so remove this release from FSDP2_NEEDS_GPUS")
             continue
         failure = failure_of(pools, settings, module, cases)
         cells[column] = "FAILED" if failure else OK
@@ -140,17 +142,17 @@ def main():
     table = header + "|---" * (len(COLUMNS) + 3) + "|\n"
     print(table, end="", flush=True)
     rows, failures = [], []
-    for release in options.releases or RELEASES:
-        new_rows, new_failures = rows_of(ALIASES.get(release, release), options.programs)
-        print("".join(map(line_of, new_rows)), end="", flush=True)
-        rows += new_rows
-        failures += new_failures
+    try:
+        for release in options.releases or RELEASES:
+            new_rows, new_failures = rows_of(ALIASES.get(release, release), options.programs)
+            print("".join(map(line_of, new_rows)), end="", flush=True)
+            rows += new_rows
+            failures += new_failures
+    finally:  # last, because the ranks print pages of warnings
+        sys.stderr.writelines(f"{text}\n" for text in failures)
     if options.programs == parser.get_default("programs"):
         write_to_guide(table, rows)
-    # Last, because the ranks print pages of warnings.
-    failed = [row for row in rows if "FAILED" in row]
-    sys.stderr.writelines([*(f"{text}\n" for text in failures), *map(line_of, failed)])
-    return 1 if failed else 0
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":
