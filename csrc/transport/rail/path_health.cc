@@ -14,8 +14,10 @@ constexpr uint64_t kSteadyBytes = 32 << 10;
 // nothing, so the gap says nothing about the path.
 constexpr uint64_t kMaxMeasurementGapNs = 30'000'000;
 constexpr uint64_t kReceiverStallNs = 15'000'000;  // a stall by the receiver excuses the path for this long
-// A backlog that drains sooner is not worth offloading, and its rate is the scheduler's rather than the NIC's.
-constexpr double kMinBacklogSeconds = 0.005;
+// A backlog is not worth offloading if it drains before the best path has moved a few messages: its rate is then the
+// scheduler's rather than the NIC's. On slow networks, a time slice of the scheduler is the shorter bound.
+constexpr double kFewMessagesBytes = 512 << 10;
+constexpr double kTimeSliceSeconds = 0.005;
 // Fractions of the best other path's rate. Connections to several peers share a NIC no more evenly than this; healed
 // plans leave out a NIC below about 0.2 and load the others by their rates.
 constexpr double kBad = 0.2;
@@ -77,7 +79,8 @@ PathHealth::State PathHealth::compare(double best_other) {
   fresh_ = false;
   const double part = rate_ / best_other;
   State vote = part < kBad ? State::Bad : part < kSlow ? State::Slow : State::Good;
-  if (static_cast<double>(in_flight_) < kMinBacklogSeconds * rate_) vote = State::Good;
+  const double least_seconds = std::min(kFewMessagesBytes / best_other, kTimeSliceSeconds);
+  if (static_cast<double>(in_flight_) < least_seconds * rate_) vote = State::Good;
   const State best = std::min({vote, votes_[0], votes_[1]});
   votes_[0] = std::exchange(votes_[1], vote);
   return best;

@@ -24,15 +24,29 @@ TEST(PathHealth, ComparesWithTheBestOther) {
     double part;
     State state;
   };
-  for (const Case& one : {Case{1.0, State::Good}, {0.5, State::Good}, {0.3, State::Slow}, {0.1, State::Bad}}) {
-    PathHealth path;
-    uint64_t now = 1, acknowledged = 0;
-    State state = State::Good;
-    for (int window = 0; window < 4; ++window) {
-      feed(path, now, acknowledged, one.part * kRate, 21);
-      state = path.compare(kRate);
+  for (const double best : {5e6, 25e6, 3e9, 50e9}) {  // 40 Mbit/s to 400 Gbit/s
+    for (const Case& one : {Case{1.0, State::Good}, {0.5, State::Good}, {0.3, State::Slow}, {0.1, State::Bad}}) {
+      PathHealth path;
+      uint64_t now = 1, acknowledged = 0;
+      State state = State::Good;
+      for (int window = 0; window < 4; ++window) {
+        feed(path, now, acknowledged, one.part * best, 21);
+        state = path.compare(best);
+      }
+      EXPECT_EQ(state, one.state) << one.part << " of " << best;
     }
-    EXPECT_EQ(state, one.state) << one.part;
+  }
+}
+
+// Such a path waits for its sender.
+TEST(PathHealth, APathThatHoldsNextToNothingIsGoodAtAnyRate) {
+  for (const double best : {25e6, 50e9}) {
+    PathHealth path;
+    for (uint64_t millisecond = 1; millisecond <= 100; ++millisecond) {
+      const uint64_t acknowledged = millisecond * static_cast<uint64_t>(0.1 * best / 1000);
+      path.measure(millisecond * kMillisecond, {acknowledged, acknowledged, 4096, 0, true});
+      EXPECT_EQ(path.compare(best), State::Good) << best;
+    }
   }
 }
 
