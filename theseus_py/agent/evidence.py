@@ -36,5 +36,6 @@ async def collect(agent: AgentView, inquiry: Inquiry) -> bytes:
         "hosts": [msgspec.Raw(each) for each in reports.values()],
         "unanswered": [host_label(host, Address.parse(addresses[host]).addresses[0]) for host in silent],
         "slow_nics": [] if monitor is None else monitor.get("slow", []),
+        "causes": [] if monitor is None else monitor.get("causes", []),
         "unwatched": unwatched,
     })  # fmt: skip

@@ -89,13 +89,20 @@ def picture(status: dict[str, Any], rates: Rates) -> Group:
 
 
 def slow_nic_lines(status: dict[str, Any]) -> list[Text]:
-    """Returns one line for each slow NIC of the job."""
-    lines = []
-    for nic in (status.get("monitor") or {}).get("slow", ()):
-        text = f" {nic['nic']} of {nic['host']} runs at {nic['health']:.0%} of its speed"
+    """Returns one line for each slow NIC of the job, and for each other cause of slow paths."""
+    import msgspec
+
+    from theseus_py.diagnosis.evidence import Cause
+    from theseus_py.diagnosis.network import cause_text, speed_text
+
+    lines, monitor = [], status.get("monitor") or {}
+    for nic in monitor.get("slow", ()):
+        text = f" {nic['nic']} of {nic['host']} {speed_text(nic['health'], nic.get('direction', 'both'))}"
         if not nic["avoidable"]:
             text += "; no plan can avoid it, because the job uses no faster NIC on that host"
         lines.append(styled(("  slow NIC:", "bold yellow"), text))
+    for cause in msgspec.convert(monitor.get("causes", ()), list[Cause]):
+        lines.append(styled(("  slow network:", "bold yellow"), f" {cause_text(cause)}"))
     return lines
 
 

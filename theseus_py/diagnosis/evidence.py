@@ -9,9 +9,11 @@ import msgspec
 __all__ = [
     "HISTORY_SECONDS",
     "Call",
+    "Cause",
     "Evidence",
     "Host",
     "Member",
+    "Place",
     "Process",
     "Sample",
     "SlowNic",
@@ -106,6 +108,27 @@ class SlowNic(msgspec.Struct, frozen=True):
     health: float
     avoidable: bool = True
     host: str = ""  # as in the job's member list
+    direction: str = "both"  # or "send" or "receive", if only that one is known to be slow
+
+
+class Place(msgspec.Struct, frozen=True):
+    """A host, or one of its NICs."""
+
+    host: str  # as in the job's member list
+    host_name: str = ""
+    nic: str = ""
+    address: str = ""
+
+
+class Cause(msgspec.Struct, frozen=True):
+    """Something slow that the healing monitor cannot lay to one NIC (healing/causes.py)."""
+
+    kind: str  # unsure, host, path, trunk or rank
+    health: float
+    nics: tuple[Place, ...] = ()
+    sides: tuple[tuple[Place, ...], ...] = ()  # the two of a trunk; for a rank, the hosts that it may be on
+    open: bool = False  # probes may yet tell more
+    avoidable: bool = False  # a path is slow, and another one between the same hosts is not
 
 
 class Evidence(msgspec.Struct, frozen=True):
@@ -115,3 +138,4 @@ class Evidence(msgspec.Struct, frozen=True):
     unanswered: tuple[str, ...] = ()  # names or addresses of the hosts whose agent has not answered
     slow_nics: tuple[SlowNic, ...] = ()
     unwatched: str = ""  # why no monitor watches the NICs
+    causes: tuple[Cause, ...] = ()

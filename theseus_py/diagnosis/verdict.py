@@ -9,9 +9,10 @@ from typing import Any
 
 import msgspec
 
-from theseus_py.diagnosis.evidence import Call, Evidence, SlowNic, host_label
+from theseus_py.diagnosis.evidence import Call, Evidence
 from theseus_py.diagnosis.job import Actor, Communicator, Finding, Job, call_text, names_of
 from theseus_py.diagnosis.lateness import is_undecided, late_ranks
+from theseus_py.diagnosis.network import cause_finding, cause_text, slow_nic_finding
 from theseus_py.diagnosis.waits import HANG_SECONDS, WaitGraph
 
 __all__ = ["Verdict", "judge"]
@@ -67,12 +68,13 @@ def judge(evidence: Evidence, asked: float = 0.0) -> Verdict:
         hosts = ", ".join(evidence.unanswered[:8]) + (", ..." if len(evidence.unanswered) > 8 else "")
         summary = f"no answer from the agent of {hosts}: the host is down or cut off, or its agent is stopped"
         findings.append(Finding("no_answer", summary, facts={"hosts": list(evidence.unanswered)}))
-    findings += [_slow_nic(each) for each in evidence.slow_nics]
+    findings += [slow_nic_finding(each) for each in evidence.slow_nics]
+    findings += filter(None, map(cause_finding, evidence.causes))
     findings += late_ranks(job)
     waits = (wait for actor in job.actors for member in actor.process.members for wait in member.waits)
     may_hang = any(wait.stalled > _NOTABLE_SECONDS + asked and wait.seconds < HANG_SECONDS for wait in waits)
     undecided = (may_hang and not any("waiting" in each.facts for each in findings)) or (
-        not findings and is_undecided(job, asked)
+        not findings and (is_undecided(job, asked) or any(each.open for each in evidence.causes))
     )
     return Verdict(
         findings, list(_notes(evidence, job)), undecided, len(evidence.hosts), len(job.actors), len(job.communicators)
@@ -84,6 +86,8 @@ def _notes(evidence: Evidence, job: Job) -> Iterator[str]:
         yield "no rank has a communicator of several ranks at the moment."
     if unlisted := sum(each.process.unlisted for each in job.actors):
         yield f"{unlisted} ranks were not examined, because their processes have too many communicators."
+    for cause in (each for each in evidence.causes if cause_finding(each) is None):
+        yield f"{cause_text(cause)}.{' Probes are under way.' if cause.open else ''}"
     if evidence.unwatched:
         yield f"the NICs were not examined: {evidence.unwatched}."
 
@@ -107,15 +111,6 @@ def _failure(communicator: Communicator) -> Finding:
             details = [f"{call_text(others[0][0][1])}, instead of {call_text(most[0][1])}.", f"The error: {failure}"]
             return Finding("mismatch", summary, actors, communicator, details, {"request": request, "error": failure})
     return Finding("failed", f"{communicator} has failed: {failure}", (), communicator, facts={"error": failure})
-
-
-def _slow_nic(nic: SlowNic) -> Finding:
-    speed = "is dead" if nic.health == 0 else f"runs at {nic.health:.0%} of its speed"
-    detail = "Healed schedules can avoid it." if nic.avoidable else "Its host has no other NIC to take the load."
-    host = host_label(nic.host, nic.host_name)
-    name = nic.nic if nic.nic == nic.address else f"{nic.nic} ({nic.address})"
-    facts = {"host": host, "nic": nic.nic, "address": nic.address, "health": nic.health}
-    return Finding("slow_nic", f"NIC {name} of host {host} {speed}", details=[detail], facts=facts)
 
 
 def _finding_data(finding: Finding) -> dict[str, Any]:

@@ -28,11 +28,15 @@ _MAX_EXACT = 4
 _MAX_UNEXPLAINED = 512
 # This many verified flows confirm the blame on a NIC that has unverified ones too.
 _CONFIRMING_FLOWS = 2
+# A NIC is credited with at most this multiple of what it carried, because token buckets let bursts through.
+_BURST = 1.25
 
 Nic = tuple[int, int]  # host, rail
 Direction = NDArray[np.float64]  # [0 out, 1 in][host][rail]
 Vector = NDArray[np.float64]
 Indices = NDArray[np.int64]
+# For flows of which one end is known to be healthy, the other end; None if both are.
+Culprits = Mapping[tuple[int, int], int | None]
 
 
 class Flow(NamedTuple):
@@ -100,6 +104,8 @@ class Window:
     moved: Direction  # the bytes moved while backlogged, averaged over the whole window
     avoided: frozenset[Nic] = frozenset()  # ends of flows that failover avoids, whose low backlog is no evidence
     pairs: Sequence[tuple[int, int]] = ()  # the unexplained flows, by the indices of their NICs
+    # For each of them: its rate, and whether another flow of its source, and of its destination, was much faster.
+    details: Sequence[tuple[float, bool, bool]] = ()
     blamed: frozenset[Nic] = frozenset()
     tied: frozenset[Nic] = frozenset()  # NICs that explain the flows equally well
     rivals: Mapping[Nic, frozenset[Nic]] = field(default_factory=dict)  # for each tied NIC, all NICs of its tie
@@ -107,6 +113,10 @@ class Window:
     # Blamed or tied NICs whose flows may yet be explained by other traffic to their destinations.
     unverified: frozenset[Nic] = frozenset()
     questions: tuple[Nic, ...] = ()  # the destinations whose traffic decides that, the most telling first
+
+    def speed(self, nic: Nic, way: int) -> float:
+        """Returns a lower bound on a NIC's speed in one direction."""
+        return min(float(self.at_least[way][nic]), _BURST * float(self.moved[way][nic]))
 
     @property
     def unexplained(self) -> tuple[AnyFlow, ...]:
@@ -164,7 +174,14 @@ def look(flows: Mapping[Flow, Observation], capacity: NDArray[np.float64], full:
     return blame(sent, table, capacity, full, np.ones(capacity.size, dtype=np.bool_))
 
 
-def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float, whole: NDArray[np.bool_]) -> Window:
+def blame(
+    sent: Vector,
+    flows: Flows,
+    capacity: NDArray[np.float64],
+    full: float,
+    whole: NDArray[np.bool_],
+    culprits: Culprits | None = None,
+) -> Window:
     """Blames NICs for the flows that their senders could not explain.
 
     `sent` has the `totals` of all that each NIC sent. `whole` marks the NICs of which `flows` has all incoming flows.
@@ -179,13 +196,16 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
     avoided = frozenset(divmod(nic, rails) for nic in set(avoided_ends.tolist()))
 
     is_open = (flows.backlogged >= BUSY) & (flows.load < limit[flows.src])
-    if is_open.any():
-        is_open &= bottleneck_load(flows.dst, flows.goodput, flows.backlogged) < limit[flows.dst]
-    rows = np.flatnonzero(is_open)
+    if not is_open.any():
+        return Window(longest, at_least, at_most, speed, avoided)
+    incoming = bottleneck_load(flows.dst, flows.goodput, flows.backlogged)
+    rows = np.flatnonzero(is_open & (incoming < limit[flows.dst]))
     if len(rows) > _MAX_UNEXPLAINED:
         rows = rows[np.argsort(flows.load[rows])[:_MAX_UNEXPLAINED]]
     pairs = list(zip(flows.src[rows].tolist(), flows.dst[rows].tolist(), strict=True))
-    sure, ties = cover_components(pairs)
+    rates = flows.goodput[rows] / np.maximum(capacity.ravel()[flows.src[rows]], 1e-9)
+    outrun = (((load[rows] == 0) & (rates > 0)).tolist() for load in (flows.load, incoming))
+    sure, ties = cover_components(pairs, culprits)
     ways: dict[Nic, set[int]] = {}
     partners: dict[int, list[int]] = {nic: [] for nic in (*sure, *ties)}  # the destinations of each one's flows
     for src, dst in pairs:
@@ -215,6 +235,7 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
     return Window(
         *(longest, at_least, at_most, speed, avoided),
         pairs=pairs,
+        details=list(zip(rates.tolist(), *outrun, strict=True)),
         blamed=named(sure),
         tied=named(ties),
         rivals={divmod(nic, rails): named(tie) for nic, tie in ties.items()},
@@ -224,8 +245,13 @@ def blame(sent: Vector, flows: Flows, capacity: NDArray[np.float64], full: float
     )
 
 
-def cover_components(pairs: list[tuple[int, int]]) -> tuple[set[int], dict[int, frozenset[int]]]:
+def cover_components(
+    pairs: list[tuple[int, int]], culprits: Culprits | None = None
+) -> tuple[set[int], dict[int, frozenset[int]]]:
     """Covers each connected component. Returns the NICs in every minimum cover, and the tie of each other one."""
+    if culprits:
+        shown = {nic for pair in pairs if (nic := culprits.get(pair)) is not None}
+        pairs = [pair for pair in pairs if pair not in culprits] + [(nic, nic) for nic in sorted(shown)]
     common = set(pairs[0]).intersection(*pairs) if pairs else set()
     if len(common) == 1:  # the usual case, and the one with the most flows
         return common, {}

@@ -5,8 +5,8 @@ A large slowdown shows within a few windows, while a small one needs more. healt
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from theseus_py.healing.blame import BUSY, Direction, Flows, Indices, Nic, Vector, Window, blame, cover_components, look
 from theseus_py.healing.capacity import Capacity
 from theseus_py.healing.history import stride_of
+from theseus_py.healing.paths import Path, Paths
 from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
 
 __all__ = ["Evidence", "Limits"]
@@ -40,10 +41,13 @@ class Evidence:
     """The evidence of recent windows about a cluster's NICs.
 
     `ids` has the id of each NIC, hosts x rails, and 0 where a host has fewer. `capacity` is each NIC's bytes per
-    second, or None to learn it. `usual` is a previously learned value, or 0.
+    second, or None to learn it. `usual` is a previously learned value, or 0. `paths` is told what the flows show of
+    single paths.
     """
 
-    def __init__(self, ids: Indices, capacity: NDArray[np.float64] | None, usual: float, limits: Limits) -> None:
+    def __init__(
+        self, ids: Indices, capacity: NDArray[np.float64] | None, usual: float, limits: Limits, paths: Paths
+    ) -> None:
         hosts, rails = ids.shape
         self._ids, self._limits = ids, limits
         self._order = np.argsort(ids.ravel())
@@ -53,10 +57,18 @@ class Evidence:
         self._verdicts: dict[int, tuple[int, Verdict]] = {}  # by host, with the window in which it came
         self._watched: dict[Nic, int] = {}  # the serial of the guidance that began each watch
         self._asked: dict[Nic, int] = {}  # the window of the last question
+        self._expected = self.capacity.of_nics  # what the speeds of the last look are relative to
         self._nothing = look({}, np.zeros((hosts, rails)))
         self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
         self._reported: tuple[Vector, Indices] = np.zeros(0), np.zeros(0, dtype=np.int64)  # NIC ids and their indices
         self._windows = 0
+        self._paths = paths
+        self._times: deque[float] = deque(maxlen=limits.spans[-1][0] + _VALID_WINDOWS)  # of the last windows
+        self._links: dict[int, bytes] = {}  # by host
+        self._culprits: dict[tuple[int, int], int | None] = {}
+        self._avoided_pairs: list[tuple[int, int]] = []
+        self._witnesses: Sequence[Nic] = ()
+        self.current = 0.0  # the bytes per second that the faster NICs last reached, while the usual speed is unknown
         self._marked: Mapping[Nic, float] = {}  # before this window
         # The estimated health of slow NICs: those that are certainly at fault, and those that are tied with another.
         self.suspects: dict[Nic, float] = {}
@@ -77,9 +89,20 @@ class Evidence:
         """Returns the evidence of the shortest long span."""
         return self._looks[_FINE]
 
+    @property
+    def window_seconds(self) -> float:
+        """Returns the mean length of the last windows."""
+        return (self._times[-1] - self._times[0]) / (len(self._times) - 1) if len(self._times) > 1 else 0.0
+
     def is_doubtful(self, nic: Nic | None = None) -> bool:
         """Returns whether a slowdown could have another cause than a fault of `nic`."""
         return not self.capacity.is_known or len(self._marked) > (nic in self._marked)
+
+    def explains_all(self, nic: Nic, others: Iterable[Nic]) -> bool:
+        """Whether every slow or avoided flow ends at `nic` or at one of `others`."""
+        ends = {host * self._ids.shape[1] + rail for host, rail in (nic, *others)}
+        spans = (self._avoided_pairs, *(window.pairs for window in self._looks))
+        return not any(ends.isdisjoint(pair) for pairs in spans for pair in pairs)
 
     def forget(self, marked: Iterable[Nic]) -> None:
         """Drops all windows, because the plans are about to change. The learned speed is kept."""
@@ -87,12 +110,32 @@ class Evidence:
         self._looks = [self._nothing for _ in self._looks]
         self._guide(marked, self.guidance.epoch + 1)
 
-    def add(self, verdicts: Mapping[int, Verdict], marked: Mapping[Nic, float]) -> None:
-        """Takes in the verdicts that came during one window, and compares the NICs with the health of `marked`."""
+    def add(
+        self,
+        now: float,
+        verdicts: Mapping[int, Verdict],
+        marked: Mapping[Nic, float],
+        witnesses: Sequence[Nic],
+        slow_paths: Iterable[Path],
+    ) -> None:
+        """Takes in the verdicts that came during one window, and compares the NICs with the health of `marked`.
+
+        `witnesses` are watched as well. No NIC is blamed for the flows of `slow_paths`.
+        """
         self._windows += 1
-        self._marked = marked
+        self._times.append(now)
+        culprits = dict.fromkeys(slow_paths) | self._paths.culprits(now)
+        # Nobody asks about the destination of a path that no NIC is blamed for, but its readings need it watched.
+        self._marked, self._witnesses = marked, [*witnesses, *(path[1] for path in culprits)]
+        rails = self._ids.shape[1]
+        self._culprits = {
+            (src[0] * rails + src[1], dst[0] * rails + dst[1]): None if nic is None else nic[0] * rails + nic[1]
+            for (src, dst), nic in culprits.items()
+        }
         spans = len(self._looks)
         for host, verdict in verdicts.items():
+            if verdict.links != self._links.get(host, b""):
+                self._note_links(host, verdict.links)
             if verdict.epoch == self.guidance.epoch and len(verdict.nics) == len(verdict.flows) == spans:
                 self._verdicts[host] = self._windows, verdict
         valid = [verdict for at, verdict in self._verdicts.values() if at > self._windows - _VALID_WINDOWS]
@@ -108,14 +151,42 @@ class Evidence:
             is_due = (self._windows + number) % max(1, stride) == 0
             if is_due or any(whole[nic] for nic in self._looks[number].questions if self._looks[number].unverified):
                 self._looks[number] = self._look(number, valid, whole.ravel())
+                self._note_paths(number, whole)
             self._note_suspects(number)
         self._clear_slow_hosts()
         self._guide(marked, self.guidance.epoch)
 
+    def _note_links(self, host: int, links: bytes) -> None:
+        self._links[host] = links
+        ends, is_known = self._index(_table([links], 2))
+        for pair in ends[:, is_known[0] & is_known[1]].T.tolist():
+            self._paths.connect(*self._path(pair))
+
+    def _path(self, pair: Sequence[int]) -> Path:
+        rails = self._ids.shape[1]
+        return divmod(pair[0], rails), divmod(pair[1], rails)
+
+    def _note_paths(self, number: int, whole: NDArray[np.bool_]) -> None:
+        """Passes on a span's slow flows, and what the NICs on slow paths carried."""
+        window, paths, now = self._looks[number], self._paths, self._times[-1]
+        age = now - self._times[max(0, len(self._times) - 2 - self._limits.spans[number][0])]
+        for (src, dst), (rate, *outrun) in zip(map(self._path, window.pairs), window.details, strict=True):
+            if whole[dst]:  # else other senders may have filled it
+                speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
+                paths.take_flow(now, age, (src, dst), rate, speeds, outrun if number >= _STEADY else ())
+        if number == 0:
+            for path in map(self._path, self._avoided_pairs):
+                paths.take_avoided(now, age, path)
+        if number == _STEADY and window is not self._nothing and self.capacity.is_known:
+            for nic, way in paths.ends:
+                # The speeds are relative to the other NICs, which may all be slow.
+                scale = self._expected[nic] / self.capacity.of_nics[nic]
+                paths.show((nic, way), now - age, scale * window.speed(nic, way))
+
     def _look(self, number: int, verdicts: list[Verdict], whole: NDArray[np.bool_]) -> Window:
         if not any(verdict.nics[number] for verdict in verdicts):
             if number == 0:
-                self.avoided = frozenset()
+                self.avoided, self._avoided_pairs = frozenset(), []
             return self._nothing
         nics = _table([verdict.nics[number] for verdict in verdicts], NIC_COLUMNS)
         if not np.array_equal(nics[0], self._reported[0]):  # the same NICs report in most steps
@@ -135,15 +206,17 @@ class Evidence:
             self._note_straggler(flows)
         if not len(src) and not self._marked:
             return self._nothing
-        expected = self.capacity.expected(sent)
+        expected = self._expected = self.capacity.expected(sent)
+        self.current = float(expected.flat[0]) or self.current
         # The NICs that send to a slow one are slow too, and they may be most of those with a backlog.
         if (usual := self.capacity.of_nics).flat[0] * _FAR_BELOW_USUAL > expected.flat[0]:
-            window = blame(sent, flows, usual, self._limit(number), whole)
+            window = blame(sent, flows, usual, self._limit(number), whole, self._culprits)
             if len(window.blamed) == 1 and not window.tied and len(window.pairs) > 1:
+                self._expected = usual
                 return window
         if not expected.any():
             return self._nothing
-        return blame(sent, flows, expected, self._limit(number), whole)
+        return blame(sent, flows, expected, self._limit(number), whole, self._culprits)
 
     def _index(self, ids: Vector) -> tuple[Indices, NDArray[np.bool_]]:
         """Returns the index of each NIC id, and whether the NIC is one of the cluster's."""
@@ -152,9 +225,10 @@ class Evidence:
 
     def _note_avoided(self, flows: Flows) -> None:
         rails = self._ids.shape[1]
-        pairs = zip(flows.src[flows.avoided].tolist(), flows.dst[flows.avoided].tolist(), strict=True)
+        pairs = list(zip(flows.src[flows.avoided].tolist(), flows.dst[flows.avoided].tolist(), strict=True))
+        self._avoided_pairs = pairs
         marked = {host * rails + rail for host, rail in self._marked}
-        sure, ties = cover_components([pair for pair in pairs if marked.isdisjoint(pair)])
+        sure, ties = cover_components([pair for pair in pairs if marked.isdisjoint(pair)], self._culprits)
         self.avoided = frozenset(divmod(nic, rails) for nic in (*sure, *ties))
 
     def _note_straggler(self, flows: Flows) -> None:
@@ -182,8 +256,8 @@ class Evidence:
             less = self._limits.worse if number >= _FINE else self._limits.much_worse
             if most > limit or (health < 1 and most > less * health):
                 continue
-            # A tie goes to a marked NIC. Others are not judged by long spans, which may be mostly out of date.
-            if health == 1 and nic in last.tied and (number > _STEADY or not last.rivals[nic].isdisjoint(self._marked)):
+            # A tie goes to a marked NIC. Others are not judged by the longest span, which may be mostly out of date.
+            if health == 1 and nic in last.tied and (number > _FINE or not last.rivals[nic].isdisjoint(self._marked)):
                 continue
             shorter = self._looks[min(number, _FINE) if health < 1 or number >= _FINE else 0 : number + 1]
             left = min(_least(nic, last, each.at_least, each) for each in shorter)
@@ -211,7 +285,9 @@ class Evidence:
         self._asked = {nic: at for nic, at in self._asked.items() if at > self._windows - _WATCH_WINDOWS}
         self._asked |= dict.fromkeys(questions, self._windows)
         most = max(_MIN_WATCHED, _WATCHED_FLOWS // len(self._ids))
-        wanted = list(dict.fromkeys([*questions[: most // 2], *marked, *questions, *self._asked]))[:most]
+        wanted = list(dict.fromkeys([*questions[: most // 2], *marked, *questions, *self._witnesses, *self._asked]))[
+            :most
+        ]
         usual = self.capacity.usual
         is_same_speed = abs(usual - before.usual) <= _USUAL_TOLERANCE * usual
         if epoch == before.epoch and is_same_speed and self._watched.keys() == set(wanted):

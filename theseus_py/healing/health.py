@@ -7,37 +7,39 @@ lower bound. An idle NIC keeps its health. A marked NIC that plans avoid is prob
 a backoff.
 
 A rank that is stopped or starved slows the flows of its NICs too. Where probes are available, they therefore
-confirm every suspicion: the agents send them without the ranks.
+confirm every suspicion: the agents send them without the ranks. So do a slow peer and a congested trunk. Unless a
+NIC explains all slow flows, it is therefore marked only when it has been slow with several partners (causes.py).
 """
 
 from __future__ import annotations
 
-import itertools
 import math
+import statistics
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import BUSY, FULL, AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
+from theseus_py.healing.causes import Cause, Causes
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.layout import STEPS, rounded_down
+from theseus_py.healing.paths import Path, Paths, Probe, path_of
 from theseus_py.healing.senders import Senders
+from theseus_py.healing.slow_paths import SlowPaths
 from theseus_py.healing.suspicion import PROBE_DISCOUNT, PROBE_HEALTHY, Suspicion
 from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
 
 _PROBE_DEGRADED = 0.2  # probes at or below this fraction mark a NIC that failover avoids
+_AVOIDED_HEALTH = 0.125  # the guess for such a NIC if probes cannot measure it
 _PROBES = 3  # the number of recent probes that count, per direction
 # A NIC is underloaded if it was in this fraction of its windows.
 _MOSTLY = 0.75
 _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated, in seconds
-# A NIC must carry this fraction of its capacity for a window to count, and is credited with at most this multiple of
-# what it carried, because token buckets let bursts through at any speed.
-_MIN_LOAD = 0.1
-_BURST = 1.25
+_MIN_LOAD = 0.1  # a NIC must carry this fraction of its capacity for a window to count
 _BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
@@ -69,19 +71,11 @@ class Settings:
 
 @dataclass(frozen=True)
 class HealthChange:
-    """The new map, hosts x rails, and the NICs in which it differs from the last one."""
+    """The new map, hosts x rails, and the NICs in which it differs from the last; none if only paths differ."""
 
     at: float
     health: tuple[tuple[float, ...], ...]
     changed: tuple[Nic, ...]
-
-
-class Probe(NamedTuple):
-    """A probe's rate, and the other traffic on its two NICs meanwhile, as fractions of a healthy NIC's speed."""
-
-    rate: float
-    others_at_source: float = 0.0
-    others_at_destination: float = 0.0
 
 
 @dataclass
@@ -105,6 +99,8 @@ class _Nic:
     suspected_since: float = math.inf
     avoided_since: float = math.inf  # by failover, so flows give little evidence
     avoided_at: float = -math.inf
+    steadily_avoided_since: float = math.inf  # with no gap worth mentioning
+    is_capped: bool = False  # whether its last probe was too slow to fill it
     still_slow_at: float = -math.inf  # when a backlog last showed that the health is no underestimate
     healthy_at: float = -math.inf  # when a probe last reached full speed
 
@@ -127,17 +123,21 @@ class Monitor:
         usual: float = 0.0,
         ids: Indices | None = None,
         probing: bool = False,
+        shared: bool = True,
     ) -> None:
         """`health` and `usual` continue from another monitor. Omitted NICs are healthy; 0 means nothing was learned.
 
         `ids` has the id by which verdicts name each NIC, hosts x rails, and 0 where a host has fewer NICs. By default
         the NICs are numbered from 1. `probing`: the caller runs the probes that the monitor wants, so a suspicion can
-        wait for them.
+        wait for them. `shared`: each rank uses all NICs of its host.
         """
         self.settings = settings or Settings()
         self.ids = np.arange(1, hosts * rails + 1).reshape(hosts, rails) if ids is None else ids
         given = None if capacity is None else np.zeros((hosts, rails)) + capacity
-        self._seen = Evidence(self.ids, given, usual, self.settings.limits)
+        self._paths = Paths(self.ids)
+        self._causes = Causes(self.ids, self._paths, shared=shared)
+        self._slow_paths = SlowPaths(self.ids, self._paths)
+        self._seen = Evidence(self.ids, given, usual, self.settings.limits, self._paths)
         self._changed_at = -math.inf
         self._nics: defaultdict[Nic, _Nic] = defaultdict(_Nic)
         self._active: set[Nic] = set()  # the NICs that were marked, suspected, tied or avoided in the last step
@@ -145,10 +145,10 @@ class Monitor:
         for (host, rail), found in (health or {}).items():
             if host < hosts and rail < rails and found < 1:
                 self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
+        self._causes.named = dict.fromkeys(self.marked, (0, 1))
         self._probing = probing
         self._suspicions: dict[Nic, Suspicion] = {}
         self._inherited = True
-        self._rails_connect = False  # whether a probe has crossed rails
         self._senders: Senders | None = None
         self.probes: tuple[AnyFlow, ...] = ()  # flows to probe, to resolve what the last windows left open
 
@@ -171,9 +171,38 @@ class Monitor:
         return self._seen.capacity.of_nics
 
     @property
+    def current(self) -> float:
+        """Returns the bytes per second that the faster NICs have last reached; 0: nothing seen yet."""
+        return self._seen.current
+
+    @property
+    def named(self) -> dict[Nic, tuple[int, ...]]:
+        """Returns the marked NICs that are at fault for certain, with their slow directions (0: out, 1: in)."""
+        return self._causes.named
+
+    @property
+    def causes(self) -> tuple[Cause, ...]:
+        """Returns what explains the slow paths."""
+        return self._causes.found + self._slow_paths.found
+
+    @property
+    def slow_paths(self) -> dict[Path, float]:
+        """Returns the speed of the slow paths between healthy NICs whose load other paths can take."""
+        return self._slow_paths.avoided
+
+    @property
     def guidance(self) -> Guidance:
         """Returns what the hosts need for their next verdicts."""
         return self._seen.guidance
+
+    def doubt(self, nics: Collection[Nic]) -> None:
+        """Keeps the marks of these NICs, but names them only after a new proof."""
+        for nic in nics:
+            self._causes.named.pop(nic, None)
+
+    def connects(self, one: Nic, other: Nic) -> bool:
+        """Whether two NICs are known to be on one network."""
+        return self._paths.connects(one, other)
 
     def step(
         self,
@@ -205,7 +234,7 @@ class Monitor:
             for state in self._nics.values():
                 state.changed_at = now  # the real time is unknown, so all backoffs restart
         seen = self._seen
-        seen.add(verdicts, self.marked)
+        seen.add(now, verdicts, self.marked, self._causes.witnesses, self._slow_paths.marked)
         window = seen.steady
         for flow, part in (probes or {}).items():
             self._take_probe(now, flow, part if isinstance(part, Probe) else Probe(part))
@@ -216,8 +245,12 @@ class Monitor:
         self._active = active
         if changed:
             self.marked = {nic: state.health for nic, state in self._nics.items() if state.health < 1}
-        self.probes = self._wanted_probes(now, window, backlog)
-        if not changed:
+        self._causes.update(now, self.marked)
+        is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
+        wanted = self._wanted_probes(now, window, backlog)
+        self._paths.want(now, wanted)
+        self.probes = tuple(sorted(flow_between(*path) for path in wanted))
+        if not changed and not is_rerouted:
             return None
         self._changed_at = now
         seen.forget(self.marked)
@@ -249,14 +282,16 @@ class Monitor:
         if seen is not None:
             state.evidence_at = now
             state.samples.append((now, seen))
-            while state.samples[0][0] < now - 2.1 * self.settings.steady_up:
+            while state.samples[0][0] < now - 2.1 * self._period(self.settings.steady_up):
                 state.samples.popleft()
         ways_up = (self._raise_if_steady, self._raise_if_probed, self._raise_if_underloaded, self._retry)
         return any(way(now, state) for way in ways_up)
 
     def _suspect(self, now: float, nic: Nic, state: _Nic) -> bool:
-        if (shown := self._shown_by_probes(nic, state)) is not None:
-            return self._lower(now, state, _rounded_down(shown))
+        if (shown := self._shown_by_probes(nic, state)) is not None and self._is_singled_out(nic, shown):
+            return self._mark(now, nic, shown)
+        if self._is_shown_by_failover(now, nic, state):
+            return self._mark(now, nic, _AVOIDED_HEALTH)
         seen = self._seen
         left = seen.suspects.get(nic)
         if left is None and (self._probing or self._loses_tie(now, nic, state)):
@@ -271,7 +306,29 @@ class Monitor:
             left = self._confirmed(now, nic, left if is_sign else None, is_firm)
         elif not is_firm or (seen.is_doubtful(nic) and now - state.suspected_since < self.settings.min_doubt):
             return False
-        return left is not None and self._lower(now, state, _rounded_down(left))
+        return left is not None and self._mark(now, nic, left)
+
+    def _mark(self, now: float, nic: Nic, left: float) -> bool:
+        return self._lower(now, self._nics[nic], _rounded_down(left))
+
+    def _is_singled_out(self, nic: Nic, left: float) -> bool:
+        """Whether slow probes can be laid to a NIC, rather than to its partners or the network between them."""
+        if nic in self.marked or not self._probing:
+            return True
+        partners = {each for way in range(2) for each in self._paths.of((nic, way))} - self.marked.keys()
+        is_lone = len(partners) > 1 and self._seen.explains_all(nic, self.named)
+        return is_lone or self._causes.is_surveyed(nic, left)
+
+    def _is_shown_by_flows(self, now: float, nic: Nic, suspicion: Suspicion) -> bool:
+        """Whether flows alone suffice to mark a NIC that no probe has measured."""
+        if nic in self.marked:
+            return True
+        if now - self._paths.exceeded_at((nic, suspicion.way), suspicion.left) < 2 * self.settings.confirm_timeout:
+            return False  # its probes do get through, in their turn
+        if len(self._seen.rivals.get(nic, ())) > 2 or (suspicion.is_capped and not suspicion.is_lasting):
+            return False
+        # A slow rank or trunk slows all NICs of a host, and no plan helps then.
+        return not self._causes.is_whole_host(nic, suspicion.left, self.marked)
 
     def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
@@ -280,6 +337,7 @@ class Monitor:
             suspicion.renewed, suspicion.left, suspicion.signs = now, left, suspicion.signs + 1
             # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
             suspicion.way = min(suspicion.way, *self._seen.ways[nic])
+            suspicion.is_contested |= nic not in self.marked and self._causes.is_whole_host(nic, left, self.marked)
         elif nic not in self._suspicions:
             return None
         suspicion = self._suspicions[nic]
@@ -288,7 +346,10 @@ class Monitor:
             del self._suspicions[nic]
             return None
         is_overdue = left is not None and is_firm and now - suspicion.since >= self.settings.confirm_timeout
-        return suspicion.health if is_overdue or not suspicion.wants_probe else None
+        suspicion.is_verified |= nic in self._seen.verified
+        if suspicion.is_verified and not suspicion.wants_probe and self._is_singled_out(nic, suspicion.health):
+            return suspicion.health
+        return suspicion.health if is_overdue and self._is_shown_by_flows(now, nic, suspicion) else None
 
     def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
         """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period.
@@ -298,6 +359,8 @@ class Monitor:
         if state.health < 1.0:
             state.avoided_since = math.inf
         elif nic in self._seen.avoided:
+            if now - state.avoided_at > self.settings.min_doubt:
+                state.steadily_avoided_since = now
             state.avoided_since, state.avoided_at = min(state.avoided_since, now), now
         elif state.avoided_since < math.inf and now - state.avoided_at > _AVOIDED_GAP_SECONDS:
             state.avoided_since = math.inf
@@ -310,14 +373,16 @@ class Monitor:
         """
         if state.avoided_since == math.inf:
             return None
-        best = [max(way) for way in state.probed if len(way) > 1]  # one may have lost its first packet
-        if not best or min(best) > _PROBE_DEGRADED:
-            return None
-        fine, is_known = self._seen.fine, self._seen.capacity.is_known
-        carried = max(
-            (float(fine.moved[way][nic]) for way in range(2) if is_known and fine.busy[way][nic]), default=0.0
-        )
-        return min(best) if carried < max(_PROBE_DEGRADED, 2 * min(best)) else None
+        # One probe may have lost its first packet.
+        best, way = min((max(each) if len(each) > 1 else 1.0, way) for way, each in enumerate(state.probed))
+        fine = self._seen.fine
+        carried = float(fine.moved[way][nic]) if self._seen.capacity.is_known and fine.busy[way][nic] else 0.0
+        return best if best <= _PROBE_DEGRADED and carried < max(_PROBE_DEGRADED, 2 * best) else None
+
+    def _is_shown_by_failover(self, now: float, nic: Nic, state: _Nic) -> bool:
+        """Whether failover keeps avoiding a NIC that is too fast for probes, which leaves no other evidence."""
+        is_lasting = state.avoided_at == now and now - state.steadily_avoided_since >= self.settings.confirm_timeout
+        return state.is_capped and is_lasting and not self._causes.is_whole_host(nic, 0.0, self.marked)
 
     def _loses_tie(self, now: float, nic: Nic, state: _Nic) -> bool:
         """Whether a tied NIC is blamed. After a timeout all are, except those that probes have found healthy."""
@@ -344,28 +409,50 @@ class Monitor:
     def _take_probe(self, now: float, flow: AnyFlow, probe: Probe) -> None:
         """Attributes a probe to one end if the other end is healthy. Any result postpones a retry."""
         ends = ends_of(flow)
-        # Some networks do not connect different rails, so such a probe may fail between healthy NICs.
-        if ends[0][1] != ends[1][1]:
-            self._rails_connect |= probe.rate > 0
-            if not self._rails_connect:
-                return
+        if not self._paths.take_probe(now, ends, probe):
+            return
         for way, nic in enumerate(ends):
             state, partner = self._nics[nic], ends[1 - way]
-            part = min(1.0, probe.rate + probe[1 + way])  # all that the NIC carried
-            is_held_back = probe[2 - way] >= _BUSY_PARTNER
-            if part >= PROBE_HEALTHY:
+            part = probe.carried(way)
+            is_healthy = part >= PROBE_HEALTHY
+            state.is_capped = probe.is_capped and not is_healthy
+            if is_healthy:
                 state.healthy_at = now
-            is_alone = partner not in self.marked and partner not in self._suspicions
-            if nic in self._suspicions and (is_alone or part >= PROBE_HEALTHY):
-                self._suspicions[nic].take_probe(way, part, probe.rate, probe[2 - way])
-            if (state.health < 1.0 or state.avoided_since < math.inf) and partner not in self.marked:
-                # A probe cannot show more than its share of a busy partner. If that share is far above the NIC's
-                # health and its recent probes, the NIC is tried at full speed, unless such a trial has failed before.
-                known = max((state.health, *state.probed[way]))
-                is_far_above = part >= max(_PROBE_DEGRADED, 2 * known) and not state.recovery_backoff
-                if is_held_back and is_far_above and state.health < 1.0:
-                    part, state.recovered_at = 1.0, now
-                self._note_probe(now, state, way, part)
+            if (suspicion := self._suspicions.get(nic)) is not None:
+                if probe.is_capped:
+                    suspicion.take_capped_probe(way, part, probe.rate)
+                elif is_healthy or not self._is_doubted(partner, 1 - way):
+                    suspicion.take_probe(way, part, probe.rate, probe[2 - way])
+            is_telling = is_healthy or probe.is_capped or partner not in self.marked
+            if state.health < 1.0:
+                self._take_probe_of_marked(now, state, way, probe, is_telling)
+            elif state.avoided_since < math.inf and is_telling:
+                self._note_probe(now, state, way, 1.0 if probe.is_capped else part)
+
+    def _take_probe_of_marked(self, now: float, state: _Nic, way: int, probe: Probe, is_telling: bool) -> None:
+        """A probe cannot show more than its reach, or its share of a busy partner.
+
+        If that is far above the NIC's health and its recent probes, the NIC is tried at full speed, unless such a trial
+        has failed before.
+        """
+        part, known = probe.carried(way), max((state.health, *state.probed[way]))
+        least = 0.0 if probe.is_capped else _PROBE_DEGRADED
+        is_far_above = (part >= max(least, 2 * known) or known == 1.0) and not state.recovery_backoff
+        if is_far_above and (probe.is_capped or (is_telling and probe[2 - way] >= _BUSY_PARTNER and known < 1.0)):
+            part, state.recovered_at = 1.0, now
+        elif probe.is_capped and part < PROBE_HEALTHY:
+            state.probed[way].clear()  # as without probes, only a trial in a plan can tell
+            return
+        if is_telling:
+            self._note_probe(now, state, way, part)
+
+    def _is_doubted(self, nic: Nic, way: int) -> bool:
+        """Whether a slow probe may be the fault of this end."""
+        if nic in self.marked:
+            return True
+        seen = self._seen
+        is_accused = nic in self._suspicions or nic in seen.avoided or nic in seen.steady.tied
+        return is_accused and (not self._paths.of((nic, way)) or bool(self._paths.against((nic, way))))
 
     def _note_probe(self, now: float, state: _Nic, way: int, part: float) -> None:
         was_slow = self._slow_ways(state)
@@ -408,7 +495,7 @@ class Monitor:
         if least >= PROBE_HEALTHY:
             state.retry_backoff = 0.0
             return self._set(now, state, 1.0) if state.is_rising else self._raise(now, state, 1.0)
-        enough = all(len(way) == _PROBES and min(way) >= self.settings.trial for way in state.probed)
+        enough = all(len(way) == _PROBES and statistics.median(way) >= self.settings.trial for way in state.probed)
         return enough and self._raise(now, state, PROBE_DISCOUNT * least)
 
     def _raise(self, now: float, state: _Nic, left: float) -> bool:
@@ -436,8 +523,13 @@ class Monitor:
         while state.underloads[0][0] < now - 2 * _MAX_UNDERLOAD_SECONDS:
             state.underloads.popleft()
 
+    def _period(self, seconds: float) -> float:
+        """Lengthens a period so that it has enough windows, which are long in large jobs."""
+        return max(seconds, (self.settings.windows_up + 1) * self._seen.window_seconds)
+
     def _is_underloaded(self, now: float, state: _Nic, seconds: float) -> bool:
         """Whether the NIC was underloaded in most windows of the last `seconds`."""
+        seconds = self._period(seconds)
         # A recovered NIC is backlogged for the fraction `health` of the others' time; a degraded one for all of it.
         part = max(self.settings.underload_threshold, (1 + state.health) / 2)
         recent = [backlog < part for at, backlog in state.underloads if at >= now - seconds]
@@ -472,13 +564,12 @@ class Monitor:
         """Returns a marked NIC's measured speed in the slower direction in use; None without evidence."""
         if nic in window.avoided:
             return None
-        ways = [(way, *nic) for way in range(2) if window.moved[way][nic] >= _MIN_LOAD]
-        return min((min(float(window.at_least[way]), _BURST * float(window.moved[way])) for way in ways), default=None)
+        return min((window.speed(nic, way) for way in range(2) if window.moved[way][nic] >= _MIN_LOAD), default=None)
 
     def _raise_if_steady(self, now: float, state: _Nic) -> bool:
         """Raises health to 1 after one steady period, or to the measured value after two."""
         for periods, least in ((1, FULL), (2, 0.0)):
-            since = now - periods * self.settings.steady_up
+            since = now - periods * self._period(self.settings.steady_up)
             recent = [seen for at, seen in state.samples if at >= since]
             if len(recent) < self.settings.windows_up or state.samples[0][0] > since:
                 return False
@@ -495,7 +586,9 @@ class Monitor:
         state.retry_backoff = state.retry_backoff or settings.retry_backoff
         weak = state.health < settings.trial
         backoff = state.retry_backoff if weak else state.retry_backoff * settings.backoff_factor_in_use
-        if now - max(state.evidence_at, *state.probed_at, state.changed_at) < backoff:
+        # A probe that cannot fill a NIC is no reason to wait, unless even that is slow.
+        probed_at = () if self._paths.are_too_fast and not self._slow_ways(state) else state.probed_at
+        if now - max(state.evidence_at, *probed_at, state.changed_at) < backoff:
             return False
         state.retry_backoff = min(2 * state.retry_backoff, settings.max_backoff)
         return self._set(now, state, settings.trial if weak else min(1.0, 2 * state.health))
@@ -510,52 +603,55 @@ class Monitor:
         state.underloads.clear()
         return True
 
-    def _wanted_probes(self, now: float, window: Window, backlog: float) -> tuple[AnyFlow, ...]:
-        """Returns the flows to probe: those of tied NICs, and of marked NICs that are silent, underloaded or rising.
-
-        If the healthy NICs have little `backlog`, an underload cannot show, and probes cost the job little.
-        """
+    def _wanted_probes(self, now: float, window: Window, backlog: float) -> set[Path]:
+        """Returns the paths to probe: those of tied NICs, and of marked NICs that may have recovered."""
         settings = self.settings
         states = ((nic, self._nics[nic]) for nic in self._active)
         avoided = {nic for nic, state in states if state.avoided_at - state.avoided_since >= settings.steady_up / 4}
-        uncertain = {
-            nic
-            for nic in self.marked
-            if now - max(self._nics[nic].evidence_at, self._nics[nic].changed_at) >= settings.steady_up
-            or self._is_underloaded(now, self._nics[nic], settings.steady_up / 2)
-            or 0 < backlog < BUSY
-            or (self._nics[nic].is_rising and not all(self._nics[nic].probed))
-        }
-        uncertain = {nic for nic in uncertain if now - self._nics[nic].still_slow_at >= settings.steady_up}
-        wanted: set[AnyFlow] = set()
+        uncertain = {nic for nic in self.marked if self._may_have_recovered(now, self._nics[nic], backlog)}
+        wanted: set[Path] = set()
         # With `probing`, a tie that lasts becomes a suspicion.
         suspected = set(self._suspicions)
         asked = uncertain | (avoided - suspected) | (set() if self._probing else window.tied)
         for nic in asked | suspected:
-            partner = self._partner(nic, window.tied, suspected | avoided)
-            if partner is None:
-                continue
-            ways = set(self._ways_to_probe(now, self._nics[nic]) if nic in asked else ())
-            if (suspicion := self._suspicions.get(nic)) is not None and suspicion.wants_probe:
+            state, suspicion = self._nics[nic], self._suspicions.get(nic)
+            ways = set(self._ways_to_probe(now, state) if nic in asked else ())
+            if suspicion is not None:
                 ways.add(suspicion.way)
-            flows = flow_between(nic, partner), flow_between(partner, nic)
-            wanted.update(flows[way] for way in ways)
-        return tuple(sorted(wanted))
+            partners = {way: self._partner(nic, way) for way in ways}
+            wanted |= {path_of((nic, way), partner) for way, partner in partners.items() if partner is not None}
+        # A NIC takes part in one probe at a time, and the probes that decide a mark come first.
+        urgent = {nic for path in wanted if not suspected.isdisjoint(path) for nic in path} - self.marked.keys()
+        is_pressing = any(now - each.since < settings.steady_up for each in self._suspicions.values())
+        others = self._causes.probes if self._probing else ()
+        return (
+            wanted | self._slow_paths.probes | {path for path in others if not is_pressing or urgent.isdisjoint(path)}
+        )
 
-    def _partner(self, nic: Nic, tied: frozenset[Nic], avoided: set[Nic]) -> Nic | None:
-        """Returns a healthy NIC of another host to probe `nic` with, on the same rail if there is one."""
-        hosts, rails = self.ids.shape
-        fallback = None
-        others = (*range(nic[0] + 1, hosts), *range(nic[0]))  # a NIC takes part in one probe at a time
-        for rail, host in itertools.product((nic[1], *range(nic[1]), *range(nic[1] + 1, rails)), others):
-            other = host, rail
-            if other in tied or other in self.marked or not self.ids[other]:
-                continue
-            # Both ends of an avoided flow count as avoided, so prefer partners that are not.
-            if other not in avoided:
-                return other
-            fallback = fallback or other
-        return fallback
+    def _may_have_recovered(self, now: float, state: _Nic, backlog: float) -> bool:
+        """Whether a marked NIC is silent, underloaded or rising.
+
+        If the healthy NICs have little `backlog`, an underload cannot show, and probes cost the job little.
+        """
+        period = self.settings.steady_up
+        return now - state.still_slow_at >= period and (
+            now - max(state.evidence_at, state.changed_at) >= period
+            or self._is_underloaded(now, state, period / 2)
+            or 0 < backlog < BUSY
+            or (state.is_rising and not all(state.probed))
+        )
+
+    def _partner(self, nic: Nic, way: int) -> Nic | None:
+        """Returns the NIC to probe one direction with. A marked NIC changes partners, since one path may be slow."""
+        # What the probes have shown so far, if only the survey is left to do.
+        shown = self._shown_by_probes(nic, self._nics[nic])
+        if (suspicion := self._suspicions.get(nic)) is not None and not suspicion.wants_probe:
+            shown = suspicion.health
+        if shown is not None and nic not in self.marked:
+            return self._causes.next_partner((nic, way), shown)
+        return self._paths.partner(
+            (nic, way), self.named, lambda other: self._is_doubted(other, 1 - way), rotate=nic in self.marked
+        )
 
 
 def _rounded_down(health: float) -> float:

@@ -10,12 +10,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import Nic
+from theseus_py.healing.causes import Cause
 
 MAX_NICS_PER_HOST = 256
 STEPS = 16  # health is a multiple of 1 / STEPS
 # Below this health the steps are finer, since a sixteenth is a large part of what is left.
 _FINE_BELOW = 0.125
 _FINE_STEPS = 64
+_DIRECTIONS: dict[tuple[int, ...], str] = {(0,): "send", (1,): "receive"}
 
 
 def rounded_down(health: Any) -> Any:
@@ -72,6 +74,12 @@ class Layout:
         return self._rates if (self._rates > 0).all() else None
 
     @property
+    def is_virtual(self) -> bool:
+        """Whether all NICs are virtual, and probes can tell them apart by their addresses."""
+        hosts = (inventory.nics for inventory in self.inventories)
+        return all(len({nic.address for nic in nics if nic.rate > 0}) == len(nics) for nics in hosts)
+
+    @property
     def is_shared(self) -> bool:
         """Whether all hosts have equally many NICs, and every rank uses all of its host's."""
         return all(inventory.shared and len(inventory.nics) == self.rails for inventory in self.inventories)
@@ -89,14 +97,26 @@ class Layout:
         """Returns values that are given by NIC id by host and rail, without those of unknown NICs."""
         return {self._places[nic]: value for nic, value in values.items() if nic in self._places}
 
-    def slow_nics(self, marked: Mapping[Nic, float]) -> list[dict[str, Any]]:
-        """Describes the marked NICs, slowest first. `avoidable`: another NIC of the host can take over load."""
+    def slow_nics(self, marked: Mapping[Nic, float], named: Mapping[Nic, tuple[int, ...]]) -> list[dict[str, Any]]:
+        """Describes the named NICs, slowest first. `avoidable`: another NIC of the host can take over load."""
         described = []
-        for (host, rail), health in sorted(marked.items(), key=lambda item: (item[1], item[0])):
-            inventory = self.inventories[host]
-            nic, best = inventory.nics[rail], max(marked.get((host, each), 1.0) for each in range(len(inventory.nics)))
-            names = {"host": self.hosts[host], "host_name": inventory.host_name, "nic": nic.name}
-            described.append(
-                {**names, "address": nic.address, "id": nic.id, "health": health, "avoidable": best > health}
-            )
+        for health, (host, rail) in sorted((marked[nic], nic) for nic in named):
+            best = max(marked.get((host, each), 1.0) for each in range(len(self.inventories[host].nics)))
+            direction = _DIRECTIONS.get(named[host, rail], "both")
+            facts = {"health": health, "avoidable": best > health, "direction": direction}
+            described.append(self._names((host, rail)) | facts)
         return described
+
+    def describe(self, cause: Cause) -> dict[str, Any]:
+        """Describes a cause other than a named NIC."""
+        sides = [[self._host_names(host) for host in side] for side in cause.sides]
+        nics = [self._names(nic) for nic in cause.nics]
+        flags = {"open": cause.is_open, "avoidable": cause.is_avoidable}
+        return {"kind": cause.kind, "health": cause.health, "nics": nics, "sides": sides, **flags}
+
+    def _host_names(self, host: int) -> dict[str, Any]:
+        return {"host": self.hosts[host], "host_name": self.inventories[host].host_name}
+
+    def _names(self, place: Nic) -> dict[str, Any]:
+        nic = self.nic(place)
+        return {**self._host_names(place[0]), "nic": nic.name, "address": nic.address, "id": nic.id}

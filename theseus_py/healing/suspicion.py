@@ -12,6 +12,7 @@ PROBE_DISCOUNT = 0.95  # discounts a probe below full speed, to allow for bursts
 _CONFIRMING_MARGIN = 0.15
 _PROBE_SLOW = 0.7
 _SPARE_PART = 0.6
+_FAR_FASTER = 3.0  # a probe that alone gets this multiple of the suspected health refutes it at any speed
 # On a busy machine, about one probe in ten of a healthy NIC is slow. One probe therefore confirms only a suspicion that
 # has held in this fraction of its windows. Any other needs two.
 _LASTING = 0.5
@@ -27,6 +28,9 @@ class Suspicion:
     way: int = 1
     windows: int = 0  # since it began
     signs: int = 0  # the windows that renewed it
+    is_verified: bool = False  # other traffic to the flows' destinations does not explain them
+    is_capped: bool = False  # a probe was too slow to fill the NIC, so only the flows can tell
+    is_contested: bool = False  # the host's other NICs are as slow, as with a slow rank or trunk
     # By direction, for each probe: what the NIC carried, and whether it was the probe's bottleneck.
     _probed: tuple[list[tuple[float, bool]], ...] = field(default_factory=lambda: ([], []))
 
@@ -34,14 +38,27 @@ class Suspicion:
         """Takes in a probe that reached `rate`, while the NIC `carried` so much in all."""
         self._probed[way].append((carried, carried < _PROBE_SLOW and rate < _SPARE_PART * (1 - others_at_partner)))
 
+    def take_capped_probe(self, way: int, carried: float, rate: float) -> None:
+        """Takes in a probe that may have been as fast as the agent could send, and so can only refute."""
+        self.is_capped = True
+        if self._is_exceeded_by(carried) or rate > _FAR_FASTER * self.left:
+            self._probed[way].append((1.0, False))
+
+    def _is_exceeded_by(self, carried: float) -> bool:
+        return carried >= min(PROBE_HEALTHY, self.left + _CONFIRMING_MARGIN)
+
     @property
     def is_refuted(self) -> bool:
-        limit = min(PROBE_HEALTHY, self.left + _CONFIRMING_MARGIN)
-        return any(carried >= limit and not is_bottleneck for carried, is_bottleneck in self._probed[self.way])
+        probed = self._probed[self.way]
+        return any(self._is_exceeded_by(carried) and not is_bottleneck for carried, is_bottleneck in probed)
 
     @property
     def wants_probe(self) -> bool:
-        return len(self._probed[self.way]) < (1 if self.signs >= _LASTING * self.windows else 2)
+        return len(self._probed[self.way]) < (1 if self.is_lasting and not self.is_contested else 2)
+
+    @property
+    def is_lasting(self) -> bool:
+        return self.signs >= _LASTING * self.windows
 
     @property
     def health(self) -> float:

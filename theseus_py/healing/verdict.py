@@ -22,6 +22,7 @@ from theseus_py.healing.history import Counts, History
 NIC_COLUMNS = 4  # the NIC's id, and its blame.totals
 FLOW_COLUMNS = 6  # the fields of blame.Flows, with NIC ids
 _FLOWS_PER_NIC = 4  # enough to tell a slow source from slow destinations
+_LINKS_PER_NIC = 2
 _WINDOW_SECONDS = 0.020
 # The leader receives a verdict per host and window.
 _LEADER_SECONDS_PER_HOST = 0.00125
@@ -75,6 +76,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, gc=False):
     epoch: int
     nics: tuple[bytes, ...]
     flows: tuple[bytes, ...]
+    links: bytes = b""  # the NIC ids of a few flows of each NIC, from which the leader learns what is connected
 
     @property
     def is_idle(self) -> bool:
@@ -101,12 +103,14 @@ class HostJudge:
         self._ids = self._source = np.zeros(0, dtype=np.int64)
         self._spans: list[_Span | None] = [None for _ in self._limits.spans]
         self._chosen = [b"" for _ in self._spans]
+        self._links = b""
 
     def step(self, counts: Counts, guidance: Guidance) -> Verdict:
         """Takes in one window, and returns the verdict on all spans."""
         self._follow(guidance)
         if len(counts.src) != len(self._source):
             self._ids, self._source = np.unique(counts.src, return_inverse=True)
+            self._links = _links(counts.src, counts.dst)
         for number in self._history.add(counts):
             self._spans[number] = self._evaluate(number, counts)
             self._chosen[number] = self._choose(number)
@@ -116,7 +120,7 @@ class HostJudge:
         """Returns the verdict on the windows so far, so that new guidance need not wait for the next window."""
         self._follow(guidance)
         nics = tuple(b"" if span is None else span.nics for span in self._spans)
-        return Verdict(guidance.serial, guidance.epoch, nics, tuple(self._chosen))
+        return Verdict(guidance.serial, guidance.epoch, nics, tuple(self._chosen), self._links)
 
     def forget(self) -> None:
         """Drops all windows."""
@@ -155,15 +159,22 @@ class HostJudge:
         limit = self._limits.threshold(number, bool(self.rates)) * capacity[ours]
         chosen = np.isin(dst, self._guidance.watched) if self._guidance.watched else np.zeros(len(dst), dtype=np.bool_)
         for wanted in ((backlogged >= BUSY) & (load < limit), avoided > 0):
-            chosen[_slowest(wanted & ~chosen, ours, goodput)] = True
+            chosen[_lowest(wanted & ~chosen, ours, goodput, _FLOWS_PER_NIC)] = True
         return bytes(span.flows[:, chosen].T.tobytes())
 
 
-def _slowest(wanted: NDArray[np.bool_], nic: Indices, goodput: Vector) -> Indices:
-    """Returns the rows of the slowest few wanted flows of each NIC."""
+def _links(src: Indices, dst: Indices) -> bytes:
+    """Returns each NIC's flows to the next higher ids, in a circle, which connect a full mesh."""
+    distance = ((dst - src) % (1 << 53)).astype(np.float64)
+    rows = _lowest(np.ones(len(src), dtype=np.bool_), src, distance, _LINKS_PER_NIC)
+    return bytes(np.array((src[rows], dst[rows]), dtype=np.float64).T.tobytes())
+
+
+def _lowest(wanted: NDArray[np.bool_], nic: Indices, values: Vector, count: int) -> Indices:
+    """Returns the rows of the `count` wanted flows of each NIC that have the lowest values."""
     rows = np.flatnonzero(wanted)
-    if len(rows) <= _FLOWS_PER_NIC:
+    if len(rows) <= count:
         return rows
-    rows = rows[np.lexsort((goodput[rows], nic[rows]))]
-    slowest: Indices = rows[np.arange(len(rows)) - np.searchsorted(nic[rows], nic[rows]) < _FLOWS_PER_NIC]
-    return slowest
+    rows = rows[np.lexsort((values[rows], nic[rows]))]
+    lowest: Indices = rows[np.arange(len(rows)) - np.searchsorted(nic[rows], nic[rows]) < count]
+    return lowest

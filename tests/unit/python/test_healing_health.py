@@ -311,8 +311,8 @@ def test_what_ranks_avoid_is_probed_and_marked_if_it_gets_next_to_nothing(part: 
     others = {flow: Observation(CAPACITY / 3, 0.95) for flow in all_pairs() if flow.rail != 2}
     avoided = {Flow(2, 3, 2): Observation(0.0, 0.01, WINDOW, True)}
     bench.run(0.8, {**others, **avoided})
-    assert {Flow(2, 0, 2), Flow(0, 2, 2), Flow(3, 0, 2), Flow(0, 3, 2)} == set(bench.monitor.probes)
-    results = {Flow(2, 0, 2): part, Flow(0, 2, 2): part, Flow(3, 0, 2): 0.9, Flow(0, 3, 2): 0.9}
+    assert {Flow(2, 1, 2), Flow(1, 2, 2), Flow(3, 0, 2), Flow(0, 3, 2)} == set(bench.monitor.probes)
+    results = {Flow(2, 1, 2): part, Flow(1, 2, 2): part, Flow(3, 0, 2): 0.9, Flow(0, 3, 2): 0.9}
     for number in range(2):
         assert bench.degraded() == {}
         bench.monitor.step(bench.now + number * WINDOW, {**others, **avoided}, results)
@@ -356,7 +356,7 @@ def test_one_slow_flow_is_a_tie_until_another_tells() -> None:
     slow = {Flow(0, 1, 2): Observation(CAPACITY * 0.2, 1.0)}
     bench.run(0.3, slow)
     assert bench.degraded() == {}
-    assert set(bench.monitor.probes) == {Flow(0, 2, 2), Flow(2, 0, 2), Flow(1, 2, 2), Flow(2, 1, 2)}
+    assert set(bench.monitor.probes) == {Flow(0, 3, 2), Flow(3, 0, 2), Flow(1, 2, 2), Flow(2, 1, 2)}
     bench.run(0.1, {**slow, Flow(0, 2, 2): Observation(CAPACITY * 0.02, 1.0)})
     assert set(bench.degraded()) == {(0, 2)}
 
@@ -451,16 +451,19 @@ def test_a_slow_nic_is_found_although_all_backlogged_nics_wait_for_it() -> None:
     assert bench.degraded() == {(1, 1): 6 / 64}
 
 
-@pytest.mark.parametrize("seen", [Observation(0.0, 0.0, WINDOW, True), Observation(0.1 * CAPACITY / 15, 1.0)])
-def test_flows_lead_to_their_common_nic_without_a_known_speed(seen: Observation) -> None:
+@pytest.mark.parametrize(
+    ("seen", "partners"),
+    [(Observation(0.0, 0.0, WINDOW, True), (2, 2)), (Observation(0.1 * CAPACITY / 15, 1.0), (2, 0))],
+)
+def test_flows_lead_to_their_common_nic_without_a_known_speed(seen: Observation, partners: tuple[int, int]) -> None:
     """Messages to many peers fit into the sockets, so only those of the slow NIC wait, or are avoided, with gaps."""
     bench = Bench(Monitor(16, 2, probing=True))
     avoided = to_and_from((1, 1), 16, seen)
-    for _ in range(2):
+    for partner in partners:
         assert bench.degraded() == {}
         bench.run(0.4, avoided)
         bench.run(0.4, {})
-        assert set(bench.monitor.probes) == {Flow(1, 2, 1), Flow(2, 1, 1)}
+        assert set(bench.monitor.probes) == {Flow(1, partner, 1), Flow(partner, 1, 1)}
         bench.monitor.step(bench.now, {}, dict.fromkeys(bench.monitor.probes, 0.1))
     assert bench.degraded() == {(1, 1): 6 / 64}
 

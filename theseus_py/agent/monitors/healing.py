@@ -71,6 +71,7 @@ class HealingMonitor:
             "nics": [nic.name for nic in self._sums.inventory.nics],
             "flows": self._sums.rows(),
             "slow": list(self._directive.slow),
+            "causes": list(self._directive.causes),
         }
 
     def tick(self) -> float:
@@ -151,7 +152,7 @@ class HealingMonitor:
     def _lead(self, now: float, hosts: tuple[str, ...]) -> None:
         agent = self._agent
         if self._leader is None or self._leader.hosts != hosts:
-            self._leader = Leader(hosts, self._publisher.published, secrets.randbits(48))
+            self._leader = Leader(hosts, self._publisher.published, secrets.randbits(48), self._directive)
         leader = self._leader
         changed = leader.step(now, agent.exchange.take())
         if leader.monitor is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -10,8 +11,10 @@ import msgspec
 from theseus_py.agent.monitors.messages import Directive, ProbeRow, Report
 from theseus_py.agent.peers.probe import Path, Request
 from theseus_py.healing.blame import AnyFlow, Nic, ends_of
-from theseus_py.healing.health import Monitor, Probe
+from theseus_py.healing.causes import Cause
+from theseus_py.healing.health import Monitor
 from theseus_py.healing.layout import Inventory, Layout
+from theseus_py.healing.paths import Probe
 from theseus_py.healing.publish import Cluster, Published
 from theseus_py.healing.verdict import Verdict, window_seconds
 
@@ -19,20 +22,30 @@ __all__ = ["Leader"]
 
 _log = logging.getLogger(__name__)
 _FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
+_NEARLY_FILLED = 0.7  # a NIC of which an agent can send this much is judged by what the agent can send
 _SLOW_NICS_SHOWN = 64
+_RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
 _REPORTS = msgspec.msgpack.Decoder(Report)
 
 
 class Leader:
-    """`hosts` are the job's members. `published` is the state to continue from. `session` must be new to the hosts."""
+    """`hosts` are the job's members. `published` is the state to continue from. `session` must be new to the hosts.
 
-    def __init__(self, hosts: Sequence[str], published: Published, session: int) -> None:
+    `last` is the last directive of the leader before, which says which of the published NICs it was unsure of.
+    """
+
+    def __init__(self, hosts: Sequence[str], published: Published, session: int, last: Directive | None = None) -> None:
         self.hosts = tuple(hosts)
         self._numbers = {host: number for number, host in enumerate(hosts)}
         self._published = published
         self._inventories: dict[str, tuple[str, Inventory]] = {}  # with the text that it came as
         self._probed: dict[tuple[str, str, int], int] = {}  # when the last probe ended, by the clock of its source
         self._probing: dict[tuple[str, str, int], AnyFlow] = {}
+        self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
+        self._now = 0.0
+        self._has_planned = published.healing != 0
+        self._last = last or Directive()
+        self._causes: tuple[Cause, ...] = ()  # those in the directive
         self._malformed: set[str] = set()
         self.layout: Layout | None = None
         self.monitor: Monitor | None = None  # exists once all hosts have reported their NICs
@@ -43,6 +56,7 @@ class Leader:
 
     def step(self, now: float, payloads: Mapping[str, bytes]) -> bool:
         """Processes the reports that came since the last step, by host. Returns whether the health map changed."""
+        self._now = now
         reports = self._decode(payloads)
         is_rebuilt = self._take_inventories(reports)
         session, serial = self.directive.session, self.directive.guidance.serial
@@ -60,16 +74,22 @@ class Leader:
             for row in report.probes:
                 probes |= self._probe_result(host, row, monitor)
         self.is_idle = all(verdict.is_idle for verdict in verdicts.values())
-        changed = monitor.hear(now, verdicts, probes) is not None or (is_rebuilt and bool(monitor.marked))
-        if changed or monitor.guidance != self.directive.guidance:
+        changed = monitor.hear(now, verdicts, probes) is not None
+        # The plans in use may avoid paths of which a new monitor knows nothing.
+        changed |= is_rebuilt and (bool(monitor.marked) or self._has_planned)
+        self._has_planned |= changed
+        if changed or monitor.guidance != self.directive.guidance or monitor.causes != self._causes:
             self._direct(session)
         return changed
 
     def _direct(self, session: int) -> None:
         assert self.layout is not None and self.monitor is not None
-        slow = self.layout.slow_nics(self.monitor.marked)[:_SLOW_NICS_SHOWN]
+        slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named)[:_SLOW_NICS_SHOWN]
+        self._causes = self.monitor.causes
+        others = [self.layout.describe(each) for each in self._causes if each.kind != "nic"][:_SLOW_NICS_SHOWN]
         rate = self.monitor.usual if self.layout.capacity is None else float(self.layout.capacity.max())
-        self.directive = Directive(session, self.monitor.guidance, tuple(slow), window_seconds(len(self.hosts), rate))
+        window = window_seconds(len(self.hosts), rate)
+        self.directive = Directive(session, self.monitor.guidance, tuple(slow), window, tuple(others))
 
     def _decode(self, payloads: Mapping[str, bytes]) -> dict[str, Report]:
         reports = {}
@@ -103,9 +123,12 @@ class Leader:
             return False
         if self.monitor is None or self.layout is None:
             health, usual = self._published.slow_nics, self._published.capacity
+            last = self._last
         else:
             health = {self.layout.nic(nic).id: left for nic, left in self.monitor.marked.items()}
-            usual = self.monitor.usual
+            usual, last = self.monitor.usual, self.directive
+        named = {each.get("id") for each in last.slow}
+        unsure = {nic: left for nic, left in health.items() if last.window and nic not in named}
         self.layout = layout
         nics = tuple(map(tuple, layout.ids.tolist()))
         self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
@@ -117,7 +140,9 @@ class Leader:
             usual=usual,
             ids=layout.ids,
             probing=True,
+            shared=all(inventory.shared for inventory in layout.inventories),
         )
+        self.monitor.doubt(layout.by_place(unsure))
         self._probing.clear()
         self._direct(self.directive.session + 1)
         return True
@@ -125,15 +150,19 @@ class Leader:
     # --- Probes.
 
     def wanted_probes(self) -> dict[AnyFlow, Request]:
-        """Returns the probes to ask for. One that may be too slow to fill a NIC gets a healthy path as a reference."""
+        """Returns the probes to ask for. While the NICs' speed is unknown, each gets a healthy path as a reference."""
         monitor, layout = self.monitor, self.layout
         if monitor is None or layout is None:
             return {}
         requests = {}
         for flow in monitor.probes:
             source, destination = ends_of(flow)
+            # A result does not name the destination's NIC, so it must not be taken for that of the next probe.
+            key = self.hosts[flow.src], self.hosts[flow.dst], flow.rail
+            if self._probing.get(key, flow) != flow and self._now - self._awaited.get(key, -math.inf) < _RESULT_SECONDS:
+                continue
             paths = [(source, destination)]
-            if not 0 < monitor.capacity[source] <= _FILLED_BY_A_PROBE:
+            if not monitor.capacity[source] and _NEARLY_FILLED * monitor.current <= _FILLED_BY_A_PROBE:
                 paths += _references(monitor, source, destination)[:1]
                 if len(paths) == 1:
                     continue
@@ -143,7 +172,7 @@ class Leader:
         return requests
 
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
-        self._probing[request.flow] = flow
+        self._probing[request.flow], self._awaited[request.flow] = flow, self._now
 
     def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
         """Returns a new result as a fraction of its reference probe, or of the NIC's capacity."""
@@ -153,13 +182,25 @@ class Leader:
         is_new, self._probed[key] = self._probed.get(key) != at, at
         if flow is None or not is_new:
             return {}
-        known = [speed for speed in (float(monitor.capacity[flow.src, rail]), reference) if speed]
-        return {flow: Probe(*(min(1.0, each / min(known)) for each in (rate, *others)))} if known else {}
+        self._awaited.pop(key, None)
+        capacity = float(monitor.capacity[flow.src, rail]) or max(reference or 0.0, monitor.current)
+        if not capacity:
+            return {}
+        # A reference shows how much an agent can send now. The probe of a virtual NIC reports its rate at any speed.
+        assert self.layout is not None
+        most = reference or (capacity if self.layout.is_virtual else _FILLED_BY_A_PROBE)
+        if most >= _NEARLY_FILLED * capacity:
+            capacity = most = min(capacity, most)
+        return {flow: Probe(*(min(1.0, each / capacity) for each in (rate, *others, most)))}
 
 
 def _references(monitor: Monitor, source: Nic, destination: Nic) -> list[tuple[Nic, Nic]]:
-    """Returns the other rails between the same two hosts that are healthy at both ends."""
-    pairs = [((source[0], rail), (destination[0], rail)) for rail in range(monitor.ids.shape[1]) if rail != source[1]]
+    """Returns the paths from the source's other NICs to the same host that are healthy at both ends."""
+    rails = range(monitor.ids.shape[1])
+    pairs = [((source[0], here), (destination[0], there)) for here in rails if here != source[1] for there in rails]
+    pairs = [pair for pair in pairs if pair[0][1] == pair[1][1] or monitor.connects(*pair)]
     usable = [pair for pair in pairs if all(monitor.ids[nic] and nic not in monitor.marked for nic in pair)]
     # The destination of a probe across rails may be healthy, but it may be the suspect as well.
-    return sorted(usable, key=lambda pair: pair[1] == destination)
+    return sorted(
+        usable, key=lambda pair: (pair[1] == destination, not monitor.connects(*pair), pair[0][1] != pair[1][1])
+    )

@@ -21,6 +21,7 @@ class Directive(msgspec.Struct, frozen=True):
     guidance: Guidance = Guidance()
     slow: tuple[dict[str, Any], ...] = ()  # Layout.slow_nics, for the status
     window: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0  # seconds between two verdicts; 0: not known yet
+    causes: tuple[dict[str, Any], ...] = ()  # Layout.describe of each cause that is not in `slow`
 
 
 class Report(msgspec.Struct, frozen=True, gc=False, array_like=True):

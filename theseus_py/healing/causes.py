@@ -1,0 +1,229 @@
+"""Decides which marked NICs are at fault for certain, and chooses the probes that tell.
+
+Plans avoid a NIC as soon as it is the likely cause, because waiting costs more than a mistake. It is *named* only when
+the other causes are ruled out, all in one direction: it is slow with its whole panel of partners, so that it is not the
+network; they are fast with others, so that it is not they; and probes are slow too, or the host's other NICs are fast,
+so that it is not a rank.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+
+from theseus_py.healing.blame import Indices, Nic
+from theseus_py.healing.paths import AGAIN_SECONDS, MARGIN, End, Path, Paths, Reading, path_of
+
+SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as such, and probed less often
+_WITNESSES = 2
+_ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
+
+
+class Cause(NamedTuple):
+    """One explanation. `health` is the fraction of a NIC's speed that is left.
+
+    | kind | what is slow |
+    |---|---|
+    | nic | the one NIC, in the directions `ways` |
+    | unsure | one of the NICs, or the network between them, or a rank that uses one; `is_open`: still being probed |
+    | host | all NICs of a host, or something that they share |
+    | path | the network from the first NIC to the second, which are both healthy |
+    | trunk | the network between the two groups of hosts in `sides` |
+    | rank | a rank on one of the hosts in `sides[0]`: its flows are slow on paths whose probes are fast |
+
+    `is_avoidable`: another path between the same hosts can take a path's load.
+    """
+
+    kind: str
+    nics: tuple[Nic, ...]
+    health: float
+    ways: tuple[int, ...] = (0, 1)
+    sides: tuple[tuple[int, ...], ...] = ()
+    is_open: bool = False
+    is_avoidable: bool = False
+
+
+@dataclass
+class _Case:
+    """What is known of a marked NIC."""
+
+    since: float
+    rivals: set[Nic] = field(default_factory=set)  # its partners on slow paths that may be at fault instead
+
+
+class Causes:
+    """`shared`: each rank uses all NICs of its host, so that a slow rank slows them all."""
+
+    def __init__(self, ids: Indices, paths: Paths, *, shared: bool) -> None:
+        self._ids, self._paths, self._shared = ids, paths, shared
+        self._cases: dict[Nic, _Case] = {}
+        self.named: dict[Nic, tuple[int, ...]] = {}  # with the directions in which they are slow
+        self.found: tuple[Cause, ...] = ()
+        self.probes: set[Path] = set()
+        self.witnesses: list[Nic] = []  # the NICs whose incoming flows could settle a case
+
+    def is_surveyed(self, nic: Nic, health: float) -> bool:
+        """Whether a NIC has been about this slow with all of its panel, in either direction."""
+        return not self._missing(nic, health)
+
+    def next_partner(self, end: End, health: float) -> Nic | None:
+        """Returns the partner that is still to be probed before `is_surveyed`."""
+        missing = self._missing(end[0], health)
+        return min(missing, key=lambda other: self._paths.tried_at(path_of(end, other)), default=None)
+
+    def _missing(self, nic: Nic, health: float) -> list[Nic]:
+        slow = self._slow((nic, 0), health).keys() | self._slow((nic, 1), health).keys()
+        return [other for other in self._paths.panel(nic, self.named) if other not in slow]
+
+    def _slow(self, end: End, health: float) -> dict[Nic, Reading]:
+        """Returns the readings that this health of an end would explain."""
+        readings = self._paths.against(end).items()
+        return {partner: each for partner, each in readings if each.speeds[end[1]] <= health + MARGIN}
+
+    def is_whole_host(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> bool:
+        """Whether the host has other NICs, and all are about as slow as this one."""
+        siblings = [(nic[0], int(rail)) for rail in np.flatnonzero(self._ids[nic[0]]) if rail != nic[1]]
+        for other in siblings:
+            speeds = [
+                reading.speeds[way]
+                for way in range(2)
+                for partner, reading in self._paths.of((other, way)).items()
+                if reading.is_firm and partner not in self.named and not self._paths.is_excused((other, way), reading)
+            ]
+            speeds += [marked[other]] if other in marked else []
+            if other in self.named or not any(_are_alike(speed, health) for speed in speeds):
+                return False
+        return bool(siblings)
+
+    def update(self, now: float, marked: Mapping[Nic, float]) -> None:
+        """Sets `found`, `probes` and `witnesses` from the latest measurements."""
+        for nic in sorted(self._cases.keys() - marked.keys()):
+            del self._cases[nic]
+            self.named.pop(nic, None)
+            self._paths.forget(nic)
+        self.probes, self.witnesses = set(), []
+        for nic, health in sorted(marked.items()):
+            self._cases.setdefault(nic, _Case(now))
+            if nic not in self.named:
+                self._examine(now, nic, health, marked)
+            elif ways := self._slow_ways(nic, health, marked):
+                self.named[nic] = ways
+            else:  # it has recovered, or needs a new proof
+                del self.named[nic]
+                self._cases[nic] = _Case(now)
+        named = [Cause("nic", (nic,), marked[nic], ways) for nic, ways in sorted(self.named.items())]
+        self.found = (*named, *self._unsure(now, marked))
+
+    def _slow_ways(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> tuple[int, ...]:
+        """Returns the directions in which a named NIC is slow; none if it has been fast in those of the proof."""
+        since = self._cases[nic].since
+        ways = {way for way in self.named[nic] if self._paths.exceeded_at((nic, way), health + MARGIN) <= since}
+        for way in {0, 1} - ways if ways else ():
+            slow = self._slow((nic, way), health).items()
+            if self._paths.exceeded_at((nic, way), health + MARGIN) <= since and any(
+                each.is_firm and (each.is_dead or not health or _are_alike(each.speeds[way], health))
+                for partner, each in slow
+                if partner not in marked
+            ):
+                ways.add(way)
+        return tuple(sorted(ways))
+
+    def _examine(self, now: float, nic: Nic, health: float, marked: Mapping[Nic, float]) -> None:
+        """Names a NIC, or asks for what is missing."""
+        paths, case = self._paths, self._cases[nic]
+        slow = [self._slow((nic, way), health) for way in range(2)]
+        firm = [{partner: each for partner, each in its.items() if each.is_firm} for its in slow]
+        panel = paths.panel(nic, marked)
+        for way in range(2):
+            if self._is_proven((nic, way), slow[way], panel) and not self.is_whole_host(nic, health, marked):
+                self.named[nic], case.since = (way,), now
+                self.named[nic] = self._slow_ways(nic, health, marked)
+                return
+        if any(firm):
+            case.rivals = {
+                partner
+                for way in range(2)
+                for partner, each in firm[way].items()
+                if not paths.is_excused((partner, 1 - way), each)
+            }
+        way = max(range(2), key=lambda way: (len(firm[way]), -paths.exceeded_at((nic, way), health)))
+        self._survey(now, (nic, way), slow[way], panel, marked)
+
+    def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
+        nic, far = end[0], 1 - end[1]
+        excused = {partner: each for partner, each in slow.items() if self._paths.is_excused((partner, far), each)}
+        firm = [each for each in excused.values() if each.is_firm]
+        if len(firm) < _WITNESSES or not any(each.witnessed[far] for each in firm):
+            return False
+        if not {host for host, _ in panel} <= {host for host, _ in excused} or self._is_shared_by_siblings(
+            end, excused
+        ):
+            return False
+        if not self._paths.is_complete(panel) and not all(each.is_dead for each in firm):
+            return False
+        # An agent that cannot fill a NIC is often the bottleneck of a single probe.
+        if sum(each.probes > 0 for each in firm) > self._paths.are_too_fast:
+            return True
+        # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
+        has_siblings = self._shared and np.count_nonzero(self._ids[nic[0]]) > 1
+        return self._paths.are_too_fast and bool(has_siblings) and sum(each.witnessed[far] for each in firm) > 1
+
+    def _is_shared_by_siblings(self, end: End, slow: Mapping[Nic, Reading]) -> bool:
+        """Whether the ranks find all other NICs of the host as slow with one of these hosts, as behind a trunk."""
+        (host, rail), way = end
+        speeds = {partner[0]: each.speeds[way] for partner, each in slow.items() if each.is_firm}
+        siblings = [(host, other) for other in np.flatnonzero(self._ids[host]).tolist() if other != rail]
+        return bool(siblings) and all(
+            any(
+                each.is_used and partner[0] in speeds and _are_alike(each.speeds[way], speeds[partner[0]])
+                for partner, each in self._paths.of((other, way)).items()
+                if partner not in self.named and other not in self.named
+            )
+            for other in siblings
+        )
+
+    def _survey(
+        self, now: float, end: End, slow: Mapping[Nic, Reading], panel: list[Nic], marked: Mapping[Nic, float]
+    ) -> None:
+        """Asks for one probe of an end, and for those of its partners with other NICs."""
+        paths, far = self._paths, 1 - end[1]
+        again = 0.0 if now - self._cases[end[0]].since < SURVEY_SECONDS else AGAIN_SECONDS
+        doubted = [partner for partner, each in slow.items() if not paths.is_excused((partner, far), each)]
+        doubted = sorted(doubted, key=lambda partner: (partner in marked, partner not in panel))[: _WITNESSES + 1]
+        self.witnesses += [*doubted, *panel]
+        for partner in doubted:
+            path = paths.control((partner, far), marked)
+            if path is not None and now - paths.tried_at(path) >= again:
+                self.probes.add(path)
+        others = [other for other in panel if other not in slow] or [
+            other
+            for other in paths.candidates(end[0], marked)
+            if other not in doubted
+            and not paths.is_useless(end, other)
+            and not (other in slow and slow[other].probes and slow[other].witnessed[far])
+        ]
+        wanted = [path_of(end, other) for other in others]
+        if wanted and all(now - paths.tried_at(path) >= again / len(wanted) for path in wanted):
+            self.probes.add(min(wanted, key=paths.tried_at))
+
+    def _unsure(self, now: float, marked: Mapping[Nic, float]) -> Iterator[Cause]:
+        """Groups the marked NICs that are not named with the partners that may be at fault instead."""
+        done: set[Nic] = set(self.named)
+        for nic, health in sorted(marked.items()):
+            if nic in done:
+                continue
+            case = self._cases[nic]
+            rivals = case.rivals - self.named.keys()
+            if len(rivals) != 1 and self.is_whole_host(nic, health, marked):
+                kind, nics = "host", {(nic[0], int(rail)) for rail in np.flatnonzero(self._ids[nic[0]])}
+            else:
+                kind, nics = "unsure", {nic, *(rivals if len(rivals) == 1 else rivals & marked.keys())}
+            done |= nics
+            yield Cause(kind, tuple(sorted(nics)), health, is_open=now - case.since < SURVEY_SECONDS)
+
+
+def _are_alike(one: float, other: float) -> bool:
+    return min(one, other) + 0.02 >= _ALIKE * max(one, other)

@@ -1,0 +1,163 @@
+"""Follows the paths that are slow although both NICs are healthy, and concludes what slows them.
+
+Such a path is *marked* when it has stayed slow while both of its ends were fast with others. The mark ends with a fast
+probe. Where no probe can tell, because the NICs are busy or too fast, it ends after a backoff, and plans try the path.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from theseus_py.healing.blame import Indices, Nic
+from theseus_py.healing.causes import SURVEY_SECONDS, Cause
+from theseus_py.healing.paths import AGAIN_SECONDS, Path, Paths, Reading
+
+_FOLLOWED = 8  # the paths that are examined at a time; so many marks that no plan can avoid suffice for a trunk
+_MOST_MARKED = 64
+_FIRST_HOLD_SECONDS = 2 * AGAIN_SECONDS  # a mark lasts this long without a measurement; doubles with each relapse
+_LONGEST_HOLD_SECONDS = 64.0
+_DWELL_SECONDS = 1.0  # between two changes of what plans avoid
+_WORTH_A_CHANGE = 0.6  # a marked path's speed is lowered if it falls to this fraction
+_SLOW = 0.6  # a faster path is not worth a mark
+_STARVED = 0.25  # an agent that is short of CPU time may measure as little as this, so that takes a third probe
+_TRUNK_PAIRS = 3  # so many slow pairs of NICs on one rail are more likely one fault than several
+
+
+@dataclass
+class _Mark:
+    speed: float
+    at: float  # when it was last found slow
+    hold: float
+    is_used: bool  # by the ranks, and not only by probes
+    has_detour: bool  # at that time
+
+
+class SlowPaths:
+    """`ids` is 0 where a host has no such NIC."""
+
+    def __init__(self, ids: Indices, paths: Paths) -> None:
+        self._ids, self._paths = ids, paths
+        self.marked: dict[Path, _Mark] = {}
+        self._tried: dict[Path, _Mark] = {}  # the marks that ended without a fast probe, with the time of that
+        self.avoided: dict[Path, float] = {}  # the speed of the marked paths whose load other paths can take
+        self._changed_at = -math.inf
+        self.found: tuple[Cause, ...] = ()
+        self.probes: set[Path] = set()
+
+    def update(self, now: float, nics: Collection[Nic]) -> bool:
+        """Sets all public fields from the measurements and the marked NICs. Returns whether `avoided` changed."""
+        self.probes = set()
+        self._tried = {path: mark for path, mark in self._tried.items() if now - mark.at < _LONGEST_HOLD_SECONDS}
+        for path, mark in list(self.marked.items()):
+            self._review(now, path, mark, nics)
+        avoidable = {path: mark.speed for path, mark in self.marked.items() if mark.is_used and mark.has_detour}
+        is_trunk = len(self.marked) - len(avoidable) >= _FOLLOWED
+        candidates = [
+            (not reading.probes, reading.since, path)
+            for path, reading in self._paths.readings.items()
+            if (reading.probes or reading.is_lasting) and now - reading.at < AGAIN_SECONDS + SURVEY_SECONDS
+            if path not in self.marked and path[0] not in nics and path[1] not in nics
+            if not is_trunk or self._has_detour(path, nics)
+        ]
+        for *_, path in sorted(candidates)[: min(_FOLLOWED, _MOST_MARKED - len(self.marked))]:
+            self._examine(now, path, self._paths.readings[path], nics)
+        self.found = (*self._network(avoidable), *self._ranks())
+        if avoidable == self.avoided or now - self._changed_at < _DWELL_SECONDS:
+            return False
+        self.avoided, self._changed_at = avoidable, now
+        return True
+
+    def _review(self, now: float, path: Path, mark: _Mark, nics: Collection[Nic]) -> None:
+        paths = self._paths
+        if paths.recovered.get(path, -math.inf) > mark.at or path[0] in nics or path[1] in nics:
+            del self.marked[path]
+            return
+        if (reading := paths.readings.get(path)) is not None and reading.measured_at > mark.at:
+            mark.at, mark.is_used = reading.measured_at, mark.is_used or reading.is_used
+            mark.has_detour = self._has_detour(path, nics)
+            if (speed := _speed(reading)) <= _WORTH_A_CHANGE * mark.speed:
+                mark.speed = speed
+        if now - mark.at > mark.hold:
+            mark.at, self._tried[path] = now, self.marked.pop(path)
+            paths.drop(path)
+        elif mark.is_used and now - max(mark.at, paths.tried_at(path)) >= AGAIN_SECONDS / 2:
+            self.probes.add(path)
+
+    def _examine(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> None:
+        """Marks a path, or asks for the probes that are missing."""
+        paths = self._paths
+        is_probed = reading.probes > 1 + (reading.rate > _STARVED)
+        is_shown = is_probed or (paths.are_too_fast and reading.is_lasting and not reading.is_dead)
+        if is_shown and all(reading.witnessed) and reading.rate <= _SLOW:
+            hold = (
+                min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
+            )
+            self.marked[path] = _Mark(_speed(reading), now, hold, reading.is_used, self._has_detour(path, nics))
+            return
+        doubted = [end for end in zip(path, range(2), strict=True) if not paths.is_excused(end, reading)]
+        if len(doubted) == 2 and now - reading.since < AGAIN_SECONDS / 2:
+            return  # the suspicions of its NICs come first
+        for end in doubted if reading.probes else ():
+            control = paths.control(end, nics)
+            if control is not None and now - paths.tried_at(control) >= AGAIN_SECONDS:
+                self.probes.add(control)
+        is_new = not doubted and now - reading.since < SURVEY_SECONDS and path not in paths.recovered
+        if now - paths.tried_at(path) >= (0 if is_new else AGAIN_SECONDS):
+            self.probes.add(path)
+
+    def _has_detour(self, path: Path, nics: Collection[Nic]) -> bool:
+        """Whether the source's host has a healthy NIC that the ranks have not found slow towards the same host."""
+        (host, _), (target, _) = path
+        for rail in np.flatnonzero(self._ids[host]).tolist():
+            if (other := (host, rail)) == path[0] or other in nics:
+                continue
+            slow = [partner for partner, reading in self._paths.of((other, 0)).items() if reading.is_lasting]
+            slow += [each[1] for each, mark in self.marked.items() if each[0] == other and mark.is_used]
+            if all(partner[0] != target for partner in slow):
+                return True
+        return False
+
+    def _network(self, avoidable: Mapping[Path, float]) -> Iterator[Cause]:
+        left = {path: mark.speed for path, mark in self.marked.items() if mark.is_used}
+        # A trunk of all rails leaves no detour. That of a single rail does, but slows many paths.
+        for fewest, excluded in ((2, avoidable), (_TRUNK_PAIRS, {})):
+            for sides in _cuts({(path[0][0], path[1][0]) for path in left if path not in excluded}):
+                across = [path for path in left if path not in excluded and path[0][0] in sides[0] + sides[1]]
+                if len({frozenset(path) for path in across}) >= fewest:
+                    yield Cause("trunk", (), statistics.median_low(map(left.pop, across)), sides=sides)
+        for path, speed in sorted(left.items()):
+            yield Cause("path", path, speed, is_avoidable=path in avoidable)
+
+    def _ranks(self) -> Iterator[Cause]:
+        """Names the host that all paths have in common on which only the ranks are slow."""
+        pairs = [{path[0][0], path[1][0]} for path, (_, times) in self._paths.hindered.items() if times > 1]
+        if pairs and (hosts := set.intersection(*pairs)):
+            yield Cause("rank", (), 1.0, sides=(tuple(sorted(hosts)),))
+
+
+def _speed(reading: Reading) -> float:
+    """Rounds a path's speed, because all hosts are told of each change. Only a dead path gets 0."""
+    return 0.0 if reading.is_dead else max(round(reading.rate, 1), 0.1)
+
+
+def _cuts(pairs: Iterable[tuple[int, int]]) -> Iterator[tuple[tuple[int, ...], ...]]:
+    """Yields the two sides of each connected set of pairs of hosts, if every pair has one host on each."""
+    neighbours: dict[int, set[int]] = {}
+    for one, other in pairs:
+        neighbours.setdefault(one, set()).add(other)
+        neighbours.setdefault(other, set()).add(one)
+    while neighbours:
+        queue, is_cut = [min(neighbours)], True
+        side = {queue[0]: 0}
+        for here in queue:
+            for there in neighbours.pop(here):
+                if there not in side:
+                    queue.append(there)
+                is_cut &= side.setdefault(there, 1 - side[here]) != side[here]
+        if is_cut:
+            yield tuple(tuple(sorted(host for host in side if side[host] == each)) for each in range(2))
