@@ -3,7 +3,8 @@
 Four virtual hosts with four paced rails each, on loopback; the job all-reduces without a pause. One NIC after the other
 is capped and restored, first on the machine as it is and then beside four busy loops. Then ranks are slowed instead of
 NICs, and at last the job idles. A probe of a paced rail reads the rail's rate, which makes blame easy. So a second job
-repeats the caps beside busy loops on the testbed, where probes have to measure.
+repeats the caps beside busy loops on the testbed, where probes have to measure. Last, the connections of a job on the
+testbed are reset, with one NIC and with two.
 
 The time from a cap to the first request on another schedule has four parts. Detection is what the monitor needs,
 planning the linear programs, and the log Raft and its file. The rest is what ranks need to make plans ready, to agree,
@@ -28,12 +29,14 @@ import numpy as np
 from benchmarks.harness import Result, describe, finish, format_size, in_words, parse_size, parser, table
 from benchmarks.healing.nic_job import JobError
 from benchmarks.healing.reaction_job import BUSY_LOOPS, HOSTS, PARTS, RAILS, RATE, REQUESTS, Experiments, Measured
+from benchmarks.healing.reaction_resets import pauses_after_resets
 from benchmarks.healing.reaction_testbed import LoadedCap, caps_on_testbed
 from theseus_py import spawn
 from theseus_py.demo.healing.watch import JobWatch
 
 TARGET_MS = 250.0
 TARGET_QUANTILE = 19 / 20
+RESET_TARGET_MS = 250.0
 BACK_TARGET_MS = 3000.0
 IDLE_TARGET_PERCENT = 2.0
 
@@ -46,24 +49,36 @@ def main() -> int:
     made.add_argument("--loaded-runs", type=int, help="caps beside busy loops; 50 if not given, and 8 with --quick")
     made.add_argument("--slow-ranks", type=int, help="runs with a slow rank; 10 if not given, and 5 with --quick")
     made.add_argument("--testbed-runs", type=int, help="caps on the testbed; 50 if not given, and 4 with --quick")
+    made.add_argument("--resets", type=int, help="for each number of NICs; 30 if not given, and 4 with --quick")
+    made.add_argument("--only-resets", action="store_true", help="cap no NIC")
     made.add_argument("--fraction", type=float, default=0.3, help="of its speed that a capped NIC keeps")
     made.add_argument("--bytes", type=parse_size, default="4M", help="of each all-reduce")
     made.add_argument("--png", type=Path, metavar="FILE", help="also draw the times as a histogram")
     given = made.parse_args()
-    defaults = (8, 8, 5, 4) if given.quick else (20, 50, 10, 50)
-    asked = given.runs, given.loaded_runs, given.slow_ranks, given.testbed_runs
+    defaults = (8, 8, 5, 4, 4) if given.quick else (20, 50, 10, 50, 30)
+    asked = given.runs, given.loaded_runs, given.slow_ranks, given.testbed_runs, given.resets
     counts = [default if count is None else count for count, default in zip(asked, defaults, strict=True)]
     if counts[0] < 1 or min(counts) < 0 or not 0 <= given.fraction < 1:
         made.error("expected at least one run, no negative count, and a fraction from 0 to below 1")
     machine = describe()
     print(in_words(machine), flush=True)
     try:
+        resets = [after_resets(counts[4], nics) for nics in (1, 2) if counts[4]]
+        if given.only_resets:
+            return finish(given, machine, resets)
         measured = measure(given, counts)
         on_testbed = caps_on_testbed(counts[3], given.fraction, given.bytes) if counts[3] else []
     except (TimeoutError, JobError) as error:
         print(error, file=sys.stderr)
         return 2
-    return report_of(given, machine, measured, on_testbed)
+    return report_of(given, machine, measured, on_testbed, resets)
+
+
+def after_resets(runs: int, nics: int) -> Result:
+    """The median time from a reset to the next delivered byte. Raises JobError."""
+    pauses = np.array(pauses_after_resets(runs, nics)) * 1e3
+    name = f"reset to next delivered byte, {nics} NIC{'s' * (nics > 1)}, median of {runs} (max {pauses.max():.0f} ms)"
+    return Result(name, float(np.median(pauses)), RESET_TARGET_MS, "ms")
 
 
 def measure(given: argparse.Namespace, counts: list[int]) -> Measured:
@@ -110,7 +125,11 @@ def measure(given: argparse.Namespace, counts: list[int]) -> Measured:
 
 
 def report_of(
-    given: argparse.Namespace, machine: dict[str, Any], measured: Measured, on_testbed: list[LoadedCap]
+    given: argparse.Namespace,
+    machine: dict[str, Any],
+    measured: Measured,
+    on_testbed: list[LoadedCap],
+    resets: list[Result],
 ) -> int:
     """Prints what was measured and returns an exit status."""
     print(f"emulated NICs at {given.fraction:g} of their speed, all-reduces of {format_size(given.bytes)}")
@@ -148,7 +167,7 @@ def report_of(
     results.append(
         Result("busiest agent of an idle job", max(measured.idle_percent), IDLE_TARGET_PERCENT, "% of a core")
     )
-    return finish(given, machine, results, samples=measured.quiet, measured=asdict(measured))
+    return finish(given, machine, results + resets, samples=measured.quiet, measured=asdict(measured))
 
 
 def quantiles(rows: list[dict[str, float]]) -> list[list[str]]:
