@@ -1,0 +1,156 @@
+// What the library calls in the place of libc. cmake/Tests.cmake passes --wrap to the linker for each function here.
+#include <poll.h>
+#include <pthread.h>
+#include <sys/socket.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <ctime>
+#include <span>
+
+#include "unit/control_plane/simulated_kernel.h"
+
+using theseus::simulated::Ip;
+using theseus::simulated::Kernel;
+using theseus::simulated::Tcp;
+
+namespace {
+
+Kernel& kernel() { return Kernel::get(); }
+
+Ip ip_of(const sockaddr* address) { return Ip::of(*reinterpret_cast<const sockaddr_in*>(address)); }
+
+int give_address(Ip ip, sockaddr* address, socklen_t* length) {
+  *reinterpret_cast<sockaddr_in*>(address) = ip.to_sockaddr();
+  *length = sizeof(sockaddr_in);
+  return 0;
+}
+
+}  // namespace
+
+// NOLINTBEGIN(bugprone-reserved-identifier, cert-dcl37-c, cert-dcl51-cpp, readability-identifier-naming)
+extern "C" {
+
+int __real_close(int fd);
+int __real_eventfd(unsigned value, int flags);
+ssize_t __real_write(int fd, const void* data, size_t bytes);
+
+int __wrap_clock_gettime(clockid_t, timespec* time) {
+  *time = {static_cast<time_t>(kernel().now() / 1'000'000'000), static_cast<long>(kernel().now() % 1'000'000'000)};
+  return 0;
+}
+
+// Frames carry these two, and their lengths must not change a run.
+pid_t __wrap_getpid() { return 1; }
+int __wrap_gethostname(char* name, size_t bytes) {
+  std::strncpy(name, "simulated", bytes);
+  return 0;
+}
+
+int __wrap_pthread_create(pthread_t*, const pthread_attr_t*, void* (*function)(void*), void* argument) {
+  kernel().watch_thread = [function, argument] { function(argument); };
+  return 0;
+}
+
+// A spurious wake-up, after a moment.
+int __wrap_pthread_cond_clockwait(pthread_cond_t*, pthread_mutex_t* mutex, clockid_t, const timespec*) {
+  pthread_mutex_unlock(mutex);
+  kernel().block(0.01, [] { return false; });
+  return pthread_mutex_lock(mutex);
+}
+
+int __wrap_eventfd(unsigned value, int flags) { return kernel().wake_descriptor = __real_eventfd(value, flags); }
+
+ssize_t __wrap_write(int fd, const void* data, size_t bytes) {
+  if (fd != kernel().wake_descriptor) return __real_write(fd, data, bytes);
+  kernel().is_woken = true;
+  return static_cast<ssize_t>(bytes);
+}
+
+int __wrap_epoll_ctl(int, int operation, int fd, const epoll_event* event) {
+  kernel().watches.erase(fd);
+  if (operation != EPOLL_CTL_DEL && Kernel::owns(fd)) kernel().watches[fd] = *event;
+  return 0;
+}
+
+int __wrap_epoll_wait(int, epoll_event* events, int most, int milliseconds) {
+  return kernel().epoll_wait(events, most, milliseconds);
+}
+
+// The events of poll and of epoll have the same values.
+int __wrap_poll(pollfd* entries, nfds_t count, int milliseconds) {
+  const auto ready = [&] {
+    return static_cast<int>(std::ranges::count_if(std::span(entries, count), [](pollfd& entry) {
+      entry.revents = static_cast<short>(kernel().events_of(entry.fd, static_cast<uint16_t>(entry.events)));
+      return entry.revents != 0;
+    }));
+  };
+  if (milliseconds != 0) kernel().block(milliseconds < 0 ? 1 : milliseconds * 1e-3, [&] { return ready() > 0; });
+  return ready();
+}
+
+int __wrap_socket(int, int, int) { return kernel().open(); }
+
+int __wrap_socketpair(int, int, int, int* ends) {
+  kernel().open_pair(ends);
+  return 0;
+}
+
+int __wrap_bind(int fd, const sockaddr* address, socklen_t) {
+  if (address->sa_family == AF_INET) kernel().at(fd).ip = ip_of(address);
+  return 0;
+}
+
+int __wrap_listen(int fd, int) {
+  kernel().listen(fd);
+  return 0;
+}
+
+int __wrap_connect(int fd, const sockaddr* address, socklen_t) { return kernel().connect(fd, ip_of(address)); }
+
+int __wrap_accept4(int fd, sockaddr*, socklen_t*, int) { return kernel().accept(fd); }
+
+int __wrap_getsockname(int fd, sockaddr* address, socklen_t* length) {
+  return give_address(kernel().at(fd).ip, address, length);
+}
+
+int __wrap_getpeername(int fd, sockaddr* address, socklen_t* length) {
+  const Tcp& end = kernel().at(fd);
+  if (end.state == Tcp::State::Connected) return give_address(end.ip.other_end(), address, length);
+  errno = ENOTCONN;
+  return -1;
+}
+
+int __wrap_getsockopt(int fd, int level, int option, void* value, socklen_t*) {
+  if (level == SOL_SOCKET && option == SO_ERROR) {
+    *static_cast<int*>(value) = std::exchange(kernel().at(fd).error, 0);
+    return 0;
+  }
+  errno = ENOPROTOOPT;
+  return -1;
+}
+
+int __wrap_setsockopt(int fd, int level, int option, const void*, socklen_t) {
+  if (level == SOL_SOCKET && option == SO_LINGER) kernel().at(fd).resets_on_close = true;
+  return 0;
+}
+
+ssize_t __wrap_send(int fd, const char* data, size_t bytes, int) { return kernel().send(fd, data, bytes); }
+
+ssize_t __wrap_recv(int fd, char* data, size_t bytes, int) { return kernel().recv(fd, data, bytes); }
+
+// The same under _FORTIFY_SOURCE.
+ssize_t __wrap___recv_chk(int fd, char* data, size_t bytes, size_t, int) { return kernel().recv(fd, data, bytes); }
+int __wrap___poll_chk(pollfd* entries, nfds_t count, int milliseconds, size_t) {
+  return __wrap_poll(entries, count, milliseconds);
+}
+
+int __wrap_close(int fd) {
+  if (!Kernel::owns(fd)) return __real_close(fd);
+  kernel().close(fd);
+  return 0;
+}
+
+}  // extern "C"
+// NOLINTEND(bugprone-reserved-identifier, cert-dcl37-c, cert-dcl51-cpp, readability-identifier-naming)
