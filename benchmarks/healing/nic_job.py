@@ -62,7 +62,7 @@ class NicJob:
         self._shape = shape
         self._caps: list[Cap] = []
         try:
-            self.bed = bed or Testbed(shape.hosts, shape.nics, shape.rate, priorities=shape.priorities)
+            self.bed = bed or Testbed(shape.hosts, shape.nics, shape.rate, priorities=shape.priorities, ring=shape.ring)
         except TestbedError as error:
             raise JobError(f"{name}: {error}") from error
         self._controls: list[socket.socket] = []

@@ -106,12 +106,22 @@ class InterfaceList {
     return std::ranges::count(kOverlays, driver) > 0 ? Interface::Kind::Overlay : Interface::Kind::Plain;
   }
 
+  uint32_t megabits_of(const std::string& name) const {
+    ethtool_cmd link{};
+    link.cmd = ETHTOOL_GSET;
+    ifreq request = request_for(name);
+    request.ifr_data = reinterpret_cast<char*>(&link);
+    if (ioctl(socket_.get(), SIOCETHTOOL, &request) != 0) return 0;
+    const uint32_t megabits = ethtool_cmd_speed(&link);
+    return megabits == static_cast<uint32_t>(SPEED_UNKNOWN) ? 0 : megabits;
+  }
+
   void add(const std::string& name, unsigned flags, const InterfaceAddress& address) {
     if (!address.address.valid()) return;
     auto found = std::ranges::find(interfaces_, name, &Interface::name);
     if (found == interfaces_.end()) {
       const bool running = (flags & IFF_UP) != 0 && (flags & IFF_RUNNING) != 0;
-      found = interfaces_.insert(found, Interface{name, {}, running, kind_of(name, flags)});
+      found = interfaces_.insert(found, Interface{name, {}, running, kind_of(name, flags), megabits_of(name)});
     }
     found->addresses.push_back(address);
   }

@@ -436,13 +436,26 @@ Result<std::vector<Nic>> local_nics(const std::string& gloo_names) {
   Result<std::vector<Nic>> nics = gloo_names.empty()
                                       ? choose_interfaces(*interfaces, rules)
                                       : resolve_gloo_names(*interfaces, gloo_names, settings::socket_family());
-  // Rails pair up by their numbers, and the root's own host may not know which NIC leads to it.
+  // Rails without other evidence pair up by their numbers, and the root's own host may not know which NIC leads to it.
   if (nics.ok() && rules.source.valid()) {
     std::ranges::stable_sort(
         *nics, {}, [&](const Nic& nic) { return std::ranges::find(*interfaces, nic.name, &Interface::name); });
   }
   if (nics.ok() && (!gloo_names.empty() || rules.source.valid())) Hints::instance().keep(as_list(*nics, *interfaces));
   return nics;
+}
+
+std::vector<Nic> passed_over_nics(const std::vector<Interface>& interfaces, const std::vector<Nic>& chosen) {
+  std::vector<Interface> hopeful = interfaces;
+  for (Interface& interface : hopeful) {
+    interface.running = true;
+    if (interface.kind == Interface::Kind::Veth) interface.kind = Interface::Kind::Plain;
+  }
+  Result<std::vector<Nic>> nics = choose_interfaces(hopeful, rules_from_settings(interfaces));
+  if (!nics.ok()) return {};
+  std::erase_if(
+      *nics, [&](const Nic& nic) { return !is_routable(nic) || std::ranges::count(chosen, nic.name, &Nic::name) > 0; });
+  return std::move(*nics);
 }
 
 std::string nics_beyond_settings() { return settings::nics().empty() ? Hints::instance().kept() : ""; }

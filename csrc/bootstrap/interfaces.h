@@ -25,6 +25,7 @@ struct Interface {
     Veth,     // a pod's NIC, or the host's end of one
     Overlay,  // a bridge, a tunnel or a dummy
   } kind = Kind::Plain;
+  uint32_t megabits = 0;  // of its link; 0: unknown
 };
 
 // Interfaces of this network namespace that carry an IPv4 or IPv6 address, in the kernel's order.
@@ -73,6 +74,10 @@ void note_root(const std::string& host);
 // The rails of this process: THESEUS_NICS; else `gloo_names` (GLOO_SOCKET_IFNAME, for a group of the torch backend);
 // for a virtual host (THESEUS_HOST) loopback; else NCCL_SOCKET_IFNAME's choice.
 Result<std::vector<Nic>> local_nics(const std::string& gloo_names = "");
+
+// What local_nics() has passed over only because it is down, or is a veth that may lead anywhere. Peers may still have
+// a use for it.
+std::vector<Nic> passed_over_nics(const std::vector<Interface>& interfaces, const std::vector<Nic>& chosen);
 
 // The first rails that this process chose by `gloo_names` or by its root, as a value of THESEUS_NICS; else empty. For
 // an agent that it starts, which knows neither.

@@ -61,7 +61,7 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   // A peer's first message may arrive before open() returns. Its handler waits for this lock.
   const std::lock_guard lock(own->mutex_);
   Result<std::unique_ptr<AgreementLinks>> links =
-      AgreementLinks::open(communicator, rank, peers, topology,
+      AgreementLinks::open(communicator, rank, peers,
                            [weak = std::weak_ptr(own)](int from, AgreementLinks::Kind kind, const std::string& bytes) {
                              if (const auto adaptation = weak.lock()) adaptation->receive(from, kind, bytes);
                            });

@@ -5,6 +5,7 @@
 #include <atomic>
 #include <chrono>
 #include <map>
+#include <optional>
 #include <thread>
 #include <utility>
 
@@ -13,6 +14,7 @@
 #include "base/wire.h"
 #include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
+#include "transport/rail_map.h"
 
 namespace theseus {
 namespace {
@@ -39,7 +41,8 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   CommId communicator;
   int rank = 0;
   std::vector<Peer> peers;
-  Topology topology;
+  std::optional<RailMap> rail_map;  // of `peers`
+  std::map<int, std::vector<RailPair>> rails;
   Receive receive;
   ProcessServer* server = nullptr;
   std::map<int, Link> outgoing;
@@ -48,7 +51,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   bool closed = false;
   std::atomic<size_t> unsent{0};  // over all peers, including messages still posted to the watch thread
 
-  size_t rails_to(int other) const;
+  const std::vector<RailPair>& rails_to(int other);
   FrameSession::Options options_for(int other, size_t path);
   void accept(const Hello& hello, Socket socket);
   void take(int from, const Frame& frame);
@@ -59,21 +62,26 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   void close();
 };
 
-// 0: the ranks do not need the network.
-size_t AgreementLinks::State::rails_to(int other) const {
+// Empty: the ranks do not need the network.
+const std::vector<RailPair>& AgreementLinks::State::rails_to(int other) {
+  const auto [entry, added] = rails.try_emplace(other);
   const auto own = static_cast<size_t>(rank), peer = static_cast<size_t>(other);
-  if (topology.host_of_rank[own] == topology.host_of_rank[peer] || shares_loopback(peers[own], peers[peer])) return 0;
-  return std::min(peers[own].rails.size(), peers[peer].rails.size());
+  const std::vector<int>& hosts = rail_map->topology().host_of_rank;
+  if (added && hosts[own] != hosts[peer] && !shares_loopback(peers[own], peers[peer]))
+    entry->second = rail_map->between(rank, other).pairs;
+  return entry->second;
 }
 
 FrameSession::Options AgreementLinks::State::options_for(int other, size_t path) {
   const Peer& own = peers[static_cast<size_t>(rank)];
   const Peer& peer = peers[static_cast<size_t>(other)];
   FrameSession::Options options;
-  for (size_t rail = path; rail < rails_to(other); rail += kMaxPaths) {
-    options.addresses.push_back(peer.rails[rail].on_link_of(own.rails[rail]));
-    const bool fits = own.rails[rail].family() == peer.rails[rail].family();
-    options.sources.push_back(fits ? own.rails[rail].with_port(0) : Address());
+  for (size_t index = path; index < rails_to(other).size(); index += kMaxPaths) {
+    const RailPair pair = rails_to(other)[index];
+    if (std::cmp_equal(pair.own, own.rails.size())) continue;  // the control network
+    const Address &from = own.rails[static_cast<size_t>(pair.own)], &to = peer.rails[static_cast<size_t>(pair.peer)];
+    options.addresses.push_back(to.on_link_of(from));
+    options.sources.push_back(from.family() == to.family() ? from.with_port(0) : Address());
   }
   if (options.addresses.empty()) {
     options.addresses = server_of(own, peer);
@@ -132,7 +140,7 @@ void AgreementLinks::State::send(int to, Kind kind, const std::string& bytes) {
   Link& link = outgoing[to];
   const auto frame = std::make_shared<const Frame>(
       Frame{static_cast<uint32_t>(kind), WireWriter().number(link.next++).raw(bytes).take()});
-  for (size_t path = 0; path < std::clamp<size_t>(rails_to(to), 1, kMaxPaths); ++path) {
+  for (size_t path = 0; path < std::clamp<size_t>(rails_to(to).size(), 1, kMaxPaths); ++path) {
     if (link.paths[path].session == nullptr) dial(to, path);
     std::shared_ptr(link.paths[path].session)->send(frame);  // a copy: its end may reset the path's
   }
@@ -197,15 +205,14 @@ void AgreementLinks::State::close() {
 }
 
 Result<std::unique_ptr<AgreementLinks>> AgreementLinks::open(const CommId& communicator, int rank,
-                                                             std::vector<Peer> peers, const Topology& topology,
-                                                             Receive receive) {
+                                                             std::vector<Peer> peers, Receive receive) {
   Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
   auto state = std::make_shared<State>();
   state->communicator = communicator;
   state->rank = rank;
   state->peers = std::move(peers);
-  state->topology = topology;
+  state->rail_map.emplace(state->peers, /*rdma=*/false);
   state->receive = std::move(receive);
   state->server = *server;
   (*server)->register_handler(communicator, Purpose::Agreement, rank,

@@ -25,7 +25,7 @@ class AgreementLinks {
   using Receive = std::function<void(int from, Kind kind, std::string bytes)>;
 
   static Result<std::unique_ptr<AgreementLinks>> open(const CommId& communicator, int rank, std::vector<Peer> peers,
-                                                      const Topology& topology, Receive receive);
+                                                      Receive receive);
   // Calls close().
   ~AgreementLinks();
 

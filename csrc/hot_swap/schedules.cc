@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "base/log.h"
+#include "compiler/algorithms/healed.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "hot_swap/outside_plan.h"
@@ -107,7 +108,11 @@ void Schedules::make_ready(const LogSegment& segment, const Schedule& schedule) 
   // outside is always checked, since its publisher waits for the verdict.
   const TopologySummary shape = summary_of(topology_);
   const ScheduleDefinition& definition = schedule.definition;
-  if (!definition.algorithm.empty() && never_holds(definition.usable, shape.ranks, shape.hosts, shape.rails)) {
+  // The healer assumes a switch, and `healed` numbers the rails as each host lists its NICs.
+  const bool misfits =
+      (shape.cabled && !slot_of(definition.name).empty()) || (topology_.reordered && is_healed(definition.algorithm));
+  if (!definition.algorithm.empty() &&
+      (misfits || never_holds(definition.usable, shape.ranks, shape.hosts, shape.rails))) {
     return JobLog::instance().note_verdict(segment, schedule.id, shape.ranks, "");
   }
   Result<LoadedSchedule> made = make(schedule);

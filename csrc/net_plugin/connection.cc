@@ -3,14 +3,13 @@
 #include <algorithm>
 
 #include "ranks/open_rails.h"
+#include "transport/rail_map.h"
 
 namespace theseus::nccl_net {
 namespace {
 
 constexpr size_t kMaxRequests = 256;  // NCCL has at most 32
 constexpr int kPortSlots = 4;
-
-int own_rails_of(const Peer& peer) { return static_cast<int>(peer.rails.size() - peer.backups); }
 
 }  // namespace
 
@@ -22,7 +21,7 @@ Connection::~Connection() {
 Status Connection::open() {
   const std::vector<Peer> peers = control_->peers().value();
   other_ = peers[1 - control_->rank()];
-  rails_ = std::min(own_rails_of(peers[kSender]), own_rails_of(peers[kReceiver]));
+  rails_ = RailMap(peers, uses_verbs(peers)).between(kSender, kReceiver).primary;
   Result<MultiRailOptions> options = MultiRailOptions::of_this_process(sizeof(PieceHeader) + kPieceBytes, kPortSlots);
   if (!options.ok()) return options.status();
   options->own_rails = rails_;

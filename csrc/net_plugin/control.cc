@@ -3,6 +3,7 @@
 #include <set>
 
 #include "base/env.h"
+#include "transport/rail_map.h"
 
 namespace theseus::nccl_net {
 namespace {

@@ -54,7 +54,12 @@ void answer_for_former_rank(const Hello& hello, const Socket& socket) {
 std::vector<Address> listeners_of(const Peer& own, const Peer& peer) {
   std::vector<Address> addresses = server_of(own, peer);
   if (shares_loopback(own, peer)) return addresses;
-  for (const Address& rail : peer.rails) {
+  for (size_t number = 0; number < peer.rails.size(); ++number) {
+    const Address& rail = peer.rails[number];
+    // An address that leads to another machine, or to this one, would refuse the connection as a dead rank does.
+    const auto is_own = [&rail](const Address& each) { return each.same_ip(rail); };
+    if (peer.attachments[number].origin == Attachment::Origin::Doubtful) continue;
+    if (own.network != peer.network && std::ranges::any_of(own.rails, is_own)) continue;
     if (!rail.is_loopback() && std::ranges::find(addresses, rail) == addresses.end()) addresses.push_back(rail);
   }
   if (own.server.empty()) return addresses;

@@ -5,6 +5,7 @@
 #include <functional>
 #include <set>
 #include <unordered_map>
+#include <utility>
 
 namespace theseus {
 
@@ -14,6 +15,21 @@ bool has_nvlink(std::string_view gpu_name, int sm) {
   constexpr std::string_view kCards[] = {"PCIe", "PCIE", "NVL", "A30", "TITAN", "Quadro"};
   return data_centre &&
          std::ranges::none_of(kCards, [&](std::string_view word) { return gpu_name.find(word) != gpu_name.npos; });
+}
+
+bool connects_all(std::span<const Cable> cables, int hosts) {
+  std::set<int> reached{0};
+  for (size_t before = 0; std::exchange(before, reached.size()) < reached.size();) {
+    for (const Cable& cable : cables) {
+      if (reached.contains(cable.hosts[0]) || reached.contains(cable.hosts[1]))
+        reached.insert(cable.hosts.begin(), cable.hosts.end());
+    }
+  }
+  return std::cmp_equal(reached.size(), hosts);
+}
+
+int rail_of_cable(std::span<const Cable> cables, size_t cable) {
+  return static_cast<int>(std::ranges::count(cables.first(cable), cables[cable].hosts, &Cable::hosts));
 }
 
 NicId nic_of(const Topology& topology, int rank, int rail) {
@@ -53,6 +69,7 @@ TopologySummary summary_of(const Topology& topology) {
   TopologySummary summary;
   summary.ranks = static_cast<int>(topology.host_of_rank.size());
   summary.gpu = topology.gpu;
+  summary.cabled = !topology.cables.empty();
   summary.hosts = static_cast<int>(hosts.size());
   summary.rails = std::max(topology.rails, 1);
   summary.ranks_per_host = hosts.empty() ? 0 : static_cast<int>(hosts[0].size());

@@ -1,7 +1,9 @@
 // Which ranks share a host, and which NICs each of them uses: all that a schedule needs to know of a cluster.
 #pragma once
 
+#include <array>
 #include <cstdint>
+#include <span>
 #include <string_view>
 #include <vector>
 
@@ -28,6 +30,17 @@ struct GpuProfile {
 // not. The name tells it without NVML, and also where a process sees only its own GPU.
 bool has_nvlink(std::string_view gpu_name, int sm);
 
+// A direct link between two hosts.
+struct Cable {
+  std::array<int, 2> hosts = {};  // as in Topology::host_of_rank, the lower first
+  std::array<NicId, 2> nics = {};
+};
+
+// Whether the cables lead from each of the hosts 0 to `hosts` - 1 to each other.
+bool connects_all(std::span<const Cable> cables, int hosts);
+// The rail by which transfers between its two hosts name a cable: its place among the cables between them.
+int rail_of_cable(std::span<const Cable> cables, size_t cable);
+
 struct Topology {
   std::vector<int> host_of_rank;  // any numbers; equal numbers share a host
   int rails = 1;                  // NICs that every rank uses
@@ -38,6 +51,9 @@ struct Topology {
   // THESEUS_DETERMINISTIC: plans for these ranks must add in the order of fixed_order.h.
   bool fixed_order = false;
   GpuProfile gpu = {};
+  // Not empty: these connect the hosts, and any other network is far slower. `nics` then tells nothing of paths.
+  std::vector<Cable> cables = {};
+  bool reordered = false;  // some rank's rails are not in the order in which it lists its NICs
 
   int all_rails() const { return rails + backup_rails; }
 };
@@ -63,6 +79,7 @@ struct TopologySummary {
   int rails = 1;
   int host_nics = 0;  // the fewest NICs that the ranks of a host have together; 0: `rails`
   GpuProfile gpu = {};
+  bool cabled = false;
 };
 TopologySummary summary_of(const Topology& topology);
 

@@ -32,12 +32,14 @@ struct Route {
   int peer = -1;
   std::string host;      // the peer's, for error messages
   std::string identity;  // of the peer's host; flows are counted by it
-  int rail = 0;
+  int rail = 0;          // this rank's number for its NIC
   int channel = 0;
   RailAddress address;  // the peer's
   std::string path;     // NetBackend::describe_path
   NicId peer_nic = 0;
   uint32_t generation = 0;  // how often its sender has connected before
+  int peer_rail = 0;        // the peer's number for its NIC, by which it accepts the connection
+  int pair = 0;             // the number that both ranks have for these two NICs
 
   // "rank 3 (node7) over rail 1 (10.0.1.1 - 10.0.1.7:4321)"
   std::string describe() const {

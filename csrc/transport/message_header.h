@@ -20,8 +20,8 @@ struct MessageHeader {
   uint32_t bytes = 0;     // of the payload
   uint64_t sequence = 0;  // 0, 1, 2... for each port
   uint32_t signature_hash = 0;
-  uint16_t rail = 0;  // of the port that the message belongs to; on spare connections only
-  uint16_t channel = 0;
+  uint32_t rail : 8 = 0;  // Route::pair of the port that the message belongs to; on spare connections only
+  uint32_t channel : 24 = 0;
   RequestSignature signature;
   uint32_t kind = kMessage;
   uint8_t dscp = 0;  // the receiver marks its acknowledgements with it
@@ -36,8 +36,8 @@ struct Receipt {
   static constexpr uint32_t kMagic = 0x52534854;  // "THSR"
 
   uint32_t magic = kMagic;
-  uint16_t rail = 0;
-  uint16_t channel = 0;
+  uint32_t rail : 8 = 0;
+  uint32_t channel : 24 = 0;
   uint64_t complete = 0;  // all messages below have arrived
   uint64_t released = 0;  // all messages below have been consumed
   uint64_t early = 0;     // bit i: message complete + 1 + i has arrived too

@@ -15,20 +15,33 @@
 namespace theseus {
 namespace {
 
-GpuProfile common_gpu(const std::vector<Peer>& peers) {
-  if (peers.empty() || !std::ranges::all_of(peers, [](const Peer& peer) { return peer.gpu.present; })) return {};
-  std::map<std::pair<std::string_view, std::string_view>, int> sharers;  // by host and GPU
-  for (const Peer& peer : peers) ++sharers[{peer.host, peer.device_uuid}];
-  GpuProfile gpu = peers.front().gpu;
-  for (const Peer& peer : peers) {
-    gpu.sm = std::min(gpu.sm, peer.gpu.sm);
-    gpu.nvlink = gpu.nvlink && peer.gpu.nvlink;
-    // TBs wait for each other, so those of all ranks on a GPU must be resident at once.
-    const int room = peer.multiprocessors / sharers[{peer.host, peer.device_uuid}];
-    gpu.max_blocks = std::min({gpu.max_blocks, peer.gpu.max_blocks, room});
+void write_attachments(WireWriter& out, const std::vector<Attachment>& attachments) {
+  out.number(static_cast<uint32_t>(attachments.size()));
+  for (const Attachment& each : attachments) {
+    out.text(each.name).text(each.address.encode()).number(each.prefix).number(each.confined).number(each.down);
+    out.number(static_cast<uint8_t>(each.origin)).number(each.megabits);
   }
-  gpu.max_blocks = std::clamp(gpu.max_blocks, 1, kMaxGpuBlocks);
-  return gpu;
+}
+
+std::vector<Attachment> read_attachments(WireReader& in) {
+  std::vector<Attachment> attachments;
+  for (auto left = in.number<uint32_t>(); left > 0 && in.ok(); --left) {
+    Attachment& each = attachments.emplace_back();
+    each.name = in.text();
+    if (const Result<Address> address = Address::decode(in.text()); address.ok()) each.address = *address;
+    each.prefix = in.number<uint8_t>();
+    each.confined = in.flag();
+    each.down = in.flag();
+    each.origin = static_cast<Attachment::Origin>(in.number<uint8_t>());
+    each.megabits = in.number<uint32_t>();
+  }
+  return attachments;
+}
+
+bool describes_each_rail(const Peer& peer) {
+  const size_t rails = peer.rails.size();
+  return peer.backups <= rails && peer.nics.size() == rails && peer.attachments.size() == rails &&
+         (!peer.rdma.usable || (peer.rdma.ports.size() == rails && rails > 0 && !peer.server.empty()));
 }
 
 }  // namespace
@@ -84,6 +97,8 @@ std::string encode(const Peer& peer) {
   out.number(static_cast<uint8_t>(peer.real_nccl));
   out.number(static_cast<uint8_t>(peer.forwards));
   out.text(peer.network).text(peer.loopback.encode()).text(peer.gloo_names).number(peer.patience);
+  write_attachments(out, peer.attachments);
+  write_attachments(out, peer.rdma.ports);
   return out.take();
 }
 
@@ -134,13 +149,14 @@ Result<Peer> decode_peer(const std::string& bytes) {
   if (const Result<Address> loopback = Address::decode(in.text()); loopback.ok()) peer.loopback = *loopback;
   peer.gloo_names = in.text();
   peer.patience = in.number<double>();
+  peer.attachments = read_attachments(in);
+  peer.rdma.ports = read_attachments(in);
+  if (server.ok()) peer.server = *server;
+  if (rails.ok()) peer.rails = *rails;
   // The fewest slots of any rank size every FIFO, and THESEUS_SLOTS is at least 2.
-  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2 || (peer.rdma.usable && server->empty()) ||
-      peer.backups > std::min(peer.nics.size(), rails->size())) {
+  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2 || !describes_each_rail(peer)) {
     return Status::internal("a rank described itself in a form this build does not know (mixed versions?)");
   }
-  peer.server = *server;
-  peer.rails = *rails;
   return peer;
 }
 
@@ -165,25 +181,8 @@ void separate_domains(std::vector<Peer>& peers) {
   }
 }
 
-Topology topology_of(const std::vector<Peer>& peers) {
-  Topology topology;
-  topology.gpu = common_gpu(peers);
-  std::map<std::string, int> hosts;
-  size_t rails = SIZE_MAX, with_backups = SIZE_MAX;
-  for (size_t rank = 0; rank < peers.size(); ++rank) {
-    const Peer& peer = peers[rank];
-    const std::string host = peer.shared_memory ? peer.host : peer.host + "#" + std::to_string(rank);
-    topology.host_of_rank.push_back(hosts.try_emplace(host, static_cast<int>(hosts.size())).first->second);
-    rails = std::min(rails, peer.rails.size() - peer.backups);
-    with_backups = std::min({with_backups, peer.rails.size(), peer.nics.size()});
-  }
-  topology.rails = static_cast<int>(std::max<size_t>(1, rails));
-  if (peers.empty() || with_backups < static_cast<size_t>(topology.rails)) return topology;
-  topology.backup_rails = static_cast<int>(with_backups) - topology.rails;
-  for (const Peer& peer : peers) {
-    topology.nics.insert(topology.nics.end(), peer.nics.begin(), peer.nics.begin() + topology.all_rails());
-  }
-  return topology;
+bool uses_verbs(const std::vector<Peer>& peers) {
+  return std::ranges::all_of(peers, [](const Peer& peer) { return peer.rdma.usable; });
 }
 
 }  // namespace theseus

@@ -9,6 +9,7 @@
 #include "base/result.h"
 #include "bootstrap/address.h"
 #include "schedule/topology.h"
+#include "transport/attachment.h"
 
 namespace theseus {
 
@@ -29,27 +30,29 @@ struct RdmaOffer {
   bool required = false;  // THESEUS_NET=verbs
   bool expected = false;  // its host has RDMA devices, and no setting turns them off
   std::string why_not;
+  std::vector<Attachment> ports = {};  // by rail, if `usable`
 };
 
 struct Peer {
-  std::string host;             // host_identity(): ranks with the same one share memory
-  std::string domain;           // sharing_domain()
-  std::string network;          // network_identity()
-  std::string host_name;        // for messages
-  std::string job;              // the process's job name, or else THESEUS_JOB_ID; may be empty
-  Id128 process;                // random, one per process
-  int32_t pid = 0;              // means nothing outside `pid_namespace`
-  uint64_t pid_namespace = 0;   // its inode; 0: unknown
-  std::string unix_name;        // its ProcessServer's Unix listener
-  std::vector<Address> server;  // its ProcessServer's addresses
-  Address loopback;             // its ProcessServer's; may be invalid
-  std::string gloo_names;       // CommConfig's
-  double patience = 0;          // CommConfig's
-  std::vector<Address> rails;   // where it listens on each rail
-  std::vector<NicId> nics;      // by rail
-  uint32_t backups = 0;         // the last rails, which are other ranks' NICs (process_nics.h)
-  uint32_t memory_tag = 0;      // high half of the ids of its shared allocations
-  uint32_t slot_bytes = 0;      // as its settings ask; the smallest wins
+  std::string host;                     // host_identity(): ranks with the same one share memory
+  std::string domain;                   // sharing_domain()
+  std::string network;                  // network_identity()
+  std::string host_name;                // for messages
+  std::string job;                      // the process's job name, or else THESEUS_JOB_ID; may be empty
+  Id128 process;                        // random, one per process
+  int32_t pid = 0;                      // means nothing outside `pid_namespace`
+  uint64_t pid_namespace = 0;           // its inode; 0: unknown
+  std::string unix_name;                // its ProcessServer's Unix listener
+  std::vector<Address> server;          // its ProcessServer's addresses
+  Address loopback;                     // its ProcessServer's; may be invalid
+  std::string gloo_names;               // CommConfig's
+  double patience = 0;                  // CommConfig's
+  std::vector<Address> rails;           // where it listens on each rail
+  std::vector<NicId> nics;              // by rail
+  std::vector<Attachment> attachments;  // by rail
+  uint32_t backups = 0;                 // the last rails, which are other ranks' NICs (process_nics.h)
+  uint32_t memory_tag = 0;              // high half of the ids of its shared allocations
+  uint32_t slot_bytes = 0;              // as its settings ask; the smallest wins
   uint32_t slots = 0;
   bool shared_memory = true;    // false: THESEUS_SHM=0
   bool cross_memory = true;     // false: THESEUS_CMA=0
@@ -65,6 +68,8 @@ struct Peer {
   bool adapts = false;     // THESEUS_ADAPT; a communicator agrees on contexts where all its ranks do
   bool real_nccl = false;  // THESEUS_NET: if all ranks set it, a multi-host communicator uses the real NCCL
   bool forwards = false;   // CommConfig's
+
+  size_t own_rails() const { return rails.size() - backups; }
 };
 
 // Whether `own` reaches `peer` over loopback. Such ranks do not depend on an outside address, which may change.
@@ -77,8 +82,7 @@ Result<Peer> decode_peer(const std::string& bytes);
 // Renames the host of ranks that cannot share memory with the first rank of that host (another user, or a container
 // with its own network), so that they use TCP.
 void separate_domains(std::vector<Peer>& peers);
-// Host of each rank (ranks that may not share memory count as hosts of their own), and the rails and GPUs they all
-// have.
-Topology topology_of(const std::vector<Peer>& peers);
+// Whether data between hosts goes over RDMA.
+bool uses_verbs(const std::vector<Peer>& peers);
 
 }  // namespace theseus

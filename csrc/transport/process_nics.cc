@@ -12,12 +12,15 @@
 #include "base/notice.h"
 #include "base/os/per_process.h"
 #include "bootstrap/process_server.h"
+#include "transport/local_attachments.h"
 
 namespace theseus {
 namespace {
 
 // Own NICs and backups together. Each rail costs a listener, and two connections to each peer that it is used for.
 constexpr size_t kMaxRailsWithBackups = 8;
+
+using Origin = Attachment::Origin;
 
 struct Backups {
   std::mutex mutex;
@@ -73,12 +76,29 @@ verbs::Port* port_of(const Nic& nic) {
   return entry->second;
 }
 
+// In the kernel's order, so that a NIC that is down has the same place as on the other hosts.
+void add_passed_over(const std::vector<Nic>& chosen, std::vector<ProcessNic>& nics) {
+  const Result<std::vector<Interface>> interfaces = list_interfaces();
+  if (!interfaces.ok()) return;
+  const auto interface_of = [&](const Nic& nic) { return std::ranges::find(*interfaces, nic.name, &Interface::name); };
+  for (const Nic& nic : passed_over_nics(*interfaces, chosen)) {
+    if (!ProcessServer::get().value()->listen_at(nic.addresses.front()).ok()) continue;
+    const auto later = [&](const ProcessNic& other) { return interface_of(other.nic) > interface_of(nic); };
+    const bool is_down = !interface_of(nic)->running;
+    nics.insert(
+        is_down ? std::ranges::find_if(nics, later) : nics.end(),
+        {.nic = nic, .listener = {}, .port = port_of(nic), .origin = is_down ? Origin::Found : Origin::Doubtful});
+  }
+}
+
 // Without their ids and listeners.
 Result<std::vector<ProcessNic>> own_nics(const std::string& gloo_names) {
   const Result<std::vector<Nic>> chosen = local_nics(gloo_names);
   if (!chosen.ok()) return chosen.status();
+  const Origin origin = settings::nics().empty() && gloo_names.empty() ? Origin::Found : Origin::Listed;
   std::vector<ProcessNic> nics;
-  for (const Nic& nic : *chosen) nics.push_back({.nic = nic, .listener = {}, .port = port_of(nic)});
+  for (const Nic& nic : *chosen) nics.push_back({.nic = nic, .listener = {}, .port = port_of(nic), .origin = origin});
+  if (origin == Origin::Found) add_passed_over(*chosen, nics);
   if (!settings::nics().empty() || !check_ports().ok()) return nics;
   std::vector<ProcessNic> of_ports;
   for (verbs::Port* port : verbs::ports().usable) {
@@ -94,10 +114,8 @@ Status check_rails(const std::vector<ProcessNic>& nics) {
   const auto plain = std::ranges::find(nics, nullptr, &ProcessNic::port);
   if (plain == nics.end()) return {};
   return Status::system("interface " + plain->nic.name +
-                        " of THESEUS_NICS belongs to no RDMA port that is up and that NCCL_IB_HCA selects");
+                        " of THESEUS_NICS belongs to no RDMA port that NCCL_IB_HCA selects");
 }
-
-size_t own_rails(const Peer& peer) { return std::min(peer.nics.size(), peer.rails.size()) - peer.backups; }
 
 }  // namespace
 
@@ -119,7 +137,8 @@ Result<std::vector<ProcessNic>> process_nics(const std::string& gloo_names) {
     if (!listener.ok()) return listener.status();
     const auto repeat =
         std::ranges::count_if(nics, [&](const ProcessNic& other) { return other.listener.same_ip(address); });
-    nics.push_back({each.nic, nic_id(host, address, static_cast<int>(repeat)), *listener, false, each.port});
+    nics.push_back(
+        {each.nic, nic_id(host, address, static_cast<int>(repeat)), *listener, false, each.port, each.origin});
   }
   const std::lock_guard lock(backups().mutex);
   for (const ProcessNic& backup : backups().nics[gloo_names]) {
@@ -133,19 +152,22 @@ Status describe_nics(Peer& self) {
   if (!nics.ok()) return nics.status();
   self.rails.clear();
   self.nics.clear();
+  self.attachments.clear();
+  Result<std::vector<Interface>> interfaces = list_interfaces();
+  if (!interfaces.ok()) return interfaces.status();
+  const LocalAttachments attachments(std::move(*interfaces), nics->size());
   for (const ProcessNic& nic : *nics) {
     self.rails.push_back(nic.listener);
     self.nics.push_back(nic.id);
+    self.attachments.push_back(attachments.of_interface(nic));
   }
   self.backups = static_cast<uint32_t>(std::ranges::count(*nics, true, &ProcessNic::backup));
   const Status rdma = check_rails(*nics);
   self.rdma = {rdma.ok(), settings::net() == "verbs", wants_rdma() && verbs::ports().has_devices, rdma.message()};
+  for (size_t rail = 0; rdma.ok() && rail < nics->size(); ++rail)
+    self.rdma.ports.push_back(attachments.of_port((*nics)[rail]));
   if (rdma.ok() || !self.rdma.required) return {};
   return Status(rdma.code(), "THESEUS_NET=verbs cannot be used: " + rdma.message());
-}
-
-bool uses_verbs(const std::vector<Peer>& peers) {
-  return std::ranges::all_of(peers, [](const Peer& peer) { return peer.rdma.usable; });
 }
 
 Status check_rdma(const std::vector<Peer>& peers, int rank) {
@@ -167,7 +189,7 @@ Status check_rdma(const std::vector<Peer>& peers, int rank) {
 bool lacks_backups(const std::vector<Peer>& peers) {
   std::map<std::string, std::set<NicId>> owned;  // by host
   for (const Peer& peer : peers) {
-    owned[peer.host].insert(peer.nics.begin(), peer.nics.begin() + static_cast<ptrdiff_t>(own_rails(peer)));
+    owned[peer.host].insert(peer.nics.begin(), peer.nics.begin() + static_cast<ptrdiff_t>(peer.own_rails()));
   }
   return std::ranges::any_of(peers, [&](const Peer& peer) {
     const auto lacks = [&](NicId nic) { return std::ranges::count(peer.nics, nic) == 0; };
@@ -187,15 +209,15 @@ void adopt_backups(const std::vector<Peer>& peers, int rank) {
   std::vector<ProcessNic>& known = backups().nics[self.gloo_names];
   for (size_t distance = 1; distance < peers.size(); ++distance) {
     const Peer& other = peers[(static_cast<size_t>(rank) + distance) % peers.size()];
-    for (size_t rail = 0; other.host == self.host && rail < own_rails(other); ++rail) {
+    for (size_t rail = 0; other.host == self.host && rail < other.own_rails(); ++rail) {
       const NicId id = other.nics[rail];
-      if (own_rails(self) + known.size() >= kMaxRailsWithBackups) return;
+      if (self.own_rails() + known.size() >= kMaxRailsWithBackups) return;
       if (std::ranges::count(self.nics, id) > 0 || std::ranges::count(known, id, &ProcessNic::id) > 0) continue;
       const Nic nic = named(other.rails[rail], *interfaces);
       if (self.rdma.usable && port_of(nic) == nullptr) continue;
       const Result<Address> listener = (*server)->listen_at(nic.addresses.front());
       if (listener.ok()) {
-        known.push_back({nic, id, *listener, true, port_of(nic)});
+        known.push_back({nic, id, *listener, true, port_of(nic), other.attachments[rail].origin});
       } else {
         THESEUS_INFO(kLogNet, "%s is no backup NIC: %s", nic.name.c_str(), listener.status().message().c_str());
       }

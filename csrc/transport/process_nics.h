@@ -1,6 +1,7 @@
 // The NICs that this process uses, in the order of its rails: first its own, then its backups.
 //
-// Its own are those that the settings name. A backup is a NIC that another rank on this host has as its own. Plans use
+// Its own are those that the settings choose, whether up or down; rail_map.h tells which of them reach a peer.
+// A backup is a NIC that another rank on this host has as its own. Plans use
 // a backup only where no rank of the communicator can relay; failover uses it when the own NIC stalls. Backups are only
 // ever appended, so a rail means the same NIC in all communicators of the process that follow the same settings.
 //
@@ -24,6 +25,7 @@ struct ProcessNic {
   Address listener;
   bool backup = false;
   verbs::Port* port = nullptr;  // null: RDMA is not used, or the NIC has none
+  Attachment::Origin origin = Attachment::Origin::Found;
 };
 
 // The id of the NIC with this address on this host. `repeat` counts earlier rails of the process with the same address.
@@ -31,11 +33,9 @@ NicId nic_id(const std::string& host_identity, const Address& address, int repea
 
 // Listens on each of them. From any thread. `gloo_names`: see local_nics().
 Result<std::vector<ProcessNic>> process_nics(const std::string& gloo_names = "");
-// Fills in `rails`, `nics`, `backups` and `rdma`. Fails if THESEUS_NET=verbs cannot be met.
+// Fills in `rails`, `nics`, `attachments`, `backups` and `rdma`. Fails if THESEUS_NET=verbs cannot be met.
 Status describe_nics(Peer& self);
 
-// Whether data between hosts goes over RDMA. Equal on all ranks that have the same `peers`.
-bool uses_verbs(const std::vector<Peer>& peers);
 // Fails if some rank has THESEUS_NET=verbs and another cannot follow. Warns if only some ranks have RDMA.
 Status check_rdma(const std::vector<Peer>& peers, int rank);
 

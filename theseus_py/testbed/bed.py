@@ -67,9 +67,10 @@ class Testbed(DaemonClient):
         leaves: int = 1,
         spines: int = 1,
         trunk: float | str | None = None,
+        ring: bool = False,
     ) -> None:
         speed, between = (parse_rate(each) if isinstance(each, str) else each for each in (rate, trunk))
-        self.shape = Shape(hosts, nics, speed, priorities, leaves, spines, between)
+        self.shape = Shape(hosts, nics, speed, priorities, leaves, spines, between, ring)
         super().__init__(_start_daemon(self.shape, None))
 
     @classmethod

@@ -120,8 +120,8 @@ class Network:
             self._tune()
             kernel.enter(self._fabric)
             self._up(self._routes[host], "lo")
-            for nic, switch in enumerate(switches[self.shape.leaf(host)]):
-                self._plug(host, nic, switch)
+            for nic in range(self.shape.nics):
+                self._plug(host, nic, switches[self.shape.leaf(host)][self.shape.segment(host, nic)])
             self._plug_management(host, management)
         for host, nic in itertools.product(range(self.shape.hosts), range(self.shape.nics)):
             self._add_static_arp(host, nic)
@@ -145,7 +145,9 @@ class Network:
                     break
 
     def _switches(self, leaf: Switch, number: int) -> list[int]:
-        """A bridge a rail at one leaf, which routes between its rails and to other leaves."""
+        """A bridge a rail at one leaf, which routes between its rails and to other leaves; or one a cable."""
+        if self.shape.ring:
+            return [self._switch(leaf.route, f"cable{cable}") for cable in range(self.shape.hosts)]
         found = []
         for nic in range(self.shape.nics):
             found.append(self._switch(leaf.route, f"tor{nic}"))
@@ -186,7 +188,7 @@ class Network:
             if leaf != self.shape.leaf(host):
                 gateway = self.shape.leaf_address(self.shape.leaf(host), nic)
                 self._routes[host].route("add", dst=self.shape.leaf_network(leaf, nic), gateway=gateway)
-        if self.shape.nics > 1:
+        if self.shape.nics > 1 and not self.shape.ring:
             self._route_by_source(host, nic, switch)
         for route, index in ((self._routes[host], inner), (ports, outer)):
             self._limit(route, index, self.shape.rate)
@@ -216,12 +218,14 @@ class Network:
 
     def _add_static_arp(self, host: int, nic: int) -> None:
         """Adds static ARP entries. Otherwise ARP would wait in the same queues, and a NIC at 0 would look unplugged."""
-        for other in range(self.shape.hosts):
-            if other != host and self.shape.leaf(other) == self.shape.leaf(host):
+        shape = self.shape
+        for other, its in itertools.product(range(shape.hosts), range(shape.nics) if shape.ring else [nic]):
+            is_near = shape.leaf(other) == shape.leaf(host) and shape.segment(other, its) == shape.segment(host, nic)
+            if other != host and is_near:
                 self._routes[host].neigh(
                     "add",
-                    dst=self.shape.address(other, nic),
-                    lladdr=self.shape.hardware_address(other, nic),
+                    dst=shape.address(other, its),
+                    lladdr=shape.hardware_address(other, its),
                     ifindex=self._ends[host, nic][0],
                     state="permanent",
                 )

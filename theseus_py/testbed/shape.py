@@ -31,6 +31,7 @@ class Shape:
     `priorities`: NICs and switch ports serve packets in strict order of the upper three bits of their DSCP (CS7 first).
     `leaves`: above 1, hosts are dealt to so many leaf switches (host modulo leaves), which route over `spines` spine
     switches, each flow over one; `trunk`: bit/s of each link between leaf and spine and direction.
+    `ring`: there is no switch. Each host's first NIC is cabled to the next host's second, in a subnet of their own.
     """
 
     hosts: int = 4
@@ -40,6 +41,7 @@ class Shape:
     leaves: int = 1
     spines: int = 1
     trunk: float | None = None
+    ring: bool = False
 
     def __post_init__(self) -> None:
         for name, value, top in (("hosts", self.hosts, MOST_HOSTS), ("nics", self.nics, MOST_NICS)):
@@ -53,6 +55,8 @@ class Shape:
                 raise ValueError(f"{name} must be between 10 kbit and 1 tbit a second, not {rate:g}")
         if self.leaves == 1 and (self.spines > 1 or self.trunk is not None):
             raise ValueError("one switch has no spines and no trunk: ask for two leaves at least")
+        if self.ring and (self.hosts < 3 or self.nics != 2 or self.leaves > 1):
+            raise ValueError("a ring has at least 3 hosts with 2 NICs each, and no leaves")
 
     def check(self, host: int, nic: int) -> None:
         """Raises ValueError where there is no such NIC."""
@@ -72,7 +76,11 @@ class Shape:
 
     def address(self, host: int, nic: int) -> str:
         """Returns the IPv4 address of a NIC; NICs of one number at one leaf share a /24."""
-        return f"{self._prefix(self.leaf(host), nic)}.{host + 1}"
+        return f"{self._prefix(self.leaf(host), self.segment(host, nic))}.{host + 1}"
+
+    def segment(self, host: int, nic: int) -> int:
+        """Returns the number that the NICs of one subnet share: that of their rail, or in a ring that of their cable."""
+        return (host - nic) % self.hosts if self.ring else nic
 
     def _prefix(self, leaf: int, nic: int) -> str:
         return f"10.{77 + leaf + (self.leaves > 1)}.{nic}"
@@ -113,6 +121,8 @@ class Shape:
         """Returns a one-line description."""
         rate = "no limit" if self.rate is None else format_rate(self.rate)
         order = ", strict priorities" if self.priorities else ""
+        if self.ring:
+            order += ", cabled in a ring"
         if self.leaves > 1:
             trunk = "no limit" if self.trunk is None else format_rate(self.trunk)
             order += f", {self.leaves} leaves and {self.spines} spine{'s' * (self.spines > 1)} with trunks of {trunk}"

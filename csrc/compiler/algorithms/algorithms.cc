@@ -18,12 +18,6 @@ Algorithm make(std::string name, Collective collective, int ranks, int chunks, i
   return {std::move(name), collective, ranks, chunks, is_rooted(collective) ? root : 0, std::move(transfers)};
 }
 
-// A spread of every owner's chunks, used as the collective demands.
-Transfers used_as(Collective collective, const Transfers& spread) {
-  if (collective == Collective::AllReduce) return then(backwards(spread), spread);
-  return is_reducing(collective) ? backwards(spread) : spread;
-}
-
 void reserve(Transfers& transfers, int ranks, int chunks) {
   transfers.reserve(static_cast<size_t>(chunks) * static_cast<size_t>(std::max(ranks - 1, 0)));
 }

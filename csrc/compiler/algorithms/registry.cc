@@ -1,5 +1,6 @@
 #include "compiler/algorithms/registry.h"
 
+#include "compiler/algorithms/cables.h"
 #include "compiler/algorithms/healed.h"
 #include "compiler/algorithms/multilevel/multilevel.h"
 #include "schedule/fixed_order.h"
@@ -40,6 +41,10 @@ Result<Algorithm> build_pairwise(Collective, const Topology& topology, int) { re
 
 Result<Algorithm> build_multilevel(Collective collective, const Topology& topology, int root) {
   return multilevel("", collective, topology, root, kAllRanks);
+}
+
+Result<Algorithm> build_cables(Collective collective, const Topology& topology, int root) {
+  return along_cables("", collective, topology, root);
 }
 
 bool in_any_order(Collective /*collective*/, const TopologySummary& /*shape*/) { return true; }
@@ -113,6 +118,8 @@ std::span<const BuiltIn> built_ins() {
       {"multilevel", Pattern::Multilevel,
        "direct exchanges in groups of up to 16 hosts, then between groups; balances unequal NICs",
        kAllReduce | kHalves | kTrees | kAllToAll, false, build_multilevel, in_any_order},
+      {"cables", Pattern::Cables, "shortest paths between hosts that are cabled with no switch; else a two-way ring",
+       kAllReduce | kHalves | kTrees | kAllToAll | kRooted, false, build_cables, in_own_order},
   };
   return table;
 }
@@ -134,8 +141,10 @@ Result<Algorithm> build(const std::string& name, Collective collective, const To
     THESEUS_TRY(check_place(collective, topology, summary, root));
     return healed(name.substr(name.find(':') + 1), collective, topology, root);
   }
-  const bool is_multilevel = name == "multilevel" || name.starts_with("multilevel:");
-  const BuiltIn* entry = find_built_in(is_multilevel ? "multilevel" : name);
+  const std::string stem = name.substr(0, name.find(':'));
+  const std::string arguments = name.substr(std::min(name.size(), stem.size() + 1));
+  const bool is_multilevel = stem == "multilevel";
+  const BuiltIn* entry = find_built_in(is_multilevel || stem == kCablesAlgorithm ? stem : name);
   const std::string choice = "; for " + std::string(name_of(collective)) + " there are: " + names_for(collective);
   if (entry == nullptr) return Status::argument("there is no algorithm '" + name + "'" + choice);
   if (!entry->makes(collective)) {
@@ -145,8 +154,9 @@ Result<Algorithm> build(const std::string& name, Collective collective, const To
   if (topology.fixed_order) THESEUS_TRY(check_order(*entry, collective, summary));
   if (is_multilevel) {
     if (rank < kAllRanks || rank >= summary.ranks) return Status::argument("there is no rank " + std::to_string(rank));
-    return multilevel(name.substr(std::min(name.size(), sizeof "multilevel")), collective, topology, root, rank);
+    return multilevel(arguments, collective, topology, root, rank);
   }
+  if (stem == kCablesAlgorithm) return along_cables(arguments, collective, topology, root);
   return entry->build(collective, topology, root);
 }
 

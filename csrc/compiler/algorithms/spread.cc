@@ -4,6 +4,8 @@
 #include <numeric>
 #include <utility>
 
+#include "schedule/places.h"
+
 namespace theseus {
 
 int steps_of(const Transfers& transfers) {
@@ -28,6 +30,11 @@ Transfers then(Transfers first, Transfers second) {
     first.push_back(t);
   }
   return first;
+}
+
+Transfers used_as(Collective collective, const Transfers& spread) {
+  if (collective == Collective::AllReduce) return then(backwards(spread), spread);
+  return is_reducing(collective) ? backwards(spread) : spread;
 }
 
 void sort_transfers(Transfers& transfers) {

@@ -20,6 +20,9 @@ Transfers backwards(const Transfers& spread, TransferOp op = TransferOp::Reduce)
 // `second` after `first`.
 Transfers then(Transfers first, Transfers second);
 
+// A spread of every owner's chunks, used as the collective demands.
+Transfers used_as(Collective collective, const Transfers& spread);
+
 // Sorted by (step, chunk, src, dst), so that equal algorithms are equal lists.
 void sort_transfers(Transfers& transfers);
 

@@ -9,6 +9,7 @@
 #include <filesystem>
 #include <fstream>
 #include <span>
+#include <sstream>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -66,9 +67,8 @@ void add_ports_of(abi::Device* device, Ports& found, std::string& problems) {
     }
     const Result<Port*> port = Port::open(context, number);
     const Status usable = port.ok() ? (*port)->address().status() : port.status();
-    if (usable.ok()) {
-      found.usable.push_back(*port);
-    } else {
+    if (usable.ok() || (port.ok() && usable.code() == Code::RemoteError)) found.usable.push_back(*port);
+    if (!usable.ok()) {
       THESEUS_INFO(kLogNet, "%s", usable.message().c_str());
       problems += "; " + usable.message();
     }
@@ -89,7 +89,8 @@ Ports find_ports() {
   std::string problems;
   for (abi::Device* device : devices) add_ports_of(device, found, problems);
   if (list != nullptr) library()->free_device_list(list);
-  if (!found.usable.empty()) return found;
+  if (std::ranges::any_of(found.usable, &Port::up)) return found;
+  found.usable.clear();
   found.why_none = Status::system(!found.has_devices  ? "this host has no RDMA device (see ibv_devices)"
                                   : !problems.empty() ? problems.substr(2)
                                                       : "NCCL_IB_HCA='" + settings::ib_hca() +
@@ -192,9 +193,16 @@ PciDistance Port::distance_to(const std::string& address) const {
                       pci_place(fs::canonical("/sys/bus/pci/devices/" + name, none)));
 }
 
+uint32_t Port::megabits() const {
+  double gigabits = 0;
+  std::istringstream(sysfs("rate")) >> gigabits;
+  return static_cast<uint32_t>(1000 * gigabits);
+}
+
 bool Port::backs(const std::string& interface) const {
   const Result<PortAddress> own = address();
   if (own.ok() && own->ethernet) return sysfs("gid_attrs/ndevs/" + std::to_string(own->gid_index)) == interface;
+  if (!own.ok() && sysfs("gid_attrs/ndevs/0") == interface) return true;
   const std::string folder = "/sys/class/net/" + interface;
   const std::string device = pci_path(context_->device->path);
   return !device.empty() && device == pci_path(folder) &&

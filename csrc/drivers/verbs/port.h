@@ -35,6 +35,8 @@ class Port {
   // Fails while the port is down, is neither InfiniBand nor RoCE, or has no usable GID, naming it and the way out.
   Result<PortAddress> address() const;
   bool up() const { return up_.load(std::memory_order_acquire); }
+  // Of its link; 0: unknown.
+  uint32_t megabits() const;
   // Whether this network interface is the port's own: the Ethernet one of RoCE, or IPoIB.
   bool backs(const std::string& interface) const;
   // To the device with this PCI address, such as "0000:3B:00.0".
@@ -66,12 +68,12 @@ class Port {
 };
 
 struct Ports {
-  std::vector<Port*> usable;  // by PCI address
+  std::vector<Port*> usable;  // by PCI address; those that are down may come up
   Status why_none;            // if there are none
   bool has_devices = false;   // whatever their state, and whatever the settings select
 };
 
-// Those that NCCL_IB_HCA selects and that were up at the first call.
+// Those that NCCL_IB_HCA selects, if one of them was up at the first call.
 const Ports& ports();
 
 // Whether `bytes` may be registered, as far as the limit of locked memory tells. The error has the way out.

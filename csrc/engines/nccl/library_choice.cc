@@ -8,6 +8,7 @@
 #include "base/notice.h"
 #include "drivers/nccl/library.h"
 #include "engines/nccl/verdict.h"
+#include "transport/rail_map.h"
 
 namespace theseus {
 namespace {

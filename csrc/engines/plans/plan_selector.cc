@@ -1,8 +1,10 @@
 #include "engines/plans/plan_selector.h"
 
 #include "base/log.h"
+#include "compiler/algorithms/cables.h"
 #include "engines/program/sharing.h"
 #include "schedule/places.h"
+#include "select/balance/nic_health.h"
 
 namespace theseus {
 namespace {
@@ -14,6 +16,7 @@ constexpr uint64_t kNcclTag = UINT64_MAX;  // in reports; no plan has it
 PlanSelector::PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store,
                            ResourceTree& resources, Telemetry& telemetry)
     : rank_(team.rank),
+      topology_(team.topology),
       summary_(summary_of(team.topology)),
       has_nccl_(team.library == GpuLibrary::Both),
       forced_(std::move(settings.forced)),
@@ -114,7 +117,7 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
     picked.plan = &plan_of_schedule(call, schedule);
   } else if (tuned.variant != nullptr) {
     if (*tuned.variant == real_nccl_variant()) return picked;
-    picked.plan = &store_.of_algorithm(*tuned.variant, call.collective, call.root, total_bytes(call));
+    picked.plan = &plan_of_variant(call, *tuned.variant);
   } else if (!nccl) {
     picked.plan = &plan_of_choice(call, tuned.choice != nullptr ? *tuned.choice : choose_algorithm(call),
                                   picked.cacheable || !selected->remembered);
@@ -128,7 +131,16 @@ const KnownPlan& PlanSelector::plan_of_choice(const CollectiveCall& call, const 
     THESEUS_INFO(kLogTuning, "%s of %zu %s: %s (%s)", name_of(call.collective), call.count, name_of(call.type),
                  choice.algorithm.c_str(), choice.reason.c_str());
   }
-  return store_.of_algorithm({choice.algorithm, lowering_}, call.collective, call.root, total_bytes(call));
+  return plan_of_variant(call, {choice.algorithm, lowering_});
+}
+
+// The healer's schedules assume a switch, so cabled hosts derive their plans from the agreed health themselves.
+const KnownPlan& PlanSelector::plan_of_variant(const CollectiveCall& call, Variant variant) {
+  if (variant.name == kCablesAlgorithm && adaptation_ != nullptr) {
+    const std::string slow = slow_cables(topology_, installed_health(adaptation_->installed()));
+    if (!slow.empty()) variant.name += ":" + slow;
+  }
+  return store_.of_algorithm(variant, call.collective, call.root, total_bytes(call));
 }
 
 // The schedule is -1 where none of the context applies.

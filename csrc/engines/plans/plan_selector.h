@@ -65,9 +65,11 @@ class PlanSelector {
   PolicyRequest policy_request(const CollectiveCall& call, RedOp op) const;
   Choice choose_algorithm(const CollectiveCall& call) const;
   const KnownPlan& plan_of_choice(const CollectiveCall& call, const Choice& choice, bool logged);
+  const KnownPlan& plan_of_variant(const CollectiveCall& call, Variant variant);
   bool may_use_nccl(Collective collective) const;
 
   const int rank_;
+  const Topology& topology_;
   const TopologySummary summary_;
   const bool has_nccl_;
   const Forced forced_;

@@ -9,6 +9,7 @@
 #include "bootstrap/interfaces.h"
 #include "engines/device_driver.h"
 #include "transport/process_nics.h"
+#include "transport/rail_map.h"
 
 namespace theseus {
 namespace {

@@ -72,6 +72,29 @@ std::vector<uint64_t> rail_weights_with_backups(const Topology& topology, const 
   return weights;
 }
 
+// A ring runs at the speed of its slowest cable. Without that cable, AllReduce takes 1.5 times as long on a healthy
+// triangle, and less than that on larger rings.
+std::string slow_cables(const Topology& topology, const NicHealth& health) {
+  if (topology.cables.empty()) return "";
+  std::vector<std::pair<uint64_t, size_t>> by_speed;
+  for (const Cable& cable : topology.cables)
+    by_speed.emplace_back(std::min(health.speed_of(cable.nics[0]), health.speed_of(cable.nics[1])), by_speed.size());
+  std::ranges::sort(by_speed);
+  const int hosts = std::ranges::max(topology.host_of_rank) + 1;
+  std::vector<Cable> kept = topology.cables;
+  std::string left_out;
+  for (const auto& [speed, cable] : by_speed) {
+    if (3 * speed >= 2 * by_speed.back().first) break;
+    kept[cable] = {};
+    if (connects_all(kept, hosts)) {
+      left_out += (left_out.empty() ? "" : ",") + std::to_string(cable);
+    } else {
+      kept[cable] = topology.cables[cable];
+    }
+  }
+  return left_out;
+}
+
 std::vector<uint64_t> apportion(uint64_t total, std::span<const uint64_t> weights) {
   const uint64_t all = std::max(std::accumulate(weights.begin(), weights.end(), uint64_t{0}), uint64_t{1});
   std::vector<uint64_t> parts;

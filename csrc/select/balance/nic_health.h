@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <map>
 #include <span>
+#include <string>
 #include <string_view>
 #include <vector>
 
@@ -44,6 +45,9 @@ bool is_left_out(uint64_t speed, uint64_t part, uint64_t total);
 std::vector<uint64_t> rail_weights(const Topology& topology, const NicHealth& health, int from, int to);
 // Weights for the backup rails too. These are other ranks' own NICs, so they take only what slow rails cannot carry.
 std::vector<uint64_t> rail_weights_with_backups(const Topology& topology, const NicHealth& health, int from, int to);
+
+// The cables that plans should leave out, as the arguments of the algorithm `cables`. The others connect all hosts.
+std::string slow_cables(const Topology& topology, const NicHealth& health);
 
 // Splits `total` in proportion to `weights`, whose sum is above 0. The parts add up to `total`.
 std::vector<uint64_t> apportion(uint64_t total, std::span<const uint64_t> weights);

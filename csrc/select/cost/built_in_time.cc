@@ -141,7 +141,8 @@ Outline outline_of(Pattern pattern, bool ordered, Collective collective, int ran
     case Pattern::Direct:
     case Pattern::HierarchicalMesh:
     case Pattern::Pairwise:
-    case Pattern::Multilevel: break;
+    case Pattern::Multilevel:
+    case Pattern::Cables: break;
   }
   return direct_outline(collective, ranks);
 }

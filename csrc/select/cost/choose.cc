@@ -5,6 +5,7 @@
 #include <cstdio>
 #include <string_view>
 
+#include "compiler/algorithms/cables.h"
 #include "schedule/fixed_order.h"
 #include "schedule/places.h"
 #include "select/cost/built_in_time.h"
@@ -181,6 +182,14 @@ Work multilevel_work(const RequestShape& request, const Shape& s, double halves)
   return w;
 }
 
+// As hm, but both ways round the ring of hosts.
+Work cables_work(const RequestShape& request, const Shape& s, double halves) {
+  Work w = hm_work(request, s, halves);
+  w.net_steps = halves * std::floor(s.hosts / 2);
+  if (s.hosts > 2) w.net_bytes /= 2;
+  return w;
+}
+
 Work one_shot_work(const Shape& s) {
   Work w;
   (s.many_hosts ? w.net_steps : w.shm_steps) = 1;
@@ -201,6 +210,7 @@ Work work_of(Pattern pattern, const RequestShape& request, bool ordered) {
     case Pattern::HalvingDoubling: return halving_doubling_work(s);
     case Pattern::Hierarchical: return hierarchical_work(request, s, halves);
     case Pattern::Multilevel: return multilevel_work(request, s, halves);
+    case Pattern::Cables: return cables_work(request, s, halves);
     case Pattern::HierarchicalMesh: return hm_work(request, s, halves);
     case Pattern::Direct:
     case Pattern::Pairwise: break;
@@ -252,6 +262,9 @@ int fold_width(Pattern pattern, const RequestShape& request) {
   if (!is_reducing(request.collective)) return 1;
   if (pattern == Pattern::OneShot || pattern == Pattern::Direct) return t.ranks;
   if (pattern == Pattern::Hierarchical) return std::max(t.hosts, t.ranks_per_host);
+  // The ranks of a host and its neighbours.
+  if (pattern == Pattern::Cables)
+    return t.hosts - 1 + (t.ranks_per_host > 0 ? t.ranks_per_host : t.ranks - t.hosts + 1);
   return pattern == Pattern::HierarchicalMesh ? t.ranks_per_host : 2;
 }
 
@@ -261,8 +274,8 @@ constexpr int kMaxRanksForAllPairs = 128;
 
 bool too_large_to_build(Pattern pattern, const RequestShape& request, const Forced& forced) {
   const Collective collective = request.collective;
-  if (request.topology.ranks <= kMaxRanksForAllPairs || request.topology.hosts == 1 || is_rooted(collective) ||
-      collective == Collective::AllToAll || !forced.allows(collective, "multilevel")) {
+  if (request.topology.ranks <= kMaxRanksForAllPairs || request.topology.hosts == 1 || pattern == Pattern::Cables ||
+      is_rooted(collective) || collective == Collective::AllToAll || !forced.allows(collective, "multilevel")) {
     return false;
   }
   const bool one_chunk =
@@ -273,12 +286,25 @@ bool too_large_to_build(Pattern pattern, const RequestShape& request, const Forc
 // Elsewhere the other algorithms do as well with fewer messages; THESEUS_ALGO can still ask for it.
 bool is_for_multilevel(const RequestShape& request, const Forced& forced) {
   const auto allowed_other = [&](const BuiltIn& entry) {
-    return entry.pattern != Pattern::Multilevel && entry.makes(request.collective) &&
-           forced.allows(request.collective, entry.name);
+    return entry.pattern != Pattern::Multilevel && entry.pattern != Pattern::Cables &&
+           entry.makes(request.collective) && forced.allows(request.collective, entry.name);
   };
   return std::ranges::none_of(built_ins(), allowed_other) ||
          (request.topology.ranks > kMaxFolded && request.topology.hosts > 1 && !is_rooted(request.collective) &&
           request.collective != Collective::AllToAll);
+}
+
+// The other algorithms would send over the management network of cabled hosts. Behind a switch, `cables` gains nothing.
+void follow_cabling(const RequestShape& request, std::vector<Candidate>& candidates) {
+  const bool cabled = request.topology.cabled;
+  const auto fits = [cabled](const Candidate& each) { return (each.algorithm == kCablesAlgorithm) == cabled; };
+  if (std::ranges::none_of(candidates, [&](const Candidate& each) { return each.usable && fits(each); })) return;
+  for (Candidate& candidate : candidates) {
+    if (!candidate.usable || fits(candidate)) continue;
+    candidate.usable = false;
+    candidate.reason = cabled ? "does not follow the cables between these hosts"
+                              : "is chosen only for hosts that are cabled to each other with no switch";
+  }
 }
 
 std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, const CostConstants& costs) {
@@ -312,6 +338,7 @@ std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, c
     }
     candidates.push_back(std::move(candidate));
   }
+  follow_cabling(request, candidates);
   return candidates;
 }
 

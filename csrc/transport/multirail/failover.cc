@@ -1,6 +1,7 @@
 #include "transport/multirail/failover.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -51,22 +52,27 @@ RailFailover::~RailFailover() {
 }
 
 // Spare connections open with the first port to a peer, on its rail and the next, so that failover need not wait.
-void RailFailover::add(RailSendPort* port, int rails) {
+void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   const Route& own = port->route();
-  std::vector<Path>& paths = peers_[own.peer].paths;
-  paths.resize(static_cast<size_t>(rails));
-  for (int rail = own_rails_; rail < rails; ++rail) paths[static_cast<size_t>(rail)].backup = true;
-  Path& path = paths[static_cast<size_t>(own.rail)];
-  path.ports.push_back(port);
+  Peer& peer = peers_[own.peer];
+  while (peer.paths.size() < rails.pairs.size()) {
+    const size_t pair = peer.paths.size();
+    Path& path = peer.paths.emplace_back();
+    path.rail = rails.pairs[pair].own;
+    path.backup = std::cmp_greater_equal(pair, rails.primary);
+    path.lone = path.backup || rails.primary == 1;
+  }
+  const auto pair = static_cast<size_t>(own.pair);
+  peer.paths[pair].ports.push_back(port);
   ++ports_;
-  for (const int rail : {own.rail, (own.rail + 1) % rails}) open_spare(own.peer, peers_[own.peer], rail);
-  if (path.health.state() == State::Bad) set_avoided(*port, true);
+  for (const size_t each : {pair, (pair + 1) % peer.paths.size()}) open_spare(own.peer, peer, each);
+  if (peer.paths[pair].health.state() == State::Bad) set_avoided(*port, true);
 }
 
-void RailFailover::open_spare(int rank, Peer& peer, int rail) {
-  std::unique_ptr<SpareSender>& spare = peer.paths[static_cast<size_t>(rail)].spare;
+void RailFailover::open_spare(int rank, Peer& peer, size_t pair) {
+  std::unique_ptr<SpareSender>& spare = peer.paths[pair].spare;
   if (spare != nullptr) return;
-  Result<Route> route = route_to_(rank, rail);
+  Result<Route> route = route_to_(rank, static_cast<int>(pair));
   if (!route.ok()) return;
   route->channel = kSpareChannel;
   spare = std::make_unique<SpareSender>(context_, std::move(*route));
@@ -85,9 +91,9 @@ void RailFailover::renew_spares(int rank, Peer& peer, uint64_t now) {
       stuck |= port->waiting_ns(now) > limit && port->sender().unheard_ns(now) > limit;
     }
   }
-  for (size_t rail = 0; needed && rail < peer.paths.size(); ++rail) {
-    if (stuck) open_spare(rank, peer, static_cast<int>(rail));
-    if (peer.paths[rail].spare != nullptr) peer.paths[rail].spare->reconnect(now);
+  for (size_t pair = 0; needed && pair < peer.paths.size(); ++pair) {
+    if (stuck) open_spare(rank, peer, pair);
+    if (peer.paths[pair].spare != nullptr) peer.paths[pair].spare->reconnect(now);
   }
 }
 
@@ -133,8 +139,8 @@ uint64_t RailFailover::round_ns(const Peer& peer) const {
   return static_cast<uint64_t>(std::min(kRoundPieces * kPieceBytes * 1e9 / steady, static_cast<double>(kMaxRoundNs)));
 }
 
-uint64_t RailFailover::standstill_limit_ns(const Peer& peer, const Path& path) const {
-  const uint64_t least = is_lone(path) ? kLoneStandstillNs : kStandstillNs;
+uint64_t RailFailover::standstill_limit_ns(const Peer& peer, const Path& path) {
+  const uint64_t least = path.lone ? kLoneStandstillNs : kStandstillNs;
   return std::max(least, static_cast<uint64_t>(kStandstillRounds * static_cast<double>(peer.round_ns)));
 }
 
@@ -180,7 +186,7 @@ bool RailFailover::heard_elsewhere(const Peer& peer, const Path& path, uint64_t 
 bool RailFailover::heard_elsewhere(const Route& route, uint64_t now) const {
   const auto found = peers_.find(route.peer);
   return found != peers_.end() &&
-         heard_elsewhere(found->second, found->second.paths[static_cast<size_t>(route.rail)], now);
+         heard_elsewhere(found->second, found->second.paths[static_cast<size_t>(route.pair)], now);
 }
 
 void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
@@ -208,7 +214,7 @@ void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
   if (path.health.state() == State::Bad) {
     // While all paths were avoided, this one may have been given messages of the others.
     if (stands_still && path.spare != nullptr) path.spare->give_back();
-    return try_to_restore(path, worst_good_rate(peer, path), is_lone(path) ? limit : 0, now);
+    return try_to_restore(path, worst_good_rate(peer, path), path.lone ? limit : 0, now);
   }
   if (std::ranges::any_of(path.ports, &RailSendPort::lost)) return avoid(path, now, "lost a connection");
   if (stands_still) {
@@ -389,26 +395,27 @@ SpareSender* RailFailover::choose_spare(Peer& peer, const Path& path, bool only_
   const size_t count = peer.paths.size();
   size_t chosen = count;
   for (size_t i = 0; i < count; ++i) {
-    const size_t rail = (peer.next_path + i) % count;
-    const Path& other = peer.paths[rail];
+    const size_t pair = (peer.next_path + i) % count;
+    const Path& other = peer.paths[pair];
     if (&other == &path || !other.can_resend() || !other.spare->ready()) continue;
     if (only_idle && now > other.health.rated_at_ns() + kMaxRateAgeNs) continue;
     if (other.health.state() == State::Bad && (any_healthy || is_silent(other, now))) continue;
-    if (idle(rail)) {
-      chosen = rail;
+    if (idle(other.rail)) {
+      chosen = pair;
       break;
     }
-    if (chosen == count && !only_idle) chosen = rail;
+    if (chosen == count && !only_idle) chosen = pair;
   }
   if (chosen == count) return nullptr;
   peer.next_path = (chosen + 1) % count;
   return peer.paths[chosen].spare.get();
 }
 
-bool RailFailover::idle(size_t rail) const {
+bool RailFailover::idle(int rail) const {
   return std::ranges::none_of(peers_, [rail](const auto& each) {
     const std::vector<Path>& paths = each.second.paths;
-    return rail < paths.size() && std::ranges::any_of(paths[rail].ports, &RailSendPort::pending);
+    const auto path = std::ranges::find(paths, rail, &Path::rail);
+    return path != paths.end() && std::ranges::any_of(path->ports, &RailSendPort::pending);
   });
 }
 
@@ -419,7 +426,7 @@ void RailFailover::drive_spares(Peer& peer, uint64_t now) {
       if (receipt.rail >= peer.paths.size()) return;
       carrier.health.hear(now);
       for (RailSendPort* port : peer.paths[receipt.rail].ports) {
-        if (port->route().channel == receipt.channel) port->on_receipt(receipt);
+        if (port->route().channel == static_cast<int>(receipt.channel)) port->on_receipt(receipt);
       }
     });
   }

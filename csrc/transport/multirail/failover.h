@@ -6,7 +6,8 @@
 // - A path that stands still for more than a few round trips while another moves, or that is far slower, is avoided:
 //   its ports send nothing new, and all that has not arrived goes out again over the other paths' spare connections.
 // - A path that is somewhat slower has its waiting messages taken by idle paths.
-// - A backup rail is another rank's NIC, whose rate says nothing about this rank's. It serves only when a path stands
+// - A backup rail is another rank's NIC or a slower network, whose rate says nothing about this path. It serves only
+// when a path stands
 //   still for much longer than congestion explains.
 // - An avoided path is restored when it has drained and a trial message passes it fast enough, or after seconds in
 //   which nothing was to be sent over it.
@@ -23,6 +24,7 @@
 #include <string>
 #include <vector>
 
+#include "transport/attachment.h"
 #include "transport/multirail/send_port.h"
 #include "transport/multirail/spare.h"
 #include "transport/rail/path_health.h"
@@ -31,18 +33,16 @@ namespace theseus {
 
 class RailFailover {
  public:
-  using RouteTo = std::function<Result<Route>(int peer, int rail)>;
-  // The rails from `own_rails` on are backups.
-  RailFailover(const RailContext& context, int own_rails, RouteTo route_to)
-      : context_(context), own_rails_(own_rails), route_to_(std::move(route_to)) {}
+  using RouteTo = std::function<Result<Route>(int peer, int pair)>;
+  RailFailover(const RailContext& context, RouteTo route_to) : context_(context), route_to_(std::move(route_to)) {}
 
   // The ports must still exist.
   ~RailFailover();
   RailFailover(const RailFailover&) = delete;
   RailFailover& operator=(const RailFailover&) = delete;
 
-  // `rails`: how many lead to the port's peer; at least two.
-  void add(RailSendPort* port, int rails);
+  // `rails`: those that lead to the port's peer; at least two.
+  void add(RailSendPort* port, const PeerRails& rails);
   // Measures paths, changes their states, and resends.
   void progress(uint64_t now);
   // Whether another rail than this route's leads to its peer.
@@ -85,19 +85,21 @@ class RailFailover {
     Probe probe;
     Trial trial;
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
+    int rail = 0;
     bool backup = false;
+    bool lone = false;  // no other path is comparable to it
 
     bool can_resend() const { return spare != nullptr && spare->sender().open(); }
   };
   struct Peer {
-    std::vector<Path> paths;  // by rail
+    std::vector<Path> paths;  // by Route::pair
     size_t next_path = 0;
     uint64_t queried_at_ns = 0;
     uint64_t round_ns = 0;  // what its best path needs for a few pieces
     bool active = false;    // busy() at the last assessment
   };
 
-  void open_spare(int rank, Peer& peer, int rail);
+  void open_spare(int rank, Peer& peer, size_t pair);
   void renew_spares(int rank, Peer& peer, uint64_t now);
   static void measure(Path& path, uint64_t now, uint64_t window_ns);
   void decide(Peer& peer, Path& path, uint64_t now);
@@ -113,19 +115,16 @@ class RailFailover {
   static bool is_silent(const Path& path, uint64_t now);
   static void drive_spares(Peer& peer, uint64_t now);
   SpareSender* choose_spare(Peer& peer, const Path& path, bool only_idle, uint64_t now);
-  bool idle(size_t rail) const;
+  bool idle(int rail) const;
   bool busy(const Peer& peer) const;
-  // Whether no other path is comparable to it.
-  bool is_lone(const Path& path) const { return path.backup || own_rails_ == 1; }
   uint64_t round_ns(const Peer& peer) const;
-  uint64_t standstill_limit_ns(const Peer& peer, const Path& path) const;
+  static uint64_t standstill_limit_ns(const Peer& peer, const Path& path);
   static double best_other_rate(const Peer& peer, const Path& path);
   static double worst_good_rate(const Peer& peer, const Path& path);
   static bool heard_elsewhere(const Peer& peer, const Path& path, uint64_t now);
   static bool has_other(const Peer& peer, const Path& path);
 
   const RailContext& context_;
-  const int own_rails_;
   const RouteTo route_to_;
   std::map<int, Peer> peers_;
   size_t ports_ = 0;

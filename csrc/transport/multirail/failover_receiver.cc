@@ -17,10 +17,10 @@ constexpr size_t kMaxSparesPerRail = 8;
 
 }  // namespace
 
-void FailoverReceiver::add_peer(int rank, int rails) {
+void FailoverReceiver::add_peer(int rank, const PeerRails& rails) {
   const auto [peer, fresh] = peers_.try_emplace(rank);
   if (!fresh) return;
-  peer->second.rails = static_cast<size_t>(rails);
+  peer->second.rails = rails.pairs;
   accept_spares(rank, peer->second);  // progress() has ignored those that came before
 }
 
@@ -69,8 +69,9 @@ void FailoverReceiver::accept_spares(int rank, Peer& peer) {
   const auto on_message = [this, rank, &peer](SpareReceiver& by, MessageSlot message) {
     return deliver(rank, peer, by, std::move(message));
   };
-  for (int rail = 0; rail < static_cast<int>(peer.rails); ++rail) {
-    while (peer.spares.size() < kMaxSparesPerRail * peer.rails) {
+  for (const RailPair& pair : peer.rails) {
+    const int rail = pair.own;
+    while (peer.spares.size() < kMaxSparesPerRail * peer.rails.size()) {
       auto connection = context_.backend->accept(rank, rail, kSpareChannel, SpareReceiver::kBufferBytes);
       if (connection == nullptr) break;
       for (const auto& earlier : peer.spares) {
@@ -80,7 +81,7 @@ void FailoverReceiver::accept_spares(int rank, Peer& peer) {
       update_other_rails(peer);
     }
   }
-  if (peer.spares.size() == kMaxSparesPerRail * peer.rails) arrivals_seen_ = 0;
+  if (peer.spares.size() == kMaxSparesPerRail * peer.rails.size()) arrivals_seen_ = 0;
 }
 
 void FailoverReceiver::drop_superseded(Peer& peer) {
@@ -97,7 +98,7 @@ Status FailoverReceiver::deliver(int rank, Peer& peer, SpareReceiver& spare, Mes
   expect_data();
   const MessageHeader& header = message.header();
   const bool query = header.kind == MessageHeader::kQuery;
-  if (header.rail >= peer.rails) {
+  if (header.rail >= peer.rails.size()) {
     return Status::internal("rank " + std::to_string(rank) +
                             " sent a malformed message on a spare connection: there is no rail " +
                             std::to_string(header.rail));
@@ -105,7 +106,7 @@ Status FailoverReceiver::deliver(int rank, Peer& peer, SpareReceiver& spare, Mes
   const Result<RailRecvPort*> port = open_port_(rank, header.rail, header.channel);
   if (!port.ok()) return port.status();
   if (const auto unclaimed = peer.unclaimed.find(*port); unclaimed != peer.unclaimed.end()) {
-    if (peer.unclaimed.size() > kMaxUnclaimedChannels * peer.rails) return too_many_channels(rank);
+    if (peer.unclaimed.size() > kMaxUnclaimedChannels * peer.rails.size()) return too_many_channels(rank);
     if (!query) ++unclaimed->second, ++peer.unclaimed_messages;
     if (peer.unclaimed_messages > kMaxUnclaimedMessages) {
       return Status::internal("rank " + std::to_string(rank) + " sent more than " +
@@ -159,7 +160,8 @@ void FailoverReceiver::update_other_rails(Peer& peer) {
   const bool expected = context_.now() < peer.expect_until_ns;
   for (RailRecvPort* port : peer.ports) {
     bool available = false;
-    for (int rail = 0; rail < static_cast<int>(peer.rails); ++rail) {
+    for (const RailPair& pair : peer.rails) {
+      const int rail = pair.own;
       if (rail == port->route().rail) continue;
       const auto spare = std::ranges::find_if(
           peer.spares, [rail](const auto& each) { return each->rail() == rail && !each->superseded(); });

@@ -7,6 +7,7 @@
 #include <memory>
 #include <vector>
 
+#include "transport/attachment.h"
 #include "transport/multirail/recv_port.h"
 #include "transport/multirail/spare.h"
 
@@ -15,12 +16,12 @@ namespace theseus {
 class FailoverReceiver {
  public:
   // Opens the port if necessary: a sender may be ahead of this rank, and does not resend what was delivered.
-  using OpenPort = std::function<Result<RailRecvPort*>(int peer, int rail, int channel)>;
+  using OpenPort = std::function<Result<RailRecvPort*>(int peer, int pair, int channel)>;
   FailoverReceiver(const RailContext& context, OpenPort open_port)
       : context_(context), open_port_(std::move(open_port)) {}
 
-  // Accepts the peer's spare connections from now on. `rails`: how many lead to it.
-  void add_peer(int rank, int rails);
+  // Accepts the peer's spare connections from now on. `rails`: those that lead to it.
+  void add_peer(int rank, const PeerRails& rails);
   // A port of such a peer. Until claim(), it counts as opened by the peer's messages, which are limited.
   void add(RailRecvPort* port);
   void claim(RailRecvPort* port);
@@ -43,7 +44,7 @@ class FailoverReceiver {
     bool owed = false;  // the sender has resent or queried since
   };
   struct Peer {
-    size_t rails = 0;
+    std::vector<RailPair> rails;
     std::vector<std::unique_ptr<SpareReceiver>> spares;
     std::vector<RailRecvPort*> ports;
     std::map<const RailRecvPort*, size_t> unclaimed;  // with the number of messages that each was given

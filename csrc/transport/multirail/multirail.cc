@@ -28,9 +28,25 @@ constexpr uint64_t kReconnectGraceNs = 1'600'000'000;
 constexpr long kFlushSleepNs = 1'000'000;
 constexpr int kFlushSpins = 100;
 
+// Of a caller's channel. Above them, Route::channel has the caller's rail if that shares a pair with another.
+constexpr int kChannelBits = 16;
+constexpr int kMaxRails = 256;  // MessageHeader::rail
+
 uint64_t port_key(const Route& route) {
-  return static_cast<uint64_t>(route.peer) << 32 | static_cast<uint64_t>(route.rail) << 16 |
+  return static_cast<uint64_t>(route.peer) << 32 | static_cast<uint64_t>(route.pair) << 24 |
          static_cast<uint64_t>(route.channel);
+}
+
+std::vector<RemotePeer> with_pairs(std::vector<RemotePeer> peers, int rails, int own_rails) {
+  for (RemotePeer& peer : peers) {
+    PeerRails& paired = peer.paired;
+    if (paired.pairs.empty()) {
+      paired.primary = std::min(static_cast<int>(peer.rails.size()), rails);
+      for (int rail = 0; rail < paired.primary; ++rail) paired.pairs.push_back({rail, rail});
+    }
+    paired.primary = std::min(paired.primary, own_rails);
+  }
+  return peers;
 }
 
 }  // namespace
@@ -51,15 +67,17 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
                      MultiRailOptions options)
     : context_{std::move(backend), std::move(options.clock), options.slot_bytes, options.slots, options.pacing},
       rank_(rank),
-      peers_(std::move(peers)),
+      peers_(with_pairs(std::move(peers), context_.backend->rails(), options.own_rails)),
+      own_rails_(options.own_rails),
+      counted_rails_(options.counted_rails),
       failover_enabled_(options.failover),
       background_loop_(options.background),
       egress_(options.egress),
       rank_anew_(std::move(options.rank_anew)),
       parallel_(rails_, options.threads),
-      failover_(context_, options.own_rails, [this](int peer, int rail) { return route_to(peer, rail, 0); }),
-      failover_receiver_(context_,
-                         [this](int peer, int rail, int channel) { return open_recv_port(peer, rail, channel); }),
+      failover_(context_, [this](int peer, int pair) { return route_to(peer, pair, 0); }),
+      failover_receiver_(
+          context_, [this](int peer, int pair, int channel) { return open_recv_port(route_to(peer, pair, channel)); }),
       departures_(context_, std::move(options.departures)),
       background_([this] { return progress_in_background(); }, departures_.get()) {
   rails_.resize(static_cast<size_t>(context_.backend->rails()));
@@ -69,25 +87,40 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       options.threads > 0 && rails_.size() > 1 && context_.backend->has_independent_connections() && !context_.paced();
 }
 
-int MultiRail::rails_to(int peer) const {
-  return static_cast<int>(std::min(peers_[static_cast<size_t>(peer)].rails.size(), rails_.size()));
+// Only the plans' own backup rails use the pairs that stand by.
+int MultiRail::pair_of(int peer, int rail) const {
+  const PeerRails& rails = rails_to(peer);
+  return rail % std::max(rail < own_rails_ ? rails.primary : static_cast<int>(rails.pairs.size()), 1);
 }
 
-Result<Route> MultiRail::route_to(int peer, int rail, int channel) const {
-  if (peer < 0 || peer >= static_cast<int>(peers_.size()) || peer == rank_ || rail < 0 || channel < 0 ||
-      channel > std::numeric_limits<uint16_t>::max()) {
+int MultiRail::backend_rail(int peer, int rail) const {
+  const std::vector<RailPair>& pairs = rails_to(peer).pairs;
+  return pairs.empty() ? 0 : pairs[static_cast<size_t>(pair_of(peer, rail))].own;
+}
+
+Result<Route> MultiRail::route_of_port(int peer, int rail, int channel) const {
+  if (peer < 0 || peer >= static_cast<int>(peers_.size()) || peer == rank_ || rail < 0 || rail >= kMaxRails ||
+      channel < 0 || channel >= 1 << kChannelBits) {
     return Status::internal("there is no connection to rank " + std::to_string(peer) + ", rail " +
                             std::to_string(rail) + ", channel " + std::to_string(channel));
   }
-  const RemotePeer& other = peers_[static_cast<size_t>(peer)];
-  const int rails = rails_to(peer);
-  if (rails == 0) {
-    return Status::system("no network interface leads to rank " + std::to_string(peer) + " (" + other.host +
-                          "): see NCCL_SOCKET_IFNAME and THESEUS_NICS");
+  if (rails_to(peer).pairs.empty()) {
+    return Status::system("no network interface leads to rank " + std::to_string(peer) + " (" +
+                          peers_[static_cast<size_t>(peer)].host + "): see NCCL_SOCKET_IFNAME and THESEUS_NICS");
   }
-  rail = backend_rail(peer, rail);
-  Route route{peer, other.host, other.identity, rail, channel, other.rails[static_cast<size_t>(rail)], {}};
-  if (static_cast<size_t>(rail) < other.nics.size()) route.peer_nic = other.nics[static_cast<size_t>(rail)];
+  const int pair = pair_of(peer, rail);
+  return route_to(peer, pair, pair == rail ? channel : rail << kChannelBits | channel);
+}
+
+Result<Route> MultiRail::route_to(int peer, int pair, int channel) const {
+  const RemotePeer& other = peers_[static_cast<size_t>(peer)];
+  const RailPair ends = other.paired.pairs[static_cast<size_t>(pair)];
+  const auto far_end = static_cast<size_t>(ends.peer);
+  Route route{
+      peer, other.host, ends.own < counted_rails_ ? other.identity : "", ends.own, channel, other.rails[far_end], {}};
+  route.peer_rail = ends.peer;
+  route.pair = pair;
+  if (far_end < other.nics.size()) route.peer_nic = other.nics[far_end];
   Result<std::string> path = context_.backend->describe_path(route);
   if (!path.ok()) return path.status();
   route.path = std::move(*path);
@@ -96,7 +129,7 @@ Result<Route> MultiRail::route_to(int peer, int rail, int channel) const {
 
 Result<SendPort*> MultiRail::send_port(int peer, int rail, int channel) {
   background_.reclaim();
-  Result<Route> route = route_to(peer, rail, channel);
+  Result<Route> route = route_of_port(peer, rail, channel);
   if (!route.ok()) return route.status();
   std::unique_ptr<RailSendPort>& port = send_ports_[port_key(*route)];
   if (port == nullptr) {
@@ -111,9 +144,9 @@ Result<SendPort*> MultiRail::send_port(int peer, int rail, int channel) {
   return port.get();
 }
 
-Result<RailRecvPort*> MultiRail::open_recv_port(int peer, int rail, int channel) {
-  Result<Route> route = route_to(peer, rail, channel);
+Result<RailRecvPort*> MultiRail::open_recv_port(Result<Route> route) {
   if (!route.ok()) return route.status();
+  const int peer = route->peer;
   std::unique_ptr<RailRecvPort>& port = recv_ports_[port_key(*route)];
   if (port == nullptr) {
     port = std::make_unique<RailRecvPort>(context_, std::move(*route), background_, fails_over_to(peer));
@@ -128,7 +161,7 @@ Result<RailRecvPort*> MultiRail::open_recv_port(int peer, int rail, int channel)
 
 Result<RecvPort*> MultiRail::recv_port(int peer, int rail, int channel) {
   background_.reclaim();
-  const Result<RailRecvPort*> port = open_recv_port(peer, rail, channel);
+  const Result<RailRecvPort*> port = open_recv_port(route_of_port(peer, rail, channel));
   if (!port.ok()) return port.status();
   failover_receiver_.claim(*port);
   return *port;

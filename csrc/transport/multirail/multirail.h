@@ -26,15 +26,17 @@ namespace theseus {
 struct RemotePeer {
   std::string host;                // for error messages
   std::string identity;            // host_identity() of its host; flows are counted by it, and hidden if empty
-  std::vector<RailAddress> rails;  // by rail
-  std::vector<NicId> nics = {};    // by rail, for the flow counters; may be empty
+  std::vector<RailAddress> rails;  // by the peer's rail
+  std::vector<NicId> nics = {};    // likewise, for the flow counters; may be empty
+  PeerRails paired = {};           // empty: the rails that both ranks have, by position
 };
 
 struct MultiRailOptions {
   size_t slot_bytes = 0;  // the longest message
   int slots = 0;          // messages that a sender can commit before its receiver takes any
   bool failover = true;
-  int own_rails = std::numeric_limits<int>::max();  // the rails after these are backups
+  int own_rails = std::numeric_limits<int>::max();  // at most so many carry traffic to a peer; the others are backups
+  int counted_rails = std::numeric_limits<int>::max();  // the flows of later rails are hidden
   Clock clock = now_ns;
   Pacing* pacing = nullptr;         // null: no virtual NICs
   EventLoop* background = nullptr;  // the thread that makes progress between requests; null: none does
@@ -56,7 +58,8 @@ class MultiRail {
   // `peers` by rank; the own entry is unused.
   MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<RemotePeer> peers, MultiRailOptions options);
 
-  // Made at first use. `rail` is taken modulo the rails that both ends have.
+  // Made at first use. `rail` counts the pairs of NICs that lead to the peer. Where there are too few, rails share a
+  // pair, but never a port.
   Result<SendPort*> send_port(int peer, int rail, int channel);
   Result<RecvPort*> recv_port(int peer, int rail, int channel);
   // True until a port is asked for.
@@ -65,9 +68,9 @@ class MultiRail {
   // Lets NICs read and write this memory (SendPort::post_reference, RecvPort::post_buffer) for as long as this object
   // exists. Ranges must not overlap. HostRanges need no such call.
   Result<const MemoryRegion*> register_memory(const MemoryRange& range);
-  // These three from any thread. backend_rail(): the rail that send_port() and recv_port() take for this one.
+  // These three from any thread. backend_rail(): the NIC that send_port() and recv_port() take for this rail.
   bool registers_memory() const { return context_.backend->registers_memory(); }
-  int backend_rail(int peer, int rail) const { return rail % std::max(rails_to(peer), 1); }
+  int backend_rail(int peer, int rail) const;
   Status check_gpu_direct(int rail, const std::string& gpu) const {
     return context_.backend->check_gpu_direct(rail, gpu);
   }
@@ -113,10 +116,12 @@ class MultiRail {
   void shut_down();
 
  private:
-  int rails_to(int peer) const;
-  bool fails_over_to(int peer) const { return failover_enabled_ && rails_to(peer) > 1; }
-  Result<Route> route_to(int peer, int rail, int channel) const;
-  Result<RailRecvPort*> open_recv_port(int peer, int rail, int channel);
+  const PeerRails& rails_to(int peer) const { return peers_[static_cast<size_t>(peer)].paired; }
+  bool fails_over_to(int peer) const { return failover_enabled_ && rails_to(peer).pairs.size() > 1; }
+  int pair_of(int peer, int rail) const;
+  Result<Route> route_of_port(int peer, int rail, int channel) const;
+  Result<Route> route_to(int peer, int pair, int channel) const;
+  Result<RailRecvPort*> open_recv_port(Result<Route> route);
   bool pending(const RailSendPort& port) const;
   bool unsettled() const;
   void record(const Status& status, int peer);
@@ -134,6 +139,8 @@ class MultiRail {
   RailContext context_;  // first, so that the backend outlives the connections
   const int rank_;
   const std::vector<RemotePeer> peers_;
+  const int own_rails_;
+  const int counted_rails_;
   const bool failover_enabled_;
   EventLoop* const background_loop_;
   Egress* egress_;

@@ -168,8 +168,8 @@ Status RailRecvPort::insert(MessageSlot message) {
 }
 
 Receipt RailRecvPort::receipt() const {
-  return {.rail = static_cast<uint16_t>(route_.rail),
-          .channel = static_cast<uint16_t>(route_.channel),
+  return {.rail = static_cast<uint32_t>(route_.pair),
+          .channel = static_cast<uint32_t>(route_.channel),
           .complete = buffer_.complete(),
           .released = buffer_.released(),
           .early = buffer_.early_mask(),

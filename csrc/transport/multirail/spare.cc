@@ -38,8 +38,8 @@ void SpareSender::query(const RailSendPort& port) {
 }
 
 void SpareSender::load(const Route& route, RailSendPort* port) {
-  message_.header().rail = static_cast<uint16_t>(route.rail);
-  message_.header().channel = static_cast<uint16_t>(route.channel);
+  message_.header().rail = static_cast<uint32_t>(route.pair);
+  message_.header().channel = static_cast<uint32_t>(route.channel);
   port_ = port;
   loaded_ = true;
   sent_ = 0;

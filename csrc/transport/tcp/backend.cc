@@ -80,7 +80,7 @@ std::unique_ptr<SendConnection> TcpBackend::connect(const Route& route, size_t b
                     .purpose = Purpose::Data,
                     .source = rank_,
                     .destination = route.peer,
-                    .rail = route.rail,
+                    .rail = route.peer_rail,
                     .channel = route.channel,
                     .tag = route.generation};
   return std::make_unique<TcpSendConnection>(route, TcpConnector(route, local, remote.on_link_of(local), hello,

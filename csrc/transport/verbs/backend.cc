@@ -93,6 +93,7 @@ Result<std::unique_ptr<NetBackend>> VerbsBackend::open(const CommId& communicato
                        ranks](const Hello& hello, Socket socket) {
     if (hello.source < 0 || hello.source >= ranks || hello.rail < 0 || hello.rail >= static_cast<int>(ports.size()))
       return;
+    if (ports[static_cast<size_t>(hello.rail)] == nullptr) return;
     if (!std::has_single_bit(hello.tag) || hello.tag < verbs::kMinRingBytes || hello.tag > verbs::kMaxRingBytes) return;
     Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(hello.tag);
     if (!ring.ok()) {
@@ -128,7 +129,7 @@ Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const Memory
   auto region = std::make_unique<verbs::RailRegistrations>();
   region->by_rail.resize(ports_.size());
   for (size_t rail = 0; rail < ports_.size(); ++rail) {
-    if (range.rail != kAllRails && std::cmp_not_equal(rail, range.rail)) continue;
+    if (ports_[rail] == nullptr || (range.rail != kAllRails && std::cmp_not_equal(rail, range.rail))) continue;
     Result<std::unique_ptr<Registration>> made =
         range.device != nullptr
             ? Registration::make_on_device(*ports_[rail], range.data, range.bytes, range.device->dmabuf())
@@ -154,7 +155,7 @@ std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t
                     .purpose = Purpose::Verbs,
                     .source = rank_,
                     .destination = route.peer,
-                    .rail = route.rail,
+                    .rail = route.peer_rail,
                     .channel = route.channel,
                     .tag = std::bit_ceil(std::clamp(buffer_bytes, verbs::kMinRingBytes, verbs::kMaxRingBytes))};
   const Address remote = Address::decode(route.address).value();  // describe_path() has accepted it

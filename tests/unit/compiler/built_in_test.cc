@@ -1,7 +1,9 @@
 // Every built-in algorithm computes its collective: proven by the verifier and tried on integers.
 #include <gtest/gtest.h>
 
+#include <map>
 #include <numeric>
+#include <tuple>
 
 #include "compiler/algorithms/registry.h"
 #include "compiler/lowering/lower.h"
@@ -89,6 +91,69 @@ TEST(OnOddHosts, InterleavedAndUnevenHostsWork) {
   expect_all_right({{0, 1, 0, 1, 0, 1}, 2});
   expect_all_right({{7, 7, 7, 3, 3}, 3});
   expect_all_right({{0, 1, 2, 2, 1, 0, 0}, 2});
+}
+
+// Cable i leads from host i to the next, and `parallel` - 1 more run beside each.
+Topology cabled_ring(int hosts, int ranks_per_host, int parallel = 1) {
+  Topology topology = uniform_hosts(hosts, ranks_per_host, parallel);
+  for (int cable = 0; cable < hosts * parallel; ++cable) {
+    const int host = cable % hosts, next = (cable + 1) % hosts;
+    topology.cables.push_back({{std::min(host, next), std::max(host, next)}});
+  }
+  return topology;
+}
+
+// By direction of a cable (source, destination, rail): the part of the data that it carries.
+std::map<std::tuple<int, int, int>, double> loads_of(const Algorithm& algorithm, const Topology& topology) {
+  std::map<std::tuple<int, int, int>, double> loads;
+  for (const Transfer& transfer : algorithm.transfers) {
+    const int from = topology.host_of_rank[transfer.src], to = topology.host_of_rank[transfer.dst];
+    if (from != to) loads[{from, to, transfer.rail}] += 1.0 / algorithm.chunks;
+  }
+  return loads;
+}
+
+TEST(OnCables, EveryCollectiveIsRightAndUsesOnlyTheCablesThatAreLeft) {
+  for (const Topology& topology : {cabled_ring(3, 1), cabled_ring(4, 2), cabled_ring(5, 1, 2), cabled_ring(8, 1)}) {
+    for (const std::string name : {"cables", "cables:1"}) {
+      for (int c = 0; c < kCollectives; ++c) {
+        const auto collective = static_cast<Collective>(c);
+        if (!has_plans(collective)) continue;
+        SCOPED_TRACE(name + " " + name_of(collective) + ", " + std::to_string(topology.cables.size()) + " cables");
+        const Algorithm algorithm = build(name, collective, topology, is_rooted(collective) ? 2 : 0).value();
+        expect_right(lower(algorithm, topology).value(), 1, true);
+        const int hosts = summary_of(topology).hosts;
+        for (const auto& [way, load] : loads_of(algorithm, topology)) {
+          const auto [from, to, rail] = way;
+          EXPECT_TRUE((from + 1) % hosts == to || (to + 1) % hosts == from) << from << " to " << to;
+          EXPECT_FALSE(name != "cables" && from * to == 2 && rail == 0);
+        }
+      }
+    }
+  }
+}
+
+TEST(OnCables, AllReduceLoadsEachDirectionWithItsLeast) {
+  for (const int hosts : {3, 4, 5, 8}) {
+    for (const int parallel : {1, 2}) {
+      const Topology ring = cabled_ring(hosts, 2, parallel);
+      const auto whole = loads_of(build("cables", Collective::AllReduce, ring).value(), ring);
+      EXPECT_EQ(whole.size(), 2 * ring.cables.size());
+      for (const auto& [way, load] : whole) EXPECT_NEAR(load, (hosts - 1.0) / hosts / parallel, 1e-9);
+    }
+    const Topology ring = cabled_ring(hosts, 1);
+    for (const auto& [way, load] : loads_of(build("cables:0", Collective::AllReduce, ring).value(), ring))
+      EXPECT_NEAR(load, 1, 1e-9);
+  }
+}
+
+TEST(OnCables, CablesThatCannotBeLeftOutAreRefused) {
+  const auto message = [](const char* name) {
+    return build(name, Collective::AllReduce, cabled_ring(4, 1)).status().message();
+  };
+  EXPECT_EQ(message("cables:0,2"), "algorithm 'cables' cannot reach all hosts without cables 0,2");
+  EXPECT_NE(message("cables:4").find("these hosts have 4 cables"), std::string::npos);
+  EXPECT_NE(message("cables:1x").find("cannot leave out '1x'"), std::string::npos);
 }
 
 TEST(ManyRanks, EveryAlgorithmIsProvenAtThirtyTwoAndSixtyFour) {

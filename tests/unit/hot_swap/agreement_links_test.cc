@@ -34,7 +34,7 @@ std::vector<std::string> delivered(const std::vector<std::string>& streams, int 
     EXPECT_TRUE(kind == Kind::Agreement || kind == Kind::Member || kind == Kind::Wake);
     messages.push_back(message(messages.size(), kind, bytes));
   };
-  const auto links = AgreementLinks::open(hello.communicator, 0, peers, single_host(2), receive).value();
+  const auto links = AgreementLinks::open(hello.communicator, 0, peers, receive).value();
   for (const std::string& bytes : streams) {
     const Socket socket =
         ProcessServer::connect_unix(ProcessServer::get().value()->unix_name(), hello, deadline).value();
@@ -77,8 +77,8 @@ TEST(AgreementLinks, DropWhatIsSentToARankThatHasClosedItsLinks) {
   for (Peer& peer : peers) peer.server = {ProcessServer::get().value()->loopback_address()};
   const CommId communicator = random_id();
   const auto ignore = [](int, Kind, const std::string&) {};
-  const auto links = AgreementLinks::open(communicator, 0, peers, single_host(2), ignore).value();
-  AgreementLinks::open(communicator, 1, peers, single_host(2), ignore).value()->close();
+  const auto links = AgreementLinks::open(communicator, 0, peers, ignore).value();
+  AgreementLinks::open(communicator, 1, peers, ignore).value()->close();
   links->send(1, Kind::Wake, "");
   for (const Deadline deadline = Deadline::after(30); !links->flushed() && !deadline.expired();) links->flush();
   EXPECT_TRUE(links->flushed());

@@ -8,6 +8,7 @@
 #include "malformed.h"
 #include "runtime/communicator.h"
 #include "transport/process_nics.h"
+#include "transport/rail_map.h"
 
 namespace theseus::joining_test {
 namespace {
@@ -122,6 +123,7 @@ TEST(Joining, RanksWithOwnNicsExchangeBackupsOnce) {
   for (size_t rank = 0; rank < peers.size(); ++rank) {
     peers[rank].rails.push_back(address);
     peers[rank].nics.push_back(rank ^ 1);
+    peers[rank].attachments.resize(2);
     peers[rank].backups = 1;
     peers[rank] = decode_peer(encode(peers[rank])).value();
   }

@@ -121,7 +121,7 @@ class FakeNetwork {
     link->send_capacity = buffer_bytes;
     link->delivered_at_ns = now_ns_;
     links_.push_back(link);
-    unaccepted_[{route.address, source, route.rail, route.channel}].push_back(link);
+    unaccepted_[{route.address, source, route.peer_rail, route.channel}].push_back(link);
     ++connections_;
     return link;
   }

@@ -1,0 +1,47 @@
+"""Hosts that are cabled in a ring, with no switch and no setting."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from benchmarks.healing import nic_rank
+from benchmarks.healing.cables import NO_SETTING
+from benchmarks.healing.nic_caps import Cap
+from benchmarks.healing.nic_job import NicJob
+from theseus_py.testbed import Shape
+
+SIZE = 3 << 20
+COMMAND = [sys.executable, str(Path(nic_rank.__file__)), "theseus", str(SIZE)]
+
+
+def sent(job, collective="all_reduce"):
+    """What each NIC sends in one call, as a part of the call's size. The job checks the result."""
+    return [[nic.sent / SIZE for nic in host] for host in job.run(collective, SIZE).traffic]
+
+
+def wait_for(job, expected):
+    deadline = time.monotonic() + 90
+    while not all(row == pytest.approx(wanted, abs=0.1) for row, wanted in zip(found := sent(job), expected, strict=True)):
+        assert time.monotonic() < deadline, found
+
+
+def test_a_pulled_cable_heals_and_comes_back():
+    with NicJob("ring", Shape(4, 2, 100e6, ring=True), COMMAND, environment=NO_SETTING) as job:
+        whole = [[0.78, 0.78]] * 4
+        wait_for(job, whole)
+        job.cap([Cap(1, 0, 0.0)])
+        wait_for(job, [[1.04, 1.04], [0, 1.04], [1.04, 0], [1.04, 1.04]])
+        job.cap([])
+        wait_for(job, whole)
+
+
+def test_ranks_relay_every_collective_over_listed_cables():
+    with NicJob("ring", Shape(4, 2, 200e6, ring=True), COMMAND, 2, {"THESEUS_AGENT": "off"}) as job:
+        # A rank's blocks for the other hosts travel 1, 1 and 2 cables.
+        least = {"all_reduce": 6, "all_gather": 3, "reduce_scatter": 3, "broadcast": 3, "alltoall": 8}
+        for collective, total in least.items():
+            assert sum(map(sum, sent(job, collective))) == pytest.approx(1.04 * total, rel=0.08), collective
