@@ -225,11 +225,11 @@ void RailMap::find_cables() {
   for (const End& end : ends) {
     std::vector<const End*> others;
     for (const End& other : ends) {
-      if (in_one_subnet(*end.nic, *other.nic) && !end.nic->address.same_ip(other.nic->address)) others.push_back(&other);
+      if (in_one_subnet(*end.nic, *other.nic) && !end.nic->address.same_ip(other.nic->address))
+        others.push_back(&other);
     }
     if (others.size() > 1) fastest_switch = std::max(fastest_switch, end.nic->megabits);
-    if (others.size() != 1 || others[0]->host <= end.host)
-      continue;
+    if (others.size() != 1 || others[0]->host <= end.host) continue;
     topology_.cables.push_back({{end.host, others[0]->host}, {end.id, others[0]->id}});
     cable_ends_.push_back({end.rail, others[0]->rail});
     if (const uint32_t speed = megabits_of(*end.nic, *others[0]->nic); speed > 0)

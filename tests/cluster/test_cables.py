@@ -6,6 +6,7 @@ import sys
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from benchmarks.healing import nic_rank
@@ -25,16 +26,16 @@ def sent(job, collective="all_reduce"):
 
 def wait_for(job, expected):
     deadline = time.monotonic() + 90
-    while not all(row == pytest.approx(wanted, abs=0.1) for row, wanted in zip(found := sent(job), expected, strict=True)):
+    while not np.allclose(found := sent(job), expected, rtol=0, atol=0.1):
         assert time.monotonic() < deadline, found
 
 
 def test_a_pulled_cable_heals_and_comes_back():
     with NicJob("ring", Shape(4, 2, 100e6, ring=True), COMMAND, environment=NO_SETTING) as job:
-        whole = [[0.78, 0.78]] * 4
+        whole = [[0.75, 0.75]] * 4
         wait_for(job, whole)
         job.cap([Cap(1, 0, 0.0)])
-        wait_for(job, [[1.04, 1.04], [0, 1.04], [1.04, 0], [1.04, 1.04]])
+        wait_for(job, [[1, 1], [0, 1], [1, 0], [1, 1]])
         job.cap([])
         wait_for(job, whole)
 
@@ -44,4 +45,4 @@ def test_ranks_relay_every_collective_over_listed_cables():
         # A rank's blocks for the other hosts travel 1, 1 and 2 cables.
         least = {"all_reduce": 6, "all_gather": 3, "reduce_scatter": 3, "broadcast": 3, "alltoall": 8}
         for collective, total in least.items():
-            assert sum(map(sum, sent(job, collective))) == pytest.approx(1.04 * total, rel=0.08), collective
+            assert sum(map(sum, sent(job, collective))) == pytest.approx(total, rel=0.08), collective

@@ -46,7 +46,9 @@ def up(
     spines: Annotated[int, typer.Option("--spines", help="Number of spine switches that connect the leaves.")] = 1,
     trunk: Annotated[str, typer.Option("--trunk", help="Rate of each link between leaf and spine.")] = "none",
     name: Name = "default",
-    ring: Annotated[bool, typer.Option("--ring", help="Cable the hosts in a ring, with no switch; needs --nics 2.")] = False,
+    ring: Annotated[
+        bool, typer.Option("--ring", help="Cable the hosts in a ring, with no switch; needs --nics 2.")
+    ] = False,
 ) -> None:
     """Create a testbed. It stays up until `theseus testbed down`."""
     from theseus_py.testbed import Shape, Testbed, parse_rate

@@ -259,7 +259,7 @@ void RailFailover::avoid(Path& path, uint64_t now, const char* reason) {
   path.health.set_state(State::Bad);
   path.needed_at_ns = now;
   Trial& trial = path.trial;
-  const bool relapse = trial.backoff_ns != 0 && now < trial.passed_at_ns + kRelapseNs;
+  const bool relapse = trial.passed_at_ns != 0 && now < trial.passed_at_ns + kRelapseNs;
   trial.phase = Trial::Phase::None;
   trial.backoff_ns = relapse ? std::min(2 * trial.backoff_ns, kMaxTrialBackoffNs) : kMinTrialBackoffNs;
   trial.at_ns = relapse ? now + trial.backoff_ns : now;
@@ -280,15 +280,16 @@ void RailFailover::restore(Path& path) {
 void RailFailover::try_to_restore(Path& path, double usual_rate, uint64_t min_allowed_ns, uint64_t now) {
   using Phase = Trial::Phase;
   const bool stale = now >= path.needed_at_ns + kStaleNs;
-  bool drained = path.spare == nullptr || path.spare->in_flight_bytes() == 0;
+  bool delivered = true;
   for (const RailSendPort* port : path.ports) {
     if (port->lost()) {
       path.trial.phase = Phase::None;
       return;
     }
-    drained &= !port->in_flight();
+    delivered &= !port->in_flight();
     if (port->unsettled() && !stale) path.needed_at_ns = now;
   }
+  const bool drained = delivered && (path.spare == nullptr || path.spare->in_flight_bytes() == 0);
   if (stale && drained) return restore(path);
   Trial& trial = path.trial;
   if (trial.phase == Phase::Armed && trial.port->meter().handed() == trial.from) {
@@ -299,12 +300,15 @@ void RailFailover::try_to_restore(Path& path, double usual_rate, uint64_t min_al
   } else if (trial.phase == Phase::Armed) {
     trial.phase = Phase::Running;
     trial.at_ns = now;
+    trial.delivered_at_ns = 0;
   }
+  // While all paths are avoided, the spare connection carries the others' messages, whose time is not the trial's.
+  if (delivered && trial.delivered_at_ns == 0) trial.delivered_at_ns = now;
   if (!drained) return;
   if (trial.phase == Phase::Running) {
     const auto bytes = static_cast<double>(trial.port->meter().handed() - trial.from);
     const double allowed_ns = usual_rate > 0 ? bytes * 1e9 / (kTrialFraction * usual_rate) : 1e18;
-    const uint64_t took_ns = now - trial.at_ns;
+    const uint64_t took_ns = trial.delivered_at_ns - trial.at_ns;
     if (took_ns <= min_allowed_ns || static_cast<double>(took_ns) <= allowed_ns + kTrialSlackNs) {
       trial.passed_at_ns = now;
       log_change(path, "has passed a trial, and is used again");

@@ -66,8 +66,9 @@ class RailFailover {
   struct Trial {
     enum class Phase { None, Armed, Running } phase = Phase::None;
     RailSendPort* port = nullptr;
-    uint64_t from = 0;   // bytes that the port had handed over before
-    uint64_t at_ns = 0;  // when it began, or when the next may
+    uint64_t from = 0;             // bytes that the port had handed over before
+    uint64_t at_ns = 0;            // when it began, or when the next may
+    uint64_t delivered_at_ns = 0;  // 0: not yet
     uint64_t backoff_ns = 0;
     uint64_t passed_at_ns = 0;
   };

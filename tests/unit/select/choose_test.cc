@@ -5,6 +5,8 @@
 #include "schedule/places.h"
 #include "select/cost/choose.h"
 
+#include "select/balance/nic_health.h"
+
 namespace theseus {
 namespace {
 
@@ -119,14 +121,29 @@ TEST(Choose, WhatIsChosenCanBeBuiltAndLowered) {
   }
 }
 
+TEST(Choose, CabledHostsFollowTheirCablesUnlessTheOrderOrASettingForbids) {
+  Topology triangle = uniform_hosts(3, 2, 1);
+  triangle.cables = {{{0, 1}, {1, 2}}, {{1, 2}, {3, 4}}, {{0, 2}, {5, 6}}};
+  const RequestShape request{Collective::AllReduce, 8, summary_of(triangle)};
+  EXPECT_EQ(choose(request, {}).algorithm, "cables");
+  EXPECT_EQ(choose(request, *parse_algo("ring")).algorithm, "ring");
+  EXPECT_NE(choose(request, {.lists = {}, .fixed_order = true}).algorithm, "cables");
+  const auto left_out = [&](const std::vector<double>& health, const std::vector<double>& ids) {
+    return slow_cables(triangle, NicHealth(health, ids));
+  };
+  EXPECT_EQ(left_out({0.75}, {3}), "");
+  EXPECT_EQ(left_out({0.5}, {3}), "1");
+  EXPECT_EQ(left_out({0.5, 0}, {3, 6}), "2");
+}
+
 TEST(Choose, ExplainsEveryCandidate) {
   const Choice choice = choose({Collective::AllReduce, 8, summary_of({{0, 0, 1}, 1})}, *parse_algo("^ring"));
-  ASSERT_EQ(choice.candidates.size(), 9u);
+  ASSERT_EQ(choice.candidates.size(), 10u);
   for (const Candidate& candidate : choice.candidates) {
     EXPECT_FALSE(candidate.reason.empty());
     const bool is_ring = candidate.algorithm == "ring";
     const bool needs_even = candidate.algorithm == "hierarchical" || candidate.algorithm == "hm";
-    const bool for_many = candidate.algorithm == "multilevel";
+    const bool for_many = candidate.algorithm == "multilevel" || candidate.algorithm == "cables";
     const std::string expected = for_many     ? "is chosen only for"
                                  : is_ring    ? "ruled out by THESEUS_ALGO"
                                  : needs_even ? "needs the same number of ranks on every host"

@@ -117,7 +117,7 @@ class FakeNetwork {
   std::shared_ptr<FakeLink> connect(const Route& route, int source, size_t buffer_bytes) {
     auto link = std::make_shared<FakeLink>();
     link->source = source;
-    link->rail = route.rail;
+    link->rail = route.pair;
     link->send_capacity = buffer_bytes;
     link->delivered_at_ns = now_ns_;
     links_.push_back(link);
@@ -140,7 +140,8 @@ class FakeNetwork {
   int registrations = 0;
 
  private:
-  static inline uint64_t now_ns_ = 1'000'000'000;
+  // Long after any time of 0 that stands for "never", or else the first run of a process would differ from later ones.
+  static inline uint64_t now_ns_ = 1'000'000'000'000;
   std::vector<double> rates_;
   std::set<int> refusing_;
   std::vector<std::shared_ptr<FakeLink>> links_;
@@ -164,7 +165,7 @@ class FakeSendConnection final : public SendConnection {
   }
 
   Result<bool> establish() override {
-    if (network_.connects(route_.rail)) link_ = network_.connect(route_, source_, buffer_bytes_);
+    if (network_.connects(route_.pair)) link_ = network_.connect(route_, source_, buffer_bytes_);
     if (link_ == nullptr && FakeNetwork::now() >= give_up_ns_)
       return Status::remote("cannot reach " + route_.describe());
     return link_ != nullptr;

@@ -35,7 +35,8 @@ class Simulation {
       : random_(seed),
         rails_(one_of<int>({1, 1, 2, 2, 3, 4, 8})),
         rate_(one_of<double>({5e6, 125e6, 3e9, 50e9})),
-        world_(rails_, 1, nullptr, true, rails_ > 1 && draw(4) == 0 ? rails_ - 1 : 0, std::make_shared<Departures>(2)) {
+        world_(rails_, 1, nullptr, true, rails_ > 1 && draw(4) == 0 ? rails_ - 1 : 0, std::make_shared<Departures>(2),
+               static_cast<int>(seed % 3)) {
     network().tick_ns = 2 * kMillisecondNs;
     network().late_acknowledgements = true;
     heal();
@@ -48,7 +49,6 @@ class Simulation {
       const uint64_t buffers = draw(4);
       if (buffers == 0) stream.use_registered_buffers();
       if (buffers == 1) stream.use_unregistered_buffers();
-      used_.emplace_back(source, rail);
     }
   }
 
@@ -175,8 +175,8 @@ class Simulation {
   }
   uint64_t avoided() const {
     uint64_t ports = 0;
-    for (const auto& [source, rail] : used_)
-      ports += flow_counters(FakeWorld::host_of(1 - source), rail).suspect.load();
+    for (int flow = 0; flow < 2 * rails_; ++flow)
+      ports += flow_counters(FakeWorld::host_of(flow % 2), flow / 2).suspect.load();
     return ports;
   }
 
@@ -184,7 +184,6 @@ class Simulation {
   const int rails_;
   const double rate_;  // bytes per second
   FakeWorld world_;
-  std::vector<std::pair<int, int>> used_;  // source and rail of each stream
 };
 
 class SimulationTest : public ::testing::Test {
@@ -211,6 +210,9 @@ TEST_F(SimulationTest, MessagesArriveOnceAndInOrderWhileAnyPathWorks) {
 
 // The rail that took a slow path's message dies, and no other rail has a recent rate.
 TEST_F(SimulationTest, WhatASlowPathHasSkippedTakesAnyRail) { Simulation(8395).run(); }
+
+// Both paths are avoided, and the spare connection of the one on trial carries the other's messages.
+TEST_F(SimulationTest, ATrialIsNotChargedForOtherPathsMessages) { Simulation(59819).run(); }
 
 TEST_F(SimulationTest, ASeedReplays) {
   for (uint64_t seed = 1; seed <= 10; ++seed) {

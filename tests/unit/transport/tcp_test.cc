@@ -169,11 +169,20 @@ TEST(Tcp, CarriesTheSignature) {
   EXPECT_EQ(recv->peer_signature().request, 77u);
 }
 
-// A rail beyond those that both ends have is one of those: the same port.
+// A plan relies on the order of each of its connections, so rails that share a pair of NICs do not share a port.
 TEST(Tcp, TakesRailsModuloWhatBothHave) {
   TcpWorld world(2, 2, 4096, 2);
-  EXPECT_EQ(*world.links[0]->send_port(1, 0, 0), *world.links[0]->send_port(1, 2, 0));
-  EXPECT_NE(*world.links[0]->send_port(1, 0, 0), *world.links[0]->send_port(1, 1, 0));
+  EXPECT_EQ(world.links[0]->backend_rail(1, 2), 0);
+  for (const int rail : {0, 1, 2}) {
+    SendPort* send = *world.links[0]->send_port(1, rail, 0);
+    ASSERT_NE(send->acquire(4), nullptr);
+    send->commit(static_cast<size_t>(rail));
+  }
+  ASSERT_TRUE(world.links[0]->flush(Deadline::after(10)).ok());
+  for (const int rail : {2, 1, 0}) {
+    EXPECT_EQ(await_message(*world.links[1], **world.links[1]->recv_port(0, rail, 0)).value()->bytes,
+              static_cast<size_t>(rail));
+  }
 }
 
 // A peer that closes its connection between messages is no failure, unless another message is awaited.
