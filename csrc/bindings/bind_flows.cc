@@ -65,7 +65,7 @@ py::dict head_of(const FlowPageReader& page) {
   for (const RailDescription& rail : contents.rails) {
     if (!rail.backup) rates.append(rail.rate);
     nics.append(py::dict("id"_a = rail.nic, "name"_a = rail.name, "address"_a = rail.address, "rate"_a = rail.rate,
-                         "backup"_a = rail.backup));
+                         "backup"_a = rail.backup, "place"_a = rail.place));
   }
   head["rates"] = rates;
   head["nics"] = nics;

@@ -5,7 +5,6 @@
 #include <utility>
 
 #include "base/log.h"
-#include "compiler/algorithms/healed.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "hot_swap/outside_plan.h"
@@ -108,9 +107,7 @@ void Schedules::make_ready(const LogSegment& segment, const Schedule& schedule) 
   // outside is always checked, since its publisher waits for the verdict.
   const TopologySummary shape = summary_of(topology_);
   const ScheduleDefinition& definition = schedule.definition;
-  // The healer assumes a switch, and `healed` numbers the rails as each host lists its NICs.
-  const bool misfits =
-      (shape.cabled && !slot_of(definition.name).empty()) || (topology_.reordered && is_healed(definition.algorithm));
+  const bool misfits = shape.cabled && !slot_of(definition.name).empty();  // the healer assumes a switch
   if (!definition.algorithm.empty() &&
       (misfits || never_holds(definition.usable, shape.ranks, shape.hosts, shape.rails))) {
     return JobLog::instance().note_verdict(segment, schedule.id, shape.ranks, "");

@@ -22,7 +22,7 @@ Result<Device> open_device() {
   Device device{*server, std::move(*self), {}, 0};
   const Peer& own = device.self;
   for (const Attachment& nic : std::span(own.rdma.usable ? own.rdma.ports : own.attachments).first(own.own_rails())) {
-    if (nic.origin == Attachment::Origin::Doubtful || (nic.origin == Attachment::Origin::Found && nic.down)) continue;
+    if (!nic.is_expected()) continue;
     device.name += (device.name.empty() ? "" : "+") + nic.name;
     device.megabits += nic.megabits > 0 ? static_cast<int>(nic.megabits) : kUnknownMegabits;
   }

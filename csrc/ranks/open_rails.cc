@@ -2,7 +2,7 @@
 
 #include <algorithm>
 #include <mutex>
-#include <set>
+#include <span>
 #include <utility>
 
 #include "base/env.h"
@@ -20,22 +20,41 @@ namespace {
 
 // The agent knows one list of rails for each process, and GLOO_SOCKET_IFNAME may give some communicators another. The
 // first list stays. False: `nics` are others, so their flows must not be shown as those of that list.
-// A NIC that was merely found, and that `carries` the traffic of no communicator, is no rail for the agent to heal.
-bool describe_own_rails(const std::vector<ProcessNic>& nics, const std::vector<bool>& carries,
+// The agent heals the NICs that carry traffic in some communicator, in the order of the first. `carrying`: this one's.
+bool describe_own_rails(const std::vector<ProcessNic>& nics, const std::vector<NicId>& carrying,
                         const std::string& gloo_names) {
   const auto& first = per_process([&] { return new std::pair(gloo_names, nics); });
   if (gloo_names != first.first && !std::ranges::equal(nics, first.second, {}, &ProcessNic::id, &ProcessNic::id))
     return false;
-  auto& [mutex, carrying] = per_process([] { return new std::pair<std::mutex, std::set<NicId>>; });
+  auto& [mutex, order] = per_process([] { return new std::pair<std::mutex, std::vector<NicId>>; });
   const std::lock_guard lock(mutex);
+  for (const NicId nic : carrying) {
+    if (std::ranges::count(order, nic) == 0) order.push_back(nic);
+  }
   std::vector<RailDescription> rails;
   for (const ProcessNic& each : nics) {
-    if (carries[rails.size()] || each.origin == Attachment::Origin::Listed) carrying.insert(each.id);
+    const auto place = std::ranges::find(order, each.id);
     rails.push_back({each.id, each.nic.name, each.listener.ip_string(), static_cast<uint64_t>(settings::nic_rate()),
-                     each.backup || !carrying.contains(each.id)});
+                     each.backup || place == order.end(), static_cast<uint32_t>(place - order.begin())});
   }
   describe_rails(rails);
   return true;
+}
+
+// The rails of plans first. With repeats.
+std::vector<NicId> carrying_nics(const Topology& topology, int rank, const Peer& own,
+                                 const std::vector<RemotePeer>& remote) {
+  std::vector<NicId> nics;
+  for (int rail = 0; topology.cables.empty() && rail < topology.rails; ++rail)
+    nics.push_back(nic_of(topology, rank, rail));
+  for (size_t peer = 0; peer < remote.size(); ++peer) {
+    if (topology.host_of_rank[peer] == topology.host_of_rank[static_cast<size_t>(rank)]) continue;
+    const PeerRails& rails = remote[peer].paired;
+    for (const RailPair pair : std::span(rails.pairs).first(static_cast<size_t>(rails.primary))) {
+      if (std::cmp_less(pair.own, own.nics.size())) nics.push_back(own.nics[static_cast<size_t>(pair.own)]);
+    }
+  }
+  return nics;
 }
 
 void warn_of_control_network(const Peer& own, const Peer& peer) {
@@ -77,24 +96,22 @@ Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int ra
   if (!known.ok()) return known.status();
   const RailMap map(peers, rdma);
   std::vector<RemotePeer> remote = remote_peers(map, rank, peers, rdma);
-  // By rail, with the control address last. Another thread may have added backups that the peers have not heard of.
-  std::vector<bool> paired(std::max(known->size(), own.rails.size() + 1), false), carries = paired;
+  std::vector<bool> paired(own.rails.size() + 1, false);  // by rail, with the control address last
   for (const RemotePeer& peer : remote) {
-    for (size_t pair = 0; pair < peer.paired.pairs.size(); ++pair) {
-      const auto rail = static_cast<size_t>(peer.paired.pairs[pair].own);
-      paired[rail] = true;
-      if (std::cmp_less(pair, peer.paired.primary) && rail < own.rails.size()) carries[rail] = true;
-    }
+    for (const RailPair pair : peer.paired.pairs) paired[static_cast<size_t>(pair.own)] = true;
   }
-  if (known->size() < own.rails.size()) return Status::system("a network interface has gone during set-up: try again");
-  if (!describe_own_rails(*known, carries, own.gloo_names)) {
+  if (!describe_own_rails(*known, carrying_nics(map.topology(), rank, own, remote), own.gloo_names)) {
     for (RemotePeer& peer : remote) peer.identity.clear();
   }
   std::vector<Nic> nics;
   std::vector<verbs::Port*> ports;
   for (size_t rail = 0; rail < own.rails.size(); ++rail) {
-    nics.push_back((*known)[rail].nic);
-    ports.push_back(paired[rail] ? (*known)[rail].port : nullptr);
+    // Since the rendezvous, interfaces may have come or gone, and another thread may have added backups.
+    const auto nic = std::ranges::find(*known, own.nics[rail], &ProcessNic::id);
+    nics.push_back(nic != known->end() ? nic->nic : Nic{own.attachments[rail].name, {own.rails[rail].with_port(0)}});
+    if (rdma && nic == known->end())
+      return Status::system("RDMA port " + own.rdma.ports[rail].name + " has changed its address during set-up");
+    ports.push_back(rdma && paired[rail] ? nic->port : nullptr);
   }
   if (paired[own.rails.size()]) {
     Nic& control = nics.emplace_back("the control network");

@@ -53,7 +53,6 @@ struct Topology {
   GpuProfile gpu = {};
   // Not empty: these connect the hosts, and any other network is far slower. `nics` then tells nothing of paths.
   std::vector<Cable> cables = {};
-  bool reordered = false;  // some rank's rails are not in the order in which it lists its NICs
 
   int all_rails() const { return rails + backup_rails; }
 };

@@ -23,6 +23,9 @@ struct Attachment {
   bool down = false;
   Origin origin = Origin::Found;
   uint32_t megabits = 0;  // 0: unknown
+
+  // Whether it counts as a rail where no peer tells more.
+  bool is_expected() const { return origin == Origin::Listed || (origin == Origin::Found && !down); }
 };
 
 // A rail between two ranks, as the number that each has for its NIC.

@@ -240,46 +240,51 @@ void RailMap::find_cables() {
   cable_ends_.clear();
 }
 
-// Plans get the rails of rank 0 that carry traffic to all ranks on other hosts. Ranks that only backups connect to it
-// have no say, and count their rails by position.
-void RailMap::find_common_rails() {
+RailMap::Partners RailMap::partners(int from, int to) const {
+  const bool ordered = std::pair(host_of(from), from) < std::pair(host_of(to), to);
+  const PeerRails rails = ordered ? match(from, to) : match(to, from);
+  Partners found;
+  for (const RailPair pair : std::span(rails.pairs).first(static_cast<size_t>(rails.primary)))
+    found.insert(ordered ? std::pair(pair.own, pair.peer) : std::pair(pair.peer, pair.own));
+  return found;
+}
+
+// The ranks of rank 0's own host are matched by way of one on another host.
+std::vector<RailMap::Partners> RailMap::partners_of_first_rank() const {
   const auto ranks = static_cast<int>(peers_.size());
-  const auto partners = [this](int from, int to) {
-    const bool ordered = std::pair(host_of(from), from) < std::pair(host_of(to), to);
-    const PeerRails rails = ordered ? match(from, to) : match(to, from);
-    std::map<int, int> found;
-    for (const RailPair pair : std::span(rails.pairs).first(static_cast<size_t>(rails.primary)))
-      found.insert(ordered ? std::pair(pair.own, pair.peer) : std::pair(pair.peer, pair.own));
-    return found;
-  };
-  // By rank: the partner of each rail of rank 0. The ranks beside it are matched by way of one on another host.
-  std::vector<std::map<int, int>> partner(peers_.size());
+  std::vector<Partners> by_rank(peers_.size());
   int remote = 0;
-  for (int rank = ranks - 1; rank > 0 && topology_.cables.empty(); --rank) {
+  for (int rank = ranks - 1; rank > 0; --rank) {
     if (host_of(rank) == 0) continue;
-    partner[static_cast<size_t>(rank)] = partners(0, rank);
-    if (!partner[static_cast<size_t>(rank)].empty()) remote = rank;
+    by_rank[static_cast<size_t>(rank)] = partners(0, rank);
+    if (!by_rank[static_cast<size_t>(rank)].empty()) remote = rank;
   }
   for (int rank = 0; rank < ranks && remote > 0; ++rank) {
     if (host_of(rank) != 0) continue;
-    const std::map<int, int> back = partners(remote, rank);
-    for (const auto& [rail, there] : partner[static_cast<size_t>(remote)]) {
-      if (back.contains(there)) partner[static_cast<size_t>(rank)][rail] = back.at(there);
+    const Partners back = partners(remote, rank);
+    for (const auto& [rail, there] : by_rank[static_cast<size_t>(remote)]) {
+      if (back.contains(there)) by_rank[static_cast<size_t>(rank)][rail] = back.at(there);
     }
   }
-  std::vector<int> shared;
-  for (int rail = 0; remote > 0 && std::cmp_less(rail, peers_[0].own_rails()); ++rail) {
-    if (std::ranges::all_of(partner, [rail](const auto& each) { return each.empty() || each.contains(rail); }))
-      shared.push_back(rail);
+  return by_rank;
+}
+
+// Plans get the rails of rank 0 that carry traffic to all ranks on other hosts. Ranks that only backups connect to it
+// have no say, and count their rails by position.
+void RailMap::find_common_rails() {
+  const auto by_rank = topology_.cables.empty() ? partners_of_first_rank() : std::vector<Partners>(peers_.size());
+  for (const auto& entry : by_rank.front()) {
+    const int rail = entry.first;
+    if (std::ranges::any_of(by_rank, [rail](const Partners& each) { return !each.empty() && !each.contains(rail); }))
+      continue;
+    for (size_t rank = 0; rank < peers_.size(); ++rank) {
+      if (!by_rank[rank].empty()) common_[rank].push_back(by_rank[rank].at(rail));
+    }
   }
-  for (int rank = 0; rank < ranks; ++rank) {
-    std::vector<int>& common = common_[static_cast<size_t>(rank)];
-    const std::map<int, int>& own = partner[static_cast<size_t>(rank)];
-    for (const int rail : own.empty() ? std::vector<int>() : shared) common.push_back(own.at(rail));
-    for (size_t rail = 0; (own.empty() || shared.empty()) && rail < peer_at(rank).own_rails(); ++rail) {
-      const Attachment& nic = attachments(rank)[rail];
-      if (nic.origin == Origin::Listed || (nic.origin == Origin::Found && !nic.down))
-        common.push_back(static_cast<int>(rail));
+  for (size_t rank = 0; rank < peers_.size(); ++rank) {
+    if (!common_[rank].empty()) continue;
+    for (size_t rail = 0; rail < peers_[rank].own_rails(); ++rail) {
+      if (attachments(static_cast<int>(rank))[rail].is_expected()) common_[rank].push_back(static_cast<int>(rail));
     }
   }
 }
@@ -294,14 +299,11 @@ void RailMap::name_nics() {
   for (size_t cable = 0; cable < topology_.cables.size(); ++cable)
     topology_.rails = std::max(topology_.rails, rail_of_cable(topology_.cables, cable) + 1);
   if (std::cmp_less(with_backups, topology_.rails)) return;
-  bool all_carry = true;
-  for (size_t rank = 0; rank < peers_.size(); ++rank) {
-    topology_.reordered |= !std::ranges::is_sorted(common_[rank]);
-    all_carry &= common_[rank].size() == peers_[rank].own_rails();
-  }
-  // Only then do the pairs of all ranks go on by position.
-  if (all_carry && !topology_.reordered && topology_.cables.empty())
-    topology_.backup_rails = static_cast<int>(with_backups) - topology_.rails;
+  // A plan names a backup by one number at both ends.
+  bool in_place = topology_.cables.empty();
+  for (size_t rank = 0; rank < peers_.size(); ++rank)
+    in_place &= common_[rank].size() == peers_[rank].own_rails() && std::ranges::is_sorted(common_[rank]);
+  if (in_place) topology_.backup_rails = static_cast<int>(with_backups) - topology_.rails;
   for (size_t rank = 0; rank < peers_.size(); ++rank) {
     const std::vector<int>& common = common_[rank];
     for (size_t rail = 0; std::cmp_less(rail, topology_.all_rails()); ++rail)

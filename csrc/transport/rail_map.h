@@ -5,6 +5,7 @@
 // are *cabled*: cables carry the traffic, and any other network stands by.
 #pragma once
 
+#include <map>
 #include <span>
 #include <vector>
 
@@ -31,11 +32,15 @@ class RailMap {
     int second = 0;
   };
 
+  using Partners = std::map<int, int>;  // by rail of one rank: the rail of another that it carries traffic to
+
   std::span<const Attachment> attachments(int rank) const;
   int host_of(int rank) const { return topology_.host_of_rank[static_cast<size_t>(rank)]; }
   const Peer& peer_at(int rank) const { return peers_[static_cast<size_t>(rank)]; }
   PeerRails match(int first, int second) const;
   PeerRails match_cabled(int first, int second) const;
+  Partners partners(int from, int to) const;
+  std::vector<Partners> partners_of_first_rank() const;
   void find_cables();
   void find_common_rails();
   void name_nics();

@@ -214,7 +214,7 @@ predicted times. A reduction step combines at most 64 operands, which limits red
 ranks, and by `hierarchical` to 64 hosts. A rank builds only its own part of `multilevel`, but all of any other
 algorithm. So above 128 ranks on several hosts, AllReduce, AllGather and ReduceScatter use `multilevel`, or `tree` or
 `doubling` for a small AllReduce. Up to 64 ranks, `multilevel` runs only for healing, or if `THESEUS_ALGO` allows no
-other algorithm. `cables` is chosen for [hosts without a switch](../guides/nics.md#hosts-without-a-switch), and only there.
+other algorithm. `cables` is for [hosts without a switch](../guides/nics.md#hosts-without-a-switch).
 
 `THESEUS_ALGO` (or `NCCL_ALGO`) restricts the choice, in NCCL's syntax: `ring,tree` allows two algorithms, `^tree`
 allows all but one, and `allreduce:ring;broadcast:^direct` applies to single collectives. If the setting leaves no

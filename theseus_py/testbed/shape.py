@@ -79,7 +79,7 @@ class Shape:
         return f"{self._prefix(self.leaf(host), self.segment(host, nic))}.{host + 1}"
 
     def segment(self, host: int, nic: int) -> int:
-        """Returns the number that the NICs of one subnet share: that of their rail, or in a ring that of their cable."""
+        """Returns the number that the NICs of one subnet share: that of their rail, or of their cable."""
         return (host - nic) % self.hosts if self.ring else nic
 
     def _prefix(self, leaf: int, nic: int) -> str:

@@ -112,6 +112,7 @@ void describe_rails(const std::vector<RailDescription>& rails) {
     entry.nic = rails[rail].nic;
     entry.rate = rails[rail].rate;
     entry.backup = rails[rail].backup ? 1 : 0;
+    entry.place = rails[rail].place;
     set_text(entry.name, rails[rail].name);
     set_text(entry.address, rails[rail].address);
   }
@@ -138,7 +139,8 @@ FlowPageReader::Contents FlowPageReader::read() const {
   const uint32_t rails = std::min(page_->rails.load(std::memory_order_acquire), FlowPage::kRails);
   for (uint32_t rail = 0; rail < rails; ++rail) {
     const FlowPage::Rail& entry = page_->nics[rail];
-    contents.rails.push_back({entry.nic, text_of(entry.name), text_of(entry.address), entry.rate, entry.backup != 0});
+    contents.rails.push_back(
+        {entry.nic, text_of(entry.name), text_of(entry.address), entry.rate, entry.backup != 0, entry.place});
   }
   const uint32_t rows = std::min(page_->rows.load(std::memory_order_acquire), FlowPage::kRows);
   contents.flows.reserve(rows);

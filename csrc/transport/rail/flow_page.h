@@ -17,7 +17,7 @@ namespace theseus {
 
 struct FlowPage {
   static constexpr uint64_t kMagic = 0x31574f4c46454854;  // "THEFLOW1"
-  static constexpr uint32_t kVersion = 2;
+  static constexpr uint32_t kVersion = 3;
   static constexpr uint32_t kRows = 16384;
   static constexpr uint32_t kRails = 64;
 
@@ -33,7 +33,8 @@ struct FlowPage {
   struct Rail {
     NicId nic;
     uint64_t rate;  // bytes per second, as set; 0: not known
-    uint64_t backup;
+    uint32_t backup;
+    uint32_t place;
     char name[FlowCounters::kNameBytes];
     char address[FlowCounters::kNameBytes];
   } nics[kRails];
@@ -47,8 +48,9 @@ struct RailDescription {
   NicId nic = 0;
   std::string name;
   std::string address;
-  uint64_t rate = 0;  // bytes per second; 0: not known
-  bool backup = false;
+  uint64_t rate = 0;    // bytes per second; 0: not known
+  bool backup = false;  // it carries no traffic of this process while all is well
+  uint32_t place = 0;   // the others, in the order in which plans number them
 };
 // Says what rails this process has.
 void describe_rails(const std::vector<RailDescription>& rails);

@@ -70,7 +70,6 @@ TEST(RailMap, SubnetsPairWhateverTheOrderAndPlansFollow) {
   EXPECT_EQ(between(peers, 1, 2).pairs, (Pairs{{1, 1}, {0, 2}}));
   const Topology topology = topology_of(peers);
   EXPECT_EQ(topology.rails, 2);
-  EXPECT_TRUE(topology.reordered);
   EXPECT_EQ(nic_of(topology, 1, 0), peers[1].nics[1]);
   EXPECT_EQ(nic_of(topology, 2, 1), peers[2].nics[2]);
 }

@@ -34,10 +34,10 @@ class _Process:
 
     def read_head(self) -> None:
         head = self.page.head()
-        self.host_name = head["host"]
+        self.host_name, self.rows_at_head = head["host"], len(self.rows)
         self.nics = [
             NicInfo(nic["id"], nic["name"], nic["address"], float(nic["rate"]))
-            for nic in head["nics"]
+            for nic in sorted(head["nics"], key=lambda nic: nic["place"])
             if not nic["backup"]
         ]
 
@@ -81,9 +81,11 @@ class FlowSums:
             self._processes = {key: self._processes.get(key) or _open(pages[key]) for key in pages}
         processes = [process for process in self._processes.values() if process is not None]
         for process in processes:
-            if not process.nics:  # a process describes its NICs when it first needs the network
+            # A process describes its NICs when it first needs the network, and a later communicator may use more.
+            if not process.nics or len(process.rows) > process.rows_at_head:
+                known = process.nics
                 process.read_head()
-                is_new |= bool(process.nics)
+                is_new |= process.nics != known
         if is_new and processes:
             self.inventory = inventory_of(processes[0].host_name, [process.nics for process in processes])
         return processes
