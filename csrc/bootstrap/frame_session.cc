@@ -36,12 +36,25 @@ constexpr double kOverdueRetrySeconds = 0.5;
 constexpr double kAttemptSeconds = 2;
 constexpr double kLeastClosingSeconds = 30;
 constexpr size_t kMaxOffers = 32;
+// Thousands of ranks must not all dial every address of each other at once.
+constexpr double kFirstAddressLeadSeconds = 0.15;
+constexpr double kRefuseAllSeconds = 60;  // by then the peers know that a rank has left
 
 // The accepting ends of this process. Only the watch thread uses the map, which is never destroyed, since that thread
 // outlives static destructors.
 using SessionKey = std::tuple<uint64_t, uint64_t, uint64_t, int32_t, int32_t, int32_t, int32_t>;
 std::map<SessionKey, std::shared_ptr<FrameSession>>& accepted_sessions() {
   return per_process([] { return new std::map<SessionKey, std::shared_ptr<FrameSession>>; });
+}
+
+// The sessions that send their own heartbeats, by period. They share a timer, since the loop looks at every timer in
+// each of its turns. For the watch thread.
+struct SharedHeartbeat {
+  EventLoop::TimerId timer = 0;
+  std::vector<std::weak_ptr<FrameSession>> sessions;
+};
+std::map<double, SharedHeartbeat>& shared_heartbeats() {
+  return per_process([] { return new std::map<double, SharedHeartbeat>; });
 }
 
 // The tag is 0 on a session's first connection, and the session's purpose on all others.
@@ -80,7 +93,11 @@ FrameSession::FrameSession(ProcessServer& server, const Hello& hello, bool dials
       clock_(period_) {
   std::call_once(per_process([] { return new std::once_flag; }),
                  [&] { server.register_fallback(Purpose::Resume, route); });
-  for (const Address& address : options_.addresses) {
+  add_addresses(options_.addresses);
+}
+
+void FrameSession::add_addresses(const std::vector<Address>& addresses) {
+  for (const Address& address : addresses) {
     const auto same = [&](const Target& target) { return target.address == address; };
     if (std::ranges::none_of(targets_, same)) targets_.push_back({address, ""});
   }
@@ -95,6 +112,7 @@ std::shared_ptr<FrameSession> FrameSession::dial(ProcessServer& server, const He
   } else {
     session->search();
   }
+  session->start_heartbeats();
   return session;
 }
 
@@ -108,7 +126,25 @@ std::shared_ptr<FrameSession> FrameSession::accept(ProcessServer& server, const 
   } else {
     session->offer(hello, std::move(socket));
   }
+  session->start_heartbeats();
   return session;
+}
+
+void FrameSession::start_heartbeats() {
+  if (!options_.on_heartbeat) return;
+  SharedHeartbeat& shared = shared_heartbeats()[period_];
+  shared.sessions.push_back(weak_from_this());
+  if (shared.timer != 0) return;
+  shared.timer = loop_.add_timer(period_, [&shared, &loop = loop_] {
+    for (const std::weak_ptr<FrameSession>& each : std::exchange(shared.sessions, {})) {
+      const std::shared_ptr<FrameSession> session = each.lock();
+      if (session == nullptr || !session->is_open()) continue;
+      shared.sessions.push_back(each);
+      session->heartbeat();
+      if (session->is_open()) session->options_.on_heartbeat();
+    }
+    if (shared.sessions.empty()) loop.remove_timer(std::exchange(shared.timer, 0));
+  });
 }
 
 void FrameSession::route(const Hello& hello, Socket socket) {
@@ -132,6 +168,20 @@ void FrameSession::offer(const Hello& hello, Socket socket) {
 }
 
 void FrameSession::refuse(const Socket& socket) { (void)send_frame(socket, kSessionEnd, {}, Deadline::after(0)); }
+
+void FrameSession::refuse_all(ProcessServer& server, const CommId& communicator, Purpose purpose, int destination) {
+  // It lives as long as the handler, so the timer can tell whether a later one has replaced that.
+  const auto token = std::make_shared<bool>();
+  server.loop().run([&] {
+    server.register_handler(communicator, purpose, destination,
+                            [token](const Hello&, const Socket& socket) { refuse(socket); });
+    const auto timer = std::make_shared<EventLoop::TimerId>();
+    *timer = server.loop().add_timer(kRefuseAllSeconds, [=, &server, handler = std::weak_ptr(token)] {
+      if (!handler.expired()) server.unregister_handler(communicator, purpose, destination);
+      server.loop().remove_timer(*timer);
+    });
+  });
+}
 
 void FrameSession::send(uint32_t type, std::string payload) {
   send(std::make_shared<const Frame>(Frame{type, std::move(payload)}));
@@ -165,7 +215,11 @@ bool FrameSession::overdue() const { return silent_ > silence_limit(options_.tim
 std::string FrameSession::silence_text() const {
   char seconds[32];
   std::snprintf(seconds, sizeof seconds, "%.3g", options_.timeout);
-  std::string text = std::string("gave no sign of life for ") + seconds + " s (THESEUS_HEARTBEAT_TIMEOUT)";
+  return std::string("gave no sign of life for ") + seconds + " s (THESEUS_HEARTBEAT_TIMEOUT)" + attempts_text();
+}
+
+std::string FrameSession::attempts_text() const {
+  std::string text;
   const char* separator = "; tried ";
   for (const Target& target : targets_) {
     if (target.outcome.empty()) continue;
@@ -177,7 +231,7 @@ std::string FrameSession::silence_text() const {
 void FrameSession::close() {
   if (!is_open()) return;
   state_ = State::Closing;
-  if (connection_ == nullptr && !ever_heard_ && kept_.empty()) return end(End::Closed, "");
+  if (connection_ == nullptr && !ever_heard_ && (kept_.empty() || options_.sets_up)) return end(End::Closed, "");
   const Deadline deadline = Deadline::after(std::max(kLeastClosingSeconds, silence_limit(options_.timeout)));
   closing_timer_ = loop_.add_timer(period_, [self = shared_from_this(), deadline] {
     deadline.expired() ? self->end(End::Closed, "") : self->heartbeat();
@@ -210,7 +264,7 @@ FrameSession::AttemptRef FrameSession::attempt_of(const FrameConnection* connect
 void FrameSession::heard() {
   clock_.tick();
   silent_ = 0;
-  ever_heard_ = true;
+  ever_heard_ = reached_ = true;
 }
 
 void FrameSession::on_frame(const FrameConnection* from, const Frame& frame) {
@@ -272,7 +326,7 @@ void FrameSession::deliver(const Frame& frame) const {
 void FrameSession::on_close(const FrameConnection* from, const std::string& why) {
   if (from != connection_.get()) return failed(attempt_of(from), why, false);
   if (!from->ended_by_peer()) return end(End::Broken, why);
-  if (!from->was_reset() || targets_.empty()) return end(End::Closed, why);
+  if (!from->was_reset() || (targets_.empty() && !options_.sets_up)) return end(End::Closed, why);
   THESEUS_INFO(kLogBootstrap, "lost the control connection with %s: %s", from->peer().c_str(), why.c_str());
   connection_ = nullptr;
   search();
@@ -324,8 +378,11 @@ void FrameSession::search_round(double next_seconds) {
     }
   }
   const bool all = dials_ || !has_proven_target();
+  const bool leads =
+      options_.sets_up && !ever_heard_ && static_cast<double>(now - begun_ns_) * 1e-9 < kFirstAddressLeadSeconds;
   for (size_t i = 0; i < targets_.size() && state_ != State::Ended; ++i) {
     if (!waiting[i] && (all || is_proven(targets_[i]))) connect(i);
+    if (leads && !targets_[i].failed) break;
   }
 }
 
@@ -361,7 +418,9 @@ void FrameSession::connect(size_t target) {
 }
 
 void FrameSession::connected(AttemptRef attempt, int error) {
-  if (error != 0) return failed(attempt, std::strerror(error), error == ECONNREFUSED);
+  const bool may_pass = options_.sets_up && dials_ && !ever_heard_;
+  if (error != 0) return failed(attempt, std::strerror(error), error == ECONNREFUSED && !may_pass);
+  reached_ = true;
   Target& target = targets_[attempt->target];
   target = {target.address, "connected, but no answer"};
   if (dials_) {

@@ -56,13 +56,19 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
     Broken,   // the peer broke the protocol, and may still be running
   };
   struct Options {
-    // The peer's listeners. Without any, a reset cannot be told from the peer's end, and counts as that.
+    // The peer's listeners. Without any, a reset cannot be told from the peer's end, and counts as that, unless
+    // `sets_up`.
     std::vector<Address> addresses;
     std::vector<Address> sources;  // to send from, by address; the kernel chooses where there is none
     size_t max_frame_bytes = 0;
     size_t max_kept_bytes = 0;  // the session breaks if the peer leaves more unacknowledged
     double timeout = 0;         // THESEUS_HEARTBEAT_TIMEOUT
+    // The session is the first contact with its peer, and no probe of whether that lives. Until it is answered, a
+    // refused connection is tried again, and the first address has a lead over the others.
+    bool sets_up = false;
     std::function<void(const Frame&)> on_frame;
+    // If it is set, the session calls heartbeat() itself, and then this.
+    std::function<void()> on_heartbeat;
     std::function<void()> on_connect;  // may be null; the kernel has all that was sent so far
     // No callback follows, nor one after close().
     std::function<void(End, const std::string& why)> on_end;
@@ -76,6 +82,11 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
                                               Options options);
   void offer(const Hello& hello, Socket socket);
   static void refuse(const Socket& socket);
+  // Replaces a handler whose owner ends. Without one, connections would be parked unanswered, and their sessions would
+  // dial again and again. From any thread.
+  static void refuse_all(ProcessServer& server, const CommId& communicator, Purpose purpose, int destination);
+  // Further listeners of the peer.
+  void add_addresses(const std::vector<Address>& addresses);
 
   // Type 0 and the highest 256 types are the session's own.
   void send(uint32_t type, std::string payload);
@@ -87,6 +98,11 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   bool overdue() const;
   // What follows the peer's name in that case: the setting, and what became of each address.
   std::string silence_text() const;
+  // Its last part: "; tried ADDRESS (outcome), ...", or nothing.
+  std::string attempts_text() const;
+  double silent_seconds() const { return silent_; }
+  // Whether the peer's host has ever accepted a connection, as it does for a paused process too.
+  bool was_reached() const { return reached_; }
   // Returns at once. The session goes on, for a bounded time, until the peer has all that was sent.
   void close();
   bool is_connected() const { return connection_ != nullptr; }
@@ -113,6 +129,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
 
   FrameSession(ProcessServer& server, const Hello& hello, bool dials, Options options);
   static void route(const Hello& hello, Socket socket);
+  void start_heartbeats();
 
   std::shared_ptr<FrameConnection> watch(Socket socket);
   AttemptRef attempt_of(const FrameConnection* connection);
@@ -156,6 +173,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   SilenceClock clock_;
   double silent_ = 0;  // seconds
   bool ever_heard_ = false;
+  bool reached_ = false;
+  const uint64_t begun_ns_ = now_ns();
 
   std::vector<Target> targets_;
   Address proven_;  // the peer's end of the latest connection

@@ -5,6 +5,7 @@
 
 #include <cerrno>
 #include <cstring>
+#include <utility>
 
 namespace theseus {
 
@@ -88,6 +89,8 @@ bool FrameConnection::flush() {
     if (sent >= 0) {
       sent_ += static_cast<size_t>(sent);
     } else if (errno == EAGAIN) {
+      // The backlog of a busy connection may never end.
+      if (sent_ > outbound_.size() / 2) outbound_.erase(0, std::exchange(sent_, 0));
       wait_to_write(true);
       return true;
     } else if (errno != EINTR) {

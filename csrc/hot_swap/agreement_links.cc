@@ -22,7 +22,6 @@ namespace {
 constexpr size_t kLargestMessage = 1 << 20;
 constexpr size_t kMaxKept = 16 << 20;
 constexpr size_t kMaxPaths = 2;
-constexpr double kRefusalSeconds = 60;  // by then the peers know that a rank has left
 
 }  // namespace
 
@@ -193,15 +192,7 @@ void AgreementLinks::State::close() {
   if (std::exchange(closed, true)) return;
   server->loop().remove_timer(timer);
   for_each_session([](FrameSession& session) { session.close(); });
-  // Without a handler, connections would be parked unanswered, and their sessions would dial again and again.
-  server->register_handler(communicator, Purpose::Agreement, rank,
-                           [](const Hello&, const Socket& socket) { FrameSession::refuse(socket); });
-  const auto expiry = std::make_shared<EventLoop::TimerId>();
-  *expiry =
-      server->loop().add_timer(kRefusalSeconds, [expiry, server = server, communicator = communicator, rank = rank] {
-        server->unregister_handler(communicator, Purpose::Agreement, rank);
-        server->loop().remove_timer(*expiry);
-      });
+  FrameSession::refuse_all(*server, communicator, Purpose::Agreement, rank);
 }
 
 Result<std::unique_ptr<AgreementLinks>> AgreementLinks::open(const CommId& communicator, int rank,

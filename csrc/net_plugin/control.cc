@@ -3,6 +3,7 @@
 #include <set>
 
 #include "base/env.h"
+#include "ranks/peer_monitor.h"
 #include "transport/rail_map.h"
 
 namespace theseus::nccl_net {
@@ -14,6 +15,7 @@ enum FrameKind : uint32_t {
   kMember,     // of Membership
 };
 constexpr size_t kMaxControlBytes = 1 << 20;
+constexpr size_t kMaxKeptControlBytes = 16 << 20;
 
 // The hosts whose agents a connection of this process introduces. One for each is enough. For the watch thread.
 std::set<std::string>& introduced_hosts() {
@@ -26,16 +28,57 @@ bool has_agent(const Peer& peer) { return peer.adapts && !peer.job.empty(); }
 
 }  // namespace
 
-std::shared_ptr<Control> Control::open(const Device& device, const CommId& id, int rank, Socket socket) {
-  auto control = std::make_shared<Control>(device, id, rank);
-  EventLoop& loop = device.server->loop();
-  loop.post([control, &loop, socket = std::make_shared<Socket>(std::move(socket))] {
-    control->frames_ = FrameConnection::open(loop, std::move(*socket), kMaxControlBytes, kMaxControlBytes,
-                                             {[control](const Frame& frame) { control->take(frame); },
-                                              [control](const std::string& why) { control->end(why); }});
-    control->frames_->send(kPeer, encode(control->device_.self));
+// A listener may accept several connections. Their senders draw the rail and channel of their hellos at random.
+CommId Control::id_of(const Hello& hello) {
+  return derive_id(hello.communicator,
+                   "connection " + std::to_string(hello.rail) + " " + std::to_string(hello.channel));
+}
+
+std::shared_ptr<Control> Control::dial(const Device& device, const Id128& listener, std::vector<Address> addresses) {
+  const Id128 random = random_id();
+  const Hello hello{.communicator = listener,
+                    .purpose = Purpose::NetPlugin,
+                    .source = kSender,
+                    .destination = kReceiver,
+                    .rail = static_cast<int32_t>(random.high),
+                    .channel = static_cast<int32_t>(random.low)};
+  auto control = std::make_shared<Control>(device, id_of(hello), kSender);
+  device.server->loop().post([control, hello, addresses = std::move(addresses)] {
+    FrameSession::Options options = control->session_options();
+    options.addresses = addresses;
+    control->session_ = FrameSession::dial(*control->device_.server, hello, {}, std::move(options));
+    control->session_->send(kPeer, encode(control->device_.self));
   });
   return control;
+}
+
+std::shared_ptr<Control> Control::accept(const Device& device, const Hello& hello, Socket socket) {
+  auto control = std::make_shared<Control>(device, id_of(hello), kReceiver);
+  control->session_ = FrameSession::accept(*device.server, hello, std::move(socket), control->session_options());
+  control->session_->send(kPeer, encode(device.self));
+  return control;
+}
+
+void Control::offer(const Hello& hello, Socket socket) {
+  session_ == nullptr ? FrameSession::refuse(socket) : session_->offer(hello, std::move(socket));
+}
+
+// The callbacks own this object until end().
+FrameSession::Options Control::session_options() {
+  const auto self = shared_from_this();
+  FrameSession::Options options;
+  options.max_frame_bytes = kMaxControlBytes;
+  options.max_kept_bytes = kMaxKeptControlBytes;
+  options.timeout = settings::heartbeat_timeout();
+  options.sets_up = true;
+  options.on_frame = [self](const Frame& frame) { self->take(frame); };
+  options.on_heartbeat = [self] {
+    const FrameSession& session = *self->session_;
+    if (self->rank_ == kSender && !session.was_reached() && session.overdue())
+      self->end("it " + session.silence_text());
+  };
+  options.on_end = [self](FrameSession::End, const std::string& why) { self->end(why); };
+  return options;
 }
 
 // Destructors call this, and shared_from_this() may throw.
@@ -47,7 +90,7 @@ Result<std::vector<Peer>> Control::peers() const {
   const bool left = other_has_left();
   const std::lock_guard lock(mutex_);
   if (!peers_.empty() || !left) return peers_;
-  return Status::remote("the other end no longer listens, or runs another version of Theseus: " +
+  return Status::remote("the other end cannot be reached, no longer listens, or runs another version of Theseus: " +
                         departures_->message_of(1 - rank_));
 }
 
@@ -67,6 +110,7 @@ void Control::take(const Frame& frame) {
 }
 
 void Control::meet(Peer other) {
+  session_->add_addresses(listeners_of(device_.self, other));
   {
     const std::lock_guard lock(mutex_);
     peers_.assign(2, device_.self);
@@ -76,18 +120,18 @@ void Control::meet(Peer other) {
   const Peer& receiver = peers_[kReceiver];
   if (rank_ != kSender || own.host == receiver.host || !has_agent(own) || !has_agent(receiver)) return;
   if (!settings::job_log().empty() || !introduced_hosts().insert(receiver.host).second) return;
-  frames_->send(kIntroduce, {});
+  session_->send(kIntroduce, {});
   introduce_agents();
 }
 
 void Control::introduce_agents() {
-  const auto send = [frames = frames_](int /*to*/, const std::string& bytes) { frames->send(kMember, bytes); };
+  const auto send = [session = session_](int /*to*/, const std::string& bytes) { session->send(kMember, bytes); };
   membership_ = Membership::start(id_, rank_, peers_, topology_of(peers_), {1 - rank_}, send);
 }
 
 void Control::end(const std::string& why) {
   departures_->add(1 - rank_, {Departure::Kind::Abnormal, why});
-  if (frames_ != nullptr) frames_->close();
+  if (session_ != nullptr) std::exchange(session_, nullptr)->close();
   if (membership_ == nullptr) return;
   std::exchange(membership_, nullptr)->stop();
   if (rank_ == kSender) introduced_hosts().erase(peers_[kReceiver].host);

@@ -3,6 +3,7 @@
 #include <span>
 
 #include "base/os/fork.h"
+#include "bootstrap/frame_session.h"
 #include "engines/set/describe_self.h"
 #include "ranks/priority/job_level.h"
 
@@ -27,7 +28,8 @@ Result<Device> open_device() {
     device.megabits += nic.megabits > 0 ? static_cast<int>(nic.megabits) : kUnknownMegabits;
   }
   // A connection for a listener that is closed ends at once, instead of waiting for one.
-  (*server)->register_fallback(Purpose::NetPlugin, [](const Hello&, Socket) {});
+  (*server)->register_fallback(Purpose::NetPlugin,
+                               [](const Hello&, const Socket& socket) { FrameSession::refuse(socket); });
   JobLevelClient::start();
   return device;
 }

@@ -4,6 +4,7 @@
 #include <deque>
 #include <memory>
 #include <mutex>
+#include <unordered_map>
 
 #include "net_plugin/control.h"
 
@@ -22,8 +23,9 @@ class Listener {
 
  private:
   struct Arrived {
+    std::unordered_map<CommId, std::shared_ptr<Control>> known;  // for the watch thread
     std::mutex mutex;
-    std::deque<std::shared_ptr<Control>> controls;
+    std::deque<std::shared_ptr<Control>> controls;  // not accepted yet
   };
 
   const Device& device_;

@@ -8,6 +8,7 @@
 #include "base/env.h"
 #include "base/notice.h"
 #include "base/os/per_process.h"
+#include "ranks/peer_monitor.h"
 #include "ranks/priority/coflow.h"
 #include "transport/process_nics.h"
 #include "transport/rail/flow_page.h"
@@ -85,6 +86,12 @@ std::vector<RemotePeer> remote_peers(const RailMap& map, int rank, const std::ve
   return remote;
 }
 
+VerbsBackend::Peers verbs_peers(const Peer& own, const std::vector<Peer>& peers) {
+  VerbsBackend::Peers known{{}, own.patience};
+  for (const Peer& peer : peers) known.listeners.push_back(listeners_of(own, peer));
+  return known;
+}
+
 }  // namespace
 
 Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int rank, const std::vector<Peer>& peers,
@@ -118,8 +125,9 @@ Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int ra
     for (const Address& address : own.server) control.addresses.push_back(address.with_port(0));
   }
   const auto ranks = static_cast<int>(peers.size());
-  Result<std::unique_ptr<NetBackend>> backend = rdma ? VerbsBackend::open(communicator, rank, ranks, std::move(ports))
-                                                     : TcpBackend::open(communicator, rank, ranks, std::move(nics));
+  Result<std::unique_ptr<NetBackend>> backend =
+      rdma ? VerbsBackend::open(communicator, rank, verbs_peers(own, peers), std::move(ports))
+           : TcpBackend::open(communicator, rank, ranks, std::move(nics));
   if (!backend.ok()) return backend.status();
   options.counted_rails = static_cast<int>(own.rails.size());
   options.patience = own.patience;

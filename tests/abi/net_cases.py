@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+from process.resets import reset_connections
+
 from benchmarks.verbs import net_harness as net
 from benchmarks.verbs.net_harness import End, Plugin, PluginError, transfer, until
 
@@ -139,6 +141,30 @@ def dead_rails(plugin: Plugin) -> None:
 
     with connection(plugin) as (sender, receiver):
         transfer(sender, receiver, [3 * PIECE] * 60, change_link)
+
+
+def resets(plugin: Plugin) -> None:
+    """Every TCP connection is reset again and again, during set-up and in mid-stream, and queue pairs fail too."""
+    listener, handle = plugin.listen()
+    early = plugin.connect(handle)
+    until(lambda: reset_connections() or None)
+    sender = End(plugin, early or until(lambda: plugin.connect(handle)))
+    reset_connections()
+    receiver = End(plugin, until(lambda: plugin.accept(listener)))
+    plugin.call("closeListen", listener)
+
+    def disturb(received: int) -> None:
+        if received % 4 == 0:
+            until(lambda: reset_connections() or None)
+        if VERBS is not None and received % 6 == 0:
+            VERBS.emulated_verbs_set_link(b"rxe0_%d" % (received // 12 % 4), UP if received % 12 else DOWN)
+
+    transfer(sender, receiver, [3 * PIECE] * 60, disturb)
+    reset_connections()
+    sender.close("closeSend")
+    with fails(net.REMOTE_ERROR, "the sender has closed it"):
+        until(lambda: receiver.receive(iter([PIECE])) and None)
+    receiver.close("closeRecv")
 
 
 def marks(plugin: Plugin) -> None:

@@ -38,7 +38,7 @@ def run_cases(library: str, network: str, version: int, *cases: str) -> None:
         settings = {"THESEUS_NET": "verbs", "NCCL_SOCKET_IFNAME": "=lo", "VERBS_LIBRARY": str(VERBS)}
         settings |= {"VERBS_HOSTS": "1", "VERBS_NICS": "4"}
     command = [sys.executable, str(CASES), library, str(version), *cases]
-    environment = os.environ | settings | {"PYTHONPATH": str(binding.REPOSITORY)}
+    environment = os.environ | settings | {"PYTHONPATH": f"{binding.REPOSITORY}:{binding.REPOSITORY / 'tests'}"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
 
@@ -64,6 +64,11 @@ def test_connections_open_and_close_in_any_order(library: str, network: str) -> 
 
 def test_dead_rails_lose_nothing(library: str) -> None:
     run_cases(library, "verbs", VERSIONS[-1], "dead_rails")
+
+
+@pytest.mark.parametrize("network", ["tcp", "verbs"])
+def test_resets_lose_nothing(library: str, network: str) -> None:
+    run_cases(library, network, VERSIONS[-1], "resets")
 
 
 @pytest.mark.parametrize("killed", ["sender", "receiver"])

@@ -6,6 +6,7 @@ import time
 
 import numpy as np
 from process.bodies import join, main, say
+from process.resets import reset_connections
 
 import theseus_py
 from theseus_py import device, group
@@ -40,6 +41,18 @@ def on_host(rank, ranks):
             exchange(world, theseus_py.empty)
         with world.split(0, -rank) as child:
             exchange(child, theseus_py.empty)
+    say("done")
+
+
+def with_resets(rank, ranks):
+    with join(rank, ranks) as world:
+        for number in range(4):
+            exchange(world, theseus_py.empty if number % 2 else np.empty)
+            if number % 2 == rank:
+                reset_connections()
+        with world.split(0, -rank) as child:
+            reset_connections()
+            exchange(child, np.empty)
     say("done")
 
 

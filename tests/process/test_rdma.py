@@ -40,6 +40,10 @@ def test_each_shared_buffer_is_registered_once_and_no_other(tmp_path):
     assert log.count("is registered with the NICs") == 6
 
 
+def test_a_job_survives_resets_of_all_its_tcp_connections(tmp_path):
+    assert "resumed the control connection" in log_of("with_resets", tmp_path, NCCL_DEBUG_SUBSYS="NET,BOOTSTRAP")
+
+
 # The emulated libibverbs cannot reach the memory of a real GPU.
 @pytest.mark.parametrize(
     ("settings", "path"),

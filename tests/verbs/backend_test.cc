@@ -177,11 +177,12 @@ TEST(VerbsBackend, MalformedFramesEndTheConnection) {
       {Signal::Reset, WireWriter().number(uint64_t{8}).number(uint64_t{0}).number(uint64_t{9}).take()},
       {Signal::Open, "short"},
       {Signal::Opened, ""},
+      {Signal::Attach, "short"},
   };
   for (const auto& [signal, payload] : frames) {
     VerbsWorld world(1);
     const Socket socket = world.impersonate(verbs::kMinRingBytes);
-    ASSERT_TRUE(send_frame(socket, static_cast<uint32_t>(signal), payload, Deadline::after(10)).ok());
+    VerbsWorld::signal(socket, signal, payload);
     const Status status = testing::await_failure(*world.ranks[1], **world.ranks[1]->recv_port(0, 0, 0));
     EXPECT_NE(status.message().find("malformed frame"), std::string::npos) << status.message();
   }
@@ -189,8 +190,12 @@ TEST(VerbsBackend, MalformedFramesEndTheConnection) {
 
 TEST(VerbsBackend, RefusesAnAbsurdRing) {
   const VerbsWorld world(1);
-  char byte = 0;
-  EXPECT_EQ(world.impersonate(uint64_t{1} << 40).recv_all(&byte, 1, Deadline::after(30)).code(), Code::RemoteError);
+  const Socket socket = world.impersonate(uint64_t{1} << 40);
+  const Deadline deadline = Deadline::after(30);
+  Result<Frame> answer = recv_frame(socket, 64, deadline);
+  while (answer.ok() && answer->type > UINT8_MAX) answer = recv_frame(socket, 64, deadline);  // heartbeats
+  ASSERT_TRUE(answer.ok()) << answer.status().message();
+  EXPECT_EQ(answer->type, static_cast<uint32_t>(verbs::Signal::Close));
 }
 
 }  // namespace

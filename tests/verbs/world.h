@@ -52,14 +52,18 @@ inline void set_link(int rank, int rail, LinkState state) {
 
 class VerbsWorld {
  public:
-  explicit VerbsWorld(int rails = kVerbsRails, size_t slot_bytes = CheckedStream::kSlotBytes) {
+  static Address server() { return ProcessServer::get().value()->addresses()->front(); }
+
+  // `listeners`: where the side channels of both ranks dial.
+  explicit VerbsWorld(int rails = kVerbsRails, size_t slot_bytes = CheckedStream::kSlotBytes,
+                      const std::vector<Address>& listeners = {server()}, double patience = 0) {
     const CommId communicator = random_id();
     std::vector<std::unique_ptr<NetBackend>> backends;
     for (int rank = 0; rank < 2; ++rank) {
       std::vector<verbs::Port*> ports;
       ports.reserve(static_cast<size_t>(rails));
       for (int rail = 0; rail < rails; ++rail) ports.push_back(&port_of(rank, rail));
-      backends.push_back(VerbsBackend::open(communicator, rank, 2, ports).value());
+      backends.push_back(VerbsBackend::open(communicator, rank, {{listeners, listeners}, patience}, ports).value());
       const std::string host = "host" + std::to_string(rank) + "/" + std::to_string(communicator.low);
       peers_.push_back({host, host, std::vector<RailAddress>(ports.size(), backends.back()->listen(0).value())});
     }
@@ -114,11 +118,16 @@ class VerbsWorld {
     run_until([this] { return std::ranges::all_of(streams, &CheckedStream::done); });
   }
 
-  // A side channel to rank 1 that claims to be rank 0's, to send what no correct peer would.
+  // A side channel to rank 1 that claims to be rank 0's, to send what no correct peer would. It has connection 0.
   Socket impersonate(uint64_t ring_bytes) const {
-    const Hello hello{
-        .communicator = communicator_, .purpose = Purpose::Verbs, .source = 0, .destination = 1, .tag = ring_bytes};
-    return ProcessServer::connect({Address::decode(peers_[1].rails[0]).value()}, hello, Deadline::after(10)).value();
+    const Hello hello{.communicator = communicator_, .purpose = Purpose::Verbs, .source = 0, .destination = 1};
+    Socket socket = ProcessServer::connect({server()}, hello, Deadline::after(10)).value();
+    signal(socket, verbs::Signal::Attach, WireWriter().number(int32_t{0}).number(int32_t{0}).number(ring_bytes).take());
+    return socket;
+  }
+  static void signal(const Socket& socket, verbs::Signal signal, const std::string& payload) {
+    const std::string bytes = WireWriter().number(uint32_t{0}).raw(payload).take();
+    ASSERT_TRUE(send_frame(socket, static_cast<uint32_t>(signal), bytes, Deadline::after(10)).ok());
   }
 
   std::deque<CheckedStream> streams;  // their buffers outlive the ranks

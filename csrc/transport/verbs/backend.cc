@@ -4,31 +4,27 @@
 
 #include <algorithm>
 #include <bit>
+#include <functional>
 #include <utility>
 
 #include "base/env.h"
 #include "base/log.h"
-#include "transport/connector.h"
 
 namespace theseus {
 namespace {
 
-// Connects the side channel, and leaves the rest to the stream.
 class VerbsSendConnection final : public SendConnection {
  public:
   using Stream = std::shared_ptr<verbs::StreamSender>;
-  VerbsSendConnection(TcpConnector connector, Result<Stream> stream)
-      : connector_(std::move(connector)), status_(stream.status()), stream_(stream.ok() ? *stream : nullptr) {}
+  explicit VerbsSendConnection(Result<Stream> stream)
+      : status_(stream.status()), stream_(stream.ok() ? *stream : nullptr) {}
   ~VerbsSendConnection() override {
-    if (open_) stream_->close();
+    if (stream_ != nullptr) stream_->close();
   }
 
   Result<bool> establish() override {
     THESEUS_TRY(status_);
-    Result<bool> done = connector_.advance();
-    open_ = done.ok() && *done;
-    if (open_) stream_->start(connector_.take_socket());
-    return done;
+    return stream_->establish();
   }
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit) override {
     return stream_->send(messages, offset, limit);
@@ -38,13 +34,14 @@ class VerbsSendConnection final : public SendConnection {
   Result<std::optional<Receipt>> next_receipt() override { return stream_->next_receipt(); }
   void shut_down() override { stream_->close(); }
   void wait_for_room(WaitSet& waits) const override {
-    open_ ? stream_->wait_for_room(waits) : connector_.wait_for_progress(waits);
+    if (stream_ != nullptr) stream_->wait_for_room(waits);
   }
   void wait_for_receipt(WaitSet& waits) const override { stream_->wait_for_receipt(waits); }
   void wait_for_delivery(WaitSet& waits) const override { stream_->wait_for_delivery(waits); }
   std::optional<uint64_t> undelivered_bytes() override { return stream_->undelivered_bytes(); }
   bool stalled_by_receiver() override { return stream_->stalled_by_receiver(); }
-  double silent_seconds() override { return stream_->silent_seconds(); }
+  Status status() override { return stream_->status(); }
+  double silent_seconds() override { return 0; }  // the stream times an outage itself
   double delivery_rate() override { return stream_->delivery_rate(); }
   void limit_undelivered(size_t bytes) override { stream_->limit_undelivered(bytes); }
   void limit_unsent(size_t bytes) override { stream_->limit_unsent(bytes); }
@@ -54,32 +51,36 @@ class VerbsSendConnection final : public SendConnection {
   void expect_offers() override { stream_->expect_offers(); }
 
  private:
-  TcpConnector connector_;
   const Status status_;
   const Stream stream_;
-  bool open_ = false;
   uint8_t dscp_ = 0;
 };
 
 }  // namespace
 
 VerbsBackend::VerbsBackend(ProcessServer& server, verbs::Service& service, const CommId& communicator, int rank,
-                           std::vector<verbs::Port*> ports, std::shared_ptr<verbs::Wakeup> wakeup)
+                           Peers peers, std::vector<verbs::Port*> ports, std::shared_ptr<verbs::Wakeup> wakeup)
     : server_(server),
       service_(service),
       communicator_(communicator),
       rank_(rank),
+      peers_(std::move(peers)),
       ports_(std::move(ports)),
       wakeup_(std::move(wakeup)),
-      inbox_(std::make_shared<Inbox<std::unique_ptr<RecvConnection>>>()),
       working_(std::make_shared<verbs::WorkingRails>()) {}
 
+// Once the handler is replaced and the channels are retired, the watch thread no longer uses this object.
 VerbsBackend::~VerbsBackend() {
   linger();
-  server_.unregister_handler(communicator_, Purpose::Verbs, rank_);
+  FrameSession::refuse_all(server_, communicator_, Purpose::Verbs, rank_);
+  server_.loop().run([this] {
+    for (const auto* channels : {&outgoing_, &incoming_}) {
+      for (const auto& [peer, channel] : *channels) channel->retire();
+    }
+  });
 }
 
-Result<std::unique_ptr<NetBackend>> VerbsBackend::open(const CommId& communicator, int rank, int ranks,
+Result<std::unique_ptr<NetBackend>> VerbsBackend::open(const CommId& communicator, int rank, Peers peers,
                                                        std::vector<verbs::Port*> ports) {
   const Result<ProcessServer*> server = ProcessServer::get();
   if (!server.ok()) return server.status();
@@ -87,27 +88,43 @@ Result<std::unique_ptr<NetBackend>> VerbsBackend::open(const CommId& communicato
   if (!service.ok()) return service.status();
   const Result<std::shared_ptr<verbs::Wakeup>> wakeup = verbs::Wakeup::make();
   if (!wakeup.ok()) return wakeup.status();
-  std::unique_ptr<VerbsBackend> backend(new VerbsBackend(**server, **service, communicator, rank, ports, *wakeup));
-  // The hello's tag is the size of the rings.
-  const auto accept = [inbox = backend->inbox_, &service = **service, wakeup = *wakeup, ports = std::move(ports),
-                       ranks](const Hello& hello, Socket socket) {
-    if (hello.source < 0 || hello.source >= ranks || hello.rail < 0 || hello.rail >= static_cast<int>(ports.size()))
-      return;
-    if (ports[static_cast<size_t>(hello.rail)] == nullptr) return;
-    if (!std::has_single_bit(hello.tag) || hello.tag < verbs::kMinRingBytes || hello.tag > verbs::kMaxRingBytes) return;
-    Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(hello.tag);
-    if (!ring.ok()) {
-      THESEUS_WARN("%s", ring.status().message().c_str());
-      return;
-    }
-    socket.set_data_options(0);
-    const verbs::Port& port = *ports[static_cast<size_t>(hello.rail)];
-    auto stream = std::make_shared<verbs::StreamReceiver>(service, port, std::move(*ring), wakeup);
-    stream->start(std::move(socket));
-    inbox->put(hello, std::make_unique<verbs::VerbsRecvConnection>(std::move(stream), port, hello.rail));
-  };
-  (*server)->register_handler(communicator, Purpose::Verbs, rank, accept);
+  std::unique_ptr<VerbsBackend> backend(
+      new VerbsBackend(**server, **service, communicator, rank, std::move(peers), std::move(ports), *wakeup));
+  (*server)->register_handler(communicator, Purpose::Verbs, rank,
+                              [self = backend.get()](const Hello& hello, Socket socket) {
+                                self->accept_side_channel(hello, std::move(socket));
+                              });
   return std::unique_ptr<NetBackend>(std::move(backend));
+}
+
+std::shared_ptr<verbs::SideChannel> VerbsBackend::make_side_channel(int peer) const {
+  return std::make_shared<verbs::SideChannel>(
+      server_, verbs::SideChannel::Options{peers_.listeners[static_cast<size_t>(peer)], peers_.patience});
+}
+
+void VerbsBackend::accept_side_channel(const Hello& hello, Socket socket) {
+  if (hello.source < 0 || hello.source >= std::ssize(peers_.listeners)) return FrameSession::refuse(socket);
+  std::shared_ptr<verbs::SideChannel>& channel = incoming_[hello.source];
+  if (channel == nullptr) channel = make_side_channel(hello.source);
+  channel->accept(hello, std::move(socket), std::bind_front(&VerbsBackend::admit, this, hello.source));
+}
+
+bool VerbsBackend::admit(int peer, const std::shared_ptr<verbs::SideChannel>& channel, uint32_t connection,
+                         const verbs::Attachment& attachment) {
+  const auto& [rail, number, bytes] = attachment;
+  if (rail < 0 || rail >= rails() || ports_[static_cast<size_t>(rail)] == nullptr) return false;
+  if (!std::has_single_bit(bytes) || bytes < verbs::kMinRingBytes || bytes > verbs::kMaxRingBytes) return false;
+  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(bytes);
+  if (!ring.ok()) {
+    THESEUS_WARN("%s", ring.status().message().c_str());
+    return false;
+  }
+  const verbs::Port& port = *ports_[static_cast<size_t>(rail)];
+  auto stream = std::make_shared<verbs::StreamReceiver>(service_, port, std::move(*ring), wakeup_, channel);
+  stream->start(connection);
+  inbox_.put({.communicator = communicator_, .source = peer, .rail = rail, .channel = number},
+             std::make_unique<verbs::VerbsRecvConnection>(std::move(stream), port, rail));
+  return true;
 }
 
 Result<RailAddress> VerbsBackend::listen(int /*rail*/) {
@@ -150,37 +167,47 @@ Status VerbsBackend::check_gpu_direct(int rail, const std::string& gpu) const {
                        std::string(name_of(distance)) + ", and NCCL_NET_GDR_LEVEL is " + std::string(name_of(*limit)));
 }
 
-std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t buffer_bytes, double timeout_seconds) {
-  const Hello hello{.communicator = communicator_,
-                    .purpose = Purpose::Verbs,
-                    .source = rank_,
-                    .destination = route.peer,
-                    .rail = route.peer_rail,
-                    .channel = route.channel,
-                    .tag = std::bit_ceil(std::clamp(buffer_bytes, verbs::kMinRingBytes, verbs::kMaxRingBytes))};
-  const Address remote = Address::decode(route.address).value();  // describe_path() has accepted it
-  TcpConnector connector(route, {}, remote, hello, timeout_seconds, 0);
-  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(hello.tag);
-  if (!ring.ok()) return std::make_unique<VerbsSendConnection>(std::move(connector), ring.status());
+// The side channel has the time limit.
+std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t buffer_bytes,
+                                                      double /*timeout_seconds*/) {
+  const verbs::Attachment attachment{
+      .rail = route.peer_rail,
+      .channel = route.channel,
+      .ring_bytes = std::bit_ceil(std::clamp(buffer_bytes, verbs::kMinRingBytes, verbs::kMaxRingBytes))};
+  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(attachment.ring_bytes);
+  if (!ring.ok()) return std::make_unique<VerbsSendConnection>(ring.status());
+  std::shared_ptr<verbs::SideChannel>& channel = outgoing_[route.peer];
+  if (channel == nullptr) {
+    channel = make_side_channel(route.peer);
+    channel->dial(
+        {.communicator = communicator_, .purpose = Purpose::Verbs, .source = rank_, .destination = route.peer});
+  }
   const verbs::Port& port = *ports_[static_cast<size_t>(route.rail)];
-  auto stream = std::make_shared<verbs::StreamSender>(service_, port, std::move(*ring), wakeup_, route, working_);
+  auto stream =
+      std::make_shared<verbs::StreamSender>(service_, port, std::move(*ring), wakeup_, channel, route, working_);
+  stream->start(attachment);
   senders_.push_back(stream);
-  return std::make_unique<VerbsSendConnection>(std::move(connector), std::move(stream));
+  return std::make_unique<VerbsSendConnection>(std::move(stream));
 }
 
 std::unique_ptr<RecvConnection> VerbsBackend::accept(int peer, int rail, int channel, size_t /*buffer_bytes*/) {
-  return inbox_->take(peer, rail, channel);
+  return inbox_.take(peer, rail, channel);
 }
 
 void VerbsBackend::reset_arrival_event() {
-  inbox_->reset_event();
+  inbox_.reset_event();
   wakeup_->reset();
 }
 
 void VerbsBackend::flush_arrivals() { server_.flush_arrivals(); }
 
+Status VerbsBackend::status() const {
+  THESEUS_TRY(inbox_.status());
+  return working_->status();
+}
+
 void VerbsBackend::linger() {
-  const Deadline deadline = Deadline::after(verbs::kLingerSeconds);
+  const Deadline deadline = Deadline::after(verbs::linger_seconds());
   for (const std::weak_ptr<verbs::StreamSender>& each : senders_) {
     const std::shared_ptr<verbs::StreamSender> sender = each.lock();
     while (sender != nullptr && sender->delivering() && !deadline.expired()) ::poll(nullptr, 0, 1);

@@ -1,6 +1,7 @@
 // The verbs backend, for RoCE v2 and InfiniBand. stream.h describes its connections.
 #pragma once
 
+#include <map>
 #include <memory>
 #include <vector>
 
@@ -12,11 +13,14 @@ namespace theseus {
 
 class VerbsBackend final : public NetBackend {
  public:
-  // For `rank` of a communicator of `ranks`, with one rail for each of `ports`.
-  static Result<std::unique_ptr<NetBackend>> open(const CommId& communicator, int rank, int ranks,
+  struct Peers {
+    std::vector<std::vector<Address>> listeners;  // by rank: where side channels reach it, the control network first
+    double patience = 0;                          // see MultiRailOptions
+  };
+  // For `rank` of a communicator, with one rail for each of `ports`.
+  static Result<std::unique_ptr<NetBackend>> open(const CommId& communicator, int rank, Peers peers,
                                                   std::vector<verbs::Port*> ports);
-  // What listen() returns for every rail in a process whose server has this address. Set-up must not depend on the
-  // rail.
+  // What listen() returns for every rail in a process whose server has this address. It serves only for messages.
   static RailAddress address_of(const Address& server) { return server.encode(); }
   ~VerbsBackend() override;
 
@@ -27,27 +31,35 @@ class VerbsBackend final : public NetBackend {
   Result<std::unique_ptr<MemoryRegion>> register_memory(const MemoryRange& range) override;
   Status check_gpu_direct(int rail, const std::string& gpu) const override;
   std::unique_ptr<SendConnection> connect(const Route& route, size_t buffer_bytes, double timeout_seconds) override;
-  uint64_t arrivals() const override { return inbox_->arrivals(); }
+  uint64_t arrivals() const override { return inbox_.arrivals(); }
   std::unique_ptr<RecvConnection> accept(int peer, int rail, int channel, size_t buffer_bytes) override;
-  void wait_for_arrival(WaitSet& waits) override { waits.readable(inbox_->event()); }
+  void wait_for_arrival(WaitSet& waits) override { waits.readable(inbox_.event()); }
   void reset_arrival_event() override;
   void flush_arrivals() override;
   void linger() override;
-  Status status() const override { return inbox_->status(); }
+  Status status() const override;
 
  private:
-  VerbsBackend(ProcessServer& server, verbs::Service& service, const CommId& communicator, int rank,
+  VerbsBackend(ProcessServer& server, verbs::Service& service, const CommId& communicator, int rank, Peers peers,
                std::vector<verbs::Port*> ports, std::shared_ptr<verbs::Wakeup> wakeup);
+  std::shared_ptr<verbs::SideChannel> make_side_channel(int peer) const;
+  // These two run on the watch thread.
+  void accept_side_channel(const Hello& hello, Socket socket);
+  bool admit(int peer, const std::shared_ptr<verbs::SideChannel>& channel, uint32_t connection,
+             const verbs::Attachment& attachment);
 
   ProcessServer& server_;
   verbs::Service& service_;
   const CommId communicator_;
   const int rank_;
+  const Peers peers_;
   const std::vector<verbs::Port*> ports_;
   const std::shared_ptr<verbs::Wakeup> wakeup_;
-  const std::shared_ptr<Inbox<std::unique_ptr<RecvConnection>>> inbox_;
+  Inbox<std::unique_ptr<RecvConnection>> inbox_;
   const std::shared_ptr<verbs::WorkingRails> working_;
   std::vector<std::weak_ptr<verbs::StreamSender>> senders_;
+  std::map<int, std::shared_ptr<verbs::SideChannel>> outgoing_;  // by peer
+  std::map<int, std::shared_ptr<verbs::SideChannel>> incoming_;  // the same; for the watch thread
 };
 
 }  // namespace theseus

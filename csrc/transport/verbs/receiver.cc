@@ -5,9 +5,10 @@
 
 namespace theseus::verbs {
 
-void StreamReceiver::start(Socket socket) {
+void StreamReceiver::start(uint32_t connection) {
   const std::lock_guard lock(mutex_);
-  open_side_channel(std::move(socket));
+  number_ = connection;
+  side_channel_->attach(connection, begin_service());
 }
 
 void StreamReceiver::close() {

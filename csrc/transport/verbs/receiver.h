@@ -17,10 +17,12 @@ namespace theseus::verbs {
 // The bytes of the stream. Thread-safe.
 class StreamReceiver final : public Endpoint {
  public:
-  StreamReceiver(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup)
-      : Endpoint(service, port, std::move(ring), std::move(wakeup)) {}
+  StreamReceiver(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+                 std::shared_ptr<SideChannel> side_channel)
+      : Endpoint(service, port, std::move(ring), std::move(wakeup), std::move(side_channel)) {}
 
-  void start(Socket socket);
+  // From within SideChannel::Admit.
+  void start(uint32_t connection);
   void close();
 
   // The bytes below `arrived` may be read from ring() until they are consumed, unless they were placed.

@@ -46,25 +46,46 @@ bool WorkingRails::has_other(const Route& route) const {
   return found != rails_.end() && found->second.size() > found->second.count(route.rail);
 }
 
+void WorkingRails::give_up(const Status& why) {
+  const std::lock_guard lock(mutex_);
+  if (failed_) return;
+  failure_ = why;
+  failed_ = true;
+}
+
+Status WorkingRails::status() const { return failed_.load(std::memory_order_acquire) ? failure_ : Status(); }
+
 StreamSender::StreamSender(Service& service, const Port& port, std::unique_ptr<Ring> ring,
-                           std::shared_ptr<Wakeup> wakeup, Route route, std::shared_ptr<WorkingRails> working)
-    : Endpoint(service, port, std::move(ring), std::move(wakeup)),
+                           std::shared_ptr<Wakeup> wakeup, std::shared_ptr<SideChannel> side_channel, Route route,
+                           std::shared_ptr<WorkingRails> working)
+    : Endpoint(service, port, std::move(ring), std::move(wakeup), std::move(side_channel)),
       route_(std::move(route)),
       working_(std::move(working)),
       most_undelivered_(ring_->size()),
       most_unsent_(ring_->size()) {}
 
-void StreamSender::start(Socket socket) {
+void StreamSender::start(const Attachment& attachment) {
   const std::lock_guard lock(mutex_);
+  heard_at_ns_ = now_ns();
+  number_ = side_channel_->open(attachment, begin_service());
+}
+
+// It takes no bytes before the peer has answered, so that a send to a rank that has left does not seem to succeed.
+Result<bool> StreamSender::establish() {
+  const std::lock_guard lock(mutex_);
+  THESEUS_TRY(end_);
+  if (established_ || !side_channel_->answered()) return established_;
+  established_ = true;
   moved_at_ns_ = heard_at_ns_ = now_ns();
   working_->set(route_, true);
-  open_side_channel(std::move(socket));
   open_lane();
+  return true;
 }
 
 void StreamSender::close() {
   const std::lock_guard lock(mutex_);
   if (closing_ || !end_.ok()) return;
+  if (!established_) return on_close({});
   advance();
   closing_ = true;
   working_->set(route_, false);
@@ -76,7 +97,7 @@ void StreamSender::close() {
 bool StreamSender::delivering() {
   const std::lock_guard lock(mutex_);
   advance();
-  return end_.ok() && !receiver_has_all();
+  return end_.ok() && !receiver_has_all() && !(lane_ == 0 && side_channel_->overdue());
 }
 
 bool StreamSender::receiver_has_all() const {
@@ -145,7 +166,7 @@ Result<Moved> StreamSender::send(std::span<const OutgoingMessage> messages, size
 
 void StreamSender::advance() {
   if (!copy_failure_.ok()) on_close(copy_failure_);
-  if (!end_.ok()) return;
+  if (!end_.ok() || !established_) return;
   if (lane_ != 0) post_writes();
   // Without this, what waits would be sent only at the service's next turn if the user stays away.
   if (sent_ != written_ || !failure_.ok()) arm();
@@ -345,7 +366,24 @@ void StreamSender::recover() {
   sent_ = acknowledged_;
 }
 
+// A dead lane is mended here, and so is a dead side channel. The connection ends only if bytes wait, and neither of the
+// two nor another rail has led to the peer for the time limit.
+Status StreamSender::check_reachable(uint64_t now) const {
+  if (established_ && (lane_ != 0 || acknowledged_ == written_)) return {};
+  if (!side_channel_->overdue() || (!closing_ && working_->has_other(route_))) return {};
+  const Status silent = side_channel_->check(static_cast<double>(now - heard_at_ns_) / 1e9);
+  if (silent.ok() || failure_.ok()) return silent;
+  return {silent.code(), silent.message() + "; over RDMA, " + failure_.message()};
+}
+
 void StreamSender::on_turn(uint64_t now) {
+  if (!end_.ok()) return;
+  if (const Status reachable = check_reachable(now); !reachable.ok()) {
+    on_close(reachable);
+    if (established_ && !closing_) working_->give_up(end_);
+    return wakeup_->raise();
+  }
+  if (!established_) return;
   const uint64_t before = acknowledged_;
   advance();
   if (!end_.ok()) return;
@@ -357,8 +395,14 @@ void StreamSender::on_turn(uint64_t now) {
               static_cast<double>(now - std::exchange(heard_at_ns_, now));
     }
   }
-  const auto is_overdue = [now](const auto& each) {
-    return !each.second.connected && now > each.second.opened_at_ns + kLaneSetUpNs;
+  time_lanes(now);
+}
+
+void StreamSender::time_lanes(uint64_t now) {
+  // While the side channel is silent, set-up has no more time than a standstill, so that the rail counts as dead.
+  const uint64_t set_up_ns = side_channel_->overdue() && lane_ == 0 ? kLaneStandstillNs : kLaneSetUpNs;
+  const auto is_overdue = [=](const auto& each) {
+    return !each.second.connected && now > each.second.opened_at_ns + set_up_ns;
   };
   const bool awaits_credit = lane_ != 0 && sent_ != written_;
   if (std::exchange(events_seen_, events_) != events_ || !(writes_in_flight_ > 0 || awaits_credit)) {
@@ -419,8 +463,8 @@ void StreamSender::on_close(const Status& why) {
   poll([this](const abi::Completion& completion) {
     if (completion.status == 0) take_completion(completion);
   });
-  end_ = Status::remote("lost the connection while sending to " + route_.describe() + ": " +
-                        (why.ok() ? "it was closed" : why.message()));
+  end_ = Status::remote((established_ ? "lost the connection while sending to " : "cannot reach ") + route_.describe() +
+                        ": " + (why.ok() ? "it was closed" : why.message()));
   lanes_.clear();
   lane_ = 0;
   borrowed_.clear();
@@ -442,7 +486,7 @@ void StreamSender::wait_for_room(WaitSet& waits) {
   const std::lock_guard lock(mutex_);
   arm();
   advance();
-  if (room() > 0 || !end_.ok()) wakeup_->raise();
+  if ((established_ ? room() > 0 : side_channel_->answered()) || !end_.ok()) wakeup_->raise();
   waits.readable(wakeup_->fd());
 }
 
@@ -472,11 +516,9 @@ bool StreamSender::stalled_by_receiver() {
   return acknowledged_ != written_ && receiver_has_all();
 }
 
-// A dead lane is mended here. Only a side channel that does not deliver says that the peer's host is gone.
-double StreamSender::silent_seconds() {
+Status StreamSender::status() {
   const std::lock_guard lock(mutex_);
-  if (failure_.ok() || sent_ == acknowledged_) return 0;
-  return static_cast<double>(now_ns() - heard_at_ns_) / 1e9;
+  return end_;
 }
 
 double StreamSender::delivery_rate() {

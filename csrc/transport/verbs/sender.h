@@ -1,6 +1,7 @@
 // The sending end of a connection over RDMA (stream.h).
 #pragma once
 
+#include <atomic>
 #include <deque>
 #include <map>
 #include <memory>
@@ -19,22 +20,28 @@ class WorkingRails {
  public:
   void set(const Route& route, bool works);
   bool has_other(const Route& route) const;
+  // No rail has led to a peer for the time limit. The user may have nothing more to send, and so hear of it only here.
+  void give_up(const Status& why);
+  Status status() const;
 
  private:
   mutable std::mutex mutex_;
   std::map<int, std::set<int>> rails_;  // by peer
+  std::atomic<bool> failed_{false};
+  Status failure_;  // constant once `failed_`
 };
 
 // Thread-safe. Functions without a comment are those of SendConnection.
 class StreamSender final : public Endpoint {
  public:
   StreamSender(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
-               Route route, std::shared_ptr<WorkingRails> working);
+               std::shared_ptr<SideChannel> side_channel, Route route, std::shared_ptr<WorkingRails> working);
 
-  void start(Socket socket);
+  void start(const Attachment& attachment);
+  Result<bool> establish();
   // Takes no more. The side channel carries what is undelivered, with or without credit, and then closes.
   void close();
-  // Whether bytes are on their way.
+  // Whether bytes are on their way, to a peer that has not been silent for the time limit.
   bool delivering();
 
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
@@ -46,7 +53,7 @@ class StreamSender final : public Endpoint {
   void wait_for_delivery(WaitSet& waits);
   uint64_t undelivered_bytes();
   bool stalled_by_receiver();
-  double silent_seconds();
+  Status status();
   double delivery_rate();
   void limit_undelivered(size_t bytes);
   void limit_unsent(size_t bytes);
@@ -93,11 +100,14 @@ class StreamSender final : public Endpoint {
   void replace_lanes();
   void fail_lanes(const Status& why);
   void recover();
+  void time_lanes(uint64_t now);
+  Status check_reachable(uint64_t now) const;
 
   const Route route_;
   const std::shared_ptr<WorkingRails> working_;
   Status end_;           // why nothing more can be sent
   Status copy_failure_;  // of a GPU; the ring then lacks bytes, so none may be sent
+  bool established_ = false;
   bool closing_ = false;
   std::deque<Receipt> receipts_;
 

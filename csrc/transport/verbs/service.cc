@@ -4,6 +4,7 @@
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cerrno>
 #include <cstdlib>
@@ -12,6 +13,7 @@
 #include <utility>
 
 #include "base/clock.h"
+#include "base/env.h"
 #include "base/os/fork.h"
 #include "base/os/per_process.h"
 #include "base/os/thread.h"
@@ -21,6 +23,7 @@ namespace {
 
 constexpr double kTurnSeconds = 0.05;
 constexpr int kMaxBlockingThreads = 16;
+constexpr double kLongestLingerSeconds = 30;  // an abort waits too, and its peer may be in a debugger
 
 uint64_t next_endpoint_key() {
   static std::atomic<uint64_t> last{0};
@@ -28,6 +31,8 @@ uint64_t next_endpoint_key() {
 }
 
 }  // namespace
+
+double linger_seconds() { return std::min(2 * silence_limit(settings::heartbeat_timeout()), kLongestLingerSeconds); }
 
 Result<std::shared_ptr<Wakeup>> Wakeup::make() {
   Fd event(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
@@ -42,48 +47,51 @@ void Wakeup::reset() const {
   eventfd_read(event_.get(), &count);
 }
 
-Endpoint::Endpoint(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup)
-    : port_(port), ring_(std::move(ring)), wakeup_(std::move(wakeup)), service_(service), key_(next_endpoint_key()) {}
+Endpoint::Endpoint(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+                   std::shared_ptr<SideChannel> side_channel)
+    : port_(port),
+      ring_(std::move(ring)),
+      wakeup_(std::move(wakeup)),
+      side_channel_(std::move(side_channel)),
+      service_(service),
+      key_(next_endpoint_key()) {}
 
-// All that touches the side channel is posted, also on the service's thread, so that it keeps the order of the calls.
-void Endpoint::open_side_channel(Socket socket) {
-  service_.loop_.post([self = shared_from_this(), socket = std::make_shared<Socket>(std::move(socket))] {
-    Endpoint* const endpoint = self.get();
-    self->service_.endpoints_[self->key_] = self;
-    self->side_channel_ = FrameConnection::open(
-        self->service_.loop_, std::move(*socket), 2 * kMaxWriteBytes, 4 * kMaxRingBytes,
-        {[endpoint](const Frame& frame) { endpoint->shared_from_this()->take_frame(frame); },
-         [endpoint](const std::string& why) {
-           const bool orderly = endpoint->side_channel_->ended_by_peer();
-           endpoint->shared_from_this()->end_side_channel(orderly ? Status() : Status::remote(why));
-         }});
-  });
+// Frames are passed on to the service's thread: the mutex may be held during a command of the NIC, and the watch thread
+// must not wait for that.
+SideChannel::User Endpoint::begin_service() {
+  EventLoop& loop = service_.loop_;
+  loop.post([self = shared_from_this()] { self->service_.endpoints_[self->key_] = self; });
+  const auto on_frame = [&loop, weak = weak_from_this()](Frame frame) {
+    loop.post([weak, frame = std::move(frame)] {
+      if (const auto self = weak.lock()) self->take_frame(frame);
+    });
+  };
+  const auto on_end = [&loop, weak = weak_from_this()](const Status& why) {
+    loop.post([weak, why] {
+      if (const auto self = weak.lock()) self->end_side_channel(why);
+    });
+  };
+  return {on_frame, on_end, [wakeup = wakeup_] { wakeup->raise(); }};
 }
 
-// Destructors reach this and signal(), so neither uses shared_from_this(), which may throw.
 void Endpoint::close_side_channel() {
-  service_.loop_.post([self = weak_from_this().lock()] {
-    if (self->side_channel_ != nullptr) self->side_channel_->close();
-    self->service_.endpoints_.erase(self->key_);
-  });
+  if (std::exchange(closed_, true)) return;
+  side_channel_->close(number_);
+  service_.loop_.post([&service = service_, key = key_] { service.endpoints_.erase(key); });
 }
 
-void Endpoint::signal(Signal signal, std::string payload) {
-  service_.loop_.post([self = weak_from_this().lock(), signal, payload = std::move(payload)] {
-    if (self->side_channel_ == nullptr || !self->side_channel_->is_open()) return;
-    self->side_channel_->send(static_cast<uint32_t>(signal), payload);
-  });
+void Endpoint::signal(Signal signal, std::string_view payload) {
+  if (!closed_) side_channel_->send(number_, signal, payload);
 }
 
 void Endpoint::take_frame(const Frame& frame) {
   std::unique_lock lock(mutex_);
+  if (closed_) return;
   WireReader in(frame.payload);
   const bool understood = on_signal(static_cast<Signal>(frame.type), in);
   wakeup_->raise();
-  if (understood) return;
   lock.unlock();
-  side_channel_->close();
-  end_side_channel(Status::internal("malformed frame: check that all ranks run the same version of the library"));
+  if (!understood) end_side_channel(malformed_signal());
 }
 
 void Endpoint::end_side_channel(const Status& why) {
@@ -137,17 +145,18 @@ void Endpoint::arm() {
 }
 
 Result<Service*> Service::get() {
-  THESEUS_TRY(check_not_forked());
-  return per_process([] {
+  const Result<ProcessServer*> server = ProcessServer::get();
+  if (!server.ok()) return server.status();
+  return per_process([&] {
     const Result<EventLoop*> loop = EventLoop::start();
     if (!loop.ok()) return new Result<Service*>(loop.status());
-    auto* const service = new Service(**loop);
+    auto* const service = new Service(**loop, (*server)->loop());
     on_exit([](int /*status*/, void* running) { static_cast<Service*>(running)->finish_all(); }, service);
     return new Result<Service*>(service);
   });
 }
 
-Service::Service(EventLoop& loop) : loop_(loop) {
+Service::Service(EventLoop& loop, EventLoop& watch_loop) : loop_(loop), watch_loop_(watch_loop) {
   loop_.post([] { become_library_thread("theseus-verbs"); });
   loop_.add_timer(kTurnSeconds, [this] { give_turns(); });
   for (Port* const port : ports().usable) {
@@ -162,13 +171,17 @@ Service::Service(EventLoop& loop) : loop_(loop) {
 // A program may end right after its last call, and expects what it sent to arrive.
 void Service::finish_all() {
   if (stamp_.inherited()) return;
-  const Deadline deadline = Deadline::after(kLingerSeconds);
+  const Deadline deadline = Deadline::after(linger_seconds());
   for (bool done = false; !done && !deadline.expired(); ::poll(nullptr, 0, 1)) {
     done = true;
     loop_.run([&] {
       for (const auto& [key, endpoint] : endpoints_) done &= endpoint->finish();
     });
   }
+  // For the last frames. A signal handler that calls exit() may have interrupted what the watch thread waits for.
+  const auto sent = std::make_shared<std::atomic<bool>>(false);
+  watch_loop_.post([sent] { *sent = true; });
+  for (const Deadline soon = Deadline::after(1); !*sent && !soon.expired();) ::poll(nullptr, 0, 1);
 }
 
 void Service::give_turns() {

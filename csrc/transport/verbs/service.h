@@ -13,13 +13,12 @@
 
 #include "base/os/fd.h"
 #include "base/os/fork.h"
-#include "bootstrap/frames.h"
-#include "transport/verbs/stream.h"
+#include "transport/verbs/side_channel.h"
 
 namespace theseus::verbs {
 
-// How long a rank that ends waits for its last bytes to arrive.
-inline constexpr double kLingerSeconds = 2;
+// How long a rank that ends waits for its last bytes to arrive, at most. An outage must not lose them.
+double linger_seconds();
 
 // Lets the service's thread wake the user of a backend.
 class Wakeup {
@@ -43,7 +42,8 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   virtual ~Endpoint() = default;
 
  protected:
-  Endpoint(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup);
+  Endpoint(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+           std::shared_ptr<SideChannel> side_channel);
 
   // These are called on the service's thread, with the mutex held. False: the frame is malformed.
   virtual bool on_signal(Signal signal, WireReader& in) = 0;
@@ -58,10 +58,10 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   Result<std::shared_ptr<QueuePair>> make_pair(uint32_t lane, uint32_t sends, uint32_t receives);
 
   // These need the mutex.
-  // From here on the service keeps the endpoint alive, until either end closes the side channel.
-  void open_side_channel(Socket socket);
+  // From here on the service keeps the endpoint alive, until close_side_channel(). The result is for the side channel.
+  SideChannel::User begin_service();
   void close_side_channel();
-  void signal(Signal signal, std::string payload = {});
+  void signal(Signal signal, std::string_view payload);
   // These two call `done` with the mutex held, on another thread. Not at all if the endpoint has gone.
   void make_pair_later(uint32_t lane, uint32_t sends, uint32_t receives,
                        std::function<void(Result<std::shared_ptr<QueuePair>>)> done);
@@ -85,6 +85,8 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   const Port& port_;
   const std::unique_ptr<Ring> ring_;
   const std::shared_ptr<Wakeup> wakeup_;
+  const std::shared_ptr<SideChannel> side_channel_;
+  uint32_t number_ = 0;  // of the connection on the side channel
 
  private:
   friend class Service;
@@ -97,14 +99,14 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   std::shared_ptr<CompletionQueue> made_queue_;
   std::atomic<const CompletionQueue*> queue_{nullptr};  // the same, for those who hold only `mutex_`
   bool armed_ = false;
-  std::shared_ptr<FrameConnection> side_channel_;  // the service's thread alone touches it
+  bool closed_ = false;  // the side channel, for this connection
 };
 
 class Service {
  public:
   // Starts it at the first call. It lives as long as the process.
   static Result<Service*> get();
-  explicit Service(EventLoop& loop);
+  Service(EventLoop& loop, EventLoop& watch_loop);
 
  private:
   friend class Endpoint;
@@ -117,6 +119,7 @@ class Service {
 
   const ProcessStamp stamp_;
   EventLoop& loop_;
+  EventLoop& watch_loop_;                                    // of the side channels
   std::map<uint64_t, std::shared_ptr<Endpoint>> endpoints_;  // by key; the service's thread alone touches it
   std::mutex blocking_mutex_;
   std::deque<std::function<void()>> blocking_;

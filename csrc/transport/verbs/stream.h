@@ -4,7 +4,7 @@
 // receiver's ring over a queue pair, with the stream's new end as the immediate value. The receiver returns credit the
 // same way. Every write names absolute positions, so repeating one does no harm.
 //
-// Each connection also has a TCP connection, its side channel, on the control network. That carries set-up and
+// Connections also have a side channel over TCP (side_channel.h), which loses nothing. That carries set-up and
 // receipts. When a queue pair fails, both ends destroy theirs and connect new ones, and the sender goes on from the
 // last acknowledged byte. Meanwhile the stream stands still, so that the multi-rail layer resends over other rails. If
 // there is none, the side channel carries the data.
@@ -37,6 +37,8 @@ enum class Signal : uint32_t {
   Progress,   // receiver: bytes arrived, bytes consumed
   Receipt,    // receiver: a theseus::Receipt
   Withdrawn,  // receiver: all lanes are destroyed, though they worked; one of them
+  Attach,     // sender: an Attachment, which begins the connection
+  Close,      // either end: nothing follows
 };
 
 inline constexpr size_t kMinRingBytes = 64 << 10;

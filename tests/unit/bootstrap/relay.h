@@ -60,6 +60,10 @@ class Relay {
     shutdown(listener_.fd(), SHUT_RDWR);  // a close would not take effect while the thread polls
     listener_.close();
   }
+  void listen_again() {
+    const std::lock_guard lock(mutex_);
+    listener_ = Socket::listen(address_).value();
+  }
 
  private:
   struct Link {
