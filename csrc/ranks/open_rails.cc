@@ -42,6 +42,28 @@ bool describe_own_rails(const std::vector<ProcessNic>& nics, const std::vector<N
   return true;
 }
 
+// The NICs that `own` has told its peers, although interfaces may have come or gone since. They are followed by the
+// backups that other threads have added.
+std::vector<ProcessNic> nics_of(const Peer& own) {
+  const Result<std::vector<ProcessNic>> now = process_nics(own.gloo_names);
+  const std::vector<ProcessNic> known = now.ok() ? *now : std::vector<ProcessNic>();
+  std::vector<ProcessNic> nics;
+  for (size_t rail = 0; rail < own.rails.size(); ++rail) {
+    const auto found = std::ranges::find(known, own.nics[rail], &ProcessNic::id);
+    const Nic nic = found != known.end() ? found->nic : Nic{own.attachments[rail].name, {own.rails[rail].with_port(0)}};
+    nics.push_back({nic, own.nics[rail], own.rails[rail], rail >= own.own_rails()});
+  }
+  for (const ProcessNic& nic : known) {
+    if (nic.backup && std::ranges::count(own.nics, nic.id) == 0) nics.push_back(nic);
+  }
+  return nics;
+}
+
+// The list of ports never changes in a process.
+verbs::Port* port_named(const std::string& name) {
+  return *std::ranges::find(verbs::ports().usable, name, &verbs::Port::name);
+}
+
 // The rails of plans first. With repeats.
 std::vector<NicId> carrying_nics(const Topology& topology, int rank, const Peer& own,
                                  const std::vector<RemotePeer>& remote) {
@@ -99,26 +121,21 @@ Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int ra
   THESEUS_TRY(check_rdma(peers, rank));
   const bool rdma = uses_verbs(peers);
   const Peer& own = peers[static_cast<size_t>(rank)];
-  const Result<std::vector<ProcessNic>> known = process_nics(own.gloo_names);
-  if (!known.ok()) return known.status();
+  const std::vector<ProcessNic> known = nics_of(own);
   const RailMap map(peers, rdma);
   std::vector<RemotePeer> remote = remote_peers(map, rank, peers, rdma);
   std::vector<bool> paired(own.rails.size() + 1, false);  // by rail, with the control address last
   for (const RemotePeer& peer : remote) {
     for (const RailPair pair : peer.paired.pairs) paired[static_cast<size_t>(pair.own)] = true;
   }
-  if (!describe_own_rails(*known, carrying_nics(map.topology(), rank, own, remote), own.gloo_names)) {
+  if (!describe_own_rails(known, carrying_nics(map.topology(), rank, own, remote), own.gloo_names)) {
     for (RemotePeer& peer : remote) peer.identity.clear();
   }
   std::vector<Nic> nics;
   std::vector<verbs::Port*> ports;
   for (size_t rail = 0; rail < own.rails.size(); ++rail) {
-    // Since the rendezvous, interfaces may have come or gone, and another thread may have added backups.
-    const auto nic = std::ranges::find(*known, own.nics[rail], &ProcessNic::id);
-    nics.push_back(nic != known->end() ? nic->nic : Nic{own.attachments[rail].name, {own.rails[rail].with_port(0)}});
-    if (rdma && nic == known->end())
-      return Status::system("RDMA port " + own.rdma.ports[rail].name + " has changed its address during set-up");
-    ports.push_back(rdma && paired[rail] ? nic->port : nullptr);
+    nics.push_back(known[rail].nic);
+    ports.push_back(rdma && paired[rail] ? port_named(own.rdma.ports[rail].name) : nullptr);
   }
   if (paired[own.rails.size()]) {
     Nic& control = nics.emplace_back("the control network");

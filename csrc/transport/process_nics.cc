@@ -82,9 +82,14 @@ void add_passed_over(const std::vector<Nic>& chosen, std::vector<ProcessNic>& ni
   if (!interfaces.ok()) return;
   const auto interface_of = [&](const Nic& nic) { return std::ranges::find(*interfaces, nic.name, &Interface::name); };
   for (const Nic& nic : passed_over_nics(*interfaces, chosen)) {
+    // A container's veth on its host has no subnet, and so is no cable.
+    const auto has_subnet = [](const InterfaceAddress& own) {
+      return own.prefix_length < (own.address.family() == AF_INET ? 32 : 128) && !own.address.is_link_local();
+    };
+    const bool is_down = !interface_of(nic)->running;
+    if (!is_down && std::ranges::none_of(interface_of(nic)->addresses, has_subnet)) continue;
     if (!ProcessServer::get().value()->listen_at(nic.addresses.front()).ok()) continue;
     const auto later = [&](const ProcessNic& other) { return interface_of(other.nic) > interface_of(nic); };
-    const bool is_down = !interface_of(nic)->running;
     nics.insert(
         is_down ? std::ranges::find_if(nics, later) : nics.end(),
         {.nic = nic, .listener = {}, .port = port_of(nic), .origin = is_down ? Origin::Found : Origin::Doubtful});

@@ -11,17 +11,18 @@ using Origin = Attachment::Origin;
 
 // A pair that is this many times slower than another is a front-end or management network.
 constexpr uint32_t kStandbyRatio = 4;
-// Finding cables compares the NICs of all hosts, and nobody cables more without a switch.
-constexpr size_t kMaxCabledHosts = 64;
+// Finding cables compares the NICs of all hosts, and a rank of `cables` may have to sum values from all of them.
+constexpr size_t kMaxCabledHosts = 48;
 
 bool in_one_subnet(const Attachment& a, const Attachment& b) {
   return a.prefix > 0 && b.prefix > 0 && a.address.in_subnet(b.address, b.prefix) &&
          b.address.in_subnet(a.address, a.prefix);
 }
 
-// 0: unknown.
+// 0: unknown. A NIC that is down tells no speed, and is taken to be like its partner.
 uint32_t megabits_of(const Attachment& a, const Attachment& b) {
-  return a.down || b.down ? 0 : std::min(a.megabits, b.megabits);
+  if (a.down && b.down) return 0;
+  return std::min((a.down ? b : a).megabits, (b.down ? a : b).megabits);
 }
 
 // Pairs the NICs of two ranks, by the best evidence first. RailPair::own is of the first rank.
@@ -35,7 +36,21 @@ class Matching {
   Matching(const Side& first, const Side& second, bool one_network)
       : first_(first), second_(second), one_network_(one_network) {}
 
+  // Hosts may have cables in different ports. Those without one must not take all partners of those with one.
   PeerRails run() {
+    const auto is_up = [this](RailPair pair) { return !ends_of(pair).first.down && !ends_of(pair).second.down; };
+    const PeerRails all = pair_up();
+    if (std::ranges::any_of(all.pairs, is_up)) return all;
+    pairs_.clear();
+    only_up_ = true;
+    const PeerRails up = pair_up();
+    return up.pairs.empty() ? all : up;
+  }
+
+ private:
+  static constexpr bool kOwn = false, kAll = true;
+
+  PeerRails pair_up() {
     using Nic = const Attachment&;
     const auto is_routed = [](Nic a, Nic b) { return !a.confined && !b.confined; };
     const auto are_listed = [](Nic a, Nic b) { return a.origin == Origin::Listed && b.origin == Origin::Listed; };
@@ -60,9 +75,6 @@ class Matching {
     return {pairs_, count};
   }
 
- private:
-  static constexpr bool kOwn = false, kAll = true;
-
   // `fits` gets two NICs, and whether they have the same number.
   template <class Fits>
   void add(bool with_backups, const Fits& fits) {
@@ -81,6 +93,7 @@ class Matching {
   // have no cable, unless somebody has listed them.
   bool is_possible(const Attachment& a, const Attachment& b) const {
     if (a.origin == Origin::Doubtful || b.origin == Origin::Doubtful) return false;
+    if (only_up_ && (a.down || b.down)) return false;
     if (a.down && b.down && a.origin != Origin::Listed && b.origin != Origin::Listed) return false;
     return one_network_ || !a.address.valid() || a.address.is_loopback() || !a.address.same_ip(b.address);
   }
@@ -108,6 +121,7 @@ class Matching {
 
   const Side first_, second_;
   const bool one_network_;
+  bool only_up_ = false;
   std::vector<RailPair> pairs_;
 };
 
@@ -131,6 +145,11 @@ std::vector<RailPair> by_position(size_t count) {
   std::vector<RailPair> pairs;
   for (int rail = 0; std::cmp_less(rail, count); ++rail) pairs.push_back({rail, rail});
   return pairs;
+}
+
+int first_up(std::span<const Attachment> nics) {
+  const auto found = std::ranges::find(nics, false, &Attachment::down);
+  return found == nics.end() ? 0 : static_cast<int>(found - nics.begin());
 }
 
 }  // namespace
@@ -198,7 +217,7 @@ PeerRails RailMap::between(int own, int peer) const {
   }
   const size_t own_count = attachments(own).size(), peer_count = attachments(peer).size();
   // RoCE needs no route inside one LAN, and a connection whose queue pairs fail goes on over its side channel.
-  if (rails.pairs.empty() && rdma_) rails.pairs = by_position(1);
+  if (rails.pairs.empty() && rdma_) rails.pairs = {{first_up(attachments(own)), first_up(attachments(peer))}};
   if (rails.pairs.empty()) rails.pairs = {{static_cast<int>(own_count), static_cast<int>(peer_count)}};
   rails.primary = std::max(rails.primary, 1);
   return rails;
@@ -221,15 +240,19 @@ void RailMap::find_cables() {
           {host_of(ranks.front()), static_cast<int>(rail), first.nics[rail], &attachments(ranks.front())[rail]});
     }
   }
-  uint32_t slowest_cable = UINT32_MAX, fastest_switch = 0;
-  for (const End& end : ends) {
+  const auto neighbours_of = [&ends](const End& end) {
     std::vector<const End*> others;
     for (const End& other : ends) {
       if (in_one_subnet(*end.nic, *other.nic) && !end.nic->address.same_ip(other.nic->address))
         others.push_back(&other);
     }
+    return others;
+  };
+  uint32_t slowest_cable = UINT32_MAX, fastest_switch = 0;
+  for (const End& end : ends) {
+    const std::vector<const End*> others = neighbours_of(end);
     if (others.size() > 1) fastest_switch = std::max(fastest_switch, end.nic->megabits);
-    if (others.size() != 1 || others[0]->host <= end.host) continue;
+    if (others.size() != 1 || others[0]->host <= end.host || neighbours_of(*others[0]).size() != 1) continue;
     topology_.cables.push_back({{end.host, others[0]->host}, {end.id, others[0]->id}});
     cable_ends_.push_back({end.rail, others[0]->rail});
     if (const uint32_t speed = megabits_of(*end.nic, *others[0]->nic); speed > 0)
@@ -283,6 +306,7 @@ void RailMap::find_common_rails() {
   }
   for (size_t rank = 0; rank < peers_.size(); ++rank) {
     if (!common_[rank].empty()) continue;
+    all_have_partners_ &= topology_.host_of_rank[rank] == 0 || !by_rank[rank].empty();
     for (size_t rail = 0; rail < peers_[rank].own_rails(); ++rail) {
       if (attachments(static_cast<int>(rank))[rail].is_expected()) common_[rank].push_back(static_cast<int>(rail));
     }
@@ -300,7 +324,7 @@ void RailMap::name_nics() {
     topology_.rails = std::max(topology_.rails, rail_of_cable(topology_.cables, cable) + 1);
   if (std::cmp_less(with_backups, topology_.rails)) return;
   // A plan names a backup by one number at both ends.
-  bool in_place = topology_.cables.empty();
+  bool in_place = topology_.cables.empty() && all_have_partners_;
   for (size_t rank = 0; rank < peers_.size(); ++rank)
     in_place &= common_[rank].size() == peers_[rank].own_rails() && std::ranges::is_sorted(common_[rank]);
   if (in_place) topology_.backup_rails = static_cast<int>(with_backups) - topology_.rails;

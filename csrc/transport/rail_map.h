@@ -50,6 +50,7 @@ class RailMap {
   Topology topology_;
   std::vector<CableEnds> cable_ends_;
   std::vector<std::vector<int>> common_;  // by rank: its rails in the order in which plans number them
+  bool all_have_partners_ = true;         // own NICs connect rank 0 to all ranks on other hosts
 };
 
 // Host of each rank (ranks that may not share memory count as hosts of their own), and the rails and GPUs they all

@@ -20,10 +20,11 @@ using testing::VerbsWorld;
 class VerbsSideChannel : public ::testing::Test {
  protected:
   // Patience keeps a slow machine from ending a connection, and changes nothing else.
-  VerbsWorld& open(int rails, const char* timeout, double patience = 600) {
+  VerbsWorld& open(int rails, const char* timeout, double patience = 600, bool crossed = false) {
     setenv("THESEUS_HEARTBEAT_TIMEOUT", timeout, 1);
     reload_settings();
-    return world.emplace(rails, CheckedStream::kSlotBytes, std::vector{first.address(), second.address()}, patience);
+    return world.emplace(rails, CheckedStream::kSlotBytes, std::vector{first.address(), second.address()}, patience,
+                         crossed);
   }
   void TearDown() override {
     world.reset();
@@ -121,6 +122,22 @@ TEST_F(VerbsSideChannel, ItsSilenceDoesNotEndAConnectionWhoseQueuePairWorks) {
   each_relay(&Relay::black_hole);
   for (const Deadline beyond_limit = Deadline::after(1.2); !beyond_limit.expired() && !HasFailure();)
     world->exchange(1);
+}
+
+TEST_F(VerbsSideChannel, IsNotNeededByPortsThatTheRanksNumberDifferently) {
+  open(2, "600", 600, true).open_all();
+  world->exchange(5);
+  each_relay(&Relay::black_hole);
+  world->exchange(5);
+  each_relay(&Relay::mend);
+}
+
+TEST_F(VerbsSideChannel, APeerMayAnswerLaterThanAnOutageMayLast) {
+  each_relay(&Relay::black_hole);
+  open(1, "1", 0).stream(0, 0).total = 5;
+  run_for(2.5);
+  each_relay(&Relay::mend);
+  world->exchange(0);
 }
 
 TEST_F(VerbsSideChannel, TheLastMessagesOfARankOutliveIt) {

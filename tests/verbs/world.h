@@ -54,18 +54,24 @@ class VerbsWorld {
  public:
   static Address server() { return ProcessServer::get().value()->addresses()->front(); }
 
-  // `listeners`: where the side channels of both ranks dial.
+  // `listeners`: where the side channels of both ranks dial. `crossed`: rank 1 lists its ports in reverse.
   explicit VerbsWorld(int rails = kVerbsRails, size_t slot_bytes = CheckedStream::kSlotBytes,
-                      const std::vector<Address>& listeners = {server()}, double patience = 0) {
+                      const std::vector<Address>& listeners = {server()}, double patience = 0, bool crossed = false) {
     const CommId communicator = random_id();
     std::vector<std::unique_ptr<NetBackend>> backends;
     for (int rank = 0; rank < 2; ++rank) {
       std::vector<verbs::Port*> ports;
       ports.reserve(static_cast<size_t>(rails));
       for (int rail = 0; rail < rails; ++rail) ports.push_back(&port_of(rank, rail));
+      if (crossed && rank == 1) std::ranges::reverse(ports);
       backends.push_back(VerbsBackend::open(communicator, rank, {{listeners, listeners}, patience}, ports).value());
       const std::string host = "host" + std::to_string(rank) + "/" + std::to_string(communicator.low);
       peers_.push_back({host, host, std::vector<RailAddress>(ports.size(), backends.back()->listen(0).value())});
+      for (int rail = 0; crossed && rail < rails; ++rail) {
+        const int other = rails - 1 - rail;
+        peers_.back().paired.pairs.push_back(rank == 1 ? RailPair{rail, other} : RailPair{other, rail});
+        ++peers_.back().paired.primary;
+      }
     }
     const MultiRailOptions options = MultiRailOptions::of_this_process(slot_bytes, 8).value();
     for (int rank = 0; rank < 2; ++rank) {

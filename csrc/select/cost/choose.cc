@@ -301,6 +301,7 @@ void follow_cabling(const RequestShape& request, std::vector<Candidate>& candida
   if (std::ranges::none_of(candidates, [&](const Candidate& each) { return each.usable && fits(each); })) return;
   for (Candidate& candidate : candidates) {
     if (!candidate.usable || fits(candidate)) continue;
+    candidate.score = 0;
     candidate.usable = false;
     candidate.reason = cabled ? "does not follow the cables between these hosts"
                               : "is chosen only for hosts that are cabled to each other with no switch";

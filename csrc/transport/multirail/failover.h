@@ -6,9 +6,8 @@
 // - A path that stands still for more than a few round trips while another moves, or that is far slower, is avoided:
 //   its ports send nothing new, and all that has not arrived goes out again over the other paths' spare connections.
 // - A path that is somewhat slower has its waiting messages taken by idle paths.
-// - A backup rail is another rank's NIC or a slower network, whose rate says nothing about this path. It serves only
-// when a path stands
-//   still for much longer than congestion explains.
+// - A backup rail is another rank's NIC or a slower network, whose rate says nothing about this path. It serves
+//   only when a path stands still for much longer than congestion explains.
 // - An avoided path is restored when it has drained and a trial message passes it fast enough, or after seconds in
 //   which nothing was to be sent over it.
 // - Where connections are replaced, a path that stays still gets spare connections on all rails, not only on the next.

@@ -110,8 +110,8 @@ void VerbsBackend::accept_side_channel(const Hello& hello, Socket socket) {
 }
 
 bool VerbsBackend::admit(int peer, const std::shared_ptr<verbs::SideChannel>& channel, uint32_t connection,
-                         const verbs::Attachment& attachment) {
-  const auto& [rail, number, bytes] = attachment;
+                         const verbs::StreamRequest& request) {
+  const auto& [rail, number, bytes] = request;
   if (rail < 0 || rail >= rails() || ports_[static_cast<size_t>(rail)] == nullptr) return false;
   if (!std::has_single_bit(bytes) || bytes < verbs::kMinRingBytes || bytes > verbs::kMaxRingBytes) return false;
   Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(bytes);
@@ -170,11 +170,11 @@ Status VerbsBackend::check_gpu_direct(int rail, const std::string& gpu) const {
 // The side channel has the time limit.
 std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t buffer_bytes,
                                                       double /*timeout_seconds*/) {
-  const verbs::Attachment attachment{
+  const verbs::StreamRequest request{
       .rail = route.peer_rail,
       .channel = route.channel,
       .ring_bytes = std::bit_ceil(std::clamp(buffer_bytes, verbs::kMinRingBytes, verbs::kMaxRingBytes))};
-  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(attachment.ring_bytes);
+  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(request.ring_bytes);
   if (!ring.ok()) return std::make_unique<VerbsSendConnection>(ring.status());
   std::shared_ptr<verbs::SideChannel>& channel = outgoing_[route.peer];
   if (channel == nullptr) {
@@ -185,7 +185,7 @@ std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t
   const verbs::Port& port = *ports_[static_cast<size_t>(route.rail)];
   auto stream =
       std::make_shared<verbs::StreamSender>(service_, port, std::move(*ring), wakeup_, channel, route, working_);
-  stream->start(attachment);
+  stream->start(request);
   senders_.push_back(stream);
   return std::make_unique<VerbsSendConnection>(std::move(stream));
 }
@@ -207,11 +207,12 @@ Status VerbsBackend::status() const {
 }
 
 void VerbsBackend::linger() {
-  const Deadline deadline = Deadline::after(verbs::linger_seconds());
-  for (const std::weak_ptr<verbs::StreamSender>& each : senders_) {
+  const auto is_delivering = [](const std::weak_ptr<verbs::StreamSender>& each) {
     const std::shared_ptr<verbs::StreamSender> sender = each.lock();
-    while (sender != nullptr && sender->delivering() && !deadline.expired()) ::poll(nullptr, 0, 1);
-  }
+    return sender != nullptr && sender->delivering();
+  };
+  // All are asked in each round, so that their time limits run together.
+  while (std::ranges::count_if(senders_, is_delivering) > 0) ::poll(nullptr, 0, 1);
 }
 
 }  // namespace theseus

@@ -46,7 +46,7 @@ class VerbsBackend final : public NetBackend {
   // These two run on the watch thread.
   void accept_side_channel(const Hello& hello, Socket socket);
   bool admit(int peer, const std::shared_ptr<verbs::SideChannel>& channel, uint32_t connection,
-             const verbs::Attachment& attachment);
+             const verbs::StreamRequest& request);
 
   ProcessServer& server_;
   verbs::Service& service_;

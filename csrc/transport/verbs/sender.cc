@@ -21,6 +21,12 @@ constexpr uint64_t kCreditCheckNs = 500'000'000;
 constexpr uint64_t kMinLaneBackoffNs = 100'000'000;
 constexpr uint64_t kMaxLaneBackoffNs = 2'000'000'000;
 constexpr size_t kMaxQueuedReceipts = 4096;
+constexpr double kLongestLingerSeconds = 30;  // an abort waits too, and its peer may be in a debugger
+
+// How long a rank that ends waits for its last bytes to arrive, at most. An outage must not lose them.
+uint64_t linger_ns() {
+  return static_cast<uint64_t>(1e9 * std::min(2 * silence_limit(settings::heartbeat_timeout()), kLongestLingerSeconds));
+}
 
 // NCCL_IB_TC is the whole byte, with the two bits of ECN.
 uint8_t traffic_class_of(uint8_t dscp) {
@@ -64,10 +70,10 @@ StreamSender::StreamSender(Service& service, const Port& port, std::unique_ptr<R
       most_undelivered_(ring_->size()),
       most_unsent_(ring_->size()) {}
 
-void StreamSender::start(const Attachment& attachment) {
+void StreamSender::start(const StreamRequest& request) {
   const std::lock_guard lock(mutex_);
   heard_at_ns_ = now_ns();
-  number_ = side_channel_->open(attachment, begin_service());
+  number_ = side_channel_->open(request, begin_service());
 }
 
 // It takes no bytes before the peer has answered, so that a send to a rank that has left does not seem to succeed.
@@ -97,7 +103,9 @@ void StreamSender::close() {
 bool StreamSender::delivering() {
   const std::lock_guard lock(mutex_);
   advance();
-  return end_.ok() && !receiver_has_all() && !(lane_ == 0 && side_channel_->overdue());
+  if (!end_.ok() || receiver_has_all() || (lane_ == 0 && side_channel_->overdue())) return false;
+  if (linger_ends_ns_ == 0) linger_ends_ns_ = now_ns() + linger_ns();
+  return now_ns() < linger_ends_ns_;
 }
 
 bool StreamSender::receiver_has_all() const {

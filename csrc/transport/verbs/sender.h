@@ -37,11 +37,12 @@ class StreamSender final : public Endpoint {
   StreamSender(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
                std::shared_ptr<SideChannel> side_channel, Route route, std::shared_ptr<WorkingRails> working);
 
-  void start(const Attachment& attachment);
+  void start(const StreamRequest& request);
   Result<bool> establish();
   // Takes no more. The side channel carries what is undelivered, with or without credit, and then closes.
   void close();
-  // Whether bytes are on their way, to a peer that has not been silent for the time limit.
+  // For a rank that ends: whether bytes are on their way, to a peer that has not been silent for the time limit. It
+  // holds only for a bounded time from the first call.
   bool delivering();
 
   Result<Moved> send(std::span<const OutgoingMessage> messages, size_t offset, size_t limit);
@@ -109,6 +110,7 @@ class StreamSender final : public Endpoint {
   Status copy_failure_;  // of a GPU; the ring then lacks bytes, so none may be sent
   bool established_ = false;
   bool closing_ = false;
+  uint64_t linger_ends_ns_ = 0;
   std::deque<Receipt> receipts_;
 
   // Positions: acknowledged_ <= sent_ <= written_, and consumed_ <= acknowledged_.

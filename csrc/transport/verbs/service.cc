@@ -23,7 +23,6 @@ namespace {
 
 constexpr double kTurnSeconds = 0.05;
 constexpr int kMaxBlockingThreads = 16;
-constexpr double kLongestLingerSeconds = 30;  // an abort waits too, and its peer may be in a debugger
 
 uint64_t next_endpoint_key() {
   static std::atomic<uint64_t> last{0};
@@ -31,8 +30,6 @@ uint64_t next_endpoint_key() {
 }
 
 }  // namespace
-
-double linger_seconds() { return std::min(2 * silence_limit(settings::heartbeat_timeout()), kLongestLingerSeconds); }
 
 Result<std::shared_ptr<Wakeup>> Wakeup::make() {
   Fd event(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
@@ -171,8 +168,7 @@ Service::Service(EventLoop& loop, EventLoop& watch_loop) : loop_(loop), watch_lo
 // A program may end right after its last call, and expects what it sent to arrive.
 void Service::finish_all() {
   if (stamp_.inherited()) return;
-  const Deadline deadline = Deadline::after(linger_seconds());
-  for (bool done = false; !done && !deadline.expired(); ::poll(nullptr, 0, 1)) {
+  for (bool done = false; !done; ::poll(nullptr, 0, 1)) {
     done = true;
     loop_.run([&] {
       for (const auto& [key, endpoint] : endpoints_) done &= endpoint->finish();

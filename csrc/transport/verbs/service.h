@@ -17,9 +17,6 @@
 
 namespace theseus::verbs {
 
-// How long a rank that ends waits for its last bytes to arrive, at most. An outage must not lose them.
-double linger_seconds();
-
 // Lets the service's thread wake the user of a backend.
 class Wakeup {
  public:

@@ -64,7 +64,7 @@ void SideChannel::retire() {
   });
 }
 
-uint32_t SideChannel::open(const Attachment& attachment, User user) {
+uint32_t SideChannel::open(const StreamRequest& request, User user) {
   const uint32_t connection = ++last_connection_;
   server_.loop().post([self = shared_from_this(), connection, user = std::move(user)] {
     if (self->end_.has_value()) return user.on_end(*self->end_);
@@ -72,7 +72,7 @@ uint32_t SideChannel::open(const Attachment& attachment, User user) {
     if (self->answered()) user.on_answer();
   });
   send(connection, Signal::Attach,
-       WireWriter().number(attachment.rail).number(attachment.channel).number(attachment.ring_bytes).take());
+       WireWriter().number(request.rail).number(request.channel).number(request.ring_bytes).take());
   return connection;
 }
 
@@ -98,7 +98,7 @@ void SideChannel::take(const Frame& frame) {
   WireReader in(frame.payload);
   const auto connection = in.number<uint32_t>();
   const auto signal = static_cast<Signal>(frame.type);
-  if (!in.ok() || (signal == Signal::Attach && !take_attachment(connection, in))) return end(malformed_signal());
+  if (!in.ok() || (signal == Signal::Attach && !take_request(connection, in))) return end(malformed_signal());
   const auto user = users_.find(connection);
   if (user == users_.end() || signal == Signal::Attach) return;
   if (signal != Signal::Close) return user->second.on_frame({frame.type, in.raw(in.left())});
@@ -106,10 +106,10 @@ void SideChannel::take(const Frame& frame) {
   close_if_unused();
 }
 
-bool SideChannel::take_attachment(uint32_t connection, WireReader& in) {
-  const Attachment attachment{in.number<int32_t>(), in.number<int32_t>(), in.number<uint64_t>()};
+bool SideChannel::take_request(uint32_t connection, WireReader& in) {
+  const StreamRequest request{in.number<int32_t>(), in.number<int32_t>(), in.number<uint64_t>()};
   if (!in.at_end() || users_.contains(connection)) return false;
-  if (admit_ == nullptr || !admit_(shared_from_this(), connection, attachment)) {
+  if (admit_ == nullptr || !admit_(shared_from_this(), connection, request)) {
     std::shared_ptr(session_)->send(static_cast<uint32_t>(Signal::Close), WireWriter().number(connection).take());
   }
   return true;
@@ -125,15 +125,18 @@ void SideChannel::publish_silence() {
   silent_ = session_->silent_seconds();
 }
 
-// Patience is for outages and pauses, not for addresses that have never worked.
+// Patience is for outages and pauses, not for addresses that have never worked. A peer that is reached but has not yet
+// answered has not yet opened its end.
 Status SideChannel::check(double waited) const {
-  const bool patient = reached_ && options_.patience > timeout_;
-  const double limit = patient ? options_.patience : timeout_;
+  std::pair<double, const char*> longest{timeout_, "THESEUS_HEARTBEAT_TIMEOUT"};
+  if (reached_ && options_.patience > longest.first) longest = {options_.patience, "the group's timeout"};
+  if (reached_ && !answered_ && settings::init_timeout() > longest.first)
+    longest = {settings::init_timeout(), "THESEUS_INIT_TIMEOUT"};
+  const auto [limit, name] = longest;
   if (std::min(waited, silent_.load()) <= silence_limit(limit)) return {};
   std::ostringstream text;
   const std::lock_guard lock(mutex_);
-  text << "no path has worked for " << limit << " s ("
-       << (patient ? "the group's timeout" : "THESEUS_HEARTBEAT_TIMEOUT") << ")" << tried_;
+  text << "no path has worked for " << limit << " s (" << name << ")" << tried_;
   return Status::remote(text.str());
 }
 

@@ -23,7 +23,7 @@ namespace theseus::verbs {
 Status malformed_signal();
 
 // The first frame of a connection.
-struct Attachment {
+struct StreamRequest {
   int32_t rail = 0;  // at the receiver
   int32_t channel = 0;
   uint64_t ring_bytes = 0;
@@ -39,7 +39,7 @@ class SideChannel : public std::enable_shared_from_this<SideChannel> {
     std::function<void()> on_answer;            // answered() has become true
   };
   // Begins the receiving end of a connection, by attach(). False: it is refused.
-  using Admit = std::function<bool(const std::shared_ptr<SideChannel>&, uint32_t connection, const Attachment&)>;
+  using Admit = std::function<bool(const std::shared_ptr<SideChannel>&, uint32_t connection, const StreamRequest&)>;
   struct Options {
     std::vector<Address> listeners;  // the peer's
     double patience = 0;             // seconds; replaces a shorter THESEUS_HEARTBEAT_TIMEOUT once the peer was reached
@@ -55,7 +55,7 @@ class SideChannel : public std::enable_shared_from_this<SideChannel> {
   void retire();
 
   // Announces a connection to the receiver, and returns its number.
-  uint32_t open(const Attachment& attachment, User user);
+  uint32_t open(const StreamRequest& request, User user);
   // From within Admit.
   void attach(uint32_t connection, User user) { users_[connection] = std::move(user); }
   void send(uint32_t connection, Signal signal, std::string_view payload);
@@ -72,7 +72,7 @@ class SideChannel : public std::enable_shared_from_this<SideChannel> {
  private:
   FrameSession::Options session_options();
   void take(const Frame& frame);
-  bool take_attachment(uint32_t connection, WireReader& in);
+  bool take_request(uint32_t connection, WireReader& in);
   void publish_silence();
   void end(const Status& why);
   void close_if_unused();

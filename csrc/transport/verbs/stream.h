@@ -37,7 +37,7 @@ enum class Signal : uint32_t {
   Progress,   // receiver: bytes arrived, bytes consumed
   Receipt,    // receiver: a theseus::Receipt
   Withdrawn,  // receiver: all lanes are destroyed, though they worked; one of them
-  Attach,     // sender: an Attachment, which begins the connection
+  Attach,     // sender: a StreamRequest, which begins the connection
   Close,      // either end: nothing follows
 };
 

@@ -100,12 +100,23 @@ TEST(RailMap, APortThatIsDownKeepsItsPlace) {
   EXPECT_EQ(rails.primary, 3);
 }
 
+TEST(RailMap, PortsWithoutACableLeaveThoseWithOneTheirPartners) {
+  const auto pairs = [](const std::string& first, const std::string& second) {
+    return between({rank_on("a", {"p0 " + first, "p1 - down"}), rank_on("b", {"p0 - down", "p1 " + second})}, 0, 1,
+                   true)
+        .pairs;
+  };
+  EXPECT_EQ(pairs("-", "-"), (Pairs{{0, 1}}));
+  EXPECT_EQ(pairs("10.0.0.1 routed", "10.0.1.2 routed"), (Pairs{{0, 1}}));
+}
+
 TEST(RailMap, FrontEndAndUnconfiguredNicsStandByUnlessListed) {
   const auto rails = [](const std::string& first, const std::string& second) {
     return between({rank_on("a", {first, "x 10.0.0.1 400G"}), rank_on("b", {second, "x 10.0.0.2 400G"})});
   };
   EXPECT_EQ(rails("f 10.9.0.1 100G", "f 10.9.0.2 100G").pairs, (Pairs{{1, 1}, {0, 0}}));
   EXPECT_EQ(rails("f 10.9.0.1 100G", "f 10.9.0.2 100G").primary, 1);
+  EXPECT_EQ(rails("f - down", "f 10.9.0.2 25G").primary, 1);
   EXPECT_EQ(rails("f fe80::1 400G", "f fe80::2 400G").primary, 1);
   EXPECT_EQ(rails("f 10.9.0.1 200G", "f 10.9.0.2 200G").primary, 2);
   EXPECT_EQ(rails("f 10.9.0.1 1G listed", "f 10.9.0.2 1G listed").primary, 2);
@@ -116,6 +127,13 @@ TEST(RailMap, OwnNicsOnIsolatedRailsMeetOverBackups) {
                                 rank_on("b", {"y 10.0.1.2 listed", "x 10.0.0.2 listed backup"})};
   EXPECT_EQ(between(peers).pairs, (Pairs{{0, 1}, {1, 0}}));
   EXPECT_EQ(between(peers).primary, 1);
+  EXPECT_EQ(topology_of(peers).backup_rails, 0) << "no number names the same subnet at both ends";
+}
+
+TEST(RailMap, RanksThatShareANicButNoMemoryAreNotCabled) {
+  std::vector<Peer> peers{rank_on("a", {"x 10.0.0.1"}), rank_on("a", {"x 10.0.0.1"}), rank_on("b", {"x 10.0.0.2"})};
+  for (Peer& peer : peers) peer.shared_memory = false;
+  EXPECT_TRUE(topology_of(peers).cables.empty());
 }
 
 TEST(RailMap, RanksThatNoNicConnectsUseTheControlNetwork) {
@@ -147,10 +165,14 @@ TEST(RailMap, CablesCountOnlyIfTheyConnectAllHostsAndNoSwitchIsFaster) {
 TEST(RailMap, AttachmentsCrossTheWire) {
   Peer peer = rank_on("a", {"x 10.0.0.1 100G listed", "y 10.0.1.1 down"});
   peer.slots = 2;
+  peer.rdma.usable = true;
+  peer.rdma.ports[1].name = "mlx5_1";
+  EXPECT_EQ(decode_peer(encode(peer)).value().rdma.ports.at(1).name, "mlx5_1");
   const std::vector<Attachment> read = decode_peer(encode(peer)).value().attachments;
   ASSERT_EQ(read.size(), 2u);
   EXPECT_TRUE(read[0].confined && read[0].origin == Origin::Listed && read[0].megabits == 100'000 && read[1].down);
   EXPECT_EQ(read[1].address, peer.attachments[1].address);
+  EXPECT_EQ(read[1].prefix, 24);
   peer.attachments.pop_back();
   EXPECT_FALSE(decode_peer(encode(peer)).ok());
 }
