@@ -107,7 +107,9 @@ class Causes:
         self.probes, self.witnesses = set(), []
         for nic, health in sorted(marked.items()):
             self._cases.setdefault(nic, _Case(now))
-            if nic not in self.named:
+            if self._paths.cabled_to(nic) is not None:
+                self.named.pop(nic, None)  # no measurement can tell the ends of a cable apart
+            elif nic not in self.named:
                 self._examine(now, nic, health, marked)
             elif ways := self._slow_ways(nic, health, marked):
                 self.named[nic] = ways
@@ -126,7 +128,7 @@ class Causes:
             if self._paths.exceeded_at((nic, way), health + MARGIN) <= since and any(
                 each.is_firm and (each.is_dead or not health or _are_alike(each.speeds[way], health))
                 for partner, each in slow
-                if partner not in marked
+                if partner not in marked and self._paths.is_excused((partner, 1 - way), each)
             ):
                 ways.add(way)
         return tuple(sorted(ways))
@@ -214,6 +216,10 @@ class Causes:
         done: set[Nic] = set(self.named)
         for nic, health in sorted(marked.items()):
             if nic in done:
+                continue
+            if (peer := self._paths.cabled_to(nic)) is not None:
+                done.add(peer)
+                yield Cause("unsure", tuple(sorted((nic, peer))), min(health, marked.get(peer, 1.0)))
                 continue
             case = self._cases[nic]
             rivals = case.rivals - self.named.keys()

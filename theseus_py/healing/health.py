@@ -41,6 +41,7 @@ _MOSTLY = 0.75
 _MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated, in seconds
 _MIN_LOAD = 0.1  # a NIC must carry this fraction of its capacity for a window to count
 _BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
+_CLEARLY_MORE = 0.1  # than a NIC's health, which is rounded down
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
 _AVOIDED_GAP_SECONDS = 4.0  # failover's longest backoff (csrc/transport/multirail/failover.cc)
@@ -89,6 +90,7 @@ class _Nic:
     # Per direction (out, in): when the last probe ended, and the results since the last change.
     probed_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])
     probed: list[deque[float]] = field(default_factory=lambda: [deque(maxlen=_PROBES) for _ in range(2)])
+    capped_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # the last that told nothing
     retry_backoff: float = 0.0
     tied_since: float = math.inf
     # Per window: the time, and the NIC's backlog relative to that of the healthy NICs.
@@ -186,9 +188,12 @@ class Monitor:
         return self._causes.found + self._slow_paths.found
 
     @property
-    def slow_paths(self) -> dict[Path, float]:
-        """Returns the speed of the slow paths between healthy NICs whose load other paths can take."""
-        return self._slow_paths.avoided
+    def planned(self) -> NDArray[np.float64]:
+        """Returns the map to plan for. Plans know only NICs, so they avoid a slow path by loading its source less."""
+        health = self.health
+        for nic, left in self._slow_paths.limits.items():
+            health[nic] = min(health[nic], left)
+        return health
 
     @property
     def guidance(self) -> Guidance:
@@ -199,6 +204,10 @@ class Monitor:
         """Keeps the marks of these NICs, but names them only after a new proof."""
         for nic in nics:
             self._causes.named.pop(nic, None)
+
+    def is_cabled(self, nic: Nic) -> bool:
+        """Whether a NIC reaches only one other, because there is no switch."""
+        return self._paths.cabled_to(nic) is not None
 
     def connects(self, one: Nic, other: Nic) -> bool:
         """Whether two NICs are known to be on one network."""
@@ -249,7 +258,8 @@ class Monitor:
         is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
         wanted = self._wanted_probes(now, window, backlog)
         self._paths.want(now, wanted)
-        self.probes = tuple(sorted(flow_between(*path) for path in wanted))
+        # Probes from one NIC to one host exclude each other, so the one that has waited longest comes first.
+        self.probes = tuple(flow_between(*path) for path in sorted(sorted(wanted), key=self._paths.tried_at))
         if not changed and not is_rerouted:
             return None
         self._changed_at = now
@@ -411,6 +421,7 @@ class Monitor:
         ends = ends_of(flow)
         if not self._paths.take_probe(now, ends, probe):
             return
+        is_cable = self.is_cabled(ends[0])  # its ends stand or fall together
         for way, nic in enumerate(ends):
             state, partner = self._nics[nic], ends[1 - way]
             part = probe.carried(way)
@@ -421,9 +432,9 @@ class Monitor:
             if (suspicion := self._suspicions.get(nic)) is not None:
                 if probe.is_capped:
                     suspicion.take_capped_probe(way, part, probe.rate)
-                elif is_healthy or not self._is_doubted(partner, 1 - way):
+                elif is_healthy or is_cable or not self._is_doubted(partner, 1 - way):
                     suspicion.take_probe(way, part, probe.rate, probe[2 - way])
-            is_telling = is_healthy or probe.is_capped or partner not in self.marked
+            is_telling = is_healthy or is_cable or probe.is_capped or partner not in self.marked
             if state.health < 1.0:
                 self._take_probe_of_marked(now, state, way, probe, is_telling)
             elif state.avoided_since < math.inf and is_telling:
@@ -442,7 +453,12 @@ class Monitor:
             part, state.recovered_at = 1.0, now
         elif probe.is_capped and part < PROBE_HEALTHY:
             state.probed[way].clear()  # as without probes, only a trial in a plan can tell
+            state.capped_at[way] = now
             return
+        elif probe.carried(1 - way) >= PROBE_HEALTHY and part >= state.health + _CLEARLY_MORE:
+            # The partner was full, so the probe must not count as one that finds the NIC slow.
+            if not state.recovery_backoff and part < (worthwhile := self._worth_a_raise(state)):
+                part, state.recovered_at = worthwhile, now
         if is_telling:
             self._note_probe(now, state, way, part)
 
@@ -465,9 +481,12 @@ class Monitor:
         elif way in was_slow:
             state.probe_again = 0.0  # the other direction has probably recovered too
 
+    def _worth_a_raise(self, state: _Nic) -> float:
+        return min(PROBE_HEALTHY, max(self.settings.trial, self.settings.min_gain * state.health))
+
     def _slow_ways(self, state: _Nic) -> list[int]:
         """Returns the directions whose last probe gave no reason to raise the health."""
-        news = min(PROBE_HEALTHY, max(self.settings.trial, self.settings.min_gain * state.health))
+        news = self._worth_a_raise(state)
         return [way for way, results in enumerate(state.probed) if results and results[-1] < news]
 
     def _ways_to_probe(self, now: float, state: _Nic) -> list[int]:
@@ -477,10 +496,11 @@ class Monitor:
             is_cleared = (bool(results) and results[-1] > _PROBE_DEGRADED for results in state.probed)
             return [way for way, cleared in enumerate(is_cleared) if not cleared or state.probed_at[way] < since]
         slow = self._slow_ways(state)
+        ways = [way for way in range(2) if now - state.capped_at[way] >= self.settings.max_probe_interval]
         if state.health == 1.0 or not slow:
-            return [0, 1]
-        if not all(state.probed):
-            return [way for way in range(2) if not state.probed[way]]
+            return ways
+        if unknown := [way for way in ways if not state.probed[way]]:
+            return unknown
         is_due = now - max(state.probed_at) >= state.probe_again
         return [min(slow, key=state.probed_at.__getitem__)] if is_due else []
 

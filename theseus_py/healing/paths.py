@@ -68,6 +68,10 @@ class Reading:
     used_at: float = -math.inf  # when the ranks last found it slow
     probes: int = 0  # the firm probes, which no rank can have slowed
     outrun_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # by another flow of the same NIC
+    # What an end has shown until then is no excuse, because the path was not yet as slow as it is now.
+    too_early: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])
+    avoided_at: float = -math.inf  # by failover
+    held_to: float = 1.0  # the speed of the source while the ranks last waited for this path
     witnessed: tuple[bool, ...] = (False, False)  # the path was slow before and after this end was excused
 
     @property
@@ -107,6 +111,7 @@ class Paths:
         self._useless: dict[Path, float] = {}  # the same, if it did not get through and perhaps never could
         self._asked: dict[Path, float] = {}
         self._peers: dict[Nic, Nic] = {}  # for each NIC, one that the ranks connect it to
+        self._hubs: set[Nic] = set()  # the NICs that they connect to several
         self._parents: dict[Nic, Nic] = {}  # the sets of NICs that can reach each other
         self._pruned_at = -math.inf
 
@@ -114,7 +119,10 @@ class Paths:
 
     def connect(self, source: Nic, destination: Nic) -> None:
         """Notes that one NIC reaches the other while both work."""
-        self._peers[source], self._peers[destination] = destination, source
+        for nic, other in ((source, destination), (destination, source)):
+            if self._peers.get(nic, other) != other:
+                self._hubs.add(nic)
+            self._peers[nic] = other
         self._join(source, destination)
 
     def show(self, end: End, at: float, speed: float) -> None:
@@ -139,18 +147,22 @@ class Paths:
         # A token bucket lets the bursts of a slow NIC through, so this counts only where probes cannot clear a NIC.
         for way in itertools.compress(range(2), outrun) if self.are_too_fast else ():
             reading.outrun_at[way] = max(reading.outrun_at[way], at)
+        if outrun:
+            reading.held_to = speeds[0]
+        before = self._excuses(path, reading)
         if at >= reading.measured_at and (rate > 0 or not reading.probes):
             reading.measured_at, reading.speeds = at, speeds
             reading.rate = (
                 max(rate, reading.rate) if reading.probes else rate
             )  # a flow may share what a probe has alone
-        self._renew(path, reading, at)
+        self._renew(path, reading, at, before)
 
     def take_avoided(self, now: float, age: float, path: Path) -> None:
         """Takes in a flow that failover avoids, which it goes on doing for a while after the path has recovered."""
         reading = self._used(now, age, path)
+        reading.avoided_at = now
         if not reading.probes:
-            self._renew(path, reading, now - age)
+            self._renew(path, reading, now - age, self._excuses(path, reading))
 
     def _used(self, now: float, age: float, path: Path) -> Reading:
         reading = self.readings.get(path)
@@ -192,8 +204,9 @@ class Paths:
         elif (
             is_firm and reading.rate > 0 and (probe.rate == 0 or (not self.are_too_fast and _is_worse(reading, speeds)))
         ):
-            used_at, reading = reading.used_at, self._begin(path, now, now)
-            reading.used_at = used_at
+            old, reading = reading, self._begin(path, now, now)
+            reading.used_at, reading.avoided_at, reading.held_to = old.used_at, old.avoided_at, old.held_to
+        before = self._excuses(path, reading)
         if is_firm:
             reading.rate = max(probe.rate, reading.rate) if probe.rate > 0 else 0.0
             reading.is_firm, reading.measured_at, reading.probes = True, now, reading.probes + 1
@@ -201,7 +214,7 @@ class Paths:
         # Where a probe cannot fill a NIC, the job's flows say more. Their traffic may be RDMA, which no probe sees.
         if not (self.are_too_fast and reading.is_used and probe.rate > 0):
             reading.speeds = speeds
-        self._renew(path, reading, now)
+        self._renew(path, reading, now, before)
 
     def _begin(self, path: Path, since: float, at: float) -> Reading:
         self._join(*path)
@@ -210,10 +223,14 @@ class Paths:
             self._partners.setdefault((path[way], way), {})[path[1 - way]] = reading
         return reading
 
-    def _renew(self, path: Path, reading: Reading, at: float) -> None:
+    def _renew(self, path: Path, reading: Reading, at: float, before: Sequence[float]) -> None:
+        """`before`: the `_excuses` without the new measurement."""
+        for way, excuse in enumerate(self._excuses(path, reading)):
+            if excuse > before[way] and at > reading.since:
+                reading.too_early[way] = excuse
         if at >= reading.at:
             reading.at = at
-            excuses = (self._excused_at((path[way], way), reading) for way in range(2))
+            excuses = self._excuses(path, reading)
             reading.witnessed = tuple(
                 each >= max(reading.since, at - _EXCUSED_SECONDS)
                 and (was or each <= at or at > reading.since + _GAP_SECONDS)
@@ -284,7 +301,11 @@ class Paths:
 
     def _excused_at(self, end: End, reading: Reading) -> float:
         speed = 0.0 if reading.is_dead else reading.speeds[end[1]]
-        return max(self.exceeded_at(end, speed), reading.outrun_at[end[1]])
+        at = self.exceeded_at(end, speed)
+        return max(at if at > reading.too_early[end[1]] else -math.inf, reading.outrun_at[end[1]])
+
+    def _excuses(self, path: Path, reading: Reading) -> list[float]:
+        return [self._excused_at((path[way], way), reading) for way in range(2)]
 
     def is_excused(self, end: End, reading: Reading) -> bool:
         """Whether an end has been much faster than one of its slow paths, since that became slow."""
@@ -305,8 +326,24 @@ class Paths:
                     found[path] = left[0] if left else None
         return found
 
+    def cabled_to(self, nic: Nic) -> Nic | None:
+        """Returns the only NIC that `nic` reaches, if its host is cabled to several others with no switch."""
+        peer = self._only_peer(nic)
+        if peer is None:
+            return None
+        # Two hosts that talk only to each other may well have a switch between them.
+        siblings = ((host, rail) for host in (nic[0], peer[0]) for rail in range(self._ids.shape[1]))
+        is_cable = any(other and other[0] not in (nic[0], peer[0]) for other in map(self._only_peer, siblings))
+        return peer if is_cable else None
+
+    def _only_peer(self, nic: Nic) -> Nic | None:
+        peer = self._peers.get(nic)
+        return None if nic in self._hubs or peer in self._hubs else peer
+
     def candidates(self, nic: Nic, without: Collection[Nic]) -> list[Nic]:
         """Returns the NICs to compare `nic` with: first one on each of the nearest hosts, then others of these."""
+        if (peer := self.cabled_to(nic)) is not None:
+            return [peer]
         hosts, rails = self._ids.shape
         root, by_host = self._root(nic), []
         for host in _nearest(nic[0], hosts):

@@ -15,7 +15,8 @@ import numpy as np
 
 from theseus_py.healing.blame import Indices, Nic
 from theseus_py.healing.causes import SURVEY_SECONDS, Cause
-from theseus_py.healing.paths import AGAIN_SECONDS, Path, Paths, Reading
+from theseus_py.healing.layout import rounded_down
+from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, Path, Paths, Reading
 
 _FOLLOWED = 8  # the paths that are examined at a time; so many marks that no plan can avoid suffice for a trunk
 _MOST_MARKED = 64
@@ -35,6 +36,7 @@ class _Mark:
     hold: float
     is_used: bool  # by the ranks, and not only by probes
     has_detour: bool  # at that time
+    limit: float  # the speed to which it holds its source
 
 
 class SlowPaths:
@@ -44,13 +46,13 @@ class SlowPaths:
         self._ids, self._paths = ids, paths
         self.marked: dict[Path, _Mark] = {}
         self._tried: dict[Path, _Mark] = {}  # the marks that ended without a fast probe, with the time of that
-        self.avoided: dict[Path, float] = {}  # the speed of the marked paths whose load other paths can take
+        self.limits: dict[Nic, float] = {}  # the load that plans may put on the sources of marked paths
         self._changed_at = -math.inf
         self.found: tuple[Cause, ...] = ()
         self.probes: set[Path] = set()
 
     def update(self, now: float, nics: Collection[Nic]) -> bool:
-        """Sets all public fields from the measurements and the marked NICs. Returns whether `avoided` changed."""
+        """Sets all public fields from the measurements and the marked NICs. Returns whether `limits` changed."""
         self.probes = set()
         self._tried = {path: mark for path, mark in self._tried.items() if now - mark.at < _LONGEST_HOLD_SECONDS}
         for path, mark in list(self.marked.items()):
@@ -67,9 +69,11 @@ class SlowPaths:
         for *_, path in sorted(candidates)[: min(_FOLLOWED, _MOST_MARKED - len(self.marked))]:
             self._examine(now, path, self._paths.readings[path], nics)
         self.found = (*self._network(avoidable), *self._ranks())
-        if avoidable == self.avoided or now - self._changed_at < _DWELL_SECONDS:
+        slowest_last = sorted(((self.marked[path].limit, path[0]) for path in avoidable), reverse=True)
+        limits = {nic: limit for limit, nic in slowest_last if limit < 1}
+        if limits == self.limits or now - self._changed_at < _DWELL_SECONDS:
             return False
-        self.avoided, self._changed_at = avoidable, now
+        self.limits, self._changed_at = limits, now
         return True
 
     def _review(self, now: float, path: Path, mark: _Mark, nics: Collection[Nic]) -> None:
@@ -82,6 +86,8 @@ class SlowPaths:
             mark.has_detour = self._has_detour(path, nics)
             if (speed := _speed(reading)) <= _WORTH_A_CHANGE * mark.speed:
                 mark.speed = speed
+            if (limit := _limit(now, reading)) <= _WORTH_A_CHANGE * mark.limit:
+                mark.limit = limit
         if now - mark.at > mark.hold:
             mark.at, self._tried[path] = now, self.marked.pop(path)
             paths.drop(path)
@@ -97,7 +103,8 @@ class SlowPaths:
             hold = (
                 min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
             )
-            self.marked[path] = _Mark(_speed(reading), now, hold, reading.is_used, self._has_detour(path, nics))
+            has_detour = self._has_detour(path, nics)
+            self.marked[path] = _Mark(_speed(reading), now, hold, reading.is_used, has_detour, _limit(now, reading))
             return
         doubted = [end for end in zip(path, range(2), strict=True) if not paths.is_excused(end, reading)]
         if len(doubted) == 2 and now - reading.since < AGAIN_SECONDS / 2:
@@ -143,6 +150,11 @@ class SlowPaths:
 def _speed(reading: Reading) -> float:
     """Rounds a path's speed, because all hosts are told of each change. Only a dead path gets 0."""
     return 0.0 if reading.is_dead else max(round(reading.rate, 1), 0.1)
+
+
+def _limit(now: float, reading: Reading) -> float:
+    """Failover moves the load of this path alone, which costs less than a plan that spares its source."""
+    return 1.0 if now - reading.avoided_at < KEPT_SECONDS else float(rounded_down(reading.held_to))
 
 
 def _cuts(pairs: Iterable[tuple[int, int]]) -> Iterator[tuple[tuple[int, ...], ...]]:

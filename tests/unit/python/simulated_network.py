@@ -1,7 +1,6 @@
 """A fluid model of a job on a faulty network, which yields flow counters and the outcomes of probes.
 
-Speeds are fractions of a healthy NIC's. The job repeats one collective, split over the rails by the marks of NICs
-and paths.
+Speeds are fractions of a healthy NIC's. The job repeats one collective, split over the rails by the NICs' marks.
 """
 
 from __future__ import annotations
@@ -24,6 +23,7 @@ class Shape(NamedTuple):
     shifted: bool  # each host lists its NICs from another rail on
     failover: bool
     direct: bool = True  # healed plans exchange data between all hosts, as those of the linear program do
+    cabled: bool = False  # there is no switch: each host's second NIC is cabled to the first of the next host
 
     def nic(self, host: int, rail: int) -> Nic:
         return host, (rail - host * self.shifted) % self.rails
@@ -31,8 +31,19 @@ class Shape(NamedTuple):
     def rail(self, nic: Nic) -> int:
         return (nic[1] + nic[0] * self.shifted) % self.rails
 
+    def other_end(self, nic: Nic) -> Nic:
+        return (nic[0] + 2 * nic[1] - 1) % self.hosts, 1 - nic[1]
+
+    def has_route(self, path: Path) -> bool:
+        if self.cabled:
+            return path[1] == self.other_end(path[0])
+        return not self.isolated or self.rail(path[0]) == self.rail(path[1])
+
     def bundles(self, *, healed: bool = False) -> list[list[Path]]:
         """Returns the paths of each pair of hosts that exchange data."""
+        if self.cabled:
+            nics = itertools.product(range(self.hosts), range(2))
+            return [[(nic, self.other_end(nic))] for nic in nics]
         pairs, is_ring = itertools.permutations(range(self.hosts), 2), self.ring and not (healed and self.direct)
         used = [(src, dst) for src, dst in pairs if not is_ring or dst == (src + 1) % self.hosts]
         return [[(self.nic(src, rail), self.nic(dst, rail)) for rail in range(self.rails)] for src, dst in used]
@@ -66,20 +77,28 @@ class Seen(NamedTuple):
 
 
 class Network:
-    """The steady state under some faults, and the marks of NICs and paths that the plan knows.
+    """The steady state under some faults, and the marks of NICs that the plan knows.
 
     `stale`: paths that failover still avoids, whatever their speed.
     """
 
     def __init__(
-        self, shape: Shape, faults: Sequence[Fault], marks: Mapping[Nic | Path, float], stale: Collection[Path] = ()
+        self, shape: Shape, faults: Sequence[Fault], marks: Mapping[Nic, float], stale: Collection[Path] = ()
     ) -> None:
         self._shape, self._faults = shape, faults
         amounts: dict[Path, float] = {}
         avoided: set[Path] = set()
         self.bad: set[Path] = set()  # what failover avoids for a reason
+        slowest = min(marks, key=marks.get, default=None)
         for paths in shape.bundles(healed=bool(marks)):
-            weights = {path: min(marks.get(part, 1.0) for part in (*path, path)) for path in paths}
+            if shape.cabled:  # plans leave out one slow cable, and failover has the management network
+                if slowest in paths[0] and marks[slowest] < 2 / 3:
+                    continue
+                if shape.failover and min(self._links(paths[0], of_ranks=False).values()) < 0.15:
+                    self.bad.add(paths[0])
+                    avoided.add(paths[0])
+                    continue
+            weights = {path: min(marks.get(part, 1.0) for part in path) for path in paths}
             best = max(weights.values())
             weights = {path: weight or 1.0 for path, weight in weights.items() if weight >= 0.2 * best}
             speeds = {path: min(self._links(path, of_ranks=False).values()) for path in paths}
@@ -99,7 +118,7 @@ class Network:
     def _links(self, path: Path, *, of_ranks: bool) -> dict[Link, float]:
         """Returns the speed of all that a flow passes."""
         links: dict[Link, float] = {(path[way], way): 1.0 for way in range(2)}
-        if self._shape.isolated and self._shape.rail(path[0]) != self._shape.rail(path[1]):
+        if not self._shape.has_route(path):
             links["no route",] = 0.0
         for fault in self._faults:
             for way in fault.links(path):

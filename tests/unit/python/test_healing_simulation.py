@@ -72,6 +72,7 @@ class Job:
         self._all_faults: set[Fault] = set()
         self._were_faulty: dict[Nic, set[int]] = {}  # with the directions, since the NIC was last unmarked
         self.ever_marked: set[Nic] = set()
+        self.unroutable = 0  # probes
         self.trace: list[tuple[float, str]] = []
         self.set_faults(())
 
@@ -84,8 +85,16 @@ class Job:
         return {self.nics[each["id"]]: each["direction"] for each in self.leader.directive.slow}
 
     @property
-    def slow_paths(self) -> dict[Any, float]:
-        return {} if self.leader.monitor is None else self.leader.monitor.slow_paths
+    def planned(self) -> dict[Nic, float]:
+        health = np.ones((1, 1)) if self.leader.monitor is None else self.leader.monitor.planned
+        return {(host, rail): float(health[host, rail]) for host, rail in np.argwhere(health < 1).tolist()}
+
+    @property
+    def speed(self) -> float:
+        """Returns the rate at which the job's hosts send, as a fraction of the healthy one."""
+        networks = self._network, Network(self.shape, (), {})
+        now, healthy = (sum(seen.moved for seen in each.flows.values()) for each in networks)
+        return now / healthy
 
     @property
     def causes(self) -> list[tuple[str, tuple[Any, ...]]]:
@@ -106,7 +115,7 @@ class Job:
 
     @property
     def is_calm(self) -> bool:
-        return not (self.marked or self.slow_paths or self.named or self.causes)
+        return not (self.planned or self.named or self.causes)
 
     def set_faults(self, faults: Sequence[Fault]) -> None:
         self.faults, bad = tuple(faults), self._network.bad
@@ -168,7 +177,7 @@ class Job:
         window = max(self.window, directive.window or window_seconds(self.shape.hosts))
         self.now += window
         if self.now >= self._switch_at:
-            self._planned, self._switch_at = self.marked | self.slow_paths, math.inf
+            self._planned, self._switch_at = self.planned, math.inf
             self.set_faults(self.faults)
         elif any(until <= self.now for until in self._stale.values()):
             self.set_faults(self.faults)
@@ -185,7 +194,7 @@ class Job:
         if self.leader.step(self.now, payloads):
             self._switch_at = min(self._switch_at, self.now + SWITCH_SECONDS)
             self.ever_marked |= self.marked.keys()
-            self.trace.append((round(self.now, 2), f"marked {self.marked | self.slow_paths}"))
+            self.trace.append((round(self.now, 2), f"marked {self.marked}, to plan for {self.planned}"))
         if before != (self.named, self.causes):
             self.trace.append((round(self.now, 2), f"named {self.named}, causes {self.causes}"))
         for flow, request in self.leader.wanted_probes().items():
@@ -206,6 +215,7 @@ class Job:
 
     def _measure(self, path: Path) -> tuple[Measured, list[float], float]:
         source, destination = (tuple(map(int, address.split(".")[2:])) for address in path)
+        self.unroutable += not self.shape.has_route((source, destination))
         share = self._draw.choice((0.15, 0.5, 1.0))
         rate, *others = self._network.probe((source, destination), self._reach, share)
         # An agent that is short of CPU time measures too little.
@@ -294,8 +304,9 @@ def check_lone_fault(job: Job, fault: Fault) -> None:
         job.run(3.0)
     elif fault.kind == "path":
         by_probes = has_third and job.can_probe
-        is_found = job.run(limit, lambda: job.slow_paths or (not by_probes and is_unsure(*fault.where)))
-        assert is_found, job.story("the slow path is not avoided")
+        is_found = job.run(limit, lambda: ("path", fault.where) in job.causes or (not by_probes and is_unsure(*fault.where)))
+        assert is_found, job.story("the slow path is not found")
+        assert job.run(limit, lambda: job.speed > 0.45), job.story("the slow path is not avoided")
     elif job.can_probe and has_third:
         # If most NICs are slow, they are taken for a machine that is short of CPU time.
         is_found = job.run(limit, lambda: any(kind == fault.kind for kind, _ in job.causes))
@@ -309,3 +320,37 @@ def check_lone_fault(job: Job, fault: Fault) -> None:
 @pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1))
 def test_blame_is_right_and_is_undone(seed: int) -> None:
     simulate(seed)
+
+
+@pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1, 3))
+def test_plans_leave_out_a_slow_cable_until_it_recovers(seed: int) -> None:
+    simulate_cables(seed)
+
+
+def simulate_cables(seed: int) -> None:
+    draw = random.Random(seed)
+    shape = Shape(draw.choice((3, 4, 8)), 2, True, True, False, draw.random() < 0.7, cabled=True)
+    rate = draw.choice(RATES)
+    job = Job(shape, rate, seed, rdma=rate > AGENT_RATE)
+    if draw.random() < 0.7 or not shape.failover:  # else the job cannot start
+        warm_up(job)
+    nic = draw.randrange(shape.hosts), draw.randrange(2)
+    cable = tuple(sorted((nic, shape.other_end(nic))))
+    job.set_faults([Fault("nic", nic, draw.choice((0.0, 0.0, 0.01, 0.3)), draw.choice(((0, 1), (0,), (1,))))])
+    assert job.run(10.0, lambda: job.causes == [("unsure", cable)] and job.speed > 0.6), job.story("it is not left out")
+    assert not job.run(4.0, lambda: job.named or job.ever_marked - set(cable)), job.story("the blame is wrong")
+    assert not job.can_probe or job.speed > 0.6, job.story("it is used again")
+    check_recovery(job)
+    assert not job.unroutable, job.story("probes have no route")
+
+
+def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid() -> None:
+    path = (1, 2), (2, 2)
+    for failover, left, planned in ((True, 0.0, set()), (True, 0.25, {path[0]}), (False, 0.0, {path[0]})):
+        job = Job(Shape(4, 4, True, False, False, failover, direct=False), 125e6)
+        warm_up(job)
+        job.set_faults([Fault("path", path, left)])
+        assert job.run(20.0, lambda: job.causes == [("path", path)] and job.speed > 0.7), job.story("it is not avoided")  # noqa: B023
+        job.run(3.0)
+        assert not job.marked and job.planned.keys() == planned, job.story("the plan is wrong")
+        check_recovery(job)

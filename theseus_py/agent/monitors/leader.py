@@ -162,7 +162,9 @@ class Leader:
             if self._probing.get(key, flow) != flow and self._now - self._awaited.get(key, -math.inf) < _RESULT_SECONDS:
                 continue
             paths = [(source, destination)]
-            if not monitor.capacity[source] and _NEARLY_FILLED * monitor.current <= _FILLED_BY_A_PROBE:
+            # A reference leads to the same host, which no other NIC may reach where there is no switch.
+            is_measurable = monitor.capacity[source] or (monitor.current and monitor.is_cabled(source))
+            if not is_measurable and _NEARLY_FILLED * monitor.current <= _FILLED_BY_A_PROBE:
                 paths += _references(monitor, source, destination)[:1]
                 if len(paths) == 1:
                     continue

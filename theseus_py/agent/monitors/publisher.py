@@ -79,7 +79,7 @@ class Publisher:
         self._publish_capacity(monitor)
         if self._due and (self._deciding is None or self._deciding.done()) and time.monotonic() >= self._retry_at:
             self._due = False
-            self._deciding = asyncio.ensure_future(self._decide(monitor.health, cluster))
+            self._deciding = asyncio.ensure_future(self._decide(monitor.planned, cluster))
 
     def _requests_in_use(self, cluster: Cluster) -> tuple[tuple[str, int], ...]:
         """Returns the collectives and sizes that this host's ranks have run in the communicator of all ranks."""
