@@ -68,10 +68,9 @@ class Reading:
     used_at: float = -math.inf  # when the ranks last found it slow
     probes: int = 0  # the firm probes, which no rank can have slowed
     outrun_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # by another flow of the same NIC
-    # What an end has shown until then is no excuse, because the path was not yet as slow as it is now.
-    too_early: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])
     avoided_at: float = -math.inf  # by failover
     held_to: float = 1.0  # the speed of the source while the ranks last waited for this path
+    accused_at: float = math.inf  # when all first pointed to the path itself
     witnessed: tuple[bool, ...] = (False, False)  # the path was slow before and after this end was excused
 
     @property
@@ -149,20 +148,19 @@ class Paths:
             reading.outrun_at[way] = max(reading.outrun_at[way], at)
         if outrun:
             reading.held_to = speeds[0]
-        before = self._excuses(path, reading)
         if at >= reading.measured_at and (rate > 0 or not reading.probes):
             reading.measured_at, reading.speeds = at, speeds
             reading.rate = (
                 max(rate, reading.rate) if reading.probes else rate
             )  # a flow may share what a probe has alone
-        self._renew(path, reading, at, before)
+        self._renew(path, reading, at)
 
     def take_avoided(self, now: float, age: float, path: Path) -> None:
         """Takes in a flow that failover avoids, which it goes on doing for a while after the path has recovered."""
         reading = self._used(now, age, path)
         reading.avoided_at = now
         if not reading.probes:
-            self._renew(path, reading, now - age, self._excuses(path, reading))
+            self._renew(path, reading, now - age)
 
     def _used(self, now: float, age: float, path: Path) -> Reading:
         reading = self.readings.get(path)
@@ -206,7 +204,6 @@ class Paths:
         ):
             old, reading = reading, self._begin(path, now, now)
             reading.used_at, reading.avoided_at, reading.held_to = old.used_at, old.avoided_at, old.held_to
-        before = self._excuses(path, reading)
         if is_firm:
             reading.rate = max(probe.rate, reading.rate) if probe.rate > 0 else 0.0
             reading.is_firm, reading.measured_at, reading.probes = True, now, reading.probes + 1
@@ -214,7 +211,7 @@ class Paths:
         # Where a probe cannot fill a NIC, the job's flows say more. Their traffic may be RDMA, which no probe sees.
         if not (self.are_too_fast and reading.is_used and probe.rate > 0):
             reading.speeds = speeds
-        self._renew(path, reading, now, before)
+        self._renew(path, reading, now)
 
     def _begin(self, path: Path, since: float, at: float) -> Reading:
         self._join(*path)
@@ -223,14 +220,10 @@ class Paths:
             self._partners.setdefault((path[way], way), {})[path[1 - way]] = reading
         return reading
 
-    def _renew(self, path: Path, reading: Reading, at: float, before: Sequence[float]) -> None:
-        """`before`: the `_excuses` without the new measurement."""
-        for way, excuse in enumerate(self._excuses(path, reading)):
-            if excuse > before[way] and at > reading.since:
-                reading.too_early[way] = excuse
+    def _renew(self, path: Path, reading: Reading, at: float) -> None:
         if at >= reading.at:
             reading.at = at
-            excuses = self._excuses(path, reading)
+            excuses = (self.excused_at((path[way], way), reading) for way in range(2))
             reading.witnessed = tuple(
                 each >= max(reading.since, at - _EXCUSED_SECONDS)
                 and (was or each <= at or at > reading.since + _GAP_SECONDS)
@@ -299,17 +292,14 @@ class Paths:
         """Whether two NICs are known to be on one network. Rails may be isolated, and hosts cabled to each other."""
         return self._root(one) == self._root(other)
 
-    def _excused_at(self, end: End, reading: Reading) -> float:
+    def excused_at(self, end: End, reading: Reading) -> float:
+        """Returns when an end was last much faster than one of its slow paths."""
         speed = 0.0 if reading.is_dead else reading.speeds[end[1]]
-        at = self.exceeded_at(end, speed)
-        return max(at if at > reading.too_early[end[1]] else -math.inf, reading.outrun_at[end[1]])
-
-    def _excuses(self, path: Path, reading: Reading) -> list[float]:
-        return [self._excused_at((path[way], way), reading) for way in range(2)]
+        return max(self.exceeded_at(end, speed), reading.outrun_at[end[1]])
 
     def is_excused(self, end: End, reading: Reading) -> bool:
         """Whether an end has been much faster than one of its slow paths, since that became slow."""
-        return self._excused_at(end, reading) >= max(reading.since, reading.at - _EXCUSED_SECONDS)
+        return self.excused_at(end, reading) >= max(reading.since, reading.at - _EXCUSED_SECONDS)
 
     def against(self, end: End) -> dict[Nic, Reading]:
         """Returns the readings that a fault of this end could explain."""
@@ -321,7 +311,7 @@ class Paths:
         for path, reading in self.readings.items():
             if any(reading.witnessed):
                 least = max(reading.since, now - _GAP_SECONDS)
-                left = [path[way] for way in range(2) if self._excused_at((path[way], way), reading) < least]
+                left = [path[way] for way in range(2) if self.excused_at((path[way], way), reading) < least]
                 if not left or (len(left) == 1 and not all(reading.witnessed)):
                     found[path] = left[0] if left else None
         return found

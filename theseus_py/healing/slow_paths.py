@@ -99,7 +99,7 @@ class SlowPaths:
         paths = self._paths
         is_probed = reading.probes > 1 + (reading.rate > _STARVED)
         is_shown = is_probed or (paths.are_too_fast and reading.is_lasting and not reading.is_dead)
-        if is_shown and all(reading.witnessed) and reading.rate <= _SLOW:
+        if is_shown and all(reading.witnessed) and reading.rate <= _SLOW and self._is_confirmed(now, path, reading, nics):
             hold = (
                 min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
             )
@@ -116,6 +116,19 @@ class SlowPaths:
         is_new = not doubted and now - reading.since < SURVEY_SECONDS and path not in paths.recovered
         if now - paths.tried_at(path) >= (0 if is_new else AGAIN_SECONDS):
             self.probes.add(path)
+
+    def _is_confirmed(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> bool:
+        """Whether both ends have been excused once more, since one may have failed just after its excuse."""
+        paths = self._paths
+        reading.accused_at = min(reading.accused_at, now)
+        ends = zip(path, range(2), strict=True)
+        doubted = [end for end in ends if paths.excused_at(end, reading) <= reading.accused_at]
+        for control in filter(None, (paths.control(end, nics) for end in doubted)):
+            if paths.tried_at(control) <= max(reading.accused_at, now - AGAIN_SECONDS):
+                self.probes.add(control)
+        if now - reading.accused_at > AGAIN_SECONDS and doubted:
+            reading.accused_at = now
+        return not doubted
 
     def _has_detour(self, path: Path, nics: Collection[Nic]) -> bool:
         """Whether the source's host has a healthy NIC that the ranks have not found slow towards the same host."""

@@ -344,13 +344,13 @@ def simulate_cables(seed: int) -> None:
     assert not job.unroutable, job.story("probes have no route")
 
 
-def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid() -> None:
+@pytest.mark.parametrize(("failover", "left", "is_spared"), [(True, 0, False), (True, 0.25, True), (False, 0, True)])
+def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid(failover: bool, left: float, is_spared: bool) -> None:
     path = (1, 2), (2, 2)
-    for failover, left, planned in ((True, 0.0, set()), (True, 0.25, {path[0]}), (False, 0.0, {path[0]})):
-        job = Job(Shape(4, 4, True, False, False, failover, direct=False), 125e6)
-        warm_up(job)
-        job.set_faults([Fault("path", path, left)])
-        assert job.run(20.0, lambda: job.causes == [("path", path)] and job.speed > 0.7), job.story("it is not avoided")  # noqa: B023
-        job.run(3.0)
-        assert not job.marked and job.planned.keys() == planned, job.story("the plan is wrong")
-        check_recovery(job)
+    job = Job(Shape(4, 4, True, False, False, failover, direct=False), 125e6)
+    warm_up(job)
+    job.set_faults([Fault("path", path, left)])
+    assert job.run(20.0, lambda: ("path", path) in job.causes and job.speed > 0.7), job.story("it is not avoided")
+    job.run(3.0)
+    assert not job.marked and list(job.planned) == [path[0]] * is_spared, job.story("the plan is wrong")
+    check_recovery(job)
