@@ -51,6 +51,7 @@ class _Case:
     """What is known of a marked NIC."""
 
     since: float
+    proof: tuple[int, ...] = (0, 1)  # the direction in which it was ruled to be at fault
     rivals: set[Nic] = field(default_factory=set)  # its partners on slow paths that may be at fault instead
 
 
@@ -121,14 +122,16 @@ class Causes:
 
     def _slow_ways(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> tuple[int, ...]:
         """Returns the directions in which a named NIC is slow; none if it has been fast in those of the proof."""
-        since = self._cases[nic].since
+        since, proof = self._cases[nic].since, self._cases[nic].proof
         ways = {way for way in self.named[nic] if self._paths.exceeded_at((nic, way), health + MARGIN) <= since}
-        for way in {0, 1} - ways if ways else ():
+        if ways.isdisjoint(proof):
+            return ()
+        for way in {0, 1} - ways:
             slow = self._slow((nic, way), health).items()
             if self._paths.exceeded_at((nic, way), health + MARGIN) <= since and any(
                 each.is_firm and (each.is_dead or not health or _are_alike(each.speeds[way], health))
                 for partner, each in slow
-                if partner not in marked and self._paths.is_excused((partner, 1 - way), each)
+                if partner not in marked
             ):
                 ways.add(way)
         return tuple(sorted(ways))
@@ -141,7 +144,7 @@ class Causes:
         panel = paths.panel(nic, marked)
         for way in range(2):
             if self._is_proven((nic, way), slow[way], panel) and not self.is_whole_host(nic, health, marked):
-                self.named[nic], case.since = (way,), now
+                self.named[nic], case.proof, case.since = (way,), (way,), now
                 self.named[nic] = self._slow_ways(nic, health, marked)
                 return
         if any(firm):

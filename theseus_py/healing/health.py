@@ -298,7 +298,7 @@ class Monitor:
         return any(way(now, state) for way in ways_up)
 
     def _suspect(self, now: float, nic: Nic, state: _Nic) -> bool:
-        if (shown := self._shown_by_probes(nic, state)) is not None and self._is_singled_out(nic, shown):
+        if (shown := self._shown_by_probes(now, nic, state)) is not None and self._is_singled_out(nic, shown):
             return self._mark(now, nic, shown)
         if self._is_shown_by_failover(now, nic, state):
             return self._mark(now, nic, _AVOIDED_HEALTH)
@@ -377,7 +377,7 @@ class Monitor:
             for way in state.probed:
                 way.clear()
 
-    def _shown_by_probes(self, nic: Nic, state: _Nic) -> float | None:
+    def _shown_by_probes(self, now: float, nic: Nic, state: _Nic) -> float | None:
         """Returns the probe result of a NIC that failover avoids, if it is very low and contention does not
         explain it.
         """
@@ -385,6 +385,8 @@ class Monitor:
             return None
         # One probe may have lost its first packet.
         best, way = min((max(each) if len(each) > 1 else 1.0, way) for way, each in enumerate(state.probed))
+        if self._paths.is_cleared(now, (nic, way)):
+            return None
         fine = self._seen.fine
         carried = float(fine.moved[way][nic]) if self._seen.capacity.is_known and fine.busy[way][nic] else 0.0
         return best if best <= _PROBE_DEGRADED and carried < max(_PROBE_DEGRADED, 2 * best) else None
@@ -638,7 +640,7 @@ class Monitor:
             ways = set(self._ways_to_probe(now, state) if nic in asked else ())
             if suspicion is not None:
                 ways.add(suspicion.way)
-            partners = {way: self._partner(nic, way) for way in ways}
+            partners = {way: self._partner(now, nic, way) for way in ways}
             wanted |= {path_of((nic, way), partner) for way, partner in partners.items() if partner is not None}
         # A NIC takes part in one probe at a time, and the probes that decide a mark come first.
         urgent = {nic for path in wanted if not suspected.isdisjoint(path) for nic in path} - self.marked.keys()
@@ -661,10 +663,10 @@ class Monitor:
             or (state.is_rising and not all(state.probed))
         )
 
-    def _partner(self, nic: Nic, way: int) -> Nic | None:
+    def _partner(self, now: float, nic: Nic, way: int) -> Nic | None:
         """Returns the NIC to probe one direction with. A marked NIC changes partners, since one path may be slow."""
         # What the probes have shown so far, if only the survey is left to do.
-        shown = self._shown_by_probes(nic, self._nics[nic])
+        shown = self._shown_by_probes(now, nic, self._nics[nic])
         if (suspicion := self._suspicions.get(nic)) is not None and not suspicion.wants_probe:
             shown = suspicion.health
         if shown is not None and nic not in self.marked:

@@ -301,6 +301,11 @@ class Paths:
         """Whether an end has been much faster than one of its slow paths, since that became slow."""
         return self.excused_at(end, reading) >= max(reading.since, reading.at - _EXCUSED_SECONDS)
 
+    def is_cleared(self, now: float, end: End) -> bool:
+        """Whether an end is slow with one partner only, and has lately been much faster with another."""
+        firm = [each for each in self.of(end).values() if each.is_firm]
+        return len(firm) == 1 and self.excused_at(end, firm[0]) >= max(firm[0].since, now - _EXCUSED_SECONDS)
+
     def against(self, end: End) -> dict[Nic, Reading]:
         """Returns the readings that a fault of this end could explain."""
         return {partner: each for partner, each in self.of(end).items() if not self.is_excused(end, each)}
