@@ -2,8 +2,8 @@
 
 `floors` gives lower bounds. `solve` splits the traffic with a linear program, `rounding` turns the split into whole
 messages, and `plan` encodes them as arguments of the generator `healed` (csrc/compiler/algorithms/healed.h). `evidence`
-blames NICs for slow flows, `health` estimates their health, and `publish` chooses the records for the job log. Nothing
-here does I/O or reads a clock.
+blames NICs for slow flows, `health` estimates their health, `causes` and `slow_paths` conclude from `paths` what is
+at fault, and `publish` chooses the records for the job log. Nothing here does I/O or reads a clock.
 """
 
 from theseus_py.healing.floors import floor

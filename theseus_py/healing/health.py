@@ -451,16 +451,15 @@ class Monitor:
         part, known = probe.carried(way), max((state.health, *state.probed[way]))
         least = 0.0 if probe.is_capped else _PROBE_DEGRADED
         is_far_above = (part >= max(least, 2 * known) or known == 1.0) and not state.recovery_backoff
+        is_held_back = probe.carried(1 - way) >= PROBE_HEALTHY and not state.recovery_backoff
         if is_far_above and (probe.is_capped or (is_telling and probe[2 - way] >= _BUSY_PARTNER and known < 1.0)):
             part, state.recovered_at = 1.0, now
         elif probe.is_capped and part < PROBE_HEALTHY:
             state.probed[way].clear()  # as without probes, only a trial in a plan can tell
             state.capped_at[way] = now
             return
-        elif probe.carried(1 - way) >= PROBE_HEALTHY and part >= state.health + _CLEARLY_MORE:
-            # The partner was full, so the probe must not count as one that finds the NIC slow.
-            if not state.recovery_backoff and part < (worthwhile := self._worth_a_raise(state)):
-                part, state.recovered_at = worthwhile, now
+        elif is_held_back and state.health + _CLEARLY_MORE <= part < self._worth_a_raise(state):
+            part, state.recovered_at = self._worth_a_raise(state), now  # it must not count as a slow probe
         if is_telling:
             self._note_probe(now, state, way, part)
 

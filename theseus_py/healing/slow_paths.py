@@ -99,7 +99,12 @@ class SlowPaths:
         paths = self._paths
         is_probed = reading.probes > 1 + (reading.rate > _STARVED)
         is_shown = is_probed or (paths.are_too_fast and reading.is_lasting and not reading.is_dead)
-        if is_shown and all(reading.witnessed) and reading.rate <= _SLOW and self._is_confirmed(now, path, reading, nics):
+        if (
+            is_shown
+            and all(reading.witnessed)
+            and reading.rate <= _SLOW
+            and self._is_confirmed(now, path, reading, nics)
+        ):
             hold = (
                 min(2 * self._tried[path].hold, _LONGEST_HOLD_SECONDS) if path in self._tried else _FIRST_HOLD_SECONDS
             )

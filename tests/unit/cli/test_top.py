@@ -78,6 +78,15 @@ def test_slow_nics_are_named_and_so_is_one_that_no_plan_can_avoid() -> None:
     assert "eth3 of b runs at 50%" in second and "no plan" not in second
 
 
+def test_a_slow_direction_and_a_slow_path_are_shown() -> None:
+    slow = [{"host": "a", "nic": "eth0", "health": 0.5, "avoidable": True, "direction": "receive"}]
+    ends = [{"host": host, "host_name": host, "nic": "eth1", "address": "eth1", "id": 1} for host in "ab"]
+    causes = [{"kind": "path", "health": 0.2, "nics": ends, "sides": [], "open": False, "avoidable": True}]
+    text = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow, "causes": causes}}, Rates())
+    assert "eth0 of a receives at 50%" in text
+    assert "the path from eth1 of host a to eth1 of host b carries 20%" in text
+
+
 def test_a_job_without_monitor_or_map_is_shown_too() -> None:
     text = shown({**STATUS, "monitor": None, "attributes": [], "has_quorum": False}, Rates())
     assert "no quorum" in text

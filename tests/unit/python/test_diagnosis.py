@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from theseus_py.diagnosis.evidence import Call, Evidence, Host, Member, Process, Sample, SlowNic, Wait
+from theseus_py.diagnosis.evidence import Call, Cause, Evidence, Host, Member, Place, Process, Sample, SlowNic, Wait
 from theseus_py.diagnosis.verdict import judge
 
 
@@ -267,6 +267,21 @@ def test_a_slow_nic_makes_no_rank_late() -> None:
     scene.sample(lambda rank, age: 0.9)
     verdict = judge(scene.evidence(slow_nics=(SlowNic("h1", "eth2", "10.2.0.2", 0.125),)))
     assert [each.summary for each in verdict.findings] == ["NIC eth2 (10.2.0.2) of host h1 runs at 12% of its speed"]
+
+
+def test_a_link_is_a_finding_once_its_probes_are_done_and_a_trunk_is_a_note() -> None:
+    ends = Place("a", "h1", "eth0", "10.0.0.1"), Place("b", "h2", "eth1", "10.0.0.2")
+    cable = Cause("unsure", 0.0, ends)
+    (finding,) = judge(Evidence((), causes=(cable,))).findings
+    assert finding.kind == "slow_link" and [each["address"] for each in finding.facts["nics"]] == [
+        "10.0.0.1",
+        "10.0.0.2",
+    ]
+    assert finding.summary.startswith("one of these two NICs, eth0") and finding.summary.endswith("carries nothing")
+    probed = judge(Evidence((), causes=(msgspec.structs.replace(cable, open=True),)))
+    assert not probed.findings and probed.undecided
+    congested = judge(Evidence((), causes=(Cause("trunk", 0.25, sides=(ends[:1], ends[1:])),)))
+    assert not congested.findings and any("is congested or slow" in line for line in congested.lines())
 
 
 def test_what_was_not_examined_is_said() -> None:

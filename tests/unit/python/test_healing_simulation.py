@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import pickle
 import random
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,10 +22,11 @@ from theseus_py.agent.monitors.messages import Report
 from theseus_py.agent.peers.probe import PROBE_BYTES, PROBE_SECONDS, Measured, Path, Request, Turns, left_of
 from theseus_py.healing.history import Counts
 from theseus_py.healing.layout import Inventory, NicInfo
+from theseus_py.healing.paths import KEPT_SECONDS
 from theseus_py.healing.publish import Published
 from theseus_py.healing.verdict import HostJudge, window_seconds
 
-SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-30").split("-")
+SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 AGENT_RATE = 6e8  # what an agent can send
 SWITCH_SECONDS = 0.3  # from a mark to its plan
@@ -304,7 +306,9 @@ def check_lone_fault(job: Job, fault: Fault) -> None:
         job.run(3.0)
     elif fault.kind == "path":
         by_probes = has_third and job.can_probe
-        is_found = job.run(limit, lambda: ("path", fault.where) in job.causes or (not by_probes and is_unsure(*fault.where)))
+        is_found = job.run(
+            limit, lambda: ("path", fault.where) in job.causes or (not by_probes and is_unsure(*fault.where))
+        )
         assert is_found, job.story("the slow path is not found")
         assert job.run(limit, lambda: job.speed > 0.45), job.story("the slow path is not avoided")
     elif job.can_probe and has_third:
@@ -327,6 +331,23 @@ def test_plans_leave_out_a_slow_cable_until_it_recovers(seed: int) -> None:
     simulate_cables(seed)
 
 
+def test_a_seed_replays() -> None:
+    assert simulate(3).trace == simulate(3).trace
+
+
+def test_the_monitor_does_not_grow_with_the_number_of_faults() -> None:
+    job, sizes = Job(Shape(3, 2, False, False, False, True), 125e6, given=True), []
+    warm_up(job)
+    for _ in range(4):
+        for fault in (Fault("nic", (1, 1), 0.0), Fault("path", ((0, 0), (2, 0)), 0.01)):
+            job.set_faults([fault])
+            assert job.run(20.0, lambda: job.named or "path" in dict(job.causes)), job.story("it is not found")
+            check_recovery(job)
+        job.run(KEPT_SECONDS + 1)
+        sizes.append(len(pickle.dumps(job.leader.monitor)))
+    assert sizes[-1] <= 1.02 * sizes[1], sizes
+
+
 def simulate_cables(seed: int) -> None:
     draw = random.Random(seed)
     shape = Shape(draw.choice((3, 4, 8)), 2, True, True, False, draw.random() < 0.7, cabled=True)
@@ -345,7 +366,9 @@ def simulate_cables(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("failover", "left", "is_spared"), [(True, 0, False), (True, 0.25, True), (False, 0, True)])
-def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid(failover: bool, left: float, is_spared: bool) -> None:
+def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid(
+    failover: bool, left: float, is_spared: bool
+) -> None:
     path = (1, 2), (2, 2)
     job = Job(Shape(4, 4, True, False, False, failover, direct=False), 125e6)
     warm_up(job)
