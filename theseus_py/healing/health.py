@@ -104,6 +104,7 @@ class _Nic:
     steadily_avoided_since: float = math.inf  # with no gap worth mentioning
     is_capped: bool = False  # whether its last probe was too slow to fill it
     still_slow_at: float = -math.inf  # when a backlog last showed that the health is no underestimate
+    answered_at: float = -math.inf  # when a probe last had a result
     healthy_at: float = -math.inf  # when a probe last reached full speed
 
 
@@ -333,7 +334,8 @@ class Monitor:
         """Whether flows alone suffice to mark a NIC that no probe has measured."""
         if nic in self.marked:
             return True
-        if now - self._paths.exceeded_at((nic, suspicion.way), suspicion.left) < 2 * self.settings.confirm_timeout:
+        faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
+        if now - faster_at < 2 * self.settings.confirm_timeout:
             return False  # its probes do get through, in their turn
         if len(self._seen.rivals.get(nic, ())) > 2 or (suspicion.is_capped and not suspicion.is_lasting):
             return False
@@ -428,6 +430,7 @@ class Monitor:
             state, partner = self._nics[nic], ends[1 - way]
             part = probe.carried(way)
             is_healthy = part >= PROBE_HEALTHY
+            state.answered_at = now
             state.is_capped = probe.is_capped and not is_healthy
             if is_healthy:
                 state.healthy_at = now
