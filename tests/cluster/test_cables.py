@@ -31,7 +31,8 @@ def wait_for(job, expected):
 
 
 def test_a_pulled_cable_heals_and_comes_back():
-    with NicJob("ring", Shape(4, 2, 100e6, ring=True), COMMAND, environment=NO_SETTING) as job:
+    environment = NO_SETTING | {"THESEUS_AGENT": "on"}  # the default, which conftest.py turns off
+    with NicJob("ring", Shape(4, 2, 100e6, ring=True), COMMAND, environment=environment) as job:
         whole = [[0.75, 0.75]] * 4
         wait_for(job, whole)
         job.cap([Cap(1, 0, 0.0)])
