@@ -171,11 +171,11 @@ class Evidence:
         window, paths, now = self._looks[number], self._paths, self._times[-1]
         age = now - self._times[max(0, len(self._times) - 2 - self._limits.spans[number][0])]
         for (src, dst), (rate, *outrun) in zip(map(self._path, window.pairs), window.details, strict=True):
-            if whole[dst]:  # else other senders may have filled it
+            if whole[dst] and paths.is_telling((src, dst)):  # other senders may have filled an unwatched NIC
                 speeds = float(window.at_most[0][src]), float(window.at_most[1][dst])
                 paths.take_flow(now, age, (src, dst), rate, speeds, outrun if number >= _STEADY else ())
         if number == 0:
-            for path in map(self._path, self._avoided_pairs):
+            for path in filter(paths.is_telling, map(self._path, self._avoided_pairs)):
                 paths.take_avoided(now, age, path)
         if number == _STEADY and window is not self._nothing and self.capacity.is_known:
             for nic, way in paths.ends:

@@ -29,6 +29,7 @@ _ANSWER_SECONDS = 2.5  # a probe that is wanted for this long will not be answer
 # A NIC is compared with the nearest hosts on both sides, because one of them is likely to be on its own switch.
 _PANEL_HOSTS = 3
 _CANDIDATES = 6
+_MOST_PARTNERS = 16  # more slow flows of one NIC tell nothing new, and cost the leader of a large job much time
 _FAR_FASTER = 4.0  # than a speed that is too low for MARGIN
 _AVOIDED_SPEED = 0.2  # failover avoids a path below this (csrc/transport/rail/path_health.cc)
 _AT_ITS_LIMIT = 0.25  # of a probe's reach; an agent that shares its core still sends this much
@@ -280,6 +281,13 @@ class Paths:
             if shown >= least:
                 return at
         return -math.inf
+
+    def is_telling(self, path: Path) -> bool:
+        """Whether a slow flow is worth a reading. Those between the nearest hosts are, because panels need them."""
+        distance = abs(path[0][0] - path[1][0])
+        if path in self.readings or min(distance, len(self._ids) - distance) <= _PANEL_HOSTS:
+            return True
+        return len(self.of((path[0], 0))) < _MOST_PARTNERS and len(self.of((path[1], 1))) < _MOST_PARTNERS
 
     def tried_at(self, path: Path) -> float:
         return self._tried.get(path, -math.inf)

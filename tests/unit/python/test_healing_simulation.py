@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 from unit.python.simulated_network import Fault, Network, Nic, Shape
 
+from benchmarks.healing import scale_monitor
 from theseus_py.agent.monitors.leader import Leader
 from theseus_py.agent.monitors.messages import Report
 from theseus_py.agent.peers.probe import PROBE_BYTES, PROBE_SECONDS, Measured, Path, Request, Turns, left_of
@@ -329,6 +330,10 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1, 3))
 def test_plans_leave_out_a_slow_cable_until_it_recovers(seed: int) -> None:
     simulate_cables(seed)
+
+
+def test_a_nic_of_a_large_job_is_marked_although_no_probe_answers() -> None:
+    scale_monitor.step_seconds(24, 3)  # raises if it is not
 
 
 def test_a_seed_replays() -> None:
