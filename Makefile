@@ -59,7 +59,7 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -110,10 +110,15 @@ test-stand-in: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## the GPU tests, wi
 	@$(STAND_IN) $(PYTEST) -n $(WORKERS) $(STAND_IN_TESTS) $(PYTEST_ARGS)
 	@$(STAND_IN) LD_PRELOAD=$(MACHINE)/libfake_cudart.so THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python $(PYTEST) tests/abi/test_cupy.py
 
-test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's and the long benchmark)
+test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's, the long benchmark and test-rdma-chaos)
 	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'
 	@$(if $(ALL),RXE_VM_CLOCK=0 tests/rdma/rxe-vm 'tests/rdma/rxe-topology 2 2 && tests/rdma/leveller.sh')
 	@$(if $(ALL),$(BIN)/python -m benchmarks rdma --check)
+	@$(if $(ALL),$(MAKE) test-rdma-chaos)
+
+test-rdma-chaos: $(VENV)/.dev build  ## a PyTorch job under drawn faults on Soft-RoCE, in minutes a seed (THESEUS_TEST_SEEDS=1)
+	@cd $(BUILD) && PYTHONPATH=$(CURDIR):$(CURDIR)/tests RXE_VM_ENV=PYTHONPATH RXE_VM_CLOCK=0 RXE_VM_TIMEOUT=$${RXE_VM_TIMEOUT:-7200} \
+	  ../tests/rdma/rxe-vm "$(CURDIR)/$(BIN)/python -m rdma.chaos $${THESEUS_TEST_SEEDS:-1}"
 
 test-aarch64: $(VENV)/.tools gtest  ## cross-compile for aarch64, and run the tests of reductions, transport and engines under qemu-user
 	@$(call apt_install,/usr/bin/aarch64-linux-gnu-g++:g++-aarch64-linux-gnu /usr/bin/qemu-aarch64:qemu-user /usr/src/googletest:googletest)
