@@ -244,8 +244,9 @@ Status MultiRail::check_reachable(const RailSendPort& port, uint64_t now) const 
     if (spare->route().rail != port.route().rail) tried += "; " + spare->last_failure();
   }
   std::ostringstream text;
-  text << "no path to rank " << port.peer() << " (" << port.route().host << ") has worked for " << seconds << " s ("
-       << (patient ? "the group's timeout" : "THESEUS_HEARTBEAT_TIMEOUT") << "): " << tried;
+  // Other ranks get this text too, the peer among them.
+  text << "rank " << rank_ << " has had no path to rank " << port.peer() << " (" << port.route().host << ") for "
+       << seconds << " s (" << (patient ? "the group's timeout" : "THESEUS_HEARTBEAT_TIMEOUT") << "): " << tried;
   return Status::remote(text.str());
 }
 
