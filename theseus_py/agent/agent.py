@@ -46,6 +46,7 @@ _Result = TypeVar("_Result")
 _IDLE_TICK_SECONDS = 0.1
 _MONITOR_SECONDS = 0.020
 _RETRY_SECONDS = 3.0
+_SAVE_SECONDS = 0.1  # thousands of agents announce their addresses at once
 _TROUBLE_SECONDS = 0.5
 
 
@@ -93,6 +94,8 @@ class Agent:
         self.address = channel_address
         self.channel = Channel(host, self._on_up, self._on_down, self._on_frame)
         self.channel.stands_by = self._stands_by
+        self._addresses_unsaved = asyncio.Event()
+        self.channel.on_addresses = self._addresses_unsaved.set
         self.bodies = Bodies(state.bodies, self.channel)
         self.exchange = Exchange(host, self.channel)
         self.prober = Prober(host, self.channel, self._probed_address)
@@ -135,12 +138,14 @@ class Agent:
         if kept is not None and kept.address_of(self.host) is not None:
             self._recovery.keep(lambda: _core.SharedLogReader(str(self._state.log)))
             self._merged = kept
+            self._load_addresses()
             self._join(kept)
         self._spawn(self._carry.run())
         self._spawn(self._sample_calls())
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
         self._spawn(self._report_trouble())
+        self._spawn(self._save_addresses())
         await self._done.wait()
         in_use = bool(self._server.ranks)
         self._server.close()
@@ -320,7 +325,25 @@ class Agent:
         self._save(self._merged)
         self._join(self._merged)
 
+    def _load_addresses(self) -> None:
+        saved = self._state.load("addresses.json")
+        for host, text in saved.items() if isinstance(saved, dict) else ():
+            self.channel.take_addresses(host, str(text))
+
+    async def _save_addresses(self) -> None:
+        """A restarted agent needs them where the NICs of the member list are dead."""
+        while True:
+            await self._addresses_unsaved.wait()
+            self._addresses_unsaved.clear()
+            try:
+                texts = {host: ",".join(each) for host, each in self.channel.other_addresses.items()}
+                self._state.save("addresses.json", texts)
+            except OSError as error:
+                _log.error("cannot save the other agents' addresses, so a restart would lose them: %s", error)
+            await asyncio.sleep(_SAVE_SECONDS)
+
     def _save(self, members: Members) -> None:
+        self._addresses_unsaved.set()  # the folder may have been emptied
         try:
             self._state.save("port", int(self.address.rpartition(":")[2]))
             self._state.save("members.json", members.to_save())

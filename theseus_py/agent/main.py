@@ -78,7 +78,7 @@ async def _serve(
 
     if not state.belongs_to_living():
         state.forget()  # left by a finished job
-    addresses = _local_addresses()
+    addresses = _kept_addresses(state, options.host) or _local_addresses()
     channel_listeners = _listen(state, addresses, options.port)
     address = Address(addresses, channel_listeners[0].getsockname()[1])
     agent = Agent(
@@ -125,6 +125,24 @@ def _listen(state: StateFolder, addresses: list[str], port: int) -> list[socket.
         return _listen(state, addresses, 0)
     state.save("port", listeners[0].getsockname()[1])
     return listeners
+
+
+def _kept_addresses(state: StateFolder, host: str) -> list[str]:
+    """Returns where the other agents know this one, if it can still listen there.
+
+    The rank that restarts an agent may have other NICs than the one that started it, and they may be dead.
+    """
+    from theseus_py.agent.peers.channel import Address, listen_sockets
+    from theseus_py.agent.raft.members import Members
+
+    kept = Members.from_saved(state.load("members.json"))
+    try:
+        addresses = Address.parse((kept and kept.address_of(host)) or "").addresses
+        for listener in listen_sockets(addresses, 0):
+            listener.close()
+    except (OSError, ValueError):
+        return []
+    return addresses
 
 
 def _local_addresses() -> list[str]:

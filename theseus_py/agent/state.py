@@ -2,6 +2,7 @@
 
 <state>/<job>/<host>/
 members.json     the member list and the job's secret
+addresses.json   where the other agents listen, beyond what that list says
 ranks.json       the local ranks, by which a restarted agent tells a live job from a dead one
 port             the port for the other agents
 raft/            the journal

@@ -212,8 +212,8 @@ def test_a_link_reconnects_over_an_address_that_was_added_later() -> None:
         await eventually(lambda: a.channel.connected and b.channel.connected)
         for end in (a, b):
             end.channel.listen_also(["127.0.0.1", "127.0.0.9"])
-        await eventually(lambda: a.channel._other_addresses and b.channel._other_addresses)
-        assert b.channel._other_addresses == {"a": ["127.0.0.9"]}
+        await eventually(lambda: a.channel.other_addresses and b.channel.other_addresses)
+        assert b.channel.other_addresses == {"a": ["127.0.0.9"]}
         for end in (a, b):
             end.channel._servers[0].close()
         a.channel._drop(a.channel._links["b"])

@@ -165,7 +165,8 @@ class Channel:
         self._port = 0
         self._addresses: set[str] = set()  # that have, or failed to get, a listener
         self._added: list[str] = []  # by listen_also
-        self._other_addresses: dict[str, list[str]] = {}  # those that other agents have added
+        self.other_addresses: dict[str, list[str]] = {}  # those that other agents have added
+        self.on_addresses: Callable[[], None] = lambda: None  # they have changed
         self._handshakes = HandshakeLimit()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -199,12 +200,15 @@ class Channel:
         if self._added:
             self.send(host, Kind.ADDRESSES, ",".join(self._added).encode())
 
-    def _take_addresses(self, host: str, payload: bytes) -> None:
+    def take_addresses(self, host: str, text: str) -> None:
+        """Notes where else an agent listens: IP addresses, separated by commas."""
         try:
-            texts = payload.decode().split(",")[:_MAX_ADDRESSES]
-            self._other_addresses[host] = [str(ipaddress.ip_address(text)) for text in texts]
+            addresses = [str(ipaddress.ip_address(each)) for each in text.split(",")[:_MAX_ADDRESSES]]
         except ValueError as error:
-            _log.warning("malformed frame from %s: %s", host, error)
+            return _log.warning("malformed addresses of %s: %s", host, error)
+        if self.other_addresses.get(host) != addresses:
+            self.other_addresses[host] = addresses
+            self.on_addresses()
 
     def join(self, key: bytes, members: frozenset[str], dial: Mapping[str, Address], slowness: float = 1.0) -> None:
         """Starts accepting members' connections, and maintains one to each host in `dial`. Call it once.
@@ -264,7 +268,7 @@ class Channel:
     async def _keep(self, host: str, address: Address) -> None:
         first = random.randrange(len(address.addresses))
         while self._key is not None:
-            known = [*address.addresses, *self._other_addresses.get(host, ())]
+            known = [*address.addresses, *self.other_addresses.get(host, ())]
             ips = [*known[first:], *known[:first]]
             first = (first + 1) % len(ips)
             not_before = time.monotonic() + _RETRY_SECONDS * (0.5 + random.random())
@@ -358,7 +362,7 @@ class Channel:
                     if payload == _ANSWER_WANTED:
                         self.send(link.host, Kind.PING, b"")
                 elif kind == Kind.ADDRESSES:
-                    self._take_addresses(link.host, payload)
+                    self.take_addresses(link.host, payload.decode(errors="replace"))
                 elif self._links.get(link.host) is link:
                     self._on_frame(link.host, kind, payload)
         finally:
