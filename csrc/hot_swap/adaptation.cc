@@ -209,7 +209,8 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
     if (now - paused < kPauseNs) continue;
     paused = now;
     lock.unlock();
-    const Status status = pause();
+    Status status = pause();
+    if (status.ok()) status = links_->check_paths(static_cast<double>(now - since) / 1e9);
     lock.lock();
     THESEUS_TRY(status);
   }

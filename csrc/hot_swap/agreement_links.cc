@@ -6,6 +6,7 @@
 #include <chrono>
 #include <map>
 #include <optional>
+#include <sstream>
 #include <thread>
 #include <utility>
 
@@ -57,6 +58,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   void send(int to, Kind kind, const std::string& bytes);
   void settle(Link& link);
   void dial(int to, size_t path);
+  Status check_paths(int to, const Link& link) const;
   void for_each_session(const std::function<void(FrameSession&)>& visit) const;
   void close();
 };
@@ -177,6 +179,24 @@ void AgreementLinks::State::dial(int to, size_t path) {
   own.session = FrameSession::dial(*server, hello, Socket(), std::move(options));
 }
 
+// Later than the control plane would, whose verdict on a paused process says more.
+Status AgreementLinks::State::check_paths(int to, const Link& link) const {
+  const double timeout = settings::heartbeat_timeout();
+  std::string tried;
+  bool silent = false;
+  for (const Path& path : link.paths) {
+    if (path.session == nullptr || !path.session->is_open()) continue;
+    if (path.session->silent_seconds() <= silence_limit(timeout) + 3 * heartbeat_period(timeout)) return {};
+    tried += path.session->attempts_text();
+    silent = true;
+  }
+  if (!silent) return {};
+  std::ostringstream text;
+  text << "rank " << rank << " has had no path to rank " << to << " (" << peers[static_cast<size_t>(to)].host_name
+       << ") for " << timeout << " s (THESEUS_HEARTBEAT_TIMEOUT)" << tried;
+  return Status::remote(text.str());
+}
+
 void AgreementLinks::State::for_each_session(const std::function<void(FrameSession&)>& visit) const {
   for (const auto* links : {&outgoing, &incoming}) {
     for (const auto& [other, link] : *links) {
@@ -226,6 +246,19 @@ void AgreementLinks::flush() {
   for (const Deadline deadline = Deadline::after(1); !flushed() && !deadline.expired();) {
     std::this_thread::sleep_for(kPause);
   }
+}
+
+Status AgreementLinks::check_paths(double seconds) const {
+  // A patient group waits for its own timeout.
+  if (seconds <= settings::heartbeat_timeout() || state_->peers[static_cast<size_t>(state_->rank)].patience > 0)
+    return {};
+  Status status;
+  state_->server->loop().run([&] {
+    for (const auto& [to, link] : state_->outgoing) {
+      if (status.ok()) status = state_->check_paths(to, link);
+    }
+  });
+  return status;
 }
 
 void AgreementLinks::send(int to, Kind kind, std::string bytes) {

@@ -38,6 +38,9 @@ class AgreementLinks {
   bool flushed() const;
   // Waits for that, for at most a second. Not on the watch thread.
   void flush();
+  // For a rank that has waited `seconds` for an agreement: an error if no path to a peer has worked for the time limit.
+  // No data is under way then, and the control plane may have a network of its own, so nothing else would notice.
+  Status check_paths(double seconds) const;
 
  private:
   struct State;

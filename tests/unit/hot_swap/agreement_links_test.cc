@@ -4,6 +4,11 @@
 #include <gtest/gtest.h>
 #include <sys/socket.h>
 
+#include <chrono>
+#include <cstdlib>
+#include <thread>
+
+#include "base/env.h"
 #include "base/wire.h"
 #include "bootstrap/process_server.h"
 #include "malformed.h"
@@ -82,6 +87,25 @@ TEST(AgreementLinks, DropWhatIsSentToARankThatHasClosedItsLinks) {
   links->send(1, Kind::Wake, "");
   for (const Deadline deadline = Deadline::after(30); !links->flushed() && !deadline.expired();) links->flush();
   EXPECT_TRUE(links->flushed());
+}
+
+TEST(AgreementLinks, NameAPeerToWhichNoPathWorks) {
+  setenv("THESEUS_HEARTBEAT_TIMEOUT", "0.1", 1);
+  reload_settings();
+  const Socket silent = Socket::listen(Address::loopback(AF_INET, 0)).value();
+  std::vector<Peer> peers(2);
+  for (Peer& peer : peers) peer.server = {silent.local_address()};
+  const auto links = AgreementLinks::open(random_id(), 0, peers, [](int, Kind, const std::string&) {}).value();
+  EXPECT_TRUE(links->check_paths(1).ok());
+  links->send(1, Kind::Agreement, "");
+  for (const Deadline deadline = Deadline::after(30); links->check_paths(1).ok() && !deadline.expired();)
+    std::this_thread::sleep_for(std::chrono::milliseconds(10));
+  const std::string message = links->check_paths(1).message();
+  for (const char* part : {"rank 0 has had no path to rank 1", "THESEUS_HEARTBEAT_TIMEOUT", "tried 127.0.0.1"})
+    EXPECT_NE(message.find(part), std::string::npos) << message;
+  EXPECT_TRUE(links->check_paths(0.05).ok()) << "an outage counts only while a call waits";
+  unsetenv("THESEUS_HEARTBEAT_TIMEOUT");
+  reload_settings();
 }
 
 TEST(AgreementLinks, RefuseARankOutsideTheCommunicator) {
