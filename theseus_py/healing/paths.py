@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from theseus_py.healing.blame import Indices, Nic
-from theseus_py.healing.suspicion import PROBE_HEALTHY
+from theseus_py.healing.suspicion import PROBE_HEALTHY, is_crowded
 
 Path = tuple[Nic, Nic]  # source, destination
 End = tuple[Nic, int]  # a NIC and a direction (0: out, 1: in)
@@ -49,6 +49,12 @@ class Probe(NamedTuple):
     def carried(self, way: int) -> float:
         """Returns all that the source (0) or the destination (1) carried."""
         return min(1.0, self.rate + self[1 + way])
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether one NIC was much busier than the other, and busy enough to be the bottleneck."""
+        least, most = sorted((self.others_at_source, self.others_at_destination))
+        return most - least >= MARGIN and is_crowded(self.rate, most)
 
     @property
     def is_capped(self) -> bool:
@@ -193,7 +199,7 @@ class Paths:
             if path not in self.readings:
                 self._fast[path] = now
         elif not probe.is_capped:
-            self._take_slow_probe(now, path, probe, is_firm=probe.rate == 0 or not full)
+            self._take_slow_probe(now, path, probe, is_firm=probe.rate == 0 or not (full or probe.is_held_back))
         return True
 
     def _take_slow_probe(self, now: float, path: Path, probe: Probe, *, is_firm: bool) -> None:

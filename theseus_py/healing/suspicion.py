@@ -16,6 +16,14 @@ _FAR_FASTER = 3.0  # a probe that alone gets this multiple of the suspected heal
 # On a busy machine, about one probe in ten of a healthy NIC is slow. One probe therefore confirms only a suspicion that
 # has held in this fraction of its windows. Any other needs two.
 _LASTING = 0.5
+# Beside a job's bursts, a probe gets only part of what a NIC has to spare (measured: 0.58 to 0.78).
+_BUSY = 0.25
+_CROWDED_PART = 0.45
+
+
+def is_crowded(rate: float, others: float) -> bool:
+    """Whether the other traffic on one of its NICs explains a probe's rate."""
+    return others >= _BUSY and rate >= _CROWDED_PART * (1 - others)
 
 
 @dataclass
@@ -36,7 +44,8 @@ class Suspicion:
 
     def take_probe(self, way: int, carried: float, rate: float, others_at_partner: float) -> None:
         """Takes in a probe that reached `rate`, while the NIC `carried` so much in all."""
-        self._probed[way].append((carried, carried < _PROBE_SLOW and rate < _SPARE_PART * (1 - others_at_partner)))
+        had_room = rate < _SPARE_PART * (1 - others_at_partner) and not is_crowded(rate, others_at_partner)
+        self._probed[way].append((carried, carried < _PROBE_SLOW and had_room))
 
     def take_capped_probe(self, way: int, carried: float, rate: float) -> None:
         """Takes in a probe that may have been as fast as the agent could send, and so can only refute."""

@@ -1,0 +1,25 @@
+"""What single probes are taken to show. The numbers were measured on the virtual cluster, beside a running job."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from theseus_py.healing.paths import Paths, Probe
+from theseus_py.healing.suspicion import Suspicion
+
+PATH = (0, 0), (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("rate", "others", "is_slow"), [(0.3, 0.48, False), (0.38, 0.36, False), (0.1, 0.48, True), (0.38, 0.0, True)]
+)
+def test_a_probe_that_a_busy_partner_holds_back_counts_against_no_nic(
+    rate: float, others: float, is_slow: bool
+) -> None:
+    paths = Paths(np.arange(1, 7).reshape(2, 3))
+    paths.take_probe(0.0, PATH, Probe(rate, others_at_source=others))
+    assert paths.readings[PATH].is_firm == is_slow
+    suspicion = Suspicion(0.0, left=0.0)  # of an idle NIC whose peer is dead
+    suspicion.take_probe(1, rate, rate, others)
+    assert suspicion.is_refuted != is_slow
