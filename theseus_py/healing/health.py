@@ -105,6 +105,7 @@ class _Nic:
     is_capped: bool = False  # whether its last probe was too slow to fill it
     still_slow_at: float = -math.inf  # when a backlog last showed that the health is no underestimate
     answered_at: float = -math.inf  # when a probe last had a result
+    answer: float = 1.0  # what the NIC carried then
     healthy_at: float = -math.inf  # when a probe last reached full speed
 
 
@@ -349,6 +350,7 @@ class Monitor:
             suspicion.renewed, suspicion.left, suspicion.signs = now, left, suspicion.signs + 1
             # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
             suspicion.way = min(suspicion.way, *self._seen.ways[nic])
+            suspicion.rivals |= self._seen.rivals.get(nic, frozenset()) - {nic}
             suspicion.is_contested |= nic not in self.marked and self._causes.is_whole_host(nic, left, self.marked)
         elif nic not in self._suspicions:
             return None
@@ -359,9 +361,20 @@ class Monitor:
             return None
         is_overdue = left is not None and is_firm and now - suspicion.since >= self.settings.confirm_timeout
         suspicion.is_verified |= nic in self._seen.verified
+        if nic not in self.marked and self._has_likelier_rival(now, suspicion):
+            return None
         if suspicion.is_verified and not suspicion.wants_probe and self._is_singled_out(nic, suspicion.health):
             return suspicion.health
         return suspicion.health if is_overdue and self._is_shown_by_flows(now, nic, suspicion) else None
+
+    def _has_likelier_rival(self, now: float, suspicion: Suspicion) -> bool:
+        """Whether a rival's probe was far slower, or is still under way. That of a dead NIC is the last to end."""
+        rivals = [self._nics[other] for other in suspicion.rivals if other in self._suspicions]
+        if len(suspicion.rivals) > 1 or now - suspicion.since >= self.settings.confirm_timeout:
+            return False
+        return suspicion.health > _PROBE_DEGRADED and any(
+            its.answered_at < suspicion.since or its.answer < suspicion.health / 2 for its in rivals
+        )
 
     def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
         """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period.
@@ -430,7 +443,7 @@ class Monitor:
             state, partner = self._nics[nic], ends[1 - way]
             part = probe.carried(way)
             is_healthy = part >= PROBE_HEALTHY
-            state.answered_at = now
+            state.answered_at, state.answer = now, part
             state.is_capped = probe.is_capped and not is_healthy
             if is_healthy:
                 state.healthy_at = now

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from theseus_py.healing.blame import Nic
+
 # A probe that reaches this fraction in both directions shows a healthy NIC. A smaller loss will show in use.
 PROBE_HEALTHY = 0.85
 PROBE_DISCOUNT = 0.95  # discounts a probe below full speed, to allow for bursts
@@ -39,6 +41,7 @@ class Suspicion:
     is_verified: bool = False  # other traffic to the flows' destinations does not explain them
     is_capped: bool = False  # a probe was too slow to fill the NIC, so only the flows can tell
     is_contested: bool = False  # the host's other NICs are as slow, as with a slow rank or trunk
+    rivals: set[Nic] = field(default_factory=set)  # the NICs that would explain the same flows
     # By direction, for each probe: what the NIC carried, and whether it was the probe's bottleneck.
     _probed: tuple[list[tuple[float, bool]], ...] = field(default_factory=lambda: ([], []))
 
