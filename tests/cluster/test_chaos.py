@@ -14,6 +14,7 @@ import pytest
 from cluster.chaos import WAIT_LIMIT, Chaos
 from cluster.chaos_plan import draw_plan, seeds
 
+from theseus_py import AGENT_COMMAND
 from theseus_py.testbed import Testbed
 
 
@@ -95,3 +96,38 @@ def test_a_rank_that_leaves_in_an_outage_delivers_its_last_message(call: str, en
         bed.cap(0, 0, 1)
         job.wait(WAIT_LIMIT)
     assert (1, "done 2") in said
+
+
+RARE_CALLS = """
+import os, sys, time
+import numpy as np
+import theseus_py
+
+with theseus_py.Communicator.from_env() as communicator:
+    for _ in range(5):  # so rare that each waits for an agreement of its own
+        time.sleep(0.2)
+        communicator.all_reduce(np.ones(1))
+    print("ready", flush=True)
+    while not os.path.exists(sys.argv[1]):
+        time.sleep(0.01)
+    communicator.all_reduce(np.ones(1))
+"""
+
+
+def test_a_wait_for_an_agreement_ends_when_only_the_control_network_is_left(tmp_path: Path) -> None:
+    said: list[str] = []
+    settings = {"THESEUS_AGENT": AGENT_COMMAND, "THESEUS_STATE_DIR": str(tmp_path / "state")}
+    settings |= {"THESEUS_HEARTBEAT_TIMEOUT": "3", "NCCL_SOCKET_IFNAME": "=mgmt0"}
+    with Bed(hosts=2, nics=1) as bed:
+        command = [sys.executable, "-c", RARE_CALLS, str(tmp_path / "go")]
+        job = bed.launch(command, environment=settings, on_line=lambda _, line: said.append(line))
+        deadline = time.monotonic() + WAIT_LIMIT
+        while job.running():
+            assert time.monotonic() < deadline, said
+            job.pump(0.1)
+            if said.count("ready") == 2 and not (tmp_path / "go").exists():
+                # A cap would let these few bytes through.
+                assert bed.start(0, ["ip", "link", "set", "eth0", "down"]).wait(WAIT_LIMIT) == 0
+                (tmp_path / "go").touch()
+        job.pump(0)
+    assert sum("has had no path" in line and "(THESEUS_HEARTBEAT_TIMEOUT); tried" in line for line in said) == 2, said
