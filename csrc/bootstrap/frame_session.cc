@@ -239,6 +239,12 @@ void FrameSession::close() {
   if (connection_ != nullptr) connection_->send(kSessionEnd, {});
 }
 
+void FrameSession::drop() {
+  if (!is_open()) return;
+  state_ = State::Closing;
+  end(End::Closed, "");
+}
+
 // The connection's callbacks own the session until that connection is closed.
 std::shared_ptr<FrameConnection> FrameSession::watch(Socket socket) {
   const auto self = shared_from_this();

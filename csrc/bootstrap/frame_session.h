@@ -81,6 +81,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   static std::shared_ptr<FrameSession> accept(ProcessServer& server, const Hello& hello, Socket socket,
                                               Options options);
   void offer(const Hello& hello, Socket socket);
+  // Passes a further connection to the session that it names, or refuses it.
+  static void route(const Hello& hello, Socket socket);
   static void refuse(const Socket& socket);
   // Replaces a handler whose owner ends. Without one, connections would be parked unanswered, and their sessions would
   // dial again and again. From any thread.
@@ -105,7 +107,11 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   bool was_reached() const { return reached_; }
   // Returns at once. The session goes on, for a bounded time, until the peer has all that was sent.
   void close();
+  // Ends it now, for a peer that has not proved who it is. What the kernel has taken is still sent.
+  void drop();
   bool is_connected() const { return connection_ != nullptr; }
+  // The address of the latest connection's other end.
+  const Address& peer() const { return proven_; }
   bool is_open() const { return state_ == State::Open; }
 
  private:
@@ -128,7 +134,6 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   static constexpr size_t kOffered = SIZE_MAX;
 
   FrameSession(ProcessServer& server, const Hello& hello, bool dials, Options options);
-  static void route(const Hello& hello, Socket socket);
   void start_heartbeats();
 
   std::shared_ptr<FrameConnection> watch(Socket socket);

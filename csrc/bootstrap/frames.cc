@@ -46,7 +46,7 @@ std::shared_ptr<FrameConnection> FrameConnection::open(EventLoop& loop, Socket s
 
 void FrameConnection::ready(uint32_t events) {
   const auto self = shared_from_this();
-  if ((events & EPOLLOUT) != 0 && !flush()) return;
+  if ((events & EPOLLOUT) != 0) flush();
   if ((events & (EPOLLIN | EPOLLHUP | EPOLLERR)) != 0) read_some();
 }
 
@@ -58,7 +58,6 @@ void FrameConnection::read_some() {
   ended_by_peer_ = got <= 0;
   if (got < 0) was_reset_ = true;
   if (ended_by_peer_) return fail(got == 0 ? "it closed the connection" : std::strerror(errno));
-  if (closing_) return;  // the callbacks are gone
   if (callbacks_->on_bytes) callbacks_->on_bytes();
   inbound_.feed(buffer, static_cast<size_t>(got));
   deliver();
@@ -75,15 +74,14 @@ void FrameConnection::deliver() {
 }
 
 void FrameConnection::send(uint32_t type, std::string_view payload) {
-  if (!is_open() || closing_) return;
+  if (!is_open()) return;
   const bool was_idle = outbound_.empty();
   if (outbound_.size() - sent_ + payload.size() > max_queued_) return fail("it does not read what it is sent");
   outbound_ += encode_frame(type, payload);
   if (was_idle) flush();
 }
 
-// False where the connection is closed now.
-bool FrameConnection::flush() {
+void FrameConnection::flush() {
   while (sent_ < outbound_.size()) {
     const ssize_t sent = ::send(socket_.fd(), outbound_.data() + sent_, outbound_.size() - sent_, MSG_NOSIGNAL);
     if (sent >= 0) {
@@ -91,47 +89,26 @@ bool FrameConnection::flush() {
     } else if (errno == EAGAIN) {
       // The backlog of a busy connection may never end.
       if (sent_ > outbound_.size() / 2) outbound_.erase(0, std::exchange(sent_, 0));
-      wait_to_write(true);
-      return true;
+      return wait_to_write(true);
     } else if (errno != EINTR) {
       // The peer's last frames (a goodbye, a failure) may still be unread; the read will find the end. It will
       // not get the error, which a socket reports once. EPIPE follows that report, or a clean end.
       if (errno != EPIPE) was_reset_ = true;
       outbound_.clear();
       sent_ = 0;
-      wait_to_write(false);
-      if (closing_) close();
-      return is_open();
+      return wait_to_write(false);
     }
   }
   outbound_.clear();
   outbound_.shrink_to_fit();
   sent_ = 0;
-  if (closing_) {
-    close();
-    return false;
-  }
   wait_to_write(false);
-  return true;
 }
 
 void FrameConnection::wait_to_write(bool wanted) {
   if (wanted == waits_to_write_) return;
   waits_to_write_ = wanted;
   loop_.change(socket_.fd(), wanted ? EPOLLIN | EPOLLOUT : EPOLLIN);
-}
-
-void FrameConnection::close_after_send() {
-  if (!is_open()) return;
-  closing_ = true;
-  callbacks_ = nullptr;
-  if (outbound_.empty()) return close();
-  const auto timer = std::make_shared<EventLoop::TimerId>(0);
-  EventLoop& loop = loop_;
-  *timer = loop.add_timer(30, [&loop, timer, weak = weak_from_this()] {
-    loop.remove_timer(*timer);
-    if (const auto self = weak.lock()) self->close();
-  });
 }
 
 void FrameConnection::close() {

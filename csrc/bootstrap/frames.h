@@ -36,8 +36,6 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
                                                Callbacks callbacks);
 
   void send(uint32_t type, std::string_view payload);
-  // Closes when all is sent, or the peer took longer than 30 s to read it. No callback follows.
-  void close_after_send();
   void close();
   // As Socket::reset().
   void reset();
@@ -56,7 +54,7 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   void ready(uint32_t events);
   void read_some();
   void deliver();
-  bool flush();
+  void flush();
   void wait_to_write(bool wanted);
   void fail(const std::string& why);
 
@@ -69,7 +67,6 @@ class FrameConnection : public std::enable_shared_from_this<FrameConnection> {
   std::string outbound_;
   size_t sent_ = 0;  // of outbound_
   bool waits_to_write_ = false;
-  bool closing_ = false;
   bool ended_by_peer_ = false;
   bool was_reset_ = false;
 };

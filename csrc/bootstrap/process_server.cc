@@ -5,10 +5,14 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <cerrno>
+#include <chrono>
 #include <cstring>
 #include <mutex>
+#include <thread>
 
+#include "base/env.h"
 #include "base/log.h"
 #include "base/os/per_process.h"
 #include "base/os/thread.h"
@@ -18,6 +22,7 @@ namespace theseus {
 namespace {
 
 constexpr double kHelloSeconds = 10;
+constexpr size_t kMostToldListeners = 16;
 constexpr size_t kMaxPendingHellos = 512;
 constexpr double kParkedSeconds = 300;
 constexpr double kAcceptFailureSeconds = 5;
@@ -37,6 +42,15 @@ struct Advertised {
 
 Advertised& advertised() {
   return per_process([] { return new Advertised; });
+}
+
+constexpr std::chrono::milliseconds kReconnectPause{50};
+
+// Whether a connection has failed as it does during an outage. A refusal shows that the listener is gone.
+bool may_pass(const Status& failure) {
+  return std::ranges::any_of(std::array{ENETUNREACH, EHOSTUNREACH, ECONNRESET, EPIPE}, [&](int error) {
+    return failure.message().find(std::strerror(error)) != std::string::npos;
+  });
 }
 
 std::vector<Address> on_own_link(std::vector<Address> addresses) {
@@ -270,6 +284,17 @@ Result<Address> ProcessServer::listen_at(const Address& address) {
   return outcome;
 }
 
+std::vector<Address> ProcessServer::listeners_for(const Address& peer) {
+  std::vector<Address> listeners;
+  loop_->run([&] {
+    for (const auto& [asked, address] : listening_) {
+      const bool is_local = address.is_link_local() || (address.is_loopback() && !peer.is_loopback());
+      if (!is_local && listeners.size() < kMostToldListeners) listeners.push_back(address);
+    }
+  });
+  return listeners;
+}
+
 Result<Socket> ProcessServer::connect(const std::vector<Address>& to, const Hello& hello, const Deadline& deadline,
                                       const Address& source) {
   THESEUS_TRY(check_not_forked());
@@ -282,10 +307,13 @@ Result<Socket> ProcessServer::connect(const std::vector<Address>& to, const Hell
     }
     return Status::system("no address of the peer is of the same family as " + source.ip_string() + " here");
   }
-  auto socket = Socket::connect_any(on_own_link(to), deadline);
-  if (!socket.ok()) return socket;
-  THESEUS_TRY(say(socket.value(), hello, deadline));
-  return socket;
+  const Deadline outage = deadline.at_most(settings::heartbeat_timeout());
+  for (;; std::this_thread::sleep_for(kReconnectPause)) {
+    Result<Socket> socket = Socket::connect_any(on_own_link(to), deadline);
+    const Status status = socket.ok() ? say(*socket, hello, deadline) : socket.status();
+    if (status.ok()) return socket;
+    if (outage.expired() || !may_pass(status)) return status;
+  }
 }
 
 Result<Socket> ProcessServer::connect_unix(const std::string& name, const Hello& hello, const Deadline& deadline) {

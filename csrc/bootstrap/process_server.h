@@ -94,6 +94,8 @@ class ProcessServer {
   // Listens at `address` for the life of the process, and returns it with its port; the system picks one for port 0.
   // Idempotent per address.
   Result<Address> listen_at(const Address& address);
+  // Those of its listeners that a process at `peer` may reach, as far as addresses tell.
+  std::vector<Address> listeners_for(const Address& peer);
 
   // Connects and sends the hello.
   static Result<Socket> connect(const std::vector<Address>& to, const Hello& hello, const Deadline& deadline,

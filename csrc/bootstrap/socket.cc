@@ -14,6 +14,7 @@
 #include <cstring>
 #include <ctime>
 #include <fstream>
+#include <utility>
 
 #include "base/os/peer_user.h"
 
@@ -156,8 +157,10 @@ class ConnectRace {
   void give_up(size_t address, int error) {
     sockets_[2 * address].close();
     sockets_[2 * address + 1].close();
-    note(connect_failure(to_[address].to_string(), error));
-    if (error == ECONNREFUSED) deadline_ = deadline_.at_most(kAfterRefusalSeconds);
+    const Status failure = connect_failure(to_[address].to_string(), error);
+    if (error != ECONNREFUSED) return note(failure);
+    if (!std::exchange(refused_, true)) failure_ = failure;
+    deadline_ = deadline_.at_most(kAfterRefusalSeconds);
   }
 
   void note(const Status& failure) {
@@ -168,6 +171,7 @@ class ConnectRace {
   Deadline deadline_;
   // Two for each address: the first attempt, and the latest, because TCP doubles its pauses during an outage.
   std::vector<Socket> sockets_;
+  bool refused_ = false;  // a refusal tells most, so it is the failure that is reported
   Status failure_ = Status::argument("there is no address to connect to");
 };
 

@@ -11,6 +11,7 @@
 #include "base/sha256.h"
 #include "bootstrap/interfaces.h"
 #include "bootstrap/rendezvous/rendezvous_service.h"
+#include "bootstrap/rendezvous/service_session.h"
 
 namespace theseus {
 namespace {
@@ -18,6 +19,7 @@ namespace {
 constexpr double kReplySeconds = 2;           // beyond the deadline, for the answer that names the missing ranks
 constexpr double kReportSeconds = 3;          // how long a rank that cannot start tries to notify the others
 constexpr double kForeignServerSeconds = 10;  // a process that holds rank 0's port has this long to prove it is ours
+constexpr double kChallengeSeconds = 10;
 constexpr int kQuickAttempts = 4;
 
 std::string text_of(const std::vector<Address>& addresses) {
@@ -57,8 +59,10 @@ Status listen_at_comm_id(const Address& address) {
 
 // A connection to the service, after its challenge.
 struct ServiceConnection {
+  Hello hello;
   Socket socket;
   JoinChallenge challenge;
+  bool admitted = false;
 };
 
 Result<ServiceConnection> connect_to_service(const IdContent& id, int rank, const Deadline& deadline) {
@@ -66,13 +70,19 @@ Result<ServiceConnection> connect_to_service(const IdContent& id, int rank, cons
   hello.communicator = id.nonce;
   hello.purpose = Purpose::Rendezvous;
   hello.source = rank;
+  // These name the session, since two processes may claim one rank.
+  const Id128 random = random_id();
+  hello.rail = static_cast<int32_t>(random.high >> 33);
+  hello.channel = static_cast<int32_t>(random.low >> 33);
   Result<Socket> socket = ProcessServer::connect(id.addresses, hello, deadline);
   if (!socket.ok()) return socket.status();
-  Result<Frame> frame = recv_frame(*socket, 2 * kMaxRendezvousText, deadline.plus(kReplySeconds));
+  // The connection may have been forgotten on the way, so the caller tries another.
+  const Deadline soon = deadline.plus(kReplySeconds).at_most(kChallengeSeconds);
+  Result<Frame> frame = recv_frame(*socket, 2 * kMaxRendezvousText, soon);
   if (!frame.ok()) return frame.status();
   Result<JoinChallenge> challenge = JoinChallenge::decode(frame->payload);
   if (frame->type != kRendezvousChallenge || !challenge.ok()) return Status::remote("another program listens there");
-  return ServiceConnection{std::move(*socket), std::move(*challenge)};
+  return ServiceConnection{hello, std::move(*socket), std::move(*challenge)};
 }
 
 Status unreachable(const IdContent& id, const Status& cause) {
@@ -93,6 +103,7 @@ Status unreachable(const IdContent& id, const Status& cause) {
 // The serving process of a fresh id listens before the id exists, so a refusal is final, but for a moment's overload.
 // That of another id may come later than this rank.
 Result<ServiceConnection> reach(const IdContent& id, int rank, const Deadline& deadline) {
+  const Deadline outage = Deadline::after(settings::heartbeat_timeout());
   Status cause;
   for (int attempt = 1;; ++attempt) {
     // Where the port is taken, an earlier rank 0 in another process may still listen there, and serves as well.
@@ -101,8 +112,10 @@ Result<ServiceConnection> reach(const IdContent& id, int rank, const Deadline& d
     if (connection.ok() || deadline.cancelled()) return connection;
     const Code code = connection.status().code();
     if (cause.ok() || code != Code::Timeout) cause = connection.status();
+    if (code == Code::Timeout && listening.ok() && !deadline.expired()) continue;
     const bool may_come = id.kind != IdKind::Fresh && listening.ok();
-    if (code != Code::RemoteError || deadline.expired() || (!may_come && attempt >= kQuickAttempts)) {
+    if (code != Code::RemoteError || deadline.expired() ||
+        (!may_come && (attempt >= kQuickAttempts || outage.expired()))) {
       if (listening.ok()) return unreachable(id, cause);
       return Status::system("NCCL_COMM_ID must name a free port on the host of rank 0: " + listening.message());
     }
@@ -123,13 +136,24 @@ Result<RendezvousResult> read_answer(const Frame& answer, const Id128& nonce, co
 }
 
 // Signs and sends the request, and waits for the answer.
-Result<Frame> ask_service(const ServiceConnection& service, const Id128& nonce, const JoinRequest& request,
+Result<Frame> ask_service(ServiceConnection& service, const IdContent& id, JoinRequest request,
                           const Deadline& deadline) {
+  const Result<RendezvousService*> own = RendezvousService::get();
+  if (!own.ok()) return own.status();
+  request.listeners = (*own)->server().listeners_for(service.socket.remote_address());
   const std::string message = request.encode();
-  const std::string signature = rendezvous_signature(kRendezvousJoin, nonce, service.challenge.random, sha256(message));
-  THESEUS_TRY(send_frame(service.socket, kRendezvousJoin, signature + message, deadline));
+  const std::string signature =
+      rendezvous_signature(kRendezvousJoin, id.nonce, service.challenge.random, sha256(message));
   const size_t limit = 64 + static_cast<size_t>(request.ranks) * (kMaxRendezvousBlob + 4);
-  return recv_frame(service.socket, std::min(limit, size_t{UINT32_MAX}), deadline);
+  ServiceSession session((*own)->server(), service.hello, std::move(service.socket), id.addresses,
+                         std::min(limit, size_t{INT32_MAX}));
+  session.send(kRendezvousJoin, signature + message);
+  Result<Frame> first = session.receive(deadline);
+  service.admitted = session.is_admitted();
+  if (!first.ok() || first->type != kRendezvousSignature) return first;
+  Result<Frame> table = session.receive(deadline);
+  if (table.ok()) table->payload.insert(0, first->payload);
+  return table;
 }
 
 // Joins with `request` and what this process knows of itself. `deadline` bounds the wait here; request.allowed is how
@@ -147,14 +171,15 @@ Result<RendezvousResult> send_join(const UniqueId& unique_id, JoinRequest reques
   request.label = "host " + host_name() + ", pid " + std::to_string(getpid());
   request.job = job_name();
   std::string note;
-  while (true) {
-    const Result<ServiceConnection> service = reach(*id, request.rank, deadline);
+  for (int attempt = 1;; ++attempt) {
+    Result<ServiceConnection> service = reach(*id, request.rank, deadline);
     if (!service.ok()) return Status(service.status().code(), service.status().message() + note);
     request.timeout = others.remaining();
-    const Result<Frame> answer = ask_service(*service, id->nonce, request, deadline.plus(kReplySeconds));
+    const Result<Frame> answer = ask_service(*service, *id, request, deadline.plus(kReplySeconds));
     if (answer.ok()) return read_answer(*answer, id->nonce, request);
     if (deadline.cancelled()) return deadline.status("waiting for the other ranks");
     if (answer.status().code() != Code::RemoteError) return answer.status();
+    if (!service->admitted && attempt < kQuickAttempts && !deadline.expired()) continue;  // the join was lost
     const Status ended =
         Status::remote("the process at " + text_of(id->addresses) +
                        ", which serves this communicator's start, ended: " + answer.status().message());

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstdio>
 #include <mutex>
+#include <utility>
 
 #include "base/env.h"
 #include "base/log.h"
@@ -22,9 +23,9 @@ constexpr size_t kMaxDerivedSessions = 4096;
 constexpr size_t kMaxNotes = 16;
 constexpr double kMaxWaitSeconds = 1e9;
 
-void send_error(const std::shared_ptr<FrameConnection>& connection, const Status& status) {
+void send_error(const std::shared_ptr<FrameSession>& connection, const Status& status) {
   connection->send(kRendezvousError, encode_rendezvous_error(status));
-  connection->close_after_send();
+  connection->close();
 }
 
 std::string secret_mismatch(bool joiner_has_secret) {
@@ -95,63 +96,92 @@ bool RendezvousService::has_ranks_to_tell(const Id128& nonce, int ranks) {
   return some;
 }
 
-void RendezvousService::accept(const Hello& hello, Socket socket) {
-  EventLoop& loop = server_->loop();
-  // The connection's first frame must be a complete join, soon; until then a timer stands by to close it.
-  const auto timer = std::make_shared<EventLoop::TimerId>(0);
-  const auto connection = std::make_shared<std::weak_ptr<FrameConnection>>();
-  FrameConnection::Callbacks callbacks;
-  const Id128 nonce = hello.communicator;
-  const JoinChallenge challenge{random_id(), job_name()};
-  callbacks.on_frame = [this, &loop, nonce, random = challenge.random, timer, connection](const Frame& frame) {
-    const auto open = connection->lock();
-    if (open == nullptr || *timer == 0) return;  // only the first frame counts
-    loop.remove_timer(*timer);
-    *timer = 0;
-    admit(nonce, random, open, frame);
-  };
-  // Until the join, only these callbacks refer to the connection; afterwards the table does.
-  callbacks.on_close = [this, &loop, nonce, timer, connection](const std::string&) {
-    if (*timer != 0) loop.remove_timer(*timer);
-    const auto found = sessions_.find(nonce);
-    if (found == sessions_.end()) return;
-    const SessionPointer session = found->second;
-    for (const auto& [rank, joiner] : session->joiners) {
-      if (!joiner.connection->is_open()) return left(nonce, session, rank);
-    }
-  };
-  const auto open =
-      FrameConnection::open(loop, std::move(socket), kMaxJoinBytes, kMaxQueuedBytes, std::move(callbacks));
-  *connection = open;
-  *timer = loop.add_timer(kJoinSeconds, [&loop, timer, connection] {
-    loop.remove_timer(*timer);
-    *timer = 0;
-    if (const auto silent = connection->lock()) silent->close();
+size_t RendezvousService::joined(const Id128& nonce) {
+  size_t count = 0;
+  server_->loop().run([&] {
+    if (const auto found = sessions_.find(nonce); found != sessions_.end()) count = found->second->joiners.size();
   });
-  open->send(kRendezvousChallenge, challenge.encode());
+  return count;
+}
+
+void RendezvousService::accept(const Hello& hello, Socket socket) {
+  if (hello.tag != 0) return FrameSession::route(hello, std::move(socket));
+  const JoinChallenge challenge{random_id(), job_name()};
+  if (!send_frame(socket, kRendezvousChallenge, challenge.encode(), Deadline::after(0)).ok()) return;
+  EventLoop& loop = server_->loop();
+  // The first frame must be a complete join, soon; until then a timer stands by to close the connection.
+  const auto timer = std::make_shared<EventLoop::TimerId>(0);
+  const auto connection = std::make_shared<std::weak_ptr<FrameSession>>();
+  const auto told = std::make_shared<std::vector<Address>>();
+  const Id128 nonce = hello.communicator;
+  FrameSession::Options options;
+  options.max_frame_bytes = kMaxJoinBytes;
+  options.max_kept_bytes = kMaxQueuedBytes;
+  options.timeout = settings::heartbeat_timeout();
+  options.on_frame = [this, &loop, nonce, random = challenge.random, timer, connection, told](const Frame& frame) {
+    if (*timer == 0) return;  // only the first frame counts
+    loop.remove_timer(std::exchange(*timer, 0));
+    const auto session = connection->lock();
+    std::optional<JoinRequest> request = admit(nonce, random, session, frame);
+    if (!request.has_value()) return;
+    session->add_addresses(request->listeners);
+    tell_listeners(*session, *told);
+    join(nonce, session, std::move(*request));
+  };
+  // A rank that is only paused keeps its connection.
+  options.on_heartbeat = [this, nonce, timer, connection, told] {
+    const auto session = connection->lock();
+    if (*timer == 0) tell_listeners(*session, *told);
+    if (session->is_connected() || !session->overdue()) return;
+    session->drop();
+    left(nonce, session.get(), session->silence_text());
+  };
+  options.on_end = [this, &loop, nonce, timer, connection](FrameSession::End, const std::string&) {
+    loop.remove_timer(std::exchange(*timer, 0));
+    left(nonce, connection->lock().get(), "ended, or gave up,");
+  };
+  *connection = FrameSession::accept(*server_, hello, std::move(socket), std::move(options));
+  *timer = loop.add_timer(kJoinSeconds, [&loop, timer, connection] {
+    loop.remove_timer(std::exchange(*timer, 0));
+    if (const auto silent = connection->lock()) silent->drop();
+  });
+}
+
+// A unique id has the addresses of one NIC, and this process listens on its others only once it has joined itself.
+void RendezvousService::tell_listeners(FrameSession& connection, std::vector<Address>& told) {
+  std::vector<Address> listeners = server_->listeners_for(connection.peer());
+  if (!told.empty() && listeners == told) return;
+  connection.send(kRendezvousListeners, encode_addresses(listeners));
+  told = std::move(listeners);
 }
 
 // A refusal leaves the session as it is: a process without the secret must not be able to fail a start.
-void RendezvousService::admit(const Id128& nonce, const Id128& challenge,
-                              const std::shared_ptr<FrameConnection>& connection, const Frame& frame) {
+std::optional<JoinRequest> RendezvousService::admit(const Id128& nonce, const Id128& challenge,
+                                                    const std::shared_ptr<FrameSession>& connection,
+                                                    const Frame& frame) {
   auto request = JoinRequest::decode(signed_message(frame.payload));
-  if (frame.type != kRendezvousJoin || !request.ok()) return connection->close();
+  if (frame.type != kRendezvousJoin || !request.ok()) {
+    connection->drop();
+    return std::nullopt;
+  }
   if (!has_valid_signature(kRendezvousJoin, nonce, challenge, frame.payload)) {
     const std::string reason =
-        "rank " + std::to_string(request->rank) + " at " + connection->peer() +
+        "rank " + std::to_string(request->rank) + " at " + connection->peer().to_string() +
         " was refused: " + secret_mismatch(request->has_secret) + "; give all ranks of a job the same value" +
         (request->kind == IdKind::Fixed && request->job != job_name() ? ", and each job its own NCCL_COMM_ID" : "");
     THESEUS_WARN(reason);
     refusals_.push_back({nonce, reason});
     if (refusals_.size() > kMaxNotes) refusals_.pop_front();
-    return send_error(connection, Status::usage(reason));
+    connection->send(kRendezvousError, encode_rendezvous_error(Status::usage(reason)));
+    connection->drop();
+    return std::nullopt;
   }
   if (request->kind == IdKind::Fixed && std::find(jobs_.begin(), jobs_.end(), request->job) == jobs_.end()) {
     if (!jobs_.empty()) THESEUS_WARN(other_job_note(request->job, jobs_.front()));
     jobs_.push_back(request->job);
     if (jobs_.size() > kMaxNotes) jobs_.pop_front();
   }
-  join(nonce, connection, std::move(request).value());
+  return std::move(request).value();
 }
 
 RendezvousService::SessionPointer RendezvousService::find_session(const Id128& nonce, const JoinRequest& request) {
@@ -189,8 +219,7 @@ Status RendezvousService::check_join(const Session& session, const JoinRequest& 
   return {};
 }
 
-void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameConnection>& connection,
-                             JoinRequest request) {
+void RendezvousService::join(const Id128& nonce, const std::shared_ptr<FrameSession>& connection, JoinRequest request) {
   const SessionPointer session = find_session(nonce, request);
   if (session == nullptr) {
     return send_error(connection, Status::usage("the process that answers for this unique id does not know it: it is "
@@ -266,14 +295,15 @@ Status RendezvousService::timeout_of(const Id128& nonce, const Session& session,
 void RendezvousService::complete(const Id128& nonce, const SessionPointer& session) {
   RendezvousTable table{random_id(), {}};
   for (const auto& [rank, joiner] : session->joiners) table.blobs.push_back(joiner.request.blob);
-  const std::string bytes = table.encode();
-  const std::string digest = sha256(bytes);
+  const auto shared = std::make_shared<const Frame>(Frame{kRendezvousTable, table.encode()});
+  const std::string digest = sha256(shared->payload);
   const auto joiners = std::move(session->joiners);
   end(nonce, session, State::Done);
   for (const auto& [rank, joiner] : joiners) {
-    joiner.connection->send(kRendezvousTable,
-                            rendezvous_signature(kRendezvousTable, nonce, joiner.request.random, digest) + bytes);
-    joiner.connection->close_after_send();
+    joiner.connection->send(kRendezvousSignature,
+                            rendezvous_signature(kRendezvousTable, nonce, joiner.request.random, digest));
+    joiner.connection->send(shared);
+    joiner.connection->close();
   }
 }
 
@@ -319,10 +349,16 @@ void RendezvousService::forget(const Id128& nonce, const SessionPointer& session
   --derived_sessions_;
 }
 
-void RendezvousService::left(const Id128& nonce, const SessionPointer& session, int rank) {
-  const std::string name = name_of(session->joiners.at(rank).request);
-  session->joiners.erase(rank);
-  fail(nonce, session, Status::remote(name + " ended, or gave up, while the communicator was being built"));
+void RendezvousService::left(const Id128& nonce, const FrameSession* connection, const std::string& how) {
+  const auto found = sessions_.find(nonce);
+  if (found == sessions_.end()) return;
+  const SessionPointer session = found->second;
+  const auto joiner =
+      std::ranges::find(session->joiners, connection, [](const auto& each) { return each.second.connection.get(); });
+  if (joiner == session->joiners.end()) return;
+  const std::string name = name_of(joiner->second.request);
+  session->joiners.erase(joiner);
+  fail(nonce, session, Status::remote(name + " " + how + " while the communicator was being built"));
 }
 
 void RendezvousService::end(const Id128& nonce, const SessionPointer& session, State state) {

@@ -5,14 +5,16 @@
 #include <list>
 #include <map>
 #include <memory>
+#include <optional>
 #include <set>
 #include <string>
 #include <unordered_map>
+#include <vector>
 
 #include "base/ids.h"
 #include "base/result.h"
 #include "bootstrap/event_loop.h"
-#include "bootstrap/frames.h"
+#include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
 #include "bootstrap/rendezvous/rendezvous_wire.h"
 
@@ -32,10 +34,12 @@ class RendezvousService {
   void expect(const Id128& nonce);
   // Whether the start under `nonce` has failed here, and some of its `ranks` have not been notified yet.
   bool has_ranks_to_tell(const Id128& nonce, int ranks);
+  // How many ranks wait under `nonce`.
+  size_t joined(const Id128& nonce);
 
  private:
   struct Joiner {
-    std::shared_ptr<FrameConnection> connection;
+    std::shared_ptr<FrameSession> connection;
     JoinRequest request;
   };
   enum class State { Waiting, Done, Failed };
@@ -56,9 +60,10 @@ class RendezvousService {
 
   explicit RendezvousService(ProcessServer* server) : server_(server) {}
   void accept(const Hello& hello, Socket socket);
-  void admit(const Id128& nonce, const Id128& challenge, const std::shared_ptr<FrameConnection>& connection,
-             const Frame& frame);
-  void join(const Id128& nonce, const std::shared_ptr<FrameConnection>& connection, JoinRequest request);
+  void tell_listeners(FrameSession& connection, std::vector<Address>& told);
+  std::optional<JoinRequest> admit(const Id128& nonce, const Id128& challenge,
+                                   const std::shared_ptr<FrameSession>& connection, const Frame& frame);
+  void join(const Id128& nonce, const std::shared_ptr<FrameSession>& connection, JoinRequest request);
   SessionPointer find_session(const Id128& nonce, const JoinRequest& request);
   static Status check_join(const Session& session, const JoinRequest& request);
   void limit_time(const Id128& nonce, const SessionPointer& session, double timeout, double allowed);
@@ -68,7 +73,7 @@ class RendezvousService {
   void fail_and_remember(const Id128& nonce, const SessionPointer& session, const Status& failure, double seconds);
   void fail_waiting_sessions(const Status& cause);
   void forget(const Id128& nonce, const SessionPointer& session);
-  void left(const Id128& nonce, const SessionPointer& session, int rank);
+  void left(const Id128& nonce, const FrameSession* connection, const std::string& how);
   void end(const Id128& nonce, const SessionPointer& session, State state);
 
   ProcessServer* server_;

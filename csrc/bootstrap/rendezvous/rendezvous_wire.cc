@@ -51,6 +51,7 @@ std::string JoinRequest::encode() const {
   writer.number(rank).number(ranks).number(static_cast<uint32_t>(kind)).number(random.high).number(random.low);
   writer.number(static_cast<uint8_t>(has_secret)).number(timeout).number(allowed);
   writer.text(bounded_text(label)).text(bounded_text(job)).text(must_agree).text(blob);
+  writer.text(encode_addresses(listeners));
   write_outcome(writer, failure);
   return writer.take();
 }
@@ -69,11 +70,13 @@ Result<JoinRequest> JoinRequest::decode(std::string_view bytes) {
   request.job = reader.text();
   request.must_agree = reader.text();
   request.blob = reader.text();
+  Result<std::vector<Address>> listeners = decode_addresses(reader.text());
+  if (listeners.ok()) request.listeners = std::move(*listeners);
   request.failure = read_outcome(reader);
   const bool placed = request.ranks <= kMaxRanks && request.rank >= 0 && request.rank < request.ranks;
   const bool bounded = request.blob.size() <= kMaxRendezvousBlob &&
                        std::max(request.label.size(), request.job.size()) <= kMaxRendezvousText;
-  if (reader.at_end() && placed && bounded && request.timeout >= 0) return request;
+  if (reader.at_end() && listeners.ok() && placed && bounded && request.timeout >= 0) return request;
   return Status::argument("malformed request to join a communicator");
 }
 

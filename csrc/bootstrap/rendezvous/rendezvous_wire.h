@@ -2,8 +2,12 @@
 //
 //   service -> Challenge   a fresh random value, and the name of the serving process's job
 //   rank    -> Join        a signed JoinRequest
-//   service -> Table       a signed RendezvousTable; or
+//   service -> Listeners   its addresses, once the join is admitted and whenever they change
+//   service -> Signature   that of the table, which all ranks share, and
+//              Table       a RendezvousTable; or
 //              Error       a Status
+//
+// All after the challenge travels in a FrameSession.
 //
 // A signature is an HMAC under THESEUS_JOIN_SECRET (the empty key where it is not set) over the id's nonce, a random
 // value of the receiver and the message. So the secret never travels, and no message can be replayed.
@@ -28,7 +32,9 @@ enum RendezvousFrame : uint32_t {
   kRendezvousJoin = 1,
   kRendezvousTable = 2,
   kRendezvousError = 3,
-  kRendezvousChallenge = 4
+  kRendezvousChallenge = 4,
+  kRendezvousSignature = 5,
+  kRendezvousListeners = 6
 };
 
 struct JoinChallenge {
@@ -51,7 +57,8 @@ struct JoinRequest {
   std::string job;          // job_name(), for messages
   std::string must_agree;
   std::string blob;
-  Status failure;  // not ok: this rank cannot start, and joins only to report why
+  std::vector<Address> listeners;  // of its process; after a reset, a refusal there shows that it has ended
+  Status failure;                  // not ok: this rank cannot start, and joins only to report why
 
   std::string encode() const;
   static Result<JoinRequest> decode(std::string_view bytes);
@@ -69,7 +76,7 @@ std::string encode_rendezvous_error(const Status& status);
 // Never ok.
 Status decode_rendezvous_error(std::string_view bytes);
 
-// The payload of Join and Table is a signature and then the message.
+// The payload of Join is a signature and then the message, and so are those of Signature and Table together.
 inline constexpr size_t kSignatureBytes = 32;
 // `digest`: sha256() of the message, so that one table is hashed once for all ranks.
 std::string rendezvous_signature(RendezvousFrame type, const Id128& nonce, const Id128& random,

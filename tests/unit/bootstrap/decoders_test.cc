@@ -6,6 +6,7 @@
 #include <cstring>
 #include <future>
 
+#include "base/env.h"
 #include "base/sha256.h"
 #include "base/wire.h"
 #include "bootstrap/agent/agent_frames.h"
@@ -61,6 +62,11 @@ struct Joining {
   }
   std::string signed_join(const std::string& message) const {
     return framed(kRendezvousJoin, rendezvous_signature(kRendezvousJoin, nonce, challenge, sha256(message)) + message);
+  }
+  // The type of the next frame that is not the session's own.
+  uint32_t answer() const {
+    const uint32_t type = recv_frame(socket, 1 << 16, patience()).value().type;
+    return type > UINT8_MAX ? answer() : type;
   }
 
   Id128 nonce;
@@ -140,8 +146,38 @@ TEST(Decoders, AJoinCannotBeReplayed) {
   const std::string join = first.signed_join(valid_request().encode());
   for (const Joining* each : {&first, &second})
     ASSERT_TRUE(each->socket.send_all(join.data(), join.size(), patience()));
-  EXPECT_EQ(recv_frame(first.socket, 1 << 16, patience())->type, kRendezvousTable);
-  EXPECT_EQ(recv_frame(second.socket, 1 << 16, patience())->type, kRendezvousError);
+  EXPECT_EQ(first.answer(), kRendezvousListeners);
+  EXPECT_EQ(first.answer(), kRendezvousSignature);
+  EXPECT_EQ(second.answer(), kRendezvousError);
+}
+
+// A rank joins, and its connection is reset. Returns what another rank is told.
+Status after_a_reset_of_a_rank_with(const Address& listener) {
+  const UniqueId id = create_unique_id().value();
+  Joining joining(decode_unique_id(id)->nonce);
+  JoinRequest request = valid_request();
+  request.ranks = 3;
+  request.must_agree.clear();
+  request.listeners = {listener};
+  const std::string join = joining.signed_join(request.encode());
+  EXPECT_TRUE(joining.socket.send_all(join.data(), join.size(), patience()));
+  EXPECT_EQ(joining.answer(), kRendezvousListeners);
+  joining.socket.reset();
+  return rendezvous(id, 1, 3, "", patience()).status();
+}
+
+TEST(Decoders, AJoinerThatIsResetHasEndedOnlyIfItsListenerIsGone) {
+  setenv("THESEUS_HEARTBEAT_TIMEOUT", "0.5", 1);
+  reload_settings();
+  Socket listener = Socket::listen(Address::loopback(AF_INET, 0)).value();
+  const Address address = listener.local_address();
+  const std::string silent = after_a_reset_of_a_rank_with(address).message();
+  EXPECT_NE(silent.find("gave no sign of life for 0.5 s (THESEUS_HEARTBEAT_TIMEOUT)"), std::string::npos) << silent;
+  unsetenv("THESEUS_HEARTBEAT_TIMEOUT");
+  reload_settings();
+  listener.close();
+  const std::string ended = after_a_reset_of_a_rank_with(address).message();
+  EXPECT_NE(ended.find("rank 0 (host h, pid 1) ended"), std::string::npos) << ended;
 }
 
 TEST(Decoders, MalformedHellosAndJoinsCostOnlyTheirConnection) {

@@ -51,6 +51,11 @@ class Relay {
     const std::lock_guard lock(mutex_);
     for (Link& link : links_) link.swallows[0] = true;
   }
+  // Passes on now what the listening end has sent.
+  void pass_answers() {
+    const std::lock_guard lock(mutex_);
+    for (Link& link : links_) pass(link, 1);
+  }
   void mend() {
     const std::lock_guard lock(mutex_);
     swallows_ = false;

@@ -12,6 +12,7 @@
 #include "bootstrap/process_server.h"
 #include "bootstrap/rendezvous/rendezvous_service.h"
 #include "unit/bootstrap/ranks.h"
+#include "unit/bootstrap/relay.h"
 
 namespace theseus {
 namespace {
@@ -206,6 +207,44 @@ TEST(Rendezvous, CommIdNamesWhereRankZeroListensHoweverLate) {
   }
   unsetenv("NCCL_COMM_ID");
   reload_settings();
+}
+
+// The id of rank 1 names only a relay to the service, and rank 0 comes after a fault.
+class RendezvousFault : public ::testing::Test {
+ protected:
+  void TearDown() override {
+    unsetenv("THESEUS_HEARTBEAT_TIMEOUT");
+    reload_settings();
+  }
+
+  void expect_to_survive(const std::function<void()>& fault) {
+    const Id128 nonce = decode_unique_id(id)->nonce;
+    const UniqueId relayed = encode_unique_id({nonce, IdKind::Fresh, {relay.address()}});
+    std::vector<Result<RendezvousResult>> results(2, Status::internal("did not run"));
+    run_ranks(2, [&](int rank) {
+      if (rank == 0) {
+        EXPECT_TRUE(eventually([&] { return RendezvousService::get().value()->joined(nonce) == 1; }));
+        relay.pass_answers();
+        fault();
+      }
+      results[static_cast<size_t>(rank)] =
+          rendezvous(rank == 0 ? id : relayed, rank, 2, "blob of " + std::to_string(rank), Deadline::after(60));
+    });
+    expect_all_together(results);
+  }
+
+  const UniqueId id = fresh_id();
+  testing::Relay relay{decode_unique_id(id)->addresses.front()};
+};
+
+TEST_F(RendezvousFault, AResetOfAWaitingRankLosesNothing) {
+  expect_to_survive([&] { relay.reset(); });
+}
+
+TEST_F(RendezvousFault, TheTableComesOverAnotherAddressIfThatOfTheIdIsDead) {
+  setenv("THESEUS_HEARTBEAT_TIMEOUT", "2", 1);
+  reload_settings();
+  expect_to_survive([&] { relay.black_hole(); });
 }
 
 // Cases: nmap -sT, a stray HTTP client, an old job's peer, idle and slow connections.
