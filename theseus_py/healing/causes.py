@@ -8,6 +8,8 @@ so that it is not a rank.
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -19,6 +21,7 @@ from theseus_py.healing.paths import AGAIN_SECONDS, MARGIN, End, Path, Paths, Re
 
 SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as such, and probed less often
 _WITNESSES = 2
+_EXAMINED = 8  # the cases that are examined at a time, which bounds the work of a step and its probes
 _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
 
 
@@ -52,7 +55,11 @@ class _Case:
 
     since: float
     proof: tuple[int, ...] = (0, 1)  # the direction in which it was ruled to be at fault
-    rivals: set[Nic] = field(default_factory=set)  # its partners on slow paths that may be at fault instead
+    rivals: set[Nic] | None = None  # its partners on slow paths that may be at fault instead; None: not measured
+    partners: set[Nic] = field(default_factory=set)  # the rivals, and the partners that are excused
+    is_host: bool = False  # all NICs of its host are slow, and not because of their partners
+    alike: set[Nic] = field(default_factory=set)  # if all are slow, they and the partners that may be at fault instead
+    turn_at: float = math.inf  # when its turn to be examined began
 
 
 class Causes:
@@ -60,7 +67,7 @@ class Causes:
 
     def __init__(self, ids: Indices, paths: Paths, *, shared: bool) -> None:
         self._ids, self._paths, self._shared = ids, paths, shared
-        self._cases: dict[Nic, _Case] = {}
+        self._cases: dict[Nic, _Case] = {}  # in the order of their turns
         self.named: dict[Nic, tuple[int, ...]] = {}  # with the directions in which they are slow
         self.found: tuple[Cause, ...] = ()
         self.probes: set[Path] = set()
@@ -86,7 +93,7 @@ class Causes:
 
     def is_whole_host(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> bool:
         """Whether the host has other NICs, and all are about as slow as this one."""
-        siblings = [(nic[0], int(rail)) for rail in np.flatnonzero(self._ids[nic[0]]) if rail != nic[1]]
+        siblings = [other for other in self._nics_of(nic[0]) if other != nic]
         for other in siblings:
             speeds = [
                 reading.speeds[way]
@@ -99,6 +106,9 @@ class Causes:
                 return False
         return bool(siblings)
 
+    def _nics_of(self, host: int) -> list[Nic]:
+        return [(host, rail) for rail in np.flatnonzero(self._ids[host]).tolist()]
+
     def update(self, now: float, marked: Mapping[Nic, float]) -> None:
         """Sets `found`, `probes` and `witnesses` from the latest measurements."""
         for nic in sorted(self._cases.keys() - marked.keys()):
@@ -106,19 +116,35 @@ class Causes:
             self.named.pop(nic, None)
             self._paths.forget(nic)
         self.probes, self.witnesses = set(), []
+        unnamed = set()
         for nic, health in sorted(marked.items()):
-            self._cases.setdefault(nic, _Case(now))
+            if nic not in self._cases:
+                self._cases[nic] = _Case(now)
+                self._find_rivals(nic, health)
             if self._paths.cabled_to(nic) is not None:
                 self.named.pop(nic, None)  # no measurement can tell the ends of a cable apart
             elif nic not in self.named:
-                self._examine(now, nic, health, marked)
+                unnamed.add(nic)
             elif ways := self._slow_ways(nic, health, marked):
                 self.named[nic] = ways
             else:  # it has recovered, or needs a new proof
                 del self.named[nic]
                 self._cases[nic] = _Case(now)
+                self._paths.forget(nic)
+        for nic in self._in_turn(now, unnamed):
+            self._examine(now, nic, marked[nic], marked)
         named = [Cause("nic", (nic,), marked[nic], ways) for nic, ways in sorted(self.named.items())]
         self.found = (*named, *self._unsure(now, marked))
+
+    def _in_turn(self, now: float, unnamed: set[Nic]) -> list[Nic]:
+        """Returns the cases to examine now. A turn is long enough for its probes to end."""
+        found = list(itertools.islice((nic for nic in self._cases if nic in unnamed), _EXAMINED))
+        for nic in found:
+            case = self._cases[nic]
+            case.turn_at = min(case.turn_at, now)
+            if len(unnamed) > _EXAMINED and now - case.turn_at >= AGAIN_SECONDS:
+                case.turn_at, self._cases[nic] = math.inf, self._cases.pop(nic)
+        return found
 
     def _slow_ways(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> tuple[int, ...]:
         """Returns the directions in which a named NIC is slow; none if it has been fast in those of the proof."""
@@ -147,15 +173,42 @@ class Causes:
                 self.named[nic], case.proof, case.since = (way,), (way,), now
                 self.named[nic] = self._slow_ways(nic, health, marked)
                 return
-        if any(firm):
-            case.rivals = {
-                partner
-                for way in range(2)
-                for partner, each in firm[way].items()
-                if not paths.is_excused((partner, 1 - way), each)
-            }
+        self._find_rivals(nic, health)
+        self._examine_host(nic, health, marked)
         way = max(range(2), key=lambda way: (len(firm[way]), -paths.exceeded_at((nic, way), health)))
         self._survey(now, (nic, way), slow[way], panel, marked)
+
+    def _accusers(self, nic: Nic, health: float) -> list[tuple[Nic, bool]]:
+        """Returns the partner on each path that this health would explain, and whether it is excused."""
+        return [
+            (partner, self._paths.is_excused((partner, 1 - way), each))
+            for way in range(2)
+            for partner, each in self._slow((nic, way), health).items()
+            if each.is_firm
+        ]
+
+    def _find_rivals(self, nic: Nic, health: float) -> None:
+        if accusers := self._accusers(nic, health):
+            self._cases[nic].rivals = {partner for partner, is_excused in accusers if not is_excused}
+            self._cases[nic].partners = {partner for partner, _ in accusers}
+
+    def _examine_host(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> None:
+        """If all NICs of a host are slow, tells the host from one other host, and from a trunk."""
+        case = self._cases[nic]
+        case.is_host, case.alike = False, set()
+        if not self.is_whole_host(nic, health, marked):
+            return
+        own = self._nics_of(nic[0])
+        accusers = [[each for each in self._accusers(its, 1.0) if each[0] not in self.named] for its in own]
+        hosts = [{partner[0] for partner, _ in its} for its in accusers]
+        doubted = [
+            its_hosts
+            for its, its_hosts in zip(accusers, hosts, strict=True)
+            if len(its_hosts) < _WITNESSES and not any(is_excused for _, is_excused in its)
+        ]
+        panel = self._paths.panel(nic, self.named)
+        case.is_host = not doubted and all(host in its for its in hosts for host, _ in panel)
+        case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
 
     def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
         nic, far = end[0], 1 - end[1]
@@ -225,11 +278,17 @@ class Causes:
                 yield Cause("unsure", tuple(sorted((nic, peer))), min(health, marked.get(peer, 1.0)))
                 continue
             case = self._cases[nic]
-            rivals = case.rivals - self.named.keys()
-            if len(rivals) != 1 and self.is_whole_host(nic, health, marked):
-                kind, nics = "host", {(nic[0], int(rail)) for rail in np.flatnonzero(self._ids[nic[0]])}
+            rivals = self._paths.peers(nic) if case.rivals is None else case.rivals
+            if case.rivals is None and not rivals and now - case.since < AGAIN_SECONDS:
+                continue  # the mark is inherited, and the hosts have yet to tell a new leader who the partners are
+            if case.partners and all(partner in self.named for partner in case.partners):
+                continue  # they explain all that is known against it
+            rivals = rivals - self.named.keys()
+            if case.is_host and len(rivals) != 1:
+                kind, nics = "host", case.alike
             else:
-                kind, nics = "unsure", {nic, *(rivals if len(rivals) == 1 else rivals & marked.keys())}
+                others = rivals if len(rivals) <= _WITNESSES else rivals & marked.keys()
+                kind, nics = "unsure", {nic, *others, *(case.alike - self.named.keys())}
             done |= nics
             yield Cause(kind, tuple(sorted(nics)), health, is_open=now - case.since < SURVEY_SECONDS)
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from theseus_py.healing.blame import BUSY, Direction, Flows, Indices, Nic, Vector, Window, blame, cover_components, look
 from theseus_py.healing.capacity import Capacity
 from theseus_py.healing.history import stride_of
-from theseus_py.healing.paths import Path, Paths
+from theseus_py.healing.paths import MARGIN, Path, Paths
 from theseus_py.healing.verdict import FLOW_COLUMNS, NIC_COLUMNS, Guidance, Limits, Verdict
 
 __all__ = ["Evidence", "Limits"]
@@ -63,6 +63,7 @@ class Evidence:
         self._reported: tuple[Vector, Indices] = np.zeros(0), np.zeros(0, dtype=np.int64)  # NIC ids and their indices
         self._windows = 0
         self._paths = paths
+        self._unit = self.capacity.usual  # the speed that its measurements are fractions of
         self._times: deque[float] = deque(maxlen=limits.spans[-1][0] + _VALID_WINDOWS)  # of the last windows
         self._links: dict[int, bytes] = {}  # by host
         self._culprits: dict[tuple[int, int], int | None] = {}
@@ -202,6 +203,7 @@ class Evidence:
         flows = Flows(src, dst, goodput, np.minimum(backlogged, 1.0), avoided > 0, load)
         if number == 0:
             self.capacity.learn(sent, is_usual=not self._marked)
+            self._note_usual()
             self._note_avoided(flows)
             self._note_straggler(flows)
         if not len(src) and not self._marked:
@@ -222,6 +224,13 @@ class Evidence:
         """Returns the index of each NIC id, and whether the NIC is one of the cluster's."""
         place = np.minimum(np.searchsorted(self._sorted_ids, ids), len(self._order) - 1)
         return self._order[place], (self._sorted_ids[place] == ids) & (ids > 0)
+
+    def _note_usual(self) -> None:
+        """A lower usual speed would make a NIC seem faster than before, and so excuse it for its slow paths."""
+        if abs(self.capacity.usual - self._unit) > MARGIN * self._unit:
+            if self._unit:
+                self._paths.forget_speeds()
+            self._unit = self.capacity.usual
 
     def _note_avoided(self, flows: Flows) -> None:
         rails = self._ids.shape[1]

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -149,7 +149,6 @@ class Monitor:
         for (host, rail), found in (health or {}).items():
             if host < hosts and rail < rails and found < 1:
                 self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
-        self._causes.named = dict.fromkeys(self.marked, (0, 1))
         self._probing = probing
         self._suspicions: dict[Nic, Suspicion] = {}
         self._inherited = True
@@ -202,10 +201,9 @@ class Monitor:
         """Returns what the hosts need for their next verdicts."""
         return self._seen.guidance
 
-    def doubt(self, nics: Collection[Nic]) -> None:
-        """Keeps the marks of these NICs, but names them only after a new proof."""
-        for nic in nics:
-            self._causes.named.pop(nic, None)
+    def inherit(self, named: Mapping[Nic, tuple[int, ...]]) -> None:
+        """Takes over what another monitor had `named`. All other inherited marks need a new proof."""
+        self._causes.named = {nic: ways for nic, ways in named.items() if nic in self.marked}
 
     def is_cabled(self, nic: Nic) -> bool:
         """Whether a NIC reaches only one other, because there is no switch."""
@@ -327,6 +325,8 @@ class Monitor:
         """Whether slow probes can be laid to a NIC, rather than to its partners or the network between them."""
         if nic in self.marked or not self._probing:
             return True
+        if self._paths.cable_tests(nic):
+            return False
         partners = {each for way in range(2) for each in self._paths.of((nic, way))} - self.marked.keys()
         is_lone = len(partners) > 1 and self._seen.explains_all(nic, self.named)
         return is_lone or self._causes.is_surveyed(nic, left)
@@ -657,6 +657,8 @@ class Monitor:
                 ways.add(suspicion.way)
             partners = {way: self._partner(now, nic, way) for way in ways}
             wanted |= {path_of((nic, way), partner) for way, partner in partners.items() if partner is not None}
+        if self._probing:
+            wanted.update(path for nic in asked | suspected for path in self._paths.cable_tests(nic))
         # A NIC takes part in one probe at a time, and the probes that decide a mark come first.
         urgent = {nic for path in wanted if not suspected.isdisjoint(path) for nic in path} - self.marked.keys()
         is_pressing = any(now - each.since < settings.steady_up for each in self._suspicions.values())

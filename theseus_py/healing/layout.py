@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -106,6 +106,12 @@ class Layout:
             facts = {"health": health, "avoidable": best > health, "direction": direction}
             described.append(self._names((host, rail)) | facts)
         return described
+
+    def named(self, slow: Iterable[Mapping[str, Any]]) -> dict[Nic, tuple[int, ...]]:
+        """Returns the slow directions of each known NIC in a result of `slow_nics`."""
+        ways = {direction: its for its, direction in _DIRECTIONS.items()}
+        known = (each for each in slow if each.get("id") in self._places)
+        return {self._places[each["id"]]: ways.get(each.get("direction", ""), (0, 1)) for each in known}
 
     def describe(self, cause: Cause) -> dict[str, Any]:
         """Describes a cause other than a named NIC."""

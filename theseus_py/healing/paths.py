@@ -117,7 +117,7 @@ class Paths:
         self._useless: dict[Path, float] = {}  # the same, if it did not get through and perhaps never could
         self._asked: dict[Path, float] = {}
         self._peers: dict[Nic, Nic] = {}  # for each NIC, one that the ranks connect it to
-        self._hubs: set[Nic] = set()  # the NICs that they connect to several
+        self._hubs: set[Nic] = set()  # the NICs that they, or probes, connect to several
         self._parents: dict[Nic, Nic] = {}  # the sets of NICs that can reach each other
         self._pruned_at = -math.inf
 
@@ -184,6 +184,8 @@ class Paths:
             self._useless[path] = now
             return False
         self._join(*path)
+        if probe.rate > 0:
+            self._hubs.update(nic for nic, other in (path, path[::-1]) if self._peers.get(nic, other) != other)
         self._useless.pop(path, None)
         speeds = probe.carried(0), probe.carried(1)
         full = [way for way in range(2) if speeds[way] >= PROBE_HEALTHY]
@@ -251,6 +253,13 @@ class Paths:
         for end in ((nic, 0), (nic, 1)):
             for partner in list(self.of(end)):
                 self.drop(path_of(end, partner))
+
+    def forget_speeds(self) -> None:
+        """Drops what was measured as a fraction of a NIC's usual speed, because that has been learned anew."""
+        self._shown.clear()
+        self._fast.clear()
+        for path in [path for path, reading in self.readings.items() if not reading.is_dead]:
+            self.drop(path)
 
     def want(self, now: float, paths: Iterable[Path]) -> None:
         """Notes the probes that are wanted now, gives up those without an answer, and drops what is out of date."""
@@ -344,6 +353,23 @@ class Paths:
         siblings = ((host, rail) for host in (nic[0], peer[0]) for rail in range(self._ids.shape[1]))
         is_cable = any(other and other[0] not in (nic[0], peer[0]) for other in map(self._only_peer, siblings))
         return peer if is_cable else None
+
+    def cable_tests(self, nic: Nic) -> list[Path]:
+        """Returns the probes that are due from both ends of what seems to be a cable, each to a third NIC.
+
+        The ranks may use a switched network in the same way. One of these probes then gets through.
+        """
+        if (peer := self.cabled_to(nic)) is None:
+            return []
+        tests = []
+        for source, other in ((nic, peer), (peer, nic)):
+            thirds = ((host, other[1]) for host in _nearest(source[0], len(self._ids)) if host != other[0])
+            tests += [(source, third) for third in itertools.islice((each for each in thirds if self._ids[each]), 1)]
+        return [path for path in tests if path not in self._useless]
+
+    def peers(self, nic: Nic) -> set[Nic]:
+        """Returns a NIC that the ranks connect this one to; none if that is not known yet."""
+        return {self._peers[nic]} if nic in self._peers else set()
 
     def _only_peer(self, nic: Nic) -> Nic | None:
         peer = self._peers.get(nic)

@@ -25,7 +25,7 @@ _LONGEST_HOLD_SECONDS = 64.0
 _DWELL_SECONDS = 1.0  # between two changes of what plans avoid
 _WORTH_A_CHANGE = 0.6  # a marked path's speed is lowered if it falls to this fraction
 _SLOW = 0.6  # a faster path is not worth a mark
-_STARVED = 0.25  # an agent that is short of CPU time may measure as little as this, so that takes a third probe
+_STARVED = 0.25  # an agent that is short of CPU time may measure this part of the room, so that takes a third probe
 _TRUNK_PAIRS = 3  # so many slow pairs of NICs on one rail are more likely one fault than several
 
 
@@ -97,7 +97,8 @@ class SlowPaths:
     def _examine(self, now: float, path: Path, reading: Reading, nics: Collection[Nic]) -> None:
         """Marks a path, or asks for the probes that are missing."""
         paths = self._paths
-        is_probed = reading.probes > 1 + (reading.rate > _STARVED)
+        spare = 1 - max(reading.speeds) + reading.rate  # what the other traffic left to a probe
+        is_probed = reading.probes > 1 + (reading.rate > _STARVED * spare)
         is_shown = is_probed or (paths.are_too_fast and reading.is_lasting and not reading.is_dead)
         if (
             is_shown

@@ -24,6 +24,7 @@ class Shape(NamedTuple):
     failover: bool
     direct: bool = True  # healed plans exchange data between all hosts, as those of the linear program do
     cabled: bool = False  # there is no switch: each host's second NIC is cabled to the first of the next host
+    switched: bool = False  # the ranks use the NICs as if they were `cabled`, although there is a switch
 
     def nic(self, host: int, rail: int) -> Nic:
         return host, (rail - host * self.shifted) % self.rails
@@ -35,7 +36,7 @@ class Shape(NamedTuple):
         return (nic[0] + 2 * nic[1] - 1) % self.hosts, 1 - nic[1]
 
     def has_route(self, path: Path) -> bool:
-        if self.cabled:
+        if self.cabled and not self.switched:
             return path[1] == self.other_end(path[0])
         return not self.isolated or self.rail(path[0]) == self.rail(path[1])
 

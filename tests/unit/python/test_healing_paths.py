@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+
 import numpy as np
 import pytest
 
+from theseus_py.healing.blame import Nic
+from theseus_py.healing.causes import Causes
 from theseus_py.healing.paths import Paths, Probe
 from theseus_py.healing.suspicion import Suspicion
 
@@ -23,3 +27,18 @@ def test_a_probe_that_a_busy_partner_holds_back_counts_against_no_nic(
     suspicion = Suspicion(0.0, left=0.0)  # of an idle NIC whose peer is dead
     suspicion.take_probe(1, rate, rate, others)
     assert suspicion.is_refuted != is_slow
+
+
+def test_many_marks_are_examined_a_few_at_a_time_and_all_in_turn() -> None:
+    hosts = 64
+    ids = np.arange(1, 2 * hosts + 1).reshape(hosts, 2)
+    paths = Paths(ids)
+    for host, step in itertools.product(range(hosts), (1, 2)):
+        paths.connect((host, 0), ((host + step) % hosts, 0))
+    causes, marked = Causes(ids, paths, shared=True), {(host, 0): 0.125 for host in range(hosts)}
+    probed: set[Nic] = set()
+    for second in range(60):
+        causes.update(second, marked)
+        assert 0 < len(causes.probes) <= hosts // 4
+        probed.update(*causes.probes)
+    assert probed >= marked.keys()

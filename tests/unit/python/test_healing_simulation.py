@@ -9,6 +9,8 @@ import math
 import os
 import pickle
 import random
+import types
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -19,7 +21,7 @@ from unit.python.simulated_network import Fault, Network, Nic, Shape
 
 from benchmarks.healing import scale_monitor
 from theseus_py.agent.monitors.leader import Leader
-from theseus_py.agent.monitors.messages import Report
+from theseus_py.agent.monitors.messages import Directive, Report
 from theseus_py.agent.peers.probe import PROBE_BYTES, PROBE_SECONDS, Measured, Path, Request, Turns, left_of
 from theseus_py.healing.history import Counts
 from theseus_py.healing.layout import Inventory, NicInfo
@@ -75,7 +77,7 @@ class Job:
         self._all_faults: set[Fault] = set()
         self._were_faulty: dict[Nic, set[int]] = {}  # with the directions, since the NIC was last unmarked
         self.ever_marked: set[Nic] = set()
-        self.unroutable = 0  # probes
+        self.unroutable: Counter[Any] = Counter()  # probes, by path
         self.trace: list[tuple[float, str]] = []
         self.set_faults(())
 
@@ -129,6 +131,15 @@ class Job:
         self._seen = np.array([self._network.flows.get(path, (0, 0, 0)) for path in self._paths], dtype=float).T
         self.trace.append((round(self.now, 2), f"faults {self.faults}, plan for {self._planned}"))
 
+    def change_leader(self, *, is_restarted: bool) -> None:
+        """The new leader has the published map, and the last directive unless its agent has just restarted."""
+        slow_nics = {nic_id(nic): left for nic, left in self.planned.items()}
+        published: Any = types.SimpleNamespace(slow_nics=slow_nics, capacity=self.leader.monitor.usual, healing=1)
+        last = self.leader.directive
+        self.leader = Leader(self._names, published, last.session + 1000, Directive() if is_restarted else last)
+        self.trace.append((round(self.now, 2), f"new leader, restarted {is_restarted}"))
+        self._step()
+
     def run(self, seconds: float, until: Callable[[], object] = lambda: False) -> bool:
         """Returns whether `until` came true. No healthy part may be named meanwhile."""
         end = self.now + seconds
@@ -167,9 +178,21 @@ class Job:
                     is_true = network[0].kind == "trunk" and all(
                         len({host in network[0].where for host in side}) == 1 for side in parts
                     )
+            elif kind == "rank":
+                is_true = any(its.kind == kind and its.where in parts[0] for its in self._all_faults)
             else:
-                is_true = kind != "rank" or any(its.kind == kind and its.where in parts[0] for its in self._all_faults)
+                is_true = any(self._is_among(fault, kind, parts) for fault in self._all_faults)
             assert is_true, self.story(f"the healthy {kind} {parts} is named")
+
+    def _is_among(self, fault: Fault, kind: str, nics: Sequence[Nic]) -> bool:
+        """Whether a fault is one of those that a cause of the kind `host` or `unsure` allows."""
+        if fault.kind == "nic":
+            return fault.where in nics
+        if fault.kind == "rank":
+            return fault.where in {host for host, _ in nics}
+        if kind == "host":
+            return any(self._is_cut_off(nic, {0, 1}) for nic in nics)
+        return any(fault.links(path) for path in self._paths if not set(nics).isdisjoint(path))
 
     def story(self, what: str) -> str:
         speed = f"{self.rate:g} B/s, window {self.window}, can probe {self.can_probe}, rdma {self._rdma}"
@@ -218,7 +241,8 @@ class Job:
 
     def _measure(self, path: Path) -> tuple[Measured, list[float], float]:
         source, destination = (tuple(map(int, address.split(".")[2:])) for address in path)
-        self.unroutable += not self.shape.has_route((source, destination))
+        if not self.shape.has_route((source, destination)):
+            self.unroutable[source, destination] += 1
         share = self._draw.choice((0.15, 0.5, 1.0))
         rate, *others = self._network.probe((source, destination), self._reach, share)
         # An agent that is short of CPU time measures too little.
@@ -250,7 +274,7 @@ def draw_fault(draw: random.Random, shape: Shape) -> Fault:
     return Fault("nic", (draw.randrange(shape.hosts), draw.randrange(shape.rails)), left, ways)
 
 
-def simulate(seed: int) -> Job:
+def simulate(seed: int, *, changes_leader: bool = False) -> Job:
     draw = random.Random(seed)
     flags = (draw.random() < part for part in (0.5, 0.3, 0.3, 0.7, 0.7))
     shape = Shape(draw.choice((2, 3, 4, 4, 5, 6)), draw.choice((2, 2, 3, 4)), *flags)
@@ -267,6 +291,9 @@ def simulate(seed: int) -> Job:
             job.run(draw.choice((0.0, 0.0, 0.5, 2.0)))
         job.run(5.0)
         job.set_faults(draw.sample(faults, len(faults) - 1))
+        job.run(3.0)
+    if changes_leader:
+        job.change_leader(is_restarted=draw.random() < 0.5)
         job.run(3.0)
     check_recovery(job)
     return job
@@ -324,7 +351,57 @@ def check_lone_fault(job: Job, fault: Fault) -> None:
 
 @pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1))
 def test_blame_is_right_and_is_undone(seed: int) -> None:
+    simulate(seed, changes_leader=seed % 3 == 0)
+
+
+@pytest.mark.parametrize("seed", [118, 226, 343, 383])
+def test_seeds_that_once_failed(seed: int) -> None:
     simulate(seed)
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_a_host_is_told_from_its_only_partner_or_both_are_listed(hosts: int) -> None:
+    job = Job(Shape(hosts, 2, True, False, False, False), 125e6)
+    warm_up(job)
+    job.set_faults([Fault("nic", (1, 1), 0.1), Fault("nic", (1, 0), 0.3)])
+    job.run(15.0)
+    if hosts == 2:
+        assert job.causes == [("unsure", ((0, 0), (0, 1), (1, 0), (1, 1)))], job.story("the cause is wrong")
+    else:
+        assert (1, 1) in job.named or ("host", ((1, 0), (1, 1))) in job.causes, job.story("the cause is wrong")
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize(
+    ("shape", "fault", "named"),
+    [
+        (Shape(2, 2, True, True, False, True), Fault("nic", (1, 1), 0.1), {}),
+        (Shape(4, 2, False, False, False, True), Fault("nic", (1, 1), 0.3, (0,)), {(1, 1): "send"}),
+        (Shape(4, 4, True, False, False, True, direct=False), Fault("path", ((1, 2), (2, 2)), 0.25), {}),
+    ],
+)
+def test_a_new_leader_names_only_what_was_proven(
+    shape: Shape, fault: Fault, named: dict[Nic, str], is_restarted: bool
+) -> None:
+    job = Job(shape, 125e6)
+    warm_up(job)
+    job.set_faults([fault])
+    assert job.run(20.0, lambda: job.planned and job.named == named and job.now > 10), job.story("it is not found")
+    planned = job.planned
+    job.change_leader(is_restarted=is_restarted)
+    assert job.planned == planned and job.named == ({} if is_restarted else named)
+    job.run(3.0)
+    assert job.run(20.0, lambda: job.named == named), job.story("it is not proven again")
+
+
+@pytest.mark.parametrize("left", [0.0, 0.3])
+def test_a_switch_is_not_taken_for_cables(left: float) -> None:
+    job = Job(Shape(4, 2, True, False, False, False, cabled=True, switched=True), 125e6)
+    warm_up(job)
+    job.set_faults([Fault("nic", (1, 1), left)])
+    assert job.run(15.0, lambda: job.named == {(1, 1): "both"}), job.story("the slow NIC is not named")
+    assert job.ever_marked == {(1, 1)}, job.story("its peer is marked")
+    check_recovery(job)
 
 
 @pytest.mark.parametrize("seed", range(int(SEEDS[0]), int(SEEDS[-1]) + 1, 3))
@@ -367,7 +444,10 @@ def simulate_cables(seed: int) -> None:
     assert not job.run(4.0, lambda: job.named or job.ever_marked - set(cable)), job.story("the blame is wrong")
     assert not job.can_probe or job.speed > 0.6, job.story("it is used again")
     check_recovery(job)
-    assert not job.unroutable, job.story("probes have no route")
+    # Only the test for a switch may lack a route: from each end to one third NIC, and seldom.
+    sources = [source for source, _ in job.unroutable]
+    assert len(set(sources)) == len(sources), job.story("probes have no route")
+    assert max(job.unroutable.values(), default=0) <= 1 + job.now / KEPT_SECONDS, job.story("probes have no route")
 
 
 @pytest.mark.parametrize(("failover", "left", "is_spared"), [(True, 0, False), (True, 0.25, True), (False, 0, True)])

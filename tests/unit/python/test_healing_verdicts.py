@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from theseus_py.agent.monitors.leader import Leader
-from theseus_py.agent.monitors.messages import Report
+from theseus_py.agent.monitors.messages import Directive, Report
 from theseus_py.agent.peers.probe import Path, Request
 from theseus_py.healing.blame import Nic, ends_of
 from theseus_py.healing.history import Counts
@@ -164,7 +164,12 @@ def test_a_nic_returns_although_a_busy_partner_holds_its_probes_back() -> None:
 
 
 def test_a_new_leader_finds_the_slow_nics_by_id_and_says_where_no_plan_helps() -> None:
-    job = Job([2, 1], published=Published(health={0: 0.25, 1: 0.5}, ids={0: nic_id((1, 0)), 1: 12345}))
+    published = Published(health={0: 0.25, 1: 0.5}, ids={0: nic_id((1, 0)), 1: 12345})
+    job = Job([2, 1], published=published)
+    assert job.run(0.1, {}) == {(1, 0): 0.25}
+    assert not job.leader.directive.slow  # the map does not say which NICs were proven slow
+    last = Directive(slow=({"id": nic_id((1, 0)), "direction": "both"}, {"id": 12345}))
+    job.leader = Leader(job.names, published, 10, last)
     assert job.run(0.1, {}) == {(1, 0): 0.25}
     assert [each["avoidable"] for each in job.leader.directive.slow] == [False]
 

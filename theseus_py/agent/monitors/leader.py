@@ -31,7 +31,7 @@ _REPORTS = msgspec.msgpack.Decoder(Report)
 class Leader:
     """`hosts` are the job's members. `published` is the state to continue from. `session` must be new to the hosts.
 
-    `last` is the last directive of the leader before, which says which of the published NICs it was unsure of.
+    `last` is the last directive of the leader before, which says which of the published NICs it had named.
     """
 
     def __init__(self, hosts: Sequence[str], published: Published, session: int, last: Directive | None = None) -> None:
@@ -127,8 +127,6 @@ class Leader:
         else:
             health = {self.layout.nic(nic).id: left for nic, left in self.monitor.marked.items()}
             usual, last = self.monitor.usual, self.directive
-        named = {each.get("id") for each in last.slow}
-        unsure = {nic: left for nic, left in health.items() if last.window and nic not in named}
         self.layout = layout
         nics = tuple(map(tuple, layout.ids.tolist()))
         self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
@@ -142,7 +140,7 @@ class Leader:
             probing=True,
             shared=all(inventory.shared for inventory in layout.inventories),
         )
-        self.monitor.doubt(layout.by_place(unsure))
+        self.monitor.inherit(layout.named(last.slow))
         self._probing.clear()
         self._direct(self.directive.session + 1)
         return True
