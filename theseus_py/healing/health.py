@@ -174,6 +174,11 @@ class Monitor:
         return self._seen.capacity.of_nics
 
     @property
+    def knows_capacity(self) -> bool:
+        """Whether `capacity` was given, or rests on enough windows."""
+        return self._seen.capacity.is_known
+
+    @property
     def current(self) -> float:
         """Returns the bytes per second that the faster NICs have last reached; 0: nothing seen yet."""
         return self._seen.current

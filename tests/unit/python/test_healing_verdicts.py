@@ -29,8 +29,8 @@ def nic_id(nic: Nic) -> int:
     return (nic[0] * 7919 + nic[1] * 104729) % 1000003 + (1 << 47)  # in no useful order
 
 
-def info(nic: Nic) -> NicInfo:
-    return NicInfo(nic_id(nic), f"eth{nic[1]}", f"10.{nic[1]}.0.{nic[0]}", RATE)
+def info(nic: Nic, rate: float = RATE) -> NicInfo:
+    return NicInfo(nic_id(nic), f"eth{nic[1]}", f"10.{nic[1]}.0.{nic[0]}", rate)
 
 
 def real(speeds: dict[Nic, float]) -> Prober:
@@ -40,11 +40,15 @@ def real(speeds: dict[Nic, float]) -> Prober:
 class Job:
     """Hosts with so many NICs each, their judges, and the leader."""
 
-    def __init__(self, nics: list[int], *, shared: bool = True, published: Published | None = None) -> None:
+    def __init__(
+        self, nics: list[int], *, shared: bool = True, published: Published | None = None, rate: float = RATE
+    ) -> None:
+        """`rate`: what the NICs say of their speed; 0: nothing."""
+        self.backlog = 1.0  # the part of the time in which flows wait
         self.names = [f"h{host}" for host in range(len(nics))]
-        own = [tuple(info((host, rail)) for rail in range(count)) for host, count in enumerate(nics)]
+        own = [tuple(info((host, rail), rate) for rail in range(count)) for host, count in enumerate(nics)]
         self.inventories = [msgspec.json.encode(Inventory("", 1, shared, each)).decode() for each in own]
-        self.judges = [HostJudge({nic.id: RATE for nic in each}) for each in own]
+        self.judges = [HostJudge({nic.id: rate for nic in each} if rate else None) for each in own]
         self.flows: list[dict[tuple[Nic, Nic], None]] = [{} for _ in nics]
         self.leader = Leader(self.names, published or Published(), 0)
         self.now = 0.0
@@ -63,7 +67,8 @@ class Job:
                 self.requests.add(request)
                 self.leader.probe_begun(flow, request)
                 rate, *others = (RATE * each for each in prober(*ends_of(flow)))
-                probes[request.src].append((request.dst, request.rail, rate, None, round(self.now * 1e9), *others))
+                reference = None if request.reference is None else RATE
+                probes[request.src].append((request.dst, request.rail, rate, reference, round(self.now * 1e9), *others))
             directive = self.leader.directive
             self.verdicts = [
                 judge.step(own, directive.guidance) for judge, own in zip(self.judges, counts, strict=True)
@@ -75,12 +80,13 @@ class Job:
             self.leader.step(self.now, {name: msgspec.msgpack.encode(each) for name, each in reports.items()})
         return self.leader.monitor.marked
 
-    @staticmethod
-    def _counts(flows: list[tuple[Nic, Nic]], speeds: Speeds) -> Counts:
+    def _counts(self, flows: list[tuple[Nic, Nic]], speeds: Speeds) -> Counts:
         src, dst = (np.array([nic_id(flow[end]) for flow in flows], dtype=np.int64) for end in range(2))
         waited = np.array([WINDOW * (flow in speeds) for flow in flows])
         moved = np.array([RATE * WINDOW * speeds.get(flow, 0.0) for flow in flows])
-        return Counts(src, dst, moved, waited, np.zeros(len(flows), dtype=np.bool_), WINDOW)
+        return Counts(
+            src, dst, self.backlog * moved, self.backlog * waited, np.zeros(len(flows), dtype=np.bool_), WINDOW
+        )
 
 
 def all_pairs(hosts: int, rails: int, slow: Callable[[Nic, Nic], float] = lambda *_: 1.0) -> Speeds:
@@ -149,6 +155,18 @@ def test_a_probe_beside_the_jobs_traffic_is_judged_by_what_the_partner_had_to_sp
 ) -> None:
     slow = all_pairs(4, 2, lambda source, _: 0.2 if source == (1, 0) else 1.0)
     assert Job([2] * 4).run(0.5, slow, lambda *_: probe) == ({(1, 0): 7 / 16} if is_slow else {})
+
+
+@pytest.mark.parametrize("lasting", [WINDOW, 0.3])
+def test_a_nic_returns_although_short_flows_seem_faster_than_any_probe(lasting: float) -> None:
+    job, bursts = Job([3] * 4, rate=0), all_pairs(4, 3, lambda *_: 1.6)
+    job.run(lasting, bursts, real({}))
+    job.backlog = 0.5
+    job.run(1.0, bursts, real({}))
+    slow = all_pairs(4, 3, lambda *ends: 0.1 if (2, 1) in ends else 1.6)
+    assert set(job.run(3.0, slow, real({(2, 1): 0.1}))) == {(2, 1)}
+    unused = {flow: speed for flow, speed in bursts.items() if (2, 1) not in flow}
+    assert job.run(4.0, unused, real({})) == {}
 
 
 def test_a_nic_returns_although_a_busy_partner_holds_its_probes_back() -> None:

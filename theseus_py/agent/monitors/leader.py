@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
+import statistics
+from collections import deque
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -23,6 +25,7 @@ __all__ = ["Leader"]
 _log = logging.getLogger(__name__)
 _FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
 _NEARLY_FILLED = 0.7  # a NIC of which an agent can send this much is judged by what the agent can send
+_MOST_BURST_GAIN = 3.0  # a reference that is slower still has met a fault
 _SLOW_NICS_SHOWN = 64
 _RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
 _REPORTS = msgspec.msgpack.Decoder(Report)
@@ -42,6 +45,7 @@ class Leader:
         self._probed: dict[tuple[str, str, int], int] = {}  # when the last probe ended, by the clock of its source
         self._probing: dict[tuple[str, str, int], AnyFlow] = {}
         self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
+        self._references: deque[float] = deque(maxlen=8)  # the latest, in bytes per second
         self._now = 0.0
         self._has_planned = published.healing != 0
         self._last = last or Directive()
@@ -161,10 +165,11 @@ class Leader:
                 continue
             paths = [(source, destination)]
             # A reference leads to the same host, which no other NIC may reach where there is no switch.
-            is_measurable = monitor.capacity[source] or (monitor.current and monitor.is_cabled(source))
-            if not is_measurable and _NEARLY_FILLED * monitor.current <= _FILLED_BY_A_PROBE:
+            guess = monitor.capacity[source] or monitor.current
+            is_measurable = monitor.knows_capacity or (guess and monitor.is_cabled(source))
+            if not is_measurable and _NEARLY_FILLED * guess <= _FILLED_BY_A_PROBE:
                 paths += _references(monitor, source, destination)[:1]
-                if len(paths) == 1:
+                if len(paths) == 1 and not monitor.capacity[source]:
                     continue
             addresses = tuple(Path(layout.nic(here).address, layout.nic(there).address) for here, there in paths)
             reference = paths[1][0][1] if len(paths) > 1 else None
@@ -183,7 +188,9 @@ class Leader:
         if flow is None or not is_new:
             return {}
         self._awaited.pop(key, None)
-        capacity = float(monitor.capacity[flow.src, rail]) or max(reference or 0.0, monitor.current)
+        capacity = float(monitor.capacity[flow.src, rail])
+        if not monitor.knows_capacity:
+            capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
         if not capacity:
             return {}
         # A reference shows how much an agent can send now. The probe of a virtual NIC reports its rate at any speed.
@@ -192,6 +199,18 @@ class Leader:
         if most >= _NEARLY_FILLED * capacity:
             capacity = most = min(capacity, most)
         return {flow: Probe(*(min(1.0, each / capacity) for each in (rate, *others, most)))}
+
+    def _guess_capacity(self, reference: float, current: float) -> float:
+        """Returns a NIC's speed while no lasting backlog has measured it.
+
+        Short flows seem faster than a NIC is, by the bursts that its token bucket lets through. Probes leave those out,
+        but vary beside the job's traffic, so several references count.
+        """
+        if reference:
+            self._references.append(reference)
+        if not self._references or current > _FILLED_BY_A_PROBE:
+            return max(reference, current)
+        return max(statistics.median(self._references), current / _MOST_BURST_GAIN)
 
 
 def _references(monitor: Monitor, source: Nic, destination: Nic) -> list[tuple[Nic, Nic]]:
