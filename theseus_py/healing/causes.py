@@ -54,7 +54,7 @@ class _Case:
     """What is known of a marked NIC."""
 
     since: float
-    proof: tuple[int, ...] = (0, 1)  # the direction in which it was ruled to be at fault
+    proof: tuple[int, ...] = ()  # the direction in which it was ruled to be at fault, or those inherited
     rivals: set[Nic] | None = None  # its partners on slow paths that may be at fault instead; None: not measured
     partners: set[Nic] = field(default_factory=set)  # the rivals, and the partners that are excused
     is_host: bool = False  # all NICs of its host are slow, and not because of their partners
@@ -119,7 +119,7 @@ class Causes:
         unnamed = set()
         for nic, health in sorted(marked.items()):
             if nic not in self._cases:
-                self._cases[nic] = _Case(now)
+                self._cases[nic] = _Case(now, self.named.get(nic, ()))
                 self._find_rivals(nic, health)
             if self._paths.cabled_to(nic) is not None:
                 self.named.pop(nic, None)  # no measurement can tell the ends of a cable apart
@@ -147,10 +147,10 @@ class Causes:
         return found
 
     def _slow_ways(self, nic: Nic, health: float, marked: Mapping[Nic, float]) -> tuple[int, ...]:
-        """Returns the directions in which a named NIC is slow; none if it has been fast in those of the proof."""
+        """Returns the directions in which a named NIC is slow; none if it has been fast in one of the proof."""
         since, proof = self._cases[nic].since, self._cases[nic].proof
         ways = {way for way in self.named[nic] if self._paths.exceeded_at((nic, way), health + MARGIN) <= since}
-        if ways.isdisjoint(proof):
+        if not ways.issuperset(proof):
             return ()
         for way in {0, 1} - ways:
             slow = self._slow((nic, way), health).items()
@@ -199,7 +199,7 @@ class Causes:
         if not self.is_whole_host(nic, health, marked):
             return
         own = self._nics_of(nic[0])
-        accusers = [[each for each in self._accusers(its, 1.0) if each[0] not in self.named] for its in own]
+        accusers = [[each for each in self._accusers(its, health / _ALIKE) if each[0] not in self.named] for its in own]
         hosts = [{partner[0] for partner, _ in its} for its in accusers]
         doubted = [
             its_hosts

@@ -217,8 +217,11 @@ class Paths:
             reading.rate = max(probe.rate, reading.rate) if probe.rate > 0 else 0.0
             reading.is_firm, reading.measured_at, reading.probes = True, now, reading.probes + 1
             self._fast.pop(path, None)
-        # Where a probe cannot fill a NIC, the job's flows say more. Their traffic may be RDMA, which no probe sees.
-        if not (self.are_too_fast and reading.is_used and probe.rate > 0):
+        # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may
+        # be RDMA, which no probe sees.
+        if self.are_too_fast and reading.is_used and probe.rate > 0:
+            reading.speeds = max(reading.speeds[0], speeds[0]), max(reading.speeds[1], speeds[1])
+        elif is_firm or not reading.is_firm:  # else a NIC that has become faster would not be excused
             reading.speeds = speeds
         self._renew(path, reading, now)
 

@@ -134,7 +134,8 @@ class SlowPaths:
                 self.probes.add(control)
         if now - reading.accused_at > AGAIN_SECONDS and doubted:
             reading.accused_at = now
-        return not doubted
+        # An end may also have recovered since the last measurement. A flow that stands still is none.
+        return not doubted and reading.measured_at >= reading.accused_at
 
     def _has_detour(self, path: Path, nics: Collection[Nic]) -> bool:
         """Whether the source's host has a healthy NIC that the ranks have not found slow towards the same host."""

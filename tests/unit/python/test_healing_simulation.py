@@ -354,9 +354,9 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
     simulate(seed, changes_leader=seed % 3 == 0)
 
 
-@pytest.mark.parametrize("seed", [118, 226, 343, 383])
+@pytest.mark.parametrize("seed", [118, 226, 343, 383, 1044, 1107, 1117])
 def test_seeds_that_once_failed(seed: int) -> None:
-    simulate(seed)
+    simulate(seed, changes_leader=seed in (1044, 1107))
 
 
 @pytest.mark.parametrize("hosts", [2, 3])
