@@ -69,8 +69,7 @@ class Capacity:
         self._used_until[sent[2] > 0] = self._windows + _UNUSED_WINDOWS
         if self.is_given or self._windows % _USUAL_WINDOWS:
             return
-        # Half of the NICs are not enough: they may be one of two rings, which a single slow NIC holds back.
-        if (part := self._typical(sent, _FULL_TIME, 0.5, self._used() // 2 + 1)) <= 0:
+        if (part := self._typical(sent, _FULL_TIME, 0.5, 1)) <= 0:
             return
         self._recent.append(part)
         if is_usual or not self.is_known:
@@ -94,7 +93,8 @@ class Capacity:
     def _typical(self, sent: Vector, backlog: float, quantile: float, fewest: int) -> float:
         moved, _, longest = sent
         telling = np.flatnonzero(longest >= backlog)
-        if len(telling) < fewest or 2 * len(telling) < self._used():
+        # Half of the NICs are not enough: one slow NIC or rank may hold back just these, while the others wait.
+        if len(telling) < fewest or 2 * len(telling) <= self._used():
             return 0.0
         speeds = moved[telling] / self._unit.ravel()[telling] / longest[telling]
         place = math.ceil(quantile * (len(speeds) - 1))

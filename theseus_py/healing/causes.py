@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -23,6 +23,9 @@ SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as suc
 _WITNESSES = 2
 _EXAMINED = 8  # the cases that are examined at a time, which bounds the work of a step and its probes
 _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
+_NOISE = 0.02  # of a NIC's speed, in any measurement
+_SAME = 0.7  # measurements of one bottleneck reach this part of the best one
+_LEAST_SHARE = 0.11  # of a full NIC, which the best of several probes gets beside one flow of the job
 
 
 class Cause(NamedTuple):
@@ -57,6 +60,7 @@ class _Case:
     proof: tuple[int, ...] = ()  # the direction in which it was ruled to be at fault, or those inherited
     rivals: set[Nic] | None = None  # its partners on slow paths that may be at fault instead; None: not measured
     partners: set[Nic] = field(default_factory=set)  # the rivals, and the partners that are excused
+    users: set[Nic] = field(default_factory=set)  # its partners in slow flows, whose ranks no probe can excuse
     is_host: bool = False  # all NICs of its host are slow, and not because of their partners
     alike: set[Nic] = field(default_factory=set)  # if all are slow, they and the partners that may be at fault instead
     turn_at: float = math.inf  # when its turn to be examined began
@@ -188,6 +192,9 @@ class Causes:
         ]
 
     def _find_rivals(self, nic: Nic, health: float) -> None:
+        for way in range(2):
+            used = ((partner, each) for partner, each in self._paths.of((nic, way)).items() if each.is_used)
+            self._cases[nic].users.update(partner for partner, each in used if each.speeds[way] <= health + MARGIN)
         if accusers := self._accusers(nic, health):
             self._cases[nic].rivals = {partner for partner, is_excused in accusers if not is_excused}
             self._cases[nic].partners = {partner for partner, _ in accusers}
@@ -207,14 +214,20 @@ class Causes:
             if len(its_hosts) < _WITNESSES and not any(is_excused for _, is_excused in its)
         ]
         panel = self._paths.panel(nic, self.named)
-        case.is_host = not doubted and all(host in its for its in hosts for host, _ in panel)
+        is_surveyed = self._paths.is_complete(panel) and all(host in its for its in hosts for host, _ in panel)
+        case.is_host = is_surveyed and not doubted
         case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
 
     def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
         nic, far = end[0], 1 - end[1]
         excused = {partner: each for partner, each in slow.items() if self._paths.is_excused((partner, far), each)}
         firm = [each for each in excused.values() if each.is_firm]
-        if len(firm) < _WITNESSES or not any(each.witnessed[far] for each in firm):
+        if self._count_witnesses(end[1], excused.values()) < _WITNESSES:
+            return False
+        if not any(each.witnessed[far] for each in firm):
+            return False
+        # What led to the mark may be out of date.
+        if any(each.probes for each in firm) and all(each.at < self._cases[nic].since for each in slow.values()):
             return False
         if not {host for host, _ in panel} <= {host for host, _ in excused} or self._is_shared_by_siblings(
             end, excused
@@ -228,6 +241,16 @@ class Causes:
         # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
         has_siblings = self._shared and np.count_nonzero(self._ids[nic[0]]) > 1
         return self._paths.are_too_fast and bool(has_siblings) and sum(each.witnessed[far] for each in firm) > 1
+
+    def _count_witnesses(self, way: int, readings: Collection[Reading]) -> int:
+        """Counts the paths on which an end was the bottleneck. It has the same speed on all of those."""
+        measured = [each.speeds[way] for each in readings if each.crowded or each.measured_at > -math.inf]
+        least = _SAME * max(measured, default=0.0) - _NOISE
+        share = _LEAST_SHARE / max(1, len(self._ids) - 1)
+        return sum(
+            (each.is_firm or (each.crowded > 1 and each.rate < share)) and each.speeds[way] >= least
+            for each in readings
+        )
 
     def _is_shared_by_siblings(self, end: End, slow: Mapping[Nic, Reading]) -> bool:
         """Whether the ranks find all other NICs of the host as slow with one of these hosts, as behind a trunk."""
@@ -263,7 +286,7 @@ class Causes:
             and not paths.is_useless(end, other)
             and not (other in slow and slow[other].probes and slow[other].witnessed[far])
         ]
-        wanted = [path_of(end, other) for other in others]
+        wanted = [path_of(end, other) for other in others or panel]
         if wanted and all(now - paths.tried_at(path) >= again / len(wanted) for path in wanted):
             self.probes.add(min(wanted, key=paths.tried_at))
 
@@ -278,20 +301,25 @@ class Causes:
                 yield Cause("unsure", tuple(sorted((nic, peer))), min(health, marked.get(peer, 1.0)))
                 continue
             case = self._cases[nic]
-            rivals = self._paths.peers(nic) if case.rivals is None else case.rivals
-            if case.rivals is None and not rivals and now - case.since < AGAIN_SECONDS:
-                continue  # the mark is inherited, and the hosts have yet to tell a new leader who the partners are
-            if case.partners and all(partner in self.named for partner in case.partners):
-                continue  # they explain all that is known against it
-            rivals = rivals - self.named.keys()
+            if case.rivals is None:  # as for an inherited mark, which may be due to any other on its network
+                rivals = {other for other in marked if other != nic and self._paths.connects(nic, other)}
+                is_explained = not rivals.isdisjoint(self.named)
+                rivals |= self._paths.peers(nic)
+                if not rivals and now - case.since < AGAIN_SECONDS:
+                    continue  # the hosts have yet to tell a new leader who the partners are
+            else:
+                rivals, is_explained = case.rivals - self.named.keys(), case.partners <= self.named.keys()
+            if is_explained:
+                continue
             if case.is_host and len(rivals) != 1:
                 kind, nics = "host", case.alike
             else:
-                others = rivals if len(rivals) <= _WITNESSES else rivals & marked.keys()
-                kind, nics = "unsure", {nic, *others, *(case.alike - self.named.keys())}
+                kind, nics = "unsure", {nic, *(case.alike - self.named.keys())}
+                for others in (rivals, case.users - self.named.keys()):
+                    nics |= others if len(others) <= _WITNESSES else others & marked.keys()
             done |= nics
             yield Cause(kind, tuple(sorted(nics)), health, is_open=now - case.since < SURVEY_SECONDS)
 
 
 def _are_alike(one: float, other: float) -> bool:
-    return min(one, other) + 0.02 >= _ALIKE * max(one, other)
+    return min(one, other) + _NOISE >= _ALIKE * max(one, other)

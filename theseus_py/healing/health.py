@@ -473,13 +473,14 @@ class Monitor:
         least = 0.0 if probe.is_capped else _PROBE_DEGRADED
         is_far_above = (part >= max(least, 2 * known) or known == 1.0) and not state.recovery_backoff
         is_held_back = probe.carried(1 - way) >= PROBE_HEALTHY and not state.recovery_backoff
+        clearly_more = state.health + min(_CLEARLY_MORE, (1 - state.health) / 4)
         if is_far_above and (probe.is_capped or (is_telling and probe[2 - way] >= _BUSY_PARTNER and known < 1.0)):
             part, state.recovered_at = 1.0, now
         elif probe.is_capped and part < PROBE_HEALTHY:
             state.probed[way].clear()  # as without probes, only a trial in a plan can tell
             state.capped_at[way] = now
             return
-        elif is_held_back and state.health + _CLEARLY_MORE <= part < self._worth_a_raise(state):
+        elif is_held_back and clearly_more <= part < self._worth_a_raise(state):
             part, state.recovered_at = self._worth_a_raise(state), now  # it must not count as a slow probe
         if is_telling:
             self._note_probe(now, state, way, part)

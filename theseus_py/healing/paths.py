@@ -74,6 +74,7 @@ class Reading:
     measured_at: float = -math.inf  # the last firm measurement; that failover avoids a path is none
     used_at: float = -math.inf  # when the ranks last found it slow
     probes: int = 0  # the firm probes, which no rank can have slowed
+    crowded: int = 0  # the probes that a busy NIC may have slowed
     outrun_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # by another flow of the same NIC
     avoided_at: float = -math.inf  # by failover
     held_to: float = 1.0  # the speed of the source while the ranks last waited for this path
@@ -217,6 +218,8 @@ class Paths:
             reading.rate = max(probe.rate, reading.rate) if probe.rate > 0 else 0.0
             reading.is_firm, reading.measured_at, reading.probes = True, now, reading.probes + 1
             self._fast.pop(path, None)
+        elif not reading.is_firm:
+            reading.rate, reading.crowded = max(probe.rate, reading.rate), reading.crowded + 1
         # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may
         # be RDMA, which no probe sees.
         if self.are_too_fast and reading.is_used and probe.rate > 0:
@@ -453,7 +456,10 @@ def _is_refuted(reading: Reading, probe: Probe) -> bool:
         return True
     least = min(probe.carried(0), probe.carried(1))
     if least >= PROBE_HEALTHY:  # other traffic may have filled both NICs
-        return not reading.is_firm or probe.rate > min(reading.rate + MARGIN, PROBE_HEALTHY)
+        others = probe.others_at_source, probe.others_at_destination
+        is_own = reading.is_used and not reading.probes and max(*others, *reading.speeds) < reading.rate + MARGIN
+        moved = least if is_own else probe.rate  # unless that traffic is the path's own flow
+        return not reading.is_firm or moved > min(reading.rate + MARGIN, PROBE_HEALTHY)
     return not probe.is_capped and least > min(reading.speeds) + MARGIN and probe.rate > reading.rate + MARGIN
 
 

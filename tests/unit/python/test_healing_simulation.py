@@ -354,9 +354,12 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
     simulate(seed, changes_leader=seed % 3 == 0)
 
 
-@pytest.mark.parametrize("seed", [118, 226, 343, 383, 1044, 1107, 1117])
+@pytest.mark.sample(7)
+@pytest.mark.parametrize(
+    "seed", [118, 226, 343, 383, 1044, 1107, 1117, 37, 63, 306, 397, 1079, 1139, 2016, 2028, 2034, 2091]
+)
 def test_seeds_that_once_failed(seed: int) -> None:
-    simulate(seed, changes_leader=seed in (1044, 1107))
+    simulate(seed, changes_leader=seed % 3 == 0)
 
 
 @pytest.mark.parametrize("hosts", [2, 3])
