@@ -50,7 +50,7 @@ std::string route_request(const Address& source, const Address& destination) {
 template <class T>
 T struct_at(std::string_view bytes) {
   T value{};
-  if (!bytes.empty()) std::memcpy(&value, bytes.data(), std::min(bytes.size(), sizeof value));
+  bytes.copy(reinterpret_cast<char*>(&value), sizeof value);
   return value;
 }
 
@@ -108,6 +108,7 @@ Fd ask_kernel(const std::string& request) {
 }
 
 std::string next_reply(const Fd& fd) {
+  if (fd.get() < 0) return {};
   std::string reply(32 << 10, '\0');  // the most that the kernel puts into one
   reply.resize(static_cast<size_t>(std::max<ssize_t>(recv(fd.get(), reply.data(), reply.size(), 0), 0)));
   return reply;

@@ -23,19 +23,22 @@ void write_attachments(WireWriter& out, const std::vector<Attachment>& attachmen
   }
 }
 
-std::vector<Attachment> read_attachments(WireReader& in) {
-  std::vector<Attachment> attachments;
+// False if an address or an origin is malformed.
+bool read_attachments(WireReader& in, std::vector<Attachment>& attachments) {
   for (auto left = in.number<uint32_t>(); left > 0 && in.ok(); --left) {
     Attachment& each = attachments.emplace_back();
     each.name = in.text();
-    if (const Result<Address> address = Address::decode(in.text()); address.ok()) each.address = *address;
+    const Result<Address> address = Address::decode(in.text());
+    if (!address.ok()) return false;
+    each.address = *address;
     each.prefix = in.number<uint8_t>();
     each.confined = in.flag();
     each.down = in.flag();
     each.origin = static_cast<Attachment::Origin>(in.number<uint8_t>());
     each.megabits = in.number<uint32_t>();
+    if (each.origin > Attachment::Origin::Doubtful) return false;
   }
-  return attachments;
+  return true;
 }
 
 bool describes_each_rail(const Peer& peer) {
@@ -146,15 +149,16 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.real_nccl = in.number<uint8_t>() != 0;
   peer.forwards = in.number<uint8_t>() != 0;
   peer.network = in.text();
-  if (const Result<Address> loopback = Address::decode(in.text()); loopback.ok()) peer.loopback = *loopback;
+  const Result<Address> loopback = Address::decode(in.text());
+  if (loopback.ok()) peer.loopback = *loopback;
   peer.gloo_names = in.text();
   peer.patience = in.number<double>();
-  peer.attachments = read_attachments(in);
-  peer.rdma.ports = read_attachments(in);
+  const bool attached = read_attachments(in, peer.attachments) && read_attachments(in, peer.rdma.ports);
   if (server.ok()) peer.server = *server;
   if (rails.ok()) peer.rails = *rails;
   // The fewest slots of any rank size every FIFO, and THESEUS_SLOTS is at least 2.
-  if (!in.at_end() || !server.ok() || !rails.ok() || peer.slots < 2 || !describes_each_rail(peer)) {
+  if (!in.at_end() || !attached || !loopback.ok() || !server.ok() || !rails.ok() || peer.slots < 2 ||
+      !describes_each_rail(peer)) {
     return Status::internal("a rank described itself in a form this build does not know (mixed versions?)");
   }
   return peer;

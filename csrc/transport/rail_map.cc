@@ -39,12 +39,12 @@ class Matching {
   // Hosts may have cables in different ports. Those without one must not take all partners of those with one.
   PeerRails run() {
     const auto is_up = [this](RailPair pair) { return !ends_of(pair).first.down && !ends_of(pair).second.down; };
-    const PeerRails all = pair_up();
+    PeerRails all = pair_up();
     if (std::ranges::any_of(all.pairs, is_up)) return all;
     pairs_.clear();
     only_up_ = true;
-    const PeerRails up = pair_up();
-    return up.pairs.empty() ? all : up;
+    PeerRails up = pair_up();
+    return std::move(up.pairs.empty() ? all : up);
   }
 
  private:

@@ -1,7 +1,7 @@
 // Connections over RDMA whose side channel is reset, swallowed or refused.
 #include <stdlib.h>
 
-#include <optional>
+#include <memory>
 #include <random>
 
 #include "base/env.h"
@@ -23,8 +23,9 @@ class VerbsSideChannel : public ::testing::Test {
   VerbsWorld& open(int rails, const char* timeout, double patience = 600, bool crossed = false) {
     setenv("THESEUS_HEARTBEAT_TIMEOUT", timeout, 1);
     reload_settings();
-    return world.emplace(rails, CheckedStream::kSlotBytes, std::vector{first.address(), second.address()}, patience,
-                         crossed);
+    world = std::make_unique<VerbsWorld>(rails, CheckedStream::kSlotBytes,
+                                         std::vector{first.address(), second.address()}, patience, crossed);
+    return *world;
   }
   void TearDown() override {
     world.reset();
@@ -53,7 +54,7 @@ class VerbsSideChannel : public ::testing::Test {
 
   Relay first{VerbsWorld::server()};
   Relay second{VerbsWorld::server(), "127.0.0.2"};
-  std::optional<VerbsWorld> world;
+  std::unique_ptr<VerbsWorld> world;
 };
 
 class VerbsSideChannelRails : public VerbsSideChannel, public ::testing::WithParamInterface<int> {};

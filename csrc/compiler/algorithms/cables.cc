@@ -109,7 +109,8 @@ class CableGraph {
   Transfer hop_to(size_t host, int owner, int chunk, int piece) const {
     const std::vector<int>& hops = hops_[places_[owner].host];
     auto nearer = links_[host] | std::views::filter([&](const Link& link) { return hops[link.host] < hops[host]; });
-    const Link link = *std::ranges::next(nearer.begin(), piece % std::ranges::distance(nearer));
+    const auto choices = std::max<ptrdiff_t>(std::ranges::distance(nearer), 1);
+    const Link link = *std::ranges::next(nearer.begin(), piece % choices);
     return {relay(link.host, owner), relay(host, owner), hops[link.host], chunk, TransferOp::Copy, link.rail};
   }
 

@@ -77,6 +77,7 @@ std::vector<uint64_t> rail_weights_with_backups(const Topology& topology, const 
 std::string slow_cables(const Topology& topology, const NicHealth& health) {
   if (topology.cables.empty()) return "";
   std::vector<std::pair<uint64_t, size_t>> by_speed;
+  by_speed.reserve(topology.cables.size());
   for (const Cable& cable : topology.cables)
     by_speed.emplace_back(std::min(health.speed_of(cable.nics[0]), health.speed_of(cable.nics[1])), by_speed.size());
   std::ranges::sort(by_speed);

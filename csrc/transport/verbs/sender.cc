@@ -379,7 +379,7 @@ void StreamSender::recover() {
 Status StreamSender::check_reachable(uint64_t now) const {
   if (established_ && (lane_ != 0 || acknowledged_ == written_)) return {};
   if (!side_channel_->overdue() || (!closing_ && working_->has_other(route_))) return {};
-  const Status silent = side_channel_->check(static_cast<double>(now - heard_at_ns_) / 1e9);
+  Status silent = side_channel_->check(static_cast<double>(now - heard_at_ns_) / 1e9);
   if (silent.ok() || failure_.ok()) return silent;
   return {silent.code(), silent.message() + "; over RDMA, " + failure_.message()};
 }

@@ -22,7 +22,7 @@ SideChannel::SideChannel(ProcessServer& server, Options options)
 
 // The session and its callbacks own the channel until end().
 FrameSession::Options SideChannel::session_options() {
-  const auto self = shared_from_this();
+  const auto self = weak_from_this().lock();
   FrameSession::Options options;
   options.addresses = options_.listeners;
   options.max_frame_bytes = 2 * kMaxWriteBytes;
@@ -43,7 +43,7 @@ FrameSession::Options SideChannel::session_options() {
 }
 
 void SideChannel::dial(const Hello& hello) {
-  server_.loop().post([self = shared_from_this(), hello] {
+  server_.loop().post([self = weak_from_this().lock(), hello] {
     self->session_ = FrameSession::dial(self->server_, hello, {}, self->session_options());
   });
 }
@@ -58,7 +58,7 @@ void SideChannel::accept(const Hello& hello, Socket socket, Admit admit) {
 // What was posted before may still open a connection.
 void SideChannel::retire() {
   admit_ = nullptr;
-  server_.loop().post([self = shared_from_this()] {
+  server_.loop().post([self = weak_from_this().lock()] {
     self->retired_ = true;
     self->close_if_unused();
   });
@@ -66,7 +66,7 @@ void SideChannel::retire() {
 
 uint32_t SideChannel::open(const StreamRequest& request, User user) {
   const uint32_t connection = ++last_connection_;
-  server_.loop().post([self = shared_from_this(), connection, user = std::move(user)] {
+  server_.loop().post([self = weak_from_this().lock(), connection, user = std::move(user)] {
     if (self->end_.has_value()) return user.on_end(*self->end_);
     self->attach(connection, user);
     if (self->answered()) user.on_answer();
@@ -80,14 +80,14 @@ uint32_t SideChannel::open(const StreamRequest& request, User user) {
 void SideChannel::send(uint32_t connection, Signal signal, std::string_view payload) {
   auto frame = std::make_shared<const Frame>(
       Frame{static_cast<uint32_t>(signal), WireWriter().number(connection).raw(payload).take()});
-  server_.loop().post([self = shared_from_this(), connection, frame = std::move(frame)] {
+  server_.loop().post([self = weak_from_this().lock(), connection, frame = std::move(frame)] {
     if (self->users_.contains(connection)) std::shared_ptr(self->session_)->send(frame);  // a copy: this may end it
   });
 }
 
 void SideChannel::close(uint32_t connection) {
   send(connection, Signal::Close, {});
-  server_.loop().post([self = shared_from_this(), connection] {
+  server_.loop().post([self = weak_from_this().lock(), connection] {
     self->users_.erase(connection);
     self->close_if_unused();
   });
@@ -109,7 +109,7 @@ void SideChannel::take(const Frame& frame) {
 bool SideChannel::take_request(uint32_t connection, WireReader& in) {
   const StreamRequest request{in.number<int32_t>(), in.number<int32_t>(), in.number<uint64_t>()};
   if (!in.at_end() || users_.contains(connection)) return false;
-  if (admit_ == nullptr || !admit_(shared_from_this(), connection, request)) {
+  if (admit_ == nullptr || !admit_(weak_from_this().lock(), connection, request)) {
     std::shared_ptr(session_)->send(static_cast<uint32_t>(Signal::Close), WireWriter().number(connection).take());
   }
   return true;

@@ -11,6 +11,7 @@
 
 #include <cstdint>
 #include <deque>
+#include <exception>
 #include <functional>
 #include <map>
 #include <memory>
@@ -97,7 +98,7 @@ class Kernel {
   bool is_woken = false;
 
  private:
-  struct Yield {};  // unwinds the event loop, which keeps nothing on its stack between turns
+  struct Yield : std::exception {};  // unwinds the event loop, which keeps nothing on its stack between turns
 
   bool passes(const Tcp& from, Ip ip) const;
   void schedule(const std::shared_ptr<Tcp>& end, double seconds);

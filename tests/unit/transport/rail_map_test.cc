@@ -166,6 +166,7 @@ TEST(RailMap, AttachmentsCrossTheWire) {
   Peer peer = rank_on("a", {"x 10.0.0.1 100G listed", "y 10.0.1.1 down"});
   peer.slots = 2;
   peer.rdma.usable = true;
+  peer.server = {peer.rails.front()};
   peer.rdma.ports[1].name = "mlx5_1";
   EXPECT_EQ(decode_peer(encode(peer)).value().rdma.ports.at(1).name, "mlx5_1");
   const std::vector<Attachment> read = decode_peer(encode(peer)).value().attachments;
