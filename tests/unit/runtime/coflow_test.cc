@@ -127,8 +127,8 @@ TEST(Slack, ACallYieldsUntilItIsWaitedFor) {
     while (!looked) usleep(100);
     return work;
   };
-  for (int i = 0; i < 5; ++i) EXPECT_OK(call()->wait(-1));
-  for (const useconds_t computes : {500'000, 0}) {
+  // The first call shows the time alone. It is needed before it ends, so that no delay of this thread looks like slack.
+  for (const useconds_t computes : {0, 500'000, 0}) {
     may_end = false;
     const std::shared_ptr<Work> work = call();
     usleep(computes);
