@@ -17,14 +17,14 @@ from typing import NamedTuple
 import numpy as np
 
 from theseus_py.healing.blame import Indices, Nic
-from theseus_py.healing.paths import AGAIN_SECONDS, MARGIN, End, Path, Paths, Reading, path_of
+from theseus_py.healing.paths import AGAIN_SECONDS, MARGIN, STARVED, End, Path, Paths, Reading, path_of
 
 SURVEY_SECONDS = 6.0  # a question that is still open by then is reported as such, and probed less often
 _WITNESSES = 2
 _EXAMINED = 8  # the cases that are examined at a time, which bounds the work of a step and its probes
 _ALIKE = 1 / 3  # NICs behind one bottleneck get at least this part of each other's speed
 _NOISE = 0.02  # of a NIC's speed, in any measurement
-_SAME = 0.7  # measurements of one bottleneck reach this part of the best one
+_SAME = 0.85  # measurements of one bottleneck reach this part of the best one
 _LEAST_SHARE = 0.11  # of a full NIC, which the best of several probes gets beside one flow of the job
 
 
@@ -57,6 +57,7 @@ class _Case:
     """What is known of a marked NIC."""
 
     since: float
+    lowest: float = 1.0  # its health, before any raise
     proof: tuple[int, ...] = ()  # the direction in which it was ruled to be at fault, or those inherited
     rivals: set[Nic] | None = None  # its partners on slow paths that may be at fault instead; None: not measured
     partners: set[Nic] = field(default_factory=set)  # the rivals, and the partners that are excused
@@ -123,14 +124,16 @@ class Causes:
         unnamed = set()
         for nic, health in sorted(marked.items()):
             if nic not in self._cases:
-                self._cases[nic] = _Case(now, self.named.get(nic, ()))
+                self._cases[nic] = _Case(now, proof=self.named.get(nic, ()))
                 self._find_rivals(nic, health)
+            self._cases[nic].lowest = min(self._cases[nic].lowest, health)
             if self._paths.cabled_to(nic) is not None:
                 self.named.pop(nic, None)  # no measurement can tell the ends of a cable apart
             elif nic not in self.named:
                 unnamed.add(nic)
             elif ways := self._slow_ways(nic, health, marked):
                 self.named[nic] = ways
+                self._ask_other_way(now, nic, health, marked)
             else:  # it has recovered, or needs a new proof
                 del self.named[nic]
                 self._cases[nic] = _Case(now)
@@ -157,14 +160,27 @@ class Causes:
         if not ways.issuperset(proof):
             return ()
         for way in {0, 1} - ways:
-            slow = self._slow((nic, way), health).items()
-            if self._paths.exceeded_at((nic, way), health + MARGIN) <= since and any(
-                each.is_firm and (each.is_dead or not health or _are_alike(each.speeds[way], health))
-                for partner, each in slow
-                if partner not in marked
-            ):
+            slow = [
+                each
+                for partner, each in self._slow((nic, way), health).items()
+                if partner not in marked and each.is_firm
+                if each.is_dead or not health or _are_alike(each.speeds[way], health)
+            ]
+            is_sure = sum(each.probes for each in slow) > 1 or any(
+                each.is_used or each.speeds[way] < STARVED for each in slow
+            )
+            if is_sure and self._paths.exceeded_at((nic, way), max(self._cases[nic].lowest, MARGIN)) <= since:
                 ways.add(way)
         return tuple(sorted(ways))
+
+    def _ask_other_way(self, now: float, nic: Nic, health: float, marked: Mapping[Nic, float]) -> None:
+        """Asks for a probe of a direction that is known neither as slow nor as fast."""
+        paths = self._paths
+        for end in ((nic, way) for way in range(2) if way not in self.named[nic] and not paths.are_too_fast):
+            if paths.exceeded_at(end, health) <= self._cases[nic].since:
+                path = paths.control(end, marked)
+                if path is not None and now - paths.tried_at(path) >= AGAIN_SECONDS:
+                    self.probes.add(path)
 
     def _examine(self, now: float, nic: Nic, health: float, marked: Mapping[Nic, float]) -> None:
         """Names a NIC, or asks for what is missing."""
@@ -173,7 +189,7 @@ class Causes:
         firm = [{partner: each for partner, each in its.items() if each.is_firm} for its in slow]
         panel = paths.panel(nic, marked)
         for way in range(2):
-            if self._is_proven((nic, way), slow[way], panel) and not self.is_whole_host(nic, health, marked):
+            if self._is_proven((nic, way), slow[way], panel, marked) and not self.is_whole_host(nic, health, marked):
                 self.named[nic], case.proof, case.since = (way,), (way,), now
                 self.named[nic] = self._slow_ways(nic, health, marked)
                 return
@@ -218,13 +234,12 @@ class Causes:
         case.is_host = is_surveyed and not doubted
         case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
 
-    def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic]) -> bool:
+    def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic], marked: Collection[Nic]) -> bool:
         nic, far = end[0], 1 - end[1]
         excused = {partner: each for partner, each in slow.items() if self._paths.is_excused((partner, far), each)}
         firm = [each for each in excused.values() if each.is_firm]
-        if self._count_witnesses(end[1], excused.values()) < _WITNESSES:
-            return False
-        if not any(each.witnessed[far] for each in firm):
+        witnessed = sum(each.witnessed[far] for each in firm)
+        if not witnessed or self._count_witnesses(end[1], excused.values()) < _WITNESSES:
             return False
         # What led to the mark may be out of date.
         if any(each.probes for each in firm) and all(each.at < self._cases[nic].since for each in slow.values()):
@@ -239,8 +254,10 @@ class Causes:
         if sum(each.probes > 0 for each in firm) > self._paths.are_too_fast:
             return True
         # Only flows can measure such a NIC, and only the host's other NICs can show that its ranks are fast.
-        has_siblings = self._shared and np.count_nonzero(self._ids[nic[0]]) > 1
-        return self._paths.are_too_fast and bool(has_siblings) and sum(each.witnessed[far] for each in firm) > 1
+        return self._paths.are_too_fast and self._has_fast_ranks(nic[0], marked) and witnessed > 1
+
+    def _has_fast_ranks(self, host: int, marked: Collection[Nic]) -> bool:
+        return self._shared and any(nic not in marked for nic in self._nics_of(host))
 
     def _count_witnesses(self, way: int, readings: Collection[Reading]) -> int:
         """Counts the paths on which an end was the bottleneck. It has the same speed on all of those."""
@@ -248,7 +265,7 @@ class Causes:
         least = _SAME * max(measured, default=0.0) - _NOISE
         share = _LEAST_SHARE / max(1, len(self._ids) - 1)
         return sum(
-            (each.is_firm or (each.crowded > 1 and each.rate < share)) and each.speeds[way] >= least
+            (each.is_firm or (each.crowded > 1 and each.best < share)) and each.speeds[way] >= least
             for each in readings
         )
 

@@ -582,7 +582,9 @@ class Monitor:
     def _raise_if_underloaded(self, now: float, state: _Nic) -> bool:
         settings = self.settings
         backoff = max(state.recovery_backoff, settings.steady_up)
-        if state.health < settings.trial or now - state.changed_at < backoff:
+        # Plans leave a weak NIC out, unless the other paths between two hosts are weak too.
+        is_unused = state.health < settings.trial and state.evidence_at - state.changed_at < 2 * settings.steady_up
+        if is_unused or now - state.changed_at < backoff:
             return False
         if self._probing and self._slow_ways(state):
             return False  # plans also underload a NIC on purpose, and a probe has measured this one

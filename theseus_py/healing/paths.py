@@ -22,6 +22,7 @@ End = tuple[Nic, int]  # a NIC and a direction (0: out, 1: in)
 KEPT_SECONDS = 12.0  # a measurement counts for this long
 AGAIN_SECONDS = KEPT_SECONDS / 3  # between two probes of one path, unless the question is new
 MARGIN = 0.2  # two measurements of one speed differ by less than this fraction of a NIC's
+STARVED = 0.25  # an agent that is short of CPU time may measure this part of the room
 _EXCUSED_SECONDS = 6.0  # an end that was cleared longer ago may have failed since
 _GAP_SECONDS = 2.5  # a flow that is slow again after this long is so for a new reason
 _LASTING_SECONDS = 1.0  # a flow that is slow for less time is not worth a probe of its path
@@ -75,7 +76,9 @@ class Reading:
     used_at: float = -math.inf  # when the ranks last found it slow
     probes: int = 0  # the firm probes, which no rank can have slowed
     crowded: int = 0  # the probes that a busy NIC may have slowed
-    outrun_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # by another flow of the same NIC
+    best: float = 0.0  # the highest rate of all its probes
+    probed: float = 0.0  # what both NICs carried during the last probe that had room, which no rank can have lowered
+    outrun_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # by other traffic of the same NIC
     avoided_at: float = -math.inf  # by failover
     held_to: float = 1.0  # the speed of the source while the ranks last waited for this path
     accused_at: float = math.inf  # when all first pointed to the path itself
@@ -192,6 +195,7 @@ class Paths:
         full = [way for way in range(2) if speeds[way] >= PROBE_HEALTHY]
         for way in range(2) if probe.rate > 0 else full:
             self.show((path[way], way), now, speeds[way])
+            self._outrun(now, path, way, probe)
         if (old := self.readings.get(path)) is not None and _is_refuted(old, probe):
             if old.is_firm:
                 if len(full) == 2 and not old.probes and old.measured_at > self._fast.get(path, math.inf):
@@ -203,7 +207,17 @@ class Paths:
                 self._fast[path] = now
         elif not probe.is_capped:
             self._take_slow_probe(now, path, probe, is_firm=probe.rate == 0 or not (full or probe.is_held_back))
+        elif path in self.readings:
+            self.readings[path].probed = min(speeds)
         return True
+
+    def _outrun(self, now: float, path: Path, way: int, probe: Probe) -> None:
+        """Two probes compare more exactly than flows do, so less than MARGIN excuses a NIC that has little to spare."""
+        for partner, each in self.of((path[way], way)).items():
+            gain = min(probe.rate - each.best, probe.carried(way) - each.speeds[way])
+            fewest = 1 if probe.rate >= _FAR_FASTER * each.best else 2  # a starved agent slows single probes
+            if partner != path[1 - way] and each.probes >= fewest and gain >= MARGIN / 2:
+                each.outrun_at[way] = now
 
     def _take_slow_probe(self, now: float, path: Path, probe: Probe, *, is_firm: bool) -> None:
         reading, speeds = self.readings.get(path), (probe.carried(0), probe.carried(1))
@@ -217,9 +231,11 @@ class Paths:
         if is_firm:
             reading.rate = max(probe.rate, reading.rate) if probe.rate > 0 else 0.0
             reading.is_firm, reading.measured_at, reading.probes = True, now, reading.probes + 1
+            reading.probed = min(speeds)
             self._fast.pop(path, None)
         elif not reading.is_firm:
-            reading.rate, reading.crowded = max(probe.rate, reading.rate), reading.crowded + 1
+            reading.crowded += 1
+        reading.best = max(probe.rate, reading.best) if probe.rate > 0 else 0.0
         # Where a probe cannot fill a NIC, the job's flows say more, unless a rank has stalled them. Their traffic may
         # be RDMA, which no probe sees.
         if self.are_too_fast and reading.is_used and probe.rate > 0:
@@ -323,7 +339,7 @@ class Paths:
 
     def excused_at(self, end: End, reading: Reading) -> float:
         """Returns when an end was last much faster than one of its slow paths."""
-        speed = 0.0 if reading.is_dead else reading.speeds[end[1]]
+        speed = 0.0 if reading.is_dead else max(reading.speeds[end[1]], reading.probed)
         return max(self.exceeded_at(end, speed), reading.outrun_at[end[1]])
 
     def is_excused(self, end: End, reading: Reading) -> bool:

@@ -16,7 +16,7 @@ import numpy as np
 from theseus_py.healing.blame import Indices, Nic
 from theseus_py.healing.causes import SURVEY_SECONDS, Cause
 from theseus_py.healing.layout import rounded_down
-from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, Path, Paths, Reading
+from theseus_py.healing.paths import AGAIN_SECONDS, KEPT_SECONDS, STARVED, Path, Paths, Reading
 
 _FOLLOWED = 8  # the paths that are examined at a time; so many marks that no plan can avoid suffice for a trunk
 _MOST_MARKED = 64
@@ -25,7 +25,6 @@ _LONGEST_HOLD_SECONDS = 64.0
 _DWELL_SECONDS = 1.0  # between two changes of what plans avoid
 _WORTH_A_CHANGE = 0.6  # a marked path's speed is lowered if it falls to this fraction
 _SLOW = 0.6  # a faster path is not worth a mark
-_STARVED = 0.25  # an agent that is short of CPU time may measure this part of the room, so that takes a third probe
 _TRUNK_PAIRS = 3  # so many slow pairs of NICs on one rail are more likely one fault than several
 
 
@@ -98,7 +97,7 @@ class SlowPaths:
         """Marks a path, or asks for the probes that are missing."""
         paths = self._paths
         spare = 1 - max(reading.speeds) + reading.rate  # what the other traffic left to a probe
-        is_probed = reading.probes > 1 + (reading.rate > _STARVED * spare)
+        is_probed = reading.probes > 1 + (reading.rate > STARVED * spare)  # a third, if it may be the agent
         is_shown = is_probed or (paths.are_too_fast and reading.is_lasting and not reading.is_dead)
         if (
             is_shown
@@ -135,7 +134,9 @@ class SlowPaths:
         if now - reading.accused_at > AGAIN_SECONDS and doubted:
             reading.accused_at = now
         # An end may also have recovered since the last measurement. A flow that stands still is none.
-        return not doubted and reading.measured_at >= reading.accused_at
+        # Failover measures too, but seldom, which must do where no probe can.
+        retried_at = -math.inf if reading.probes else reading.avoided_at - SURVEY_SECONDS
+        return not doubted and max(reading.measured_at, retried_at) >= reading.accused_at
 
     def _has_detour(self, path: Path, nics: Collection[Nic]) -> bool:
         """Whether the source's host has a healthy NIC that the ranks have not found slow towards the same host."""

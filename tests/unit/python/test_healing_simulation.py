@@ -30,6 +30,10 @@ from theseus_py.healing.publish import Published
 from theseus_py.healing.verdict import HostJudge, window_seconds
 
 SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
+ONCE_FAILED = (
+    *(118, 226, 343, 383, 1044, 1107, 1117),
+    *(37, 63, 306, 397, 1065, 1079, 1139, 2016, 2028, 2034, 2091, 2125, 5033, 5147, 5260, 5557, 5689, 5773),
+)
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 AGENT_RATE = 6e8  # what an agent can send
 SWITCH_SECONDS = 0.3  # from a mark to its plan
@@ -355,9 +359,7 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
 
 
 @pytest.mark.sample(7)
-@pytest.mark.parametrize(
-    "seed", [118, 226, 343, 383, 1044, 1107, 1117, 37, 63, 306, 397, 1079, 1139, 2016, 2028, 2034, 2091]
-)
+@pytest.mark.parametrize("seed", ONCE_FAILED)
 def test_seeds_that_once_failed(seed: int) -> None:
     simulate(seed, changes_leader=seed % 3 == 0)
 
