@@ -228,11 +228,12 @@ std::string FrameSession::attempts_text() const {
   return text;
 }
 
-void FrameSession::close() {
+void FrameSession::close(double at_least_seconds) {
   if (!is_open()) return;
   state_ = State::Closing;
   if (connection_ == nullptr && !ever_heard_ && (kept_.empty() || options_.sets_up)) return end(End::Closed, "");
-  const Deadline deadline = Deadline::after(std::max(kLeastClosingSeconds, silence_limit(options_.timeout)));
+  const Deadline deadline =
+      Deadline::after(std::max({kLeastClosingSeconds, silence_limit(options_.timeout), at_least_seconds}));
   closing_timer_ = loop_.add_timer(period_, [self = shared_from_this(), deadline] {
     deadline.expired() ? self->end(End::Closed, "") : self->heartbeat();
   });
@@ -332,7 +333,7 @@ void FrameSession::deliver(const Frame& frame) const {
 void FrameSession::on_close(const FrameConnection* from, const std::string& why) {
   if (from != connection_.get()) return failed(attempt_of(from), why, false);
   if (!from->ended_by_peer()) return end(End::Broken, why);
-  if (!from->was_reset() || (targets_.empty() && !options_.sets_up)) return end(End::Closed, why);
+  if (!from->was_reset() || (targets_.empty() && !expects_resumes_)) return end(End::Closed, why);
   THESEUS_INFO(kLogBootstrap, "lost the control connection with %s: %s", from->peer().c_str(), why.c_str());
   connection_ = nullptr;
   search();

@@ -87,6 +87,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // Replaces a handler whose owner ends. Without one, connections would be parked unanswered, and their sessions would
   // dial again and again. From any thread.
   static void refuse_all(ProcessServer& server, const CommId& communicator, Purpose purpose, int destination);
+  // From now on a reset ends nothing, even if no listener of the peer is known.
+  void expect_resumes() { expects_resumes_ = true; }
   // Further listeners of the peer.
   void add_addresses(const std::vector<Address>& addresses);
 
@@ -106,7 +108,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // Whether the peer's host has ever accepted a connection, as it does for a paused process too.
   bool was_reached() const { return reached_; }
   // Returns at once. The session goes on, for a bounded time, until the peer has all that was sent.
-  void close();
+  void close(double at_least_seconds = 0);
   // Ends it now, for a peer that has not proved who it is. What the kernel has taken is still sent.
   void drop();
   bool is_connected() const { return connection_ != nullptr; }
@@ -179,6 +181,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   double silent_ = 0;  // seconds
   bool ever_heard_ = false;
   bool reached_ = false;
+  bool expects_resumes_ = options_.sets_up;
   const uint64_t begun_ns_ = now_ns();
 
   std::vector<Target> targets_;

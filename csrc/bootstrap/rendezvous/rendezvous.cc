@@ -145,7 +145,7 @@ Result<Frame> ask_service(ServiceConnection& service, const IdContent& id, JoinR
   const std::string signature =
       rendezvous_signature(kRendezvousJoin, id.nonce, service.challenge.random, sha256(message));
   const size_t limit = 64 + static_cast<size_t>(request.ranks) * (kMaxRendezvousBlob + 4);
-  ServiceSession session((*own)->server(), service.hello, std::move(service.socket), id.addresses,
+  ServiceSession session((*own)->server(), service.hello, std::move(service.socket), id.addresses, request.random,
                          std::min(limit, size_t{INT32_MAX}));
   session.send(kRendezvousJoin, signature + message);
   Result<Frame> first = session.receive(deadline);

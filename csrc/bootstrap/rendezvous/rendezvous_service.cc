@@ -112,7 +112,7 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
   // The first frame must be a complete join, soon; until then a timer stands by to close the connection.
   const auto timer = std::make_shared<EventLoop::TimerId>(0);
   const auto connection = std::make_shared<std::weak_ptr<FrameSession>>();
-  const auto told = std::make_shared<std::vector<Address>>();
+  const auto told = std::make_shared<std::optional<Told>>();
   const Id128 nonce = hello.communicator;
   FrameSession::Options options;
   options.max_frame_bytes = kMaxJoinBytes;
@@ -124,14 +124,19 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
     const auto session = connection->lock();
     std::optional<JoinRequest> request = admit(nonce, random, session, frame);
     if (!request.has_value()) return;
-    session->add_addresses(request->listeners);
-    tell_listeners(*session, *told);
+    // Other addresses may be behind NAT, and nobody may have this process dial a third host.
+    const auto is_source = [&](const Address& each) { return each.same_ip(session->peer()); };
+    if (const auto own = std::ranges::find_if(request->listeners, is_source); own != request->listeners.end())
+      session->add_addresses({*own});
+    session->expect_resumes();
+    const Id128 to_sign = request->random;
     join(nonce, session, std::move(*request));
+    if (session->is_open()) tell_listeners(nonce, *session, told->emplace(Told{to_sign, {}}));
   };
   // A rank that is only paused keeps its connection.
-  options.on_heartbeat = [this, nonce, timer, connection, told] {
+  options.on_heartbeat = [this, nonce, connection, told] {
     const auto session = connection->lock();
-    if (*timer == 0) tell_listeners(*session, *told);
+    if (std::optional<Told>& known = *told; known.has_value()) tell_listeners(nonce, *session, *known);
     if (session->is_connected() || !session->overdue()) return;
     session->drop();
     left(nonce, session.get(), session->silence_text());
@@ -148,11 +153,12 @@ void RendezvousService::accept(const Hello& hello, Socket socket) {
 }
 
 // A unique id has the addresses of one NIC, and this process listens on its others only once it has joined itself.
-void RendezvousService::tell_listeners(FrameSession& connection, std::vector<Address>& told) {
-  std::vector<Address> listeners = server_->listeners_for(connection.peer());
-  if (!told.empty() && listeners == told) return;
-  connection.send(kRendezvousListeners, encode_addresses(listeners));
-  told = std::move(listeners);
+void RendezvousService::tell_listeners(const Id128& nonce, FrameSession& connection, Told& told) {
+  std::string listeners = encode_addresses(server_->listeners_for(connection.peer()));
+  if (told.listeners == listeners) return;
+  connection.send(kRendezvousListeners,
+                  rendezvous_signature(kRendezvousListeners, nonce, told.random, sha256(listeners)) + listeners);
+  told.listeners = std::move(listeners);
 }
 
 // A refusal leaves the session as it is: a process without the secret must not be able to fail a start.
@@ -303,7 +309,7 @@ void RendezvousService::complete(const Id128& nonce, const SessionPointer& sessi
     joiner.connection->send(kRendezvousSignature,
                             rendezvous_signature(kRendezvousTable, nonce, joiner.request.random, digest));
     joiner.connection->send(shared);
-    joiner.connection->close();
+    joiner.connection->close(std::min(joiner.request.timeout, kMaxWaitSeconds));  // the rank may be paused
   }
 }
 

@@ -53,6 +53,11 @@ class RendezvousService {
     uint64_t deadline_ns = UINT64_MAX;
   };
   using SessionPointer = std::shared_ptr<Session>;
+  // What a waiting rank knows of this process's listeners.
+  struct Told {
+    Id128 random;  // of its request
+    std::optional<std::string> listeners;
+  };
   struct Refusal {
     Id128 nonce;
     std::string reason;
@@ -60,7 +65,7 @@ class RendezvousService {
 
   explicit RendezvousService(ProcessServer* server) : server_(server) {}
   void accept(const Hello& hello, Socket socket);
-  void tell_listeners(FrameSession& connection, std::vector<Address>& told);
+  void tell_listeners(const Id128& nonce, FrameSession& connection, Told& told);
   std::optional<JoinRequest> admit(const Id128& nonce, const Id128& challenge,
                                    const std::shared_ptr<FrameSession>& connection, const Frame& frame);
   void join(const Id128& nonce, const std::shared_ptr<FrameSession>& connection, JoinRequest request);

@@ -2,7 +2,7 @@
 //
 //   service -> Challenge   a fresh random value, and the name of the serving process's job
 //   rank    -> Join        a signed JoinRequest
-//   service -> Listeners   its addresses, once the join is admitted and whenever they change
+//   service -> Listeners   its addresses, signed, to a rank that has to wait, and again when they change
 //   service -> Signature   that of the table, which all ranks share, and
 //              Table       a RendezvousTable; or
 //              Error       a Status

@@ -16,9 +16,9 @@ namespace theseus {
 
 class ServiceSession {
  public:
-  // `socket` has sent `hello`. `addresses`: where the service listens.
+  // `socket` has sent `hello`. `addresses`: where the service listens. `random`: that of the rank's request.
   ServiceSession(ProcessServer& server, const Hello& hello, Socket socket, const std::vector<Address>& addresses,
-                 size_t max_frame_bytes);
+                 const Id128& random, size_t max_frame_bytes);
   ~ServiceSession();
   ServiceSession(const ServiceSession&) = delete;
   ServiceSession& operator=(const ServiceSession&) = delete;

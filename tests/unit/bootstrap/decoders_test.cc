@@ -146,7 +146,6 @@ TEST(Decoders, AJoinCannotBeReplayed) {
   const std::string join = first.signed_join(valid_request().encode());
   for (const Joining* each : {&first, &second})
     ASSERT_TRUE(each->socket.send_all(join.data(), join.size(), patience()));
-  EXPECT_EQ(first.answer(), kRendezvousListeners);
   EXPECT_EQ(first.answer(), kRendezvousSignature);
   EXPECT_EQ(second.answer(), kRendezvousError);
 }
@@ -169,8 +168,13 @@ Status after_a_reset_of_a_rank_with(const Address& listener) {
 TEST(Decoders, AJoinerThatIsResetHasEndedOnlyIfItsListenerIsGone) {
   setenv("THESEUS_HEARTBEAT_TIMEOUT", "0.5", 1);
   reload_settings();
-  Socket listener = Socket::listen(Address::loopback(AF_INET, 0)).value();
+  Socket listener = Socket::listen(ProcessServer::get().value()->addresses()->front().with_port(0)).value();
   const Address address = listener.local_address();
+  // As from behind NAT: the address is not the joiner's here, so nothing may be sent to it.
+  const Socket other = Socket::listen(Address::parse("127.0.0.9").value()).value();
+  const std::string hidden = after_a_reset_of_a_rank_with(other.local_address()).message();
+  EXPECT_NE(hidden.find("gave no sign of life"), std::string::npos) << hidden;
+  EXPECT_FALSE(other.accept(Deadline::after(0)).ok());
   const std::string silent = after_a_reset_of_a_rank_with(address).message();
   EXPECT_NE(silent.find("gave no sign of life for 0.5 s (THESEUS_HEARTBEAT_TIMEOUT)"), std::string::npos) << silent;
   unsetenv("THESEUS_HEARTBEAT_TIMEOUT");
