@@ -32,16 +32,25 @@ def with_runtime(state):
     return {**environment(state), "LD_PRELOAD": str(RUNTIME), "FAKE_GPUS": str(GPUS), "FAKE_DRIVER": "13000"}
 
 
-def topology():
-    """GPUs on one NVSwitch, in the format of NCCL_TOPO_FILE. NCCL needs every attribute, as /sys has none of them."""
-    pci = 'class="0x030200" vendor="0x10de" device="0x2330" subsystem_vendor="0x10de" subsystem_device="0x16c1"'
-    gpus = "".join(
-        f'<pci busid="0000:{0xE0 + gpu:x}:00.0" {pci} link_speed="32.0 GT/s PCIe" link_width="16">'
+def topology(nics=()):
+    """GPUs on one NVSwitch, in the format of NCCL_TOPO_FILE. NCCL needs every attribute, as /sys has none of them.
+
+    Each of the interfaces `nics` is nearest to one GPU. Sockets have no GPUDirect, so only a processor makes it so.
+    """
+    link = 'link_speed="32.0 GT/s PCIe" link_width="16"'
+    pci = f'vendor="0x10de" device="0x2330" subsystem_vendor="0x10de" subsystem_device="0x16c1" {link}'
+    devices = [
+        f'<pci busid="0000:{0xE0 + gpu:x}:00.0" class="0x030200" {pci}>'
         f'<gpu dev="{gpu}" sm="90"><nvlink target="0000:ff:00.0" count="18" tclass="0x068000"/></gpu></pci>'
         for gpu in range(GPUS)
-    )
-    cpu = 'numaid="0" affinity="ffffffff" arch="x86_64" vendor="GenuineIntel" familyid="6" modelid="143"'
-    return f'<system version="1"><cpu {cpu}>{gpus}</cpu></system>\n'
+    ]
+    for place, name in enumerate(nics):
+        nic = f'<nic><net name="{name}" speed="100000"/></nic>'
+        devices[place] += f'<pci busid="0000:{0xD0 + place:x}:00.0" class="0x020000" {pci}>{nic}</pci>'
+    cpu = 'affinity="ffffffff" arch="x86_64" vendor="GenuineIntel" familyid="6" modelid="143"'
+    groups = devices if nics else ["".join(devices)]
+    cpus = "".join(f'<cpu numaid="{node}" {cpu}>{group}</cpu>' for node, group in enumerate(groups))
+    return f'<system version="1">{cpus}</system>\n'
 
 
 @dataclass(frozen=True)
