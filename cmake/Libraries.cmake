@@ -11,7 +11,7 @@ endif()
 set(theseus_objects "")
 foreach(layer IN LISTS THESEUS_LAYERS)
   get_target_property(type theseus_${layer} TYPE)
-  if(type STREQUAL "STATIC_LIBRARY" AND NOT layer MATCHES "^(nccl_api|net_plugin)$")
+  if(type STREQUAL "STATIC_LIBRARY" AND NOT layer MATCHES "^(nccl_api|net_plugin|profiler)$")
     list(APPEND theseus_objects $<TARGET_OBJECTS:theseus_${layer}>)
   endif()
 endforeach()
@@ -49,6 +49,14 @@ set_target_properties(nccl-net-theseus PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER
 target_link_libraries(nccl-net-theseus PRIVATE theseus)
 target_link_options(nccl-net-theseus PRIVATE "LINKER:--version-script=${plugin_map}" "LINKER:-z,nodelete" ${theseus_complete})
 install(TARGETS nccl-net-theseus LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
+
+# --- libnccl-profiler-theseus.so, which must stay loaded for the same reason.
+set(profiler_map "${PROJECT_SOURCE_DIR}/csrc/profiler/profiler.map")
+add_library(nccl-profiler-theseus SHARED $<TARGET_OBJECTS:theseus_profiler>)
+set_target_properties(nccl-profiler-theseus PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${profiler_map}")
+target_link_libraries(nccl-profiler-theseus PRIVATE theseus)
+target_link_options(nccl-profiler-theseus PRIVATE "LINKER:--version-script=${profiler_map}" "LINKER:-z,nodelete" ${theseus_complete})
+install(TARGETS nccl-profiler-theseus LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
 
 # --- What others need to build against libnccl: the headers, and a pkg-config file that finds itself.
 file(GLOB public_headers CONFIGURE_DEPENDS "${nccl_folder}/include/*.h" "${PROJECT_SOURCE_DIR}/csrc/runtime/include/*.h")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 _LIBRARY = "libnccl.so.2"
 NET_PLUGIN = "libnccl-net-theseus.so"
+PROFILER = "libnccl-profiler-theseus.so"
 
 
 def library_path(name: str = _LIBRARY) -> Path:

@@ -14,6 +14,7 @@
 #include "bootstrap/rendezvous/rendezvous.h"
 #include "engines/set/describe_self.h"
 #include "ranks/joins.h"
+#include "ranks/known_hosts.h"
 #include "ranks/priority/job_level.h"
 #include "runtime/impl.h"
 #include "transport/shm/shared_memory.h"
@@ -133,6 +134,7 @@ class Bootstrap {
       team_.peers.push_back(std::move(*peer));
     }
     BufferOwners::instance().learn(team_.peers, impl_.config.patience);
+    if (own->adapts) note_communicator(team_.peers, team_.rank);
     return {};
   }
 

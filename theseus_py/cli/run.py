@@ -17,8 +17,9 @@ import typer
 from theseus_py import AGENT_COMMAND, settings
 from theseus_py.cli.check import check_before_job
 from theseus_py.cli.console import Failure
+from theseus_py.cli.profiler import profiler_settings, warn_of_old_nccl
 from theseus_py.cli.topo import near_nics_setting
-from theseus_py.drop_in import NET_PLUGIN, library_path
+from theseus_py.drop_in import NET_PLUGIN, PROFILER, library_path
 from theseus_py.errors import TheseusError
 from theseus_py.launch import launched
 
@@ -51,6 +52,10 @@ def run(  # lizard forgives: its parameters are the command's options
     net_plugin: Annotated[
         bool, typer.Option("--net-plugin", help="Keep the program's own NCCL, and replace only its network transport.")
     ] = False,
+    watch: Annotated[
+        bool,
+        typer.Option("--watch", help="Keep the program's own NCCL and transport; only let theseus diagnose see it."),
+    ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
 
@@ -59,7 +64,10 @@ def run(  # lizard forgives: its parameters are the command's options
     if shutil.which(command[0]) is None:
         raise Failure(f"cannot run '{command[0]}': no such program", exit_code=127)
     environment = settings.environment()
-    changes = plugin_settings(environment, job) if net_plugin else drop_in_settings(environment, job)
+    if watch and (net_plugin or replace_gloo):
+        raise Failure("--watch replaces nothing, so it excludes --net-plugin and --replace-gloo", exit_code=2)
+    chosen = job_settings if watch else plugin_settings if net_plugin else drop_in_settings
+    changes = chosen(environment, job) | profiler_settings(environment, find_library(PROFILER), required=watch)
     if replace_gloo:
         check_autoload(environment)
         changes["THESEUS_REPLACE_GLOO"] = "1"
@@ -68,7 +76,9 @@ def run(  # lizard forgives: its parameters are the command's options
     if dry_run:
         print(shell_line(changes, command))
         return
-    if not no_check and not net_plugin:
+    if "NCCL_PROFILER_PLUGIN" in changes:
+        warn_of_old_nccl(environment)
+    if not no_check and chosen is drop_in_settings:
         check_before_job()
     try:
         os.execvpe(command[0], command, {**os.environ, **changes})
@@ -119,7 +129,12 @@ def plugin_settings(environment: Mapping[str, str], job: str | None) -> dict[str
 def settings_for(environment: Mapping[str, str], library: Path, job: str | None) -> dict[str, str]:
     """Returns the variables to set. Other preloaded libraries follow ours; an existing job id or agent is kept."""
     others = [entry for entry in environment.get("LD_PRELOAD", "").replace(":", " ").split() if entry != str(library)]
-    changes = {"LD_PRELOAD": ":".join([str(library), *others])}
+    return {"LD_PRELOAD": ":".join([str(library), *others]), **job_settings(environment, job)}
+
+
+def job_settings(environment: Mapping[str, str], job: str | None) -> dict[str, str]:
+    """Returns the variables that name the job and give it agents."""
+    changes = {}
     if name := job or environment.get("THESEUS_JOB_ID") or default_name(environment):
         changes["THESEUS_JOB_ID"] = name
     return {**changes, "THESEUS_DEFAULT_AGENT": AGENT_COMMAND}  # THESEUS_AGENT would override a settings file

@@ -70,6 +70,7 @@ class Member(msgspec.Struct, frozen=True):
     calls_from: int = 0  # `calls` has all of the rank's calls from this order on
     waits: tuple[Wait, ...] = ()
     failure: str = ""
+    profiled: bool = False  # a rank of the real NCCL, whose waits show only if it uses the network itself
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):

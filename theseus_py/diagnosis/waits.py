@@ -20,6 +20,7 @@ HANG_SECONDS = 2.0  # a shorter wait is no finding
 _FOLLOWED_SECONDS = HANG_SECONDS / 2  # a rank may come to its wait later than those that wait for it
 _CLOCK_SLACK = 0.3  # the ages of calls are coarse
 _REQUEST_IDS = 1 << 32
+_NEED_ALL = ("AllReduce", "AllGather", "ReduceScatter", "AllToAll")  # no rank finishes before all have entered
 
 
 @dataclass(eq=False)
@@ -59,10 +60,30 @@ def _request_of(member: Member, wait: Wait) -> int:
     return member.calls[-1].request if member.calls[-1].kind == "AllToAllV" else 0
 
 
+def _last_request(member: Member) -> int:
+    return next((call.request for call in reversed(member.calls) if call.request), 0)
+
+
 def _has_entered(member: Member, request: int) -> bool:
-    last = next((call.request for call in reversed(member.calls) if call.request), 0)
-    reached = [last, *(wait.request for wait in member.waits if wait.request)]
+    reached = [_last_request(member), *(wait.request for wait in member.waits if wait.request)]
     return any((each - request) % _REQUEST_IDS < _REQUEST_IDS // 2 for each in reached)
+
+
+def _implied_waits(communicator: Communicator) -> Iterator[tuple[Actor, Member, Wait]]:
+    """A rank of the real NCCL may show no wait, but cannot have finished a collective that another has not entered."""
+    members = [member for _, member in communicator.members.values() if member.profiled]
+    if not members:
+        return
+    last = members[0]
+    for member in members:
+        last = last if _has_entered(member, _last_request(last)) else member
+    # While an earlier call is under way, the ranks differ only in how far ahead they queue calls.
+    if any(wait.request and _has_entered(last, wait.request) for member in members for wait in member.waits):
+        return
+    for actor, member in communicator.members.values():
+        ahead = (call for call in member.calls if call.kind in _NEED_ALL and not _has_entered(last, call.request))
+        if not member.waits and (call := next(ahead, None)):
+            yield actor, member, Wait(call.age, call.age, call.request)
 
 
 def _blocks(actor: Actor, member: Member, wait: Wait) -> bool:
@@ -118,9 +139,10 @@ class WaitGraph:
 
     def _gather(self) -> list[_Barrier]:
         barriers: dict[tuple[str, int, bool, int], _Barrier] = {}
-        waits = ((a, m, w) for a in self._job.actors if not a.is_stopped for m in a.process.members for w in m.waits)
+        waits = [(a, m, w) for a in self._job.actors for m in a.process.members for w in m.waits]
+        waits += (each for communicator in self._job.communicators.values() for each in _implied_waits(communicator))
         for actor, member, wait in waits:
-            if not _blocks(actor, member, wait):
+            if actor.is_stopped or not _blocks(actor, member, wait):
                 continue
             request = _request_of(member, wait)
             key = member.communicator, request, wait.derives, -1 if request or wait.derives else member.rank

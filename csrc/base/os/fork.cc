@@ -137,4 +137,9 @@ void unregister_descriptor(int descriptor) {
   registry().descriptors.erase(descriptor);
 }
 
+bool is_registered_descriptor(int descriptor) {
+  std::lock_guard lock(registry().mutex);
+  return registry().descriptors.contains(descriptor);
+}
+
 }  // namespace theseus

@@ -72,5 +72,7 @@ class ForkMutex : public std::mutex {
 // Descriptors that a child closes. Fd (base/os/fd.h) does this by itself.
 void register_descriptor(int descriptor);
 void unregister_descriptor(int descriptor);
+// Whether the descriptor is this library's.
+bool is_registered_descriptor(int descriptor);
 
 }  // namespace theseus

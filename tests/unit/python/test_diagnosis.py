@@ -23,6 +23,7 @@ class Scene:
         self.waits: dict[tuple[int, str], Wait] = {}
         self.extra: dict[int, dict[str, Any]] = {rank: {} for rank in range(ranks)}
         self.failure = ""
+        self.profiled = False
 
     def call(self, rank: int, group: str, kind: str = "AllReduce", peer: int = -1, age: float = 5.0) -> int:
         """Enters a call, and returns its request."""
@@ -68,6 +69,7 @@ class Scene:
                 tuple(call for group, call in self.calls[rank] if group == name),
                 waits=tuple(filter(None, [self.waits.get((rank, name))])),
                 failure=self.failure,
+                profiled=self.profiled,
             )
             for name, ranks in self.groups.items()
             if rank in ranks
@@ -299,3 +301,24 @@ def test_every_hang_gets_a_finding(seed: int) -> None:
             peer = draw.choice([-1, *(n for n, each in enumerate(scene.groups[group]) if each != rank)])
             scene.block(rank, group, draw.choice(["AllReduce", "AllReduce", "recv"]), peer)
         assert scene.causes()
+
+
+def test_ranks_of_the_real_nccl_wait_without_showing_it() -> None:
+    """Rank 0 has not entered its group's call, for which ranks 1 to 3 wait, and so the others wait for all four."""
+    scene = Scene(low=range(4), high=range(4, 8))
+    scene.train()
+    for rank in range(1, 8):
+        scene.call(rank, "low" if rank < 4 else "world")
+    assert scene.causes() == []
+    scene.profiled = True
+    assert scene.causes() == [("not_entered", [0])]
+
+
+def test_a_rank_of_the_real_nccl_that_queues_fewer_calls_is_not_at_fault() -> None:
+    scene = Scene()
+    scene.profiled = True
+    for rank in range(8):
+        scene.call(rank, "world")
+    scene.waits[3, "world"] = Wait(5.0, 0.0, 1)
+    scene.call(1, "world")
+    assert scene.causes() == []

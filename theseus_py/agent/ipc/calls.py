@@ -13,6 +13,7 @@ __all__ = ["SAMPLE_SECONDS", "CallWatch"]
 
 SAMPLE_SECONDS = 0.5
 _CALLS_PER_SLOT = 32  # CallSlot::kCalls
+_PROFILED = b"nccl:"  # Watched::kIdPrefix
 
 
 class CallWatch:
@@ -68,7 +69,7 @@ def _member(slots: list[dict[str, Any]], now: int) -> Member:
     ]
     first = slots[0]
     return Member(
-        _text(first["communicator"]),
+        _text(first["communicator"].removeprefix(_PROFILED)),
         first["rank"],
         first["ranks"],
         _text(first["name"]),
@@ -76,6 +77,7 @@ def _member(slots: list[dict[str, Any]], now: int) -> Member:
         max((slot["calls"][0]["order"] for slot in slots if len(slot["calls"]) == _CALLS_PER_SLOT), default=0),
         tuple(waits),
         _text(b"".join(slot["failure"] for slot in slots)),
+        first["communicator"].startswith(_PROFILED),
     )
 
 

@@ -1,0 +1,97 @@
+// NCCL's profiler interface, as far as this plugin uses it: version 4 (NCCL 2.27) to version 7. Earlier versions do
+// not tell the size of a communicator. Each struct is the beginning of NCCL's, which the plugin only reads.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+#include "base/result.h"
+
+namespace theseus::profiler {
+
+// The kinds of events, as bits of a mask. NCCL also raises the ancestors of those that the mask has.
+inline constexpr int kCollective = 1 << 1;
+inline constexpr int kTransfer = 1 << 2;
+inline constexpr int kProxyOperation = 1 << 3;
+inline constexpr int kProxyStep = 1 << 4;
+inline constexpr int kCollectiveCall = 1 << 9;  // from version 5 on; in the caller's thread
+
+// The states of events.
+inline constexpr int kStepOnNetwork = 9;
+inline constexpr int kOperationRuns = 19;
+
+struct CollectiveCallEvent {
+  const char* function;
+  size_t count;
+  const char* type;
+  int root;
+  void* stream;
+  bool captured;
+};
+
+struct CollectiveEvent {
+  uint64_t sequence;
+  const char* function;
+  const void* send;
+  void* receive;
+  size_t count;
+  int root;
+  const char* type;
+};
+
+struct TransferEvent {
+  const char* function;
+  void* buffer;
+  const char* type;
+  size_t count;
+  int peer;
+};
+
+struct ProxyOperationEvent {
+  int pid;  // of the rank that has made the call
+  uint8_t channel;
+  int peer;
+  int steps;
+  int chunk_bytes;
+  int sends;
+};
+
+template <class Kind>
+struct Event {
+  Kind kind;
+  void* parent;
+  int rank;
+  union {
+    CollectiveCallEvent call;
+    CollectiveEvent collective;
+    TransferEvent transfer;
+    ProxyOperationEvent operation;
+  };
+};
+using Event4 = Event<uint8_t>;
+using Event5 = Event<uint64_t>;
+
+struct StepState {
+  size_t bytes;
+};
+
+struct Plugin4 {
+  const char* name;
+  Code (*init)(void** context, int* mask, const char* name, uint64_t hash, int hosts, int ranks, int rank, void* log);
+  Code (*start)(void* context, void** handle, const Event4* event);
+  Code (*stop)(void* handle);
+  Code (*record)(void* handle, int state, const StepState* step);
+  Code (*finalize)(void* context);
+};
+
+// Versions 6 and 7 only add events and fields.
+struct Plugin5 {
+  const char* name;
+  Code (*init)(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log);
+  Code (*start)(void* context, void** handle, const Event5* event);
+  Code (*stop)(void* handle);
+  Code (*record)(void* handle, int state, const StepState* step);
+  Code (*finalize)(void* context);
+};
+
+}  // namespace theseus::profiler

@@ -1,0 +1,38 @@
+"""The settings with which `theseus run` loads the profiler plugin."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from theseus_py.cli import main
+from theseus_py.cli.console import Failure
+from theseus_py.cli.profiler import profiler_settings
+
+LIBRARY = Path("/x/libnccl-profiler-theseus.so")
+
+
+def test_watching_changes_no_library(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["run", "--watch", "--dry-run", "true"])
+    names = {word.partition("=")[0] for word in capsys.readouterr().out.split() if "=" in word}
+    assert names == {"THESEUS_JOB_ID", "THESEUS_DEFAULT_AGENT", "NCCL_PROFILER_PLUGIN"}
+
+
+def test_the_users_profiler_stays(capsys: pytest.CaptureFixture[str]) -> None:
+    assert profiler_settings({"NCCL_PROFILER_PLUGIN": "none"}, LIBRARY, required=False) == {}
+    assert capsys.readouterr().err == ""
+    assert profiler_settings({"NCCL_PROFILER_PLUGIN": "inspector"}, LIBRARY, required=False) == {}
+    assert "NCCL_PROFILER_PLUGIN=inspector stays" in capsys.readouterr().err
+    with pytest.raises(Failure, match="unset NCCL_PROFILER_PLUGIN=inspector"):
+        profiler_settings({"NCCL_PROFILER_PLUGIN": "inspector"}, LIBRARY, required=True)
+
+
+def test_slurms_ranks_get_one_meeting_place() -> None:
+    step = {"SLURM_NTASKS": "4", "SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_STEP_NODELIST": "node[3-4]"}
+    places = {
+        profiler_settings({**step, "SLURM_PROCID": rank}, LIBRARY, required=True)["THESEUS_PROFILER_ROOT"]
+        for rank in "0123"
+    }
+    assert len(places) == 1 and places.pop().startswith("node3:6")
