@@ -17,6 +17,7 @@ from leveller.jobs.pairs import QueuePairs
 __all__ = ["Change", "change_idle_pairs"]
 
 _PATIENCE = 60.0
+_OWN_CLASS = 63
 _GATHER_SECONDS = 0.05
 
 
@@ -51,6 +52,7 @@ def change_idle_pairs(build: Path, shim: Path, connections: int, turns: int) -> 
         "LD_PRELOAD": str(shim),
         "LD_LIBRARY_PATH": str(build / "tests" / "verbs"),
         "LEVELLER_SOCKET": name,
+        "THESEUS_IB_CLASSES": "0,32,64,96,128,160",
         "VERBS_IDLE": str(connections),
     }
     with ExitStack() as stack, patch.object(theseus, "NAME", "\0" + name):
@@ -66,7 +68,7 @@ async def _change(count: int, turns: int) -> list[Change]:
     await jobs.listen()
     changes = []
     try:
-        while not pairs.have(count, 0):
+        while not pairs.have(count, _OWN_CLASS):
             await asyncio.sleep(_GATHER_SECONDS)
         for turn in range(turns):
             dscp, pairs.messages, begin = 8 * (turn % 5 + 1), 0, time.perf_counter()

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import random
 import signal
-import socket
-import struct
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -19,10 +17,9 @@ from benchmarks.harness import Result
 from benchmarks.healing.nic_caps import Cap, floor
 from benchmarks.healing.nic_job import JobError, NicJob, Run
 from benchmarks.healing.nic_variants import ADAPTED, known_variants
+from benchmarks.verbs.leveller_host import DSCP_OF_LEVEL, OWN_DSCP, SITE, leveller
 from benchmarks.verbs.plugin import plugin
 from benchmarks.verbs.rxe_bed import LinkState, RxeBed, make_topology
-from leveller.jobs import theseus as leveller_protocol
-from theseus_common.frames import frame
 from theseus_py.testbed import Shape
 
 # Low, because one emulated processor moves the packets of all NICs.
@@ -174,6 +171,7 @@ def marked_share(job: NicJob, bed: RxeBed, dscp: int) -> float:
     """Returns how much of an AllReduce a switch sees with this DSCP, in per cent."""
     size = size_for("all_reduce", bed.shape, 0.1)
     job.run("all_reduce", size)
+    time.sleep(RESOLVING_SECONDS)
     bed.count_marks()
     job.run("all_reduce", size)
     marks = bed.marks()
@@ -181,27 +179,31 @@ def marked_share(job: NicJob, bed: RxeBed, dscp: int) -> float:
 
 
 def marks(quick: bool) -> Iterator[Result]:
-    """DSCPs on the wire. This process sends the levels, in the place of LEVELLER's agent."""
+    """Classes on the wire: of two jobs that LEVELLER ranks, of one that it has left, and of Hermod's coflows."""
     shape = Shape(2, 1, RATE)
-    with socket.socket(socket.AF_UNIX) as agent:
-        agent.bind(leveller_protocol.NAME)
-        agent.listen()
-        agent.settimeout(60)
-        job, bed = start("marks", shape, {**NO_AGENT, "LEVELLER_JOB": "marked"})
-        with job, agent.accept()[0] as first, agent.accept()[0] as second:
-            job.run("all_reduce", 4096)
-            time.sleep(RESOLVING_SECONDS)
-            for level, levels, dscp in ((5, 6, 40), (2, 6, 16), (0, 1, 0)):
-                for rank in (first, second):
-                    rank.sendall(frame(leveller_protocol.LEVEL, struct.pack("<II", level, levels)))
-                name = f"level {level} of {levels}, bytes with DSCP {dscp}"
-                yield Result(name, marked_share(job, bed, dscp), 95, "%", at_least=True)
-            pipeline = {"micro_batches": 8, "layers": 48, "stages": 4, "order": "micro_batch"}
-            for micro_batch, dscp in ((0, 40), (4, 24), (7, 8)):
-                tag = {"type": "ep", "micro_batch": micro_batch, "layer": 0}
-                job.ask({"do": "tag", "pipeline": pipeline, "coflow": tag})
-                name = f"micro-batch {micro_batch} of 8, bytes with DSCP {dscp}"
-                yield Result(name, marked_share(job, bed, dscp), 95, "%", at_least=True)
+    job, bed = start("first", shape, {**NO_AGENT, **SITE, "LEVELLER_JOB": "first"})
+    other, _ = start("second", shape, {**NO_AGENT, **SITE, "LEVELLER_JOB": "second"})
+
+    def result(name: str, of: NicJob, dscp: int) -> Result:
+        return Result(f"{name}, bytes with DSCP {dscp}", marked_share(of, bed, dscp), 95, "%", at_least=True)
+
+    with job:
+        with other, leveller() as level_of:
+            for each in (job, other):
+                each.run("all_reduce", 4096)
+            levels = {each: level_of(each.name) for each in (job, other)}
+            if levels[job] == levels[other]:
+                raise JobError("marks: LEVELLER gives two contending jobs one level")
+            for each, level in levels.items():
+                yield result(f"level {level} of 6", each, DSCP_OF_LEVEL[level])
+        yield result("no level", job, OWN_DSCP)
+        pipeline = {"micro_batches": 8, "layers": 48, "stages": 4, "order": "micro_batch"}
+        for micro_batch, level in ((0, 5), (4, 3), (7, 1)):
+            tag = {"type": "ep", "micro_batch": micro_batch, "layer": 0}
+            job.ask({"do": "tag", "pipeline": pipeline, "coflow": tag})
+            yield result(f"micro-batch {micro_batch} of 8", job, DSCP_OF_LEVEL[level])
+        job.ask({"do": "tag", "pipeline": pipeline, "coflow": {"type": "dp", "layer": 0}})
+        yield result("data-parallel traffic", job, DSCP_OF_LEVEL[0])
 
 
 def train(backend: str, shape: Shape) -> tuple[set[str], int]:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import socket
-import struct
 import time
 from collections.abc import Iterator
 
 from benchmarks.harness import Result
 from benchmarks.healing.nic_job import JobError
+from benchmarks.verbs.leveller_host import DSCP_OF_LEVEL, SITE, leveller
 from benchmarks.verbs.net_harness import STEPS, TwoProcesses
 from benchmarks.verbs.rxe_bed import LinkState, RxeBed
-from leveller.jobs import theseus as leveller_protocol
-from theseus_common.frames import frame
 from theseus_py.drop_in import NET_PLUGIN, library_path
 from theseus_py.testbed import Shape
 
@@ -48,33 +45,30 @@ def slow_and_dead_rails(stream: TwoProcesses, bed: RxeBed, rate: float, seconds:
         yield Result(f"plugin, a rail {state}: {share:.0f} % of healthy", int(not stream.running()), 0, "failed ends")
 
 
-def marked(stream: TwoProcesses, bed: RxeBed, agent: socket.socket) -> Result:
-    """This process sends a level, in the place of LEVELLER's agent."""
-    with agent.accept()[0] as first, agent.accept()[0] as second:
-        for end in (first, second):
-            end.sendall(frame(leveller_protocol.LEVEL, struct.pack("<II", 5, 6)))
-        stream.wait_for(2 * STEPS)
+def marked(stream: TwoProcesses, bed: RxeBed) -> Result:
+    """Under LEVELLER's controller and agent."""
+    with leveller() as level_of:
+        level = level_of("plugin")
         bed.count_marks()
         stream.wait_for(2 * STEPS)
         marks = bed.marks()
-    share = 100 * marks[40] / max(sum(marks.values()), 1)
-    return Result("plugin, level 5 of 6, bytes with DSCP 40", share, 95, "%", at_least=True)
+    dscp = DSCP_OF_LEVEL[level]
+    share = 100 * marks[dscp] / max(sum(marks.values()), 1)
+    return Result(f"plugin, level {level} of 6, bytes with DSCP {dscp}", share, 95, "%", at_least=True)
 
 
 def plugin(rate: float, quick: bool) -> Iterator[Result]:
     """Two hosts with four NICs of this rate."""
     bed = RxeBed(Shape(2, 4, rate))
     common = {"THESEUS_NET": "verbs", "THESEUS_AGENT": "off", "NCCL_SOCKET_IFNAME": "=lo", "LEVELLER_JOB": "plugin"}
+    common |= SITE
     hosts = [
         {**common, "THESEUS_HOST": f"h{host}", "THESEUS_NICS": ",".join(f"h{host}n{nic}" for nic in range(4))}
         for host in range(2)
     ]
     try:
-        with TwoProcesses(str(library_path(NET_PLUGIN)), hosts) as stream, socket.socket(socket.AF_UNIX) as agent:
+        with TwoProcesses(str(library_path(NET_PLUGIN)), hosts) as stream:
             yield from slow_and_dead_rails(stream, bed, rate, 5 if quick else 10)
-            agent.bind(leveller_protocol.NAME)
-            agent.listen()
-            agent.settimeout(60)
-            yield marked(stream, bed, agent)
+            yield marked(stream, bed)
     except (ChildProcessError, TimeoutError) as error:
         raise JobError(f"plugin: {error}") from error

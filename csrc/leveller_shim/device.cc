@@ -92,10 +92,10 @@ void Device::drain(ibv_cq* cq) {
   }
 }
 
-void Device::request(uint32_t number, uint8_t traffic_class, int64_t now, Outputs& out) {
+void Device::request(uint32_t number, FabricClass wanted, int64_t now, Outputs& out) {
   if (QueuePair* const pair = find(number); pair != nullptr) {
     const bool was_queued = pair->queued();
-    pair->request(traffic_class, now, out);
+    pair->request(wanted, now, out);
     if (pair->queued() && !was_queued) queued_.push_back(number);
   } else {
     out.marked.push_back({number, 0, ENOENT});

@@ -30,7 +30,7 @@ class Device {
   int modify_qp(ibv_qp* qp, ibv_qp_attr* attributes, int mask);
   int set_ece(ibv_qp* qp, ibv_ece* options);
 
-  void request(uint32_t number, uint8_t traffic_class, int64_t now, Outputs& out);
+  void request(uint32_t number, FabricClass wanted, int64_t now, Outputs& out);
   void receive(const Message& message, int64_t now);
   void advance(int64_t now, Outputs& out);
   // Whether advance() must be called again soon, even without a message.

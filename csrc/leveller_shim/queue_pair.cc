@@ -141,7 +141,9 @@ int QueuePair::modify(ibv_qp_attr* attributes, int mask) {
   const bool has_dscp = addressed && verbs_.has_dscp(asked.ah_attr);
   if (has_dscp && wanted_.has_value() && refusal_ == 0) {
     // The class is LEVELLER's, the two ECN bits are the application's.
-    asked.ah_attr.grh.traffic_class = (*wanted_ & ~kEcnBits) | (asked.ah_attr.grh.traffic_class & kEcnBits);
+    asked.ah_attr.grh.traffic_class =
+        (wanted_->traffic_class & ~kEcnBits) | (asked.ah_attr.grh.traffic_class & kEcnBits);
+    asked.ah_attr.sl = wanted_->service_level;
   }
   const int error = verbs_.modify_qp(qp_, &asked, mask);
   if (error != 0) return error;
@@ -161,7 +163,7 @@ int QueuePair::modify(ibv_qp_attr* attributes, int mask) {
   copy_attributes(saved_, asked, mask);
   saved_mask_ |= mask;
   if (addressed) {
-    own_class_ = attributes->ah_attr.grh.traffic_class;
+    own_class_ = {attributes->ah_attr.grh.traffic_class, attributes->ah_attr.sl};
     has_dscp_ = has_dscp;
   }
   if ((mask & IBV_QP_STATE) != 0 && asked.qp_state == IBV_QPS_ERR) {
@@ -186,11 +188,11 @@ int QueuePair::refusal() const {
   return connected() && !has_dscp_ ? EPROTONOSUPPORT : 0;
 }
 
-void QueuePair::request(uint8_t traffic_class, int64_t now, Outputs& out) {
-  wanted_ = traffic_class;
+void QueuePair::request(FabricClass wanted, int64_t now, Outputs& out) {
+  wanted_ = wanted;
   if (const int error = refusal(); error != 0) return finish(error, out);
   if (!connected()) return;  // modify() puts it into the address vector
-  if (traffic_class == this->traffic_class()) return finish(0, out);
+  if (wanted == fabric_class()) return finish(0, out);
   if (phase_ == Phase::kSteady) phase_ = Phase::kQueued;
   if (phase_ == Phase::kSeeking && deadline_ != 0) deadline_ = now + config_.change_ns;
 }
@@ -199,7 +201,7 @@ void QueuePair::begin(int64_t now, Outputs& out) {
   if (const int error = refusal(); error != 0) return finish(error, out);
   // The application may have reset or reconnected the pair while the change was queued.
   if (!connected()) return finish(ETIMEDOUT, out);
-  if (wanted_ == traffic_class()) return finish(0, out);
+  if (wanted_ == fabric_class()) return finish(0, out);
   begun_at_ = now;
   resolved_ = peer_drains_ = false;
   received_psn_.reset();
@@ -395,9 +397,10 @@ int QueuePair::repost() {
   return 0;
 }
 
-int QueuePair::connect(const ibv_qp_attr& numbers, uint8_t traffic_class) {
+int QueuePair::connect(const ibv_qp_attr& numbers, FabricClass wanted) {
   ibv_qp_attr next = saved_;
-  next.ah_attr.grh.traffic_class = traffic_class;
+  next.ah_attr.grh.traffic_class = wanted.traffic_class;
+  next.ah_attr.sl = wanted.service_level;
   if (rules_.restore_psn) {
     next.sq_psn = numbers.sq_psn & kPsnMask;
     next.rq_psn = numbers.rq_psn & kPsnMask;
@@ -420,7 +423,7 @@ int QueuePair::connect(const ibv_qp_attr& numbers, uint8_t traffic_class) {
     error = step(IBV_QPS_RTS,
                  IBV_QP_TIMEOUT | IBV_QP_RETRY_CNT | IBV_QP_RNR_RETRY | IBV_QP_SQ_PSN | IBV_QP_MAX_QP_RD_ATOMIC);
   }
-  if (error == 0) saved_.ah_attr.grh.traffic_class = traffic_class;
+  if (error == 0) saved_.ah_attr = next.ah_attr;
   return error;
 }
 
@@ -429,7 +432,7 @@ int QueuePair::rebuild(const ibv_qp_attr& numbers) {
   sent_.clear();
   markers_ = 0;
   const int error = connect(numbers, *wanted_);
-  if (error != 0 && connect(numbers, traffic_class()) != 0) fail();  // neither way leads back
+  if (error != 0 && connect(numbers, fabric_class()) != 0) fail();  // neither way leads back
   return error;
 }
 

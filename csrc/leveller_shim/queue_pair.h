@@ -27,6 +27,7 @@
 #include <optional>
 #include <vector>
 
+#include "base/rdma/fabric_classes.h"
 #include "leveller_shim/message.h"
 #include "leveller_shim/requests.h"
 #include "leveller_shim/verbs/api.h"
@@ -79,7 +80,7 @@ class QueuePair {
   bool completed(const ibv_wc& completion);
 
   // The change is queued() until the owner lets it begin().
-  void request(uint8_t traffic_class, int64_t now, Outputs& out);
+  void request(FabricClass wanted, int64_t now, Outputs& out);
   bool queued() const { return phase_ == Phase::kQueued; }
   void begin(int64_t now, Outputs& out);
   // Whether its change counts against Config::at_once.
@@ -96,8 +97,9 @@ class QueuePair {
 
   ibv_qp* qp() const { return qp_; }
   uint8_t traffic_class() const { return saved_.ah_attr.grh.traffic_class; }
+  FabricClass fabric_class() const { return {traffic_class(), saved_.ah_attr.sl}; }
   // The class that the application gave it.
-  uint8_t own_class() const { return own_class_; }
+  FabricClass own_class() const { return own_class_; }
   const ibv_ah_attr& address() const { return saved_.ah_attr; }
   uint32_t peer() const { return saved_.dest_qp_num; }
   bool connected() const { return saved_.qp_state == IBV_QPS_RTR || can_send(); }
@@ -149,7 +151,7 @@ class QueuePair {
   // Both ends are drained, as far as is known here.
   void change(int64_t now, Outputs& out);
   int rebuild(const ibv_qp_attr& numbers);
-  int connect(const ibv_qp_attr& numbers, uint8_t traffic_class);
+  int connect(const ibv_qp_attr& numbers, FabricClass wanted);
   int repost();
 
   Verbs& verbs_;
@@ -162,7 +164,7 @@ class QueuePair {
 
   ibv_qp_attr saved_{};
   int saved_mask_ = 0;
-  uint8_t own_class_ = 0;
+  FabricClass own_class_;
   std::optional<ibv_ece> ece_;
   std::deque<Sent> sent_;
   size_t markers_ = 0;  // among them
@@ -175,7 +177,7 @@ class QueuePair {
 
   // Our own change.
   Phase phase_ = Phase::kSteady;
-  std::optional<uint8_t> wanted_;
+  std::optional<FabricClass> wanted_;
   int64_t begun_at_ = 0, deadline_ = 0, ask_at_ = 0, pause_ns_ = 0;
   bool resolved_ = false, peer_drains_ = false;
   std::optional<uint32_t> received_psn_;    // when the peer's progress was last looked at

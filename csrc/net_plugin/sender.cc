@@ -3,24 +3,16 @@
 #include <algorithm>
 #include <cstring>
 
-#include "base/env.h"
-#include "ranks/priority/coflow.h"
-
 namespace theseus::nccl_net {
 namespace {
 
 constexpr double kCloseSeconds = 2;
 constexpr long kCloseSleepNs = 1'000'000;
 
-// As in NCCL, NCCL_IB_TC goes before the communicator's class. The verbs backend applies that itself.
-uint8_t dscp_of(int traffic_class) {
-  return traffic_class < 0 || traffic_class > UINT8_MAX || settings::ib_tc() != 0 ? 0 : traffic_class >> 2;
-}
-
 }  // namespace
 
 Sender::Sender(std::shared_ptr<Control> control, int traffic_class)
-    : Connection(std::move(control)), dscp_(dscp_of(traffic_class)) {}
+    : Connection(std::move(control)), priority_(traffic_class) {}
 
 Sender::~Sender() {
   if (network_ == nullptr || !requests_.empty()) return;
@@ -42,17 +34,9 @@ Status Sender::open_ports() {
   return {};
 }
 
-void Sender::follow_priority() {
-  const uint32_t changes = priority_changes.load(std::memory_order_acquire);
-  if ((!priorities_in_use() && dscp_ == 0) || std::exchange(priority_changes_seen_, changes) == changes) return;
-  Urgency urgency = urgency_of({});
-  if (urgency.dscp == 0) urgency.dscp = dscp_;
-  network_->set_urgency(urgency);
-}
-
 Status Sender::advance() {
   if (ports_.empty()) THESEUS_TRY(open_ports());
-  follow_priority();
+  if (priority_.update()) network_->set_urgency(priority_.urgency());
   const Status status = network_->progress();
   for (Rail& rail : ports_) settle(rail);
   THESEUS_TRY(status);

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "net_plugin/connection.h"
+#include "ranks/priority/running_call.h"
 
 namespace theseus::nccl_net {
 
@@ -25,13 +26,11 @@ class Sender final : public Connection {
   Status advance() override;
   bool needs_calls() override { return needs_calls_; }
   Status open_ports();
-  void follow_priority();
   Rail* free_rail();
   bool send_piece(Rail& rail, Request& request);
   void settle(Rail& rail);
 
-  const uint8_t dscp_;  // where LEVELLER gives none
-  std::optional<uint32_t> priority_changes_seen_;
+  ConnectionPriority priority_;
   std::vector<Rail> ports_;
   size_t next_rail_ = 0;
   uint64_t next_message_ = 0;  // all pieces of those before are in ports

@@ -135,13 +135,26 @@ constexpr CoflowTag merged(const CoflowTag& outer, const CoflowTag& inner) {
   };
 }
 
+// What packets tell the switches.
+struct Mark {
+  static constexpr uint8_t kNoPriority = 0xff;
+
+  uint8_t priority = kNoPriority;  // a DSCP from CS0, the lowest priority, to CS5 (marks.h)
+  uint8_t own_class = 0;           // the program's traffic class (DSCP times 4, plus ECN), which a priority replaces
+
+  constexpr bool has_priority() const { return priority != kNoPriority; }
+  // Over TCP: the upper six bits of IPv4's TOS and IPv6's traffic class.
+  constexpr uint8_t dscp() const { return has_priority() ? priority : static_cast<uint8_t>(own_class >> 2); }
+  friend bool operator==(const Mark&, const Mark&) = default;
+};
+
 // A request's priority on a NIC. Jobs of a higher level go before those of a lower one, jobs of one level share, and
 // inside a job the lower key goes first.
 struct Urgency {
   uint32_t job = 0;               // which job, among those of this host
   int job_level = 0;              // from LEVELLER; 0 is the lowest, and the level of an unranked job
   uint64_t key = coflow_key({});  // by default that of an untagged request
-  uint8_t dscp = 0;               // for the switches: the upper six bits of IPv4's TOS and IPv6's traffic class
+  Mark mark = {};
 
   friend bool operator==(const Urgency&, const Urgency&) = default;
 };

@@ -62,7 +62,10 @@ class MarkedClasses {
 
   const Marks& marks() const { return marks_; }
   const CoflowClasses& classes() const { return classes_; }
-  uint8_t dscp(int level, int coflow_class) const { return marks_.dscp(marks_.egress_class(level, coflow_class)); }
+  // A single class is no priority.
+  Mark mark(int level, int coflow_class) const {
+    return marks_.count() == 1 ? Mark{} : Mark{marks_.dscp(marks_.egress_class(level, coflow_class))};
+  }
 
  private:
   Marks marks_;

@@ -157,7 +157,7 @@ class SendConnection {
   virtual void limit_undelivered(size_t bytes) = 0;
   virtual void limit_unsent(size_t bytes) = 0;
   // For the bytes that follow, and if possible for all packets from now on. Cheap when nothing changes.
-  virtual void set_dscp(uint8_t dscp) = 0;
+  virtual void set_mark(Mark mark) = 0;
   // The receiver calls offer() for every message, so each payload may wait for that.
   virtual void expect_offers() {}
 };
@@ -197,7 +197,7 @@ class RecvConnection {
   // Adds the events after which receive() may make progress.
   virtual void wait_for_data(WaitSet& waits) const = 0;
   // For acknowledgements. Cheap when nothing changes.
-  virtual void set_dscp(uint8_t dscp) = 0;
+  virtual void set_mark(Mark mark) = 0;
 };
 
 class NetBackend {

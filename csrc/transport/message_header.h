@@ -6,6 +6,7 @@
 
 #include <cstdint>
 
+#include "priority/coflow.h"
 #include "transport/port.h"
 
 namespace theseus {
@@ -24,8 +25,8 @@ struct MessageHeader {
   uint32_t channel : 24 = 0;
   RequestSignature signature;
   uint32_t kind = kMessage;
-  uint8_t dscp = 0;  // the receiver marks its acknowledgements with it
-  uint8_t reserved[3] = {};
+  Mark mark = {};  // the receiver marks its acknowledgements with it
+  uint8_t reserved[2] = {};
   uint64_t resumed_at = 0;  // in a connection's first message: the bytes that the port's earlier connections took
 };
 static_assert(sizeof(RequestSignature) == 24);

@@ -144,9 +144,9 @@ class Agent:
         flows: dict[str, dict[FiveTuple, tuple[str, ...]]] = {}
         outputs = OutputFinder()
         for job, claim in claims.items():
-            mine = [each.flow for each in connections_of(found[claim], known)] + list(
-                self._pairs.flows_of(found[claim])
-            )
+            pids = found[claim]
+            mine = [each.flow for each in connections_of(pids, known)]
+            mine += self._pairs.flows_of(pids) | self._said.rdma_flows_of(pids)
             flows[job] = {flow: self._paths.path_of(flow) if self._paths else () for flow in sorted(mine)}
             if (logs := self._logs_of(job)).named is None:
                 logs.follow({} if job in self._stepping else outputs.files_of(found[claim]))
@@ -298,10 +298,12 @@ class Agent:
         The kernel marks the other sockets.
         """
         marks, pairs = self.jobs.marks, self._pairs.flows if self._peers is not None else set()
-        own = self._said.tell(self.jobs.ranked, self.jobs.count, self._flows_of) if self._options.tell else set()
-        of_sockets = self._enforcer.apply({flow: dscp for flow, dscp in marks.items() if flow not in pairs | own})
+        own = self._said.tell(self.jobs.ranked, self.jobs.count, self._flows_of) if self._options.tell else {}
+        not_ours = pairs | own.keys()
+        of_sockets = self._enforcer.apply({flow: dscp for flow, dscp in marks.items() if flow not in not_ours})
         of_pairs = self._pairs.apply({flow: dscp for flow, dscp in marks.items() if flow in pairs})
-        return {**of_sockets, **of_pairs, **{flow: Effective(marks[flow], marks[flow]) for flow in own}}
+        of_own = {flow: Effective(marks[flow], None if why else marks[flow], why) for flow, why in own.items()}
+        return {**of_sockets, **of_pairs, **of_own}
 
     def _flows_of(self, pid: int) -> Collection[FiveTuple]:
         return self.jobs.flows_of(self._job_of.get(pid, ""))

@@ -4,14 +4,15 @@ The library that is loaded before such a process (csrc/leveller_shim/shim/frames
 over the socket of theseus.py, in frames of fixed length:
 
     HELLO  16  ->  u32 version
-    PAIR   17  ->  own and peer's end, u32 UDP source port, u32 traffic class, u32 the one the program chose, u32 errno
+    PAIR   17  ->  own and peer's end, u32 UDP source port, u32 mark times 4, u32 its own mark times 4, u32 errno
     GONE   18  ->  own end
-    MARK   19  <-  own end, u32 DSCP
-    MARKED 20  ->  own end, u32 traffic class, u32 errno
+    MARK   19  <-  own end, u32 mark
+    MARKED 20  ->  own end, u32 mark times 4, u32 errno
     PEER   21  <>  gid of the sender, gid of the receiver, what one end of a pair tells the other: 28 bytes
 
 An end is a gid, 16 bytes, and u32 the pair's number. An errno says why a class is not, or cannot be, what was asked.
-A pair is a flow like any other: that of its RoCE v2 packets.
+A pair is a flow like any other: that of its RoCE v2 packets. A mark is a level's DSCP, for which the library takes a
+class from the site's table. The pair's own mark stands for the class that the program chose.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from leveller.core.model import FiveTuple
 from leveller.enforce.effective import Effective
 from theseus_common.frames import frame
 
-__all__ = ["HELLO", "PEER_BYTES", "End", "QueuePairs", "address_of_gid"]
+__all__ = ["HELLO", "NO_TABLE", "PEER_BYTES", "ROCE_PORT", "End", "QueuePairs", "address_of_gid"]
 
 VERSION = 1
 HELLO, PAIR, GONE, MARK, MARKED, PEER = range(16, 22)
@@ -42,14 +43,16 @@ _END = struct.Struct("<16sI")
 _MARK = struct.Struct("<16sII")
 _MARKED = struct.Struct("<16sIII")
 _PEER = struct.Struct("<16s16sIII16x")
-_ROCE_PORT = 4791
+ROCE_PORT = 4791
 _IPV6_ADDRESSES = Path("/proc/net/if_inet6")
 _MAX_PAIRS_A_USER = 1 << 16
 _MAX_UNREAD = 16 << 20
 #: Transient errors. Each attempt can stall a program for half a second, so retries back off.
 _TRANSIENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 _LONGEST_RETRY = 60.0
+NO_TABLE = "the process has no table of the fabric's classes: set THESEUS_IB_CLASSES, for example in /etc/nccl.conf"
 _REASONS = {
+    errno.ENODATA: NO_TABLE,
     errno.EOPNOTSUPP: "the program uses this queue pair in a way that cannot be taken up again",
     errno.ENOSPC: "the device has no room for the last request that a change needs",
     errno.EHOSTUNREACH: "the process at the other end was not started by `leveller run`, or its agent is not there",
@@ -217,7 +220,7 @@ class QueuePairs:
             raise ValueError("malformed queue pair")
         if self._of_user[uid] >= _MAX_PAIRS_A_USER:
             raise ValueError(f"a user has at most {_MAX_PAIRS_A_USER} queue pairs")
-        flow = FiveTuple("udp", address_of_gid(gid), port, address_of_gid(peer_gid), _ROCE_PORT)
+        flow = FiveTuple("udp", address_of_gid(gid), port, address_of_gid(peer_gid), ROCE_PORT)
         end = self._own((gid, number), writer)
         self._remove(end)
         self._of_user[uid] += 1

@@ -7,12 +7,14 @@ u32 length and bytes.
     LEVEL       2  <-  u32 level of the job, 0 the lowest, u32 levels
     CONNECTIONS 3  ->  u32 count, for each: source and destination (16 bytes, IPv4 mapped into IPv6), u16 their ports
     STEP        4  ->  u64 iterations completed, u64 nanoseconds (CLOCK_MONOTONIC)
+    RDMA_PATHS  5  ->  u32 classes in the site's table, u32 count, for each: the gids of the own port and the peer's
 
 Another greeting, and what follows it, is that of a process whose RDMA queue pairs can be marked: see pairs.py.
 
-The library (csrc/ranks/priority/job_level.cc) lists the connections that it marks itself. `theseus_py.step()` reports
-steps over a separate connection. There is one socket per network namespace. A client is identified by SO_PEERCRED, not
-by the `pid` that it sends, and it can only name a job of its own user.
+The library (csrc/ranks/priority/job_level.cc) lists the connections that it marks itself. Over RDMA it has a queue
+pair for each class, so all pairs between two ports count as one flow. `theseus_py.step()` reports steps over a separate
+connection. There is one socket per network namespace. A client is identified by SO_PEERCRED, not by the `pid` that it
+sends, and it can only name a job of its own user.
 """
 
 from __future__ import annotations
@@ -34,13 +36,18 @@ from leveller.jobs import pairs
 from leveller.jobs.processes import user_name
 from theseus_common.frames import BadFrame, Unpacker, frame, peer_credentials, read_frame
 
-__all__ = ["NAME", "BadFrame", "TheseusJobs", "parse_connections", "parse_hello"]
+__all__ = ["NAME", "BadFrame", "TheseusJobs", "parse_connections", "parse_hello", "parse_rdma_paths"]
 
 NAME = "\0theseus-leveller"
 VERSION = 1
-HELLO, LEVEL, CONNECTIONS, STEP = 1, 2, 3, 4
+HELLO, LEVEL, CONNECTIONS, STEP, RDMA_PATHS = 1, 2, 3, 4, 5
 _STEP = struct.Struct("<QQ")
 _CONNECTION = struct.Struct("<16s16sHH")
+_RDMA_HEAD = struct.Struct("<II")
+_RDMA_PATH = struct.Struct("<16s16s")
+#: The source ports of real RoCE v2 packets begin here.
+_FIRST_ROCE_PORT = 0xC000
+_ONE_LEVEL = "all RDMA traffic of a process has one level, the lowest of its flows"
 _LONGEST = 1 << 17
 _MAX_CONNECTIONS_A_USER = 2048
 #: Seconds by which a step may be older than its arrival. A process in a time namespace has another clock.
@@ -71,6 +78,21 @@ def parse_connections(payload: bytes) -> frozenset[FiveTuple]:
     )
 
 
+def parse_rdma_paths(payload: bytes, number: int) -> tuple[frozenset[FiveTuple], bool]:
+    """Returns a process's flows over RDMA, and whether it has the site's table. Raises BadFrame.
+
+    number: stands for the source port, and tells the flows from those of other processes between the same ports
+    """
+    head, paths = payload[: _RDMA_HEAD.size], payload[_RDMA_HEAD.size :]
+    if len(head) < _RDMA_HEAD.size or len(paths) != _RDMA_PATH.size * _RDMA_HEAD.unpack(head)[1]:
+        raise BadFrame("malformed list of RDMA paths")
+    flows = frozenset(
+        FiveTuple("udp", _address(source), number, _address(destination), pairs.ROCE_PORT)
+        for source, destination in _RDMA_PATH.iter_unpack(paths)
+    )
+    return flows, _RDMA_HEAD.unpack(head)[0] > 0
+
+
 def _address(raw: bytes) -> str:
     address = ipaddress.IPv6Address(raw)
     return str(address.ipv4_mapped or address)
@@ -78,13 +100,19 @@ def _address(raw: bytes) -> str:
 
 @dataclass(eq=False)
 class _Process:
-    """marks: the connections that it marks itself; none of `theseus_py.step()`. told: its level, and of how many."""
+    """marks: the connections that it marks itself; none of `theseus_py.step()`. told: its level, and of how many.
+
+    rdma, has_table, number: as of `parse_rdma_paths`
+    """
 
     pid: int
     claim: Claim
     writer: asyncio.StreamWriter
     marks: Collection[FiveTuple] = field(default_factory=frozenset)
     told: tuple[int, int] = (0, 1)
+    rdma: Collection[FiveTuple] = field(default_factory=frozenset)
+    has_table: bool = False
+    number: int = 0
 
 
 class TheseusJobs:
@@ -103,6 +131,10 @@ class TheseusJobs:
     def processes(self) -> dict[int, Claim]:
         """The job that each connected process names, with the process's user, by its pid."""
         return {each.pid: each.claim for each in self._processes}
+
+    def rdma_flows_of(self, pids: Collection[int]) -> set[FiveTuple]:
+        """Returns the flows that some processes have over RDMA."""
+        return {flow for each in self._processes if each.pid in pids for flow in each.rdma}
 
     async def listen(self) -> None:
         """Opens the socket. OSError: another agent of this network namespace has it."""
@@ -128,21 +160,29 @@ class TheseusJobs:
 
     def tell(
         self, wanted: Mapping[FiveTuple, int], levels: int, flows_of: Callable[[int], Collection[FiveTuple]]
-    ) -> set[FiveTuple]:
-        """Tells processes the levels of their connections; returns the flows that they mark themselves.
+    ) -> dict[FiveTuple, str]:
+        """Tells processes their levels. Returns the flows that they mark themselves, each with why it fails, or "".
 
         wanted: the level of each flow, 0 to `levels` - 1. A process has one level, the highest of its connections:
-        those that are to have another are left to the caller.
+        those that are to have another are left to the caller. Nobody else can mark its RDMA flows, so with those it has
+        the lowest of them, which costs the others nothing unless they contend.
         flows_of: the flows of the job that a pid belongs to; a process cannot affect other flows
         """
-        self_marked: set[FiveTuple] = set()
+        own: dict[FiveTuple, str] = {}
         for each in self._processes:
             held = flows_of(each.pid)
             mine = [flow for flow in each.marks if flow in wanted and flow in held]
-            level = max((wanted[flow] for flow in mine), default=0)
-            self._send_level(each, (level, levels) if mine else (0, 1))
-            self_marked.update(flow for flow in mine if wanted[flow] == level)
-        return self_marked
+            rdma = [flow for flow in each.rdma if flow in wanted and flow in held]
+            level = min(wanted[flow] for flow in rdma) if rdma else max((wanted[flow] for flow in mine), default=0)
+            self._send_level(each, (level, levels) if mine or rdma else (0, 1))
+            own.update((flow, "") for flow in mine if wanted[flow] == level)
+            for flow in rdma:
+                own[flow] = pairs.NO_TABLE if not each.has_table else "" if wanted[flow] == level else _ONE_LEVEL
+        return own
+
+    def _unused_number(self) -> int:
+        used = {each.number for each in self._processes}
+        return next((number for number in range(1, _FIRST_ROCE_PORT) if number not in used), 0)
 
     def _send_level(self, process: _Process, told: tuple[int, int]) -> None:
         if process.told == told:
@@ -187,6 +227,9 @@ class TheseusJobs:
                 elif kind == CONNECTIONS:
                     process.marks = parse_connections(payload)
                     self._news = True
+                elif kind == RDMA_PATHS:
+                    process.number = process.number or self._unused_number()
+                    process.rdma, process.has_table = parse_rdma_paths(payload, process.number)
         finally:
             self._processes.discard(process)
 

@@ -168,7 +168,7 @@ def resets(plugin: Plugin) -> None:
 
 
 def marks(plugin: Plugin) -> None:
-    """Packets have the communicator's traffic class, and LEVELLER's once the job has a level."""
+    """Packets have the communicator's traffic class."""
     assert VERBS is not None
 
     def wait_for_selector(selector: int) -> None:
@@ -183,8 +183,6 @@ def marks(plugin: Plugin) -> None:
     marked = Plugin(LIBRARY, plugin.version, traffic_class=24 << 2)
     with connection(marked) as (sender, receiver):
         wait_for_selector(0 if plugin.version == 8 else 3)
-        c.CDLL(LIBRARY)["_ZN7theseus13set_job_levelEii"](5, 6)  # what the client of LEVELLER's agent calls
-        wait_for_selector(5)
     marked.finalize()
 
 

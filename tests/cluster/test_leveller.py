@@ -20,6 +20,7 @@ from theseus_py.testbed import Testbed
 from theseus_py.testbed.bed import HostProcess
 
 ROOT = Path(__file__).resolve().parents[2]
+VERBS = ROOT / "build" / "tests" / "verbs" / "libibverbs.so.1"
 SECRET = "a secret of the cluster"
 
 
@@ -230,3 +231,43 @@ def test_commands_say_what_is_wrong(tmp_path: Path) -> None:
         assert ended.returncode in (1, 2)
         assert why in ended.stderr, ended.stderr
         assert "Traceback" not in ended.stderr
+
+
+@pytest.mark.skipif(
+    not VERBS.exists(), reason="the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build"
+)
+def test_jobs_over_rdma_get_the_classes_of_the_site(bed: Testbed, tmp_path: Path) -> None:
+    """On our transport and on the net plugin. The lowest level is not NCCL_IB_TC; without a table, all levels are."""
+    address, jobs = bed.shape.management_address(0) + ":7400", tmp_path / "jobs.toml"
+    ideals = {"behind": 1e-6, "ahead": 1e3, "plugin": 1e3, "plain": 1e3}
+    jobs.write_text("".join(f'[[job]]\nname = "{name}"\nideal = {ideal}\n' for name, ideal in ideals.items()))
+    arguments = ["controller", "--levels", "2", "--period", "0.2", "--ask-every", "0.1", "--no-profile"]
+    Output(bed, 0, leveller(*arguments), tmp_path)
+    Output(bed, 0, leveller("agent", "-c", address, "--jobs", str(jobs), "--scan", "0.1", "--no-probe"), tmp_path)
+
+    def start(name: str, kind: str, table: str, **more: str) -> Output:
+        settings = {"THESEUS_NET": "verbs", "THESEUS_AGENT": "off", "NCCL_SOCKET_IFNAME": "=lo", "NCCL_IB_TC": "160"}
+        settings |= {"LEVELLER_JOB": name, "THESEUS_IB_CLASSES": table, "VERBS_LIBRARY": str(VERBS)}
+        command = [sys.executable, str(ROOT / "tests/cluster/rdma_job.py"), kind]
+        return Output(bed, 0, command, tmp_path, **settings, **more)
+
+    def start_ranks(name: str, port: int) -> Output:
+        job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "VERBS_WIRE": name}
+        start(name, "ranks", "32,96", RANK="1", VERBS_PROCESS="1", THESEUS_HOST="h1", **job)
+        return start(name, "ranks", "32,96", RANK="0", VERBS_PROCESS="0", THESEUS_HOST="h0", **job)
+
+    def selectors(job: Output) -> set[str]:
+        assert job.process.poll() is None, job.lines()[-20:]
+        return {each for line in job.lines() if line.startswith("selectors") for each in line.split()[1:]}
+
+    behind, ahead = start_ranks("behind", 29500), start_ranks("ahead", 29600)
+    plugin, plain = start("plugin", "plugin", "32,96"), start("plain", "plugin", "")
+    until(lambda: "3" in selectors(behind), "the job that is behind does not get the upper class")
+    until(lambda: "1" in selectors(ahead), "the job that is ahead does not get the lower class")
+    until(lambda: "1" in selectors(plugin), "the plugin does not get the lower class")
+    until(lambda: "THESEUS_IB_CLASSES" in plain.file.read_text(), "the job without a table is not told")
+    refused = until(lambda: status(bed, tmp_path, address, "explain", "plain")["refused"], "the operator is not told")
+    assert all("THESEUS_IB_CLASSES" in each["reason"] for each in refused)
+    assert status(bed, tmp_path, address, "explain", "ahead")["refused"] == []
+    assert selectors(plain) == {"5"}
+    assert plain.file.read_text().count("THESEUS_IB_CLASSES") == 1

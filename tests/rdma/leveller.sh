@@ -2,7 +2,8 @@
 # Unchanged programs under `leveller run` are marked on Soft-RoCE, with a real controller and agent.
 # Runs in the guest, from the project's root:
 #   RXE_VM_CLOCK=0 tests/rdma/rxe-vm 'tests/rdma/rxe-topology 2 2 && tests/rdma/leveller.sh'
-# The hosts share a network namespace, so one agent serves both. A job that is alone has the top level, DSCP 40.
+# The hosts share a network namespace, so one agent serves both. A job that is alone has the top level, and
+# so the last class of the site's table, DSCP 46.
 set -euo pipefail
 leveller=("${PYTHON:-.venv/bin/python}" -m leveller)
 
@@ -22,8 +23,8 @@ expect_marks() {
   timeout 120 "$@" -d rxe0_0 10.0.0.2 >"$logs/client" 2>&1 || fail "$*: the client failed: $(tail -n 5 "$logs/client")"
   wait $server || fail "$*: the server failed: $(tail -n 5 "$logs/server")"
   marked=$(at_switch list counter netdev marks top | awk '$1 == "packets" { print $2 }')
-  [ "$marked" -gt 0 ] || fail "$*: no packet had DSCP 40"
-  echo "$*: $marked packets with DSCP 40"
+  [ "$marked" -gt 0 ] || fail "$*: no packet had DSCP 46"
+  echo "$*: $marked packets with DSCP 46"
 }
 
 # The job. Python starts slowly here, so one `leveller run` starts all programs.
@@ -42,13 +43,13 @@ table netdev marks {
   counter top {}
   chain from_host0 {
     type filter hook ingress device p0n0 priority 0
-    udp dport 4791 ip dscp 40 counter name top
+    udp dport 4791 ip dscp 46 counter name top
   }
 }
 RULES
 
 LEVELLER_SECRET=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
-export LEVELLER_SECRET
+export LEVELLER_SECRET THESEUS_IB_CLASSES=104,184
 "${leveller[@]}" controller --listen 127.0.0.1:7400 --period 0.2 --no-profile >"$logs/controller.log" 2>&1 &
 started+=($!)
 "${leveller[@]}" agent --controller 127.0.0.1:7400 --no-probe --scan 0.25 >"$logs/agent.log" 2>&1 &

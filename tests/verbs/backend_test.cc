@@ -144,7 +144,7 @@ TEST(VerbsBackend, EachClassHasItsQueuePair) {
   CheckedStream& stream = world.stream(0, 0);
   for (int round = 0; round < 30; ++round) {
     Urgency urgency;
-    urgency.dscp = static_cast<uint8_t>(round % 3 * 16);
+    urgency.mark.priority = static_cast<uint8_t>(round % 3 * 16);
     world.ranks[0]->set_urgency(urgency);
     world.exchange(3);
   }

@@ -7,6 +7,7 @@
 int main(int count, char** arguments) {
   if (theseus::testing::on_real_verbs()) GTEST_FLAG_SET(filter, "-Emulated*");
   ::testing::InitGoogleTest(&count, arguments);
+  setenv("THESEUS_IB_CLASSES", "0,32,64,96,128,160", 1);
   if (!theseus::testing::on_real_verbs()) {
     setenv("VERBS_HOSTS", "2", 1);
     setenv("VERBS_NICS", "2", 1);

@@ -25,8 +25,8 @@ class VerbsQueues : public ::testing::Test {
   };
 
   void connect() {
-    ASSERT_TRUE(from_.pair->connect(to_.pair->address(), 0).ok());
-    ASSERT_TRUE(to_.pair->connect(from_.pair->address(), 0).ok());
+    ASSERT_TRUE(from_.pair->connect(to_.pair->address(), {}).ok());
+    ASSERT_TRUE(to_.pair->connect(from_.pair->address(), {}).ok());
   }
   Write good() const {
     return {1, 7, {from_.address(), 64, from_.readable->local_key()}, to_.address(), to_.writable->remote_key()};
@@ -82,14 +82,14 @@ TEST_F(VerbsQueues, StatesAndQueueLimitsHold) {
   EXPECT_FALSE(from_.pair->write(good()).ok());
   EXPECT_FALSE(from_.pair->post_receives(64).ok());
   connect();
-  EXPECT_FALSE(from_.pair->connect(to_.pair->address(), 0).ok());
+  EXPECT_FALSE(from_.pair->connect(to_.pair->address(), {}).ok());
   EXPECT_FALSE(QueuePair::make(testing::port_of(0, 0), from_.queue, 1 << 24, 4, 0).ok());
 }
 
 TEST_F(VerbsQueues, RoceAndInfinibandDoNotMix) {
   PairAddress peer = to_.pair->address();
   peer.port.ethernet = false;
-  const Status refused = from_.pair->connect(peer, 0);
+  const Status refused = from_.pair->connect(peer, {});
   EXPECT_NE(refused.message().find("rxe0_0 cannot connect GID 10.0.0.1 to 10.0.0.2"), std::string::npos)
       << refused.message();
   EXPECT_NE(refused.message().find("NCCL_IB_HCA"), std::string::npos);

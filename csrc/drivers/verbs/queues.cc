@@ -102,7 +102,7 @@ Status QueuePair::modify(abi::PairAttributes attributes, int mask, const std::st
   return error == 0 ? Status() : Status::from_errno("RDMA port " + port_.name() + " cannot " + what, error);
 }
 
-Status QueuePair::connect(const PairAddress& peer, uint8_t traffic_class) {
+Status QueuePair::connect(const PairAddress& peer, FabricClass fabric_class) {
   const PortAddress& own = address_.port;
   const std::string what = "connect GID " + text_of(own.gid) + " to " + text_of(peer.port.gid);
   if (own.ethernet != peer.port.ethernet) {
@@ -117,11 +117,11 @@ Status QueuePair::connect(const PairAddress& peer, uint8_t traffic_class) {
   attributes.peer_reads = 1;
   attributes.rnr_timer = kRnrTimer;
   attributes.path.lid = peer.port.lid;
-  attributes.path.service_level = static_cast<uint8_t>(settings::ib_sl());
+  attributes.path.service_level = fabric_class.service_level;
   attributes.path.port = static_cast<uint8_t>(port_.number());
   if (own.needs_route || peer.port.needs_route || !in_one_subnet(own.gid, peer.port.gid)) {
     attributes.path.is_global = 1;
-    attributes.path.route = {peer.port.gid, 0, own.gid_index, kHopLimit, traffic_class};
+    attributes.path.route = {peer.port.gid, 0, own.gid_index, kHopLimit, fabric_class.traffic_class};
   }
   const bool to_itself = peer.number == address_.number && peer.port.gid == own.gid && peer.port.lid == own.lid;
   attributes.access = abi::kRemoteRead;
@@ -129,6 +129,7 @@ Status QueuePair::connect(const PairAddress& peer, uint8_t traffic_class) {
                      abi::kAddress | abi::kMtu | abi::kPeerNumber | abi::kReceivePsn | abi::kPeerReads |
                          abi::kRnrTimer | (to_itself ? abi::kAccess : 0),
                      what));
+  if (!to_itself) listed_.emplace(ListedPath::Ends{own.gid, peer.port.gid});
   attributes = {};
   attributes.state = abi::kReadyToSend;
   attributes.timeout = static_cast<uint8_t>(settings::ib_timeout());

@@ -5,8 +5,11 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 
+#include "base/rdma/fabric_classes.h"
+#include "drivers/verbs/paths.h"
 #include "drivers/verbs/port.h"
 
 namespace theseus::verbs {
@@ -77,7 +80,7 @@ class QueuePair {
 
   const PairAddress& address() const { return address_; }
   // May block for a second while the kernel resolves the peer's address.
-  Status connect(const PairAddress& peer, uint8_t traffic_class);
+  Status connect(const PairAddress& peer, FabricClass fabric_class);
   Status write(const Write& write);
   // Reads `into.length` bytes at `from`. Only a pair that is connected to itself allows it.
   Status read(uint64_t id, const abi::Segment& into, uint64_t from, uint32_t remote_key);
@@ -93,6 +96,7 @@ class QueuePair {
   abi::Pair* const pair_;
   const PairAddress address_;
   const uint64_t receive_id_;
+  std::optional<ListedPath> listed_;
 };
 
 uint32_t immediate_of(const abi::Completion& completion);

@@ -1,5 +1,7 @@
 // The messages between the shim and LEVELLER's agent (leveller/jobs/pairs.py): frames (base/frame.h) over the agent's
 // Unix socket. Each type has a fixed length; frames of unknown types are skipped.
+//
+// The agent knows only priorities, as the DSCPs CS0 to CS5. The shim looks their classes up in the site's table.
 #pragma once
 
 #include <infiniband/verbs.h>
@@ -12,12 +14,14 @@
 namespace theseus::rdma {
 
 constexpr uint32_t kFramesVersion = 1;
+// In the place of a priority: the class that the program chose.
+constexpr uint32_t kOwnClass = 63;
 
 enum class FrameType : uint32_t {
   kHello = 16,   // to the agent, first: u32 version
   kPair = 17,    // to the agent: this pair is connected
   kGone = 18,    // to the agent: it is not, any more
-  kMark = 19,    // from the agent: give a pair this DSCP
+  kMark = 19,    // from the agent: give a pair this priority
   kMarked = 20,  // to the agent: what became of that
   kPeer = 21,    // both ways: a message between the two ends of a pair
 };
@@ -33,21 +37,21 @@ struct Endpoint {
 
 struct PairFrame {
   Endpoint own, peer;
-  uint32_t source_port;               // of its RoCE v2 packets
-  uint32_t traffic_class, own_class;  // in force, and as the program chose it
-  uint32_t refusal;                   // the errno of why its class cannot be changed; 0: it can
+  uint32_t source_port;          // of its RoCE v2 packets
+  uint32_t priority, own_class;  // the priority in force, and kOwnClass; both times 4
+  uint32_t refusal;              // the errno of why its class cannot be changed; 0: it can
   bool operator==(const PairFrame&) const = default;
 };
 
 struct MarkFrame {
   Endpoint pair;
-  uint32_t dscp;
+  uint32_t priority;
 };
 
 struct MarkedFrame {
   Endpoint pair;
-  uint32_t traffic_class;  // in force
-  uint32_t error;          // an errno: why that is not what was asked for
+  uint32_t priority;  // in force, times 4
+  uint32_t error;     // an errno: why that is not what was asked for
 };
 
 struct PeerFrame {

@@ -9,12 +9,14 @@
 #include <atomic>
 #include <cerrno>
 #include <csignal>
+#include <cstdlib>
 #include <cstring>
 #include <mutex>
 #include <system_error>
 #include <thread>
 
 #include "base/clock.h"
+#include "base/env_file.h"
 #include "base/os/fork.h"
 
 namespace theseus::rdma {
@@ -24,12 +26,34 @@ constexpr int64_t kRetryNs = 1'000'000'000;  // between two attempts to reach an
 constexpr int64_t kStepNs = 50'000;          // between two steps of a change
 // A long queue drains for seconds: the steps are a part of the time since the last message, up to a limit.
 constexpr int64_t kStepsInWait = 16, kLongestStepNs = 2'000'000;
-constexpr uint8_t kEcnBits = 3;
-constexpr uint32_t kMaxDscp = 63;
 
 std::atomic<int> wake_descriptor{-1};
 
 int64_t now() { return static_cast<int64_t>(now_ns()); }
+
+// Not by settings(), which would repeat the library's warnings in a program that has both.
+const FabricClasses& site_classes() {
+  static const auto& table = *new FabricClasses([] {
+    constexpr const char* kName = "THESEUS_IB_CLASSES";
+    std::vector<std::string> warnings;
+    const char* const text = std::getenv(kName);
+    return FabricClasses::parse_or_warn(text != nullptr ? text : read_settings_files(warnings)[kName]);
+  }());
+  return table;
+}
+
+FabricClass class_for(const QueuePair& pair, uint32_t priority) {
+  return priority == kOwnClass ? pair.own_class() : site_classes().of(static_cast<uint8_t>(priority), pair.own_class());
+}
+
+// Several priorities may have one class, so the one that was asked for comes first.
+uint32_t priority_of(const QueuePair& pair, uint32_t asked) {
+  if (site_classes().count() == 0) return kOwnClass;
+  for (const uint32_t priority : {asked, kOwnClass, 0U, 8U, 16U, 24U, 32U, 40U}) {
+    if (class_for(pair, priority) == pair.fabric_class()) return priority;
+  }
+  return kOwnClass;
+}
 
 // False if the device does not report it.
 bool describe(const Context& context, const QueuePair& pair, PairFrame& made) {
@@ -44,8 +68,8 @@ bool describe(const Context& context, const QueuePair& pair, PairFrame& made) {
   made.own.number = pair.qp()->qp_num;
   made.peer.number = pair.peer();
   made.source_port = source_port(address.grh.flow_label, made.own.number, made.peer.number);
-  made.traffic_class = pair.traffic_class();
-  made.own_class = pair.own_class();
+  made.priority = priority_of(pair, kOwnClass) << 2;
+  made.own_class = kOwnClass << 2;
   made.refusal = static_cast<uint32_t>(pair.refusal());
   return true;
 }
@@ -139,6 +163,7 @@ void Worker::tell() {
     if (before == told_.end() || before->second != frame) agent_.send(FrameType::kPair, frame);
   }
   told_ = std::move(there);
+  std::erase_if(asked_, [this](const auto& each) { return !told_.contains(each.first); });
 }
 
 const PairFrame* Worker::told(const Context& context, uint32_t number) const {
@@ -149,7 +174,7 @@ const PairFrame* Worker::told(const Context& context, uint32_t number) const {
 void Worker::take(FrameType type, const std::byte* payload, size_t size) {
   MarkFrame mark{};
   PeerFrame peer{};
-  const bool marks = type == FrameType::kMark && parse(payload, size, mark) && mark.dscp <= kMaxDscp;
+  const bool marks = type == FrameType::kMark && parse(payload, size, mark) && mark.priority <= kOwnClass;
   const bool tells = type == FrameType::kPeer && parse(payload, size, peer);
   if (!marks && !tells) return;
   heard_at_ = now();
@@ -164,8 +189,8 @@ void Worker::take(FrameType type, const std::byte* payload, size_t size) {
       return;
     }
     Outputs out;
-    const auto wanted = static_cast<uint8_t>(mark.dscp << 2 | (pair->traffic_class() & kEcnBits));
-    context.device().request(meant.number, wanted, now(), out);
+    asked_[{context.id(), meant.number}] = mark.priority;
+    context.device().request(meant.number, class_for(*pair, mark.priority), now(), out);
     say(context, out);
   });
 }
@@ -189,10 +214,13 @@ void Worker::say(Context& context, const Outputs& out) {
     }
   }
   for (const Marked& marked : out.marked) {
-    if (const PairFrame* const known = told(context, marked.qp); known != nullptr) {
-      agent_.send(FrameType::kMarked,
-                  MarkedFrame{known->own, marked.traffic_class, static_cast<uint32_t>(marked.error)});
-    }
+    const PairFrame* const known = told(context, marked.qp);
+    const QueuePair* const pair = context.device().find(marked.qp);
+    if (known == nullptr || pair == nullptr) continue;
+    const uint32_t asked = asked_.try_emplace({context.id(), marked.qp}, kOwnClass).first->second;
+    const bool lacks_table = marked.error == 0 && asked != kOwnClass && site_classes().count() == 0;
+    agent_.send(FrameType::kMarked, MarkedFrame{known->own, priority_of(*pair, asked) << 2,
+                                                static_cast<uint32_t>(lacks_table ? ENODATA : marked.error)});
   }
 }
 

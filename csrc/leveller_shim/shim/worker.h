@@ -39,6 +39,7 @@ class Worker {
   int64_t try_at_ = 0;
   int64_t heard_at_ = 0;  // from the agent
   std::map<Place, PairFrame> told_;
+  std::map<Place, uint32_t> asked_;  // the priority that the agent wants
 };
 
 }  // namespace theseus::rdma

@@ -13,7 +13,7 @@ class CallPriority {
   // `name`: the communicator's.
   explicit CallPriority(const std::string& name) : by_name_(coflow_type_by_name(name)) {}
 
-  // Sets the type of calls whose own tag has none. From any thread, as is tag_of_call().
+  // Sets the type of calls whose own tag has none. From any thread, as are the next two.
   Status bind(CoflowType type) {
     if (type > CoflowType::Param) {
       return Status::argument("there is no coflow type " + std::to_string(static_cast<int>(type)));
@@ -22,12 +22,12 @@ class CallPriority {
     if (type != CoflowType::None) use_coflows();
     return {};
   }
-  // The tag of a call that this thread makes now.
-  CoflowTag tag_of_call() const {
-    CoflowType type = type_.load(std::memory_order_relaxed);
-    if (type == CoflowType::None && by_name_ != nullptr) type = by_name_->load(std::memory_order_relaxed);
-    return merged({.type = type}, current_coflow());
+  CoflowType bound() const {
+    const CoflowType type = type_.load(std::memory_order_relaxed);
+    return type == CoflowType::None && by_name_ != nullptr ? by_name_->load(std::memory_order_relaxed) : type;
   }
+  // The tag of a call that this thread makes now.
+  CoflowTag tag_of_call() const { return merged({.type = bound()}, current_coflow()); }
 
   // Makes urgency() that of `tag`. Both under the communicator's lock.
   void update(const CoflowTag& tag) {

@@ -2,6 +2,7 @@
 
 #include <string>
 
+#include "base/rdma/fabric_classes.h"
 #include "ranks/priority/coflow_place.h"
 #include "ranks/priority/job_level.h"
 
@@ -53,9 +54,13 @@ MarkedClasses marked_classes() {
   const Layout now = layout.load(std::memory_order_relaxed);
   // Micro-batches that share bandwidth need no classes of their own.
   const int in_flight = now.order == CoflowOrder::ByType ? 1 : now.in_flight;
-  return {job_level.load(std::memory_order_relaxed).levels,
-          {now.micro_batches, now.layers, in_flight},
-          coflows_tagged.load(std::memory_order_relaxed) ? now.classes : 1};
+  const int levels = job_level.load(std::memory_order_relaxed).levels;
+  int classes = coflows_tagged.load(std::memory_order_relaxed) ? now.classes : 1;
+  // Folding keeps the right coflows apart, which spreading more classes over a short table would not.
+  if (const int of_site = fabric_classes().count(); of_site > 0) {
+    classes = std::min(classes, levels > 1 ? of_site / 2 : of_site);
+  }
+  return {levels, {now.micro_batches, now.layers, in_flight}, classes};
 }
 
 }  // namespace
@@ -87,12 +92,16 @@ void use_coflows() {
   use(priorities_set);
 }
 
+bool coflows_in_use() { return coflows_tagged.load(std::memory_order_relaxed); }
+
 CoflowTag current_coflow() {
   const Thread& here = thread;
   CoflowTag tag = merged(here.place, here.tag);
   if (tag.iteration < 0) tag.iteration = iteration.load(std::memory_order_relaxed);
   return tag;
 }
+
+int32_t current_iteration() { return iteration.load(std::memory_order_relaxed); }
 
 int32_t begin_iteration() { return iteration.fetch_add(1, std::memory_order_relaxed) + 1; }
 
@@ -137,8 +146,8 @@ Ranking::Ranking(uint32_t changes, const MarkedClasses& marked)
       order_(layout.load(std::memory_order_relaxed).order),
       classes_(marked.classes()) {
   for (int number = 0; number < classes_.count(); ++number) {
-    dscp_[static_cast<size_t>(number)] = marked.dscp(job_level_, number);
-    lowest_dscp_[static_cast<size_t>(number)] = marked.dscp(0, number);
+    marks_[static_cast<size_t>(number)] = marked.mark(job_level_, number);
+    lowest_marks_[static_cast<size_t>(number)] = marked.mark(0, number);
   }
 }
 
@@ -146,13 +155,13 @@ Urgency Ranking::of(uint64_t key) const {
   return {.job = job_number(),
           .job_level = job_level_,
           .key = key_in(order_, key),
-          .dscp = dscp_[static_cast<size_t>(classes_.of(key))]};
+          .mark = marks_[static_cast<size_t>(classes_.of(key))]};
 }
 
 Urgency Ranking::yielding(uint64_t key) const {
   Urgency urgency = of(key);
   urgency.job_level = 0;
-  urgency.dscp = lowest_dscp_[static_cast<size_t>(classes_.of(key))];
+  urgency.mark = lowest_marks_[static_cast<size_t>(classes_.of(key))];
   return urgency;
 }
 

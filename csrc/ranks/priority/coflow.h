@@ -29,6 +29,7 @@ CoflowTag current_coflow();
 
 // Begins the next iteration for all threads of this process, and returns its number.
 int32_t begin_iteration();
+int32_t current_iteration();
 
 // Sets the job's pipeline shape, the number of classes that its coflows may use (1 to kMaxClasses), and their order.
 // Shape and classes matter only for the marks that switches see; on a host the keys decide. By default, the coflows
@@ -42,6 +43,8 @@ bool job_has_level();
 
 // Declares that requests are tagged by other means than exchange_coflow().
 void use_coflows();
+// Whether any request of this process has had a tag.
+bool coflows_in_use();
 
 // Increases whenever one of these settings changes, so that live connections can follow (Links::progress).
 extern std::atomic<uint32_t> priority_changes;
@@ -63,7 +66,7 @@ class Ranking {
   int job_level_;
   CoflowOrder order_;
   CoflowClasses classes_;
-  std::array<uint8_t, kMarks> dscp_ = {}, lowest_dscp_ = {};  // by class
+  std::array<Mark, kMarks> marks_ = {}, lowest_marks_ = {};  // by class
 };
 inline Urgency urgency_of(const CoflowTag& tag) { return Ranking().of(coflow_key(tag)); }
 

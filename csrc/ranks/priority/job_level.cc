@@ -16,9 +16,11 @@
 #include "base/os/fork.h"
 #include "base/os/peer_user.h"
 #include "base/os/per_process.h"
+#include "base/rdma/fabric_classes.h"
 #include "base/wire.h"
 #include "bootstrap/interfaces.h"
 #include "bootstrap/process_server.h"
+#include "drivers/verbs/paths.h"
 #include "ranks/priority/coflow.h"
 #include "transport/tcp/traffic_class.h"
 
@@ -26,12 +28,14 @@ namespace theseus {
 namespace {
 
 constexpr uint32_t kLevellerVersion = 1;
-enum Kind : uint32_t { kHello = 1, kLevel = 2, kConnections = 3 };
+enum Kind : uint32_t { kHello = 1, kLevel = 2, kConnections = 3, kRdmaPaths = 5 };
 constexpr double kLevellerTickSeconds = 0.25;
 constexpr int kTicksBetweenTries = 4;
 constexpr uint32_t kMaxLevels = 64;
 // What fits into an empty socket; the agent marks the rest by itself.
 constexpr size_t kMaxConnections = 2000;
+// A process has one level, so a sample of its paths will do.
+constexpr size_t kMaxRdmaPaths = 1000;
 
 // For the life of the process, like the watch thread, which alone touches it.
 class Client {
@@ -47,6 +51,7 @@ class Client {
   void tick() {
     if (!socket_.valid() && ticks_++ % kTicksBetweenTries == 0) connect();
     if (socket_.valid() && ClassedConnections::version() != reported_version_) report_connections();
+    if (socket_.valid() && verbs::ListedPath::version() != reported_paths_) report_rdma_paths();
   }
 
   void connect() {
@@ -55,6 +60,7 @@ class Client {
     socket_ = std::move(*agent);
     received_.reset();
     reported_version_ = ~ClassedConnections::version();
+    reported_paths_ = 0;
     loop_.watch(socket_.fd(), EPOLLIN, [this](uint32_t) { receive(); });
     WireWriter hello;
     hello.number(kLevellerVersion).number(static_cast<uint32_t>(getpid())).text(job_);
@@ -73,6 +79,20 @@ class Client {
       out.number(each.source_port).number(each.destination_port);
     }
     send(kConnections, out.take());
+  }
+
+  void report_rdma_paths() {
+    reported_paths_ = verbs::ListedPath::version();
+    const std::vector<verbs::ListedPath::Ends> all = verbs::ListedPath::all();
+    const size_t count = std::min(all.size(), kMaxRdmaPaths);
+    WireWriter out;
+    out.number(static_cast<uint32_t>(fabric_classes().count())).number(static_cast<uint32_t>(count));
+    for (size_t i = 0; i < count; ++i) {
+      const auto& [source, destination] = all[i * all.size() / count];
+      for (const uint8_t byte : source) out.number(byte);
+      for (const uint8_t byte : destination) out.number(byte);
+    }
+    send(kRdmaPaths, out.take());
   }
 
   void send(uint32_t kind, const std::string& payload) {
@@ -116,6 +136,7 @@ class Client {
   Socket socket_;
   FrameDecoder received_{2 * sizeof(uint32_t)};
   uint64_t reported_version_ = 0;
+  uint64_t reported_paths_ = 0;
   int ticks_ = 0;
   bool ranked_ = false;
 };

@@ -198,7 +198,7 @@ void MultiRail::follow_level() {
 // The end of a request may starve in a switch's low queue. Its retransmissions must overtake it there.
 void MultiRail::mark_undelivered_if_raised(const Urgency& urgency) {
   if (urgency.job_level <= urgency_.job_level) return;
-  for (const auto& [key, port] : send_ports_) port->mark_undelivered(urgency.dscp);
+  for (const auto& [key, port] : send_ports_) port->mark_undelivered(urgency.mark);
 }
 
 // `peer`: at the other end of the connection that `status` is about; -1: none.

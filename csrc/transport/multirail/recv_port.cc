@@ -139,7 +139,7 @@ bool RailRecvPort::receive_some() {
     more = moved.more;
     drained = limit > 0 && moved.bytes == 0;
   }
-  connection_->set_dscp(buffer_.last_dscp());
+  connection_->set_mark(buffer_.last_mark());
   if (const Status* const end = connection_->end(); end != nullptr && !end->ok() && lost_.ok()) on_end(*end);
   return drained && (connection_->inside_message() || buffer_.has_room());
 }

@@ -67,7 +67,7 @@ Payload ReorderBuffer::begin_message(const MessageHeader& header) {
     status_ = malformed();
     return {};
   }
-  last_dscp_ = header.dscp;
+  last_mark_ = header.mark;
   resumed_at_ = std::max(resumed_at_, header.resumed_at);
   if (duplicate(header.sequence)) return {};
   const bool in_order = header.sequence == complete_;

@@ -58,7 +58,7 @@ class ReorderBuffer final : public MessageSink {
   void end_message() override;
   // The message that had begun will not end.
   void abandon_message() { incoming_ = nullptr; }
-  uint8_t last_dscp() const { return last_dscp_; }
+  Mark last_mark() const { return last_mark_; }
   // Another connection follows. It may repeat messages.
   void resume() { resumed_ = true; }
   // The highest MessageHeader::resumed_at so far.
@@ -103,7 +103,7 @@ class ReorderBuffer final : public MessageSink {
   bool resumed_ = false;
   bool dropped_ = false;
   bool reading_ahead_ = true;
-  uint8_t last_dscp_ = 0;
+  Mark last_mark_;
 };
 
 }  // namespace theseus

@@ -79,7 +79,7 @@ void* RailSendPort::acquire(size_t bytes) {
 
 void RailSendPort::append(size_t bytes) {
   MessageHeader& header = window_.commit(bytes);
-  header.dscp = turn_.urgency().dscp;
+  header.mark = turn_.urgency().mark;
   if (tag_ != nullptr) {
     header.signature_hash = tag_->hash;
     header.signature = tag_->signature;
@@ -170,7 +170,7 @@ void RailSendPort::connect_some() {
 void RailSendPort::send_some() {
   if (sender_.connecting()) connect_some();
   if (sender_.open() && status_.ok()) {
-    sender_.connection().set_dscp(turn_.urgency().dscp);
+    sender_.connection().set_mark(turn_.urgency().mark);
     for (bool more = true; more && window_.sendable();) more = send_chunk();
   }
   // Yielding to more urgent traffic is no backlog: it says nothing about the rail.

@@ -50,8 +50,8 @@ class RailSendPort final : public SendPort {
     if (now >= sample_at_ns_ && unsettled()) sample(now);
   }
   // Until the port next sends.
-  void mark_undelivered(uint8_t dscp) {
-    if (sender_.open() && meter().acknowledged() < meter().handed()) sender_.connection().set_dscp(dscp);
+  void mark_undelivered(Mark mark) {
+    if (sender_.open() && meter().acknowledged() < meter().handed()) sender_.connection().set_mark(mark);
   }
   // Closes a connection that has broken or is silent, and begins to replace it.
   void check_connection(uint64_t now, bool heard_elsewhere);

@@ -23,7 +23,7 @@ bool SpareSender::resend(RailSendPort& port, uint64_t sequence) {
     if (copied.code() != Code::SystemError) port.fail(copied);  // memory may come back, but a GPU does not
     return false;
   }
-  sender_.connection().set_dscp(message_.header().dscp);
+  sender_.connection().set_mark(message_.header().mark);
   port.update(&SendWindow::assign, sequence);
   port.flow().rescued_messages.fetch_add(1, std::memory_order_relaxed);
   port.flow().rescued_bytes.fetch_add(message_.header().bytes, std::memory_order_relaxed);

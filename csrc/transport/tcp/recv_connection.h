@@ -23,7 +23,7 @@ class TcpRecvConnection final : public RecvConnection {
   const Status* end() const override { return end_.has_value() ? &*end_ : nullptr; }
   bool send_receipt(const Receipt& receipt) override;
   void wait_for_data(WaitSet& waits) const override { waits.readable(socket_.fd()); }
-  void set_dscp(uint8_t dscp) override { traffic_class_.set(dscp); }
+  void set_mark(Mark mark) override { traffic_class_.set(mark.dscp()); }
 
  private:
   bool may_continue(const MessageSink& sink) const { return inside_message() || sink.has_room(); }

@@ -32,7 +32,7 @@ class TcpSendConnection final : public SendConnection {
 
   void limit_undelivered(size_t bytes) override;
   void limit_unsent(size_t bytes) override;
-  void set_dscp(uint8_t dscp) override { traffic_class_.set(dscp); }
+  void set_mark(Mark mark) override { traffic_class_.set(mark.dscp()); }
 
  private:
   Status failure(int error) const;

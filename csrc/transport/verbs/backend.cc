@@ -45,15 +45,15 @@ class VerbsSendConnection final : public SendConnection {
   double delivery_rate() override { return stream_->delivery_rate(); }
   void limit_undelivered(size_t bytes) override { stream_->limit_undelivered(bytes); }
   void limit_unsent(size_t bytes) override { stream_->limit_unsent(bytes); }
-  void set_dscp(uint8_t dscp) override {
-    if (std::exchange(dscp_, dscp) != dscp) stream_->set_dscp(dscp);
+  void set_mark(Mark mark) override {
+    if (std::exchange(mark_, mark) != mark) stream_->set_class(verbs::class_of(mark));
   }
   void expect_offers() override { stream_->expect_offers(); }
 
  private:
   const Status status_;
   const Stream stream_;
-  uint8_t dscp_ = 0;
+  Mark mark_;
 };
 
 }  // namespace

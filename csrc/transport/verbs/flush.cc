@@ -1,5 +1,7 @@
 #include "transport/verbs/flush.h"
 
+#include "base/env.h"
+
 #include <sched.h>
 
 #include "base/clock.h"
@@ -40,7 +42,7 @@ Status WriteFlusher::open() {
   Result<std::shared_ptr<QueuePair>> pair = QueuePair::make(port_, queue_, 1, 1, 0);
   if (!pair.ok()) return pair.status();
   pair_ = std::move(*pair);
-  return pair_->connect(pair_->address(), 0);
+  return pair_->connect(pair_->address(), {0, static_cast<uint8_t>(settings::ib_sl())});
 }
 
 Status WriteFlusher::read(const Payload& buffer) {

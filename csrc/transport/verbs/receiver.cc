@@ -164,7 +164,7 @@ bool StreamReceiver::take_reset(WireReader& in) {
 
 bool StreamReceiver::open_lane(WireReader& in) {
   const auto lane = in.number<uint32_t>();
-  const auto traffic_class = in.number<uint8_t>();
+  const FabricClass traffic_class{in.number<uint8_t>(), in.number<uint8_t>()};
   remote_table_ = in.number<uint64_t>();
   remote_key_ = in.number<uint32_t>();
   const PairAddress peer = decode_pair_address(in);
@@ -182,7 +182,7 @@ bool StreamReceiver::open_lane(WireReader& in) {
 }
 
 void StreamReceiver::connect_lane(uint32_t lane, std::shared_ptr<QueuePair> pair, const PairAddress& peer,
-                                  uint8_t traffic_class) {
+                                  FabricClass traffic_class) {
   lanes_[lane] = pair;
   connect_pair(std::move(pair), peer, traffic_class, [this, lane](const Status& connected) {
     if (!lanes_.contains(lane)) return;

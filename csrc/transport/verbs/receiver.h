@@ -45,7 +45,7 @@ class StreamReceiver final : public Endpoint {
   void on_close(const Status& why) override;
   void on_turn(uint64_t now) override;
   bool open_lane(WireReader& in);
-  void connect_lane(uint32_t lane, std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class);
+  void connect_lane(uint32_t lane, std::shared_ptr<QueuePair> pair, const PairAddress& peer, FabricClass traffic_class);
   bool take_reset(WireReader& in);
   bool take_data(WireReader& in);
   void fill_from_overflow();
@@ -90,7 +90,7 @@ class VerbsRecvConnection final : public RecvConnection {
   const Status* end() const override { return end_.has_value() ? &*end_ : nullptr; }
   bool send_receipt(const Receipt& receipt) override;
   void wait_for_data(WaitSet& waits) const override { stream_->wait_for_data(waits); }
-  void set_dscp(uint8_t /*dscp*/) override {}  // credit returns on the lane of the data
+  void set_mark(Mark /*mark*/) override {}  // credit returns on the lane of the data
 
  private:
   // Each takes at most `bytes` from the ring.

@@ -28,12 +28,6 @@ uint64_t linger_ns() {
   return static_cast<uint64_t>(1e9 * std::min(2 * silence_limit(settings::heartbeat_timeout()), kLongestLingerSeconds));
 }
 
-// NCCL_IB_TC is the whole byte, with the two bits of ECN.
-uint8_t traffic_class_of(uint8_t dscp) {
-  const auto configured = static_cast<uint8_t>(settings::ib_tc());
-  return dscp == 0 ? configured : static_cast<uint8_t>(dscp << 2 | (configured & 3));
-}
-
 }  // namespace
 
 void WorkingRails::set(const Route& route, bool works) {
@@ -122,8 +116,8 @@ bool StreamSender::finish() {
 // A lane carries one class, so what is under way must arrive before another lane takes over.
 size_t StreamSender::room() const {
   const bool switches =
-      lane_ != 0 && lanes_.at(lane_).dscp != dscp_ && std::ranges::any_of(lanes_, [this](const auto& each) {
-        return each.second.connected && each.second.dscp == dscp_;
+      lane_ != 0 && lanes_.at(lane_).fabric_class != class_ && std::ranges::any_of(lanes_, [this](const auto& each) {
+        return each.second.connected && each.second.fabric_class == class_;
       });
   const size_t most = std::min({most_undelivered_, 2 * most_unsent_, ring_->size()});
   const auto undelivered = static_cast<size_t>(written_ - acknowledged_);
@@ -214,8 +208,8 @@ void StreamSender::acknowledge(uint64_t position) {
 }
 
 void StreamSender::choose_lane() {
-  if (lane_ != 0 && lanes_.at(lane_).dscp == dscp_) return;
-  const auto wanted = std::ranges::find(lanes_, dscp_, [](const auto& each) { return each.second.dscp; });
+  if (lane_ != 0 && lanes_.at(lane_).fabric_class == class_) return;
+  const auto wanted = std::ranges::find(lanes_, class_, [](const auto& each) { return each.second.fabric_class; });
   if (wanted == lanes_.end() && lanes_.size() < kMaxLanes) return open_lane();
   if (wanted != lanes_.end() && wanted->second.connected && writes_in_flight_ == 0) lane_ = wanted->first;
 }
@@ -300,9 +294,9 @@ void StreamSender::open_lane() {
   const uint32_t lane = ++last_lane_;
   const Result<std::shared_ptr<QueuePair>> pair = make_pair(lane, kWritesInFlight, kSenderReceives);
   if (!pair.ok()) return fail_lanes(pair.status());
-  lanes_[lane] = {*pair, dscp_, now_ns()};
+  lanes_[lane] = {*pair, class_, now_ns()};
   WireWriter out;
-  out.number(lane).number(traffic_class_of(dscp_));
+  out.number(lane).number(class_.traffic_class).number(class_.service_level);
   out.number(reinterpret_cast<uint64_t>(ring_->offers())).number(ring_->registration().remote_key());
   encode(out, (*pair)->address());
   signal(Signal::Open, out.take());
@@ -315,7 +309,7 @@ bool StreamSender::take_opened(WireReader& in) {
   const PairAddress peer = decode_pair_address(in);
   const auto lane = lanes_.find(id);
   if (!in.at_end() || lane == lanes_.end()) return in.at_end();
-  connect_pair(lane->second.pair, peer, traffic_class_of(lane->second.dscp), [this, id](const Status& connected) {
+  connect_pair(lane->second.pair, peer, lane->second.fabric_class, [this, id](const Status& connected) {
     if (!lanes_.contains(id)) return;
     if (!connected.ok()) return fail_lanes(connected);
     lanes_[id].connected = true;
@@ -545,9 +539,9 @@ void StreamSender::limit_unsent(size_t bytes) {
   most_unsent_ = std::max(bytes, kMaxWriteBytes / 2);
 }
 
-void StreamSender::set_dscp(uint8_t dscp) {
+void StreamSender::set_class(FabricClass fabric_class) {
   const std::lock_guard lock(mutex_);
-  dscp_ = dscp;
+  class_ = fabric_class;
 }
 
 void StreamSender::expect_offers() {

@@ -9,6 +9,7 @@
 #include <set>
 
 #include "transport/backend.h"
+#include "transport/verbs/classes.h"
 #include "transport/verbs/placement.h"
 #include "transport/verbs/service.h"
 
@@ -58,13 +59,13 @@ class StreamSender final : public Endpoint {
   double delivery_rate();
   void limit_undelivered(size_t bytes);
   void limit_unsent(size_t bytes);
-  void set_dscp(uint8_t dscp);
+  void set_class(FabricClass fabric_class);
   void expect_offers();
 
  private:
   struct Lane {
     std::shared_ptr<QueuePair> pair;
-    uint8_t dscp = 0;
+    FabricClass fabric_class;
     uint64_t opened_at_ns = 0;
     bool connected = false;
   };
@@ -127,7 +128,7 @@ class StreamSender final : public Endpoint {
   std::map<uint32_t, Lane> lanes_;
   uint32_t last_lane_ = 0;
   uint32_t lane_ = 0;  // that carries the data; 0: none
-  uint8_t dscp_ = 0;
+  FabricClass class_ = class_of({});
   uint32_t writes_in_flight_ = 0;
   uint64_t remote_ring_ = 0;
   uint32_t remote_key_ = 0;

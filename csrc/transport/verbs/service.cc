@@ -124,7 +124,7 @@ void Endpoint::make_pair_later(uint32_t lane, uint32_t sends, uint32_t receives,
   });
 }
 
-void Endpoint::connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class,
+void Endpoint::connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, FabricClass traffic_class,
                             std::function<void(const Status&)> done) {
   service_.run_blocking([weak = weak_from_this(), pair = std::move(pair), peer, traffic_class, done = std::move(done)] {
     const Status status = pair->connect(peer, traffic_class);

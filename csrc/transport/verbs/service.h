@@ -62,7 +62,7 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   // These two call `done` with the mutex held, on another thread. Not at all if the endpoint has gone.
   void make_pair_later(uint32_t lane, uint32_t sends, uint32_t receives,
                        std::function<void(Result<std::shared_ptr<QueuePair>>)> done);
-  void connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, uint8_t traffic_class,
+  void connect_pair(std::shared_ptr<QueuePair> pair, const PairAddress& peer, FabricClass traffic_class,
                     std::function<void(const Status&)> done);
   // Calls `each` for all completions so far.
   template <class Each>

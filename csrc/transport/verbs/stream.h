@@ -29,7 +29,7 @@ namespace theseus::verbs {
 
 // Frames of the side channel. A lane is a queue pair of the connection; there is one for each traffic class in use.
 enum class Signal : uint32_t {
-  Open = 1,   // sender: lane, traffic class, the address and key of its table of offers, PairAddress
+  Open = 1,   // sender: lane, FabricClass, the address and key of its table of offers, PairAddress
   Reset,      // sender: all lanes are given up; bytes acknowledged, and the Ranges of them that were placed
   Data,       // sender: position, bytes
   Opened,     // receiver: lane, the ring's address and key, PairAddress

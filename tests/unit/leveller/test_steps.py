@@ -165,15 +165,13 @@ def test_processes_mark_their_own_connections(name: str) -> None:
         def held(_: int) -> set[FiveTuple]:
             return {IPV4, IPV6}
 
-        assert jobs.tell({IPV4: 2, IPV6: 2}, 6, lambda _: set()) == set(), (
-            "connections of another job are not its to mark"
-        )
-        assert jobs.tell({IPV4: 2, IPV6: 2, FOREIGN: 5}, 6, held) == {IPV4, IPV6}
+        assert jobs.tell({IPV4: 2, IPV6: 2}, 6, lambda _: set()) == {}, "connections of another job are not its to mark"
+        assert jobs.tell({IPV4: 2, IPV6: 2, FOREIGN: 5}, 6, held) == {IPV4: "", IPV6: ""}
         assert await heard() == (8, theseus.LEVEL, 2, 6)
-        assert jobs.tell({IPV4: 1, IPV6: 4, FOREIGN: 5}, 6, held) == {IPV6}
+        assert jobs.tell({IPV4: 1, IPV6: 4, FOREIGN: 5}, 6, held) == {IPV6: ""}
         assert await heard() == (8, theseus.LEVEL, 4, 6)
-        assert jobs.tell({IPV6: 4, FOREIGN: 0}, 6, held) == {IPV6}
-        assert jobs.tell({}, 6, held) == set()
+        assert jobs.tell({IPV6: 4, FOREIGN: 0}, 6, held) == {IPV6: ""}
+        assert jobs.tell({}, 6, held) == {}
         assert await heard() == (8, theseus.LEVEL, 0, 1), "nobody ranks it any more"
         process.close()
 

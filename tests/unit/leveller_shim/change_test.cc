@@ -63,7 +63,18 @@ TEST(Change, AClassOutlastsANewConnection) {
   ASSERT_EQ(scene.a.device.modify_qp(scene.a.qp, &attributes, IBV_QP_STATE), 0);
   connect(scene.a.device, scene.a.qp, attributes);
   EXPECT_EQ(scene.a.device.find(scene.a.qp->qp_num)->traffic_class(), 128 | 2);
-  EXPECT_EQ(scene.a.device.find(scene.a.qp->qp_num)->own_class(), 32 | 2);
+  EXPECT_EQ(scene.a.device.find(scene.a.qp->qp_num)->own_class().traffic_class, 32 | 2);
+}
+
+TEST(Change, SetsTheServiceLevelToo) {
+  Scene scene;
+  Outputs out;
+  scene.a.device.request(scene.a.qp->qp_num, {128, 5}, scene.now, out);
+  scene.take(scene.a, out);
+  scene.settle();
+  ibv_qp_attr now{};
+  scene.verbs.query_qp(scene.a.qp, &now, IBV_QP_AV);
+  EXPECT_EQ(now.ah_attr.sl, 5);
 }
 
 }  // namespace

@@ -50,7 +50,7 @@ TEST(ManyChanges, FewBeginAtOnceAndSilentPeersAreAskedEverMoreSeldom) {
     ibv_qp* const qp = verbs.create_qp(queue, queue, kSends + 1, kReceives, false);
     device.add(qp, kLimits, false);
     connect(device, qp, attributes_for(9999, 0, 0, 0));
-    device.request(qp->qp_num, 128, 1, out);
+    device.request(qp->qp_num, {128}, 1, out);
   }
   device.advance(1, out);
   EXPECT_EQ(out.messages.size(), Config().at_once);

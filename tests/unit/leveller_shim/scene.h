@@ -224,7 +224,7 @@ struct Scene {
   }
   void request(End& end, uint8_t traffic_class) {
     Outputs out;
-    end.device.request(end.qp->qp_num, traffic_class, now, out);
+    end.device.request(end.qp->qp_num, {traffic_class}, now, out);
     take(end, out);
   }
   void advance(End& end) {

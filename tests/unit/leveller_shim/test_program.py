@@ -20,12 +20,15 @@ from leveller.controller.state import ControllerState
 from leveller.core.levels import LowestRateFirst
 from leveller.enforce import Refusing
 from leveller.jobs import theseus
-from leveller.jobs.pairs import QueuePairs
+from leveller.jobs.pairs import NO_TABLE, QueuePairs
 from leveller.jobs.theseus import TheseusJobs
 
 BUILD = Path(os.environ.get("THESEUS_BUILD_DIR", Path(__file__).resolve().parents[3] / "build"))
 SHIM = BUILD / "lib" / "libleveller_rdma.so"
 ECN = 2  # of the program's own
+OWN = 63  # the mark that stands for its class
+# Each priority has the DSCP that it has over TCP.
+TABLE = "0,32,64,96,128,160"
 SECRET = b"a secret of this test"
 
 pytestmark = pytest.mark.skipif(
@@ -65,6 +68,7 @@ async def running(name: str, sockets: tuple[str, str], shims: tuple[bool, bool])
     async with AsyncExitStack() as stack:
         for number in (0, 1):
             environment = {
+                "THESEUS_IB_CLASSES": TABLE,
                 **os.environ,
                 "LD_LIBRARY_PATH": str(BUILD / "tests" / "verbs"),
                 "VERBS_WIRE": wire,
@@ -132,14 +136,14 @@ def test_classes_change_under_a_program(name: str, extended: bool, monkeypatch: 
     async def body() -> None:
         async with agent(monkeypatch) as (socket, pairs), running(name, (socket, socket), (True, True)) as programs:
             await until(lambda: len(pairs.flows) == 2)
-            for dscp in (8, 40, 63, 0, 24):
+            for dscp in (8, 40, 32, 0, 24):
                 await change(dscp, pairs)
             for program in programs:
                 program.say("stop")
             for program in programs:
                 seen = await program.stop()
                 assert 24 << 2 | ECN in seen
-                assert seen <= {dscp << 2 | ECN for dscp in (8, 40, 63, 0, 24)}
+                assert seen <= {dscp << 2 | ECN for dscp in (8, 40, 32, 0, 24)}
 
     run(body())
 
@@ -181,13 +185,51 @@ def test_without_the_other_end_nothing_changes(monkeypatch: pytest.MonkeyPatch) 
             await until(lambda: pairs.flows)
             marks = dict.fromkeys(pairs.flows, 40)
             await until(lambda: all("leveller run" in each.reason for each in pairs.apply(marks).values()))
-            assert [(each.requested, each.effective) for each in pairs.apply(marks).values()] == [(40, 0)]
+            assert [(each.requested, each.effective) for each in pairs.apply(marks).values()] == [(40, OWN)]
             for program in programs:
                 program.say("stop")
             for program in programs:
                 assert await program.stop() == {ECN}
 
     run(body())
+
+
+def test_the_table_of_the_site_gives_the_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two levels share each of its entries here. A flow without a level has the program's class again."""
+    monkeypatch.setenv("THESEUS_IB_CLASSES", "104:3,136,184:5")
+
+    async def body() -> None:
+        async with agent(monkeypatch) as (socket, pairs), running("verbs_opens", (socket,) * 2, (True, True)) as both:
+            await until(lambda: len(pairs.flows) == 2)
+            for dscp in (40, 32, OWN, 0):
+                await change(dscp, pairs)
+            for program in both:
+                program.say("stop")
+            for program in both:
+                assert {104 | ECN} <= await program.stop() <= {ECN, 104 | ECN, 184 | ECN}
+
+    run(body())
+
+
+def test_without_a_table_pairs_stay_in_their_class(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """Each process says so once."""
+    monkeypatch.setenv("THESEUS_IB_CLASSES", "")
+
+    async def body() -> None:
+        async with agent(monkeypatch) as (socket, pairs), running("verbs_opens", (socket,) * 2, (True, True)) as both:
+            await until(lambda: len(pairs.flows) == 2)
+            for dscp in (40, 0):
+                marks = dict.fromkeys(pairs.flows, dscp)
+                await until(lambda marks=marks: all(each.reason == NO_TABLE for each in pairs.apply(marks).values()))
+            for program in both:
+                program.say("stop")
+            for program in both:
+                assert await program.stop() == {ECN}
+
+    run(body())
+    assert capfd.readouterr().err.count("THESEUS_IB_CLASSES") == 2
 
 
 @pytest.mark.parametrize("gid_type", [0, 1], ids=["InfiniBand", "RoCE v1"])

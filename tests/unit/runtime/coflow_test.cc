@@ -139,26 +139,26 @@ TEST(Slack, ACallYieldsUntilItIsWaitedFor) {
   EXPECT_TRUE(yielded) << "the call before it was not needed for half a second";
   EXPECT_FALSE(yields_at_end);
   EXPECT_EQ(Ranking().yielding(0).job_level, 0);
-  EXPECT_LT(Ranking().yielding(0).dscp, Ranking().of(0).dscp);
+  EXPECT_LT(Ranking().yielding(0).mark.priority, Ranking().of(0).mark.priority);
   set_job_level(0, 1);
 }
 
 TEST(Coflow, MarksFollowTheJobsLevelAndShape) {
   const Tagged tagged({.type = Ep});  // from here on requests count as tagged
   const CoflowTag first{.iteration = 0, .micro_batch = 0, .type = Ep}, data{.iteration = 0, .layer = 1, .type = Dp};
-  EXPECT_EQ(urgency_of(first).dscp, 40);
-  EXPECT_EQ(urgency_of(data).dscp, 0);
+  EXPECT_EQ(urgency_of(first).mark.priority, 40);
+  EXPECT_EQ(urgency_of(data).mark.priority, 0);
   set_job_level(1, 2);
   EXPECT_EQ(urgency_of(data).job_level, 1);
-  EXPECT_EQ(urgency_of(data).dscp, 24) << "the job's level goes before its coflows";
+  EXPECT_EQ(urgency_of(data).mark.priority, 24) << "the job's level goes before its coflows";
   set_job_level(0, 1);
   EXPECT_FALSE(configure_coflows({0, 1, 1}, 8, CoflowOrder::ByType).ok());
   EXPECT_FALSE(configure_coflows({1, 1, 1}, 9, CoflowOrder::ByType).ok());
   EXPECT_OK(configure_coflows({4, 2, 4}, 8, CoflowOrder::ByMicroBatch));
-  EXPECT_GT(urgency_of(first).dscp, urgency_of({.iteration = 0, .micro_batch = 3, .type = Ep}).dscp);
+  EXPECT_GT(urgency_of(first).mark.priority, urgency_of({.iteration = 0, .micro_batch = 3, .type = Ep}).mark.priority);
   EXPECT_OK(configure_coflows({4, 2, 4}, 8, CoflowOrder::ByType));
   EXPECT_EQ(urgency_of(first), urgency_of({.iteration = 0, .micro_batch = 3, .type = Ep})) << "they share";
-  EXPECT_GT(urgency_of(first).dscp, urgency_of(data).dscp);
+  EXPECT_GT(urgency_of(first).mark.priority, urgency_of(data).mark.priority);
   EXPECT_OK(configure_coflows({1, 1, 1}, 8, CoflowOrder::ByMicroBatch));
 }
 

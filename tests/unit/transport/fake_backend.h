@@ -230,7 +230,7 @@ class FakeSendConnection final : public SendConnection {
   double delivery_rate() override { return network_.rate(link_->rail); }
   void limit_undelivered(size_t bytes) override { link_->send_capacity = bytes; }
   void limit_unsent(size_t bytes) override { link_->send_capacity = bytes; }
-  void set_dscp(uint8_t /*dscp*/) override {}
+  void set_mark(Mark /*mark*/) override {}
 
  private:
   FakeNetwork& network_;
@@ -282,7 +282,7 @@ class FakeRecvConnection final : public RecvConnection {
     return true;
   }
   void wait_for_data(WaitSet& waits) const override { waits.until(0); }
-  void set_dscp(uint8_t /*dscp*/) override {}
+  void set_mark(Mark /*mark*/) override {}
 
  private:
   const std::shared_ptr<FakeLink> link_;

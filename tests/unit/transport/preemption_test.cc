@@ -198,7 +198,7 @@ TEST(Preemption, BothEndsCarryTheDscp) {
   Stream stream(world), plain(other);
   Urgency marked = kUrgent;
   for (const uint8_t dscp : {uint8_t{24}, uint8_t{40}, uint8_t{0}}) {
-    marked.dscp = dscp;
+    marked.mark = {dscp};
     const int before = connections_with(dscp);
     world.links[0]->set_urgency(marked);
     const uint64_t total = stream.sent + 1;
@@ -211,7 +211,9 @@ TEST(Preemption, BothEndsCarryTheDscp) {
 // Rank 0 has handed over all its messages at level 1, and their end is not delivered.
 class UndeliveredEnd : public ::testing::Test {
  protected:
-  static Urgency at_level(int level) { return {.job = 7, .job_level = level, .dscp = static_cast<uint8_t>(8 * level)}; }
+  static Urgency at_level(int level) {
+    return {.job = 7, .job_level = level, .mark = {static_cast<uint8_t>(8 * level)}};
+  }
 
   void SetUp() override {
     links.set_urgency(at_level(1));
