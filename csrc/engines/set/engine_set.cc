@@ -90,6 +90,7 @@ Status EngineSet::run(const CheckedCall& call) {
     Result<Request> request = select(call);
     if (!request.ok()) return request.status();
     if (request->engine != EngineKind::Nccl) return path.run(*request);
+    if (priorities_in_use()) nccl_priority_.announce(shared_.priority.tag_of_call(), call);
     for_nccl.emplace(*nccl()).add(*request);
     return {};
   };

@@ -17,6 +17,7 @@
 
 #include "base/os/owned_mutex.h"
 #include "engines/nccl/nccl_batch.h"
+#include "engines/nccl/nccl_priority.h"
 #include "engines/plans/engine_rules.h"
 #include "engines/set/data_path.h"
 #include "ranks/comm_config.h"
@@ -84,6 +85,7 @@ class EngineSet {
   // On the host these return at the end of the call, on a GPU when it is queued. A barrier always waits for its end.
   Status run(const CheckedCall& call);
   Status barrier();
+  NcclPriority& nccl_priority() { return nccl_priority_; }
   // Collective.
   Result<LoadedPlan> load_plan(const std::string& file);
   // From any thread. `lock` is the communicator's, which it takes if it must.
@@ -125,7 +127,7 @@ class EngineSet {
   Status prepare_launch(const CheckedCollective& collective, const Request& request) const;
   Status change_memory(Status (Engine::*change)());
 
-  RealComm::Place nccl_place() const;
+  RealComm::Place nccl_place();
   // Chooses the library of the team's GPU calls, and returns the real NCCL's communicator, or null.
   Result<std::unique_ptr<RealComm>> choose_library(Team& team, const CommConfig& config, const Deadline& deadline);
   Status meet_again(const CommConfig& config, const Deadline& deadline);
@@ -141,6 +143,7 @@ class EngineSet {
   const bool follows_buffers_;
   const Operations named_;  // by THESEUS_FALLBACK
   EngineRules rules_;
+  NcclPriority nccl_priority_{teams_[0], config_};
   std::vector<std::string> plan_files_;  // loaded so far, while a second data path may yet start
   std::vector<std::unique_ptr<DataPath>> paths_;
   std::unique_ptr<NcclEngine> owned_nccl_;

@@ -103,9 +103,11 @@ Status EngineSet::start(const Deadline& deadline) {
   return adopt_library(first, std::move(*real));
 }
 
-RealComm::Place EngineSet::nccl_place() const {
+RealComm::Place EngineSet::nccl_place() {
   const bool has_gpu = follows_buffers_ || on_gpu();
-  return {team().ranks, team().rank, has_gpu ? device() : caller_device_.load(), config_.nccl_config, config_.blocking};
+  return nccl_priority_.with_class(
+      {team().ranks, team().rank, has_gpu ? device() : caller_device_.load(), config_.nccl_config, config_.blocking},
+      shared_.priority.bound());
 }
 
 Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const CommConfig& config,
@@ -240,6 +242,7 @@ bool EngineSet::can_share_nccl() const { return has_nccl(library_) && nccl()->co
 
 // Without it, the ranks of the child give the real NCCL a new id.
 void EngineSet::derive_nccl(EngineSet& child, const RealComm::Members& members, const Deadline& deadline) {
+  child.nccl_priority_.share_with(nccl_priority_);
   Result<std::unique_ptr<RealComm>> derived = nccl()->comm().derive(members, child.nccl_place(), deadline);
   if (derived.ok()) {
     child.derived_nccl_ = std::move(*derived);

@@ -70,6 +70,7 @@ class GroupRun {
     CoflowTag coflow;              // the most urgent one, since the caller waits for all calls of the group together
     std::unique_ptr<Batch> batch;  // either this or the next
     std::unique_ptr<NcclBatch> nccl;
+    CheckedCall first_call;
     bool done = false;
 
     const CommParts& parts() const { return path->parts(); }
@@ -89,7 +90,8 @@ class GroupRun {
     DataPath* const path = engines.path_for(kind != Kind::Host);
     return jobs_.emplace_back(Job{&engines, path, kind, last == jobs_.rend() ? 0 : last->number + 1, member.coflow,
                                   kind == Kind::Nccl ? nullptr : path->engine().new_batch(),
-                                  kind == Kind::Nccl ? std::make_unique<NcclBatch>(*engines.nccl()) : nullptr});
+                                  kind == Kind::Nccl ? std::make_unique<NcclBatch>(*engines.nccl()) : nullptr,
+                                  member.call});
   }
 
   // The ranks of one communicator become neighbours. Calls on the host come last, because they wait for their peers.
@@ -111,6 +113,7 @@ class GroupRun {
   Status run_on_nccl() {
     std::vector<NcclBatch*> batches;
     for (Job& job : stage_) {
+      job.engines->nccl_priority().announce(job.coflow, job.first_call);
       batches.push_back(job.nccl.get());
       job.done = true;
     }
