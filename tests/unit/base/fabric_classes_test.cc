@@ -14,9 +14,9 @@ TEST(FabricClasses, AsManyLevelsAsEntriesGetOneEach) {
   for (int levels = 2; levels <= kMarks; ++levels) {
     text += "," + std::to_string(4 * levels);
     const FabricClasses table = FabricClasses::parse(text).value();
-    const MarkedClasses marked(levels, {}, 1);
+    const Marks marks(levels, 1);
     for (int level = 0; level < levels; ++level) {
-      EXPECT_EQ(table.of(marked.mark(level, 0).priority, {160, 0}).traffic_class, 4 * (level + 1)) << text;
+      EXPECT_EQ(table.of(marks.dscp(marks.egress_class(level, 0)), {160, 0}).traffic_class, 4 * (level + 1)) << text;
     }
   }
 }
