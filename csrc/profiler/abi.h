@@ -1,4 +1,4 @@
-// NCCL's profiler interface, as far as this plugin uses it: version 4 (NCCL 2.27) to version 7. Earlier versions do
+// NCCL's profiler interface, as far as this plugin uses it: version 4 (NCCL 2.27) to version 8. Earlier versions do
 // not tell the size of a communicator. Each struct is the beginning of NCCL's, which the plugin only reads.
 #pragma once
 
@@ -56,11 +56,19 @@ struct ProxyOperationEvent {
   int sends;
 };
 
-template <class Kind>
+// From version 8 on; zero unless a plugin asks for it.
+struct Timestamp {
+  uint64_t ns;
+  uint64_t uncertainty;
+};
+struct NoTimestamp {};
+
+template <class Kind, class Time>
 struct Event {
   Kind kind;
   void* parent;
   int rank;
+  [[no_unique_address]] Time time;
   union {
     CollectiveCallEvent call;
     CollectiveEvent collective;
@@ -68,10 +76,16 @@ struct Event {
     ProxyOperationEvent operation;
   };
 };
-using Event4 = Event<uint8_t>;
-using Event5 = Event<uint64_t>;
+using Event4 = Event<uint8_t, NoTimestamp>;
+using Event5 = Event<uint64_t, NoTimestamp>;
+using Event8 = Event<uint64_t, Timestamp>;
+static_assert(offsetof(Event5, call) == 24 && offsetof(Event8, call) == 40);
 
 struct StepState {
+  size_t bytes;
+};
+struct StepState8 {
+  Timestamp time;
   size_t bytes;
 };
 
@@ -91,6 +105,16 @@ struct Plugin5 {
   Code (*start)(void* context, void** handle, const Event5* event);
   Code (*stop)(void* handle);
   Code (*record)(void* handle, int state, const StepState* step);
+  Code (*finalize)(void* context);
+};
+
+struct Plugin8 {
+  const char* name;
+  Code (*init)(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log,
+               void* options);
+  Code (*start)(void* context, void** handle, const Event8* event);
+  Code (*stop)(void* handle, const Event8* event);
+  Code (*record)(void* handle, int state, const StepState8* step);
   Code (*finalize)(void* context);
 };
 

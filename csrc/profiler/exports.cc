@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include <bit>
+#include <type_traits>
 
 #include "profiler/abi.h"
 #include "profiler/watcher.h"
@@ -81,12 +82,12 @@ void* start_collective(void* context, const char* function, const char* type, si
 }
 
 // A call in a graph is no request: NCCL reports its launches only on some ranks. Version 4 does not tell them apart.
-template <class Kind>
-[[gnu::noinline]] void* start_call(void* context, const Event<Kind>& event) {
+template <class AnyEvent>
+[[gnu::noinline]] void* start_call(void* context, const AnyEvent& event) {
   const auto kind = static_cast<uint64_t>(event.kind);
   if (kind == kCollectiveCall && !event.call.captured)
     return start_collective(context, event.call.function, event.call.type, event.call.count);
-  if (kind == kCollective && std::is_same_v<Event<Kind>, Event4>)
+  if (kind == kCollective && std::is_same_v<AnyEvent, Event4>)
     return start_collective(context, event.collective.function, event.collective.type, event.collective.count);
   if (kind == kCollective) return event.parent;
   if (Watched* const watched = kind == kTransfer ? watched_of(context) : nullptr)
@@ -94,15 +95,16 @@ template <class Kind>
   return nullptr;
 }
 
-template <class Kind>
-Code start_event(void* context, void** handle, const Event<Kind>* event) {
+template <class AnyEvent>
+Code start_event(void* context, void** handle, const AnyEvent* event) {
   *handle = event->kind == kProxyStep        ? start_step(event->parent)
             : event->kind == kProxyOperation ? start_operation(context, event->parent, event->operation)
                                              : start_call(context, *event);
   return {};
 }
 
-Code record_state(void* opaque, int state, const StepState* step) {
+template <class State>
+Code record_state(void* opaque, int state, const State* step) {
   const auto handle = std::bit_cast<Handle>(opaque);
   if (state == kStepOnNetwork && handle.role == kStep) {
     if (Link* const link = link_of(handle)) link->steps.post(step->bytes);
@@ -137,6 +139,13 @@ Code init_4(void** context, int* mask, const char* name, uint64_t hash, int host
   return init_5(context, hash, mask, name, hosts, ranks, rank, log);
 }
 
+Code init_8(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log,
+            void* /*options*/) {
+  return init_5(context, hash, mask, name, hosts, ranks, rank, log);
+}
+
+Code stop_8(void* handle, const Event8* /*event*/) { return stop_event(handle); }
+
 Code finalize_context(void* context) {
   if (context != nullptr) unwatch(std::bit_cast<Context>(context).slot);
   return {};
@@ -152,6 +161,7 @@ Plugin4 ncclProfiler_v4{kProfilerName, init_4, start_event, stop_event, record_s
 Plugin5 ncclProfiler_v5 = kPlugin5;
 Plugin5 ncclProfiler_v6 = kPlugin5;
 Plugin5 ncclProfiler_v7 = kPlugin5;
+Plugin8 ncclProfiler_v8{kProfilerName, init_8, start_event, stop_8, record_state, finalize_context};
 }
 // NOLINTEND(readability-identifier-naming)
 

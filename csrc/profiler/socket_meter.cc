@@ -11,6 +11,7 @@
 #include <cstddef>
 #include <cstdlib>
 #include <filesystem>
+#include <utility>
 
 #include "base/clock.h"
 #include "base/os/fork.h"
@@ -22,6 +23,8 @@ namespace {
 
 // A receiver may delay the acknowledgement of so many segments, which says nothing about the network.
 constexpr uint64_t kDelayedSegments = 2;
+constexpr uint64_t kPortionBytes = 16 << 10;
+constexpr uint64_t kDeadAfterNs = 1'500'000'000;  // a flow that is silent for so long needs no portion
 
 std::optional<SocketSample> sample_socket(int descriptor) {
   tcp_info info{};
@@ -73,6 +76,15 @@ uint64_t backlog_between(const SocketSample& before, const SocketSample& after) 
   return never_drained ? elapsed : std::min(elapsed, after.busy_ns - std::min(after.busy_ns, before.busy_ns));
 }
 
+void BacklogPortions::add(FlowCounters& flow, uint64_t now, uint64_t bytes, uint64_t backlog_ns) {
+  bytes_ += bytes;
+  backlog_ns_ += backlog_ns;
+  silent_ns_ = bytes > 0 ? 0 : silent_ns_ + backlog_ns;
+  if (bytes_ < kPortionBytes && silent_ns_ < kDeadAfterNs) return;
+  flow.backlogged_bytes += std::exchange(bytes_, 0);
+  flow.add_backlog(now - std::exchange(backlog_ns_, 0), now);
+}
+
 void SocketMeter::scan() {
   const std::vector<RailDescription> rails = own_rails();
   std::map<int, Connection> found;
@@ -93,8 +105,10 @@ void SocketMeter::scan() {
 }
 
 void SocketMeter::sample() {
+  std::map<FlowCounters*, std::pair<uint64_t, uint64_t>>
+      backlogs;  // the bytes of all connections, and the longest time
   for (auto& [descriptor, connection] : connections_) {
-    auto& [inode, flow, last] = connection;
+    auto& [inode, flow, last, was_idle] = connection;
     const std::optional<SocketSample> next = sample_socket(descriptor);
     // Counters that fall are those of another connection, which has got the descriptor.
     if (!next || next->acknowledged < last.acknowledged || next->received < last.received) continue;
@@ -102,13 +116,17 @@ void SocketMeter::sample() {
     moved_ += bytes + next->received - last.received;
     flow->bytes += bytes;
     flow->acknowledged += bytes;
-    if (const uint64_t backlog = backlog_between(last, *next); backlog > 0) {
-      flow->backlogged_bytes += bytes;
-      flow->add_backlog(next->time_ns - backlog, next->time_ns);
+    // After a pause, a shaper lets a burst through.
+    if (const uint64_t backlog = was_idle ? 0 : backlog_between(last, *next); backlog > 0) {
+      backlogs[flow].first += bytes;
+      backlogs[flow].second = std::max(backlogs[flow].second, backlog);
       backlogged_at_ = next->time_ns;
     }
+    was_idle = bytes == 0 && next->queued == 0;
     last = *next;
   }
+  for (const auto& [flow, backlog] : backlogs)
+    portions_[flow].add(*flow, backlogged_at_, backlog.first, backlog.second);
 }
 
 }  // namespace theseus::profiler

@@ -27,6 +27,18 @@ struct SocketSample {
 // The time between two samples in which the network held the connection up.
 uint64_t backlog_between(const SocketSample& before, const SocketSample& after);
 
+// Passes a flow's backlog on in portions of several segments. Acknowledgements come in bunches, so on a very slow NIC
+// the monitor's short spans would show either nothing or a multiple of the speed.
+class BacklogPortions {
+ public:
+  void add(FlowCounters& flow, uint64_t now, uint64_t bytes, uint64_t backlog_ns);
+
+ private:
+  uint64_t bytes_ = 0;
+  uint64_t backlog_ns_ = 0;
+  uint64_t silent_ns_ = 0;  // of backlog since the last acknowledgement
+};
+
 class SocketMeter {
  public:
   // Looks for new connections, and forgets those that were closed.
@@ -42,9 +54,11 @@ class SocketMeter {
     uint64_t inode;
     FlowCounters* flow;
     SocketSample last;
+    bool was_idle = true;  // between the last two samples
   };
 
   std::map<int, Connection> connections_;  // by descriptor
+  std::map<FlowCounters*, BacklogPortions> portions_;
   uint64_t moved_ = 0;
   uint64_t backlogged_at_ = 0;
 };

@@ -9,7 +9,7 @@
 namespace theseus::profiler {
 namespace {
 
-constexpr uint64_t kSampleLastsNs = 3'000'000'000;
+constexpr uint64_t kSampleLastsNs = 5'000'000'000;
 // A NIC is in use once it has sent this much between two choices, and this part of what the busiest has sent.
 constexpr uint64_t kLeastUseBytes = 32 << 10;
 constexpr uint64_t kLeastUsePart = 100;

@@ -28,10 +28,10 @@ constexpr uint64_t kLingerNs = kSecond;
 constexpr uint64_t kScanNs = kSecond;
 constexpr uint64_t kRetiredNs = 10 * kSecond;
 constexpr uint64_t kSocketsCarryNs = 10 * kSecond;
-// At most this many steps are sampled in a period. If there were more, calls raise no step events for some periods.
+// Only the calls that are made in one of several periods raise step events, and a period times only so many steps.
 constexpr int kStepsInPeriod = 512;
 constexpr uint64_t kPeriodNs = kSecond / 10;
-constexpr uint64_t kRestingPeriods = 3;
+constexpr uint64_t kSampledEvery = 4;
 
 // Of the calling thread's GPU; empty if it has none.
 std::string pci_address_of_gpu() {
@@ -153,10 +153,8 @@ class Watcher {
     if (!counts_flows_) {
       for (const FlowSnapshot& flow : snapshot_flows()) moved_ += flow.acknowledged;
     }
-    if (!samples_steps(now)) return set_mask(kProxyOperation);
-    const bool ran_out = step_quota.exchange(kStepsInPeriod) <= 0;
-    if (ran_out && mask_ != kProxyOperation) rests_until_ = now + kRestingPeriods * kPeriodNs;
-    set_mask(now < rests_until_ ? kProxyOperation : kProxyOperation | kProxyStep);
+    step_quota = kStepsInPeriod;
+    set_mask(samples_steps(now) && ++periods_ % kSampledEvery == 0 ? kProxyOperation | kProxyStep : kProxyOperation);
   }
 
   void set_mask(int mask) {
@@ -177,7 +175,7 @@ class Watcher {
   uint64_t worked_at_ = 0;
   uint64_t scanned_at_ = 0;
   uint64_t period_ends_ = 0;
-  uint64_t rests_until_ = 0;
+  uint64_t periods_ = 0;
 };
 
 }  // namespace

@@ -33,6 +33,22 @@ TEST(SocketBacklog, LeavesOutDelayedAcknowledgementsAndFullReceivers) {
   EXPECT_EQ(backlog_between(socket_at(0, 0, 0, 50'000), full), 0);
 }
 
+TEST(SocketBacklog, ShowsASlowFlowAtItsMeanSpeedAndADeadOneAtOnce) {
+  FlowCounters flow;
+  BacklogPortions portions;
+  uint64_t now = 0;
+  const auto pass = [&](uint64_t ms, uint64_t bytes) { portions.add(flow, now += ms * kMs, bytes, ms * kMs); };
+  pass(500, 0);
+  pass(100, 10'000);
+  EXPECT_EQ(flow.backlogged_ns, 0);
+  pass(400, 10'000);
+  EXPECT_EQ(flow.backlogged_bytes, 20'000);
+  EXPECT_EQ(flow.backlogged_ns, 1000 * kMs);
+  pass(2000, 0);
+  pass(20, 0);
+  EXPECT_EQ(flow.backlogged_ns, 3020 * kMs);
+}
+
 TEST(StepClock, CountsOverlappingStepsOnce) {
   StepClock clock;
   clock.post(100, []() -> uint64_t { return 1000; });
