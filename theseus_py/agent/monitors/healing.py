@@ -99,6 +99,7 @@ class HealingMonitor:
 
     def _judge_host(self, now: float) -> None:
         counts = self._sums.read(self._agent.rank_flow_pages())
+        self._agent.prober.usual = self._directive.rate
         inventory = self._sums.inventory
         if inventory is not self._inventory[0]:
             self._inventory = inventory, msgspec.json.encode(inventory).decode()

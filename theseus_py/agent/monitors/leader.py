@@ -26,6 +26,7 @@ _log = logging.getLogger(__name__)
 _FILLED_BY_A_PROBE = 250e6  # bytes per second that Python can reliably send
 _NEARLY_FILLED = 0.7  # a NIC of which an agent can send this much is judged by what the agent can send
 _MOST_BURST_GAIN = 3.0  # a reference that is slower still has met a fault
+_VERY_SLOW = 1e6  # bytes per second, below which the windows for an unknown speed are too short to learn it
 _SLOW_NICS_SHOWN = 64
 _RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
 _REPORTS = msgspec.msgpack.Decoder(Report)
@@ -82,7 +83,8 @@ class Leader:
         # The plans in use may avoid paths of which a new monitor knows nothing.
         changed |= is_rebuilt and (bool(monitor.marked) or self._has_planned)
         self._has_planned |= changed
-        if changed or monitor.guidance != self.directive.guidance or monitor.causes != self._causes:
+        is_outdated = monitor.guidance != self.directive.guidance or monitor.causes != self._causes
+        if changed or is_outdated or not self.directive.rate / 2 <= self._rate() <= 2 * self.directive.rate:
             self._direct(session)
         return changed
 
@@ -91,9 +93,16 @@ class Leader:
         slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named)[:_SLOW_NICS_SHOWN]
         self._causes = self.monitor.causes
         others = [self.layout.describe(each) for each in self._causes if each.kind != "nic"][:_SLOW_NICS_SHOWN]
-        rate = self.monitor.usual if self.layout.capacity is None else float(self.layout.capacity.max())
+        rate = self._rate()
         window = window_seconds(len(self.hosts), rate)
-        self.directive = Directive(session, self.monitor.guidance, tuple(slow), window, tuple(others))
+        self.directive = Directive(session, self.monitor.guidance, tuple(slow), window, tuple(others), rate)
+
+    def _rate(self) -> float:
+        """Returns the bytes per second that windows and probes must fit; 0: unknown."""
+        assert self.layout is not None and self.monitor is not None
+        if self.layout.capacity is not None:
+            return float(self.layout.capacity.max())
+        return self.monitor.usual or (self.monitor.current if self.monitor.current < _VERY_SLOW else 0.0)
 
     def _decode(self, payloads: Mapping[str, bytes]) -> dict[str, Report]:
         reports = {}

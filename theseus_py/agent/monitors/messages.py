@@ -22,6 +22,7 @@ class Directive(msgspec.Struct, frozen=True):
     slow: tuple[dict[str, Any], ...] = ()  # Layout.slow_nics, for the status
     window: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0  # seconds between two verdicts; 0: not known yet
     causes: tuple[dict[str, Any], ...] = ()  # Layout.describe of each cause that is not in `slow`
+    rate: Annotated[float, msgspec.Meta(ge=0)] = 0.0  # bytes per second of a healthy NIC; 0: not known yet
 
 
 class Report(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -43,6 +43,10 @@ PROBE_BYTES = 512 << 10
 _BURST_BYTES = 256 << 10
 PROBE_SECONDS = 0.5  # one connection, from its first packet to the answer
 _ANSWER_SECONDS = 0.05  # the part of it that is reserved for the answer
+# Behind the job's packets on a very slow NIC, the handshake and the answer alone take longer. They get the time in which
+# a healthy NIC would carry a probe, up to this.
+_MOST_EXTRA_SECONDS = 1.0
+_BURST_PART = 0.2  # of its time, in which a probe that does not arrive whole has used up a burst
 _QUERY_SECONDS = 0.1  # for the rate of a virtual NIC
 _UNLIMITED = 1e15  # bytes per second
 _INTERVAL_SECONDS = 1.0
@@ -151,11 +155,16 @@ class Turns:
 def goodput(arrivals: list[tuple[int, int]], now: int) -> tuple[int, int]:
     """Returns bytes and their duration in ns, from arrival samples (ns, total so far) that start with (begin, 0).
 
-    The first half of the bytes received by `now` is ignored, because it may have been a burst.
+    The first half of the bytes received by `now` is ignored, because it may have been a burst. So is the beginning of a
+    probe that is cut short, whose burst may be most of its bytes.
     """
     total = arrivals[-1][1]
     end = arrivals[-1][0] if total >= PROBE_BYTES else now
     skipped = min(_BURST_BYTES, total // 2)
+    if total < PROBE_BYTES:
+        early = arrivals[0][0] + _BURST_PART * (end - arrivals[0][0])
+        burst = max(so_far for at, so_far in arrivals if at <= early)
+        skipped = max(skipped, burst if burst < total else 0)
     begin, before = next(arrival for arrival in arrivals if arrival[1] >= skipped)
     if before == total:  # everything arrived at once
         begin, before = arrivals[0]
@@ -222,6 +231,7 @@ class Prober:
         self._tasks: set[asyncio.Task[None]] = set()
         self._results: dict[tuple[str, int], tuple[float, float | None, int]] = {}
         self.virtual_nics: dict[str, int] = {}  # the rail of each of this host's virtual NICs, by address
+        self.usual = 0.0  # bytes per second of a healthy NIC; 0: unknown
         self._others: dict[tuple[str, int], tuple[float, float]] = {}  # during the last measurement of each flow
         self._virtual_rates: dict[tuple[str, bool], int] = {}
         channel.on_probe = self.answer
@@ -338,8 +348,9 @@ class Prober:
         if path is None:
             return Measured(0.0, 0.0)  # the members have changed
         meter = _Meter(lambda: self._traffic(path[0]), 0)
+        extra = min(PROBE_BYTES / self.usual, _MOST_EXTRA_SECONDS) if self.usual > 0 else 0.0
         try:
-            there, own = await asyncio.wait_for(self._push(*path), PROBE_SECONDS)
+            there, own = await asyncio.wait_for(self._push(*path, extra), PROBE_SECONDS + extra)
         except PermissionError:
             raise
         except _FAILURES:
@@ -360,16 +371,17 @@ class Prober:
             self._virtual_rates[address, incoming] = await asyncio.wait_for(query, _QUERY_SECONDS)
         return self._virtual_rates.get((address, incoming)) or math.inf
 
-    async def _push(self, source: str, ip: str, port: int) -> tuple[Measured, int]:
+    async def _push(self, source: str, ip: str, port: int, extra: float) -> tuple[Measured, int]:
         """Returns the destination's measurement of one probe, and the bytes that arrived."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + PROBE_SECONDS - _ANSWER_SECONDS
+        sending = PROBE_SECONDS - _ANSWER_SECONDS
+        deadline = loop.time() + sending + extra / 2
         end = await self._channel.open_probe(source, ip, port)
         raw = end.writer.get_extra_info("socket")
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
         # Discard unsent data on close, so that it does not keep loading a slow NIC.
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        end.writer.write(_BUDGET.pack(max(0, int((deadline - loop.time()) * 1e3))))
+        end.writer.write(_BUDGET.pack(max(0, int(min(sending, deadline - loop.time()) * 1e3))))
         sender = asyncio.ensure_future(_send(end.writer))
         try:
             answer = await end.reader.readexactly(_ANSWER.size + _TAG)
@@ -387,7 +399,7 @@ class Prober:
         """Serves one probe of another agent. Raises OSError, TimeoutError or EOFError if it is interrupted."""
         raw = end.writer.get_extra_info("socket")
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
-        head = await asyncio.wait_for(end.reader.readexactly(_BUDGET.size), PROBE_SECONDS)
+        head = await asyncio.wait_for(end.reader.readexactly(_BUDGET.size), PROBE_SECONDS + _MOST_EXTRA_SECONDS)
         seconds = min(_BUDGET.unpack(head)[0] / 1e3, PROBE_SECONDS)
         arrivals = [(time.monotonic_ns(), 0)]
         meter = _Meter(lambda: self._traffic(raw.getsockname()[0]), 1)
