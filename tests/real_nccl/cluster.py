@@ -21,6 +21,8 @@ NAMED_HOST = ["sh", "-c", 'NCCL_HOSTID=host$GROUP_RANK exec "$@"', "sh"]
 STOCK = []
 WATCHED = [*THESEUS, "run", "--watch", "--"]
 UNDER_THESEUS = [*THESEUS, "run", "--no-check", "--"]
+# Up to this rate in bit/s, slow_host.py limits TCP's window.
+SLOW, WINDOW_SECONDS, SEGMENT_BITS, FEWEST_SEGMENTS = 50e6, 0.01, 1500 * 8, 6
 
 
 class Cluster:
@@ -32,7 +34,16 @@ class Cluster:
         with contextlib.ExitStack() as stack:
             self._root = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
             self.bed = stack.enter_context(Testbed(hosts, ranks_per_host, rate))
+            self._fit_tcp()
             self._stack = stack.pop_all()
+
+    def _fit_tcp(self):
+        if (rate := self.bed.shape.rate) is None or rate > SLOW:
+            return
+        segments = max(FEWEST_SEGMENTS, round(rate * WINDOW_SECONDS / SEGMENT_BITS))
+        command = [sys.executable, str(Path(__file__).with_name("slow_host.py")), str(segments)]
+        started = [self.bed.start(host, command) for host in range(self.bed.shape.hosts)]
+        assert [each.wait(60) for each in started] == [0] * len(started)
 
     def __enter__(self):
         return self
