@@ -1,7 +1,7 @@
 """slow_host.py SEGMENTS: fits the TCP of a testbed's host to NICs of a few Mbit/s.
 
 On a real NIC, a packet of 64 KB and a full window take microseconds. Here they would take seconds, during which no
-acknowledgement, probe or heartbeat passes. So packets leave one by one, and a connection has at most SEGMENTS under way.
+acknowledgement, probe or heartbeat passes. So packets leave one by one, and a window has at most SEGMENTS.
 """
 
 import socket

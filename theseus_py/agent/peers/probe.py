@@ -43,8 +43,8 @@ PROBE_BYTES = 512 << 10
 _BURST_BYTES = 256 << 10
 PROBE_SECONDS = 0.5  # one connection, from its first packet to the answer
 _ANSWER_SECONDS = 0.05  # the part of it that is reserved for the answer
-# Behind the job's packets on a very slow NIC, the handshake and the answer alone take longer. They get the time in which
-# a healthy NIC would carry a probe, up to this.
+# Behind the job's packets on a very slow NIC, the handshake and the answer alone take longer. They get the time in
+# which a healthy NIC would carry a probe, up to this.
 _MOST_EXTRA_SECONDS = 1.0
 _BURST_PART = 0.2  # of its time, in which a probe that does not arrive whole has used up a burst
 _QUERY_SECONDS = 0.1  # for the rate of a virtual NIC
