@@ -12,13 +12,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.harness import real_nccl
 from leveller.core.ideal import IdealTime
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.bed import HostProcess
 from theseus_py.testbed.job import rank_environments
 
-__all__ = ["BedJob", "Cluster", "Shape"]
+__all__ = ["ON_NCCL", "BedJob", "Cluster", "Shape"]
 
+# The backends that are NVIDIA's NCCL on emulated GPUs: with its own sockets, and with our net plugin.
+ON_NCCL = ("nccl", "nccl-plugin")
 _ROOT = Path(__file__).resolve().parents[2]
 _RANK = Path(__file__).with_name("leveller_rank.py")
 _PORT = 7400
@@ -56,13 +59,20 @@ class BedJob:
         self._pause = folder / f"{self.name}.pause"
         self._times.touch()
         self._pause.write_text("0")
+        command = [sys.executable, str(_RANK), backend, str(shape.size), str(shape.compute)]
+        command += [str(shape.beside), str(self._times), str(self._pause), str(folder / _EAGER)]
         extra = {**_SETTINGS, "LEVELLER_JOB": self.name}
+        if backend in ON_NCCL:
+            files = {"times": str(self._times), "pause": str(self._pause)}
+            arguments = {"count": shape.size // 4, "compute": shape.compute, **files}
+            command, settings = real_nccl.rank_of(
+                "training.data_parallel", arguments, folder / self.name, theseus=False, plugin=backend != "nccl"
+            )
+            extra |= settings
         environments = rank_environments(bed.shape, self.hosts, 1, number + 1, extra)
         self._ranks = []
         for host, environment in zip(self.hosts, environments, strict=True):
             output = os.open(folder / f"{self.name}-{host}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-            command = [sys.executable, str(_RANK), backend, str(shape.size), str(shape.compute)]
-            command += [str(shape.beside), str(self._times), str(self._pause), str(folder / _EAGER)]
             self._ranks.append(bed.start(host, command, environment=environment, stdout=output, stderr=output))
             os.close(output)
 

@@ -11,6 +11,9 @@ stands what the fluid model says of these very jobs, from their measured times, 
 times fit each other exactly gain most, and real ones never quite do: R by the model with all times up to 3 % off is
 told, too.
 
+The backends nccl and nccl-plugin are NVIDIA's NCCL on emulated GPUs, with its own sockets or our net plugin. Their
+trunk has 10 Mbit/s, and their ranks sum checked numbers without a model.
+
 In two more settings, on Theseus, a job computes beside its all-reduce. They run under LEVELLER with and without slack.
 """
 
@@ -26,8 +29,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
 
-from benchmarks.harness import Result, describe, finish, in_words, parser, table
-from benchmarks.leveller.leveller_bed import BedJob, Cluster, Shape
+from benchmarks.harness import Result, describe, finish, in_words, parser, real_nccl, table
+from benchmarks.leveller.leveller_bed import ON_NCCL, BedJob, Cluster, Shape
 from leveller.core.baselines.cassini import Cassini
 from leveller.core.baselines.crux import Crux
 from leveller.core.baselines.fair import FairShare
@@ -38,6 +41,7 @@ from leveller.sim.jobs import Phase, Transfer
 from leveller.sim.optimum import best
 
 TRUNK, GOODPUT = "100mbit", 100e6 / 8 * 0.956  # bytes a second, headers left out
+NCCL_TRUNK, NCCL_GOODPUT = "10mbit", GOODPUT / 10  # emulated GPUs are slow
 UNIT = 0.4  # seconds
 # Compute and communication of each job, in units.
 SETTINGS = {
@@ -125,8 +129,8 @@ def _inexact(jobs: Sequence[BedJob], seed: int) -> list[Job]:
     ]
 
 
-def _shape(compute: float, sent: float, beside: float = 0, weight: float = 1) -> Shape:
-    return Shape(compute * UNIT, int(sent * UNIT * GOODPUT) // 4 * 4, beside * UNIT, weight)
+def _shape(compute: float, sent: float, beside: float = 0, weight: float = 1, *, goodput: float = GOODPUT) -> Shape:
+    return Shape(compute * UNIT, int(sent * UNIT * goodput) // 4 * 4, beside * UNIT, weight)
 
 
 def _fluid(job: BedJob) -> Job:
@@ -174,9 +178,10 @@ def _in_words(rates: dict[str, float]) -> str:
 def measure(backend: str, count: int, given: argparse.Namespace) -> Measured:
     """One setting: all schemes in turns, `repeats` times."""
     folder = Path(tempfile.mkdtemp(prefix="leveller-"))
-    shapes = [_shape(*each) for each in SETTINGS[count]]
+    trunk, goodput = (NCCL_TRUNK, NCCL_GOODPUT) if backend in ON_NCCL else (TRUNK, GOODPUT)
+    shapes = [_shape(*each, goodput=goodput) for each in SETTINGS[count]]
     try:
-        with Cluster(folder, shapes, backend, TRUNK) as cluster:
+        with Cluster(folder, shapes, backend, trunk) as cluster:
             cluster.measure_alone(given.alone)
             rates: dict[str, list[dict[str, float]]] = {scheme: [] for scheme in SCHEMES}
             for repeat in range(given.repeats):
@@ -259,7 +264,7 @@ def draw(file: Path, all_measured: Sequence[Measured]) -> None:
 def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if it cannot run here."""
     made = parser(__doc__)
-    made.add_argument("--backends", nargs="+", default=None, help="gloo, theseus; default: both")
+    made.add_argument("--backends", nargs="+", default=None, help="gloo, theseus (default: both), nccl, nccl-plugin")
     made.add_argument("--jobs", nargs="+", type=int, choices=list(SETTINGS), help="settings; default: all")
     made.add_argument("--slack", nargs="+", choices=list(SLACK_SETTINGS), help="only these settings with slack")
     made.add_argument("--repeats", type=int, help="5 if not given, 1 with --quick")
@@ -277,6 +282,9 @@ def main() -> int:
 
     if reasons := missing():
         print(f"no virtual cluster can be made here: {reasons[0]}")
+        return 2
+    if set(given.backends or ()) & set(ON_NCCL) and (reason := real_nccl.lacking()):
+        print(reason)
         return 2
     machine = describe()
     print(in_words(machine))

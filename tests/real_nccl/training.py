@@ -1,0 +1,135 @@
+"""The ranks of benchmarks with the traffic of training jobs. A sleep stands for the time that a GPU would compute."""
+
+import itertools
+import time
+from ctypes import byref, c_void_p
+from pathlib import Path
+
+import numpy as np
+from abi.binding import SUM, pointer, size
+
+from real_nccl.cases import FLOAT32, all_reduce
+from real_nccl.priorities import DP, EP, NONE, PP
+
+
+def _is_paused(file, step):
+    try:
+        return step >= int(Path(file).read_text())
+    except FileNotFoundError:
+        return False
+
+
+def data_parallel(rank, count, compute, times, pause):
+    """Computes and sums until it is killed. The files are those of benchmarks/leveller/leveller_rank.py."""
+    comm, data = rank.join(), rank.on_gpu(np.zeros(count, np.float32))
+    for step in itertools.count():
+        while _is_paused(pause, step):
+            time.sleep(0.005)
+        begin = time.monotonic()
+        data[:] = step % 100
+        time.sleep(max(0.0, begin + compute - time.monotonic()))
+        rank.check(all_reduce(rank, comm, data))
+        rank.synchronize()
+        assert (data == step % 100 * rank.ranks).all()
+        end = time.monotonic()
+        if rank.number == 0:
+            print(f"iter {step}: loss 1.0, time {(end - begin) * 1e3:.2f}ms, mfu -100.00%", flush=True)
+            with open(times, "a") as ends:
+                ends.write(f"{end:.6f}\n")
+
+
+class Stage:
+    """One of four ranks: two pipeline stages of two ranks, which share the experts and replicate the other weights."""
+
+    def __init__(self, rank, layers, compute, tokens, gradients):
+        self.rank, self.layers, self.compute, self.tagged = rank, layers, compute, False
+        self.stage, self.place = divmod(rank.number, 2)
+        world = rank.join()
+        self.experts, self.replicas, self.pipeline = (
+            self._split(world, color) for color in (self.stage, self.stage, self.place)
+        )
+        self.beside = rank.new_stream()
+        self.sent, self.received, self.passed = (rank.on_gpu(np.zeros(tokens, np.float32)) for _ in range(3))
+        self.gradients, self.sums = (rank.on_gpu(np.ones(gradients, np.float32)) for _ in range(2))
+        self.calls = 0
+
+    def _split(self, world, color):
+        child = c_void_p()
+        self.rank.check(self.rank.nccl.ncclCommSplit(world, color, self.rank.number, byref(child), None))
+        return child
+
+    def _tag(self, kind):
+        assert self.rank.nccl.theseusSetCoflow(-1, -1, kind if self.tagged else NONE, -1, 0) == 0
+
+    def _wait(self, result):
+        self.rank.check(result)
+        self.rank.driver("cuStreamSynchronize", self.rank.stream)
+
+    def _all_to_all(self):
+        self.calls += 1
+        self.sent[:] = self.calls + self.place
+        half, nccl = len(self.sent) // 2, self.rank.nccl
+        self._tag(EP)
+        buffers = pointer(self.sent), pointer(self.received)
+        self._wait(nccl.ncclAlltoAll(*buffers, size(half), FLOAT32, self.experts, self.rank.stream))
+        assert (self.received == np.repeat([self.calls, self.calls + 1], half)).all()
+
+    def _pass_on(self, sent=None, received=None):
+        """Sends and receives the activations, or their gradients, of the micro-batches with these numbers."""
+        nccl, count = self.rank.nccl, len(self.passed) // 2
+        rest = size(count), FLOAT32, 1 - self.stage, self.pipeline, self.rank.stream
+        self._tag(PP)
+        self.rank.check(nccl.ncclGroupStart())
+        if sent is not None:
+            self.passed[:count] = sent
+            self.rank.check(nccl.ncclSend(pointer(self.passed), *rest))
+        if received is not None:
+            self.passed[count:] = -1
+            self.rank.check(nccl.ncclRecv(pointer(self.passed[count:]), *rest))
+        self._wait(nccl.ncclGroupEnd())
+        assert received is None or (self.passed[count:] == received).all()
+
+    def _layers(self, backward):
+        """As under ZeRO-2, each layer's gradients are summed in each micro-batch, beside what follows."""
+        for _ in range(self.layers):
+            for _ in ("attention, then dispatch", "experts, then combine"):
+                time.sleep(self.compute * (2 if backward else 1))
+                self._all_to_all()
+            if backward:
+                self._tag(DP)
+                buffers = pointer(self.gradients), pointer(self.sums), size(len(self.sums))
+                self.rank.check(self.rank.nccl.ncclAllReduce(*buffers, FLOAT32, SUM, self.replicas, self.beside))
+
+    def iterate(self, micro_batches):
+        """1F1B."""
+        self.sums[:] = 0
+        if self.stage == 0:
+            self._layers(False)
+        self._pass_on(*((0, None) if self.stage == 0 else (None, 0)))
+        for number in range(micro_batches):
+            following = number + 1 if number + 1 < micro_batches else None
+            if self.stage == 1:
+                self._layers(False)
+                self._layers(True)
+                self._pass_on(number, following)
+                continue
+            if following is not None:
+                self._layers(False)
+            self._pass_on(following, number)
+            self._layers(True)
+        self.rank.synchronize()
+        assert (self.sums == 2).all()
+
+
+def pipeline_and_experts(rank, repeats, micro_batches, **plan):
+    """Returns the seconds of iterations without tags and with them, which take turns."""
+    stage, seconds = Stage(rank, **plan), {False: [], True: []}
+    stage.iterate(1)  # connects
+    for repeat in range(repeats):
+        for stage.tagged in (False, True)[:: 1 - 2 * (repeat % 2)]:
+            rank.meet()
+            begin = time.monotonic()
+            stage.iterate(micro_batches)
+            rank.meet()
+            seconds[stage.tagged].append(time.monotonic() - begin)
+    return seconds[False], seconds[True]
