@@ -64,6 +64,7 @@ class Cluster:
             "PYTHONPATH": str(TESTS),
             "OPENBLAS_NUM_THREADS": "1",
             "THESEUS_JOB_ID": self.name,
+            "THESEUS_AGENT": "on",
             "THESEUS_STATE_DIR": str(self._root),
             "NCCL_SOCKET_IFNAME": "=" + ",".join(nics),
             "NCCL_OOB_NET_IFNAME": "=mgmt0",

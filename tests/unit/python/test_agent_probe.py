@@ -188,6 +188,10 @@ def test_the_rate_skips_what_a_bucket_lets_through() -> None:
     # Then silence: that counts, too.
     moved, ns = goodput([(0, 0), (1, 100_000), (2, 200_000)], 500_000_000)
     assert moved * 1e9 / ns < 500_000
+    # A burst that is most of what a slow NIC delivers.
+    trickle = [(ms * 1_000_000, 128_000 + 50 * ms) for ms in range(10, 451, 20)]
+    moved, ns = goodput([(0, 0), (1, 64_000), (2, 128_000), *trickle], 450_000_000)
+    assert moved * 1e9 / ns == pytest.approx(50_000, rel=0.1)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,92 @@
+"""The agents see the calls and the flows of NVIDIA's NCCL through the profiler plugin."""
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from real_nccl.cluster import THESEUS, UNDER_THESEUS, WATCHED, Cluster
+from theseus_py.testbed import missing
+
+COUNT = 1 << 19
+SIMPLE = {"NCCL_PROTO": "Simple"}
+
+
+@pytest.fixture
+def cluster(newest):
+    if missing():
+        pytest.skip(missing()[0])
+    with Cluster(newest, hosts=3, ranks_per_host=2, rate="8mbit") as made:
+        yield made
+
+
+def findings(cluster):
+    return (cluster.theseus("diagnose") or {}).get("findings", [])
+
+
+def culprits(cluster):
+    return [(each["kind"], [rank["rank"] for rank in each["ranks"]]) for each in findings(cluster) if each["ranks"]]
+
+
+def test_diagnose_names_the_cause_under_stock_nccl(cluster):
+    cluster.start("loops.sums", WATCHED, SIMPLE, count=COUNT)
+    cluster.until_watched()
+    answer = cluster.theseus("diagnose", host=2)
+    assert (answer["hosts"], answer["processes"], answer["findings"]) == (3, 6, [])
+
+    (cluster.folder / "pause3").touch()
+    (finding,) = cluster.until(lambda: [each for each in findings(cluster) if each["ranks"]])
+    last = finding["ranks"][0]["last_call"]
+    assert (finding["kind"], finding["ranks"][0]["rank"], finding["waiting"]) == ("not_entered", 3, [0, 1, 2, 4, 5])
+    assert (last["kind"], last["count"], last["dtype"]) == ("AllReduce", COUNT, "float32")
+    assert last["request"] + 1 == finding["request"]
+    (cluster.folder / "pause3").unlink()
+
+    cluster.bed.cap(1, 1, 0.1)
+    named = cluster.until(lambda: [each for each in findings(cluster) if each["kind"] == "slow_nic"])
+    assert [(each["host"], each["nic"]) for each in named] == [("host1", "eth1")]
+
+    cluster.job.processes[4].send_signal(signal.SIGSTOP)
+    cluster.until(lambda: culprits(cluster) == [("stopped", [4])])
+
+
+def test_the_health_of_a_nic_follows_its_cap_under_theseus(cluster):
+    cluster.start("loops.sums", UNDER_THESEUS, SIMPLE, count=COUNT)
+    cluster.until_watched()
+    cluster.bed.cap(2, 0, 0.5)
+    slow = cluster.until(cluster.slow_nics)
+    assert list(slow) == [(2, 0)] and slow[2, 0] == pytest.approx(0.5, abs=0.19)
+    cluster.bed.cap(2, 0, 1.0)
+    cluster.until(lambda: not cluster.slow_nics())
+
+
+def test_sampled_steps_count_what_the_nic_carries(newest):
+    """Sockets stand in for RDMA here, so the steps' times mean nothing."""
+    if missing():
+        pytest.skip(missing()[0])
+    with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
+        cluster.start("loops.sums", UNDER_THESEUS, {**SIMPLE, "THESEUS_PROFILER_FLOWS": "steps"}, count=1 << 16)
+
+        def counted():
+            monitor = (cluster.theseus("status") or {}).get("monitor") or {}
+            return sum(moved for host, _, moved, *_ in monitor.get("flows", []) if host.endswith("host1"))
+
+        assert cluster.until(lambda: (moved := counted()) > 10 << 20 and moved) < 1.5 * cluster.bed.bytes()[0][0].sent
+
+
+def test_a_job_whose_hosts_cannot_meet_goes_on_with_a_warning(newest):
+    if missing():
+        pytest.skip(missing()[0])
+    with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
+        cluster.start("cases.sums_and_messages", WATCHED, {"THESEUS_PROFILER_ROOT": "10.77.255.1"})
+        cluster.results()
+    assert [rank for rank, line in cluster.lines if "THESEUS_PROFILER_ROOT" in line] == [0]
+
+
+def test_the_user_hears_of_an_nccl_without_the_interface(release, tmp_path):
+    environment = {**os.environ, **release.environment(tmp_path)}
+    done = subprocess.run(
+        [*THESEUS, "run", "--watch", "true"], env=environment, capture_output=True, text=True, check=True
+    )
+    assert ("2.21.5" in done.stderr and "2.27 or newer" in done.stderr) == (release.version < (2, 27))
