@@ -140,9 +140,9 @@ int QueuePair::modify(ibv_qp_attr* attributes, int mask) {
   const bool addressed = (mask & IBV_QP_AV) != 0;
   const bool has_dscp = addressed && verbs_.has_dscp(asked.ah_attr);
   if (has_dscp && wanted_.has_value() && refusal_ == 0) {
-    // The class is LEVELLER's, the two ECN bits are the application's.
-    asked.ah_attr.grh.traffic_class =
-        (wanted_->traffic_class & ~kEcnBits) | (asked.ah_attr.grh.traffic_class & kEcnBits);
+    // The class is LEVELLER's. The application supplies the two ECN bits where that has none, as in FabricClasses::of.
+    const int ecn = (wanted_->traffic_class & kEcnBits) == 0 ? asked.ah_attr.grh.traffic_class & kEcnBits : 0;
+    asked.ah_attr.grh.traffic_class = static_cast<uint8_t>(wanted_->traffic_class | ecn);
     asked.ah_attr.sl = wanted_->service_level;
   }
   const int error = verbs_.modify_qp(qp_, &asked, mask);

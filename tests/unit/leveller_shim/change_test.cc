@@ -66,6 +66,17 @@ TEST(Change, AClassOutlastsANewConnection) {
   EXPECT_EQ(scene.a.device.find(scene.a.qp->qp_num)->own_class().traffic_class, 32 | 2);
 }
 
+TEST(Change, TheEcnBitsOfTheSitesClassOutlastANewConnection) {
+  Scene scene;
+  scene.request(scene.a, 104 | 2);
+  scene.settle(100);
+  ibv_qp_attr attributes = attributes_for(scene.b.qp->qp_num, 0, 0, 32);
+  attributes.qp_state = IBV_QPS_RESET;
+  ASSERT_EQ(scene.a.device.modify_qp(scene.a.qp, &attributes, IBV_QP_STATE), 0);
+  connect(scene.a.device, scene.a.qp, attributes);
+  EXPECT_EQ(scene.a.device.find(scene.a.qp->qp_num)->traffic_class(), 104 | 2);
+}
+
 TEST(Change, SetsTheServiceLevelToo) {
   Scene scene;
   Outputs out;
