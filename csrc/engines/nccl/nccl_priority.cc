@@ -91,24 +91,26 @@ RealComm::Place NcclPriority::with_class(RealComm::Place place, CoflowType bound
   if (!plugin && !for_verbs.has_value()) return place;
   const Result<nccl::Library>& library = nccl::Library::get();
   if (!library.ok() || std::cmp_less(library->version(), kFirstWithClass)) return place;
+  int traffic_class = for_verbs.value_or(0);
   if (plugin) {
     const auto own = static_cast<uint8_t>(std::in_range<uint8_t>(config_.traffic_class) ? config_.traffic_class : 0);
-    name_ = name_.value_or(RunningCall::name_for(team_.id, own));
+    traffic_class = name_.value_or(RunningCall::name_for(team_.id, own));
+    name_ = traffic_class;
     device_ = place.device;
-    if (const Status opened = open_byte(); !opened.ok()) warn_of_lost_tags(opened.message());
+    if (const Status opened = open_byte(traffic_class); !opened.ok()) warn_of_lost_tags(opened.message());
   } else {
     classed_as_ = bound;
   }
-  place.config = config_with_class(place.config, plugin ? *name_ : *for_verbs);
+  place.config = config_with_class(place.config, traffic_class);
   return place;
 }
 
 // Not at the first tagged call, which may be under a capture, where nothing can be pinned.
-Status NcclPriority::open_byte() {
+Status NcclPriority::open_byte(int name) {
   const Result<cuda::Driver*> found = cuda::driver();
   if (device_ < 0 || !found.ok() || *found == nullptr) return {};
   cuda::Driver& driver = **found;
-  running_ = RunningCall::named(*name_);
+  running_ = RunningCall::named(name);
   if (running_ == nullptr) return Status::usage("the process has too many communicators");
   const std::span<uint8_t> memory = RunningCall::memory();
   static const Status& pinned =

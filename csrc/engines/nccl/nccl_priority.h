@@ -29,7 +29,7 @@ class NcclPriority {
   void announce(const CoflowTag& tag, const CheckedCall& call);
 
  private:
-  Status open_byte();
+  Status open_byte(int name);
   Status write_code(uint8_t code, cuda::Stream stream);
 
   const Team& team_;
