@@ -13,6 +13,15 @@ constexpr uint64_t kSampleLastsNs = 5'000'000'000;
 // A NIC is in use once it has sent this much between two choices, and this part of what the busiest has sent.
 constexpr uint64_t kLeastUseBytes = 32 << 10;
 constexpr uint64_t kLeastUsePart = 100;
+constexpr uint64_t kLeastSampleBytes = 32 << 10;
+
+// A few small steps take the network's latency, and would make a healthy NIC seem slow. Steps that last for much of the
+// period are held up, however small they are.
+bool shows_speed(const StepSample& sample, uint64_t period_ns) {
+  return std::ranges::any_of(sample, [period_ns](const auto& each) {
+    return each.second.bytes >= kLeastSampleBytes || each.second.busy_ns >= period_ns / 2;
+  });
+}
 
 // For a port that this library's transport cannot use, such as EFA's, and that no rank has therefore described.
 NicId id_of_other_port(const std::string& host, const std::string& port) {
@@ -90,7 +99,7 @@ void StepMeter::count(uint64_t now, StepSample sample) {
   const uint64_t before = std::exchange(counted_at_, now);
   if (before == 0 || now <= before) return;
   moved_ += static_cast<uint64_t>(all_carried);
-  const bool is_fresh = !sample.empty();
+  const bool is_fresh = shows_speed(sample, now - before);
   if (is_fresh) {
     sample_ = std::move(sample);
     sampled_at_ = now;

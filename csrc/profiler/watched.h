@@ -4,6 +4,8 @@
 // rank's call page. A rank that has no peer on another host has no proxy operations, and so shows only its calls.
 #pragma once
 
+#include <pthread.h>
+
 #include <atomic>
 #include <cstdint>
 #include <memory>
@@ -26,16 +28,18 @@ struct Identity {
   int rank = 0;
 };
 
-// The time in which a link has steps on the network, and their bytes. One thread writes it.
+// The time in which a link has steps on the network, and their bytes. Under PXN, several proxy threads of a process
+// with several GPUs may serve one link; only the steps of the first count.
 class StepClock {
  public:
   void post(uint64_t bytes, uint64_t (*now)() = now_ns) {
+    if (!is_writer()) return;
     if (steps_++ == 0) time_.store(time_.load(kRelaxed) - 2 * now() + 1, kRelaxed);
     posted_ += bytes;
   }
   // NCCL does not repeat a step's size, so each counts as the mean of those on the network.
   void complete(uint64_t (*now)() = now_ns) {
-    if (steps_ == 0) return;
+    if (!is_writer() || steps_ == 0) return;
     const uint64_t bytes = posted_ / steps_;
     posted_ -= bytes;
     bytes_.store(bytes_.load(kRelaxed) + bytes, kRelaxed);
@@ -51,6 +55,13 @@ class StepClock {
 
  private:
   static constexpr auto kRelaxed = std::memory_order_relaxed;
+  bool is_writer() {
+    const pthread_t self = pthread_self();
+    pthread_t writer = writer_.load(kRelaxed);
+    return writer == self || (writer == pthread_t{} && writer_.compare_exchange_strong(writer, self, kRelaxed));
+  }
+
+  std::atomic<pthread_t> writer_{};
   // Twice the ends less the beginnings of its busy periods, plus 1 during one: a single word, which cannot be torn.
   std::atomic<uint64_t> time_{0};
   std::atomic<uint64_t> bytes_{0};

@@ -54,7 +54,11 @@ class Watcher {
   }
 
   std::optional<uint32_t> add(const Identity& identity, int* mask, std::string gpu) {
-    if (entries_.size() == kSlots) return std::nullopt;
+    if (entries_.size() == kSlots) {
+      if (!std::exchange(was_full_, true))
+        warn_user("the profiler watches only " + std::to_string(kSlots) + " communicators of a process at a time");
+      return std::nullopt;
+    }
     while (entries_.contains(++last_slot_ % kSlots)) {
     }
     const uint32_t slot = last_slot_ % kSlots;
@@ -166,6 +170,7 @@ class Watcher {
   const bool counts_flows_ = !uses_net_plugin();
   std::map<uint32_t, Entry> entries_;  // by slot
   uint32_t last_slot_ = 0;
+  bool was_full_ = false;
   std::deque<std::pair<uint64_t, std::unique_ptr<Watched>>> retired_;  // with the time of their end
   std::string gpu_;
   SocketMeter sockets_;

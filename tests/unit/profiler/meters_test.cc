@@ -3,6 +3,7 @@
 
 #include <filesystem>
 #include <fstream>
+#include <thread>
 
 #include "profiler/own_rails.h"
 #include "profiler/socket_meter.h"
@@ -58,6 +59,18 @@ TEST(StepClock, CountsOverlappingStepsOnce) {
   clock.complete([]() -> uint64_t { return 1030; });
   EXPECT_EQ(clock.busy_ns(2000), 30);
   EXPECT_EQ(clock.bytes(), 400);
+}
+
+TEST(StepClock, LeavesOutTheStepsOfASecondThread) {
+  StepClock clock;
+  clock.post(100, []() -> uint64_t { return 1000; });
+  std::thread([&clock] {
+    clock.post(300, []() -> uint64_t { return 1010; });
+    clock.complete([]() -> uint64_t { return 1020; });
+  }).join();
+  EXPECT_EQ(clock.bytes(), 0);
+  clock.complete([]() -> uint64_t { return 1030; });
+  EXPECT_EQ(clock.bytes(), 100);
 }
 
 // Two GPUs, each on a switch with one RDMA device: one of InfiniBand's kind, and one of EFA's.
@@ -119,6 +132,19 @@ TEST_F(TwoPorts, ASampleStandsForAllThatTheNearestPortCarries) {
   EXPECT_EQ(flow.peer_nic, 22);
   EXPECT_EQ(flow.backlogged_bytes, 1'500'000);
   EXPECT_EQ(flow.backlogged_ns, 15 * kMs);
+}
+
+TEST_F(TwoPorts, SmallStepsDoNotStandForWhatThePortCarries) {
+  StepMeter meter(sysfs_, false);
+  carry(1'000'000, 0);
+  meter.choose_nics("0000:0a:00.0");
+  meter.count(100 * kMs, {});
+  carry(2'000'000, 0);
+  meter.count(120 * kMs, {{host_, {100'000, kMs}}});
+  carry(3'000'000, 0);
+  meter.count(140 * kMs, {{host_, {16, 10'000}}});  // a barrier
+  EXPECT_EQ(only_flow().backlogged_bytes, 2'000'000);
+  EXPECT_EQ(only_flow().backlogged_ns, 20 * kMs);
 }
 
 TEST_F(TwoPorts, APortThatNoRankHasDescribedBecomesARail) {
