@@ -71,7 +71,9 @@ def _has_entered(member: Member, request: int) -> bool:
 
 def _implied_waits(communicator: Communicator) -> Iterator[tuple[Actor, Member, Wait]]:
     """A rank of the real NCCL may show no wait, but cannot have finished a collective that another has not entered."""
-    members = [member for _, member in communicator.members.values() if member.profiled]
+    profiled = (member for _, member in communicator.members.values() if member.profiled)
+    # Sends and receives may have pushed a rank's last collective out of its recorded calls.
+    members = [member for member in profiled if _last_request(member) or not member.calls_from]
     if not members:
         return
     last = members[0]

@@ -322,3 +322,12 @@ def test_a_rank_of_the_real_nccl_that_queues_fewer_calls_is_not_at_fault() -> No
     scene.waits[3, "world"] = Wait(5.0, 0.0, 1)
     scene.call(1, "world")
     assert scene.causes() == []
+
+
+def test_a_rank_of_the_real_nccl_whose_transfers_hide_its_last_collective_is_not_blamed() -> None:
+    members = (
+        Member("world", 0, 2, "", (Call("AllReduce", 7, 10, order=9, age=5.0),), profiled=True),
+        Member("world", 1, 2, "", (Call("send", 0, 10, peer=0, order=50, age=4.0),), calls_from=50, profiled=True),
+    )
+    host = Host("h0", "h0", tuple(Process(1000 + each.rank, (each,)) for each in members))
+    assert judge(Evidence((host,))).findings == []
