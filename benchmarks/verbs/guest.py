@@ -20,10 +20,13 @@ from benchmarks.healing.nic_variants import ADAPTED, known_variants
 from benchmarks.verbs.leveller_host import DSCP_OF_LEVEL, OWN_DSCP, SITE, leveller
 from benchmarks.verbs.plugin import plugin
 from benchmarks.verbs.rxe_bed import LinkState, RxeBed, make_topology
+from benchmarks.verbs.under_nccl import under_nccl
 from theseus_py.testbed import Shape
 
 # Low, because one emulated processor moves the packets of all NICs.
 RATE = 20e6
+# It also runs the emulated GPUs.
+NCCL_RATE = RATE / 4
 CALL_SECONDS = 1.0
 # The planner starts slowly on the one processor, which it shares with all ranks and NICs.
 HEALING_SECONDS = 30.0
@@ -233,7 +236,7 @@ def training(quick: bool) -> Iterator[Result]:
 
 PARTS: dict[str, Callable[[bool], Iterator[Result]]] = {
     part.__name__: part for part in (bandwidth, healing, faults, marks, training)
-} | {"plugin": lambda quick: plugin(RATE, quick)}
+} | {"plugin": lambda quick: plugin(RATE, quick), "nccl": lambda quick: under_nccl(NCCL_RATE, quick)}
 
 
 def main() -> int:

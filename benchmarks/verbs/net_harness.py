@@ -14,15 +14,17 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 VERSIONS = (8, 10, 11, 12)
 HANDLE_BYTES = 128
-HOST, CUDA = 1, 2
+HOST, CUDA, DMABUF = 1, 2, 4
 INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR = 4, 5, 6
 # NCCL's default buffer of a connection.
 STEPS, STEP_BYTES = 8, 512 << 10
+TAG = 3
 _GUARD = b"\xa5" * 64
 _PATTERN = random.Random(0).randbytes(4 << 20)
 _LOGGER = c.CFUNCTYPE(None, c.c_int, c.c_ulong, c.c_char_p, c.c_int, c.c_char_p, c.c_void_p)
@@ -77,14 +79,18 @@ def until(step: Callable[[], T | None], seconds: float = 60) -> T:
 class Plugin:
     """One version of a plugin, initialised for one communicator."""
 
-    def __init__(self, library: str, version: int, traffic_class: int = -1) -> None:
-        self.version, self.warning = version, ""
+    def __init__(self, library: str | int, version: int, traffic_class: int = -1) -> None:
+        """`library`: its path, or the address of its table."""
+        self.version, self.warning, self.optional = version, "", True
         names = functions_of(version)
-        table = (c.c_void_p * (1 + len(names))).in_dll(c.CDLL(library), f"ncclNetPlugin_v{version}")
+        if isinstance(library, str):
+            library = c.addressof(c.c_char.in_dll(c.CDLL(library), f"ncclNetPlugin_v{version}"))
+        table = (c.c_void_p * (1 + len(names))).from_address(library)
         self.name = c.string_at(table[0] or 0).decode()
         self._functions = {name: c.CFUNCTYPE(c.c_int)(at) for name, at in zip(names, table[1:], strict=True) if at}
         self._logger = _LOGGER(self._log)
         self._config = c.c_int(traffic_class)
+        self._handles: dict[bytes, Any] = {}  # a transport may keep the state of connect in them
         self._context: list[c.c_void_p] = []
         self._size: Any = c.c_int if version == 8 else c.c_size_t
         self._profiler = [] if version == 8 else [None]
@@ -125,32 +131,32 @@ class Plugin:
         assert memory.endswith(_GUARD)
         return properties
 
-    def listen(self) -> tuple[c.c_void_p | None, bytes]:
+    def listen(self, device: int = 0) -> tuple[c.c_void_p | None, bytes]:
         """Returns the listener and its handle."""
         handle = c.create_string_buffer(bytes(HANDLE_BYTES) + _GUARD, HANDLE_BYTES + len(_GUARD))
-        listener = self._made("listen", *self._context, 0, handle)
+        listener = self._made("listen", *self._context, device, handle)
         assert listener is not None
         assert handle.raw.endswith(_GUARD)
         return listener, handle.raw[:HANDLE_BYTES]
 
-    def connect(self, handle: bytes) -> c.c_void_p | None:
+    def connect(self, handle: bytes, device: int = 0) -> c.c_void_p | None:
         """None: call again."""
         config = [c.byref(self._config)] if self.version == 10 else []
-        copy = c.create_string_buffer(handle, HANDLE_BYTES)
-        return self._made("connect", *self._context, 0, *config, copy, after=[c.byref(c.c_void_p())])
+        copy = self._handles.setdefault(handle, c.create_string_buffer(handle, HANDLE_BYTES))
+        return self._made("connect", *self._context, device, *config, copy, after=[c.byref(c.c_void_p())])
 
     def accept(self, listener: c.c_void_p | None) -> c.c_void_p | None:
         """None: call again."""
         return self._made("accept", listener, after=[c.byref(c.c_void_p())])
 
-    def pair(self) -> tuple[c.c_void_p, c.c_void_p]:
-        """Returns both ends of a connection. NCCL closes the listener as soon as it has accepted."""
-        listener, handle = self.listen()
+    def pair(self, source: int = 0, destination: int = 0) -> tuple[c.c_void_p, c.c_void_p]:
+        """Returns both ends, on two devices. NCCL closes the listener as soon as it has accepted."""
+        listener, handle = self.listen(destination)
         assert self.accept(listener) is None
         ends: list[Any] = [None, None]
 
         def step() -> bool | None:
-            ends[:] = ends[0] or self.connect(handle), ends[1] or self.accept(listener)
+            ends[:] = ends[0] or self.connect(handle, source), ends[1] or self.accept(listener)
             return all(ends) or None
 
         until(step)
@@ -161,21 +167,41 @@ class Plugin:
         """Returns the memory handle."""
         return self._made("regMr", end, buffer, c.c_size_t(len(buffer)), kind)
 
-    def isend(self, end: c.c_void_p, address: int, size: int, region: Any = None) -> c.c_void_p | None:
-        """None: call again."""
-        return self._made("isend", end, c.c_void_p(address), self._size(size), 3, region, *self._profiler)
+    def register_dmabuf(self, end: c.c_void_p, buffer: Any, descriptor: int) -> c.c_void_p | None:
+        """The same for a GPU's memory."""
+        return self._made("regMrDmaBuf", end, buffer, c.c_size_t(len(buffer)), CUDA, c.c_uint64(0), descriptor)
 
-    def irecv(self, end: c.c_void_p, address: int, size: int, region: Any = None, count: int = 1) -> c.c_void_p | None:
-        """None: call again. With LL, NCCL presets the request to 1 for "completion is optional"."""
-        values = [c.c_void_p(address), self._size(size), c.c_int(3), region or c.c_void_p()]
-        return self._made("irecv", end, count, *map(c.byref, values), *self._profiler, preset=int(self.version > 8))
+    def isend(self, end: c.c_void_p, address: int, size: int, region: Any = None, tag: int = TAG) -> c.c_void_p | None:
+        """None: call again."""
+        return self._made("isend", end, c.c_void_p(address), self._size(size), tag, region, *self._profiler)
+
+    def irecv(self, end: c.c_void_p, address: int, size: int, region: Any = None) -> c.c_void_p | None:
+        """None: call again."""
+        return self.irecv_group(end, [(address, size, TAG)], region)
+
+    def irecv_group(self, end: c.c_void_p, buffers: Sequence[tuple[int, int, int]], region: Any) -> c.c_void_p | None:
+        """`buffers`: address, size and tag. With LL, NCCL presets the request to 1 for "completion is optional"."""
+        count = len(buffers)
+        columns = zip((c.c_void_p, self._size, c.c_int), zip(*buffers, strict=True), strict=True)
+        arrays = [(kind * count)(*values) for kind, values in columns] + [(c.c_void_p * count)(*[region] * count)]
+        events = [(c.c_void_p * count)() for _ in self._profiler]
+        return self._made("irecv", end, count, *arrays, *events, preset=int(self.version > 8 and self.optional))
+
+    def iflush(self, end: c.c_void_p, address: int, size: int, region: Any) -> c.c_void_p | None:
+        """None: there is nothing to wait for."""
+        return self._made("iflush", end, 1, *map(c.byref, (c.c_void_p(address), c.c_int(size), region)), preset=1)
+
+    def test_group(self, request: c.c_void_p | None, count: int) -> list[int] | None:
+        """Returns the sizes once it is done; the request is then gone."""
+        done, sizes = c.c_int(-1), (c.c_int * count)(*[-1] * count)
+        self.call("test", request, c.byref(done), sizes)
+        assert done.value in (0, 1)
+        return list(sizes) if done.value else None
 
     def test(self, request: c.c_void_p | None) -> int | None:
-        """Returns the size once it is done; the request is then gone."""
-        done, size = c.c_int(-1), c.c_int(-1)
-        self.call("test", request, c.byref(done), c.byref(size))
-        assert done.value in (0, 1)
-        return size.value if done.value else None
+        """The same for one buffer."""
+        sizes = self.test_group(request, 1)
+        return None if sizes is None else sizes[0]
 
     def finalize(self) -> None:
         """Ends the communicator."""
@@ -198,6 +224,7 @@ class End:
         self.region = plugin.register(end, self.buffer)
         self.requests: deque[tuple[c.c_void_p, int]] = deque()
         self.done = 0
+        self._refused: int | None = None  # the size of a send that is to be posted again
 
     def _address(self, number: int) -> int:
         return c.addressof(self.buffer) + number % self.steps * self.step_bytes
@@ -211,11 +238,16 @@ class End:
 
     def send(self, sizes: Iterator[int]) -> int | None:
         """Posts what fits, and returns the size of a send that is done."""
-        while len(self.requests) < self.steps and (size := next(sizes, None)) is not None:
-            number = self.done + len(self.requests)
-            c.memmove(self._address(number), content(number, size), size)
+        while len(self.requests) < self.steps:
+            number, size = self.done + len(self.requests), self._refused
+            if size is None:
+                if (size := next(sizes, None)) is None:
+                    break
+                c.memmove(self._address(number), content(number, size), size)
             request = self.plugin.isend(self.end, self._address(number), size, self.region)
-            assert request is not None, "a connection must hold 32 requests"
+            self._refused = size if request is None else None
+            if request is None:
+                break
             self.requests.append((request, size))
         if (size := self._oldest()) is not None:
             c.memset(self._address(self.done - 1), 0xEE, size)
@@ -255,7 +287,7 @@ def transfer(sender: End, receiver: End, sizes: list[int], each: Callable[[int],
 
 
 class TwoProcesses:
-    """An endless checked stream of whole steps, from a process with the first environment to one with the second."""
+    """An endless checked stream on each device, from a process with the first environment to one with the second."""
 
     def __init__(self, library: str, environments: Iterable[Mapping[str, str]]) -> None:
         self.sender, self.receiver = (
@@ -300,20 +332,24 @@ class TwoProcesses:
 
 
 def stream(library: str, role: str) -> None:
-    """Runs until standard input ends."""
+    """Runs until standard input ends. As in a collective, no connection gets far ahead of the others."""
     plugin = Plugin(library, VERSIONS[-1])
+    devices = range(plugin.devices())
     if role == "send":
-        handle = bytes.fromhex(input())
-        step = End(plugin, until(lambda: plugin.connect(handle))).send
+        handles = [bytes.fromhex(word) for word in input().split()]
+        ends = [End(plugin, until(partial(plugin.connect, handles[device], device))) for device in devices]
     else:
-        listener, handle = plugin.listen()
-        print(handle.hex(), flush=True)
-        step = End(plugin, until(lambda: plugin.accept(listener))).receive
-    sizes = iter(lambda: STEP_BYTES, None)
-    while not select.select([sys.stdin], [], [], 0)[0]:
-        until(lambda: step(sizes))
-        if role == "receive":
-            print(flush=True)
+        listeners = [plugin.listen(device) for device in devices]
+        print(*(handle.hex() for _, handle in listeners), flush=True)
+        ends = [End(plugin, until(partial(plugin.accept, listener))) for listener, _ in listeners]
+    while not select.select([sys.stdin], [], [], 0.001)[0]:
+        for end in ends:
+            room = min(each.done for each in ends) + STEPS - end.done - len(end.requests)
+            sizes = iter([STEP_BYTES] * room)
+            if role == "send":
+                end.send(sizes)
+            elif end.receive(sizes) is not None:
+                print(flush=True)
 
 
 if __name__ == "__main__":

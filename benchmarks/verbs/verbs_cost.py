@@ -24,7 +24,7 @@ LINE_BYTES_PER_SECOND = 400e9 / 8
 INSTRUCTIONS_PER_SECOND = 3e9
 # callgrind would count an instruction for each byte of a `rep movsb`.
 _VECTOR_COPIES = {"GLIBC_TUNABLES": "glibc.cpu.x86_rep_movsb_threshold=0x1000000"}
-_EMULATOR = re.compile(r"\(anonymous namespace\)::(post_send|post_recv|poll_cq|req_notify_cq)\(")
+EMULATOR = re.compile(r"\(anonymous namespace\)::(post_send|post_recv|poll_cq|req_notify_cq)\(")
 
 
 def inclusive_costs(profile: str) -> dict[tuple[str, str], int]:
@@ -55,7 +55,7 @@ def count(function: str, size: int, registered: bool, messages: int) -> float:
         )
         costs = inclusive_costs(profile.read())
     whole = sum(cost for (_, callee), cost in costs.items() if callee.startswith(f"theseus::{function}"))
-    emulator = sum(cost for (_, callee), cost in costs.items() if _EMULATOR.match(callee))
+    emulator = sum(cost for (_, callee), cost in costs.items() if EMULATOR.match(callee))
     if not 0 < emulator < whole:
         raise ValueError(f"the profile of {PROGRAM} lacks {function} or the emulator: build it with its symbols")
     return (whole - emulator) / messages

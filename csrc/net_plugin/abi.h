@@ -11,6 +11,8 @@ namespace theseus::nccl_net {
 
 inline constexpr size_t kHandleBytes = 128;
 inline constexpr int kHostMemory = 1;
+inline constexpr int kGpuMemory = 2;
+inline constexpr int kDmaBuf = 4;
 inline constexpr int kNoTrafficClass = -1;
 inline constexpr int kLevelWarn = 2;
 inline constexpr int kLevelInfo = 3;
@@ -75,7 +77,8 @@ static_assert(sizeof(Properties11) == 112 && sizeof(Properties12) == 128);
 struct AcceptAndRegister {
   Code (*accept)(void* listener, void** receiver, void** offload);
   Code (*register_memory)(void* connection, void* data, size_t bytes, int kind, void** region);
-  void (*register_dma_buf)();
+  Code (*register_dma_buf)(void* connection, void* data, size_t bytes, int kind, uint64_t offset, int fd,
+                           void** region);
   Code (*deregister_memory)(void* connection, void* region);
 };
 

@@ -10,12 +10,14 @@ namespace theseus::nccl_net {
 namespace {
 
 enum FrameKind : uint32_t {
-  kPeer = 1,
+  kPeer = 1,   // the rail of its device, and the record
   kIntroduce,  // from the sender: this connection introduces the agents
   kMember,     // of Membership
+  kFirstOfDataPath = 16,
 };
 constexpr size_t kMaxControlBytes = 1 << 20;
 constexpr size_t kMaxKeptControlBytes = 16 << 20;
+constexpr size_t kMaxUnheardFrames = 4096;
 
 // The hosts whose agents a connection of this process introduces. One for each is enough. For the watch thread.
 std::set<std::string>& introduced_hosts() {
@@ -34,7 +36,8 @@ CommId Control::id_of(const Hello& hello) {
                    "connection " + std::to_string(hello.rail) + " " + std::to_string(hello.channel));
 }
 
-std::shared_ptr<Control> Control::dial(const Device& device, const Id128& listener, std::vector<Address> addresses) {
+std::shared_ptr<Control> Control::dial(const Process& process, int rail, const Id128& listener,
+                                       std::vector<Address> addresses) {
   const Id128 random = random_id();
   const Hello hello{.communicator = listener,
                     .purpose = Purpose::NetPlugin,
@@ -42,20 +45,20 @@ std::shared_ptr<Control> Control::dial(const Device& device, const Id128& listen
                     .destination = kReceiver,
                     .rail = static_cast<int32_t>(random.high),
                     .channel = static_cast<int32_t>(random.low)};
-  auto control = std::make_shared<Control>(device, id_of(hello), kSender);
-  device.server->loop().post([control, hello, addresses = std::move(addresses)] {
+  auto control = std::make_shared<Control>(process, id_of(hello), kSender, rail);
+  process.server->loop().post([control, hello, addresses = std::move(addresses)] {
     FrameSession::Options options = control->session_options();
     options.addresses = addresses;
-    control->session_ = FrameSession::dial(*control->device_.server, hello, {}, std::move(options));
-    control->session_->send(kPeer, encode(control->device_.self));
+    control->session_ = FrameSession::dial(*control->process_.server, hello, {}, std::move(options));
+    control->send_self();
   });
   return control;
 }
 
-std::shared_ptr<Control> Control::accept(const Device& device, const Hello& hello, Socket socket) {
-  auto control = std::make_shared<Control>(device, id_of(hello), kReceiver);
-  control->session_ = FrameSession::accept(*device.server, hello, std::move(socket), control->session_options());
-  control->session_->send(kPeer, encode(device.self));
+std::shared_ptr<Control> Control::accept(const Process& process, int rail, const Hello& hello, Socket socket) {
+  auto control = std::make_shared<Control>(process, id_of(hello), kReceiver, rail);
+  control->session_ = FrameSession::accept(*process.server, hello, std::move(socket), control->session_options());
+  control->send_self();
   return control;
 }
 
@@ -83,23 +86,49 @@ FrameSession::Options Control::session_options() {
 
 // Destructors call this, and shared_from_this() may throw.
 void Control::close() {
-  device_.server->loop().post([self = weak_from_this().lock()] { self->end("it was closed here"); });
+  process_.server->loop().post([self = weak_from_this().lock()] { self->end("it was closed here"); });
 }
 
-Result<std::vector<Peer>> Control::peers() const {
+void Control::listen(Listener listener) {
+  process_.server->loop().post([self = shared_from_this(), listener = std::move(listener)] {
+    for (const Frame& frame : std::exchange(self->unheard_, {})) listener(frame);
+    if (self->other_has_left()) return listener(std::nullopt);
+    self->listener_ = listener;
+  });
+}
+
+void Control::send(uint32_t type, std::string payload) {
+  process_.server->loop().post([self = shared_from_this(), type, payload = std::move(payload)] {
+    if (const auto session = self->session_) session->send(type, payload);  // a copy: this may end it
+  });
+}
+
+Result<bool> Control::has_met() const {
   const bool left = other_has_left();
   const std::lock_guard lock(mutex_);
-  if (!peers_.empty() || !left) return peers_;
-  return Status::remote("the other end cannot be reached, no longer listens, or runs another version of Theseus: " +
-                        departures_->message_of(1 - rank_));
+  if (peers_.empty()) {
+    if (!left) return false;
+    return Status::remote("the other end cannot be reached, no longer listens, or runs another version of Theseus: " +
+                          departures_->message_of(1 - rank_));
+  }
+  if (peers_[kSender].rdma.usable == peers_[kReceiver].rdma.usable) return true;
+  // NCCL has placed its buffers by what each end's devices can do.
+  const Peer& without = peers_[peers_[kSender].rdma.usable ? kReceiver : kSender];
+  return Status::usage("one end uses RDMA, and " + without.host_name + " cannot: " + without.rdma.why_not +
+                       "; mend that, or set THESEUS_NET=tcp on all ranks");
 }
 
 void Control::take(const Frame& frame) {
   if (frame.type == kPeer && peers_.empty()) {
-    Result<Peer> other = decode_peer(frame.payload);
+    WireReader in(frame.payload);
+    const auto rail = in.number<uint32_t>();
+    Result<Peer> other = decode_peer(in.raw(in.left()));
     if (!other.ok()) return end(other.status().message());
-    if (other->server.empty() || other->backups >= other->rails.size()) return end("it names no NIC");
-    meet(std::move(*other));
+    if (other->server.empty() || other->backups >= other->rails.size() || rail >= other->own_rails())
+      return end("it names no NIC");
+    meet(std::move(*other), static_cast<int>(rail));
+  } else if (frame.type >= kFirstOfDataPath && unheard_.size() < kMaxUnheardFrames) {
+    listener_ ? listener_(frame) : unheard_.push_back(frame);
   } else if (frame.type == kIntroduce && rank_ == kReceiver && !peers_.empty() && membership_ == nullptr) {
     introduce_agents();
   } else if (frame.type == kMember && membership_ != nullptr) {
@@ -109,12 +138,17 @@ void Control::take(const Frame& frame) {
   }
 }
 
-void Control::meet(Peer other) {
-  session_->add_addresses(listeners_of(device_.self, other));
+void Control::send_self() {
+  session_->send(kPeer, WireWriter().number(static_cast<uint32_t>(rail_of(rank_))).raw(encode(process_.self)).take());
+}
+
+void Control::meet(Peer other, int rail) {
+  session_->add_addresses(listeners_of(process_.self, other));
   {
     const std::lock_guard lock(mutex_);
-    peers_.assign(2, device_.self);
+    peers_.assign(2, process_.self);
     peers_[1 - rank_] = std::move(other);
+    rails_[1 - rank_] = rail;
   }
   const Peer& own = peers_[kSender];
   const Peer& receiver = peers_[kReceiver];
@@ -132,6 +166,7 @@ void Control::introduce_agents() {
 void Control::end(const std::string& why) {
   departures_->add(1 - rank_, {Departure::Kind::Abnormal, why});
   if (session_ != nullptr) std::exchange(session_, nullptr)->close();
+  if (listener_) std::exchange(listener_, nullptr)(std::nullopt);
   if (membership_ == nullptr) return;
   std::exchange(membership_, nullptr)->stop();
   if (rank_ == kSender) introduced_hosts().erase(peers_[kReceiver].host);

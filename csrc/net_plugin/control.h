@@ -1,19 +1,22 @@
 // The session beside each of NCCL's connections. Its ends exchange their Peer records over it, introduce their hosts'
-// agents to each other, and learn from its end that the other has left. It outlives resets and moves between NICs.
+// agents to each other, open queue pairs, and learn from its end that the other has left. It outlives resets and moves
+// between NICs.
 //
 // The watch thread serves it, so neither end waits for the other to call the plugin. Once it is set up, silence does
 // not end it: RDMA may work where TCP does not, and NCCL waits for a paused rank.
 #pragma once
 
+#include <array>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
 #include <vector>
 
+#include "bootstrap/control/departures.h"
 #include "bootstrap/frame_session.h"
 #include "hot_swap/membership.h"
 #include "net_plugin/device.h"
-#include "transport/multirail/multirail.h"
 
 namespace theseus::nccl_net {
 
@@ -24,19 +27,31 @@ inline constexpr int kReceiver = 1;
 class Control : public std::enable_shared_from_this<Control> {
  public:
   // Both stay open until close(), or until the other end closes.
-  static std::shared_ptr<Control> dial(const Device& device, const Id128& listener, std::vector<Address> addresses);
+  static std::shared_ptr<Control> dial(const Process& process, int rail, const Id128& listener,
+                                       std::vector<Address> addresses);
   // On the watch thread, as is offer(), which takes the further connections with the same id_of().
-  static std::shared_ptr<Control> accept(const Device& device, const Hello& hello, Socket socket);
+  static std::shared_ptr<Control> accept(const Process& process, int rail, const Hello& hello, Socket socket);
   void offer(const Hello& hello, Socket socket);
   static CommId id_of(const Hello& hello);
-  // `rank`: kSender or kReceiver.
-  Control(const Device& device, const CommId& id, int rank) : device_(device), id_(id), rank_(rank) {}
+  // `rank`: kSender or kReceiver. `rail`: of the device that NCCL has chosen for this end.
+  Control(const Process& process, const CommId& id, int rank, int rail)
+      : process_(process), id_(id), rank_(rank), rails_{rail, rail} {}
   void close();
+
+  // Frames of the data path, whose types are from 16 on. The listener runs on the watch thread. It gets all that have
+  // come or will come, and then nothing for the end of the session.
+  using Listener = std::function<void(const std::optional<Frame>&)>;
+  void listen(Listener listener);
+  void send(uint32_t type, std::string payload);
 
   const CommId& id() const { return id_; }
   int rank() const { return rank_; }
-  // Of both ends, by rank; empty until the other's has come. An error if it never will.
-  Result<std::vector<Peer>> peers() const;
+  // Whether the ends know each other. An error if they never will, or cannot work together.
+  Result<bool> has_met() const;
+  // These three once they do.
+  const std::vector<Peer>& both() const { return peers_; }
+  const Peer& other() const { return peers_[static_cast<size_t>(1 - rank_)]; }
+  int rail_of(int rank) const { return rails_[static_cast<size_t>(rank)]; }
   const std::shared_ptr<Departures>& departures() const { return departures_; }
   bool other_has_left() const { return departures_->count() > 0; }
 
@@ -44,18 +59,22 @@ class Control : public std::enable_shared_from_this<Control> {
   // These run on the watch thread.
   FrameSession::Options session_options();
   void take(const Frame& frame);
-  void meet(Peer other);
+  void send_self();
+  void meet(Peer other, int rail);
   void introduce_agents();
   void end(const std::string& why);
 
-  const Device& device_;
+  const Process& process_;
   const CommId id_;
   const int rank_;
+  std::array<int, 2> rails_;
   const std::shared_ptr<Departures> departures_ = std::make_shared<Departures>(2);
   mutable std::mutex mutex_;  // guards peers_, which only the watch thread writes
   std::vector<Peer> peers_;
   std::shared_ptr<FrameSession> session_;  // null after its end
   std::shared_ptr<Membership> membership_;
+  Listener listener_;
+  std::vector<Frame> unheard_;  // before listen()
 };
 
 }  // namespace theseus::nccl_net

@@ -3,9 +3,11 @@
 
 #include "base/log.h"
 #include "net_plugin/abi.h"
-#include "net_plugin/receiver.h"
-#include "net_plugin/sender.h"
+#include "net_plugin/rdma/receiver.h"
+#include "net_plugin/rdma/sender.h"
 #include "net_plugin/setup.h"
+#include "net_plugin/tcp/receiver.h"
+#include "net_plugin/tcp/sender.h"
 
 namespace theseus::nccl_net {
 namespace {
@@ -15,31 +17,66 @@ constexpr int kMaxConnections = 65536;
 constexpr size_t kMaxAdvertisedBytes = size_t{1} << 30;  // NCCL cuts longer transfers at this
 
 std::atomic<Logger> nccl_logger{nullptr};
+std::atomic<int> most_grouped{1};
+
+// Of a communicator. Before version 11, all of the process share one.
+struct Context {
+  int traffic_class = kNoTrafficClass;
+  std::shared_ptr<Registry> sent = std::make_shared<Registry>(/*receives=*/false);
+  std::shared_ptr<Registry> received = std::make_shared<Registry>(/*receives=*/true);
+};
+
+Context& shared_context() {
+  static auto& context = *new Context;
+  return context;
+}
+
+// What NCCL holds of a listener, and of an end.
+struct Listening {
+  std::shared_ptr<Registry> received;
+  Listener listener;
+};
+using EndHandle = std::shared_ptr<End>;
+
+End& end_of(void* handle) { return **static_cast<EndHandle*>(handle); }
 
 // NCCL keeps the last warning for ncclGetLastError.
-Code report(const Status& status) {
-  const Logger logger = nccl_logger.load();
-  if (!status.ok() && logger != nullptr) {
+[[gnu::noinline]] Code warn(const Status& status) {
+  if (const Logger logger = nccl_logger.load(); logger != nullptr) {
     logger(kLevelWarn, ~0UL, __FILE__, __LINE__, "NET/Theseus: %s", status.message().c_str());
   }
   // Older releases of NCCL do not know this code.
   return status.code() == Code::Timeout ? Code::RemoteError : status.code();
 }
 
-Status check_device(int device) {
-  THESEUS_TRY(Device::get().status());
-  if (device == 0) return {};
-  return Status::argument("there is no device " + std::to_string(device) + ": all NICs are behind device 0");
+Code report(const Status& status) { return status.ok() ? Code::Success : warn(status); }
+
+template <class Made>
+Code hand_out(const Result<Made*>& made, void** out) {
+  *out = made.ok() ? *made : nullptr;
+  return report(made.status());
+}
+
+Result<const Device*> device_at(int device) {
+  const Result<Process>& process = Process::get();
+  if (!process.ok()) return process.status();
+  if (device >= 0 && device < std::ssize(process->devices)) return &process->devices[static_cast<size_t>(device)];
+  return Status::argument("there is no device " + std::to_string(device) + ": the process has " +
+                          std::to_string(process->devices.size()));
 }
 
 Code init_8(Logger logger) {
   nccl_logger.store(logger);
-  const Result<Device>& device = Device::get();
-  if (device.ok() && logger != nullptr) {
-    logger(kLevelInfo, kLogInit | kLogNet, __FILE__, __LINE__, "NET/Theseus: using %s over %s", device->name.c_str(),
-           device->self.rdma.usable ? "verbs" : "TCP");
+  const Result<Process>& process = Process::get();
+  if (!process.ok()) return warn(process.status());
+  most_grouped = process->uses_rdma() ? kMaxGrouped : 1;
+  std::string names;
+  for (const Device& device : process->devices) names += (names.empty() ? "" : ", ") + device.name;
+  if (logger != nullptr) {
+    logger(kLevelInfo, kLogInit | kLogNet, __FILE__, __LINE__, "NET/Theseus: using %s over %s", names.c_str(),
+           process->uses_rdma() ? "verbs" : "TCP");
   }
-  return report(device.status());
+  return Code::Success;
 }
 
 Code init_10(Logger logger, void* /*profiler*/) { return init_8(logger); }
@@ -47,33 +84,34 @@ Code init_10(Logger logger, void* /*profiler*/) { return init_8(logger); }
 Code init_context(void** context, uint64_t /*communicator*/, CommunicatorConfig* config, Logger logger,
                   void* /*profiler*/) {
   const Code code = init_8(logger);
-  if (code == Code::Success) *context = new CommunicatorConfig(config == nullptr ? CommunicatorConfig() : *config);
+  if (code == Code::Success) *context = new Context{config == nullptr ? kNoTrafficClass : config->traffic_class};
   return code;
-}
-
-Code finalize(void* context) {
-  delete static_cast<CommunicatorConfig*>(context);
-  return Code::Success;
 }
 
 Code set_attributes(void* /*context*/, void* /*attributes*/) { return Code::Success; }
 
 Code count_devices(int* count) {
-  *count = Device::get().ok() ? 1 : 0;
+  *count = Process::get().ok() ? static_cast<int>(Process::get()->devices.size()) : 0;
   return Code::Success;
 }
 
 template <class Properties>
 Code get_properties(int device, Properties* out) {
-  if (const Status known = check_device(device); !known.ok()) return report(known);
+  const Result<const Device*> found = device_at(device);
+  if (!found.ok()) return warn(found.status());
+  const Device& own = **found;
   *out = {};
-  out->name = Device::get()->name.c_str();
-  out->memory_kinds = kHostMemory;
-  out->megabits = Device::get()->megabits;
+  out->name = own.name.c_str();
+  out->pci_path = own.pci_path.empty() ? nullptr : own.pci_path.c_str();
+  out->guid = own.guid;
+  out->memory_kinds = own.memory_kinds;
+  out->megabits = own.megabits;
+  out->port = own.port;
   out->max_connections = kMaxConnections;
-  out->max_grouped = 1;
+  out->max_grouped = most_grouped;
   if constexpr (requires { out->part_count; }) {
     out->part_count = 1;
+    out->parts[0] = device;
     out->max_transfer_bytes = out->max_collective_bytes = kMaxAdvertisedBytes;
   }
   if constexpr (requires { out->max_batched; }) out->max_batched = 1;
@@ -81,99 +119,113 @@ Code get_properties(int device, Properties* out) {
   return Code::Success;
 }
 
-Code listen_8(int device, void* handle, void** listener) {
-  const Status known = check_device(device);
-  *listener = known.ok() ? new Listener(*Device::get(), handle) : nullptr;
-  return report(known);
+Code listen_context(void* context, int device, void* handle, void** listener) {
+  const Result<const Device*> own = device_at(device);
+  *listener = own.ok() ? new Listening{static_cast<Context*>(context)->received,
+                                       Listener(*Process::get(), (*own)->rail, handle)}
+                       : nullptr;
+  return report(own.status());
 }
 
-Code listen_context(void* /*context*/, int device, void* handle, void** listener) {
-  return listen_8(device, handle, listener);
+Code listen_8(int device, void* handle, void** listener) {
+  return listen_context(&shared_context(), device, handle, listener);
 }
 
 // Leaves `out` null while `control` is.
-template <class End, class... Arguments>
-Code open_end(const Result<std::shared_ptr<Control>>& control, void** out, Arguments... arguments) {
+template <class Rdma, class Tcp, class... Arguments>
+Code open_end(const Result<std::shared_ptr<Control>>& control, const std::shared_ptr<Registry>& registry, void** out,
+              Arguments... arguments) {
   *out = nullptr;
   if (!control.ok() || *control == nullptr) return report(control.status());
-  std::unique_ptr<Connection> end = std::make_unique<End>(*control, arguments...);
+  EndHandle end = Process::get()->uses_rdma() ? EndHandle(std::make_shared<Rdma>(*control, registry, arguments...))
+                                              : std::make_shared<Tcp>(*control, arguments...);
   const Status opened = end->open();
-  if (opened.ok()) *out = end.release();
+  opened.ok() ? void(*out = new EndHandle(std::move(end))) : end->close();
   return report(opened);
 }
 
+Code connect_with(const Context& context, int traffic_class, int device, void* handle, void** sender) {
+  const Result<const Device*> own = device_at(device);
+  return open_end<RdmaSender, TcpSender>(own.ok() ? connect_to(*Process::get(), (*own)->rail, handle) : own.status(),
+                                         context.sent, sender, traffic_class);
+}
+
 Code connect_10(int device, CommunicatorConfig* config, void* handle, void** sender, void** /*offload*/) {
-  const Status known = check_device(device);
-  return open_end<Sender>(known.ok() ? connect_to(*Device::get(), handle) : known, sender,
-                          config == nullptr ? kNoTrafficClass : config->traffic_class);
+  return connect_with(shared_context(), config == nullptr ? kNoTrafficClass : config->traffic_class, device, handle,
+                      sender);
 }
 
 Code connect_8(int device, void* handle, void** sender, void** offload) {
   return connect_10(device, nullptr, handle, sender, offload);
 }
 
-Code connect_context(void* context, int device, void* handle, void** sender, void** offload) {
-  return connect_10(device, static_cast<CommunicatorConfig*>(context), handle, sender, offload);
+Code connect_context(void* context, int device, void* handle, void** sender, void** /*offload*/) {
+  const Context& own = *static_cast<Context*>(context);
+  return connect_with(own, own.traffic_class, device, handle, sender);
 }
 
 Code accept_next(void* listener, void** receiver, void** /*offload*/) {
-  return open_end<Receiver>(static_cast<Listener*>(listener)->accept(), receiver);
+  Listening& own = *static_cast<Listening*>(listener);
+  return open_end<RdmaReceiver, TcpReceiver>(own.listener.accept(), own.received, receiver);
 }
 
-// Pieces are copied, so the NICs need no access to NCCL's buffers.
-Code register_memory(void* connection, void* /*data*/, size_t /*bytes*/, int kind, void** region) {
-  *region = connection;
-  return report(kind == kHostMemory ? Status() : Status::argument("this plugin takes only host memory"));
+Code register_dma_buf(void* connection, void* data, size_t bytes, int kind, uint64_t offset, int fd, void** region) {
+  return hand_out(end_of(connection).register_memory({data, bytes, kind != kHostMemory, fd, offset}), region);
 }
 
-Code deregister_memory(void* /*connection*/, void* /*region*/) { return Code::Success; }
-
-Code post(void* connection, void* data, size_t bytes, void** request) {
-  const Result<Request*> posted = static_cast<Connection*>(connection)->post(data, bytes);
-  *request = posted.ok() ? *posted : nullptr;
-  return report(posted.status());
+Code register_memory(void* connection, void* data, size_t bytes, int kind, void** region) {
+  return register_dma_buf(connection, data, bytes, kind, 0, -1, region);
 }
 
-Code refuse(const std::string& why, void** request) {
+Code deregister_memory(void* connection, void* region) {
+  end_of(connection).deregister_memory(region);
+  return Code::Success;
+}
+
+[[gnu::noinline]] Code refuse(const char* why, void** request) {
   *request = nullptr;
-  return report(Status::argument(why));
+  return warn(Status::argument(why));
 }
 
-// A tag only chooses among the buffers of one grouped receive.
-Code send_10(void* sender, void* data, size_t bytes, int /*tag*/, void* /*region*/, void* /*event*/, void** request) {
+Code send_10(void* sender, void* data, size_t bytes, int tag, void* region, void* /*event*/, void** request) {
   if (bytes > kMaxMessageBytes) return refuse("a message must be shorter than 2 GiB", request);
-  return post(sender, data, bytes, request);
+  const Buffer buffer{data, bytes, tag, region};
+  return hand_out(end_of(sender).post({&buffer, 1}), request);
 }
 
 Code send_8(void* sender, void* data, int bytes, int tag, void* region, void** request) {
   return send_10(sender, data, static_cast<size_t>(bytes), tag, region, nullptr, request);
 }
 
-template <class Size>
-Code receive_one(void* receiver, int count, void** data, Size* sizes, int* /*tags*/, void** /*regions*/,
-                 void** request) {
-  if (count != 1) return refuse("a receive has one buffer (maxRecvs), not " + std::to_string(count), request);
-  if (std::cmp_less(sizes[0], 0)) return refuse("a receive has a negative size", request);
-  return post(receiver, data[0], static_cast<size_t>(sizes[0]), request);
+// `call`: End::post or End::flush.
+template <auto call, class Size>
+Code with_buffers(void* receiver, int count, void** data, Size* sizes, int* tags, void** regions, void** request) {
+  if (count < 1 || count > most_grouped.load(std::memory_order_relaxed)) {
+    return refuse("a receive has no buffer, or more than maxRecvs", request);
+  }
+  Buffer buffers[kMaxGrouped];
+  for (int index = 0; index < count; ++index) {
+    if (std::cmp_less(sizes[index], 0)) return refuse("a receive has a negative size", request);
+    buffers[index] = {data[index], static_cast<size_t>(sizes[index]), tags == nullptr ? 0 : tags[index],
+                      regions[index]};
+  }
+  return hand_out((end_of(receiver).*call)({buffers, static_cast<size_t>(count)}), request);
 }
 
 Code receive_10(void* receiver, int count, void** data, size_t* sizes, int* tags, void** regions, void** /*events*/,
                 void** request) {
-  return receive_one(receiver, count, data, sizes, tags, regions, request);
+  return with_buffers<&End::post>(receiver, count, data, sizes, tags, regions, request);
 }
 
-// Host memory needs none.
-Code flush(void* /*receiver*/, int /*count*/, void** /*data*/, int* /*sizes*/, void** /*regions*/, void** request) {
-  *request = nullptr;
-  return Code::Success;
+Code flush(void* receiver, int count, void** data, int* sizes, void** regions, void** request) {
+  return with_buffers<&End::flush>(receiver, count, data, sizes, nullptr, regions, request);
 }
 
 Code test(void* request, int* done, int* sizes) {
-  auto* const own = static_cast<Request*>(request);
-  const Result<std::optional<size_t>> bytes = own->connection->test(*own);
-  *done = bytes.ok() && bytes->has_value() ? 1 : 0;
-  if (*done != 0 && sizes != nullptr) *sizes = static_cast<int>(bytes->value_or(0));
-  return report(bytes.status());
+  auto& own = *static_cast<Request*>(request);
+  const Result<bool> finished = own.end->test(own, sizes);
+  *done = finished.ok() && *finished ? 1 : 0;
+  return report(finished.status());
 }
 
 template <class Object>
@@ -182,16 +234,19 @@ Code destroy(void* object) {
   return Code::Success;
 }
 
-constexpr AcceptAndRegister kSetUp{accept_next, register_memory, nullptr, deregister_memory};
-constexpr TestAndClose kFinish{
-    flush, test, destroy<Connection>, destroy<Connection>, destroy<Listener>, nullptr, nullptr,
-};
+Code close_end(void* connection) {
+  end_of(connection).close();
+  return destroy<EndHandle>(connection);
+}
+
+constexpr AcceptAndRegister kSetUp{accept_next, register_memory, register_dma_buf, deregister_memory};
+constexpr TestAndClose kFinish{flush, test, close_end, close_end, destroy<Listening>, nullptr, nullptr};
 constexpr DataPath kDataPath{kSetUp, send_10, receive_10, kFinish, nullptr};
 
 template <class Properties>
 constexpr ContextPlugin<Properties> kContextPlugin{
-    kPluginName,     init_context, count_devices, get_properties, listen_context,
-    connect_context, kDataPath,    finalize,      set_attributes,
+    kPluginName,     init_context, count_devices,    get_properties, listen_context,
+    connect_context, kDataPath,    destroy<Context>, set_attributes,
 };
 
 }  // namespace
@@ -199,7 +254,10 @@ constexpr ContextPlugin<Properties> kContextPlugin{
 // NOLINTBEGIN(readability-identifier-naming): NCCL's names
 extern "C" {
 Plugin8 ncclNetPlugin_v8{
-    kPluginName, init_8, count_devices, get_properties, listen_8, connect_8, kSetUp, send_8, receive_one<int>, kFinish,
+    kPluginName,    init_8,   count_devices,
+    get_properties, listen_8, connect_8,
+    kSetUp,         send_8,   with_buffers<&End::post, int>,
+    kFinish,
 };
 Plugin10 ncclNetPlugin_v10{kPluginName, init_10, count_devices, get_properties, listen_8, connect_10, kDataPath};
 ContextPlugin<Properties11> ncclNetPlugin_v11 = kContextPlugin<Properties11>;

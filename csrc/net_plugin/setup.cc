@@ -11,8 +11,8 @@
 namespace theseus::nccl_net {
 namespace {
 
-// The last character is the version of the handle, the control frames and the pieces.
-constexpr std::string_view kHandleMagic = "THESNET2";
+// The last character is the version of the handle, the control frames and the data paths.
+constexpr std::string_view kHandleMagic = "THESNET3";
 
 constexpr size_t kHandleAddresses = 4;  // the control connection learns the others
 static_assert(kHandleMagic.size() + sizeof(Id128) + 1 + kHandleAddresses * Address::kWireBytes <= kHandleBytes);
@@ -50,9 +50,9 @@ Result<Handle> read_handle(const void* bytes, const Peer& self) {
 // One connection, from the first call of connect() to the last.
 class Attempt {
  public:
-  Attempt(const Device& device, const Handle& handle)
+  Attempt(const Process& process, int rail, const Handle& handle)
       : host_(handle.addresses.front().ip_string()),
-        control_(Control::dial(device, handle.listener, handle.addresses)) {}
+        control_(Control::dial(process, rail, handle.listener, handle.addresses)) {}
   ~Attempt() {
     if (control_ != nullptr) control_->close();
   }
@@ -61,9 +61,9 @@ class Attempt {
 
   Result<std::shared_ptr<Control>> advance() {
     abandoned_ = Deadline::after(settings::init_timeout());
-    const Result<std::vector<Peer>> peers = control_->peers();
-    if (!peers.ok()) return Status::remote("cannot connect to " + host_ + ": " + peers.status().message());
-    if (!peers->empty()) return std::exchange(control_, nullptr);
+    const Result<bool> met = control_->has_met();
+    if (!met.ok()) return Status(met.status().code(), "cannot connect to " + host_ + ": " + met.status().message());
+    if (*met) return std::exchange(control_, nullptr);
     if (!answer_.expired()) return std::shared_ptr<Control>();
     return Status::remote("the process at " + host_ + " has not answered within THESEUS_INIT_TIMEOUT");
   }
@@ -79,43 +79,44 @@ class Attempt {
 
 }  // namespace
 
-Listener::Listener(const Device& device, void* handle) : device_(device) {
-  write_handle(id_, device.self, handle);
-  const auto arrive = [&device, arrived = arrived_](const Hello& hello, Socket socket) {
+Listener::Listener(const Process& process, int rail, void* handle) : process_(process) {
+  write_handle(id_, process.self, handle);
+  const auto arrive = [&process, rail, arrived = arrived_](const Hello& hello, Socket socket) {
     const auto [known, is_new] = arrived->known.try_emplace(Control::id_of(hello));
     if (!is_new) return known->second->offer(hello, std::move(socket));
-    known->second = Control::accept(device, hello, std::move(socket));
+    known->second = Control::accept(process, rail, hello, std::move(socket));
     const std::lock_guard lock(arrived->mutex);
     arrived->controls.push_back(known->second);
   };
-  device.server->register_handler(id_, Purpose::NetPlugin, kReceiver, arrive);
+  process.server->register_handler(id_, Purpose::NetPlugin, kReceiver, arrive);
 }
 
 Listener::~Listener() {
-  device_.server->loop().run([this] { device_.server->unregister_handler(id_, Purpose::NetPlugin, kReceiver); });
+  process_.server->loop().run([this] { process_.server->unregister_handler(id_, Purpose::NetPlugin, kReceiver); });
   for (const std::shared_ptr<Control>& control : arrived_->controls) control->close();
 }
 
 Result<std::shared_ptr<Control>> Listener::accept() {
   const std::lock_guard lock(arrived_->mutex);
   for (auto each = arrived_->controls.begin(); each != arrived_->controls.end(); ++each) {
-    const Result<std::vector<Peer>> peers = (*each)->peers();
-    if (peers.ok() && peers->empty()) continue;  // its sender may have given up
+    const Result<bool> met = (*each)->has_met();
+    if (met.ok() && !*met) continue;  // its sender may have given up
     std::shared_ptr<Control> control = std::move(*each);
     arrived_->controls.erase(each);
-    if (!peers.ok()) return peers.status();
-    return control;
+    if (met.ok()) return control;
+    control->close();
+    return met.status();
   }
   return std::shared_ptr<Control>();
 }
 
-Result<std::shared_ptr<Control>> connect_to(const Device& device, const void* handle) {
-  const Result<Handle> target = read_handle(handle, device.self);
+Result<std::shared_ptr<Control>> connect_to(const Process& process, int rail, const void* handle) {
+  const Result<Handle> target = read_handle(handle, process.self);
   if (!target.ok()) return target.status();
   static auto& mutex = *new std::mutex;
   static auto& attempts = *new std::unordered_map<Id128, Attempt>;  // by listener
   const std::lock_guard lock(mutex);
-  const auto [attempt, is_new] = attempts.try_emplace(target->listener, device, *target);
+  const auto [attempt, is_new] = attempts.try_emplace(target->listener, process, rail, *target);
   Result<std::shared_ptr<Control>> control = attempt->second.advance();
   if (!control.ok() || *control != nullptr) attempts.erase(attempt);
   if (is_new) std::erase_if(attempts, [](const auto& each) { return each.second.abandoned(); });

@@ -13,7 +13,7 @@ namespace theseus::nccl_net {
 class Listener {
  public:
   // Fills in the kHandleBytes of `handle`.
-  Listener(const Device& device, void* handle);
+  Listener(const Process& process, int rail, void* handle);
   ~Listener();
   Listener(const Listener&) = delete;
   Listener& operator=(const Listener&) = delete;
@@ -28,12 +28,12 @@ class Listener {
     std::deque<std::shared_ptr<Control>> controls;  // not accepted yet
   };
 
-  const Device& device_;
+  const Process& process_;
   const Id128 id_ = random_id();
   const std::shared_ptr<Arrived> arrived_ = std::make_shared<Arrived>();
 };
 
 // Null until the ends know each other; the caller repeats it with the same handle. From any thread.
-Result<std::shared_ptr<Control>> connect_to(const Device& device, const void* handle);
+Result<std::shared_ptr<Control>> connect_to(const Process& process, int rail, const void* handle);
 
 }  // namespace theseus::nccl_net

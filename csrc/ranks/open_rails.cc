@@ -59,11 +59,6 @@ std::vector<ProcessNic> nics_of(const Peer& own) {
   return nics;
 }
 
-// The list of ports never changes in a process.
-verbs::Port* port_named(const std::string& name) {
-  return *std::ranges::find(verbs::ports().usable, name, &verbs::Port::name);
-}
-
 // The rails of plans first. With repeats.
 std::vector<NicId> carrying_nics(const Topology& topology, int rank, const Peer& own,
                                  const std::vector<RemotePeer>& remote) {
@@ -116,6 +111,14 @@ VerbsBackend::Peers verbs_peers(const Peer& own, const std::vector<Peer>& peers)
 
 }  // namespace
 
+void describe_rails_in_use(int rank, const std::vector<Peer>& peers) {
+  const bool rdma = uses_verbs(peers);
+  const Peer& own = peers[static_cast<size_t>(rank)];
+  const RailMap map(peers, rdma);
+  const std::vector<RemotePeer> remote = remote_peers(map, rank, peers, rdma);
+  (void)describe_own_rails(nics_of(own), carrying_nics(map.topology(), rank, own, remote), own.gloo_names);
+}
+
 Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int rank, const std::vector<Peer>& peers,
                                               MultiRailOptions options) {
   THESEUS_TRY(check_rdma(peers, rank));
@@ -135,7 +138,7 @@ Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int ra
   std::vector<verbs::Port*> ports;
   for (size_t rail = 0; rail < own.rails.size(); ++rail) {
     nics.push_back(known[rail].nic);
-    ports.push_back(rdma && paired[rail] ? port_named(own.rdma.ports[rail].name) : nullptr);
+    ports.push_back(rdma && paired[rail] ? verbs::port_named(own.rdma.ports[rail].name) : nullptr);
   }
   if (paired[own.rails.size()]) {
     Nic& control = nics.emplace_back("the control network");

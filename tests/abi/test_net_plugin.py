@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from abi import binding
 
-from benchmarks.verbs.net_harness import REMOTE_ERROR, VERSIONS, TwoProcesses, until
+from benchmarks.verbs.net_harness import INVALID_USAGE, REMOTE_ERROR, VERSIONS, TwoProcesses, until
 from theseus_py import AGENT_COMMAND, _core
 from theseus_py.agent.client import connect
 from theseus_py.errors import TheseusError
@@ -29,16 +29,19 @@ def library(folder: Path) -> str:
     return str(folder / "libnccl-net-theseus.so")
 
 
-def run_cases(library: str, network: str, version: int, *cases: str) -> None:
+def emulated_verbs() -> dict[str, str]:
+    """The settings for four emulated NICs."""
+    if not VERBS.exists():
+        pytest.skip("the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build")
+    settings = {"THESEUS_NET": "verbs", "NCCL_SOCKET_IFNAME": "=lo", "VERBS_HOSTS": "1", "VERBS_NICS": "4"}
+    return settings | {"VERBS_LIBRARY": str(VERBS), "LD_LIBRARY_PATH": str(VERBS.parent)}
+
+
+def run_cases(library: str, network: str, version: int, *cases: str, **more: str) -> None:
     """Runs them in a process with four rails."""
-    settings = TCP
-    if network == "verbs":
-        if not VERBS.exists():
-            pytest.skip("the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build")
-        settings = {"THESEUS_NET": "verbs", "NCCL_SOCKET_IFNAME": "=lo", "VERBS_LIBRARY": str(VERBS)}
-        settings |= {"VERBS_HOSTS": "1", "VERBS_NICS": "4"}
+    settings = emulated_verbs() if network == "verbs" else TCP
     command = [sys.executable, str(CASES), library, str(version), *cases]
-    environment = os.environ | settings | {"PYTHONPATH": f"{binding.REPOSITORY}:{binding.REPOSITORY / 'tests'}"}
+    environment = os.environ | settings | more | {"PYTHONPATH": f"{binding.REPOSITORY}:{binding.REPOSITORY / 'tests'}"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
 
@@ -53,17 +56,32 @@ def test_only_the_tables_are_exported(library: str) -> None:
 @pytest.mark.parametrize("network", ["tcp", "verbs"])
 @pytest.mark.parametrize("version", VERSIONS)
 def test_every_version_keeps_the_contract(library: str, network: str, version: int) -> None:
-    cases = ["properties", "sizes", "misuse"] + ["marks"] * (network == "verbs")
+    cases = ["properties", "sizes", "misuse"] + ["direct", "grouped", "gpu_memory", "marks"] * (network == "verbs")
     run_cases(library, network, version, *cases)
 
 
 @pytest.mark.parametrize("network", ["tcp", "verbs"])
 def test_connections_open_and_close_in_any_order(library: str, network: str) -> None:
-    run_cases(library, network, VERSIONS[-1], "late_receiver", "threads", "abort")
+    run_cases(library, network, VERSIONS[-1], *["late_receiver"] * (network == "tcp"), "threads", "abort")
 
 
-def test_dead_rails_lose_nothing(library: str) -> None:
-    run_cases(library, "verbs", VERSIONS[-1], "dead_rails")
+@pytest.mark.parametrize("case", ["dead_rails", "late_writes", "slow_rail", "access"])
+def test_over_rdma(library: str, case: str) -> None:
+    run_cases(library, "verbs", VERSIONS[-1], case)
+
+
+def test_a_connection_has_several_queue_pairs(library: str) -> None:
+    run_cases(library, "verbs", VERSIONS[-1], "queue_pairs", "dead_rails", NCCL_IB_QPS_PER_CONNECTION="3")
+
+
+def test_a_connection_without_any_path_fails(library: str) -> None:
+    run_cases(library, "verbs", VERSIONS[-1], "no_path", THESEUS_HEARTBEAT_TIMEOUT="2", NCCL_IB_TIMEOUT="10")
+
+
+def test_rdma_at_one_end_only_is_refused(library: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with TwoProcesses(library, [emulated_verbs(), TCP]) as stream:
+        assert stream.sender.wait(60) == INVALID_USAGE
+    assert "set THESEUS_NET=tcp on all ranks" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("network", ["tcp", "verbs"])

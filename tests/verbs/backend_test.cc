@@ -169,6 +169,30 @@ TEST_F(EmulatedFirmware, SlowSetUpIsNoFailureAndHoldsNoOtherConnectionUp) {
   world.exchange(20);
 }
 
+using EmulatedAccess = testing::OnEmulator;
+
+TEST_F(EmulatedAccess, PeersWriteOnlyTheReceiversRingOfTheirOwnCommunicator) {
+  const auto exposure = [](int rank, uint64_t address) {
+    void* domain = nullptr;
+    const int flags = EMULATOR(emulated_verbs_access)(testing::device_name(rank, 0).c_str(),
+                                                      std::bit_cast<const void*>(address), &domain);
+    EXPECT_GE(flags, 0);
+    return std::pair((flags & verbs::abi::kRemoteWrite) != 0, domain);
+  };
+  VerbsWorld worlds[2] = {VerbsWorld(1), VerbsWorld(1)};
+  std::set<void*> domains;
+  for (VerbsWorld& world : worlds) {
+    world.stream(0, 0);
+    world.exchange(3);
+    EmulatedTraffic last;
+    EMULATOR(emulated_verbs_traffic)(testing::device_name(0, 0).c_str(), &last);
+    EXPECT_FALSE(exposure(0, last.from).first);
+    EXPECT_TRUE(exposure(1, last.to).first);
+    domains.insert(exposure(1, last.to).second);
+  }
+  EXPECT_EQ(domains.size(), 2U);
+}
+
 TEST(VerbsBackend, MalformedFramesEndTheConnection) {
   using verbs::Signal;
   const std::pair<Signal, std::string> frames[] = {

@@ -19,7 +19,8 @@ enum : uint8_t { kGrhRequired = 1 };                // a flag of ports
 enum : int { kReliableConnection = 2 };
 enum : int { kInit = 1, kReadyToReceive = 2, kReadyToSend = 3 };
 enum : int { kLocalWrite = 1, kRemoteWrite = 2, kRemoteRead = 4, kRelaxedOrdering = 1 << 20 };
-enum : int { kWriteWithImmediate = 1, kRead = 4 };
+enum : int { kWrite = 0, kWriteWithImmediate = 1, kRead = 4 };
+enum : unsigned { kSignalled = 2 };
 enum : int {
   kState = 1 << 0,
   kAccess = 1 << 3,
@@ -193,7 +194,7 @@ struct Completion {
   int status;  // 0: success; else only `id` is valid
   int opcode;
   uint32_t vendor_error;
-  uint32_t bytes;
+  uint32_t bytes;  // of a receive: the length of the write
   uint32_t immediate;
   uint8_t unused[20];
 };

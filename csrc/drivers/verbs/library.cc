@@ -25,6 +25,7 @@ Result<Library> load_library() {
   if (found.name == nullptr) return Status::system("libibverbs.so.1 has no ibv_" #name ": update rdma-core");
   THESEUS_VERBS_FUNCTIONS(THESEUS_FIND)
 #undef THESEUS_FIND
+  found.dealloc_pd = reinterpret_cast<decltype(found.dealloc_pd)>(dlsym(handle, "ibv_dealloc_pd"));
   found.reg_mr_iova2 = reinterpret_cast<decltype(found.reg_mr_iova2)>(dlsym(handle, "ibv_reg_mr_iova2"));
   found.reg_dmabuf_mr = reinterpret_cast<decltype(found.reg_dmabuf_mr)>(dlsym(handle, "ibv_reg_dmabuf_mr"));
   // Kernels before 5.12 would give registered pages to a child. ibv_fork_init() prevents that by leaving them out of

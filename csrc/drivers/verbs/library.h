@@ -36,6 +36,8 @@ struct Library {
 #define THESEUS_MEMBER(name, result, arguments) result(*name) arguments = nullptr;
   THESEUS_VERBS_FUNCTIONS(THESEUS_MEMBER)
 #undef THESEUS_MEMBER
+  // Without it, protection domains last as long as the process.
+  int (*dealloc_pd)(abi::Domain*) = nullptr;
   // The only one that takes optional access flags. Null before rdma-core 28.
   abi::Memory* (*reg_mr_iova2)(abi::Domain*, void*, size_t, uint64_t, unsigned) = nullptr;
   // Null before rdma-core 34.

@@ -185,6 +185,22 @@ Result<PortAddress> Port::address() const {
   return address_;
 }
 
+std::string Port::pci_folder() const { return pci_path(context_->device->path); }
+
+// A driver that knows dma-bufs objects to the descriptor, not to the call.
+bool Port::takes_dmabuf() const {
+  if (library()->reg_dmabuf_mr == nullptr || !settings::dmabuf()) return false;
+  errno = 0;
+  (void)library()->reg_dmabuf_mr(domain_, 0, 0, 0, -1, 0);
+  return errno != EOPNOTSUPP && errno != EPROTONOSUPPORT;
+}
+
+bool Port::takes_peer_memory() {
+  std::error_code none;
+  return fs::exists("/sys/module/nvidia_peermem/version", none) ||
+         fs::exists("/sys/kernel/mm/memory_peers/nv_mem/version", none);
+}
+
 PciDistance Port::distance_to(const std::string& address) const {
   std::string name = address;
   std::ranges::transform(name, name.begin(), [](unsigned char letter) { return std::tolower(letter); });
@@ -228,6 +244,8 @@ std::vector<uint64_t> Port::take_completed() const {
 const Ports& ports() {
   return per_process([] { return new Ports(find_ports()); });
 }
+
+Port* port_named(const std::string& name) { return *std::ranges::find(ports().usable, name, &Port::name); }
 
 Status check_locked_memory(size_t bytes) {
   rlimit limit{};

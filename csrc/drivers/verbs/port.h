@@ -39,6 +39,11 @@ class Port {
   uint32_t megabits() const;
   // Whether this network interface is the port's own: the Ethernet one of RoCE, or IPoIB.
   bool backs(const std::string& interface) const;
+  // Its device's folder in sysfs, without links; empty for a software device.
+  std::string pci_folder() const;
+  // Whether a GPU's memory can be registered as a dma-buf, and through the module nvidia_peermem.
+  bool takes_dmabuf() const;
+  static bool takes_peer_memory();
   // To the device with this PCI address, such as "0000:3B:00.0".
   PciDistance distance_to(const std::string& address) const;
 
@@ -75,6 +80,9 @@ struct Ports {
 
 // Those that NCCL_IB_HCA selects, if one of them was up at the first call.
 const Ports& ports();
+
+// The one of ports() with this name, which must exist.
+Port* port_named(const std::string& name);
 
 // Whether `bytes` may be registered, as far as the limit of locked memory tells. The error has the way out.
 Status check_locked_memory(size_t bytes);

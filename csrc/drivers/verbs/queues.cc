@@ -17,6 +17,7 @@ constexpr uint32_t kPsnMask = 0xffffff;
 constexpr uint8_t kRnrTimer = 12;       // 0.64 ms
 constexpr uint8_t kEndlessRetries = 7;  // while the receiver has no receive posted
 constexpr uint8_t kHopLimit = 255;
+constexpr uint32_t kReceivesInAPost = 16;
 
 // Queues and registrations both count as locked memory.
 Status creation_failure(const Port& port, const std::string& what, int error) {
@@ -27,31 +28,49 @@ Status creation_failure(const Port& port, const std::string& what, int error) {
 
 bool in_one_subnet(const Gid& a, const Gid& b) { return std::memcmp(a.data(), b.data(), sizeof(Gid) / 2) == 0; }
 
-}  // namespace
-
-Result<std::unique_ptr<Registration>> Registration::make(const Port& port, void* data, size_t bytes, Access access) {
-  const int flags = access == Access::Read ? 0 : abi::kLocalWrite | abi::kRemoteWrite;
-  // A receiver reads only after the write's completion, so the order of its bytes does not matter.
-  const bool relaxed = library()->reg_mr_iova2 != nullptr && settings::ib_relaxed_ordering() != 0;
-  abi::Memory* const memory =
-      relaxed ? library()->reg_mr_iova2(port.domain(), data, bytes, reinterpret_cast<uintptr_t>(data),
-                                        static_cast<unsigned>(flags | abi::kRelaxedOrdering))
-              : library()->reg_mr(port.domain(), data, bytes, flags);
-  if (memory == nullptr) return creation_failure(port, "register " + std::to_string(bytes) + " bytes", errno);
-  return std::make_unique<Registration>(memory);
+int flags_of(Registration::Access access) {
+  const bool relaxed = access != Registration::Access::OrderedWrite && library()->reg_mr_iova2 != nullptr &&
+                       settings::ib_relaxed_ordering() != 0;
+  return (access == Registration::Access::Read ? 0 : abi::kLocalWrite | abi::kRemoteWrite) |
+         (relaxed ? abi::kRelaxedOrdering : 0);
 }
 
-// Without relaxed ordering, since a read has to flush the writes before it.
-Result<std::unique_ptr<Registration>> Registration::make_on_device(const Port& port, void* data, size_t bytes,
-                                                                   int dmabuf) {
-  constexpr int kFlags = abi::kLocalWrite | abi::kRemoteWrite | abi::kRemoteRead;
+abi::Memory* register_range(const Domain& domain, void* data, size_t bytes, int flags) {
+  if ((flags & abi::kRelaxedOrdering) == 0) return library()->reg_mr(domain.get(), data, bytes, flags);
+  return library()->reg_mr_iova2(domain.get(), data, bytes, reinterpret_cast<uintptr_t>(data),
+                                 static_cast<unsigned>(flags));
+}
+
+}  // namespace
+
+Result<Domain> Domain::make(const Port& port) {
+  abi::Domain* const own = library()->alloc_pd(port.context());
+  if (own == nullptr) return creation_failure(port, "allocate a protection domain", errno);
+  Domain made(port);
+  made.domain_.reset(own, [](abi::Domain* domain) {
+    if (library()->dealloc_pd != nullptr) library()->dealloc_pd(domain);
+  });
+  return made;
+}
+
+Result<std::unique_ptr<Registration>> Registration::make(const Domain& domain, void* data, size_t bytes,
+                                                         Access access) {
+  abi::Memory* const memory = register_range(domain, data, bytes, flags_of(access));
+  if (memory == nullptr) return creation_failure(domain.port(), "register " + std::to_string(bytes) + " bytes", errno);
+  return std::make_unique<Registration>(domain, memory);
+}
+
+Result<std::unique_ptr<Registration>> Registration::make_on_device(const Domain& domain, void* data, size_t bytes,
+                                                                   const DmaBuf& dmabuf, Access access) {
+  const int flags = flags_of(access) | (access == Access::Read ? 0 : abi::kRemoteRead);
   abi::Memory* memory = nullptr;
-  if (dmabuf >= 0 && library()->reg_dmabuf_mr != nullptr) {
-    memory = library()->reg_dmabuf_mr(port.domain(), 0, bytes, reinterpret_cast<uintptr_t>(data), dmabuf, kFlags);
+  if (dmabuf.fd >= 0 && library()->reg_dmabuf_mr != nullptr) {
+    memory = library()->reg_dmabuf_mr(domain.get(), dmabuf.offset, bytes, reinterpret_cast<uintptr_t>(data), dmabuf.fd,
+                                      flags);
   }
-  if (memory == nullptr) memory = library()->reg_mr(port.domain(), data, bytes, kFlags);
-  if (memory != nullptr) return std::make_unique<Registration>(memory);
-  return Status::system(creation_failure(port, "register a GPU's memory", errno).message() +
+  if (memory == nullptr) memory = register_range(domain, data, bytes, flags);
+  if (memory != nullptr) return std::make_unique<Registration>(domain, memory);
+  return Status::system(creation_failure(domain.port(), "register a GPU's memory", errno).message() +
                         "; that needs Linux 5.12 with NVIDIA's open driver, or the module nvidia_peermem");
 }
 
@@ -69,23 +88,25 @@ std::span<abi::Completion> CompletionQueue::poll(std::span<abi::Completion> room
 }
 
 // A random first packet number keeps the packets of an earlier pair with the same number out.
-QueuePair::QueuePair(const Port& port, std::shared_ptr<CompletionQueue> queue, abi::Pair* pair,
+QueuePair::QueuePair(const Domain& domain, std::shared_ptr<CompletionQueue> queue, abi::Pair* pair,
                      const PortAddress& address, uint64_t receive_id)
-    : port_(port),
+    : domain_(domain),
+      port_(domain.port()),
       queue_(std::move(queue)),
       pair_(pair),
       address_{address, pair->number, static_cast<uint32_t>(random_id().low) & kPsnMask},
       receive_id_(receive_id) {}
 
-Result<std::shared_ptr<QueuePair>> QueuePair::make(const Port& port, std::shared_ptr<CompletionQueue> queue,
+Result<std::shared_ptr<QueuePair>> QueuePair::make(const Domain& domain, std::shared_ptr<CompletionQueue> queue,
                                                    uint32_t sends, uint32_t receives, uint64_t receive_id) {
+  const Port& port = domain.port();
   const Result<PortAddress> address = port.address();
   if (!address.ok()) return address.status();
   abi::PairDescription description{
-      nullptr, queue->get(), queue->get(), nullptr, {sends, receives, 1, 1, 0}, abi::kReliableConnection, 1};
-  abi::Pair* const made = library()->create_qp(port.domain(), &description);
+      nullptr, queue->get(), queue->get(), nullptr, {sends, receives, 1, 1, 0}, abi::kReliableConnection, 0};
+  abi::Pair* const made = library()->create_qp(domain.get(), &description);
   if (made == nullptr) return creation_failure(port, "create a queue pair", errno);
-  auto pair = std::make_shared<QueuePair>(port, std::move(queue), made, *address, receive_id);
+  auto pair = std::make_shared<QueuePair>(domain, std::move(queue), made, *address, receive_id);
   abi::PairAttributes attributes{};
   attributes.state = abi::kInit;
   attributes.pkey_index = static_cast<uint16_t>(settings::ib_pkey());
@@ -143,7 +164,8 @@ Status QueuePair::connect(const PairAddress& peer, FabricClass fabric_class) {
 Status QueuePair::write(const Write& write) {
   abi::SendRequest request{};
   request.id = write.id;
-  request.opcode = abi::kWriteWithImmediate;
+  request.opcode = write.notifies ? abi::kWriteWithImmediate : abi::kWrite;
+  request.flags = write.signalled ? abi::kSignalled : 0U;
   request.immediate = htonl(write.immediate);
   request.remote_address = write.to;
   request.remote_key = write.remote_key;
@@ -154,12 +176,13 @@ Status QueuePair::read(uint64_t id, const abi::Segment& into, uint64_t from, uin
   abi::SendRequest request{};
   request.id = id;
   request.opcode = abi::kRead;
+  request.flags = abi::kSignalled;
   request.remote_address = from;
   request.remote_key = remote_key;
   return post(request, into);
 }
 
-Status QueuePair::post(abi::SendRequest request, abi::Segment segment) {
+Status QueuePair::post(abi::SendRequest& request, abi::Segment segment) {
   request.segments = &segment;
   request.segment_count = segment.length == 0 ? 0 : 1;  // a segment's length of 0 would mean 2 GiB
   abi::SendRequest* refused = nullptr;
@@ -168,10 +191,14 @@ Status QueuePair::post(abi::SendRequest request, abi::Segment segment) {
 }
 
 Status QueuePair::post_receives(uint32_t count) {
-  abi::ReceiveRequest request{receive_id_, nullptr, nullptr, 0};
+  abi::ReceiveRequest chain[kReceivesInAPost];
   abi::ReceiveRequest* refused = nullptr;
-  for (uint32_t i = 0; i < count; ++i) {
-    const int error = pair_->context->post_receive(pair_, &request, &refused);
+  while (count > 0) {
+    const uint32_t length = std::min(count, kReceivesInAPost);
+    for (uint32_t i = 0; i < length; ++i) chain[i] = {receive_id_, chain + i + 1, nullptr, 0};
+    chain[length - 1].next = nullptr;
+    count -= length;
+    const int error = pair_->context->post_receive(pair_, chain, &refused);
     if (error != 0) return Status::from_errno("cannot post a receive", error);
   }
   return {};

@@ -14,13 +14,36 @@
 
 namespace theseus::verbs {
 
+// A protection domain: a queue pair reaches only memory that is registered in its own. Copies share it.
+class Domain {
+ public:
+  // The one that all users of the port share.
+  Domain(const Port& port) : port_(&port), domain_(std::shared_ptr<void>(), port.domain()) {}  // NOLINT: implicit
+  static Result<Domain> make(const Port& port);
+
+  const Port& port() const { return *port_; }
+  abi::Domain* get() const { return domain_.get(); }
+
+ private:
+  const Port* port_;
+  std::shared_ptr<abi::Domain> domain_;
+};
+
+// Where a GPU's memory begins in a dma-buf.
+struct DmaBuf {
+  int fd = -1;  // -1: there is none
+  uint64_t offset = 0;
+};
+
 class Registration {
  public:
-  enum class Access { Read, RemoteWrite };
-  static Result<std::unique_ptr<Registration>> make(const Port& port, void* data, size_t bytes, Access access);
-  // Of a GPU's memory, for remote writes and reads: by `dmabuf` unless that is -1, else by the module nvidia_peermem.
-  static Result<std::unique_ptr<Registration>> make_on_device(const Port& port, void* data, size_t bytes, int dmabuf);
-  explicit Registration(abi::Memory* memory) : memory_(memory) {}
+  // Only OrderedWrite does without relaxed ordering on PCIe.
+  enum class Access { Read, RemoteWrite, OrderedWrite };
+  static Result<std::unique_ptr<Registration>> make(const Domain& domain, void* data, size_t bytes, Access access);
+  // Of a GPU's memory: as a dma-buf, else by the module nvidia_peermem. What may be written may also be flushed.
+  static Result<std::unique_ptr<Registration>> make_on_device(const Domain& domain, void* data, size_t bytes,
+                                                              const DmaBuf& dmabuf, Access access);
+  Registration(Domain domain, abi::Memory* memory) : domain_(std::move(domain)), memory_(memory) {}
   ~Registration() { library()->dereg_mr(memory_); }
   Registration(const Registration&) = delete;
   Registration& operator=(const Registration&) = delete;
@@ -29,6 +52,7 @@ class Registration {
   uint32_t remote_key() const { return memory_->remote_key; }
 
  private:
+  const Domain domain_;
   abi::Memory* const memory_;
 };
 
@@ -64,14 +88,16 @@ struct Write {
   abi::Segment from = {};  // of length 0: only the immediate value travels
   uint64_t to = 0;
   uint32_t remote_key = 0;
+  bool notifies = true;   // false: it has no immediate value, and no completion at the other end
+  bool signalled = true;  // false: it completes here only if it fails, and holds its place until a later one does
 };
 
 class QueuePair {
  public:
   // Posts its receives, whose completions have `receive_id`.
-  static Result<std::shared_ptr<QueuePair>> make(const Port& port, std::shared_ptr<CompletionQueue> queue,
+  static Result<std::shared_ptr<QueuePair>> make(const Domain& domain, std::shared_ptr<CompletionQueue> queue,
                                                  uint32_t sends, uint32_t receives, uint64_t receive_id);
-  QueuePair(const Port& port, std::shared_ptr<CompletionQueue> queue, abi::Pair* pair, const PortAddress& address,
+  QueuePair(const Domain& domain, std::shared_ptr<CompletionQueue> queue, abi::Pair* pair, const PortAddress& address,
             uint64_t receive_id);
   // The NIC accesses no memory for the pair afterwards.
   ~QueuePair() { library()->destroy_qp(pair_); }
@@ -88,9 +114,10 @@ class QueuePair {
   Status post_receives(uint32_t count);
 
  private:
-  Status post(abi::SendRequest request, abi::Segment segment);
+  Status post(abi::SendRequest& request, abi::Segment segment);
   Status modify(abi::PairAttributes attributes, int mask, const std::string& what);
 
+  const Domain domain_;
   const Port& port_;
   const std::shared_ptr<CompletionQueue> queue_;
   abi::Pair* const pair_;

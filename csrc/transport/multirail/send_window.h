@@ -69,6 +69,7 @@ class SendWindow {
 
   // While paused, the own connection begins at most `allowance` more messages.
   void pause(bool paused, int allowance = 0);
+  bool paused() const { return paused_; }
   // Which messages to resend: those that the own connection has skipped, also those that it has not begun, or all.
   enum class Resend { Skipped, Waiting, All };
   // The oldest of them that no spare connection has, and for which the receiver has room.

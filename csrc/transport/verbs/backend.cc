@@ -59,13 +59,13 @@ class VerbsSendConnection final : public SendConnection {
 }  // namespace
 
 VerbsBackend::VerbsBackend(ProcessServer& server, verbs::Service& service, const CommId& communicator, int rank,
-                           Peers peers, std::vector<verbs::Port*> ports, std::shared_ptr<verbs::Wakeup> wakeup)
+                           Peers peers, Domains domains, std::shared_ptr<verbs::Wakeup> wakeup)
     : server_(server),
       service_(service),
       communicator_(communicator),
       rank_(rank),
       peers_(std::move(peers)),
-      ports_(std::move(ports)),
+      domains_(std::move(domains)),
       wakeup_(std::move(wakeup)),
       working_(std::make_shared<verbs::WorkingRails>()) {}
 
@@ -88,8 +88,15 @@ Result<std::unique_ptr<NetBackend>> VerbsBackend::open(const CommId& communicato
   if (!service.ok()) return service.status();
   const Result<std::shared_ptr<verbs::Wakeup>> wakeup = verbs::Wakeup::make();
   if (!wakeup.ok()) return wakeup.status();
+  Domains domains(ports.size());
+  for (size_t rail = 0; rail < ports.size(); ++rail) {
+    if (ports[rail] == nullptr) continue;
+    const Result<verbs::Domain> made = verbs::Domain::make(*ports[rail]);
+    if (!made.ok()) return made.status();
+    domains[rail] = *made;
+  }
   std::unique_ptr<VerbsBackend> backend(
-      new VerbsBackend(**server, **service, communicator, rank, std::move(peers), std::move(ports), *wakeup));
+      new VerbsBackend(**server, **service, communicator, rank, std::move(peers), std::move(domains), *wakeup));
   (*server)->register_handler(communicator, Purpose::Verbs, rank,
                               [self = backend.get()](const Hello& hello, Socket socket) {
                                 self->accept_side_channel(hello, std::move(socket));
@@ -112,18 +119,17 @@ void VerbsBackend::accept_side_channel(const Hello& hello, Socket socket) {
 bool VerbsBackend::admit(int peer, const std::shared_ptr<verbs::SideChannel>& channel, uint32_t connection,
                          const verbs::StreamRequest& request) {
   const auto& [rail, number, bytes] = request;
-  if (rail < 0 || rail >= rails() || ports_[static_cast<size_t>(rail)] == nullptr) return false;
+  if (rail < 0 || rail >= rails() || !domains_[static_cast<size_t>(rail)].has_value()) return false;
   if (!std::has_single_bit(bytes) || bytes < verbs::kMinRingBytes || bytes > verbs::kMaxRingBytes) return false;
-  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(bytes);
+  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(bytes, /*receives=*/true);
   if (!ring.ok()) {
     THESEUS_WARN("%s", ring.status().message().c_str());
     return false;
   }
-  const verbs::Port& port = *ports_[static_cast<size_t>(rail)];
-  auto stream = std::make_shared<verbs::StreamReceiver>(service_, port, std::move(*ring), wakeup_, channel);
+  auto stream = std::make_shared<verbs::StreamReceiver>(service_, domain_of(rail), std::move(*ring), wakeup_, channel);
   stream->start(connection);
   inbox_.put({.communicator = communicator_, .source = peer, .rail = rail, .channel = number},
-             std::make_unique<verbs::VerbsRecvConnection>(std::move(stream), port, rail));
+             std::make_unique<verbs::VerbsRecvConnection>(std::move(stream), domain_of(rail), rail));
   return true;
 }
 
@@ -136,7 +142,7 @@ Result<RailAddress> VerbsBackend::listen(int /*rail*/) {
 Result<std::string> VerbsBackend::describe_path(const Route& route) const {
   const Result<Address> remote = Address::decode(route.address);
   if (!remote.ok()) return remote.status();
-  return ports_[static_cast<size_t>(route.rail)]->name() + ", set up through " + remote->to_string();
+  return domain_of(route.rail).port().name() + ", set up through " + remote->to_string();
 }
 
 Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const MemoryRange& range) {
@@ -144,13 +150,15 @@ Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const Memory
   // Under a limit, buffers that are merely faster when registered would take the room of rings that have to be.
   if (range.device == nullptr) THESEUS_TRY(verbs::check_locked_memory(SIZE_MAX));
   auto region = std::make_unique<verbs::RailRegistrations>();
-  region->by_rail.resize(ports_.size());
-  for (size_t rail = 0; rail < ports_.size(); ++rail) {
-    if (ports_[rail] == nullptr || (range.rail != kAllRails && std::cmp_not_equal(rail, range.rail))) continue;
+  region->by_rail.resize(domains_.size());
+  for (size_t rail = 0; rail < domains_.size(); ++rail) {
+    const std::optional<verbs::Domain>& domain = domains_[rail];
+    if (!domain.has_value() || (range.rail != kAllRails && std::cmp_not_equal(rail, range.rail))) continue;
     Result<std::unique_ptr<Registration>> made =
         range.device != nullptr
-            ? Registration::make_on_device(*ports_[rail], range.data, range.bytes, range.device->dmabuf())
-            : Registration::make(*ports_[rail], range.data, range.bytes, Registration::Access::RemoteWrite);
+            ? Registration::make_on_device(*domain, range.data, range.bytes, {range.device->dmabuf()},
+                                           Registration::Access::OrderedWrite)
+            : Registration::make(*domain, range.data, range.bytes, Registration::Access::RemoteWrite);
     if (!made.ok()) return made.status();
     region->by_rail[rail] = std::move(*made);
   }
@@ -160,7 +168,7 @@ Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const Memory
 Status VerbsBackend::check_gpu_direct(int rail, const std::string& gpu) const {
   const Result<verbs::PciDistance> limit = verbs::parse_pci_distance(settings::gdr_level());
   if (!limit.ok()) return limit.status();
-  const verbs::Port& port = *ports_[static_cast<size_t>(rail)];
+  const verbs::Port& port = domain_of(rail).port();
   const verbs::PciDistance distance = port.distance_to(gpu);
   if (distance <= *limit) return {};
   return Status::usage("the distance from RDMA port " + port.name() + " to GPU " + gpu + " is " +
@@ -174,7 +182,7 @@ std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t
       .rail = route.peer_rail,
       .channel = route.channel,
       .ring_bytes = std::bit_ceil(std::clamp(buffer_bytes, verbs::kMinRingBytes, verbs::kMaxRingBytes))};
-  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(request.ring_bytes);
+  Result<std::unique_ptr<verbs::Ring>> ring = verbs::Ring::make(request.ring_bytes, /*receives=*/false);
   if (!ring.ok()) return std::make_unique<VerbsSendConnection>(ring.status());
   std::shared_ptr<verbs::SideChannel>& channel = outgoing_[route.peer];
   if (channel == nullptr) {
@@ -182,9 +190,8 @@ std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t
     channel->dial(
         {.communicator = communicator_, .purpose = Purpose::Verbs, .source = rank_, .destination = route.peer});
   }
-  const verbs::Port& port = *ports_[static_cast<size_t>(route.rail)];
-  auto stream =
-      std::make_shared<verbs::StreamSender>(service_, port, std::move(*ring), wakeup_, channel, route, working_);
+  auto stream = std::make_shared<verbs::StreamSender>(service_, domain_of(route.rail), std::move(*ring), wakeup_,
+                                                      channel, route, working_);
   stream->start(request);
   senders_.push_back(stream);
   return std::make_unique<VerbsSendConnection>(std::move(stream));

@@ -3,6 +3,7 @@
 
 #include <map>
 #include <memory>
+#include <optional>
 #include <vector>
 
 #include "transport/inbox.h"
@@ -24,7 +25,7 @@ class VerbsBackend final : public NetBackend {
   static RailAddress address_of(const Address& server) { return server.encode(); }
   ~VerbsBackend() override;
 
-  int rails() const override { return static_cast<int>(ports_.size()); }
+  int rails() const override { return static_cast<int>(domains_.size()); }
   Result<RailAddress> listen(int rail) override;
   Result<std::string> describe_path(const Route& route) const override;
   bool registers_memory() const override { return true; }
@@ -40,8 +41,14 @@ class VerbsBackend final : public NetBackend {
   Status status() const override;
 
  private:
+  // By rail, if that has a port. They are the communicator's own, so that its peers cannot use another's keys.
+  using Domains = std::vector<std::optional<verbs::Domain>>;
+
   VerbsBackend(ProcessServer& server, verbs::Service& service, const CommId& communicator, int rank, Peers peers,
-               std::vector<verbs::Port*> ports, std::shared_ptr<verbs::Wakeup> wakeup);
+               Domains domains, std::shared_ptr<verbs::Wakeup> wakeup);
+  const verbs::Domain& domain_of(int rail) const {
+    return *domains_[static_cast<size_t>(rail)];
+  }  // NOLINT(*-optional-access)
   std::shared_ptr<verbs::SideChannel> make_side_channel(int peer) const;
   // These two run on the watch thread.
   void accept_side_channel(const Hello& hello, Socket socket);
@@ -53,7 +60,7 @@ class VerbsBackend final : public NetBackend {
   const CommId communicator_;
   const int rank_;
   const Peers peers_;
-  const std::vector<verbs::Port*> ports_;
+  const Domains domains_;
   const std::shared_ptr<verbs::Wakeup> wakeup_;
   Inbox<std::unique_ptr<RecvConnection>> inbox_;
   const std::shared_ptr<verbs::WorkingRails> working_;

@@ -59,7 +59,7 @@ void StreamReceiver::send_offers() {
     *entry = offers_[offers_sent_++];
     write({request_id(credit_lane_, false),
            immediate(index, /*flag=*/true),
-           {reinterpret_cast<uintptr_t>(entry), sizeof(Offer), ring_->registration().local_key()},
+           {reinterpret_cast<uintptr_t>(entry), sizeof(Offer), ring_->table_registration().local_key()},
            remote_table_ + index * sizeof(Offer),
            remote_key_});
   }

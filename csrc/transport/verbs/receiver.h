@@ -17,9 +17,9 @@ namespace theseus::verbs {
 // The bytes of the stream. Thread-safe.
 class StreamReceiver final : public Endpoint {
  public:
-  StreamReceiver(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+  StreamReceiver(Service& service, const Domain& domain, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
                  std::shared_ptr<SideChannel> side_channel)
-      : Endpoint(service, port, std::move(ring), std::move(wakeup), std::move(side_channel)) {}
+      : Endpoint(service, domain, std::move(ring), std::move(wakeup), std::move(side_channel)) {}
 
   // From within SideChannel::Admit.
   void start(uint32_t connection);
@@ -78,8 +78,8 @@ class StreamReceiver final : public Endpoint {
 // Cuts the stream into messages.
 class VerbsRecvConnection final : public RecvConnection {
  public:
-  VerbsRecvConnection(std::shared_ptr<StreamReceiver> stream, const Port& port, int rail)
-      : stream_(std::move(stream)), rail_(rail), flusher_(port, rail) {}
+  VerbsRecvConnection(std::shared_ptr<StreamReceiver> stream, const Domain& domain, int rail)
+      : stream_(std::move(stream)), rail_(rail), flusher_(domain, rail) {}
   ~VerbsRecvConnection() override { stream_->close(); }
 
   Moved receive(MessageSink& sink, size_t limit) override;

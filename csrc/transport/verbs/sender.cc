@@ -55,10 +55,10 @@ void WorkingRails::give_up(const Status& why) {
 
 Status WorkingRails::status() const { return failed_.load(std::memory_order_acquire) ? failure_ : Status(); }
 
-StreamSender::StreamSender(Service& service, const Port& port, std::unique_ptr<Ring> ring,
+StreamSender::StreamSender(Service& service, const Domain& domain, std::unique_ptr<Ring> ring,
                            std::shared_ptr<Wakeup> wakeup, std::shared_ptr<SideChannel> side_channel, Route route,
                            std::shared_ptr<WorkingRails> working)
-    : Endpoint(service, port, std::move(ring), std::move(wakeup), std::move(side_channel)),
+    : Endpoint(service, domain, std::move(ring), std::move(wakeup), std::move(side_channel)),
       route_(std::move(route)),
       working_(std::move(working)),
       most_undelivered_(ring_->size()),
@@ -297,7 +297,7 @@ void StreamSender::open_lane() {
   lanes_[lane] = {*pair, class_, now_ns()};
   WireWriter out;
   out.number(lane).number(class_.traffic_class).number(class_.service_level);
-  out.number(reinterpret_cast<uint64_t>(ring_->offers())).number(ring_->registration().remote_key());
+  out.number(reinterpret_cast<uint64_t>(ring_->offers())).number(ring_->table_registration().remote_key());
   encode(out, (*pair)->address());
   signal(Signal::Open, out.take());
 }

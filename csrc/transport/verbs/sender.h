@@ -35,7 +35,7 @@ class WorkingRails {
 // Thread-safe. Functions without a comment are those of SendConnection.
 class StreamSender final : public Endpoint {
  public:
-  StreamSender(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+  StreamSender(Service& service, const Domain& domain, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
                std::shared_ptr<SideChannel> side_channel, Route route, std::shared_ptr<WorkingRails> working);
 
   void start(const StreamRequest& request);

@@ -44,9 +44,10 @@ void Wakeup::reset() const {
   eventfd_read(event_.get(), &count);
 }
 
-Endpoint::Endpoint(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+Endpoint::Endpoint(Service& service, const Domain& domain, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
                    std::shared_ptr<SideChannel> side_channel)
-    : port_(port),
+    : domain_(domain),
+      port_(domain.port()),
       ring_(std::move(ring)),
       wakeup_(std::move(wakeup)),
       side_channel_(std::move(side_channel)),
@@ -101,14 +102,14 @@ void Endpoint::end_side_channel(const Status& why) {
 Result<std::shared_ptr<QueuePair>> Endpoint::make_pair(uint32_t lane, uint32_t sends, uint32_t receives) {
   THESEUS_TRY(port_.address().status());
   const std::lock_guard lock(making_mutex_);
-  THESEUS_TRY(ring_->register_with(port_));
+  THESEUS_TRY(ring_->register_with(domain_));
   if (made_queue_ == nullptr) {
     Result<std::shared_ptr<CompletionQueue>> queue = CompletionQueue::make(port_, kQueueEntries, key_);
     if (!queue.ok()) return queue.status();
     made_queue_ = std::move(*queue);
     queue_.store(made_queue_.get(), std::memory_order_release);
   }
-  return QueuePair::make(port_, made_queue_, sends, receives, request_id(lane, /*receive=*/true));
+  return QueuePair::make(domain_, made_queue_, sends, receives, request_id(lane, /*receive=*/true));
 }
 
 // The NIC's commands run without the mutex, which the service's thread takes at every turn.

@@ -39,7 +39,7 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   virtual ~Endpoint() = default;
 
  protected:
-  Endpoint(Service& service, const Port& port, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
+  Endpoint(Service& service, const Domain& domain, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
            std::shared_ptr<SideChannel> side_channel);
 
   // These are called on the service's thread, with the mutex held. False: the frame is malformed.
@@ -79,6 +79,7 @@ class Endpoint : public std::enable_shared_from_this<Endpoint> {
   void arm();
 
   std::mutex mutex_;
+  const Domain domain_;
   const Port& port_;
   const std::unique_ptr<Ring> ring_;
   const std::shared_ptr<Wakeup> wakeup_;
@@ -105,13 +106,16 @@ class Service {
   static Result<Service*> get();
   Service(EventLoop& loop, EventLoop& watch_loop);
 
+  // Its callbacks may wait for a mutex that is held during a command of the NIC, as those of the watch thread may not.
+  EventLoop& loop() const { return loop_; }
+  // Making or connecting a queue pair can block, so it runs on a few threads that end when there is no more of it.
+  void run_blocking(std::function<void()> call);
+
  private:
   friend class Endpoint;
   void finish_all();
   void give_turns();
   void take_completions(const Port& port);
-  // Making or connecting a queue pair can block, so it runs on a few threads that end when there is no more of it.
-  void run_blocking(std::function<void()> call);
   void work_off_blocking();
 
   const ProcessStamp stamp_;

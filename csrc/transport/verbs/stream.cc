@@ -32,14 +32,15 @@ PairAddress decode_pair_address(WireReader& in) {
 }
 
 // Whole pages of its own, since before Linux 5.12 a child of fork() does not get registered ones.
-Result<std::unique_ptr<Ring>> Ring::make(size_t bytes) {
+Result<std::unique_ptr<Ring>> Ring::make(size_t bytes, bool receives) {
   void* const memory = mmap(nullptr, bytes + kTableBytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (memory == MAP_FAILED) return Status::from_errno("no memory for a connection over RDMA", errno);
-  return std::make_unique<Ring>(static_cast<uint8_t*>(memory), bytes);
+  return std::make_unique<Ring>(static_cast<uint8_t*>(memory), bytes, receives);
 }
 
 Ring::~Ring() {
   registration_.reset();
+  table_registration_.reset();
   munmap(memory_, bytes_ + kTableBytes);
 }
 
@@ -55,12 +56,18 @@ Status Ring::get(uint64_t position, const Payload& to, size_t bytes) const {
   return copy_payload(to + first, {memory_}, bytes - first);
 }
 
-Status Ring::register_with(const Port& port) {
+Status Ring::register_with(const Domain& domain) {
   if (registration_ != nullptr) return {};
-  Result<std::unique_ptr<Registration>> made =
-      Registration::make(port, memory_, bytes_ + kTableBytes, Registration::Access::RemoteWrite);
-  if (made.ok()) registration_ = std::move(*made);
-  return made.status();
+  const auto access = [](bool written) {
+    return written ? Registration::Access::RemoteWrite : Registration::Access::Read;
+  };
+  Result<std::unique_ptr<Registration>> table = Registration::make(domain, offers(), kTableBytes, access(!receives_));
+  if (!table.ok()) return table.status();
+  Result<std::unique_ptr<Registration>> ring = Registration::make(domain, memory_, bytes_, access(receives_));
+  if (!ring.ok()) return ring.status();
+  table_registration_ = std::move(*table);
+  registration_ = std::move(*ring);
+  return {};
 }
 
 }  // namespace theseus::verbs

@@ -108,8 +108,8 @@ PairAddress decode_pair_address(WireReader& in);
 class Ring {
  public:
   // `bytes`: a power of two.
-  static Result<std::unique_ptr<Ring>> make(size_t bytes);
-  Ring(uint8_t* memory, size_t bytes) : memory_(memory), bytes_(bytes) {}
+  static Result<std::unique_ptr<Ring>> make(size_t bytes, bool receives);
+  Ring(uint8_t* memory, size_t bytes, bool receives) : memory_(memory), bytes_(bytes), receives_(receives) {}
   ~Ring();
   Ring(const Ring&) = delete;
   Ring& operator=(const Ring&) = delete;
@@ -124,13 +124,17 @@ class Ring {
   Status get(uint64_t position, const Payload& to, size_t bytes) const;
   Offer* offers() const { return reinterpret_cast<Offer*>(memory_ + bytes_); }
 
-  Status register_with(const Port& port);
+  // The peer may write only the receiver's ring and the sender's table.
+  Status register_with(const Domain& domain);
   const Registration& registration() const { return *registration_; }
+  const Registration& table_registration() const { return *table_registration_; }
 
  private:
   uint8_t* const memory_;
   const size_t bytes_;
+  const bool receives_;
   std::unique_ptr<Registration> registration_;
+  std::unique_ptr<Registration> table_registration_;
 };
 
 }  // namespace theseus::verbs

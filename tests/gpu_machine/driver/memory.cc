@@ -113,6 +113,14 @@ int cuMemFreeHost(void* memory) {
 int cuMemHostRegister_v2(void* memory, size_t bytes, unsigned /*flags*/) {
   return told(gpus().register_host(memory, bytes));
 }
+// The emulated libibverbs needs only the size of a dma-buf.
+int cuMemGetHandleForAddressRange(int* descriptor, void* start, size_t bytes, int /*type*/, uint64_t /*flags*/) {
+  PointerInfo info;
+  CUDA_TRY(give(describe(start), &info));
+  if ((reinterpret_cast<uintptr_t>(start) | bytes) % static_cast<size_t>(getpagesize()) != 0) return kInvalidValue;
+  *descriptor = memfd_create("dma-buf", MFD_CLOEXEC);
+  return ftruncate(*descriptor, static_cast<off_t>(bytes)) == 0 ? kSuccess : kInvalidValue;
+}
 int cuMemHostUnregister(void* memory) { return told(gpus().unregister_host(memory)); }
 int cuMemHostGetDevicePointer_v2(void** out, void* memory, unsigned /*flags*/) {
   return give(gpus().device_address(current(), memory), out);

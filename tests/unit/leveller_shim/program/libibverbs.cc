@@ -58,6 +58,8 @@ struct Nic : ibv_device {
   int gid_index = 0;  // the entries before it are empty
   uint8_t link_layer = IBV_LINK_LAYER_ETHERNET;
   LinkState link = LinkState::Up;
+  int allowance = 0;  // of packets, while it is slow
+  EmulatedTraffic traffic;
   std::vector<ibv_context*> contexts;
 };
 
@@ -94,7 +96,7 @@ class Device {
     for (bool moved = !verbs.quiet(); moved;) {
       moved = false;
       for (ibv_qp* pair : pairs) {
-        while (is_cut(pair) ? verbs.lose(pair) : verbs.deliver(pair)) moved = true;
+        while (move_one(pair)) moved = true;
       }
     }
     if (verbs.overflowed()) std::abort();
@@ -148,12 +150,22 @@ class Device {
     });
   }
 
+  bool move_one(ibv_qp* pair) {
+    Nic& nic = nic_of(pair->context);
+    if (nic.link == LinkState::Deaf || is_cut(pair)) return verbs.lose(pair);
+    if (nic.link == LinkState::Held || (nic.link == LinkState::Slow && nic.allowance <= 0)) return false;
+    const bool moved = verbs.deliver(pair);
+    if (moved && nic.allowance > 0) --nic.allowance;
+    return moved;
+  }
+
   bool is_cut(ibv_qp* pair) {
     ibv_qp_attr attributes{};
     verbs.query_qp(pair, &attributes, 0);
     return std::ranges::any_of(nics, [&](const Nic& nic) {
       const bool is_peer = std::memcmp(&nic.gid, &attributes.ah_attr.grh.dgid, sizeof nic.gid) == 0;
-      return nic.link != LinkState::Up && (is_peer || &nic == &nic_of(pair->context));
+      const bool dead = nic.link == LinkState::Silent || nic.link == LinkState::Down;
+      return dead && (is_peer || &nic == &nic_of(pair->context));
     });
   }
 
@@ -198,6 +210,7 @@ class Device {
       if (now - ticked < std::chrono::milliseconds(kTickMilliseconds)) continue;
       ticked = now;
       verbs.tick();
+      for (Nic& nic : nics) nic.allowance = 1;
     }
   }
 
@@ -218,7 +231,16 @@ auto locked(const Call& call) {
 }
 
 int post_send(ibv_qp* pair, ibv_send_wr* request, ibv_send_wr** bad) {
-  return locked([&](auto& verbs) { return verbs.post_send(pair, request, bad); });
+  return locked([&](auto& verbs) {
+    EmulatedTraffic& sent = nic_of(pair->context).traffic;
+    sent.reads += request->opcode == IBV_WR_RDMA_READ ? 1 : 0;
+    if (request->opcode == IBV_WR_RDMA_WRITE_WITH_IMM && request->num_sge > 0) {
+      const ibv_sge& from = *request->sg_list;
+      sent = {sent.writes + 1, sent.bytes + from.length, from.addr, request->wr.rdma.remote_addr, pair->qp_num,
+              sent.reads};
+    }
+    return verbs.post_send(pair, request, bad);
+  });
 }
 int post_recv(ibv_qp* pair, ibv_recv_wr* request, ibv_recv_wr** bad) {
   return locked([&](auto& verbs) { return verbs.post_recv(pair, request, bad); });
@@ -286,6 +308,10 @@ ibv_device** ibv_get_device_list(int* count) {
   return list;
 }
 
+const char* ibv_get_device_name(ibv_device* named) { return named->name; }
+
+const char* ibv_event_type_str(ibv_event_type) { return "an event"; }
+
 void ibv_free_device_list(ibv_device** list) { delete[] list; }
 
 ibv_context* ibv_open_device(ibv_device* opened) {
@@ -340,6 +366,11 @@ int ibv_query_gid(ibv_context* context, uint8_t, int index, ibv_gid* gid) {
   return 0;
 }
 
+int ibv_query_pkey(ibv_context*, uint8_t, int, __be16* key) {
+  *key = 0xffff;
+  return 0;
+}
+
 int _ibv_query_gid_ex(ibv_context* context, uint32_t port, uint32_t index, ibv_gid_entry* entry, uint32_t, size_t) {
   const int type = std::getenv("VERBS_GID_TYPE") == nullptr ? IBV_GID_TYPE_ROCE_V2 : number_from("VERBS_GID_TYPE");
   *entry = {nic_of(context).gid, index, port, static_cast<uint32_t>(type), 0};
@@ -371,6 +402,10 @@ ibv_mr* ibv_reg_mr(ibv_pd* domain, void* address, size_t length, int access) {
     const uint32_t key = ++device().last_key;
     return (device().regions[key] = {new ibv_mr{domain->context, domain, address, length, 0, key, key}, access}).first;
   });
+}
+
+ibv_mr* ibv_reg_mr_iova2(ibv_pd* domain, void* address, size_t length, uint64_t /*iova*/, unsigned access) {
+  return ibv_reg_mr(domain, address, length, static_cast<int>(access));
 }
 
 // An emulated GPU's memory is a file that the process has mapped at `address`.
@@ -462,6 +497,27 @@ void emulated_verbs_set_link(const char* name, LinkState state) {
       const bool tells = (std::exchange(nic.link, state) == LinkState::Down) != (state == LinkState::Down);
       for (size_t i = 0; tells && i < nic.contexts.size(); ++i) eventfd_write(nic.contexts[i]->async_fd, 1);
     }
+  });
+}
+
+void emulated_verbs_traffic(const char* name, EmulatedTraffic* traffic) {
+  locked([&](auto&) {
+    for (const Nic& nic : device().nics) {
+      if (std::strcmp(nic.name, name) == 0) *traffic = nic.traffic;
+    }
+  });
+}
+
+int emulated_verbs_access(const char* name, const void* address, void** domain) {
+  return locked([&](auto&) {
+    for (const auto& [key, entry] : device().regions) {
+      const auto [region, access] = entry;
+      const uintptr_t offset = reinterpret_cast<uintptr_t>(address) - reinterpret_cast<uintptr_t>(region->addr);
+      if (offset >= region->length || std::strcmp(region->context->device->name, name) != 0) continue;
+      *domain = region->pd;
+      return access;
+    }
+    return -1;
   });
 }
 

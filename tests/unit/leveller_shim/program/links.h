@@ -1,14 +1,32 @@
 // What the emulated libibverbs offers beyond the real one. Devices are given by name.
 #pragma once
 
+#include <cstdint>
+
 enum class LinkState {
   Up,
   Silent,  // packets vanish, and no port says so
   Down,
+  Deaf,  // packets to it vanish, and its own arrive
+  Held,  // packets to it wait until it is up again
+  Slow,  // it takes a packet each millisecond
+};
+
+// What a device has sent.
+struct EmulatedTraffic {
+  uint64_t writes = 0;  // with a payload and an immediate value
+  uint64_t bytes = 0;   // of those
+  uint64_t from = 0;    // this and the next two: of the last one
+  uint64_t to = 0;
+  uint64_t pair = 0;
+  uint64_t reads = 0;
 };
 
 extern "C" {
 void emulated_verbs_set_link(const char* name, LinkState state);
+void emulated_verbs_traffic(const char* name, EmulatedTraffic* traffic);
+// The access flags with which the device has this byte registered, and in which domain; -1: it has not.
+int emulated_verbs_access(const char* name, const void* address, void** domain);
 // The ibv_context of a new device, "unlisted", that no list has and that carries nothing.
 void* emulated_verbs_open_unlisted(int transport, int link_layer);
 // Of such a device.

@@ -1,16 +1,16 @@
-// The receiving end. Each rail's pieces come in the order of their messages, so a piece whose receive is not posted yet
-// holds up nothing that is.
+// The receiving end over TCP. Each rail's pieces come in the order of their messages, so a piece whose receive is not
+// posted yet holds up nothing that is.
 #pragma once
 
 #include <vector>
 
-#include "net_plugin/connection.h"
+#include "net_plugin/tcp/connection.h"
 
 namespace theseus::nccl_net {
 
-class Receiver final : public Connection {
+class TcpReceiver final : public TcpEnd {
  public:
-  using Connection::Connection;
+  using TcpEnd::TcpEnd;
 
  private:
   Status advance() override;

@@ -1,19 +1,31 @@
-#include "net_plugin/receiver.h"
+#include "net_plugin/tcp/receiver.h"
 
 #include <algorithm>
+#include <atomic>
 #include <cstring>
+
+#include "net_plugin/shares.h"
 
 namespace theseus::nccl_net {
 namespace {
 
-Status malformed_piece() { return Status::internal("a malformed message has come; run one release on all ranks"); }
+// Under LL and LL128 a GPU polls the buffer for flags at the end of each word or line, so those are stored last.
+void copy_lines(uint8_t* to, const uint8_t* from, size_t bytes) {
+  constexpr size_t kBeforeFlag = kLineBytes - sizeof(uint64_t);
+  for (; bytes >= kLineBytes; to += kLineBytes, from += kLineBytes, bytes -= kLineBytes) {
+    std::memcpy(to, from, kBeforeFlag);
+    std::atomic_thread_fence(std::memory_order_release);
+    std::memcpy(to + kBeforeFlag, from + kBeforeFlag, sizeof(uint64_t));
+  }
+  std::copy_n(from, bytes, to);
+}
 
 }  // namespace
 
-Status Receiver::advance() {
+Status TcpReceiver::advance() {
   if (completed_ == posted_) return {};
-  while (static_cast<int>(ports_.size()) < rails_) {
-    const Result<RecvPort*> port = network_->recv_port(kSender, static_cast<int>(ports_.size()), 0);
+  while (ports_.size() < rails_.size()) {
+    const Result<RecvPort*> port = network_->recv_port(kSender, rails_[ports_.size()], 0);
     if (!port.ok()) return port.status();
     ports_.push_back(*port);
   }
@@ -25,14 +37,14 @@ Status Receiver::advance() {
     over = over && (*ahead || network_->exhausted(*port));
   }
   if (completed_ == posted_) return network_->flush(Deadline::never());  // sends the receipts, and does not wait
-  return over ? Status::remote("the sender has closed it or has ended, before a message was received") : status;
+  return over ? sender_has_left() : status;
 }
 
 // True if the port has gone on to a message whose receive is not posted.
-Result<bool> Receiver::drain(RecvPort& port) {
+Result<bool> TcpReceiver::drain(RecvPort& port) {
   while (const Message* const piece = port.peek()) {
     PieceHeader header;
-    if (piece->bytes < sizeof header) return malformed_piece();
+    if (piece->bytes < sizeof header) return malformed();
     std::memcpy(&header, piece->data, sizeof header);
     if (header.message >= posted_) return true;
     THESEUS_TRY(place(header, static_cast<const uint8_t*>(piece->data) + sizeof header, piece->bytes - sizeof header));
@@ -41,18 +53,14 @@ Result<bool> Receiver::drain(RecvPort& port) {
   return false;
 }
 
-Status Receiver::place(const PieceHeader& header, const uint8_t* data, size_t bytes) {
+Status TcpReceiver::place(const PieceHeader& header, const uint8_t* data, size_t bytes) {
   const auto found = requests_.find(header.message);
   if (found == requests_.end() || found->second.done || header.offset + bytes > header.message_bytes) {
-    return malformed_piece();
+    return malformed();
   }
-  Request& request = found->second;
-  if (header.message_bytes > request.bytes) {
-    return Status::usage("a message of " + std::to_string(header.message_bytes) +
-                         " bytes does not fit its receive of " + std::to_string(request.bytes) +
-                         " bytes; check that all ranks make the same calls, with the same NCCL_PROTO and NCCL_ALGO");
-  }
-  std::copy_n(data, bytes, request.data + header.offset);
+  Transfer& request = found->second;
+  if (header.message_bytes > request.bytes) return does_not_fit(header.message_bytes, request.bytes);
+  copy_lines(request.data + header.offset, data, bytes);
   request.moved += bytes;
   if (request.moved < header.message_bytes) return {};
   request.bytes = header.message_bytes;

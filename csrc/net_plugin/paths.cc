@@ -1,0 +1,48 @@
+#include "net_plugin/paths.h"
+
+#include <algorithm>
+
+#include "base/env.h"
+#include "net_plugin/shares.h"
+#include "transport/rail_map.h"
+
+namespace theseus::nccl_net {
+namespace {
+
+// Over TCP, the control address follows the NICs.
+Attachment nic_at(const Peer& peer, int rail) {
+  const std::vector<Attachment>& nics = peer.rdma.usable ? peer.rdma.ports : peer.attachments;
+  return std::cmp_less(rail, nics.size()) ? nics[static_cast<size_t>(rail)] : Attachment();
+}
+
+}  // namespace
+
+std::vector<RailPair> paths_of(const Control& control) {
+  const std::vector<Peer>& peers = control.both();
+  const bool rdma = uses_verbs(peers);
+  PeerRails rails = RailMap(peers, rdma).between(kSender, kReceiver);
+  std::vector<RailPair>& paths = rails.pairs;
+  paths.resize(static_cast<size_t>(std::max(rails.primary, 1)));
+  const RailPair chosen{control.rail_of(kSender), control.rail_of(kReceiver)};
+  // So the connections of different NICs try different ones first.
+  const auto own = std::ranges::find(paths, chosen.own, &RailPair::own);
+  std::ranges::rotate(paths, own);
+  const Attachment from = nic_at(peers[kSender], chosen.own), to = nic_at(peers[kReceiver], chosen.peer);
+  const bool routed = (!from.confined && !to.confined) || from.address.in_subnet(to.address, to.prefix);
+  if (rdma && routed && paths.front() != chosen) paths.insert(paths.begin(), chosen);
+  // The receiver follows the sender's setting.
+  const bool spares = control.rank() == kReceiver || settings::failover();
+  paths.resize(std::min(paths.size(), spares ? kMaxPaths : 1));
+  return paths;
+}
+
+uint32_t fastest_link(const Control& control, const std::vector<RailPair>& paths) {
+  uint32_t fastest = 0;
+  for (const RailPair path : paths) {
+    fastest = std::max(fastest, std::min(nic_at(control.both()[kSender], path.own).megabits,
+                                         nic_at(control.both()[kReceiver], path.peer).megabits));
+  }
+  return fastest;
+}
+
+}  // namespace theseus::nccl_net

@@ -1,0 +1,68 @@
+// What both ends of a connection over RDMA do (protocol.h). NCCL's threads and the verbs service both work on an end,
+// under `mutex_`, so set-up and failover go on while NCCL is elsewhere.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <vector>
+
+#include "net_plugin/end.h"
+#include "net_plugin/rdma/memory.h"
+#include "net_plugin/rdma/protocol.h"
+#include "transport/verbs/service.h"
+
+namespace theseus::nccl_net {
+
+// The NIC's part of a lane. Its completions and its key to the table end with it.
+struct LaneQueues {
+  std::unique_ptr<verbs::Registration> table;
+  std::shared_ptr<verbs::CompletionQueue> completions;
+  std::shared_ptr<verbs::QueuePair> pair;
+};
+
+class RdmaEnd : public End, public std::enable_shared_from_this<RdmaEnd> {
+ public:
+  RdmaEnd(std::shared_ptr<Control> control, std::shared_ptr<Registry> registry)
+      : End(std::move(control)), registry_(std::move(registry)) {}
+
+  Status open() final;
+  void close() final;
+  Result<void*> register_memory(const Memory& memory) final;
+  void deregister_memory(void* region) final;
+
+ protected:
+  static constexpr uint64_t kReceiveId = UINT64_MAX;
+
+  // These are called with the mutex held, until the end has failed.
+  virtual void on_open() {}
+  virtual bool on_signal(Signal signal, WireReader& in) = 0;  // false: it is malformed
+  virtual void on_turn(uint64_t now) = 0;                     // every 50 ms
+  virtual void on_deregister(const Region& /*region*/) {}
+  // Takes the last completions, destroys all lanes, and tells the other end what they have carried.
+  virtual void stop_lanes() = 0;
+
+  // Without the mutex, since it blocks.
+  Result<LaneQueues> make_queues(size_t path);
+  // Runs `work` on a thread that may block, and then the function that it returns, with the mutex.
+  void run_blocking(std::function<std::function<void()>()> work);
+
+  // These need the mutex.
+  void signal(Signal signal, std::string payload) { control_->send(static_cast<uint32_t>(signal), std::move(payload)); }
+  void fail(const Status& why);
+  // A buffer without one is registered for as long as `own` holds it.
+  Result<const Region*> region_of(const Buffer& buffer, std::unique_ptr<Region>& own);
+
+  std::mutex mutex_;
+  Status status_;
+  const std::shared_ptr<Registry> registry_;
+  std::vector<RailPair> rails_;            // by path
+  std::vector<const verbs::Port*> ports_;  // of this end, by path
+  const std::unique_ptr<OfferTable> table_ = std::make_unique<OfferTable>();
+
+ private:
+  verbs::Service* service_ = nullptr;
+  EventLoop::TimerId timer_ = 0;
+};
+
+}  // namespace theseus::nccl_net

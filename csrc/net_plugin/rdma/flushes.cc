@@ -1,0 +1,54 @@
+#include "net_plugin/rdma/flushes.h"
+
+#include "base/clock.h"
+#include "base/log.h"
+#include "net_plugin/rdma/protocol.h"
+
+namespace theseus::nccl_net {
+namespace {
+
+// A NIC that has died cannot be asked. What it wrote has left PCIe's queues long before this time is over.
+constexpr uint64_t kUnansweredFlushNs = 100'000'000;
+
+}  // namespace
+
+Flushes::Ticket Flushes::begin(const void* data, const Region& region, Registry& registry,
+                               std::span<const verbs::Port* const> ports) {
+  for (size_t index = 0; index < ports.size(); ++index) {
+    if (((written_ & region.paths) >> index & 1) == 0) continue;
+    Path& path = paths_[index];
+    // The region is registered there, so the domain exists.
+    if (path.reader == nullptr)
+      path.reader = std::make_unique<verbs::LoopbackReader>(registry.domain(*ports[index]).value(), kSlots);
+    const Status begun = path.failed ? Status() : path.reader->read(data, region.keys[index]);
+    if (!begun.ok()) THESEUS_INFO(kLogNet, "%s", ("cannot flush: " + begun.message()).c_str());
+    path.failed |= !begun.ok();
+    ++begun_[index];
+    path.waits_since_ns = 0;
+  }
+  written_ &= ~region.paths;
+  return begun_;
+}
+
+bool Flushes::is_done(const Ticket& ticket) {
+  for (size_t index = 0; index < kMaxPaths; ++index) {
+    Path& path = paths_[index];
+    if (path.done >= ticket[index]) continue;
+    if (!path.failed) {
+      const Result<size_t> completed = path.reader->poll();
+      path.failed = !completed.ok();
+      if (completed.ok()) path.done += *completed;
+      if (path.done >= ticket[index]) continue;
+    }
+    const uint64_t now = now_ns();
+    if (path.waits_since_ns == 0) path.waits_since_ns = now;
+    if (now < path.waits_since_ns + kUnansweredFlushNs) return false;
+    THESEUS_INFO(kLogNet, "cannot flush: the NIC of path %zu does not answer", index);
+    path.reader->close();
+    path.failed = false;
+    path.done = begun_[index];
+  }
+  return true;
+}
+
+}  // namespace theseus::nccl_net

@@ -1,0 +1,64 @@
+// One end of a connection over TCP: its requests, and a MultiRail of its own with a port on each path in use.
+//
+// Messages are numbered in the order of their requests, and travel in pieces that name their place. So a piece may take
+// any rail. Pieces are copied at both ends, and a late or repeated one never touches NCCL's buffers.
+#pragma once
+
+#include <map>
+#include <memory>
+#include <mutex>
+#include <vector>
+
+#include "net_plugin/end.h"
+#include "transport/multirail/multirail.h"
+
+namespace theseus::nccl_net {
+
+// Before the bytes of each piece. An empty message has one empty piece.
+struct PieceHeader {
+  uint64_t message = 0;
+  uint32_t message_bytes = 0;
+  uint32_t offset = 0;
+};
+inline constexpr size_t kPieceBytes = 64 << 10;
+
+class TcpEnd : public End {
+ public:
+  using End::End;
+
+  // The rails connect at their first piece, because NCCL opens connections that it never uses.
+  Status open() final;
+  void close() override;
+  Result<void*> register_memory(const Memory& memory) final;
+  void deregister_memory(void* /*region*/) final {}
+  Result<Request*> post(std::span<const Buffer> buffers) final;
+  Result<bool> test(Request& request, int* sizes) final;
+
+ protected:
+  struct Transfer : Request {
+    uint64_t message = 0;
+    uint8_t* data = nullptr;
+    size_t bytes = 0;  // of a receive: its capacity until it is done
+    size_t moved = 0;
+    bool done = false;
+  };
+
+  // Moves what can move, and marks requests as done.
+  virtual Status advance() = 0;
+  // Whether the connection needs further calls, although all its requests are done.
+  virtual bool needs_calls() { return false; }
+
+  std::vector<RailPair> paths_;
+  std::vector<int> rails_;                 // MultiRail's number for each path
+  std::unique_ptr<MultiRail> network_;     // null after a failure
+  std::map<uint64_t, Transfer> requests_;  // by message
+  uint64_t posted_ = 0;
+
+ private:
+  void progress();
+
+  std::mutex mutex_;
+  Status status_;
+};
+
+}  // namespace theseus::nccl_net

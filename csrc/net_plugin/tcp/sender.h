@@ -1,0 +1,57 @@
+// The sending end over TCP. Shares divides each message, by the flow counters of the paths. What is stuck in a slow or
+// dead rail, MultiRail resends over the others.
+#pragma once
+
+#include <deque>
+#include <optional>
+#include <vector>
+
+#include "net_plugin/shares.h"
+#include "net_plugin/tcp/connection.h"
+#include "ranks/priority/running_call.h"
+
+namespace theseus::nccl_net {
+
+class TcpSender final : public TcpEnd {
+ public:
+  // `traffic_class`: the communicator's, or kNoTrafficClass.
+  TcpSender(std::shared_ptr<Control> control, int traffic_class)
+      : TcpEnd(std::move(control)), priority_(traffic_class) {}
+
+  // Waits a short while for what has not been delivered, which may yet need another rail.
+  void close() override;
+
+ private:
+  // What a path has yet to take of a message.
+  struct Part {
+    Transfer* request;
+    size_t offset;
+    size_t bytes;
+  };
+  struct Path {
+    RailSendPort* port = nullptr;  // null until it is wanted
+    std::deque<Part> parts;
+    std::optional<Part> waiting;  // the piece that the port has yet to hand over to the backend
+    // Of its flow, at the last review.
+    uint64_t acknowledged = 0;
+    uint64_t backlogged_ns = 0;
+  };
+
+  Status advance() override;
+  bool needs_calls() override { return needs_calls_; }
+  Status open_ports();
+  PathSet usable() const;
+  void review_shares(uint64_t now);
+  void divide(Transfer& request);
+  static bool send_piece(Path& path);
+  static void settle(Path& path);
+
+  ConnectionPriority priority_;
+  std::optional<Shares> shares_;
+  std::vector<Path> ports_;
+  uint64_t divided_ = 0;  // messages
+  uint64_t reviewed_at_ns_ = 0;
+  bool needs_calls_ = false;
+};
+
+}  // namespace theseus::nccl_net

@@ -1,0 +1,50 @@
+"""Programs for two hosts whose NCCL uses the net plugin."""
+
+import ctypes
+import os
+import time
+
+import numpy as np
+from abi.binding import pointer, size
+
+from real_nccl.cases import INT32, check_sum, sums_and_messages
+
+SILENT = 1
+
+
+def load(rank, verbs):
+    """Gives this host two NICs of the emulated libibverbs."""
+    os.environ.update(VERBS_PROCESS=str(rank.number), VERBS_HOSTS="2", VERBS_NICS="2", NCCL_IB_HCA=f"rxe{rank.number}")
+    return ctypes.CDLL(verbs, ctypes.RTLD_GLOBAL)
+
+
+def sums(rank, verbs):
+    if verbs is not None:
+        load(rank, verbs)
+    return sums_and_messages(rank)
+
+
+def sums_while_a_nic_dies(rank, verbs):
+    """Returns the flushes of the other NIC."""
+    emulator, comm = load(rank, verbs), rank.join()
+    for call in range(4):
+        if call == 1:
+            emulator.emulated_verbs_set_link(b"rxe0_1", SILENT)
+        check_sum(rank, comm, 70001)
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    emulator.emulated_verbs_traffic(b"rxe%d_0" % rank.number, traffic := (ctypes.c_uint64 * 6)())
+    return traffic[5]
+
+
+def endless_gathers(rank, count):
+    """Prints the time after each checked AllGather. The job may use any transport."""
+    comm, values = rank.join(), np.arange(rank.ranks * count, dtype=np.int32)
+    gathered, own = rank.on_gpu(values), slice(rank.number * count, (rank.number + 1) * count)
+    while True:
+        values += 1
+        gathered[own] = values[own]
+        buffers = pointer(gathered[own]), pointer(gathered)
+        rank.check(rank.nccl.ncclAllGather(*buffers, size(count), INT32, comm, rank.stream))
+        rank.synchronize()
+        assert (gathered == values).all()
+        print("gathered", time.monotonic(), flush=True)
