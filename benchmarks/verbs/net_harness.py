@@ -87,7 +87,7 @@ class Plugin:
             library = c.addressof(c.c_char.in_dll(c.CDLL(library), f"ncclNetPlugin_v{version}"))
         table = (c.c_void_p * (1 + len(names))).from_address(library)
         self.name = c.string_at(table[0] or 0).decode()
-        self._functions = {name: c.CFUNCTYPE(c.c_int)(at) for name, at in zip(names, table[1:], strict=True) if at}
+        self.functions = {name: c.CFUNCTYPE(c.c_int)(at) for name, at in zip(names, table[1:], strict=True) if at}
         self._logger = _LOGGER(self._log)
         self._config = c.c_int(traffic_class)
         self._handles: dict[bytes, Any] = {}  # a transport may keep the state of connect in them
@@ -108,7 +108,7 @@ class Plugin:
 
     def call(self, name: str, *arguments: Any) -> None:
         """Raises PluginError."""
-        if code := self._functions[name](*arguments):
+        if code := self.functions[name](*arguments):
             raise PluginError(code, self.warning)
 
     def _made(self, name: str, *before: Any, after: Iterable[Any] = (), preset: int = 0) -> c.c_void_p | None:
@@ -193,7 +193,7 @@ class Plugin:
 
     def test_group(self, request: c.c_void_p | None, count: int) -> list[int] | None:
         """Returns the sizes once it is done; the request is then gone."""
-        done, sizes = c.c_int(-1), (c.c_int * count)(*[-1] * count)
+        done, sizes = c.c_int(1), (c.c_int * count)(*[-1] * count)
         self.call("test", request, c.byref(done), sizes)
         assert done.value in (0, 1)
         return list(sizes) if done.value else None

@@ -22,13 +22,12 @@ from benchmarks.verbs.verbs_cost import EMULATOR, PROGRAM, inclusive_costs
 from theseus_py.drop_in import NET_PLUGIN, library_path
 
 VERBS = PROGRAM.with_name("verbs") / "libibverbs.so.1"
-MESSAGES, MESSAGE_BYTES = 256, 32 << 10
+MESSAGES, MESSAGE_BYTES = 128, 32 << 10
 DEPTHS = (1, 8)  # messages in flight
-# Callgrind ends a profile at each call of this function.
-_MARK = "emulated_verbs_traffic"
-_NCCL, _OURS = "ncclIb", "theseus::nccl_net::(anonymous namespace)::"
-_ENTRIES = [_NCCL + name for name in ("Isend", "Irecv", "Test")]
-_ENTRIES += [_OURS + name for name in ("send_10", "receive_10", "test")]
+# Callgrind misses the entry of a function that ctypes calls. So it counts all of ffi_call, and the same calls to
+# an empty function are subtracted. It ends a profile at each getsid.
+_DELIVERY = "locked<emulated_verbs_deliver"
+_FLAGS = ["--toggle-collect=ffi_call", "--dump-before=getsid", "--compress-strings=no", "--compress-pos=no"]
 
 
 def table_of_nccl(path: str) -> int:
@@ -39,32 +38,37 @@ def table_of_nccl(path: str) -> int:
     return known - offsets["ncclGetVersion"] + offsets["ncclNetIb"]
 
 
-def exchange(plugin: Plugin, verbs: ctypes.CDLL) -> None:
-    """Leaves two profiles for each depth: of what came before, and of its messages."""
-    plugin.optional = False
-    plugin.devices()
-    sender, receiver = (End(plugin, end, max(DEPTHS), MESSAGE_BYTES) for end in plugin.pair())
-    transfer(sender, receiver, [MESSAGE_BYTES] * 16)
+def rounds(plugin: Plugin, sender: End, receiver: End, verbs: ctypes.CDLL) -> bool:
+    """Leaves two profiles for each depth: of what came before, and of its messages. Returns whether all arrived."""
+    sizes = set()
     for depth in DEPTHS:
-        verbs[_MARK](b"", None)
+        os.getsid(0)
         offsets = range(0, depth * MESSAGE_BYTES, MESSAGE_BYTES)
         for _ in range(MESSAGES // depth):
             requests = []
             for end, post in ((receiver, plugin.irecv), (sender, plugin.isend)):
-                requests += [
-                    post(end.end, ctypes.addressof(end.buffer) + at, MESSAGE_BYTES, end.region) for at in offsets
-                ]
+                start = ctypes.addressof(end.buffer)
+                requests += [post(end.end, start + at, MESSAGE_BYTES, end.region) for at in offsets]
                 verbs.emulated_verbs_deliver()
-            if not all(request and plugin.test(request) == MESSAGE_BYTES for request in requests):
-                raise ValueError(f"{plugin.name} needs further calls for a message")
-        verbs[_MARK](b"", None)
+            sizes |= {plugin.test(request) for request in requests}
+        os.getsid(0)
+    return sizes == {MESSAGE_BYTES}
 
 
 def counted() -> None:
     """What runs under callgrind."""
     verbs = ctypes.CDLL(str(VERBS), ctypes.RTLD_GLOBAL)
     for library in (table_of_nccl(os.environ["THESEUS_NCCL"]), str(library_path(NET_PLUGIN))):
-        exchange(Plugin(library, VERSIONS[-1]), verbs)
+        plugin = Plugin(library, VERSIONS[-1])
+        plugin.optional = False
+        plugin.devices()
+        sender, receiver = (End(plugin, end, max(DEPTHS), MESSAGE_BYTES) for end in plugin.pair())
+        transfer(sender, receiver, [MESSAGE_BYTES] * 16)
+        if not rounds(plugin, sender, receiver, verbs):
+            raise ValueError(f"{plugin.name} needs further calls for a message")
+    empty = ctypes.CFUNCTYPE(ctypes.c_int)(("fegetround", ctypes.CDLL("libm.so.6")))
+    plugin.functions = dict.fromkeys(plugin.functions, empty)
+    rounds(plugin, sender, receiver, verbs)
     os._exit(0)
 
 
@@ -72,9 +76,10 @@ def per_message(profile: Path) -> float:
     """Returns the instructions at both ends, without those of the emulator."""
     text = profile.read_text()
     whole = int(re.findall(r"^totals: (\d+)", text, re.M)[0])
-    emulator = sum(cost for (_, callee), cost in inclusive_costs(text).items() if EMULATOR.match(callee))
+    costs = inclusive_costs(text).items()
+    emulator = sum(cost for (_, callee), cost in costs if EMULATOR.match(callee) or _DELIVERY in callee)
     if not 0 < emulator < whole:
-        raise ValueError("the profile lacks the transport or the emulator: build them with their symbols")
+        raise ValueError("the profile lacks the emulator: build it with its symbols")
     return (whole - emulator) / MESSAGES
 
 
@@ -91,13 +96,12 @@ def main() -> int:
         settings |= {"NCCL_IB_DISABLE": "0", "NCCL_IB_GID_INDEX": "0", "NCCL_SOCKET_IFNAME": "=lo"}
         settings |= {"VERBS_HOSTS": "1", "VERBS_NICS": "4", "PYTHONPATH": str(PROGRAM.parents[2])}
         settings["LD_LIBRARY_PATH"] += f":{VERBS.parent}"
-        flags = [f"--toggle-collect={entry}(*" for entry in _ENTRIES]
-        flags += [f"--dump-before={_MARK}*", f"--callgrind-out-file={name}/profile"]
-        flags += ["--compress-strings=no", "--compress-pos=no", "--fair-sched=yes", "--quiet"]
+        flags = [*_FLAGS, f"--callgrind-out-file={name}/profile", "--fair-sched=yes", "--quiet"]
         program = [sys.executable, "-c", "from benchmarks.verbs.plugin_cost import counted; counted()"]
         subprocess.run(["valgrind", "--tool=callgrind", *flags, *program], env=os.environ | settings, check=True)
-        counts = [per_message(Path(name, f"profile.{2 * (index + 1)}")) for index in range(2 * len(DEPTHS))]
-    pairs = list(zip(DEPTHS, counts[: len(DEPTHS)], counts[len(DEPTHS) :], strict=True))
+        counts = [per_message(Path(name, f"profile.{2 * (index + 1)}")) for index in range(3 * len(DEPTHS))]
+    by_depth = [counts[index :: len(DEPTHS)] for index in range(len(DEPTHS))]
+    pairs = [(depth, stock - empty, ours - empty) for depth, (stock, ours, empty) in zip(DEPTHS, by_depth, strict=True)]
     print(table(["in flight", "NCCL's transport", "the plugin"], [[f"{each:.0f}" for each in row] for row in pairs]))
     results = [
         Result(f"instructions, {depth} in flight", ours / stock, 1.5, "x NCCL's") for depth, stock, ours in pairs

@@ -19,7 +19,7 @@ CALL_SECONDS = 2.0
 # Each channel takes another NIC.
 _SETTINGS = {"NCCL_MIN_NCHANNELS": str(NICS), "NCCL_MAX_NCHANNELS": str(NICS), "NCCL_IB_MERGE_NICS": "0"}
 _SETTINGS |= {"NCCL_IB_DISABLE": "0", "NCCL_SOCKET_IFNAME": "=lo", "NCCL_OOB_NET_IFNAME": "=lo", "WORLD_SIZE": "2"}
-_SETTINGS |= {"NCCL_PROTO": "Simple", "NCCL_MULTI_RANK_GPU_ENABLE": "1"}
+_SETTINGS |= {"NCCL_PROTO": "Simple"}
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def _gathers(rate: float, plugin: bool) -> Iterator[Callable[[int], float]]:
         ranks = []
         for host in map(str, range(2)):
             own = {"RANK": host, "LOCAL_RANK": "0", "NCCL_IB_HCA": f"rxe{host}_"}
-            own |= dict.fromkeys(("NCCL_HOSTID", "THESEUS_HOST"), f"h{host}")
+            own |= {"GROUP_RANK": host, "THESEUS_HOST": f"h{host}"}
             output = subprocess.PIPE if host == "0" else subprocess.DEVNULL
             ranks.append(stack.enter_context(subprocess.Popen(command, env=os.environ | settings | own, stdout=output)))
             stack.callback(ranks[-1].kill)
@@ -56,6 +56,8 @@ def under_nccl(rate: float, quick: bool) -> Iterator[Result]:
     bed, calls = RxeBed(Shape(2, NICS, rate)), 3 if quick else 10
     with _gathers(rate, plugin=False) as seconds:
         stock = seconds(calls)
+        if stock < CALL_SECONDS:
+            raise JobError("nccl: the data took another way than RDMA")
         print(f"  NCCL's own transport: {stock:.3f} s a call", flush=True)
     with _gathers(rate, plugin=True) as seconds:
         healthy = seconds(calls)
