@@ -224,6 +224,28 @@ def no_path(plugin: Plugin) -> None:
             until(lambda: receiver.receive(iter([])))
 
 
+def no_path_and_no_offer(plugin: Plugin) -> None:
+    """A sender gives up also if its receiver is cut off before it has posted anything."""
+    with connection(plugin) as (sender, receiver):
+        transfer(sender, receiver, [100])
+        for device in range(4):
+            set_link(device, DOWN)
+        to_send = iter([100])
+        with fails(net.REMOTE_ERROR, "nothing has arrived"):
+            until(lambda: sender.send(to_send))
+
+
+def deregistered(plugin: Plugin) -> None:
+    """A receive ends with its region, although a second region of the buffer keeps the key valid."""
+    with connection(plugin) as (sender, receiver):
+        transfer(sender, receiver, [0])
+        region = plugin.register(receiver.end, receiver.buffer)
+        request = plugin.irecv(receiver.end, c.addressof(receiver.buffer), 100, region)
+        plugin.call("deregMr", receiver.end, region)
+        with fails(net.INVALID_USAGE, "deregistered"):
+            plugin.test(request)
+
+
 def sizes(plugin: Plugin) -> None:
     """Empty messages, the borders of pieces, and 32 requests at once."""
     with connection(plugin, 32, 5 * PIECE) as (sender, receiver):

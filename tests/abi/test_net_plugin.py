@@ -65,7 +65,7 @@ def test_connections_open_and_close_in_any_order(library: str, network: str) -> 
     run_cases(library, network, VERSIONS[-1], *["late_receiver"] * (network == "tcp"), "threads", "abort")
 
 
-@pytest.mark.parametrize("case", ["dead_rails", "late_writes", "slow_rail", "access"])
+@pytest.mark.parametrize("case", ["dead_rails", "late_writes", "slow_rail", "access", "deregistered"])
 def test_over_rdma(library: str, case: str) -> None:
     run_cases(library, "verbs", VERSIONS[-1], case)
 
@@ -74,8 +74,9 @@ def test_a_connection_has_several_queue_pairs(library: str) -> None:
     run_cases(library, "verbs", VERSIONS[-1], "queue_pairs", "dead_rails", NCCL_IB_QPS_PER_CONNECTION="3")
 
 
-def test_a_connection_without_any_path_fails(library: str) -> None:
-    run_cases(library, "verbs", VERSIONS[-1], "no_path", THESEUS_HEARTBEAT_TIMEOUT="2", NCCL_IB_TIMEOUT="10")
+@pytest.mark.parametrize("case", ["no_path", "no_path_and_no_offer"])
+def test_a_connection_without_any_path_fails(library: str, case: str) -> None:
+    run_cases(library, "verbs", VERSIONS[-1], case, THESEUS_HEARTBEAT_TIMEOUT="2", NCCL_IB_TIMEOUT="10")
 
 
 def test_rdma_at_one_end_only_is_refused(library: str, capfd: pytest.CaptureFixture[str]) -> None:

@@ -52,7 +52,7 @@ void RdmaSender::on_open() {
     paths_.push_back(std::make_unique<Path>(flow_counters(other.host, rails_[path].own, other.host_name, far_end),
                                             bytes_delivered_by(ports_[path])));
   }
-  shares_.emplace(paths_.size(), fastest_link(*control_, rails_), kRdmaWindowNs);
+  shares_ = std::make_unique<Shares>(paths_.size(), fastest_link(*control_, rails_), kRdmaWindowNs);
   patience_ns_ = kFirstPatienceNs;
   turn_at_ns_ = now_ns();
   (void)priority_.update();
@@ -111,7 +111,7 @@ void RdmaSender::open_lane(size_t path) {
       out.number(lane->fabric_class.traffic_class).number(lane->fabric_class.service_level);
       out.number(reinterpret_cast<uint64_t>(table_.get())).number((*queues)->table->remote_key());
       verbs::encode(out, (*queues)->pair->address());
-      lane->queues = std::move(**queues);
+      lane->queues = std::make_unique<LaneQueues>(std::move(**queues));
       lane->announced = true;
       signal(Signal::Open, out.take());
     };
@@ -122,7 +122,7 @@ bool RdmaSender::take_opened(WireReader& in) {
   const Lane* const opened = lane_of(in.number<uint32_t>());
   const verbs::PairAddress peer = verbs::decode_pair_address(in);
   if (!in.at_end() || opened == nullptr) return in.at_end();
-  if (!opened->queues.has_value() || opened->state != Lane::State::Opening) return false;
+  if (opened->queues == nullptr || opened->state != Lane::State::Opening) return false;
   run_blocking([this, id = opened->id, pair = opened->queues->pair, fabric_class = opened->fabric_class, peer] {
     return [this, id, connected = pair->connect(peer, fabric_class)] {
       Lane* const lane = lane_of(id);
@@ -162,7 +162,7 @@ void RdmaSender::choose_carriers() {
 
 void RdmaSender::stop(Lane& lane) {
   if (lane.state == Lane::State::Stopped) return;
-  if (lane.queues.has_value()) (void)poll(lane);
+  if (lane.queues != nullptr) (void)poll(lane);
   lane.queues.reset();
   lane.state = Lane::State::Stopped;
   choose_carriers();
@@ -302,10 +302,12 @@ void RdmaSender::check_lane(Lane& lane) {
   fail_lane(lane, Status::remote("nothing comes through; check that the two ports reach each other (ib_write_bw)"));
 }
 
-// A sender that waits for an offer never gives up, since the receiver may have nothing to post yet.
+// A sender waits for an offer for as long as it has a lane, since the receiver may have nothing to post yet. Without
+// one, the receiver's host may have vanished, and nothing else would tell.
 void RdmaSender::check_progress(uint64_t step_ns) {
   const bool moved = std::exchange(finished_at_turn_, finished_) != finished_;
-  stuck_ns_ = moved || unfinished_ == 0 ? 0 : stuck_ns_ + step_ns;
+  const bool waits = unfinished_ > 0 || (awaits_offer_ && usable_ == 0);
+  stuck_ns_ = moved || !waits ? 0 : stuck_ns_ + step_ns;
   if (stuck_ns_ == 0 || static_cast<double>(stuck_ns_) <= 1e9 * seconds_to_give_up()) return;
   std::string why = "nothing has arrived for " + std::to_string(stuck_ns_ / 1'000'000'000) +
                     " s (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)";

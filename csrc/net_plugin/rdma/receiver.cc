@@ -27,6 +27,7 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
       if (!made.ok()) return made.status();
       region = *made;
     }
+    slot.region = region;
     Offer& offer = (*table_)[(first + index) % kSlots];
     offer = {first + index,
              buffer.tag,
@@ -139,7 +140,7 @@ bool RdmaReceiver::take_piece(PieceId id, uint32_t bytes, size_t path) {
 
 void RdmaReceiver::poll() {
   for (Lane& lane : lanes_) {
-    if (!lane.queues.has_value()) continue;
+    if (lane.queues == nullptr) continue;
     if (const Status polled = poll(lane); !polled.ok()) stop(lane, polled);
   }
   if (malformed_) fail(malformed());
@@ -174,7 +175,7 @@ void RdmaReceiver::stop(Lane& lane, const Status& why) {
 
 void RdmaReceiver::stop_lanes() {
   for (Lane& lane : lanes_) {
-    if (lane.queues.has_value()) (void)poll(lane);
+    if (lane.queues != nullptr) (void)poll(lane);
     if (!lane.stopped) stop(lane, {});
   }
 }
@@ -183,8 +184,14 @@ void RdmaReceiver::on_turn(uint64_t /*now*/) {
   poll();
   for (Lane& lane : lanes_) {
     const verbs::Port& port = *ports_[lane.path];
-    if (lane.queues.has_value() && !port.up()) stop(lane, port.address().status());
+    if (lane.queues != nullptr && !port.up()) stop(lane, port.address().status());
   }
+}
+
+// NCCL does this when it aborts. Another connection may share the key, so only the end of the lanes keeps writes out.
+void RdmaReceiver::on_deregister(const Region& region) {
+  const auto uses_it = [&](const Slot& slot) { return slot.taken && !slot.complete && slot.region == &region; };
+  if (std::ranges::any_of(slots_, uses_it)) fail(Status::usage("a buffer was deregistered while a receive used it"));
 }
 
 bool RdmaReceiver::on_signal(Signal signal, WireReader& in) {
@@ -210,7 +217,7 @@ bool RdmaReceiver::take_open(WireReader& in) {
       if (!connected.ok()) return stop(*lane, connected);
       WireWriter out;
       verbs::encode(out.number(id), (*queues)->pair->address());
-      lane->queues = std::move(**queues);
+      lane->queues = std::make_unique<LaneQueues>(std::move(**queues));
       signal(Signal::Opened, out.take());
     };
   });
@@ -223,7 +230,7 @@ bool RdmaReceiver::take_stop(WireReader& in) {
   const auto acknowledged = in.number<uint64_t>();
   const uint64_t listed = in.left() / (2 * sizeof(uint32_t));
   if (!in.ok() || lane == lanes_.end() || listed > acknowledged) return false;
-  if (lane->queues.has_value()) (void)poll(*lane);
+  if (lane->queues != nullptr) (void)poll(*lane);
   if (acknowledged - listed > lane->arrived) return false;
   for (uint64_t write = acknowledged - listed; write < acknowledged; ++write) {
     const PieceId id{in.number<uint32_t>()};

@@ -4,7 +4,6 @@
 #include <array>
 #include <list>
 #include <memory>
-#include <optional>
 
 #include "net_plugin/rdma/end.h"
 #include "net_plugin/rdma/flushes.h"
@@ -30,6 +29,7 @@ class RdmaReceiver final : public RdmaEnd {
     uint16_t pieces = 0;  // a bit for each that has arrived
     uint32_t bytes = 0;
     uint32_t offered_on = 0;  // the lane; 0: the control session
+    const Region* region = nullptr;
     std::unique_ptr<Region> own_region;
   };
   struct Flush : Posted {
@@ -40,7 +40,7 @@ class RdmaReceiver final : public RdmaEnd {
     size_t path = 0;
     uint64_t table = 0;  // the sender's
     uint32_t table_key = 0;
-    std::optional<LaneQueues> queues = {};  // none before it is connected, and after it is stopped
+    std::unique_ptr<LaneQueues> queues = nullptr;  // null before it is connected, and after it is stopped
     bool stopped = false;
     uint64_t arrived = 0;  // writes
     uint64_t offers = 0;   // writes posted
@@ -49,6 +49,7 @@ class RdmaReceiver final : public RdmaEnd {
 
   bool on_signal(Signal signal, WireReader& in) override;
   void on_turn(uint64_t now) override;
+  void on_deregister(const Region& region) override;
   void stop_lanes() override;
   bool take_open(WireReader& in);
   bool take_stop(WireReader& in);

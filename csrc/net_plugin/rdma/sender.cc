@@ -30,7 +30,8 @@ Result<Request*> RdmaSender::post(std::span<const Buffer> buffers) {
   const std::lock_guard lock(mutex_);
   if (!status_.ok()) return status_;
   const std::optional<uint32_t> number = find_offer(buffer.tag);
-  lacks_offer_ |= !number.has_value();
+  awaits_offer_ = !number.has_value();
+  lacks_offer_ |= awaits_offer_;
   if (!number.has_value() || sends_[*number % kSlots].taken) return nullptr;
   Send& send = sends_[*number % kSlots];
   const Offer& offer = (*table_)[*number % kSlots];
@@ -139,7 +140,7 @@ void RdmaSender::poll() {
   const uint64_t now = now_ns();
   PathSet busy = 0;
   for (Lane& lane : lanes_) {
-    if (lane.posted == lane.acknowledged || !lane.queues.has_value()) continue;
+    if (lane.posted == lane.acknowledged || lane.queues == nullptr) continue;
     if (const Path& path = *paths_[lane.path]; path.posted != path.settled) busy |= PathSet{1} << lane.path;
     if (const Status polled = poll(lane); !polled.ok()) {
       fail_lane(lane, polled);

@@ -47,7 +47,7 @@ class RdmaSender final : public RdmaEnd {
     uint32_t id = 0;
     size_t path = 0;
     FabricClass fabric_class;
-    std::optional<LaneQueues> queues;
+    std::unique_ptr<LaneQueues> queues;
     bool announced = false;  // to the receiver
     uint64_t posted = 0;     // writes
     uint64_t acknowledged = 0;
@@ -125,17 +125,18 @@ class RdmaSender final : public RdmaEnd {
   uint64_t finished_ = 0;
   std::vector<std::unique_ptr<Path>> paths_;
   PathSet usable_ = 0;  // have carriers
-  std::optional<Shares> shares_;
+  std::unique_ptr<Shares> shares_;
   std::list<Lane> lanes_;
   uint32_t last_lane_ = 0;
   ConnectionPriority priority_;
   FabricClass class_;
 
   // For the turns.
-  bool lacks_offer_ = false;  // a send was refused since the last one
+  bool lacks_offer_ = false;   // a send was refused since the last one
+  bool awaits_offer_ = false;  // the latest send was
   uint64_t turn_at_ns_ = 0;
   uint64_t finished_at_turn_ = 0;
-  uint64_t stuck_ns_ = 0;  // for which pieces have waited, and none has arrived
+  uint64_t stuck_ns_ = 0;  // for which messages have waited, and no piece has arrived
   uint64_t idle_ns_ = 0;
   uint64_t patience_ns_ = 0;  // with a lane that stands still
 };

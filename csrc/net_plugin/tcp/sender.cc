@@ -78,8 +78,8 @@ void TcpSender::review_shares(uint64_t now) {
 }
 
 Status TcpSender::advance() {
-  if (!shares_.has_value()) {
-    shares_.emplace(paths_.size(), fastest_link(*control_, paths_), kTcpWindowNs);
+  if (shares_ == nullptr) {
+    shares_ = std::make_unique<Shares>(paths_.size(), fastest_link(*control_, paths_), kTcpWindowNs);
     ports_.resize(paths_.size());
   }
   THESEUS_TRY(open_ports());

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <deque>
+#include <memory>
 #include <optional>
 #include <vector>
 
@@ -47,7 +48,7 @@ class TcpSender final : public TcpEnd {
   static void settle(Path& path);
 
   ConnectionPriority priority_;
-  std::optional<Shares> shares_;
+  std::unique_ptr<Shares> shares_;
   std::vector<Path> ports_;
   uint64_t divided_ = 0;  // messages
   uint64_t reviewed_at_ns_ = 0;

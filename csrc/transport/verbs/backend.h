@@ -46,9 +46,8 @@ class VerbsBackend final : public NetBackend {
 
   VerbsBackend(ProcessServer& server, verbs::Service& service, const CommId& communicator, int rank, Peers peers,
                Domains domains, std::shared_ptr<verbs::Wakeup> wakeup);
-  const verbs::Domain& domain_of(int rail) const {
-    return *domains_[static_cast<size_t>(rail)];
-  }  // NOLINT(*-optional-access)
+  // NOLINTNEXTLINE(bugprone-unchecked-optional-access): only rails with a port have connections
+  const verbs::Domain& domain_of(int rail) const { return *domains_[static_cast<size_t>(rail)]; }
   std::shared_ptr<verbs::SideChannel> make_side_channel(int peer) const;
   // These two run on the watch thread.
   void accept_side_channel(const Hello& hello, Socket socket);
