@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +36,8 @@ _QUEUE_SECONDS = 0.01
 _MIN_RATE = 1000
 _IPV4 = 0x0800
 _FIRST_TABLE = 100  # routing tables, one for each NIC of a host
+_RUNNING = 0x40  # IFF_RUNNING
+_CARRIER_SECONDS = 10.0
 DIRECTIONS = ("both", "out", "in")
 
 # pyroute2 knows only pfifo, but the kernel uses the same format for both queues.
@@ -125,6 +128,17 @@ class Network:
             self._plug_management(host, management)
         for host, nic in itertools.product(range(self.shape.hosts), range(self.shape.nics)):
             self._add_static_arp(host, nic)
+        self._await_carriers()
+
+    def _await_carriers(self) -> None:
+        """The kernel reports a new link as running up to a second late, and a rank would take it for one that is down."""
+        deadline = time.monotonic() + _CARRIER_SECONDS
+        for host, route in enumerate(self._routes):
+            links = [self._ends[host, nic][0] for nic in range(self.shape.nics)] + route.link_lookup(ifname="mgmt0")
+            while not all(link["flags"] & _RUNNING for link in route.get_links(*links)):
+                if time.monotonic() > deadline:
+                    raise TestbedError(f"the links of host {host} have no carrier after {_CARRIER_SECONDS:g} s")
+                time.sleep(0.01)
 
     def _tune(self) -> None:
         """Settings of a host's network. Best effort: containers may show /proc/sys read-only."""
