@@ -70,6 +70,10 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   const AgreementTree tree = agreement_trees(topology.host_of_rank)[static_cast<size_t>(rank)];
   own->neighbours_ = tree.children;
   if (tree.parent >= 0) own->neighbours_.push_back(tree.parent);
+  own->bulletin_ = std::make_unique<Bulletin>(own->neighbours_, static_cast<uint32_t>(peers.size()) + 3,
+                                              [raw = own->links_.get()](int to, std::string bytes) {
+                                                raw->send(to, AgreementLinks::Kind::Bulletin, std::move(bytes));
+                                              });
   if (host_ports != nullptr) {
     Result<Mailboxes> opened = Mailboxes::open(*host_ports, own->neighbours_);
     if (!opened.ok()) return opened.status();
@@ -160,6 +164,7 @@ void Adaptation::receive(int from, AgreementLinks::Kind kind, const std::string&
       if (membership != nullptr) membership->receive(from, bytes);
       return;
     }
+    case AgreementLinks::Kind::Bulletin: return bulletin_->receive(from, bytes);
     case AgreementLinks::Kind::Agreement: take(from, bytes); break;
     case AgreementLinks::Kind::Wake:
       poll();

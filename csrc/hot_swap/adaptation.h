@@ -19,6 +19,7 @@
 #include "context/agreement.h"
 #include "context/hooks.h"
 #include "hot_swap/agreement_links.h"
+#include "hot_swap/bulletin.h"
 #include "hot_swap/context_state.h"
 #include "hot_swap/job_log.h"
 #include "hot_swap/mailboxes.h"
@@ -69,6 +70,8 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   void close();
 
   ContextState state() const;
+  // It has a key for each rank, and three more.
+  Bulletin& bulletin() const { return *bulletin_; }
   // The ranks that this one exchanges agreement messages with.
   const std::vector<int>& neighbours() const { return neighbours_; }
 
@@ -109,6 +112,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   const std::shared_ptr<Schedules> schedules_;
   std::vector<int> neighbours_;
   std::unique_ptr<AgreementLinks> links_;
+  std::unique_ptr<Bulletin> bulletin_;
   Mailboxes mailboxes_;                     // empty unless all ranks share one host
   std::shared_ptr<Membership> membership_;  // null without an agent
 

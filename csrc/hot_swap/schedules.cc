@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "base/log.h"
+#include "base/notice.h"
 #include "compiler/algorithms/registry.h"
 #include "compiler/compile.h"
 #include "hot_swap/outside_plan.h"
@@ -150,8 +151,14 @@ Result<LoadedSchedule> Schedules::make(const Schedule& schedule) const {
     loaded.plan = std::move(*plan);
   }
   // The ranks install only what all of them offer, so one refusal sets the schedule aside on all.
-  if (fits_ != nullptr) THESEUS_TRY(fits_(loaded.plan));
-  return loaded;
+  const Status fits = fits_ == nullptr ? Status() : fits_(loaded.plan);
+  if (fits.ok()) return loaded;
+  if (loaded.heals()) {
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   "Theseus's kernels cannot run the healing schedule '" + loaded.name + "': " + fits.message());
+  }
+  return fits;
 }
 
 Status Schedules::take_plan(const Schedule& schedule, LoadedSchedule& loaded) const {

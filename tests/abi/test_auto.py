@@ -388,37 +388,68 @@ def test_the_tuner_keeps_the_faster_library_for_each_size(checked: Machine) -> N
             settle(ranks, count, file)
         assert (on_nccl(ranks, SMALL), on_nccl(ranks, LARGE)) == (10, 0)
     with checked.start("repeating", tuned(checked)) as ranks:  # the next job reads the file
+        until(lambda: on_nccl(ranks, LARGE, 1) == 0)  # once both ranks have prepared it
+        timers = calls.read_text().count("timer")
         assert (on_nccl(ranks, SMALL), on_nccl(ranks, LARGE)) == (10, 0)
+        assert calls.read_text().count("timer") == timers
+
+
+def test_a_trial_that_one_rank_has_no_memory_for_is_left_out(checked: Machine) -> None:
+    (checked.state / "delay").write_text("0 5")
+    with checked.start("repeating", {**tuned(checked), "FAKE_KERNELS": "0"}) as ranks:
+        on_nccl(ranks, LARGE, 1)
+        (checked.state / "full1").touch()
+        file = checked.state / "tuning"
+        until(lambda: on_nccl(ranks, LARGE) < 10 or (file.exists() and " nccl " in file.read_text()))
+        assert " nccl " in file.read_text() and on_nccl(ranks, LARGE) == 10
+        assert "".join(ranks.all[1].errors).count("rank 1 cannot prepare the plan") == 1
+
+
+def with_two_nics(rank: int) -> dict[str, str]:
+    return {"THESEUS_HOST": f"host{rank}", "THESEUS_NICS": f"127.0.{rank + 1}.1,127.0.{rank + 1}.2"}
 
 
 @pytest.fixture
 def two_hosts_on_nccl(checked: Machine) -> Iterator[tuple[Ranks, Log]]:
     """A job on two hosts with two NICs each, whose tuner has found the real NCCL to be faster."""
-
-    def place(rank: int) -> dict[str, str]:
-        return {"THESEUS_HOST": f"host{rank}", "THESEUS_NICS": f"127.0.{rank + 1}.1,127.0.{rank + 1}.2"}
-
     log = Log(checked.state)
-    with checked.start("repeating", {**tuned(checked), "THESEUS_JOB_LOG": str(log.path)}, place) as ranks:
+    with checked.start("repeating", {**tuned(checked), "THESEUS_JOB_LOG": str(log.path)}, with_two_nics) as ranks:
         settle(ranks, LARGE, checked.state / "tuning")
         assert on_nccl(ranks, LARGE) == 10
         yield ranks, log
 
 
-def test_under_a_slow_nic_it_moves_to_our_schedules_and_back(two_hosts_on_nccl: tuple[Ranks, Log]) -> None:
-    """The test publishes what the agents would."""
-    ranks, log = two_hosts_on_nccl
+def publish_healing(log: Log) -> None:
+    """What the agents would publish."""
     plan = "healed:hosts=2;rails=2;chunks=8;shares=4,4;quotas=1,7,1,7"
     log.append(kind="attribute", name="healing")
     log.append(
         kind="schedule", name="heal.1.AllReduce.0", collective="AllReduce", algorithm=plan, usable="healing == 1"
     )
     log.append(kind="update", name="healing", elements=[(0, 1)])
-    until(lambda: on_nccl(ranks, LARGE) == 0)
-    assert on_nccl(ranks, LARGE, 30) == 0
-    log.append(kind="update", name="healing", elements=[(0, 0)])
-    # The tuner tries our kernels again whenever NCCL's time doubles, as it does on a busy machine.
-    until(lambda: on_nccl(ranks, LARGE, 30) == 30)
+
+
+def test_under_a_slow_nic_it_moves_to_our_schedules_and_back(checked: Machine) -> None:
+    log = Log(checked.state)
+    settings = {"FAKE_KERNELS": "30", "THESEUS_TUNE": "0", "THESEUS_JOB_LOG": str(log.path)}
+    (checked.state / "delay").write_text("0 150")
+    with checked.start("repeating", settings, with_two_nics) as ranks:
+        assert on_nccl(ranks, LARGE) == 10
+        publish_healing(log)
+        until(lambda: on_nccl(ranks, LARGE) == 0)
+        assert on_nccl(ranks, LARGE, 30) == 0
+        log.append(kind="update", name="healing", elements=[(0, 0)])
+        (checked.state / "delay").unlink()
+        until(lambda: on_nccl(ranks, LARGE, 30) == 30)
+
+
+def test_a_healing_schedule_that_is_slower_than_the_real_nccl_is_only_tried(checked: Machine) -> None:
+    log = Log(checked.state)
+    settings = {"FAKE_KERNELS": "200", "THESEUS_TUNE": "0", "THESEUS_JOB_LOG": str(log.path)}
+    with checked.start("repeating", settings, with_two_nics) as ranks:
+        publish_healing(log)
+        until(lambda: on_nccl(ranks, LARGE) < 10)
+        assert any(on_nccl(ranks, LARGE, 100) == 100 for _ in range(5))
 
 
 @pytest.mark.slow

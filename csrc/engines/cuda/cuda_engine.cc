@@ -9,9 +9,9 @@
 #include "base/os/interrupt.h"
 #include "engines/cuda/device_monitor.h"
 #include "engines/cuda/device_opening.h"
-#include "engines/cuda/device_trace.h"
 #include "engines/cuda/execution/cuda_transfer.h"
 #include "engines/cuda/execution/registered_buffers.h"
+#include "engines/device_trace.h"
 
 namespace theseus {
 namespace {
@@ -276,8 +276,7 @@ class CudaEngine final : public StreamEngine {
   void start() override {
     monitor_.start();
     // Creating it waits for a stream, which could later be queued behind a kernel that waits for a peer.
-    if (parts_.telemetry.tracing() || parts_.team.tunes)
-      trace_ = std::make_unique<DeviceTrace>(*device_, parts_.telemetry);
+    if (parts_.telemetry.tracing() || parts_.team.tunes) start_trace();
   }
 
   // Like a send on the host, the proxy waits for a receiver that is late.
@@ -333,6 +332,10 @@ class CudaEngine final : public StreamEngine {
     };
   }
 
+  void start_trace() {
+    trace_ = std::make_unique<DeviceTrace>(device_->driver(), device_->ordinal(), device_->stream(), parts_.telemetry);
+  }
+
   void start_proxy() {
     const auto on_failure = [&control = parts_.control](const Status& why) { (void)control.fail(why); };
     device_->use_proxy(std::make_unique<Proxy>(device_->driver(), device_->ordinal(),
@@ -349,7 +352,7 @@ class CudaEngine final : public StreamEngine {
     THESEUS_TRY(begin_on(stream));
     if (execution_.capturing()) return false;
     kernels_.load_compiled();
-    if (timed && trace_ == nullptr) trace_ = std::make_unique<DeviceTrace>(*device_, parts_.telemetry);
+    if (timed && trace_ == nullptr) start_trace();
     if (trace_ != nullptr) trace_->collect();
     return timed || parts_.telemetry.tracing();
   }

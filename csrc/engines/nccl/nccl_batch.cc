@@ -23,8 +23,9 @@ void NcclBatch::add(const CheckedCollective& collective, const Request& request)
            collective.op);
   const BufferShape shape = buffer_shape(call.collective, parts_.team.ranks, call.root, parts_.team.rank);
   const auto blocks = static_cast<size_t>(std::max(shape.input_blocks, shape.output_blocks));
+  rail_shares_ = request.rail_shares;
   records_.push_back({call.collective, blocks * call.count * size_of(call.type), request.signature().request,
-                      real_nccl_variant().name, request.timed});
+                      (on_rails() ? nccl_rails_variant() : real_nccl_variant()).name, request.timed});
 }
 
 void NcclBatch::add(const PointToPointCall& call, const Request& /*request*/) {
@@ -51,7 +52,8 @@ void NcclBatch::add(const CheckedAllToAllV& call, const Request& /*request*/) {
       {Collective::AllToAllV, std::max(call.sent, call.received) * element, 0, real_nccl_variant().name});
 }
 
-Status NcclBatch::submit() {
+Status NcclBatch::submit(const Check& check) {
+  if (on_rails()) return engine_.rails()->run(calls_.front().first, calls_.front().second, *rail_shares_, check);
   for (const auto& [call, op] : calls_) THESEUS_TRY(comm_.submit(call, op));
   return {};
 }
@@ -83,7 +85,7 @@ Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches, const Chec
   const bool grouped = status.ok() && (batches.size() > 1 || batches.front()->calls_.size() > 1);
   if (grouped) status = RealComm::group_start();
   for (NcclBatch* batch : batches) {
-    if (status.ok()) status = batch->submit();
+    if (status.ok()) status = batch->submit(check);
   }
   const Status ended = grouped ? RealComm::group_end() : Status();
   if (status.ok()) status = ended;

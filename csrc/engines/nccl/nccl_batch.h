@@ -18,6 +18,8 @@ class NcclBatch {
   void add(const Request& request);
   // Whether the tuner waits for the duration of its one call.
   bool timed() const { return !records_.empty() && records_.front().timed; }
+  // Whether its one call is a rail program, which makes groups of its own and so runs without other batches.
+  bool on_rails() const { return rail_shares_ != nullptr; }
 
   // Queues the batches, each of another communicator or rank, in one group of the real NCCL. An error of `check`
   // ends the wait for a non-blocking communicator.
@@ -30,7 +32,7 @@ class NcclBatch {
   void add(const CheckedCollective& collective, const Request& request);
   void add(const PointToPointCall& call, const Request& request);
   void add(const CheckedAllToAllV& call, const Request& request);
-  Status submit();
+  Status submit(const Check& check);
   Status finish(Status status, const Check& check);
 
   NcclEngine& engine_;
@@ -39,6 +41,7 @@ class NcclBatch {
   std::vector<std::pair<nccl::Call, ResolvedOp>> calls_;
   std::vector<CallRecord> records_;
   std::vector<void*> streams_;  // each once
+  std::shared_ptr<const RailShares> rail_shares_;
 };
 
 }  // namespace theseus

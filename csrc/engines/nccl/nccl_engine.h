@@ -1,9 +1,11 @@
 // The engine that hands requests to the real NCCL, in batches (nccl_batch.h).
 #pragma once
 
+#include <atomic>
 #include <memory>
 
-#include "engines/nccl/real_comm.h"
+#include "engines/device_trace.h"
+#include "engines/nccl/nccl_rails.h"
 #include "engines/stream_engine.h"
 
 namespace theseus {
@@ -13,11 +15,18 @@ class NcclEngine final : public Engine {
   // `kernels`: the engine that launches on the same GPU for this communicator, or null. It outlives this one.
   NcclEngine(std::unique_ptr<RealComm> comm, const CommParts& parts, StreamEngine* kernels)
       : comm_(std::move(comm)), parts_(parts), kernels_(kernels) {}
+  ~NcclEngine() override;
+  NcclEngine(const NcclEngine&) = delete;
+  NcclEngine& operator=(const NcclEngine&) = delete;
 
-  void abort_work() override { comm_->begin_abort(); }
+  void abort_work() override;
   DeviceBytes device_bytes() const override;
-  Status suspend() override { return comm_->suspend(); }
-  Status resume() override { return comm_->resume(); }
+  Status suspend() override { return on_each(&RealComm::suspend); }
+  Status resume() override { return on_each(&RealComm::resume); }
+  // These three are as in RealComm.
+  Status async_error() const;
+  Status finalize() { return on_each(&RealComm::finalize); }
+  Status destroy() { return on_each(&RealComm::destroy); }
 
   RealComm& comm() const { return *comm_; }
   const CommParts& parts() const { return parts_; }
@@ -25,10 +34,25 @@ class NcclEngine final : public Engine {
   Status begin_launch(std::span<void* const> streams, const std::vector<CallRecord>& calls);
   Status end_launch(std::span<void* const> streams);
 
+  // --- Healing, for a communicator that works on GPUs.
+  // As in StreamEngine.
+  bool can_time(void* stream) const;
+  // The first call starts the preparation, and is collective. Returns NcclRails::outcome().
+  std::optional<Status> prepare_rails(Bulletin& bulletin);
+  // Null until then. From any thread.
+  NcclRails* rails() const { return rails_.load(std::memory_order_acquire); }
+
  private:
+  Status on_each(Status (RealComm::*call)());
+  void begin_timing(cuda::Stream stream, const std::vector<CallRecord>& calls);
+
   const std::unique_ptr<RealComm> comm_;
   const CommParts parts_;
   StreamEngine* const kernels_;
+  std::unique_ptr<DeviceTrace> trace_;  // null with `kernels_`, which has its own, and until a call is timed
+  bool timing_ = false;                 // between begin_launch() and end_launch()
+  std::unique_ptr<NcclRails> owned_rails_;
+  std::atomic<NcclRails*> rails_{nullptr};
 };
 
 }  // namespace theseus

@@ -81,6 +81,7 @@ class RealComm {
   void begin_abort();
   // ncclCommMemStats; 0 where NCCL does not tell.
   uint64_t memory_statistic(int which);
+  const Place& place() const { return place_; }
   // The ncclComm_t; null once it has ended.
   void* handle();
 

@@ -1,5 +1,7 @@
 #include "engines/plans/plan_selector.h"
 
+#include <bit>
+
 #include "base/log.h"
 #include "compiler/algorithms/cables.h"
 #include "engines/program/sharing.h"
@@ -9,7 +11,9 @@
 namespace theseus {
 namespace {
 
-constexpr uint64_t kNcclTag = UINT64_MAX;  // in reports; no plan has it
+// In reports; no plan has them.
+constexpr uint64_t kNcclTag = UINT64_MAX;
+constexpr uint64_t kNcclRailsTag = UINT64_MAX - 1;
 
 }  // namespace
 
@@ -76,16 +80,48 @@ Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, 
   const KnownPlan* const plan = picked->plan;
   Result<ResourceTree::Lease> lease = plan == nullptr ? ResourceTree::Lease() : walk(call, op, *plan);
   if (!lease.ok()) return lease.status();
-  Selection selection = describe(call, op, *picked);
+  Selected selected = report(call, op, *picked, std::move(*lease), id);
+  if (op.cacheable && picked->cacheable && !picked->on_rails) cache_.insert(call, selected.selection);
+  return selected;
+}
+
+PlanSelector::Selected PlanSelector::select_on_nccl(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
+  const PlanTuner::Call asked{policy_request(call, op.announced), op.scaled, op.divide, -1, id, true, false};
+  Pick picked;
+  if (tuner_->tunes(asked)) {
+    const PlanTuner::Pick tuned = tuner_->pick(asked, can_time_nccl_(call.stream));
+    picked.timed = tuned.timed;
+    picked.on_rails = tuned.variant != nullptr;
+  }
+  return report(call, op, picked, {}, id);
+}
+
+void PlanSelector::use_nccl(PlanTuner::PrepareRails prepare, std::function<bool(void*)> can_time) {
+  tuner_->use_rails(std::move(prepare));
+  can_time_nccl_ = std::move(can_time);
+}
+
+PlanSelector::Selected PlanSelector::report(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked,
+                                            ResourceTree::Lease lease, uint64_t id) {
+  Selection selection = describe(call, op, picked);
   SelectionTable::Choice reported{kNcclTag, real_nccl_variant().name, ScheduleOrigin::BuiltIn};
-  if (plan != nullptr) {
-    selection.trail = lease->trail();
-    selection.parts = lease->parts();
+  if (picked.on_rails) reported = {kNcclRailsTag, nccl_rails_variant().name, ScheduleOrigin::BuiltIn};
+  if (const KnownPlan* const plan = picked.plan) {
+    selection.trail = lease.trail();
+    selection.parts = lease.parts();
     reported = {plan->tag, plan->label, plan->origin, selection.try_shared};
   }
   telemetry_.report_selection(call.collective, total_bytes(call), reported, id);
-  if (op.cacheable && picked->cacheable) cache_.insert(call, selection);
-  return Selected{selection, std::move(*lease)};
+  return {selection, std::move(lease), picked.on_rails ? tuner_->rail_shares() : nullptr};
+}
+
+// The longest call of a size class needs the most memory.
+Result<ResourceTree::Lease> PlanSelector::prepare(const CollectiveCall& call, const ResolvedOp& op,
+                                                  const KnownPlan& plan) {
+  const uint64_t bytes = total_bytes(call);
+  CollectiveCall longest = call;
+  longest.count = (2 * std::bit_floor(bytes) - 1) / (bytes / call.count);
+  return walk(longest, op, plan);
 }
 
 // NCCL adds in an order of its own.
@@ -107,8 +143,12 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
   const bool nccl = may_use_nccl(call.collective);
   PlanTuner::Pick tuned;
   // A policy that follows the request counter leaves nothing to settle on.
-  if (tuner_ != nullptr && tuner_->tunes(call.collective) && selected->remembered) {
-    tuned = tuner_->pick({request, op.scaled, selected->schedule, id, nccl}, can_time_(call.stream));
+  PlanTuner::Call asked{request, op.scaled, op.divide, selected->schedule, id, nccl};
+  if (tuner_ != nullptr && tuner_->tunes(asked) && selected->remembered) {
+    asked.prepare = [&](const Variant& variant, int32_t schedule) {
+      return prepare(call, op, schedule >= 0 ? plan_of_schedule(call, schedule) : plan_of_variant(call, variant));
+    };
+    tuned = tuner_->pick(asked, can_time_(call.stream));
     if (tuned.reopened) cache_.clear();
     picked.cacheable = tuned.settled;
     picked.timed = tuned.timed;
@@ -116,7 +156,8 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
   if (const int32_t schedule = tuned.variant != nullptr ? tuned.schedule : selected->schedule; schedule >= 0) {
     picked.plan = &plan_of_schedule(call, schedule);
   } else if (tuned.variant != nullptr) {
-    if (*tuned.variant == real_nccl_variant()) return picked;
+    picked.on_rails = *tuned.variant == nccl_rails_variant();
+    if (picked.on_rails || *tuned.variant == real_nccl_variant()) return picked;
     picked.plan = &plan_of_variant(call, *tuned.variant);
   } else if (!nccl) {
     picked.plan = &plan_of_choice(call, tuned.choice != nullptr ? *tuned.choice : choose_algorithm(call),
@@ -226,8 +267,12 @@ Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const
   for (const Candidate& candidate : choice.candidates) {
     explanation.candidates.push_back({candidate.algorithm, candidate.usable, candidate.score, candidate.reason});
   }
-  if (tuner_ != nullptr) tuner_->explain({request, false, selected, id, nccl}, choice, explanation);
+  if (tuner_ != nullptr) tuner_->explain({request, false, false, selected, id, nccl}, choice, explanation);
   return explanation;
+}
+
+void PlanSelector::explain_on_nccl(const CollectiveCall& call, uint64_t id, Explanation& explanation) const {
+  tuner_->explain({policy_request(call, RedOp::Sum), false, false, -1, id, true, false}, {}, explanation);
 }
 
 }  // namespace theseus

@@ -33,10 +33,18 @@ class PlanSelector {
 
   struct Selected {
     Selection selection;
-    ResourceTree::Lease lease;  // pins the resources
+    ResourceTree::Lease lease;                                // pins the resources
+    std::shared_ptr<const RailShares> rail_shares = nullptr;  // set: the real NCCL runs a rail program
   };
   // For a checked call with a count above 0, as request `id`. Builds or migrates the plan's resources.
   Result<Selected> select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  // The same for a call on a GPU where the communicator has only the real NCCL, and this selector is that of the host.
+  Selected select_on_nccl(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  // Lets the real NCCL run healed plans. `can_time`: as in Settings, for its calls.
+  void use_nccl(PlanTuner::PrepareRails prepare, std::function<bool(void*)> can_time);
+  void release_prepared() {
+    if (tuner_ != nullptr) tuner_->release_prepared();
+  }
   AllToAllSelector& all_to_all() { return all_to_all_; }
   // The context has changed: drops the cached selections and the removed schedules.
   void invalidate();
@@ -47,6 +55,8 @@ class PlanSelector {
 
   // Needs the communicator's lock only where there is an adaptation.
   Explanation explain(const CollectiveCall& call, uint64_t id) const;
+  // Adds what the tuner knows of the calls of select_on_nccl().
+  void explain_on_nccl(const CollectiveCall& call, uint64_t id, Explanation& explanation) const;
 
  private:
   struct Pick {
@@ -54,7 +64,11 @@ class PlanSelector {
     bool cacheable = true;            // the next equal call gets the same plan
     bool may_share = false;           // SharedExecution may bypass the plan
     bool timed = false;
+    bool on_rails = false;  // of the real NCCL
   };
+  Selected report(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked, ResourceTree::Lease lease,
+                  uint64_t id);
+  Result<ResourceTree::Lease> prepare(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
   Result<Pick> pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
   Result<SelectedSchedule> select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const;
   const KnownPlan& plan_of_schedule(const CollectiveCall& call, int32_t number);
@@ -75,6 +89,7 @@ class PlanSelector {
   const Forced forced_;
   const Lowering lowering_;
   const std::function<bool(void*)> can_time_;
+  std::function<bool(void*)> can_time_nccl_;
   Adaptation* const adaptation_;
   PlanStore& store_;
   ResourceTree& resources_;

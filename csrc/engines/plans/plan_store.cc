@@ -36,6 +36,10 @@ CompileOptions compile_options(Lowering lowering) {
 
 }  // namespace
 
+bool runs_on_one_rail(const TopologySummary& summary, uint64_t bytes) {
+  return summary.hosts > 1 && summary.rails > 1 && bytes <= kLargestOnOneRail;
+}
+
 PlanStore::PlanStore(const Team& team) : team_(team), summary_(summary_of(team.topology)) {}
 
 KnownPlan& PlanStore::add(uint64_t family, uint64_t tag, ScheduleOrigin origin, Collective collective, int root) {
@@ -55,7 +59,7 @@ void PlanStore::require_padding(KnownPlan& plan, int chunks_per_block, bool in_p
 }
 
 const KnownPlan& PlanStore::of_algorithm(const Variant& variant, Collective collective, int root, uint64_t bytes) {
-  const bool one_rail = summary_.hosts > 1 && summary_.rails > 1 && bytes <= kLargestOnOneRail;
+  const bool one_rail = runs_on_one_rail(summary_, bytes);
   const auto [entry, added] =
       algorithm_tags_.try_emplace({variant, collective, root, one_rail}, predefined_number(next_number_));
   if (!added) return known_.at(entry->second);

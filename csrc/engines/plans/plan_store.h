@@ -47,6 +47,9 @@ struct KnownPlan {
   }
 };
 
+// See KnownPlan::one_rail.
+bool runs_on_one_rail(const TopologySummary& summary, uint64_t bytes);
+
 class PlanStore final : public ScheduleSource {
  public:
   // `team` outlives the store.

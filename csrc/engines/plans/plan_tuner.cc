@@ -2,10 +2,13 @@
 
 #include <algorithm>
 #include <bit>
+#include <mutex>
 #include <set>
 
 #include "base/log.h"
+#include "base/notice.h"
 #include "context/digest.h"
+#include "engines/plans/plan_store.h"
 
 namespace theseus {
 namespace {
@@ -18,6 +21,8 @@ constexpr size_t kFirstRound = 9;
 constexpr size_t kMostTrialBlocks = 64;
 constexpr int kMostRanksForGpuTrials = 128;
 constexpr size_t kMostCachedOptions = 1024;
+// Over a NIC with less, one call of the real NCCL may not end in the job's time limit.
+constexpr uint64_t kLeastSpeedForNccl = NicHealth::kFullSpeed / 100;
 
 Variant published_variant(const LoadedSchedule& schedule) {
   const uint64_t content = Digest().add(schedule.plan_hash).add(std::string_view(schedule.algorithm)).value();
@@ -28,6 +33,30 @@ Variant published_variant(const LoadedSchedule& schedule) {
 std::optional<double> prediction_for(const Choice& choice, const std::string& algorithm) {
   const auto found = std::ranges::find(choice.candidates, algorithm, &Candidate::algorithm);
   return found != choice.candidates.end() && found->usable ? std::optional(found->score) : std::nullopt;
+}
+
+bool has_shared_process(const Team& team) {
+  std::set<std::pair<uint64_t, uint64_t>> processes;
+  for (const Peer& peer : team.peers) processes.emplace(peer.process.high, peer.process.low);
+  return processes.size() < team.peers.size();
+}
+
+void warn_of_refusal(const Team& team, const std::string& why) {
+  static std::mutex mutex;
+  static std::set<std::string>& said = *new std::set<std::string>;
+  const std::lock_guard lock(mutex);
+  if (team.rank != 0 || !said.insert(why).second) return;
+  warn_user("a NIC is slow, but the real NCCL gets no healed plan on a communicator of " + std::to_string(team.ranks) +
+            " ranks: " + why + ". The net plugin moves traffic off a slow NIC without one (NCCL_NET_PLUGIN=theseus)");
+}
+
+void warn_of_preparation(int rank, const Variant& variant, const Status& failure) {
+  const std::string message = "rank " + std::to_string(rank) + " cannot prepare the plan '" + label_of(variant) +
+                              "', so the job goes on without it: " + failure.message();
+  THESEUS_INFO(kLogTuning, "%s", message.c_str());
+  if (failure.code() == Code::RemoteError) return;  // the other rank says why
+  static std::once_flag warned;
+  variant == nccl_rails_variant() ? warn_user(message) : std::call_once(warned, warn_user, message);
 }
 
 }  // namespace
@@ -46,10 +75,28 @@ PlanTuner::PlanTuner(const Team& team, const Forced& forced, Lowering lowering, 
 
 PlanTuner::~PlanTuner() { telemetry_.on_timed(nullptr); }
 
-// The healer's schedules get no trials: every other variant would send over the slow NIC.
+bool PlanTuner::races_healing(const Call& call) const {
+  if (!call.nccl || call.schedule < 0) return false;
+  const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
+  return schedule != nullptr && schedule->heals() &&
+         std::ranges::all_of(speeds_, [](uint64_t speed) { return speed >= kLeastSpeedForNccl; });
+}
+
+// An average of integers would be rounded twice.
+bool PlanTuner::can_use_rails(const Call& call) const {
+  return call.nccl && has_slow_nic() && prepare_rails_ && has_rail_program(call.request.collective) &&
+         call.request.bytes >= kLeastRailProgramBytes && !call.divides;
+}
+
+bool PlanTuner::tunes(const Call& call) const {
+  if (can_use_rails(call) || races_healing(call)) return true;
+  return call.kernels && (store_ != nullptr || adaptation_.has_trials(call.request.collective));
+}
+
+// Without the real NCCL, the healer's schedules get no trials: every other variant would send over the slow NIC.
 std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Choice& choice) const {
   Variant fallback = call.nccl ? real_nccl_variant() : Variant{choice.algorithm, lowering_};
-  if (call.schedule >= 0) {
+  if (call.schedule >= 0 && !races_healing(call)) {
     const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
     if (schedule == nullptr || schedule->heals()) return std::nullopt;
     fallback = published_variant(*schedule);
@@ -79,7 +126,11 @@ Study PlanTuner::new_study(const Call& call, const Variant& fallback, const Choi
   const Collective collective = call.request.collective;
   const uint64_t bytes = call.request.bytes;
   const double cheapest = prediction_for(choice, choice.algorithm).value_or(1);
-  if (store_ == nullptr) return {collective, bytes, {fallback, cheapest}, {}};
+  if (store_ == nullptr || !call.kernels || races_healing(call)) {
+    Study study(collective, bytes, {fallback, cheapest}, {});
+    if (summary_.hosts > 1) study.watch(real_nccl_variant());
+    return study;
+  }
 
   const uint64_t slot_bytes = summary_.gpu.present ? 0 : team_.links->slot_bytes();
   SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
@@ -112,8 +163,13 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   const bool was_settled = study.settled();
   Options options{&found->second, 1, {}, choice};
   options.weight = prediction_for(choice, choice.algorithm).value_or(1) / study.summary().entrants[0].predicted;
+  options.rails = can_use_rails(call) && shares_ != nullptr;
+  if (options.rails) study.enter(nccl_rails_variant(), 0);
+  if (can_use_rails(call) && !options.rails) warn_of_refusal(team_, refusal_);
   for (const ScheduleVerdict& verdict : adaptation_.explain(call.request, call.id)) {
-    if (!verdict.usable || verdict.moves_with_requests || (store_ == nullptr && !is_for_trial(verdict.name))) continue;
+    const bool is_wanted =
+        store_ != nullptr || is_for_trial(verdict.name) || static_cast<int32_t>(verdict.schedule) == call.schedule;
+    if (!call.kernels || !verdict.usable || verdict.moves_with_requests || !is_wanted) continue;
     const auto schedule = adaptation_.schedule(verdict.schedule);
     if (schedule == nullptr || !schedule->can_run(call.request.root, call.scaled)) continue;
     options.schedules[study.enter(published_variant(*schedule), 0)] = static_cast<int32_t>(verdict.schedule);
@@ -123,10 +179,45 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   return options;
 }
 
+const Preparation* PlanTuner::preparation_of(size_t entrant, const Call& call, const Options& options) {
+  const Variant& variant = options.tracked->study.summary().entrants[entrant].variant;
+  if (variant == nccl_rails_variant()) {
+    if (!rails_.has_value()) rails_.emplace(++rounds_);
+    poll_rails();
+    return &*rails_;
+  }
+  if (entrant == 0 || variant == real_nccl_variant() || !summary_.gpu.present) return nullptr;
+  const PlanKey key{entrant, call.request.root, runs_on_one_rail(summary_, call.request.bytes)};
+  const auto [found, is_new] = options.tracked->preparations.try_emplace(key, rounds_ + 1);
+  if (is_new) {
+    ++rounds_;
+    Result<ResourceTree::Lease> lease = call.prepare(variant, variant.published ? options.schedules.at(entrant) : -1);
+    if (!lease.ok()) warn_of_preparation(team_.rank, variant, lease.status());
+    found->second.finish(lease.ok(), lease.ok() ? std::move(*lease) : ResourceTree::Lease());
+    offer_times();
+  }
+  return &found->second;
+}
+
+void PlanTuner::poll_rails() {
+  if (!rails_.has_value() || rails_->has_own_outcome()) return;
+  const std::optional<Status> outcome = prepare_rails_();
+  if (!outcome.has_value()) return;
+  if (!outcome->ok()) warn_of_preparation(team_.rank, nccl_rails_variant(), *outcome);
+  rails_->finish(outcome->ok());
+  offer_times();
+}
+
+void PlanTuner::release_prepared() {
+  for (auto& [key, tracked] : studies_) {
+    for (auto& [entrant, preparation] : tracked.preparations) preparation.release();
+  }
+}
+
 PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   Pick picked;
   const PolicyRequest& request = call.request;
-  const CallKey key{request.collective, request.bytes, request.type, request.op, request.root, call.scaled};
+  const CallKey key{request.collective, request.bytes, request.type, request.op, request.root, call.scaled, call.nccl};
   auto found = options_.find(key);
   if (found == options_.end()) {
     if (options_.size() >= kMostCachedOptions) options_.clear();
@@ -136,20 +227,29 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   picked.choice = &options.choice;
   if (options.tracked == nullptr) return picked;
   Study& study = options.tracked->study;
+  std::optional<size_t> preparing;
   const auto usable = [&](size_t entrant) {
-    return entrant == 0 || !study.summary().entrants[entrant].variant.published || options.schedules.contains(entrant);
+    const Variant& variant = study.summary().entrants[entrant].variant;
+    if (entrant != 0 && variant.published && !options.schedules.contains(entrant)) return false;
+    // A graph would keep the shares of its capture for good.
+    if (variant == nccl_rails_variant() && !(options.rails && may_try)) return false;
+    const Preparation* const preparation = preparation_of(entrant, call, options);
+    if (preparation != nullptr && preparation->is_pending()) preparing = entrant;
+    return preparation == nullptr || preparation->is_ready();
   };
+  const auto is_preparing = [&](size_t entrant) { return preparing == entrant; };
   const uint64_t trials = study.summary().trials;
   const bool awaited_times = study.awaits_times();
-  const Study::Turn turn = may_try ? study.next(options.weight, usable) : Study::Turn{study.running(usable)};
+  const Study::Turn turn =
+      may_try ? study.next(options.weight, usable, is_preparing) : Study::Turn{study.running(usable)};
   if (!awaited_times && study.awaits_times()) offer_times();
   if (trials == 0 && study.summary().trials > 0) report();
   if (turn.block.has_value()) {
     timings_[static_cast<uint32_t>(call.id)] = {options.tracked->round, *turn.block, options.weight};
     picked.timed = true;
   }
-  picked.settled = study.settled() && !study.is_watching();
-  if (turn.entrant == 0) return picked;
+  picked.settled = study.settled() && !study.is_watching() && !preparing.has_value();
+  if (turn.entrant == 0 && !races_healing(call)) return picked;
   picked.variant = &study.summary().entrants[turn.entrant].variant;
   if (picked.variant->published) picked.schedule = options.schedules.at(turn.entrant);
   return picked;
@@ -172,31 +272,42 @@ void PlanTuner::offer_times() {
   TrialTimes times;
   for (const auto& [key, tracked] : studies_) {
     if (tracked.study.awaits_times()) times.push_back({tracked.round, tracked.study.times()});
+    for (const auto& [entrant, preparation] : tracked.preparations) preparation.offer(times);
   }
+  if (rails_.has_value()) rails_->offer(times);
   std::ranges::sort(times, {}, &RoundTimes::round);
   times.resize(std::min(times.size(), kMostRoundsInOffer));
   adaptation_.offer_times(std::move(times));
 }
 
-// A study that settles or watches has no cached selections, so none becomes stale here.
+void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
+  const bool was_watching = tracked.study.is_watching();
+  tracked.study.conclude(seconds);
+  tracked.round = ++rounds_;
+  const StudySummary& summary = tracked.study.summary();
+  if (!summary.settled || was_watching) return;
+  std::erase_if(tracked.preparations, [&](const auto& entry) { return entry.first.entrant != summary.running; });
+  const Entrant& chosen = summary.entrants[summary.running];
+  THESEUS_INFO(kLogTuning, "%s of %lu bytes: the tuner keeps %s after %lu trials", name_of(summary.collective),
+               static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
+               static_cast<unsigned long>(summary.trials));
+  if (store_ != nullptr && !chosen.variant.published && speeds_.empty() && !store_outdated_) {
+    store_->keep(summary.collective, summary.bytes, chosen.variant, chosen.measured);
+  }
+}
+
+// A study that settles, watches or prepares has no cached selections, so none becomes stale here.
 void PlanTuner::follow_times() {
+  poll_rails();
   const TrialTimes agreed = adaptation_.take_agreed_times();
   if (agreed.empty()) return;
+  if (rails_.has_value()) rails_->follow(agreed);
+  for (auto& [key, tracked] : studies_) {
+    for (auto& [entrant, preparation] : tracked.preparations) preparation.follow(agreed);
+  }
   for (const RoundTimes& times : agreed) {
-    Tracked* const tracked = find_round(times.round);
-    if (tracked == nullptr) continue;  // an earlier agreement had it too, or the study has begun again
-    const bool was_watching = tracked->study.is_watching();
-    tracked->study.conclude(times.seconds);
-    tracked->round = ++rounds_;
-    const StudySummary& summary = tracked->study.summary();
-    if (!summary.settled || was_watching) continue;
-    const Entrant& chosen = summary.entrants[summary.running];
-    THESEUS_INFO(kLogTuning, "%s of %lu bytes: the tuner keeps %s after %lu trials", name_of(summary.collective),
-                 static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
-                 static_cast<unsigned long>(summary.trials));
-    if (store_ != nullptr && !chosen.variant.published && speeds_.empty() && !store_outdated_) {
-      store_->keep(summary.collective, summary.bytes, chosen.variant, chosen.measured);
-    }
+    // A round may be unknown because an earlier agreement had it too, or the study has begun again.
+    if (Tracked* const tracked = find_round(times.round)) conclude(*tracked, times.seconds);
   }
   if (std::erase_if(studies_, [](const auto& entry) { return entry.second.study.is_outdated(); }) > 0) {
     THESEUS_INFO(kLogTuning, "the real NCCL has slowed down: the tuner begins again");
@@ -217,14 +328,23 @@ std::vector<uint64_t> PlanTuner::nic_speeds() const {
   return speeds;
 }
 
+// A rail program that has won follows new speeds of the same NICs, which spares the job further slow calls.
 void PlanTuner::follow_health() {
   NicHealth health = installed_health(adaptation_.installed());
   if (health == health_) return;
   health_ = std::move(health);
-  if (std::vector<uint64_t> speeds = nic_speeds(); speeds != speeds_) {
-    speeds_ = std::move(speeds);
-    studies_.clear();
-  }
+  const std::vector<uint64_t> before = std::exchange(speeds_, nic_speeds());
+  if (speeds_ == before) return;
+  const Result<RailShares> shares = has_shared_process(team_) ? Status::usage("a process has several of its ranks")
+                                                              : theseus::rail_shares(team_.topology, health_);
+  shares_ = shares.ok() ? std::make_shared<const RailShares>(*shares) : nullptr;
+  refusal_ = shares.status().message();
+  const auto is_slow = [](uint64_t speed) { return speed < NicHealth::kFullSpeed; };
+  const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
+  std::erase_if(studies_, [&](const auto& entry) {
+    const StudySummary& summary = entry.second.study.summary();
+    return !same_nics || summary.entrants[summary.running].variant != nccl_rails_variant();
+  });
 }
 
 // A context changes often, by its attributes, and may hold thousands of schedules. So they are read only for a study.
@@ -237,12 +357,16 @@ void PlanTuner::follow_context() {
   for (const auto& [id, schedule] : adaptation_.installed_schedules()) published.insert(published_variant(*schedule));
   const auto is_gone = [&](const Variant& variant) { return variant.published && !published.contains(variant); };
   std::erase_if(studies_, [&](const auto& entry) {
-    return !tunes(std::get<Collective>(entry.first)) || is_gone(std::get<Variant>(entry.first));
+    const auto& [collective, size_class, fallback] = entry.first;
+    return is_gone(fallback) ||
+           (store_ == nullptr && !adaptation_.has_trials(collective) && fallback != real_nccl_variant());
   });
   for (auto& [key, tracked] : studies_) {
     const std::vector<Entrant>& entrants = tracked.study.summary().entrants;
     for (size_t entrant = 1; entrant < entrants.size(); ++entrant) {
-      if (is_gone(entrants[entrant].variant)) tracked.study.remove(entrant);
+      if (!is_gone(entrants[entrant].variant)) continue;
+      tracked.study.remove(entrant);
+      std::erase_if(tracked.preparations, [entrant](const auto& entry) { return entry.first.entrant == entrant; });
     }
   }
   offer_times();
@@ -273,12 +397,13 @@ void PlanTuner::explain(const Call& call, const Choice& choice, Explanation& exp
   }
   explanation.settled = summary.settled;
   explanation.trials = summary.trials;
-  if (summary.running == 0 && summary.trials == 0) return;
+  if (summary.running == 0 && summary.trials == 0 && !races_healing(call)) return;
   explanation.chosen = label_of(summary.entrants[summary.running].variant);
   const std::string trials = std::to_string(summary.trials) + " trials";
-  explanation.reason = summary.trials == 0 ? "the tuner's choice in an earlier job (THESEUS_TUNE_FILE)"
-                       : summary.settled   ? "the tuner's choice after " + trials
-                                           : "the tuner's choice so far, after " + trials;
+  explanation.reason = summary.trials == 0 && summary.running != 0
+                           ? "the tuner's choice in an earlier job (THESEUS_TUNE_FILE)"
+                       : summary.settled ? "the tuner's choice after " + trials
+                                         : "the tuner's choice so far, after " + trials;
 }
 
 }  // namespace theseus

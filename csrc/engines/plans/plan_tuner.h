@@ -4,9 +4,10 @@
 // With THESEUS_TUNE, the entrants are the built-in algorithms and all usable schedules. Without it, only schedules that
 // were published for trial (is_for_trial) race against what would run anyway.
 //
-// Where the communicator has the real NCCL, that is the entrant to beat. NCCL's traffic does not pass this library's
-// flow counters, so between hosts its time is watched: when it doubles, the trials begin again, and their traffic shows
-// the agents a slow NIC.
+// Where the communicator has the real NCCL, that is the entrant to beat, also for healed plans: the healer's schedules,
+// and NCCL's own rail program. Between hosts it is watched (Study::watch).
+//
+// On a GPU, an entrant runs only once all ranks have prepared it. One that a rank cannot prepare never runs.
 //
 // Ranks drop cached selections at different times, so nothing here may depend on whether a settled request asks again.
 #pragma once
@@ -18,10 +19,11 @@
 #include <vector>
 
 #include "engines/plans/plan_info.h"
+#include "engines/plans/preparation.h"
 #include "engines/plans/tuning_store.h"
 #include "hot_swap/adaptation.h"
 #include "ranks/calls/telemetry.h"
-#include "select/balance/nic_health.h"
+#include "select/balance/rail_program.h"
 #include "select/cost/choose.h"
 #include "select/tuning/study.h"
 
@@ -36,15 +38,26 @@ class PlanTuner {
   PlanTuner(const PlanTuner&) = delete;
   PlanTuner& operator=(const PlanTuner&) = delete;
 
-  bool tunes(Collective collective) const { return store_ != nullptr || adaptation_.has_trials(collective); }
+  // Starts preparing the real NCCL's rail programs, or asks again: see NcclEngine::prepare_rails().
+  using PrepareRails = std::function<std::optional<Status>()>;
+  void use_rails(PrepareRails prepare) { prepare_rails_ = std::move(prepare); }
 
   struct Call {
     PolicyRequest request;
     bool scaled = false;    // see ResolvedOp
+    bool divides = false;   // likewise
     int32_t schedule = -1;  // the one that would run without the tuner; -1: a built-in algorithm
     uint64_t id = 0;
-    bool nccl = false;  // the real NCCL may run it, and does without the tuner unless there is a schedule
+    bool nccl = false;    // the real NCCL may run it, and does without the tuner unless there is a schedule
+    bool kernels = true;  // false: nothing else may
+    // Builds what a variant needs for the calls of this size class. Its second argument is as Pick::schedule.
+    std::function<Result<ResourceTree::Lease>(const Variant&, int32_t)> prepare = {};
   };
+  bool tunes(const Call& call) const;
+  bool has_slow_nic() const { return !speeds_.empty(); }
+  // Of the variant nccl_rails_variant().
+  const std::shared_ptr<const RailShares>& rail_shares() const { return shares_; }
+
   struct Pick {
     const Variant* variant = nullptr;  // null: what would run without the tuner. Valid until the next call
     int32_t schedule = -1;             // of a published variant
@@ -60,14 +73,24 @@ class PlanTuner {
   void follow_context();
   // After an agreement: ends the rounds that it has decided.
   void follow_times();
+  // Lets what was prepared be evicted.
+  void release_prepared();
   // Adds the measurements to the candidates, and names the variant in use.
   void explain(const Call& call, const Choice& choice, Explanation& explanation) const;
 
  private:
   using StudyKey = std::tuple<Collective, int, Variant>;  // with the size class, and what runs without the tuner
+  // What tells the plans of a study apart.
+  struct PlanKey {
+    size_t entrant;
+    int root;
+    bool one_rail;
+    auto operator<=>(const PlanKey&) const = default;
+  };
   struct Tracked {
     Study study;
     uint64_t round = 0;  // the number of its current round
+    std::map<PlanKey, Preparation> preparations = {};
   };
   // What follows from the arguments of a call and the installed context.
   struct Options {
@@ -75,8 +98,9 @@ class PlanTuner {
     double weight = 1;                    // see Study::next
     std::map<size_t, int32_t> schedules;  // by entrant: the published ones that can run the call
     Choice choice = {};
+    bool rails = false;  // the rail program can
   };
-  using CallKey = std::tuple<Collective, uint64_t, DataType, RedOp, int, bool>;
+  using CallKey = std::tuple<Collective, uint64_t, DataType, RedOp, int, bool, bool>;
   struct Timing {
     uint64_t round;
     uint32_t block;
@@ -88,6 +112,12 @@ class PlanTuner {
   bool is_safe_to_try(const std::string& algorithm, const PolicyRequest& request) const;
   Study new_study(const Call& call, const Variant& fallback, const Choice& choice) const;
   bool adopt_stored(Study& study, const Call& call, const Choice& choice, const SearchSpace& space) const;
+  bool races_healing(const Call& call) const;
+  bool can_use_rails(const Call& call) const;
+  // Starts it at the first call. Null: the entrant needs none.
+  const Preparation* preparation_of(size_t entrant, const Call& call, const Options& options);
+  void poll_rails();
+  void conclude(Tracked& tracked, std::span<const float> seconds);
   void follow_health();
   Tracked* find_round(uint64_t round);
   void record(uint32_t request, uint64_t ns);
@@ -104,7 +134,11 @@ class PlanTuner {
   const std::unique_ptr<TuningStore> store_;
 
   NicHealth health_;
-  std::vector<uint64_t> speeds_;  // of this communicator's NICs; empty: all are healthy
+  std::vector<uint64_t> speeds_;              // of this communicator's NICs; empty: all are healthy
+  std::shared_ptr<const RailShares> shares_;  // null: all are healthy, or `refusal_` says why not
+  std::string refusal_;
+  PrepareRails prepare_rails_;
+  std::optional<Preparation> rails_;
   std::map<StudyKey, Tracked> studies_;
   std::map<CallKey, Options> options_;  // a cache
   std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet

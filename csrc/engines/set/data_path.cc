@@ -106,6 +106,11 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
   return {};
 }
 
+void DataPath::use_nccl(NcclEngine& nccl) {
+  selector_->use_nccl([this, &nccl] { return nccl.prepare_rails(adaptation()->bulletin()); },
+                      [&nccl](void* stream) { return nccl.can_time(stream); });
+}
+
 Status DataPath::finish() {
   context_.finish();
   return engine_->flush();
@@ -143,7 +148,17 @@ Result<Request> DataPath::select(const CheckedCollective& collective) {
   Request request{.engine = selected.selection.on_nccl ? EngineKind::Nccl : kind(), .call = &collective};
   bind(call, selected.selection, request);
   request.lease = std::move(selected.lease);
+  request.rail_shares = std::move(selected.rail_shares);
   if (streams_ != nullptr) THESEUS_TRY(streams_->prepare(request));
+  return request;
+}
+
+Result<Request> DataPath::select_on_nccl(const CheckedCollective& collective) {
+  THESEUS_TRY(handle_events());
+  PlanSelector::Selected selected = selector_->select_on_nccl(collective.call, collective.op, next_request_);
+  Request request{.engine = EngineKind::Nccl, .call = &collective};
+  bind(collective.call, selected.selection, request);
+  request.rail_shares = std::move(selected.rail_shares);
   return request;
 }
 

@@ -6,6 +6,7 @@
 #include <memory>
 
 #include "drivers/cuda/api.h"
+#include "engines/nccl/nccl_engine.h"
 #include "engines/plans/plan_selector.h"
 #include "engines/set/context_sync.h"
 #include "engines/stream_engine.h"
@@ -35,6 +36,8 @@ class DataPath {
   Status open_on_gpu(cuda::Driver& driver, int device, const Deadline& deadline);
   // `name`: for traces and the agent. `tuning` may be null.
   Status start(const std::string& name, std::unique_ptr<TuningStore> tuning);
+  // Lets the real NCCL run healed plans. Needs an adaptation.
+  void use_nccl(NcclEngine& nccl);
   // Before this rank leaves: waits until no peer needs it for what it has begun.
   Status finish();
   // Stops what other threads do with the parts. Not under the lock.
@@ -64,6 +67,8 @@ class DataPath {
   // the real NCCL.
   Result<Request> select(const CheckedCollective& collective);
   Result<Request> select(const CheckedAllToAllV& call);
+  // For a GPU's collective on a communicator that has only the real NCCL, so that it follows the job's context too.
+  Result<Request> select_on_nccl(const CheckedCollective& collective);
   Result<Request> select(const PointToPointCall& call) const { return Request{.engine = kind(), .call = &call}; }
   // On the host these return at the end of the call, on a GPU when it is queued. The first needs a plan.
   Status run_collective(Request& request);
@@ -77,6 +82,10 @@ class DataPath {
   Result<LoadedPlan> load_plan(const std::string& file);
   // Needs the lock only where there is an adaptation.
   Explanation explain(const CollectiveCall& call) const { return selector_->explain(call, next_request_); }
+  void explain_on_nccl(const CollectiveCall& call, Explanation& explanation) const {
+    selector_->explain_on_nccl(call, next_request_, explanation);
+  }
+  void release_prepared() { selector_->release_prepared(); }
 
  private:
   Status handle_events() { return position_ < next_event_ ? Status() : handle_due_events(); }

@@ -51,6 +51,16 @@ Result<bool> EngineSet::needs_nccl(const CheckedCall& call) const {
   return std::visit([this](const auto* each) { return rules_.needs_nccl(*each); }, call);
 }
 
+// With both libraries, a call that needs the real NCCL was promised to run there as it is.
+Result<Request> EngineSet::select_on_nccl(const CheckedCall& call, DataPath& path) const {
+  const auto* const collective = std::get_if<const CheckedCollective*>(&call);
+  if (nccl_heals_ && rules_.library == GpuLibrary::Nccl && collective != nullptr && (*collective)->call.on_gpu &&
+      (*collective)->call.count > 0 && !(*collective)->options.restricts) {
+    return path.select_on_nccl(**collective);
+  }
+  return Request{.engine = EngineKind::Nccl, .call = call};
+}
+
 Result<Request> EngineSet::select(const CheckedCall& call) {
   THESEUS_TRY(shared_.state.usable());
   const Result<bool> on_nccl = needs_nccl(call);
@@ -61,7 +71,7 @@ Result<Request> EngineSet::select(const CheckedCall& call) {
       !*on_nccl && path.kind() == EngineKind::Host) {
     return Status::argument("config.launchCompletionEvent must be NULL: on host memory no kernel is launched");
   }
-  Result<Request> request = *on_nccl ? Request{.engine = EngineKind::Nccl, .call = call}
+  Result<Request> request = *on_nccl ? select_on_nccl(call, path)
                                      : std::visit([&path](const auto* each) { return path.select(*each); }, call);
   if (request.ok() && collective != nullptr) THESEUS_TRY(prepare_launch(**collective, *request));
   return request;
@@ -74,7 +84,8 @@ Status EngineSet::prepare_launch(const CheckedCollective& collective, const Requ
     std::call_once(warned, warn_user, "ncclAlltoAll in place on a GPU has undefined results, as it has with NCCL");
   }
   const auto event = static_cast<cuda::Event>(collective.options.launch_event);
-  if (event == nullptr || (request.engine == EngineKind::Nccl && RealComm::records_launches())) return {};
+  const bool gets_options = request.engine == EngineKind::Nccl && request.rail_shares == nullptr;
+  if (event == nullptr || (gets_options && RealComm::records_launches())) return {};
   const Result<cuda::Driver*> driver = cuda::driver();
   if (!driver.ok() || *driver == nullptr) return {};
   const Status recorded = (*driver)->record(device(), event, static_cast<cuda::Stream>(collective.call.stream));
@@ -121,7 +132,11 @@ Explanation EngineSet::explain(const CollectiveCall& call, std::unique_lock<Owne
   const GpuLibrary library = library_;
   const bool selects = library != GpuLibrary::Nccl && call.collective != Collective::AllToAllV;
   if (!selects && has_nccl(library) && last_on_gpu()) {
-    return {real_nccl_variant().name, "such calls on GPU memory always run on the real NCCL", {}};
+    Explanation explanation{real_nccl_variant().name, "such calls on GPU memory always run on the real NCCL", {}};
+    if (!nccl_heals_ || call.collective == Collective::AllToAllV) return explanation;
+    lock.lock();
+    path->explain_on_nccl(call, explanation);
+    return explanation;
   }
   if (path->adaptation() != nullptr) lock.lock();
   return path->explain(call);
@@ -130,7 +145,7 @@ Explanation EngineSet::explain(const CollectiveCall& call, std::unique_lock<Owne
 Status EngineSet::poll_failure() const { return streams() == nullptr ? Status() : streams()->poll_failure(); }
 
 Result<bool> EngineSet::may_be_running() const {
-  if (nccl() != nullptr) THESEUS_TRY(nccl()->comm().async_error());
+  if (nccl() != nullptr) THESEUS_TRY(nccl()->async_error());
   // Only NCCL knows whether its kernels need a rank that has left.
   if (library_ == GpuLibrary::Nccl && last_on_gpu()) return true;
   return streams() == nullptr ? false : streams()->may_be_running();
@@ -160,6 +175,11 @@ DeviceBytes EngineSet::device_bytes() const {
   return all;
 }
 
+Status EngineSet::suspend() {
+  if (gpu_path() != nullptr) gpu_path()->release_prepared();
+  return change_memory(&Engine::suspend);
+}
+
 Status EngineSet::change_memory(Status (Engine::*change)()) {
   if (first_path() == nullptr) return shared_.state.usable();
   for (Engine* engine : gpu_engines()) {
@@ -186,13 +206,13 @@ void EngineSet::close_network() {
 
 std::function<Status()> EngineSet::finalizer(bool may_wait) const {
   if (nccl() == nullptr) return nullptr;
+  if (may_wait || !shares_process(team())) return [engine = nccl()] { return engine->finalize(); };
   RealComm& comm = nccl()->comm();
-  if (may_wait || !shares_process(team())) return [&comm] { return comm.finalize(); };
   // NCCL then finalizes when it is destroyed.
   return [&comm] { return comm.activity() == nullptr ? Status() : comm.activity()->wait(); };
 }
 
-Status EngineSet::destroy() { return nccl() == nullptr ? Status() : nccl()->comm().destroy(); }
+Status EngineSet::destroy() { return nccl() == nullptr ? Status() : nccl()->destroy(); }
 
 void EngineSet::stop() {
   nccl_ = nullptr;

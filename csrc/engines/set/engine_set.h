@@ -105,7 +105,7 @@ class EngineSet {
 
   // --- GPU memory, as in Communicator.
   DeviceBytes device_bytes() const;  // from any thread
-  Status suspend() { return change_memory(&Engine::suspend); }
+  Status suspend();
   Status resume() { return change_memory(&Engine::resume); }
 
   // --- Ending, in this order.
@@ -124,6 +124,7 @@ class EngineSet {
   bool lacks_gpu() const { return follows_buffers_ && !takes_gpu_memory(); }
   std::array<Engine*, 2> gpu_engines() const { return {streams(), nccl()}; }
   Result<bool> needs_nccl(const CheckedCall& call) const;
+  Result<Request> select_on_nccl(const CheckedCall& call, DataPath& path) const;
   Status prepare_launch(const CheckedCollective& collective, const Request& request) const;
   Status change_memory(Status (Engine::*change)());
 
@@ -154,6 +155,7 @@ class EngineSet {
   std::atomic<DataPath*> host_{nullptr};
   std::atomic<DataPath*> gpu_{nullptr};
   std::atomic<NcclEngine*> nccl_{nullptr};
+  std::atomic<bool> nccl_heals_{false};
   std::atomic<GpuLibrary> library_{GpuLibrary::None};
   std::atomic<Operations> unchecked_;
   std::atomic<int> found_device_{-1};

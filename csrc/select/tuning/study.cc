@@ -26,7 +26,12 @@ constexpr double kRepeatSeconds = 0.04;
 constexpr uint32_t kRequestsBetweenWatches = 8;
 constexpr double kSecondsBetweenWatches = 0.25;
 constexpr size_t kWatchedBlocks = 3;
+// A NIC at half speed slows a collective by less than 2. A smaller slowdown must last, since noise can cause it too.
 constexpr double kOutdatingSlowdown = 2;
+constexpr double kLastingSlowdown = 1.3;
+constexpr int kLastingWatches = 4;
+// The part of the job's time in collectives that timing a beaten variant again may cost.
+constexpr double kRematchCost = 0.01;
 
 constexpr int kMostRefinements = 2;
 constexpr uint32_t kMostSkips = 64;
@@ -101,7 +106,8 @@ size_t Study::running(const std::function<bool(size_t)>& usable) const {
   return usable(summary_.running) ? summary_.running : usable(champion_) ? champion_ : 0;
 }
 
-Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable) {
+Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable,
+                        const std::function<bool(size_t)>& is_preparing) {
   if (round_.empty() && any_waiting() && matters(weight)) {
     refinements_ = 0;
     const bool is_short = summary_.entrants[0].predicted < kBlockSeconds;
@@ -112,14 +118,15 @@ Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable
   const size_t block = issued_ / (block_length_ + 1);
   const size_t entrant = round_[position_of(block)];
   if (const bool removed = summary_.entrants[entrant].standing == Standing::Removed; removed || !usable(entrant)) {
-    if (removed || ++skipped_ >= kMostSkips) {
+    const bool awaited = !removed && is_preparing && is_preparing(entrant);
+    if (removed || (!awaited && ++skipped_ >= kMostSkips)) {
       issued_ = (block + 1) * (block_length_ + 1);
       skipped_ = 0;
     }
     return {running(usable)};
   }
   skipped_ = 0;
-  if (round_.size() > 1) ++summary_.trials;
+  if (round_.size() > 1 && !in_watch_round_) ++summary_.trials;
   if (issued_++ % (block_length_ + 1) == 0) return {entrant};
   ++unrecorded_;
   return {entrant, static_cast<uint32_t>(block)};
@@ -175,27 +182,51 @@ std::vector<size_t> Study::racing_by_time() const {
   return racing;
 }
 
+std::optional<size_t> Study::watched_entrant() const {
+  const auto found = std::ranges::find(summary_.entrants, watched_, &Entrant::variant);
+  if (found == summary_.entrants.end()) return std::nullopt;
+  return static_cast<size_t>(found - summary_.entrants.begin());
+}
+
 void Study::begin_watch_if_due(double weight) {
+  const size_t watched = watched_entrant().value_or(champion_);
   const Entrant& champion = summary_.entrants[champion_];
-  unwatched_seconds_ += weight * (champion.measured > 0 ? champion.measured : summary_.entrants[0].predicted);
-  if (++unwatched_requests_ <= kRequestsBetweenWatches || unwatched_seconds_ < kSecondsBetweenWatches) return;
+  const double seconds = champion.measured > 0 ? champion.measured : summary_.entrants[0].predicted;
+  const double loss = std::max(summary_.entrants[watched].measured - seconds, seconds);
+  const double rematch_seconds = watched == champion_ ? 0 : std::max(2 * loss, kBlockSeconds) / kRematchCost;
+  unwatched_seconds_ += weight * seconds;
+  if (++unwatched_requests_ <= kRequestsBetweenWatches) return;
+  if (unwatched_seconds_ < std::max(kSecondsBetweenWatches, rematch_seconds)) return;
   unwatched_requests_ = 0;
   unwatched_seconds_ = 0;
   in_watch_round_ = true;
-  begin_round({champion_}, kWatchedBlocks, 1);
-  summary_.entrants[champion_].standing = Standing::Chosen;
+  watched == champion_ ? begin_round({champion_}, kWatchedBlocks, 1) : begin_round({champion_, watched}, 1, 1);
+  settle(champion_);
 }
 
 // The known time only falls, so that a slow decline adds up.
 void Study::conclude_watch(double seconds) {
   round_.clear();
   double& known = summary_.entrants[champion_].measured;
-  outdated_ = known > 0 && seconds > kOutdatingSlowdown * known;
+  slow_watches_ = known > 0 && seconds > kLastingSlowdown * known ? slow_watches_ + 1 : 0;
+  outdated_ = slow_watches_ >= kLastingWatches || (known > 0 && seconds > kOutdatingSlowdown * known);
   if (seconds > 0) known = known > 0 ? std::min(known, (known + seconds) / 2) : seconds;
 }
 
+void Study::conclude_rematch(std::span<const float> agreed) {
+  const std::vector<size_t> both = std::exchange(round_, {});
+  if (agreed[0] == 0 || agreed[1] == 0) return;
+  summary_.entrants[both[0]].measured = agreed[0];
+  summary_.entrants[both[1]].measured = agreed[1];
+  if (agreed[1] >= kWinningShare * agreed[0]) return;
+  summary_.entrants[both[1]].standing = Standing::Waiting;
+  summary_.settled = false;
+}
+
 void Study::conclude(std::span<const float> agreed) {
-  if (std::exchange(in_watch_round_, false)) return conclude_watch(agreed[0]);
+  if (std::exchange(in_watch_round_, false)) {
+    return round_.size() == 1 ? conclude_watch(agreed[0]) : conclude_rematch(agreed);
+  }
   for (size_t position = 0; position < round_.size(); ++position) {
     summary_.entrants[round_[position]].measured = agreed[position];
   }

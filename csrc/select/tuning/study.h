@@ -51,10 +51,11 @@ class Study {
   bool enter_neighbours(size_t entrant, size_t most_entrants);
   // Settles on an earlier job's result. Call before any request.
   void adopt(const Variant& variant, double predicted, double measured);
-  // While this variant is the study's choice, it is timed again now and then.
+  // If this variant is an entrant, it is timed again now and then: against its own past while it is the study's choice,
+  // and otherwise against that choice, with which it races again if it was the faster.
   void watch(const Variant& variant) { watched_ = variant; }
-  bool is_watching() const { return summary_.settled && summary_.entrants[champion_].variant == watched_; }
-  // The watched variant has become much slower, so the comparison with the others no longer holds.
+  bool is_watching() const { return summary_.settled && watched_entrant().has_value(); }
+  // The watched variant is the choice and has become slower, so the comparison with the others no longer holds.
   bool is_outdated() const { return outdated_; }
   // The variant cannot run any more.
   void remove(size_t entrant);
@@ -64,8 +65,10 @@ class Study {
     std::optional<uint32_t> block = {};  // set: time the request, and pass the time to record()
   };
   // Which entrant runs the next request. `weight`: its predicted time over that of the study's size. `usable`: whether
-  // an entrant can run it. Changes nothing once the study has settled, unless it is watching.
-  Turn next(double weight, const std::function<bool(size_t)>& usable);
+  // an entrant can run it; the round waits for one that cannot but `is_preparing`. Changes nothing once the study has
+  // settled, unless it is watching.
+  Turn next(double weight, const std::function<bool(size_t)>& usable,
+            const std::function<bool(size_t)>& is_preparing = {});
   // The same for a request that is no trial and does not count.
   size_t running(const std::function<bool(size_t)>& usable) const;
   // This rank's time for a request of the current round; 0 if the measurement failed.
@@ -95,7 +98,9 @@ class Study {
   std::vector<size_t> racing_by_time() const;
   void begin_round(std::vector<size_t> entrants, size_t passes, size_t most_repeats);
   void begin_watch_if_due(double weight);
+  std::optional<size_t> watched_entrant() const;
   void conclude_watch(double seconds);
+  void conclude_rematch(std::span<const float> agreed);
   void begin_calibration();
   void begin_screening(size_t control);
   void begin_final();
@@ -114,6 +119,7 @@ class Study {
   uint32_t unwatched_requests_ = 0;  // these two since the last round that watched
   double unwatched_seconds_ = 0;
   bool in_watch_round_ = false;
+  int slow_watches_ = 0;  // in a row
   bool outdated_ = false;
 
   std::vector<size_t> round_;  // entrants; empty between rounds

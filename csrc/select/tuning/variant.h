@@ -33,6 +33,8 @@ struct Variant {
 
 // The real NCCL, as one more way to run a collective. It has no neighbours.
 const Variant& real_nccl_variant();
+// Its healed plan (select/balance/rail_program.h), which has none either.
+const Variant& nccl_rails_variant();
 
 // "ring", "ring+hpds", "ring+hpds-fewest+32K". A published schedule has only its name.
 std::string label_of(const Variant& variant);

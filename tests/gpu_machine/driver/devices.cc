@@ -54,6 +54,11 @@ void note(const char* call) {
   }
 }
 
+bool is_full(int device) {
+  const char* const folder = std::getenv("FAKE_MACHINE");
+  return folder != nullptr && std::ifstream(std::string(folder) + "/full" + std::to_string(device)).is_open();
+}
+
 extern "C" {
 
 int cuInit(unsigned /*flags*/) {

@@ -93,6 +93,7 @@ int cuMemGetInfo_v2(size_t* left, size_t* total) {
 
 int cuMemAlloc_v2(void** out, size_t bytes) {
   CUDA_TRY(check_not_capturing());
+  if (is_full(current())) return kOutOfMemory;
   return give(gpus().allocate(current(), bytes), out);
 }
 int cuMemFree_v2(void* memory) {

@@ -26,6 +26,8 @@ bool serves_real_nccl();
 int device_of(const void* handle);
 // Appends a line to the file `calls` in the folder FAKE_MACHINE, if that is set.
 void note(const char* call);
+// Whether that folder has the file `full` and the device's number.
+bool is_full(int device);
 // For a call that a capture forbids unless the thread's capture mode is relaxed. It spoils the capture.
 int check_not_capturing();
 

@@ -30,7 +30,7 @@ extern "C" {
 // The emulator waits for a device only where it frees memory.
 int cuCtxSynchronize() {
   void* memory = nullptr;
-  CUDA_TRY(cuMemAlloc_v2(&memory, 1));
+  CUDA_TRY(give(gpus().allocate(current(), 1), &memory));
   return cuMemFree_v2(memory);
 }
 

@@ -96,19 +96,47 @@ TEST(Study, NineCandidatesTakeEighteenRequests) {
   EXPECT_EQ(job.request(times), "g");
 }
 
-TEST(Study, AWatchedChoiceIsOutdatedWhenItsTimeDoubles) {
-  for (const char* watched : {"default", "other"}) {
-    Job job({"other"});
-    job.watch({watched});
-    job.settle(by_label({{"default", 0.1}}));
-    const uint64_t trials = job.summary().trials;
-    for (const double seconds : {0.1, 0.15, 0.19, 0.21}) {
-      EXPECT_FALSE(job.is_outdated());
-      for (int i = 0; i < 50; ++i) EXPECT_EQ(job.request(by_label({{"default", seconds}})), "default");
-    }
-    EXPECT_EQ(job.is_outdated(), watched == job.running());
-    EXPECT_EQ(job.summary().trials, trials);
+// The requests until a watched choice is outdated, at most 1,000, once it takes `seconds` instead of 0.1.
+int requests_until_outdated(double seconds) {
+  Job job({"other"});
+  job.watch({"default"});
+  job.settle(by_label({{"default", 0.1}}));
+  const uint64_t trials = job.summary().trials;
+  int requests = 0;
+  for (; requests < 1000 && !job.is_outdated(); ++requests) {
+    EXPECT_EQ(job.request(by_label({{"default", seconds}})), "default");
   }
+  EXPECT_EQ(job.summary().trials, trials);
+  return requests;
+}
+
+TEST(Study, AWatchedChoiceIsOutdatedWhenItsTimeDoublesOrStaysAThirdLonger) {
+  EXPECT_EQ(requests_until_outdated(0.12), 1000);
+  EXPECT_LT(requests_until_outdated(0.14), 100);
+  EXPECT_LT(3 * requests_until_outdated(0.21), requests_until_outdated(0.19));
+}
+
+TEST(Study, AChoiceStaysOnlyWhileItBeatsTheWatchedVariant) {
+  Job job({"healed"});
+  job.watch({"default"});
+  const Times slow_nic = by_label({{"default", 1}, {"healed", 0.1}});
+  job.settle(slow_nic);
+  double seconds = 0;
+  for (int i = 0; i < 10'000; ++i) seconds += job.request(slow_nic) == "healed" ? 0.1 : 1;
+  EXPECT_GT(seconds, 1001);
+  EXPECT_LT(seconds, 1010);
+  const Times recovered = by_label({{"default", 0.08}, {"healed", 0.1}});
+  for (int i = 0; i < 2000; ++i) job.request(recovered);
+  EXPECT_EQ(job.running(), "default");
+  EXPECT_FALSE(job.is_outdated());
+}
+
+TEST(Study, ARoundWaitsForAnEntrantThatIsBeingPrepared) {
+  Study study(Collective::AllReduce, 1 << 20, {{"default"}, kPredicted}, {});
+  study.enter({"late"}, kPredicted);
+  const auto is_default = [](size_t entrant) { return entrant == 0; };
+  for (int i = 0; i < 1000; ++i) EXPECT_EQ(study.next(1, is_default, std::not_fn(is_default)).entrant, 0);
+  EXPECT_EQ(study.next(1, kAllUsable).entrant, 1);
 }
 
 TEST(Study, TheSlowestRankCounts) {

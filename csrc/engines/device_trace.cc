@@ -1,4 +1,4 @@
-#include "engines/cuda/device_trace.h"
+#include "engines/device_trace.h"
 
 #include <cmath>
 #include <utility>
@@ -7,15 +7,18 @@
 
 namespace theseus {
 
-DeviceTrace::DeviceTrace(CudaDevice& device, Telemetry& telemetry) : device_(device), telemetry_(telemetry) {
-  last_ = mark(device_.stream());
-  (void)device_.driver().synchronize(device_.ordinal(), device_.stream());
+DeviceTrace::DeviceTrace(cuda::Driver& driver, int device, cuda::Stream idle, Telemetry& telemetry)
+    : driver_(driver), device_(device), telemetry_(telemetry) {
+  if (idle != nullptr) {
+    last_ = mark(idle);
+    (void)driver_.synchronize(device_, idle);
+  }
   last_ns_ = now_ns();
 }
 
 DeviceTrace::~DeviceTrace() {
   while (!bars_.empty()) write_oldest();
-  if (last_ != nullptr) (void)device_.driver().destroy_event(device_.ordinal(), last_);
+  if (last_ != nullptr) (void)driver_.destroy_event(device_, last_);
 }
 
 void DeviceTrace::collect() {
@@ -27,29 +30,31 @@ void DeviceTrace::begin(cuda::Stream stream, std::vector<CallRecord> calls) {
 }
 
 cuda::Event DeviceTrace::mark(cuda::Stream stream) {
-  const Result<cuda::Event> event = device_.driver().create_event(device_.ordinal(), /*timing=*/true);
+  const Result<cuda::Event> event = driver_.create_event(device_, /*timing=*/true);
   if (!event.ok()) return nullptr;
-  if (device_.driver().record(device_.ordinal(), *event, stream).ok()) return *event;
-  (void)device_.driver().destroy_event(device_.ordinal(), *event);
+  if (driver_.record(device_, *event, stream).ok()) return *event;
+  (void)driver_.destroy_event(device_, *event);
   return nullptr;
 }
 
 bool DeviceTrace::reached(cuda::Event event) {
   if (event == nullptr) return true;
-  const Result<bool> done = device_.driver().query(device_.ordinal(), event);
+  const Result<bool> done = driver_.query(device_, event);
   return !done.ok() || *done;
 }
 
 uint64_t DeviceTrace::advance_to(cuda::Event event) {
   if (event == nullptr) return 0;
-  uint64_t ns = 0;
-  if (last_ != nullptr) {
-    if (const Result<float> ms = device_.driver().elapsed(device_.ordinal(), last_, event); ms.ok()) {
-      ns = last_ns_ += static_cast<uint64_t>(std::llround(static_cast<double>(*ms) * 1e6));
-      std::swap(last_, event);
-    }
+  if (last_ == nullptr) {
+    last_ = event;
+    return last_ns_;
   }
-  (void)device_.driver().destroy_event(device_.ordinal(), event);
+  uint64_t ns = 0;
+  if (const Result<float> ms = driver_.elapsed(device_, last_, event); ms.ok()) {
+    ns = last_ns_ += static_cast<uint64_t>(std::llround(static_cast<double>(*ms) * 1e6));
+    std::swap(last_, event);
+  }
+  (void)driver_.destroy_event(device_, event);
   return ns;
 }
 

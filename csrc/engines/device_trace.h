@@ -5,7 +5,7 @@
 #include <deque>
 #include <vector>
 
-#include "engines/cuda/execution/cuda_device.h"
+#include "drivers/cuda/api.h"
 #include "ranks/calls/telemetry.h"
 
 namespace theseus {
@@ -13,8 +13,8 @@ namespace theseus {
 // Tracing never fails a call: one whose events cannot be recorded is left out.
 class DeviceTrace {
  public:
-  // The arguments outlive the trace.
-  DeviceTrace(CudaDevice& device, Telemetry& telemetry);
+  // It waits for the stream `idle`, which relates the GPU's clock to the host's. Null: only durations are right.
+  DeviceTrace(cuda::Driver& driver, int device, cuda::Stream idle, Telemetry& telemetry);
   // All kernels must be done.
   ~DeviceTrace();
   DeviceTrace(const DeviceTrace&) = delete;
@@ -22,6 +22,7 @@ class DeviceTrace {
 
   // Reports the calls that have ended.
   void collect();
+  bool has_open_calls() const { return !bars_.empty(); }
   // Call before and after the work of one launch, on a stream that is not being captured.
   void begin(cuda::Stream stream, std::vector<CallRecord> calls);
   void end(cuda::Stream stream) { bars_.back().end = mark(stream); }
@@ -37,7 +38,8 @@ class DeviceTrace {
   uint64_t advance_to(cuda::Event event);
   void write_oldest();
 
-  CudaDevice& device_;
+  cuda::Driver& driver_;
+  const int device_;
   Telemetry& telemetry_;
   std::deque<Bar> bars_;
   // Each event is timed from the one before: the driver's milliseconds are floats, too coarse for hours.

@@ -1,0 +1,172 @@
+"""An unchanged NCCL program with a slow NIC: on NVIDIA's NCCL alone, and under `theseus run` (emulated GPUs and NICs).
+
+Needs what `make test-real-nccl` installs. Both jobs live side by side on testbeds of their own, and take turns.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import numpy as np
+
+from benchmarks.harness import Result, describe, finish, in_words, parser, table
+from benchmarks.healing.nic_caps import GOODPUT
+from theseus_py.healing.floors import floor
+from theseus_py.healing.solve import Collective, healthy_time
+from theseus_py.testbed import TestbedError
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASE = ROOT / "build" / "nccl" / "2.32.7"
+COLLECTIVES: tuple[Collective, ...] = ("AllReduce", "AllGather", "ReduceScatter")
+SHAPES = {"2x4": (2, 4), "4x2": (4, 2), "2x2": (2, 2)}
+SIZE = 4 << 20
+HOST_RATE = 16e6  # bits per second over all NICs of a host: far less than the emulated kernels move
+# NCCL takes the NICs for fast ones, and would choose the protocol of short calls, which doubles the bytes.
+SETTINGS = {"NCCL_PROTO": "Simple"}
+SETTLED_CALLS = 5  # in a row; more than a round of trials gives one variant
+LONGEST_SETTLING = 240.0
+HEALTHY, HEALED = 1.01, 1.15
+
+
+class Job:
+    """One long-lived job, whose ranks make and check a call when they are told to."""
+
+    def __init__(self, cluster: Any, launcher: list[str]) -> None:
+        self._cluster, self._orders, self._fraction = cluster, 0, 1.0
+        self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
+        cluster.start("loops.as_told", launcher, SETTINGS)
+
+    def call(self, collective: Collective, *, warm: bool = False) -> float:
+        """Returns the seconds of a call on its slowest rank. `warm`: an equal call directly precedes it."""
+        self._orders += 1
+        order = self._cluster.folder / f"order{self._orders}"
+        order.with_suffix(".new").write_text(f"{collective} {SIZE}" + " warm" * warm)
+        order.with_suffix(".new").rename(order)
+
+        def reports() -> list[list[str]]:
+            found = [line.split() for _, line in self._cluster.lines if line.startswith(f"call {self._orders} ")]
+            return found if len(found) == self._cluster.ranks else []
+
+        seconds = max(float(ended) - float(began) for *_, began, ended in self._cluster.until(reports, limit=600))
+        self.history.append((self._fraction, seconds))
+        return seconds
+
+    def cap(self, fraction: float) -> None:
+        self._fraction = fraction
+        self._cluster.bed.cap(1, 1, fraction)
+
+    def settle(self, collective: Collective, seconds: float) -> int:
+        """Makes calls until they stay below `seconds`, or for LONGEST_SETTLING. Returns how many came before that."""
+        began, calls, in_a_row = time.monotonic(), 0, 0
+        while in_a_row < SETTLED_CALLS and time.monotonic() - began < LONGEST_SETTLING:
+            calls, in_a_row = calls + 1, in_a_row + 1 if self.call(collective) < seconds else 0
+        return calls - in_a_row
+
+
+@contextlib.contextmanager
+def jobs(hosts: int, ranks_per_host: int) -> Iterator[tuple[Job, Job]]:
+    """Yields the job on NCCL alone, and that under Theseus."""
+    sys.path.append(str(ROOT / "tests"))  # the emulated GPU machine
+    from gpu_machine.machine import RealNccl
+    from real_nccl.cluster import STOCK, UNDER_THESEUS, Cluster
+
+    with contextlib.ExitStack() as stack:
+        started = []
+        for launcher in (STOCK, UNDER_THESEUS):
+            cluster = Cluster(RealNccl(RELEASE), hosts, ranks_per_host, HOST_RATE / ranks_per_host)
+            started.append(Job(stack.enter_context(cluster), launcher))
+            started[-1].call("AllReduce")  # connects
+            started[-1].history.clear()
+        yield started[0], started[1]
+
+
+def least_seconds(collective: Collective, hosts: int, nics: int, fraction: float) -> float:
+    health = np.ones((hosts, nics))
+    health[1, 1] = fraction
+    return floor(collective, health) * healthy_time(collective, hosts, nics) * SIZE / (HOST_RATE / nics / 8 * GOODPUT)
+
+
+def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
+    with jobs(*SHAPES[shape]) as (alone, ours):
+        for fraction in (1.0, *given.fractions, 1.0):
+            is_back = fraction == 1 and bool(ours.history)
+            for job in (alone, ours):
+                job.cap(fraction)
+            for collective in given.collectives[: 1 if is_back else None]:
+                first, calls = alone.call(collective, warm=True), 0
+                if fraction < 1 or is_back:
+                    calls = ours.settle(collective, (1.05 if is_back else 0.9) * first)
+                theirs, own = [first], [ours.call(collective, warm=True)]
+                for _ in range(given.calls - 1):
+                    theirs.append(alone.call(collective, warm=True) if fraction == 1 else first)
+                    own.append(ours.call(collective, warm=True))
+                least = least_seconds(collective, *SHAPES[shape], fraction)
+                state = "recovered" if is_back else "healthy" if fraction == 1 else f"a NIC at {fraction:g}"
+                seconds = (f"{each:.2f}" for each in (median(theirs), median(own), least))
+                rows.append([shape, state, collective, *seconds, str(calls)])
+                print(*rows[-1], sep=", ", file=sys.stderr)
+                name = f"{shape}, {state}, {collective}"
+                if fraction < 1:
+                    yield Result(name, median(own) / least, HEALED, "x the floor")
+                elif not is_back:
+                    yield Result(name, median(own) / median(theirs), HEALTHY, "x NCCL alone")
+        if given.picture:
+            draw(given.picture, shape, alone, ours)
+
+
+def draw(file: Path, shape: str, alone: Job, ours: Job) -> None:
+    """Plots each call under Theseus, against NCCL's own time with the same NIC."""
+    from matplotlib.figure import Figure
+
+    theirs = {left: median(time for its, time in alone.history if its == left) for left, _ in alone.history}
+    figure = Figure(figsize=(8, 4), layout="constrained")
+    axes = figure.subplots()
+    axes.plot([theirs[left] for left, _ in ours.history], drawstyle="steps-mid", label="NCCL alone (median)")
+    axes.plot([seconds for _, seconds in ours.history], "o", label="the same program under theseus run")
+    for call, (left, _) in enumerate(ours.history):
+        if call > 0 and left != ours.history[call - 1][0]:
+            axes.axvline(call - 0.5, color="grey", linestyle=":")
+            axes.annotate(f" one NIC at {left:.0%}", (call - 0.5, 0.03), xycoords=("data", "axes fraction"))
+    axes.set(xlabel="call", ylabel="seconds", ylim=0, title=f"NVIDIA's NCCL on {shape} emulated GPUs and NICs")
+    axes.legend()
+    file.parent.mkdir(parents=True, exist_ok=True)
+    figure.savefig(file)
+    print(f"the picture is {file}")
+
+
+def main() -> int:
+    """Entry point: 0, 1 if --check and a target is missed, 2 if the benchmark could not run."""
+    made = parser(__doc__)
+    made.add_argument("--shapes", nargs="+", choices=SHAPES, help="hosts x ranks (default: 2x4 4x2)")
+    made.add_argument("--collectives", nargs="+", choices=COLLECTIVES)
+    made.add_argument("--fractions", nargs="+", type=float, help="of the slow NIC's speed (default: 0.5 0.1)")
+    made.add_argument("--calls", type=int, default=3, help="timed calls of each cell")
+    made.add_argument("--picture", type=Path, metavar="FILE", help="plot the calls of the last shape")
+    given = made.parse_args()
+    given.shapes = given.shapes or (["2x2"] if given.quick else ["2x4", "4x2"])
+    given.collectives = given.collectives or COLLECTIVES[: 1 if given.quick else None]
+    given.fractions = given.fractions or ([0.2] if given.quick else [0.5, 0.1])
+    if not RELEASE.exists():
+        print(f"{RELEASE} is missing: run make test-real-nccl", file=sys.stderr)
+        return 2
+    machine = describe()
+    print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {HOST_RATE / 1e6:g} Mbit/s a host")
+    rows: list[list[str]] = []
+    try:
+        results = [result for shape in given.shapes for result in measure(shape, given, rows)]
+    except (AssertionError, TestbedError) as error:
+        print(error, file=sys.stderr)
+        return 2
+    print(table(["ranks", "", "", "NCCL alone, s", "Theseus, s", "floor, s", "calls to settle"], rows))
+    return finish(given, machine, results)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,251 @@
+#include "engines/nccl/nccl_rails.h"
+
+#include <algorithm>
+#include <chrono>
+#include <future>
+
+#include "base/env.h"
+#include "base/os/thread.h"
+#include "base/wire.h"
+#include "drivers/cuda/deferred_free.h"
+
+namespace theseus {
+namespace {
+
+// A rank posts the id of its host's communicator, or of its rail's, under its own number. The other keys follow.
+enum class RailKey : uint8_t { FirstRail, ChunkBytes, Failure };
+uint32_t key_of(int ranks, RailKey key) { return static_cast<uint32_t>(ranks) + static_cast<uint32_t>(key); }
+
+// Where a group of a program's calls runs.
+struct RailStage {
+  RealComm& comm;
+  void* stream;
+  const ResolvedOp& op;
+};
+
+Status submit_group(const RailStage& stage, std::span<const RailCall> calls, const nccl::Call& whole, void* scratch,
+                    const std::function<Status()>& check) {
+  if (calls.empty()) return {};
+  const auto address = [&](const RailCall::Place& place) {
+    void* const base = place.buffer == RailCall::Buffer::Scratch  ? scratch
+                       : place.buffer == RailCall::Buffer::Output ? whole.recv
+                                                                  : const_cast<void*>(whole.send);
+    return static_cast<char*>(base) + place.offset * size_of(whole.type);
+  };
+  THESEUS_TRY(RealComm::group_start());
+  Status status;
+  for (const RailCall& call : calls) {
+    if (!status.ok()) break;
+    status = stage.comm.submit({call.collective, call.sends, address(call.from), address(call.to), call.count,
+                                whole.type, 0, call.root, stage.stream},
+                               is_reducing(call.collective) ? stage.op : ResolvedOp{});
+  }
+  const Status ended = RealComm::group_end();
+  THESEUS_TRY(status);
+  THESEUS_TRY(ended);
+  return stage.comm.settle(check);
+}
+
+}  // namespace
+
+NcclRails::NcclRails(cuda::Driver& driver, const Topology& topology, RealComm::Place place, Bulletin& bulletin)
+    : driver_(driver), bulletin_(bulletin), hosts_(ranks_by_host(topology)), place_(std::move(place)) {
+  thread_ = std::thread([this] {
+    become_library_thread("theseus-rails");
+    Status prepared = supervise();
+    const std::lock_guard lock(mutex_);
+    outcome_ = std::move(prepared);
+  });
+}
+
+NcclRails::~NcclRails() {
+  begin_abort();
+  if (thread_.joinable()) thread_.join();
+  host_ = nullptr;
+  rail_ = nullptr;
+  for (const cuda::Event event : {gathered_, crossed_, done_}) {
+    if (event != nullptr) (void)driver_.destroy_event(place_.device, event);
+  }
+  if (rail_stream_ != nullptr) (void)driver_.destroy_stream(place_.device, rail_stream_);
+  cuda::DeferredFreeList::of(driver_, place_.device).add_memory(scratch_);
+}
+
+std::optional<Status> NcclRails::outcome() const {
+  const std::lock_guard lock(mutex_);
+  return outcome_;
+}
+
+std::vector<RealComm*> NcclRails::in_use() const {
+  if (!used_) return {};
+  return {host_.get(), rail_.get()};
+}
+
+Status NcclRails::async_error() const {
+  for (RealComm* comm : in_use()) THESEUS_TRY(comm->async_error());
+  return {};
+}
+
+void NcclRails::begin_abort() {
+  const std::lock_guard lock(mutex_);
+  cancelled_ = true;
+  for (RealComm* comm : {host_.get(), rail_.get()}) {
+    if (comm != nullptr) comm->begin_abort();
+  }
+}
+
+// NCCL does not notice that a peer has given up, so another thread makes the calls and this one can abort them. That
+// also ends the wait if a thread that frees memory makes the program's kernels and the warm-up's wait for each other.
+Status NcclRails::supervise() {
+  constexpr double kLongestSeconds = 120;
+  const Deadline deadline = Deadline::after(settings::init_timeout()).at_most(kLongestSeconds).with_cancel(&cancelled_);
+  const uint32_t failure_key = key_of(place_.ranks, RailKey::Failure);
+  std::future<Status> prepared = std::async(std::launch::async, [&] {
+    become_library_thread("theseus-rails");
+    return prepare(deadline);
+  });
+  Status status;
+  while (status.ok() && prepared.wait_for(std::chrono::milliseconds(20)) != std::future_status::ready) {
+    if (deadline.expired()) status = deadline.status("the real NCCL to connect the rails");
+    if (bulletin_.has(failure_key)) status = {Code::RemoteError, "another rank cannot prepare it"};
+  }
+  if (status.ok()) status = prepared.get();
+  if (status.ok()) return status;
+  bulletin_.post(failure_key, "");
+  begin_abort();
+  return status;
+}
+
+// The communicators are new ones, because NCCL cannot split one while the program's calls run on it.
+Status NcclRails::prepare(const Deadline& deadline) {
+  const uint32_t chunk_key = key_of(place_.ranks, RailKey::ChunkBytes);
+  if (place_.rank == 0) bulletin_.post(chunk_key, WireWriter().number(settings::nccl_chunk_bytes()).take());
+  const Result<std::string> chunk = bulletin_.await(chunk_key, "rank 0's chunk size", deadline);
+  if (!chunk.ok()) return chunk.status();
+  chunk_bytes_ = static_cast<size_t>(std::max<int64_t>(WireReader(*chunk).number<int64_t>(), 1));
+
+  const std::vector<int>& host =
+      *std::ranges::find_if(hosts_, [this](const auto& each) { return std::ranges::count(each, place_.rank) > 0; });
+  const auto own = static_cast<size_t>(std::ranges::find(host, place_.rank) - host.begin());
+  std::vector<int> rail;
+  rail.reserve(hosts_.size());
+  for (const std::vector<int>& each : hosts_) rail.push_back(each[own]);
+  THESEUS_TRY(driver_.set_current_device(place_.device));
+  THESEUS_TRY(allocate());
+  THESEUS_TRY(join(host_, host, static_cast<uint32_t>(host.front()), deadline));
+  THESEUS_TRY(join(rail_, rail,
+                   own == 0 ? key_of(place_.ranks, RailKey::FirstRail) : static_cast<uint32_t>(rail.front()),
+                   deadline));
+  return warm_up();
+}
+
+Status NcclRails::join(std::unique_ptr<RealComm>& comm, const std::vector<int>& members, uint32_t key,
+                       const Deadline& deadline) {
+  RealComm::Place place = place_;
+  place.ranks = static_cast<int>(members.size());
+  place.rank = static_cast<int>(std::ranges::find(members, place_.rank) - members.begin());
+  if (place.rank == 0) {
+    const Result<std::string> made = RealComm::create_id();
+    if (!made.ok()) return made.status();
+    bulletin_.post(key, *made);
+  }
+  const Result<std::string> id =
+      bulletin_.await(key, "rank " + std::to_string(members.front()) + "'s id of the real NCCL", deadline);
+  if (!id.ok()) return id.status();
+  Result<std::unique_ptr<RealComm>> joined = RealComm::join(*id, place, deadline);
+  if (!joined.ok()) return joined.status();
+  const std::lock_guard lock(mutex_);
+  comm = std::move(*joined);
+  return cancelled_ ? deadline.status("the real NCCL to create its communicator") : Status();
+}
+
+Status NcclRails::allocate() {
+  const Result<void*> scratch = driver_.allocate(place_.device, 2 * rail_scratch_bytes(chunk_bytes_, hosts_.size()));
+  if (!scratch.ok()) return scratch.status();
+  scratch_ = *scratch;
+  const Result<cuda::Stream> stream = driver_.create_stream(place_.device, cuda::Driver::Priority::High);
+  if (!stream.ok()) return stream.status();
+  rail_stream_ = *stream;
+  for (cuda::Event* event : {&gathered_, &crossed_, &done_}) {
+    const Result<cuda::Event> made = driver_.create_event(place_.device);
+    if (!made.ok()) return made.status();
+    *event = *made;
+  }
+  return {};
+}
+
+// NCCL connects at the first call of each kind, which makes the caller wait and can fail. Short collectives connect
+// trees, and a Broadcast connects the ring that long ones take.
+Status NcclRails::warm_up() {
+  const auto check = [this] { return cancelled_ ? Status::usage("the communicator has ended") : Status(); };
+  const RailCall::Place own{RailCall::Buffer::Scratch, static_cast<size_t>(rail_->place().rank)};
+  const std::vector<RailCall> across{{Collective::AllReduce, {}, {}, 1},
+                                     {Collective::AllGather, own, {}, 1},
+                                     {Collective::ReduceScatter, {}, own, 1},
+                                     {Collective::Broadcast, {}, {}, 1}};
+  std::vector<RailCall> inside{{Collective::Reduce, {}, {}, 1}};
+  for (int peer = 0; peer < host_->place().ranks; ++peer) {
+    inside.push_back({Collective::SendRecv, {}, {}, 1, peer, true});
+    inside.push_back({Collective::SendRecv, {}, {RailCall::Buffer::Scratch, 1}, 1, peer});
+  }
+  const nccl::Call bytes{.type = DataType::Uint8};
+  NcclActivity activity(driver_, place_.device, /*always=*/true);
+  activity.begin();
+  Status status = submit_group({*host_, rail_stream_, {}}, inside, bytes, scratch_, check);
+  for (const RailCall& call : across) {
+    if (status.ok()) status = submit_group({*rail_, rail_stream_, {}}, {&call, 1}, bytes, scratch_, check);
+  }
+  const Status marked = activity.end(rail_stream_);
+  THESEUS_TRY(status);
+  THESEUS_TRY(marked);
+  THESEUS_TRY(activity.wait());
+  THESEUS_TRY(host_->async_error());
+  return rail_->async_error();
+}
+
+Status NcclRails::order(cuda::Stream first, cuda::Stream second, cuda::Event event) {
+  THESEUS_TRY(driver_.record(place_.device, event, first));
+  return driver_.wait(place_.device, second, event);
+}
+
+Status NcclRails::run(const nccl::Call& call, const ResolvedOp& op, const RailShares& shares,
+                      const std::function<Status()>& check) {
+  auto* const stream = static_cast<cuda::Stream>(call.stream);
+  used_ = true;
+  THESEUS_TRY(driver_.wait(place_.device, stream, done_));  // for its scratch memory
+  THESEUS_TRY(run_program(call, op, shares, check));
+  return driver_.record(place_.device, done_, stream);
+}
+
+// While a chunk crosses the network, the caller's stream delivers the one before and gathers the next. All ranks launch
+// in one order, so they also get through on a GPU that runs one kernel at a time.
+Status NcclRails::run_program(const nccl::Call& call, const ResolvedOp& op, const RailShares& shares,
+                              const std::function<Status()>& check) {
+  auto* const stream = static_cast<cuda::Stream>(call.stream);
+  const RailProgram program(hosts_, place_.rank, shares,
+                            {call.collective, call.count, size_of(call.type), chunk_bytes_});
+  const ResolvedOp unscaled = op.announced == RedOp::PreMulSum ? ResolvedOp{} : op;
+  const RailStage inside{*host_, stream, op};
+  const RailStage across{*rail_, rail_stream_, unscaled};
+  const auto scratch_of = [this](size_t chunk) {
+    return static_cast<char*>(scratch_) + chunk % 2 * rail_scratch_bytes(chunk_bytes_, hosts_.size());
+  };
+  std::vector<RailCall> to_deliver;
+  for (size_t number = 0; number < program.chunks(); ++number) {
+    RailChunk chunk = program.chunk(number);
+    THESEUS_TRY(submit_group(inside, chunk.before, call, scratch_of(number), check));
+    THESEUS_TRY(order(stream, rail_stream_, gathered_));
+    if (number > 0) THESEUS_TRY(order(rail_stream_, stream, crossed_));
+    THESEUS_TRY(submit_group(across, chunk.across, call, scratch_of(number), check));
+    THESEUS_TRY(submit_group(inside, to_deliver, call, scratch_of(number + 1), check));
+    to_deliver = std::move(chunk.after);
+  }
+  THESEUS_TRY(order(rail_stream_, stream, crossed_));
+  return submit_group(inside, to_deliver, call, scratch_of(program.chunks() - 1), check);
+}
+
+Status NcclRails::wait() {
+  if (thread_.joinable()) thread_.join();
+  return used_ ? driver_.synchronize(place_.device, done_) : Status();
+}
+
+}  // namespace theseus

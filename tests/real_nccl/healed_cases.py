@@ -1,0 +1,108 @@
+"""The ranks of test_healed_plans.py: two hosts with two ranks each, and a NIC of rank 3 that the job's log calls slow."""
+
+import itertools
+import os
+import sys
+import time
+from ctypes import byref, c_int
+from pathlib import Path
+
+import numpy as np
+from abi.binding import AVG, MAX, SUM, pointer, size
+
+from real_nccl.cases import FLOAT32, check_sum
+
+COUNT = (64 << 10) + 12  # of all blocks: just enough for a healed plan
+
+
+def blocks_of(rank, count):
+    return ((np.arange(count) % 61 + 1) * (rank + 1)).astype(np.float32)
+
+
+def all_reduce(rank, comm, turn, ops=(SUM, MAX), count=COUNT):
+    op, data = ops[turn % 2], rank.on_gpu(blocks_of(rank.number, count))
+    result = data if turn % 2 else rank.on_gpu(np.zeros(count, np.float32))
+    rank.check(rank.nccl.ncclAllReduce(pointer(data), pointer(result), size(count), FLOAT32, op, comm, rank.stream))
+    return result, blocks_of(0, count) * {SUM: 10, MAX: 4, AVG: 2.5}.get(op, 30)
+
+
+def scaled_all_reduce(rank, comm, turn):
+    """In a group with a send and a receive."""
+    op, own, received = c_int(), rank.on_gpu(np.float32([rank.number + 1])), rank.on_gpu(np.float32([0]))
+    factor = np.float32([rank.number + 1])
+    rank.check(rank.nccl.ncclRedOpCreatePreMulSum(byref(op), pointer(factor), FLOAT32, 1, comm))
+    rank.check(rank.nccl.ncclGroupStart())
+    rank.check(rank.nccl.ncclSend(pointer(own), size(1), FLOAT32, rank.number ^ 2, comm, rank.stream))
+    outcome = all_reduce(rank, comm, turn, (AVG, op.value), 2 * COUNT)
+    rank.check(rank.nccl.ncclRecv(pointer(received), size(1), FLOAT32, rank.number ^ 2, comm, rank.stream))
+    rank.check(rank.nccl.ncclGroupEnd(), comm)
+    rank.synchronize()
+    assert received[0] == (rank.number ^ 2) + 1
+    return outcome
+
+
+def all_gather(rank, comm, turn):
+    block, result = COUNT // 4, rank.on_gpu(np.zeros(COUNT, np.float32))
+    own = result[rank.number * block :][:block] if turn % 2 else rank.on_gpu(np.zeros(block, np.float32))
+    own[:] = blocks_of(rank.number, block)
+    rank.check(rank.nccl.ncclAllGather(pointer(own), pointer(result), size(block), FLOAT32, comm, rank.stream))
+    return result, np.concatenate([blocks_of(each, block) for each in range(4)])
+
+
+def reduce_scatter(rank, comm, turn):
+    block, data = COUNT // 4, rank.on_gpu(blocks_of(rank.number, COUNT))
+    own = data[rank.number * block :][:block] if turn % 2 else rank.on_gpu(np.zeros(block, np.float32))
+    rank.check(rank.nccl.ncclReduceScatter(pointer(data), pointer(own), size(block), FLOAT32, SUM, comm, rank.stream))
+    return own, blocks_of(0, COUNT)[rank.number * block :][:block] * 10
+
+
+def launches_of(rank, comm, call, turn):
+    """Makes and checks one call. Returns the number of NCCL's kernels on rank 0."""
+    before = rank.cuda.fake_nccl_launches()
+    result, expected = call(rank, comm, turn)
+    rank.check(0, comm)
+    rank.synchronize()
+    assert (result == expected).all(), f"{call.__name__}, turn {turn}"
+    return int(rank.meet(b"%d" % (rank.cuda.fake_nccl_launches() - before)))
+
+
+def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy"):
+    """Repeats each call until it has run twice as a pipeline of at least three chunks."""
+    comm = rank.join(blocking=blocking)
+    for name in calls:
+        healed = 0
+        for turn in itertools.count():
+            healed += launches_of(rank, comm, globals()[name], turn) >= 9
+            if healed == 2:
+                break
+            time.sleep(0.3 if turn > 6 else 0)  # leaves the cores to the preparation
+    rank.check(getattr(rank.nccl, ending)(comm))
+
+
+def ends_while_it_prepares(rank, ending):
+    comm = rank.join()
+    while not int(
+        rank.meet(b"%d" % any("rails" in each.read_text() for each in Path("/proc/self").glob("task/*/comm")))
+    ):
+        launches_of(rank, comm, all_reduce, 0)
+    rank.check(getattr(rank.nccl, ending)(comm))
+
+
+def calls_and_warnings(rank, turns, full=None):
+    """Returns the most kernels that a call has launched, and what Theseus has said."""
+    said = rank.folder / f"said{rank.number}"
+    sys.stderr = sys.stdout
+    os.dup2(os.open(said, os.O_WRONLY | os.O_CREAT), 2)
+    comm, data = rank.join(), rank.on_gpu(np.zeros(COUNT, np.float32))
+    check_sum(rank, comm, COUNT)
+    if rank.number == full:
+        (rank.folder / f"full{full}").touch()
+
+    def call(rank, comm, _):
+        data[:] = 1
+        rank.check(rank.nccl.ncclAllReduce(pointer(data), pointer(data), size(COUNT), FLOAT32, SUM, comm, rank.stream))
+        return data, rank.ranks
+
+    launches = max(launches_of(rank, comm, call, turn) for turn in range(turns))
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    return launches, said.read_text()

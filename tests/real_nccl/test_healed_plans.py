@@ -1,0 +1,48 @@
+"""Healed plans as calls of NVIDIA's NCCL. benchmarks/nccl_healing.py has them with agents and NICs that are slow."""
+
+import pytest
+from process.test_context import Log
+
+from real_nccl.jobs import run
+from theseus_py import _core
+
+
+@pytest.fixture
+def slow_nic(tmp_path):
+    """The settings of a job whose log says that the second NIC of host 1 has half of its speed."""
+    log, nic = Log(tmp_path), _core.hash_plan(b"virtual:host1/127.0.0.2/0") & (1 << 48) - 1
+    for name, value in (("nic_ids", nic), ("nic_health", 0.5)):
+        log.append(kind="attribute", name=name, initial=value)
+    return {
+        "THESEUS_JOB_LOG": str(log.path),
+        "THESEUS_NICS": "127.0.0.1,127.0.0.2",
+        "THESEUS_NCCL_CHUNK_BYTES": str(96 << 10),
+    }
+
+
+def test_healed_plans_give_the_results_of_their_collectives(newest, slow_nic):
+    calls = ["all_reduce", "all_gather", "reduce_scatter", "scaled_all_reduce"]
+    run(newest, "nccl", "healed_cases.healed_calls", 4, 2, slow_nic, 300, calls=calls)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("blocking", "ending"), [(0, "ncclCommAbort"), (1, "ncclCommDestroy")])
+def test_healed_plans_on_the_oldest_release(oldest, slow_nic, blocking, ending):
+    arguments = {"calls": ["reduce_scatter"], "blocking": blocking, "ending": ending}
+    run(oldest, "nccl", "healed_cases.healed_calls", 4, 2, slow_nic, 300, **arguments)
+
+
+@pytest.mark.parametrize("ending", ["ncclCommDestroy", "ncclCommAbort"])
+def test_a_communicator_ends_while_it_prepares(newest, slow_nic, ending):
+    run(newest, "nccl", "healed_cases.ends_while_it_prepares", 4, 2, slow_nic, ending=ending)
+
+
+def test_a_rank_without_memory_for_a_healed_plan_warns_and_the_job_goes_on(newest, slow_nic):
+    results = run(newest, "nccl", "healed_cases.calls_and_warnings", 4, 2, slow_nic, turns=20, full=2)
+    assert [launches for launches, _ in results] == [1] * 4
+    assert [said.count("cannot prepare the plan 'nccl-rails'") for _, said in results] == [0, 0, 1, 0]
+
+
+def test_a_refusal_to_heal_is_said_once(newest, slow_nic):
+    results = run(newest, "nccl", "healed_cases.calls_and_warnings", 2, 2, slow_nic, turns=10)
+    assert [said.count("it has one rank on each host") for _, said in results] == [1, 0]
