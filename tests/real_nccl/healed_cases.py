@@ -1,5 +1,6 @@
 """The ranks of test_healed_plans.py: two hosts with two ranks each, and a NIC of rank 3 that the job's log calls slow."""
 
+import contextlib
 import itertools
 import os
 import sys
@@ -79,30 +80,45 @@ def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy"):
     rank.check(getattr(rank.nccl, ending)(comm))
 
 
+def is_creating():
+    for name in Path("/proc/self").glob("task/*/comm"):
+        with contextlib.suppress(OSError):  # the thread has ended
+            if name.read_text() == "theseus-rails\n":
+                return True
+    return False
+
+
 def ends_while_it_prepares(rank, ending):
-    comm = rank.join()
-    while not int(
-        rank.meet(b"%d" % any("rails" in each.read_text() for each in Path("/proc/self").glob("task/*/comm")))
-    ):
-        launches_of(rank, comm, all_reduce, 0)
-    rank.check(getattr(rank.nccl, ending)(comm))
+    comm, data = rank.join(), rank.on_gpu(np.zeros(COUNT, np.float32))
+    for _ in range(50):
+        rank.check(rank.nccl.ncclAllReduce(pointer(data), pointer(data), size(COUNT), FLOAT32, SUM, comm, rank.stream))
+        if int(rank.meet(b"%d" % is_creating())):
+            return rank.check(getattr(rank.nccl, ending)(comm))
+        rank.synchronize()
+    raise AssertionError("no preparation has begun")
 
 
-def calls_and_warnings(rank, turns, full=None):
-    """Returns the most kernels that a call has launched, and what Theseus has said."""
+def calls_and_warnings(rank, turns, full=None, late=False):
+    """Returns the most kernels that one of the last calls has launched, and what Theseus has said.
+
+    The GPU of rank `full` has no memory left, or with `late` once the further communicators are there.
+    """
     said = rank.folder / f"said{rank.number}"
     sys.stderr = sys.stdout
     os.dup2(os.open(said, os.O_WRONLY | os.O_CREAT), 2)
     comm, data = rank.join(), rank.on_gpu(np.zeros(COUNT, np.float32))
     check_sum(rank, comm, COUNT)
-    if rank.number == full:
-        (rank.folder / f"full{full}").touch()
 
     def call(rank, comm, _):
         data[:] = 1
         rank.check(rank.nccl.ncclAllReduce(pointer(data), pointer(data), size(COUNT), FLOAT32, SUM, comm, rank.stream))
         return data, rank.ranks
 
-    launches = max(launches_of(rank, comm, call, turn) for turn in range(turns))
+    for state in (True, False) if late else ():
+        while int(rank.meet(b"%d" % is_creating())) != state:
+            launches_of(rank, comm, call, 0) if state else time.sleep(0.05)
+    if rank.number == full:
+        (rank.folder / f"full{full}").touch()
+    launches = [launches_of(rank, comm, call, turn) for turn in range(turns)]
     rank.check(rank.nccl.ncclCommDestroy(comm))
-    return launches, said.read_text()
+    return max(launches[-5:]), said.read_text()

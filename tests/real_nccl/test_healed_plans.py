@@ -37,8 +37,9 @@ def test_a_communicator_ends_while_it_prepares(newest, slow_nic, ending):
     run(newest, "nccl", "healed_cases.ends_while_it_prepares", 4, 2, slow_nic, ending=ending)
 
 
-def test_a_rank_without_memory_for_a_healed_plan_warns_and_the_job_goes_on(newest, slow_nic):
-    results = run(newest, "nccl", "healed_cases.calls_and_warnings", 4, 2, slow_nic, turns=20, full=2)
+@pytest.mark.parametrize("late", [False, True])
+def test_a_rank_without_memory_for_a_healed_plan_warns_and_the_job_goes_on(newest, slow_nic, late):
+    results = run(newest, "nccl", "healed_cases.calls_and_warnings", 4, 2, slow_nic, turns=20, full=2, late=late)
     assert [launches for launches, _ in results] == [1] * 4
     assert [said.count("cannot prepare the plan 'nccl-rails'") for _, said in results] == [0, 0, 1, 0]
 

@@ -14,7 +14,7 @@ DeviceBytes NcclEngine::device_bytes() const {
   constexpr int kSuspendable = 0, kPersistent = 2;  // ncclCommMemStat_t
   std::vector<RealComm*> comms = rails() == nullptr ? std::vector<RealComm*>() : rails()->in_use();
   comms.push_back(comm_.get());
-  DeviceBytes bytes;
+  DeviceBytes bytes{.persistent = rails() == nullptr ? 0 : rails()->scratch_bytes()};
   for (RealComm* comm : comms) {
     bytes.suspendable += comm->memory_statistic(kSuspendable);
     bytes.persistent += comm->memory_statistic(kPersistent);
@@ -64,9 +64,9 @@ bool NcclEngine::can_time(void* stream) const {
   return !capture.ok() || capture->state == cuda::Capture::State::None;  // a failure is for the launch to report
 }
 
-std::optional<Status> NcclEngine::prepare_rails(Bulletin& bulletin) {
+std::optional<Status> NcclEngine::create_rails(Bulletin& bulletin) {
   if (owned_rails_ == nullptr) {
-    owned_rails_ = std::make_unique<NcclRails>(**cuda::driver(), parts_.team.topology, comm_->place(), bulletin);
+    owned_rails_ = std::make_unique<NcclRails>(**cuda::driver(), parts_.team, comm_->place(), bulletin);
     rails_ = owned_rails_.get();
   }
   return owned_rails_->outcome();

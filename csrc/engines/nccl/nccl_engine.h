@@ -37,8 +37,8 @@ class NcclEngine final : public Engine {
   // --- Healing, for a communicator that works on GPUs.
   // As in StreamEngine.
   bool can_time(void* stream) const;
-  // The first call starts the preparation, and is collective. Returns NcclRails::outcome().
-  std::optional<Status> prepare_rails(Bulletin& bulletin);
+  // The first call starts the creation, and is collective. Returns NcclRails::outcome().
+  std::optional<Status> create_rails(Bulletin& bulletin);
   // Null until then. From any thread.
   NcclRails* rails() const { return rails_.load(std::memory_order_acquire); }
 

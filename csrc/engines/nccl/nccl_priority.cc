@@ -1,58 +1,17 @@
 #include "engines/nccl/nccl_priority.h"
 
 #include <algorithm>
-#include <climits>
-#include <cstddef>
-#include <cstring>
 #include <mutex>
 #include <utility>
-#include <vector>
 
 #include "base/env.h"
 #include "base/notice.h"
 #include "drivers/verbs/port.h"
+#include "engines/nccl/nccl_config.h"
 #include "transport/verbs/classes.h"
 
 namespace theseus {
 namespace {
-
-constexpr unsigned kFirstWithClass = 22600;
-
-// ncclConfig_t of NCCL 2.26. Later releases add members at its end.
-struct ConfigWithClass {
-  size_t size = sizeof(ConfigWithClass);
-  unsigned magic = 0xcafebeef;
-  unsigned version = kFirstWithClass;
-  int blocking = INT_MIN;
-  int cluster_size = INT_MIN;  // this and the next three are there from 2.17 on
-  int min_blocks = INT_MIN;
-  int max_blocks = INT_MIN;
-  const char* net_name = nullptr;
-  int split_share = INT_MIN;
-  int traffic_class = INT_MIN;
-};
-
-// `given` is the program's ncclConfig_t, of any release, or null.
-std::shared_ptr<const void> config_with_class(const std::shared_ptr<const void>& given, int traffic_class) {
-  struct Copy {
-    std::shared_ptr<const void> strings;
-    std::vector<char> bytes;
-  };
-  ConfigWithClass head, its;
-  if (given != nullptr) {
-    std::memcpy(static_cast<void*>(&its), given.get(), offsetof(ConfigWithClass, blocking));
-    // What an older release lacks may be padding.
-    const size_t known = its.version < 21700 ? offsetof(ConfigWithClass, cluster_size) : sizeof head;
-    std::memcpy(static_cast<void*>(&head), given.get(), std::min(its.size, known));
-  }
-  head.size = std::max(its.size, sizeof head);
-  head.version = std::max(its.version, kFirstWithClass);
-  head.traffic_class = traffic_class;
-  const auto copy = std::make_shared<Copy>(Copy{given, std::vector<char>(head.size)});
-  if (given != nullptr) std::memcpy(copy->bytes.data(), given.get(), its.size);
-  std::memcpy(copy->bytes.data(), &head, sizeof head);
-  return {copy, copy->bytes.data()};
-}
 
 bool uses_our_plugin() { return settings::net_plugin().find("theseus") != std::string::npos; }
 

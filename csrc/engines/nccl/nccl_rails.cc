@@ -3,11 +3,15 @@
 #include <algorithm>
 #include <chrono>
 #include <future>
+#include <thread>
+#include <utility>
 
 #include "base/env.h"
 #include "base/os/thread.h"
 #include "base/wire.h"
 #include "drivers/cuda/deferred_free.h"
+#include "engines/nccl/nccl_config.h"
+#include "ranks/known_hosts.h"
 
 namespace theseus {
 namespace {
@@ -15,6 +19,13 @@ namespace {
 // A rank posts the id of its host's communicator, or of its rail's, under its own number. The other keys follow.
 enum class RailKey : uint8_t { FirstRail, ChunkBytes, Failure };
 uint32_t key_of(int ranks, RailKey key) { return static_cast<uint32_t>(ranks) + static_cast<uint32_t>(key); }
+
+Deadline rails_deadline() {
+  constexpr double kLongestSeconds = 120;
+  return Deadline::after(settings::init_timeout()).at_most(kLongestSeconds);
+}
+
+Status other_rank_failed() { return {Code::RemoteError, "another rank cannot prepare it"}; }
 
 // Where a group of a program's calls runs.
 struct RailStage {
@@ -48,13 +59,17 @@ Status submit_group(const RailStage& stage, std::span<const RailCall> calls, con
 
 }  // namespace
 
-NcclRails::NcclRails(cuda::Driver& driver, const Topology& topology, RealComm::Place place, Bulletin& bulletin)
-    : driver_(driver), bulletin_(bulletin), hosts_(ranks_by_host(topology)), place_(std::move(place)) {
+NcclRails::NcclRails(cuda::Driver& driver, const Team& team, RealComm::Place place, Bulletin& bulletin)
+    : driver_(driver),
+      bulletin_(bulletin),
+      team_(team),
+      hosts_(ranks_by_host(team.topology)),
+      place_(std::move(place)) {
   thread_ = std::thread([this] {
     become_library_thread("theseus-rails");
-    Status prepared = supervise();
+    Status created = supervise();
     const std::lock_guard lock(mutex_);
-    outcome_ = std::move(prepared);
+    outcome_ = std::move(created);
   });
 }
 
@@ -81,7 +96,9 @@ std::vector<RealComm*> NcclRails::in_use() const {
 }
 
 Status NcclRails::async_error() const {
-  for (RealComm* comm : in_use()) THESEUS_TRY(comm->async_error());
+  for (RealComm* comm : in_use()) {
+    if (Status status = comm->async_error(); !status.ok() && status.code() != Code::InProgress) return status;
+  }
   return {};
 }
 
@@ -93,30 +110,35 @@ void NcclRails::begin_abort() {
   }
 }
 
-// NCCL does not notice that a peer has given up, so another thread makes the calls and this one can abort them. That
-// also ends the wait if a thread that frees memory makes the program's kernels and the warm-up's wait for each other.
-Status NcclRails::supervise() {
-  constexpr double kLongestSeconds = 120;
-  const Deadline deadline = Deadline::after(settings::init_timeout()).at_most(kLongestSeconds).with_cancel(&cancelled_);
-  const uint32_t failure_key = key_of(place_.ranks, RailKey::Failure);
-  std::future<Status> prepared = std::async(std::launch::async, [&] {
-    become_library_thread("theseus-rails");
-    return prepare(deadline);
-  });
-  Status status;
-  while (status.ok() && prepared.wait_for(std::chrono::milliseconds(20)) != std::future_status::ready) {
-    if (deadline.expired()) status = deadline.status("the real NCCL to connect the rails");
-    if (bulletin_.has(failure_key)) status = {Code::RemoteError, "another rank cannot prepare it"};
-  }
-  if (status.ok()) status = prepared.get();
-  if (status.ok()) return status;
-  bulletin_.post(failure_key, "");
+void NcclRails::release() {
   begin_abort();
-  return status;
+  scratch_bytes_ = 0;
+  cuda::DeferredFreeList::of(driver_, place_.device).add_memory(std::exchange(scratch_, nullptr));
+}
+
+Status NcclRails::give_up(Status why) {
+  bulletin_.post(key_of(place_.ranks, RailKey::Failure), "");
+  begin_abort();
+  return why;
+}
+
+// NCCL does not notice that a peer has given up, so another thread waits for it while this one reads the bulletin.
+Status NcclRails::supervise() {
+  std::future<Status> created = std::async(std::launch::async, [this] {
+    become_library_thread("theseus-rails");
+    return create(rails_deadline().with_cancel(&cancelled_));
+  });
+  bool other_failed = false;
+  while (created.wait_for(std::chrono::milliseconds(20)) != std::future_status::ready) {
+    other_failed = bulletin_.has(key_of(place_.ranks, RailKey::Failure));
+    if (other_failed) cancelled_ = true;
+  }
+  const Status status = created.get();
+  return status.ok() ? status : give_up(other_failed ? other_rank_failed() : status);
 }
 
 // The communicators are new ones, because NCCL cannot split one while the program's calls run on it.
-Status NcclRails::prepare(const Deadline& deadline) {
+Status NcclRails::create(const Deadline& deadline) {
   const uint32_t chunk_key = key_of(place_.ranks, RailKey::ChunkBytes);
   if (place_.rank == 0) bulletin_.post(chunk_key, WireWriter().number(settings::nccl_chunk_bytes()).take());
   const Result<std::string> chunk = bulletin_.await(chunk_key, "rank 0's chunk size", deadline);
@@ -132,10 +154,8 @@ Status NcclRails::prepare(const Deadline& deadline) {
   THESEUS_TRY(driver_.set_current_device(place_.device));
   THESEUS_TRY(allocate());
   THESEUS_TRY(join(host_, host, static_cast<uint32_t>(host.front()), deadline));
-  THESEUS_TRY(join(rail_, rail,
-                   own == 0 ? key_of(place_.ranks, RailKey::FirstRail) : static_cast<uint32_t>(rail.front()),
-                   deadline));
-  return warm_up();
+  const uint32_t key = own == 0 ? key_of(place_.ranks, RailKey::FirstRail) : static_cast<uint32_t>(rail.front());
+  return join(rail_, rail, key, deadline);
 }
 
 Status NcclRails::join(std::unique_ptr<RealComm>& comm, const std::vector<int>& members, uint32_t key,
@@ -143,6 +163,8 @@ Status NcclRails::join(std::unique_ptr<RealComm>& comm, const std::vector<int>& 
   RealComm::Place place = place_;
   place.ranks = static_cast<int>(members.size());
   place.rank = static_cast<int>(std::ranges::find(members, place_.rank) - members.begin());
+  place.config = non_blocking_config(place.config);
+  place.blocking = false;
   if (place.rank == 0) {
     const Result<std::string> made = RealComm::create_id();
     if (!made.ok()) return made.status();
@@ -151,6 +173,10 @@ Status NcclRails::join(std::unique_ptr<RealComm>& comm, const std::vector<int>& 
   const Result<std::string> id =
       bulletin_.await(key, "rank " + std::to_string(members.front()) + "'s id of the real NCCL", deadline);
   if (!id.ok()) return id.status();
+  std::vector<Peer> peers;
+  peers.reserve(members.size());
+  for (const int member : members) peers.push_back(team_.peers[static_cast<size_t>(member)]);
+  note_communicator(peers, place.rank);
   Result<std::unique_ptr<RealComm>> joined = RealComm::join(*id, place, deadline);
   if (!joined.ok()) return joined.status();
   const std::lock_guard lock(mutex_);
@@ -159,9 +185,11 @@ Status NcclRails::join(std::unique_ptr<RealComm>& comm, const std::vector<int>& 
 }
 
 Status NcclRails::allocate() {
-  const Result<void*> scratch = driver_.allocate(place_.device, 2 * rail_scratch_bytes(chunk_bytes_, hosts_.size()));
+  const size_t bytes = 2 * rail_scratch_bytes(chunk_bytes_, hosts_.size());
+  const Result<void*> scratch = driver_.allocate(place_.device, bytes);
   if (!scratch.ok()) return scratch.status();
   scratch_ = *scratch;
+  scratch_bytes_ = bytes;
   const Result<cuda::Stream> stream = driver_.create_stream(place_.device, cuda::Driver::Priority::High);
   if (!stream.ok()) return stream.status();
   rail_stream_ = *stream;
@@ -173,10 +201,20 @@ Status NcclRails::allocate() {
   return {};
 }
 
-// NCCL connects at the first call of each kind, which makes the caller wait and can fail. Short collectives connect
-// trees, and a Broadcast connects the ring that long ones take.
-Status NcclRails::warm_up() {
-  const auto check = [this] { return cancelled_ ? Status::usage("the communicator has ended") : Status(); };
+// NCCL connects at the first call of each kind, which can fail. Its kernels must be launched in one order on all ranks,
+// so a background thread cannot make those calls. Ranks that wait for one that has failed end their own kernels.
+Status NcclRails::connect() {
+  const Deadline deadline = rails_deadline().with_cancel(&cancelled_);
+  const auto check = [&] {
+    if (bulletin_.has(key_of(place_.ranks, RailKey::Failure))) return other_rank_failed();
+    return deadline.expired() ? deadline.status("the real NCCL to connect the rails") : Status();
+  };
+  const Status status = host_->in_context([&] { return warm_up(check); });
+  return status.ok() ? status : give_up(check().code() == Code::RemoteError ? other_rank_failed() : status);
+}
+
+// Short collectives connect trees, and a Broadcast connects the ring that long ones take.
+Status NcclRails::warm_up(const std::function<Status()>& check) {
   const RailCall::Place own{RailCall::Buffer::Scratch, static_cast<size_t>(rail_->place().rank)};
   const std::vector<RailCall> across{{Collective::AllReduce, {}, {}, 1},
                                      {Collective::AllGather, own, {}, 1},
@@ -197,7 +235,7 @@ Status NcclRails::warm_up() {
   const Status marked = activity.end(rail_stream_);
   THESEUS_TRY(status);
   THESEUS_TRY(marked);
-  THESEUS_TRY(activity.wait());
+  for (; activity.busy(); std::this_thread::sleep_for(std::chrono::milliseconds(1))) THESEUS_TRY(check());
   THESEUS_TRY(host_->async_error());
   return rail_->async_error();
 }

@@ -96,8 +96,8 @@ PlanSelector::Selected PlanSelector::select_on_nccl(const CollectiveCall& call, 
   return report(call, op, picked, {}, id);
 }
 
-void PlanSelector::use_nccl(PlanTuner::PrepareRails prepare, std::function<bool(void*)> can_time) {
-  tuner_->use_rails(std::move(prepare));
+void PlanSelector::use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time) {
+  tuner_->use_rails(std::move(steps));
   can_time_nccl_ = std::move(can_time);
 }
 

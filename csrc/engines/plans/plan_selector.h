@@ -41,7 +41,7 @@ class PlanSelector {
   // The same for a call on a GPU where the communicator has only the real NCCL, and this selector is that of the host.
   Selected select_on_nccl(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
   // Lets the real NCCL run healed plans. `can_time`: as in Settings, for its calls.
-  void use_nccl(PlanTuner::PrepareRails prepare, std::function<bool(void*)> can_time);
+  void use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time);
   void release_prepared() {
     if (tuner_ != nullptr) tuner_->release_prepared();
   }

@@ -50,15 +50,6 @@ void warn_of_refusal(const Team& team, const std::string& why) {
             " ranks: " + why + ". The net plugin moves traffic off a slow NIC without one (NCCL_NET_PLUGIN=theseus)");
 }
 
-void warn_of_preparation(int rank, const Variant& variant, const Status& failure) {
-  const std::string message = "rank " + std::to_string(rank) + " cannot prepare the plan '" + label_of(variant) +
-                              "', so the job goes on without it: " + failure.message();
-  THESEUS_INFO(kLogTuning, "%s", message.c_str());
-  if (failure.code() == Code::RemoteError) return;  // the other rank says why
-  static std::once_flag warned;
-  variant == nccl_rails_variant() ? warn_user(message) : std::call_once(warned, warn_user, message);
-}
-
 }  // namespace
 
 PlanTuner::PlanTuner(const Team& team, const Forced& forced, Lowering lowering, Adaptation& adaptation,
@@ -75,16 +66,19 @@ PlanTuner::PlanTuner(const Team& team, const Forced& forced, Lowering lowering, 
 
 PlanTuner::~PlanTuner() { telemetry_.on_timed(nullptr); }
 
+bool PlanTuner::has_dead_nic() const {
+  return std::ranges::any_of(speeds_, [](uint64_t speed) { return speed < kLeastSpeedForNccl; });
+}
+
 bool PlanTuner::races_healing(const Call& call) const {
   if (!call.nccl || call.schedule < 0) return false;
   const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
-  return schedule != nullptr && schedule->heals() &&
-         std::ranges::all_of(speeds_, [](uint64_t speed) { return speed >= kLeastSpeedForNccl; });
+  return schedule != nullptr && schedule->heals() && !has_dead_nic();
 }
 
 // An average of integers would be rounded twice.
 bool PlanTuner::can_use_rails(const Call& call) const {
-  return call.nccl && has_slow_nic() && prepare_rails_ && has_rail_program(call.request.collective) &&
+  return call.nccl && has_slow_nic() && rails_ != nullptr && has_rail_program(call.request.collective) &&
          call.request.bytes >= kLeastRailProgramBytes && !call.divides;
 }
 
@@ -182,9 +176,9 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
 const Preparation* PlanTuner::preparation_of(size_t entrant, const Call& call, const Options& options) {
   const Variant& variant = options.tracked->study.summary().entrants[entrant].variant;
   if (variant == nccl_rails_variant()) {
-    if (!rails_.has_value()) rails_.emplace(++rounds_);
-    poll_rails();
-    return &*rails_;
+    const Preparation& step = rails_->advance(rounds_);
+    if (rails_->poll()) offer_times();
+    return &step;
   }
   if (entrant == 0 || variant == real_nccl_variant() || !summary_.gpu.present) return nullptr;
   const PlanKey key{entrant, call.request.root, runs_on_one_rail(summary_, call.request.bytes)};
@@ -197,15 +191,6 @@ const Preparation* PlanTuner::preparation_of(size_t entrant, const Call& call, c
     offer_times();
   }
   return &found->second;
-}
-
-void PlanTuner::poll_rails() {
-  if (!rails_.has_value() || rails_->has_own_outcome()) return;
-  const std::optional<Status> outcome = prepare_rails_();
-  if (!outcome.has_value()) return;
-  if (!outcome->ok()) warn_of_preparation(team_.rank, nccl_rails_variant(), *outcome);
-  rails_->finish(outcome->ok());
-  offer_times();
 }
 
 void PlanTuner::release_prepared() {
@@ -240,15 +225,17 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   const auto is_preparing = [&](size_t entrant) { return preparing == entrant; };
   const uint64_t trials = study.summary().trials;
   const bool awaited_times = study.awaits_times();
-  const Study::Turn turn =
-      may_try ? study.next(options.weight, usable, is_preparing) : Study::Turn{study.running(usable)};
+  const bool avoids_dead_nic =
+      has_dead_nic() && study.summary().entrants[study.summary().running].variant == nccl_rails_variant();
+  const Study::Turn turn = may_try && !avoids_dead_nic ? study.next(options.weight, usable, is_preparing)
+                                                       : Study::Turn{study.running(usable)};
   if (!awaited_times && study.awaits_times()) offer_times();
   if (trials == 0 && study.summary().trials > 0) report();
   if (turn.block.has_value()) {
     timings_[static_cast<uint32_t>(call.id)] = {options.tracked->round, *turn.block, options.weight};
     picked.timed = true;
   }
-  picked.settled = study.settled() && !study.is_watching() && !preparing.has_value();
+  picked.settled = study.settled() && !study.is_watching() && !preparing.has_value() && !options.rails;
   if (turn.entrant == 0 && !races_healing(call)) return picked;
   picked.variant = &study.summary().entrants[turn.entrant].variant;
   if (picked.variant->published) picked.schedule = options.schedules.at(turn.entrant);
@@ -274,7 +261,7 @@ void PlanTuner::offer_times() {
     if (tracked.study.awaits_times()) times.push_back({tracked.round, tracked.study.times()});
     for (const auto& [entrant, preparation] : tracked.preparations) preparation.offer(times);
   }
-  if (rails_.has_value()) rails_->offer(times);
+  if (rails_ != nullptr) rails_->offer(times);
   std::ranges::sort(times, {}, &RoundTimes::round);
   times.resize(std::min(times.size(), kMostRoundsInOffer));
   adaptation_.offer_times(std::move(times));
@@ -285,8 +272,9 @@ void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
   tracked.study.conclude(seconds);
   tracked.round = ++rounds_;
   const StudySummary& summary = tracked.study.summary();
+  std::erase_if(tracked.preparations,
+                [&](const auto& entry) { return summary.entrants[entry.first.entrant].standing == Standing::Slower; });
   if (!summary.settled || was_watching) return;
-  std::erase_if(tracked.preparations, [&](const auto& entry) { return entry.first.entrant != summary.running; });
   const Entrant& chosen = summary.entrants[summary.running];
   THESEUS_INFO(kLogTuning, "%s of %lu bytes: the tuner keeps %s after %lu trials", name_of(summary.collective),
                static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
@@ -298,10 +286,10 @@ void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
 
 // A study that settles, watches or prepares has no cached selections, so none becomes stale here.
 void PlanTuner::follow_times() {
-  poll_rails();
+  if (rails_ != nullptr && rails_->poll()) offer_times();
   const TrialTimes agreed = adaptation_.take_agreed_times();
   if (agreed.empty()) return;
-  if (rails_.has_value()) rails_->follow(agreed);
+  if (rails_ != nullptr) rails_->follow(agreed);
   for (auto& [key, tracked] : studies_) {
     for (auto& [entrant, preparation] : tracked.preparations) preparation.follow(agreed);
   }
@@ -345,6 +333,10 @@ void PlanTuner::follow_health() {
     const StudySummary& summary = entry.second.study.summary();
     return !same_nics || summary.entrants[summary.running].variant != nccl_rails_variant();
   });
+  for (auto& [key, tracked] : studies_) {
+    tracked.study.scale_time(
+        0, static_cast<double>(std::ranges::min(before)) / static_cast<double>(std::ranges::min(speeds_)));
+  }
 }
 
 // A context changes often, by its attributes, and may hold thousands of schedules. So they are read only for a study.

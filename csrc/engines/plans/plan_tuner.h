@@ -38,9 +38,9 @@ class PlanTuner {
   PlanTuner(const PlanTuner&) = delete;
   PlanTuner& operator=(const PlanTuner&) = delete;
 
-  // Starts preparing the real NCCL's rail programs, or asks again: see NcclEngine::prepare_rails().
-  using PrepareRails = std::function<std::optional<Status>()>;
-  void use_rails(PrepareRails prepare) { prepare_rails_ = std::move(prepare); }
+  void use_rails(RailsPreparation::Steps steps) {
+    rails_ = std::make_unique<RailsPreparation>(team_.rank, std::move(steps));
+  }
 
   struct Call {
     PolicyRequest request;
@@ -116,7 +116,7 @@ class PlanTuner {
   bool can_use_rails(const Call& call) const;
   // Starts it at the first call. Null: the entrant needs none.
   const Preparation* preparation_of(size_t entrant, const Call& call, const Options& options);
-  void poll_rails();
+  bool has_dead_nic() const;
   void conclude(Tracked& tracked, std::span<const float> seconds);
   void follow_health();
   Tracked* find_round(uint64_t round);
@@ -137,8 +137,7 @@ class PlanTuner {
   std::vector<uint64_t> speeds_;              // of this communicator's NICs; empty: all are healthy
   std::shared_ptr<const RailShares> shares_;  // null: all are healthy, or `refusal_` says why not
   std::string refusal_;
-  PrepareRails prepare_rails_;
-  std::optional<Preparation> rails_;
+  std::unique_ptr<RailsPreparation> rails_;  // null without the real NCCL, or on one host
   std::map<StudyKey, Tracked> studies_;
   std::map<CallKey, Options> options_;  // a cache
   std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet

@@ -107,7 +107,8 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
 }
 
 void DataPath::use_nccl(NcclEngine& nccl) {
-  selector_->use_nccl([this, &nccl] { return nccl.prepare_rails(adaptation()->bulletin()); },
+  selector_->use_nccl({[this, &nccl] { return nccl.create_rails(adaptation()->bulletin()); },
+                       [&nccl] { return nccl.rails()->connect(); }, [&nccl] { nccl.rails()->release(); }},
                       [&nccl](void* stream) { return nccl.can_time(stream); });
 }
 

@@ -57,6 +57,8 @@ class Study {
   bool is_watching() const { return summary_.settled && watched_entrant().has_value(); }
   // The watched variant is the choice and has become slower, so the comparison with the others no longer holds.
   bool is_outdated() const { return outdated_; }
+  // Its time is known to have changed by this factor.
+  void scale_time(size_t entrant, double factor) { summary_.entrants[entrant].measured *= factor; }
   // The variant cannot run any more.
   void remove(size_t entrant);
 

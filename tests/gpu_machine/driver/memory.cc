@@ -171,6 +171,7 @@ int cuMemGetAllocationGranularity(size_t* bytes, const void* /*properties*/, int
   return set(bytes, kGranularity);
 }
 int cuMemCreate(Physical** out, size_t bytes, const CUmemAllocationProp* properties, uint64_t /*flags*/) {
+  if (is_full(current())) return kOutOfMemory;
   theseus::Fd file(memfd_create("fake-gpu", MFD_CLOEXEC));
   if (!is_aligned(nullptr, bytes) || !file || ftruncate(file.get(), static_cast<off_t>(bytes)) != 0) {
     return kInvalidValue;
