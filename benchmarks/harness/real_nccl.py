@@ -7,16 +7,32 @@ import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from theseus_py.drop_in import NET_PLUGIN, library_path
 
 _ROOT = Path(__file__).resolve().parents[2]
 _RELEASE = Path(os.environ.get("THESEUS_TEST_REAL_NCCL", _ROOT / "build" / "nccl"), "2.32.7").resolve()
+# NCCL takes the NICs for fast ones, and would choose the protocol of short calls, which doubles the bytes.
+SIMPLE = {"NCCL_PROTO": "Simple"}
 
 
 def lacking() -> str | None:
     """Returns why such ranks cannot run here, or None."""
     return None if _RELEASE.exists() else "NVIDIA's NCCL is not unpacked: run make test-real-nccl"
+
+
+def of_tests(module: str) -> Any:
+    """Imports a module of tests/, which has the emulated GPU machine."""
+    if str(_ROOT / "tests") not in sys.path:
+        sys.path.append(str(_ROOT / "tests"))
+    return importlib.import_module(module)
+
+
+def cluster_of(hosts: int, ranks_per_host: int, rate: str | float | None) -> Any:
+    """Returns a testbed with a GPU and a NIC for each rank: see tests/real_nccl/cluster.py."""
+    release = of_tests("gpu_machine.machine").RealNccl(_RELEASE)
+    return of_tests("real_nccl.cluster").Cluster(release, hosts, ranks_per_host, rate)
 
 
 def rank_of(
@@ -26,9 +42,7 @@ def rank_of(
 
     theseus: whether Theseus stands before NCCL; plugin: whether NCCL sends by our net plugin or by its own sockets
     """
-    if str(_ROOT / "tests") not in sys.path:
-        sys.path.append(str(_ROOT / "tests"))
-    jobs, machine = map(importlib.import_module, ("real_nccl.jobs", "gpu_machine.machine"))
+    jobs, machine = map(of_tests, ("real_nccl.jobs", "gpu_machine.machine"))
     settings = {"NCCL_SOCKET_IFNAME": "=eth0", "NCCL_OOB_NET_IFNAME": "=mgmt0", "NCCL_MAX_NCHANNELS": "1"}
     if plugin:
         settings |= {"NCCL_NET_PLUGIN": str(library_path(NET_PLUGIN)), "NCCL_NET": "Theseus"}

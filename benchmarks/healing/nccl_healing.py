@@ -17,19 +17,16 @@ from typing import Any
 import numpy as np
 
 from benchmarks.harness import Result, describe, finish, in_words, parser, table
+from benchmarks.harness.real_nccl import SIMPLE, cluster_of, lacking, of_tests
 from benchmarks.healing.nic_caps import GOODPUT
 from theseus_py.healing.floors import floor
 from theseus_py.healing.solve import Collective, healthy_time
 from theseus_py.testbed import TestbedError
 
-ROOT = Path(__file__).resolve().parents[2]
-RELEASE = ROOT / "build" / "nccl" / "2.32.7"
 COLLECTIVES: tuple[Collective, ...] = ("AllReduce", "AllGather", "ReduceScatter")
 SHAPES = {"2x4": (2, 4), "4x2": (4, 2), "2x2": (2, 2)}
 SIZE = 4 << 20
 HOST_RATE = 16e6  # bits per second over all NICs of a host: far less than the emulated kernels move
-# NCCL takes the NICs for fast ones, and would choose the protocol of short calls, which doubles the bytes.
-SETTINGS = {"NCCL_PROTO": "Simple"}
 SETTLED_CALLS = 5  # in a row; more than a round of trials gives one variant
 LONGEST_SETTLING = 240.0
 HEALTHY, HEALED = 1.01, 1.15
@@ -41,7 +38,7 @@ class Job:
     def __init__(self, cluster: Any, launcher: list[str]) -> None:
         self._cluster, self._orders, self._fraction = cluster, 0, 1.0
         self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
-        cluster.start("loops.as_told", launcher, SETTINGS)
+        cluster.start("loops.as_told", launcher, SIMPLE)
 
     def call(self, collective: Collective, *, warm: bool = False) -> float:
         """Returns the seconds of a call on its slowest rank. `warm`: an equal call directly precedes it."""
@@ -58,6 +55,10 @@ class Job:
         self.history.append((self._fraction, seconds))
         return seconds
 
+    def until_watched(self) -> None:
+        """Makes calls until the agents have learned the NICs' usual speed."""
+        self._cluster.until(lambda: self.call("AllReduce", warm=True) and self._cluster.is_watched())
+
     def cap(self, fraction: float) -> None:
         self._fraction = fraction
         self._cluster.bed.cap(1, 1, fraction)
@@ -73,30 +74,30 @@ class Job:
 @contextlib.contextmanager
 def jobs(hosts: int, ranks_per_host: int) -> Iterator[tuple[Job, Job]]:
     """Yields the job on NCCL alone, and that under Theseus."""
-    sys.path.append(str(ROOT / "tests"))  # the emulated GPU machine
-    from gpu_machine.machine import RealNccl
-    from real_nccl.cluster import STOCK, UNDER_THESEUS, Cluster
-
+    launchers = of_tests("real_nccl.cluster")
     with contextlib.ExitStack() as stack:
         started = []
-        for launcher in (STOCK, UNDER_THESEUS):
-            cluster = Cluster(RealNccl(RELEASE), hosts, ranks_per_host, HOST_RATE / ranks_per_host)
+        for launcher in (launchers.STOCK, launchers.UNDER_THESEUS):
+            cluster = cluster_of(hosts, ranks_per_host, HOST_RATE / ranks_per_host)
             started.append(Job(stack.enter_context(cluster), launcher))
             started[-1].call("AllReduce")  # connects
             started[-1].history.clear()
+        started[1].until_watched()
         yield started[0], started[1]
 
 
 def least_seconds(collective: Collective, hosts: int, nics: int, fraction: float) -> float:
+    """Returns the floor of a call, from the payload rate of the NICs."""
     health = np.ones((hosts, nics))
     health[1, 1] = fraction
     return floor(collective, health) * healthy_time(collective, hosts, nics) * SIZE / (HOST_RATE / nics / 8 * GOODPUT)
 
 
 def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
+    """Takes both jobs through each speed of the NIC, and back. Adds their times to `rows`."""
     with jobs(*SHAPES[shape]) as (alone, ours):
         for fraction in (1.0, *given.fractions, 1.0):
-            is_back = fraction == 1 and bool(ours.history)
+            is_back = fraction == 1 and bool(alone.history)
             for job in (alone, ours):
                 job.cap(fraction)
             for collective in given.collectives[: 1 if is_back else None]:
@@ -153,8 +154,8 @@ def main() -> int:
     given.shapes = given.shapes or (["2x2"] if given.quick else ["2x4", "4x2"])
     given.collectives = given.collectives or COLLECTIVES[: 1 if given.quick else None]
     given.fractions = given.fractions or ([0.2] if given.quick else [0.5, 0.1])
-    if not RELEASE.exists():
-        print(f"{RELEASE} is missing: run make test-real-nccl", file=sys.stderr)
+    if (why := lacking()) is not None:
+        print(why, file=sys.stderr)
         return 2
     machine = describe()
     print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {HOST_RATE / 1e6:g} Mbit/s a host")

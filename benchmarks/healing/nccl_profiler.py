@@ -11,7 +11,6 @@ health    under `theseus run`: from a cap to the NIC's health in the job log, it
 
 from __future__ import annotations
 
-import importlib
 import re
 import shutil
 import signal
@@ -24,34 +23,21 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
+from benchmarks.harness.real_nccl import SIMPLE, cluster_of, lacking, of_tests
 
-ROOT = Path(__file__).resolve().parents[2]
-RELEASE = ROOT / "build" / "nccl" / "2.32.7"
 PARTS = ("cost", "diagnose", "health")
 TARGET_SECONDS = 5.0
 GIVE_UP_SECONDS = 40.0
 SETTLE_SECONDS = 8.0
-SIMPLE = {"NCCL_PROTO": "Simple"}  # NCCL takes the NICs for fast ones, and would send twice the bytes
-
-
-def _tests(module: str) -> Any:
-    if str(ROOT / "tests") not in sys.path:
-        sys.path.append(str(ROOT / "tests"))
-    return importlib.import_module(module)
-
-
-def _cluster(hosts: int, ranks_per_host: int, rate: str | None) -> Any:
-    release = _tests("gpu_machine.machine").RealNccl(RELEASE)
-    return _tests("real_nccl.cluster").Cluster(release, hosts, ranks_per_host, rate)
 
 
 def _count(settings: dict[str, str], calls: int) -> tuple[int, dict[str, tuple[int, int]]]:
     """Returns the proxy's instructions, and the calls and instructions of each of its hooks, with the plugin's."""
-    with tempfile.TemporaryDirectory() as folder, _cluster(2, 1, None) as cluster:
+    with tempfile.TemporaryDirectory() as folder, cluster_of(2, 1, None) as cluster:
         flags = "--fair-sched=yes --compress-strings=no --compress-pos=no --toggle-collect=ncclProxyProgress(*"
         counted = f'valgrind -q --tool=callgrind --callgrind-out-file={folder}/out $0 "$@"'
         only_rank_0 = ["sh", "-fc", f'[ $RANK = 0 ] || exec "$@"; exec {counted}', flags]
-        watched = _tests("real_nccl.cluster").WATCHED if settings else []
+        watched = of_tests("real_nccl.cluster").WATCHED if settings else []
         cluster.start("loops.sums", [*watched, *only_rank_0], settings, count=64 << 10, steps=calls)
         cluster.results(900)
         profile = Path(folder, "out").read_text()
@@ -90,7 +76,7 @@ def _seconds_until(cluster: Any, condition: Callable[[], object]) -> float:
 
 def diagnose(cluster: Any, count: int) -> Iterator[tuple[str, float]]:
     """Yields the seconds until the command names each fault, and nothing else."""
-    cluster.start("loops.sums", _tests("real_nccl.cluster").WATCHED, SIMPLE, count=count)
+    cluster.start("loops.sums", of_tests("real_nccl.cluster").WATCHED, SIMPLE, count=count)
     cluster.until_watched()
 
     def found() -> list[tuple[str, Any]]:
@@ -133,7 +119,7 @@ def main() -> int:
     made.add_argument("--count", type=int, default=1 << 19, help="elements of an AllReduce")
     given = made.parse_args()
     parts = [given.only] if given.only else ["diagnose"] if given.quick else PARTS
-    if not RELEASE.exists() or ("cost" in parts and shutil.which("valgrind") is None):
+    if lacking() or ("cost" in parts and shutil.which("valgrind") is None):
         print("this needs valgrind and NVIDIA's NCCL: install valgrind, and run make test-real-nccl", file=sys.stderr)
         return 2
     machine = describe()
@@ -141,7 +127,7 @@ def main() -> int:
     results = list(cost(40)) if "cost" in parts else []
     for shape in () if parts == ["cost"] else ("3x2" if given.quick else given.shapes).split(","):
         hosts, ranks_per_host = map(int, shape.split("x"))
-        with _cluster(hosts, ranks_per_host, given.rate) as cluster:
+        with cluster_of(hosts, ranks_per_host, given.rate) as cluster:
             if "diagnose" in parts:
                 found = diagnose(cluster, given.count)
                 results += [Result(f"{shape}: {fault} named", each, TARGET_SECONDS, "s") for fault, each in found]

@@ -95,12 +95,13 @@ class Watched {
   static uint32_t index_of(int peer, bool sends) { return 2 * static_cast<uint32_t>(peer) + (sends ? 1 : 0); }
   // Makes the link at its first use. Null for a peer that is none of the ranks.
   Link* open_link(uint32_t index) {
-    if (index >= by_index_.size()) return nullptr;
     Link* const known = link(index);
-    return known != nullptr ? known : add_link(index);
+    return known != nullptr || index >= by_index_.size() ? known : add_link(index);
   }
-  // `index` is of a link that was opened.
-  Link* link(uint32_t index) const { return by_index_[index].load(std::memory_order_acquire); }
+  // Null unless it was opened. A late event may be of an earlier communicator in the same slot.
+  Link* link(uint32_t index) const {
+    return index < by_index_.size() ? by_index_[index].load(std::memory_order_acquire) : nullptr;
+  }
 
   // --- For the watch thread.
   // In the order of their first use.

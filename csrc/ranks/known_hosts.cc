@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "base/clock.h"
+#include "base/env.h"
 #include "base/os/per_process.h"
 
 namespace theseus {
@@ -75,6 +76,11 @@ HostsByRank hosts_of_communicator(int rank, int ranks, uint64_t time_ns) {
     least = apart;
   }
   return nearest == nullptr ? HostsByRank() : *nearest;
+}
+
+bool uses_net_plugin() {
+  const std::string name = settings::net_plugin();
+  return name == "theseus" || name.ends_with("net-theseus.so");
 }
 
 std::optional<KnownNic> nic_with_address(const Address& address) {

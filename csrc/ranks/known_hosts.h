@@ -31,6 +31,9 @@ bool knows_communicators();
 // Of the communicator with this rank and size that was noted nearest to `time_ns`; empty: there is none.
 HostsByRank hosts_of_communicator(int rank, int ranks, uint64_t time_ns);
 
+// Whether NCCL is told to use this library's net plugin, which describes the rails and counts their flows itself.
+bool uses_net_plugin();
+
 // The port does not matter.
 std::optional<KnownNic> nic_with_address(const Address& address);
 // `name`: of an interface or an RDMA port. 0: unknown.

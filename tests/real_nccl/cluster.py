@@ -112,9 +112,12 @@ class Cluster:
         values = self._attributes().get("nic_health", [])
         return {divmod(index, self.ranks_per_host): value for index, value in enumerate(values) if value < 1}
 
+    def is_watched(self):
+        """Whether the agents have learned the NICs' usual speed."""
+        return any(self._attributes().get("nic_capacity", []))
+
     def until_watched(self):
-        """Waits until the agents have learned the NICs' usual speed."""
-        self.until(lambda: any(self._attributes().get("nic_capacity", [])))
+        self.until(self.is_watched)
 
     def _attributes(self):
         if self._follower is None:

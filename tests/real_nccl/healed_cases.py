@@ -1,4 +1,4 @@
-"""The ranks of test_healed_plans.py: two hosts with two ranks each, and a NIC of rank 3 that the job's log calls slow."""
+"""The ranks of test_healed_plans.py: two on each of two hosts, and a NIC of rank 3 that the job's log calls slow."""
 
 import contextlib
 import itertools

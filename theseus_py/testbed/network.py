@@ -131,7 +131,7 @@ class Network:
         self._await_carriers()
 
     def _await_carriers(self) -> None:
-        """The kernel reports a new link as running up to a second late, and a rank would take it for one that is down."""
+        """The kernel reports a new link as running up to a second late, so a rank could find it down."""
         deadline = time.monotonic() + _CARRIER_SECONDS
         for host, route in enumerate(self._routes):
             links = [self._ends[host, nic][0] for nic in range(self.shape.nics)] + route.link_lookup(ifname="mgmt0")

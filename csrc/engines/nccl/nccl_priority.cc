@@ -8,12 +8,11 @@
 #include "base/notice.h"
 #include "drivers/verbs/port.h"
 #include "engines/nccl/nccl_config.h"
+#include "ranks/known_hosts.h"
 #include "transport/verbs/classes.h"
 
 namespace theseus {
 namespace {
-
-bool uses_our_plugin() { return settings::net_plugin().find("theseus") != std::string::npos; }
 
 // NCCL takes the number as both traffic class and service level, and its own settings go before it. A job's level
 // changes, so LEVELLER's library sets the class of a job that has one.
@@ -45,7 +44,7 @@ void warn_of_lost_tags(const std::string& why) {
 }  // namespace
 
 RealComm::Place NcclPriority::with_class(RealComm::Place place, CoflowType bound) {
-  const bool plugin = uses_our_plugin();
+  const bool plugin = uses_net_plugin();
   const std::optional<int> for_verbs = plugin ? std::nullopt : class_for_verbs(bound);
   if (!plugin && !for_verbs.has_value()) return place;
   const Result<nccl::Library>& library = nccl::Library::get();
