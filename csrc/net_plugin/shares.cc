@@ -157,8 +157,9 @@ void Shares::judge_trial(uint64_t now, PathSet tried) {
   weights_.fill(1);
   for_paths(tried, [&](size_t path) {
     const Usage& usage = usage_[path];
+    // A busy NIC shows only a part of its rate, so a slow one is also measured against what is known to be possible.
     if (path == 0 || usage.highest_rate() < kAsFast * rate)
-      weights_[path] = std::max(usage.lowest_rate() / rate, kLeastWeight);
+      weights_[path] = std::max(usage.lowest_rate() / std::max(rate, good_rate_), kLeastWeight);
   });
   spilling_ = true;
   on_trial_ = false;

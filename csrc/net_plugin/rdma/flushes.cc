@@ -1,7 +1,10 @@
 #include "net_plugin/rdma/flushes.h"
 
+#include <mutex>
+
 #include "base/clock.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "net_plugin/rdma/protocol.h"
 
 namespace theseus::nccl_net {
@@ -43,7 +46,10 @@ bool Flushes::is_done(const Ticket& ticket) {
     const uint64_t now = now_ns();
     if (path.waits_since_ns == 0) path.waits_since_ns = now;
     if (now < path.waits_since_ns + kUnansweredFlushNs) return false;
-    THESEUS_INFO(kLogNet, "cannot flush: the NIC of path %zu does not answer", index);
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   "an RDMA NIC does not answer a read of the GPU memory that it has written, so each such message "
+                   "waits 100 ms; NCCL_DEBUG=INFO may say why");
     path.reader->close();
     path.failed = false;
     path.done = begun_[index];

@@ -125,7 +125,7 @@ TEST(Shares, LinksThatClaimTooMuchCostOnlyRareTrials) {
 
 // Without spilling the speed would be the NIC's health, and the best is (3 + health) / 4.
 TEST(Shares, ASlowNicLosesItsShareAndGetsItBack) {
-  for (const auto& [gigabits, health] : {std::pair(400.0, 0.01), {10.0, 0.01}, {10.0, 0.1}, {0.1, 0.1}}) {
+  for (const auto& [gigabits, health] : {std::pair(400.0, 0.01), {400.0, 0.1}, {10.0, 0.01}, {10.0, 0.1}, {0.1, 0.1}}) {
     SCOPED_TRACE(::testing::Message() << gigabits << " Gbit/s, health " << health);
     Collective collective(gigabits, gigabits);
     const uint64_t phase = std::max<uint64_t>(collective.messages_in(kSecond / 2), 20'000);
