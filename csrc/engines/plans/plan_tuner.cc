@@ -199,6 +199,24 @@ void PlanTuner::release_prepared() {
   }
 }
 
+Study::Turn PlanTuner::turn_of(const Call& call, const Options& options, bool may_try,
+                               std::optional<size_t>& preparing) {
+  Study& study = options.tracked->study;
+  const auto usable = [&](size_t entrant) {
+    const Variant& variant = study.summary().entrants[entrant].variant;
+    if (entrant != 0 && variant.published && !options.schedules.contains(entrant)) return false;
+    // A graph would keep the shares of its capture for good.
+    if (variant == nccl_rails_variant() && !(options.rails && may_try)) return false;
+    const Preparation* const preparation = preparation_of(entrant, call, options);
+    if (preparation != nullptr && preparation->is_pending()) preparing = entrant;
+    return preparation == nullptr || preparation->is_ready();
+  };
+  const bool avoids_dead_nic =
+      study.summary().entrants[study.summary().running].variant == nccl_rails_variant() && has_dead_nic();
+  if (!may_try || avoids_dead_nic) return {study.running(usable)};
+  return study.next(options.weight, usable, [&](size_t entrant) { return preparing == entrant; });
+}
+
 PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   Pick picked;
   const PolicyRequest& request = call.request;
@@ -211,24 +229,11 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   const Options& options = found->second;
   picked.choice = &options.choice;
   if (options.tracked == nullptr) return picked;
-  Study& study = options.tracked->study;
-  std::optional<size_t> preparing;
-  const auto usable = [&](size_t entrant) {
-    const Variant& variant = study.summary().entrants[entrant].variant;
-    if (entrant != 0 && variant.published && !options.schedules.contains(entrant)) return false;
-    // A graph would keep the shares of its capture for good.
-    if (variant == nccl_rails_variant() && !(options.rails && may_try)) return false;
-    const Preparation* const preparation = preparation_of(entrant, call, options);
-    if (preparation != nullptr && preparation->is_pending()) preparing = entrant;
-    return preparation == nullptr || preparation->is_ready();
-  };
-  const auto is_preparing = [&](size_t entrant) { return preparing == entrant; };
+  const Study& study = options.tracked->study;
   const uint64_t trials = study.summary().trials;
   const bool awaited_times = study.awaits_times();
-  const bool avoids_dead_nic =
-      has_dead_nic() && study.summary().entrants[study.summary().running].variant == nccl_rails_variant();
-  const Study::Turn turn = may_try && !avoids_dead_nic ? study.next(options.weight, usable, is_preparing)
-                                                       : Study::Turn{study.running(usable)};
+  std::optional<size_t> preparing;
+  const Study::Turn turn = turn_of(call, options, may_try, preparing);
   if (!awaited_times && study.awaits_times()) offer_times();
   if (trials == 0 && study.summary().trials > 0) report();
   if (turn.block.has_value()) {

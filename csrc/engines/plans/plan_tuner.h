@@ -116,6 +116,8 @@ class PlanTuner {
   bool can_use_rails(const Call& call) const;
   // Starts it at the first call. Null: the entrant needs none.
   const Preparation* preparation_of(size_t entrant, const Call& call, const Options& options);
+  // Sets `preparing` to an entrant that would run if it were prepared.
+  Study::Turn turn_of(const Call& call, const Options& options, bool may_try, std::optional<size_t>& preparing);
   bool has_dead_nic() const;
   void conclude(Tracked& tracked, std::span<const float> seconds);
   void follow_health();

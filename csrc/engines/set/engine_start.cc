@@ -26,8 +26,7 @@ void warn_of_real_network() {
     warn_user(
         "with THESEUS_DETERMINISTIC, reductions between hosts use TCP; only other operations go to the real NCCL");
   }
-  THESEUS_WARN(
-      "communicators of several hosts run on the real NCCL, without healing; THESEUS_NET=tcp keeps them here");
+  THESEUS_WARN("communicators of several hosts run on the real NCCL, without healing; THESEUS_NET=tcp keeps them here");
 }
 
 // `named`: by THESEUS_FALLBACK on this rank.

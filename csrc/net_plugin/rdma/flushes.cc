@@ -20,9 +20,11 @@ Flushes::Ticket Flushes::begin(const void* data, const Region& region, Registry&
   for (size_t index = 0; index < ports.size(); ++index) {
     if (((written_ & region.paths) >> index & 1) == 0) continue;
     Path& path = paths_[index];
-    // The region is registered there, so the domain exists.
-    if (path.reader == nullptr)
-      path.reader = std::make_unique<verbs::LoopbackReader>(registry.domain(*ports[index]).value(), kSlots);
+    if (path.reader == nullptr) {
+      // The region is registered there, so the domain exists.
+      const Result<verbs::Domain> domain = registry.domain(*ports[index]);
+      path.reader = std::make_unique<verbs::LoopbackReader>(domain.ok() ? *domain : *ports[index], kSlots);
+    }
     const Status begun = path.failed ? Status() : path.reader->read(data, region.keys[index]);
     if (!begun.ok()) THESEUS_INFO(kLogNet, "%s", ("cannot flush: " + begun.message()).c_str());
     path.failed |= !begun.ok();
