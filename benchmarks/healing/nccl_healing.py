@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
@@ -25,10 +24,10 @@ from theseus_py.testbed import TestbedError
 
 COLLECTIVES: tuple[Collective, ...] = ("AllReduce", "AllGather", "ReduceScatter")
 SHAPES = {"2x4": (2, 4), "4x2": (4, 2), "2x2": (2, 2)}
-SIZE = 4 << 20
+SIZE = 2 << 20
 HOST_RATE = 16e6  # bits per second over all NICs of a host: far less than the emulated kernels move
 SETTLED_CALLS = 5  # in a row; more than a round of trials gives one variant
-LONGEST_SETTLING = 240.0
+MOST_CALLS_TO_SETTLE = 40
 HEALTHY, HEALED = 1.01, 1.15
 
 
@@ -37,6 +36,7 @@ class Job:
 
     def __init__(self, cluster: Any, launcher: list[str]) -> None:
         self._cluster, self._orders, self._fraction = cluster, 0, 1.0
+        self._name = "under Theseus" if launcher else "NCCL alone"
         self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
         cluster.start("loops.as_told", launcher, SIMPLE)
 
@@ -53,6 +53,7 @@ class Job:
 
         seconds = max(float(ended) - float(began) for *_, began, ended in self._cluster.until(reports, limit=600))
         self.history.append((self._fraction, seconds))
+        print(f"{self._name}: {collective} with a NIC at {self._fraction:.0%} takes {seconds:.2f} s", file=sys.stderr)
         return seconds
 
     def until_watched(self) -> None:
@@ -64,9 +65,9 @@ class Job:
         self._cluster.bed.cap(1, 1, fraction)
 
     def settle(self, collective: Collective, seconds: float) -> int:
-        """Makes calls until they stay below `seconds`, or for LONGEST_SETTLING. Returns how many came before that."""
-        began, calls, in_a_row = time.monotonic(), 0, 0
-        while in_a_row < SETTLED_CALLS and time.monotonic() - began < LONGEST_SETTLING:
+        """Makes calls until they stay below `seconds`, or MOST_CALLS_TO_SETTLE. Returns how many came before that."""
+        calls = in_a_row = 0
+        while in_a_row < SETTLED_CALLS and calls < MOST_CALLS_TO_SETTLE:
             calls, in_a_row = calls + 1, in_a_row + 1 if self.call(collective) < seconds else 0
         return calls - in_a_row
 
@@ -112,7 +113,6 @@ def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Ite
                 state = "recovered" if is_back else "healthy" if fraction == 1 else f"a NIC at {fraction:g}"
                 seconds = (f"{each:.2f}" for each in (median(theirs), median(own), least))
                 rows.append([shape, state, collective, *seconds, str(calls)])
-                print(*rows[-1], sep=", ", file=sys.stderr)
                 name = f"{shape}, {state}, {collective}"
                 if fraction < 1:
                     yield Result(name, median(own) / least, HEALED, "x the floor")
@@ -153,7 +153,7 @@ def main() -> int:
     given = made.parse_args()
     given.shapes = given.shapes or (["2x2"] if given.quick else ["2x4", "4x2"])
     given.collectives = given.collectives or COLLECTIVES[: 1 if given.quick else None]
-    given.fractions = given.fractions or ([0.2] if given.quick else [0.5, 0.1])
+    given.fractions = given.fractions or ([0.3] if given.quick else [0.5, 0.1])
     if (why := lacking()) is not None:
         print(why, file=sys.stderr)
         return 2
