@@ -16,7 +16,7 @@ SIMPLE = {"NCCL_PROTO": "Simple"}
 @pytest.fixture
 def cluster(newest):
     if missing():
-        pytest.skip(missing()[0])
+        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=3, ranks_per_host=2, rate="8mbit") as made:
         yield made
 
@@ -64,7 +64,7 @@ def test_the_health_of_a_nic_follows_its_cap_under_theseus(cluster):
 def test_sampled_steps_count_what_the_nic_carries(newest):
     """Sockets stand in for RDMA here, so the steps' times mean nothing."""
     if missing():
-        pytest.skip(missing()[0])
+        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
         cluster.start("loops.sums", UNDER_THESEUS, {**SIMPLE, "THESEUS_PROFILER_FLOWS": "steps"}, count=1 << 16)
 
@@ -77,7 +77,7 @@ def test_sampled_steps_count_what_the_nic_carries(newest):
 
 def test_a_job_whose_hosts_cannot_meet_goes_on_with_a_warning(newest):
     if missing():
-        pytest.skip(missing()[0])
+        pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
         cluster.start("cases.sums_and_messages", WATCHED, {"THESEUS_PROFILER_ROOT": "10.77.255.1"})
         cluster.results()
