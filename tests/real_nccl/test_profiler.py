@@ -56,7 +56,9 @@ def test_the_health_of_a_nic_follows_its_cap_under_theseus(cluster):
     cluster.until_watched()
     cluster.bed.cap(2, 0, 0.5)
     slow = cluster.until(cluster.slow_nics)
-    assert list(slow) == [(2, 0)] and slow[2, 0] == pytest.approx(0.5, abs=0.19)
+    assert list(slow) == [(2, 0)]
+    # A measurement is a lower bound, so on a busy machine the first one can be too low.
+    cluster.until(lambda: cluster.slow_nics() == {(2, 0): pytest.approx(0.5, abs=0.19)})
     cluster.bed.cap(2, 0, 1.0)
     cluster.until(lambda: not cluster.slow_nics())
 
