@@ -321,7 +321,8 @@ std::vector<uint64_t> PlanTuner::nic_speeds() const {
   return speeds;
 }
 
-// A rail program that has won follows new speeds of the same NICs, which spares the job further slow calls.
+// A rail program that has not lost follows new speeds of the same NICs. Their estimates can change every few calls, and
+// a race that began again each time would never end.
 void PlanTuner::follow_health() {
   NicHealth health = installed_health(adaptation_.installed());
   if (health == health_) return;
@@ -336,7 +337,8 @@ void PlanTuner::follow_health() {
   const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
   std::erase_if(studies_, [&](const auto& entry) {
     const StudySummary& summary = entry.second.study.summary();
-    return !same_nics || summary.entrants[summary.running].variant != nccl_rails_variant();
+    const auto rails = std::ranges::find(summary.entrants, nccl_rails_variant(), &Entrant::variant);
+    return !same_nics || rails == summary.entrants.end() || rails->standing == Standing::Slower;
   });
   for (auto& [key, tracked] : studies_) {
     tracked.study.scale_time(
