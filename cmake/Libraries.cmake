@@ -42,21 +42,16 @@ if(nccl_sources)
   install(TARGETS nccl LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
 endif()
 
-# --- libnccl-net-theseus.so. NCCL unloads its plugin with the last communicator, when the watch thread may still run its code.
-set(plugin_map "${PROJECT_SOURCE_DIR}/csrc/net_plugin/plugin.map")
-add_library(nccl-net-theseus SHARED $<TARGET_OBJECTS:theseus_net_plugin>)
-set_target_properties(nccl-net-theseus PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${plugin_map}")
-target_link_libraries(nccl-net-theseus PRIVATE theseus)
-target_link_options(nccl-net-theseus PRIVATE "LINKER:--version-script=${plugin_map}" "LINKER:-z,nodelete" ${theseus_complete})
-install(TARGETS nccl-net-theseus LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
-
-# --- libnccl-profiler-theseus.so, which must stay loaded for the same reason.
-set(profiler_map "${PROJECT_SOURCE_DIR}/csrc/profiler/profiler.map")
-add_library(nccl-profiler-theseus SHARED $<TARGET_OBJECTS:theseus_profiler>)
-set_target_properties(nccl-profiler-theseus PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${profiler_map}")
-target_link_libraries(nccl-profiler-theseus PRIVATE theseus)
-target_link_options(nccl-profiler-theseus PRIVATE "LINKER:--version-script=${profiler_map}" "LINKER:-z,nodelete" ${theseus_complete})
-install(TARGETS nccl-profiler-theseus LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
+# --- The plugins. NCCL unloads one with the last communicator, when the watch thread may still run its code.
+function(add_nccl_plugin target layer map)
+  add_library(${target} SHARED $<TARGET_OBJECTS:${layer}>)
+  set_target_properties(${target} PROPERTIES INSTALL_RPATH "$ORIGIN" LINKER_LANGUAGE CXX LINK_DEPENDS "${map}")
+  target_link_libraries(${target} PRIVATE theseus)
+  target_link_options(${target} PRIVATE "LINKER:--version-script=${map}" "LINKER:-z,nodelete" ${theseus_complete})
+  install(TARGETS ${target} LIBRARY DESTINATION theseus_py/lib COMPONENT wheel)
+endfunction()
+add_nccl_plugin(nccl-net-theseus theseus_net_plugin "${PROJECT_SOURCE_DIR}/csrc/net_plugin/plugin.map")
+add_nccl_plugin(nccl-profiler-theseus theseus_profiler "${PROJECT_SOURCE_DIR}/csrc/profiler/profiler.map")
 
 # --- What others need to build against libnccl: the headers, and a pkg-config file that finds itself.
 file(GLOB public_headers CONFIGURE_DEPENDS "${nccl_folder}/include/*.h" "${PROJECT_SOURCE_DIR}/csrc/runtime/include/*.h")

@@ -39,8 +39,8 @@ std::vector<Device> devices_of(const Peer& self) {
     Device device = device_of(nics[rail], static_cast<int>(rail), self.rdma.usable);
     // NCCL takes devices of one name for one.
     if (std::ranges::count(devices, device.name, &Device::name) > 0) device.name += "#" + std::to_string(rail);
-    const auto twin = std::ranges::find(devices, device.pci_path, &Device::pci_path);
-    if (self.rdma.usable && !device.pci_path.empty() && twin != devices.end()) device.guid = twin->guid;
+    const auto same_card = std::ranges::find(devices, device.pci_path, &Device::pci_path);
+    if (self.rdma.usable && !device.pci_path.empty() && same_card != devices.end()) device.guid = same_card->guid;
     devices.push_back(std::move(device));
   }
   return devices;
