@@ -106,16 +106,9 @@ void Control::send(uint32_t type, std::string payload) {
 Result<bool> Control::has_met() const {
   const bool left = other_has_left();
   const std::lock_guard lock(mutex_);
-  if (peers_.empty()) {
-    if (!left) return false;
-    return Status::remote("the other end cannot be reached, no longer listens, or runs another version of Theseus: " +
-                          departures_->message_of(1 - rank_));
-  }
-  if (peers_[kSender].rdma.usable == peers_[kReceiver].rdma.usable) return true;
-  // NCCL has placed its buffers by what each end's devices can do.
-  const Peer& without = peers_[peers_[kSender].rdma.usable ? kReceiver : kSender];
-  return Status::usage("one end uses RDMA, and " + without.host_name + " cannot: " + without.rdma.why_not +
-                       "; mend that, or set THESEUS_NET=tcp on all ranks");
+  if (!peers_.empty() || !left) return !peers_.empty();
+  return Status::remote("the other end cannot be reached, no longer listens, or runs another version of Theseus: " +
+                        departures_->message_of(1 - rank_));
 }
 
 void Control::take(const Frame& frame) {

@@ -46,7 +46,7 @@ class Control : public std::enable_shared_from_this<Control> {
 
   const CommId& id() const { return id_; }
   int rank() const { return rank_; }
-  // Whether the ends know each other. An error if they never will, or cannot work together.
+  // Whether the ends know each other. An error if they never will.
   Result<bool> has_met() const;
   // These three once they do.
   const std::vector<Peer>& both() const { return peers_; }

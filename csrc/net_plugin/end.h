@@ -12,6 +12,9 @@ namespace theseus::nccl_net {
 
 // test() reports sizes as an int.
 inline constexpr size_t kMaxMessageBytes = INT32_MAX;
+// The buffers of one receive. It is the same over TCP, since NCCL decides by it whether ranks share a connection, and
+// each end does so alone.
+inline constexpr uint32_t kMaxGrouped = 8;
 
 class End;
 

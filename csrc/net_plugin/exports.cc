@@ -17,7 +17,6 @@ constexpr int kMaxConnections = 65536;
 constexpr size_t kMaxAdvertisedBytes = size_t{1} << 30;  // NCCL cuts longer transfers at this
 
 std::atomic<Logger> nccl_logger{nullptr};
-std::atomic<int> most_grouped{1};
 
 // Of a communicator. Before version 11, all of the process share one.
 struct Context {
@@ -69,7 +68,6 @@ Code init_8(Logger logger) {
   nccl_logger.store(logger);
   const Result<Process>& process = Process::get();
   if (!process.ok()) return warn(process.status());
-  most_grouped = process->uses_rdma() ? kMaxGrouped : 1;
   std::string names;
   for (const Device& device : process->devices) names += (names.empty() ? "" : ", ") + device.name;
   if (logger != nullptr) {
@@ -108,7 +106,7 @@ Code get_properties(int device, Properties* out) {
   out->megabits = own.megabits;
   out->port = own.port;
   out->max_connections = kMaxConnections;
-  out->max_grouped = most_grouped;
+  out->max_grouped = kMaxGrouped;
   if constexpr (requires { out->part_count; }) {
     out->part_count = 1;
     out->parts[0] = device;
@@ -137,8 +135,8 @@ Code open_end(const Result<std::shared_ptr<Control>>& control, const std::shared
               Arguments... arguments) {
   *out = nullptr;
   if (!control.ok() || *control == nullptr) return report(control.status());
-  EndHandle end = Process::get()->uses_rdma() ? EndHandle(std::make_shared<Rdma>(*control, registry, arguments...))
-                                              : std::make_shared<Tcp>(*control, arguments...);
+  EndHandle end = uses_verbs((*control)->both()) ? EndHandle(std::make_shared<Rdma>(*control, registry, arguments...))
+                                                 : std::make_shared<Tcp>(*control, arguments...);
   const Status opened = end->open();
   opened.ok() ? void(*out = new EndHandle(std::move(end))) : end->close();
   return report(opened);
@@ -200,7 +198,7 @@ Code send_8(void* sender, void* data, int bytes, int tag, void* region, void** r
 // `call`: End::post or End::flush.
 template <auto call, class Size>
 Code with_buffers(void* receiver, int count, void** data, Size* sizes, int* tags, void** regions, void** request) {
-  if (count < 1 || count > most_grouped.load(std::memory_order_relaxed)) {
+  if (count < 1 || std::cmp_greater(count, kMaxGrouped)) {
     return refuse("a receive has no buffer, or more than maxRecvs", request);
   }
   Buffer buffers[kMaxGrouped];

@@ -10,8 +10,9 @@ namespace theseus::nccl_net {
 namespace {
 
 // Over TCP, the control address follows the NICs.
-Attachment nic_at(const Peer& peer, int rail) {
-  const std::vector<Attachment>& nics = peer.rdma.usable ? peer.rdma.ports : peer.attachments;
+Attachment nic_at(const Control& control, size_t rank, int rail) {
+  const Peer& peer = control.both()[rank];
+  const std::vector<Attachment>& nics = uses_verbs(control.both()) ? peer.rdma.ports : peer.attachments;
   return std::cmp_less(rail, nics.size()) ? nics[static_cast<size_t>(rail)] : Attachment();
 }
 
@@ -27,7 +28,7 @@ std::vector<RailPair> paths_of(const Control& control) {
   // So the connections of different NICs try different ones first.
   const auto own = std::ranges::find(paths, chosen.own, &RailPair::own);
   std::ranges::rotate(paths, own);
-  const Attachment from = nic_at(peers[kSender], chosen.own), to = nic_at(peers[kReceiver], chosen.peer);
+  const Attachment from = nic_at(control, kSender, chosen.own), to = nic_at(control, kReceiver, chosen.peer);
   const bool routed = (!from.confined && !to.confined) || from.address.in_subnet(to.address, to.prefix);
   if (rdma && routed && paths.front() != chosen) paths.insert(paths.begin(), chosen);
   // The receiver follows the sender's setting.
@@ -39,8 +40,8 @@ std::vector<RailPair> paths_of(const Control& control) {
 uint32_t fastest_link(const Control& control, const std::vector<RailPair>& paths) {
   uint32_t fastest = 0;
   for (const RailPair path : paths) {
-    fastest = std::max(fastest, std::min(nic_at(control.both()[kSender], path.own).megabits,
-                                         nic_at(control.both()[kReceiver], path.peer).megabits));
+    fastest = std::max(
+        fastest, std::min(nic_at(control, kSender, path.own).megabits, nic_at(control, kReceiver, path.peer).megabits));
   }
   return fastest;
 }

@@ -85,9 +85,9 @@ def properties(plugin: Plugin) -> None:
         found = plugin.properties(device)
         expected = {"name": name, "pciPath": None, "guid": device, "speed": 10_000, "maxComms": 65536}
         expected |= {"ndevs": 1, "devs": device, "maxP2pBytes": 1 << 30, "maxCollBytes": 1 << 30}
-        expected |= {"maxMultiRequestSize": 1, "railId": -1, "planeId": -1, "ptrSupport": net.HOST, "maxRecvs": 1}
+        expected |= {"maxMultiRequestSize": 1, "railId": -1, "planeId": -1, "ptrSupport": net.HOST, "maxRecvs": 8}
         if VERBS:
-            expected |= {"ptrSupport": net.HOST | net.DMABUF, "maxRecvs": 8, "port": 1}
+            expected |= {"ptrSupport": net.HOST | net.DMABUF, "port": 1}
         for member, _ in found._fields_:
             value = getattr(found, member)
             assert (sum(value) if member == "devs" else value) == expected.get(member, 0), member
@@ -126,10 +126,10 @@ def grouped(plugin: Plugin) -> None:
         source, destination = c.addressof(sender.buffer), c.addressof(receiver.buffer)
         c.memmove(source, net.content(0, 1000), 1000)
         for count in [8, 3, *[7] * 40]:
-            tags = chance.sample(range(100), count)
+            tags = chance.sample(range(100 if VERBS else 10), count)
             buffers = [(destination + 100 * index, 100, tag) for index, tag in enumerate(tags)]
             receive = plugin.irecv_group(receiver.end, buffers, receiver.region)
-            assert plugin.isend(sender.end, source, 1, sender.region, tag=100) is None
+            assert VERBS is None or plugin.isend(sender.end, source, 1, sender.region, tag=100) is None
             sends = []
             for tag in chance.sample(tags, count):
                 assert plugin.test_group(receive, count) is None
@@ -138,6 +138,16 @@ def grouped(plugin: Plugin) -> None:
             assert sorted(until(partial(plugin.test, send)) for send in sends) == sorted(tags)
             for address, _, tag in buffers:
                 assert c.string_at(address, tag) == c.string_at(source + tag, tag)
+
+
+def tags(plugin: Plugin) -> None:
+    """Over TCP, messages that nobody receives yet do not hold up those of another tag."""
+    with connection(plugin) as (sender, receiver):
+        for _ in range(32):
+            assert plugin.isend(sender.end, c.addressof(sender.buffer), len(sender.buffer), sender.region, net.TAG + 1)
+        transfer(sender, receiver, [100, 3 * PIECE])
+        with fails(net.INVALID_USAGE, "NCCL_NET_SHARED_COMMS=0"):
+            plugin.isend(sender.end, c.addressof(sender.buffer), 1, sender.region, net.TAG + (1 << 16))
 
 
 def gpu_memory(plugin: Plugin) -> None:

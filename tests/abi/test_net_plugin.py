@@ -56,7 +56,8 @@ def test_only_the_tables_are_exported(library: str) -> None:
 @pytest.mark.parametrize("network", ["tcp", "verbs"])
 @pytest.mark.parametrize("version", VERSIONS)
 def test_every_version_keeps_the_contract(library: str, network: str, version: int) -> None:
-    cases = ["properties", "sizes", "misuse"] + ["direct", "grouped", "gpu_memory", "marks"] * (network == "verbs")
+    cases = ["properties", "sizes", "misuse", "grouped"]
+    cases += ["direct", "gpu_memory", "marks"] if network == "verbs" else ["tags"]
     run_cases(library, network, version, *cases)
 
 
@@ -79,10 +80,17 @@ def test_a_connection_without_any_path_fails(library: str, case: str) -> None:
     run_cases(library, "verbs", VERSIONS[-1], case, THESEUS_HEARTBEAT_TIMEOUT="2", NCCL_IB_TIMEOUT="10")
 
 
-def test_rdma_at_one_end_only_is_refused(library: str, capfd: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("order", [1, -1])
+def test_rdma_at_one_end_only_falls_back_on_tcp(library: str, order: int, capfd: pytest.CaptureFixture[str]) -> None:
+    with TwoProcesses(library, [emulated_verbs() | {"THESEUS_NET": "auto"}, TCP][::order]) as stream:
+        stream.wait_for(20)
+    assert capfd.readouterr().err.count("TCP carries the data") == 1
+
+
+def test_rdma_at_one_end_only_is_refused_if_it_is_required(library: str, capfd: pytest.CaptureFixture[str]) -> None:
     with TwoProcesses(library, [emulated_verbs(), TCP]) as stream:
         assert stream.sender.wait(60) == INVALID_USAGE
-    assert "set THESEUS_NET=tcp on all ranks" in capfd.readouterr().err
+    assert "THESEUS_NET=verbs is set on some ranks" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("network", ["tcp", "verbs"])

@@ -24,6 +24,11 @@ def sums(rank, verbs):
     return sums_and_messages(rank)
 
 
+def sums_with_rdma_on_one_host(rank, verbs):
+    os.environ.update({"THESEUS_NET": "tcp", "THESEUS_NICS": "lo,lo"} if rank.number else {"THESEUS_NET": "auto"})
+    return sums(rank, None if rank.number else verbs)
+
+
 def sums_while_a_nic_dies(rank, verbs):
     """Returns the flushes of the other NIC."""
     emulator, comm = load(rank, verbs), rank.join()

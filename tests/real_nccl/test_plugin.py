@@ -45,3 +45,13 @@ def test_a_job_with_gpudirect_outlives_a_nic(newest, protocol, tmp_path):
     flushes = run(newest, ALONE, "over_plugin.sums_while_a_nic_dies", hosts=2, settings=settings, verbs=str(VERBS))
     assert [count > 0 for count in flushes] == [protocol == "Simple"] * 2
     assert "via NET/Theseus/1/GDRDMA" in log_in(tmp_path)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("protocol", ["LL128", "Simple"])
+def test_a_host_with_gpudirect_reaches_one_without_rdma(newest, protocol, tmp_path):
+    settings = settings_of("verbs", tmp_path) | {"NCCL_PROTO": protocol, "NCCL_CUMEM_ENABLE": "1"}
+    settings |= {"FAKE_GPUDIRECT": "1", "NCCL_NET_GDR_LEVEL": "SYS"}
+    sums = run(newest, ALONE, "over_plugin.sums_with_rdma_on_one_host", hosts=2, settings=settings, verbs=str(VERBS))
+    assert sums == [6, 6]
+    assert "/GDRDMA" in log_in(tmp_path)

@@ -13,6 +13,7 @@
 #include <bit>
 #include <cstdint>
 
+#include "net_plugin/end.h"
 #include "net_plugin/shares.h"
 
 namespace theseus::nccl_net {
@@ -25,7 +26,6 @@ enum class Signal : uint32_t {
   Offer,      // receiver: an Offer for which it has no lane
 };
 
-inline constexpr uint32_t kMaxGrouped = 8;
 // NCCL has at most 32 receives in flight. Messages are numbered by their offers, and have the slot of that number.
 inline constexpr uint32_t kSlots = 32 * kMaxGrouped;
 inline constexpr uint32_t kLaneWrites = 128;  // in flight

@@ -9,7 +9,8 @@
 namespace theseus::nccl_net {
 namespace {
 
-constexpr size_t kMaxRequests = 256;  // NCCL has at most 32
+constexpr size_t kMaxRequests = 32 * kMaxGrouped;  // as many as NCCL has
+constexpr unsigned kChannels = 1 << 16;
 constexpr int kPortSlots = 4;
 
 }  // namespace
@@ -36,29 +37,51 @@ Status TcpEnd::open() {
 }
 
 Result<void*> TcpEnd::register_memory(const Memory& memory) {
-  if (memory.on_gpu) return Status::argument("over TCP, this plugin takes only host memory");
-  return this;
+  if (!memory.on_gpu) return this;
+  if (!control_->both()[static_cast<size_t>(control_->rank())].rdma.usable)
+    return Status::argument("without RDMA, this plugin takes only host memory");
+  const std::lock_guard lock(mutex_);
+  if (gpu_ != nullptr) return gpu_.get();
+  Result<std::unique_ptr<GpuCopies>> opened = GpuCopies::open(memory.data);
+  if (!opened.ok()) return opened.status();
+  gpu_ = std::move(*opened);
+  return gpu_.get();
+}
+
+// Tags are the numbers of ranks on one host.
+Result<int> TcpEnd::channel_of(int tag) {
+  const auto [channel, known] = *tags_.try_emplace(static_cast<int>(static_cast<unsigned>(tag) % kChannels), tag).first;
+  if (known == tag) return channel;
+  return Status::usage("ranks " + std::to_string(known) + " and " + std::to_string(tag) +
+                       " cannot share a connection over TCP: set NCCL_NET_SHARED_COMMS=0");
 }
 
 Result<Request*> TcpEnd::post(std::span<const Buffer> buffers) {
   const std::lock_guard lock(mutex_);
   if (!status_.ok()) return status_;
   if (requests_.size() >= kMaxRequests) return nullptr;
-  const uint64_t message = posted_++;
-  Transfer& request = requests_[message] = {{this}, message, static_cast<uint8_t*>(buffers[0].data), buffers[0].bytes};
+  for (const Buffer& buffer : buffers) THESEUS_TRY(channel_of(buffer.tag).status());
+  Group& request = requests_.emplace_back(Group{{this}, std::vector<Transfer>(buffers.size())});
+  for (size_t index = 0; index < buffers.size(); ++index) {
+    const Buffer& buffer = buffers[index];
+    request.transfers[index] = {static_cast<uint8_t*>(buffer.data), buffer.bytes,
+                                buffer.region == gpu_.get() ? gpu_.get() : nullptr};
+    add(*channel_of(buffer.tag), request.transfers[index]);
+  }
   progress();
   return &request;
 }
 
 Result<bool> TcpEnd::test(Request& request, int* sizes) {
-  const auto& own = static_cast<Transfer&>(request);
+  const auto& own = static_cast<Group&>(request);
   const std::lock_guard lock(mutex_);
   // NCCL calls only for requests, so the last one stays open for as long as calls are needed.
-  if (!own.done || requests_.size() == 1) progress();
-  if (!own.done && !status_.ok()) return status_;
-  if (!own.done || (requests_.size() == 1 && status_.ok() && needs_calls())) return false;
-  if (sizes != nullptr) *sizes = static_cast<int>(own.bytes);
-  requests_.erase(uint64_t{own.message});
+  if (!own.done() || requests_.size() == 1) progress();
+  if (!own.done() && !status_.ok()) return status_;
+  if (!own.done() || (requests_.size() == 1 && status_.ok() && needs_calls())) return false;
+  if (sizes != nullptr)
+    std::ranges::transform(own.transfers, sizes, [](const Transfer& each) { return static_cast<int>(each.bytes); });
+  requests_.erase(std::ranges::find(requests_, &own, [](const Group& each) { return &each; }));
   return true;
 }
 

@@ -1,15 +1,19 @@
 // One end of a connection over TCP: its requests, and a MultiRail of its own with a port on each path in use.
 //
-// Messages are numbered in the order of their requests, and travel in pieces that name their place. So a piece may take
-// any rail. Pieces are copied at both ends, and a late or repeated one never touches NCCL's buffers.
+// Each tag has a channel of ports, so that ranks that share the connection do not wait for each other. Its messages are
+// numbered in the order of their requests, and travel in pieces that name their place. So a piece may take any rail.
+// Pieces are copied at both ends, and a late or repeated one never touches NCCL's buffers.
 #pragma once
 
+#include <algorithm>
+#include <list>
 #include <map>
 #include <memory>
 #include <mutex>
 #include <vector>
 
 #include "net_plugin/end.h"
+#include "net_plugin/tcp/gpu_copies.h"
 #include "transport/multirail/multirail.h"
 
 namespace theseus::nccl_net {
@@ -35,30 +39,43 @@ class TcpEnd : public End {
   Result<bool> test(Request& request, int* sizes) final;
 
  protected:
-  struct Transfer : Request {
-    uint64_t message = 0;
+  struct Transfer {
     uint8_t* data = nullptr;
-    size_t bytes = 0;  // of a receive: its capacity until it is done
+    size_t bytes = 0;          // of a receive: its capacity until it is done
+    GpuCopies* gpu = nullptr;  // null: `data` is host memory
+    uint64_t message = 0;      // its number in its channel
     size_t moved = 0;
     bool done = false;
   };
 
-  // Moves what can move, and marks requests as done.
+  // Numbers a transfer, which stays in place until it is done.
+  virtual void add(int channel, Transfer& transfer) = 0;
+  // Moves what can move, and marks transfers as done.
   virtual Status advance() = 0;
   // Whether the connection needs further calls, although all its requests are done.
   virtual bool needs_calls() { return false; }
+  bool has_requests() const { return !requests_.empty(); }
+  bool all_done() const { return std::ranges::all_of(requests_, &Group::done); }
 
   std::vector<RailPair> paths_;
-  std::vector<int> rails_;                 // MultiRail's number for each path
-  std::unique_ptr<MultiRail> network_;     // null after a failure
-  std::map<uint64_t, Transfer> requests_;  // by message
-  uint64_t posted_ = 0;
+  std::vector<int> rails_;              // MultiRail's number for each path
+  std::unique_ptr<MultiRail> network_;  // null after a failure
 
  private:
+  struct Group : Request {
+    std::vector<Transfer> transfers;
+
+    bool done() const { return std::ranges::all_of(transfers, &Transfer::done); }
+  };
+
+  Result<int> channel_of(int tag);
   void progress();
 
   std::mutex mutex_;
   Status status_;
+  std::list<Group> requests_;
+  std::map<int, int> tags_;         // by channel
+  std::unique_ptr<GpuCopies> gpu_;  // the region of all GPU memory; null without any
 };
 
 }  // namespace theseus::nccl_net

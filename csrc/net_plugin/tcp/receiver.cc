@@ -22,50 +22,68 @@ void copy_lines(uint8_t* to, const uint8_t* from, size_t bytes) {
 
 }  // namespace
 
-Status TcpReceiver::advance() {
-  if (completed_ == posted_) return {};
-  while (ports_.size() < rails_.size()) {
-    const Result<RecvPort*> port = network_->recv_port(kSender, rails_[ports_.size()], 0);
+void TcpReceiver::add(int channel, Transfer& transfer) {
+  Channel& own = channels_[channel];
+  transfer.message = own.posted++;
+  own.unfinished[transfer.message] = &transfer;
+}
+
+Status TcpReceiver::open_ports(int number, Channel& channel) {
+  while (channel.ports.size() < rails_.size()) {
+    const Result<RecvPort*> port = network_->recv_port(kSender, rails_[channel.ports.size()], number);
     if (!port.ok()) return port.status();
-    ports_.push_back(*port);
+    channel.ports.push_back(*port);
   }
+  return {};
+}
+
+Status TcpReceiver::advance() {
+  if (all_done()) return {};
+  for (auto& [number, channel] : channels_) THESEUS_TRY(open_ports(number, channel));
   const Status status = network_->progress();
-  bool over = control_->other_has_left();
-  for (RecvPort* port : ports_) {
-    const Result<bool> ahead = drain(*port);
-    if (!ahead.ok()) return ahead.status();
-    over = over && (*ahead || network_->exhausted(*port));
+  bool deserted = false;
+  for (auto& [number, channel] : channels_) {
+    bool over = control_->other_has_left();
+    for (RecvPort* port : channel.ports) {
+      const Result<bool> ahead = drain(channel, *port);
+      if (!ahead.ok()) return ahead.status();
+      over = over && (*ahead || network_->exhausted(*port));
+    }
+    deserted |= over && !channel.unfinished.empty();
   }
-  if (completed_ == posted_) return network_->flush(Deadline::never());  // sends the receipts, and does not wait
-  return over ? sender_has_left() : status;
+  if (all_done()) return network_->flush(Deadline::never());  // sends the receipts, and does not wait
+  return deserted ? sender_has_left() : status;
 }
 
 // True if the port has gone on to a message whose receive is not posted.
-Result<bool> TcpReceiver::drain(RecvPort& port) {
+Result<bool> TcpReceiver::drain(Channel& channel, RecvPort& port) {
   while (const Message* const piece = port.peek()) {
     PieceHeader header;
     if (piece->bytes < sizeof header) return malformed();
     std::memcpy(&header, piece->data, sizeof header);
-    if (header.message >= posted_) return true;
-    THESEUS_TRY(place(header, static_cast<const uint8_t*>(piece->data) + sizeof header, piece->bytes - sizeof header));
+    if (header.message >= channel.posted) return true;
+    THESEUS_TRY(
+        place(channel, header, static_cast<const uint8_t*>(piece->data) + sizeof header, piece->bytes - sizeof header));
     port.release();
   }
   return false;
 }
 
-Status TcpReceiver::place(const PieceHeader& header, const uint8_t* data, size_t bytes) {
-  const auto found = requests_.find(header.message);
-  if (found == requests_.end() || found->second.done || header.offset + bytes > header.message_bytes) {
-    return malformed();
+Status TcpReceiver::place(Channel& channel, const PieceHeader& header, const uint8_t* data, size_t bytes) {
+  const auto found = channel.unfinished.find(header.message);
+  if (found == channel.unfinished.end() || header.offset + bytes > header.message_bytes) return malformed();
+  Transfer& transfer = *found->second;
+  if (header.message_bytes > transfer.bytes) return does_not_fit(header.message_bytes, transfer.bytes);
+  if (transfer.gpu != nullptr) {
+    THESEUS_TRY(transfer.gpu->copy_lines(transfer.data + header.offset, data, bytes));
+  } else {
+    copy_lines(transfer.data + header.offset, data, bytes);
   }
-  Transfer& request = found->second;
-  if (header.message_bytes > request.bytes) return does_not_fit(header.message_bytes, request.bytes);
-  copy_lines(request.data + header.offset, data, bytes);
-  request.moved += bytes;
-  if (request.moved < header.message_bytes) return {};
-  request.bytes = header.message_bytes;
-  request.done = true;
-  ++completed_;
+  transfer.moved += bytes;
+  if (transfer.moved < header.message_bytes) return {};
+  transfer.bytes = header.message_bytes;
+  transfer.done = true;
+  channel.unfinished.erase(found);
   return {};
 }
 

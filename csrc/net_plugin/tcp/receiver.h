@@ -1,7 +1,8 @@
-// The receiving end over TCP. Each rail's pieces come in the order of their messages, so a piece whose receive is not
+// The receiving end over TCP. Each port's pieces come in the order of their messages, so a piece whose receive is not
 // posted yet holds up nothing that is.
 #pragma once
 
+#include <map>
 #include <vector>
 
 #include "net_plugin/tcp/connection.h"
@@ -13,12 +14,19 @@ class TcpReceiver final : public TcpEnd {
   using TcpEnd::TcpEnd;
 
  private:
-  Status advance() override;
-  Result<bool> drain(RecvPort& port);
-  Status place(const PieceHeader& header, const uint8_t* data, size_t bytes);
+  struct Channel {
+    std::vector<RecvPort*> ports;
+    std::map<uint64_t, Transfer*> unfinished;  // by message
+    uint64_t posted = 0;
+  };
 
-  std::vector<RecvPort*> ports_;
-  uint64_t completed_ = 0;  // requests
+  void add(int channel, Transfer& transfer) override;
+  Status advance() override;
+  Status open_ports(int number, Channel& channel);
+  static Result<bool> drain(Channel& channel, RecvPort& port);
+  static Status place(Channel& channel, const PieceHeader& header, const uint8_t* data, size_t bytes);
+
+  std::map<int, Channel> channels_;
 };
 
 }  // namespace theseus::nccl_net

@@ -19,11 +19,9 @@ constexpr uint64_t kUnseenBacklog = 16;
 }  // namespace
 
 void TcpSender::close() {
-  if (network_ != nullptr && requests_.empty()) {
+  if (network_ != nullptr && !has_requests()) {
     const Deadline deadline = Deadline::after(kCloseSeconds);
-    const auto unsettled = [](const Path& path) { return path.port != nullptr && path.port->unsettled(); };
-    while (network_->progress().ok() && std::ranges::any_of(ports_, unsettled) && !control_->other_has_left() &&
-           !deadline.expired()) {
+    while (network_->progress().ok() && has_unsettled_port() && !control_->other_has_left() && !deadline.expired()) {
       network_->wait(kCloseSleepNs);
     }
     network_->shut_down();
@@ -31,11 +29,27 @@ void TcpSender::close() {
   TcpEnd::close();
 }
 
-Status TcpSender::open_ports() {
-  for (size_t index = 0; index < ports_.size(); ++index) {
-    Path& path = ports_[index];
-    if (path.port != nullptr || (shares_->wanted() >> index & 1) == 0) continue;
-    const Result<SendPort*> port = network_->send_port(kReceiver, rails_[index], 0);
+bool TcpSender::has_unsettled_port() const {
+  const auto unsettled = [](const Path& path) { return path.port != nullptr && path.port->unsettled(); };
+  return std::ranges::any_of(channels_,
+                             [&](const auto& each) { return std::ranges::any_of(each.second.paths, unsettled); });
+}
+
+void TcpSender::add(int channel, Transfer& transfer) {
+  if (!channels_.contains(channel)) {
+    channels_.emplace(channel, Channel{Shares(paths_.size(), fastest_link(*control_, paths_), kTcpWindowNs),
+                                       std::vector<Path>(paths_.size())});
+  }
+  Channel& own = channels_.at(channel);
+  transfer.message = own.posted++;
+  own.undivided.push_back(&transfer);
+}
+
+Status TcpSender::open_ports(int number, Channel& channel) {
+  for (size_t index = 0; index < channel.paths.size(); ++index) {
+    Path& path = channel.paths[index];
+    if (path.port != nullptr || (channel.shares.wanted() >> index & 1) == 0) continue;
+    const Result<SendPort*> port = network_->send_port(kReceiver, rails_[index], number);
     if (!port.ok()) return port.status();
     path.port = static_cast<RailSendPort*>(*port);
     path.acknowledged = path.port->flow().acknowledged.load(std::memory_order_relaxed);
@@ -45,85 +59,89 @@ Status TcpSender::open_ports() {
 }
 
 // Failover restores a path that it avoids once that has drained and was left alone for some seconds.
-PathSet TcpSender::usable() const {
-  PathSet paths = 0;
-  for (size_t index = 0; index < ports_.size(); ++index) {
-    RailSendPort* const port = ports_[index].port;
-    if (port != nullptr && port->sender().open() && !port->window().paused()) paths |= PathSet{1} << index;
+PathSet TcpSender::Channel::usable() const {
+  PathSet found = 0;
+  for (size_t index = 0; index < paths.size(); ++index) {
+    RailSendPort* const port = paths[index].port;
+    if (port != nullptr && port->sender().open() && !port->window().paused()) found |= PathSet{1} << index;
   }
-  return paths;
+  return found;
 }
 
 // Flows count all connections of the process to that host, and leave out the time in which a receiver had no room.
-void TcpSender::review_shares(uint64_t now) {
-  const uint64_t elapsed_ns = std::min(now - std::exchange(reviewed_at_ns_, now), kTcpWindowNs);
-  for (size_t index = 0; index < ports_.size(); ++index) {
-    Path& path = ports_[index];
+void TcpSender::Channel::review_shares(uint64_t now) {
+  const uint64_t elapsed_ns = std::min(now - std::exchange(reviewed_at_ns, now), kTcpWindowNs);
+  for (size_t index = 0; index < paths.size(); ++index) {
+    Path& path = paths[index];
     if (path.port == nullptr) continue;
     const uint64_t acknowledged = path.port->flow().acknowledged.load(std::memory_order_relaxed);
     const uint64_t backlogged_ns = path.port->flow().backlogged_ns.load(std::memory_order_relaxed);
     const uint64_t sure_ns = backlogged_ns - std::exchange(path.backlogged_ns, backlogged_ns);
     const uint64_t bytes = acknowledged - std::exchange(path.acknowledged, acknowledged);
-    Usage& usage = shares_->usage(index);
+    Usage& usage = shares.usage(index);
     usage.bytes += bytes;
     usage.sure_ns += sure_ns;
     usage.busy_ns += std::max(sure_ns, elapsed_ns / kUnseenBacklog);
     usage.parts = static_cast<uint32_t>(std::min<uint64_t>(usage.bytes / kPieceBytes, UINT32_MAX));
   }
-  const bool spilled = shares_->spilling();
-  shares_->review(now, usable());
-  if (shares_->spilling() == spilled) return;
-  THESEUS_INFO(kLogNet, "the path to %s %s", ports_[0].port->route().describe().c_str(),
+  const bool spilled = shares.spilling();
+  shares.review(now, usable());
+  if (shares.spilling() == spilled) return;
+  THESEUS_INFO(kLogNet, "the path to %s %s", paths[0].port->route().describe().c_str(),
                spilled ? "carries its connection alone again" : "is slow, so other NICs share its messages");
 }
 
 Status TcpSender::advance() {
-  if (shares_ == nullptr) {
-    shares_ = std::make_unique<Shares>(paths_.size(), fastest_link(*control_, paths_), kTcpWindowNs);
-    ports_.resize(paths_.size());
-  }
-  THESEUS_TRY(open_ports());
+  for (auto& [number, channel] : channels_) THESEUS_TRY(open_ports(number, channel));
   if (priority_.update()) network_->set_urgency(priority_.urgency());
   const Status status = network_->progress();
-  for (Path& path : ports_) settle(path);
+  for (auto& [number, channel] : channels_) std::ranges::for_each(channel.paths, settle);
   THESEUS_TRY(status);
-  if (control_->other_has_left() &&
-      !std::ranges::all_of(requests_, [](const auto& each) { return each.second.done; })) {
-    return receiver_has_left();
-  }
-  if (ports_[0].port->window().paused() || ports_[0].port->lost()) shares_->spill();
-  if (const uint64_t now = now_ns(); shares_->review_due(now)) review_shares(now);
-  while (divided_ != posted_) divide(requests_.at(divided_++));
-  for (Path& path : ports_) {
-    while (send_piece(path)) settle(path);
-  }
+  if (control_->other_has_left() && !all_done()) return receiver_has_left();
+  for (auto& [number, channel] : channels_) THESEUS_TRY(channel.send());
   needs_calls_ = network_->pending();
   // With nothing pending this does not wait. It leaves failover to the watch thread until the next call.
   return needs_calls_ ? Status() : network_->flush(Deadline::never());
 }
 
+Status TcpSender::Channel::send() {
+  if (paths[0].port->window().paused() || paths[0].port->lost()) shares.spill();
+  if (const uint64_t now = now_ns(); shares.review_due(now)) review_shares(now);
+  for (; !undivided.empty(); undivided.pop_front()) divide(*undivided.front());
+  for (Path& path : paths) {
+    Result<bool> sent = send_piece(path);
+    for (; sent.ok() && *sent; sent = send_piece(path)) settle(path);
+    THESEUS_TRY(sent.status());
+  }
+  return {};
+}
+
 // The own port takes what no other can, since failover finds a way for it.
-void TcpSender::divide(Transfer& request) {
-  const auto bytes = static_cast<uint32_t>(request.bytes);
-  const PathSet paths = std::max(usable(), kOwnPath);
-  if (bytes == 0) return ports_[shares_->pick(0, paths)].parts.push_back({&request, 0, 0});
-  const Shares::Parts parts = shares_->divide(bytes, paths);
+void TcpSender::Channel::divide(Transfer& transfer) {
+  const auto bytes = static_cast<uint32_t>(transfer.bytes);
+  const PathSet carriers = std::max(usable(), kOwnPath);
+  if (bytes == 0) return paths[shares.pick(0, carriers)].parts.push_back({&transfer, 0, 0});
+  const Shares::Parts parts = shares.divide(bytes, carriers);
   for (size_t index = 0, offset = 0; offset < bytes; offset += parts[index++]) {
-    if (parts[index] > 0) ports_[index].parts.push_back({&request, offset, parts[index]});
+    if (parts[index] > 0) paths[index].parts.push_back({&transfer, offset, parts[index]});
   }
 }
 
-bool TcpSender::send_piece(Path& path) {
+Result<bool> TcpSender::send_piece(Path& path) {
   if (path.parts.empty() || path.waiting.has_value()) return false;
-  auto& [request, offset, left] = path.parts.front();
+  auto& [transfer, offset, left] = path.parts.front();
   const size_t bytes = std::min(kPieceBytes, left);
   auto* const slot = static_cast<uint8_t*>(path.port->acquire(sizeof(PieceHeader) + bytes));
   if (slot == nullptr) return false;
-  const PieceHeader header{request->message, static_cast<uint32_t>(request->bytes), static_cast<uint32_t>(offset)};
+  const PieceHeader header{transfer->message, static_cast<uint32_t>(transfer->bytes), static_cast<uint32_t>(offset)};
   std::memcpy(slot, &header, sizeof header);
-  std::copy_n(request->data + offset, bytes, slot + sizeof header);
+  if (transfer->gpu != nullptr) {
+    THESEUS_TRY(transfer->gpu->copy(slot + sizeof header, transfer->data + offset, bytes));
+  } else {
+    std::copy_n(transfer->data + offset, bytes, slot + sizeof header);
+  }
   path.port->commit(sizeof header + bytes);
-  path.waiting = {request, offset, bytes};
+  path.waiting = {transfer, offset, bytes};
   offset += bytes;
   left -= bytes;
   if (left == 0) path.parts.pop_front();
@@ -134,9 +152,9 @@ bool TcpSender::send_piece(Path& path) {
 // time of every small message.
 void TcpSender::settle(Path& path) {
   if (!path.waiting.has_value() || path.port->pending()) return;
-  Transfer& request = *path.waiting->request;
-  request.moved += path.waiting->bytes;
-  request.done = request.moved == request.bytes;
+  Transfer& transfer = *path.waiting->transfer;
+  transfer.moved += path.waiting->bytes;
+  transfer.done = transfer.moved == transfer.bytes;
   path.waiting.reset();
 }
 

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <deque>
+#include <map>
 #include <memory>
 #include <optional>
 #include <vector>
@@ -25,7 +26,7 @@ class TcpSender final : public TcpEnd {
  private:
   // What a path has yet to take of a message.
   struct Part {
-    Transfer* request;
+    Transfer* transfer;
     size_t offset;
     size_t bytes;
   };
@@ -37,21 +38,29 @@ class TcpSender final : public TcpEnd {
     uint64_t acknowledged = 0;
     uint64_t backlogged_ns = 0;
   };
+  struct Channel {
+    Shares shares;
+    std::vector<Path> paths;
+    std::deque<Transfer*> undivided = {};
+    uint64_t posted = 0;
+    uint64_t reviewed_at_ns = 0;
 
+    PathSet usable() const;
+    void review_shares(uint64_t now);
+    void divide(Transfer& transfer);
+    Status send();
+  };
+
+  void add(int channel, Transfer& transfer) override;
   Status advance() override;
   bool needs_calls() override { return needs_calls_; }
-  Status open_ports();
-  PathSet usable() const;
-  void review_shares(uint64_t now);
-  void divide(Transfer& request);
-  static bool send_piece(Path& path);
+  Status open_ports(int number, Channel& channel);
+  bool has_unsettled_port() const;
+  static Result<bool> send_piece(Path& path);
   static void settle(Path& path);
 
   ConnectionPriority priority_;
-  std::unique_ptr<Shares> shares_;
-  std::vector<Path> ports_;
-  uint64_t divided_ = 0;  // messages
-  uint64_t reviewed_at_ns_ = 0;
+  std::map<int, Channel> channels_;
   bool needs_calls_ = false;
 };
 
