@@ -231,18 +231,27 @@ class Causes:
         ]
         panel = self._paths.panel(nic, self.named)
         is_surveyed = self._paths.is_complete(panel) and all(host in its for its in hosts for host, _ in panel)
-        case.is_host = is_surveyed and not doubted
+        # A slow rank of a partner's host slows the flows too, but no probe.
+        slow = (self._slow((its, way), health / _ALIKE) for its in own for way in range(2))
+        probed = {partner[0] for its in slow for partner, each in its.items() if each.probes}
+        is_probed = self._paths.are_too_fast or all(host in probed for host, _ in panel)
+        case.is_host = is_surveyed and is_probed and not doubted
         case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
 
     def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic], marked: Collection[Nic]) -> bool:
         nic, far = end[0], 1 - end[1]
-        excused = {partner: each for partner, each in slow.items() if self._paths.is_excused((partner, far), each)}
+        # A marked partner may be fast because it has recovered, unless the path is still slow since.
+        excused = {
+            partner: each
+            for partner, each in slow.items()
+            if self._paths.is_excused((partner, far), each) and (each.witnessed[far] or partner not in marked)
+        }
         firm = [each for each in excused.values() if each.is_firm]
         witnessed = sum(each.witnessed[far] for each in firm)
         if not witnessed or self._count_witnesses(end[1], excused.values()) < _WITNESSES:
             return False
         # What led to the mark may be out of date.
-        if any(each.probes for each in firm) and all(each.at < self._cases[nic].since for each in slow.values()):
+        if all(each.at < self._cases[nic].since for each in slow.values()):
             return False
         if not {host for host, _ in panel} <= {host for host, _ in excused} or self._is_shared_by_siblings(
             end, excused

@@ -14,60 +14,29 @@ NIC explains all slow flows, it is therefore marked only when it has been slow w
 from __future__ import annotations
 
 import math
-import statistics
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from theseus_py.healing.blame import BUSY, FULL, AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
+from theseus_py.healing.blame import AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
 from theseus_py.healing.causes import Cause, Causes
 from theseus_py.healing.evidence import Evidence
-from theseus_py.healing.layout import STEPS, rounded_down
+from theseus_py.healing.nic_state import PROBE_DEGRADED, NicState, Settings, health_step
 from theseus_py.healing.paths import Path, Paths, Probe, path_of
+from theseus_py.healing.recovery import Recovery
 from theseus_py.healing.senders import Senders
 from theseus_py.healing.slow_paths import SlowPaths
-from theseus_py.healing.suspicion import PROBE_DISCOUNT, PROBE_HEALTHY, Suspicion
-from theseus_py.healing.verdict import Guidance, HostJudge, Limits, Verdict
+from theseus_py.healing.suspicion import PROBE_HEALTHY, Suspicion
+from theseus_py.healing.verdict import Guidance, HostJudge, Verdict
 
-_PROBE_DEGRADED = 0.2  # probes at or below this fraction mark a NIC that failover avoids
 _AVOIDED_HEALTH = 0.125  # the guess for such a NIC if probes cannot measure it
-_PROBES = 3  # the number of recent probes that count, per direction
-# A NIC is underloaded if it was in this fraction of its windows.
-_MOSTLY = 0.75
-_MAX_UNDERLOAD_SECONDS = 5.0  # the longest period over which that is evaluated, in seconds
-_MIN_LOAD = 0.1  # a NIC must carry this fraction of its capacity for a window to count
-_BUSY_PARTNER = 0.3  # other traffic of this much on the NIC at the other end holds a probe back
-_CLEARLY_MORE = 0.1  # than a NIC's health, which is rounded down
 # If health falls again this soon after a raise, the raise was a mistake.
 _RELAPSE_SECONDS = 10.0
 _AVOIDED_GAP_SECONDS = 4.0  # failover's longest backoff (csrc/transport/multirail/failover.cc)
-
-
-@dataclass(frozen=True)
-class Settings:
-    """Times are in seconds. A window is the time between two steps, 20 ms by default."""
-
-    limits: Limits = field(default_factory=Limits)
-    in_a_row: int = 2  # consecutive windows in which a NIC must be suspected
-    min_doubt: float = 0.5  # the minimum suspicion in doubtful cases; longer than a stall from packet loss
-    steady_up: float = 1.0  # the period of good windows before health rises
-    dwell: float = 1.0  # the minimum time between two changes of one NIC
-    windows_up: int = 8  # the minimum number of windows within steady_up
-    min_gain: float = 1.25  # the smallest factor worth a raise: each change costs all ranks new plans
-    tie_timeout: float = 1.2  # after this, all tied NICs are marked, unless probes clear them
-    confirm_timeout: float = 2.0  # a suspicion that lasts this long without a probe's result counts as confirmed
-    max_probe_interval: float = 2.0  # the longest interval between probes of a marked NIC
-    retry_backoff: float = 5.0  # a marked NIC without evidence is retried after this; doubles with each retry
-    max_backoff: float = 300.0
-    backoff_factor_in_use: float = 6.0  # multiplies the backoff while plans still use the NIC
-    underload_threshold: float = 0.7  # backlog, relative to healthy NICs, below which a NIC is underloaded
-    recovery_factor: float = 1.4  # multiplies the health estimate of an underloaded NIC
-    blind_recovery: float = 12.0  # after this many recovery backoffs, health is raised without evidence
-    trial: float = 4 / STEPS  # the health at a retry: enough for a plan to use the NIC a little
 
 
 @dataclass(frozen=True)
@@ -77,36 +46,6 @@ class HealthChange:
     at: float
     health: tuple[tuple[float, ...], ...]
     changed: tuple[Nic, ...]
-
-
-@dataclass
-class _Nic:
-    health: float = 1.0
-    changed_at: float = -math.inf
-    is_rising: bool = False  # whether the last change was a raise
-    samples: deque[tuple[float, float]] = field(default_factory=deque)  # (time, health) of windows with evidence
-    evidence_at: float = -math.inf
-    probe_again: float = 0.0  # the interval to the next probe of a direction that is known to be slow
-    # Per direction (out, in): when the last probe ended, and the results since the last change.
-    probed_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])
-    probed: list[deque[float]] = field(default_factory=lambda: [deque(maxlen=_PROBES) for _ in range(2)])
-    capped_at: list[float] = field(default_factory=lambda: [-math.inf, -math.inf])  # the last that told nothing
-    retry_backoff: float = 0.0
-    tied_since: float = math.inf
-    # Per window: the time, and the NIC's backlog relative to that of the healthy NICs.
-    underloads: deque[tuple[float, float]] = field(default_factory=deque)
-    recovered_at: float = -math.inf  # when health was last raised because of underload
-    recovery_backoff: float = 0.0
-    suspected: int = 0  # windows in a row
-    suspected_since: float = math.inf
-    avoided_since: float = math.inf  # by failover, so flows give little evidence
-    avoided_at: float = -math.inf
-    steadily_avoided_since: float = math.inf  # with no gap worth mentioning
-    is_capped: bool = False  # whether its last probe was too slow to fill it
-    still_slow_at: float = -math.inf  # when a backlog last showed that the health is no underestimate
-    answered_at: float = -math.inf  # when a probe last had a result
-    answer: float = 1.0  # what the NIC carried then
-    healthy_at: float = -math.inf  # when a probe last reached full speed
 
 
 class Monitor:
@@ -143,13 +82,14 @@ class Monitor:
         self._slow_paths = SlowPaths(self.ids, self._paths)
         self._seen = Evidence(self.ids, given, usual, self.settings.limits, self._paths)
         self._changed_at = -math.inf
-        self._nics: defaultdict[Nic, _Nic] = defaultdict(_Nic)
+        self._nics: defaultdict[Nic, NicState] = defaultdict(NicState)
         self._active: set[Nic] = set()  # the NICs that were marked, suspected, tied or avoided in the last step
         self.marked: dict[Nic, float] = {}  # the health of the NICs below 1
         for (host, rail), found in (health or {}).items():
             if host < hosts and rail < rails and found < 1:
-                self._nics[host, rail].health = self.marked[host, rail] = _rounded_down(found)
+                self._nics[host, rail].health = self.marked[host, rail] = health_step(found)
         self._probing = probing
+        self._recovery = Recovery(self.settings, self._seen, self._paths, probing=probing)
         self._suspicions: dict[Nic, Suspicion] = {}
         self._inherited = True
         self._senders: Senders | None = None
@@ -288,21 +228,9 @@ class Monitor:
         state.tied_since = min(state.tied_since, now) if tied else math.inf
         if self._suspect(now, nic, state):
             return True
-        if state.health == 1.0:
-            return False
-        self._note_underload(now, nic, window, backlog)
-        if self._is_still_slow(nic, state, window):
-            state.still_slow_at = now
-        seen = self._evidence(nic, window)
-        if seen is not None:
-            state.evidence_at = now
-            state.samples.append((now, seen))
-            while state.samples[0][0] < now - 2.1 * self._period(self.settings.steady_up):
-                state.samples.popleft()
-        ways_up = (self._raise_if_steady, self._raise_if_probed, self._raise_if_underloaded, self._retry)
-        return any(way(now, state) for way in ways_up)
+        return state.health < 1.0 and self._recovery.consider(now, nic, state, window, backlog)
 
-    def _suspect(self, now: float, nic: Nic, state: _Nic) -> bool:
+    def _suspect(self, now: float, nic: Nic, state: NicState) -> bool:
         if (shown := self._shown_by_probes(now, nic, state)) is not None and self._is_singled_out(nic, shown):
             return self._mark(now, nic, shown)
         if self._is_shown_by_failover(now, nic, state):
@@ -324,7 +252,7 @@ class Monitor:
         return left is not None and self._mark(now, nic, left)
 
     def _mark(self, now: float, nic: Nic, left: float) -> bool:
-        return self._lower(now, self._nics[nic], _rounded_down(left))
+        return self._lower(now, self._nics[nic], health_step(left))
 
     def _is_singled_out(self, nic: Nic, left: float) -> bool:
         """Whether slow probes can be laid to a NIC, rather than to its partners or the network between them."""
@@ -377,11 +305,11 @@ class Monitor:
         rivals = [self._nics[other] for other in suspicion.rivals if other in self._suspicions]
         if len(suspicion.rivals) > 1 or now - suspicion.since >= self.settings.confirm_timeout:
             return False
-        return suspicion.health > _PROBE_DEGRADED and any(
+        return suspicion.health > PROBE_DEGRADED and any(
             its.answered_at < suspicion.since or its.answer < suspicion.health / 2 for its in rivals
         )
 
-    def _note_avoided(self, now: float, nic: Nic, state: _Nic) -> None:
+    def _note_avoided(self, now: float, nic: Nic, state: NicState) -> None:
         """Tracks since when failover avoids an unmarked NIC, and keeps only the probes of that period.
 
         Failover tries the NIC again from time to time. Such gaps do not end the period.
@@ -397,7 +325,7 @@ class Monitor:
             for way in state.probed:
                 way.clear()
 
-    def _shown_by_probes(self, now: float, nic: Nic, state: _Nic) -> float | None:
+    def _shown_by_probes(self, now: float, nic: Nic, state: NicState) -> float | None:
         """Returns the probe result of a NIC that failover avoids, if it is very low and contention does not
         explain it.
         """
@@ -409,14 +337,14 @@ class Monitor:
             return None
         fine = self._seen.fine
         carried = float(fine.moved[way][nic]) if self._seen.capacity.is_known and fine.busy[way][nic] else 0.0
-        return best if best <= _PROBE_DEGRADED and carried < max(_PROBE_DEGRADED, 2 * best) else None
+        return best if best <= PROBE_DEGRADED and carried < max(PROBE_DEGRADED, 2 * best) else None
 
-    def _is_shown_by_failover(self, now: float, nic: Nic, state: _Nic) -> bool:
+    def _is_shown_by_failover(self, now: float, nic: Nic, state: NicState) -> bool:
         """Whether failover keeps avoiding a NIC that is too fast for probes, which leaves no other evidence."""
         is_lasting = state.avoided_at == now and now - state.steadily_avoided_since >= self.settings.confirm_timeout
         return state.is_capped and is_lasting and not self._causes.is_whole_host(nic, 0.0, self.marked)
 
-    def _loses_tie(self, now: float, nic: Nic, state: _Nic) -> bool:
+    def _loses_tie(self, now: float, nic: Nic, state: NicState) -> bool:
         """Whether a tied NIC is blamed. After a timeout all are, except those that probes have found healthy."""
         if nic not in self._seen.ties or state.healthy_at >= state.tied_since:
             return False
@@ -424,7 +352,7 @@ class Monitor:
         alone = bool(rivals) and all(its.healthy_at >= its.tied_since for its in rivals)
         return alone or now - state.tied_since >= self.settings.tie_timeout
 
-    def _lower(self, now: float, state: _Nic, left: float) -> bool:
+    def _lower(self, now: float, state: NicState, left: float) -> bool:
         settings = self.settings
         if left >= state.health:
             return False
@@ -436,7 +364,7 @@ class Monitor:
             state.retry_backoff = state.recovery_backoff = 0.0  # unrelated to the previous fault
         elif now - state.recovered_at < _RELAPSE_SECONDS:
             state.recovery_backoff = min(2 * max(state.recovery_backoff, settings.steady_up), settings.max_backoff)
-        return self._set(now, state, left)
+        return state.set_health(now, left)
 
     def _take_probe(self, now: float, flow: AnyFlow, probe: Probe) -> None:
         """Attributes a probe to one end if the other end is healthy. Any result postpones a retry."""
@@ -459,31 +387,9 @@ class Monitor:
                     suspicion.take_probe(way, part, probe.rate, probe[2 - way])
             is_telling = is_healthy or is_cable or probe.is_capped or partner not in self.marked
             if state.health < 1.0:
-                self._take_probe_of_marked(now, state, way, probe, is_telling)
+                self._recovery.take_probe_of_marked(now, state, way, probe, is_telling)
             elif state.avoided_since < math.inf and is_telling:
-                self._note_probe(now, state, way, 1.0 if probe.is_capped else part)
-
-    def _take_probe_of_marked(self, now: float, state: _Nic, way: int, probe: Probe, is_telling: bool) -> None:
-        """A probe cannot show more than its reach, or its share of a busy partner.
-
-        If that is far above the NIC's health and its recent probes, the NIC is tried at full speed, unless such a trial
-        has failed before.
-        """
-        part, known = probe.carried(way), max((state.health, *state.probed[way]))
-        least = 0.0 if probe.is_capped else _PROBE_DEGRADED
-        is_far_above = (part >= max(least, 2 * known) or known == 1.0) and not state.recovery_backoff
-        is_held_back = probe.carried(1 - way) >= PROBE_HEALTHY and not state.recovery_backoff
-        clearly_more = state.health + min(_CLEARLY_MORE, (1 - state.health) / 4)
-        if is_far_above and (probe.is_capped or (is_telling and probe[2 - way] >= _BUSY_PARTNER and known < 1.0)):
-            part, state.recovered_at = 1.0, now
-        elif probe.is_capped and part < PROBE_HEALTHY:
-            state.probed[way].clear()  # as without probes, only a trial in a plan can tell
-            state.capped_at[way] = now
-            return
-        elif is_held_back and clearly_more <= part < self._worth_a_raise(state):
-            part, state.recovered_at = self._worth_a_raise(state), now  # it must not count as a slow probe
-        if is_telling:
-            self._note_probe(now, state, way, part)
+                self._recovery.note_probe(now, state, way, 1.0 if probe.is_capped else part)
 
     def _is_doubted(self, nic: Nic, way: int) -> bool:
         """Whether a slow probe may be the fault of this end."""
@@ -493,174 +399,19 @@ class Monitor:
         is_accused = nic in self._suspicions or nic in seen.avoided or nic in seen.steady.tied
         return is_accused and (not self._paths.of((nic, way)) or bool(self._paths.against((nic, way))))
 
-    def _note_probe(self, now: float, state: _Nic, way: int, part: float) -> None:
-        was_slow = self._slow_ways(state)
-        state.probed[way].append(part)
-        state.probed_at[way] = now
-        if way in self._slow_ways(state):
-            # Probes take bandwidth from the job, so they back off while the result is unchanged.
-            again = max(self.settings.steady_up, 2 * state.probe_again)
-            state.probe_again = min(again, self.settings.max_probe_interval)
-        elif way in was_slow:
-            state.probe_again = 0.0  # the other direction has probably recovered too
-
-    def _worth_a_raise(self, state: _Nic) -> float:
-        return min(PROBE_HEALTHY, max(self.settings.trial, self.settings.min_gain * state.health))
-
-    def _slow_ways(self, state: _Nic) -> list[int]:
-        """Returns the directions whose last probe gave no reason to raise the health."""
-        news = self._worth_a_raise(state)
-        return [way for way, results in enumerate(state.probed) if results and results[-1] < news]
-
-    def _ways_to_probe(self, now: float, state: _Nic) -> list[int]:
-        """While a marked NIC stays slow, only its slow directions are probed, in turn."""
-        if state.health == 1.0 and self._probing:  # failover may go on avoiding a NIC that probes have cleared
-            since = now - 2 * self.settings.max_probe_interval
-            is_cleared = (bool(results) and results[-1] > _PROBE_DEGRADED for results in state.probed)
-            return [way for way, cleared in enumerate(is_cleared) if not cleared or state.probed_at[way] < since]
-        slow = self._slow_ways(state)
-        ways = [way for way in range(2) if now - state.capped_at[way] >= self.settings.max_probe_interval]
-        if state.health == 1.0 or not slow:
-            return ways
-        if unknown := [way for way in ways if not state.probed[way]]:
-            return unknown
-        is_due = now - max(state.probed_at) >= state.probe_again
-        return [min(slow, key=state.probed_at.__getitem__)] if is_due else []
-
-    def _raise_if_probed(self, now: float, state: _Nic) -> bool:
-        """Raises health from probes. A probe is a lower bound, so the best of the recent ones counts.
-
-        A result below full speed needs several probes, because a recovering NIC first drains its queue.
-        """
-        if not all(state.probed):
-            return False
-        least = min(max(way) for way in state.probed)
-        if least >= PROBE_HEALTHY:
-            state.retry_backoff = 0.0
-            return self._set(now, state, 1.0) if state.is_rising else self._raise(now, state, 1.0)
-        enough = all(len(way) == _PROBES and statistics.median(way) >= self.settings.trial for way in state.probed)
-        return enough and self._raise(now, state, PROBE_DISCOUNT * least)
-
-    def _raise(self, now: float, state: _Nic, left: float) -> bool:
-        """Raises a NIC's health if the gain is large enough."""
-        settings = self.settings
-        left = 1.0 if left >= FULL else _rounded_down(left)
-        if now - state.changed_at < settings.dwell or left <= state.health:
-            return False
-        if left < min(1.0, settings.min_gain * state.health):
-            return False
-        state.retry_backoff = 0.0
-        return self._set(now, state, left)
-
-    def _note_underload(self, now: float, nic: Nic, window: Window, typical: float) -> None:
-        """Records whether a marked NIC is underloaded.
-
-        A plan loads it in proportion to its health, so it should be backlogged as long as the others. A much shorter
-        backlog means that the NIC is faster than estimated.
-        """
-        state = self._nics[nic]
-        busy = max(window.busy[0][nic], window.busy[1][nic])
-        if typical < BUSY and nic not in window.avoided:
-            return
-        state.underloads.append((now, 1.0 if nic in window.avoided else float(busy) / typical))
-        while state.underloads[0][0] < now - 2 * _MAX_UNDERLOAD_SECONDS:
-            state.underloads.popleft()
-
-    def _period(self, seconds: float) -> float:
-        """Lengthens a period so that it has enough windows, which are long in large jobs."""
-        return max(seconds, (self.settings.windows_up + 1) * self._seen.window_seconds)
-
-    def _is_underloaded(self, now: float, state: _Nic, seconds: float) -> bool:
-        """Whether the NIC was underloaded in most windows of the last `seconds`."""
-        seconds = self._period(seconds)
-        # A recovered NIC is backlogged for the fraction `health` of the others' time; a degraded one for all of it.
-        part = max(self.settings.underload_threshold, (1 + state.health) / 2)
-        recent = [backlog < part for at, backlog in state.underloads if at >= now - seconds]
-        covered = bool(recent) and state.underloads[0][0] <= now - 0.9 * seconds
-        return covered and len(recent) >= self.settings.windows_up and float(np.mean(recent)) >= _MOSTLY
-
-    def _raise_if_underloaded(self, now: float, state: _Nic) -> bool:
-        settings = self.settings
-        backoff = max(state.recovery_backoff, settings.steady_up)
-        # Plans leave a weak NIC out, unless the other paths between two hosts are weak too.
-        is_unused = state.health < settings.trial and state.evidence_at - state.changed_at < 2 * settings.steady_up
-        if is_unused or now - state.changed_at < backoff:
-            return False
-        if self._probing and self._slow_ways(state):
-            return False  # plans also underload a NIC on purpose, and a probe has measured this one
-        # Plans that spread messages evenly backlog all NICs alike and give no evidence, so eventually raise anyway.
-        blind = (
-            bool(state.underloads)
-            and now - max(state.changed_at, *state.probed_at) >= settings.blind_recovery * backoff
-        )
-        if not blind and not self._is_underloaded(now, state, min(backoff, _MAX_UNDERLOAD_SECONDS)):
-            return False
-        state.recovered_at = now
-        more = 2.0 if blind else settings.recovery_factor
-        return self._set(now, state, min(1.0, max(_rounded_down(more * state.health), state.health + 1 / STEPS)))
-
-    def _is_still_slow(self, nic: Nic, state: _Nic, window: Window) -> bool:
-        """Whether a marked NIC was backlogged throughout, at a speed that would not be worth a raise."""
-        limit = min(PROBE_HEALTHY, self.settings.min_gain * state.health)
-        is_used = state.health >= self.settings.trial
-        return is_used and any(window.busy[way][nic] >= FULL and window.at_most[way][nic] < limit for way in range(2))
-
-    def _evidence(self, nic: Nic, window: Window) -> float | None:
-        """Returns a marked NIC's measured speed in the slower direction in use; None without evidence."""
-        if nic in window.avoided:
-            return None
-        return min((window.speed(nic, way) for way in range(2) if window.moved[way][nic] >= _MIN_LOAD), default=None)
-
-    def _raise_if_steady(self, now: float, state: _Nic) -> bool:
-        """Raises health to 1 after one steady period, or to the measured value after two."""
-        for periods, least in ((1, FULL), (2, 0.0)):
-            since = now - periods * self._period(self.settings.steady_up)
-            recent = [seen for at, seen in state.samples if at >= since]
-            if len(recent) < self.settings.windows_up or state.samples[0][0] > since:
-                return False
-            if (left := float(np.percentile(recent, 10))) >= least and self._raise(now, state, left):
-                return True
-        return False
-
-    def _retry(self, now: float, state: _Nic) -> bool:
-        """Raises the health of a marked NIC that has long given no evidence, so that plans use it more.
-
-        An unused NIC gives no evidence, and neither does one that is never backlogged.
-        """
-        settings = self.settings
-        state.retry_backoff = state.retry_backoff or settings.retry_backoff
-        weak = state.health < settings.trial
-        backoff = state.retry_backoff if weak else state.retry_backoff * settings.backoff_factor_in_use
-        # A probe that cannot fill a NIC is no reason to wait, unless even that is slow.
-        probed_at = () if self._paths.are_too_fast and not self._slow_ways(state) else state.probed_at
-        if now - max(state.evidence_at, *probed_at, state.changed_at) < backoff:
-            return False
-        state.retry_backoff = min(2 * state.retry_backoff, settings.max_backoff)
-        return self._set(now, state, settings.trial if weak else min(1.0, 2 * state.health))
-
-    def _set(self, now: float, state: _Nic, health: float) -> bool:
-        state.is_rising = health > state.health
-        state.health, state.changed_at = health, now
-        state.samples.clear()
-        for way in state.probed:
-            way.clear()
-        state.probe_again = 0.0
-        state.underloads.clear()
-        return True
-
     def _wanted_probes(self, now: float, window: Window, backlog: float) -> set[Path]:
         """Returns the paths to probe: those of tied NICs, and of marked NICs that may have recovered."""
         settings = self.settings
         states = ((nic, self._nics[nic]) for nic in self._active)
         avoided = {nic for nic, state in states if state.avoided_at - state.avoided_since >= settings.steady_up / 4}
-        uncertain = {nic for nic in self.marked if self._may_have_recovered(now, self._nics[nic], backlog)}
+        uncertain = {nic for nic in self.marked if self._recovery.may_have_recovered(now, self._nics[nic], backlog)}
         wanted: set[Path] = set()
         # With `probing`, a tie that lasts becomes a suspicion.
         suspected = set(self._suspicions)
         asked = uncertain | (avoided - suspected) | (set() if self._probing else window.tied)
         for nic in asked | suspected:
             state, suspicion = self._nics[nic], self._suspicions.get(nic)
-            ways = set(self._ways_to_probe(now, state) if nic in asked else ())
+            ways = set(self._recovery.ways_to_probe(now, state) if nic in asked else ())
             if suspicion is not None:
                 ways.add(suspicion.way)
             partners = {way: self._partner(now, nic, way) for way in ways}
@@ -675,19 +426,6 @@ class Monitor:
             wanted | self._slow_paths.probes | {path for path in others if not is_pressing or urgent.isdisjoint(path)}
         )
 
-    def _may_have_recovered(self, now: float, state: _Nic, backlog: float) -> bool:
-        """Whether a marked NIC is silent, underloaded or rising.
-
-        If the healthy NICs have little `backlog`, an underload cannot show, and probes cost the job little.
-        """
-        period = self.settings.steady_up
-        return now - state.still_slow_at >= period and (
-            now - max(state.evidence_at, state.changed_at) >= period
-            or self._is_underloaded(now, state, period / 2)
-            or 0 < backlog < BUSY
-            or (state.is_rising and not all(state.probed))
-        )
-
     def _partner(self, now: float, nic: Nic, way: int) -> Nic | None:
         """Returns the NIC to probe one direction with. A marked NIC changes partners, since one path may be slow."""
         # What the probes have shown so far, if only the survey is left to do.
@@ -699,7 +437,3 @@ class Monitor:
         return self._paths.partner(
             (nic, way), self.named, lambda other: self._is_doubted(other, 1 - way), rotate=nic in self.marked
         )
-
-
-def _rounded_down(health: float) -> float:
-    return float(rounded_down(np.float64(health)))

@@ -444,8 +444,9 @@ class Paths:
         return min(self.candidates(nic, without), key=order, default=None)
 
     def control(self, end: End, marked: Collection[Nic]) -> Path | None:
-        """Returns the path whose probe is most likely to clear an end."""
-        slow = {partner for partner, reading in self.of(end).items() if reading.is_firm}
+        """Returns the path whose probe is most likely to clear an end. A starved agent may slow a single probe."""
+        readings = self.of(end).items()
+        slow = {partner for partner, each in readings if each.is_used or each.probes > (each.rate >= STARVED)}
         other = self.partner(end, (), lambda nic: nic in marked or nic in slow, rotate=False)
         return None if other is None else path_of(end, other)
 
