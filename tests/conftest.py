@@ -7,10 +7,13 @@ Those of tests/emu that take the system's GPUs run in a second one, because a pr
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
 import subprocess
+import tempfile
+import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -34,8 +37,8 @@ settings.load_profile("any-machine")
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 UNIT = REPOSITORY / "tests" / "unit"
-# Seconds for the C++ tests of one file. After that, the report names the test that hung.
-PROGRAM_LIMIT = 600
+# Seconds for which a C++ test may print nothing. After that, the report names it as the one that hung.
+SILENCE_LIMIT = 600
 # Folders and files with long tests run first, so that the short ones even out the workers at the end.
 LONGEST_FIRST = ("torch/", "unit/test_readme_commands.py", "cluster/", "device/", "unit/cli/", "process/", "emu/")
 
@@ -93,22 +96,20 @@ def tests_of(source: Path) -> list[str]:
 def run_program(program: Path, tests: Iterable[str], variables: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """Run some tests of a program; return each one's verdict (OK, FAILED or SKIPPED) and output, even if it crashes."""
     command = [str(program), "--gtest_color=no", f"--gtest_filter={':'.join(tests)}"]
-    try:
-        done = subprocess.run(
-            command,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-            timeout=PROGRAM_LIMIT,
-            env={**with_nvrtc(settings_free(os.environ)), **variables},
-        )
-        text, ending = done.stdout, describe_exit(done.returncode)
-    except subprocess.TimeoutExpired as late:
-        output = late.stdout or b""
-        text = output.decode(errors="replace") if isinstance(output, bytes) else output
-        ending = f"the program was killed after {PROGRAM_LIMIT} s"
-    return parse_output(text, ending)
+    environment = {**with_nvrtc(settings_free(os.environ)), **variables}
+    with tempfile.TemporaryFile("w+", errors="replace") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, env=environment)
+        try:
+            while process.poll() is None and time.time() - os.fstat(output.fileno()).st_mtime < SILENCE_LIMIT:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(1)
+            code = process.poll()
+        finally:
+            process.kill()
+            process.wait()
+        output.seek(0)
+        ending = f"the program was killed after {SILENCE_LIMIT} s of silence" if code is None else describe_exit(code)
+        return parse_output(output.read(), ending)
 
 
 def settings_free(environment: Mapping[str, str]) -> dict[str, str]:
