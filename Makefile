@@ -59,13 +59,17 @@ AARCH64_TESTS ?= kernels transport engines
 comma := ,
 space := $(subst ,, )
 
-.PHONY: help demo finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
+.PHONY: help demo demo-gpu finetune test test-all test-cuda test-nccl test-real-nccl test-torch-nccl test-stand-in test-rdma test-rdma-chaos test-seeds test-aarch64 test-wheel lint format tidy build gtest tests-build bench docs wheel asan tsan sanitized sanitized-build clean distclean
 
 help:  ## list the commands
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo build  ## set up, then watch collectives, training, and a job that heals itself
 	@$(BIN)/theseus demo
+
+demo-gpu: $(VENV)/.dev tests-build  ## watch a job on NVIDIA's NCCL heal, on emulated GPUs; draws out/demo-gpu.png
+	@$(BIN)/python tests/gpu_machine/nccl_wheel.py $(REAL_NCCL) $(lastword $(NCCL_RELEASES))
+	@$(BIN)/python -m benchmarks nccl_healing --quick --picture out/demo-gpu.png
 
 finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts while a NIC gets slow (FINETUNE_ARGS=--help)
 	@$(BIN)/python examples/08_finetune/run.py $(FINETUNE_ARGS)

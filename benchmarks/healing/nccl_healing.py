@@ -38,7 +38,7 @@ class Job:
         self._cluster, self._orders, self._fraction = cluster, 0, 1.0
         self._name = "under Theseus" if launcher else "NCCL alone"
         self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
-        cluster.start("loops.as_told", launcher, {**SIMPLE, "THESEUS_NCCL_CHUNK_BYTES": str(64 << 20)})
+        cluster.start("loops.as_told", launcher, SIMPLE)
 
     def call(self, collective: Collective, *, warm: bool = False) -> float:
         """Returns the seconds of a call on its slowest rank. `warm`: an equal call directly precedes it."""

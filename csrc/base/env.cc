@@ -144,10 +144,17 @@ Status normalize_words(int index, std::string& text) {
     }
   }
   if (*words->choices == '\0') return {};
-  text = text.empty() ? kRows[index].default_text : lower(unquoted(text));
-  std::replace(text.begin(), text.end(), '_', '-');
-  const std::string listed = std::string(", ") + words->choices + ",";
-  if (text.find(',') == std::string::npos && listed.find(", " + text + ",") != std::string::npos) return {};
+  const auto folded = [](const std::string& word) {
+    std::string small = lower(word);
+    std::ranges::replace(small, '_', '-');
+    return ", " + small + ",";
+  };
+  const std::string given = text.empty() ? kRows[index].default_text : unquoted(text);
+  const size_t at = folded(words->choices).find(folded(given));
+  if (at != std::string::npos && given.find(',') == std::string::npos) {
+    text.assign(words->choices + at, given.size());
+    return {};
+  }
   return Status::argument(std::string("none of ") + words->choices);
 }
 

@@ -57,6 +57,13 @@ def reduce_scatter(rank, comm, turn):
     return own, blocks_of(0, COUNT)[rank.number * block :][:block] * 10
 
 
+def all_to_all(rank, comm, _):
+    block, data = COUNT // 4, rank.on_gpu(blocks_of(rank.number, COUNT))
+    result = rank.on_gpu(np.zeros(COUNT, np.float32))
+    rank.check(rank.nccl.ncclAlltoAll(pointer(data), pointer(result), size(block), FLOAT32, comm, rank.stream))
+    return result, np.concatenate([blocks_of(each, COUNT)[rank.number * block :][:block] for each in range(4)])
+
+
 def launches_of(rank, comm, call, turn):
     """Makes and checks one call. Returns the number of NCCL's kernels on rank 0."""
     before = rank.cuda.fake_nccl_launches()
@@ -67,13 +74,15 @@ def launches_of(rank, comm, call, turn):
     return int(rank.meet(b"%d" % (rank.cuda.fake_nccl_launches() - before)))
 
 
-def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy"):
-    """Repeats each call until it has run twice as a pipeline of at least three chunks."""
+def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy", launches=(9, 60)):
+    """Repeats each call until it has run twice as a pipeline. `launches`: its fewest and most kernels."""
     comm = rank.join(blocking=blocking)
     for name in calls:
         healed = 0
         for turn in itertools.count():
-            healed += launches_of(rank, comm, globals()[name], turn) >= 9
+            launched = launches_of(rank, comm, globals()[name], turn)
+            assert launched <= launches[1]
+            healed += launched >= launches[0]
             if healed == 2:
                 break
             time.sleep(0.3 if turn > 6 else 0)  # leaves the cores to the preparation

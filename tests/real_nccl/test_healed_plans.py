@@ -21,14 +21,16 @@ def slow_nic(tmp_path):
 
 
 def test_healed_plans_give_the_results_of_their_collectives(newest, slow_nic):
-    calls = ["all_reduce", "all_gather", "reduce_scatter", "scaled_all_reduce"]
+    calls = ["all_reduce", "all_gather", "reduce_scatter", "all_to_all", "scaled_all_reduce"]
     run(newest, "nccl", "healed_cases.healed_calls", 4, 2, slow_nic, 300, calls=calls)
 
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("blocking", "ending"), [(0, "ncclCommAbort"), (1, "ncclCommDestroy")])
 def test_healed_plans_on_the_oldest_release(oldest, slow_nic, blocking, ending):
-    arguments = {"calls": ["reduce_scatter"], "blocking": blocking, "ending": ending}
+    """With the default size of chunks, so that there is one."""
+    del slow_nic["THESEUS_NCCL_CHUNK_BYTES"]
+    arguments = {"calls": ["reduce_scatter"], "blocking": blocking, "ending": ending, "launches": (3, 12)}
     run(oldest, "nccl", "healed_cases.healed_calls", 4, 2, slow_nic, 300, **arguments)
 
 

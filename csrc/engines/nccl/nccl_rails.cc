@@ -57,6 +57,16 @@ Status submit_group(const RailStage& stage, std::span<const RailCall> calls, con
   return stage.comm.settle(check);
 }
 
+// A byte to and from every rank.
+std::vector<RailCall> exchange_with_all(const RealComm& comm) {
+  std::vector<RailCall> calls;
+  for (int peer = 0; peer < comm.place().ranks; ++peer) {
+    calls.push_back({Collective::SendRecv, {}, {}, 1, peer, true});
+    calls.push_back({Collective::SendRecv, {}, {RailCall::Buffer::Scratch, 1}, 1, peer});
+  }
+  return calls;
+}
+
 }  // namespace
 
 NcclRails::NcclRails(cuda::Driver& driver, const Team& team, RealComm::Place place, Bulletin& bulletin)
@@ -82,7 +92,7 @@ NcclRails::~NcclRails() {
     if (event != nullptr) (void)driver_.destroy_event(place_.device, event);
   }
   if (rail_stream_ != nullptr) (void)driver_.destroy_stream(place_.device, rail_stream_);
-  cuda::DeferredFreeList::of(driver_, place_.device).add_memory(scratch_);
+  release();
 }
 
 std::optional<Status> NcclRails::outcome() const {
@@ -140,10 +150,12 @@ Status NcclRails::supervise() {
 // The communicators are new ones, because NCCL cannot split one while the program's calls run on it.
 Status NcclRails::create(const Deadline& deadline) {
   const uint32_t chunk_key = key_of(place_.ranks, RailKey::ChunkBytes);
-  if (place_.rank == 0) bulletin_.post(chunk_key, WireWriter().number(settings::nccl_chunk_bytes()).take());
+  if (place_.rank == 0)
+    bulletin_.post(chunk_key, WireWriter().number(static_cast<uint32_t>(settings::nccl_chunk_bytes())).take());
   const Result<std::string> chunk = bulletin_.await(chunk_key, "rank 0's chunk size", deadline);
   if (!chunk.ok()) return chunk.status();
-  chunk_bytes_ = static_cast<size_t>(std::max<int64_t>(WireReader(*chunk).number<int64_t>(), 1));
+  chunk_bytes_ = WireReader(*chunk).number<uint32_t>();
+  if (chunk_bytes_ == 0) return Status::internal("rank 0 sent a malformed chunk size");
 
   const std::vector<int>& host =
       *std::ranges::find_if(hosts_, [this](const auto& each) { return std::ranges::count(each, place_.rank) > 0; });
@@ -186,7 +198,7 @@ Status NcclRails::join(std::unique_ptr<RealComm>& comm, const std::vector<int>& 
 
 Status NcclRails::allocate() {
   const size_t bytes = 2 * rail_scratch_bytes(chunk_bytes_, hosts_.size());
-  const Result<void*> scratch = driver_.allocate(place_.device, bytes);
+  const Result<void*> scratch = cuda::DeferredFreeList::of(driver_, place_.device).allocate(bytes);
   if (!scratch.ok()) return scratch.status();
   scratch_ = *scratch;
   scratch_bytes_ = bytes;
@@ -220,11 +232,8 @@ Status NcclRails::warm_up(const std::function<Status()>& check) {
                                      {Collective::AllGather, own, {}, 1},
                                      {Collective::ReduceScatter, {}, own, 1},
                                      {Collective::Broadcast, {}, {}, 1}};
-  std::vector<RailCall> inside{{Collective::Reduce, {}, {}, 1}};
-  for (int peer = 0; peer < host_->place().ranks; ++peer) {
-    inside.push_back({Collective::SendRecv, {}, {}, 1, peer, true});
-    inside.push_back({Collective::SendRecv, {}, {RailCall::Buffer::Scratch, 1}, 1, peer});
-  }
+  std::vector<RailCall> inside = exchange_with_all(*host_);
+  inside.push_back({Collective::Reduce, {}, {}, 1});
   const nccl::Call bytes{.type = DataType::Uint8};
   NcclActivity activity(driver_, place_.device, /*always=*/true);
   activity.begin();
@@ -232,6 +241,8 @@ Status NcclRails::warm_up(const std::function<Status()>& check) {
   for (const RailCall& call : across) {
     if (status.ok()) status = submit_group({*rail_, rail_stream_, {}}, {&call, 1}, bytes, scratch_, check);
   }
+  if (status.ok() && has_rail_program(Collective::AllToAll, hosts_.size()))
+    status = submit_group({*rail_, rail_stream_, {}}, exchange_with_all(*rail_), bytes, scratch_, check);
   const Status marked = activity.end(rail_stream_);
   THESEUS_TRY(status);
   THESEUS_TRY(marked);

@@ -81,7 +81,7 @@ Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, 
   Result<ResourceTree::Lease> lease = plan == nullptr ? ResourceTree::Lease() : walk(call, op, *plan);
   if (!lease.ok()) return lease.status();
   Selected selected = report(call, op, *picked, std::move(*lease), id);
-  if (op.cacheable && picked->cacheable && !picked->on_rails) cache_.insert(call, selected.selection);
+  if (op.cacheable && picked->cacheable) cache_.insert(call, selected.selection);
   return selected;
 }
 

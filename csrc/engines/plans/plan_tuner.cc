@@ -78,7 +78,8 @@ bool PlanTuner::races_healing(const Call& call) const {
 
 // An average of integers would be rounded twice.
 bool PlanTuner::can_use_rails(const Call& call) const {
-  return call.nccl && has_slow_nic() && rails_ != nullptr && has_rail_program(call.request.collective) &&
+  return call.nccl && has_slow_nic() && rails_ != nullptr &&
+         has_rail_program(call.request.collective, static_cast<size_t>(summary_.hosts)) &&
          call.request.bytes >= kLeastRailProgramBytes && !call.divides;
 }
 
@@ -329,9 +330,12 @@ void PlanTuner::follow_health() {
   health_ = std::move(health);
   const std::vector<uint64_t> before = std::exchange(speeds_, nic_speeds());
   if (speeds_ == before) return;
-  const Result<RailShares> shares = has_shared_process(team_) ? Status::usage("a process has several of its ranks")
-                                                              : theseus::rail_shares(team_.topology, health_);
-  shares_ = shares.ok() ? std::make_shared<const RailShares>(*shares) : nullptr;
+  const Result<std::vector<uint64_t>> shares = has_shared_process(team_)
+                                                   ? Status::usage("a process has several of its ranks")
+                                                   : rail_weights(team_.topology, health_);
+  shares_ = shares.ok()
+                ? std::make_shared<const RailShares>(RailShares{*shares, installed_nic_rate(adaptation_.installed())})
+                : nullptr;
   refusal_ = shares.status().message();
   const auto is_slow = [](uint64_t speed) { return speed < NicHealth::kFullSpeed; };
   const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);

@@ -177,8 +177,7 @@ void EngineSet::add_nccl(std::unique_ptr<RealComm> comm) {
 Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm) {
   if (comm != nullptr) add_nccl(std::move(comm));
   DataPath& path = *path_for(/*on_gpu=*/true);
-  nccl_heals_ = settings::nccl_chunk_bytes() > 0 && has_nccl(team.library) && path.adaptation() != nullptr &&
-                summary_of(team.topology).hosts > 1;
+  nccl_heals_ = has_nccl(team.library) && path.adaptation() != nullptr && summary_of(team.topology).hosts > 1;
   if (nccl_heals_) path.use_nccl(*nccl());
   rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_};
   unchecked_ = follows_buffers_ ? 0 : rules_.forwarded;

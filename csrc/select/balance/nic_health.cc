@@ -26,6 +26,13 @@ std::vector<uint64_t> useful_speeds(const Topology& topology, const NicHealth& h
   return speeds;
 }
 
+std::span<const double> attribute_values(const Snapshot& context, std::string_view name) {
+  for (const Attribute& attribute : context.attributes) {
+    if (attribute.definition.name == name) return attribute.values;
+  }
+  return {};
+}
+
 }  // namespace
 
 NicHealth::NicHealth(std::span<const double> health, std::span<const double> ids) {
@@ -42,13 +49,13 @@ uint64_t NicHealth::speed_of(NicId nic) const {
 }
 
 NicHealth installed_health(const Snapshot& context) {
-  const auto values_of = [&](std::string_view name) -> std::span<const double> {
-    for (const Attribute& attribute : context.attributes) {
-      if (attribute.definition.name == name) return attribute.values;
-    }
-    return {};
-  };
-  return {values_of(kHealthAttribute), values_of(kNicIdsAttribute)};
+  return {attribute_values(context, kHealthAttribute), attribute_values(context, kNicIdsAttribute)};
+}
+
+uint64_t installed_nic_rate(const Snapshot& context) {
+  constexpr double kFastest = 1e15;
+  const std::span<const double> values = attribute_values(context, "nic_capacity");
+  return !values.empty() && values[0] > 0 && values[0] < kFastest ? static_cast<uint64_t>(values[0]) : 0;
 }
 
 bool is_left_out(uint64_t speed, uint64_t part, uint64_t total) {

@@ -36,6 +36,8 @@ class NicHealth {
 };
 
 NicHealth installed_health(const Snapshot& context);
+// The bytes per second that the agents have seen a healthy NIC reach; 0: unknown.
+uint64_t installed_nic_rate(const Snapshot& context);
 
 // is_dispensable() of a speed in units of NicHealth::kFullSpeed.
 bool is_left_out(uint64_t speed, uint64_t part, uint64_t total);

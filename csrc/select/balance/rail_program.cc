@@ -13,6 +13,17 @@ constexpr size_t kRailUnitBytes = 128;
 
 size_t parts_needed(size_t total, size_t part) { return (total + part - 1) / part; }
 
+// With n chunks, 1/n of the work inside the hosts is not overlapped, and launches cost n times. That work takes about
+// as long as the network's, so the sum is least at the root of their ratio.
+size_t pipeline_depth(size_t rail_bytes, uint64_t nic_rate) {
+  constexpr uint64_t kChunksPerSecond = 20'000;  // that a rank can launch
+  constexpr size_t kDeepest = 16;
+  const __uint128_t ratio = nic_rate == 0 ? 0 : __uint128_t{rail_bytes} * kChunksPerSecond / nic_rate;
+  size_t depth = 1;
+  while (depth < kDeepest && __uint128_t{depth + 1} * (depth + 1) <= ratio) ++depth;
+  return depth;
+}
+
 // Ranks that list the same NICs get them from NCCL by distance, which on common machines follows the order of both.
 uint64_t speed_of_place(const Topology& topology, const NicHealth& health, const std::vector<int>& host, size_t place) {
   const bool shared = nic_of(topology, host.front(), 0) == nic_of(topology, host.back(), 0);
@@ -28,7 +39,7 @@ uint64_t speed_of_place(const Topology& topology, const NicHealth& health, const
 
 }  // namespace
 
-Result<RailShares> rail_shares(const Topology& topology, const NicHealth& health) {
+Result<std::vector<uint64_t>> rail_weights(const Topology& topology, const NicHealth& health) {
   const std::vector<std::vector<int>> hosts = ranks_by_host(topology);
   const size_t rails = hosts.front().size();
   if (!topology.cables.empty()) return Status::usage("its hosts have no switch");
@@ -36,7 +47,7 @@ Result<RailShares> rail_shares(const Topology& topology, const NicHealth& health
     return Status::usage("its hosts have different numbers of ranks");
   }
   if (rails == 1) return Status::usage("it has one rank on each host, so no other rank can carry that rank's data");
-  RailShares shares(rails, NicHealth::kFullSpeed);
+  std::vector<uint64_t> shares(rails, NicHealth::kFullSpeed);
   for (const std::vector<int>& host : hosts) {
     for (size_t rail = 0; rail < rails; ++rail) {
       shares[rail] = std::min(shares[rail], speed_of_place(topology, health, host, rail));
@@ -51,17 +62,21 @@ Result<RailShares> rail_shares(const Topology& topology, const NicHealth& health
   return shares;
 }
 
-bool has_rail_program(Collective collective) {
+// An AllToAll connects each rank to all of its rail in advance, which is too much in a large job that may never make
+// one.
+bool has_rail_program(Collective collective, size_t hosts) {
+  constexpr size_t kMostHostsOfAllToAll = 64;
   return collective == Collective::AllReduce || collective == Collective::AllGather ||
-         collective == Collective::ReduceScatter;
+         collective == Collective::ReduceScatter ||
+         (collective == Collective::AllToAll && hosts <= kMostHostsOfAllToAll);
 }
 
 // A rail seldom has more than half of a chunk; if it does, there are more chunks.
 size_t rail_scratch_bytes(size_t chunk_bytes, size_t hosts) {
-  return std::max<size_t>(chunk_bytes / 2 / kRailUnitBytes, hosts) * kRailUnitBytes;
+  return std::max<size_t>(chunk_bytes / 2 / kRailUnitBytes, 2 * hosts) * kRailUnitBytes;
 }
 
-RailProgram::RailProgram(const std::vector<std::vector<int>>& hosts, int rank, std::span<const uint64_t> shares,
+RailProgram::RailProgram(const std::vector<std::vector<int>>& hosts, int rank, const RailShares& shares,
                          const RailRequest& request)
     : hosts_(hosts), request_(request), unit_(kRailUnitBytes / request.element_bytes), starts_{0} {
   for (size_t host = 0; host < hosts.size(); ++host) {
@@ -70,14 +85,17 @@ RailProgram::RailProgram(const std::vector<std::vector<int>>& hosts, int rank, s
       rail_ = static_cast<int>(own - hosts[host].begin());
     }
   }
+  const size_t rails = shares.weights.size();
   const bool in_blocks = request.collective != Collective::AllReduce;
-  length_ = in_blocks ? request.count * shares.size() : request.count;
-  const std::vector<uint64_t> units = apportion(parts_needed(length_, unit_), shares);
+  const bool exchanges = request.collective == Collective::AllToAll;
+  length_ = request.count * (in_blocks ? rails : 1) * (exchanges ? rails : 1);
+  const std::vector<uint64_t> units = apportion(parts_needed(length_, unit_), shares.weights);
   for (const uint64_t part : units) starts_.push_back(starts_.back() + part);
-  chunks_ = parts_needed(length_ * (in_blocks ? hosts.size() : 1) * request.element_bytes, request.chunk_bytes);
+  const size_t bytes = length_ * (in_blocks ? hosts.size() : 1) * request.element_bytes;
+  chunks_ = std::max(parts_needed(bytes, request.chunk_bytes), pipeline_depth(bytes / rails, shares.nic_rate));
   if (in_blocks) {
     const size_t room = rail_scratch_bytes(request.chunk_bytes, hosts.size()) / kRailUnitBytes / hosts.size();
-    chunks_ = std::max(chunks_, parts_needed(std::ranges::max(units), room));
+    chunks_ = std::max(chunks_, parts_needed(std::ranges::max(units), exchanges ? room / 2 : room));
   }
 }
 
@@ -111,10 +129,17 @@ RailChunk RailProgram::chunk(size_t number) const {
     switch (request_.collective) {
       case Collective::AllGather: add_all_gather(rail, range, chunk); break;
       case Collective::ReduceScatter: add_reduce_scatter(rail, range, chunk); break;
+      case Collective::AllToAll: add_all_to_all(rail, range, chunk); break;
       default: add_all_reduce(rail, range, chunk);
     }
   }
   return chunk;
+}
+
+void RailProgram::add_transfer(std::vector<RailCall>& calls, int sender, RailCall::Place from, int receiver,
+                               RailCall::Place to, size_t count) const {
+  if (sender == rail_) calls.push_back({Collective::SendRecv, from, {}, count, receiver, true});
+  if (receiver == rail_) calls.push_back({Collective::SendRecv, {}, to, count, sender});
 }
 
 void RailProgram::add_all_reduce(int rail, Range range, RailChunk& chunk) const {
@@ -128,14 +153,8 @@ void RailProgram::add_all_reduce(int rail, Range range, RailChunk& chunk) const 
 void RailProgram::add_all_gather(int rail, Range range, RailChunk& chunk) const {
   const size_t own = host_ * range.count;
   for (const Segment& segment : segments_of(range)) {
-    if (segment.owner == rail_) {
-      chunk.before.push_back(
-          {Collective::SendRecv, {RailBuffer::Input, segment.in_block}, {}, segment.count, rail, true});
-    }
-    if (rail == rail_) {
-      chunk.before.push_back(
-          {Collective::SendRecv, {}, {RailBuffer::Scratch, own + segment.in_range}, segment.count, segment.owner});
-    }
+    add_transfer(chunk.before, segment.owner, {RailBuffer::Input, segment.in_block}, rail,
+                 {RailBuffer::Scratch, own + segment.in_range}, segment.count);
     for (size_t host = 0; host < hosts_.size(); ++host) {
       const RailCall::Place from{RailBuffer::Scratch, host * range.count + segment.in_range};
       chunk.after.push_back(
@@ -153,19 +172,34 @@ void RailProgram::add_reduce_scatter(int rail, Range range, RailChunk& chunk) co
       chunk.before.push_back(
           {Collective::Reduce, {RailBuffer::Input, in_all_blocks(host, segment)}, to, segment.count, rail});
     }
-    if (rail == rail_) {
-      chunk.after.push_back({Collective::SendRecv,
-                             {RailBuffer::Scratch, own + segment.in_range},
-                             {},
-                             segment.count,
-                             segment.owner,
-                             true});
-    }
-    if (segment.owner == rail_) {
-      chunk.after.push_back({Collective::SendRecv, {}, {RailBuffer::Output, segment.in_block}, segment.count, rail});
-    }
+    add_transfer(chunk.after, rail, {RailBuffer::Scratch, own + segment.in_range}, segment.owner,
+                 {RailBuffer::Output, segment.in_block}, segment.count);
   }
   if (rail == rail_) chunk.across.push_back({Collective::ReduceScatter, {}, {RailBuffer::Scratch, own}, range.count});
+}
+
+// The scratch memory has the range for each host, and then that from each host.
+void RailProgram::add_all_to_all(int rail, Range range, RailChunk& chunk) const {
+  const auto rails = static_cast<int>(hosts_.front().size());
+  const std::vector<Segment> segments = segments_of(range);
+  for (size_t host = 0; host < hosts_.size(); ++host) {
+    const size_t out = host * range.count, in = (hosts_.size() + host) * range.count;
+    for (const Segment& segment : segments) {
+      const int sender = segment.owner / rails, receiver = segment.owner % rails;
+      const RailCall::Place from{RailBuffer::Input, in_all_blocks(host, {receiver, segment.in_block})};
+      const RailCall::Place to{RailBuffer::Output, in_all_blocks(host, {sender, segment.in_block})};
+      if (host == host_) {
+        add_transfer(chunk.before, sender, from, receiver, to, segment.count);
+        continue;
+      }
+      add_transfer(chunk.before, sender, from, rail, {RailBuffer::Scratch, out + segment.in_range}, segment.count);
+      add_transfer(chunk.after, rail, {RailBuffer::Scratch, in + segment.in_range}, receiver, to, segment.count);
+    }
+    if (rail != rail_ || host == host_) continue;
+    const auto peer = static_cast<int>(host);
+    chunk.across.push_back({Collective::SendRecv, {RailBuffer::Scratch, out}, {}, range.count, peer, true});
+    chunk.across.push_back({Collective::SendRecv, {}, {RailBuffer::Scratch, in}, range.count, peer});
+  }
 }
 
 }  // namespace theseus

@@ -6,7 +6,6 @@
 #pragma once
 
 #include <cstdint>
-#include <span>
 #include <vector>
 
 #include "base/result.h"
@@ -15,13 +14,16 @@
 
 namespace theseus {
 
-// The weight of each rail. An error says why no division helps these ranks.
-using RailShares = std::vector<uint64_t>;
-Result<RailShares> rail_shares(const Topology& topology, const NicHealth& health);
+struct RailShares {
+  std::vector<uint64_t> weights;  // by rail
+  uint64_t nic_rate = 0;          // bytes per second of a healthy NIC; 0: unknown
+};
+// An error says why no division helps these ranks.
+Result<std::vector<uint64_t>> rail_weights(const Topology& topology, const NicHealth& health);
 
 // Smaller requests are bound by latency, which the steps inside the hosts add to.
 inline constexpr uint64_t kLeastRailProgramBytes = 256 << 10;
-bool has_rail_program(Collective collective);
+bool has_rail_program(Collective collective, size_t hosts);
 
 // Offsets and counts are in elements.
 struct RailCall {
@@ -49,7 +51,7 @@ struct RailRequest {
   Collective collective = Collective::AllReduce;
   size_t count = 0;  // as NCCL defines it
   size_t element_bytes = 1;
-  // The data of a chunk, over all rails. A chunk takes at most rail_scratch_bytes() on a rank.
+  // The most data of a chunk, over all rails. A chunk takes at most rail_scratch_bytes() on a rank.
   size_t chunk_bytes = 0;
 };
 size_t rail_scratch_bytes(size_t chunk_bytes, size_t hosts);
@@ -57,21 +59,22 @@ size_t rail_scratch_bytes(size_t chunk_bytes, size_t hosts);
 class RailProgram {
  public:
   // `hosts`: see ranks_by_host(); each has a rank for each share. It outlives the program.
-  RailProgram(const std::vector<std::vector<int>>& hosts, int rank, std::span<const uint64_t> shares,
+  RailProgram(const std::vector<std::vector<int>>& hosts, int rank, const RailShares& shares,
               const RailRequest& request);
 
   size_t chunks() const { return chunks_; }
   RailChunk chunk(size_t number) const;
 
  private:
-  // Of the buffer of an AllReduce; otherwise of the blocks of one host, taken as one array.
+  // Of the buffer of an AllReduce; otherwise of the blocks of one host, taken as one array. An AllToAll has one block
+  // for each pair of a sender on one host and a receiver on another, ordered by the senders.
   struct Range {
     size_t begin = 0;
     size_t count = 0;
   };
-  // The part of a range that lies in the block of one rank of a host.
+  // The part of a range that lies in one block.
   struct Segment {
-    int owner = 0;
+    int owner = 0;  // the number of that block
     size_t in_block = 0;
     size_t in_range = 0;
     size_t count = 0;
@@ -82,6 +85,10 @@ class RailProgram {
   void add_all_reduce(int rail, Range range, RailChunk& chunk) const;
   void add_all_gather(int rail, Range range, RailChunk& chunk) const;
   void add_reduce_scatter(int rail, Range range, RailChunk& chunk) const;
+  void add_all_to_all(int rail, Range range, RailChunk& chunk) const;
+  // Adds what this rank has to do of a send and its receive between two places of its host.
+  void add_transfer(std::vector<RailCall>& calls, int sender, RailCall::Place from, int receiver, RailCall::Place to,
+                    size_t count) const;
 
   const std::vector<std::vector<int>>& hosts_;
   const RailRequest request_;

@@ -49,6 +49,19 @@ TEST_F(Settings, DefaultsHoldWithoutAnything) {
   EXPECT_EQ(described("THESEUS_SLOTS").source, "default");
 }
 
+// A default is parsed from its text, so an expression in env.def would silently be 0.
+TEST_F(Settings, EveryDefaultIsAValidValue) {
+  for (const auto& each : describe_settings()) {
+    if (!each.default_value.empty()) set(each.name.c_str(), each.default_value.c_str());
+  }
+  EXPECT_EQ(settings_warnings(), std::vector<std::string>());
+}
+
+TEST_F(Settings, AChoiceInCapitalsKeepsItsSpelling) {
+  set("NCCL_IB_ADDR_FAMILY", "af_inet6");
+  EXPECT_EQ(settings::ib_addr_family(), "AF_INET6");
+}
+
 TEST_F(Settings, IntegersAreReadAsCDoes) {
   set("THESEUS_SLOTS", "010");
   EXPECT_EQ(settings::slots(), 8);

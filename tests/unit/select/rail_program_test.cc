@@ -12,6 +12,7 @@ namespace theseus::rail_program_test {
 namespace {
 
 using Hosts = std::vector<std::vector<int>>;
+using Weights = std::vector<uint64_t>;
 using Values = std::vector<int64_t>;
 constexpr size_t kElement = sizeof(int64_t);
 
@@ -37,13 +38,13 @@ class Cluster {
     programs.reserve(ranks_);
     for (size_t rank = 0; rank < ranks_; ++rank) programs.emplace_back(hosts_, rank, shares, request_);
     chunks = programs[0].chunks();
-    sent.assign(shares.size(), 0);
+    sent.assign(shares.weights.size(), 0);
     for (size_t chunk = 0; chunk <= chunks; ++chunk) {
       for (const auto& host : hosts_) {
         if (chunk < chunks) run_group(programs, host, &RailChunk::before, chunk);
         if (chunk > 0) run_group(programs, host, &RailChunk::after, chunk - 1);
       }
-      for (size_t rail = 0; rail < shares.size() && chunk < chunks; ++rail) {
+      for (size_t rail = 0; rail < shares.weights.size() && chunk < chunks; ++rail) {
         std::vector<int> members;
         members.reserve(hosts_.size());
         for (const auto& host : hosts_) members.push_back(host[rail]);
@@ -68,6 +69,8 @@ class Cluster {
  private:
   int64_t expected(size_t rank, size_t index) const {
     if (request_.collective == Collective::AllGather) return input_of(index / request_.count, index % request_.count);
+    if (request_.collective == Collective::AllToAll)
+      return input_of(index / request_.count, rank * request_.count + index % request_.count);
     if (request_.collective == Collective::ReduceScatter) index += rank * request_.count;
     int64_t sum = 0;
     for (size_t other = 0; other < ranks_; ++other) sum += input_of(other, index);
@@ -76,7 +79,8 @@ class Cluster {
 
   size_t length_of(RailCall::Buffer buffer) const {
     const Collective whole = buffer == RailCall::Buffer::Input ? Collective::ReduceScatter : Collective::AllGather;
-    return request_.collective == whole ? request_.count * ranks_ : request_.count;
+    const bool has_all = request_.collective == whole || request_.collective == Collective::AllToAll;
+    return has_all ? request_.count * ranks_ : request_.count;
   }
 
   int64_t& at(size_t rank, RailCall::Place place, size_t chunk) {
@@ -118,7 +122,7 @@ class Cluster {
     }
   }
 
-  // Returns the sum of the collectives' counts.
+  // Returns the sum of the counts of the collectives and the receives.
   size_t run_group(const std::vector<RailProgram>& programs, const std::vector<int>& members,
                    std::vector<RailCall> RailChunk::* stage, size_t chunk) {
     std::map<size_t, std::vector<RailCall>> collectives;
@@ -138,14 +142,15 @@ class Cluster {
         }
       }
     }
+    size_t counts = 0;
     for (const auto& [member, call] : receives) {
+      counts += call.count;
       std::deque<Values>& queue = messages[{call.root, member}];
       EXPECT_EQ(queue.at(0).size(), call.count);
       write(members[static_cast<size_t>(member)], call.to, queue.front(), chunk);
       queue.pop_front();
     }
     for (const auto& [ends, queue] : messages) EXPECT_TRUE(queue.empty());
-    size_t counts = 0;
     for (const auto& [number, calls] : collectives) {
       EXPECT_EQ(calls.size(), members.size());
       if (calls.size() == members.size()) run_collective(members, calls, chunk);
@@ -161,20 +166,21 @@ class Cluster {
   std::vector<std::array<Values, 4>> memory_;  // input, output, and the scratch of two chunks
 };
 
-constexpr std::array kHealed{Collective::AllReduce, Collective::AllGather, Collective::ReduceScatter};
+constexpr std::array kHealed{Collective::AllReduce, Collective::AllGather, Collective::ReduceScatter,
+                             Collective::AllToAll};
 
 TEST(RailProgram, GivesTheResultOfItsCollective) {
-  const std::vector<std::pair<Hosts, RailShares>> cases{{{{0, 1}, {2, 3}}, {1000, 100}},
-                                                        {{{0, 3}, {1, 4}, {2, 5}}, {0, 1000}},
-                                                        {{{0, 1, 2, 3}, {4, 5, 6, 7}}, {1000, 500, 0, 1000}},
-                                                        {{{0, 2, 5}, {1, 3, 4}}, {1, 1000, 333}}};
+  const std::vector<std::pair<Hosts, Weights>> cases{{{{0, 1}, {2, 3}}, {1000, 100}},
+                                                     {{{0, 3}, {1, 4}, {2, 5}}, {0, 1000}},
+                                                     {{{0, 1, 2, 3}, {4, 5, 6, 7}}, {1000, 500, 0, 1000}},
+                                                     {{{0, 2, 5}, {1, 3, 4}}, {1, 1000, 333}}};
   for (const auto& [hosts, shares] : cases) {
     for (const Collective collective : kHealed) {
       for (const size_t count : {1, 15, 16, 1001}) {
         for (const size_t chunk_bytes : {1, 4096, 1 << 18}) {
-          for (const bool in_place : {false, true}) {
+          for (const bool in_place : {false, collective != Collective::AllToAll}) {
             Cluster cluster(hosts, {collective, count, kElement, std::max(chunk_bytes, count)}, in_place);
-            cluster.run(shares);
+            cluster.run({shares, count % 2});
             ASSERT_EQ(cluster.wrong_elements(), 0) << name_of(collective) << " " << count << " " << chunk_bytes;
           }
         }
@@ -184,14 +190,28 @@ TEST(RailProgram, GivesTheResultOfItsCollective) {
 }
 
 TEST(RailProgram, EachRailCarriesItsShareInChunks) {
-  for (const Collective collective : kHealed) {
-    const bool in_blocks = collective != Collective::AllReduce;
+  const std::tuple<Collective, size_t, size_t> cases[] = {{Collective::AllReduce, 4, 800},
+                                                          {Collective::AllGather, 32, 3200},
+                                                          {Collective::ReduceScatter, 32, 3200},
+                                                          {Collective::AllToAll, 229, 25'600}};
+  for (const auto& [collective, chunks, fifth] : cases) {
     Cluster cluster({{0, 1, 2, 3}, {4, 5, 6, 7}}, {collective, 4000, kElement, 8000}, false);
-    cluster.run({1000, 500, 0, 1000});
-    EXPECT_EQ(cluster.chunks, in_blocks ? 32 : 4);
-    const size_t fifth = in_blocks ? 3200 : 800;
+    cluster.run({{1000, 500, 0, 1000}});
+    EXPECT_EQ(cluster.chunks, chunks);
     EXPECT_EQ(cluster.sent, (std::vector<size_t>{2 * fifth, fifth, 0, 2 * fifth}));
   }
+}
+
+TEST(RailProgram, LongCallsGetDeeperPipelines) {
+  const Hosts hosts{{0, 1}, {2, 3}};
+  const auto chunks = [&](size_t bytes, uint64_t nic_rate) {
+    return RailProgram(hosts, 0, {{1000, 500}, nic_rate}, {Collective::AllReduce, bytes, 1, 64 << 20}).chunks();
+  };
+  EXPECT_EQ(chunks(2'000'000, 50'000'000'000), 1);
+  EXPECT_EQ(chunks(50'000'000, 50'000'000'000), 3);
+  EXPECT_EQ(chunks(2'000'000, 1'000'000), 16);
+  EXPECT_EQ(chunks(2'000'000, 0), 1);
+  EXPECT_EQ(chunks(size_t{4} << 30, 50'000'000'000), 64);
 }
 
 // NIC n belongs to rank n.
@@ -205,18 +225,18 @@ Topology with_own_nics(int hosts, int ranks_per_host) {
 NicHealth health_of(const std::vector<double>& ids, const std::vector<double>& speeds) { return {speeds, ids}; }
 
 TEST(RailShares, FollowTheSlowestNicOfEachRail) {
-  EXPECT_EQ(*rail_shares(with_own_nics(4, 2), health_of({3, 7}, {0.5, 0.1})), (RailShares{1000, 100}));
-  EXPECT_EQ(*rail_shares(with_own_nics(2, 4), health_of({0, 6}, {0.5, 0.1})), (RailShares{500, 1000, 0, 1000}));
+  EXPECT_EQ(*rail_weights(with_own_nics(4, 2), health_of({3, 7}, {0.5, 0.1})), (Weights{1000, 100}));
+  EXPECT_EQ(*rail_weights(with_own_nics(2, 4), health_of({0, 6}, {0.5, 0.1})), (Weights{500, 1000, 0, 1000}));
 }
 
 TEST(RailShares, SharedNicsGoWithTheRanksInOrder) {
-  EXPECT_EQ(*rail_shares(uniform_hosts(2, 4, 2), health_of({3}, {0.5})), (RailShares{1000, 1000, 500, 500}));
-  EXPECT_EQ(*rail_shares(uniform_hosts(2, 2, 4), health_of({1}, {0.5})), (RailShares{500, 1000}));
+  EXPECT_EQ(*rail_weights(uniform_hosts(2, 4, 2), health_of({3}, {0.5})), (Weights{1000, 1000, 500, 500}));
+  EXPECT_EQ(*rail_weights(uniform_hosts(2, 2, 4), health_of({1}, {0.5})), (Weights{500, 1000}));
 }
 
 TEST(RailShares, ARefusalSaysWhy) {
   const auto why = [](const Topology& topology, const std::vector<double>& slow) {
-    return rail_shares(topology, health_of(slow, std::vector(slow.size(), 0.5))).status().message();
+    return rail_weights(topology, health_of(slow, std::vector(slow.size(), 0.5))).status().message();
   };
   EXPECT_NE(why(with_own_nics(4, 1), {0}).find("one rank on each host"), std::string::npos);
   EXPECT_NE(why(with_own_nics(2, 2), {0, 3}).find("equally slow"), std::string::npos);
