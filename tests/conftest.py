@@ -37,8 +37,8 @@ settings.load_profile("any-machine")
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 UNIT = REPOSITORY / "tests" / "unit"
-# Seconds for which a C++ test may print nothing. After that, the report names it as the one that hung.
-SILENCE_LIMIT = 600
+# Seconds for one C++ test. After that, the report names it as the one that hung.
+TEST_LIMIT = 600
 # Folders and files with long tests run first, so that the short ones even out the workers at the end.
 LONGEST_FIRST = ("torch/", "unit/test_readme_commands.py", "cluster/", "device/", "unit/cli/", "process/", "emu/")
 
@@ -97,19 +97,20 @@ def run_program(program: Path, tests: Iterable[str], variables: Mapping[str, str
     """Run some tests of a program; return each one's verdict (OK, FAILED or SKIPPED) and output, even if it crashes."""
     command = [str(program), "--gtest_color=no", f"--gtest_filter={':'.join(tests)}"]
     environment = {**with_nvrtc(settings_free(os.environ)), **variables}
-    with tempfile.TemporaryFile("w+", errors="replace") as output:
-        process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, env=environment)
+    with tempfile.NamedTemporaryFile() as file, open(file.name, errors="replace") as output:
+        process = subprocess.Popen(command, stdout=file, stderr=subprocess.STDOUT, env=environment)
+        text, code, deadline = "", None, time.monotonic() + TEST_LIMIT
         try:
-            while process.poll() is None and time.time() - os.fstat(output.fileno()).st_mtime < SILENCE_LIMIT:
+            while code is None and time.monotonic() < deadline:
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(1)
-            code = process.poll()
+                    code = process.wait(1)
+                text += (more := output.read())
+                if "[ RUN      ] " in more:
+                    deadline = time.monotonic() + TEST_LIMIT
         finally:
             process.kill()
             process.wait()
-        output.seek(0)
-        ending = f"the program was killed after {SILENCE_LIMIT} s of silence" if code is None else describe_exit(code)
-        return parse_output(output.read(), ending)
+    return parse_output(text, f"the test was killed after {TEST_LIMIT} s" if code is None else describe_exit(code))
 
 
 def settings_free(environment: Mapping[str, str]) -> dict[str, str]:

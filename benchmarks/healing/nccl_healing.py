@@ -24,8 +24,8 @@ from theseus_py.testbed import TestbedError
 
 COLLECTIVES: tuple[Collective, ...] = ("AllReduce", "AllGather", "ReduceScatter")
 SHAPES = {"2x4": (2, 4), "4x2": (4, 2), "2x2": (2, 2)}
-SIZE = 2 << 20
-HOST_RATE = 16e6  # bits per second over all NICs of a host: far less than the emulated kernels move
+SIZE = 1 << 20
+HOST_RATE = 4e6  # bits per second over all NICs of a host: far less than the emulated kernels move
 SETTLED_CALLS = 5  # in a row; more than a round of trials gives one variant
 MOST_CALLS_TO_SETTLE = 40
 HEALTHY, HEALED = 1.01, 1.15

@@ -12,8 +12,8 @@ namespace theseus::nccl_net {
 
 // test() reports sizes as an int.
 inline constexpr size_t kMaxMessageBytes = INT32_MAX;
-// The buffers of one receive. It is the same over TCP, since NCCL decides by it whether ranks share a connection, and
-// each end does so alone.
+// The most buffers of one receive. TCP and RDMA need the same number, since each end of NCCL decides by its own whether
+// ranks share a connection.
 inline constexpr uint32_t kMaxGrouped = 8;
 
 class End;

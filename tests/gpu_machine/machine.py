@@ -76,6 +76,7 @@ class RealNccl:
             "FAKE_PTX": str(self.folder / "ptx"),
             "FAKE_GPUS": str(GPUS),
             "FAKE_DRIVER": "13000",
+            "FAKE_YIELD": "300",
             "NCCL_TOPO_FILE": str(state / "topology.xml"),
             "NCCL_SOCKET_IFNAME": "=lo",
             "NCCL_IB_DISABLE": "1",

@@ -118,18 +118,22 @@ class Block {
     if (block % 2 == 1) std::ranges::reverse(warps_);
   }
 
-  // While all warps wait for something outside the TB, the thread leaves its core to whoever they wait for.
+  // While all warps wait for something outside the TB, the thread leaves its core to whoever they wait for. Its
+  // sleeps grow, since the TBs of eight ranks would otherwise fill two cores with their polls.
   void run() {
     constexpr uint64_t kIdleInstructions = 1000;
+    constexpr std::chrono::microseconds kShortestSleep(100), kLongestSleep(4000);
+    std::chrono::microseconds sleep = kShortestSleep;
     while (std::ranges::any_of(warps_, &Warp::live)) {
       const uint64_t before = instructions_;
       progressed_ = false;
       for (Warp& warp : warps_) run_warp(warp);
       if (instructions_ == before) trap("all threads of a TB wait at barriers that cannot complete" + waits());
       idle_ = progressed_ ? 0 : idle_ + instructions_ - before;
-      if (idle_ < kIdleInstructions) continue;
+      if (progressed_) sleep = kShortestSleep;
+      if (idle_ < kIdleInstructions && sleep == kShortestSleep) continue;
       idle_ = 0;
-      std::this_thread::sleep_for(std::chrono::microseconds(100));
+      std::this_thread::sleep_for(std::exchange(sleep, std::min(sleep * 3 / 2, kLongestSleep)));
     }
   }
 

@@ -14,6 +14,7 @@ from abi.binding import AVG, MAX, SUM, pointer, size
 from real_nccl.cases import FLOAT32, check_sum
 
 COUNT = (64 << 10) + 12  # of all blocks: just enough for a healed plan
+WARM_UP = 10  # the most kernels that connect its communicators
 
 
 def blocks_of(rank, count):
@@ -74,15 +75,15 @@ def launches_of(rank, comm, call, turn):
     return int(rank.meet(b"%d" % (rank.cuda.fake_nccl_launches() - before)))
 
 
-def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy", launches=(9, 60)):
+def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy", launches=(WARM_UP + 2, 60)):
     """Repeats each call until it has run twice as a pipeline. `launches`: its fewest and most kernels."""
     comm = rank.join(blocking=blocking)
     for name in calls:
         healed = 0
         for turn in itertools.count():
             launched = launches_of(rank, comm, globals()[name], turn)
-            assert launched <= launches[1]
-            healed += launched >= launches[0]
+            assert launched <= launches[1] + WARM_UP
+            healed += launches[0] <= launched <= launches[1]
             if healed == 2:
                 break
             time.sleep(0.3 if turn > 6 else 0)  # leaves the cores to the preparation

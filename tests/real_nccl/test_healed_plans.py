@@ -16,7 +16,7 @@ def slow_nic(tmp_path):
     return {
         "THESEUS_JOB_LOG": str(log.path),
         "THESEUS_NICS": "127.0.0.1,127.0.0.2",
-        "THESEUS_NCCL_CHUNK_BYTES": str(96 << 10),
+        "THESEUS_NCCL_CHUNK_BYTES": str(64 << 10),
     }
 
 
@@ -28,9 +28,9 @@ def test_healed_plans_give_the_results_of_their_collectives(newest, slow_nic):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("blocking", "ending"), [(0, "ncclCommAbort"), (1, "ncclCommDestroy")])
 def test_healed_plans_on_the_oldest_release(oldest, slow_nic, blocking, ending):
-    """With the default size of chunks, so that there is one."""
+    """With the default size of chunks, so that a call has one chunk."""
     del slow_nic["THESEUS_NCCL_CHUNK_BYTES"]
-    arguments = {"calls": ["reduce_scatter"], "blocking": blocking, "ending": ending, "launches": (3, 12)}
+    arguments = {"calls": ["reduce_scatter"], "blocking": blocking, "ending": ending, "launches": (3, 3)}
     run(oldest, "nccl", "healed_cases.healed_calls", 4, 2, slow_nic, 300, **arguments)
 
 

@@ -48,7 +48,7 @@ def test_a_job_with_gpudirect_outlives_a_nic(newest, protocol, tmp_path):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("protocol", ["LL128", "Simple"])
+@pytest.mark.parametrize("protocol", ["LL", "LL128", "Simple"])
 def test_a_host_with_gpudirect_reaches_one_without_rdma(newest, protocol, tmp_path):
     settings = settings_of("verbs", tmp_path) | {"NCCL_PROTO": protocol, "NCCL_CUMEM_ENABLE": "1"}
     settings |= {"FAKE_GPUDIRECT": "1", "NCCL_NET_GDR_LEVEL": "SYS"}

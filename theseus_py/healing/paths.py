@@ -445,8 +445,11 @@ class Paths:
 
     def control(self, end: End, marked: Collection[Nic]) -> Path | None:
         """Returns the path whose probe is most likely to clear an end. A starved agent may slow a single probe."""
-        readings = self.of(end).items()
-        slow = {partner for partner, each in readings if each.is_used or each.probes > (each.rate >= STARVED)}
+        slow = {
+            partner
+            for partner, each in self.of(end).items()
+            if each.is_used or each.probes >= (2 if each.rate >= STARVED else 1)
+        }
         other = self.partner(end, (), lambda nic: nic in marked or nic in slow, rotate=False)
         return None if other is None else path_of(end, other)
 

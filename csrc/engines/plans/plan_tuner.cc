@@ -325,6 +325,8 @@ std::vector<uint64_t> PlanTuner::nic_speeds() const {
 // A rail program that has not lost follows new speeds of the same NICs. Their estimates can change every few calls, and
 // a race that began again each time would never end.
 void PlanTuner::follow_health() {
+  const uint64_t nic_rate = installed_nic_rate(adaptation_.installed());
+  if (shares_ != nullptr) shares_ = std::make_shared<const RailShares>(RailShares{shares_->weights, nic_rate});
   NicHealth health = installed_health(adaptation_.installed());
   if (health == health_) return;
   health_ = std::move(health);
@@ -333,9 +335,7 @@ void PlanTuner::follow_health() {
   const Result<std::vector<uint64_t>> shares = has_shared_process(team_)
                                                    ? Status::usage("a process has several of its ranks")
                                                    : rail_weights(team_.topology, health_);
-  shares_ = shares.ok()
-                ? std::make_shared<const RailShares>(RailShares{*shares, installed_nic_rate(adaptation_.installed())})
-                : nullptr;
+  shares_ = shares.ok() ? std::make_shared<const RailShares>(RailShares{*shares, nic_rate}) : nullptr;
   refusal_ = shares.status().message();
   const auto is_slow = [](uint64_t speed) { return speed < NicHealth::kFullSpeed; };
   const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);

@@ -1,6 +1,7 @@
 #include "net_plugin/tcp/connection.h"
 
 #include <algorithm>
+#include <cstdlib>
 
 #include "net_plugin/paths.h"
 #include "ranks/open_rails.h"
@@ -13,6 +14,17 @@ constexpr size_t kMaxRequests = 32 * kMaxGrouped;  // as many as NCCL has
 constexpr unsigned kChannels = 1 << 16;
 constexpr int kPortSlots = 4;
 
+// A process without RDMA turns LL128 over C2C off (device.cc), and all ranks must choose one protocol. Only NVIDIA's
+// Arm processors have that link.
+bool may_use_ll128_over_c2c() {
+#ifdef __aarch64__
+  const char* const given = std::getenv("NCCL_LL128_C2C");
+  return given == nullptr || std::string_view(given) != "0";
+#else
+  return false;
+#endif
+}
+
 }  // namespace
 
 void TcpEnd::close() {
@@ -22,6 +34,10 @@ void TcpEnd::close() {
 
 Status TcpEnd::open() {
   const std::vector<Peer>& peers = control_->both();
+  if (has_rdma() && may_use_ll128_over_c2c()) {
+    return Status::usage(control_->other().host_name + " has no RDMA: " + control_->other().rdma.why_not +
+                         "; mend that, or set NCCL_LL128_C2C=0 on all ranks");
+  }
   const PeerRails rails = RailMap(peers, /*rdma=*/false).between(kSender, kReceiver);
   paths_ = paths_of(*control_);
   for (const RailPair path : paths_) {
@@ -38,8 +54,7 @@ Status TcpEnd::open() {
 
 Result<void*> TcpEnd::register_memory(const Memory& memory) {
   if (!memory.on_gpu) return this;
-  if (!control_->both()[static_cast<size_t>(control_->rank())].rdma.usable)
-    return Status::argument("without RDMA, this plugin takes only host memory");
+  if (!has_rdma()) return Status::argument("without RDMA, this plugin takes only host memory");
   const std::lock_guard lock(mutex_);
   if (gpu_ != nullptr) return gpu_.get();
   Result<std::unique_ptr<GpuCopies>> opened = GpuCopies::open(memory.data);

@@ -68,6 +68,8 @@ class TcpEnd : public End {
     bool done() const { return std::ranges::all_of(transfers, &Transfer::done); }
   };
 
+  // Then only the other end lacks it.
+  bool has_rdma() const { return control_->both()[static_cast<size_t>(control_->rank())].rdma.usable; }
   Result<int> channel_of(int tag);
   void progress();
 

@@ -22,7 +22,7 @@ Status GpuCopies::copy(void* to, const void* from, size_t bytes) {
   return driver_.synchronize(device_, stream_);
 }
 
-// A copy stores its bytes in any order. So the first has every flag inverted, and the second changes only those.
+// A copy stores its 8-byte words in any order. So the first has every flag inverted, and the second changes only those.
 Status GpuCopies::copy_lines(uint8_t* to, const uint8_t* from, size_t bytes) {
   without_flags_.assign(from, from + bytes);
   for (size_t end = kLineBytes; end <= bytes; end += kLineBytes) {

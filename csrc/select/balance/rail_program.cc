@@ -17,7 +17,7 @@ size_t parts_needed(size_t total, size_t part) { return (total + part - 1) / par
 // as long as the network's, so the sum is least at the root of their ratio.
 size_t pipeline_depth(size_t rail_bytes, uint64_t nic_rate) {
   constexpr uint64_t kChunksPerSecond = 20'000;  // that a rank can launch
-  constexpr size_t kDeepest = 16;
+  constexpr size_t kDeepest = 8;
   const __uint128_t ratio = nic_rate == 0 ? 0 : __uint128_t{rail_bytes} * kChunksPerSecond / nic_rate;
   size_t depth = 1;
   while (depth < kDeepest && __uint128_t{depth + 1} * (depth + 1) <= ratio) ++depth;

@@ -209,7 +209,7 @@ TEST(RailProgram, LongCallsGetDeeperPipelines) {
   };
   EXPECT_EQ(chunks(2'000'000, 50'000'000'000), 1);
   EXPECT_EQ(chunks(50'000'000, 50'000'000'000), 3);
-  EXPECT_EQ(chunks(2'000'000, 1'000'000), 16);
+  EXPECT_EQ(chunks(2'000'000, 1'000'000), 8);
   EXPECT_EQ(chunks(2'000'000, 0), 1);
   EXPECT_EQ(chunks(size_t{4} << 30, 50'000'000'000), 64);
 }
