@@ -24,8 +24,10 @@ from theseus_py.testbed import TestbedError
 
 COLLECTIVES: tuple[Collective, ...] = ("AllReduce", "AllGather", "ReduceScatter")
 SHAPES = {"2x4": (2, 4), "4x2": (4, 2), "2x2": (2, 2)}
-SIZE = 1 << 20
-HOST_RATE = 4e6  # bits per second over all NICs of a host: far less than the emulated kernels move
+SIZE_PER_NIC = 1 << 20  # of a host
+NIC_RATE = 4e6  # bits per second: far less than the emulated kernels move
+# The emulator's time for a kernel grows with its threads. Both jobs get this.
+FEW_THREADS = {"NCCL_NTHREADS": "64"}
 SETTLED_CALLS = 5  # in a row; more than a round of trials gives one variant
 MOST_CALLS_TO_SETTLE = 40
 HEALTHY, HEALED = 1.01, 1.15
@@ -36,15 +38,16 @@ class Job:
 
     def __init__(self, cluster: Any, launcher: list[str]) -> None:
         self._cluster, self._orders, self._fraction = cluster, 0, 1.0
+        self._has_agents = bool(launcher)
         self._name = "under Theseus" if launcher else "NCCL alone"
         self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
-        cluster.start("loops.as_told", launcher, SIMPLE)
+        cluster.start("loops.as_told", launcher, SIMPLE | FEW_THREADS)
 
     def call(self, collective: Collective, *, warm: bool = False) -> float:
         """Returns the seconds of a call on its slowest rank. `warm`: an equal call directly precedes it."""
         self._orders += 1
         order = self._cluster.folder / f"order{self._orders}"
-        order.with_suffix(".new").write_text(f"{collective} {SIZE}" + " warm" * warm)
+        order.with_suffix(".new").write_text(f"{collective} {SIZE_PER_NIC * self._cluster.ranks_per_host}" + " warm" * warm)
         order.with_suffix(".new").rename(order)
 
         def reports() -> list[list[str]]:
@@ -53,7 +56,10 @@ class Job:
 
         seconds = max(float(ended) - float(began) for *_, began, ended in self._cluster.until(reports, limit=600))
         self.history.append((self._fraction, seconds))
-        print(f"{self._name}: {collective} with a NIC at {self._fraction:.0%} takes {seconds:.2f} s", file=sys.stderr)
+        said = f"{self._name}: {collective} with a NIC at {self._fraction:.0%} takes {seconds:.2f} s"
+        for (host, nic), health in self._cluster.slow_nics().items() if self._has_agents else ():
+            said += f"; the agents see NIC {nic} of host {host} at {health:.0%}"
+        print(said, file=sys.stderr)
         return seconds
 
     def until_watched(self) -> None:
@@ -79,7 +85,7 @@ def jobs(hosts: int, ranks_per_host: int) -> Iterator[tuple[Job, Job]]:
     with contextlib.ExitStack() as stack:
         started = []
         for launcher in (launchers.STOCK, launchers.UNDER_THESEUS):
-            cluster = cluster_of(hosts, ranks_per_host, HOST_RATE / ranks_per_host)
+            cluster = cluster_of(hosts, ranks_per_host, NIC_RATE)
             started.append(Job(stack.enter_context(cluster), launcher))
             started[-1].call("AllReduce")  # connects
             started[-1].history.clear()
@@ -91,7 +97,8 @@ def least_seconds(collective: Collective, hosts: int, nics: int, fraction: float
     """Returns the floor of a call, from the payload rate of the NICs."""
     health = np.ones((hosts, nics))
     health[1, 1] = fraction
-    return floor(collective, health) * healthy_time(collective, hosts, nics) * SIZE / (HOST_RATE / nics / 8 * GOODPUT)
+    healthy = healthy_time(collective, hosts, nics) * SIZE_PER_NIC * nics / (NIC_RATE / 8 * GOODPUT)
+    return floor(collective, health) * healthy
 
 
 def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
@@ -158,7 +165,7 @@ def main() -> int:
         print(why, file=sys.stderr)
         return 2
     machine = describe()
-    print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {HOST_RATE / 1e6:g} Mbit/s a host")
+    print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {NIC_RATE / 1e6:g} Mbit/s")
     rows: list[list[str]] = []
     try:
         results = [result for shape in given.shapes for result in measure(shape, given, rows)]

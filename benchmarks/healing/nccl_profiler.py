@@ -89,7 +89,7 @@ def diagnose(cluster: Any, count: int) -> Iterator[tuple[str, float]]:
     cluster.until(lambda: not found())
     cluster.job.processes[-2].send_signal(signal.SIGSTOP)
     yield "stopped rank", _seconds_until(cluster, lambda: found() == [("stopped", [cluster.ranks - 2])])
-    cluster.job.kill()
+    cluster.kill()
 
 
 def health(cluster: Any, count: int, name: str) -> Iterator[Result]:
@@ -107,7 +107,7 @@ def health(cluster: Any, count: int, name: str) -> Iterator[Result]:
         yield Result(f"{name}, cap {cap}: error of the health", abs(slow.pop((1, 1), 1.0) - cap), 0.125, "")
         yield Result(f"{name}, cap {cap}: other NICs marked", len(slow), 0, "")
         yield Result(f"{name}, cap {cap}: undone", undone, GIVE_UP_SECONDS, "s")
-    cluster.job.kill()
+    cluster.kill()
 
 
 def main() -> int:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import secrets
 import sys
 import tempfile
@@ -13,6 +14,7 @@ from gpu_machine.machine import topology
 
 from real_nccl.jobs import TESTS, command_of, results_in
 from theseus_py.testbed import Testbed
+from theseus_py.testbed.shape import BURST_BYTES, parse_rate
 
 THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
 # The hosts share a kernel and its name, by which NCCL tells hosts apart.
@@ -23,6 +25,8 @@ WATCHED = [*THESEUS, "run", "--watch", "--"]
 UNDER_THESEUS = [*THESEUS, "run", "--no-check", "--"]
 # Up to this rate in bit/s, slow_host.py limits TCP's window.
 SLOW, WINDOW_SECONDS, SEGMENT_BITS, FEWEST_SEGMENTS = 50e6, 0.01, 1500 * 8, 6
+# The usual burst is a whole second of such a NIC, and would hide from probes and short calls that it is slow.
+SLOW_BURST = 16 << 10
 
 
 class Cluster:
@@ -33,14 +37,16 @@ class Cluster:
         self.job, self.lines, self._follower = None, [], None
         with contextlib.ExitStack() as stack:
             self._root = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-            self.bed = stack.enter_context(Testbed(hosts, ranks_per_host, rate))
-            self._fit_tcp()
+            rate = parse_rate(rate) if isinstance(rate, str) else rate
+            is_slow = rate is not None and rate <= SLOW
+            burst = SLOW_BURST if is_slow else BURST_BYTES
+            self.bed = stack.enter_context(Testbed(hosts, ranks_per_host, rate, burst=burst))
+            if is_slow:
+                self._fit_tcp()
             self._stack = stack.pop_all()
 
     def _fit_tcp(self):
-        if (rate := self.bed.shape.rate) is None or rate > SLOW:
-            return
-        segments = max(FEWEST_SEGMENTS, round(rate * WINDOW_SECONDS / SEGMENT_BITS))
+        segments = max(FEWEST_SEGMENTS, round(self.bed.shape.rate * WINDOW_SECONDS / SEGMENT_BITS))
         command = [sys.executable, str(Path(__file__).with_name("slow_host.py")), str(segments)]
         started = [self.bed.start(host, command) for host in range(self.bed.shape.hosts)]
         assert [each.wait(60) for each in started] == [0] * len(started)
@@ -50,8 +56,18 @@ class Cluster:
 
     def __exit__(self, *_):
         if self.job is not None:
-            self.job.kill()
+            self.kill()
         self._stack.close()
+
+    def kill(self):
+        """Ends the job, and removes the files in /dev/shm that NCCL would have: 70 MB a communicator and host."""
+        files = set()
+        for process in self.job.processes:
+            with contextlib.suppress(OSError):
+                files.update(re.findall(r"/dev/shm/nccl-\w+$", Path(f"/proc/{process.pid}/maps").read_text(), re.M))
+        self.job.kill()
+        for file in files:
+            Path(file).unlink(missing_ok=True)
 
     def start(self, function, launcher=UNDER_THESEUS, settings=None, **arguments):
         """Starts `function` ("module.name" in this folder) on all ranks. Their output gathers in `lines`."""

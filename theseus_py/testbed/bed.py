@@ -19,7 +19,7 @@ from theseus_py.testbed.client import DaemonClient
 from theseus_py.testbed.client import HostProcess as HostProcess
 from theseus_py.testbed.errors import TestbedError
 from theseus_py.testbed.job import Job, rank_environments
-from theseus_py.testbed.shape import Shape, Traffic, parse_rate
+from theseus_py.testbed.shape import BURST_BYTES, Shape, Traffic, parse_rate
 
 _PROBE = Shape(hosts=2, nics=1, rate=1e8, priorities=True)
 _PLAIN_PROBE = Shape(hosts=2, nics=1, rate=1e8)
@@ -68,9 +68,10 @@ class Testbed(DaemonClient):
         spines: int = 1,
         trunk: float | str | None = None,
         ring: bool = False,
+        burst: int = BURST_BYTES,
     ) -> None:
         speed, between = (parse_rate(each) if isinstance(each, str) else each for each in (rate, trunk))
-        self.shape = Shape(hosts, nics, speed, priorities, leaves, spines, between, ring)
+        self.shape = Shape(hosts, nics, speed, priorities, leaves, spines, between, ring, burst)
         super().__init__(_start_daemon(self.shape, None))
 
     @classmethod

@@ -28,7 +28,6 @@ _ROOT = 0x10000  # 1:
 _BANDS = 0x20000  # 2:
 _BAND_COUNT = 8
 _FIRST_BAND = 0x10
-_BURST_BYTES = 128 << 10
 _BURST_SECONDS = 0.002
 _QUEUE_BYTES = 1_000_000
 _QUEUE_SECONDS = 0.01
@@ -252,7 +251,7 @@ class Network:
             index,
             handle=_ROOT,
             rate=max(_MIN_RATE, round(full * fraction)),
-            burst=max(_BURST_BYTES, round(full * _BURST_SECONDS)),
+            burst=max(self.shape.burst, round(full * _BURST_SECONDS)),
             limit=max(_QUEUE_BYTES, round(full * _QUEUE_SECONDS)),
         )
 

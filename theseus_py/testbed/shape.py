@@ -8,6 +8,7 @@ from theseus_common.units import format_rate, parse_rate
 
 __all__ = ["Shape", "Traffic", "format_rate", "parse_rate"]
 
+BURST_BYTES = 128 << 10
 MOST_HOSTS = 250
 MOST_NICS = 32
 MOST_LEAVES = 32
@@ -32,6 +33,7 @@ class Shape:
     `leaves`: above 1, hosts are dealt to so many leaf switches (host modulo leaves), which route over `spines` spine
     switches, each flow over one; `trunk`: bit/s of each link between leaf and spine and direction.
     `ring`: there is no switch. Each host's first NIC is cabled to the next host's second, in a subnet of their own.
+    `burst`: the bytes that an idle link passes at once, or those of 2 ms if they are more.
     """
 
     hosts: int = 4
@@ -42,6 +44,7 @@ class Shape:
     spines: int = 1
     trunk: float | None = None
     ring: bool = False
+    burst: int = BURST_BYTES
 
     def __post_init__(self) -> None:
         for name, value, top in (("hosts", self.hosts, MOST_HOSTS), ("nics", self.nics, MOST_NICS)):
@@ -53,6 +56,8 @@ class Shape:
         for name, rate in (("rate", self.rate), ("trunk", self.trunk)):
             if rate is not None and not 1e4 <= rate <= 1e12:
                 raise ValueError(f"{name} must be between 10 kbit and 1 tbit a second, not {rate:g}")
+        if not 2048 <= self.burst <= 1 << 30:
+            raise ValueError(f"burst must be between 2048 and {1 << 30} bytes, not {self.burst}")
         if self.leaves == 1 and (self.spines > 1 or self.trunk is not None):
             raise ValueError("one switch has no spines and no trunk: ask for two leaves at least")
         if self.ring and (self.hosts < 3 or self.nics != 2 or self.leaves > 1):
