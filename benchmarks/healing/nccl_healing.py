@@ -41,13 +41,15 @@ class Job:
         self._has_agents = bool(launcher)
         self._name = "under Theseus" if launcher else "NCCL alone"
         self.history: list[tuple[float, float]] = []  # the slow NIC's fraction, and the seconds of a call
-        cluster.start("loops.as_told", launcher, SIMPLE | FEW_THREADS)
+        cluster.start("loops.as_told", launcher, SIMPLE | FEW_THREADS, own_nics="--net-plugin" not in launcher)
 
     def call(self, collective: Collective, *, warm: bool = False) -> float:
         """Returns the seconds of a call on its slowest rank. `warm`: an equal call directly precedes it."""
         self._orders += 1
         order = self._cluster.folder / f"order{self._orders}"
-        order.with_suffix(".new").write_text(f"{collective} {SIZE_PER_NIC * self._cluster.ranks_per_host}" + " warm" * warm)
+        order.with_suffix(".new").write_text(
+            f"{collective} {SIZE_PER_NIC * self._cluster.ranks_per_host}" + " warm" * warm
+        )
         order.with_suffix(".new").rename(order)
 
         def reports() -> list[list[str]]:
@@ -79,12 +81,12 @@ class Job:
 
 
 @contextlib.contextmanager
-def jobs(hosts: int, ranks_per_host: int) -> Iterator[tuple[Job, Job]]:
+def jobs(hosts: int, ranks_per_host: int, *, plugin: bool) -> Iterator[tuple[Job, Job]]:
     """Yields the job on NCCL alone, and that under Theseus."""
     launchers = of_tests("real_nccl.cluster")
     with contextlib.ExitStack() as stack:
         started = []
-        for launcher in (launchers.STOCK, launchers.UNDER_THESEUS):
+        for launcher in (launchers.STOCK, launchers.OVER_PLUGIN if plugin else launchers.UNDER_THESEUS):
             cluster = cluster_of(hosts, ranks_per_host, NIC_RATE)
             started.append(Job(stack.enter_context(cluster), launcher))
             started[-1].call("AllReduce")  # connects
@@ -103,7 +105,7 @@ def least_seconds(collective: Collective, hosts: int, nics: int, fraction: float
 
 def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
     """Takes both jobs through each speed of the NIC, and back. Adds their times to `rows`."""
-    with jobs(*SHAPES[shape]) as (alone, ours):
+    with jobs(*SHAPES[shape], plugin=given.plugin) as (alone, ours):
         for fraction in (1.0, *given.fractions, 1.0):
             is_back = fraction == 1 and bool(alone.history)
             for job in (alone, ours):
@@ -156,6 +158,7 @@ def main() -> int:
     made.add_argument("--collectives", nargs="+", choices=COLLECTIVES)
     made.add_argument("--fractions", nargs="+", type=float, help="of the slow NIC's speed (default: 0.5 0.1)")
     made.add_argument("--calls", type=int, default=3, help="timed calls of each cell")
+    made.add_argument("--plugin", action="store_true", help="heal by the net plugin instead of a healed plan")
     made.add_argument("--picture", type=Path, metavar="FILE", help="plot the calls of the last shape")
     given = made.parse_args()
     given.shapes = given.shapes or (["2x2"] if given.quick else ["2x4", "4x2"])

@@ -2,7 +2,6 @@
 
 #include "base/env.h"
 #include "drivers/cuda/real/program_gpus.h"
-#include "drivers/cuda/real/real.h"
 
 namespace theseus {
 
@@ -20,16 +19,6 @@ Result<cuda::Driver*> device_driver() {
 
 Result<cuda::Driver*> allocating_driver() {
   return follows_buffers() && cuda::ProgramsGpus::get().current_device() >= 0 ? cuda::driver() : required_driver();
-}
-
-Result<cuda::Driver*> real_nccl_driver() {
-  static const Result<cuda::Driver*> driver = []() -> Result<cuda::Driver*> {
-    if (Result<cuda::Driver*> own = cuda::driver(); !own.ok() || *own != nullptr) return own;
-    Result<std::unique_ptr<cuda::Driver>> opened = cuda::open_real_driver();
-    if (!opened.ok()) return opened.status();
-    return opened->release();
-  }();
-  return driver;
 }
 
 }  // namespace theseus

@@ -11,8 +11,6 @@ Result<cuda::Driver*> device_driver();
 Result<cuda::Driver*> required_driver(bool host_memory = false);
 // The driver whose GPU gets the memory of ncclMemAlloc: under auto, only where the calling thread has chosen a GPU.
 Result<cuda::Driver*> allocating_driver();
-// Never null: the real NCCL works on GPUs even under THESEUS_DEVICE=host, where this library has no driver.
-Result<cuda::Driver*> real_nccl_driver();
 
 // Whether calls go where their buffers are (runtime/routing.h): under auto, on a machine with an NVIDIA driver.
 bool follows_buffers();

@@ -23,6 +23,7 @@ NAMED_HOST = ["sh", "-c", 'NCCL_HOSTID=host$GROUP_RANK exec "$@"', "sh"]
 STOCK = []
 WATCHED = [*THESEUS, "run", "--watch", "--"]
 UNDER_THESEUS = [*THESEUS, "run", "--no-check", "--"]
+OVER_PLUGIN = [*THESEUS, "run", "--net-plugin", "--"]
 # Up to this rate in bit/s, slow_host.py limits TCP's window.
 SLOW, WINDOW_SECONDS, SEGMENT_BITS, FEWEST_SEGMENTS = 50e6, 0.01, 1500 * 8, 6
 # The usual burst is a whole second of such a NIC, and would hide from probes and short calls that it is slow.
@@ -69,7 +70,7 @@ class Cluster:
         for file in files:
             Path(file).unlink(missing_ok=True)
 
-    def start(self, function, launcher=UNDER_THESEUS, settings=None, **arguments):
+    def start(self, function, launcher=UNDER_THESEUS, settings=None, own_nics=True, **arguments):
         """Starts `function` ("module.name" in this folder) on all ranks. Their output gathers in `lines`."""
         self.name, self.lines, self._follower = f"job-{secrets.token_hex(4)}", [], None
         self.folder = self._root / self.name
@@ -92,7 +93,7 @@ class Cluster:
         self.job = self.bed.launch(
             [*NAMED_HOST, *launcher, *command_of(function, self.folder, arguments)],
             ranks_per_host=self.ranks_per_host,
-            own_nics=True,
+            own_nics=own_nics,
             environment=environment,
             on_line=lambda rank, line: self.lines.append((rank, line)),
         )

@@ -1,7 +1,6 @@
 """The ranks of test_healed_plans.py: two on each of two hosts, and a NIC of rank 3 that the job's log calls slow."""
 
 import contextlib
-import itertools
 import os
 import sys
 import time
@@ -75,18 +74,16 @@ def launches_of(rank, comm, call, turn):
     return int(rank.meet(b"%d" % (rank.cuda.fake_nccl_launches() - before)))
 
 
-def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy", launches=(WARM_UP + 2, 60)):
+def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy", launches=(WARM_UP + 2, 66)):
     """Repeats each call until it has run twice as a pipeline. `launches`: its fewest and most kernels."""
     comm = rank.join(blocking=blocking)
     for name in calls:
-        healed = 0
-        for turn in itertools.count():
-            launched = launches_of(rank, comm, globals()[name], turn)
-            assert launched <= launches[1] + WARM_UP
-            healed += launches[0] <= launched <= launches[1]
-            if healed == 2:
-                break
-            time.sleep(0.3 if turn > 6 else 0)  # leaves the cores to the preparation
+        seen = []
+        while sum(launches[0] <= each <= launches[1] for each in seen) < 2:
+            seen.append(launches_of(rank, comm, globals()[name], len(seen)))
+            assert len(seen) < 100, (name, seen)
+            assert seen[-1] <= launches[1] + WARM_UP, (name, seen)
+            time.sleep(0.3 if len(seen) > 7 else 0)  # leaves the cores to the preparation
     rank.check(getattr(rank.nccl, ending)(comm))
 
 

@@ -145,7 +145,7 @@ Status QueuePair::connect(const PairAddress& peer, FabricClass fabric_class) {
     attributes.path.route = {peer.port.gid, 0, own.gid_index, kHopLimit, fabric_class.traffic_class};
   }
   const bool to_itself = peer.number == address_.number && peer.port.gid == own.gid && peer.port.lid == own.lid;
-  attributes.access = abi::kRemoteRead;
+  attributes.access = abi::kRemoteRead | abi::kRemoteWrite;
   THESEUS_TRY(modify(attributes,
                      abi::kAddress | abi::kMtu | abi::kPeerNumber | abi::kReceivePsn | abi::kPeerReads |
                          abi::kRnrTimer | (to_itself ? abi::kAccess : 0),

@@ -11,7 +11,7 @@
 #include "base/env.h"
 #include "base/os/thread.h"
 #include "drivers/cuda/real/program_gpus.h"
-#include "engines/device_driver.h"
+#include "drivers/cuda/real/real.h"
 
 namespace theseus {
 namespace {
@@ -25,9 +25,20 @@ const nccl::Library& real_library() { return *nccl::Library::get(); }
 
 Status accepted(Status status) { return status.code() == Code::InProgress ? Status() : std::move(status); }
 
+// NCCL works on real GPUs even under THESEUS_DEVICE=host, where this library has no driver.
+Result<cuda::Driver*> nccl_driver() {
+  static const Result<cuda::Driver*> driver = []() -> Result<cuda::Driver*> {
+    if (Result<cuda::Driver*> own = cuda::driver(); !own.ok() || *own != nullptr) return own;
+    Result<std::unique_ptr<cuda::Driver>> opened = cuda::open_real_driver();
+    if (!opened.ok()) return opened.status();
+    return opened->release();
+  }();
+  return driver;
+}
+
 Status select_gpu(int device) {
   if (device < 0) return {};
-  const Result<cuda::Driver*> driver = real_nccl_driver();
+  const Result<cuda::Driver*> driver = nccl_driver();
   return driver.ok() ? (*driver)->set_current_device(device) : driver.status();
 }
 
@@ -110,7 +121,7 @@ bool RealComm::records_launches() { return nccl::records_launches(real_library()
 
 Status RealComm::in_context(const std::function<Status()>& work) const {
   if (place_.device < 0 || place_.device == cuda::ProgramsGpus::get().current_device()) return work();
-  return (*real_nccl_driver())->with_device(place_.device, work);
+  return (*nccl_driver())->with_device(place_.device, work);
 }
 
 // NCCL copies an operator into each call, so it can be destroyed at once, even inside a group.

@@ -56,11 +56,28 @@ Result<void*> TcpEnd::register_memory(const Memory& memory) {
   if (!memory.on_gpu) return this;
   if (!has_rdma()) return Status::argument("without RDMA, this plugin takes only host memory");
   const std::lock_guard lock(mutex_);
-  if (gpu_ != nullptr) return gpu_.get();
-  Result<std::unique_ptr<GpuCopies>> opened = GpuCopies::open(memory.data);
-  if (!opened.ok()) return opened.status();
-  gpu_ = std::move(*opened);
-  return gpu_.get();
+  if (gpu_ == nullptr) {
+    const int rank = control_->rank();
+    const Attachment& nic =
+        control_->both()[static_cast<size_t>(rank)].rdma.ports[static_cast<size_t>(control_->rail_of(rank))];
+    Result<std::unique_ptr<GpuCopies>> opened = GpuCopies::open(*verbs::port_named(nic.name), kPieceBytes);
+    if (!opened.ok()) return opened.status();
+    gpu_ = std::move(*opened);
+  }
+  Result<std::unique_ptr<Region>> region = gpu_->add(memory);
+  if (!region.ok()) return region.status();
+  return region->release();
+}
+
+// NCCL does this with requests in flight only when it aborts.
+void TcpEnd::deregister_memory(void* region) {
+  if (region == this || region == nullptr) return;
+  const std::unique_ptr<Region> own(static_cast<Region*>(region));
+  const std::lock_guard lock(mutex_);
+  const auto needs_it = [&](const Transfer& each) { return !each.done && each.region == own.get(); };
+  if (status_.ok() &&
+      std::ranges::any_of(requests_, [&](const Group& each) { return std::ranges::any_of(each.transfers, needs_it); }))
+    fail(Status::usage("a buffer was deregistered while it was in use"));
 }
 
 // Tags are the numbers of ranks on one host.
@@ -79,8 +96,9 @@ Result<Request*> TcpEnd::post(std::span<const Buffer> buffers) {
   Group& request = requests_.emplace_back(Group{{this}, std::vector<Transfer>(buffers.size())});
   for (size_t index = 0; index < buffers.size(); ++index) {
     const Buffer& buffer = buffers[index];
+    const auto* const region = buffer.region == this ? nullptr : static_cast<const Region*>(buffer.region);
     request.transfers[index] = {static_cast<uint8_t*>(buffer.data), buffer.bytes,
-                                buffer.region == gpu_.get() ? gpu_.get() : nullptr};
+                                region == nullptr ? nullptr : gpu_.get(), region};
     add(*channel_of(buffer.tag), request.transfers[index]);
   }
   progress();
@@ -102,9 +120,11 @@ Result<bool> TcpEnd::test(Request& request, int* sizes) {
 
 void TcpEnd::progress() {
   if (!status_.ok()) return;
-  const Status status = advance();
-  if (status.ok()) return;
-  status_ = failure(status);
+  if (const Status status = advance(); !status.ok()) fail(status);
+}
+
+void TcpEnd::fail(const Status& why) {
+  status_ = failure(why);
   TcpEnd::close();  // so that the other end fails too, instead of waiting
 }
 

@@ -34,7 +34,7 @@ class TcpEnd : public End {
   Status open() final;
   void close() override;
   Result<void*> register_memory(const Memory& memory) final;
-  void deregister_memory(void* /*region*/) final {}
+  void deregister_memory(void* region) final;
   Result<Request*> post(std::span<const Buffer> buffers) final;
   Result<bool> test(Request& request, int* sizes) final;
 
@@ -43,7 +43,8 @@ class TcpEnd : public End {
     uint8_t* data = nullptr;
     size_t bytes = 0;          // of a receive: its capacity until it is done
     GpuCopies* gpu = nullptr;  // null: `data` is host memory
-    uint64_t message = 0;      // its number in its channel
+    const Region* region = nullptr;
+    uint64_t message = 0;  // its number in its channel
     size_t moved = 0;
     bool done = false;
   };
@@ -72,12 +73,13 @@ class TcpEnd : public End {
   bool has_rdma() const { return control_->both()[static_cast<size_t>(control_->rank())].rdma.usable; }
   Result<int> channel_of(int tag);
   void progress();
+  void fail(const Status& why);
 
   std::mutex mutex_;
   Status status_;
   std::list<Group> requests_;
   std::map<int, int> tags_;         // by channel
-  std::unique_ptr<GpuCopies> gpu_;  // the region of all GPU memory; null without any
+  std::unique_ptr<GpuCopies> gpu_;  // null until GPU memory is registered
 };
 
 }  // namespace theseus::nccl_net

@@ -75,7 +75,7 @@ Status TcpReceiver::place(Channel& channel, const PieceHeader& header, const uin
   Transfer& transfer = *found->second;
   if (header.message_bytes > transfer.bytes) return does_not_fit(header.message_bytes, transfer.bytes);
   if (transfer.gpu != nullptr) {
-    THESEUS_TRY(transfer.gpu->copy_lines(transfer.data + header.offset, data, bytes));
+    THESEUS_TRY(transfer.gpu->to_gpu(transfer.data + header.offset, data, bytes, *transfer.region));
   } else {
     copy_lines(transfer.data + header.offset, data, bytes);
   }

@@ -136,7 +136,7 @@ Result<bool> TcpSender::send_piece(Path& path) {
   const PieceHeader header{transfer->message, static_cast<uint32_t>(transfer->bytes), static_cast<uint32_t>(offset)};
   std::memcpy(slot, &header, sizeof header);
   if (transfer->gpu != nullptr) {
-    THESEUS_TRY(transfer->gpu->copy(slot + sizeof header, transfer->data + offset, bytes));
+    THESEUS_TRY(transfer->gpu->from_gpu(slot + sizeof header, transfer->data + offset, bytes, *transfer->region));
   } else {
     std::copy_n(transfer->data + offset, bytes, slot + sizeof header);
   }
