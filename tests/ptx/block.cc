@@ -3,6 +3,7 @@
 #include <sys/mman.h>
 
 #include <chrono>
+#include <cstdlib>
 #include <cstring>
 #include <sstream>
 #include <thread>
@@ -17,6 +18,13 @@ namespace {
 constexpr uint32_t kMostWarps = 32, kBarriers = 16, kMostRegisters = 1 << 16;
 constexpr uint32_t kLocalBytes = 8 << 10, kMostDynamicShared = 256 << 10;
 constexpr int kPoison = 0xCD;
+constexpr std::chrono::microseconds kShortestSleep(100);
+
+// The TBs of many ranks fill two cores with their polls. But NCCL looks for an abort only once in 10,000 of them.
+std::chrono::microseconds longest_sleep() {
+  static const char* const given = std::getenv("FAKE_POLL");
+  return std::chrono::microseconds(given == nullptr ? 200 : std::strtol(given, nullptr, 10));
+}
 
 // Only the pages that kernels touch take memory.
 struct Memory {
@@ -118,11 +126,9 @@ class Block {
     if (block % 2 == 1) std::ranges::reverse(warps_);
   }
 
-  // While all warps wait for something outside the TB, the thread leaves its core to whoever they wait for. Its
-  // sleeps grow, since the TBs of eight ranks would otherwise fill two cores with their polls.
+  // While all warps wait for something outside the TB, the thread leaves its core to whoever they wait for.
   void run() {
     constexpr uint64_t kIdleInstructions = 1000;
-    constexpr std::chrono::microseconds kShortestSleep(100), kLongestSleep(4000);
     std::chrono::microseconds sleep = kShortestSleep;
     while (std::ranges::any_of(warps_, &Warp::live)) {
       const uint64_t before = instructions_;
@@ -133,7 +139,7 @@ class Block {
       if (progressed_) sleep = kShortestSleep;
       if (idle_ < kIdleInstructions && sleep == kShortestSleep) continue;
       idle_ = 0;
-      std::this_thread::sleep_for(std::exchange(sleep, std::min(sleep * 3 / 2, kLongestSleep)));
+      std::this_thread::sleep_for(std::exchange(sleep, std::min(sleep * 3 / 2, longest_sleep())));
     }
   }
 

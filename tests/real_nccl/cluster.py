@@ -80,6 +80,7 @@ class Cluster:
             **self.release.environment(self.folder),
             "PYTHONPATH": str(TESTS),
             "OPENBLAS_NUM_THREADS": "1",
+            "FAKE_POLL": "4000",
             "THESEUS_JOB_ID": self.name,
             "THESEUS_AGENT": "on",
             "THESEUS_STATE_DIR": str(self._root),
