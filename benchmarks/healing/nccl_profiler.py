@@ -29,6 +29,7 @@ PARTS = ("cost", "diagnose", "health")
 TARGET_SECONDS = 5.0
 GIVE_UP_SECONDS = 40.0
 SETTLE_SECONDS = 8.0
+SPINNING = {"FAKE_YIELD": "0"}  # as on a real machine, the proxy polls without sleeping
 
 
 def _count(settings: dict[str, str], calls: int) -> tuple[int, dict[str, tuple[int, int]]]:
@@ -38,7 +39,7 @@ def _count(settings: dict[str, str], calls: int) -> tuple[int, dict[str, tuple[i
         counted = f'valgrind -q --tool=callgrind --callgrind-out-file={folder}/out $0 "$@"'
         only_rank_0 = ["sh", "-fc", f'[ $RANK = 0 ] || exec "$@"; exec {counted}', flags]
         watched = of_tests("real_nccl.cluster").WATCHED if settings else []
-        cluster.start("loops.sums", [*watched, *only_rank_0], settings, count=64 << 10, steps=calls)
+        cluster.start("loops.sums", [*watched, *only_rank_0], settings | SPINNING, count=64 << 10, steps=calls)
         cluster.results(900)
         profile = Path(folder, "out").read_text()
     times: Counter[str] = Counter()
