@@ -102,7 +102,7 @@ REAL_NCCL_TESTS ?= tests/real_nccl
 test-real-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## NVIDIA's NCCL on emulated GPUs, alone and under Theseus (ALL=1: the full matrices)
 	@$(BIN)/python tests/gpu_machine/nccl_wheel.py $(REAL_NCCL) $(NCCL_RELEASES)
 	@THESEUS_TEST_REAL_NCCL=$(REAL_NCCL) THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) \
-	  PYTHONDONTWRITEBYTECODE= $(PYTEST) $(REAL_NCCL_TESTS) $(PYTEST_ARGS)
+	  PYTHONDONTWRITEBYTECODE= $(PYTEST) -n $(WORKERS) $(REAL_NCCL_TESTS) $(PYTEST_ARGS)
 
 test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NVIDIA's NCCL, alone and under Theseus
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py

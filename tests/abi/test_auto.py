@@ -479,7 +479,7 @@ def test_the_agents_find_a_slow_nic_that_the_real_nccl_was_using(checked: Machin
             settle(ranks, count, checked.state / "tuning")
             assert on_nccl(ranks, count) == 10
             _core.set_nic_rate(f"{job.name}-1", 1, rate // 10)
-            (checked.state / "delay").write_text("0 250")
+            (checked.state / "delay").write_text("0 380")  # healed: 200 ms; with the slow NIC: 430
             until(lambda: on_nccl(ranks, count, 30) == 0)
             assert "heal." in str(job.agents()[0].status())
             _core.set_nic_rate(f"{job.name}-1", 1, rate)
