@@ -93,6 +93,9 @@ FrameSession::FrameSession(ProcessServer& server, const Hello& hello, bool dials
       clock_(period_) {
   std::call_once(per_process([] { return new std::once_flag; }),
                  [&] { server.register_fallback(Purpose::Resume, route); });
+  // An address may come twice, with two sources.
+  for (size_t index = 0; index < options_.sources.size(); ++index)
+    targets_.push_back({options_.addresses.at(index), ""});
   add_addresses(options_.addresses);
 }
 
@@ -405,10 +408,8 @@ void FrameSession::stop_search() {
 void FrameSession::connect(size_t target) {
   Target& to = targets_[target];
   Result<Socket> socket = Socket::open_tcp(to.address);
-  const auto index =
-      static_cast<size_t>(std::ranges::find(options_.addresses, to.address) - options_.addresses.begin());
   const Status opened =
-      socket.ok() && index < options_.sources.size() ? socket->bind_source(options_.sources[index]) : socket.status();
+      socket.ok() && target < options_.sources.size() ? socket->bind_source(options_.sources[target]) : socket.status();
   if (!opened.ok()) {
     to = {to.address, opened.message(), true, false, true};
     return;

@@ -48,7 +48,7 @@ constexpr std::chrono::milliseconds kReconnectPause{50};
 
 // Whether a connection has failed as it does during an outage. A refusal shows that the listener is gone.
 bool may_pass(const Status& failure) {
-  return std::ranges::any_of(std::array{ENETUNREACH, EHOSTUNREACH, ECONNRESET, EPIPE}, [&](int error) {
+  return std::ranges::any_of(std::array{ENETUNREACH, EHOSTUNREACH, ECONNRESET, ECONNABORTED, EPIPE}, [&](int error) {
     return failure.message().find(std::strerror(error)) != std::string::npos;
   });
 }

@@ -46,7 +46,7 @@ bool wait_for(int fd, short events, const Deadline& deadline) {
 Status connect_failure(const std::string& to, int error) {
   const std::string what = "cannot connect to " + to;
   const bool remote = error == ECONNREFUSED || error == ECONNRESET || error == EHOSTUNREACH || error == ENETUNREACH ||
-                      error == ETIMEDOUT || error == EPIPE;
+                      error == ETIMEDOUT || error == EPIPE || error == ECONNABORTED;
   if (remote) return Status::remote(what + ": " + std::strerror(error));
   return Status::from_errno(what, error);
 }

@@ -147,6 +147,20 @@ std::vector<RailPair> by_position(size_t count) {
   return pairs;
 }
 
+// Ranks with own NICs pair them across subnets. If a rail's switch fails, it takes two such pairs with it, and of two
+// rails all. So these NICs also stand by with a partner in their own subnet.
+void add_pairs_in_subnets(std::vector<RailPair>& pairs, std::span<const Attachment> own,
+                          std::span<const Attachment> peer) {
+  const std::vector<RailPair> matched = pairs;
+  for (const RailPair pair : matched) {
+    const auto is_near = [&](RailPair other) {
+      return in_one_subnet(own[static_cast<size_t>(pair.own)], peer[static_cast<size_t>(other.peer)]);
+    };
+    const auto near = std::ranges::find_if(matched, is_near);
+    if (!is_near(pair) && near != matched.end()) pairs.push_back({pair.own, near->peer});
+  }
+}
+
 int first_up(std::span<const Attachment> nics) {
   const auto found = std::ranges::find(nics, false, &Attachment::down);
   return found == nics.end() ? 0 : static_cast<int>(found - nics.begin());
@@ -214,6 +228,7 @@ PeerRails RailMap::between(int own, int peer) const {
   if (topology_.cables.empty()) {
     std::ranges::stable_sort(std::span(rails.pairs).first(static_cast<size_t>(rails.primary)), {},
                              [&](RailPair pair) { return std::ranges::find(common, pair.own); });
+    add_pairs_in_subnets(rails.pairs, attachments(own), attachments(peer));
   }
   const size_t own_count = attachments(own).size(), peer_count = attachments(peer).size();
   // RoCE needs no route inside one LAN, and a connection whose queue pairs fail goes on over its side channel.

@@ -426,6 +426,12 @@ void ControlPlane::on_failure(std::function<void(const Status&)> callback) {
   });
 }
 
+void ControlPlane::add_hub_addresses(std::vector<Address> addresses) {
+  leaf_->loop.post([leaf = leaf_, addresses = std::move(addresses)] {
+    if (leaf->rank != 0 && leaf->session != nullptr) leaf->session->add_addresses(addresses);
+  });
+}
+
 void ControlPlane::set_progress(uint64_t request, uint32_t signature_hash, std::string description) {
   if (is_forked_child()) return;
   std::lock_guard lock(leaf_->mutex);

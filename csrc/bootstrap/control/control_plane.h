@@ -78,6 +78,8 @@ class ControlPlane {
   // `description`: not empty where this rank has waited in that request for long. Two ranks that wait in the same
   // request with different hashes will wait for ever: the hub fails the communicator, naming both. Request 0: none.
   void set_progress(uint64_t request, uint32_t signature_hash, std::string description = {});
+  // Further listeners of rank 0, at which a broken connection may be replaced.
+  void add_hub_addresses(std::vector<Address> addresses);
   // For a rank that knows of mismatched calls, but not which: `calls` (<= kMaxGatherBlob) go to the on_calls() callback
   // of all others, where one that differs is to fail(). Returns status() once that is not ok, or after `timeout_s`.
   Status show_calls(const std::string& calls, double timeout_s);

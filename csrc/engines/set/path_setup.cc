@@ -8,6 +8,7 @@
 #include "base/notice.h"
 #include "bootstrap/interfaces.h"
 #include "engines/device_driver.h"
+#include "ranks/peer_monitor.h"
 #include "transport/process_nics.h"
 #include "transport/rail_map.h"
 
@@ -75,6 +76,7 @@ class PathSetup {
       if (!peer.ok()) return peer.status();
       team_.peers[rank] = std::move(*peer);
     }
+    shared_.control.plane()->add_hub_addresses(listeners_of(own, team_.peers[0]));
     derive_topology(team_);
     return {};
   }

@@ -59,6 +59,7 @@ void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
     const size_t pair = peer.paths.size();
     Path& path = peer.paths.emplace_back();
     path.rail = rails.pairs[pair].own;
+    path.spare_channel = spare_channel(rails.pairs, pair, &RailPair::peer);
     path.backup = std::cmp_greater_equal(pair, rails.primary);
     path.lone = path.backup || rails.primary == 1;
   }
@@ -74,7 +75,7 @@ void RailFailover::open_spare(int rank, Peer& peer, size_t pair) {
   if (spare != nullptr) return;
   Result<Route> route = route_to_(rank, static_cast<int>(pair));
   if (!route.ok()) return;
-  route->channel = kSpareChannel;
+  route->channel = peer.paths[pair].spare_channel;
   spare = std::make_unique<SpareSender>(context_, std::move(*route));
 }
 

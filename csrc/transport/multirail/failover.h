@@ -86,6 +86,7 @@ class RailFailover {
     Trial trial;
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
     int rail = 0;
+    int spare_channel = kSpareChannel;
     bool backup = false;
     bool lone = false;  // no other path is comparable to it
 

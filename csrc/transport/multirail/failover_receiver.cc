@@ -69,15 +69,16 @@ void FailoverReceiver::accept_spares(int rank, Peer& peer) {
   const auto on_message = [this, rank, &peer](SpareReceiver& by, MessageSlot message) {
     return deliver(rank, peer, by, std::move(message));
   };
-  for (const RailPair& pair : peer.rails) {
-    const int rail = pair.own;
+  for (size_t pair = 0; pair < peer.rails.size(); ++pair) {
+    const int rail = peer.rails[pair].own, channel = spare_channel(peer.rails, pair, &RailPair::own);
     while (peer.spares.size() < kMaxSparesPerRail * peer.rails.size()) {
-      auto connection = context_.backend->accept(rank, rail, kSpareChannel, SpareReceiver::kBufferBytes);
+      auto connection = context_.backend->accept(rank, rail, channel, SpareReceiver::kBufferBytes);
       if (connection == nullptr) break;
       for (const auto& earlier : peer.spares) {
-        if (earlier->rail() == rail) earlier->supersede();
+        if (earlier->is(rail, channel)) earlier->supersede();
       }
-      peer.spares.push_back(std::make_unique<SpareReceiver>(context_, rail, std::move(connection), on_message));
+      peer.spares.push_back(
+          std::make_unique<SpareReceiver>(context_, rail, channel, std::move(connection), on_message));
       update_other_rails(peer);
     }
   }
@@ -160,11 +161,11 @@ void FailoverReceiver::update_other_rails(Peer& peer) {
   const bool expected = context_.now() < peer.expect_until_ns;
   for (RailRecvPort* port : peer.ports) {
     bool available = false;
-    for (const RailPair& pair : peer.rails) {
-      const int rail = pair.own;
-      if (rail == port->route().rail) continue;
+    for (size_t pair = 0; pair < peer.rails.size(); ++pair) {
+      if (std::cmp_equal(pair, port->route().pair)) continue;
+      const int rail = peer.rails[pair].own, channel = spare_channel(peer.rails, pair, &RailPair::own);
       const auto spare = std::ranges::find_if(
-          peer.spares, [rail](const auto& each) { return each->rail() == rail && !each->superseded(); });
+          peer.spares, [&](const auto& each) { return each->is(rail, channel) && !each->superseded(); });
       available |= spare == peer.spares.end() ? expected : (*spare)->alive();
     }
     port->set_other_rail(available);

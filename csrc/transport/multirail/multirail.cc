@@ -87,10 +87,16 @@ MultiRail::MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<
       options.threads > 0 && rails_.size() > 1 && context_.backend->has_independent_connections() && !context_.paced();
 }
 
-// Only the plans' own backup rails use the pairs that stand by.
+// Only the plans' own backup rails use the pairs that stand by, and never one that repeats a NIC: its ports could not
+// be told from the other pair's.
 int MultiRail::pair_of(int peer, int rail) const {
   const PeerRails& rails = rails_to(peer);
-  return rail % std::max(rail < own_rails_ ? rails.primary : static_cast<int>(rails.pairs.size()), 1);
+  if (rail < own_rails_) return rail % std::max(rails.primary, 1);
+  int distinct = 0;
+  while (std::cmp_less(distinct, rails.pairs.size()) &&
+         spare_channel(rails.pairs, static_cast<size_t>(distinct), &RailPair::own) == kSpareChannel)
+    ++distinct;
+  return rail % std::max(distinct, 1);
 }
 
 int MultiRail::backend_rail(int peer, int rail) const {

@@ -144,9 +144,10 @@ void SpareSender::add_waits(WaitSet& waits) const {
   if (sender_.open()) sender_.connection().wait_for_receipt(waits);
 }
 
-SpareReceiver::SpareReceiver(const RailContext& context, int rail, std::unique_ptr<RecvConnection> connection,
-                             Deliver deliver)
+SpareReceiver::SpareReceiver(const RailContext& context, int rail, int channel,
+                             std::unique_ptr<RecvConnection> connection, Deliver deliver)
     : rail_(rail),
+      channel_(channel),
       slot_bytes_(context.slot_bytes),
       throttle_(context, rail, Direction::Ingress),
       connection_(std::move(connection)),

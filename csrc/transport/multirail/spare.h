@@ -2,14 +2,23 @@
 // rail fails, one at a time. Receipts flow back over it.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <deque>
 #include <functional>
 #include <memory>
+#include <span>
 
+#include "transport/attachment.h"
 #include "transport/multirail/send_port.h"
 
 namespace theseus {
+
+// The channel of a pair's spare connection. `receiver` is that end of the pairs, which accepts connections by its NIC
+// and the channel.
+inline int spare_channel(std::span<const RailPair> pairs, size_t pair, int RailPair::* receiver) {
+  return kSpareChannel - static_cast<int>(std::ranges::count(pairs.first(pair), pairs[pair].*receiver, receiver));
+}
 
 class SpareSender {
  public:
@@ -71,7 +80,8 @@ class SpareReceiver final : private MessageSink {
   using Deliver = std::function<Status(SpareReceiver&, MessageSlot)>;
   static constexpr size_t kBufferBytes = 256 << 10;
 
-  SpareReceiver(const RailContext& context, int rail, std::unique_ptr<RecvConnection> connection, Deliver deliver);
+  SpareReceiver(const RailContext& context, int rail, int channel, std::unique_ptr<RecvConnection> connection,
+                Deliver deliver);
 
   // Reads what has arrived. Not ok after a malformed message.
   Status progress();
@@ -81,7 +91,7 @@ class SpareReceiver final : private MessageSink {
   bool superseded() const { return superseded_; }
   // False if there is no room for it now.
   bool send_receipt(const Receipt& receipt) { return alive() && connection_->send_receipt(receipt); }
-  int rail() const { return rail_; }
+  bool is(int rail, int channel) const { return rail == rail_ && channel == channel_; }
   void add_waits(WaitSet& waits) const;
 
  private:
@@ -90,6 +100,7 @@ class SpareReceiver final : private MessageSink {
   void end_message() override { status_ = deliver_(*this, std::move(message_)); }
 
   const int rail_;
+  const int channel_;
   const size_t slot_bytes_;
   Throttle throttle_;
   std::unique_ptr<RecvConnection> connection_;  // null: it has ended

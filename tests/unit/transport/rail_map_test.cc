@@ -130,6 +130,14 @@ TEST(RailMap, OwnNicsOnIsolatedRailsMeetOverBackups) {
   EXPECT_EQ(topology_of(peers).backup_rails, 0) << "no number names the same subnet at both ends";
 }
 
+TEST(RailMap, NicsThatPairAcrossSubnetsAlsoStandByInsideThem) {
+  const std::vector<Peer> peers{rank_on("a", {"x 10.0.0.1 listed routed", "y 10.0.1.1 listed routed backup"}),
+                                rank_on("b", {"y 10.0.1.2 listed routed", "x 10.0.0.2 listed routed backup"})};
+  EXPECT_EQ(between(peers).pairs, (Pairs{{0, 0}, {1, 1}, {0, 1}, {1, 0}}));
+  EXPECT_EQ(between(peers, 1, 0).pairs, (Pairs{{0, 0}, {1, 1}, {1, 0}, {0, 1}}));
+  EXPECT_EQ(between(peers).primary, 1);
+}
+
 TEST(RailMap, RanksThatShareANicButNoMemoryAreNotCabled) {
   std::vector<Peer> peers{rank_on("a", {"x 10.0.0.1"}), rank_on("a", {"x 10.0.0.1"}), rank_on("b", {"x 10.0.0.2"})};
   for (Peer& peer : peers) peer.shared_memory = false;
