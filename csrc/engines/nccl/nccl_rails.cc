@@ -12,6 +12,7 @@
 #include "drivers/cuda/deferred_free.h"
 #include "engines/nccl/nccl_config.h"
 #include "ranks/known_hosts.h"
+#include "schedule/places.h"
 
 namespace theseus {
 namespace {

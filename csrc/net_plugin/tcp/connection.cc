@@ -10,7 +10,7 @@
 namespace theseus::nccl_net {
 namespace {
 
-constexpr size_t kMaxRequests = 32 * kMaxGrouped;  // as many as NCCL has
+constexpr size_t kMaxRequests = size_t{32} * kMaxGrouped;  // as many as NCCL has
 constexpr unsigned kChannels = 1 << 16;
 constexpr int kPortSlots = 4;
 

@@ -66,7 +66,13 @@ void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   const auto pair = static_cast<size_t>(own.pair);
   peer.paths[pair].ports.push_back(port);
   ++ports_;
-  for (const size_t each : {pair, (pair + 1) % peer.paths.size()}) open_spare(own.peer, peer, each);
+  const size_t next = (pair + 1) % peer.paths.size();
+  for (const size_t each : {pair, next}) open_spare(own.peer, peer, each);
+  // Only renew_spares() opens others later, so without it the further pairs of these two NICs open now.
+  for (size_t each = 0; !context_.reconnects && each < peer.paths.size(); ++each) {
+    const int rail = peer.paths[each].rail;
+    if (rail == own.rail || rail == peer.paths[next].rail) open_spare(own.peer, peer, each);
+  }
   if (peer.paths[pair].health.state() == State::Bad) set_avoided(*port, true);
 }
 
@@ -173,7 +179,7 @@ bool RailFailover::has_other(const Peer& peer, const Path& path) {
 bool RailFailover::has_other_rail(const Route& route) const {
   const auto found = peers_.find(route.peer);
   return found != peers_.end() && std::ranges::any_of(found->second.paths, [&route](const Path& path) {
-           return path.spare != nullptr && path.spare->alive() && path.spare->sender().route().rail != route.rail;
+           return path.spare != nullptr && path.spare->alive() && path.spare->sender().route().pair != route.pair;
          });
 }
 

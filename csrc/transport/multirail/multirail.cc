@@ -247,7 +247,7 @@ Status MultiRail::check_reachable(const RailSendPort& port, uint64_t now) const 
   std::string tried = port.sender().last_failure();
   for (const RailSender* spare : failover_.spares_to(port.peer())) {
     if (spare->unheard_ns(now) <= limit_ns) return {};
-    if (spare->route().rail != port.route().rail) tried += "; " + spare->last_failure();
+    if (spare->route().pair != port.route().pair) tried += "; " + spare->last_failure();
   }
   std::ostringstream text;
   // Other ranks get this text too, the peer among them.

@@ -31,19 +31,19 @@ uint64_t linger_ns() {
 }  // namespace
 
 void WorkingRails::set(const Route& route, bool works) {
-  if (route.channel != kSpareChannel) return;
+  if (route.channel > kSpareChannel) return;
   const std::lock_guard lock(mutex_);
   if (works) {
-    rails_[route.peer].insert(route.rail);
+    rails_[route.peer].insert(route.pair);
   } else {
-    rails_[route.peer].erase(route.rail);
+    rails_[route.peer].erase(route.pair);
   }
 }
 
 bool WorkingRails::has_other(const Route& route) const {
   const std::lock_guard lock(mutex_);
   const auto found = rails_.find(route.peer);
-  return found != rails_.end() && found->second.size() > found->second.count(route.rail);
+  return found != rails_.end() && found->second.size() > found->second.count(route.pair);
 }
 
 void WorkingRails::give_up(const Status& why) {
