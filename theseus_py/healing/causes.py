@@ -231,12 +231,14 @@ class Causes:
         ]
         panel = self._paths.panel(nic, self.named)
         is_surveyed = self._paths.is_complete(panel) and all(host in its for its in hosts for host, _ in panel)
-        # A slow rank of a partner's host slows the flows too, but no probe.
-        slow = (self._slow((its, way), health / _ALIKE) for its in own for way in range(2))
-        probed = {partner[0] for its in slow for partner, each in its.items() if each.probes}
-        is_probed = self._paths.are_too_fast or all(host in probed for host, _ in panel)
-        case.is_host = is_surveyed and is_probed and not doubted
+        case.is_host = is_surveyed and not doubted and self._is_probed_with(panel, own, health / _ALIKE)
         case.alike = {*own, *(other for its in doubted for host in its for other in self._nics_of(host))}
+
+    def _is_probed_with(self, panel: list[Nic], own: list[Nic], health: float) -> bool:
+        """Whether probes have been slow with all hosts of a panel. A slow rank there slows only the flows."""
+        slow = (self._slow((nic, way), health) for nic in own for way in range(2))
+        probed = {partner[0] for its in slow for partner, each in its.items() if each.probes}
+        return self._paths.are_too_fast or all(host in probed for host, _ in panel)
 
     def _is_proven(self, end: End, slow: Mapping[Nic, Reading], panel: list[Nic], marked: Collection[Nic]) -> bool:
         nic, far = end[0], 1 - end[1]
