@@ -1,7 +1,7 @@
 // The wire format of messages between hosts: this header, then the payload. Little-endian, like all our formats.
 //
-// A data connection carries the messages of one port. A spare connection (kSpareChannel) carries messages of other
-// connections, which their headers name, and queries; receipts flow back over it.
+// A data connection carries the messages of one port. A spare connection (kSpareChannel or below) carries messages of
+// other connections, which their headers name, and queries; receipts flow back over it.
 #pragma once
 
 #include <cstdint>

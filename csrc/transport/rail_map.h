@@ -1,8 +1,9 @@
 // Which NIC of a rank reaches which NIC of another. Pure, and equal on all ranks that have the same `peers`.
 //
-// Each NIC has at most one partner at each peer: one of its subnet, or else one to which both have routes. Then one of
-// its subnet stands by for failover, as do pairs that are far slower than the others. Where subnets of two hosts each
-// connect all hosts, these are *cabled*: cables carry the traffic, and any other network stands by.
+// Each NIC has at most one partner at each peer: one of its subnet, or else one to which both have routes. A NIC whose
+// partner is in another subnet gets a further pair inside its own. Such pairs only stand by for failover, as do those
+// that are far slower than the others. Where subnets of two hosts each connect all hosts, these are *cabled*: cables
+// carry the traffic, and any other network stands by.
 #pragma once
 
 #include <map>

@@ -27,7 +27,7 @@ class WorkingRails {
 
  private:
   mutable std::mutex mutex_;
-  std::map<int, std::set<int>> rails_;  // by peer
+  std::map<int, std::set<int>> rails_;  // by peer: numbers of pairs
   std::atomic<bool> failed_{false};
   Status failure_;  // constant once `failed_`
 };
