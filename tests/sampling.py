@@ -23,8 +23,6 @@ SLOW_CPP = (
     # The full product of algorithms, types and operations. The cases with 2 and 3 ranks stay.
     "Ranks/DeviceMatrix.*/[!12]",
     "Ranks/DeviceMatrixOfHosts.*/[!0]",
-    # The two largest of eleven topologies, which take half of the time.
-    "Topologies/EveryOption.*/Topology[67]",
     # Compiles a kernel for every type and operation. GpuCollectives and GpuLoadedPlans run a sample of them.
     "GpuMatrix.*",
 )
