@@ -1,4 +1,4 @@
-"""Fails if a test was skipped that .ci/skips.txt does not name, or if a step ran no test.
+"""Names the tests that failed, the skipped ones that .ci/skips.txt does not list, and steps that ran no test.
 
 Usage: skips.py FOLDER STEP..., where each step has left reports in JUnit's format in FOLDER/STEP, from pytest or
 GoogleTest. A test that pytest skips and another step runs counts as run. GoogleTest's own steps differ in what they run
@@ -34,8 +34,8 @@ def cases_in(report: Path) -> Iterator[Case]:
             continue
         full = name if group.endswith("_test.cc") or not group else f"{group}.{name}"
         skipped = case.find("skipped")
-        if case.find("failure") is not None or case.find("error") is not None:
-            yield Case(full, "failed")
+        if failures := [*case.findall("failure"), *case.findall("error")]:
+            yield Case(full, "failed", " ".join(failures[0].get("message", "").split()))
         elif skipped is not None and skipped.get("type") != "pytest.xfail":
             reason = " ".join(f"{skipped.get('message', '')} {skipped.text or ''}".split())
             yield Case(full, "skipped", reason, case.get("status") is None)
@@ -64,8 +64,14 @@ def main(folder: Path, steps: Sequence[str], listed: Sequence[str]) -> int:
         if not is_listed(case, listed)
     ]
     failed = {case.name for case in cases if case.verdict == "failed"}
+    findings += [
+        f"failed in {step}: {case.name} | {case.reason[:300]}"
+        for step, each in by_step.items()
+        for case in each
+        if case.verdict == "failed"
+    ]
     print(*findings, f"{len(ran - failed)} passed, {len(failed)} failed, {len(skipped)} skipped", sep="\n")
-    return 1 if findings or failed else 0
+    return 1 if findings else 0
 
 
 if __name__ == "__main__":

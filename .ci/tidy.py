@@ -107,6 +107,9 @@ def main(build: Path) -> int:
 
     def check(unit: Path) -> bool:
         options = ["-p", str(folder)]
+        # The static analyzer would spend nine tenths of the time on the branches of GoogleTest's macros.
+        if unit.is_relative_to(ROOT / "tests") or unit.read_text().startswith(f'#include "{ROOT}/tests/'):
+            options.append("--checks=-clang-analyzer-*")
         if unit == ADAPTER:
             options = ["--", *adapter.options(Path(sysconfig.get_path("include")))]
         done = subprocess.run([*tidy, str(unit), *options], capture_output=True, text=True, check=False)

@@ -63,6 +63,12 @@ foreach(layer IN LISTS THESEUS_LAYERS THESEUS_SIDE_LAYERS)
   target_link_libraries(test_${layer} PRIVATE theseus_${layer} theseus_tests_folder GTest::gtest GTest::gtest_main)
 endforeach()
 
+if(THESEUS_SANITIZE STREQUAL "thread")
+  # These run on a simulated network, in one thread: minutes in which there is no race to find.
+  set_property(TEST transport APPEND PROPERTY ENVIRONMENT
+    "GTEST_FILTER=-MultiRail.*:SimulationTest.*:Preemption.UrgentMessages*:Preemption.DoesNotTriggerFailover")
+endif()
+
 # The control plane on a simulated kernel. Each function __wrap_NAME of system_calls.cc gets the library's calls of NAME.
 set(folder "${PROJECT_SOURCE_DIR}/tests/unit/control_plane")
 file(GLOB sources CONFIGURE_DEPENDS "${folder}/*.cc")

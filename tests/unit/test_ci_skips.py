@@ -47,3 +47,12 @@ def test_only_listed_skips_pass(reports, capsys, steps, listed, finding):
     *findings, totals = capsys.readouterr().out.splitlines()
     assert [finding in each for each in findings] == [True] * (finding is not None)
     assert " passed, 0 failed, " in totals
+
+
+def test_a_failure_is_named_at_the_end(tmp_path, capsys):
+    (tmp_path / "tsan").mkdir()
+    (tmp_path / "tsan" / "report.xml").write_text(GOOGLETEST.format('<failure message="ports.cc:7&#10;1 is not 2"/>'))
+    assert main(tmp_path, ["tsan"], []) == 1
+    assert (
+        capsys.readouterr().out == "failed in tsan: Ports.Pin | ports.cc:7 1 is not 2\n1 passed, 1 failed, 0 skipped\n"
+    )
