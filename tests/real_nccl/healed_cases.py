@@ -87,12 +87,16 @@ def healed_calls(rank, calls, blocking=1, ending="ncclCommDestroy", launches=(WA
     rank.check(getattr(rank.nccl, ending)(comm))
 
 
-def is_creating():
-    for name in Path("/proc/self").glob("task/*/comm"):
+def threads_named(name):
+    count = 0
+    for path in Path("/proc/self").glob("task/*/comm"):
         with contextlib.suppress(OSError):  # the thread has ended
-            if name.read_text() == "theseus-rails\n":
-                return True
-    return False
+            count += path.read_text() == f"{name}\n"
+    return count
+
+
+def is_creating():
+    return threads_named("theseus-rails") > 0
 
 
 def ends_while_it_prepares(rank, ending):
@@ -114,6 +118,7 @@ def calls_and_warnings(rank, turns, full=None, late=False):
     sys.stderr = sys.stdout
     os.dup2(os.open(said, os.O_WRONLY | os.O_CREAT), 2)
     comm, data = rank.join(), rank.on_gpu(np.zeros(COUNT, np.float32))
+    nccl_threads = threads_named("theseus-nccl")  # each further communicator adds some
     check_sum(rank, comm, COUNT)
 
     def call(rank, comm, _):
@@ -121,9 +126,10 @@ def calls_and_warnings(rank, turns, full=None, late=False):
         rank.check(rank.nccl.ncclAllReduce(pointer(data), pointer(data), size(COUNT), FLOAT32, SUM, comm, rank.stream))
         return data, rank.ranks
 
-    for state in (True, False) if late else ():
-        while int(rank.meet(b"%d" % is_creating())) != state:
-            launches_of(rank, comm, call, 0) if state else time.sleep(0.05)
+    while late and not int(rank.meet(b"%d" % (is_creating() or threads_named("theseus-nccl") > nccl_threads))):
+        launches_of(rank, comm, call, 0)
+    while late and int(rank.meet(b"%d" % is_creating())):
+        time.sleep(0.05)
     if rank.number == full:
         (rank.folder / f"full{full}").touch()
     launches = [launches_of(rank, comm, call, turn) for turn in range(turns)]

@@ -111,7 +111,7 @@ class Rank:
 
 def main(function, folder, arguments):
     faulthandler.enable()
-    faulthandler.register(signal.SIGTERM)
+    faulthandler.register(signal.SIGTERM, sys.stdout)  # some cases redirect their errors
     module, name = function.split(".")
     rank = Rank(Path(folder))
     result = getattr(importlib.import_module(f"real_nccl.{module}"), name)(rank, **json.loads(arguments))

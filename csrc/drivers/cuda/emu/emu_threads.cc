@@ -1,5 +1,7 @@
 #include "drivers/cuda/emu/emu_threads.h"
 
+#include <pthread.h>
+
 #include <utility>
 
 namespace theseus::cuda {
@@ -19,6 +21,7 @@ void EmuThreads::run(std::function<void()> job) {
 }
 
 void EmuThreads::work(Worker& worker, std::unique_lock<std::mutex> lock) {
+  pthread_setname_np(pthread_self(), "theseus-emu");  // it would keep its creator's name, and outlive it
   while (true) {
     worker.wake.wait(lock, [&] { return worker.job != nullptr || ending_; });
     if (worker.job == nullptr) return;
