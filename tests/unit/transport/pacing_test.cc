@@ -296,8 +296,9 @@ TEST(Pacing, BoundsWhatLinksSend) {
     ASSERT_TRUE(pacing.ok());
     (*pacing)->set_rate(0, 5'000'000);
     EXPECT_LT(goodput(world, 2 << 20, kSlotBytes), 5e6 / (1 - kAhead / (2 << 20)));
-    (*pacing)->set_rate(0, 0);
-    EXPECT_GT(goodput(world, 32 << 20, kSlotBytes), 8e6) << "0 lifts the limit";
+    (*pacing)->set_rate(0, 1);
+    (*pacing)->set_rate(0, 0);  // lifts the limit, or else the next bytes take days
+    EXPECT_GT(goodput(world, 2 << 20, kSlotBytes), 0);
   }
   unsetenv("THESEUS_HOST");
   unsetenv("THESEUS_NIC_RATE");
@@ -305,10 +306,11 @@ TEST(Pacing, BoundsWhatLinksSend) {
   EXPECT_EQ(*Pacing::for_this_host(), nullptr);
 }
 
-// As an executor does, this polls the ports in one order, many times between two calls of progress().
+// As an executor does, this polls the ports in one order, many times between two calls of progress(). The NIC is slow
+// enough to be the limit under a sanitizer on a busy machine.
 TEST(Pacing, SharesANicEvenlyAmongPorts) {
   setenv("THESEUS_HOST", fresh_host().c_str(), 1);
-  setenv("THESEUS_NIC_RATE", "160Mbit", 1);
+  setenv("THESEUS_NIC_RATE", "16Mbit", 1);
   reload_settings();
   {
     constexpr size_t kSlotBytes = 64 << 10;

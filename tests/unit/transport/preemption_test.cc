@@ -166,7 +166,7 @@ TEST(Preemption, DoesNotTriggerFailover) {
 
 // The same order behind a virtual NIC on TCP. Fair sharing would finish both at about the same time.
 TEST(Preemption, WorksBehindAVirtualNic) {
-  TwoCommunicators world("40Mbit");
+  TwoCommunicators world("16Mbit");
   for (auto& links : world.urgent->links) links->set_urgency(kUrgent);
   for (auto& links : world.background->links) links->set_urgency(kBulk);
   Stream bulk(*world.background), urgent(*world.urgent);
@@ -259,7 +259,7 @@ TEST_F(UndeliveredEnd, GetsAHigherLevelAfterItsRequestHasEnded) {
 
 // Communicators with the default urgency share a rail.
 TEST(Preemption, WithoutUrgencyAllShare) {
-  TwoCommunicators world("160Mbit");
+  TwoCommunicators world("16Mbit");
   for (auto& links : world.urgent->links) links->set_urgency(Urgency{});
   for (auto& links : world.background->links) links->set_urgency(Urgency{});
   Stream one(*world.urgent), other(*world.background);

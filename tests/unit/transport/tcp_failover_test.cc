@@ -31,7 +31,8 @@ std::vector<uint8_t> contents(uint64_t stream, uint64_t index) {
 
 class FailoverWorld {
  public:
-  // Returns when so many messages have been received.
+  // Returns when so many messages have been received. The ranks take no more until the next call, or the last one's
+  // caller has returned.
   using Await = std::function<void(uint64_t count)>;
 
   // A `rate` of "0" means no virtual NICs.
@@ -54,6 +55,8 @@ class FailoverWorld {
   // Both ranks send `messages` on every connection, and check what they get. `disturb` runs beside it.
   void exchange(uint64_t messages, const std::function<void(const Await&)>& disturb) {
     std::atomic<uint64_t> received{0};
+    allowed_ = 0;
+    running_ = 2;
     std::string problem[2];
     std::vector<std::thread> threads;
     threads.reserve(2);
@@ -64,8 +67,10 @@ class FailoverWorld {
       });
     }
     disturb([&](uint64_t count) {
+      allowed_ = count;
       while (received < count && !failed_) std::this_thread::yield();  // the runner's own timeout fails this test
     });
+    allowed_ = UINT64_MAX;
     for (std::thread& thread : threads) thread.join();
     EXPECT_EQ(problem[0], "");
     EXPECT_EQ(problem[1], "");
@@ -106,7 +111,8 @@ class FailoverWorld {
             if (++stream.sent == messages) --unfinished;
           }
         }
-        if (const Message* message = stream.got < messages ? stream.recv->peek() : nullptr; message != nullptr) {
+        const bool reads = stream.got < messages && received < allowed_;
+        if (const Message* message = reads ? stream.recv->peek() : nullptr; message != nullptr) {
           const std::vector<uint8_t> bytes = contents(stream.id + static_cast<uint64_t>(1 - rank), first_ + stream.got);
           if (message->bytes != bytes.size() || message->signature_hash != tag.hash ||
               (!bytes.empty() && std::memcmp(message->data, bytes.data(), bytes.size()) != 0)) {
@@ -123,12 +129,17 @@ class FailoverWorld {
       if (failed_) return "the other rank failed";
       if (!moved) links.wait(1'000'000);
     }
-    return links.flush(Deadline::after(60)).message();
+    Status status = links.flush(Deadline::after(60));
+    // The other rank may still need a receipt that a broken connection has lost.
+    for (--running_; status.ok() && running_ > 0 && !failed_; links.wait(1'000'000)) status = links.progress();
+    return status.message();
   }
 
   const int rails_;
   const int channels_;
   uint64_t first_ = 0;
+  std::atomic<uint64_t> allowed_{0};
+  std::atomic<int> running_{0};
   std::atomic<bool> failed_{false};
   std::unique_ptr<testing::TcpWorld> world_;
   Pacing* pacing_ = nullptr;
@@ -297,8 +308,12 @@ TEST(TcpFailover, NothingIsBackloggedWhenAllIsDone) {
     }
   }
   FlowCounters& flow = flow_counters("host1", 0);
-  const uint64_t backlogged = flow.backlogged_ns;
-  std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  // A late resend may begin one more backlog.
+  uint64_t backlogged = 0;
+  for (int look = 0; look < 100 && backlogged != flow.backlogged_ns; ++look) {
+    backlogged = flow.backlogged_ns;
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  }
   EXPECT_EQ(flow.backlogged_ns, backlogged);
 }
 

@@ -161,6 +161,7 @@ TEST(Tcp, CarriesTheSignature) {
   send->set_tag(tag);
   ASSERT_NE(send->acquire(0), nullptr);
   send->commit(0);
+  ASSERT_TRUE(world.links[0]->flush(Deadline::after(60)).ok());
   RecvPort* recv = *world.links[1]->recv_port(0, 0, 0);
   Result<const Message*> message = await_message(*world.links[1], *recv);
   ASSERT_TRUE(message.ok()) << message.status().message();
