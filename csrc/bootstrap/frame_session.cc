@@ -215,10 +215,11 @@ void FrameSession::acknowledge(uint32_t type, std::string_view payload) {
 
 bool FrameSession::overdue() const { return silent_ > silence_limit(options_.timeout); }
 
-std::string FrameSession::silence_text() const {
+std::string FrameSession::silence_text(std::optional<int> own_rank) const {
   char seconds[32];
   std::snprintf(seconds, sizeof seconds, "%.3g", options_.timeout);
-  return std::string("gave no sign of life for ") + seconds + " s (THESEUS_HEARTBEAT_TIMEOUT)" + attempts_text();
+  return std::string("gave no sign of life for ") + seconds + " s (THESEUS_HEARTBEAT_TIMEOUT)" + attempts_text() +
+         (own_rank.has_value() ? "; seen from rank " + std::to_string(*own_rank) : "");
 }
 
 std::string FrameSession::attempts_text() const {

@@ -14,6 +14,7 @@
 #include <functional>
 #include <list>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -101,7 +102,7 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   // Whether the peer has been silent beyond silence_limit(). The session keeps trying until it is closed.
   bool overdue() const;
   // What follows the peer's name in that case: the setting, and what became of each address.
-  std::string silence_text() const;
+  std::string silence_text(std::optional<int> own_rank = {}) const;
   // Its last part: "; tried ADDRESS (outcome), ...", or nothing.
   std::string attempts_text() const;
   double silent_seconds() const { return silent_; }

@@ -34,10 +34,10 @@ Status say(const Socket& socket, const Hello& hello, const Deadline& deadline) {
   return socket.send_all(&hello, sizeof hello, deadline);
 }
 
-// The address that this process last advertised first. Peers' link-local addresses are on its link.
 struct Advertised {
   std::mutex mutex;
-  Address address;
+  Address address;  // that this process last advertised first; peers' link-local addresses are on its link
+  std::vector<Address> rails;
 };
 
 Advertised& advertised() {
@@ -255,6 +255,16 @@ Result<std::vector<Address>> ProcessServer::addresses(const std::string& gloo_na
   const std::lock_guard lock(advertised().mutex);
   advertised().address = reachable.front();
   return reachable;
+}
+
+void ProcessServer::add_rail_address(const Address& address) {
+  const std::lock_guard lock(advertised().mutex);
+  if (std::ranges::count(advertised().rails, address) == 0) advertised().rails.push_back(address);
+}
+
+std::vector<Address> ProcessServer::rail_addresses() {
+  const std::lock_guard lock(advertised().mutex);
+  return advertised().rails;
 }
 
 Address ProcessServer::loopback_address() {

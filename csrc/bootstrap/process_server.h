@@ -42,7 +42,7 @@ enum class Purpose : uint32_t {
 // First bytes on every connection between processes. Little-endian, as all of our wire formats.
 struct Hello {
   static constexpr uint32_t kMagic = 0x53454854;  // "THES"
-  static constexpr uint32_t kVersion = 4;
+  static constexpr uint32_t kVersion = 5;
 
   uint32_t magic = kMagic;
   uint32_t version = kVersion;
@@ -86,6 +86,9 @@ class ProcessServer {
 
   // Listens on control_addresses(), and returns them with their ports: where peers reach this process.
   Result<std::vector<Address>> addresses(const std::string& gloo_names = "");
+  // Listeners on NICs that lead to the job's other hosts, so that a refusal there shows that this process has ended.
+  static void add_rail_address(const Address& address);
+  static std::vector<Address> rail_addresses();
   // Where processes of this network namespace reach this one, whatever becomes of its other addresses; may be invalid.
   Address loopback_address();
   // Name of the abstract Unix listener, for processes of this host and user.

@@ -210,8 +210,7 @@ void PeerMonitor::State::tick() {
     }
     other.session->heartbeat();
     if (patient || !other.session->overdue()) continue;
-    ended(peer, {Departure::Kind::Abnormal,
-                 name_of(peer) + " " + other.session->silence_text() + "; seen from rank " + std::to_string(rank)});
+    ended(peer, {Departure::Kind::Abnormal, name_of(peer) + " " + other.session->silence_text(rank)});
   }
 }
 

@@ -162,6 +162,7 @@ Status describe_nics(Peer& self) {
   if (!interfaces.ok()) return interfaces.status();
   const LocalAttachments attachments(std::move(*interfaces), nics->size());
   for (const ProcessNic& nic : *nics) {
+    if (nic.origin != Origin::Doubtful) ProcessServer::add_rail_address(nic.listener);
     self.rails.push_back(nic.listener);
     self.nics.push_back(nic.id);
     self.attachments.push_back(attachments.of_interface(nic));

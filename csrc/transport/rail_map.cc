@@ -147,8 +147,8 @@ std::vector<RailPair> by_position(size_t count) {
   return pairs;
 }
 
-// Ranks with own NICs pair them across subnets. If a rail's switch fails, it takes two such pairs with it, and of two
-// rails all. So these NICs also stand by with a partner in their own subnet.
+// Ranks with own NICs pair them across subnets. If a rail's switch fails, it takes two such pairs with it: with only
+// two rails, every pair. So these NICs also stand by with a partner in their own subnet.
 void add_pairs_in_subnets(std::vector<RailPair>& pairs, std::span<const Attachment> own,
                           std::span<const Attachment> peer) {
   const std::vector<RailPair> matched = pairs;

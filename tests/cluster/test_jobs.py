@@ -138,6 +138,32 @@ def test_a_rank_whose_own_nic_dies_fails_over_to_its_neighbours() -> None:
         assert done == [f"done {turn}" for turn in range(12)]
 
 
+def test_a_job_and_its_later_groups_outlive_the_first_rail() -> None:
+    """That rail has the first rank's own NIC, and so the control plane's hub and the first address of each id."""
+    later_group = """
+    made = np.frombuffer(create_unique_id(), np.uint8).copy()
+    communicator.broadcast(made, root=0)
+    with Communicator.init(made.tobytes(), communicator.ranks, communicator.rank) as later:
+        later.barrier()
+"""
+    code = "from theseus_py import create_unique_id" + ALL_REDUCE.replace("TURNS", "12") + later_group
+    with Testbed(hosts=2, nics=2, rate="400mbit") as bed:
+        done: list[str] = []
+        job = bed.launch(
+            python(code),
+            ranks_per_host=2,
+            own_nics=True,
+            environment={"THESEUS_AGENT": "off"},
+            on_line=lambda rank, line: done.append(line),
+        )
+        while not done and job.running():
+            job.pump(0.01)
+        for host in range(2):
+            bed.cap(host, 0, 0.0)
+        job.wait(120)
+        assert [line for line in done if line.startswith("done")] == [f"done {turn}" for turn in range(12)]
+
+
 @pytest.mark.parametrize("source_routing", [True, False])
 def test_ranks_warn_if_traffic_leaves_by_another_nic(source_routing: bool) -> None:
     """The ring has one connection from eth1 of each host to eth0 of the other."""

@@ -1,7 +1,7 @@
 """The links of a testbed: veth pairs, a bridge a rail, and the queues that give every NIC its speed.
 
 The shapes of the queues come from measurements. Token buckets (tbf) take back any speed at once, also from near 0,
-where htb would pay off debts first. A burst of 128 KiB holds the largest packet the kernel hands down, which a smaller
+where htb would pay off debts first. The default burst holds the largest packet the kernel hands down, which a smaller
 one would have to cut up at ten times the work. Queues count bytes, since a packet may have 64 KB.
 """
 

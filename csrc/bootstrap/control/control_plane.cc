@@ -241,7 +241,7 @@ void ControlPlane::Leaf::tick() {
   // Until the welcome, the deadline of connect() applies: rank 0 may be late.
   if (!session->overdue() || patient || hub_name.empty()) return;
   // Other ranks may get this text, and the fault may be at either end.
-  give_up_on_hub(session->silence_text() + "; seen from rank " + std::to_string(rank));
+  give_up_on_hub(session->silence_text(rank));
 }
 
 void ControlPlane::Leaf::set_failure(const Status& status, bool revocation) {

@@ -269,7 +269,7 @@ void ControlHub::tick() {
     const Member& member = members_[static_cast<size_t>(rank)];
     if (member.state == State::Present) {
       member.session->heartbeat(kControlHeartbeat, heartbeat);
-      if (member.session->overdue() && !patience_) expel(rank, member.session->silence_text() + "; seen from rank 0");
+      if (member.session->overdue() && !patience_) expel(rank, member.session->silence_text(0));
     } else if (member.state == State::Absent && waited_ > silence_limit(timeout_)) {
       if (patience_ && patience_->may_still_come(rank)) continue;
       expel(rank, "did not come to the communicator's control plane within " + seconds_text(timeout_) +

@@ -205,9 +205,10 @@ Result<UniqueId> create_fresh_unique_id(const std::string& gloo_names) {
   auto addresses = (*service)->server().addresses(gloo_names);
   if (!addresses.ok()) return addresses.status();
   // A group that is created later must not need the first NIC. The id keeps as many as it has room for.
-  for (const Address& other : (*service)->server().listeners_for(addresses->front())) {
+  for (const Address& other : ProcessServer::rail_addresses()) {
     const auto is_same = [&](const Address& each) { return each.same_ip(other); };
-    if (!other.is_loopback() && std::ranges::none_of(*addresses, is_same)) addresses->push_back(other);
+    if (!other.is_loopback() && !other.is_link_local() && std::ranges::none_of(*addresses, is_same))
+      addresses->push_back(other);
   }
   const Id128 nonce = random_id();
   (*service)->expect(nonce);

@@ -69,7 +69,7 @@ class TcpEnd : public End {
     bool done() const { return std::ranges::all_of(transfers, &Transfer::done); }
   };
 
-  // Then only the other end lacks it.
+  // Whether this end could use RDMA, so that only the other end forces TCP.
   bool has_rdma() const { return control_->both()[static_cast<size_t>(control_->rank())].rdma.usable; }
   Result<int> channel_of(int tag);
   void progress();

@@ -51,7 +51,7 @@ RailFailover::~RailFailover() {
   }
 }
 
-// Spare connections open with the first port to a peer, on its rail and the next, so that failover need not wait.
+// Spare connections open with the first port to a peer, on its pair and the next, so that failover need not wait.
 void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   const Route& own = port->route();
   Peer& peer = peers_[own.peer];
@@ -68,10 +68,12 @@ void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
   ++ports_;
   const size_t next = (pair + 1) % peer.paths.size();
   for (const size_t each : {pair, next}) open_spare(own.peer, peer, each);
-  // Only renew_spares() opens others later, so without it the further pairs of these two NICs open now.
-  for (size_t each = 0; !context_.reconnects && each < peer.paths.size(); ++each) {
-    const int rail = peer.paths[each].rail;
-    if (rail == own.rail || rail == peer.paths[next].rail) open_spare(own.peer, peer, each);
+  // Without reconnection no spare opens later, so the further pairs of these two NICs get theirs now.
+  if (!context_.reconnects) {
+    for (size_t each = 0; each < peer.paths.size(); ++each) {
+      const int rail = peer.paths[each].rail;
+      if (rail == own.rail || rail == peer.paths[next].rail) open_spare(own.peer, peer, each);
+    }
   }
   if (peer.paths[pair].health.state() == State::Bad) set_avoided(*port, true);
 }

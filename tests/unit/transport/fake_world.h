@@ -127,9 +127,10 @@ class FakeWorld {
   static constexpr double kRate = 25e6;
 
   // Communicators take turns on rails through `egress`. The last `backups` rails are backups. With `departures`, as
-  // under a control plane, broken connections are replaced. Rank 1 numbers its NICs `shift` higher than rank 0 does.
+  // under a control plane, broken connections are replaced. `paired` is what rank 0 sees; the network's rails
+  // are its pairs.
   explicit FakeWorld(int rails, int communicators = 1, Egress* egress = nullptr, bool failover = true, int backups = 0,
-                     const std::shared_ptr<Departures>& departures = nullptr, int shift = 0)
+                     const std::shared_ptr<Departures>& departures = nullptr, const PeerRails& paired = {})
       : network(rails, kRate) {
     for (int communicator = 0; communicator < communicators; ++communicator) {
       std::vector<std::unique_ptr<NetBackend>> backends;
@@ -140,11 +141,8 @@ class FakeWorld {
         peers.push_back({host_of(rank), host_of(rank), {}});
         for (int rail = 0; rail < rails; ++rail) peers.back().rails.push_back(*backends.back()->listen(rail));
       }
-      for (int rail = 0; shift > 0 && rail < rails; ++rail) {
-        peers[1].paired.pairs.push_back({rail, (rail + shift) % rails});
-        peers[0].paired.pairs.push_back({(rail + shift) % rails, rail});
-        peers[0].paired.primary = peers[1].paired.primary = rails;
-      }
+      peers[0].paired = peers[1].paired = paired;
+      for (RailPair& pair : peers[0].paired.pairs) std::swap(pair.own, pair.peer);
       const MultiRailOptions options{.slot_bytes = CheckedStream::kSlotBytes,
                                      .slots = 8,
                                      .failover = failover,

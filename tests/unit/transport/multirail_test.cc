@@ -111,6 +111,20 @@ TEST(MultiRail, UsesABackupForADeadRailButNotForAPause) {
   EXPECT_FALSE(avoided(0)) << "a rail that is merely slow stays on its backup";
 }
 
+// Ranks with own NICs, whose pairs across subnets both die with one rail's switch. RDMA does not reconnect.
+TEST(MultiRail, FailsOverToAPairThatRepeatsANic) {
+  for (const auto& departures : {std::make_shared<Departures>(2), std::shared_ptr<Departures>()}) {
+    for (const int working : {2, 3}) {
+      FakeWorld world(4, 1, nullptr, true, 0, departures, {{{0, 0}, {1, 1}, {0, 1}, {1, 0}}, 1});
+      for (const int source : {0, 1}) world.stream(source, 0).total = 1;
+      world.finish();
+      for (int pair = 0; pair < 4; ++pair) world.network.set_rate(pair, pair == working ? kRate : 0);
+      world.queue(100);
+      world.finish();
+    }
+  }
+}
+
 TEST(MultiRail, FailsOverFromConnectionsThatWereReset) {
   FakeWorld world(3);
   world.open_all();

@@ -29,6 +29,14 @@ constexpr const char* kSeeds = "1-20";  // a seed takes up to fifty times as lon
 constexpr const char* kSeeds = "1-500";
 #endif
 
+// Rank 1 numbers its NICs `shift` higher than rank 0 does.
+PeerRails shifted(int rails, int shift) {
+  PeerRails paired;
+  for (; shift > 0 && paired.primary < rails; ++paired.primary)
+    paired.pairs.push_back({paired.primary, (paired.primary + shift) % rails});
+  return paired;
+}
+
 class Simulation {
  public:
   explicit Simulation(uint64_t seed)
@@ -36,7 +44,7 @@ class Simulation {
         rails_(one_of<int>({1, 1, 2, 2, 3, 4, 8})),
         rate_(one_of<double>({5e6, 125e6, 3e9, 50e9})),
         world_(rails_, 1, nullptr, true, rails_ > 1 && draw(4) == 0 ? rails_ - 1 : 0, std::make_shared<Departures>(2),
-               static_cast<int>(seed % 3)) {
+               shifted(rails_, static_cast<int>(seed % 3))) {
     network().tick_ns = 2 * kMillisecondNs;
     network().late_acknowledgements = true;
     heal();
