@@ -197,6 +197,8 @@ void bind_process_group(py::module_& module) {
       .def_property("timeout", &pg::Group::timeout, &pg::Group::set_timeout)
       .def("shutdown", &pg::Group::shutdown, released)
       .def("abort", &pg::Group::abort, released);
+  module.def(
+      "remote_failure_of_groups", [] { return std::string(pg::remote_failure_of_groups().message()); }, released);
   module.def("settle_process_groups", &pg::settle_all_groups, py::arg("failing"), released);
 }
 

@@ -152,6 +152,12 @@ class ProcessGroup final : public Group {
     return signals.marked(status.ok() ? Error() : Error{Error::Kind::Backend, status.message()});
   }
 
+  Status failure() const {
+    if (inherited()) return {};
+    const std::lock_guard lock(state_);
+    return communicator_ == nullptr ? Status() : communicator_->failure();
+  }
+
   Error bind_coflow(std::string_view name) override {
     const Result<CoflowType> type = parse_coflow_type(name);
     if (!type.ok()) return {Error::Kind::Argument, type.status().message()};
@@ -350,6 +356,11 @@ Registry& registry() {
   return per_process([] { return new Registry; });
 }
 
+std::vector<std::weak_ptr<ProcessGroup>> all_groups() {
+  const std::lock_guard lock(registry().mutex);
+  return registry().groups;
+}
+
 }  // namespace
 
 Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank, const GroupConfig& config) {
@@ -377,11 +388,16 @@ Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank
   return std::shared_ptr<Group>(group);
 }
 
+Status remote_failure_of_groups() {
+  for (const std::weak_ptr<ProcessGroup>& each : all_groups()) {
+    const std::shared_ptr<ProcessGroup> group = each.lock();
+    if (Status failure = group ? group->failure() : Status(); failure.code() == Code::RemoteError) return failure;
+  }
+  return {};
+}
+
 void settle_all_groups(bool failing) {
-  std::unique_lock lock(registry().mutex);
-  const std::vector<std::weak_ptr<ProcessGroup>> groups = registry().groups;
-  lock.unlock();
-  for (const std::weak_ptr<ProcessGroup>& each : groups) {
+  for (const std::weak_ptr<ProcessGroup>& each : all_groups()) {
     if (const std::shared_ptr<ProcessGroup> group = each.lock()) group->prepare_exit(failing);
   }
 }

@@ -47,6 +47,9 @@ Status RankControl::connect(const Deadline& deadline, const std::atomic<uint64_t
     state_.set_failure(status);
     monitor_->leave({Departure::Kind::Stopped, status.message()});  // the only way to the others if the hub is gone
   });
+  departures_->on_failure([this](const Status& status) {
+    if (!state_.failed()) (void)fail(status);
+  });
   // No rank finishes joining before this one is ready, so until then a departure is a failure.
   departures_->listen([this](const Departures::Entry& gone) { state_.set_failure(Status::remote(gone.message)); });
   return {};
@@ -54,6 +57,7 @@ Status RankControl::connect(const Deadline& deadline, const std::atomic<uint64_t
 
 void RankControl::close() {
   if (plane_ == nullptr) return;
+  departures_->on_failure(nullptr);
   plane_->close();
   departures_->listen(nullptr);
   monitor_.reset();

@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -24,6 +25,7 @@ from theseus_py.agent.ipc.wire import socket_name
 from theseus_py.errors import TheseusError
 
 TURNS_OF_A_GROUP = 9
+GROUP_TIMEOUT = timedelta(seconds=60)  # ends a join whose other member has ended
 
 
 def say(line: str) -> None:
@@ -87,7 +89,7 @@ def run(stop: Path, elements: int, sub_groups: bool) -> None:
             if rank in members:
                 dist.destroy_process_group(group)
             members = [turn // TURNS_OF_A_GROUP % (ranks - 1), ranks - 1]
-            group = dist.new_group(members)
+            group = dist.new_group(members, timeout=GROUP_TIMEOUT)
         if rank in members:
             all_reduce(-(-count // 2), turn, members, group)
         if os.environ["THESEUS_DETERMINISTIC"] == "1" and count == elements:
@@ -97,6 +99,7 @@ def run(stop: Path, elements: int, sub_groups: bool) -> None:
         ends = torch.tensor([stop.exists()], dtype=torch.int32)
         dist.broadcast(ends, 0)
         if ends:
+            dist.barrier()  # others may still be joining a group, through the store of rank 0
             return
         if rank == 0:
             say("turn")

@@ -131,3 +131,37 @@ def test_a_wait_for_an_agreement_ends_when_only_the_control_network_is_left(tmp_
                 (tmp_path / "go").touch()
         job.pump(0)
     assert sum("has had no path" in line and "(THESEUS_HEARTBEAT_TIMEOUT); tried" in line for line in said) == 2, said
+
+
+ELSEWHERE = """
+import os, sys, time
+import torch, torch.distributed as dist
+import theseus_py
+
+dist.init_process_group("theseus")
+dist.broadcast(torch.ones(1), 1)
+print("ready", flush=True)
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.01)
+try:
+    dist.broadcast(torch.ones(1), 1)
+    dist.new_group([0, 1])
+except RuntimeError as error:
+    print("error", *str(error).split(), flush=True)
+"""
+
+
+def test_a_lost_message_fails_its_group_while_its_sender_waits_elsewhere(tmp_path: Path) -> None:
+    """Heartbeats pass, and rank 1 makes no further call on the group."""
+    said: list[str] = []
+    settings = {"THESEUS_AGENT": "off", "THESEUS_HEARTBEAT_TIMEOUT": "3", "NCCL_SOCKET_IFNAME": "=mgmt0"}
+    with Bed(hosts=2, nics=1) as bed:
+        command = [sys.executable, "-c", ELSEWHERE, str(tmp_path / "go")]
+        job = bed.launch(command, environment=settings, on_line=lambda _, line: said.append(line))
+        while said.count("ready") < 2 and job.running():
+            job.pump(0.1)
+        assert bed.start(0, ["ip", "link", "set", "eth0", "down"]).wait(WAIT_LIMIT) == 0
+        (tmp_path / "go").touch()
+        job.wait(WAIT_LIMIT)
+    errors = [line for line in said if line.startswith("error")]
+    assert ["rank 1 has had no path to rank 0" in line for line in errors] == [True] * 2, said

@@ -39,6 +39,16 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str, label: str
 
     `label` is the backend that the program asked for.
     """
+    try:
+        return _join(store, rank, size, timeout, name, label)
+    except RuntimeError as error:
+        # The ranks that have not come may have ended with that failure.
+        if failure := _core.remote_failure_of_groups():
+            raise dist.DistBackendError(f"{error}; another group has failed before: {failure}") from error
+        raise
+
+
+def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: str) -> _core.ProcessGroup:
     # A program that names Theseus has always been able to choose with NCCL's variable.
     follows_gloo = label == "gloo" or not settings.setting("NCCL_SOCKET_IFNAME")
     limit = join_limit(timeout)

@@ -82,6 +82,16 @@ void Departures::set_prober(std::function<void(int)> prober) {
   prober_ = std::move(prober);
 }
 
+void Departures::report_failure(const Status& failure) const {
+  const std::lock_guard lock(handler_mutex_);
+  if (failure_handler_) failure_handler_(failure);
+}
+
+void Departures::on_failure(std::function<void(const Status&)> handler) {
+  const std::lock_guard lock(handler_mutex_);
+  failure_handler_ = std::move(handler);
+}
+
 void Departures::note_position(uint64_t next_request) {
   const std::lock_guard lock(mutex_);
   horizon_ = std::min(horizon_.value_or(next_request), next_request);

@@ -14,6 +14,7 @@
 #include <string>
 #include <vector>
 
+#include "base/result.h"
 #include "base/wire.h"
 
 namespace theseus {
@@ -65,6 +66,11 @@ class Departures {
   void probe(int rank) const;
   void set_prober(std::function<void(int)> prober);
 
+  // For a failure that is found between calls. Others may wait for this rank's messages while it makes no call.
+  void report_failure(const Status& failure) const;
+  // `handler` must not block. Replaces the one before, which is not running afterwards.
+  void on_failure(std::function<void(const Status&)> handler);
+
   // A rank had not begun the collective `next_request` when a departure was known already. The departed rank cannot
   // have completed a collective from that one on whose result depends on every rank.
   void note_position(uint64_t next_request);
@@ -81,6 +87,8 @@ class Departures {
   std::optional<uint64_t> horizon_;  // the lowest position noted
   std::function<void(const Entry&)> listener_;
   std::function<void(int)> prober_;
+  mutable std::mutex handler_mutex_;  // its own, because the handler uses the control plane, which adds departures
+  std::function<void(const Status&)> failure_handler_;
 };
 
 }  // namespace theseus

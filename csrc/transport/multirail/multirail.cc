@@ -314,14 +314,16 @@ Status MultiRail::progress() {
   return status_;
 }
 
-// Only sends. A failure is reported by the user's next call.
+// Only sends.
 BackgroundProgress::Work MultiRail::progress_in_background() {
   using Work = BackgroundProgress::Work;
+  const bool was_ok = status_.ok();
   send_all(true);
   if (takes_turns_ && rank_anew_) mark_undelivered_if_raised(rank_anew_(urgency_.key));
   const uint64_t now = context_.now();
   check_connections(now);
   failover_.progress(now);
+  if (was_ok && !status_.ok() && departures_.get() != nullptr) departures_.get()->report_failure(status_);
   if (std::ranges::any_of(send_ports_, [this](const auto& each) { return delivering(*each.second); }))
     return Work::Delivering;
   return unsettled() ? Work::Some : Work::None;
