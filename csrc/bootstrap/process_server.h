@@ -86,7 +86,7 @@ class ProcessServer {
 
   // Listens on control_addresses(), and returns them with their ports: where peers reach this process.
   Result<std::vector<Address>> addresses(const std::string& gloo_names = "");
-  // Listeners on NICs that lead to the job's other hosts, so that a refusal there shows that this process has ended.
+  // Further addresses for ids. They must lead to the job's other hosts, because a refusal ends a join.
   static void add_rail_address(const Address& address);
   static std::vector<Address> rail_addresses();
   // Where processes of this network namespace reach this one, whatever becomes of its other addresses; may be invalid.

@@ -85,8 +85,8 @@ FrameSession::Options Control::session_options() {
 }
 
 // Destructors call this, and shared_from_this() may throw.
-void Control::close() {
-  process_.server->loop().post([self = weak_from_this().lock()] { self->end("it was closed here"); });
+void Control::close(std::string why) {
+  process_.server->loop().post([self = weak_from_this().lock(), why = std::move(why)] { self->end(why); });
 }
 
 void Control::listen(Listener listener) {

@@ -36,7 +36,7 @@ class Control : public std::enable_shared_from_this<Control> {
   // `rank`: kSender or kReceiver. `rail`: of the device that NCCL has chosen for this end.
   Control(const Process& process, const CommId& id, int rank, int rail)
       : process_(process), id_(id), rank_(rank), rails_{rail, rail} {}
-  void close();
+  void close(std::string why = "it was closed here");
 
   // Frames of the data path, whose types are from 16 on. The listener runs on the watch thread. It gets all that have
   // come or will come, and then nothing for the end of the session.

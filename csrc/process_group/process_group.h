@@ -24,7 +24,7 @@ struct GroupConfig {
 // Joins the group `id` as `rank` of `size`, and returns when all ranks have.
 Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank, const GroupConfig& config);
 
-// The first failure that another rank or the network has caused in a group of this process; ok if there is none.
+// The failure of this process's oldest group that another rank or the network has ended; ok if there is none.
 Status remote_failure_of_groups();
 
 // For the end of the program: lets the collectives, sends and callbacks of every group finish, and cancels its

@@ -104,7 +104,7 @@ class Links final : public PortSource {
     set_urgency(Ranking().of(urgency_.key));
   }
   Status flush(const Deadline& deadline) { return network_in_use_ ? network_->flush(deadline) : Status(); }
-  // As MultiRail::lend(). A failure is reported at the next use.
+  // As MultiRail::lend(). A failure fails the communicator, at the next use or in the background.
   void lend() {
     if (network_in_use_) (void)network_->lend();
   }

@@ -47,8 +47,9 @@ Status RankControl::connect(const Deadline& deadline, const std::atomic<uint64_t
     state_.set_failure(status);
     monitor_->leave({Departure::Kind::Stopped, status.message()});  // the only way to the others if the hub is gone
   });
+  // Not fail(): that may wait for a GPU's proxy, which may be waiting for the links that the caller has borrowed.
   departures_->on_failure([this](const Status& status) {
-    if (!state_.failed()) (void)fail(status);
+    if (!state_.failed() && !state_.aborted()) plane_->fail(status);
   });
   // No rank finishes joining before this one is ready, so until then a departure is a failure.
   departures_->listen([this](const Departures::Entry& gone) { state_.set_failure(Status::remote(gone.message)); });

@@ -68,7 +68,7 @@ class Departures {
 
   // For a failure that is found between calls. Others may wait for this rank's messages while it makes no call.
   void report_failure(const Status& failure) const;
-  // `handler` must not block. Replaces the one before, which is not running afterwards.
+  // `handler` runs while the links are borrowed, and must not block. Waits for a running handler, and replaces it.
   void on_failure(std::function<void(const Status&)> handler);
 
   // A rank had not begun the collective `next_request` when a departure was known already. The departed rank cannot

@@ -273,7 +273,9 @@ class HostEngine final : public PlanEngine {
   }
   ResourceTree& resources() override { return resources_; }
   Status check_plan(const Plan& plan) override {
-    return Program::build(plan, parts_.team.rank, ports(), /*share_slots=*/false).status();
+    const auto built = Program::build(plan, parts_.team.rank, ports(), /*share_slots=*/false);
+    if (links_ != nullptr) links_->lend();  // making ports has stopped the delivery of earlier messages
+    return built.status();
   }
 
   [[gnu::flatten]] Status run(Request& request) override {

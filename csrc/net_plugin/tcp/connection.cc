@@ -47,6 +47,10 @@ Status TcpEnd::open() {
   if (!options.ok()) return options.status();
   options->own_rails = rails.primary;
   options->departures = control_->departures();
+  // NCCL may make no further call here while the other end waits.
+  options->departures->on_failure([weak = std::weak_ptr(control_)](const Status& failure) {
+    if (const std::shared_ptr<Control> control = weak.lock()) control->close(std::string(failure.message()));
+  });
   Result<std::unique_ptr<MultiRail>> network = open_rails(control_->id(), control_->rank(), peers, std::move(*options));
   if (network.ok()) network_ = std::move(*network);
   return network.status();

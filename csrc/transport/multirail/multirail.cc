@@ -218,6 +218,7 @@ void MultiRail::record_state(RailSendPort& port) {
   if (port.lost() &&
       (context_.reconnects ? departures_.has_left(port.peer()) : !failover_.has_other_rail(port.route()))) {
     port.give_up();
+    if (departures_.has_left(port.peer())) return;
   }
   record(port.status(), port.peer());
 }

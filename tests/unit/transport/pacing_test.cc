@@ -298,6 +298,7 @@ TEST(Pacing, BoundsWhatLinksSend) {
     EXPECT_LT(goodput(world, 2 << 20, kSlotBytes), 5e6 / (1 - kAhead / (2 << 20)));
     (*pacing)->set_rate(0, 1);
     (*pacing)->set_rate(0, 0);  // lifts the limit, or else the next bytes take days
+    EXPECT_EQ((*pacing)->egress(0).rate(), 0U);
     EXPECT_GT(goodput(world, 2 << 20, kSlotBytes), 0);
   }
   unsetenv("THESEUS_HOST");

@@ -31,8 +31,8 @@ std::vector<uint8_t> contents(uint64_t stream, uint64_t index) {
 
 class FailoverWorld {
  public:
-  // Returns when so many messages have been received. The ranks take no more until the next call, or the last one's
-  // caller has returned.
+  // Returns when so many messages have been received. The ranks then receive nothing until the next call, or until
+  // `disturb` returns.
   using Await = std::function<void(uint64_t count)>;
 
   // A `rate` of "0" means no virtual NICs.
