@@ -115,7 +115,8 @@ test-stand-in: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## the GPU tests, wi
 	@$(STAND_IN) LD_PRELOAD=$(MACHINE)/libfake_cudart.so THESEUS_TEST_CUPY_PYTHON=$(CUDA_VENV)/bin/python $(PYTEST) tests/abi/test_cupy.py
 
 test-rdma: $(VENV)/.dev tests-build  ## the RDMA tests on Soft-RoCE, in a virtual machine (ALL=1: also LEVELLER's, the long benchmark and test-rdma-chaos)
-	@cd $(BUILD) && ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'
+	@cd $(BUILD) && RXE_VM_TIMEOUT=$${RXE_VM_TIMEOUT:-1200} \
+	  ../tests/rdma/rxe-vm '../tests/rdma/rxe-topology 2 2 && THESEUS_TEST_VERBS=real $(GTEST_REPORTS) tests/test_verbs --gtest_brief=1'
 	@$(if $(ALL),RXE_VM_CLOCK=0 tests/rdma/rxe-vm 'tests/rdma/rxe-topology 2 2 && tests/rdma/leveller.sh')
 	@$(if $(ALL),$(BIN)/python -m benchmarks rdma --check)
 	@$(if $(ALL),$(MAKE) test-rdma-chaos)
