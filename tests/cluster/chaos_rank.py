@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import sys
 import threading
@@ -65,6 +66,14 @@ def all_reduce(count: int, turn: int, members: list[int], group: dist.ProcessGro
     check(data, values(count, turn, 0) * len(members) + sum(members), f"all_reduce of {members} in turn {turn}")
 
 
+def all_reduce_in_group(count: int, turn: int, members: list[int], group: dist.ProcessGroup | None) -> None:
+    """A group's errors use its own rank numbers, and chaos.py knows only the world's."""
+    try:
+        all_reduce(count, turn, members, group)
+    except RuntimeError as error:
+        raise RuntimeError(re.sub(r"rank (\d+)", lambda found: f"rank {members[int(found[1])]}", str(error))) from error
+
+
 def exchange(count: int, turn: int) -> None:
     rank, ranks = dist.get_rank(), dist.get_world_size()
     got = torch.empty(ranks * count, dtype=torch.int32)
@@ -91,7 +100,7 @@ def run(stop: Path, elements: int, sub_groups: bool) -> None:
             members = [turn // TURNS_OF_A_GROUP % (ranks - 1), ranks - 1]
             group = dist.new_group(members, timeout=GROUP_TIMEOUT)
         if rank in members:
-            all_reduce(-(-count // 2), turn, members, group)
+            all_reduce_in_group(-(-count // 2), turn, members, group)
         if os.environ["THESEUS_DETERMINISTIC"] == "1" and count == elements:
             dist.all_reduce(sums := noise.clone())
             first_sums = sums if first_sums is None else first_sums
