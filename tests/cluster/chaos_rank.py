@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -66,12 +67,15 @@ def all_reduce(count: int, turn: int, members: list[int], group: dist.ProcessGro
     check(data, values(count, turn, 0) * len(members) + sum(members), f"all_reduce of {members} in turn {turn}")
 
 
-def all_reduce_in_group(count: int, turn: int, members: list[int], group: dist.ProcessGroup | None) -> None:
+@contextlib.contextmanager
+def errors_of_group(members: list[int]) -> Iterator[None]:
     """A group's errors use its own rank numbers, and chaos.py knows only the world's."""
     try:
-        all_reduce(count, turn, members, group)
+        yield
     except RuntimeError as error:
-        raise RuntimeError(re.sub(r"rank (\d+)", lambda found: f"rank {members[int(found[1])]}", str(error))) from error
+        own, *other = str(error).partition("another group has failed")
+        own = re.sub(r"rank (\d+)", lambda found: f"rank {members[int(found[1])]}", own)
+        raise RuntimeError("".join([own, *other])) from error
 
 
 def exchange(count: int, turn: int) -> None:
@@ -98,9 +102,11 @@ def run(stop: Path, elements: int, sub_groups: bool) -> None:
             if rank in members:
                 dist.destroy_process_group(group)
             members = [turn // TURNS_OF_A_GROUP % (ranks - 1), ranks - 1]
-            group = dist.new_group(members, timeout=GROUP_TIMEOUT)
+            with errors_of_group(members):
+                group = dist.new_group(members, timeout=GROUP_TIMEOUT)
         if rank in members:
-            all_reduce_in_group(-(-count // 2), turn, members, group)
+            with errors_of_group(members):
+                all_reduce(-(-count // 2), turn, members, group)
         if os.environ["THESEUS_DETERMINISTIC"] == "1" and count == elements:
             dist.all_reduce(sums := noise.clone())
             first_sums = sums if first_sums is None else first_sums

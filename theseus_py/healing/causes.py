@@ -164,7 +164,9 @@ class Causes:
                 each
                 for partner, each in self._slow((nic, way), health).items()
                 if partner not in marked and each.is_firm
-                if each.is_dead or not health or _are_alike(each.speeds[way], health)
+                if each.is_dead
+                or _are_alike(each.speeds[way], health)
+                or (not health and each.speeds[1 - way] < each.speeds[way] + MARGIN)  # not a busy partner
             ]
             is_sure = sum(each.probes for each in slow) > 1 or any(
                 each.is_used or each.speeds[way] < STARVED for each in slow

@@ -33,7 +33,7 @@ SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
 ONCE_FAILED = (
     *(118, 226, 343, 383, 1044, 1107, 1117),
     *(37, 63, 306, 397, 1065, 1079, 1139, 2016, 2028, 2034, 2091, 2125, 5033, 5147, 5260, 5557, 5689, 5773),
-    *(7027, 8004, 8014, 8022),
+    *(7027, 8004, 8014, 8022, 9076, 9127),
 )
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 AGENT_RATE = 6e8  # what an agent can send
