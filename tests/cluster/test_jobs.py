@@ -119,19 +119,25 @@ def test_ranks_meet_and_sum_over_all_nics() -> None:
                 assert nic_after.received - nic_before.received > 0.4 * data
 
 
+def after_first_turn(bed, code):
+    """Starts two ranks a host, with own NICs and no agents. Returns the job, and the list that gathers its output."""
+    done = []
+    job = bed.launch(
+        python(code),
+        ranks_per_host=2,
+        own_nics=True,
+        environment={"THESEUS_AGENT": "off"},
+        on_line=lambda rank, line: done.append(line),
+    )
+    while not done and job.running():
+        job.pump(0.01)
+    return job, done
+
+
 def test_a_rank_whose_own_nic_dies_fails_over_to_its_neighbours() -> None:
     """The NIC stays dead to the end, and no agent helps."""
     with Testbed(hosts=2, nics=2, rate="400mbit") as bed:
-        done: list[str] = []
-        job = bed.launch(
-            python(ALL_REDUCE.replace("TURNS", "12")),
-            ranks_per_host=2,
-            own_nics=True,
-            environment={"THESEUS_AGENT": "off"},
-            on_line=lambda rank, line: done.append(line),
-        )
-        while not done and job.running():
-            job.pump(0.01)
+        job, done = after_first_turn(bed, ALL_REDUCE.replace("TURNS", "12"))
         bed.cap(1, 1, 0.0)
         assert all(nic.sent > 1 << 20 for host in bed.bytes() for nic in host), "the normal schedule leaves a NIC idle"
         job.wait(120)
@@ -148,16 +154,7 @@ def test_a_job_and_its_later_groups_outlive_the_first_rail() -> None:
 """
     code = "from theseus_py import create_unique_id" + ALL_REDUCE.replace("TURNS", "12") + later_group
     with Testbed(hosts=2, nics=2, rate="400mbit") as bed:
-        done: list[str] = []
-        job = bed.launch(
-            python(code),
-            ranks_per_host=2,
-            own_nics=True,
-            environment={"THESEUS_AGENT": "off"},
-            on_line=lambda rank, line: done.append(line),
-        )
-        while not done and job.running():
-            job.pump(0.01)
+        job, done = after_first_turn(bed, code)
         for host in range(2):
             bed.cap(host, 0, 0.0)
         job.wait(120)
