@@ -5,7 +5,8 @@ job of its own that stays, on a testbed of its own; they take turns, in an order
 time over that of the same variant on healthy NICs. Beside it stands the floor: what no schedule could undercut. Results
 are compared with exact integers in every run.
 
-With --own-nics each rank has one NIC to itself, on 2 hosts of 4 ranks and then on 4 hosts of 2.
+With --own-nics each rank has one NIC to itself, on 2 hosts of 4 ranks and then on 4 hosts of 2. With
+--ranks-per-host 8 too, two ranks share a NIC on 4 hosts of 8, as in the Theseus paper.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ def arguments() -> argparse.Namespace:
     made.add_argument("--training", action="store_true", help="instead, iterations of a DDP training run")
     given = made.parse_args()
     given.rounds = given.rounds or ((1 if given.training else 2) if given.quick else 5)
-    if given.own_nics and (given.training or given.ranks_per_host != 1):
-        made.error("--own-nics sets the ranks of a host itself, and does not go with --training or --ranks-per-host")
+    if given.own_nics and (given.training or (given.ranks_per_host != 1 and given.ranks_per_host % 4)):
+        made.error("--own-nics does not go with --training, and its --ranks-per-host must be a multiple of 4")
     if given.own_nics:
         given.fractions, given.single = given.fractions or OWN_FRACTIONS, True
     usual = (64 << 20) if given.ranks_per_host == 1 and not given.own_nics else (32 << 20)
@@ -68,6 +69,11 @@ def arguments() -> argparse.Namespace:
         given.fractions = TRAINING_FRACTIONS if given.training else QUICK_FRACTIONS if given.quick else FRACTIONS
     given.single = given.single or given.quick
     return given
+
+
+def ranks_per_host(given: argparse.Namespace, shape: Shape) -> int:
+    """By default, ranks with own NICs have one each."""
+    return shape.nics if given.own_nics and given.ranks_per_host == 1 else int(given.ranks_per_host)
 
 
 class Comparison:
@@ -132,10 +138,8 @@ class Comparison:
         name = f"{scenario.name} {collective}"
         if (variant.name, scenario.name, collective) not in self._loaded:
             shape, size = self.measured.shape, self._given.bytes
-            if self._given.own_nics:
-                job.load(name, relaying_plan_for(collective, size, shape, scenario.caps))
-            else:
-                job.load(name, plan_for(collective, size, shape, self._given.ranks_per_host, scenario.caps))
+            planner = relaying_plan_for if self._given.own_nics else plan_for
+            job.load(name, planner(collective, size, shape, ranks_per_host(self._given, shape), scenario.caps))
             self._loaded.add((variant.name, scenario.name, collective))
             job.run(collective, self._given.bytes, name, self._limit(variant, collective))  # opens its connections
         return name
@@ -163,7 +167,7 @@ def results_of(measured: Measured, given: argparse.Namespace, chosen: list[Scena
     results = []
     shape = measured.shape
     assert shape.rate is not None
-    where = f"{shape.hosts} x {shape.nics}, " if given.own_nics else ""
+    where = f"{shape.hosts} x {ranks_per_host(given, shape)}, " if given.own_nics else ""
     for collective in given.collectives:
         allowed = allowed_seconds(collective, given.bytes, shape.hosts, shape.nics, shape.rate)
         for name in names:
@@ -242,7 +246,7 @@ def compare(given: argparse.Namespace, shapes: list[Shape]) -> int:
     machine = describe()
     setups, results, samples, failed = [], [], [], False
     for shape in shapes:
-        ranks = "one rank a NIC" if given.own_nics else f"{given.ranks_per_host} rank(s) a host"
+        ranks = f"{ranks_per_host(given, shape)} rank(s) a host" + (" with own NICs" if given.own_nics else "")
         setups.append(f"{shape.describe()}, {ranks}, {format_size(given.bytes)}B of float32")
         print(f"{in_words(machine)}; {setups[-1]}; medians of {given.rounds}")
         chosen = scenarios(given.fractions, not given.single, shape.nics)
@@ -260,11 +264,10 @@ def compare(given: argparse.Namespace, shapes: list[Shape]) -> int:
 
 def compare_on(given: argparse.Namespace, shape: Shape, chosen: list[Scenario]) -> tuple[Comparison, list[str]]:
     """Measures all variants on one shape and prints their tables. Returns the measurements and the variants' names."""
-    ranks_per_host = shape.nics if given.own_nics else given.ranks_per_host
     with ExitStack() as stack:
         jobs: dict[str, tuple[Variant, NicJob]] = {}
         for variant in available(given):
-            job = variant.start(shape, given.bytes, ranks_per_host, given.own_nics)
+            job = variant.start(shape, given.bytes, ranks_per_host(given, shape), given.own_nics)
             jobs[variant.name] = (variant, stack.enter_context(job))
         comparison = Comparison(given, shape, jobs)
         comparison.warm()
@@ -294,7 +297,8 @@ def main() -> int:
         print("\n".join(lacking), file=sys.stderr)
         return 2
     try:
-        shapes = [Shape(*size, parse_rate(given.rate)) for size in (OWN_SHAPES if given.own_nics else [(4, 4)])]
+        sizes = OWN_SHAPES if given.own_nics and given.ranks_per_host == 1 else [(4, 4)]
+        shapes = [Shape(*size, parse_rate(given.rate)) for size in sizes]
         return train(given, shapes[0]) if given.training else compare(given, shapes)
     except JobError as error:
         print(error, file=sys.stderr)

@@ -118,12 +118,13 @@ def _no_gloo() -> str | None:
     return None if importlib.util.find_spec("torch") else "torch is not installed"
 
 
-def relaying_plan_for(collective: str, size: int, shape: Shape, caps: Sequence[Cap]) -> bytes:
-    """Returns the plan file of a schedule made for these caps, where each NIC belongs to one rank."""
+def relaying_plan_for(collective: str, size: int, shape: Shape, ranks_per_host: int, caps: Sequence[Cap]) -> bytes:
+    """Returns the plan file of a schedule made for these caps, where each rank has one NIC."""
     from resccl import Topology, _core
     from theseus_py.healing.plan import multilevel_for
 
-    topology = Topology.uniform(shape.hosts, shape.nics).to_dict() | {"nics": list(range(shape.hosts * shape.nics))}
+    nics = [rank * shape.nics // ranks_per_host for rank in range(shape.hosts * ranks_per_host)]
+    topology = Topology.uniform(shape.hosts, ranks_per_host).to_dict() | {"nics": nics}
     algorithm = multilevel_for(size, [(cap.host * shape.nics + cap.nic, int(cap.fraction * 100)) for cap in caps])
     return _core.compile_built_in(algorithm, _NAMES[collective], topology)
 

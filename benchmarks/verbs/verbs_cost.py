@@ -1,5 +1,6 @@
 """Instructions that a message costs in the multi-rail layer and the verbs backend, counted by callgrind.
 
+The last row adds a GPU's proxy, without its idle polls. The rail counts as fast, which makes writes long.
 The messages cross the emulated libibverbs, whose own instructions are left out: a real provider adds its own. Needs
 valgrind and the C++ tests (`make tests-build`).
 """
@@ -14,11 +15,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.harness import describe, format_size, in_words, parser, table, write_json
+from benchmarks.harness import Result, describe, finish, format_size, in_words, parser, table
 
 PROGRAM = Path(__file__).resolve().parents[2] / "build" / "tests" / "test_verbs"
 # Bytes, and whether the buffers are registered.
 CASES = ((64, False), (8 << 10, False), (128 << 10, False), (128 << 10, True), (512 << 10, True))
+PROXY_BYTES, PROXY_TARGET = 512 << 10, 5000
 LINE_BYTES_PER_SECOND = 400e9 / 8
 # The model of a core: 3 GHz, and one instruction a cycle.
 INSTRUCTIONS_PER_SECOND = 3e9
@@ -42,14 +44,14 @@ def inclusive_costs(profile: str) -> dict[tuple[str, str], int]:
     return costs
 
 
-def count(function: str, size: int, registered: bool, messages: int) -> float:
+def count(suite: str, function: str, size: int, registered: bool, messages: int) -> float:
     """Returns the instructions a message inside one function of the test, without those of the emulator."""
     with tempfile.NamedTemporaryFile("r") as profile:
         flags = [f"--toggle-collect=theseus::{function}*", "--compress-strings=no", "--compress-pos=no"]
         command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={profile.name}", *flags]
         sizes = {"THESEUS_TEST_MESSAGES": str(messages), "THESEUS_TEST_MESSAGE_BYTES": str(size)}
         sizes["THESEUS_TEST_REGISTERED"] = str(int(registered))
-        test = [str(PROGRAM), "--gtest_filter=VerbsCost.*"]
+        test = [str(PROGRAM), f"--gtest_filter={suite}.*"]
         subprocess.run(
             [*command, *test], env={**os.environ, **sizes, **_VECTOR_COPIES}, capture_output=True, check=True
         )
@@ -62,7 +64,7 @@ def count(function: str, size: int, registered: bool, messages: int) -> float:
 
 
 def main() -> int:
-    """Entry point: 0, or 2 if the benchmark could not run. There is no target."""
+    """Entry point: 0, 1 if --check and the target is missed, 2 if the benchmark could not run."""
     given = parser(__doc__).parse_args()
     if shutil.which("valgrind") is None or not PROGRAM.exists():
         print("this needs valgrind and the C++ tests: install valgrind, and run make tests-build", file=sys.stderr)
@@ -71,14 +73,16 @@ def main() -> int:
     print(f"{in_words(machine)}; cores are modelled, at 3 GHz and one instruction a cycle")
     messages = 100 if given.quick else 1000
     counts, rows = {}, []
-    for size, registered in CASES:
-        name = format_size(size) + (", registered" if registered else "")
-        counts[name] = ends = [count(end, size, registered, messages) for end in ("counted_send", "counted_receive")]
+    cases = [("VerbsCost", size, registered, ", registered" if registered else "") for size, registered in CASES]
+    for suite, size, registered, words in [*cases, ("ProxyCost", PROXY_BYTES, True, ", through the proxy")]:
+        name = format_size(size) + words
+        functions = ("counted_send", "counted_receive")
+        counts[name] = ends = [count(suite, function, size, registered, messages) for function in functions]
         cores = sum(ends) * LINE_BYTES_PER_SECOND / size / INSTRUCTIONS_PER_SECOND
         rows.append([name, *(f"{end:.0f}" for end in ends), f"{cores:.3g}"])
     print(table(["message", "instructions to send", "to receive", "cores for 400 Gbit/s each way"], rows))
-    write_json(given.json, {"machine": machine, "instructions": counts})
-    return 0
+    proxy = Result("the proxy's busier end", max(ends), PROXY_TARGET, "instructions")
+    return finish(given, machine, [proxy], instructions=counts)
 
 
 if __name__ == "__main__":

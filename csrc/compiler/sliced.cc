@@ -49,7 +49,7 @@ Slicing slicing_of(int far_connections, uint32_t slot_bytes, int max_blocks, boo
   constexpr uint32_t kMostLongBytes = 96 << 20;
   constexpr int kSlicesToFillANic = 3;
   if (far_connections == 0) return {static_cast<uint32_t>(max_blocks), true};
-  if (small) return {};
+  if (small) return {.low_latency = true};
   const int long_ends = std::min(kMostLongEnds, static_cast<int>(kMostLongBytes / kFusedSlots / slot_bytes));
   const bool is_long = long_ends / far_connections >= std::min(kSlicesToFillANic, max_blocks);
   const int slices = std::clamp((is_long ? long_ends : kMostShortEnds) / far_connections, 1, max_blocks);

@@ -17,12 +17,13 @@ Result<Plan> compile_sliced(const std::string& name, Collective collective, cons
                             int rank);
 
 struct Slicing {
-  uint32_t slices = 1;      // the most
-  bool long_slots = false;  // between hosts; the short ones are those of host memory, which shrink as a job grows
+  uint32_t slices = 1;       // the most
+  bool long_slots = false;   // between hosts; the short ones are those of host memory, which shrink as a job grows
+  bool low_latency = false;  // between hosts, its connections have LL lines too
 };
 
-// Each slice has connections of its own, so a plan with many gets fewer slices, and then short slots. So does one for
-// `small` requests. `slot_bytes`: of long slots.
+// Each slice has connections of its own, so a plan with many gets fewer slices, and then short slots. One for `small`
+// requests gets one slice with short slots and lines. `slot_bytes`: of long slots.
 Slicing slicing_of(int far_connections, uint32_t slot_bytes, int max_blocks, bool small = false);
 
 // The algorithm by which these GPUs run a schedule of the healer.

@@ -7,7 +7,7 @@ namespace theseus {
 Status Batch::add(Request request) {
   if (const auto* call = std::get_if<const PointToPointCall*>(&request.call)) return add_point_to_point(**call);
   if (const auto* call = std::get_if<const CheckedAllToAllV*>(&request.call)) {
-    add_all_to_all(**call, request.all_to_all);
+    add_all_to_all(**call, request.all_to_all, request.relayed);
   } else if (request.plan != nullptr) {
     requests_.push_back(std::move(request));
   }
@@ -31,7 +31,7 @@ Status Batch::add_point_to_point(const PointToPointCall& call) {
 }
 
 // A send to and a receive from every other rank, the nearest first.
-void Batch::add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& request) {
+void Batch::add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& request, const RelayChoice& relayed) {
   const int rank = parts_.team.rank;
   const int ranks = parts_.team.ranks;
   const size_t element = size_of(call.type);
@@ -46,13 +46,28 @@ void Batch::add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& r
   };
   add_stream(call.stream);
   record_all_to_all(request, std::max(call.sent, call.received) * element);
+  transfer_calls_.front().timed = relayed.timed;
   set_all_to_all(request);
+  if (const CheckedAllToAllV::Split& own = call.splits[static_cast<size_t>(rank)]; own.send_count > 0) {
+    add_copy(recv + own.recv_offset * element, send + own.send_offset * element, own.send_count * element);
+  }
+  if (relayed.program != nullptr) return add_relays(call, *relayed.program, request.id);
   for (int distance = 1; distance < ranks; ++distance) {
     add_split(true, (rank + distance) % ranks);
     add_split(false, (rank + ranks - distance) % ranks);
   }
-  if (const CheckedAllToAllV::Split& own = call.splits[static_cast<size_t>(rank)]; own.send_count > 0) {
-    add_copy(recv + own.recv_offset * element, send + own.send_offset * element, own.send_count * element);
+}
+
+void Batch::add_relays(const CheckedAllToAllV& call, const RelayProgram& program, uint32_t request) {
+  const int rank = parts_.team.rank;
+  record_relay();
+  for (size_t number = 0; number < program.groups(); ++number) {
+    begin_stage();
+    for (const RelayTransfer& each : program.group(number)) {
+      if (each.peer == rank) continue;
+      add_transfer({each.sends, each.peer, data_of(each, call, relay_scratch()), each.bytes, kCollectiveChannel,
+                    transfer_tag(rank, Collective::AllToAllV, each.bytes, DataType::Uint8, request)});
+    }
   }
 }
 

@@ -43,6 +43,9 @@ class Batch {
   virtual void add_transfer(const PeerTransfer& transfer) = 0;
   // The transfers are those of this request. An engine that cannot relay runs them as they are.
   virtual void set_all_to_all(const AllToAllChoice& /*request*/) {}
+  // For an engine that runs relay programs: its scratch memory, and that the next transfers wait for those so far.
+  virtual void* relay_scratch() const { return nullptr; }
+  virtual void begin_stage() {}
   // For data that this rank sends to itself.
   virtual void add_copy(void* to, const void* from, size_t bytes) = 0;
   virtual void add_stream(void* /*stream*/) {}
@@ -70,7 +73,8 @@ class Batch {
 
  private:
   Status add_point_to_point(const PointToPointCall& call);
-  void add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& request);
+  void add_all_to_all(const CheckedAllToAllV& call, const AllToAllChoice& request, const RelayChoice& relayed);
+  void add_relays(const CheckedAllToAllV& call, const RelayProgram& program, uint32_t request);
   Status add_copies_to_self();
 
   const CommParts& parts_;

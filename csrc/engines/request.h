@@ -24,7 +24,7 @@ struct Request {
   EngineKind engine = EngineKind::Host;
   CheckedCall call;                // null for a repeated collective on the host, which needs only what follows
   AllToAllChoice all_to_all = {};  // of an uneven all-to-all
-  RelayChoice relayed = {};        // of that, on the real NCCL
+  RelayChoice relayed = {};        // of that, on a GPU
 
   // --- Of a collective.
   const KnownPlan* plan = nullptr;  // null: the count is 0, or the engine is the real NCCL
@@ -47,5 +47,12 @@ struct Request {
   size_t bytes() const { return std::max(input_bytes, output_bytes); }
   CallRecord record() const { return {signature().collective, bytes(), signature().request, plan->name, timed}; }
 };
+
+inline char* data_of(const RelayTransfer& transfer, const CheckedAllToAllV& call, void* scratch) {
+  if (transfer.message == RelayTransfer::kScratch) return static_cast<char*>(scratch) + transfer.offset;
+  const CheckedAllToAllV::Split& split = call.splits[static_cast<size_t>(transfer.message)];
+  auto* const buffer = static_cast<char*>(transfer.sends ? const_cast<void*>(call.send) : call.recv);
+  return buffer + (transfer.sends ? split.send_offset : split.recv_offset) * size_of(call.type) + transfer.offset;
+}
 
 }  // namespace theseus

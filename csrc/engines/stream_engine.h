@@ -38,6 +38,8 @@ class StreamEngine : public PlanEngine {
   virtual Status end_foreign(std::span<void* const> streams) = 0;
   // Waits until all queued work is done.
   virtual Status synchronize() = 0;
+  // Allocates the scratch memory of relays (select/balance/relay_program.h), unless it is there.
+  virtual Status prepare_relays(size_t bytes) = 0;
   // Both as in Communicator.
   virtual bool register_buffer(const void* data, size_t bytes) = 0;
   virtual void deregister_buffer(const void* data) = 0;

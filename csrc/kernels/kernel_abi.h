@@ -37,7 +37,7 @@ inline constexpr U32 kVectorBytes = 16;
 // posted; `taken` works as before.
 struct Link {
   U8* slots;       // receiver's memory: slot_count * slot_bytes
-  U64* posted;     // receiver's memory: slot_count words, each a posted_word(); written by the sender
+  U64* posted;     // receiver's memory: a posted_word() for each slot, from the sender, then a reference word for each
   U64* lines;      // receiver's memory: slot_count * line_count lines of two words; null: no LL
   U64* taken;      // sender's memory: how many messages the receiver is done with; written by the receiver
   U64 messages;    // messages that this end has sent, or taken, so far: kept by the kernels from launch to launch
@@ -49,8 +49,8 @@ struct Link {
 };
 
 // A slot's word: which message is there, what it belongs to, how long it is. The number's low bits are enough, as the
-// word before is of message number - slot_count. With kByReference in its length, the slot holds the address at which
-// the receiver reads the data.
+// word before is of message number - slot_count. With kByReference in its length, the slot's reference word has the
+// address at which the receiver reads the data.
 inline constexpr U32 kByReference = U32{1} << 31;
 THESEUS_BOTH constexpr U64 posted_word(U64 number, U32 tag, U32 bytes) {
   return (number & 0xffff) << 48 | static_cast<U64>(tag & 0xffff) << 32 | bytes;
@@ -296,7 +296,8 @@ struct TransferLane {
   U32 first;
   U32 end;
   U32 way;
-  U32 sends;  // 1: they leave; 0: they arrive
+  U16 sends;        // 1: they leave; 0: they arrive
+  U16 moves_slots;  // 1: a message lies where the reference word of its slot says, which the proxy writes
 };
 
 // How far a lane is, with all that a poll needs of the lists, which may lie in host memory.

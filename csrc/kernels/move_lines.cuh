@@ -26,7 +26,7 @@ THESEUS_INLINE Received await_line(const Place& place, U32 at, const Line& line,
 template <class Arithmetic, int kSources>
 THESEUS_INLINE bool fold_lines(const Request& request, const Frame& frame, const Move& move, U32 at, U32 left,
                                LinePack (&held)[1]) {
-  constexpr int kAtOnce = kSources > 0 ? kSources : kLinesInFlight;
+  constexpr int kAtOnce = kSources > 0 && kSources <= 2 * kLinesInFlight ? kSources : kLinesInFlight;
   const Place* const from = frame.place + move.first;
   const U32 sources = kSources > 0 ? kSources : move.sources;
   const U32 scaled = request.scaling == Scaling::None ? 0 : move.input;

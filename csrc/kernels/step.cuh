@@ -110,7 +110,7 @@ THESEUS_INLINE void open_slot(const Request& request, Frame& frame, const Operan
     return;
   }
   place.address = message.slot;
-  U64* const reference = reinterpret_cast<U64*>(message.slot);
+  U64* const reference = message.posted + link.slot_count;
   if (leaves) {
     link.credit = word;
     sweep_lines(link, message);

@@ -39,7 +39,9 @@ struct Moves {
   }
 
  private:
-  static constexpr int kUnits = kSources == 1 ? 16 : units_of(kSources, false);
+  // The ranks of a host and a message from afar are loaded at once, and wider folds in groups.
+  static constexpr int kAtOnce = kSources <= kMaxUnrolledSources + 1 ? kSources : kMaxUnrolledSources;
+  static constexpr int kUnits = kSources == 1 ? 16 : units_of(kAtOnce, false);
 
   // kWhole: the tile ends before `end`, so its accesses need no bounds.
   template <class Arithmetic, bool kWhole>
@@ -50,27 +52,33 @@ struct Moves {
     const bool keeps =
         kKeeps != 0 && !(kSources == 1 && kLocal == 1 && !scales && places[0].address == places[1].address);
     if (!keeps && (kSends == 0 || !sends)) return;
-    Vector units[kSources][kUnits];
+    Vector held[kUnits];
     THESEUS_UNROLL
-    for (int source = 0; source < kSources; ++source) {
-      if constexpr (kWhole) {
-        load_vectors<kWarpBytes>(units[source], places[source].address + at);
-      } else {
-        load_units<false>(units[source], places[source], at, end);
+    for (int first = 0; first < kSources; first += kAtOnce) {
+      Vector units[kAtOnce][kUnits];
+      THESEUS_UNROLL
+      for (int i = 0; i < kAtOnce && first + i < kSources; ++i) {
+        if constexpr (kWhole) {
+          load_vectors<kWarpBytes>(units[i], places[first + i].address + at);
+        } else {
+          load_units<false>(units[i], places[first + i], at, end);
+        }
       }
-    }
-    THESEUS_UNROLL
-    for (int source = 0; source < kSources; ++source) {
-      if (source + 1 == kInput && scales) scale<Arithmetic>(request, units[source], frame.factor);
-      if (source > 0) reduce<Arithmetic>(request, units[0], units[source]);
+      THESEUS_UNROLL
+      for (int i = 0; i < kAtOnce && first + i < kSources; ++i) {
+        if (first + i + 1 == kInput && scales) scale<Arithmetic>(request, units[i], frame.factor);
+        if (first + i > 0) reduce<Arithmetic>(request, held, units[i]);
+        THESEUS_UNROLL
+        for (int unit = 0; first + i == 0 && unit < kUnits; ++unit) held[unit] = units[0][unit];
+      }
     }
     THESEUS_UNROLL
     for (int target = 0; target < kKeeps + kSends; ++target) {
       if (!(target < kKeeps ? keeps : sends)) continue;
       if constexpr (kWhole) {
-        store_vectors<kWarpBytes>(units[0], places[kSources + target].address + at);
+        store_vectors<kWarpBytes>(held, places[kSources + target].address + at);
       } else {
-        store_units(units[0], places[kSources + target], at, end);
+        store_units(held, places[kSources + target], at, end);
       }
     }
   }

@@ -132,8 +132,8 @@ struct TransferLeader {
         const auto& [lane, transfer, message] = cursor_of(request, job, job.lane);
         if (lane.first == lane.end) continue;
         open = true;
-        const bool ready = lane.sends != 0 ? prepare_send(job, *lane.link, transfer, message)
-                                           : prepare_recv(request, job, *lane.link, transfer, message);
+        const bool ready = lane.sends != 0 ? prepare_send(job, lane, transfer, message)
+                                           : prepare_recv(request, job, lane, transfer, message);
         if (ready || job.stop != 0) return;
       }
       if (!open) {
@@ -215,7 +215,16 @@ struct TransferLeader {
     return reinterpret_cast<Line*>(link.lines) + static_cast<U64>(link.slot) * link.line_count;
   }
 
-  THESEUS_INLINE static bool prepare_send(TransferJob& job, const Link& link, const Transfer& transfer, U64 message) {
+  // After the acquire of the slot.
+  THESEUS_INLINE static U8* slot_of(const TransferLane& lane) {
+    const Link& link = *lane.link;
+    if (lane.moves_slots == 0) return link.slots + static_cast<U64>(link.slot) * link.slot_bytes;
+    return reinterpret_cast<U8*>(load_unfenced(link.posted + link.slot_count + link.slot));
+  }
+
+  THESEUS_INLINE static bool prepare_send(TransferJob& job, const TransferLane& lane, const Transfer& transfer,
+                                          U64 message) {
+    const Link& link = *lane.link;
     // The acquire of `taken`, and below of `posted`: see flags.cuh.
     if (load_acquire_system(link.taken) + link.slot_count < link.messages + 1) return false;
     const U64 number = link.messages + 1;
@@ -235,7 +244,7 @@ struct TransferLeader {
       carry(job, Carrier::ToLines, transfer.data, reinterpret_cast<U8*>(lines + 1 + kHeadLines), span);
       return true;
     }
-    U8* const slot = link.slots + static_cast<U64>(link.slot) * link.slot_bytes;
+    U8* const slot = slot_of(lane);
     // What lines bear comes round as well; the number before is not of this slot.
     if (link.line_count > 0 && link.messages % kLineSweep < link.slot_count && link.messages >= link.slot_count) {
       THESEUS_ROLL
@@ -246,13 +255,14 @@ struct TransferLeader {
     return true;
   }
 
-  THESEUS_INLINE static bool prepare_recv(const TransferRequest& request, TransferJob& job, const Link& link,
+  THESEUS_INLINE static bool prepare_recv(const TransferRequest& request, TransferJob& job, const TransferLane& lane,
                                           const Transfer& transfer, U64 message) {
+    const Link& link = *lane.link;
     const U64 number = link.messages + 1;
     const Span span = span_of(link, transfer, message);
     const U64 posted = load_acquire_system(link.posted + link.slot);
     if (posted >> 48 == (number & 0xffff)) {
-      const U8* const slot = link.slots + static_cast<U64>(link.slot) * link.slot_bytes;
+      const U8* const slot = slot_of(lane);
       if (span.begin == 0 && !matches(request, job, transfer.head, *reinterpret_cast<const TransferHead*>(slot))) {
         return false;
       }

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <mutex>
 #include <span>
+#include <tuple>
 #include <utility>
 
 #include "base/env.h"
@@ -21,24 +22,28 @@ namespace {
 
 // The agent knows one list of rails for each process, and GLOO_SOCKET_IFNAME may give some communicators another. The
 // first list stays. False: `nics` are others, so their flows must not be shown as those of that list.
-// The agent heals the NICs that carry traffic in some communicator, in the order of the first. `carrying`: this one's.
-bool describe_own_rails(const std::vector<ProcessNic>& nics, const std::vector<NicId>& carrying,
+// The agent heals the NICs that carry traffic in some communicator. Its plans number them as the communicator with the
+// most rails does. `carrying`: those of this one, which has `rails`.
+bool describe_own_rails(const std::vector<ProcessNic>& nics, const std::vector<NicId>& carrying, int rails,
                         const std::string& gloo_names) {
   const auto& first = per_process([&] { return new std::pair(gloo_names, nics); });
   if (gloo_names != first.first && !std::ranges::equal(nics, first.second, {}, &ProcessNic::id, &ProcessNic::id))
     return false;
-  auto& [mutex, order] = per_process([] { return new std::pair<std::mutex, std::vector<NicId>>; });
+  auto& [mutex, order, most_rails] = per_process([] { return new std::tuple<std::mutex, std::vector<NicId>, int>; });
   const std::lock_guard lock(mutex);
-  for (const NicId nic : carrying) {
+  std::vector<NicId> all = std::exchange(order, {});
+  all.insert(rails > most_rails ? all.begin() : all.end(), carrying.begin(), carrying.end());
+  most_rails = std::max(most_rails, rails);
+  for (const NicId nic : all) {
     if (std::ranges::count(order, nic) == 0) order.push_back(nic);
   }
-  std::vector<RailDescription> rails;
+  std::vector<RailDescription> described;
   for (const ProcessNic& each : nics) {
     const auto place = std::ranges::find(order, each.id);
-    rails.push_back({each.id, each.nic.name, each.listener.ip_string(), static_cast<uint64_t>(settings::nic_rate()),
-                     each.backup || place == order.end(), static_cast<uint32_t>(place - order.begin())});
+    described.push_back({each.id, each.nic.name, each.listener.ip_string(), static_cast<uint64_t>(settings::nic_rate()),
+                         each.backup || place == order.end(), static_cast<uint32_t>(place - order.begin())});
   }
-  describe_rails(rails);
+  describe_rails(described);
   return true;
 }
 
@@ -59,12 +64,12 @@ std::vector<ProcessNic> nics_of(const Peer& own) {
   return nics;
 }
 
-// The rails of plans first. With repeats.
+// The rails of plans first. With repeats. Ports that are far from a GPU may have no other rank to report them.
 std::vector<NicId> carrying_nics(const Topology& topology, int rank, const Peer& own,
                                  const std::vector<RemotePeer>& remote) {
   std::vector<NicId> nics;
-  for (int rail = 0; topology.cables.empty() && rail < topology.rails; ++rail)
-    nics.push_back(nic_of(topology, rank, rail));
+  const int rails = own.backups == 0 ? topology.all_rails() : topology.rails;
+  for (int rail = 0; topology.cables.empty() && rail < rails; ++rail) nics.push_back(nic_of(topology, rank, rail));
   for (size_t peer = 0; peer < remote.size(); ++peer) {
     if (topology.host_of_rank[peer] == topology.host_of_rank[static_cast<size_t>(rank)]) continue;
     const PeerRails& rails = remote[peer].paired;
@@ -116,7 +121,8 @@ void describe_rails_in_use(int rank, const std::vector<Peer>& peers) {
   const Peer& own = peers[static_cast<size_t>(rank)];
   const RailMap map(peers, rdma);
   const std::vector<RemotePeer> remote = remote_peers(map, rank, peers, rdma);
-  (void)describe_own_rails(nics_of(own), carrying_nics(map.topology(), rank, own, remote), own.gloo_names);
+  (void)describe_own_rails(nics_of(own), carrying_nics(map.topology(), rank, own, remote), map.topology().rails,
+                           own.gloo_names);
 }
 
 Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int rank, const std::vector<Peer>& peers,
@@ -131,7 +137,8 @@ Result<std::unique_ptr<MultiRail>> open_rails(const CommId& communicator, int ra
   for (const RemotePeer& peer : remote) {
     for (const RailPair pair : peer.paired.pairs) paired[static_cast<size_t>(pair.own)] = true;
   }
-  if (!describe_own_rails(known, carrying_nics(map.topology(), rank, own, remote), own.gloo_names)) {
+  if (!describe_own_rails(known, carrying_nics(map.topology(), rank, own, remote), map.topology().rails,
+                          own.gloo_names)) {
     for (RemotePeer& peer : remote) peer.identity.clear();
   }
   std::vector<Nic> nics;

@@ -94,7 +94,7 @@ template <class Call>
   }
   const Status status = route.ok() ? impl.checker.check(call).status() : route.status();
   if constexpr (std::is_same_v<Call, PointToPointCall>) {
-    if (status.ok() && group_depth() > 0 && impl.engines.nccl_heals()) group_add_empty(impl, call);
+    if (status.ok() && group_depth() > 0 && impl.engines.votes_on(/*on_gpu=*/true)) group_add_empty(impl, call);
   }
   return status.ok() || group_depth() == 0 ? status : group_error(status);
 }

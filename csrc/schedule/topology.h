@@ -25,6 +25,8 @@ struct GpuProfile {
   int sm = 0;                          // the lowest compute capability, major * 10 + minor; 0: emulated
   bool nvlink = true;                  // false: PCIe joins the GPUs of a host
   int max_blocks = kDefaultGpuBlocks;  // the most TBs that a rank's launch should use: 1 to kMaxGpuBlocks
+  int block_limit = 0;                 // that the job has set, by maxCTAs or NCCL_MAX_CTAS; 0: none
+  uint32_t nic_megabits = 0;           // of the slowest NIC that plans use; 0: unknown
 
   bool operator==(const GpuProfile&) const = default;
 };

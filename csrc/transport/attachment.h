@@ -9,6 +9,9 @@
 
 namespace theseus {
 
+// A NIC that is this many times slower than another is on a front-end or management network.
+inline constexpr uint32_t kStandbyRatio = 4;
+
 struct Attachment {
   enum class Origin : uint8_t {
     Found,    // by a pattern, or by default
@@ -23,6 +26,7 @@ struct Attachment {
   bool down = false;
   Origin origin = Origin::Found;
   uint32_t megabits = 0;  // 0: unknown
+  bool near = false;      // of an RDMA port: see near_nics.h
 
   // Whether it counts as a rail where no peer tells more.
   bool is_expected() const { return origin == Origin::Listed || (origin == Origin::Found && !down); }

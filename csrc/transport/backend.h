@@ -15,6 +15,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <vector>
 
 #include "base/result.h"
 #include "schedule/topology.h"
@@ -60,13 +61,11 @@ class GpuBuffer {
   virtual Status copy(void* to, const void* from, size_t bytes) const = 0;
 };
 
-inline constexpr int kAllRails = -1;
-
 // Memory to register.
 struct MemoryRange {
   void* data = nullptr;
   size_t bytes = 0;
-  int rail = kAllRails;               // only this rail's connections may then be given it
+  std::vector<int> rails = {};        // only their connections may then be given it; empty: all
   const GpuBuffer* device = nullptr;  // null: host memory; else it outlives the registration
 };
 

@@ -19,7 +19,7 @@ void write_attachments(WireWriter& out, const std::vector<Attachment>& attachmen
   out.number(static_cast<uint32_t>(attachments.size()));
   for (const Attachment& each : attachments) {
     out.text(each.name).text(each.address.encode()).number(each.prefix).number(each.confined).number(each.down);
-    out.number(static_cast<uint8_t>(each.origin)).number(each.megabits);
+    out.number(static_cast<uint8_t>(each.origin)).number(each.megabits).number(each.near);
   }
 }
 
@@ -36,6 +36,7 @@ bool read_attachments(WireReader& in, std::vector<Attachment>& attachments) {
     each.down = in.flag();
     each.origin = static_cast<Attachment::Origin>(in.number<uint8_t>());
     each.megabits = in.number<uint32_t>();
+    each.near = in.flag();
     if (each.origin > Attachment::Origin::Doubtful) return false;
   }
   return true;
@@ -88,7 +89,7 @@ std::string encode(const Peer& peer) {
   out.number(static_cast<uint8_t>(peer.gpu.present));
   out.number(static_cast<int32_t>(peer.gpu.sm));
   out.number(static_cast<uint8_t>(peer.gpu.nvlink));
-  out.number(static_cast<int32_t>(peer.gpu.max_blocks));
+  out.number(static_cast<int32_t>(peer.gpu.max_blocks)).number(static_cast<int32_t>(peer.gpu.block_limit));
   out.number(peer.multiprocessors);
   out.number(static_cast<uint8_t>(peer.offer.made)).number(static_cast<uint8_t>(peer.offer.needed));
   out.number(static_cast<uint8_t>(peer.offer.passed));
@@ -135,6 +136,7 @@ Result<Peer> decode_peer(const std::string& bytes) {
   peer.gpu.sm = in.number<int32_t>();
   peer.gpu.nvlink = in.number<uint8_t>() != 0;
   peer.gpu.max_blocks = in.number<int32_t>();
+  peer.gpu.block_limit = in.number<int32_t>();
   peer.multiprocessors = in.number<int32_t>();
   peer.offer.made = in.number<uint8_t>() != 0;
   peer.offer.needed = in.number<uint8_t>() != 0;

@@ -13,6 +13,7 @@
 #include "base/os/per_process.h"
 #include "bootstrap/process_server.h"
 #include "transport/local_attachments.h"
+#include "transport/near_nics.h"
 
 namespace theseus {
 namespace {
@@ -174,6 +175,19 @@ Status describe_nics(Peer& self) {
     self.rdma.ports.push_back(attachments.of_port((*nics)[rail]));
   if (rdma.ok() || !self.rdma.required) return {};
   return Status(rdma.code(), "THESEUS_NET=verbs cannot be used: " + rdma.message());
+}
+
+// A malformed level is reported by the first connection.
+void describe_near_nics(Peer& self, const std::string& gpu) {
+  const Result<verbs::PciDistance> limit = verbs::parse_pci_distance(settings::gdr_level());
+  if (!settings::nics().empty() || settings::cross_nic() == 0 || self.backups > 0 || !limit.ok()) return;
+  std::vector<verbs::PciDistance> distances;
+  distances.reserve(self.rdma.ports.size());
+  for (const Attachment& port : self.rdma.ports) distances.push_back(verbs::port_named(port.name)->distance_to(gpu));
+  mark_near_ports(self.rdma.ports, distances, *limit);
+  for (const Attachment& port : self.rdma.ports) {
+    if (port.near) THESEUS_INFO(kLogNet, "RDMA port %s is near GPU %s", port.name.c_str(), gpu.c_str());
+  }
 }
 
 Status check_rdma(const std::vector<Peer>& peers, int rank) {

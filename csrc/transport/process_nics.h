@@ -36,6 +36,9 @@ Result<std::vector<ProcessNic>> process_nics(const std::string& gloo_names = "")
 // Fills in `rails`, `nics`, `attachments`, `backups` and `rdma`. Fails if THESEUS_NET=verbs cannot be met.
 Status describe_nics(Peer& self);
 
+// After that: marks the ports near the GPU with this PCI address (near_nics.h), unless the settings rule that out.
+void describe_near_nics(Peer& self, const std::string& gpu);
+
 // Fails if some rank has THESEUS_NET=verbs and another cannot follow. Warns if only some ranks have RDMA.
 Status check_rdma(const std::vector<Peer>& peers, int rank);
 

@@ -9,8 +9,6 @@ namespace {
 
 using Origin = Attachment::Origin;
 
-// A pair that is this many times slower than another is a front-end or management network.
-constexpr uint32_t kStandbyRatio = 4;
 // Finding cables compares the NICs of all hosts, and a rank of `cables` may have to sum values from all of them.
 constexpr size_t kMaxCabledHosts = 48;
 
@@ -125,6 +123,11 @@ class Matching {
   std::vector<RailPair> pairs_;
 };
 
+template <class Number>
+Number least_known(Number a, Number b) {
+  return a == 0 || b == 0 ? a + b : std::min(a, b);
+}
+
 GpuProfile common_gpu(std::span<const Peer> peers) {
   if (peers.empty() || !std::ranges::all_of(peers, [](const Peer& peer) { return peer.gpu.present; })) return {};
   std::map<std::pair<std::string_view, std::string_view>, int> sharers;  // by host and GPU
@@ -133,6 +136,7 @@ GpuProfile common_gpu(std::span<const Peer> peers) {
   for (const Peer& peer : peers) {
     gpu.sm = std::min(gpu.sm, peer.gpu.sm);
     gpu.nvlink = gpu.nvlink && peer.gpu.nvlink;
+    gpu.block_limit = least_known(gpu.block_limit, peer.gpu.block_limit);
     // TBs wait for each other, so those of all ranks on a GPU must be resident at once.
     const int room = peer.multiprocessors / sharers[{peer.host, peer.device_uuid}];
     gpu.max_blocks = std::min({gpu.max_blocks, peer.gpu.max_blocks, room});
@@ -148,13 +152,15 @@ std::vector<RailPair> by_position(size_t count) {
 }
 
 // Ranks with own NICs pair them across subnets. If a rail's switch fails, it takes two such pairs with it: with only
-// two rails, every pair. So these NICs also stand by with a partner in their own subnet.
+// two rails, every pair. So these NICs also stand by with a partner in their own subnet, or on InfiniBand
+// with the one of their name.
 void add_pairs_in_subnets(std::vector<RailPair>& pairs, std::span<const Attachment> own,
                           std::span<const Attachment> peer) {
   const std::vector<RailPair> matched = pairs;
   for (const RailPair pair : matched) {
     const auto is_near = [&](RailPair other) {
-      return in_one_subnet(own[static_cast<size_t>(pair.own)], peer[static_cast<size_t>(other.peer)]);
+      const Attachment &a = own[static_cast<size_t>(pair.own)], &b = peer[static_cast<size_t>(other.peer)];
+      return in_one_subnet(a, b) || (!a.address.valid() && !b.address.valid() && a.name == b.name);
     };
     const auto near = std::ranges::find_if(matched, is_near);
     if (!is_near(pair) && near != matched.end()) pairs.push_back({pair.own, near->peer});
@@ -168,7 +174,8 @@ int first_up(std::span<const Attachment> nics) {
 
 }  // namespace
 
-RailMap::RailMap(std::span<const Peer> peers, bool rdma) : peers_(peers), rdma_(rdma), common_(peers.size()) {
+RailMap::RailMap(std::span<const Peer> peers, bool rdma)
+    : near_first_(peers, false), peers_(peers), rdma_(rdma), common_(peers.size()) {
   topology_.gpu = common_gpu(peers);
   std::map<std::string, int> hosts;
   for (size_t rank = 0; rank < peers.size(); ++rank) {
@@ -178,8 +185,11 @@ RailMap::RailMap(std::span<const Peer> peers, bool rdma) : peers_(peers), rdma_(
   }
   if (peers.empty()) return;
   find_cables();
+  near_first_ = NearNicsFirst(peers, rdma && topology_.cables.empty());
+  peers_ = near_first_.peers();
   find_common_rails();
   name_nics();
+  if (topology_.gpu.present && hosts.size() > 1) find_nic_speed();
 }
 
 std::span<const Attachment> RailMap::attachments(int rank) const {
@@ -218,8 +228,15 @@ PeerRails RailMap::match_cabled(int first, int second) const {
 }
 
 PeerRails RailMap::between(int own, int peer) const {
+  PeerRails rails = pair_rails(own, peer);
+  for (RailPair& pair : rails.pairs)
+    pair = {near_first_.given_rail(own, pair.own), near_first_.given_rail(peer, pair.peer)};
+  return rails;
+}
+
+PeerRails RailMap::pair_rails(int own, int peer) const {
   if (std::pair(host_of(own), own) > std::pair(host_of(peer), peer)) {
-    PeerRails rails = between(peer, own);
+    PeerRails rails = pair_rails(peer, own);
     for (RailPair& pair : rails.pairs) std::swap(pair.own, pair.peer);
     return rails;
   }
@@ -329,7 +346,7 @@ void RailMap::find_common_rails() {
 }
 
 void RailMap::name_nics() {
-  size_t rails = SIZE_MAX, with_backups = SIZE_MAX;
+  size_t rails = SIZE_MAX, with_backups = near_first_.usable_rails();
   for (size_t rank = 0; rank < peers_.size(); ++rank) {
     rails = std::min(rails, common_[rank].size());
     with_backups = std::min(with_backups, peers_[rank].nics.size());
@@ -347,6 +364,15 @@ void RailMap::name_nics() {
     const std::vector<int>& common = common_[rank];
     for (size_t rail = 0; std::cmp_less(rail, topology_.all_rails()); ++rail)
       topology_.nics.push_back(peers_[rank].nics[rail < common.size() ? static_cast<size_t>(common[rail]) : rail]);
+  }
+}
+
+void RailMap::find_nic_speed() {
+  for (size_t rank = 0; rank < peers_.size(); ++rank) {
+    for (const int rail : common_[rank]) {
+      const Attachment& nic = attachments(static_cast<int>(rank))[static_cast<size_t>(rail)];
+      if (!nic.down) topology_.gpu.nic_megabits = least_known(topology_.gpu.nic_megabits, nic.megabits);
+    }
   }
 }
 

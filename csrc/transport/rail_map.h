@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "schedule/topology.h"
+#include "transport/near_nics.h"
 #include "transport/peer.h"
 
 namespace theseus {
@@ -19,6 +20,8 @@ class RailMap {
  public:
   // `peers` outlive this object. `rdma`: pair the RDMA ports, not the network interfaces.
   RailMap(std::span<const Peer> peers, bool rdma);
+  RailMap(const RailMap&) = delete;
+  RailMap& operator=(const RailMap&) = delete;
 
   // Never empty. Over TCP, the number after a rank's last rail stands for its control address, which serves ranks that
   // no NIC connects, and stands by for cables.
@@ -38,6 +41,7 @@ class RailMap {
   std::span<const Attachment> attachments(int rank) const;
   int host_of(int rank) const { return topology_.host_of_rank[static_cast<size_t>(rank)]; }
   const Peer& peer_at(int rank) const { return peers_[static_cast<size_t>(rank)]; }
+  PeerRails pair_rails(int own, int peer) const;
   PeerRails match(int first, int second) const;
   PeerRails match_cabled(int first, int second) const;
   Partners partners(int from, int to) const;
@@ -45,8 +49,10 @@ class RailMap {
   void find_cables();
   void find_common_rails();
   void name_nics();
+  void find_nic_speed();
 
-  std::span<const Peer> peers_;
+  NearNicsFirst near_first_;
+  std::span<const Peer> peers_;  // as it numbers their rails
   bool rdma_;
   Topology topology_;
   std::vector<CableEnds> cable_ends_;

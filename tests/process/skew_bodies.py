@@ -43,6 +43,19 @@ class Exchange:
         counts = [[len(part) for part in parts] for parts in (self.out, self.into)]
         self.communicator.all_to_all_v(np.concatenate(self.out), counts[0], self.received, counts[1])
 
+    def sends_on_gpu(self) -> None:
+        self.one_group_on_gpu(omit_empty=True)
+
+    def one_group_on_gpu(self, omit_empty: bool = False) -> None:
+        out, into = ([device.from_numpy(part) for part in parts] for parts in (self.out, self.into))
+        with group():
+            for peer in self.peers:
+                for call, part in ((self.communicator.send, out[peer]), (self.communicator.recv, into[peer])):
+                    if len(part) or not omit_empty:
+                        call(part, peer)
+        for part, received in zip(self.into, into, strict=True):
+            part[:] = received.numpy()
+
     def call_on_gpu(self) -> None:
         counts = [[len(part) for part in parts] for parts in (self.out, self.into)]
         send, recv = device.from_numpy(np.concatenate(self.out)), device.from_numpy(self.received)
@@ -103,6 +116,8 @@ def exchange(world: Communicator, how: str, matrix: Matrix) -> dict[str, Any]:
     buffers = Exchange(world, matrix)
     getattr(buffers, how)()
     buffers.check()
+    if how.endswith("on_gpu"):
+        world.barrier()  # the proxy may send after the kernel has ended
     sent, received = (list((after - earlier).items()) for after, earlier in zip(bytes_by_nic(), before, strict=True))
     return {"sent": sent, "received": received}
 
@@ -132,7 +147,8 @@ def mismatch(world: Communicator, matrix: Matrix, expected: Matrix, how: str) ->
 def serve(rank: int, ranks: int) -> None:
     commands: dict[str, Callable[..., dict[str, Any]]] = {each.__name__: each for each in (exchange, install, mismatch)}
     with join(rank, ranks) as world:
-        say("nics", nics=[nic["id"] for nic in _core.FlowPage(_core.flow_page_fd()).head()["nics"]])
+        nics = _core.FlowPage(_core.flow_page_fd()).head()["nics"]
+        say("nics", nics=[nic["id"] for nic in sorted(nics, key=lambda nic: nic["place"])])
         while (command := hear())["do"] != "end":
             say("done", **commands[command.pop("do")](world, **command))
 

@@ -11,20 +11,22 @@ from process.processes import Ranks
 
 VERBS = Path(__file__).resolve().parents[2] / "build" / "tests" / "verbs"
 
-pytestmark = pytest.mark.skipif(
+pytestmark = needs_verbs = pytest.mark.skipif(
     not (VERBS / "libibverbs.so.1").exists(),
     reason="the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build",
 )
 
 
-def start(body, log, **settings):
+def over_verbs(**settings):
     common = {"THESEUS_NET": "verbs", "LD_LIBRARY_PATH": str(VERBS), "VERBS_WIRE": uuid.uuid4().hex}
-    common |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "NET", "NCCL_SOCKET_IFNAME": "=lo", **settings}
+    return common | {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "NET", "NCCL_SOCKET_IFNAME": "=lo", **settings}
 
+
+def start(body, log, **settings):
     def place(rank):
         return {"THESEUS_HOST": f"h{rank}", "VERBS_PROCESS": str(rank), "NCCL_DEBUG_FILE": f"{log}{rank}"}
 
-    return Ranks(f"rdma_bodies.{body}", 2, place, common)
+    return Ranks(f"rdma_bodies.{body}", 2, place, over_verbs(**settings))
 
 
 def log_of(body, folder, **settings):

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from gpu_machine.system import gpu_settings
+from gpu_machine.system import EMULATED, gpu_settings
 from process.processes import Ranks
 from process.test_context import Log, environment, schedules_run, traces
+from process.test_rdma import needs_verbs, over_verbs
 
 from theseus_py.errors import InvalidArgument
 
@@ -156,12 +157,75 @@ def test_a_dead_gateway_is_an_error_on_every_other_rank(tmp_path: Path, how: str
             assert "rank 3" in report["message"]
 
 
-def test_gpus_run_the_direct_algorithm_and_warn_of_it(tmp_path: Path) -> None:
-    settings = {**gpu_settings(1), "THESEUS_ALGO": "AllToAllV:relay"}
+@pytest.mark.parametrize("how", ["call_on_gpu", "one_group_on_gpu"])
+def test_gpus_relay_on_our_kernels(tmp_path: Path, how: str) -> None:
+    # The scratch memory holds a fraction of the call, so it takes several rounds.
+    settings = {**gpu_settings(1), "THESEUS_FAILOVER": "0", "THESEUS_NCCL_CHUNK_BYTES": "1M"}
+    with job_on([0, 0, 1, 1], tmp_path, **settings) as job:
+        assert job.loads(how, HOT)[1] == about(2, 6, 6, 2)
+        assert any(job.loads(how, HOT)[1] == about(4, 4, 4, 4) for _ in range(200))
+        for _ in range(4):
+            job.loads(how, transposed(HOT))
+        assert all("relay" in schedules for schedules in job.end())
+
+
+def test_gpus_without_adaptation_run_the_direct_algorithm_and_warn_of_it(tmp_path: Path) -> None:
+    settings = {**gpu_settings(1), "THESEUS_ALGO": "AllToAllV:relay", "THESEUS_ADAPT": "off"}
     with job_on([0, 0, 1], tmp_path, **settings) as job:
         job.ask("exchange", how="call_on_gpu", matrix=[row[:3] for row in HOT[:3]])
         assert job.end() == [["direct"]] * 3
     assert "runs 'direct' in place of 'relay'" in "".join(job.ranks[0].errors)
+
+
+def check_sends_of_gpus(job: Job) -> None:
+    """Rank 0 sends to rank 2, whose NIC slows down and recovers. The first messages still take the rails of before."""
+    one_send = [[0, 0, 30 * LARGE, 0], [0] * 4, [0] * 4, [0] * 4]
+    job.log.append(kind="attribute", name="nic_ids", length=4)
+    job.log.append(kind="attribute", name="nic_health", length=4, initial=1)
+    job.log.append(kind="update", name="nic_ids", elements=list(enumerate(job.nics)))
+    for health, share in ((1, 1), (0.5, 2 / 3), (0.03, 0), (1, 1)):
+        job.log.append(kind="update", name="nic_health", elements=[(2, health)])
+        job.install()
+        job.loads("sends_on_gpu", one_send)
+        # Failover may send some bytes again.
+        assert job.loads("sends_on_gpu", one_send)[1][2:] == pytest.approx([30 * share, 30 * (1 - share)], abs=4)
+
+
+def test_sends_of_gpus_leave_a_slow_nic_and_come_back(tmp_path: Path) -> None:
+    with job_on([0, 0, 1, 1], tmp_path, **gpu_settings(1)) as job:
+        check_sends_of_gpus(job)
+
+
+@needs_verbs
+def test_gpus_own_their_near_nics_and_send_over_the_others_through_host_memory(tmp_path: Path) -> None:
+    """Each rank's topology file puts its GPU below one switch with the NIC of its number."""
+
+    def place(rank: int) -> dict[str, str]:
+        host, local = divmod(rank, 2)
+        bus_ids = [f"0000:0{nic}:00.0" for nic in range(2)]
+        (tmp_path / f"rxe{host}_{local}").mkdir()
+        (tmp_path / bus_ids[local]).mkdir(exist_ok=True)
+        (tmp_path / f"rxe{host}_{local}" / "device").symlink_to(tmp_path / bus_ids[local])
+        near = f'<pci busid="ffff:ff:01.0"><pci busid="emu:0"/><pci busid="{bus_ids[local]}"/></pci>'
+        (tmp_path / f"{rank}.xml").write_text(f'<cpu>{near}<pci busid="{bus_ids[1 - local]}"/></cpu>')
+        return {
+            "THESEUS_HOST": f"host{host}",
+            "VERBS_PROCESS": str(rank),
+            "NCCL_IB_HCA": f"rxe{host}",
+            "NCCL_TOPO_FILE": str(tmp_path / f"{rank}.xml"),
+            "NCCL_DEBUG_FILE": str(tmp_path / f"debug{rank}"),
+        }
+
+    log, places = Log(tmp_path), [place(rank) for rank in range(4)]
+    verbs = over_verbs(VERBS_HOSTS="2", VERBS_NICS="2", VERBS_SYSFS=str(tmp_path))
+    with Ranks("skew_bodies.serve", 4, places.__getitem__, {**environment(log), **EMULATED, **verbs}) as ranks:
+        job = Job(ranks, log)
+        assert len(set(job.nics)) == 4
+        check_sends_of_gpus(job)
+    told = (tmp_path / "debug1").read_text()
+    assert "RDMA port rxe0_1 is near GPU" in told
+    assert "sends to rank 2 on rail 0 by GPUDirect" in (tmp_path / "debug0").read_text()
+    assert "through host memory: the distance" not in told
 
 
 def test_a_schedule_needs_one_of_the_algorithms(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ TEST(VerbsBackend, SendsFromRegisteredBuffers) {
 TEST(VerbsBackend, AForkedChildReadsRegisteredMemory) {
   std::vector<char> buffer(size_t{1} << 20, 7);
   VerbsWorld world;
-  ASSERT_TRUE(world.ranks[0]->register_memory({buffer.data(), buffer.size(), kAllRails, nullptr}).ok());
+  ASSERT_TRUE(world.ranks[0]->register_memory({buffer.data(), buffer.size(), {}, nullptr}).ok());
   const pid_t child = fork();
   if (child == 0) _exit(std::ranges::count(buffer, 7) == std::ssize(buffer) ? 0 : 1);
   int status = -1;

@@ -5,6 +5,7 @@
 #include <dlfcn.h>
 #include <gtest/gtest.h>
 
+#include <atomic>
 #include <cstdlib>
 #include <deque>
 #include <functional>
@@ -73,7 +74,8 @@ class VerbsWorld {
         ++peers_.back().paired.primary;
       }
     }
-    const MultiRailOptions options = MultiRailOptions::of_this_process(slot_bytes, 8).value();
+    MultiRailOptions options = MultiRailOptions::of_this_process(slot_bytes, 8).value();
+    options.clock = [set = set_ns] { return *set != 0 ? set->load() : now_ns(); };
     for (int rank = 0; rank < 2; ++rank) {
       ranks.push_back(std::make_unique<MultiRail>(std::move(backends[rank]), rank, peers_, options));
     }
@@ -142,6 +144,8 @@ class VerbsWorld {
     ASSERT_TRUE(send_frame(socket, static_cast<uint32_t>(signal), bytes, Deadline::after(10)).ok());
   }
 
+  // Not 0: the time that the multi-rail layer sees.
+  const std::shared_ptr<std::atomic<uint64_t>> set_ns = std::make_shared<std::atomic<uint64_t>>(0);
   std::deque<CheckedStream> streams;  // their buffers outlive the ranks
   std::vector<std::unique_ptr<MultiRail>> ranks;
 

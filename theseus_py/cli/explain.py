@@ -93,6 +93,8 @@ def explain(  # lizard forgives: its parameters are the command's options
     gpus = machine.gpus if gpu is None else gpu_model.NAMED.get(gpu.lower())
     if gpu is not None and gpus is None:
         raise Failure(f"--gpu: there is no model of '{gpu}'; there are {', '.join(gpu_model.NAMED)}", exit_code=2)
+    if gpus is not None and machine.gpus is not None:
+        gpus = gpus._replace(nic_rate=machine.gpus.nic_rate)
     found = native.explain(int(number), bytes_asked, layout.ranks, layout.hosts, layout.rails, wanted, gpus)
 
     shape = layout.describe() if topology is None else layout.describe().replace("virtual ", "")
@@ -137,7 +139,9 @@ def _machine_of(topology: str, hosts: int | None, ranks_per_host: int | None, wi
     if fabric.has_gpus and not all(host.has_gpus for host in fabric.hosts):
         notes.append("some hosts have no GPUs, and are taken to have them too")
     gpus = gpus_of(fabric) if fabric.has_gpus and with_gpus else None
-    if fabric.has_gpus or len(fabric.hosts) > 1:
+    if gpus is not None and len(fabric.hosts) > 1:
+        notes.append("selection uses the speed of the slowest NIC, and its own speeds inside a host")
+    elif fabric.has_gpus or len(fabric.hosts) > 1:
         notes.append("selection uses its own speeds for this kind of machine, not those of the topology")
     return _Machine(fabric.ranks, len(fabric.hosts), fabric.rails, gpus, notes)
 
@@ -148,7 +152,11 @@ def gpus_of(fabric: Fabric) -> Gpus:
 
     hosts = [host for host in fabric.hosts if host.has_gpus]
     several = [host for host in hosts if len(host.ranks) > 1] or hosts
-    return Gpus(min(host.likely_sm for host in hosts), all(host.has_gpu_links for host in several))
+    gpus = Gpus(min(host.likely_sm for host in hosts), all(host.has_gpu_links for host in several))
+    if len(fabric.hosts) == 1:
+        return gpus
+    rails = {(host, nic) for host in set(hosts) for rank in range(len(host.ranks)) for nic in host.rails_of(rank)}
+    return gpus._replace(nic_rate=min((host.nic_speed(nic) for host, nic in rails), default=0))
 
 
 def _gpu_text(gpus: Gpus) -> str:

@@ -320,9 +320,9 @@ def _schedule(number: int, made: _Made, cluster: Cluster) -> Record:
     if made.below:
         usable += f" and bytes < {made.below}"
     if not made.is_general:
-        usable += f" and ranks == {cluster.ranks} and hosts == {cluster.hosts}"
+        usable += f" and ranks == {cluster.ranks} and hosts == {cluster.hosts} and rails == {cluster.rails}"
     elif cluster.suits_linear_program and made.collective != "Reduce":
-        usable += f" and ranks != {cluster.ranks}"
+        usable += f" and (ranks != {cluster.ranks} or rails != {cluster.rails})"  # GPUs may use only their near NICs
     return {
         "kind": "schedule",
         "name": f"heal.{number}.{made.slot}",

@@ -75,8 +75,6 @@ GpuMachine machine_of_gpus(const py::handle& gpus) {
   GpuMachine machine = gpu_machine(gpu_profile_of(gpus));
   const auto link_rate = gpus.attr("link_rate").cast<double>();
   if (link_rate > 0) machine.link_rate = kLinkEfficiency * link_rate;
-  const auto nic_rate = gpus.attr("nic_rate").cast<double>();
-  if (nic_rate > 0) machine.nic_rate = kNicEfficiency * nic_rate;
   return machine;
 }
 
@@ -162,6 +160,7 @@ GpuProfile gpu_profile_of(const py::handle& gpus) {
   GpuProfile gpu{.present = true};
   double link_rate = 0, nic_rate = 0;
   unpack_tuple(gpus, gpu.sm, gpu.nvlink, gpu.max_blocks, link_rate, nic_rate);
+  if (nic_rate > 0) gpu.nic_megabits = static_cast<uint32_t>(std::clamp(nic_rate * 8 / 1e6, 1.0, 1e9));
   if (gpu.max_blocks < 1 || gpu.max_blocks > kMaxGpuBlocks) {
     throw py::value_error("a kernel has 1 to 32 thread blocks, not " + std::to_string(gpu.max_blocks));
   }

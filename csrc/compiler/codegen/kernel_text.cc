@@ -65,11 +65,10 @@ void for_each_run(const std::vector<std::string>& forms, const auto& use) {
 // A device::Straight. Empty for a program that it cannot run, or that would take too long to compile.
 std::string straight_code_of(const FlatProgram& program, const PlanKernel& kernel) {
   constexpr std::ptrdiff_t kMostTemplates = 40;
+  constexpr int kWidestMove = 32;
   if (program.blocks.size() != 1 || program.blocks[0].loops.size() != 1) return "";
   const FlatBlock& block = program.blocks[0];
-  const auto is_wide = [](const device::Move& move) {
-    return move.sources > device::kMaxUnrolledSources + 1 || move.sends > 2 * device::kMaxUnrolledSources;
-  };
+  const auto is_wide = [](const device::Move& move) { return std::max(move.sources, move.sends) > kWidestMove; };
   if (std::ranges::any_of(block.moves, is_wide)) return "";
   std::vector<std::string> steps;
   for (const device::Step& step : block.steps) {

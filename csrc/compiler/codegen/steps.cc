@@ -97,7 +97,7 @@ class StepFusion {
       for (PlannedMove& move : step.moves) {
         if (move.target.buffer == Buffer::None) continue;
         bool& is_live = live.try_emplace(cell_of(move.target), move.target.buffer != Buffer::Scratch).first->second;
-        if (!std::exchange(is_live, false) && !move.sends.empty()) move.target = {};
+        if (!std::exchange(is_live, false) && !move.sends.empty()) move.target = move.lent = {};
       }
       for (const PlannedMove& move : step.moves) {
         for (const PlannedSource& source : move.sources) live[cell_of(source.place)] = true;
@@ -171,9 +171,9 @@ void reuse_scratch(std::vector<PlannedStep>& steps) {
 
 std::vector<PlannedStep> steps_of(const Plan& plan, int rank, const ThreadBlock& block, Fusion kind) {
   const std::vector<Instruction>& instructions = block.instructions;
-  const bool fused = kind != Fusion::None, in_host = kind == Fusion::InHost;
+  const bool fused = kind != Fusion::None;
   const StepFusion fusion(plan, rank);
-  const std::vector<bool> lends = in_host ? fusion.find_lenders(instructions) : std::vector<bool>(instructions.size());
+  const std::vector<bool> lends = fused ? fusion.find_lenders(instructions) : std::vector<bool>(instructions.size());
   std::vector<PlannedStep> steps;
   for (size_t i = 0; i < instructions.size(); ++i) {
     const bool begins_loop = i == 0 || (plan.loop == LoopOrder::SubPipelines &&

@@ -30,7 +30,7 @@ struct PlannedStep {
 enum class Fusion : uint8_t {
   None,
   InHost,        // also marks the sends that can lend their data, which must therefore be stored
-  BetweenHosts,  // also drops the stores that nothing reads, and reuses Scratch
+  BetweenHosts,  // likewise, but drops the stores that nothing else reads, and reuses Scratch
 };
 
 std::vector<PlannedStep> steps_of(const Plan& plan, int rank, const ThreadBlock& block, Fusion fusion);

@@ -11,6 +11,7 @@
 #include "engines/cuda/device_opening.h"
 #include "engines/cuda/execution/cuda_transfer.h"
 #include "engines/cuda/execution/registered_buffers.h"
+#include "engines/cuda/transfer_rails.h"
 #include "engines/device_trace.h"
 
 namespace theseus {
@@ -113,11 +114,11 @@ class CudaEngine final : public StreamEngine {
         transfers_(*device_, kernels_, execution_, static_cast<int>(parts.team.peers.size()), parts.team.topology.rails,
                    parts.team.topology.gpu.max_blocks),
         monitor_(parts, *device_, execution_, transfers_),
-        registered_(*device_, std::move(loans)),
+        registered_(*device_, parts.team.ranks, std::move(loans)),
         buffer_check_(device_->driver()),
         barrier_byte_(std::move(barrier_byte)),
         staging_(*device_),
-        builder_(parts.team.rank, parts.team.topology.gpu.max_blocks, *device_, kernels_, plans),
+        builder_(parts.team.rank, parts.team.topology.gpu, *device_, kernels_, plans),
         resources_(builder_, budget) {
     if (parts.team.links != nullptr && !parts.team.on_one_host()) start_proxy();
     parts.state.on_failure([&device = *device_] { device.abort(); });  // kernels that wait for peers return
@@ -159,7 +160,8 @@ class CudaEngine final : public StreamEngine {
   DeviceBytes device_bytes() const override {
     const DevicePool::Bytes pool = device_->pool().bytes();
     const size_t kept = execution_.has_captured() ? pool.cached : 0;
-    return {device_->link_bytes() + pool.spare + pool.cached - kept, pool.lasting + kept};
+    return {device_->link_bytes() + pool.spare + pool.cached - kept,
+            pool.lasting + kept + (proxy() == nullptr ? 0 : proxy()->device_bytes())};
   }
 
   const char* transport_to(int peer) const override {
@@ -238,8 +240,13 @@ class CudaEngine final : public StreamEngine {
     return status.ok() ? status : parts_.control.fail(status);
   }
 
-  void set_urgency(const Urgency& urgency) override {
-    if (proxy() != nullptr) proxy()->set_urgency(urgency);
+  void set_urgency(const Urgency& urgency) override { device_->set_urgency(urgency); }
+
+  Status prepare_relays(size_t bytes) override {
+    if (relay_scratch_.get() != nullptr) return {};
+    Result<DeviceMemory> scratch = device_->allocate(bytes, CudaDevice::Lifetime::Communicator);
+    if (scratch.ok()) relay_scratch_ = std::move(*scratch);
+    return scratch.status();
   }
 
   bool register_buffer(const void* data, size_t bytes) override { return registered_.add(data, bytes); }
@@ -338,9 +345,10 @@ class CudaEngine final : public StreamEngine {
 
   void start_proxy() {
     const auto on_failure = [&control = parts_.control](const Status& why) { (void)control.fail(why); };
-    device_->use_proxy(std::make_unique<Proxy>(device_->driver(), device_->ordinal(),
-                                               parts_.team.links->release_network(), device_->geometry().slot_bytes,
-                                               on_failure));
+    device_->use_proxy(
+        std::make_unique<Proxy>(device_->driver(), device_->ordinal(), parts_.team.links->release_network(),
+                                device_->geometry().slot_bytes, on_failure),
+        [&team = parts_.team](const Connection& connection) { return rails_of_transfers(team, connection); });
     proxy()->follow(parts_.control.departures());
   }
 
@@ -406,7 +414,7 @@ class CudaEngine final : public StreamEngine {
     if (request.op.divide) call.divide_by = parts_.team.ranks;
     if (request.padded_count != 0) {
       THESEUS_TRY(staging_.enter(request, call.binding, static_cast<cuda::Stream>(request.stream)));
-    } else {
+    } else if (call.resources.can_lend()) {
       call.input_views = views_of(request.binding.input, request.input_bytes, held);
       call.output_views = views_of(request.binding.output, request.output_bytes, held);
     }
@@ -455,6 +463,7 @@ class CudaEngine final : public StreamEngine {
   bool tracing_foreign_ = false;  // between begin_foreign() and end_foreign()
   uint64_t tree_changes_ = 0;     // at the last launch
   DeviceMemory barrier_byte_;
+  DeviceMemory relay_scratch_;
   DeviceStaging staging_;
   CudaBuilder builder_;
   ResourceTree resources_;
@@ -462,7 +471,7 @@ class CudaEngine final : public StreamEngine {
 };
 
 // A communicator's kernels run one after the other: on every rank first the collectives, as one launch for each
-// run of them on one stream, then all transfers as one launch.
+// run of them on one stream, then all transfers as one launch. Relays take a launch for each of their stages.
 class CudaEngine::CudaBatch final : public Batch {
  public:
   explicit CudaBatch(CudaEngine& engine) : Batch(engine.parts_), engine_(engine) {}
@@ -485,11 +494,13 @@ class CudaEngine::CudaBatch final : public Batch {
   }
 
  private:
-  bool has_transfers() const { return !transfers_.empty() || !copies_.empty(); }
+  bool has_transfers() const { return stages_.size() > 1 || !stages_.front().empty() || !copies_.empty(); }
 
   void add_transfer(const PeerTransfer& transfer) override {
-    transfers_.push_back({transfer.sends, transfer.peer, transfer.data, transfer.bytes, transfer.tag.signature});
+    stages_.back().push_back({transfer.sends, transfer.peer, transfer.data, transfer.bytes, transfer.tag.signature});
   }
+  void* relay_scratch() const override { return engine_.relay_scratch_.get(); }
+  void begin_stage() override { stages_.emplace_back(); }
   void add_copy(void* to, const void* from, size_t bytes) override { copies_.push_back({to, from, bytes}); }
   void add_stream(void* stream) override {
     auto* const added = static_cast<cuda::Stream>(stream);
@@ -498,7 +509,8 @@ class CudaEngine::CudaBatch final : public Batch {
 
   Status begin() override {
     if (!has_transfers()) return {};
-    const Status ready = engine_.transfers_.make_ready(transfers_);
+    Status ready;
+    for (size_t i = 0; i < stages_.size() && ready.ok(); ++i) ready = engine_.transfers_.make_ready(stages_[i]);
     // The other ranks must hear of it, or they would wait in their kernels.
     return ready.ok() ? engine_.poll_failure() : parts().control.fail(ready);
   }
@@ -506,18 +518,21 @@ class CudaEngine::CudaBatch final : public Batch {
   Status launch_transfers() {
     parts().state.expect_poll();
     const cuda::Stream stream = streams_.front();
-    const Result<bool> traced = engine_.begin_launch(stream);
+    const Result<bool> traced = engine_.begin_launch(stream, transfer_calls().front().timed);
     if (!traced.ok()) return traced.status();
     if (*traced) engine_.trace_->begin(stream, transfer_calls());
-    std::shared_ptr<void> held;
-    const Status status = engine_.transfers_.launch(transfers_, copies_, streams_, held);
+    auto held = std::make_shared<std::vector<std::shared_ptr<void>>>(stages_.size());
+    Status status;
+    for (size_t i = 0; i < stages_.size() && status.ok(); ++i) {
+      status = engine_.transfers_.launch(stages_[i], std::exchange(copies_, {}), streams_, (*held)[i]);
+    }
     if (*traced) engine_.trace_->end(stream);
     const Status ended = engine_.execution_.end(stream, std::move(held));
     return status.ok() ? ended : status;
   }
 
   CudaEngine& engine_;
-  std::vector<CudaTransfer> transfers_;
+  std::vector<std::vector<CudaTransfer>> stages_{1};
   std::vector<CudaCopy> copies_;
   std::vector<cuda::Stream> streams_;  // of the transfers, each once, in the order of the calls
 };

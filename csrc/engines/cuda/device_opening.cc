@@ -80,11 +80,10 @@ Result<std::unique_ptr<CudaDevice>> open_device(const CommParts& parts, cuda::Dr
 Result<std::unique_ptr<BufferLoans>> open_loans(const Team& team, const CudaDevice& device) {
   std::map<int, std::string> listeners;
   for (int peer = 0; peer < team.ranks; ++peer) {
-    if (peer == team.rank) continue;
-    if (!device.reaches(peer)) return std::unique_ptr<BufferLoans>();
-    listeners[peer] = team.peers[static_cast<size_t>(peer)].unix_name;
+    const auto other = static_cast<size_t>(peer);
+    if (peer != team.rank && on_same_host(team, other)) listeners[peer] = team.peers[other].unix_name;
   }
-  if (listeners.empty()) return std::unique_ptr<BufferLoans>();
+  if (listeners.empty() || !device.reaches_local_peers()) return std::unique_ptr<BufferLoans>();
   return BufferLoans::open(team.id, team.rank, device.driver(), device.ordinal(), std::move(listeners));
 }
 

@@ -13,7 +13,7 @@ namespace theseus {
 Result<std::unique_ptr<CudaDevice>> open_device(const CommParts& parts, cuda::Driver& driver, int ordinal,
                                                 const Deadline& deadline);
 
-// Null unless this rank's GPU reaches those of all other ranks.
+// Null unless the host has other ranks, and this rank's GPU reaches those of all.
 Result<std::unique_ptr<BufferLoans>> open_loans(const Team& team, const CudaDevice& device);
 
 }  // namespace theseus

@@ -59,6 +59,7 @@ void GpuJoin::apply() {
   for (Peer& peer : peers_) {
     peer.adapts = peer.adapts || tunes;
     if (!peer.offer.made) continue;
+    for (Attachment& port : peer.rdma.ports) port.near &= choice_.library != GpuLibrary::None;
     if (kernels) {
       peer.device = "cuda";
       peer.shared_memory = peer.offer.shares_memory;

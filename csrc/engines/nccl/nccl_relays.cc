@@ -1,18 +1,13 @@
 #include "engines/nccl/nccl_relays.h"
 
 #include "drivers/cuda/deferred_free.h"
+#include "engines/request.h"
 
 namespace theseus {
 namespace {
 
 cuda::DeferredFreeList& memory_of(const RealComm& comm) {
   return cuda::DeferredFreeList::of(**cuda::driver(), comm.place().device);
-}
-
-char* start_of(const RelayTransfer& transfer, const CheckedAllToAllV& call) {
-  const CheckedAllToAllV::Split& split = call.splits[static_cast<size_t>(transfer.message)];
-  auto* const buffer = static_cast<char*>(transfer.sends ? const_cast<void*>(call.send) : call.recv);
-  return buffer + (transfer.sends ? split.send_offset : split.recv_offset) * size_of(call.type);
 }
 
 }  // namespace
@@ -35,8 +30,7 @@ Status NcclRelays::run(const RelayProgram& program, const CheckedAllToAllV& call
   for (size_t number = 0; number < program.groups(); ++number) {
     std::vector<RealComm::Submission> group;
     for (const RelayTransfer& each : program.group(number)) {
-      char* const data =
-          (each.message == RelayTransfer::kScratch ? static_cast<char*>(scratch_) : start_of(each, call)) + each.offset;
+      char* const data = data_of(each, call, scratch_);
       group.push_back(
           {{Collective::SendRecv, each.sends, data, data, each.bytes, DataType::Uint8, 0, each.peer, call.stream}, {}});
     }

@@ -42,23 +42,26 @@ int32_t AllToAllSelector::select_schedule(DataType type, uint64_t id) const {
   return adaptation_->select(policy_request(type), id).schedule;
 }
 
-bool AllToAllSelector::relays_on_nccl() const {
-  return built_in_ != AllToAllAlgorithm::Direct && team_.ranks <= kMostTalliedRanks && team_.topology.cables.empty() &&
-         !has_shared_process(team_) && can_relay(as_nccl_uses(team_.topology, {}));
+bool AllToAllSelector::use_votes(bool on_nccl) {
+  votes_ = adaptation_ != nullptr && built_in_ != AllToAllAlgorithm::Direct && team_.ranks <= kMostTalliedRanks &&
+           team_.topology.cables.empty() && (on_nccl || (own_nics_ && !on_host_)) && !has_shared_process(team_) &&
+           can_relay(as_nccl_uses(team_.topology, {}));
+  return votes_;
 }
 
-const std::shared_ptr<const RelayPlanner>& AllToAllSelector::planner(bool on_nccl) {
-  std::shared_ptr<const RelayPlanner>& planner = planners_.at(on_nccl ? 1 : 0);
-  if (!std::exchange(stale_.at(on_nccl ? 1 : 0), false)) return planner;
+// Relay programs know one NIC for each rank, so on our kernels too a rank with several counts as slow as its slowest.
+const std::shared_ptr<const RelayPlanner>& AllToAllSelector::planner(bool voted) {
+  std::shared_ptr<const RelayPlanner>& planner = planners_.at(voted ? 1 : 0);
+  if (!std::exchange(stale_.at(voted ? 1 : 0), false)) return planner;
   const NicHealth health = adaptation_ == nullptr ? NicHealth() : installed_health(adaptation_->installed());
   if (planner == nullptr || planner->health() != health) {
     planner =
-        std::make_shared<const RelayPlanner>(on_nccl ? as_nccl_uses(team_.topology, health) : team_.topology, health);
+        std::make_shared<const RelayPlanner>(voted ? as_nccl_uses(team_.topology, health) : team_.topology, health);
   }
   return planner;
 }
 
-Result<AllToAllChoice> AllToAllSelector::select(DataType type, uint64_t id, bool on_nccl) {
+Result<AllToAllChoice> AllToAllSelector::select(DataType type, uint64_t id, bool voted) {
   AllToAllChoice request{static_cast<uint32_t>(id), built_in_, nullptr, nullptr};
   if (const int32_t selected = select_schedule(type, id); selected >= 0) {
     request.schedule = adaptation_->schedule(static_cast<uint32_t>(selected));
@@ -66,20 +69,22 @@ Result<AllToAllChoice> AllToAllSelector::select(DataType type, uint64_t id, bool
     if (request.schedule == nullptr) return Status::internal("a schedule that was agreed on is gone");
     request.algorithm = all_to_all_algorithm_named(request.schedule->algorithm).value_or(AllToAllAlgorithm::Direct);
   }
-  if (request.algorithm == AllToAllAlgorithm::Relay && own_nics_ && !on_host_ && !on_nccl && team_.rank == 0) {
+  if (request.algorithm == AllToAllAlgorithm::Relay && own_nics_ && !on_host_ && !votes_ && team_.rank == 0) {
     static std::once_flag warned;
-    std::call_once(warned, warn_user,
-                   "AllToAllV runs 'direct' in place of 'relay', which needs buffers in host memory, or the real NCCL");
+    std::call_once(
+        warned, warn_user,
+        "AllToAllV runs 'direct' in place of 'relay', which on GPUs needs an agent or the tuner, and at most 64 "
+        "ranks with a process each");
   }
-  if ((relays_ || on_nccl) && request.algorithm != AllToAllAlgorithm::Direct) request.planner = planner(on_nccl);
+  if ((relays_ || voted) && request.algorithm != AllToAllAlgorithm::Direct) request.planner = planner(voted);
   return request;
 }
 
 Explanation AllToAllSelector::explain(DataType type, uint64_t id) const {
   Explanation explanation{std::string(name_of(built_in_)), "THESEUS_ALGO allows no other", {}};
-  if (!relays_) {
+  if (built_in_ != AllToAllAlgorithm::Direct && !relays_ && (on_host_ || !votes_)) {
     explanation.chosen = name_of(AllToAllAlgorithm::Direct);
-    explanation.reason = own_nics_ ? "relays need buffers in host memory" : "no rank could relay over another NIC";
+    explanation.reason = own_nics_ ? "these GPUs cannot agree on relays" : "no rank could relay over another NIC";
   } else if (built_in_ == AllToAllAlgorithm::Auto) {
     explanation.reason = "each call relays between the hosts whose NICs its counts would load unevenly";
   }

@@ -22,9 +22,9 @@ struct AllToAllChoice {
   std::shared_ptr<const RelayPlanner> planner;     // null: nothing is relayed
 };
 
-// How the real NCCL runs one.
+// How a GPU runs one.
 struct RelayChoice {
-  std::shared_ptr<const RelayProgram> program;  // null: it gets the call as it is
+  std::shared_ptr<const RelayProgram> program;  // null: as it is
   bool timed = false;
   bool wanted = false;  // relays run, or may yet win
 };
@@ -36,9 +36,10 @@ class AllToAllSelector {
 
   // Whether this communicator's ranks can gain from relaying. If not, every algorithm is the direct one.
   bool relays() const { return relays_; }
-  // The same for calls on the real NCCL.
-  bool relays_on_nccl() const;
-  Result<AllToAllChoice> select(DataType type, uint64_t id, bool on_nccl);
+  // Whether calls on GPUs can, if a vote agrees on their counts: on the real NCCL, or else on our kernels. If so, the
+  // caller must hold such votes.
+  bool use_votes(bool on_nccl);
+  Result<AllToAllChoice> select(DataType type, uint64_t id, bool voted);
   PolicyRequest policy_request(DataType type) const;
   // The context has changed.
   void invalidate() { stale_.fill(true); }
@@ -47,7 +48,7 @@ class AllToAllSelector {
  private:
   int32_t select_schedule(DataType type, uint64_t id) const;
   // For the installed health, which all ranks have agreed on.
-  const std::shared_ptr<const RelayPlanner>& planner(bool on_nccl);
+  const std::shared_ptr<const RelayPlanner>& planner(bool voted);
 
   const Team& team_;
   Adaptation* const adaptation_;
@@ -55,8 +56,9 @@ class AllToAllSelector {
   const bool on_host_;
   const bool own_nics_;
   const bool relays_;
+  bool votes_ = false;
   const AllToAllAlgorithm built_in_;
-  std::array<std::shared_ptr<const RelayPlanner>, 2> planners_;  // the second is for the real NCCL
+  std::array<std::shared_ptr<const RelayPlanner>, 2> planners_;  // the second is for voted calls
   std::array<bool, 2> stale_ = {true, true};
 };
 

@@ -97,10 +97,10 @@ PlanSelector::Selected PlanSelector::select_on_nccl(const CollectiveCall& call, 
   return report(call, op, picked, {}, id);
 }
 
-// To the tuner, the size of the call is the load of its busiest NIC, which sets the time of NCCL alone. It is rounded,
+// To the tuner, the size of the call is the load of its busiest NIC, which sets the time without relays. It is rounded,
 // because the tuner remembers each size.
 RelayChoice PlanSelector::select_relays(const AllToAllChoice& choice, const AgreedCounts& counts, uint64_t id,
-                                        const std::function<Status()>& allocate) {
+                                        bool on_nccl, const std::function<Status()>& allocate) {
   if (choice.planner == nullptr) return {};
   const RelayLoad load = choice.planner->load(counts.relayable);
   const uint64_t nic_rate = installed_nic_rate(adaptation_->installed());
@@ -108,7 +108,7 @@ RelayChoice PlanSelector::select_relays(const AllToAllChoice& choice, const Agre
   const bool may_gain = choice.algorithm == AllToAllAlgorithm::Relay || gains_from_relays(load, nic_rate);
   if (rounds == 0 || load.relayed == 0 || !may_gain) return {};
   PlanTuner::Call asked{
-      .request = all_to_all_.policy_request(DataType::Uint8), .id = id, .nccl = true, .kernels = false};
+      .request = all_to_all_.policy_request(DataType::Uint8), .id = id, .nccl = on_nccl, .kernels = false};
   const uint64_t unit = std::max<uint64_t>(std::bit_floor(load.direct) / 16, 1);
   asked.request.bytes = load.direct / unit * unit;
   asked.prepare = [&](const Variant&, int32_t) -> Result<ResourceTree::Lease> {
@@ -117,10 +117,12 @@ RelayChoice PlanSelector::select_relays(const AllToAllChoice& choice, const Agre
   };
   const PlanTuner::Pick tuned = tuner_->pick(asked, /*may_try=*/true);
   const bool relays = tuned.variant != nullptr;
-  telemetry_.report_selection(Collective::AllToAllV, asked.request.bytes,
-                              {relays ? kNcclRelayTag : kNcclTag,
-                               (relays ? nccl_relay_variant() : real_nccl_variant()).name, ScheduleOrigin::BuiltIn},
-                              id);
+  if (on_nccl) {
+    telemetry_.report_selection(Collective::AllToAllV, asked.request.bytes,
+                                {relays ? kNcclRelayTag : kNcclTag,
+                                 (relays ? nccl_relay_variant() : real_nccl_variant()).name, ScheduleOrigin::BuiltIn},
+                                id);
+  }
   return {relays ? std::make_shared<const RelayProgram>(*choice.planner, rank_, counts, rounds) : nullptr, tuned.timed,
           relays || tuned.racing};
 }

@@ -41,7 +41,7 @@ class PlanSelector {
   // The same for a call on a GPU where the communicator has only the real NCCL, and this selector is that of the host.
   Selected select_on_nccl(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
   // The same for an uneven all-to-all. `allocate`: what prepares this rank for relays.
-  RelayChoice select_relays(const AllToAllChoice& choice, const AgreedCounts& counts, uint64_t id,
+  RelayChoice select_relays(const AllToAllChoice& choice, const AgreedCounts& counts, uint64_t id, bool on_nccl,
                             const std::function<Status()>& allocate);
   // Lets the real NCCL run healed plans. `can_time`: as in Settings, for its calls.
   void use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time);

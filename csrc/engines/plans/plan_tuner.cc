@@ -84,6 +84,7 @@ bool PlanTuner::tunes(const Call& call) const {
 // Without the real NCCL, the healer's schedules get no trials: every other variant would send over the slow NIC.
 std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Choice& choice) const {
   Variant fallback = call.nccl ? real_nccl_variant() : Variant{choice.algorithm, lowering_};
+  if (!call.nccl && !has_plans(call.request.collective)) fallback = direct_variant();
   if (call.schedule >= 0 && !races_healing(call)) {
     const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
     if (schedule == nullptr || schedule->heals()) return std::nullopt;
@@ -148,7 +149,7 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   options.weight = prediction_for(choice, choice.algorithm).value_or(1) / study.summary().entrants[0].predicted;
   options.rails = can_use_rails(call) && shares_ != nullptr;
   if (options.rails) study.enter(nccl_rails_variant(), 0);
-  if (relays) study.enter(nccl_relay_variant(), 0);
+  if (relays) study.enter(call.nccl ? nccl_relay_variant() : relay_variant(), 0);
   if (can_use_rails(call) && !options.rails) warn_of_refusal(team_, refusal_);
   for (const ScheduleVerdict& verdict : adaptation_.explain(call.request, call.id)) {
     const bool is_wanted =
@@ -202,8 +203,7 @@ Study::Turn PlanTuner::turn_of(const Call& call, const Options& options, bool ma
     if (preparation != nullptr && preparation->is_pending()) preparing = entrant;
     return preparation == nullptr || preparation->is_ready();
   };
-  const bool avoids_dead_nic =
-      is_healed_nccl(study.summary().entrants[study.summary().running].variant) && has_dead_nic();
+  const bool avoids_dead_nic = is_balanced(study.summary().entrants[study.summary().running].variant) && has_dead_nic();
   if (!may_try || avoids_dead_nic) return {study.running(usable)};
   return study.next(options.weight, usable, [&](size_t entrant) { return preparing == entrant; });
 }
@@ -333,7 +333,7 @@ void PlanTuner::follow_health() {
   const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
   std::erase_if(studies_, [&](const auto& entry) {
     const StudySummary& summary = entry.second.study.summary();
-    const auto rails = std::ranges::find_if(summary.entrants, is_healed_nccl, &Entrant::variant);
+    const auto rails = std::ranges::find_if(summary.entrants, is_balanced, &Entrant::variant);
     return !same_nics || rails == summary.entrants.end() || rails->standing == Standing::Slower;
   });
   for (auto& [key, tracked] : studies_) {
@@ -354,8 +354,8 @@ void PlanTuner::follow_context() {
   const auto is_gone = [&](const Variant& variant) { return variant.published && !published.contains(variant); };
   std::erase_if(studies_, [&](const auto& entry) {
     const auto& [collective, size_class, fallback] = entry.first;
-    return is_gone(fallback) ||
-           (store_ == nullptr && !adaptation_.has_trials(collective) && fallback != real_nccl_variant());
+    return is_gone(fallback) || (store_ == nullptr && has_plans(collective) && !adaptation_.has_trials(collective) &&
+                                 fallback != real_nccl_variant());
   });
   for (auto& [key, tracked] : studies_) {
     const std::vector<Entrant>& entrants = tracked.study.summary().entrants;

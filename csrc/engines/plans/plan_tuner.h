@@ -49,7 +49,7 @@ class PlanTuner {
     int32_t schedule = -1;  // the one that would run without the tuner; -1: a built-in algorithm
     uint64_t id = 0;
     bool nccl = false;    // the real NCCL may run it, and does without the tuner unless there is a schedule
-    bool kernels = true;  // false: nothing else may
+    bool kernels = true;  // false: no plan of ours may
     // Builds what a variant needs for the calls of this size class. Its second argument is as Pick::schedule.
     std::function<Result<ResourceTree::Lease>(const Variant&, int32_t)> prepare = {};
   };

@@ -46,7 +46,7 @@ std::optional<CheckedAllToAllV> as_all_to_all(std::span<const PointToPointCall* 
   return whole;
 }
 
-AllToAllVoter::AllToAllVoter(DataPath& path, NcclEngine& nccl)
+AllToAllVoter::AllToAllVoter(DataPath& path, NcclEngine* nccl)
     : path_(path),
       nccl_(nccl),
       scratch_bytes_(static_cast<uint32_t>(settings::nccl_chunk_bytes())),
@@ -78,7 +78,8 @@ Result<std::string> AllToAllVoter::vote(const CheckedAllToAllV& call) {
 // A graph would keep the counts and the health of its capture for good.
 Result<std::optional<Request>> AllToAllVoter::select(const CheckedAllToAllV& call) {
   const CommParts& parts = path_.parts();
-  if (parts.departed.any() || !nccl_.can_time(call.stream) || !pace_.is_due(now_ns())) return std::optional<Request>();
+  const bool runs_once = nccl_ != nullptr ? nccl_->can_time(call.stream) : path_.streams()->can_time(call.stream);
+  if (parts.departed.any() || !runs_once || !pace_.is_due(now_ns())) return std::optional<Request>();
   const Result<std::string> answer = vote(call);
   if (!answer.ok()) return parts.control.abandon(answer.status());
   if (answer->empty()) {
@@ -94,7 +95,9 @@ Result<std::optional<Request>> AllToAllVoter::select(const CheckedAllToAllV& cal
   const Result<AgreedCounts> counts = AgreedCounts::decode(*answer, parts.team.topology, parts.team.rank);
   if (!counts.ok()) return parts.control.fail(counts.status());
   Result<Request> request =
-      path_.select_voted(call, *counts, [&] { return nccl_.relays().prepare(counts->terms.scratch_bytes); });
+      path_.select_voted(call, *counts, nccl_ != nullptr, [&, bytes = counts->terms.scratch_bytes] {
+        return nccl_ != nullptr ? nccl_->relays().prepare(bytes) : path_.streams()->prepare_relays(bytes);
+      });
   if (!request.ok()) return request.status();
   pace_.accepted(counts->terms.skip, request->relayed.wanted);
   return std::optional(std::move(*request));

@@ -1,6 +1,6 @@
-// Turns some of a communicator's uneven all-to-alls on the real NCCL into requests, by a vote of all ranks
-// (select/balance/count_tally.h). Only requests follow the job's context, and can be relayed. All other calls go to
-// NCCL as they are. Used under the communicator's lock.
+// Agrees on the counts of some of a communicator's uneven all-to-alls on GPUs, by a vote of all ranks
+// (select/balance/count_tally.h). Only these can be relayed. All other calls run as they are. Used under the
+// communicator's lock.
 #pragma once
 
 #include <optional>
@@ -18,20 +18,20 @@ std::optional<CheckedAllToAllV> as_all_to_all(std::span<const PointToPointCall* 
 
 class AllToAllVoter {
  public:
-  // The path has an adaptation. Both outlive this.
-  AllToAllVoter(DataPath& path, NcclEngine& nccl);
+  // The path has an adaptation. `nccl`: null where its kernels run the calls. Both outlive this.
+  AllToAllVoter(DataPath& path, NcclEngine* nccl);
 
-  // For each call that goes to NCCL as it is.
+  // For each call that runs as it is.
   void record(const PointToPointCall& call) { ledger_.record(call.sends, call.peer); }
   void record_all_to_all();
-  // Nothing: the call is no request.
+  // Nothing: the call runs as it is.
   Result<std::optional<Request>> select(const CheckedAllToAllV& call);
 
  private:
   Result<std::string> vote(const CheckedAllToAllV& call);
 
   DataPath& path_;
-  NcclEngine& nccl_;
+  NcclEngine* const nccl_;
   const uint32_t scratch_bytes_;
   TransferLedger ledger_;
   VotePace pace_;

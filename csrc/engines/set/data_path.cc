@@ -178,14 +178,16 @@ Result<Request> DataPath::select(const CheckedAllToAllV& call) {
 }
 
 // Ranks may have described the same bytes by different types.
-Result<Request> DataPath::select_voted(const CheckedAllToAllV& call, const AgreedCounts& counts,
+Result<Request> DataPath::select_voted(const CheckedAllToAllV& call, const AgreedCounts& counts, bool on_nccl,
                                        const std::function<Status()>& allocate) {
   const uint64_t id = next_request_;
-  Result<AllToAllChoice> choice = begin_all_to_all(DataType::Uint8, /*on_nccl=*/true);
+  Result<AllToAllChoice> choice = begin_all_to_all(DataType::Uint8, /*voted=*/true);
   if (!choice.ok()) return choice.status();
-  RelayChoice relayed = selector_->select_relays(*choice, counts, id, allocate);
-  return Request{
-      .engine = EngineKind::Nccl, .call = &call, .all_to_all = std::move(*choice), .relayed = std::move(relayed)};
+  RelayChoice relayed = selector_->select_relays(*choice, counts, id, on_nccl, allocate);
+  return Request{.engine = on_nccl ? EngineKind::Nccl : kind(),
+                 .call = &call,
+                 .all_to_all = std::move(*choice),
+                 .relayed = std::move(relayed)};
 }
 
 Status DataPath::run(Request& request) {
@@ -209,9 +211,9 @@ Status DataPath::start_group(Batch& batch) {
   return batch.start();
 }
 
-Result<AllToAllChoice> DataPath::begin_all_to_all(DataType type, bool on_nccl) {
+Result<AllToAllChoice> DataPath::begin_all_to_all(DataType type, bool voted) {
   THESEUS_TRY(handle_events());
-  Result<AllToAllChoice> choice = selector_->all_to_all().select(type, next_request_, on_nccl);
+  Result<AllToAllChoice> choice = selector_->all_to_all().select(type, next_request_, voted);
   if (!choice.ok()) return choice;
   parts_.state.calls().enter({.collective = Collective::AllToAllV, .type = type, .request = take_request_id()});
   return choice;

@@ -38,6 +38,8 @@ class DataPath {
   Status start(const std::string& name, std::unique_ptr<TuningStore> tuning);
   // Lets the real NCCL run healed plans. Needs an adaptation.
   void use_nccl(NcclEngine& nccl);
+  // As in AllToAllSelector.
+  bool use_votes(bool on_nccl) { return selector_->all_to_all().use_votes(on_nccl); }
   // Before this rank leaves: waits until no peer needs it for what it has begun.
   Status finish();
   // Stops what other threads do with the parts. Not under the lock.
@@ -53,7 +55,6 @@ class DataPath {
   // Null where schedules do not change.
   const Adaptation* adaptation() const { return context_.adaptation().get(); }
   bool has_agent() const;
-  bool relays_on_nccl() const { return selector_->all_to_all().relays_on_nccl(); }
   uint64_t next_request() const { return next_request_; }
 
   // --- Calls.
@@ -71,8 +72,8 @@ class DataPath {
   Result<Request> select(const CheckedAllToAllV& call);
   // For a GPU's collective on a communicator that has only the real NCCL, so that it follows the job's context too.
   Result<Request> select_on_nccl(const CheckedCollective& collective);
-  // For an uneven all-to-all on the real NCCL that all ranks are in. `allocate`: as in PlanSelector.
-  Result<Request> select_voted(const CheckedAllToAllV& call, const AgreedCounts& counts,
+  // For an uneven all-to-all on GPUs that all ranks are in. `allocate`: as in PlanSelector.
+  Result<Request> select_voted(const CheckedAllToAllV& call, const AgreedCounts& counts, bool on_nccl,
                                const std::function<Status()>& allocate);
   Result<Request> select(const PointToPointCall& call) const { return Request{.engine = kind(), .call = &call}; }
   // On the host these return at the end of the call, on a GPU when it is queued. The first needs a plan.
@@ -95,7 +96,7 @@ class DataPath {
  private:
   Status handle_events() { return position_ < next_event_ ? Status() : handle_due_events(); }
   Status handle_due_events();
-  Result<AllToAllChoice> begin_all_to_all(DataType type, bool on_nccl = false);
+  Result<AllToAllChoice> begin_all_to_all(DataType type, bool voted = false);
   void bind(const CollectiveCall& call, const Selection& selection, Request& request);
   uint32_t take_request_id();
   void set_priority_of_call();

@@ -42,10 +42,15 @@ bool wants_real_nccl(const cuda::Driver& driver, const Peer& self) {
   return nccl::Library::get().ok();
 }
 
+int block_limit(const CommConfig& config) {
+  const int64_t own = std::max(config.max_blocks, 0), set = std::max<int64_t>(settings::max_ctas(), 0);
+  return static_cast<int>(own > 0 && set > 0 ? std::min(own, set) : own + set);
+}
+
 int max_blocks(const CommConfig& config) {
   const auto at_least = std::max<int64_t>({config.min_blocks, settings::min_ctas(), settings::min_nchannels()});
   int64_t at_most = kMaxGpuBlocks;
-  for (const int64_t bound : {int64_t{config.max_blocks}, settings::max_ctas(), settings::max_nchannels()}) {
+  for (const int64_t bound : {int64_t{block_limit(config)}, settings::max_nchannels()}) {
     if (bound > 0) at_most = std::min(at_most, bound);
   }
   return static_cast<int>(std::min(std::max<int64_t>(at_least, kDefaultGpuBlocks), at_most));
@@ -75,7 +80,8 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
     self.shared_memory = shares_gpu_memory(**driver, config.device);
   }
   self.device_uuid.assign(info->uuid.begin(), info->uuid.end());
-  self.gpu = {true, info->sm, has_nvlink(info->name, info->sm), max_blocks(config)};
+  self.gpu = {true, info->sm, has_nvlink(info->name, info->sm), max_blocks(config), block_limit(config)};
+  describe_near_nics(self, info->pci);
   self.multiprocessors = info->multiprocessors;
   self.real_nccl = wants_real_nccl(**driver, self);
   return {};

@@ -51,17 +51,18 @@ Result<bool> EngineSet::needs_nccl(const CheckedCall& call) const {
   return std::visit([this](const auto* each) { return rules_.needs_nccl(*each); }, call);
 }
 
+// Nothing: the call runs as it is.
+Result<std::optional<Request>> EngineSet::select_by_vote(const CheckedCall& call) const {
+  if (const auto* transfer = std::get_if<const PointToPointCall*>(&call)) voter_->record(**transfer);
+  const auto* const all_to_all = std::get_if<const CheckedAllToAllV*>(&call);
+  if (all_to_all == nullptr) return std::optional<Request>();
+  Result<std::optional<Request>> voted = voter_->select(**all_to_all);
+  if (voted.ok() && !voted->has_value()) voter_->record_all_to_all();
+  return voted;
+}
+
 // With both libraries, a call that needs the real NCCL was promised to run there as it is.
 Result<Request> EngineSet::select_on_nccl(const CheckedCall& call, DataPath& path) const {
-  if (voter_ != nullptr) {
-    if (const auto* transfer = std::get_if<const PointToPointCall*>(&call)) voter_->record(**transfer);
-    if (const auto* all_to_all = std::get_if<const CheckedAllToAllV*>(&call)) {
-      Result<std::optional<Request>> voted = voter_->select(**all_to_all);
-      if (!voted.ok()) return voted.status();
-      if (std::optional<Request>& request = *voted) return std::move(*request);
-      voter_->record_all_to_all();
-    }
-  }
   const auto* const collective = std::get_if<const CheckedCollective*>(&call);
   if (nccl_heals_ && rules_.library == GpuLibrary::Nccl && collective != nullptr && (*collective)->call.on_gpu &&
       (*collective)->call.count > 0 && !(*collective)->options.restricts) {
@@ -74,6 +75,11 @@ Result<Request> EngineSet::select(const CheckedCall& call) {
   THESEUS_TRY(shared_.state.usable());
   const Result<bool> on_nccl = needs_nccl(call);
   if (!on_nccl.ok()) return on_nccl.status();
+  if (votes_on(is_on_gpu(call))) {
+    Result<std::optional<Request>> voted = select_by_vote(call);
+    if (!voted.ok()) return voted.status();
+    if (std::optional<Request>& request = *voted) return std::move(*request);
+  }
   DataPath& path = *path_for(is_on_gpu(call));
   const auto* const collective = std::get_if<const CheckedCollective*>(&call);
   if (collective != nullptr && (*collective)->options.launch_event != nullptr && (*collective)->call.count > 0 &&
@@ -224,6 +230,7 @@ std::function<Status()> EngineSet::finalizer(bool may_wait) const {
 Status EngineSet::destroy() { return nccl() == nullptr ? Status() : nccl()->destroy(); }
 
 void EngineSet::stop() {
+  votes_ = false;
   voter_ = nullptr;
   nccl_ = nullptr;
   owned_nccl_ = nullptr;  // first, because the CUDA engine waits for NCCL's kernels too

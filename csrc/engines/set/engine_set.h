@@ -77,15 +77,15 @@ class EngineSet {
   DataPath* path_for(bool on_gpu) const;
   StreamEngine* streams() const;
   NcclEngine* nccl() const { return nccl_.load(std::memory_order_acquire); }
-  // Whether that follows the job's context between hosts.
-  bool nccl_heals() const { return nccl_heals_; }
+  // Whether calls with this `on_gpu` go to a voter().
+  bool votes_on(bool on_gpu) const { return votes_ && (on_gpu || !follows_buffers_); }
   const Team& team() const { return teams_[0]; }
   const SharedParts& shared() const { return shared_; }
 
   // --- Calls.
   // Selects the engine and the plan. The engine must be there.
   Result<Request> select(const CheckedCall& call);
-  // Null unless uneven all-to-alls on the real NCCL may be relayed.
+  // Null unless uneven all-to-alls on GPUs may be relayed.
   AllToAllVoter* voter() const { return voter_.get(); }
   // On the host these return at the end of the call, on a GPU when it is queued. A barrier always waits for its end.
   Status run(const CheckedCall& call);
@@ -130,6 +130,7 @@ class EngineSet {
   std::array<Engine*, 2> gpu_engines() const { return {streams(), nccl()}; }
   Result<bool> needs_nccl(const CheckedCall& call) const;
   Result<Request> select_on_nccl(const CheckedCall& call, DataPath& path) const;
+  Result<std::optional<Request>> select_by_vote(const CheckedCall& call) const;
   Status prepare_launch(const CheckedCollective& collective, const Request& request) const;
   Status change_memory(Status (Engine::*change)());
 
@@ -154,6 +155,7 @@ class EngineSet {
   std::vector<std::unique_ptr<DataPath>> paths_;
   std::unique_ptr<NcclEngine> owned_nccl_;
   std::unique_ptr<AllToAllVoter> voter_;
+  std::atomic<bool> votes_{false};
   std::unique_ptr<RealComm> derived_nccl_;  // of a child, until start() takes it
 
   // What other threads see of the above, once it is ready for calls.

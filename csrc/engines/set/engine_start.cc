@@ -132,8 +132,14 @@ Status EngineSet::meet_again(const CommConfig& config, const Deadline& deadline)
   second.ranks = team().ranks;
   second.id = derive_id(team().id, "second data path");
   if (second.ranks > 1) {
-    const Result<Peer> own = describe_self(config);
+    Result<Peer> own = describe_self(config);
     if (!own.ok()) return own.status();
+    // Host memory keeps to the NICs near the GPU as well, since the agents take a process to have one set of its own.
+    const Peer& first = team().peers[static_cast<size_t>(second.rank)];
+    for (size_t rail = 0; config.host_memory && rail < std::min(own->rdma.ports.size(), first.rdma.ports.size());
+         ++rail) {
+      own->rdma.ports[rail].near = first.rdma.ports[rail].near;
+    }
     const Result<std::vector<std::string>> records = shared_.control.plane()->all_gather(encode(*own), deadline);
     if (!records.ok()) return records.status();
     for (const std::string& record : *records) {
@@ -179,8 +185,12 @@ Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm
   DataPath& path = *path_for(/*on_gpu=*/true);
   nccl_heals_ = has_nccl(team.library) && path.adaptation() != nullptr && summary_of(team.topology).hosts > 1;
   if (nccl_heals_) path.use_nccl(*nccl());
-  if (nccl_heals_ && path.relays_on_nccl()) voter_ = std::make_unique<AllToAllVoter>(path, *nccl());
   rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_};
+  const bool sends_on_kernels = !has_nccl(team.library) && !rules_.forwards(Collective::SendRecv, /*on_gpu=*/true);
+  if ((nccl_heals_ || sends_on_kernels) && path.use_votes(nccl_heals_)) {
+    voter_ = std::make_unique<AllToAllVoter>(path, nccl_heals_ ? nccl() : nullptr);
+    votes_ = true;
+  }
   unchecked_ = follows_buffers_ ? 0 : rules_.forwarded;
   library_ = team.library;
   // Not all ranks make a send or a receive, so that cannot be the call that starts the engine.

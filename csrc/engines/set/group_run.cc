@@ -242,7 +242,8 @@ std::optional<CheckedAllToAllV> all_to_all_for_vote(std::span<const GroupMember>
   std::vector<const PointToPointCall*> transfers;
   for (const GroupMember& member : calls) {
     const auto* const transfer = std::get_if<const PointToPointCall*>(&member.call);
-    if (member.engines != engines || transfer == nullptr || !(*transfer)->on_gpu) return std::nullopt;
+    if (member.engines != engines || transfer == nullptr || !engines->votes_on((*transfer)->on_gpu))
+      return std::nullopt;
     transfers.push_back(*transfer);
   }
   return as_all_to_all(transfers, engines->team().rank, engines->team().ranks);

@@ -1,8 +1,9 @@
-// Rank 0's part in finding out whether all ranks are in one uneven all-to-all on the real NCCL, and with what counts.
+// Rank 0's part in finding out whether all ranks are in one uneven all-to-all on GPUs, and with what counts.
 //
-// NCCL's messages cannot carry ballots (group_vote.h), so each rank sends rank 0 a vote, and gets exactly one answer.
-// A rank that does not want to wait any longer withdraws its vote, but still follows the answer: only rank 0 decides,
-// so either all ranks get the counts or none does. An empty message is a withdrawal, and an empty answer a refusal.
+// The host never sees the messages of kernels, which therefore carry no ballots (group_vote.h). So each rank sends rank
+// 0 a vote, and gets exactly one answer. A rank that does not want to wait any longer withdraws its vote, but still
+// follows the answer: only rank 0 decides, so either all ranks get the counts or none does. An empty message is a
+// withdrawal, and an empty answer a refusal.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-// An uneven all-to-all with relays (relay_planner.h), as groups of sends and receives of the real NCCL.
+// An uneven all-to-all with relays (relay_planner.h), as groups of sends and receives on GPUs.
 //
 // Each lane is cut into equal rounds. Group n brings round n to the sending gateways, carries round n - 1 across the
 // network, and delivers round n - 2, so NVLink and the NICs work at the same time. A gateway's scratch memory has two

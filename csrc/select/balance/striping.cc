@@ -1,6 +1,7 @@
 #include "select/balance/striping.h"
 
 #include <algorithm>
+#include <numeric>
 
 #include "select/balance/nic_health.h"
 
@@ -36,6 +37,26 @@ size_t Striping::next_rail() const {
 void Striping::pop() {
   (shares_.empty() ? only_ : shares_[rail_]).left -= piece();
   rail_ = next_rail();
+}
+
+// Weights are scaled by `ways`, so that their former sum is the load of one way.
+RailTurns::RailTurns(std::span<const uint64_t> weights, size_t ways, size_t way) : credits_(weights.size()) {
+  const uint64_t load = std::accumulate(weights.begin(), weights.end(), uint64_t{0});
+  const auto kept_on = [&](size_t rail) { return rail < ways ? std::min(weights[rail] * ways, load) : 0; };
+  std::vector<uint64_t> room;
+  room.reserve(weights.size());
+  for (size_t rail = 0; rail < weights.size(); ++rail) room.push_back(weights[rail] * ways - kept_on(rail));
+  shares_ = apportion(load - kept_on(way), room);
+  shares_[way] += load == 0 ? 1 : kept_on(way);
+  total_ = std::accumulate(shares_.begin(), shares_.end(), int64_t{0});
+}
+
+// Smooth weighted round robin.
+size_t RailTurns::next() {
+  for (size_t rail = 0; rail < shares_.size(); ++rail) credits_[rail] += static_cast<int64_t>(shares_[rail]);
+  const auto best = std::ranges::max_element(credits_);
+  *best -= total_;
+  return static_cast<size_t>(best - credits_.begin());
 }
 
 }  // namespace theseus

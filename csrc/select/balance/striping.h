@@ -43,4 +43,19 @@ class Striping {
   size_t rail_ = 0;
 };
 
+// The rails of one of `ways` equal streams of messages, each of which has the rail of its number as its own. Together
+// they load the rails by `weights`, and leave their own no more often than that takes.
+class RailTurns {
+ public:
+  RailTurns() = default;
+  RailTurns(std::span<const uint64_t> weights, size_t ways, size_t way);
+
+  size_t next();
+
+ private:
+  std::vector<uint64_t> shares_;  // by rail
+  std::vector<int64_t> credits_;
+  int64_t total_ = 0;
+};
+
 }  // namespace theseus

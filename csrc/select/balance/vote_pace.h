@@ -1,4 +1,4 @@
-// Which of a rank's uneven all-to-alls on the real NCCL are put to a vote (count_tally.h). A vote makes the caller wait
+// Which of a rank's uneven all-to-alls on GPUs are put to a vote (count_tally.h). A vote makes the caller wait
 // for all ranks, so there is about one a second, unless relays are being tried or used.
 #pragma once
 

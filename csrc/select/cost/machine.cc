@@ -28,6 +28,7 @@ GpuMachine gpu_machine(const GpuProfile& gpu) {
   GpuMachine machine;
   machine.block_peer_rate = generation->channel;
   machine.link_rate = kLinkEfficiency * (gpu.nvlink ? generation->nvlink : generation->pcie);
+  if (gpu.nic_megabits > 0) machine.nic_rate = kNicEfficiency * gpu.nic_megabits * 1e6 / 8;
   if (!gpu.nvlink) {
     machine.flight += kPcieExtraFlight;
     machine.round_trip = 2 * machine.flight;

@@ -41,7 +41,8 @@ inline constexpr double kNicEfficiency = 0.98;
 // What packets of 128 bytes, the largest that an SM makes, leave of a link's nominal rate (NVIDIA/nccl#1054).
 inline constexpr double kLinkEfficiency = 0.8;
 
-// The defaults, which are an H100's, with the rates of another generation or of PCIe. Emulated GPUs count as H100s.
+// The defaults, which are an H100's, with the rates of another generation, of PCIe or of other NICs.
+// Emulated GPUs count as H100s.
 GpuMachine gpu_machine(const GpuProfile& gpu);
 
 }  // namespace theseus

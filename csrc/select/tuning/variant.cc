@@ -30,6 +30,16 @@ const Variant& nccl_relay_variant() {
   return variant;
 }
 
+const Variant& direct_variant() {
+  static const Variant& variant = *new Variant{.name = "direct"};
+  return variant;
+}
+
+const Variant& relay_variant() {
+  static const Variant& variant = *new Variant{.name = "relay"};
+  return variant;
+}
+
 std::string label_of(const Variant& variant) {
   std::string label = variant.name;
   label += kLoweringSuffixes.at(static_cast<size_t>(variant.lowering));
@@ -58,7 +68,7 @@ bool SearchSpace::contains(const Variant& variant) const {
 
 std::vector<Variant> SearchSpace::neighbours_of(const Variant& variant) const {
   std::vector<Variant> found;
-  if (variant.published || variant == real_nccl_variant() || is_healed_nccl(variant)) return found;
+  if (variant.published || variant == real_nccl_variant() || is_balanced(variant)) return found;
   for (const uint32_t piece : piece_bytes) {
     if (piece != variant.piece_bytes) found.push_back({variant.name, variant.lowering, piece});
   }

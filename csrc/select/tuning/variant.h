@@ -33,8 +33,12 @@ const Variant& real_nccl_variant();
 // Its healed plans (rail_program.h and relay_program.h in select/balance), which have none either.
 const Variant& nccl_rails_variant();
 const Variant& nccl_relay_variant();
-inline bool is_healed_nccl(const Variant& variant) {
-  return variant == nccl_rails_variant() || variant == nccl_relay_variant();
+// An uneven all-to-all on our kernels, without and with relays.
+const Variant& direct_variant();
+const Variant& relay_variant();
+// Whether it follows the speeds of the NICs by itself.
+inline bool is_balanced(const Variant& variant) {
+  return variant == nccl_rails_variant() || variant == nccl_relay_variant() || variant == relay_variant();
 }
 
 // "ring", "ring+hpds", "ring+hpds-fewest+32K". A published schedule has only its name.

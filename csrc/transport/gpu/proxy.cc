@@ -32,9 +32,8 @@ Status closed() { return Status::usage("the connections of this communicator are
 
 Proxy::Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links, uint32_t slot_bytes,
              std::function<void(const Status&)> on_failure)
-    : driver_(driver),
-      device_(device),
-      links_(std::move(links)),
+    : links_(std::move(links)),
+      context_{driver, device, *links_},
       slot_bytes_(slot_bytes),
       on_failure_(std::move(on_failure)) {
   links_->post_all_buffers();
@@ -44,77 +43,147 @@ Proxy::Proxy(cuda::Driver& driver, int device, std::unique_ptr<MultiRail> links,
 Proxy::~Proxy() {
   stop();
   links_.reset();
-  if (copy_stream_ != nullptr) (void)driver_.destroy_stream(device_, copy_stream_);
+  if (copy_stream_ != nullptr) (void)context_.driver.destroy_stream(context_.device, copy_stream_);
 }
 
-// On the caller's thread: a call of the driver may block, and the proxy's thread must not.
-Result<std::unique_ptr<DeviceSlots>> Proxy::make_device_slots(const Connection& connection, uint32_t slot_bytes) {
+Status Proxy::check_gpu_direct(int rail, bool outgoing) const {
   if (!links_->registers_memory()) return Status::usage("the network has no RDMA");
-  const Result<cuda::DeviceInfo> gpu = driver_.device_info(device_);
-  if (!gpu.ok()) return gpu.status();
-  THESEUS_TRY(links_->check_gpu_direct(links_->backend_rail(connection.peer, connection.rail), gpu->pci));
-  if (connection.outgoing && !driver_.emulated() && gpu->sm < kFirstFastReadSm) {
-    return Status::usage("NICs read this GPU's memory too slowly");
-  }
+  const Result<cuda::DeviceInfo> info = context_.driver.device_info(context_.device);
+  if (!info.ok()) return info.status();
+  THESEUS_TRY(links_->check_gpu_direct(rail, info->pci));
+  const bool reads_slowly = !context_.driver.emulated() && info->sm < kFirstFastReadSm;
+  return outgoing && reads_slowly ? Status::usage("NICs read this GPU's memory too slowly") : Status();
+}
+
+Result<DeviceRange::Gpu> Proxy::gpu() {
   if (copy_stream_ == nullptr) {
-    const Result<cuda::Stream> stream = driver_.create_stream(device_, cuda::Driver::Priority::High);
+    const Result<cuda::Stream> stream = context_.driver.create_stream(context_.device, cuda::Driver::Priority::High);
     if (!stream.ok()) return stream.status();
     copy_stream_ = *stream;
   }
-  return DeviceSlots::make(driver_, device_, copy_stream_, size_t{ProxyEnd::kSlots} * slot_bytes);
+  return DeviceRange::Gpu{context_.driver, context_.device, copy_stream_};
 }
 
-void Proxy::report_path(const Connection& connection, const Status& no_gpu_direct) const {
-  if (!links_->registers_memory()) return;
-  THESEUS_INFO(kLogNet, "GPU %d %s rank %d on rail %d %s%s", device_,
-               connection.outgoing ? "sends to" : "receives from", connection.peer, connection.rail,
-               no_gpu_direct.ok() ? "by GPUDirect" : "through host memory: ", no_gpu_direct.message().c_str());
+Result<const DeviceRange*> Proxy::make_device_slots(const Connection& connection, uint32_t slot_bytes) {
+  const int rail = links_->registers_memory() ? links_->backend_rail(connection.peer, connection.rail) : 0;
+  THESEUS_TRY(check_gpu_direct(rail, connection.outgoing));
+  const Result<DeviceRange::Gpu> own = gpu();
+  if (!own.ok()) return own.status();
+  Result<std::unique_ptr<DeviceRange>> made = DeviceRange::allocate(*own, size_t{ProxyEnd::kSlots} * slot_bytes);
+  if (!made.ok()) return made.status();
+  DeviceRange& slots = **made;
+  const Status registered =
+      on_thread([&] { return links_->register_memory({slots.data(), slots.bytes(), {rail}, &slots}).status(); });
+  if (!registered.ok()) return Status::system(registered.message());
+  slots.close_dmabuf();
+  device_bytes_ += slots.bytes();
+  return device_slots_.emplace_back(std::move(*made)).get();
 }
 
-Result<ProxyEnd*> Proxy::connect(const Connection& connection, uint32_t longest) {
-  const uint32_t slot_bytes = std::min(slot_bytes_, longest);
-  Wanted wanted{connection, nullptr, nullptr, nullptr, {}};
-  if (Result<std::unique_ptr<DeviceSlots>> slots = make_device_slots(connection, slot_bytes); slots.ok()) {
-    wanted.device_slots = std::move(*slots);
-  } else if (slots.status().code() == Code::InvalidArgument) {
-    return slots.status();  // a malformed setting
-  } else {
-    report_path(connection, slots.status());
+// The driver is called on the caller's thread: it may wait for a kernel, which may wait for the proxy.
+Result<ProxyEnd*> Proxy::connect(const Connection& connection, ProxyOptions options) {
+  options.slot_bytes = std::min(options.slot_bytes, slot_bytes_);
+  const Result<const DeviceRange*> on_device =
+      options.lines > 0 ? Status::usage("it is for small requests") : make_device_slots(connection, options.slot_bytes);
+  const bool malformed_setting = on_device.status().code() == Code::InvalidArgument;
+  if (malformed_setting) return on_device.status();
+  if (links_->registers_memory()) {
+    THESEUS_INFO(kLogNet, "GPU %d %s rank %d on rail %d %s%s", context_.device,
+                 connection.outgoing ? "sends to" : "receives from", connection.peer, connection.rail,
+                 on_device.ok() ? "by GPUDirect" : "through host memory: ", on_device.status().message().c_str());
   }
-  ProxyEnd* end = nullptr;
-  if (connection.outgoing) {
-    Result<std::unique_ptr<ProxySender>> made = ProxySender::make(driver_, device_, slot_bytes);
-    if (!made.ok()) return made.status();
-    wanted.sender = std::move(*made);
-    end = wanted.sender.get();
-  } else {
-    Result<std::unique_ptr<ProxyReceiver>> made = ProxyReceiver::make(driver_, device_, slot_bytes);
-    if (!made.ok()) return made.status();
-    wanted.receiver = std::move(*made);
-    end = wanted.receiver.get();
-  }
-  std::unique_lock lock(mutex_);
-  if (stopping_) return closed();
-  if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
-  wanted_.push_back(&wanted);
-  interrupted_.store(true, std::memory_order_relaxed);
-  changed_.notify_all();
-  changed_.wait(lock, [&] { return wanted.done; });
-  if (!wanted.status.ok()) return wanted.status;
+  Result<std::unique_ptr<ProxyEnd>> made =
+      ProxyEnd::make(context_, connection, std::move(options), on_device.ok() ? *on_device : nullptr);
+  if (!made.ok()) return made.status();
+  ProxyEnd* const end = made->get();
+  THESEUS_TRY(on_thread([&]() -> Status {
+    THESEUS_TRY(end->open());
+    ends_.push_back(std::move(*made));
+    return {};
+  }));
   return end;
 }
 
-void Proxy::announce(std::span<const ProxyUse> uses, uint64_t micro_batches) {
+Status Proxy::register_buffer(const void* data, size_t bytes) {
+  std::vector<int> rails;
+  Status refusal;
+  for (int rail = 0; rail < links_->backend_rails(); ++rail) {
+    refusal = check_gpu_direct(rail, /*outgoing=*/true);
+    if (refusal.ok()) rails.push_back(rail);
+  }
+  if (rails.empty()) return refusal;
+  const Result<DeviceRange::Gpu> own = gpu();
+  if (!own.ok()) return own.status();
+  std::unique_ptr<DeviceRange> range = DeviceRange::around(*own, data, bytes);
+  return on_thread([&] { return context_.buffers.add(*links_, std::move(range), rails); });
+}
+
+// After a failure, the registration ends with the proxy.
+void Proxy::deregister_buffer(const void* data) {
+  (void)on_thread([&] {
+    context_.buffers.remove(*links_, data);
+    return Status();
+  });
+}
+
+Status Proxy::on_thread(const std::function<Status()>& run) {
+  Task task{run};
+  std::unique_lock lock(mutex_);
+  if (stopping_) return closed();
+  if (!thread_.joinable()) thread_ = std::thread([this] { work(); });
+  task_ = &task;
+  interrupted_.store(true, std::memory_order_relaxed);
+  changed_.notify_all();
+  changed_.wait(lock, [&] { return task.outcome.has_value(); });
+  return task.outcome.value_or(Status());
+}
+
+// A registration takes a while, for which announcements and aborts need not wait.
+void Proxy::run_task(std::unique_lock<std::mutex>& lock) {
+  Task* const task = task_;
+  if (task == nullptr) return;
+  Status outcome = stopping_ ? closed() : status_;
+  lock.unlock();
+  if (outcome.ok()) outcome = task->run();
+  lock.lock();
+  task->outcome = std::move(outcome);
+  task_ = nullptr;
+  busy_ = true;  // the links were touched, and have to be lent to the watch thread again
+  changed_.notify_all();
+}
+
+void Proxy::announce(std::span<const ProxyUse> uses, uint64_t micro_batches, const Urgency& urgency) {
   const std::lock_guard lock(mutex_);
-  for (const ProxyUse& use : uses) use.end->announce(use.messages * micro_batches);
+  if (std::exchange(last_urgency_, urgency) != urgency) {
+    urgencies_.push_back({announced_sends_, urgency});
+    next_change_.store(urgencies_.front().message, std::memory_order_relaxed);
+  }
+  for (const ProxyUse& use : uses) {
+    use.end->announce(use.messages * micro_batches);
+    if (use.end->connection().outgoing) announced_sends_ += use.messages * micro_batches;
+  }
   busy_ = true;
   changed_.notify_all();
 }
 
-void Proxy::set_urgency(const Urgency& urgency) {
-  const std::lock_guard lock(mutex_);
-  urgency_ = urgency;
-  interrupted_.store(true, std::memory_order_relaxed);
+// Programs queue calls far ahead. Their kernels run in order, so a call's turn has come when all before it have sent.
+// The ports have one urgency, so a less urgent call also lets the earlier messages leave first. A graph is announced
+// only when it runs, and may swap its urgency with that of a call queued behind it.
+void Proxy::follow_urgency() {
+  while (context_.sent >= next_change_.load(std::memory_order_relaxed)) {
+    std::unique_lock lock(mutex_);
+    const UrgencyChange next = urgencies_.front();
+    lock.unlock();
+    uint64_t released = 0;
+    for (const auto& end : ends_) released += end->released();
+    if (next.urgency.key > present_key_ && released < next.message) break;
+    links_->set_urgency(next.urgency);
+    present_key_ = next.urgency.key;
+    lock.lock();
+    urgencies_.pop_front();
+    next_change_.store(urgencies_.empty() ? UINT64_MAX : urgencies_.front().message, std::memory_order_relaxed);
+  }
+  links_->follow_level();
 }
 
 Status Proxy::flush(const Deadline& deadline) {
@@ -159,15 +228,13 @@ void Proxy::work() {
   std::unique_lock lock(mutex_);
   bool shut_down = false;
   for (;;) {
-    changed_.wait(lock, [&] { return stopping_ || !wanted_.empty() || (status_.ok() ? busy_ : !shut_down); });
+    changed_.wait(lock, [&] { return stopping_ || task_ != nullptr || (status_.ok() ? busy_ : !shut_down); });
+    run_task(lock);
     if (!status_.ok() && !std::exchange(shut_down, true)) links_->shut_down();
     interrupted_.store(stopping_, std::memory_order_relaxed);
-    attach_wanted();
     if (stopping_) return;
     if (!busy_ || !status_.ok()) continue;
-    const Urgency urgency = urgency_;
     lock.unlock();
-    links_->set_urgency(urgency);
     Result<bool> settled_now = pump();
     lock.lock();
     // Announcements come under the lock.
@@ -182,44 +249,13 @@ void Proxy::work() {
   }
 }
 
-void Proxy::attach_wanted() {
-  if (wanted_.empty()) return;
-  for (Wanted* wanted : wanted_) {
-    wanted->status = stopping_ ? closed() : attach(*wanted);
-    wanted->done = true;
-  }
-  wanted_.clear();
-  busy_ = true;  // the links were touched, and have to be lent to the watch thread again
-  changed_.notify_all();
-}
-
-Status Proxy::attach(Wanted& wanted) {
-  THESEUS_TRY(status_);
-  const Connection& connection = wanted.connection;
-  if (wanted.sender != nullptr) {
-    Result<SendPort*> port = links_->send_port(connection.peer, connection.rail, connection.channel);
-    if (!port.ok()) return port.status();
-    wanted.sender->attach(*port);
-    ends_.push_back(std::move(wanted.sender));
-  } else {
-    Result<RecvPort*> port = links_->recv_port(connection.peer, connection.rail, connection.channel);
-    if (!port.ok()) return port.status();
-    wanted.receiver->attach(*port);
-    ends_.push_back(std::move(wanted.receiver));
-  }
-  const bool direct = wanted.device_slots != nullptr;
-  const Status refusal = ends_.back()->register_slots(*links_, links_->backend_rail(connection.peer, connection.rail),
-                                                      std::move(wanted.device_slots));
-  if (direct) report_path(connection, refusal);
-  return {};
-}
-
 bool Proxy::settled() const {
   return std::all_of(ends_.begin(), ends_.end(), [](const auto& end) { return end->settled(); });
 }
 
 Result<bool> Proxy::advance_ends() {
   bool moved = false;
+  follow_urgency();
   for (const auto& end : ends_) {
     Result<bool> advanced = end->advance();
     if (!advanced.ok()) return advanced;
@@ -250,7 +286,6 @@ Result<bool> Proxy::pump() {
   while (!interrupted_.load(std::memory_order_relaxed)) {
     Result<bool> moved = advance_ends();
     if (!moved.ok()) return moved;
-    links_->follow_level();
     THESEUS_TRY(links_->progress());
     if (*moved) {
       polls = 0;
@@ -260,6 +295,11 @@ Result<bool> Proxy::pump() {
     backlogged_.store(pending, std::memory_order_relaxed);
     if (!pending) quiet_passes_.fetch_add(1, std::memory_order_release);
     if (settled() && !pending) {
+      // A kernel that has lent a buffer still waits for the slots that progress() has just freed.
+      moved = advance_ends();
+      if (!moved.ok()) return moved;
+      if (*moved) continue;
+      if (!context_.buffers.empty()) THESEUS_TRY(handle_departures());
       THESEUS_TRY(links_->flush(Deadline::never()));  // nothing to wait for: lends them to the watch
       return true;
     }
@@ -270,7 +310,7 @@ Result<bool> Proxy::pump() {
     THESEUS_TRY(handle_departures());
     const uint64_t now = now_ns();
     if (polls == kSpinPolls) since = now;
-    const bool spins = !driver_.emulated() && settings::spin() > 0 && now - since < kLongestSpinNs;
+    const bool spins = !context_.driver.emulated() && settings::spin() > 0 && now - since < kLongestSpinNs;
     if (spins) sched_yield();
     links_->wait(spins ? 0 : static_cast<long>(std::clamp(now - since, kMinProxySleepNs, kMaxProxySleepNs)));
   }

@@ -10,6 +10,7 @@
 #include <atomic>
 #include <condition_variable>
 #include <cstdint>
+#include <deque>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -43,15 +44,18 @@ class Proxy {
   Proxy(const Proxy&) = delete;
   Proxy& operator=(const Proxy&) = delete;
 
-  // A new end of a connection, to be asked for once; it lives as long as the proxy. Waits for the thread, which starts
-  // with the first one, but not for the peer. Its slots have at most `longest` bytes.
-  Result<ProxyEnd*> connect(const Connection& connection, uint32_t longest = UINT32_MAX);
+  // --- From one thread at a time. They wait for the proxy's, which the first starts, but not for a peer.
+  // A new end of a connection, to be asked for once; it lives as long as the proxy.
+  Result<ProxyEnd*> connect(const Connection& connection, ProxyOptions options = {});
+  // Lets the ends with GPUDirect send from these bytes of the GPU's memory. Buffers must not share a page.
+  Status register_buffer(const void* data, size_t bytes);
+  void deregister_buffer(const void* data);
 
-  // A request of so many micro-batches is about to run. From any thread.
-  void announce(std::span<const ProxyUse> uses, uint64_t micro_batches);
-  // Of what is sent from here on (MultiRail::set_urgency); what kernels have not sent yet of earlier requests included.
-  // From any thread.
-  void set_urgency(const Urgency& urgency);
+  // --- From any thread.
+  // A request of so many micro-batches is about to run, behind those announced before. `urgency`: see MultiRail.
+  void announce(std::span<const ProxyUse> uses, uint64_t micro_batches, const Urgency& urgency = {});
+  // Of the slots in the GPU's memory.
+  size_t device_bytes() const { return device_bytes_.load(std::memory_order_relaxed); }
   // Until what was announced is there, and what was sent is with the system's kernel. Else why not.
   Status flush(const Deadline& deadline);
   // Until what kernels have posted so far is with the system's kernel, or the deadline; waits for no kernel.
@@ -72,34 +76,39 @@ class Proxy {
   void stop();
 
  private:
-  struct Wanted {
-    const Connection& connection;
-    std::unique_ptr<ProxySender> sender;  // one of the two
-    std::unique_ptr<ProxyReceiver> receiver;
-    std::unique_ptr<DeviceSlots> device_slots;  // null: no GPUDirect
-    Status status;
-    bool done = false;
+  struct Task {
+    const std::function<Status()>& run;
+    std::optional<Status> outcome = std::nullopt;
+  };
+  // From the message with this number on, counted over all that are sent.
+  struct UrgencyChange {
+    uint64_t message;
+    Urgency urgency;
   };
   void work();
-  Result<std::unique_ptr<DeviceSlots>> make_device_slots(const Connection& connection, uint32_t slot_bytes);
-  void report_path(const Connection& connection, const Status& no_gpu_direct) const;
-  Status attach(Wanted& wanted);
-  void attach_wanted();
+  Status on_thread(const std::function<Status()>& run);
+  void run_task(std::unique_lock<std::mutex>& lock);
+  Status check_gpu_direct(int rail, bool outgoing) const;
+  Result<DeviceRange::Gpu> gpu();
+  Result<const DeviceRange*> make_device_slots(const Connection& connection, uint32_t slot_bytes);
+  void follow_urgency();
   // Until nothing is left to move (true), or there is something else to do.
   Result<bool> pump();
   Result<bool> advance_ends();
   Status handle_departures();
   bool settled() const;
 
-  cuda::Driver& driver_;
-  const int device_;
   std::unique_ptr<MultiRail> links_;
+  ProxyContext context_;
   const uint32_t slot_bytes_;
-  cuda::Stream copy_stream_ = nullptr;  // made with the first DeviceSlots
+  cuda::Stream copy_stream_ = nullptr;  // made with the first DeviceRange
+  std::vector<std::unique_ptr<DeviceRange>> device_slots_;
+  std::atomic<size_t> device_bytes_{0};
   const std::function<void(const Status&)> on_failure_;
   std::atomic<bool> interrupted_{false};         // the thread has something else to do than to move messages
   std::vector<std::unique_ptr<ProxyEnd>> ends_;  // the thread's alone, while there is one
   std::shared_ptr<Departures> departures_;       // null: no rank ever leaves; set before the first connect()
+  uint64_t present_key_ = Urgency().key;         // of the ports' urgency; the thread's alone
   std::atomic<bool> backlogged_{false};
   std::atomic<int> stuck_on_{-1};
   std::atomic<int> marked_{-1};
@@ -107,9 +116,12 @@ class Proxy {
 
   std::mutex mutex_;  // guards what follows
   std::condition_variable changed_;
-  std::vector<Wanted*> wanted_;
-  Urgency urgency_;
-  bool busy_ = false;  // there may be something to move
+  Task* task_ = nullptr;
+  uint64_t announced_sends_ = 0;
+  Urgency last_urgency_;
+  std::deque<UrgencyChange> urgencies_;
+  std::atomic<uint64_t> next_change_{UINT64_MAX};  // the message of the first; read without the lock
+  bool busy_ = false;                              // there may be something to move
   bool stopping_ = false;
   Status status_;  // why nothing moves any more
   std::thread thread_;

@@ -1,112 +1,110 @@
 // One end of a connection to a rank on another host, as this rank's kernels see it: a device::Link whose memory is
-// pinned host memory of the rank. Kernels send and take messages there as they do in a block of a peer on the same host
-// (Simple protocol; there are no lines); the proxy's thread moves them between there and a port of MultiRail.
-// With RDMA the NIC reads and writes the slots itself, and with GPUDirect they lie in the GPU's memory.
+// pinned host memory of the rank. Kernels send and take messages there as they do in a block of a peer on the same
+// host; the proxy's thread moves them between there and the ports of MultiRail. With RDMA the NIC reads and writes the
+// slots itself, and with GPUDirect they lie in the GPU's memory.
+//
+// Each message names the rail of the next one in its slot. So a sender can leave its own rail without an agreement, and
+// the receiver still knows where to offer a slot as soon as that is free. Such messages pass through host memory, as
+// the other NICs may be far from the GPU.
 //
 // announce() comes from any thread, all else from the proxy's.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <cstdint>
+#include <functional>
 #include <memory>
+#include <optional>
 
 #include "base/result.h"
 #include "drivers/cuda/api.h"
 #include "kernels/kernel_abi.h"
-#include "transport/gpu/device_slots.h"
-#include "transport/multirail/multirail.h"
+#include "schedule/plan.h"
+#include "transport/gpu/nic_buffers.h"
+#include "transport/gpu/proxy_lines.h"
 
 namespace theseus {
+
+// Both ends must agree, except on what `next_rail` returns.
+struct ProxyOptions {
+  uint32_t slot_bytes = UINT32_MAX;
+  uint32_t lines = 0;  // of an LL slot. With lines there is no GPUDirect, since the proxy has to read the messages
+  std::function<int()> next_rail = nullptr;  // asked once for each message that is sent; null: the connection's own
+};
+
+// What the ends of a proxy have in common. It outlives them.
+struct ProxyContext {
+  cuda::Driver& driver;
+  int device;
+  MultiRail& links;
+  NicBuffers buffers = {};
+  uint64_t sent = 0;  // messages of all ends
+};
 
 class ProxyEnd {
  public:
   // Slots of the staging memory. Few, as the ring of a port lies behind them.
   static constexpr uint32_t kSlots = 4;
 
+  // Not on the proxy's thread, since it calls the driver. `on_device`: slots that the rail's NIC has registered, or
+  // null; they outlive the end.
+  static Result<std::unique_ptr<ProxyEnd>> make(ProxyContext& context, const Connection& connection,
+                                                ProxyOptions options, const DeviceRange* on_device);
+  // Gives the memory back when no kernel of the device waits for others.
   virtual ~ProxyEnd();
   ProxyEnd(const ProxyEnd&) = delete;
   ProxyEnd& operator=(const ProxyEnd&) = delete;
 
+  // --- From any thread.
   // For kernels. Valid as long as this object.
   const device::Link& link() const { return link_; }
-
-  // Before the first advance(): registers the slots with the rail's NIC, in `on_device` if that is given and can be
-  // registered. Returns why it cannot.
-  Status register_slots(MultiRail& links, int rail, std::unique_ptr<DeviceSlots> on_device);
-
+  const Connection& connection() const { return connection_; }
+  bool has_gpu_direct() const { return on_device_ != nullptr; }
+  // Whether a message lies where the reference word of its slot says, which kernels then have to read.
+  bool moves_slots() const { return has_gpu_direct() && options_.next_rail != nullptr; }
   // This many more messages will pass. Without an expected message, the peer's orderly close must not count as a
   // failure.
   void announce(uint64_t messages) { announced_.fetch_add(messages, std::memory_order_relaxed); }
+
+  // Before the first advance(): opens the port of its own rail.
+  virtual Status open() = 0;
   // Whether all that were announced are with the port, or with the kernel.
   bool settled() const { return moved_ == announced_.load(std::memory_order_relaxed); }
-
   // Moves what can move; whether anything did.
   virtual Result<bool> advance() = 0;
+  // Of a sender: the messages that no longer wait for their turn on a rail.
+  virtual uint64_t released() { return 0; }
   // Adds what the last advance() stopped for, unless that was the kernel.
   virtual void list_awaited(Awaited& awaited) = 0;
   // Of a receiver that awaits a message: posts the end marker (transport/gpu/end_marker.h) in its place.
   virtual Status post_end_marker() { return {}; }
 
  protected:
-  // Pinned memory of one end, with its flags cleared.
-  static Result<void*> allocate(cuda::Driver& driver, int device, uint32_t slot_bytes);
-  // Takes the memory over, and gives it back when no kernel of the device waits for others.
-  ProxyEnd(cuda::Driver& driver, int device, void* memory, uint32_t slot_bytes);
+  ProxyEnd(ProxyContext& context, const Connection& connection, ProxyOptions options, const DeviceRange* on_device,
+           void* pinned);
 
-  // Of the message with this index, counted from 0.
-  Payload slot(uint64_t message) const { return {link_.slots + message % kSlots * link_.slot_bytes, region_}; }
-  device::U64* word() const { return link_.posted + slot_index(); }
-  device::U64* taken() const { return link_.taken; }
+  // The slot of the message with this index, counted from 0, if it takes `rail`.
+  uint8_t* slot(uint64_t message, int rail) const;
+  bool is_on_device(int rail) const { return has_gpu_direct() && rail == connection_.rail; }
+  // Registers the slots in host memory if `rail` needs them.
+  void prepare_slots(int rail);
+  void publish_slot(uint64_t message, int rail) const;
+  device::U64* word() const { return link_.posted + moved_ % kSlots; }
 
+  ProxyContext& context_;
+  const Connection connection_;
+  const ProxyOptions options_;
+  const DeviceRange* const on_device_;
+  device::Link link_{};
+  std::array<int, kSlots> rails_{};  // of the next message in each slot
+  bool pinned_is_registered_ = false;
   uint64_t moved_ = 0;  // messages
 
  private:
-  uint64_t slot_index() const { return moved_ % link_.slot_count; }
-
-  cuda::Driver& driver_;
-  const int device_;
-  void* memory_;
-  device::Link link_{};
-  std::unique_ptr<DeviceSlots> device_slots_;
-  const MemoryRegion* region_ = nullptr;  // of the slots
+  uint8_t* const pinned_;
+  bool tried_registration_ = false;
   std::atomic<uint64_t> announced_{0};
-};
-
-// Messages of kernels to a peer.
-class ProxySender final : public ProxyEnd {
- public:
-  static Result<std::unique_ptr<ProxySender>> make(cuda::Driver& driver, int device, uint32_t slot_bytes);
-  // Before advance(); outlives it.
-  void attach(SendPort* port) { port_ = port; }
-  Result<bool> advance() override;
-  void list_awaited(Awaited& awaited) override;
-
- private:
-  using ProxyEnd::ProxyEnd;
-  bool send(uint32_t bytes);
-
-  SendPort* port_ = nullptr;
-  uint64_t returned_ = 0;  // messages whose slots the kernel has back
-  bool port_full_ = false;
-  SignatureTag tag_;
-};
-
-// Messages of a peer to kernels.
-class ProxyReceiver final : public ProxyEnd {
- public:
-  static Result<std::unique_ptr<ProxyReceiver>> make(cuda::Driver& driver, int device, uint32_t slot_bytes);
-  void attach(RecvPort* port) { port_ = port; }
-  Result<bool> advance() override;
-  void list_awaited(Awaited& awaited) override;
-  Status post_end_marker() override;
-
- private:
-  using ProxyEnd::ProxyEnd;
-  bool has_room() const { return !ended_ && moved_ < posted_; }
-
-  RecvPort* port_ = nullptr;
-  uint64_t posted_ = 0;  // messages whose slots the port has
-  bool ended_ = false;
 };
 
 }  // namespace theseus

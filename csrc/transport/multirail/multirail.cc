@@ -178,6 +178,11 @@ Result<const MemoryRegion*> MultiRail::register_memory(const MemoryRange& range)
   return context_.memory.add(range);
 }
 
+void MultiRail::deregister_memory(const void* start) {
+  background_.reclaim();
+  context_.memory.remove(start);
+}
+
 bool MultiRail::delivering_registered() {
   background_.reclaim();
   return std::ranges::any_of(send_ports_, [this](const auto& each) {

@@ -68,8 +68,11 @@ class MultiRail {
   // Lets NICs read and write this memory (SendPort::post_reference, RecvPort::post_buffer) for as long as this object
   // exists. Ranges must not overlap. HostRanges need no such call.
   Result<const MemoryRegion*> register_memory(const MemoryRange& range);
-  // These three from any thread. backend_rail(): the NIC that send_port() and recv_port() take for this rail.
+  // Ends that sooner. No message may have a payload in the range.
+  void deregister_memory(const void* start);
+  // These four from any thread. backend_rail(): the NIC that send_port() and recv_port() take for this rail.
   bool registers_memory() const { return context_.backend->registers_memory(); }
+  int backend_rails() const { return context_.backend->rails(); }
   int backend_rail(int peer, int rail) const;
   Status check_gpu_direct(int rail, const std::string& gpu) const {
     return context_.backend->check_gpu_direct(rail, gpu);

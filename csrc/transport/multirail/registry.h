@@ -17,8 +17,9 @@ class MemoryRegistry {
   // `backend` outlives the object.
   explicit MemoryRegistry(NetBackend& backend) : backend_(backend), enabled_(backend.registers_memory()) {}
 
-  // Until the object is destroyed. Ranges must not overlap.
+  // Ranges must not overlap.
   Result<const MemoryRegion*> add(const MemoryRange& range);
+  void remove(const void* start) { entries_.erase(reinterpret_cast<uintptr_t>(start)); }
   // These bytes, with their region if they have one or can get one.
   Payload payload(const void* data, size_t bytes) {
     return {static_cast<uint8_t*>(const_cast<void*>(data)), enabled_ && bytes > 0 ? find(data, bytes) : nullptr};

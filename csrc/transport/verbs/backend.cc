@@ -154,7 +154,8 @@ Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const Memory
   region->by_rail.resize(domains_.size());
   for (size_t rail = 0; rail < domains_.size(); ++rail) {
     const std::optional<verbs::Domain>& domain = domains_[rail];
-    if (!domain.has_value() || (range.rail != kAllRails && std::cmp_not_equal(rail, range.rail))) continue;
+    if (!domain.has_value() || (!range.rails.empty() && std::ranges::count(range.rails, static_cast<int>(rail)) == 0))
+      continue;
     Result<std::unique_ptr<Registration>> made =
         range.device != nullptr
             ? Registration::make_on_device(*domain, range.data, range.bytes, {range.device->dmabuf()},
@@ -169,6 +170,7 @@ Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const Memory
 Status VerbsBackend::check_gpu_direct(int rail, const std::string& gpu) const {
   const Result<verbs::PciDistance> limit = verbs::parse_pci_distance(settings::gdr_level());
   if (!limit.ok()) return limit.status();
+  if (!domains_[static_cast<size_t>(rail)].has_value()) return Status::usage("the rail leads to no peer");
   const verbs::Port& port = domain_of(rail).port();
   const verbs::PciDistance distance = port.distance_to(gpu);
   if (distance <= *limit) return {};

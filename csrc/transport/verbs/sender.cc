@@ -20,6 +20,8 @@ constexpr uint64_t kLaneSetUpNs = 30'000'000'000;
 constexpr uint64_t kCreditCheckNs = 500'000'000;
 constexpr uint64_t kMinLaneBackoffNs = 100'000'000;
 constexpr uint64_t kMaxLaneBackoffNs = 2'000'000'000;
+// Only a whole write is acknowledged, so several must fit into what may be undelivered, or the link idles between them.
+constexpr size_t kWritesInAWindow = 4;
 constexpr size_t kMaxQueuedReceipts = 4096;
 constexpr double kLongestLingerSeconds = 30;  // an abort waits too, and its peer may be in a debugger
 
@@ -62,7 +64,8 @@ StreamSender::StreamSender(Service& service, const Domain& domain, std::unique_p
       route_(std::move(route)),
       working_(std::move(working)),
       most_undelivered_(ring_->size()),
-      most_unsent_(ring_->size()) {}
+      most_unsent_(ring_->size()),
+      longest_write_(std::min(kShortWriteBytes, ring_->size() / kWritesInAWindow)) {}
 
 void StreamSender::start(const StreamRequest& request) {
   const std::lock_guard lock(mutex_);
@@ -217,12 +220,10 @@ void StreamSender::choose_lane() {
   if (wanted != lanes_.end() && wanted->second.connected && writes_in_flight_ == 0) lane_ = wanted->first;
 }
 
-// Only a whole write is acknowledged, so several must fit into what may be undelivered, or the link idles between them.
 void StreamSender::post_writes() {
-  const size_t longest = std::min(kMaxWriteBytes, most_undelivered_ / 4);
   auto borrowed = borrowed_.begin();
   while (lane_ != 0 && sent_ < sendable_end() && writes_in_flight_ < kWritesInFlight) {
-    uint64_t bytes = std::min<uint64_t>({sendable_end() - sent_, ring_->run_from(sent_), longest});
+    uint64_t bytes = std::min<uint64_t>({sendable_end() - sent_, ring_->run_from(sent_), longest_write_});
     abi::Segment from{reinterpret_cast<uintptr_t>(ring_->at(sent_)), 0, ring_->registration().local_key()};
     while (borrowed != borrowed_.end() && borrowed->range.end <= sent_) ++borrowed;
     if (borrowed != borrowed_.end() && borrowed->range.begin > sent_) {
@@ -257,7 +258,7 @@ void StreamSender::send_over_side_channel() {
   }
   copy_borrowed(sent_);
   while (sent_ < sendable_end() && copy_failure_.ok()) {
-    const auto bytes = std::min<size_t>({sendable_end() - sent_, ring_->run_from(sent_), kMaxWriteBytes});
+    const auto bytes = std::min<size_t>({sendable_end() - sent_, ring_->run_from(sent_), kShortWriteBytes});
     signal(Signal::Data,
            WireWriter().number(sent_).raw({reinterpret_cast<const char*>(ring_->at(sent_)), bytes}).take());
     sent_ += bytes;
@@ -551,15 +552,17 @@ double StreamSender::delivery_rate() {
   return rate_;
 }
 
+// The limit follows the rail's measured speed, so writes grow beyond kShortWriteBytes only on a fast one.
 void StreamSender::limit_undelivered(size_t bytes) {
   const std::lock_guard lock(mutex_);
-  most_undelivered_ = std::max(bytes, kMaxWriteBytes);
+  most_undelivered_ = std::max(bytes, kShortWriteBytes);
+  longest_write_ = std::min(most_undelivered_, ring_->size()) / kWritesInAWindow;
 }
 
 // What is posted cannot be overtaken either, so room() allows as much again for that.
 void StreamSender::limit_unsent(size_t bytes) {
   const std::lock_guard lock(mutex_);
-  most_unsent_ = std::max(bytes, kMaxWriteBytes / 2);
+  most_unsent_ = std::max(bytes, kShortWriteBytes / 2);
 }
 
 void StreamSender::set_class(FabricClass fabric_class) {

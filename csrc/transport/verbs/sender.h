@@ -127,6 +127,7 @@ class StreamSender final : public Endpoint {
   uint64_t reported_ = 0;  // acknowledged_ as the user last heard of it
   size_t most_undelivered_;
   size_t most_unsent_;
+  size_t longest_write_;
 
   std::map<uint32_t, Lane> lanes_;
   uint32_t last_lane_ = 0;

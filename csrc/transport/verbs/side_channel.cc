@@ -25,7 +25,7 @@ FrameSession::Options SideChannel::session_options() {
   const auto self = weak_from_this().lock();
   FrameSession::Options options;
   options.addresses = options_.listeners;
-  options.max_frame_bytes = 2 * kMaxWriteBytes;
+  options.max_frame_bytes = 2 * kShortWriteBytes;
   options.max_kept_bytes = kMaxKeptSignalBytes;
   options.timeout = timeout_;
   options.sets_up = true;

@@ -46,8 +46,8 @@ enum class Signal : uint32_t {
 
 inline constexpr size_t kMinRingBytes = 64 << 10;
 inline constexpr size_t kMaxRingBytes = 16 << 20;
-// A longer write would hide from a slow rail's measurements for too long.
-inline constexpr size_t kMaxWriteBytes = 64 << 10;
+// The longest write on the side channel, and on a rail of unknown speed: a slow one's measurements would miss more.
+inline constexpr size_t kShortWriteBytes = 64 << 10;
 inline constexpr size_t kMaxLanes = 8;
 // Beside those of the site's table: for the classes of the settings and of the communicator.
 inline constexpr size_t kOwnLanes = 2;

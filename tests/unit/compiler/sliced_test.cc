@@ -132,6 +132,18 @@ TEST(RailRings, LoadEachNicByItsSpeed) {
   }
 }
 
+TEST(RailRings, AnAllReduceGoesWithoutTheRingOfOneSlowNic) {
+  const Topology topology = own_nics(4, 8);
+  const auto chunks_around = [&](const std::map<NicId, int>& slow) {
+    const Plan plan = compile_sliced(around(slow), Collective::AllReduce, topology, 0, kAllRanks).value();
+    expect_right(around(slow), Collective::AllReduce, topology, plan);
+    return std::pair(plan.chunks_per_block, far_connections(plan.rank_plans[1], topology));
+  };
+  EXPECT_EQ(chunks_around({{101, 10}}), std::pair(4 * 7, 0));
+  // Slow NICs of different rails on distant hosts each cost only their own two hops.
+  EXPECT_EQ(chunks_around({{101, 10}, {302, 10}}).first % 32, 0);
+}
+
 TEST(RailRings, RefuseSlowNicsOfOtherCommunicators) {
   EXPECT_FALSE(build(around({{999, 10}}), Collective::AllReduce, own_nics(3, 2)).ok());
 }
@@ -145,6 +157,8 @@ TEST(SlicedPlans, ConnectionsToOtherHostsHaveABudget) {
   expect(slicing_of(2, kLong, 24), 24, true);
   expect(slicing_of(2, kLong, 1), 1, true);
   expect(slicing_of(2, kLong, 24, /*small=*/true), 1, false);
+  EXPECT_TRUE(slicing_of(2, kLong, 24, /*small=*/true).low_latency);
+  EXPECT_FALSE(slicing_of(500, kLong, 24).low_latency);
   expect(slicing_of(16, kLong, 24), 3, true);
   expect(slicing_of(16, 1024, 24), 6, true);
   expect(slicing_of(18, kLong, 24), 14, false);

@@ -218,7 +218,7 @@ class DeviceWorld {
     known = std::make_unique<Connection>();
     known->slots.resize(size_t{geometry_.slots} * geometry_.slot_bytes / sizeof(Vector));
     known->lines.resize(size_t{geometry_.slots} * geometry_.lines);
-    known->posted.resize(geometry_.slots);
+    known->posted.resize(size_t{2} * geometry_.slots);
     auto* const words = reinterpret_cast<device::U64*>(known->lines.data());
     for (size_t i = 0; geometry_.leftovers && i < 2 * known->lines.size(); ++i) {
       words[i] = (geometry_.messages + 17 + i / 2 % 3) << 32 | 0x5555;

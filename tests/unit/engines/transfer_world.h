@@ -123,11 +123,11 @@ class TransferWorld {
         for (uint32_t way = 0; way < ways; ++way) {
           Connection& connection = sends ? world.connection(own, peer, way) : world.connection(peer, own, way);
           lanes.push_back(
-              {&connection.ends[sends ? 0 : 1], first, static_cast<uint32_t>(transfers.size()), way, sends ? 1u : 0u});
+              {&connection.ends[sends ? 0 : 1], first, static_cast<uint32_t>(transfers.size()), way, sends, 0});
         }
       }
       queues.clear();
-      cursors.assign(lanes.size(), {{nullptr, 0xcdcd, 0xcdcd, 0, 0}, {}, 0xcdcd});
+      cursors.assign(lanes.size(), {{nullptr, 0xcdcd, 0xcdcd, 0, 0, 0}, {}, 0xcdcd});
       found.resize(64);
       request = {};
       request.cursors = cursors.data();
@@ -155,7 +155,7 @@ class TransferWorld {
     known = std::make_unique<Connection>();
     known->slots.resize(size_t{geometry_.slots} * geometry_.slot_bytes / sizeof(Vector));
     known->lines.resize(size_t{geometry_.slots} * geometry_.lines);
-    known->posted.resize(geometry_.slots);
+    known->posted.resize(size_t{2} * geometry_.slots);
     auto* const words = reinterpret_cast<device::U64*>(known->lines.data());
     // The numbers of the messages that are to use each slot some rounds from now.
     const uint64_t due = geometry_.messages + 1 + 13 * geometry_.slots;

@@ -9,7 +9,9 @@ import pytest
 
 from benchmarks.gpu import gpu_hosts, references
 from benchmarks.gpu import gpu_model as benchmark
+from resccl.fabric.option import fabric_named
 from theseus_py import _core, gpu_model
+from theseus_py.cli import explain
 from theseus_py.dtypes import Collective
 from theseus_py.gpu_model import H100, NAMED, Code, Gpus, Kernel, Move, Step, kernel_time, predict
 
@@ -92,6 +94,17 @@ def test_a_topology_file_gives_the_links(tmp_path: Path) -> None:
 
     assert matrix("NV18") == (Gpus(link_rate=450e9), 4)
     assert not matrix("PIX")[0].nvlink
+
+
+def test_a_cluster_file_gives_the_speed_of_the_nics(tmp_path: Path) -> None:
+    def predicted(speed: str) -> float:
+        hosts = f'version = 2\n[[hosts]]\ncount = 4\ngpus = 8\ngpu = "h100"\nnics = 8\nnic_speed = "{speed}"\n'
+        (tmp_path / "cluster.toml").write_text(hosts)
+        gpus = explain.gpus_of(fabric_named(str(tmp_path / "cluster.toml")))
+        found = _core.explain(int(Collective.ALL_REDUCE), 1 << 30, 32, 4, 8, "rail_rings", gpus)
+        return next(score for name, _, score, _ in found["candidates"] if name == "rail_rings")
+
+    assert predicted("25Gbit") / predicted("100Gbit") == pytest.approx(4, rel=0.05)
 
 
 @pytest.mark.parametrize("wrong", [{"ranks": 0}, {"ranks": 1 << 20}, {"gpus": Gpus(max_blocks=0)}, {"size": 1 << 60}])

@@ -83,7 +83,9 @@ def test_a_slow_nic_and_its_recovery() -> None:
     }  # fmt: skip
     first = schedules[0]
     assert first["name"] == "heal.1.AllReduce.262144"
-    assert first["usable"] == ("healing == 1 and bytes >= 262144 and bytes < 4194304 and ranks == 4 and hosts == 4")
+    assert first["usable"] == (
+        "healing == 1 and bytes >= 262144 and bytes < 4194304 and ranks == 4 and hosts == 4 and rails == 4"
+    )
     assert (first["score"], first["replaces"], first["root"]) == ("0", "", -1)
     assert re.match(r"healed:hosts=4;rails=4;chunks=\d+;shares=", first["algorithm"])
     assert kinds(job.step(np.ones((4, 4)))) == ["update nic_health", "update healing"]
@@ -205,7 +207,7 @@ def test_sub_groups_get_the_slow_nics_by_id() -> None:
     general = [each for each in made if each["algorithm"].startswith("multilevel:")]
     assert len(general) == 6 * len(size_classes()) and len(made) == 11 * len(size_classes())
     assert all(each["algorithm"].endswith(";slow=401:0,202:50") for each in general)
-    assert all(each["usable"].endswith("ranks != 8") != (each["collective"] == "Reduce") for each in general)
+    assert all(("(ranks != 8 or rails != " in each["usable"]) != (each["collective"] == "Reduce") for each in general)
     assert job.step(degraded(h1r2=0.5, h3r1=0.0)) == []
 
 

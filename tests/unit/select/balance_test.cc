@@ -33,6 +33,21 @@ NicHealth health_of_one(NicId nic, double fraction) {
   return {std::vector{fraction}, std::vector{static_cast<double>(nic)}};
 }
 
+TEST(RailTurns, WaysLoadTheRailsByWeightAndStayHomeIfTheyCan) {
+  using Counts = std::vector<int>;
+  const auto counts_of = [](const std::vector<uint64_t>& weights, size_t ways, size_t way) {
+    RailTurns turns(weights, ways, way);
+    Counts counts(weights.size());
+    for (int message = 0; message < 60; ++message) ++counts[turns.next()];
+    return counts;
+  };
+  EXPECT_EQ(counts_of({1000, 1000, 0}, 2, 1), (Counts{0, 60, 0}));
+  EXPECT_EQ(counts_of({500, 1000, 1000}, 3, 0), (Counts{36, 12, 12}));
+  EXPECT_EQ(counts_of({500, 1000, 1000}, 3, 2), (Counts{0, 0, 60}));
+  EXPECT_EQ(counts_of({0, 1000, 2000}, 1, 0), (Counts{0, 20, 40}));
+  EXPECT_EQ(counts_of({0, 0}, 2, 1), (Counts{0, 60}));
+}
+
 TEST(RailWeights, FollowTheSlowerEndAndDropAWeakNic) {
   const Topology shared = uniform_hosts(2, 1, 4);
   EXPECT_EQ(rail_weights(shared, health_of_one(6, 0.5), 0, 1), (ByteCounts{1000, 1000, 500, 1000}));

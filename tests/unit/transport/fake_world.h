@@ -47,8 +47,8 @@ class CheckedStream {
   // From now on payloads lie in buffers on both sides, which are overwritten as soon as they are released.
   void use_registered_buffers(const GpuBuffer* gpu = nullptr) {
     allocate_buffers();
-    EXPECT_TRUE(sender_.register_memory({send_buffers_.data(), send_buffers_.size(), kAllRails, gpu}).ok());
-    EXPECT_TRUE(receiver_.register_memory({recv_buffers_.data(), recv_buffers_.size(), kAllRails, gpu}).ok());
+    EXPECT_TRUE(sender_.register_memory({send_buffers_.data(), send_buffers_.size(), {}, gpu}).ok());
+    EXPECT_TRUE(receiver_.register_memory({recv_buffers_.data(), recv_buffers_.size(), {}, gpu}).ok());
     for (uint64_t index = 0; index < kBuffers; ++index) post(received + index);
   }
   void use_unregistered_buffers() {

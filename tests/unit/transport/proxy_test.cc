@@ -12,6 +12,7 @@
 
 #include "proxy_testing.h"
 #include "tcp_testing.h"
+#include "transport/rail/flow_counters.h"
 
 namespace theseus::proxy_test {
 namespace {
@@ -27,7 +28,8 @@ std::string contents(uint64_t number) {
 // Ranks of one communicator, each with a proxy.
 class ProxyWorld {
  public:
-  ProxyWorld(int ranks, int rails) : world_(ranks, rails, kSlotBytes, 8), failures_(static_cast<size_t>(ranks)) {
+  ProxyWorld(int ranks, int rails, const std::function<void(MultiRailOptions&)>& adjust = {})
+      : world_(ranks, rails, kSlotBytes, 8, adjust), failures_(static_cast<size_t>(ranks)) {
     for (int rank = 0; rank < ranks; ++rank) {
       proxies_.push_back(std::make_unique<Proxy>(emulator(), 0, std::move(world_.links[static_cast<size_t>(rank)]),
                                                  kSlotBytes, [this, rank](const Status& why) {
@@ -48,8 +50,8 @@ class ProxyWorld {
   const Status& failure(int rank) const { return failures_[static_cast<size_t>(rank)]; }
   const TcpWorld& tcp() const { return world_; }
 
-  ProxyEnd* connect(int rank, const Connection& connection) {
-    Result<ProxyEnd*> end = (*this)[rank].connect(connection);
+  ProxyEnd* connect(int rank, const Connection& connection, ProxyOptions options = {}) {
+    Result<ProxyEnd*> end = (*this)[rank].connect(connection, std::move(options));
     EXPECT_TRUE(end.ok()) << end.status().message();
     return end.ok() ? *end : nullptr;
   }
@@ -95,6 +97,87 @@ TEST(Proxy, MovesMessagesInOrder) {
   for (int rank = 0; rank < 3; ++rank) {
     const Status flushed = world[rank].flush(Deadline::after(30));
     EXPECT_TRUE(flushed.ok()) << flushed.message();
+  }
+}
+
+TEST(Proxy, ConnectionsWithLinesCarryBothProtocols) {
+  constexpr uint64_t kMessages = 200;
+  const ProxyOptions options{.lines = kSlotBytes / 2 / device::kLineData + 1};
+  const auto in_lines = [](uint64_t number) { return number % 3 != 0 && contents(number).size() <= kSlotBytes / 2; };
+  ProxyWorld world(2, 1);
+  ProxyEnd* const out = world.connect(0, {1, true}, options);
+  ProxyEnd* const in = world.connect(1, {0, false}, options);
+  world[0].announce(std::vector<ProxyUse>{{out, 1}}, kMessages);
+  world[1].announce(std::vector<ProxyUse>{{in, 1}}, kMessages);
+  const std::jthread sending([&] {
+    Kernel kernel = world.kernel(*out);
+    for (uint32_t number = 0; number < kMessages; ++number) {
+      EXPECT_TRUE(in_lines(number) ? kernel.send_lines(contents(number), number)
+                                   : kernel.send(contents(number), number));
+    }
+  });
+  Kernel kernel = world.kernel(*in);
+  for (uint32_t number = 0; number < kMessages; ++number) {
+    std::string bytes;
+    uint32_t tag = 0;
+    in_lines(number) ? kernel.recv_lines(bytes, tag) : (void)kernel.recv(bytes, tag);
+    EXPECT_EQ(std::pair(bytes, tag), std::pair(contents(number), number));
+  }
+}
+
+// The flags of lines come round after 2^32 messages, so those that short messages leave alone must be renewed.
+TEST(Proxy, OldLinesAreOverwrittenInTime) {
+  std::vector<device::U64> words(size_t{2} * 4 * 2, uint64_t{5} << 32);
+  device::Link link{};
+  link.lines = words.data();
+  link.slot_count = 2;
+  link.line_count = 4;
+  for (const uint64_t number : {device::kLineSweep + 1, device::kLineSweep + 2})
+    MessageLines(link, number).write({}, nullptr);
+  for (const device::U64 word : words) EXPECT_GE(word >> 32, device::kLineSweep);
+}
+
+TEST(Proxy, TheReceiverFollowsTheSendersRails) {
+  constexpr uint64_t kMessages = 400;
+  const auto bytes_over = [](int rail) {
+    uint64_t bytes = 0;
+    for (const FlowSnapshot& flow : snapshot_flows()) bytes += flow.rail == rail ? flow.bytes : 0;
+    return bytes;
+  };
+  const uint64_t before = bytes_over(2);
+  ProxyWorld world(2, 3, [](MultiRailOptions& options) { options.failover = false; });
+  ProxyEnd* const out = world.connect(0, {1, true}, {.next_rail = [turn = 0]() mutable { return turn++ % 5 % 3; }});
+  ProxyEnd* const in = world.connect(1, {0, false}, {.next_rail = [] { return 0; }});
+  world[0].announce(std::vector<ProxyUse>{{out, 1}}, kMessages);
+  world[1].announce(std::vector<ProxyUse>{{in, 1}}, kMessages);
+  Kernel sender = world.kernel(*out), receiver = world.kernel(*in);
+  for (uint32_t number = 0; number < kMessages; ++number) {
+    const std::string sent(kSlotBytes, static_cast<char>(number));
+    std::string bytes;
+    uint32_t tag = 0;
+    ASSERT_TRUE(sender.send(sent, number) && receiver.recv(bytes, tag));
+    ASSERT_EQ(std::pair(bytes, tag), std::pair(sent, number));
+  }
+  ASSERT_TRUE(world[0].flush(Deadline::after(30)).ok());
+  EXPECT_EQ((bytes_over(2) - before) / (kSlotBytes + sizeof(MessageHeader)), (kMessages - ProxyEnd::kSlots) / 5);
+}
+
+// A program queues its calls far ahead of the GPU.
+TEST(Proxy, ACallKeepsItsUrgencyWhileLaterOnesAreQueued) {
+  std::atomic<uint64_t> present{0};
+  ProxyWorld world(2, 1, [&present](MultiRailOptions& options) {
+    options.background = nullptr;
+    options.rank_anew = [&present](uint64_t key) { return Urgency{.key = present = key}; };
+  });
+  ProxyEnd* const out = world.connect(0, {1, true});
+  for (const uint64_t key : {7, 8, 9}) world[0].announce(std::vector<ProxyUse>{{out, 1}}, 2, {.key = key});
+  Kernel kernel = world.kernel(*out);
+  for (const uint64_t key : {7, 7, 8, 8, 9, 9}) {
+    for (present = 0; present == 0;) std::this_thread::yield();
+    EXPECT_EQ(present, key);
+    const uint64_t taken = __atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE);
+    ASSERT_TRUE(kernel.send("message", 0));
+    while (__atomic_load_n(out->link().taken, __ATOMIC_ACQUIRE) == taken) std::this_thread::yield();
   }
 }
 

@@ -63,6 +63,48 @@ std::vector<Peer> ring(int hosts, const std::string& cables, const std::string& 
   return peers;
 }
 
+// A rank whose GPU is below one switch with the ports `near`, of four.
+Peer rank_near(const std::string& host, const std::vector<size_t>& near, const std::string& last = "400G") {
+  Peer peer = rank_on(host, {"a - 400G", "b - 400G", "c - 400G", "d - " + last});
+  peer.gpu.present = true;
+  std::vector<verbs::PciDistance> distances(4, verbs::PciDistance::Sys);
+  for (const size_t port : near) distances[port] = verbs::PciDistance::Pix;
+  mark_near_ports(peer.rdma.ports, distances, verbs::PciDistance::Pxb);
+  return peer;
+}
+
+TEST(RailMap, PortsNearAGpuAreItsOwnAndTheOthersBackups) {
+  const std::vector<Peer> peers{rank_near("x", {1}), rank_near("x", {2}), rank_near("y", {1}), rank_near("y", {2})};
+  const PeerRails on_rail = between(peers, 1, 3, true);
+  EXPECT_EQ(on_rail.pairs, (Pairs{{2, 2}, {3, 3}, {0, 0}, {1, 1}}));
+  EXPECT_EQ(on_rail.primary, 1);
+  const Pairs across = between(peers, 0, 3, true).pairs;
+  EXPECT_EQ(across.front(), (RailPair{1, 2}));
+  EXPECT_EQ(std::ranges::count(across, RailPair{1, 1}), 1);
+  const Topology topology = RailMap(peers, true).topology();
+  EXPECT_EQ(std::pair(topology.rails, topology.backup_rails), std::pair(1, 3));
+  EXPECT_EQ(nic_of(topology, 1, 0), peers[1].nics[2]);
+  EXPECT_EQ(topology.gpu.nic_megabits, 400'000U);
+  EXPECT_EQ(RailMap(peers, false).topology().rails, 4);
+}
+
+TEST(RailMap, PortsThatAreSlowOrDownAreNeitherNearNorBackupsOfPlans) {
+  for (const char* last : {"25G", "down"}) {
+    const std::vector<Peer> peers{rank_near("x", {2, 3}, last), rank_near("y", {2, 3}, last)};
+    const Topology topology = RailMap(peers, true).topology();
+    EXPECT_EQ(std::pair(topology.rails, topology.backup_rails), std::pair(1, 2));
+    const Pairs pairs = between(peers, 0, 1, true).pairs;
+    EXPECT_EQ(Pairs(pairs.begin(), pairs.begin() + 3), (Pairs{{2, 2}, {0, 0}, {1, 1}}));
+  }
+}
+
+TEST(RailMap, AllRanksShareThePortsIfOneHasNoneNear) {
+  for (const Peer& other :
+       {rank_near("y", {}), rank_near("y", {0, 1, 2, 3}), rank_near("y", {3}, "25G"), rank_near("y", {3}, "down")}) {
+    EXPECT_GE(RailMap(std::vector{rank_near("x", {1}), other}, true).topology().rails, 3);
+  }
+}
+
 TEST(RailMap, SubnetsPairWhateverTheOrderAndPlansFollow) {
   const std::vector<Peer> peers{rank_on("a", {"x 10.0.0.1", "y 10.0.1.1"}), rank_on("b", {"x 10.0.1.2", "y 10.0.0.2"}),
                                 rank_on("c", {"storage 10.5.0.3", "x 10.0.0.3", "y 10.0.1.3"})};

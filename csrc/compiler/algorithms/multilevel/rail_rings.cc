@@ -12,6 +12,8 @@
 namespace theseus {
 namespace {
 
+constexpr double kNearEnough = 1.05;
+
 // Each pass takes one chunk of every host and column round the ring. In round r of its reduction, a chunk is at the
 // host r + 1 after its owner; in round r of its distribution, at the host r after it.
 class RailRingBuilder {
@@ -25,7 +27,7 @@ class RailRingBuilder {
         reduces_(is_reducing(collective)),
         spreads_(collective != Collective::ReduceScatter) {}
 
-  int pieces() const { return passes_ * lanes_.columns() / static_cast<int>(fabric_.ranks_of(0).size()); }
+  int chunks() const { return hosts_ * passes_ * lanes_.columns(); }
 
   // The transfers that end on `host`.
   void add_arrivals(int host) {
@@ -46,9 +48,12 @@ class RailRingBuilder {
   int tick_of(int pass, int round) const {
     return (pass * rounds_of_a_pass() + round) / hosts_ * (hosts_ - 1) + round % hosts_;
   }
+  // A rank's chunks are consecutive, and so are its columns.
   int chunk_of(int owner, int pass, int column) const {
-    const int of_a_rank = pieces() / passes_;
-    return lanes_.rank_of(owner, column) * pieces() + pass * of_a_rank + column % of_a_rank;
+    const auto ranks = static_cast<int>(fabric_.ranks_of(0).size());
+    if (lanes_.lacks_columns()) return (owner * passes_ + pass) * lanes_.columns() + column;
+    const int of_a_rank = lanes_.columns() / ranks;
+    return (lanes_.rank_of(owner, column) * passes_ + pass) * of_a_rank + column % of_a_rank;
   }
 
   // The message that leaves `host` after this round of the pass.
@@ -135,7 +140,6 @@ class RailRingBuilder {
 // shorter and add steps, so the fewest that come near the best are taken.
 int passes_for(const Fabric& fabric, int ticks_of_a_pass) {
   constexpr int kEnoughTicks = 12;
-  constexpr double kNearEnough = 1.05;
   std::vector<double> times;
   for (int ticks = ticks_of_a_pass; ticks > 0 && (times.empty() || ticks <= kEnoughTicks); ticks += ticks_of_a_pass) {
     times.push_back(RingLanes(fabric, ticks).time());
@@ -158,11 +162,17 @@ Result<Algorithm> rail_rings(std::string_view arguments, Collective collective, 
   const Fabric fabric(topology, parsed->slow);
   const int ticks_of_a_pass = (collective == Collective::AllReduce ? 2 : 1) * (fabric.hosts() - 1);
   const int passes = passes_for(fabric, ticks_of_a_pass);
-  const RingLanes lanes(fabric, passes * ticks_of_a_pass);
+  const RingLanes detoured(fabric, passes * ticks_of_a_pass);
+  // A detour through another rank adds a step to each round, so fewer rings are better if they are about as fast.
+  const std::optional<RingLanes> fewer = collective == Collective::AllReduce && !parsed->slow.empty()
+                                             ? RingLanes::without_slow_lanes(fabric, ticks_of_a_pass)
+                                             : std::nullopt;
+  const bool takes_fewer = fewer.has_value() && fewer->time() <= kNearEnough * detoured.time();
+  const RingLanes& lanes = takes_fewer ? *fewer : detoured;
   if (!parsed->slow.empty() && lanes.time() >= kWorthwhileTime * lanes.time_at_home()) {
     return Status::argument("rail_rings: this communicator has no slow NIC, or no faster way around it");
   }
-  RailRingBuilder builder(fabric, lanes, collective, passes, rank);
+  RailRingBuilder builder(fabric, lanes, collective, takes_fewer ? 1 : passes, rank);
   for (int host = 0; host < fabric.hosts(); ++host) {
     const int own = rank == kAllRanks ? host : fabric.host_of(rank);
     if (host == own || host == (own + 1) % fabric.hosts()) builder.add_arrivals(host);
@@ -172,7 +182,7 @@ Result<Algorithm> rail_rings(std::string_view arguments, Collective collective, 
   return Algorithm{.name = std::string(kRailRingsAlgorithm) + (arguments.empty() ? "" : suffix),
                    .collective = collective,
                    .ranks = summary.ranks,
-                   .chunks = summary.ranks * builder.pieces(),
+                   .chunks = builder.chunks(),
                    .transfers = builder.take(),
                    .separable = true,
                    .rank = rank,

@@ -5,7 +5,8 @@
 // each of its NICs at any size of job, and moves no more bytes through its memory than in a plain ring, in 1 / (ranks
 // of a host) of the steps.
 //
-// Around a slow NIC, only the two hops of its host change (ring_lanes.h). Each rank builds only its own transfers.
+// Around a slow NIC, only the two hops of its host change (ring_lanes.h), or an AllReduce goes without that ring.
+// Each rank builds only its own transfers.
 #pragma once
 
 #include <string_view>

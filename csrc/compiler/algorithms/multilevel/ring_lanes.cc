@@ -10,20 +10,44 @@
 
 namespace theseus {
 
-RingLanes::RingLanes(const Fabric& fabric, int ticks)
-    : fabric_(fabric),
-      ticks_(ticks),
-      columns_of_a_rank_(
-          fabric.hosts() == 1 ? 1 : pieces_per_rank(static_cast<int>(fabric.ranks_of(0).size()), fabric.lanes())),
-      detours_(fabric.hosts()) {
+RingLanes::RingLanes(const Fabric& fabric, int ticks) : fabric_(fabric), ticks_(ticks), detours_(fabric.hosts()) {
   choose_homes();
   for (int host = 0; host < fabric.hosts() && ticks > 0; ++host) route(host);
+}
+
+std::optional<RingLanes> RingLanes::without_slow_lanes(const Fabric& fabric, int ticks) {
+  std::optional<RingLanes> lanes(std::in_place, fabric, ticks);
+  std::vector<double> cost(fabric.lanes());
+  for (int host = 0; host < fabric.hosts(); ++host) {
+    for (int lane = 0; lane < fabric.lanes(); ++lane) cost[lane] = std::max(cost[lane], fabric.cost(host, lane));
+  }
+  const auto is_relayed = [&](int lane) { return lanes->gateway(0, lane, 0) != lanes->rank_of(0, 0); };
+  if (std::ranges::none_of(lanes->home_, is_relayed)) return std::nullopt;
+  const double least = std::ranges::min(cost), all = lanes->columns();
+  std::vector<double> busy(cost.size());
+  for (int column = lanes->columns() - 1; column >= 0; --column) {
+    const int lane = lanes->home_[column];
+    if (cost[lane] == least) {
+      busy[lane] += least;
+      continue;
+    }
+    lanes->home_.erase(lanes->home_.begin() + column);
+    lanes->local_rank_.erase(lanes->local_rank_.begin() + column);
+  }
+  if (lanes->home_.empty()) return std::nullopt;
+  for (std::vector<int16_t>& detours : lanes->detours_) detours.clear();
+  lanes->lacks_columns_ = true;
+  lanes->time_ = std::ranges::max(busy) * all / lanes->columns();
+  return lanes;
 }
 
 void RingLanes::choose_homes() {
   std::vector<int> lanes(fabric_.lanes()), uses(fabric_.lanes());
   std::iota(lanes.begin(), lanes.end(), 0);
-  for (int column = 0; column < columns_of_a_rank_ * std::ssize(fabric_.ranks_of(0)); ++column) {
+  const auto ranks = static_cast<int>(fabric_.ranks_of(0).size());
+  const int of_a_rank = fabric_.hosts() == 1 ? 1 : pieces_per_rank(ranks, fabric_.lanes());
+  for (int column = 0; column < of_a_rank * ranks; ++column) {
+    local_rank_.push_back(column / of_a_rank);
     const auto is_relayed = [&](int lane) { return gateway(0, lane, column) != rank_of(0, column); };
     home_.push_back(std::ranges::min(lanes, {}, [&](int lane) { return std::pair(is_relayed(lane), uses[lane]); }));
     ++uses[home_.back()];

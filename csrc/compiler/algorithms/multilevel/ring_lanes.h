@@ -5,6 +5,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <vector>
 
 #include "compiler/algorithms/multilevel/fabric.h"
@@ -16,9 +17,14 @@ class RingLanes {
   // For `ticks` messages of each column on each hop. All hosts have the same number of ranks. `fabric` outlives this.
   RingLanes(const Fabric& fabric, int ticks);
 
+  // The same without the columns of slow lanes, which no host then uses. Only for a collective whose chunks have no
+  // owners. Nothing if none is left, or if a detour passes through no other rank anyway.
+  static std::optional<RingLanes> without_slow_lanes(const Fabric& fabric, int ticks);
+
   int columns() const { return static_cast<int>(home_.size()); }
+  bool lacks_columns() const { return lacks_columns_; }
   // The rank of a host that the column belongs to.
-  int rank_of(int host, int column) const { return fabric_.ranks_of(host)[column / columns_of_a_rank_]; }
+  int rank_of(int host, int column) const { return fabric_.ranks_of(host)[local_rank_[column]]; }
   // Of the message from `host` to the next.
   int lane(int host, int tick, int column) const {
     return detours_[host].empty() ? home_[column] : detours_[host][static_cast<size_t>(tick) * home_.size() + column];
@@ -39,9 +45,10 @@ class RingLanes {
 
   const Fabric& fabric_;
   const int ticks_;
-  const int columns_of_a_rank_;
+  std::vector<int> local_rank_;                // by column
   std::vector<int> home_;                      // by column
   std::vector<std::vector<int16_t>> detours_;  // by host: [tick * columns + column]; empty: the hop is healthy
+  bool lacks_columns_ = false;
   double time_ = 0;
   double time_at_home_ = 0;
 };

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "base/env.h"
 #include "compiler/codegen/launch_shape.h"
 #include "compiler/sliced.h"
 #include "schedule/places.h"
@@ -35,12 +34,9 @@ std::vector<uint64_t> messages_of(const RankPlan& part) {
 
 }  // namespace
 
-CudaBuilder::CudaBuilder(int rank, int max_blocks, CudaDevice& device, CudaKernels& kernels, ScheduleSource& schedules)
-    : rank_(rank),
-      max_blocks_(static_cast<uint32_t>(max_blocks)),
-      device_(device),
-      kernels_(kernels),
-      schedules_(schedules) {}
+CudaBuilder::CudaBuilder(int rank, const GpuProfile& gpu, CudaDevice& device, CudaKernels& kernels,
+                         ScheduleSource& schedules)
+    : rank_(rank), gpu_(gpu), device_(device), kernels_(kernels), schedules_(schedules) {}
 
 Result<std::shared_ptr<Part>> CudaBuilder::build(Layer layer, const ResourceRequest& request, const Parts& above,
                                                  Delta& delta) {
@@ -70,8 +66,8 @@ Result<std::shared_ptr<Part>> CudaBuilder::schedule_part(const ResourceRequest& 
   part->part = *own;
   part->program = flatten(*source->plan, **own, source->sliced && device_.geometry().slots >= kFusedSlots);
   if (source->sliced) {
-    part->slicing = slicing_of(part->plan->most_far_connections, device_.geometry().slot_bytes,
-                               static_cast<int>(max_blocks_), source->small);
+    part->slicing =
+        slicing_of(part->plan->most_far_connections, device_.geometry().slot_bytes, gpu_.max_blocks, source->small);
   }
   const std::vector<uint8_t> image = part->program.image();
   Result<DeviceMemory> uploaded = device_.upload(image.data(), image.size());
@@ -91,9 +87,9 @@ Result<std::shared_ptr<Part>> CudaBuilder::links_part(const CudaSchedule& schedu
     for (const FlatBlock& block : schedule.program.blocks) {
       for (const int16_t id : block.links) {
         Connection connection = schedule.part->connections[static_cast<size_t>(id)];
-        const int first =
-            schedule.slicing.long_slots && device_.is_far(connection.peer) ? kLongSlotChannel : connection.channel;
-        connection.channel = static_cast<int16_t>(first + slice);
+        if (device_.is_far(connection.peer) && schedule.slicing.long_slots) connection.channel = kLongSlotChannel;
+        if (device_.is_far(connection.peer) && schedule.slicing.low_latency) connection.channel = kLowLatencyChannel;
+        connection.channel = static_cast<int16_t>(connection.channel + slice);
         bool fresh = false;
         Result<device::Link*> link = device_.link(connection, fresh);
         if (!link.ok()) return link.status();
@@ -110,6 +106,8 @@ Result<std::shared_ptr<Part>> CudaBuilder::links_part(const CudaSchedule& schedu
   if (!pointers.ok()) return pointers.status();
   part->pointers = std::move(*pointers);
   part->slices = schedule.slicing.slices;
+  part->has_gpu_direct = std::ranges::all_of(
+      part->proxied, [](const ProxyUse& use) { return !use.end->connection().outgoing || use.end->has_gpu_direct(); });
   return std::shared_ptr<Part>(std::move(part));
 }
 
@@ -186,14 +184,14 @@ std::function<Status(const Plan&)> CudaBuilder::size_check() {
   uint32_t room = kMaxCudaBlocks;
   while (kernel.ok() && room > 0 && !device_.residency().fits(room, (*kernel)->resident)) --room;
   // Plans from outside keep their own TBs, which only a limit that the job has set is to restrict.
-  if (settings::max_ctas() > 0) room = std::min(room, static_cast<uint32_t>(settings::max_ctas()));
+  if (gpu_.block_limit > 0) room = std::min(room, static_cast<uint32_t>(gpu_.block_limit));
   return [rank = rank_, room](const Plan& plan) -> Status {
     const Result<const RankPlan*> own = Program::part_of(plan, rank);
     if (!own.ok()) return own.status();
     if ((*own)->thread_blocks.size() <= room) return check_folds(**own);
     return Status::usage("its plan gives rank " + std::to_string(rank) + " " +
                          std::to_string((*own)->thread_blocks.size()) +
-                         " thread blocks, but its GPU or NCCL_MAX_CTAS has room for " + std::to_string(room));
+                         " thread blocks, but its GPU, maxCTAs or NCCL_MAX_CTAS has room for " + std::to_string(room));
   };
 }
 

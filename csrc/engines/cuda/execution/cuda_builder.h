@@ -39,6 +39,7 @@ struct CudaLinks final : Part {
   DeviceMemory pointers;          // see device::Request::links
   std::vector<ProxyUse> proxied;  // connections to other hosts, slice by slice
   uint32_t slices = 1;
+  bool has_gpu_direct = true;  // on all of them that are outgoing
 
   std::span<const ProxyUse> proxied_by(const device::Request& request) const {
     return std::span(proxied).first(proxied.size() / slices * request.slices);
@@ -59,13 +60,16 @@ struct CudaResources {
   const CudaSchedule* schedule;
   const CudaLinks* links;
   const CudaRange* range;
+
+  // A NIC reads as much of each chunk as the longest has, so all must be equally long.
+  bool can_lend() const { return links->proxied.empty() || (links->has_gpu_direct && range->request.longer == 0); }
 };
 CudaResources cuda_resources(const PartPointers& parts);
 
 class CudaBuilder final : public Builder {
  public:
-  // The arguments outlive the builder. `max_blocks`: as in GpuProfile.
-  CudaBuilder(int rank, int max_blocks, CudaDevice& device, CudaKernels& kernels, ScheduleSource& schedules);
+  // The last three arguments outlive the builder.
+  CudaBuilder(int rank, const GpuProfile& gpu, CudaDevice& device, CudaKernels& kernels, ScheduleSource& schedules);
 
   Result<std::shared_ptr<Part>> build(Layer layer, const ResourceRequest& request, const Parts& above,
                                       Delta& delta) override;
@@ -88,7 +92,7 @@ class CudaBuilder final : public Builder {
   Status check_resident(const CudaSchedule& schedule, uint32_t blocks, const CudaKernel& kernel) const;
 
   int rank_;
-  uint32_t max_blocks_;
+  GpuProfile gpu_;
   CudaDevice& device_;
   CudaKernels& kernels_;
   ScheduleSource& schedules_;

@@ -1,5 +1,6 @@
 #include "engines/cuda/execution/cuda_device.h"
 
+#include <algorithm>
 #include <cstring>
 #include <new>
 #include <utility>
@@ -112,7 +113,13 @@ Result<device::Link*> CudaDevice::near_link(const Connection& connection) {
 Result<device::Link*> CudaDevice::far_link(const Connection& connection) {
   Result<device::Link*> link = reserve_links(1);
   if (!link.ok()) return link;
-  Result<ProxyEnd*> end = proxy_->connect(connection, geometry_.far_slot_bytes(connection.channel >= kLongSlotChannel));
+  ProxyOptions options{geometry_.far_slot_bytes(connection.channel >= kLongSlotChannel)};
+  if (connection.channel >= kLowLatencyChannel && connection.channel < kLongSlotChannel)
+    options.lines = geometry_.lines;
+  if (connection.channel >= kTransferChannel && connection.channel < kLowLatencyChannel) {
+    options.next_rail = transfer_rails_(connection);
+  }
+  Result<ProxyEnd*> end = proxy_->connect(connection, std::move(options));
   if (!end.ok()) return end.status();
   far_[connector_of(connection)] = *end;
   const device::Link made = (*end)->link();
@@ -166,6 +173,11 @@ const char* CudaDevice::transport_to(int peer) const {
   return links_->kind(peer) == RegionKind::Device ? "GPU memory" : "host memory";
 }
 
+bool CudaDevice::reaches_local_peers() const {
+  return std::ranges::all_of(links_->local_peers(),
+                             [this](int peer) { return links_->kind(peer) == RegionKind::Device; });
+}
+
 // Rails exist only between hosts.
 CudaDevice::Connector CudaDevice::connector_of(const Connection& connection) const {
   return {connection.outgoing, connection.peer, is_far(connection.peer) ? connection.rail : 0, connection.channel};
@@ -181,13 +193,13 @@ Status CudaDevice::announce(std::span<const ProxyUse> uses, uint64_t micro_batch
   Result<cuda::Capture> capture = driver_.capture(ordinal(), stream);
   if (!capture.ok()) return capture.status();
   if (capture->state == cuda::Capture::State::None) {
-    proxy_->announce(uses, micro_batches);
+    proxy_->announce(uses, micro_batches, urgency_);
     return {};
   }
-  announcements_.push_back({proxy_.get(), {uses.begin(), uses.end()}, micro_batches});
+  announcements_.push_back({proxy_.get(), {uses.begin(), uses.end()}, micro_batches, urgency_});
   const auto say = [](void* what) {
     const auto& announcement = *static_cast<const Announcement*>(what);
-    announcement.proxy->announce(announcement.uses, announcement.micro_batches);
+    announcement.proxy->announce(announcement.uses, announcement.micro_batches, announcement.urgency);
   };
   return driver_.call_host(ordinal(), stream, say, &announcements_.back());
 }

@@ -65,11 +65,15 @@ class CudaDevice {
   }
   // What kernels reach a peer through, for displays; null for one on another host. From any thread.
   const char* transport_to(int peer) const;
-  // Whether kernels reach the memory of that rank's GPU.
-  bool reaches(int peer) const { return links_->is_local(peer) && links_->kind(peer) == RegionKind::Device; }
+  // Whether kernels reach the GPU memory of all other ranks of this host. For more than one rank.
+  bool reaches_local_peers() const;
 
-  // Peers on other hosts are reached through `proxy`, from here on.
-  void use_proxy(std::unique_ptr<Proxy> proxy) { proxy_ = std::move(proxy); }
+  // Peers on other hosts are reached through `proxy`, from here on. `transfer_rails` gives ProxyOptions::next_rail.
+  using TransferRails = std::function<std::function<int()>(const Connection&)>;
+  void use_proxy(std::unique_ptr<Proxy> proxy, TransferRails transfer_rails) {
+    proxy_ = std::move(proxy);
+    transfer_rails_ = std::move(transfer_rails);
+  }
   Proxy* proxy() const { return proxy_.get(); }  // null: all ranks are on one host
   bool is_far(int peer) const { return proxy_ != nullptr && !links_->is_local(peer); }
 
@@ -84,6 +88,8 @@ class CudaDevice {
     device::Link link;  // as created; its counters are on the GPU
   };
   std::vector<End> ends() const;
+  // Of the launches that follow. A graph keeps that of its capture.
+  void set_urgency(const Urgency& urgency) { urgency_ = urgency; }
   // Call before each launch on `stream` that moves messages over proxied ends. A graph repeats the call when it runs.
   Status announce(std::span<const ProxyUse> uses, uint64_t micro_batches, cuda::Stream stream);
 
@@ -152,6 +158,8 @@ class CudaDevice {
   bool generates_ = false;
   std::unique_ptr<P2pLinks> links_;
   std::unique_ptr<Proxy> proxy_;
+  TransferRails transfer_rails_;
+  Urgency urgency_;
   cuda::Stream stream_ = nullptr;
   Control* control_ = nullptr;
   DeviceMemory finished_;
@@ -167,6 +175,7 @@ class CudaDevice {
     Proxy* proxy;
     std::vector<ProxyUse> uses;
     uint64_t micro_batches;
+    Urgency urgency;
   };
   std::deque<Announcement> announcements_;  // in graphs
 };

@@ -15,11 +15,12 @@
 
 namespace theseus {
 
-// The first Connection::channel of transfers; plans use lower ones. Inside a host a transfer's `way` is added to it;
-// between hosts the way is the rail.
+// The first Connection::channel of transfers; plans use lower ones. A transfer's `way` is added to it, and between
+// hosts is its rail too.
 inline constexpr int kTransferChannel = 1 << 14;
-// The same for connections to other hosts that have long slots (compiler/sliced.h).
-inline constexpr int kLongSlotChannel = kTransferChannel + 1024;
+// The same for the connections to other hosts that have lines, and those with long slots (Slicing).
+inline constexpr int kLowLatencyChannel = kTransferChannel + 1024;
+inline constexpr int kLongSlotChannel = kLowLatencyChannel + kMaxGpuBlocks;
 // Region 0, which is there from the start, has the ready channels of plans, and then so many of transfers.
 inline constexpr int kReadyWays = 8;
 inline constexpr int kFurtherChannels = 16;  // of each other region
@@ -33,16 +34,17 @@ struct ChannelPlace {
 struct CudaGeometry {
   uint32_t slot_bytes = 128 << 10;  // multiple of 64
   uint32_t slots = 4;
-  uint32_t lines = 1025;               // of an LL slot: 8 KiB of data; 0: no LL, as where ranks are on several hosts
+  uint32_t lines = 1025;               // of an LL slot: 8 KiB of data
   int ready_channels = kMaxGpuBlocks;  // at least kFurtherChannels
   uint32_t short_bytes = UINT32_MAX;   // the most that a short slot has
+  bool spans_hosts = false;
 
-  // Long slots, for only as many TBs as the communicator has. Both ends use one protocol, and the proxy speaks no LL.
+  // Long slots, for only as many TBs as the communicator has.
   static CudaGeometry between_hosts(uint32_t slot_bytes, uint32_t short_bytes, int max_blocks) {
     return {.slot_bytes = slot_bytes,
-            .lines = 0,
             .ready_channels = std::max(max_blocks, kFurtherChannels),
-            .short_bytes = short_bytes};
+            .short_bytes = short_bytes,
+            .spans_hosts = true};
   }
   uint32_t far_slot_bytes(bool long_slots) const { return long_slots ? slot_bytes : std::min(slot_bytes, short_bytes); }
 
@@ -60,7 +62,9 @@ struct CudaGeometry {
   }
 
   LaunchLimits limits(const Slicing& slicing) const {
-    return {slicing.slices, far_slot_bytes(slicing.long_slots), lines > 0 ? device::longest_ll_message(lines) : 0};
+    const uint32_t bytes = far_slot_bytes(slicing.long_slots), in_lines = device::longest_ll_message(lines);
+    // Between hosts, an LL message also has to fit into a slot.
+    return {slicing.slices, bytes, !spans_hosts ? in_lines : slicing.low_latency ? std::min(in_lines, bytes) : 0};
   }
 
   // Shortens the slots until a rank's first regions for so many peers take at most 256 MiB, and a sixteenth of its GPU.
@@ -95,7 +99,7 @@ struct CudaGeometry {
  private:
   static constexpr size_t kPostedAt = 256;  // behind the count of messages that the peer has taken
   static size_t round_up(size_t bytes, size_t unit = 256) { return (bytes + unit - 1) / unit * unit; }
-  size_t lines_at() const { return kPostedAt + round_up(slots * sizeof(uint64_t)); }
+  size_t lines_at() const { return kPostedAt + round_up(2 * sizeof(uint64_t) * slots); }
   size_t flag_bytes() const { return lines_at() + round_up(size_t{slots} * lines * device::kLineBytes); }
   size_t slots_at(int region) const { return round_up(channels_of_region(region) * flag_bytes(), 4096); }
 };

@@ -101,7 +101,7 @@ CudaTransfers::~CudaTransfers() {
   cuda::DeferredFreeList::of(device_.driver(), device_.ordinal()).add_pinned(found_);
 }
 
-// Between hosts every message goes to the next rail, as on the host.
+// Between hosts there is a way for each rail. The proxy moves messages off a slow one.
 uint32_t CudaTransfers::ways_of(const CudaTransfer& transfer) const {
   const bool far = device_.is_far(transfer.peer);
   const int most = far ? rails_ : std::clamp(kMaxWaysOfARank / std::max(ranks_ - 1, 1), 1, kMaxWays);
@@ -112,7 +112,7 @@ uint32_t CudaTransfers::ways_of(const CudaTransfer& transfer) const {
 Connection CudaTransfers::connection_of(const CudaTransfer& transfer, uint32_t way) const {
   const bool far = device_.is_far(transfer.peer);
   const auto rail = static_cast<int16_t>(far ? way : 0);
-  const auto channel = static_cast<int16_t>(kTransferChannel + (far ? 0 : static_cast<int>(way)));
+  const auto channel = static_cast<int16_t>(kTransferChannel + way);
   return {transfer.peer, transfer.sends, rail, channel};
 }
 
@@ -184,7 +184,9 @@ Status CudaTransfers::fill(const std::vector<CudaTransfer>& transfers, Filled& f
       if (!link.ok()) return link.status();
       ProxyEnd* const end = device_.proxy_end(connection);
       if (end != nullptr) filled.proxied.push_back({end, messages_of(queue, way)});
-      lanes.push_back({*link, first, static_cast<uint32_t>(flat.size()), way, key.first ? 1u : 0u});
+      lanes.push_back({*link, first, static_cast<uint32_t>(flat.size()), way,
+                       key.first ? device::U16{1} : device::U16{0},
+                       end != nullptr && end->moves_slots() ? device::U16{1} : device::U16{0}});
     }
   }
   device::TransferRequest& request = filled.request;

@@ -13,15 +13,17 @@ namespace theseus {
 
 // Held until it is removed, and by the requests that use it.
 struct RegisteredBuffer {
-  std::shared_ptr<Loan> loan;
-  DeviceMemory views;  // empty until all peers have mapped the buffer
+  size_t bytes = 0;
+  std::shared_ptr<Loan> loan;             // null: the rank is alone on its host
+  std::shared_ptr<const void> with_nics;  // ends their registration; null: all ranks are on one host
+  DeviceMemory views;                     // empty until all peers have mapped the buffer
 };
 
 class RegisteredBuffers {
  public:
-  // `device` outlives this object. `loans`: null if the ranks cannot read each other's memory.
-  RegisteredBuffers(CudaDevice& device, std::unique_ptr<BufferLoans> loans)
-      : device_(device), loans_(std::move(loans)) {}
+  // `device` outlives this object. `loans`: for the other ranks of the host; null if there are none.
+  RegisteredBuffers(CudaDevice& device, int ranks, std::unique_ptr<BufferLoans> loans)
+      : device_(device), ranks_(ranks), loans_(std::move(loans)) {}
 
   // False if the buffer's data will keep going through slots; the log says why.
   bool add(const void* data, size_t bytes);
@@ -29,11 +31,14 @@ class RegisteredBuffers {
   void remove(const void* data);
   // Serves the peers' registrations. Call before launches, but not between those of one.
   void poll();
-  // The buffer that holds these bytes, if all peers can read it.
+  // The buffer that holds these bytes, if all peers and the NICs can read it.
   std::shared_ptr<RegisteredBuffer> find(const void* data, size_t bytes);
 
  private:
+  Status lend(const void* data, RegisteredBuffer& buffer);
+
   CudaDevice& device_;
+  const int ranks_;
   const std::unique_ptr<BufferLoans> loans_;
   std::multimap<const void*, std::shared_ptr<RegisteredBuffer>> buffers_;  // by start
   uint64_t next_poll_ns_ = 0;

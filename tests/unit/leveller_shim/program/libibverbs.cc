@@ -129,6 +129,8 @@ class Device {
     const auto add = [this](const std::string& name, int network, int rail, int host) {
       Nic& nic = nics.emplace_back();
       name.copy(nic.name, sizeof nic.name - 1);
+      if (const char* const sysfs = std::getenv("VERBS_SYSFS"))
+        (sysfs + ("/" + name)).copy(nic.ibdev_path, sizeof nic.ibdev_path - 1);
       nic.gid.raw[10] = nic.gid.raw[11] = 0xff;
       nic.gid.raw[12] = static_cast<uint8_t>(network);
       nic.gid.raw[13] = static_cast<uint8_t>(rail);
