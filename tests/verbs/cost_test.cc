@@ -10,7 +10,9 @@ namespace theseus {
   return port.post_reference(data, bytes) && links.progress().ok();
 }
 
-[[gnu::noinline]] bool counted_send_rest(MultiRail& links) { return links.progress().ok(); }
+[[gnu::noinline]] bool counted_send_rest(MultiRail& links, SendPort& port) {
+  return port.released() <= port.posted() && links.progress().ok();
+}
 
 [[gnu::noinline]] void counted_receive_into(RecvPort& port, void* data, size_t bytes) { port.post_buffer(data, bytes); }
 
@@ -77,7 +79,7 @@ TEST(VerbsCost, AMessageNeedsOneCallAtEachEndForEachWrite) {
     for (size_t writes = 1; !counted_receive(recv, bytes); ++writes) {
       ASSERT_LE(writes, bytes / verbs::kShortWriteBytes);
       EMULATOR(emulated_verbs_deliver)();
-      ASSERT_TRUE(counted_send_rest(*world.ranks[0]));
+      ASSERT_TRUE(counted_send_rest(*world.ranks[0], send));
       EMULATOR(emulated_verbs_deliver)();
     }
     EMULATOR(emulated_verbs_deliver)();

@@ -221,22 +221,28 @@ void StreamSender::choose_lane() {
 }
 
 void StreamSender::post_writes() {
+  const uint64_t end = sendable_end();
+  if (sent_ >= end) return;
   auto borrowed = borrowed_.begin();
-  while (lane_ != 0 && sent_ < sendable_end() && writes_in_flight_ < kWritesInFlight) {
-    uint64_t bytes = std::min<uint64_t>({sendable_end() - sent_, ring_->run_from(sent_), longest_write_});
-    abi::Segment from{reinterpret_cast<uintptr_t>(ring_->at(sent_)), 0, ring_->registration().local_key()};
+  while (lane_ != 0 && sent_ < end && writes_in_flight_ < kWritesInFlight) {
     while (borrowed != borrowed_.end() && borrowed->range.end <= sent_) ++borrowed;
-    if (borrowed != borrowed_.end() && borrowed->range.begin > sent_) {
-      bytes = std::min(bytes, borrowed->range.begin - sent_);
-    } else if (borrowed != borrowed_.end()) {
-      bytes = std::min(bytes, borrowed->range.end - sent_);
-      from = {reinterpret_cast<uintptr_t>(borrowed->memory.data) + (sent_ - borrowed->range.begin), 0,
-              RailRegistrations::of(borrowed->memory, route_.rail).local_key()};
-    }
-    const Placements::Target target = placements_.target_of(sent_, bytes);
+    const bool is_borrowed = borrowed != borrowed_.end() && borrowed->range.begin <= sent_;
+    const uint64_t source_end = borrowed == borrowed_.end() ? end
+                                : is_borrowed               ? borrowed->range.end
+                                                            : borrowed->range.begin;
+    const uint64_t until_wrap = ring_->run_from(sent_);
+    // Only a write from the caller's memory to an offered buffer touches neither ring.
+    const uint64_t most =
+        std::min({uint64_t{longest_write_}, end - sent_, source_end - sent_, is_borrowed ? UINT64_MAX : until_wrap});
+    const Placements::Target target = placements_.target_of(sent_, most);
     if (target.bytes == 0) return;
-    from.length = static_cast<uint32_t>(target.bytes);
-    post(from, target);
+    const auto bytes = static_cast<uint32_t>(target.address != 0 ? target.bytes : std::min(target.bytes, until_wrap));
+    if (is_borrowed) {
+      const uintptr_t from = reinterpret_cast<uintptr_t>(borrowed->memory.data) + (sent_ - borrowed->range.begin);
+      post({from, bytes, RailRegistrations::of(borrowed->memory, route_.rail).local_key()}, target);
+    } else {
+      post({reinterpret_cast<uintptr_t>(ring_->at(sent_)), bytes, ring_->registration().local_key()}, target);
+    }
   }
 }
 
@@ -553,10 +559,11 @@ double StreamSender::delivery_rate() {
 }
 
 // The limit follows the rail's measured speed, so writes grow beyond kShortWriteBytes only on a fast one.
+// The longest are for GPUs, whose other connections keep the link busy.
 void StreamSender::limit_undelivered(size_t bytes) {
   const std::lock_guard lock(mutex_);
   most_undelivered_ = std::max(bytes, kShortWriteBytes);
-  longest_write_ = std::min(most_undelivered_, ring_->size()) / kWritesInAWindow;
+  longest_write_ = most_undelivered_ >= ring_->size() ? ring_->size() / 2 : most_undelivered_ / kWritesInAWindow;
 }
 
 // What is posted cannot be overtaken either, so room() allows as much again for that.
