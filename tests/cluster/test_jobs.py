@@ -220,6 +220,26 @@ def test_caps_in_the_middle_change_no_result() -> None:
         assert done == [f"done {turn}" for turn in range(16)]
 
 
+def test_exec_runs_a_command_on_a_host() -> None:
+    """It sees that host's addresses, reads the caller's input, is no rank, and passes its exit status on."""
+    name = f"exec-{os.getpid()}"
+    command = [*python("from theseus_py.cli import main; main()"), "testbed", "exec", "--name", name, "--host"]
+    code = "import os, socket; socket.socket().bind((input(), 0)); print(os.environ.get('RANK')); exit(7)"
+    with Testbed.up(name, Shape(hosts=2, nics=1)) as bed:
+        try:
+            there, absent = (
+                subprocess.run(
+                    [*command, host, "--", *python(code)], input=bed.shape.address(1, 0), capture_output=True, text=True
+                )
+                for host in "12"
+            )
+        finally:
+            bed.down()
+    assert (there.returncode, there.stdout) == (7, "None\n"), there.stderr
+    assert absent.returncode == 2
+    assert "host 2" in absent.stderr
+
+
 def test_ctrl_c_ends_the_job_of_the_command() -> None:
     """`theseus testbed run` on SIGINT, and on SIGKILL: no rank stays, the testbed does."""
     name = f"test-{os.getpid()}"

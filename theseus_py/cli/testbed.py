@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -17,12 +18,16 @@ if TYPE_CHECKING:
 app = typer.Typer(name="testbed", help="Clusters on this machine, with NICs that can be capped.", no_args_is_help=True)
 Name = Annotated[str, typer.Option("--name", help="Name of the testbed.", metavar="NAME")]
 
+_INTERRUPT_SECONDS = 2.0  # for a command to restore the terminal, before it is killed
+
 
 def register(parent: typer.Typer) -> None:
     """Adds the command group."""
     for command in (up, cap, status, down):
         app.command()(command)
-    app.command("run", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})(run)
+    ends_in_a_command = {"ignore_unknown_options": True, "allow_interspersed_args": False}
+    app.command("run", context_settings=ends_in_a_command)(run)
+    app.command("exec", context_settings=ends_in_a_command)(execute)
     parent.add_typer(app)
 
 
@@ -74,6 +79,29 @@ def run(
     with _attach(name) as bed:
         chosen = None if hosts is None else _numbers(hosts)
         bed.launch(command, hosts=chosen, ranks_per_host=ranks_per_host, own_nics=own_nics).wait()
+
+
+def execute(
+    command: Annotated[list[str], typer.Argument(help="The program and its arguments.", metavar="CMD...")],
+    host: Annotated[int, typer.Option("--host", help="The host's number, from 0.")] = 0,
+    name: Name = "default",
+) -> None:
+    """Run one command on a host, such as `theseus top`, which finds only its own host's agents.
+
+    The command gets this shell's environment, input and output, and its exit status is passed on.
+    """
+    from theseus_py.testbed.job import host_environment
+
+    with _attach(name) as bed:
+        process = bed.start(host, command, environment=host_environment(), stdin=0)
+        try:
+            status = process.wait()
+        except KeyboardInterrupt:  # it has a session of its own, which the terminal does not signal
+            process.send_signal(signal.SIGINT)
+            with suppress(TimeoutError):
+                process.wait(_INTERRUPT_SECONDS)
+            raise
+    raise typer.Exit(status if status >= 0 else 128 - status)
 
 
 def cap(

@@ -73,13 +73,14 @@ class DaemonClient:
         descriptors: Mapping[str, int] | None = None,
         folder: str | None = None,
         user: str | None = None,
+        stdin: int | None = None,
     ) -> HostProcess:
         """Starts a command on a host and returns at once.
 
-        `environment` replaces this process's own. `stdout` and `stderr` are descriptors (default: this process's). Each
-        of `descriptors` is passed on, with its number in the environment variable of that name. In a testbed of
-        root's, the command can run as another `user`, with that user's HOME, USER and LOGNAME. Raises TestbedError if
-        the command cannot be started.
+        `environment` replaces this process's own. `stdout` and `stderr` are descriptors (default: this process's), as
+        is `stdin` (default: no input). Each of `descriptors` is passed on, with its number in the environment variable
+        of that name. In a testbed of root's, the command can run as another `user`, with that user's HOME, USER and
+        LOGNAME. Raises TestbedError if the command cannot be started.
         """
         named = dict(descriptors or {})
         message = {
@@ -92,7 +93,7 @@ class DaemonClient:
             "user": user,
         }
         output = [1 if stdout is None else stdout, 2 if stderr is None else stderr]
-        answer = self.ask(message, [*output, *named.values()])
+        answer = self.ask(message, [*output, *named.values(), *([] if stdin is None else [stdin])])
         return HostProcess(self, answer["pid"], host)
 
     def close(self) -> None:

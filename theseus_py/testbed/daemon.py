@@ -172,11 +172,12 @@ class TestbedDaemon:
         return {}
 
     def _start(self, client: _Client, message: wire.Message, descriptors: Sequence[int]) -> wire.Message:
-        """The first two descriptors are standard output and error; others go by the names of their variables."""
+        """The descriptors are standard output and error, one for each variable, and perhaps standard input."""
         host = message["host"]
         self._network.shape.check(host, 0)
         namespace = self._network.hosts[host]
-        passed = dict(zip(message["variables"], descriptors[2:], strict=True))
+        named = 2 + len(message["variables"])
+        passed = dict(zip(message["variables"], descriptors[2:named], strict=True))
         environment = {**message["environment"], **{name: str(number) for name, number in passed.items()}}
         account = self._account(message.get("user"))
         if account is not None:
@@ -196,7 +197,7 @@ class TestbedDaemon:
                 message["command"],
                 env=environment,
                 cwd=message["folder"],
-                stdin=subprocess.DEVNULL,
+                stdin=descriptors[named] if len(descriptors) > named else subprocess.DEVNULL,
                 stdout=descriptors[0],
                 stderr=descriptors[1],
                 pass_fds=tuple(passed.values()),

@@ -25,6 +25,11 @@ class JobFailed(RankFailed):
     """A rank exited with an error. `rank` is the first that did, `reason` one sentence, `output` its last lines."""
 
 
+def host_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Returns this process's environment and `extra`, without the settings that do not hold on a host."""
+    return {name: value for name, value in {**os.environ, **(extra or {})}.items() if name not in _DROPPED}
+
+
 def rank_environments(
     shape: Shape,
     hosts: Sequence[int],
@@ -38,7 +43,7 @@ def rank_environments(
     Rank 0 is reached over the management network, and control messages go there; data goes over the NICs. The network
     namespace is the host's identity, so no THESEUS_HOST is set. `number` keeps the ports of a testbed's jobs apart.
     """
-    base = {name: value for name, value in {**os.environ, **extra}.items() if name not in _DROPPED}
+    base = host_environment(extra)
     base.setdefault("OMP_NUM_THREADS", "1")
     base.setdefault("PYTHONUNBUFFERED", "1")
     base.setdefault("THESEUS_JOB_ID", setting("THESEUS_JOB_ID") or f"job-{secrets.token_hex(4)}")
