@@ -19,6 +19,7 @@ from theseus_py.cli import (
     explain,
     info,
     perf,
+    report,
     run,
     sched,
     status,
@@ -33,7 +34,7 @@ app = new_app(
     "The settings that most jobs need, if any: THESEUS_NICS, THESEUS_DEVICE, THESEUS_JOB_ID, THESEUS_TIMEOUT, "
     "THESEUS_TUNE and THESEUS_DETERMINISTIC. 'theseus env' shows the values of all settings.",
 )
-_FIRST = (run, status, diagnose, perf)
+_FIRST = (run, status, diagnose, report, perf)
 _OTHERS = "More commands"
 for command in (*_FIRST, demo, check, sched, anytime, attr, top, agent, testbed, topo, info, env, explain):
     command.register(app)

@@ -15,6 +15,7 @@ from rich.text import Text
 from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import out, styled
 from theseus_py.cli.jobs import JobOption, agent_of
+from theseus_py.cli.report import serve
 
 _BAR = 8  # characters of a full bar
 
@@ -28,8 +29,16 @@ def top(
     job: JobOption = "",
     once: Annotated[bool, typer.Option("--once", help="Print one snapshot and exit.")] = False,
     seconds: Annotated[float, typer.Option("--seconds", help="Between two pictures.", min=0.1)] = 1.0,
+    web: Annotated[bool, typer.Option("--web", help="Serve the page of `theseus report`, live.")] = False,
+    address: Annotated[str, typer.Option("--address", help="For --web; it asks for no password.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option("--port", help="For --web; 0: any free one.", min=0, max=65535)] = 0,
 ) -> None:
     """Watch a running job: NIC health and goodput, the contexts and schedules in use, and healing events."""
+    if web:
+        if once:
+            raise ValueError("--web and --once exclude each other; for one page, run: theseus report")
+        serve(job, address, port, seconds)
+        return
     rates = Rates()
     with agent_of(job) as agent:
         rates.take(agent.status())

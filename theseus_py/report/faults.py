@@ -1,0 +1,108 @@
+"""When each NIC was slow, from the events of a record. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from theseus_py.record import Event
+from theseus_py.report.reader import Record
+
+__all__ = ["Fault", "Period", "Span", "faults_of"]
+
+
+@dataclass
+class Fault:
+    """One time that a NIC was slow. An empty `nic` stands for all of its host's.
+
+    health: the latest; None: never measured
+    healed: when plans first avoided it
+    restored: False if it was still slow at `end`, which is then the end of the run
+    """
+
+    host: str
+    nic: str
+    begin: float
+    end: float = 0.0
+    health: float | None = None
+    healed: float | None = None
+    restored: bool = False
+
+
+@dataclass(frozen=True)
+class Span:
+    """A time in which one NIC was the job's slowest, at one health."""
+
+    begin: float
+    end: float
+    fault: Fault
+    health: float | None
+
+
+@dataclass
+class Period:
+    """A time in which some NIC was always slow. `restored`: the run went on after it."""
+
+    begin: float
+    end: float = 0.0
+    spans: list[Span] = field(default_factory=list)
+    healed: bool = False
+    restored: bool = False
+
+
+def faults_of(record: Record) -> tuple[list[Fault], list[Period]]:
+    """Returns the faults and the periods that they cover, both in the order of their beginning."""
+    sweep = _Sweep()
+    reruns = sorted(record.reruns, reverse=True)
+    for event in sorted(record.events, key=lambda each: each.time):
+        while reruns and reruns[-1] <= event.time:
+            sweep.end_run(reruns.pop())
+        sweep.take(event)
+    sweep.end_run(reruns[-1] if reruns else record.end)
+    return sweep.faults, sweep.periods
+
+
+class _Sweep:
+    def __init__(self) -> None:
+        self.faults: list[Fault] = []
+        self.periods: list[Period] = []
+        self._open: dict[tuple[str, str], Fault] = {}
+        self._now = 0.0
+
+    def take(self, event: Event) -> None:
+        if event.what == "slow" and event.host:
+            self._advance(event.time)
+            if not self._open:
+                self.periods.append(Period(event.time))
+            if (event.host, event.nic) not in self._open:
+                self.faults.append(Fault(event.host, event.nic, event.time))
+                self._open[event.host, event.nic] = self.faults[-1]
+            if event.health is not None:
+                self._open[event.host, event.nic].health = event.health
+        elif event.what == "healed":
+            for fault in self._meant_by(event):
+                fault.healed = event.time if fault.healed is None else fault.healed
+                self.periods[-1].healed = True
+        elif event.what == "restored":
+            self._close(self._meant_by(event), event.time, restored=True)
+
+    def end_run(self, time: float) -> None:
+        self._close(list(self._open.values()), time, restored=False)
+
+    def _meant_by(self, event: Event) -> list[Fault]:
+        if event.nic:
+            return [fault] if (fault := self._open.get((event.host, event.nic))) else []
+        return [fault for fault in self._open.values() if event.host in ("", fault.host)]
+
+    def _close(self, faults: list[Fault], time: float, *, restored: bool) -> None:
+        self._advance(time)
+        for fault in faults:
+            fault.end, fault.restored = time, restored
+            del self._open[fault.host, fault.nic]
+        if faults and not self._open:
+            self.periods[-1].end, self.periods[-1].restored = time, restored
+
+    def _advance(self, time: float) -> None:
+        if self._open and time > self._now:
+            worst = min(self._open.values(), key=lambda fault: 2.0 if fault.health is None else fault.health)
+            self.periods[-1].spans.append(Span(self._now, time, worst, worst.health))
+        self._now = time

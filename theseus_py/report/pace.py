@@ -1,0 +1,83 @@
+"""How fast the job went, from the samples of a record. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from theseus_py.report.reader import Record
+
+__all__ = ["Floats", "Pace", "Usual"]
+
+Floats = NDArray[np.float64]
+
+_GIGABYTE = 1e9
+
+
+@dataclass(frozen=True)
+class Usual:
+    """An ordinary step: its seconds, those that a rank waits, and the bytes that a host sends."""
+
+    seconds: float
+    waiting: float
+    host_bytes: float
+
+
+class Pace:
+    """The samples in the order of their times.
+
+    A record that mostly lacks the steps counts a gigabyte sent by each host as one; `counts_steps` is then False.
+    """
+
+    def __init__(self, record: Record) -> None:
+        rows = np.array(record.samples, np.float64).reshape(-1, 5)
+        rows = rows[np.argsort(rows[:, 0], kind="stable")]
+        known, sending = ~np.isnan(rows[:, 2]), rows[:, 4] > 0
+        self.counts_steps = bool(np.any(rows[:, 2] > 0) and 2 * np.sum(known & sending) >= np.sum(sending))
+        if self.counts_steps:
+            rows = rows[known]
+        self.end: Floats = rows[:, 0].copy()
+        self.seconds: Floats = rows[:, 1].copy()
+        self.steps: Floats = rows[:, 2].copy() if self.counts_steps else rows[:, 4] / _GIGABYTE
+        self.waiting: Floats = rows[:, 3].copy()
+        self.host_bytes: Floats = rows[:, 4].copy()
+        self.begin: Floats = np.maximum(self.end - self.seconds, np.concatenate(([0.0], self.end))[:-1])
+        self._knots = np.column_stack((self.begin, self.end)).ravel()
+        self._steps = _running(self.steps)
+        self._active = _running(self.seconds * ((self.steps > 0) | (self.waiting > 0) | (self.host_bytes > 0)))
+
+    def steps_between(self, begin: float, end: float) -> float:
+        """Returns the steps done in this time."""
+        return self._between(self._steps, begin, end)
+
+    def active_between(self, begin: float, end: float) -> float:
+        """Returns the seconds of this time in which the job communicated or waited. A pause does not count."""
+        return self._between(self._active, begin, end)
+
+    def _between(self, running: Floats, begin: float, end: float) -> float:
+        if not len(self.end):
+            return 0.0
+        first, last = np.interp((begin, end), self._knots, running)
+        return float(last - first)
+
+    def usual(self, chosen: NDArray[np.intp]) -> Usual | None:
+        """Returns the mean step of the chosen samples, or None if they have none.
+
+        Samples beyond a factor of two from the median are left out: start-up, checkpoints, a fault not yet found.
+        """
+        chosen = chosen[self.steps[chosen] > 0]
+        if not len(chosen):
+            return None
+        times = self.seconds[chosen] / self.steps[chosen]
+        median = np.sort(times)[(len(times) - 1) // 2]
+        chosen = chosen[(times <= 2 * median) & (times >= median / 2)]
+        steps = self.steps[chosen].sum()
+        return Usual(*(float(each[chosen].sum() / steps) for each in (self.seconds, self.waiting, self.host_bytes)))
+
+
+def _running(values: Floats) -> Floats:
+    """The sum so far, at the beginning and at the end of each sample."""
+    sums = np.concatenate(([0.0], np.cumsum(values)))
+    return np.column_stack((sums[:-1], sums[1:])).ravel()

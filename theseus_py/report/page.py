@@ -1,0 +1,174 @@
+"""The report as one HTML page that loads nothing else. Its lists have limits, so its size has one too."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Sequence
+from importlib.resources import files
+
+from theseus_py.record import Schedule
+from theseus_py.report import words
+from theseus_py.report.chart import chart_of
+from theseus_py.report.grid import FEW_HOSTS, grid_of
+from theseus_py.report.markup import Html, join, tag
+from theseus_py.report.saving import METHOD
+from theseus_py.report.summary import Summary
+
+__all__ = ["page_of"]
+
+_OPEN_ROWS = 8
+_MOST_ROWS = 2000
+
+
+def page_of(summary: Summary, refresh: float | None = None) -> str:
+    """Returns the page. With `refresh`, it fetches itself again after so many seconds; otherwise it has no script."""
+    policy, script = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'", Html()
+    if refresh is not None:
+        code = _asset("live.js")
+        digest = base64.b64encode(hashlib.sha256(code.encode()).digest()).decode()
+        policy += f"; script-src 'sha256-{digest}'; connect-src 'self'"
+        script = join([tag("div", "live", id="live", role="status"), tag("script", code, data_seconds=refresh)])
+    head = tag(
+        "head",
+        Html(f'<meta charset="utf-8"><meta http-equiv="Content-Security-Policy" content="{policy}">'),
+        Html('<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'),
+        tag("title", f"{words.name(summary.record.job)} · Theseus"),
+        tag("style", _asset("style.css")),
+    )
+    return f"<!doctype html>\n{tag('html', head, tag('body', _main(summary), script), lang='en')}\n"
+
+
+def _asset(name: str) -> Html:
+    return Html(files("theseus_py.report").joinpath(name).read_text(encoding="utf-8"))
+
+
+def _main(summary: Summary) -> Html:
+    record = summary.record
+    hosts, waits = (
+        _section("Hosts and NICs", grid_of(summary)),
+        _section("Ranks that others waited for", _waits(summary)),
+    )
+    beside = len(record.hosts) <= FEW_HOSTS and all(len(host.nics) <= 4 for host in record.hosts.values())
+    header = tag(
+        "header",
+        tag("p.job", "Theseus report on job ", tag("b", words.name(record.job))),
+        tag("h1", summary.headline()),
+        tag("p.quiet", " · ".join(summary.facts())),
+    )
+    return tag(
+        "main",
+        header,
+        *([tag("ul.notes", *(tag("li", note) for note in summary.notes()))] if summary.notes() else []),
+        _figures(summary),
+        *([_section("What to repair", _repairs(summary))] if summary.repairs else []),
+        _section("Step time" if summary.pace.counts_steps else "Time to send 1 GB from each host", chart_of(summary)),
+        tag("div.pair", hosts, waits) if beside else join([hosts, waits]),
+        _section("Schedules and libraries, as last used", _schedules(record.schedules)),
+        _section("Events", _events(summary)),
+        tag(
+            "footer",
+            tag("p", tag("b", "How the time saved is estimated. "), METHOD),
+            tag("p", f"Recorded on {words.name(record.writer)}. Times are in {words.moment(record.begin, '%Z')}."),
+            id="method",
+        ),
+    )
+
+
+def _section(title: str, content: Html) -> Html:
+    return tag("section", tag("h2", title), content)
+
+
+def _figures(summary: Summary) -> Html:
+    def figure(kind: str, label: str, value: str, remark: str) -> Html:
+        return tag(f"div.figure.{kind}", tag("span", label), tag("strong", value), tag("small", remark))
+
+    usual, pace = summary.usual, summary.pace
+    step = ("not known", "the record counts no steps")
+    if usual is not None and pace.counts_steps:
+        step = (words.duration(usual.seconds), f"over {pace.steps.sum():,.0f} steps")
+    urgent = sum(repair.urgent for repair in summary.repairs)
+    slow = sum(period.end - period.begin for period in summary.periods)
+    share = f"{words.percent(slow / summary.seconds)} of the run" if slow else "none was found"
+    recovered = len(summary.by_nic) - urgent
+    label = join(["Time saved, ", tag("a", "an estimate", href="#method")])
+    return tag(
+        "div.figures",
+        figure("good" if summary.saving.seconds else "plain", label, *summary.saved()),
+        figure("bad" if urgent else "plain", "NICs still slow", f"{urgent:,}", f"{recovered:,} slow and recovered"),
+        figure("plain", "Time with a slow NIC", words.duration(slow), share),
+        figure("plain", "Usual step time", *step),
+    )
+
+
+def _table(name: str, headings: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Html:
+    """The first rows, and the others behind a fold. `total` counts also those that did not fit into `rows`."""
+
+    def table(part: Sequence[Sequence[str]], head: Sequence[str]) -> Html:
+        lines = [tag("tr", *(tag("th", each) for each in head))] if head else []
+        return tag(f"table.{name}", *lines, *(tag("tr", *(tag("td", cell) for cell in row)) for row in part))
+
+    if total <= _OPEN_ROWS + 2:
+        return table(rows, headings)
+    label = f"{len(rows) - _OPEN_ROWS:,} more"
+    if total > len(rows):
+        label += f"; another {total - len(rows):,} are only in the record"
+    fold = tag("details", tag("summary", label), table(rows[_OPEN_ROWS:], ()), id=name)
+    return join([table(rows[:_OPEN_ROWS], headings), fold])
+
+
+def _repairs(summary: Summary) -> Html:
+    rows = [
+        (
+            tag("span.badge.slow", "repair") if each.urgent else tag("span.badge.was", "check"),
+            each.subject,
+            each.finding,
+        )
+        for each in summary.repairs[:_MOST_ROWS]
+    ]
+    return _table("repairs", (), rows, len(summary.repairs))
+
+
+def _waits(summary: Summary) -> Html:
+    if not summary.waited_for:
+        return tag("p.quiet", "No rank kept the others waiting.")
+    # Bars are at least a tenth of the run long, so that a wait of no importance looks like one.
+    full = max(summary.waited_for[0][2], summary.seconds / 10)
+    rows = [
+        (
+            f"rank {rank}",
+            words.name(host),
+            tag("span.bar", style=f"width:{100 * seconds / full:.1f}%"),
+            words.duration(seconds),
+            words.percent(seconds / summary.seconds),
+        )
+        for rank, host, seconds in summary.waited_for[:_MOST_ROWS]
+    ]
+    return _table("waits", ("Rank", "Host", "", "Waited", "Of run"), rows, len(summary.waited_for))
+
+
+def _schedules(schedules: Sequence[Schedule]) -> Html:
+    if not schedules:
+        return tag("p.quiet", "The record names no schedules.")
+    rows = [
+        (
+            f"{words.name(row.communicator)} ({words.count(row.ranks, 'rank')})",
+            words.name(row.collective),
+            " to ".join(dict.fromkeys(map(words.size, (row.from_bytes, row.to_bytes)))),
+            tag("code", words.name(row.schedule)),
+            "NCCL" if row.library == "nccl" else "Theseus",
+        )
+        for row in sorted(schedules, key=lambda row: (-row.ranks, row.communicator, -row.to_bytes))[:_MOST_ROWS]
+    ]
+    return _table("schedules", ("Communicator", "Collective", "Sizes", "Schedule", "Library"), rows, len(schedules))
+
+
+def _events(summary: Summary) -> Html:
+    events = sorted(summary.record.events, key=lambda event: event.time)
+    if not events:
+        return tag("p.quiet", "Nothing happened.")
+    rows = [
+        (words.moment(event.time), tag(f"span.kind.{event.what}", event.what), words.name(event.text, 400))
+        for event in reversed(events[-_MOST_ROWS:])
+    ]
+    return _table("events", ("Newest first", "Kind", "What the job printed"), rows, len(events))

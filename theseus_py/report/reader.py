@@ -1,0 +1,290 @@
+"""Reads a job's record, also while it grows. A line that cannot be used is left out, and the report says so."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from array import array
+from collections import defaultdict
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import get_args
+
+import msgspec
+
+from theseus_common.files import decode_text, naming, unicode_encoding
+from theseus_py.record import VERSION, AnyLine, End, Event, Header, Host, Hosts, Sample, Schedule, Schedules
+
+__all__ = ["Reader", "Record", "newest_record", "read"]
+
+_CHUNK_BYTES = 1 << 20
+_LONGEST_LINE = 16 << 20  # characters; the hosts of the largest job need a tenth of it
+_YEAR = 366 * 86400.0
+_LAST_TIME = 2.0**33  # the year 2242; a time in milliseconds is beyond it
+_LARGEST = 2.0**63
+_LINE_END = re.compile(r"\r\n|\r|\n")
+_KINDS = {kind.__struct_config__.tag for kind in get_args(AnyLine)}
+_NOT_A_RECORD = "it is not the record of a job, whose first line is a header"
+
+_decode = msgspec.json.Decoder(AnyLine).decode
+
+
+class _Outline(msgspec.Struct):
+    """What every version's lines have."""
+
+    kind: str
+    version: object = None
+
+
+@dataclass
+class Record:
+    """What has been read.
+
+    samples: time, seconds, steps (NaN: not known), waiting and host_bytes of one sample after the other
+    waited_for: seconds by rank and host
+    restarts: when an agent began again
+    reruns: when the job began again after its end
+    left_out: by reason, the first line and the number of lines
+    """
+
+    job: str = ""
+    writer: str = ""
+    begin: float = 0.0
+    end: float = 0.0
+    ended: bool = False
+    hosts: dict[str, Host] = field(default_factory=dict)  # also those that have left
+    present: set[str] = field(default_factory=set)
+    events: list[Event] = field(default_factory=list)
+    samples: array[float] = field(default_factory=lambda: array("d"))
+    waited_for: defaultdict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
+    schedules: tuple[Schedule, ...] = ()
+    restarts: list[float] = field(default_factory=list)
+    reruns: list[float] = field(default_factory=list)
+    left_out: dict[str, tuple[int, int]] = field(default_factory=dict)
+    torn: bool = False
+
+
+class Reader:
+    """Follows one file."""
+
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self._start_over(None)
+
+    def _start_over(self, identity: tuple[int, int] | None) -> None:
+        self._identity, self._offset, self._number, self._rest = identity, 0, 0, ""
+        self._decoder: codecs.IncrementalDecoder | None = None
+        self._record = Record()
+        self._seen: set[float | Event] = set()
+        self._has_header = False
+
+    def read(self) -> Record:
+        """Reads what is new, and returns the whole record. Raises ValueError and OSError."""
+        try:
+            with naming(self.file):
+                self._read_on()
+        except ValueError:
+            self._start_over(None)  # so that the next call fails alike, instead of going on behind the bad line
+            raise
+        return self._record
+
+    def _read_on(self) -> None:
+        with self.file.open("rb") as stream:
+            status = os.fstat(stream.fileno())
+            if (status.st_dev, status.st_ino) != self._identity or status.st_size < self._offset:
+                self._start_over((status.st_dev, status.st_ino))
+            if self._offset:
+                stream.seek(self._offset)
+            while data := stream.read(_CHUNK_BYTES):
+                self._offset += len(data)
+                self._take_bytes(data)
+        if _outline(self._rest) is not None:  # whole, though without a line end
+            self._take_text(self._rest, self._number + 1)
+            self._rest = ""
+        self._record.torn = bool(self._rest.strip())
+        if not self._has_header:
+            raise ValueError(_NOT_A_RECORD if self._record.torn else "it is empty")
+
+    def _take_bytes(self, data: bytes) -> None:
+        if self._decoder is None:
+            _refuse_archives(data)
+            # Undecodable bytes become lone surrogates, which spoil only their own line.
+            encoding = unicode_encoding(data)
+            errors = "surrogateescape" if encoding == "utf-8-sig" else "strict"
+            self._decoder = codecs.getincrementaldecoder(encoding)(errors)
+        text = self._rest + self._decoder.decode(data)
+        *lines, self._rest = _LINE_END.split(text) if "\r" in text else text.split("\n")
+        for line in lines:
+            self._number += 1
+            self._take_text(line, self._number)
+        if len(self._rest) > _LONGEST_LINE:
+            raise ValueError(f"line {self._number + 1} is longer than the limit of {_LONGEST_LINE >> 20} MiB")
+
+    def _take_text(self, text: str, number: int) -> None:
+        try:
+            line = _decode(text)
+        except (ValueError, msgspec.DecodeError, RecursionError) as error:
+            if text.startswith("\ufeff"):  # files that were joined
+                self._take_text(text.lstrip("\ufeff"), number)
+            elif text.strip():
+                self._leave_out(_why_unreadable(text, error), number)
+            return
+        if isinstance(line, Header):
+            _check_version(line.version)
+        if reason := _why_absurd(line, self._record.end if self._has_header else line.time):
+            self._leave_out(reason, number)
+        elif not self._has_header and not isinstance(line, Header):
+            raise ValueError(_NOT_A_RECORD)
+        elif self._is_repeated(line):
+            self._leave_out("it repeats an earlier line", number)
+        else:
+            self._take(line, number)
+
+    def _leave_out(self, reason: str, number: int) -> None:
+        if not self._has_header:
+            raise ValueError(f"{_NOT_A_RECORD}: line {number}: {reason}")
+        first, count = self._record.left_out.get(reason, (number, 0))
+        self._record.left_out[reason] = (first, count + 1)
+
+    def _is_repeated(self, line: AnyLine) -> bool:
+        if not isinstance(line, (Sample, Event)):
+            return False
+        before = len(self._seen)
+        self._seen.add(line.time if isinstance(line, Sample) else line)
+        return len(self._seen) == before
+
+    def _take(self, line: AnyLine, number: int) -> None:
+        record = self._record
+        if isinstance(line, Sample):
+            steps = float("nan") if line.steps is None else line.steps
+            record.samples.extend((line.time, line.seconds, steps, line.waiting, line.host_bytes))
+            record.begin = min(record.begin, line.time - line.seconds)
+            for rank, host, seconds in line.waited_for:
+                record.waited_for[rank, host] += seconds
+        elif isinstance(line, Event):
+            record.events.append(line)
+        elif isinstance(line, Hosts):
+            record.hosts |= {host.name: host for host in line.hosts}
+            record.present = {host.name for host in line.hosts}
+        elif isinstance(line, Schedules):
+            record.schedules = line.schedules or record.schedules  # a job that ends has none
+        elif isinstance(line, Header):
+            self._take_header(line, number)
+        record.ended = isinstance(line, End) or (record.ended and not isinstance(line, (Header, Sample)))
+        record.begin, record.end = min(record.begin, line.time), max(record.end, line.time)
+
+    def _take_header(self, header: Header, number: int) -> None:
+        record = self._record
+        if not self._has_header:
+            record.job, record.writer, record.begin = header.job, header.host, header.time
+            self._has_header = True
+        elif (header.job, header.host) != (record.job, record.writer):
+            raise ValueError(
+                f"line {number} begins another record, of job {header.job[:80]!r} by host {header.host[:80]!r}: "
+                "give each its own file"
+            )
+        else:
+            (record.reruns if record.ended else record.restarts).append(header.time)
+
+
+def read(file: Path) -> Record:
+    """Returns the record in a file. Raises ValueError and OSError."""
+    return Reader(file).read()
+
+
+def newest_record(folder: Path, job: str = "") -> Path:
+    """Returns the record in `folder` that was written last, of `job` or of any. Raises ValueError if there is none."""
+    jobs = []
+    for file in sorted(folder.glob("*.jsonl"), key=_written, reverse=True):
+        name = _job_of(file)
+        if name is not None and job in ("", name):
+            return file
+        jobs += [] if name is None else [name]
+    if not jobs:
+        raise ValueError(f"{folder} (THESEUS_RECORD_DIR) has no record: name a file, or run this where the job ran")
+    newest = ", ".join(repr(name[:80]) for name in list(dict.fromkeys(jobs))[:5])
+    raise ValueError(f"{folder} (THESEUS_RECORD_DIR) has no record of job {job!r}; the newest are of {newest}")
+
+
+class _Named(msgspec.Struct):
+    job: str
+
+
+def _job_of(file: Path) -> str | None:
+    """Also of a newer version's record: passing it over would report an older job instead."""
+    try:
+        with file.open("rb") as stream:
+            return msgspec.json.decode(stream.readline(1 << 16), type=_Named).job
+    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+        return None
+
+
+def _written(file: Path) -> float:
+    try:
+        return file.stat().st_mtime
+    except OSError:  # an agent has removed it meanwhile
+        return 0.0
+
+
+def _refuse_archives(start: bytes) -> None:
+    try:
+        decode_text(start[:64])
+    except ValueError as error:
+        if not str(error).startswith("line "):  # a character may be cut at the end
+            raise
+
+
+def _outline(text: str) -> _Outline | None:
+    try:
+        return msgspec.json.decode(text, type=_Outline)
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return None
+
+
+def _check_version(version: object) -> None:
+    if version != VERSION:
+        raise ValueError(
+            f"it is a record of version {version!r:.40}, and this Theseus reads version {VERSION}: "
+            "use the release that wrote it, or a newer one"
+        )
+
+
+def _why_unreadable(text: str, error: Exception) -> str:
+    """Raises ValueError for the header of another version, whose other fields may differ."""
+    outline = _outline(text)
+    if outline is None:
+        return "it is not UTF-8" if isinstance(error, UnicodeError) else "it is not a whole line of a record"
+    if outline.kind == "header":
+        _check_version(outline.version)
+    if outline.kind not in _KINDS:
+        return f"this Theseus does not know the kind {outline.kind[:40]!r}"
+    return f"its {outline.kind} cannot be read ({str(error)[:120]})"
+
+
+def _why_absurd(line: AnyLine, latest: float) -> str:
+    """Returns what is wrong with a line's numbers, or nothing."""
+    if not 0 <= line.time < _LAST_TIME:
+        return "its time is not in Unix seconds"
+    if abs(line.time - latest) > _YEAR:
+        return "its time is over a year away from the others"
+    numbers: list[float] = []
+    if isinstance(line, Sample):
+        if not 1e-6 <= line.seconds <= min(_YEAR, line.time):
+            return "its seconds are out of range"
+        if 0 < (line.steps or 0) < 1e-9 or 0 < line.host_bytes < 1e-9:
+            return "a number is too small"
+        numbers = [line.steps or 0, line.waiting, line.host_bytes]
+        for rank, _, seconds in line.waited_for:
+            numbers += (rank, seconds)
+    elif isinstance(line, Event):
+        if not 0 <= (line.health or 0) <= 1:
+            return "its health is not between 0 and 1"
+        numbers = [line.speed or 0, line.rank or 0]
+    elif isinstance(line, Hosts):
+        if len({host.name for host in line.hosts}) < len(line.hosts):
+            return "two of its hosts have the same name"
+        numbers = [each for host in line.hosts for each in (host.ranks, *(nic.speed for nic in host.nics))]
+    elif isinstance(line, Schedules):
+        numbers = [each for row in line.schedules for each in (row.ranks, row.from_bytes, row.to_bytes // 4)]
+    return "a number is negative or too large" if numbers and (min(numbers) < 0 or max(numbers) > _LARGEST) else ""

@@ -1,0 +1,109 @@
+"""Estimates the time that healing saved. Pure.
+
+*Without healing* means a fixed plan and no failover: each NIC of a host carries an equal share of its bytes, whatever
+its speed, and a step ends when the slowest NIC has carried its share. If that share takes w seconds on a healthy NIC, a
+step of t seconds takes t + w (1/h - 1) at health h. If computation hides the traffic perfectly it takes max(t, w/h),
+which gives the lower figure.
+
+A fault lasts for a time, not for a number of steps. So the job without healing runs beside the real one for as long as
+a NIC is slow, and falls behind. It then makes up the missing steps: at the healthy pace if the NIC was restored, and
+otherwise at the slow one. That time is the saving. Nothing here is fitted to a measurement.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from theseus_py.record import Host
+from theseus_py.report.faults import Period, Span
+from theseus_py.report.pace import Pace, Usual
+
+__all__ = ["METHOD", "Saving", "estimate"]
+
+METHOD = (
+    "Without healing means a fixed plan and no failover: every NIC of a host carries an equal share, and each step "
+    "waits for the slowest. The estimate takes a healthy step from before the fault, and stretches the time of that "
+    "share by the NIC's measured speed. The time saved is what such a job would need to make up the steps by which it "
+    "fell behind. The lower figure holds if computation hides all traffic. Only faults that were healed count."
+)
+
+_NEAREST = 64  # healthy samples that describe the job at the time of a fault
+
+
+@dataclass
+class Saving:
+    """The estimate, in seconds.
+
+    stalls: a NIC was dead at the end, so the job without healing would not have got this far; `seconds` then assumes
+        that the NIC was replaced at that moment
+    counted, unknown: healed periods with an estimate, and those that lack the measurements for one
+    step_times: begin, end and the seconds of a step without healing
+    """
+
+    seconds: float = 0.0
+    at_least: float = 0.0
+    stalls: bool = False
+    counted: int = 0
+    unknown: int = 0
+    step_times: list[tuple[float, float, float]] = field(default_factory=list)
+
+
+def estimate(periods: Sequence[Period], pace: Pace, hosts: Mapping[str, Host]) -> Saving:
+    """Returns the saving of all healed periods."""
+    saving = Saving()
+    healthy = np.flatnonzero(_is_healthy(periods, pace) & (pace.steps > 0))
+    healthy_ends = pace.end[healthy]
+    for period in periods:
+        if not period.healed or not period.spans:
+            continue
+        place = int(np.searchsorted(healthy_ends, period.begin, side="right"))
+        # A NIC that was slow throughout leaves only the healed steps, which are nearly as fast as healthy ones.
+        during = np.arange(*np.searchsorted(pace.end, (period.begin, period.end), side="right"))
+        usual = (
+            pace.usual(healthy[max(0, place - _NEAREST) : place])
+            or pace.usual(healthy[place : place + _NEAREST])
+            or pace.usual(during)
+        )
+        if usual is None or any(span.health is None for span in period.spans):
+            saving.unknown += 1
+        else:
+            _add(saving, period, pace, usual, hosts)
+    return saving
+
+
+def _is_healthy(periods: Sequence[Period], pace: Pace) -> np.ndarray:
+    """Whether each sample lies outside all periods."""
+    begun = np.searchsorted([period.begin for period in periods], pace.end, side="left")
+    over = np.searchsorted([period.end for period in periods], pace.begin, side="right")
+    return np.asarray(begun == over)
+
+
+def _add(saving: Saving, period: Period, pace: Pace, usual: Usual, hosts: Mapping[str, Host]) -> None:
+    serial, hidden = zip(*(_step_times(span, usual, hosts.get(span.fault.host)) for span in period.spans), strict=True)
+    active = [pace.active_between(span.begin, span.end) for span in period.spans]
+    steps = pace.steps_between(period.begin, period.end)
+
+    def to_make_up(times: Sequence[float]) -> float:
+        behind = steps - sum(seconds / step for seconds, step in zip(active, times, strict=True))
+        return max(0.0, behind) * (usual.seconds if period.restored or math.isinf(times[-1]) else times[-1])
+
+    saving.seconds += to_make_up(serial)
+    saving.at_least += to_make_up(hidden)
+    saving.stalls |= not period.restored and math.isinf(serial[-1]) and steps > 0
+    saving.counted += 1
+    saving.step_times += [(span.begin, span.end, step) for span, step in zip(period.spans, serial, strict=True)]
+
+
+def _step_times(span: Span, usual: Usual, host: Host | None) -> tuple[float, float]:
+    """The seconds of a step without healing: if computation hides none of the traffic, and if it hides all."""
+    nics = () if host is None else host.nics
+    speed = next((nic.speed for nic in nics if span.fault.nic in ("", nic.name)), 0.0)
+    # Where the NIC's speed is not known, the time that ranks wait stands for the time on the wire.
+    share = usual.host_bytes / len(nics) / speed if speed >= 1 else usual.waiting
+    share = min(share, usual.seconds)
+    slow = share / span.health if span.health else math.inf
+    return usual.seconds - share + slow, max(usual.seconds, slow)

@@ -1,0 +1,170 @@
+"""The conclusions from a record, in the words that the page and the text share. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+
+import numpy as np
+
+from theseus_py.record import Event
+from theseus_py.report import words
+from theseus_py.report.faults import Fault, faults_of
+from theseus_py.report.pace import Pace
+from theseus_py.report.reader import Record
+from theseus_py.report.saving import estimate
+
+__all__ = ["Repair", "Summary"]
+
+_REASONS_SHOWN = 8
+
+
+@dataclass(frozen=True)
+class Repair:
+    """Something for an operator to look at. `urgent`: it had not recovered when the record ended."""
+
+    subject: str
+    finding: str
+    urgent: bool
+
+
+class Summary:
+    """Everything that the report says. `waited_for` has rank, host and seconds, the longest first."""
+
+    def __init__(self, record: Record) -> None:
+        self.record = record
+        self.pace = Pace(record)
+        self.faults, self.periods = faults_of(record)
+        self.saving = estimate(self.periods, self.pace, record.hosts)
+        self.usual = self.pace.usual(np.arange(len(self.pace.end)))
+        self.by_nic: dict[tuple[str, str], list[Fault]] = defaultdict(list)
+        for fault in self.faults:
+            self.by_nic[fault.host, fault.nic].append(fault)
+        self.repairs = self._nic_repairs() + _other_repairs(record.events)
+        waits = ((rank, host, seconds) for (rank, host), seconds in record.waited_for.items() if seconds > 0)
+        self.waited_for = sorted(waits, key=lambda each: -each[2])
+
+    @property
+    def seconds(self) -> float:
+        return self.record.end - self.record.begin
+
+    def is_slow(self, fault: Fault) -> bool:
+        """Whether the fault lasts to the end of the record."""
+        return not fault.restored and fault.end == self.record.end
+
+    def facts(self) -> list[str]:
+        """The job's size and time."""
+        record = self.record
+        hosts = [record.hosts[name] for name in record.present]
+        sizes = [
+            words.count(len(hosts), "host"),
+            words.count(sum(host.ranks for host in hosts), "rank"),
+            words.count(sum(len(host.nics) for host in hosts), "NIC"),
+        ]
+        return [
+            *([", ".join(sizes)] if hosts else []),
+            f"{words.duration(self.seconds)} from {words.moment(record.begin, '%Y-%m-%d %H:%M:%S %Z')}",
+            "ended" if record.ended else f"no end recorded by {words.moment(record.end)}",
+        ]
+
+    def headline(self) -> str:
+        """What happened, in a sentence or two."""
+        kinds = Counter(event.what for event in self.record.events)
+        nics, healed = len(self.by_nic), sum(fault.healed is not None for fault in self.faults)
+        if not nics:
+            said = "No NIC was found slow."
+        else:
+            subject = f"{nics:,} NICs were" if nics > 1 else f"{_nic_name(self.faults[0])} was"
+            if healed == len(self.faults):
+                said = f"{subject} slow, and the job healed around {'them' if nics > 1 else 'it'}."
+            elif healed:
+                said = f"{subject} slow, and the job healed {healed:,} of {len(self.faults):,} times."
+            else:
+                said = f"{subject} slow, and no plan avoided {'them' if nics > 1 else 'it'}."
+        if kinds["network"]:
+            said += " The network was slow."
+        if kinds["lost"]:
+            said += f" {words.count(kinds['lost'], 'rank')} died."
+        if kinds["warning"]:
+            said += f" There {'was' if kinds['warning'] == 1 else 'were'} {words.count(kinds['warning'], 'warning')}."
+        return said
+
+    def saved(self) -> tuple[str, str]:
+        """The time saved, and what qualifies it."""
+        saving = self.saving
+        if not saving.counted:
+            return (
+                ("not known", "the record lacks the measurements") if saving.unknown else ("none", "no NIC was healed")
+            )
+        figure = _rounded(saving.seconds)
+        if saving.stalls:
+            return f"over {figure}", "without healing, the job would be stuck on a dead NIC"
+        lacking = f"; without {words.count(saving.unknown, 'unmeasured fault')}" if saving.unknown else ""
+        return f"about {figure}", f"{_rounded(saving.at_least)} if computation hides all traffic{lacking}"
+
+    def notes(self) -> list[str]:
+        """What a reader must know about the file."""
+        record = self.record
+        notes = [
+            f"Line {first:,}{f' and {count - 1:,} more were' if count > 1 else ' was'} left out: {reason}."
+            for reason, (first, count) in record.left_out.items()
+        ]
+        if len(notes) > _REASONS_SHOWN:
+            more = sum(count for _, count in list(record.left_out.values())[_REASONS_SHOWN:])
+            notes[_REASONS_SHOWN:] = [f"Left out for other reasons: {words.count(more, 'line')}."]
+        if record.torn:
+            notes.append("The last line is incomplete, and was left out.")
+        if record.restarts:
+            times = words.count(len(record.restarts), "time")
+            notes.append(f"The recording agent restarted {times}; events may be missing there.")
+        if record.reruns:
+            notes.append(f"The record holds {len(record.reruns) + 1:,} runs of this job, and the report covers all.")
+        return notes
+
+    def _nic_repairs(self) -> list[Repair]:
+        def weight(faults: list[Fault]) -> tuple[bool, float]:
+            return not faults[-1].restored, sum(fault.end - fault.begin for fault in faults)
+
+        return [self._nic_repair(faults) for faults in sorted(self.by_nic.values(), key=weight, reverse=True)]
+
+    def _nic_repair(self, faults: list[Fault]) -> Repair:
+        last, total = faults[-1], words.duration(sum(fault.end - fault.begin for fault in faults))
+        level = "slow" if last.health is None else f"at {words.percent(last.health)} of its speed"
+        level = "dead" if last.health == 0 else level
+        since, times = words.moment(last.begin), f"slow {len(faults):,} times, for {total} in all"
+        if not last.restored:
+            finding = f"{level} since {since}" + (f"; {times}" if len(faults) > 1 else "")
+        elif len(faults) > 1:
+            finding = f"{times}; last {level}, from {since}"
+        else:
+            finding = f"was {level} for {total} from {since}, and recovered"
+        if last.healed is None and not last.restored:
+            finding += "; no plan avoids it"
+        return Repair(_nic_name(last), finding, not last.restored)
+
+
+def _nic_name(fault: Fault) -> str:
+    return f"{words.name(fault.nic) or 'Every NIC'} of {words.name(fault.host)}"
+
+
+def _rounded(seconds: float) -> str:
+    """An estimate deserves two digits."""
+    for factor, unit in ((86400, "d"), (3600, "h"), (60, "min")):
+        if seconds >= 1.5 * factor:
+            return f"{float(f'{seconds / factor:.2g}'):g} {unit}"
+    return words.duration(float(f"{seconds:.2g}"))
+
+
+def _other_repairs(events: list[Event]) -> list[Repair]:
+    """The latest word on the network, on each host that lost ranks, and on each host with warnings."""
+    groups: dict[tuple[str, str], list[Event]] = defaultdict(list)
+    for event in events:
+        if event.what in ("network", "lost", "warning"):
+            groups[event.what, "" if event.what == "network" else event.host].append(event)
+    repairs = []
+    for (what, host), found in groups.items():
+        last = max(found, key=lambda event: event.time)
+        more = f" (the last of {len(found):,})" if len(found) > 1 else ""
+        subject = "The network" if what == "network" else words.name(host) or "The job"
+        repairs.append(Repair(subject, words.name(last.text, 300) + more, urgent=False))
+    return repairs

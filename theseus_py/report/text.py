@@ -1,0 +1,50 @@
+"""The report as a few lines for a terminal."""
+
+from __future__ import annotations
+
+from rich.text import Text
+
+from theseus_common.console import styled
+from theseus_py.report import words
+from theseus_py.report.summary import Summary
+
+__all__ = ["text_of"]
+
+_REPAIRS = 5
+_RANKS = 3
+_SCHEDULES = 4
+
+
+def text_of(summary: Summary) -> list[Text]:
+    """Returns the lines, what is wrong first."""
+    record, lines = summary.record, []
+
+    def add(label: str, text: str, style: str = "bold") -> None:
+        lines.append(styled((f"{label:<12}", style), words.printable(text)))
+
+    lines.append(styled((words.printable(summary.headline()), "bold")))
+    add("Job", f"{words.name(record.job)}: {'; '.join(summary.facts())}")
+    for repair in summary.repairs[:_REPAIRS]:
+        label, style = ("Repair", "bold red") if repair.urgent else ("Check", "bold yellow")
+        add(label, f"{repair.subject}: {repair.finding}", style)
+    if len(summary.repairs) > _REPAIRS:
+        add("", f"and {len(summary.repairs) - _REPAIRS:,} more on the page")
+    if summary.saving.counted or summary.saving.unknown:
+        figure, remark = summary.saved()
+        add("Time saved", f"{figure} ({remark})")
+        add("", "an estimate: healthy steps, stretched as a fixed plan without failover would wait for the slowest NIC")
+    if summary.usual is not None and summary.pace.counts_steps:
+        add("Step time", f"{words.duration(summary.usual.seconds)}, over {summary.pace.steps.sum():,.0f} steps")
+    if summary.waited_for:
+        ranks = (
+            f"rank {rank} on {words.name(host)} ({words.duration(seconds)})"
+            for rank, host, seconds in summary.waited_for[:_RANKS]
+        )
+        add("Waited for", ", ".join(ranks))
+    if record.schedules:
+        names = list(dict.fromkeys(f"{words.name(row.schedule)} ({row.library})" for row in record.schedules))
+        more = f" and {len(names) - _SCHEDULES:,} more" if len(names) > _SCHEDULES else ""
+        add("Schedules", ", ".join(names[:_SCHEDULES]) + more)
+    for note in summary.notes():
+        add("Note", note, "yellow")
+    return lines
