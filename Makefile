@@ -82,7 +82,7 @@ test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sampl
 test-all:  ## the same with the full matrices
 	@$(MAKE) test ALL=1
 
-test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters (RELEASES="oldest newest")
+test-torch: $(VENV)/.dev build  ## a short suite on releases of PyTorch, with both adapters; rewrites the guide's table (RELEASES="oldest newest")
 	@$(BIN)/python tests/torch/releases.py $(RELEASES)
 
 # The CUDA tests that are too large or too slow even for test-all. None of them needs a GPU.
@@ -164,6 +164,10 @@ build: $(VENV)/.tools  ## build the libraries and the Python extensions into the
 gtest:
 	@$(call apt_install,/usr/include/gtest/gtest.h:libgtest-dev /usr/include/infiniband/verbs.h:libibverbs-dev)
 
+test-services:  ## as root, install Slurm, Prometheus, systemd's tools and Chromium; without them, make test skips their tests
+	@$(call apt_install,/usr/sbin/slurmctld:slurmctld /usr/sbin/slurmd:slurmd /usr/bin/sbatch:slurm-client \
+	  /usr/bin/promtool:prometheus /usr/bin/systemd-analyze:systemd /usr/bin/chromium:chromium)
+
 tests-build: gtest build
 	@$(BIN)/cmake $(BUILD) >$(BUILD)/configure.log 2>&1 || { cat $(BUILD)/configure.log; exit 1; }
 	@grep 'left out' $(BUILD)/configure.log || true
@@ -186,7 +190,7 @@ test-wheel: $(WHEEL_VENV)/.made  ## check the wheels in dist/: their symbols, a 
 asan:  ## run the C++ tests under AddressSanitizer and UBSan
 	@$(MAKE) sanitized SANITIZED=address,undefined
 
-tsan:  ## run the C++ tests under ThreadSanitizer
+tsan:  ## the same under ThreadSanitizer, without the single-threaded simulations (SANITIZED_TESTS="transport runtime")
 	@$(MAKE) sanitized SANITIZED=thread
 
 sanitized-build: $(VENV)/.tools gtest

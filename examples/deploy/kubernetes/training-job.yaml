@@ -1,0 +1,79 @@
+# A training job with one pod on each of two nodes. First:
+#   kubectl create secret generic train --from-file=join-secret=<(openssl rand -hex 32)
+apiVersion: v1
+kind: Service
+metadata:
+  name: train
+spec:
+  clusterIP: None # gives the first pod the name train-0.train
+  publishNotReadyAddresses: true
+  selector:
+    job-name: train
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: theseus-records
+spec:
+  accessModes: [ReadWriteMany]
+  resources:
+    requests:
+      storage: 1Gi
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: train
+spec:
+  completionMode: Indexed
+  completions: 2 # the same as parallelism and --nnodes
+  parallelism: 2
+  backoffLimit: 0
+  template:
+    spec:
+      restartPolicy: Never
+      subdomain: train
+      # The ranks see the node's NICs under their own names, and LEVELLER's agent sees the ranks.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  job-name: train
+      securityContext:
+        runAsUser: 1000
+        fsGroup: 1000
+      containers:
+        - name: train
+          image: theseus:0.1.0
+          command: [bash, -c]
+          # LEVELLER counts iterations in a file; it cannot read the container's output.
+          args:
+            - >-
+              exec theseus run --replace-gloo --
+              torchrun --nnodes 2 --nproc-per-node auto --node-rank "$JOB_COMPLETION_INDEX"
+              --master-addr train-0.train --master-port 29500
+              train.py --steps 1000
+              > >(tee "$THESEUS_RECORD_DIR/train-$JOB_COMPLETION_INDEX.log")
+          env:
+            - name: THESEUS_JOB_ID
+              value: train
+            - name: THESEUS_JOIN_SECRET
+              valueFrom:
+                secretKeyRef: {name: train, key: join-secret}
+            - name: THESEUS_RECORD_DIR
+              value: /records
+          resources:
+            limits:
+              nvidia.com/gpu: 8 # for RDMA, also name the resource of your device plugin
+          volumeMounts:
+            - {name: records, mountPath: /records}
+            - {name: shared-memory, mountPath: /dev/shm}
+      volumes:
+        - name: records
+          persistentVolumeClaim: {claimName: theseus-records}
+        - name: shared-memory # for NVIDIA's NCCL and PyTorch's data loaders
+          emptyDir: {medium: Memory}

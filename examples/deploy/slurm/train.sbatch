@@ -1,0 +1,24 @@
+#!/bin/bash
+# Runs an unchanged PyTorch script on Theseus, and leaves a report beside the job's output:
+#   sbatch --nodes 4 --gpus-per-node 8 train.sbatch SCRIPT [ITS ARGUMENTS]
+# Submit from a folder that all nodes share, with Theseus's environment activated.
+#SBATCH --job-name=train
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --exclusive
+set -euo pipefail
+: "${1:?name the training script: sbatch train.sbatch SCRIPT [ITS ARGUMENTS]}"
+
+export THESEUS_JOB_ID=$SLURM_JOB_NAME-$SLURM_JOB_ID
+export THESEUS_RECORD_DIR=$PWD/theseus-$SLURM_JOB_ID
+THESEUS_JOIN_SECRET=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
+export THESEUS_JOIN_SECRET
+
+# A job that fails or reaches its time limit gets a report too. The exit status stays the job's.
+trap 'theseus report --output "theseus-$SLURM_JOB_ID.html" || true' EXIT
+
+first_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
+# Since Slurm 22.05, srun does not inherit the job's CPUs for each task.
+srun --kill-on-bad-exit ${SLURM_CPUS_PER_TASK:+--cpus-per-task="$SLURM_CPUS_PER_TASK"} theseus run --replace-gloo -- \
+  torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
+  --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$first_node:$((20000 + SLURM_JOB_ID % 10000))" "$@"

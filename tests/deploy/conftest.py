@@ -1,0 +1,17 @@
+from __future__ import annotations
+
+import os
+
+import pytest
+from deploy.nodes import Nodes
+
+from theseus_py.testbed import Testbed, missing
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    """Two hosts with two NICs of 100 Mbit/s each."""
+    if os.geteuid() != 0 or [line for line in missing() if not line.startswith("strict priorities")]:
+        pytest.skip("the recipes need virtual hosts and several users: install pyroute2 and run as root")
+    with Testbed(hosts=2, nics=2, rate="100mbit") as bed:
+        yield Nodes(bed, tmp_path)

@@ -1,0 +1,72 @@
+"""Virtual hosts with host names that resolve, on which the recipes of examples/deploy run."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from theseus_py.testbed.bed import HostProcess
+from theseus_py.testbed.job import host_environment
+
+RECIPES = Path(__file__).resolve().parents[2] / "examples" / "deploy"
+PROGRAMS = Path(sys.executable).parent
+_ENTER = 'hostname "$1" && mount --bind "$2" /etc/hosts && shift 2 && exec "$@"'
+
+
+@dataclass
+class Started:
+    process: HostProcess
+    log: Path
+
+    def output(self):
+        return self.log.read_text(errors="replace")
+
+
+class Nodes:
+    """Host N of a testbed is called nodeN, and its name resolves to its first NIC."""
+
+    def __init__(self, bed, folder):
+        self.bed, self.folder = bed, folder
+        self.started = []
+        self._hosts = folder / "hosts"
+        self._hosts.write_text("127.0.0.1 localhost\n")
+        for host in range(bed.shape.hosts):
+            self.alias(host, f"node{host}")
+
+    def alias(self, host, name):
+        with self._hosts.open("a") as file:
+            file.write(f"{self.bed.shape.address(host, 0)} {name}\n")
+
+    def start(self, host, *command, environment=None):
+        log = self.folder / f"{len(self.started)}-node{host}.log"
+        path = f"{PROGRAMS}:{os.environ['PATH']}:/usr/sbin"
+        variables = host_environment({"PATH": path, "OMP_NUM_THREADS": "1", **(environment or {})})
+        named = ["unshare", "--uts", "sh", "-c", _ENTER, "sh", f"node{host}", str(self._hosts), *map(str, command)]
+        with log.open("w") as file:
+            process = self.bed.start(
+                host, named, environment=variables, stdout=file.fileno(), stderr=file.fileno(), folder=str(self.folder)
+            )
+        self.started.append(Started(process, log))
+        return self.started[-1]
+
+    def run(self, host, *command, environment=None):
+        """Returns the command's output, or None if it fails."""
+        started = self.start(host, *command, environment=environment)
+        return started.output() if started.process.wait(120) == 0 else None
+
+    def until(self, true, what):
+        deadline = time.monotonic() + 150
+        while not (found := true()):
+            logs = [*(each.log for each in self.started[:8] + self.started[8:][-1:]), *self.folder.glob("*.out")]
+            assert time.monotonic() < deadline, "\n".join([what, *(log.read_text()[-2000:] for log in logs)])
+            time.sleep(0.3)
+        return found
+
+
+def with_capabilities(names):
+    """The start of a command that has only these capabilities."""
+    kept = "".join(f",+{name.lower().removeprefix('cap_')}" for name in names)
+    return ["setpriv", "--no-new-privs", f"--bounding-set=-all{kept}"]

@@ -1,0 +1,99 @@
+"""The batch script on the real slurmctld and slurmd."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+from deploy.nodes import RECIPES
+
+pytestmark = pytest.mark.skipif(
+    not all(Path(each).exists() for each in ("/usr/sbin/slurmctld", "/usr/sbin/slurmd", "/usr/bin/sbatch")),
+    reason="Slurm is missing: install slurmctld, slurmd and slurm-client",
+)
+
+CONFIGURATION = """
+ClusterName=test
+SlurmctldHost=node0
+SlurmUser=root
+AuthType=auth/munge
+AuthInfo=socket={folder}/munge.socket
+StateSaveLocation={folder}/state
+SlurmctldPidFile={folder}/slurmctld.pid
+SlurmdPidFile={folder}/%n.pid
+SlurmdSpoolDir={folder}/%n
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+MpiDefault=none
+MailProg=/bin/true
+SchedulerParameters=batch_sched_delay=0
+SlurmdParameters=config_overrides
+NodeName=node[0-1] CPUs=1
+PartitionName=all Nodes=ALL Default=YES
+"""
+
+
+class Slurm:
+    def __init__(self, nodes):
+        self.nodes, folder = nodes, nodes.folder
+        (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder))
+        # The nodes' management network is no rail.
+        self.environment = {"SLURM_CONF": str(folder / "slurm.conf"), "NCCL_SOCKET_IFNAME": "^mgmt,lo"}
+        key = folder / "munge.key"
+        key.touch(0o600)
+        key.write_bytes(os.urandom(128))
+        files = (f"--{kind}-file={folder}/munge.{kind}" for kind in ("key", "pid", "seed"))
+        nodes.start(0, "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
+        nodes.until((folder / "munge.socket").exists, "munged does not start")
+        nodes.start(0, "slurmctld", "-D", environment=self.environment)
+        for host in (0, 1):
+            nodes.start(host, "slurmd", "-D", environment=self.environment)
+        nodes.until(lambda: self.run("sinfo", "--noheader", "--format=%D %t") == "2 idle\n", "the nodes are not idle")
+
+    def run(self, *command):
+        return self.nodes.run(0, *command, environment=self.environment)
+
+    def submit(self, *arguments):
+        return self.run("sbatch", "--parsable", RECIPES / "slurm/train.sbatch", *arguments).strip()
+
+    def output(self, job):
+        file = self.nodes.folder / f"slurm-{job}.out"
+        return file.read_text() if file.exists() else ""
+
+    def final_state(self, job):
+        def ended():
+            return re.search(r"JobState=(COMPLETED|FAILED|CANCELLED)", self.run("scontrol", "show", "job", job))
+
+        return self.nodes.until(ended, "the job does not end")[1]
+
+
+@pytest.fixture
+def slurm(nodes):
+    return Slurm(nodes)
+
+
+def test_the_state_of_a_job_is_its_scripts(slurm):
+    job = slurm.submit(RECIPES / "train.py", "--steps", "5")
+    assert slurm.final_state(job) == "COMPLETED", slurm.output(job)
+    assert "trained on 2 ranks" in slurm.output(job)
+    assert f"train-{job}" in (slurm.nodes.folder / f"theseus-{job}.html").read_text()
+
+    job = slurm.submit("missing.py")
+    assert slurm.final_state(job) == "FAILED", slurm.output(job)
+
+
+@pytest.mark.slow
+def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
+    nodes = slurm.nodes
+    job = slurm.submit(RECIPES / "train.py", "--steps", "100000")
+    nodes.until(lambda: "iter 15:" in slurm.output(job), "the job does not train")
+    nodes.bed.cap(1, 1, 0.1)
+    nic = nodes.bed.shape.interfaces()[1]
+    nodes.until(lambda: "healed" in slurm.output(job), "the job does not heal")
+    slurm.run("scancel", job)
+    assert slurm.final_state(job) == "CANCELLED"
+    summary = slurm.output(job).partition("CANCELLED")[2]
+    assert re.search(rf"[Rr]epair.*(node1.*{nic}|{nic}.*node1)", summary, re.DOTALL), slurm.output(job)
+    assert (nodes.folder / f"theseus-{job}.html").exists()
