@@ -242,10 +242,10 @@ def _outline(text: str) -> _Outline | None:
         return None
 
 
-def _check_version(version: object) -> None:
+def _check_version(version: int) -> None:
     if version != VERSION:
         raise ValueError(
-            f"it is a record of version {version!r:.40}, and this Theseus reads version {VERSION}: "
+            f"it is a record of version {version}, and this Theseus reads version {VERSION}: "
             "use the release that wrote it, or a newer one"
         )
 
@@ -255,7 +255,7 @@ def _why_unreadable(text: str, error: Exception) -> str:
     outline = _outline(text)
     if outline is None:
         return "it is not UTF-8" if isinstance(error, UnicodeError) else "it is not a whole line of a record"
-    if outline.kind == "header":
+    if outline.kind == "header" and isinstance(outline.version, int):
         _check_version(outline.version)
     if outline.kind not in _KINDS:
         return f"this Theseus does not know the kind {outline.kind[:40]!r}"

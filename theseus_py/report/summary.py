@@ -87,6 +87,8 @@ class Summary:
             said += f" {words.count(kinds['lost'], 'rank')} died."
         if kinds["warning"]:
             said += f" There {'was' if kinds['warning'] == 1 else 'were'} {words.count(kinds['warning'], 'warning')}."
+        if unread := sum(count for _, count in self.record.left_out.values()):
+            said += f" This leaves out {words.count(unread, 'line')} of the record."
         return said
 
     def saved(self) -> tuple[str, str]:

@@ -1,0 +1,62 @@
+"""The estimate of the time saved, and what to repair. A healthy step takes 1 s, a quarter of it on the wire."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from unit.report.records import BEGIN, opening, restored, samples, slow, summary_of
+
+from theseus_py.record import VERSION, AnyLine, End, Event, Header
+
+BEFORE = [*opening(), *samples(0, 10)]
+AGAIN = [End(BEGIN + 30), Header(BEGIN + 40, VERSION, "train", "a")]
+# At a health of 0.2, a step without healing takes 0.75 + 0.25 / 0.2 = 2 s, or 1.25 s if computation hides the traffic.
+CASES: dict[str, tuple[list[AnyLine], float, float]] = {
+    "slow to the end: 20 steps of 2 s": ([*BEFORE, *slow(10, 0.2), *samples(10, 30)], 20, 5),
+    "restored: 10 steps behind": ([*BEFORE, *slow(10, 0.2), *restored(30), *samples(10, 50)], 10, 4),
+    "healing costs: 16 steps in 20 s": ([*BEFORE, *slow(10, 0.2), *samples(10, 30, 0.8)], 12, 0),
+    "dead for 20 s": ([*BEFORE, *slow(10, 0.0), *restored(30), *samples(10, 50)], 20, 20),
+    "worse later": ([*BEFORE, *slow(10, 0.2), *slow(20, 0.0), *restored(30), *samples(10, 50)], 15, 12),
+    "only the slowest of two counts": ([*BEFORE, *slow(10, 0.2), *slow(12, 0.5, "a"), *samples(10, 30)], 20, 5),
+    "a pause": ([*BEFORE, *slow(10, 0.2), *samples(10, 20), *samples(20, 90, 0), *samples(90, 100)], 20, 5),
+    "a slow start": ([*opening(), *samples(0, 2, 0.1), *samples(2, 10), *slow(10, 0.2), *samples(10, 30)], 20, 5),
+    "slow from the start": ([*opening(), *slow(0, 0.2), *samples(0, 20)], 20, 5),
+    "no speeds": ([*opening(speed=0), *samples(0, 10), *slow(10, 0.2), *samples(10, 30)], 20, 5),
+    "no steps": ([*opening(), *samples(0, 10, None), *slow(10, 0.2), *samples(10, 30, None)], 20, 5),
+    "the next run has no fault": ([*BEFORE, *slow(10, 0.2), *samples(10, 30), *AGAIN, *samples(40, 90)], 20, 5),
+    "not healed": ([*BEFORE, slow(10, 0.2)[0], *samples(10, 30)], 0, 0),
+    "nothing slow": (BEFORE, 0, 0),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_saving_is_the_time_to_make_up_the_missing_steps(tmp_path: Path, name: str) -> None:
+    lines, seconds, at_least = CASES[name]
+    saving = summary_of(tmp_path, lines).saving
+    assert (saving.seconds, saving.at_least) == pytest.approx((seconds, at_least), abs=1e-4)
+
+
+def test_no_figure_is_made_up(tmp_path: Path) -> None:
+    assert summary_of(tmp_path, [*BEFORE, *slow(10, None), *samples(10, 30)]).saved()[0] == "not known"
+    assert summary_of(tmp_path, [*opening(), *slow(10, 0.2), End(BEGIN + 30)]).saved()[0] == "not known"
+    figure, remark = summary_of(tmp_path, [*BEFORE, *slow(10, 0.0), *samples(10, 30)]).saved()
+    assert (figure, "dead NIC" in remark) == ("over 20 s", True)
+
+
+def test_what_is_still_slow_comes_first(tmp_path: Path) -> None:
+    flapping = [*slow(1, 0.5), *restored(11), *slow(12, 0.25), *restored(22)]
+    unhealed = Event(BEGIN + 25, "slow", "", "a", "eth0", 0.1)
+    died = Event(BEGIN + 26, "lost", "rank 1 died", "b", rank=1)
+    summary = summary_of(tmp_path, [*opening(), *flapping, unhealed, died, *samples(0, 30)])
+    assert summary.headline() == "2 NICs were slow, and the job healed 2 of 3 times. 1 rank died."
+    first, second, third = summary.repairs
+    assert [(each.subject, each.urgent) for each in summary.repairs] == [
+        ("eth0 of a", True),
+        ("eth1 of b", False),
+        ("b", False),
+    ]
+    assert first.finding.startswith("at 10 % of its speed since")
+    assert first.finding.endswith("no plan avoids it")
+    assert second.finding.startswith("slow 2 times, for 20 s in all; last at 25 %")
+    assert third.finding == "rank 1 died"
