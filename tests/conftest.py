@@ -26,6 +26,10 @@ from xdist.scheduler import LoadScopeScheduling
 
 # Only the tests of the agent start agents.
 os.environ["THESEUS_AGENT"] = "off"
+# Their records must not land in the user's home. Unlike a setting, this reaches tests that clear the settings.
+_STATE_HOME = tempfile.TemporaryDirectory(prefix="theseus-tests-", ignore_cleanup_errors=True)
+os.environ["XDG_STATE_HOME"] = _STATE_HOME.name
+os.environ.pop("THESEUS_RECORD_DIR", None)
 # Each process would otherwise start one spinning BLAS thread per core when it imports NumPy.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 

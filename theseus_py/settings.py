@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from pathlib import Path
 
-__all__ = ["environment", "is_default", "requires_gpu", "restore_defaults", "seconds", "setting"]
+__all__ = ["environment", "is_default", "record_folder", "requires_gpu", "restore_defaults", "seconds", "setting"]
 
 
 def _rows() -> list[tuple[str, str, str, str, str]]:
@@ -45,6 +46,17 @@ def restore_defaults(chosen: Callable[[str], bool]) -> None:
 def setting(name: str) -> str:
     """Returns the value of a setting."""
     return _row(name)[1]
+
+
+def record_folder() -> Path | None:
+    """Returns the folder of the jobs' records; None if THESEUS_RECORD_DIR is off."""
+    if chosen := setting("THESEUS_RECORD_DIR"):
+        return None if chosen == "off" else Path(chosen).absolute()
+    state = Path(os.environ.get("XDG_STATE_HOME", ""))
+    home = Path(os.path.expanduser("~"))
+    if not home.is_absolute():  # a container's user may have none; writing then fails, and the job says so
+        home = Path("/nonexistent")
+    return (state if state.is_absolute() else home / ".local/state") / "theseus/records"
 
 
 def requires_gpu() -> bool:

@@ -8,13 +8,16 @@
 #include "base/ids.h"
 #include "base/os/fork.h"
 #include "base/os/per_process.h"
+#include "bootstrap/agent/agent_client.h"
 #include "bootstrap/interfaces.h"
 #include "bootstrap/process_server.h"
+#include "observe/wait_times.h"
 
 namespace theseus {
 namespace {
 
 constexpr double kCallPageHeartbeatSeconds = 0.1;
+constexpr double kWaitTimesSeconds = 2;
 constexpr const char* kCallPageName = "a call page";
 
 template <size_t kBytes>
@@ -45,6 +48,9 @@ struct OwnCallPage {
     const auto beat = [this] { page->heartbeat_ns.store(now_ns(), std::memory_order_relaxed); };
     beat();
     (*server)->loop().add_timer(kCallPageHeartbeatSeconds, beat);
+    (*server)->loop().add_timer(kWaitTimesSeconds, [] {
+      if (std::string times = encode_wait_times(); !times.empty()) AgentClient::instance().report(std::move(times));
+    });
   }
 };
 
@@ -146,7 +152,10 @@ void CallRecorder::end_wait(uint64_t now) {
   const uint64_t since = slot->waiting_since_ns;
   if (since == 0) return;
   slot->waiting_since_ns.store(0, std::memory_order_relaxed);
-  slot->waited_ns.store(slot->waited_ns + (now - std::min(now, since)), std::memory_order_release);
+  const uint64_t waited = now - std::min(now, since);
+  slot->waited_ns.store(slot->waited_ns + waited, std::memory_order_release);
+  if (const uint64_t calls = slot->calls; calls != 0)
+    count_wait(static_cast<Collective>(slot->entries[(calls - 1) % CallSlot::kCalls].kind & 0xff), waited);
 }
 
 void CallRecorder::fail(const std::string& message) {

@@ -34,6 +34,8 @@ from theseus_py.agent.raft.members import Members
 from theseus_py.agent.raft.proposals import Proposals
 from theseus_py.agent.raft.recovery import Recovery
 from theseus_py.agent.raft.replica import Replica, slowness_of
+from theseus_py.agent.raft.roster import Roster
+from theseus_py.agent.recording.recorder import Recorder
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.status import status_of
 from theseus_py.agent.trouble import MONITORS_ATTRIBUTES, Trouble
@@ -99,11 +101,11 @@ class Agent:
         self.bodies = Bodies(state.bodies, self.channel)
         self.exchange = Exchange(host, self.channel)
         self.prober = Prober(host, self.channel, self._probed_address)
-        self._inquiry = Inquiry(host, self.channel, lambda: report_of(host, self._ranks))
+        self._inquiry = Inquiry(host, self.channel, lambda: report_of(host, self.name_of(host), self._ranks))
+        self.recorder = Recorder(self, state, lambda: self._ranks)
         self.members: Members | None = None  # of the Raft group that this agent is in
-        self._merged: Members | None = None  # all that it has heard of; its group follows
+        self._roster, self._handover = Roster(host), Handover()
         self._regrouping: asyncio.Task[None] | None = None
-        self._is_another_job = False  # than that of the log
         self._compaction_asked: object = None
         self.replica: Replica | None = None
         self.trouble: str | None = None  # why there is no replica at the moment
@@ -142,12 +144,14 @@ class Agent:
             self._join(kept)
         self._spawn(self._carry.run())
         self._spawn(self._sample_calls())
+        self._spawn(self.recorder.run())
         self._spawn(self._ticks())
         self._spawn(self._monitoring())
         self._spawn(self._report_trouble())
         self._spawn(self._save_addresses())
         await self._done.wait()
         in_use = bool(self._server.ranks)
+        self.recorder.close()
         self._server.close()
         for task in list(self._tasks):
             task.cancel()
@@ -378,9 +382,12 @@ class Agent:
             elif kind == Kind.DIRECTIVE:
                 self.exchange.on_directive(host, payload)
             elif kind == Kind.MEMBERS:
-                self._merge(Members.decode(payload))
+                if self._roster.hear(Members.decode(payload), self.address):
+                    self._follow_roster()
             elif kind in (Kind.ASK, Kind.REPLY):
                 self._inquiry.on_frame(host, kind, payload)
+            elif kind == Kind.RECORD:
+                self.recorder.on_frame(host, payload)
             elif kind == Kind.PROBE:
                 self.prober.on_probe(host, payload)
             elif kind == Kind.PROBED:
@@ -436,7 +443,11 @@ class Agent:
 
     def describe_monitor(self) -> dict[str, Any] | None:
         """Returns the monitor's status."""
-        return None if self._monitor is None else self._monitor.describe()
+        return None if self._monitor is None else self.recorder.name_findings(self._monitor.describe())
+
+    def name_of(self, host: str) -> str:
+        """Returns the name by which an operator knows a member, or else its address."""
+        return self.recorder.name_of(host)
 
     @property
     def log_path(self) -> Path:
@@ -557,7 +568,7 @@ class Agent:
 
     def status(self) -> dict[str, Any]:
         """Returns everything that `theseus status` shows."""
-        return status_of(self, self.watch)
+        return status_of(self, self.watch) | self.recorder.describe()
 
     @property
     def rank_pids(self) -> list[int]:

@@ -8,19 +8,18 @@ from collections.abc import Iterable
 import msgspec
 
 from theseus_py.agent.ipc.server import Client
-from theseus_py.agent.peers.channel import Address
 from theseus_py.agent.peers.inquiry import Inquiry
 from theseus_py.agent.view import AgentView
-from theseus_py.diagnosis.evidence import Host, host_label
+from theseus_py.diagnosis.evidence import Host
 
 __all__ = ["collect", "report_of"]
 
 
-def report_of(host: str, ranks: Iterable[Client]) -> bytes:
+def report_of(host: str, name: str, ranks: Iterable[Client]) -> bytes:
     """Returns this host's report, a `Host` as JSON."""
     now = time.monotonic_ns()
-    reports = [client.calls.report(now) for client in ranks if client.calls is not None]
-    return msgspec.json.encode(Host(host, reports[0][0] if reports else host, tuple(each for _, each in reports)))
+    processes = tuple(client.calls.report(now) for client in ranks if client.calls is not None)
+    return msgspec.json.encode(Host(host, name, processes))
 
 
 async def collect(agent: AgentView, inquiry: Inquiry) -> bytes:
@@ -34,7 +33,7 @@ async def collect(agent: AgentView, inquiry: Inquiry) -> bytes:
         unwatched = unwatched or "the job's agents have no quorum"
     return msgspec.json.encode({
         "hosts": [msgspec.Raw(each) for each in reports.values()],
-        "unanswered": [host_label(host, Address.parse(addresses[host]).addresses[0]) for host in silent],
+        "unanswered": [agent.name_of(host) for host in silent],
         "slow_nics": [] if monitor is None else monitor.get("slow", []),
         "causes": [] if monitor is None else monitor.get("causes", []),
         "unwatched": unwatched,

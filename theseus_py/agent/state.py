@@ -5,6 +5,7 @@ members.json     the member list and the job's secret
 addresses.json   where the other agents listen, beyond what that list says
 ranks.json       the local ranks, by which a restarted agent tells a live job from a dead one
 port             the port for the other agents
+record           the path of the job's record, which a restarted agent continues
 raft/            the journal
 log              the log that the ranks read (csrc/base/shared_log.h)
 bodies/          plans by hash
@@ -24,7 +25,7 @@ from typing import Any
 from theseus_py.agent.ipc.wire import name_hash
 from theseus_py.errors import InvalidUsage, SystemError_
 
-__all__ = ["StateFolder", "is_alive", "start_time", "state_root"]
+__all__ = ["StateFolder", "is_alive", "plain_name", "start_time", "state_root"]
 
 _ADVICE = "set THESEUS_STATE_DIR to a new folder inside one that this user can write"
 
@@ -68,8 +69,8 @@ class StateFolder:
         Raises InvalidUsage if a parent is not private to the user, and SystemError_ on failure.
         """
         self.root = root
-        self.job_folder = root / f"{_plain(job)}-{name_hash(job, ''):016x}"
-        self.path = self.job_folder / f"{_plain(host)}-{name_hash(job, host):016x}"
+        self.job_folder = root / f"{plain_name(job)}-{name_hash(job, ''):016x}"
+        self.path = self.job_folder / f"{plain_name(host)}-{name_hash(job, host):016x}"
         try:
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
             _check(root)
@@ -152,8 +153,8 @@ def is_alive(pid: int, started: object) -> bool:
     return isinstance(started, int) and started > 0 and start_time(pid) == started
 
 
-def _plain(name: str) -> str:
-    """Returns a readable folder name. The hash that follows it makes it unique."""
+def plain_name(name: str) -> str:
+    """Returns a readable file name. What follows it must make it unique."""
     return "".join(c if c.isalnum() or c in "._" else "-" for c in name)[:40].lstrip(".") or "-"
 
 

@@ -97,7 +97,9 @@ class Trouble:
         if agent.members is None:
             return ("the agents of the job's hosts have not met" if agent.rank_pids else ""), _START_UP_SECONDS
         seconds = _ELECTION_SECONDS if agent.log.log_id else _START_UP_SECONDS
-        missing = ", ".join(sorted(agent.members.hosts - {agent.host, *agent.channel.connected})[:8])
+        missing = ", ".join(
+            map(agent.name_of, sorted(agent.members.hosts - {agent.host, *agent.channel.connected})[:8])
+        )
         if agent.replica is None or not agent.replica.has_quorum:
             return f"the agents have no quorum; out of reach: {missing or 'none'}", seconds
         # Only the leader is connected to all agents. Ranks install only what all of them have, so one host blocks all.

@@ -110,6 +110,7 @@ class SlowNic(msgspec.Struct, frozen=True):
     avoidable: bool = True
     host: str = ""  # as in the job's member list
     direction: str = "both"  # or "send" or "receive", if only that one is known to be slow
+    healed: bool = False  # plans that avoid it are in use
 
 
 class Place(msgspec.Struct, frozen=True):

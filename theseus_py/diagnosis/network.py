@@ -7,10 +7,17 @@ from collections.abc import Sequence
 from theseus_py.diagnosis.evidence import Cause, Place, SlowNic, host_label
 from theseus_py.diagnosis.job import Finding
 
-__all__ = ["cause_finding", "cause_text", "slow_nic_finding", "speed_text"]
+__all__ = ["cause_finding", "cause_text", "rate_text", "slow_nic_finding", "speed_text"]
 
 _VERBS = {"send": "sends", "receive": "receives"}
 _MOST_NAMED = 4
+
+
+def rate_text(bytes_per_second: float) -> str:
+    """Returns a speed as NICs are sold, as in "12.5 Gbit/s"."""
+    bits = 8 * bytes_per_second
+    scale, unit = next((each for each in ((1e9, "G"), (1e6, "M")) if bits >= 0.9995 * each[0]), (1e3, "k"))
+    return f"{bits / scale:.{3 if bits < 999.5e9 else 4}g} {unit}bit/s"
 
 
 def speed_text(health: float, direction: str) -> str:
@@ -21,9 +28,11 @@ def speed_text(health: float, direction: str) -> str:
 def slow_nic_finding(nic: SlowNic) -> Finding:
     """Returns the finding for a NIC that is at fault for certain."""
     speed = "is dead" if nic.health == 0 else speed_text(nic.health, nic.direction)
-    detail = "Healed schedules can avoid it." if nic.avoidable else "Its host has no other NIC to take the load."
+    detail = "The job does not avoid it at present." if nic.avoidable else "Its host has no other NIC to take the load."
+    if nic.healed:
+        detail = "The job is healed: its traffic avoids this NIC as far as it can."
     place = Place(nic.host, nic.host_name, nic.nic, nic.address)
-    facts = {**_facts(place), "health": nic.health, "direction": nic.direction}
+    facts = {**_facts(place), "health": nic.health, "direction": nic.direction, "healed": nic.healed}
     return Finding("slow_nic", f"NIC {_nic(place)} {speed}", details=[detail], facts=facts)
 
 

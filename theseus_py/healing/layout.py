@@ -44,6 +44,12 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
     nics: Annotated[tuple[NicInfo, ...], msgspec.Meta(max_length=MAX_NICS_PER_HOST)] = ()
 
 
+def nics_of(head: Mapping[str, Any]) -> list[NicInfo]:
+    """Returns the NICs in the head of a process's flow page, without the backups, which no plan uses."""
+    used = sorted((nic for nic in head["nics"] if not nic["backup"]), key=lambda nic: nic["place"])
+    return [NicInfo(nic["id"], nic["name"], nic["address"], float(nic["rate"])) for nic in used]
+
+
 def inventory_of(host_name: str, ranks: Sequence[Sequence[NicInfo]]) -> Inventory:
     """Returns a host's inventory from the NICs of each rank. The order does not depend on that of the ranks."""
     lists = {tuple(nics) for nics in ranks if nics}

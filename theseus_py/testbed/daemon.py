@@ -102,6 +102,9 @@ class TestbedDaemon:
         self._fabric = enter_namespaces()
         self._init_pipe = _start_init()
         self._network = _build(shape, self._fabric)
+        # Programs expect their host's name to resolve, so without these lines the hosts keep the machine's.
+        lines = (f"{shape.management_address(host)} {shape.host_name(host)}\n" for host in range(shape.hosts))
+        self._has_names = kernel.add_to_hosts_file("".join(lines))
         self._selector = selectors.DefaultSelector()
         self._jobs = 0
         if self._listener is not None:
@@ -187,6 +190,8 @@ class TestbedDaemon:
             kernel.enter(namespace)
             kernel.enter_own_mounts()
             kernel.show_own_proc_and_sys()
+            if self._has_names:
+                kernel.take_host_name(self._network.shape.host_name(host))
             if account is not None:  # last, as the steps above need root
                 os.initgroups(account.pw_name, account.pw_gid)
                 os.setgid(account.pw_gid)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import ctypes
 import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _CLONE_NEWNS = 0x00020000
+_CLONE_NEWUTS = 0x04000000
 _CLONE_NEWUSER = 0x10000000
 _CLONE_NEWPID = 0x20000000
 _CLONE_NEWNET = 0x40000000
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_REC, _MS_PRIVATE = 0x2, 0x4, 0x8, 0x4000, 0x40000
+_MS_BIND, _MNT_DETACH = 0x1000, 0x2
 _SYS_PIDFD_OPEN = 434  # on x86-64 and aarch64 alike
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -71,6 +74,26 @@ def open_process(pid: int) -> int:
     descriptor: int = _libc.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0))
     _check(min(descriptor, 0), "a process cannot be watched (Linux 5.3 is needed)")
     return descriptor
+
+
+def add_to_hosts_file(lines: str) -> bool:
+    """Extends /etc/hosts in this mount namespace, from memory. Returns False if the system refuses."""
+    with suppress(OSError), tempfile.TemporaryDirectory() as folder:
+        _check(_libc.mount(b"tmpfs", os.fsencode(folder), b"tmpfs", 0, None), "no tmpfs")
+        try:
+            copy = Path(folder, "hosts")
+            copy.write_bytes(lines.encode() + Path("/etc/hosts").read_bytes())
+            copy.chmod(0o644)
+            return bool(_libc.mount(os.fsencode(copy), b"/etc/hosts", None, _MS_BIND, None) == 0)
+        finally:
+            _libc.umount2(os.fsencode(folder), _MNT_DETACH)
+    return False
+
+
+def take_host_name(name: str) -> None:
+    """Gives this process and its children a host name. A refusal is ignored."""
+    if _libc.unshare(_CLONE_NEWUTS) == 0:
+        _libc.sethostname(name.encode(), ctypes.c_size_t(len(name)))
 
 
 def show_own_proc_and_sys() -> None:

@@ -118,6 +118,10 @@ class Shape:
         """Returns the MAC address of a leaf among the NICs of one number."""
         return f"02:77:00:00:{nic:02x}:fe"
 
+    def host_name(self, host: int) -> str:
+        """Returns a host's name, which resolves to its management address on all hosts."""
+        return f"host{host}"
+
     def management_address(self, host: int) -> str:
         """Returns a host's address on the management network."""
         return f"10.77.{_MANAGEMENT}.{host + 1}"

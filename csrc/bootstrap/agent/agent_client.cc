@@ -14,6 +14,7 @@
 
 #include "base/clock.h"
 #include "base/log.h"
+#include "base/notice.h"
 #include "base/os/fork.h"
 #include "base/os/per_process.h"
 #include "base/random.h"
@@ -39,7 +40,8 @@ enum Kind : uint32_t {
   kTrouble = 11,
   kKeptLog = 12,
   kCallPage = 13,
-  kFormerLog = 14
+  kFormerLog = 14,
+  kNews = 15
 };
 constexpr uint32_t kRankRole = 0;
 constexpr size_t kListsKept = 16;
@@ -281,6 +283,7 @@ void AgentClient::Impl::take(AgentFrame frame) {
   if (frame.kind == kWelcome) return welcome(std::move(frame));
   if (frame.kind == kResult) return result(frame);
   if (frame.kind == kTrouble) return take_trouble(frame);
+  if (frame.kind == kNews) return tell_user(WireReader(frame.payload).text());
   if (frame.kind == kMembers) {
     const std::lock_guard lock(mutex);
     contact.members = std::move(frame.payload);

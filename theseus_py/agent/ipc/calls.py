@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from theseus_py import _core
 from theseus_py.diagnosis.evidence import HISTORY_SECONDS, Call, Member, Process, Sample, Wait
 
-__all__ = ["SAMPLE_SECONDS", "CallWatch"]
+__all__ = ["SAMPLE_SECONDS", "CallWatch", "Rank"]
 
 SAMPLE_SECONDS = 0.5
 _CALLS_PER_SLOT = 32  # CallSlot::kCalls
 _PROFILED = b"nccl:"  # Watched::kIdPrefix
+
+
+class Rank(NamedTuple):
+    """A rank of a communicator."""
+
+    communicator: str
+    rank: int
+    ranks: int
 
 
 class CallWatch:
@@ -23,6 +32,7 @@ class CallWatch:
         """Maps the page. Raises InvalidArgument if it is none."""
         self._page = _core.CallPage(descriptor)
         self._pid = pid
+        self.host_name = _text(self._page.read()["host_name"])
         self._read = 0  # the page's sum, which falls when a communicator is destroyed
         self._waited = 0
         self._samples: deque[tuple[int, int, int]] = deque(maxlen=int(HISTORY_SECONDS / SAMPLE_SECONDS) + 4)
@@ -31,13 +41,31 @@ class CallWatch:
         """Adds the counters to the history. Call it every SAMPLE_SECONDS."""
         self._samples.append(self._counters(now))
 
+    def counters(self) -> tuple[int, int, int]:
+        """Returns the time, the ns that the process has waited in calls, and its calls."""
+        return self._counters(time.monotonic_ns())
+
+    def ranks(self) -> set[Rank]:
+        """Returns its ranks in the communicators that have not failed."""
+        slots = [each for each in self._page.read()["slots"] if 0 <= each["rank"] < each["ranks"]]
+        failed = {each["communicator"] for each in slots if each["failure"]}
+        working = (each for each in slots if each["communicator"] not in failed)
+        return {Rank(_text(each["communicator"]), each["rank"], each["ranks"]) for each in working}
+
+    def last_calls(self) -> list[tuple[int, tuple[str, str, int]]]:
+        """Returns the order of each call on the page, with its kind, type and count."""
+        slots = self._page.read()["slots"]
+        return [
+            (each["order"], (each["kind"], each["dtype"], each["count"])) for slot in slots for each in slot["calls"]
+        ]
+
     def _counters(self, now: int) -> tuple[int, int, int]:
         before, self._read = self._read, self._page.waited_ns(now)
         self._waited += max(0, self._read - before)
         return now, self._waited, self._page.calls
 
-    def report(self, now: int) -> tuple[str, Process]:
-        """Returns the host's name and the state of the process."""
+    def report(self, now: int) -> Process:
+        """Returns the state of the process."""
         page = self._page.read()
         # A rank has a second slot for the transfers of its process group.
         slots: dict[tuple[bytes, int], list[dict[str, Any]]] = {}
@@ -45,7 +73,7 @@ class CallWatch:
             if 0 <= slot["rank"] < slot["ranks"]:
                 slots.setdefault((slot["communicator"], slot["rank"]), []).append(slot)
         samples = (*self._samples, self._counters(now))
-        return _text(page["host_name"]), Process(
+        return Process(
             self._pid,
             tuple(_member(each, now) for each in slots.values()),
             tuple(Sample(_age(at, now), round(waited / 1e9, 4), calls) for at, waited, calls in samples),

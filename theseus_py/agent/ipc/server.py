@@ -9,11 +9,12 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 from theseus_py.agent.ipc.calls import CallWatch
 from theseus_py.agent.ipc.reports import Reports
 from theseus_py.agent.ipc.standing import Standing, read_standing
+from theseus_py.agent.ipc.waits import is_waits, read_waits
 from theseus_py.agent.ipc.wire import (
     LONGEST_REQUEST,
     VERSION,
@@ -52,6 +53,7 @@ class Client:
         self.flow_page: int | None = None
         self.calls: CallWatch | None = None
         self.reports = Reports()
+        self.waits: list[dict[str, Any]] = []
         self.standing: Standing | None = None
         self.reported_trouble = ("", "")
         self.appends: deque[tuple[int, bytes, int | None]] = deque()  # not yet examined: ticket, record, descriptor
@@ -269,7 +271,9 @@ class Server:
         self._handler.query(client, ticket, subject)
 
     def _report(self, client: Client, frame: Frame) -> None:
-        if client.role == Role.RANK:
+        if client.role == Role.RANK and is_waits(frame.payload):
+            client.waits = read_waits(frame.payload)
+        elif client.role == Role.RANK:
             client.reports.take(frame.payload, time.monotonic())
 
     def _standing(self, client: Client, frame: Frame) -> None:

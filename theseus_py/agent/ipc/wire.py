@@ -15,12 +15,13 @@ sides check the other's user id (SO_PEERCRED) before anything else.
     RESULT   <-  u64 ticket, u32 code (csrc/base/result.h), text sentence
     QUERY    ->  u64 ticket, text subject ("status" or "evidence")
     ANSWER   <-  u64 ticket, text JSON
-    REPORT   ->  a rank's statistics (reports.py); not answered
+    REPORT   ->  a rank's statistics (reports.py, waits.py); not answered
     STANDING ->  how far a rank's process follows the log: standing.py
     KEPT_LOG ->  the descriptor of the log that an earlier agent gave the process: recovery.py
     FORMER_LOG -> text folder of the plans, with the descriptor of the log of the process's former job name: carry.py
     CALL_PAGE -> the descriptor of the process's call page: calls.py
     TROUBLE  <-  to ranks, when it changes: text why the job has lost its healing, text any other warning; empty: none
+    NEWS     <-  to one rank of the job: text that it prints
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ class Kind(enum.IntEnum):
     KEPT_LOG = 12
     CALL_PAGE = 13
     FORMER_LOG = 14
+    NEWS = 15
 
 
 class Role(enum.IntEnum):

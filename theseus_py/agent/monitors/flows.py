@@ -11,7 +11,7 @@ import numpy as np
 from theseus_py import _core
 from theseus_py.errors import TheseusError
 from theseus_py.healing.history import Counts
-from theseus_py.healing.layout import Inventory, NicInfo, inventory_of
+from theseus_py.healing.layout import Inventory, NicInfo, inventory_of, nics_of
 
 __all__ = ["FlowSums"]
 
@@ -29,17 +29,13 @@ class _Process:
         self.counters = np.zeros((0, _COLUMNS), dtype=np.int64)
         self.rows = np.zeros(0, dtype=np.int64)  # for each row of the page, the row of the sums
         self.host_name = ""
-        self.nics: list[NicInfo] = []  # without backup NICs, which no plan uses
+        self.nics: list[NicInfo] = []
         self.read_head()
 
     def read_head(self) -> None:
         head = self.page.head()
         self.host_name, self.rows_at_head = head["host"], len(self.rows)
-        self.nics = [
-            NicInfo(nic["id"], nic["name"], nic["address"], float(nic["rate"]))
-            for nic in sorted(head["nics"], key=lambda nic: nic["place"])
-            if not nic["backup"]
-        ]
+        self.nics = nics_of(head)
 
 
 class FlowSums:

@@ -15,11 +15,12 @@ import msgspec
 
 from theseus_py.agent.monitors.flows import FlowSums
 from theseus_py.agent.monitors.leader import Leader
-from theseus_py.agent.monitors.messages import INVENTORY_SECONDS, Directive, Report
+from theseus_py.agent.monitors.messages import INVENTORY_SECONDS, Directive, Memory, Report
 from theseus_py.agent.monitors.publisher import Publisher
 from theseus_py.agent.peers.traffic import add_nic
+from theseus_py.agent.recording.network import Findings
 from theseus_py.healing.layout import Inventory
-from theseus_py.healing.publish import GainRule, ThetaRule
+from theseus_py.healing.publish import HEALTH, GainRule, ThetaRule
 from theseus_py.healing.verdict import HostJudge, Verdict, window_seconds
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class HealingMonitor:
         self._directed: tuple[Directive | None, float] = None, 0.0
         self._publisher = Publisher(agent, rule or GainRule())
         agent.exchange.on_directive = self._on_directive
+        agent.recorder.findings = self._findings
 
     @property
     def problem(self) -> str:
@@ -73,6 +75,11 @@ class HealingMonitor:
             "slow": list(self._directive.slow),
             "causes": list(self._directive.causes),
         }
+
+    def _findings(self) -> Findings:
+        told, log = self._directive, self._publisher.published
+        rate, log_id = told.rate or log.capacity, self._agent.log.log_id
+        return Findings(told.window > 0, told.slow, told.causes, rate, log.slow_nics, log.healing, log_id)
 
     def tick(self) -> float:
         """Judges this host's flows, and on the leader all hosts' verdicts. Returns the seconds to the next tick."""

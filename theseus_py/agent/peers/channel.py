@@ -72,6 +72,7 @@ class Kind(enum.IntEnum):
     MEMBERS = 7
     ASK = 8
     REPLY = 9
+    RECORD = 10
     DIRECTIVE = 16
     ADDRESSES = 17  # where else the sender listens; the channel handles it
 

@@ -1,0 +1,69 @@
+"""What the agents' recorders send to each other, as MessagePack."""
+
+from __future__ import annotations
+
+import msgspec
+
+from theseus_py.record import Nic, Schedule
+
+__all__ = ["START", "Lines", "Mark", "Message", "Names", "Over", "Process", "Pulse", "Tell"]
+
+Mark = tuple[float, int]  # a line's place in the record (history.py)
+START: Mark = (0.0, 0)
+
+
+class Process(msgspec.Struct, frozen=True, array_like=True):
+    """A process with ranks. Communicators that have failed do not count."""
+
+    nonce: int  # stays when its agent restarts
+    rank: int  # in `main`, or in the last one that it had
+    main: str = ""  # its largest communicator; empty: it has none now
+    newest: str = ""  # its newest communicator,
+    newest_ranks: int = 0  # with the size
+    newest_age: float = 0.0  # and the seconds since the agent first saw it
+    is_calling: bool = False  # it has made calls since the last pulse
+    waiting: float = 0.0  # the share of that time
+    is_profiled: bool = False  # `waiting` is the time in which its data waited for the network
+
+
+class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """From each host to the voters, every second. Rates are per second, since its last pulse."""
+
+    name: str
+    has: Mark = START
+    names: int = 0  # the digest of the Names that it has
+    processes: tuple[Process, ...] = ()
+    nics: tuple[Nic, ...] = ()
+    steps: float | None = None
+    sent: float = 0.0
+    heals: int = -1  # the healing map whose plans its ranks run; -1: none
+    troubles: tuple[str, ...] = ()  # the warnings that its ranks have printed
+    schedules: tuple[Schedule, ...] | None = None  # None: as before
+
+
+class Lines(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The lines that follow `after`. `has` is the sender's last mark, so a receiver that has more can send those."""
+
+    has: Mark
+    after: Mark
+    lines: tuple[tuple[Mark, bytes], ...] = ()
+
+
+class Names(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """From the leader: the name of each member."""
+
+    digest: int
+    names: dict[str, str]
+
+
+class Tell(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """From the leader to one host: a line for the job's output."""
+
+    text: str
+
+
+class Over(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """From the leader, after the last line: no host has a process any more."""
+
+
+Message = Pulse | Lines | Names | Tell | Over

@@ -1,0 +1,158 @@
+"""Measures this host's processes from their call pages and flow pages."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+from theseus_py import _core
+from theseus_py.agent.ipc.server import Client
+from theseus_py.agent.recording.messages import Process
+from theseus_py.agent.recording.steps import StepLearner
+from theseus_py.errors import TheseusError
+from theseus_py.healing.layout import NicInfo, inventory_of, nics_of
+
+__all__ = ["Meter"]
+
+_FLOWS_PER_READ = 256  # with more flows, the pages are read less often
+_LEARN_SECONDS = 1.0  # a new process is looked at within this time
+
+
+class _Flows:
+    """What one process sends. Its rates hold from one read of the page to the next."""
+
+    def __init__(self, descriptor: int | None) -> None:
+        self._page = None
+        with contextlib.suppress(TheseusError):  # of another build
+            self._page = None if descriptor is None else _core.FlowPage(descriptor)
+        self._before: list[tuple[int, int]] = []
+        self._read_at = 0.0
+        self.nics: list[NicInfo] = []
+        self.count = 0
+        self.sent = self.backlogged = 0.0  # bytes per second, and the share of the time of the busiest flow
+
+    def read(self, now: float) -> Counter[int]:
+        """Returns the bytes sent since the last read, by NIC id."""
+        sent: Counter[int] = Counter()
+        if self._page is None:
+            return sent
+        rows, backlogged_ns = self._page.read(), 0
+        if not self.nics or len(rows) != self.count:
+            self.nics = nics_of(self._page.head())
+        # Rows keep their places.
+        for row, before in zip(rows, [*self._before, *[(0, 0)] * len(rows)], strict=False):
+            sent[row["nic"]] += max(0, row["bytes"] - before[0])
+            backlogged_ns = max(backlogged_ns, row["backlogged_ns"] - before[1])
+        if self._read_at:
+            self.sent = sent.total() / (now - self._read_at)
+            self.backlogged = backlogged_ns / 1e9 / (now - self._read_at)
+        self._before, self._read_at, self.count = [(row["bytes"], row["backlogged_ns"]) for row in rows], now, len(rows)
+        return sent
+
+
+class _Watched:
+    """One process."""
+
+    def __init__(self, client: Client) -> None:
+        assert client.calls is not None
+        self.client, self.page = client, client.calls
+        self.flows = _Flows(client.flow_page)
+        self.rank = -1
+        self.calls_per_second = 0.0
+        self.at, self.waited_ns, self.calls = self.page.counters()
+        self._born: dict[str, float] = {}
+
+    def measure(self, now: float) -> Process:
+        at, waited_ns, calls = self.page.counters()
+        seconds = max(at - self.at, 1) / 1e9
+        ranks = self.page.ranks()
+        threads = max(Counter(each.communicator for each in ranks).values(), default=1)
+        waiting = (waited_ns - self.waited_ns) / 1e9 / seconds / threads
+        self.calls_per_second = max(0, calls - self.calls) / seconds
+        self.at, self.waited_ns, self.calls = at, waited_ns, calls
+        self._born = {each.communicator: self._born.get(each.communicator, now) for each in ranks}
+        if not ranks:
+            return Process(self.client.nonce, self.rank)
+        main = max(ranks, key=lambda each: (each.ranks, self._born[each.communicator], each.communicator, -each.rank))
+        newest = max(ranks, key=lambda each: (self._born[each.communicator], each.ranks, each.communicator))
+        self.rank = main.rank
+        is_profiled = waited_ns == 0  # the real NCCL does not say how long its kernels wait
+        return Process(
+            self.client.nonce, self.rank, main.communicator,
+            newest.communicator, newest.ranks, now - self._born[newest.communicator],
+            self.calls_per_second > 0, min(1.0, self.flows.backlogged if is_profiled else waiting), is_profiled,
+        )  # fmt: skip
+
+
+class Meter:
+    """`measure` updates the attributes. `sent` is in bytes per second, and `steps` per second."""
+
+    def __init__(self) -> None:
+        self._watched: dict[Client, _Watched] = {}
+        self._learner = StepLearner()
+        self._counted: _Watched | None = None  # the process whose steps count
+        self._learn_at = 0.0
+        self._rounds = 0
+        self._nic_lists: list[list[NicInfo]] = []
+        self._nic_bytes: Counter[int] = Counter()
+        self.processes: tuple[Process, ...] = ()
+        self.nics: tuple[NicInfo, ...] = ()
+        self.sent = 0.0
+        self.steps: float | None = None
+        self.steps_in_all = 0.0
+        self._measured_at = time.monotonic()
+
+    def follow(self, clients: Iterable[Client]) -> None:
+        """Notes which processes there are."""
+        self._watched = {each: self._watched.get(each) or _Watched(each) for each in clients if each.calls is not None}
+        if self._counted is None or self._counted.client not in self._watched:
+            self._counted = min(self._watched.values(), key=lambda each: each.client.pid, default=None)
+            known, self._learner = self._learner.calls_per_step, StepLearner()
+            self._learner.calls_per_step = known if self._watched else None
+            self._learn_at = 0.0
+
+    def learn(self, now: float) -> float:
+        """Continues to learn what a step is. Returns the seconds until the next call."""
+        if self._counted is not None and now >= self._learn_at:
+            self._learn_at = now + self._learner.take(self._counted.page.last_calls())
+        return _LEARN_SECONDS if self._counted is None else min(self._learn_at - now, _LEARN_SECONDS)
+
+    @property
+    def host_name(self) -> str:
+        """As the ranks have it, whose container may not be the agent's; empty without ranks."""
+        return "" if self._counted is None else self._counted.page.host_name
+
+    def measure(self, now: float) -> None:
+        watched = list(self._watched.values())
+        self._rounds += 1
+        if self._rounds % (1 + sum(each.flows.count for each in watched) // _FLOWS_PER_READ) == 0:
+            for each in watched:
+                self._nic_bytes.update(each.flows.read(now))
+        lists = [each.flows.nics for each in watched]
+        if lists != self._nic_lists and any(lists):
+            self._nic_lists, self.nics = lists, inventory_of("", lists).nics
+        self.processes = tuple(found for each in watched if (found := each.measure(now)).rank >= 0)
+        self.sent = sum(each.flows.sent for each in watched)
+        unit = self._learner.calls_per_step
+        self.steps = None if unit is None or self._counted is None else self._counted.calls_per_second / unit
+        self.steps_in_all += (self.steps or 0.0) * (now - self._measured_at)
+        self._measured_at = now
+
+    def first_client(self) -> Client | None:
+        """Returns the process with the lowest rank."""
+        living = [each for each in self._watched.values() if each.client.is_open]
+        return min(living, key=lambda each: (each.rank < 0, each.rank)).client if living else None
+
+    def sent_by(self, nic: NicInfo) -> int:
+        return self._nic_bytes[nic.id]
+
+    def describe_ranks(self) -> list[dict[str, Any]]:
+        """Returns the counters of each rank's process."""
+        by_rank = {each.rank: each for each in self._watched.values() if each.rank >= 0}
+        return [
+            {"rank": rank, "calls": each.calls, "waited": each.waited_ns / 1e9, "waits": each.client.waits}
+            for rank, each in sorted(by_rank.items())
+        ]

@@ -1,0 +1,185 @@
+"""Turns the hosts' pulses and the monitor's findings into the lines of the record. Pure.
+
+Every voter does so, but only the leader's lines count. The others hear those, and so know where to continue.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from datetime import datetime, timezone
+
+import msgspec
+
+from theseus_py.agent.recording.messages import Pulse
+from theseus_py.agent.recording.network import Findings, NetworkEvents
+from theseus_py.agent.recording.roster import Change, Roster
+from theseus_py.agent.recording.samples import Budget, Thinner, sample_of
+from theseus_py.record import AnyLine, Event, Host, Hosts, Nic, Sample, Schedule, Schedules
+
+__all__ = ["Narrator", "dated"]
+
+_FRESH_SECONDS = 3.0
+_PATIENCE_SECONDS = 10.0  # for a member's first pulse, after which the others are listed without it
+_EVENTS_KEPT = 16
+_MOST_SCHEDULES = 200
+_SPEED_CHANGE = 1.25  # the factor by which a learned speed must change to be written again
+
+
+def dated(event: Event) -> Event:
+    """Returns an event whose text begins with its time."""
+    when = datetime.fromtimestamp(event.time, timezone.utc).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return msgspec.structs.replace(event, time=round(event.time, 3), text=f"{when}: {event.text}")
+
+
+class Narrator:
+    """`now` is on a monotonic clock, and `time` in Unix seconds. `members` has the address of each host."""
+
+    def __init__(self) -> None:
+        self.names: dict[str, str] = {}  # also of hosts that have left
+        self.network = NetworkEvents()
+        self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
+        self.counts: Counter[str] = Counter()  # of the events, by `what`
+        self.hosts: tuple[Host, ...] = ()
+        self._pulses: dict[str, tuple[float, Pulse]] = {}
+        self._schedules_of: dict[str, tuple[Schedule, ...]] = {}
+        self._schedules: tuple[Schedule, ...] = ()
+        self._troubles: set[str] = set()
+        self._unlisted: Counter[str] = Counter()  # ranks that were lost since the last list of hosts, by host
+        self._roster = Roster()
+        self._thinner = Thinner()
+        self._hosts_budget, self._schedules_budget = Budget(400e3, 1.0), Budget(200e3, 0.5)  # bytes
+        self._began = self._sampled = self._complete_at = 0.0
+        self._rate = 0.0
+        self._busy = 0  # hosts with processes
+
+    def take(self, host: str, pulse: Pulse, now: float) -> None:
+        self._pulses[host] = now, pulse
+        self._roster.take(host, pulse.processes, now)
+        if pulse.schedules is not None:
+            self._schedules_of[host] = pulse.schedules
+
+    def fresh(self, now: float) -> dict[str, Pulse]:
+        """Returns the latest pulses of the hosts that are not silent."""
+        return {host: pulse for host, (at, pulse) in self._pulses.items() if now < at + _FRESH_SECONDS}
+
+    def name_hosts(self, members: Mapping[str, str]) -> None:
+        """Gives each member its own name. Containers may have the same, which their addresses then tell apart."""
+        own = {host: self._pulses[host][1].name for host in members if host in self._pulses}
+        users = Counter(own.values())
+        seen: Counter[str] = Counter()
+        for host, name in sorted(own.items()):
+            if users[name] > 1 or self.names.get(host, "").startswith(f"{name}@"):
+                name = f"{name}@{members[host]}"
+            seen[name] += 1
+            self.names[host] = name if seen[name] == 1 else f"{name}#{seen[name]}"
+
+    def hear(self, line: AnyLine) -> None:
+        """Notes a line of the record, whoever has written it."""
+        self._began = self._began or line.time
+        if isinstance(line, Sample):
+            self._thinner.drop_until(line.time)
+        elif isinstance(line, Hosts):
+            self.hosts = line.hosts
+            self._unlisted.clear()
+        elif isinstance(line, Schedules):
+            self._schedules = line.schedules
+        elif isinstance(line, Event):
+            self.recent.append(line)
+            self.counts[line.what] += 1
+            self.network.hear(line)
+            if line.what in ("lost", "joined"):
+                self._roster.hear(line, self.names)
+                self._unlisted[line.host] += line.what == "lost"
+
+    def events(self, now: float, time: float, found: Findings, heals: int, writes: bool) -> list[AnyLine]:
+        """Returns the new events about the network, after the samples that lead up to them.
+
+        `heals` is as in a pulse, for this host and newer.
+        """
+        maps = {heals, *(pulse.heals for pulse in self.fresh(now).values())} if found.slow else set()
+        events = self.network.events(time, found, self.names, self._speeds(now, found), maps)
+        return self._told(time, events) if writes else []
+
+    def _speeds(self, now: float, found: Findings) -> dict[str, dict[str, float]]:
+        if not found.slow and not self.network.has_slow_nics:
+            return {}
+        pulses = self._named(now)
+        return {host: {nic.name: nic.speed for nic in pulse.nics} for host, pulse in pulses.items() if pulse.processes}
+
+    def _named(self, now: float) -> dict[str, Pulse]:
+        return {self.names[host]: pulse for host, pulse in self.fresh(now).items() if host in self.names}
+
+    def _told(self, time: float, events: list[Event]) -> list[AnyLine]:
+        return [*self._thinner.before_event(time), *map(dated, events)] if events else []
+
+    def second(self, now: float, time: float, members: Mapping[str, str], rate: float, writes: bool) -> list[AnyLine]:
+        """Returns the lines of the second that ends at `time`. Unless this agent `writes`, it only keeps up."""
+        pulses = self._named(now)
+        changes = self._roster.changes(now)
+        seconds, self._sampled = (time - self._sampled if self._sampled else 1.0), time
+        sample = sample_of(time, seconds, pulses) if seconds > 0 else None
+        troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
+        known, self._troubles = self._troubles, {text for _, text in troubles}
+        if not writes:
+            if sample is not None:
+                self._thinner.keep(sample)
+            return []
+        lines: list[AnyLine] = [*self._hosts(now, time, members, rate), *self._in_use(now, time)]
+        lines += [] if sample is None else self._thinner.add(sample, time - (self._began or time))
+        busy, self._busy = self._busy, sum(bool(pulse.processes) for pulse in pulses.values())
+        if self._busy < busy:  # that host's file is about to end
+            lines += self.flush()
+        events = [self._change(time, each) for each in changes if each.host in self.names]
+        # A trouble of the whole job shows on every host.
+        new = {text: host for host, text in sorted(troubles, reverse=True) if text not in known}
+        events += [Event(time, "warning", f"on host {host}, {text}", host) for text, host in new.items()]
+        return lines + self._told(time, events)
+
+    def flush(self) -> list[AnyLine]:
+        """Returns the samples that are held back."""
+        return list(self._thinner.flush())
+
+    def _change(self, time: float, change: Change) -> Event:
+        host = self.names[change.host]
+        if change.has_joined:
+            text = f"rank {change.rank} on host {host} has joined the job, in place of a lost one"
+            return Event(time - change.age, "joined", text, host, rank=change.rank)
+        text = f"rank {change.rank} on host {host} is lost; the job goes on without it"
+        return Event(time - change.age + 0.5, "lost", text, host, rank=change.rank)
+
+    def _hosts(self, now: float, time: float, members: Mapping[str, str], rate: float) -> list[Hosts]:
+        pulses = self.fresh(now)
+        if not self._complete_at or members.keys() <= pulses.keys():
+            self._complete_at = now
+        if not members.keys() <= pulses.keys() and now < self._complete_at + _PATIENCE_SECONDS:
+            return []
+        if rate and not self._rate / _SPEED_CHANGE < rate < self._rate * _SPEED_CHANGE:
+            self._rate = round(rate)
+        # Hosts end one by one, which is no change of the job. So only a loss takes ranks off the list.
+        listed = {each.name: each for each in self.hosts}
+        for name, lost in self._unlisted.items():
+            if name in listed:
+                listed[name] = msgspec.structs.replace(listed[name], ranks=max(0, listed[name].ranks - lost))
+        for host in members:
+            if (pulse := pulses.get(host)) is not None and pulse.processes and host in self.names:
+                name = self.names[host]
+                ranks = max(len(pulse.processes), listed[name].ranks if name in listed else 0)
+                listed[name] = Host(name, ranks, tuple(Nic(nic.name, nic.speed or self._rate) for nic in pulse.nics))
+        line = Hosts(round(time, 3), tuple(each for each in listed.values() if each.ranks))
+        if line.hosts == self.hosts:
+            self._unlisted.clear()
+            return []
+        return [line] if self._hosts_budget.spend(time, len(msgspec.json.encode(line))) else []
+
+    def _in_use(self, now: float, time: float) -> list[Schedules]:
+        """Communicators of one size that run the same are listed once, as a large job has hundreds."""
+        rows: dict[object, Schedule] = {}
+        for each in (row for host in self.fresh(now) for row in self._schedules_of.get(host, ())):
+            key = msgspec.structs.astuple(each)[1:]
+            rows[key] = min(each, rows.get(key, each), key=lambda row: row.communicator)
+        order = sorted(rows.values(), key=lambda each: (-each.ranks, each.collective, each.from_bytes, each.schedule))
+        line = Schedules(round(time, 3), tuple(order[:_MOST_SCHEDULES]))
+        if not line.schedules or line.schedules == self._schedules:
+            return []
+        return [line] if self._schedules_budget.spend(time, len(msgspec.json.encode(line))) else []

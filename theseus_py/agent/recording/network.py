@@ -1,0 +1,158 @@
+"""Turns the healing monitor's conclusions into events. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from theseus_py.diagnosis.evidence import Cause, SlowNic
+from theseus_py.diagnosis.network import cause_text, rate_text, speed_text
+from theseus_py.record import Event
+
+__all__ = ["Findings", "NetworkEvents", "with_names"]
+
+_GONE_SECONDS = 0.5  # the monitor's findings and its log differ for a moment
+_FOUND_AGAIN_SECONDS = 30.0  # a new log begins without slow NICs, and the monitor has to find them again
+_CHANGE = 1.5  # the factor by which a speed must change to be told again,
+_CHANGE_SECONDS = 2.0  # and how soon
+_CAUSE_AGAIN_SECONDS = 3600.0  # congestion comes and goes
+
+
+@dataclass(frozen=True)
+class Findings:
+    """What the healing monitor knows. `slow` and `causes` are as in monitors/messages.py."""
+
+    is_watching: bool = False
+    slow: Sequence[Mapping[str, Any]] = ()
+    causes: Sequence[Mapping[str, Any]] = ()
+    rate: float = 0.0  # bytes per second of a healthy NIC; 0: not known
+    published: Mapping[int, float] = field(default_factory=dict)  # the health of the slow NICs in the log, by id
+    healing: int = 0  # the number of the map in the log
+    log_id: int = 0
+
+
+@dataclass
+class _Told:
+    health: float
+    since: float
+    told_at: float
+    is_healed: bool = False
+    id: int = 0
+    log_id: int = 0
+    gone_at: float = math.inf
+
+
+class NetworkEvents:
+    """Every agent follows the events that were told, so that it can take over. Times are Unix seconds."""
+
+    def __init__(self) -> None:
+        self._told: dict[tuple[str, str], _Told] = {}  # by the names of host and NIC
+        self._causes: dict[object, float] = {}  # when each was last seen
+
+    @property
+    def has_slow_nics(self) -> bool:
+        return bool(self._told)
+
+    def is_healed(self, host: str, nic: str) -> bool:
+        return (host, nic) in self._told and self._told[host, nic].is_healed
+
+    def hear(self, event: Event) -> None:
+        """Notes an event, whoever has told it."""
+        key = event.host, event.nic
+        if event.what == "slow":
+            told = self._told.setdefault(key, _Told(0.0, event.time, event.time))
+            told.health, told.told_at = event.health or 0.0, event.time
+        elif event.what == "healed" and key in self._told:
+            self._told[key].is_healed = True
+        elif event.what == "restored":
+            self._told.pop(key, None)
+
+    def events(
+        self,
+        now: float,
+        found: Findings,
+        names: Mapping[str, str],
+        speeds: Mapping[str, Mapping[str, float]],
+        heals: Collection[int],
+    ) -> list[Event]:
+        """Returns what has not been told.
+
+        `names` has the hosts' names, `speeds` their NICs' by those names, and `heals` the maps whose plans ranks run.
+        """
+        if not found.is_watching:
+            return []
+        events, present = [], set()
+        for described in found.slow:
+            nic = msgspec.convert(described, SlowNic)
+            if nic.host not in names:
+                continue
+            key = names[nic.host], nic.nic
+            present.add(key)
+            speed = speeds.get(key[0], {}).get(nic.nic) or found.rate
+            is_avoided = nic.avoidable and found.healing in heals and described["id"] in found.published
+            events += self._of_slow_nic(now, key, nic, speed, is_avoided)
+            if told := self._told.get(key):
+                told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
+        for key, told in self._told.items():
+            if key in present or told.id in found.published or key[0] not in speeds:
+                told.gone_at = math.inf
+                continue
+            told.gone_at = min(told.gone_at, now)
+            if now >= told.gone_at + (_GONE_SECONDS if told.log_id == found.log_id else _FOUND_AGAIN_SECONDS):
+                speed = speeds[key[0]].get(key[1]) or found.rate
+                again = f" at {rate_text(speed)}" if speed else ""
+                text = (
+                    f"NIC {key[1]} of host {key[0]} is healthy again{again}, after {_span(told.gone_at - told.since)}"
+                )
+                events.append(Event(told.gone_at, "restored", text, *key, 1.0, speed or None))
+        return events + self._of_causes(now, found, names)
+
+    def _of_slow_nic(self, now: float, key: tuple[str, str], nic: SlowNic, speed: float, avoided: bool) -> list[Event]:
+        told = self._told.get(key)
+        state = "is dead" if nic.health == 0 else speed_text(nic.health, nic.direction)
+        if speed and nic.health:
+            state += f" ({rate_text(nic.health * speed)} of {rate_text(speed)})"
+        subject, facts = f"NIC {key[1]} of host {key[0]}", (*key, nic.health, nic.health * speed if speed else None)
+        if told is None or (
+            max(told.health, nic.health) > _CHANGE * min(told.health, nic.health)
+            and now >= told.told_at + _CHANGE_SECONDS
+        ):
+            alone = "" if nic.avoidable else "; the host has no faster NIC to take its load"
+            return [Event(now, "slow", f"{subject} {state}{alone}", *facts)]
+        if avoided and not told.is_healed:
+            return [Event(now, "healed", f"healed: the job's traffic now avoids {subject}, which {state}", *facts)]
+        return []
+
+    def _of_causes(self, now: float, found: Findings, names: Mapping[str, str]) -> list[Event]:
+        events = []
+        self._causes = {key: at for key, at in self._causes.items() if now < at + _CAUSE_AGAIN_SECONDS}
+        for cause in msgspec.convert(with_names(found.causes, names), list[Cause]):
+            if cause.open or cause.kind == "rank":  # a slow rank shows in the samples
+                continue
+            # A long list of suspects changes all the time, and means the same.
+            key = cause.kind, () if cause.kind == "unsure" and len(cause.nics) > 2 else cause.nics
+            if key not in self._causes:
+                host = cause.nics[0].host_name if cause.kind == "host" else ""
+                events.append(Event(now, "network", cause_text(cause), host, health=cause.health))
+            self._causes[key] = now
+        return events
+
+
+def with_names(described: Any, names: Mapping[str, str]) -> Any:
+    """Returns a copy of slow NICs or causes in which each host has the name that is unique in the job."""
+    if isinstance(described, list | tuple):
+        return [with_names(each, names) for each in described]
+    if not isinstance(described, Mapping):
+        return described
+    named = {"host_name": names[described["host"]]} if described.get("host") in names else {}
+    return {key: with_names(value, names) for key, value in described.items()} | named
+
+
+def _span(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -1,0 +1,408 @@
+"""One agent's part in the record: it sends pulses, narrates while it leads, and writes its host's file."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import socket
+import time
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from theseus_py import record
+from theseus_py.agent.ipc.reports import communicators_of
+from theseus_py.agent.ipc.server import Client
+from theseus_py.agent.ipc.wire import Kind as Frame
+from theseus_py.agent.ipc.wire import Packer
+from theseus_py.agent.peers.channel import Address, Kind
+from theseus_py.agent.raft.members import Members
+from theseus_py.agent.recording.file import RecordFile, new_path
+from theseus_py.agent.recording.history import History
+from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
+from theseus_py.agent.recording.meter import Meter
+from theseus_py.agent.recording.narrator import Narrator, dated
+from theseus_py.agent.recording.network import Findings, with_names
+from theseus_py.agent.state import StateFolder
+from theseus_py.agent.view import AgentView
+from theseus_py.diagnosis.evidence import host_label
+from theseus_py.record import AnyLine, End, Event, Header, Nic, Schedule
+from theseus_py.settings import record_folder, setting
+
+__all__ = ["Recorder"]
+
+_log = logging.getLogger(__name__)
+_MESSAGES: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_LINES: msgspec.json.Decoder[AnyLine] = msgspec.json.Decoder(AnyLine)
+# Hosts send their pulses at the full second, and the leader sums them a tick later, so all are of the same second.
+_TICK_SECONDS = 0.25
+_SCHEDULES_AGAIN = 16  # pulses, in case a voter has missed them
+_LEADERLESS_SECONDS = 10.0  # after which a host writes down its own troubles
+_AVOIDING = ("nccl-rails", "nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
+
+
+class Recorder:
+    """The healing monitor sets `findings`. `ranks` returns the processes of this host."""
+
+    def __init__(self, agent: AgentView, state: StateFolder, ranks: Callable[[], list[Client]]) -> None:
+        self._agent, self._state, self._ranks = agent, state, ranks
+        self.findings: Callable[[], Findings] = Findings
+        self.name = host_label(agent.host, socket.gethostname())
+        self._folder = record_folder()
+        plugin = setting("NCCL_NET_PLUGIN")
+        self._has_plugin = plugin == "theseus" or plugin.endswith("net-theseus.so")
+        self._meter = Meter()
+        self._file: RecordFile | None = None
+        self._members: Members | None = None
+        self._addresses: dict[str, str] = {}
+        self._schedules: tuple[Schedule, ...] = ()
+        self._pulses = 0
+        self._led_at = time.monotonic()  # when there last was a leader
+        self._had_ranks_at = 0.0
+        self._has_failed = False
+        self._begin()
+
+    def _begin(self) -> None:
+        """Starts the record of another job."""
+        self._history, self._narrator = History(), Narrator()
+        self._names = Names(0, {})
+        self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
+        self._own_troubles: set[str] = set()
+        self._writer = ""  # this host's name in the file's first header
+        self._is_open = self._has_told = False
+
+    async def run(self) -> None:
+        """Records until it is cancelled."""
+        lessons = asyncio.ensure_future(self._learn())
+        pulsed = summed = 0
+        try:
+            while True:
+                await asyncio.sleep(_TICK_SECONDS - time.time() % _TICK_SECONDS)
+                wall = time.time()
+                second = math.floor(wall + 0.01)
+                with self._guarded():
+                    self._meter.follow(clients := self._ranks())
+                    if clients:
+                        self._had_ranks_at = wall
+                    if second != pulsed:
+                        pulsed = second
+                        self._pulse()
+                    elif second != summed:
+                        summed = second
+                        self._narrate(float(second))
+                    self._narrate(None)
+        finally:
+            lessons.cancel()
+
+    async def _learn(self) -> None:
+        while True:
+            pause = _TICK_SECONDS
+            with self._guarded():
+                pause = self._meter.learn(time.monotonic())
+            await asyncio.sleep(pause)
+
+    @contextlib.contextmanager
+    def _guarded(self) -> Iterator[None]:
+        """The job's healing must not depend on its record."""
+        try:
+            yield
+        except Exception:
+            if not self._has_failed:
+                _log.exception("the recorder failed")
+            self._has_failed = True
+
+    def close(self) -> None:
+        with self._guarded():
+            if self._leads(time.monotonic()):
+                self._publish(self._narrator.flush())
+            if not self._ranks():
+                self._end()
+        if self._file is not None:
+            self._file.close()
+
+    # --- On every host.
+
+    def _pulse(self) -> None:
+        agent, meter, now = self._agent, self._meter, time.monotonic()
+        clients = self._ranks()
+        meter.measure(now)
+        if meter.host_name:
+            self.name = host_label(agent.host, meter.host_name)
+        self._follow_members()
+        if clients and agent.members is not None and not self._is_open:
+            self._open()
+        troubles = tuple(sorted({text for each in clients for text in each.reported_trouble if text}))
+        self._note_troubles(now, troubles)
+        if agent.members is None:
+            return
+        self._pulses += 1
+        before, self._schedules = self._schedules, self._schedules_in_use()
+        is_news = before != self._schedules or self._pulses % _SCHEDULES_AGAIN in (0, 2, 4)
+        pulse = Pulse(
+            self.name, self._history.last, self._names.digest, meter.processes,
+            tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
+            self._heals(self.findings()), troubles, self._schedules if is_news else None,
+        )  # fmt: skip
+        self._send({*agent.members.voters, agent.host}, pulse)
+
+    def _follow_members(self) -> None:
+        members = self._agent.members
+        if members is None or members is self._members:
+            return
+        self._members, self._pulses = members, 0
+        self._addresses = {host: Address.parse(address).addresses[0] for host, address in members.rows}
+        self._sent.clear()
+        self._save_path()
+
+    def _save_path(self) -> None:
+        """A restarted agent continues the file. The state folder is emptied whenever the members change."""
+        if self._file is not None:
+            with contextlib.suppress(OSError):
+                self._state.save("record", str(self._file.path))
+
+    def _open(self) -> None:
+        self._is_open = True
+        if self._folder is None:
+            return
+        kept = self._state.load("record") if self._file is None else None
+        is_kept = isinstance(kept, str) and Path(kept).parent == self._folder
+        self._file = RecordFile(
+            Path(str(kept)) if is_kept else new_path(self._folder, self._agent.job, self.name, time.time())
+        )
+        self._save_path()
+        for encoded in self._file.earlier() if is_kept else ():
+            line = _decoded(encoded)
+            if isinstance(line, Header):
+                self._writer = self._writer or line.host
+            elif line is not None and not isinstance(line, End):
+                self._history.add(line.time, encoded)
+                self._narrator.hear(line)
+        self._write(Header(round(time.time(), 3), record.VERSION, self._agent.job, self._writer or self._own_name))
+
+    def _end(self) -> None:
+        """Ends the file. Ranks that come later are another run, and get their own."""
+        if not self._is_open:
+            return
+        self._write(End(round(self._had_ranks_at, 3)))
+        if self._file is not None:
+            self._file.finish()
+        self._begin()
+
+    def _write(self, line: AnyLine) -> None:
+        if self._file is not None:
+            self._file.append(msgspec.json.encode(line))
+
+    def _note_troubles(self, now: float, troubles: Iterable[str]) -> None:
+        replica = self._agent.replica
+        if replica is not None and replica.has_quorum and replica.leader is not None:
+            self._led_at, self._own_troubles = now, set()
+        elif now > self._led_at + _LEADERLESS_SECONDS:
+            for text in sorted(set(troubles) - self._own_troubles):
+                self._own_troubles.add(text)
+                self._write(dated(Event(time.time(), "warning", f"on host {self._own_name}, {text}", self._own_name)))
+
+    def _schedules_in_use(self) -> tuple[Schedule, ...]:
+        rows = [
+            Schedule(
+                each["name"] or each["id"][:8], each["ranks"], row["collective"], row["from_bytes"], row["to_bytes"],
+                row["schedule"], "nccl" if row["schedule"].partition("-")[0] == "nccl" else "theseus",
+            )
+            for each in communicators_of(self._agent.rank_reports(), 0.0)
+            for row in each["schedules"]
+        ]  # fmt: skip
+        return tuple(rows)
+
+    def _heals(self, found: Findings) -> int:
+        """Returns the healing map whose plans this host's ranks run; -1: none."""
+        if not found.published:
+            return -1
+        ours = f"heal.{found.healing}."
+        names = {each.schedule for _, report in self._agent.rank_reports() for each in report.selections}
+        # The net plugin follows the health in the log by itself.
+        avoids = self._has_plugin or any(name.startswith(ours) or name in _AVOIDING for name in names)
+        return found.healing if avoids else -1
+
+    def _send(self, hosts: Iterable[str], message: Message) -> None:
+        payload = msgspec.msgpack.encode(message)
+        for host in hosts:
+            if host == self._agent.host:
+                self._take(host, message)
+            else:
+                self._agent.channel.send(host, Kind.RECORD, payload)
+
+    def on_frame(self, host: str, payload: bytes) -> None:
+        """Handles another agent's message. Raises ValueError if it is malformed."""
+        try:
+            message = _MESSAGES.decode(payload)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ValueError(f"invalid message of a recorder: {error}") from None
+        with self._guarded():
+            self._take(host, message)
+
+    def _take(self, host: str, message: Message) -> None:
+        if isinstance(message, Pulse):
+            self._narrator.take(host, message, time.monotonic())
+            self._sent[host] = message.has
+        elif isinstance(message, Names):
+            self._names = message
+            self._narrator.names |= message.names
+        elif isinstance(message, Tell):
+            self._tell(message.text)
+        elif isinstance(message, Lines):
+            self._take_lines(host, message)
+        elif not self._ranks():
+            self._end()
+
+    def _take_lines(self, host: str, message: Lines) -> None:
+        if self._is_open:  # until then, they could not follow the header
+            for encoded in self._history.take(message):
+                self._keep(encoded, _decoded(encoded))
+        if message.has < self._history.last and not message.lines:
+            self._send([host], self._history.after(message.has))
+
+    def _keep(self, encoded: bytes, line: AnyLine | None) -> None:
+        if line is not None:
+            self._narrator.hear(line)
+        if self._file is not None:
+            self._file.append(encoded)
+
+    def _tell(self, text: str) -> None:
+        client = self._meter.first_client()
+        if client is None:
+            return
+        if not self._has_told and self._file is not None:
+            problem = self._file.problem
+            text += f" (no record: {problem}; set THESEUS_RECORD_DIR)" if problem else f" (record: {self._file.path})"
+        self._has_told = True
+        client.send(Frame.NEWS, Packer().text(text).take())
+
+    # --- On the voters.
+
+    def _leads(self, now: float) -> bool:
+        """Whether this agent writes the next lines. A leader that lacks some must not tell their events again."""
+        replica = self._agent.replica
+        if replica is None or not replica.is_leader or not self._is_open:
+            return False
+        return all(pulse.has <= self._history.last for pulse in self._narrator.fresh(now).values())
+
+    def _narrate(self, second: float | None) -> None:
+        """Looks for events of the network or, given a full second, sums the pulses."""
+        agent, narrator, now = self._agent, self._narrator, time.monotonic()
+        if agent.members is None or agent.host not in agent.members.voters:
+            return
+        found, leads = self.findings(), self._leads(now)
+        is_leader = agent.replica is not None and agent.replica.is_leader
+        if second is None:
+            lines = narrator.events(now, time.time(), found, self._heals(found), leads)
+        else:
+            if is_leader:
+                self._share_names(now)
+            lines = narrator.second(now, second, self._addresses, found.rate, leads)
+        self._publish(lines)
+        if is_leader and second is not None:
+            self._level()
+            if leads and not self._ranks() and not any(each.processes for each in narrator.fresh(now).values()):
+                self._send(self._addresses, Over())
+
+    def _share_names(self, now: float) -> None:
+        self._narrator.name_hosts(self._addresses)
+        names = {host: name for host, name in self._narrator.names.items() if host in self._addresses}
+        if names != self._names.names:
+            self._names = Names(zlib.crc32(msgspec.json.encode(sorted(names.items()))), names)
+        pulses = self._narrator.fresh(now)
+        self._send([host for host, pulse in pulses.items() if pulse.names != self._names.digest], self._names)
+
+    def _publish(self, lines: Iterable[AnyLine]) -> None:
+        before = self._history.last
+        for line in lines:
+            encoded = msgspec.json.encode(line)
+            self._history.add(line.time, encoded)
+            self._keep(encoded, line)
+            if isinstance(line, Event) and line.what != "warning":  # the ranks print warnings themselves
+                self._send(self._speaker(), Tell(line.text))
+        if self._history.last != before:
+            level = [host for host, mark in self._sent.items() if mark == before and host != self._agent.host]
+            message = self._history.after(before)
+            self._send(level, message)
+            self._sent |= dict.fromkeys(level, message.lines[-1][0])
+
+    def _level(self) -> None:
+        """Sends lines to the hosts that lack some, and asks those that have more."""
+        channel, last = self._agent.channel, self._history.last
+        for host, mark in self._sent.items():
+            if mark != last and channel.is_connected(host) and not channel.backlog(host):
+                message = self._history.after(mark)
+                self._send([host], message)
+                self._sent[host] = message.lines[-1][0] if message.lines else last
+
+    def _speaker(self) -> list[str]:
+        """Returns the host with the lowest rank, whose output people read."""
+        agent = self._agent
+        ranks = [
+            (min(each.rank for each in pulse.processes), host)
+            for host, pulse in self._narrator.fresh(time.monotonic()).items()
+            if pulse.processes and (host == agent.host or agent.channel.is_connected(host))
+        ]
+        return [min(ranks)[1]] if ranks else []
+
+    # --- For the status.
+
+    @property
+    def names(self) -> dict[str, str]:
+        """The names of the hosts, as far as they are known."""
+        return {self._agent.host: self.name, **self._narrator.names}
+
+    @property
+    def _own_name(self) -> str:
+        return self.name_of(self._agent.host)
+
+    def name_of(self, host: str) -> str:
+        return self._narrator.names.get(host) or (
+            self.name if host == self._agent.host else host_label(host, self._addresses.get(host, host))
+        )
+
+    def name_findings(self, monitor: dict[str, Any]) -> dict[str, Any]:
+        """Returns the monitor's status with the hosts' names, and with `healed` for each slow NIC."""
+        slow, causes = (with_names(monitor.get(key, ()), self.names) for key in ("slow", "causes"))
+        for nic in slow:
+            nic["healed"] = self._narrator.network.is_healed(nic["host_name"], nic["nic"])
+        return monitor | {"slow": slow, "causes": causes}
+
+    def describe(self) -> dict[str, Any]:
+        """Returns its part of the agent's status."""
+        found, meter, file = self.findings(), self._meter, self._file
+        health = {**found.published, **{each["id"]: each["health"] for each in found.slow}}
+        return {
+            "host_name": self._own_name,
+            "host_names": {host: self.name_of(host) for host in (self._agent.host, *self._addresses)},
+            "record": None if file is None else str(file.path),
+            "record_problem": "" if file is None else file.problem,
+            "hosts": msgspec.to_builtins(self._narrator.hosts),
+            "events": msgspec.to_builtins(list(self._narrator.recent)),
+            "event_counts": dict(self._narrator.counts),
+            "nics": [
+                {
+                    "name": nic.name,
+                    "speed": nic.rate or found.rate,
+                    "health": health.get(nic.id, 1.0),
+                    "sent": meter.sent_by(nic),
+                }
+                for nic in meter.nics
+            ],
+            "steps": meter.steps_in_all,
+            "steps_per_second": meter.steps,
+            "processes": meter.describe_ranks(),
+        }
+
+
+def _decoded(encoded: bytes) -> AnyLine | None:
+    """Returns None for a line of a later release, which is kept all the same."""
+    try:
+        return _LINES.decode(encoded)
+    except (msgspec.DecodeError, RecursionError):
+        return None

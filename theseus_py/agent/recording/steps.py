@@ -1,0 +1,85 @@
+"""Finds how many calls a program makes in a step, from the repetition of its calls. Pure.
+
+Calls of one kind, type and size are alike. A step is the longest distance at which alike calls recur, among those that
+move a noticeable part of the data. So DDP's last bucket or FSDP's root marks a step, whereas equal buckets and layers,
+which recur sooner, and a loss or checkpoint every so often, which moves little, do not.
+
+The call page has only the last few calls, and reading it costs time. So the distance is learned in lessons, with ever
+longer rests between them, and the steps follow from the page's count of calls.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from itertools import pairwise
+
+__all__ = ["Signature", "StepLearner", "calls_per_step"]
+
+Signature = tuple[str, str, int]  # kind, type, count
+
+_NOTICEABLE = 0.005  # of the elements
+_LESSON_CALLS = 2048
+_LESSON_READS = 600
+_FEW_CALLS = 512
+_PAUSES = 0.25, 0.008  # between reads: at first, and the shortest
+_RESTS = 10.0, 320.0
+
+
+def calls_per_step(calls: Mapping[int, Signature]) -> float | None:
+    """`calls` are by their order in the process, and may have holes. Returns None if nothing recurs yet."""
+    orders = sorted(calls)
+    places: dict[Signature, list[int]] = defaultdict(list)
+    for place, order in enumerate(orders):
+        places[calls[order]].append(place)
+    volumes: Counter[int] = Counter()  # by distance
+    exact: dict[int, list[int]] = defaultdict(list)
+    unexplained = 0
+    for (_, _, count), its in places.items():
+        gaps = [(orders[late] - orders[early], late - early) for early, late in pairwise(its)]
+        # A gap with holes may hide a call, so only those count that are seen for the most part, and the short ones.
+        usable = sorted(gap for gap, seen in gaps if 2 * seen >= gap)
+        if len(usable) >= 2:
+            distance = usable[len(usable) // 4]
+            volumes[distance] += max(count, 1) * len(its)
+            exact[distance] += [gap for gap, seen in gaps if gap == seen and gap <= 1.25 * distance + 2]
+        elif its[-1] >= len(orders) / 2:
+            unexplained += count
+    least = _NOTICEABLE * volumes.total()
+    if not volumes or (unexplained > least and len(orders) < _FEW_CALLS):  # the first steps are still under way
+        return None
+    step = max((distance for distance, volume in volumes.items() if volume >= least), default=max(volumes))
+    return sum(exact[step]) / len(exact[step]) if exact[step] else step
+
+
+class StepLearner:
+    """Learns `calls_per_step` of one process, and says when to read its page."""
+
+    def __init__(self) -> None:
+        self.calls_per_step: float | None = None
+        self._calls: dict[int, Signature] = {}
+        self._last = 0
+        self._reads = self._judged = 0
+        self._pause, self._rest = _PAUSES[0], _RESTS[0]
+        self._is_first = True
+
+    def take(self, calls: Iterable[tuple[int, Signature]]) -> float:
+        """Takes in the calls on the page with their orders, and returns the seconds until the next read."""
+        new = {order: signature for order, signature in calls if order > self._last}
+        if new:
+            if self._calls and max(new) - self._last > len(new):
+                self._pause = max(self._pause / 2, _PAUSES[1])
+            self._calls |= new
+            self._last = max(new)
+        self._reads += 1
+        is_over = len(self._calls) >= _LESSON_CALLS or self._reads >= _LESSON_READS
+        if is_over or (self._is_first and len(self._calls) > 1.1 * self._judged):
+            self._judged = len(self._calls)
+            self.calls_per_step = calls_per_step(self._calls) or self.calls_per_step
+        if not is_over:
+            return self._pause
+        self._calls, self._reads, self._judged = {}, 0, 0
+        self._is_first = self.calls_per_step is None
+        rest, self._rest = self._rest, min(2 * self._rest, _RESTS[1])
+        self._pause = min(2 * self._pause, _PAUSES[0])
+        return rest
