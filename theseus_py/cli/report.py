@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Annotated
 
@@ -10,7 +9,7 @@ import typer
 
 from theseus_py.cli.console import Failure, say, warn
 from theseus_py.cli.jobs import agent_of
-from theseus_py.settings import setting
+from theseus_py.settings import record_folder, setting
 
 
 def register(app: typer.Typer) -> None:
@@ -86,8 +85,7 @@ def _followed(job: str) -> Path:
 def _newest(job: str) -> Path:
     from theseus_py.report.reader import newest_record
 
-    chosen = setting("THESEUS_RECORD_DIR")
-    if chosen == "off":
+    folder = record_folder()
+    if folder is None:
         raise ValueError("jobs leave no record while THESEUS_RECORD_DIR is off: unset it, or name a file")
-    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
-    return newest_record(Path(chosen) if chosen else state / "theseus/records", job)
+    return newest_record(folder, job)

@@ -90,21 +90,36 @@ def chart_of(summary: Summary) -> Html:
 
 
 def _bins(pace: Pace, begin: float, seconds: float) -> _Bins:
-    # A sample in which no step ended belongs to the step that ends next.
     last = np.flatnonzero(pace.steps > 0)
     if not len(last):
         return _Bins(*[np.empty(0)] * 4)
-    first = np.concatenate(([0], last[:-1] + 1))
-    first[0] = last[0]  # the time before the first step is start-up
-    spent, steps = np.add.reduceat(pace.seconds[: last[-1] + 1], first), pace.steps[last]
+    spent, steps = pace.whole[last, 0], pace.steps[last]
+    if pace.counts_steps:
+        steps = _evened(spent, steps)
     place = ((pace.end[last] - begin) / seconds * _BINS).astype(np.int64)
     starts = np.flatnonzero(np.diff(place, prepend=-1))
     return _Bins(
-        pace.begin[first[starts]],
+        pace.whole_begin[last[starts]],
         np.maximum.reduceat(pace.end[last], starts),
         np.add.reduceat(spent, starts) / np.add.reduceat(steps, starts),
         np.maximum.reduceat(spent / steps, starts),
     )
+
+
+def _evened(seconds: Floats, steps: Floats) -> Floats:
+    """Spreads the steps evenly over samples whose running count stays within one step of an even pace.
+
+    A sample counts whole steps, so a steady job would otherwise seem to jump between two speeds.
+    """
+    starts, spent, done, least, most = [0], 0.0, 0.0, 0.0, math.inf
+    for number, (more_seconds, more_steps) in enumerate(zip(seconds.tolist(), steps.tolist(), strict=True)):
+        spent, done = spent + more_seconds, done + more_steps
+        if not least <= done / spent <= most:
+            starts.append(number)
+            spent, done, least, most = more_seconds, more_steps, 0.0, math.inf
+        least, most = max(least, (done - 1) / spent), min(most, (done + 1) / spent)
+    paces = np.add.reduceat(steps, starts) / np.add.reduceat(seconds, starts)
+    return seconds * np.repeat(paces, np.diff([*starts, len(steps)]))
 
 
 def _round_up(value: float) -> float:
@@ -184,7 +199,7 @@ def _lane(kind: str, number: int, events: Sequence[Event], axes: _Axes) -> Itera
     for place, together in marks.items():
         first = together[0]
         more = f" (and {len(together) - 1:,} more)" if len(together) > 1 else ""
-        hint = tag("title", f"{words.moment(first.time)}  {words.name(first.text, 300)}{more}")
+        hint = tag("title", f"{words.moment(first.time)}  {words.said(first.text)}{more}")
         if len(events) <= _FEW_EVENTS:
             yield tag(f"path.stem.{kind}", d=f"M{axes.x(first.time):.1f} {_TOP}V{_BOTTOM}")
             yield tag(f"circle.mark.{kind}", hint, cx=axes.x(first.time), cy=y, r=5)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass, field
 
 from theseus_py.record import Event
 from theseus_py.report.reader import Record
 
 __all__ = ["Fault", "Period", "Span", "faults_of"]
+
+# Plans avoid a NIC as soon as it is the likely cause, but its event waits for proof. An older plan had another cause.
+_PROOF_SECONDS = 30.0
 
 
 @dataclass
@@ -51,7 +55,7 @@ class Period:
 
 def faults_of(record: Record) -> tuple[list[Fault], list[Period]]:
     """Returns the faults and the periods that they cover, both in the order of their beginning."""
-    sweep = _Sweep()
+    sweep = _Sweep(sorted(record.switches))
     reruns = sorted(record.reruns, reverse=True)
     for event in sorted(record.events, key=lambda each: each.time):
         while reruns and reruns[-1] <= event.time:
@@ -62,7 +66,8 @@ def faults_of(record: Record) -> tuple[list[Fault], list[Period]]:
 
 
 class _Sweep:
-    def __init__(self) -> None:
+    def __init__(self, switches: list[float]) -> None:
+        self._switches = switches
         self.faults: list[Fault] = []
         self.periods: list[Period] = []
         self._open: dict[tuple[str, str], Fault] = {}
@@ -70,11 +75,11 @@ class _Sweep:
 
     def take(self, event: Event) -> None:
         if event.what == "slow" and event.host:
-            self._advance(event.time)
+            self._advance(event.time if self._open else self._first_sign(event.time))
             if not self._open:
-                self.periods.append(Period(event.time))
+                self.periods.append(Period(self._now))
             if (event.host, event.nic) not in self._open:
-                self.faults.append(Fault(event.host, event.nic, event.time))
+                self.faults.append(Fault(event.host, event.nic, self._now))
                 self._open[event.host, event.nic] = self.faults[-1]
             if event.health is not None:
                 self._open[event.host, event.nic].health = event.health
@@ -87,6 +92,11 @@ class _Sweep:
 
     def end_run(self, time: float) -> None:
         self._close(list(self._open.values()), time, restored=False)
+
+    def _first_sign(self, told: float) -> float:
+        """When the job began to avoid a NIC that was named at `told`."""
+        place = bisect_right(self._switches, max(told - _PROOF_SECONDS, self._now))
+        return min([told, *self._switches[place : place + 1]])
 
     def _meant_by(self, event: Event) -> list[Fault]:
         if event.nic:

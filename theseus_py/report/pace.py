@@ -29,6 +29,8 @@ class Pace:
     """The samples in the order of their times.
 
     A record that mostly lacks the steps counts a gigabyte sent by each host as one; `counts_steps` is then False.
+    A step may be longer than a sample. `whole` therefore has seconds, waiting and host_bytes of each sample with steps,
+    together with those of the samples without steps before it, which begin at `whole_begin`.
     """
 
     def __init__(self, record: Record) -> None:
@@ -44,6 +46,12 @@ class Pace:
         self.waiting: Floats = rows[:, 3].copy()
         self.host_bytes: Floats = rows[:, 4].copy()
         self.begin: Floats = np.maximum(self.end - self.seconds, np.concatenate(([0.0], self.end))[:-1])
+        self.whole: Floats = np.zeros((len(rows), 3))
+        self.whole_begin: Floats = self.begin.copy()
+        if len(last := np.flatnonzero(self.steps > 0)):
+            first = np.concatenate(([0], last[:-1] + 1))
+            self.whole[last] = np.add.reduceat(rows[: last[-1] + 1, (1, 3, 4)], first)
+            self.whole_begin[last] = self.begin[first]
         self._knots = np.column_stack((self.begin, self.end)).ravel()
         self._steps = _running(self.steps)
         self._active = _running(self.seconds * ((self.steps > 0) | (self.waiting > 0) | (self.host_bytes > 0)))
@@ -65,16 +73,16 @@ class Pace:
     def usual(self, chosen: NDArray[np.intp]) -> Usual | None:
         """Returns the mean step of the chosen samples, or None if they have none.
 
-        Samples beyond a factor of two from the median are left out: start-up, checkpoints, a fault not yet found.
+        Samples beyond a factor of two from the median are left out: start-up, checkpoints, a fault not yet found. A
+        sample's edges cut steps, so it may count one too many or too few.
         """
         chosen = chosen[self.steps[chosen] > 0]
         if not len(chosen):
             return None
-        times = self.seconds[chosen] / self.steps[chosen]
-        median = np.sort(times)[(len(times) - 1) // 2]
-        chosen = chosen[(times <= 2 * median) & (times >= median / 2)]
-        steps = self.steps[chosen].sum()
-        return Usual(*(float(each[chosen].sum() / steps) for each in (self.seconds, self.waiting, self.host_bytes)))
+        steps, seconds = self.steps[chosen], self.whole[chosen, 0]
+        median, cut = np.sort(seconds / steps)[(len(steps) - 1) // 2], np.minimum(steps, 1)
+        chosen = chosen[(seconds <= 2 * median * (steps + cut)) & (seconds >= median * (steps - cut) / 2)]
+        return Usual(*(self.whole[chosen].sum(axis=0) / self.steps[chosen].sum()).tolist())
 
 
 def _running(values: Floats) -> Floats:

@@ -168,7 +168,7 @@ def _events(summary: Summary) -> Html:
     if not events:
         return tag("p.quiet", "Nothing happened.")
     rows = [
-        (words.moment(event.time), tag(f"span.kind.{event.what}", event.what), words.name(event.text, 400))
+        (words.moment(event.time), tag(f"span.kind.{event.what}", event.what), words.said(event.text))
         for event in reversed(events[-_MOST_ROWS:])
     ]
-    return _table("events", ("Newest first", "Kind", "What the job printed"), rows, len(events))
+    return _table("events", ("Newest first", "Kind", "What happened"), rows, len(events))

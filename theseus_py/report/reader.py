@@ -43,6 +43,7 @@ class Record:
 
     samples: time, seconds, steps (NaN: not known), waiting and host_bytes of one sample after the other
     waited_for: seconds by rank and host
+    switches: when ranks began to run the plans of another healing map
     restarts: when an agent began again
     reruns: when the job began again after its end
     left_out: by reason, the first line and the number of lines
@@ -59,6 +60,7 @@ class Record:
     samples: array[float] = field(default_factory=lambda: array("d"))
     waited_for: defaultdict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
     schedules: tuple[Schedule, ...] = ()
+    switches: list[float] = field(default_factory=list)
     restarts: list[float] = field(default_factory=list)
     reruns: list[float] = field(default_factory=list)
     left_out: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -168,6 +170,8 @@ class Reader:
             record.hosts |= {host.name: host for host in line.hosts}
             record.present = {host.name for host in line.hosts}
         elif isinstance(line, Schedules):
+            if _healing_maps(line.schedules) - _healing_maps(record.schedules):
+                record.switches.append(line.time)
             record.schedules = line.schedules or record.schedules  # a job that ends has none
         elif isinstance(line, Header):
             self._take_header(line, number)
@@ -186,6 +190,10 @@ class Reader:
             )
         else:
             (record.reruns if record.ended else record.restarts).append(header.time)
+
+
+def _healing_maps(schedules: tuple[Schedule, ...]) -> set[str]:
+    return {row.schedule.split(".")[1] for row in schedules if row.schedule.startswith("heal.")}
 
 
 def read(file: Path) -> Record:

@@ -146,7 +146,8 @@ class Summary:
 
 
 def _nic_name(fault: Fault) -> str:
-    return f"{words.name(fault.nic) or 'Every NIC'} of {words.name(fault.host)}"
+    nic = f"NIC {words.name(fault.nic)}" if fault.nic else "Every NIC"
+    return f"{nic} of {words.name(fault.host)}"
 
 
 def _rounded(seconds: float) -> str:
@@ -158,15 +159,15 @@ def _rounded(seconds: float) -> str:
 
 
 def _other_repairs(events: list[Event]) -> list[Repair]:
-    """The latest word on the network, on each host that lost ranks, and on each host with warnings."""
+    """The latest word, for each host, on slow paths, on ranks that died, and on warnings."""
     groups: dict[tuple[str, str], list[Event]] = defaultdict(list)
     for event in events:
         if event.what in ("network", "lost", "warning"):
-            groups[event.what, "" if event.what == "network" else event.host].append(event)
+            groups[event.what, event.host].append(event)
     repairs = []
     for (what, host), found in groups.items():
         last = max(found, key=lambda event: event.time)
-        more = f" (the last of {len(found):,})" if len(found) > 1 else ""
-        subject = "The network" if what == "network" else words.name(host) or "The job"
-        repairs.append(Repair(subject, words.name(last.text, 300) + more, urgent=False))
+        when = (f"{len(found):,} such events, the last at " if len(found) > 1 else "") + words.moment(last.time)
+        subject = words.name(host) or ("The network" if what == "network" else "The job")
+        repairs.append(Repair(subject, f"{words.said(last.text)} ({when})", urgent=False))
     return repairs

@@ -13,6 +13,7 @@ __all__ = ["text_of"]
 _REPAIRS = 5
 _RANKS = 3
 _SCHEDULES = 4
+_LEAST_WAIT = 0.01  # of the run
 
 
 def text_of(summary: Summary) -> list[Text]:
@@ -35,11 +36,12 @@ def text_of(summary: Summary) -> list[Text]:
         add("", "an estimate: healthy steps, stretched as a fixed plan without failover would wait for the slowest NIC")
     if summary.usual is not None and summary.pace.counts_steps:
         add("Step time", f"{words.duration(summary.usual.seconds)}, over {summary.pace.steps.sum():,.0f} steps")
-    if summary.waited_for:
-        ranks = (
-            f"rank {rank} on {words.name(host)} ({words.duration(seconds)})"
-            for rank, host, seconds in summary.waited_for[:_RANKS]
-        )
+    ranks = [
+        f"rank {rank} on {words.name(host)} ({words.duration(seconds)})"
+        for rank, host, seconds in summary.waited_for[:_RANKS]
+        if seconds >= _LEAST_WAIT * summary.seconds
+    ]
+    if ranks:
         add("Waited for", ", ".join(ranks))
     if record.schedules:
         names = list(dict.fromkeys(f"{words.name(row.schedule)} ({row.library})" for row in record.schedules))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import time
 
 from theseus_common.units import format_rate
 
-__all__ = ["count", "duration", "moment", "name", "percent", "printable", "size", "speed"]
+__all__ = ["count", "duration", "moment", "name", "percent", "printable", "said", "size", "speed"]
+
+_DATED = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC: (healed: )?")
 
 
 def printable(text: str) -> str:
@@ -17,6 +20,11 @@ def printable(text: str) -> str:
 def name(text: str, longest: int = 100) -> str:
     """Shortens a long name in its middle, since names often differ only at their ends."""
     return text if len(text) <= longest else f"{text[: longest // 2]}…{text[-(longest // 2 - 1) :]}"
+
+
+def said(text: str) -> str:
+    """An event's line without its time and kind, which the report shows beside it."""
+    return name(_DATED.sub("", text), 400)
 
 
 def count(number: int, noun: str) -> str:

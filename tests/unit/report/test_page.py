@@ -12,7 +12,7 @@ from unit.report.records import BEGIN, opening, samples, slow, summary_of, whole
 
 from benchmarks.harness.browser import Browser, has_browser
 from benchmarks.healing.drawn_record import drawn
-from theseus_py.record import AnyLine, Event
+from theseus_py.record import AnyLine, Event, Sample
 from theseus_py.report.page import page_of
 from theseus_py.report.server import Server
 
@@ -54,6 +54,15 @@ def test_the_page_shows_the_job_and_loads_nothing(browser: Browser, tmp_path: Pa
     (zero,) = each(browser, "rect.shade", "e.getBBox().y + e.getBBox().height")
     assert (zero - without["y"]) / (zero - measured["y"]) == pytest.approx(2, abs=0.01)
     assert (mark - measured["x"]) / measured["width"] == pytest.approx(1 / 3, abs=0.01)
+
+
+def test_counting_whole_steps_draws_no_jumps(browser: Browser, tmp_path: Path) -> None:
+    """Steps of 0.4 s come two and three a second. A real stall still shows."""
+    steady = [Sample(BEGIN + second, 1.0, 2.0 + second % 2) for second in range(1, 41)]
+    show(browser, tmp_path, [*opening(), *steady])
+    assert each(browser, "path.measured", "e.getBBox().height") == [0]
+    show(browser, tmp_path, [*opening(), *steady, Sample(BEGIN + 42, 2.0, 1.0)])
+    assert each(browser, "path.measured", "e.getBBox().height")[0] > 100
 
 
 def test_names_stay_text(browser: Browser, tmp_path: Path) -> None:

@@ -7,10 +7,13 @@ from pathlib import Path
 import pytest
 from unit.report.records import BEGIN, opening, restored, samples, slow, summary_of
 
-from theseus_py.record import VERSION, AnyLine, End, Event, Header
+from theseus_py.record import VERSION, AnyLine, End, Event, Header, Sample, Schedule, Schedules
 
 BEFORE = [*opening(), *samples(0, 10)]
 AGAIN = [End(BEGIN + 30), Header(BEGIN + 40, VERSION, "train", "a")]
+PLANS = Schedules(BEGIN + 10, (Schedule("world", 2, "AllReduce", 1, 2, "heal.1.AllReduce.1", "theseus"),))
+# Steps of 1 s again, but each ends in only one of four samples.
+QUARTERS = [Sample(BEGIN + (each + 1) / 4, 0.25, float(each % 4 == 3), 0.0625, 1.25e5) for each in range(120)]
 # At a health of 0.2, a step without healing takes 0.75 + 0.25 / 0.2 = 2 s, or 1.25 s if computation hides the traffic.
 CASES: dict[str, tuple[list[AnyLine], float, float]] = {
     "slow to the end: 20 steps of 2 s": ([*BEFORE, *slow(10, 0.2), *samples(10, 30)], 20, 5),
@@ -25,6 +28,8 @@ CASES: dict[str, tuple[list[AnyLine], float, float]] = {
     "no speeds": ([*opening(speed=0), *samples(0, 10), *slow(10, 0.2), *samples(10, 30)], 20, 5),
     "no steps": ([*opening(), *samples(0, 10, None), *slow(10, 0.2), *samples(10, 30, None)], 20, 5),
     "the next run has no fault": ([*BEFORE, *slow(10, 0.2), *samples(10, 30), *AGAIN, *samples(40, 90)], 20, 5),
+    "avoided before it was named": ([*BEFORE, PLANS, *slow(15, 0.2), *samples(10, 30)], 20, 5),
+    "plans of an older cause": ([*BEFORE, PLANS, *slow(80, 0.2), *samples(10, 100)], 20, 5),
     "not healed": ([*BEFORE, slow(10, 0.2)[0], *samples(10, 30)], 0, 0),
     "nothing slow": (BEFORE, 0, 0),
 }
@@ -37,6 +42,11 @@ def test_the_saving_is_the_time_to_make_up_the_missing_steps(tmp_path: Path, nam
     assert (saving.seconds, saving.at_least) == pytest.approx((seconds, at_least), abs=1e-4)
 
 
+def test_a_step_may_be_longer_than_a_sample(tmp_path: Path) -> None:
+    summary = summary_of(tmp_path, [*opening(), *QUARTERS, *slow(10, 0.2)])
+    assert (summary.usual.seconds, summary.saving.seconds) == pytest.approx((1, 20))
+
+
 def test_no_figure_is_made_up(tmp_path: Path) -> None:
     assert summary_of(tmp_path, [*BEFORE, *slow(10, None), *samples(10, 30)]).saved()[0] == "not known"
     assert summary_of(tmp_path, [*opening(), *slow(10, 0.2), End(BEGIN + 30)]).saved()[0] == "not known"
@@ -47,16 +57,16 @@ def test_no_figure_is_made_up(tmp_path: Path) -> None:
 def test_what_is_still_slow_comes_first(tmp_path: Path) -> None:
     flapping = [*slow(1, 0.5), *restored(11), *slow(12, 0.25), *restored(22)]
     unhealed = Event(BEGIN + 25, "slow", "", "a", "eth0", 0.1)
-    died = Event(BEGIN + 26, "lost", "rank 1 died", "b", rank=1)
+    died = Event(BEGIN + 26, "lost", "2026-09-21 14:13:46 UTC: rank 1 died", "b", rank=1)
     summary = summary_of(tmp_path, [*opening(), *flapping, unhealed, died, *samples(0, 30)])
     assert summary.headline() == "2 NICs were slow, and the job healed 2 of 3 times. 1 rank died."
     first, second, third = summary.repairs
     assert [(each.subject, each.urgent) for each in summary.repairs] == [
-        ("eth0 of a", True),
-        ("eth1 of b", False),
+        ("NIC eth0 of a", True),
+        ("NIC eth1 of b", False),
         ("b", False),
     ]
     assert first.finding.startswith("at 10 % of its speed since")
     assert first.finding.endswith("no plan avoids it")
     assert second.finding.startswith("slow 2 times, for 20 s in all; last at 25 %")
-    assert third.finding == "rank 1 died"
+    assert third.finding.startswith("rank 1 died (2026-09-2")
