@@ -29,6 +29,7 @@ from theseus_py.agent.peers.exchange import Exchange
 from theseus_py.agent.peers.inquiry import Inquiry
 from theseus_py.agent.peers.probe import Prober
 from theseus_py.agent.raft.carry import Carry
+from theseus_py.agent.raft.handover import Handover
 from theseus_py.agent.raft.job import COMPACTION, JobState, Outcome
 from theseus_py.agent.raft.members import Members
 from theseus_py.agent.raft.proposals import Proposals
@@ -111,7 +112,6 @@ class Agent:
         self.trouble: str | None = None  # why there is no replica at the moment
         self._state = state
         self._life = life or Life()
-        self._member_sources: set[Client] = set()  # processes that are known to be of the merged list's job
         self._tasks: set[asyncio.Task[Any]] = set()
         self._own_nonce, self._own_ticket = secrets.randbits(64), 0
         self._server: Server | None = None
@@ -139,7 +139,7 @@ class Agent:
         kept = Members.from_saved(self._state.load("members.json"))
         if kept is not None and kept.address_of(self.host) is not None:
             self._recovery.keep(lambda: _core.SharedLogReader(str(self._state.log)))
-            self._merged = kept
+            self._roster.merged = kept
             self._load_addresses()
             self._join(kept)
         self._spawn(self._carry.run())
@@ -190,6 +190,8 @@ class Agent:
                 self._recovery.propose(self.replica, self.log)
                 self._compact(self.replica)
             self.log.flush()
+            if self._handover.ends(self.log.context, time.monotonic()):
+                self._welcome_all()
             self.exchange.send(self.replica.leader)
         except Exception as error:
             self._fail(error)
@@ -285,15 +287,10 @@ class Agent:
         self.proposals.replica = None
         self.proposals.close()
 
-    def _merge(self, heard: Members) -> None:
-        """Adds a member list to the job's, and tells the ranks and the other agents if that changes it."""
-        if self.host not in heard.hosts:
-            _log.warning("ignoring a member list that does not include this host")
-            return
-        before = self._merged
-        merged = self._merged = (heard if before is None else before.merge(heard)).with_address(self.host, self.address)
-        if merged == before:
-            return
+    def _follow_roster(self) -> None:
+        """Tells the ranks and the other agents of a changed member list."""
+        merged = self._roster.merged
+        assert merged is not None
         payload = merged.encode()
         for client in self._ranks:
             client.send(Frame.MEMBERS, payload)
@@ -305,7 +302,7 @@ class Agent:
                 self._join(merged)
             return
         # Ranks tell only the hosts of communicators that still exist.
-        for host in [] if self._is_another_job else self.channel.connected:
+        for host in [] if self._roster.is_replaced else merged.hosts.intersection(self.channel.connected):
             self.channel.send(host, Kind.MEMBERS, payload)
         self._regrouping = self._spawn(self._regroup())
 
@@ -315,19 +312,21 @@ class Agent:
         self._stop_replica()
         await self.prober.stop()
         await self.channel.leave()
-        assert self._merged is not None
-        if self._is_another_job:
+        assert self._roster.merged is not None
+        if self._roster.is_replaced:
             self._carry.clear()
+            self._handover = Handover()
         else:
             self._carry.add(self.log.context)
+            self._handover.begin(self.log.context, time.monotonic())
         self.log.reset()
         self.bodies.close()
         self._recovery = Recovery()
         self.proposals.expect_new_log()
-        self._state.forget(keep_plans=not self._is_another_job)
-        self._is_another_job = False
-        self._save(self._merged)
-        self._join(self._merged)
+        self._state.forget(keep_plans=not self._roster.is_replaced)
+        self._roster.is_replaced = False
+        self._save(self._roster.merged)
+        self._join(self._roster.merged)
 
     def _load_addresses(self) -> None:
         saved = self._state.load("addresses.json")
@@ -414,6 +413,9 @@ class Agent:
         self.log_files += 1
         if self.log.context is not None and self.log.first > 0:
             self.bodies.keep_only({each["plan_hash"] for each in self.log.context.schedules()})
+        self._welcome_all()
+
+    def _welcome_all(self) -> None:
         for client in [] if self._server is None else list(self._server.clients):
             if client.greeted:
                 self._welcome(client)
@@ -464,14 +466,11 @@ class Agent:
             self._end_at = None
             self._ranks_changed()
         self._welcome(client)
-        if client.role == Role.RANK and self._merged is not None and self._member_sources:
-            client.send(Frame.MEMBERS, self._merged.encode())
+        if client.role == Role.RANK and self._roster.merged is not None and self._roster.is_vouched_for:
+            client.send(Frame.MEMBERS, self._roster.merged.encode())
 
     def leave(self, client: Client) -> None:
-        if client in self._member_sources:
-            # Only a host's first rank of a communicator sends lists, but the job goes on with the others.
-            self._member_sources |= {each for each in self._ranks if each.reports.newest()}
-            self._member_sources.discard(client)
+        self._roster.forget(client, (each for each in self._ranks if each.reports.newest()))
         if client.role != Role.RANK:
             return
         self._ranks_changed()
@@ -496,24 +495,20 @@ class Agent:
                     client.send(Frame.FOLDER, b"", folder)
                 finally:
                     os.close(folder)
-        payload = Packer().u32(VERSION).u64(0 if self.log.writer is None else self.log.log_id).text(self.address)
+        writer = None if client.role == Role.RANK and self._handover.withholds else self.log.writer
+        payload = Packer().u32(VERSION).u64(0 if writer is None else self.log.log_id).text(self.address)
         payload.text(self.job).text(self.host).text(str(self._state.bodies))
-        client.send(Frame.WELCOME, payload.take(), None if self.log.writer is None else self.log.writer.fileno())
+        client.send(Frame.WELCOME, payload.take(), None if writer is None else writer.fileno())
 
     def on_members(self, client: Client, payload: bytes) -> None:
-        """Merges a rank's member list. It replaces the list of a job whose processes are all gone."""
         try:
             heard = Members.decode(payload)
         except ValueError as error:
             raise BadFrame(str(error)) from None
-        if self.host in heard.hosts:
-            if not self._member_sources and self._merged is not None and self._merged.secret != heard.secret:
-                self._merged, self._is_another_job = None, self.members is not None
-            self._member_sources.add(client)
-        before = self._merged
-        self._merge(heard)
-        if self._merged is not None and self._merged == before:
-            client.send(Frame.MEMBERS, self._merged.encode())
+        if self._roster.hear_rank(client, heard, self.address):
+            self._follow_roster()
+        elif self._roster.merged is not None:
+            client.send(Frame.MEMBERS, self._roster.merged.encode())
 
     def kept_log(self, descriptor: int) -> None:
         if self.log.log_id == 0:

@@ -46,6 +46,8 @@ class HealingMonitor:
         self._judge = HostJudge()
         self._inventory: tuple[Inventory | None, str] = None, ""  # with its JSON
         self._directive = Directive()
+        self._memory: Memory | None = None
+        self._job_made = 0
         self._window = 0.0
         self._reported: tuple[object, float] = None, 0.0  # the last report with its recipient, and when it was sent
         self._introduced: tuple[object, float] = None, 0.0  # the same for the inventory
@@ -85,6 +87,7 @@ class HealingMonitor:
         """Judges this host's flows, and on the leader all hosts' verdicts. Returns the seconds to the next tick."""
         agent, now = self._agent, time.monotonic()
         self._publisher.read_log()
+        self._remember()
         if agent.members is None or len(agent.members.rows) < 2:
             self._leader, self._directive = None, Directive()
             return _IDLE_TICK_SECONDS
@@ -103,6 +106,15 @@ class HealingMonitor:
         self._publisher.close()
 
     # --- On every host.
+
+    def _remember(self) -> None:
+        """Keeps the slow NICs of the newest log that has judged any, for the first leader of the next log."""
+        published, members = self._publisher.published, self._agent.members
+        if members is not None and members.made != self._job_made:  # another job of the same name, or a merge of two
+            self._memory, self._job_made = None, members.made
+        if HEALTH in published.defined:
+            slow = self._directive.slow if self._directive.window or self._memory is None else self._memory.slow
+            self._memory = Memory(published.slow_nics, published.capacity, slow) if published.slow_nics else None
 
     def _judge_host(self, now: float) -> None:
         counts = self._sums.read(self._agent.rank_flow_pages())
@@ -150,6 +162,7 @@ class HealingMonitor:
             self._reported = (report, leader), now
             if (report.inventory, leader) != self._introduced[0] or now > self._introduced[1] + INVENTORY_SECONDS:
                 self._introduced = (report.inventory, leader), now
+                report = msgspec.structs.replace(report, memory=self._memory)
             else:
                 report = msgspec.structs.replace(report, inventory="")
             agent.exchange.publish(msgspec.msgpack.encode(report))

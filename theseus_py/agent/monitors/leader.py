@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from theseus_py.agent.monitors.messages import Directive, ProbeRow, Report
+from theseus_py.agent.monitors.messages import Directive, Memory, ProbeRow, Report
 from theseus_py.agent.peers.probe import Path, Request
 from theseus_py.healing.blame import AnyFlow, Nic, ends_of
 from theseus_py.healing.causes import Cause
 from theseus_py.healing.health import Monitor
 from theseus_py.healing.layout import Inventory, Layout
 from theseus_py.healing.paths import Probe
-from theseus_py.healing.publish import Cluster, Published
+from theseus_py.healing.publish import HEALTH, Cluster, Published
 from theseus_py.healing.verdict import Verdict, window_seconds
 
 __all__ = ["Leader"]
@@ -50,6 +50,7 @@ class Leader:
         self._now = 0.0
         self._has_planned = published.healing != 0
         self._last = last or Directive()
+        self._memory = Memory()  # of all hosts, since the leader may be new to the job
         self._causes: tuple[Cause, ...] = ()  # those in the directive
         self._malformed: set[str] = set()
         self.layout: Layout | None = None
@@ -91,6 +92,8 @@ class Leader:
     def _direct(self, session: int) -> None:
         assert self.layout is not None and self.monitor is not None
         slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named)[:_SLOW_NICS_SHOWN]
+        # Health is a fraction of this, which is a guess until a lasting backlog has measured the NICs.
+        slow = [each | {"usual": float(self.monitor.capacity.max() or self.monitor.current)} for each in slow]
         self._causes = self.monitor.causes
         others = [self.layout.describe(each) for each in self._causes if each.kind != "nic"][:_SLOW_NICS_SHOWN]
         rate = self._rate()
@@ -123,6 +126,11 @@ class Leader:
         """Builds a new monitor if the job's NICs have changed, and returns whether it did."""
         is_new = False
         for host, report in reports.items():
+            if report.memory is not None:
+                known, told = self._memory, report.memory
+                self._memory = Memory(
+                    told.health | known.health, known.capacity or told.capacity, known.slow or told.slow
+                )
             if report.inventory and report.inventory != self._inventories.get(host, ("",))[0]:
                 try:
                     self._inventories[host] = report.inventory, msgspec.json.decode(report.inventory, type=Inventory)
@@ -135,11 +143,13 @@ class Leader:
         if layout.rails == 0:
             return False
         if self.monitor is None or self.layout is None:
-            health, usual = self._published.slow_nics, self._published.capacity
-            last = self._last
+            health, usual = self._published.slow_nics, self._published.capacity or self._memory.capacity
+            named = self._last.slow
+            if HEALTH not in self._published.defined:  # else this log knows better
+                health, named = self._memory.health, self._memory.slow
         else:
             health = {self.layout.nic(nic).id: left for nic, left in self.monitor.marked.items()}
-            usual, last = self.monitor.usual, self.directive
+            usual, named = self.monitor.usual, self.directive.slow
         self.layout = layout
         nics = tuple(map(tuple, layout.ids.tolist()))
         self.cluster = Cluster(len(self.hosts), layout.rails, layout.ranks_per_host, nics, layout.is_shared)
@@ -153,7 +163,7 @@ class Leader:
             probing=True,
             shared=all(inventory.shared for inventory in layout.inventories),
         )
-        self.monitor.inherit(layout.named(last.slow))
+        self.monitor.inherit(layout.named(named))
         self._probing.clear()
         self._direct(self.directive.session + 1)
         return True

@@ -8,7 +8,7 @@ import msgspec
 
 from theseus_py.healing.verdict import Guidance, Verdict
 
-__all__ = ["INVENTORY_SECONDS", "Directive", "ProbeRow", "Report"]
+__all__ = ["INVENTORY_SECONDS", "Directive", "Memory", "ProbeRow", "Report"]
 
 INVENTORY_SECONDS = 1.0  # a host repeats its inventory at this interval, in case the leader has lost it
 ProbeRow = tuple[str, int, float, float | None, int, float, float]  # Prober.rows, then Prober.others
@@ -25,6 +25,14 @@ class Directive(msgspec.Struct, frozen=True):
     rate: Annotated[float, msgspec.Meta(ge=0)] = 0.0  # bytes per second of a healthy NIC; 0: not known yet
 
 
+class Memory(msgspec.Struct, frozen=True, array_like=True):
+    """What a host knows of slow NICs from the job's earlier logs, which ended when its hosts changed."""
+
+    health: dict[int, Annotated[float, msgspec.Meta(ge=0, le=1)]] = {}  # by NIC id
+    capacity: Annotated[float, msgspec.Meta(ge=0)] = 0.0  # as Published.capacity
+    slow: tuple[dict[str, Any], ...] = ()  # as Directive.slow
+
+
 class Report(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """From a host to the leader."""
 
@@ -33,3 +41,4 @@ class Report(msgspec.Struct, frozen=True, gc=False, array_like=True):
     inventory: str = ""
     verdict: Verdict = Verdict(0, 0, (), ())
     probes: tuple[ProbeRow, ...] = ()
+    memory: Memory | None = None  # only beside the inventory

@@ -1,4 +1,4 @@
-"""Carries the users' attributes and schedules over to the new log of a job that has gained hosts.
+"""Carries the users' attributes and schedules over to the new log of a job whose hosts have changed.
 
 Every agent of the old log proposes them. A record's ticket is its hash, so each counts once. The monitor's records stay
 behind: they number the old hosts, and the monitor publishes them anew.

@@ -3,16 +3,27 @@
 Each communicator reports its own hosts (csrc/hot_swap/membership.h), and agents merge all lists that they hear of. The
 merge is commutative, associative and idempotent, so all agents that communicators connect end with the same list.
 
+A host leaves when a communicator that had it is replaced by one without it (csrc/hot_swap/succession.h). Its *life*
+counts how often it has left and come back, so it is odd while the host is gone, and the merge takes the highest. Only a
+host's own agent brings it back.
+
 Payload of MEMBERS, little-endian, `text` as in ipc/wire.py:
 
     text secret, u32 number, number x (text host, text address); then, optionally,
     u64 when the secret was made, u64 when the order was made, u32 ranks, u32 ordered hosts,
-    number x u32 version of the address
+    number x u32 version of the address; then, optionally,
+    u64 when the ordering communicator replaced another, u32 number, number x (text host, u32 life),
+    u32 number, number x text host of the order
+
+or a rank's notice of hosts that have left:
+
+    text "", text payload of the list that the rank knows, u32 number, number x text host
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -25,6 +36,7 @@ __all__ = ["Members"]
 
 _SHORTEST_SECRET = 16
 _MOST_HOSTS = 65536
+_MOST_LIVES = 1 << 31
 _UNDATED = (1 << 64) - 1
 
 
@@ -33,7 +45,8 @@ class Members:
     """The member list has the same order on every host. The first members are the voters.
 
     The first `ordered` hosts are those of the oldest of the largest communicators, of `ranks` ranks, in the order in
-    which its schedules number them. The others follow by name.
+    which its schedules number them. The others follow by name. Where communicators replace each other, the newest
+    gives the order, whatever its size.
     """
 
     secret: bytes = field(repr=False)
@@ -43,6 +56,9 @@ class Members:
     ranks: int = 0
     ordered: int = 0
     versions: tuple[int, ...] = ()  # by row; an agent raises its own when its address changes
+    succeeded: int = 0  # when the ordering communicator took its place in a lineage; 0: it has none
+    lives: tuple[tuple[str, int], ...] = ()  # sorted, of the hosts that have ever left
+    whole_order: tuple[str, ...] = ()  # only while some of the ordered hosts are gone, who get their places back
 
     @classmethod
     def of(cls, secret: bytes, rows: list[tuple[str, str]]) -> Members:
@@ -60,7 +76,9 @@ class Members:
         """Parses the payload of MEMBERS. Raises ValueError."""
         try:
             reader = Unpacker(payload)
-            secret, count = reader.raw(), reader.u32()
+            if not (secret := reader.raw()):
+                return cls._decode_notice(reader)
+            count = reader.u32()
             if not 0 < count <= _MOST_HOSTS:
                 raise ValueError(f"a member list has 1 to {_MOST_HOSTS} hosts")
             members = cls.of(secret, [(reader.text(), reader.text()) for _ in range(count)])
@@ -68,10 +86,28 @@ class Members:
                 return members
             made, order_made, ranks, ordered = reader.u64(), reader.u64(), reader.u32(), reader.u32()
             versions = tuple(reader.u32() for _ in range(count))
-            reader.end()
+            members = cls(secret, members.rows, made, order_made, ranks, min(ordered, count), versions)
+            return members if len(payload) == len(members.encode()) else members._with_history(reader)
         except BadFrame as error:
             raise ValueError(f"invalid member list: {error}") from None
-        return cls(secret, members.rows, made, order_made, ranks, min(ordered, count), versions)
+
+    def _with_history(self, reader: Unpacker) -> Members:
+        succeeded = reader.u64()
+        lives = tuple(sorted({reader.text(): reader.u32() for _ in range(reader.u32())}.items()))
+        order = tuple(reader.text() for _ in range(reader.u32()))
+        reader.end()
+        members = replace(self, succeeded=succeeded, lives=lives, whole_order=order)
+        if members.gone & members.hosts or len(set(order)) < len(order) or any(life > _MOST_LIVES for _, life in lives):
+            raise BadFrame("its hosts contradict their history")
+        return members
+
+    @classmethod
+    def _decode_notice(cls, reader: Unpacker) -> Members:
+        known, hosts = reader.raw(), [reader.text() for _ in range(reader.u32())]
+        reader.end()
+        if not Unpacker(known).raw():
+            raise BadFrame("a notice holds another")
+        return cls.decode(known).without(hosts)
 
     def _head(self) -> Packer:
         packer = Packer().text(self.secret).u32(len(self.rows))
@@ -83,6 +119,13 @@ class Members:
         packer = self._head().u64(self.made).u64(self.order_made).u32(self.ranks).u32(self.ordered)
         for version in self.versions:
             packer.u32(version)
+        if self.succeeded or self.lives:
+            packer.u64(self.succeeded).u32(len(self.lives))
+            for host, life in self.lives:
+                packer.text(host).u32(life)
+            packer.u32(len(self.whole_order))
+            for host in self.whole_order:
+                packer.text(host)
         return packer.take()
 
     @classmethod
@@ -99,34 +142,72 @@ class Members:
         return {"secret": self.secret.hex(), "rows": self.rows, "list": self.encode().hex()}
 
     def merge(self, other: Members) -> Members:
-        """Returns the list of the hosts of both. Of two undated secrets, this one stays."""
+        """Returns the list of the hosts of both that have not left. Of two undated secrets, this one stays."""
         senior = min(self, other, key=lambda each: (each.made, b"" if each.made == _UNDATED else each.secret))
-        largest = min(self, other, key=lambda each: (-each.ranks, each.order_made, -each.ordered, each._order))
-        newest: dict[str, tuple[int, str]] = {}
-        for each in (self, other):
-            for (host, address), version in zip(each.rows, each.versions, strict=True):
-                newest[host] = max(newest.get(host, (0, "")), (version, address))
-        hosts = [*largest._order, *sorted(newest.keys() - set(largest._order))]
-        rows, versions = tuple((host, newest[host][1]) for host in hosts), tuple(newest[host][0] for host in hosts)
-        return Members(senior.secret, rows, senior.made, largest.order_made, largest.ranks, largest.ordered, versions)
+        ordering = min(
+            self,
+            other,
+            key=lambda each: (-each.succeeded, -each.ranks, each.order_made, -len(each._order), each._order),
+        )
+        newest = self._entries
+        for host, entry in other._entries.items():
+            newest[host] = max(newest.get(host, entry), entry)
+        return replace(ordering, secret=senior.secret, made=senior.made)._with_entries(newest)
 
     def with_address(self, host: str, address: str) -> Members:
-        """Returns a list in which a member has this address, and that prevails over this one."""
+        """Returns a list in which a member, or a host that had left, has this address. It prevails over this one."""
         if self.address_of(host) == address:
             return self
-        place = [each for each, _ in self.rows].index(host)
-        rows, versions = list(self.rows), list(self.versions)
-        rows[place], versions[place] = (host, address), versions[place] + 1
-        return replace(self, rows=tuple(rows), versions=tuple(versions))
+        entries = self._entries
+        life, version, _ = entries[host]
+        entries[host] = (life + 1, 0, address) if host in self.gone else (life, version + 1, address)
+        return self._with_entries(entries)
+
+    def without(self, hosts: Iterable[str]) -> Members:
+        """Returns a list that these hosts have left. It prevails over this one."""
+        entries = self._entries
+        return self._with_entries(entries | {host: (entries.get(host, (0,))[0] | 1, 0, "") for host in hosts})
 
     @property
-    def _order(self) -> list[str]:
-        return [host for host, _ in self.rows[: self.ordered]]
+    def _entries(self) -> dict[str, tuple[int, int, str]]:
+        """The life, the version of the address, and the address of each host. A greater entry is newer."""
+        lives = dict(self.lives)
+        rows = zip(self.rows, self.versions, strict=True)
+        present = {host: (lives.get(host, 0), version, address) for (host, address), version in rows}
+        return {host: (life, 0, "") for host, life in self.lives} | present
+
+    def _with_entries(self, entries: dict[str, tuple[int, int, str]]) -> Members:
+        present = {host for host, (life, _, address) in entries.items() if life % 2 == 0 and address}
+        ordered = [host for host in self._order if host in present]
+        hosts = [*ordered, *sorted(present.difference(ordered))]
+        return replace(
+            self,
+            rows=tuple((host, entries[host][2]) for host in hosts),
+            versions=tuple(entries[host][1] for host in hosts),
+            ordered=len(ordered),
+            lives=tuple(sorted((host, life) for host, (life, _, _) in entries.items() if life)),
+            whole_order=self._order if len(ordered) < len(self._order) else (),
+        )
+
+    @property
+    def _order(self) -> tuple[str, ...]:
+        return self.whole_order or tuple(host for host, _ in self.rows[: self.ordered])
 
     @cached_property
     def group_secret(self) -> bytes:
-        """The secret of the Raft group. It depends on the rows, so agents that count other voters never connect."""
-        return hashlib.sha256(self._head().take()).digest()
+        """The secret of the Raft group. It depends on the rows, so agents that count other voters never connect.
+
+        It depends on the lives too, or a host that comes back would bring the journal of the group that it has left.
+        """
+        packer = self._head()
+        for host, life in self.lives:
+            packer.text(host).u32(life)
+        return hashlib.sha256(packer.take()).digest()
+
+    @cached_property
+    def gone(self) -> frozenset[str]:
+        """The hosts that have left, and have not come back."""
+        return frozenset(host for host, life in self.lives if life % 2)
 
     @cached_property
     def hosts(self) -> frozenset[str]:

@@ -1,0 +1,61 @@
+"""What an agent has heard of its job's members, from its ranks and from other agents. Does no I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Iterable
+
+from theseus_py.agent.raft.members import Members
+
+__all__ = ["Roster"]
+
+_log = logging.getLogger(__name__)
+
+
+class Roster:
+    """`merged` has all that the agent of `host` has heard; its Raft group follows.
+
+    `is_replaced`: a list has taken the place of that of another job of the same name, whose log means nothing now.
+    """
+
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self.merged: Members | None = None
+        self.is_replaced = False
+        self._sources: set[Hashable] = set()  # processes that are known to be of the merged list's job
+
+    @property
+    def is_vouched_for(self) -> bool:
+        """Whether a living process is known to be of the merged list's job."""
+        return bool(self._sources)
+
+    def hear_rank(self, process: Hashable, heard: Members, address: str) -> bool:
+        """As `hear`, for a local process. Its list replaces that of a job whose processes are all gone.
+
+        If the list says that this host has left, the process proves otherwise, and the host comes back.
+        """
+        if self._host not in heard.hosts | heard.gone:
+            return self.hear(heard, address)
+        if not self._sources and self.merged is not None and self.merged.secret != heard.secret:
+            self.merged, self.is_replaced = None, True
+        self._sources.add(process)
+        return self._merge(heard, address)
+
+    def hear(self, heard: Members, address: str) -> bool:
+        """Merges a list, and returns whether that has changed `merged`. `address` is this agent's."""
+        if self._host not in heard.hosts:
+            _log.warning("ignoring a member list that does not include this host")
+            return False
+        return self._merge(heard, address)
+
+    def _merge(self, heard: Members, address: str) -> bool:
+        before = self.merged
+        self.merged = (heard if before is None else before.merge(heard)).with_address(self._host, address)
+        return self.merged != before
+
+    def forget(self, process: Hashable, running: Iterable[Hashable]) -> None:
+        """Call it when a process has ended. `running`: those that are in a communicator."""
+        if process in self._sources:
+            # Only a host's first rank of a communicator sends lists, but the job goes on with the others.
+            self._sources.update(running)
+            self._sources.discard(process)
