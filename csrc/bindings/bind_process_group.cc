@@ -9,6 +9,7 @@
 #include "bindings/handle.h"
 #include "bindings/module.h"
 #include "process_group/process_group.h"
+#include "process_group/reconfiguration.h"
 
 namespace py = pybind11;
 
@@ -163,13 +164,35 @@ std::shared_ptr<GroupCall> start_call(pg::Group& group, pg::Operation operation,
   return started;
 }
 
+// `check` is called now and then while the join waits, and ends it by raising. So does a signal handler inside it.
+std::shared_ptr<pg::Group> join_checking(const py::object& check,
+                                         const std::function<Result<std::shared_ptr<pg::Group>>()>& join) {
+  std::exception_ptr raised;
+  const InterruptScope scope([&] {
+    const py::gil_scoped_acquire gil;
+    try {
+      check();
+    } catch (const py::error_already_set&) {
+      raised = std::current_exception();
+    }
+    return raised != nullptr;
+  });
+  Result<std::shared_ptr<pg::Group>> group = [&] {
+    const py::gil_scoped_release release;
+    return join();
+  }();
+  if (raised != nullptr) std::rethrow_exception(raised);
+  return take(std::move(group));
+}
+
 std::shared_ptr<pg::Group> join_process_group(const py::bytes& unique_id, int size, int rank, std::string name,
                                               double timeout, double init_timeout, double patience,
-                                              std::string gloo_names) {
+                                              std::string gloo_names, std::string lineage, const py::object& check) {
   const UniqueId id = unique_id_of(unique_id);
-  const pg::GroupConfig config{std::move(name),     timeout,  init_timeout,         &signal_raised,
-                               &end_released_group, patience, std::move(gloo_names)};
-  return take(BlockingCall::run({}, [&] { return pg::join_group(id, size, rank, config); }));
+  const pg::GroupConfig config{std::move(name),     timeout,  init_timeout,          &signal_raised,
+                               &end_released_group, patience, std::move(gloo_names), std::move(lineage)};
+  const auto join = [&] { return pg::join_group(id, size, rank, config); };
+  return check.is_none() ? take(BlockingCall::run({}, join)) : join_checking(check, join);
 }
 
 py::capsule capsule_of(const std::shared_ptr<pg::Group>& group) {
@@ -184,7 +207,11 @@ void bind_process_group(py::module_& module) {
   const py::call_guard<py::gil_scoped_release> released;
   py::class_<pg::Group, std::shared_ptr<pg::Group>>(module, "ProcessGroup")
       .def(py::init(&join_process_group), py::arg("unique_id"), py::arg("size"), py::arg("rank"), py::arg("name"),
-           py::arg("timeout"), py::arg("init_timeout"), py::arg("patience") = 0.0, py::arg("gloo_names") = "")
+           py::arg("timeout"), py::arg("init_timeout"), py::arg("patience") = 0.0, py::arg("gloo_names") = "",
+           py::arg("lineage") = "", py::arg("check") = py::none())
+      .def_static("unjoined", &pg::unjoined_group, py::arg("size"), py::arg("rank"), py::arg("timeout"))
+      .def_property_readonly("rank", &pg::Group::rank)
+      .def_property_readonly("size", &pg::Group::size)
       .def("capsule", &capsule_of)
       .def("start", &start_call)
       .def("begin_batch", &pg::Group::begin_batch)
@@ -199,6 +226,15 @@ void bind_process_group(py::module_& module) {
       .def("abort", &pg::Group::abort, released);
   module.def(
       "remote_failure_of_groups", [] { return std::string(pg::remote_failure_of_groups().message()); }, released);
+  module.def("id_served_by", [](const py::bytes& member, const std::string& label) {
+    const UniqueId id = take(pg::id_served_by(unique_id_of(member), label));
+    return py::bytes(id.bytes, sizeof(id.bytes));
+  });
+  module.def("has_ended", [](const py::bytes& member) {
+    const UniqueId id = unique_id_of(member);
+    const py::gil_scoped_release release;
+    return take(pg::has_ended(id));
+  });
   module.def("settle_process_groups", &pg::settle_all_groups, py::arg("failing"), released);
 }
 

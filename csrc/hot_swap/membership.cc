@@ -10,6 +10,7 @@
 #include "base/os/per_process.h"
 #include "base/random.h"
 #include "bootstrap/process_server.h"
+#include "hot_swap/succession.h"
 #include "observe/call_page.h"
 #include "transport/rail/flow_page.h"
 
@@ -73,6 +74,7 @@ void Membership::send(int to, std::string bytes) {
 
 void Membership::tick() {
   follow_job_name();
+  tell_agent_of_successions();
   if (++ticks_ < kStartTicks) return;
   AgentClient& client = AgentClient::instance();
   if (ticks_ == kStartTicks) client.start(job_, hosts_[static_cast<size_t>(rank_)], flow_page_fd(), call_page_fd());
@@ -159,6 +161,9 @@ std::string Membership::make_list() const {
   const uint64_t now = wall_clock_ns();
   out.number(now).number(now).number(static_cast<uint32_t>(hosts_.size())).number(count);
   for (uint32_t i = 0; i < count; ++i) out.number(uint32_t{0});
+  if (const uint64_t since = time_of_succession(hosts_); since != 0) {
+    out.number(since).number(uint32_t{0}).number(uint32_t{0});
+  }
   return out.take();
 }
 

@@ -19,6 +19,8 @@ struct GroupConfig {
   void (*on_release)(const std::function<void()>& end) = nullptr;
   double patience = 0;          // see CommConfig
   std::string gloo_names = {};  // see CommConfig
+  // Not empty: the group replaces this process's last one of the same lineage (hot_swap/succession.h).
+  std::string lineage = {};
 };
 
 // Joins the group `id` as `rank` of `size`, and returns when all ranks have.

@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from theseus_py import _core
 from theseus_py.errors import InvalidArgument, TheseusError
-from theseus_py.torch import compat, groups, rendezvous
+from theseus_py.torch import compat, groups, reconfigure, rendezvous
 from theseus_py.torch.work import Work, seconds_of, torch_error
 
 Tensor = torch.Tensor
@@ -83,15 +83,19 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         *,
         name: str = "",
         label: str = groups.NAME,
+        group: _core.ProcessGroup | None = None,
+        handle: str = "",
     ) -> None:
-        """Join the group; returns when all its ranks have."""
+        """Take `group`, or else join one, when all its ranks do. With a `handle`, it can be reconfigured."""
         super().__init__(rank, size)
         self.label = label
         self._store = store
         self._group_name = name
         self._group_desc = "undefined"
         self._sequence = 0
-        self._group = rendezvous.join(store, rank, size, seconds_of(timeout), name, label)
+        self._handle = handle
+        self._aborts = 0
+        self._group = group or rendezvous.join(store, rank, size, seconds_of(timeout), name, label)
 
     def _start(
         self, operation: Operation, inputs: Any, outputs: Any, result: Any = None, **arguments: Any
@@ -220,7 +224,39 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
         self._group.shutdown()
 
     def abort(self) -> None:
+        self._aborts += 1
         self._group.abort()
+
+    @property
+    def supports_reconfigure(self) -> bool:
+        return bool(self._handle)
+
+    def get_reconfigure_handle(self) -> str:
+        if not self._handle:
+            raise InvalidArgument("this process group cannot be reconfigured: make it with enable_reconfigure=True")
+        return self._handle
+
+    def reconfigure(self, opts: Any) -> dist.Work:
+        """Return when the new group is ready."""
+        aborts = self._aborts
+        self._group = reconfigure.rejoin(
+            self.get_reconfigure_handle(),
+            opts.uuid,
+            opts.handles,
+            opts.timeout,
+            name=self._group_name,
+            label=self.label,
+            timeout=self._group.timeout,
+            leave=self._group.abort,
+            aborted=lambda: self._aborts != aborts,
+        )
+        done = self.endCoalescing()  # an empty batch ends at once
+        self._sequence = 0
+        return done
+
+    def get_error(self) -> Any:
+        """As with gloo, only the calls report failures."""
+        return compat.no_error()
 
     def split_group(
         self,
@@ -252,10 +288,12 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
     getBackendName = name
 
     def getSize(self) -> int:
-        return int(self.size())
+        return self._group.size
 
     def getRank(self) -> int:
-        return int(self.rank())
+        return self._group.rank
+
+    size, rank = getSize, getRank
 
     def setGroupName(self, name: str) -> None:
         self._group_name = name

@@ -176,6 +176,17 @@ def gloo_options(given: Any) -> tuple[timedelta, bool]:
             return given._timeout, True
 
 
+def group_around(backend: Any, store: Any) -> Any:
+    """Return a ProcessGroup of CPU tensors for one of our adapters, outside torch's global state."""
+    if isinstance(backend, dist.ProcessGroup):
+        return backend
+    with _needed_to("assemble a process group"):
+        group = _ProcessGroup(store, backend.rank(), backend.size())
+        group._register_backend(_CPU, dist.ProcessGroup.BackendType.CUSTOM, backend)
+    set_default_backend(group, "CUSTOM")
+    return group
+
+
 def wrap_assembly(backend_for: Callable[[Any, Any, bool], Any], backend_of: Callable[[Any], Any]) -> None:
     """Hook the methods with which a program gives a ProcessGroup its backends.
 
@@ -211,6 +222,12 @@ def wrap_assembly(backend_for: Callable[[Any, Any, bool], Any], backend_of: Call
 def premul_factor(op: Any) -> float:
     """Return the factor of a ReduceOp.PREMUL_SUM."""
     return float(op.factor if hasattr(op, "factor") else op.__getstate__()[1])
+
+
+def no_error() -> Any:
+    """Return what `get_error` gives for a backend that reports no failure."""
+    with _needed_to("answer get_error"):
+        return torch._C._distributed_c10d.ErrorType.SUCCESS
 
 
 @functools.cache

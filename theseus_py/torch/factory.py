@@ -11,10 +11,10 @@ from types import ModuleType
 from typing import Any
 
 import theseus_py
-from theseus_py import launch
+from theseus_py import _core, launch
 from theseus_py.errors import TheseusError
 from theseus_py.settings import setting
-from theseus_py.torch import compat, extension, groups, rendezvous
+from theseus_py.torch import compat, extension, groups, reconfigure, rendezvous
 from theseus_py.torch.notices import say, say_once
 
 
@@ -75,19 +75,25 @@ def create(
     global_ranks: Sequence[int],
     label: str = groups.NAME,
     subclass: Any = None,
+    *,
+    reconfigurable: bool = False,
+    lineage: str = "",
 ) -> Any:
-    """Join a group.
+    """Join a group; a `reconfigurable` one only when it is reconfigured.
 
     `global_ranks` is empty for the world, `label` is the backend that the program asked for, and `subclass` is made
-    instead of the compiled adapter's class.
+    instead of the compiled adapter's class. `lineage` is as in `rendezvous.join`.
     """
     adapter = compiled_adapter()
     groups.extend_process_groups()
     if adapter is None or adapter.records_flights:
         compat.leave_recording_to(groups.NAME)
+    if reconfigurable:
+        group, handle = _core.ProcessGroup.unjoined(size, rank, timeout), reconfigure.new_handle(store, label)
+    else:
+        group, handle = rendezvous.join(store, rank, size, timeout, name, label, lineage), ""
     if adapter is None:
         from theseus_py.torch.backend import ProcessGroupTheseus
 
-        return ProcessGroupTheseus(store, rank, size, timeout, name=name, label=label)
-    group = rendezvous.join(store, rank, size, timeout, name, label)
-    return (subclass or adapter.BackendTheseus)(group.capsule(), label, list(global_ranks or range(size)))
+        return ProcessGroupTheseus(store, rank, size, name=name, label=label, group=group, handle=handle)
+    return (subclass or adapter.BackendTheseus)(group.capsule(), label, list(global_ranks or range(size)), handle)

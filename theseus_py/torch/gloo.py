@@ -23,7 +23,9 @@ from theseus_py.torch.notices import say_once
 GLOO = "gloo"
 _REPLACED = "this job asks for gloo; its CPU tensors go through Theseus instead"
 _OTHER_DEVICES = "tensors on other devices than the CPU stay on gloo"
-_RECONFIGURABLE = "groups with enable_reconfigure stay on gloo"
+_RECONFIGURABLE = (
+    "groups with enable_reconfigure that also serve GPUs stay on gloo: torch reconfigures only one backend"
+)
 _SOME_GPUS = "only some ranks of a gloo group see a GPU, so that group takes only CPU tensors"
 _keep = contextvars.ContextVar("keep", default=False)
 
@@ -102,19 +104,21 @@ def replacement(arguments: dict[str, Any], rank: int) -> str | None:
         elif groups.NAME not in backends.values() and not any("nccl" in each for each in backends.values()):
             say_once(f"the backend '{asked}' is not gloo, so it is not replaced", rank)
         return None
-    if arguments.get("enable_reconfigure"):
-        say_once(_RECONFIGURABLE, rank)
-        return None
     if clashing := [name for name in backends.values() if compat.shares_our_type(name)]:
         say_once(f"groups that also use {clashing[0]} stay on gloo: torch cannot put Theseus beside it", rank)
         return None
     needs_gpus = backends.get("cuda") == GLOO and torch.cuda.is_available()
     if backends.get("cuda") == GLOO and not (bound and needs_gpus):
         del backends["cuda"]
+    reconfigurable = arguments.get("enable_reconfigure")
+    if reconfigurable and (len(backends) > 1 or needs_gpus):
+        say_once(_RECONFIGURABLE, rank)
+        return None
     stays = (len(backends) > 1 or needs_gpus) and factory.compiled_adapter() is None
     backends["cpu"] = groups.NAME
     ours = groups.NAME if len(backends) == 1 else ",".join(f"{device}:{name}" for device, name in backends.items())
-    if arguments["group_rank"] is not None:  # a member
+    # The members of a reconfigurable group come at any time. Their handles show whether they have chosen alike.
+    if arguments["group_rank"] is not None and not reconfigurable:
         place = arguments["store"], arguments["group_rank"], arguments["group_size"]
         timeout = (arguments.get("timeout") or dist.default_pg_timeout).total_seconds()
         _check_agreement(*place, timeout, arguments["group_name"], f"'{GLOO if stays else ours}' for '{asked}'")
@@ -160,7 +164,8 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if not (isinstance(store, compat.Store) and isinstance(rank, int) and isinstance(size, int)):
         return None  # gloo says what is wrong
     options = given.pop("options", None) or given.pop("timeout", dist.default_pg_timeout)
-    if given.pop("enable_reconfigure", False) or getattr(options, "enable_reconfigure", False):
+    reconfigurable = given.pop("enable_reconfigure", False) or getattr(options, "enable_reconfigure", False)
+    if reconfigurable and torch.cuda.is_available():
         say_once(_RECONFIGURABLE, rank)
         return None
     if cls is not dist.ProcessGroupGloo:
@@ -171,7 +176,8 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return None
     timeout, selects_devices = _timeout_and_devices(options)
     stays = factory.compiled_adapter() is None
-    _check_agreement(store, rank, size, timeout, "constructed", GLOO if stays else groups.NAME)
+    if not reconfigurable:
+        _check_agreement(store, rank, size, timeout, "constructed", GLOO if stays else groups.NAME)
     if stays:
         say_once(_needs_compiled("groups that the program makes with ProcessGroupGloo"), rank)
         return None
@@ -180,9 +186,10 @@ def _construct(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         say_once("the devices in gloo's options are not used; GLOO_SOCKET_IFNAME selects the interfaces", rank)
     name = getattr(options, "group_name", "")
     ranks = getattr(options, "global_ranks_in_group", [])
-    backend = factory.create(store, rank, size, timeout, name, ranks if len(ranks) == size else [], GLOO, _stand_in())
+    place = store, rank, size, timeout, name, ranks if len(ranks) == size else []
+    backend = factory.create(*place, GLOO, _stand_in(), reconfigurable=reconfigurable)
     backend.make_gloo = functools.cache(functools.partial(cls, *args, **kwargs))
-    backend.all_see_gpus = _all_see_gpus(backend)
+    backend.all_see_gpus = not reconfigurable and _all_see_gpus(backend)
     return backend
 
 

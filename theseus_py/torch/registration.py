@@ -52,6 +52,7 @@ def _create(options: Any, backend_options: Any) -> Any:
         options.group_id or "",
         options.global_ranks_in_group,
         _label.get(),
+        reconfigurable=getattr(options, "enable_reconfigure", False),
     )
 
 
@@ -83,7 +84,8 @@ def _new_group(call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
     if replacement is not None and isinstance(group, dist.ProcessGroup):
         # Frameworks choose their code by this name, so the program keeps seeing the one that it asked for.
         compat.rename_backend(group, asked, store)
-        gloo.add_gpus(group, asked, store, arguments.get("timeout") or dist.default_pg_timeout, rank)
+        if not arguments.get("enable_reconfigure"):
+            gloo.add_gpus(group, asked, store, arguments.get("timeout") or dist.default_pg_timeout, rank)
     return made
 
 

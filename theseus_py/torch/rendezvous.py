@@ -34,13 +34,15 @@ _FOREVER = 1e9  # seconds
 _used_ids: set[tuple[bytes, int]] = set()
 
 
-def join(store: Any, rank: int, size: int, timeout: float, name: str, label: str) -> _core.ProcessGroup:
+def join(
+    store: Any, rank: int, size: int, timeout: float, name: str, label: str, lineage: str = ""
+) -> _core.ProcessGroup:
     """Return when all ranks have joined. DistBackendError says why not, within `timeout` seconds.
 
-    `label` is the backend that the program asked for.
+    `label` is the backend that the program asked for. A group replaces this process's last one of the same `lineage`.
     """
     try:
-        return _join(store, rank, size, timeout, name, label)
+        return _join(store, rank, size, timeout, name, label, lineage)
     except RuntimeError as error:
         # The ranks that have not come may have ended with that failure.
         if failure := _core.remote_failure_of_groups():
@@ -48,15 +50,13 @@ def join(store: Any, rank: int, size: int, timeout: float, name: str, label: str
         raise
 
 
-def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: str) -> _core.ProcessGroup:
-    # A program that names Theseus has always been able to choose with NCCL's variable.
-    follows_gloo = label == "gloo" or not settings.setting("NCCL_SOCKET_IFNAME")
+def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: str, lineage: str) -> _core.ProcessGroup:
     limit = join_limit(timeout)
-    names = _gloo_interfaces() if follows_gloo else ""
+    names = interfaces(label)
     if rank == 0:
         _tell_of_idle_variables()
-    _note_host_of(store)
-    options = (name, timeout, limit, _patience(timeout), names)
+    note_host_of(store)
+    options = (name, timeout, limit, patience(timeout), names, lineage)
     try:
         if rank > 0:
             return _core.ProcessGroup(_ask(store, rank, limit), size, rank, *options)
@@ -73,8 +73,14 @@ def _join(store: Any, rank: int, size: int, timeout: float, name: str, label: st
         raise dist.DistBackendError(f"cannot join the process group: {error}") from error
 
 
-def _gloo_interfaces() -> str:
-    """Like gloo, this reads the environment for each group, and takes a single character for no name."""
+def interfaces(label: str) -> str:
+    """Return GLOO_SOCKET_IFNAME, where that applies to a group whose program asked for the backend `label`.
+
+    Like gloo, this reads the environment for each group, and takes a single character for no name.
+    """
+    # A program that names Theseus has always been able to choose with NCCL's variable.
+    if label != "gloo" and settings.setting("NCCL_SOCKET_IFNAME"):
+        return ""
     names = os.environ.get("GLOO_SOCKET_IFNAME", "").strip()
     return os.fsencode(names).decode(errors="replace") if len(names) > 1 else ""
 
@@ -92,7 +98,7 @@ def _tell_of_idle_variables() -> None:
         say(f"warning: {', '.join(idle)} {verb} no effect on groups that Theseus runs{unencrypted}")
 
 
-def _note_host_of(store: Any) -> None:
+def note_host_of(store: Any) -> None:
     """All ranks reach the host of a TCP store, so the interface that leads there is a good one."""
     while (inner := getattr(store, "underlying_store", None)) is not None:
         store = inner
@@ -100,7 +106,7 @@ def _note_host_of(store: Any) -> None:
         _core.note_root(host)
 
 
-def _patience(timeout: float) -> float:
+def patience(timeout: float) -> float:
     """Gloo has no heartbeats: it waits for a paused rank until a call times out."""
     if not settings.is_default("THESEUS_HEARTBEAT_TIMEOUT"):
         return 0.0

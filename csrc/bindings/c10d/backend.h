@@ -4,6 +4,8 @@
 #pragma once
 
 #include <algorithm>
+#include <mutex>
+#include <numeric>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
 #include "bindings/c10d/flight_recorder.h"
@@ -22,16 +24,17 @@ class Backend final : public c10d::Backend {
   using Join = c10::intrusive_ptr<c10d::Backend> (*)(const c10::intrusive_ptr<c10d::Store>&, int, int, const Options&,
                                                      const std::vector<uint64_t>&, const std::string&);
 
-  // `label`: the backend that the program asked for, which the profiler and the flight recorder show.
-  Backend(std::shared_ptr<pg::Group> group, std::string label, std::vector<uint64_t> global_ranks, Join join)
+  // `label`: the backend that the program asked for, which the profiler and the flight recorder show. `handle`: empty
+  // unless the group can be reconfigured.
+  Backend(std::shared_ptr<pg::Group> group, std::string label, std::vector<uint64_t> global_ranks, Join join,
+          std::string handle)
       : c10d::Backend(group->rank(), group->size()),
-        group_(std::move(group)),
+        members_(members_of(std::move(group), std::move(global_ranks))),
         label_(std::move(label)),
-        global_ranks_(std::move(global_ranks)),
-        recorder_(std::make_shared<GroupRecorder>(global_ranks_, rank_)),
-        join_(join) {}
+        join_(join),
+        handle_(std::move(handle)) {}
 
-  pg::Group& group() const { return *group_; }
+  std::shared_ptr<pg::Group> group() const { return members()->group; }
   const std::string& label() const { return label_; }
 
   const std::string getBackendName() const override { return "theseus"; }
@@ -176,10 +179,10 @@ class Backend final : public c10d::Backend {
   }
 
   void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override {
-    raise(group_->monitored_barrier(seconds_of(options.timeout), wait_all_ranks));
+    raise(group()->monitored_barrier(seconds_of(options.timeout), wait_all_ranks));
   }
 
-  void startCoalescing() override { group_->begin_batch(); }
+  void startCoalescing() override { group()->begin_batch(); }
 
   Handle endCoalescing() override {
     return submit({.operation = Operation::EndBatch}, {OpType::COALESCED, "coalesced"}, {}, {});
@@ -195,13 +198,16 @@ class Backend final : public c10d::Backend {
 
   // torch only requires that all ranks start from the same number.
   void setSequenceNumberForGroup() {}
-  void setTimeout(std::chrono::milliseconds time) { group_->set_timeout(seconds_of(time)); }
-  void shutdown() { group_->shutdown(); }
-  void abort() { group_->abort(); }
+  void setTimeout(std::chrono::milliseconds time) { group()->set_timeout(seconds_of(time)); }
+  void shutdown() { group()->shutdown(); }
+  void abort() {
+    ++aborts_;
+    group()->abort();
+  }
 
   c10::intrusive_ptr<Options> getBackendOptions() {
-    auto options = c10::make_intrusive<Options>(label_, timeout());
-    describe_group(*options, group_name_of(*this), global_ranks_);
+    auto options = c10::make_intrusive<Options>(label_, timeout_of(*group()));
+    describe_group(*options, group_name_of(*this), members()->global_ranks);
     return options;
   }
 
@@ -221,7 +227,7 @@ class Backend final : public c10d::Backend {
     constexpr size_t kSmallestPooled = 256 << 10;
     const size_t bytes = static_cast<size_t>(std::max(size, 0L)) * options.dtype().itemsize();
     std::shared_ptr<void> memory =
-        options.device().is_cpu() && bytes >= kSmallestPooled ? group_->allocate(bytes) : nullptr;
+        options.device().is_cpu() && bytes >= kSmallestPooled ? group()->allocate(bytes) : nullptr;
     return memory == nullptr ? at::empty({size}, options) : tensor_over(std::move(memory), size, options);
   }
 
@@ -232,7 +238,7 @@ class Backend final : public c10d::Backend {
     std::vector<uint64_t> global_ranks;
     for (const int rank : ranks) {
       if (rank < 0 || rank >= size_) refuse("split_group: rank ", rank, " is not one of the ", size_, " ranks");
-      global_ranks.push_back(global_ranks_[rank]);
+      global_ranks.push_back(members()->global_ranks[rank]);
     }
     const auto own = std::find(ranks.begin(), ranks.end(), rank_);
     if (own == ranks.end()) return {};
@@ -248,7 +254,59 @@ class Backend final : public c10d::Backend {
 
   // NOLINTEND(modernize-use-override)
 
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+  bool supportsReconfigure() const override { return !handle_.empty(); }
+
+  c10d::ReconfigureHandle get_reconfigure_handle() const override {
+    if (handle_.empty()) refuse("this process group cannot be reconfigured: make it with enable_reconfigure=True");
+    return handle_;
+  }
+
+  // Returns when the new group is ready, as gloo's does.
+  Handle reconfigure(const c10d::ReconfigureOptions& options) override {
+    const size_t aborts = aborts_;
+    std::shared_ptr<pg::Group> next = rejoin(options, [&] { return aborts_ != aborts; });
+    rank_ = next->rank();
+    size_ = next->size();
+    collectives_ = transfers_ = 0;
+    std::vector<uint64_t> ranks(size_);
+    std::iota(ranks.begin(), ranks.end(), 0);
+    std::shared_ptr<const Members> other = members_of(std::move(next), std::move(ranks));
+    {
+      const std::lock_guard lock(members_mutex_);
+      members_.swap(other);
+    }
+    return c10::make_intrusive<Work>(rank_, OpType::UNKNOWN, nullptr, Tensors(), Tensors(), false, 0);
+  }
+
+  // As with gloo, only the calls report failures.
+  c10d::ErrorType getError() override { return c10d::ErrorType::SUCCESS; }
+#endif
+
  private:
+  // What a reconfiguration replaces. Other threads may be inside a call or an abort meanwhile.
+  struct Members {
+    std::shared_ptr<pg::Group> group;
+    std::vector<uint64_t> global_ranks;
+    std::shared_ptr<GroupRecorder> recorder;
+  };
+
+  static std::shared_ptr<const Members> members_of(std::shared_ptr<pg::Group> group,
+                                                   std::vector<uint64_t> global_ranks) {
+    auto recorder = std::make_shared<GroupRecorder>(global_ranks, group->rank());
+    return std::make_shared<const Members>(Members{std::move(group), std::move(global_ranks), std::move(recorder)});
+  }
+
+  std::shared_ptr<const Members> members() const {
+    const std::lock_guard lock(members_mutex_);
+    return members_;
+  }
+
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+  // Aborts the present group and joins the next, in Python (module.cc). Gives up once `aborted` returns true.
+  std::shared_ptr<pg::Group> rejoin(const c10d::ReconfigureOptions& options, const std::function<bool()>& aborted);
+#endif
+
   // The names of a call in torch's tools.
   struct Kind {
     OpType type;
@@ -289,7 +347,9 @@ class Backend final : public c10d::Backend {
     return given->tensor_factor.defined() ? given->tensor_factor.item<double>() : given->double_factor;
   }
 
-  std::chrono::milliseconds timeout() const { return std::chrono::milliseconds(std::llround(group_->timeout() * 1e3)); }
+  static std::chrono::milliseconds timeout_of(const pg::Group& group) {
+    return std::chrono::milliseconds(std::llround(group.timeout() * 1e3));
+  }
 
   Handle start(pg::Call call, const Kind& kind, Tensors inputs, Tensors outputs) {
     const Views input_views = views_of(inputs, kind.name);
@@ -319,7 +379,8 @@ class Backend final : public c10d::Backend {
     title.append(kind.name, kind.name + std::strlen(kind.name) + 1);
     auto work = c10::make_intrusive<Work>(rank_, kind.type, at::hasCallbacks() ? title.data() : nullptr,
                                           std::move(inputs), std::move(outputs), kind.in_place, collectives);
-    auto pending = std::make_shared<Pending>(Pending{work, recorder_, {}, std::move(call.owner), {}});
+    const std::shared_ptr<const Members> now = members();
+    auto pending = std::make_shared<Pending>(Pending{work, now->recorder, {}, std::move(call.owner), {}});
     for (const Tensors* tensors : {&work->inputs(), &work->outputs()}) {
       for (const at::Tensor& tensor : *tensors) {
         if (tensor.has_storage()) pending->storages.push_back(tensor.storage());
@@ -327,26 +388,28 @@ class Backend final : public c10d::Backend {
     }
     if (counted) {
       const std::string other_name = recorded_name(call);
-      pending->entry = recorder_->begin(group_name_of(*this), getGroupDesc(),
-                                        {other_name.empty() ? title.data() : other_name.c_str(), work->inputs(),
-                                         work->outputs(), point_to_point, collectives, transfers, timeout()});
+      pending->entry =
+          now->recorder->begin(group_name_of(*this), getGroupDesc(),
+                               {other_name.empty() ? title.data() : other_name.c_str(), work->inputs(), work->outputs(),
+                                point_to_point, collectives, transfers, timeout_of(*now->group)});
     }
     call.on_end = [&ended = *pending](const pg::Error& error, int source) {
       ended.recorder->retire(ended.entry, static_cast<bool>(error));
       ended.work->end(error, source);
     };
     call.owner = std::move(pending);
-    pg::Started started = group_->start(std::move(call));
+    pg::Started started = now->group->start(std::move(call));
     raise(started.error);
     work->follow(std::move(started.work));
     return work;
   }
 
-  std::shared_ptr<pg::Group> group_;
+  mutable std::mutex members_mutex_;
+  std::shared_ptr<const Members> members_;
   const std::string label_;
-  const std::vector<uint64_t> global_ranks_;
-  const std::shared_ptr<GroupRecorder> recorder_;
   const Join join_;
+  const std::string handle_;
+  std::atomic<size_t> aborts_{0};
   std::atomic<size_t> collectives_{0};
   std::atomic<size_t> transfers_{0};
 };

@@ -32,13 +32,35 @@ py::object python_exception_of(const Work& work) {
   }
 }
 
-c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, std::vector<uint64_t> global_ranks) {
+std::shared_ptr<pg::Group> group_in(const py::capsule& capsule) {
   const auto* group = static_cast<std::shared_ptr<pg::Group>*>(PyCapsule_GetPointer(capsule.ptr(), pg::kGroupCapsule));
   if (group == nullptr) throw py::error_already_set();
-  return c10::make_intrusive<Backend>(*group, std::move(label), std::move(global_ranks), &join);
+  return *group;
+}
+
+c10::intrusive_ptr<Backend> wrap(const py::capsule& capsule, std::string label, std::vector<uint64_t> global_ranks,
+                                 std::string handle) {
+  return c10::make_intrusive<Backend>(group_in(capsule), std::move(label), std::move(global_ranks), &join,
+                                      std::move(handle));
 }
 
 }  // namespace
+
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+std::shared_ptr<pg::Group> Backend::rejoin(const c10d::ReconfigureOptions& options,
+                                           const std::function<bool()>& aborted) {
+  const std::string own = get_reconfigure_handle();
+  const py::gil_scoped_acquire gil;
+  const py::cpp_function leave([this] { group()->abort(); }, py::call_guard<py::gil_scoped_release>());
+  const py::object next =
+      py::module_::import("theseus_py.torch.reconfigure")
+          .attr("rejoin")(own, options.uuid, options.handles, options.timeout, py::arg("name") = group_name_of(*this),
+                          py::arg("label") = label_, py::arg("timeout") = group()->timeout(), py::arg("leave") = leave,
+                          py::arg("aborted") = py::cpp_function(aborted));
+  return group_in(next.attr("capsule")());
+}
+#endif
+
 }  // namespace theseus::c10d_adapter
 
 PYBIND11_MODULE(theseus_c10d, module) {
@@ -58,7 +80,7 @@ PYBIND11_MODULE(theseus_c10d, module) {
         .def_readwrite("_timeout", &Options::timeout);
   }
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "BackendTheseus")
-      .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"))
+      .def(py::init(&wrap), py::arg("group"), py::arg("label"), py::arg("global_ranks"), py::arg("handle") = "")
       .def_property_readonly("label", &Backend::label)
       .def_property_readonly("options", &Backend::getBackendOptions)
       // gloo has these in releases where a backend need not.
@@ -67,10 +89,10 @@ PYBIND11_MODULE(theseus_c10d, module) {
       .def("_set_sequence_number_for_group", &Backend::setSequenceNumberForGroup)
       .def("bind_coflow",
            [](const Backend& backend, const std::optional<std::string>& type) {
-             raise(backend.group().bind_coflow(type.value_or("none")));
+             raise(backend.group()->bind_coflow(type.value_or("none")));
            })
       // torch's own binding of this name works for its built-in backends alone.
       .def("_set_default_timeout", [](Backend& backend, const py::object& timeout) {
-        backend.group().set_timeout(timeout.attr("total_seconds")().cast<double>());
+        backend.group()->set_timeout(timeout.attr("total_seconds")().cast<double>());
       });
 }

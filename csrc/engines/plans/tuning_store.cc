@@ -7,20 +7,54 @@
 #include <algorithm>
 #include <bit>
 #include <cerrno>
+#include <map>
 #include <mutex>
 
 #include "base/env.h"
 #include "base/notice.h"
 #include "base/os/fd.h"
+#include "base/os/per_process.h"
+#include "hot_swap/succession.h"
 
 namespace theseus {
 namespace {
 
 constexpr off_t kLongestTuningFile = 16 << 20;
+// Any rank may be a replacement that knows nothing, but the offers of all would be too much for a large communicator.
+constexpr int kRanksThatRecall = 8;
 
 bool is_same_class(const TunedChoice& choice, Collective collective, uint64_t bytes) {
   return choice.collective == collective && std::bit_width(choice.bytes) == std::bit_width(bytes);
 }
+
+void put_choice(std::vector<TunedChoice>& choices, TunedChoice choice) {
+  std::erase_if(choices, [&](const TunedChoice& old) { return is_same_class(old, choice.collective, choice.bytes); });
+  choices.push_back(std::move(choice));
+}
+
+// What the communicators of this process have chosen, for their successors (hot_swap/succession.h).
+class EarlierChoices {
+ public:
+  static void note(const TunedChoice& choice) {
+    if (!has_lineages()) return;
+    const std::lock_guard lock(instance().mutex_);
+    put_choice(instance().by_shape_[choice.shape], choice);
+  }
+
+  static std::vector<TunedChoice> of(const std::string& shape) {
+    const std::lock_guard lock(instance().mutex_);
+    const auto found = instance().by_shape_.find(shape);
+    return found == instance().by_shape_.end() ? std::vector<TunedChoice>() : found->second;
+  }
+
+ private:
+  static EarlierChoices& instance() {
+    return per_process([] { return new EarlierChoices; });
+  }
+
+  std::mutex mutex_;
+  std::map<std::string, std::vector<TunedChoice>> by_shape_;
+};
 
 Result<size_t> tuning_file_size(const Fd& file) {
   struct stat info{};
@@ -53,8 +87,8 @@ TuningStore::TuningStore(const Team& team)
     : path_(team.rank == 0 ? settings::tune_file() : ""),
       shape_(shape_name(team.topology, team.peers[0].device + (team.library == GpuLibrary::Both ? "+nccl" : ""),
                         team.links->slot_bytes())) {
-  if (path_.empty()) return;
-  if (const Status status = read(); !status.ok()) give_up(status);
+  if (const Status status = path_.empty() ? Status() : read(); !status.ok()) give_up(status);
+  if (choices_.empty() && team.rank < kRanksThatRecall) choices_ = EarlierChoices::of(shape_);
 }
 
 Status TuningStore::read() {
@@ -82,15 +116,14 @@ std::string TuningStore::offer() const {
   return text;
 }
 
-Status TuningStore::take(const std::string& offer_of_rank_0) {
-  Result<std::vector<TunedChoice>> all = parse_tuning(offer_of_rank_0);
+Status TuningStore::take(const std::string& first_offer) {
+  Result<std::vector<TunedChoice>> all = parse_tuning(first_offer);
   if (!all.ok()) return all.status();
   choices_.clear();
   for (TunedChoice& choice : *all) {
     if (choice.shape != shape_) continue;
-    std::erase_if(choices_,
-                  [&](const TunedChoice& old) { return is_same_class(old, choice.collective, choice.bytes); });
-    choices_.push_back(std::move(choice));
+    EarlierChoices::note(choice);
+    put_choice(choices_, std::move(choice));
   }
   return {};
 }
@@ -102,9 +135,11 @@ const TunedChoice* TuningStore::find(Collective collective, uint64_t bytes) cons
 }
 
 void TuningStore::keep(Collective collective, uint64_t bytes, const Variant& variant, double seconds) {
+  const TunedChoice choice{shape_, collective, bytes, variant, seconds};
+  EarlierChoices::note(choice);
   const TunedChoice* const known = find(collective, bytes);
   if (path_.empty() || (known != nullptr && known->variant == variant)) return;
-  const Status status = append_tuning_line(path_, tuning_line({shape_, collective, bytes, variant, seconds}));
+  const Status status = append_tuning_line(path_, tuning_line(choice));
   if (!status.ok()) give_up(status);
 }
 

@@ -1,4 +1,5 @@
 // THESEUS_TUNE_FILE: rank 0 of a communicator reads it for all ranks, and appends what the tuner settles on.
+// A process whose communicators replace each other also recalls their choices without a file.
 #pragma once
 
 #include <string>
@@ -14,9 +15,9 @@ class TuningStore {
   // For a team of several ranks. On rank 0, reads the file; one that is faulty gets a warning and is left alone.
   explicit TuningStore(const Team& team);
 
-  // The choices for this communicator's shape, for take() on all ranks. Empty on the other ranks.
+  // The choices for this communicator's shape, if this rank knows any. All ranks take() the first offer.
   std::string offer() const;
-  Status take(const std::string& offer_of_rank_0);
+  Status take(const std::string& first_offer);
 
   // Null where no earlier job has tuned the size class of `bytes`.
   const TunedChoice* find(Collective collective, uint64_t bytes) const;

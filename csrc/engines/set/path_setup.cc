@@ -145,12 +145,14 @@ class PathSetup {
     return {};
   }
 
-  // Hosts may see different files, so rank 0's counts.
+  // Hosts may see different files, so rank 0's counts. Without one, the first rank counts that recalls earlier choices.
   Status share_tuning() {
     if (!team_.tunes) return {};
     tuning_ = std::make_unique<TuningStore>(team_);
     const Result<std::vector<std::string>> all = shared_.control.plane()->all_gather(tuning_->offer(), deadline_);
-    return all.ok() ? tuning_->take(all->front()) : all.status();
+    if (!all.ok()) return all.status();
+    const auto first = std::ranges::find_if(*all, [](const std::string& offer) { return !offer.empty(); });
+    return first == all->end() ? Status() : tuning_->take(*first);
   }
 
   // A rank that could not map memory or open a port has told the control plane by the end of this exchange.
