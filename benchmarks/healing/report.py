@@ -22,7 +22,7 @@ from theseus_py.report.summary import Summary
 from theseus_py.testbed import JobFailed, Testbed, TestbedError
 
 RATE = 40e6  # bit/s: so slow that the NICs set the times, and not the processors
-_HEALTHY_SECONDS = 12.0  # before the cap; the agents start meanwhile
+_HEALTHY_SECONDS = 30.0  # before the cap; a record counts whole steps, so a few would not tell their time
 _JOB_SECONDS = 170.0
 _WITHOUT_HEALING = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_FAILOVER": "0"}
 _PAINTED = "new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now() / 1000))))"
@@ -88,20 +88,22 @@ def _await_end(folder: Path) -> None:
 
 
 def estimates(settings: tuple[Setting, ...], folder: Path) -> tuple[list[Result], list[dict[str, object]]]:
-    """The healed jobs run one after the other, each beside its twin. Raises as `seconds_from_the_cap` does."""
-    with ThreadPoolExecutor(len(settings)) as twins:
+    """Two healed jobs run at a time, beside their twins without healing. Raises as `seconds_from_the_cap` does."""
+    with ThreadPoolExecutor(len(settings)) as twins, ThreadPoolExecutor(2) as jobs:
         runs = []
         for number, setting in enumerate(settings):
             twin = twins.submit(seconds_from_the_cap, setting, _WITHOUT_HEALING)
             records = folder / f"setting{number}"
             environment = {"THESEUS_AGENT": agent_command(), "THESEUS_RECORD_DIR": str(records)}
-            runs.append((setting, seconds_from_the_cap(setting, environment), twin, records))
+            runs.append((setting, jobs.submit(seconds_from_the_cap, setting, environment), twin, records))
     results, details = [], []
-    for setting, healed, twin, records in runs:
-        saving, without = Summary(read(newest_record(records))).saving, twin.result()
+    for setting, job, twin, records in runs:
+        healed, without = job.result(), twin.result()
+        summary = Summary(read(newest_record(records)))
+        saving, found = summary.saving, ", ".join(f"{fault.health or 0:.2f}" for fault in summary.faults)
         print(
             f"{setting.name}: {without:.1f} s without healing, {healed:.1f} s with; "
-            f"saved {without - healed:.1f} s, estimated {saving.seconds:.1f} s"
+            f"saved {without - healed:.1f} s, estimated {saving.seconds:.1f} s from a health of {found or 'nothing'}"
         )
         results.append(Result(f"{setting.name}: error", 100 * abs(saving.seconds / (without - healed) - 1), 20, "%"))
         details.append({"setting": setting.name, "without": without, "healed": healed, "estimate": saving.seconds})

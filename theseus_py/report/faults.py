@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from theseus_py.record import Event
 from theseus_py.report.reader import Record
 
-__all__ = ["Fault", "Period", "Span", "faults_of"]
+__all__ = ["FINDING_SECONDS", "Fault", "Period", "Span", "faults_of"]
 
-# Plans avoid a NIC as soon as it is the likely cause, but its event waits for proof. An older plan had another cause.
-_PROOF_SECONDS = 30.0
+# The longest that the monitor is taken to need: from a fault to a plan, and from there to the proof that names the NIC.
+FINDING_SECONDS = 30.0
 
 
 @dataclass
@@ -84,7 +84,9 @@ class _Sweep:
             if event.health is not None:
                 self._open[event.host, event.nic].health = event.health
         elif event.what == "healed":
+            self._advance(event.time)
             for fault in self._meant_by(event):
+                fault.health = event.health if event.nic and event.health is not None else fault.health
                 fault.healed = event.time if fault.healed is None else fault.healed
                 self.periods[-1].healed = True
         elif event.what == "restored":
@@ -95,7 +97,7 @@ class _Sweep:
 
     def _first_sign(self, told: float) -> float:
         """When the job began to avoid a NIC that was named at `told`."""
-        place = bisect_right(self._switches, max(told - _PROOF_SECONDS, self._now))
+        place = bisect_right(self._switches, max(told - FINDING_SECONDS, self._now))
         return min([told, *self._switches[place : place + 1]])
 
     def _meant_by(self, event: Event) -> list[Fault]:

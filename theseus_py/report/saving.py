@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from theseus_py.record import Host
-from theseus_py.report.faults import Period, Span
+from theseus_py.report.faults import FINDING_SECONDS, Period, Span
 from theseus_py.report.pace import Pace, Usual
 
 __all__ = ["METHOD", "Saving", "estimate"]
@@ -61,10 +61,13 @@ def estimate(periods: Sequence[Period], pace: Pace, hosts: Mapping[str, Host]) -
         if not period.healed or not period.spans:
             continue
         place = int(np.searchsorted(healthy_ends, period.begin, side="right"))
+        before = healthy[max(0, place - _NEAREST) : place]
+        # The NIC was slow before it was found, so the newest samples are not healthy ones. At least half remain.
+        sure = np.count_nonzero(pace.end[before] <= period.begin - FINDING_SECONDS)
         # A NIC that was slow throughout leaves only the healed steps, which are nearly as fast as healthy ones.
         during = np.arange(*np.searchsorted(pace.end, (period.begin, period.end), side="right"))
         usual = (
-            pace.usual(healthy[max(0, place - _NEAREST) : place])
+            pace.usual(before[: max(int(sure), (len(before) + 1) // 2)])
             or pace.usual(healthy[place : place + _NEAREST])
             or pace.usual(during)
         )

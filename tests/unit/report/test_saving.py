@@ -30,6 +30,7 @@ CASES: dict[str, tuple[list[AnyLine], float, float]] = {
     "the next run has no fault": ([*BEFORE, *slow(10, 0.2), *samples(10, 30), *AGAIN, *samples(40, 90)], 20, 5),
     "avoided before it was named": ([*BEFORE, PLANS, *slow(15, 0.2), *samples(10, 30)], 20, 5),
     "plans of an older cause": ([*BEFORE, PLANS, *slow(80, 0.2), *samples(10, 100)], 20, 5),
+    "slow before it was found": ([*BEFORE, *samples(10, 14, 0.6), *slow(14, 0.2), *samples(14, 34)], 20, 5),
     "not healed": ([*BEFORE, slow(10, 0.2)[0], *samples(10, 30)], 0, 0),
     "nothing slow": (BEFORE, 0, 0),
 }
