@@ -18,7 +18,7 @@ try:
 except ModuleNotFoundError as error:
     if error.name != "torchft":
         raise
-    raise ModuleNotFoundError("theseus_py.torch.torchft needs torchft: pip install torchft", name="torchft") from None
+    raise ModuleNotFoundError("torchft is missing: pip install '.[torchft]'", name="torchft") from None
 
 __all__ = ["ProcessGroupTheseus"]
 
