@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from generator import commands, csrc, python_api
+from generator import commands, csrc, monitoring, python_api
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 
@@ -18,6 +18,8 @@ def pages() -> dict[str, str]:
         "nccl-api.md": csrc.nccl_api_page(),
         "c-api.md": csrc.c_api_page(),
         "algorithms.md": csrc.algorithms_page(),
+        "metrics.md": monitoring.metrics_page(),
+        "record.md": monitoring.record_page(),
         "commands.md": commands.commands_page(),
         **{f"python/{package}.md": python_api.python_page(package) for package in python_api.PUBLIC_MODULES},
     }

@@ -12,6 +12,9 @@ from leveller.controller.server import ControllerServer
 
 __all__ = ["publish"]
 
+# Prometheus has a label `job` of its own, and renames ours to `exported_job`.
+_JOB_LABELS = ["job", "job_name"]
+
 
 class _Collector:
     """Reads the state when it is asked, so nothing is counted twice and nothing goes stale."""
@@ -29,16 +32,16 @@ class _Collector:
             ("leveller_flows", "flows", "Flows of a job between hosts"),
             ("leveller_profiling", "profiling", "1 while the job runs alone at the top"),
         ):
-            family = GaugeMetricFamily(name, help_text, labels=["job"])
+            family = GaugeMetricFamily(name, help_text, labels=_JOB_LABELS)
             for job in jobs:
                 value = job[key]
                 if value is not None:
-                    family.add_metric([str(job["job"])], float(value))  # type: ignore[arg-type]
+                    family.add_metric([str(job["job"])] * 2, float(value))  # type: ignore[arg-type]
             yield family
-        level = GaugeMetricFamily("leveller_level", "Highest level of a job's flows", labels=["job"])
+        level = GaugeMetricFamily("leveller_level", "Highest level of a job's flows", labels=_JOB_LABELS)
         for job in jobs:
             levels: list[int] = job["levels"]  # type: ignore[assignment]
-            level.add_metric([str(job["job"])], max(levels, default=0))
+            level.add_metric([str(job["job"])] * 2, max(levels, default=0))
         yield level
         refused = GaugeMetricFamily("leveller_marks_refused", "Flows not marked as asked", labels=["host"])
         for host in hosts:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterable
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
 
 from prometheus_client import CollectorRegistry, start_http_server
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
+
+from theseus_py.record import Event
 
 if TYPE_CHECKING:
     from theseus_py.agent.agent import Agent
@@ -20,12 +23,15 @@ _log = logging.getLogger(__name__)
 _ANSWER_SECONDS = 2.0
 _RETRY_SECONDS = 2.0
 _LONGEST_ARRAY = 1024  # elements of an attribute that are shown one by one
+_EVENTS = get_args(get_type_hints(Event)["what"])
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 
 
 def families_of(status: dict[str, Any]) -> list[Metric]:
     """Returns a status as metric families."""
-    labels = {"job": status["job"], "host": status["host"]}
+    # Prometheus has a label `job` of its own, and renames ours to `exported_job`. `host` is an identity, not a name.
+    named = {"job_name": status["job"], "host_name": status["host_name"]}
+    labels = {"job": status["job"], "host": status["host"], **named}
     names, values = list(labels), list(labels.values())
 
     def gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
@@ -44,6 +50,7 @@ def families_of(status: dict[str, Any]) -> list[Metric]:
                 attributes.add_metric([*values, attribute["name"], str(index)], value)
     members = status["members"]
     return [
+        *_operator_families(status, named),
         *_communicator_families(status["communicators"], names, values),
         position,
         attributes,
@@ -62,6 +69,61 @@ def families_of(status: dict[str, Any]) -> list[Metric]:
     ]  # fmt: skip
 
 
+def _operator_families(status: dict[str, Any], named: dict[str, str]) -> list[Metric]:
+    """Returns the metrics of NICs, ranks and events."""
+
+    def family(kind: type[_Family], name: str, text: str, label: str, rows: Iterable[tuple[object, float]]) -> _Family:
+        made = kind(name, text, labels=[*named, label] if label else list(named))
+        for key, value in rows:
+            made.add_metric([*named.values(), str(key)] if label else list(named.values()), value)
+        return made
+
+    nics, processes, counts = status["nics"], status["processes"], status["event_counts"]
+    known = [nic for nic in nics if nic["speed"]]
+    monitor = status["monitor"] or {}
+    healed = {each["nic"] for each in monitor.get("slow", ()) if each["host"] == status["host"] and each["healed"]}
+    gauge, counter = GaugeMetricFamily, CounterMetricFamily
+    return [
+        family(gauge, "theseus_nic_health_ratio", "Fraction of its speed that a NIC has left", "nic",
+               ((nic["name"], nic["health"]) for nic in nics)),
+        family(gauge, "theseus_nic_speed_bytes_per_second", "What a NIC can carry now, once that is known", "nic",
+               ((nic["name"], nic["health"] * nic["speed"]) for nic in known)),
+        family(gauge, "theseus_nic_capacity_bytes_per_second", "What it can carry when healthy", "nic",
+               ((nic["name"], nic["speed"]) for nic in known)),
+        family(gauge, "theseus_nic_avoided", "1 while the job is healed around a NIC", "nic",
+               ((nic["name"], nic["name"] in healed) for nic in nics)),
+        family(counter, "theseus_nic_sent_bytes", "What the job has sent through a NIC", "nic",
+               ((nic["name"], nic["sent"]) for nic in nics)),
+        family(gauge, "theseus_network_faults", "Slow paths, trunks and hosts of the job for which no NIC is to blame",
+               "", [("", sum(not each["open"] and each["kind"] != "rank" for each in monitor.get("causes", ())))]),
+        family(counter, "theseus_events", "Events of the whole job, the same on every host; healed counts the healings",
+               "event", ((what, counts.get(what, 0)) for what in _EVENTS)),
+        family(counter, "theseus_steps", "Training steps, or else repetitions of the job's calls", "",
+               [("", status["steps"])]),
+        family(counter, "theseus_rank_calls", "Collectives, sends and receives of a rank's process", "rank",
+               ((each["rank"], each["calls"]) for each in processes)),
+        family(counter, "theseus_rank_wait_seconds",
+               "Time that it has waited in them; a late rank waits least. Not counted on the real NCCL", "rank",
+               ((each["rank"], each["waited"]) for each in processes)),
+        _durations(processes, named),
+        family(gauge, "theseus_record_failing", "1 while the job's record cannot be written", "",
+               [("", bool(status["record_problem"]))]),
+    ]  # fmt: skip
+
+
+def _durations(processes: list[dict[str, Any]], named: dict[str, str]) -> Metric:
+    family = HistogramMetricFamily(
+        "theseus_collective_duration_seconds",
+        "How long a call has blocked. Without calls that end while the rank still spins, and those on the real NCCL",
+        labels=[*named, "rank", "collective"],
+    )
+    for process in processes:
+        for each in process["waits"]:
+            buckets = list(zip([*map(str, each["bounds"]), "+Inf"], accumulate(each["counts"]), strict=True))
+            family.add_metric([*named.values(), str(process["rank"]), each["collective"]], buckets, each["seconds"])
+    return family
+
+
 def _communicator_families(communicators: list[dict[str, Any]], names: list[str], values: list[str]) -> list[Metric]:
     """Returns the metrics of each communicator by local rank, and the schedules in use by collective and size."""
     names = [*names, "communicator", "name", "rank"]
@@ -73,9 +135,7 @@ def _communicator_families(communicators: list[dict[str, Any]], names: list[str]
                 made.add_metric([*values, each["id"], each["name"], str(rank["rank"])], value(rank))
         return made
 
-    tte = GaugeMetricFamily(
-        "theseus_tte_seconds", "From a call to its first instruction, of sampled requests", labels=[*names, "quantile"]
-    )
+    tte = Metric("theseus_tte_seconds", "From a call to its first instruction, of the last 1,024 samples", "summary")
     in_use = GaugeMetricFamily(
         "theseus_schedule_in_use",
         "Request id since which requests of these sizes run this schedule",
@@ -86,7 +146,8 @@ def _communicator_families(communicators: list[dict[str, Any]], names: list[str]
         for rank in each["local"]:
             for quantile, key in (("0.5", "p50"), ("0.99", "p99")):
                 if rank["tte"]["samples"] > 0:
-                    tte.add_metric([*of_communicator, str(rank["rank"]), quantile], rank["tte"][key])
+                    labels = dict(zip(names, [*of_communicator, str(rank["rank"])], strict=True), quantile=quantile)
+                    tte.add_sample(tte.name, labels, rank["tte"][key])
         for row in each["schedules"]:
             place = [row["collective"], str(row["from_bytes"]), str(row["to_bytes"]), row["schedule"], row["origin"]]
             in_use.add_metric([*of_communicator, *place], row["since"])

@@ -8,20 +8,14 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
-from theseus_py.cli.console import styled
-
 _SILENT_SECONDS = 5.0  # ranks report once a second
 
 
-def parts_of(communicators: list[dict[str, Any]]) -> list[Table | Text]:
-    """Returns a table of communicators, warnings about their ranks, and the schedules in use.
-
-    The result is empty if no rank has reported.
-    """
+def parts_of(communicators: list[dict[str, Any]]) -> list[Table]:
+    """Returns a table of communicators and one of the schedules in use; nothing if no rank has reported."""
     if not communicators:
         return []
-    parts: list[Table | Text] = [_context_table(communicators)]
-    parts += [line for each in communicators for line in _oddities(each)]
+    parts = [_context_table(communicators)]
     if any(each["schedules"] for each in communicators):
         parts.append(_schedule_table(communicators))
     return parts
@@ -86,14 +80,14 @@ def _name_of(communicator: dict[str, Any]) -> str:
     return str(communicator["name"] or communicator["id"][:8])
 
 
-def _oddities(communicator: dict[str, Any]) -> list[Text]:
+def oddities_of(communicator: dict[str, Any]) -> list[str]:
     """Describes ranks that have stopped reporting or that delay the newest context."""
     local = communicator["local"]
     silent = [rank["rank"] for rank in local if rank["age"] > _SILENT_SECONDS]
     holding = sorted({rank["held_back_by"] for rank in local} - {None})
     lines = [f"silent: rank {_list(silent)}"] if silent else []
     lines += [f"the newest context waits for rank {_list(holding)}"] if holding else []
-    return [styled((f"{_name_of(communicator)}: {line}", "yellow")) for line in lines]
+    return [f"{_name_of(communicator)}: {line}" for line in lines]
 
 
 def _list(ranks: list[int]) -> str:

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
+import socket
 from typing import Annotated, Any
 
 import typer
 from rich.table import Table
 
 from theseus_py.cli import attr
-from theseus_py.cli.communicators import parts_of
+from theseus_py.cli.communicators import duration_text, parts_of
 from theseus_py.cli.console import Failure, out, say, styled
-from theseus_py.cli.top import slow_nic_lines
+from theseus_py.cli.troubles import event_lines, host_name, trouble_line, trouble_lines
 from theseus_py.settings import setting
+
+# These keep a status within one screen.
+_MOST_TROUBLES = 8
+_EVENTS = 3
+_SCHEDULES = 3
 
 
 def register(app: typer.Typer) -> None:
@@ -25,10 +31,14 @@ def status(
         str, typer.Option("--job", help="Name of the job (default: THESEUS_JOB_ID, or all jobs).", metavar="NAME")
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print everything as JSON, one object per agent.")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Also print the communicators, agents, schedules and attributes.")
+    ] = False,
 ) -> None:
-    """Show the jobs of this host: agents, quorum, communicators, log, schedules, attributes."""
+    """Show the jobs of this host, and first what is wrong with them."""
     from theseus_py.agent.client import find
     from theseus_py.agent.ipc.absence import find_absences
+    from theseus_py.diagnosis.evidence import host_label
     from theseus_py.errors import TheseusError
 
     job = job or setting("THESEUS_JOB_ID")
@@ -44,7 +54,7 @@ def status(
         if as_json:
             out.print_json(json.dumps(found))
         else:
-            show(found, with_log=agent.job not in seen)
+            show(found, with_log=agent.job not in seen, everything=everything)
         seen.add(agent.job)
     for absence in find_absences():
         if job not in ("", absence.job):
@@ -52,24 +62,51 @@ def status(
         if as_json:
             out.print_json(json.dumps({"job": absence.job, "host": absence.host, "healing_lost": absence.reason}))
         else:
-            say(styled((f"job {absence.job}", "bold"), f" on host {absence.host}: no agent"))
+            say(
+                styled(
+                    (f"job {absence.job}", "bold"),
+                    f" on host {host_label(absence.host, socket.gethostname())}: no agent",
+                )
+            )
             _show_trouble("no healing:", absence.reason)
         seen.add(absence.job)
     if not seen:
         raise Failure(f"no agent of job '{job}' runs here" if job else "no agent runs here: no job has started one")
 
 
-def show(found: dict[str, Any], *, with_log: bool) -> None:
-    """Prints one agent's status. Schedules and attributes are printed once per job, since its agents share them."""
-    out.print(styled((f"job {found['job']}", "bold"), f" on host {found['host']}: {summary_of(found)}"))
-    _show_trouble("frozen:", found["frozen"])
-    _show_trouble("no healing:", found.get("healing_lost", ""))  # a job may run an older agent
-    for warning in found.get("warnings", ()):
-        _show_trouble("warning:", warning)
-    for line in slow_nic_lines(found):
+def show(found: dict[str, Any], *, with_log: bool, everything: bool = False) -> None:
+    """Prints one agent's status, what is wrong first. `with_log`: also what all agents of the job have in common."""
+    troubles = trouble_lines(found, None if everything else _MOST_TROUBLES, of_job=with_log)
+    state = ("needs attention", "bold yellow") if troubles else ("nothing is wrong", "green")
+    head = (f"job {found['job']}", "bold"), f" on host {host_name(found, found['host'])}"
+    say(styled(*head, ": ", state) if troubles or with_log else styled(*head))
+    for line in [*troubles, *_fact_lines(found, with_log)]:
         say(line)
-    if found["missing_plans"]:
-        out.print(f"  waits for plans: {', '.join(found['missing_plans'])}")
+    if with_log:
+        for line in event_lines(found, None if everything else _EVENTS):
+            say(line)
+    if everything:
+        _show_tables(found, with_log)
+
+
+def _fact_lines(found: dict[str, Any], of_job: bool) -> list[str]:
+    lines, hosts = [], found.get("hosts", ())
+    if hosts and of_job:
+        ranks, nics = sum(each["ranks"] for each in hosts), sum(len(each["nics"]) for each in hosts)
+        pace = f"; {duration_text(1 / found['steps_per_second'])} a step" if found["steps_per_second"] else ""
+        lines.append(f"  hosts: {len(hosts)}, ranks: {ranks}, NICs: {nics}{pace}")
+    lines.append(f"  agent: {summary_of(found)}")
+    if communicators := found["communicators"]:
+        names = list(dict.fromkeys(row["schedule"] for each in communicators for row in each["schedules"]))
+        more = f", and {len(names) - _SCHEDULES} more" if len(names) > _SCHEDULES else ""
+        running = f", running {', '.join(names[:_SCHEDULES])}{more}" if names else ""
+        lines.append(f"  communicators: {len(communicators)}{running}")
+    if found.get("record"):
+        lines.append(f"  record: {found['record']}")
+    return lines
+
+
+def _show_tables(found: dict[str, Any], with_log: bool) -> None:
     for part in parts_of(found["communicators"]):
         out.print(part)
     if not with_log:
@@ -77,14 +114,14 @@ def show(found: dict[str, Any], *, with_log: bool) -> None:
     if found["members"]:
         out.print(_members_of(found))
     if found["schedules"]:
-        show_schedules(found["schedules"])
+        out.print(schedules_of(found["schedules"]))
     if found["attributes"]:
         out.print(attr.table_of(found["attributes"]))
 
 
 def _show_trouble(label: str, text: str) -> None:
     if text:
-        say(styled((f"  {label}", "bold yellow"), f" {text}"))
+        say(trouble_line(label, text))
 
 
 def show_schedules(schedules: list[dict[str, Any]]) -> None:
@@ -101,7 +138,9 @@ def summary_of(found: dict[str, Any]) -> str:
     elif not found["has_quorum"]:
         agreement = "no quorum"
     else:
-        agreement = f"quorum, leader {found['leader']}" if found["leader"] else "quorum, no leader yet"
+        agreement = (
+            f"quorum, leader {host_name(found, found['leader'])}" if found["leader"] else "quorum, no leader yet"
+        )
     log = f"log {found['log_id']:016x} at {found['position']}" if found["log_id"] else "no log yet"
     behind = found["position"] - found["readable"]
     lag = f" ({behind} not readable yet)" if behind else ""
@@ -112,7 +151,10 @@ def _members_of(found: dict[str, Any]) -> Table:
     table = Table("host", "address", "votes", "reached")
     for each in found["members"]:
         table.add_row(
-            each["host"], each["address"], "yes" if each["votes"] else "follows", "yes" if each["connected"] else "no"
+            host_name(found, each["host"]),
+            each["address"],
+            "yes" if each["votes"] else "follows",
+            "yes" if each["connected"] else "no",
         )
     return table
 

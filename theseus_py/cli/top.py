@@ -16,8 +16,11 @@ from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import out, styled
 from theseus_py.cli.jobs import JobOption, agent_of
 from theseus_py.cli.report import serve
+from theseus_py.cli.troubles import event_lines, host_name, trouble_lines
 
 _BAR = 8  # characters of a full bar
+_ROWS = 16
+_EVENTS = 5
 
 
 def register(app: typer.Typer) -> None:
@@ -81,54 +84,31 @@ def picture(status: dict[str, Any], rates: Rates) -> Group:
     monitor = status["monitor"] or {}
     head = styled(
         (f"job {status['job']}", "bold"),
-        f", log at {status['position']}, ",
+        f" on host {host_name(status, status['host'])}, log at {status['position']}, ",
         "quorum" if status["has_quorum"] else ("no quorum", "bold red"),
         f"; healing map {monitor.get('map')}" if monitor.get("map") else "; no healing: normal schedules",
     )
     parts: list[Any] = [head]
-    if status.get("healing_lost"):
-        parts.append(styled(("healing is lost:", "bold red"), f" {status['healing_lost']}"))
-    if (health := _health_of(status)) is not None:
-        parts.append(_health_table(health))
-    parts += slow_nic_lines(status)
-    parts.append(_flows_table(rates.take(status), monitor.get("nics", [])))
+    parts += trouble_lines(status)
+    if status.get("hosts"):
+        parts.append(_health_table(status))
+    parts.append(_flows_table(rates.take(status), status))
     parts += parts_of(status["communicators"])
-    parts += [_event_line(event) for event in monitor.get("events", [])[-5:]]
+    parts += event_lines(status, _EVENTS)
+    parts += [_reaction_line(event) for event in monitor.get("events", [])[-1:]]
     return Group(*parts)
 
 
-def slow_nic_lines(status: dict[str, Any]) -> list[Text]:
-    """Returns one line for each slow NIC of the job, and for each other cause of slow paths."""
-    import msgspec
-
-    from theseus_py.diagnosis.evidence import Cause
-    from theseus_py.diagnosis.network import cause_text, speed_text
-
-    lines, monitor = [], status.get("monitor") or {}
-    for nic in monitor.get("slow", ()):
-        text = f" {nic['nic']} of {nic['host']} {speed_text(nic['health'], nic.get('direction', 'both'))}"
-        if not nic["avoidable"]:
-            text += "; no plan can avoid it, because the job uses no faster NIC on that host"
-        lines.append(styled(("  slow NIC:", "bold yellow"), text))
-    for cause in msgspec.convert(monitor.get("causes", ()), list[Cause]):
-        lines.append(styled(("  slow network:", "bold yellow"), f" {cause_text(cause)}"))
-    return lines
-
-
-def _health_of(status: dict[str, Any]) -> list[list[float]] | None:
-    """The published map, hosts x rails; None before there is one."""
-    values = next((each["values"] for each in status["attributes"] if each["name"] == "nic_health"), None)
-    hosts = len(status["members"])
-    if values is None or hosts == 0 or len(values) % hosts:
-        return None
-    rails = len(values) // hosts
-    return [list(values[host * rails : (host + 1) * rails]) for host in range(hosts)]
-
-
-def _health_table(health: list[list[float]]) -> Table:
-    table = Table("host", *(f"NIC {rail}" for rail in range(len(health[0]))), title="health, as published")
-    for host, row in enumerate(health):
-        table.add_row(str(host), *(_bar(value) for value in row))
+def _health_table(status: dict[str, Any]) -> Table:
+    """A large job shows only its first hosts, after those with a slow NIC."""
+    slow = {(nic["host_name"], nic["nic"]): nic["health"] for nic in (status["monitor"] or {}).get("slow", ())}
+    troubled = {host for host, _ in slow}
+    hosts = sorted(status["hosts"], key=lambda host: host["name"] not in troubled)
+    more = f"and {len(hosts) - _ROWS} more hosts" if len(hosts) > _ROWS else None
+    table = Table("host", "NICs", title="health", caption=more)
+    for host in hosts[:_ROWS]:
+        bars = [styled(f"{nic['name']} ") + _bar(slow.get((host["name"], nic["name"]), 1.0)) for nic in host["nics"]]
+        table.add_row(host["name"], Text("  ").join(bars))
     return table
 
 
@@ -138,17 +118,20 @@ def _bar(value: float) -> Text:
     return styled(("█" * full + "·" * (_BAR - full), color), f" {value:.2f}")
 
 
-def _flows_table(rates: dict[tuple[str, int], tuple[float, float]], names: list[str]) -> Table:
-    table = Table("to host", "NIC", "goodput while data waits", "waited", title="from this host")
-    for (peer, rail), (goodput, share) in sorted(rates.items()):
-        name = names[rail] if rail < len(names) else str(rail)
-        table.add_row(peer, name, f"{goodput / 1e6:.1f} MB/s", f"{100 * share:.0f} %")
+def _flows_table(rates: dict[tuple[str, int], tuple[float, float]], status: dict[str, Any]) -> Table:
+    """A large job shows only the flows that have waited longest."""
+    nics = (status["monitor"] or {}).get("nics", [])
+    more = f"and {len(rates) - _ROWS} more flows" if len(rates) > _ROWS else None
+    table = Table("to host", "NIC", "goodput while data waits", "waited", title="from this host", caption=more)
+    for (peer, rail), (goodput, share) in sorted(sorted(rates.items(), key=lambda each: -each[1][1])[:_ROWS]):
+        nic = nics[rail] if rail < len(nics) else str(rail)
+        table.add_row(host_name(status, peer), nic, f"{goodput / 1e6:.1f} MB/s", f"{100 * share:.0f} %")
     return table
 
 
-def _event_line(event: dict[str, Any]) -> str:
+def _reaction_line(event: dict[str, Any]) -> str:
     planned = (event["planned"] - event["detected"]) / 1e6
-    line = f"detected, planned within {planned:.0f} ms"
+    line = f"last reaction: planned within {planned:.0f} ms"
     if "in_log" in event:
         line += f", in the log {(event['in_log'] - event['planned']) / 1e6:.0f} ms later: map {event['map']}"
     return line

@@ -16,8 +16,15 @@ STATUS: dict[str, Any] = {
     "job": "train",
     "position": 7,
     "has_quorum": True,
+    "host": "a",
+    "host_names": {"a": "alpha", "b": "beta"},
     "members": [{"host": "a"}, {"host": "b"}],
-    "attributes": [{"name": "nic_health", "values": [1.0, 0.25, 1.0, 1.0]}],
+    "hosts": [{"name": name, "ranks": 1, "nics": [{"name": "eth0"}, {"name": "eth1"}]} for name in ("alpha", "beta")],
+    "events": [{"text": "2026-01-02 03:04:05 UTC: NIC eth1 of host alpha runs at 25% of its speed"}],
+    "steps_per_second": 4.0,
+    "frozen": None,
+    "missing_plans": [],
+    "schedules": [],
     "monitor": {
         "map": 3,
         "events": [{"detected": 1_000_000, "planned": 41_000_000, "in_log": 91_000_000, "map": 3}],
@@ -60,8 +67,11 @@ def test_it_shows_health_flows_and_events() -> None:
     rates = Rates()
     rates.take(STATUS)
     later = {**STATUS, "monitor": {**STATUS["monitor"], "flows": [["b", 1, 5_000_000, 1_000_000_000, 0, 0]]}}
+    later["monitor"]["slow"] = [{"host": "a", "host_name": "alpha", "nic": "eth1", "health": 0.25, "avoidable": True}]
     text = shown(later, rates)
-    assert "0.25" in text
+    assert words_of(text, "│ alpha") == ["alpha", "eth0", "████████", "1.00", "eth1", "██······", "0.25"]
+    assert words_of(text, "MB/s")[0] == "beta"
+    assert "03:04:05 UTC: NIC eth1 of host alpha" in text
     assert "healing map 3" in text
     assert "5.0 MB/s" in text
     assert "planned within 40 ms, in the log 50 ms later" in text
@@ -69,17 +79,17 @@ def test_it_shows_health_flows_and_events() -> None:
 
 def test_slow_nics_are_named_and_so_is_one_that_no_plan_can_avoid() -> None:
     slow = [
-        {"host": "a", "nic": "eth0", "health": 0.25, "avoidable": False},
-        {"host": "b", "nic": "eth3", "health": 0.5, "avoidable": True},
+        {"host": "a", "host_name": "alpha", "nic": "eth0", "health": 0.25, "avoidable": False},
+        {"host": "b", "host_name": "beta", "nic": "eth3", "health": 0.5, "avoidable": True, "healed": True},
     ]
     lines = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow}}, Rates()).splitlines()
     first, second = (line for line in lines if "slow NIC" in line)
-    assert "eth0 of a runs at 25%" in first and "no plan can avoid it" in first
-    assert "eth3 of b runs at 50%" in second and "no plan" not in second
+    assert "eth0 of alpha runs at 25%" in first and "no plan can avoid it" in first
+    assert "eth3 of beta runs at 50%" in second and "healed" in second and "healed" not in first
 
 
 def test_a_slow_direction_and_a_slow_path_are_shown() -> None:
-    slow = [{"host": "a", "nic": "eth0", "health": 0.5, "avoidable": True, "direction": "receive"}]
+    slow = [{"host_name": "a", "nic": "eth0", "health": 0.5, "avoidable": True, "direction": "receive"}]
     ends = [{"host": host, "host_name": host, "nic": "eth1", "address": "eth1", "id": 1} for host in "ab"]
     causes = [{"kind": "path", "health": 0.2, "nics": ends, "sides": [], "open": False, "avoidable": True}]
     text = shown({**STATUS, "monitor": {**STATUS["monitor"], "slow": slow, "causes": causes}}, Rates())
@@ -121,10 +131,23 @@ def test_status_shows_the_same(capsys: pytest.CaptureFixture[str]) -> None:
         **STATUS, "host": "a", "leader": "a", "log_id": 1, "readable": 7, "ranks": [1], "pid": 2, "frozen": None,
         "missing_plans": [], "communicators": [communicator_of(rank_of(0))],
     }  # fmt: skip
-    status.show(found, with_log=False)
+    status.show(found, with_log=False, everything=True)
     text = " ".join(capsys.readouterr().out.split())
     assert "communicators of this host's ranks" in text
     assert "schedules in use" in text and "AllReduce" in text
+
+
+def test_the_status_of_a_large_job_in_trouble_fits_a_screen_and_begins_with_that(capsys) -> None:
+    slow = [{"host_name": f"node{n}", "nic": "eth0", "health": 0.25, "avoidable": True} for n in range(64)]
+    found = {
+        **STATUS, "leader": "b", "log_id": 1, "readable": 7, "ranks": [1], "pid": 2, "events": STATUS["events"] * 16,
+        "monitor": {"slow": slow}, "communicators": [communicator_of(rank_of(0))] * 50, "record": "/r/train.jsonl",
+    }  # fmt: skip
+    status.show(found, with_log=True)
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0] == "job train on host alpha: needs attention" and "slow NIC: eth0 of node0" in lines[1]
+    assert sum(1 + (len(line) - 1) // 80 for line in lines) <= 24
+    assert all(any(part in line for line in lines) for part in ("56 more", "leader beta", "250 ms a step", "/r/train"))
 
 
 def test_sizes_and_times_as_people_write_them() -> None:

@@ -24,6 +24,7 @@ class Process(msgspec.Struct, frozen=True, array_like=True):
     is_calling: bool = False  # it has made calls since the last pulse
     waiting: float = 0.0  # the share of that time
     is_profiled: bool = False  # `waiting` is the time in which its data waited for the network
+    age: float = 0.0  # the seconds since the agent first saw the process
 
 
 class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):

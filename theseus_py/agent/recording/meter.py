@@ -64,6 +64,7 @@ class _Watched:
         self.calls_per_second = 0.0
         self.at, self.waited_ns, self.calls = self.page.counters()
         self._born: dict[str, float] = {}
+        self._first_seen = 0.0
 
     def measure(self, now: float) -> Process:
         at, waited_ns, calls = self.page.counters()
@@ -75,7 +76,8 @@ class _Watched:
         self.at, self.waited_ns, self.calls = at, waited_ns, calls
         self._born = {each.communicator: self._born.get(each.communicator, now) for each in ranks}
         if not ranks:
-            return Process(self.client.nonce, self.rank)
+            return Process(self.client.nonce, self.rank, age=now - self._first_seen)
+        self._first_seen = self._first_seen or now
         main = max(ranks, key=lambda each: (each.ranks, self._born[each.communicator], each.communicator, -each.rank))
         newest = max(ranks, key=lambda each: (self._born[each.communicator], each.ranks, each.communicator))
         self.rank = main.rank
@@ -84,6 +86,7 @@ class _Watched:
             self.client.nonce, self.rank, main.communicator,
             newest.communicator, newest.ranks, now - self._born[newest.communicator],
             self.calls_per_second > 0, min(1.0, self.flows.backlogged if is_profiled else waiting), is_profiled,
+            now - self._first_seen,
         )  # fmt: skip
 
 

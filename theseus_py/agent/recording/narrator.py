@@ -5,6 +5,7 @@ Every voter does so, but only the leader's lines count. The others hear those, a
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Mapping
 from datetime import datetime, timezone
@@ -114,8 +115,9 @@ class Narrator:
         return [*self._thinner.before_event(time), *map(dated, events)] if events else []
 
     def second(self, now: float, time: float, members: Mapping[str, str], rate: float, writes: bool) -> list[AnyLine]:
-        """Returns the lines of the second that ends at `time`. Unless this agent `writes`, it only keeps up."""
+        """Returns the lines of the last full second. Unless this agent `writes`, it only keeps up."""
         pulses = self._named(now)
+        self._roster.epoch, time = time - now, float(math.floor(time))
         changes = self._roster.changes(now)
         seconds, self._sampled = (time - self._sampled if self._sampled else 1.0), time
         sample = sample_of(time, seconds, pulses) if seconds > 0 else None
@@ -130,7 +132,7 @@ class Narrator:
         busy, self._busy = self._busy, sum(bool(pulse.processes) for pulse in pulses.values())
         if self._busy < busy:  # that host's file is about to end
             lines += self.flush()
-        events = [self._change(time, each) for each in changes if each.host in self.names]
+        events = [self._change(each) for each in changes if each.host in self.names]
         # A trouble of the whole job shows on every host.
         new = {text: host for host, text in sorted(troubles, reverse=True) if text not in known}
         events += [Event(time, "warning", f"on host {host}, {text}", host) for text, host in new.items()]
@@ -140,13 +142,13 @@ class Narrator:
         """Returns the samples that are held back."""
         return list(self._thinner.flush())
 
-    def _change(self, time: float, change: Change) -> Event:
+    def _change(self, change: Change) -> Event:
         host = self.names[change.host]
         if change.has_joined:
             text = f"rank {change.rank} on host {host} has joined the job, in place of a lost one"
-            return Event(time - change.age, "joined", text, host, rank=change.rank)
+            return Event(change.time, "joined", text, host, rank=change.rank)
         text = f"rank {change.rank} on host {host} is lost; the job goes on without it"
-        return Event(time - change.age + 0.5, "lost", text, host, rank=change.rank)
+        return Event(change.time, "lost", text, host, rank=change.rank)
 
     def _hosts(self, now: float, time: float, members: Mapping[str, str], rate: float) -> list[Hosts]:
         pulses = self.fresh(now)

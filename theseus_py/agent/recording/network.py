@@ -18,7 +18,7 @@ __all__ = ["Findings", "NetworkEvents", "with_names"]
 _GONE_SECONDS = 0.5  # the monitor's findings and its log differ for a moment
 _FOUND_AGAIN_SECONDS = 30.0  # a new log begins without slow NICs, and the monitor has to find them again
 _CHANGE = 1.5  # the factor by which a speed must change to be told again,
-_CHANGE_SECONDS = 2.0  # and how soon
+_CHANGE_SECONDS = 5.0  # and for how long, since the monitor tries higher speeds
 _CAUSE_AGAIN_SECONDS = 3600.0  # congestion comes and goes
 
 
@@ -39,7 +39,8 @@ class Findings:
 class _Told:
     health: float
     since: float
-    told_at: float
+    differs_since: float = math.inf
+    speed: float = 0.0  # when healthy
     is_healed: bool = False
     id: int = 0
     log_id: int = 0
@@ -64,8 +65,8 @@ class NetworkEvents:
         """Notes an event, whoever has told it."""
         key = event.host, event.nic
         if event.what == "slow":
-            told = self._told.setdefault(key, _Told(0.0, event.time, event.time))
-            told.health, told.told_at = event.health or 0.0, event.time
+            told = self._told.setdefault(key, _Told(0.0, event.time))
+            told.health, told.differs_since = event.health or 0.0, math.inf
         elif event.what == "healed" and key in self._told:
             self._told[key].is_healed = True
         elif event.what == "restored":
@@ -92,18 +93,19 @@ class NetworkEvents:
                 continue
             key = names[nic.host], nic.nic
             present.add(key)
-            speed = speeds.get(key[0], {}).get(nic.nic) or found.rate
+            speed = speeds.get(key[0], {}).get(nic.nic) or found.rate or described.get("usual", 0.0)
             is_avoided = nic.avoidable and found.healing in heals and described["id"] in found.published
             events += self._of_slow_nic(now, key, nic, speed, is_avoided)
             if told := self._told.get(key):
                 told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
+                told.speed = speed
         for key, told in self._told.items():
             if key in present or told.id in found.published or key[0] not in speeds:
                 told.gone_at = math.inf
                 continue
             told.gone_at = min(told.gone_at, now)
             if now >= told.gone_at + (_GONE_SECONDS if told.log_id == found.log_id else _FOUND_AGAIN_SECONDS):
-                speed = speeds[key[0]].get(key[1]) or found.rate
+                speed = speeds[key[0]].get(key[1]) or found.rate or told.speed
                 again = f" at {rate_text(speed)}" if speed else ""
                 text = (
                     f"NIC {key[1]} of host {key[0]} is healthy again{again}, after {_span(told.gone_at - told.since)}"
@@ -117,10 +119,10 @@ class NetworkEvents:
         if speed and nic.health:
             state += f" ({rate_text(nic.health * speed)} of {rate_text(speed)})"
         subject, facts = f"NIC {key[1]} of host {key[0]}", (*key, nic.health, nic.health * speed if speed else None)
-        if told is None or (
-            max(told.health, nic.health) > _CHANGE * min(told.health, nic.health)
-            and now >= told.told_at + _CHANGE_SECONDS
-        ):
+        if told is not None:
+            differs = max(told.health, nic.health) > _CHANGE * min(told.health, nic.health)
+            told.differs_since = min(told.differs_since, now) if differs else math.inf
+        if told is None or now >= told.differs_since + _CHANGE_SECONDS:
             alone = "" if nic.avoidable else "; the host has no faster NIC to take its load"
             return [Event(now, "slow", f"{subject} {state}{alone}", *facts)]
         if avoided and not told.is_healed:

@@ -82,9 +82,9 @@ class Recorder:
         pulsed = summed = 0
         try:
             while True:
-                await asyncio.sleep(_TICK_SECONDS - time.time() % _TICK_SECONDS)
+                await asyncio.sleep(_TICK_SECONDS - time.time() % _TICK_SECONDS + 0.001)
                 wall = time.time()
-                second = math.floor(wall + 0.01)
+                second = math.floor(wall)
                 with self._guarded():
                     self._meter.follow(clients := self._ranks())
                     if clients:
@@ -94,8 +94,8 @@ class Recorder:
                         self._pulse()
                     elif second != summed:
                         summed = second
-                        self._narrate(float(second))
-                    self._narrate(None)
+                        self._narrate(sums=True)
+                    self._narrate(sums=False)
         finally:
             lessons.cancel()
 
@@ -290,21 +290,21 @@ class Recorder:
             return False
         return all(pulse.has <= self._history.last for pulse in self._narrator.fresh(now).values())
 
-    def _narrate(self, second: float | None) -> None:
-        """Looks for events of the network or, given a full second, sums the pulses."""
+    def _narrate(self, *, sums: bool) -> None:
+        """Looks for events of the network or, once a second, sums the pulses."""
         agent, narrator, now = self._agent, self._narrator, time.monotonic()
         if agent.members is None or agent.host not in agent.members.voters:
             return
         found, leads = self.findings(), self._leads(now)
         is_leader = agent.replica is not None and agent.replica.is_leader
-        if second is None:
+        if not sums:
             lines = narrator.events(now, time.time(), found, self._heals(found), leads)
         else:
             if is_leader:
                 self._share_names(now)
-            lines = narrator.second(now, second, self._addresses, found.rate, leads)
+            lines = narrator.second(now, time.time(), self._addresses, found.rate, leads)
         self._publish(lines)
-        if is_leader and second is not None:
+        if is_leader and sums:
             self._level()
             if leads and not self._ranks() and not any(each.processes for each in narrator.fresh(now).values()):
                 self._send(self._addresses, Over())
@@ -376,7 +376,9 @@ class Recorder:
     def describe(self) -> dict[str, Any]:
         """Returns its part of the agent's status."""
         found, meter, file = self.findings(), self._meter, self._file
-        health = {**found.published, **{each["id"]: each["health"] for each in found.slow}}
+        # The log also has suspects, which plans avoid although they may be healthy.
+        health = {each["id"]: each["health"] for each in found.slow}
+        usual = found.rate or next((each.get("usual", 0.0) for each in found.slow), 0.0)
         return {
             "host_name": self._own_name,
             "host_names": {host: self.name_of(host) for host in (self._agent.host, *self._addresses)},
@@ -388,7 +390,7 @@ class Recorder:
             "nics": [
                 {
                     "name": nic.name,
-                    "speed": nic.rate or found.rate,
+                    "speed": nic.rate or usual,
                     "health": health.get(nic.id, 1.0),
                     "sent": meter.sent_by(nic),
                 }

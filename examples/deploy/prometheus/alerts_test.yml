@@ -1,0 +1,57 @@
+# Job "sick" has every fault, and job "well" has none.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'theseus_nic_health_ratio{job_name="sick",host_name="a",nic="eth0"}', values: 0.25x20}
+      - {series: 'theseus_nic_avoided{job_name="sick",host_name="a",nic="eth0"}', values: 1x20}
+      - {series: 'theseus_nic_health_ratio{job_name="sick",host_name="b",nic="eth1"}', values: 0.125x20}
+      - {series: 'theseus_nic_avoided{job_name="sick",host_name="b",nic="eth1"}', values: 0x20}
+      - {series: 'theseus_nic_health_ratio{job_name="well",host_name="c",nic="eth0"}', values: 1x20}
+      - {series: 'theseus_nic_avoided{job_name="well",host_name="c",nic="eth0"}', values: 0x20}
+      - {series: 'theseus_events_total{job_name="sick",host_name="a",event="healed"}', values: 0+1x20}
+      - {series: 'theseus_events_total{job_name="sick",host_name="a",event="lost"}', values: 2x20}
+      - {series: 'theseus_events_total{job_name="sick",host_name="a",event="joined"}', values: 1x20}
+      - {series: 'theseus_events_total{job_name="well",host_name="c",event="healed"}', values: 9x20}
+      - {series: 'theseus_events_total{job_name="well",host_name="c",event="lost"}', values: 2x20}
+      - {series: 'theseus_events_total{job_name="well",host_name="c",event="joined"}', values: 2x20}
+      - {series: 'theseus_network_faults{job_name="sick",host_name="a"}', values: 1x20}
+      - {series: 'theseus_network_faults{job_name="well",host_name="c"}', values: 0x20}
+      - {series: 'theseus_healing_lost{job_name="sick",host_name="a"}', values: 1x20}
+      - {series: 'theseus_healing_lost{job_name="well",host_name="c"}', values: 0x20}
+      - {series: 'theseus_rank_wait_seconds_total{job_name="sick",host_name="a",rank="0"}', values: 0+40x20}
+      - {series: 'theseus_rank_wait_seconds_total{job_name="sick",host_name="a",rank="1"}', values: 0+40x20}
+      - {series: 'theseus_rank_wait_seconds_total{job_name="sick",host_name="b",rank="2"}', values: 0+5x20}
+      - {series: 'theseus_rank_wait_seconds_total{job_name="well",host_name="c",rank="0"}', values: 0+20x20}
+      - {series: 'theseus_rank_wait_seconds_total{job_name="well",host_name="c",rank="1"}', values: 0+22x20}
+      - {series: 'theseus_rank_calls_total{job_name="sick",host_name="a",rank="0"}', values: 700x20}
+      - {series: 'theseus_rank_calls_total{job_name="well",host_name="c",rank="0"}', values: 0+100x20}
+      - {series: 'theseus_record_failing{job_name="sick",host_name="a"}', values: 1x20}
+      - {series: 'theseus_record_failing{job_name="well",host_name="c"}', values: 0x20}
+      - {series: 'leveller_marks_refused{host="a"}', values: 3x20}
+      - {series: 'leveller_marks_refused{host="c"}', values: 0x20}
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="TheseusNicSlow",host_name="a",nic="eth0"}', value: 1}
+          - {labels: '{alertname="TheseusNicSlow",host_name="b",nic="eth1"}', value: 1}
+          - {labels: '{alertname="TheseusNicSlowsJob",job_name="sick",host_name="b",nic="eth1"}', value: 1}
+          - {labels: '{alertname="TheseusHealingOften",job_name="sick"}', value: 1}
+          - {labels: '{alertname="TheseusNetworkSlow",job_name="sick"}', value: 1}
+          - {labels: '{alertname="TheseusHealingLost",job_name="sick",host_name="a"}', value: 1}
+          - {labels: '{alertname="TheseusRankNotReplaced",job_name="sick"}', value: 1}
+          - {labels: '{alertname="TheseusRankLate",job_name="sick",host_name="b",rank="2"}', value: 1}
+          - {labels: '{alertname="TheseusJobStalled",job_name="sick"}', value: 1}
+          - {labels: '{alertname="TheseusRecordFailing",host_name="a"}', value: 1}
+          - {labels: '{alertname="LevellerMarksRefused",host="a"}', value: 1}
+    alert_rule_test:
+      - alertname: TheseusNicSlow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, host_name: a, nic: eth0}
+            exp_annotations: {summary: NIC eth0 of a runs at 25% of its speed}
+          - exp_labels: {severity: warning, host_name: b, nic: eth1}
+            exp_annotations: {summary: NIC eth1 of b runs at 12.5% of its speed}

@@ -1,0 +1,305 @@
+"""The pure parts of the recorder, and its file."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from theseus_py.agent.ipc.waits import read_waits
+from theseus_py.agent.ipc.wire import BadFrame, Packer
+from theseus_py.agent.recording import file as files
+from theseus_py.agent.recording.history import History
+from theseus_py.agent.recording.messages import START, Process, Pulse
+from theseus_py.agent.recording.narrator import Narrator
+from theseus_py.agent.recording.network import Findings
+from theseus_py.agent.recording.samples import Thinner, sample_of
+from theseus_py.agent.recording.steps import StepLearner, calls_per_step
+from theseus_py.record import Event, Hosts, Nic, Sample
+
+EPOCH = 1.8e9
+LOSS = ("AllReduce", "float32", 1)
+DDP = [("AllReduce", "float32", count) for count in (262_144, *[7_087_872] * 11, 44_111_616)]
+GATHER, SCATTER = ("AllGather", "bfloat16", 1 << 20), ("ReduceScatter", "float32", 1 << 20)
+FSDP = [
+    ("AllGather", "bfloat16", 5 << 20), *[GATHER] * 48, *[GATHER, SCATTER] * 48, ("ReduceScatter", "float32", 5 << 20),
+]  # fmt: skip
+START_UP = [("Broadcast", "float32", 1 << 27), ("Barrier", "uint8", 0)]
+
+
+@pytest.mark.parametrize(
+    ("step", "every_tenth", "expected"),
+    [
+        (DDP, [], 13),
+        ([*DDP, LOSS], [], 14),
+        (DDP, [LOSS, ("AllGather", "int64", 4096)], 13.2),
+        (DDP[:1], [LOSS], 1.1),
+        (FSDP, [LOSS], 146.1),
+        ([("Barrier", "uint8", 0)], [], 1),
+    ],
+)
+def test_a_step_is_found_in_the_calls(step, every_tenth, expected):
+    calls = [*START_UP, *(step * 10 + every_tenth) * 8, *step]
+    assert calls_per_step(dict(enumerate(calls, 1))) == pytest.approx(expected, rel=0.01)
+
+
+def test_the_layers_of_the_first_steps_are_not_taken_for_steps():
+    assert calls_per_step(dict(enumerate(FSDP + FSDP[:40], 1))) is None
+
+
+@pytest.mark.parametrize("calls_per_second", [30, 300, 3000])
+def test_steps_are_learned_through_the_window_of_the_call_page(calls_per_second):
+    learner, now, noise = StepLearner(), 0.0, random.Random(1)
+    while now < 120:
+        last = int(now * calls_per_second)
+        page = [(order, FSDP[order % len(FSDP)]) for order in range(max(1, last - 31), last + 1)]
+        now += learner.take(page) * noise.uniform(1, 1.2)
+    assert learner.calls_per_step == len(FSDP)
+
+
+class Story:
+    """Hosts a, b and c, with one process each, and the narrators of two voters."""
+
+    def __init__(self):
+        self.now = 100.0
+        self.narrators = [Narrator(), Narrator()]
+        self.lines = []
+        self.found = Findings(True, rate=1.25e9, log_id=1)
+        self.heals = -1
+        self.began = {}
+        self.hosts = {host: [rank + 1] for rank, host in enumerate("abc")}  # their processes
+        self.regroup("world")
+        self.run(3)
+
+    def regroup(self, name):
+        self.communicator, self.born = name, self.now
+        self.ranks = {nonce: rank for rank, nonce in enumerate(n for its in self.hosts.values() for n in its)}
+
+    def run(self, seconds, calling=True):
+        """Returns the events of these seconds."""
+        known = len(self.lines)
+        for _ in range(seconds):
+            self.now += 1
+            members = dict.fromkeys(self.hosts, "10.0.0.1")
+            for place, narrator in enumerate(self.narrators):
+                for host, nonces in self.hosts.items():
+                    same = self.communicator, self.communicator, len(self.ranks), self.now - self.born - 0.5, calling
+                    processes = tuple(
+                        Process(nonce, self.ranks[nonce], *same, age=self.now - self.began.setdefault(nonce, self.now))
+                        for nonce in nonces
+                    )
+                    narrator.take(
+                        host, Pulse(f"node-{host}", START, 0, processes, (Nic("eth0"), Nic("eth1"))), self.now
+                    )
+                narrator.name_hosts(members)
+                self.tell(narrator.second(self.now, EPOCH + self.now, members, self.found.rate, place == 0))
+                self.tell(narrator.events(self.now, EPOCH + self.now, self.found, self.heals, place == 0))
+        return [(e.what, e.host, e.nic or e.rank) for e in self.lines[known:] if isinstance(e, Event)]
+
+    def tell(self, lines):
+        self.lines += lines
+        for narrator in self.narrators:
+            for line in lines:
+                narrator.hear(line)
+
+    def slow(self, health):
+        nic = {"host": "b", "host_name": "b", "nic": "eth1", "address": "", "id": 7, "health": health}
+        self.found = replace(self.found, slow=[nic], published={7: health}, healing=1)
+
+
+def test_a_slow_nic_is_told_once_although_the_leader_changes():
+    story = Story()
+    story.slow(0.25)
+    assert story.run(3) == [("slow", "node-b", "eth1")]
+    slow = next(each for each in story.lines if isinstance(each, Event))
+    assert (
+        slow.text
+        == "2027-01-15 08:01:44 UTC: NIC eth1 of host node-b runs at 25% of its speed (2.5 Gbit/s of 10 Gbit/s)"
+    )
+    assert (slow.health, slow.speed) == (0.25, 312.5e6)
+    del story.narrators[0]
+    story.heals = 1
+    assert story.run(3) == [("healed", "node-b", "eth1")]
+    story.slow(0.5)
+    assert story.run(2) == []  # it may only be a trial
+    assert story.run(6) == [("slow", "node-b", "eth1")]
+    story.found = replace(story.found, slow=[], published={}, healing=0)
+    assert story.run(5) == [("restored", "node-b", "eth1")]
+
+
+def test_a_new_log_does_not_restore_a_nic():
+    story = Story()
+    story.slow(0.25)
+    story.run(2)
+    story.found = replace(story.found, slow=[], published={}, healing=0, log_id=2)
+    assert story.run(10) == []
+    story.slow(0.25)
+    assert story.run(40) == []
+
+
+@pytest.mark.parametrize("with_its_host", [False, True])
+def test_a_rank_is_lost_and_replaced(with_its_host):
+    story = Story()
+    del story.narrators[0]
+    story.hosts["b"] = []
+    if with_its_host:
+        del story.hosts["b"]
+    story.regroup("survivors")
+    assert story.run(8) == [("lost", "node-b", 1)]
+    story.hosts["b"] = [9]
+    story.regroup("again")
+    assert [event[:2] for event in story.run(8)] == [("joined", "node-b")]
+    assert [len(each.hosts) for each in story.lines if isinstance(each, Hosts)] == [3, 2, 3]
+
+
+def test_a_replacement_is_told_by_its_own_agent_which_knows_only_the_record():
+    story = Story()
+    for nonce in (8, 9):
+        story.hosts["b"] = []
+        story.regroup(f"without {nonce}")
+        assert story.run(8) == [("lost", "node-b", 1)]
+        story.narrators[0] = Narrator()
+        for line in story.lines:
+            story.narrators[0].hear(line)
+        story.hosts["b"] = [nonce]
+        story.regroup(f"with {nonce}")
+        assert story.run(8) == [("joined", "node-b", 1)]
+
+
+def test_a_replacement_that_comes_at_once_follows_the_loss():
+    story = Story()
+    story.hosts["b"] = [9]
+    story.regroup("again")
+    assert story.run(8) == [("lost", "node-b", 1), ("joined", "node-b", 1)]
+
+
+@pytest.mark.parametrize("calling", [False, True])
+def test_nobody_is_lost_when_hosts_end_one_by_one(calling):
+    story = Story()
+    for host in "cba":
+        story.hosts[host] = []
+        assert story.run(10, calling) == []
+    assert sum(isinstance(each, Hosts) for each in story.lines) == 1
+
+
+def test_nobody_is_lost_when_the_whole_job_restarts_or_only_an_agent_is_away():
+    story = Story()
+    story.hosts = {"a": [11], "b": [12], "c": [13]}
+    story.regroup("restarted")
+    assert story.run(10) == []
+    story.regroup("of all three")
+    del story.hosts["c"]
+    assert story.run(10) == []
+
+
+def test_hosts_of_one_name_get_their_own():
+    narrator = Narrator()
+    for host, name in zip("abcd", ("box", "box", "box", "other"), strict=True):
+        narrator.take(host, Pulse(name), 0.0)
+    narrator.name_hosts({"a": "10.0.0.1", "b": "10.0.0.2", "c": "10.0.0.2", "d": "10.0.0.4"})
+    assert narrator.names == {"a": "box@10.0.0.1", "b": "box@10.0.0.2", "c": "box@10.0.0.2#2", "d": "other"}
+
+
+def test_a_sample_names_the_rank_that_waits_least():
+    def pulse(rank, waiting, **flags):
+        return Pulse("", processes=(Process(rank, rank, "world", waiting=waiting, **flags),), steps=4.0, sent=10.0)
+
+    pulses = {"a": pulse(0, 0.5), "b": pulse(1, 0.5), "c": pulse(2, 0.2)}
+    assert sample_of(9.0, 2.0, pulses) == Sample(9.0, 2.0, 8.0, pytest.approx(0.8), 20.0, ((2, "c", 0.6),))
+    assert sample_of(9.0, 2.0, pulses | {"c": pulse(2, 0.2, is_profiled=True)}).waited_for == ()
+
+
+def test_old_jobs_get_long_samples_except_around_events_and_nothing_is_dropped():
+    thinner, written, day = Thinner(), [], 86400
+    for second in range(day, day + 2000):
+        written += thinner.add(Sample(second, 1.0, 2.0), age=second)
+        if second == day + 1030:
+            written += thinner.before_event(second)
+    written += thinner.flush()
+    assert sum(each.steps for each in written) == 4000 and len(written) < 75
+    assert {each.time for each in written if each.seconds == 1} >= set(range(day + 1020, day + 1060))
+
+
+def test_a_host_catches_up_without_gaps_or_repeats():
+    leader, other = History(), History()
+    lines = [bytes([number]) * 50_000 for number in range(8)]
+    for time, line in zip((5, 6, 6, 2, 7, 3, 3, 9), lines, strict=True):  # some are dated back
+        leader.add(time, line)
+    first = leader.after(START)
+    assert other.take(leader.after(first.lines[-1][0])) == []
+    got = other.take(first) + other.take(first)
+    while other.last != leader.last:
+        got += other.take(leader.after(other.last))
+    assert got == lines and len(first.lines) < len(lines)
+
+
+def test_a_full_disk_delays_lines_but_neither_loses_nor_tears_one(tmp_path, monkeypatch):
+    path, write, has_failed = tmp_path / "new" / "record.jsonl", os.write, threading.Event()
+    room = [5]
+
+    def full(descriptor, data):
+        if threading.current_thread().name != "record" or has_failed.is_set():
+            return write(descriptor, data)
+        if room:
+            return write(descriptor, data[: room.pop()])
+        has_failed.set()
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "write", full)
+    monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    record = files.RecordFile(path)
+    record.append(b"the first line")
+    assert has_failed.wait(60)
+    record.append(b"the second")
+    record.close()
+    assert path.read_bytes() == b"the first line\nthe second\n" and not record.problem
+
+
+def test_a_folder_that_cannot_be_made_is_a_problem_and_no_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    (tmp_path / "home").touch()
+    record = files.RecordFile(tmp_path / "home" / "records" / "a.jsonl")
+    record.append(b"line")
+    record.close()
+    assert "cannot be written (Not a directory)" in record.problem
+
+
+def test_a_restarted_agent_continues_after_the_last_whole_line(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    (path := tmp_path / "a.jsonl").write_bytes(b"one\ntwo\nthr")
+    record = files.RecordFile(path)
+    assert record.earlier() == [b"one", b"two"]
+    record.append(b"three")
+    record.close()
+    assert path.read_bytes() == b"one\ntwo\nthree\n"
+
+
+def test_old_and_surplus_records_go_but_no_other_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "KEPT_FILES", 3)
+
+    def made(age: float, path: Path | None = None) -> Path:
+        path = path or files.new_path(tmp_path, "../a job", "host", EPOCH)
+        path.touch()
+        os.utime(path, (EPOCH - age, EPOCH - age))
+        return path
+
+    kept = {made(60), made(86400), made(99 * 86400, tmp_path / "mine.jsonl")}
+    made(31 * 86400)
+    files.prune(tmp_path, EPOCH)
+    assert set(tmp_path.iterdir()) == kept
+    running = {made(10) for _ in range(3)}
+    files.prune(tmp_path, EPOCH)
+    assert len(set(tmp_path.iterdir()) - running) == 2  # the day-old one has gone
+
+
+def test_waits_are_read_and_malformed_ones_refused():
+    payload = Packer().u32(2).u32(2).u32(1).u64(10**6).u32(1).text("AllReduce").u64(5 * 10**8).u64(3).u64(4).take()
+    assert read_waits(payload) == [{"collective": "AllReduce", "seconds": 0.5, "counts": [3, 4], "bounds": [0.001]}]
+    for bad in (payload[:-1], payload + b"\0", payload[:8] + b"\xff" * 4):
+        with pytest.raises(BadFrame):
+            read_waits(bad)
