@@ -21,7 +21,7 @@ from theseus_py.report.reader import newest_record, read
 from theseus_py.report.summary import Summary
 from theseus_py.testbed import JobFailed, Testbed, TestbedError
 
-RATE = 40e6  # bit/s: so slow that the NICs set the times, and not the processors
+RATE = 100e6  # bit/s: the NICs set the times, not the processors, and a tenth still carries the monitor's probes
 _HEALTHY_SECONDS = 30.0  # before the cap; a record counts whole steps, so a few would not tell their time
 _JOB_SECONDS = 170.0
 _WITHOUT_HEALING = {"THESEUS_AGENT": "off", "THESEUS_ADAPT": "off", "THESEUS_FAILOVER": "0"}
@@ -48,9 +48,9 @@ class Setting:
 
 
 SETTINGS = (
-    Setting("4 x 4 NICs, one at 0.1 to the end, half compute", 4, 4, 6 << 20, 0.5, Cap(1, 2, 0.1), 14),
-    Setting("3 x 3 NICs, one at 0.3 to the end, no compute", 3, 3, 8 << 20, 0.0, Cap(2, 0, 0.3), 26),
-    Setting("3 x 4 NICs, one at 0.2 for 40 s, a third compute", 3, 4, 8 << 20, 0.3, Cap(0, 3, 0.2), 58, 40.0),
+    Setting("4 x 4 NICs, one at 0.1 to the end, half compute", 4, 4, 15 << 20, 0.5, Cap(1, 2, 0.1), 14),
+    Setting("3 x 3 NICs, one at 0.3 to the end, no compute", 3, 3, 20 << 20, 0.0, Cap(2, 0, 0.3), 26),
+    Setting("3 x 4 NICs, one at 0.2 for 40 s, a third compute", 3, 4, 20 << 20, 0.3, Cap(0, 3, 0.2), 58, 40.0),
 )
 
 
