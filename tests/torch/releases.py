@@ -2,7 +2,8 @@
 
 uv installs each release into a venv of its own under build/torch, which sees this environment's other packages. Without
 arguments, all releases run. A run with the default number of programs writes its rows into the PyTorch guide. A cell
-that is not "ok" fails the run, except FSDP2 in the releases of FSDP2_NEEDS_GPUS, where gloo must fail too.
+that is not "ok" fails the run, except FSDP2 in the releases of FSDP2_NEEDS_GPUS, where gloo must fail too. Releases
+with the reconfigure interface also run the scenes of deaths.py.
 """
 
 import argparse
@@ -98,6 +99,11 @@ def cells_of(adapter, programs):
     agree = done.stdout.endswith(f"{programs} programs agree with gloo, 0 differ\n")
     if not agree:
         failures.append(f"{PROGRAMS}, exit status {done.returncode}: {done.stdout}")
+    if hasattr(importlib.import_module("torch.distributed"), "_reconfigure"):
+        command = [sys.executable, HERE / "deaths.py", "gloo" if adapter == "compiled" else "theseus"]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            failures.append(f"reconfigure: {done.stderr}")
     return {**cells, PROGRAMS: f"{programs} {OK}" if agree else "FAILED"}, failures
 
 

@@ -97,7 +97,7 @@ class _Watch:
     """Ends a join that waits for a dead member, which the rendezvous cannot tell from a late one.
 
     Each rank knocks at one member after the other, from its successor on. The first rank to give up fails the
-    rendezvous for all that have entered it. If rank 0 is dead nobody has, so all ranks also knock there, ever less often.
+    rendezvous for all that have entered it. If rank 0 is dead nobody has, so all also knock there, ever less often.
     """
 
     def __init__(self, members: list[bytes], rank: int, aborted: Callable[[], bool]) -> None:
