@@ -145,7 +145,7 @@ def test_a_slow_nic_is_told_kept_and_scraped(job, tmp_path):
     with prometheus(tmp_path, [*job.ports, controller]) as query:
         eventually(lambda: job.has_steps(0), "steps are counted")
         _core.set_nic_rate(job.hosts[1], 1, RATE / 10)
-        eventually(lambda: job.events(2, "healed"), "the job heals")
+        eventually(lambda: any(each.nic == "127.0.2.2" for each in job.events(2, "healed")), "the job heals")
         of_nic = f'{{job_name="{job.name}",host_name="{job.hosts[1]}",nic="127.0.2.2"}}'
         eventually(lambda: query(f"theseus_nic_avoided{of_nic} == 1 and theseus_nic_health_ratio < 0.5"), "a scrape")
         eventually(lambda: query(f'ALERTS{{alertname="TheseusNicSlow",host_name="{job.hosts[1]}"}}'), "an alert")
@@ -159,7 +159,7 @@ def test_a_slow_nic_is_told_kept_and_scraped(job, tmp_path):
         subprocess.run(["promtool", "check", "metrics"], input=page.read(), check=True)
     path = job.status(0)["record"]
     _core.set_nic_rate(job.hosts[1], 1, RATE)
-    eventually(lambda: job.events(2, "restored"), "the NIC is restored")
+    eventually(lambda: any(each.nic == "127.0.2.2" for each in job.events(2, "restored")), "the NIC is restored")
 
     told = [each for each in job.end() if (each.host, each.nic) == (job.hosts[1], "127.0.2.2")]
     assert list(dict.fromkeys(each.what for each in told)) == ["slow", "healed", "restored"]

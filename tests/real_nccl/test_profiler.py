@@ -1,8 +1,10 @@
 """The agents see the calls and the flows of NVIDIA's NCCL through the profiler plugin."""
 
+import json
 import os
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -46,6 +48,11 @@ def test_diagnose_names_the_cause_under_stock_nccl(cluster):
     cluster.bed.cap(1, 1, 0.1)
     named = cluster.until(lambda: [each for each in findings(cluster) if each["kind"] == "slow_nic"])
     assert [(each["host"], each["nic"]) for each in named] == [("host1", "eth1")]
+    record = Path(cluster.theseus("status")["record"])
+    cluster.until(lambda: "NIC eth1 of host host1" in record.read_text())
+    samples = [line for line in map(json.loads, record.read_text().splitlines()) if line["kind"] == "sample"]
+    assert all(any(each.get(key) for each in samples) for key in ("steps", "waiting", "host_bytes"))
+    assert not any(each.get("waited_for") for each in samples)
 
     cluster.job.processes[4].send_signal(signal.SIGSTOP)
     cluster.until(lambda: culprits(cluster) == [("stopped", [4])])

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import random
 import threading
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from theseus_py.agent.ipc.waits import read_waits
@@ -20,7 +22,8 @@ from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
 from theseus_py.agent.recording.samples import Thinner, sample_of
 from theseus_py.agent.recording.steps import StepLearner, calls_per_step
-from theseus_py.record import Event, Hosts, Nic, Sample
+from theseus_py.record import AnyLine, Event, Hosts, Nic, Sample
+from theseus_py.report.reader import read
 
 EPOCH = 1.8e9
 LOSS = ("AllReduce", "float32", 1)
@@ -130,6 +133,19 @@ def test_a_slow_nic_is_told_once_although_the_leader_changes():
     assert story.run(6) == [("slow", "node-b", "eth1")]
     story.found = replace(story.found, slow=[], published={}, healing=0)
     assert story.run(5) == [("restored", "node-b", "eth1")]
+
+
+def test_healing_is_told_although_no_nic_is_to_blame():
+    story = Story()
+    ends = [{"host": host, "nic": "eth1", "address": "eth1"} for host in "ab"]
+    story.found = replace(
+        story.found, causes=[{"kind": "unsure", "health": 0.1, "nics": ends}], published={7: 0.1}, healing=1
+    )
+    story.heals = 1
+    assert story.run(5) == [("network", "", None), ("healed", "", None)]
+    assert any("eth1 of host node-a or eth1 of host node-b" in getattr(each, "text", "") for each in story.lines)
+    story.found = replace(story.found, causes=[], published={}, healing=0)
+    assert story.run(5) == [("restored", "", None)]
 
 
 def test_a_new_log_does_not_restore_a_nic():
@@ -295,6 +311,23 @@ def test_old_and_surplus_records_go_but_no_other_file(tmp_path, monkeypatch):
     running = {made(10) for _ in range(3)}
     files.prune(tmp_path, EPOCH)
     assert len(set(tmp_path.iterdir()) - running) == 2  # the day-old one has gone
+
+
+def test_a_stored_record_of_version_1_keeps_every_field():
+    stored = Path(__file__).parents[2] / "golden" / "record-1.jsonl"
+    for line in stored.read_bytes().splitlines():
+        assert json.loads(msgspec.json.encode(msgspec.json.decode(line, type=AnyLine))) == json.loads(line)
+    record = read(stored)
+    assert record.ended and not record.left_out and list(record.hosts) == ["host0", "host1", "host2"]
+    assert [each.what for each in record.events] == [
+        "slow",
+        "healed",
+        "restored",
+        "network",
+        "lost",
+        "joined",
+        "warning",
+    ]
 
 
 def test_waits_are_read_and_malformed_ones_refused():

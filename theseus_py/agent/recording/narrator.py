@@ -98,7 +98,7 @@ class Narrator:
 
         `heals` is as in a pulse, for this host and newer.
         """
-        maps = {heals, *(pulse.heals for pulse in self.fresh(now).values())} if found.slow else set()
+        maps = {heals, *(pulse.heals for pulse in self.fresh(now).values())} if found.published else set()
         events = self.network.events(time, found, self.names, self._speeds(now, found), maps)
         return self._told(time, events) if writes else []
 

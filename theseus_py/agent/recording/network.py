@@ -53,6 +53,8 @@ class NetworkEvents:
     def __init__(self) -> None:
         self._told: dict[tuple[str, str], _Told] = {}  # by the names of host and NIC
         self._causes: dict[object, float] = {}  # when each was last seen
+        self._paths = ""  # `what` of the last event about slow paths, or "slow" once a NIC is named
+        self._paths_log = 0
 
     @property
     def has_slow_nics(self) -> bool:
@@ -64,6 +66,9 @@ class NetworkEvents:
     def hear(self, event: Event) -> None:
         """Notes an event, whoever has told it."""
         key = event.host, event.nic
+        is_of_paths = self._paths != "healed" if event.what == "network" else not event.nic
+        if event.what == "slow" or (is_of_paths and event.what in ("network", "healed", "restored")):
+            self._paths = event.what
         if event.what == "slow":
             told = self._told.setdefault(key, _Told(0.0, event.time))
             told.health, told.differs_since = event.health or 0.0, math.inf
@@ -111,7 +116,7 @@ class NetworkEvents:
                     f"NIC {key[1]} of host {key[0]} is healthy again{again}, after {_span(told.gone_at - told.since)}"
                 )
                 events.append(Event(told.gone_at, "restored", text, *key, 1.0, speed or None))
-        return events + self._of_causes(now, found, names)
+        return events + self._of_causes(now, found, names) + self._of_paths(now, found, heals)
 
     def _of_slow_nic(self, now: float, key: tuple[str, str], nic: SlowNic, speed: float, avoided: bool) -> list[Event]:
         told = self._told.get(key)
@@ -127,6 +132,19 @@ class NetworkEvents:
             return [Event(now, "slow", f"{subject} {state}{alone}", *facts)]
         if avoided and not told.is_healed:
             return [Event(now, "healed", f"healed: the job's traffic now avoids {subject}, which {state}", *facts)]
+        return []
+
+    def _of_paths(self, now: float, found: Findings, heals: Collection[int]) -> list[Event]:
+        """Plans also avoid suspects, of which none is known to be at fault."""
+        if found.slow or self._told:
+            return []
+        if found.published:
+            self._paths_log = found.log_id
+            if self._paths == "network" and found.healing in heals:
+                return [Event(now, "healed", "healed: the job's traffic now avoids the slow paths")]
+        elif self._paths == "healed" and not found.causes and self._paths_log == found.log_id:
+            self._causes.clear()
+            return [Event(now, "restored", "the slow paths are healthy again")]
         return []
 
     def _of_causes(self, now: float, found: Findings, names: Mapping[str, str]) -> list[Event]:
