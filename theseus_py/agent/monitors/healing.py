@@ -92,7 +92,8 @@ class HealingMonitor:
             self._leader, self._directive = None, Directive()
             return _IDLE_TICK_SECONDS
         self._judge_host(now)
-        if agent.replica is not None and agent.replica.is_leader:
+        # Until a new group has begun its log, the publisher still has the last one.
+        if agent.replica is not None and agent.replica.is_leader and agent.log.log_id:
             self._lead(now, tuple(host for host, _ in agent.members.rows))
         else:
             self._leader = None
