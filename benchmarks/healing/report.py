@@ -8,16 +8,18 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+
+import msgspec
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
 from benchmarks.harness.browser import MISSING, Browser, has_browser
 from benchmarks.healing import drawn_record
-from benchmarks.healing.nic_caps import Cap, allowed_seconds
+from benchmarks.healing.nic_caps import GOODPUT, Cap, allowed_seconds
 from benchmarks.healing.nic_variants import agent_command
 from theseus_py.report.page import page_of
-from theseus_py.report.reader import newest_record, read
+from theseus_py.report.reader import Record, newest_record, read
 from theseus_py.report.summary import Summary
 from theseus_py.testbed import JobFailed, Testbed, TestbedError
 
@@ -105,9 +107,18 @@ def estimates(settings: tuple[Setting, ...], folder: Path) -> tuple[list[Result]
             f"{setting.name}: {without:.1f} s without healing, {healed:.1f} s with; "
             f"saved {without - healed:.1f} s, estimated {saving.seconds:.1f} s from a health of {found or 'nothing'}"
         )
+        print(f"  had the agents measured the cap exactly: {_with_true_speed(summary.record, setting.cap):.1f} s")
         results.append(Result(f"{setting.name}: error", 100 * abs(saving.seconds / (without - healed) - 1), 20, "%"))
         details.append({"setting": setting.name, "without": without, "healed": healed, "estimate": saving.seconds})
     return results, details
+
+
+def _with_true_speed(record: Record, cap: Cap) -> float:
+    """Tells an error of the monitor from one of the method. It is no result, since a user has no such knowledge."""
+    speed = max((nic.speed for host in record.hosts.values() for nic in host.nics), default=0.0)
+    health = cap.fraction * (RATE / 8 * GOODPUT / speed if speed else 1)
+    events = [msgspec.structs.replace(event, health=health) for event in record.events]
+    return Summary(replace(record, events=events)).saving.seconds
 
 
 def large_page(folder: Path) -> list[Result]:

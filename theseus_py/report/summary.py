@@ -71,7 +71,9 @@ class Summary:
         """What happened, in a sentence or two."""
         kinds = Counter(event.what for event in self.record.events)
         nics, healed = len(self.by_nic), sum(fault.healed is not None for fault in self.faults)
-        if not nics:
+        if not nics and self.record.switches:
+            said = "The job healed around something slow, but no NIC was proved to be the cause."
+        elif not nics:
             said = "No NIC was found slow."
         else:
             subject = f"{nics:,} NICs were" if nics > 1 else f"{_nic_name(self.faults[0])} was"
@@ -96,7 +98,9 @@ class Summary:
         saving = self.saving
         if not saving.counted:
             return (
-                ("not known", "the record lacks the measurements") if saving.unknown else ("none", "no NIC was healed")
+                ("not known", "the record lacks the measurements")
+                if saving.unknown or self.record.switches
+                else ("none", "no NIC was healed")
             )
         figure = _rounded(saving.seconds)
         if saving.stalls:
