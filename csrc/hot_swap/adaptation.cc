@@ -4,12 +4,15 @@
 
 #include <algorithm>
 #include <chrono>
+#include <future>
 
 #include "base/clock.h"
 #include "base/env.h"
 #include "base/log.h"
 #include "context/agreement_tree.h"
 #include "hot_swap/outside_plan.h"
+#include "hot_swap/succession.h"
+#include "hot_swap/worker.h"
 #include "resource/family.h"
 
 namespace theseus {
@@ -28,6 +31,16 @@ constexpr uint64_t kSpinNs = 100'000;
 constexpr uint64_t kWakePeriodNs = 1'000'000;
 constexpr uint64_t kPauseNs = 20'000'000;
 constexpr uint64_t kPollsPerWindow = 4;
+constexpr auto kLongestFirstPreparation = std::chrono::milliseconds(250);
+
+// The first agreement installs only what is prepared by then. A communicator that replaces a healed one would send its
+// first request over the slow NIC, which takes far longer than this wait.
+void await_first_preparation() {
+  const auto prepared = std::make_shared<std::promise<void>>();
+  const std::future<void> done = prepared->get_future();
+  Worker::preparer().post([prepared] { prepared->set_value(); });
+  (void)done.wait_for(kLongestFirstPreparation);
+}
 
 uint64_t wall_clock_us() {
   return static_cast<uint64_t>(
@@ -58,6 +71,7 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   JobLog::instance().start();
   JobLog::instance().listen(own);
   own->schedules_->learn();
+  if (has_lineages()) await_first_preparation();
   // A peer's first message may arrive before open() returns. Its handler waits for this lock.
   const std::lock_guard lock(own->mutex_);
   Result<std::unique_ptr<AgreementLinks>> links =
