@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from theseus_py.cli.console import Failure, core, out, styled
+from theseus_py.cli.report import write_report
 
 if TYPE_CHECKING:
     from theseus_py.demo.healing.run import Outcome
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 _DDP_NEEDS = {"torch": "torch", "sklearn": "scikit-learn"}
 _PICTURE_NEEDS = {"matplotlib": "matplotlib"}
+_RECORD = "record.jsonl"
 
 
 def register(app: typer.Typer) -> None:
@@ -27,14 +29,15 @@ def register(app: typer.Typer) -> None:
 def demo(
     quick: Annotated[bool, typer.Option("--quick", help="Run a shorter demo: half a minute instead of two.")] = False,
     folder: Annotated[
-        Path, typer.Option("--output", "--out", help="Folder for the plots, measurements and trace.", metavar="DIR")
+        Path, typer.Option("--output", "--out", help="Folder for the report, plots and measurements.", metavar="DIR")
     ] = Path("build/demo"),
 ) -> None:
     """Show Theseus at work: collectives, training under PyTorch, and a job that heals itself.
 
     The demo first runs an AllReduce sweep with checked results. It then trains a transformer under DDP over gloo and
     over Theseus and compares the losses (skipped without torch). Last, it trains on 4 virtual hosts x 4 NICs: one NIC
-    gets slow midway, and the job recovers by itself. Neither root nor namespaces are needed.
+    gets slow midway, and the job recovers by itself. The same job then runs without healing, and the demo ends with the
+    job's report. Neither root nor namespaces are needed.
     """
     core()
     _prepare(folder)
@@ -46,6 +49,10 @@ def demo(
     results = _basics(quick, not ddp)
     outcome = _healing(quick)
     _write(folder, results, outcome, pictures=not picture)
+    if outcome.record:
+        out.print(styled(("\n3. What an operator learns afterwards", "bold"), f": theseus report {folder / _RECORD}"))
+        (folder / _RECORD).write_bytes(outcome.record)
+        write_report(folder / _RECORD, folder / "report.html")
     faults = results.faults() + outcome.faults()
     if faults:
         raise Failure("; ".join(faults))
@@ -106,8 +113,10 @@ def _write(folder: Path, results: Results, outcome: Outcome, *, pictures: bool) 
     (folder / "demo.json").write_text(json.dumps(numbers, indent=1) + "\n")
     healing_report.write_trace(outcome, folder / "trace.json")
     if pictures:
+        from theseus_py.demo.healing.picture import write_picture
+
         report.write_picture(results, folder / "collectives.png")
-        healing_report.write_picture(outcome, folder / "healing.png")
+        write_picture(outcome, folder / "healing.png")
         out.print(f"Pictures: {folder / 'healing.png'}, {folder / 'collectives.png'}", soft_wrap=True)
     out.print(
         f"Numbers: {folder / 'demo.json'}   Trace with the switches marked (chrome://tracing, Perfetto): "

@@ -134,6 +134,13 @@ def test_the_demo_runs(tmp_path: Path) -> None:
     assert set(healing["run"]["fingerprints"].values()) == {healing["reference_fingerprint"]}
     events = {event["name"] for event in healing["run"]["events"]}
     assert {"capped", "detected", "switched", "restored"} <= events
+    contrast = healing["contrast"]
+    assert [event["name"] for event in contrast["events"][:2]] == ["capped", "restored"]
+    assert not any(step["schedule"].startswith("heal.") for step in contrast["steps"][0])
+
+    assert done.stdout.splitlines()[-1].endswith("report.html")
+    assert "4 hosts, 4 ranks, 16 NICs" in done.stdout.partition("What an operator learns")[2]
+    assert "<h2>Step time</h2>" in (tmp_path / "out" / "report.html").read_text()
 
     trace = json.loads((tmp_path / "out" / "trace.json").read_text())["traceEvents"]
     assert any(event["name"] == "context switch" for event in trace)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -55,8 +56,17 @@ def told_story() -> Story:
     return story
 
 
+def unhealed_story() -> Story:
+    story = Story(LAYOUT.ranks, NIC, LAYOUT.rails)
+    for number in range(12):
+        take(story, step(number, float(number), network=0.7 if 6 <= number < 10 else 0.1))
+    story.capped(6.0, FRACTION)
+    story.restored(10.0)
+    return story
+
+
 def outcome(story: Story) -> Outcome:
-    return Outcome(story, list(story.losses), 7, [])
+    return Outcome(story, unhealed_story(), list(story.losses), 7, [], b"{}")
 
 
 def test_the_model_learns_and_is_the_same_for_the_same_seed() -> None:
@@ -138,6 +148,7 @@ def test_other_losses_weights_or_agents_left_are_faults() -> None:
     left = outcome(told_story())
     left.agents_left = [4711]
     assert "4711" in left.faults()[0]
+    assert "no record" in replace(good, record=b"").faults()[0]
 
 
 def test_the_table_compares_with_healthy_and_with_the_floor() -> None:
@@ -149,13 +160,13 @@ def test_the_table_compares_with_healthy_and_with_the_floor() -> None:
     assert least == pytest.approx(1 + (report.network_floor() - 1) / 3)
     assert 1.05 < report.network_floor() < 1.07
     assert lines["capped, before the switch"].ratio > 2
+    assert (lines["same cap, healing off"].steps, lines["same cap, healing off"].ratio) == (4, pytest.approx(3))
 
 
 def test_report_shows_everything(tmp_path: Path) -> None:
     """Table, verdict, JSON, a trace with the events in it and a real PNG."""
     pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     whole = outcome(told_story())
-    whole.contrast = told_story()
     console = Console(width=120, record=True, file=open(os.devnull, "w"))  # noqa: SIM115
     console.print(report.setup_text())
     console.print(report.render(whole))
@@ -166,7 +177,9 @@ def test_report_shows_everything(tmp_path: Path) -> None:
     report.write_trace(whole, tmp_path / "trace.json")
     marks = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
     assert [mark["name"] for mark in marks] == [event.name for event in whole.story.events]
-    report.write_picture(whole, tmp_path / "healing.png")
+    from theseus_py.demo.healing.picture import write_picture
+
+    write_picture(whole, tmp_path / "healing.png")
     assert (tmp_path / "healing.png").read_bytes().startswith(b"\x89PNG")
 
 

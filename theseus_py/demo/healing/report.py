@@ -1,11 +1,11 @@
-"""What the run showed: a table, a picture, JSON, and a trace."""
+"""What the run showed: a table, JSON, and a trace."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from rich import box
@@ -14,11 +14,8 @@ from rich.table import Table
 from rich.text import Text
 
 from theseus_py.demo.healing.run import COMPUTE_SECONDS, FRACTION, GRADIENT_BYTES, LAYOUT, NIC, RATE, Outcome
-from theseus_py.demo.healing.story import HEALING, Phase
+from theseus_py.demo.healing.story import Phase
 from theseus_py.healing.floors import floor
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
 
 CAPPED = ("capped, before the switch", "capped, after it")
 
@@ -37,12 +34,8 @@ class Line:
 
 def lines(outcome: Outcome) -> list[Line]:
     """Returns the rows, without those of which there was no iteration."""
-    phases = outcome.story.phases()
-    found = _lines(phases, phases[0], "")
-    if outcome.contrast is not None:
-        theirs = outcome.contrast.phases()
-        found += _lines([theirs[1]], theirs[0], "same cap, healing off")
-    return found
+    ours, theirs = outcome.story.phases(), outcome.contrast.phases()
+    return _lines(ours, ours[0], "") + _lines([theirs[1]], theirs[0], "same cap, healing off")
 
 
 def _lines(phases: list[Phase], healthy: Phase, name: str) -> list[Line]:
@@ -128,7 +121,7 @@ def to_dict(outcome: Outcome) -> dict[str, Any]:
         "run": story.to_dict(),
         "reference_losses": outcome.reference_losses,
         "reference_fingerprint": outcome.reference_fingerprint,
-        "contrast": None if outcome.contrast is None else outcome.contrast.to_dict(),
+        "contrast": outcome.contrast.to_dict(),
         "seconds": outcome.seconds,
         "faults": outcome.faults(),
     }
@@ -149,87 +142,3 @@ def write_trace(outcome: Outcome, path: Path) -> None:
         for event in outcome.story.events
     ]
     path.write_text(json.dumps({"displayTimeUnit": "ms", "traceEvents": outcome.trace + marks}))
-
-
-def write_picture(outcome: Outcome, path: Path) -> None:
-    """A PNG: all iterations, those around the cap, slowdowns beside their floors, losses. Needs matplotlib."""
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(15, 8.5), layout="constrained")
-    FigureCanvasAgg(figure)
-    grid = figure.add_gridspec(2, 3, height_ratios=(1.1, 1))
-    whole = figure.add_subplot(grid[0, :])
-    _draw_iterations(whole, outcome)
-    whole.legend(fontsize=8)
-    whole.set_title(
-        f"Iterations of a training run on {LAYOUT.hosts} hosts x {LAYOUT.rails} NICs; NIC {NIC[1]} of host{NIC[0]} "
-        f"gets {FRACTION:.0%} of its speed in the shaded time, and the job is not told",
-        fontsize=11,
-    )
-    near = figure.add_subplot(grid[1, 0])
-    _draw_iterations(near, outcome)
-    _draw_events(near, outcome)
-    _draw_slowdowns(figure.add_subplot(grid[1, 1]), outcome)
-    _draw_losses(figure.add_subplot(grid[1, 2]), outcome)
-    figure.savefig(path, dpi=110)
-
-
-def _draw_iterations(axes: Axes, outcome: Outcome) -> None:
-    story, start = outcome.story, outcome.story.steps[0][0].begin
-    kinds = (("normal schedule", "C2", False), (f"{HEALING}*: planned around the slow NIC", "C0", True))
-    for label, colour, heals in kinds:
-        chosen = [step for step in story.steps[0] if step.schedule.startswith(HEALING) == heals]
-        x = [step.end - start for step in chosen]
-        axes.plot(x, [step.seconds * 1e3 for step in chosen], "o", ms=4, color=colour, label=label)
-        axes.plot(x, [step.network * 1e3 for step in chosen], ".", ms=3, color=colour, alpha=0.4)
-    if "capped" in story.times:
-        end = story.times.get("restored", story.steps[0][-1].end)
-        axes.axvspan(story.times["capped"] - start, end - start, color="C3", alpha=0.1)
-    axes.set(xlabel="seconds", ylabel="ms (small dots: all-reduce alone)", ylim=(0, None))
-    axes.grid(alpha=0.3)
-
-
-def _draw_events(axes: Axes, outcome: Outcome) -> None:
-    story, start = outcome.story, outcome.story.steps[0][0].begin
-    capped, switched = story.times.get("capped"), story.times.get("switched")
-    axes.set_title("Around the cap", fontsize=10)
-    if capped is None:
-        return
-    end = capped if switched is None else switched
-    axes.set_xlim(capped - start - 0.6, end - start + 1.2)
-    first, last = axes.get_xlim()
-    shown = [step.seconds * 1e3 for step in story.steps[0] if first <= step.end - start <= last]
-    top = 1.4 * max(shown, default=1.0)
-    axes.set_ylim(0, top)
-    near = [event for event in story.events if event.at <= end]
-    for number, event in enumerate(sorted(near, key=lambda each: each.at)):
-        axes.axvline(event.at - start, color="0.3", lw=0.8, ls=":")
-        axes.text(event.at - start, top * (0.95 - 0.07 * number), f" {event.name}", fontsize=8, clip_on=True)
-
-
-def _draw_slowdowns(axes: Axes, outcome: Outcome) -> None:
-    shown = lines(outcome)
-    places = range(len(shown))
-    colours = ["C7" if "off" in line.name else "C3" if line.name == CAPPED[0] else "C0" for line in shown]
-    axes.barh(places, [line.ratio for line in shown], color=colours)
-    for place, line in zip(places, shown, strict=True):
-        axes.text(line.ratio, place, f" {line.ratio:.2f}", va="center", fontsize=8)
-        if line.floor is not None:
-            axes.plot([line.floor] * 2, [place - 0.4, place + 0.4], color="k", lw=1.5)
-    axes.set_yticks(list(places), [line.name for line in shown], fontsize=8)
-    axes.invert_yaxis()
-    axes.set(
-        xlim=(0, max((line.ratio for line in shown), default=1.0) * 1.15), xlabel="iteration, as a multiple of healthy"
-    )
-    axes.set_title("Slowdown (black: what no schedule can beat)", fontsize=10)
-
-
-def _draw_losses(axes: Axes, outcome: Outcome) -> None:
-    axes.plot(outcome.reference_losses, lw=4, alpha=0.35, color="C1", label="same seed, nothing slow")
-    axes.plot(outcome.story.losses, lw=1.2, color="C0", label="this run")
-    same = outcome.story.losses == outcome.reference_losses
-    axes.set(xlabel="iteration", yscale="log")
-    axes.set_title(f"Loss ({'the same bits' if same else 'DIFFERENT'})", fontsize=10)
-    axes.legend(fontsize=8)
-    axes.grid(alpha=0.3)

@@ -21,6 +21,7 @@ from theseus_py.demo.healing.model import HIDDEN, WIDTH
 from theseus_py.demo.healing.rank import RankOptions
 from theseus_py.demo.healing.story import WARM_UP, Step, Story
 from theseus_py.demo.healing.watch import JobWatch, wait_for_agents_to_end
+from theseus_py.report.reader import newest_record
 from theseus_py.spawn import Layout, Report, python_command, spawn
 
 LAYOUT = Layout(ranks=4, hosts=4, rails=4)
@@ -47,21 +48,22 @@ class Timeline:
     calm_timeout: float = 10.0  # for NICs that look slow without a cap, as on a busy machine
     timeout: float = 40.0
     return_timeout: float = 25.0
-    contrast_steps: int = 5  # under the cap, of a job that does not heal; 0: no such job
+    margin: float = 1.5  # before and after the cap, of the job that does not heal
 
 
-QUICK = Timeline(healthy=3.0, capped=3.0, restored=0.5, return_timeout=4.0, contrast_steps=0)
+QUICK = Timeline(healthy=3.0, capped=3.0, restored=0.5, return_timeout=4.0, margin=1.0)
 
 
 @dataclass
 class Outcome:
-    """The run, and the two it is compared with."""
+    """The run, the same without healing (`contrast`), and the same with nothing slow. `record` is the agents'."""
 
     story: Story
+    contrast: Story
     reference_losses: list[float]
     reference_fingerprint: int
     trace: list[dict[str, Any]]
-    contrast: Story | None = None
+    record: bytes = b""
     seconds: float = 0.0
     agents_left: list[int] = field(default_factory=list)
 
@@ -74,6 +76,8 @@ class Outcome:
             found.append("the losses are not those of the run without a slow NIC")
         if set(story.fingerprints.values()) != {self.reference_fingerprint}:
             found.append("the weights are not those of the run without a slow NIC")
+        if not self.record:
+            found.append("the agents left no record of the job")
         if self.agents_left:
             found.append(f"agents did not end with the job: processes {self.agents_left}")
         return found
@@ -142,16 +146,20 @@ def run(timeline: Timeline, look: Look) -> Outcome:
     try:
         story = _new_story()
         left = _heal(timeline, story, folder, look)
-        outcome = Outcome(story, [], 0, _trace_events(folder), agents_left=left)
+        look(story, "the same cap without Theseus's healing")
+        contrast = _contrast(story.times["restored"] - story.times["capped"], timeline.margin, folder)
         look(story, "the same run without a slow NIC")
         reference = _reference(len(story.losses), story.ranks)
-        outcome.reference_losses = reference.losses
-        outcome.reference_fingerprint = reference.fingerprints.get(0, 0)
-        if timeline.contrast_steps:
-            look(story, "the same cap without Theseus's healing")
-            outcome.contrast = _contrast(timeline.contrast_steps, folder)
-        outcome.seconds = time.monotonic() - begin
-        return outcome
+        return Outcome(
+            story,
+            contrast,
+            reference.losses,
+            reference.fingerprints.get(0, 0),
+            _trace_events(folder),
+            _record(folder / "records"),
+            time.monotonic() - begin,
+            left,
+        )
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -163,6 +171,7 @@ def _heal(timeline: Timeline, story: Story, folder: Path, look: Look) -> list[in
     environment = {
         "THESEUS_JOB_ID": job,
         "THESEUS_STATE_DIR": str(state),
+        "THESEUS_RECORD_DIR": str(folder / "records"),
         "THESEUS_AGENT": theseus_py.AGENT_COMMAND,
         "THESEUS_ADAPT": "on",
         "THESEUS_FAILOVER": "1",
@@ -201,18 +210,25 @@ def _reference(steps: int, ranks: int) -> Story:
     return story
 
 
-def _contrast(steps: int, folder: Path) -> Story:
-    """Runs the same cap without agents or failover, like any library with a fixed plan."""
+def _contrast(seconds: float, margin: float, folder: Path) -> Story:
+    """Runs the same cap for as many `seconds` without agents or failover, like any library with a fixed plan."""
     job, story, stop_file = _new_job(), _new_story(), folder / "stop-contrast"
 
     def on_report(rank: int, message: Report) -> None:
         _take(story, rank, message)
-        if rank != 0 or message["kind"] != "step":
+        if rank != 0 or message["kind"] != "step" or message["step"] < WARM_UP:
             return
-        if message["step"] == 2 * WARM_UP:
-            set_speed(job, FRACTION)
-            story.capped(time.monotonic(), FRACTION)
-        elif message["step"] == 2 * WARM_UP + steps:
+        now = time.monotonic()
+        if "capped" not in story.times:
+            if now >= story.steps[0][WARM_UP].begin + margin:
+                set_speed(job, FRACTION)
+                story.capped(now, FRACTION)
+        elif "restored" not in story.times:
+            # At the end of the iteration nearest to the time, as in the other run.
+            if now + story.steps[0][-1].seconds / 2 >= story.times["capped"] + seconds:
+                set_speed(job, 1.0)
+                story.restored(now)
+        elif now >= story.times["restored"] + margin:
             stop_file.touch()
 
     environment = {
@@ -250,6 +266,14 @@ def _new_story() -> Story:
 
 def _rate_text() -> str:
     return f"{8 * RATE // 1_000_000}Mbit"
+
+
+def _record(folder: Path) -> bytes:
+    """Nothing if the agents wrote none."""
+    try:
+        return newest_record(folder).read_bytes()
+    except ValueError:
+        return b""
 
 
 def _trace_events(folder: Path) -> list[dict[str, Any]]:

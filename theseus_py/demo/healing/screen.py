@@ -68,11 +68,11 @@ def usual_seconds(story: Story) -> float:
 
 
 def _line(story: Story, phase: str) -> str:
-    if not story.steps[0]:
+    if not story.steps[0] or phase not in _PHASES:
         return f"    ... {phase}"
     last = story.steps[0][-1]
     return (
-        f"    ... {_PHASES.get(phase, phase)}: iteration {last.step + 1} took {last.seconds * 1e3:.0f} ms, "
+        f"    ... {_PHASES[phase]}: iteration {last.step + 1} took {last.seconds * 1e3:.0f} ms, "
         f"all-reduce {last.network * 1e3:.0f} ms on {last.schedule}"
     )
 
