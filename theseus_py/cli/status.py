@@ -80,11 +80,9 @@ def show(found: dict[str, Any], *, with_log: bool, everything: bool = False) -> 
     state = ("needs attention", "bold yellow") if troubles else ("nothing is wrong", "green")
     head = (f"job {found['job']}", "bold"), f" on host {host_name(found, found['host'])}"
     say(styled(*head, ": ", state) if troubles or with_log else styled(*head))
-    for line in [*troubles, *_fact_lines(found, with_log)]:
+    events = event_lines(found, None if everything else _EVENTS) if with_log else []
+    for line in [*troubles, *map(styled, _fact_lines(found, with_log)), *events]:
         say(line)
-    if with_log:
-        for line in event_lines(found, None if everything else _EVENTS):
-            say(line)
     if everything:
         _show_tables(found, with_log)
 

@@ -52,7 +52,7 @@ class Recorder:
     def __init__(self, agent: AgentView, state: StateFolder, ranks: Callable[[], list[Client]]) -> None:
         self._agent, self._state, self._ranks = agent, state, ranks
         self.findings: Callable[[], Findings] = Findings
-        self.name = host_label(agent.host, socket.gethostname())
+        self.name = _label(agent.host, socket.gethostname())
         self._folder = record_folder()
         plugin = setting("NCCL_NET_PLUGIN")
         self._has_plugin = plugin == "theseus" or plugin.endswith("net-theseus.so")
@@ -132,7 +132,7 @@ class Recorder:
         clients = self._ranks()
         meter.measure(now)
         if meter.host_name:
-            self.name = host_label(agent.host, meter.host_name)
+            self.name = _label(agent.host, meter.host_name)
         self._follow_members()
         if clients and agent.members is not None and not self._is_open:
             self._open()
@@ -363,7 +363,7 @@ class Recorder:
 
     def name_of(self, host: str) -> str:
         return self._narrator.names.get(host) or (
-            self.name if host == self._agent.host else host_label(host, self._addresses.get(host, host))
+            self.name if host == self._agent.host else _label(host, self._addresses.get(host, host))
         )
 
     def name_findings(self, monitor: dict[str, Any]) -> dict[str, Any]:
@@ -400,6 +400,11 @@ class Recorder:
             "steps_per_second": meter.steps,
             "processes": meter.describe_ranks(),
         }
+
+
+def _label(host: str, otherwise: str) -> str:
+    """The identities that ranks derive have a colon. Any other was given to `theseus agent --host`."""
+    return host_label(host, otherwise) if ":" in host else host
 
 
 def _decoded(encoded: bytes) -> AnyLine | None:
