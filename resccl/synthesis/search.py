@@ -1,4 +1,12 @@
-"""The search: which schedules are tried, in which order, and when it ends."""
+"""The search: which schedules are tried, in which order, and when it ends.
+
+1. Greedy trees follow paths of low latency. At small sizes, built-in algorithms compete too.
+2. Packed trees follow ForestColl (arXiv 2402.06787): more and more spanning trees for each root, until the busiest link
+   is within 1 % of the cut. ReduceScatter runs them backwards, and AllReduce both ways.
+3. Refinement removes idle time, with more chunks and with lanes: further connections that let micro-batches overlap.
+
+A link that is faster than one thread block gets several connections.
+"""
 
 from __future__ import annotations
 

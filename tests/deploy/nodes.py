@@ -44,6 +44,7 @@ class Nodes:
         log = self.folder / f"{len(self.started)}-node{host}.log"
         path = f"{PROGRAMS}:{os.environ['PATH']}:/usr/sbin"
         variables = host_environment({"PATH": path, "OMP_NUM_THREADS": "1", **(environment or {})})
+        del variables["THESEUS_AGENT"]  # the suite turns agents off
         named = ["unshare", "--uts", "sh", "-c", _ENTER, "sh", f"node{host}", str(self._hosts), *map(str, command)]
         with log.open("w") as file:
             process = self.bed.start(
@@ -62,7 +63,7 @@ class Nodes:
         while not (found := true()):
             logs = [*(each.log for each in self.started[:8] + self.started[8:][-1:]), *self.folder.glob("*.out")]
             assert time.monotonic() < deadline, "\n".join([what, *(log.read_text()[-2000:] for log in logs)])
-            time.sleep(0.3)
+            time.sleep(0.5)
         return found
 
 

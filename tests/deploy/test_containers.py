@@ -70,7 +70,9 @@ def test_leveller_counts_the_iterations_of_the_training_job(nodes):
     metrics = next(each["port"] for each in resource("Service", "leveller")["ports"] if each["name"] == "metrics")
     fetch = f"import urllib.request as u; print(u.urlopen('http://leveller:{metrics}/metrics').read().decode())"
     assert "leveller_agents 2" in nodes.run(0, "python", "-c", fetch, environment={"no_proxy": "*"})
-    assert "train" in nodes.run(0, "theseus", "report", environment={"THESEUS_RECORD_DIR": f"{nodes.folder}/records"})
+    records = nodes.folder / "records"
+    nodes.until(lambda: list(records.glob("*.jsonl")), "the volume gets no record")
+    assert "train" in nodes.run(0, "theseus", "report", environment={"THESEUS_RECORD_DIR": str(records)})
 
 
 def test_hadolint_accepts_the_dockerfile():

@@ -39,8 +39,10 @@ class Slurm:
     def __init__(self, nodes):
         self.nodes, folder = nodes, nodes.folder
         (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder))
-        # The nodes' management network is no rail.
-        self.environment = {"SLURM_CONF": str(folder / "slurm.conf"), "NCCL_SOCKET_IFNAME": "^mgmt,lo"}
+        # Virtual hosts have no cgroups, and only the plugin for version 1 starts without them.
+        (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
+        rails = ",".join(nodes.bed.shape.interfaces())
+        self.environment = {"SLURM_CONF": str(folder / "slurm.conf"), "THESEUS_NICS": rails}
         key = folder / "munge.key"
         key.touch(0o600)
         key.write_bytes(os.urandom(128))
@@ -74,8 +76,9 @@ def slurm(nodes):
     return Slurm(nodes)
 
 
+@pytest.mark.slow
 def test_the_state_of_a_job_is_its_scripts(slurm):
-    job = slurm.submit(RECIPES / "train.py", "--steps", "5")
+    job = slurm.submit(RECIPES / "train.py", "--steps", "60")
     assert slurm.final_state(job) == "COMPLETED", slurm.output(job)
     assert "trained on 2 ranks" in slurm.output(job)
     assert f"train-{job}" in (slurm.nodes.folder / f"theseus-{job}.html").read_text()
