@@ -100,7 +100,7 @@ def main() -> int:
                 except Failed as failure:
                     if backend != "gloo":
                         raise
-                    print(f"{name}: failed: {str(failure).splitlines()[-1]}", flush=True)
+                    print(f"{name}: no new group: {str(failure).splitlines()[-1]}", flush=True)
                     continue
                 print(f"{name}: median {format_time(median(seconds))}, slowest {format_time(max(seconds))}", flush=True)
             slowest = max(samples[f"{size} ranks, theseus"])

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 TIMEOUT = timedelta(seconds=15)
 ANSWER_SECONDS = 60.0
@@ -31,7 +32,7 @@ class _Reconfigured:
     """The default group, through torch's interface."""
 
     def __init__(self, backend: str, port: int) -> None:
-        store = dist.TCPStore("127.0.0.1", port, timeout=TIMEOUT)
+        store = TCPStore("localhost", port, timeout=TIMEOUT)
         self._dist: Any = dist  # the stubs of older releases lack the interface
         self._dist.init_process_group(
             backend, store=store, rank=0, world_size=1, timeout=TIMEOUT, enable_reconfigure=True
@@ -48,21 +49,25 @@ class _Reconfigured:
 
 
 class _Torchft:
-    """torchft's group, configured as its manager does."""
+    """torchft's group, configured as its manager does, but over one connection to the store.
+
+    For each new connection torch asks the name server, whose delays would hide those of both backends.
+    """
 
     def __init__(self, backend: str, port: int) -> None:
-        from torchft import ProcessGroupGloo
+        from torchft import ProcessGroupGloo, process_group
 
         from theseus_py.torch.torchft import ProcessGroupTheseus
 
         self._group = (ProcessGroupGloo if backend == "gloo" else ProcessGroupTheseus)(TIMEOUT)
-        self._port = port
+        store = TCPStore("localhost", port, timeout=TIMEOUT)
+        process_group.create_store_client = lambda prefix, timeout: PrefixStore(prefix, store)
 
     def handle(self) -> str:
         return ""
 
     def join(self, number: int, handles: list[str], rank: int) -> None:
-        self._group.configure(f"127.0.0.1:{self._port}/{number}", "", rank, len(handles))
+        self._group.configure(str(number), "", rank, len(handles))
 
     def all_reduce(self, tensor: torch.Tensor) -> None:
         self._group.allreduce([tensor], dist.AllreduceOptions()).wait()
@@ -105,7 +110,7 @@ def _serve(pipe: Connection, interface: str, backend: str, port: int, environmen
 
 
 def _serve_store(pipe: Connection) -> None:
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
     pipe.send(store.port)
     pipe.recv()
 

@@ -50,7 +50,8 @@ def load_state_dict(state: dict[str, Any]) -> None:
 
 
 address = os.environ["MASTER_ADDR"]
-store = torch.distributed.TCPStore(address, int(os.environ["MASTER_PORT"]), is_master=True, wait_for_workers=False)
+distributed: Any = torch.distributed  # whose stubs do not export the store
+store = distributed.TCPStore(address, int(os.environ["MASTER_PORT"]), is_master=True, wait_for_workers=False)
 group = ProcessGroupTheseus(TIMEOUT)
 manager = torchft.Manager(
     pg=group,
