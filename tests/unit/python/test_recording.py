@@ -148,6 +148,14 @@ def test_healing_is_told_although_no_nic_is_to_blame():
     assert story.run(5) == [("restored", "", None)]
 
 
+def test_suspects_are_told_when_probes_take_long():
+    story = Story()
+    cause = {"kind": "unsure", "health": 0.1, "nics": [{"host": "b", "nic": "eth1"}], "open": True}
+    story.found, story.heals = replace(story.found, causes=[cause], published={7: 0.1}, healing=1), 1
+    assert story.run(1) == []
+    assert story.run(5) == [("network", "", None)]
+
+
 def test_a_new_log_does_not_restore_a_nic():
     story = Story()
     story.slow(0.25)

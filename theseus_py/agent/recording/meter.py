@@ -18,7 +18,7 @@ from theseus_py.healing.layout import NicInfo, inventory_of, nics_of
 __all__ = ["Meter"]
 
 _FLOWS_PER_READ = 256  # with more flows, the pages are read less often
-_LEARN_SECONDS = 1.0  # a new process is looked at within this time
+_LEARN_SECONDS = 1.0, 5.0  # the first process is looked at within this time, and a successor within that
 
 
 class _Flows:
@@ -121,7 +121,7 @@ class Meter:
         """Continues to learn what a step is. Returns the seconds until the next call."""
         if self._counted is not None and now >= self._learn_at:
             self._learn_at = now + self._learner.take(self._counted.page.last_calls())
-        return _LEARN_SECONDS if self._counted is None else min(self._learn_at - now, _LEARN_SECONDS)
+        return _LEARN_SECONDS[0] if self._counted is None else min(self._learn_at - now, _LEARN_SECONDS[1])
 
     @property
     def host_name(self) -> str:

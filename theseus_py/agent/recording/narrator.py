@@ -103,7 +103,7 @@ class Narrator:
         return self._told(time, events) if writes else []
 
     def _speeds(self, now: float, found: Findings) -> dict[str, dict[str, float]]:
-        if not found.slow and not self.network.has_slow_nics:
+        if not found.slow and not self.network.is_waiting:
             return {}
         pulses = self._named(now)
         return {host: {nic.name: nic.speed for nic in pulse.nics} for host, pulse in pulses.items() if pulse.processes}

@@ -19,6 +19,7 @@ _GONE_SECONDS = 0.5  # the monitor's findings and its log differ for a moment
 _FOUND_AGAIN_SECONDS = 30.0  # a new log begins without slow NICs, and the monitor has to find them again
 _CHANGE = 1.5  # the factor by which a speed must change to be told again,
 _CHANGE_SECONDS = 5.0  # and for how long, since the monitor tries higher speeds
+_PROBING_SECONDS = 0.7  # probes name the NIC by then as a rule; otherwise the suspects are told
 _CAUSE_AGAIN_SECONDS = 3600.0  # congestion comes and goes
 
 
@@ -55,10 +56,12 @@ class NetworkEvents:
         self._causes: dict[object, float] = {}  # when each was last seen
         self._paths = ""  # `what` of the last event about slow paths, or "slow" once a NIC is named
         self._paths_log = 0
+        self._healing_since = math.inf
 
     @property
-    def has_slow_nics(self) -> bool:
-        return bool(self._told)
+    def is_waiting(self) -> bool:
+        """Whether it has yet to see the end of a fault."""
+        return bool(self._told) or self._paths == "healed" or self._healing_since < math.inf
 
     def is_healed(self, host: str, nic: str) -> bool:
         return (host, nic) in self._told and self._told[host, nic].is_healed
@@ -140,7 +143,7 @@ class NetworkEvents:
             return []
         if found.published:
             self._paths_log = found.log_id
-            if self._paths == "network" and found.healing in heals:
+            if self._paths == "network" and found.healing in heals and not any(c.get("open") for c in found.causes):
                 return [Event(now, "healed", "healed: the job's traffic now avoids the slow paths")]
         elif self._paths == "healed" and not found.causes and self._paths_log == found.log_id:
             self._causes.clear()
@@ -150,14 +153,17 @@ class NetworkEvents:
     def _of_causes(self, now: float, found: Findings, names: Mapping[str, str]) -> list[Event]:
         events = []
         self._causes = {key: at for key, at in self._causes.items() if now < at + _CAUSE_AGAIN_SECONDS}
+        self._healing_since = min(self._healing_since, now) if found.healing else math.inf
+        is_overdue = not found.slow and not self._told and now >= self._healing_since + _PROBING_SECONDS
         for cause in msgspec.convert(with_names(found.causes, names), list[Cause]):
-            if cause.open or cause.kind == "rank":  # a slow rank shows in the samples
+            if (cause.open and not is_overdue) or cause.kind == "rank":  # a slow rank shows in the samples
                 continue
             # A long list of suspects changes all the time, and means the same.
             key = cause.kind, () if cause.kind == "unsure" and len(cause.nics) > 2 else cause.nics
             if key not in self._causes:
                 host = cause.nics[0].host_name if cause.kind == "host" else ""
-                events.append(Event(now, "network", cause_text(cause), host, health=cause.health))
+                text = cause_text(cause) + ("; plans avoid the suspects while probes go on" if cause.open else "")
+                events.append(Event(now, "network", text, host, health=cause.health))
             self._causes[key] = now
         return events
 

@@ -41,6 +41,7 @@ _MESSAGES: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 _LINES: msgspec.json.Decoder[AnyLine] = msgspec.json.Decoder(AnyLine)
 # Hosts send their pulses at the full second, and the leader sums them a tick later, so all are of the same second.
 _TICK_SECONDS = 0.25
+_QUIET_TICK_SECONDS = 0.5  # while the network is healthy
 _SCHEDULES_AGAIN = 16  # pulses, in case a voter has missed them
 _LEADERLESS_SECONDS = 10.0  # after which a host writes down its own troubles
 _AVOIDING = ("nccl-rails", "nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
@@ -61,6 +62,7 @@ class Recorder:
         self._members: Members | None = None
         self._addresses: dict[str, str] = {}
         self._schedules: tuple[Schedule, ...] = ()
+        self._selected: object = None  # what they were made from
         self._pulses = 0
         self._led_at = time.monotonic()  # when there last was a leader
         self._had_ranks_at = 0.0
@@ -80,9 +82,10 @@ class Recorder:
         """Records until it is cancelled."""
         lessons = asyncio.ensure_future(self._learn())
         pulsed = summed = 0
+        tick = _TICK_SECONDS
         try:
             while True:
-                await asyncio.sleep(_TICK_SECONDS - time.time() % _TICK_SECONDS + 0.001)
+                await asyncio.sleep(tick - time.time() % tick + 0.001)
                 wall = time.time()
                 second = math.floor(wall)
                 with self._guarded():
@@ -95,7 +98,11 @@ class Recorder:
                     elif second != summed:
                         summed = second
                         self._narrate(sums=True)
-                    self._narrate(sums=False)
+                    found = self.findings()
+                    is_quiet = not (found.slow or found.causes or found.published or self._narrator.network.is_waiting)
+                    tick = _QUIET_TICK_SECONDS if is_quiet else _TICK_SECONDS
+                    if not is_quiet:
+                        self._narrate(sums=False)
         finally:
             lessons.cancel()
 
@@ -207,12 +214,17 @@ class Recorder:
                 self._write(dated(Event(time.time(), "warning", f"on host {self._own_name}, {text}", self._own_name)))
 
     def _schedules_in_use(self) -> tuple[Schedule, ...]:
+        reports = self._agent.rank_reports()
+        selected = {report.communicator: report.selections for _, report in reports}
+        if selected == self._selected:
+            return self._schedules
+        self._selected = selected
         rows = [
             Schedule(
                 each["name"] or each["id"][:8], each["ranks"], row["collective"], row["from_bytes"], row["to_bytes"],
                 row["schedule"], "nccl" if row["schedule"].partition("-")[0] == "nccl" else "theseus",
             )
-            for each in communicators_of(self._agent.rank_reports(), 0.0)
+            for each in communicators_of(reports, 0.0)
             for row in each["schedules"]
         ]  # fmt: skip
         return tuple(rows)

@@ -23,7 +23,8 @@ _LESSON_CALLS = 2048
 _LESSON_READS = 600
 _FEW_CALLS = 512
 _PAUSES = 0.25, 0.008  # between reads: at first, and the shortest
-_RESTS = 10.0, 320.0
+_ENOUGH_STEPS = 32
+_RESTS = 20.0, 320.0
 
 
 def calls_per_step(calls: Mapping[int, Signature]) -> float | None:
@@ -72,8 +73,9 @@ class StepLearner:
             self._calls |= new
             self._last = max(new)
         self._reads += 1
-        is_over = len(self._calls) >= _LESSON_CALLS or self._reads >= _LESSON_READS
-        if is_over or (self._is_first and len(self._calls) > 1.1 * self._judged):
+        enough = max(_FEW_CALLS, _ENOUGH_STEPS * (self.calls_per_step or _LESSON_CALLS))
+        is_over = len(self._calls) >= min(enough, _LESSON_CALLS) or self._reads >= _LESSON_READS
+        if is_over or (self._is_first and len(self._calls) > 1.2 * self._judged):
             self._judged = len(self._calls)
             self.calls_per_step = calls_per_step(self._calls) or self.calls_per_step
         if not is_over:
