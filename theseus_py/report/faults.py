@@ -97,13 +97,16 @@ class _Sweep:
 
     def _first_sign(self, told: float) -> float:
         """When the job began to avoid a NIC that was named at `told`."""
-        place = bisect_right(self._switches, max(told - FINDING_SECONDS, self._now))
+        calm_since = self.periods[-1].end if self.periods else 0.0
+        place = bisect_right(self._switches, max(told - FINDING_SECONDS, calm_since))
         return min([told, *self._switches[place : place + 1]])
 
     def _meant_by(self, event: Event) -> list[Fault]:
         if event.nic:
             return [fault] if (fault := self._open.get((event.host, event.nic))) else []
-        return [fault for fault in self._open.values() if event.host in ("", fault.host)]
+        # An event that names no host is about paths: their plans avoid slow NICs too, but their recovery is no NIC's.
+        hosts = (event.host,) if event.host or event.what == "restored" else None
+        return [fault for fault in self._open.values() if hosts is None or fault.host in hosts]
 
     def _close(self, faults: list[Fault], time: float, *, restored: bool) -> None:
         self._advance(time)

@@ -29,6 +29,8 @@ CASES: dict[str, tuple[list[AnyLine], float, float]] = {
     "no steps": ([*opening(), *samples(0, 10, None), *slow(10, 0.2), *samples(10, 30, None)], 20, 5),
     "the next run has no fault": ([*BEFORE, *slow(10, 0.2), *samples(10, 30), *AGAIN, *samples(40, 90)], 20, 5),
     "avoided before it was named": ([*BEFORE, PLANS, *slow(15, 0.2), *samples(10, 30)], 20, 5),
+    "taken for a path first": ([*BEFORE, PLANS, slow(12, 0.2)[1], *slow(15, 0.2), *samples(10, 30)], 20, 5),
+    "only paths recover": ([*BEFORE, *slow(10, 0.2), *restored(15, "", ""), *samples(10, 30)], 20, 5),
     "plans of an older cause": ([*BEFORE, PLANS, *slow(80, 0.2), *samples(10, 100)], 20, 5),
     "slow before it was found": ([*BEFORE, *samples(10, 14, 0.6), *slow(14, 0.2), *samples(14, 34)], 20, 5),
     "not healed": ([*BEFORE, slow(10, 0.2)[0], *samples(10, 30)], 0, 0),
