@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 TARGETS = {4: 0.5, 64: 2.0}  # seconds, for the slowest recovery
 WARM_UP = 20  # deaths after which allocators and caches have their size
+RECORDED_CALLS = 2000  # fill the ring of torch's flight recorder, whose growth is no leak
 GROWTH = {"memory": (1.0, "MB"), "threads": (0, ""), "descriptors": (0, "")}
 SETTLE_SECONDS = 1.0  # for closed connections to go
 
@@ -41,6 +42,7 @@ def growth(job: Job, deaths: int) -> dict[str, float]:
     """Returns how much more one rank that survives all deaths uses after the last than after the warm-up."""
     drawn, usage = random.Random(1), []
     job.fill(4)
+    job.command("repeat", RECORDED_CALLS)
     survivor = job.ranks[0]
     for death in range(1, deaths + 1):
         job.lose([drawn.choice([rank for rank in job.ranks if rank is not survivor])])

@@ -34,8 +34,9 @@ class _Reconfigured:
     def __init__(self, backend: str, port: int) -> None:
         store = TCPStore("localhost", port, timeout=TIMEOUT)
         self._dist: Any = dist  # the stubs of older releases lack the interface
+        rank = os.getpid() % 32768 if backend == "gloo" else 0  # gloo's first handles differ only by the rank
         self._dist.init_process_group(
-            backend, store=store, rank=0, world_size=1, timeout=TIMEOUT, enable_reconfigure=True
+            backend, store=store, rank=rank, world_size=rank + 1, timeout=TIMEOUT, enable_reconfigure=True
         )
 
     def handle(self) -> str:
@@ -92,6 +93,10 @@ def _serve(pipe: Connection, interface: str, backend: str, port: int, environmen
             command, *arguments = pipe.recv()
             if command == "usage":
                 pipe.send(_usage())
+            elif command == "repeat":
+                for _ in range(*arguments):
+                    group.all_reduce(torch.zeros(1))
+                pipe.send(None)
             elif command == "join":
                 number, handles, rank = arguments
                 group.join(number, handles, rank)
@@ -176,12 +181,16 @@ class Job:
             ends.append(ended)
         return float(max(ends))
 
-    def lose(self, victims: Sequence[Rank]) -> float:
-        """Kills ranks amid collectives. Returns the seconds until the last survivor has finished the next one."""
+    def command(self, *command: Any) -> None:
+        """Returns when all ranks have answered."""
         for rank in self.ranks:
-            rank.pipe.send(("run",))
+            rank.pipe.send(command)
         for rank in self.ranks:
             rank.answer()
+
+    def lose(self, victims: Sequence[Rank]) -> float:
+        """Kills ranks amid collectives. Returns the seconds until the last survivor has finished the next one."""
+        self.command("run")
         killed = time.monotonic()
         for victim in victims:
             victim.kill()
