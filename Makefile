@@ -166,7 +166,8 @@ gtest:
 
 test-services:  ## as root, install Slurm, Prometheus, systemd's tools and Chromium; without them, make test skips their tests
 	@$(call apt_install,/usr/sbin/slurmctld:slurmctld /usr/sbin/slurmd:slurmd /usr/bin/sbatch:slurm-client \
-	  /usr/bin/promtool:prometheus /usr/bin/systemd-analyze:systemd /usr/bin/chromium:chromium)
+	  /usr/bin/promtool:prometheus /usr/bin/systemd-analyze:systemd /usr/bin/chromium:chromium \
+	  /usr/bin/chromedriver:chromium-driver)
 
 tests-build: gtest build
 	@$(BIN)/cmake $(BUILD) >$(BUILD)/configure.log 2>&1 || { cat $(BUILD)/configure.log; exit 1; }

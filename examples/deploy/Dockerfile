@@ -9,7 +9,10 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends ibverbs-providers libibverbs-dev \
     && rm -rf /var/lib/apt/lists/*
 
-RUN --mount=type=bind,target=/src,rw pip install --no-cache-dir --constraint /src/constraints.txt '/src[torch]'
+# With torch installed first, the build includes the adapter for it.
+RUN --mount=type=bind,target=/src,rw \
+    pip install --no-cache-dir --constraint /src/constraints.txt torch setuptools pybind11 cmake ninja \
+    && pip install --no-cache-dir --constraint /src/constraints.txt --no-build-isolation /src
 
 RUN useradd --create-home --uid 1000 trainer
 USER 1000

@@ -13,7 +13,7 @@ from theseus_py.testbed.job import host_environment
 
 RECIPES = Path(__file__).resolve().parents[2] / "examples" / "deploy"
 PROGRAMS = Path(sys.executable).parent
-_ENTER = 'hostname "$1" && mount --bind "$2" /etc/hosts && shift 2 && exec "$@"'
+_ENTER = 'mount --bind "$1" /etc/hosts && shift && exec "$@"'  # each process of a testbed has its own mounts
 
 
 @dataclass
@@ -26,7 +26,7 @@ class Started:
 
 
 class Nodes:
-    """Host N of a testbed is called nodeN, and its name resolves to its first NIC."""
+    """The hosts of a testbed. Their names and aliases resolve to their first NICs."""
 
     def __init__(self, bed, folder):
         self.bed, self.folder = bed, folder
@@ -34,18 +34,18 @@ class Nodes:
         self._hosts = folder / "hosts"
         self._hosts.write_text("127.0.0.1 localhost\n")
         for host in range(bed.shape.hosts):
-            self.alias(host, f"node{host}")
+            self.alias(host, f"host{host}")
 
     def alias(self, host, name):
         with self._hosts.open("a") as file:
             file.write(f"{self.bed.shape.address(host, 0)} {name}\n")
 
     def start(self, host, *command, environment=None):
-        log = self.folder / f"{len(self.started)}-node{host}.log"
+        log = self.folder / f"{len(self.started)}-host{host}.log"
         path = f"{PROGRAMS}:{os.environ['PATH']}:/usr/sbin"
         variables = host_environment({"PATH": path, "OMP_NUM_THREADS": "1", **(environment or {})})
         del variables["THESEUS_AGENT"]  # the suite turns agents off
-        named = ["unshare", "--uts", "sh", "-c", _ENTER, "sh", f"node{host}", str(self._hosts), *map(str, command)]
+        named = ["sh", "-c", _ENTER, "sh", str(self._hosts), *map(str, command)]
         with log.open("w") as file:
             process = self.bed.start(
                 host, named, environment=variables, stdout=file.fileno(), stderr=file.fileno(), folder=str(self.folder)

@@ -33,7 +33,7 @@ def start_container(nodes, host, workload, **variables):
         elif "secretKeyRef" in each["valueFrom"]:
             variables[each["name"]] = SECRET
         else:
-            variables[each["name"]] = {"spec.nodeName": f"node{host}"}[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            variables[each["name"]] = {"spec.nodeName": f"host{host}"}[each["valueFrom"]["fieldRef"]["fieldPath"]]
     words = container["command"] + container["args"]
     command = [re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word) for word in words]
     if capabilities := container.get("securityContext", {}).get("capabilities"):

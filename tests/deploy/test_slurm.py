@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(
 
 CONFIGURATION = """
 ClusterName=test
-SlurmctldHost=node0
+SlurmctldHost=host0
 SlurmUser=root
 AuthType=auth/munge
 AuthInfo=socket={folder}/munge.socket
@@ -30,7 +30,7 @@ MpiDefault=none
 MailProg=/bin/true
 SchedulerParameters=batch_sched_delay=0
 SlurmdParameters=config_overrides
-NodeName=node[0-1] CPUs=1
+NodeName=host[0-1] CPUs=1
 PartitionName=all Nodes=ALL Default=YES
 """
 
@@ -81,6 +81,7 @@ def test_the_state_of_a_job_is_its_scripts(slurm):
     job = slurm.submit(RECIPES / "train.py", "--steps", "60")
     assert slurm.final_state(job) == "COMPLETED", slurm.output(job)
     assert "trained on 2 ranks" in slurm.output(job)
+    assert re.search(rf"train-{job}:.*\bended\b", slurm.output(job), re.DOTALL), slurm.output(job)
     assert f"train-{job}" in (slurm.nodes.folder / f"theseus-{job}.html").read_text()
 
     job = slurm.submit("missing.py")
@@ -98,5 +99,5 @@ def test_a_cancelled_job_leaves_a_report_that_names_its_slow_nic(slurm):
     slurm.run("scancel", job)
     assert slurm.final_state(job) == "CANCELLED"
     summary = slurm.output(job).partition("CANCELLED")[2]
-    assert re.search(rf"[Rr]epair.*(node1.*{nic}|{nic}.*node1)", summary, re.DOTALL), slurm.output(job)
+    assert re.search(rf"[Rr]epair.*(host1.*{nic}|{nic}.*host1)", summary, re.DOTALL), slurm.output(job)
     assert (nodes.folder / f"theseus-{job}.html").exists()

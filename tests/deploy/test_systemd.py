@@ -13,10 +13,10 @@ import pytest
 from cluster.marking import lacking
 from deploy.nodes import PROGRAMS, RECIPES, with_capabilities
 
-SETTINGS = {"LEVELLER_SECRET": "a secret of this test's cluster", "CONTROLLER": "node1"}
+SETTINGS = {"LEVELLER_SECRET": "a secret of this test's cluster", "CONTROLLER": "host1"}
 SINK = "import socket; c = socket.create_server(('', 9000)).accept()[0]\nwhile c.recv(65536): pass"
 JOB = """
-until exec 3>/dev/tcp/node1/9000; do sleep 0.1; done
+until exec 3>/dev/tcp/host1/9000; do sleep 0.1; done
 for ((step = 0; ; step++)); do echo data >&3; echo "iter $step: loss 1.0, time 50ms"; sleep 0.05; done
 """
 
@@ -54,9 +54,9 @@ def test_the_agent_may_read_and_mark_the_job_of_another_user(nodes):
     nodes.start(0, *as_nobody, "bash", "-c", JOB, environment={"LEVELLER_JOB": "guest"})
 
     def with_a_rate():
-        text = nodes.run(0, "leveller", "status", "--json", "--controller", "node1", environment=SETTINGS)
+        text = nodes.run(0, "leveller", "status", "--json", "--controller", "host1", environment=SETTINGS)
         status = json.loads(text or '{"jobs": []}')
         return any(job["job"] == "guest" and job["rate"] and job["flows"] for job in status["jobs"]) and status
 
     status = nodes.until(with_a_rate, "the job has no progress rate")
-    assert [(host["host"], host["refused"]) for host in status["hosts"]] == [("node0", 0)]
+    assert [(host["host"], host["refused"]) for host in status["hosts"]] == [("host0", 0)]

@@ -92,7 +92,7 @@ class RdmaRank {
 class GpuRdma : public ::testing::Test {
  protected:
   void SetUp() override {
-    if (!std::filesystem::exists(verbs_library())) GTEST_SKIP() << "install libibverbs-dev, and run make tests-build";
+    if (!std::filesystem::exists(verbs_library())) GTEST_SKIP() << "no emulated libibverbs: install libibverbs-dev";
   }
 };
 

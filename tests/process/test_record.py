@@ -29,7 +29,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "deploy" / "prometheus"
 RATE = 25e6  # bytes per second
 needs_prometheus = pytest.mark.skipif(
     not shutil.which("promtool") or not shutil.which("prometheus"),
-    reason="Prometheus is missing: apt install prometheus",
+    reason="Prometheus is missing: install prometheus",
 )
 
 

@@ -42,6 +42,8 @@ def top(
             raise ValueError("--web and --once exclude each other; for one page, run: theseus report")
         serve(job, address, port, seconds)
         return
+    if (address, port) != ("127.0.0.1", 0):
+        raise ValueError("--address and --port need --web")
     rates = Rates()
     with agent_of(job) as agent:
         rates.take(agent.status())

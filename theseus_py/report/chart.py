@@ -76,7 +76,7 @@ def chart_of(summary: Summary) -> Html:
         *(part for number, kind in enumerate(kinds) for part in _lane(kind, number, events, axes)),
     ]
     keys = [
-        ("measured", "measured", len(bins.mean)),
+        ("measured", "measured, smoothed by up to a step", len(bins.mean)),
         ("longest", "slowest sample", merged),
         ("without", "without healing (estimate)", estimated),
         ("shade", "a NIC is slow", summary.periods),

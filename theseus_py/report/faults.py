@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from theseus_py.record import Event
 from theseus_py.report.reader import Record
@@ -56,12 +58,15 @@ class Period:
 def faults_of(record: Record) -> tuple[list[Fault], list[Period]]:
     """Returns the faults and the periods that they cover, both in the order of their beginning."""
     sweep = _Sweep(sorted(record.switches))
-    reruns = sorted(record.reruns, reverse=True)
-    for event in sorted(record.events, key=lambda each: each.time):
-        while reruns and reruns[-1] <= event.time:
-            sweep.end_run(reruns.pop())
-        sweep.take(event)
-    sweep.end_run(reruns[-1] if reruns else record.end)
+    # The sort is stable: at one time, a run begins first, and events come last.
+    changes: list[tuple[float, Callable[[], None]]] = [
+        *((time, partial(sweep.end_run, time)) for time in record.reruns),
+        *((time, partial(sweep.note_absence, time, host, away=away)) for time, host, away in record.absences),
+        *((event.time, partial(sweep.take, event)) for event in record.events),
+    ]
+    for _, apply in sorted(changes, key=lambda each: each[0]):
+        apply()
+    sweep.end_run(record.end)
     return sweep.faults, sweep.periods
 
 
@@ -71,6 +76,7 @@ class _Sweep:
         self.faults: list[Fault] = []
         self.periods: list[Period] = []
         self._open: dict[tuple[str, str], Fault] = {}
+        self._away: set[str] = set()
         self._now = 0.0
 
     def take(self, event: Event) -> None:
@@ -91,6 +97,11 @@ class _Sweep:
                 self.periods[-1].healed = True
         elif event.what == "restored":
             self._close(self._meant_by(event), event.time, restored=True)
+
+    def note_absence(self, time: float, host: str, *, away: bool) -> None:
+        """A NIC stays slow while its host is not in the job, but slows nothing."""
+        self._advance(time)
+        self._away = self._away | {host} if away else self._away - {host}
 
     def end_run(self, time: float) -> None:
         self._close(list(self._open.values()), time, restored=False)
@@ -117,7 +128,8 @@ class _Sweep:
             self.periods[-1].end, self.periods[-1].restored = time, restored
 
     def _advance(self, time: float) -> None:
-        if self._open and time > self._now:
-            worst = min(self._open.values(), key=lambda fault: 2.0 if fault.health is None else fault.health)
+        in_use = [fault for fault in self._open.values() if fault.host not in self._away]
+        if in_use and time > self._now:
+            worst = min(in_use, key=lambda fault: 2.0 if fault.health is None else fault.health)
             self.periods[-1].spans.append(Span(self._now, time, worst, worst.health))
         self._now = time

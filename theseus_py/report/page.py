@@ -94,7 +94,7 @@ def _figures(summary: Summary) -> Html:
     label = join(["Time saved, ", tag("a", "an estimate", href="#method")])
     return tag(
         "div.figures",
-        figure("good" if summary.saving.seconds else "plain", label, *summary.saved()),
+        figure("good" if summary.saving.seconds > 0 else "plain", label, *summary.saved()),
         figure("bad" if urgent else "plain", "NICs still slow", f"{urgent:,}", f"{recovered:,} slow and recovered"),
         figure("plain", "Time with a slow NIC", words.duration(slow), share),
         figure("plain", "Usual step time", *step),

@@ -43,6 +43,7 @@ class Record:
 
     samples: time, seconds, steps (NaN: not known), waiting and host_bytes of one sample after the other
     waited_for: seconds by rank and host
+    absences: the time, a host, and whether it then left the job or came back
     switches: when ranks began to run the plans of another healing map
     restarts: when an agent began again
     reruns: when the job began again after its end
@@ -60,6 +61,7 @@ class Record:
     samples: array[float] = field(default_factory=lambda: array("d"))
     waited_for: defaultdict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
     schedules: tuple[Schedule, ...] = ()
+    absences: list[tuple[float, str, bool]] = field(default_factory=list)
     switches: list[float] = field(default_factory=list)
     restarts: list[float] = field(default_factory=list)
     reruns: list[float] = field(default_factory=list)
@@ -167,8 +169,11 @@ class Reader:
         elif isinstance(line, Event):
             record.events.append(line)
         elif isinstance(line, Hosts):
+            present = {host.name for host in line.hosts}
+            changed = (present ^ record.present) & record.hosts.keys()
+            record.absences += [(line.time, name, name not in present) for name in changed]
             record.hosts |= {host.name: host for host in line.hosts}
-            record.present = {host.name for host in line.hosts}
+            record.present = present
         elif isinstance(line, Schedules):
             if _healing_maps(line.schedules) - _healing_maps(record.schedules):
                 record.switches.append(line.time)

@@ -37,7 +37,7 @@ _NEAREST = 64  # healthy samples that describe the job at the time of a fault
 
 @dataclass
 class Saving:
-    """The estimate, in seconds.
+    """The estimate, in seconds; negative if healing cost time.
 
     stalls: a NIC was dead at the end, so the job without healing would not have got this far; `seconds` then assumes
         that the NIC was replaced at that moment
@@ -89,15 +89,16 @@ def _is_healthy(periods: Sequence[Period], pace: Pace) -> np.ndarray:
 def _add(saving: Saving, period: Period, pace: Pace, usual: Usual, hosts: Mapping[str, Host]) -> None:
     serial, hidden = zip(*(_step_times(span, usual, hosts.get(span.fault.host)) for span in period.spans), strict=True)
     active = [pace.active_between(span.begin, span.end) for span in period.spans]
-    steps = pace.steps_between(period.begin, period.end)
+    steps = sum(pace.steps_between(span.begin, span.end) for span in period.spans)
+    is_over = period.restored or period.spans[-1].end < period.end  # or the host has left
 
     def to_make_up(times: Sequence[float]) -> float:
         behind = steps - sum(seconds / step for seconds, step in zip(active, times, strict=True))
-        return max(0.0, behind) * (usual.seconds if period.restored or math.isinf(times[-1]) else times[-1])
+        return behind * (usual.seconds if is_over or math.isinf(times[-1]) else times[-1])
 
     saving.seconds += to_make_up(serial)
     saving.at_least += to_make_up(hidden)
-    saving.stalls |= not period.restored and math.isinf(serial[-1]) and steps > 0
+    saving.stalls |= not is_over and math.isinf(serial[-1]) and steps > 0
     saving.counted += 1
     saving.step_times += [(span.begin, span.end, step) for span, step in zip(period.spans, serial, strict=True)]
 

@@ -14,12 +14,13 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 from theseus_py.report.page import page_of
-from theseus_py.report.reader import Reader
+from theseus_py.report.reader import Reader, Record, newest_record
 from theseus_py.report.summary import Summary
 
 __all__ = ["Server"]
 
 _HOST_HEADER = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?")
+_SILENT_SECONDS = 180.0  # two of the longest samples
 _REST = 4  # times as long as a page took, so that the browsers of a long job cannot keep a core busy
 
 
@@ -62,9 +63,18 @@ class Server(socketserver.ThreadingTCPServer):
         with self._lock:
             begin = time.monotonic()
             if begin >= self._fresh_until:
-                self._page = page_of(Summary(self._reader.read()), self._refresh).encode()
+                self._page = page_of(Summary(self._current()), self._refresh).encode()
                 self._fresh_until = begin + (1 + _REST) * (time.monotonic() - begin)
             return self._page
+
+    def _current(self) -> Record:
+        """Each run of a job has its own file."""
+        record = self._reader.read()
+        if record.ended or time.time() > record.end + _SILENT_SECONDS:
+            with contextlib.suppress(ValueError):  # a file that is not named like a record
+                newest = newest_record(self._reader.file.parent, record.job)
+                self._reader = self._reader if newest == self._reader.file else Reader(newest)
+        return self._reader.read()
 
     def answers_to(self, host_header: str) -> bool:
         """Whether a request is meant for this server.

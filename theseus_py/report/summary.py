@@ -17,6 +17,7 @@ from theseus_py.report.saving import estimate
 __all__ = ["Repair", "Summary"]
 
 _REASONS_SHOWN = 8
+_IDLE_SECONDS, _IDLE_STEPS = 30.0, 10
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,8 @@ class Summary:
                 said = f"{subject} slow, and the job healed {healed:,} of {len(self.faults):,} times."
             else:
                 said = f"{subject} slow, and no plan avoided {'them' if nics > 1 else 'it'}."
+        if idle := self._idle_at_end():
+            said += f" No step finished in the last {words.duration(idle)}."
         if kinds["network"]:
             said += " The network was slow."
         if kinds["lost"]:
@@ -93,6 +96,13 @@ class Summary:
             said += f" This leaves out {words.count(unread, 'line')} of the record."
         return said
 
+    def _idle_at_end(self) -> float:
+        """The time since the last step, if that is long enough for a hang; otherwise 0."""
+        if self.usual is None or not self.pace.counts_steps:
+            return 0.0
+        idle = float(self.pace.end[-1] - self.pace.end[self.pace.steps > 0][-1])
+        return idle if idle > max(_IDLE_SECONDS, _IDLE_STEPS * self.usual.seconds) else 0.0
+
     def saved(self) -> tuple[str, str]:
         """The time saved, and what qualifies it."""
         saving = self.saving
@@ -102,11 +112,13 @@ class Summary:
                 if saving.unknown or self.record.switches
                 else ("none", "no NIC was healed")
             )
-        figure = _rounded(saving.seconds)
+        if saving.seconds < 0:
+            return "none", f"the job lost about {_rounded(-saving.seconds)} against the estimate without healing"
+        figure, least = _rounded(saving.seconds), _rounded(saving.at_least) if saving.at_least > 0 else "none"
         if saving.stalls:
             return f"over {figure}", "without healing, the job would be stuck on a dead NIC"
         lacking = f"; without {words.count(saving.unknown, 'unmeasured fault')}" if saving.unknown else ""
-        return f"about {figure}", f"{_rounded(saving.at_least)} if computation hides all traffic{lacking}"
+        return f"about {figure}", f"{least} if computation hides all traffic{lacking}"
 
     def notes(self) -> list[str]:
         """What a reader must know about the file."""
@@ -129,7 +141,7 @@ class Summary:
 
     def _nic_repairs(self) -> list[Repair]:
         def weight(faults: list[Fault]) -> tuple[bool, float]:
-            return not faults[-1].restored, sum(fault.end - fault.begin for fault in faults)
+            return self.is_slow(faults[-1]), sum(fault.end - fault.begin for fault in faults)
 
         return [self._nic_repair(faults) for faults in sorted(self.by_nic.values(), key=weight, reverse=True)]
 
@@ -138,15 +150,15 @@ class Summary:
         level = "slow" if last.health is None else f"at {words.percent(last.health)} of its speed"
         level = "dead" if last.health == 0 else level
         since, times = words.moment(last.begin), f"slow {len(faults):,} times, for {total} in all"
-        if not last.restored:
+        if self.is_slow(last):
             finding = f"{level} since {since}" + (f"; {times}" if len(faults) > 1 else "")
         elif len(faults) > 1:
             finding = f"{times}; last {level}, from {since}"
         else:
-            finding = f"was {level} for {total} from {since}, and recovered"
-        if last.healed is None and not last.restored:
+            finding = f"was {level} for {total} from {since}, " + ("and recovered" if last.restored else "until its run ended")
+        if last.healed is None and self.is_slow(last):
             finding += "; no plan avoids it"
-        return Repair(_nic_name(last), finding, not last.restored)
+        return Repair(_nic_name(last), finding, self.is_slow(last))
 
 
 def _nic_name(fault: Fault) -> str:

@@ -33,7 +33,7 @@ def text_of(summary: Summary) -> list[Text]:
     if summary.saving.counted or summary.saving.unknown:
         figure, remark = summary.saved()
         add("Time saved", f"{figure} ({remark})")
-        add("", "an estimate: healthy steps, stretched as a fixed plan without failover would wait for the slowest NIC")
+        add("", "an estimate, which tends to be high: a fixed plan without failover would wait for the slowest NIC")
     if summary.usual is not None and summary.pace.counts_steps:
         add("Step time", f"{words.duration(summary.usual.seconds)}, over {summary.pace.steps.sum():,.0f} steps")
     ranks = [

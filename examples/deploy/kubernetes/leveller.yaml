@@ -83,6 +83,7 @@ spec:
                 secretKeyRef: {name: leveller, key: secret}
           securityContext:
             runAsUser: 0 # a job accepts only an agent of root or of its own user
+            appArmorProfile: {type: Unconfined} # the default hides processes outside containers
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:

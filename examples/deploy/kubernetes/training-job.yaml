@@ -43,6 +43,8 @@ spec:
               labelSelector:
                 matchLabels:
                   job-name: train
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
       securityContext:
         runAsUser: 1000
         fsGroup: 1000
@@ -50,14 +52,18 @@ spec:
         - name: train
           image: theseus:0.1.0
           command: [bash, -c]
-          # LEVELLER counts iterations in a file; it cannot read the container's output.
           args:
-            - >-
-              exec theseus run --replace-gloo --
-              torchrun --nnodes 2 --nproc-per-node auto --node-rank "$JOB_COMPLETION_INDEX"
-              --master-addr train-0.train --master-port 29500
-              train.py --steps 1000
-              > >(tee "$THESEUS_RECORD_DIR/train-$JOB_COMPLETION_INDEX.log")
+            - |
+              # LEVELLER counts iterations in a file; it cannot read the container's output.
+              exec > >(tee "$THESEUS_RECORD_DIR/train-$JOB_COMPLETION_INDEX.log")
+              theseus run --replace-gloo -- torchrun --nnodes 2 --nproc-per-node auto \
+                --node-rank "$JOB_COMPLETION_INDEX" --master-addr train-0.train --master-port 29500 \
+                train.py --steps 1000 &
+              trap 'kill $!; wait $!' TERM
+              wait $!
+              status=$?
+              sleep 3 # the agent finishes the record, and would end with the container
+              exit $status
           env:
             - name: THESEUS_JOB_ID
               value: train
@@ -68,7 +74,7 @@ spec:
               value: /records
           resources:
             limits:
-              nvidia.com/gpu: 8 # for RDMA, also name the resource of your device plugin
+              nvidia.com/gpu: 8
           volumeMounts:
             - {name: records, mountPath: /records}
             - {name: shared-memory, mountPath: /dev/shm}

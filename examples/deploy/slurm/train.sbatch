@@ -6,6 +6,7 @@
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
+#SBATCH --mem=0
 set -euo pipefail
 : "${1:?name the training script: sbatch train.sbatch SCRIPT [ITS ARGUMENTS]}"
 
@@ -18,7 +19,12 @@ export THESEUS_JOIN_SECRET
 trap 'theseus report --output "theseus-$SLURM_JOB_ID.html" || true' EXIT
 
 first_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
+ranks=1
+[[ -z ${SLURM_GPUS_ON_NODE:-} ]] || ranks=gpu # one for each GPU that the step sees
+
+# Slurm kills what a step leaves behind, so give the agents time to finish the record.
+linger='"$@"; status=$?; sleep 3; exit $status'
 # Since Slurm 22.05, srun does not inherit the job's CPUs for each task.
-srun --kill-on-bad-exit ${SLURM_CPUS_PER_TASK:+--cpus-per-task="$SLURM_CPUS_PER_TASK"} theseus run --replace-gloo -- \
-  torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
+srun --kill-on-bad-exit ${SLURM_CPUS_PER_TASK:+--cpus-per-task="$SLURM_CPUS_PER_TASK"} sh -c "$linger" sh \
+  theseus run --replace-gloo -- torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$ranks" \
   --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$first_node:$((20000 + SLURM_JOB_ID % 10000))" "$@"

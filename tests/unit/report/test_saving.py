@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 from unit.report.records import BEGIN, opening, restored, samples, slow, summary_of
 
-from theseus_py.record import VERSION, AnyLine, End, Event, Header, Sample, Schedule, Schedules
+from theseus_py.record import VERSION, AnyLine, End, Event, Header, Hosts, Sample, Schedule, Schedules
 
 BEFORE = [*opening(), *samples(0, 10)]
 AGAIN = [End(BEGIN + 30), Header(BEGIN + 40, VERSION, "train", "a")]
 PLANS = Schedules(BEGIN + 10, (Schedule("world", 2, "AllReduce", 1, 2, "heal.1.AllReduce.1", "theseus"),))
+LEAVES, RETURNS = Hosts(BEGIN + 30, BEFORE[1].hosts[:1]), Hosts(BEGIN + 50, BEFORE[1].hosts)
 # Steps of 1 s again, but each ends in only one of four samples.
 QUARTERS = [Sample(BEGIN + (each + 1) / 4, 0.25, float(each % 4 == 3), 0.0625, 1.25e5) for each in range(120)]
 # At a health of 0.2, a step without healing takes 0.75 + 0.25 / 0.2 = 2 s, or 1.25 s if computation hides the traffic.
@@ -33,6 +34,9 @@ CASES: dict[str, tuple[list[AnyLine], float, float]] = {
     "only paths recover": ([*BEFORE, *slow(10, 0.2), *restored(15, "", ""), *samples(10, 30)], 20, 5),
     "plans of an older cause": ([*BEFORE, PLANS, *slow(80, 0.2), *samples(10, 100)], 20, 5),
     "slow before it was found": ([*BEFORE, *samples(10, 14, 0.6), *slow(14, 0.2), *samples(14, 34)], 20, 5),
+    "its host leaves": ([*BEFORE, *slow(10, 0.2), LEAVES, *samples(10, 900)], 10, 4),
+    "its host comes back": ([*BEFORE, *slow(10, 0.2), LEAVES, RETURNS, *samples(10, 70)], 40, 10),
+    "healing loses: 8 steps in 20 s": ([*BEFORE, *slow(10, 0.2), *samples(10, 30, 0.4)], -4, -10),
     "not healed": ([*BEFORE, slow(10, 0.2)[0], *samples(10, 30)], 0, 0),
     "nothing slow": (BEFORE, 0, 0),
 }
@@ -57,6 +61,21 @@ def test_no_figure_is_made_up(tmp_path: Path) -> None:
     assert (unnamed.saved()[0], unnamed.headline().startswith("The job healed around")) == ("not known", True)
     figure, remark = summary_of(tmp_path, [*BEFORE, *slow(10, 0.0), *samples(10, 30)]).saved()
     assert (figure, "dead NIC" in remark) == ("over 20 s", True)
+
+
+def test_a_loss_is_no_saving(tmp_path: Path) -> None:
+    figure, remark = summary_of(tmp_path, [*BEFORE, *slow(10, 0.2), *samples(10, 30, 0.4)]).saved()
+    assert (figure, "lost about 4 s" in remark) == ("none", True)
+
+
+def test_a_job_that_hangs_is_not_called_healthy(tmp_path: Path) -> None:
+    assert "No step finished in the last 50 s." in summary_of(tmp_path, [*BEFORE, *samples(10, 60, 0)]).headline()
+    assert "No step" not in summary_of(tmp_path, [*BEFORE, *samples(10, 20, 0)]).headline()
+
+
+def test_a_fault_of_an_earlier_run_is_not_urgent(tmp_path: Path) -> None:
+    (repair,) = summary_of(tmp_path, CASES["the next run has no fault"][0]).repairs
+    assert (repair.urgent, repair.finding.endswith("until its run ended")) == (False, True)
 
 
 def test_what_is_still_slow_comes_first(tmp_path: Path) -> None:
