@@ -77,7 +77,7 @@ def status(
 def show(found: dict[str, Any], *, with_log: bool, everything: bool = False) -> None:
     """Prints one agent's status, what is wrong first. `with_log`: also what all agents of the job have in common."""
     troubles = trouble_lines(found, None if everything else _MOST_TROUBLES, of_job=with_log)
-    state = ("needs attention", "bold yellow") if troubles else ("nothing is wrong", "green")
+    state = ("needs attention", "bold yellow") if troubles else ("no fault found", "green")
     head = (f"job {found['job']}", "bold"), f" on host {host_name(found, found['host'])}"
     say(styled(*head, ": ", state) if troubles or with_log else styled(*head))
     events = event_lines(found, None if everything else _EVENTS) if with_log else []

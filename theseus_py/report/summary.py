@@ -155,7 +155,9 @@ class Summary:
         elif len(faults) > 1:
             finding = f"{times}; last {level}, from {since}"
         else:
-            finding = f"was {level} for {total} from {since}, " + ("and recovered" if last.restored else "until its run ended")
+            finding = f"was {level} for {total} from {since}, " + (
+                "and recovered" if last.restored else "until its run ended"
+            )
         if last.healed is None and self.is_slow(last):
             finding += "; no plan avoids it"
         return Repair(_nic_name(last), finding, self.is_slow(last))

@@ -57,6 +57,7 @@ groups:
         annotations:
           summary: "Job {{ $labels.job_name }} keeps waiting for rank {{ $labels.rank }} on {{ $labels.host_name }}"
 
+      # Replays of CUDA graphs may not count as calls; leave out jobs that make no others.
       - alert: TheseusJobStalled
         expr: >-
           sum by (job_name) (rate(theseus_rank_calls_total[5m])) == 0

@@ -22,7 +22,7 @@ from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
 from theseus_py.agent.recording.samples import Thinner, sample_of
 from theseus_py.agent.recording.steps import StepLearner, calls_per_step
-from theseus_py.record import AnyLine, Event, Hosts, Nic, Sample
+from theseus_py.record import AnyLine, Event, Header, Hosts, Nic, Sample
 from theseus_py.report.reader import read
 
 EPOCH = 1.8e9
@@ -146,6 +146,30 @@ def test_healing_is_told_although_no_nic_is_to_blame():
     assert any("eth1 of host node-a or eth1 of host node-b" in getattr(each, "text", "") for each in story.lines)
     story.found = replace(story.found, causes=[], published={}, healing=0)
     assert story.run(5) == [("restored", "", None)]
+
+
+def test_the_slow_nic_of_a_host_that_has_left_hides_no_later_healing():
+    story = Story()
+    story.slow(0.25)
+    story.run(2)
+    del story.hosts["b"]
+    story.regroup("survivors")
+    story.found = replace(story.found, slow=[], published={}, healing=0)
+    story.run(10)
+    cause = {"kind": "unsure", "health": 0.1, "nics": [{"host": host, "nic": "eth1"} for host in "ac"]}
+    story.found, story.heals = replace(story.found, causes=[cause], published={8: 0.1}, healing=2), 2
+    assert story.run(5) == [("network", "", None), ("healed", "", None)]
+
+
+def test_a_warning_from_before_an_election_is_written_once():
+    narrator, warnings = Narrator(), []
+    for now in range(100, 106):
+        narrator.take("a", Pulse("node-a", troubles=("no quorum",)), now)
+        narrator.name_hosts({"a": "10.0.0.1"})
+        for line in narrator.second(now, EPOCH + now, {"a": "10.0.0.1"}, 0.0, writes=now > 102):
+            narrator.hear(line)
+            warnings += [line.text] if isinstance(line, Event) else []
+    assert [text.partition("UTC: ")[2] for text in warnings] == ["on host node-a, no quorum"]
 
 
 def test_suspects_are_told_when_probes_take_long():
@@ -295,6 +319,7 @@ def test_a_folder_that_cannot_be_made_is_a_problem_and_no_error(tmp_path, monkey
 
 def test_a_restarted_agent_continues_after_the_last_whole_line(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    monkeypatch.setattr(files, "_GLANCE_SECONDS", 60)
     (path := tmp_path / "a.jsonl").write_bytes(b"one\ntwo\nthr")
     record = files.RecordFile(path)
     assert record.earlier() == [b"one", b"two"]
@@ -303,22 +328,34 @@ def test_a_restarted_agent_continues_after_the_last_whole_line(tmp_path, monkeyp
     assert path.read_bytes() == b"one\ntwo\nthree\n"
 
 
+def test_a_removed_file_begins_with_its_header_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    monkeypatch.setattr(files, "_GLANCE_SECONDS", 60)
+    (path := tmp_path / "a.jsonl").write_bytes(b"header\none\n")
+    record = files.RecordFile(path)
+    record.earlier()
+    path.unlink()
+    record.append(b"two")
+    record.close()
+    assert path.read_bytes() == b"header\ntwo\n"
+
+
 def test_old_and_surplus_records_go_but_no_other_file(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "KEPT_FILES", 3)
 
     def made(age: float, path: Path | None = None) -> Path:
         path = path or files.new_path(tmp_path, "../a job", "host", EPOCH)
-        path.touch()
+        path.write_bytes(msgspec.json.encode(Header(EPOCH, 1, "../a job", "host")) + b"\n")
         os.utime(path, (EPOCH - age, EPOCH - age))
         return path
 
     kept = {made(60), made(86400), made(99 * 86400, tmp_path / "mine.jsonl")}
-    made(31 * 86400)
+    kept.add(made(99 * 86400, tmp_path / f"KEEP-{made(31 * 86400).name}"))
     files.prune(tmp_path, EPOCH)
     assert set(tmp_path.iterdir()) == kept
     running = {made(10) for _ in range(3)}
     files.prune(tmp_path, EPOCH)
-    assert len(set(tmp_path.iterdir()) - running) == 2  # the day-old one has gone
+    assert len(set(tmp_path.iterdir()) - running) == 3  # the day-old one has gone
 
 
 def test_a_stored_record_of_version_1_keeps_every_field():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import secrets
@@ -10,7 +11,10 @@ import threading
 import time
 from pathlib import Path
 
+import msgspec
+
 from theseus_py.agent.state import plain_name
+from theseus_py.record import Header
 
 __all__ = ["RecordFile", "new_path", "prune"]
 
@@ -20,6 +24,8 @@ KEPT_BYTES = 2 << 30
 _IN_USE_SECONDS = 3600.0  # a running job writes far more often
 _RETRY_SECONDS = 5.0
 _WAIT_SECONDS = 2.0
+_GLANCE_SECONDS = 0.05
+_HANG_SECONDS = 30.0
 _OURS = re.compile(r".+-\d{8}T\d{6}Z-.+-[0-9a-f]{8}\.jsonl")
 
 
@@ -40,8 +46,11 @@ def prune(folder: Path, now: float) -> None:
     for count, (age, size, path) in enumerate(sorted(found), 1):
         total += size
         if age > _IN_USE_SECONDS and (age > KEPT_DAYS * 86400 or count > KEPT_FILES or total > KEPT_BYTES):
-            with contextlib.suppress(OSError):
-                os.unlink(path)
+            with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
+                with open(path, "rb") as file:
+                    job = msgspec.json.decode(file.readline(1 << 16), type=Header).job
+                if os.path.basename(path).startswith(f"{plain_name(job)}-"):  # else someone has renamed it
+                    os.unlink(path)
 
 
 class RecordFile:
@@ -51,6 +60,9 @@ class RecordFile:
         self.path = path
         self.problem = ""
         self._earlier = b""
+        self._header = b""
+        self._size: int | None = None  # of the file after the last write that succeeded
+        self._busy_since = time.monotonic()
         self._is_read = threading.Event()
         self._waiting = bytearray()
         self._changed = threading.Condition()
@@ -58,9 +70,15 @@ class RecordFile:
         self._thread = threading.Thread(target=self._run, name="record", daemon=True)
         self._thread.start()
 
-    def earlier(self) -> list[bytes]:
-        """Returns the lines that an earlier agent has written. Waits briefly for them."""
-        self._is_read.wait(_WAIT_SECONDS)
+    @property
+    def hangs(self) -> bool:
+        """Whether the file system has left a call unanswered for long."""
+        return time.monotonic() > self._busy_since + _HANG_SECONDS
+
+    def earlier(self) -> list[bytes] | None:
+        """Returns the lines that an earlier agent has written, once; None if they are still being read."""
+        if not self._is_read.wait(_GLANCE_SECONDS):
+            return None
         earlier, self._earlier = self._earlier, b""
         return earlier.splitlines()
 
@@ -85,6 +103,7 @@ class RecordFile:
         with contextlib.suppress(OSError):
             whole = self.path.read_bytes()
             self._earlier = whole[: whole.rfind(b"\n") + 1]
+            self._header = self._earlier[: self._earlier.find(b"\n") + 1]
             if len(self._earlier) < len(whole):  # the agent was killed inside a line
                 os.truncate(self.path, len(self._earlier))
         self._is_read.set()
@@ -92,10 +111,12 @@ class RecordFile:
             prune(self.path.parent, time.time())
         is_last = False
         while not is_last:
+            self._busy_since = math.inf
             with self._changed:
                 if not self._is_closed and (self.problem or not self._waiting):
                     self._changed.wait(_RETRY_SECONDS if self.problem else None)
                 data, is_last = bytes(self._waiting), self._is_closed
+            self._busy_since = time.monotonic()
             try:
                 self._write(data)
             except OSError as error:
@@ -104,9 +125,13 @@ class RecordFile:
             with self._changed:
                 self.problem = ""
                 del self._waiting[: len(data)]
+        self._busy_since = math.inf
 
     def _write(self, data: bytes) -> None:
-        """Writes all or nothing. Closing the file each time shows the lines to other hosts of a network file system."""
+        """Closes the file each time, which shows the lines to other hosts of a network file system.
+
+        Such a system may report a full disk only then, so each try first removes what a failed one has left.
+        """
         if not data:
             return
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -115,12 +140,17 @@ class RecordFile:
         except FileNotFoundError:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             descriptor = os.open(self.path, flags, 0o644)
-        written = 0
         try:
+            size = os.fstat(descriptor).st_size
+            self._size = size if self._size is None else min(size, self._size)
+            if size > self._size:
+                os.ftruncate(descriptor, self._size)
+            if not self._size:  # it is new, or someone has removed it
+                data = self._header + data
+            written = 0
             while written < len(data):
                 written += os.write(descriptor, data[written:])
-        except OSError:
-            os.ftruncate(descriptor, os.fstat(descriptor).st_size - written)
-            raise
         finally:
             os.close(descriptor)
+        self._size += len(data)
+        self._header = self._header or data[: data.find(b"\n") + 1]

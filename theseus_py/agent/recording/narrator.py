@@ -45,7 +45,7 @@ class Narrator:
         self._pulses: dict[str, tuple[float, Pulse]] = {}
         self._schedules_of: dict[str, tuple[Schedule, ...]] = {}
         self._schedules: tuple[Schedule, ...] = ()
-        self._troubles: set[str] = set()
+        self._troubles: set[str] = set()  # those in the record that still last
         self._unlisted: Counter[str] = Counter()  # ranks that were lost since the last list of hosts, by host
         self._roster = Roster()
         self._thinner = Thinner()
@@ -89,6 +89,8 @@ class Narrator:
             self.recent.append(line)
             self.counts[line.what] += 1
             self.network.hear(line)
+            if line.what == "warning":
+                self._troubles.add(line.text.partition(f"on host {line.host}, ")[2])
             if line.what in ("lost", "joined"):
                 self._roster.hear(line, self.names)
                 self._unlisted[line.host] += line.what == "lost"
@@ -122,7 +124,7 @@ class Narrator:
         seconds, self._sampled = (time - self._sampled if self._sampled else 1.0), time
         sample = sample_of(time, seconds, pulses) if seconds > 0 else None
         troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
-        known, self._troubles = self._troubles, {text for _, text in troubles}
+        self._troubles &= {text for _, text in troubles}
         if not writes:
             if sample is not None:
                 self._thinner.keep(sample)
@@ -134,7 +136,7 @@ class Narrator:
             lines += self.flush()
         events = [self._change(each) for each in changes if each.host in self.names]
         # A trouble of the whole job shows on every host.
-        new = {text: host for host, text in sorted(troubles, reverse=True) if text not in known}
+        new = {text: host for host, text in sorted(troubles, reverse=True) if text not in self._troubles}
         events += [Event(time, "warning", f"on host {host}, {text}", host) for text, host in new.items()]
         return lines + self._told(time, events)
 

@@ -119,7 +119,10 @@ class NetworkEvents:
                     f"NIC {key[1]} of host {key[0]} is healthy again{again}, after {_span(told.gone_at - told.since)}"
                 )
                 events.append(Event(told.gone_at, "restored", text, *key, 1.0, speed or None))
-        return events + self._of_causes(now, found, names) + self._of_paths(now, found, heals)
+        # The NIC of a host that has left explains nothing.
+        is_named = bool(found.slow) or any(host in speeds for host, _ in self._told)
+        events += self._of_causes(now, found, names, is_named)
+        return events if is_named else events + self._of_paths(now, found, heals)
 
     def _of_slow_nic(self, now: float, key: tuple[str, str], nic: SlowNic, speed: float, avoided: bool) -> list[Event]:
         told = self._told.get(key)
@@ -139,8 +142,6 @@ class NetworkEvents:
 
     def _of_paths(self, now: float, found: Findings, heals: Collection[int]) -> list[Event]:
         """Plans also avoid suspects, of which none is known to be at fault."""
-        if found.slow or self._told:
-            return []
         if found.published:
             self._paths_log = found.log_id
             if self._paths == "network" and found.healing in heals and not any(c.get("open") for c in found.causes):
@@ -150,11 +151,11 @@ class NetworkEvents:
             return [Event(now, "restored", "the slow paths are healthy again")]
         return []
 
-    def _of_causes(self, now: float, found: Findings, names: Mapping[str, str]) -> list[Event]:
+    def _of_causes(self, now: float, found: Findings, names: Mapping[str, str], is_named: bool) -> list[Event]:
         events = []
         self._causes = {key: at for key, at in self._causes.items() if now < at + _CAUSE_AGAIN_SECONDS}
         self._healing_since = min(self._healing_since, now) if found.healing else math.inf
-        is_overdue = not found.slow and not self._told and now >= self._healing_since + _PROBING_SECONDS
+        is_overdue = not is_named and now >= self._healing_since + _PROBING_SECONDS
         for cause in msgspec.convert(with_names(found.causes, names), list[Cause]):
             if (cause.open and not is_overdue) or cause.kind == "rank":  # a slow rank shows in the samples
                 continue

@@ -43,6 +43,7 @@ _LINES: msgspec.json.Decoder[AnyLine] = msgspec.json.Decoder(AnyLine)
 _TICK_SECONDS = 0.25
 _QUIET_TICK_SECONDS = 0.5  # while the network is healthy
 _SCHEDULES_AGAIN = 16  # pulses, in case a voter has missed them
+_READING_SECONDS = 5.0
 _LEADERLESS_SECONDS = 10.0  # after which a host writes down its own troubles
 _AVOIDING = ("nccl-rails", "nccl-relay", "relay")  # variants that follow the NICs' health without a healing schedule
 
@@ -66,6 +67,7 @@ class Recorder:
         self._pulses = 0
         self._led_at = time.monotonic()  # when there last was a leader
         self._had_ranks_at = 0.0
+        self._read_by = 0.0  # until when a restarted agent waits for its earlier file
         self._has_failed = False
         self._begin()
 
@@ -76,7 +78,7 @@ class Recorder:
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
         self._own_troubles: set[str] = set()
         self._writer = ""  # this host's name in the file's first header
-        self._is_open = self._has_told = False
+        self._is_open = self._has_told = self._has_heard_voters = False
 
     async def run(self) -> None:
         """Records until it is cancelled."""
@@ -142,7 +144,7 @@ class Recorder:
             self.name = _label(agent.host, meter.host_name)
         self._follow_members()
         if clients and agent.members is not None and not self._is_open:
-            self._open()
+            self._open(now)
         troubles = tuple(sorted({text for each in clients for text in each.reported_trouble if text}))
         self._note_troubles(now, troubles)
         if agent.members is None:
@@ -172,17 +174,22 @@ class Recorder:
             with contextlib.suppress(OSError):
                 self._state.save("record", str(self._file.path))
 
-    def _open(self) -> None:
-        self._is_open = True
+    def _open(self, now: float) -> None:
+        """Continues the file of an earlier agent, or begins one. Never waits long, since the folder may hang."""
         if self._folder is None:
+            self._is_open = True
             return
         kept = self._state.load("record") if self._file is None else None
-        is_kept = isinstance(kept, str) and Path(kept).parent == self._folder
-        self._file = RecordFile(
-            Path(str(kept)) if is_kept else new_path(self._folder, self._agent.job, self.name, time.time())
-        )
+        if isinstance(kept, str) and Path(kept).parent == self._folder:
+            self._file, self._read_by = RecordFile(Path(kept)), now + _READING_SECONDS
+        earlier = self._file.earlier() if self._file is not None and self._read_by else None
+        if earlier is None and now < self._read_by:
+            return
+        if earlier is None:
+            self._file = RecordFile(new_path(self._folder, self._agent.job, self.name, time.time()))
+        self._is_open, self._read_by = True, 0.0
         self._save_path()
-        for encoded in self._file.earlier() if is_kept else ():
+        for encoded in earlier or ():
             line = _decoded(encoded)
             if isinstance(line, Header):
                 self._writer = self._writer or line.host
@@ -300,7 +307,10 @@ class Recorder:
         replica = self._agent.replica
         if replica is None or not replica.is_leader or not self._is_open:
             return False
-        return all(pulse.has <= self._history.last for pulse in self._narrator.fresh(now).values())
+        pulses, voters = self._narrator.fresh(now), self._agent.members.voters if self._agent.members else ()
+        # A new host may be elected before any pulse has told it what the others have.
+        self._has_heard_voters |= 2 * sum(host in pulses for host in voters) > len(voters)
+        return self._has_heard_voters and all(pulse.has <= self._history.last for pulse in pulses.values())
 
     def _narrate(self, *, sums: bool) -> None:
         """Looks for events of the network or, once a second, sums the pulses."""
@@ -382,8 +392,16 @@ class Recorder:
         """Returns the monitor's status with the hosts' names, and with `healed` for each slow NIC."""
         slow, causes = (with_names(monitor.get(key, ()), self.names) for key in ("slow", "causes"))
         for nic in slow:
-            nic["healed"] = self._narrator.network.is_healed(nic["host_name"], nic["nic"])
+            is_avoided = nic.get("avoidable", True) and bool(self.findings().published)
+            nic["healed"] = is_avoided and self._narrator.network.is_healed(nic["host_name"], nic["nic"])
         return monitor | {"slow": slow, "causes": causes}
+
+    def _problem(self) -> str:
+        if self._has_failed:
+            return "the recorder has failed; the agent's log says why"
+        if self._file is None:
+            return ""
+        return f"{self._file.path} does not answer" if self._file.hangs else self._file.problem
 
     def describe(self) -> dict[str, Any]:
         """Returns its part of the agent's status."""
@@ -395,7 +413,7 @@ class Recorder:
             "host_name": self._own_name,
             "host_names": {host: self.name_of(host) for host in (self._agent.host, *self._addresses)},
             "record": None if file is None else str(file.path),
-            "record_problem": "" if file is None else file.problem,
+            "record_problem": self._problem(),
             "hosts": msgspec.to_builtins(self._narrator.hosts),
             "events": msgspec.to_builtins(list(self._narrator.recent)),
             "event_counts": dict(self._narrator.counts),
