@@ -230,7 +230,7 @@ $(VENV)/.finetune: $(VENV)/.demo
 
 $(VENV)/.dev: $(VENV)/.demo
 	@echo "installing the test and lint tools"
-	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)dev]')
+	@$(call pip_install,--no-build-isolation -e '.[torch$(comma)bench$(comma)testbed$(comma)finetune$(comma)torchft$(comma)dev]')
 	@touch $@
 
 $(WHEEL_VENV)/.made: constraints.txt

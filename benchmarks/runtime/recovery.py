@@ -2,7 +2,8 @@
 
 The parent is the job's coordinator: it kills a rank amid all-reduces of 4 KB, sees its end, and sends the survivors the
 new members. The victims include rank 0. A replacement joins before the next death. A survivor on gloo may
-learn of the death only by its timeout, so gloo gets fewer deaths.
+learn of the death only by its timeout, so gloo gets fewer deaths. The timed ranks are on one host, where Theseus uses
+shared memory and gloo TCP. A join has the same timeout as a call.
 """
 
 from __future__ import annotations
@@ -79,8 +80,10 @@ def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if a rank of Theseus has failed."""
     made = parser(__doc__)
     made.add_argument("--interface", choices=("reconfigure", "torchft"), help="the first if this torch has it")
+    made.add_argument("--no-agents", action="store_true", help="without healing, and so without the job log")
     given = made.parse_args()
-    os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1", THESEUS_AGENT="off")
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1", THESEUS_AGENT="off" if given.no_agents else "on")
+    os.environ.update(THESEUS_JOB_ID=f"recovery-{os.getpid()}", THESEUS_RECORD_DIR="off")
     interface = chosen_interface(given.interface)
     from benchmarks.runtime.recovery_ranks import TIMEOUT, Failed, Job
 

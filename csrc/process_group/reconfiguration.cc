@@ -61,11 +61,14 @@ Result<UniqueId> id_served_by(const UniqueId& member, std::string_view label) {
 Result<bool> has_ended(const UniqueId& member) {
   const Result<IdContent> content = decode_unique_id(member);
   if (!content.ok()) return content.status();
+  // Only the control address counts: a firewall may refuse connections on a rail.
+  const std::vector<Address> control(content->addresses.begin(),
+                                     content->addresses.begin() + (content->addresses.empty() ? 0 : 1));
   Hello hello;
   hello.communicator = random_id();
   hello.purpose = Purpose::Rendezvous;
   for (int knock = 0; knock < kRefusalsOfEndedProcess; ++knock) {
-    const Result<Socket> socket = ProcessServer::connect(content->addresses, hello, Deadline::after(kKnockSeconds));
+    const Result<Socket> socket = ProcessServer::connect(control, hello, Deadline::after(kKnockSeconds));
     if (socket.ok() || socket.status().message().find(std::strerror(ECONNREFUSED)) == std::string::npos) return false;
   }
   return true;

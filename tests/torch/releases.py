@@ -100,10 +100,11 @@ def cells_of(adapter, programs):
     if not agree:
         failures.append(f"{PROGRAMS}, exit status {done.returncode}: {done.stdout}")
     if hasattr(importlib.import_module("torch.distributed"), "_reconfigure"):
-        command = [sys.executable, HERE / "deaths.py", "gloo" if adapter == "compiled" else "theseus"]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-        if done.returncode != 0:
-            failures.append(f"reconfigure: {done.stderr}")
+        for backend in ("theseus", "gloo") if adapter == "compiled" else ("theseus",):
+            command = [sys.executable, HERE / "deaths.py", backend]
+            done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+            if done.returncode != 0:
+                failures.append(f"reconfigure on {backend}: {done.stderr}")
     return {**cells, PROGRAMS: f"{programs} {OK}" if agree else "FAILED"}, failures
 
 

@@ -250,6 +250,8 @@ class ProcessGroupTheseus(compat.PrivateGroupMethods, _ProcessGroup):  # type: i
             leave=self._group.abort,
             aborted=lambda: self._aborts != aborts,
         )
+        if self._aborts != aborts:  # that abort may have reached only the old group
+            self._group.abort()
         done = self.endCoalescing()  # an empty batch ends at once
         self._sequence = 0
         return done

@@ -35,7 +35,7 @@ def new_handle(store: object, label: str) -> str:
     return _PREFIX + base64.b64encode(member.rstrip(b"\0")).decode()
 
 
-def _member_of(handle: str) -> bytes:
+def _member_of(place: int, handle: str) -> bytes:
     try:
         if not handle.startswith(_PREFIX):
             raise ValueError("it has another prefix")
@@ -43,7 +43,7 @@ def _member_of(handle: str) -> bytes:
         _core.id_served_by(member, "")
     except ValueError:  # InvalidArgument is one
         raise InvalidArgument(
-            f"reconfigure: {handle[:40]!r} is not a handle of this version of Theseus; all members need the same "
+            f"reconfigure: entry {place} is not a handle of this version of Theseus; all members need the same "
             "backend, and under --replace-gloo the same view of GPUs"
         ) from None
     return member
@@ -68,7 +68,7 @@ def rejoin(
     `aborted` has returned true.
     """
     order = sorted(handles) if isinstance(handles, set) else list(handles)
-    members = [_member_of(handle) for handle in order]
+    members = [_member_of(place, handle) for place, handle in enumerate(order)]
     if len(set(members)) < len(members):
         raise InvalidArgument("reconfigure: a handle appears twice")
     if own not in order:

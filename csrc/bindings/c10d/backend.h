@@ -276,6 +276,7 @@ class Backend final : public c10d::Backend {
       const std::lock_guard lock(members_mutex_);
       members_.swap(other);
     }
+    if (aborts_ != aborts) members()->group->abort();  // that abort may have reached only the old group
     return c10::make_intrusive<Work>(rank_, OpType::UNKNOWN, nullptr, Tensors(), Tensors(), false, 0);
   }
 

@@ -57,7 +57,8 @@ def test_a_host_that_returns_does_not_meet_its_old_raft_group() -> None:
     first = group("abc", 1)
     again = first.without("b").with_address("b", address("b"))
     assert again.rows == first.rows and again.group_secret != first.group_secret
-    assert first.merge(group("abc", 2)).group_secret == first.group_secret
+    reordered_twice = first.merge(group("bac", 2)).merge(group("abc", 3))
+    assert reordered_twice.rows == first.rows and reordered_twice.group_secret != first.group_secret
 
 
 def test_only_a_local_rank_brings_a_host_back() -> None:

@@ -113,7 +113,7 @@ class HealingMonitor:
         published, members = self._publisher.published, self._agent.members
         if members is not None and members.made != self._job_made:  # another job of the same name, or a merge of two
             self._memory, self._job_made = None, members.made
-        if HEALTH in published.defined:
+        if self._agent.log.log_id and HEALTH in published.defined:  # between two logs, it is still the old one's
             slow = self._directive.slow if self._directive.window or self._memory is None else self._memory.slow
             self._memory = Memory(published.slow_nics, published.capacity, slow) if published.slow_nics else None
 

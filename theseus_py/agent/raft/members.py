@@ -197,11 +197,14 @@ class Members:
     def group_secret(self) -> bytes:
         """The secret of the Raft group. It depends on the rows, so agents that count other voters never connect.
 
-        It depends on the lives too, or a host that comes back would bring the journal of the group that it has left.
+        It never recurs after hosts have left or changed places. Otherwise an agent that missed the groups in between
+        would bring its old journal to agents that have begun again.
         """
         packer = self._head()
         for host, life in self.lives:
             packer.text(host).u32(life)
+        if self.succeeded:
+            packer.u64(self.succeeded)
         return hashlib.sha256(packer.take()).digest()
 
     @cached_property
