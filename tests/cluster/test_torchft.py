@@ -17,7 +17,9 @@ def test_all_replicas_end_with_equal_weights(tmp_path, monkeypatch):
     monkeypatch.delenv("THESEUS_AGENT")
     save_tiny_model(tmp_path / "model")
     options = ["--model", tmp_path / "model", "--output", tmp_path, "--rate", "30mbit", "--steps", "30"]
-    done = subprocess.run([sys.executable, EXAMPLE / "run.py", *options], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, EXAMPLE / "launch.py", *options], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "all 4 replicas have equal weights" in done.stdout and "replicas 3 loss" in done.stdout
     assert (tmp_path / "report.html").exists()

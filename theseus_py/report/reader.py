@@ -281,23 +281,27 @@ def _why_absurd(line: AnyLine, latest: float) -> str:
         return "its time is not in Unix seconds"
     if abs(line.time - latest) > _YEAR:
         return "its time is over a year away from the others"
-    numbers: list[float] = []
     if isinstance(line, Sample):
         if not 1e-6 <= line.seconds <= min(_YEAR, line.time):
             return "its seconds are out of range"
         if 0 < (line.steps or 0) < 1e-9 or 0 < line.host_bytes < 1e-9:
             return "a number is too small"
-        numbers = [line.steps or 0, line.waiting, line.host_bytes]
-        for rank, _, seconds in line.waited_for:
-            numbers += (rank, seconds)
-    elif isinstance(line, Event):
-        if not 0 <= (line.health or 0) <= 1:
-            return "its health is not between 0 and 1"
-        numbers = [line.speed or 0, line.rank or 0]
-    elif isinstance(line, Hosts):
-        if len({host.name for host in line.hosts}) < len(line.hosts):
-            return "two of its hosts have the same name"
-        numbers = [each for host in line.hosts for each in (host.ranks, *(nic.speed for nic in host.nics))]
-    elif isinstance(line, Schedules):
-        numbers = [each for row in line.schedules for each in (row.ranks, row.from_bytes, row.to_bytes // 4)]
+    if isinstance(line, Event) and not 0 <= (line.health or 0) <= 1:
+        return "its health is not between 0 and 1"
+    if isinstance(line, Hosts) and len({host.name for host in line.hosts}) < len(line.hosts):
+        return "two of its hosts have the same name"
+    numbers = _numbers_of(line)
     return "a number is negative or too large" if numbers and (min(numbers) < 0 or max(numbers) > _LARGEST) else ""
+
+
+def _numbers_of(line: AnyLine) -> list[float]:
+    if isinstance(line, Sample):
+        waits = (each for rank, _, seconds in line.waited_for for each in (rank, seconds))
+        return [line.steps or 0, line.waiting, line.host_bytes, *waits]
+    if isinstance(line, Event):
+        return [line.speed or 0, line.rank or 0]
+    if isinstance(line, Hosts):
+        return [each for host in line.hosts for each in (host.ranks, *(nic.speed for nic in host.nics))]
+    if isinstance(line, Schedules):
+        return [each for row in line.schedules for each in (row.ranks, row.from_bytes, row.to_bytes // 4)]
+    return []

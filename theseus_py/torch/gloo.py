@@ -86,6 +86,13 @@ def kept() -> Iterator[None]:
         _keep.reset(token)
 
 
+def _say_why_not_replaced(asked: object, backends: dict[str, str], rank: int) -> None:
+    if GLOO in backends.values():
+        say_once(_OTHER_DEVICES, rank)
+    elif groups.NAME not in backends.values() and not any("nccl" in each for each in backends.values()):
+        say_once(f"the backend '{asked}' is not gloo, so it is not replaced", rank)
+
+
 def replacement(arguments: dict[str, Any], rank: int) -> str | None:
     """Return the backends with ours for CPU tensors, where gloo would take those and is to be replaced.
 
@@ -99,10 +106,7 @@ def replacement(arguments: dict[str, Any], rank: int) -> str | None:
     asked, bound = arguments["backend"], arguments.get("device_id") is not None
     backends = compat.backends_by_device(asked)
     if backends.get("cpu") != GLOO:
-        if GLOO in backends.values():
-            say_once(_OTHER_DEVICES, rank)
-        elif groups.NAME not in backends.values() and not any("nccl" in each for each in backends.values()):
-            say_once(f"the backend '{asked}' is not gloo, so it is not replaced", rank)
+        _say_why_not_replaced(asked, backends, rank)
         return None
     if clashing := [name for name in backends.values() if compat.shares_our_type(name)]:
         say_once(f"groups that also use {clashing[0]} stay on gloo: torch cannot put Theseus beside it", rank)

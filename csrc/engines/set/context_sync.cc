@@ -5,6 +5,7 @@
 
 #include "base/env.h"
 #include "base/notice.h"
+#include "hot_swap/succession.h"
 
 namespace theseus {
 namespace {
@@ -41,7 +42,9 @@ Result<bool> ContextSync::arrive(uint64_t position, uint64_t id) {
     THESEUS_TRY(parts_.control.check_alive());
     parts_.state.calls().begin_wait(wait.since_ns);
     parts_.state.calls().show_wait({WaitKind::Call, static_cast<uint32_t>(id), wait.since_ns, wait.since_ns});
-    const auto gone = parts_.departed.blocks_agreement(wait, adaptation_->neighbours());
+    // A job that replaces its communicators would only lose time by waiting for the last votes of a dead rank.
+    auto gone = has_lineages() ? parts_.departed.first_abnormal() : std::nullopt;
+    if (!gone.has_value()) gone = parts_.departed.blocks_agreement(wait, adaptation_->neighbours());
     if (gone.has_value()) return parts_.control.stop_for(*gone);
     return parts_.waiter.check_timeout(now_ns() - wait.since_ns, "agreement");
   });
