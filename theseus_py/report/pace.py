@@ -54,7 +54,9 @@ class Pace:
             self.whole_begin[last] = self.begin[first]
         self._knots = np.column_stack((self.begin, self.end)).ravel()
         self._steps = _running(self.steps)
-        self._active = _running(self.seconds * ((self.steps > 0) | (self.waiting > 0) | (self.host_bytes > 0)))
+        is_active = (self.steps > 0) | (self.waiting > 0) | (self.host_bytes > 0)
+        is_active[last[-1] + 1 if len(last) else 0 :] = False  # a hang at the end says nothing about the pace
+        self._active = _running(self.seconds * is_active)
 
     def steps_between(self, begin: float, end: float) -> float:
         """Returns the steps done in this time."""

@@ -88,9 +88,9 @@ def _figures(summary: Summary) -> Html:
     if usual is not None and pace.counts_steps:
         step = (words.duration(usual.seconds), f"over {pace.steps.sum():,.0f} steps")
     urgent = sum(repair.urgent for repair in summary.repairs)
-    slow = sum(period.end - period.begin for period in summary.periods)
+    slow = sum(span.end - span.begin for period in summary.periods for span in period.spans)
     share = f"{words.percent(slow / summary.seconds)} of the run" if slow else "none was found"
-    recovered = len(summary.by_nic) - urgent
+    recovered = sum(faults[-1].restored for faults in summary.by_nic.values())
     label = join(["Time saved, ", tag("a", "an estimate", href="#method")])
     return tag(
         "div.figures",

@@ -16,7 +16,7 @@ size_t parts_needed(size_t total, size_t part) { return (total + part - 1) / par
 // Ranks that list the same NICs get them from NCCL by distance, which on common machines follows the order of both.
 NicId slowest_nic_of(const Topology& topology, const NicHealth& health, const std::vector<int>& host, size_t place) {
   const auto shares = [&](int rank) { return nic_of(topology, rank, 0) == nic_of(topology, host[place], 0); };
-  const auto sharers = static_cast<size_t>(std::ranges::count_if(host, shares));
+  const auto sharers = std::max<size_t>(1, static_cast<size_t>(std::ranges::count_if(host, shares)));
   const auto turn = static_cast<size_t>(std::ranges::count_if(std::span(host).first(place), shares));
   const auto rails = static_cast<size_t>(topology.rails);
   const size_t first = turn * rails / sharers, end = std::max(first + 1, (turn + 1) * rails / sharers);

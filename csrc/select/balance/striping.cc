@@ -48,7 +48,7 @@ RailTurns::RailTurns(std::span<const uint64_t> weights, size_t ways, size_t way)
   for (size_t rail = 0; rail < weights.size(); ++rail) room.push_back(weights[rail] * ways - kept_on(rail));
   shares_ = apportion(load - kept_on(way), room);
   shares_[way] += load == 0 ? 1 : kept_on(way);
-  total_ = std::accumulate(shares_.begin(), shares_.end(), int64_t{0});
+  total_ = static_cast<int64_t>(std::accumulate(shares_.begin(), shares_.end(), uint64_t{0}));
 }
 
 // Smooth weighted round robin.

@@ -22,8 +22,8 @@ first_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
 ranks=1
 [[ -z ${SLURM_GPUS_ON_NODE:-} ]] || ranks=gpu # one for each GPU that the step sees
 
-# Slurm kills what a step leaves behind, so give the agents time to finish the record.
-linger='"$@"; status=$?; sleep 3; exit $status'
+# Slurm kills what a step leaves behind, so give the agents time to finish the record, also after SIGTERM.
+linger='trap : TERM; "$@"; status=$?; sleep 3; exit $status'
 # Since Slurm 22.05, srun does not inherit the job's CPUs for each task.
 srun --kill-on-bad-exit ${SLURM_CPUS_PER_TASK:+--cpus-per-task="$SLURM_CPUS_PER_TASK"} sh -c "$linger" sh \
   theseus run --replace-gloo -- torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$ranks" \

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from process.agents import eventually
 from unit.report.records import opening, whole, write
 
 from theseus_py.cli import main
@@ -95,3 +96,11 @@ def test_a_port_in_use_is_named(tmp_path: Path) -> None:
     file = write(tmp_path / "job.jsonl", opening())
     with Server(file, "127.0.0.1", 0, 1.0) as first, pytest.raises(ValueError, match=r"--port.*in use"):
         Server(file, "127.0.0.1", first.server_address[1], 1.0)
+
+
+def test_the_server_goes_on_to_the_next_run_of_the_job(tmp_path: Path) -> None:
+    os.utime(first := write(tmp_path / "first.jsonl", whole(nic="before")), (1, 1))
+    with Server(first, "127.0.0.1", 0, 1.0) as server:
+        assert b"NIC before" in server.page()
+        write(tmp_path / "second.jsonl", whole(nic="after"))
+        eventually(lambda: b"NIC after" in server.page(), "the page shows the second run")

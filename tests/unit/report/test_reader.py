@@ -95,7 +95,7 @@ def test_a_bad_line_is_left_out_and_named(file: Path, line: str, reason: str) ->
         (b"", b'{"kind":"header","time":1790000099,"version":1,"job":"x","host":"a"}\n', "another record, of job 'x'"),
         (b"step 1: loss 2.3\n", b"", "not the record of a job"),
         (b'{"kind":"end","time":1790000000}\n', b"", "not the record of a job"),
-        (gzip.compress(b"{}"), b"", "gzip"),
+        (gzip.compress(b"{}", mtime=0), b"", "gzip"),
     ],
 )
 def test_other_files_are_refused_each_time(file: Path, before: bytes, after: bytes, message: str) -> None:

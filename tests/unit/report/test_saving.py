@@ -37,6 +37,7 @@ CASES: dict[str, tuple[list[AnyLine], float, float]] = {
     "its host leaves": ([*BEFORE, *slow(10, 0.2), LEAVES, *samples(10, 900)], 10, 4),
     "its host comes back": ([*BEFORE, *slow(10, 0.2), LEAVES, RETURNS, *samples(10, 70)], 40, 10),
     "healing loses: 8 steps in 20 s": ([*BEFORE, *slow(10, 0.2), *samples(10, 30, 0.4)], -4, -10),
+    "a hang at the end": ([*BEFORE, *slow(10, 0.2), *samples(10, 30), Sample(BEGIN + 80, 50.0, 0.0, 50.0)], 20, 5),
     "not healed": ([*BEFORE, slow(10, 0.2)[0], *samples(10, 30)], 0, 0),
     "nothing slow": (BEFORE, 0, 0),
 }

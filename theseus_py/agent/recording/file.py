@@ -48,8 +48,8 @@ def prune(folder: Path, now: float) -> None:
         if age > _IN_USE_SECONDS and (age > KEPT_DAYS * 86400 or count > KEPT_FILES or total > KEPT_BYTES):
             with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
                 with open(path, "rb") as file:
-                    job = msgspec.json.decode(file.readline(1 << 16), type=Header).job
-                if os.path.basename(path).startswith(f"{plain_name(job)}-"):  # else someone has renamed it
+                    job = msgspec.json.decode(file.readline(1 << 16), type=Header).job if size else None
+                if job is None or os.path.basename(path).startswith(f"{plain_name(job)}-"):  # else someone has renamed it
                     os.unlink(path)
 
 

@@ -163,7 +163,7 @@ class Recorder:
         members = self._agent.members
         if members is None or members is self._members:
             return
-        self._members, self._pulses = members, 0
+        self._members, self._pulses, self._has_heard_voters = members, 0, False
         self._addresses = {host: Address.parse(address).addresses[0] for host, address in members.rows}
         self._sent.clear()
         self._save_path()
@@ -186,6 +186,8 @@ class Recorder:
         if earlier is None and now < self._read_by:
             return
         if earlier is None:
+            if self._file is not None:
+                self._file.finish()
             self._file = RecordFile(new_path(self._folder, self._agent.job, self.name, time.time()))
         self._is_open, self._read_by = True, 0.0
         self._save_path()
