@@ -36,7 +36,7 @@ def new_path(folder: Path, job: str, host: str, now: float) -> Path:
 
 
 def prune(folder: Path, now: float) -> None:
-    """Removes records that are too old, then the oldest of too many. Other files and those in use stay."""
+    """Removes records that are too old, then the oldest of too many. Other files, renamed ones and those in use stay."""
     found = []
     for entry in os.scandir(folder):
         with contextlib.suppress(OSError):  # the agents of other hosts prune too
@@ -49,7 +49,7 @@ def prune(folder: Path, now: float) -> None:
             with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
                 with open(path, "rb") as file:
                     job = msgspec.json.decode(file.readline(1 << 16), type=Header).job if size else None
-                if job is None or os.path.basename(path).startswith(f"{plain_name(job)}-"):  # else someone has renamed it
+                if job is None or os.path.basename(path).startswith(f"{plain_name(job)}-"):
                     os.unlink(path)
 
 
