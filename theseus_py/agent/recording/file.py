@@ -36,7 +36,7 @@ def new_path(folder: Path, job: str, host: str, now: float) -> Path:
 
 
 def prune(folder: Path, now: float) -> None:
-    """Removes records that are too old, then the oldest of too many. Other files, renamed ones and those in use stay."""
+    """Removes records that are too old, then the oldest of too many. Others, renamed ones and those in use stay."""
     found = []
     for entry in os.scandir(folder):
         with contextlib.suppress(OSError):  # the agents of other hosts prune too
