@@ -130,7 +130,7 @@ TEST(KernelText, IsStraightCodeOfOneLengthForAnyRing) {
     return std::ranges::count(text, '<');
   };
   EXPECT_EQ(steps_of_ring(4), steps_of_ring(32));
-  const FlatProgram wide = fused(sliced_plan("direct", Collective::AllReduce, 12), 0);
+  const FlatProgram wide = fused(sliced_plan("direct", Collective::AllReduce, 40), 0);
   EXPECT_EQ(specialisation_of(wide, {.regular = true}), specialisation_of(wide, {}));
 }
 

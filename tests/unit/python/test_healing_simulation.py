@@ -139,7 +139,8 @@ class Job:
     def change_leader(self, *, is_restarted: bool) -> None:
         """The new leader has the published map, and the last directive unless its agent has just restarted."""
         slow_nics = {nic_id(nic): left for nic, left in self.planned.items()}
-        published: Any = types.SimpleNamespace(slow_nics=slow_nics, capacity=self.leader.monitor.usual, healing=1)
+        usual = self.leader.monitor.usual
+        published: Any = types.SimpleNamespace(slow_nics=slow_nics, capacity=usual, healing=1, defined={"nic_health"})
         last = self.leader.directive
         self.leader = Leader(self._names, published, last.session + 1000, Directive() if is_restarted else last)
         self.trace.append((round(self.now, 2), f"new leader, restarted {is_restarted}"))

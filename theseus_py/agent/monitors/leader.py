@@ -145,7 +145,7 @@ class Leader:
         if self.monitor is None or self.layout is None:
             health, usual = self._published.slow_nics, self._published.capacity or self._memory.capacity
             named = self._last.slow
-            if HEALTH not in self._published.defined:  # else this log knows better
+            if not health and HEALTH not in self._published.defined:  # else this log knows better
                 health, named = self._memory.health, self._memory.slow
         else:
             health = {self.layout.nic(nic).id: left for nic, left in self.monitor.marked.items()}
