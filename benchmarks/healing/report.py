@@ -90,17 +90,17 @@ def _await_end(folder: Path) -> None:
 
 
 def estimates(settings: tuple[Setting, ...], folder: Path) -> tuple[list[Result], list[dict[str, object]]]:
-    """Two healed jobs run at a time, beside their twins without healing. Raises as `seconds_from_the_cap` does."""
-    with ThreadPoolExecutor(len(settings)) as twins, ThreadPoolExecutor(2) as jobs:
+    """Two healed jobs run at a time, beside the baselines without healing. Raises as `seconds_from_the_cap` does."""
+    with ThreadPoolExecutor(len(settings)) as baselines, ThreadPoolExecutor(2) as jobs:
         runs = []
         for number, setting in enumerate(settings):
-            twin = twins.submit(seconds_from_the_cap, setting, _WITHOUT_HEALING)
+            baseline = baselines.submit(seconds_from_the_cap, setting, _WITHOUT_HEALING)
             records = folder / f"setting{number}"
             environment = {"THESEUS_AGENT": agent_command(), "THESEUS_RECORD_DIR": str(records)}
-            runs.append((setting, jobs.submit(seconds_from_the_cap, setting, environment), twin, records))
+            runs.append((setting, jobs.submit(seconds_from_the_cap, setting, environment), baseline, records))
     results, details = [], []
-    for setting, job, twin, records in runs:
-        healed, without = job.result(), twin.result()
+    for setting, job, baseline, records in runs:
+        healed, without = job.result(), baseline.result()
         summary = Summary(read(newest_record(records)))
         saving, found = summary.saving, ", ".join(f"{fault.health or 0:.2f}" for fault in summary.faults)
         print(
