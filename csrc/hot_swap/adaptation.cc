@@ -25,8 +25,7 @@ constexpr double kAheadSeconds = 0.05;
 constexpr double kLongestRequest = 0.12;
 // The state machine leaves at most kMaxUndone decisions waiting; the rest is for rejected candidates.
 constexpr size_t kMaxCandidates = kMaxUndone + 16;
-constexpr auto kSocketPoll = std::chrono::milliseconds(20);
-constexpr auto kMailboxPoll = std::chrono::microseconds(200);
+constexpr uint64_t kMailboxPollNs = 200'000;
 constexpr uint64_t kSpinNs = 100'000;
 constexpr uint64_t kWakePeriodNs = 1'000'000;
 constexpr uint64_t kPauseNs = 20'000'000;
@@ -41,6 +40,9 @@ void await_first_preparation() {
   Worker::preparer().post([prepared] { prepared->set_value(); });
   (void)done.wait_for(kLongestFirstPreparation);
 }
+
+// An agreement that lasts long lacks processors, and frequent polls and wake-ups by all ranks would take more of them.
+uint64_t backed_off(uint64_t least_ns, uint64_t waited_ns) { return std::clamp(waited_ns / 4, least_ns, kPauseNs); }
 
 uint64_t wall_clock_us() {
   return static_cast<uint64_t>(
@@ -59,19 +61,20 @@ Adaptation::Adaptation(const CommId& communicator, int rank, const std::vector<P
 Adaptation::~Adaptation() { close(); }
 
 void Adaptation::close() {
+  note_end_of(communicator_);
   if (membership_ != nullptr) membership_->stop();
   if (links_ != nullptr) links_->close();
 }
 
 Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator, int rank,
                                                       const std::vector<Peer>& peers, const Topology& topology,
-                                                      PortSource* host_ports, PlanCheck fits) {
+                                                      PortSource* host_ports, PlanCheck fits, bool is_successor) {
   std::shared_ptr<Adaptation> own(new Adaptation(communicator, rank, peers, topology, std::move(fits)));
   own->machine_ = std::make_unique<Agreement>(rank, topology.host_of_rank, *own);
   JobLog::instance().start();
   JobLog::instance().listen(own);
   own->schedules_->learn();
-  if (has_lineages()) await_first_preparation();
+  if (is_successor && summary_of(topology).hosts > 1) await_first_preparation();
   // A peer's first message may arrive before open() returns. Its handler waits for this lock.
   const std::lock_guard lock(own->mutex_);
   Result<std::unique_ptr<AgreementLinks>> links =
@@ -164,7 +167,7 @@ void Adaptation::poll() {
 void Adaptation::wake_peers() {
   // Repeated for as long as a rank waits: the answer of a woken rank may require another answer from it.
   const uint64_t now = now_ns();
-  if (now - woken_ns_ < kWakePeriodNs) return;
+  if (now - woken_ns_ < backed_off(kWakePeriodNs, begun_ns_ == 0 ? 0 : now - begun_ns_)) return;
   woken_ns_ = now;
   for (const int peer : mailboxes_.peers()) links_->send(peer, AgreementLinks::Kind::Wake, {});
 }
@@ -225,7 +228,7 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
       continue;
     }
     if (by_mail) wake_peers();
-    decided_.wait_for(lock, by_mail ? kMailboxPoll : kSocketPoll);
+    decided_.wait_for(lock, std::chrono::nanoseconds(by_mail ? backed_off(kMailboxPollNs, now - since) : kPauseNs));
     if (now - paused < kPauseNs) continue;
     paused = now;
     lock.unlock();

@@ -37,9 +37,11 @@ struct Arrival {
 
 class Adaptation final : public Holdings, public JobLogListener, public std::enable_shared_from_this<Adaptation> {
  public:
-  // `host_ports`: the communicator's shared-memory ports if all ranks are on one host, else null.
+  // `host_ports`: the communicator's shared-memory ports if all ranks are on one host, else null. `is_successor`: it
+  // may replace another, whose schedules it then prepares first.
   static Result<std::shared_ptr<Adaptation>> start(const CommId& communicator, int rank, const std::vector<Peer>& peers,
-                                                   const Topology& topology, PortSource* host_ports, PlanCheck fits);
+                                                   const Topology& topology, PortSource* host_ports, PlanCheck fits,
+                                                   bool is_successor);
   ~Adaptation() override;
 
   // --- Under the communicator's lock.

@@ -16,8 +16,9 @@ namespace {
 
 struct Lineages {
   struct Newest {
-    std::vector<std::string> hosts;
+    Generation generation;
     uint64_t since_ns = 0;
+    bool has_ended = false;
   };
   std::atomic<bool> expected{false};
   std::mutex mutex;  // guards what follows
@@ -30,31 +31,61 @@ Lineages& lineages() {
   return per_process([] { return new Lineages; });
 }
 
+// Needs the mutex.
+void succeed(Lineages::Newest& newest, Generation successor) {
+  Lineages& all = lineages();
+  const Generation& before = newest.generation;
+  if (successor.hosts.empty()) {
+    if (before.hosts.empty()) return;
+    successor.hosts = {before.hosts[static_cast<size_t>(before.rank)]};
+  }
+  all.untold |= newest.since_ns != 0;
+  all.dismissed.insert(before.hosts.begin(), before.hosts.end());
+  for (const std::string& host : successor.hosts) all.dismissed.erase(host);
+  const std::chrono::nanoseconds now = std::chrono::system_clock::now().time_since_epoch();
+  newest = {std::move(successor), static_cast<uint64_t>(now.count())};
+}
+
 }  // namespace
 
 void expect_successors() { lineages().expected = true; }
 
 bool has_lineages() { return lineages().expected; }
 
-void note_successor(const std::string& lineage, std::vector<std::string> hosts) {
+void note_successor(const std::string& lineage, Generation successor) {
+  {
+    const std::lock_guard lock(lineages().mutex);
+    succeed(lineages().newest[lineage], std::move(successor));
+  }
+  tell_agent_of_successions();
+}
+
+void note_shrink(Generation parent, Generation child) {
   {
     Lineages& all = lineages();
     const std::lock_guard lock(all.mutex);
-    Lineages::Newest& newest = all.newest[lineage];
-    all.untold |= newest.since_ns != 0;
-    all.dismissed.insert(newest.hosts.begin(), newest.hosts.end());
-    for (const std::string& host : hosts) all.dismissed.erase(host);
-    const std::chrono::nanoseconds now = std::chrono::system_clock::now().time_since_epoch();
-    newest = {std::move(hosts), static_cast<uint64_t>(now.count())};
+    const auto found = std::ranges::find_if(
+        all.newest, [&](const auto& each) { return each.second.generation.communicator == parent.communicator; });
+    Lineages::Newest& newest = found != all.newest.end() ? found->second : all.newest[parent.communicator.to_string()];
+    succeed(newest, std::move(parent));
+    succeed(newest, std::move(child));
   }
   tell_agent_of_successions();
+}
+
+void note_end_of(const CommId& communicator) {
+  const std::lock_guard lock(lineages().mutex);
+  for (auto& [lineage, newest] : lineages().newest) {
+    if (newest.generation.communicator == communicator) newest.has_ended = true;
+  }
 }
 
 uint64_t time_of_succession(const std::vector<std::string>& hosts) {
   const std::lock_guard lock(lineages().mutex);
   uint64_t time = 0;
   for (const auto& [lineage, newest] : lineages().newest) {
-    if (newest.hosts == hosts) time = std::max(time, newest.since_ns);
+    if (!newest.has_ended && newest.generation.hosts.size() > hosts.size()) return 0;
+    if (newest.generation.hosts == hosts) time = std::max(time, newest.since_ns);
   }
   return time;
 }

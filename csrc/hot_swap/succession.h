@@ -1,4 +1,5 @@
-// Communicators that replace each other, as those of a reconfigured process group do. They form a lineage.
+// Communicators that replace each other, by a reconfiguration of their process group or by a shrink. They form a
+// lineage.
 //
 // A host that the newest communicator of a lineage lacks is dismissed from the job's member list
 // (theseus_py/agent/raft/members.py), so that the agents keep their quorum. If it still has ranks in another
@@ -9,16 +10,27 @@
 #include <string>
 #include <vector>
 
+#include "base/ids.h"
+
 namespace theseus {
 
-// Call it before a communicator of a lineage is made.
+struct Generation {
+  CommId communicator;
+  std::vector<std::string> hosts;  // identities, by rank; empty if it has one rank
+  int rank = 0;                    // this process's
+};
+
+// Call it before a communicator of a named lineage is made.
 void expect_successors();
 // Whether this process has made, or is making, such a communicator.
 bool has_lineages();
 
-// `hosts`: the identities of the new communicator's hosts, by rank.
-void note_successor(const std::string& lineage, std::vector<std::string> hosts);
-// When a lineage got its newest communicator, if that has these hosts; else 0. Wall clock, in ns.
+void note_successor(const std::string& lineage, Generation successor);
+// The child continues its parent's lineage, which begins now if there is none.
+void note_shrink(Generation parent, Generation child);
+void note_end_of(const CommId& communicator);
+// When a lineage got its newest communicator, if that has these hosts; else 0. Wall clock, in ns. It is also 0 beside a
+// larger communicator of another lineage: a sub-group does not give the order of the job's hosts.
 uint64_t time_of_succession(const std::vector<std::string>& hosts);
 // Tells the agent of successions that came before it had a member list.
 void tell_agent_of_successions();

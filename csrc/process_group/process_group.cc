@@ -7,7 +7,6 @@
 #include "base/os/fork.h"
 #include "base/os/interrupt.h"
 #include "base/os/per_process.h"
-#include "hot_swap/succession.h"
 #include "process_group/buffer_pool.h"
 #include "process_group/checks.h"
 #include "process_group/collectives.h"
@@ -363,12 +362,6 @@ std::vector<std::weak_ptr<ProcessGroup>> all_groups() {
   return registry().groups;
 }
 
-std::vector<std::string> hosts_by_rank(Communicator& communicator) {
-  std::vector<std::string> hosts;
-  for (const Peer& peer : Communicator::Impl::of(communicator).team.peers) hosts.push_back(peer.host);
-  return hosts;
-}
-
 }  // namespace
 
 Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank, const GroupConfig& config) {
@@ -379,11 +372,9 @@ Result<std::shared_ptr<Group>> join_group(const UniqueId& id, int size, int rank
   options.init_timeout = config.init_timeout;
   options.patience = config.patience;
   options.gloo_names = config.gloo_names;
-  if (!config.lineage.empty()) expect_successors();
+  options.lineage = config.lineage;
   const Result<Communicator*> communicator = Communicator::init(id, size, rank, options);
   if (!communicator.ok()) return communicator.status();
-  // A rank that is alone has no peers to learn hosts from, so the hosts that it has lost leave with the next group.
-  if (!config.lineage.empty() && size > 1) note_successor(config.lineage, hosts_by_rank(**communicator));
   const auto end = [on_release = config.on_release](ProcessGroup* group) {
     if (group->inherited()) return;
     const std::function<void()> wait = [group] {

@@ -35,6 +35,8 @@ struct CommConfig {
   // no call's timeout ends take this many seconds, instead of THESEUS_HEARTBEAT_TIMEOUT.
   double patience = 0;
   std::string gloo_names = {};  // GLOO_SOCKET_IFNAME, where that applies (bootstrap/interfaces.h)
+  // Not empty: it replaces this process's last communicator of the same lineage (hot_swap/succession.h). Not inherited.
+  std::string lineage = {};
 };
 
 }  // namespace theseus

@@ -26,6 +26,7 @@ struct Team {
   GpuLibrary library = GpuLibrary::None;
   Status gpu_failure;                 // why there is none although the ranks have GPUs in use
   bool tunes = false;                 // THESEUS_TUNE, with its default for this communicator
+  bool is_replaceable = false;        // it has a CommConfig::lineage
   std::unique_ptr<Links> links;       // null with one rank
   std::unique_ptr<Links> side_links;  // null unless CommConfig::side_links
 

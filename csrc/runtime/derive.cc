@@ -138,8 +138,11 @@ Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, 
                    int generation) {
   std::string label = "shrink " + std::to_string(generation);
   for (const int rank : survivors) label += " " + std::to_string(rank);
-  return join(child, child_id(parent.team, survivors, label), join_deadline(child.config),
-              {parent.control.departures(), survivors});
+  Generation before = generation_of(parent.team);
+  THESEUS_TRY(join(child, child_id(parent.team, survivors, label), join_deadline(child.config),
+                   {parent.control.departures(), survivors}));
+  note_shrink(std::move(before), generation_of(child.team));
+  return {};
 }
 
 Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,

@@ -90,6 +90,9 @@ class Bootstrap {
 
   Status run(const UniqueId& unique_id) {
     THESEUS_TRY(check_not_forked());
+    const std::string& lineage = impl_.config.lineage;
+    if (!lineage.empty()) expect_successors();
+    for (Team& team : impl_.teams) team.is_replaceable = !lineage.empty();
     if (team_.ranks > 1) {
       THESEUS_TRY(exchange_peers(unique_id));
       THESEUS_TRY(impl_.control.connect(deadline_, impl_.next_request));
@@ -98,6 +101,7 @@ class Bootstrap {
     }
     THESEUS_TRY(impl_.engines.start(deadline_));
     if (team_.ranks > 1) JobLevelClient::start();
+    if (!lineage.empty()) note_successor(lineage, generation_of(team_));
     impl_.state.enter(Phase::Ready);
     const std::string& name = impl_.config.name;
     THESEUS_INFO(kLogInit, "communicator %s%s: rank %d of %d is ready", team_.id.to_string().c_str(),
@@ -145,6 +149,12 @@ class Bootstrap {
 };
 
 }  // namespace
+
+Generation generation_of(const Team& team) {
+  Generation generation{team.id, {}, team.rank};
+  for (const Peer& peer : team.peers) generation.hosts.push_back(peer.host);
+  return generation;
+}
 
 Status join(Communicator::Impl& impl, const UniqueId& unique_id, const Deadline& deadline, const ParentRanks& parent) {
   Bootstrap bootstrap(impl, deadline);

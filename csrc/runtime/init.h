@@ -9,10 +9,14 @@
 
 #include "base/clock.h"
 #include "bootstrap/control/departures.h"
+#include "hot_swap/succession.h"
+#include "ranks/team.h"
 #include "runtime/call_queue.h"
 #include "runtime/communicator.h"
 
 namespace theseus {
+
+Generation generation_of(const Team& team);
 
 // The members of a child, as their parent knows them. The rendezvous would wait in vain for one that has left.
 struct ParentRanks {

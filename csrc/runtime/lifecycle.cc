@@ -254,6 +254,7 @@ Communicator* Communicator::new_child(int ranks, int rank, const CommConfig* con
   own.gpu_use = found_gpu ? GpuUse::Named : config_.gpu_use;
   own.host_memory = config_.host_memory;
   own.caller_device = config_.caller_device;
+  own.lineage.clear();
   return new Communicator(ranks, rank, own);
 }
 

@@ -213,7 +213,7 @@ void AgentClient::Impl::try_connect() {
   WireWriter hello;
   hello.number(kVersion).number(static_cast<uint32_t>(getpid())).number(kRankRole).number(nonce).text(job).text(host);
   send(kHello, hello.take(), flow_page.get());
-  if (call_page.valid()) send(kCallPage, "", call_page.get());
+  if (call_page.valid()) send(kCallPage, WireWriter().number(uint32_t{kNews}).take(), call_page.get());
   if (former_log.valid()) send(kFormerLog, WireWriter().text(former_folder).take(), former_log.get());
   if (log.valid()) send(kKeptLog, "", log.get());  // only this thread changes it
   if (!standing.empty()) send(kStanding, standing);

@@ -5,7 +5,6 @@
 
 #include "base/env.h"
 #include "base/notice.h"
-#include "hot_swap/succession.h"
 
 namespace theseus {
 namespace {
@@ -29,8 +28,9 @@ bool all_adapt(const Team& team) {
 Status ContextSync::start(PlanCheck fits) {
   const Team& team = parts_.team;
   if (team.ranks == 1 || !all_adapt(team)) return {};
-  Result<std::shared_ptr<Adaptation>> started = Adaptation::start(
-      team.id, team.rank, team.peers, team.topology, team.on_one_host() ? team.links.get() : nullptr, std::move(fits));
+  Result<std::shared_ptr<Adaptation>> started =
+      Adaptation::start(team.id, team.rank, team.peers, team.topology, team.on_one_host() ? team.links.get() : nullptr,
+                        std::move(fits), team.is_replaceable);
   if (started.ok()) adaptation_ = std::move(*started);
   return started.status();
 }
@@ -42,8 +42,8 @@ Result<bool> ContextSync::arrive(uint64_t position, uint64_t id) {
     THESEUS_TRY(parts_.control.check_alive());
     parts_.state.calls().begin_wait(wait.since_ns);
     parts_.state.calls().show_wait({WaitKind::Call, static_cast<uint32_t>(id), wait.since_ns, wait.since_ns});
-    // A job that replaces its communicators would only lose time by waiting for the last votes of a dead rank.
-    auto gone = has_lineages() ? parts_.departed.first_abnormal() : std::nullopt;
+    // A communicator that gets replaced would only lose time by waiting for the last votes of a dead rank.
+    auto gone = parts_.team.is_replaceable ? parts_.departed.first_abnormal() : std::nullopt;
     if (!gone.has_value()) gone = parts_.departed.blocks_agreement(wait, adaptation_->neighbours());
     if (gone.has_value()) return parts_.control.stop_for(*gone);
     return parts_.waiter.check_timeout(now_ns() - wait.since_ns, "agreement");
