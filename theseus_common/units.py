@@ -1,13 +1,14 @@
-"""Sizes and rates as users write them."""
+"""Sizes, rates and times as users write them."""
 
 from __future__ import annotations
 
 import re
 
-__all__ = ["format_rate", "parse_rate", "parse_size"]
+__all__ = ["format_duration", "format_rate", "format_size", "parse_rate", "parse_size"]
 
 _UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _RATE_UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+_SHORT_TIMES = ((0.9995e-6, 1e9, "ns"), (0.9995e-3, 1e6, "us"), (0.9995, 1e3, "ms"), (59.95, 1.0, "s"))
 
 
 def parse_size(text: str, minimum: int = 0) -> int:
@@ -35,3 +36,25 @@ def format_rate(rate: float) -> str:
         if rate >= factor:
             return f"{rate / factor:g} {unit}bit/s"
     return f"{rate:g} bit/s"
+
+
+def format_size(number: int) -> str:
+    """Returns bytes in powers of 1024: 8 B, 1.5 KB."""
+    for factor, unit in ((1 << 40, "TB"), (1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")):
+        if number >= factor:
+            return f"{number / factor:.4g} {unit}"
+    return f"{number} B"
+
+
+def format_duration(seconds: float) -> str:
+    """Returns three digits up to a minute, and two units above: 3.21 us, 2 min 5 s."""
+    if seconds == 0:
+        return "0 s"
+    for below, factor, unit in _SHORT_TIMES:
+        if seconds < below:
+            return f"{seconds * factor:.3g} {unit}"
+    for small, parts, units in ((1, 60, ("min", "s")), (60, 60, ("h", "min")), (3600, 24, ("d", "h"))):
+        large, rest = divmod(round(seconds / small), parts)
+        if large < {"min": 60, "h": 24, "d": 10_000}[units[0]]:
+            return f"{large} {units[0]}" + (f" {rest} {units[1]}" if rest else "")
+    return f"{seconds / 86400:.3g} d"

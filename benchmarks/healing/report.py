@@ -90,17 +90,13 @@ def _await_end(folder: Path) -> None:
 
 
 def estimates(settings: tuple[Setting, ...], folder: Path) -> tuple[list[Result], list[dict[str, object]]]:
-    """Two healed jobs run at a time, beside the baselines without healing. Raises as `seconds_from_the_cap` does."""
-    with ThreadPoolExecutor(len(settings)) as baselines, ThreadPoolExecutor(2) as jobs:
-        runs = []
-        for number, setting in enumerate(settings):
-            baseline = baselines.submit(seconds_from_the_cap, setting, _WITHOUT_HEALING)
-            records = folder / f"setting{number}"
-            environment = {"THESEUS_AGENT": agent_command(), "THESEUS_RECORD_DIR": str(records)}
-            runs.append((setting, jobs.submit(seconds_from_the_cap, setting, environment), baseline, records))
+    """A job and its baseline begin together, and nothing else runs. Raises as `seconds_from_the_cap` does."""
     results, details = [], []
-    for setting, job, baseline, records in runs:
-        healed, without = job.result(), baseline.result()
+    for number, setting in enumerate(settings):
+        records = folder / f"setting{number}"
+        environment = {"THESEUS_AGENT": agent_command(), "THESEUS_RECORD_DIR": str(records)}
+        with ThreadPoolExecutor(2) as pair:
+            healed, without = pair.map(seconds_from_the_cap, [setting] * 2, [environment, _WITHOUT_HEALING])
         summary = Summary(read(newest_record(records)))
         saving, found = summary.saving, ", ".join(f"{fault.health or 0:.2f}" for fault in summary.faults)
         print(
@@ -146,6 +142,7 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--part", choices=("estimate", "page"), help="run only this part")
     options.add_argument("--keep", type=Path, metavar="DIR", help="copy the records and the page to DIR")
+    options.add_argument("--setting", type=int, choices=range(len(SETTINGS)), help="of the estimate; otherwise all")
     given = options.parse_args()
     machine = describe()
     print(f"{in_words(machine)}; emulated NICs of {RATE / 1e6:.0f} Mbit/s")
@@ -153,6 +150,8 @@ def main() -> int:
         folder = Path(name)
         results = large_page(folder) if given.part != "estimate" else []
         settings = () if given.part == "page" else SETTINGS[2:] if given.quick else SETTINGS
+        if settings and given.setting is not None:
+            settings = (SETTINGS[given.setting],)
         try:
             errors, runs = estimates(settings, folder) if settings else ([], [])
         except (JobFailed, TestbedError, TimeoutError, ValueError) as error:

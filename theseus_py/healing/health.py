@@ -129,6 +129,12 @@ class Monitor:
         return self._causes.named
 
     @property
+    def speeds(self) -> dict[Nic, float]:
+        """Returns the measured speeds of the named NICs, which their health understates (gauge.py)."""
+        states = ((nic, ways, self._nics[nic]) for nic, ways in self.named.items())
+        return {nic: its.gauge.speed(ways or (0, 1), its.health, its.changed_at) for nic, ways, its in states}
+
+    @property
     def causes(self) -> tuple[Cause, ...]:
         """Returns what explains the slow paths."""
         return self._causes.found + self._slow_paths.found
@@ -252,7 +258,10 @@ class Monitor:
         return left is not None and self._mark(now, nic, left)
 
     def _mark(self, now: float, nic: Nic, left: float) -> bool:
-        return self._lower(now, self._nics[nic], health_step(left))
+        state = self._nics[nic]
+        if state.health == 1.0:
+            state.gauge.begin(now, left)
+        return self._lower(now, state, health_step(left))
 
     def _is_singled_out(self, nic: Nic, left: float) -> bool:
         """Whether slow probes can be laid to a NIC, rather than to its partners or the network between them."""

@@ -103,13 +103,15 @@ class Layout:
         """Returns values that are given by NIC id by host and rail, without those of unknown NICs."""
         return {self._places[nic]: value for nic, value in values.items() if nic in self._places}
 
-    def slow_nics(self, marked: Mapping[Nic, float], named: Mapping[Nic, tuple[int, ...]]) -> list[dict[str, Any]]:
+    def slow_nics(
+        self, marked: Mapping[Nic, float], named: Mapping[Nic, tuple[int, ...]], speeds: Mapping[Nic, float]
+    ) -> list[dict[str, Any]]:
         """Describes the named NICs, slowest first. `avoidable`: another NIC of the host can take over load."""
         described = []
         for health, (host, rail) in sorted((marked[nic], nic) for nic in named):
             best = max(marked.get((host, each), 1.0) for each in range(len(self.inventories[host].nics)))
             direction = _DIRECTIONS.get(named[host, rail], "both")
-            facts = {"health": health, "avoidable": best > health, "direction": direction}
+            facts = {"health": speeds.get((host, rail), health), "avoidable": best > health, "direction": direction}
             described.append(self._names((host, rail)) | facts)
         return described
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from theseus_py.healing.gauge import Gauge
 from theseus_py.healing.layout import STEPS, rounded_down
 from theseus_py.healing.verdict import Limits
 
@@ -68,6 +69,7 @@ class NicState:
     answered_at: float = -math.inf  # when a probe last had a result
     answer: float = 1.0  # what the NIC carried then
     healthy_at: float = -math.inf  # when a probe last reached full speed
+    gauge: Gauge = field(default_factory=Gauge)
 
     def set_health(self, now: float, health: float) -> bool:
         """Drops the evidence for the former health. Returns True, for callers that report a change."""

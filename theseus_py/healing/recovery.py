@@ -32,6 +32,9 @@ class Recovery:
         self._note_underload(now, nic, state, window, backlog)
         if self._is_still_slow(nic, state, window):
             state.still_slow_at = now
+        for way in range(2):
+            if window.busy[way][nic] >= FULL:
+                state.gauge.take_window(now, way, float(window.at_most[way][nic]))
         seen = self._evidence(nic, window)
         if seen is not None:
             state.evidence_at = now
@@ -48,6 +51,8 @@ class Recovery:
         has failed before.
         """
         part, known = probe.carried(way), max((state.health, *state.probed[way]))
+        if is_telling and not probe.is_capped:
+            state.gauge.take_probe(now, way, part)
         least = 0.0 if probe.is_capped else PROBE_DEGRADED
         is_far_above = (part >= max(least, 2 * known) or known == 1.0) and not state.recovery_backoff
         is_held_back = probe.carried(1 - way) >= PROBE_HEALTHY and not state.recovery_backoff

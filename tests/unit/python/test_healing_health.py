@@ -541,3 +541,12 @@ def test_a_window_explains_what_a_full_nic_explains() -> None:
     window = look(observe(all_pairs(), {(0, 1, 0): 0.1}), np.full((HOSTS, RAILS), CAPACITY))
     assert set(window.unexplained) == {Flow(1, other, 0) for other in (0, 2, 3)}
     assert window.blamed == {(1, 0)}
+
+
+@pytest.mark.parametrize("ways", [(0,), (0, 1)])
+def test_the_speed_for_people_is_not_rounded_down(ways: tuple[int, ...]) -> None:
+    bench, noise = Bench(), random.Random(1)
+    bench.run(4, lambda: noisy(collectives({(way, 2, 1): 0.3 for way in ways}), noise))
+    assert bench.degraded() == {(2, 1): 0.25}
+    bench.monitor.inherit({(2, 1): ways})  # only probes could name it
+    assert bench.monitor.speeds == {(2, 1): pytest.approx(0.3, rel=0.04)}

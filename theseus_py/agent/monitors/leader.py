@@ -28,6 +28,7 @@ _NEARLY_FILLED = 0.7  # a NIC of which an agent can send this much is judged by 
 _MOST_BURST_GAIN = 3.0  # a reference that is slower still has met a fault
 _VERY_SLOW = 1e6  # bytes per second, below which the windows for an unknown speed are too short to learn it
 _SLOW_NICS_SHOWN = 64
+_SPEED_CHANGE = 0.02  # of a slow NIC's measured speed, for a new directive
 _RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
 _REPORTS = msgspec.msgpack.Decoder(Report)
 
@@ -52,6 +53,7 @@ class Leader:
         self._last = last or Directive()
         self._memory = Memory()  # of all hosts, since the leader may be new to the job
         self._causes: tuple[Cause, ...] = ()  # those in the directive
+        self._speeds: dict[Nic, float] = {}  # likewise
         self._malformed: set[str] = set()
         self.layout: Layout | None = None
         self.monitor: Monitor | None = None  # exists once all hosts have reported their NICs
@@ -85,13 +87,17 @@ class Leader:
         changed |= is_rebuilt and (bool(monitor.marked) or self._has_planned)
         self._has_planned |= changed
         is_outdated = monitor.guidance != self.directive.guidance or monitor.causes != self._causes
+        is_outdated |= any(
+            abs(self._speeds.get(nic, 0) - its) > _SPEED_CHANGE * its for nic, its in monitor.speeds.items()
+        )
         if changed or is_outdated or not self.directive.rate / 2 <= self._rate() <= 2 * self.directive.rate:
             self._direct(session)
         return changed
 
     def _direct(self, session: int) -> None:
         assert self.layout is not None and self.monitor is not None
-        slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named)[:_SLOW_NICS_SHOWN]
+        self._speeds = self.monitor.speeds
+        slow = self.layout.slow_nics(self.monitor.marked, self.monitor.named, self._speeds)[:_SLOW_NICS_SHOWN]
         # Health is a fraction of this, which is a guess until a lasting backlog has measured the NICs.
         slow = [each | {"usual": float(self.monitor.capacity.max() or self.monitor.current)} for each in slow]
         self._causes = self.monitor.causes

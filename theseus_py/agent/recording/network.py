@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from theseus_common.units import format_duration
 from theseus_py.diagnosis.evidence import Cause, SlowNic
 from theseus_py.diagnosis.network import cause_text, rate_text, speed_text
 from theseus_py.record import Event
@@ -17,8 +18,11 @@ __all__ = ["Findings", "NetworkEvents", "with_names"]
 
 _GONE_SECONDS = 0.5  # the monitor's findings and its log differ for a moment
 _FOUND_AGAIN_SECONDS = 30.0  # a new log begins without slow NICs, and the monitor has to find them again
-_CHANGE = 1.5  # the factor by which a speed must change to be told again,
-_CHANGE_SECONDS = 5.0  # and for how long, since the monitor tries higher speeds
+# A speed is told again when it has differed by a factor for some seconds. The first figure is rough, and the report's
+# estimate needs a good one, so small changes count too. Their wait doubles each time, which keeps the lines few.
+_LARGE_CHANGE, _SMALL_CHANGE = 1.5, 1.05
+_CHANGE_SECONDS = 5.0
+_MOST_DOUBLINGS = 10
 _PROBING_SECONDS = 0.7  # probes name the NIC by then as a rule; otherwise the suspects are told
 _CAUSE_AGAIN_SECONDS = 3600.0  # congestion comes and goes
 
@@ -40,12 +44,22 @@ class Findings:
 class _Told:
     health: float
     since: float
+    times: int = 0  # that its speed has been told
     differs_since: float = math.inf
+    differs_much_since: float = math.inf
     speed: float = 0.0  # when healthy
     is_healed: bool = False
     id: int = 0
     log_id: int = 0
     gone_at: float = math.inf
+
+    def is_outdated(self, now: float, health: float) -> bool:
+        """Takes in the latest health, and returns whether to tell it."""
+        least, most = sorted((self.health, health))
+        self.differs_since = min(self.differs_since, now) if most > _SMALL_CHANGE * least else math.inf
+        self.differs_much_since = min(self.differs_much_since, now) if most > _LARGE_CHANGE * least else math.inf
+        patience = _CHANGE_SECONDS * (1 << min(self.times - 1, _MOST_DOUBLINGS))
+        return now >= min(self.differs_since + patience, self.differs_much_since + _CHANGE_SECONDS)
 
 
 class NetworkEvents:
@@ -74,9 +88,10 @@ class NetworkEvents:
             self._paths = event.what
         if event.what == "slow":
             told = self._told.setdefault(key, _Told(0.0, event.time))
-            told.health, told.differs_since = event.health or 0.0, math.inf
+            told.health, told.times = event.health or 0.0, told.times + 1
+            told.differs_since = told.differs_much_since = math.inf
         elif event.what == "healed" and key in self._told:
-            self._told[key].is_healed = True
+            self._told[key].is_healed, self._told[key].health = True, event.health or 0.0
         elif event.what == "restored":
             self._told.pop(key, None)
 
@@ -115,9 +130,8 @@ class NetworkEvents:
             if now >= told.gone_at + (_GONE_SECONDS if told.log_id == found.log_id else _FOUND_AGAIN_SECONDS):
                 speed = speeds[key[0]].get(key[1]) or found.rate or told.speed
                 again = f" at {rate_text(speed)}" if speed else ""
-                text = (
-                    f"NIC {key[1]} of host {key[0]} is healthy again{again}, after {_span(told.gone_at - told.since)}"
-                )
+                lasted = format_duration(round(told.gone_at - told.since))
+                text = f"NIC {key[1]} of host {key[0]} is healthy again{again}, after {lasted}"
                 events.append(Event(told.gone_at, "restored", text, *key, 1.0, speed or None))
         # The NIC of a host that has left explains nothing.
         is_named = bool(found.slow) or any(host in speeds for host, _ in self._told)
@@ -130,10 +144,7 @@ class NetworkEvents:
         if speed and nic.health:
             state += f" ({rate_text(nic.health * speed)} of {rate_text(speed)})"
         subject, facts = f"NIC {key[1]} of host {key[0]}", (*key, nic.health, nic.health * speed if speed else None)
-        if told is not None:
-            differs = max(told.health, nic.health) > _CHANGE * min(told.health, nic.health)
-            told.differs_since = min(told.differs_since, now) if differs else math.inf
-        if told is None or now >= told.differs_since + _CHANGE_SECONDS:
+        if told is None or told.is_outdated(now, nic.health):
             alone = "" if nic.avoidable else "; the host has no faster NIC to take its load"
             return [Event(now, "slow", f"{subject} {state}{alone}", *facts)]
         if avoided and not told.is_healed:
@@ -177,9 +188,3 @@ def with_names(described: Any, names: Mapping[str, str]) -> Any:
         return described
     named = {"host_name": names[described["host"]]} if described.get("host") in names else {}
     return {key: with_names(value, names) for key, value in described.items()} | named
-
-
-def _span(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
