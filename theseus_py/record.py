@@ -74,6 +74,7 @@ class Sample(_Line, frozen=True):
     waiting: the seconds that a rank has spent waiting in calls, on average
     host_bytes: what a host has sent to other hosts, on average
     waited_for: for the few ranks that others waited for most, the rank, its host and the seconds
+    earlier_steps: in the first sample with steps, those that the job made while they could not be counted
     """
 
     seconds: float
@@ -81,6 +82,7 @@ class Sample(_Line, frozen=True):
     waiting: float = 0.0
     host_bytes: float = 0.0
     waited_for: tuple[tuple[int, str, float], ...] = ()
+    earlier_steps: float = 0.0
 
 
 class Schedule(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from theseus_py.cli.communicators import duration_text
+from theseus_common.units import format_duration
 from theseus_py.cli.jobs import JobOption, agent_of
 
 if TYPE_CHECKING:
@@ -80,5 +80,5 @@ def _in_words(event: Event) -> str:
     if event.kind == "ended":
         return "the job or its agent has ended"
     times = {"predicted": event.predicted, "bound": event.bound, "measured": event.measured, "best other": event.other}
-    details = event.reason or ", ".join(f"{name} {duration_text(value)}" for name, value in times.items() if value)
+    details = event.reason or ", ".join(f"{name} {format_duration(value)}" for name, value in times.items() if value)
     return f"{event.kind:<9} {event.name}{': ' if details else ''}{details}"

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from rich.table import Table
 from rich.text import Text
+
+from theseus_common.units import format_duration, format_size
 
 _SILENT_SECONDS = 5.0  # ranks report once a second
 
@@ -36,7 +38,7 @@ def _context_table(communicators: list[dict[str, Any]]) -> Table:
             f"{_span(rank['installed'] for rank in local)} of {_span(rank['read'] for rank in local)}",
             *(_span(rank[key] for rank in local) for key in ("agreements", "next_k")),
             ", ".join(_slowest(local, quantile) for quantile in ("p50", "p99")),
-            f"{size_text(sum(rank['resources']['bytes'] for rank in local))}, {nodes} nodes",
+            f"{format_size(sum(rank['resources']['bytes'] for rank in local))}, {nodes} nodes",
         )
     return table
 
@@ -45,7 +47,7 @@ def _schedule_table(communicators: list[dict[str, Any]]) -> Table:
     table = Table("communicator", "collective", "size", "schedule", "from", "since request", title="schedules in use")
     for each in communicators:
         for row in each["schedules"]:
-            sizes = f"{size_text(row['from_bytes'])} to {size_text(row['to_bytes'] + 1)}"
+            sizes = f"{format_size(row['from_bytes'])} to {format_size(row['to_bytes'] + 1)}"
             schedule = row["schedule"] + (", or shared buffers" if row["may_share"] else "")
             cells = (row["collective"], sizes, schedule, row["origin"])
             table.add_row(_name_of(each), *cells, str(row["since"]))
@@ -64,11 +66,11 @@ def tuning_tables(communicators: list[dict[str, Any]], collective: str) -> list[
 
 def _study_table(communicator: str, study: dict[str, Any]) -> Table:
     state = "settled" if study["settled"] else "under way"
-    title = f"{communicator}: {study['collective']} of {size_text(study['bytes'])}, {state}, {study['trials']} trials"
+    title = f"{communicator}: {study['collective']} of {format_size(study['bytes'])}, {state}, {study['trials']} trials"
     table = Table("variant", "predicted", "measured", "standing", title=Text(title), min_width=len(title))
     default = study["entrants"][0]
     for each in sorted(study["entrants"], key=lambda each: (each["measured"] is None, each["measured"])):
-        times = (duration_text(each[key]) if each[key] else "-" for key in ("predicted", "measured"))
+        times = (format_duration(each[key]) if each[key] else "-" for key in ("predicted", "measured"))
         standing = each["standing"] + (", the default" if each is default else "")
         table.add_row(
             Text(each["variant"]), *times, standing, style="bold" if each["variant"] == study["running"] else None
@@ -103,22 +105,4 @@ def _span(values: Iterable[int]) -> str:
 def _slowest(local: list[dict[str, Any]], quantile: str) -> str:
     """The quantile of the rank where it is largest."""
     measured = [rank["tte"][quantile] for rank in local if rank["tte"]["samples"] > 0]
-    return duration_text(max(measured)) if measured else "-"
-
-
-def size_text(size: int) -> str:
-    """8 B, 64 KB, 1 MB: units of 1024."""
-    return _scaled(size, (("GB", 1 << 30), ("MB", 1 << 20), ("KB", 1 << 10)), lambda value: f"{value:.4g}", "B")
-
-
-def duration_text(seconds: float) -> str:
-    """850 ns, 3.2 us, 14 ms, 2.5 s."""
-    units = (("s", 1e9), ("ms", 1e6), ("us", 1e3))
-    return _scaled(round(seconds * 1e9), units, lambda value: f"{value:.3g}", "ns")
-
-
-def _scaled(value: int, units: tuple[tuple[str, float], ...], text: Callable[[float], str], smallest: str) -> str:
-    for unit, scale in units:
-        if value >= scale:
-            return f"{text(value / scale)} {unit}"
-    return f"{value} {smallest}"
+    return format_duration(max(measured)) if measured else "-"

@@ -9,8 +9,9 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
+from theseus_common.units import format_duration
 from theseus_py.cli import attr
-from theseus_py.cli.communicators import duration_text, parts_of
+from theseus_py.cli.communicators import parts_of
 from theseus_py.cli.console import Failure, out, say, styled
 from theseus_py.cli.troubles import event_lines, host_name, trouble_line, trouble_lines
 from theseus_py.settings import setting
@@ -91,7 +92,7 @@ def _fact_lines(found: dict[str, Any], of_job: bool) -> list[str]:
     lines, hosts = [], found.get("hosts", ())
     if hosts and of_job:
         ranks, nics = sum(each["ranks"] for each in hosts), sum(len(each["nics"]) for each in hosts)
-        pace = f"; {duration_text(1 / found['steps_per_second'])} a step" if found["steps_per_second"] else ""
+        pace = f"; {format_duration(1 / found['steps_per_second'])} a step" if found["steps_per_second"] else ""
         lines.append(f"  hosts: {len(hosts)}, ranks: {ranks}, NICs: {nics}{pace}")
     lines.append(f"  agent: {summary_of(found)}")
     if communicators := found["communicators"]:

@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from theseus_common.units import format_size
 from theseus_py.demo.results import OURS, REFERENCE, Results
 from theseus_py.perf.report import Row
 
@@ -17,14 +18,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _TABLE_SIZES = {8, 64, 512, 4 << 10, 32 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20, 64 << 20}
-
-
-def size_text(size: int) -> str:
-    """8 B, 64 KB, 1 MB: units of 1024."""
-    for unit, scale in (("MB", 1 << 20), ("KB", 1 << 10)):
-        if size >= scale:
-            return f"{size / scale:g} {unit}"
-    return f"{size} B"
 
 
 def render(results: Results) -> RenderableType:
@@ -41,7 +34,7 @@ def _sweep_table(results: Results) -> Table:
         in_place = row.in_place or row.out_of_place
         wrong = sum(timing.wrong or 0 for timing in row.timings())
         table.add_row(
-            size_text(row.size),
+            format_size(row.size),
             f"{row.out_of_place.microseconds:,.1f}",
             f"{row.out_of_place.algorithm_gbps:.3f}",
             f"{row.out_of_place.bus_gbps:.3f}",

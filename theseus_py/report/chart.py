@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from theseus_common.units import format_duration
 from theseus_py.record import Event
 from theseus_py.report import words
 from theseus_py.report.markup import Html, join, tag
@@ -83,7 +84,7 @@ def chart_of(summary: Summary) -> Html:
     ]
     legend = [tag("span", tag(f"i.{key}"), text) for key, text, shown in keys if shown]
     if tallest > axes.top:
-        legend.append(tag("span", f"cut off at {words.duration(axes.top)}"))
+        legend.append(tag("span", f"cut off at {format_duration(axes.top)}"))
     box = f"0 0 {_WIDTH} {_LANES + _LANE * len(kinds) - 6}"
     picture = tag("svg", *parts, viewBox=box, role="img", aria_label="Step time over the run, and the events")
     return join([tag("div.legend", *legend), tag("div.chart", picture)])
@@ -151,12 +152,17 @@ def _without_healing(spans: Sequence[tuple[float, float, float]], axes: _Axes) -
 
 
 def _slow_times(summary: Summary, axes: _Axes) -> Html:
-    """A band for each period. Where they are too many to tell apart, the shade's depth is the share of the time."""
+    """Bands where a NIC in use was slow. If they are too many to tell apart, the depth is the share of the time."""
 
     def band(left: float, width: float, depth: float) -> Html:
         return tag("rect.shade", x=left, y=_TOP, width=width, height=_BOTTOM - _TOP, opacity=depth)
 
-    edges = np.array([(axes.x(period.begin), axes.x(period.end)) for period in summary.periods]).reshape(-1, 2)
+    times: list[list[float]] = []
+    for span in (span for period in summary.periods for span in period.spans):
+        if not times or span.begin > times[-1][1]:
+            times.append([span.begin, span.end])
+        times[-1][1] = span.end
+    edges = np.array([(axes.x(begin), axes.x(end)) for begin, end in times]).reshape(-1, 2)
     if len(edges) <= _FEW_PERIODS:
         return join(band(left, max(right - left, 1), 1) for left, right in edges.tolist())
     places = np.arange(_LEFT, _RIGHT + 1, _MARK)
@@ -172,7 +178,7 @@ def _levels(axes: _Axes, tick: float) -> Iterator[Html]:
     for number in range(round(axes.top / tick) + 1):
         y = axes.y(number * tick)
         yield tag("path.rule", d=f"M{_LEFT} {y:.1f}H{_RIGHT}")
-        yield tag("text.right", words.duration(number * tick) if number else "0", x=_LEFT - 8, y=y + 4)
+        yield tag("text.right", format_duration(number * tick) if number else "0", x=_LEFT - 8, y=y + 4)
 
 
 def _time_axis(axes: _Axes) -> Iterator[Html]:

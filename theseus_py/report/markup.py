@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 from collections.abc import Iterable
 
-from theseus_py.report.words import printable
+from theseus_common.console import printable
 
 __all__ = ["Html", "join", "tag"]
 

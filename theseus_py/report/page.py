@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Sequence
 from importlib.resources import files
 
+from theseus_common.units import format_duration, format_size
 from theseus_py.record import Schedule
 from theseus_py.report import words
 from theseus_py.report.chart import chart_of
@@ -86,7 +87,7 @@ def _figures(summary: Summary) -> Html:
     usual, pace = summary.usual, summary.pace
     step = ("not known", "the record counts no steps")
     if usual is not None and pace.counts_steps:
-        step = (words.duration(usual.seconds), f"over {pace.steps.sum():,.0f} steps")
+        step = (format_duration(usual.seconds), f"over {summary.steps:,} steps")
     urgent = sum(repair.urgent for repair in summary.repairs)
     slow = sum(span.end - span.begin for period in summary.periods for span in period.spans)
     share = f"{words.percent(slow / summary.seconds)} of the run" if slow else "none was found"
@@ -96,7 +97,7 @@ def _figures(summary: Summary) -> Html:
         "div.figures",
         figure("good" if summary.saving.seconds > 0 else "plain", label, *summary.saved()),
         figure("bad" if urgent else "plain", "NICs still slow", f"{urgent:,}", f"{recovered:,} slow and recovered"),
-        figure("plain", "Time with a slow NIC", words.duration(slow), share),
+        figure("plain", "Time with a slow NIC", format_duration(slow), share),
         figure("plain", "Usual step time", *step),
     )
 
@@ -139,7 +140,7 @@ def _waits(summary: Summary) -> Html:
             f"rank {rank}",
             words.name(host),
             tag("span.bar", style=f"width:{100 * seconds / full:.1f}%"),
-            words.duration(seconds),
+            format_duration(seconds),
             words.percent(seconds / summary.seconds),
         )
         for rank, host, seconds in summary.waited_for[:_MOST_ROWS]
@@ -154,7 +155,7 @@ def _schedules(schedules: Sequence[Schedule]) -> Html:
         (
             f"{words.name(row.communicator)} ({words.count(row.ranks, 'rank')})",
             words.name(row.collective),
-            " to ".join(dict.fromkeys(map(words.size, (row.from_bytes, row.to_bytes)))),
+            " to ".join(dict.fromkeys(map(format_size, (row.from_bytes, row.to_bytes)))),
             tag("code", words.name(row.schedule)),
             "NCCL" if row.library == "nccl" else "Theseus",
         )

@@ -42,6 +42,7 @@ class Record:
     """What has been read.
 
     samples: time, seconds, steps (NaN: not known), waiting and host_bytes of one sample after the other
+    earlier_steps: those that no sample has
     waited_for: seconds by rank and host
     absences: the time, a host, and whether it then left the job or came back
     switches: when ranks began to run the plans of another healing map
@@ -59,6 +60,7 @@ class Record:
     present: set[str] = field(default_factory=set)
     events: list[Event] = field(default_factory=list)
     samples: array[float] = field(default_factory=lambda: array("d"))
+    earlier_steps: float = 0.0
     waited_for: defaultdict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
     schedules: tuple[Schedule, ...] = ()
     absences: list[tuple[float, str, bool]] = field(default_factory=list)
@@ -163,6 +165,7 @@ class Reader:
         if isinstance(line, Sample):
             steps = float("nan") if line.steps is None else line.steps
             record.samples.extend((line.time, line.seconds, steps, line.waiting, line.host_bytes))
+            record.earlier_steps += line.earlier_steps
             record.begin = min(record.begin, line.time - line.seconds)
             for rank, host, seconds in line.waited_for:
                 record.waited_for[rank, host] += seconds
@@ -297,7 +300,7 @@ def _why_absurd(line: AnyLine, latest: float) -> str:
 def _numbers_of(line: AnyLine) -> list[float]:
     if isinstance(line, Sample):
         waits = (each for rank, _, seconds in line.waited_for for each in (rank, seconds))
-        return [line.steps or 0, line.waiting, line.host_bytes, *waits]
+        return [line.steps or 0, line.earlier_steps, line.waiting, line.host_bytes, *waits]
     if isinstance(line, Event):
         return [line.speed or 0, line.rank or 0]
     if isinstance(line, Hosts):

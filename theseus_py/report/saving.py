@@ -28,8 +28,7 @@ METHOD = (
     "Without healing means a fixed plan and no failover: every NIC of a host carries an equal share, and each step "
     "waits for the slowest. The estimate takes a healthy step from before the fault, and stretches the time of that "
     "share by the NIC's measured speed. The time saved is what such a job would need to make up the steps by which it "
-    "fell behind. The lower figure holds if computation hides all traffic. Only faults that were healed count. "
-    "The agents' figure for a slow NIC's speed tends to be low, which makes both figures too high."
+    "fell behind. The lower figure holds if computation hides all traffic. Only faults that were healed count."
 )
 
 _NEAREST = 64  # healthy samples that describe the job at the time of a fault

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from theseus_common.units import format_duration
 from theseus_py.record import Event
 from theseus_py.report import words
 from theseus_py.report.faults import Fault, faults_of
@@ -49,6 +50,10 @@ class Summary:
     def seconds(self) -> float:
         return self.record.end - self.record.begin
 
+    @property
+    def steps(self) -> int:
+        return round(float(self.pace.steps.sum()) + self.record.earlier_steps)
+
     def is_slow(self, fault: Fault) -> bool:
         """Whether the fault lasts to the end of the record."""
         return not fault.restored and fault.end == self.record.end
@@ -64,7 +69,7 @@ class Summary:
         ]
         return [
             *([", ".join(sizes)] if hosts else []),
-            f"{words.duration(self.seconds)} from {words.moment(record.begin, '%Y-%m-%d %H:%M:%S %Z')}",
+            f"{format_duration(self.seconds)} from {words.moment(record.begin, '%Y-%m-%d %H:%M:%S %Z')}",
             "ended" if record.ended else f"no end recorded by {words.moment(record.end)}",
         ]
 
@@ -85,11 +90,12 @@ class Summary:
             else:
                 said = f"{subject} slow, and no plan avoided {'them' if nics > 1 else 'it'}."
         if idle := self._idle_at_end():
-            said += f" No step finished in the last {words.duration(idle)}."
+            said += f" No step finished in the last {format_duration(idle)}."
         if kinds["network"]:
             said += " The network was slow."
         if kinds["lost"]:
-            said += f" {words.count(kinds['lost'], 'rank')} died."
+            said += f" {words.count(kinds['lost'], 'rank')} died"
+            said += f", and {kinds['joined']:,} came back." if kinds["joined"] else "."
         if kinds["warning"]:
             said += f" There {'was' if kinds['warning'] == 1 else 'were'} {words.count(kinds['warning'], 'warning')}."
         if unread := sum(count for _, count in self.record.left_out.values()):
@@ -146,7 +152,7 @@ class Summary:
         return [self._nic_repair(faults) for faults in sorted(self.by_nic.values(), key=weight, reverse=True)]
 
     def _nic_repair(self, faults: list[Fault]) -> Repair:
-        last, total = faults[-1], words.duration(sum(fault.end - fault.begin for fault in faults))
+        last, total = faults[-1], format_duration(sum(fault.end - fault.begin for fault in faults))
         level = "slow" if last.health is None else f"at {words.percent(last.health)} of its speed"
         level = "dead" if last.health == 0 else level
         since, times = words.moment(last.begin), f"slow {len(faults):,} times, for {total} in all"
@@ -173,7 +179,20 @@ def _rounded(seconds: float) -> str:
     for factor, unit in ((86400, "d"), (3600, "h"), (60, "min")):
         if seconds >= 1.5 * factor:
             return f"{float(f'{seconds / factor:.2g}'):g} {unit}"
-    return words.duration(float(f"{seconds:.2g}"))
+    return format_duration(float(f"{seconds:.2g}"))
+
+
+def _successors(events: list[Event]) -> dict[Event, Event]:
+    """For each loss, the rank that joined in its place: on the same host, or else in the order of the losses."""
+    vacant: list[Event] = []
+    successors = {}
+    for event in sorted(events, key=lambda each: each.time):
+        if event.what == "lost":
+            vacant.append(event)
+        elif event.what == "joined" and vacant:
+            place = next((number for number, each in enumerate(vacant) if each.host == event.host), 0)
+            successors[vacant.pop(place)] = event
+    return successors
 
 
 def _other_repairs(events: list[Event]) -> list[Repair]:
@@ -182,10 +201,14 @@ def _other_repairs(events: list[Event]) -> list[Repair]:
     for event in events:
         if event.what in ("network", "lost", "warning"):
             groups[event.what, event.host].append(event)
-    repairs = []
+    repairs, successors = [], _successors(events)
     for (what, host), found in groups.items():
         last = max(found, key=lambda event: event.time)
+        said = words.said(last.text)
+        if (new := successors.get(last)) is not None:
+            place = "" if new.host == host else f" on {words.name(new.host)}"
+            said = f"rank {last.rank} died, and came back{place} after {format_duration(new.time - last.time)}"
         when = (f"{len(found):,} such events, the last at " if len(found) > 1 else "") + words.moment(last.time)
         subject = words.name(host) or ("The network" if what == "network" else "The job")
-        repairs.append(Repair(subject, f"{words.said(last.text)} ({when})", urgent=False))
+        repairs.append(Repair(subject, f"{said} ({when})", urgent=False))
     return repairs

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from rich.text import Text
 
-from theseus_common.console import styled
+from theseus_common.console import printable, styled
+from theseus_common.units import format_duration
 from theseus_py.report import words
 from theseus_py.report.summary import Summary
 
@@ -21,9 +22,9 @@ def text_of(summary: Summary) -> list[Text]:
     record, lines = summary.record, []
 
     def add(label: str, text: str, style: str = "bold") -> None:
-        lines.append(styled((f"{label:<12}", style), words.printable(text)))
+        lines.append(styled((f"{label:<12}", style), printable(text)))
 
-    lines.append(styled((words.printable(summary.headline()), "bold")))
+    lines.append(styled((printable(summary.headline()), "bold")))
     add("Job", f"{words.name(record.job)}: {'; '.join(summary.facts())}")
     for repair in summary.repairs[:_REPAIRS]:
         label, style = ("Repair", "bold red") if repair.urgent else ("Check", "bold yellow")
@@ -33,11 +34,11 @@ def text_of(summary: Summary) -> list[Text]:
     if summary.saving.counted or summary.saving.unknown:
         figure, remark = summary.saved()
         add("Time saved", f"{figure} ({remark})")
-        add("", "an estimate, which tends to be high: a fixed plan without failover would wait for the slowest NIC")
+        add("", "an estimate: a fixed plan without failover would wait for the slowest NIC")
     if summary.usual is not None and summary.pace.counts_steps:
-        add("Step time", f"{words.duration(summary.usual.seconds)}, over {summary.pace.steps.sum():,.0f} steps")
+        add("Step time", f"{format_duration(summary.usual.seconds)}, over {summary.steps:,} steps")
     ranks = [
-        f"rank {rank} on {words.name(host)} ({words.duration(seconds)})"
+        f"rank {rank} on {words.name(host)} ({format_duration(seconds)})"
         for rank, host, seconds in summary.waited_for[:_RANKS]
         if seconds >= _LEAST_WAIT * summary.seconds
     ]

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from theseus_common.units import format_duration, format_size
 from theseus_py.cli import status
-from theseus_py.cli.communicators import duration_text, size_text
 from theseus_py.cli.top import Rates, picture
 
 STATUS: dict[str, Any] = {
@@ -151,7 +151,7 @@ def test_the_status_of_a_large_job_in_trouble_fits_a_screen_and_begins_with_that
 
 
 def test_sizes_and_times_as_people_write_them() -> None:
-    assert [size_text(size) for size in (1, 1023, 1024, 1536, 1 << 20, 3 << 30)] == [
+    assert [format_size(size) for size in (1, 1023, 1024, 1536, 1 << 20, 3 << 30)] == [
         "1 B", "1023 B", "1 KB", "1.5 KB", "1 MB", "3 GB"
     ]  # fmt: skip
-    assert [duration_text(each) for each in (8.5e-7, 3.21e-6, 0.014, 2.5)] == ["850 ns", "3.21 us", "14 ms", "2.5 s"]
+    assert [format_duration(each) for each in (8.5e-7, 3.21e-6, 0.014, 2.5)] == ["850 ns", "3.21 us", "14 ms", "2.5 s"]

@@ -65,6 +65,23 @@ def test_steps_are_learned_through_the_window_of_the_call_page(calls_per_second)
     assert learner.calls_per_step == len(FSDP)
 
 
+@pytest.mark.parametrize(("start_up", "first_read", "steps"), [(START_UP, 5, 9), (START_UP, 80, 11), ([], 80, 11)])
+def test_the_steps_before_a_step_is_known_are_counted_afterwards(start_up, first_read, steps):
+    calls, learner = [*start_up, *DDP * steps], StepLearner()
+    for last in range(first_read, len(calls)):
+        learner.take(list(enumerate(calls[:last], 1))[-32:])
+    assert learner.steps_until(len(calls)) == pytest.approx(steps, abs=0.01 if first_read < 32 else 0.2)
+
+
+def test_the_earlier_steps_are_written_once():
+    narrator, samples = Narrator(), []
+    for now, steps in enumerate([None, None, 2.0, 2.0], 100):
+        narrator.take("a", Pulse("node-a", processes=(Process(1, 0),), steps=steps, earlier_steps=5.0), now)
+        narrator.name_hosts({"a": "10.0.0.1"})
+        samples += [e for e in narrator.second(now, EPOCH + now, {"a": "10.0.0.1"}, 0.0, True) if isinstance(e, Sample)]
+    assert [each.earlier_steps for each in samples] == [0, 0, 5, 0]
+
+
 class Story:
     """Hosts a, b and c, with one process each, and the narrators of two voters."""
 
@@ -135,6 +152,16 @@ def test_a_slow_nic_is_told_once_although_the_leader_changes():
     assert story.run(5) == [("restored", "node-b", "eth1")]
 
 
+def test_a_small_change_of_speed_is_told_ever_more_rarely():
+    story, told = Story(), []
+    for health in (0.25, 0.3, 0.295, *(0.25, 0.3) * 4):
+        story.slow(health)
+        told.append(len(story.run(15)))
+    assert told == [1, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0]
+    story.slow(0.1)
+    assert story.run(7) == [("slow", "node-b", "eth1")]
+
+
 def test_healing_is_told_although_no_nic_is_to_blame():
     story = Story()
     ends = [{"host": host, "nic": "eth1", "address": "eth1"} for host in "ab"]
@@ -163,8 +190,9 @@ def test_the_slow_nic_of_a_host_that_has_left_hides_no_later_healing():
 
 def test_a_warning_from_before_an_election_is_written_once():
     narrator, warnings = Narrator(), []
-    for now in range(100, 106):
-        narrator.take("a", Pulse("node-a", troubles=("no quorum",)), now)
+    for now in range(100, 130):
+        if not 110 < now < 120:  # while the agents form a new group
+            narrator.take("a", Pulse("node-a", troubles=("no quorum",)), now)
         narrator.name_hosts({"a": "10.0.0.1"})
         for line in narrator.second(now, EPOCH + now, {"a": "10.0.0.1"}, 0.0, writes=now > 102):
             narrator.hear(line)
@@ -306,6 +334,24 @@ def test_a_full_disk_delays_lines_but_neither_loses_nor_tears_one(tmp_path, monk
     record.append(b"the second")
     record.close()
     assert path.read_bytes() == b"the first line\nthe second\n" and not record.problem
+
+
+def test_lines_of_a_write_that_fails_only_at_its_close_are_not_doubled(tmp_path, monkeypatch):
+    path, close, has_failed = tmp_path / "record.jsonl", os.close, threading.Event()
+
+    def over_quota(descriptor):
+        close(descriptor)
+        if threading.current_thread().name == "record" and not has_failed.is_set():
+            has_failed.set()
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(os, "close", over_quota)
+    monkeypatch.setattr(files, "_WAIT_SECONDS", 60)
+    record = files.RecordFile(path)
+    record.append(b"one")
+    assert has_failed.wait(60)
+    record.close()
+    assert path.read_bytes() == b"one\n" and not record.problem
 
 
 def test_a_folder_that_cannot_be_made_is_a_problem_and_no_error(tmp_path, monkeypatch):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 from unit.report.records import BEGIN, opening, restored, samples, slow, summary_of
 
 from theseus_py.record import VERSION, AnyLine, End, Event, Header, Hosts, Sample, Schedule, Schedules
+from theseus_py.report.chart import chart_of
 
 BEFORE = [*opening(), *samples(0, 10)]
 AGAIN = [End(BEGIN + 30), Header(BEGIN + 40, VERSION, "train", "a")]
@@ -95,3 +97,23 @@ def test_what_is_still_slow_comes_first(tmp_path: Path) -> None:
     assert first.finding.endswith("no plan avoids it")
     assert second.finding.startswith("slow 2 times, for 20 s in all; last at 25 %")
     assert third.finding.startswith("rank 1 died (2026-09-2")
+
+
+def test_a_host_that_was_away_is_said_to_be_back_and_its_absence_is_not_shaded(tmp_path: Path) -> None:
+    changes = [
+        Event(BEGIN + 30, "lost", "", "b", rank=1),
+        LEAVES,
+        RETURNS,
+        Event(BEGIN + 50, "joined", "", "b", rank=1),
+    ]
+    summary = summary_of(tmp_path, [*BEFORE, *slow(10, 0.2), *changes, *samples(10, 70)])
+    assert summary.headline().endswith("1 rank died, and 1 came back.")
+    assert summary.repairs[1].finding.startswith("rank 1 died, and came back after 20 s")
+    first, second = re.findall(r'class="shade" x="[\d.]+" y="\d+" width="([\d.]+)"', chart_of(summary))
+    assert first == second
+
+
+def test_steps_from_before_the_counting_add_to_the_number_but_not_to_the_pace(tmp_path: Path) -> None:
+    first = Sample(BEGIN + 6, 1.0, 1.0, 0.25, 5e5, earlier_steps=5)
+    summary = summary_of(tmp_path, [*opening(), *samples(0, 5, None), first, *samples(6, 20)])
+    assert summary.usual is not None and (summary.steps, summary.usual.seconds) == (20, 1)

@@ -52,6 +52,7 @@ class Client:
         self.greeted = False
         self.flow_page: int | None = None
         self.calls: CallWatch | None = None
+        self.knows_news = False
         self.reports = Reports()
         self.waits: list[dict[str, Any]] = []
         self.standing: Standing | None = None
@@ -289,6 +290,7 @@ class Server:
             self._handler.former_log(frame.descriptor, Unpacker(frame.payload).text())
 
     def _call_page(self, client: Client, frame: Frame) -> None:
+        client.knows_news = bool(frame.payload) and Unpacker(frame.payload).u32() >= Kind.NEWS
         if client.role == Role.RANK and frame.descriptor is not None:
             with contextlib.suppress(TheseusError):  # of another build: `theseus diagnose` then misses these ranks
                 client.calls = CallWatch(frame.descriptor, client.pid)

@@ -19,7 +19,8 @@ sides check the other's user id (SO_PEERCRED) before anything else.
     STANDING ->  how far a rank's process follows the log: standing.py
     KEPT_LOG ->  the descriptor of the log that an earlier agent gave the process: recovery.py
     FORMER_LOG -> text folder of the plans, with the descriptor of the log of the process's former job name: carry.py
-    CALL_PAGE -> the descriptor of the process's call page: calls.py
+    CALL_PAGE -> the descriptor of the process's call page (calls.py), and optionally u32 the highest type of
+                 frame that the rank knows. A rank disconnects at any other.
     TROUBLE  <-  to ranks, when it changes: text why the job has lost its healing, text any other warning; empty: none
     NEWS     <-  to one rank of the job: text that it prints
 """

@@ -40,6 +40,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     heals: int = -1  # the healing map whose plans its ranks run; -1: none
     troubles: tuple[str, ...] = ()  # the warnings that its ranks have printed
     schedules: tuple[Schedule, ...] | None = None  # None: as before
+    earlier_steps: float = 0.0  # in all, before `steps` was known
 
 
 class Lines(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -105,6 +105,7 @@ class Meter:
         self.nics: tuple[NicInfo, ...] = ()
         self.sent = 0.0
         self.steps: float | None = None
+        self.earlier_steps = 0.0  # those before `steps` was known
         self.steps_in_all = 0.0
         self._measured_at = time.monotonic()
 
@@ -137,6 +138,8 @@ class Meter:
         lists = [each.flows.nics for each in watched]
         if lists != self._nic_lists and any(lists):
             self._nic_lists, self.nics = lists, inventory_of("", lists).nics
+        if self.steps is None and self._counted is not None:
+            self.earlier_steps = self._learner.steps_until(self._counted.calls)
         self.processes = tuple(found for each in watched if (found := each.measure(now)).rank >= 0)
         self.sent = sum(each.flows.sent for each in watched)
         unit = self._learner.calls_per_step
@@ -145,8 +148,8 @@ class Meter:
         self._measured_at = now
 
     def first_client(self) -> Client | None:
-        """Returns the process with the lowest rank."""
-        living = [each for each in self._watched.values() if each.client.is_open]
+        """Returns the process with the lowest rank that can print news."""
+        living = [each for each in self._watched.values() if each.client.is_open and each.client.knows_news]
         return min(living, key=lambda each: (each.rank < 0, each.rank)).client if living else None
 
     def sent_by(self, nic: NicInfo) -> int:

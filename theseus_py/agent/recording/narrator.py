@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timezone
+from statistics import median
 
 import msgspec
 
@@ -18,10 +19,11 @@ from theseus_py.agent.recording.roster import Change, Roster
 from theseus_py.agent.recording.samples import Budget, Thinner, sample_of
 from theseus_py.record import AnyLine, Event, Host, Hosts, Nic, Sample, Schedule, Schedules
 
-__all__ = ["Narrator", "dated"]
+__all__ = ["Narrator", "Troubles", "dated", "trouble_of"]
 
 _FRESH_SECONDS = 3.0
 _PATIENCE_SECONDS = 10.0  # for a member's first pulse, after which the others are listed without it
+_TROUBLE_SECONDS = 60.0  # a warning that is back within this time has lasted: pulses pause during elections
 _EVENTS_KEPT = 16
 _MOST_SCHEDULES = 200
 _SPEED_CHANGE = 1.25  # the factor by which a learned speed must change to be written again
@@ -33,6 +35,31 @@ def dated(event: Event) -> Event:
     return msgspec.structs.replace(event, time=round(event.time, 3), text=f"{when}: {event.text}")
 
 
+def trouble_of(line: AnyLine | None) -> str:
+    """Returns what a warning says, without its time and host; nothing for any other line."""
+    if not isinstance(line, Event) or line.what != "warning":
+        return ""
+    return line.text.partition(f"on host {line.host}, ")[2]
+
+
+class Troubles:
+    """The warnings that have been written, for as long as they last."""
+
+    def __init__(self) -> None:
+        self._seen_at: dict[str, float | None] = {}
+
+    def __contains__(self, text: str) -> bool:
+        return text in self._seen_at
+
+    def add(self, text: str) -> None:
+        self._seen_at[text] = None
+
+    def note(self, present: Collection[str], now: float) -> None:
+        """Takes in the troubles of the moment, and forgets those that are long over."""
+        times = {text: now if at is None or text in present else at for text, at in self._seen_at.items()}
+        self._seen_at = {text: at for text, at in times.items() if now < at + _TROUBLE_SECONDS}
+
+
 class Narrator:
     """`now` is on a monotonic clock, and `time` in Unix seconds. `members` has the address of each host."""
 
@@ -42,10 +69,11 @@ class Narrator:
         self.recent: deque[Event] = deque(maxlen=_EVENTS_KEPT)
         self.counts: Counter[str] = Counter()  # of the events, by `what`
         self.hosts: tuple[Host, ...] = ()
+        self.troubles = Troubles()
+        self._has_steps = False
         self._pulses: dict[str, tuple[float, Pulse]] = {}
         self._schedules_of: dict[str, tuple[Schedule, ...]] = {}
         self._schedules: tuple[Schedule, ...] = ()
-        self._troubles: set[str] = set()  # those in the record that still last
         self._unlisted: Counter[str] = Counter()  # ranks that were lost since the last list of hosts, by host
         self._roster = Roster()
         self._thinner = Thinner()
@@ -80,6 +108,7 @@ class Narrator:
         self._began = self._began or line.time
         if isinstance(line, Sample):
             self._thinner.drop_until(line.time)
+            self._has_steps |= line.steps is not None
         elif isinstance(line, Hosts):
             self.hosts = line.hosts
             self._unlisted.clear()
@@ -89,8 +118,8 @@ class Narrator:
             self.recent.append(line)
             self.counts[line.what] += 1
             self.network.hear(line)
-            if line.what == "warning":
-                self._troubles.add(line.text.partition(f"on host {line.host}, ")[2])
+            if trouble := trouble_of(line):
+                self.troubles.add(trouble)
             if line.what in ("lost", "joined"):
                 self._roster.hear(line, self.names)
                 self._unlisted[line.host] += line.what == "lost"
@@ -123,8 +152,11 @@ class Narrator:
         changes = self._roster.changes(now)
         seconds, self._sampled = (time - self._sampled if self._sampled else 1.0), time
         sample = sample_of(time, seconds, pulses) if seconds > 0 else None
+        if sample is not None and sample.steps is not None and not self._has_steps:
+            earlier = median(each.earlier_steps for each in pulses.values() if each.steps is not None)
+            sample, self._has_steps = msgspec.structs.replace(sample, earlier_steps=earlier), True
         troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
-        self._troubles &= {text for _, text in troubles}
+        self.troubles.note({text for _, text in troubles}, now)
         if not writes:
             if sample is not None:
                 self._thinner.keep(sample)
@@ -136,7 +168,7 @@ class Narrator:
             lines += self.flush()
         events = [self._change(each) for each in changes if each.host in self.names]
         # A trouble of the whole job shows on every host.
-        new = {text: host for host, text in sorted(troubles, reverse=True) if text not in self._troubles}
+        new = {text: host for host, text in sorted(troubles, reverse=True) if text not in self.troubles}
         events += [Event(time, "warning", f"on host {host}, {text}", host) for text, host in new.items()]
         return lines + self._told(time, events)
 

@@ -26,7 +26,7 @@ from theseus_py.agent.recording.file import RecordFile, new_path
 from theseus_py.agent.recording.history import History
 from theseus_py.agent.recording.messages import Lines, Mark, Message, Names, Over, Pulse, Tell
 from theseus_py.agent.recording.meter import Meter
-from theseus_py.agent.recording.narrator import Narrator, dated
+from theseus_py.agent.recording.narrator import Narrator, Troubles, dated, trouble_of
 from theseus_py.agent.recording.network import Findings, with_names
 from theseus_py.agent.state import StateFolder
 from theseus_py.agent.view import AgentView
@@ -76,7 +76,7 @@ class Recorder:
         self._history, self._narrator = History(), Narrator()
         self._names = Names(0, {})
         self._sent: dict[str, Mark] = {}  # the last line that each host has, or that is on its way there
-        self._own_troubles: set[str] = set()
+        self._own_troubles = Troubles()  # written without a leader, so only in this host's file
         self._writer = ""  # this host's name in the file's first header
         self._is_open = self._has_told = self._has_heard_voters = False
 
@@ -155,7 +155,7 @@ class Recorder:
         pulse = Pulse(
             self.name, self._history.last, self._names.digest, meter.processes,
             tuple(Nic(each.name, each.rate) for each in meter.nics), meter.steps, meter.sent,
-            self._heals(self.findings()), troubles, self._schedules if is_news else None,
+            self._heals(self.findings()), troubles, self._schedules if is_news else None, meter.earlier_steps,
         )  # fmt: skip
         self._send({*agent.members.voters, agent.host}, pulse)
 
@@ -213,12 +213,16 @@ class Recorder:
         if self._file is not None:
             self._file.append(msgspec.json.encode(line))
 
-    def _note_troubles(self, now: float, troubles: Iterable[str]) -> None:
+    def _note_troubles(self, now: float, troubles: tuple[str, ...]) -> None:
         replica = self._agent.replica
+        self._own_troubles.note(troubles, now)
+        self._narrator.troubles.note(troubles, now)
         if replica is not None and replica.has_quorum and replica.leader is not None:
-            self._led_at, self._own_troubles = now, set()
+            self._led_at = now
         elif now > self._led_at + _LEADERLESS_SECONDS:
-            for text in sorted(set(troubles) - self._own_troubles):
+            for text in troubles:
+                if text in self._own_troubles or text in self._narrator.troubles:
+                    continue
                 self._own_troubles.add(text)
                 self._write(dated(Event(time.time(), "warning", f"on host {self._own_name}, {text}", self._own_name)))
 
@@ -289,7 +293,7 @@ class Recorder:
     def _keep(self, encoded: bytes, line: AnyLine | None) -> None:
         if line is not None:
             self._narrator.hear(line)
-        if self._file is not None:
+        if self._file is not None and trouble_of(line) not in self._own_troubles:
             self._file.append(encoded)
 
     def _tell(self, text: str) -> None:

@@ -29,12 +29,18 @@ _RESTS = 20.0, 320.0
 
 def calls_per_step(calls: Mapping[int, Signature]) -> float | None:
     """`calls` are by their order in the process, and may have holes. Returns None if nothing recurs yet."""
+    return _find_steps(calls)[0]
+
+
+def _find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
+    """Also returns the number of calls before the first step."""
     orders = sorted(calls)
     places: dict[Signature, list[int]] = defaultdict(list)
     for place, order in enumerate(orders):
         places[calls[order]].append(place)
     volumes: Counter[int] = Counter()  # by distance
     exact: dict[int, list[int]] = defaultdict(list)
+    first: dict[int, int] = {}  # the order of the first call
     unexplained = 0
     for (_, _, count), its in places.items():
         gaps = [(orders[late] - orders[early], late - early) for early, late in pairwise(its)]
@@ -43,14 +49,17 @@ def calls_per_step(calls: Mapping[int, Signature]) -> float | None:
         if len(usable) >= 2:
             distance = usable[len(usable) // 4]
             volumes[distance] += max(count, 1) * len(its)
+            first.setdefault(distance, orders[its[0]])
             exact[distance] += [gap for gap, seen in gaps if gap == seen and gap <= 1.25 * distance + 2]
         elif its[-1] >= len(orders) / 2:
             unexplained += count
     least = _NOTICEABLE * volumes.total()
     if not volumes or (unexplained > least and len(orders) < _FEW_CALLS):  # the first steps are still under way
-        return None
+        return None, 0
     step = max((distance for distance, volume in volumes.items() if volume >= least), default=max(volumes))
-    return sum(exact[step]) / len(exact[step]) if exact[step] else step
+    # If the steps were under way when the page was first read, the start-up was a small part of the calls before.
+    start_up = first[step] - 1 if orders[0] == 1 or first[step] >= orders[0] + step else 0
+    return sum(exact[step]) / len(exact[step]) if exact[step] else step, start_up
 
 
 class StepLearner:
@@ -59,10 +68,14 @@ class StepLearner:
     def __init__(self) -> None:
         self.calls_per_step: float | None = None
         self._calls: dict[int, Signature] = {}
-        self._last = 0
+        self._last = self._start_up = 0
         self._reads = self._judged = 0
         self._pause, self._rest = _PAUSES[0], _RESTS[0]
         self._is_first = True
+
+    def steps_until(self, calls: int) -> float:
+        """Returns the steps in the first calls of the process. Ask as soon as `calls_per_step` is known."""
+        return max(0, calls - self._start_up) / self.calls_per_step if self.calls_per_step else 0.0
 
     def take(self, calls: Iterable[tuple[int, Signature]]) -> float:
         """Takes in the calls on the page with their orders, and returns the seconds until the next read."""
@@ -77,7 +90,9 @@ class StepLearner:
         is_over = len(self._calls) >= min(enough, _LESSON_CALLS) or self._reads >= _LESSON_READS
         if is_over or (self._is_first and len(self._calls) > 1.2 * self._judged):
             self._judged = len(self._calls)
-            self.calls_per_step = calls_per_step(self._calls) or self.calls_per_step
+            found, start_up = _find_steps(self._calls)
+            if found is not None:
+                self.calls_per_step, self._start_up = found, start_up
         if not is_over:
             return self._pause
         self._calls, self._reads, self._judged = {}, 0, 0
