@@ -16,7 +16,8 @@ import pytest
 from process.agents import Cluster, attribute, eventually, read_all, update
 
 from theseus_py.agent.client import AgentConnection
-from theseus_py.agent.ipc.wire import Role, socket_name
+from theseus_py.agent.ipc.wire import Kind, Role, socket_name
+from theseus_py.agent.raft.members import Members
 from theseus_py.errors import InvalidArgument, InvalidUsage, TheseusError, Timeout
 
 
@@ -289,3 +290,23 @@ def test_unreachable_hosts_are_named() -> None:
 
     with pytest.raises(InvalidUsage, match="no such job"):
         connect("no such job")
+
+
+def test_an_agent_that_was_away_does_not_bring_back_a_removed_schedule(cluster: Callable[[int], Cluster]) -> None:
+    job = cluster(2)
+    job.ranks["h0"].append({"kind": "schedule", "name": "mine", "collective": "AllReduce", "algorithm": "ring"})
+    job.agree(job.hosts, 1)
+
+    def regroup(members: Members, hosts: list[str]) -> None:
+        before = {job.status(host)["log_id"] for host in hosts}
+        for host in hosts:
+            job.ranks[host]._send(Kind.MEMBERS, members.encode())
+        eventually(lambda: all(job.status(host)["log_id"] not in (0, *before) for host in hosts), "a new log")
+
+    without = Members.of(job.secret, job.members).without(["h1"])
+    regroup(without, ["h0"])
+    job.agree(["h0"], 1)
+    job.ranks["h0"].append({"kind": "removal", "name": "mine"})
+    regroup(without.with_address(*job.members[1]), job.hosts)
+    job.ranks["h1"].append(attribute("last"))  # it follows all that this agent carries over
+    assert [each["kind"] for each in job.records("h1")] == ["attribute"]

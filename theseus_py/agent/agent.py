@@ -308,12 +308,13 @@ class Agent:
 
     async def _regroup(self) -> None:
         """Begins a new log with the merged members. Ranks keep their context until all of them have the new log."""
-        self.members = None
+        before, self.members = self.members, None
         self._stop_replica()
         await self.prober.stop()
         await self.channel.leave()
         assert self._roster.merged is not None
-        if self._roster.is_replaced:
+        # The log of a host that was away would bring back what the others have removed since.
+        if self._roster.is_replaced or (before is not None and self._roster.merged.went_on_without(self.host, before)):
             self._carry.clear()
             self._handover = Handover()
         else:

@@ -61,6 +61,14 @@ def test_a_host_that_returns_does_not_meet_its_old_raft_group() -> None:
     assert reordered_twice.rows == first.rows and reordered_twice.group_secret != first.group_secret
 
 
+def test_a_host_was_away_only_if_another_of_its_group_has_stayed() -> None:
+    first = group("abc", 1)
+    back = first.without("b").with_address("b", address("b"))
+    assert [back.went_on_without(host, first) for host in "abc"] == [False, True, False]
+    both_ways = back.merge(first.without("ac"))  # each part has dismissed the other, and neither may drop its log
+    assert not both_ways.went_on_without("b", first.without("ac"))
+
+
 def test_only_a_local_rank_brings_a_host_back() -> None:
     first, roster = group("abc", 1), Roster("b")
     roster.hear_rank("process", first, address("b"))

@@ -168,6 +168,12 @@ class Members:
         entries = self._entries
         return self._with_entries(entries | {host: (entries.get(host, (0,))[0] | 1, 0, "") for host in hosts})
 
+    def went_on_without(self, host: str, earlier: Members) -> bool:
+        """Whether `host` has left the group of `earlier`, while another host of that group has stayed in the job."""
+        now, then = dict(self.lives), dict(earlier.lives)
+        stayed = {each for each in earlier.hosts if now.get(each) == then.get(each)}
+        return bool(stayed) and host not in stayed
+
     @property
     def _entries(self) -> dict[str, tuple[int, int, str]]:
         """The life, the version of the address, and the address of each host. A greater entry is newer."""
