@@ -82,7 +82,7 @@ class Sample(_Line, frozen=True):
     waiting: float = 0.0
     host_bytes: float = 0.0
     waited_for: tuple[tuple[int, str, float], ...] = ()
-    earlier_steps: float = 0.0
+    earlier_steps: int = 0
 
 
 class Schedule(msgspec.Struct, frozen=True):

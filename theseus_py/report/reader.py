@@ -60,7 +60,7 @@ class Record:
     present: set[str] = field(default_factory=set)
     events: list[Event] = field(default_factory=list)
     samples: array[float] = field(default_factory=lambda: array("d"))
-    earlier_steps: float = 0.0
+    earlier_steps: int = 0
     waited_for: defaultdict[tuple[int, str], float] = field(default_factory=lambda: defaultdict(float))
     schedules: tuple[Schedule, ...] = ()
     absences: list[tuple[float, str, bool]] = field(default_factory=list)

@@ -52,7 +52,7 @@ class Summary:
 
     @property
     def steps(self) -> int:
-        return round(float(self.pace.steps.sum()) + self.record.earlier_steps)
+        return round(float(self.pace.steps.sum())) + self.record.earlier_steps
 
     def is_slow(self, fault: Fault) -> bool:
         """Whether the fault lasts to the end of the record."""

@@ -52,7 +52,13 @@ def test_a_step_is_found_in_the_calls(step, every_tenth, expected):
 
 
 def test_the_layers_of_the_first_steps_are_not_taken_for_steps():
-    assert calls_per_step(dict(enumerate(FSDP + FSDP[:40], 1))) is None
+    for calls in (FSDP[:30], FSDP + FSDP[:40]):
+        assert calls_per_step(dict(enumerate(calls, 1))) is None
+    learner, calls = StepLearner(), list(enumerate(FSDP * 2, 1))
+    learner.take(calls[1:30])  # the root has left the page
+    assert learner.calls_per_step == 1
+    learner.take(calls[30:150])
+    assert learner.calls_per_step is None
 
 
 @pytest.mark.parametrize("calls_per_second", [30, 300, 3000])

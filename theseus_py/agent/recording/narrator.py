@@ -154,7 +154,7 @@ class Narrator:
         sample = sample_of(time, seconds, pulses) if seconds > 0 else None
         if sample is not None and sample.steps is not None and not self._has_steps:
             earlier = median(each.earlier_steps for each in pulses.values() if each.steps is not None)
-            sample, self._has_steps = msgspec.structs.replace(sample, earlier_steps=earlier), True
+            sample, self._has_steps = msgspec.structs.replace(sample, earlier_steps=round(earlier)), True
         troubles = {(host, text) for host, pulse in pulses.items() for text in pulse.troubles}
         self.troubles.note({text for _, text in troubles}, now)
         if not writes:

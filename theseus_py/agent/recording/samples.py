@@ -81,7 +81,7 @@ def _joined(samples: Sequence[Sample]) -> Sample:
         round(sum(each.waiting for each in samples), 3),
         round(sum(each.host_bytes for each in samples)),
         _most_waited_for(late),
-        round(sum(each.earlier_steps for each in samples), 3),
+        sum(each.earlier_steps for each in samples),
     )
 
 

@@ -42,7 +42,7 @@ def _find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
     exact: dict[int, list[int]] = defaultdict(list)
     first: dict[int, int] = {}  # the order of the first call
     unexplained = 0
-    for (_, _, count), its in places.items():
+    for (kind, _, count), its in places.items():
         gaps = [(orders[late] - orders[early], late - early) for early, late in pairwise(its)]
         # A gap with holes may hide a call, so only those count that are seen for the most part, and the short ones.
         usable = sorted(gap for gap, seen in gaps if 2 * seen >= gap)
@@ -51,7 +51,7 @@ def _find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
             volumes[distance] += max(count, 1) * len(its)
             first.setdefault(distance, orders[its[0]])
             exact[distance] += [gap for gap, seen in gaps if gap == seen and gap <= 1.25 * distance + 2]
-        elif its[-1] >= len(orders) / 2:
+        elif its[-1] >= len(orders) / 2 or kind == "AllGather":  # FSDP's root comes first, but is no start-up
             unexplained += count
     least = _NOTICEABLE * volumes.total()
     if not volumes or (unexplained > least and len(orders) < _FEW_CALLS):  # the first steps are still under way
@@ -72,6 +72,7 @@ class StepLearner:
         self._reads = self._judged = 0
         self._pause, self._rest = _PAUSES[0], _RESTS[0]
         self._is_first = True
+        self._is_guessed = False  # from a part of the first lesson, whose rest may refute it
 
     def steps_until(self, calls: int) -> float:
         """Returns the steps in the first calls of the process. Ask as soon as `calls_per_step` is known."""
@@ -91,8 +92,8 @@ class StepLearner:
         if is_over or (self._is_first and len(self._calls) > 1.2 * self._judged):
             self._judged = len(self._calls)
             found, start_up = _find_steps(self._calls)
-            if found is not None:
-                self.calls_per_step, self._start_up = found, start_up
+            if found is not None or self._is_guessed:
+                self.calls_per_step, self._start_up, self._is_guessed = found, start_up, not is_over
         if not is_over:
             return self._pause
         self._calls, self._reads, self._judged = {}, 0, 0
