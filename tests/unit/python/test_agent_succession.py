@@ -59,6 +59,7 @@ def test_a_host_that_returns_does_not_meet_its_old_raft_group() -> None:
     assert again.rows == first.rows and again.group_secret != first.group_secret
     reordered_twice = first.merge(group("bac", 2)).merge(group("abc", 3))
     assert reordered_twice.rows == first.rows and reordered_twice.group_secret != first.group_secret
+    assert group("a", 1).merge(group("a", 2)).group_secret == group("a", 1).group_secret
 
 
 def test_a_host_was_away_only_if_another_of_its_group_has_stayed() -> None:

@@ -209,7 +209,7 @@ class Members:
         packer = self._head()
         for host, life in self.lives:
             packer.text(host).u32(life)
-        if self.succeeded:
+        if self.succeeded and len(self.rows) > 1:
             packer.u64(self.succeeded)
         return hashlib.sha256(packer.take()).digest()
 
