@@ -32,18 +32,12 @@ Lineages& lineages() {
 }
 
 // Needs the mutex.
-void succeed(Lineages::Newest& newest, Generation successor) {
+void dismiss_hosts(const Generation& before, Generation& after) {
   Lineages& all = lineages();
-  const Generation& before = newest.generation;
-  if (successor.hosts.empty()) {
-    if (before.hosts.empty()) return;
-    successor.hosts = {before.hosts[static_cast<size_t>(before.rank)]};
-  }
-  all.untold |= newest.since_ns != 0;
+  if (after.hosts.empty() && !before.hosts.empty()) after.hosts = {before.hosts[static_cast<size_t>(before.rank)]};
+  all.untold |= !before.hosts.empty();
   all.dismissed.insert(before.hosts.begin(), before.hosts.end());
-  for (const std::string& host : successor.hosts) all.dismissed.erase(host);
-  const std::chrono::nanoseconds now = std::chrono::system_clock::now().time_since_epoch();
-  newest = {std::move(successor), static_cast<uint64_t>(now.count())};
+  for (const std::string& host : after.hosts) all.dismissed.erase(host);
 }
 
 }  // namespace
@@ -55,20 +49,18 @@ bool has_lineages() { return lineages().expected; }
 void note_successor(const std::string& lineage, Generation successor) {
   {
     const std::lock_guard lock(lineages().mutex);
-    succeed(lineages().newest[lineage], std::move(successor));
+    Lineages::Newest& newest = lineages().newest[lineage];
+    dismiss_hosts(newest.generation, successor);
+    const std::chrono::nanoseconds now = std::chrono::system_clock::now().time_since_epoch();
+    newest = {std::move(successor), static_cast<uint64_t>(now.count())};
   }
   tell_agent_of_successions();
 }
 
-void note_shrink(Generation parent, Generation child) {
+void note_shrink(const Generation& parent, Generation child) {
   {
-    Lineages& all = lineages();
-    const std::lock_guard lock(all.mutex);
-    const auto found = std::ranges::find_if(
-        all.newest, [&](const auto& each) { return each.second.generation.communicator == parent.communicator; });
-    Lineages::Newest& newest = found != all.newest.end() ? found->second : all.newest[parent.communicator.to_string()];
-    succeed(newest, std::move(parent));
-    succeed(newest, std::move(child));
+    const std::lock_guard lock(lineages().mutex);
+    dismiss_hosts(parent, child);
   }
   tell_agent_of_successions();
 }

@@ -1,5 +1,4 @@
-// Communicators that replace each other, by a reconfiguration of their process group or by a shrink. They form a
-// lineage.
+// Communicators that replace each other, as those of a reconfigured process group do. They form a lineage.
 //
 // A host that the newest communicator of a lineage lacks is dismissed from the job's member list
 // (theseus_py/agent/raft/members.py), so that the agents keep their quorum. If it still has ranks in another
@@ -20,14 +19,14 @@ struct Generation {
   int rank = 0;                    // this process's
 };
 
-// Call it before a communicator of a named lineage is made.
+// Call it before a communicator of a lineage is made.
 void expect_successors();
 // Whether this process has made, or is making, such a communicator.
 bool has_lineages();
 
 void note_successor(const std::string& lineage, Generation successor);
-// The child continues its parent's lineage, which begins now if there is none.
-void note_shrink(Generation parent, Generation child);
+// A shrink dismisses hosts too. The others keep their order, so it needs no lineage, and the parent may live on.
+void note_shrink(const Generation& parent, Generation child);
 void note_end_of(const CommId& communicator);
 // When a lineage got its newest communicator, if that has these hosts; else 0. Wall clock, in ns. It is also 0 beside a
 // larger communicator of another lineage: a sub-group does not give the order of the job's hosts.

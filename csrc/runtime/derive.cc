@@ -138,10 +138,10 @@ Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, 
                    int generation) {
   std::string label = "shrink " + std::to_string(generation);
   for (const int rank : survivors) label += " " + std::to_string(rank);
-  Generation before = generation_of(parent.team);
+  const Generation before = generation_of(parent.team);
   THESEUS_TRY(join(child, child_id(parent.team, survivors, label), join_deadline(child.config),
                    {parent.control.departures(), survivors}));
-  note_shrink(std::move(before), generation_of(child.team));
+  note_shrink(before, generation_of(child.team));
   return {};
 }
 

@@ -21,7 +21,7 @@ from theseus_py.agent.recording.messages import START, Process, Pulse
 from theseus_py.agent.recording.narrator import Narrator
 from theseus_py.agent.recording.network import Findings
 from theseus_py.agent.recording.samples import Thinner, sample_of
-from theseus_py.agent.recording.steps import StepLearner, calls_per_step
+from theseus_py.agent.recording.steps import StepLearner, find_steps
 from theseus_py.record import AnyLine, Event, Header, Hosts, Nic, Sample
 from theseus_py.report.reader import read
 
@@ -48,12 +48,12 @@ START_UP = [("Broadcast", "float32", 1 << 27), ("Barrier", "uint8", 0)]
 )
 def test_a_step_is_found_in_the_calls(step, every_tenth, expected):
     calls = [*START_UP, *(step * 10 + every_tenth) * 8, *step]
-    assert calls_per_step(dict(enumerate(calls, 1))) == pytest.approx(expected, rel=0.01)
+    assert find_steps(dict(enumerate(calls, 1)))[0] == pytest.approx(expected, rel=0.01)
 
 
 def test_the_layers_of_the_first_steps_are_not_taken_for_steps():
     for calls in (FSDP[:30], FSDP + FSDP[:40]):
-        assert calls_per_step(dict(enumerate(calls, 1))) is None
+        assert find_steps(dict(enumerate(calls, 1)))[0] is None
     learner, calls = StepLearner(), list(enumerate(FSDP * 2, 1))
     learner.take(calls[1:30])  # the root has left the page
     assert learner.calls_per_step == 1

@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
 
-__all__ = ["Signature", "StepLearner", "calls_per_step"]
+__all__ = ["Signature", "StepLearner", "find_steps"]
 
 Signature = tuple[str, str, int]  # kind, type, count
 
@@ -27,13 +27,11 @@ _ENOUGH_STEPS = 32
 _RESTS = 20.0, 320.0
 
 
-def calls_per_step(calls: Mapping[int, Signature]) -> float | None:
-    """`calls` are by their order in the process, and may have holes. Returns None if nothing recurs yet."""
-    return _find_steps(calls)[0]
+def find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
+    """Returns the calls in a step, or None if nothing recurs yet, and the calls before the first step.
 
-
-def _find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
-    """Also returns the number of calls before the first step."""
+    `calls` are by their order in the process, and may have holes.
+    """
     orders = sorted(calls)
     places: dict[Signature, list[int]] = defaultdict(list)
     for place, order in enumerate(orders):
@@ -91,7 +89,7 @@ class StepLearner:
         is_over = len(self._calls) >= min(enough, _LESSON_CALLS) or self._reads >= _LESSON_READS
         if is_over or (self._is_first and len(self._calls) > 1.2 * self._judged):
             self._judged = len(self._calls)
-            found, start_up = _find_steps(self._calls)
+            found, start_up = find_steps(self._calls)
             if found is not None or self._is_guessed:
                 self.calls_per_step, self._start_up, self._is_guessed = found, start_up, not is_over
         if not is_over:
