@@ -484,6 +484,16 @@ def test_a_proposal_waits_for_no_tick(tmp_path: Path, proposer: str, monkeypatch
     assert not network.soon, "an agent without work would never rest"
 
 
+def test_a_new_group_has_a_leader_before_any_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 1000.0)
+    group = Network(tmp_path, voters=5, followers=1, seed=0)
+    group.connect_all()
+    group.hurry(100)
+    assert {each.leader for each in group.replicas.values()} == {"v0"}
+    for host in group.hosts:
+        group.kill(host)
+
+
 def test_the_replica_of_a_large_job_has_fewer_heartbeats(tmp_path: Path) -> None:
     periods = []
     for hosts in (4, 4096):

@@ -202,6 +202,10 @@ class _Machine(SyncObj):  # type: ignore[misc]
         committed, appended = self.progress
         return committed > self.raftLastApplied or bool(self._isLeader() and appended > committed)
 
+    def stand_at_next_tick(self) -> None:
+        """Lets the next tick begin an election."""
+        self._SyncObj__raftElectionDeadline = 0.0
+
     def send_at_next_tick(self) -> None:
         """Lets a leader's next tick send what followers lack, and what is committed."""
         self._SyncObj__newAppendEntriesTime = 0.0
@@ -270,11 +274,14 @@ class Replica:
         )
         self._transport.term = lambda: self.term
         self.tick_seconds = period
+        self._is_first_voter = host in voters[:1]
 
     def tick(self) -> None:
         """Runs one step of Raft. After an OSError (a full disk) the replica must be recreated."""
         if self._failure is not None:
             raise self._failure
+        if self._stands_first:
+            self._machine.stand_at_next_tick()
         self._machine.doTick(0)
         # That tick's messages did not include the entries that have been appended or committed since.
         if self.is_leader and self._machine.progress != self._broadcast_progress:
@@ -311,6 +318,13 @@ class Replica:
 
     def connected(self, host: str) -> None:
         self._transport.connected(host)
+        if self._stands_first:
+            self._request_tick()
+
+    @property
+    def _stands_first(self) -> bool:
+        """A new group has no leader whose silence the timeout could show, so one agent does not wait for it."""
+        return self._is_first_voter and self.term == 0 and self.has_quorum
 
     def lost(self, host: str) -> None:
         self._transport.lost(host)
