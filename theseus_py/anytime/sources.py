@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import queue
 import threading
 from collections.abc import Iterator
@@ -15,6 +17,7 @@ from theseus_py.anytime.verdicts import Target, placement_of, targets_of
 
 # A schedule is tried down to this fraction of the size that it was made for.
 _SMALLEST_SHARE = 16
+_SOLVERS = ("scipy.optimize", "scipy.sparse.csgraph")
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,10 @@ class Synthesiser:
         self._threads: dict[str, threading.Thread] = {}
         self._found: queue.SimpleQueue[Proposal | Exception] = queue.SimpleQueue()
         self._newest: dict[str, Proposal] = {}  # by collective; each is better than the last, so one is enough
+        # For a small cluster this takes longer than the search, and can be done while the job's agent starts.
+        with contextlib.suppress(ImportError):  # the search names the remedy
+            for module in _SOLVERS:
+                importlib.import_module(module)
 
     def poll(self, status: dict[str, Any], busy: set[str]) -> Iterator[Proposal]:
         for target in targets_of(status, *self._wanted):

@@ -65,11 +65,11 @@ def anytime(  # lizard forgives: its parameters are the command's options
     from theseus_py.anytime.sources import Folder, Synthesiser
     from theseus_py.anytime.verdicts import SYNTHESISED
 
+    os.nice(_NICENESS)
     sources: list[Source] = [] if folder is None else [Folder(folder, ranks)]
     if topology is not None or folder is None:
         only = None if collective is None else collective_named(collective, SYNTHESISED)
         sources.append(Synthesiser(topology, ranks, only, None if size is None else parse_size(size), root))
-    os.nice(_NICENESS)
     with agent_of(job, wait) as agent:
         for event in follow(agent, sources, time_limit):
             fields = {"time": time.time(), **dataclasses.asdict(event)}
