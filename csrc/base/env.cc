@@ -144,6 +144,11 @@ Status normalize_words(int index, std::string& text) {
     }
   }
   if (*words->choices == '\0') return {};
+  // A switch with further words takes any integer, as other switches do.
+  if (const auto on = parse_bool(unquoted(text)); on.ok() && std::string_view(words->choices).starts_with("0, 1")) {
+    text = std::to_string(on.value());
+    return {};
+  }
   const auto folded = [](const std::string& word) {
     std::string small = lower(word);
     std::ranges::replace(small, '_', '-');

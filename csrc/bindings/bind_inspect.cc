@@ -9,6 +9,7 @@
 #include "bindings/module.h"
 #include "bootstrap/interfaces.h"
 #include "observe/counters.h"
+#include "schedule/fixed_order.h"
 #include "select/cost/choose.h"
 
 namespace py = pybind11;
@@ -97,7 +98,12 @@ py::dict choose_algorithm(int collective, uint64_t bytes, int ranks, int hosts, 
   request.topology = {ranks, hosts, ranks % hosts == 0 ? ranks / hosts : 0, rails};
   request.topology.gpu = gpu_profile_of(gpus);
   Forced forced = take(parse_algo(algo));
-  forced.fixed_order = settings::deterministic();
+  forced.fixed_order = fixed_order_of(settings::deterministic());
+  if (forced.fixed_order == FixedOrder::Tree) {
+    std::vector<int> host_of_rank(static_cast<size_t>(ranks));
+    for (int rank = 0; rank < ranks; ++rank) host_of_rank[rank] = static_cast<int>(int64_t{rank} * hosts / ranks);
+    request.topology.subtrees = summary_of({host_of_rank}).subtrees;
+  }
   const Choice choice = choose(request, forced);
   py::list candidates;
   for (const Candidate& each : choice.candidates) {

@@ -63,7 +63,7 @@ std::string healing_on_gpus(const std::string& name, Collective collective, cons
   const BuiltIn& rings = *find_built_in(std::string(kRailRingsAlgorithm));
   const bool fits = rings.makes(collective) && shape.ranks_per_host > 0 &&
                     shape.ranks_per_host <= kMostRanksOfARailRingHost &&
-                    (!topology.fixed_order || keeps_fixed_order(rings, collective, shape));
+                    keeps_fixed_order(rings, topology.fixed_order, collective, shape);
   return fits && name.starts_with("multilevel:") ? rings.name + name.substr(name.find(':')) : name;
 }
 

@@ -20,7 +20,8 @@ Result<PlanProperties> prove(const std::string& file, int slots, const Topology&
   if (!whole.ok()) return whole.status();
   VerifyOptions options;
   options.slots = slots;
-  if (topology.fixed_order) options.fixed_order = topology.host_of_rank;
+  options.fixed_order = topology.fixed_order;
+  options.host_of_rank = topology.host_of_rank;
   options.any_count = true;
   const bool has_in_place = whole->collective != Collective::AllToAll;
   verdict.in_place = has_in_place;

@@ -122,11 +122,10 @@ class Bootstrap {
       report_failed_start(unique_id, team_.rank, team_.ranks, own.status(), deadline_);
       return own.status();
     }
-    const std::string must_agree = "THESEUS_ALGO=" + settings::algo() +
-                                   ";THESEUS_SCHEDULING=" + settings::scheduling() +
-                                   ";THESEUS_FALLBACK=" + settings::fallback() +
-                                   ";THESEUS_DETERMINISTIC=" + (settings::deterministic() ? "1" : "0") +
-                                   ";THESEUS_TUNE=" + (settings::tune() == "on" ? "1" : "0");
+    const std::string must_agree =
+        "THESEUS_ALGO=" + settings::algo() + ";THESEUS_SCHEDULING=" + settings::scheduling() +
+        ";THESEUS_FALLBACK=" + settings::fallback() + ";THESEUS_DETERMINISTIC=" + settings::deterministic() +
+        ";THESEUS_TUNE=" + (settings::tune() == "on" ? "1" : "0");
     const Result<RendezvousResult> result =
         rendezvous(unique_id, team_.rank, team_.ranks, encode(*own), deadline_, must_agree);
     if (!result.ok()) return result.status();

@@ -21,7 +21,8 @@ enum class TransferOp : uint8_t { Copy, Reduce };
 
 // `step` orders transfers of the same chunk: a transfer reads what all transfers of smaller steps left.
 // Reduces that arrive at one rank for one chunk in the same step are folded in order of their lowest contributing
-// rank, the rank's own value among them, so that the result's bits do not depend on who arrives first.
+// rank, the rank's own value among them, so that the result's bits do not depend on who arrives first. For a
+// topology with FixedOrder::Tree they are added as that tree adds those lowest ranks.
 struct Transfer {
   int32_t src;
   int32_t dst;

@@ -6,6 +6,8 @@
 #include <unordered_map>
 #include <utility>
 
+#include "schedule/fixed_order.h"
+
 namespace theseus {
 
 bool has_nvlink(std::string_view gpu_name, int sm) {
@@ -65,6 +67,7 @@ TopologySummary summary_of(const Topology& topology) {
   summary.gpu = topology.gpu;
   summary.cabled = !topology.cables.empty();
   summary.hosts = static_cast<int>(hosts.size());
+  summary.subtrees = static_cast<int>(local_sums(FixedOrder::Tree, topology.host_of_rank).size());
   summary.rails = std::max(topology.rails, 1);
   summary.ranks_per_host = hosts.empty() ? 0 : static_cast<int>(hosts[0].size());
   for (const auto& host : hosts) {

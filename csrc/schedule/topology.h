@@ -46,6 +46,9 @@ bool connects_all(std::span<const Cable> cables, int hosts);
 // The rail by which transfers between its two hosts name a cable: its place among the cables between them.
 int rail_of_cable(std::span<const Cable> cables, size_t cable);
 
+// THESEUS_DETERMINISTIC=0, 1 and tree: the order in which reductions must add (fixed_order.h).
+enum class FixedOrder : uint8_t { None, ByHost, Tree };
+
 struct Topology {
   std::vector<int> host_of_rank;  // any numbers; equal numbers share a host
   int rails = 1;                  // NICs that every rank uses
@@ -53,8 +56,7 @@ struct Topology {
   std::vector<NicId> nics = {};
   // Rails after the first `rails`: NICs that a rank can reach, but that are nearer to other ranks of its host.
   int backup_rails = 0;
-  // THESEUS_DETERMINISTIC: plans for these ranks must add in the order of fixed_order.h.
-  bool fixed_order = false;
+  FixedOrder fixed_order = FixedOrder::None;  // of all plans for these ranks
   GpuProfile gpu = {};
   // Not empty: these connect the hosts, and any other network is far slower. `nics` then tells nothing of paths.
   std::vector<Cable> cables = {};
@@ -81,6 +83,7 @@ struct TopologySummary {
   int host_nics = 0;  // the fewest NICs that the ranks of a host have together; 0: `rails`
   GpuProfile gpu = {};
   bool cabled = false;
+  int subtrees = 0;  // how many local_sums() FixedOrder::Tree has; 0: one for each host
 };
 TopologySummary summary_of(const Topology& topology);
 

@@ -15,6 +15,7 @@
 
 #include "base/result.h"
 #include "base/types.h"
+#include "schedule/topology.h"
 
 namespace theseus {
 
@@ -24,8 +25,8 @@ struct Forced {
     bool excludes = false;
     std::vector<std::string> names;
   };
-  std::array<List, kCollectives> lists;  // by Collective
-  bool fixed_order = false;              // THESEUS_DETERMINISTIC: only algorithms that add in the fixed order
+  std::array<List, kCollectives> lists;       // by Collective
+  FixedOrder fixed_order = FixedOrder::None;  // only algorithms that add in this order
 
   bool allows(Collective collective, const std::string& algorithm) const;
 };

@@ -38,10 +38,10 @@ py::object checked_gpus() {
     peer.offer = gpu_offer(info, /*needed=*/true);
   }
   const GpuOffer& offer = peers.front().offer;
-  return py::dict(
-      py::arg("driver") = cuda::ProgramsGpus::get().driver_version(), py::arg("build") = build_id(),
-      py::arg("folder") = verdict_folder(), py::arg("gpus") = gpus,
-      py::arg("choice") = describe(choose_library(peers, settings::deterministic()), offer.nccl_version, offer.tunes));
+  return py::dict(py::arg("driver") = cuda::ProgramsGpus::get().driver_version(), py::arg("build") = build_id(),
+                  py::arg("folder") = verdict_folder(), py::arg("gpus") = gpus,
+                  py::arg("choice") = describe(choose_library(peers, settings::deterministic() != "0"),
+                                               offer.nccl_version, offer.tunes));
 }
 
 }  // namespace

@@ -80,10 +80,11 @@ py::dict dict_of(const Algorithm& algorithm) {
 }
 
 Topology topology_of(const py::dict& dict) {
-  const Fields fields(dict, "topology", {"host_of_rank", "rails", "nics", "fixed_order"});
+  const Fields fields(dict, "topology", {"host_of_rank", "rails", "nics", "fixed_order", "tree_order"});
   Topology topology;
   topology.rails = fields.integer<int16_t>("rails", 1);
-  topology.fixed_order = fields.flag("fixed_order", false);
+  if (fields.flag("fixed_order", false)) topology.fixed_order = FixedOrder::ByHost;
+  if (fields.flag("tree_order", false)) topology.fixed_order = FixedOrder::Tree;
   if (topology.rails < 1) refuse("topology", "a host needs at least one rail");
   for (const py::handle host : list(fields.get("host_of_rank"), "topology", "host_of_rank")) {
     topology.host_of_rank.push_back(integer<int32_t>(host, "topology", "host_of_rank"));

@@ -2,6 +2,8 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include <variant>
+
 #include "bindings/resccl/errors.h"
 #include "bindings/resccl/module.h"
 #include "compiler/verify/verify.h"
@@ -59,6 +61,20 @@ void verify_plan(const py::bytes& bytes, const VerifyOptions& options) {
   throw_refusal(*refusal);
 }
 
+// The host of each rank, or "tree".
+void set_order(std::variant<std::vector<int>, std::string> given, VerifyOptions& options) {
+  if (const auto* word = std::get_if<std::string>(&given)) {
+    if (*word != "tree") {
+      throw StatusError(
+          Status::argument("verify: fixed_order is 'tree' or the host of each rank, not '" + *word + "'"));
+    }
+    options.fixed_order = FixedOrder::Tree;
+    return;
+  }
+  options.host_of_rank = std::get<std::vector<int>>(std::move(given));
+  options.fixed_order = options.host_of_rank.empty() ? FixedOrder::None : FixedOrder::ByHost;
+}
+
 }  // namespace
 
 void bind_verifier(py::module_& module) {
@@ -67,7 +83,7 @@ void bind_verifier(py::module_& module) {
       "verify",
       [](const py::bytes& plan, int slots, bool in_place, bool out_of_place, bool equal_bits, bool scaled_input,
          bool any_count, int max_thread_blocks, int max_connections, uint64_t work_limit,
-         std::vector<int> fixed_order) {
+         std::variant<std::vector<int>, std::string> fixed_order) {
         VerifyOptions options;
         options.slots = slots;
         options.in_place = in_place;
@@ -78,7 +94,7 @@ void bind_verifier(py::module_& module) {
         options.max_thread_blocks = max_thread_blocks;
         options.max_connections = max_connections;
         options.work_limit = work_limit;
-        options.fixed_order = std::move(fixed_order);
+        set_order(std::move(fixed_order), options);
         verify_plan(plan, options);
       },
       py::arg("plan"), py::kw_only(), py::arg("slots") = otherwise.slots, py::arg("in_place") = otherwise.in_place,
@@ -86,7 +102,7 @@ void bind_verifier(py::module_& module) {
       py::arg("scaled_input") = otherwise.scaled_input, py::arg("any_count") = otherwise.any_count,
       py::arg("max_thread_blocks") = otherwise.max_thread_blocks,
       py::arg("max_connections") = otherwise.max_connections, py::arg("work_limit") = otherwise.work_limit,
-      py::arg("fixed_order") = otherwise.fixed_order);
+      py::arg("fixed_order") = otherwise.host_of_rank);
 }
 
 }  // namespace theseus::resccl

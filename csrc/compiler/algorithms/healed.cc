@@ -71,6 +71,11 @@ PairSlots slots_of(const int32_t* quotas, int rails, int64_t first) {
   return pair;
 }
 
+int host_of(const std::vector<std::vector<int>>& hosts, int rank) {
+  const auto holds = [&](const std::vector<int>& host) { return std::ranges::binary_search(host, rank); };
+  return static_cast<int>(std::ranges::find_if(hosts, holds) - hosts.begin());
+}
+
 class Healing {
  public:
   Healing(const Topology& topology, const HealedArguments& arguments, const HealedVariant& variant)
@@ -80,8 +85,13 @@ class Healing {
         locals_(static_cast<int>(rank_at_[0].size())),
         rails_(arguments.rails),
         chunks_(arguments.chunks),
-        fixed_order_(topology.fixed_order),
-        shares_(variant.shares) {}
+        fixed_order_(topology.fixed_order != FixedOrder::None),
+        shares_(variant.shares),
+        sums_of_(rank_at_.size()) {
+    for (std::vector<int>& ranks : local_sums(topology.fixed_order, topology.host_of_rank)) {
+      sums_of_[host_of(rank_at_, ranks[0])].push_back(std::move(ranks));
+    }
+  }
 
   // Of the messages from i to j, `first(i, j)` bring something to be reduced or passed on by j.
   template <class First>
@@ -194,16 +204,21 @@ class Healing {
       if (host == owner) continue;
       const Slot& slot = pair(host, owner).first[static_cast<size_t>(u)];
       earliest = std::min(earliest, slot.start);
-      from_locals(host, lane, chunk, step_at(slot.start - kLead));
       // Ranks serve the next host first, so of equal times that of the host before the owner comes first.
       const int32_t step = step_at(slot.arrival, (owner - host + hosts_) % hosts_);
-      add(at(host, lane), at(owner, lane), step, chunk, TransferOp::Reduce, slot.rail);
+      for (const std::vector<int>& ranks : sums_of_[host]) {
+        add(add_up(ranks, host, lane, chunk, step_at(slot.start - kLead)), at(owner, lane), step, chunk,
+            TransferOp::Reduce, slot.rail);
+      }
       ready = std::max(ready, step);
     }
     for (size_t i = first; fixed_order_ && i < transfers_.size(); ++i) {
       if (transfers_[i].dst == at(owner, lane)) transfers_[i].step = ready;
     }
-    from_locals(owner, lane, chunk, step_at(earliest - kLead));
+    for (const std::vector<int>& ranks : sums_of_[owner]) {
+      const int holder = add_up(ranks, owner, lane, chunk, step_at(earliest - kLead));
+      if (holder != at(owner, lane)) add(holder, at(owner, lane), ready, chunk, TransferOp::Reduce, 0);
+    }
     return ready;
   }
 
@@ -215,10 +230,13 @@ class Healing {
     return step;
   }
 
-  void from_locals(int host, int lane, int chunk, int32_t step) {
-    for (int peer = 0; peer < locals_; ++peer) {
-      if (peer != lane) add(at(host, peer), at(host, lane), step, chunk, TransferOp::Reduce, 0);
+  // Returns the one of `ranks` that then holds their sum: the host's rank of that lane, if it is among them.
+  int add_up(const std::vector<int>& ranks, int host, int lane, int chunk, int32_t step) {
+    const int holder = std::ranges::binary_search(ranks, at(host, lane)) ? at(host, lane) : ranks[lane % ranks.size()];
+    for (const int rank : ranks) {
+      if (rank != holder) add(rank, holder, step, chunk, TransferOp::Reduce, 0);
     }
+    return holder;
   }
   void to_locals(int host, int lane, int chunk, int32_t step, int skipped = -1) {
     for (int peer = 0; peer < locals_; ++peer) {
@@ -259,7 +277,8 @@ class Healing {
   const int chunks_;
   const bool fixed_order_;
   const std::vector<int32_t>& shares_;
-  std::vector<PairSlots> pairs_;  // [i * hosts + j]
+  std::vector<std::vector<std::vector<int>>> sums_of_;  // by host: the ranks of each of its local sums
+  std::vector<PairSlots> pairs_;                        // [i * hosts + j]
   Transfers transfers_;
 };
 
@@ -274,14 +293,6 @@ Status check_cluster(const HealedArguments& arguments, const TopologySummary& su
   return refuse("the arguments are for " + std::to_string(arguments.hosts) + " hosts of " +
                 std::to_string(arguments.rails) + " rails, not " + std::to_string(summary.hosts) + " of " +
                 std::to_string(summary.rails));
-}
-
-int host_of(const Topology& topology, int rank) {
-  const auto hosts = ranks_by_host(topology);
-  const auto holds = [&](const std::vector<int>& host) {
-    return std::find(host.begin(), host.end(), rank) != host.end();
-  };
-  return static_cast<int>(std::find_if(hosts.begin(), hosts.end(), holds) - hosts.begin());
 }
 
 Result<const HealedVariant*> variant_for(const HealedArguments& arguments, Collective collective, int root_host) {
@@ -339,12 +350,12 @@ Result<Algorithm> healed(const std::string& arguments, Collective collective, co
   if (!parsed.ok()) return parsed.status();
   const TopologySummary summary = summary_of(topology);
   THESEUS_TRY(check_cluster(*parsed, summary));
-  if (topology.fixed_order && is_reducing(collective) && summary.hosts > kMaxHostsInOneSum) {
+  if (topology.fixed_order == FixedOrder::ByHost && is_reducing(collective) && summary.hosts > kMaxHostsInOneSum) {
     return Status::argument("healed: it keeps the order of THESEUS_DETERMINISTIC only for up to " +
                             std::to_string(kMaxHostsInOneSum) + " hosts; use multilevel");
   }
   THESEUS_TRY(check_size(*parsed, collective, summary));
-  const int root_host = host_of(topology, root);
+  const int root_host = host_of(ranks_by_host(topology), root);
   const Result<const HealedVariant*> variant = variant_for(*parsed, collective, root_host);
   if (!variant.ok()) return variant.status();
   const auto messages = messages_between(*parsed, **variant, collective, summary.ranks_per_host);

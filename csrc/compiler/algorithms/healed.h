@@ -12,7 +12,8 @@
 // owner, and others do not wait for it. A transfer's step is the time at which it arrives, so both ends of a connection
 // order its messages by that, and each connection has a thread block of its own: contributions to a chunk are added
 // one after the other, in the order of these times, which depends on the arguments alone. In the fixed order
-// (schedule/fixed_order.h) they wait in their slots for the last one instead, and one fold adds them in order of hosts.
+// (schedule/fixed_order.h) they wait in their slots for the last one instead, and one fold adds them in that order.
+// Where the order leaves a host with several local sums, all of them take the rail and the time of its one message.
 #pragma once
 
 #include <string>

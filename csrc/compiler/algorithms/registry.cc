@@ -1,5 +1,7 @@
 #include "compiler/algorithms/registry.h"
 
+#include <bit>
+
 #include "compiler/algorithms/cables.h"
 #include "compiler/algorithms/healed.h"
 #include "compiler/algorithms/multilevel/multilevel.h"
@@ -27,7 +29,7 @@ Result<Algorithm> build_ring(Collective collective, const Topology& topology, in
   return ring(collective, topology, root);
 }
 Result<Algorithm> build_tree(Collective collective, const Topology& topology, int root) {
-  if (!topology.fixed_order || !is_reducing(collective)) return tree(collective, topology, root);
+  if (topology.fixed_order == FixedOrder::None || !is_reducing(collective)) return tree(collective, topology, root);
   Result<Algorithm> algorithm = multilevel("chunks=1", collective, topology, root, kAllRanks);
   if (algorithm.ok()) algorithm->name = "tree(fixed order)";
   return algorithm;
@@ -52,17 +54,28 @@ Result<Algorithm> build_cables(Collective collective, const Topology& topology, 
   return along_cables("", collective, topology, root);
 }
 
-bool in_any_order(Collective /*collective*/, const TopologySummary& /*shape*/) { return true; }
-bool in_own_order(Collective /*collective*/, const TopologySummary& /*shape*/) { return false; }
-bool folds_all_at_once(Collective /*collective*/, const TopologySummary& shape) {
-  return shape.hosts <= kMaxHostsInOneSum && (shape.hosts == 1 || shape.hosts == shape.ranks);
+bool adds_hosts_first(FixedOrder order, const TopologySummary& shape) {
+  return order == FixedOrder::ByHost ? shape.hosts <= kMaxHostsInOneSum : shape.subtrees <= shape.hosts;
+}
+
+bool in_any_order(FixedOrder /*order*/, Collective /*collective*/, const TopologySummary& /*shape*/) { return true; }
+bool in_own_order(FixedOrder /*order*/, Collective /*collective*/, const TopologySummary& /*shape*/) { return false; }
+bool folds_all_at_once(FixedOrder order, Collective /*collective*/, const TopologySummary& shape) {
+  return order == FixedOrder::Tree ||
+         (shape.hosts <= kMaxHostsInOneSum && (shape.hosts == 1 || shape.hosts == shape.ranks));
 }
 // Its Reduce adds the root last.
-bool folds_host_by_host(Collective collective, const TopologySummary& shape) {
-  return shape.hosts <= kMaxHostsInOneSum && collective != Collective::Reduce;
+bool folds_host_by_host(FixedOrder order, Collective collective, const TopologySummary& shape) {
+  return adds_hosts_first(order, shape) && collective != Collective::Reduce;
 }
 // A ring begins at another host for each chunk, which makes no difference only for two.
-bool rings_between_hosts(Collective /*collective*/, const TopologySummary& shape) { return shape.hosts <= 2; }
+bool rings_between_hosts(FixedOrder order, Collective /*collective*/, const TopologySummary& shape) {
+  return adds_hosts_first(order, shape) && shape.hosts <= 2;
+}
+// Ranks beyond a power of two are added to the first ones.
+bool pairs_neighbours(FixedOrder order, Collective /*collective*/, const TopologySummary& shape) {
+  return order == FixedOrder::Tree && std::has_single_bit(static_cast<unsigned>(shape.ranks));
+}
 
 std::string names_for(Collective collective) {
   std::string names;
@@ -72,16 +85,16 @@ std::string names_for(Collective collective) {
   return names.empty() ? "none" : names;
 }
 
-Status check_order(const BuiltIn& wanted, Collective collective, const TopologySummary& summary) {
-  if (keeps_fixed_order(wanted, collective, summary)) return {};
+Status check_order(const BuiltIn& wanted, FixedOrder order, Collective collective, const TopologySummary& summary) {
+  if (keeps_fixed_order(wanted, order, collective, summary)) return {};
   std::string names;
   for (const BuiltIn& entry : built_ins()) {
-    if (!entry.makes(collective) || !keeps_fixed_order(entry, collective, summary)) continue;
+    if (!entry.makes(collective) || !keeps_fixed_order(entry, order, collective, summary)) continue;
     if (!entry.needs_even_hosts || summary.ranks_per_host > 0)
       names += (names.empty() ? "" : ", ") + std::string(entry.name);
   }
   return Status::argument("algorithm '" + std::string(wanted.name) + "' does not add in the order of " +
-                          "THESEUS_DETERMINISTIC on these hosts; these do: " + names);
+                          name_of(order) + " on these hosts; these do: " + names);
 }
 
 Status check_place(Collective collective, const Topology& topology, const TopologySummary& summary, int root) {
@@ -110,7 +123,7 @@ std::span<const BuiltIn> built_ins() {
        build_ring, in_own_order},
       {"tree", Pattern::Tree, "binomial tree", kAllReduce | kTrees, false, build_tree, in_any_order},
       {"doubling", Pattern::Doubling, "recursive doubling of whole messages", kAllReduce | bit(Collective::AllGather),
-       false, build_doubling, in_own_order},
+       false, build_doubling, pairs_neighbours},
       {"halving", Pattern::Doubling, "recursive halving", bit(Collective::ReduceScatter), false, build_doubling,
        in_own_order},
       {"halving_doubling", Pattern::HalvingDoubling, "recursive halving, then doubling", kAllReduce, false,
@@ -139,8 +152,10 @@ const BuiltIn* find_built_in(const std::string& name) {
   return nullptr;
 }
 
-bool keeps_fixed_order(const BuiltIn& algorithm, Collective collective, const TopologySummary& shape) {
-  return !is_reducing(collective) || shape.ranks <= 2 || algorithm.keeps_order(collective, shape);
+bool keeps_fixed_order(const BuiltIn& algorithm, FixedOrder order, Collective collective,
+                       const TopologySummary& shape) {
+  return order == FixedOrder::None || !is_reducing(collective) || shape.ranks <= 2 ||
+         algorithm.keeps_order(order, collective, shape);
 }
 
 Result<Algorithm> build(const std::string& name, Collective collective, const Topology& topology, int root, int rank) {
@@ -160,7 +175,7 @@ Result<Algorithm> build(const std::string& name, Collective collective, const To
     return Status::argument("algorithm '" + name + "' is not made for " + name_of(collective) + choice);
   }
   THESEUS_TRY(check_place(collective, topology, summary, root));
-  if (topology.fixed_order) THESEUS_TRY(check_order(*entry, collective, summary));
+  THESEUS_TRY(check_order(*entry, topology.fixed_order, collective, summary));
   if (is_separable) {
     if (rank < kAllRanks || rank >= summary.ranks) return Status::argument("there is no rank " + std::to_string(rank));
     return is_multilevel ? multilevel(arguments, collective, topology, root, rank)

@@ -33,7 +33,7 @@ struct BuiltIn {
   bool needs_even_hosts;  // hosts with equal numbers of ranks
   Result<Algorithm> (*build)(Collective, const Topology&, int root);
   // See keeps_fixed_order(); asked only for reductions of more than two ranks.
-  bool (*keeps_order)(Collective, const TopologySummary&);
+  bool (*keeps_order)(FixedOrder, Collective, const TopologySummary&);
 
   bool makes(Collective collective) const { return (collectives >> static_cast<int>(collective) & 1) != 0; }
 };
@@ -42,9 +42,8 @@ std::span<const BuiltIn> built_ins();
 // Null where there is none of that name.
 const BuiltIn* find_built_in(const std::string& name);
 
-// Whether build() makes the algorithm add in the fixed order (schedule/fixed_order.h) for every placement of this
-// shape.
-bool keeps_fixed_order(const BuiltIn& algorithm, Collective collective, const TopologySummary& shape);
+// Whether build() makes the algorithm add in that order (schedule/fixed_order.h) for every placement of this shape.
+bool keeps_fixed_order(const BuiltIn& algorithm, FixedOrder order, Collective collective, const TopologySummary& shape);
 
 // InvalidArgument for an unknown name (the message lists those for this collective), an unsupported collective,
 // unsuitable hosts, or a root out of range. "healed:<arguments>" is not in the table, since no policy can choose it

@@ -57,6 +57,7 @@ Result<RankPlan> TaskLowering::run(int rank) {
   copy_own_chunks();
   wait_for_scratch();
   resolve_waits();
+  if (graph_.tree_order) split_folds(tree_folds(), part_);
   forget_chunks();
   return std::move(part_);
 }
@@ -272,6 +273,24 @@ void TaskLowering::set_operands(const RankEnd& end, Instruction& instruction) co
     instruction.fold.push_back(connection(i));
   }
   if (has_local && !local_is_in) instruction.fold.push_back(kLocalOperand);
+}
+
+std::vector<TreeFold> TaskLowering::tree_folds() const {
+  std::vector<TreeFold> folds;
+  for (size_t end = 0; end < ends_.size(); ++end) {
+    const Seat seat = seats_[end];
+    if (seat.tb < 0) continue;
+    const Instruction& instruction = part_.thread_blocks[seat.tb].instructions[seat.step];
+    if (instruction.opcode != Opcode::Fold) continue;
+    const int32_t first = ends_[end].transfer;
+    int32_t next = first;
+    TreeFold fold{seat.tb, seat.step, {}};
+    for (const int16_t operand : instruction.fold) {
+      fold.lowest.push_back(operand == kLocalOperand ? graph_.ends[first].local_lowest : graph_.ends[next++].lowest);
+    }
+    folds.push_back(std::move(fold));
+  }
+  return folds;
 }
 
 TaskLowering::Cell& TaskLowering::cell(int32_t chunk) { return cells_[static_cast<size_t>(chunk)]; }

@@ -10,6 +10,7 @@
 #include "compiler/lowering/fuse.h"
 #include "compiler/lowering/options.h"
 #include "compiler/lowering/rank_ends.h"
+#include "compiler/lowering/tree_folds.h"
 #include "compiler/scheduling/tasks.h"
 #include "schedule/plan.h"
 
@@ -61,6 +62,7 @@ class TaskLowering {
   void stagger(int32_t end);
   void add_receive(int32_t end, Instruction& instruction);
   void set_operands(const RankEnd& end, Instruction& instruction) const;
+  std::vector<TreeFold> tree_folds() const;
   void copy_own_chunks();
   int16_t thread_block_for_copies();
   void wait_for_readers(int32_t chunk, int16_t tb, Instruction& copy);

@@ -5,6 +5,8 @@
 #include <numeric>
 #include <tuple>
 
+#include "compiler/lowering/tree_folds.h"
+
 namespace theseus {
 
 RankLowering::RankLowering(const ChunkedTransfers& grouped, int rank, bool single)
@@ -24,6 +26,11 @@ Result<RankPlan> RankLowering::run() {
   order_instructions();
   resolve_waits();
   number_scratch();
+  std::vector<TreeFold> folds;
+  for (Draft& draft : drafts_) {
+    if (!draft.lowest.empty()) folds.push_back({draft.tb, draft.position, std::move(draft.lowest)});
+  }
+  split_folds(folds, plan_);
   return std::move(plan_);
 }
 
@@ -160,7 +167,10 @@ void RankLowering::add_arrivals(int chunk, int step) {
     if (has_local) operands.emplace_back(lowest(rank_), kLocalOperand);
     for (const Transfer* t : arrivals_) operands.emplace_back(lowest_in(*t), incoming(*t));
     std::sort(operands.begin(), operands.end());
-    for (const auto& [contributor, operand] : operands) instruction.fold.push_back(operand);
+    for (const auto& [contributor, operand] : operands) {
+      instruction.fold.push_back(operand);
+      if (grouped_.tree_order) draft.lowest.push_back(contributor);
+    }
   }
   if (!has_local) close_version(false);  // a version that is read here has more than one way out
   const Place dst = instruction.dst;

@@ -28,6 +28,7 @@ class RankLowering {
     bool dead = false;  // merged into another
     int32_t tb = -1;
     int32_t position = -1;
+    std::vector<int> lowest;  // of a Fold in the tree order: see TreeFold
   };
   struct Wait {
     int32_t waiter;

@@ -57,6 +57,7 @@ class TaskBuilder {
     graph_.space = grouped.space;
     graph_.rails = grouped.rails;
     graph_.fold = fold;
+    graph_.tree_order = grouped.tree_order;
     graph_.several_hosts = grouped.several_hosts;
     graph_.transfers = std::move(grouped.transfers);
     graph_.ends.resize(graph_.transfers.size());
@@ -228,6 +229,8 @@ class TaskBuilder {
     ends.src = held(t.src).place;
     ends.dst = target_ < 0 || target_ == t.dst ? Buffer::Output : Buffer::Scratch;
     if (t.op == TransferOp::Copy) return;
+    ends.lowest = held(t.src).lowest;
+    ends.local_lowest = here.lowest;
     if (graph_.fold || is_first) {
       ends.local = here.place;
       const bool follows = here.lowest < held(t.src).lowest;

@@ -34,12 +34,15 @@ struct TransferEnds {
   Buffer dst = Buffer::None;    // what the receiver writes: Output, or Scratch where the chunk is none of its output
   // Reduce: the local operand comes before this one in the order of reduction, but after those before it.
   bool local_before = false;
+  int32_t lowest = -1;        // Reduce: the lowest rank that has contributed to what is sent
+  int32_t local_lowest = -1;  // and to the local operand of a Fold
 };
 
 struct TaskGraph {
   ChunkSpace space;
   int rails = 1;
   bool fold = true;
+  bool tree_order = false;  // FixedOrder::Tree
   bool several_hosts = false;
   bool exchanges = false;  // there is a task in which ranks exchange
 

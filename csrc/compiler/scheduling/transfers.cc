@@ -125,6 +125,7 @@ Result<ChunkedTransfers> chunk_transfers(const Algorithm& algorithm, const Topol
   ChunkedTransfers grouped;
   grouped.space = *space;
   grouped.rails = topology.all_rails();
+  grouped.tree_order = topology.fixed_order == FixedOrder::Tree;
   grouped.separable = algorithm.separable;
   grouped.lockstep = algorithm.lockstep;
   group_by_chunk(algorithm, grouped);

@@ -103,7 +103,19 @@ int32_t Trees::smallest_with_both(int32_t tree, int rank) const {
   }
 }
 
-int32_t Trees::add_fixed_order(const std::vector<int>& host_of_rank) {
+// From the definition, and not by the functions that build plans, so that it can find their faults.
+int32_t Trees::add_binary_tree() {
+  std::vector<int32_t> sums(static_cast<size_t>(ranks_));
+  std::iota(sums.begin(), sums.end(), leaf(0));
+  for (size_t width = 1; width < sums.size(); width *= 2) {
+    for (size_t at = 0; at + width < sums.size(); at += 2 * width)
+      sums[at] = combine(sums[at], sums[at + width], -1, -1);
+  }
+  return sums[0];
+}
+
+int32_t Trees::add_fixed_order(FixedOrder order, const std::vector<int>& host_of_rank) {
+  if (order != FixedOrder::ByHost) return order == FixedOrder::Tree ? add_binary_tree() : kNothing;
   const auto add = [this](int32_t sum, int32_t next) { return sum == kNothing ? next : combine(sum, next, -1, -1); };
   const auto hosts = ranks_by_host({host_of_rank});
   std::vector<int32_t> sums;  // by group
@@ -158,8 +170,8 @@ SymbolicMemory::SymbolicMemory(const PlanGraph& graph, const VerifyOptions& opti
       scaled_(options.scaled_input && is_reducing(graph.plan().collective)),
       reducing_(is_reducing(graph.plan().collective)),
       cells_(graph.plan()),
-      trees_(graph.plan().ranks, !options.fixed_order.empty()),
-      fixed_order_(options.fixed_order.empty() ? Trees::kNothing : trees_.add_fixed_order(options.fixed_order)),
+      trees_(graph.plan().ranks, options.fixed_order != FixedOrder::None),
+      fixed_order_(trees_.add_fixed_order(options.fixed_order, options.host_of_rank)),
       memory_(static_cast<size_t>(cells_.total())),
       first_message_{0},
       sent_(graph.links().size(), 0),
@@ -354,12 +366,12 @@ Refusal SymbolicMemory::misordered(int32_t chunk, int32_t tree) const {
   const int32_t step = event - graph_.program(program).event;
   const Instruction& i = graph_.instruction(program, step);
   const int32_t made_for = trees_.chunk_of(departure);
-  Refusal refusal =
-      graph_.refuse(FaultKind::Order, program, step, i.dst.buffer != Buffer::None ? i.dst : i.src,
-                    who() + "chunk " + std::to_string(chunk) + " adds the ranks in the order " + trees_.text_of(tree) +
-                        ", but THESEUS_DETERMINISTIC needs " + trees_.text_of(fixed_order_) + "; the sum " +
-                        trees_.text_of(departure) + (made_for == chunk ? "" : " of chunk " + std::to_string(made_for)) +
-                        " is made by " + graph_.describe(program, step));
+  Refusal refusal = graph_.refuse(FaultKind::Order, program, step, i.dst.buffer != Buffer::None ? i.dst : i.src,
+                                  who() + "chunk " + std::to_string(chunk) + " adds the ranks in the order " +
+                                      trees_.text_of(tree) + ", but " + name_of(options_.fixed_order) + " needs " +
+                                      trees_.text_of(fixed_order_) + "; the sum " + trees_.text_of(departure) +
+                                      (made_for == chunk ? "" : " of chunk " + std::to_string(made_for)) +
+                                      " is made by " + graph_.describe(program, step));
   refusal.chunk = chunk;
   return refusal;
 }

@@ -37,8 +37,8 @@ class Trees {
   };
   // Whether each rank is a leaf exactly once. Asked again for the same tree, it answers at once.
   Finding examine(int32_t tree);
-  // Makes the tree of the fixed order. It must come before all others.
-  int32_t add_fixed_order(const std::vector<int>& host_of_rank);
+  // Makes the tree of the fixed order, or kNothing. It must come before all others.
+  int32_t add_fixed_order(FixedOrder order, const std::vector<int>& host_of_rank);
   // A smallest part of `tree` that is no part of the fixed order, which is the tree `fixed`.
   int32_t first_departure(int32_t tree, int32_t fixed) const;
   // "0+1+(2+3)", added from left to right; a long one is cut off.
@@ -58,6 +58,7 @@ class Trees {
   bool is_leaf(int32_t tree) const { return tree <= ranks_; }
   const Node& node(int32_t tree) const { return nodes_[static_cast<size_t>(tree - ranks_ - 1)]; }
   void grow();
+  int32_t add_binary_tree();
   int32_t smallest_with_both(int32_t tree, int rank) const;
   void append_text(int32_t tree, const std::vector<int32_t>& lowest, std::string& text) const;
 

@@ -48,9 +48,10 @@ class Verifier {
       refusal.text = "verify: the number of slots cannot be negative";
     } else if (options_.max_thread_blocks < 0 || options_.max_connections < 0) {
       refusal.text = "verify: limits cannot be negative; 0 means any number";
-    } else if (!options_.fixed_order.empty() && options_.fixed_order.size() != static_cast<size_t>(plan_.ranks)) {
+    } else if (options_.fixed_order == FixedOrder::ByHost &&
+               options_.host_of_rank.size() != static_cast<size_t>(plan_.ranks)) {
       refusal.text = "verify: the plan has " + std::to_string(plan_.ranks) + " ranks, the placement " +
-                     std::to_string(options_.fixed_order.size());
+                     std::to_string(options_.host_of_rank.size());
     } else if (!any) {
       refusal.text =
           "verify: neither in place nor out of place leaves nothing to prove (AllToAll has no in-place form)";

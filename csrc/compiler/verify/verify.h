@@ -18,6 +18,7 @@
 
 #include "base/result.h"
 #include "schedule/plan.h"
+#include "schedule/topology.h"
 
 namespace theseus {
 
@@ -27,9 +28,9 @@ struct VerifyOptions {
   bool out_of_place = true;
   // Every rank that ends with a reduced chunk has reduced it in the same order, so that all have the same bits.
   bool equal_bits = true;
-  // The host of each rank: every chunk is reduced in the fixed order of this placement (schedule/fixed_order.h).
-  // Empty: in any order.
-  std::vector<int> fixed_order = {};
+  // Every chunk is reduced in this order (schedule/fixed_order.h).
+  FixedOrder fixed_order = FixedOrder::None;
+  std::vector<int> host_of_rank = {};  // for FixedOrder::ByHost
   // Requests may scale what is read from Input (PreMulSum, floating Avg), where the collective reduces.
   bool scaled_input = true;
   // Right for any count. Else only for counts that divide into Plan::chunks_per_block equal chunks: then a plan may

@@ -26,7 +26,7 @@ inline void finish_request(const CommParts& parts, const Request& request) {
 // What only communicators inside one host have.
 struct OneHost {
   OneHost(const Team& team, std::vector<bool> same_process)
-      : shared(*team.links->segment(), team.rank, team.ranks, std::move(same_process)),
+      : shared(*team.links->segment(), team.rank, team.ranks, std::move(same_process), team.topology.fixed_order),
         copies(*team.links->segment(), team.rank) {}
 
   SharedExecution shared;

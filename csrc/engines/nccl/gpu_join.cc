@@ -15,7 +15,7 @@ bool shares_process(const Team& team) {
 GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived)
     : team_(team),
       peers_(peers),
-      choice_(choose_library(peers, settings::deterministic())),
+      choice_(choose_library(peers, settings::deterministic() != "0")),
       real_(std::move(derived)) {}
 
 Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const RealComm::Place& place,

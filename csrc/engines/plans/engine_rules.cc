@@ -25,7 +25,7 @@ constexpr Operations kForwardable = kReductions | only(Collective::AllGather) | 
                                     only(Collective::SendRecv);
 
 // NCCL adds in an order of its own.
-Operations kept_operations() { return settings::deterministic() ? kReductions : 0; }
+Operations kept_operations() { return settings::deterministic() != "0" ? kReductions : 0; }
 
 Operations operations_named(const std::string& word) {
   if (strcasecmp(word.c_str(), "all") == 0) return kForwardable;
@@ -66,7 +66,9 @@ bool has_shared_process(const Team& team) {
 
 Result<bool> EngineRules::needs_nccl(const CheckedCollective& collective) const {
   const CollectiveCall& call = collective.call;
-  const bool needs_plan = call.plan != 0 || (settings::deterministic() && is_reducing(call.collective));
+  const bool forwarded_here = forwards(call.collective, call.on_gpu);
+  if (!call.on_gpu && !forwarded_here) return false;
+  const bool needs_plan = call.plan != 0 || (is_reducing(call.collective) && settings::deterministic() != "0");
   if (call.on_gpu && library == GpuLibrary::Nccl) {
     if (!needs_plan) return true;
     return Status::usage(std::string(call.plan != 0 ? "a loaded plan" : "a reduction under THESEUS_DETERMINISTIC") +
@@ -74,7 +76,6 @@ Result<bool> EngineRules::needs_nccl(const CheckedCollective& collective) const 
                          "`theseus check` pass on every host, or set THESEUS_DEVICE=cuda to use the kernels unchecked");
   }
   if (needs_plan) return false;
-  const bool forwarded_here = forwards(call.collective, call.on_gpu);
   if (call.on_gpu && library == GpuLibrary::Both) return forwarded_here || collective.options.restricts;
   return forwarded_here && can_forward(call);
 }

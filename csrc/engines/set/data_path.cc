@@ -32,11 +32,11 @@ Lowering lowering_for(const Team& team, bool on_host) {
 void warn_if_order_overrules(Forced forced, const Topology& topology) {
   std::string overruled;
   for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce}) {
-    const auto is_set_aside = [&](bool fixed_order) {
+    const auto is_set_aside = [&](FixedOrder fixed_order) {
       forced.fixed_order = fixed_order;
       return choose({collective, 0, summary_of(topology)}, forced).forced_set_aside;
     };
-    if (is_set_aside(true) && !is_set_aside(false))
+    if (is_set_aside(topology.fixed_order) && !is_set_aside(FixedOrder::None))
       overruled += (overruled.empty() ? "" : ", ") + std::string(name_of(collective));
   }
   if (overruled.empty()) return;
@@ -56,7 +56,7 @@ Forced forced_algorithms(const Team& team) {
   }
   Forced forced = parsed.ok() ? *parsed : Forced{};
   forced.fixed_order = team.topology.fixed_order;
-  if (forced.fixed_order && team.rank == 0) warn_if_order_overrules(forced, team.topology);
+  if (forced.fixed_order != FixedOrder::None && team.rank == 0) warn_if_order_overrules(forced, team.topology);
   return forced;
 }
 

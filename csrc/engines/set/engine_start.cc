@@ -22,7 +22,7 @@ bool has_offers(const std::vector<Peer>& peers) {
 }
 
 void warn_of_real_network() {
-  if (settings::deterministic()) {
+  if (settings::deterministic() != "0") {
     warn_user(
         "with THESEUS_DETERMINISTIC, reductions between hosts use TCP; only other operations go to the real NCCL");
   }

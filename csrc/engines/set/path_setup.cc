@@ -9,6 +9,7 @@
 #include "bootstrap/interfaces.h"
 #include "engines/device_driver.h"
 #include "ranks/peer_monitor.h"
+#include "schedule/fixed_order.h"
 #include "transport/process_nics.h"
 #include "transport/rail_map.h"
 
@@ -178,7 +179,7 @@ class PathSetup {
 
 void derive_topology(Team& team) {
   team.topology = topology_of(team.peers);
-  team.topology.fixed_order = settings::deterministic();
+  team.topology.fixed_order = fixed_order_of(settings::deterministic());
 }
 
 Status set_up_path(std::unique_ptr<DataPath>& path, Team& team, const SharedParts& shared, const CommConfig& config,

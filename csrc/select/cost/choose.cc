@@ -30,19 +30,22 @@ struct Work {
 // The shape of the cluster as the formulas below need it.
 struct Shape {
   double n, hosts, locals, rails, bytes;
+  double
+      sums;  // values of a chunk that must leave their hosts to be added: one for each host, but see FixedOrder::Tree
   double host_nics;  // more than `rails` where ranks have their own; only an algorithm in which all send uses them
   bool many_hosts;
   double rounds;       // log2(n), rounded up
   double host_rounds;  // log2(hosts), rounded up
 };
 
-Shape shape_of(const RequestShape& request) {
+Shape shape_of(const RequestShape& request, FixedOrder order = FixedOrder::None) {
   const TopologySummary& t = request.topology;
   Shape s{};
   s.n = std::max(t.ranks, 1);
   s.hosts = std::max(t.hosts, 1);
   s.locals = t.ranks_per_host > 0 ? t.ranks_per_host : std::ceil(s.n / s.hosts);
   s.rails = std::max(t.rails, 1);
+  s.sums = order == FixedOrder::Tree ? std::max<double>(t.subtrees, s.hosts) : s.hosts;
   s.host_nics = std::max<double>(t.host_nics, s.rails);
   s.bytes = static_cast<double>(request.bytes);
   s.many_hosts = t.hosts > 1;
@@ -114,7 +117,7 @@ Work ordered_tree_work(const RequestShape& request, const Shape& s) {
   w.shm_steps = s.locals > 1 ? ways : 0;
   w.messages = ways * (children + s.locals - 1);
   w.moved = (w.messages + 1) * s.bytes;
-  w.net_bytes = ways * children * s.bytes;
+  w.net_bytes = (ways - 1 + s.sums / s.hosts) * children * s.bytes;
   w.senders = children;
   return w;
 }
@@ -188,6 +191,7 @@ Work multilevel_work(const RequestShape& request, const Shape& s, double halves)
   const double chunks = one_block ? std::min(2 * s.n, 512.0) : std::max(s.n, 512.0);
   w.net_steps = halves * std::ceil(s.host_rounds / 4);
   w.messages = 2 * halves * chunks;
+  w.net_bytes *= (halves - 1 + s.sums / s.hosts) / halves;
   return w;
 }
 
@@ -208,13 +212,13 @@ Work one_shot_work(const Shape& s) {
   return w;
 }
 
-Work work_of(Pattern pattern, const RequestShape& request, bool ordered) {
-  const Shape s = shape_of(request);
+Work work_of(Pattern pattern, const RequestShape& request, FixedOrder order) {
+  const Shape s = shape_of(request, order);
   const double halves = request.collective == Collective::AllReduce ? 2 : 1;
   switch (pattern) {
     case Pattern::OneShot: return one_shot_work(s);
     case Pattern::Ring: return ring_work(request, s, halves);
-    case Pattern::Tree: return ordered ? ordered_tree_work(request, s) : tree_work(request, s);
+    case Pattern::Tree: return order != FixedOrder::None ? ordered_tree_work(request, s) : tree_work(request, s);
     case Pattern::Doubling: return doubling_work(request, s);
     case Pattern::HalvingDoubling: return halving_doubling_work(s);
     case Pattern::Hierarchical: return hierarchical_work(request, s, halves);
@@ -277,11 +281,12 @@ double seconds_on_gpus(const Work& work, double slices, const GpuProfile& gpu, c
          work.messages * machine.l2_load + std::max(on_nics, in_blocks) + std::min(on_nics, in_blocks) / slices;
 }
 
-double predict(Pattern pattern, const RequestShape& request, bool ordered, const CostConstants& costs) {
+double predict(Pattern pattern, const RequestShape& request, FixedOrder order, const CostConstants& costs) {
+  const bool ordered = order != FixedOrder::None;
   const TopologySummary& t = request.topology;
-  if (!t.gpu.present) return seconds(work_of(pattern, request, ordered), t.hosts > 1, costs);
+  if (!t.gpu.present) return seconds(work_of(pattern, request, order), t.hosts > 1, costs);
   if (t.hosts == 1) return built_in_seconds(pattern, ordered, request.collective, request.bytes, t.ranks, t.gpu);
-  return seconds_on_gpus(work_of(pattern, request, ordered), slicing_for(pattern, request, t.gpu.max_blocks).slices,
+  return seconds_on_gpus(work_of(pattern, request, order), slicing_for(pattern, request, t.gpu.max_blocks).slices,
                          t.gpu, costs);
 }
 
@@ -356,15 +361,15 @@ void follow_cabling(const RequestShape& request, std::vector<Candidate>& candida
 }
 
 // Null: it can be used.
-const char* obstacle_to(const BuiltIn& entry, const RequestShape& request, const Forced& forced, bool ordered) {
-  if (ordered && !keeps_fixed_order(entry, request.collective, request.topology)) {
+const char* obstacle_to(const BuiltIn& entry, const RequestShape& request, const Forced& forced, FixedOrder order) {
+  if (!keeps_fixed_order(entry, order, request.collective, request.topology)) {
     return "does not add in the order of THESEUS_DETERMINISTIC on these hosts";
   }
   if (!forced.allows(request.collective, entry.name)) return "ruled out by THESEUS_ALGO";
   if (fold_width(entry.pattern, request) > kMaxFolded)
     return "folds the values of more than 64 ranks at once, which engines cannot";
   if (too_large_to_build(entry.pattern, request, forced)) return "takes too long to build for more than 128 ranks";
-  if (!ordered && entry.pattern == Pattern::Multilevel && !is_for_multilevel(request, forced)) {
+  if (order == FixedOrder::None && entry.pattern == Pattern::Multilevel && !is_for_multilevel(request, forced)) {
     return "is chosen only for AllReduce, AllGather and ReduceScatter of more than 64 ranks on several hosts";
   }
   if (entry.pattern == Pattern::RailRings && !is_for_rail_rings(request, forced))
@@ -374,15 +379,15 @@ const char* obstacle_to(const BuiltIn& entry, const RequestShape& request, const
 }
 
 std::vector<Candidate> rate(const RequestShape& request, const Forced& forced, const CostConstants& costs) {
-  const bool ordered = forced.fixed_order && is_reducing(request.collective);
+  const FixedOrder order = is_reducing(request.collective) ? forced.fixed_order : FixedOrder::None;
   std::vector<Candidate> candidates;
   for (const BuiltIn& entry : built_ins()) {
     if (!entry.makes(request.collective)) continue;
-    if (const char* const obstacle = obstacle_to(entry, request, forced, ordered)) {
+    if (const char* const obstacle = obstacle_to(entry, request, forced, order)) {
       candidates.push_back({entry.name, false, 0, obstacle});
       continue;
     }
-    const double score = predict(entry.pattern, request, ordered, costs);
+    const double score = predict(entry.pattern, request, order, costs);
     const bool on_far_gpus = request.topology.gpu.present && request.topology.hosts > 1;
     candidates.push_back({entry.name, true, score, in_microseconds(score),
                           on_far_gpus && !slicing_for(entry.pattern, request, 2).long_slots});

@@ -70,7 +70,9 @@ std::string shape_name(const Topology& topology, std::string_view device, uint64
   const TopologySummary summary = summary_of(topology);
   Digest layout;
   layout.add(slot_bytes).add(static_cast<uint64_t>(summary.host_nics));
-  if (topology.fixed_order) layout.add(std::string_view("fixed order"));  // it changes what some algorithms do
+  // An order changes what some algorithms do.
+  if (topology.fixed_order == FixedOrder::ByHost) layout.add(std::string_view("fixed order"));
+  if (topology.fixed_order == FixedOrder::Tree) layout.add(std::string_view("tree order"));
   for (const std::vector<int>& ranks : ranks_by_host(topology)) {
     layout.add(uint64_t{ranks.size()});
     for (const int rank : ranks) layout.add(static_cast<uint64_t>(rank));

@@ -152,6 +152,17 @@ TEST_F(Settings, EverySettingReadsOnAndOffAlike) {
   EXPECT_EQ(settings::healing(), "theta");
 }
 
+TEST_F(Settings, DeterministicIsASwitchWithOneMoreWord) {
+  const std::pair<const char*, const char*> meanings[] = {
+      {"On", "1"},   {"\"1\"", "1"}, {"2", "1"},   {"-1", "1"},      {"0x1", "1"},        {"00", "0"},
+      {"none", "0"}, {"", "0"},      {"tre", "0"}, {"Tree", "tree"}, {"\"tree\"", "tree"}};
+  for (const auto& [given, meant] : meanings) {
+    set("THESEUS_DETERMINISTIC", given);
+    EXPECT_EQ(settings::deterministic(), meant) << given;
+    EXPECT_EQ(warned("none of 0, 1, tree"), std::string(given) == "tre") << given;
+  }
+}
+
 TEST_F(Settings, AWordThatCannotBeMeantIsNamedOnStandardError) {
   testing::internal::CaptureStderr();
   set("THESEUS_HEALING", "of");

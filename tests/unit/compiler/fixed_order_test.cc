@@ -1,4 +1,4 @@
-// The fixed order of additions: the verifier tells it from all others, and every plan that is built for it has it.
+// The fixed orders of additions: the verifier tells each from all others, and every plan that is built for one has it.
 #include "schedule/fixed_order.h"
 
 #include <gtest/gtest.h>
@@ -18,17 +18,24 @@ namespace {
 constexpr Collective kReductions[] = {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce};
 using namespace slow_nics;
 
-Topology ordered(Topology topology) {
-  topology.fixed_order = true;
+Topology ordered(Topology topology, FixedOrder order = FixedOrder::ByHost) {
+  topology.fixed_order = order;
   return topology;
 }
 
-// "" if the plan is right and has the order.
+class EachOrder : public ::testing::TestWithParam<FixedOrder> {
+ protected:
+  static Topology in_order(Topology topology) { return ordered(std::move(topology), GetParam()); }
+};
+INSTANTIATE_TEST_SUITE_P(FixedOrder, EachOrder, ::testing::Values(FixedOrder::ByHost, FixedOrder::Tree));
+
+// "" if the plan is right and has the topology's order, by default that of hosts.
 std::string fault_of(const Plan& plan, const Topology& topology) {
   VerifyOptions options;
   options.slots = 2;
   options.any_count = true;
-  options.fixed_order = topology.host_of_rank;
+  options.fixed_order = topology.fixed_order == FixedOrder::Tree ? FixedOrder::Tree : FixedOrder::ByHost;
+  options.host_of_rank = topology.host_of_rank;
   const std::optional<Refusal> refusal = find_fault(plan, options);
   return refusal ? std::string(name_of(refusal->kind)) + ": " + refusal->text : "";
 }
@@ -86,6 +93,29 @@ TEST(FixedOrder, IsTheShapeOfTheSumAndNothingElse) {
   EXPECT_EQ(fault_of(swapped, one), "");
 }
 
+// Stored results depend on this shape.
+TEST(FixedOrder, TheTreeAddsNeighboursOnAnyHosts) {
+  const Topology one = single_host(7), scattered{{0, 1, 2, 0, 1, 1, 2}};
+  const Plan by_pairs = plan_of_sums(one, 0, {{{1, 0}, {3, 2}, {5, 4}}, {{2, 0}, {6, 4}}, {{4, 0}}});
+  const Plan other = plan_of_sums(one, 0, {{{1, 0}, {3, 2}, {6, 5}}, {{2, 0}, {5, 4}}, {{4, 0}}});
+  for (const Topology& topology : {ordered(one, FixedOrder::Tree), ordered(scattered, FixedOrder::Tree)}) {
+    EXPECT_EQ(fault_of(by_pairs, topology), "");
+    EXPECT_NE(fault_of(other, topology).find("=tree needs 0+1+(2+3)+(4+5+6); the sum 5+6 is made by rank 5"),
+              std::string::npos);
+  }
+  const std::vector<std::vector<int>> sums{{0, 1}, {2}, {3}, {4, 5}};
+  EXPECT_EQ(local_sums(FixedOrder::Tree, uniform_hosts(2, 3, 1).host_of_rank), sums);
+}
+
+// The own operand of a fold is in every place, and may be the memory of its result.
+TEST(FixedOrder, FoldsOfEveryWidthBecomeTheTree) {
+  for (int ranks = 1; ranks <= 17; ++ranks) {
+    const Topology topology = ordered(single_host(ranks), FixedOrder::Tree);
+    expect_fixed_order(build("one_shot", Collective::AllReduce, topology).value(), topology);
+    expect_fixed_order(build("direct", Collective::ReduceScatter, topology).value(), topology);
+  }
+}
+
 // Stored results depend on these groups.
 TEST(FixedOrder, GroupsOfHostsStayAsTheyAre) {
   const auto ends = [](int hosts, int level) {
@@ -102,11 +132,12 @@ TEST(FixedOrder, GroupsOfHostsStayAsTheyAre) {
   EXPECT_EQ(ends(259, 1), (std::vector{51, 103, 155, 207, 259}));
 }
 
-TEST(FixedOrder, EveryBuiltInAlgorithmHasItOrIsRefused) {
+TEST_P(EachOrder, EveryBuiltInAlgorithmHasItOrIsRefused) {
   const Topology topologies[] = {single_host(2),         single_host(3),          single_host(7),
                                  uniform_hosts(2, 1, 2), uniform_hosts(5, 1, 2),  uniform_hosts(2, 3, 2),
                                  uniform_hosts(3, 2, 3), {{0, 1, 2, 2, 1, 0}, 2}, {{7, 3, 3, 7, 3, 5}, 3},
-                                 own_nics(3, 3),         uniform_hosts(32, 1, 1), uniform_hosts(33, 1, 1)};
+                                 own_nics(3, 3),         uniform_hosts(32, 1, 1), uniform_hosts(33, 1, 1),
+                                 single_host(8),         uniform_hosts(2, 4, 1)};
   std::map<std::string, int> built;
   for (const Topology& topology : topologies) {
     const TopologySummary shape = summary_of(topology);
@@ -116,29 +147,31 @@ TEST(FixedOrder, EveryBuiltInAlgorithmHasItOrIsRefused) {
         for (int root = 0; root < (collective == Collective::Reduce ? std::min(shape.ranks, 7) : 1); ++root) {
           SCOPED_TRACE(std::string(entry.name) + " " + name_of(collective) + " to " + std::to_string(root) + ", " +
                        std::to_string(shape.ranks) + " ranks on " + std::to_string(shape.hosts) + " hosts");
-          const Result<Algorithm> algorithm = build(entry.name, collective, ordered(topology), root);
-          ASSERT_EQ(algorithm.ok(), keeps_fixed_order(entry, collective, shape)) << algorithm.status().message();
+          const Result<Algorithm> algorithm = build(entry.name, collective, in_order(topology), root);
+          ASSERT_EQ(algorithm.ok(), keeps_fixed_order(entry, GetParam(), collective, shape))
+              << algorithm.status().message();
           if (!algorithm.ok()) continue;
-          expect_fixed_order(*algorithm, topology);
+          expect_fixed_order(*algorithm, in_order(topology));
           built[entry.name] += shape.ranks > 2 ? 1 : 0;
         }
       }
     }
   }
   for (const char* name : {"one_shot", "direct", "tree", "hierarchical", "hm", "multilevel"}) EXPECT_GT(built[name], 0);
-  EXPECT_NE(build("ring", Collective::AllReduce, ordered(uniform_hosts(3, 2, 1)))
-                .status()
-                .message()
-                .find("THESEUS_DETERMINISTIC on these hosts; these do: tree, hierarchical, multilevel"),
-            std::string::npos);
+  const std::string refusal = build("ring", Collective::AllReduce, in_order(uniform_hosts(3, 2, 1))).status().message();
+  EXPECT_TRUE(refusal.ends_with(
+      GetParam() == FixedOrder::Tree
+          ? "THESEUS_DETERMINISTIC=tree on these hosts; these do: one_shot, direct, tree, hierarchical, multilevel"
+          : "THESEUS_DETERMINISTIC on these hosts; these do: tree, hierarchical, multilevel"))
+      << refusal;
 }
 
-TEST(FixedOrder, HoldsBeyondOneFoldAndTwoLevels) {
+TEST_P(EachOrder, HoldsBeyondOneFoldAndTwoLevels) {
   Topology crowded = single_host(130, 3);
   crowded.host_of_rank.push_back(1);
-  for (const Topology& topology : {single_host(65), crowded, uniform_hosts(259, 1, 1)}) {
+  for (const Topology& topology : {in_order(single_host(65)), in_order(crowded), in_order(uniform_hosts(259, 1, 1))}) {
     for (const Collective collective : kReductions) {
-      const Algorithm algorithm = build("multilevel:chunks=5", collective, ordered(topology), 64).value();
+      const Algorithm algorithm = build("multilevel:chunks=5", collective, topology, 64).value();
       const Plan plan = lower(algorithm, topology).value();
       EXPECT_EQ(fault_of(plan, topology), "");
       for (const RankPlan& part : plan.rank_plans) {
@@ -164,15 +197,17 @@ Topology random_topology(int hosts, std::mt19937_64& random) {
     const NicId first = random() % variety;
     for (int rail = 0; rail < topology.all_rails(); ++rail) topology.nics.push_back(NicId{16} * host + first + rail);
   }
-  return ordered(topology);
+  return topology;
 }
 
-TEST(FixedOrder, MultilevelKeepsItAroundSlowNicsAndEachRankAloneGetsItsPart) {
+TEST_P(EachOrder, MultilevelKeepsItAroundSlowNicsAndEachRankAloneGetsItsPart) {
   std::mt19937_64 random(5);
   int healed = 0;
   for (int round = 0; round < 90 && !HasFailure(); ++round) {
     const int hosts = round % 11 == 0 ? 30 + static_cast<int>(random() % 10) : 1 + static_cast<int>(random() % 6);
-    const Topology topology = random_topology(hosts, random);
+    Topology topology = in_order(random_topology(hosts, random));
+    // Only runs of ranks have subtrees of more than one.
+    if (GetParam() == FixedOrder::Tree && round % 2 == 0) std::ranges::sort(topology.host_of_rank);
     const size_t ranks = topology.host_of_rank.size();
     const Collective collective = kReductions[round % 3];
     const int root = static_cast<int>(random() % ranks), chunks = 1 + static_cast<int>(random() % 24);
@@ -198,7 +233,7 @@ double unit_time(const std::string& name, Collective collective, const Topology&
   return time_of(algorithm, topology, slow) / algorithm.chunks;
 }
 
-TEST(FixedOrder, LoadsTheBusiestNicLittleMoreThanAnyOrder) {
+TEST_P(EachOrder, LoadsTheBusiestNicLittleMoreThanAnyOrder) {
   const std::pair<Topology, int> shapes[] = {{own_nics(2, 4), 4},         {own_nics(4, 2), 2},
                                              {uniform_hosts(4, 1, 4), 4}, {uniform_hosts(4, 2, 4), 4},
                                              {own_nics(16, 8), 8},        {own_nics(64, 4), 4}};
@@ -207,7 +242,7 @@ TEST(FixedOrder, LoadsTheBusiestNicLittleMoreThanAnyOrder) {
       for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter}) {
         SCOPED_TRACE(std::string(name_of(collective)) + " of " + std::to_string(topology.host_of_rank.size()) +
                      " ranks, " + std::to_string(nics) + " NICs a host, " + name_for(512, slow));
-        EXPECT_LE(unit_time(name_for(512, slow), collective, ordered(topology), slow),
+        EXPECT_LE(unit_time(name_for(512, slow), collective, in_order(topology), slow),
                   1.15 * unit_time(name_for(512, slow), collective, topology, slow));
       }
     }
@@ -228,8 +263,8 @@ TEST(FixedOrder, LoadsAllRailsOfUnevenHostsAlike) {
   }
 }
 
-TEST(FixedOrder, ARankOf2048HasAtMost256Connections) {
-  for (const Topology& topology : {ordered(uniform_hosts(256, 8, 8)), ordered(own_nics(256, 8))}) {
+TEST_P(EachOrder, ARankOf2048HasAtMost256Connections) {
+  for (const Topology& topology : {in_order(uniform_hosts(256, 8, 8)), in_order(own_nics(256, 8))}) {
     for (const Collective collective : kReductions) {
       for (const int rank : {0, 10}) {
         const std::string name = collective == Collective::Reduce ? "multilevel" : name_for(512, {{9, 10}});

@@ -138,15 +138,19 @@ TEST(Healed, AddsInTheFixedOrderWhereTheTopologyAsksForIt) {
     const std::string name = "healed:" + random_arguments(shape, collective, random);
     VerifyOptions options;
     options.slots = 1;
-    options.fixed_order = topology.host_of_rank;
+    options.fixed_order = FixedOrder::ByHost;
+    options.host_of_rank = topology.host_of_rank;
     in_another_order += verify(whole_plan(*build(name, collective, topology), topology), options).ok() ? 0 : 1;
-    topology.fixed_order = true;
+    topology.fixed_order = FixedOrder::ByHost;
     const Status status = verify(whole_plan(*build(name, collective, topology), topology), options);
     ASSERT_TRUE(status.ok()) << name << ": " << status.message();
+    options.fixed_order = topology.fixed_order = FixedOrder::Tree;
+    if (round % 4 < 2) std::ranges::sort(topology.host_of_rank);
+    EXPECT_EQ(verify(whole_plan(*build(name, collective, topology), topology), options).message(), "") << name;
   }
   EXPECT_GT(in_another_order, 20);
   Topology large = uniform_hosts(33, 1, 1);
-  large.fixed_order = true;
+  large.fixed_order = FixedOrder::ByHost;
   const std::string name = "healed:" + random_arguments({33, 1, 1, 4}, Collective::AllReduce, random);
   EXPECT_NE(build(name, Collective::AllReduce, large).status().message().find("up to 32 hosts"), std::string::npos);
 }

@@ -170,7 +170,7 @@ TEST(SlicedPlans, GpusHealByRingsWhereTheyCan) {
   EXPECT_EQ(healing_on_gpus("multilevel:slow=1:5", Collective::AllGather, topology), "rail_rings:slow=1:5");
   EXPECT_EQ(healing_on_gpus("healed:x", Collective::AllReduce, topology), "healed:x");
   EXPECT_EQ(healing_on_gpus("multilevel:slow=1:5", Collective::Broadcast, topology), "multilevel:slow=1:5");
-  topology.fixed_order = true;
+  topology.fixed_order = FixedOrder::ByHost;
   EXPECT_EQ(healing_on_gpus("multilevel:slow=1:5", Collective::AllReduce, topology), "multilevel:slow=1:5");
 }
 

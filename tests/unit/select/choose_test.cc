@@ -25,11 +25,11 @@ TEST(Choose, TwoRanksOfOneHostAlwaysExchange) {
 TEST(Choose, InTheFixedOrderOffersOnlyWhatCanBeBuiltSo) {
   for (Topology topology : {single_host(5), single_host(70), uniform_hosts(3, 1, 2), uniform_hosts(3, 2, 2),
                             Topology{{0, 1, 1}}, uniform_hosts(40, 1, 1), uniform_hosts(256, 8, 1)}) {
-    topology.fixed_order = true;
+    topology.fixed_order = FixedOrder::ByHost;
     for (const Collective collective : {Collective::AllReduce, Collective::ReduceScatter, Collective::Reduce}) {
       for (const std::string algo : {"", "ring"}) {
         Forced forced = *parse_algo(algo);
-        forced.fixed_order = true;
+        forced.fixed_order = FixedOrder::ByHost;
         const Choice choice = choose({collective, kMiB, summary_of(topology)}, forced);
         EXPECT_NE(choice.algorithm, "");
         EXPECT_EQ(choice.forced_set_aside, algo == "ring");
@@ -39,7 +39,7 @@ TEST(Choose, InTheFixedOrderOffersOnlyWhatCanBeBuiltSo) {
       }
     }
   }
-  const Forced ring{parse_algo("ring")->lists, true};
+  const Forced ring{parse_algo("ring")->lists, FixedOrder::ByHost};
   EXPECT_EQ(choose({Collective::AllGather, kMiB, summary_of(single_host(4))}, ring).algorithm, "ring");
 }
 
@@ -127,7 +127,7 @@ TEST(Choose, CabledHostsFollowTheirCablesUnlessTheOrderOrASettingForbids) {
   const RequestShape request{Collective::AllReduce, 8, summary_of(triangle)};
   EXPECT_EQ(choose(request, {}).algorithm, "cables");
   EXPECT_EQ(choose(request, *parse_algo("ring")).algorithm, "ring");
-  EXPECT_NE(choose(request, {.lists = {}, .fixed_order = true}).algorithm, "cables");
+  EXPECT_NE(choose(request, {.lists = {}, .fixed_order = FixedOrder::ByHost}).algorithm, "cables");
   const auto left_out = [&](const std::vector<double>& health, const std::vector<double>& ids) {
     return slow_cables(triangle, NicHealth(health, ids));
   };

@@ -111,6 +111,12 @@ int Fabric::gateway(int host, int lane, int preferred) const {
   return std::ranges::binary_search(group, preferred) ? preferred : group[rail_of(lane) % group.size()];
 }
 
+int Fabric::gateway_between(int first, int last, int lane) const {
+  const std::vector<int>& group = group_of(hosts_[host_of(first)], lane);
+  const std::span<const int> ranks(std::ranges::lower_bound(group, first), std::ranges::upper_bound(group, last));
+  return ranks.empty() ? -1 : ranks[rail_of(lane) % ranks.size()];
+}
+
 float* Fabric::pair_costs(int from, int to) {
   std::vector<int>& places = hosts_[from].pairs;
   if (places.empty()) places.assign(hosts_.size(), -1);
@@ -158,12 +164,35 @@ int Fabric::route(int from, int to, bool reduced, const std::vector<bool>& open)
   return book(from, to, reduced, [&](int lane) { return open[lane]; });
 }
 
+int Fabric::route_across(int from, std::span<const int> gateways, int to, int target_lane) {
+  ++messages_;
+  Lane* const source = &lane_[static_cast<size_t>(from) * lanes_];
+  const int first_of_group = target_lane < own_lanes_ ? target_lane - rail_of(target_lane) : 0;
+  Lane* const target = &lane_[static_cast<size_t>(to) * lanes_ + first_of_group];  // by rail
+  int best = -1;
+  double soonest = std::numeric_limits<double>::infinity();
+  for (int lane = 0; lane < own_lanes_; ++lane) {
+    if (gateways[lane] < 0) continue;
+    const double out = source[lane].out[1] + source[lane].cost;
+    const double in = target[rail_of(lane)].in[1] + target[rail_of(lane)].cost;
+    const double end = std::max(out, in) + kTieBreak * (out + in);
+    if (best < 0 || end < soonest) {
+      soonest = end;
+      best = lane;
+    }
+  }
+  source[best].out[1] += source[best].cost;
+  target[rail_of(best)].in[1] += target[rail_of(best)].cost;
+  return best;
+}
+
 // A sender with a slow NIC does not count, since it may take another lane.
-int Fabric::lane_for_all(std::span<const int> senders, int host, int preferred) const {
+int Fabric::lane_for_all(std::span<const int> senders, int host, std::span<const int> gateways, int preferred) const {
   const auto count = static_cast<double>(senders.size());
   int best = 0;
   double soonest = std::numeric_limits<double>::infinity();
   for (int lane = 0; lane < (has_slow_nic(host) ? lanes_ : own_lanes_); ++lane) {
+    if (gateways[lane] < 0) continue;
     const Lane& target = lane_[static_cast<size_t>(host) * lanes_ + lane];
     const double in = target.in[1] + count * target.cost;
     double latest = in, mean_out = 0;
@@ -173,7 +202,7 @@ int Fabric::lane_for_all(std::span<const int> senders, int host, int preferred) 
       latest = std::max(latest, source.out[1] + source.cost);
       mean_out += (source.out[1] + source.cost) / count;
     }
-    const double end = latest + kTieBreak * (in + mean_out) - (gateway(host, lane) == preferred ? kPreference : 0);
+    const double end = latest + kTieBreak * (in + mean_out) - (gateways[lane] == preferred ? kPreference : 0);
     if (end < soonest) {
       soonest = end;
       best = lane;

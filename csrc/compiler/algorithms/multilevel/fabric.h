@@ -46,6 +46,8 @@ class Fabric {
   // The rank that serves the lane on this host: `preferred` if it is in the lane's group, else always the same one,
   // which keeps a rank's connections few.
   int gateway(int host, int lane, int preferred = -1) const;
+  // Likewise among the ranks `first` to `last` of one host; -1: none of them is in the lane's group.
+  int gateway_between(int first, int last, int lane) const;
 
   // Lets the lanes between two healthy hosts take turns, so that other hosts need not work them out. That balances them
   // well only if each pair has many messages, and leaves no lanes free for a host with a slow NIC.
@@ -55,9 +57,12 @@ class Fabric {
   int route(int from, int to, bool reduced);
   // The same, among the lanes whose element of `open` is true. At least one must be.
   int route(int from, int to, bool reduced, const std::vector<bool>& open);
-  // The best lane for a message from each of `senders` to `host`, all reduced by its gateway. A lane of the rank
-  // `preferred` wins a tie. Nothing is booked.
-  int lane_for_all(std::span<const int> senders, int host, int preferred) const;
+  // Books a message to be reduced by a rank that serves `target_lane`, where the sender has no lane in common with it.
+  // Returns the sender's lane, one that has one of its `gateways`. The message arrives on the rank's NIC of that rail.
+  int route_across(int from, std::span<const int> gateways, int to, int target_lane);
+  // The best lane for a message from each of `senders` to `host`, all reduced by that lane's element of `gateways`,
+  // which is not -1. A lane of the rank `preferred` wins a tie. Nothing is booked.
+  int lane_for_all(std::span<const int> senders, int host, std::span<const int> gateways, int preferred) const;
   // Books a message whose lane the caller does not need, as it is between two other hosts.
   void count(int from, int to, bool reduced) {
     takes_turns(from, to) ? (void)++messages_ : (void)route(from, to, reduced);

@@ -2,31 +2,36 @@
 
 #include <algorithm>
 #include <array>
+#include <cmath>
+#include <span>
 
 namespace theseus {
 
-HostTree::HostTree(const Fabric& fabric, std::vector<int> hosts, Load load, int one_group, int spared)
-    : fabric_(fabric),
-      hosts_(std::move(hosts)),
-      nodes_(group_hosts(static_cast<int>(hosts_.size()), one_group)),
+HostTree::HostTree(std::vector<Host> hosts, std::vector<HostGroup> groups, Load load)
+    : hosts_(std::move(hosts)),
+      nodes_(std::move(groups)),
       share_(hosts_.size()),
       credit_(hosts_.size()),
       upper_roles_(hosts_.size()) {
   for (const Node& node : nodes_) {
-    if (node.level == 0) set_shares(node, load, spared);
+    if (node.level == 0) set_shares(node, load);
   }
 }
 
 // In an AllReduce a host with the share w moves 1 + slope * w times the data each way. The shares are those with which
 // all hosts of the group end at the same time T, as far as a share of 0 allows: w = (T * capacity - 1) / slope.
-void HostTree::set_shares(const Node& group, Load load, int spared) {
-  const int count = group.last - group.first;
+void HostTree::set_shares(const Node& group, Load load) {
+  const auto members = std::span(hosts_).subspan(group.first, group.last - group.first);
+  const bool can_spare = !std::ranges::all_of(members, &Host::spared);
+  double weights = 0;
+  for (const Host& host : members) weights += host.weight;
+  const double count = std::max(1.0, std::round(weights));  // of whole hosts
   const double slope = levels() == 1 ? count - 2 : count;
   const auto share_at = [&](double time, int index) {
-    if (index == spared && count > 1) return 0.0;
-    const double capacity = fabric_.capacity(hosts_[index]);
-    if (load == Load::OneWay) return capacity;
-    return slope <= 0 ? 1 : std::max(0.0, (time * capacity - 1) / slope);
+    const Host& host = hosts_[index];
+    if (host.spared && can_spare) return 0.0;
+    if (load == Load::OneWay) return host.weight * host.capacity;
+    return host.weight * (slope <= 0 ? 1 : std::max(0.0, (time * host.capacity - 1) / slope));
   };
   const auto total_at = [&](double time) {
     double total = 0;
@@ -42,7 +47,7 @@ void HostTree::set_shares(const Node& group, Load load, int spared) {
 
 int HostTree::next() {
   edges_.clear();
-  return hosts_[balance(nodes_.back())];
+  return hosts_[balance(nodes_.back())].id;
 }
 
 // Smooth weighted round robin: each host's turns are spread evenly over time.
@@ -63,7 +68,7 @@ int HostTree::balance(const Node& node) {
   for (int child = 0; child < count; ++child) {
     leaders[child] = node.level == 0 ? node.first + child : balance(nodes_[node.children[child]]);
   }
-  const auto burden = [this](int index) { return (upper_roles_[index] + 1) / fabric_.capacity(hosts_[index]); };
+  const auto burden = [this](int index) { return (upper_roles_[index] + 1) / hosts_[index].capacity; };
   const auto least_burdened = [&] {
     return static_cast<int>(std::ranges::min_element(leaders.begin(), leaders.begin() + count, {}, burden) -
                             leaders.begin());
@@ -103,7 +108,7 @@ void HostTree::connect(const Node& node, const int* leaders, int chosen) {
   const auto count = static_cast<int>(node.children.size());
   for (int position = 1; position < count; ++position) {
     const int child = chosen + position < count ? chosen + position : chosen + position - count;
-    edges_.push_back({hosts_[leaders[chosen]], hosts_[leaders[child]], node.level, position});
+    edges_.push_back({hosts_[leaders[chosen]].id, hosts_[leaders[child]].id, node.level, position});
   }
 }
 

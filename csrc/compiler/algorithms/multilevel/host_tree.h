@@ -3,12 +3,12 @@
 // Hosts form groups of at most kMaxFanOut, groups form groups of groups, and so on. In each group one member leads for
 // the chunk and exchanges directly with the others. Up to kMaxFanOut hosts the tree is a star. Leaders change from
 // chunk to chunk, so all hosts carry the same load, and a host has at most kMaxFanOut - 1 peers in its own group.
-// For sums in the fixed order, the groups are those of that order, which has a larger star.
+// For sums in a fixed order, the groups are those of that order, which has a larger star, and the "hosts" are its local
+// sums (local_sums.h).
 #pragma once
 
 #include <vector>
 
-#include "compiler/algorithms/multilevel/fabric.h"
 #include "schedule/fixed_order.h"
 
 namespace theseus {
@@ -25,8 +25,15 @@ class HostTree {
   // What leading costs a host, which decides how often a host with slow NICs leads.
   enum class Load { BothWays, OneWay };
 
-  // `one_group`: see group_hosts(). The `spared`-th of the hosts never leads in next(), unless it is alone.
-  HostTree(const Fabric& fabric, std::vector<int> hosts, Load load, int one_group = kMaxFanOut, int spared = -1);
+  struct Host {
+    int id;               // its name in edges
+    double capacity;      // Fabric::capacity()
+    double weight = 1;    // LocalSums::weight()
+    bool spared = false;  // it never leads in next(), unless all of its group are spared
+  };
+
+  // `groups`: over indices into `hosts`.
+  HostTree(std::vector<Host> hosts, std::vector<HostGroup> groups, Load load);
 
   int levels() const { return nodes_.back().level + 1; }
   // The next chunk's tree, with leaders chosen by capacity. Returns its root.
@@ -38,14 +45,13 @@ class HostTree {
 
  private:
   using Node = HostGroup;
-  void set_shares(const Node& group, Load load, int spared);
+  void set_shares(const Node& group, Load load);
   int balance(const Node& node);
   int pick_by_share(const Node& group);
   int mirror(const Node& node, const std::vector<int>& digits, int turn);
   void connect(const Node& node, const int* leaders, int chosen);
 
-  const Fabric& fabric_;
-  const std::vector<int> hosts_;
+  const std::vector<Host> hosts_;
   const std::vector<Node> nodes_;  // over indices into hosts_
   // By index into hosts_.
   std::vector<double> share_;  // of the chunks that it leads its smallest group for

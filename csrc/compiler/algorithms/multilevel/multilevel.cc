@@ -6,6 +6,7 @@
 #include "base/hash.h"
 #include "compiler/algorithms/multilevel/arguments.h"
 #include "compiler/algorithms/multilevel/host_tree.h"
+#include "compiler/algorithms/multilevel/local_sums.h"
 #include "compiler/algorithms/spread.h"
 #include "schedule/places.h"
 
@@ -37,25 +38,29 @@ int tick_of(int64_t index, int64_t count) { return static_cast<int>(index * kPla
 
 class MultilevelBuilder {
  public:
-  MultilevelBuilder(Fabric& fabric, int ranks, int rank, bool ordered)
+  MultilevelBuilder(Fabric& fabric, const LocalSums& locals, FixedOrder order, int ranks, int rank)
       : fabric_(fabric),
-        ordered_(ordered),
+        locals_(locals),
+        order_(order),
         ranks_(ranks),
         rank_(rank),
         own_host_(rank == kAllRanks ? -1 : fabric.host_of(rank)),
         ready_(ranks),
-        sums_(fabric.hosts()),
+        sums_(locals.size()),
         open_(fabric.lanes_with_backups()) {}
 
   void all_reduce(int chunks) {
-    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::BothWays, one_group());
-    std::vector<size_t> led(fabric_.hosts());
+    HostTree tree = tree_of_sums(HostTree::Load::BothWays);
+    // A result crosses to each host once, however many local sums have come from there.
+    const bool same_way_back = locals_.size() == fabric_.hosts();
+    HostTree back = tree_of_hosts();
+    std::vector<size_t> led(locals_.size());
     for (int chunk = 0; chunk < chunks; ++chunk) {
-      const int host = tree.next();
-      const int root = fabric_.ranks_of(host)[led[host]++ % fabric_.ranks_of(host).size()];
-      const int tick = tick_of(chunk, chunks);
-      const Sum sum = ordered_ ? reduce_in_order(tree, chunk, root, tick) : reduce(tree, chunk, root, tick);
-      distribute(tree, chunk, sum.holder, sum.tick);
+      const int leader = tree.next();
+      const int root = locals_.ranks_of(leader)[led[leader]++ % locals_.ranks_of(leader).size()];
+      const Sum sum = reduce(tree, chunk, root, tick_of(chunk, chunks));
+      if (!same_way_back) back.rooted_at(host_of_sum(leader), chunk);
+      distribute(same_way_back ? tree : back, chunk, sum.holder, sum.tick);
     }
   }
 
@@ -64,15 +69,17 @@ class MultilevelBuilder {
   void reduce_to(int root, int chunks) {
     const int home = fabric_.host_of(root);
     const bool adds_at_home = chunks == 1 || fabric_.hosts() <= 2;
-    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::OneWay, one_group(), home);
+    HostTree tree = tree_of_sums(HostTree::Load::OneWay, home);
     for (int chunk = 0; chunk < chunks; ++chunk) {
-      if (adds_at_home) tree.rooted_at(home, chunk);
-      const int host = adds_at_home ? home : tree.next();
-      const int preferred = chunks == 1 ? root : fabric_.ranks_of(host)[chunk % fabric_.ranks_of(host).size()];
+      const std::vector<int>& ranks = adds_at_home ? fabric_.ranks_of(home) : locals_.ranks_of(tree.next());
+      const int preferred = chunks == 1 ? root : ranks[chunk % ranks.size()];
+      const int host = fabric_.host_of(preferred);
+      if (adds_at_home) tree.rooted_at(locals_.sum_of(preferred), chunk);
       Sum sum = reduce_in_order(tree, chunk, preferred, tick_of(chunk, chunks));
       if (host != home) {
         const int due = sum.tick + lag_of(tree);
-        const int lane = route_with_fold(host, home, false, [](int) { return true; });
+        open_lanes(host, home, [](int) { return true; });
+        const int lane = fabric_.route(host, home, false, open_);
         const Transfer message = cross_on(lane, host, home, chunk, step_at(due, 0), TransferOp::Copy);
         move(sum, message.src, chunk);
         sum = {message.dst, due};
@@ -83,7 +90,7 @@ class MultilevelBuilder {
 
   // ReduceScatter or AllGather: every rank is the root of its block's chunks.
   void blocks(int pieces, bool reduces) {
-    HostTree tree(fabric_, hosts_but(-1), HostTree::Load::OneWay, one_group());
+    HostTree tree = tree_of_sums(HostTree::Load::OneWay);
     size_t locals = 0;
     for (int host = 0; host < fabric_.hosts(); ++host) locals = std::max(locals, fabric_.ranks_of(host).size());
     const auto turns = static_cast<int>(locals) * pieces;
@@ -93,11 +100,11 @@ class MultilevelBuilder {
         const int root = fabric_.ranks_of(host)[turn % locals];
         const int chunk = root * pieces + turn / static_cast<int>(locals);
         const int tick = tick_of(int64_t{turn} * fabric_.hosts() + host, int64_t{turns} * fabric_.hosts());
-        tree.rooted_at(host, turn);
+        tree.rooted_at(locals_.sum_of(root), turn);
         if (!reduces) {
           distribute(tree, chunk, root, tick);
         } else {
-          move(ordered_ ? reduce_in_order(tree, chunk, root, tick) : reduce(tree, chunk, root, tick), root, chunk);
+          move(reduce(tree, chunk, root, tick), root, chunk);
         }
       }
     }
@@ -108,7 +115,7 @@ class MultilevelBuilder {
     const int home = fabric_.host_of(root);
     for (int chunk = 0; chunk < chunks; ++chunk) to_locals(root, chunk, tick_of(chunk, chunks) - kLeadTicks);
     if (fabric_.hosts() == 1) return;
-    HostTree tree(fabric_, hosts_but(home), HostTree::Load::OneWay);
+    HostTree tree = tree_of_hosts(home);
     for (int chunk = 0; chunk < chunks; ++chunk) {
       const int tick = tick_of(chunk, chunks);
       const int arrived_at = cross(home, tree.next(), chunk, step_at(tick, 0), TransferOp::Copy).dst;
@@ -133,17 +140,31 @@ class MultilevelBuilder {
  private:
   // What has been added up of the chunk at hand: where, by when, and the lowest rank that is part of it.
   struct Sum {
-    int holder = -1;  // -1: the ranks of the host have not been added yet
+    int holder = -1;  // -1: the ranks of the local sum have not been added yet
     int tick = 0;
     int lowest = -1;
   };
+  struct Way {
+    int src, dst;
+    int16_t rail;
+  };
 
-  int one_group() const { return ordered_ ? kMaxHostsInOneSum : HostTree::kMaxFanOut; }
-  std::vector<int> hosts_but(int left_out) const {
-    std::vector<int> hosts(fabric_.hosts());
-    std::iota(hosts.begin(), hosts.end(), 0);
-    std::erase(hosts, left_out);
-    return hosts;
+  int host_of_sum(int sum) const { return fabric_.host_of(locals_.ranks_of(sum)[0]); }
+  HostTree tree_of_sums(HostTree::Load load, int spared_host = -1) const {
+    std::vector<HostTree::Host> sums(locals_.size());
+    for (int sum = 0; sum < locals_.size(); ++sum) {
+      sums[sum] = {sum, fabric_.capacity(host_of_sum(sum)), locals_.weight(sum), host_of_sum(sum) == spared_host};
+    }
+    const bool ordered = order_ != FixedOrder::None;
+    return {std::move(sums), ordered ? locals_.groups() : group_hosts(locals_.size(), HostTree::kMaxFanOut), load};
+  }
+  HostTree tree_of_hosts(int left_out = -1) const {
+    std::vector<HostTree::Host> hosts;
+    for (int host = 0; host < fabric_.hosts(); ++host) {
+      if (host != left_out) hosts.push_back({host, fabric_.capacity(host)});
+    }
+    std::vector<HostGroup> groups = group_hosts(static_cast<int>(hosts.size()), HostTree::kMaxFanOut);
+    return {std::move(hosts), std::move(groups), HostTree::Load::OneWay};
   }
   bool keeps(int host) const { return own_host_ < 0 || host == own_host_; }
   static int lag_of(const HostTree& tree) { return kPlanTicks / (4 + 4 * tree.levels()); }
@@ -172,6 +193,7 @@ class MultilevelBuilder {
 
   // Every host adds up its ranks' parts and its children's at one rank, its hub: the gateway to its parent.
   Sum reduce(const HostTree& tree, int chunk, int root, int tick) {
+    if (order_ != FixedOrder::None) return reduce_in_order(tree, chunk, root, tick);
     for (int host = 0; host < fabric_.hosts(); ++host) {
       if (!keeps(host)) continue;
       for (const int rank : fabric_.ranks_of(host)) ready_[rank] = tick - kLeadTicks;
@@ -200,9 +222,9 @@ class MultilevelBuilder {
     }
   }
 
-  // The sum ends on the host of the tree's root, and at its rank `preferred` if that costs no time.
+  // The sum ends among the ranks of the tree's root, and at its rank `preferred` if that costs no time.
   Sum reduce_in_order(const HostTree& tree, int chunk, int preferred, int tick) {
-    for (int host = 0; host < fabric_.hosts(); ++host) sums_[host] = {-1, tick - kLeadTicks, fabric_.ranks_of(host)[0]};
+    for (int sum = 0; sum < locals_.size(); ++sum) sums_[sum] = {-1, tick - kLeadTicks, locals_.ranks_of(sum)[0]};
     const std::vector<HostTree::Edge>& edges = tree.edges();
     for (size_t next = 0; next < edges.size();) {
       const HostTree::Edge& first = edges[next];
@@ -212,26 +234,30 @@ class MultilevelBuilder {
       } while (next < edges.size() && edges[next].position > 1);
       add_children(first.parent, chunk, preferred, tick + first.level * lag_of(tree));
     }
-    const int host = fabric_.host_of(preferred);
-    if (edges.empty()) bring_sum(host, preferred, chunk);
-    return {sums_[host].holder, edges.empty() ? tick : sums_[host].tick};
+    const int root = locals_.sum_of(preferred);
+    if (edges.empty()) bring_sum(root, preferred, chunk);
+    return {sums_[root].holder, edges.empty() ? tick : sums_[root].tick};
   }
 
   // One fold at one rank, the hub, adds the sums of children_ and the parent's own.
   void add_children(int parent, int chunk, int preferred, int due) {
-    fold_lane_ = fabric_.lane_for_all(children_, parent, preferred);
-    const int hub = fabric_.gateway(parent, fold_lane_);
+    const int to = host_of_sum(parent);
+    senders_.clear();
+    for (const int child : children_) {
+      if (host_of_sum(child) != to) senders_.push_back(host_of_sum(child));
+    }
+    fold_lane_ = fabric_.lane_for_all(senders_, to, locals_.gateways(parent), preferred);
+    const int hub = locals_.gateways(parent)[fold_lane_];
     bring_sum(parent, hub, chunk);
     relays_.clear();
     for (const int child : children_) {
-      const int lane = route_with_fold(child, parent, true, [&](int each) { return way_to(hub, each) >= 0; });
-      const int src = fabric_.gateway(child, lane), dst = way_to(hub, lane);
+      const auto [src, dst, rail] = way_between(child, hub, chunk);
       const int lowest = sums_[child].lowest;
       bring_sum(child, src, chunk);
       if (dst == hub) {
-        add({src, hub, step_at(due, kFoldStep), chunk, TransferOp::Reduce, fabric_.rail_of(lane), lowest});
+        add({src, hub, step_at(due, kFoldStep), chunk, TransferOp::Reduce, rail, lowest});
       } else {
-        add({src, dst, step_at(due, kToRelayStep), chunk, TransferOp::Copy, fabric_.rail_of(lane), lowest});
+        add({src, dst, step_at(due, kToRelayStep), chunk, TransferOp::Copy, rail, lowest});
         add({dst, hub, step_at(due, kFoldStep), chunk, TransferOp::Reduce, 0, lowest});
         relays_.push_back(dst);
       }
@@ -240,41 +266,58 @@ class MultilevelBuilder {
     sums_[parent].tick = due;
   }
 
+  // Books the message that takes a child's sum to `hub`, or to a relay beside it.
+  Way way_between(int child, int hub, int chunk) {
+    const int from = host_of_sum(child), to = fabric_.host_of(hub);
+    const std::vector<int>& ranks = locals_.ranks_of(child);
+    if (from == to) return {sums_[child].holder >= 0 ? sums_[child].holder : ranks[chunk % ranks.size()], hub, 0};
+    const std::span<const int> gateways = locals_.gateways(child);
+    open_lanes(from, to, [&](int lane) { return way_to(hub, lane) >= 0; });
+    for (size_t lane = 0; lane < open_.size(); ++lane) open_[lane] = open_[lane] && gateways[lane] >= 0;
+    if (std::ranges::count(open_, true) == 0) {
+      const int lane = fabric_.route_across(from, gateways, to, fold_lane_);
+      return {gateways[lane], hub, fabric_.rail_of(lane)};
+    }
+    const int lane = fabric_.route(from, to, true, open_);
+    return {gateways[lane], way_to(hub, lane), fabric_.rail_of(lane)};
+  }
+
   // Between healthy hosts, the messages of a fold share one lane, so that no lane waits for another. Other messages may
   // take any lane that `is_open`.
   template <class IsOpen>
-  int route_with_fold(int from, int to, bool reduced, IsOpen is_open) {
+  void open_lanes(int from, int to, IsOpen is_open) {
     const bool is_slow = fabric_.has_slow_nic(from) || fabric_.has_slow_nic(to);
     for (int lane = 0; lane < fabric_.lanes_with_backups(); ++lane)
       open_[lane] = is_slow ? is_open(lane) : lane == fold_lane_;
-    return fabric_.route(from, to, reduced, open_);
   }
 
   // The rank that takes an operand for `hub` from a lane; -1: none can. The usual gateway keeps connections few, but a
   // rank holds one value of a chunk, and so can relay only one operand of a fold.
   int way_to(int hub, int lane) const {
-    const int host = fabric_.host_of(hub), gateway = fabric_.gateway(host, lane);
+    const int gateway = locals_.gateways(locals_.sum_of(hub))[lane];
     if (std::ranges::count(relays_, gateway) == 0) return gateway;
-    return fabric_.gateway(host, lane, hub) == hub ? hub : -1;
+    return fabric_.gateway(fabric_.host_of(hub), lane, hub) == hub ? hub : -1;
   }
 
-  // Afterwards `rank` holds what its host has added up.
-  void bring_sum(int host, int rank, int chunk) {
-    Sum& sum = sums_[host];
+  // Afterwards `rank`, one of the local sum's, holds what these have added up.
+  void bring_sum(int local_sum, int rank, int chunk) {
+    Sum& sum = sums_[local_sum];
     if (sum.holder >= 0) {
       move(sum, rank, chunk);
-    } else if (keeps(host)) {
-      add_locals(fabric_.ranks_of(host), rank, chunk, sum.tick);
+    } else if (keeps(fabric_.host_of(rank))) {
+      add_locals(locals_.ranks_of(local_sum), rank, chunk, sum.tick);
     }
     sum.holder = rank;
   }
 
   // With more ranks than one fold takes, the first rank adds those that come before the fold that `hub` is part of.
+  // The tree order needs no such care, since its folds are split anyway.
   void add_locals(const std::vector<int>& ranks, int hub, int chunk, int tick) {
-    const auto hubs_fold = static_cast<int>(std::ranges::find(ranks, hub) - ranks.begin()) / kOperandsOfAStep;
+    const int width = order_ == FixedOrder::Tree ? kMaxRanksOfAHost : kOperandsOfAStep;
+    const auto hubs_fold = static_cast<int>(std::ranges::find(ranks, hub) - ranks.begin()) / width;
     const auto step_of = [&](int fold) { return step_at(tick, kToHubStep + 2 * fold); };
     for (int local = 0; local < static_cast<int>(ranks.size()); ++local) {
-      const int fold = local / kOperandsOfAStep;
+      const int fold = local / width;
       add({ranks[local], fold < hubs_fold ? ranks[0] : hub, step_of(fold), chunk, TransferOp::Reduce, 0, ranks[local]});
     }
     if (hubs_fold > 0) add({ranks[0], hub, step_of(hubs_fold), chunk, TransferOp::Reduce, 0, ranks[0]});
@@ -314,15 +357,17 @@ class MultilevelBuilder {
   }
 
   Fabric& fabric_;
-  const bool ordered_;  // sums are in the fixed order
+  const LocalSums& locals_;
+  const FixedOrder order_;
   const int ranks_;
   const int rank_;
   const int own_host_;      // -1: all
   std::vector<int> ready_;  // by rank: the tick after which it has all that it is to add to the chunk at hand
-  std::vector<Sum> sums_;   // by host
+  std::vector<Sum> sums_;   // by local sum
   // Of the fold at hand.
   int fold_lane_ = 0;
   std::vector<int> children_;
+  std::vector<int> senders_;  // the children's hosts, but for the hub's
   std::vector<int> relays_;
   std::vector<bool> open_;  // by lane
   std::vector<Transfer> transfers_;
@@ -378,7 +423,9 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   if (!parsed.ok()) return parsed.status();
   Fabric fabric(topology, parsed->slow);
   const auto ranks = static_cast<int>(topology.host_of_rank.size());
-  const bool ordered = collective == Collective::Reduce || (topology.fixed_order && is_reducing(collective));
+  FixedOrder order = is_reducing(collective) ? topology.fixed_order : FixedOrder::None;
+  if (collective == Collective::Reduce && order == FixedOrder::None) order = FixedOrder::ByHost;
+  const bool ordered = order != FixedOrder::None;
   const int chunks = chunks_for(*parsed, fabric, ranks);
   int pieces = blocks_of(collective, ranks) == 1 ? chunks : std::max(1, chunks / ranks);
   if (ordered) pieces = even_over_lanes(pieces, fabric, collective);
@@ -387,7 +434,8 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   const int crossings = collective == Collective::AllToAll ? 1 : fabric.hosts();  // of one chunk
   // A hub is chosen by the load of the lanes, so with hubs every rank must book all messages.
   if (!ordered && blocks_of(collective, ranks) * pieces * crossings > kMaxBalancedMessages) fabric.take_turns();
-  MultilevelBuilder builder(fabric, ranks, rank, ordered);
+  const LocalSums locals(fabric, order, topology.host_of_rank);
+  MultilevelBuilder builder(fabric, locals, order, ranks, rank);
   switch (collective) {
     case Collective::AllReduce: builder.all_reduce(pieces); break;
     case Collective::Reduce: builder.reduce_to(root, pieces); break;
@@ -413,7 +461,8 @@ Result<Algorithm> multilevel(std::string_view arguments, Collective collective, 
   algorithm.transfers = builder.take();
   algorithm.separable = true;
   algorithm.rank = rank;
-  const int far_peers = collective == Collective::AllToAll ? ranks - ranks / fabric.hosts() : fabric.hosts() - 1;
+  int far_peers = locals.size() > fabric.hosts() ? ranks - 1 : fabric.hosts() - 1;
+  if (collective == Collective::AllToAll) far_peers = ranks - ranks / fabric.hosts();
   algorithm.most_far_connections = 2 * far_peers * (parsed->slow.empty() ? topology.rails : topology.all_rails());
   return algorithm;
 }

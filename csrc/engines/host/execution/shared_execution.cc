@@ -6,6 +6,7 @@
 
 #include "engines/program/sharing.h"
 #include "kernels/copy.h"
+#include "kernels/reduce.h"
 #include "transport/shm/doorbell.h"
 #include "transport/shm/shared_memory.h"
 
@@ -14,14 +15,31 @@ namespace {
 
 // The bytes of one pass, which stay in the first-level cache between the fold and the copies.
 constexpr size_t kPassBytes = 16 << 10;
+// Likewise for the partial sums of the tree order.
+constexpr size_t kTreePassBytes = 4 << 10;
+
+// Adds neighbours level by level, until one fold can add the rest. `sums` is overwritten.
+void fold_as_tree(FoldKernel fold, void* to, const void** sums, int count, size_t elements) {
+  alignas(64) std::array<std::array<uint8_t, kTreePassBytes>, kMaxSharingRanks / 2> partial;
+  for (; count > 3; count = (count + 1) / 2) {
+    for (int left = 0; left < count; left += 2) {
+      const bool has_partner = left + 1 < count;
+      if (has_partner) fold(partial[left / 2].data(), sums + left, 2, elements);
+      sums[left / 2] = has_partner ? partial[left / 2].data() : sums[left];
+    }
+  }
+  fold(to, sums, count, elements);
+}
 
 }  // namespace
 
-SharedExecution::SharedExecution(Segment& segment, int rank, int ranks, std::vector<bool> same_process)
+SharedExecution::SharedExecution(Segment& segment, int rank, int ranks, std::vector<bool> same_process,
+                                 FixedOrder order)
     : segment_(segment),
       rank_(rank),
       ranks_(ranks),
       same_process_(std::move(same_process)),
+      order_(order),
       buffers_(static_cast<size_t>(ranks)) {}
 
 bool SharedExecution::due(const SignatureTag& tag) {
@@ -212,7 +230,8 @@ void SharedExecution::reduce_block(size_t begin, size_t count, uint8_t* const* o
                                    size_t output_begin) {
   const size_t element = size_of(call_.binding.type);
   const FoldKernel fold = fold_kernel(call_.binding.type, call_.binding.op);
-  const size_t pass = std::max<size_t>(1, kPassBytes / element);
+  const bool as_tree = order_ == FixedOrder::Tree && ranks_ > 3;
+  const size_t pass = (as_tree ? kTreePassBytes : kPassBytes) / element;
   std::array<const void*, kMaxSharingRanks> inputs;
   for (size_t done = 0; done < count; done += pass) {
     const size_t length = std::min(pass, count - done);
@@ -221,7 +240,7 @@ void SharedExecution::reduce_block(size_t begin, size_t count, uint8_t* const* o
       inputs[static_cast<size_t>(rank)] = input + (begin + done) * element;
     }
     uint8_t* first = outputs[0] + (output_begin + done) * element;
-    fold(first, inputs.data(), ranks_, length);
+    as_tree ? fold_as_tree(fold, first, inputs.data(), ranks_, length) : fold(first, inputs.data(), ranks_, length);
     for (size_t other = 1; other < outputs_count; ++other) {
       copy_bytes(outputs[other] + (output_begin + done) * element, first, length * element);
     }

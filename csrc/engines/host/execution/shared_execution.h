@@ -4,7 +4,7 @@
 // process) and mapped everywhere, which all decide alike from what was posted. Each rank then does its part of the work
 // on the memory of all ranks, and returns when all have done theirs.
 //
-//   AllReduce        rank r folds shard r of all inputs, in rank order, and stores it in all outputs
+//   AllReduce        rank r folds shard r of all inputs, in rank order or as a tree, and stores it in all outputs
 //   ReduceScatter    rank r folds block r of all inputs
 //   AllGather, AllToAll, Broadcast   rank r reads its data from the owners (a Broadcast's root writes a part)
 //
@@ -17,6 +17,7 @@
 
 #include "base/result.h"
 #include "ranks/calls/binding.h"
+#include "schedule/topology.h"
 #include "transport/shm/segment.h"
 
 namespace theseus {
@@ -24,7 +25,7 @@ namespace theseus {
 class SharedExecution {
  public:
   // All `ranks` are on this host. `same_process`: by rank, whether that rank's pointers are valid here.
-  SharedExecution(Segment& segment, int rank, int ranks, std::vector<bool> same_process);
+  SharedExecution(Segment& segment, int rank, int ranks, std::vector<bool> same_process, FixedOrder order);
 
   // Whether to try this request, for which worth_sharing() holds. If the buffers have turned out to be private,
   // requests of the same signature back off exponentially, up to kMaxSkips. Every rank asks once per request and learns
@@ -83,6 +84,7 @@ class SharedExecution {
   int rank_;
   int ranks_;
   std::vector<bool> same_process_;
+  FixedOrder order_;
   std::vector<Buffers> buffers_;
   Call call_;
   uint32_t exchange_ = 0;
