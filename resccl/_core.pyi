@@ -76,5 +76,5 @@ def verify(
     max_thread_blocks: int = 0,
     max_connections: int = 0,
     work_limit: int = ...,
-    fixed_order: Sequence[int] = ...,
+    fixed_order: Sequence[int] | str = ...,
 ) -> None: ...

@@ -25,6 +25,7 @@ Allocation = Literal[
     "state_based", "state_based_even", "state_based_apart", "single", "per_connection_and_stage", "per_connection"
 ]
 Loop = Literal["micro_batches", "sub_pipelines"]
+FixedOrder = bool | Literal["tree"]
 
 _TRANSFER = re.compile(r"transfer (\d+) -> (\d+) of chunk (\d+) at step (\d+)")
 
@@ -40,20 +41,22 @@ def compile(
     fuse: bool = False,
     stagger: bool = False,
     verify: bool = True,
+    tree_order: bool = False,
 ) -> Plan:
     """Compile an algorithm for a topology (`2x8`: two hosts of eight ranks), and prove the plan.
 
     `scheduling` forms the sub-pipelines, `allocation` the thread blocks (ResCCL, sections 3.2 and 3.3), `loop` is the
     order in which a TB runs its instructions over micro-batches, `fold` combines what arrives in one step in a fixed
     order, `fuse` passes chunks on between hosts in one instruction, and `stagger` keeps ranks that share a NIC from
-    sending in step. AlgorithmError names the line of the program that made a wrong transfer.
+    sending in step. With `tree_order`, what arrives in one step is added as under THESEUS_DETERMINISTIC=tree, and the
+    proof covers that order. AlgorithmError names the line of the program that made a wrong transfer.
     """
     where = topology_of(topology, algorithm.ranks)
     try:
         plan = Plan(
             _core.compile(
                 algorithm.to_dict(),
-                where.to_dict(),
+                where.to_dict() | ({"tree_order": True} if tree_order else {}),
                 scheduling=scheduling,
                 allocation=allocation,
                 loop=loop,
@@ -63,7 +66,7 @@ def compile(
             )
         )
         if verify:
-            plan.verify(any_count=True)
+            plan.verify(any_count=True, fixed_order="tree" if tree_order else ())
     except VerificationError:
         algorithm.check()
         raise
@@ -90,16 +93,20 @@ def _blame_line(algorithm: Algorithm, error: ValueError) -> None:
 
 
 def built_in(
-    name: str, collective: str, topology: Topology | str, root: int = 0, *, fixed_order: bool = False
+    name: str, collective: str, topology: Topology | str, root: int = 0, *, fixed_order: FixedOrder = False
 ) -> Algorithm:
     """Return a built-in algorithm (`ring`, `hierarchical`, ...). ValueError lists those that make the collective.
 
-    With `fixed_order`, it is built as under THESEUS_DETERMINISTIC, or refused if it cannot add in that order.
+    With `fixed_order`, True or "tree", it is built as under THESEUS_DETERMINISTIC=1 or =tree, or refused if it cannot
+    add in that order. Compile the latter with `tree_order`.
     """
     where = Topology.parse(topology) if isinstance(topology, str) else topology
     collective = collective_named(collective, PLANNED)
     check_transfers(_estimated_transfers(name, collective, where), f"{collective} by '{name}' over {where}")
-    return Algorithm.from_dict(_core.built_in(name, collective, where.to_dict() | {"fixed_order": fixed_order}, root))
+    if isinstance(fixed_order, str) and fixed_order != "tree":
+        raise ValueError(f"fixed_order is False, True or 'tree', not '{fixed_order}'")
+    order = {"tree_order": True} if fixed_order == "tree" else {"fixed_order": fixed_order}
+    return Algorithm.from_dict(_core.built_in(name, collective, where.to_dict() | order, root))
 
 
 def _estimated_transfers(name: str, collective: str, topology: Topology) -> int:

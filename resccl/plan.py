@@ -134,8 +134,8 @@ class Plan:
         """Verify the plan. Raises VerificationError if it is incorrect, and LimitError if it exceeds `work_limit`.
 
         Options: slots (8), in_place, out_of_place, equal_bits, scaled_input (all True), max_thread_blocks,
-        max_connections (0: any number), work_limit, and fixed_order (the host of each rank, to prove the order of
-        THESEUS_DETERMINISTIC). csrc/compiler/verify/verify.h says what each means.
+        max_connections (0: any number), work_limit, and fixed_order (the host of each rank for the order of
+        THESEUS_DETERMINISTIC=1, or "tree"). csrc/compiler/verify/verify.h says what each means.
         """
         _core.verify(self._data, **options)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import random
 import secrets
 import sys
 import tempfile
@@ -17,11 +18,13 @@ from typing import Any
 
 import theseus_py
 from benchmarks.harness import Result, describe, finish, format_size, format_time, in_words, parser
-from benchmarks.runtime.deterministic_rank import COLLECTIVES, Options
+from benchmarks.runtime.deterministic_rank import COLLECTIVES, LEAVES, Options
 from theseus_py.demo.healing.watch import wait_for_agents_to_end
 from theseus_py.spawn import Layout, RankFailed, Report, python_command, spawn
 
 SLOWDOWN = 1.15
+PARTS = ("bits", "time")
+ORDERS = ("1", "tree")
 RATE = 25_000_000  # bytes per second of a paced NIC
 MB = 1 << 20
 SIZES = (1, 28, 1000, 40_000, 300_000, 4 * MB + 12, 64 * MB)
@@ -100,6 +103,25 @@ def jobs_for_bits(quick: bool) -> dict[str, Options]:
     return jobs
 
 
+def jobs_for_any_ranks(quick: bool) -> dict[str, Options]:
+    """Returns a job in the tree order for each number of ranks, which are scattered over up to four hosts."""
+    jobs = {}
+    for ranks in (1, 2, 5) if quick else range(1, len(LEAVES) + 1):
+        hosts = random.Random(ranks).choices(range(min(4, 1 + ranks // 3)), k=ranks)
+        name = f"{ranks} ranks on the hosts {''.join(map(str, hosts))}"
+        jobs[name] = Options(hosts, 2, sizes=SIZES[:-2], order="tree")
+    return jobs
+
+
+def jobs_of(part: str, order: str, quick: bool) -> list[tuple[str, Options]]:
+    """Returns the jobs of one part of the benchmark in one order, with their names."""
+    jobs = jobs_for_bits(quick) if part == "bits" else jobs_for_time(quick)
+    if (part, order) == ("bits", "tree"):
+        jobs |= jobs_for_any_ranks(quick)
+    prefix = "tree order, " if order == "tree" else ""
+    return [(prefix + name, replace(options, order=order)) for name, options in jobs.items()]
+
+
 def jobs_for_time(quick: bool) -> dict[str, Options]:
     """Returns the jobs that are timed, by name."""
     sizes = dict.fromkeys(COLLECTIVES, 64 * MB)
@@ -142,7 +164,8 @@ def judge_time(name: str, timed: Report) -> Result:
 def arguments() -> argparse.Namespace:
     """The command line."""
     made = parser((__doc__ or "").split("\n")[0])
-    made.add_argument("--part", choices=("bits", "time"), help="only the comparison of results, or only the timing")
+    made.add_argument("--part", choices=PARTS, help="only the comparison of results, or only the timing")
+    made.add_argument("--order", choices=ORDERS, help="only this value of THESEUS_DETERMINISTIC")
     made.add_argument("--only", default="", metavar="TEXT", help="only the jobs whose name contains TEXT")
     return made.parse_args()
 
@@ -151,8 +174,8 @@ def main() -> int:
     """Entry point: 0, 1 if --check and a target is missed, 2 if the benchmark could not run."""
     given, machine = arguments(), describe()
     print(f"{in_words(machine)}; H x R: H virtual hosts of R ranks; paced: 4 rails of {8 * RATE // 10**6} Mbit/s")
-    parts = {"bits": jobs_for_bits(given.quick), "time": jobs_for_time(given.quick)}
-    jobs = [job for part, each in parts.items() if given.part in (None, part) for job in each.items()]
+    parts, orders = [given.part] if given.part else PARTS, [given.order] if given.order else ORDERS
+    jobs = [job for part in parts for order in orders for job in jobs_of(part, order, given.quick)]
     jobs = [(name, options) for name, options in jobs if given.only in name]
     if not jobs:
         print(f"no job has '{given.only}' in its name", file=sys.stderr)

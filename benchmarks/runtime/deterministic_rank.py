@@ -1,10 +1,12 @@
 """One rank of the benchmark `deterministic`. It has two communicators, one with the mode and one without.
 
 Every message repeats the same PERIOD values from some offset on, so each value is summed at many sizes and places.
+For the tree order, the ranks of every job share the same LEAVES, so the sums of all jobs must have the same bits.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -18,14 +20,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 import theseus_py
-from benchmarks.runtime.order_oracle import Floats, fixed_order_sum, rounded, to_bits
+from benchmarks.runtime.order_oracle import Floats, fixed_order_sum, leaves_of, rounded, to_bits, tree_sum
 from theseus_py import Communicator, Explanation, _core, context, device
 from theseus_py.dtypes import Collective, RedOp, data_type
 from theseus_py.spawn import die_with_parent, end_with, report
 
 PERIOD = 4099
+LEAVES = range(16)
 COLLECTIVES = ("AllReduce", "ReduceScatter", "Reduce")
-DTYPES = ("float32", "bfloat16")
+DTYPES = {"1": ("float32", "bfloat16"), "tree": ("float32", "bfloat16", "float16")}  # by order
 _SCALED_BELOW = 1 << 20  # bytes; larger messages are only summed
 _SLOW = 0.1  # of a NIC's speed
 
@@ -44,12 +47,20 @@ class Options:
     tunes: bool = False
     timed: dict[str, int] = field(default_factory=dict)  # size by collective
     rounds: int = 0
+    order: str = "1"  # THESEUS_DETERMINISTIC
 
 
 def values_of(rank: int, dtype: str) -> Floats:
     """Full mantissas over four decades, so that nearly every addition rounds."""
     numbers = np.random.default_rng(rank)
     return rounded((numbers.standard_normal(PERIOD) * 10 ** numbers.uniform(-2, 2, PERIOD)).astype(np.float32), dtype)
+
+
+@functools.cache
+def input_of(rank: int, ranks: int, dtype: str, order: str) -> Floats:
+    """What a rank puts in: for the tree order, the sum of its leaves."""
+    leaves = leaves_of(rank, ranks, LEAVES) if order == "tree" else [rank]
+    return tree_sum([values_of(leaf, dtype) for leaf in leaves], dtype)
 
 
 def factor_of(op: str, rank: int, ranks: int, dtype: str) -> Floats:
@@ -61,10 +72,11 @@ def factor_of(op: str, rank: int, ranks: int, dtype: str) -> Floats:
 class Results:
     """Runs reductions on a communicator, and keeps the lowest and the highest bits that each value's sum has had."""
 
-    def __init__(self, communicator: Communicator, hosts: Sequence[int]) -> None:
+    def __init__(self, communicator: Communicator, hosts: Sequence[int], order: str) -> None:
         self.communicator = communicator
         self.schedules: set[str] = set()
         self._hosts = hosts
+        self._order = order
         self._draw = np.random.default_rng(0)  # the same on all ranks
         self._seen: dict[tuple[str, str], tuple[NDArray[np.int64], NDArray[np.int64]]] = {}
 
@@ -73,7 +85,7 @@ class Results:
         return self.communicator.explain(collective, self._count(collective, size, "float32"))
 
     def run_all(self, sizes: Sequence[int]) -> None:
-        for size, collective, dtype in itertools.product(sizes, COLLECTIVES, DTYPES):
+        for size, collective, dtype in itertools.product(sizes, COLLECTIVES, DTYPES[self._order]):
             for op in ("sum", "avg", "premulsum") if size < _SCALED_BELOW else ("sum",):
                 self.run(collective, size, dtype, op)
 
@@ -83,7 +95,7 @@ class Results:
         offset, root, shared, in_place = (int(self._draw.integers(top)) for top in (PERIOD, ranks, 2, 2))
         count = self._count(collective, size, dtype)
         blocks, first = (ranks, rank * count) if collective == "ReduceScatter" else (1, 0)
-        data = np.resize(np.roll(to_bits(values_of(rank, dtype), dtype), -offset), blocks * count)
+        data = np.resize(np.roll(to_bits(input_of(rank, ranks, dtype, self._order), dtype), -offset), blocks * count)
         send = self._buffer(data, bool(shared))
         recv = send[first : first + count] if in_place else self._buffer(np.zeros(count, data.dtype), bool(shared))
         core, kind = self.communicator._core, int(data_type(dtype))
@@ -99,15 +111,22 @@ class Results:
 
     def summary(self) -> dict[str, Any]:
         """Counts the values that were summed, those with several results, and those with another than the oracle's."""
-        ranks = self.communicator.ranks
         counts = {"values": 0, "varying": 0, "wrong": 0}
         for (dtype, op), (low, high) in self._seen.items():
-            inputs = [rounded(values_of(r, dtype) * factor_of(op, r, ranks, dtype), dtype) for r in range(ranks)]
-            right, seen = to_bits(fixed_order_sum(inputs, self._hosts, dtype), dtype), high >= 0
+            right, seen = to_bits(self._expected(dtype, op), dtype), high >= 0
             counts["values"] += int(seen.sum())
             counts["varying"] += int((seen & (low != high)).sum())
             counts["wrong"] += int((seen & ((low != right) | (high != right))).sum())
         return {**counts, "schedules": sorted(self.schedules)}
+
+    def _expected(self, dtype: str, op: str) -> Floats:
+        ranks, order = self.communicator.ranks, self._order
+        if order == "tree" and op == "sum":  # knows nothing of the ranks
+            return tree_sum([values_of(leaf, dtype) for leaf in LEAVES], dtype)
+        inputs = [
+            rounded(input_of(r, ranks, dtype, order) * factor_of(op, r, ranks, dtype), dtype) for r in range(ranks)
+        ]
+        return tree_sum(inputs, dtype) if order == "tree" else fixed_order_sum(inputs, self._hosts, dtype)
 
     def _count(self, collective: str, size: int, dtype: str) -> int:
         blocks = self.communicator.ranks if collective == "ReduceScatter" else 1
@@ -142,7 +161,7 @@ class Rank:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._worlds: list[Communicator] = []
-        self._both = {"fixed": self._join("1"), "free": self._join("0")}
+        self._both = {"fixed": self._join(options.order), "free": self._join("0")}
 
     def run(self) -> None:
         options = self._options
@@ -169,13 +188,13 @@ class Rank:
         _core.reload_settings()
         world = Communicator.from_env()
         if not options.members:
-            return Results(world, options.hosts)
+            return Results(world, options.hosts, options.order)
         self._worlds.append(world)
         others = [rank for rank in range(world.ranks) if rank not in options.members]
         members = list(options.members) if world.rank in options.members else others
         group = world.split(int(world.rank in options.members), members.index(world.rank))
         assert group is not None
-        return Results(group, [options.hosts[rank] for rank in members])
+        return Results(group, [options.hosts[rank] for rank in members], options.order)
 
     def _compare(self) -> None:
         for results in self._both.values():
@@ -198,7 +217,7 @@ class Rank:
 
         for results in self._both.values():
             _reduce_until(results, min(size, 1 << 16), is_settled)
-            for each, dtype in itertools.product(self._options.sizes, DTYPES):
+            for each, dtype in itertools.product(self._options.sizes, DTYPES[self._options.order]):
                 results.run("AllReduce", each, dtype)
 
     def _tune(self, collective: str, size: int) -> None:

@@ -15,6 +15,7 @@ from resccl.cli.console import (
     SetOption,
     SourceArgument,
     TopologyOption,
+    TreeOrderOption,
     out,
     say,
     table_of,
@@ -54,6 +55,7 @@ def compile_source(  # lizard forgives: its parameters are the command's options
     ] = False,
     stagger: Annotated[bool, typer.Option("--stagger", help="Stagger the sends of ranks that share a NIC.")] = False,
     verified: Annotated[bool, typer.Option("--verify/--no-verify", help="Prove the plan.")] = True,
+    tree_order: TreeOrderOption = False,
 ) -> None:
     """Compile an algorithm, verify the plan, and summarise it.
 
@@ -67,7 +69,7 @@ def compile_source(  # lizard forgives: its parameters are the command's options
     if output is not None:
         check_output(output)
     where = Topology.parse(topology)
-    algorithm = load_algorithm(source, where, collective, root, settings or [])
+    algorithm = load_algorithm(source, where, collective, root, settings or [], tree_order=tree_order)
     began = time.perf_counter()
     plan = compiler.compile(  # the names are checked there
         algorithm,
@@ -79,6 +81,7 @@ def compile_source(  # lizard forgives: its parameters are the command's options
         fuse=fuse,
         stagger=stagger,
         verify=verified,
+        tree_order=tree_order,
     )
     seconds = time.perf_counter() - began
     parts = plan.summary["rank_plans"]

@@ -43,6 +43,9 @@ CollectiveOption = Annotated[
     str | None, typer.Option("--collective", "-c", help="For a built-in algorithm: AllReduce, AllGather...")
 ]
 RootOption = Annotated[int, typer.Option("--root", help="For a built-in algorithm with a root.")]
+TreeOrderOption = Annotated[
+    bool, typer.Option("--tree-order", help="Sums have the order of THESEUS_DETERMINISTIC=tree.")
+]
 SetOption = Annotated[
     list[str] | None, typer.Option("--set", help="A further argument of the function.", metavar="NAME=VALUE")
 ]

@@ -44,7 +44,13 @@ class LoadedPlan:
 
 
 def load_algorithm(
-    source: str, topology: Topology, collective: str | None = None, root: int = 0, settings: Sequence[str] = ()
+    source: str,
+    topology: Topology,
+    collective: str | None = None,
+    root: int = 0,
+    settings: Sequence[str] = (),
+    *,
+    tree_order: bool = False,
 ) -> Algorithm:
     """Return the algorithm that `source` names: a Python file, MODULE:function, or a built-in one."""
     file, colon, name = source.rpartition(":") if ":" in source else (source, "", "")
@@ -56,14 +62,14 @@ def load_algorithm(
         except ImportError as error:
             raise ValueError(f"{source}: there is no module '{file}' ({error})") from error
     else:
-        return _built_in(source, topology, collective, root)
+        return _built_in(source, topology, collective, root, tree_order)
     function = getattr(module, name or DEFAULT_FUNCTION, None)
     if not callable(function):
         raise ValueError(f"{file} has no function '{name or DEFAULT_FUNCTION}'; name another one: {file}:NAME")
     return _call(function, source, _arguments(function, source, topology, settings))
 
 
-def load_plan(path: Path, topology: Topology | None = None) -> LoadedPlan:
+def load_plan(path: Path, topology: Topology | None = None, *, tree_order: bool = False) -> LoadedPlan:
     """Read a plan of ours, or import what another tool wrote; an algorithm is compiled for `topology` (one host)."""
     with path.open("rb") as stream:
         begin = stream.read(8)
@@ -77,7 +83,8 @@ def load_plan(path: Path, topology: Topology | None = None) -> LoadedPlan:
     else:
         assert found.algorithm is not None
         algorithm = Algorithm.from_dict(found.algorithm)
-        plan = compiler.compile(algorithm, topology or Topology.uniform(1, algorithm.ranks), verify=False)
+        where = topology or Topology.uniform(1, algorithm.ranks)
+        plan = compiler.compile(algorithm, where, verify=False, tree_order=tree_order)
     return LoadedPlan(plan, str(found.meta.get("format", "plan")), list(found.notes), dict(found.meta))
 
 
@@ -99,7 +106,7 @@ def check_output(output: Path) -> None:
         raise ValueError(f"{output}: the name says what is written; end it in .plan, .json or .xml (MSCCL)")
 
 
-def _built_in(name: str, topology: Topology, collective: str | None, root: int) -> Algorithm:
+def _built_in(name: str, topology: Topology, collective: str | None, root: int, tree_order: bool) -> Algorithm:
     names = [each for each, _, _ in built_in_names()]
     if name.endswith(PLAN_FILES) and not Path(name).exists():
         raise ValueError(f"{name}: there is no such file")
@@ -110,7 +117,7 @@ def _built_in(name: str, topology: Topology, collective: str | None, root: int) 
         )
     if collective is None:
         raise ValueError(f"the built-in algorithm '{name}' needs --collective (AllReduce, AllGather, ...)")
-    return built_in(name, collective, topology, root)
+    return built_in(name, collective, topology, root, fixed_order="tree" if tree_order else False)
 
 
 def _module_of_file(file: Path) -> ModuleType:

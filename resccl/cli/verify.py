@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from resccl.cli.console import Failure, say
+from resccl.cli.console import Failure, TreeOrderOption, say
 
 _MAX_LINES = 40
 
@@ -33,8 +33,9 @@ def verify(
         bool, typer.Option("--equal-bits/--any-order", help="All ranks reduce a chunk in one order.")
     ] = True,
     deterministic: Annotated[
-        bool, typer.Option("--deterministic", help="Sums have the order of THESEUS_DETERMINISTIC on the topology.")
+        bool, typer.Option("--deterministic", help="Sums have the order of THESEUS_DETERMINISTIC=1 on the topology.")
     ] = False,
+    tree_order: TreeOrderOption = False,
     most_blocks: Annotated[int, typer.Option("--max-tbs", help="Thread blocks that a rank may have; 0: any.")] = 0,
     full: Annotated[bool, typer.Option("--full", help="Print the whole interleaving.")] = False,
 ) -> None:
@@ -47,16 +48,22 @@ def verify(
     from resccl.topology import Topology
 
     where = Topology.parse(topology) if topology else None
+    if deterministic and tree_order:
+        raise ValueError("--deterministic and --tree-order are two different orders; give one of them")
     if deterministic and where is None:
         raise ValueError("--deterministic needs --topology, since the order depends on which ranks share a host")
     hosts = where.host_of_rank if deterministic and where is not None else ()
-    loaded = load_plan(file, where)
+    loaded = load_plan(file, where, tree_order=tree_order)
     for note in loaded.notes:
         say(f"note: {note}")
     plan = loaded.plan
     try:
         plan.verify(
-            slots=slots, equal_bits=equal_bits, any_count=any_count, max_thread_blocks=most_blocks, fixed_order=hosts
+            slots=slots,
+            equal_bits=equal_bits,
+            any_count=any_count,
+            max_thread_blocks=most_blocks,
+            fixed_order="tree" if tree_order else hosts,
         )
     except VerificationError as refusal:
         from resccl.refusal import lines_of
@@ -70,4 +77,5 @@ def verify(
         f"right: {plan.name}, {plan.collective} over {plan.ranks} ranks, {plan.thread_blocks} TBs, "
         f"with {slots} slots a connection, in place and out of place"
         + (f", in the order of THESEUS_DETERMINISTIC on {topology}" if hosts else "")
+        + (", in the order of THESEUS_DETERMINISTIC=tree" if tree_order else "")
     )

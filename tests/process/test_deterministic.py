@@ -14,7 +14,7 @@ from process.test_context import Log
 import resccl
 from benchmarks.runtime.deterministic import RATE, even, run_job
 from benchmarks.runtime.deterministic_rank import Options, values_of
-from benchmarks.runtime.order_oracle import fixed_order_sum
+from benchmarks.runtime.order_oracle import fixed_order_sum, tree_sum
 from theseus_py import Communicator
 from theseus_py.errors import InvalidArgument
 
@@ -37,6 +37,10 @@ def pool() -> Iterator[Pool]:
             Options([0, 1, 1, 0], members=(3, 1, 2), sizes=(1, 100_000, 1_000_000)),
             gpu_settings(1),
             id="uneven sub-group on GPUs",
+        ),
+        pytest.param(Options(even(1, 7), sizes=(1, 300_000), order="tree"), {}, id="tree, one host"),
+        pytest.param(
+            Options([0, 1, 1, 0], sizes=(1, 100_000), order="tree"), gpu_settings(1), id="tree, scattered on GPUs"
         ),
     ],
 )
@@ -73,6 +77,21 @@ def test_a_plan_is_loaded_only_if_it_has_the_order(pool: Pool) -> None:
     assert pool.run_with(3, body, MODE) == [fixed_order_sum(inputs, [0] * 3, "float32").tobytes()] * 3
 
 
+def test_a_plan_is_loaded_only_if_it_has_the_tree_order(pool: Pool) -> None:
+    inputs = [values_of(rank, "float32") for rank in range(4)]
+    direct = resccl.built_in("direct", "AllReduce", "1x4")
+    wrong, right = (resccl.compile(direct, "1x4", tree_order=each).to_bytes() for each in (False, True))
+
+    def body(communicator: Communicator) -> bytes:
+        with pytest.raises(InvalidArgument, match=r"THESEUS_DETERMINISTIC=tree needs 0\+1\+\(2\+3\)"):
+            communicator.load_plan(wrong)
+        data = inputs[communicator.rank].copy()
+        communicator.all_reduce(data, plan=communicator.load_plan(right))
+        return data.tobytes()
+
+    assert pool.run_with(4, body, {"THESEUS_DETERMINISTIC": "tree"}) == [tree_sum(inputs, "float32").tobytes()] * 4
+
+
 def test_published_schedules_in_another_order_are_explained(tmp_path: Path) -> None:
     log = Log(tmp_path)
     log.append_plan(plan_of("ring"), name="outside", collective="AllReduce", score="3")
@@ -93,9 +112,10 @@ def test_a_forced_algorithm_in_another_order_is_set_aside_with_a_warning() -> No
     assert "THESEUS_ALGO=ring is ignored for AllReduce, ReduceScatter, Reduce" in "".join(ranks[0].errors)
 
 
-def test_all_ranks_need_the_setting() -> None:
+@pytest.mark.parametrize("values", [("0", "1"), ("1", "tree")])
+def test_all_ranks_need_the_setting(values: tuple[str, str]) -> None:
     with Ranks(
-        "control_bodies.explain_once_chosen", 2, lambda rank: {"THESEUS_DETERMINISTIC": str(rank)}, name=""
+        "control_bodies.explain_once_chosen", 2, lambda rank: {"THESEUS_DETERMINISTIC": values[rank]}, name=""
     ) as ranks:
         for report in ranks.wait_for("crash"):
-            assert "THESEUS_DETERMINISTIC=0" in str(report) and "THESEUS_DETERMINISTIC=1" in str(report)
+            assert all(f"THESEUS_DETERMINISTIC={value}" in str(report) for value in values)

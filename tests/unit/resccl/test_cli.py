@@ -103,6 +103,16 @@ def test_verify_proves_the_order_of_additions_for_a_topology(resccl: Resccl, fol
     assert "the plan has 4 ranks, the placement 6" in resccl("verify out.plan --deterministic -t 2x3", 2)
 
 
+def test_compile_and_verify_know_the_tree_order(resccl: Resccl, folder: Path) -> None:
+    resccl("compile direct -c AllReduce -t 1x5 -o out.plan")
+    said = " ".join(resccl("verify out.plan --tree-order", 1).split())
+    assert "in the order 0+1+2+3+4, but THESEUS_DETERMINISTIC=tree needs 0+1+(2+3)+4" in said
+    resccl("compile direct -c AllReduce -t 1x5 --tree-order -o out.plan")
+    assert "THESEUS_DETERMINISTIC=tree" in resccl("verify out.plan --tree-order")
+    assert "THESEUS_DETERMINISTIC=tree" in resccl("compile ring -c AllReduce -t 1x5 --tree-order", 2)
+    assert "give one of them" in resccl("verify out.plan --tree-order --deterministic -t 1x5", 2)
+
+
 @pytest.mark.parametrize(
     ("line", "said"),
     [
