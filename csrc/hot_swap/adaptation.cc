@@ -254,6 +254,7 @@ uint64_t Adaptation::event_after(uint64_t request) const {
 Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status()>& pause) {
   std::unique_lock lock(mutex_);
   poll();
+  if (const auto requests = std::exchange(requests_until_times_, {})) times_expected_at_ = request + *requests;
   next_k_ = propose_k(request);
   after_step(machine_->reach(request));
   Arrival arrival;
@@ -273,9 +274,14 @@ Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status(
 // Proposes the number of requests that take kAheadSeconds. A short window predicts poorly: one large request among
 // small ones would be forgotten at once. So the estimated time per request at most halves, and K at most doubles; K may
 // shrink at once.
+//
+// An agreement begins K / 2 requests ahead. So the boundaries close in on the end of a round of trials, where K is 1.
 uint32_t Adaptation::propose_k(uint64_t request) const {
   if (request <= boundary_) return next_k_;
-  const double most = std::min(2.0 * std::max(1u, state_.next_k), double{kLargestK});
+  double most = std::min(2.0 * std::max(1u, state_.next_k), double{kLargestK});
+  if (const uint64_t next = boundary_ + state_.next_k; next <= times_expected_at_) {
+    most = std::clamp(static_cast<double>(times_expected_at_ - next) - 1, 1.0, most);
+  }
   return static_cast<uint32_t>(std::clamp(kAheadSeconds / std::max(seconds_each(request), 1e-9), 1.0, most));
 }
 
@@ -290,6 +296,7 @@ bool Adaptation::install(const Decision& decision) {
   (void)hooks_.install(installed_, decision.boundary, decision.candidate.time_us);
   seconds_each_ = seconds_each(decision.boundary);
   agreed_times_ = decision.candidate.times;
+  agreed_time_us_ = decision.candidate.time_us;
   boundary_ = decision.boundary;
   boundary_ns_ = now_ns();
   state_.agreements = decision.agreement + 1;

@@ -12,6 +12,7 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -64,6 +65,10 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   uint32_t oldest_replaced(uint32_t number) const;
   // The tuner's finished rounds, for all offers from now on.
   void offer_times(TrialTimes times);
+  // A round of trials ends after `requests` more at the earliest. An agreement then follows at once, if K allows it.
+  void expect_times(uint64_t requests) { requests_until_times_ = requests; }
+  // The time of the last agreement that was installed: a clock that is equal on all ranks at each request.
+  uint64_t agreed_time_us() const { return agreed_time_us_; }
   // The rounds that the last arrive() found finished on all ranks; once.
   TrialTimes take_agreed_times() { return std::exchange(agreed_times_, {}); }
   // Waits until no peer can need this rank for an agreement that has started here.
@@ -148,6 +153,9 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   uint32_t first_number_ = 0;  // of the installed segment's schedule 0
   Hooks hooks_;
   TrialTimes agreed_times_;
+  uint64_t agreed_time_us_ = 0;
+  std::optional<uint64_t> requests_until_times_;  // as expect_times() has said since the last arrive()
+  uint64_t times_expected_at_ = 0;                // the request that follows the round
   std::unique_ptr<Selector> selector_;
   uint64_t boundary_ = 1;  // the request before which the last agreement was installed
   uint64_t boundary_ns_ = 0;

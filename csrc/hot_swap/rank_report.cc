@@ -13,7 +13,8 @@ namespace {
 constexpr uint32_t kVersion = 2;
 constexpr uint32_t kNow = 0;
 constexpr uint32_t kEnd = 1;
-constexpr double kSeconds = 1;
+constexpr double kNewsSeconds = 0.1;
+constexpr int kTicksBetweenReports = 10;
 constexpr size_t kLongestText = 128;
 // These keep a report within the agent's limit.
 constexpr size_t kMostPlacedRanks = 1024;
@@ -83,7 +84,7 @@ std::shared_ptr<RankReport> RankReport::start(const CommId& communicator, const 
   own->fixed_.rails = topology.rails;
   own->fixed_.host_of_rank = placement_to_report(topology, rank);
   own->adaptation_ = std::move(adaptation);
-  own->timer_ = own->loop_->add_timer(kSeconds, [weak = std::weak_ptr(own)] {
+  own->timer_ = own->loop_->add_timer(kNewsSeconds, [weak = std::weak_ptr(own)] {
     if (const auto report = weak.lock()) report->tick();
   });
   return own;
@@ -104,12 +105,18 @@ void RankReport::set_studies(std::vector<StudySummary> studies) {
   std::erase_if(studies,
                 [&](const StudySummary& study) { return (entrants += study.entrants.size()) > kMostReportedEntrants; });
   const std::lock_guard lock(studies_mutex_);
+  const auto progress = [](const StudySummary& study) { return std::pair(study.trials, study.settled); };
+  if (!std::ranges::equal(studies, studies_, {}, progress, progress)) has_news_ = true;
   studies_ = std::move(studies);
 }
 
 void RankReport::tick() {
+  if (ticks_ < kTicksBetweenReports) ++ticks_;
+  if (ticks_ < kTicksBetweenReports && !has_news_) return;
   const std::shared_ptr<const Adaptation> adaptation = adaptation_.lock();
   if (adaptation == nullptr || !AgentClient::instance().connected()) return;
+  ticks_ = 0;
+  has_news_ = false;
   RankReportFacts facts = fixed_;
   facts.context = adaptation->state();
   facts.context.read =

@@ -3,7 +3,8 @@
 // the size of its resources.
 //
 // The request path writes only where it is slow anyway (selections, agreements, samples); the watch thread reads and
-// sends. The report is dropped if no agent is connected or the agent does not read.
+// sends. The report is dropped if no agent is connected or the agent does not read. The first one, and one with news of
+// the tuner's trials, is sent sooner, because anytime synthesis waits for them.
 #pragma once
 
 #include <atomic>
@@ -17,7 +18,7 @@
 #include "hot_swap/adaptation.h"
 #include "observe/selection_table.h"
 #include "observe/tte_samples.h"
-#include "select/tuning/study.h"
+#include "select/tuning/study_summary.h"
 
 namespace theseus {
 
@@ -69,6 +70,8 @@ class RankReport {
   SelectionTable selections_;
   std::atomic<uint64_t> resource_bytes_{0};
   std::atomic<uint64_t> resource_nodes_{0};
+  std::atomic<bool> has_news_{true};
+  int ticks_ = 0;  // since the last report
   std::mutex studies_mutex_;
   std::vector<StudySummary> studies_;
   std::mutex mutex_;  // guards stopped_, so that no report follows the end

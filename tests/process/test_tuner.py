@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from process.processes import Ranks, one_host, two_hosts
 from process.test_context import Log, environment, schedules_run, traces
 
 import resccl
+from theseus_py import _core
 
 COUNT = 1 << 16
 TUNE = {"THESEUS_TUNE": "1", "THESEUS_AGENT": "off"}
@@ -40,13 +42,13 @@ def paced_hosts(rank: int) -> dict[str, str]:
     return {"THESEUS_HOST": f"tuned{rank}", "THESEUS_NICS": f"127.0.{rank + 1}.1", "THESEUS_NIC_RATE": "1Gbit"}
 
 
-def back_and_forth(hops: int) -> resccl.Plan:
+def back_and_forth(hops: int, rail: int = -1) -> resccl.Plan:
     """An AllReduce of two hosts whose time grows with `hops`, whether bytes or a busy machine's delays dominate."""
     algorithm = resccl.Algorithm(f"hops{hops}", "AllReduce", 2, chunks=1)
-    algorithm.recv_reduce_copy(0, 1, step=0, chunk=0)
+    algorithm.recv_reduce_copy(0, 1, step=0, chunk=0, rail=rail)
     for step in range(1, hops):
-        algorithm.send(step % 2, 1 - step % 2, step=step, chunk=0)
-    return resccl.compile(algorithm, resccl.Topology.uniform(2, 1))
+        algorithm.send(step % 2, 1 - step % 2, step=step, chunk=0, rail=rail)
+    return resccl.compile(algorithm, resccl.Topology.uniform(2, 1, 1 if rail < 0 else 2))
 
 
 @pytest.mark.parametrize("place", [one_host, two_hosts])
@@ -120,6 +122,23 @@ def test_it_begins_again_when_a_nic_of_the_communicator_changes(tmp_path: Path) 
         log.append(kind="update", name="nic_ids", elements=[(0, nic)])
         again = settle(ranks, position=log.position)
     assert again["settled"] and again["candidates"] != first["candidates"]
+
+
+def test_it_follows_a_lasting_change_that_nobody_announces(tmp_path: Path) -> None:
+    log = Log(tmp_path)
+
+    def place(rank: int) -> dict[str, str]:
+        nics = f"127.0.{rank + 1}.1,127.0.{rank + 1}.2"
+        return {**paced_hosts(rank), "THESEUS_HOST": f"changed{os.getpid()}-{rank}", "THESEUS_NICS": nics}
+
+    with Ranks("tuner_bodies.serve", 2, place, environment(log)) as ranks:
+        log.append_plan(back_and_forth(2, rail=0).to_bytes(), name="usual", collective="AllReduce")
+        log.append_plan(back_and_forth(8, rail=1).to_bytes(), name="tune/detour", collective="AllReduce")
+        while "tune/detour" not in measured(found := settle(ranks)):
+            pass
+        assert found["chosen"] == "usual"
+        _core.set_nic_rate(place(0)["THESEUS_HOST"], 0, 4e6)
+        assert any(settle(ranks)["chosen"] == "tune/detour" for _ in range(200))
 
 
 def test_a_schedule_for_trial_runs_only_while_it_is_the_fastest(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@
 
 #include "base/log.h"
 #include "compiler/algorithms/cables.h"
+#include "engines/plans/plan_tuner.h"
 #include "engines/program/sharing.h"
 #include "schedule/places.h"
 #include "select/balance/nic_health.h"
@@ -34,6 +35,16 @@ PlanSelector::PlanSelector(const Team& team, Settings settings, Adaptation* adap
       all_to_all_(team, forced_, adaptation) {
   if (adaptation == nullptr) return;
   tuner_ = std::make_unique<PlanTuner>(team, forced_, lowering_, *adaptation, telemetry, std::move(settings.tuning));
+}
+
+PlanSelector::~PlanSelector() = default;
+
+void PlanSelector::release_prepared() {
+  if (tuner_ != nullptr) tuner_->release_prepared();
+}
+
+void PlanSelector::follow_trials() {
+  if (tuner_ != nullptr && tuner_->follow_times()) cache_.clear();
 }
 
 uint64_t PlanSelector::total_bytes(const CollectiveCall& call) const {
@@ -157,7 +168,7 @@ Result<ResourceTree::Lease> PlanSelector::prepare(const CollectiveCall& call, co
 
 // NCCL adds in an order of its own.
 bool PlanSelector::may_use_nccl(Collective collective) const {
-  return has_nccl_ && !(forced_.fixed_order && is_reducing(collective));
+  return has_nccl_ && (forced_.fixed_order == FixedOrder::None || !is_reducing(collective));
 }
 
 Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
@@ -177,7 +188,8 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
   PlanTuner::Call asked{request, op.scaled, op.divide, selected->schedule, id, nccl};
   if (tuner_ != nullptr && tuner_->tunes(asked) && selected->remembered) {
     asked.prepare = [&](const Variant& variant, int32_t schedule) {
-      return prepare(call, op, schedule >= 0 ? plan_of_schedule(call, schedule) : plan_of_variant(call, variant));
+      return prepare(call, op,
+                     schedule >= 0 ? plan_of_schedule(call, schedule, false) : plan_of_variant(call, variant));
     };
     tuned = tuner_->pick(asked, can_time_(call.stream));
     if (tuned.reopened) cache_.clear();
@@ -185,14 +197,14 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
     picked.timed = tuned.timed;
   }
   if (const int32_t schedule = tuned.variant != nullptr ? tuned.schedule : selected->schedule; schedule >= 0) {
-    picked.plan = &plan_of_schedule(call, schedule);
+    picked.plan = &plan_of_schedule(call, schedule, !tuned.known);
   } else if (tuned.variant != nullptr) {
     picked.on_rails = *tuned.variant == nccl_rails_variant();
     if (picked.on_rails || *tuned.variant == real_nccl_variant()) return picked;
     picked.plan = &plan_of_variant(call, *tuned.variant);
   } else if (!nccl) {
     picked.plan = &plan_of_choice(call, tuned.choice != nullptr ? *tuned.choice : choose_algorithm(call),
-                                  picked.cacheable || !selected->remembered);
+                                  (picked.cacheable && !tuned.known) || !selected->remembered);
     picked.may_share = true;
   }
   return picked;
@@ -227,10 +239,12 @@ Result<SelectedSchedule> PlanSelector::select_schedule(const PolicyRequest& requ
   return selected;
 }
 
-const KnownPlan& PlanSelector::plan_of_schedule(const CollectiveCall& call, int32_t number) {
+const KnownPlan& PlanSelector::plan_of_schedule(const CollectiveCall& call, int32_t number, bool logged) {
   const auto schedule = adaptation_->schedule(static_cast<uint32_t>(number));
-  THESEUS_INFO(kLogTuning, "%s of %zu %s: schedule '%s'", name_of(call.collective), call.count, name_of(call.type),
-               schedule->name.c_str());
+  if (logged) {
+    THESEUS_INFO(kLogTuning, "%s of %zu %s: schedule '%s'", name_of(call.collective), call.count, name_of(call.type),
+                 schedule->name.c_str());
+  }
   return store_.of_schedule(static_cast<uint32_t>(number), *schedule, call.root);
 }
 

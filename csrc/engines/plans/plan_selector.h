@@ -5,14 +5,19 @@
 #pragma once
 
 #include "engines/plans/all_to_all_selector.h"
+#include "engines/plans/plan_info.h"
 #include "engines/plans/plan_store.h"
-#include "engines/plans/plan_tuner.h"
+#include "engines/plans/preparation.h"
 #include "engines/plans/selection_cache.h"
+#include "engines/plans/tuning_store.h"
 #include "hot_swap/adaptation.h"
 #include "ranks/calls/telemetry.h"
+#include "select/balance/rail_program.h"
 #include "select/cost/choose.h"
 
 namespace theseus {
+
+class PlanTuner;
 
 class PlanSelector {
  public:
@@ -25,6 +30,9 @@ class PlanSelector {
   // `adaptation`: null where schedules do not change. All references outlive the selector.
   PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store, ResourceTree& resources,
                Telemetry& telemetry);
+  ~PlanSelector();
+  PlanSelector(const PlanSelector&) = delete;
+  PlanSelector& operator=(const PlanSelector&) = delete;
 
   // The selection of an equal earlier call, or null. Only calls that passed their checks are cached.
   const Selection* cached(const CollectiveCall& call) const { return cache_.find(call); }
@@ -45,16 +53,12 @@ class PlanSelector {
                             const std::function<Status()>& allocate);
   // Lets the real NCCL run healed plans. `can_time`: as in Settings, for its calls.
   void use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time);
-  void release_prepared() {
-    if (tuner_ != nullptr) tuner_->release_prepared();
-  }
+  void release_prepared();
   AllToAllSelector& all_to_all() { return all_to_all_; }
   // The context has changed: drops the cached selections and the removed schedules.
   void invalidate();
   // After an agreement, changed or not.
-  void follow_trials() {
-    if (tuner_ != nullptr) tuner_->follow_times();
-  }
+  void follow_trials();
 
   // Needs the communicator's lock only where there is an adaptation.
   Explanation explain(const CollectiveCall& call, uint64_t id) const;
@@ -74,7 +78,7 @@ class PlanSelector {
   Result<ResourceTree::Lease> prepare(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
   Result<Pick> pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
   Result<SelectedSchedule> select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const;
-  const KnownPlan& plan_of_schedule(const CollectiveCall& call, int32_t number);
+  const KnownPlan& plan_of_schedule(const CollectiveCall& call, int32_t number, bool logged);
   Result<ResourceTree::Lease> walk(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
   Selection describe(const CollectiveCall& call, const ResolvedOp& op, const Pick& picked) const;
   // The bytes that all ranks together see, which is what policies compare.

@@ -17,8 +17,6 @@ namespace {
 
 // A trial of an algorithm that the model predicts to be slower than this would cost more than it is likely to find.
 constexpr double kLargestPredictedLoss = 4;
-// The first round is filled to this many entrants with variants of the default.
-constexpr size_t kFirstRound = 9;
 constexpr size_t kMostCachedOptions = 1024;
 // Over a NIC with less, one call of the real NCCL may not end in the job's time limit.
 constexpr uint64_t kLeastSpeedForNccl = NicHealth::kFullSpeed / 100;
@@ -93,7 +91,8 @@ std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Cho
   return StudyKey{call.request.collective, std::bit_width(call.request.bytes), std::move(fallback)};
 }
 
-bool PlanTuner::adopt_stored(Study& study, const Call& call, const Choice& choice, const SearchSpace& space) const {
+bool PlanTuner::adopt_stored(Tracked& tracked, const Call& call, const Choice& choice, const SearchSpace& space) const {
+  Study& study = tracked.study;
   const TunedChoice* const known = store_->find(call.request.collective, call.request.bytes);
   if (known == nullptr || call.schedule >= 0 || !speeds_.empty() || store_outdated_) return false;
   const Entrant& fallback = study.summary().entrants[0];
@@ -101,26 +100,25 @@ bool PlanTuner::adopt_stored(Study& study, const Call& call, const Choice& choic
       known->variant == fallback.variant ? fallback.predicted : prediction_for(choice, known->variant.name);
   if (!predicted.has_value() || (known->variant != fallback.variant && !space.contains(known->variant))) return false;
   study.adopt(known->variant, *predicted, known->bytes == call.request.bytes ? known->seconds : 0);
+  tracked.is_pinned = known->seconds == 0;
+  tracked.kept = study.summary().running;
   return true;
 }
 
-Study PlanTuner::new_study(const Call& call, const Variant& fallback, const Choice& choice) const {
+PlanTuner::Tracked PlanTuner::new_study(const Call& call, const Variant& fallback, const Choice& choice) const {
   const Collective collective = call.request.collective;
   const uint64_t bytes = call.request.bytes;
   const double cheapest = prediction_for(choice, choice.algorithm).value_or(1);
   if (store_ == nullptr || !call.kernels || races_healing(call)) {
-    Study study(collective, bytes, {fallback, cheapest}, {});
-    if (summary_.hosts > 1) study.watch(real_nccl_variant());
-    return study;
+    return {Study(collective, bytes, {fallback, cheapest}, {})};
   }
 
   const uint64_t slot_bytes = summary_.gpu.present ? 0 : team_.links->slot_bytes();
   SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
   // Plans that run in slices have only one lowering.
   if (summary_.gpu.present) space.lowerings = {lowering_};
-  Study study(collective, bytes, {fallback, cheapest}, space);
-  if (summary_.hosts > 1) study.watch(real_nccl_variant());
-  if (adopt_stored(study, call, choice, space)) return study;
+  Tracked tracked{Study(collective, bytes, {fallback, cheapest}, space)};
+  Study& study = tracked.study;
   if (call.nccl) study.enter(real_nccl_variant(), cheapest);
   std::vector<Candidate> by_cost = choice.candidates;
   std::erase_if(by_cost, [&](const Candidate& each) {
@@ -129,8 +127,8 @@ Study PlanTuner::new_study(const Call& call, const Variant& fallback, const Choi
   });
   std::ranges::sort(by_cost, {}, [](const Candidate& each) { return std::tie(each.score, each.algorithm); });
   for (const Candidate& candidate : by_cost) study.enter({candidate.algorithm, lowering_}, candidate.score);
-  study.enter_neighbours(0, kFirstRound);
-  return study;
+  if (!adopt_stored(tracked, call, choice, space)) study.enter_neighbours(0, Study::kFirstRound);
+  return tracked;
 }
 
 PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
@@ -141,8 +139,10 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   if (!key.has_value()) return {.schedules = {}, .choice = choice};
   auto found = studies_.find(*key);
   const bool is_new = found == studies_.end();
-  if (is_new)
-    found = studies_.emplace(*key, Tracked{new_study(call, std::get<Variant>(*key), choice), ++rounds_}).first;
+  if (is_new) {
+    found = studies_.emplace(*key, new_study(call, std::get<Variant>(*key), choice)).first;
+    found->second.round = ++rounds_;
+  }
   Study& study = found->second.study;
   const bool was_settled = study.settled();
   Options options{&found->second, 1, {}, choice};
@@ -223,15 +223,19 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   const Study& study = options.tracked->study;
   const uint64_t trials = study.summary().trials;
   const bool awaited_times = study.awaits_times();
+  const size_t left = study.requests_left();
   std::optional<size_t> preparing;
   const Study::Turn turn = turn_of(call, options, may_try, preparing);
+  if (!study.settled() && study.requests_left() != left) adaptation_.expect_times(study.requests_left());
   if (!awaited_times && study.awaits_times()) offer_times();
   if (trials == 0 && study.summary().trials > 0) report();
   if (turn.block.has_value()) {
     timings_[static_cast<uint32_t>(call.id)] = {options.tracked->round, *turn.block, options.weight};
     picked.timed = true;
   }
-  picked.settled = study.settled() && !study.is_watching() && !preparing.has_value() && !options.rails;
+  // The last request of a watch leaves the study idle, but is not like the next one.
+  picked.settled = study.is_idle() && left == 0 && !preparing.has_value() && !options.rails;
+  picked.known = study.settled() && options.tracked->was_watched;
   picked.racing = !study.settled();
   if (turn.entrant == 0 && !races_healing(call)) return picked;
   picked.variant = &study.summary().entrants[turn.entrant].variant;
@@ -265,13 +269,22 @@ void PlanTuner::offer_times() {
 }
 
 void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
-  const bool was_watching = tracked.study.is_watching();
+  tracked.was_watched = tracked.study.settled();
   tracked.study.conclude(seconds);
   tracked.round = ++rounds_;
+  store_outdated_ |= tracked.study.has_seen_change();
   const StudySummary& summary = tracked.study.summary();
-  std::erase_if(tracked.preparations,
-                [&](const auto& entry) { return summary.entrants[entry.first.entrant].standing == Standing::Slower; });
-  if (!summary.settled || was_watching) return;
+  // A failure is remembered, so that a later race does not repeat it.
+  std::erase_if(tracked.preparations, [&](const auto& entry) {
+    return summary.entrants[entry.first.entrant].standing == Standing::Slower &&
+           (entry.second.is_ready() || entry.second.is_pending());
+  });
+  if (tracked.was_watched && !summary.settled) {
+    THESEUS_INFO(kLogTuning, "%s of %lu bytes: the times have changed, and the tuner begins again",
+                 name_of(summary.collective), static_cast<unsigned long>(summary.bytes));
+  }
+  if (!summary.settled || summary.trials == 0 || std::exchange(tracked.kept, summary.running) == summary.running)
+    return;
   const Entrant& chosen = summary.entrants[summary.running];
   THESEUS_INFO(kLogTuning, "%s of %lu bytes: the tuner keeps %s after %lu trials", name_of(summary.collective),
                static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
@@ -282,11 +295,34 @@ void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
   }
 }
 
-// A study that settles, watches or prepares has no cached selections, so none becomes stale here.
-void PlanTuner::follow_times() {
+// Only an idle study has cached selections.
+bool PlanTuner::follow_times() {
   if (rails_ != nullptr && rails_->poll()) offer_times();
   const TrialTimes agreed = adaptation_.take_agreed_times();
-  if (agreed.empty()) return;
+  if (agreed.empty() && adaptation_.agreed_time_us() == time_us_) return false;
+  std::vector<const Study*> idle;
+  for (const auto& [key, tracked] : studies_) {
+    if (tracked.study.is_idle()) idle.push_back(&tracked.study);
+  }
+  if (!agreed.empty()) follow_agreed(agreed);
+  follow_clock(adaptation_.agreed_time_us());
+  return !std::ranges::all_of(idle, &Study::is_idle);
+}
+
+// The studies share the time, so that the cost of watching does not grow with their number.
+void PlanTuner::follow_clock(uint64_t time_us) {
+  const uint64_t before = std::exchange(time_us_, time_us);
+  if (before == 0) return;
+  std::vector<Study*> watched;
+  for (auto& [key, tracked] : studies_) {
+    if (!tracked.is_pinned && tracked.study.is_watched()) watched.push_back(&tracked.study);
+  }
+  for (Study* const study : watched) {
+    study->elapse(static_cast<double>(time_us - before) / (1e6 * static_cast<double>(watched.size())));
+  }
+}
+
+void PlanTuner::follow_agreed(const TrialTimes& agreed) {
   if (rails_ != nullptr) rails_->follow(agreed);
   for (auto& [key, tracked] : studies_) {
     for (auto& [entrant, preparation] : tracked.preparations) preparation.follow(agreed);
@@ -294,11 +330,6 @@ void PlanTuner::follow_times() {
   for (const RoundTimes& times : agreed) {
     // A round may be unknown because an earlier agreement had it too, or the study has begun again.
     if (Tracked* const tracked = find_round(times.round)) conclude(*tracked, times.seconds);
-  }
-  if (std::erase_if(studies_, [](const auto& entry) { return entry.second.study.is_outdated(); }) > 0) {
-    THESEUS_INFO(kLogTuning, "the real NCCL has slowed down: the tuner begins again");
-    options_.clear();
-    store_outdated_ = true;
   }
   offer_times();
   report();

@@ -5,11 +5,12 @@
 // were published for trial (is_for_trial) race against what would run anyway.
 //
 // Where the communicator has the real NCCL, that is the entrant to beat, also for healed plans: the healer's schedules,
-// and NCCL's own rail and relay programs. Between hosts it is watched (Study::watch).
+// and NCCL's own rail and relay programs.
 //
 // On a GPU, an entrant runs only once all ranks have prepared it. One that a rank cannot prepare never runs.
 //
 // Ranks drop cached selections at different times, so nothing here may depend on whether a settled request asks again.
+// A settled choice is watched by the agreements' clock, which is equal on all ranks.
 #pragma once
 
 #include <map>
@@ -66,14 +67,16 @@ class PlanTuner {
     bool settled = true;    // the next equal call gets the same variant
     bool racing = false;    // a round of trials is due or under way
     bool reopened = false;  // selections that were settled are no longer
+    bool known = false;     // it only follows a watch, so the log has said what runs
   };
   // `may_try`: false for a request that cannot be timed.
   Pick pick(const Call& call, bool may_try);
 
   // After the context has changed.
   void follow_context();
-  // After an agreement: ends the rounds that it has decided.
-  void follow_times();
+  // After an agreement: ends the rounds that it has decided, and begins the watches that are due. Returns whether
+  // selections that were settled are no longer.
+  bool follow_times();
   // Lets what was prepared be evicted.
   void release_prepared();
   // Adds the measurements to the candidates, and names the variant in use.
@@ -92,6 +95,9 @@ class PlanTuner {
     Study study;
     uint64_t round = 0;  // the number of its current round
     std::map<PlanKey, Preparation> preparations = {};
+    bool is_pinned = false;           // by a line of the tuning file without a time; it is not watched
+    bool was_watched = false;         // since its last race
+    std::optional<size_t> kept = {};  // the entrant that has been logged and stored
   };
   // What follows from the arguments of a call and the installed context.
   struct Options {
@@ -110,8 +116,8 @@ class PlanTuner {
 
   std::optional<StudyKey> key_of(const Call& call, const Choice& choice) const;
   Options options_of(const Call& call, bool& reopened);
-  Study new_study(const Call& call, const Variant& fallback, const Choice& choice) const;
-  bool adopt_stored(Study& study, const Call& call, const Choice& choice, const SearchSpace& space) const;
+  Tracked new_study(const Call& call, const Variant& fallback, const Choice& choice) const;
+  bool adopt_stored(Tracked& tracked, const Call& call, const Choice& choice, const SearchSpace& space) const;
   bool races_healing(const Call& call) const;
   bool can_use_rails(const Call& call) const;
   // Starts it at the first call. Null: the entrant needs none.
@@ -120,6 +126,8 @@ class PlanTuner {
   Study::Turn turn_of(const Call& call, const Options& options, bool may_try, std::optional<size_t>& preparing);
   bool has_dead_nic() const;
   void conclude(Tracked& tracked, std::span<const float> seconds);
+  void follow_agreed(const TrialTimes& agreed);
+  void follow_clock(uint64_t time_us);
   void follow_health();
   Tracked* find_round(uint64_t round);
   void record(uint32_t request, uint64_t ns);
@@ -144,7 +152,8 @@ class PlanTuner {
   std::map<CallKey, Options> options_;  // a cache
   std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet
   uint64_t rounds_ = 0;
-  bool store_outdated_ = false;  // a watched variant has slowed down
+  uint64_t time_us_ = 0;         // of the last agreement
+  bool store_outdated_ = false;  // the time of a choice has changed for good
 };
 
 }  // namespace theseus

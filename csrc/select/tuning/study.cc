@@ -4,7 +4,7 @@
 #include <array>
 #include <cmath>
 #include <limits>
-#include <map>
+#include <tuple>
 #include <utility>
 
 #include "context/trial_times.h"
@@ -12,41 +12,37 @@
 namespace theseus {
 namespace {
 
-// A class gets trials after this many requests and this much predicted time; before that, they could not pay.
-constexpr uint32_t kRequestsBeforeTrials = 4;
+// A class gets trials after this many requests and this much time in them; before that, they could not pay.
+constexpr uint32_t kRequestsBeforeTrials = 3;
 constexpr double kSecondsBeforeTrials = 2e-3;
 
-// Short requests are timed in blocks of about this length, and final rounds of short blocks are repeated.
+// Short requests are timed in blocks of about this length.
 constexpr double kBlockSeconds = 1e-3;
-constexpr double kLongestBlock = 256;
-constexpr size_t kLongestCalibration = 3;
-constexpr double kRepeatSeconds = 0.04;
-
-// A watched variant is timed after this many requests and this much of its own time, for a few blocks.
-constexpr uint32_t kRequestsBetweenWatches = 8;
-constexpr double kSecondsBetweenWatches = 0.25;
+constexpr size_t kLongestBlock = 256;
 constexpr size_t kWatchedBlocks = 3;
-// A NIC at half speed slows a collective by less than 2. A smaller slowdown must last, since noise can cause it too.
-constexpr double kOutdatingSlowdown = 2;
-constexpr double kLastingSlowdown = 1.3;
-constexpr int kLastingWatches = 4;
-// The part of the job's time in collectives that timing a beaten variant again may cost.
-constexpr double kRematchCost = 0.01;
-
-constexpr int kMostRefinements = 2;
 constexpr uint32_t kMostSkips = 64;
 
-struct FinalRound {
-  double margin;  // a variant takes part if its time is at most this factor above the best
-  size_t most_finalists;
-  size_t passes;
-  size_t most_repeats;
-};
-// The first is wide, because the machine's speed may have changed between the screening of two variants.
-constexpr std::array<FinalRound, 3> kFinalRounds{{{2, 12, 2, 2}, {1.2, 6, 4, 4}, {1.06, 5, 8, 4}}};
-// The champion gives way to a variant that takes at most this share of its time: between rounds, and for good.
-constexpr double kProvisionalShare = 0.9;
+// In the units of Round::cost(). The last part is kept for timing the contenders again.
+constexpr size_t kRaceBudget = 56;
+constexpr size_t kKeptForContenders = 15;
+constexpr size_t kCostOfAgreement = 1;
+constexpr size_t kCostOfBlock = 2;  // with its warm-up
+// Of a round without its challengers: the champion runs at both ends.
+constexpr size_t kCostOfRound = (2 * kCostOfBlock) + kCostOfAgreement;
+
+// A challenger stays while its best ratio is below this: after one block, two, three, and more.
+constexpr std::array<double, 4> kMargins{2, 1.15, 1.03, 0.98};
+constexpr size_t kMostContenders = 3;
+// With the champion's two blocks, each contender can have two.
+constexpr size_t kMostContendersWithInvited = (kMostTimesInRound - 2) / 2;
+
+// The champion gives way to a challenger that takes at most this share of its time: in two blocks, and in the median of
+// more. One such block is enough to run between the rounds.
+constexpr double kClearShare = 0.9;
 constexpr double kWinningShare = 0.98;
+constexpr size_t kBlocksToWin = 4;
+// A rematch only begins a race, but noise should rarely do so.
+constexpr double kRematchWinningShare = 0.95;
 
 // The lower one, because disturbances only add time. 0 if there are no values.
 double median_of(std::vector<double> values) {
@@ -54,11 +50,31 @@ double median_of(std::vector<double> values) {
   return values.empty() ? 0 : values[(values.size() - 1) / 2];
 }
 
+// Those of the champion's blocks that have one.
+std::vector<double> champion_times(const Round& round, std::span<const float> agreed) {
+  std::vector<double> times;
+  for (size_t block = 0; block < round.size(); ++block) {
+    if (round.entrant_of(block) == round.entrant_of(0) && agreed[block] > 0) times.push_back(agreed[block]);
+  }
+  return times;
+}
+
+// Somebody has asked for it, so it does not compete with the built-in variants for a place in the race.
+bool is_invited(const Variant& variant) {
+  return variant.published || variant == real_nccl_variant() || is_balanced(variant);
+}
+
+size_t block_length(double seconds) {
+  return static_cast<size_t>(std::clamp(std::floor(kBlockSeconds / seconds), 1.0, double{kLongestBlock}));
+}
+
 }  // namespace
 
 Study::Study(Collective collective, uint64_t bytes, Entrant fallback, SearchSpace space)
-    : summary_{.collective = collective, .bytes = bytes, .entrants = {std::move(fallback)}}, space_(std::move(space)) {
-  settle(0);
+    : summary_{.collective = collective, .bytes = bytes, .settled = true, .entrants = {std::move(fallback)}},
+      space_(std::move(space)),
+      ratios_(1) {
+  summary_.entrants[0].standing = Standing::Chosen;
 }
 
 size_t Study::enter(const Variant& variant, double predicted) {
@@ -68,14 +84,21 @@ size_t Study::enter(const Variant& variant, double predicted) {
   });
   if (known != entrants.end()) return static_cast<size_t>(known - entrants.begin());
   entrants.push_back({variant, predicted});
-  summary_.settled = false;
+  ratios_.emplace_back();
+  reopen_for(entrants.size() - 1);
   return entrants.size() - 1;
+}
+
+void Study::enter_neighbours(size_t entrant, size_t most_entrants) {
+  const Entrant centre = summary_.entrants[entrant];
+  for (const Variant& variant : space_.neighbours_of(centre.variant)) {
+    if (summary_.entrants.size() < most_entrants) enter(variant, centre.predicted);
+  }
 }
 
 void Study::adopt(const Variant& variant, double predicted, double measured) {
   const size_t entrant = enter(variant, predicted);
   summary_.entrants[entrant].measured = measured;
-  space_ = {};
   settle(entrant);
 }
 
@@ -84,22 +107,62 @@ void Study::remove(size_t entrant) {
   summary_.entrants[entrant].standing = Standing::Removed;
   if (entrant == champion_) {
     champion_ = 0;
-    for (Entrant& other : summary_.entrants) {
-      if (other.standing == Standing::Slower) other.standing = Standing::Waiting;
-    }
+    summary_.entrants[0].standing = Standing::Chosen;
+    reopen_for_all();
   }
   if (entrant == summary_.running) summary_.running = champion_;
-  summary_.settled = settled();
+  const bool is_racing = !round_.empty() && purpose_ == Purpose::Race;
+  if (!is_racing && entrants_that_are(Standing::Waiting).empty()) summary_.settled = true;
 }
 
-bool Study::any_waiting() const {
-  return std::ranges::count(summary_.entrants, Standing::Waiting, &Entrant::standing) > 0;
+void Study::reopen_for(size_t entrant) {
+  summary_.entrants[entrant].standing = Standing::Waiting;
+  ratios_[entrant].clear();
+  summary_.settled = false;
 }
 
-bool Study::matters(double weight) {
-  requests_ = std::min(requests_ + 1, kRequestsBeforeTrials + 1);
-  seen_seconds_ += weight * summary_.entrants[0].predicted;
-  return requests_ > kRequestsBeforeTrials && seen_seconds_ >= kSecondsBeforeTrials;
+void Study::reopen_for_all() {
+  for (size_t entrant = 0; entrant < summary_.entrants.size(); ++entrant) {
+    if (entrant != champion_ && summary_.entrants[entrant].standing != Standing::Removed) reopen_for(entrant);
+  }
+  spent_ = 0;
+}
+
+void Study::settle(size_t winner) {
+  for (Entrant& entrant : summary_.entrants) {
+    if (entrant.standing != Standing::Removed) entrant.standing = Standing::Slower;
+  }
+  summary_.entrants[winner].standing = Standing::Chosen;
+  champion_ = summary_.running = warm_ = winner;
+  summary_.settled = true;
+  spent_ = 0;
+  explores_ = false;
+  watch_.restart(winner);
+}
+
+double Study::champion_seconds() const {
+  const double measured = summary_.entrants[champion_].measured;
+  return measured > 0 ? measured : summary_.entrants[0].predicted;
+}
+
+double Study::estimate_of(size_t entrant) const {
+  return ratios_[entrant].empty() ? std::numeric_limits<double>::infinity() : median_of(ratios_[entrant]);
+}
+
+// Never the champion.
+std::vector<size_t> Study::entrants_that_are(Standing standing) const {
+  std::vector<size_t> found;
+  for (size_t entrant = 0; entrant < summary_.entrants.size(); ++entrant) {
+    if (entrant != champion_ && summary_.entrants[entrant].standing == standing) found.push_back(entrant);
+  }
+  return found;
+}
+
+// The fastest first.
+std::vector<size_t> Study::contenders() const {
+  std::vector<size_t> racing = entrants_that_are(Standing::Racing);
+  std::ranges::sort(racing, {}, [this](size_t entrant) { return std::pair(estimate_of(entrant), entrant); });
+  return racing;
 }
 
 size_t Study::running(const std::function<bool(size_t)>& usable) const {
@@ -108,208 +171,218 @@ size_t Study::running(const std::function<bool(size_t)>& usable) const {
 
 Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable,
                         const std::function<bool(size_t)>& is_preparing) {
-  if (round_.empty() && any_waiting() && matters(weight)) {
-    refinements_ = 0;
-    const bool is_short = summary_.entrants[0].predicted < kBlockSeconds;
-    is_short && !std::exchange(calibrated_, true) ? begin_calibration() : begin_screening(champion_);
+  if (is_idle()) return {running(usable)};
+  if (summary_.trials == 0 && !settled()) {
+    requests_ = std::min(requests_ + 1, kRequestsBeforeTrials + 1);
+    seen_weight_ += weight;
   }
-  if (round_.empty() && is_watching()) begin_watch_if_due(weight);
-  if (round_.empty() || issued_ == round_requests()) return {running(usable)};
-  const size_t block = issued_ / (block_length_ + 1);
-  const size_t entrant = round_[position_of(block)];
+  if (round_.empty()) begin_if_due();
+  if (round_.requests_left() == 0) return {warm_ = running(usable)};
+  const size_t entrant = round_.due_entrant();
   if (const bool removed = summary_.entrants[entrant].standing == Standing::Removed; removed || !usable(entrant)) {
     const bool awaited = !removed && is_preparing && is_preparing(entrant);
     if (removed || (!awaited && ++skipped_ >= kMostSkips)) {
-      issued_ = (block + 1) * (block_length_ + 1);
+      round_.skip_block();
       skipped_ = 0;
     }
-    return {running(usable)};
+    return {warm_ = running(usable)};
   }
   skipped_ = 0;
-  if (round_.size() > 1 && !in_watch_round_) ++summary_.trials;
-  if (issued_++ % (block_length_ + 1) == 0) return {entrant};
-  ++unrecorded_;
-  return {entrant, static_cast<uint32_t>(block)};
+  if (purpose_ == Purpose::Race) ++summary_.trials;
+  return {warm_ = entrant, round_.issue()};
 }
 
-// The order changes with each pass, so that no variant always meets the same call of the job's iteration.
-size_t Study::position_of(size_t block) const {
-  const size_t size = round_.size();
-  const size_t pass = block / size;
-  const size_t place = pass % 2 == 0 ? block % size : size - 1 - block % size;
-  return (place + pass / 2) % size;
-}
-
-void Study::record(uint32_t block, double seconds, double weight) {
-  --unrecorded_;
-  if (seconds <= 0) return;
-  blocks_[block].seconds += seconds;
-  blocks_[block].weight += weight;
-}
-
-// Each block is compared with the fastest of its pass, which cancels slow changes of the machine's speed.
-std::vector<float> Study::times() const {
-  const size_t size = round_.size();
-  std::vector<double> fastest;
-  std::vector<std::vector<double>> ratios(size);
-  for (size_t first = 0; first < blocks_.size(); first += size) {
-    std::map<size_t, double> pass;  // by position
-    for (size_t block = first; block < first + size; ++block) {
-      if (blocks_[block].weight > 0) pass[position_of(block)] = blocks_[block].seconds / blocks_[block].weight;
+// The model can be far too hopeful, so the champion is timed before blocks are sized. A single challenger for long
+// requests does not wait, because its round begins with the champion anyway.
+void Study::begin_if_due() {
+  if (summary_.trials == 0) {
+    const std::vector<size_t> waiting = entrants_that_are(Standing::Waiting);
+    const bool at_once =
+        waiting.size() == 1 && is_invited(summary_.entrants[waiting[0]].variant) && champion_seconds() >= kBlockSeconds;
+    if (!at_once && !std::exchange(calibrated_, true)) {
+      return begin_round(Purpose::Calibration, {champion_, champion_}, 1);
     }
-    if (pass.empty()) continue;
-    fastest.push_back(std::ranges::min_element(pass, {}, [](const auto& entry) { return entry.second; })->second);
-    for (const auto& [position, seconds] : pass) ratios[position].push_back(seconds / fastest.back());
+    const bool matters = requests_ > kRequestsBeforeTrials && seen_weight_ * champion_seconds() >= kSecondsBeforeTrials;
+    if (!at_once && !matters) return;
   }
-  const double scale = median_of(fastest);
-  std::vector<float> times;
-  times.reserve(size);
-  for (const std::vector<double>& each : ratios) times.push_back(static_cast<float>(scale * median_of(each)));
-  return times;
+  if (!begin_race_round()) settle(champion_);
 }
 
-double Study::time_of(size_t entrant) const {
-  const double measured = summary_.entrants[entrant].measured;
-  return measured > 0 ? measured : std::numeric_limits<double>::infinity();
+void Study::begin_round(Purpose purpose, const std::vector<size_t>& order, size_t length) {
+  purpose_ = purpose;
+  round_ = Round(order, length, warm_);
 }
 
-std::vector<size_t> Study::racing_by_time() const {
-  std::vector<size_t> racing;
-  for (size_t entrant = 0; entrant < summary_.entrants.size(); ++entrant) {
-    if (entrant == champion_ || summary_.entrants[entrant].standing == Standing::Racing) racing.push_back(entrant);
+// The invited ones, then the leader's neighbours, then the others as they were entered. Before anything is measured,
+// other algorithms say more than neighbours do.
+std::vector<size_t> Study::newcomers(size_t leader) {
+  const size_t taken = spent_ + kCostOfRound + (kMostContenders * kCostOfBlock) + kKeptForContenders;
+  const size_t affordable = (kRaceBudget - std::min(kRaceBudget, taken)) / kCostOfBlock;
+  const size_t room = std::min(affordable, spent_ == 0 ? kFirstRound - 1 : kFirstRound);
+  std::vector<Variant> neighbours;
+  if (explores_ && spent_ > 0 && room > 0) {
+    neighbours = space_.neighbours_of(summary_.entrants[leader].variant);
+    enter_neighbours(leader, summary_.entrants.size() + room);
   }
-  std::ranges::sort(racing, {}, [this](size_t entrant) { return std::pair(time_of(entrant), entrant); });
-  return racing;
+  std::vector<size_t> waiting = entrants_that_are(Standing::Waiting);
+  std::ranges::sort(waiting, {}, [&](size_t entrant) {
+    const Variant& variant = summary_.entrants[entrant].variant;
+    return std::tuple(!is_invited(variant), std::ranges::count(neighbours, variant) == 0, entrant);
+  });
+  waiting.resize(std::min(waiting.size(), room));
+  return waiting;
 }
 
-std::optional<size_t> Study::watched_entrant() const {
-  const auto found = std::ranges::find(summary_.entrants, watched_, &Entrant::variant);
-  if (found == summary_.entrants.end()) return std::nullopt;
-  return static_cast<size_t>(found - summary_.entrants.begin());
-}
-
-void Study::begin_watch_if_due(double weight) {
-  const size_t watched = watched_entrant().value_or(champion_);
-  const Entrant& champion = summary_.entrants[champion_];
-  const double seconds = champion.measured > 0 ? champion.measured : summary_.entrants[0].predicted;
-  const double loss = std::max(summary_.entrants[watched].measured - seconds, seconds);
-  const double rematch_seconds = watched == champion_ ? 0 : std::max(2 * loss, kBlockSeconds) / kRematchCost;
-  unwatched_seconds_ += weight * seconds;
-  if (++unwatched_requests_ <= kRequestsBetweenWatches) return;
-  if (unwatched_seconds_ < std::max(kSecondsBetweenWatches, rematch_seconds)) return;
-  unwatched_requests_ = 0;
-  unwatched_seconds_ = 0;
-  in_watch_round_ = true;
-  watched == champion_ ? begin_round({champion_}, kWatchedBlocks, 1) : begin_round({champion_, watched}, 1, 1);
-  settle(champion_);
-}
-
-// The known time only falls, so that a slow decline adds up.
-void Study::conclude_watch(double seconds) {
-  round_.clear();
-  double& known = summary_.entrants[champion_].measured;
-  slow_watches_ = known > 0 && seconds > kLastingSlowdown * known ? slow_watches_ + 1 : 0;
-  outdated_ = slow_watches_ >= kLastingWatches || (known > 0 && seconds > kOutdatingSlowdown * known);
-  if (seconds > 0) known = known > 0 ? std::min(known, (known + seconds) / 2) : seconds;
-}
-
-void Study::conclude_rematch(std::span<const float> agreed) {
-  const std::vector<size_t> both = std::exchange(round_, {});
-  if (agreed[0] == 0 || agreed[1] == 0) return;
-  summary_.entrants[both[0]].measured = agreed[0];
-  summary_.entrants[both[1]].measured = agreed[1];
-  if (agreed[1] >= kWinningShare * agreed[0]) return;
-  summary_.entrants[both[1]].standing = Standing::Waiting;
-  summary_.settled = false;
+// Returns false if there is nothing left to try, or no budget for it.
+bool Study::begin_race_round() {
+  const auto invited = [this](size_t entrant) { return is_invited(summary_.entrants[entrant].variant); };
+  if (std::ranges::any_of(entrants_that_are(Standing::Waiting), invited)) spent_ = 0;
+  std::vector<size_t> challengers = contenders();
+  const bool is_ahead = !challengers.empty() && estimate_of(challengers[0]) < kWinningShare;
+  const std::vector<size_t> fresh = newcomers(is_ahead ? challengers[0] : champion_);
+  std::vector<size_t> order{champion_};
+  if (challengers.empty() && fresh.size() == 1) {
+    // The champion may be far slower, and so gets no more than its two requests.
+    order.insert(order.end(), {champion_, fresh[0], fresh[0]});
+  } else {
+    if (fresh.empty()) {
+      // There and back, so that no variant always meets the same call of the job's iteration. The turn saves a warm-up.
+      const size_t left = kRaceBudget - std::min(kRaceBudget, spent_ + kCostOfRound - 1);
+      challengers.resize(std::min(challengers.size(), left / (2 * kCostOfBlock)));
+      if (challengers.empty()) return false;
+      order.insert(order.end(), challengers.rbegin(), challengers.rend());
+    }
+    order.insert(order.end(), challengers.begin(), challengers.end());
+    order.insert(order.end(), fresh.begin(), fresh.end());
+    order.push_back(champion_);
+  }
+  for (const size_t entrant : order) summary_.entrants[entrant].standing = Standing::Racing;
+  begin_round(Purpose::Race, order, block_length(champion_seconds()));
+  spent_ += round_.cost() + kCostOfAgreement;
+  return true;
 }
 
 void Study::conclude(std::span<const float> agreed) {
-  if (std::exchange(in_watch_round_, false)) {
-    return round_.size() == 1 ? conclude_watch(agreed[0]) : conclude_rematch(agreed);
+  const Round round = std::exchange(round_, {});
+  // The times say nothing about a champion that has come in since.
+  const bool is_current = round.entrant_of(0) == champion_;
+  double& known = summary_.entrants[champion_].measured;
+  if (purpose_ == Purpose::Watch) {
+    if (is_current && settled()) conclude_watch(round, agreed);
+    return;
   }
-  for (size_t position = 0; position < round_.size(); ++position) {
-    summary_.entrants[round_[position]].measured = agreed[position];
-  }
-  const bool was_alone = std::exchange(round_, {}).size() == 1;
-  if (was_alone && any_waiting()) return begin_screening(champion_);
-  const size_t leader = racing_by_time().front();
-  summary_.running = time_of(leader) < kProvisionalShare * time_of(champion_) ? leader : champion_;
-  if (finals_ == 0 && refinements_ < kMostRefinements && enter_neighbours(leader, SIZE_MAX)) ++refinements_;
-  any_waiting() ? begin_screening(leader) : begin_final();
+  if (const double seconds = median_of(champion_times(round, agreed)); is_current && seconds > 0) known = seconds;
+  if (purpose_ == Purpose::Calibration) return;
+  if (is_current) take_ratios(round, agreed);
+  promote_winner(kBlocksToWin);
+  drop_losers();
+  const std::vector<size_t> racing = contenders();
+  summary_.running = !racing.empty() && estimate_of(racing[0]) < kClearShare ? racing[0] : champion_;
+  if (begin_race_round()) return;
+  promote_winner(kBlocksToWin - 1);
+  settle(champion_);
 }
 
-bool Study::enter_neighbours(size_t entrant, size_t most_entrants) {
-  const size_t before = summary_.entrants.size();
-  const Entrant centre = summary_.entrants[entrant];
-  for (const Variant& variant : space_.neighbours_of(centre.variant)) {
-    if (summary_.entrants.size() < most_entrants) enter(variant, centre.predicted);
+void Study::take_ratios(const Round& round, std::span<const float> agreed) {
+  for (size_t block = 0; block < round.size(); ++block) {
+    const size_t entrant = round.entrant_of(block);
+    if (entrant == champion_ || agreed[block] <= 0) continue;
+    const double reference = round.reference_for(block, agreed);
+    std::vector<double>& ratios = ratios_[entrant];
+    ratios.push_back(agreed[block] / (reference > 0 ? reference : champion_seconds()));
+    std::ranges::sort(ratios);
+    summary_.entrants[entrant].measured = estimate_of(entrant) * champion_seconds();
   }
-  return summary_.entrants.size() > before;
 }
 
-// `control` runs again, so that old and new entrants are compared under the same load.
-void Study::begin_screening(size_t control) {
-  finals_ = 0;
-  std::vector<size_t> entrants{control};
-  for (size_t entrant = 0; entrant < summary_.entrants.size() && entrants.size() < kMostTimesInRound; ++entrant) {
-    if (entrant != control && summary_.entrants[entrant].standing == Standing::Waiting) entrants.push_back(entrant);
-  }
-  begin_round(std::move(entrants), 1, 1);
-}
-
-// One block can be disturbed. So neither the champion nor a published schedule is dropped before the first final round.
-void Study::begin_final() {
-  const std::vector<size_t> racing = racing_by_time();
-  const size_t leader = racing.front();
-  if (finals_ == kFinalRounds.size()) {
-    return settle(time_of(leader) < kWinningShare * time_of(champion_) ? leader : champion_);
-  }
-  const FinalRound& rules = kFinalRounds.at(finals_);
-  std::vector<size_t> finalists;
+// The old champion races on unless it was far slower: its few blocks may all have been disturbed.
+void Study::promote_winner(size_t least_blocks) {
+  const std::vector<size_t> racing = contenders();
+  const auto winner = std::ranges::find_if(racing, [&](size_t entrant) {
+    const std::vector<double>& ratios = ratios_[entrant];
+    if (ratios.size() >= least_blocks) return estimate_of(entrant) < kWinningShare;
+    return ratios.size() >= 2 && ratios[1] < kClearShare;
+  });
+  if (winner == racing.end()) return;
+  const double share = estimate_of(*winner);
+  const bool is_far_slower = ratios_[*winner][1] * kMargins[0] < 1;
   for (const size_t entrant : racing) {
-    const bool close = finalists.size() < rules.most_finalists && time_of(entrant) <= rules.margin * time_of(leader);
-    const bool spared = finals_ == 0 && summary_.entrants[entrant].variant.published;
-    if (close || (finals_ == 0 && entrant == champion_) || (spared && finalists.size() + 1 < kMostTimesInRound)) {
-      finalists.push_back(entrant);
+    for (double& ratio : ratios_[entrant]) ratio /= share;
+  }
+  ratios_[champion_] = {1 / share};
+  summary_.entrants[champion_].standing = is_far_slower ? Standing::Slower : Standing::Racing;
+  champion_ = *winner;
+}
+
+// One block can be disturbed, and a published schedule that loses is withdrawn for good. So an invited variant is
+// dropped one block later than others, and the default and these need no place among the fastest.
+void Study::drop_losers() {
+  size_t kept = 0;
+  for (const size_t entrant : contenders()) {
+    const std::vector<double>& ratios = ratios_[entrant];
+    const bool invited = is_invited(summary_.entrants[entrant].variant);
+    const size_t blocks = ratios.size() - (invited && !ratios.empty() ? 1 : 0);
+    const bool is_close =
+        !ratios.empty() && (blocks == 0 || ratios[0] < kMargins.at(std::min(blocks, kMargins.size()) - 1));
+    if (is_close && kept < (invited || entrant == 0 ? kMostContendersWithInvited : kMostContenders)) {
+      ++kept;
     } else {
       summary_.entrants[entrant].standing = Standing::Slower;
     }
   }
-  if (std::ranges::count(finalists, champion_) == 0) champion_ = summary_.running = leader;
-  if (finalists.size() == 1) return settle(champion_);
-  ++finals_;
-  begin_round(std::move(finalists), rules.passes, rules.most_repeats);
 }
 
-// The model can be far too hopeful, and blocks sized by it would then take very many iterations.
-void Study::begin_calibration() {
-  begin_round({champion_}, 1, 1);
-  block_length_ = std::min(block_length_, kLongestCalibration);
+// The beaten variants in turn: those that were close, and those that a job would run if it were not for the tuner.
+std::optional<size_t> Study::next_rival() const {
+  std::vector<size_t> rivals = entrants_that_are(Standing::Slower);
+  std::erase_if(rivals, [this](size_t entrant) {
+    const Entrant& rival = summary_.entrants[entrant];
+    const bool is_usual = entrant == 0 || rival.variant == real_nccl_variant();
+    return !is_usual && (rival.measured == 0 || rival.measured > kMargins[0] * champion_seconds());
+  });
+  if (rivals.empty()) return std::nullopt;
+  const auto after = std::ranges::upper_bound(rivals, last_rival_);
+  return after == rivals.end() ? rivals.front() : *after;
 }
 
-void Study::begin_round(std::vector<size_t> entrants, size_t passes, size_t most_repeats) {
-  double slowest = 0;
-  for (const size_t entrant : entrants) {
-    summary_.entrants[entrant].standing = Standing::Racing;
-    slowest = std::max(slowest, summary_.entrants[entrant].measured);
+// A rival's two blocks and warm-up lose their difference to the champion, and at least what a change of variant may.
+double Study::cost_of_rematch(double rival_seconds) const {
+  const double own = champion_seconds();
+  return static_cast<double>((2 * block_length(own)) + 1) * std::max(rival_seconds - own, own / 2);
+}
+
+void Study::elapse(double seconds) {
+  if (!is_watched()) return;
+  watch_.save(seconds);
+  const size_t length = block_length(champion_seconds());
+  if (!round_.empty() || !watch_.take_turn(seconds, kWatchedBlocks * length)) return;
+  std::vector<size_t> order(kWatchedBlocks, champion_);
+  const std::optional<size_t> rival = next_rival();
+  if (rival.has_value() && watch_.can_afford(cost_of_rematch(summary_.entrants[*rival].measured))) {
+    last_rival_ = *rival;
+    order.insert(order.end() - 1, 2, *rival);
   }
-  if (slowest == 0) slowest = summary_.entrants[0].predicted;
-  const double length = std::clamp(std::floor(kBlockSeconds / slowest), 1.0, kLongestBlock);
-  const double repeats = std::clamp(kRepeatSeconds / (length * slowest), 1.0, static_cast<double>(most_repeats));
-  block_length_ = static_cast<size_t>(length);
-  blocks_.assign(entrants.size() * passes * static_cast<size_t>(repeats), {});
-  round_ = std::move(entrants);
-  issued_ = 0;
+  warm_ = champion_;
+  begin_round(Purpose::Watch, order, length);
 }
 
-void Study::settle(size_t winner) {
-  for (Entrant& entrant : summary_.entrants) {
-    if (entrant.standing == Standing::Racing || entrant.standing == Standing::Chosen)
-      entrant.standing = Standing::Slower;
+// The known time stays as it was when the champion won, so that a slow drift adds up.
+void Study::conclude_watch(const Round& round, std::span<const float> agreed) {
+  const double seconds = median_of(champion_times(round, agreed));
+  double& known = summary_.entrants[champion_].measured;
+  if (known == 0) known = seconds;
+  if (seconds > 0 && watch_.has_changed(seconds, known)) {
+    known = seconds;
+    has_seen_change_ = explores_ = true;
+    return reopen_for_all();
   }
-  summary_.entrants[winner].standing = Standing::Chosen;
-  champion_ = summary_.running = winner;
-  summary_.settled = true;
+  if (round.size() == kWatchedBlocks) return;
+  const size_t first = kWatchedBlocks - 1;
+  const size_t rival = round.entrant_of(first);
+  const auto [faster, slower] = std::minmax(agreed[first], agreed[first + 1]);
+  watch_.charge(cost_of_rematch(std::max<double>(slower, summary_.entrants[rival].measured)));
+  const bool has_won = faster > 0 && slower < kRematchWinningShare * round.reference_for(first, agreed);
+  if (has_won && summary_.entrants[rival].standing == Standing::Slower) reopen_for(rival);
 }
 
 }  // namespace theseus

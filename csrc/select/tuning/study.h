@@ -1,9 +1,11 @@
 // The search for the fastest variant of one collective and size class, by trials on the job's own requests.
 //
-// Trials come in rounds. A round runs each of its variants for one or more blocks: a request to warm up, then timed
-// ones. Short requests are first timed on the default, to size the blocks. Screening rounds give each new variant one
-// block, first the entrants and then the neighbours of the fastest. Final rounds interleave the close contenders for
-// ever more blocks, and drop the slow ones.
+// Challengers race against a champion, in rounds. Each block of a challenger gives one ratio to the champion's time.
+// The first round screens the entrants, later ones add the neighbours of the fastest and time the contenders again. The
+// race ends when no contender is left or its budget is spent.
+//
+// The winner is then watched: timed now and then against its own past, and more rarely against a beaten variant. A
+// lasting change of its time, or a lost rematch, begins another race.
 //
 // Every decision follows from the order of the requests and from times that all ranks have agreed on, so all ranks
 // that make the same calls here run the same variant for the same request. A rank's own times only enter times().
@@ -13,50 +15,30 @@
 #include <functional>
 #include <optional>
 #include <span>
-#include <string>
 #include <vector>
 
-#include "base/types.h"
-#include "select/tuning/variant.h"
+#include "select/tuning/round.h"
+#include "select/tuning/study_summary.h"
+#include "select/tuning/watch.h"
 
 namespace theseus {
 
-enum class Standing : uint8_t { Waiting, Racing, Slower, Chosen, Removed };
-
-struct Entrant {
-  Variant variant;
-  double predicted = 0;  // seconds for a request of the study's size; 0: there is no model
-  double measured = 0;   // the same, on the slowest rank; 0: not measured
-  Standing standing = Standing::Waiting;
-};
-
-struct StudySummary {
-  Collective collective = Collective::AllReduce;
-  uint64_t bytes = 0;   // the size that the times are for
-  uint64_t trials = 0;  // requests spent on trials
-  bool settled = false;
-  size_t running = 0;  // the entrant that runs between trials
-  std::vector<Entrant> entrants;
-};
-
 class Study {
  public:
+  // The entrants that the first round has room for, with the champion.
+  static constexpr size_t kFirstRound = 7;
+
   // `fallback` is entrant 0: what would run without the tuner. It stays unless another is clearly faster. Its predicted
   // time is above 0.
   Study(Collective collective, uint64_t bytes, Entrant fallback, SearchSpace space);
 
-  // Returns the entrant's index, which never changes. A new one gets trials, even if the study had settled.
+  // Returns the entrant's index, which never changes. A new one gets trials, even if the study had settled. Enter the
+  // most promising first: a race may have no room for the last built-in ones.
   size_t enter(const Variant& variant, double predicted);
-  // Enters the neighbours of an entrant until there are `most_entrants`. Returns whether one is new.
-  bool enter_neighbours(size_t entrant, size_t most_entrants);
-  // Settles on an earlier job's result. Call before any request.
+  // Enters the neighbours of an entrant until there are `most_entrants`.
+  void enter_neighbours(size_t entrant, size_t most_entrants);
+  // Settles on an earlier job's result. Call before any request. The other entrants race only after a lasting change.
   void adopt(const Variant& variant, double predicted, double measured);
-  // If this variant is an entrant, it is timed again now and then: against its own past while it is the study's choice,
-  // and otherwise against that choice, with which it races again if it was the faster.
-  void watch(const Variant& variant) { watched_ = variant; }
-  bool is_watching() const { return summary_.settled && watched_entrant().has_value(); }
-  // The watched variant is the choice and has become slower, so the comparison with the others no longer holds.
-  bool is_outdated() const { return outdated_; }
   // Its time is known to have changed by this factor.
   void scale_time(size_t entrant, double factor) { summary_.entrants[entrant].measured *= factor; }
   // The variant cannot run any more.
@@ -67,68 +49,74 @@ class Study {
     std::optional<uint32_t> block = {};  // set: time the request, and pass the time to record()
   };
   // Which entrant runs the next request. `weight`: its predicted time over that of the study's size. `usable`: whether
-  // an entrant can run it; the round waits for one that cannot but `is_preparing`. Changes nothing once the study has
-  // settled, unless it is watching.
+  // an entrant can run it; the round waits for one that cannot but `is_preparing`. Changes nothing while is_idle().
   Turn next(double weight, const std::function<bool(size_t)>& usable,
             const std::function<bool(size_t)>& is_preparing = {});
   // The same for a request that is no trial and does not count.
   size_t running(const std::function<bool(size_t)>& usable) const;
   // This rank's time for a request of the current round; 0 if the measurement failed.
-  void record(uint32_t block, double seconds, double weight);
+  void record(uint32_t block, double seconds, double weight) { round_.record(block, seconds, weight); }
+  // The study's share of the job's time since the last call. May end is_idle().
+  void elapse(double seconds);
 
+  // The requests that the current round has yet to run.
+  size_t requests_left() const { return round_.requests_left(); }
   // Whether this rank has run and timed the whole round.
-  bool awaits_times() const { return !round_.empty() && issued_ == round_requests() && unrecorded_ == 0; }
-  // This rank's seconds for each variant of the round; 0: none.
-  std::vector<float> times() const;
+  bool awaits_times() const { return round_.is_timed(); }
+  // This rank's seconds for each block of the round; 0: none.
+  std::vector<float> times() const { return round_.times(); }
   // Ends the round with the maximum of all ranks' times().
   void conclude(std::span<const float> agreed);
 
-  bool settled() const { return round_.empty() && !any_waiting(); }
+  // No race is due or under way.
+  bool settled() const { return summary_.settled; }
+  // Requests run the winner untimed, so they need not ask.
+  bool is_idle() const { return settled() && round_.requests_left() == 0; }
+  // It has settled, and has something to compare the winner with. Only then does elapse() count.
+  bool is_watched() const { return settled() && summary_.entrants.size() > 1; }
+  // The winner's time has changed for good at least once, so results no longer tell of the machine as the job found it.
+  bool has_seen_change() const { return has_seen_change_; }
   const StudySummary& summary() const { return summary_; }
 
  private:
-  struct Block {
-    double seconds = 0;
-    double weight = 0;
-  };
+  enum class Purpose : uint8_t { Calibration, Race, Watch };
 
-  bool any_waiting() const;
-  bool matters(double weight);
-  size_t round_requests() const { return blocks_.size() * (block_length_ + 1); }
-  size_t position_of(size_t block) const;
-  double time_of(size_t entrant) const;
-  std::vector<size_t> racing_by_time() const;
-  void begin_round(std::vector<size_t> entrants, size_t passes, size_t most_repeats);
-  void begin_watch_if_due(double weight);
-  std::optional<size_t> watched_entrant() const;
-  void conclude_watch(double seconds);
-  void conclude_rematch(std::span<const float> agreed);
-  void begin_calibration();
-  void begin_screening(size_t control);
-  void begin_final();
+  double champion_seconds() const;
+  double estimate_of(size_t entrant) const;
+  std::vector<size_t> entrants_that_are(Standing standing) const;
+  std::vector<size_t> contenders() const;
+  std::vector<size_t> newcomers(size_t leader);
+  std::optional<size_t> next_rival() const;
+  double cost_of_rematch(double rival_seconds) const;
+  void begin_if_due();
+  void begin_round(Purpose purpose, const std::vector<size_t>& order, size_t length);
+  bool begin_race_round();
+  void take_ratios(const Round& round, std::span<const float> agreed);
+  void conclude_watch(const Round& round, std::span<const float> agreed);
+  void promote_winner(size_t least_blocks);
+  void drop_losers();
+  void reopen_for(size_t entrant);
+  void reopen_for_all();
   void settle(size_t winner);
 
   StudySummary summary_;
   SearchSpace space_;
-  size_t champion_ = 0;  // the entrant to beat
-  uint32_t requests_ = 0;
-  double seen_seconds_ = 0;  // predicted, of the requests before the first trial
+  size_t champion_ = 0;                      // the entrant to beat
+  std::vector<std::vector<double>> ratios_;  // by entrant: this race's times over the champion's, ascending
+  size_t spent_ = 0;                         // of the race's budget
+  bool explores_ = true;                     // the race may enter neighbours
+
+  uint32_t requests_ = 0;  // these two before the first trial
+  double seen_weight_ = 0;
   bool calibrated_ = false;
-  int refinements_ = 0;
-  size_t finals_ = 0;  // final rounds begun since the last screening
 
-  std::optional<Variant> watched_;
-  uint32_t unwatched_requests_ = 0;  // these two since the last round that watched
-  double unwatched_seconds_ = 0;
-  bool in_watch_round_ = false;
-  int slow_watches_ = 0;  // in a row
-  bool outdated_ = false;
+  Watch watch_;
+  size_t last_rival_ = 0;
+  bool has_seen_change_ = false;
 
-  std::vector<size_t> round_;  // entrants; empty between rounds
-  std::vector<Block> blocks_;
-  size_t block_length_ = 1;  // timed requests
-  size_t issued_ = 0;
-  size_t unrecorded_ = 0;
+  Round round_;
+  Purpose purpose_ = Purpose::Race;
+  size_t warm_ = 0;       // the entrant that ran last
   uint32_t skipped_ = 0;  // requests in a row that the due entrant could not run
 };
 

@@ -1,0 +1,34 @@
+// When the tuner times a settled choice again, and whether its time has changed for good. All times are agreed ones.
+#pragma once
+
+#include <cstddef>
+
+namespace theseus {
+
+class Watch {
+ public:
+  // A race has ended with this entrant.
+  void restart(size_t choice);
+
+  // `seconds` have passed between watches. Returns whether to time the choice now, for that many requests.
+  bool take_turn(double seconds, size_t requests);
+
+  // `seconds` of the job have passed, of which rematches may cost a small part.
+  void save(double seconds) { saved_seconds_ += seconds; }
+  // Whether there is time saved up for a rematch that loses `seconds`.
+  bool can_afford(double seconds) const;
+  void charge(double seconds);
+
+  // Takes the choice's time now and when it won. Returns whether the difference has lasted.
+  bool has_changed(double seconds, double known);
+
+ private:
+  double unwatched_seconds_ = 0;
+  double saved_seconds_ = 0;
+  int evidence_ = 0;        // of the watches in a row that differed; negative: they were faster
+  int patience_ = 1;        // a factor on the evidence that is needed
+  bool has_fired_ = false;  // the current race began for a change
+  size_t choice_ = 0;
+};
+
+}  // namespace theseus
