@@ -37,6 +37,7 @@ function(theseus_extension package folder)
   set(target ${package}_core)
   pybind11_add_module(${target} MODULE NO_EXTRAS ${sources})
   target_link_libraries(${target} PRIVATE ${extension_LIBRARIES})
+  theseus_optimise(${target} -O1)
   # A static layer inside an extension is that extension's own: its names must not meet libtheseus.so.0's in one process.
   target_link_options(${target} PRIVATE "LINKER:--exclude-libs,ALL")
   set_target_properties(${target} PROPERTIES

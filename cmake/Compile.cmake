@@ -9,7 +9,14 @@ set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_POSITION_INDEPENDENT_CODE ON)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
-set(CMAKE_CXX_FLAGS_RELEASE "-O3 -DNDEBUG")
+set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
+
+# Most of the build is spent optimising, so a target may take another level than the release's.
+function(theseus_optimise target level)
+  if(NOT THESEUS_SANITIZE)
+    target_compile_options(${target} PRIVATE $<$<CONFIG:Release>:${level}>)
+  endif()
+endfunction()
 
 # Most of a file's time goes into headers and templates that its neighbours need as well. A whole folder, not batches, so
 # that two files with the same private name clash at once, and not when a third one moves the border between batches.

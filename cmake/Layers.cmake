@@ -16,9 +16,13 @@ function(theseus_layer layer)
   list(FILTER sources EXCLUDE REGEX "/shim/hooks\\.cc$")
   if(sources)
     add_library(theseus_${layer} STATIC ${sources})
-    # Files of kernels have instruction sets of their own. Of base and leveller_shim, the shim takes only the files that it calls.
-    if(layer MATCHES "^(kernels|base|leveller_shim)$")
-      set_target_properties(theseus_${layer} PROPERTIES UNITY_BUILD OFF)
+    if(layer STREQUAL "kernels")
+      # Its files have instruction sets of their own, and loops to vectorise.
+      set_target_properties(theseus_kernels PROPERTIES UNITY_BUILD OFF)
+      theseus_optimise(theseus_kernels -O3)
+    elseif(layer MATCHES "^(drivers|bootstrap|hot_swap|leveller_shim)$")
+      # These mostly set things up, or call the system.
+      theseus_optimise(theseus_${layer} -O1)
     endif()
     # As one unit, the engines would leave all cores but one idle at the end of a build.
     if(layer STREQUAL "engines")
