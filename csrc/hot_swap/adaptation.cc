@@ -9,8 +9,10 @@
 #include "base/clock.h"
 #include "base/env.h"
 #include "base/log.h"
+#include "base/os/cores.h"
 #include "context/agreement_tree.h"
 #include "hot_swap/outside_plan.h"
+#include "hot_swap/poll_pace.h"
 #include "hot_swap/succession.h"
 #include "hot_swap/worker.h"
 #include "resource/family.h"
@@ -39,6 +41,14 @@ void await_first_preparation() {
   const std::future<void> done = prepared->get_future();
   Worker::preparer().post([prepared] { prepared->set_value(); });
   (void)done.wait_for(kLongestFirstPreparation);
+}
+
+void pace_polls(const std::vector<Peer>& peers, int rank) {
+  std::vector<std::string> masks;
+  for (const Peer& peer : peers) {
+    if (peer.host == peers[static_cast<size_t>(rank)].host) masks.push_back(peer.core_mask);
+  }
+  PollPace::note_ranks(static_cast<int>(masks.size()), count_cores(masks));
 }
 
 // An agreement that lasts long lacks processors, and frequent polls and wake-ups by all ranks would take more of them.
@@ -71,6 +81,7 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
                                                       PortSource* host_ports, PlanCheck fits, bool is_successor) {
   std::shared_ptr<Adaptation> own(new Adaptation(communicator, rank, peers, topology, std::move(fits)));
   own->machine_ = std::make_unique<Agreement>(rank, topology.host_of_rank, *own);
+  pace_polls(peers, rank);
   JobLog::instance().start();
   JobLog::instance().listen(own);
   own->schedules_->learn();

@@ -13,14 +13,11 @@
 #include "bootstrap/agent/agent_client.h"
 #include "bootstrap/agent/agent_start.h"
 #include "bootstrap/process_server.h"
+#include "hot_swap/poll_pace.h"
 
 namespace theseus {
 namespace {
 
-// A poll only compares a counter in shared memory; the wake-up is what costs. So polls are frequent while requests run
-// (0.3 % of a core), and rare in a process that makes none (0.1 %).
-constexpr double kPollSeconds = 0.005;
-constexpr double kIdlePollSeconds = 0.020;
 constexpr int kQuickPolls = 400;  // frequent polls after an agreement
 constexpr size_t kMaxVerdicts = 512;
 constexpr size_t kLongestRefusal = 500;
@@ -47,7 +44,7 @@ void JobLog::start() {
   if (!server.ok()) return;
   poll();
   EventLoop& loop = (*server)->loop();
-  loop.post([this, &loop] { poll_every(loop, kIdlePollSeconds); });
+  loop.post([this, &loop] { poll_every(loop, PollPace::seconds(/*has_requests=*/false)); });
 }
 
 void JobLog::poll_every(EventLoop& loop, double seconds) {
@@ -56,7 +53,7 @@ void JobLog::poll_every(EventLoop& loop, double seconds) {
     poll();
     quick_polls_left_ =
         asked_.exchange(false, std::memory_order_relaxed) ? kQuickPolls : std::max(0, quick_polls_left_ - 1);
-    const double wanted = quick_polls_left_ > 0 ? kPollSeconds : kIdlePollSeconds;
+    const double wanted = PollPace::seconds(quick_polls_left_ > 0);
     if (wanted == period_) return;
     loop.remove_timer(timer_);
     poll_every(loop, wanted);
