@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
+import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
     from theseus_py.anytime.publisher import Event
     from theseus_py.anytime.sources import Source
 
-_NICENESS = 10  # the job's ranks come first
+_NICENESS = 10
 
 
 def register(app: typer.Typer) -> None:
@@ -65,7 +67,6 @@ def anytime(  # lizard forgives: its parameters are the command's options
     from theseus_py.anytime.sources import Folder, Synthesiser
     from theseus_py.anytime.verdicts import SYNTHESISED
 
-    os.nice(_NICENESS)
     sources: list[Source] = [] if folder is None else [Folder(folder, ranks)]
     if topology is not None or folder is None:
         only = None if collective is None else collective_named(collective, SYNTHESISED)
@@ -74,6 +75,15 @@ def anytime(  # lizard forgives: its parameters are the command's options
         for event in follow(agent, sources, time_limit):
             fields = {"time": time.time(), **dataclasses.asdict(event)}
             print(json.dumps(fields) if as_json else _in_words(event), flush=True)
+            if event.kind == "published":
+                _let_the_ranks_come_first()
+
+
+def _let_the_ranks_come_first() -> None:
+    """The first schedule brings most of the gain. Busy ranks would hold it up tenfold at this priority."""
+    for thread in threading.enumerate():  # on Linux each has its own
+        with contextlib.suppress(OSError):  # it has ended, or is nicer already
+            os.setpriority(os.PRIO_PROCESS, thread.native_id or 0, _NICENESS)
 
 
 def _in_words(event: Event) -> str:
