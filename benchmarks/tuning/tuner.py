@@ -10,27 +10,35 @@ from __future__ import annotations
 import sys
 import tempfile
 from dataclasses import dataclass
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 from benchmarks.harness import Result, describe, finish, format_size, format_time, in_words, parser, table
 from benchmarks.harness.verdict import Batch, medians
+from benchmarks.tuning.tuner_rank import FROM_ITERATION
 from theseus_py import spawn
+
+TRIALS_END_BY = 60
 
 
 @dataclass(frozen=True)
 class Case:
-    """A collective on virtual hosts. `rate`: of each rail; 0 is unpaced."""
+    """A collective on virtual hosts. `rate`: of each rail; 0 is unpaced.
+
+    `rate_before`: the bytes a second that a host's first rail has until the tuner has settled.
+    """
 
     collective: str
     size: int
     layout: spawn.Layout
     rate: str = "0"
     model_errs: bool = False
+    rate_before: float = 0
 
     def __str__(self) -> str:
         rate = f" of {self.rate}" if self.rate != "0" else ""
-        return f"{self.collective} {format_size(self.size)}, {self.layout.describe()}{rate}"
+        change = ", after a change" if self.rate_before else ""
+        return f"{self.collective} {format_size(self.size)}, {self.layout.describe()}{rate}{change}"
 
 
 CASES = (
@@ -40,6 +48,8 @@ CASES = (
     Case("AllReduce", 1 << 20, spawn.Layout(4, hosts=2, rails=2), "400Mbit"),
     # The model assumes rails of 1 GB/s, so it saves steps where bytes are what counts.
     Case("AllReduce", 32 << 10, spawn.Layout(4, hosts=4), "100Mbit", model_errs=True),
+    # The same, on rails that have the model's speed at first.
+    Case("AllReduce", 32 << 10, spawn.Layout(4, hosts=4), "100Mbit", rate_before=1e9),
 )
 SETTLED_CASE = Case("AllReduce", 8, spawn.Layout(2))
 
@@ -68,13 +78,8 @@ def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
     best = min(picking, key=lambda variant: picking[variant])
     runs = report["tuned"]
     default = runs[0]["default"]
-    worst, worst_first = (
-        max((each[key] for each in runs), key=lambda name: times[name]) for key in ("chosen", "first")
-    )
-    trials = max(each["first_trials"] / each["first_candidates"] for each in runs)
-    row = [
-        str(case), f"{runs[0]['first_candidates']} in {runs[0]['first_trials']}",
-        f"{times[worst_first] / times[best]:.3f}", f"{median(each['iterations'] for each in runs):.0f}",
+    worst = max((each["chosen"] for each in runs), key=lambda name: times[name])
+    names = [
         f"{default} {format_time(times[default])}", f"{worst} {format_time(times[worst])}",
         f"{best} {format_time(times[best])} (of {len(report['everything'])})",
     ]  # fmt: skip
@@ -82,7 +87,27 @@ def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
         Result(f"{case}: choice over the best", times[worst] / times[best], 1.03, "x"),
         Result(f"{case}: choice over the default", times[worst] / times[default], 1.03, "x"),
     ]
-    results.append(Result(f"{case}: iterations for 9 candidates", 9 * trials, 18, ""))
+    if case.rate_before:
+        gain = min(times[each["before"]] / times[each["chosen"]] for each in runs)
+        results.append(Result(f"{case}: the earlier choice over the new one", gain, 1.03, "x", at_least=True))
+        results.append(Result(f"{case}: until it has settled anew", max(each["followed"] for each in runs), 2, "s"))
+        return [str(case), "", "", "", *names], results
+
+    early = max(times[name] for each in runs for name in each["in_use"]) / times[best]
+    iterations = max(each["iterations"] for each in runs)
+    trials = max(each["first_trials"] / each["first_candidates"] for each in runs)
+    results += [
+        Result(f"{case}: choice from iteration {FROM_ITERATION} on over the best", early, 1.03, "x"),
+        Result(f"{case}: iterations until the trials have ended", iterations, TRIALS_END_BY, ""),
+        Result(f"{case}: iterations for 9 candidates", 9 * trials, 18, ""),
+    ]
+    # The choice runs only between trials, so what these cost is shown too.
+    with_trials = median(
+        mean(each["seconds"][FROM_ITERATION - 1 : TRIALS_END_BY]) / mean(each["seconds"][TRIALS_END_BY:])
+        for each in runs
+    )
+    first_round = f"{runs[0]['first_candidates']} in {runs[0]['first_trials']}"
+    row = [str(case), first_round, str(iterations), f"{with_trials:.2f}", *names]
     if case.model_errs:
         results.append(
             Result(f"{case}: the model's pick over the choice", times[default] / times[worst], 1.03, "x", True)
@@ -110,11 +135,12 @@ def main() -> int:
     arguments = ("--runs=1", "--rounds=20") if given.quick else ("--runs=3", "--rounds=60")
     rows, results, reports = [], [], {}
     for case in cases:
-        (reports[str(case)],) = run(case, *arguments)
+        (reports[str(case)],) = run(case, *arguments, f"--rate-before={case.rate_before}")
         row, judged = judge(case, reports[str(case)])
         rows.append(row)
         results += judged
-    headers = ["emulated", "first round", "then / best", "settled after", "default", "worst choice", "best"]
+    late_trials = f"iterations {FROM_ITERATION} to {TRIALS_END_BY} / later"
+    headers = ["emulated", "first round", "settled after", late_trials, "default", "worst choice", "best"]
     print(table(headers, rows))
     results.append(settled_cost(2 if given.quick else 5))
     return finish(given, machine, results, cases=reports)

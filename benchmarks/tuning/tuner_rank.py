@@ -8,15 +8,18 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from theseus_py import Communicator, spawn
+from theseus_py import Communicator, _core, spawn
 
 LOWERINGS = ("", "+hpds", "+hpds-unshared", "+hpds-fewest")
 PIECES = ("", "+32K", "+8K")
 FINALISTS = 5
 MOST_ITERATIONS = 200_000
+FROM_ITERATION, ITERATIONS = 20, 120
+LONGEST_CHANGE_SECONDS = 20
 
 
 class Case:
@@ -57,22 +60,52 @@ class Case:
         return float(seconds[0])
 
 
-def tune(case: Case) -> dict[str, object]:
-    """Runs the collective until the tuner has settled, and returns how that went."""
+def tune(case: Case, communicator: Communicator) -> dict[str, Any]:
+    """Runs the collective until the tuner has settled, and for ITERATIONS at least. Returns how that went."""
+    call = case.call_on(communicator)
+    before = communicator.explain(case.collective, case.count)
+    found: dict[str, Any] = {"default": before.chosen, "choices": [], "seconds": []}
+    for iteration in range(1, MOST_ITERATIONS):
+        began = time.perf_counter()
+        call()
+        found["seconds"].append(time.perf_counter() - began)
+        now = communicator.explain(case.collective, case.count)
+        found["choices"].append(now.chosen)
+        measured = [each for each in now.candidates if each.measured]
+        if len(measured) > 1 and "first_trials" not in found:
+            found |= {"first_trials": before.trials, "first_candidates": len(measured)}
+        if now.settled and "iterations" not in found:
+            found |= {"iterations": iteration, "candidates": len(measured)}
+        if now.settled and iteration >= ITERATIONS:
+            return found | {"chosen": now.chosen, "in_use": sorted(set(found["choices"][FROM_ITERATION - 1 :]))}
+        before = now
+    raise RuntimeError("the tuner does not settle")
+
+
+def tune_afresh(case: Case) -> dict[str, Any]:
+    """The same on a new communicator."""
     with case.communicator() as communicator:
-        call = case.call_on(communicator)
-        before = communicator.explain(case.collective, case.count)
-        found: dict[str, object] = {"default": before.chosen}
-        for iteration in range(1, MOST_ITERATIONS):
+        return tune(case, communicator)
+
+
+def tune_across_change(case: Case, rate_before: float) -> dict[str, Any]:
+    """Lets the tuner settle on faster NICs, slows them down without telling it, and runs until it has chosen anew."""
+    host = os.environ["THESEUS_HOST"]
+    rate = _core.nic_rate(host, 0, False)
+    _core.set_nic_rate(host, 0, rate_before)
+    with case.communicator() as communicator:
+        found = tune(case, communicator)
+        call, before = case.call_on(communicator), communicator.explain(case.collective, case.count)
+        _core.set_nic_rate(host, 0, rate)
+        began, seconds = time.perf_counter(), np.zeros(1)
+        while seconds[0] < LONGEST_CHANGE_SECONDS:
             call()
             now = communicator.explain(case.collective, case.count)
-            measured = [each for each in now.candidates if each.measured]
-            if len(measured) > 1 and "first_trials" not in found:
-                found |= {"first_trials": before.trials, "first_candidates": len(measured), "first": now.chosen}
-            if now.settled:
-                return found | {"chosen": now.chosen, "iterations": iteration, "candidates": len(measured)}
-            before = now
-    raise RuntimeError("the tuner does not settle")
+            seconds[0] = time.perf_counter() - began
+            if now.settled and now.chosen != before.chosen:
+                break
+            case.world.all_reduce(seconds, op="max")  # so that all ranks give up together
+    return found | {"before": before.chosen, "chosen": now.chosen, "in_use": [], "followed": float(seconds[0])}
 
 
 def time_everything(case: Case, shape: str, seconds: float) -> dict[str, float]:
@@ -90,13 +123,16 @@ def time_everything(case: Case, shape: str, seconds: float) -> dict[str, float]:
     return times
 
 
-def compare(case: Case, runs: int, rounds: int, seconds: float) -> None:
+def compare(case: Case, runs: int, rounds: int, seconds: float, rate_before: float) -> None:
     """Reports the tuner's choices, and batches of `seconds` each of them and of the fastest variants."""
-    tuned = [tune(case) for _ in range(runs)]
+    tuned = [tune_across_change(case, rate_before) if rate_before else tune_afresh(case) for _ in range(runs)]
     shape = case.shape()
     times = time_everything(case, shape, seconds / 2)
     finalists = sorted(times, key=lambda variant: times[variant])[:FINALISTS]
-    variants = sorted({*finalists, *(str(each[key]) for each in tuned for key in ("default", "first", "chosen"))})
+    choices = {
+        name for each in tuned for name in (each["default"], each["chosen"], each.get("before"), *each["in_use"])
+    }
+    variants = sorted({*finalists, *filter(None, choices)})
     communicators = {variant: case.communicator(variant, shape) for variant in variants}
     calls = max(1, round(seconds / times[finalists[0]]))
     order = np.random.default_rng(1)
@@ -132,6 +168,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=0.02)
+    parser.add_argument("--rate-before", type=float, default=0)
     parser.add_argument("--tte", type=int, default=0)
     given = parser.parse_args()
     with Communicator.from_env() as world:
@@ -139,5 +176,5 @@ def main() -> None:
         if given.tte:
             time_to_execution(case, given.tte)
         else:
-            compare(case, given.runs, given.rounds, given.seconds)
+            compare(case, given.runs, given.rounds, given.seconds, given.rate_before)
         world.barrier()
