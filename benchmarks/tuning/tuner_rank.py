@@ -89,7 +89,7 @@ def tune_afresh(case: Case) -> dict[str, Any]:
 
 
 def tune_across_change(case: Case, rate_before: float) -> dict[str, Any]:
-    """Lets the tuner settle on faster NICs, slows them down without telling it, and runs until it has chosen anew."""
+    """Lets the tuner settle on faster NICs, slows them down without telling it, and runs until it has settled anew."""
     host = os.environ["THESEUS_HOST"]
     rate = _core.nic_rate(host, 0, False)
     _core.set_nic_rate(host, 0, rate_before)
@@ -102,7 +102,7 @@ def tune_across_change(case: Case, rate_before: float) -> dict[str, Any]:
             call()
             now = communicator.explain(case.collective, case.count)
             seconds[0] = time.perf_counter() - began
-            if now.settled and now.chosen != before.chosen:
+            if now.settled and now.trials > before.trials:
                 break
             case.world.all_reduce(seconds, op="max")  # so that all ranks give up together
     return found | {"before": before.chosen, "chosen": now.chosen, "in_use": [], "followed": float(seconds[0])}
