@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from process.agents import attribute, eventually, statuses_of, update
+from process.agents import attribute, eventually, kill_agents, statuses_of, update
 
 from theseus_py import AGENT_COMMAND
 from theseus_py.agent.client import AgentConnection, find
@@ -46,13 +46,25 @@ with theseus_py.Communicator.from_env() as communicator:
 while not (folder / "leave").exists():
     time.sleep(0.01)
 """
+_SHRINKING_RANK = """
+import contextlib, signal, time
+import numpy as np
+import theseus_py
+communicator = theseus_py.Communicator.from_env()
+with contextlib.suppress(theseus_py.errors.RemoteError):
+    while True:
+        communicator.all_reduce(np.ones(1, np.float32))
+        time.sleep(0.02)
+alone = communicator.shrink([1], abort=True)
+signal.pause()
+"""
 
 
 class Job:
     """Two ranks on two virtual hosts, which start their agents themselves."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, program: str = _RANK) -> None:
+        self.folder, self._program = folder, program
         self.name = f"job-{secrets.token_hex(4)}"
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
@@ -72,7 +84,7 @@ class Job:
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(port),
         }
-        return subprocess.Popen([sys.executable, "-c", _RANK, str(self.folder)], env=environment)
+        return subprocess.Popen([sys.executable, "-c", self._program, str(self.folder)], env=environment)
 
     def agents(self) -> list[dict[str, Any]]:
         """Return the status of each agent of this job."""
@@ -199,3 +211,18 @@ def test_agents_show_what_their_ranks_do(job: Job) -> None:
     (job.folder / "stop").touch()
     eventually(lambda: [each["communicators"] for each in job.agents()] == [[], []], "what is over is not shown")
     assert all(rank.poll() is None for rank in job.ranks)
+
+
+def test_a_shrink_dismisses_the_host_of_a_dead_rank(tmp_path: Path) -> None:
+    """Otherwise the survivor's agent would have no quorum."""
+    job = Job(tmp_path, _SHRINKING_RANK)
+    try:
+        agents = eventually(job.together, "both hosts have agents, and they have a log")
+        job.ranks[1].kill()
+        os.kill(next(each["pid"] for each in agents if each["host"].endswith("host1")), signal.SIGKILL)
+        eventually(lambda: [(len(e["members"]), e["has_quorum"]) for e in job.agents()] == [(1, True)], "a quorum")
+    finally:
+        for rank in job.ranks:
+            rank.kill()
+            rank.wait()
+        kill_agents(job.name)

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from theseus_py import _core
 from theseus_py.agent.client import connect
 from theseus_py.errors import TheseusError
-from theseus_py.torch import factory
+from theseus_py.torch import compat, factory
 
 HAS_INTERFACE = hasattr(dist, "_reconfigure")
 NEVER = timedelta(hours=1)  # so that a wait for a timeout fails the scene
@@ -48,6 +48,21 @@ class Member:
 
     def handle(self):
         return self.group.get_reconfigure_handle()
+
+    def join_part(self, file, rank, size, lineage):
+        """Joins a sub-group, which replaces the last one of its lineage."""
+        store = dist.FileStore(file, size)
+        backend = factory.create(store, rank, size, NEVER.total_seconds(), "", [], lineage=lineage)
+        self.part = compat.group_around(backend, store)
+
+    def gather_in_part(self, calls, seconds):
+        """At rank 1, so slowly that each call needs an agreement."""
+        options = dist.GatherOptions()
+        options.rootRank, options.timeout = 1, timedelta(seconds=seconds)
+        outputs = [[torch.ones(1) for _ in range(self.part.size())]] if self.part.rank() == 1 else []
+        for _ in range(calls):
+            time.sleep(0.06)
+            self.part.gather(outputs, [torch.ones(1)], options).wait()
 
     def join(self, uuid, handles, timeout=None):
         if HAS_INTERFACE:
@@ -140,6 +155,14 @@ def form(ranks):
     return ranks
 
 
+def form_part(ranks, lineage=""):
+    with tempfile.TemporaryDirectory() as folder:
+        for place, rank in enumerate(ranks):
+            tell([rank], "join_part", f"{folder}/store", place, len(ranks), lineage)
+        assert answers(ranks) == [None] * len(ranks)
+    assert do(ranks, "gather_in_part", 4, ANSWER_SECONDS) == [None] * len(ranks)
+
+
 def assert_errors(results, *words):
     assert all(isinstance(each, str) and all(word in each for word in words) for each in results), results
 
@@ -201,6 +224,16 @@ def scene_bad_arguments_leave_the_group_usable():
     assert_group(ranks)
 
 
+def carried_votes():
+    """Only a group that gets replaced gives up on the votes of a dead rank at once. Others wait, here in vain."""
+    ranks = form([Rank(THESEUS_HOST=host, THESEUS_ADAPT="on") for host in "abc"])
+    for lineage, seconds, word in (("", 0.01, "no agreement"), ("replaced", 1, "ended")):
+        victim = Rank(THESEUS_HOST="d", THESEUS_ADAPT="on")  # no neighbour of rank 0 in the agreement's tree
+        form_part([*ranks, victim], lineage)
+        victim.kill()
+        assert_errors(do(ranks[:1], "gather_in_part", 4, seconds), word)
+
+
 def carried_tuning():
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder, "log")
@@ -258,15 +291,20 @@ def carried_agents_and_healing():
         wait_for("abcd", lambda status: status["monitor"]["watched"], traffic=True)
         _core.set_nic_rate(f"{job}-b", 1, rate // 10)
         wait_for("abcd", is_avoided, traffic=True)
+        form_part([ranks[host] for host in "db"])  # it outlives the deaths
         for host in "ac":  # half of the voters
             ranks.pop(host).kill()
             os.kill(agents.pop(host), signal.SIGKILL)
         form([ranks[host] for host in "bd"])
         wait_for("bd", is_marked)  # without traffic, no monitor can find the NIC again
+        assert do([ranks[host] for host in "db"], "gather_in_part", 1, ANSWER_SECONDS) == [None] * 2
         ranks |= {host: start(host) for host in "ea"}
         form([ranks[host] for host in "edab"])
+        form_part([ranks[host] for host in "ba"], "part")  # it is newer, but must not give the hosts' order
         wait_for("edab", is_marked)
         wait_for("edab", is_avoided, traffic=True)
+        form([ranks["d"]])
+        wait_for("d", lambda status: True)
     finally:
         for pid in agents.values():
             os.kill(pid, signal.SIGTERM)

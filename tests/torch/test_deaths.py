@@ -10,7 +10,9 @@ import pytest
 DEATHS = Path(__file__).with_name("deaths.py")
 
 
-@pytest.mark.parametrize("scenes", [[], ["carried_tuning", "carried_agents_and_healing"]], ids=["groups", "carried"])
+@pytest.mark.parametrize(
+    "scenes", [[], ["carried_votes", "carried_tuning", "carried_agents_and_healing"]], ids=["groups", "carried"]
+)
 def test_scenes(scenes, tmp_path):
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "THESEUS_STATE_DIR": str(tmp_path / "state")}
     subprocess.run([sys.executable, DEATHS, "theseus", *scenes], env=environment, check=True)
