@@ -27,7 +27,7 @@ TARGETS = {4: 0.5, 64: 2.0}  # seconds, for the slowest recovery
 WARM_UP = 20  # deaths after which allocators and caches have their size
 RECORDED_CALLS = 2000  # fill the ring of torch's flight recorder, whose growth is no leak
 GROWTH = {"memory": (1.0, "MB"), "threads": (0, ""), "descriptors": (0, "")}
-SETTLE_SECONDS = 1.0  # for closed connections to go
+SETTLE_SECONDS = 1.0  # for the agent to start, and for closed connections to go
 
 
 def recoveries(job: Job, size: int, deaths: int) -> list[float]:
@@ -47,15 +47,17 @@ def growth(job: Job, deaths: int) -> dict[str, float]:
     survivor = job.ranks[0]
     for death in range(1, deaths + 1):
         job.lose([drawn.choice([rank for rank in job.ranks if rank is not survivor])])
-        is_measured = death in (WARM_UP, deaths)
         drawn.shuffle(job.ranks)
-        if is_measured:  # at the same place both times, since rank 0 has more connections
-            job.ranks.sort(key=lambda rank: rank is not survivor)
         job.fill(4)
-        if is_measured:
+        if death in (WARM_UP, deaths):
+            time.sleep(SETTLE_SECONDS)
+            # A group opens the connections of its agreements when a rank first has to wait, so their number is chance.
+            # A group of one has none, and whatever the earlier groups have left remains.
+            job.form([survivor])
             time.sleep(SETTLE_SECONDS)
             survivor.pipe.send(("usage",))
             usage.append(survivor.answer())
+            job.fill(4)
     return {name: usage[1][name] - usage[0][name] for name in GROWTH}
 
 

@@ -169,14 +169,15 @@ class Job:
             self.ranks.append(Rank(_serve, *self._arguments, host))
         for rank in self.ranks[known:]:
             rank.handle = rank.answer()
-        self._join()
+        self.form(self.ranks)
 
-    def _join(self) -> float:
-        number, handles = next(self._numbers), [rank.handle for rank in self.ranks]
-        for place, rank in enumerate(self.ranks):
+    def form(self, ranks: Sequence[Rank]) -> float:
+        """Returns when the last of these ranks finished an all-reduce in their new group, on the monotonic clock."""
+        number, handles = next(self._numbers), [rank.handle for rank in ranks]
+        for place, rank in enumerate(ranks):
             rank.pipe.send(("join", number, handles, place))
         ends = []
-        for rank in self.ranks:
+        for rank in ranks:
             ended, rank.handle = rank.answer()
             ends.append(ended)
         return float(max(ends))
@@ -195,4 +196,4 @@ class Job:
         for victim in victims:
             victim.kill()
             self.ranks.remove(victim)
-        return self._join() - killed
+        return self.form(self.ranks) - killed
