@@ -28,7 +28,7 @@ _RESTS = 20.0, 320.0
 
 
 def find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
-    """Returns the calls in a step, or None if nothing recurs yet, and the calls before the first step.
+    """Returns the calls in a step, or None if nothing recurs yet, and the calls before the first step seen.
 
     `calls` are by their order in the process, and may have holes.
     """
@@ -55,9 +55,8 @@ def find_steps(calls: Mapping[int, Signature]) -> tuple[float | None, int]:
     if not volumes or (unexplained > least and len(orders) < _FEW_CALLS):  # the first steps are still under way
         return None, 0
     step = max((distance for distance, volume in volumes.items() if volume >= least), default=max(volumes))
-    # If the steps were under way when the page was first read, the start-up was a small part of the calls before.
-    start_up = first[step] - 1 if orders[0] == 1 or first[step] >= orders[0] + step else 0
-    return sum(exact[step]) / len(exact[step]) if exact[step] else step, start_up
+    # Calls that had left the page before it was first read may be anything, such as the transfer of a checkpoint.
+    return sum(exact[step]) / len(exact[step]) if exact[step] else step, first[step] - 1
 
 
 class StepLearner:
