@@ -7,6 +7,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import quantiles
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
@@ -53,22 +54,37 @@ def write_json(path: Path | None, report: object) -> None:
 
 @dataclass(frozen=True)
 class Result:
-    """One measured value and what was asked of it: at most `target`, or at least, if `at_least`. Both in `unit`."""
+    """One measured value and what was asked of it: at most `target`, or at least, if `at_least`. Both in `unit`.
+
+    A value without a target only explains others. `spread` has the quartiles of the rounds behind the value.
+    """
 
     name: str
     value: float
-    target: float
+    target: float | None
     unit: str
     at_least: bool = False
+    spread: tuple[float, float] | None = None
+
+    @classmethod
+    def of_rounds(
+        cls, name: str, values: Sequence[float], target: float | None, unit: str, at_least: bool = False
+    ) -> Result:
+        """The median of the rounds' values."""
+        low, middle, high = quantiles(values, method="inclusive") if len(values) > 1 else [values[0]] * 3
+        return cls(name, middle, target, unit, at_least, (low, high))
 
     @property
     def met(self) -> bool:
         """Whether the value is on the right side of the target."""
+        if self.target is None:
+            return True
         return self.value >= self.target if self.at_least else self.value <= self.target
 
     def words(self) -> tuple[str, str]:
         """The value and the target as they are shown."""
-        return f"{self.value:.3g} {self.unit}", f"{'>=' if self.at_least else '<='} {self.target:.3g} {self.unit}"
+        target = "" if self.target is None else f"{'>=' if self.at_least else '<='} {self.target:.3g} {self.unit}"
+        return f"{self.value:.3g} {self.unit}", target
 
 
 def missed(results: Sequence[Result]) -> list[str]:
@@ -78,7 +94,9 @@ def missed(results: Sequence[Result]) -> list[str]:
 
 def finish(given: argparse.Namespace, machine: dict[str, object], results: Sequence[Result], **details: object) -> int:
     """Write the JSON, print what missed its target and then the table; the exit status."""
-    rows = [[each.name, *each.words(), "met" if each.met else "missed"] for each in results]
+    rows = [
+        [each.name, *each.words(), "" if each.target is None else "met" if each.met else "missed"] for each in results
+    ]
     content = {"machine": machine, "results": [{**asdict(each), "met": each.met} for each in results], **details}
     write_json(given.json, content)
     for line in missed(results):

@@ -20,10 +20,9 @@ if not __package__:
 from theseus_common.supervisor import Supervisor
 
 
-def place(rank: int, ranks: int) -> dict[str, str]:
+def place(rank: int, ranks: int, hosts: int) -> dict[str, str]:
     """What tells a rank who it is."""
     variables = {"THESEUS_BENCH_RANK": str(rank), "THESEUS_BENCH_RANKS": str(ranks)}
-    hosts = int(os.environ.get("THESEUS_BENCH_HOSTS", "1"))
     if hosts > 1:
         host, rails = rank * hosts // ranks, int(os.environ.get("THESEUS_BENCH_RAILS", "1"))
         # Hosts of one name share their NICs, whichever job they belong to.
@@ -36,10 +35,11 @@ def main() -> int:
     """Run all ranks to their end. If one fails, kill the others and return its exit status."""
     ranks, how, command = int(sys.argv[1]), sys.argv[2], sys.argv[3:]
     processors = sorted(os.sched_getaffinity(0))
+    hosts = int(os.environ.get("THESEUS_BENCH_HOSTS", "1"))
     supervisor = Supervisor()
     for rank in range(ranks):
         own = ["taskset", "-c", str(processors[rank % len(processors)]), *command] if how == "bind" else command
-        supervisor.start(own, env={**os.environ, **place(rank, ranks)}, start_new_session=how == "sessions")
+        supervisor.start(own, env={**os.environ, **place(rank, ranks, hosts)}, start_new_session=how == "sessions")
     while supervisor.running() and not supervisor.first_failure():
         with contextlib.suppress(ChildProcessError):
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)  # polling would disturb the measurement

@@ -1,7 +1,8 @@
-"""The time that a DDP and an FSDP2 training step spend in collectives, on Theseus and on gloo.
+"""The time of a whole DDP and FSDP2 training step on Theseus, over that on gloo.
 
 Two ranks train a transformer of 13 million parameters, on one host and on two emulated hosts that talk over loopback
-TCP. Both backends run in the same processes, in turns. DDP is asked for shared buckets, unless DDP_DISABLE_COMM_MEM=1.
+TCP. The backends take turns in the same processes. The third of them, "fake", moves no data: its step is the floor, and
+the CPU time that another uses beyond it is taken from the computation, spinning and thread hand-offs included.
 """
 
 from __future__ import annotations
@@ -19,18 +20,36 @@ from benchmarks.peers.catalog import KEEP_HEAP, start_ranks
 
 RANK = Path(__file__).with_name("training_step.py")
 # By the number of hosts.
-TARGETS = {1: 0.5, 2: 1.0}
+TARGETS = {"DDP": {1: 0.75, 2: 0.9}, "DDP with shared buckets": {1: 0.75}, "FSDP2": {1: 0.5, 2: 0.7}}
+
+# Seconds of each round, by backend and clock ("step" or "CPU").
+Times = dict[str, dict[str, list[float]]]
 
 
-def measure(hosts: int, rounds: int) -> dict[str, dict[str, dict[str, list[float]]]]:
-    """Seconds of each round, by wrapper, backend and what was timed. Raises CalledProcessError."""
+def measure(hosts: int, rounds: int) -> dict[str, Times]:
+    """Returns rank 0's times by wrapper. Raises CalledProcessError."""
     environment = {**os.environ, **KEEP_HEAP, "THESEUS_BENCH_HOSTS": str(hosts), "GLOO_SOCKET_IFNAME": "lo"}
-    environment.setdefault("DDP_DISABLE_COMM_MEM", "0")
+    wrappers = [wrapper for wrapper, targets in TARGETS.items() if hosts in targets]
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run(
-            start_ranks(2, "free", sys.executable, str(RANK), folder, str(rounds)), env=environment, check=True
-        )
+        command = start_ranks(2, "free", sys.executable, str(RANK), folder, str(rounds), *wrappers)
+        subprocess.run(command, env=environment, check=True)
         return dict(json.loads(Path(folder, "times.json").read_text()))
+
+
+def judge(name: str, times: Times, target: float) -> list[Result]:
+    """Prints the medians, and returns the ratios."""
+
+    def over_gloo(backend: str) -> list[float]:
+        return [own / gloo for own, gloo in zip(times[backend]["step"], times["gloo"]["step"], strict=True)]
+
+    for backend, clocks in times.items():
+        print(f"{name}, {backend}: " + ", ".join(f"{what} {format_time(median(clocks[what]))}" for what in clocks))
+    taken = {backend: median(clocks["CPU"]) - median(times["fake"]["CPU"]) for backend, clocks in times.items()}
+    return [
+        Result.of_rounds(f"{name}: step over gloo's", over_gloo("theseus"), target, "x"),
+        Result.of_rounds(f"{name}: floor over gloo's step", over_gloo("fake"), None, "x"),
+        Result(f"{name}: CPU time taken over gloo's", taken["theseus"] / taken["gloo"], None, "x"),
+    ]
 
 
 def main() -> int:
@@ -39,19 +58,14 @@ def main() -> int:
     machine = describe()
     print(in_words(machine), flush=True)
     results = []
-    for hosts, target in TARGETS.items():
+    for hosts, where in ((1, "one host"), (2, "two hosts")):
         try:
-            times = measure(hosts, 3 if given.quick else 11)
+            by_wrapper = measure(hosts, 3 if given.quick else 15)
         except subprocess.CalledProcessError as error:
             print(f"the job ended with status {error.returncode}; its output is above", file=sys.stderr)
             return 2
-        for wrapper, backends in times.items():
-            name = f"{wrapper} on {'one host' if hosts == 1 else 'two hosts'}"
-            medians = {backend: {what: median(each[what]) for what in each} for backend, each in backends.items()}
-            for backend, each in medians.items():
-                print(f"{name}, {backend}: " + ", ".join(f"{what} {format_time(each[what])}" for what in each))
-            ratio = medians["theseus"]["collectives"] / medians["gloo"]["collectives"]
-            results.append(Result(f"{name}: time in collectives over gloo's", ratio, target, "x"))
+        for wrapper, times in by_wrapper.items():
+            results += judge(f"{wrapper} on {where}", times, TARGETS[wrapper][hosts])
     return finish(given, machine, results)
 
 

@@ -1,4 +1,4 @@
-"""A rank of training.py. Its arguments: FOLDER ROUNDS."""
+"""A rank of training.py. Its arguments: FOLDER ROUNDS WRAPPER..."""
 
 from __future__ import annotations
 
@@ -6,113 +6,63 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
+import torch.testing._internal.distributed.fake_pg  # registers the backend "fake"
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 WIDTH, LAYERS, TOKENS = 512, 4, 16
-
-
-class Stopwatch:
-    """Adds up the time of blocking collectives, each from when both ranks have reached it."""
-
-    def __init__(self) -> None:
-        self.seconds = 0.0
-
-    def around(self, collective: Callable[..., Any]) -> Callable[..., Any]:
-        """Returns the collective with the timing."""
-
-        def timed(*arguments: Any, **options: Any) -> Any:
-            dist.barrier()
-            begin = time.perf_counter()
-            result = collective(*arguments, **options)
-            self.seconds += time.perf_counter() - begin
-            return result
-
-        return timed
-
-
-def new_model() -> nn.Sequential:
-    """The same on both ranks and for both backends."""
-    torch.manual_seed(0)
-    return nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 8, dropout=0.0) for _ in range(LAYERS)))
+BACKENDS = ("theseus", "gloo", "fake")
+WARM_UP_ROUNDS = 3  # DDP rebuilds its buckets in the second
 
 
 class Training:
     """One model under one wrapper and backend."""
 
     def __init__(self, wrapper: str, group: dist.ProcessGroup) -> None:
-        self._group = group
-        self._stopwatch: Stopwatch | None = None
-        layers = new_model()
+        torch.manual_seed(0)
+        layers = nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 8, dropout=0.0) for _ in range(LAYERS)))
         self._model: nn.Module = layers
-        if wrapper == "DDP":
-            replicated = DistributedDataParallel(layers, process_group=group)
-            replicated.register_comm_hook(None, lambda state, bucket: self._average(bucket.buffer()))
-            self._model = replicated
-        else:
+        if wrapper == "FSDP2":
             mesh = DeviceMesh.from_group(group, "cpu")
             for part in (*layers, layers):
                 fully_shard(part, mesh=mesh)
+        else:
+            self._model = replicated = DistributedDataParallel(layers, process_group=group, init_sync=False)
+            if dist.get_backend(group) == "fake":  # its futures have no value
+                replicated.register_comm_hook(None, noop_hook)
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.01)
 
-    def _average(self, gradients: torch.Tensor) -> torch.futures.Future[torch.Tensor]:
-        gradients.div_(self._group.size())
-        if self._stopwatch is None:
-            work = dist.all_reduce(gradients, group=self._group, async_op=True)
-            averaged: torch.futures.Future[torch.Tensor] = work.get_future().then(lambda done: done.value()[0])
-            return averaged
-        self._stopwatch.around(dist.all_reduce)(gradients, group=self._group)
-        averaged = torch.futures.Future()
-        averaged.set_result(gradients)
-        return averaged
-
-    def step(self, batch: torch.Tensor) -> tuple[float, float]:
-        """Returns the seconds and the loss."""
+    def step(self, batch: torch.Tensor) -> dict[str, float]:
+        """Returns the loss, the seconds, and the CPU seconds of all threads."""
         dist.barrier()
-        begin = time.perf_counter()
+        begin, used = time.perf_counter(), time.process_time()
         self._optimizer.zero_grad()
         loss = (self._model(batch) - batch).square().mean()
         loss.backward()
         self._optimizer.step()
-        return time.perf_counter() - begin, loss.item()
-
-    def seconds_in_collectives(self, batch: torch.Tensor) -> float:
-        """Of a step in which they do not overlap with computation."""
-        self._stopwatch = stopwatch = Stopwatch()
-        timed: dict[str, Any] = {
-            name: stopwatch.around(getattr(dist, name)) for name in ("all_gather_single", "reduce_scatter_single")
-        }
-        with mock.patch.multiple(dist, **timed):
-            self.step(batch)
-        self._stopwatch = None
-        return stopwatch.seconds
+        return {"step": time.perf_counter() - begin, "CPU": time.process_time() - used, "loss": loss.item()}
 
 
 def compare(wrapper: str, groups: dict[str, dist.ProcessGroup], rounds: int) -> dict[str, dict[str, list[float]]]:
-    """Two rounds warm up. Fails if the backends' losses differ."""
+    """Fails if the losses of Theseus and gloo differ."""
+    os.environ["DDP_DISABLE_COMM_MEM"] = "0" if wrapper == "DDP with shared buckets" else "1"
     trainings = {name: Training(wrapper, group) for name, group in groups.items()}
-    times: dict[str, dict[str, list[float]]] = {name: {"collectives": [], "step": []} for name in groups}
+    times: dict[str, dict[str, list[float]]] = {name: {"step": [], "CPU": []} for name in groups}
     data = torch.Generator().manual_seed(dist.get_rank())
-    for number in range(-2, rounds):
+    for number in range(-WARM_UP_ROUNDS, rounds):
         batch = torch.randn(TOKENS, 1, WIDTH, generator=data)
-        losses = []
-        for name in sorted(trainings, reverse=number % 2 == 0):
-            seconds, loss = trainings[name].step(batch)
-            in_collectives = trainings[name].seconds_in_collectives(batch)
-            losses.append(loss)
-            if number >= 0:
-                times[name]["step"].append(seconds)
-                times[name]["collectives"].append(in_collectives)
-        torch.testing.assert_close(losses[0], losses[1], rtol=1e-4, atol=0)
+        steps = {name: trainings[name].step(batch) for name in sorted(trainings, reverse=number % 2 == 0)}
+        torch.testing.assert_close(steps["theseus"]["loss"], steps["gloo"]["loss"], rtol=1e-4, atol=0)
+        for name, clocks in times.items():
+            for clock, seconds in clocks.items():
+                seconds += [steps[name][clock]] if number >= 0 else []
     return times
 
 
@@ -121,8 +71,8 @@ def main() -> None:
     folder, rank = Path(sys.argv[1]), int(os.environ["THESEUS_BENCH_RANK"])
     torch.set_num_threads(1)
     dist.init_process_group("theseus", init_method=f"file://{folder / 'store'}", rank=rank, world_size=2)
-    groups = {name: dist.new_group(backend=name) for name in ("theseus", "gloo")}
-    times = {wrapper: compare(wrapper, groups, int(sys.argv[2])) for wrapper in ("DDP", "FSDP2")}
+    groups = {name: dist.new_group(backend=name) for name in BACKENDS}
+    times = {wrapper: compare(wrapper, groups, int(sys.argv[2])) for wrapper in sys.argv[3:]}
     if rank == 0:
         (folder / "times.json").write_text(json.dumps(times))
     dist.destroy_process_group()

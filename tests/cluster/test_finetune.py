@@ -9,15 +9,21 @@ import pytest
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "08_finetune"
 
 
-def save_tiny_model(folder):
-    """Bytes are its tokens. Its gradients, 13 MB, still keep four slow NICs busy."""
+def save_byte_tokenizer(folder, **options):
+    """Returns the module transformers."""
     transformers = pytest.importorskip("transformers", reason="transformers is missing: pip install '.[finetune]'")
     from tokenizers import Tokenizer, models, pre_tokenizers
 
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE({letter: number for number, letter in enumerate(alphabet)}, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, **options).save_pretrained(folder)
+    return transformers
+
+
+def save_tiny_model(folder):
+    """Its gradients, 13 MB, still keep four slow NICs busy."""
+    transformers = save_byte_tokenizer(folder)
     shape = {"vocab_size": 256, "n_positions": 64, "n_embd": 256, "n_layer": 4, "n_head": 4}
     transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape, bos_token_id=0, eos_token_id=0)).save_pretrained(
         folder
