@@ -14,7 +14,7 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from benchmarks.harness import Probe, describe, format_size, format_time, parser, table, write_json
+from benchmarks.harness import Probe, Result, describe, finish, format_size, format_time, parser, table
 from benchmarks.harness.rounds import HOPELESS, Rounds, by_cell, from_server
 from benchmarks.harness.server import COLLECTIVES, LoopServer
 from benchmarks.harness.verdict import Batch, medians
@@ -24,9 +24,9 @@ from benchmarks.peers.install import InstallError
 from benchmarks.runtime.comparison import (
     comparable,
     enough,
-    is_ahead,
     judge,
     parse,
+    results_of,
     show_medians,
     show_run,
     show_verdict,
@@ -35,7 +35,7 @@ from benchmarks.runtime.comparison import (
 
 PEER_NAMES = [peer.name for peer in PEERS]
 COLUMNS = [ours.NAME, ours.ZERO_COPY, ours.BOUND, *PEER_NAMES]
-TARGET_MEAN = {2: 1.5, 4: 1.3}
+TARGET_MEAN = {2: 1.75, 4: 2.0}
 ZERO_COPY_LIMIT = 1.4
 
 
@@ -85,28 +85,32 @@ def measure(given: argparse.Namespace, missing: dict[str, str]) -> Rounds:
     return rounds
 
 
-def show_zero_copy(batches: Sequence[Batch]) -> tuple[str, bool]:
-    """All-reduce on buffers of ncclMemAlloc against what memory allows, and whether the limit holds from 1 MB on."""
-    rows, kept = [], True
+def show_zero_copy(batches: Sequence[Batch]) -> list[Result]:
+    """All-reduce on buffers of ncclMemAlloc against what memory allows, which has a limit from 1 MB on."""
+    rows, results = [], []
     for (collective, size), inside in by_cell(batches).items():
         times = medians(inside)
         if ours.ZERO_COPY not in times or ours.BOUND not in times:
             continue
         ratio = times[ours.ZERO_COPY] / times[ours.BOUND]
-        kept = kept and (size < 1 << 20 or ratio <= ZERO_COPY_LIMIT)
+        if size >= 1 << 20:
+            results.append(
+                Result(f"zero copy, {format_size(size)}: over the memory bound", ratio, ZERO_COPY_LIMIT, "x")
+            )
         private = format_time(times[ours.NAME]) if ours.NAME in times else "-"
         shared, bound = format_time(times[ours.ZERO_COPY]), format_time(times[ours.BOUND])
         rows.append([f"{collective} {format_size(size)}", private, shared, bound, f"{ratio:.2f}"])
-    return table(["cell", "private", "ncclMemAlloc", "memory bound", "times the bound"], rows), kept
+    print("\n" + table(["cell", "private", "ncclMemAlloc", "memory bound", "times the bound"], rows))
+    return results
 
 
-def report(given: argparse.Namespace, rounds: Rounds, missing: dict[str, str]) -> bool:
-    """Print the tables, write the JSON; True if the targets are met."""
+def report(given: argparse.Namespace, rounds: Rounds, missing: dict[str, str]) -> int:
+    """Print the tables, write the JSON; the exit status."""
     batches = rounds.batches()
     print(show_run(rounds, batches))
     compared, far = comparable(batches), enough(batches, "far")
     cells = judge(compared, PEER_NAMES)
-    met = is_ahead(cells, TARGET_MEAN[given.ranks])
+    results = list(results_of(cells, f"{given.ranks} ranks", TARGET_MEAN[given.ranks]))
     print(show_medians(compared, COLUMNS, PEER_NAMES))
     if cells:
         print("\n" + show_verdict(cells, f"{given.ranks} ranks"))
@@ -115,24 +119,21 @@ def report(given: argparse.Namespace, rounds: Rounds, missing: dict[str, str]) -
         if judge(far, PEER_NAMES):
             print("\n" + show_verdict(judge(far, PEER_NAMES), f"{given.ranks} ranks"))
     if given.alloc == "nccl":
-        text, kept = show_zero_copy(compared)
-        print("\n" + text)
-        met = met and kept
+        results += show_zero_copy(compared)
     if rounds.hopeless:
         names = ", ".join(sorted({name for name, _ in rounds.hopeless}))
         print(f"{names}: not measured where a call took over {HOPELESS} times the best library's (-)")
     for reason in (*missing.values(), *NOT_SCRIPTED.values()):
         print(f"missing: {reason}")
     content = {
-        "machine": describe(),
         "ranks": given.ranks,
         "flag_latency_seconds": rounds.near_latency,
         "missing": {**NOT_SCRIPTED, **missing},
         "cells": [{**dataclasses.asdict(cell), "ratio": cell.ratio} for cell in cells],
         "batches": [dataclasses.asdict(batch) for batch in batches],
     }
-    write_json(given.json, content)
-    return met
+    status = finish(given, describe(), results, **content)
+    return 1 if given.check and not cells else status
 
 
 def main() -> int:
@@ -149,8 +150,7 @@ def main() -> int:
     if not rounds.has_batches:
         print("nothing could be measured: " + "; ".join(missing.values()), file=sys.stderr)
         return 2
-    met = report(given, rounds, missing)
-    return 1 if given.check and not met else 0
+    return report(given, rounds, missing)
 
 
 if __name__ == "__main__":

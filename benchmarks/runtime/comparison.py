@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from benchmarks.harness import format_size, format_time, parse_size, table
+from benchmarks.harness import Result, format_size, format_time, parse_size, table
 from benchmarks.harness.rounds import Rounds, by_cell
 from benchmarks.harness.server import COLLECTIVES, LoopError, LoopServer
 from benchmarks.harness.verdict import LEVEL, Batch, Cell, compare, geometric_mean, medians, standing
@@ -65,10 +65,12 @@ def judge(batches: Sequence[Batch], peers: Sequence[str]) -> list[Cell]:
     return [cell for inside in by_cell(batches).values() if (cell := compare(inside, ours.NAME, peers))]
 
 
-def is_ahead(cells: Sequence[Cell], least_mean: float) -> bool:
-    """True if no cell is behind, and the geometric mean is at least this."""
-    ratios = [cell.ratio for cell in cells]
-    return bool(cells) and min(ratios) >= LEVEL and geometric_mean(ratios) >= least_mean
+def results_of(cells: Sequence[Cell], title: str, least_mean: float) -> Iterator[Result]:
+    """The geometric mean, and how far and how often ours is behind; nothing without cells."""
+    if ratios := [cell.ratio for cell in cells]:
+        yield Result(f"{title}: best peer over ours, geometric mean", geometric_mean(ratios), least_mean, "x", True)
+        yield Result(f"{title}: best peer over ours, worst cell", min(ratios), LEVEL, "x", at_least=True)
+        yield Result(f"{title}: cells behind", sum(ratio < LEVEL for ratio in ratios), 0, f"of {len(ratios)}")
 
 
 def show_verdict(cells: Sequence[Cell], title: str) -> str:

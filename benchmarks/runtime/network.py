@@ -18,11 +18,20 @@ from statistics import median
 from benchmarks.harness import Probe, Result, describe, finish, format_size, in_words, parser, table
 from benchmarks.harness.rounds import Contender, Rounds, by_cell
 from benchmarks.harness.server import Launch, LoopError, LoopServer
-from benchmarks.harness.verdict import LEVEL, Batch, geometric_mean, medians
+from benchmarks.harness.verdict import Batch, geometric_mean, medians
 from benchmarks.peers import ours
 from benchmarks.peers.catalog import TCP_PEERS, bench_folder, over_tcp
 from benchmarks.peers.install import InstallError
-from benchmarks.runtime.comparison import comparable, judge, parse, show_medians, show_run, show_verdict, started
+from benchmarks.runtime.comparison import (
+    comparable,
+    judge,
+    parse,
+    results_of,
+    show_medians,
+    show_run,
+    show_verdict,
+    started,
+)
 
 PLAIN, ADAPTIVE, SOCKETS = "no_failover", "adaptive", "sockets"
 OUR_SETTINGS = {
@@ -33,6 +42,8 @@ OUR_SETTINGS = {
 PEER_NAMES = list(TCP_PEERS)
 COLUMNS = [*OUR_SETTINGS, SOCKETS, *PEER_NAMES]
 LARGE = 1 << 20
+SUMS = ("allreduce", "reduce_scatter")
+TARGET_MEAN = 1.4
 
 
 def planned(given: argparse.Namespace, rails: int, missing: dict[str, str]) -> list[LoopServer]:
@@ -121,11 +132,11 @@ def measure(given: argparse.Namespace, rails: int) -> Iterator[Result]:
         print(f"missing: {reason}")
     if verdicts := judge(batches, PEER_NAMES):
         print("\n" + show_verdict(verdicts, title))
-        ratios = [cell.ratio for cell in verdicts]
-        yield Result(f"{title}: best peer over ours, worst cell", min(ratios), LEVEL, "x", at_least=True)
-        yield Result(f"{title}: best peer over ours, geometric mean", geometric_mean(ratios), 1.15, "x", at_least=True)
-    if over_sockets := time_ratios([batch for batch in batches if batch.size >= LARGE], ours.NAME, SOCKETS):
-        yield Result(f"{title}: ours over bare sockets from 1M, worst cell", max(over_sockets), 1.15, "x")
+        yield from results_of(verdicts, title, TARGET_MEAN)
+    copied = [batch for batch in batches if batch.size >= LARGE and batch.collective not in SUMS]
+    if over_sockets := time_ratios(copied, ours.NAME, SOCKETS):
+        name = f"{title}: ours over bare sockets from 1M, where nothing is added up, worst cell"
+        yield Result(name, max(over_sockets), 1.15, "x")
     if costs := time_ratios(batches, ADAPTIVE, PLAIN):
         yield Result(
             f"{title}: with failover and adaptation over without, geometric mean", geometric_mean(costs), 1.02, "x"

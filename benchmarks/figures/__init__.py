@@ -1,0 +1,1 @@
+"""`python -m benchmarks.figures` runs the benchmarks and writes the manual's tables."""

@@ -1,0 +1,73 @@
+"""Fills the parts of a page between `<!-- figures: NAME -->` and `<!-- end -->`. Pure."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+
+from benchmarks.figures.catalog import FigureError, Run
+from benchmarks.figures.measurements import Measurement
+from benchmarks.harness import Result
+
+_PART = re.compile(r"^(<!-- figures: ([\w -]+) -->\n).*?^(?=<!-- end -->)", re.MULTILINE | re.DOTALL)
+
+
+def number(value: float, digits: int = 3) -> str:
+    """Without an exponent."""
+    if math.isinf(value):
+        return "never"
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 1000 else f"{rounded:f}".rstrip("0").rstrip(".")
+
+
+def shown(result: Result) -> str:
+    """The value and its unit. A miss is bold, and has the digits that tell it from the target."""
+    digits = 3
+    while not result.met and digits < 6 and result.target is not None and _alike(result.value, result.target, digits):
+        digits += 1
+    # A plain ratio needs no unit.
+    text = f"{number(result.value, digits)} {'' if result.unit == 'x' else result.unit}".strip()
+    return text if result.met else f"**{text}**"
+
+
+def _alike(one: float, other: float, digits: int) -> bool:
+    return number(one, digits) == number(other, digits)
+
+
+def _row(*cells: str) -> str:
+    return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells) + "\n"
+
+
+def _table(headers: Sequence[str], rows: Sequence[str]) -> str:
+    return _row(*headers) + "|" + "---|" * len(headers) + "\n" + "".join(rows)
+
+
+def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[str, str]:
+    """The text of each table, of `headline` and of `machine`. Raises FigureError."""
+    tables: dict[str, list[str]] = {}
+    headlines = []
+    for run in runs:
+        if run.command not in measurements:
+            raise FigureError(f"`{run.command}` is not measured: run python -m benchmarks.figures --missing")
+        results = run.summarise(measurements[run.command].repeats)
+        for figure, result in zip(run.figures, results, strict=True):
+            command = f"`{run.command}`" if figure is run.figures[0] else ""
+            spread = "-".join(dict.fromkeys(map(number, result.spread or ())))
+            target = "" if result.target is None else f"{'≥' if result.at_least else '≤'} {number(result.target)}"
+            tables.setdefault(run.table, []).append(_row(command, figure.label, shown(result), spread, target))
+            headlines += [_row(figure.headline, shown(result))] if figure.headline else []
+    machines = sorted({measurements[run.command].machine for run in runs})
+    return {
+        **{name: _table(("command", "figure", "result", "spread", "target"), rows) for name, rows in tables.items()},
+        "headline": _table(("figure", "result"), headlines),
+        "machine": f"The machine: {'; '.join(machines)}.\n",
+    }
+
+
+def fill(pages: Mapping[str, str], texts: Mapping[str, str]) -> dict[str, str]:
+    """The pages with their parts replaced. Raises FigureError unless each text has exactly one place."""
+    places = sorted(found[2] for page in pages.values() for found in _PART.finditer(page))
+    if places != sorted(texts):
+        raise FigureError(f"the pages have the parts {places}, but catalog.toml gives {sorted(texts)}")
+    return {name: _PART.sub(lambda found: found[1] + texts[found[2]], page) for name, page in pages.items()}
