@@ -435,13 +435,15 @@ bool RailFailover::idle(int rail) const {
 void RailFailover::drive_spares(Peer& peer, uint64_t now) {
   for (Path& carrier : peer.paths) {
     if (carrier.spare == nullptr) continue;
-    carrier.spare->progress(now, heard_elsewhere(peer, carrier, now), [&](const Receipt& receipt) {
+    const auto on_receipt = [&](const Receipt& receipt) {
       if (receipt.rail >= peer.paths.size()) return;
       carrier.health.hear(now);
       for (RailSendPort* port : peer.paths[receipt.rail].ports) {
         if (port->route().channel == static_cast<int>(receipt.channel)) port->on_receipt(receipt);
       }
-    });
+    };
+    // By reference, because a std::function would allocate for these captures in every pass.
+    carrier.spare->progress(now, heard_elsewhere(peer, carrier, now), std::cref(on_receipt));
   }
 }
 

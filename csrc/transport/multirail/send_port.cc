@@ -39,7 +39,7 @@ RailSendPort::RailSendPort(const RailContext& context, Route route, BackgroundPr
       turn_(turn),
       failover_(failover),
       window_(context.slots, context.slot_bytes, retains()),
-      sender_(context, std::move(route), context.paced() ? kMinSendBuffer : kMaxSendBuffer) {
+      sender_(context, std::move(route), context.paced() ? kMinSendBuffer : max_send_buffer(context.slot_bytes)) {
   set_peer(sender_.route().peer);
   set_remote();
   connect_some();
@@ -233,8 +233,8 @@ void RailSendPort::fit_chunk(uint64_t now) {
 
 void RailSendPort::fit_buffer(double rate) {
   if (!sender_.open() || context_.paced()) return;
-  const auto wanted =
-      static_cast<size_t>(std::clamp<double>(rate * kSendBufferSeconds, kMinSendBuffer, kMaxSendBuffer));
+  const auto most = static_cast<double>(max_send_buffer(slot_bytes()));
+  const auto wanted = static_cast<size_t>(std::clamp<double>(rate * kSendBufferSeconds, kMinSendBuffer, most));
   const size_t change = std::max(wanted, buffer_bytes_) - std::min(wanted, buffer_bytes_);
   if (change < buffer_bytes_ / 4) return;  // not worth a system call
   buffer_bytes_ = wanted;

@@ -18,6 +18,10 @@ namespace theseus {
 // The backend's buffer: enough to keep both ends busy, but little for a slow rail, where the last piece would be stuck.
 inline constexpr size_t kMinSendBuffer = 64 << 10;
 inline constexpr size_t kMaxSendBuffer = 512 << 10;
+// A message that fills the buffer could only be sent in pieces, each waiting for the acknowledgement of another.
+constexpr size_t max_send_buffer(size_t slot_bytes) {
+  return slot_bytes < kMaxSendBuffer ? kMaxSendBuffer : 2 * kMaxSendBuffer;
+}
 
 class RailSendPort final : public SendPort {
  public:

@@ -20,7 +20,7 @@ constexpr uint64_t kLaneSetUpNs = 30'000'000'000;
 constexpr uint64_t kCreditCheckNs = 500'000'000;
 constexpr uint64_t kMinLaneBackoffNs = 100'000'000;
 constexpr uint64_t kMaxLaneBackoffNs = 2'000'000'000;
-// Only a whole write is acknowledged, so several must fit into what may be undelivered, or the link idles between them.
+// Only a whole write is acknowledged, so several must fit into a slow rail's window, or the link idles between them.
 constexpr size_t kWritesInAWindow = 4;
 constexpr size_t kMaxQueuedReceipts = 4096;
 constexpr double kLongestLingerSeconds = 30;  // an abort waits too, and its peer may be in a debugger
@@ -559,7 +559,7 @@ double StreamSender::delivery_rate() {
 }
 
 // The limit follows the rail's measured speed, so writes grow beyond kShortWriteBytes only on a fast one.
-// The longest are for GPUs, whose other connections keep the link busy.
+// At the full limit, a write may carry a whole message.
 void StreamSender::limit_undelivered(size_t bytes) {
   const std::lock_guard lock(mutex_);
   most_undelivered_ = std::max(bytes, kShortWriteBytes);
