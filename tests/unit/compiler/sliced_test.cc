@@ -144,6 +144,17 @@ TEST(RailRings, AnAllReduceGoesWithoutTheRingOfOneSlowNic) {
   EXPECT_EQ(chunks_around({{101, 10}, {302, 10}}).first % 32, 0);
 }
 
+TEST(RailRings, AnAllReduceIsHealedWheneverDetoursPay) {
+  for (const int per_host : {2, 4, 8}) {
+    for (int percent = 40; percent < 100; ++percent) {
+      const auto heals = [&](Collective collective) {
+        return build(around({{101, percent}}), collective, own_nics(2, per_host)).ok();
+      };
+      EXPECT_TRUE(heals(Collective::AllReduce) || !heals(Collective::AllGather)) << per_host << " at " << percent;
+    }
+  }
+}
+
 TEST(RailRings, RefuseSlowNicsOfOtherCommunicators) {
   EXPECT_FALSE(build(around({{999, 10}}), Collective::AllReduce, own_nics(3, 2)).ok());
 }

@@ -167,9 +167,10 @@ Result<Algorithm> rail_rings(std::string_view arguments, Collective collective, 
   const std::optional<RingLanes> fewer = collective == Collective::AllReduce && !parsed->slow.empty()
                                              ? RingLanes::without_slow_lanes(fabric, ticks_of_a_pass)
                                              : std::nullopt;
-  const bool takes_fewer = fewer.has_value() && fewer->time() <= kNearEnough * detoured.time();
+  const auto is_worthwhile = [](const RingLanes& each) { return each.time() < kWorthwhileTime * each.time_at_home(); };
+  const bool takes_fewer = fewer.has_value() && is_worthwhile(*fewer) && fewer->time() <= kNearEnough * detoured.time();
   const RingLanes& lanes = takes_fewer ? *fewer : detoured;
-  if (!parsed->slow.empty() && lanes.time() >= kWorthwhileTime * lanes.time_at_home()) {
+  if (!parsed->slow.empty() && !is_worthwhile(lanes)) {
     return Status::argument("rail_rings: this communicator has no slow NIC, or no faster way around it");
   }
   RailRingBuilder builder(fabric, lanes, collective, takes_fewer ? 1 : passes, rank);
