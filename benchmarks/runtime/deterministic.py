@@ -143,10 +143,10 @@ def jobs_for_time(quick: bool) -> dict[str, Options]:
 
 
 def judge_bits(name: str, options: Options, outcome: Outcome) -> list[Result]:
-    """The sum of two ranks has only one order, so there the control cannot vary."""
+    """The control need not vary for two ranks, which have one order, nor for three, whose plain fold is the tree."""
     print(f"{name}: {', '.join(sorted(outcome.schedules('fixed')))}")
     results = [Result(f"{name}: sums with other bits than the oracle's", outcome.share("fixed", "wrong"), 0, "%")]
-    if len(options.hosts) > 2:
+    if len(options.hosts) > (3 if options.order == "tree" else 2):
         varying = outcome.share("free", "varying")
         results.append(Result(f"{name}: control, sums that vary without the mode", varying, 1, "%", at_least=True))
     return results

@@ -263,8 +263,8 @@ TEST(FixedOrder, LoadsAllRailsOfUnevenHostsAlike) {
   }
 }
 
-TEST_P(EachOrder, ARankOf2048HasAtMost256Connections) {
-  for (const Topology& topology : {in_order(uniform_hosts(256, 8, 8)), in_order(own_nics(256, 8))}) {
+TEST(FixedOrder, ARankOf2048HasAtMost256Connections) {
+  for (const Topology& topology : {ordered(uniform_hosts(256, 8, 8)), ordered(own_nics(256, 8))}) {
     for (const Collective collective : kReductions) {
       for (const int rank : {0, 10}) {
         const std::string name = collective == Collective::Reduce ? "multilevel" : name_for(512, {{9, 10}});
@@ -272,6 +272,16 @@ TEST_P(EachOrder, ARankOf2048HasAtMost256Connections) {
         EXPECT_LE(lower(part, topology, rank).value().rank_plans[0].connections.size(), 256U) << name_of(collective);
       }
     }
+  }
+}
+
+TEST(FixedOrder, TheTreeKeepsConnectionsFewWhereHostsHaveSeveralSubtrees) {
+  Topology scattered = uniform_hosts(256, 8, 1);
+  for (int rank = 0; rank < 2048; ++rank) scattered.host_of_rank[rank] = rank % 256;
+  for (const Topology& each : {own_nics(256, 8), own_nics(341, 6), uniform_hosts(341, 6, 4), scattered}) {
+    const Topology topology = ordered(each, FixedOrder::Tree);
+    const Algorithm part = build("multilevel", Collective::AllReduce, topology, 0, 8).value();
+    EXPECT_LE(lower(part, topology, 8).value().rank_plans[0].connections.size(), 256U);
   }
 }
 
