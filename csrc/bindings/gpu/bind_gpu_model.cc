@@ -150,7 +150,7 @@ py::tuple footprint_of_built_in(const std::string& algorithm, int collective, in
                         program.scratch_chunks() * request.scratch_stride + program.image().size();
   const double chunk_bytes = static_cast<double>(std::max<size_t>(count, 1) * element) / plan.chunks_per_block;
   return py::make_tuple(shape.slices, first_slice_over_mean(shape, chunk_bytes), ends, on_gpu,
-                        slots + ends * max_send_buffer(kGpuNetworkSlotBytes));
+                        slots + ends * max_send_buffer(limits.slot_bytes));
 }
 
 }  // namespace

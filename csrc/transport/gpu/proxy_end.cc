@@ -79,7 +79,8 @@ class ProxySender final : public ProxyEnd {
     ports_.resize(std::max(ports_.size(), static_cast<size_t>(rail) + 1));
     SendPort*& port = ports_[static_cast<size_t>(rail)];
     if (port != nullptr) return port;
-    const Result<SendPort*> opened = context_.links.send_port(connection_.peer, rail, connection_.channel);
+    const Result<SendPort*> opened =
+        context_.links.send_port(connection_.peer, rail, connection_.channel, link_.slot_bytes);
     if (!opened.ok()) return opened;
     prepare_slots(rail);
     return port = *opened;

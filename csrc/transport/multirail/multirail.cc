@@ -133,14 +133,15 @@ Result<Route> MultiRail::route_to(int peer, int pair, int channel) const {
   return route;
 }
 
-Result<SendPort*> MultiRail::send_port(int peer, int rail, int channel) {
+Result<SendPort*> MultiRail::send_port(int peer, int rail, int channel, size_t longest_message) {
   background_.reclaim();
   Result<Route> route = route_of_port(peer, rail, channel);
   if (!route.ok()) return route.status();
   std::unique_ptr<RailSendPort>& port = send_ports_[port_key(*route)];
   if (port == nullptr) {
     Rail& own = rails_[static_cast<size_t>(route->rail)];
-    port = std::make_unique<RailSendPort>(context_, std::move(*route), background_, own.turn, fails_over_to(peer));
+    port = std::make_unique<RailSendPort>(context_, std::move(*route), background_, own.turn, fails_over_to(peer),
+                                          max_send_buffer(longest_message));
     own.senders.ports.push_back(port.get());
     if (fails_over_to(peer)) {
       failover_.add(port.get(), rails_to(peer));

@@ -59,8 +59,8 @@ class MultiRail {
   MultiRail(std::unique_ptr<NetBackend> backend, int rank, std::vector<RemotePeer> peers, MultiRailOptions options);
 
   // Made at first use. `rail` counts the pairs of NICs that lead to the peer. Where there are too few, rails share a
-  // pair, but never a port.
-  Result<SendPort*> send_port(int peer, int rail, int channel);
+  // pair, but never a port. `longest_message`, if it is known at first use, sizes the backend's buffer.
+  Result<SendPort*> send_port(int peer, int rail, int channel, size_t longest_message = 0);
   Result<RecvPort*> recv_port(int peer, int rail, int channel);
   // True until a port is asked for.
   bool empty() const { return send_ports_.empty() && recv_ports_.empty(); }

@@ -33,13 +33,14 @@ constexpr uint64_t kPauseNs = 5'000'000'000;
 }  // namespace
 
 RailSendPort::RailSendPort(const RailContext& context, Route route, BackgroundProgress& owner, EgressTurn& turn,
-                           bool failover)
+                           bool failover, size_t max_buffer)
     : context_(context),
       owner_(owner),
       turn_(turn),
       failover_(failover),
+      max_buffer_(max_buffer),
       window_(context.slots, context.slot_bytes, retains()),
-      sender_(context, std::move(route), context.paced() ? kMinSendBuffer : max_send_buffer(context.slot_bytes)) {
+      sender_(context, std::move(route), context.paced() ? kMinSendBuffer : max_buffer) {
   set_peer(sender_.route().peer);
   set_remote();
   connect_some();
@@ -233,7 +234,7 @@ void RailSendPort::fit_chunk(uint64_t now) {
 
 void RailSendPort::fit_buffer(double rate) {
   if (!sender_.open() || context_.paced()) return;
-  const auto most = static_cast<double>(max_send_buffer(slot_bytes()));
+  const auto most = static_cast<double>(max_buffer_);
   const auto wanted = static_cast<size_t>(std::clamp<double>(rate * kSendBufferSeconds, kMinSendBuffer, most));
   const size_t change = std::max(wanted, buffer_bytes_) - std::min(wanted, buffer_bytes_);
   if (change < buffer_bytes_ / 4) return;  // not worth a system call

@@ -19,14 +19,15 @@ namespace theseus {
 inline constexpr size_t kMinSendBuffer = 64 << 10;
 inline constexpr size_t kMaxSendBuffer = 512 << 10;
 // A message that fills the buffer could only be sent in pieces, each waiting for the acknowledgement of another.
-constexpr size_t max_send_buffer(size_t slot_bytes) {
-  return slot_bytes < kMaxSendBuffer ? kMaxSendBuffer : 2 * kMaxSendBuffer;
+constexpr size_t max_send_buffer(size_t longest_message) {
+  return longest_message < kMaxSendBuffer ? kMaxSendBuffer : 2 * kMaxSendBuffer;
 }
 
 class RailSendPort final : public SendPort {
  public:
   // Begins to connect. `owner`: what the port is part of. `failover`: other rails may resend its messages.
-  RailSendPort(const RailContext& context, Route route, BackgroundProgress& owner, EgressTurn& turn, bool failover);
+  RailSendPort(const RailContext& context, Route route, BackgroundProgress& owner, EgressTurn& turn, bool failover,
+               size_t max_buffer);
 
   size_t slot_bytes() const override { return context_.slot_bytes; }
   int slots() const override { return context_.slots; }
@@ -126,6 +127,7 @@ class RailSendPort final : public SendPort {
   BackgroundProgress& owner_;
   EgressTurn& turn_;
   const bool failover_;
+  const size_t max_buffer_;
   SendWindow window_;
   RailSender sender_;
   const SignatureTag* tag_ = nullptr;
