@@ -312,10 +312,11 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
   const std::shared_ptr<QueueTurn> turn = shares ? turn_for_child(*impl_, config) : nullptr;
   Communicator* const made = new_child(static_cast<int>(survivors.size()), own, config);
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
-  return made->start_join([&parent = *impl_, shares, turn, excluded, survivors, generation](Impl& child) -> Status {
-    if (shares) THESEUS_TRY(share_with_survivors(child, parent, turn.get(), excluded));
-    return join_shrink(child, parent, survivors, generation);
-  });
+  return made->start_join(
+      [&parent = *impl_, shares, turn, excluded, survivors, generation, abort](Impl& child) -> Status {
+        if (shares) THESEUS_TRY(share_with_survivors(child, parent, turn.get(), excluded));
+        return join_shrink(child, parent, survivors, generation, abort);
+      });
 }
 
 Result<UniqueId> Communicator::create_grow_id() {

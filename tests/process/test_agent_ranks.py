@@ -59,6 +59,25 @@ alone = communicator.shrink([1], abort=True)
 signal.pause()
 """
 
+_CARVING_RANK = """
+import pathlib, signal, sys, time
+import numpy as np
+import theseus_py
+folder, communicator = pathlib.Path(sys.argv[1]), theseus_py.Communicator.from_env()
+def agree(flag):
+    time.sleep(0.02)
+    flags = np.array([flag], np.float32)
+    communicator.all_reduce(flags)
+    return flags[0] > 0
+while not agree((folder / "shrink").exists()):
+    pass
+part = communicator.shrink([1]) if communicator.rank == 0 else None
+for _ in range(50):
+    agree(False)
+(folder / "done").touch()
+signal.pause()
+"""
+
 
 class Job:
     """Two ranks on two virtual hosts, which start their agents themselves."""
@@ -221,6 +240,20 @@ def test_a_shrink_dismisses_the_host_of_a_dead_rank(tmp_path: Path) -> None:
         job.ranks[1].kill()
         os.kill(next(each["pid"] for each in agents if each["host"].endswith("host1")), signal.SIGKILL)
         eventually(lambda: [(len(e["members"]), e["has_quorum"]) for e in job.agents()] == [(1, True)], "a quorum")
+    finally:
+        for rank in job.ranks:
+            rank.kill()
+            rank.wait()
+        kill_agents(job.name)
+
+
+def test_a_shrink_beside_a_living_parent_keeps_the_raft_group(tmp_path: Path) -> None:
+    job = Job(tmp_path, _CARVING_RANK)
+    try:
+        log = eventually(job.together, "both hosts have agents, and they have a log")[0]["log_id"]
+        (tmp_path / "shrink").touch()
+        eventually((tmp_path / "done").exists, "the parent goes on")
+        assert [(each["log_id"], len(each["members"])) for each in job.agents()] == [(log, 2)] * 2
     finally:
         for rank in job.ranks:
             rank.kill()
