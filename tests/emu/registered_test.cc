@@ -85,6 +85,27 @@ TEST(GpuRegistered, PeersReadInPlaceAndUnmapAfterwards) {
   });
 }
 
+// The tree order of eight ranks adds four of them into Scratch.
+TEST(GpuRegistered, UnevenChunksMayEndWithTheMapping) {
+  testing::in_processes(8, [](const UniqueId& id, int rank) {
+    constexpr size_t kMapped = 1 << 19, kSkipped = 4;
+    setenv("THESEUS_DETERMINISTIC", "tree", 1);
+    reload_settings();
+    Communicator& communicator = *testing::join_on_own_gpu(id, 8, rank);
+    {
+      GpuStream stream(rank);
+      auto* const data = static_cast<int32_t*>(*mem_alloc(kMapped * sizeof(int32_t)));
+      ASSERT_TRUE(communicator.register_buffer(data, kMapped * sizeof(int32_t)));
+      let_ranks_poll(communicator);
+      expect_sum(communicator, stream, data + kSkipped, kMapped - kSkipped, 0);
+      expect_sum(communicator, stream, data, kMapped - kSkipped, 1);
+      communicator.deregister_buffer(data);
+      EXPECT_OK(mem_free(data));
+    }
+    EXPECT_OK(Communicator::destroy(&communicator));
+  });
+}
+
 // Rank 0 runs straight code, which takes only aligned operands, while the buffer of rank 1 is not aligned.
 TEST(GpuRegistered, UnalignedBuffersMeetGeneratedKernels) {
   testing::in_processes(2, [](const UniqueId& id, int rank) {

@@ -398,9 +398,13 @@ class CudaEngine final : public StreamEngine {
     std::vector<std::shared_ptr<RegisteredBuffer>> buffers;
   };
 
-  const device::U64* views_of(const void* data, size_t bytes, Held& held) {
+  const device::U64* views_of(const void* data, size_t bytes, const device::Request& shape, Held& held) {
     // The reader may run straight code, which needs aligned operands.
     if (reinterpret_cast<uintptr_t>(data) % device::kVectorBytes != 0) return nullptr;
+    // A reader that stores into Scratch takes the longest chunk's length, so it may read one element past the end.
+    constexpr uintptr_t kSmallestPage = 4096;
+    const bool ends_page = (reinterpret_cast<uintptr_t>(data) + bytes) % kSmallestPage == 0;
+    if (shape.longer != 0 && ends_page) bytes += shape.element;
     std::shared_ptr<RegisteredBuffer> buffer = registered_.find(data, bytes);
     if (buffer == nullptr) return nullptr;
     return static_cast<const device::U64*>(held.buffers.emplace_back(std::move(buffer))->views.get());
@@ -415,8 +419,8 @@ class CudaEngine final : public StreamEngine {
     if (request.padded_count != 0) {
       THESEUS_TRY(staging_.enter(request, call.binding, static_cast<cuda::Stream>(request.stream)));
     } else if (call.resources.can_lend()) {
-      call.input_views = views_of(request.binding.input, request.input_bytes, held);
-      call.output_views = views_of(request.binding.output, request.output_bytes, held);
+      call.input_views = views_of(request.binding.input, request.input_bytes, call.resources.range->request, held);
+      call.output_views = views_of(request.binding.output, request.output_bytes, call.resources.range->request, held);
     }
     const size_t output_blocks = request.output_bytes / size_of(request.binding.type) / request.binding.count;
     call.output_elements = output_blocks * call.binding.count;
