@@ -17,7 +17,7 @@ from collections.abc import Iterator
 import torch
 import torch.distributed as dist
 from transformers import AutoModelForCausalLM, AutoTokenizer
-from transformers.distributed import DistributedConfig
+from transformers.distributed.configuration_utils import DistributedConfig
 
 
 def questions() -> Iterator[str]:
@@ -45,7 +45,8 @@ def main() -> None:
     model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32, distributed_config=split)
     for question in questions():
         chat = [{"role": "user", "content": question}]
-        prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt", return_dict=True)
+        text = str(tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False))
+        prompt = tokenizer(text, add_special_tokens=False, return_tensors="pt")
         begin = time.perf_counter()
         tokens = model.generate(**prompt, max_new_tokens=given.tokens, do_sample=False)[0, prompt.input_ids.shape[1] :]
         seconds = time.perf_counter() - begin

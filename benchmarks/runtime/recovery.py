@@ -40,7 +40,10 @@ def recoveries(job: Job, size: int, deaths: int) -> list[float]:
 
 
 def growth(job: Job, deaths: int) -> dict[str, float]:
-    """Returns how much more one rank that survives all deaths uses after the last than after the warm-up."""
+    """Returns how much more one rank that survives all deaths uses after the last than after the warm-up.
+
+    It is measured in a group of its own.
+    """
     drawn, usage = random.Random(1), []
     job.fill(4)
     job.command("repeat", RECORDED_CALLS)

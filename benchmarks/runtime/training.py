@@ -60,7 +60,7 @@ def main() -> int:
     results = []
     for hosts, where in ((1, "one host"), (2, "two hosts")):
         try:
-            by_wrapper = measure(hosts, 3 if given.quick else 15)
+            by_wrapper = measure(hosts, 3 if given.quick else 16)
         except subprocess.CalledProcessError as error:
             print(f"the job ended with status {error.returncode}; its output is above", file=sys.stderr)
             return 2

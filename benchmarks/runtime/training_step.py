@@ -58,7 +58,9 @@ def compare(wrapper: str, groups: dict[str, dist.ProcessGroup], rounds: int) -> 
     data = torch.Generator().manual_seed(dist.get_rank())
     for number in range(-WARM_UP_ROUNDS, rounds):
         batch = torch.randn(TOKENS, 1, WIDTH, generator=data)
-        steps = {name: trainings[name].step(batch) for name in sorted(trainings, reverse=number % 2 == 0)}
+        # Each backend follows each other one equally often, and never itself, whose data would still be cached.
+        first, *others = trainings
+        steps = {name: trainings[name].step(batch) for name in (first, *others[:: 1 if number % 2 else -1])}
         torch.testing.assert_close(steps["theseus"]["loss"], steps["gloo"]["loss"], rtol=1e-4, atol=0)
         for name, clocks in times.items():
             for clock, seconds in clocks.items():
