@@ -106,6 +106,8 @@ def judge(case: Case, report: dict[str, Any]) -> tuple[list[str], list[Result]]:
         mean(each["seconds"][FROM_ITERATION - 1 : TRIALS_END_BY]) / mean(each["seconds"][TRIALS_END_BY:])
         for each in runs
     )
+    name = f"{case}: iterations {FROM_ITERATION} to {TRIALS_END_BY}, trials included, over later ones"
+    results.append(Result(name, with_trials, 1.03, "x"))
     first_round = f"{runs[0]['first_candidates']} in {runs[0]['first_trials']}"
     row = [str(case), first_round, str(iterations), f"{with_trials:.2f}", *names]
     if case.model_errs:

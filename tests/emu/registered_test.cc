@@ -89,6 +89,7 @@ TEST(GpuRegistered, PeersReadInPlaceAndUnmapAfterwards) {
 TEST(GpuRegistered, UnevenChunksMayEndWithTheMapping) {
   testing::in_processes(8, [](const UniqueId& id, int rank) {
     constexpr size_t kMapped = 1 << 19, kSkipped = 4;
+    setenv("THESEUS_EMU_DEVICES", "8", 1);
     setenv("THESEUS_DETERMINISTIC", "tree", 1);
     reload_settings();
     Communicator& communicator = *testing::join_on_own_gpu(id, 8, rank);

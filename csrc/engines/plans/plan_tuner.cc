@@ -94,7 +94,8 @@ std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Cho
 bool PlanTuner::adopt_stored(Tracked& tracked, const Call& call, const Choice& choice, const SearchSpace& space) const {
   Study& study = tracked.study;
   const TunedChoice* const known = store_->find(call.request.collective, call.request.bytes);
-  if (known == nullptr || call.schedule >= 0 || !speeds_.empty() || store_outdated_) return false;
+  if (known == nullptr || call.schedule >= 0 || !speeds_.empty()) return false;
+  if (store_outdated_ && known->seconds != 0) return false;
   const Entrant& fallback = study.summary().entrants[0];
   const std::optional<double> predicted =
       known->variant == fallback.variant ? fallback.predicted : prediction_for(choice, known->variant.name);
@@ -280,6 +281,7 @@ void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
            (entry.second.is_ready() || entry.second.is_pending());
   });
   if (tracked.was_watched && !summary.settled) {
+    tracked.kept.reset();  // its stored time may be what was wrong
     THESEUS_INFO(kLogTuning, "%s of %lu bytes: the times have changed, and the tuner begins again",
                  name_of(summary.collective), static_cast<unsigned long>(summary.bytes));
   }

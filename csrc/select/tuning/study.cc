@@ -19,6 +19,10 @@ constexpr double kSecondsBeforeTrials = 2e-3;
 // Short requests are timed in blocks of about this length.
 constexpr double kBlockSeconds = 1e-3;
 constexpr size_t kLongestBlock = 256;
+// One request's time also depends on which rank was ahead, and on what buffers and rate limiters had saved up. Only the
+// first race is in a hurry, so rematches and later races have blocks of several requests unless these are long.
+constexpr double kLaterBlockSeconds = 0.04;
+constexpr double kRequestsInLaterBlock = 8;
 constexpr size_t kWatchedBlocks = 3;
 constexpr uint32_t kMostSkips = 64;
 
@@ -64,7 +68,7 @@ bool is_invited(const Variant& variant) {
   return variant.published || variant == real_nccl_variant() || is_balanced(variant);
 }
 
-size_t block_length(double seconds) {
+size_t shortest_block(double seconds) {
   return static_cast<size_t>(std::clamp(std::floor(kBlockSeconds / seconds), 1.0, double{kLongestBlock}));
 }
 
@@ -137,12 +141,19 @@ void Study::settle(size_t winner) {
   summary_.settled = true;
   spent_ = 0;
   explores_ = false;
+  has_settled_ = true;
   watch_.restart(winner);
 }
 
 double Study::champion_seconds() const {
   const double measured = summary_.entrants[champion_].measured;
   return measured > 0 ? measured : summary_.entrants[0].predicted;
+}
+
+size_t Study::block_length() const {
+  const size_t least = shortest_block(champion_seconds());
+  const double later = std::min(kLaterBlockSeconds / champion_seconds(), kRequestsInLaterBlock);
+  return has_settled_ ? std::max(least, static_cast<size_t>(later)) : least;
 }
 
 double Study::estimate_of(size_t entrant) const {
@@ -257,7 +268,7 @@ bool Study::begin_race_round() {
     order.push_back(champion_);
   }
   for (const size_t entrant : order) summary_.entrants[entrant].standing = Standing::Racing;
-  begin_round(Purpose::Race, order, block_length(champion_seconds()));
+  begin_round(Purpose::Race, order, block_length());
   spent_ += round_.cost() + kCostOfAgreement;
   return true;
 }
@@ -348,18 +359,19 @@ std::optional<size_t> Study::next_rival() const {
 // A rival's two blocks and warm-up lose their difference to the champion, and at least what a change of variant may.
 double Study::cost_of_rematch(double rival_seconds) const {
   const double own = champion_seconds();
-  return static_cast<double>((2 * block_length(own)) + 1) * std::max(rival_seconds - own, own / 2);
+  return static_cast<double>((2 * block_length()) + 1) * std::max(rival_seconds - own, own / 2);
 }
 
 void Study::elapse(double seconds) {
   if (!is_watched()) return;
   watch_.save(seconds);
-  const size_t length = block_length(champion_seconds());
+  size_t length = shortest_block(champion_seconds());
   if (!round_.empty() || !watch_.take_turn(seconds, kWatchedBlocks * length)) return;
   std::vector<size_t> order(kWatchedBlocks, champion_);
   const std::optional<size_t> rival = next_rival();
   if (rival.has_value() && watch_.can_afford(cost_of_rematch(summary_.entrants[*rival].measured))) {
     last_rival_ = *rival;
+    length = block_length();
     order.insert(order.end() - 1, 2, *rival);
   }
   warm_ = champion_;
@@ -373,7 +385,8 @@ void Study::conclude_watch(const Round& round, std::span<const float> agreed) {
   if (known == 0) known = seconds;
   if (seconds > 0 && watch_.has_changed(seconds, known)) {
     known = seconds;
-    has_seen_change_ = explores_ = true;
+    explores_ = true;
+    has_seen_change_ |= watch_.has_confirmed();
     return reopen_for_all();
   }
   if (round.size() == kWatchedBlocks) return;

@@ -82,6 +82,7 @@ class Study {
   enum class Purpose : uint8_t { Calibration, Race, Watch };
 
   double champion_seconds() const;
+  size_t block_length() const;
   double estimate_of(size_t entrant) const;
   std::vector<size_t> entrants_that_are(Standing standing) const;
   std::vector<size_t> contenders() const;
@@ -112,6 +113,7 @@ class Study {
 
   Watch watch_;
   size_t last_rival_ = 0;
+  bool has_settled_ = false;
   bool has_seen_change_ = false;
 
   Round round_;

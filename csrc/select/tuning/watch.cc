@@ -52,6 +52,7 @@ void Watch::charge(double seconds) {
 bool Watch::has_changed(double seconds, double known) {
   const double factor = std::max(seconds / known, known / seconds);
   const int sign = seconds > known ? 1 : -1;
+  has_confirmed_ |= factor < kSmallChange;
   if (factor < kSmallChange || sign * evidence_ < 0) evidence_ = 0;
   if (factor >= kSmallChange) evidence_ += sign * (factor >= kLargeChange ? kEvidenceOfLargeChange : 1);
   has_fired_ = std::abs(evidence_) >= patience_ * kEvidenceNeeded;

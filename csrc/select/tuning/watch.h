@@ -21,6 +21,8 @@ class Watch {
 
   // Takes the choice's time now and when it won. Returns whether the difference has lasted.
   bool has_changed(double seconds, double known);
+  // Whether the two have ever agreed. If not, the known time was wrong, as one from another job may be.
+  bool has_confirmed() const { return has_confirmed_; }
 
  private:
   double unwatched_seconds_ = 0;
@@ -28,6 +30,7 @@ class Watch {
   int evidence_ = 0;        // of the watches in a row that differed; negative: they were faster
   int patience_ = 1;        // a factor on the evidence that is needed
   bool has_fired_ = false;  // the current race began for a change
+  bool has_confirmed_ = false;
   size_t choice_ = 0;
 };
 

@@ -209,6 +209,31 @@ TEST(Study, RematchesMendAChoiceThatADisturbanceHasMade) {
   EXPECT_EQ(job.running(), "best");
 }
 
+// The first three requests after a change of variant are faster or slower than the rest.
+TEST(Study, RematchesOutlastWhatAVariantInheritsFromAnother) {
+  Job job({"best"});
+  const Times times = [last = std::string(), since = 0](const Variant& variant, size_t rank) mutable {
+    if (rank == 0) since = std::exchange(last, variant.name) == variant.name ? since + 1 : 0;
+    if (variant.name == "best") return since < 3 ? 0.0054 : 0.003;
+    return since < 3 ? 0.0045 : 0.005;
+  };
+  job.settle(times);
+  ASSERT_EQ(job.running(), "default");
+  for (int i = 0; i < 4000; ++i) job.request(times);
+  EXPECT_EQ(job.running(), "best");
+}
+
+TEST(Study, AWrongStoredTimeIsNoChangeOfTheMachine) {
+  for (const double stored : {0.01, 0.1}) {
+    Job job({"other"});
+    job.adopt({"default"}, stored);
+    job.requests_while_settled(by_label({{"default", 0.01}}), 200);
+    if (job.summary().settled) job.requests_while_settled(by_label({{"default", 0.05}}), 200);
+    EXPECT_FALSE(job.summary().settled);
+    EXPECT_EQ(job.has_seen_change(), stored == 0.01);
+  }
+}
+
 TEST(Study, ARoundWaitsForAnEntrantThatIsBeingPrepared) {
   Study study(Collective::AllReduce, 1 << 20, {{"default"}, kPredicted}, {});
   study.enter(published("late"), kPredicted);
