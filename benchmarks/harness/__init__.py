@@ -8,6 +8,7 @@ from benchmarks.harness.report import (
     format_time,
     missed,
     parser,
+    quartiles,
     table,
     write_json,
 )
@@ -25,6 +26,7 @@ __all__ = [
     "parse_size",
     "parser",
     "placement",
+    "quartiles",
     "table",
     "write_json",
 ]

@@ -7,7 +7,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from statistics import quantiles
+from statistics import median, quantiles
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
@@ -52,6 +52,14 @@ def write_json(path: Path | None, report: object) -> None:
         path.write_text(json.dumps(report, indent=1) + "\n")
 
 
+def quartiles(values: Sequence[float]) -> tuple[float, float] | None:
+    """The first and the third; None of fewer than two values."""
+    if len(values) < 2:
+        return None
+    low, _, high = quantiles(values, method="inclusive")
+    return low, high
+
+
 @dataclass(frozen=True)
 class Result:
     """One measured value and what was asked of it: at most `target`, or at least, if `at_least`. Both in `unit`.
@@ -71,8 +79,7 @@ class Result:
         cls, name: str, values: Sequence[float], target: float | None, unit: str, at_least: bool = False
     ) -> Result:
         """The median of the rounds' values."""
-        low, middle, high = quantiles(values, method="inclusive") if len(values) > 1 else [values[0]] * 3
-        return cls(name, middle, target, unit, at_least, (low, high))
+        return cls(name, median(values), target, unit, at_least, quartiles(values))
 
     @property
     def met(self) -> bool:

@@ -185,7 +185,9 @@ def results_of(measured: Measured, given: argparse.Namespace, chosen: list[Scena
                 if target is not None and slowdown is not None:
                     title = f"{where}{LABELS[collective]}, {scenario.name}, {name}"
                     ratio = slowdown / measured.floor(scenario, collective)
-                    results.append(Result(title, ratio, target, "x the floor"))
+                    results.append(
+                        Result(title, ratio, target, "x the floor", spread=measured.spread(name, scenario, collective))
+                    )
     return results
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 
-from benchmarks.harness.report import format_time, table
+from benchmarks.harness.report import format_time, quartiles, table
 from benchmarks.healing.nic_caps import HEALTHY, Scenario, floor
 from benchmarks.healing.nic_job import Run
 from theseus_py.testbed import Shape
@@ -43,6 +43,14 @@ class Measured:
         """Returns the median over that of the same variant on healthy NICs; None without one of them."""
         slow, healthy = (self.seconds(variant, each, collective) for each in (scenario, HEALTHY))
         return None if slow is None or healthy is None else slow / healthy
+
+    def spread(self, variant: str, scenario: Scenario, collective: str) -> tuple[float, float] | None:
+        """Returns the quartiles of the runs' slowdowns over the floor."""
+        healthy = self.seconds(variant, HEALTHY, collective)
+        if healthy is None:
+            return None
+        least = healthy * self.floor(scenario, collective)
+        return quartiles([run.seconds / least for run in self.runs[variant, scenario.name, collective]])
 
     def floor(self, scenario: Scenario, collective: str) -> float:
         """Returns the least slowdown that any schedule could have."""

@@ -110,7 +110,7 @@ def report(given: argparse.Namespace, rounds: Rounds, missing: dict[str, str]) -
     print(show_run(rounds, batches))
     compared, far = comparable(batches), enough(batches, "far")
     cells = judge(compared, PEER_NAMES)
-    results = list(results_of(cells, f"{given.ranks} ranks", TARGET_MEAN[given.ranks]))
+    results = list(results_of(compared, cells, f"{given.ranks} ranks", TARGET_MEAN[given.ranks]))
     print(show_medians(compared, COLUMNS, PEER_NAMES))
     if cells:
         print("\n" + show_verdict(cells, f"{given.ranks} ranks"))

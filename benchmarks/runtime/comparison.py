@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from benchmarks.harness import Result, format_size, format_time, parse_size, table
+from benchmarks.harness import Result, format_size, format_time, parse_size, quartiles, table
 from benchmarks.harness.rounds import Rounds, by_cell
 from benchmarks.harness.server import COLLECTIVES, LoopError, LoopServer
 from benchmarks.harness.verdict import LEVEL, Batch, Cell, compare, geometric_mean, medians, standing
@@ -65,10 +65,25 @@ def judge(batches: Sequence[Batch], peers: Sequence[str]) -> list[Cell]:
     return [cell for inside in by_cell(batches).values() if (cell := compare(inside, ours.NAME, peers))]
 
 
-def results_of(cells: Sequence[Cell], title: str, least_mean: float) -> Iterator[Result]:
+def means_by_round(batches: Sequence[Batch], cells: Sequence[Cell]) -> list[float]:
+    """The geometric mean of the cells' ratios in each of the rounds that judge."""
+    seconds = {(each.library, each.collective, each.size, each.round): each.seconds for each in batches}
+    means = []
+    for number in {batch.round for batch in batches if batch.round % 2 == 1}:
+        pairs = [
+            [seconds.get((name, cell.collective, cell.size, number)) for name in (cell.best_peer, ours.NAME)]
+            for cell in cells
+        ]
+        if ratios := [theirs / own for theirs, own in pairs if theirs and own]:
+            means.append(geometric_mean(ratios))
+    return means
+
+
+def results_of(batches: Sequence[Batch], cells: Sequence[Cell], title: str, least_mean: float) -> Iterator[Result]:
     """The geometric mean, and how far and how often ours is behind; nothing without cells."""
     if ratios := [cell.ratio for cell in cells]:
-        yield Result(f"{title}: best peer over ours, geometric mean", geometric_mean(ratios), least_mean, "x", True)
+        name, spread = f"{title}: best peer over ours, geometric mean", quartiles(means_by_round(batches, cells))
+        yield Result(name, geometric_mean(ratios), least_mean, "x", at_least=True, spread=spread)
         yield Result(f"{title}: best peer over ours, worst cell", min(ratios), LEVEL, "x", at_least=True)
         yield Result(f"{title}: cells behind", sum(ratio < LEVEL for ratio in ratios), 0, f"of {len(ratios)}")
 

@@ -155,10 +155,10 @@ def judge_bits(name: str, options: Options, outcome: Outcome) -> list[Result]:
 def judge_time(name: str, timed: Report) -> Result:
     """Takes the median of the rounds' ratios."""
     seconds, chosen = timed["seconds"], timed["chosen"]
-    ratio = median(fixed / free for fixed, free in zip(seconds["fixed"], seconds["free"], strict=True))
+    ratios = [fixed / free for fixed, free in zip(seconds["fixed"], seconds["free"], strict=True)]
     request = f"{timed['collective']} {format_size(timed['size'])}"
     compared = f"{chosen['fixed']} against {chosen['free']}, {format_time(median(seconds['free']))}"
-    return Result(f"{name}: {request} ({compared})", ratio, SLOWDOWN, "x")
+    return Result.of_rounds(f"{name}: {request} ({compared})", ratios, SLOWDOWN, "x")
 
 
 def arguments() -> argparse.Namespace:

@@ -132,7 +132,7 @@ def measure(given: argparse.Namespace, rails: int) -> Iterator[Result]:
         print(f"missing: {reason}")
     if verdicts := judge(batches, PEER_NAMES):
         print("\n" + show_verdict(verdicts, title))
-        yield from results_of(verdicts, title, TARGET_MEAN)
+        yield from results_of(batches, verdicts, title, TARGET_MEAN)
     copied = [batch for batch in batches if batch.size >= LARGE and batch.collective not in SUMS]
     if over_sockets := time_ratios(copied, ours.NAME, SOCKETS):
         name = f"{title}: ours over bare sockets from 1M, where nothing is added up, worst cell"
