@@ -135,14 +135,15 @@ Status share_with_survivors(Communicator::Impl& child, Communicator::Impl& paren
 }
 
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
-                   int generation, bool aborted) {
+                   int generation, bool is_stopped) {
   std::string label = "shrink " + std::to_string(generation);
   for (const int rank : survivors) label += " " + std::to_string(rank);
   const Generation before = generation_of(parent.team);
+  // A parent that still runs with all its ranks may go on beside its child, so its hosts stay in the job.
+  const bool replaces_parent = is_stopped || parent.control.departures()->count() > 0;
   THESEUS_TRY(join(child, child_id(parent.team, survivors, label), join_deadline(child.config),
                    {parent.control.departures(), survivors}));
-  // A parent that still has all its ranks may go on beside its child, so its hosts stay in the job.
-  if (aborted || parent.control.departures()->count() > 0) note_shrink(before, generation_of(child.team));
+  if (replaces_parent) note_shrink(before, generation_of(child.team));
   return {};
 }
 

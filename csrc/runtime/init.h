@@ -33,7 +33,7 @@ Status join_split(Communicator::Impl& child, Communicator::Impl& parent, QueueTu
 Status share_with_survivors(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,
                             const std::vector<int>& excluded);
 Status join_shrink(Communicator::Impl& child, const Communicator::Impl& parent, const std::vector<int>& survivors,
-                   int generation, bool aborted);
+                   int generation, bool is_stopped);
 // `passed`: the id that this rank's caller gave. `created`: the one that the parent made here.
 Status join_grow(Communicator::Impl& child, Communicator::Impl& parent, QueueTurn* turn,
                  const std::optional<UniqueId>& passed, const std::optional<UniqueId>& created);

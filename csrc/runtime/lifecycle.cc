@@ -307,15 +307,16 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
     if (!out.contains(rank)) survivors.push_back(rank);
   }
   const int generation = impl_->children.next_shrink(survivors);
+  const bool is_stopped = abort || impl_->control.revoked();
   // Like NCCL, it shares nothing with a parent that was aborted or revoked.
-  const bool shares = config_.shrink_share && !abort && !impl_->control.revoked();
+  const bool shares = config_.shrink_share && !is_stopped;
   const std::shared_ptr<QueueTurn> turn = shares ? turn_for_child(*impl_, config) : nullptr;
   Communicator* const made = new_child(static_cast<int>(survivors.size()), own, config);
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return made->start_join(
-      [&parent = *impl_, shares, turn, excluded, survivors, generation, abort](Impl& child) -> Status {
+      [&parent = *impl_, shares, turn, excluded, survivors, generation, is_stopped](Impl& child) -> Status {
         if (shares) THESEUS_TRY(share_with_survivors(child, parent, turn.get(), excluded));
-        return join_shrink(child, parent, survivors, generation, abort);
+        return join_shrink(child, parent, survivors, generation, is_stopped);
       });
 }
 
