@@ -82,6 +82,7 @@ std::vector<std::vector<int>> local_sums(FixedOrder order, const std::vector<int
   std::vector<size_t> ends;
   cut_tree(ranks, 0, ranks.size(), on_one_host, ends);
   std::vector<std::vector<int>> sums;
+  sums.reserve(ends.size());
   size_t first = 0;
   for (const size_t end : ends) sums.emplace_back(ranks.data() + std::exchange(first, end), ranks.data() + end);
   return sums;

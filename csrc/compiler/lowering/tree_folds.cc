@@ -92,6 +92,7 @@ class FoldSplitter {
 void split_folds(std::span<const TreeFold> folds, RankPlan& part) {
   if (folds.empty()) return;
   std::vector<std::vector<const TreeFold*>> fold_at;  // [tb][step]
+  fold_at.reserve(part.thread_blocks.size());
   for (const ThreadBlock& block : part.thread_blocks) fold_at.emplace_back(block.instructions.size());
   for (const TreeFold& fold : folds) fold_at[fold.tb][fold.step] = &fold;
   std::vector<std::vector<int32_t>> ends_at(fold_at.size());  // [tb][step]: the last instruction that it has become
