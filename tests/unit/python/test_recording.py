@@ -433,3 +433,14 @@ def test_waits_are_read_and_malformed_ones_refused():
     for bad in (payload[:-1], payload + b"\0", payload[:8] + b"\xff" * 4):
         with pytest.raises(BadFrame):
             read_waits(bad)
+
+
+def test_the_layers_of_a_checkpoint_are_no_steps():
+    checkpoint = [("send", "float32", 1000 + tensor % 12) for tensor in range(240)]
+    step = [("AllReduce", "float32", 5000 + bucket) for bucket in range(4)]
+    learner, guesses = StepLearner(), set()
+    for order, signature in enumerate(checkpoint + 30 * step, 1):
+        learner.take([(order, signature)])
+        guesses.add(learner.calls_per_step)
+    assert guesses == {None, 4}
+    assert learner.steps_until(240 + 120) == 30

@@ -18,6 +18,7 @@ __all__ = ["Signature", "StepLearner", "find_steps"]
 
 Signature = tuple[str, str, int]  # kind, type, count
 
+_TRANSFERS = ("send", "recv")
 _NOTICEABLE = 0.005  # of the elements
 _LESSON_CALLS = 2048
 _LESSON_READS = 600
@@ -88,7 +89,7 @@ class StepLearner:
         is_over = len(self._calls) >= min(enough, _LESSON_CALLS) or self._reads >= _LESSON_READS
         if is_over or (self._is_first and len(self._calls) > 1.2 * self._judged):
             self._judged = len(self._calls)
-            found, start_up = find_steps(self._calls)
+            found, start_up = find_steps(self._after_checkpoint(is_over))
             if found is not None or self._is_guessed:
                 self.calls_per_step, self._start_up, self._is_guessed = found, start_up, not is_over
         if not is_over:
@@ -98,3 +99,11 @@ class StepLearner:
         rest, self._rest = self._rest, min(2 * self._rest, _RESTS[1])
         self._pause = min(2 * self._pause, _PAUSES[0])
         return rest
+
+    def _after_checkpoint(self, is_over: bool) -> dict[int, Signature]:
+        """Leaves out the transfers that a process begins with: the layers of a checkpoint recur as steps do."""
+        collectives = [order for order, (kind, _, _) in self._calls.items() if kind not in _TRANSFERS]
+        if not self._is_first or (is_over and not collectives):
+            return self._calls
+        first = min(collectives, default=self._last + 1)
+        return {order: signature for order, signature in self._calls.items() if order >= first}
