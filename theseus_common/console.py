@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,16 +13,17 @@ from rich.text import Text
 
 __all__ = ["err", "out", "printable", "say", "styled", "table_of", "warn"]
 
+# Control characters but tab and line feed, which a terminal would obey, and the surrogates of undecodable file names.
+_UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 
-def printable(text: str, keep: str = "") -> str:
+
+def printable(text: str) -> str:
     """Spells out the characters that would break a line, move the cursor or reverse the direction of writing."""
-    if text.isprintable():
-        return text
-    return "".join(each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text)
+    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def _visible(text: str) -> str:
-    return printable(text, keep="\t\n")
+    return _UNPRINTABLE.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 class _TextConsole(Console):

@@ -22,6 +22,7 @@ from leveller.cli.simulate import _read as read_scenario
 from leveller.probe.topology import TopologyFile
 from resccl.fabric import load as load_fabric
 from resccl.formats import load
+from theseus_common.console import styled
 from theseus_common.files import MAX_DEPTH, parse_json, read_limited
 
 DATA = Path(__file__).parent / "resccl" / "data"
@@ -187,3 +188,8 @@ def test_names_stay_text_in_pictures(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="matplotlib is missing: pip install matplotlib")
     (tmp_path / "s.toml").write_text(SCENARIO.replace("ü", "$^$"))
     assert run(leveller.cli.main, "simulate", tmp_path / "s.toml", "--png", tmp_path / "s.png") == 0
+
+
+def test_the_console_keeps_the_spaces_and_joiners_of_other_scripts():
+    name = "a\u00a0b\u3000c\u200dd"
+    assert styled(name + "\x1b").plain == name + "\\x1b"
