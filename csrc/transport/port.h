@@ -137,6 +137,14 @@ class SendPort : public Port {
   virtual void list_blockers(std::vector<int>& ranks) { ranks.push_back(peer()); }
   // Moves bytes that wait (TCP); a no-op for shared memory. Ok, or why this connection is dead.
   virtual Status progress() = 0;
+
+  // What the running plan sends over this port's rail, as a part of what it sends over its busiest rail to the same
+  // peer. A rail that is slow, and loaded accordingly, needs no failover.
+  float load() const { return load_; }
+  void set_load(float load) { load_ = load; }
+
+ private:
+  float load_ = 1;
 };
 
 class RecvPort : public Port {

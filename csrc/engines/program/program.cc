@@ -1,11 +1,35 @@
 #include "engines/program/program.h"
 
 #include <algorithm>
+#include <map>
 #include <string>
 
 #include "engines/program/early_receives.h"
 
 namespace theseus {
+namespace {
+
+// Of the outgoing connections, in their order.
+std::vector<float> rail_loads(const RankPlan& part) {
+  std::map<std::pair<int, int>, int> messages;  // by peer and rail
+  std::map<int, int> most;                      // by peer
+  for (const ThreadBlock& block : part.thread_blocks) {
+    for (const Instruction& instruction : block.instructions) {
+      if (instruction.send < 0) continue;
+      const Connection& connection = part.connections[static_cast<size_t>(instruction.send)];
+      most[connection.peer] = std::max(most[connection.peer], ++messages[{connection.peer, connection.rail}]);
+    }
+  }
+  std::vector<float> loads;
+  for (const Connection& connection : part.connections) {
+    if (!connection.outgoing) continue;
+    const int own = messages[{connection.peer, connection.rail}];
+    loads.push_back(own == 0 ? 1 : static_cast<float>(own) / static_cast<float>(most[connection.peer]));
+  }
+  return loads;
+}
+
+}  // namespace
 
 size_t BlockCode::bytes() const {
   return sizeof *this + steps.capacity() * sizeof(Step) + folds.capacity() * sizeof(RecvPort*);
@@ -34,6 +58,7 @@ Result<std::unique_ptr<Program>> Program::bind(const Plan& plan, const RankPlan&
   program->copy_groups_ = order.copy_groups();
   THESEUS_TRY(program->resolve_ports(part, ports));
   if (std::ranges::any_of(program->recv_ports_, &Port::remote)) program->early_ = early_receives(plan, part);
+  if (std::ranges::any_of(program->send_ports_, &Port::remote)) program->send_loads_ = rail_loads(part);
   program->blocks_.reserve(part.thread_blocks.size());
   program->code_.reserve(part.thread_blocks.size());
   for (size_t tb = 0; tb < part.thread_blocks.size(); ++tb) {
@@ -159,7 +184,8 @@ std::shared_ptr<const BlockCode> Program::resolve(const ThreadBlock& block,
 
 size_t Program::bytes() const {
   size_t bytes = sizeof *this + blocks_.capacity() * sizeof(Block) + code_.capacity() * sizeof(code_[0]) +
-                 (send_ports_.capacity() + recv_ports_.capacity()) * sizeof(void*);
+                 (send_ports_.capacity() + recv_ports_.capacity()) * sizeof(void*) +
+                 send_loads_.capacity() * sizeof(float);
   for (const auto& code : code_) bytes += code->bytes();
   return bytes;
 }

@@ -84,6 +84,8 @@ class Program {
   // Whether any instruction combines values.
   bool reduces() const { return reduces_; }
   std::span<SendPort* const> send_ports() const { return send_ports_; }
+  // SendPort::load() of each of them; empty if all ranks are on this host.
+  std::span<const float> send_loads() const { return send_loads_; }
   std::span<RecvPort* const> recv_ports() const { return recv_ports_; }
   size_t bytes() const;  // with its thread blocks, without their BlockOrder
 
@@ -101,6 +103,7 @@ class Program {
   std::vector<Block> blocks_;
   std::vector<std::shared_ptr<const BlockCode>> code_;  // by block
   std::vector<SendPort*> send_ports_;
+  std::vector<float> send_loads_;
   std::vector<RecvPort*> recv_ports_;
   std::vector<SendPort*> send_by_connection_;  // these three only while it is built
   std::vector<RecvPort*> recv_by_connection_;

@@ -7,6 +7,8 @@ namespace {
 
 // From this size on, data that arrives in pieces bypasses the caches: no cache would hold it until it is read again.
 constexpr size_t kSmallestStreamedRequest = 32 << 20;
+// The kernel's copies between hosts push a rank's own block out of the caches sooner.
+constexpr size_t kSmallestStreamedOwnBlock = 4 << 20;
 
 }  // namespace
 
@@ -34,7 +36,8 @@ Shape shape_of(const Program& program, const ShapeKey& key) {
   const size_t bytes = key.count * shape.element;
   const bool piecewise = shape.micro_batches > 1 && bytes > kLargestPiecewiseFetch;
   shape.total = program.reduces() || one_way ? kNeverFetch : piecewise ? kFetchIfCrowded : bytes;
-  shape.streaming = bytes >= kSmallestStreamedRequest;
+  const bool between_hosts = program.only_copies() && program.posts();
+  shape.streaming = bytes >= (between_hosts ? kSmallestStreamedOwnBlock : kSmallestStreamedRequest);
   return shape;
 }
 

@@ -13,8 +13,8 @@ namespace {
 constexpr uint64_t kAssessNs = 2'000'000;
 constexpr uint64_t kAssessPerPortNs = 80'000;
 constexpr uint64_t kMaxAssessNs = 15'000'000;  // PathHealth takes twice as long a gap for a pause of the process
-// A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms), and for
-// longer than a round, in which the best path to the peer moves a few pieces.
+// A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms) plus the
+// wait in the NICs' queues. That is measured in rounds, in which the best path to the peer moves a few pieces.
 constexpr uint64_t kStandstillNs = 50'000'000;
 // A lone path may wait behind the queues of all connections that share its two NICs.
 constexpr uint64_t kLoneStandstillNs = 250'000'000;
@@ -23,6 +23,7 @@ constexpr double kRoundPieces = 4;
 constexpr double kStandstillRounds = 1.5;
 constexpr uint64_t kUnknownRoundNsPerPeer = 20'000'000;
 constexpr uint64_t kMaxRoundNs = 2'000'000'000;
+constexpr double kLeastLoad = 0.125;  // or a dead path with few messages would be found late
 // A path offloads a slow one only with a rate this recent: a plan may have left an idle rail out for a reason.
 constexpr uint64_t kMaxRateAgeNs = 1'000'000'000;
 // A trial message may share its NIC, so it passes at this fraction of the usual rate. The backoff between trials
@@ -149,29 +150,33 @@ uint64_t RailFailover::round_ns(const Peer& peer) const {
 }
 
 uint64_t RailFailover::standstill_limit_ns(const Peer& peer, const Path& path) {
-  const uint64_t least = path.lone ? kLoneStandstillNs : kStandstillNs;
-  return std::max(least, static_cast<uint64_t>(kStandstillRounds * static_cast<double>(peer.round_ns)));
+  const double queued_ns = kStandstillRounds * static_cast<double>(peer.round_ns) / path.load;
+  const uint64_t limit = kStandstillNs + static_cast<uint64_t>(queued_ns);
+  return path.lone ? std::max(limit, kLoneStandstillNs) : limit;
 }
 
-double RailFailover::best_other_rate(const Peer& peer, const Path& path) {
+// A rail that a plan has left out keeps the rate that it had under another load, so rails in use count first.
+double RailFailover::best_other_rate(const Peer& peer, const Path& path, uint64_t now) {
   double best = 0;
+  double best_in_use = 0;
   for (const Path& other : peer.paths) {
-    if (&other != &path && !other.backup && !path.backup) {
-      best = std::max(best, std::min(other.health.rate(), other.health.steady_rate()));
-    }
+    if (&other == &path || other.backup || path.backup) continue;
+    const double rate = std::min(other.health.rate(), other.health.steady_rate());
+    best = std::max(best, rate);
+    if (now <= other.health.heard_at_ns() + kMaxRateAgeNs) best_in_use = std::max(best_in_use, rate);
   }
-  return best;
+  return best_in_use > 0 ? best_in_use : best;
 }
 
 // On a lightly used path a token bucket lets bursts through that no trial can match, so the worst rate counts.
-double RailFailover::worst_good_rate(const Peer& peer, const Path& path) {
+double RailFailover::worst_good_rate(const Peer& peer, const Path& path, uint64_t now) {
   double worst = 0;
   for (const Path& other : peer.paths) {
     const double rate = other.health.rate();
     if (&other == &path || rate <= 0 || other.health.state() != State::Good) continue;
     worst = worst > 0 ? std::min(worst, rate) : rate;
   }
-  return worst > 0 ? worst : best_other_rate(peer, path);
+  return worst > 0 ? worst : best_other_rate(peer, path, now);
 }
 
 bool RailFailover::has_other(const Peer& peer, const Path& path) {
@@ -200,10 +205,15 @@ bool RailFailover::heard_elsewhere(const Route& route, uint64_t now) const {
 
 void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
   PathSample sample;
+  double load = 0;
   for (RailSendPort* port : path.ports) {
-    if (port->unsettled()) port->sample(now);
+    if (port->unsettled()) {
+      port->sample(now);
+      load = std::max<double>({load, port->load(), kLeastLoad});
+    }
     port->add_to(sample);
   }
+  if (load > 0) path.load = load;
   if (path.spare != nullptr) path.spare->add_to(sample);
   path.health.measure(now, sample, window_ns);
 }
@@ -211,19 +221,19 @@ void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
 void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
   if (path.ports.empty() && path.spare == nullptr) return;
   if (path.health.rate() > 0 && path.health.state() != State::Bad) {
-    for (RailSendPort* port : path.ports) port->fit_buffer(path.health.rate());
+    for (RailSendPort* port : path.ports) port->fit_buffer(path.health.rate(), path.health.steady_rate());
   }
   if (!has_other(peer, path)) {
     if (path.health.state() != State::Good) restore(path);
     return;
   }
-  const double best = best_other_rate(peer, path);
+  const double best = path.load * best_other_rate(peer, path, now);
   const uint64_t limit = standstill_limit_ns(peer, path);
   const bool stands_still = path.health.standstill_ns(now) > limit;
   if (path.health.state() == State::Bad) {
     // While all paths were avoided, this one may have been given messages of the others.
     if (stands_still && path.spare != nullptr) path.spare->give_back();
-    return try_to_restore(path, worst_good_rate(peer, path), path.lone ? limit : 0, now);
+    return try_to_restore(path, path.load * worst_good_rate(peer, path, now), path.lone ? limit : 0, now);
   }
   if (std::ranges::any_of(path.ports, &RailSendPort::lost)) return avoid(path, now, "lost a connection");
   if (stands_still) {

@@ -6,6 +6,7 @@
 // - A path that stands still for more than a few round trips while another moves, or that is far slower, is avoided:
 //   its ports send nothing new, and all that has not arrived goes out again over the other paths' spare connections.
 // - A path that is somewhat slower has its waiting messages taken by idle paths.
+// - A path that the plan loads less than the others may be slower by as much.
 // - A backup rail is another rank's NIC or a slower network, whose rate says nothing about this path. It serves
 //   only when a path stands still for much longer than congestion explains.
 // - An avoided path is restored when it has drained and a trial message passes it fast enough, or after seconds in
@@ -85,6 +86,7 @@ class RailFailover {
     Probe probe;
     Trial trial;
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
+    double load = 1;            // SendPort::load() of its ports, when they last had something to send
     int rail = 0;
     int spare_channel = kSpareChannel;
     bool backup = false;
@@ -120,8 +122,8 @@ class RailFailover {
   bool busy(const Peer& peer) const;
   uint64_t round_ns(const Peer& peer) const;
   static uint64_t standstill_limit_ns(const Peer& peer, const Path& path);
-  static double best_other_rate(const Peer& peer, const Path& path);
-  static double worst_good_rate(const Peer& peer, const Path& path);
+  static double best_other_rate(const Peer& peer, const Path& path, uint64_t now);
+  static double worst_good_rate(const Peer& peer, const Path& path, uint64_t now);
   static bool heard_elsewhere(const Peer& peer, const Path& path, uint64_t now);
   static bool has_other(const Peer& peer, const Path& path);
 

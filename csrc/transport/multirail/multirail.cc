@@ -369,7 +369,8 @@ void MultiRail::wait(long nanoseconds) {
   bool awaits_connection = false;
   for (const Rail& rail : rails_) {
     for (const RailSendPort* port : rail.senders.ports) port->add_waits(waits_);
-    for (const RailRecvPort* port : rail.receivers.ports) {
+    for (RailRecvPort* port : rail.receivers.ports) {
+      port->acknowledge();
       port->add_waits(waits_);
       awaits_connection |= !port->connected() || context_.reconnects;
     }

@@ -31,6 +31,10 @@ class RailRecvPort final : public RecvPort {
   bool connected() const { return connection_ != nullptr; }
   bool open() const { return connected() && (connection_->end() == nullptr || successor_ != nullptr); }
   void add_waits(WaitSet& waits) const;
+  // As RecvConnection::acknowledge().
+  void acknowledge() {
+    if (connected()) connection_->acknowledge();
+  }
   // Whether its user has taken a message just now, and so is about to read the connection itself.
   bool in_use(uint64_t now);
   // The posted buffers are the caller's again.

@@ -8,6 +8,10 @@ namespace theseus {
 namespace {
 
 constexpr double kSendBufferSeconds = 0.004;
+// Where each NIC must be busy all the time, as under a healed plan, a connection needs two whole messages in flight
+// (the kernel doubles the size). Slow connections get less, so that together they do not overrun a NIC's queue.
+constexpr double kBusySendBuffer = 128 << 10;
+constexpr double kBusySendBufferSeconds = 0.024;
 
 constexpr uint64_t kSampleNs = 5'000'000;
 constexpr uint64_t kDrainSampleNs = 1'000'000;  // the sooner the end of a backlog is seen, the less idle time counts
@@ -162,7 +166,7 @@ void RailSendPort::connect_some() {
   if (sender_.open()) lost_ = {};
   if (sender_.open() && context_.offers_always) sender_.connection().expect_offers();
   // Full buffers on a slow NIC delay acknowledgements for so long that failover would take its paths for dead.
-  if (failover_) fit_buffer(0);
+  if (failover_) fit_buffer(0, 0);
 }
 
 void RailSendPort::send_some() {
@@ -232,10 +236,11 @@ void RailSendPort::fit_chunk(uint64_t now) {
   sender_.connection().limit_unsent(chunk);
 }
 
-void RailSendPort::fit_buffer(double rate) {
+void RailSendPort::fit_buffer(double rate, double steady_rate) {
   if (!sender_.open() || context_.paced()) return;
   const auto most = static_cast<double>(max_buffer_);
-  const auto wanted = static_cast<size_t>(std::clamp<double>(rate * kSendBufferSeconds, kMinSendBuffer, most));
+  const double least = std::clamp<double>(steady_rate * kBusySendBufferSeconds, kMinSendBuffer, kBusySendBuffer);
+  const auto wanted = static_cast<size_t>(std::clamp(rate * kSendBufferSeconds, least, most));
   const size_t change = std::max(wanted, buffer_bytes_) - std::min(wanted, buffer_bytes_);
   if (change < buffer_bytes_ / 4) return;  // not worth a system call
   buffer_bytes_ = wanted;

@@ -97,7 +97,7 @@ class RailSendPort final : public SendPort {
   bool in_flight() const;
   void add_to(PathSample& sample) const;
   // Limits the backend to a few milliseconds at `rate` (bytes per second), so that little is stuck in a slow rail.
-  void fit_buffer(double rate);
+  void fit_buffer(double rate, double steady_rate);
   void pause(bool paused, int allowance = 0) { window_.pause(paused, allowance); }
   std::optional<uint64_t> next_to_resend(SendWindow::Resend which) const {
     return window_.next_to_resend(lost() ? SendWindow::Resend::All : which);

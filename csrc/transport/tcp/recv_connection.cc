@@ -14,7 +14,8 @@ constexpr size_t kStagingBytes = 8 << 10;
 
 }  // namespace
 
-TcpRecvConnection::TcpRecvConnection(Socket socket) : socket_(std::move(socket)), staging_(kStagingBytes) {
+TcpRecvConnection::TcpRecvConnection(Socket socket)
+    : socket_(std::move(socket)), acknowledgements_(socket_.fd()), staging_(kStagingBytes) {
   traffic_class_.join(socket_.fd());
 }
 
@@ -22,8 +23,14 @@ Moved TcpRecvConnection::receive(MessageSink& sink, size_t limit) {
   if (receipt_unsent_ > 0) [[unlikely]]
     write_receipt();
   if (staged_from_ != staged_to_) parse_staged(sink);
-  if (limit == 0 || end_.has_value() || !may_continue(sink)) return {};
+  sink_full_ = !may_continue(sink);
+  if (limit == 0 || end_.has_value() || sink_full_) return {};
   return read(sink, limit);
+}
+
+// Without the acknowledgement of unread data, the sender could not tell this receiver from a path that stands still.
+void TcpRecvConnection::acknowledge() {
+  if (sink_full_ || acknowledgements_.held()) acknowledgements_.send();
 }
 
 Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
@@ -37,7 +44,11 @@ Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
   if (direct < limit) parts[count++] = {staging_.data() + staged_to_, ahead};
   const ssize_t got =
       count == 1 ? recv(socket_.fd(), parts[0].iov_base, parts[0].iov_len, 0) : readv(socket_.fd(), parts, count);
-  if (got < 0 && (errno == EINTR || errno == EAGAIN)) return {0, errno == EINTR};
+  if (got < 0 && errno == EINTR) return {0, true};
+  if (got < 0 && errno == EAGAIN) {
+    acknowledgements_.on_empty_read();
+    return {};
+  }
   if (got <= 0) {
     set_end(got == 0 ? 0 : errno);
     return {};
@@ -47,6 +58,7 @@ Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
   staged_to_ += bytes - in_place;
   if (in_place > 0) advance_payload(sink, in_place);
   parse_staged(sink);
+  acknowledgements_.on_read(long_message_);
   return {bytes, bytes == direct + ahead};
 }
 

@@ -9,6 +9,7 @@
 
 #include "bootstrap/socket.h"
 #include "transport/backend.h"
+#include "transport/tcp/acknowledgements.h"
 #include "transport/tcp/traffic_class.h"
 
 namespace theseus {
@@ -22,6 +23,7 @@ class TcpRecvConnection final : public RecvConnection {
   void discard_message() override { destination_ = nullptr; }
   const Status* end() const override { return end_.has_value() ? &*end_ : nullptr; }
   bool send_receipt(const Receipt& receipt) override;
+  void acknowledge() override;
   void wait_for_data(WaitSet& waits) const override { waits.readable(socket_.fd()); }
   void set_mark(Mark mark) override { traffic_class_.set(mark.dscp()); }
 
@@ -35,6 +37,8 @@ class TcpRecvConnection final : public RecvConnection {
 
   Socket socket_;
   TrafficClass traffic_class_;
+  Acknowledgements acknowledgements_;
+  bool sink_full_ = false;  // at the last receive()
   std::optional<Status> end_;
   uint8_t* destination_ = nullptr;  // of the next byte of the current payload; null: it is discarded
   size_t missing_ = 0;              // bytes of the current payload

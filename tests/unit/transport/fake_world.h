@@ -71,6 +71,7 @@ class CheckedStream {
       ++received;
     }
   }
+  void set_load(float load) { send_.set_load(load); }
   bool done() const { return received == total; }
 
   uint64_t total = 0;  // to send

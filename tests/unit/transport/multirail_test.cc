@@ -166,6 +166,51 @@ TEST(MultiRail, AvoidsASlowRailAndRestoresItAfterATrial) {
   EXPECT_EQ(resent(1), before);
 }
 
+// As under a healed plan.
+TEST(MultiRail, KeepsASlowRailThatIsLoadedAccordinglyUntilItDies) {
+  FakeWorld world(3);
+  world.open_all();
+  for (const size_t stream : {2, 3}) world.streams[stream].set_load(0.25);
+  world.network.set_rate(1, kRate / 6);
+  const uint64_t before = resent(1);
+  load_until(world, [end = FakeNetwork::now() + 2000 * kMillisecondNs] { return FakeNetwork::now() >= end; });
+  EXPECT_EQ(resent(1), before);
+  world.network.set_rate(1, 0);
+  load_until(world, [] { return avoided(1); });
+  world.finish();
+}
+
+// A delayed acknowledgement of 40 ms may also wait behind the queues of slow NICs.
+TEST(MultiRail, AShortPauseOnSlowRailsIsNoStandstill) {
+  FakeWorld world(2);
+  world.open_all();
+  const auto load_for = [&world](uint64_t milliseconds) {
+    load_until(world, [end = FakeNetwork::now() + milliseconds * kMillisecondNs] { return FakeNetwork::now() >= end; });
+  };
+  for (const int rail : {0, 1}) world.network.set_rate(rail, kRate / 4);
+  load_for(500);
+  world.network.set_rate(1, 0);
+  load_for(90);
+  EXPECT_FALSE(avoided(1));
+  load_for(90);
+  EXPECT_TRUE(avoided(1));
+  world.finish();
+}
+
+TEST(MultiRail, DoesNotCompareWithARailThatIsNoLongerUsed) {
+  FakeWorld world(3);
+  world.stream(0, 2).total = 200;
+  world.finish();
+  world.run_for(1500);
+  for (const int rail : {0, 1}) {
+    world.network.set_rate(rail, kRate / 8);
+    world.stream(0, rail).total = 400;
+  }
+  const uint64_t before = resent(0) + resent(1);
+  world.run_for(1000);
+  EXPECT_EQ(resent(0) + resent(1), before);
+}
+
 TEST(MultiRail, RestoresAnAvoidedRailThatWasNotNeededForSeconds) {
   FakeWorld world(3);
   world.open_all();

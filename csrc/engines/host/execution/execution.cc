@@ -24,12 +24,6 @@ bool is_inside_host(const Step& step) {
   return (step.send == nullptr || !step.send->remote()) && (step.recv == nullptr || !step.recv->remote());
 }
 
-// A sum in the tree order takes several steps. What one has added would leave the cache if other blocks ran in between.
-bool continues_sum(const Step& step, const Step* next) {
-  return next != nullptr && (next->opcode == Opcode::Fold || next->opcode == Opcode::Reduce) &&
-         (next->src.buffer == Buffer::None || next->src == step.dst);
-}
-
 }  // namespace
 
 void Execution::start(const Program& program, const Shape& shape, const Binding& binding) {
@@ -70,6 +64,8 @@ void Execution::begin(const Binding& binding) {
   }
   for (auto& group : copies_) group = {};
   for (SendPort* port : program_->send_ports()) port->set_tag(binding_.tag);
+  const std::span<const float> loads = program_->send_loads();
+  for (size_t i = 0; i < loads.size(); ++i) program_->send_ports()[i]->set_load(loads[i]);
   posting_ = program_->posts() && shape_->longest_message >= kSmallestBorrowed;
   if (!posting_) [[likely]]
     return;
@@ -147,8 +143,7 @@ bool Execution::run_block(size_t index) {
     ++state.issued;
     progressed = true;
     if (posting_ && block.posts) post_buffers(index);
-    if (shape_->micro_batches > 1 && is_inside_host(*step) && !continues_sum(*step, next_step(block, state)))
-      return true;
+    if (shape_->micro_batches > 1 && is_inside_host(*step)) return true;
   }
   if (finished(state) < state.issued) return progressed;
   state.over = true;
