@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 FIRST_RELEASE, SECOND_RELEASE = "66eb53f", "b0018f6"
 ADAPTER = ROOT / "csrc" / "bindings" / "c10d" / "module.cc"
 # Folders whose files do not compile as one unit.
-NOT_UNITY = re.compile(r"csrc/(base|bindings|kernels|leveller_shim)/|tests/gpu_machine/[^/]*$")
+NOT_UNITY = re.compile(r"csrc/(bindings|kernels)/|csrc/leveller_shim/shim/hooks|tests/gpu_machine/[^/]*$")
 # The static analyzer's budget for one function. With the default, 225,000, it takes nine tenths of the whole time.
 MAX_NODES = 30_000
 

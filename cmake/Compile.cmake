@@ -39,6 +39,11 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_L
   add_compile_options(-Wno-maybe-uninitialized -Wno-uninitialized -Wno-restrict)
 endif()
 
+# By default GCC first collects its garbage at 128 MB, and then again and again. Most units end below this limit.
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND THESEUS_UNITY)
+  add_compile_options(--param=ggc-min-heapsize=786432)
+endif()
+
 if(THESEUS_WERROR)
   add_compile_options(-Werror)
 endif()
@@ -58,6 +63,24 @@ find_program(THESEUS_CCACHE ccache)
 if(THESEUS_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
   set(CMAKE_CXX_COMPILER_LAUNCHER "${THESEUS_CCACHE}")
 endif()
+
+# Precompiled headers save each unit two or three seconds. ccache would not cache such units, and a build without unity
+# is the one that finds a missing #include.
+set(THESEUS_STANDARD_HEADERS algorithm array atomic chrono cmath condition_variable cstring deque functional map memory
+  mutex numeric optional set span string thread unordered_map vector)
+list(TRANSFORM THESEUS_STANDARD_HEADERS REPLACE ".+" "<\\0>")
+if(CMAKE_CXX_COMPILER_LAUNCHER OR NOT THESEUS_UNITY OR NOT CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  set(CMAKE_DISABLE_PRECOMPILE_HEADERS ON)
+endif()
+# The source of a target that exists only for its precompiled headers.
+set(THESEUS_EMPTY_SOURCE "${CMAKE_BINARY_DIR}/empty.cc")
+file(CONFIGURE OUTPUT "${THESEUS_EMPTY_SOURCE}" CONTENT "")
+
+function(theseus_reuse_headers target from)
+  if(NOT CMAKE_DISABLE_PRECOMPILE_HEADERS)
+    target_precompile_headers(${target} REUSE_FROM ${from})
+  endif()
+endfunction()
 
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)

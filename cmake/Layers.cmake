@@ -9,6 +9,10 @@ set(THESEUS_LAYERS
 set(THESEUS_SIDE_LAYERS flowsim leveller_shim)
 find_path(THESEUS_VERBS_INCLUDE infiniband/verbs.h)
 
+add_library(standard_headers OBJECT "${THESEUS_EMPTY_SOURCE}")
+target_link_libraries(standard_headers PRIVATE Threads::Threads)
+target_precompile_headers(standard_headers PRIVATE ${THESEUS_STANDARD_HEADERS})
+
 # A folder with no source yet, or none at all, is an INTERFACE library: its first .cc file is found at the next build.
 function(theseus_layer layer)
   file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/csrc/${layer}/*.cc")
@@ -20,7 +24,10 @@ function(theseus_layer layer)
       # Its files have instruction sets of their own, and loops to vectorise.
       set_target_properties(theseus_kernels PROPERTIES UNITY_BUILD OFF)
       theseus_optimise(theseus_kernels -O3)
-    elseif(layer MATCHES "^(drivers|bootstrap|hot_swap|leveller_shim)$")
+    else()
+      theseus_reuse_headers(theseus_${layer} standard_headers)
+    endif()
+    if(layer MATCHES "^(drivers|bootstrap|hot_swap|leveller_shim)$")
       # These mostly set things up, or call the system.
       theseus_optimise(theseus_${layer} -O1)
     endif()

@@ -32,6 +32,11 @@ file(CONFIGURE OUTPUT "${CMAKE_BINARY_DIR}/tests/sources.cc" CONTENT
 add_library(theseus_tests_folder STATIC "${CMAKE_BINARY_DIR}/tests/sources.cc")
 target_include_directories(theseus_tests_folder PRIVATE "${PROJECT_SOURCE_DIR}/tests")
 
+# A program, since headers that are precompiled for a library do not suit one.
+add_executable(gtest_headers EXCLUDE_FROM_ALL "${THESEUS_EMPTY_SOURCE}")
+target_link_libraries(gtest_headers PRIVATE GTest::gtest GTest::gtest_main Threads::Threads)
+target_precompile_headers(gtest_headers PRIVATE <gtest/gtest.h> <filesystem> <random> ${THESEUS_STANDARD_HEADERS})
+
 # theseus_test_program(NAME SOURCES...): build/tests/test_NAME, which is the test NAME to ctest.
 function(theseus_test_program name)
   add_executable(test_${name} ${ARGN})
@@ -43,6 +48,7 @@ function(theseus_test_program name)
   else()
     target_compile_options(test_${name} PRIVATE $<$<CONFIG:Release>:-Og>)
   endif()
+  theseus_reuse_headers(test_${name} gtest_headers)
   add_dependencies(theseus_tests test_${name})
   add_test(NAME ${name} COMMAND test_${name})
   set_tests_properties(${name} PROPERTIES TIMEOUT 1200
