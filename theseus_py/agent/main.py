@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import signal
 import socket
 from dataclasses import dataclass
@@ -57,6 +58,8 @@ def run(options: Options, make_monitor: MakeMonitor | None = None) -> int:
 
     `make_monitor` overrides THESEUS_HEALING.
     """
+    # NumPy would start a spinning thread on each of the job's cores.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Bind first: if several processes start an agent at once, all but one exit here.
     listener = bind(socket_name(options.job, options.host))
     if listener is None:

@@ -41,8 +41,9 @@ def attach(
     options = {"topology": topology, "folder": folder, "collective": collective, "time-limit": time_limit}
     arguments = [f"--{name}={_text(value)}" for name, value in options.items() if value is not None]
     arguments += [f"--job={job}", f"--wait={_START_SECONDS}"]
-    # A process, because synthesis would hold the job's interpreter lock.
-    return subprocess.Popen(python_command("theseus_py.cli", "anytime", *arguments), stdin=subprocess.DEVNULL)
+    # A process, because synthesis would hold the job's interpreter lock. It leaves the other cores to the job.
+    command = python_command("theseus_py.cli", "anytime", *arguments)
+    return subprocess.Popen(command, stdin=subprocess.DEVNULL, env={**os.environ, "OPENBLAS_NUM_THREADS": "1"})
 
 
 def _text(value: object) -> str:
