@@ -19,7 +19,7 @@ PIECES = ("", "+32K", "+8K")
 FINALISTS = 5
 MOST_ITERATIONS = 200_000
 FROM_ITERATION, ITERATIONS = 20, 120
-LONGEST_CHANGE_SECONDS = 20
+MOST_CALLS_AFTER_CHANGE = 4000
 
 
 class Case:
@@ -97,15 +97,15 @@ def tune_across_change(case: Case, rate_before: float) -> dict[str, Any]:
         found = tune(case, communicator)
         call, before = case.call_on(communicator), communicator.explain(case.collective, case.count)
         _core.set_nic_rate(host, 0, rate)
-        began, seconds = time.perf_counter(), np.zeros(1)
-        while seconds[0] < LONGEST_CHANGE_SECONDS:
+        began = time.perf_counter()
+        # No other call comes in between: a paced rail would charge that one for the bytes of the timed call.
+        for _ in range(MOST_CALLS_AFTER_CHANGE):
             call()
             now = communicator.explain(case.collective, case.count)
-            seconds[0] = time.perf_counter() - began
             if now.settled and now.trials > before.trials:
                 break
-            case.world.all_reduce(seconds, op="max")  # so that all ranks give up together
-    return found | {"before": before.chosen, "chosen": now.chosen, "in_use": [], "followed": float(seconds[0])}
+        seconds = time.perf_counter() - began
+    return found | {"before": before.chosen, "chosen": now.chosen, "in_use": [], "followed": seconds}
 
 
 def time_everything(case: Case, shape: str, seconds: float) -> dict[str, float]:
