@@ -25,11 +25,6 @@ if(NOT pybind11_FOUND)
   return()
 endif()
 
-add_library(binding_headers OBJECT "${THESEUS_EMPTY_SOURCE}")
-target_link_libraries(binding_headers PRIVATE pybind11::module Threads::Threads)
-set_target_properties(binding_headers PROPERTIES CXX_VISIBILITY_PRESET hidden)
-target_precompile_headers(binding_headers PRIVATE <pybind11/pybind11.h> <pybind11/stl.h> ${THESEUS_STANDARD_HEADERS})
-
 # theseus_extension(PACKAGE FOLDER [SUBFOLDERS ...] LIBRARIES ... [RPATH path]): PACKAGE/_core, target PACKAGE_core, from
 # the files of csrc/FOLDER and of the named subfolders. A folder without sources makes no target.
 function(theseus_extension package folder)
@@ -43,17 +38,22 @@ function(theseus_extension package folder)
   pybind11_add_module(${target} MODULE NO_EXTRAS ${sources})
   target_link_libraries(${target} PRIVATE ${extension_LIBRARIES})
   theseus_optimise(${target} -O1)
-  theseus_reuse_headers(${target} binding_headers)
+  if(package STREQUAL "flowsim")
+    target_precompile_headers(${target} PRIVATE <pybind11/pybind11.h> <pybind11/stl.h> ${THESEUS_STANDARD_HEADERS})
+  else()
+    theseus_reuse_headers(${target} flowsim_core)
+  endif()
   # A static layer inside an extension is that extension's own: its names must not meet libtheseus.so.0's in one process.
   target_link_options(${target} PRIVATE "LINKER:--exclude-libs,ALL")
   set_target_properties(${target} PROPERTIES
     OUTPUT_NAME _core
+    DEFINE_SYMBOL ""  # a macro of its own would keep an extension from sharing precompiled headers
     LIBRARY_OUTPUT_DIRECTORY "${CMAKE_BINARY_DIR}/python/${package}"
     INSTALL_RPATH "${extension_RPATH}")
   install(TARGETS ${target} LIBRARY DESTINATION ${package} COMPONENT wheel)
 endfunction()
 
+theseus_extension(flowsim bindings/flowsim LIBRARIES theseus_flowsim theseus_base)
 theseus_extension(theseus_py bindings SUBFOLDERS arrays gpu LIBRARIES theseus RPATH "$ORIGIN/lib")
 theseus_extension(resccl bindings/resccl LIBRARIES theseus RPATH "$ORIGIN/../theseus_py/lib")
 theseus_extension(hermod bindings/hermod LIBRARIES theseus RPATH "$ORIGIN/../theseus_py/lib")
-theseus_extension(flowsim bindings/flowsim LIBRARIES theseus_flowsim theseus_base)

@@ -38,7 +38,7 @@ def time_wheel() -> Result:
     """With this environment's build tools, so that no download counts. Raises CalledProcessError."""
     with tempfile.TemporaryDirectory() as folder:
         build = Path(folder, "build")
-        environment = {**os.environ, "THESEUS_BUILD_DIR": str(build), "CCACHE_DISABLE": "1"}
+        environment = {**os.environ, "THESEUS_BUILD_DIR": str(build), "THESEUS_CMAKE_ARGS": "-DTHESEUS_CCACHE=OFF"}
         command = [sys.executable, "-m", "pip", "wheel", "-q", "--no-build-isolation", "--no-deps", "-w", folder, "."]
         before = cpu_seconds_of_children()
         subprocess.run(command, cwd=ROOT, env=environment, check=True)

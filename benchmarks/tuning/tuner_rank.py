@@ -97,14 +97,14 @@ def tune_across_change(case: Case, rate_before: float) -> dict[str, Any]:
         found = tune(case, communicator)
         call, before = case.call_on(communicator), communicator.explain(case.collective, case.count)
         _core.set_nic_rate(host, 0, rate)
-        began = time.perf_counter()
+        began, seconds = time.perf_counter(), float("inf")
         # No other call comes in between: a paced rail would charge that one for the bytes of the timed call.
         for _ in range(MOST_CALLS_AFTER_CHANGE):
             call()
             now = communicator.explain(case.collective, case.count)
             if now.settled and now.trials > before.trials:
+                seconds = time.perf_counter() - began
                 break
-        seconds = time.perf_counter() - began
     return found | {"before": before.chosen, "chosen": now.chosen, "in_use": [], "followed": seconds}
 
 

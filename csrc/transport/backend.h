@@ -195,7 +195,7 @@ class RecvConnection {
   virtual const Status* end() const = 0;
   // False if there is no room for it now. Later calls of receive() complete it, if necessary.
   virtual bool send_receipt(const Receipt& receipt) = 0;
-  // The receiver is about to sleep: the sender learns now what has arrived, whether or not it has been read.
+  // The receiver will not read for a while: the sender learns now what has arrived, whether or not it has been read.
   virtual void acknowledge() {}
   // Adds the events after which receive() may make progress.
   virtual void wait_for_data(WaitSet& waits) const = 0;

@@ -106,6 +106,9 @@ class SendPort : public Port {
   virtual int slots() const = 0;
   // Announces the request whose messages follow. Cheap when nothing changed.
   virtual void set_tag(const SignatureTag& tag) = 0;
+  // After set_tag(): what that request sends over this port's rail, as a part of what it sends over its busiest rail to
+  // the same peer; 1 if this is not called. A rail that is slow, and loaded accordingly, needs no failover.
+  virtual void set_load(float /*load*/) {}
   // Memory for one message of up to `bytes` (<= slot_bytes()), or null while all slots are taken.
   virtual void* acquire(size_t bytes) = 0;
   // Publishes what acquire() returned. No message of the peer is released between the two calls.
@@ -137,14 +140,6 @@ class SendPort : public Port {
   virtual void list_blockers(std::vector<int>& ranks) { ranks.push_back(peer()); }
   // Moves bytes that wait (TCP); a no-op for shared memory. Ok, or why this connection is dead.
   virtual Status progress() = 0;
-
-  // What the running plan sends over this port's rail, as a part of what it sends over its busiest rail to the same
-  // peer. A rail that is slow, and loaded accordingly, needs no failover.
-  float load() const { return load_; }
-  void set_load(float load) { load_ = load; }
-
- private:
-  float load_ = 1;
 };
 
 class RecvPort : public Port {

@@ -41,7 +41,9 @@ class FastRail {
   FastRail(const FastRail&) = delete;
   FastRail& operator=(const FastRail&) = delete;
   // Failover does the same once it has measured the rail.
-  void fit_buffer() { static_cast<RailSendPort&>(**world_.ranks[0]->send_port(1, 0, 0)).fit_buffer(kBytesPerNs * 1e9); }
+  void fit_buffer() {
+    static_cast<RailSendPort&>(**world_.ranks[0]->send_port(1, 0, 0)).fit_buffer(kBytesPerNs * 1e9, kBytesPerNs * 1e9);
+  }
   void pass(size_t bytes) { *world_.set_ns += bytes / kBytesPerNs; }
 
  private:

@@ -43,7 +43,7 @@ def attach(
     arguments += [f"--job={job}", f"--wait={_START_SECONDS}"]
     # A process, because synthesis would hold the job's interpreter lock. It leaves the other cores to the job.
     command = python_command("theseus_py.cli", "anytime", *arguments)
-    return subprocess.Popen(command, stdin=subprocess.DEVNULL, env={**os.environ, "OPENBLAS_NUM_THREADS": "1"})
+    return subprocess.Popen(command, stdin=subprocess.DEVNULL, env={"OPENBLAS_NUM_THREADS": "1", **os.environ})
 
 
 def _text(value: object) -> str:

@@ -84,7 +84,7 @@ class Program {
   // Whether any instruction combines values.
   bool reduces() const { return reduces_; }
   std::span<SendPort* const> send_ports() const { return send_ports_; }
-  // SendPort::load() of each of them; empty if all ranks are on this host.
+  // SendPort::set_load() for each of them; empty if all ranks are on this host.
   std::span<const float> send_loads() const { return send_loads_; }
   std::span<RecvPort* const> recv_ports() const { return recv_ports_; }
   size_t bytes() const;  // with its thread blocks, without their BlockOrder

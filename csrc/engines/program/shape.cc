@@ -7,8 +7,8 @@ namespace {
 
 // From this size on, data that arrives in pieces bypasses the caches: no cache would hold it until it is read again.
 constexpr size_t kSmallestStreamedRequest = 32 << 20;
-// The kernel's copies between hosts push a rank's own block out of the caches sooner.
-constexpr size_t kSmallestStreamedOwnBlock = 4 << 20;
+// Between hosts, the kernel's copies push the blocks that a rank copies itself out of the caches sooner.
+constexpr size_t kSmallestStreamedBetweenHosts = 4 << 20;
 
 }  // namespace
 
@@ -37,7 +37,7 @@ Shape shape_of(const Program& program, const ShapeKey& key) {
   const bool piecewise = shape.micro_batches > 1 && bytes > kLargestPiecewiseFetch;
   shape.total = program.reduces() || one_way ? kNeverFetch : piecewise ? kFetchIfCrowded : bytes;
   const bool between_hosts = program.only_copies() && program.posts();
-  shape.streaming = bytes >= (between_hosts ? kSmallestStreamedOwnBlock : kSmallestStreamedRequest);
+  shape.streaming = bytes >= (between_hosts ? kSmallestStreamedBetweenHosts : kSmallestStreamedRequest);
   return shape;
 }
 

@@ -23,7 +23,9 @@ constexpr double kRoundPieces = 4;
 constexpr double kStandstillRounds = 1.5;
 constexpr uint64_t kUnknownRoundNsPerPeer = 20'000'000;
 constexpr uint64_t kMaxRoundNs = 2'000'000'000;
-constexpr double kLeastLoad = 0.125;  // or a dead path with few messages would be found late
+// A lightly loaded path may be slow. These bound how much later it is found dead.
+constexpr double kLeastLoad = 0.125;
+constexpr double kMaxLightRoundNs = 250e6;
 // A path offloads a slow one only with a rate this recent: a plan may have left an idle rail out for a reason.
 constexpr uint64_t kMaxRateAgeNs = 1'000'000'000;
 // A trial message may share its NIC, so it passes at this fraction of the usual rate. The backoff between trials
@@ -150,8 +152,9 @@ uint64_t RailFailover::round_ns(const Peer& peer) const {
 }
 
 uint64_t RailFailover::standstill_limit_ns(const Peer& peer, const Path& path) {
-  const double queued_ns = kStandstillRounds * static_cast<double>(peer.round_ns) / path.load;
-  const uint64_t limit = kStandstillNs + static_cast<uint64_t>(queued_ns);
+  const auto round = static_cast<double>(peer.round_ns);
+  const double own_round = std::max(round, std::min(round / path.load, kMaxLightRoundNs));
+  const uint64_t limit = kStandstillNs + static_cast<uint64_t>(kStandstillRounds * own_round);
   return path.lone ? std::max(limit, kLoneStandstillNs) : limit;
 }
 
@@ -213,6 +216,7 @@ void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
     }
     port->add_to(sample);
   }
+  if (load == 0 && path.spare != nullptr && path.spare->in_flight_bytes() > 0) load = 1;
   if (load > 0) path.load = load;
   if (path.spare != nullptr) path.spare->add_to(sample);
   path.health.measure(now, sample, window_ns);

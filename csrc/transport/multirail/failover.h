@@ -86,7 +86,7 @@ class RailFailover {
     Probe probe;
     Trial trial;
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
-    double load = 1;            // SendPort::load() of its ports, when they last had something to send
+    double load = 1;            // RailSendPort::load() of its ports, when they last had something to send
     int rail = 0;
     int spare_channel = kSpareChannel;
     bool backup = false;

@@ -321,11 +321,16 @@ Status MultiRail::progress() {
   return status_;
 }
 
-// Only sends.
+void MultiRail::acknowledge() {
+  for (const auto& [key, port] : recv_ports_) port->acknowledge();
+}
+
+// Receives nothing. Two ranks that leave together wait here for each other's acknowledgements.
 BackgroundProgress::Work MultiRail::progress_in_background() {
   using Work = BackgroundProgress::Work;
   const bool was_ok = status_.ok();
   send_all(true);
+  acknowledge();
   if (takes_turns_ && rank_anew_) mark_undelivered_if_raised(rank_anew_(urgency_.key));
   const uint64_t now = context_.now();
   check_connections(now);
@@ -365,12 +370,12 @@ void MultiRail::wait(long nanoseconds) {
   // What progress() has read since the caller last looked would wake no poll.
   const bool received = std::exchange(received_ahead_, false);
   if (parallel_.take_received() || received) return;
+  acknowledge();
   waits_.clear();
   bool awaits_connection = false;
   for (const Rail& rail : rails_) {
     for (const RailSendPort* port : rail.senders.ports) port->add_waits(waits_);
-    for (RailRecvPort* port : rail.receivers.ports) {
-      port->acknowledge();
+    for (const RailRecvPort* port : rail.receivers.ports) {
       port->add_waits(waits_);
       awaits_connection |= !port->connected() || context_.reconnects;
     }

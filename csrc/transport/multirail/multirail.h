@@ -135,6 +135,7 @@ class MultiRail {
   void send_all(bool also_deferred);
   void receive_ahead(uint64_t now);
   void announce_waiting();
+  void acknowledge();
   void mark_undelivered_if_raised(const Urgency& urgency);
   BackgroundProgress::Work progress_in_background();
   bool delivering(const RailSendPort& port) const;

@@ -82,6 +82,7 @@ void* RailSendPort::acquire(size_t bytes) {
 void RailSendPort::append(size_t bytes) {
   MessageHeader& header = window_.commit(bytes);
   header.mark = turn_.urgency().mark;
+  load_ = request_load_;
   if (tag_ != nullptr) {
     header.signature_hash = tag_->hash;
     header.signature = tag_->signature;

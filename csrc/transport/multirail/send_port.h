@@ -31,7 +31,11 @@ class RailSendPort final : public SendPort {
 
   size_t slot_bytes() const override { return context_.slot_bytes; }
   int slots() const override { return context_.slots; }
-  void set_tag(const SignatureTag& tag) override { tag_ = &tag; }
+  void set_tag(const SignatureTag& tag) override {
+    tag_ = &tag;
+    request_load_ = 1;
+  }
+  void set_load(float load) override { request_load_ = load; }
   void* acquire(size_t bytes) override;
   void commit(size_t bytes) override;
   bool can_reference(const void* /*data*/, size_t /*bytes*/, size_t /*total*/) const override { return false; }
@@ -85,6 +89,8 @@ class RailSendPort final : public SendPort {
 
   // --- For failover.
 
+  // As set_load() gave it for the newest message.
+  float load() const { return load_; }
   FlowCounters& flow() { return sender_.meter().flow(); }
   // The connection broke, and no other has opened yet.
   bool lost() const { return !lost_.ok(); }
@@ -96,7 +102,8 @@ class RailSendPort final : public SendPort {
   // Whether bytes are in flight on the own connection, or should be.
   bool in_flight() const;
   void add_to(PathSample& sample) const;
-  // Limits the backend to a few milliseconds at `rate` (bytes per second), so that little is stuck in a slow rail.
+  // Limits the backend to a few milliseconds at `rate` (bytes per second), so that little is stuck in a slow rail, but
+  // leaves it enough to keep a NIC busy at `steady_rate`.
   void fit_buffer(double rate, double steady_rate);
   void pause(bool paused, int allowance = 0) { window_.pause(paused, allowance); }
   std::optional<uint64_t> next_to_resend(SendWindow::Resend which) const {
@@ -131,6 +138,8 @@ class RailSendPort final : public SendPort {
   SendWindow window_;
   RailSender sender_;
   const SignatureTag* tag_ = nullptr;
+  float request_load_ = 1;  // may be set while the background thread reads load_
+  float load_ = 1;
   Status status_;
   Status lost_;
   uint64_t retry_at_ns_ = 0;  // while the window is full: when to sample again

@@ -9,19 +9,15 @@
 namespace theseus {
 namespace {
 
-// Fewer than the ten segments of TCP's initial congestion window.
-constexpr int kReadsInBatch = 8;
-// After longer gaps between messages, the sender's kernel would take the missing acknowledgement for a loss.
-constexpr uint64_t kLongestBatchNs = 8'000'000;
-// More than the wait for a peer that makes the same calls at the same time.
-constexpr int kEmptyReadsBeforeSending = 32;
+// The kernel ends the delay by itself when its timer fires, so it is renewed after each batch of reads that was quick.
+constexpr int kReadsInBatch = 16;
+constexpr uint64_t kLongestBatchNs = 16'000'000;
 
 void set_prompt(int fd, int prompt) { setsockopt(fd, IPPROTO_TCP, TCP_QUICKACK, &prompt, sizeof prompt); }
 
 }  // namespace
 
 void Acknowledgements::on_read(bool of_long_message) {
-  empty_reads_ = 0;
   if (of_long_message) {
     short_reads_ = 0;
     if (std::exchange(delaying_, false)) send();
@@ -32,11 +28,11 @@ void Acknowledgements::on_read(bool of_long_message) {
   short_reads_ = 0;
   const uint64_t now = clock_();
   delaying_ = now - std::exchange(batch_began_ns_, now) < kLongestBatchNs;
-  if (delaying_ || held_) send();
-}
-
-void Acknowledgements::on_empty_read() {
-  if (held_ && ++empty_reads_ >= kEmptyReadsBeforeSending) send();
+  if (delaying_) {
+    set_prompt(fd_, 0);
+  } else if (held_) {
+    send();
+  }
 }
 
 void Acknowledgements::send() {

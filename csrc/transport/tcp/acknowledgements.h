@@ -1,8 +1,7 @@
 // When the receiving end of a TCP connection acknowledges.
 //
 // No data flows back that could carry an acknowledgement, so the kernel sends a packet for each short message, which
-// costs a fifth of a small call. While such messages come quickly, one acknowledgement covers several. The sender's
-// congestion window may be waiting for it, so it also goes out as soon as the receiver waits.
+// costs a fifth of a small call. While such messages come quickly, it is told to delay them. It then sends one for two.
 #pragma once
 
 #include <cstdint>
@@ -17,10 +16,9 @@ class Acknowledgements {
 
   // The sender may wait for the acknowledgement of a long message before it returns the caller's memory.
   void on_read(bool of_long_message);
-  void on_empty_read();
-  // Whether some have been held back since the last was sent.
+  // Whether something has been read whose acknowledgement may be delayed.
   bool held() const { return held_; }
-  // Also those that the kernel delays by itself, for 40 ms, while data lies unread.
+  // Acknowledges what has been read, and unread data of more than a segment, which the kernel may leave for 40 ms.
   void send();
 
  private:
@@ -29,7 +27,6 @@ class Acknowledgements {
   bool delaying_ = false;
   bool held_ = false;
   int short_reads_ = 0;  // of this batch
-  int empty_reads_ = 0;  // in a row
   uint64_t batch_began_ns_ = 0;
 };
 

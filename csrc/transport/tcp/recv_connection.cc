@@ -30,7 +30,7 @@ Moved TcpRecvConnection::receive(MessageSink& sink, size_t limit) {
 
 // Without the acknowledgement of unread data, the sender could not tell this receiver from a path that stands still.
 void TcpRecvConnection::acknowledge() {
-  if (sink_full_ || acknowledgements_.held()) acknowledgements_.send();
+  if (!end_.has_value() && (sink_full_ || acknowledgements_.held())) acknowledgements_.send();
 }
 
 Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
@@ -44,11 +44,7 @@ Moved TcpRecvConnection::read(MessageSink& sink, size_t limit) {
   if (direct < limit) parts[count++] = {staging_.data() + staged_to_, ahead};
   const ssize_t got =
       count == 1 ? recv(socket_.fd(), parts[0].iov_base, parts[0].iov_len, 0) : readv(socket_.fd(), parts, count);
-  if (got < 0 && errno == EINTR) return {0, true};
-  if (got < 0 && errno == EAGAIN) {
-    acknowledgements_.on_empty_read();
-    return {};
-  }
+  if (got < 0 && (errno == EINTR || errno == EAGAIN)) return {0, errno == EINTR};
   if (got <= 0) {
     set_end(got == 0 ? 0 : errno);
     return {};

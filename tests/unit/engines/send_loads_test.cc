@@ -39,16 +39,21 @@ std::vector<float> loads_after(Rails& rails, const std::array<size_t, 3>& sends)
   }
   const std::unique_ptr<Program> program = Program::build(plan, 0, rails).value();
   Binding binding;
-  binding.piece_bytes = 64;
-  Execution(*program).start(binding);
+  const float value = 0;
+  binding.input = &value;
+  binding.count = 1;
+  Execution execution(*program);
+  execution.start(binding);
+  EXPECT_EQ(execution.advance(), Advance::Done);
+  rails.world.run_for(5);
   std::vector<float> loads;
-  for (const SendPort* port : program->send_ports()) loads.push_back(port->load());
+  for (const SendPort* port : program->send_ports()) loads.push_back(static_cast<const RailSendPort*>(port)->load());
   return loads;
 }
 
 TEST(SendLoads, AreThoseOfTheRailsUnderTheLatestPlan) {
   Rails rails;
-  EXPECT_EQ(loads_after(rails, {8, 1, 1}), (std::vector<float>{1, 0.25, 0.25}));
+  EXPECT_EQ(loads_after(rails, {4, 1, 1}), (std::vector<float>{1, 0.5, 0.5}));
   EXPECT_EQ(loads_after(rails, {2, 1, 1}), (std::vector<float>{1, 1, 1}));
 }
 

@@ -60,9 +60,9 @@ class AcknowledgementsTest : public ::testing::Test {
   Fd receiver;
 };
 
-TEST_F(AcknowledgementsTest, OneCoversSeveralShortMessagesUntilALongOneComes) {
+TEST_F(AcknowledgementsTest, OneCoversTwoShortMessagesUntilALongOneComes) {
   Acknowledgements acknowledgements(receiver.get(), stopped_clock);
-  EXPECT_LT(pass(acknowledgements, kMessages), kMessages / 2);
+  EXPECT_LT(pass(acknowledgements, kMessages), kMessages * 3 / 4);
   EXPECT_GE(pass(acknowledgements, kMessages, true), kMessages - 1);
 }
 
@@ -74,14 +74,15 @@ TEST_F(AcknowledgementsTest, RareMessagesGetOneEach) {
   EXPECT_GE(pass(acknowledgements, kMessages), kMessages);
 }
 
-TEST_F(AcknowledgementsTest, AReceiverThatWaitsSendsWhatItHasHeld) {
+TEST_F(AcknowledgementsTest, WhatWasHeldIsSentOnRequest) {
   Acknowledgements acknowledgements(receiver.get(), stopped_clock);
   pass(acknowledgements, kMessages);
-  const uint32_t before = info_of(receiver.get()).tcpi_segs_out;
-  pass(acknowledgements, 1);
+  while (pass(acknowledgements, 1) > 0 && info_of(receiver.get()).tcpi_segs_out < 2 * kMessages) {
+  }
   ASSERT_TRUE(acknowledgements.held());
-  for (int read = 0; read < 100; ++read) acknowledgements.on_empty_read();
-  EXPECT_GT(info_of(receiver.get()).tcpi_segs_out, before);
+  acknowledgements.send();
+  EXPECT_EQ(info_of(sender.get()).tcpi_unacked, 0U);
+  EXPECT_FALSE(acknowledgements.held());
 }
 
 // Only then does the sender see that the receiver, and not the path, holds it up.

@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include <random>
+#include <tuple>
 
 #include "base/env.h"
 #include "unit/transport/fake_world.h"
@@ -26,6 +27,10 @@ void load_until(FakeWorld& world, const std::function<bool()>& done) {
     for (CheckedStream& stream : world.streams) stream.total = std::max(stream.total, stream.sent + 8);
     return done();
   });
+}
+
+void load_for(FakeWorld& world, uint64_t milliseconds) {
+  load_until(world, [end = FakeNetwork::now() + milliseconds * kMillisecondNs] { return FakeNetwork::now() >= end; });
 }
 
 Status run_to_failure(FakeWorld& world) {
@@ -64,6 +69,18 @@ TEST(MultiRail, QueuesLittleInARailUntilItsRateIsKnown) {
   const uint64_t at_first = most;
   load_for(100);
   EXPECT_GT(most, at_first);
+}
+
+TEST(MultiRail, QueuesTwoLongMessagesInABusyRailButLessInASlowOne) {
+  for (const auto& [rate, least, most] : {std::tuple(8e6, 96U << 10, 128U << 10), {1e6, 64U << 10, 64U << 10}}) {
+    FakeWorld world(2);
+    world.network.set_rate(0, rate);
+    world.stream(0, 0).full_size = true;
+    load_for(world, 1000);
+    const auto& link = *std::ranges::max(world.network.links(), {}, &testing::FakeLink::queued_bytes);
+    EXPECT_GE(link.send_capacity, least);
+    EXPECT_LE(link.send_capacity, most);
+  }
 }
 
 TEST(MultiRail, FailsOverFromARailThatDropsEverything) {
@@ -173,10 +190,11 @@ TEST(MultiRail, KeepsASlowRailThatIsLoadedAccordinglyUntilItDies) {
   for (const size_t stream : {2, 3}) world.streams[stream].set_load(0.25);
   world.network.set_rate(1, kRate / 6);
   const uint64_t before = resent(1);
-  load_until(world, [end = FakeNetwork::now() + 2000 * kMillisecondNs] { return FakeNetwork::now() >= end; });
+  load_for(world, 2000);
   EXPECT_EQ(resent(1), before);
   world.network.set_rate(1, 0);
-  load_until(world, [] { return avoided(1); });
+  load_for(world, 200);
+  EXPECT_TRUE(avoided(1));
   world.finish();
 }
 
@@ -184,15 +202,12 @@ TEST(MultiRail, KeepsASlowRailThatIsLoadedAccordinglyUntilItDies) {
 TEST(MultiRail, AShortPauseOnSlowRailsIsNoStandstill) {
   FakeWorld world(2);
   world.open_all();
-  const auto load_for = [&world](uint64_t milliseconds) {
-    load_until(world, [end = FakeNetwork::now() + milliseconds * kMillisecondNs] { return FakeNetwork::now() >= end; });
-  };
   for (const int rail : {0, 1}) world.network.set_rate(rail, kRate / 4);
-  load_for(500);
+  load_for(world, 500);
   world.network.set_rate(1, 0);
-  load_for(90);
+  load_for(world, 90);
   EXPECT_FALSE(avoided(1));
-  load_for(90);
+  load_for(world, 90);
   EXPECT_TRUE(avoided(1));
   world.finish();
 }
@@ -208,7 +223,9 @@ TEST(MultiRail, DoesNotCompareWithARailThatIsNoLongerUsed) {
   }
   const uint64_t before = resent(0) + resent(1);
   world.run_for(1000);
+  EXPECT_FALSE(avoided(0) || avoided(1));
   EXPECT_EQ(resent(0) + resent(1), before);
+  world.finish();
 }
 
 TEST(MultiRail, RestoresAnAvoidedRailThatWasNotNeededForSeconds) {
