@@ -31,7 +31,8 @@ if [ -n "$$missing" ] && [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; t
 elif [ -n "$$missing" ]; then echo "missing, as Debian and Ubuntu name them:$$missing"; fi
 endef
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
-WORKERS ?= 2
+# Many tests wait for emulated networks, so three workers suit two cores.
+WORKERS ?= 3
 ALL ?=
 SLOW ?=
 PYTEST_ARGS ?=
@@ -76,8 +77,9 @@ finetune: $(VENV)/.finetune build  ## fine-tune distilgpt2 over virtual hosts wh
 
 # pytest also runs and counts the C++ tests (tests/conftest.py). The tests start hundreds of Python processes, so
 # bytecode is cached even if the environment disables that.
-test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sample of each long matrix (SLOW=1: also the slow ones)
-	@THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) THESEUS_TEST_SLOW=$(SLOW) PYTHONDONTWRITEBYTECODE= $(PYTEST) -n $(WORKERS) $(PYTEST_ARGS)
+test: $(VENV)/.dev tests-build  ## set up, build and run the tests, with a sample of each long matrix (SLOW=1: as CI does, with the slow ones)
+	@THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) THESEUS_TEST_SLOW=$(SLOW) THESEUS_TEST_HALF=$(if $(SLOW),0,1) \
+	  PYTHONDONTWRITEBYTECODE= $(PYTEST) -n $(WORKERS) $(PYTEST_ARGS)
 
 test-all:  ## the same with the full matrices
 	@$(MAKE) test ALL=1

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import resource
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -48,10 +49,12 @@ def time_wheel() -> Result:
 
 
 def time_tests() -> Result:
-    """Raises CalledProcessError, also if a test fails."""
+    """As in a new clone, no GPU kernel and no adapter for torch is cached. Raises CalledProcessError."""
     subprocess.run(["make", ".venv/.dev", "tests-build"], cwd=ROOT, check=True)
-    begin = time.monotonic()
-    subprocess.run(["make", "test", "PYTEST_ARGS=--durations=10"], cwd=ROOT, check=True)
+    shutil.rmtree(ROOT / "build" / "tests" / "kernels", ignore_errors=True)
+    with tempfile.TemporaryDirectory() as cache:
+        begin = time.monotonic()
+        subprocess.run(["make", "test"], cwd=ROOT, env={**os.environ, "XDG_CACHE_HOME": cache}, check=True)
     return Result("make test", (time.monotonic() - begin) / 60, TEST_MINUTES, "minutes")
 
 

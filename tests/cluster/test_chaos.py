@@ -114,6 +114,7 @@ with theseus_py.Communicator.from_env() as communicator:
 """
 
 
+@pytest.mark.slow
 def test_a_wait_for_an_agreement_ends_when_only_the_control_network_is_left(tmp_path: Path) -> None:
     said: list[str] = []
     settings = {"THESEUS_AGENT": AGENT_COMMAND, "THESEUS_STATE_DIR": str(tmp_path / "state")}
@@ -151,6 +152,7 @@ except RuntimeError as error:
 """
 
 
+@pytest.mark.slow
 def test_a_lost_message_fails_its_group_while_its_sender_waits_elsewhere(tmp_path: Path) -> None:
     """Heartbeats pass, and rank 1 makes no further call on the group."""
     said: list[str] = []

@@ -46,6 +46,7 @@ def test_the_job_heals_and_its_losses_are_those_of_gloo(tmp_path, monkeypatch):
     assert "healed: AllReduce runs on heal." in done.stdout
 
 
+@pytest.mark.slow
 def test_hosts_that_name_the_job_differently_still_have_one_cluster_of_agents(bed, monkeypatch):
     """As with `theseus run -- torchrun --nnodes 2 ...` on each host."""
     monkeypatch.delenv("THESEUS_AGENT")

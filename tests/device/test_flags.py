@@ -68,6 +68,7 @@ class TestFlags:
         ("source", "flag"), [(source, flag) for source, flags in PROGRAMS.items() for flag in flags]
     )
     @pytest.mark.sample(1)
+    @pytest.mark.slow
     def test_are_needed(self, tmp_path: Path, source: str, flag: str) -> None:
         """With one store relaxed the data races."""
         done = run(build(tmp_path, source, flag))

@@ -89,7 +89,7 @@ def test_the_built_in_set_is_covered() -> None:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("sm", ARCHITECTURES)
+@pytest.mark.parametrize("sm", [sm if sm == 90 else pytest.param(sm, marks=pytest.mark.slow) for sm in ARCHITECTURES])
 class TestGates:
     def test_generated_kernels(self, nvrtc: Nvrtc, sm: int) -> None:
         share = slice(ARCHITECTURES.index(sm), None, len(ARCHITECTURES) * sized(1, 11))

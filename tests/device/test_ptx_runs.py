@@ -48,6 +48,7 @@ def test_reductions_have_the_hosts_bits(nvrtc: Nvrtc, sm: int, tmp_path: Path) -
 
 @pytest.mark.parametrize("sm", ARCHITECTURES)
 @pytest.mark.sample(1)
+@pytest.mark.slow
 def test_the_emulators_tests_pass(nvrtc: Nvrtc, sm: int, tmp_path: Path) -> None:
     """Collectives, sends and receives, and failures."""
     run_emulated(ALL_SUITES if EVERY else SUITES[sm], install(tmp_path, nvrtc.path, sm))
@@ -62,6 +63,7 @@ def test_the_emulators_tests_pass(nvrtc: Nvrtc, sm: int, tmp_path: Path) -> None
     ],
 )
 @pytest.mark.sample(1)
+@pytest.mark.slow
 def test_wrong_ptx_is_found(nvrtc: Nvrtc, tmp_path: Path, right: str, wrong: str, said: str) -> None:
     """So it is the PTX that runs, under a GPU's rules."""
     assert said in arithmetic(install(tmp_path, nvrtc.path, 90, (right, wrong)), types=["FLOAT32"], ops=["SUM"])

@@ -217,6 +217,7 @@ def test_more_than_five_hosts_follow(cluster: Callable[[int], Cluster]) -> None:
     job.agree(job.hosts, 3)
 
 
+@pytest.mark.slow
 def test_a_full_disk_freezes_and_thaws(cluster: Callable[[int], Cluster]) -> None:
     """Readers keep what they have, the reason is told, and with room again it goes on."""
     job = cluster(1)

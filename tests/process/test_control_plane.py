@@ -143,6 +143,7 @@ def planners(job: Job) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_a_planner_is_started_again_and_repeated_deaths_are_named(start: Callable[..., Job]) -> None:
     job = start(hosts=2)
     assert [each["refusal"] for each in job.ranks.wait_for("published")] == ["", ""]

@@ -30,5 +30,6 @@ def test_program(name: str, hosts: int) -> None:
     run(name, hosts)
 
 
+@pytest.mark.slow
 def test_each_generation_has_agents(tmp_path: Path) -> None:
     run("with_agents", 2, THESEUS_AGENT=AGENT_COMMAND, THESEUS_STATE_DIR=str(tmp_path))

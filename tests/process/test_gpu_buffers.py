@@ -52,6 +52,7 @@ def test_averages_run_on_generated_kernels() -> None:
     run_body("averages_are_generated", **gpu_settings(1) | {"THESEUS_KERNELS": "generated"})
 
 
+@pytest.mark.slow
 def test_a_program_that_ends_first_leaves_no_compiler_behind(tmp_path: Path) -> None:
     """The kernel that is being made in the background is finished, and the compiler's folder taken away."""
     settings = {**EMULATED, "THESEUS_KERNEL_CACHE": "off"}  # only the emulator's compiler has a folder

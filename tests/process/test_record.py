@@ -177,6 +177,7 @@ def test_a_slow_nic_is_told_kept_and_scraped(job, tmp_path):
     assert per_step == pytest.approx(270_000 * 4 * 4 / 3, rel=0.3)
 
 
+@pytest.mark.slow
 def test_the_leading_host_is_lost_and_comes_back_to_the_whole_record(job):
     eventually(lambda: all(job.has_steps(host) for host in range(3)), "steps are counted")
     host = eventually(lambda: [h for h in range(3) if (s := job.status(h))["leader"] == s["host"]], "a leader")[0]

@@ -62,6 +62,7 @@ OTHER_CONFIG = "c10d.BackendConfig.device_backend_map = property(lambda _: None,
     ],
     ids=["named", "replacing", "sentence"],
 )
+@pytest.mark.slow
 def test_a_torch_that_has_changed(change, backend, expected, tmp_path):
     program = 'import os; os.environ["THESEUS_REPLACE_GLOO"] = "1"' + PROGRAM.format(change=change, backend=backend)
     environment = {**os.environ, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}

@@ -11,7 +11,9 @@ DEATHS = Path(__file__).with_name("deaths.py")
 
 
 @pytest.mark.parametrize(
-    "scenes", [[], ["carried_votes", "carried_tuning", "carried_agents_and_healing"]], ids=["groups", "carried"]
+    "scenes",
+    [[], pytest.param(["carried_votes", "carried_tuning", "carried_agents_and_healing"], marks=pytest.mark.slow)],
+    ids=["groups", "carried"],
 )
 def test_scenes(scenes, tmp_path):
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "THESEUS_STATE_DIR": str(tmp_path / "state")}

@@ -11,6 +11,7 @@ import pytest
 Make = Callable[[int], Any]
 
 
+@pytest.mark.slow
 def test_missing_ranks_are_named_and_timeouts_hold(fresh_pool: Make) -> None:
     pool = fresh_pool(3)
     for case in (

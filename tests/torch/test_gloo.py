@@ -3,6 +3,6 @@
 import pytest
 
 
-@pytest.mark.parametrize("adapter", ["compiled", "python"])
+@pytest.mark.parametrize("adapter", ["compiled", pytest.param("python", marks=pytest.mark.slow)])
 def test_case(run, adapter, each_case):
     run(2, "cases_gloo", each_case, adapter=adapter, backend="gloo")

@@ -73,6 +73,7 @@ print(dist.get_backend(group))
     assert [err.count("theseus: ") for _, _, err in results] == [1, 0]
 
 
+@pytest.mark.slow
 def test_ranks_with_different_adapters_say_so_and_a_restart_in_the_same_store_works(run_ranks):
     program = """
 os.environ["THESEUS_TORCH_ADAPTER"] = os.environ["ADAPTERS"].split()[rank]
@@ -97,6 +98,7 @@ print(failure_of(lambda: dist.ProcessGroupGloo(store, rank, size, timedelta(seco
     assert "within 1 s (all ranks need THESEUS_REPLACE_GLOO=1)" in out
 
 
+@pytest.mark.slow
 def test_a_join_names_who_is_missing_and_leaves_nothing_stale(run_ranks):
     """One store serves all attempts, as it does when torchrun restarts a job."""
     alone = "print(failure_of(lambda: join(seconds=0.5)))"
@@ -137,6 +139,7 @@ else:
     assert run_ranks(program, 2) == [(0, "2.0", ""), (0, "2.0 1.0", "")]
 
 
+@pytest.mark.slow
 def test_a_send_that_is_given_up_is_reported_once_without_debug_output(run_ranks):
     program = """
 join()
@@ -152,6 +155,7 @@ else:
     assert sender[2].count("theseus: warning: a process group ends with a send") == 1
 
 
+@pytest.mark.slow
 def test_an_uncaught_exception_does_not_wait_for_calls_under_way(run_ranks):
     program = """
 join(seconds=3600)
@@ -165,6 +169,7 @@ print(failure_of(lambda: dist.recv(torch.zeros(1), 0)))
     assert "rank 0" in second[1] and "uncaught exception" in second[1]
 
 
+@pytest.mark.slow
 def test_the_others_go_on_sending_when_ranks_have_left(run_ranks):
     program = """
 join(seconds=3600)
@@ -214,6 +219,7 @@ store.set("done", "")
     assert run_ranks(program, 2)[0][:2] == (0, "interrupted interrupted interrupted")
 
 
+@pytest.mark.slow
 def test_ranks_may_be_threads_of_one_process(run_ranks):
     program = """
 from concurrent.futures import ThreadPoolExecutor

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from sampling import SLOW_CPP, covering
+from sampling import SLOW_CPP, UNSAMPLED_CPP, covering
 
 TESTS = Path(__file__).resolve().parents[1]
 
@@ -20,15 +20,15 @@ def test_a_sample_covers_every_parameter_value():
 
 
 def test_only_the_sample_leaves_tests_out():
-    def collected(sample):
+    def collected(sample, slow):
         command = [sys.executable, "-m", "pytest", "-q", "--collect-only", TESTS / "device" / "test_flags.py"]
-        output = subprocess.check_output(command, env={**os.environ, "THESEUS_TEST_SAMPLE": sample}, text=True)
-        return output.count("test_are_needed[")
+        environment = {**os.environ, "THESEUS_TEST_SAMPLE": sample, "THESEUS_TEST_SLOW": slow}
+        return subprocess.check_output(command, env=environment, text=True).count("test_are_needed[")
 
-    assert (collected("1"), collected("")) == (1, 4)
+    assert (collected("1", ""), collected("1", "1"), collected("", "")) == (0, 1, 4)
 
 
 def test_slow_cpp_tests_exist():
     sources = "".join(file.read_text() for file in TESTS.rglob("*_test.cc"))
-    names = {name for pattern in SLOW_CPP for name in re.findall(r"[A-Z]\w+", pattern)}
+    names = {name for pattern in SLOW_CPP + UNSAMPLED_CPP for name in re.findall(r"[A-Z][A-Za-z]+", pattern)}
     assert [name for name in names if name not in sources] == []

@@ -82,6 +82,7 @@ def test_a_missing_rank_is_named() -> None:
     assert status == 1 and "failed on rank 0 while the ranks met" in said and "ranks [1] did not" in said, said
 
 
+@pytest.mark.slow
 def test_a_rail_that_carries_next_to_nothing_fails_the_check(tmp_path: Path) -> None:
     """With failover, the other rail would carry its messages."""
     layout = Layout(2, hosts=2, rails=2, prefix=f"check-{os.getpid()}-")
@@ -105,12 +106,14 @@ def test_a_wrong_bfloat16_between_hosts_fails_the_check(tmp_path: Path) -> None:
 
 
 @needs_gpus
+@pytest.mark.slow
 def test_a_wrong_bfloat16_on_a_gpu_fails_the_check(tmp_path: Path) -> None:
     [(status, said)] = check([{**gpu_machine.environment(tmp_path), **loading(WRONG_BFLOAT16, tmp_path)}])
     assert status == 1 and "x bfloat16 gave" in said and "on GPU" in said, said
 
 
 @needs_gpus
+@pytest.mark.slow
 def test_a_fault_of_the_job_in_a_settings_file_does_not_fail_the_gpus(tmp_path: Path) -> None:
     (tmp_path / ".nccl.conf").write_text("THESEUS_INIT_TIMEOUT=0.001\n")
     [(status, said)] = check([{**gpu_machine.environment(tmp_path), "HOME": str(tmp_path)}])
@@ -118,6 +121,7 @@ def test_a_fault_of_the_job_in_a_settings_file_does_not_fail_the_gpus(tmp_path: 
 
 
 @needs_gpus
+@pytest.mark.slow
 def test_a_job_with_gpus_tries_them_over_the_network_and_checks_them_once(tmp_path: Path) -> None:
     children = tmp_path / "children"
     variables = {**gpu_machine.environment(tmp_path), **loading(LISTS_CHILDREN, tmp_path), "CHILDREN": str(children)}

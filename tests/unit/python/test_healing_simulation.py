@@ -362,6 +362,7 @@ def test_blame_is_right_and_is_undone(seed: int) -> None:
 
 @pytest.mark.sample(7)
 @pytest.mark.parametrize("seed", ONCE_FAILED)
+@pytest.mark.slow
 def test_seeds_that_once_failed(seed: int) -> None:
     simulate(seed, changes_leader=seed % 3 == 0)
 
