@@ -21,6 +21,8 @@ FIRST_RELEASE, SECOND_RELEASE = "66eb53f", "b0018f6"
 ADAPTER = ROOT / "csrc" / "bindings" / "c10d" / "module.cc"
 # Folders whose files do not compile as one unit.
 NOT_UNITY = re.compile(r"csrc/(bindings|kernels)/|csrc/leveller_shim/shim/hooks|tests/gpu_machine/[^/]*$")
+# Layers that compile as one unit with all their sub-folders.
+WHOLE_LAYER = re.compile(r"csrc/(?!engines/)\w+/|csrc/engines/(host|cuda|set)/")
 # The static analyzer's budget for one function. With the default, 225,000, it takes nine tenths of the whole time.
 MAX_NODES = 30_000
 
@@ -65,14 +67,23 @@ def units_of(files: list[Path], compiled: set[Path]) -> list[Path]:
     return units
 
 
+def group_of(unit: Path) -> Path:
+    """The units of one group may be merged."""
+    name = str(unit.relative_to(ROOT))
+    if NOT_UNITY.search(name):
+        return unit
+    layer = WHOLE_LAYER.match(name)
+    return ROOT / layer[0] if layer else unit.parent
+
+
 def merged(units: list[Path], entries: list[dict[str, str]], folder: Path) -> list[Path]:
-    """Merge the units of each folder into one, so that clang-tidy reads their common headers once.
+    """Merge the units of each group into one, so that clang-tidy reads their common headers once.
 
     Writes the merged sources and the compile commands of all units into `folder`.
     """
     groups: dict[Path, list[Path]] = {}
     for unit in units:
-        groups.setdefault(unit if NOT_UNITY.search(str(unit)) else unit.parent, []).append(unit)
+        groups.setdefault(group_of(unit), []).append(unit)
     commands = {Path(entry["file"]): entry for entry in entries}
     folder.mkdir(exist_ok=True)
     result = []
