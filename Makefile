@@ -101,6 +101,7 @@ test-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## a sample of test-cuda
 	  tests/abi/test_auto.py::test_an_unchanged_torch_job $(PYTEST_ARGS)
 
 REAL_NCCL_TESTS ?= tests/real_nccl
+test-real-nccl test-stand-in: WORKERS = 2
 test-real-nccl: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## NVIDIA's NCCL on emulated GPUs, alone and under Theseus (ALL=1: the full matrices)
 	@$(BIN)/python tests/gpu_machine/nccl_wheel.py $(REAL_NCCL) $(NCCL_RELEASES)
 	@THESEUS_TEST_REAL_NCCL=$(REAL_NCCL) THESEUS_TEST_TORCH_CUDA_PYTHON=$(CUDA_VENV)/bin/python THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) \
@@ -110,7 +111,8 @@ test-torch-nccl:  ## count the cases of PyTorch's nccl and nccl2 that pass on NV
 	@$(MAKE) test-real-nccl ALL=1 REAL_NCCL_TESTS=tests/real_nccl/test_torch.py
 
 MACHINE = $(CURDIR)/$(BUILD)/tests/gpu_machine
-STAND_IN = LD_LIBRARY_PATH=$(MACHINE) THESEUS_NVRTC=$(MACHINE)/libcuda.so.1 FAKE_GPUS=$${FAKE_GPUS:-4} THESEUS_TEST_SAMPLE=$(if $(ALL),0,1)
+STAND_IN = LD_LIBRARY_PATH=$(MACHINE) THESEUS_NVRTC=$(MACHINE)/libcuda.so.1 FAKE_GPUS=$${FAKE_GPUS:-4} \
+  THESEUS_TEST_SAMPLE=$(if $(ALL),0,1) THESEUS_TEST_SLOW=1
 STAND_IN_TESTS ?= tests/emu tests/abi/test_gpu_calls.py $$(grep -rl --include='test_*.py' gpu_settings tests/process tests/unit)
 test-stand-in: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## the GPU tests, with the emulated machine as the system's driver (FAKE_GPUS=4)
 	@$(STAND_IN) $(PYTEST) -n $(WORKERS) $(STAND_IN_TESTS) $(PYTEST_ARGS)

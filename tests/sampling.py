@@ -22,7 +22,7 @@ SLOW = os.environ.get("THESEUS_TEST_SLOW") == "1"
 HALF = os.environ.get("THESEUS_TEST_HALF") == "1"
 
 UNSAMPLED_CPP = (
-    # The full product of algorithms, types and operations. The cases with 2 and 3 ranks stay.
+    # The full product of algorithms, types and operations. The case with 2 ranks stays, and that with 3 is slow.
     "Ranks/DeviceMatrix.*/[!12]",
     "Ranks/DeviceMatrixOfHosts.*/[!0]",
     # Compiles a kernel for every type and operation. GpuCollectives and GpuLoadedPlans run a sample of them.

@@ -1,5 +1,6 @@
 """The sample of `make test` covers each matrix, and `make test-all` loses nothing."""
 
+import fnmatch
 import itertools
 import os
 import re
@@ -7,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from sampling import SLOW_CPP, UNSAMPLED_CPP, covering
 
 TESTS = Path(__file__).resolve().parents[1]
@@ -29,6 +31,10 @@ def test_only_the_sample_leaves_tests_out():
 
 
 def test_slow_cpp_tests_exist():
-    sources = "".join(file.read_text() for file in TESTS.rglob("*_test.cc"))
-    names = {name for pattern in SLOW_CPP + UNSAMPLED_CPP for name in re.findall(r"[A-Z][A-Za-z]+", pattern)}
-    assert [name for name in names if name not in sources] == []
+    files = [file for folder in ("emu", "unit/compiler", "unit/engines") for file in TESTS.glob(f"{folder}/*_test.cc")]
+    command = [sys.executable, "-m", "pytest", "-q", "--collect-only", *files]
+    output = subprocess.check_output(command, env={**os.environ, "THESEUS_TEST_SAMPLE": ""}, text=True)
+    if "::not_built" in output:
+        pytest.skip("the C++ tests are not built: run make tests-build")
+    names = re.findall(r"_test\.cc::(\S+)", output)
+    assert [pattern for pattern in SLOW_CPP + UNSAMPLED_CPP if not fnmatch.filter(names, pattern)] == []

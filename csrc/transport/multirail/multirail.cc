@@ -325,7 +325,8 @@ void MultiRail::acknowledge() {
   for (const auto& [key, port] : recv_ports_) port->acknowledge();
 }
 
-// Receives nothing. Two ranks that leave together wait here for each other's acknowledgements.
+// Receives nothing. Two ranks that leave together wait here for each other's acknowledgements. A rank that has sent
+// nothing does not get here, and leaves its last acknowledgement to the kernel's timer.
 BackgroundProgress::Work MultiRail::progress_in_background() {
   using Work = BackgroundProgress::Work;
   const bool was_ok = status_.ok();

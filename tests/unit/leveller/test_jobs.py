@@ -144,8 +144,15 @@ class TestProcesses:
 
     def test_a_port_finds_who_uses_it(self) -> None:
         """Who listens there, and who is connected to it, as soon as it is."""
-        code = "import socket, sys; s = socket.create_server(('127.0.0.1', 0)); print(s.getsockname()[1], flush=True); "
-        with program(code + "input()") as server, program("print(1, flush=True); input()") as other:
+        # Below the ports that the kernel hands out, which other processes may have at other addresses.
+        code = """import contextlib, socket
+for port in range(20000, 21000):
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        print(port, flush=True)
+        input()
+        break
+"""
+        with program(code) as server, program("print(1, flush=True); input()") as other:
             assert server.first is not None
             finder = JobProcesses([Rule("a", port=int(server.first))])
             assert pids(finder, "a") == {server.pid}
