@@ -58,16 +58,16 @@ TEST(MultiRail, QueuesLittleInARailUntilItsRateIsKnown) {
   const FlowCounters& flow = FakeWorld::flow(0);
   const uint64_t lost_before = flow.bytes - flow.acknowledged;  // by other tests
   uint64_t most = 0;
-  const auto load_for = [&](uint64_t milliseconds) {
+  const auto watch_for = [&](uint64_t milliseconds) {
     load_until(world, [&, end = FakeNetwork::now() + milliseconds * kMillisecondNs] {
       most = std::max(most, flow.bytes - flow.acknowledged - lost_before);
       return FakeNetwork::now() >= end;
     });
   };
-  load_for(10);
+  watch_for(10);
   EXPECT_LE(most, 128U << 10);
   const uint64_t at_first = most;
-  load_for(100);
+  watch_for(100);
   EXPECT_GT(most, at_first);
 }
 
