@@ -2,6 +2,7 @@
 #include <atomic>
 
 #include "base/log.h"
+#include "drivers/nccl/one_rank_guard.h"
 #include "drivers/nccl/pat_guard.h"
 #include "net_plugin/abi.h"
 #include "net_plugin/rdma/receiver.h"
@@ -67,7 +68,9 @@ Result<const Device*> device_at(int device) {
 
 Code init_8(Logger logger) {
   nccl_logger.store(logger);
-  nccl::guard_pat_by_environment(reinterpret_cast<const void*>(logger));
+  const int version = nccl::unguarded_version(reinterpret_cast<const void*>(logger));
+  nccl::guard_pat_by_environment(version);
+  nccl::warn_of_one_rank_fault(version);  // a net plugin is not told the sizes of communicators
   const Result<Process>& process = Process::get();
   if (!process.ok()) return warn(process.status());
   std::string names;

@@ -7,6 +7,7 @@
 #include <bit>
 #include <type_traits>
 
+#include "drivers/nccl/one_rank_guard.h"
 #include "drivers/nccl/pat_guard.h"
 #include "profiler/abi.h"
 #include "profiler/watcher.h"
@@ -129,7 +130,9 @@ Code stop_event(void* opaque) {
 }
 
 Code init_5(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log) {
-  nccl::guard_pat_by_environment(log);
+  const int version = nccl::unguarded_version(log);
+  nccl::guard_pat_by_environment(version);
+  if (ranks == 1) nccl::warn_of_one_rank_fault(version);
   own_pid = getpid();
   const Identity identity{hash, name == nullptr ? "" : name, hosts, ranks, rank};
   const std::optional<uint32_t> slot = ranks <= kMostRanks ? watch(identity, mask) : std::nullopt;

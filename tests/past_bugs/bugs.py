@@ -186,6 +186,14 @@ BUGS = (
         "test_scaled_calls_are_right",
     ),
     Bug(
+        "NCCL chooses PAT for an average at its default protocols",
+        "csrc/drivers/nccl/pat_guard.cc",
+        'config.selection = "^PAT";',
+        "config.selection = nullptr;",
+        "real_nccl/test_pat_guard.py",
+        "test_eight_hosts",
+    ),
+    Bug(
         "an old NCCL leaves out the last elements of a one-rank average",
         "csrc/drivers/nccl/one_rank_guard.cc",
         "if (!drops_elements(",

@@ -16,21 +16,22 @@ BLOCK = 259
 class Scatter:
     """A ReduceScatter of small numbers, whose results are exact."""
 
-    def __init__(self, rank, comm, dtype="float32", op=AVG, factor=None, in_place=False, **options):
+    def __init__(self, rank, comm, dtype="float32", op=AVG, factor=None, in_place=False, block=BLOCK, **options):
         self.rank, self.comm, self.op, self.options = rank, comm, op, options
         own, ranks = c_int(), c_int()
         rank.check(rank.nccl.ncclCommUserRank(comm, byref(own)))
         rank.check(rank.nccl.ncclCommCount(comm, byref(ranks)))
         own, ranks = own.value, ranks.value
-        numbers, block = np.arange(ranks * BLOCK) % 13 * 2, slice(own * BLOCK, (own + 1) * BLOCK)
+        numbers, part = np.arange(ranks * block) % 13 * 2, slice(own * block, (own + 1) * block)
         self.data = rank.on_gpu((numbers * (own + 1)).astype(dtype))
-        self.result = self.data[block] if in_place else rank.on_gpu(np.zeros(BLOCK, dtype))
-        self.sum = numbers[block] * ranks * (ranks + 1) // 2
+        self.result = self.data[part] if in_place else rank.on_gpu(np.zeros(block, dtype))
+        self.sum = numbers[part] * ranks * (ranks + 1) // 2
         self.expected = self.sum / ranks if factor is None else self.sum * factor
 
     def issue(self):
         nccl, dtype = self.rank.nccl, TYPES[self.data.dtype.name]
-        arguments = pointer(self.data), pointer(self.result), size(BLOCK), dtype, self.op, self.comm, self.rank.stream
+        count = size(len(self.result))
+        arguments = pointer(self.data), pointer(self.result), count, dtype, self.op, self.comm, self.rank.stream
         if self.options:
             return nccl.ncclReduceScatterConfig(*arguments, with_values(CollConfig.default(), self.options))
         return nccl.ncclReduceScatter(*arguments)
@@ -86,6 +87,13 @@ def verdicts(rank, every_way=False, blocking=1):
         found.update(in_other_ways(rank, comm, blocking))
     rank.check(rank.nccl.ncclCommDestroy(comm))
     return found, said.read_text()
+
+
+def average_of(rank, block):
+    comm = rank.join()
+    verdict = Scatter(rank, comm, block=block).run()
+    rank.check(rank.nccl.ncclCommDestroy(comm))
+    return verdict
 
 
 def after_a_shrink(rank, shares):

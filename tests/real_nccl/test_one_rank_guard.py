@@ -1,6 +1,7 @@
 """Before 2.29.7, NCCL can leave out the last elements of an Avg or PreMulSum on one rank. Theseus prevents that."""
 
 import pytest
+from abi.binding import library_folder
 
 from real_nccl.conftest import NEWEST, OLDEST, release_of
 from real_nccl.jobs import ALONE, run
@@ -16,10 +17,10 @@ CALLS = {
 RIGHT = [0] * len(CALLS)
 
 
-def observe(version, engine, blocking=1):
+def observe(version, engine, blocking=1, settings=None, notice="Theseus splits such calls"):
     function = "scaled_cases.wrong_elements_on_one_rank"
-    [(wrong, said)] = run(release_of(version), engine, function, 1, calls=list(CALLS), blocking=blocking)
-    return wrong, said.count("Theseus splits such calls")
+    [(wrong, said)] = run(release_of(version), engine, function, 1, 1, settings, calls=list(CALLS), blocking=blocking)
+    return wrong, said.count(notice)
 
 
 def test_nccl_alone_leaves_out_elements():
@@ -33,3 +34,11 @@ def test_theseus_has_all_written_and_says_so_once(blocking):
 
 def test_a_mended_release_is_not_guarded():
     assert observe(NEWEST, "nccl") == (RIGHT, 0)
+
+
+@pytest.mark.parametrize(
+    ("version", "engine", "warnings"), [(OLDEST, ALONE, 1), (OLDEST, "nccl", 0), (NEWEST, ALONE, 0)]
+)
+def test_the_net_plugin_warns_where_nothing_guards_the_calls(version, engine, warnings):
+    plugin = {"NCCL_NET_PLUGIN": str(library_folder().resolve() / "libnccl-net-theseus.so"), "NCCL_NET": "Theseus"}
+    assert observe(version, engine, settings=plugin, notice="a plugin cannot prevent that")[1] == warnings

@@ -1,17 +1,25 @@
 """NCCL's PAT algorithm drops the factor of a ReduceScatter with Avg or PreMulSum, and Theseus keeps it from that."""
 
 import re
+import subprocess
 
 import pytest
 from abi.binding import library_folder
 
-from benchmarks.rigs.machine import topology
+from benchmarks.rigs.machine import LIBRARIES, topology
 from real_nccl.jobs import ALONE, run
 
 # On as few as two hosts, NCCL chooses PAT only without its other protocols, or for a call that asks for it.
 SIMPLE = {"NCCL_PROTO": "Simple"}
 NOTICE = "when it chooses its PAT algorithm"
 PLUGINS = {"NCCL_PROFILER_PLUGIN": "libnccl-profiler-theseus.so", "NCCL_NET_PLUGIN": "libnccl-net-theseus.so"}
+ENVIRONMENT_PLUGIN = """
+#include <stdlib.h>
+#include <string.h>
+static int succeed(void) { return 0; }
+static const char* get(const char* name) { return strcmp(name, "NCCL_PROTO") == 0 ? "Simple" : getenv(name); }
+const void* ncclEnvPlugin_v1[] = {"site", succeed, succeed, get};
+"""
 
 
 def observe(release, engine, settings, hosts=2, **arguments):
@@ -25,6 +33,22 @@ def observe(release, engine, settings, hosts=2, **arguments):
 def test_nccl_alone_returns_the_sum(newest):
     """When a new release fails this test, the guard can end at that release."""
     assert observe(newest, ALONE, SIMPLE) == (dict.fromkeys(["int32", "float16", "float32", "PreMulSum"], "sum"), 0, 5)
+
+
+@pytest.mark.parametrize(
+    ("engine", "verdict"), [pytest.param(ALONE, "sum", marks=pytest.mark.exhaustive), ("nccl", "right")]
+)
+def test_eight_hosts_with_nccls_own_choice_of_protocols(newest, engine, verdict, tmp_path):
+    """Here nothing but the guard's algSelection keeps NCCL off PAT."""
+    (tmp_path / "400G.xml").write_text(topology(["lo"]).replace('speed="100000"', 'speed="400000"'))
+    settings = {"NCCL_TOPO_FILE": str(tmp_path / "400G.xml")}
+    assert run(newest, engine, "scaled_cases.average_of", 8, 8, settings, block=16 << 10) == [verdict] * 8
+
+
+def test_an_environment_plugin_that_nccl_finds_by_itself_counts(newest, tmp_path):
+    command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", tmp_path / "libnccl-env.so"]
+    subprocess.run(command, input=ENVIRONMENT_PLUGIN, text=True, check=True)
+    assert observe(newest, "nccl", {"LD_LIBRARY_PATH": f"{LIBRARIES}:{newest.library.parent}:{tmp_path}"}) == ({}, 1, 1)
 
 
 @pytest.mark.exhaustive

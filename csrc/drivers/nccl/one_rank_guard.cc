@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <string>
 
 #include "base/notice.h"
 #include "drivers/nccl/launcher_rank.h"
@@ -16,8 +17,17 @@ constexpr size_t kBytesPerBlock = size_t{16} << 10;
 constexpr size_t kMostBlocks = 32;
 constexpr size_t kPackBytes = 16;
 
+bool has_one_rank_fault(int version) { return version >= kFirstThatDropsElements && version < kFirstThatKeepsElements; }
+
+void tell_of_one_rank_once(int version, const std::string& remedy) {
+  static std::atomic<bool> told{false};
+  if (told.exchange(true) || !is_first_rank_of_launcher()) return;
+  tell_user("NCCL " + version_text(version) + " can leave out the last elements of an Avg or PreMulSum on one rank" +
+            remedy);
+}
+
 bool drops_elements(int version, const Call& call) {
-  if (version < kFirstThatDropsElements || version >= kFirstThatKeepsElements) return false;
+  if (!has_one_rank_fault(version)) return false;
   const bool is_reduction = call.collective == Collective::AllReduce || call.collective == Collective::Reduce ||
                             call.collective == Collective::ReduceScatter;
   if (!is_reduction || call.op < static_cast<int>(RedOp::Avg)) return false;  // handles of PreMulSum are above Avg
@@ -30,11 +40,7 @@ bool drops_elements(int version, const Call& call) {
 
 Status run_on_one_rank(const Library& library, void* comm, const Call& call) {
   if (!drops_elements(library.version(), call)) return run(library, comm, call);
-  static std::atomic<bool> told{false};
-  if (!told.exchange(true) && is_first_rank_of_launcher()) {
-    tell_user("NCCL " + version_text(library.version()) +
-              " can leave out the last elements of an Avg or PreMulSum on one rank, so Theseus splits such calls");
-  }
+  tell_of_one_rank_once(library.version(), ", so Theseus splits such calls");
   // The first part divides evenly among its thread blocks, and the second has only one.
   const size_t bytes = call.count * size_of(call.type) / kBytesPerBlock * kBytesPerBlock;
   Call part = call;
@@ -44,6 +50,13 @@ Status run_on_one_rank(const Library& library, void* comm, const Call& call) {
   part.recv = static_cast<char*>(call.recv) + bytes;
   part.count = call.count - part.count;
   return run(library, comm, part);
+}
+
+void warn_of_one_rank_fault(int version) {
+  if (!has_one_rank_fault(version)) return;
+  tell_of_one_rank_once(version,
+                        ", and a plugin cannot prevent that. If this job averages in a group of one rank, use NCCL "
+                        "2.29.7 or newer, or `theseus run` without --watch and --net-plugin");
 }
 
 }  // namespace theseus::nccl

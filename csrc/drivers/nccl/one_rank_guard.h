@@ -10,4 +10,7 @@ namespace theseus::nccl {
 // As run(). A call that would lose elements becomes two that lose none.
 Status run_on_one_rank(const Library& library, void* comm, const Call& call);
 
+// For a plugin, which cannot change a call. Says once that this version has the fault, if it does.
+void warn_of_one_rank_fault(int version);
+
 }  // namespace theseus::nccl

@@ -143,26 +143,19 @@ Status run_as_reduces(const Library& library, void* comm, const Call& whole, int
   return status.ok() || status.code() == Code::InProgress ? ended : status;
 }
 
-// 0 where that library does not tell.
-int version_of_library_at(const void* address) {
-  Dl_info found{};
-  if (address == nullptr || dladdr(address, &found) == 0) return 0;
-  void* const handle = dlopen(found.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
-  const auto get_version =
-      reinterpret_cast<int (*)(int*)>(dlsym(handle == nullptr ? RTLD_DEFAULT : handle, "ncclGetVersion"));
-  int version = 0;
-  if (get_version != nullptr) get_version(&version);
+// It gives NCCL settings that cannot be seen here. Without the variable, NCCL looks for one by its default name.
+bool has_environment_plugin() {
+  if (const std::string named = nccl_variable("NCCL_ENV_PLUGIN"); !named.empty()) return named != "none";
+  void* const handle = dlopen("libnccl-env.so", RTLD_LAZY | RTLD_NOLOAD);
   if (handle != nullptr) dlclose(handle);
-  return version;
+  return handle != nullptr;
 }
 
 }  // namespace
 
 PatGuard pat_guard_for(int version, bool shares_host) {
   if (version < kFirstWithPatFault) return PatGuard::None;
-  // An environment plugin gives NCCL settings that cannot be seen here.
-  const std::string plugin = nccl_variable("NCCL_ENV_PLUGIN");
-  const bool hidden = !plugin.empty() && plugin != "none";
+  const bool hidden = has_environment_plugin();
   if (!settings_allow_pat() && !hidden) return PatGuard::None;
   // With several ranks on a node PAT needs NVLS, which refuses these operators. NCCL_PAT_ENABLE=1 skips checks of that.
   if (shares_host && (pat_enable().empty() || pat_enable() == "2")) return PatGuard::None;
@@ -186,9 +179,19 @@ void note_guarded_communicator(int rank) {
   if (rank != 0) is_first_rank = false;
 }
 
-void guard_pat_by_environment(const void* in_nccl) {
-  if (guards_each_call) return;
-  const int version = version_of_library_at(in_nccl);
+int unguarded_version(const void* in_nccl) {
+  Dl_info found{};
+  if (guards_each_call || in_nccl == nullptr || dladdr(in_nccl, &found) == 0) return 0;
+  void* const handle = dlopen(found.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
+  const auto get_version =
+      reinterpret_cast<int (*)(int*)>(dlsym(handle == nullptr ? RTLD_DEFAULT : handle, "ncclGetVersion"));
+  int version = 0;
+  if (get_version != nullptr) get_version(&version);
+  if (handle != nullptr) dlclose(handle);
+  return version;
+}
+
+void guard_pat_by_environment(int version) {
   if (version < kFirstWithPatFault) return;
   static std::mutex mutex;
   static bool is_first_communicator = true;
@@ -202,7 +205,8 @@ void guard_pat_by_environment(const void* in_nccl) {
   const std::string name = turned_off ? "NCCL_PAT_ENABLE" : "NCCL_ALGO";
   const std::string value = turned_off ? "0" : algorithms.empty() ? "^pat" : algorithms + ";reducescatter:ring";
   setenv(name.c_str(), value.c_str(), /*replace=*/1);
-  if (is_first_rank_of_launcher()) tell_of_pat_once(version, "Theseus sets " + name + "=" + value);
+  if (!is_first_rank_of_launcher()) return;
+  tell_of_pat_once(version, "Theseus sets " + name + "=" + value + "; sums of ReduceScatter may round differently");
 }
 
 }  // namespace theseus::nccl

@@ -26,8 +26,11 @@ Status run_guarded(const Library& library, void* comm, const Call& call, PatGuar
 // Call before NCCL creates a communicator whose calls go through run_guarded(), with this process's rank in it.
 void note_guarded_communicator(int rank);
 
-// For a plugin's init. Where the program calls NCCL itself, no plugin sees a call's operator, so this turns PAT off in
-// the environment. `in_nccl` is an address in the library that has loaded the plugin.
-void guard_pat_by_environment(const void* in_nccl);
+// For a plugin's init: the version of the NCCL that has loaded it, in which `in_nccl` is an address. 0 if the calls go
+// through Theseus, which guards each of them, or if that library does not tell.
+int unguarded_version(const void* in_nccl);
+
+// No plugin sees a call's operator, so this turns PAT off in the environment.
+void guard_pat_by_environment(int version);
 
 }  // namespace theseus::nccl
