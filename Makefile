@@ -227,11 +227,16 @@ sanitized-build: $(VENV)/.tools gtest
 	@$(BIN)/cmake --build $(SANITIZED_BUILD) --parallel $(JOBS) \
 	  --target $(or $(addprefix test_,$(SANITIZED_LIST)),theseus_tests) $(if $(SANITIZES_PLUGIN),nccl-net-theseus verbs_emulated)
 
-# Generated kernels compile for minutes under a sanitizer, so without ALL only those in straight code run.
+# Only with ALL, and then alone: kernels that compile for minutes under a sanitizer, and tests of real rates.
+SANITIZED_REST = GeneratedKernels.GiveTheHostsBits:Preemption.WorksBehindAVirtualNic
+# $(call by_all,WITHOUT ALL,WITH ALL=rest): nothing with ALL=1.
+by_all = $(if $(ALL),$(if $(filter rest,$(ALL)),$(2)),$(1))
 sanitized: sanitized-build $(if $(SANITIZES_PLUGIN),$(VENV)/.dev build)
-	@$(GTEST_REPORTS) $(if $(ALL),,GTEST_FILTER=-GeneratedKernels.GiveTheHostsBits) \
-	  $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(JOBS) --output-on-failure --no-tests=error -R '^($(subst $(space),|,$(or $(SANITIZED_LIST),.*)))$$'
-	@$(if $(SANITIZES_PLUGIN),THESEUS_TEST_ASAN_BUILD=$(CURDIR)/$(SANITIZED_BUILD) $(PYTEST) $(if $(ALL),,-m 'not realtime') tests/abi/test_net_plugin.py)
+	@$(GTEST_REPORTS) $(call by_all,GTEST_FILTER=-$(SANITIZED_REST),GTEST_FILTER=$(SANITIZED_REST)) \
+	  $(BIN)/ctest --test-dir $(SANITIZED_BUILD) --parallel $(if $(ALL),1,$(JOBS)) --output-on-failure --no-tests=error \
+	  -R '^($(subst $(space),|,$(or $(SANITIZED_LIST),.*)))$$'
+	@$(if $(SANITIZES_PLUGIN),THESEUS_TEST_ASAN_BUILD=$(CURDIR)/$(SANITIZED_BUILD) \
+	  $(PYTEST) $(call by_all,-m 'not realtime',-m realtime) tests/abi/test_net_plugin.py)
 
 clean:  ## remove what was built; .venv stays
 	@rm -rf $(BUILD) dist out theseus-demo theseus_py/lib theseus_py/include leveller/lib $(addsuffix /_core*.so,$(PACKAGES)) ./*.egg-info

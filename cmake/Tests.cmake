@@ -73,6 +73,7 @@ if(THESEUS_SANITIZE STREQUAL "thread")
   # These run on a simulated network, in one thread: minutes in which there is no race to find.
   set_property(TEST transport APPEND PROPERTY ENVIRONMENT
     "GTEST_FILTER=-MultiRail.*:SimulationTest.*:Preemption.UrgentMessages*:Preemption.DoesNotTriggerFailover")
+  set_property(TEST transport PROPERTY RUN_SERIAL TRUE)  # one of its tests depends on a real rate
 endif()
 
 # The control plane on a simulated kernel. Each function __wrap_NAME of system_calls.cc gets the library's calls of NAME.

@@ -22,11 +22,11 @@ os.environ.pop("THESEUS_RECORD_DIR", None)
 # Each process would otherwise start one spinning BLAS thread per core when it imports NumPy.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-# No test may fail because the machine is busy, and a sample draws the same examples each time.
+# No test may fail because the machine is busy, and CI draws the same examples each time.
 settings.register_profile(
     "any-machine",
     max_examples=sampling.sized(100, 30),
-    derandomize=sampling.SAMPLE,
+    derandomize=sampling.SAMPLE or sampling.REST,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
 )

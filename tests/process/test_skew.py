@@ -103,6 +103,7 @@ def test_on_a_slow_network_even_traffic_is_relayed_from_the_third_call(tmp_path:
         assert job.end() == [["direct", "direct", "relay"]] * 4
 
 
+@pytest.mark.realtime  # failover moves the bytes of a stalled process
 def test_a_slow_nic_gets_its_share_of_relays_and_of_sends(tmp_path: Path) -> None:
     one_send = [[0, 0, 6 * LARGE, 0], [0] * 4, [0] * 4, [0] * 4]
     with job_on([0, 0, 1, 1], tmp_path) as job:

@@ -13,7 +13,6 @@ from real_nccl.jobs import PATH
 from theseus_py.testbed import missing
 
 COUNT = 1 << 19
-SIMPLE = {"NCCL_PROTO": "Simple"}
 
 
 @pytest.fixture
@@ -34,7 +33,7 @@ def culprits(cluster):
 
 @pytest.mark.realtime
 def test_diagnose_names_the_cause_under_stock_nccl(cluster):
-    cluster.start("benchmarks.rigs.loops.sums", WATCHED, SIMPLE, count=COUNT)
+    cluster.start("benchmarks.rigs.loops.sums", WATCHED, count=COUNT)
     cluster.until_watched()
     answer = cluster.theseus("diagnose", host=2)
     assert (answer["hosts"], answer["processes"], answer["findings"]) == (3, 6, [])
@@ -62,7 +61,7 @@ def test_diagnose_names_the_cause_under_stock_nccl(cluster):
 
 @pytest.mark.realtime
 def test_the_health_of_a_nic_follows_its_cap_under_theseus(cluster):
-    cluster.start("benchmarks.rigs.loops.sums", UNDER_THESEUS, SIMPLE, count=COUNT)
+    cluster.start("benchmarks.rigs.loops.sums", UNDER_THESEUS, count=COUNT)
     cluster.until_watched()
     cluster.bed.cap(2, 0, 0.5)
     slow = cluster.until(cluster.slow_nics)
@@ -79,9 +78,7 @@ def test_sampled_steps_count_what_the_nic_carries(newest):
     if missing():
         pytest.skip(f"{missing()[0]}: install pyroute2 and run as root")
     with Cluster(newest, hosts=2, ranks_per_host=1, rate=None) as cluster:
-        cluster.start(
-            "benchmarks.rigs.loops.sums", UNDER_THESEUS, {**SIMPLE, "THESEUS_PROFILER_FLOWS": "steps"}, count=1 << 16
-        )
+        cluster.start("benchmarks.rigs.loops.sums", UNDER_THESEUS, {"THESEUS_PROFILER_FLOWS": "steps"}, count=1 << 16)
 
         def counted():
             monitor = (cluster.theseus("status") or {}).get("monitor") or {}

@@ -12,6 +12,7 @@ FOLDER = Path(__file__).with_name("differential")
 
 
 @pytest.mark.sized
+@pytest.mark.timeout(1200)
 def test_drawn_programs_agree_with_gloo():
     count = sized(60, 6)
     command = [sys.executable, FOLDER / "compare.py", "--count", str(count)]

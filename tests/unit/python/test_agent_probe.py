@@ -134,6 +134,7 @@ def run(scenario: Callable[[], Awaitable[None]]) -> None:
 # --- What is found.
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("rate, most", [(4e6, 0.5), (0.2e6, 0.1)], ids=["to its end", "cut short"])
 def test_a_slow_path_is_told_from_a_fast_one(rate: float, most: float) -> None:
     """Also where far from all comes through in time. A probe of the fast one says so, too."""
