@@ -44,12 +44,16 @@ class Figure(Struct, frozen=True, array_like=True):
 
 
 class Run(Struct, frozen=True, forbid_unknown_fields=True):
-    """One command of `python -m benchmarks`, whose figures go into the table named `table`."""
+    """One command of `python -m benchmarks`, whose figures go into the table named `table`.
+
+    `details` names a further table, for the rows that the command's report has under that key.
+    """
 
     command: str
     table: str
     figures: tuple[Figure, ...]
     repeats: int = 1
+    details: str = ""
 
     def summarise(self, repeats: Sequence[Sequence[Result]]) -> list[Result]:
         """One result for each figure. Raises FigureError, also if a missed target would go unshown."""

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from pathlib import Path
 
 from benchmarks.figures.catalog import FigureError, Run
@@ -21,10 +21,11 @@ QUIET_PATIENCE_SECONDS = 60
 
 @dataclass(frozen=True)
 class Measurement:
-    """The results of each repeat of one command."""
+    """The results of each repeat of one command, and the last one's own table, whose first row has the headers."""
 
     machine: str
     repeats: list[list[Result]]
+    details: list[list[str]] = field(default_factory=list)
 
 
 def loads(text: str) -> dict[str, Measurement]:
@@ -34,7 +35,9 @@ def loads(text: str) -> dict[str, Measurement]:
         if content["version"] != VERSION:
             raise ValueError(f"its version is {content['version']}, not {VERSION}")
         return {
-            command: Measurement(run["machine"], [[_result(*row) for row in rows] for rows in run["repeats"]])
+            command: Measurement(
+                run["machine"], [[_result(*row) for row in rows] for rows in run["repeats"]], run.get("details", [])
+            )
             for command, run in content["runs"].items()
         }
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -52,7 +55,10 @@ def dumps(measurements: dict[str, Measurement]) -> str:
     runs = []
     for command, each in sorted(measurements.items()):
         repeats = "\n], [\n".join(",\n".join(json.dumps(astuple(row)) for row in rows) for rows in each.repeats)
-        runs.append(f'{json.dumps(command)}: {{"machine": {json.dumps(each.machine)}, "repeats": [[\n{repeats}\n]]}}')
+        members = f'"machine": {json.dumps(each.machine)}, "repeats": [[\n{repeats}\n]]'
+        if each.details:
+            members += ', "details": [\n' + ",\n".join(map(json.dumps, each.details)) + "\n]"
+        runs.append(f"{json.dumps(command)}: {{{members}}}")
     return f'{{"version": {VERSION}, "runs": {{\n' + ",\n".join(runs) + "\n}}\n"
 
 
@@ -86,7 +92,7 @@ def measure(run: Run, root: Path) -> Measurement:
             command = [sys.executable, "-m", "benchmarks", *shlex.split(run.command), "--json", str(report)]
             if status := subprocess.run(command, cwd=root, check=False).returncode:
                 raise FigureError(f"`{run.command}` ended with status {status}; its output is above")
-            rows = json.loads(report.read_text())["results"]
-        repeats.append([_result(**{key: row[key] for key in row if key != "met"}) for row in rows])
-    machine = describe()
-    return Measurement(f"{machine['processors']} cores of an {machine['processor']}", repeats)
+            content = json.loads(report.read_text())
+        repeats.append([_result(**{key: row[key] for key in row if key != "met"}) for row in content["results"]])
+    machine, details = describe(), content.get(run.details, [])
+    return Measurement(f"{machine['processors']} cores of an {machine['processor']}", repeats, details)

@@ -46,7 +46,7 @@ def _table(headers: Sequence[str], rows: Sequence[str]) -> str:
 def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[str, str]:
     """The text of each table, of `headline` and of `machine`. Raises FigureError."""
     tables: dict[str, list[str]] = {}
-    headlines = []
+    headlines, details = [], {}
     for run in runs:
         if run.command not in measurements:
             raise FigureError(f"`{run.command}` is not measured: run python -m benchmarks.figures --missing")
@@ -57,9 +57,16 @@ def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[
             target = "" if result.target is None else f"{'≥' if result.at_least else '≤'} {number(result.target)}"
             tables.setdefault(run.table, []).append(_row(command, figure.label, shown(result), spread, target))
             headlines += [_row(figure.headline, shown(result))] if figure.headline else []
+        if run.details:
+            if not (rows := measurements[run.command].details):
+                raise FigureError(
+                    f"`{run.command}` has reported no '{run.details}': correct catalog.toml, or measure it"
+                )
+            details[run.details] = _table(rows[0], [_row(*row) for row in rows[1:]])
     machines = sorted({measurements[run.command].machine for run in runs})
     return {
         **{name: _table(("command", "figure", "result", "spread", "target"), rows) for name, rows in tables.items()},
+        **details,
         "headline": _table(("figure", "result"), headlines),
         "machine": f"The machine: {'; '.join(machines)}.\n",
     }

@@ -49,6 +49,15 @@ def test_a_miss_cannot_be_left_out():
         parts_of([*results(0.5, 0.6), Result("memory", 3, 2, "MB")])
 
 
+def test_a_run_can_bring_a_table_of_its_own():
+    run = Run(RUN.command, RUN.table, RUN.figures, details="cells")
+    measured = Measurement("a machine", [results(0.5, 0.6)], [["", "step"], ["ddp", "hangs"]])
+    stored = measurements.loads(measurements.dumps({run.command: measured}))
+    assert pages.parts([run], stored)["cells"] == "| | step |\n|---|---|\n| ddp | hangs |\n"
+    with pytest.raises(FigureError, match="has reported no 'cells'"):
+        pages.parts([run], {run.command: Measurement("a machine", measured.repeats)})
+
+
 def test_a_pattern_must_match_results_of_one_kind():
     with pytest.raises(FigureError, match="no result"):
         Figure("memory", "^memory").of([results(0.5, 0.6)])
