@@ -19,7 +19,7 @@ from benchmarks.rigs.machine import ROOT, RealNccl, topology
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.job import Job
-from theseus_py.testbed.shape import BURST_BYTES, parse_rate
+from theseus_py.testbed.shape import parse_rate
 
 THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
 # The hosts share a kernel and its name, by which NCCL tells hosts apart.
@@ -31,8 +31,8 @@ UNDER_THESEUS = [*THESEUS, "run", "--no-check", "--"]
 OVER_PLUGIN = [*THESEUS, "run", "--net-plugin", "--"]
 # Up to this rate in bit/s, slow_host.py limits TCP's window.
 SLOW, WINDOW_SECONDS, SEGMENT_BITS, FEWEST_SEGMENTS = 50e6, 0.01, 1500 * 8, 6
-# The usual burst is a whole second of such a NIC, and would hide from probes and short calls that it is slow.
-SLOW_BURST = 16 << 10
+# A NIC passes its burst at once, whatever its rate. The testbed's usual one is much of a call here, and hides a fault.
+BURST_BYTES = 16 << 10
 
 T = TypeVar("T")
 
@@ -56,10 +56,8 @@ class Cluster:
         with contextlib.ExitStack() as stack:
             self._root = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
             rate = parse_rate(rate) if isinstance(rate, str) else rate
-            is_slow = rate is not None and rate <= SLOW
-            burst = SLOW_BURST if is_slow else BURST_BYTES
-            self.bed = stack.enter_context(Testbed(hosts, ranks_per_host, rate, burst=burst))
-            if rate and is_slow:
+            self.bed = stack.enter_context(Testbed(hosts, ranks_per_host, rate, burst=BURST_BYTES))
+            if rate and rate <= SLOW:
                 self._fit_tcp(rate)
             self.job = Job(self.bed, [], [], None)
             self._stack = stack.pop_all()

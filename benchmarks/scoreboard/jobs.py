@@ -10,7 +10,8 @@ import hashlib
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TypeVar
@@ -28,40 +29,52 @@ from theseus_py.testbed import TestbedError
 
 NEAR_THE_BOUND = 1.1
 LEAST_SHARE, MOST_SHARE = 10, 30  # percent of a healthy step that communication takes
-HEADERS = ["", "values", "step, s", "NCCL, s", "x NCCL", "x bound", "healed after", "MiB added", "report", "limit"]
+BOARD_MINUTES, CELL_MINUTES = 40, 2
+HEADERS = ["", "values", "step, s", "NCCL, s", "x NCCL", "x bound", "healed after", "MiB added", "limit", "the report"]
 
 T = TypeVar("T")
 
 
 class Store:
-    """Measurements, a file for each. Those that were made with other sizes or faults are not found."""
+    """Measurements and the time that they took, a file for each. Those with other sizes or faults are not found."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
+        self._saved = time.monotonic()
 
     def file(self, row: str, what: str) -> Path:
         digest = hashlib.sha256(repr((ROWS[row], COLUMNS, NIC_RATE)).encode()).hexdigest()[:8]
         return self.folder / f"{row}.{what}.{digest}.json"
 
     def save(self, row: str, what: str, value: object) -> None:
+        began, self._saved = self._saved, time.monotonic()
+        content = {"value": msgspec.to_builtins(value), "seconds": self._saved - began}
         new = self.file(row, what).with_suffix(".new")
-        new.write_text(json.dumps(msgspec.to_builtins(value)))  # msgspec's own JSON would lose a NaN
+        new.write_text(json.dumps(content))  # msgspec's own JSON would lose a NaN
         new.rename(self.file(row, what))
 
-    def load(self, row: str, what: str, kind: type[T]) -> T | None:
+    def load(self, row: str, what: str, kind: type[T], part: str = "value") -> T | None:
         try:
-            return msgspec.convert(json.loads(self.file(row, what).read_text()), kind)
-        except (FileNotFoundError, ValueError, msgspec.ValidationError):
+            return msgspec.convert(json.loads(self.file(row, what).read_text())[part], kind)
+        except (FileNotFoundError, ValueError, LookupError, TypeError, msgspec.ValidationError):
             return None
+
+    def minutes(self, rows: Sequence[str], measurements: Sequence[str]) -> float:
+        return sum(self.load(row, what, float, "seconds") or 0 for row in rows for what in measurements) / 60
+
+
+def measurements_of(columns: Sequence[str], with_baselines: bool) -> list[str]:
+    """Returns the names in the store of what a row's cells need."""
+    baselines = ["reference", *(f"nccl.{column}" for column in dict.fromkeys(["healthy", *columns]))]
+    return [*(f"theseus.{column}" for column in columns), *(baselines if with_baselines else [])]
 
 
 def measure_missing(store: Store, given: argparse.Namespace) -> None:
     """Measures what the chosen cells need and the store lacks, once it has dropped what is not to be kept."""
     wanted = {"nccl": ["healthy", *given.columns], "theseus": given.columns}
-    baselines, cells = ([f"{stack}.{column}" for column in columns] for stack, columns in wanted.items())
     for row in given.rows:
-        for what in {"all": [], "baselines": cells, "none": [*cells, *baselines, "reference"]}[given.keep]:
+        for what in [] if given.keep == "all" else measurements_of(given.columns, given.keep == "none"):
             store.file(row, what).unlink(missing_ok=True)
     unknown = [ROWS[row].program for row in given.rows if not store.load(row, "reference", list[Step])]
     for row, steps in references(*unknown).items():
@@ -75,7 +88,7 @@ def measure_missing(store: Store, given: argparse.Namespace) -> None:
             try:
                 for column, phase in measure(ROWS[row], missing, stack == "theseus", given.patience, log, nic):
                     store.save(row, f"{stack}.{column}", phase)
-            except JobError as error:
+            except (JobError, TestbedError, subprocess.CalledProcessError) as error:
                 print(f"{log.stem} {error}: see {log}", file=sys.stderr)
 
 
@@ -94,7 +107,7 @@ def words_of(cell: Cell | None) -> list[str]:
     if cell is None:
         return ["not measured", *[""] * (len(HEADERS) - 2)]
     return [
-        "WRONG" if cell.wrong_values else "right",
+        "WRONG" if cell.wrong_values else "right" if cell.has_steps else "-",
         cell.failure or f"{cell.seconds:.2f}",
         f"{cell.nccl_seconds:.2f}" if cell.nccl_seconds else "stops",
         *(
@@ -103,8 +116,8 @@ def words_of(cell: Cell | None) -> list[str]:
         ),
         "-" if not cell.needs_healing else "not healed" if cell.slow_steps is None else f"{cell.slow_steps} steps",
         f"{cell.added_memory / 2**20:.0f}",
-        "untrue" if cell.untruths else "true",
         "CPU" if cell.cpu_limited else "",
+        "; ".join(cell.untruths) or "is true",
     ]
 
 
@@ -133,15 +146,19 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
     cells = {f"{row}, {COLUMNS[each].title}": cell_of(store, row, each) for row in given.rows for each in given.columns}
     healthy = {row: store.load(row, "nccl.healthy", Phase) for row in given.rows}
     shares = {row: 100 * communication_share(phase) for row, phase in healthy.items() if phase}
-    print(table(HEADERS, [[name, *words_of(cell)] for name, cell in cells.items()]))
+    lines = [[name, *words_of(cell)] for name, cell in cells.items()]
+    print(table(HEADERS, lines))
     for name, cell in cells.items():
-        if cell and (remarks := [*cell.wrong_values[:1], *(f"the report {each}" for each in cell.untruths)]):
-            print(f"{name}: {'; '.join(remarks)}")
+        if cell and cell.wrong_values:
+            print(f"{name}: {cell.wrong_values[0]}")
         if cell and cell.nccl_wrong_values:
             print(f"{name}: on NCCL alone, {cell.nccl_wrong_values[0]}")
     print("communication in a healthy step:", ", ".join(f"{row} {share:.0f} %" for row, share in shares.items()))
     details = {name: asdict(cell) for name, cell in cells.items() if cell}
-    status = finish(given, machine, list(results_of(cells, shares)), cells=details, communication=shares)
+    minutes = store.minutes(given.rows, measurements_of(given.columns, given.keep != "baselines"))
+    allowed = {1: CELL_MINUTES, len(ROWS) * len(COLUMNS): BOARD_MINUTES}.get(len(cells))
+    results = [*results_of(cells, shares), Result("time to measure", minutes, allowed, "minutes")]
+    status = finish(given, machine, results, cells=details, communication=shares, scoreboard=[HEADERS, *lines])
     return status if len(details) == len(cells) else 2
 
 

@@ -16,6 +16,8 @@ NOTICEABLE = 1.05  # NCCL's step over the bound, below which there is nothing to
 HEALTH_ERROR = 1.5  # the factor by which the report may misjudge a NIC's speed
 DEAD_HEALTH = 0.01
 MOST_SATURATED = 0.25  # of a phase's time; beyond it, the emulator's CPU is the limit
+BUSIEST_THREAD = 0.5  # of a core; the same beyond this
+RELIEVED = 0.9  # of its healthy share of the bytes, below which a NIC's load has moved
 
 
 @dataclass(frozen=True)
@@ -55,21 +57,27 @@ class Phase:
     """What a job did under one fault.
 
     steps: all of the job so far, of which `before` came before the fault
+    later: those that followed once the fault was gone
     failure: why it did not finish the phase
     nic, rank: where a fault strikes
     wire: for each NIC of that host, the seconds that sending a step's bytes takes at full speed
+    nic_share: the part of those bytes that `nic` has sent
     saturated: the share of the time in which no core was idle
+    busiest_thread: the largest share of the time that one thread has run
     memory: the most bytes that a rank has held on its GPU
     earlier: the faults that the same job has been through
     """
 
     steps: list[Step]
     before: int
+    later: list[Step] = field(default_factory=list)
     failure: str = ""
     nic: str = ""
     rank: int = 0
     wire: list[float] = field(default_factory=list)
+    nic_share: float = 0.0
     saturated: float = 0.0
+    busiest_thread: float = 0.0
     memory: int = 0
     claims: Claims | None = None
     earlier: list[str] = field(default_factory=list)
@@ -84,6 +92,10 @@ class Phase:
         """Of a step, once the job has settled."""
         return math.inf if self.failure else median(self.times[-SETTLED_STEPS:])
 
+    @property
+    def is_cpu_limited(self) -> bool:
+        return self.saturated > MOST_SATURATED or self.busiest_thread > BUSIEST_THREAD
+
 
 @dataclass(frozen=True)
 class Cell:
@@ -91,6 +103,7 @@ class Cell:
 
     wrong_values: list[str]
     nccl_wrong_values: list[str]
+    has_steps: bool
     failure: str
     seconds: float | None
     nccl_seconds: float | None
@@ -119,12 +132,10 @@ def bound_of(fault: Fault, healthy: Phase, nccl: Phase) -> float:
 
 
 def steps_until_healed(ours: Phase, nccl_seconds: float, bound: float) -> int | None:
-    """A job has healed when its steps are nearer to the bound than to NCCL's, and are so at the end."""
-    limit, times = (nccl_seconds + bound) / 2, ours.times
+    """Healed steps are nearer to the bound than to NCCL's, or below twice the bound where NCCL stops, to the end."""
+    limit, times = 2 * bound if math.isinf(nccl_seconds) else (nccl_seconds + bound) / 2, ours.times
     if ours.seconds >= limit:
         return None
-    if math.isinf(limit):  # to go on at all is to heal, but the step that stalled is not yet healed
-        limit = 2 * ours.seconds
     starts = range(len(times) - HEALED_STEPS + 1)
     return next((at for at in starts if max(times[at : at + HEALED_STEPS]) < limit), None)
 
@@ -135,7 +146,7 @@ def untruths(fault: Fault, ours: Phase, healed: bool | None) -> list[str]:
         return ["has no record to read"]
     found = []
     if abs(claims.steps - claims.true_steps) > 1:  # a sample may end within a step
-        found.append(f"counts {claims.steps} steps of {claims.true_steps}")
+        found.append(f"counts {claims.steps or 'no'} steps of {claims.true_steps}")
     rightly = [each for each in claims.blamed if fault.nic < 1 and each.nic == ours.nic]
     found += [f"blames the healthy {each.nic}" for each in claims.blamed if each not in rightly]
     if fault.nic < 1 and not rightly:
@@ -155,10 +166,13 @@ def judge(fault: Fault, ours: Phase, nccl: Phase, healthy: Phase, reference: Seq
     """`nccl` is NCCL alone under the same fault, and `healthy` NCCL alone without one."""
     bound = bound_of(fault, healthy, nccl)
     needs_healing = fault.nic < 1 and nccl.seconds > NOTICEABLE * bound
-    slow_steps = steps_until_healed(ours, nccl.seconds, bound) if needs_healing else None
+    # Where the fault costs little, noise or another protocol can make up for it.
+    is_relieved = ours.nic_share < RELIEVED * healthy.nic_share
+    slow_steps = steps_until_healed(ours, nccl.seconds, bound) if needs_healing and is_relieved else None
     return Cell(
-        wrong_values=differences(ours.steps, reference, tolerance),
-        nccl_wrong_values=differences(nccl.steps, reference, tolerance),
+        wrong_values=differences(ours.steps + ours.later, reference, tolerance),
+        nccl_wrong_values=differences(nccl.steps + nccl.later, reference, tolerance),
+        has_steps=bool(ours.times),
         failure=ours.failure,
         seconds=None if ours.failure else ours.seconds,
         nccl_seconds=None if nccl.failure else nccl.seconds,
@@ -167,5 +181,5 @@ def judge(fault: Fault, ours: Phase, nccl: Phase, healthy: Phase, reference: Seq
         slow_steps=slow_steps,
         added_memory=ours.memory - nccl.memory,
         untruths=untruths(fault, ours, slow_steps is not None if needs_healing else None),
-        cpu_limited=any(each.saturated > MOST_SATURATED for each in (ours, nccl, healthy)),
+        cpu_limited=any(each.is_cpu_limited for each in (ours, nccl, healthy)),
     )

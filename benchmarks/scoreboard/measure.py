@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
@@ -26,11 +27,23 @@ class JobError(RuntimeError):
 
 
 class _Load:
-    """Measures the share of the time in which the machine's cores are all busy."""
+    """Measures the share of the time in which the machine's cores are all busy, and that of its busiest thread."""
 
     def __init__(self) -> None:
         self._began = self._last = time.monotonic()
         self._idle, self._saturated = self._idle_seconds(), 0.0
+        self._threads = self._thread_ticks()
+
+    @staticmethod
+    def _thread_ticks() -> Counter[str]:
+        ticks: Counter[str] = Counter()
+        for process in filter(str.isdecimal, os.listdir("/proc")):
+            with contextlib.suppress(OSError):  # it may end meanwhile
+                for thread in Path("/proc", process, "task").iterdir():
+                    ticks[thread.name] = sum(
+                        map(int, (thread / "stat").read_bytes().rpartition(b")")[2].split()[11:13])
+                    )
+        return ticks
 
     @staticmethod
     def _idle_seconds() -> float:
@@ -46,6 +59,10 @@ class _Load:
 
     def share(self) -> float:
         return self._saturated / max(self._last - self._began, _TICK)
+
+    def busiest_thread(self) -> float:
+        ticks = max((self._thread_ticks() - self._threads).values(), default=0)
+        return ticks / os.sysconf("SC_CLK_TCK") / (time.monotonic() - self._began)
 
 
 def used_nic(wire: Sequence[float]) -> int:
@@ -91,11 +108,13 @@ class _Trial:
         made = Phase(
             job.steps(self._program),
             before,
-            failure,
+            failure=failure,
             nic=f"{job.bed.shape.interfaces()[self._nic]} of host{HOST}",
             rank=HOST * job.ranks_per_host,
             wire=wire,
+            nic_share=wire[self._nic] / (sum(wire) or 1),
             saturated=self._load.share(),
+            busiest_thread=self._load.busiest_thread(),
             memory=job.peak_memory(),
             claims=self._claims(began, waits),
             earlier=list(self.earlier),
@@ -104,6 +123,12 @@ class _Trial:
             self._inflict(Fault())
             self.earlier.append(column)
         return made
+
+    def recovered(self, phase: Phase, steps: int) -> Phase:
+        """Returns `phase` with so many steps that follow it."""
+        failure = self.advance(steps, self._patience)
+        later = self._job.steps(self._program)[len(phase.steps) :]
+        return replace(phase, later=later, failure=failure and f"{failure} after the fault")
 
     def avoids_a_nic(self) -> bool:
         """Whether the job still takes a NIC for slow."""
@@ -143,7 +168,7 @@ def measure(
         with Training(row.program.gpus, NIC_RATE) as job:
             try:
                 job.on_gpus(script_of(row.program), THESEUS_RUN if theseus else [], row.flops)
-                for column, phase in _phases(_Trial(job, row, patience, nic), left, theseus, patience):
+                for column, phase in _phases(_Trial(job, row, patience, nic), left, theseus):
                     times = " ".join(f"{seconds:.2f}" for seconds in phase.times)
                     print(f"{log.stem}, {column}: {times} {phase.failure}", file=sys.stderr)
                     if column in left:
@@ -154,7 +179,7 @@ def measure(
                     print(job.said(len(job.lines)), file=file)
 
 
-def _phases(trial: _Trial, columns: Sequence[str], theseus: bool, patience: float) -> Iterator[tuple[str, Phase]]:
+def _phases(trial: _Trial, columns: Sequence[str], theseus: bool) -> Iterator[tuple[str, Phase]]:
     if failure := trial.advance(WARM_UP, START_SECONDS):
         raise JobError(f"{failure} at its start")
     order = list(dict.fromkeys(["healthy", *columns]))
@@ -165,8 +190,8 @@ def _phases(trial: _Trial, columns: Sequence[str], theseus: bool, patience: floa
                 yield from ((each, replace(phase, failure=f"{phase.failure} while healthy")) for each in order)
             raise JobError(f"{phase.failure} without a fault")
         goes_on = not phase.failure and column not in ("healthy", order[-1])
-        if goes_on and (failure := trial.advance(RECOVERY if theseus else 1, patience)):
-            phase = replace(phase, failure=f"{failure} after the fault")
+        if goes_on:
+            phase = trial.recovered(phase, RECOVERY if theseus else 1)
         yield column, phase
         if phase.failure or (goes_on and trial.avoids_a_nic()):
             return

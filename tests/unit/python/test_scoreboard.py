@@ -22,7 +22,7 @@ def phase(times, **more):
     return Phase(steps, 1, **{"nic": NIC, "rank": 2, "wire": [0.2, 0.2], **more})
 
 
-HEALTHY, SLOW, HUNG = phase([1] * 3), phase([2.8] * 3), phase([], failure="hangs")
+HEALTHY, SLOW, HUNG = phase([1] * 3, nic_share=0.5), phase([2.8] * 3), phase([], failure="hangs")
 
 
 def cell(ours, nccl=SLOW, fault=TENTH):
@@ -57,8 +57,19 @@ def test_a_fault_that_computation_hides_needs_no_healing():
     assert not cell(HEALTHY, HEALTHY).needs_healing
 
 
+def test_a_job_whose_load_stays_on_the_nic_has_not_healed():
+    assert [cell(phase(HEALS, nic_share=share)).slow_steps for share in (0.1, 0.48)] == [3, None]
+
+
+def test_the_steps_after_a_fault_must_be_right_too():
+    assert cell(phase(HEALS, later=[Step(10, 1.0, 1.0)])).wrong_values == [
+        "the gradient norm of step 10 is 1 instead of 0.5"
+    ]
+
+
 def test_a_dead_nic():
-    assert jobs.words_of(cell(HUNG, HUNG, Fault(nic=0)))[1:6] == ["hangs", "stops", "-", "-", "not healed"]
+    assert cell(phase([15] * 5), HUNG, Fault(nic=0)).slow_steps is None
+    assert jobs.words_of(cell(HUNG, HUNG, Fault(nic=0)))[:6] == ["-", "hangs", "stops", "-", "-", "not healed"]
     assert jobs.words_of(cell(phase([9, *[1.5] * 5]), HUNG, Fault(nic=0)))[3:6] == ["-", "1.25", "1 steps"]
 
 
@@ -79,8 +90,8 @@ def test_the_report_is_held_against_what_happened(fault, times, claims, untruths
     assert cell(phase(times, claims=claims), fault=fault).untruths == untruths
 
 
-def test_either_job_can_be_limited_by_the_cpu():
-    busy = replace(SLOW, saturated=0.6)
+@pytest.mark.parametrize("busy", [replace(SLOW, saturated=0.6), replace(SLOW, busiest_thread=0.6)])
+def test_either_job_can_be_limited_by_the_cpu(busy):
     assert [cell(*both).cpu_limited for both in ((SLOW, SLOW), (busy, SLOW), (SLOW, busy))] == [False, True, True]
 
 
@@ -102,3 +113,13 @@ def test_a_run_measures_only_what_it_does_not_keep(keep, count, tmp_path, monkey
     jobs.measure_missing(store, given)
     assert len(measured) == count
     assert jobs.cell_of(store, "ddp", "half").wrong_values == ["the loss of step 1 is nan instead of 1"]
+
+
+def test_the_time_to_measure_adds_up_over_runs(tmp_path, monkeypatch):
+    clock = iter([0, 60, 180, 1000, 1240])
+    monkeypatch.setattr(jobs, "time", Namespace(monotonic=lambda: next(clock)))
+    store = jobs.Store(tmp_path)
+    store.save("ddp", "reference", REFERENCE)
+    store.save("ddp", "nccl.healthy", HEALTHY)
+    jobs.Store(tmp_path).save("ddp", "theseus.healthy", HEALTHY)
+    assert [store.minutes(["ddp"], jobs.measurements_of(["healthy"], each)) for each in (True, False)] == [7, 4]
