@@ -31,6 +31,7 @@ class BackgroundProgress {
       take_back();
   }
   void lend(EventLoop& loop);
+  bool is_lent() const { return lent_; }
 
   // Before a rank leaves: drives what the communicator has lent until nothing is Delivering.
   static Status deliver(const void* communicator, const Deadline& deadline);

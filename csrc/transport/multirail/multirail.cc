@@ -193,6 +193,7 @@ bool MultiRail::delivering_registered() {
 
 void MultiRail::set_urgency(const Urgency& urgency) {
   if (urgency == urgency_ && !takes_turns_) return;
+  const bool was_lent = background_.is_lent();
   background_.reclaim();
   mark_undelivered_if_raised(urgency);
   urgency_ = urgency;
@@ -200,6 +201,7 @@ void MultiRail::set_urgency(const Urgency& urgency) {
   if (egress_ == nullptr) egress_ = &Egress::for_this_host();
   int number = 0;
   for (Rail& rail : rails_) rail.turn.take_part(&egress_->rail(number++), urgency);
+  if (was_lent) background_.lend(*background_loop_);  // no request may follow that would lend again
 }
 
 void MultiRail::follow_level() {

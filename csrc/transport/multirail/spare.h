@@ -35,7 +35,8 @@ class SpareSender {
   void reconnect(uint64_t now) { sender_.reconnect(now); }
   // It is open, and has nothing to send.
   bool ready() const { return sender_.open() && !loaded_; }
-  bool busy() const { return loaded_ || sender_.connecting() || in_flight_bytes() > 0; }
+  // A receipt can come before the backend's acknowledgement, and only a later sample ends the backlog.
+  bool busy() const { return loaded_ || sender_.connecting() || in_flight_bytes() > 0 || sender_.meter().backlogged(); }
   // Takes a copy of message `sequence` of `port`; false if there is no memory.
   bool resend(RailSendPort& port, uint64_t sequence);
   // Asks for a receipt for `port`.

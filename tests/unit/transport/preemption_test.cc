@@ -192,6 +192,12 @@ int connections_with(int dscp) {
   return found;
 }
 
+int await_connections_with(uint8_t dscp) {
+  const Deadline deadline = Deadline::after(60);
+  while (connections_with(dscp) == 0 && !deadline.expired()) std::this_thread::yield();
+  return connections_with(dscp);
+}
+
 // Both ends of a connection carry what the sender was told, as soon as a message went; others do not.
 TEST(Preemption, BothEndsCarryTheDscp) {
   testing::TcpWorld world(2, 1, kSlotBytes, 8), other(2, 1, kSlotBytes, 8);
@@ -252,9 +258,15 @@ TEST_F(UndeliveredEnd, GetsTheLevelThatItsUserFollows) {
 TEST_F(UndeliveredEnd, GetsAHigherLevelAfterItsRequestHasEnded) {
   ASSERT_TRUE(links.flush(Deadline::after(60)).ok());
   level = 4;
-  const Deadline deadline = Deadline::after(60);
-  while (connections_with(32) == 0 && !deadline.expired()) std::this_thread::yield();
-  EXPECT_EQ(connections_with(32), 1);
+  EXPECT_EQ(await_connections_with(32), 1);
+}
+
+// As after a call that ends inside its slack.
+TEST_F(UndeliveredEnd, IsStillWatchedAfterAChangeOfUrgency) {
+  ASSERT_TRUE(links.flush(Deadline::after(60)).ok());
+  links.set_urgency(at_level(2));
+  level = 4;
+  EXPECT_EQ(await_connections_with(32), 1);
 }
 
 // Communicators with the default urgency share a rail.

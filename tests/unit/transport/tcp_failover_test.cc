@@ -132,6 +132,8 @@ class FailoverWorld {
     Status status = links.flush(Deadline::after(60));
     // The other rank may still need a receipt that a broken connection has lost.
     for (--running_; status.ok() && running_ > 0 && !failed_; links.wait(1'000'000)) status = links.progress();
+    // As at the end of every request. progress() has taken the rails back from the watch thread.
+    if (status.ok()) status = links.lend();
     return status.message();
   }
 
@@ -302,7 +304,9 @@ TEST(TcpFailover, NothingIsBackloggedWhenAllIsDone) {
   for (int rail = 0; rail < 3; ++rail) {
     for (const char* host : {"host0", "host1"}) {
       FlowCounters& flow = flow_counters(host, rail);
-      while (flow.backlogged_ports != 0) std::this_thread::yield();  // the runner's own timeout fails this test
+      for (const Deadline deadline = Deadline::after(60); flow.backlogged_ports != 0; std::this_thread::yield()) {
+        ASSERT_FALSE(deadline.expired()) << "rail " << rail << " to " << host << " stays backlogged";
+      }
       EXPECT_GT(flow.backlogged_ns, 0u);
       EXPECT_GT(flow.backlogged_bytes, 0u);
     }
