@@ -158,7 +158,7 @@ PatGuard pat_guard_for(int version, bool shares_host) {
   const bool hidden = has_environment_plugin();
   if (!settings_allow_pat() && !hidden) return PatGuard::None;
   // With several ranks on a node PAT needs NVLS, which refuses these operators. NCCL_PAT_ENABLE=1 skips checks of that.
-  if (shares_host && (pat_enable().empty() || pat_enable() == "2")) return PatGuard::None;
+  if (shares_host && !hidden && (pat_enable().empty() || pat_enable() == "2")) return PatGuard::None;
   const auto applies = [](const char* variable) { return list_allows(variable, "").has_value(); };
   const bool overridden = hidden || applies("NCCL_ALGO") || applies("NCCL_PROTO") || applies("NCCL_SYM_KERNEL");
   return overridden ? PatGuard::Reduces : PatGuard::Selection;
