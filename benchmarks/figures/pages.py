@@ -43,6 +43,15 @@ def _table(headers: Sequence[str], rows: Sequence[str]) -> str:
     return _row(*headers) + "|" + "---|" * len(headers) + "\n" + "".join(rows)
 
 
+def _machines(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> str:
+    """Names the machine of most runs, and the runs of each other one."""
+    commands: dict[str, list[str]] = {}
+    for run in runs:
+        commands.setdefault(measurements[run.command].machine, []).append(f"`{run.command}`")
+    usual, *others = sorted(commands, key=lambda machine: -len(commands[machine]))
+    return f"The machine: {usual}.\n" + "".join(f"{', '.join(commands[each])} ran on {each}.\n" for each in others)
+
+
 def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[str, str]:
     """The text of each table, of `headline` and of `machine`. Raises FigureError."""
     tables: dict[str, list[str]] = {}
@@ -63,12 +72,11 @@ def parts(runs: Sequence[Run], measurements: Mapping[str, Measurement]) -> dict[
                     f"`{run.command}` has reported no '{run.details}': correct catalog.toml, or measure it"
                 )
             details[run.details] = _table(rows[0], [_row(*row) for row in rows[1:]])
-    machines = sorted({measurements[run.command].machine for run in runs})
     return {
         **{name: _table(("command", "figure", "result", "spread", "target"), rows) for name, rows in tables.items()},
         **details,
         "headline": _table(("figure", "result"), headlines),
-        "machine": f"The machine: {'; '.join(machines)}.\n",
+        "machine": _machines(runs, measurements),
     }
 
 

@@ -189,7 +189,7 @@ def _phases(trial: _Trial, columns: Sequence[str], theseus: bool) -> Iterator[tu
             if theseus:
                 yield from ((each, replace(phase, failure=f"{phase.failure} while healthy")) for each in order)
             raise JobError(f"{phase.failure} without a fault")
-        goes_on = not phase.failure and column not in ("healthy", order[-1])
+        goes_on = not phase.failure and column != "healthy"
         if goes_on:
             phase = trial.recovered(phase, RECOVERY if theseus else 1)
         yield column, phase

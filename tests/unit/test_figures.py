@@ -58,6 +58,13 @@ def test_a_run_can_bring_a_table_of_its_own():
         pages.parts([run], {run.command: Measurement("a machine", measured.repeats)})
 
 
+def test_runs_on_another_machine_are_named():
+    machines = {"first": "a laptop", "second": "a server", "third": "a server"}
+    runs = [Run(command, RUN.table, RUN.figures) for command in machines]
+    stored = {command: Measurement(machine, [results(0.5, 0.6)]) for command, machine in machines.items()}
+    assert pages.parts(runs, stored)["machine"] == "The machine: a server.\n`first` ran on a laptop.\n"
+
+
 def test_a_pattern_must_match_results_of_one_kind():
     with pytest.raises(FigureError, match="no result"):
         Figure("memory", "^memory").of([results(0.5, 0.6)])
