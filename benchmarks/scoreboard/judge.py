@@ -17,6 +17,7 @@ HEALTH_ERROR = 1.5  # the factor by which the report may misjudge a NIC's speed
 DEAD_HEALTH = 0.01
 MOST_SATURATED = 0.25  # of a phase's time; beyond it, the emulator's CPU is the limit
 BUSIEST_THREAD = 0.5  # of a core; the same beyond this
+MOST_STOLEN = 0.05  # of the cores' time; the same beyond this
 RELIEVED = 0.9  # of its healthy share of the bytes, below which a NIC's load has moved
 
 
@@ -64,6 +65,7 @@ class Phase:
     nic_share: the part of those bytes that `nic` has sent
     saturated: the share of the time in which no core was idle
     busiest_thread: the largest share of the time that one thread has run
+    stolen: the share of the cores' time that the hypervisor has given to other machines
     memory: the most bytes that a rank has held on its GPU
     earlier: the faults that the same job has been through
     """
@@ -78,6 +80,7 @@ class Phase:
     nic_share: float = 0.0
     saturated: float = 0.0
     busiest_thread: float = 0.0
+    stolen: float = 0.0
     memory: int = 0
     claims: Claims | None = None
     earlier: list[str] = field(default_factory=list)
@@ -94,7 +97,7 @@ class Phase:
 
     @property
     def is_cpu_limited(self) -> bool:
-        return self.saturated > MOST_SATURATED or self.busiest_thread > BUSIEST_THREAD
+        return self.saturated > MOST_SATURATED or self.busiest_thread > BUSIEST_THREAD or self.stolen > MOST_STOLEN
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ START_SECONDS = 300.0
 _TICK = 0.1  # seconds
 _RECORD_LAG = 5.0  # seconds that a record may be behind the job
 _IDLE_CORES = 0.15  # with fewer, the machine is saturated
+_IDLE, _STEAL = (4, 5), (8,)  # columns of /proc/stat
 
 
 class JobError(RuntimeError):
@@ -27,11 +28,12 @@ class JobError(RuntimeError):
 
 
 class _Load:
-    """Measures the share of the time in which the machine's cores are all busy, and that of its busiest thread."""
+    """Measures shares of the time: in which all cores are busy, of the busiest thread, and that a hypervisor steals."""
 
     def __init__(self) -> None:
         self._began = self._last = time.monotonic()
-        self._idle, self._saturated = self._idle_seconds(), 0.0
+        self._idle, self._saturated = self._seconds_in(_IDLE), 0.0
+        self._stolen = self._seconds_in(_STEAL)
         self._threads = self._thread_ticks()
 
     @staticmethod
@@ -46,19 +48,23 @@ class _Load:
         return ticks
 
     @staticmethod
-    def _idle_seconds() -> float:
+    def _seconds_in(columns: Sequence[int]) -> float:
         own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
         rows = map(str.split, Path("/proc/stat").read_text().splitlines())
-        return sum(int(row[4]) + int(row[5]) for row in rows if row[0] in own) / os.sysconf("SC_CLK_TCK")
+        return sum(int(row[at]) for row in rows if row[0] in own for at in columns) / os.sysconf("SC_CLK_TCK")
 
     def sample(self) -> None:
         if (passed := time.monotonic() - self._last) >= _TICK:
-            idle = self._idle_seconds()
+            idle = self._seconds_in(_IDLE)
             self._saturated += passed if idle - self._idle < _IDLE_CORES * passed else 0
             self._last, self._idle = self._last + passed, idle
 
     def share(self) -> float:
         return self._saturated / max(self._last - self._began, _TICK)
+
+    def stolen(self) -> float:
+        seconds = self._seconds_in(_STEAL) - self._stolen
+        return seconds / len(os.sched_getaffinity(0)) / (time.monotonic() - self._began)
 
     def busiest_thread(self) -> float:
         ticks = max((self._thread_ticks() - self._threads).values(), default=0)
@@ -115,6 +121,7 @@ class _Trial:
             nic_share=wire[self._nic] / (sum(wire) or 1),
             saturated=self._load.share(),
             busiest_thread=self._load.busiest_thread(),
+            stolen=self._load.stolen(),
             memory=job.peak_memory(),
             claims=self._claims(began, waits),
             earlier=list(self.earlier),

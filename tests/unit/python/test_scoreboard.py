@@ -90,7 +90,7 @@ def test_the_report_is_held_against_what_happened(fault, times, claims, untruths
     assert cell(phase(times, claims=claims), fault=fault).untruths == untruths
 
 
-@pytest.mark.parametrize("busy", [replace(SLOW, saturated=0.6), replace(SLOW, busiest_thread=0.6)])
+@pytest.mark.parametrize("busy", [replace(SLOW, **{load: 0.6}) for load in ("saturated", "busiest_thread", "stolen")])
 def test_either_job_can_be_limited_by_the_cpu(busy):
     assert [cell(*both).cpu_limited for both in ((SLOW, SLOW), (busy, SLOW), (SLOW, busy))] == [False, True, True]
 
