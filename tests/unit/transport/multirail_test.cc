@@ -183,6 +183,22 @@ TEST(MultiRail, AvoidsASlowRailAndRestoresItAfterATrial) {
   EXPECT_EQ(resent(1), before);
 }
 
+// The idle rail that takes a slow path's messages is dead, and the third has no rate.
+TEST(MultiRail, WhatASlowPathHasSkippedTakesAnyRail) {
+  FakeWorld world(3);
+  for (int rail = 0; rail < 3; ++rail) world.stream(0, rail).full_size = true;
+  world.streams[1].total = 30;
+  world.run_for(60);
+  world.network.set_rate(0, kRate / 4);
+  world.network.set_rate(1, 0);
+  world.streams[0].total = 100;
+  world.run_until([before = resent(0)] { return resent(0) > before; });
+  // The path drains before its next rate is taken, so it still counts as slow.
+  world.network.set_rate(0, kRate);
+  world.finish();
+  EXPECT_EQ(world.streams[0].received, 100U);
+}
+
 // As under a healed plan.
 TEST(MultiRail, KeepsASlowRailThatIsLoadedAccordinglyUntilItDies) {
   FakeWorld world(3);

@@ -216,8 +216,8 @@ TEST_F(SimulationTest, MessagesArriveOnceAndInOrderWhileAnyPathWorks) {
   }
 }
 
-// The rail that took a slow path's message dies, and no other rail has a recent rate.
-TEST_F(SimulationTest, WhatASlowPathHasSkippedTakesAnyRail) { Simulation(8395).run(); }
+// A change to failover can take a seed past its case. tests/past_bugs notices that.
+TEST_F(SimulationTest, AvoidedPathsDoNotWaitForEachOthersSpares) { Simulation(862).run(); }
 
 // Both paths are avoided, and the spare connection of the one on trial carries the other's messages.
 TEST_F(SimulationTest, ATrialIsNotChargedForOtherPathsMessages) { Simulation(59819).run(); }
