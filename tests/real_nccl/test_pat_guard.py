@@ -45,10 +45,13 @@ def test_eight_hosts_with_nccls_own_choice_of_protocols(newest, engine, verdict,
     assert run(newest, engine, "scaled_cases.average_of", 8, 8, settings, block=16 << 10) == [verdict] * 8
 
 
-def test_an_environment_plugin_that_nccl_finds_by_itself_counts(newest, tmp_path):
+@pytest.mark.parametrize(("hosts", "sums_on_pat"), [(2, 1), (1, 0)])
+def test_an_environment_plugin_that_nccl_finds_by_itself_counts(newest, hosts, sums_on_pat, tmp_path):
+    """Also for ranks that share a host, since it might set NCCL_PAT_ENABLE=1."""
     command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", tmp_path / "libnccl-env.so"]
     subprocess.run(command, input=ENVIRONMENT_PLUGIN, text=True, check=True)
-    assert observe(newest, "nccl", {"LD_LIBRARY_PATH": f"{LIBRARIES}:{newest.library.parent}:{tmp_path}"}) == ({}, 1, 1)
+    settings = {"LD_LIBRARY_PATH": f"{LIBRARIES}:{newest.library.parent}:{tmp_path}"}
+    assert observe(newest, "nccl", settings, hosts) == ({}, 1, sums_on_pat)
 
 
 @pytest.mark.exhaustive

@@ -10,6 +10,7 @@ import pytest
 from benchmarks.rigs.steps import Step, differences, steps_in
 from benchmarks.scoreboard import jobs
 from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase, bound_of, communication_share, judge
+from benchmarks.scoreboard.measure import _phases
 
 NIC = "eth1 of host1"
 REFERENCE = [Step(number, 1.0, 0.5) for number in range(1, 50)]
@@ -93,6 +94,17 @@ def test_the_report_is_held_against_what_happened(fault, times, claims, untruths
 @pytest.mark.parametrize("busy", [replace(SLOW, **{load: 0.6}) for load in ("saturated", "busiest_thread", "stolen")])
 def test_either_job_can_be_limited_by_the_cpu(busy):
     assert [cell(*both).cpu_limited for both in ((SLOW, SLOW), (busy, SLOW), (SLOW, busy))] == [False, True, True]
+
+
+def test_wrong_values_after_a_jobs_only_fault_count():
+    trial = Namespace(
+        advance=lambda *_: "",
+        phase=lambda *_: SLOW,
+        recovered=lambda made, _: replace(made, later=[Step(len(made.steps) + 1, 2.0, 0.5)]),
+        avoids_a_nic=lambda: False,
+    )
+    wrong = {column: bool(cell(made).wrong_values) for column, made in _phases(trial, ["tenth"], theseus=True)}
+    assert wrong == {"healthy": False, "tenth": True}
 
 
 @pytest.mark.parametrize(("keep", "count"), [("all", 1), ("baselines", 2), ("none", 5)])

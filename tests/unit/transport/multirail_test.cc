@@ -1,11 +1,12 @@
-// The multi-rail layer over a fake backend and clock, without virtual NICs: the backend's acknowledgements decide what
-// has arrived, as in production.
+// The multi-rail layer over a fake backend and clock, mostly without virtual NICs: the backend's acknowledgements
+// decide what has arrived, as in production.
 #include <gtest/gtest.h>
 
 #include <random>
 #include <tuple>
 
 #include "base/env.h"
+#include "base/ids.h"
 #include "unit/transport/fake_world.h"
 
 namespace theseus::multirail_test {
@@ -197,6 +198,26 @@ TEST(MultiRail, WhatASlowPathHasSkippedTakesAnyRail) {
   world.network.set_rate(0, kRate);
   world.finish();
   EXPECT_EQ(world.streams[0].received, 100U);
+}
+
+// Behind a virtual NIC, the bytes in flight are those without a receipt. A query needs none, but is still in a backlog.
+TEST(MultiRail, ASpareConnectionIsBusyUntilItsBacklogHasEnded) {
+  FakeWorld world(1);
+  const auto& port = static_cast<RailSendPort&>(**world.rank(0).send_port(1, 0, 0));
+  const auto pacing = Pacing::open("spare-test-" + random_id().to_string(), /*bytes_per_second=*/0);
+  ASSERT_TRUE(pacing.ok());
+  const RailContext context{std::make_unique<testing::FakeBackend>(world.network, 0, "spare"), FakeNetwork::now,
+                            CheckedStream::kSlotBytes, 8, pacing->get()};
+  SpareSender spare(context, port.route());
+  const auto progress = [&] { spare.progress(FakeNetwork::now(), false, [](const Receipt&) {}); };
+  for (; spare.ready(); progress()) spare.query(port);
+  ASSERT_TRUE(spare.sender().meter().backlogged());
+  for (int ticks = 0; ticks < 1000 && spare.busy(); ++ticks) {
+    world.network.tick();
+    progress();
+  }
+  EXPECT_FALSE(spare.busy());
+  EXPECT_FALSE(spare.sender().meter().backlogged());
 }
 
 // As under a healed plan.
