@@ -119,13 +119,20 @@ THESEUS_INLINE void fold_at_once(const Request& request, const Frame& frame, con
   THESEUS_UNROLL
   for (int source = 0; source < kSources; ++source)
     load_units<false>(units[source], route.from[source], at, route.tail);
+  // Through copies. Else the compiler for sm_100 indexes `units` by the scaled source, and so keeps it in local memory.
   THESEUS_UNROLL
   for (int source = 0; source < kSources; ++source) {
-    if (source + 1U == route.scaled) scale<Arithmetic>(request, units[source], frame.factor);
-    if (source > 0) reduce<Arithmetic>(request, units[0], units[source]);
+    Vector next[kUnits];
+    THESEUS_UNROLL
+    for (int i = 0; i < kUnits; ++i) next[i] = units[source][i];
+    if (source + 1U == route.scaled) scale<Arithmetic>(request, next, frame.factor);
+    if (source > 0) {
+      reduce<Arithmetic>(request, held, next);
+    } else {
+      THESEUS_UNROLL
+      for (int i = 0; i < kUnits; ++i) held[i] = next[i];
+    }
   }
-  THESEUS_UNROLL
-  for (int i = 0; i < kUnits; ++i) held[i] = units[0][i];
 }
 
 // Vectors of each source that a thread has in flight: at most 16 in all, which is half of its registers.

@@ -44,12 +44,24 @@ struct Cells {
       return Pair::template combine<Numbers::kReduction>(left, right);
     } else if constexpr (Numbers::kConverts) {
       return call_each(left, right);
+    } else if constexpr (sizeof(Code) == 1 && Numbers::kReduction == Reduction::Max) {
+      return right ^ ((left ^ right) & bytes_at_least(left, right));
+    } else if constexpr (sizeof(Code) == 1 && Numbers::kReduction == Reduction::Min) {
+      return left ^ ((left ^ right) & bytes_at_least(left, right));
     } else {
       return each(left, right);
     }
   }
 
  private:
+  // All bits of each 8-bit integer in which left >= right. Unpacked, the bytes of a wide fold would spill registers.
+  THESEUS_INLINE static U32 bytes_at_least(U32 left, U32 right) {
+    constexpr U32 kTop = 0x80808080;
+    const U32 by_low_bits = (left | kTop) - (right & ~kTop);  // no byte borrows from the next
+    const U32 by_top_bit = Numbers::kType == Type::Int8 ? right : left;
+    const U32 differ = left ^ right;
+    return ((((differ & by_top_bit) | (~differ & by_low_bits)) & kTop) >> 7) * 0xff;
+  }
   THESEUS_INLINE static Cell each(Cell left, Cell right) {
     Cell result = 0;
     THESEUS_UNROLL

@@ -61,6 +61,18 @@ void compare() {
     // No kernel asks which operand is the left one.
     ASSERT_EQ(Of::combine(left[i], right[i]), Of::combine(right[i], left[i]));
   }
+  // The bytes of a word are combined at once. Each pair takes each place in it.
+  if constexpr (sizeof(Code) == 1) {
+    const auto word = [](const std::vector<Code>& bytes, size_t first) {
+      device::U32 made = 0;
+      for (size_t i = 0; i < 4; ++i) made = made << 8 | bytes[(first + i * 12345) % bytes.size()];
+      return made;
+    };
+    for (size_t i = 0; i < left.size(); ++i) {
+      ASSERT_EQ(device::Cells<Of>::combine(word(left, i), word(right, i)), word(host, i))
+          << name_of(host_type) << ' ' << name_of(op);
+    }
+  }
   for (size_t b = 0; b < codes.size(); ++b) {
     scale_kernel(host_type)(host.data(), codes.data(), codes.size(), &codes[b]);
     for (size_t a = 0; a < codes.size(); ++a) {
