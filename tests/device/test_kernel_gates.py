@@ -98,6 +98,15 @@ class TestGates:
         check_all(nvrtc, generated() if EVERY else generated()[share], sm)
 
     @pytest.mark.slow
+    @pytest.mark.parametrize("regular", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+    def test_folds_of_bytes_and_scaled_folds_stay_in_registers(self, nvrtc: Nvrtc, sm: int, regular: bool) -> None:
+        """The compiler needs help with these, whichever plans the matrix pairs them with."""
+        for algorithm, ranks, type_, reduction in [("direct", 8, "int8", "min"), ("one_shot", 2, "float32", "sum")]:
+            plan = plan_of(algorithm, "AllReduce", ranks)
+            kernel = _core.plan_kernel(plan, 0, type_, reduction, False, reduction == "sum", regular=regular)
+            counts_of(nvrtc, kernel.text, kernel.headers, sm)
+
+    @pytest.mark.slow
     def test_interpreting_kernel(self, nvrtc: Nvrtc, sm: int) -> None:
         counts = interpreter(nvrtc, sm)
         assert counts.system_fences == 1
