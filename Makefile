@@ -103,7 +103,7 @@ test-past-bugs: real-nccl  ## put past bugs back into a copy, one at a time, and
 	@$(BIN)/python tests/past_bugs/check.py $(BUGS)
 
 # The CUDA tests that are too large or too slow even for test-all. None of them needs a GPU.
-test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on every kernel, their PTX run
+test-cuda: $(VENV)/.dev $(CUDA_VENV)/.made tests-build  ## PyTorch's ProcessGroupNCCL and CuPy on our library, gates on the kernels of all ranks, their PTX run
 	@$(ON_CUDA) KERNEL_GATES=all \
 	  $(PYTEST) tests/abi/test_process_group_nccl.py tests/abi/test_auto.py tests/abi/test_cupy.py tests/device $(PYTEST_ARGS)
 

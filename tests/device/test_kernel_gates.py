@@ -1,8 +1,8 @@
 """Gates on the machine code of kernels: no spills, one system fence a step and none in LL, many loads in flight.
 
 Needs NVRTC, whose ptxas makes the cubins that users run, nvdisasm, and no GPU. `make test-all` checks one generated
-kernel per built-in plan, a third of them for each architecture, and `make test` a sample of those. KERNEL_GATES=all
-checks the kernels of every rank and protocol for all three architectures.
+kernel per built-in plan, a third of them for each architecture, and `make test-slow` a sample of those.
+KERNEL_GATES=all checks the kernels of every rank and protocol for all three architectures.
 """
 
 from __future__ import annotations
@@ -104,6 +104,7 @@ class TestGates:
         for algorithm, ranks, type_, reduction in [("direct", 8, "int8", "min"), ("one_shot", 2, "float32", "sum")]:
             plan = plan_of(algorithm, "AllReduce", ranks)
             kernel = _core.plan_kernel(plan, 0, type_, reduction, False, reduction == "sum", regular=regular)
+            assert ("Straight<" in kernel.text) == regular
             counts_of(nvrtc, kernel.text, kernel.headers, sm)
 
     @pytest.mark.slow
