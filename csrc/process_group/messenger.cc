@@ -180,10 +180,10 @@ bool Messenger::move() {
   const bool moved = mailbox_.advance();
   Status status = links.progress();
   Awaited unsent;
-  if (status.ok() && links.pending()) {
+  if (status.ok() && links.holds_up_call()) {
     links.list_awaited(unsent);
   } else if (status.ok()) {
-    status = links.flush(Deadline::never());  // returns at once, and leaves failover to the watch thread
+    status = links.end_call();  // leaves failover to the watch thread
   }
   if (!status.ok()) {
     communicator_.stop(status, "lost a connection: " + status.message());
@@ -191,7 +191,7 @@ bool Messenger::move() {
     return true;
   }
   const bool confirmed = mailbox_.confirm_written(unsent.ranks);
-  // What is pending then belongs to sends that have ended, and whose connection has broken since.
+  // What is pending then belongs to sends that have ended.
   if (!mailbox_.busy() && !unsent.ranks.empty()) links.lend();
   return confirmed || moved;
 }

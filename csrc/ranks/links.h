@@ -109,11 +109,11 @@ class Links final : public PortSource {
   }
   Status flush(const Deadline& deadline) { return network_in_use_ ? network_->flush(deadline) : Status(); }
   // As MultiRail::lend(). A failure fails the communicator, at the next use or in the background.
-  void lend() {
-    if (network_in_use_) (void)network_->lend();
-  }
+  void lend() { (void)end_call(); }
+  // The same with that failure, once nothing holds up the call.
+  Status end_call() { return network_in_use_ ? network_->lend() : Status(); }
   // Whether the kernel has yet to take something that was sent, and the ranks that this is for.
-  bool pending() const { return network_in_use_ && network_->pending(); }
+  bool holds_up_call() const { return network_in_use_ && network_->holds_up_call(); }
   void list_awaited(Awaited& awaited) const { network_->list_pending(awaited.ranks); }
 
   // Whether all that the peer of `port`, which has left, sent there has been taken.

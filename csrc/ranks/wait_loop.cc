@@ -76,13 +76,13 @@ Status WaitLoop::flush_sends() {
   if (!waiter_.team_.uses_network()) return {};
   Links& links = *waiter_.team_.links;
   const auto poll = [&links](Status& error) {
-    if (!links.pending()) return Advance::Done;
+    if (!links.holds_up_call()) return Advance::Done;
     error = links.progress();
     if (!error.ok()) return Advance::Failed;
-    return links.pending() ? Advance::Blocked : Advance::Done;
+    return links.holds_up_call() ? Advance::Blocked : Advance::Done;
   };
   THESEUS_TRY(run(poll, [&](uint64_t waited_ns) { return waiter_.check_peers(links, waited_ns); }));
-  return links.flush(Deadline::never());
+  return links.end_call();
 }
 
 }  // namespace theseus

@@ -10,6 +10,7 @@ import mmap
 import os
 import random
 import sys
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -345,20 +346,26 @@ def resets(plugin: Plugin) -> None:
     """Every TCP connection is reset again and again, during set-up and in mid-stream, and queue pairs fail too."""
     listener, handle = plugin.listen()
     early = plugin.connect(handle)
-    until(lambda: reset_connections() or None)
+    until(lambda: reset_connections(accepted=False) or None)
     sender = End(plugin, early or until(lambda: plugin.connect(handle)))
-    reset_connections()
+    reset_connections(accepted=False)
     receiver = End(plugin, until(lambda: plugin.accept(listener)))
     plugin.call("closeListen", listener)
 
     def disturb(received: int) -> None:
         if received % 4 == 0:
-            until(lambda: reset_connections() or None)
+            until(lambda: reset_connections(accepted=False) or None)
         if VERBS is not None and received % 6 == 0:
             set_link(received // 12 % 4, UP if received % 12 else DOWN)
 
+    if VERBS is None:  # with a message that TCP has acknowledged, and that the receiver has not read
+        to_send, to_receive = iter([1000]), iter([1000])
+        until(lambda: sender.send(to_send))
+        time.sleep(0.2)  # for the sender to drop its copy
+        until(lambda: reset_connections(accepted=False) or None)
+        until(lambda: receiver.receive(to_receive))
     transfer(sender, receiver, [3 * PIECE] * 60, disturb)
-    reset_connections()
+    reset_connections(accepted=False)
     sender.close("closeSend")
     with fails(net.REMOTE_ERROR, "the sender has closed it"):
         until(lambda: receiver.receive(iter([PIECE])) and None)

@@ -209,6 +209,14 @@ BUGS = (
         "unit/transport/simulation_test.cc",
     ),
     Bug(
+        "a call waits to resend what the receiver has already",
+        "csrc/transport/multirail/multirail.cc",
+        "|| port.window().has_borrowed())",
+        "|| true)",
+        "unit/transport/multirail_test.cc",
+        "NoCallWaitsToResendWhatTheReceiverHasAlready",
+    ),
+    Bug(
         "a connection whose data vanishes is never replaced",
         "csrc/transport/multirail/sender.cc",
         "context_.reconnects ? silence_limit() :",

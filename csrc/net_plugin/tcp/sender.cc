@@ -99,9 +99,9 @@ Status TcpSender::advance() {
   THESEUS_TRY(status);
   if (control_->other_has_left() && !all_done()) return receiver_has_left();
   for (auto& [number, channel] : channels_) THESEUS_TRY(channel.send());
-  needs_calls_ = network_->pending();
-  // With nothing pending this does not wait. It leaves failover to the watch thread until the next call.
-  return needs_calls_ ? Status() : network_->flush(Deadline::never());
+  needs_calls_ = network_->holds_up_call();
+  // This leaves failover to the watch thread until the next call.
+  return needs_calls_ ? Status() : network_->lend();
 }
 
 Status TcpSender::Channel::send() {
@@ -151,7 +151,7 @@ Result<bool> TcpSender::send_piece(Path& path) {
 // A send is done when the backend has all its pieces. Waiting for their acknowledgement would add a delayed one to the
 // time of every small message.
 void TcpSender::settle(Path& path) {
-  if (!path.waiting.has_value() || path.port->pending()) return;
+  if (!path.waiting.has_value() || path.port->window().never_handed_over()) return;
   Transfer& transfer = *path.waiting->transfer;
   transfer.moved += path.waiting->bytes;
   transfer.done = transfer.moved == transfer.bytes;

@@ -344,10 +344,13 @@ BackgroundProgress::Work MultiRail::progress_in_background() {
   return unsettled() ? Work::Some : Work::None;
 }
 
-// Behind virtual NICs, delivery takes a call of the receiver, which may never come.
+// Behind virtual NICs, delivery takes a call of the receiver, which may never come. What waits to be resent is with no
+// backend, and would end with this rank.
 bool MultiRail::delivering(const RailSendPort& port) const {
-  if (!context_.reconnects || context_.paced() || port.window().acknowledged() == port.posted()) return false;
-  if (port.lost()) departures_.get()->probe(port.peer());
+  const SendWindow& window = port.window();
+  const bool resending = port.status().ok() && window.handed_over() < window.ever_handed_over();
+  if (!resending && (!context_.reconnects || context_.paced() || window.acknowledged() == port.posted())) return false;
+  if (context_.reconnects && port.lost()) departures_.get()->probe(port.peer());
   if (port.sender().stalled() || departures_.has_left(port.peer())) return false;
   return std::ranges::none_of(failover_.spares_to(port.peer()), &RailSender::stalled);
 }
@@ -439,10 +442,19 @@ bool MultiRail::pending() {
   return false;
 }
 
+bool MultiRail::holds_up_call(const RailSendPort& port) const {
+  return pending(port) && (port.window().never_handed_over() || port.window().has_borrowed());
+}
+
+bool MultiRail::holds_up_call() {
+  return pending() &&
+         std::ranges::any_of(send_ports_, [this](const auto& each) { return holds_up_call(*each.second); });
+}
+
 void MultiRail::list_pending(std::vector<int>& ranks) {
   background_.reclaim();
   for (const auto& [key, port] : send_ports_) {
-    if (pending(*port)) ranks.push_back(port->peer());
+    if (holds_up_call(*port)) ranks.push_back(port->peer());
   }
 }
 

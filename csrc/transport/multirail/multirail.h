@@ -103,6 +103,9 @@ class MultiRail {
   Status lend();
   // Whether a committed message has yet to be handed over.
   bool pending();
+  // The same without those that only wait to be resent from a copy, which a call leaves to lend(). They may have
+  // arrived with only their acknowledgement lost, and a receiver that has all it needs reads no more.
+  bool holds_up_call();
   // Adds the ranks that such messages are for.
   void list_pending(std::vector<int>& ranks);
   // Whether the peer of `port`, one of this object's, has left and all that it sent there has been taken.
@@ -126,6 +129,7 @@ class MultiRail {
   Result<Route> route_to(int peer, int pair, int channel) const;
   Result<RailRecvPort*> open_recv_port(Result<Route> route);
   bool pending(const RailSendPort& port) const;
+  bool holds_up_call(const RailSendPort& port) const;
   bool unsettled() const;
   void record(const Status& status, int peer);
   void record_state(RailSendPort& port);

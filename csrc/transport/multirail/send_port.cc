@@ -142,7 +142,7 @@ void RailSendPort::shut_down() {
 uint64_t RailSendPort::released() {
   owner_.reclaim();
   if (window_.has_registered() && window_.acknowledged() < window_.handed_over()) sample(context_.now());
-  return window_.has_borrowed() ? window_.acknowledged() : window_.handed_over();
+  return window_.has_borrowed() ? window_.acknowledged() : window_.ever_handed_over();
 }
 
 Status RailSendPort::progress() {

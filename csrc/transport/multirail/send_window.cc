@@ -109,6 +109,7 @@ size_t SendWindow::on_sent(size_t bytes) {
     if (offset_ < length) break;
     offset_ -= length;
     entry.flags |= kSent;
+    entry.taken = true;
     entry.end = sent_ - offset_;
     ++completed;
     partly_sent = false;
@@ -149,6 +150,7 @@ void SendWindow::settle() {
     ++handed_;
   }
   ever_handed_ = std::max(ever_handed_, handed_);
+  while (ever_handed_ != posted_ && at(ever_handed_).taken) ++ever_handed_;
   for (; acked_ != handed_; ++acked_) {
     Entry& entry = at(acked_);
     const bool registered = entry.slot.registered();
@@ -163,6 +165,7 @@ void SendWindow::settle() {
     if (entry.slot.valid()) free_.push_back(std::move(entry.slot));
     entry.end = 0;
     entry.flags = 0;
+    entry.taken = false;
   }
 }
 
@@ -199,6 +202,7 @@ std::optional<uint64_t> SendWindow::next_to_resend(Resend which) const {
 void SendWindow::mark(uint64_t sequence, Flag flag) {
   if (!retained(sequence)) return;
   at(sequence).flags |= flag;
+  at(sequence).taken = true;
   settle();
 }
 

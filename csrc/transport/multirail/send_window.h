@@ -27,6 +27,7 @@ class SendWindow {
   uint64_t acknowledged() const { return acked_; }  // all messages below need no memory any more
   // Whether some message has never been handed over. Unlike handed_over(), this ignores lost connections.
   bool never_handed_over() const { return ever_handed_ != posted_; }
+  uint64_t ever_handed_over() const { return ever_handed_; }
   bool has_borrowed() const { return borrowed_ > 0; }
   bool has_registered() const { return registered_ > 0; }
   // Of the messages below `end`: whether one has its payload in the caller's memory, and whether a NIC may read that.
@@ -91,6 +92,7 @@ class SendWindow {
     MessageSlot slot;
     uint64_t end = 0;  // kSent: the connection's bytes up to the end of this message
     uint8_t flags = 0;
+    bool taken = false;  // by some backend, whole; this outlasts the connection
   };
   static constexpr uint64_t kMaxOvertaking = 16;  // messages that may run ahead of the receiver on other rails
 
@@ -113,7 +115,7 @@ class SendWindow {
   std::vector<MessageSlot> free_;
   uint64_t posted_ = 0;
   uint64_t handed_ = 0;
-  uint64_t ever_handed_ = 0;  // the highest handed_ so far
+  uint64_t ever_handed_ = 0;  // each message below has been handed over at some time
   uint64_t acked_ = 0;
   size_t borrowed_ = 0;    // retained messages with a borrowed payload
   size_t registered_ = 0;  // those of them in registered memory

@@ -154,6 +154,32 @@ TEST(MultiRail, FailsOverFromConnectionsThatWereReset) {
   EXPECT_GT(resent(2), before);
 }
 
+TEST(MultiRail, NoCallWaitsToResendWhatTheReceiverHasAlready) {
+  FakeWorld world(1, 1, nullptr, /*failover=*/true, 0, std::make_shared<Departures>(2));
+  CheckedStream& stream = world.stream(0, 0);
+  stream.full_size = true;
+  stream.total = 1;
+  world.finish();
+  world.run_for(10);
+  const std::shared_ptr<testing::FakeLink> link = world.network.links().front();
+  link->send_capacity = link->recv_capacity = SIZE_MAX;
+  stream.total += 200;
+  stream.step();
+  link->acknowledging = link->deliver(SIZE_MAX);
+  stream.step();
+  ASSERT_TRUE(stream.done());
+  link->broken = true;
+  for (int tick = 0; tick < 2000; ++tick) {  // the receiver makes no further call
+    world.network.tick();
+    ASSERT_TRUE(world.rank(0).progress().ok());
+  }
+  ASSERT_TRUE(world.rank(0).pending()) << "the new connection must be full";
+  EXPECT_FALSE(world.rank(0).holds_up_call());
+  EXPECT_EQ((*world.rank(0).send_port(1, 0, 0))->released(), stream.total);
+  world.queue(5);
+  world.finish();
+}
+
 TEST(MultiRail, AReceiverThatDoesNotReadCausesNoFailover) {
   FakeWorld world(2);
   world.open_all();
