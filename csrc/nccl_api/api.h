@@ -13,16 +13,14 @@ namespace theseus::nccl_api {
 #define NCCL_DECLARE_native(type, name, parameters) type name parameters noexcept;
 #define NCCL_DECLARE_either(type, name, parameters) type name parameters noexcept;
 #define NCCL_DECLARE_forward(type, name, parameters)
-#define NCCL_DECLARE_unsupported(type, name, parameters)
 #define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments) \
   NCCL_DECLARE_##disposition(type, name, parameters)
 #include "nccl_api/nccl_api.def"
 #undef NCCL_DECLARE_native
 #undef NCCL_DECLARE_either
 #undef NCCL_DECLARE_forward
-#undef NCCL_DECLARE_unsupported
 
-// What an unsupported function returns: ncclInvalidUsage, with the reason in ncclGetLastError.
+// What a `forward` function returns on host memory: ncclInvalidUsage, with the reason in ncclGetLastError.
 ncclResult_t unsupported(const char* function) noexcept;
 
 }  // namespace theseus::nccl_api

@@ -2,9 +2,11 @@
 
 #include <algorithm>
 #include <cstring>
+#include <mutex>
 #include <string>
 
 #include "base/env.h"
+#include "base/notice.h"
 
 namespace theseus::nccl_api {
 namespace {
@@ -26,7 +28,7 @@ constexpr IntMember kIntMembers[] = {
     {"minCTAs", &ncclConfig_t::minCTAs, NCCL_VERSION(2, 17, 0), 1, INT_MAX},
     {"maxCTAs", &ncclConfig_t::maxCTAs, NCCL_VERSION(2, 17, 0), 1, INT_MAX},
     {"splitShare", &ncclConfig_t::splitShare, NCCL_VERSION(2, 18, 0), 0, 1},
-    {"trafficClass", &ncclConfig_t::trafficClass, NCCL_VERSION(2, 26, 0), 0, INT_MAX},
+    {"trafficClass", &ncclConfig_t::trafficClass, NCCL_VERSION(2, 26, 0), -1, INT_MAX},
     {"collnetEnable", &ncclConfig_t::collnetEnable, NCCL_VERSION(2, 27, 0), 0, 1},
     {"CTAPolicy", &ncclConfig_t::CTAPolicy, NCCL_VERSION(2, 27, 0), 0,
      NCCL_CTA_POLICY_EFFICIENCY | NCCL_CTA_POLICY_ZERO},
@@ -61,6 +63,11 @@ Status copy_options(const char* function, const Options* given, const char* init
   if (head.size < sizeof(Head)) {
     return wrong(function, "config.size is " + std::to_string(head.size) + ", below the " +
                                std::to_string(sizeof(Head)) + " bytes of its own head: start from " + initializer);
+  }
+  if (head.size > sizeof(Options)) {
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   std::string(function) + ": members of the config that are newer than NCCL 2.32 are ignored");
   }
   std::memcpy(static_cast<void*>(&out), given, std::min(head.size, sizeof(Options)));
   return {};
@@ -137,11 +144,7 @@ Result<CallOptions> read_call_config(const char* function, const ncclCollConfig_
   if (config == nullptr) return CallOptions{};
   ncclCollConfig_t options = kDefaultCollConfig;
   THESEUS_TRY(copy_options(function, config, "NCCL_COLLCONFIG_INITIALIZER", options));
-  THESEUS_TRY(check_range(function, "minCTAs", options.minCTAs, 1, INT_MAX));
-  THESEUS_TRY(check_range(function, "maxCTAs", options.maxCTAs, 1, INT_MAX));
-  THESEUS_TRY(check_ctas(function, options.minCTAs, options.maxCTAs));
-  THESEUS_TRY(check_range(function, "nvlsCTAs", options.nvlsCTAs, 1, INT_MAX));
-  THESEUS_TRY(check_range(function, "cgaClusterSize", options.cgaClusterSize, 0, INT_MAX));
+  // Unlike those of a communicator, NCCL takes any numbers of thread blocks here.
   THESEUS_TRY(check_range(function, "forceAlgSelection", options.forceAlgSelection, 0, 1));
   THESEUS_TRY(
       check_range(function, "CTAPolicy", options.CTAPolicy, 0, NCCL_CTA_POLICY_EFFICIENCY | NCCL_CTA_POLICY_ZERO));

@@ -33,7 +33,7 @@ ncclResult_t end_communicator(const char* function, ncclComm_t comm, Ending endi
 ncclResult_t ncclCommFinalize(ncclComm_t comm) noexcept {
   constexpr const char* kFunction = "ncclCommFinalize";
   if (comm == nullptr) return ncclSuccess;
-  Communicator* communicator = usable(comm);
+  Communicator* communicator = find(comm);
   if (communicator == nullptr) return refuse_handle(kFunction, comm);
   CommSlot* slot = slot_of(comm);
   if (slot->revoked) return invalid_argument(kFunction, "the communicator was revoked: destroy or abort it");

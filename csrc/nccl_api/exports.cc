@@ -3,14 +3,10 @@
 #include "nccl_api/api.h"
 #include "nccl_api/fallback/forward.h"
 
-// Parameters of unsupported functions have names in the table and no use here.
-#pragma GCC diagnostic ignored "-Wunused-parameter"
-
 #define NCCL_CALL_native(name, arguments) return theseus::nccl_api::name arguments;
 #define NCCL_CALL_either(name, arguments) return theseus::nccl_api::name arguments;
 #define NCCL_CALL_forward(name, arguments) \
   return theseus::nccl_api::Forward<&theseus::nccl_api::RealNccl::name>{#name} arguments;
-#define NCCL_CALL_unsupported(name, arguments) return theseus::nccl_api::unsupported(#name);
 
 #define NCCL_FUNCTION(disposition, version, type, name, parameters, arguments)                        \
   [[gnu::visibility("default")]] type p##name parameters { NCCL_CALL_##disposition(name, arguments) } \

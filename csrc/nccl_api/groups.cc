@@ -7,6 +7,7 @@
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
 #include "nccl_api/fallback/fallback.h"
+#include "nccl_api/fallback/forward.h"
 #include "nccl_api/handles.h"
 
 namespace theseus::nccl_api {
@@ -41,6 +42,23 @@ Status run_endings(const std::vector<std::pair<Communicator*, Ending>>& endings)
   return first;
 }
 
+// `ran`: what the runtime has returned for the end of the group.
+ncclResult_t finish_group(const Status& ran, bool simulated) {
+  if (group_depth() > 0) return report(ran);
+  // The group ends whatever happened in it, so the next one starts clean.
+  const GroupState over = std::exchange(group, GroupState{});
+  if (!ran.ok() && ran.code() != Code::InProgress) drop_failed_inits(over.inits);
+  const bool good = over.error == ncclSuccess && (ran.ok() || ran.code() == Code::InProgress);
+  const Status forwarded = end_forwarded_group(good, simulated);
+  const Status ended = run_endings(over.endings);
+  if (over.error != ncclSuccess) {
+    set_last_error(over.message);
+    return over.error;
+  }
+  if (good && !forwarded.ok()) return report(forwarded);
+  return report(good && !ended.ok() ? ended : ran);
+}
+
 }  // namespace
 
 ncclResult_t note_group_error(ncclResult_t error) {
@@ -63,20 +81,21 @@ ncclResult_t ncclGroupStart() noexcept {
 
 ncclResult_t ncclGroupEnd() noexcept {
   if (group_depth() == 0) return invalid_usage("ncclGroupEnd", "no group is open: call ncclGroupStart first");
-  const Status ran = group_end();
-  if (group_depth() > 0) return report(ran);
-  // The group ends whatever happened in it, so the next one starts clean.
-  const GroupState over = std::exchange(group, GroupState{});
-  if (!ran.ok() && ran.code() != Code::InProgress) drop_failed_inits(over.inits);
-  const bool good = over.error == ncclSuccess && (ran.ok() || ran.code() == Code::InProgress);
-  const Status forwarded = end_forwarded_group(good);
-  const Status ended = run_endings(over.endings);
-  if (over.error != ncclSuccess) {
-    set_last_error(over.message);
-    return over.error;
+  return finish_group(group_end(), /*simulated=*/false);
+}
+
+ncclResult_t ncclGroupSimulateEnd(ncclSimInfo_t* simInfo) noexcept {
+  constexpr const char* kFunction = "ncclGroupSimulateEnd";
+  const RealNccl* const real = real_nccl_of_gpus();
+  if (real == nullptr || real->ncclGroupSimulateEnd == nullptr || !group_can_simulate()) {
+    return invalid_usage(
+        kFunction,
+        "only the real NCCL, from 2.22 on, estimates a time, and only for GPU calls of communicators that use it. The "
+        "group stays open: end it with ncclGroupEnd");
   }
-  if (!ran.ok()) return report(ran);
-  return report(forwarded.ok() ? ended : forwarded);
+  // NCCL then runs the calls.
+  if (simInfo == nullptr || group_depth() == 0 || !group_is_blocking()) return nccl_api::ncclGroupEnd();
+  return finish_group(group_simulate_end(simInfo), /*simulated=*/true);
 }
 
 }  // namespace theseus::nccl_api

@@ -3,8 +3,10 @@
 #include <string>
 
 #include "base/env.h"
+#include "base/log.h"
 #include "nccl_api/api.h"
 #include "nccl_api/errors.h"
+#include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/handles.h"
 
 namespace theseus::nccl_api {
@@ -43,8 +45,13 @@ const char* ncclGetLastError(ncclComm_t comm) noexcept {
 }
 
 // Reads the settings again, those of the log among them.
-void ncclResetDebugInit() noexcept { reload_settings(); }
-void ncclResetDebugInitInternal() noexcept { reload_settings(); }
+void ncclResetDebugInit() noexcept {
+  reload_settings();
+  if (nccl::Library::in_use() == nullptr) return;
+  vacate_log_file();
+  if (real_nccl()->ncclResetDebugInit != nullptr) real_nccl()->ncclResetDebugInit();
+}
+void ncclResetDebugInitInternal() noexcept { nccl_api::ncclResetDebugInit(); }
 
 ncclResult_t ncclSetEncryption(const ncclEncryptionConfig_t* config) noexcept {
   constexpr const char* kFunction = "ncclSetEncryption";

@@ -189,6 +189,7 @@ ncclResult_t ncclCommRegister(const ncclComm_t comm, void* buff, size_t size, vo
   if (find(comm) == nullptr) return refuse_handle(kFunction, comm);
   if (handle == nullptr) return invalid_argument(kFunction, "handle is NULL");
   *handle = nullptr;
+  if (size == 0) return ncclSuccess;
   if (const ncclResult_t checked = check_buffer(kFunction, buff, size); checked != ncclSuccess) return checked;
   *handle = registrations().add({Kind::Buffer, comm, buff}, size);
   return ncclSuccess;
@@ -197,7 +198,7 @@ ncclResult_t ncclCommRegister(const ncclComm_t comm, void* buff, size_t size, vo
 ncclResult_t ncclCommDeregister(const ncclComm_t comm, void* handle) noexcept {
   constexpr const char* kFunction = "ncclCommDeregister";
   if (find(comm) == nullptr) return refuse_handle(kFunction, comm);
-  if (registrations().remove(Kind::Buffer, comm, handle)) return ncclSuccess;
+  if (handle == nullptr || registrations().remove(Kind::Buffer, comm, handle)) return ncclSuccess;
   return invalid_argument(kFunction, "handle is not a registration of this communicator");
 }
 
@@ -208,11 +209,12 @@ ncclResult_t ncclCommWindowRegister(ncclComm_t comm, void* buff, size_t size, nc
   if (win == nullptr) return invalid_argument(kFunction, "win is NULL");
   *win = nullptr;
   if (const ncclResult_t checked = check_buffer(kFunction, buff, size); checked != ncclSuccess) return checked;
-  if ((winFlags & ~kWindowFlags) != 0) {
+  const bool nccl_checks = find(comm)->on_gpu() && real_comm_of(*find(comm)) != nullptr;
+  if (!nccl_checks && (winFlags & ~kWindowFlags) != 0) {
     return invalid_argument(kFunction,
                             "winFlags " + std::to_string(winFlags) + " has unknown bits: 1, 2, 4 and 8 are known");
   }
-  if (reinterpret_cast<uintptr_t>(buff) % NCCL_WIN_REQUIRED_ALIGNMENT != 0) {
+  if (!nccl_checks && reinterpret_cast<uintptr_t>(buff) % NCCL_WIN_REQUIRED_ALIGNMENT != 0) {
     return invalid_argument(kFunction, "buff must be aligned to " + std::to_string(NCCL_WIN_REQUIRED_ALIGNMENT) +
                                            " bytes, as memory from ncclMemAlloc is");
   }
@@ -240,7 +242,7 @@ ncclResult_t ncclCommWindowDeregister(ncclComm_t comm, ncclWindow_t win) noexcep
                                                 registrations().remove(Kind::Window, comm, win);
                                               }});
   }
-  if (registrations().remove(Kind::Window, comm, win)) return ncclSuccess;
+  if (win == nullptr || registrations().remove(Kind::Window, comm, win)) return ncclSuccess;
   return invalid_argument(kFunction, "win is not a window of this communicator");
 }
 
@@ -249,7 +251,8 @@ ncclResult_t ncclWinGetUserPtr(ncclComm_t comm, ncclWindow_t win, void** outUser
   const Communicator* communicator = find(comm);
   if (communicator == nullptr) return refuse_handle(kFunction, comm);
   if (outUserPtr == nullptr) return invalid_argument(kFunction, "outUserPtr is NULL");
-  if (win != nullptr && RealHandles::all().owner(win) == communicator) {
+  // Where NCCL has no windows, it gives NULL for each, and takes that back.
+  if (win == nullptr ? real_comm_of(*communicator) != nullptr : RealHandles::all().owner(win) == communicator) {
     const RealNccl& nccl = *real_nccl();
     if (nccl.ncclWinGetUserPtr == nullptr) return fail(lacks(nccl, kFunction));
     return report(real_status(nccl, kFunction, nccl.ncclWinGetUserPtr(real_comm_of(*communicator), win, outUserPtr)));

@@ -1,4 +1,4 @@
-// Explains for ncclGetLastError why a function is unsupported: always, or (for `forward` entries) on host memory.
+// Explains for ncclGetLastError why a `forward` function is unsupported on host memory.
 #include <cstring>
 #include <string>
 #include <string_view>
@@ -12,9 +12,6 @@ namespace {
 const char* reason(std::string_view function) {
   if (function == "ncclPutSignal" || function == "ncclSignal" || function == "ncclWaitSignal") {
     return "one-sided transfers are not offered on host memory (hostRmaSupport is false): use ncclSend and ncclRecv";
-  }
-  if (function == "ncclGroupSimulateEnd") {
-    return "no time is estimated on host memory, and the group stays open: end it with ncclGroupEnd";
   }
   return "the device API of NCCL is compiled into the caller's kernels; on host memory there is none "
          "(deviceApiSupport is false)";

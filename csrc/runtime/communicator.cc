@@ -176,7 +176,9 @@ Result<std::vector<std::string>> Communicator::exchange(const std::string& blob)
                    [&] { return impl_->control.exchange(blob, Deadline::after(settings::init_timeout())); });
 }
 
-bool Communicator::in_progress() const { return !impl_->state.stamp().inherited() && !impl_->queue.idle(); }
+bool Communicator::in_progress() const {
+  return !impl_->state.stamp().inherited() && (!impl_->queue.idle() || *impl_->joining_children > 0);
+}
 
 Status Communicator::failure() const {
   THESEUS_TRY(impl_->state.stamp().check());

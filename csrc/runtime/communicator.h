@@ -160,7 +160,7 @@ class Communicator {
 
   Communicator* new_child(int ranks, int rank, const CommConfig* config) const;
   // Runs `join` now, at the end of the group, or on the progress thread. If it fails now, the handle is deleted.
-  Result<Communicator*> start_join(std::function<Status(Impl&)> join);
+  Result<Communicator*> start_join(std::function<Status(Impl&)> join, const Communicator* parent = nullptr);
 
   int rank_ = 0;
   int ranks_ = 1;
@@ -172,6 +172,12 @@ class Communicator {
 void group_start();
 Status group_end();
 int group_depth();
+// Whether the real NCCL could run all calls of the open group. If so, the next ends the group with NCCL's estimate of
+// their time, in place of running them. `info` is an ncclSimInfo_t.
+bool group_can_simulate();
+Status group_simulate_end(void* info);
+// Whether the real NCCL takes all communicators of the open group's calls for blocking ones.
+bool group_is_blocking();
 // Records that a call inside this thread's group was refused. group_end() then runs nothing, and returns the first
 // error.
 Status group_error(Status status);

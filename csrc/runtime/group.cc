@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <map>
+#include <set>
 #include <variant>
 
 #include "engines/set/group_run.h"
@@ -25,6 +26,7 @@ struct Group {
   std::vector<Join> joins;
   std::vector<GroupedCall> calls;
   Status error;
+  bool has_detached = false;
 };
 
 thread_local Group open_group;
@@ -88,7 +90,33 @@ Status run_group(const Group& group) {
   std::sort(blocking.begin(), blocking.end());
   for (Communicator::Impl* impl : blocking) THESEUS_TRY(impl->queue.drain());
   THESEUS_TRY(run_calls(group.calls, blocking));
-  return non_blocking.empty() ? Status() : in_progress_status();
+  return non_blocking.empty() && !group.has_detached ? Status() : in_progress_status();
+}
+
+Status simulate_group(const Group& group, void* info) {
+  THESEUS_TRY(run_joins(group.joins));
+  std::set<Communicator::Impl*> communicators;  // in the order of run_calls()
+  for (const GroupedCall& call : group.calls) communicators.insert(call.impl);
+  for (Communicator::Impl* impl : communicators) THESEUS_TRY(impl->queue.drain());
+  std::vector<std::unique_lock<OwnedMutex>> locks;
+  for (Communicator::Impl* impl : communicators) {
+    locks.emplace_back(impl->queue.running());
+    THESEUS_TRY(impl->state.usable());
+  }
+  std::vector<NcclBatch> batches;
+  for (const GroupedCall& call : group.calls) {
+    if (call.empty) continue;
+    batches.emplace_back(*call.impl->engines.nccl()).add({.engine = EngineKind::Nccl, .call = call.checked()});
+  }
+  return batches.empty() ? Status() : NcclBatch::simulate(batches, info);
+}
+
+template <class Finish>
+Status end_open_group(Finish finish) {
+  if (open_depth == 0) return Status::usage("ncclGroupEnd without ncclGroupStart");
+  if (--open_depth > 0) return {};
+  const Group group = std::exchange(open_group, {});
+  return group.error.ok() ? finish(group) : group.error;
 }
 
 }  // namespace
@@ -113,6 +141,8 @@ Status group_add(Communicator::Impl& /*impl*/, BarrierCall /*call*/) {
 
 void group_add(Join join) { open_group.joins.push_back(std::move(join)); }
 
+void group_add_detached() { open_group.has_detached = true; }
+
 Status group_error(Status status) {
   if (open_group.error.ok()) open_group.error = status;
   return status;
@@ -122,11 +152,21 @@ void group_start() { ++open_depth; }
 
 int group_depth() { return open_depth; }
 
-Status group_end() {
-  if (open_depth == 0) return Status::usage("ncclGroupEnd without ncclGroupStart");
-  if (--open_depth > 0) return {};
-  const Group group = std::exchange(open_group, {});
-  return group.error.ok() ? run_group(group) : group.error;
+Status group_end() { return end_open_group(run_group); }
+
+bool group_can_simulate() {
+  return std::ranges::all_of(open_group.calls, [](const GroupedCall& call) {
+    return call.impl->engines.nccl() != nullptr && call.impl->engines.may_launch(is_on_gpu(call.checked()));
+  });
+}
+
+bool group_is_blocking() {
+  return settings::comm_blocking() &&
+         std::ranges::all_of(open_group.calls, [](const GroupedCall& call) { return call.impl->config.blocking; });
+}
+
+Status group_simulate_end(void* info) {
+  return end_open_group([info](const Group& group) { return simulate_group(group, info); });
 }
 
 }  // namespace theseus

@@ -13,6 +13,8 @@ Status group_add(Communicator::Impl& impl, const PointToPointCall& call);
 Status group_add(Communicator::Impl& impl, const CheckedAllToAllV& call);
 Status group_add(Communicator::Impl& impl, BarrierCall call);
 void group_add(Join join);
+// For work that runs in the background already: the group then ends as InProgress.
+void group_add_detached();
 // A checked send or receive of nothing, for a communicator on GPUs: see GroupMember::empty.
 void group_add_empty(Communicator::Impl& impl, PointToPointCall call);
 

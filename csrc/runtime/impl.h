@@ -44,6 +44,8 @@ struct Communicator::Impl {
   ReduceOps ops;
   CallPriority priority{config.name};
   ChildIds children;
+  // Those that keep this communicator in progress. Shared, since they may outlive it.
+  const std::shared_ptr<std::atomic<int>> joining_children = std::make_shared<std::atomic<int>>(0);
   EngineSet engines{teams, {state, control, departed, priority, next_request}, config};
   CallChecker checker{engines, ops, config};
   CallQueue queue{state, control};

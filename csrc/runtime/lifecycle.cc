@@ -144,13 +144,25 @@ Status finalize_engines(Communicator::Impl& impl) {
   return in_progress_status();
 }
 
-// The exchange that makes a child and those of a call that starts an engine must have one order on all ranks. Null:
+// Whether a new communicator joins in the background. `parent`: of a split or a shrink. With NCCL, it is the parent
+// that blocks or is polled until these are done. The joins of a group have no order, so there it does not block.
+bool joins_detached(const CommConfig& config, const Communicator* parent) {
+  return !config.blocking && (parent == nullptr || !parent->on_gpu() || !parent->blocking() || group_depth() > 0);
+}
+
+// The exchanges that make children, and those of a call that starts an engine, must have one order on all ranks. Null:
 // the calling thread's order is enough.
-std::shared_ptr<QueueTurn> turn_for_child(Communicator::Impl& parent, const CommConfig* config) {
-  if (!parent.engines.may_start_later()) return nullptr;
-  if (!(config != nullptr ? *config : parent.config).blocking) return std::make_shared<QueueTurn>(parent.queue);
+std::shared_ptr<QueueTurn> turn_for_child(Communicator::Impl& parent, bool detached) {
+  if (!parent.engines.may_start_later() && (parent.config.blocking || !parent.engines.on_gpu())) return nullptr;
+  if (detached) return std::make_shared<QueueTurn>(parent.queue);
   (void)parent.queue.drain();  // an interrupt fails the parent, and so the exchange
   return nullptr;
+}
+
+// Adds one for as long as the result lives.
+std::shared_ptr<void> counted_in(const std::shared_ptr<std::atomic<int>>& count) {
+  ++*count;
+  return {count.get(), [count](void* /*same*/) { --*count; }};
 }
 
 Status not_live() { return Status::argument("this communicator was destroyed before, or never was one"); }
@@ -187,14 +199,21 @@ Result<UniqueId> Communicator::create_fresh_unique_id(const std::string& gloo_na
   return theseus::create_fresh_unique_id(gloo_names);
 }
 
-Result<Communicator*> Communicator::start_join(std::function<Status(Impl&)> join) {
+Result<Communicator*> Communicator::start_join(std::function<Status(Impl&)> join, const Communicator* parent) {
   Impl& impl = *impl_;
-  auto run = [&impl, join = std::move(join)] {
+  const bool detached = joins_detached(config_, parent);
+  std::shared_ptr<void> joining;
+  if (detached && parent != nullptr && parent->on_gpu() && !parent->blocking()) {
+    joining = counted_in(parent->impl_->joining_children);
+    if (group_depth() > 0) group_add_detached();
+  }
+  auto run = [&impl, join = std::move(join), joining = std::move(joining)]() mutable {
     Status status = join(impl);
     if (!status.ok()) impl.state.set_failure(status);
+    joining = nullptr;
     return status;
   };
-  if (!blocking()) {
+  if (detached) {
     impl.queue.submit_detached(std::move(run));
   } else if (group_depth() > 0) {
     group_add({&impl.state, std::move(run)});
@@ -264,14 +283,21 @@ Result<Communicator*> Communicator::split(int color, int key, const CommConfig* 
                             " is negative: use NCCL_SPLIT_NOCOLOR (-1) to stay out");
   }
   THESEUS_TRY(impl_->control.derivable());
-  const auto join = [&parent = *impl_, turn = turn_for_child(*impl_, config), color, key](Impl& child) {
+  // A rank that stays out has no child with a thread, and must not wait inside a group.
+  const bool on_own_queue = color < 0 && !blocking() && on_gpu() && group_depth() > 0;
+  const bool detached = color >= 0 && joins_detached(config != nullptr ? *config : config_, this);
+  const std::shared_ptr<QueueTurn> turn = on_own_queue ? nullptr : turn_for_child(*impl_, detached);
+  const auto join = [&parent = *impl_, turn, color, key](Impl& child) {
     return join_split(child, parent, turn.get(), color, key);
   };
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
-  if (color >= 0) return new_child(1, 0, config)->start_join(join);
+  if (color >= 0) return new_child(1, 0, config)->start_join(join, this);
   // This rank takes part in the exchange, with a child that lives only that long.
   const std::shared_ptr<Communicator> child(new_child(1, 0, config), [](Communicator* unused) { delete unused; });
-  if (blocking() && group_depth() > 0) {
+  if (on_own_queue) {
+    impl_->queue.submit_detached([join, child] { return join(*child->impl_); });
+    group_add_detached();
+  } else if (blocking() && group_depth() > 0) {
     group_add({&child->impl_->state, [join, child] { return join(*child->impl_); }});
   } else {
     THESEUS_TRY(join(*child->impl_));
@@ -310,14 +336,16 @@ Result<Communicator*> Communicator::shrink(const std::vector<int>& excluded, con
   const bool is_stopped = abort || impl_->control.revoked();
   // Like NCCL, it shares nothing with a parent that was aborted or revoked.
   const bool shares = config_.shrink_share && !is_stopped;
-  const std::shared_ptr<QueueTurn> turn = shares ? turn_for_child(*impl_, config) : nullptr;
+  const bool detached = joins_detached(config != nullptr ? *config : config_, this);
+  const std::shared_ptr<QueueTurn> turn = shares ? turn_for_child(*impl_, detached) : nullptr;
   Communicator* const made = new_child(static_cast<int>(survivors.size()), own, config);
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return made->start_join(
       [&parent = *impl_, shares, turn, excluded, survivors, generation, is_stopped](Impl& child) -> Status {
         if (shares) THESEUS_TRY(share_with_survivors(child, parent, turn.get(), excluded));
         return join_shrink(child, parent, survivors, generation, is_stopped);
-      });
+      },
+      this);
 }
 
 Result<UniqueId> Communicator::create_grow_id() {
@@ -333,7 +361,7 @@ Result<Communicator*> Communicator::grow(int ranks, const UniqueId* id, const Co
   THESEUS_TRY(impl_->control.derivable());
   const std::optional<UniqueId> passed = id == nullptr ? std::nullopt : std::optional(*id);
   const std::optional<UniqueId> created = impl_->children.take_grow_id();
-  const std::shared_ptr<QueueTurn> turn = turn_for_child(*impl_, config);
+  const std::shared_ptr<QueueTurn> turn = turn_for_child(*impl_, !(config != nullptr ? *config : config_).blocking);
   // NOLINTNEXTLINE(clang-analyzer-cplusplus.NewDeleteLeaks): the analyzer misses that std::function frees it
   return new_child(ranks, rank_, config)->start_join([&parent = *impl_, turn, passed, created](Impl& child) {
     return join_grow(child, parent, turn.get(), passed, created);

@@ -115,7 +115,9 @@ _NOTES = {
     "ncclCommCuDevice": "0, or the number given to `ncclCommInitAll`",
     "ncclCommQueryProperties": "on host memory, reports no device API, multicast or RMA",
     "ncclTeamLsa": "on host memory, a team of one rank",
-    "ncclCommGrow": "only on blocking communicators, outside groups",
+    "ncclGetVersion": "the version of Theseus's interface, whichever real NCCL is installed",
+    "ncclGroupSimulateEnd": "the real NCCL's estimate; without it or on host memory rejected, and the group stays open",
+    "ncclParamBind": "takes Theseus's settings and, on a machine with GPUs, the real NCCL's parameters",
 }
 
 
@@ -147,7 +149,7 @@ def nccl_api_page() -> str:
         for macro, arguments in macro_calls(part, r"NCCL_FUNCTION\w*"):
             disposition, version, _, name = arguments[:4]
             counts[disposition] = counts.get(disposition, 0) + 1
-            refused = disposition in ("unsupported", "forward")
+            refused = disposition == "forward"
             note = reasons.get(name, otherwise) if refused else _NOTES.get(name, "")
             noted |= set() if refused else {name}
             if macro != "NCCL_FUNCTION":
@@ -167,8 +169,7 @@ so any program that links against NCCL links against it. All but one also have t
 - *native*: Theseus implements the function with NCCL's semantics.
 - *forward*: the call goes to the real NCCL if the communicator is on a GPU and the real NCCL is installed.
   Otherwise it is rejected.
-- *either*: the function is native, but objects that the real NCCL created (windows and their memory) go back to it.
-- *unsupported*: the call is always rejected.
+- *either*: the function is native, but the real NCCL answers for what is its own, such as windows and parameters.
 
 A rejected call returns `ncclInvalidUsage`, and `ncclGetLastError` returns the reason in the last column.""",
         *sections,

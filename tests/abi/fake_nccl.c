@@ -233,6 +233,10 @@ int ncclSignal(int peer, int signal, int context, unsigned flags, Comm* comm, vo
   if (checked == kSuccess) note("ncclSignal rank=%d peer=%d\n", comm->rank, peer);
   return checked;
 }
+int ncclWaitSignal(int count, const int (*signals)[4], Comm* comm, void* stream) {
+  for (int i = 0; i < count; ++i) note("ncclWaitSignal rank=%d peer=%d\n", comm->rank, signals[i][1]);
+  return (void)stream, check("ncclWaitSignal", comm);
+}
 int ncclDevCommCreate(Comm* comm, const void* needs, int* out) {
   const int checked = check("ncclDevCommCreate", comm);
   if (checked == kSuccess) note("ncclDevCommCreate rank=%d\n", comm->rank);

@@ -412,7 +412,12 @@ def case_gpu_windows() -> None:
         assert made.value == MARK
         nccl.check(nccl.ncclDevCommDestroy(comm, ctypes.byref(made)))
         nccl.refused(nccl.ncclDevCommDestroy(comm, ctypes.byref(made)), 4, "devComm")
-        nccl.refused(nccl.ncclWaitSignal(0, None, comm, None), 5, "ncclWaitSignal", "THESEUS_NCCL")
+        nccl.check(nccl.ncclGroupStart())
+        nccl.check(nccl.ncclWaitSignal(1, signal := (ctypes.c_int * 4)(1, 1 - rank, 0, 0), comm, None))
+        signal[1] = 99
+        nccl.check(nccl.ncclGroupEnd())
+        lacking = nccl.ncclGetLsaDevicePointer(window, size(0), 0, ctypes.byref(found))
+        nccl.refused(lacking, 5, "ncclGetLsaDevicePointer", "THESEUS_NCCL")
         nccl.check(nccl.ncclCommWindowDeregister(comm, window))
         nccl.refused(nccl.ncclCommWindowDeregister(comm, window), 4, "win")
         nccl.refused(nccl.ncclPutSignal(*put), 4, "window")

@@ -134,7 +134,7 @@ def test_options_of_a_call(nccl: Nccl, page: tuple[int, int]) -> None:
     ctypes.memmove(place, ctypes.byref(config), 64)
     nccl.check(nccl.ncclAllReduceConfig(*arguments, ctypes.c_void_p(place)))
     nccl.check(nccl.ncclAllReduceConfig(*arguments, None))
-    for member, value in (("magic", 1), ("size", 4), ("minCTAs", 0), ("forceAlgSelection", 3), ("CTAPolicy", -1)):
+    for member, value in (("magic", 1), ("size", 4), ("forceAlgSelection", 3), ("CTAPolicy", -1)):
         config = CollConfig.default()
         setattr(config, member, value)
         result = nccl.ncclAllReduceConfig(*arguments, ctypes.byref(config))

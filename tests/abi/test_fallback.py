@@ -244,6 +244,7 @@ def test_gpu_windows(run: Runner) -> None:
             f"ncclPutSignal rank={rank} count=8 type=1 peer={1 - rank} offset=64 signal=0 context=0 flags=0 stream=4096"
         )
         assert put in calls
+        assert f"ncclWaitSignal rank={rank} peer={1 - rank}" in calls
         assert f"ncclDevCommDestroy rank={rank} its=1" in calls
     wanted = {"ncclMemAlloc": 2, "ncclMemFree": 2, "ncclCommWindowDeregister": 2, "ncclSignal": 2}
     assert {name: counted(calls)[name] for name in wanted} == wanted

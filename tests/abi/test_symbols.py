@@ -36,7 +36,7 @@ def test_table_is_complete() -> None:
     exported = set(names) | {"p" + function.name for function in functions if function.has_alias}
     assert exported == set(recorded_symbols())
     for function in functions:
-        assert function.disposition in ("native", "either", "forward", "unsupported"), function
+        assert function.disposition in ("native", "either", "forward"), function
         assert 21602 <= function.version <= VERSION, function
         ends = tuple(re.findall(r"\w+$", parameter)[0] for parameter in function.parameters)
         assert ends == function.arguments, function

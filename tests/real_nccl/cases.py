@@ -6,7 +6,7 @@ import time
 from ctypes import byref, c_void_p
 
 import numpy as np
-from abi.binding import IN_PROGRESS, SUCCESS, SUM, CollConfig, pointer, size
+from abi.binding import IN_PROGRESS, SUCCESS, SUM, CollConfig, Config, pointer, size
 
 from benchmarks.rigs.rank import FLOAT32, INT32, all_reduce, with_values
 
@@ -33,6 +33,13 @@ def sums_and_messages(rank, counts=(1, 1000, 70001)):
         assert (received == np.arange(count) + source).all()
     rank.check(nccl.ncclCommDestroy(comm))
     return rank.cuda.fake_nccl_launches()
+
+
+def two_communicators_in_turn(rank):
+    outer = rank.join()
+    sums_and_messages(rank, counts=[70001])
+    check_sum(rank, outer, 8)
+    rank.check(rank.nccl.ncclCommDestroy(outer))
 
 
 def graph_launched_again(rank):
@@ -127,6 +134,23 @@ def one_thread_finalizes_two_ranks(rank, grouped):
     for comm in comms:
         rank.check(nccl.ncclCommDestroy(c_void_p(comm)))
     return sums
+
+
+def one_thread_splits_two_non_blocking_ranks(rank):
+    """Rank 0 stays out. Returns the result of the group, and the size of each rank's child."""
+    nccl, unique_id, count = rank.nccl, rank.nccl.unique_id(), ctypes.c_int()
+    comms, children = [c_void_p(), c_void_p()], [c_void_p(), c_void_p()]
+    rank.check(nccl.ncclGroupStart())
+    for device, comm in enumerate(comms):
+        rank.use_gpu(device)
+        config = with_values(Config.default(), {"blocking": 0})
+        rank.check(nccl.ncclCommInitRankConfig(byref(comm), 2, unique_id, device, config))
+    rank.check(nccl.ncclGroupEnd(), *comms)
+    rank.check(nccl.ncclGroupStart())
+    for color, comm, child in zip((-1, 0), comms, children, strict=True):
+        rank.check(nccl.ncclCommSplit(comm, color, 0, byref(child), None))
+    rank.check(result := nccl.ncclGroupEnd(), *comms)
+    return [result, *(child.value and (nccl.ncclCommCount(child, byref(count)) or count.value) for child in children)]
 
 
 def free_bytes(rank):

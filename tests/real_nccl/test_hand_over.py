@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from abi.binding import INVALID_ARGUMENT, INVALID_USAGE
+from abi.binding import IN_PROGRESS, INVALID_ARGUMENT, INVALID_USAGE
 
 from real_nccl.jobs import ALONE, run
 
@@ -31,6 +31,11 @@ def test_finalize_waits_for_queued_calls(newest, engine, blocking):
 @pytest.mark.parametrize("grouped", [False, True])
 def test_one_thread_finalizes_two_ranks(release, grouped):
     assert run(release, "nccl", "cases.one_thread_finalizes_two_ranks", ranks=1, grouped=grouped) == [[2, 2]]
+
+
+@pytest.mark.parametrize("engine", [ALONE, "nccl"])
+def test_one_thread_splits_two_non_blocking_ranks(newest, engine):
+    assert run(newest, engine, "cases.one_thread_splits_two_non_blocking_ranks", ranks=1) == [[IN_PROGRESS, None, 1]]
 
 
 @pytest.mark.parametrize("finalizes", [False, True])

@@ -3,6 +3,7 @@
 #include <dlfcn.h>
 #include <link.h>
 
+#include <atomic>
 #include <cstring>
 #include <utility>
 
@@ -15,6 +16,8 @@ namespace {
 
 constexpr int kOldest = 21602;
 constexpr int kNextMajor = 30000;
+
+std::atomic<const Library*> library_in_use{nullptr};
 
 // Ours, whatever the file is called and wherever it was copied to, stands on libtheseus.
 bool is_ours(void* handle) {
@@ -81,9 +84,15 @@ Result<Library> Library::find() {
 }
 
 const Result<Library>& Library::get() {
-  static const Result<Library>& found = *new Result<Library>(find());  // never destroyed, like the library
-  return found;
+  static const Result<Library>* const found = [] {
+    const auto* const result = new Result<Library>(find());  // never destroyed, like the library
+    if (result->ok()) library_in_use = &**result;
+    return result;
+  }();
+  return *found;
 }
+
+const Library* Library::in_use() { return library_in_use; }
 
 void* Library::function(const char* name) const { return dlsym(handle_, name); }
 

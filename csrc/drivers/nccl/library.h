@@ -19,6 +19,8 @@ class Library {
   static Result<Library> find();
   // The result of the process's first find().
   static const Result<Library>& get();
+  // Null until get() has found one.
+  static const Library* in_use();
 
   // The function of that name, "ncclAllReduce"; null where this version has none.
   void* function(const char* name) const;

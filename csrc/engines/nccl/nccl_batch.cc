@@ -77,6 +77,18 @@ Status NcclBatch::run(std::span<NcclBatch* const> batches, const Check& check) {
   return batches.front()->comm_.in_context([&] { return run_in_context(batches, check); });
 }
 
+Status NcclBatch::simulate(std::span<NcclBatch> batches, void* info) {
+  return batches.front().comm_.in_context([&]() -> Status {
+    THESEUS_TRY(RealComm::group_start());
+    Status status;
+    for (NcclBatch& batch : batches) {
+      if (status.ok()) status = batch.submit({});
+    }
+    const Status ended = RealComm::group_simulate_end(info);
+    return status.ok() ? ended : status;
+  });
+}
+
 // NCCL launches its kernels at the end of its group, so the engines hear of the end only after that.
 Status NcclBatch::run_in_context(std::span<NcclBatch* const> batches, const Check& check) {
   Status status;

@@ -25,6 +25,8 @@ class NcclBatch {
   // ends the wait for a non-blocking communicator.
   using Check = std::function<Status()>;
   static Status run(std::span<NcclBatch* const> batches, const Check& check = {});
+  // Ends that group with ncclGroupSimulateEnd instead, for blocking communicators. `info` is an ncclSimInfo_t.
+  static Status simulate(std::span<NcclBatch> batches, void* info);
 
  private:
   static Status run_in_context(std::span<NcclBatch* const> batches, const Check& check);

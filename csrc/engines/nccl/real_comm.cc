@@ -137,6 +137,8 @@ Status RealComm::group_start() { return nccl::call(real_library(), "ncclGroupSta
 
 Status RealComm::group_end() { return accepted(nccl::call(real_library(), "ncclGroupEnd")); }
 
+Status RealComm::group_simulate_end(void* info) { return nccl::call(real_library(), "ncclGroupSimulateEnd", info); }
+
 bool RealComm::records_launches() { return nccl::records_launches(real_library()); }
 
 Status RealComm::in_context(const std::function<Status()>& work) const {

@@ -64,6 +64,7 @@ class RealComm {
   // Groups are per thread, and may hold calls of several communicators. Call settle() on each of them afterwards.
   static Status group_start();
   static Status group_end();
+  static Status group_simulate_end(void* info);
   static bool records_launches();
   // Runs `work` with this communicator's GPU as the thread's. NCCL's device API needs that. Other functions restore the
   // thread's device after their work, which for a thread without a context creates one on GPU 0.

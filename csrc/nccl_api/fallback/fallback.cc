@@ -73,13 +73,16 @@ Status run_fallback_calls(const std::vector<Queued>& calls, bool grouped) {
 }  // namespace
 
 ncclResult_t submit_fallback(Communicator* communicator, FallbackCall call) {
-  if (group_depth() == 0) return report(run_fallback_calls({{communicator, std::move(call)}}, /*grouped=*/false));
+  if (group_depth() == 0 || !(call.all_ranks_call || call.on_stream)) {
+    return report(run_fallback_calls({{communicator, std::move(call)}}, /*grouped=*/false));
+  }
   queued.push_back({communicator, std::move(call)});
   return ncclSuccess;
 }
 
-Status end_forwarded_group(bool run) {
-  const std::vector<Queued> calls = std::exchange(queued, {});
+Status end_forwarded_group(bool run, bool simulated) {
+  std::vector<Queued> calls = std::exchange(queued, {});
+  if (simulated) std::erase_if(calls, [](const Queued& each) { return each.call.on_stream; });
   return run && !calls.empty() ? run_fallback_calls(calls, /*grouped=*/true) : Status();
 }
 

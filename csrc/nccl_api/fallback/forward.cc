@@ -54,7 +54,8 @@ ncclResult_t forward_call(const char* function, const Named& named,
   if (named.has_window && handles.owner(named.window) != communicator) {
     return note_group_error(fail(unknown_window(function)));
   }
-  FallbackCall call{.function = function, .all_ranks_call = false, .run = std::move(run)};
+  FallbackCall call{
+      .function = function, .all_ranks_call = false, .on_stream = named.has_stream, .run = std::move(run)};
   if (std::string_view(function) == "ncclDevCommCreate") {
     call.all_ranks_call = true;
     call.after = [communicator] { RealHandles::all().add_device_communicator(communicator); };

@@ -7,6 +7,7 @@
 
 #include <functional>
 
+#include "nccl_api/fallback/argument_copies.h"
 #include "nccl_api/fallback/real_nccl.h"
 #include "nccl_api/include/nccl.h"
 #include "nccl_api/include/nccl_device.h"
@@ -23,9 +24,11 @@ struct Named {
   bool has_comm = false;
   ncclWindow_t window = nullptr;
   bool has_window = false;
+  bool has_stream = false;
 
   void see(ncclComm_t argument) { comm = argument, has_comm = true; }
   void see(ncclWindow_t argument) { window = argument, has_window = true; }
+  void see(cudaStream_t) { has_stream = true; }
   template <class Other>
   void see(const Other&) {}
 };
@@ -51,7 +54,8 @@ struct Forward {
   ncclResult_t operator()(Arguments... arguments) const noexcept {
     Named named;
     (named.see(arguments), ...);
-    return forward_call(name, named, [name = name, arguments...](const RealNccl& nccl, ncclComm_t real_comm) {
+    const std::shared_ptr<void> copies = copy_arguments(arguments...);
+    return forward_call(name, named, [name = name, copies, arguments...](const RealNccl& nccl, ncclComm_t real_comm) {
       const auto function = nccl.*Function;
       if (function == nullptr) return lacks(nccl, name);
       return real_status(nccl, name, function(as_real(arguments, real_comm)...));
