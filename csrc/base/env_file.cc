@@ -103,6 +103,21 @@ SettingsFileValues read_settings_files(std::vector<std::string>& warnings) {
   return values;
 }
 
+std::string setting_in_nccl_files(const std::string& name) {
+  const char* const chosen = std::getenv("NCCL_CONF_FILE");
+  const char* const home = std::getenv("HOME");
+  std::string users = chosen == nullptr ? "" : chosen;
+  if (users.empty() && home != nullptr) users = std::string(home) + "/.nccl.conf";
+  for (const char* path : {users.c_str(), "/etc/nccl.conf"}) {
+    std::ifstream file(path);
+    for (std::string line; std::getline(file, line);) {
+      if (line.ends_with('\r')) line.pop_back();
+      if (line.starts_with(name + "=")) return line.substr(name.size() + 1);
+    }
+  }
+  return "";
+}
+
 std::string trimmed(const std::string& text) {
   const size_t first = text.find_first_not_of(" \t\r\n");
   if (first == std::string::npos) return "";

@@ -5,6 +5,7 @@
 #include <pybind11/stl.h>
 
 #include "base/env.h"
+#include "base/env_file.h"
 #include "bindings/errors.h"
 #include "bindings/module.h"
 #include "bootstrap/interfaces.h"
@@ -69,7 +70,7 @@ py::dict counters() {
   return all;
 }
 
-// (name, "native" | "unsupported" | "forward", NCCL release that brought it), from the table that makes the exports.
+// (name, "native" | "either" | "forward", NCCL release that brought it), from the table that makes the exports.
 py::list api_functions() {
   py::list rows;
 #define NCCL_FUNCTION(disposition, version, type, name, ...) rows.append(py::make_tuple(#name, #disposition, version));
@@ -131,6 +132,7 @@ void bind_inspect(py::module_& module) {
   module.def("counters", &counters);
   module.def("settings_warnings", &settings_warnings);
   module.def("reload_settings", &reload_settings);
+  module.def("setting_in_nccl_files", [](const std::string& name) { return py::bytes(setting_in_nccl_files(name)); });
   module.def("api_functions", &api_functions);
   module.def("host_identity", &host_identity);
   module.def("host_name", &host_name);

@@ -1,5 +1,5 @@
 // NCCL's profiler interface, as far as this plugin uses it: version 4 (NCCL 2.27) to version 8. Earlier versions do
-// not tell the size of a communicator. Each struct is the beginning of NCCL's, which the plugin only reads.
+// not tell the size of a communicator. Each struct is the beginning of NCCL's.
 #pragma once
 
 #include <cstddef>
@@ -10,11 +10,20 @@
 namespace theseus::profiler {
 
 // The kinds of events, as bits of a mask. NCCL also raises the ancestors of those that the mask has.
+inline constexpr int kGroup = 1 << 0;
 inline constexpr int kCollective = 1 << 1;
 inline constexpr int kTransfer = 1 << 2;
 inline constexpr int kProxyOperation = 1 << 3;
 inline constexpr int kProxyStep = 1 << 4;
-inline constexpr int kCollectiveCall = 1 << 9;  // from version 5 on; in the caller's thread
+inline constexpr int kProxyControl = 1 << 5;
+inline constexpr int kKernelChannel = 1 << 6;
+inline constexpr int kNetwork = 1 << 7;
+// From version 5 on; in the caller's thread.
+inline constexpr int kGroupCall = 1 << 8;
+inline constexpr int kCollectiveCall = 1 << 9;
+inline constexpr int kTransferCall = 1 << 10;
+inline constexpr int kCopyEngine = 7 << 12;     // three kinds of version 6
+inline constexpr int kLaterKinds = -(1 << 15);  // of later versions
 
 // The states of events.
 inline constexpr int kStepOnNetwork = 9;

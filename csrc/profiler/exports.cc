@@ -1,173 +1,79 @@
-// The tables that NCCL looks up in libnccl-profiler-theseus.so, and the handling of its events.
+// The tables that NCCL looks up in libnccl-profiler-theseus.so.
 //
-// Contexts and handles are numbers, not pointers. That needs no allocation, and under PXN a proxy thread gets those of
-// another process. No function fails, since the job must not depend on its profiler.
-#include <unistd.h>
+// NCCL asks for each version of the interface in turn, from its newest down, and converts its events to the first that
+// it finds. The symbols are indirect (GNU ifunc), so that they can be missing exactly where those of the site's
+// profiler are. That profiler then gets the version that it would get without Theseus.
+#include <dlfcn.h>
 
-#include <bit>
-#include <type_traits>
+#include <mutex>
+#include <string>
 
-#include "drivers/nccl/one_rank_guard.h"
+#include "base/notice.h"
+#include "drivers/nccl/launcher_rank.h"
 #include "drivers/nccl/pat_guard.h"
-#include "profiler/abi.h"
-#include "profiler/watcher.h"
+#include "profiler/chain.h"
+#include "profiler/own_events.h"
+#include "profiler/site_profiler.h"
 
 namespace theseus::profiler {
 namespace {
 
-constexpr const char* kProfilerName = "Theseus";
-constexpr int kMostRanks = 1 << 17;
-
-// `hash` finds the communicator in another process. It is odd, as NCCL takes a null context for none.
-struct Context {
-  uint64_t slot : 12;
-  uint64_t hash : 52;
-};
-constexpr uint64_t short_hash(uint64_t hash) { return hash >> 12 | 1; }
-
-// Relayed: an operation that this proxy runs for a rank of another process, which is no wait of its own rank.
-enum Role : uint8_t { kCall, kOperation, kRelayed, kStep };
-struct Handle {
-  uint64_t role : 2;
-  uint64_t slot : 12;
-  uint64_t link : 18;
-  uint64_t request : 32;
-};
-static_assert(kSlots == 1 << 12 && 2 * kMostRanks == 1 << 18);
-
-std::atomic<int> own_pid{0};
-
-Watched* watched_in(uint32_t slot) { return watched_by_slot[slot].load(std::memory_order_acquire); }
-
-Watched* watched_of(void* context) {
-  return context == nullptr ? nullptr : watched_in(std::bit_cast<Context>(context).slot);
-}
-
-Link* link_of(Handle handle) {
-  const Watched* const watched = watched_in(handle.slot);
-  return watched == nullptr ? nullptr : watched->link(handle.link);
-}
-
-// kSlots: this process has no rank of that communicator.
-uint32_t slot_of_foreign(Context context) {
-  static std::atomic<uint32_t> last{0};
-  for (uint32_t tried = 0, slot = last; tried < kSlots; ++tried, slot = (slot + 1) % kSlots) {
-    const Watched* const watched = watched_in(slot);
-    if (watched != nullptr && short_hash(watched->identity().hash) == context.hash) return last = slot;
+template <int kVersion, class Plugin>
+const void* table_of(const Plugin* own) {
+  if (const void* const site = site_table(kVersion)) {
+    return ChainedPlugin<kVersion, Plugin>::table(own, static_cast<const Plugin*>(site));
   }
-  return kSlots;
-}
-
-void* start_operation(void* context, void* parent, const ProxyOperationEvent& event) {
-  if (context == nullptr) return nullptr;
-  const bool own = event.pid == own_pid.load(std::memory_order_relaxed);
-  const uint32_t slot = own ? std::bit_cast<Context>(context).slot : slot_of_foreign(std::bit_cast<Context>(context));
-  Watched* const watched = slot < kSlots ? watched_in(slot) : nullptr;
-  const uint32_t link = Watched::index_of(event.peer, event.sends != 0);
-  if (watched == nullptr || watched->open_link(link) == nullptr) return nullptr;
-  return std::bit_cast<void*>(Handle{own ? kOperation : kRelayed, slot, link, std::bit_cast<Handle>(parent).request});
-}
-
-void* start_step(void* parent) {
-  Handle handle = std::bit_cast<Handle>(parent);
-  const int quota = step_quota.load(std::memory_order_relaxed);
-  if (quota <= 0 || handle.link % 2 == 0) return nullptr;  // only sends are timed
-  step_quota.store(quota - 1, std::memory_order_relaxed);
-  handle.role = kStep;
-  return std::bit_cast<void*>(handle);
-}
-
-void* start_collective(void* context, const char* function, const char* type, size_t count) {
-  Watched* const watched = watched_of(context);
-  if (watched == nullptr) return nullptr;
-  return std::bit_cast<void*>(Handle{kCall, 0, 0, watched->enter_collective(function, type, count)});
-}
-
-// A call in a graph is no request: NCCL reports its launches only on some ranks. Version 4 does not tell them apart.
-template <class AnyEvent>
-[[gnu::noinline]] void* start_call(void* context, const AnyEvent& event) {
-  const auto kind = static_cast<uint64_t>(event.kind);
-  if (kind == kCollectiveCall && !event.call.captured)
-    return start_collective(context, event.call.function, event.call.type, event.call.count);
-  if (kind == kCollective && std::is_same_v<AnyEvent, Event4>)
-    return start_collective(context, event.collective.function, event.collective.type, event.collective.count);
-  if (kind == kCollective) return event.parent;
-  if (Watched* const watched = kind == kTransfer ? watched_of(context) : nullptr)
-    watched->enter_transfer(event.transfer.function, event.transfer.type, event.transfer.count, event.transfer.peer);
-  return nullptr;
-}
-
-template <class AnyEvent>
-Code start_event(void* context, void** handle, const AnyEvent* event) {
-  *handle = event->kind == kProxyStep        ? start_step(event->parent)
-            : event->kind == kProxyOperation ? start_operation(context, event->parent, event->operation)
-                                             : start_call(context, *event);
-  return {};
-}
-
-template <class State>
-Code record_state(void* opaque, int state, const State* step) {
-  const auto handle = std::bit_cast<Handle>(opaque);
-  if (state == kStepOnNetwork && handle.role == kStep) {
-    if (Link* const link = link_of(handle)) link->steps.post(step->bytes);
-  } else if (state == kOperationRuns && handle.role == kOperation) {
-    if (Link* const link = link_of(handle)) {
-      link->request.store(handle.request, std::memory_order_relaxed);
-      link->begun.fetch_add(1, std::memory_order_release);
-    }
+  for (int older = 1; older < kVersion; ++older) {
+    if (site_table(older) != nullptr) return nullptr;
   }
-  return {};
+  return own;
 }
 
-Code stop_event(void* opaque) {
-  const auto handle = std::bit_cast<Handle>(opaque);
-  Link* const link = handle.role == kCall ? nullptr : link_of(handle);
-  if (link == nullptr) return {};
-  if (handle.role == kStep) link->steps.complete();
-  if (handle.role == kOperation) link->ended.fetch_add(1, std::memory_order_release);
-  if (handle.role == kRelayed) link->relayed.fetch_add(1, std::memory_order_relaxed);
-  return {};
+// Our init then never runs, so this takes over its guard.
+void leave_to_site(int version) {
+  void* const library = dlopen("libnccl.so.2", RTLD_LAZY | RTLD_NOLOAD);
+  const void* const in_nccl = dlsym(library == nullptr ? RTLD_DEFAULT : library, "ncclGetVersion");
+  nccl::guard_pat_by_environment(nccl::unguarded_version(in_nccl));
+  if (!nccl::is_first_rank_of_launcher()) return;
+  warn_user("the site's profiler plugin runs alone, because it has version " + std::to_string(version) +
+            " of NCCL's interface. Neither healing nor theseus diagnose sees what NCCL runs; "
+            "THESEUS_PROFILER_NEXT=none turns that plugin off");
 }
 
-Code init_5(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log) {
-  const int version = nccl::unguarded_version(log);
-  nccl::guard_pat_by_environment(version);
-  if (ranks == 1) nccl::warn_of_one_rank_fault(version);
-  own_pid = getpid();
-  const Identity identity{hash, name == nullptr ? "" : name, hosts, ranks, rank};
-  const std::optional<uint32_t> slot = ranks <= kMostRanks ? watch(identity, mask) : std::nullopt;
-  *context = slot ? std::bit_cast<void*>(Context{*slot, short_hash(hash)}) : nullptr;
-  return {};
+// A version that only the site's profiler may know.
+template <int kVersion>
+const void* table_of(std::nullptr_t) {
+  const void* const site = site_table(kVersion);
+  static std::once_flag once;
+  if (site != nullptr) std::call_once(once, leave_to_site, kVersion);
+  return site;
 }
-
-Code init_4(void** context, int* mask, const char* name, uint64_t hash, int hosts, int ranks, int rank, void* log) {
-  return init_5(context, hash, mask, name, hosts, ranks, rank, log);
-}
-
-Code init_8(void** context, uint64_t hash, int* mask, const char* name, int hosts, int ranks, int rank, void* log,
-            void* /*options*/) {
-  return init_5(context, hash, mask, name, hosts, ranks, rank, log);
-}
-
-Code stop_8(void* handle, const Event8* /*event*/) { return stop_event(handle); }
-
-Code finalize_context(void* context) {
-  if (context != nullptr) unwatch(std::bit_cast<Context>(context).slot);
-  return {};
-}
-
-constexpr Plugin5 kPlugin5{kProfilerName, init_5, start_event, stop_event, record_state, finalize_context};
 
 }  // namespace
 
-// NOLINTBEGIN(readability-identifier-naming): NCCL's names
+#define THESEUS_PROFILER_TABLE(version, own)                                    \
+  Symbol theseus_find_profiler_v##version() {                                   \
+    return reinterpret_cast<Symbol>(const_cast<void*>(table_of<version>(own))); \
+  }                                                                             \
+  [[gnu::ifunc("theseus_find_profiler_v" #version)]] void ncclProfiler_v##version();
+
 extern "C" {
-Plugin4 ncclProfiler_v4{kProfilerName, init_4, start_event, stop_event, record_state, finalize_context};
-Plugin5 ncclProfiler_v5 = kPlugin5;
-Plugin5 ncclProfiler_v6 = kPlugin5;
-Plugin5 ncclProfiler_v7 = kPlugin5;
-Plugin8 ncclProfiler_v8{kProfilerName, init_8, start_event, stop_8, record_state, finalize_context};
+using Symbol = void (*)();  // only a function can be indirect
+THESEUS_PROFILER_TABLE(1, nullptr)
+THESEUS_PROFILER_TABLE(2, nullptr)
+THESEUS_PROFILER_TABLE(3, nullptr)
+THESEUS_PROFILER_TABLE(4, &kOwnPlugin4)
+THESEUS_PROFILER_TABLE(5, &kOwnPlugin5)
+THESEUS_PROFILER_TABLE(6, &kOwnPlugin5)
+THESEUS_PROFILER_TABLE(7, &kOwnPlugin5)
+THESEUS_PROFILER_TABLE(8, &kOwnPlugin8)
+THESEUS_PROFILER_TABLE(9, nullptr)
+THESEUS_PROFILER_TABLE(10, nullptr)
+THESEUS_PROFILER_TABLE(11, nullptr)
+THESEUS_PROFILER_TABLE(12, nullptr)
+
+// Marks this library, so that it does not take itself for the site's profiler.
+int theseusProfiler = 1;
 }
-// NOLINTEND(readability-identifier-naming)
 
 }  // namespace theseus::profiler

@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.rigs.cluster import THESEUS, UNDER_THESEUS, WATCHED, Cluster
 from real_nccl.jobs import PATH
+from real_nccl.site_setup import COLLECTIVES, build_plugins
 from theseus_py.testbed import missing
 
 COUNT = 1 << 19
@@ -32,8 +33,11 @@ def culprits(cluster):
 
 
 @pytest.mark.realtime
-def test_diagnose_names_the_cause_under_stock_nccl(cluster):
-    cluster.start("benchmarks.rigs.loops.sums", WATCHED, count=COUNT)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("beside_the_sites_profiler", [True, False])
+def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the_sites_profiler):
+    site = {"NCCL_PROFILER_PLUGIN": build_plugins(tmp_path / "site.so", 5), "SITE_MASK": str(COLLECTIVES)}
+    cluster.start("benchmarks.rigs.loops.sums", WATCHED, site if beside_the_sites_profiler else {}, count=COUNT)
     cluster.until_watched()
     answer = cluster.theseus("diagnose", host=2)
     assert (answer["hosts"], answer["processes"], answer["findings"]) == (3, 6, [])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -18,20 +19,31 @@ _LOSS = "so neither healing nor theseus diagnose sees what NCCL runs"
 
 
 def profiler_settings(environment: Mapping[str, str], library: Path, *, required: bool) -> dict[str, str]:
-    """Returns the variables to set. NCCL loads one profiler, so the user's stays; that is a Failure if `required`."""
+    """Returns the variables to set. Ours loads the user's profiler. If they want none, `required` raises Failure."""
     place = _place(environment)
-    own = environment.get("NCCL_PROFILER_PLUGIN", "")
-    if own and Path(own).name != library.name:
+    users = environment.get("NCCL_PROFILER_PLUGIN", "")
+    if users.lower() == "none":
         if required:
-            raise Failure(f"NCCL loads only one profiler: unset NCCL_PROFILER_PLUGIN={own} to use --watch", exit_code=2)
-        if own.lower() != "none" and (place is None or place.rank == 0):
-            warn(f"NCCL_PROFILER_PLUGIN={own} stays, {_LOSS}")
+            raise Failure(f"--watch needs a profiler plugin: unset NCCL_PROFILER_PLUGIN={users}", exit_code=2)
         return {}
-    changes = {"NCCL_PROFILER_PLUGIN": str(library)}
+    changes = _plugins(environment, library)
     # The plugin itself knows only MASTER_ADDR, and not Slurm's list of nodes.
     is_known = environment.get("MASTER_ADDR") or environment.get("THESEUS_PROFILER_ROOT")
     if place is not None and place.address and place.port and not is_known:
         changes["THESEUS_PROFILER_ROOT"] = f"{place.address}:{_FIRST_PORT + place.port % _PORTS}"
+    return changes
+
+
+def _plugins(environment: Mapping[str, str], library: Path) -> dict[str, str]:
+    users = environment.get("NCCL_PROFILER_PLUGIN")
+    named = os.fsdecode(core().setting_in_nccl_files("NCCL_PROFILER_PLUGIN")) if users is None else users
+    others = [each for each in named.split(",") if Path(each.strip()).name not in ("", "theseus", library.name)]
+    if "," in named:  # so this NCCL loads several by itself
+        return {"NCCL_PROFILER_PLUGIN": ",".join([*others, str(library)])}
+    changes = {"NCCL_PROFILER_PLUGIN": str(library)}
+    # The plugin reads the settings files itself, on its own host.
+    if users and others and not environment.get("THESEUS_PROFILER_NEXT"):
+        changes["THESEUS_PROFILER_NEXT"] = users
     return changes
 
 

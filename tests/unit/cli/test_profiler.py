@@ -20,13 +20,22 @@ def test_watching_changes_no_library(capsys: pytest.CaptureFixture[str]) -> None
     assert names == {"THESEUS_JOB_ID", "THESEUS_DEFAULT_AGENT", "NCCL_PROFILER_PLUGIN"}
 
 
-def test_the_users_profiler_stays(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_users_profiler_is_chained_once() -> None:
+    changes = profiler_settings({"NCCL_PROFILER_PLUGIN": "inspector"}, LIBRARY, required=True)
+    assert changes == {"NCCL_PROFILER_PLUGIN": str(LIBRARY), "THESEUS_PROFILER_NEXT": "inspector"}
+    assert changes | profiler_settings(changes, LIBRARY, required=True) == changes
+
+
+def test_ours_joins_a_list_once() -> None:
+    changes = profiler_settings({"NCCL_PROFILER_PLUGIN": "a, theseus,/y/b.so"}, LIBRARY, required=True)
+    assert changes == {"NCCL_PROFILER_PLUGIN": f"a,/y/b.so,{LIBRARY}"}
+    assert profiler_settings(changes, LIBRARY, required=True) == changes
+
+
+def test_a_user_can_have_no_profiler() -> None:
     assert profiler_settings({"NCCL_PROFILER_PLUGIN": "none"}, LIBRARY, required=False) == {}
-    assert capsys.readouterr().err == ""
-    assert profiler_settings({"NCCL_PROFILER_PLUGIN": "inspector"}, LIBRARY, required=False) == {}
-    assert "NCCL_PROFILER_PLUGIN=inspector stays" in capsys.readouterr().err
-    with pytest.raises(Failure, match="unset NCCL_PROFILER_PLUGIN=inspector"):
-        profiler_settings({"NCCL_PROFILER_PLUGIN": "inspector"}, LIBRARY, required=True)
+    with pytest.raises(Failure, match="unset NCCL_PROFILER_PLUGIN=None"):
+        profiler_settings({"NCCL_PROFILER_PLUGIN": "None"}, LIBRARY, required=True)
 
 
 def test_slurms_ranks_get_one_meeting_place() -> None:
