@@ -285,7 +285,7 @@ Result<Communicator*> Communicator::split(int color, int key, const CommConfig* 
   THESEUS_TRY(impl_->control.derivable());
   // A rank that stays out has no child with a thread, and must not wait inside a group.
   const bool on_own_queue = color < 0 && !blocking() && on_gpu() && group_depth() > 0;
-  const bool detached = color >= 0 && joins_detached(config != nullptr ? *config : config_, this);
+  const bool detached = joins_detached(config != nullptr ? *config : config_, this);
   const std::shared_ptr<QueueTurn> turn = on_own_queue ? nullptr : turn_for_child(*impl_, detached);
   const auto join = [&parent = *impl_, turn, color, key](Impl& child) {
     return join_split(child, parent, turn.get(), color, key);

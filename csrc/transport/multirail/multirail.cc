@@ -351,7 +351,11 @@ bool MultiRail::delivering(const RailSendPort& port) const {
   const bool resending = port.status().ok() && window.handed_over() < window.ever_handed_over();
   if (!resending && (!context_.reconnects || context_.paced() || window.acknowledged() == port.posted())) return false;
   if (context_.reconnects && port.lost()) departures_.get()->probe(port.peer());
-  if (port.sender().stalled() || departures_.has_left(port.peer())) return false;
+  if (departures_.has_left(port.peer())) return false;
+  // A receiver without room may be late, or may have these messages already and never read again.
+  if (resending && static_cast<double>(port.waiting_ns(context_.now())) < settings::heartbeat_timeout() * 1e9)
+    return true;
+  if (port.sender().stalled()) return false;
   return std::ranges::none_of(failover_.spares_to(port.peer()), &RailSender::stalled);
 }
 
