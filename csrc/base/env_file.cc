@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <cstdlib>
 #include <fstream>
+#include <optional>
 #include <sstream>
 #include <string_view>
 
@@ -55,19 +56,26 @@ std::string without_comment(const std::string& line) {
   return line.substr(0, line.find('#', closing == std::string::npos ? 0 : closing));
 }
 
-// False if the file does not exist or cannot be read.
-bool read_settings_file(const std::string& path, SettingsFileValues& values, std::vector<std::string>& warnings) {
+// At most one byte more than the limit. Nothing if the file does not exist or cannot be read.
+std::optional<std::string> bytes_of_settings_file(const std::string& path) {
   std::ifstream file(path, std::ios::binary);
-  if (!file) return false;
+  if (!file) return std::nullopt;
   std::string bytes(kLongestSettingsFile + 1, '\0');
   file.read(bytes.data(), static_cast<std::streamsize>(bytes.size()));
-  if (file.bad()) return false;
+  if (file.bad()) return std::nullopt;
   bytes.resize(static_cast<size_t>(file.gcount()));
-  if (bytes.size() > kLongestSettingsFile) {
+  return bytes;
+}
+
+// False if the file does not exist or cannot be read.
+bool read_settings_file(const std::string& path, SettingsFileValues& values, std::vector<std::string>& warnings) {
+  std::optional<std::string> bytes = bytes_of_settings_file(path);
+  if (!bytes.has_value()) return false;
+  if (bytes->size() > kLongestSettingsFile) {
     warnings.push_back(path + " is larger than the limit of 1 MiB; it is ignored");
     return true;
   }
-  std::istringstream lines(text_of_settings_file(std::move(bytes)));
+  std::istringstream lines(text_of_settings_file(std::move(*bytes)));
   int number = 0;
   for (std::string line; std::getline(lines, line);) {
     ++number;
@@ -109,7 +117,7 @@ std::string setting_in_nccl_files(const std::string& name) {
   std::string users = chosen == nullptr ? "" : chosen;
   if (users.empty() && home != nullptr) users = std::string(home) + "/.nccl.conf";
   for (const char* path : {users.c_str(), "/etc/nccl.conf"}) {
-    std::ifstream file(path);
+    std::istringstream file(bytes_of_settings_file(path).value_or(""));
     for (std::string line; std::getline(file, line);) {
       if (line.ends_with('\r')) line.pop_back();
       if (line.starts_with(name + "=")) return line.substr(name.size() + 1);

@@ -33,7 +33,6 @@ def culprits(cluster):
 
 
 @pytest.mark.realtime
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("beside_the_sites_profiler", [True, False])
 def test_diagnose_names_the_cause_under_stock_nccl(cluster, tmp_path, beside_the_sites_profiler):
     site = {"NCCL_PROFILER_PLUGIN": build_plugins(tmp_path / "site.so", 5), "SITE_MASK": str(COLLECTIVES)}

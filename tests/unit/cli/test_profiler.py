@@ -32,8 +32,14 @@ def test_ours_joins_a_list_once() -> None:
     assert profiler_settings(changes, LIBRARY, required=True) == changes
 
 
-def test_a_user_can_have_no_profiler() -> None:
+def test_an_endless_settings_file_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NCCL_CONF_FILE", "/dev/zero")
+    assert profiler_settings({}, LIBRARY, required=True) == {"NCCL_PROFILER_PLUGIN": str(LIBRARY)}
+
+
+def test_a_user_can_have_no_profiler(capsys: pytest.CaptureFixture[str]) -> None:
     assert profiler_settings({"NCCL_PROFILER_PLUGIN": "none"}, LIBRARY, required=False) == {}
+    assert capsys.readouterr().err == ""
     with pytest.raises(Failure, match="unset NCCL_PROFILER_PLUGIN=None"):
         profiler_settings({"NCCL_PROFILER_PLUGIN": "None"}, LIBRARY, required=True)
 
