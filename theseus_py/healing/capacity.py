@@ -28,6 +28,10 @@ _LOOKS_KEPT = 512
 _FEW_LOOKS = 16
 # No NIC exceeds its capacity. If recent samples are faster by this factor, the older ones were of a bad phase.
 _FASTER = 1.15
+# On an evenly slow network, no NIC reaches the first part of the usual speed, and each the second part of the best.
+_SLOW = 0.8
+_EVEN = 0.65
+_UNEVEN = 0.2  # a NIC below this part of the best has a fault of its own
 
 
 class Capacity:
@@ -86,6 +90,21 @@ class Capacity:
         """
         now = self._typical(sent, _MIN_BACKLOG, _REFERENCE_QUANTILE, _MIN_REFERENCES)
         return (min(now, self._part) or now or self._part) * self._unit
+
+    def is_evenly_slow(self, sent: Vector) -> bool | None:
+        """Whether all NICs in use are about equally slow in a long span; None if that does not tell.
+
+        A single slow NIC can hold back all others, but only it is then backlogged with all its peers.
+        """
+        telling = np.flatnonzero(sent[2] >= _MIN_BACKLOG)
+        if not self.is_known or len(telling) < _MIN_REFERENCES:
+            return None
+        moved, summed, longest = sent[:, telling]
+        speeds = moved / longest / self.of_nics.ravel()[telling]
+        if speeds.max() > _SLOW or speeds.min() < _UNEVEN * speeds.max():
+            return False
+        is_even = len(telling) >= self._used() and all(each.min() >= _EVEN * each.max() for each in (speeds, summed))
+        return is_even or None
 
     def _used(self) -> int:
         return int(np.count_nonzero(self._used_until > self._windows))

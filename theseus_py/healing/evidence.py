@@ -5,6 +5,7 @@ A large slowdown shows within a few windows, while a small one needs more. healt
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -34,6 +35,8 @@ _WATCH_WINDOWS = 25
 _MIN_STRAGGLING_FLOWS = 6
 _STRAGGLING_PART = 0.75
 _FAR_BELOW_USUAL = 0.5  # a current speed below this fraction of the usual one may be the work of a single NIC
+_FIRST_LONG_SPAN = 2
+_EVEN_SECONDS = 8.0  # a network counts as evenly slow this long after a span has shown it, unless a NIC is fast again
 _USUAL_TOLERANCE = 0.05  # the hosts are told of a new usual speed if it differs by this fraction
 
 
@@ -62,6 +65,8 @@ class Evidence:
         self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
         self._reported: tuple[Vector, Indices] = np.zeros(0), np.zeros(0, dtype=np.int64)  # NIC ids and their indices
         self._windows = 0
+        self.even_since = math.inf  # all NICs have been about equally slow since then
+        self._even_at = -math.inf
         self._paths = paths
         self._unit = self.capacity.usual  # the speed that its measurements are fractions of
         self._times: deque[float] = deque(maxlen=limits.spans[-1][0] + _VALID_WINDOWS)  # of the last windows
@@ -125,6 +130,7 @@ class Evidence:
         """
         self._windows += 1
         self._times.append(now)
+        self._note_evenness(now, None)
         culprits = dict.fromkeys(slow_paths) | self._paths.culprits(now)
         # Nobody asks about the destination of a path that no NIC is blamed for, but its readings need it watched.
         self._marked, self._witnesses = marked, [*witnesses, *(path[1] for path in culprits)]
@@ -184,6 +190,12 @@ class Evidence:
                 scale = self._expected[nic] / self.capacity.of_nics[nic]
                 paths.show((nic, way), now - age, scale * window.speed(nic, way))
 
+    def _note_evenness(self, now: float, is_even: bool | None) -> None:
+        if is_even:
+            self.even_since, self._even_at = min(self.even_since, now), now
+        elif is_even is not None or now - self._even_at > _EVEN_SECONDS:
+            self.even_since = math.inf
+
     def _look(self, number: int, verdicts: list[Verdict], whole: NDArray[np.bool_]) -> Window:
         if not any(verdict.nics[number] for verdict in verdicts):
             if number == 0:
@@ -206,6 +218,8 @@ class Evidence:
             self._note_usual()
             self._note_avoided(flows)
             self._note_straggler(flows)
+        elif number >= _FIRST_LONG_SPAN:
+            self._note_evenness(self._times[-1], self.capacity.is_evenly_slow(sent))
         if not len(src) and not self._marked:
             return self._nothing
         expected = self._expected = self.capacity.expected(sent)

@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from theseus_py.healing.blame import AnyFlow, Indices, Nic, Observation, Window, ends_of, flow_between
-from theseus_py.healing.causes import Cause, Causes
+from theseus_py.healing.causes import SURVEY_SECONDS, Cause, Causes
 from theseus_py.healing.evidence import Evidence
 from theseus_py.healing.nic_state import PROBE_DEGRADED, NicState, Settings, health_step
 from theseus_py.healing.paths import Path, Paths, Probe, path_of
@@ -92,6 +92,7 @@ class Monitor:
         self._recovery = Recovery(self.settings, self._seen, self._paths, probing=probing)
         self._suspicions: dict[Nic, Suspicion] = {}
         self._inherited = True
+        self._is_even = False  # all NICs are as slow as the marked ones, so no plan can gain
         self._senders: Senders | None = None
         self.probes: tuple[AnyFlow, ...] = ()  # flows to probe, to resolve what the last windows left open
 
@@ -142,6 +143,8 @@ class Monitor:
     @property
     def planned(self) -> NDArray[np.float64]:
         """Returns the map to plan for. Plans know only NICs, so they avoid a slow path by loading its source less."""
+        if self._is_even:
+            return np.ones(self.ids.shape)
         health = self.health
         for nic, left in self._slow_paths.limits.items():
             health[nic] = min(health[nic], left)
@@ -207,7 +210,13 @@ class Monitor:
             self.marked = {nic: state.health for nic, state in self._nics.items() if state.health < 1}
         self._causes.update(now, self.marked)
         is_rerouted = self._probing and self._slow_paths.update(now, self.marked)
-        wanted = self._wanted_probes(now, window, backlog)
+        was_even, self._is_even = self._is_even, self._probing and seen.even_since <= now and not self.named
+        is_rerouted |= was_even != self._is_even and bool(self.marked or self._slow_paths.limits)
+        # Probes would only slow such a job further, and its flows show when a NIC is fast again.
+        is_futile = (
+            self._is_even and now - seen.even_since > SURVEY_SECONDS and all(c.kind == "unsure" for c in self.causes)
+        )
+        wanted = set() if is_futile else self._wanted_probes(now, window, backlog)
         self._paths.want(now, wanted)
         # Probes from one NIC to one host exclude each other, so the one that has waited longest comes first.
         self.probes = tuple(flow_between(*path) for path in sorted(sorted(wanted), key=self._paths.tried_at))

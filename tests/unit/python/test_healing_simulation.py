@@ -33,9 +33,9 @@ SEEDS = os.environ.get("THESEUS_TEST_SEEDS", "1-24").split("-")
 ONCE_FAILED = (
     *(118, 226, 343, 383, 1044, 1107, 1117),
     *(37, 63, 306, 397, 1065, 1079, 1139, 2016, 2028, 2034, 2091, 2125, 5033, 5147, 5260, 5557, 5689, 5773),
-    *(7027, 8004, 8014, 8022, 9076, 9127),
+    *(7027, 8004, 8014, 8022, 9076, 9127, 9310),
 )
-STILL_FAILING = (9263, 9289, 9310)
+STILL_FAILING = (9263, 9289)
 RATES = (5e6, 25e6, 125e6, 3e9, 50e9)  # bytes per second: 40 Mbit/s to 400 Gbit/s
 AGENT_RATE = 6e8  # what an agent can send
 SWITCH_SECONDS = 0.3  # from a mark to its plan
@@ -482,3 +482,26 @@ def test_plans_spare_the_source_of_a_slow_path_that_failover_does_not_avoid(
     job.run(3.0)
     assert not job.marked and list(job.planned) == [path[0]] * is_spared, job.story("the plan is wrong")
     check_recovery(job)
+
+
+def test_probes_of_nics_in_use_keep_to_their_budget(monkeypatch) -> None:
+    job = Job(Shape(3, 3, False, False, False, True), 5e6)
+    warm_up(job)
+    job.set_faults([Fault("nic", (host, 0), 0.3) for host in range(3)])
+    monkeypatch.setattr(job.leader.monitor, "_wanted_probes", lambda *_: {((0, 0), (1, 0))})  # a question stays open
+    job.run(80.0)  # uses up what was saved
+    rates, charge = [], job.leader._budget.charge
+    monkeypatch.setattr(job.leader._budget, "charge", lambda *probe: (rates.append(probe[1]), charge(*probe)))
+    job.run(40.0)
+    assert 0 < sum(rates) * PROBE_SECONDS <= 0.05 * 40 * 0.3 * job.rate, "at most 5 % of what the NIC carries"
+    monkeypatch.undo()
+    check_recovery(job)
+
+
+def test_marks_on_an_evenly_slow_network_lead_to_no_plan() -> None:
+    job = Job(Shape(3, 3, False, False, False, True), 5e6)
+    warm_up(job)
+    job.set_faults([Fault("nic", (host, rail), 0.2) for host in range(3) for rail in range(3)])
+    job.run(4.0)
+    job.leader.monitor.marked[0, 0] = 0.125  # as after a stall that the sudden change has caused
+    assert not job.planned

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from theseus_py.agent.monitors.messages import Directive, Memory, ProbeRow, Report
+from theseus_py.agent.monitors.probe_budget import ProbeBudget, is_busy
 from theseus_py.agent.peers.probe import Path, Request
 from theseus_py.healing.blame import AnyFlow, Nic, ends_of
 from theseus_py.healing.causes import Cause
@@ -18,6 +19,7 @@ from theseus_py.healing.health import Monitor
 from theseus_py.healing.layout import Inventory, Layout
 from theseus_py.healing.paths import Probe
 from theseus_py.healing.publish import HEALTH, Cluster, Published
+from theseus_py.healing.suspicion import PROBE_HEALTHY
 from theseus_py.healing.verdict import Verdict, window_seconds
 
 __all__ = ["Leader"]
@@ -48,6 +50,8 @@ class Leader:
         self._probing: dict[tuple[str, str, int], AnyFlow] = {}
         self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
         self._references: deque[float] = deque(maxlen=8)  # the latest, in bytes per second
+        self._budget = ProbeBudget()
+        self._was_busy: dict[Nic, bool] = {}  # during its last probe
         self._now = 0.0
         self._has_planned = published.healing != 0
         self._last = last or Directive()
@@ -182,7 +186,7 @@ class Leader:
         if monitor is None or layout is None:
             return {}
         requests = {}
-        for flow in monitor.probes:
+        for flow in self._affordable(monitor):
             source, destination = ends_of(flow)
             # A result does not name the destination's NIC, so it must not be taken for that of the next probe.
             key = self.hosts[flow.src], self.hosts[flow.dst], flow.rail
@@ -201,6 +205,19 @@ class Leader:
             requests[flow] = Request(self.hosts[flow.src], self.hosts[flow.dst], flow.rail, reference, addresses)
         return requests
 
+    def _affordable(self, monitor: Monitor) -> Sequence[AnyFlow]:
+        """A NIC that plans leave out is always probed: that costs little, and else a plan would have to try it."""
+        if not self._budget.is_low(self._now):
+            return monitor.probes
+        unused = {
+            nic for nic, left in monitor.marked.items() if left < monitor.settings.trial and not self._was_busy.get(nic)
+        }
+        exempt = [flow for flow in monitor.probes if not unused.isdisjoint(ends_of(flow))]
+        if self._budget.is_spent(self._now) or any(self._now - at < _RESULT_SECONDS for at in self._awaited.values()):
+            return exempt
+        others = (flow for flow in monitor.probes if flow not in exempt)
+        return exempt + sorted(others, key=lambda flow: monitor.marked.keys().isdisjoint(ends_of(flow)))[:1]
+
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
         self._probing[request.flow], self._awaited[request.flow] = flow, self._now
 
@@ -213,6 +230,8 @@ class Leader:
         if flow is None or not is_new:
             return {}
         self._awaited.pop(key, None)
+        self._budget.charge(self._now, rate, max(others))
+        self._was_busy |= {nic: is_busy(rate, its) for nic, its in zip(ends_of(flow), others, strict=True)}
         capacity = float(monitor.capacity[flow.src, rail])
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
@@ -223,7 +242,10 @@ class Leader:
         most = reference or (capacity if self.layout.is_virtual else _FILLED_BY_A_PROBE)
         if most >= _NEARLY_FILLED * capacity:
             capacity = most = min(capacity, most)
-        return {flow: Probe(*(min(1.0, each / capacity) for each in (rate, *others, most)))}
+        probe = Probe(*(min(1.0, each / capacity) for each in (rate, *others, most)))
+        if any(nic in monitor.marked and probe.carried(way) >= PROBE_HEALTHY for way, nic in enumerate(ends_of(flow))):
+            self._budget.refund()
+        return {flow: probe}
 
     def _guess_capacity(self, reference: float, current: float) -> float:
         """Returns a NIC's speed while no lasting backlog has measured it.
