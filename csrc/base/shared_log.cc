@@ -9,8 +9,10 @@
 #include <array>
 #include <atomic>
 #include <cerrno>
+#include <cstddef>
 #include <cstring>
 #include <new>
+#include <optional>
 #include <vector>
 
 namespace theseus {
@@ -118,8 +120,8 @@ class Mapping {
     if (head_ != nullptr) munmap(head_, kHeadBytes);
   }
   // The file must be at least kHeadBytes long.
-  int map(int fd, int protection) {
-    void* at = mmap(nullptr, kHeadBytes, protection, MAP_SHARED, fd, 0);
+  int map(int fd) {
+    void* at = mmap(nullptr, kHeadBytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     if (at == MAP_FAILED) return errno;
     head_ = static_cast<Head*>(at);
     return 0;
@@ -163,7 +165,7 @@ Status SharedLogWriter::Impl::lock_and_map(const std::string& path) {
       return Status::from_errno("cannot make the job log " + path, error);
     }
   }
-  if (const int error = mapping.map(file.get(), PROT_READ | PROT_WRITE); error != 0) {
+  if (const int error = mapping.map(file.get()); error != 0) {
     return Status::from_errno("cannot map the job log " + path, error);
   }
   return {};
@@ -256,11 +258,22 @@ Status SharedLogWriter::append(uint64_t index, std::string_view bytes) {
 
 struct SharedLogReader::Impl {
   Fd file;
-  Mapping mapping;
+  Head head{};  // as it was at the opening
   uint64_t position = 0;
   uint64_t offset = kHeadBytes;
 
-  const Head& head() const { return *mapping.head(); }
+  // A field of the head that changes. The kernel may copy it in parts, so two reads must agree.
+  template <typename Field>
+  std::optional<Field> load(size_t at) const {
+    std::array<Field, 2> values{0, 1};
+    while (values[0] != values[1]) {
+      for (Field& value : values) {
+        if (read_at(file.get(), &value, sizeof value, at) != 0) return std::nullopt;
+      }
+    }
+    std::atomic_thread_fence(std::memory_order_acquire);
+    return values[0];
+  }
 };
 
 SharedLogReader::SharedLogReader(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
@@ -280,21 +293,21 @@ Result<std::unique_ptr<SharedLogReader>> SharedLogReader::from_fd(Fd fd) {
   }
   auto impl = std::make_unique<Impl>();
   impl->file = std::move(fd);
-  if (const int error = impl->mapping.map(impl->file.get(), PROT_READ); error != 0) {
-    return Status::from_errno("cannot map the job log", error);
+  if (const int error = read_at(impl->file.get(), &impl->head, sizeof impl->head, 0); error != 0) {
+    return Status::from_errno("cannot read the job log", error);
   }
-  if (!impl->head().is_known()) {
+  if (!impl->head.is_known()) {
     return Status::system("what should be the job log is none, or of another version");
   }
-  impl->position = impl->head().first;
+  impl->position = impl->head.first;
   return std::unique_ptr<SharedLogReader>(new SharedLogReader(std::move(impl)));
 }
 
-uint64_t SharedLogReader::log_id() const { return impl_->head().log_id; }
-uint64_t SharedLogReader::first() const { return impl_->head().first; }
-uint64_t SharedLogReader::count() const { return impl_->head().count.load(std::memory_order_acquire); }
+uint64_t SharedLogReader::log_id() const { return impl_->head.log_id; }
+uint64_t SharedLogReader::first() const { return impl_->head.first; }
+uint64_t SharedLogReader::count() const { return impl_->load<uint64_t>(offsetof(Head, count)).value_or(UINT64_MAX); }
 uint64_t SharedLogReader::position() const { return impl_->position; }
-bool SharedLogReader::frozen() const { return impl_->head().frozen.load(std::memory_order_acquire) != 0; }
+bool SharedLogReader::frozen() const { return impl_->load<uint32_t>(offsetof(Head, frozen)).value_or(0) != 0; }
 
 Result<bool> SharedLogReader::next(std::string& bytes) {
   Impl& log = *impl_;
@@ -305,7 +318,7 @@ Result<bool> SharedLogReader::next(std::string& bytes) {
   }
   if (count() <= log.position) return false;
   uint64_t end = 0;
-  THESEUS_TRY(read_record(log.file.get(), log.offset, kHeadBytes + log.head().capacity, bytes, &end));
+  THESEUS_TRY(read_record(log.file.get(), log.offset, kHeadBytes + log.head.capacity, bytes, &end));
   log.offset = end;
   ++log.position;
   return true;

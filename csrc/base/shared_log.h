@@ -7,8 +7,8 @@
 //
 // A file need not begin at index 0: compaction replaces it with one that begins where it ended (first()).
 //
-// Only the head is mapped. Records go by pwrite() and pread(), so that a full disk or a file cut short is an error and
-// no SIGBUS.
+// Only the writer maps the head. All else goes by pwrite() and pread(), so that a full disk or a file cut short is an
+// error, and no SIGBUS in a rank.
 #pragma once
 
 #include <cstdint>
@@ -60,7 +60,7 @@ class SharedLogReader {
 
   uint64_t log_id() const;
   uint64_t first() const;     // the index of the file's first record
-  uint64_t count() const;     // the index after the last published record; one load
+  uint64_t count() const;     // the index after the last published record; the largest number if that cannot be read
   uint64_t position() const;  // the index of the next record to read
   bool frozen() const;
   // The next record into `bytes` (a copy); false where there is none yet. SystemError: the file is damaged from here

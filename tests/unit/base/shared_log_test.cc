@@ -192,7 +192,8 @@ TEST_F(SharedLogTest, AFileCutShortAnywhereIsAnErrorAndNotASignal) {
     std::filesystem::copy_file(path_, copy, std::filesystem::copy_options::overwrite_existing);
     const auto open = SharedLogReader::open(copy);
     ASSERT_TRUE(open.ok());
-    std::filesystem::resize_file(copy, random() % size);
+    std::filesystem::resize_file(copy, i == 0 ? 0 : random() % size);
+    ASSERT_GT((*open)->count(), 0U);
     std::string bytes;
     uint64_t seen = 0;
     while (true) {  // opened before the cut
