@@ -46,7 +46,7 @@ MARKED = {
         "*::Multilevel.EveryPlanIsProvenAndEachRankAloneGetsItsPart",
         "*::Compile.ARankAloneGetsItsPartOfTheWhole",
         "*::Compile.WaitsForNothingTwice",
-        "*::Simulation.FindsNoViolationWithAllRules",
+        "*::Simulation.FindsNoViolation*",
         "*::ControlPlaneSimulation.FramesArriveOnceAndInOrderAndOnlyTheDeadAreCalledDead",
         "*::DeviceVectors.ServeEveryCountAndAlignment",
         "*::Ranks/DeviceInterpreter.GivesTheHostsBits/5",

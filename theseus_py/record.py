@@ -51,9 +51,9 @@ class Event(_Line, frozen=True):
     """`text` is the line that the job's output got.
 
     slow: a NIC was found slow, or its speed has changed; `health` is the fraction left
-    healed: plans that avoid it are in use
+    healed: plans that avoid it are in use, and were measured to be faster
     restored: it is healthy again
-    network: paths are slow, but no NIC is to blame
+    network: paths are slow, but no NIC is to blame; with `nic`: traffic avoids that NIC, and the gain is not measured
     lost, joined: a rank has died, or a replacement has come
     warning: anything else, such as that healing does not work
     """

@@ -83,11 +83,11 @@ class Job:
 
 
 @contextlib.contextmanager
-def jobs(hosts: int, ranks_per_host: int, *, plugin: bool) -> Iterator[tuple[Job, Job]]:
+def jobs(hosts: int, ranks_per_host: int, theseus: list[str]) -> Iterator[tuple[Job, Job]]:
     """Yields the job on NCCL alone, and that under Theseus."""
     with contextlib.ExitStack() as stack:
         started = []
-        for launcher in (STOCK, OVER_PLUGIN if plugin else UNDER_THESEUS):
+        for launcher in (STOCK, theseus):
             cluster = cluster_of(hosts, ranks_per_host, NIC_RATE)
             started.append(Job(stack.enter_context(cluster), launcher))
             started[-1].call("AllReduce")  # connects
@@ -106,7 +106,7 @@ def least_seconds(collective: Collective, hosts: int, nics: int, fraction: float
 
 def measure(shape: str, given: argparse.Namespace, rows: list[list[str]]) -> Iterator[Result]:
     """Takes both jobs through each speed of the NIC, and back. Adds their times to `rows`."""
-    with jobs(*SHAPES[shape], plugin=given.plugin) as (alone, ours):
+    with jobs(*SHAPES[shape], OVER_PLUGIN if given.plugin else UNDER_THESEUS) as (alone, ours):
         for fraction in (1.0, *given.fractions, 1.0):
             is_back = fraction == 1 and bool(alone.history)
             for job in (alone, ours):
@@ -136,7 +136,7 @@ def measure_skew(shape: str, given: argparse.Namespace, rows: list[list[str]]) -
     """The same for an all-to-all on healthy NICs, in which only the first rank of each host receives."""
     hosts, nics = SHAPES[shape]
     least = SIZE_PER_NIC * (hosts - 1) / hosts / (NIC_RATE / 8 * GOODPUT)
-    with jobs(hosts, nics, plugin=False) as (alone, ours):
+    with jobs(hosts, nics, ["env", "THESEUS_ALGO=AllToAllV:relay", *UNDER_THESEUS]) as (alone, ours):
         calls = ours.settle("AllToAllV", 0.9 * alone.call("AllToAllV", warm=True))
         times = [[job.call("AllToAllV", warm=True) for job in (alone, ours)] for _ in range(given.calls)]
     theirs, own = map(median, zip(*times, strict=True))

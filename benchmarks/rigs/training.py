@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import subprocess
 import sys
 from collections.abc import Sequence
 
 from benchmarks.rigs import cuda_torch, real_nccl
 from benchmarks.rigs.cluster import THESEUS, Cluster
-from benchmarks.rigs.machine import LIBRARIES, ROOT, topology
+from benchmarks.rigs.machine import ROOT, topology
 from benchmarks.rigs.steps import Program, Step, steps_in
 from theseus_py.report.reader import newest_record, read
 from theseus_py.report.summary import Summary
@@ -20,11 +19,6 @@ from theseus_py.testbed.job import Job
 HOSTS = 2
 GPU_MEMORY = 4 << 30
 THESEUS_RUN = [*THESEUS, "run", "--"]
-# `theseus run` gives its check 45 s, so on emulated GPUs the load of the machine would decide which library runs.
-_CHECK = """from theseus_py.check import check, survey
-machine = survey()
-if not (machine.is_checked and all(gpu.verdict.passed for gpu in machine.gpus)):
-    raise SystemExit(check(machine, 600).reason or None)"""
 
 
 def lacking() -> str | None:
@@ -59,8 +53,6 @@ class Training(Cluster):
         """Starts torchrun on each host, behind `launcher`. `flops`: the speed of a GPU's matrix products."""
         shape = self.bed.shape
         hosts = [self._environment(host, flops) for host in range(shape.hosts)]
-        if launcher:
-            subprocess.run([sys.executable, "-c", _CHECK], env=hosts[0] | {"NCCL_SOCKET_IFNAME": "=lo"}, check=True)
         torchrun = [str(cuda_torch.PYTHON.with_name("torchrun")), f"--master-addr={shape.management_address(0)}"]
         torchrun += [f"--nnodes={shape.hosts}", f"--nproc-per-node={self.ranks_per_host}"]
         command = ["env", "-C", str(self.folder), *launcher, *torchrun, *script]
@@ -85,12 +77,12 @@ class Training(Cluster):
             **cuda_torch.with_operators(machine, flops),
             "FAKE_GPUS": str(len(nics)),
             "FAKE_MEMORY": str(GPU_MEMORY),
+            "FAKE_LAUNCH_LOG": "1",
             "CUDA_DEVICE_MAX_CONNECTIONS": "1",
             "PET_NODE_RANK": str(host),
             "NCCL_HOSTID": f"host{host}",
             "NCCL_SOCKET_IFNAME": "=" + ",".join(nics),
             "GLOO_SOCKET_IFNAME": "mgmt0",
-            "THESEUS_CHECK_DIR": str(LIBRARIES / "verdicts" / str(len(nics))),
             "THESEUS_RECORD_DIR": str(state / "records"),
             "THESEUS_STATE_DIR": str(state),
         }
@@ -120,6 +112,10 @@ class Training(Cluster):
         return max(
             (int(peak) for file in self.folder.glob("host*/memory") for peak in file.read_text().split()), default=0
         )
+
+    def launches(self) -> list[list[str]]:
+        """Returns by rank the names and grids of the communication kernels so far."""
+        return [file.read_text().split("\n")[:-1] for file in sorted(self.folder.glob("host*/launches*"))]
 
     def report(self) -> Summary | None:
         """Returns what `theseus report` would say now; None without a record."""

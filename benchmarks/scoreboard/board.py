@@ -24,7 +24,7 @@ class Column:
 
 # In the order in which one job goes through them: what may leave it changed comes late.
 COLUMNS = {
-    "healthy": Column("healthy", Fault(), 12, 5),
+    "healthy": Column("healthy", Fault(), 12, 12),
     "gpu": Column("a slow GPU", Fault(gpu=2), 6),
     "half": Column("a NIC at a half", Fault(nic=0.5), 20),
     "tenth": Column("a NIC at a tenth", Fault(nic=0.1), 25),

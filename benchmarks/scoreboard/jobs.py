@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
+from statistics import median
 from typing import TypeVar
 
 import msgspec
@@ -30,6 +31,7 @@ from theseus_py.testbed import TestbedError
 NEAR_THE_BOUND = 1.1
 LEAST_SHARE, MOST_SHARE = 10, 30  # percent of a healthy step that communication takes
 BOARD_MINUTES, CELL_MINUTES = 40, 2
+NEAR_NCCL = 1.01  # for a healthy step
 HEADERS = ["", "values", "step, s", "NCCL, s", "x NCCL", "x bound", "healed after", "MiB added", "limit", "the report"]
 
 T = TypeVar("T")
@@ -127,6 +129,7 @@ def results_of(cells: dict[str, Cell | None], shares: dict[str, float]) -> Itera
     counts = {
         "not measured": len(cells) - len(judged),
         "wrong losses or gradient norms": sum(bool(cell.wrong_values) for cell in judged),
+        "healthy, but with other bits, launches or memory than NCCL": sum(bool(cell.unlike_nccl) for cell in judged),
         "the job hangs or crashes": sum(bool(cell.failure) for cell in judged),
         "not healed": sum(cell.needs_healing and cell.slow_steps is None for cell in judged),
         f"over {NEAR_THE_BOUND} x the bound": sum(
@@ -136,6 +139,10 @@ def results_of(cells: dict[str, Cell | None], shares: dict[str, float]) -> Itera
         "limited by the emulator's CPU": sum(cell.cpu_limited for cell in judged),
     }
     yield from (Result(name, count, 0, f"of {len(cells)} cells") for name, count in counts.items())
+    healthy = (cell for name, cell in cells.items() if cell and name.endswith(COLUMNS["healthy"].title))
+    if ratios := [cell.seconds / cell.bound for cell in healthy if cell.seconds]:
+        yield Result("a healthy step over NCCL's, median", median(ratios), NEAR_NCCL, "x NCCL alone")
+        yield Result("a healthy step over NCCL's, at worst", max(ratios), NEAR_NCCL, "x NCCL alone")
     if shares:
         yield Result("communication in a healthy step, least", min(shares.values()), LEAST_SHARE, "%", at_least=True)
         yield Result("communication in a healthy step, most", max(shares.values()), MOST_SHARE, "%")
@@ -151,6 +158,8 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
     for name, cell in cells.items():
         if cell and cell.wrong_values:
             print(f"{name}: {cell.wrong_values[0]}")
+        if cell and cell.unlike_nccl:
+            print(f"{name}: unlike on NCCL alone, {cell.unlike_nccl[0]}")
         if cell and cell.nccl_wrong_values:
             print(f"{name}: on NCCL alone, {cell.nccl_wrong_values[0]}")
     print("communication in a healthy step:", ", ".join(f"{row} {share:.0f} %" for row, share in shares.items()))

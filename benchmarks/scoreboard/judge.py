@@ -19,6 +19,7 @@ MOST_SATURATED = 0.25  # of a phase's time; beyond it, the emulator's CPU is the
 BUSIEST_THREAD = 0.5  # of a core; the same beyond this
 MOST_STOLEN = 0.05  # of the cores' time; the same beyond this
 RELIEVED = 0.9  # of its healthy share of the bytes, below which a NIC's load has moved
+MOST_ADDED_MEMORY = 8 << 20  # to a healthy job
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,7 @@ class Phase:
     busiest_thread: the largest share of the time that one thread has run
     stolen: the share of the cores' time that the hypervisor has given to other machines
     memory: the most bytes that a rank has held on its GPU
+    launches: of a healthy job, by rank
     earlier: the faults that the same job has been through
     """
 
@@ -82,6 +84,7 @@ class Phase:
     busiest_thread: float = 0.0
     stolen: float = 0.0
     memory: int = 0
+    launches: list[list[str]] = field(default_factory=list)
     claims: Claims | None = None
     earlier: list[str] = field(default_factory=list)
 
@@ -116,6 +119,7 @@ class Cell:
     added_memory: int
     untruths: list[str]
     cpu_limited: bool
+    unlike_nccl: list[str] = field(default_factory=list)
 
 
 def communication_share(healthy: Phase) -> float:
@@ -165,6 +169,19 @@ def untruths(fault: Fault, ours: Phase, healed: bool | None) -> list[str]:
     return found
 
 
+def unlike_nccl(ours: Phase, nccl: Phase) -> list[str]:
+    """Returns where a healthy job differs from that on NCCL alone, as far as both have come."""
+    found = differences(ours.steps[: len(nccl.steps)], nccl.steps, tolerance=0)
+    if not nccl.launches or len(ours.launches) != len(nccl.launches) or not all(ours.launches + nccl.launches):
+        found.append("the launches of some ranks are not known")
+    for rank, both in enumerate(zip(ours.launches, nccl.launches, strict=False)):
+        pairs = zip(*both, strict=False)
+        found += [f"rank {rank} launches {own} instead of {theirs}" for own, theirs in pairs if own != theirs][:1]
+    if ours.memory - nccl.memory > MOST_ADDED_MEMORY:
+        found.append(f"it takes {(ours.memory - nccl.memory) / 2**20:.0f} MiB more")
+    return found
+
+
 def judge(fault: Fault, ours: Phase, nccl: Phase, healthy: Phase, reference: Sequence[Step], tolerance: float) -> Cell:
     """`nccl` is NCCL alone under the same fault, and `healthy` NCCL alone without one."""
     bound = bound_of(fault, healthy, nccl)
@@ -185,4 +202,5 @@ def judge(fault: Fault, ours: Phase, nccl: Phase, healthy: Phase, reference: Seq
         added_memory=ours.memory - nccl.memory,
         untruths=untruths(fault, ours, slow_steps is not None if needs_healing else None),
         cpu_limited=any(each.is_cpu_limited for each in (ours, nccl, healthy)),
+        unlike_nccl=unlike_nccl(ours, nccl) if fault == Fault() else [],
     )

@@ -123,6 +123,7 @@ class _Trial:
             busiest_thread=self._load.busiest_thread(),
             stolen=self._load.stolen(),
             memory=job.peak_memory(),
+            launches=job.launches() if column == "healthy" else [],
             claims=self._claims(began, waits),
             earlier=list(self.earlier),
         )

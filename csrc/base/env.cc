@@ -322,6 +322,12 @@ std::vector<SettingDescription> describe_settings() {
   return all;
 }
 
+bool is_set(const std::string& name) {
+  return std::ranges::any_of(describe_settings(), [&](const SettingDescription& each) {
+    return each.name == name && each.source != "default";
+  });
+}
+
 std::vector<std::string> settings_warnings() { return table().warnings; }
 
 void reload_settings() {

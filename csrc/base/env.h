@@ -37,6 +37,9 @@ struct SettingDescription {
 // All settings, in the table's order.
 std::vector<SettingDescription> describe_settings();
 
+// Whether the environment or a file gives the setting of this name a value.
+bool is_set(const std::string& name);
+
 // The problems found when the settings were read: invalid values, unknown THESEUS_* variables.
 std::vector<std::string> settings_warnings();
 

@@ -337,7 +337,9 @@ void FrameSession::deliver(const Frame& frame) const {
 void FrameSession::on_close(const FrameConnection* from, const std::string& why) {
   if (from != connection_.get()) return failed(attempt_of(from), why, false);
   if (!from->ended_by_peer()) return end(End::Broken, why);
-  if (!from->was_reset() || (targets_.empty() && !expects_resumes_)) return end(End::Closed, why);
+  was_closed_ = !from->was_reset();
+  const bool may_be_proxy = is_persistent_ && is_open();
+  if ((was_closed_ && !may_be_proxy) || (targets_.empty() && !expects_resumes_)) return end(End::Closed, why);
   THESEUS_INFO(kLogBootstrap, "lost the control connection with %s: %s", from->peer().c_str(), why.c_str());
   connection_ = nullptr;
   search();
@@ -351,6 +353,7 @@ void FrameSession::adopt(AttemptRef attempt) {
   stop_search();
   while (!attempts_.empty()) discard(attempts_.begin());
   proven_ = connection_->remote_address();
+  was_closed_ = false;
   if (ever_heard_) THESEUS_INFO(kLogBootstrap, "resumed the control connection with %s", connection_->peer().c_str());
   heard();
   connection_->send(kSessionResume, WireWriter().number(acknowledged_).take());
@@ -427,7 +430,9 @@ void FrameSession::connect(size_t target) {
 }
 
 void FrameSession::connected(AttemptRef attempt, int error) {
-  const bool may_pass = options_.sets_up && dials_ && !ever_heard_;
+  const bool may_be_firewall =
+      is_persistent_ && !was_closed_ && is_open() && !targets_[attempt->target].address.is_loopback();
+  const bool may_pass = may_be_firewall || (options_.sets_up && dials_ && !ever_heard_);
   if (error != 0) return failed(attempt, std::strerror(error), error == ECONNREFUSED && !may_pass);
   reached_ = true;
   Target& target = targets_[attempt->target];

@@ -90,6 +90,9 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   static void refuse_all(ProcessServer& server, const CommId& communicator, Purpose purpose, int destination);
   // From now on a reset ends nothing, even if no listener of the peer is known.
   void expect_resumes() { expects_resumes_ = true; }
+  // While set, a peer on another host counts as gone only after both a clean end and a refusal. A proxy can cause the
+  // first, and a firewall the second.
+  void set_persistent(bool persistent) { is_persistent_ = persistent; }
   // Further listeners of the peer.
   void add_addresses(const std::vector<Address>& addresses);
 
@@ -182,6 +185,8 @@ class FrameSession : public std::enable_shared_from_this<FrameSession> {
   double silent_ = 0;  // seconds
   bool ever_heard_ = false;
   bool reached_ = false;
+  bool is_persistent_ = false;
+  bool was_closed_ = false;  // the lost connection, cleanly
   bool expects_resumes_ = options_.sets_up;
   const uint64_t begun_ns_ = now_ns();
 

@@ -9,6 +9,10 @@
 // All messages travel along a tree (context/agreement_tree.h), so that few cross hosts. In one agreement each edge
 // carries at most: a start notice each way, offers up and the candidate down, and, if something changed, votes up and
 // the verdict down.
+//
+// Once all ranks ask for it, agreements *float* (docs/internals/fail-open.md). Such an agreement begins at propose(),
+// and has no boundary during round 1, so no request waits for that round. If there is something to install, each vote
+// pledges a request that its rank has not reached, and the latest pledge becomes the boundary.
 #pragma once
 
 #include <cstdint>
@@ -28,6 +32,8 @@ inline constexpr uint32_t kLargestK = 1000;
 // Decisions that wait for their boundaries. A rank whose requests are this far behind its peers' contributes no more
 // until it has caught up by one, so that they do not pile up without bound.
 inline constexpr size_t kMaxUndone = 1024;
+// A floating agreement with no other news is installed if it advances a wanted clock by this much.
+inline constexpr uint64_t kFloatingClockStepUs = 1'000'000;
 
 // What one rank holds, and the meet of what several hold.
 struct Offer {
@@ -39,6 +45,9 @@ struct Offer {
   bool one_log = true;       // false: ranks whose logs differ met; log_id, position and loaded are empty then
   int32_t lowest_rank = -1;  // the lowest rank among those at `position`, or 0 without one log; the machine fills it in
   TrialTimes times = {};
+  bool floats = false;       // the agreements after this one may float
+  bool wants_clock = false;  // on some rank, a selection depends on the agreed time
+  uint64_t furthest = 0;     // the latest request that a rank has reached; a floating machine fills it in
   bool operator==(const Offer&) const = default;
 };
 // The paper's reducer, compact: min of positions, intersection of what is loaded, min of K, min of time, and the
@@ -51,13 +60,14 @@ struct Confirmation {
   uint64_t highest_digest = 0;
   bool acceptable = true;     // not older than what is installed; everything loaded and pinned
   int32_t held_back_by = -1;  // the lowest rank that does not accept; -1: none. The machine fills it in
+  uint64_t pledge = 0;        // the latest one; a floating machine fills it in
   bool operator==(const Confirmation&) const = default;
 };
 Confirmation meet(const Confirmation& a, const Confirmation& b);
 
 struct Decision {
   uint64_t agreement = 0;  // n
-  uint64_t boundary = 0;   // B_n
+  uint64_t boundary = 0;   // B_n; 0: a floating agreement that installs nothing, and that take() never gives
   bool changed = false;    // the candidate that decode() kept is to be installed
   Offer candidate;         // its time_us is the agreed time, changed or not, and never goes back
   uint64_t digest = 0;     // of the snapshot, where changed
@@ -84,6 +94,7 @@ class Holdings {
 struct AgreementMessage {
   int to = 0;
   std::string bytes;
+  bool floats = false;  // of a floating agreement, for which no request polls
 };
 
 // Rules that the simulation switches off, one at a time, to show that each is needed.
@@ -95,6 +106,8 @@ struct AgreementRules {
   bool one_k = true;                 // false: each rank follows its own proposal
   bool one_time = true;              // false: each rank goes by its own clock
   bool never_backwards = true;       // false: an older position is installed as well
+  bool keep_pledges = true;          // false: a rank that has voted goes on without the verdict
+  bool only_root_cancels = true;     // false: any rank does
 };
 
 class Agreement {
@@ -109,6 +122,12 @@ class Agreement {
   // This rank has reached `request`, before its selection. Ids come in order. Calls may be left out up to the id that
   // next_event() returns.
   std::vector<AgreementMessage> reach(uint64_t request);
+  // Makes the first agreement float too. All ranks call it or none, before anything else.
+  void start_floating();
+  // Begins a floating agreement, unless one is under way.
+  std::vector<AgreementMessage> propose();
+  // Ends a floating agreement whose votes the root still waits for, which releases all pledges. Else it does nothing.
+  std::vector<AgreementMessage> cancel();
   // Before this id nothing is to be reached, awaited or taken. Moves when something is.
   uint64_t next_event() const;
   // A message of a peer. Messages of one peer come in the order they were given out here, each once. InvalidArgument:
@@ -123,6 +142,9 @@ class Agreement {
   size_t undone() const;        // of them not taken yet
   // An agreement has begun here and is not decided: peers may still need this rank for it.
   bool under_way() const;
+  // It is in its second round.
+  bool is_voting() const;
+  bool floats() const;
 
  private:
   struct Impl;

@@ -34,8 +34,8 @@ bool read(WireReader& in, ScheduleSet& set) {
 void write(WireWriter& out, const TrialTimes& times) {
   out.number(static_cast<uint8_t>(times.size()));
   for (const RoundTimes& round : times) {
-    out.number(round.round).number(static_cast<uint8_t>(round.seconds.size()));
-    for (const float seconds : round.seconds) out.number(seconds);
+    out.number(round.round).number(static_cast<uint8_t>(round.longest.size()));
+    for (size_t i = 0; i < round.longest.size(); ++i) out.number(round.longest[i]).number(round.shortest[i]);
   }
 }
 
@@ -45,11 +45,12 @@ bool read(WireReader& in, TrialTimes& times) {
   uint64_t before = 0;
   for (RoundTimes& round : times) {
     round.round = in.number<uint64_t>();
-    round.seconds.resize(in.number<uint8_t>());
-    if (round.round <= std::exchange(before, round.round) || round.seconds.size() > kMostTimesInRound) return false;
-    for (float& seconds : round.seconds) {
-      seconds = in.number<float>();
-      if (!std::isfinite(seconds) || seconds < 0) return false;
+    round.longest.resize(in.number<uint8_t>());
+    if (round.round <= std::exchange(before, round.round) || round.longest.size() > kMostTimesInRound) return false;
+    for (float& longest : round.longest) {
+      longest = in.number<float>();
+      const float shortest = round.shortest.emplace_back(in.number<float>());
+      if (!std::isfinite(longest) || !std::isfinite(shortest) || shortest < 0 || shortest > longest) return false;
     }
   }
   return in.ok();
@@ -58,6 +59,7 @@ bool read(WireReader& in, TrialTimes& times) {
 void write(WireWriter& out, const Offer& offer) {
   out.number(offer.log_id).number(offer.position).number(offer.next_k).number(offer.time_us);
   out.number(static_cast<uint8_t>(offer.one_log)).number(offer.lowest_rank);
+  out.number(static_cast<uint8_t>(offer.floats)).number(static_cast<uint8_t>(offer.wants_clock)).number(offer.furthest);
   write(out, offer.loaded);
   write(out, offer.times);
 }
@@ -70,13 +72,16 @@ bool read(WireReader& in, Offer& offer, int ranks) {
   const auto one_log = in.number<uint8_t>();
   offer.one_log = one_log == 1;
   offer.lowest_rank = in.number<int32_t>();
+  offer.floats = in.flag();
+  offer.wants_clock = in.flag();
+  offer.furthest = in.number<uint64_t>();
   return read(in, offer.loaded) && read(in, offer.times) && one_log <= 1 && offer.next_k >= 1 &&
          offer.next_k <= kLargestK && offer.lowest_rank >= 0 && offer.lowest_rank < ranks;
 }
 
 void write(WireWriter& out, const Confirmation& vote) {
   out.number(vote.lowest_digest).number(vote.highest_digest);
-  out.number(static_cast<uint8_t>(vote.acceptable)).number(vote.held_back_by);
+  out.number(static_cast<uint8_t>(vote.acceptable)).number(vote.held_back_by).number(vote.pledge);
 }
 
 bool read(WireReader& in, Confirmation& vote, int ranks) {
@@ -85,12 +90,17 @@ bool read(WireReader& in, Confirmation& vote, int ranks) {
   const auto acceptable = in.number<uint8_t>();
   vote.acceptable = acceptable == 1;
   vote.held_back_by = in.number<int32_t>();
+  vote.pledge = in.number<uint64_t>();
   return in.ok() && acceptable <= 1 && vote.lowest_digest <= vote.highest_digest && vote.held_back_by < ranks &&
          vote.held_back_by >= -1 && vote.acceptable == (vote.held_back_by == -1);
 }
 
 bool carries_offer(AgreementNote::Kind kind) {
   return kind == AgreementNote::Kind::Offers || kind == AgreementNote::Kind::Candidate;
+}
+
+bool carries_vote(AgreementNote::Kind kind) {
+  return kind == AgreementNote::Kind::Votes || kind == AgreementNote::Kind::Verdict;
 }
 
 }  // namespace
@@ -100,7 +110,7 @@ std::string encode(const AgreementNote& note) {
   out.number(static_cast<uint8_t>(note.kind)).number(note.agreement).number(note.history);
   if (carries_offer(note.kind)) {
     write(out, note.offer);
-  } else if (note.kind != AgreementNote::Kind::Start) {
+  } else if (carries_vote(note.kind)) {
     write(out, note.vote);
   }
   return out.take();
@@ -113,10 +123,10 @@ Result<AgreementNote> decode_note(std::string_view bytes, int ranks) {
   note.kind = static_cast<AgreementNote::Kind>(kind);
   note.agreement = in.number<uint64_t>();
   note.history = in.number<uint64_t>();
-  bool fits = in.ok() && kind <= static_cast<uint8_t>(AgreementNote::Kind::Verdict);
+  bool fits = in.ok() && kind <= static_cast<uint8_t>(AgreementNote::Kind::Cancel);
   if (fits && carries_offer(note.kind)) {
     fits = read(in, note.offer, ranks);
-  } else if (fits && note.kind != AgreementNote::Kind::Start) {
+  } else if (fits && carries_vote(note.kind)) {
     fits = read(in, note.vote, ranks);
   }
   if (!fits || !in.at_end()) return Status::argument("a damaged message of an agreement");

@@ -18,6 +18,7 @@ struct AgreementNote {
     Candidate,  // to the children: the meet of all
     Votes,      // to the parent: the meet of the votes of the sender's subtree on the candidate
     Verdict,    // to the children: the meet of all
+    Cancel,     // to the children, in place of the verdict of a floating agreement
   };
   Kind kind = Kind::Start;
   uint64_t agreement = 0;

@@ -6,6 +6,7 @@
 #include <variant>
 
 #include "engines/plans/all_to_all_selector.h"
+#include "engines/plans/plan_proofs.h"
 #include "engines/plans/plan_store.h"
 #include "engines/plans/selection_cache.h"
 #include "ranks/calls/arguments.h"
@@ -41,6 +42,8 @@ struct Request {
   // Pins `parts`, and is released under the communicator's lock. A request that completes before the resource tree is
   // used again needs none.
   std::optional<ResourceTree::Lease> lease = std::nullopt;
+  std::vector<Request> proofs = {};        // to run ahead of it, on our kernels
+  std::shared_ptr<Proof> proof = nullptr;  // of one of those, which runs on scratch buffers in place of the binding's
 
   bool is_collective() const { return std::holds_alternative<const CheckedCollective*>(call); }
   const RequestSignature& signature() const { return binding.tag.signature; }

@@ -40,6 +40,8 @@ class StreamEngine : public PlanEngine {
   virtual Status synchronize() = 0;
   // Allocates the scratch memory of relays (select/balance/relay_program.h), unless it is there.
   virtual Status prepare_relays(size_t bytes) = 0;
+  // The same for the buffers of a proof (plans/plan_proofs.h), of up to `bytes` each.
+  virtual Status prepare_proof(size_t bytes) = 0;
   // Both as in Communicator.
   virtual bool register_buffer(const void* data, size_t bytes) = 0;
   virtual void deregister_buffer(const void* data) = 0;

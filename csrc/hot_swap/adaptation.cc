@@ -10,6 +10,7 @@
 #include "base/env.h"
 #include "base/log.h"
 #include "base/os/cores.h"
+#include "bootstrap/process_server.h"
 #include "context/agreement_tree.h"
 #include "hot_swap/outside_plan.h"
 #include "hot_swap/poll_pace.h"
@@ -31,6 +32,8 @@ constexpr uint64_t kMailboxPollNs = 200'000;
 constexpr uint64_t kSpinNs = 100'000;
 constexpr uint64_t kWakePeriodNs = 1'000'000;
 constexpr uint64_t kPauseNs = 20'000'000;
+// A vote of a floating agreement is cancelled after one to two of these.
+constexpr double kProgressSeconds = 0.5;
 constexpr uint64_t kPollsPerWindow = 4;
 constexpr auto kLongestFirstPreparation = std::chrono::milliseconds(250);
 
@@ -66,7 +69,9 @@ Adaptation::Adaptation(const CommId& communicator, int rank, const std::vector<P
                        PlanCheck fits)
     : communicator_(communicator),
       rank_(rank),
-      schedules_(std::make_shared<Schedules>(rank, topology, dependable_slots(peers), std::move(fits))) {}
+      spans_hosts_(summary_of(topology).hosts > 1),
+      schedules_(std::make_shared<Schedules>(rank, topology, dependable_slots(peers), std::move(fits))),
+      outage_(static_cast<int>(peers.size())) {}
 
 Adaptation::~Adaptation() { close(); }
 
@@ -74,18 +79,51 @@ void Adaptation::close() {
   note_end_of(communicator_);
   if (membership_ != nullptr) membership_->stop();
   if (links_ != nullptr) links_->close();
+  if (progress_timer_ == 0) return;
+  EventLoop& loop = ProcessServer::get().value()->loop();
+  loop.run([&] {
+    loop.remove_timer(std::exchange(progress_timer_, 0));
+    outage_.drop();
+  });
+}
+
+void Adaptation::fail_open() {
+  if (fails_open_.exchange(true)) return;
+  links_->fail_open();
+  if (rank_ != 0) return;
+  progress_timer_ = ProcessServer::get().value()->loop().add_timer(kProgressSeconds, [weak = weak_from_this()] {
+    if (const auto self = weak.lock()) self->check_progress();
+  });
+}
+
+void Adaptation::check_progress() {
+  std::unique_lock lock(mutex_);
+  if (slow_vote_ == machine_->agreements()) after_step(machine_->cancel());
+  if (machine_->is_voting()) slow_vote_ = machine_->agreements();
+  // Later than the control plane, which can name the rank.
+  const bool stands_still =
+      begun_ns_ != 0 && static_cast<double>(now_ns() - begun_ns_) / 1e9 > 2 * settings::heartbeat_timeout();
+  lock.unlock();
+  outage_.update(stands_still ? "a rank does not answer an agreement over the NICs of THESEUS_NICS" : "");
+}
+
+void Adaptation::log_grew() {
+  schedules_->learn();
+  sees_slow_nic_ = spans_hosts_ && JobLog::instance().nic_health()->has_slow_nic();
 }
 
 Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator, int rank,
                                                       const std::vector<Peer>& peers, const Topology& topology,
-                                                      PortSource* host_ports, PlanCheck fits, bool is_successor) {
+                                                      PortSource* host_ports, PlanCheck fits, bool is_successor,
+                                                      bool fails_open) {
   std::shared_ptr<Adaptation> own(new Adaptation(communicator, rank, peers, topology, std::move(fits)));
   own->machine_ = std::make_unique<Agreement>(rank, topology.host_of_rank, *own);
+  if (fails_open) own->machine_->start_floating();
   pace_polls(peers, rank);
   JobLog::instance().start();
   JobLog::instance().listen(own);
-  own->schedules_->learn();
-  if (is_successor && summary_of(topology).hosts > 1) await_first_preparation();
+  own->log_grew();
+  if (is_successor && own->spans_hosts_) await_first_preparation();
   // A peer's first message may arrive before open() returns. Its handler waits for this lock.
   const std::lock_guard lock(own->mutex_);
   Result<std::unique_ptr<AgreementLinks>> links =
@@ -104,7 +142,7 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
   own->bulletin_ = std::make_unique<Bulletin>(own->neighbours_, static_cast<uint32_t>(peers.size()) + 3,
                                               sender_of(AgreementLinks::Kind::Bulletin));
   own->counts_ = std::make_unique<CountExchange>(topology, rank, sender_of(AgreementLinks::Kind::Counts));
-  if (host_ports != nullptr) {
+  if (host_ports != nullptr && !fails_open) {
     Result<Mailboxes> opened = Mailboxes::open(*host_ports, own->neighbours_);
     if (!opened.ok()) return opened.status();
     own->mailboxes_ = std::move(*opened);
@@ -113,8 +151,9 @@ Result<std::shared_ptr<Adaptation>> Adaptation::start(const CommId& communicator
     own->membership_ = Membership::start(communicator, rank, peers, topology, own->neighbours_,
                                          sender_of(AgreementLinks::Kind::Member));
   }
+  if (fails_open) own->fail_open();
   own->boundary_ns_ = now_ns();
-  own->after_step(own->machine_->reach(1));
+  if (!fails_open) own->after_step(own->machine_->reach(1));
   return own;
 }
 
@@ -129,6 +168,10 @@ Offer Adaptation::offer() {
   offer.next_k = next_k_;
   offer.time_us = wall_clock_us();
   offer.times = times_;
+  offer.floats = fails_open_;
+  offer.wants_clock = tuner_wants_clock_ || published_.any();
+  offered_ns_ = now_ns();
+  has_new_times_ = false;
   state_.log_id = offer.log_id;
   state_.read = offer.position;
   return offer;
@@ -194,10 +237,14 @@ void Adaptation::receive(int from, AgreementLinks::Kind kind, const std::string&
     }
     case AgreementLinks::Kind::Bulletin: return bulletin_->receive(from, bytes);
     case AgreementLinks::Kind::Counts: return counts_->receive(from, bytes);
-    case AgreementLinks::Kind::Agreement: take(from, bytes); break;
+    case AgreementLinks::Kind::Agreement:
+      poll();  // a mailbox may hold the decision after which agreements float
+      take(from, bytes);
+      if (has_new_times_) after_step(machine_->propose());
+      break;
     case AgreementLinks::Kind::Wake:
       poll();
-      if (machine_->under_way()) wake_peers();
+      if (machine_->under_way() && !machine_->floats()) wake_peers();
       break;
   }
   decided_.notify_all();
@@ -213,7 +260,7 @@ void Adaptation::after_step(std::vector<AgreementMessage> messages) {
   if (machine_->under_way() && begun_ns_ == 0) begun_ns_ = now;
   state_.messages += messages.size();
   for (AgreementMessage& message : messages) {
-    if (!mailboxes_.has(message.to)) {
+    if (message.floats || !mailboxes_.has(message.to)) {
       links_->send(message.to, AgreementLinks::Kind::Agreement, std::move(message.bytes));
     } else if (Status sent = mailboxes_.send(message.to, message.bytes); !sent.ok() && broken_.ok()) {
       broken_ = sent;
@@ -224,7 +271,7 @@ void Adaptation::after_step(std::vector<AgreementMessage> messages) {
 // With mailboxes, the other ranks are usually about to reach the same request, so the watch thread is not needed.
 Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<bool()>& over,
                         const std::function<Status()>& pause) {
-  const bool by_mail = !mailboxes_.peers().empty();
+  const bool by_mail = !mailboxes_.peers().empty() && !machine_->floats();
   const uint64_t since = now_ns();
   uint64_t paused = since;
   for (;;) {
@@ -252,7 +299,13 @@ Status Adaptation::wait(std::unique_lock<std::mutex>& lock, const std::function<
 
 void Adaptation::unlock_and_flush(std::unique_lock<std::mutex>& lock) {
   lock.unlock();
-  if (mailboxes_.peers().empty()) links_->flush();
+  if (mailboxes_.peers().empty() && !fails_open_) links_->flush();
+}
+
+void Adaptation::propose() {
+  if (!machine_->floats() || !(is_kept_active_ || installed_slow_nic_ || has_reason_to_adapt())) return;
+  if (has_new_times_ || static_cast<double>(now_ns() - offered_ns_) / 1e9 >= kAheadSeconds)
+    after_step(machine_->propose());
 }
 
 uint64_t Adaptation::event_after(uint64_t request) const {
@@ -266,7 +319,7 @@ Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status(
   std::unique_lock lock(mutex_);
   poll();
   if (const auto requests = std::exchange(requests_until_times_, {})) times_expected_at_ = request + *requests;
-  next_k_ = propose_k(request);
+  if (!machine_->floats()) next_k_ = propose_k(request);
   after_step(machine_->reach(request));
   Arrival arrival;
   arrival.waited = machine_->must_wait(request);
@@ -277,6 +330,7 @@ Result<Arrival> Adaptation::arrive(uint64_t request, const std::function<Status(
     arrival.changed = install(*decision);
     if (!broken_.ok()) return broken_;
   }
+  propose();
   next_event_ = event_after(request);
   if (decision != nullptr) unlock_and_flush(lock);
   return arrival;
@@ -344,9 +398,12 @@ void Adaptation::install_candidate(const Decision& decision) {
     if (next.snapshot.log_id != installed_.log_id) hooks_ = {};  // attribute ids last only as long as the log
   }
   installed_ = std::move(next.snapshot);
+  installed_slow_nic_ = spans_hosts_ && installed_health(installed_).has_slow_nic();
   if (next.schedules != installed_schedules_) {
     for_trial_.reset();
+    published_.reset();
     for (const auto& [id, schedule] : next.schedules) {
+      if (!schedule->heals()) published_.set(static_cast<size_t>(schedule->collective));
       if (is_for_trial(schedule->name)) for_trial_.set(static_cast<size_t>(schedule->collective));
     }
   }
@@ -382,12 +439,17 @@ std::vector<ScheduleVerdict> Adaptation::explain(const PolicyRequest& request, u
 
 void Adaptation::offer_times(TrialTimes times) {
   const std::lock_guard lock(mutex_);
+  has_new_times_ |= !times.empty() && times != times_;
   times_ = std::move(times);
+  propose();
 }
 
 Status Adaptation::finish(const std::function<Status()>& pause) {
   std::unique_lock lock(mutex_);
-  return wait(lock, [&] { return !machine_->under_way() && links_->flushed(); }, pause);
+  const auto over = [&] {
+    return machine_->floats() ? !machine_->is_voting() : !machine_->under_way() && links_->flushed();
+  };
+  return wait(lock, over, pause);
 }
 
 ContextState Adaptation::state() const {

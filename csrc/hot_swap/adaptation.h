@@ -4,8 +4,12 @@
 // The request path only reads next_event(). A decision is installed before exactly the request that the agreement
 // named. The watch thread answers peers meanwhile, so a rank whose application is behind still takes part and delays no
 // other.
+//
+// Where the real NCCL runs calls, it fails open (docs/internals/fail-open.md): its agreements float, and there are none
+// while nothing could change a selection.
 #pragma once
 
+#include <atomic>
 #include <bitset>
 #include <condition_variable>
 #include <deque>
@@ -17,6 +21,7 @@
 #include <utility>
 #include <vector>
 
+#include "bootstrap/control/outage_notice.h"
 #include "context/agreement.h"
 #include "context/hooks.h"
 #include "hot_swap/agreement_links.h"
@@ -39,19 +44,30 @@ struct Arrival {
 class Adaptation final : public Holdings, public JobLogListener, public std::enable_shared_from_this<Adaptation> {
  public:
   // `host_ports`: the communicator's shared-memory ports if all ranks are on one host, else null. `is_successor`: it
-  // may replace another, whose schedules it then prepares first.
+  // may replace another, whose schedules it then prepares first. `fails_open`: from the first agreement on.
   static Result<std::shared_ptr<Adaptation>> start(const CommId& communicator, int rank, const std::vector<Peer>& peers,
                                                    const Topology& topology, PortSource* host_ports, PlanCheck fits,
-                                                   bool is_successor);
+                                                   bool is_successor, bool fails_open);
   ~Adaptation() override;
 
   // --- Under the communicator's lock.
+  // For one that did not start so; it takes effect after the next agreement. All ranks call it.
+  void fail_open();
+  bool fails_open() const { return fails_open_; }
+  // Requests run plans or relays, so it follows the context even while the job is healthy.
+  void keep_active() { is_kept_active_ = true; }
+  // Whether the tuner needs agreed_time_us() to advance. Floating agreements otherwise leave it, unless a policy may.
+  void want_clock(bool wants) { tuner_wants_clock_ = wants; }
+  // Whether this rank has read of a slow NIC or a published schedule, which other ranks may not have yet.
+  bool has_reason_to_adapt() const { return sees_slow_nic_ || schedules_->has_published(); }
   // The first request id for which arrive() must be called before the selection.
   uint64_t next_event() const { return next_event_; }
   // Does what is due before `request`: joins an agreement, waits for one, or installs one. `pause` is called between
   // polls, and ends the wait by failing.
   Result<Arrival> arrive(uint64_t request, const std::function<Status()>& pause);
   bool has_schedules(Collective collective) const { return selector_ != nullptr && !selector_->empty(collective); }
+  // Whether one of them is not the healer's.
+  bool has_published(Collective collective) const { return published_.test(static_cast<size_t>(collective)); }
   // Whether one of them was published for trial.
   bool has_trials(Collective collective) const { return for_trial_.test(static_cast<size_t>(collective)); }
   // Schedules are known by numbers that are equal on all ranks and, unlike their ids, never reused.
@@ -93,7 +109,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   // Called under mutex_, on the watch thread or under the communicator's lock.
   Offer offer() override;
   Confirmation decode(const Offer& candidate) override;
-  void log_grew() override { schedules_->learn(); }
+  void log_grew() override;
 
   // The following need mutex_.
   // Sends the state machine's messages after a step, and updates the statistics.
@@ -103,7 +119,11 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   void poll();
   // Makes the neighbours poll their mailboxes, and these theirs, because some rank is not making requests.
   void wake_peers();
+  // Begins a floating agreement if one is due. Also needs the communicator's lock.
+  void propose();
 
+  // On rank 0's watch thread: cancels a vote that some rank does not answer, and tells of agreements that stand still.
+  void check_progress();
   void receive(int from, AgreementLinks::Kind kind, const std::string& bytes);
   Status wait(std::unique_lock<std::mutex>& lock, const std::function<bool()>& over,
               const std::function<Status()>& pause);
@@ -120,6 +140,7 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
 
   const CommId communicator_;
   const int rank_;
+  const bool spans_hosts_;
   const std::shared_ptr<Schedules> schedules_;
   std::vector<int> neighbours_;
   std::unique_ptr<AgreementLinks> links_;
@@ -127,6 +148,11 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   std::unique_ptr<CountExchange> counts_;
   Mailboxes mailboxes_;                     // empty unless all ranks share one host
   std::shared_ptr<Membership> membership_;  // null without an agent
+  std::atomic<bool> fails_open_{false};
+  std::atomic<bool> sees_slow_nic_{false};
+  std::atomic<bool> tuner_wants_clock_{false};
+  EventLoop::TimerId progress_timer_ = 0;
+  OutageNotice outage_;  // for the watch thread
 
   mutable std::mutex mutex_;  // guards machine_, broken_, candidates_, state_ and times_
   std::condition_variable decided_;
@@ -144,12 +170,18 @@ class Adaptation final : public Holdings, public JobLogListener, public std::ena
   uint64_t begun_ns_ = 0;  // when this rank joined the current agreement; 0: it has not
   uint64_t decided_count_ = 0;
   uint64_t woken_ns_ = 0;  // when wake_peers() last sent
+  uint64_t offered_ns_ = 0;
+  bool has_new_times_ = false;         // since the last offer
+  std::optional<uint64_t> slow_vote_;  // the agreement that was voting at the last check_progress()
 
   // Under the communicator's lock.
   uint64_t next_event_ = 1;
+  bool is_kept_active_ = false;
+  bool installed_slow_nic_ = false;
   Snapshot installed_;
   LoadedSchedules installed_schedules_;
   std::bitset<kCollectives> for_trial_;
+  std::bitset<kCollectives> published_;
   uint32_t first_number_ = 0;  // of the installed segment's schedule 0
   Hooks hooks_;
   TrialTimes agreed_times_;

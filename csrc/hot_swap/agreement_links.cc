@@ -26,7 +26,7 @@ constexpr size_t kMaxPaths = 2;
 
 }  // namespace
 
-// Everything except `unsent` belongs to the watch thread.
+// Everything except the atomics belongs to the watch thread.
 struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::State> {
   struct Path {
     std::shared_ptr<FrameSession> session;
@@ -49,6 +49,7 @@ struct AgreementLinks::State : std::enable_shared_from_this<AgreementLinks::Stat
   std::map<int, Link> incoming;
   EventLoop::TimerId timer = 0;
   bool closed = false;
+  std::atomic<bool> fails_open{false};
   std::atomic<size_t> unsent{0};  // over all peers, including messages still posted to the watch thread
 
   const std::vector<RailPair>& rails_to(int other);
@@ -119,6 +120,7 @@ void AgreementLinks::State::accept(const Hello& hello, Socket socket) {
     if (const auto state = self.lock()) state->take(from, frame);
   };
   path = {FrameSession::accept(*server, hello, std::move(socket), std::move(options)), hello.channel};
+  path.session->set_persistent(fails_open);
 }
 
 // Every path carries all messages in order, so any number but the next belongs to a copy or to a malformed frame.
@@ -177,6 +179,7 @@ void AgreementLinks::State::dial(int to, size_t path) {
     state->settle(state->outgoing[to]);
   };
   own.session = FrameSession::dial(*server, hello, Socket(), std::move(options));
+  own.session->set_persistent(fails_open);
 }
 
 // Later than the control plane would, whose verdict on a paused process says more.
@@ -239,6 +242,12 @@ void AgreementLinks::close() {
   state_->server->loop().run([this] { state_->close(); });
 }
 
+void AgreementLinks::fail_open() {
+  state_->fails_open = true;
+  state_->server->loop().post(
+      [state = state_] { state->for_each_session([](FrameSession& session) { session.set_persistent(true); }); });
+}
+
 bool AgreementLinks::flushed() const { return state_->unsent == 0; }
 
 void AgreementLinks::flush() {
@@ -250,8 +259,8 @@ void AgreementLinks::flush() {
 
 Status AgreementLinks::check_paths(double seconds) const {
   // A patient group waits for its own timeout.
-  if (seconds <= settings::heartbeat_timeout() || state_->peers[static_cast<size_t>(state_->rank)].patience > 0)
-    return {};
+  const bool patient = state_->fails_open || state_->peers[static_cast<size_t>(state_->rank)].patience > 0;
+  if (seconds <= settings::heartbeat_timeout() || patient) return {};
   Status status;
   state_->server->loop().run([&] {
     for (const auto& [to, link] : state_->outgoing) {

@@ -32,6 +32,9 @@ class AgreementLinks {
   // When it returns, no callback is running (except one that calls it) and none follows. Idempotent.
   void close();
 
+  // From now on, a peer that is out of reach is waited for: see ControlPlane::fail_open().
+  void fail_open();
+
   // From any thread. A message to a rank that has ended is dropped.
   void send(int to, Kind kind, std::string bytes);
   // Whether the kernel has everything sent so far. A link's first messages wait until its peer has answered.

@@ -33,6 +33,17 @@ void CountExchange::receive(int from, const std::string& bytes) {
   answered_.notify_all();
 }
 
+bool CountExchange::try_vote(const CountVote& vote, uint64_t patience_ns) {
+  std::unique_lock lock(mutex_);
+  if (has_given_up_ && !answer_.has_value()) return false;
+  answer_.reset();
+  submit(0, vote.encode());
+  has_given_up_ =
+      !answered_.wait_for(lock, std::chrono::nanoseconds(patience_ns), [this] { return answer_.has_value(); });
+  if (has_given_up_) submit(0, {});
+  return !has_given_up_ && !std::exchange(answer_, std::nullopt).value_or("").empty();
+}
+
 Result<std::string> CountExchange::vote(const CountVote& vote, uint64_t patience_ns,
                                         const std::function<Result<bool>()>& is_coming) {
   const uint64_t withdraw_at = now_ns() + patience_ns;

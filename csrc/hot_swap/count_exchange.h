@@ -20,6 +20,9 @@ class CountExchange {
   // From one thread at a time. Returns the answer, and withdraws the vote if that takes longer than `patience_ns`.
   // `is_coming` is called now and then. If it fails or returns false, the wait ends, and no vote may follow.
   Result<std::string> vote(const CountVote& vote, uint64_t patience_ns, const std::function<Result<bool>()>& is_coming);
+  // Whether such a vote would be accepted, as far as that is known within `patience_ns`. It commits this rank to
+  // nothing, so it needs no answer. While an earlier answer is missing, it returns false at once.
+  bool try_vote(const CountVote& vote, uint64_t patience_ns);
   void receive(int from, const std::string& bytes);
 
  private:
@@ -30,6 +33,7 @@ class CountExchange {
   std::condition_variable answered_;
   std::optional<CountTally> tally_;  // on rank 0
   std::optional<std::string> answer_;
+  bool has_given_up_ = false;  // on the next answer
 };
 
 }  // namespace theseus

@@ -12,6 +12,7 @@
 #include "hot_swap/outside_plan.h"
 #include "hot_swap/worker.h"
 #include "select/expression/expression.h"
+#include "select/tuning/variant.h"
 
 namespace theseus {
 namespace {
@@ -19,7 +20,6 @@ namespace {
 // The healer names its schedules heal.<health map>.<collective>.<least bytes>. Only those of one health map are usable
 // at a time, so those that differ only in the map take each other's place.
 std::string slot_of(const std::string& name) {
-  constexpr std::string_view kHealerPrefix = "heal.";
   const size_t map_end = name.starts_with(kHealerPrefix) ? name.find('.', kHealerPrefix.size()) : std::string::npos;
   return map_end == std::string::npos ? "" : name.substr(map_end);
 }
@@ -124,6 +124,7 @@ void Schedules::make_ready(const LogSegment& segment, const Schedule& schedule) 
   const std::lock_guard lock(mutex_);
   if (segment != segment_) return;  // it is due again under its new id
   if (made.ok()) {
+    if (!made->heals()) has_published_ = true;
     loaded_.emplace(schedule.id, std::make_shared<const LoadedSchedule>(std::move(*made)));
     loaded_set_.set(schedule.id);
   } else if (made.status().code() == Code::SystemError) {
@@ -228,6 +229,7 @@ void Schedules::drop(const LogSegment& segment, uint32_t id) {
   loaded_.erase(id);
   loaded_set_.set(id, false);
   awaited_.erase(id);
+  has_published_ = std::ranges::any_of(loaded_, [](const auto& each) { return !each.second->heals(); });
 }
 
 }  // namespace theseus

@@ -2,6 +2,7 @@
 // offered to an agreement, so a switch never waits for the compiler.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -52,6 +53,8 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   void learn();
   // The same, but only if some plan was missing.
   void learn_awaited();
+  // Whether it holds a schedule that is not the healer's. Takes no lock.
+  bool has_published() const { return has_published_; }
   struct Held {
     JobLog::Progress progress;
     ScheduleSet loaded;  // ids of that segment, given before that position
@@ -80,6 +83,7 @@ class Schedules : public std::enable_shared_from_this<Schedules> {
   const Topology topology_;
   const int slots_;
   const PlanCheck fits_;
+  std::atomic<bool> has_published_{false};
   mutable std::mutex mutex_;
   bool learning_ = false;
   LogSegment segment_;  // of all ids below

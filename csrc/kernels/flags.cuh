@@ -57,6 +57,12 @@ THESEUS_INLINE U32 load_relaxed_system(const U32* flag) {
   return value;
 }
 
+THESEUS_INLINE U32 load_acquire_system(const U32* flag) {
+  U32 value;
+  asm volatile("ld.acquire.sys.global.u32 %0, [%1];" : "=r"(value) : "l"(__cvta_generic_to_global(flag)) : "memory");
+  return value;
+}
+
 THESEUS_INLINE U64 load_unfenced(const U64* flag) {
   U64 value;
   asm volatile("ld.relaxed.sys.global.u64 %0, [%1];" : "=l"(value) : "l"(__cvta_generic_to_global(flag)) : "memory");
@@ -92,6 +98,7 @@ inline void store_release_system(U64* flag, U64 value) { __atomic_store_n(flag, 
 inline U64 load_acquire_device(const U64* flag) { return __atomic_load_n(flag, __ATOMIC_ACQUIRE); }
 inline void store_release_device(U64* flag, U64 value) { __atomic_store_n(flag, value, __ATOMIC_RELEASE); }
 inline U64 add_device(U64* counter, U64 amount) { return __atomic_fetch_add(counter, amount, __ATOMIC_ACQ_REL); }
+inline U32 load_acquire_system(const U32* flag) { return __atomic_load_n(flag, __ATOMIC_ACQUIRE); }
 inline U32 load_relaxed_system(const U32* flag) { return __atomic_load_n(flag, __ATOMIC_RELAXED); }
 // On a GPU the end of a kernel orders what earlier ones did with a slot. ThreadSanitizer needs it on the flag.
 inline U64 load_unfenced(const U64* flag) { return __atomic_load_n(flag, __ATOMIC_ACQUIRE); }
@@ -128,6 +135,6 @@ THESEUS_INLINE void store_finished(U64* counter, U64 value) { store_release_devi
 
 // LL needs no fence. Each word of a line is data and flag together, so it orders itself. `taken` is unfenced too: a
 // thread passes the barrier before it only once its loads of the lines have returned. The abort, fault and `failed`
-// words protect no data.
+// words protect no data. A query is acquired, so that later polls see all that a departed rank wrote.
 
 }  // namespace theseus::device

@@ -202,7 +202,7 @@ struct Request {
   const U64* input_views;
   const U64* output_views;
   Progress* progress;
-  const U32* abort;    // pinned host memory: not zero: leave as soon as possible
+  const U32* abort;    // pinned host memory: with kAborted, leave as soon as possible; see WaitReports
   U64* fault;          // pinned host memory: a fault_word() where something is wrong; 0: nothing
   U64 block_bytes;     // of a block of Input or Output
   U64 chunk_bytes;     // of its shorter pieces
@@ -238,6 +238,16 @@ struct RequestGroup {
   Request requests[kMaxGroupedRequests];
 };
 static_assert(sizeof(RequestGroup) <= 4096);
+
+// What Request::abort points at. While its word is even and not 0, it is the number of a query: kernels that wait
+// then write what they wait for, with that number. So the host needs no CUDA queue to find out whom they need.
+inline constexpr U32 kAborted = 1;
+inline constexpr U32 kLastQuery = 254;
+inline constexpr U32 kQueryShift = 56;
+struct WaitReports {
+  U32 word;
+  U64 awaited[256];  // by a hash of the address
+};
 
 // What went wrong, as far as a kernel sees. After a fault, or an abort, all TBs of the launch leave, with
 // messages and counters in no known state: the communicator has failed, and collectives queued behind do nothing.

@@ -9,10 +9,24 @@
 
 namespace theseus::device {
 
-// Whether it is time to give up; asked now and then, as the flag lies in host memory.
+// Whether it is time to give up; asked now and then, as the word lies in host memory. Above its low byte, `turns` keeps
+// the word as it last was.
 THESEUS_INLINE bool gives_up(U32& turns, const U32* abort) {
   THESEUS_PAUSE();
-  return (++turns & 255u) == 0 && load_relaxed_system(abort) != 0;
+  if ((++turns & 255u) != 0) return false;
+  turns = load_relaxed_system(abort) == 0 ? 0 : load_acquire_system(abort) << 8;
+  return (turns & kAborted << 8) != 0;
+}
+
+// After a poll that has failed. Each query has another hash, so that no report hides another for good.
+THESEUS_INLINE void report_wait(U32 turns, const U32* abort, const void* awaited) {
+  if ((turns & 255u) != 255u || turns == 255u) return;
+  const U64 address = reinterpret_cast<U64>(awaited);
+  auto* const reports = reinterpret_cast<WaitReports*>(const_cast<U32*>(abort));
+  const U32 query = turns >> 8;
+  const U32 hash = static_cast<U32>(address >> 3) * (query + 1) * 0x9e3779b9u >> 24;
+  static_assert(sizeof reports->awaited == 256 * sizeof(U64));
+  store_unfenced(&reports->awaited[hash], static_cast<U64>(query) << kQueryShift | address);
 }
 
 struct Received {
@@ -28,6 +42,7 @@ THESEUS_CALL inline Received receive_line(const Line* line, U32 flag, const U32*
     const Line value = load_line(line);
     const Received received = {{{static_cast<U32>(value.low), static_cast<U32>(value.high)}}, 0};
     if (static_cast<U32>(value.low >> 32) == flag && static_cast<U32>(value.high >> 32) == flag) return received;
+    report_wait(turns, abort, line);
     if (gives_up(turns, abort)) return {received.pack, 1};
   }
 }

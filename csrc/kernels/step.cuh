@@ -34,6 +34,7 @@ THESEUS_INLINE bool wait_for(const Request& request, Frame& frame, const U64* fl
   for (U32 turns = 0;;) {
     value = kLoad(flag);
     if (has_reached(value, needed)) return true;
+    report_wait(turns, request.abort, flag);
     if (gives_up(turns, request.abort)) break;
   }
   raise(&frame.stop);

@@ -135,6 +135,7 @@ struct TransferLeader {
         const bool ready = lane.sends != 0 ? prepare_send(job, lane, transfer, message)
                                            : prepare_recv(request, job, lane, transfer, message);
         if (ready || job.stop != 0) return;
+        report_wait(turns, job.abort, lane.link->taken);
       }
       if (!open) {
         job.stop = kDone;

@@ -28,6 +28,7 @@ struct CommConfig {
   int min_blocks = 0;        // ncclConfig_t::minCTAs; 0: not set
   int max_blocks = 0;        // ncclConfig_t::maxCTAs; 0: not set
   GpuUse gpu_use = GpuUse::AtFirstBuffer;
+  bool needs_kernels = false;               // for a loaded or published schedule
   std::shared_ptr<const void> nccl_config;  // the caller's ncclConfig_t, for the real NCCL; may be null
   bool forwards = false;                    // THESEUS_FALLBACK and THESEUS_NET=nccl apply to it, as in the C API
   int caller_device = -1;                   // on host memory: the GPU of forwarded calls; -1: none is chosen

@@ -202,7 +202,7 @@ void PeerMonitor::State::start_timer() {
 
 void PeerMonitor::State::tick() {
   for (const auto& [peer, session] : watchers) session->heartbeat(kMonitorAlive, position());
-  const bool patient = peers[static_cast<size_t>(rank)].patience > 0;
+  const bool patient = peers[static_cast<size_t>(rank)].patience > 0 || control_plane.fails_open();
   for (auto& [peer, other] : monitored) {
     if (other.session == nullptr) {
       ended(peer, {});  // the hub may be lost by now

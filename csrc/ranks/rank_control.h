@@ -29,6 +29,10 @@ class RankControl {
   // Both are null before connect(), and with one rank.
   ControlPlane* plane() const { return plane_.get(); }
   const std::shared_ptr<Departures>& departures() const { return departures_; }
+  // As in ControlPlane.
+  void fail_open(bool fails_open) {
+    if (plane_ != nullptr) plane_->fail_open(fails_open);
+  }
 
   // A communicator that works on two kinds of memory has links besides its team's. They outlive this object.
   void add_links(Links& links) {

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <memory>
+#include <string>
 #include <vector>
 
 #include "base/ids.h"
@@ -24,8 +25,9 @@ struct Team {
   std::vector<Peer> peers;  // by rank; empty with one rank
   Topology topology;
   GpuLibrary library = GpuLibrary::None;
+  std::string library_reason;         // continues "because"
   Status gpu_failure;                 // why there is none although the ranks have GPUs in use
-  bool tunes = false;                 // THESEUS_TUNE, with its default for this communicator
+  bool tunes = false;                 // THESEUS_TUNE
   bool is_replaceable = false;        // it has a CommConfig::lineage
   std::unique_ptr<Links> links;       // null with one rank
   std::unique_ptr<Links> side_links;  // null unless CommConfig::side_links

@@ -92,7 +92,7 @@ class Bootstrap {
     THESEUS_TRY(check_not_forked());
     const std::string& lineage = impl_.config.lineage;
     if (!lineage.empty()) expect_successors();
-    for (Team& team : impl_.teams) team.is_replaceable = !lineage.empty();
+    team_.is_replaceable = !lineage.empty();
     if (team_.ranks > 1) {
       THESEUS_TRY(exchange_peers(unique_id));
       THESEUS_TRY(impl_.control.connect(deadline_, impl_.next_request));

@@ -57,7 +57,7 @@ class GpuBuffer {
   virtual int dmabuf() const = 0;
   // Whether the GPU may see a NIC's writes later than a flag that the processor sets after their completion.
   virtual bool needs_flush() const { return true; }
-  // Between this range and host memory, either way. Waits for the copy. Thread-safe.
+  // Between this range and host memory, either way, by the driver. Waits for the copy. Thread-safe.
   virtual Status copy(void* to, const void* from, size_t bytes) const = 0;
 };
 
@@ -72,6 +72,11 @@ struct MemoryRange {
 // A range of the caller's memory, registered until this object is destroyed.
 struct MemoryRegion {
   virtual ~MemoryRegion() = default;
+
+  // For a region with a device: as GpuBuffer::copy(), but by a NIC if one can.
+  virtual Status copy(uint8_t* to, const uint8_t* from, size_t bytes, bool /*to_gpu*/) const {
+    return device->copy(to, from, bytes);
+  }
 
   const GpuBuffer* device = nullptr;
 };
@@ -89,9 +94,8 @@ struct Payload {
 // Only one of the two may be on a GPU, and only then can it fail.
 inline Status copy_payload(const Payload& to, const Payload& from, size_t bytes) {
   if (bytes == 0) return {};
-  if (const GpuBuffer* const device = to.device() != nullptr ? to.device() : from.device(); device != nullptr) {
-    return device->copy(to.data, from.data, bytes);
-  }
+  if (to.device() != nullptr) return to.region->copy(to.data, from.data, bytes, /*to_gpu=*/true);
+  if (from.device() != nullptr) return from.region->copy(to.data, from.data, bytes, /*to_gpu=*/false);
   std::memcpy(to.data, from.data, bytes);
   return {};
 }

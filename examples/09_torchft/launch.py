@@ -111,7 +111,8 @@ def check_record(record: Path, shape: Shape) -> bool:
     lines = (msgspec.json.decode(line, type=AnyLine) for line in record.read_bytes().splitlines())
     told = [(each.what, each.host, each.nic) for each in lines if isinstance(each, Event)]
     nic, victim = (shape.host_name(SLOW_HOST), shape.interfaces()[SLOW_NIC]), (shape.host_name(VICTIM), "")
-    due = [("slow", *nic), ("healed", *nic), ("lost", *victim), ("joined", *victim)]
+    # "Healed" is not due: it needs a measured gain over failover, and the replica may die before that.
+    due = [("slow", *nic), ("lost", *victim), ("joined", *victim)]
     wrong = [f"lacks {each}" for each in due if each not in told]
     wrong += [f"has {each}" for each in told if each not in due and each[0] in ("restored", "lost", "joined")]
     print(f"the record {', '.join(wrong)}" if wrong else "the record tells of the NIC and of the replica")

@@ -154,7 +154,11 @@ int cuEventQuery(void* event) { return (void)event, kSuccess; }
 int cuEventSynchronize(void* event) { return (void)event, kSuccess; }
 int cuEventElapsedTime(float* out, void* from, void* to) { return (void)from, (void)to, *out = 0.01f, kSuccess; }
 int cuLaunchHostFunc(void* stream, void (*call)(void*), void* argument) {
+#ifdef ONLY_COUNTED /* a host function would find that the kernel before it has done nothing */
+  return (void)stream, (void)call, (void)argument, kSuccess;
+#else
   return (void)stream, call(argument), kSuccess;
+#endif
 }
 
 /* ---- Kernels */

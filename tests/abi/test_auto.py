@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 from abi.binding import IN_PROGRESS
 from abi.test_process_group_nccl import python as python
-from process.agents import kill_agents
+from process.agents import WAIT_LIMIT, kill_agents
 from process.processes import Ranks, one_host
 from process.test_context import Log
 from process.test_context_agents import Job
@@ -34,6 +35,7 @@ FIXTURE = Path(__file__).parents[1] / "golden" / "verdict-1.txt"
 ON_NCCL = "theseus: GPU calls run on NCCL 2.27.7 because "
 ON_BOTH = "theseus: GPU calls run on NCCL 2.27.7 or Theseus's kernels, whichever is faster, because `theseus check` has"
 ON_OURS = "theseus: GPU calls run on Theseus's kernels because "
+TUNE = {"THESEUS_TUNE": "1"}
 SMALL, LARGE = 1 << 10, 1 << 16
 
 
@@ -109,16 +111,16 @@ def checked(machine: Machine, passed: Machine) -> Machine:
 @pytest.mark.usefixtures("passed")
 def test_the_first_job_checks_once_and_passes(machine: Machine) -> None:
     """Each rank is started by `theseus run`, all at once."""
-    machine.job(launcher=[*THESEUS, "run", "--"], settings={"THESEUS_AGENT": "off"})
+    machine.job(launcher=[*THESEUS, "run", "--tune", "--"], settings={"THESEUS_AGENT": "off"})
     lines = sorted(machine.said.splitlines())
     assert len(lines) == 2 and lines[0].startswith(ON_BOTH) and "checking 2 x Fake H100" in lines[1], lines
     assert [_core.parse_verdict(each.read_bytes())["passed"] for each in machine.verdicts()] == [True, True]
-    assert "whichever is faster" in " ".join(machine.run(*THESEUS, "info").stdout.split())
+    assert "whichever is faster" in " ".join(machine.run(*THESEUS, "info", **TUNE).stdout.split())
 
 
 @pytest.mark.parametrize("blocking", [True, False])
 def test_without_a_check_all_goes_to_the_real_nccl(machine: Machine, blocking: bool) -> None:
-    assert machine.job(blocking=blocking)["on_nccl"] == 11
+    assert machine.job(settings=TUNE, blocking=blocking)["on_nccl"] == 11
     assert machine.said_only(ON_NCCL, "has not run") and machine.touched() == {"context"}
 
 
@@ -130,7 +132,7 @@ def test_a_check_that_fails_or_hangs(checked: Machine, kernels: str, limit: str,
     done = checked.run(*THESEUS, "check", "--time-limit", limit, FAKE_KERNELS=kernels)
     assert done.returncode == 1 and words in " ".join(done.stderr.split())
     settings = {"FAKE_KERNELS": kernels, "THESEUS_AGENT": "off"}
-    assert checked.job(launcher=[*THESEUS, "run", "--"], settings=settings)["on_nccl"] == 11
+    assert checked.job(launcher=[*THESEUS, "run", "--tune", "--"], settings=settings)["on_nccl"] == 11
     assert checked.said_only(ON_NCCL, "failed", words) and checked.touched() == {"context"}
 
 
@@ -138,24 +140,24 @@ def test_a_check_that_fails_or_hangs(checked: Machine, kernels: str, limit: str,
 @pytest.mark.usefixtures("passed")
 def test_a_check_of_one_gpu_does_not_cover_two(machine: Machine) -> None:
     assert machine.run(*THESEUS, "check", FAKE_GPUS="1").returncode == 0
-    assert "checking" not in machine.run(*THESEUS, "run", "true", FAKE_GPUS="1").stderr
-    assert "checking" not in machine.run(*THESEUS, "run", "--no-check", "true").stderr
-    assert "checking" in machine.run(*THESEUS, "run", "true").stderr
+    assert "checking" not in machine.run(*THESEUS, "run", "--tune", "true", FAKE_GPUS="1").stderr
+    assert "checking" not in machine.run(*THESEUS, "run", "--tune", "--no-check", "true").stderr
+    assert "checking" in machine.run(*THESEUS, "run", "--tune", "true").stderr
 
 
 def test_a_job_runs_where_no_verdict_can_be_kept(machine: Machine) -> None:
-    done = machine.run(*THESEUS, "run", "true", THESEUS_CHECK_DIR="/dev/null/checks")
+    done = machine.run(*THESEUS, "run", "--tune", "true", THESEUS_CHECK_DIR="/dev/null/checks")
     assert done.returncode == 0 and "THESEUS_CHECK_DIR" in done.stderr
 
 
 def test_a_pass_on_only_one_rank(checked: Machine) -> None:
     checked.verdicts()[1].unlink()
-    checked.job()
+    checked.job(settings=TUNE)
     assert checked.said_only(ON_NCCL, "has not run for the GPU of rank 1") and checked.touched() == {"context"}
 
 
 def test_a_verdict_holds_for_one_driver(checked: Machine) -> None:
-    checked.job(settings={"FAKE_DRIVER": "12080"})
+    checked.job(settings=TUNE | {"FAKE_DRIVER": "12080"})
     assert checked.said_only(ON_NCCL, "has not run")
 
 
@@ -163,7 +165,7 @@ def test_a_verdict_holds_for_one_driver(checked: Machine) -> None:
 @pytest.mark.sample(2)
 def test_after_a_pass(checked: Machine, blocking: bool, cuda_first: bool) -> None:
     """Also where the program first touches CUDA after it has made its communicator."""
-    checked.job(blocking=blocking, cuda_first=cuda_first)
+    checked.job(settings=TUNE, blocking=blocking, cuda_first=cuda_first)
     assert checked.said_only(ON_BOTH)
 
 
@@ -180,20 +182,27 @@ def test_without_a_real_nccl_ours_runs(machine: Machine) -> None:
 def test_a_library_that_does_not_start_leaves_the_other(
     checked: Machine, settings: dict[str, str], start: str, words: str
 ) -> None:
-    checked.job(settings=settings)
+    checked.job(settings=TUNE | settings)
     assert checked.said_only(start, words), checked.said
+
+
+def fail_the_check(machine: Machine) -> None:
+    for file in machine.verdicts():
+        verdict = _core.parse_verdict(file.read_bytes())
+        file.write_text(_core.format_verdict(**verdict | {"passed": False, "reason": "wrong elements"}))
 
 
 @pytest.mark.parametrize(
     ("settings", "words"),
-    [({"FAKE_NCCL_FAIL": "1"}, "ncclCommInitRank"), ({"THESEUS_DETERMINISTIC": "1"}, "THESEUS_DEVICE=cuda")],
+    [(TUNE | {"FAKE_NCCL_FAIL": "1"}, "ncclCommInitRank"), ({"THESEUS_DETERMINISTIC": "1"}, "THESEUS_DEVICE=cuda")],
     ids=["no library", "deterministic"],
 )
-def test_unchecked_kernels_never_stand_in(machine: Machine, settings: dict[str, str], words: str) -> None:
+def test_kernels_that_failed_the_check_never_stand_in(checked: Machine, settings: dict[str, str], words: str) -> None:
     """The call fails with the way out, and host memory still works."""
-    report = machine.job("first_error", settings)
+    fail_the_check(checked)
+    report = checked.job("first_error", settings)
     assert report["code"] != 0 and words in report["message"] and "theseus check" in report["message"]
-    assert machine.touched() == {"context"}
+    assert checked.touched() == {"context"}
 
 
 def test_cuda_means_our_kernels(machine: Machine) -> None:
@@ -220,7 +229,7 @@ def test_an_unchanged_torch_job(checked: Machine, folder: Path, python: str, way
         launcher = [python, "-c", f"import theseus_py, runpy; runpy.run_module({torchrun[0]!r}, run_name='__main__')"]
         command = [*launcher, *torchrun[1:], "--no-python", python, "-c", f"import theseus_py\n{job.read_text()}"]
     else:
-        command = [*THESEUS, "run", "--", python, "-m", *torchrun, str(job)]
+        command = [*THESEUS, "run", "--tune", "--", python, "-m", *torchrun, str(job)]
     done = checked.run(*command, **settings)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("theseus:") == 1 and (ON_NCCL if way == "import" else ON_BOTH) in done.stderr
@@ -380,7 +389,9 @@ def on_nccl(ranks: Ranks, count: int, times: int = 10) -> int:
 
 
 def until(condition: Callable[[], bool]) -> None:
-    assert any(condition() for _ in range(1000))
+    deadline = time.monotonic() + WAIT_LIMIT
+    while not condition():
+        assert time.monotonic() < deadline
 
 
 def settle(ranks: Ranks, count: int, file: Path) -> None:
@@ -389,7 +400,7 @@ def settle(ranks: Ranks, count: int, file: Path) -> None:
 
 def tuned(machine: Machine) -> dict[str, str]:
     """The file tells when the tuner has settled, and one algorithm makes that soon."""
-    return {**SCRIPTED, "THESEUS_TUNE_FILE": str(machine.state / "tuning"), "NCCL_ALGO": "Ring"}
+    return {**SCRIPTED, **TUNE, "THESEUS_TUNE_FILE": str(machine.state / "tuning"), "NCCL_ALGO": "Ring"}
 
 
 @pytest.mark.slow
@@ -432,6 +443,16 @@ def two_hosts_on_nccl(checked: Machine) -> Iterator[tuple[Ranks, Log]]:
         yield ranks, log
 
 
+def publish_ring(log: Log, count: int) -> None:
+    log.append(kind="schedule", name="mine", collective="AllReduce", algorithm="ring", usable=f"count == {count}")
+
+
+def start_kernels(ranks: Ranks, log: Log) -> None:
+    """Without the tuner, by a schedule for other calls."""
+    publish_ring(log, SMALL)
+    until(lambda: on_nccl(ranks, SMALL) == 0)
+
+
 def publish_healing(log: Log) -> None:
     """What the agents would publish."""
     plan = "healed:hosts=2;rails=2;chunks=8;shares=4,4;quotas=1,7,1,7"
@@ -447,6 +468,7 @@ def test_under_a_slow_nic_it_moves_to_our_schedules_and_back(checked: Machine) -
     settings = {**SCRIPTED, "THESEUS_TUNE": "0", "THESEUS_JOB_LOG": str(log.path)}
     nccl_takes(checked, SLOW)
     with checked.start("repeating", settings, with_two_nics) as ranks:
+        start_kernels(ranks, log)
         assert on_nccl(ranks, LARGE) == 10
         publish_healing(log)
         until(lambda: on_nccl(ranks, LARGE) == 0)
@@ -463,6 +485,7 @@ def test_a_healing_schedule_that_is_slower_than_the_real_nccl_is_only_tried(chec
     nccl_takes(checked, FAST)
     settings = {**SCRIPTED, "THESEUS_TUNE": "0", "THESEUS_JOB_LOG": str(log.path)}
     with checked.start("repeating", settings, with_two_nics) as ranks:
+        start_kernels(ranks, log)
         publish_healing(log)
         until(lambda: on_nccl(ranks, LARGE) < 10)
         until(lambda: on_nccl(ranks, LARGE, 1) == 1)  # its one trial is over
@@ -534,5 +557,5 @@ def test_a_faulty_verdict_is_refused(old: str, new: str, words: str) -> None:
 def test_a_faulty_verdict_is_no_pass(checked: Machine) -> None:
     file = checked.verdicts()[0]
     file.write_bytes(file.read_bytes()[:-3])
-    checked.job()
+    checked.job(settings=TUNE)
     assert f"{file}: line 5" in checked.said and ON_NCCL in checked.said

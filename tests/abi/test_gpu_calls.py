@@ -44,7 +44,8 @@ def test_suspension_frees_what_the_statistics_say(folder: Path) -> None:
 @pytest.mark.parametrize("device", ["cuda", "auto"])
 def test_a_repeated_collective_makes_few_driver_calls(folder: Path, tmp_path: Path, device: str) -> None:
     """The fake refuses cooperative launches, and extended ones outside the remote memory synchronisation domain."""
-    driver = compile_driver(tmp_path, "-finstrument-functions", "-Wl,-Bsymbolic", str(HERE / "count_calls.c"), "-ldl")
+    flags = ["-DONLY_COUNTED", "-finstrument-functions", "-Wl,-Bsymbolic"]
+    driver = compile_driver(tmp_path, *flags, str(HERE / "count_calls.c"), "-ldl")
     settings = {"LD_LIBRARY_PATH": str(driver), "THESEUS_NVRTC": str(driver / "libcuda.so.1")}
     settings |= {"THESEUS_DEVICE": device, "THESEUS_KERNEL_CACHE": "off", "THESEUS_NCCL": str(tmp_path / "none")}
     rounds = json.loads(run_case(folder, "driver_calls", **settings))

@@ -334,5 +334,27 @@ def repeating(rank: int, ranks: int) -> None:
         say("done", on_nccl=real_nccl.fakeNcclCalls() - before)
 
 
+def checking(rank: int, ranks: int) -> None:
+    """As `repeating`, with values that show any defect, and reports errors. An order may have a `factor`."""
+    use_gpu(rank % 2)
+    own, buffer = Rank.join(rank, ranks), on_gpu(np.zeros(1 << 18))
+    own.stream, number = new_stream(), 0
+    for line in sys.stdin:
+        order, before, op = json.loads(line), real_nccl.fakeNcclCalls(), ctypes.c_int(SUM)
+        data, factor, wrong = buffer[: order["count"]], np.float32([order.get("factor", 1)]), 0
+        if "factor" in order:
+            nccl.check(nccl.ncclRedOpCreatePreMulSum(byref(op), pointer(factor), FLOAT, 1, own.comm))
+        for _ in range(order["times"]):
+            values = np.random.default_rng(number := number + 1).integers(1 << 20, size=(ranks, len(data)))
+            data[:] = values[rank]
+            nccl.ncclAllReduce(pointer(data), pointer(data), size(len(data)), FLOAT, op, own.comm, own.stream)
+            if order.get("waits", True):
+                assert cuda.cuStreamSynchronize(own.stream) == 0
+                wrong += int((data != values.sum(0) * factor).any())
+        nccl.ncclCommGetAsyncError(own.comm, byref(error := ctypes.c_int()))
+        untouched = bool((data == values[rank]).all())
+        say("done", on_nccl=real_nccl.fakeNcclCalls() - before, wrong=wrong, error=error.value, untouched=untouched)
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]](int(sys.argv[2]), int(sys.argv[3]), **json.loads(sys.argv[4]))

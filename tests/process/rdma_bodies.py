@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import time
 
 import numpy as np
@@ -63,6 +64,19 @@ def on_gpus(rank, ranks):
             data = device.from_numpy(values + rank + number)
             world.all_reduce(data)
             assert (data.numpy() == 2 * (values + number) + 1).all()
+    say("done")
+
+
+def with_a_dying_nic(rank, ranks, state):
+    """The calls are queued ahead. `state`: a LinkState of the emulated libibverbs."""
+    with join(rank, ranks) as world:
+        data, stream = device.from_numpy(np.arange(1 << 16, dtype=np.int32)), device.Stream()
+        world.all_reduce(data, stream=stream)
+        stream.synchronize()
+        ctypes.CDLL("libibverbs.so.1").emulated_verbs_set_link(b"rxe0_0", state)
+        for _ in range(3):
+            world.all_reduce(data, stream=stream)
+        assert (data.numpy(stream) == 16 * np.arange(1 << 16)).all()
     say("done")
 
 

@@ -137,6 +137,14 @@ def test_an_all_reduce_fails_though_the_ranks_in_between_are_late(transport: str
         assert_told(ranks[3], 1, ENDINGS["SIGKILL"])
 
 
+@pytest.mark.parametrize("call", [("recv", 1), ("broadcast", 1), ("all_reduce",)], ids=lambda call: call[0])
+def test_a_kernel_that_waits_for_a_departed_rank_ends_without_a_cuda_queue(call) -> None:
+    with start("obey", 2, "gpu", {"THESEUS_EMU_ONE_QUEUE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}) as ranks:
+        end(ranks[1], "destroy")
+        order(ranks[0], *call)
+        assert_told(ranks[0], 1, ENDINGS["destroy"])
+
+
 def test_a_polling_rank_learns_of_a_crash_and_its_sends_fail() -> None:
     with start("obey", 3, "shm") as ranks:
         end(ranks[1], "SIGKILL")

@@ -65,6 +65,17 @@ def test_gpus_use_gpudirect_where_the_nic_is_near_enough(tmp_path, settings, pat
     assert "cannot flush" not in log
 
 
+@pytest.mark.parametrize("state", [1, 2], ids=["silent", "down"])
+def test_failover_from_gpu_memory_needs_no_cuda_queue(state):
+    def place(rank):
+        return {"THESEUS_HOST": f"h{rank}", "VERBS_PROCESS": str(rank), "NCCL_IB_HCA": f"rxe{rank}"}
+
+    settings = over_verbs(**EMULATED) | {"VERBS_HOSTS": "2", "VERBS_NICS": "2", "NCCL_DEBUG": ""}
+    settings |= {"NCCL_NET_GDR_LEVEL": "SYS", "THESEUS_EMU_ONE_QUEUE": "1"}
+    with Ranks("rdma_bodies.with_a_dying_nic", 2, place, settings, state=state) as ranks:
+        ranks.wait_for("done")
+
+
 def test_a_malformed_level_is_named(tmp_path):
     with start("on_gpus", tmp_path / "log", **EMULATED, NCCL_NET_GDR_LEVEL="near") as ranks:
         assert any("NCCL_NET_GDR_LEVEL='near'" in report["message"] for report in ranks.wait_for("crash"))

@@ -42,8 +42,9 @@ def test_healed_plans_on_the_oldest_release(oldest, slow_nic, blocking, ending):
 
 
 @pytest.mark.parametrize("blocking", [1, 0])
-def test_a_skewed_all_to_all_is_relayed_while_all_nics_are_healthy(newest, tmp_path, blocking):
+def test_a_skewed_all_to_all_is_relayed_on_request_while_all_nics_are_healthy(newest, tmp_path, blocking):
     settings = {
+        **({"THESEUS_TUNE": "1"} if blocking else {"THESEUS_ALGO": "AllToAllV:relay"}),
         "THESEUS_JOB_LOG": str(Log(tmp_path).path),
         "THESEUS_NICS": "127.0.0.1,127.0.0.2",
         "THESEUS_NCCL_CHUNK_BYTES": str(512 << 10),

@@ -7,7 +7,8 @@ import pytest
 
 from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import Program, Step, differences
-from benchmarks.rigs.training import Training, references, script_of
+from benchmarks.rigs.training import THESEUS_RUN, Training, references, script_of
+from benchmarks.scoreboard.disturbed import disturbed_job, on_nccl
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -47,6 +48,24 @@ def test_fsdp_and_2d_layouts_through_a_slow_nic():
         job.finish()
     print(job.said(300))
     assert_as_the_references(job, [replace(fsdp, steps=len(job.steps(fsdp))), *others])
+
+
+def test_a_healthy_job_is_that_of_nccl_alone():
+    programs, seen = [Program(name, steps=8) for name in ("ddp", "tp_fsdp", "moe")], []
+    for launcher in ([], THESEUS_RUN):
+        with Training() as job:
+            job.on_gpus(script_of(*programs), launcher)
+            job.finish()
+            values = [(step.loss, step.norm) for program in programs for step in job.steps(program)]
+            seen.append((values, job.launches(), job.peak_memory()))
+    assert seen[0] == seen[1] and all(seen[0])
+
+
+@pytest.mark.exhaustive
+def test_a_job_whose_theseus_is_disturbed_keeps_nccls_losses():
+    programs = [Program(name, steps=12) for name in ("ddp", "fsdp", "hsdp", "moe")]
+    outcomes = disturbed_job(programs, on_nccl(programs), seed=1)
+    assert [each for each in outcomes if each.harm] == [] and any(each.was_hit for each in outcomes)
 
 
 @pytest.mark.exhaustive

@@ -80,6 +80,20 @@ TEST(VerbsGpuDirect, LinksThatFlapLoseNothing) {
   }
   world.link(0, 0, LinkState::Down);
   world.exchange(8);
+}
+
+TEST(VerbsGpuDirect, FailoverNeedsTheDriverOnlyWhenAllNicsAreDown) {
+  const CountedGpu gpu;
+  VerbsWorld world;
+  for (const auto& rank : world.ranks) rank->post_all_buffers();
+  world.open_all();
+  for (CheckedStream& stream : world.streams) stream.use_registered_buffers(&gpu);
+  world.exchange(8);
+  world.link(0, 0, LinkState::Down);
+  world.exchange(8);
+  EXPECT_EQ(gpu.copies, 0);
+  world.link(0, 1, LinkState::Down);
+  world.exchange(8);
   EXPECT_GT(gpu.copies, 0);
 }
 

@@ -26,7 +26,7 @@ def check(
         float, typer.Option("--time-limit", help="Seconds after which the check has failed.", metavar="SECONDS")
     ] = checks.TIME_LIMIT,
 ) -> None:
-    """Try Theseus's kernels on this machine's GPUs. Jobs use them only after a pass, unless there is no real NCCL.
+    """Try Theseus's kernels on this machine's GPUs. Beside a real NCCL, the tuner uses them only after a pass.
 
     Started by torchrun, mpirun or srun, it first tries the network between the ranks, with a time limit of its own.
     Exits with 1 when the check fails.
@@ -80,9 +80,10 @@ def names_of(machine: checks.Machine) -> str:
     return ", ".join(f"{count} x {name}" for name, count in Counter(gpu.name for gpu in machine.gpus).items())
 
 
-def check_before_job() -> None:
-    """Checks the GPUs if they have no verdict. Whatever goes wrong, the job can still run on the real NCCL."""
-    if not has_driver() or setting("THESEUS_DEVICE") != "auto":
+def check_before_job(tunes: bool = False) -> None:
+    """Checks GPUs without a verdict if the job asks for our kernels. If that fails, it still runs on the real NCCL."""
+    asks = tunes or setting("THESEUS_TUNE") == "on" or setting("THESEUS_DETERMINISTIC") != "0"
+    if not asks or not has_driver() or setting("THESEUS_DEVICE") != "auto":
         return
     try:
         checks.check_once(lambda machine: err.print(f"theseus: checking {names_of(machine)} once, for up to a minute"))

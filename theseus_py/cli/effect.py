@@ -52,7 +52,7 @@ def await_effect(agent: AgentConnection, schedule: str | None = None) -> str:
     while not _is_installed(status, position):
         waited = time.monotonic() - began
         if waited > _INSTALL_SECONDS and _agreements(status) - agreements < _BUSY_AGREEMENTS:
-            return "; the ranks hold it, and install it at their next agreement, when they make requests"
+            return "; the ranks hold it, and install it when they make requests that it can affect"
         if waited > _HELD_BACK_SECONDS:
             why = status["healing_lost"] or "ranks of another host have not got it; see theseus status there"
             raise Failure(f"it is in the job's log, but the ranks cannot install it: {why}")

@@ -47,7 +47,7 @@ def run(  # lizard forgives: its parameters are the command's options
         bool, typer.Option("--near-nics", help="Give each local rank the NICs nearest to it, as theseus topo shows.")
     ] = False,
     no_check: Annotated[
-        bool, typer.Option("--no-check", help="Do not run theseus check first where the GPUs have no verdict.")
+        bool, typer.Option("--no-check", help="Do not run theseus check first for a job that asks for our kernels.")
     ] = False,
     net_plugin: Annotated[
         bool, typer.Option("--net-plugin", help="Keep the program's own NCCL, and replace only its network transport.")
@@ -55,6 +55,10 @@ def run(  # lizard forgives: its parameters are the command's options
     watch: Annotated[
         bool,
         typer.Option("--watch", help="Keep the program's own NCCL and transport; only let theseus diagnose see it."),
+    ] = False,
+    tune: Annotated[
+        bool,
+        typer.Option("--tune", help="Try other schedules and keep the fastest; on GPUs, with Theseus's own kernels."),
     ] = False,
 ) -> None:
     """Run a program with Theseus' libnccl.so.2 loaded before any other NCCL.
@@ -66,11 +70,15 @@ def run(  # lizard forgives: its parameters are the command's options
     environment = settings.environment()
     if watch and (net_plugin or replace_gloo):
         raise Failure("--watch replaces nothing, so it excludes --net-plugin and --replace-gloo", exit_code=2)
+    if tune and (watch or net_plugin) and not replace_gloo:
+        raise Failure("--tune must see the program's calls, so it excludes --watch and --net-plugin", exit_code=2)
     chosen = job_settings if watch else plugin_settings if net_plugin else drop_in_settings
     changes = chosen(environment, job) | profiler_settings(environment, find_library(PROFILER), required=watch)
     if replace_gloo:
         check_autoload(environment)
         changes["THESEUS_REPLACE_GLOO"] = "1"
+    if tune:
+        changes["THESEUS_TUNE"] = "1"
     if near_nics:
         changes["THESEUS_NICS"] = near_nics_setting(environment)
     if dry_run:
@@ -79,7 +87,7 @@ def run(  # lizard forgives: its parameters are the command's options
     if "NCCL_PROFILER_PLUGIN" in changes:
         warn_of_old_nccl(environment)
     if not no_check and chosen is drop_in_settings:
-        check_before_job()
+        check_before_job(tune)
     try:
         os.execvpe(command[0], command, {**os.environ, **changes})
     except OSError as error:

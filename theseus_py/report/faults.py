@@ -21,7 +21,8 @@ class Fault:
     """One time that a NIC was slow. An empty `nic` stands for all of its host's.
 
     health: the latest; None: never measured
-    healed: when plans first avoided it
+    healed: when plans first avoided it with a measured gain
+    avoided: traffic was steered away from it without such a measurement
     restored: False if it was still slow at `end`, which is then the end of the run
     """
 
@@ -32,6 +33,7 @@ class Fault:
     health: float | None = None
     healed: float | None = None
     restored: bool = False
+    avoided: bool = False
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,9 @@ class _Sweep:
                 fault.health = event.health if event.nic and event.health is not None else fault.health
                 fault.healed = event.time if fault.healed is None else fault.healed
                 self.periods[-1].healed = True
+        elif event.what == "network" and event.nic:
+            for fault in self._meant_by(event):
+                fault.avoided = True
         elif event.what == "restored":
             self._close(self._meant_by(event), event.time, restored=True)
 

@@ -75,10 +75,11 @@ class Summary:
 
     def headline(self) -> str:
         """What happened, in a sentence or two."""
-        kinds = Counter(event.what for event in self.record.events)
+        kinds = Counter(event.what for event in self.record.events if not _is_avoidance(event))
         nics, healed = len(self.by_nic), sum(fault.healed is not None for fault in self.faults)
         if not nics and self.record.switches:
-            said = "The job healed around something slow, but no NIC was proved to be the cause."
+            did = "healed around" if kinds["healed"] else "tried to avoid"
+            said = f"The job {did} something slow, but no NIC was proved to be the cause."
         elif not nics:
             said = "No NIC was found slow."
         else:
@@ -87,6 +88,8 @@ class Summary:
                 said = f"{subject} slow, and the job healed around {'them' if nics > 1 else 'it'}."
             elif healed:
                 said = f"{subject} slow, and the job healed {healed:,} of {len(self.faults):,} times."
+            elif any(fault.avoided for fault in self.faults):
+                said = f"{subject} slow, and traffic was steered away; the gain was not measured."
             else:
                 said = f"{subject} slow, and no plan avoided {'them' if nics > 1 else 'it'}."
         if idle := self._idle_at_end():
@@ -164,9 +167,13 @@ class Summary:
             finding = f"was {level} for {total} from {since}, " + (
                 "and recovered" if last.restored else "until its run ended"
             )
-        if last.healed is None and self.is_slow(last):
+        if last.healed is None and not last.avoided and self.is_slow(last):
             finding += "; no plan avoids it"
         return Repair(_nic_name(last), finding, self.is_slow(last))
+
+
+def _is_avoidance(event: Event) -> bool:
+    return event.what == "network" and bool(event.nic)
 
 
 def _nic_name(fault: Fault) -> str:
@@ -199,7 +206,7 @@ def _other_repairs(events: list[Event]) -> list[Repair]:
     """The latest word, for each host, on slow paths, on ranks that died, and on warnings."""
     groups: dict[tuple[str, str], list[Event]] = defaultdict(list)
     for event in events:
-        if event.what in ("network", "lost", "warning"):
+        if event.what in ("network", "lost", "warning") and not _is_avoidance(event):
             groups[event.what, event.host].append(event)
     repairs, successors = [], _successors(events)
     for (what, host), found in groups.items():

@@ -55,7 +55,8 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   void record(const Status& failure, bool revocation = false);
   // Under the mutex.
   void set_failure(const Status& status, bool revocation);
-  Result<Table> gather(const std::string& blob, const Deadline& deadline, bool despite_failure);
+  Result<Table> gather(const std::string& blob, const Deadline& deadline, bool despite_failure,
+                       Deadline withdrawal = Deadline::never());
   void finish_gather(uint64_t sequence, Result<Table> outcome);
   // Null: leaves without notice.
   void stop(const Departure* departure);
@@ -80,6 +81,7 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
 
   std::atomic<bool> has_failed{false};
   std::atomic<bool> hub_lost{false};
+  std::atomic<bool> fails_open{false};
   std::atomic<uint64_t> request{0};
   std::atomic<uint32_t> signature_hash{0};
   std::string description;  // of that request; guarded by the mutex
@@ -216,7 +218,7 @@ void ControlPlane::Leaf::on_hub_lost(const Departure& departure) {
 // As ControlHub::expel. After rank 0 has left, the others do not depend on its process.
 void ControlPlane::Leaf::give_up_on_hub(const std::string& what) {
   const std::string message = hub_name + " " + what;
-  const bool fails = !departures->find(0).has_value();
+  const bool fails = !fails_open && !departures->find(0).has_value();
   if (fails) {
     // A hub that comes back would otherwise tell the others that this process was killed.
     session->send(kControlFail, encode_failure(Status::remote(message)));
@@ -239,7 +241,7 @@ void ControlPlane::Leaf::tick() {
   }
   session->heartbeat(kControlHeartbeat, progress);
   // Until the welcome, the deadline of connect() applies: rank 0 may be late.
-  if (!session->overdue() || patient || hub_name.empty()) return;
+  if (!session->overdue() || patient || fails_open || hub_name.empty()) return;
   // Other ranks may get this text, and the fault may be at either end.
   give_up_on_hub(session->silence_text(rank));
 }
@@ -266,7 +268,7 @@ void ControlPlane::Leaf::record(const Status& status, bool revocation) {
 }
 
 Result<ControlPlane::Leaf::Table> ControlPlane::Leaf::gather(const std::string& blob, const Deadline& deadline,
-                                                             bool despite_failure) {
+                                                             bool despite_failure, Deadline withdrawal) {
   if (blob.size() > kMaxGatherBlob) return Status::argument("an exchange between ranks is limited to 1 MiB a rank");
   std::unique_lock lock(mutex);
   if (left) return Status::usage("this rank has left the communicator");
@@ -284,6 +286,11 @@ Result<ControlPlane::Leaf::Table> ControlPlane::Leaf::gather(const std::string& 
     if (!failure.ok() && !despite_failure) return failure;
     if (left) return Status::usage("this rank has left the communicator");
     if (deadline.expired()) return deadline.status("the exchange between all ranks");
+    if (withdrawal.expired()) {
+      withdrawal = Deadline::never();
+      loop.post(
+          [self = shared_from_this(), number] { self->send(kControlWithdraw, WireWriter().number(number).take()); });
+    }
     changed.wait_for(lock, std::chrono::milliseconds(deadline.at_most(kInterruptPollMs * 1e-3).poll_milliseconds()));
     lock.unlock();
     if (poll_interrupt()) return interrupted_status();
@@ -309,6 +316,7 @@ void ControlPlane::Leaf::stop(const Departure* departure) {
   // After this nothing runs on the watch thread for this rank: run() comes behind whatever runs there now.
   loop.run([this, departure] {
     loop.remove_timer(timer);
+    if (fails_open.exchange(false)) OutageNotice::count_communicator(ranks, /*begins=*/false);
     if (departure != nullptr) send(kControlGoodbye, departure->encode());
     session->close();
     std::lock_guard lock(mutex);
@@ -379,6 +387,29 @@ Result<std::vector<std::string>> ControlPlane::all_gather(const std::string& blo
   THESEUS_TRY(check_not_forked());
   return leaf_->gather(blob, deadline, despite_failure);
 }
+
+// A rank may give up the first exchange alone, and says so in the second, which decides.
+bool ControlPlane::try_barrier(const std::string& place, double seconds, const Deadline& deadline) {
+  const auto are_all_here = [&](const Result<Leaf::Table>& all) {
+    return !place.empty() && all.ok() && std::ranges::count(*all, place) == leaf_->ranks;
+  };
+  if (are_all_here(all_gather(place, deadline.at_most(seconds)))) {
+    return are_all_here(leaf_->gather(place, deadline, /*despite_failure=*/false, Deadline::after(seconds)));
+  }
+  (void)all_gather("", Deadline::after(0));
+  return false;
+}
+
+void ControlPlane::fail_open(bool fails_open) {
+  if (leaf_->fails_open.exchange(fails_open) == fails_open) return;
+  leaf_->loop.run([&] {
+    OutageNotice::count_communicator(leaf_->ranks, fails_open);
+    leaf_->session->set_persistent(fails_open);
+    if (leaf_->hub != nullptr) leaf_->hub->fail_open(fails_open);
+  });
+}
+
+bool ControlPlane::fails_open() const { return leaf_->fails_open; }
 
 void ControlPlane::fail(const Status& status, bool revocation) {
   if (is_forked_child() || status.ok()) return;

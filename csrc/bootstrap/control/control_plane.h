@@ -59,6 +59,14 @@ class ControlPlane {
   Result<std::vector<std::string>> all_gather(const std::string& blob, double timeout_s);
   Result<std::vector<std::string>> all_gather(const std::string& blob, const Deadline& deadline,
                                               bool despite_failure = false);
+  // Whether all ranks are here within about `seconds`, with the same `place`, which is not empty. All get the same
+  // answer, also those that come later, and the control plane stays usable. It counts as an exchange. A rank that is
+  // cut off waits beyond `seconds` only if that happens just after it has heard from all.
+  bool try_barrier(const std::string& place, double seconds, const Deadline& deadline);
+
+  // While set, a rank that is silent or out of reach fails nothing, and rank 0 warns of it. All ranks set the same.
+  void fail_open(bool fails_open);
+  bool fails_open() const;
 
   // Records the failure here and broadcasts it. The first failure wins.
   void fail(const Status& status, bool revocation = false);

@@ -26,6 +26,12 @@ std::string encode_departure(int rank, const Departure& departure) {
   return WireWriter().number(rank).take() + departure.encode();
 }
 
+std::string encode_gather_failure(uint64_t sequence, const Status& failure) {
+  return WireWriter().number(sequence).number(static_cast<int32_t>(failure.code())).text(failure.message()).take();
+}
+
+Status late_for_meeting() { return Status::timeout("not all ranks came to the call in time"); }
+
 std::string seconds_text(double seconds) {
   char text[32];
   std::snprintf(text, sizeof text, "%.3g s", seconds);
@@ -90,6 +96,14 @@ void ControlHub::accept(const Hello& hello, Socket socket) {
     if (const auto self = weak.lock()) self->session_ended(rank, how, why);
   };
   member.session = FrameSession::accept(*server_, hello, std::move(socket), std::move(options));
+  member.session->set_persistent(fails_open_);
+}
+
+void ControlHub::fail_open(bool fails_open) {
+  fails_open_ = fails_open;
+  for (const Member& member : members_) {
+    if (member.session != nullptr) member.session->set_persistent(fails_open);
+  }
 }
 
 void ControlHub::on_frame(int rank, const Frame& frame) {
@@ -119,6 +133,11 @@ bool ControlHub::dispatch(int rank, const Frame& frame) {
       std::string blob = reader.text();
       if (blob.size() > kMaxGatherBlob) return false;
       if (reader.at_end()) contribute(rank, sequence, std::move(blob));
+      break;
+    }
+    case kControlWithdraw: {
+      const auto sequence = reader.number<uint64_t>();
+      if (reader.at_end()) withdraw(sequence);
       break;
     }
     case kControlFail: {
@@ -178,6 +197,10 @@ void ControlHub::introduce(int rank, const std::string& label) {
 }
 
 void ControlHub::contribute(int rank, uint64_t sequence, std::string blob) {
+  if (sequence <= withdrawn_) {
+    return members_[static_cast<size_t>(rank)].session->send(kControlGatherFailed,
+                                                             encode_gather_failure(sequence, late_for_meeting()));
+  }
   if (gathers_.size() >= kMaxOpenGathers && gathers_.count(sequence) == 0) {
     fail_gather(gathers_.begin()->first, Status::internal("too many unfinished exchanges on the control plane"));
   }
@@ -196,9 +219,13 @@ void ControlHub::contribute(int rank, uint64_t sequence, std::string blob) {
 
 void ControlHub::fail_gather(uint64_t sequence, const Status& failure) {
   gathers_.erase(sequence);
-  broadcast(kControlGatherFailed,
-            WireWriter().number(sequence).number(static_cast<int32_t>(failure.code())).text(failure.message()).take(),
-            -1);
+  broadcast(kControlGatherFailed, encode_gather_failure(sequence, failure), -1);
+}
+
+void ControlHub::withdraw(uint64_t sequence) {
+  if (!gathers_.contains(sequence)) return;
+  withdrawn_ = std::max(withdrawn_, sequence);
+  fail_gather(sequence, late_for_meeting());
 }
 
 // A gather that a rank has not contributed to, and never will, cannot end.
@@ -238,8 +265,10 @@ void ControlHub::depart(int rank, const Departure& departure) {
 void ControlHub::expel(int rank, const std::string& what) {
   const Status failure = Status::remote(name_of(rank) + " " + what);
   const Member& member = members_[static_cast<size_t>(rank)];
-  if (member.session != nullptr) member.session->send(kControlFail, encode_failure(failure));
-  failed(rank, failure);
+  if (!fails_open_) {
+    if (member.session != nullptr) member.session->send(kControlFail, encode_failure(failure));
+    failed(rank, failure);
+  }
   depart(rank, {Departure::Kind::Abnormal, failure.message()});
 }
 
@@ -269,14 +298,24 @@ void ControlHub::tick() {
     const Member& member = members_[static_cast<size_t>(rank)];
     if (member.state == State::Present) {
       member.session->heartbeat(kControlHeartbeat, heartbeat);
-      if (member.session->overdue() && !patience_) expel(rank, member.session->silence_text(0));
+      if (member.session->overdue() && !patience_ && !fails_open_) expel(rank, member.session->silence_text(0));
     } else if (member.state == State::Absent && waited_ > silence_limit(timeout_)) {
-      if (patience_ && patience_->may_still_come(rank)) continue;
+      if (fails_open_ || (patience_ && patience_->may_still_come(rank))) continue;
       expel(rank, "did not come to the communicator's control plane within " + seconds_text(timeout_) +
                       " (THESEUS_HEARTBEAT_TIMEOUT): it has ended, or cannot reach the address of rank 0 (see "
                       "NCCL_SOCKET_IFNAME)");
     }
   }
+  report_outage();
+}
+
+void ControlHub::report_outage() {
+  // Once a rank has left, adaptation does not resume.
+  if (!fails_open_ || std::ranges::count(members_, State::Gone, &Member::state) > 0) return outage_.drop();
+  const auto silent = std::ranges::find_if(
+      members_, [](const Member& member) { return member.state == State::Present && member.session->overdue(); });
+  if (silent == members_.end()) return outage_.update("");
+  outage_.update(name_of(static_cast<int>(silent - members_.begin())) + " " + silent->session->silence_text());
 }
 
 void ControlHub::end_if_empty() {
@@ -285,6 +324,7 @@ void ControlHub::end_if_empty() {
   });
   if (!empty || ended_) return;
   ended_ = true;
+  outage_.drop();
   server_->loop().remove_timer(timer_);
   // The handler and the timer own this object; the caller still runs in it.
   server_->loop().post([self = shared_from_this()] {

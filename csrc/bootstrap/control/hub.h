@@ -11,6 +11,7 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "bootstrap/control/control_plane.h"
+#include "bootstrap/control/outage_notice.h"
 #include "bootstrap/frame_session.h"
 #include "bootstrap/process_server.h"
 
@@ -27,6 +28,7 @@ enum ControlPlaneFrame : uint32_t {
   kControlGoodbye,        // leaf: {departure}; hub: {rank, departure}
   kControlCalls,          // leaf, and hub to all others: a rank's calls, see ControlPlane::show_calls
   kControlExiting,        // leaf, and hub for rank 0: {departure} that holds once the session ends
+  kControlWithdraw,       // leaf: {sequence} of a gather that is to fail unless it is complete
 };
 
 std::string encode_failure(const Status& failure, bool revocation = false);
@@ -47,6 +49,8 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   // Takes a rank's message, on the watch thread. Rank 0 calls it directly: its process may end at any moment, and what
   // lay in its socket to the hub would never be passed on.
   void on_frame(int rank, const Frame& frame);
+  // As in ControlPlane, on the watch thread.
+  void fail_open(bool fails_open);
 
  private:
   enum class State { Absent, Present, Gone };
@@ -69,6 +73,7 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   void introduce(int rank, const std::string& label);
   void contribute(int rank, uint64_t sequence, std::string blob);
   void fail_gather(uint64_t sequence, const Status& failure);
+  void withdraw(uint64_t sequence);
   void review_gathers();
   void session_ended(int rank, FrameSession::End how, const std::string& why);
   void depart(int rank, const Departure& departure);
@@ -76,6 +81,7 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   void failed(int source, const Status& failure, bool revocation = false);
   void broadcast(uint32_t type, const std::string& payload, int except);
   void tick();
+  void report_outage();
   void end_if_empty();
   std::string name_of(int rank) const;
   std::string slowest() const;
@@ -91,6 +97,9 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
   SilenceClock clock_;
   double waited_ = 0;  // seconds, for the ranks that are absent
   EventLoop::TimerId timer_ = 0;
+  OutageNotice outage_{static_cast<int>(members_.size())};
+  uint64_t withdrawn_ = 0;  // the latest gather that was
+  bool fails_open_ = false;
   bool ended_ = false;
   bool showed_calls_ = false;
   bool reported_mismatch_ = false;

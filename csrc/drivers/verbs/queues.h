@@ -48,6 +48,7 @@ class Registration {
   Registration(const Registration&) = delete;
   Registration& operator=(const Registration&) = delete;
 
+  const Domain& domain() const { return domain_; }
   uint32_t local_key() const { return memory_->local_key; }
   uint32_t remote_key() const { return memory_->remote_key; }
 

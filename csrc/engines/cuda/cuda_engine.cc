@@ -11,6 +11,7 @@
 #include "engines/cuda/device_opening.h"
 #include "engines/cuda/execution/cuda_transfer.h"
 #include "engines/cuda/execution/registered_buffers.h"
+#include "engines/cuda/proof_buffers.h"
 #include "engines/cuda/transfer_rails.h"
 #include "engines/device_trace.h"
 
@@ -118,6 +119,7 @@ class CudaEngine final : public StreamEngine {
         buffer_check_(device_->driver()),
         barrier_byte_(std::move(barrier_byte)),
         staging_(*device_),
+        proof_buffers_(*device_, parts.control),
         builder_(parts.team.rank, parts.team.topology.gpu, *device_, kernels_, plans),
         resources_(builder_, budget) {
     if (parts.team.links != nullptr && !parts.team.on_one_host()) start_proxy();
@@ -249,6 +251,8 @@ class CudaEngine final : public StreamEngine {
     return scratch.status();
   }
 
+  Status prepare_proof(size_t bytes) override { return proof_buffers_.reserve(bytes); }
+
   bool register_buffer(const void* data, size_t bytes) override { return registered_.add(data, bytes); }
 
   void deregister_buffer(const void* data) override {
@@ -259,11 +263,9 @@ class CudaEngine final : public StreamEngine {
 
   Status suspend() override {
     THESEUS_TRY(synchronize());
-    if (parts_.team.links != nullptr) {
-      const auto paused = monitor_.pause();
-      THESEUS_TRY(device_->disconnect(exchange()));
-    }
+    if (parts_.team.links != nullptr) THESEUS_TRY(device_->disconnect(exchange()));
     suspended_ = true;
+    proof_buffers_.clear();
     if (!execution_.has_captured()) {
       staging_.clear();
       const size_t budget = resources_.budget();
@@ -283,7 +285,7 @@ class CudaEngine final : public StreamEngine {
   void start() override {
     monitor_.start();
     // Creating it waits for a stream, which could later be queued behind a kernel that waits for a peer.
-    if (parts_.telemetry.tracing() || parts_.team.tunes) start_trace();
+    if (parts_.telemetry.tracing()) start_trace(device_->stream());
   }
 
   // Like a send on the host, the proxy waits for a receiver that is late.
@@ -339,8 +341,9 @@ class CudaEngine final : public StreamEngine {
     };
   }
 
-  void start_trace() {
-    trace_ = std::make_unique<DeviceTrace>(device_->driver(), device_->ordinal(), device_->stream(), parts_.telemetry);
+  // `idle`: as in DeviceTrace.
+  void start_trace(cuda::Stream idle) {
+    trace_ = std::make_unique<DeviceTrace>(device_->driver(), device_->ordinal(), idle, parts_.telemetry);
   }
 
   void start_proxy() {
@@ -360,7 +363,7 @@ class CudaEngine final : public StreamEngine {
     THESEUS_TRY(begin_on(stream));
     if (execution_.capturing()) return false;
     kernels_.load_compiled(stream);
-    if (timed && trace_ == nullptr) start_trace();
+    if (timed && trace_ == nullptr) start_trace(nullptr);
     if (trace_ != nullptr) trace_->collect();
     return timed || parts_.telemetry.tracing();
   }
@@ -368,7 +371,8 @@ class CudaEngine final : public StreamEngine {
   // How many of the first requests can share a launch. Each has a plan.
   size_t count_together(std::span<const Request> requests) const {
     const auto needs_own_launch = [&](const Request& request) {
-      return request.padded_count != 0 || request.op.divide || request.timed || parts_.telemetry.tracing();
+      return request.padded_count != 0 || request.op.divide || request.timed || request.proof != nullptr ||
+             parts_.telemetry.tracing();
     };
     size_t count = 0;
     while (count < std::min<size_t>(requests.size(), device::kMaxGroupedRequests) &&
@@ -383,6 +387,7 @@ class CudaEngine final : public StreamEngine {
     parts_.state.expect_poll();
     const Status status = on_device([this, &requests] { return launch(requests); });
     for (const Request& request : requests) {
+      if (request.proof != nullptr) continue;
       if (status.ok()) {
         parts_.telemetry.count(request.signature().collective, request.bytes());
       } else {
@@ -396,6 +401,7 @@ class CudaEngine final : public StreamEngine {
   struct Held {
     std::vector<ResourceTree::Lease> leases;
     std::vector<std::shared_ptr<RegisteredBuffer>> buffers;
+    std::shared_ptr<ProofBuffers::Use> proof;
   };
 
   const device::U64* views_of(const void* data, size_t bytes, const device::Request& shape, Held& held) {
@@ -431,24 +437,42 @@ class CudaEngine final : public StreamEngine {
     return std::move(request.lease).value_or(ResourceTree::Lease());
   }
 
+  Status enqueue(std::span<Request> requests, Held& held) {
+    Request& first = requests.front();
+    auto* const stream = static_cast<cuda::Stream>(first.stream);
+    calls_.assign(requests.size(), {});
+    for (size_t i = 0; i < requests.size(); ++i) THESEUS_TRY(fill_call(requests[i], calls_[i], held));
+    THESEUS_TRY(execution_.launch(calls_, stream));
+    return first.padded_count == 0 ? Status() : staging_.leave(first, calls_.front().binding, stream);
+  }
+
+  Status enqueue_proof(Request& request, Held& held) {
+    auto* const stream = static_cast<cuda::Stream>(request.stream);
+    held.proof = proof_buffers_.use(request.proof);
+    for (const bool in_place : request.proof->in_place) {
+      THESEUS_TRY(proof_buffers_.enter(*held.proof, in_place, request.binding, stream));
+      THESEUS_TRY(enqueue({&request, 1}, held));
+      THESEUS_TRY(proof_buffers_.leave(*held.proof, request.binding, stream));
+    }
+    return {};
+  }
+
   Status launch(std::span<Request> requests) {
     Request& first = requests.front();
     auto* const stream = static_cast<cuda::Stream>(first.stream);
     // Resources that were replaced go as soon as their requests are done; that is worth asking the driver.
     const uint64_t changes = first.lease.has_value() ? first.lease->trail().changes : tree_changes_;
     if (std::exchange(tree_changes_, changes) != changes) THESEUS_TRY(execution_.oldest_unfinished().status());
-    const Result<bool> traced = begin_launch(stream, first.timed);
-    if (!traced.ok()) return traced.status();
-    if (*traced) trace_->begin(stream, {first.record()});
+    const Result<bool> begun = begin_launch(stream, first.timed);
+    if (!begun.ok()) return begun.status();
+    const bool traced = *begun && first.proof == nullptr;
+    if (traced) trace_->begin(stream, {first.record()});
     Held held;
-    calls_.assign(requests.size(), {});
-    for (size_t i = 0; i < requests.size(); ++i) THESEUS_TRY(fill_call(requests[i], calls_[i], held));
-    Status status = execution_.launch(calls_, stream);
-    if (status.ok() && first.padded_count != 0) status = staging_.leave(first, calls_.front().binding, stream);
-    if (*traced) trace_->end(stream);
+    const Status status = first.proof == nullptr ? enqueue(requests, held) : enqueue_proof(first, held);
+    if (traced) trace_->end(stream);
     // Even after a failure, what was queued uses the leases.
     for (Request& request : requests.subspan(1)) held.leases.push_back(take_lease(request));
-    const bool holds = !held.leases.empty() || !held.buffers.empty();
+    const bool holds = !held.leases.empty() || !held.buffers.empty() || held.proof != nullptr;
     const Status ended = execution_.end(stream, take_lease(first), first.binding.tag,
                                         holds ? std::make_shared<Held>(std::move(held)) : nullptr);
     return status.ok() ? ended : status;
@@ -469,6 +493,7 @@ class CudaEngine final : public StreamEngine {
   DeviceMemory barrier_byte_;
   DeviceMemory relay_scratch_;
   DeviceStaging staging_;
+  ProofBuffers proof_buffers_;
   CudaBuilder builder_;
   ResourceTree resources_;
   std::vector<CudaCall> calls_;  // of the launch under way; a member so that a repeated call allocates nothing
@@ -543,17 +568,34 @@ class CudaEngine::CudaBatch final : public Batch {
 
 std::unique_ptr<Batch> CudaEngine::new_batch() { return std::make_unique<CudaBatch>(*this); }
 
+// Loading a kernel waits for those that run, which may wait for a peer that waits for this rank's next launch. So none
+// is left to its first use.
+Status load_kernels(cuda::Driver& driver, const cuda::DeviceInfo& gpu, int ranks) {
+  CudaKernels& kernels = CudaKernels::of(driver, gpu);
+  THESEUS_TRY(kernels.interpreter().status());
+  THESEUS_TRY(kernels.division().status());
+  return ranks > 1 ? kernels.transfer().status() : Status();
+}
+
 }  // namespace
+
+Status try_cuda_engine(const Team& team, cuda::Driver& driver, int ordinal) {
+  const Result<cuda::DeviceInfo> gpu = driver.device_info(ordinal);
+  if (!gpu.ok()) return gpu.status();
+  THESEUS_TRY(driver.compiler().status());
+  THESEUS_TRY(load_kernels(driver, *gpu, team.ranks));
+  constexpr size_t kTableBytes = 8 << 20;
+  const bool has_local_peers = team.links != nullptr && team.links->local_ranks() > 1;
+  const Result<void*> room =
+      driver.allocate(ordinal, kTableBytes + (has_local_peers ? CudaGeometry::most_bytes(gpu->memory_bytes) : 0));
+  return room.ok() ? driver.release(ordinal, *room) : room.status();
+}
 
 Result<std::unique_ptr<StreamEngine>> open_cuda_engine(const CommParts& parts, ScheduleSource& plans, size_t budget,
                                                        cuda::Driver& driver, int ordinal, const Deadline& deadline) {
   Result<std::unique_ptr<CudaDevice>> device = open_device(parts, driver, ordinal, deadline);
   if (!device.ok()) return device.status();
-  // Loading a kernel waits for those that run, which may wait for a peer that waits for this rank's next launch.
-  CudaKernels& kernels = CudaKernels::of(driver, (*device)->info());
-  THESEUS_TRY(kernels.interpreter().status());
-  THESEUS_TRY(kernels.division().status());
-  if (parts.team.ranks > 1) THESEUS_TRY(kernels.transfer().status());
+  THESEUS_TRY(load_kernels(driver, (*device)->info(), parts.team.ranks));
   Result<std::unique_ptr<BufferLoans>> loans = open_loans(parts.team, **device);
   if (!loans.ok()) return loans.status();
   Result<DeviceMemory> barrier_byte = (*device)->zeroed(1);

@@ -11,7 +11,7 @@ namespace theseus {
 
 DeviceMonitor::DeviceMonitor(const CommParts& parts, CudaDevice& device, const CudaExecution& execution,
                              const CudaTransfers& transfers)
-    : parts_(parts), device_(device), execution_(execution), transfers_(transfers), end_markers_(device) {
+    : parts_(parts), device_(device), execution_(execution), transfers_(transfers), departures_(device) {
   ControlPlane* const plane = parts.control.plane();
   if (plane == nullptr) return;
   plane->on_calls([this, plane](const std::string& others) {
@@ -51,7 +51,7 @@ Status DeviceMonitor::check() {
   }
   // A kernel that finds the end marker of a departed rank reports a message of another call.
   const bool in_transfer = fault == device::Fault::OtherTransfer;
-  THESEUS_TRY(parts_.departed.check_rank(in_transfer ? transfers_.missed_rank(word) : end_markers_.marked()));
+  THESEUS_TRY(parts_.departed.check_rank(in_transfer ? transfers_.missed_rank(word) : departures_.marked()));
   return in_transfer ? parts_.control.fail(transfers_.fault(word)) : name_mismatch();
 }
 
@@ -76,7 +76,6 @@ void DeviceMonitor::main() {
   while (!stop_.wait_for(lock, kPeriod, [this] { return stopping_; })) {
     const ExitDelay delay;  // a driver that is shutting down is not a failure
     if (!delay.granted() || parts_.state.failed() || !check().ok()) return;
-    const std::lock_guard polling(polling_);
     polling_since_ns_.store(now_ns());
     const Status status = poll(now_ns());
     polling_since_ns_.store(0);
@@ -84,8 +83,7 @@ void DeviceMonitor::main() {
   }
 }
 
-// Without the driver there is no telling whom the kernels wait for. So a rank that has left in order is no reason to
-// end them, but one that has died is.
+// Stands in for the thread while the program blocks the driver.
 void DeviceMonitor::check_blocked() {
   constexpr uint64_t kBlockedNs = 1'000'000'000;
   const uint64_t since = polling_since_ns_.load();
@@ -96,6 +94,8 @@ void DeviceMonitor::check_blocked() {
     (void)parts_.control.stop_for(*lost);
   } else if (const Status timely = parts_.waiter.check_timeout(blocked); !timely.ok()) {
     (void)parts_.control.fail(timely);
+  } else if (parts_.departed.any()) {
+    (void)(device_.fault() == 0 ? check_departures(std::nullopt) : parts_.departed.check_rank(departures_.marked()));
   }
 }
 
@@ -125,9 +125,7 @@ Status DeviceMonitor::poll(uint64_t now) {
 }
 
 Status DeviceMonitor::check_departures(const std::optional<SignatureTag>& stalled) {
-  const Result<int> stuck_on = end_markers_.inspect(*parts_.control.departures());
-  if (!stuck_on.ok()) return stuck_on.status();
-  THESEUS_TRY(parts_.departed.check_rank(*stuck_on));
+  THESEUS_TRY(parts_.departed.check_rank(departures_.inspect(*parts_.control.departures())));
   return stalled.has_value() ? parts_.departed.check_collective(stalled->signature) : Status();
 }
 

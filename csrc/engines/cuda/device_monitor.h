@@ -33,8 +33,6 @@ class DeviceMonitor {
   void start();
   // Ends the thread, and waits for the threads in check(). Call before the destructor.
   void stop();
-  // The thread leaves the links' memory alone while this lock is held.
-  std::unique_lock<std::mutex> pause() { return std::unique_lock(polling_); }
 
   // Takes every collective of this rank, so that a mismatch can be named later.
   void record(const RequestSignature& call) { history_.add(call); }
@@ -55,12 +53,11 @@ class DeviceMonitor {
   CudaDevice& device_;
   const CudaExecution& execution_;
   const CudaTransfers& transfers_;
-  CudaDepartures end_markers_;
+  CudaDepartures departures_;
   CallHistory history_;
   std::shared_mutex checking_;  // shared by the threads in check(), so that an abort frees nothing under them
   uint64_t oldest_ = 0;         // CudaExecution::Unfinished::number at the last poll
   uint64_t since_ns_ = 0;       // of the first poll that found it
-  std::mutex polling_;
   std::atomic<uint64_t> polling_since_ns_{0};  // 0: the thread is not in poll()
   EventLoop* loop_ = nullptr;                  // null: there is no timer
   EventLoop::TimerId timer_ = 0;

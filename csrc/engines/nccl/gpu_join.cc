@@ -2,7 +2,6 @@
 
 #include <algorithm>
 
-#include "base/env.h"
 #include "engines/nccl/nccl_join.h"
 
 namespace theseus {
@@ -12,14 +11,12 @@ bool shares_process(const Team& team) {
   return std::ranges::count(team.peers, team.peers[static_cast<size_t>(team.rank)].process, &Peer::process) > 1;
 }
 
-GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived)
-    : team_(team),
-      peers_(peers),
-      choice_(choose_library(peers, settings::deterministic() != "0")),
-      real_(std::move(derived)) {}
+GpuJoin::GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived, const std::string& need)
+    : team_(team), peers_(peers), choice_(choose_library(peers, need)), real_(std::move(derived)) {}
 
 Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const RealComm::Place& place,
                                                  const Deadline& deadline) {
+  control.fail_open(has_nccl(choice_.library));
   if (has_kernels(choice_.library)) {
     // The job may not find the NVRTC that `theseus check` found.
     const Status compiles = first_failure(control, (*cuda::driver())->compiler().status(), deadline);
@@ -32,7 +29,8 @@ Result<std::unique_ptr<RealComm>> GpuJoin::start(RankControl& control, const Rea
     if (joined.ok()) real_ = std::move(*joined);
   }
   if (!has_nccl(choice_.library)) real_ = nullptr;
-  apply();
+  control.fail_open(has_nccl(choice_.library));
+  apply_choice(choice_, team_, peers_);
   if (choice_.library == GpuLibrary::Nccl) real_->show_activity(**cuda::driver(), shares_process(team_));
   return std::move(real_);
 }
@@ -50,16 +48,15 @@ Status GpuJoin::note_start(RankControl& control, const Status& outcome, GpuLibra
   return {};
 }
 
-void GpuJoin::apply() {
-  team_.library = choice_.library;
-  const bool kernels = has_kernels(choice_.library);
-  const bool tunes = kernels && std::ranges::all_of(peers_, [](const Peer& peer) { return peer.offer.tunes; });
-  if (choice_.library != GpuLibrary::None) announce(choice_, peers_, team_.rank, tunes);
-  team_.tunes = team_.tunes || tunes;
-  for (Peer& peer : peers_) {
-    peer.adapts = peer.adapts || tunes;
+void apply_choice(const LibraryChoice& choice, Team& team, std::vector<Peer>& peers) {
+  team.library = choice.library;
+  team.library_reason = choice.why;
+  const bool kernels = has_kernels(choice.library);
+  const bool tunes = kernels && std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.tunes; });
+  if (choice.library != GpuLibrary::None) announce(choice, peers, team.rank, tunes);
+  for (Peer& peer : peers) {
     if (!peer.offer.made) continue;
-    for (Attachment& port : peer.rdma.ports) port.near &= choice_.library != GpuLibrary::None;
+    for (Attachment& port : peer.rdma.ports) port.near &= choice.library != GpuLibrary::None;
     if (kernels) {
       peer.device = "cuda";
       peer.shared_memory = peer.offer.shares_memory;

@@ -13,21 +13,23 @@ namespace theseus {
 // Whether this process has another rank of the team, which the calling thread may drive too.
 bool shares_process(const Team& team);
 
+// Gives the team its library, and says so. Afterwards `peers` describe GPUs only if this library's kernels run.
+void apply_choice(const LibraryChoice& choice, Team& team, std::vector<Peer>& peers);
+
 class GpuJoin {
  public:
   // `peers`: those of the team, or for a single rank its own record. `derived`: what the real NCCL has made of the
-  // parent's communicator, or null.
-  GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived);
+  // parent's communicator, or null. `need`: as in choose_library().
+  GpuJoin(Team& team, std::vector<Peer>& peers, std::unique_ptr<RealComm> derived, const std::string& need);
 
-  // Collective, once the control plane is connected. Afterwards the team has its library, and the peers describe GPUs
-  // only if this library's kernels run. Returns the real NCCL's communicator, or null.
+  // Collective, once the control plane is connected. Applies the choice, and returns the real NCCL's communicator, or
+  // null.
   Result<std::unique_ptr<RealComm>> start(RankControl& control, const RealComm::Place& place, const Deadline& deadline);
 
  private:
   // If one of the libraries has failed to start on any rank, all do without it. `other` is the one that remains where
   // both were chosen.
   Status note_start(RankControl& control, const Status& outcome, GpuLibrary other);
-  void apply();
 
   Team& team_;
   std::vector<Peer>& peers_;

@@ -19,6 +19,8 @@ std::atomic<uint8_t>& announced_libraries() {
   return bits;
 }
 
+std::atomic<bool> expects_kernels{false};
+
 uint8_t bit_of(GpuLibrary library) { return static_cast<uint8_t>(1U << static_cast<unsigned>(library)); }
 
 std::string rank_and_host(std::span<const Peer> peers, size_t rank) {
@@ -47,10 +49,10 @@ std::string missing_nccl(std::span<const Peer> peers) {
   return "";
 }
 
-std::string missing_pass(std::span<const Peer> peers) {
+std::string missing_pass(std::span<const Peer> peers, bool only_failures = false) {
   for (size_t rank = 0; rank < peers.size(); ++rank) {
     const GpuOffer& offer = peers[rank].offer;
-    if (offer.passed) continue;
+    if (offer.passed || (only_failures && offer.failure.empty())) continue;
     const std::string gpu = "the GPU of " + rank_and_host(peers, rank);
     return offer.failure.empty() ? "`theseus check` has not run for " + gpu
                                  : "`theseus check` failed for " + gpu + " (" + offer.failure + ")";
@@ -60,15 +62,16 @@ std::string missing_pass(std::span<const Peer> peers) {
 
 }  // namespace
 
-GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed) {
-  const std::optional<CheckVerdict> verdict = read_verdict(gpu);
+GpuOffer gpu_offer(const cuda::DeviceInfo& gpu, bool needed, bool reads_verdict) {
   const Result<nccl::Library>& real = nccl::Library::get();
+  reads_verdict |= !real.ok() || settings::tune() == "on" || !setting_that_needs_kernels().empty();
+  const std::optional<CheckVerdict> verdict = reads_verdict ? read_verdict(gpu) : std::nullopt;
   return {.made = true,
           .needed = needed,
-          .passed = verdict.has_value() && verdict->passed,
+          .passed = !reads_verdict || (verdict.has_value() && verdict->passed),
           .failure = verdict.has_value() ? verdict->reason : "",
           .nccl_version = real.ok() ? real->version() : 0,
-          .tunes = settings::tune() != "off" && settings::adapt() != "off",
+          .tunes = settings::tune() == "on" && settings::adapt() != "off",
           .announced = announced_libraries().load()};
 }
 
@@ -77,7 +80,11 @@ bool all_want_real_network(std::span<const Peer> peers) {
          summary_of(topology_of({peers.begin(), peers.end()})).hosts > 1;
 }
 
-LibraryChoice choose_library(std::span<const Peer> peers, bool deterministic) {
+std::string setting_that_needs_kernels() {
+  return settings::deterministic() == "0" ? "" : "THESEUS_DETERMINISTIC is set";
+}
+
+LibraryChoice choose_library(std::span<const Peer> peers, const std::string& need) {
   if (!std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.made; })) return {};
   std::string no_nccl = shared_gpu(peers);
   const bool needed = std::ranges::any_of(peers, [](const Peer& peer) { return peer.offer.needed; });
@@ -85,12 +92,17 @@ LibraryChoice choose_library(std::span<const Peer> peers, bool deterministic) {
   if (no_nccl.empty()) no_nccl = missing_nccl(peers);
   const std::string no_pass = missing_pass(peers);
   if (!no_nccl.empty()) return {GpuLibrary::Ours, no_nccl + (no_pass.empty() ? "" : ", although " + no_pass)};
-  if (!no_pass.empty()) return {GpuLibrary::Nccl, no_pass};
-  if (all_want_real_network(peers) && !deterministic) {
+  if (need.empty() && !std::ranges::all_of(peers, [](const Peer& peer) { return peer.offer.tunes; })) {
+    return {GpuLibrary::Nccl, "nothing has asked for Theseus's kernels, as `theseus run --tune` does"};
+  }
+  // A need can arise while the job runs, too late for a check.
+  const std::string refusal = missing_pass(peers, /*only_failures=*/!need.empty());
+  if (!refusal.empty()) return {GpuLibrary::Nccl, refusal};
+  if (all_want_real_network(peers) && setting_that_needs_kernels().empty()) {
     return {GpuLibrary::Nccl,
             "THESEUS_NET is nccl, or Theseus cannot use the RDMA devices (THESEUS_NET=verbs says why)"};
   }
-  return {GpuLibrary::Both, "`theseus check` has passed for every GPU"};
+  return {GpuLibrary::Both, need.empty() ? "`theseus check` has passed for every GPU, and THESEUS_TUNE is on" : need};
 }
 
 std::string describe(const LibraryChoice& choice, int nccl_version, bool tunes) {
@@ -99,7 +111,7 @@ std::string describe(const LibraryChoice& choice, int nccl_version, bool tunes) 
   if (choice.library == GpuLibrary::Nccl) what = real;
   if (choice.library == GpuLibrary::Both) {
     what = tunes ? real + " or " + what + ", whichever is faster,"
-                 : real + ", and on " + what + " for published schedules,";
+                 : real + ", and on " + what + " where they are asked for,";
   }
   return "GPU calls run on " + what + " because " + choice.why;
 }
@@ -108,11 +120,12 @@ void announce(const LibraryChoice& choice, std::span<const Peer> peers, int rank
   const uint8_t bit = bit_of(choice.library);
   const bool known = std::ranges::any_of(peers, [bit](const Peer& peer) { return (peer.offer.announced & bit) != 0; });
   announced_libraries() |= bit;
+  if (has_kernels(choice.library)) expect_kernels();
   if (rank == 0 && !known) tell_user(describe(choice, peers[0].offer.nccl_version, tunes));
 }
 
-bool process_has_kernels() {
-  return (announced_libraries() & (bit_of(GpuLibrary::Ours) | bit_of(GpuLibrary::Both))) != 0;
-}
+bool process_has_kernels() { return expects_kernels; }
+
+void expect_kernels() { expects_kernels = true; }
 
 }  // namespace theseus

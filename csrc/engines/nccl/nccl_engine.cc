@@ -45,7 +45,7 @@ Status NcclEngine::begin_launch(std::span<void* const> streams, const std::vecto
 void NcclEngine::begin_timing(cuda::Stream stream, const std::vector<CallRecord>& calls) {
   timing_ = calls.front().timed;
   if (timing_ && trace_ == nullptr) {
-    trace_ = std::make_unique<DeviceTrace>(**cuda::driver(), comm_->place().device, nullptr, parts_.telemetry);
+    trace_ = std::make_unique<DeviceTrace>(**cuda::driver(), comm_->place().device, nullptr, parts_->telemetry);
   }
   if (trace_ != nullptr && trace_->has_open_calls() && can_time(stream)) trace_->collect();
   if (timing_) trace_->begin(stream, calls);
@@ -66,7 +66,7 @@ bool NcclEngine::can_time(void* stream) const {
 
 std::optional<Status> NcclEngine::create_rails(Bulletin& bulletin) {
   if (owned_rails_ == nullptr) {
-    owned_rails_ = std::make_unique<NcclRails>(**cuda::driver(), parts_.team, comm_->place(), bulletin);
+    owned_rails_ = std::make_unique<NcclRails>(**cuda::driver(), parts_->team, comm_->place(), bulletin);
     rails_ = owned_rails_.get();
   }
   return owned_rails_->outcome();

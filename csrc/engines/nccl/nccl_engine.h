@@ -13,9 +13,9 @@ namespace theseus {
 
 class NcclEngine final : public Engine {
  public:
-  // `kernels`: the engine that launches on the same GPU for this communicator, or null. It outlives this one.
+  // `kernels`: the engine that launches on the same GPU for this communicator, or null. It and `parts` outlive this.
   NcclEngine(std::unique_ptr<RealComm> comm, const CommParts& parts, StreamEngine* kernels)
-      : comm_(std::move(comm)), parts_(parts), kernels_(kernels) {}
+      : comm_(std::move(comm)), parts_(&parts), kernels_(kernels) {}
   ~NcclEngine() override;
   NcclEngine(const NcclEngine&) = delete;
   NcclEngine& operator=(const NcclEngine&) = delete;
@@ -30,7 +30,12 @@ class NcclEngine final : public Engine {
   Status destroy() { return on_each(&RealComm::destroy); }
 
   RealComm& comm() const { return *comm_; }
-  const CommParts& parts() const { return parts_; }
+  const CommParts& parts() const { return *parts_; }
+  // For kernels that have started later, with the parts of their data path.
+  void use_kernels(const CommParts& parts, StreamEngine& kernels) {
+    parts_ = &parts;
+    kernels_ = &kernels;
+  }
   // Around what NCCL queues on `streams`, so that this library's kernels neither overtake it nor block it.
   Status begin_launch(std::span<void* const> streams, const std::vector<CallRecord>& calls);
   Status end_launch(std::span<void* const> streams);
@@ -49,8 +54,8 @@ class NcclEngine final : public Engine {
   void begin_timing(cuda::Stream stream, const std::vector<CallRecord>& calls);
 
   const std::unique_ptr<RealComm> comm_;
-  const CommParts parts_;
-  StreamEngine* const kernels_;
+  const CommParts* parts_;
+  StreamEngine* kernels_;
   std::unique_ptr<DeviceTrace> trace_;  // null with `kernels_`, which has its own, and until a call is timed
   bool timing_ = false;                 // between begin_launch() and end_launch()
   NcclRelays relays_{*comm_};

@@ -36,6 +36,7 @@ class AllToAllSelector {
 
   // Whether this communicator's ranks can gain from relaying. If not, every algorithm is the direct one.
   bool relays() const { return relays_; }
+  bool is_relay_forced() const { return built_in_ == AllToAllAlgorithm::Relay; }
   // Whether calls on GPUs can, if a vote agrees on their counts: on the real NCCL, or else on our kernels. If so, the
   // caller must hold such votes.
   bool use_votes(bool on_nccl);

@@ -72,8 +72,8 @@ Result<bool> EngineRules::needs_nccl(const CheckedCollective& collective) const 
   if (call.on_gpu && library == GpuLibrary::Nccl) {
     if (!needs_plan) return true;
     return Status::usage(std::string(call.plan != 0 ? "a loaded plan" : "a reduction under THESEUS_DETERMINISTIC") +
-                         " needs Theseus's kernels, but this communicator's GPU calls run on the real NCCL: let "
-                         "`theseus check` pass on every host, or set THESEUS_DEVICE=cuda to use the kernels unchecked");
+                         " needs Theseus's kernels, but this communicator's GPU calls run on the real NCCL because " +
+                         library_reason + "; THESEUS_DEVICE=cuda uses the kernels unchecked");
   }
   if (needs_plan) return false;
   if (call.on_gpu && library == GpuLibrary::Both) return forwarded_here || collective.options.restricts;

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <string>
 
 #include "ranks/calls/arguments.h"
 #include "ranks/team.h"
@@ -26,7 +27,8 @@ bool has_shared_process(const Team& team);
 struct EngineRules {
   GpuLibrary library = GpuLibrary::None;
   Operations forwarded = 0;
-  bool follows_buffers = false;  // then only calls on GPU memory are forwarded
+  bool follows_buffers = false;     // then only calls on GPU memory are forwarded
+  std::string library_reason = {};  // as in Team
 
   // An error: the call needs kernels that the communicator does not have.
   Result<bool> needs_nccl(const CheckedCollective& collective) const;

@@ -1,8 +1,10 @@
 #include "engines/plans/plan_selector.h"
 
 #include <bit>
+#include <mutex>
 
 #include "base/log.h"
+#include "base/notice.h"
 #include "compiler/algorithms/cables.h"
 #include "engines/plans/plan_tuner.h"
 #include "engines/program/sharing.h"
@@ -33,18 +35,32 @@ PlanSelector::PlanSelector(const Team& team, Settings settings, Adaptation* adap
       resources_(resources),
       telemetry_(telemetry),
       all_to_all_(team, forced_, adaptation) {
+  if (settings.prepare_proof) {
+    proofs_ = std::make_unique<PlanProofs>(team,
+                                           [this, prepare = std::move(settings.prepare_proof)](
+                                               const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan,
+                                               size_t bytes) -> Result<ResourceTree::Lease> {
+                                             THESEUS_TRY(prepare(bytes));
+                                             return walk(call, op, plan);
+                                           });
+  }
   if (adaptation == nullptr) return;
-  tuner_ = std::make_unique<PlanTuner>(team, forced_, lowering_, *adaptation, telemetry, std::move(settings.tuning));
+  tuner_ = std::make_unique<PlanTuner>(team, forced_, lowering_, *adaptation, telemetry, std::move(settings.tuning),
+                                       proofs_.get());
 }
 
 PlanSelector::~PlanSelector() = default;
 
 void PlanSelector::release_prepared() {
   if (tuner_ != nullptr) tuner_->release_prepared();
+  if (proofs_ != nullptr) proofs_->release();
+  cache_.clear();  // so that all ranks begin those proofs again at the same call
 }
 
 void PlanSelector::follow_trials() {
-  if (tuner_ != nullptr && tuner_->follow_times()) cache_.clear();
+  const auto has_banned = [this] { return proofs_ != nullptr && proofs_->has_banned(); };
+  const bool had_banned = has_banned();
+  if ((tuner_ != nullptr && tuner_->follow_times()) || has_banned() != had_banned) cache_.clear();
 }
 
 uint64_t PlanSelector::total_bytes(const CollectiveCall& call) const {
@@ -75,6 +91,8 @@ PolicyRequest PlanSelector::policy_request(const CollectiveCall& call, RedOp op)
 
 void PlanSelector::invalidate() {
   cache_.clear();
+  missed_schedule_.clear();
+  if (proofs_ != nullptr) proofs_->expire();
   all_to_all_.invalidate();
   if (tuner_ != nullptr) tuner_->follow_context();
   store_.drop_removed(resources_);
@@ -87,18 +105,35 @@ Result<PlanSelector::Selected> PlanSelector::select(const CollectiveCall& call, 
     if (known->on_nccl) return Selected{*known, {}};
     if (ResourceTree::Lease lease = resources_.recall(known->trail)) return Selected{*known, std::move(lease)};
   }
-  const Result<Pick> picked = pick(call, op, id);
+  Result<Pick> picked = pick(call, op, id);
   if (!picked.ok()) return picked.status();
   const KnownPlan* const plan = picked->plan;
+  if (proofs_ != nullptr && plan != nullptr && !proofs_->is_proved(call, op, *plan)) {
+    // A graph would repeat the proof at each replay, so that is left to the next eager call.
+    if (can_time_(call.stream)) {
+      THESEUS_TRY(proofs_->prove_now(call, op, *plan));
+      cache_.clear();  // another call may have been refused this plan
+    } else {
+      static std::once_flag warned;
+      if (rank_ == 0)
+        std::call_once(
+            warned, warn_user,
+            "a CUDA graph has captured a plan that has not run on test data; make each call once before the capture");
+      picked->cacheable = false;
+    }
+  }
   Result<ResourceTree::Lease> lease = plan == nullptr ? ResourceTree::Lease() : walk(call, op, *plan);
   if (!lease.ok()) return lease.status();
   Selected selected = report(call, op, *picked, std::move(*lease), id);
   if (op.cacheable && picked->cacheable) cache_.insert(call, selected.selection);
+  if (proofs_ != nullptr) selected.proofs = proofs_->take_due();
+  if (tuner_ != nullptr) tuner_->offer_outcomes();
   return selected;
 }
 
 PlanSelector::Selected PlanSelector::select_on_nccl(const CollectiveCall& call, const ResolvedOp& op, uint64_t id) {
   const PlanTuner::Call asked{policy_request(call, op.announced), op.scaled, op.divide, -1, id, true, false};
+  note_missed_schedule(asked.request, id);
   Pick picked;
   if (tuner_->tunes(asked)) {
     const PlanTuner::Pick tuned = tuner_->pick(asked, can_time_nccl_(call.stream));
@@ -106,6 +141,15 @@ PlanSelector::Selected PlanSelector::select_on_nccl(const CollectiveCall& call, 
     picked.on_rails = tuned.variant != nullptr;
   }
   return report(call, op, picked, {}, id);
+}
+
+// The healer's schedules come unasked, so they start no kernels.
+void PlanSelector::note_missed_schedule(const PolicyRequest& request, uint64_t id) {
+  if (!missed_schedule_.empty() || !adaptation_->has_published(request.collective)) return;
+  for (const ScheduleVerdict& verdict : adaptation_->explain(request, id)) {
+    const auto schedule = verdict.usable ? adaptation_->schedule(verdict.schedule) : nullptr;
+    if (schedule != nullptr && !schedule->heals()) missed_schedule_ = schedule->name;
+  }
 }
 
 // To the tuner, the size of the call is the load of its busiest NIC, which sets the time without relays. It is rounded,
@@ -183,14 +227,19 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
   if (!selected.ok()) return selected.status();
   Pick picked{nullptr, selected->remembered};
   const bool nccl = may_use_nccl(call.collective);
+  if (const std::optional<Pick> meanwhile = await_proof(call, op, *selected)) return *meanwhile;
   PlanTuner::Pick tuned;
   // A policy that follows the request counter leaves nothing to settle on.
   PlanTuner::Call asked{request, op.scaled, op.divide, selected->schedule, id, nccl};
   if (tuner_ != nullptr && tuner_->tunes(asked) && selected->remembered) {
     asked.prepare = [&](const Variant& variant, int32_t schedule) {
-      return prepare(call, op,
-                     schedule >= 0 ? plan_of_schedule(call, schedule, false) : plan_of_variant(call, variant));
+      return prepare(call, op, plan_of_entrant(call, variant, schedule));
     };
+    if (proofs_ != nullptr) {
+      asked.admit = [&](const Variant& variant, int32_t schedule) {
+        return proofs_->admit(call, op, plan_of_entrant(call, variant, schedule), can_time_(call.stream));
+      };
+    }
     tuned = tuner_->pick(asked, can_time_(call.stream));
     if (tuned.reopened) cache_.clear();
     picked.cacheable = tuned.settled;
@@ -208,6 +257,22 @@ Result<PlanSelector::Pick> PlanSelector::pick(const CollectiveCall& call, const 
     picked.may_share = true;
   }
   return picked;
+}
+
+// The healer's schedules are admitted by the tuner, or cannot wait because a NIC is dead.
+std::optional<PlanSelector::Pick> PlanSelector::await_proof(const CollectiveCall& call, const ResolvedOp& op,
+                                                            const SelectedSchedule& selected) {
+  if (selected.schedule < 0 || !may_use_nccl(call.collective)) return std::nullopt;
+  if (adaptation_->schedule(static_cast<uint32_t>(selected.schedule))->heals() && !proofs_->has_banned())
+    return std::nullopt;
+  const Admission admission =
+      proofs_->admit(call, op, plan_of_schedule(call, selected.schedule, false), can_time_(call.stream));
+  if (admission == Admission::Granted) return std::nullopt;
+  return Pick{nullptr, selected.remembered && admission == Admission::Refused};
+}
+
+const KnownPlan& PlanSelector::plan_of_entrant(const CollectiveCall& call, const Variant& variant, int32_t schedule) {
+  return schedule >= 0 ? plan_of_schedule(call, schedule, false) : plan_of_variant(call, variant);
 }
 
 const KnownPlan& PlanSelector::plan_of_choice(const CollectiveCall& call, const Choice& choice, bool logged) {
@@ -275,7 +340,7 @@ Selection PlanSelector::describe(const CollectiveCall& call, const ResolvedOp& o
   selection.on_nccl = plan == nullptr;
   selection.input_bytes = block * static_cast<size_t>(buffers.input_blocks);
   selection.output_bytes = block * static_cast<size_t>(buffers.output_blocks);
-  selection.timed = picked.timed;
+  selection.timed = picked.timed || (tuner_ != nullptr && plan != nullptr && tuner_->always_times(total_bytes(call)));
   // By the total size, which is equal on all ranks. Their buffers differ: only the root of a Broadcast has an input.
   selection.try_shared = picked.may_share && worth_sharing(call.collective, total_bytes(call), summary_.ranks);
   selection.padded_count = plan == nullptr ? 0 : plan->padded_count(call.count);
@@ -313,6 +378,10 @@ Explanation PlanSelector::explain(const CollectiveCall& call, uint64_t id) const
     explanation.candidates.push_back({candidate.algorithm, candidate.usable, candidate.score, candidate.reason});
   }
   if (tuner_ != nullptr) tuner_->explain({request, false, false, selected, id, nccl}, choice, explanation);
+  if (nccl && proofs_->has_banned()) {
+    explanation.chosen = real_nccl_variant().name;
+    explanation.reason = "Theseus's kernels gave a wrong result on test data";
+  }
   return explanation;
 }
 

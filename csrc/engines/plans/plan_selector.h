@@ -6,6 +6,7 @@
 
 #include "engines/plans/all_to_all_selector.h"
 #include "engines/plans/plan_info.h"
+#include "engines/plans/plan_proofs.h"
 #include "engines/plans/plan_store.h"
 #include "engines/plans/preparation.h"
 #include "engines/plans/selection_cache.h"
@@ -22,10 +23,11 @@ class PlanTuner;
 class PlanSelector {
  public:
   struct Settings {
-    Forced forced;                                // THESEUS_ALGO
-    Lowering lowering = Lowering::PerConnection;  // THESEUS_SCHEDULING
-    std::unique_ptr<TuningStore> tuning;          // null without THESEUS_TUNE
-    std::function<bool(void* stream)> can_time;   // see StreamEngine
+    Forced forced;                                     // THESEUS_ALGO
+    Lowering lowering = Lowering::PerConnection;       // THESEUS_SCHEDULING
+    std::unique_ptr<TuningStore> tuning;               // null without THESEUS_TUNE
+    std::function<bool(void* stream)> can_time;        // see StreamEngine
+    std::function<Status(size_t)> prepare_proof = {};  // likewise; null: plans need no proof
   };
   // `adaptation`: null where schedules do not change. All references outlive the selector.
   PlanSelector(const Team& team, Settings settings, Adaptation* adaptation, PlanStore& store, ResourceTree& resources,
@@ -43,6 +45,7 @@ class PlanSelector {
     Selection selection;
     ResourceTree::Lease lease;                                // pins the resources
     std::shared_ptr<const RailShares> rail_shares = nullptr;  // set: the real NCCL runs a rail program
+    std::vector<DueProof> proofs = {};
   };
   // For a checked call with a count above 0, as request `id`. Builds or migrates the plan's resources.
   Result<Selected> select(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
@@ -53,6 +56,8 @@ class PlanSelector {
                             const std::function<Status()>& allocate);
   // Lets the real NCCL run healed plans. `can_time`: as in Settings, for its calls.
   void use_nccl(RailsPreparation::Steps steps, std::function<bool(void*)> can_time);
+  // As in DataPath.
+  const std::string& missed_schedule() const { return missed_schedule_; }
   void release_prepared();
   AllToAllSelector& all_to_all() { return all_to_all_; }
   // The context has changed: drops the cached selections and the removed schedules.
@@ -77,6 +82,9 @@ class PlanSelector {
                   uint64_t id);
   Result<ResourceTree::Lease> prepare(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
   Result<Pick> pick(const CollectiveCall& call, const ResolvedOp& op, uint64_t id);
+  // Nothing: the schedule may run the call. Otherwise the real NCCL does.
+  std::optional<Pick> await_proof(const CollectiveCall& call, const ResolvedOp& op, const SelectedSchedule& selected);
+  const KnownPlan& plan_of_entrant(const CollectiveCall& call, const Variant& variant, int32_t schedule);
   Result<SelectedSchedule> select_schedule(const PolicyRequest& request, bool scaled, uint64_t id) const;
   const KnownPlan& plan_of_schedule(const CollectiveCall& call, int32_t number, bool logged);
   Result<ResourceTree::Lease> walk(const CollectiveCall& call, const ResolvedOp& op, const KnownPlan& plan);
@@ -87,6 +95,7 @@ class PlanSelector {
   Choice choose_algorithm(const CollectiveCall& call) const;
   const KnownPlan& plan_of_choice(const CollectiveCall& call, const Choice& choice, bool logged);
   const KnownPlan& plan_of_variant(const CollectiveCall& call, Variant variant);
+  void note_missed_schedule(const PolicyRequest& request, uint64_t id);
   bool may_use_nccl(Collective collective) const;
 
   const int rank_;
@@ -101,9 +110,11 @@ class PlanSelector {
   PlanStore& store_;
   ResourceTree& resources_;
   Telemetry& telemetry_;
+  std::string missed_schedule_;
   SelectionCache cache_;
   AllToAllSelector all_to_all_;
-  std::unique_ptr<PlanTuner> tuner_;  // null without an adaptation
+  std::unique_ptr<PlanProofs> proofs_;  // null where plans need none
+  std::unique_ptr<PlanTuner> tuner_;    // null without an adaptation
 };
 
 }  // namespace theseus

@@ -5,6 +5,7 @@
 #include <mutex>
 #include <set>
 
+#include "base/env.h"
 #include "base/log.h"
 #include "base/notice.h"
 #include "context/digest.h"
@@ -20,6 +21,8 @@ constexpr double kLargestPredictedLoss = 4;
 constexpr size_t kMostCachedOptions = 1024;
 // Over a NIC with less, one call of the real NCCL may not end in the job's time limit.
 constexpr uint64_t kLeastSpeedForNccl = NicHealth::kFullSpeed / 100;
+// Marks come and go on an evenly slow network, so the loss of a healing schedule counts this long after the last one.
+constexpr uint64_t kHealingBackoffUs = 60'000'000;
 
 Variant published_variant(const LoadedSchedule& schedule) {
   const uint64_t content = Digest().add(schedule.plan_hash).add(std::string_view(schedule.algorithm)).value();
@@ -30,6 +33,12 @@ Variant published_variant(const LoadedSchedule& schedule) {
 std::optional<double> prediction_for(const Choice& choice, const std::string& algorithm) {
   const auto found = std::ranges::find(choice.candidates, algorithm, &Candidate::algorithm);
   return found != choice.candidates.end() && found->usable ? std::optional(found->score) : std::nullopt;
+}
+
+bool has_kept_default(const Study& study) { return study.settled() && study.summary().running == 0; }
+
+double least_speed(const std::vector<uint64_t>& speeds) {
+  return static_cast<double>(speeds.empty() ? NicHealth::kFullSpeed : std::ranges::min(speeds));
 }
 
 void warn_of_refusal(const Team& team, const std::string& why) {
@@ -44,15 +53,16 @@ void warn_of_refusal(const Team& team, const std::string& why) {
 }  // namespace
 
 PlanTuner::PlanTuner(const Team& team, const Forced& forced, Lowering lowering, Adaptation& adaptation,
-                     Telemetry& telemetry, std::unique_ptr<TuningStore> store)
+                     Telemetry& telemetry, std::unique_ptr<TuningStore> store, PlanProofs* proofs)
     : team_(team),
       summary_(summary_of(team.topology)),
       forced_(forced),
       lowering_(lowering),
       adaptation_(adaptation),
       telemetry_(telemetry),
-      store_(std::move(store)) {
-  telemetry_.on_timed([this](uint32_t request, uint64_t ns) { record(request, ns); });
+      store_(std::move(store)),
+      proofs_(proofs) {
+  telemetry_.on_timed(std::bind_front(&PlanTuner::record, this));
 }
 
 PlanTuner::~PlanTuner() { telemetry_.on_timed(nullptr); }
@@ -61,11 +71,12 @@ bool PlanTuner::has_dead_nic() const {
   return std::ranges::any_of(speeds_, [](uint64_t speed) { return speed < kLeastSpeedForNccl; });
 }
 
-bool PlanTuner::races_healing(const Call& call) const {
-  if (!call.nccl || call.schedule < 0) return false;
-  const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
-  return schedule != nullptr && schedule->heals() && !has_dead_nic();
+bool PlanTuner::is_healed(const Call& call) const {
+  const auto schedule = call.schedule < 0 ? nullptr : adaptation_.schedule(static_cast<uint32_t>(call.schedule));
+  return schedule != nullptr && schedule->heals();
 }
+
+bool PlanTuner::races_healing(const Call& call) const { return call.nccl && is_healed(call) && !has_dead_nic(); }
 
 // An average of integers would be rounded twice.
 bool PlanTuner::can_use_rails(const Call& call) const {
@@ -75,15 +86,17 @@ bool PlanTuner::can_use_rails(const Call& call) const {
 }
 
 bool PlanTuner::tunes(const Call& call) const {
-  if (can_use_rails(call) || races_healing(call)) return true;
+  if (can_use_rails(call) || races_healing(call) || judges_healing(call)) return true;
   return call.kernels && (store_ != nullptr || adaptation_.has_trials(call.request.collective));
 }
 
-// Without the real NCCL, the healer's schedules get no trials: every other variant would send over the slow NIC.
+// Nothing: a healing schedule runs unjudged, because the real NCCL would hang on a dead NIC.
 std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Choice& choice) const {
   Variant fallback = call.nccl ? real_nccl_variant() : Variant{choice.algorithm, lowering_};
   if (!call.nccl && !has_plans(call.request.collective)) fallback = direct_variant();
-  if (call.schedule >= 0 && !races_healing(call)) {
+  if (judges_healing(call)) {
+    fallback = {std::string(kHealerPrefix)};  // one study sees all the schedules that follow each other
+  } else if (call.schedule >= 0 && !races_healing(call)) {
     const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
     if (schedule == nullptr || schedule->heals()) return std::nullopt;
     fallback = published_variant(*schedule);
@@ -106,6 +119,22 @@ bool PlanTuner::adopt_stored(Tracked& tracked, const Call& call, const Choice& c
   return true;
 }
 
+SearchSpace PlanTuner::space_for(uint64_t bytes) const {
+  const uint64_t slot_bytes = summary_.gpu.present ? 0 : team_.links->slot_bytes();
+  SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
+  // Plans that run in slices have only one lowering.
+  if (summary_.gpu.present) space.lowerings = {lowering_};
+  return space;
+}
+
+Variant PlanTuner::unhealed_variant(const Call& call, const Choice& choice) const {
+  const TunedChoice* const tuned =
+      store_ == nullptr ? nullptr : store_->find(call.request.collective, call.request.bytes);
+  const bool fits = tuned != nullptr && prediction_for(choice, tuned->variant.name).has_value() &&
+                    space_for(call.request.bytes).contains(tuned->variant);
+  return fits ? tuned->variant : Variant{choice.algorithm, lowering_};
+}
+
 PlanTuner::Tracked PlanTuner::new_study(const Call& call, const Variant& fallback, const Choice& choice) const {
   const Collective collective = call.request.collective;
   const uint64_t bytes = call.request.bytes;
@@ -114,10 +143,7 @@ PlanTuner::Tracked PlanTuner::new_study(const Call& call, const Variant& fallbac
     return {Study(collective, bytes, {fallback, cheapest}, {})};
   }
 
-  const uint64_t slot_bytes = summary_.gpu.present ? 0 : team_.links->slot_bytes();
-  SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
-  // Plans that run in slices have only one lowering.
-  if (summary_.gpu.present) space.lowerings = {lowering_};
+  const SearchSpace space = space_for(bytes);
   Tracked tracked{Study(collective, bytes, {fallback, cheapest}, space)};
   Study& study = tracked.study;
   if (call.nccl) study.enter(real_nccl_variant(), cheapest);
@@ -132,12 +158,41 @@ PlanTuner::Tracked PlanTuner::new_study(const Call& call, const Variant& fallbac
   return tracked;
 }
 
+// The healing schedule is entrant 1. No other variant is tried, since all would send over the slow NIC.
+PlanTuner::Options PlanTuner::options_of_healing(const Call& call, const Choice& choice, const StudyKey& key) {
+  const Variant healed = published_variant(*adaptation_.schedule(static_cast<uint32_t>(call.schedule)));
+  const double predicted = prediction_for(choice, choice.algorithm).value_or(1);
+  auto found = studies_.find(key);
+  const StudySummary* const known = found == studies_.end() ? nullptr : &found->second.study.summary();
+  // While estimates waver, schedules follow each other quickly. Only the successor of a winner runs at once too.
+  if (known == nullptr || (known->entrants[1].variant != healed && known->settled && known->running == 1)) {
+    Study study(call.request.collective, call.request.bytes, {unhealed_variant(call, choice), predicted}, {});
+    // Without failover, no time from the past may lead to a call over a dead NIC.
+    const bool may_go_back = settings::failover() || !has_dead_nic();
+    study.switch_first(study.enter(healed, 0), may_go_back ? unhealed_.of(call.request.collective, call.request.bytes)
+                                                           : std::array<double, 2>{});
+    found = studies_
+                .insert_or_assign(key, Tracked{.study = std::move(study),
+                                               .round = ++rounds_,
+                                               .is_of_healing = true,
+                                               .first_speed = least_speed(speeds_)})
+                .first;
+    offer_times();
+  }
+  Study& study = found->second.study;
+  study.replace(1, healed);
+  study.avoid_default(has_dead_nic());
+  report();
+  return {&found->second, predicted / study.summary().entrants[0].predicted, {{1, call.schedule}}, choice};
+}
+
 PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   const bool relays = call.request.collective == Collective::AllToAllV;
   const Choice choice =
       choose({relays ? Collective::AllToAll : call.request.collective, call.request.bytes, summary_}, forced_);
   const std::optional<StudyKey> key = key_of(call, choice);
   if (!key.has_value()) return {.schedules = {}, .choice = choice};
+  if (judges_healing(call)) return options_of_healing(call, choice, *key);
   auto found = studies_.find(*key);
   const bool is_new = found == studies_.end();
   if (is_new) {
@@ -165,25 +220,35 @@ PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
   return options;
 }
 
-const Preparation* PlanTuner::preparation_of(size_t entrant, const Call& call, const Options& options) {
+Admission PlanTuner::admit(size_t entrant, const Call& call, const Options& options) {
   const Variant& variant = options.tracked->study.summary().entrants[entrant].variant;
   if (variant == nccl_rails_variant()) {
     const Preparation& step = rails_->advance(rounds_);
-    if (rails_->poll()) offer_times();
-    return &step;
+    offer_outcomes();
+    return step.admission();
   }
   const bool on_gpu = summary_.gpu.present || variant == nccl_relay_variant();
-  if (entrant == 0 || variant == real_nccl_variant() || !on_gpu) return nullptr;
+  if (entrant == 0 || variant == real_nccl_variant() || !on_gpu || judges_healing(call)) return Admission::Granted;
+  if (call.admit && proofs_->has_banned()) return Admission::Refused;
+  const int32_t schedule = variant.published ? options.schedules.at(entrant) : -1;
   const PlanKey key{entrant, call.request.root, runs_on_one_rail(summary_, call.request.bytes)};
   const auto [found, is_new] = options.tracked->preparations.try_emplace(key, rounds_ + 1);
   if (is_new) {
     ++rounds_;
-    Result<ResourceTree::Lease> lease = call.prepare(variant, variant.published ? options.schedules.at(entrant) : -1);
+    Result<ResourceTree::Lease> lease = call.prepare(variant, schedule);
     if (!lease.ok()) warn_of_preparation(team_.rank, variant, lease.status());
     found->second.finish(lease.ok(), lease.ok() ? std::move(*lease) : ResourceTree::Lease());
     offer_times();
   }
-  return &found->second;
+  const Admission prepared = found->second.admission();
+  const Admission proved =
+      call.admit && prepared != Admission::Refused ? call.admit(variant, schedule) : Admission::Granted;
+  return proved == Admission::Granted ? prepared : proved;
+}
+
+void PlanTuner::offer_outcomes() {
+  const bool of_rails = rails_ != nullptr && rails_->poll();
+  if ((proofs_ != nullptr && proofs_->poll()) || of_rails) offer_times();
 }
 
 void PlanTuner::release_prepared() {
@@ -200,11 +265,12 @@ Study::Turn PlanTuner::turn_of(const Call& call, const Options& options, bool ma
     if (entrant != 0 && variant.published && !options.schedules.contains(entrant)) return false;
     // A graph would keep the shares of its capture for good.
     if (variant == nccl_rails_variant() && !(options.rails && may_try)) return false;
-    const Preparation* const preparation = preparation_of(entrant, call, options);
-    if (preparation != nullptr && preparation->is_pending()) preparing = entrant;
-    return preparation == nullptr || preparation->is_ready();
+    const Admission admission = admit(entrant, call, options);
+    if (admission == Admission::Pending) preparing = entrant;
+    return admission == Admission::Granted;
   };
-  const bool avoids_dead_nic = is_balanced(study.summary().entrants[study.summary().running].variant) && has_dead_nic();
+  const Entrant& running = study.summary().entrants[study.summary().running];
+  const bool avoids_dead_nic = running.measured > 0 && is_balanced(running.variant) && has_dead_nic();
   if (!may_try || avoids_dead_nic) return {study.running(usable)};
   return study.next(options.weight, usable, [&](size_t entrant) { return preparing == entrant; });
 }
@@ -238,7 +304,7 @@ PlanTuner::Pick PlanTuner::pick(const Call& call, bool may_try) {
   picked.settled = study.is_idle() && left == 0 && !preparing.has_value() && !options.rails;
   picked.known = study.settled() && options.tracked->was_watched;
   picked.racing = !study.settled();
-  if (turn.entrant == 0 && !races_healing(call)) return picked;
+  if (turn.entrant == 0 && !is_healed(call)) return picked;
   picked.variant = &study.summary().entrants[turn.entrant].variant;
   if (picked.variant->published) picked.schedule = options.schedules.at(turn.entrant);
   return picked;
@@ -249,29 +315,37 @@ PlanTuner::Tracked* PlanTuner::find_round(uint64_t round) {
   return found == studies_.end() ? nullptr : &found->second;
 }
 
-void PlanTuner::record(uint32_t request, uint64_t ns) {
-  const auto timing = timings_.extract(request);
+void PlanTuner::record(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns) {
+  const double seconds = static_cast<double>(end_ns - begin_ns) * 1e-9;
+  const uint64_t before_ns = std::min(std::exchange(timed_until_ns_, end_ns), begin_ns);
+  const auto timing = timings_.extract(call.id);
   Tracked* const tracked = timing.empty() ? nullptr : find_round(timing.mapped().round);
+  const bool is_in_race = tracked != nullptr && !tracked->is_of_healing && !tracked->study.settled();
+  if (call.bytes >= UnhealedTimes::kLeastBytes && !call.schedule.starts_with(kHealerPrefix)) {
+    unhealed_.record(call.collective, call.bytes, is_in_race ? 0 : seconds);
+  }
   if (tracked == nullptr) return;
-  tracked->study.record(timing.mapped().block, static_cast<double>(ns) * 1e-9, timing.mapped().weight);
+  tracked->study.record(timing.mapped().block,
+                        {seconds, timing.mapped().weight, static_cast<double>(begin_ns - before_ns) * 1e-9});
   if (tracked->study.awaits_times()) offer_times();
 }
 
 void PlanTuner::offer_times() {
   TrialTimes times;
   for (const auto& [key, tracked] : studies_) {
-    if (tracked.study.awaits_times()) times.push_back({tracked.round, tracked.study.times()});
+    if (tracked.study.awaits_times()) times.emplace_back(tracked.study.times()).round = tracked.round;
     for (const auto& [entrant, preparation] : tracked.preparations) preparation.offer(times);
   }
   if (rails_ != nullptr) rails_->offer(times);
+  if (proofs_ != nullptr) proofs_->offer(times);
   std::ranges::sort(times, {}, &RoundTimes::round);
   times.resize(std::min(times.size(), kMostRoundsInOffer));
   adaptation_.offer_times(std::move(times));
 }
 
-void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
+void PlanTuner::conclude(Tracked& tracked, const RoundTimes& times) {
   tracked.was_watched = tracked.study.settled();
-  tracked.study.conclude(seconds);
+  tracked.study.conclude(times);
   tracked.round = ++rounds_;
   store_outdated_ |= tracked.study.has_seen_change();
   const StudySummary& summary = tracked.study.summary();
@@ -292,23 +366,37 @@ void PlanTuner::conclude(Tracked& tracked, std::span<const float> seconds) {
                static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
                static_cast<unsigned long>(summary.trials));
   if (store_ != nullptr && !chosen.variant.published && has_plans(summary.collective) && speeds_.empty() &&
-      !store_outdated_) {
+      !tracked.is_of_healing && !store_outdated_) {
     store_->keep(summary.collective, summary.bytes, chosen.variant, chosen.measured);
   }
 }
 
 // Only an idle study has cached selections.
 bool PlanTuner::follow_times() {
-  if (rails_ != nullptr && rails_->poll()) offer_times();
+  offer_outcomes();
   const TrialTimes agreed = adaptation_.take_agreed_times();
   if (agreed.empty() && adaptation_.agreed_time_us() == time_us_) return false;
+  const bool has_forgotten = forget_lost_healing();
   std::vector<const Study*> idle;
   for (const auto& [key, tracked] : studies_) {
     if (tracked.study.is_idle()) idle.push_back(&tracked.study);
   }
   if (!agreed.empty()) follow_agreed(agreed);
   follow_clock(adaptation_.agreed_time_us());
-  return !std::ranges::all_of(idle, &Study::is_idle);
+  return has_forgotten || !std::ranges::all_of(idle, &Study::is_idle);
+}
+
+// Returns whether it has dropped a study.
+bool PlanTuner::forget_lost_healing() {
+  if (has_slow_nic() || adaptation_.agreed_time_us() - health_changed_us_ <= kHealingBackoffUs) return false;
+  const auto is_outdated = [](const auto& entry) {
+    return entry.second.first_speed < NicHealth::kFullSpeed && entry.second.is_of_healing;
+  };
+  if (std::erase_if(studies_, is_outdated) == 0) return false;
+  options_.clear();
+  offer_times();
+  report();
+  return true;
 }
 
 // The studies share the time, so that the cost of watching does not grow with their number.
@@ -326,12 +414,13 @@ void PlanTuner::follow_clock(uint64_t time_us) {
 
 void PlanTuner::follow_agreed(const TrialTimes& agreed) {
   if (rails_ != nullptr) rails_->follow(agreed);
+  if (proofs_ != nullptr) proofs_->follow(agreed);
   for (auto& [key, tracked] : studies_) {
     for (auto& [entrant, preparation] : tracked.preparations) preparation.follow(agreed);
   }
   for (const RoundTimes& times : agreed) {
     // A round may be unknown because an earlier agreement had it too, or the study has begun again.
-    if (Tracked* const tracked = find_round(times.round)) conclude(*tracked, times.seconds);
+    if (Tracked* const tracked = find_round(times.round)) conclude(*tracked, times);
   }
   offer_times();
   report();
@@ -357,6 +446,9 @@ void PlanTuner::follow_health() {
   health_ = std::move(health);
   const std::vector<uint64_t> before = std::exchange(speeds_, nic_speeds());
   if (speeds_ == before) return;
+  health_changed_us_ = adaptation_.agreed_time_us();
+  const double slowdown = least_speed(before) / least_speed(speeds_);
+  unhealed_.scale(std::min(slowdown, 1.0));
   const Result<std::vector<uint64_t>> shares = has_shared_process(team_)
                                                    ? Status::usage("a process has several of its ranks")
                                                    : rail_weights(team_.topology, health_);
@@ -365,14 +457,18 @@ void PlanTuner::follow_health() {
   const auto is_slow = [](uint64_t speed) { return speed < NicHealth::kFullSpeed; };
   const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
   std::erase_if(studies_, [&](const auto& entry) {
+    if (entry.second.is_of_healing) {
+      return (speeds_.empty() && !has_kept_default(entry.second.study)) ||
+             least_speed(speeds_) < entry.second.first_speed / 2 ||
+             (has_dead_nic() && entry.second.first_speed >= kLeastSpeedForNccl);
+    }
     const StudySummary& summary = entry.second.study.summary();
     const auto rails = std::ranges::find_if(summary.entrants, is_balanced, &Entrant::variant);
     return !same_nics || rails == summary.entrants.end() || rails->standing == Standing::Slower;
   });
   for (auto& [key, tracked] : studies_) {
     if (!has_plans(tracked.study.summary().collective)) continue;  // its sizes follow the speeds
-    tracked.study.scale_time(
-        0, static_cast<double>(std::ranges::min(before)) / static_cast<double>(std::ranges::min(speeds_)));
+    if (!tracked.is_of_healing) tracked.study.scale_time(0, slowdown);
   }
 }
 
@@ -387,13 +483,16 @@ void PlanTuner::follow_context() {
   const auto is_gone = [&](const Variant& variant) { return variant.published && !published.contains(variant); };
   std::erase_if(studies_, [&](const auto& entry) {
     const auto& [collective, size_class, fallback] = entry.first;
+    if (entry.second.is_of_healing)
+      return speeds_.empty() && !has_kept_default(entry.second.study) &&
+             is_gone(entry.second.study.summary().entrants[1].variant);
     return is_gone(fallback) || (store_ == nullptr && has_plans(collective) && !adaptation_.has_trials(collective) &&
                                  fallback != real_nccl_variant());
   });
   for (auto& [key, tracked] : studies_) {
     const std::vector<Entrant>& entrants = tracked.study.summary().entrants;
     for (size_t entrant = 1; entrant < entrants.size(); ++entrant) {
-      if (!is_gone(entrants[entrant].variant)) continue;
+      if (tracked.is_of_healing || !is_gone(entrants[entrant].variant)) continue;
       tracked.study.remove(entrant);
       std::erase_if(tracked.preparations, [entrant](const auto& entry) { return entry.first.entrant == entrant; });
     }
@@ -407,6 +506,7 @@ void PlanTuner::report() {
   for (const auto& [key, tracked] : studies_) {
     if (tracked.study.summary().entrants.size() > 1) summaries.push_back(tracked.study.summary());
   }
+  adaptation_.want_clock(!summaries.empty());
   telemetry_.report_studies(std::move(summaries));
 }
 
@@ -427,6 +527,7 @@ void PlanTuner::explain(const Call& call, const Choice& choice, Explanation& exp
   explanation.settled = summary.settled;
   explanation.trials = summary.trials;
   if (summary.running == 0 && summary.trials == 0 && !races_healing(call)) return;
+  if (judges_healing(call) && summary.running != 0) return;
   explanation.chosen = label_of(summary.entrants[summary.running].variant);
   const std::string trials = std::to_string(summary.trials) + " trials";
   explanation.reason = summary.trials == 0 && summary.running != 0

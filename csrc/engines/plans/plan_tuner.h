@@ -5,9 +5,10 @@
 // were published for trial (is_for_trial) race against what would run anyway.
 //
 // Where the communicator has the real NCCL, that is the entrant to beat, also for healed plans: the healer's schedules,
-// and NCCL's own rail and relay programs.
+// and NCCL's own rail and relay programs. Elsewhere a healing schedule runs at once, and is judged against the built-in
+// algorithm meanwhile.
 //
-// On a GPU, an entrant runs only once all ranks have prepared it. One that a rank cannot prepare never runs.
+// On a GPU, an entrant runs only once all ranks have prepared it and it has proved its result.
 //
 // Ranks drop cached selections at different times, so nothing here may depend on whether a settled request asks again.
 // A settled choice is watched by the agreements' clock, which is equal on all ranks.
@@ -20,8 +21,10 @@
 #include <vector>
 
 #include "engines/plans/plan_info.h"
+#include "engines/plans/plan_proofs.h"
 #include "engines/plans/preparation.h"
 #include "engines/plans/tuning_store.h"
+#include "engines/plans/unhealed_times.h"
 #include "hot_swap/adaptation.h"
 #include "ranks/calls/telemetry.h"
 #include "select/balance/rail_program.h"
@@ -32,9 +35,10 @@ namespace theseus {
 
 class PlanTuner {
  public:
-  // `store`: null without THESEUS_TUNE. `lowering`: that of untuned plans. All references outlive the tuner.
+  // `store`: null without THESEUS_TUNE. `lowering`: that of untuned plans. `proofs` may be null. It and all references
+  // outlive the tuner.
   PlanTuner(const Team& team, const Forced& forced, Lowering lowering, Adaptation& adaptation, Telemetry& telemetry,
-            std::unique_ptr<TuningStore> store);
+            std::unique_ptr<TuningStore> store, PlanProofs* proofs);
   ~PlanTuner();
   PlanTuner(const PlanTuner&) = delete;
   PlanTuner& operator=(const PlanTuner&) = delete;
@@ -53,8 +57,14 @@ class PlanTuner {
     bool kernels = true;  // false: no plan of ours may
     // Builds what a variant needs for the calls of this size class. Its second argument is as Pick::schedule.
     std::function<Result<ResourceTree::Lease>(const Variant&, int32_t)> prepare = {};
+    // PlanProofs::admit(), with the same arguments; null: no proof is needed.
+    std::function<Admission(const Variant&, int32_t)> admit = {};
   };
   bool tunes(const Call& call) const;
+  // Whether it wants the time of every call of this size. Only the host has it for free.
+  bool always_times(uint64_t bytes) const {
+    return !summary_.gpu.present && summary_.hosts > 1 && bytes >= UnhealedTimes::kLeastBytes;
+  }
   bool has_slow_nic() const { return !speeds_.empty(); }
   // Of the variant nccl_rails_variant().
   const std::shared_ptr<const RailShares>& rail_shares() const { return shares_; }
@@ -77,6 +87,8 @@ class PlanTuner {
   // After an agreement: ends the rounds that it has decided, and begins the watches that are due. Returns whether
   // selections that were settled are no longer.
   bool follow_times();
+  // Passes new outcomes of preparations and proofs to the agreement.
+  void offer_outcomes();
   // Lets what was prepared be evicted.
   void release_prepared();
   // Adds the measurements to the candidates, and names the variant in use.
@@ -98,6 +110,8 @@ class PlanTuner {
     bool is_pinned = false;           // by a line of the tuning file without a time; it is not watched
     bool was_watched = false;         // since its last race
     std::optional<size_t> kept = {};  // the entrant that has been logged and stored
+    bool is_of_healing = false;       // see options_of_healing()
+    double first_speed = 0;           // of the slowest NIC when such a study began; a far worse fault begins another
   };
   // What follows from the arguments of a call and the installed context.
   struct Options {
@@ -116,21 +130,27 @@ class PlanTuner {
 
   std::optional<StudyKey> key_of(const Call& call, const Choice& choice) const;
   Options options_of(const Call& call, bool& reopened);
+  SearchSpace space_for(uint64_t bytes) const;
+  Variant unhealed_variant(const Call& call, const Choice& choice) const;
   Tracked new_study(const Call& call, const Variant& fallback, const Choice& choice) const;
   bool adopt_stored(Tracked& tracked, const Call& call, const Choice& choice, const SearchSpace& space) const;
+  bool is_healed(const Call& call) const;
+  bool judges_healing(const Call& call) const { return !call.nccl && is_healed(call); }
+  Options options_of_healing(const Call& call, const Choice& choice, const StudyKey& key);
   bool races_healing(const Call& call) const;
   bool can_use_rails(const Call& call) const;
-  // Starts it at the first call. Null: the entrant needs none.
-  const Preparation* preparation_of(size_t entrant, const Call& call, const Options& options);
+  // Takes the steps that the entrant needs before it may run the call.
+  Admission admit(size_t entrant, const Call& call, const Options& options);
   // Sets `preparing` to an entrant that would run if it were prepared.
   Study::Turn turn_of(const Call& call, const Options& options, bool may_try, std::optional<size_t>& preparing);
   bool has_dead_nic() const;
-  void conclude(Tracked& tracked, std::span<const float> seconds);
+  void conclude(Tracked& tracked, const RoundTimes& times);
   void follow_agreed(const TrialTimes& agreed);
   void follow_clock(uint64_t time_us);
   void follow_health();
+  bool forget_lost_healing();
   Tracked* find_round(uint64_t round);
-  void record(uint32_t request, uint64_t ns);
+  void record(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns);
   void offer_times();
   void report();
   std::vector<uint64_t> nic_speeds() const;
@@ -142,15 +162,19 @@ class PlanTuner {
   Adaptation& adaptation_;
   Telemetry& telemetry_;
   const std::unique_ptr<TuningStore> store_;
+  PlanProofs* const proofs_;
 
   NicHealth health_;
   std::vector<uint64_t> speeds_;              // of this communicator's NICs; empty: all are healthy
   std::shared_ptr<const RailShares> shares_;  // null: all are healthy, or `refusal_` says why not
   std::string refusal_;
-  std::unique_ptr<RailsPreparation> rails_;  // null without the real NCCL, or on one host
+  std::unique_ptr<RailsPreparation> rails_;  // null without the real NCCL
   std::map<StudyKey, Tracked> studies_;
   std::map<CallKey, Options> options_;  // a cache
   std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet
+  UnhealedTimes unhealed_;
+  uint64_t health_changed_us_ = 0;
+  uint64_t timed_until_ns_ = 0;
   uint64_t rounds_ = 0;
   uint64_t time_us_ = 0;         // of the last agreement
   bool store_outdated_ = false;  // the time of a choice has changed for good

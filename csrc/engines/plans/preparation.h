@@ -12,13 +12,18 @@
 
 namespace theseus {
 
+enum class Admission : uint8_t { Pending, Granted, Refused };
+
 class Preparation {
  public:
   explicit Preparation(uint64_t round) : round_(round) {}
 
-  // These two are equal on all ranks.
+  // These three are equal on all ranks.
   bool is_pending() const { return !agreed_.has_value(); }
   bool is_ready() const { return agreed_.value_or(false); }
+  Admission admission() const {
+    return is_pending() ? Admission::Pending : is_ready() ? Admission::Granted : Admission::Refused;
+  }
 
   bool has_own_outcome() const { return own_.has_value(); }
   // `lease` keeps what was prepared from being evicted.
@@ -33,7 +38,7 @@ class Preparation {
   }
   void follow(const TrialTimes& agreed) {
     for (const RoundTimes& times : agreed) {
-      if (times.round == round_) agreed_ = times.seconds == std::vector{0.0F};
+      if (times.round == round_) agreed_ = times.longest == std::vector{0.0F};
     }
     if (agreed_ == false) release();
   }

@@ -22,7 +22,7 @@ struct Selection {
   size_t input_bytes = 0;     // of this rank's buffers
   size_t output_bytes = 0;
   bool try_shared = false;  // large enough for SharedExecution; equal on all ranks
-  bool timed = false;       // a trial of the tuner, so never cached
+  bool timed = false;       // the tuner gets its duration
   bool on_nccl = false;     // the real NCCL runs it, so there is no plan and no trail
   size_t padded_count = 0;  // see KnownPlan::padded_count
   ResolvedOp op;

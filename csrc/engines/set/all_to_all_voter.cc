@@ -66,6 +66,8 @@ Result<std::string> AllToAllVoter::vote(const CheckedAllToAllV& call) {
   for (const auto count : {&CheckedAllToAllV::Split::send_count, &CheckedAllToAllV::Split::recv_count}) {
     for (const CheckedAllToAllV::Split& split : call.splits) vote.counts.push_back(split.*count * size_of(call.type));
   }
+  // A rank that has voted must wait for the answer. So on the real NCCL it votes only when all have just been heard.
+  if (nccl_ != nullptr && !path_.adaptation()->counts().try_vote(vote, pace_.patience_ns())) return std::string();
   DepartedRanks::AgreementWait wait;
   return path_.adaptation()->counts().vote(vote, pace_.patience_ns(), [&]() -> Result<bool> {
     THESEUS_TRY(parts.control.check_alive());
@@ -79,7 +81,8 @@ Result<std::string> AllToAllVoter::vote(const CheckedAllToAllV& call) {
 Result<std::optional<Request>> AllToAllVoter::select(const CheckedAllToAllV& call) {
   const CommParts& parts = path_.parts();
   const bool runs_once = nccl_ != nullptr ? nccl_->can_time(call.stream) : path_.streams()->can_time(call.stream);
-  if (parts.departed.any() || !runs_once || !pace_.is_due(now_ns())) return std::optional<Request>();
+  if (parts.departed.any() || !runs_once || !pace_.is_due(now_ns()) || !path_.wants_relays())
+    return std::optional<Request>();
   const Result<std::string> answer = vote(call);
   if (!answer.ok()) return parts.control.abandon(answer.status());
   if (answer->empty()) {

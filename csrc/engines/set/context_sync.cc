@@ -9,6 +9,8 @@
 namespace theseus {
 namespace {
 
+constexpr double kSecondsForCancellation = 5;
+
 // If only some ranks adapt, the job has lost its healing, and rank 0 warns once.
 bool all_adapt(const Team& team) {
   const auto adapts = [](const Peer& peer) { return peer.adapts; };
@@ -30,7 +32,7 @@ Status ContextSync::start(PlanCheck fits) {
   if (team.ranks == 1 || !all_adapt(team)) return {};
   Result<std::shared_ptr<Adaptation>> started =
       Adaptation::start(team.id, team.rank, team.peers, team.topology, team.on_one_host() ? team.links.get() : nullptr,
-                        std::move(fits), team.is_replaceable);
+                        std::move(fits), team.is_replaceable, has_nccl(team.library));
   if (started.ok()) adaptation_ = std::move(*started);
   return started.status();
 }
@@ -45,6 +47,9 @@ Result<bool> ContextSync::arrive(uint64_t position, uint64_t id) {
     // A communicator that gets replaced would only lose time by waiting for the last votes of a dead rank.
     auto gone = parts_.team.is_replaceable ? parts_.departed.first_abnormal() : std::nullopt;
     if (!gone.has_value()) gone = parts_.departed.blocks_agreement(wait, adaptation_->neighbours());
+    // Rank 0 cancels a floating agreement that lacks a rank, and NCCL may not need that rank for this call.
+    const double waited = static_cast<double>(now_ns() - wait.since_ns) / 1e9;
+    if (adaptation_->fails_open() && waited < kSecondsForCancellation) gone.reset();
     if (gone.has_value()) return parts_.control.stop_for(*gone);
     return parts_.waiter.check_timeout(now_ns() - wait.since_ns, "agreement");
   });

@@ -61,12 +61,31 @@ Forced forced_algorithms(const Team& team) {
 }
 
 void warn_of_idle_tuner(bool tunes, bool adapts) {
-  const bool only_file = !tunes && !settings::tune_file().empty() && !follows_buffers();
+  const bool only_file = !tunes && !settings::tune_file().empty();
   if (!only_file && (!tunes || adapts)) return;
   static std::once_flag warned;
   std::call_once(warned, warn_user,
                  only_file ? "THESEUS_TUNE_FILE has no effect without THESEUS_TUNE=1"
                            : "THESEUS_TUNE has no effect, since a rank has THESEUS_ADAPT=off");
+}
+
+// It has the call's signature, so ranks that wait in the one and in the other are not taken to be in different calls.
+Request request_of_proof(DueProof due, const Request& call) {
+  const KnownData& data = due.proof->data;
+  Request request{.engine = EngineKind::Cuda,
+                  .call = call.call,
+                  .plan = due.plan,
+                  .parts = due.lease.parts(),
+                  .binding = call.binding,
+                  .op = data.op,
+                  .input_bytes = data.input_bytes(),
+                  .output_bytes = data.output_bytes(),
+                  .padded_count = due.plan->padded_count(data.count),
+                  .stream = call.stream};
+  request.binding.count = data.count;
+  request.lease = std::move(due.lease);
+  request.proof = std::move(due.proof);
+  return request;
 }
 
 size_t resource_budget() { return static_cast<size_t>(settings::resource_bytes()); }
@@ -106,6 +125,8 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
                    has_agent() ? RankReport::start(team.id, name, team.rank, team.topology, adaptation) : nullptr);
   PlanSelector::Settings selection{std::move(forced), lowering_for(team, streams_ == nullptr), std::move(tuning),
                                    [this](void* stream) { return streams_ == nullptr || streams_->can_time(stream); }};
+  if (has_kernels(team.library) || (streams_ != nullptr && team.tunes))
+    selection.prepare_proof = [this](size_t bytes) { return streams_->prepare_proof(bytes); };
   selector_ = std::make_unique<PlanSelector>(team, std::move(selection), adaptation.get(), *plans_,
                                              engine_->resources(), telemetry_);
   waiter_.configure();
@@ -115,9 +136,19 @@ Status DataPath::start(const std::string& name, std::unique_ptr<TuningStore> tun
 }
 
 void DataPath::use_nccl(NcclEngine& nccl) {
+  context_.adaptation()->fail_open();
   selector_->use_nccl({[this, &nccl] { return nccl.create_rails(adaptation()->bulletin()); },
                        [&nccl] { return nccl.rails()->connect(); }, [&nccl] { nccl.rails()->release(); }},
                       [&nccl](void* stream) { return nccl.can_time(stream); });
+}
+
+bool DataPath::wants_relays() const {
+  return streams_ != nullptr || parts_.team.tunes || selector_->all_to_all().is_relay_forced() ||
+         adaptation()->has_reason_to_adapt();
+}
+
+void DataPath::follow_context_from_now() {
+  if (adaptation() != nullptr) context_.adaptation()->keep_active();
 }
 
 Status DataPath::finish() {
@@ -134,6 +165,7 @@ void DataPath::stop() {
 Result<Request> DataPath::select(const CheckedCollective& collective) {
   CollectiveCall call = collective.call;
   THESEUS_TRY(parts_.departed.check_receivers(call));
+  follow_context_from_now();
   THESEUS_TRY(handle_events());
   if (streams_ == nullptr && collective.exchanges_in_place()) {
     const auto* const input = static_cast<const char*>(call.send);
@@ -158,6 +190,7 @@ Result<Request> DataPath::select(const CheckedCollective& collective) {
   bind(call, selected.selection, request);
   request.lease = std::move(selected.lease);
   request.rail_shares = std::move(selected.rail_shares);
+  for (DueProof& due : selected.proofs) request.proofs.push_back(request_of_proof(std::move(due), request));
   if (streams_ != nullptr) THESEUS_TRY(streams_->prepare(request));
   return request;
 }
@@ -212,6 +245,7 @@ Status DataPath::start_group(Batch& batch) {
 }
 
 Result<AllToAllChoice> DataPath::begin_all_to_all(DataType type, bool voted) {
+  if (!voted || !adaptation()->has_reason_to_adapt()) follow_context_from_now();
   THESEUS_TRY(handle_events());
   Result<AllToAllChoice> choice = selector_->all_to_all().select(type, next_request_, voted);
   if (!choice.ok()) return choice;

@@ -36,10 +36,15 @@ class DataPath {
   Status open_on_gpu(cuda::Driver& driver, int device, const Deadline& deadline);
   // `name`: for traces and the agent. `tuning` may be null.
   Status start(const std::string& name, std::unique_ptr<TuningStore> tuning);
-  // Lets the real NCCL run healed plans. Needs an adaptation.
+  // Lets the real NCCL's calls follow the context, and fails open. Needs an adaptation.
   void use_nccl(NcclEngine& nccl);
   // As in AllToAllSelector.
   bool use_votes(bool on_nccl) { return selector_->all_to_all().use_votes(on_nccl); }
+  // Whether those votes are held now. Relays change the launches and the memory of a job that is only on the real NCCL,
+  // so there they need a setting, a slow NIC or a published schedule.
+  bool wants_relays() const;
+  // The first published schedule that a call of select_on_nccl() would have run on our kernels; empty: none.
+  const std::string& missed_schedule() const { return selector_->missed_schedule(); }
   // Before this rank leaves: waits until no peer needs it for what it has begun.
   Status finish();
   // Stops what other threads do with the parts. Not under the lock.
@@ -96,6 +101,7 @@ class DataPath {
  private:
   Status handle_events() { return position_ < next_event_ ? Status() : handle_due_events(); }
   Status handle_due_events();
+  void follow_context_from_now();
   Result<AllToAllChoice> begin_all_to_all(DataType type, bool voted = false);
   void bind(const CollectiveCall& call, const Selection& selection, Request& request);
   uint32_t take_request_id();

@@ -73,7 +73,7 @@ Status describe_gpu(const CommConfig& config, Peer& self) {
   // A program on host memory may give any number as its GPU.
   if (!info.ok()) return offers && config.gpu_use != GpuUse::Found ? Status() : info.status();
   if (offers) {
-    self.offer = gpu_offer(*info, config.gpu_use != GpuUse::IfInUse);
+    self.offer = gpu_offer(*info, config.gpu_use != GpuUse::IfInUse, config.needs_kernels);
     self.offer.shares_memory = shares_gpu_memory(**driver, config.device);
   } else {
     self.device = (*driver)->emulated() ? "cuda-emu" : "cuda";

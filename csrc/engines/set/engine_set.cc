@@ -64,7 +64,7 @@ Result<std::optional<Request>> EngineSet::select_by_vote(const CheckedCall& call
 // With both libraries, a call that needs the real NCCL was promised to run there as it is.
 Result<Request> EngineSet::select_on_nccl(const CheckedCall& call, DataPath& path) const {
   const auto* const collective = std::get_if<const CheckedCollective*>(&call);
-  if (nccl_heals_ && rules_.library == GpuLibrary::Nccl && collective != nullptr && (*collective)->call.on_gpu &&
+  if (nccl_adapts_ && rules_.library == GpuLibrary::Nccl && collective != nullptr && (*collective)->call.on_gpu &&
       (*collective)->call.count > 0 && !(*collective)->options.restricts) {
     return path.select_on_nccl(**collective);
   }
@@ -115,6 +115,7 @@ Status EngineSet::run(const CheckedCall& call) {
   const auto select_and_run = [&]() -> Status {
     Result<Request> request = select(call);
     if (!request.ok()) return request.status();
+    for (Request& proof : request->proofs) THESEUS_TRY(path.run(proof));
     if (request->engine != EngineKind::Nccl) return path.run(*request);
     if (priorities_in_use()) nccl_priority_.announce(shared_.priority.tag_of_call(), call);
     for_nccl.emplace(*nccl()).add(*request);
@@ -134,6 +135,7 @@ Status EngineSet::barrier() {
 
 // Both data paths must number their plans alike, so a refusal by the second one is a failure.
 Result<LoadedPlan> EngineSet::load_plan(const std::string& file) {
+  if (lacks_kernels()) THESEUS_TRY(start_kernels(kPlanIsLoaded));
   Result<LoadedPlan> loaded = paths_.front()->load_plan(file);
   if (!loaded.ok()) return loaded;
   if (lacks_gpu()) plan_files_.push_back(file);
@@ -147,8 +149,8 @@ Explanation EngineSet::explain(const CollectiveCall& call, std::unique_lock<Owne
   const GpuLibrary library = library_;
   const bool selects = library != GpuLibrary::Nccl && call.collective != Collective::AllToAllV;
   if (!selects && has_nccl(library) && last_on_gpu()) {
-    Explanation explanation{real_nccl_variant().name, "such calls on GPU memory always run on the real NCCL", {}};
-    if (!nccl_heals_ || call.collective == Collective::AllToAllV) return explanation;
+    Explanation explanation{real_nccl_variant().name, "this communicator runs such calls on the real NCCL", {}};
+    if (!nccl_adapts_ || call.collective == Collective::AllToAllV) return explanation;
     lock.lock();
     path->explain_on_nccl(call, explanation);
     return explanation;

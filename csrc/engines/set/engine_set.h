@@ -1,9 +1,9 @@
 // The engines of a communicator, and the one place that selects among them.
 //
 // A communicator has a data path for each kind of memory that it works on, and may have the real NCCL beside them.
-// Under THESEUS_DEVICE=auto, one whose ranks have GPUs in use starts all its engines when it joins: both libraries then
-// load kernels and wait for the GPU, which is not safe once a kernel may be waiting for a peer. Any other engine starts
-// at the first call that needs it, which all ranks must therefore make.
+// Under THESEUS_DEVICE=auto, one whose ranks have GPUs in use starts the engines that its settings ask for when it
+// joins, because a start loads kernels and so waits for the GPU. Any other engine starts at the first call that needs
+// it, which all ranks must therefore make.
 //
 // Used under the communicator's lock unless noted.
 #pragma once
@@ -52,7 +52,9 @@ class EngineSet {
   bool takes_gpu_memory() const { return library_.load() != GpuLibrary::None; }
   bool joined_with_gpu() const { return team().library != GpuLibrary::None; }
   // Whether a later call may start an engine, and so make exchanges over the control plane.
-  bool may_start_later() const { return lacks_gpu() || ((named_ | unchecked_) != 0 && nccl() == nullptr); }
+  bool may_start_later() const {
+    return lacks_gpu() || lacks_kernels() || ((named_ | unchecked_) != 0 && nccl() == nullptr);
+  }
   // On the thread that makes a call: the real NCCL will take that thread's GPU, if the communicator has none.
   void note_caller();
   // A call has memory of this GPU, or host memory.
@@ -126,7 +128,10 @@ class EngineSet {
   void stop();
 
  private:
+  static constexpr const char* kPlanIsLoaded = "the program has loaded a plan";
+
   bool lacks_gpu() const { return follows_buffers_ && !takes_gpu_memory(); }
+  bool lacks_kernels() const { return library_ == GpuLibrary::Nccl && !kernels_refused_; }
   std::array<Engine*, 2> gpu_engines() const { return {streams(), nccl()}; }
   Result<bool> needs_nccl(const CheckedCall& call) const;
   Result<Request> select_on_nccl(const CheckedCall& call, DataPath& path) const;
@@ -137,12 +142,21 @@ class EngineSet {
   RealComm::Place nccl_place();
   // Chooses the library of the team's GPU calls, and returns the real NCCL's communicator, or null.
   Result<std::unique_ptr<RealComm>> choose_library(Team& team, const CommConfig& config, const Deadline& deadline);
+  // The team's records, or for a single rank its own in `alone`.
+  static Result<std::vector<Peer>*> gpu_records(Team& team, const CommConfig& config, std::vector<Peer>& alone);
+  CommConfig config_on_gpu() const;
   Status meet_again(const CommConfig& config, const Deadline& deadline);
   Status add_path(Team& team, const CommConfig& config, const Deadline& deadline);
   void add_nccl(std::unique_ptr<RealComm> comm);
   Status add_host_path(const Deadline& deadline);
   Status start_gpu();
   Status adopt_library(const Team& team, std::unique_ptr<RealComm> comm);
+
+  // --- Adding our kernels to a communicator that has only the real NCCL (kernel_start.cc). Collective.
+  bool misses_schedule(const CheckedCall& call) const;
+  Status start_kernels_for_schedule();
+  // `need`: as in choose_library(). If a rank cannot load the kernels or lacks the memory, all stay on the real NCCL.
+  Status start_kernels(const std::string& need);
 
   std::array<Team, 2>& teams_;
   const SharedParts shared_;
@@ -157,13 +171,16 @@ class EngineSet {
   std::unique_ptr<AllToAllVoter> voter_;
   std::atomic<bool> votes_{false};
   std::unique_ptr<RealComm> derived_nccl_;  // of a child, until start() takes it
+  double start_patience_ = 2;               // seconds that a rank waits for the others to start the kernels
+  uint64_t next_start_us_ = 0;              // the agreed time before which they do not try again
 
   // What other threads see of the above, once it is ready for calls.
   std::atomic<DataPath*> first_{nullptr};
   std::atomic<DataPath*> host_{nullptr};
   std::atomic<DataPath*> gpu_{nullptr};
   std::atomic<NcclEngine*> nccl_{nullptr};
-  std::atomic<bool> nccl_heals_{false};
+  std::atomic<bool> nccl_adapts_{false};  // its collectives follow the job's context
+  std::atomic<bool> kernels_refused_{false};
   std::atomic<GpuLibrary> library_{GpuLibrary::None};
   std::atomic<Operations> unchecked_;
   std::atomic<int> found_device_{-1};

@@ -39,21 +39,14 @@ Operations forwarded_operations(const Team& team, Operations named) {
   return network_operations();
 }
 
-// The ranks' records and the topology, as a data path begins with them.
-void prepare_team(Team& team) {
-  if (team.ranks == 1) {
-    team.topology = single_host(1);
-    return;
-  }
-  team.tunes = team.tunes || settings::tune() == "on";
-  separate_domains(team.peers);
-  derive_topology(team);
-}
-
 }  // namespace
 
 Deadline join_deadline(const CommConfig& config) {
-  return Deadline::after(config.init_timeout > 0 ? config.init_timeout : settings::init_timeout());
+  if (config.init_timeout > 0) return Deadline::after(config.init_timeout);
+  // NCCL waits without a limit, and its programs rely on that while one rank prepares a data set.
+  const bool replaces_nccl = config.forwards && offers_gpu(config) && nccl::Library::get().ok();
+  return replaces_nccl && !is_set("THESEUS_INIT_TIMEOUT") ? Deadline::never()
+                                                          : Deadline::after(settings::init_timeout());
 }
 
 Status run_starts(const std::vector<EngineStart>& starts) {
@@ -108,26 +101,44 @@ RealComm::Place EngineSet::nccl_place() {
                                    shared_.priority.bound());
 }
 
+Result<std::vector<Peer>*> EngineSet::gpu_records(Team& team, const CommConfig& config, std::vector<Peer>& alone) {
+  if (team.ranks > 1) return &team.peers;
+  Peer& own = alone.emplace_back();
+  own.host_name = host_name();
+  if (offers_gpu(config)) THESEUS_TRY(describe_gpu(config, own));
+  return &alone;
+}
+
+CommConfig EngineSet::config_on_gpu() const {
+  CommConfig on_gpu = config_;
+  on_gpu.gpu_use = GpuUse::Found;
+  on_gpu.device = device();
+  on_gpu.needs_kernels = lacks_kernels() || !plan_files_.empty();
+  on_gpu.side_links = false;
+  return on_gpu;
+}
+
 Result<std::unique_ptr<RealComm>> EngineSet::choose_library(Team& team, const CommConfig& config,
                                                             const Deadline& deadline) {
-  std::vector<Peer> alone(1);
-  if (team.ranks == 1 && offers_gpu(config)) {
-    alone[0].host_name = host_name();
-    THESEUS_TRY(describe_gpu(config, alone[0]));
-  }
-  std::vector<Peer>& peers = team.ranks == 1 ? alone : team.peers;
+  std::vector<Peer> alone;
+  const Result<std::vector<Peer>*> records = gpu_records(team, config, alone);
+  if (!records.ok()) return records.status();
+  std::vector<Peer>& peers = **records;
+  const std::string need = plan_files_.empty() ? setting_that_needs_kernels() : kPlanIsLoaded;
   std::unique_ptr<RealComm> derived = std::move(derived_nccl_);
   if (!has_offers(peers)) return std::unique_ptr<RealComm>();
   Result<std::unique_ptr<RealComm>> real =
-      GpuJoin(team, peers, std::move(derived))
+      GpuJoin(team, peers, std::move(derived), need)
           .start(shared_.control, nccl_place(), shared_.state.until_failed(deadline));
   if (real.ok()) prepare_team(team);
+  kernels_refused_ = !need.empty() && team.library == GpuLibrary::Nccl;
   return real;
 }
 
 // Fills in the second team. Its ranks have met already, so their new records go over the control plane.
 Status EngineSet::meet_again(const CommConfig& config, const Deadline& deadline) {
-  Team& second = teams_[1];
+  Team& second = teams_[1] = Team();
+  second.is_replaceable = team().is_replaceable;
   second.rank = team().rank;
   second.ranks = team().ranks;
   second.id = derive_id(team().id, "second data path");
@@ -183,14 +194,12 @@ void EngineSet::add_nccl(std::unique_ptr<RealComm> comm) {
 Status EngineSet::adopt_library(const Team& team, std::unique_ptr<RealComm> comm) {
   if (comm != nullptr) add_nccl(std::move(comm));
   DataPath& path = *path_for(/*on_gpu=*/true);
-  nccl_heals_ = has_nccl(team.library) && path.adaptation() != nullptr && summary_of(team.topology).hosts > 1;
-  if (nccl_heals_) path.use_nccl(*nccl());
-  rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_};
+  nccl_adapts_ = has_nccl(team.library) && path.adaptation() != nullptr;
+  if (nccl_adapts_) path.use_nccl(*nccl());
+  rules_ = {team.library, forwarded_operations(team, named_), follows_buffers_, team.library_reason};
   const bool sends_on_kernels = !has_nccl(team.library) && !rules_.forwards(Collective::SendRecv, /*on_gpu=*/true);
-  if ((nccl_heals_ || sends_on_kernels) && path.use_votes(nccl_heals_)) {
-    voter_ = std::make_unique<AllToAllVoter>(path, nccl_heals_ ? nccl() : nullptr);
-    votes_ = true;
-  }
+  votes_ = (nccl_adapts_ || sends_on_kernels) && summary_of(team.topology).hosts > 1 && path.use_votes(nccl_adapts_);
+  voter_ = votes_ ? std::make_unique<AllToAllVoter>(path, nccl_adapts_ ? nccl() : nullptr) : nullptr;
   unchecked_ = follows_buffers_ ? 0 : rules_.forwarded;
   library_ = team.library;
   // Not all ranks make a send or a receive, so that cannot be the call that starts the engine.
@@ -210,10 +219,7 @@ Status EngineSet::start_nccl(bool& unavailable) {
 Status EngineSet::start_gpu() {
   Team& second = teams_[1];
   for (const Team& each : teams_) THESEUS_TRY(each.gpu_failure);
-  CommConfig on_gpu = config_;
-  on_gpu.gpu_use = GpuUse::Found;
-  on_gpu.device = device();
-  on_gpu.side_links = false;
+  const CommConfig on_gpu = config_on_gpu();
   const Deadline deadline = shared_.state.until_failed(join_deadline(config_));
   if (const Status met = meet_again(on_gpu, deadline); !met.ok()) {
     // The other ranks are waiting elsewhere, are in another exchange, or have finished without such a call.
@@ -238,7 +244,7 @@ Status EngineSet::start_gpu() {
 }
 
 bool EngineSet::lacks_engine(const CheckedCall& call) const {
-  if (lacks_gpu() && is_on_gpu(call)) return true;
+  if ((lacks_gpu() && is_on_gpu(call)) || misses_schedule(call)) return true;
   if (rules_.forwarded == 0 || nccl() != nullptr) return false;
   const Result<bool> needed = needs_nccl(call);
   return needed.ok() && *needed;
@@ -246,6 +252,7 @@ bool EngineSet::lacks_engine(const CheckedCall& call) const {
 
 Status EngineSet::start_for(const CheckedCall& call) {
   if (lacks_gpu() && is_on_gpu(call)) THESEUS_TRY(start_gpu());
+  if (misses_schedule(call)) return start_kernels_for_schedule();
   bool unavailable = false;
   return lacks_engine(call) ? start_nccl(unavailable) : Status();
 }

@@ -18,6 +18,7 @@ class GroupRun {
  public:
   // Batches keep the order of their first calls, as do the kernels that they launch on one stream.
   Status add(const GroupMember& member, Request request) {
+    for (Request& proof : request.proofs) THESEUS_TRY(job_for(member, proof.engine).batch->add(std::move(proof)));
     if (request.engine != Kind::Nccl) return job_for(member, request.engine).batch->add(std::move(request));
     job_for(member, Kind::Nccl, request.timed || request.rail_shares != nullptr).nccl->add(request);
     return {};

@@ -182,6 +182,16 @@ void derive_topology(Team& team) {
   team.topology.fixed_order = fixed_order_of(settings::deterministic());
 }
 
+void prepare_team(Team& team) {
+  if (team.ranks == 1) {
+    team.topology = single_host(1);
+    return;
+  }
+  team.tunes = settings::tune() == "on";
+  separate_domains(team.peers);
+  derive_topology(team);
+}
+
 Status set_up_path(std::unique_ptr<DataPath>& path, Team& team, const SharedParts& shared, const CommConfig& config,
                    const Deadline& deadline) {
   return PathSetup(team, shared, config, deadline).run(path);

@@ -11,6 +11,9 @@ namespace theseus {
 // Fills in the team's topology from its peers.
 void derive_topology(Team& team);
 
+// The ranks' records and the topology, as a data path begins with them.
+void prepare_team(Team& team);
+
 // Collective. Opens the team's links, and makes `path` of them, with its engine, ready for calls. The caller keeps
 // `path` also after an error. `config`: what this rank has described itself by.
 Status set_up_path(std::unique_ptr<DataPath>& path, Team& team, const SharedParts& shared, const CommConfig& config,

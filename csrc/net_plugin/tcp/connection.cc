@@ -64,7 +64,7 @@ Result<void*> TcpEnd::register_memory(const Memory& memory) {
     const int rank = control_->rank();
     const Attachment& nic =
         control_->both()[static_cast<size_t>(rank)].rdma.ports[static_cast<size_t>(control_->rail_of(rank))];
-    Result<std::unique_ptr<GpuCopies>> opened = GpuCopies::open(*verbs::port_named(nic.name), kPieceBytes);
+    Result<std::unique_ptr<GpuCopies>> opened = GpuCopies::open(*verbs::port_named(nic.name));
     if (!opened.ok()) return opened.status();
     gpu_ = std::move(*opened);
   }

@@ -14,7 +14,7 @@ void Telemetry::stop() {
 }
 
 void Telemetry::trace(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns) {
-  if (call.timed && on_timed_) on_timed_(call.id, end_ns - begin_ns);
+  if (call.timed && on_timed_) on_timed_(call, begin_ns, end_ns);
   if (trace_ != nullptr && end_ns != 0)
     trace_->request(begin_ns, end_ns, call.collective, call.bytes, call.id, call.schedule);
 }

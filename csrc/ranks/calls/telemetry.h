@@ -38,7 +38,8 @@ class Telemetry {
   bool tracing() const { return trace_ != nullptr; }
   // A call has ended that is timed, or any while tracing(). Both times are 0 if they could not be measured.
   void trace(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns);
-  void on_timed(std::function<void(uint32_t id, uint64_t ns)> listener) { on_timed_ = std::move(listener); }
+  using TimeListener = std::function<void(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns)>;
+  void on_timed(TimeListener listener) { on_timed_ = std::move(listener); }
   void trace_context_switch(uint64_t id, const ContextState& state);
 
   // --- Time to execution: from a call to its first instruction.
@@ -74,7 +75,7 @@ class Telemetry {
   std::unique_ptr<TteRecorder> tte_;
   bool timing_ = false;  // `tte_` or `report_` waits for the first instruction
   std::shared_ptr<RankReport> report_;
-  std::function<void(uint32_t, uint64_t)> on_timed_;
+  TimeListener on_timed_;
   RequestCounters counters_;
 };
 

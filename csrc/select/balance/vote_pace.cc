@@ -39,9 +39,11 @@ void VotePace::accepted(uint32_t skip, bool wanted) {
   last_vote_ns_ = last_call_ns_;
 }
 
-// One refusal is a late rank. Many are a program whose groups are no all-to-all, or differ between its ranks.
+// One refusal is a late rank. Many are a program whose groups are no all-to-all, or differ between its ranks. The next
+// vote is at a multiple of the interval, where ranks meet again that have begun to vote at different calls.
 void VotePace::refused() {
-  left_ = (1U << refusals_) - 1;
+  const uint32_t interval = 1U << refusals_;
+  left_ = interval - 1 - static_cast<uint32_t>(calls_ % interval);
   refusals_ = std::min(refusals_ + 1, kLongestSkipShift);
 }
 

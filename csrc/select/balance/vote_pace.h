@@ -8,7 +8,7 @@ namespace theseus {
 
 class VotePace {
  public:
-  // At each call. If it returns true, one of the last two functions follows.
+  // At each call. If it returns true, the vote stays due until accepted() or refused().
   bool is_due(uint64_t now_ns);
   // CountVote::call, how long to wait for the other ranks, and VoteTerms::skip.
   uint64_t call() const { return calls_; }

@@ -27,18 +27,32 @@ std::optional<uint32_t> Round::issue() {
 
 void Round::skip_block() { requests_left_ -= std::exchange(blocks_[due_++].left, 0); }
 
-void Round::record(uint32_t block, double seconds, double weight) {
-  --unrecorded_;
-  if (seconds <= 0) return;
-  blocks_[block].seconds += seconds;
-  blocks_[block].weight += weight;
+void Round::fill_block(double seconds) {
+  blocks_[due_].seconds = seconds;
+  blocks_[due_].weight = 1;
+  skip_block();
 }
 
-std::vector<float> Round::times() const {
-  std::vector<float> times;
-  times.reserve(size());
+// Another rank may be the last at each request, so every rank's mean includes waits, and only single requests show the
+// transfer. But a rank can be late only after a pause. Requests without one overlap, and only their mean says anything.
+void Round::record(uint32_t block, const TimedRequest& request) {
+  constexpr double kLeastPause = 1e-4;
+  --unrecorded_;
+  if (request.seconds <= 0) return;
+  Block& timed = blocks_[block];
+  if (timed.weight > 0 && request.pause > std::max(kLeastPause, request.seconds / 2)) {
+    timed.after_pause = std::min(timed.after_pause, request.seconds / request.weight);
+  }
+  timed.seconds += request.seconds;
+  timed.weight += request.weight;
+}
+
+RoundTimes Round::times() const {
+  RoundTimes times;
   for (const Block& block : blocks_) {
-    times.push_back(block.weight > 0 ? static_cast<float>(block.seconds / block.weight) : 0.0F);
+    const double mean = block.weight > 0 ? block.seconds / block.weight : 0;
+    times.longest.push_back(static_cast<float>(mean));
+    times.shortest.push_back(static_cast<float>(std::min(mean, block.after_pause)));
   }
   return times;
 }

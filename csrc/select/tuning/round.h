@@ -6,16 +6,26 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <limits>
 #include <optional>
 #include <span>
 #include <vector>
 
+#include "context/trial_times.h"
+
 namespace theseus {
+
+// A request as this rank has timed it.
+struct TimedRequest {
+  double seconds = 0;  // 0: the measurement failed
+  double weight = 1;   // its expected time over that of the study's size
+  double pause = 0;    // seconds since the end of the timed request before
+};
 
 class Round {
  public:
   Round() = default;
-  // `order`: the entrant of each block, the champion first. `length`: a block's timed requests. `warm`: the entrant
+  // `order`: the entrant of each block. `length`: a block's timed requests. `warm`: the entrant
   // that ran last.
   Round(const std::vector<size_t>& order, size_t length, size_t warm);
 
@@ -32,12 +42,14 @@ class Round {
   std::optional<uint32_t> issue();
   void skip_block();
 
-  // `seconds`: 0 if the measurement failed. `weight`: the request's expected time over that of the study's size.
-  void record(uint32_t block, double seconds, double weight);
+  void record(uint32_t block, const TimedRequest& request);
+  // Skips the block that is due, and gives it a time that is known already.
+  void fill_block(double seconds);
   bool is_timed() const { return !empty() && requests_left_ == 0 && unrecorded_ == 0; }
   // Seconds a request, by block; 0: none.
-  std::vector<float> times() const;
+  RoundTimes times() const;
 
+  // For a round that the champion begins.
   // The shorter time of the champion's two blocks that are nearest to `block`; 0: none. Disturbances only add time, so
   // a challenger does not gain from one that hits the champion, nor from a change of the machine's speed between them.
   double reference_for(size_t block, std::span<const float> agreed) const;
@@ -49,6 +61,7 @@ class Round {
     size_t left = 0;  // requests
     double seconds = 0;
     double weight = 0;
+    double after_pause = std::numeric_limits<double>::infinity();  // the least time of a request that followed one
   };
 
   std::vector<Block> blocks_;

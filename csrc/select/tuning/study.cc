@@ -7,7 +7,9 @@
 #include <tuple>
 #include <utility>
 
+#include "context/digest.h"
 #include "context/trial_times.h"
+#include "schedule/places.h"
 
 namespace theseus {
 namespace {
@@ -45,6 +47,8 @@ constexpr size_t kMostContendersWithInvited = (kMostTimesInRound - 2) / 2;
 constexpr double kClearShare = 0.9;
 constexpr double kWinningShare = 0.98;
 constexpr size_t kBlocksToWin = 4;
+// The calls just before a switch compete with the probes that find the fault, which can double their time.
+constexpr double kShareOfPastToWin = 0.3;
 // A rematch only begins a race, but noise should rarely do so.
 constexpr double kRematchWinningShare = 0.95;
 
@@ -66,6 +70,18 @@ std::vector<double> champion_times(const Round& round, std::span<const float> ag
 // Somebody has asked for it, so it does not compete with the built-in variants for a place in the race.
 bool is_invited(const Variant& variant) {
   return variant.published || variant == real_nccl_variant() || is_balanced(variant);
+}
+
+// A model has predicted its gain for the network as it is now.
+bool is_expected_to_win(const Variant& variant) {
+  return is_balanced(variant) || variant.name.starts_with(kHealerPrefix);
+}
+
+// No rank can be done before all have come.
+bool needs_all_ranks(Collective collective) { return has_plans(collective) && !is_rooted(collective); }
+
+Judge::Side side_at(const RoundTimes& times, size_t block) {
+  return {{times.shortest[block], times.shortest[block + 1]}, {times.longest[block], times.longest[block + 1]}};
 }
 
 size_t shortest_block(double seconds) {
@@ -106,17 +122,31 @@ void Study::adopt(const Variant& variant, double predicted, double measured) {
   settle(entrant);
 }
 
-// Without the champion, those that lost to it get another chance.
+void Study::switch_first(size_t entrant, const std::array<double, 2>& before) {
+  nominate(entrant);
+  summary_.running = entrant;
+  begin_round(Purpose::PairWithPast, {0, 0, entrant, entrant}, 1);
+  for (const double seconds : before) round_.fill_block(seconds);
+}
+
+void Study::replace(size_t entrant, const Variant& variant) {
+  Entrant& replaced = summary_.entrants[entrant];
+  if (std::exchange(replaced.variant, variant) != variant && replaced.standing == Standing::Slower)
+    replaced.measured = champion_seconds();
+}
+
+// Without the champion or the nominee, those that lost to it get another chance.
 void Study::remove(size_t entrant) {
   summary_.entrants[entrant].standing = Standing::Removed;
-  if (entrant == champion_) {
-    champion_ = 0;
-    summary_.entrants[0].standing = Standing::Chosen;
+  if (entrant == choice_) choice_ = 0;
+  if (entrant == champion_ || entrant == nominee_) {
+    nominee_.reset();
+    champion_ = summary_.running = choice_;
+    summary_.entrants[choice_].standing = Standing::Chosen;
     reopen_for_all();
   }
   if (entrant == summary_.running) summary_.running = champion_;
-  const bool is_racing = !round_.empty() && purpose_ == Purpose::Race;
-  if (!is_racing && entrants_that_are(Standing::Waiting).empty()) summary_.settled = true;
+  if (!is_trying() && entrants_that_are(Standing::Waiting).empty()) summary_.settled = true;
 }
 
 void Study::reopen_for(size_t entrant) {
@@ -137,7 +167,7 @@ void Study::settle(size_t winner) {
     if (entrant.standing != Standing::Removed) entrant.standing = Standing::Slower;
   }
   summary_.entrants[winner].standing = Standing::Chosen;
-  champion_ = summary_.running = warm_ = winner;
+  choice_ = champion_ = summary_.running = warm_ = winner;
   summary_.settled = true;
   spent_ = 0;
   explores_ = false;
@@ -199,7 +229,11 @@ Study::Turn Study::next(double weight, const std::function<bool(size_t)>& usable
     return {warm_ = running(usable)};
   }
   skipped_ = 0;
-  if (purpose_ == Purpose::Race) ++summary_.trials;
+  if (is_trying()) ++summary_.trials;
+  if (entrant == nominee_ && judge_.pairs() == 0 && purpose_ == Purpose::Pair && !has_settled_ &&
+      is_expected_to_win(summary_.entrants[entrant].variant)) {
+    summary_.running = entrant;
+  }
   return {warm_ = entrant, round_.issue()};
 }
 
@@ -216,7 +250,7 @@ void Study::begin_if_due() {
     const bool matters = requests_ > kRequestsBeforeTrials && seen_weight_ * champion_seconds() >= kSecondsBeforeTrials;
     if (!at_once && !matters) return;
   }
-  if (!begin_race_round()) settle(champion_);
+  if (!begin_race_round()) end_race();
 }
 
 void Study::begin_round(Purpose purpose, const std::vector<size_t>& order, size_t length) {
@@ -253,6 +287,11 @@ bool Study::begin_race_round() {
   const std::vector<size_t> fresh = newcomers(is_ahead ? challengers[0] : champion_);
   std::vector<size_t> order{champion_};
   if (challengers.empty() && fresh.size() == 1) {
+    if (champion_ == choice_ && (invited(fresh[0]) || !explores_)) {
+      nominate(fresh[0]);
+      begin_pair(fresh[0]);
+      return true;
+    }
     // The champion may be far slower, and so gets no more than its two requests.
     order.insert(order.end(), {champion_, fresh[0], fresh[0]});
   } else {
@@ -273,13 +312,88 @@ bool Study::begin_race_round() {
   return true;
 }
 
-void Study::conclude(std::span<const float> agreed) {
+void Study::end_race() {
+  if (champion_ == choice_) return settle(choice_);
+  const size_t winner = summary_.running = champion_;
+  nominate(winner);
+  begin_pair(winner);
+}
+
+void Study::nominate(size_t entrant) {
+  for (const size_t other : entrants_that_are(Standing::Racing)) summary_.entrants[other].standing = Standing::Slower;
+  summary_.entrants[entrant].standing = summary_.entrants[choice_].standing = Standing::Racing;
+  champion_ = choice_;
+  nominee_ = entrant;
+  judge_ = Judge(needs_all_ranks(summary_.collective));
+}
+
+// The order is drawn, so that neither always meets the same call of the job's iteration. The first pair begins with the
+// choice, while the nominee is being prepared.
+void Study::begin_pair(size_t nominee) {
+  std::vector<size_t> order{choice_, choice_, nominee, nominee};
+  if (judge_.pairs() > 0 && Digest().add(summary_.trials).value() >> 63 != 0) std::ranges::reverse(order);
+  begin_round(Purpose::Pair, order, block_length());
+}
+
+void Study::conclude_pair(const Round& round, const RoundTimes& agreed, size_t nominee) {
+  const size_t first = round.entrant_of(0) == nominee ? 0 : 2;
+  const Judge::Side holder = side_at(agreed, 2 - first);
+  const Judge::Side challenger = side_at(agreed, first);
+  if (choice_ != 0 && std::ranges::max(holder.longest) == 0) {
+    // The choice has not run, as when its policy no longer allows it.
+    summary_.entrants[std::exchange(choice_, 0)].standing = Standing::Slower;
+    summary_.running = 0;
+    nominee_.reset();
+    if (nominee == 0) return settle(0);
+    nominate(nominee);
+    return begin_pair(nominee);
+  }
+  Judge::Verdict verdict = judge_.add(holder, challenger);
+  const double ratio = judge_.ratio();
+  double& held = summary_.entrants[choice_].measured;
+  double& offered = summary_.entrants[nominee].measured;
+  const bool is_far_ahead = std::ranges::max(challenger.longest) < kShareOfPastToWin * std::ranges::min(holder.longest);
+  if (purpose_ == Purpose::PairWithPast && !(verdict == Judge::Verdict::Won && is_far_ahead)) {
+    // Those times may be from before the network has changed, so they cannot condemn.
+    judge_ = Judge(needs_all_ranks(summary_.collective));
+    held = offered = std::ranges::min(challenger.shortest);
+    if (!avoids_default_ || ratio > 0) return begin_pair(nominee);
+    verdict = Judge::Verdict::Won;
+  }
+  const bool leads = verdict == Judge::Verdict::Open ? ratio > 0 && ratio < 1 : verdict == Judge::Verdict::Won;
+  // The leader keeps the time that a watch will find again.
+  if (const double seconds = std::ranges::min((leads ? challenger : holder).shortest); seconds > 0) {
+    offered = leads ? seconds : seconds * ratio;
+    held = !leads ? seconds : ratio > 0 ? seconds / ratio : 0;
+  }
+  summary_.running = leads ? nominee : choice_;
+  if (verdict == Judge::Verdict::Open) return begin_pair(nominee);
+  nominee_.reset();
+  std::vector<size_t> invited = entrants_that_are(Standing::Waiting);
+  std::erase_if(invited, [this](size_t entrant) { return !is_invited(summary_.entrants[entrant].variant); });
+  const size_t warm = warm_;
+  settle(summary_.running);
+  warm_ = warm;
+  for (const size_t entrant : invited) reopen_for(entrant);
+}
+
+void Study::conclude(RoundTimes times) {
   const Round round = std::exchange(round_, {});
+  if (!needs_all_ranks(summary_.collective)) {
+    for (size_t block = 0; block < round.size(); ++block) {
+      if (times.shortest[block] > 0) times.shortest[block] = times.longest[block];
+    }
+  }
+  if (purpose_ == Purpose::Pair || purpose_ == Purpose::PairWithPast) {
+    if (nominee_.has_value()) conclude_pair(round, times, *nominee_);
+    return;
+  }
+  const std::vector<float> agreed = transfer_times_.of(round, times);
   // The times say nothing about a champion that has come in since.
   const bool is_current = round.entrant_of(0) == champion_;
   double& known = summary_.entrants[champion_].measured;
   if (purpose_ == Purpose::Watch) {
-    if (is_current && settled()) conclude_watch(round, agreed);
+    if (is_current && is_watched()) conclude_watch(round, agreed);
     return;
   }
   if (const double seconds = median_of(champion_times(round, agreed)); is_current && seconds > 0) known = seconds;
@@ -291,7 +405,7 @@ void Study::conclude(std::span<const float> agreed) {
   summary_.running = !racing.empty() && estimate_of(racing[0]) < kClearShare ? racing[0] : champion_;
   if (begin_race_round()) return;
   promote_winner(kBlocksToWin - 1);
-  settle(champion_);
+  end_race();
 }
 
 void Study::take_ratios(const Round& round, std::span<const float> agreed) {
@@ -348,7 +462,8 @@ std::optional<size_t> Study::next_rival() const {
   std::vector<size_t> rivals = entrants_that_are(Standing::Slower);
   std::erase_if(rivals, [this](size_t entrant) {
     const Entrant& rival = summary_.entrants[entrant];
-    const bool is_usual = entrant == 0 || rival.variant == real_nccl_variant();
+    const bool is_usual =
+        entrant == 0 || rival.variant == real_nccl_variant() || rival.variant.name.starts_with(kHealerPrefix);
     return !is_usual && (rival.measured == 0 || rival.measured > kMargins[0] * champion_seconds());
   });
   if (rivals.empty()) return std::nullopt;

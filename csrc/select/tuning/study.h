@@ -2,23 +2,27 @@
 //
 // Challengers race against a champion, in rounds. Each block of a challenger gives one ratio to the champion's time.
 // The first round screens the entrants, later ones add the neighbours of the fastest and time the contenders again. The
-// race ends when no contender is left or its budget is spent.
+// race ends when no contender is left or its budget is spent. Its winner is only a nominee, which the Judge compares
+// with the choice so far. A single challenger goes there without a race.
 //
-// The winner is then watched: timed now and then against its own past, and more rarely against a beaten variant. A
+// The choice is then watched: timed now and then against its own past, and more rarely against a beaten variant. A
 // lasting change of its time, or a lost rematch, begins another race.
 //
 // Every decision follows from the order of the requests and from times that all ranks have agreed on, so all ranks
 // that make the same calls here run the same variant for the same request. A rank's own times only enter times().
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <functional>
 #include <optional>
 #include <span>
 #include <vector>
 
+#include "select/tuning/judge.h"
 #include "select/tuning/round.h"
 #include "select/tuning/study_summary.h"
+#include "select/tuning/transfer_times.h"
 #include "select/tuning/watch.h"
 
 namespace theseus {
@@ -39,6 +43,13 @@ class Study {
   void enter_neighbours(size_t entrant, size_t most_entrants);
   // Settles on an earlier job's result. Call before any request. The other entrants race only after a lasting change.
   void adopt(const Variant& variant, double predicted, double measured);
+  // The entrant runs from now on, and is judged meanwhile. `before`: this rank's latest times of entrant 0; 0: none. A
+  // large gain over these spares entrant 0 further requests. Call before any request.
+  void switch_first(size_t entrant, const std::array<double, 2>& before);
+  // While set, entrant 0 may never finish. It then gets no rematch, and no pair unless it has such times.
+  void avoid_default(bool avoids) { avoids_default_ = avoids; }
+  // Another variant takes the entrant's place and its standing. If that has lost, it gets the next rematch.
+  void replace(size_t entrant, const Variant& variant);
   // Its time is known to have changed by this factor.
   void scale_time(size_t entrant, double factor) { summary_.entrants[entrant].measured *= factor; }
   // The variant cannot run any more.
@@ -54,8 +65,7 @@ class Study {
             const std::function<bool(size_t)>& is_preparing = {});
   // The same for a request that is no trial and does not count.
   size_t running(const std::function<bool(size_t)>& usable) const;
-  // This rank's time for a request of the current round; 0 if the measurement failed.
-  void record(uint32_t block, double seconds, double weight) { round_.record(block, seconds, weight); }
+  void record(uint32_t block, const TimedRequest& request) { round_.record(block, request); }
   // The study's share of the job's time since the last call. May end is_idle().
   void elapse(double seconds);
 
@@ -64,22 +74,25 @@ class Study {
   // Whether this rank has run and timed the whole round.
   bool awaits_times() const { return round_.is_timed(); }
   // This rank's seconds for each block of the round; 0: none.
-  std::vector<float> times() const { return round_.times(); }
-  // Ends the round with the maximum of all ranks' times().
-  void conclude(std::span<const float> agreed);
+  RoundTimes times() const { return round_.times(); }
+  // Ends the round with the meet of all ranks' times().
+  void conclude(RoundTimes times);
 
   // No race is due or under way.
   bool settled() const { return summary_.settled; }
+  bool is_judging() const { return nominee_.has_value(); }
   // Requests run the winner untimed, so they need not ask.
   bool is_idle() const { return settled() && round_.requests_left() == 0; }
   // It has settled, and has something to compare the winner with. Only then does elapse() count.
-  bool is_watched() const { return settled() && summary_.entrants.size() > 1; }
+  bool is_watched() const { return settled() && summary_.entrants.size() > 1 && !(avoids_default_ && choice_ != 0); }
   // The winner's time has changed for good at least once, so results no longer tell of the machine as the job found it.
   bool has_seen_change() const { return has_seen_change_; }
   const StudySummary& summary() const { return summary_; }
 
  private:
-  enum class Purpose : uint8_t { Calibration, Race, Watch };
+  enum class Purpose : uint8_t { Calibration, Race, Pair, PairWithPast, Watch };
+
+  bool is_trying() const { return !round_.empty() && purpose_ != Purpose::Calibration && purpose_ != Purpose::Watch; }
 
   double champion_seconds() const;
   size_t block_length() const;
@@ -92,6 +105,10 @@ class Study {
   void begin_if_due();
   void begin_round(Purpose purpose, const std::vector<size_t>& order, size_t length);
   bool begin_race_round();
+  void end_race();
+  void nominate(size_t entrant);
+  void begin_pair(size_t nominee);
+  void conclude_pair(const Round& round, const RoundTimes& agreed, size_t nominee);
   void take_ratios(const Round& round, std::span<const float> agreed);
   void conclude_watch(const Round& round, std::span<const float> agreed);
   void promote_winner(size_t least_blocks);
@@ -102,6 +119,7 @@ class Study {
 
   StudySummary summary_;
   SearchSpace space_;
+  size_t choice_ = 0;                        // the entrant that the judge has last confirmed
   size_t champion_ = 0;                      // the entrant to beat
   std::vector<std::vector<double>> ratios_;  // by entrant: this race's times over the champion's, ascending
   size_t spent_ = 0;                         // of the race's budget
@@ -111,8 +129,13 @@ class Study {
   double seen_weight_ = 0;
   bool calibrated_ = false;
 
+  TransferTimes transfer_times_;
+  std::optional<size_t> nominee_;
+  Judge judge_;
+
   Watch watch_;
   size_t last_rival_ = 0;
+  bool avoids_default_ = false;
   bool has_settled_ = false;
   bool has_seen_change_ = false;
 

@@ -14,7 +14,7 @@ enum class Standing : uint8_t { Waiting, Racing, Slower, Chosen, Removed };
 struct Entrant {
   Variant variant;
   double predicted = 0;  // seconds for a request of the study's size; 0: there is no model
-  double measured = 0;   // the same, on the slowest rank; 0: not measured
+  double measured = 0;   // the same, without the wait for late ranks; 0: not measured
   Standing standing = Standing::Waiting;
 };
 

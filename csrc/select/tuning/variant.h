@@ -40,6 +40,8 @@ const Variant& relay_variant();
 inline bool is_balanced(const Variant& variant) {
   return variant == nccl_rails_variant() || variant == nccl_relay_variant() || variant == relay_variant();
 }
+// How the names of the healer's schedules begin.
+inline constexpr std::string_view kHealerPrefix = "heal.";
 
 // "ring", "ring+hpds", "ring+hpds-fewest+32K". A published schedule has only its name.
 std::string label_of(const Variant& variant);

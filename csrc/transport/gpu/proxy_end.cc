@@ -205,13 +205,9 @@ class ProxyReceiver final : public ProxyEnd {
   }
 
   Status post_end_marker() override {
-    const device::TransferHead head = end_marker_head(connection_.peer);
-    const int rail = rails_[moved_ % kSlots];
-    if (is_on_device(rail)) {
-      THESEUS_TRY(on_device_->copy(slot(moved_, rail), &head, sizeof head));
-    } else {
-      std::memcpy(slot(moved_, rail), &head, sizeof head);
-    }
+    device::TransferHead head = end_marker_head(connection_.peer);
+    const Payload into = context_.links.payload_at(slot(moved_, rails_[moved_ % kSlots]), sizeof head);
+    THESEUS_TRY(copy_payload(into, {reinterpret_cast<uint8_t*>(&head)}, sizeof head));
     hand_to_kernel({kEndMarkerBytes, 0});
     ended_ = true;
     return {};

@@ -179,6 +179,11 @@ Result<const MemoryRegion*> MultiRail::register_memory(const MemoryRange& range)
   return context_.memory.add(range);
 }
 
+Payload MultiRail::payload_at(const void* data, size_t bytes) {
+  background_.reclaim();
+  return context_.memory.payload(data, bytes);
+}
+
 void MultiRail::deregister_memory(const void* start) {
   background_.reclaim();
   context_.memory.remove(start);

@@ -70,6 +70,8 @@ class MultiRail {
   Result<const MemoryRegion*> register_memory(const MemoryRange& range);
   // Ends that sooner. No message may have a payload in the range.
   void deregister_memory(const void* start);
+  // These bytes, with the region that they are registered in, if any.
+  Payload payload_at(const void* data, size_t bytes);
   // These four from any thread. backend_rail(): the NIC that send_port() and recv_port() take for this rail.
   bool registers_memory() const { return context_.backend->registers_memory(); }
   int backend_rails() const { return context_.backend->rails(); }

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <filesystem>
 #include <functional>
 #include <utility>
 
@@ -146,23 +147,42 @@ Result<std::string> VerbsBackend::describe_path(const Route& route) const {
   return domain_of(route.rail).port().name() + ", set up through " + remote->to_string();
 }
 
-Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const MemoryRange& range) {
+Status VerbsBackend::register_on(int rail, const MemoryRange& range, verbs::RailRegistrations& region) const {
   using verbs::Registration;
+  const std::optional<verbs::Domain>& domain = domains_[static_cast<size_t>(rail)];
+  std::unique_ptr<Registration>& registration = region.by_rail[static_cast<size_t>(rail)];
+  if (!domain.has_value() || registration != nullptr) return {};
+  Result<std::unique_ptr<Registration>> made =
+      range.device != nullptr ? Registration::make_on_device(*domain, range.data, range.bytes, {range.device->dmabuf()},
+                                                             Registration::Access::RemoteWrite)
+                              : Registration::make(*domain, range.data, range.bytes, Registration::Access::RemoteWrite);
+  if (!made.ok()) return made.status();
+  registration = std::move(*made);
+  region.for_copies.push_back(registration.get());
+  return {};
+}
+
+Result<std::unique_ptr<MemoryRegion>> VerbsBackend::register_memory(const MemoryRange& range) {
   // Under a limit, buffers that are merely faster when registered would take the room of rings that have to be.
   if (range.device == nullptr) THESEUS_TRY(verbs::check_locked_memory(SIZE_MAX));
   auto region = std::make_unique<verbs::RailRegistrations>();
   region->by_rail.resize(domains_.size());
-  for (size_t rail = 0; rail < domains_.size(); ++rail) {
-    const std::optional<verbs::Domain>& domain = domains_[rail];
-    if (!domain.has_value() || (!range.rails.empty() && std::ranges::count(range.rails, static_cast<int>(rail)) == 0))
-      continue;
-    Result<std::unique_ptr<Registration>> made =
-        range.device != nullptr
-            ? Registration::make_on_device(*domain, range.data, range.bytes, {range.device->dmabuf()},
-                                           Registration::Access::RemoteWrite)
-            : Registration::make(*domain, range.data, range.bytes, Registration::Access::RemoteWrite);
-    if (!made.ok()) return made.status();
-    region->by_rail[rail] = std::move(*made);
+  region->copies = copies_;
+  for (int rail = 0; rail < rails(); ++rail) {
+    if (range.rails.empty() || std::ranges::count(range.rails, rail) > 0)
+      THESEUS_TRY(register_on(rail, range, *region));
+  }
+  // Failover has to reach a GPU's memory when its NIC is dead, so the nearest other NIC registers it too.
+  if (range.device != nullptr && region->for_copies.size() == 1) {
+    const std::string own = std::filesystem::path(region->for_copies[0]->domain().port().pci_folder()).filename();
+    std::multimap<verbs::PciDistance, int> by_distance;
+    for (int rail = 0; rail < rails(); ++rail) {
+      if (domains_[static_cast<size_t>(rail)].has_value())
+        by_distance.emplace(domain_of(rail).port().distance_to(own), rail);
+    }
+    for (const auto& [distance, rail] : by_distance) {
+      if (region->for_copies.size() == 1) (void)register_on(rail, range, *region);
+    }
   }
   return std::unique_ptr<MemoryRegion>(std::move(region));
 }

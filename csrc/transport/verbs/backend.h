@@ -48,6 +48,7 @@ class VerbsBackend final : public NetBackend {
                Domains domains, std::shared_ptr<verbs::Wakeup> wakeup);
   // NOLINTNEXTLINE(bugprone-unchecked-optional-access): only rails with a port have connections
   const verbs::Domain& domain_of(int rail) const { return *domains_[static_cast<size_t>(rail)]; }
+  Status register_on(int rail, const MemoryRange& range, verbs::RailRegistrations& region) const;
   std::shared_ptr<verbs::SideChannel> make_side_channel(int peer) const;
   // These two run on the watch thread.
   void accept_side_channel(const Hello& hello, Socket socket);
@@ -60,6 +61,7 @@ class VerbsBackend final : public NetBackend {
   const int rank_;
   const Peers peers_;
   const Domains domains_;
+  const std::shared_ptr<verbs::NicCopies> copies_ = std::make_shared<verbs::NicCopies>();
   const std::shared_ptr<verbs::Wakeup> wakeup_;
   Inbox<std::unique_ptr<RecvConnection>> inbox_;
   const std::shared_ptr<verbs::WorkingRails> working_;

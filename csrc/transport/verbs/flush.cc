@@ -49,8 +49,7 @@ Result<size_t> LoopbackReader::poll() {
   return completions.size();
 }
 
-// The driver is the last resort: another thread's call, such as cudaFree, can block it until the kernel has ended that
-// waits for this very data.
+// A port that has just failed cannot read. A copy then tries it once more, then another NIC, and last the driver.
 Status WriteFlusher::flush(const Payload& buffer) {
   if (retry_at_ns_ == 0 || now_ns() >= retry_at_ns_) {
     const Status done = read(buffer);

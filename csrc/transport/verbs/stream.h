@@ -26,6 +26,7 @@
 #include "base/wire.h"
 #include "drivers/verbs/queues.h"
 #include "transport/backend.h"
+#include "transport/verbs/nic_copies.h"
 
 namespace theseus::verbs {
 
@@ -103,8 +104,14 @@ struct RailRegistrations final : MemoryRegion {
   static const Registration& of(const Payload& payload, int rail) {
     return *static_cast<const RailRegistrations*>(payload.region)->by_rail[static_cast<size_t>(rail)];
   }
+  Status copy(uint8_t* to, const uint8_t* from, size_t bytes, bool to_gpu) const override {
+    const Result<bool> copied = copies->copy({to, from, bytes, to_gpu}, for_copies);
+    return !copied.ok() || *copied ? copied.status() : device->copy(to, from, bytes);
+  }
 
   std::vector<std::unique_ptr<Registration>> by_rail;
+  std::vector<const Registration*> for_copies;  // the same, those of the rails that were asked for first
+  std::shared_ptr<NicCopies> copies;
 };
 
 void encode(WireWriter& out, const PairAddress& address);

@@ -56,6 +56,13 @@ std::vector<uint64_t> packed(const ptx::Symbol& kernel, void** parameters, void*
   return words;
 }
 
+void log_launch(const LaunchConfig& config, const std::string& name) {
+  static const bool logs = number_from("FAKE_LAUNCH_LOG", 0) != 0;
+  if (!logs) return;
+  std::ofstream(machine_file("launches", current()), std::ios::app)
+      << name << ' ' << config.grid.x << 'x' << config.block.x << '\n';
+}
+
 int launch_ptx(const LaunchConfig& config, const std::string& name, void** parameters, void** extra) {
   ptx::Symbol* const kernel = ptx_program().kernel(name);
   if (kernel == nullptr) return told(Status::argument("there is no PTX of the kernel " + name));
@@ -65,6 +72,7 @@ int launch_ptx(const LaunchConfig& config, const std::string& name, void** param
   static auto& kept = *new Table<long, std::shared_ptr<const void>>;
   const auto made = std::make_shared<std::pair<std::vector<uint64_t>, ptx::Launch>>();
   kept.put(++launches, made);
+  log_launch(config, name);
   made->first = packed(*kernel, parameters, extra);
   made->second = {&ptx_program(), kernel, made->first.data(), config.grid.x, config.block.x, config.shared_bytes};
   const PtxKernelParameters own{&made->second};
@@ -79,6 +87,7 @@ int launch_ptx(const LaunchConfig& config, const std::string& name, void** param
 int launch_emulated(const LaunchConfig& config, Function function, void** parameters) {
   static const char* const given = std::getenv("FAKE_KERNELS");
   static const std::string fate = given != nullptr ? given : "0";
+  log_launch(config, "theseus");
   if (fate == "skip") return kSuccess;
   if (fate == "hang") {
     CUDA_TRY(cuLaunchHostFunc(config.stream, [](void*) { pause(); }, nullptr));

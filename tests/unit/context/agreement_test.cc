@@ -143,6 +143,9 @@ Offer random_offer(Random& random) {
   for (int i = 0; i < 4; ++i) offer.loaded.set(static_cast<uint32_t>(random.below(300)));
   offer.next_k = static_cast<uint32_t>(random.between(1, 3));
   offer.time_us = random.below(3);
+  offer.floats = random.chance(0.5);
+  offer.wants_clock = random.chance(0.5);
+  offer.furthest = random.below(3);
   offer.lowest_rank = static_cast<int32_t>(random.below(4));
   for (uint64_t round = 1; round <= 2; ++round) {
     if (random.chance(0.5)) offer.times.push_back({round, {static_cast<float>(random.below(3)), 0.5F}});
@@ -153,7 +156,7 @@ Offer random_offer(Random& random) {
 Confirmation random_vote(Random& random) {
   const uint64_t digest = random.below(3);
   const bool acceptable = random.chance(0.6);
-  return {digest, digest, acceptable, acceptable ? -1 : static_cast<int32_t>(random.below(4))};
+  return {digest, digest, acceptable, acceptable ? -1 : static_cast<int32_t>(random.below(4)), random.below(3)};
 }
 
 // Whatever the tree, the same comes out.
@@ -260,7 +263,7 @@ TEST(Agreement, BoundsWhatWaits) {
 
 AgreementNote random_note(Random& random, uint64_t agreement) {
   AgreementNote note;
-  note.kind = static_cast<AgreementNote::Kind>(random.below(5));
+  note.kind = static_cast<AgreementNote::Kind>(random.below(6));
   note.agreement = agreement;
   const bool has_offer = note.kind == AgreementNote::Kind::Offers || note.kind == AgreementNote::Kind::Candidate;
   if (has_offer) {

@@ -41,6 +41,7 @@ inline std::string text_of(const AgreementNote& note) {
   const std::string number = " " + std::to_string(note.agreement);
   switch (note.kind) {
     case AgreementNote::Kind::Start: return "start" + number;
+    case AgreementNote::Kind::Cancel: return "cancel" + number;
     case AgreementNote::Kind::Offers: return "offers" + number + ": " + text_of(note.offer);
     case AgreementNote::Kind::Candidate: return "candidate" + number + ": " + text_of(note.offer);
     case AgreementNote::Kind::Votes: return "votes" + number + ": " + text_of(note.vote);

@@ -26,6 +26,9 @@ struct SimulationRules {
   bool equal_inputs = true;               // false: policies read what differs between ranks
   bool counters_start_installed = true;   // false: a counter starts when it is read first
   bool counters_per_communicator = true;  // false: a counter of the process
+
+  // No rule, but the kind of job: its agreements float, and hosts are cut off while their requests go on.
+  bool fails_open = false;
 };
 
 struct SimulationResult {
@@ -35,6 +38,8 @@ struct SimulationResult {
   uint64_t switches = 0;  // contexts installed
   uint64_t messages = 0;
   uint64_t records = 0;
+  uint64_t requests_while_cut_off = 0;
+  uint64_t cancellations = 0;
   bool killed = false;  // a rank was; what was asked after that failed
 };
 

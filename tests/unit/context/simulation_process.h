@@ -166,6 +166,7 @@ inline Offer SimulatedMember::offer() {
   offer.position = process_.position();
   offer.next_k = process_.propose_k();
   offer.time_us = process_.clock_us();
+  offer.floats = process_.rules.fails_open;
   for (uint32_t id = 0; id < process_.log().schedules(); ++id) {
     const bool counts = process_.loaded().test(id) || !process_.rules.bits_mean_loaded;
     if (counts && !process_.log().removed(id, process_.log().position())) offer.loaded.set(id);

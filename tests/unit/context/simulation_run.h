@@ -3,11 +3,13 @@
 
 #include <map>
 #include <memory>
+#include <set>
 #include <string>
 #include <tuple>
 #include <utility>
 #include <vector>
 
+#include "context/agreement_wire.h"
 #include "unit/context/simulation_process.h"
 
 namespace theseus {
@@ -30,6 +32,10 @@ class Simulation {
                   [this, rank] { ranks_[static_cast<size_t>(rank)].process->read_anew(); });
     }
     if (random_.chance(0.15)) time_.after(random_.between(3000, kEndsAt), [this] { kill(); });
+    if (rules_.fails_open) {
+      time_.after(random_.between(1000, kEndsAt / 2), [this] { cut_off(); });
+      cancel_later();
+    }
   }
 
   SimulationResult run() {
@@ -48,6 +54,7 @@ class Simulation {
   static constexpr uint64_t kQuietAt = 60000;
   static constexpr uint64_t kRequestsAfterwards = 90;  // more than two agreements' worth: K is 20 at most
   static constexpr size_t kMaxWaiting = 400;
+  static constexpr size_t kBeginsFixed = 1;  // the communicator whose agreements float only after the first
 
   enum class Step { Synchronise, WaitForQuiet, Request };
   struct Action {
@@ -74,6 +81,7 @@ class Simulation {
     std::vector<int> ranks;               // of the job, by rank of the communicator
     std::map<uint64_t, Seen> seen;        // by request, of the first rank that got there
     std::map<uint64_t, size_t> arrivals;  // by request that is not complete
+    std::set<int> pledged;                // the ranks of the job that have sent a vote, and have no answer yet
   };
 
   int ranks() const { return static_cast<int>(ranks_.size()); }
@@ -107,6 +115,7 @@ class Simulation {
         SimulatedProcess& process = *rank_at(one.ranks[place]).process;
         process.members[index] =
             std::make_unique<SimulatedMember>(process, static_cast<int>(place), hosts, rules_.agreement);
+        if (rules_.fails_open && index != kBeginsFixed) process.members[index]->machine.start_floating();
       }
       communicators_.push_back(std::move(one));
     }
@@ -152,6 +161,28 @@ class Simulation {
     });
   }
 
+  // A host gets no messages for a while, and half of the time sends none either. Requests have a network of their own.
+  void cut_off() {
+    cut_host_ = random_.below(job_.hosts());
+    cut_both_ways_ = random_.chance(0.5);
+    cut_until_ = time_.now() + random_.between(3000, kEndsAt);
+  }
+  bool is_cut(int from, int to) {
+    const size_t source = rank_at(from).host, target = rank_at(to).host;
+    return source != target && (target == cut_host_ || (cut_both_ways_ && source == cut_host_));
+  }
+  // Time limits may expire on any rank at any moment.
+  void cancel_later() {
+    time_.after(random_.between(100, 2000), [this] {
+      Communicator& one = communicators_[random_.below(communicators_.size())];
+      const size_t place = random_.below(one.ranks.size());
+      std::vector<AgreementMessage> messages = member(one, place).machine.cancel();
+      result_.cancellations += messages.empty() ? 0 : 1;
+      send(one, one.ranks[place], std::move(messages));
+      if (time_.now() < kEndsAt) cancel_later();
+    });
+  }
+
   void go_on_later(int rank) {
     const uint64_t pace = random_.chance(0.03) ? random_.between(1000, 5000) : random_.between(5, 250);
     time_.after(pace, [this, rank] { go_on(rank); });
@@ -180,7 +211,14 @@ class Simulation {
     if (!rules_.fresh_communicators && request == 1 && communicator.index > 0)
       member.hooks = process.members.begin()->second->hooks;
     send(communicator, rank, member.machine.reach(request));
-    if (member.machine.must_wait(request)) return false;
+    if (member.machine.must_wait(request)) {
+      if (rules_.fails_open && (request > 1 || communicator.index != kBeginsFixed) &&
+          !communicator.pledged.contains(rank))
+        violate("a request waits without a pledge");
+      return false;
+    }
+    if (rules_.fails_open && random_.chance(0.2)) send(communicator, rank, member.machine.propose());
+    result_.requests_while_cut_off += time_.now() < cut_until_ ? 1 : 0;
     if (!member.install(request, result_.switches)) violate("an installed position went back");
     ++member.next_request;
     ++process.requests;
@@ -216,13 +254,18 @@ class Simulation {
   }
 
   // In order between two ranks of a communicator, in any order else; now and then a network is away for a while.
-  void send(const Communicator& communicator, int from, std::vector<AgreementMessage> messages) {
+  void send(Communicator& communicator, int from, std::vector<AgreementMessage> messages) {
     for (AgreementMessage& message : messages) {
       ++result_.messages;
       const int to = communicator.ranks[static_cast<size_t>(message.to)];
       uint64_t& last = arrives_[{communicator.index, from, to}];
-      const uint64_t delay = random_.chance(0.01) ? random_.between(2000, 8000) : random_.between(10, 300);
-      last = std::max(last, time_.now() + delay);
+      // Requests do not wait for a floating agreement, so after a long delay none might be left to install the last
+      // one.
+      const bool may_be_away = !rules_.fails_open || time_.now() < kEndsAt;
+      const uint64_t delay =
+          may_be_away && random_.chance(0.01) ? random_.between(2000, 8000) : random_.between(10, 300);
+      last = std::max({last, time_.now() + delay, is_cut(from, to) ? cut_until_ : 0});
+      if (decode_note(message.bytes, ranks())->kind == AgreementNote::Kind::Votes) communicator.pledged.insert(from);
       const size_t index = communicator.index;
       time_.after(last - time_.now(), [this, index, from, to, bytes = std::move(message.bytes)] {
         receive(communicators_[index], from, to, bytes);
@@ -231,6 +274,7 @@ class Simulation {
   }
   void receive(Communicator& communicator, int from, int to, const std::string& bytes) {
     Rank& own = rank_at(to);
+    if (decode_note(bytes, ranks())->kind >= AgreementNote::Kind::Verdict) communicator.pledged.erase(to);
     const auto place =
         std::find(communicator.ranks.begin(), communicator.ranks.end(), from) - communicator.ranks.begin();
     Result<std::vector<AgreementMessage>> answers =
@@ -289,6 +333,9 @@ class Simulation {
   std::vector<Rank> ranks_;
   std::vector<Communicator> communicators_;
   std::map<std::tuple<size_t, int, int>, uint64_t> arrives_;
+  size_t cut_host_ = 0;
+  bool cut_both_ways_ = false;
+  uint64_t cut_until_ = 0;
   SimulationResult result_;
 };
 

@@ -33,6 +33,23 @@ TEST(Simulation, FindsNoViolationWithAllRules) {
   RecordProperty("agreements", static_cast<int>(all.agreements));
 }
 
+// The same where agreements float, and no request waits unless its rank has pledged.
+TEST(Simulation, FindsNoViolationWhileHostsAreCutOff) {
+  SimulationRules rules;
+  rules.fails_open = true;
+  SimulationResult all;
+  for (uint64_t seed = 0; seed < kSeeds; ++seed) {
+    const SimulationResult one = simulate(seed, rules);
+    ASSERT_EQ(one.violation, "") << "seed " << seed;
+    all.switches += one.switches;
+    all.requests_while_cut_off += one.requests_while_cut_off;
+    all.cancellations += one.cancellations;
+  }
+  EXPECT_GT(all.switches, 10 * kSeeds);
+  EXPECT_GT(all.requests_while_cut_off, 10 * kSeeds);
+  EXPECT_GT(all.cancellations, kSeeds / 10);
+}
+
 // The same seed is the same run, to the last message.
 TEST(Simulation, IsAFunctionOfItsSeed) {
   for (uint64_t seed = 0; seed < 10; ++seed) {
@@ -47,6 +64,7 @@ TEST(Simulation, IsAFunctionOfItsSeed) {
 struct Omission {
   const char* name;
   void (*omit)(SimulationRules& rules);
+  bool fails_open = false;
 };
 
 class WithoutRule : public testing::TestWithParam<Omission> {};
@@ -55,6 +73,7 @@ class WithoutRule : public testing::TestWithParam<Omission> {};
 TEST_P(WithoutRule, SomeSeedFindsAViolation) {
   SimulationRules rules;
   GetParam().omit(rules);
+  rules.fails_open = GetParam().fails_open;
   uint64_t seed = 0;
   while (seed < kMaxSeeds && simulate(seed, rules).violation.empty()) ++seed;
   EXPECT_LT(seed, kMaxSeeds) << "no seed needs this rule";
@@ -67,6 +86,8 @@ INSTANTIATE_TEST_SUITE_P(
         Omission{"InstallAtBoundary", [](SimulationRules& r) { r.agreement.install_at_boundary = false; }},
         Omission{"ContributeForPeers", [](SimulationRules& r) { r.agreement.contribute_for_peers = false; }},
         Omission{"WaitForAll", [](SimulationRules& r) { r.agreement.wait_for_all = false; }},
+        Omission{"KeepPledges", [](SimulationRules& r) { r.agreement.keep_pledges = false; }, true},
+        Omission{"OnlyRootCancels", [](SimulationRules& r) { r.agreement.only_root_cancels = false; }, true},
         Omission{"OneK", [](SimulationRules& r) { r.agreement.one_k = false; }},
         Omission{"OneTime", [](SimulationRules& r) { r.agreement.one_time = false; }},
         Omission{"NeverBackwards", [](SimulationRules& r) { r.agreement.never_backwards = false; }},

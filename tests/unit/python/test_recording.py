@@ -138,6 +138,15 @@ class Story:
         self.found = replace(self.found, slow=[nic], published={7: health}, healing=1)
 
 
+def test_a_detour_that_nothing_measures_is_not_called_healed():
+    story = Story()
+    story.slow(0.25)
+    story.found = replace(story.found, is_unjudged=True)
+    assert story.run(5) == [("slow", "node-b", "eth1"), ("network", "node-b", "eth1")]
+    story.heals = 1
+    assert story.run(3) == [("healed", "node-b", "eth1")]
+
+
 def test_a_slow_nic_is_told_once_although_the_leader_changes():
     story = Story()
     story.slow(0.25)

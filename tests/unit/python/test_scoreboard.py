@@ -135,3 +135,19 @@ def test_the_time_to_measure_adds_up_over_runs(tmp_path, monkeypatch):
     store.save("ddp", "nccl.healthy", HEALTHY)
     jobs.Store(tmp_path).save("ddp", "theseus.healthy", HEALTHY)
     assert [store.minutes(["ddp"], jobs.measurements_of(["healthy"], each)) for each in (True, False)] == [7, 4]
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"memory": 8 << 20}, []),
+        ({"memory": 9 << 20}, ["9 MiB"]),
+        ({"launches": [["a", "c"]]}, ["launches c instead of b"]),
+        ({"launches": []}, ["not known"]),
+        ({"steps": [Step(1, 1.0 + 1e-9, 0.5), *HEALTHY.steps[1:]]}, ["step 1"]),
+    ],
+)
+def test_a_healthy_job_is_compared_with_nccl_exactly(change, words):
+    nccl = replace(HEALTHY, launches=[["a", "b"]])
+    found = cell(replace(nccl, **change), nccl, Fault()).unlike_nccl
+    assert all(word in text for word, text in zip(words, found, strict=True))

@@ -61,7 +61,7 @@ def test_no_figure_is_made_up(tmp_path: Path) -> None:
     assert summary_of(tmp_path, [*BEFORE, *slow(10, None), *samples(10, 30)]).saved()[0] == "not known"
     assert summary_of(tmp_path, [*opening(), *slow(10, 0.2), End(BEGIN + 30)]).saved()[0] == "not known"
     unnamed = summary_of(tmp_path, [*BEFORE, PLANS, *samples(10, 30)])
-    assert (unnamed.saved()[0], unnamed.headline().startswith("The job healed around")) == ("not known", True)
+    assert (unnamed.saved()[0], unnamed.headline().startswith("The job tried to avoid")) == ("not known", True)
     figure, remark = summary_of(tmp_path, [*BEFORE, *slow(10, 0.0), *samples(10, 30)]).saved()
     assert (figure, "dead NIC" in remark) == ("over 20 s", True)
 
@@ -117,3 +117,11 @@ def test_steps_from_before_the_counting_add_to_the_number_but_not_to_the_pace(tm
     first = Sample(BEGIN + 6, 1.0, 1.0, 0.25, 5e5, earlier_steps=5)
     summary = summary_of(tmp_path, [*opening(), *samples(0, 5, None), first, *samples(6, 20)])
     assert summary.usual is not None and (summary.steps, summary.usual.seconds) == (20, 1)
+
+
+def test_traffic_that_was_steered_away_is_neither_healed_nor_a_slow_network(tmp_path):
+    events = [Event(BEGIN + at, what, "", "a", "eth0", 0.1) for at, what in [(5, "slow"), (6, "network")]]
+    summary = summary_of(tmp_path, [*opening(), *events, *samples(0, 30)])
+    assert summary.headline() == "NIC eth0 of a was slow, and traffic was steered away; the gain was not measured."
+    (repair,) = summary.repairs
+    assert "no plan" not in repair.finding

@@ -1,108 +1,8 @@
-// The tuner's search, on made-up times with noise and with delays of the agreement.
-#include "select/tuning/study.h"
-
-#include <gtest/gtest.h>
-
-#include <map>
-#include <random>
-
-#include "context/trial_times.h"
+// The tuner's search, on made-up times with noise.
+#include "unit/select/study_job.h"
 
 namespace theseus::study_test {
 namespace {
-
-constexpr double kPredicted = 0.05;
-const std::function<bool(size_t)> kAllUsable = [](size_t) { return true; };
-using Times = std::function<double(const Variant& variant, size_t rank)>;
-
-Variant published(const std::string& name) { return {.name = name, .published = true}; }
-
-Times by_label(std::map<std::string, double> seconds, double otherwise = 0.2) {
-  return [seconds = std::move(seconds), otherwise](const Variant& variant, size_t) {
-    const auto found = seconds.find(label_of(variant));
-    return found == seconds.end() ? otherwise : found->second;
-  };
-}
-
-// The same study on several ranks, whose times meet `delay` requests after a round has ended.
-class Job {
- public:
-  explicit Job(const std::vector<std::string>& others, const SearchSpace& space = {}, int delay = 1) : delay_(delay) {
-    ranks_.assign(3, Study(Collective::AllReduce, 1 << 20, {{"default"}, kPredicted}, space));
-    for (const std::string& name : others) enter({name});
-  }
-
-  void enter(const Variant& variant) {
-    for (Study& study : ranks_) study.enter(variant, kPredicted);
-  }
-  void adopt(const Variant& variant, double measured) {
-    for (Study& study : ranks_) study.adopt(variant, kPredicted, measured);
-  }
-  void remove(size_t entrant) {
-    for (Study& study : ranks_) study.remove(entrant);
-  }
-
-  // The job's clock goes by rank 0's times.
-  std::string request(const Times& times, const std::function<bool(size_t)>& usable = kAllUsable) {
-    if (ranks_[0].awaits_times() && ++waited_ > delay_) agree();
-    for (Study& study : ranks_) study.elapse(last_seconds_);
-    const size_t entrant = run_on(0, times, usable);
-    for (size_t rank = 1; rank < ranks_.size(); ++rank) EXPECT_EQ(run_on(rank, times, usable), entrant);
-    ++requests_;
-    return label_of(summary().entrants[entrant].variant);
-  }
-  // Those until a race begins, at most `most`.
-  int requests_while_settled(const Times& times, int most) {
-    const int before = requests_;
-    while (requests_ - before < most && summary().settled) request(times);
-    return requests_ - before;
-  }
-  bool has_seen_change() const { return ranks_[0].has_seen_change(); }
-  int requests() const { return requests_; }
-
-  // How often each variant ran until the study had settled.
-  std::map<std::string, int> settle(const Times& times, const std::function<bool(size_t)>& usable = kAllUsable) {
-    std::map<std::string, int> runs;
-    for (int i = 0; i < 100'000 && !ranks_[0].settled(); ++i) ++runs[request(times, usable)];
-    EXPECT_TRUE(summary().settled);
-    return runs;
-  }
-
-  const StudySummary& summary() const { return ranks_[0].summary(); }
-  std::string running() const { return label_of(summary().entrants[summary().running].variant); }
-
- private:
-  size_t run_on(size_t rank, const Times& times, const std::function<bool(size_t)>& usable) {
-    Study& study = ranks_[rank];
-    // Only the first rank caches its selections, which must make no difference.
-    const Study::Turn turn = rank == 0 && study.is_idle() ? Study::Turn{study.running(usable)} : study.next(1, usable);
-    const double seconds = times(summary().entrants[turn.entrant].variant, rank);
-    if (turn.block.has_value()) study.record(*turn.block, seconds, 1);
-    if (rank == 0) last_seconds_ = seconds;
-    return turn.entrant;
-  }
-  void agree() {
-    waited_ = 0;
-    TrialTimes all{{1, ranks_[0].times()}};
-    for (const Study& study : ranks_) all = meet(all, {{1, study.times()}});
-    for (Study& study : ranks_) study.conclude(all.at(0).seconds);
-  }
-
-  std::vector<Study> ranks_;
-  int delay_;
-  int waited_ = 0;
-  int requests_ = 0;
-  double last_seconds_ = 0;
-};
-
-// One request in ten takes 1.4 times as long, and all jitter by up to 4 %.
-Times noisy(Times exact, unsigned seed) {
-  return [exact = std::move(exact), random = std::mt19937(seed), factor = 1.0](const Variant& variant,
-                                                                               size_t rank) mutable {
-    if (rank == 0) factor = (random() % 10 == 0 ? 1.4 : 1) + static_cast<double>(random() % 40) / 1000;
-    return exact(variant, rank) * factor;
-  };
-}
 
 TEST(Study, TheBestOfTheFirstRoundIsInUseAtRequestTwenty) {
   Job job({"a", "b", "c", "d", "e", "f"});
@@ -116,14 +16,19 @@ TEST(Study, TheBestOfTheFirstRoundIsInUseAtRequestTwenty) {
   EXPECT_EQ(job.request(times), "e");
 }
 
-TEST(Study, TrialsEndByRequestSixtyWhateverTheTimes) {
+TEST(Study, TheRaceEndsByRequestSixtyAndTheJudgeByItsLastPair) {
   for (unsigned seed = 0; seed < 300; ++seed) {
     std::mt19937 random(seed);
     std::vector<std::string> others(1 + (seed % 12));
     for (size_t i = 0; i < others.size(); ++i) others[i] = "algorithm" + std::to_string(i);
     Job job(others, search_space(4, 2, 1 << 20, 128 << 10));
-    job.settle([&](const Variant&, size_t) { return 0.01 + static_cast<double>(random() % (1 + seed)) * 1e-4; });
+    const Times times = [&](const Variant&, size_t) {
+      return 0.01 + static_cast<double>(random() % (1 + seed)) * 1e-4;
+    };
+    while (job.requests() <= 60 && !job.summary().settled && !job.is_judging()) job.request(times);
     EXPECT_LE(job.requests(), 60) << "seed " << seed;
+    job.settle(times);
+    EXPECT_LE(job.requests(), 60 + (7 * Judge::kMostPairs)) << "seed " << seed;  // with warm-ups and the agreement
   }
 }
 
@@ -349,7 +254,7 @@ TEST(Study, RareShortRequestsGetNoTrials) {
   Study study(Collective::AllReduce, 8, {{"default"}, 1e-6}, {});
   study.enter({"other"}, 1e-6);
   for (int i = 0; i < 1000; ++i) {
-    if (const auto block = study.next(1, kAllUsable).block) study.record(*block, 1e-6, 1);
+    if (const auto block = study.next(1, kAllUsable).block) study.record(*block, {1e-6});
     if (study.awaits_times()) study.conclude(study.times());
   }
   EXPECT_EQ(study.summary().trials, 0U);
@@ -360,7 +265,7 @@ TEST(Study, BlocksAreSizedByMeasurementNotByTheModel) {
     Study study(Collective::AllReduce, 4096, {{"default"}, 1e-5}, {});
     study.enter({"other"}, 1e-5);
     while (study.summary().entrants[1].measured == 0) {
-      if (const auto block = study.next(1, kAllUsable).block) study.record(*block, seconds, 1);
+      if (const auto block = study.next(1, kAllUsable).block) study.record(*block, {seconds});
       if (study.awaits_times()) study.conclude(study.times());
     }
     EXPECT_EQ(study.summary().trials, trials);

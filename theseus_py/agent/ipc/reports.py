@@ -65,6 +65,14 @@ class Study:
     running: str  # the variant that runs between trials
     entrants: tuple[Entrant, ...]  # the first would run without the tuner
 
+    @property
+    def winner(self) -> str:
+        """The chosen variant if it was measured to be faster than the first; otherwise empty."""
+        for each in self.entrants[1:]:
+            if each.standing == "chosen" and 0 < (each.measured or 0) < (self.entrants[0].measured or 0):
+                return each.variant
+        return ""
+
 
 @dataclass(frozen=True)
 class RankReport:

@@ -37,7 +37,7 @@ class Pulse(msgspec.Struct, frozen=True, array_like=True, tag=True):
     nics: tuple[Nic, ...] = ()
     steps: float | None = None
     sent: float = 0.0
-    heals: int = -1  # the healing map whose plans its ranks run; -1: none
+    heals: int = -1  # the healing map whose plans its ranks run with a measured gain; -1: none
     troubles: tuple[str, ...] = ()  # the warnings that its ranks have printed
     schedules: tuple[Schedule, ...] | None = None  # None: as before
     earlier_steps: float = 0.0  # in all, before `steps` was known

@@ -38,6 +38,7 @@ class Findings:
     published: Mapping[int, float] = field(default_factory=dict)  # the health of the slow NICs in the log, by id
     healing: int = 0  # the number of the map in the log
     log_id: int = 0
+    is_unjudged: bool = False  # traffic avoids the slow NICs in a way whose gain nothing measures
 
 
 @dataclass
@@ -49,6 +50,7 @@ class _Told:
     differs_much_since: float = math.inf
     speed: float = 0.0  # when healthy
     is_healed: bool = False
+    is_avoided: bool = False
     id: int = 0
     log_id: int = 0
     gone_at: float = math.inf
@@ -83,6 +85,9 @@ class NetworkEvents:
     def hear(self, event: Event) -> None:
         """Notes an event, whoever has told it."""
         key = event.host, event.nic
+        if event.what == "network" and key in self._told:
+            self._told[key].is_avoided = True
+            return
         is_of_paths = self._paths != "healed" if event.what == "network" else not event.nic
         if event.what == "slow" or (is_of_paths and event.what in ("network", "healed", "restored")):
             self._paths = event.what
@@ -105,7 +110,7 @@ class NetworkEvents:
     ) -> list[Event]:
         """Returns what has not been told.
 
-        `names` has the hosts' names, `speeds` their NICs' by those names, and `heals` the maps whose plans ranks run.
+        `names` has the hosts' names, `speeds` their NICs' by those names, and `heals` the maps whose plans have won.
         """
         if not found.is_watching:
             return []
@@ -117,8 +122,9 @@ class NetworkEvents:
             key = names[nic.host], nic.nic
             present.add(key)
             speed = speeds.get(key[0], {}).get(nic.nic) or found.rate or described.get("usual", 0.0)
-            is_avoided = nic.avoidable and found.healing in heals and described["id"] in found.published
-            events += self._of_slow_nic(now, key, nic, speed, is_avoided)
+            is_avoided = nic.avoidable and described["id"] in found.published
+            outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
+            events += self._of_slow_nic(now, key, nic, speed, outcome if is_avoided else "")
             if told := self._told.get(key):
                 told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
                 told.speed = speed
@@ -138,7 +144,7 @@ class NetworkEvents:
         events += self._of_causes(now, found, names, is_named)
         return events if is_named else events + self._of_paths(now, found, heals)
 
-    def _of_slow_nic(self, now: float, key: tuple[str, str], nic: SlowNic, speed: float, avoided: bool) -> list[Event]:
+    def _of_slow_nic(self, now: float, key: tuple[str, str], nic: SlowNic, speed: float, outcome: str) -> list[Event]:
         told = self._told.get(key)
         state = "is dead" if nic.health == 0 else speed_text(nic.health, nic.direction)
         if speed and nic.health:
@@ -147,7 +153,16 @@ class NetworkEvents:
         if told is None or told.is_outdated(now, nic.health):
             alone = "" if nic.avoidable else "; the host has no faster NIC to take its load"
             return [Event(now, "slow", f"{subject} {state}{alone}", *facts)]
-        if avoided and not told.is_healed:
+        if outcome == "avoided" and not (told.is_avoided or told.is_healed):
+            return [
+                Event(
+                    now,
+                    "network",
+                    f"the job's traffic is steered away from {subject}; the gain is not measured",
+                    *facts,
+                )
+            ]
+        if outcome == "healed" and not told.is_healed:
             return [Event(now, "healed", f"healed: the job's traffic now avoids {subject}, which {state}", *facts)]
         return []
 

@@ -10,6 +10,7 @@ import socket
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -243,14 +244,23 @@ class Recorder:
         return tuple(rows)
 
     def _heals(self, found: Findings) -> int:
-        """Returns the healing map whose plans this host's ranks run; -1: none."""
+        """Returns the healing map whose plans this host's ranks run with a measured gain; -1: none."""
         if not found.published:
             return -1
-        ours = f"heal.{found.healing}."
-        names = {each.schedule for _, report in self._agent.rank_reports() for each in report.selections}
-        # The net plugin follows the health in the log by itself.
-        avoids = self._has_plugin or any(name.startswith(ours) or name in _AVOIDING for name in names)
-        return found.healing if avoids else -1
+        names = {each.winner for _, report in self._agent.rank_reports() for each in report.studies}
+        return found.healing if any(_avoids(name, found) for name in names) else -1
+
+    def _is_unjudged(self, found: Findings) -> bool:
+        """The net plugin and the host's relays follow the log by themselves. No call is timed over a dead NIC."""
+        if not found.published:
+            return False
+        reports = [report for _, report in self._agent.rank_reports()]
+        studies = (
+            each for report in reports for each in report.studies if not each.settled or each.entrants[0].measured
+        )
+        judged = {entrant.variant for each in studies for entrant in each.entrants}
+        names = {each.schedule for report in reports for each in report.selections}
+        return self._has_plugin or any(_avoids(name, found) for name in names - judged)
 
     def _send(self, hosts: Iterable[str], message: Message) -> None:
         payload = msgspec.msgpack.encode(message)
@@ -326,6 +336,7 @@ class Recorder:
         found, leads = self.findings(), self._leads(now)
         is_leader = agent.replica is not None and agent.replica.is_leader
         if not sums:
+            found = replace(found, is_unjudged=self._is_unjudged(found))
             lines = narrator.events(now, time.time(), found, self._heals(found), leads)
         else:
             if is_leader:
@@ -436,6 +447,10 @@ class Recorder:
             "steps_per_second": meter.steps,
             "processes": meter.describe_ranks(),
         }
+
+
+def _avoids(schedule: str, found: Findings) -> bool:
+    return schedule.startswith(f"heal.{found.healing}.") or schedule in _AVOIDING
 
 
 def _label(host: str, otherwise: str) -> str:

@@ -1,12 +1,11 @@
 // Keeps kernels from waiting forever for ranks that have left, and still lets them receive what those ranks sent.
 //
-// The host posts an end marker (transport/gpu/end_marker.h) behind the last message of such a rank. This class does so
-// for ranks of this host, by copies on a stream of its own; the proxy does so for the others.
+// For ranks of this host, it asks the kernels what they wait for (device::WaitReports). For the others, the proxy posts
+// end markers (transport/gpu/end_marker.h). Neither calls the driver.
 #pragma once
 
-#include <atomic>
-#include <cstdint>
-#include <set>
+#include <cstddef>
+#include <mutex>
 
 #include "bootstrap/control/departures.h"
 #include "engines/cuda/execution/cuda_device.h"
@@ -17,30 +16,22 @@ class CudaDepartures {
  public:
   // `device` outlives it.
   explicit CudaDepartures(CudaDevice& device) : device_(device) {}
-  ~CudaDepartures();
-  CudaDepartures(const CudaDepartures&) = delete;
-  CudaDepartures& operator=(const CudaDepartures&) = delete;
 
-  // One thread calls this periodically while kernels run. It posts the markers that are due, and probes the peers that
-  // have not left. Returns a rank that blocks kernels in a way that no marker can end (it left a full link unread, or a
-  // message unfinished), or -1.
-  Result<int> inspect(const Departures& departures);
-  // The last rank that got a marker; -1: none. From any thread.
-  int marked() const;
+  // Called periodically while kernels run, from any thread. Returns a rank that has left and that they wait for, or -1.
+  // It probes the peers that have not left.
+  int inspect(const Departures& departures);
+  // The last rank that got an end marker; -1: none.
+  int marked() const { return device_.proxy() == nullptr ? -1 : device_.proxy()->marked(); }
 
  private:
-  enum class Slot { Empty, Partial, Whole };
-
-  // Whether kernels are stuck on this end.
-  Result<bool> inspect(const CudaDevice::End& end);
-  Result<Slot> state_of(const device::Link& link, uint64_t number);
-  Status post_marker(const CudaDevice::End& end, uint64_t number);
-  Status copy(void* to, const void* from, size_t bytes);
+  void begin_query();
+  bool is_awaited(const device::Link& link) const;
 
   CudaDevice& device_;
-  cuda::Stream stream_ = nullptr;       // the device's own stream may be blocked by a barrier
-  std::set<const device::U64*> ended_;  // incoming ends with a marker, by Link::posted
-  std::atomic<int> marked_{-1};
+  std::mutex mutex_;
+  device::U32 query_ = 0;
+  int inspections_ = 0;
+  size_t known_ = 0;  // departures, when that query began
 };
 
 }  // namespace theseus

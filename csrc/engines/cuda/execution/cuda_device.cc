@@ -105,7 +105,7 @@ Result<device::Link*> CudaDevice::near_link(const Connection& connection) {
   if (!links.ok()) return links.status();
   const size_t index = 2 * static_cast<size_t>(place.index) + (connection.outgoing ? 1 : 0);
   const std::lock_guard lock(ends_mutex_);
-  ends_.push_back({connection.peer, connection.outgoing, (*links)->as_made[index]});
+  ends_.push_back({connection.peer, (*links)->as_made[index]});
   return (*links)->on_gpu + index;
 }
 
@@ -124,7 +124,7 @@ Result<device::Link*> CudaDevice::far_link(const Connection& connection) {
   const device::Link made = (*end)->link();
   THESEUS_TRY(copy_now(*link, &made, sizeof made));
   const std::lock_guard lock(ends_mutex_);
-  ends_.push_back({connection.peer, connection.outgoing, made});
+  ends_.push_back({connection.peer, made});
   return link;
 }
 

@@ -56,7 +56,7 @@ class CudaDevice {
   // Makes the links of region 0 (cuda_geometry.h) to all peers of this host, and again those that disconnect() has
   // ended. Links keep their addresses, so graphs stay valid. Both are collective, and for more than one rank.
   Status connect(const P2pLinks::Exchange& exchange);
-  // Frees the regions. No kernel may be running, nor any thread be following ends(). InvalidUsage on all ranks, with
+  // Frees the regions. No kernel may be running. InvalidUsage on all ranks, with
   // nothing changed, if a rank has sent a message that its peer has not received.
   Status disconnect(const P2pLinks::Exchange& exchange);
   // Before an orderly end, once no kernel runs any more: see P2pLinks::leave().
@@ -84,7 +84,6 @@ class CudaDevice {
   // All ends so far, in the order in which they were made. From any thread.
   struct End {
     int peer;
-    bool outgoing;
     device::Link link;  // as created; its counters are on the GPU
   };
   std::vector<End> ends() const;
@@ -107,13 +106,14 @@ class CudaDevice {
   Status copy_now(void* to, const void* from, size_t bytes);
 
   device::Progress* progress() const { return static_cast<device::Progress*>(progress_.get()); }
-  const device::U32* abort_word() const { return &control_->abort; }
+  const device::U32* abort_word() const { return &control_->waits.word; }
+  device::WaitReports& wait_reports() const { return control_->waits; }
   device::U64* fault_word() const { return &control_->fault; }
   cuda::Stream stream() const { return stream_; }  // of this communicator's own work
 
   // Makes running kernels return, and later ones return at once. From any thread.
   void abort() {
-    __atomic_store_n(&control_->abort, 1u, __ATOMIC_RELEASE);
+    __atomic_store_n(&control_->waits.word, device::kAborted, __ATOMIC_RELEASE);
     if (proxy_ != nullptr) proxy_->abort();
   }
   // The last fault that a kernel reported; 0: none.
@@ -121,8 +121,8 @@ class CudaDevice {
 
  private:
   struct alignas(64) Control {  // pinned host memory
-    device::U32 abort;
     device::U64 fault;
+    device::WaitReports waits;
   };
   using Connector = std::tuple<bool, int, int, int>;  // outgoing, peer, rail, channel
   // The links of one region, by channel the incoming and the outgoing one.

@@ -67,11 +67,11 @@ struct CudaGeometry {
     return {slicing.slices, bytes, !spans_hosts ? in_lines : slicing.low_latency ? std::min(in_lines, bytes) : 0};
   }
 
-  // Shortens the slots until a rank's first regions for so many peers take at most 256 MiB, and a sixteenth of its GPU.
+  // Of a rank's first regions for all its peers.
+  static uint64_t most_bytes(uint64_t gpu_bytes) { return std::min<uint64_t>(256 << 20, gpu_bytes / 16); }
+  // Shortens the slots until the regions for so many peers keep to that.
   void fit(size_t peers, uint64_t gpu_bytes) {
-    constexpr uint64_t kMostBytes = 256 << 20;
-    const size_t each =
-        std::max<size_t>(std::min(kMostBytes, gpu_bytes / 16) / std::max<size_t>(peers, 1), cuda::kExportBytes);
+    const size_t each = std::max<size_t>(most_bytes(gpu_bytes) / std::max<size_t>(peers, 1), cuda::kExportBytes);
     while (size_of(0).bytes > each) {
       if (lines * device::kLineBytes > slot_bytes) {
         lines = lines / 2 + 1;

@@ -1,0 +1,37 @@
+"""Ranks of test_promise.py."""
+
+import ctypes
+import time
+
+import numpy as np
+
+from benchmarks.rigs.rank import all_reduce
+
+
+def on_many_communicators(rank):
+    """Returns the peak of GPU memory, the number of launches, and the bits of the sums."""
+    comms = [rank.join() for _ in range(30)]
+    values = np.random.default_rng(rank.number).standard_normal(1 << 10).astype(np.float32)
+    data, sums = rank.on_gpu(values), set()
+    for comm in comms + 30 * comms[:1]:
+        data[:] = values
+        rank.check(all_reduce(rank, comm, data))
+        rank.synchronize()
+        sums.add(data.tobytes().hex())
+    rank.driver("fake_memory_use", 0, ctypes.byref(ctypes.c_uint64()), ctypes.byref(peak := ctypes.c_uint64()))
+    for comm in comms:
+        rank.check(rank.nccl.ncclCommDestroy(comm))
+    return peak.value, rank.cuda.fake_nccl_launches(), sorted(sums)
+
+
+def steps_and_then_a_split(rank):
+    comm, stops = rank.join(), rank.on_gpu(np.zeros(1, np.float32))
+    while not stops[0]:
+        stops[0] = (rank.folder / "stop").exists()
+        rank.check(all_reduce(rank, comm, stops), comm)
+        rank.synchronize()
+        print("step", flush=True)
+        time.sleep(0.1)
+    rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, ctypes.byref(child := ctypes.c_void_p()), None))
+    for each in (child, comm):
+        rank.check(rank.nccl.ncclCommDestroy(each))

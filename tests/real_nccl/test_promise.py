@@ -1,0 +1,40 @@
+"""At default settings, a job has the bits, launches and GPU memory of NCCL alone, and survives what NCCL survives."""
+
+import signal
+
+import pytest
+
+from benchmarks.rigs import disturb
+from benchmarks.rigs.cluster import STOCK, Cluster
+from benchmarks.rigs.training import THESEUS_RUN
+from real_nccl.jobs import PATH
+from real_nccl.test_site_plugins import cluster as cluster
+
+
+@pytest.mark.usefixtures("cluster")
+def test_thirty_communicators_cost_nothing(newest):
+    results = []
+    with Cluster(newest, hosts=3, ranks_per_host=1, rate=None) as three:
+        for launcher in (STOCK, THESEUS_RUN):
+            three.start("real_nccl.promise_cases.on_many_communicators", launcher, PATH)
+            results.append(three.results())
+    assert results[0] == results[1] and all(results[0][0])
+
+
+@pytest.mark.parametrize("kind", ["control dropped", "control rejected"])
+def test_calls_go_on_while_the_control_connections_are_cut(cluster, kind):
+    def count(words):
+        return sum(words in line for _, line in cluster.lines)
+
+    cluster.start("real_nccl.promise_cases.steps_and_then_a_split", THESEUS_RUN, PATH)
+    cluster.until(lambda: count("step") > 40)
+    cuts = [cluster.bed.start(host, disturb.command_of(kind, 600)) for host in (0, 1)]
+    cluster.until(lambda: count("adaptation is paused"))
+    steps = count("step")
+    cluster.until(lambda: count("step") > steps + 20)
+    for cut in cuts:
+        cut.send_signal(signal.SIGINT)
+    cluster.until(lambda: count("adaptation resumes"))
+    (cluster.folder / "stop").touch()
+    cluster.results()
+    assert (count("adaptation is paused"), count("adaptation resumes")) == (1, 1)

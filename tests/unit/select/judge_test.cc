@@ -1,0 +1,206 @@
+// What the tuner keeps where ranks are late, where a variant lets one finish early, and where it has switched first.
+#include <algorithm>
+#include <cstdlib>
+#include <fstream>
+#include <iostream>
+
+#include "unit/select/study_job.h"
+
+namespace theseus::study_test {
+namespace {
+
+constexpr unsigned kFirstSeed = 1000;
+constexpr unsigned kRuns = 400;
+constexpr double kTransfer = 0.02;
+
+// Of one call, in units of the usual transfer: the time of the rank that came last, and of the one that came first.
+using Lateness = std::vector<std::pair<double, double>>;
+
+// THESEUS_TEST_LATENESS may name a file of such pairs from a real job. In the model, the wait is 15 transfers on
+// average.
+const Lateness& lateness() {
+  static const Lateness calls = [] {
+    Lateness found;
+    if (const char* const file = std::getenv("THESEUS_TEST_LATENESS")) {
+      std::ifstream in(file);
+      for (double last = 0, first = 0; in >> last >> first;) found.emplace_back(last, first);
+      return found;
+    }
+    std::mt19937 random(1);
+    for (int i = 0; i < 1000; ++i) {
+      const double last = std::lognormal_distribution(0.0, 0.03)(random);
+      found.emplace_back(last, last + std::gamma_distribution(3.0, 5.0)(random));
+    }
+    return found;
+  }();
+  return calls;
+}
+
+// A drawn rank comes last. Times jitter by 3 % more, and the first call after a change of variant takes 15 % longer.
+Times with_late_ranks(Times exact, unsigned seed) {
+  return [exact = std::move(exact), random = std::mt19937(seed), before = Variant(), late = size_t{0}, factor = 1.0,
+          wait = 0.0](const Variant& variant, size_t rank) mutable {
+    if (rank == 0) {
+      const auto [last, first] = lateness().at(random() % std::max<size_t>(lateness().size(), 1));
+      factor = last * std::lognormal_distribution(0.0, 0.03)(random) *
+               (std::exchange(before, variant) == variant ? 1 : 1.15);
+      wait = first - last;
+      late = random() % 3;
+    }
+    return kTransfer * ((exact(variant, rank) * factor) + (rank == late ? 0 : wait));
+  };
+}
+
+double share_of_runs(const std::function<bool(unsigned seed)>& holds) {
+  double runs = 0;
+  for (unsigned seed = kFirstSeed; seed < kFirstSeed + kRuns; ++seed) runs += holds(seed) ? 1 : 0;
+  std::cout << runs << " of " << kRuns << " runs\n";
+  return runs / kRuns;
+}
+
+// The time of what a job keeps, where the default takes 1.
+double kept_among(std::vector<double> others, unsigned seed) {
+  std::ranges::shuffle(others, std::mt19937(seed));
+  std::map<std::string, double> seconds{{"default", 1}};
+  Job job({});
+  for (const double each : others) {
+    seconds[std::to_string(each)] = each;
+    job.enter({.name = std::to_string(each), .published = others.size() == 1});
+  }
+  job.settle(with_late_ranks(by_label(seconds), seed));
+  return seconds.at(job.running());
+}
+
+TEST(Judge, TakesAThreefoldGainWithinThreeCalls) {
+  EXPECT_GE(share_of_runs([](unsigned seed) {
+              Job job({}, {}, 0);
+              job.enter(published("found"));
+              const Times times = with_late_ranks(by_label({{"default", 1}}, 1.0 / 3), seed);
+              while (job.request(times) != "found") {
+              }
+              for (int call = 0; call < 3; ++call) job.request(times);
+              return job.summary().settled && job.running() == "found";
+            }),
+            0.95);
+}
+
+TEST(Judge, FindsAGainOfATenthInFourRunsOfFive) {
+  EXPECT_GE(share_of_runs([](unsigned seed) { return kept_among({0.9}, seed) < 1; }), 0.8);
+  EXPECT_GE(
+      share_of_runs([](unsigned seed) { return kept_among({0.9, 1, 1.04, 1.08, 1.1, 1.15, 1.3, 1.8}, seed) < 1; }),
+      0.8);
+}
+
+TEST(Judge, KeepsALoserInUnderOneRunOfAHundred) {
+  EXPECT_LT(share_of_runs([](unsigned seed) { return kept_among({1.1}, seed) > 1; }), 0.01);
+  EXPECT_LT(
+      share_of_runs([](unsigned seed) { return kept_among({1.04, 1.05, 1.06, 1.08, 1.1, 1.15, 1.3, 1.8}, seed) > 1; }),
+      0.01);
+}
+
+// Only the longest times count there, so it can do no better than its odds.
+TEST(Judge, LateRanksRarelyDecideABroadcast) {
+  EXPECT_LT(share_of_runs([](unsigned seed) {
+              Job job({}, {}, 1, Collective::Broadcast);
+              job.enter(published("other"));
+              job.settle(with_late_ranks(by_label({{"default", 1}}, 1.1), seed));
+              return job.running() == "other";
+            }),
+            0.05);
+}
+
+TEST(Judge, AChoiceThatCannotRunBeatsNothing) {
+  Job job({});
+  const Times times = by_label({{"default", 0.3}}, 0.1);
+  job.enter(published("first"));
+  job.settle(times);
+  job.enter(published("second"));
+  job.settle(times, [](size_t entrant) { return entrant != 1; });
+  EXPECT_EQ(job.running(), "second");
+}
+
+TEST(Judge, SeesTheTransferInBlocksOfShortCalls) {
+  EXPECT_GE(share_of_runs([](unsigned seed) {
+              Job job({"other"});
+              job.pause = 0.1;
+              const Times times = with_late_ranks(by_label({{"default", 1}}, 0.75), seed);
+              job.settle([&](const Variant& variant, size_t rank) { return times(variant, rank) / 200; });
+              return job.running() == "other";
+            }),
+            0.8);
+}
+
+TEST(Judge, LeavesOutTheWaitForARankThatIsAlwaysLate) {
+  Job job({"other"});
+  job.settle([](const Variant& variant, size_t rank) {
+    return (variant.name == "other" ? 0.009 : 0.01) + (rank == 1 ? 0 : 1);
+  });
+  EXPECT_EQ(job.running(), "other");
+  EXPECT_NEAR(job.summary().entrants[1].measured, 0.009, 1e-4);
+}
+
+TEST(Judge, IsNotMisledByARankThatFinishesEarly) {
+  for (const char* uneven : {"default", "other"}) {
+    for (const double early : {0.02, 0.08}) {
+      EXPECT_LT(share_of_runs([&](unsigned seed) {
+                  Job job({});
+                  job.enter(published("other"));
+                  job.settle(noisy(
+                      [&](const Variant& variant, size_t rank) {
+                        return variant.name != uneven ? 0.1 : rank == 1 ? early : 0.125;
+                      },
+                      seed));
+                  return job.running() == uneven;
+                }),
+                0.01)
+          << uneven << " " << early;
+    }
+  }
+}
+
+TEST(Judge, AHealedPlanThatBeatsThePastByFarCostsNoCallOfTheDefault) {
+  Job job({});
+  job.switch_first(published("heal.1"), 1);
+  EXPECT_FALSE(job.settle(by_label({{"default", 1}}, 0.12)).contains("default"));
+  EXPECT_EQ(job.running(), "heal.1");
+  EXPECT_NEAR(job.summary().entrants[0].measured, 1, 1e-3);
+}
+
+TEST(Judge, AHealedPlanIsOtherwiseJudgedOnFreshPairs) {
+  for (const double before : {0.0, 0.01, 0.1}) {
+    for (const auto& [healed, kept] :
+         {std::pair(0.08, "heal.1"), std::pair(0.11, "default"), std::pair(0.3, "default")}) {
+      Job job({});
+      job.switch_first(published("heal.1"), before);
+      const Times times = by_label({{"default", 0.1}}, healed);
+      EXPECT_EQ(job.request(times), "heal.1");
+      EXPECT_TRUE(job.settle(times).contains("default"));
+      EXPECT_EQ(job.running(), kept);
+    }
+  }
+}
+
+TEST(Judge, NoCallGoesBackToADeadNicUnlessOneHasEndedThere) {
+  for (const double before : {0.0, 0.11, 0.05}) {
+    Job job({});
+    job.switch_first(published("heal.1"), before, /*has_dead_nic=*/true);
+    int on_default = 0;
+    for (int i = 0; i < 5000; ++i) on_default += job.request(by_label({{"default", 0.05}}, 0.1)) == "default" ? 1 : 0;
+    EXPECT_EQ(on_default > 0, before > 0);
+  }
+}
+
+TEST(Judge, ANomineeThatIsRemovedLeavesTheChoice) {
+  for (int requests = 0; requests < 12; ++requests) {
+    Job job({});
+    job.enter(published("gone"));
+    const Times times = by_label({{"default", 0.1}}, 0.095);
+    for (int i = 0; i < requests; ++i) job.request(times);
+    job.remove(1);
+    EXPECT_FALSE(job.settle(times).contains("gone"));
+    EXPECT_EQ(job.running(), "default");
+  }
+}
+
+}  // namespace
+}  // namespace theseus::study_test
