@@ -21,10 +21,12 @@ from abi.test_auto import (
 from abi.test_auto import checked as checked
 from abi.test_auto import machine as machine
 from abi.test_auto import passed as passed
-from abi.test_auto import pytestmark as pytestmark
+from abi.test_auto import pytestmark as marks
 from process.agents import eventually
 from process.processes import one_host
 from process.test_context import Log
+
+pytestmark = [*marks, pytest.mark.usefixtures("passed")]  # it compiles the kernels
 
 
 @pytest.fixture

@@ -5,16 +5,18 @@ import zlib
 from pathlib import Path
 
 import pytest
-from abi.test_auto import SCRIPTED, SLOW, THESEUS, nccl_takes, publish_ring, until, with_two_nics
+from abi.test_auto import SCRIPTED, SLOW, THESEUS, Machine, nccl_takes, publish_ring, until, with_two_nics
 from abi.test_auto import checked as checked
 from abi.test_auto import machine as machine
 from abi.test_auto import passed as passed
-from abi.test_auto import pytestmark as pytestmark
+from abi.test_auto import pytestmark as marks
 from abi.test_opt_in import said
 from process.processes import Ranks
 from process.test_context import Log
 
 from benchmarks.rigs.machine import KERNELS, ROOT
+
+pytestmark = [*marks, pytest.mark.usefixtures("passed")]  # it compiles the kernels
 
 COUNT = 1 << 18
 # One compilation has all defects, and the variable DEFECT switches one on.
@@ -37,7 +39,9 @@ DEFECTS = {
 
 
 @pytest.fixture(scope="session")
-def defects(tmp_path_factory):
+def defects(folder, tmp_path_factory):
+    """As in `passed`, a check fills the cache of kernels."""
+    checker = Machine(folder, tmp_path_factory.mktemp("checker"))
     folder = tmp_path_factory.mktemp("defects")
     (folder / "kernels").mkdir()
     for name, place, defect in PLANTED:
@@ -47,6 +51,8 @@ def defects(tmp_path_factory):
         copy.write_text(text.replace(place, defect + place))
     source = Path(__file__).with_name("bad_transport.c")
     subprocess.run(["cc", "-shared", "-fPIC", source, "-o", folder / "transport.so"], check=True)
+    done = checker.run(*THESEUS, "check", "--time-limit", "240", **with_defect(checker, folder, "none"))
+    assert done.returncode == 0, done.stderr
     return folder
 
 
