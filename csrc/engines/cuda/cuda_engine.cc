@@ -1,14 +1,14 @@
 #include "engines/cuda/cuda_engine.h"
 
 #include <algorithm>
-#include <map>
-#include <mutex>
 #include <optional>
 
 #include "base/env.h"
 #include "base/os/interrupt.h"
+#include "engines/cuda/buffer_check.h"
 #include "engines/cuda/device_monitor.h"
 #include "engines/cuda/device_opening.h"
+#include "engines/cuda/device_staging.h"
 #include "engines/cuda/execution/cuda_transfer.h"
 #include "engines/cuda/execution/registered_buffers.h"
 #include "engines/cuda/proof_buffers.h"
@@ -17,92 +17,6 @@
 
 namespace theseus {
 namespace {
-
-// Checks the buffers of calls. A kernel that follows a pointer into pageable memory brings the whole process down.
-class BufferCheck {
- public:
-  explicit BufferCheck(cuda::Driver& driver) : driver_(driver) {}
-
-  Status operator()(const char* name, const void* pointer) const {
-    if (is_known(pointer)) return {};
-    const Result<cuda::PointerInfo> info = driver_.pointer_info(pointer);
-    if (!info.ok()) return info.status();
-    if (info->kind == cuda::PointerKind::Unregistered) {
-      return Status::argument(std::string(name) +
-                              " is neither GPU memory nor pinned: THESEUS_DEVICE=host is for host memory");
-    }
-    // Freed memory stays known, so a wrong pointer can pass. On the emulator, whose addresses the host soon reuses, it
-    // often would.
-    if (info->kind == cuda::PointerKind::Device && !driver_.emulated()) remember(*info);
-    return {};
-  }
-
- private:
-  bool is_known(const void* pointer) const {
-    const auto address = reinterpret_cast<uintptr_t>(pointer);
-    const std::lock_guard lock(mutex_);
-    const auto next = starts_by_end_.upper_bound(address);
-    return next != starts_by_end_.end() && next->second <= address;
-  }
-
-  void remember(const cuda::PointerInfo& info) const {
-    constexpr size_t kMostAllocations = 4096;
-    const auto start = reinterpret_cast<uintptr_t>(info.base);
-    const std::lock_guard lock(mutex_);
-    if (starts_by_end_.size() >= kMostAllocations) starts_by_end_.clear();
-    starts_by_end_[start + info.bytes] = start;
-  }
-
-  cuda::Driver& driver_;
-  mutable std::mutex mutex_;
-  mutable std::map<uintptr_t, uintptr_t> starts_by_end_;
-};
-
-// Staging (plans/staging.h) in a GPU's memory: the copies are queued on the request's stream.
-class DeviceStaging {
- public:
-  explicit DeviceStaging(CudaDevice& device) : device_(device) {}
-
-  // Points `staged` at padded buffers, and copies the input there.
-  Status enter(const Request& request, Binding& staged, cuda::Stream stream) {
-    const Staging& staging = *request.plan->staging;
-    const size_t bytes = staging.bytes(request.binding, request.padded_count);
-    if (memory_.empty() || memory_.back().bytes() < bytes) {
-      Result<DeviceMemory> larger = device_.allocate(bytes);
-      if (!larger.ok()) return larger.status();
-      memory_.push_back(std::move(*larger));
-    }
-    auto* const memory = static_cast<uint8_t*>(memory_.back().get());
-    THESEUS_TRY(device_.driver().fill(device_.ordinal(), memory, 0, bytes, stream));
-    staged = staging.place(staged, request.padded_count, memory);
-    return copy_blocks(staging.blocks().input_blocks, const_cast<void*>(staged.input), staged, request.binding.input,
-                       request.binding, stream);
-  }
-
-  Status leave(const Request& request, const Binding& staged, cuda::Stream stream) {
-    return copy_blocks(request.plan->staging->blocks().output_blocks, request.binding.output, request.binding,
-                       staged.output, staged, stream);
-  }
-
-  // No request may use the memory any more.
-  void clear() { memory_.clear(); }
-
- private:
-  // Blocks are `count` elements of their binding apart. The padding is not copied.
-  Status copy_blocks(int blocks, void* to, const Binding& target, const void* from, const Binding& source,
-                     cuda::Stream stream) {
-    const size_t element = size_of(source.type);
-    for (size_t block = 0; block < static_cast<size_t>(blocks); ++block) {
-      THESEUS_TRY(device_.driver().copy(device_.ordinal(), static_cast<uint8_t*>(to) + block * target.count * element,
-                                        static_cast<const uint8_t*>(from) + block * source.count * element,
-                                        std::min(source.count, target.count) * element, stream));
-    }
-    return {};
-  }
-
-  CudaDevice& device_;
-  std::vector<DeviceMemory> memory_;  // new requests use the last one; queued ones may still use the others
-};
 
 class CudaEngine final : public StreamEngine {
  public:

@@ -1,14 +1,9 @@
 #include "engines/plans/plan_tuner.h"
 
 #include <algorithm>
-#include <bit>
-#include <mutex>
 #include <set>
 
-#include "base/env.h"
 #include "base/log.h"
-#include "base/notice.h"
-#include "context/digest.h"
 #include "engines/plans/engine_rules.h"
 #include "engines/plans/plan_store.h"
 #include "schedule/places.h"
@@ -16,39 +11,7 @@
 namespace theseus {
 namespace {
 
-// A trial of an algorithm that the model predicts to be slower than this would cost more than it is likely to find.
-constexpr double kLargestPredictedLoss = 4;
 constexpr size_t kMostCachedOptions = 1024;
-// Over a NIC with less, one call of the real NCCL may not end in the job's time limit.
-constexpr uint64_t kLeastSpeedForNccl = NicHealth::kFullSpeed / 100;
-// Marks come and go on an evenly slow network, so the loss of a healing schedule counts this long after the last one.
-constexpr uint64_t kHealingBackoffUs = 60'000'000;
-
-Variant published_variant(const LoadedSchedule& schedule) {
-  const uint64_t content = Digest().add(schedule.plan_hash).add(std::string_view(schedule.algorithm)).value();
-  return {.name = schedule.name, .published = true, .content = content};
-}
-
-// Predicted seconds; nothing where the algorithm is not usable.
-std::optional<double> prediction_for(const Choice& choice, const std::string& algorithm) {
-  const auto found = std::ranges::find(choice.candidates, algorithm, &Candidate::algorithm);
-  return found != choice.candidates.end() && found->usable ? std::optional(found->score) : std::nullopt;
-}
-
-bool has_kept_default(const Study& study) { return study.settled() && study.summary().running == 0; }
-
-double least_speed(const std::vector<uint64_t>& speeds) {
-  return static_cast<double>(speeds.empty() ? NicHealth::kFullSpeed : std::ranges::min(speeds));
-}
-
-void warn_of_refusal(const Team& team, const std::string& why) {
-  static std::mutex mutex;
-  static std::set<std::string>& said = *new std::set<std::string>;
-  const std::lock_guard lock(mutex);
-  if (team.rank != 0 || !said.insert(why).second) return;
-  warn_user("a NIC is slow, but the real NCCL gets no healed plan on a communicator of " + std::to_string(team.ranks) +
-            " ranks: " + why + ". The net plugin moves traffic off a slow NIC without one (NCCL_NET_PLUGIN=theseus)");
-}
 
 }  // namespace
 
@@ -67,158 +30,7 @@ PlanTuner::PlanTuner(const Team& team, const Forced& forced, Lowering lowering, 
 
 PlanTuner::~PlanTuner() { telemetry_.on_timed(nullptr); }
 
-bool PlanTuner::has_dead_nic() const {
-  return std::ranges::any_of(speeds_, [](uint64_t speed) { return speed < kLeastSpeedForNccl; });
-}
-
-bool PlanTuner::is_healed(const Call& call) const {
-  const auto schedule = call.schedule < 0 ? nullptr : adaptation_.schedule(static_cast<uint32_t>(call.schedule));
-  return schedule != nullptr && schedule->heals();
-}
-
-bool PlanTuner::races_healing(const Call& call) const { return call.nccl && is_healed(call) && !has_dead_nic(); }
-
-// An average of integers would be rounded twice.
-bool PlanTuner::can_use_rails(const Call& call) const {
-  return call.nccl && has_slow_nic() && rails_ != nullptr &&
-         has_rail_program(call.request.collective, static_cast<size_t>(summary_.hosts)) &&
-         call.request.bytes >= kLeastRailProgramBytes && !call.divides;
-}
-
-bool PlanTuner::tunes(const Call& call) const {
-  if (can_use_rails(call) || races_healing(call) || judges_healing(call)) return true;
-  return call.kernels && (store_ != nullptr || adaptation_.has_trials(call.request.collective));
-}
-
-// Nothing: a healing schedule runs unjudged, because the real NCCL would hang on a dead NIC.
-std::optional<PlanTuner::StudyKey> PlanTuner::key_of(const Call& call, const Choice& choice) const {
-  Variant fallback = call.nccl ? real_nccl_variant() : Variant{choice.algorithm, lowering_};
-  if (!call.nccl && !has_plans(call.request.collective)) fallback = direct_variant();
-  if (judges_healing(call)) {
-    fallback = {std::string(kHealerPrefix)};  // one study sees all the schedules that follow each other
-  } else if (call.schedule >= 0 && !races_healing(call)) {
-    const auto schedule = adaptation_.schedule(static_cast<uint32_t>(call.schedule));
-    if (schedule == nullptr || schedule->heals()) return std::nullopt;
-    fallback = published_variant(*schedule);
-  }
-  return StudyKey{call.request.collective, std::bit_width(call.request.bytes), std::move(fallback)};
-}
-
-bool PlanTuner::adopt_stored(Tracked& tracked, const Call& call, const Choice& choice, const SearchSpace& space) const {
-  Study& study = tracked.study;
-  const TunedChoice* const known = store_->find(call.request.collective, call.request.bytes);
-  if (known == nullptr || call.schedule >= 0 || !speeds_.empty()) return false;
-  if (store_outdated_ && known->seconds != 0) return false;
-  const Entrant& fallback = study.summary().entrants[0];
-  const std::optional<double> predicted =
-      known->variant == fallback.variant ? fallback.predicted : prediction_for(choice, known->variant.name);
-  if (!predicted.has_value() || (known->variant != fallback.variant && !space.contains(known->variant))) return false;
-  study.adopt(known->variant, *predicted, known->bytes == call.request.bytes ? known->seconds : 0);
-  tracked.is_pinned = known->seconds == 0;
-  tracked.kept = study.summary().running;
-  return true;
-}
-
-SearchSpace PlanTuner::space_for(uint64_t bytes) const {
-  const uint64_t slot_bytes = summary_.gpu.present ? 0 : team_.links->slot_bytes();
-  SearchSpace space = search_space(summary_.ranks, summary_.hosts, std::bit_ceil(bytes), slot_bytes);
-  // Plans that run in slices have only one lowering.
-  if (summary_.gpu.present) space.lowerings = {lowering_};
-  return space;
-}
-
-Variant PlanTuner::unhealed_variant(const Call& call, const Choice& choice) const {
-  const TunedChoice* const tuned =
-      store_ == nullptr ? nullptr : store_->find(call.request.collective, call.request.bytes);
-  const bool fits = tuned != nullptr && prediction_for(choice, tuned->variant.name).has_value() &&
-                    space_for(call.request.bytes).contains(tuned->variant);
-  return fits ? tuned->variant : Variant{choice.algorithm, lowering_};
-}
-
-PlanTuner::Tracked PlanTuner::new_study(const Call& call, const Variant& fallback, const Choice& choice) const {
-  const Collective collective = call.request.collective;
-  const uint64_t bytes = call.request.bytes;
-  const double cheapest = prediction_for(choice, choice.algorithm).value_or(1);
-  if (store_ == nullptr || !call.kernels || races_healing(call)) {
-    return {Study(collective, bytes, {fallback, cheapest}, {})};
-  }
-
-  const SearchSpace space = space_for(bytes);
-  Tracked tracked{Study(collective, bytes, {fallback, cheapest}, space)};
-  Study& study = tracked.study;
-  if (call.nccl) study.enter(real_nccl_variant(), cheapest);
-  std::vector<Candidate> by_cost = choice.candidates;
-  std::erase_if(by_cost, [&](const Candidate& each) {
-    return !each.usable || each.score > kLargestPredictedLoss * cheapest ||
-           (each.is_costly_to_try && each.algorithm != choice.algorithm);
-  });
-  std::ranges::sort(by_cost, {}, [](const Candidate& each) { return std::tie(each.score, each.algorithm); });
-  for (const Candidate& candidate : by_cost) study.enter({candidate.algorithm, lowering_}, candidate.score);
-  if (!adopt_stored(tracked, call, choice, space)) study.enter_neighbours(0, Study::kFirstRound);
-  return tracked;
-}
-
-// The healing schedule is entrant 1. No other variant is tried, since all would send over the slow NIC.
-PlanTuner::Options PlanTuner::options_of_healing(const Call& call, const Choice& choice, const StudyKey& key) {
-  const Variant healed = published_variant(*adaptation_.schedule(static_cast<uint32_t>(call.schedule)));
-  const double predicted = prediction_for(choice, choice.algorithm).value_or(1);
-  auto found = studies_.find(key);
-  const StudySummary* const known = found == studies_.end() ? nullptr : &found->second.study.summary();
-  // While estimates waver, schedules follow each other quickly. Only the successor of a winner runs at once too.
-  if (known == nullptr || (known->entrants[1].variant != healed && known->settled && known->running == 1)) {
-    Study study(call.request.collective, call.request.bytes, {unhealed_variant(call, choice), predicted}, {});
-    // Without failover, no time from the past may lead to a call over a dead NIC.
-    const bool may_go_back = settings::failover() || !has_dead_nic();
-    study.switch_first(study.enter(healed, 0), may_go_back ? unhealed_.of(call.request.collective, call.request.bytes)
-                                                           : std::array<double, 2>{});
-    found = studies_
-                .insert_or_assign(key, Tracked{.study = std::move(study),
-                                               .round = ++rounds_,
-                                               .is_of_healing = true,
-                                               .first_speed = least_speed(speeds_)})
-                .first;
-    offer_times();
-  }
-  Study& study = found->second.study;
-  study.replace(1, healed);
-  study.avoid_default(has_dead_nic());
-  report();
-  return {&found->second, predicted / study.summary().entrants[0].predicted, {{1, call.schedule}}, choice};
-}
-
-PlanTuner::Options PlanTuner::options_of(const Call& call, bool& reopened) {
-  const bool relays = call.request.collective == Collective::AllToAllV;
-  const Choice choice =
-      choose({relays ? Collective::AllToAll : call.request.collective, call.request.bytes, summary_}, forced_);
-  const std::optional<StudyKey> key = key_of(call, choice);
-  if (!key.has_value()) return {.schedules = {}, .choice = choice};
-  if (judges_healing(call)) return options_of_healing(call, choice, *key);
-  auto found = studies_.find(*key);
-  const bool is_new = found == studies_.end();
-  if (is_new) {
-    found = studies_.emplace(*key, new_study(call, std::get<Variant>(*key), choice)).first;
-    found->second.round = ++rounds_;
-  }
-  Study& study = found->second.study;
-  const bool was_settled = study.settled();
-  Options options{&found->second, 1, {}, choice};
-  options.weight = prediction_for(choice, choice.algorithm).value_or(1) / study.summary().entrants[0].predicted;
-  options.rails = can_use_rails(call) && shares_ != nullptr;
-  if (options.rails) study.enter(nccl_rails_variant(), 0);
-  if (relays) study.enter(call.nccl ? nccl_relay_variant() : relay_variant(), 0);
-  if (can_use_rails(call) && !options.rails) warn_of_refusal(team_, refusal_);
-  for (const ScheduleVerdict& verdict : adaptation_.explain(call.request, call.id)) {
-    const bool is_wanted =
-        store_ != nullptr || is_for_trial(verdict.name) || static_cast<int32_t>(verdict.schedule) == call.schedule;
-    if (!call.kernels || !verdict.usable || verdict.moves_with_requests || !is_wanted) continue;
-    const auto schedule = adaptation_.schedule(verdict.schedule);
-    if (schedule == nullptr || !schedule->can_run(call.request.root, call.scaled)) continue;
-    options.schedules[study.enter(published_variant(*schedule), 0)] = static_cast<int32_t>(verdict.schedule);
-  }
-  reopened = !is_new && was_settled && !study.settled();
-  if (is_new || !study.settled()) report();
-  return options;
-}
+uint64_t PlanTuner::least_speed() const { return speeds_.empty() ? NicHealth::kFullSpeed : std::ranges::min(speeds_); }
 
 Admission PlanTuner::admit(size_t entrant, const Call& call, const Options& options) {
   const Variant& variant = options.tracked->study.summary().entrants[entrant].variant;
@@ -320,7 +132,7 @@ void PlanTuner::record(const CallRecord& call, uint64_t begin_ns, uint64_t end_n
   const uint64_t before_ns = std::min(std::exchange(timed_until_ns_, end_ns), begin_ns);
   const auto timing = timings_.extract(call.id);
   Tracked* const tracked = timing.empty() ? nullptr : find_round(timing.mapped().round);
-  const bool is_in_race = tracked != nullptr && !tracked->is_of_healing && !tracked->study.settled();
+  const bool is_in_race = tracked != nullptr && !tracked->fault.has_value() && !tracked->study.settled();
   if (call.bytes >= UnhealedTimes::kLeastBytes && !call.schedule.starts_with(kHealerPrefix)) {
     unhealed_.record(call.collective, call.bytes, is_in_race ? 0 : seconds);
   }
@@ -366,7 +178,7 @@ void PlanTuner::conclude(Tracked& tracked, const RoundTimes& times) {
                static_cast<unsigned long>(summary.bytes), label_of(chosen.variant).c_str(),
                static_cast<unsigned long>(summary.trials));
   if (store_ != nullptr && !chosen.variant.published && has_plans(summary.collective) && speeds_.empty() &&
-      !tracked.is_of_healing && !store_outdated_) {
+      !tracked.fault.has_value() && !store_outdated_) {
     store_->keep(summary.collective, summary.bytes, chosen.variant, chosen.measured);
   }
 }
@@ -376,21 +188,20 @@ bool PlanTuner::follow_times() {
   offer_outcomes();
   const TrialTimes agreed = adaptation_.take_agreed_times();
   if (agreed.empty() && adaptation_.agreed_time_us() == time_us_) return false;
-  const bool has_forgotten = forget_lost_healing();
+  const bool has_dropped = drop_outdated_healing();
   std::vector<const Study*> idle;
   for (const auto& [key, tracked] : studies_) {
     if (tracked.study.is_idle()) idle.push_back(&tracked.study);
   }
   if (!agreed.empty()) follow_agreed(agreed);
   follow_clock(adaptation_.agreed_time_us());
-  return has_forgotten || !std::ranges::all_of(idle, &Study::is_idle);
+  return has_dropped || !std::ranges::all_of(idle, &Study::is_idle);
 }
 
-// Returns whether it has dropped a study.
-bool PlanTuner::forget_lost_healing() {
-  if (has_slow_nic() || adaptation_.agreed_time_us() - health_changed_us_ <= kHealingBackoffUs) return false;
-  const auto is_outdated = [](const auto& entry) {
-    return entry.second.first_speed < NicHealth::kFullSpeed && entry.second.is_of_healing;
+bool PlanTuner::drop_outdated_healing() {
+  const auto is_outdated = [this](const auto& entry) {
+    const Tracked& tracked = entry.second;
+    return tracked.fault.has_value() && tracked.fault->outdates(tracked.study.summary(), adaptation_.agreed_time_us());
   };
   if (std::erase_if(studies_, is_outdated) == 0) return false;
   options_.clear();
@@ -444,10 +255,10 @@ void PlanTuner::follow_health() {
   NicHealth health = installed_health(adaptation_.installed());
   if (health == health_) return;
   health_ = std::move(health);
+  const auto least_before = static_cast<double>(least_speed());
   const std::vector<uint64_t> before = std::exchange(speeds_, nic_speeds());
   if (speeds_ == before) return;
-  health_changed_us_ = adaptation_.agreed_time_us();
-  const double slowdown = least_speed(before) / least_speed(speeds_);
+  const double slowdown = least_before / static_cast<double>(least_speed());
   unhealed_.scale(std::min(slowdown, 1.0));
   const Result<std::vector<uint64_t>> shares = has_shared_process(team_)
                                                    ? Status::usage("a process has several of its ranks")
@@ -457,18 +268,14 @@ void PlanTuner::follow_health() {
   const auto is_slow = [](uint64_t speed) { return speed < NicHealth::kFullSpeed; };
   const bool same_nics = shares.ok() && std::ranges::equal(before, speeds_, {}, is_slow, is_slow);
   std::erase_if(studies_, [&](const auto& entry) {
-    if (entry.second.is_of_healing) {
-      return (speeds_.empty() && !has_kept_default(entry.second.study)) ||
-             least_speed(speeds_) < entry.second.first_speed / 2 ||
-             (has_dead_nic() && entry.second.first_speed >= kLeastSpeedForNccl);
-    }
+    if (entry.second.fault.has_value()) return false;
     const StudySummary& summary = entry.second.study.summary();
     const auto rails = std::ranges::find_if(summary.entrants, is_balanced, &Entrant::variant);
     return !same_nics || rails == summary.entrants.end() || rails->standing == Standing::Slower;
   });
   for (auto& [key, tracked] : studies_) {
     if (!has_plans(tracked.study.summary().collective)) continue;  // its sizes follow the speeds
-    if (!tracked.is_of_healing) tracked.study.scale_time(0, slowdown);
+    if (!tracked.fault.has_value()) tracked.study.scale_time(0, slowdown);
   }
 }
 
@@ -483,20 +290,23 @@ void PlanTuner::follow_context() {
   const auto is_gone = [&](const Variant& variant) { return variant.published && !published.contains(variant); };
   std::erase_if(studies_, [&](const auto& entry) {
     const auto& [collective, size_class, fallback] = entry.first;
-    if (entry.second.is_of_healing)
-      return speeds_.empty() && !has_kept_default(entry.second.study) &&
-             is_gone(entry.second.study.summary().entrants[1].variant);
+    if (entry.second.fault.has_value()) return false;
     return is_gone(fallback) || (store_ == nullptr && has_plans(collective) && !adaptation_.has_trials(collective) &&
                                  fallback != real_nccl_variant());
   });
   for (auto& [key, tracked] : studies_) {
     const std::vector<Entrant>& entrants = tracked.study.summary().entrants;
+    if (tracked.fault.has_value()) {
+      tracked.fault->follow(least_speed(), !is_gone(entrants[1].variant), adaptation_.agreed_time_us());
+      continue;
+    }
     for (size_t entrant = 1; entrant < entrants.size(); ++entrant) {
-      if (tracked.is_of_healing || !is_gone(entrants[entrant].variant)) continue;
+      if (!is_gone(entrants[entrant].variant)) continue;
       tracked.study.remove(entrant);
       std::erase_if(tracked.preparations, [entrant](const auto& entry) { return entry.first.entrant == entrant; });
     }
   }
+  drop_outdated_healing();
   offer_times();
   report();
 }

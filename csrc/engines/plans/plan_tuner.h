@@ -29,6 +29,7 @@
 #include "ranks/calls/telemetry.h"
 #include "select/balance/rail_program.h"
 #include "select/cost/choose.h"
+#include "select/tuning/healed_fault.h"
 #include "select/tuning/study.h"
 
 namespace theseus {
@@ -107,11 +108,10 @@ class PlanTuner {
     Study study;
     uint64_t round = 0;  // the number of its current round
     std::map<PlanKey, Preparation> preparations = {};
-    bool is_pinned = false;           // by a line of the tuning file without a time; it is not watched
-    bool was_watched = false;         // since its last race
-    std::optional<size_t> kept = {};  // the entrant that has been logged and stored
-    bool is_of_healing = false;       // see options_of_healing()
-    double first_speed = 0;           // of the slowest NIC when such a study began; a far worse fault begins another
+    bool is_pinned = false;                 // by a line of the tuning file without a time; it is not watched
+    bool was_watched = false;               // since its last race
+    std::optional<size_t> kept = {};        // the entrant that has been logged and stored
+    std::optional<HealedFault> fault = {};  // set: see options_of_healing()
   };
   // What follows from the arguments of a call and the installed context.
   struct Options {
@@ -128,6 +128,8 @@ class PlanTuner {
     double weight;
   };
 
+  // These are in tuner_entrants.cc.
+  static Variant published_variant(const LoadedSchedule& schedule);
   std::optional<StudyKey> key_of(const Call& call, const Choice& choice) const;
   Options options_of(const Call& call, bool& reopened);
   SearchSpace space_for(uint64_t bytes) const;
@@ -139,16 +141,19 @@ class PlanTuner {
   Options options_of_healing(const Call& call, const Choice& choice, const StudyKey& key);
   bool races_healing(const Call& call) const;
   bool can_use_rails(const Call& call) const;
+
   // Takes the steps that the entrant needs before it may run the call.
   Admission admit(size_t entrant, const Call& call, const Options& options);
   // Sets `preparing` to an entrant that would run if it were prepared.
   Study::Turn turn_of(const Call& call, const Options& options, bool may_try, std::optional<size_t>& preparing);
-  bool has_dead_nic() const;
+  uint64_t least_speed() const;
+  bool has_dead_nic() const { return is_dead_nic(least_speed()); }
   void conclude(Tracked& tracked, const RoundTimes& times);
   void follow_agreed(const TrialTimes& agreed);
   void follow_clock(uint64_t time_us);
   void follow_health();
-  bool forget_lost_healing();
+  // Returns whether it has dropped a study.
+  bool drop_outdated_healing();
   Tracked* find_round(uint64_t round);
   void record(const CallRecord& call, uint64_t begin_ns, uint64_t end_ns);
   void offer_times();
@@ -173,7 +178,6 @@ class PlanTuner {
   std::map<CallKey, Options> options_;  // a cache
   std::map<uint32_t, Timing> timings_;  // by request: trials whose time is not known yet
   UnhealedTimes unhealed_;
-  uint64_t health_changed_us_ = 0;
   uint64_t timed_until_ns_ = 0;
   uint64_t rounds_ = 0;
   uint64_t time_us_ = 0;         // of the last agreement

@@ -1,0 +1,61 @@
+#include "select/tuning/healed_fault.h"
+
+#include <gtest/gtest.h>
+
+namespace theseus::healed_fault_test {
+namespace {
+
+constexpr uint64_t kFull = NicHealth::kFullSpeed;
+constexpr uint64_t kBackoff = HealedFault::kBackoffUs;
+
+StudySummary settled_on(size_t entrant) {
+  StudySummary summary;
+  summary.settled = true;
+  summary.running = entrant;
+  return summary;
+}
+
+TEST(HealedFault, AVerdictHoldsWhileTheSpeedOnlyWavers) {
+  HealedFault fault(kFull / 2);
+  for (const uint64_t speed : {kFull / 3, kFull - 1}) {
+    fault.follow(speed, false, 1);
+    for (const size_t winner : {0, 1}) EXPECT_FALSE(fault.outdates(settled_on(winner), 10 * kBackoff));
+  }
+}
+
+TEST(HealedFault, AFarSlowerOrDeadNicIsJudgedAnew) {
+  for (const auto& [first, then] : {std::pair(kFull / 2, kFull / 5), std::pair(kFull / 100, (kFull / 100) - 1)}) {
+    HealedFault fault(first);
+    fault.follow(then, true, 1);
+    EXPECT_TRUE(fault.outdates(settled_on(0), 1)) << first;
+  }
+}
+
+TEST(HealedFault, AWinEndsWithTheFaultAndALossAfterTheBackoff) {
+  HealedFault fault(kFull / 2);
+  fault.follow(kFull, true, 5);
+  EXPECT_TRUE(fault.outdates(settled_on(1), 5));
+  fault.follow(kFull, false, kBackoff);
+  EXPECT_FALSE(fault.outdates(settled_on(0), kBackoff + 5));
+  EXPECT_TRUE(fault.outdates(settled_on(0), kBackoff + 6));
+}
+
+TEST(HealedFault, AFaultThatReturnsRestartsTheBackoff) {
+  HealedFault fault(kFull / 2);
+  fault.follow(kFull, false, 1);
+  fault.follow(kFull / 2, false, 2);
+  fault.follow(kFull, false, kBackoff);
+  EXPECT_FALSE(fault.outdates(settled_on(0), 2 * kBackoff));
+}
+
+TEST(HealedFault, ASlowPathEndsWithItsSchedule) {
+  HealedFault fault(kFull);
+  fault.follow(kFull, true, 1);
+  EXPECT_FALSE(fault.outdates(settled_on(1), 2 * kBackoff));
+  fault.follow(kFull, false, 2 * kBackoff);
+  EXPECT_TRUE(fault.outdates(settled_on(1), 2 * kBackoff));
+  EXPECT_TRUE(fault.outdates(settled_on(0), 4 * kBackoff));
+}
+
+}  // namespace
+}  // namespace theseus::healed_fault_test
