@@ -125,6 +125,18 @@ TEST(VerbsPlacements, ALateWriteMissesABufferThatWasHandedOut) {
   EXPECT_EQ(buffer, std::string(kBytes, 'b'));
 }
 
+TEST(VerbsGpuDirect, WithOneHardwareQueueACopyThatNoNicCanMakeIsAnError) {
+  setenv("CUDA_DEVICE_MAX_CONNECTIONS", "1", 1);
+  setenv("THESEUS_HEARTBEAT_TIMEOUT", "0.05", 1);
+  reload_settings();
+  const Status status = NicCopies().copy({}, {}).status();
+  EXPECT_EQ(status.code(), Code::RemoteError);  // failover would try again after a SystemError
+  EXPECT_NE(status.message().find("NCCL_NET_GDR_LEVEL=LOC"), std::string::npos);
+  unsetenv("CUDA_DEVICE_MAX_CONNECTIONS");
+  unsetenv("THESEUS_HEARTBEAT_TIMEOUT");
+  reload_settings();
+}
+
 // The parameter is NCCL_NET_GDR_LEVEL. An emulated GPU is as far from every NIC as can be.
 class VerbsProxy : public ::testing::TestWithParam<const char*> {
  protected:

@@ -17,6 +17,7 @@ namespace {
 
 constexpr size_t kStagingBytes = 256 << 10;
 constexpr double kCopySeconds = 0.5;
+constexpr double kLongestWaitForNic = 10;  // seconds; an abort waits as long
 constexpr uint64_t kLeastCopyBackoffNs = 5'000'000'000;
 constexpr uint64_t kMostCopyBackoffNs = 300'000'000'000;
 
@@ -106,14 +107,18 @@ Result<bool> NicCopies::copy(const GpuCopy& copy, std::span<const Registration* 
     });
   };
   has_worked_ = try_all(now_ns()) || (has_worked_ && try_all(UINT64_MAX));
+  has_waited_ &= !has_worked_;
   // With one hardware queue, the driver's copy would wait for ever. So NICs that are down get time to come back.
   const char* const queues = std::getenv("CUDA_DEVICE_MAX_CONNECTIONS");
   if (has_worked_ || queues == nullptr || std::string_view(queues) != "1") return has_worked_;
-  for (const Deadline deadline = Deadline::after(settings::heartbeat_timeout()); !deadline.expired();
-       poll(nullptr, 0, 10)) {
+  const Deadline deadline = Deadline::after(std::min(settings::heartbeat_timeout(), kLongestWaitForNic));
+  for (; !has_waited_ && !deadline.expired(); poll(nullptr, 0, 10)) {
     if (try_all(UINT64_MAX)) return has_worked_ = true;
   }
-  return Status::system(
+  if (!has_waited_) nics_.clear();  // the wait has driven their backoffs to the longest
+  has_waited_ = true;
+  // Failover would take a system error for a lack of memory, and try again without end.
+  return Status::remote(
       "no RDMA port can copy GPU memory for failover, nor can CUDA under CUDA_DEVICE_MAX_CONNECTIONS=1; "
       "NCCL_NET_GDR_LEVEL=LOC avoids such copies");
 }

@@ -65,6 +65,7 @@ class NicCopies {
   std::mutex mutex_;
   std::map<const abi::Domain*, Nic> nics_;
   bool has_worked_ = false;
+  bool has_waited_ = false;  // in vain for a NIC, since the last copy that worked
 };
 
 }  // namespace theseus::verbs
