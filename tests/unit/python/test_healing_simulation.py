@@ -490,8 +490,8 @@ def test_probes_of_nics_in_use_keep_to_their_budget(monkeypatch) -> None:
     job.set_faults([Fault("nic", (host, 0), 0.3) for host in range(3)])
     monkeypatch.setattr(job.leader.monitor, "_wanted_probes", lambda *_: {((0, 0), (1, 0))})  # a question stays open
     job.run(80.0)  # uses up what was saved
-    rates, charge = [], job.leader._budget.charge
-    monkeypatch.setattr(job.leader._budget, "charge", lambda *probe: (rates.append(probe[1]), charge(*probe)))
+    rates, finish = [], job.leader._budget.finish
+    monkeypatch.setattr(job.leader._budget, "finish", lambda *probe: (rates.append(probe[2]), finish(*probe)))
     job.run(40.0)
     assert 0 < sum(rates) * PROBE_SECONDS <= 0.05 * 40 * 0.3 * job.rate, "at most 5 % of what the NIC carries"
     monkeypatch.undo()

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from theseus_py.agent.monitors.messages import Directive, Memory, ProbeRow, Report
-from theseus_py.agent.monitors.probe_budget import ProbeBudget, is_busy
+from theseus_py.agent.monitors.probe_budget import RESULT_SECONDS, ProbeBudget
 from theseus_py.agent.peers.probe import Path, Request
 from theseus_py.healing.blame import AnyFlow, Nic, ends_of
 from theseus_py.healing.causes import Cause
@@ -31,7 +31,6 @@ _MOST_BURST_GAIN = 3.0  # a reference that is slower still has met a fault
 _VERY_SLOW = 1e6  # bytes per second, below which the windows for an unknown speed are too short to learn it
 _SLOW_NICS_SHOWN = 64
 _SPEED_CHANGE = 0.02  # of a slow NIC's measured speed, for a new directive
-_RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
 _REPORTS = msgspec.msgpack.Decoder(Report)
 
 
@@ -51,7 +50,6 @@ class Leader:
         self._awaited: dict[tuple[str, str, int], float] = {}  # when the probes without a result yet began
         self._references: deque[float] = deque(maxlen=8)  # the latest, in bytes per second
         self._budget = ProbeBudget()
-        self._was_busy: dict[Nic, bool] = {}  # during its last probe
         self._now = 0.0
         self._has_planned = published.healing != 0
         self._last = last or Directive()
@@ -186,11 +184,11 @@ class Leader:
         if monitor is None or layout is None:
             return {}
         requests = {}
-        for flow in self._affordable(monitor):
+        for flow in monitor.probes:
             source, destination = ends_of(flow)
             # A result does not name the destination's NIC, so it must not be taken for that of the next probe.
             key = self.hosts[flow.src], self.hosts[flow.dst], flow.rail
-            if self._probing.get(key, flow) != flow and self._now - self._awaited.get(key, -math.inf) < _RESULT_SECONDS:
+            if self._probing.get(key, flow) != flow and self._now - self._awaited.get(key, -math.inf) < RESULT_SECONDS:
                 continue
             paths = [(source, destination)]
             # A reference leads to the same host, which no other NIC may reach where there is no switch.
@@ -203,23 +201,12 @@ class Leader:
             addresses = tuple(Path(layout.nic(here).address, layout.nic(there).address) for here, there in paths)
             reference = paths[1][0][1] if len(paths) > 1 else None
             requests[flow] = Request(self.hosts[flow.src], self.hosts[flow.dst], flow.rail, reference, addresses)
-        return requests
-
-    def _affordable(self, monitor: Monitor) -> Sequence[AnyFlow]:
-        """A NIC that plans leave out is always probed: that costs little, and else a plan would have to try it."""
-        if not self._budget.is_low(self._now):
-            return monitor.probes
-        unused = {
-            nic for nic, left in monitor.marked.items() if left < monitor.settings.trial and not self._was_busy.get(nic)
-        }
-        exempt = [flow for flow in monitor.probes if not unused.isdisjoint(ends_of(flow))]
-        if self._budget.is_spent(self._now) or any(self._now - at < _RESULT_SECONDS for at in self._awaited.values()):
-            return exempt
-        others = (flow for flow in monitor.probes if flow not in exempt)
-        return exempt + sorted(others, key=lambda flow: monitor.marked.keys().isdisjoint(ends_of(flow)))[:1]
+        allowed = self._budget.allow(self._now, list(requests), monitor.marked, monitor.settings.trial)
+        return {flow: requests[flow] for flow in allowed}
 
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
         self._probing[request.flow], self._awaited[request.flow] = flow, self._now
+        self._budget.begin(self._now, flow, request.reference is not None)
 
     def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
         """Returns a new result as a fraction of its reference probe, or of the NIC's capacity."""
@@ -230,8 +217,7 @@ class Leader:
         if flow is None or not is_new:
             return {}
         self._awaited.pop(key, None)
-        self._budget.charge(self._now, rate, max(others))
-        self._was_busy |= {nic: is_busy(rate, its) for nic, its in zip(ends_of(flow), others, strict=True)}
+        self._budget.finish(self._now, flow, rate, others)
         capacity = float(monitor.capacity[flow.src, rail])
         if not monitor.knows_capacity:
             capacity = self._guess_capacity(reference or 0.0, capacity or monitor.current)
@@ -243,8 +229,9 @@ class Leader:
         if most >= _NEARLY_FILLED * capacity:
             capacity = most = min(capacity, most)
         probe = Probe(*(min(1.0, each / capacity) for each in (rate, *others, most)))
-        if any(nic in monitor.marked and probe.carried(way) >= PROBE_HEALTHY for way, nic in enumerate(ends_of(flow))):
-            self._budget.refund()
+        for way, nic in enumerate(ends_of(flow)):
+            if nic in monitor.marked and probe.carried(way) >= PROBE_HEALTHY:
+                self._budget.refund(self._now, nic, way)
         return {flow: probe}
 
     def _guess_capacity(self, reference: float, current: float) -> float:

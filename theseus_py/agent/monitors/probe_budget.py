@@ -6,40 +6,131 @@ network, the monitor's questions stay open, and it would probe without end.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping, Sequence
+
 from theseus_py.agent.peers.probe import PROBE_BYTES, PROBE_SECONDS
+from theseus_py.healing.blame import AnyFlow, Nic, ends_of
 
 BURST_SECONDS = 4.0  # for the probes that find and name a new fault
-LASTING_SHARE = 0.02  # of the job's time, beyond those
+LASTING_SHARE = 0.01  # of the job's time, beyond those
+SEARCH_SECONDS = 12.0  # a search for a cause that lasts longer gets only that share
+RESULT_SECONDS = 2.0  # the result of a probe has come by then, if it has one
+_NEW_SECONDS = 120.0  # a suspect or a sign of recovery is new after this long without it
 _IDLE = 0.1  # of a probe's rate; less traffic beside it is not the job's
+_LEAST_TRAFFIC = 1e5  # the same in bytes per second, beside a probe that has timed out
 
 
-def is_busy(rate: float, others: float) -> bool:
-    """Whether a probe of this rate has competed with the other traffic on a NIC."""
-    return rate > 0 and others > _IDLE * rate
+class _Bucket:
+    """A token bucket of seconds. It can owe one probe."""
+
+    def __init__(self, size: float) -> None:
+        self._size, self._full_at = size, 0.0
+
+    def left(self, now: float) -> float:
+        return self._size - max(0.0, self._full_at - now) * LASTING_SHARE
+
+    def take(self, now: float, seconds: float) -> None:
+        self._set(now, min(self.left(now), max(self.left(now), 0.0) - seconds))
+
+    def give(self, now: float, seconds: float) -> None:
+        self._set(now, max(self.left(now), 0.0) + seconds)
+
+    def _set(self, now: float, left: float) -> None:
+        self._full_at = now + (self._size - left) / LASTING_SHARE
 
 
 class ProbeBudget:
-    """A token bucket of seconds, whose caller supplies the time."""
+    """The caller supplies the time."""
 
     def __init__(self) -> None:
-        self._full_at = 0.0
+        self._savings = _Bucket(BURST_SECONDS)
+        self._allowance = _Bucket(PROBE_SECONDS)  # what a long search may use of them
+        self._search_began = self._searched_at = self._charged_at = -math.inf
+        self._wanted_at: dict[Nic, float] = {}
+        self._running: dict[AnyFlow, tuple[float, bool]] = {}  # when each began, and whether it has a reference
+        self._fast_at: dict[tuple[Nic, int | None], float] = {}
+        self._marked: Mapping[Nic, float] = {}
+        self._unused: set[Nic] = set()
+        self._busy_at: dict[Nic, float] = {}  # the health that a NIC had when its last probe met the job's traffic
+        self._was_marked = False  # an end of the last probe that the budget had to afford
+        self._last_cost = PROBE_SECONDS / 10  # a low guess, since the first probes may meet a dead NIC
 
-    def is_spent(self, now: float) -> bool:
-        return self._spent(now) >= BURST_SECONDS
+    def allow(self, now: float, wanted: Sequence[AnyFlow], marked: Mapping[Nic, float], least: float) -> list[AnyFlow]:
+        """Returns the probes that may begin. Plans leave out the `marked` NICs whose health is below `least`.
 
-    def is_low(self, now: float) -> bool:
-        """Whether it can afford only one probe at a time."""
-        return self._spent(now) >= BURST_SECONDS - PROBE_SECONDS
+        Those are always probed: that costs little, and else a plan would have to try them.
+        """
+        for flow in [flow for flow, (began, _) in self._running.items() if now - began >= RESULT_SECONDS]:
+            self._give_up(now, flow)
+        for nic in [nic for nic, left in self._marked.items() if marked.get(nic, 1.0) > left]:
+            self.refund(now, nic)
+        self._marked = dict(marked)
+        self._unused = {nic for nic, left in marked.items() if left < least and self._busy_at.get(nic) != left}
+        free = [flow for flow in wanted if self._is_free(flow)]
+        if others := [flow for flow in wanted if not self._is_free(flow)]:
+            self._follow_search(now, others)
+        is_long = now - self._search_began > SEARCH_SECONDS
+        left = min(self._savings.left(now), self._allowance.left(now) if is_long else math.inf)
+        if left > PROBE_SECONDS:
+            return list(wanted)
+        if left <= 0 or not all(map(self._is_free, self._running)):
+            return free
+        # Marked NICs and suspects take turns, so that neither a recovery nor a second fault goes unseen.
+        return free + sorted(others, key=lambda flow: self._is_marked(flow) == self._was_marked)[:1]
 
-    def charge(self, now: float, rate: float, others: float) -> None:
-        """Takes in a probe. Both are bytes per second: its own, and of other traffic on the busier of its NICs."""
-        if is_busy(rate, others):
-            seconds = min(PROBE_BYTES, rate * PROBE_SECONDS) / (rate + others)
-            self._full_at = now + min(self._spent(now) + seconds, BURST_SECONDS + PROBE_SECONDS) / LASTING_SHARE
+    def begin(self, now: float, flow: AnyFlow, has_reference: bool) -> None:
+        if flow in self._running:
+            self._give_up(now, flow)
+        self._running[flow] = now, has_reference
+        if not self._is_free(flow):
+            self._was_marked = self._is_marked(flow)
 
-    def refund(self) -> None:
-        """A NIC has recovered, and the probes that confirm it must not wait."""
-        self._full_at -= 2 * PROBE_SECONDS / LASTING_SHARE
+    def finish(self, now: float, flow: AnyFlow, rate: float, others: Sequence[float]) -> None:
+        """Takes in a result, in bytes per second: the probe's, and those of other traffic at each of its ends."""
+        _, has_reference = self._running.pop(flow, (now, False))
+        is_busy = [its > (_IDLE * rate or _LEAST_TRAFFIC) for its in others]
+        for nic, its in zip(ends_of(flow), is_busy, strict=True):
+            self._busy_at[nic] = self._marked.get(nic, 1.0) if its else 1.0
+        if rate > 0:
+            self._last_cost = min(PROBE_BYTES, rate * PROBE_SECONDS) / (rate + max(others))
+        # A probe can time out behind the job's packets, and has then loaded the NICs as much as the last one.
+        if any(is_busy) and not self._is_free(flow):
+            self._charge(now, self._last_cost * (2 if has_reference else 1))
 
-    def _spent(self, now: float) -> float:
-        return max(0.0, self._full_at - now) * LASTING_SHARE
+    def refund(self, now: float, nic: Nic, way: int | None = None) -> None:
+        """A NIC's health has risen, or a probe was fast in one direction. Those that confirm it must not wait."""
+        if now - self._fast_at.get((nic, way), -math.inf) > _NEW_SECONDS:
+            self._savings.give(now, 2 * PROBE_SECONDS)
+            self._prolong_search(now)
+        self._fast_at[nic, way] = now
+
+    def _follow_search(self, now: float, wanted: Sequence[AnyFlow]) -> None:
+        """A search ends with a pause, and does not count while its probes cost little."""
+        if now - self._searched_at > SEARCH_SECONDS or self._allowance.left(now) > PROBE_SECONDS / 2:
+            self._search_began = now
+        nics = {nic: now for flow in wanted for nic in ends_of(flow)}
+        if any(now - self._wanted_at.get(nic, -math.inf) > _NEW_SECONDS for nic in nics):
+            self._prolong_search(now)
+        self._searched_at = now
+        self._wanted_at |= nics
+
+    def _prolong_search(self, now: float) -> None:
+        self._search_began = max(self._search_began, now - SEARCH_SECONDS + RESULT_SECONDS)
+
+    def _give_up(self, now: float, flow: AnyFlow) -> None:
+        """A probe with a reference has no result if the job's traffic has crowded it, but it has delayed the job."""
+        if self._running.pop(flow)[1] and not self._is_free(flow):
+            self._charge(now, self._last_cost)
+
+    def _is_free(self, flow: AnyFlow) -> bool:
+        return not self._unused.isdisjoint(ends_of(flow))
+
+    def _is_marked(self, flow: AnyFlow) -> bool:
+        return any(nic in self._marked for nic in ends_of(flow))
+
+    def _charge(self, now: float, seconds: float) -> None:
+        """The delays of simultaneous probes overlap."""
+        seconds, self._charged_at = min(seconds, now - self._charged_at), now
+        self._savings.take(now, seconds)
+        self._allowance.take(now, seconds)

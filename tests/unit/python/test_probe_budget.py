@@ -1,0 +1,69 @@
+"""Which probes the leader can afford, on a scripted clock."""
+
+from collections import Counter
+
+from theseus_py.agent.monitors.probe_budget import BURST_SECONDS, LASTING_SHARE, ProbeBudget
+from theseus_py.agent.peers.probe import PROBE_SECONDS
+from theseus_py.healing.blame import flow_between
+
+ONE, OTHER = flow_between((0, 0), (1, 0)), flow_between((2, 1), (3, 1))
+RATE = 1e5  # so slow that a probe takes all its time
+COST = PROBE_SECONDS / 2  # beside as much other traffic
+LEAST = 0.25
+
+
+def probe(budget, seconds, wanted, marked, others=(RATE, RATE)):
+    """Counts the probes that begin. Without `others`, they have references and no results."""
+    begun = Counter()
+    for now in seconds:
+        for flow in budget.allow(now, wanted, marked, LEAST):
+            begun[flow] += 1
+            budget.begin(now, flow, has_reference=others is None)
+            if others is not None:
+                budget.finish(now, flow, RATE, others)
+    return begun
+
+
+def test_probes_without_a_result_are_charged_too():
+    budget = ProbeBudget()
+    probe(budget, [0], [ONE], {})
+    begun = probe(budget, range(1, 1000), [ONE], {}, None)
+    assert BURST_SECONDS < COST * begun[ONE] <= BURST_SECONDS + PROBE_SECONDS + 1000 * LASTING_SHARE
+
+
+def test_a_marked_nic_and_a_suspect_take_turns():
+    budget, marked = ProbeBudget(), {(0, 0): 0.5}
+    probe(budget, range(100), [ONE, OTHER], marked)
+    begun = probe(budget, range(100, 1000), [ONE, OTHER], marked)
+    assert begun[OTHER] > 0 and abs(begun[ONE] - begun[OTHER]) <= 1
+
+
+def test_a_nic_is_probed_freely_once_plans_leave_it_out():
+    budget = ProbeBudget()
+    probe(budget, range(100), [ONE], {})
+    assert probe(budget, range(100, 110), [ONE], {(0, 0): 0.1}, (0, RATE))[ONE] == 10
+    probe(budget, range(110, 1000), [ONE], {(0, 0): 0.1}, (0, RATE))
+    assert probe(budget, range(1000, 1010), [OTHER], {(0, 0): 0.1})[OTHER] == 10
+
+
+def test_a_very_slow_nic_that_the_job_still_uses_is_not():
+    budget = ProbeBudget()
+    probe(budget, range(100), [ONE], {})
+    assert probe(budget, range(100, 110), [ONE], {(0, 0): 0.1})[ONE] <= 2
+
+
+def test_a_long_search_leaves_its_savings_to_the_next_fault():
+    budget = ProbeBudget()
+    assert probe(budget, range(0, 12, 2), [ONE], {})[ONE] == 6
+    assert not probe(budget, range(16, 34), [ONE], {})
+    assert probe(budget, range(34, 36), [ONE, OTHER], {})[OTHER] == 2
+    assert probe(budget, range(60, 63), [ONE], {})[ONE] == 3
+
+
+def test_a_nic_that_seems_to_recover_again_and_again_buys_no_more_probes():
+    budget, begun = ProbeBudget(), Counter()
+    probe(budget, range(100), [ONE], {})
+    for now in range(100, 1100):
+        budget.refund(now, (0, 0), 0)
+        begun += probe(budget, [now], [ONE], {(0, 0): 0.5})
+    assert 0 < COST * begun[ONE] <= 2 * PROBE_SECONDS + 1000 * LASTING_SHARE
