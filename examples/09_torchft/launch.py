@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from huggingface_hub import snapshot_download
 
-from theseus_py.record import AnyLine, Event
+from theseus_py.record import AnyLine, Event, Schedules
 from theseus_py.testbed import JobFailed, Shape, Testbed, TestbedError
 from theseus_py.testbed.job import Job
 
@@ -108,13 +108,16 @@ class Training:
 
 def check_record(record: Path, shape: Shape) -> bool:
     """Print what the job's record gets wrong about the faults, and return whether it is right."""
-    lines = (msgspec.json.decode(line, type=AnyLine) for line in record.read_bytes().splitlines())
+    lines = [msgspec.json.decode(line, type=AnyLine) for line in record.read_bytes().splitlines()]
     told = [(each.what, each.host, each.nic) for each in lines if isinstance(each, Event)]
     nic, victim = (shape.host_name(SLOW_HOST), shape.interfaces()[SLOW_NIC]), (shape.host_name(VICTIM), "")
-    # "Healed" is not due: it needs a measured gain over failover, and the replica may die before that.
     due = [("slow", *nic), ("lost", *victim), ("joined", *victim)]
     wrong = [f"lacks {each}" for each in due if each not in told]
     wrong += [f"has {each}" for each in told if each not in due and each[0] in ("restored", "lost", "joined")]
+    # The event "healed" needs a measured gain, so a plan that avoids a NIC which seems dead has none.
+    plans = [plan for each in lines if isinstance(each, Schedules) for plan in each.schedules]
+    if not any(plan.schedule.startswith("heal.") for plan in plans):
+        wrong.append("shows no healing plan in use")
     print(f"the record {', '.join(wrong)}" if wrong else "the record tells of the NIC and of the replica")
     return not wrong
 

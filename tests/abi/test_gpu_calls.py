@@ -41,14 +41,23 @@ def test_suspension_frees_what_the_statistics_say(folder: Path) -> None:
     run_case(folder, "suspend")
 
 
-@pytest.mark.parametrize("device", ["cuda", "auto"])
-def test_a_repeated_collective_makes_few_driver_calls(folder: Path, tmp_path: Path, device: str) -> None:
+def driver_calls(folder, tmp_path, *flags, **settings):
+    counting = ["-finstrument-functions", "-Wl,-Bsymbolic", str(HERE / "count_calls.c"), "-ldl"]
+    driver = compile_driver(tmp_path, *flags, *counting)
+    settings |= {"LD_LIBRARY_PATH": str(driver), "THESEUS_NVRTC": str(driver / "libcuda.so.1")}
+    settings |= {"THESEUS_KERNEL_CACHE": "off", "THESEUS_NCCL": str(tmp_path / "none")}
+    return json.loads(run_case(folder, "driver_calls", **settings))
+
+
+def test_kernels_that_do_nothing_fail_their_proof(folder, tmp_path):
+    with pytest.raises(AssertionError, match="kernels gave a wrong result on test data"):
+        driver_calls(folder, tmp_path, THESEUS_DEVICE="auto")
+
+
+@pytest.mark.parametrize(("device", "tune"), [("cuda", "0"), ("auto", "0"), ("auto", "1")])
+def test_a_repeated_collective_makes_few_driver_calls(folder: Path, tmp_path: Path, device: str, tune: str) -> None:
     """The fake refuses cooperative launches, and extended ones outside the remote memory synchronisation domain."""
-    flags = ["-DONLY_COUNTED", "-finstrument-functions", "-Wl,-Bsymbolic"]
-    driver = compile_driver(tmp_path, *flags, str(HERE / "count_calls.c"), "-ldl")
-    settings = {"LD_LIBRARY_PATH": str(driver), "THESEUS_NVRTC": str(driver / "libcuda.so.1")}
-    settings |= {"THESEUS_DEVICE": device, "THESEUS_KERNEL_CACHE": "off", "THESEUS_NCCL": str(tmp_path / "none")}
-    rounds = json.loads(run_case(folder, "driver_calls", **settings))
+    rounds = driver_calls(folder, tmp_path, "-DONLY_COUNTED", THESEUS_DEVICE=device, THESEUS_TUNE=tune)
     # A few calls bring the tuner's times in, or load a generated kernel.
     current, other = sorted(rounds, key=lambda both: len(both[0]) + len(both[1]))[len(rounds) * 9 // 10]
     assert current.count("cuLaunchKernelEx") == 1 and len(current) <= MOST_DRIVER_CALLS, current
