@@ -289,7 +289,8 @@ class Monitor:
         faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
         if now - faster_at < 2 * self.settings.confirm_timeout:
             return False  # its probes do get through, in their turn
-        if len(self._seen.rivals.get(nic, ())) > 2 or (suspicion.is_capped and not suspicion.is_lasting):
+        # Behind deep queues, the flows of a healthy NIC stall now and then.
+        if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_measured or suspicion.is_lasting):
             return False
         # A slow rank or trunk slows all NICs of a host, and no plan helps then.
         return not self._causes.is_whole_host(nic, suspicion.left, self.marked)

@@ -65,6 +65,10 @@ class Suspicion:
         return any(self._is_exceeded_by(carried) and not is_bottleneck for carried, is_bottleneck in probed)
 
     @property
+    def is_measured(self) -> bool:
+        return bool(self._probed[self.way]) and not self.is_capped
+
+    @property
     def wants_probe(self) -> bool:
         return len(self._probed[self.way]) < (1 if self.is_lasting and not self.is_contested else 2)
 

@@ -516,6 +516,16 @@ def test_one_slow_probe_does_not_confirm_a_passing_suspicion(lasts: bool, probes
     assert bench.degraded() == {(1, 1): 7 / 16}
 
 
+@pytest.mark.parametrize("lasts", [True, False])
+def test_without_a_probe_short_stalls_mark_no_nic(lasts) -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, probing=True))
+    stalled = collectives(both(1, 1, 0.0))
+    for _ in range(4):
+        bench.run(0.14, stalled)
+        bench.run(0.9, stalled if lasts else collectives({}))
+    assert bool(bench.changes) == lasts
+
+
 def test_a_marked_nic_that_is_saturated_is_not_probed() -> None:
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
     flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 0.3)}
