@@ -8,7 +8,7 @@ import pytest
 from cluster.conftest import RATE
 from cluster.watch import GOODPUT, flow, rates, reaches, until, until_it_flows
 
-from theseus_py.testbed import Testbed, missing
+from theseus_py.testbed import Shape, Testbed, missing
 
 FULL = RATE * GOODPUT
 # What a window of a second may hold beyond the rate: a bucket of 128 KiB and a packet of 64 KiB.
@@ -133,3 +133,19 @@ def test_higher_dscp_goes_first() -> None:
         high.kill()
         until(lambda: rates(bed, 0.5)[0][0][0] > 0.5 * FULL, "the low flow's return")
         assert low.poll() is None
+
+
+def test_jumbo_frames_pass_the_switch():
+    with Testbed.of(Shape(2, 1, RATE, mtu=9000)) as bed:
+        flow(bed, 0, 1, 0, 7000)
+        until_it_flows(bed, 0, 0)
+        assert reaches(lambda: rates(bed)[1][0][1], FULL) >= 0.9 * FULL
+        connect = f"s = socket(type=SOCK_DGRAM); s.connect(('{bed.shape.address(1, 0)}', 9))"
+        check = f"from socket import *; IP_MTU = 14; {connect}; assert s.getsockopt(IPPROTO_IP, IP_MTU) == 9000"
+        bed.launch([sys.executable, "-c", check], hosts=[0]).wait()
+
+
+@pytest.mark.parametrize("asked", [{"mtu": 0}, {"mtu": 9000, "burst": 4096}, {"mtu": 9000, "leaves": 2}])
+def test_an_mtu_that_links_cannot_carry_is_refused(asked):
+    with pytest.raises(ValueError, match="mtu"):
+        Shape(**asked)

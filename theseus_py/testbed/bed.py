@@ -75,6 +75,14 @@ class Testbed(DaemonClient):
         super().__init__(_start_daemon(self.shape, None))
 
     @classmethod
+    def of(cls, shape: Shape) -> Testbed:
+        """Like `Testbed(...)`, with every option that a shape has."""
+        bed = cls.__new__(cls)
+        bed.shape = shape
+        DaemonClient.__init__(bed, _start_daemon(shape, None))
+        return bed
+
+    @classmethod
     def attach(cls, name: str = "default") -> Testbed:
         """Connects to this user's testbed that `up` created under `name`. The testbed outlives the object."""
         try:

@@ -200,10 +200,10 @@ class Network:
         self, ports: IPRoute, host: int, inner: str, outer: str, switch: int, hardware: str | None
     ) -> tuple[int, int]:
         """A veth pair from host to switch; returns the indices of its ends."""
-        peer: dict[str, Any] = {"ifname": inner, "net_ns_fd": self.hosts[host]}
+        peer: dict[str, Any] = {"ifname": inner, "net_ns_fd": self.hosts[host], "mtu": self.shape.mtu}
         if hardware is not None:
             peer["address"] = hardware
-        ports.link("add", ifname=outer, kind="veth", peer=peer)
+        ports.link("add", ifname=outer, kind="veth", mtu=self.shape.mtu, peer=peer)
         port = ports.link_lookup(ifname=outer)[0]
         ports.link("set", index=port, master=switch, state="up")
         return self._up(self._routes[host], inner), port

@@ -9,6 +9,7 @@ from theseus_common.units import format_rate, parse_rate
 __all__ = ["Shape", "Traffic", "format_rate", "parse_rate"]
 
 BURST_BYTES = 128 << 10
+ETHERNET_MTU = 1500
 MOST_HOSTS = 250
 MOST_NICS = 32
 MOST_LEAVES = 32
@@ -34,6 +35,7 @@ class Shape:
     switches, each flow over one; `trunk`: bit/s of each link between leaf and spine and direction.
     `ring`: there is no switch. Each host's first NIC is cabled to the next host's second, in a subnet of their own.
     `burst`: the bytes that an idle link passes at once, or those of 2 ms if they are more.
+    `mtu`: that of the hosts' links. Jumbo frames take less CPU time to emulate.
     """
 
     hosts: int = 4
@@ -45,6 +47,7 @@ class Shape:
     trunk: float | None = None
     ring: bool = False
     burst: int = BURST_BYTES
+    mtu: int = ETHERNET_MTU
 
     def __post_init__(self) -> None:
         for name, value, top in (("hosts", self.hosts, MOST_HOSTS), ("nics", self.nics, MOST_NICS)):
@@ -58,6 +61,10 @@ class Shape:
                 raise ValueError(f"{name} must be between 10 kbit and 1 tbit a second, not {rate:g}")
         if not 2048 <= self.burst <= 1 << 30:
             raise ValueError(f"burst must be between 2048 and {1 << 30} bytes, not {self.burst}")
+        if not ETHERNET_MTU <= self.mtu <= min(9000, self.burst - 14):  # with Ethernet's header
+            raise ValueError(f"mtu must be between {ETHERNET_MTU} and 9000 bytes and fit the burst, not {self.mtu}")
+        if self.leaves > 1 and self.mtu != ETHERNET_MTU:
+            raise ValueError("trunks carry no jumbo frames: leave out mtu, or ask for one leaf")
         if self.leaves == 1 and (self.spines > 1 or self.trunk is not None):
             raise ValueError("one switch has no spines and no trunk: ask for two leaves at least")
         if self.ring and (self.hosts < 3 or self.nics != 2 or self.leaves > 1):
