@@ -7,6 +7,7 @@ some networks vary much, so the window grows until the ratio's standard error is
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import itertools
 import math
@@ -76,7 +77,8 @@ class _Job:
             self.said.append(line)
 
     def step_since(self, begin: float) -> float:
-        ends = [each for each in self.ends if each > begin]
+        """Returns the mean of the steps that have ended since then."""
+        ends = self.ends[max(0, bisect.bisect(self.ends, begin) - 1) :]
         if len(ends) < 2 or len(self.ranks.running()) < len(self.ranks.processes):
             raise TestbedError(f"a job has stopped: {self.said[-3:]}")
         return (ends[-1] - ends[0]) / (len(ends) - 1)

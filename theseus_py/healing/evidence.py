@@ -65,6 +65,7 @@ class Evidence:
         self._looks = [self._nothing for _ in limits.spans]  # the latest evaluation of each span
         self._reported: tuple[Vector, Indices] = np.zeros(0), np.zeros(0, dtype=np.int64)  # NIC ids and their indices
         self._windows = 0
+        self.is_idle = True  # no NIC had a backlog in the shortest span
         self.even_since = math.inf  # all NICs have been about equally slow since then
         self._even_at = -math.inf
         self._paths = paths
@@ -146,6 +147,7 @@ class Evidence:
             if verdict.epoch == self.guidance.epoch and len(verdict.nics) == len(verdict.flows) == spans:
                 self._verdicts[host] = self._windows, verdict
         valid = [verdict for at, verdict in self._verdicts.values() if at > self._windows - _VALID_WINDOWS]
+        self.is_idle = not any(verdict.nics[0] for verdict in valid)
         answered = min((verdict.serial for verdict in valid), default=0)
         whole = np.zeros(self._ids.shape, dtype=np.bool_)
         for nic, serial in self._watched.items():

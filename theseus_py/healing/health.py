@@ -289,8 +289,8 @@ class Monitor:
         faster_at = min(self._nics[nic].answered_at, self._paths.exceeded_at((nic, suspicion.way), suspicion.left))
         if now - faster_at < 2 * self.settings.confirm_timeout:
             return False  # its probes do get through, in their turn
-        # Behind deep queues, the flows of a healthy NIC stall now and then.
-        if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_measured or suspicion.is_lasting):
+        is_unbroken = now - self._nics[nic].suspected_since >= self.settings.confirm_timeout
+        if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_credible or is_unbroken):
             return False
         # A slow rank or trunk slows all NICs of a host, and no plan helps then.
         return not self._causes.is_whole_host(nic, suspicion.left, self.marked)
@@ -308,6 +308,7 @@ class Monitor:
             return None
         suspicion = self._suspicions[nic]
         suspicion.windows += 1
+        suspicion.idle += left is None and self._seen.is_idle
         if suspicion.is_refuted or now - suspicion.renewed > self.settings.steady_up:
             del self._suspicions[nic]
             return None

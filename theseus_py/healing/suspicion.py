@@ -38,6 +38,7 @@ class Suspicion:
     way: int = 1
     windows: int = 0  # since it began
     signs: int = 0  # the windows that renewed it
+    idle: int = 0  # the other windows in which the job sent nothing
     is_verified: bool = False  # other traffic to the flows' destinations does not explain them
     is_capped: bool = False  # a probe was too slow to fill the NIC, so only the flows can tell
     is_contested: bool = False  # the host's other NICs are as slow, as with a slow rank or trunk
@@ -65,8 +66,11 @@ class Suspicion:
         return any(self._is_exceeded_by(carried) and not is_bottleneck for carried, is_bottleneck in probed)
 
     @property
-    def is_measured(self) -> bool:
-        return bool(self._probed[self.way]) and not self.is_capped
+    def is_credible(self) -> bool:
+        """Behind deep queues, a healthy NIC stalls now and then. So rare signs count only with a probe's support."""
+        if self.is_capped:
+            return self.is_lasting
+        return bool(self._probed[self.way]) or self.signs >= _LASTING * (self.windows - self.idle)
 
     @property
     def wants_probe(self) -> bool:

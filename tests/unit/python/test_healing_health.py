@@ -516,14 +516,16 @@ def test_one_slow_probe_does_not_confirm_a_passing_suspicion(lasts: bool, probes
     assert bench.degraded() == {(1, 1): 7 / 16}
 
 
-@pytest.mark.parametrize("lasts", [True, False])
-def test_without_a_probe_short_stalls_mark_no_nic(lasts) -> None:
+@pytest.mark.parametrize("between", ["healthy", "idle"])
+def test_without_a_probe_only_a_nic_that_stalls_in_most_of_its_traffic_is_marked(between) -> None:
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, probing=True))
     stalled = collectives(both(1, 1, 0.0))
-    for _ in range(4):
+    for _ in range(8):
         bench.run(0.14, stalled)
-        bench.run(0.9, stalled if lasts else collectives({}))
-    assert bool(bench.changes) == lasts
+        bench.run(0.9, collectives({}) if between == "healthy" else {})
+    assert bool(bench.changes) == (between == "idle")
+    bench.run(6.0, stalled)  # a NIC that has just been fast is excused for 4 s
+    assert list(bench.degraded()) == [(1, 1)]
 
 
 def test_a_marked_nic_that_is_saturated_is_not_probed() -> None:
