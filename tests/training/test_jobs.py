@@ -25,16 +25,17 @@ def assert_as_the_references(job, programs):
 
 
 def healed_nics(job):
-    """Those for which the job has selected a healed plan."""
+    """Those for which the job runs a healed plan with a measured gain."""
     report = job.report()
     return {(each.host, each.nic) for each in report.faults if each.healed} if report else set()
 
 
 def test_fsdp_and_2d_layouts_through_a_slow_nic():
     """The NIC slows down under FSDP2, and stays slow for the others. Their calls are long enough to be healed."""
-    fsdp = Program("fsdp", steps=10_000, width=192)
+    fsdp = Program("fsdp", steps=10_000, width=224, layers=1)
     others = [Program(name, steps=16, width=256, layers=1) for name in ("tp_fsdp", "hsdp")]
-    with Training(rate="20mbit") as job:
+    # On faster NICs the emulator's CPU limits the healed plan, which then gains nothing and is withdrawn.
+    with Training(rate="10mbit") as job:
         job.on_gpus(script_of(fsdp, *others))
         job.until(lambda: len(job.steps(fsdp)) >= 12, limit=300)
         job.bed.cap(1, 1, 0.25)
