@@ -147,6 +147,17 @@ def test_a_detour_that_nothing_measures_is_not_called_healed():
     assert story.run(3) == [("healed", "node-b", "eth1")]
 
 
+@pytest.mark.parametrize(("heals", "told"), [(1, "healed"), (-1, "network")])
+def test_a_detour_is_told_while_the_monitor_seeks_a_new_proof_of_the_nic(heals, told):
+    story = Story()
+    story.slow(0.25)
+    story.run(2)
+    story.found = replace(story.found, slow=[])
+    assert story.run(10) == []
+    story.found, story.heals = replace(story.found, is_unjudged=heals < 0), heals
+    assert story.run(10) == [(told, "node-b", "eth1")]
+
+
 def test_a_slow_nic_is_told_once_although_the_leader_changes():
     story = Story()
     story.slow(0.25)

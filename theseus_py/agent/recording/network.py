@@ -52,6 +52,7 @@ class _Told:
     is_healed: bool = False
     is_avoided: bool = False
     id: int = 0
+    named: SlowNic | None = None  # as the monitor last named it
     log_id: int = 0
     gone_at: float = math.inf
 
@@ -115,6 +116,7 @@ class NetworkEvents:
         if not found.is_watching:
             return []
         events, present = [], set()
+        outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
         for described in found.slow:
             nic = msgspec.convert(described, SlowNic)
             if nic.host not in names:
@@ -123,12 +125,14 @@ class NetworkEvents:
             present.add(key)
             speed = speeds.get(key[0], {}).get(nic.nic) or found.rate or described.get("usual", 0.0)
             is_avoided = nic.avoidable and described["id"] in found.published
-            outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
             events += self._of_slow_nic(now, key, nic, speed, outcome if is_avoided else "")
             if told := self._told.get(key):
                 told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
-                told.speed = speed
+                told.speed, told.named = speed, nic
         for key, told in self._told.items():
+            if key not in present and told.id in found.published and told.named and told.named.avoidable:
+                # Plans go on avoiding it while the monitor seeks a new proof, which can take minutes.
+                events += self._of_slow_nic(now, key, told.named, told.speed, outcome)
             if key in present or told.id in found.published or key[0] not in speeds:
                 told.gone_at = math.inf
                 continue
