@@ -299,7 +299,7 @@ class Monitor:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""
         if left is not None:
             suspicion = self._suspicions.setdefault(nic, Suspicion(now))
-            suspicion.renewed, suspicion.left, suspicion.signs = now, left, suspicion.signs + 1
+            suspicion.renew(now, left)
             # One direction decides. Outgoing is better: its load is known even if the probe cannot connect.
             suspicion.way = min(suspicion.way, *self._seen.ways[nic])
             suspicion.rivals |= self._seen.rivals.get(nic, frozenset()) - {nic}
@@ -318,7 +318,7 @@ class Monitor:
             return None
         if suspicion.is_verified and not suspicion.wants_probe and self._is_singled_out(nic, suspicion.health):
             return suspicion.health
-        return suspicion.health if is_overdue and self._is_shown_by_flows(now, nic, suspicion) else None
+        return suspicion.lasting_health if is_overdue and self._is_shown_by_flows(now, nic, suspicion) else None
 
     def _has_likelier_rival(self, now: float, suspicion: Suspicion) -> bool:
         """Whether a rival's probe was far slower, or is still under way. That of a dead NIC is the last to end."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import statistics
+from collections import deque
 from dataclasses import dataclass, field
 
 from theseus_py.healing.blame import Nic
@@ -21,6 +23,7 @@ _LASTING = 0.5
 # Beside a job's bursts, a probe gets only part of what a NIC has to spare (measured: 0.58 to 0.78).
 _BUSY = 0.25
 _CROWDED_PART = 0.45
+_KEPT_SIGNS = 100  # about those that come during the wait for a probe
 
 
 def is_crowded(rate: float, others: float) -> bool:
@@ -45,6 +48,12 @@ class Suspicion:
     rivals: set[Nic] = field(default_factory=set)  # the NICs that would explain the same flows
     # By direction, for each probe: what the NIC carried, and whether it was the probe's bottleneck.
     _probed: tuple[list[tuple[float, bool]], ...] = field(default_factory=lambda: ([], []))
+    _lefts: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT_SIGNS))
+
+    def renew(self, now: float, left: float) -> None:
+        """Takes in a window in which flows show this health."""
+        self.renewed, self.left, self.signs = now, left, self.signs + 1
+        self._lefts.append(left)
 
     def take_probe(self, way: int, carried: float, rate: float, others_at_partner: float) -> None:
         """Takes in a probe that reached `rate`, while the NIC `carried` so much in all."""
@@ -84,3 +93,8 @@ class Suspicion:
     def health(self) -> float:
         """The best estimate so far. Flows and probes both give lower bounds."""
         return max((self.left, *(PROBE_DISCOUNT * carried for carried, _ in self._probed[self.way])))
+
+    @property
+    def lasting_health(self) -> float:
+        """The estimate where flows must decide. The last window alone may be one of a short stall."""
+        return max(self.health, statistics.median(self._lefts))

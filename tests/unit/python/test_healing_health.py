@@ -528,6 +528,16 @@ def test_without_a_probe_only_a_nic_that_stalls_in_most_of_its_traffic_is_marked
     assert list(bench.degraded()) == [(1, 1)]
 
 
+@pytest.mark.parametrize("health", [1.0, 0.5])
+def test_without_a_probe_a_short_stall_does_not_set_a_slow_nics_health(health) -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): health}, probing=True))
+    for _ in range(3):  # the wait for a probe ends just after the third stall
+        bench.run(0.14, collectives(both(1, 1, 0.0)))
+        bench.run(0.82, collectives(both(1, 1, 0.3)))
+    [change] = bench.changes
+    assert 0.15 < change.health[1][1] <= 0.3
+
+
 def test_a_marked_nic_that_is_saturated_is_not_probed() -> None:
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
     flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 0.3)}
