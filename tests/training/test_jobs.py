@@ -34,11 +34,11 @@ def test_fsdp_and_2d_layouts_through_a_slow_nic():
     """The NIC slows down under FSDP2, and stays slow for the others. Their calls are long enough to be healed."""
     fsdp = Program("fsdp", steps=10_000, width=224, layers=1)
     others = [Program(name, steps=16, width=256, layers=1) for name in ("tp_fsdp", "hsdp")]
-    # On faster NICs the emulator's CPU limits the healed plan, which then gains nothing and is withdrawn.
-    with Training(rate="10mbit") as job:
+    with Training(rate="20mbit") as job:
         job.on_gpus(script_of(fsdp, *others))
         job.until(lambda: len(job.steps(fsdp)) >= 12, limit=300)
-        job.bed.cap(1, 1, 0.25)
+        # The healed plan then halves a call's time. With less to gain, the judge may withdraw it.
+        job.bed.cap(1, 1, 0.125)
         job.until(lambda: ("host1", "eth1") in healed_nics(job), limit=200)
         found_at = len(job.steps(fsdp))
         before = job.bed.bytes()[1]
