@@ -25,7 +25,7 @@ def assert_as_the_references(job, programs):
 
 
 def healed_nics(job):
-    """Those for which the job runs a healed plan with a measured gain."""
+    """Those for which the job has run a healed plan with a measured gain."""
     report = job.report()
     return {(each.host, each.nic) for each in report.faults if each.healed} if report else set()
 

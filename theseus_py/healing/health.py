@@ -2,7 +2,7 @@
 
 Health falls quickly and rises slowly. A NIC is compared with the others over several spans (evidence.py), and is
 *marked* while its health is below 1. Health rises after a steady second. Within a second of a change, only a much worse
-reading counts. Health is never overestimated: it is rounded down, and a measurement counts only as a
+reading counts. Health errs on the low side: it is rounded down, and a measurement counts only as a
 lower bound. An idle NIC keeps its health. A marked NIC that plans avoid is probed; without probes, it is retried after
 a backoff.
 
@@ -293,7 +293,7 @@ class Monitor:
         if len(self._seen.rivals.get(nic, ())) > 2 or not (suspicion.is_credible or is_unbroken):
             return False
         # A slow rank or trunk slows all NICs of a host, and no plan helps then.
-        return not self._causes.is_whole_host(nic, suspicion.left, self.marked)
+        return not self._causes.is_whole_host(nic, suspicion.lasting_health, self.marked)
 
     def _confirmed(self, now: float, nic: Nic, left: float | None, is_firm: bool) -> float | None:
         """Tracks a suspicion, which is `left` in this window. Returns the NIC's health once it is confirmed."""

@@ -147,15 +147,25 @@ def test_a_detour_that_nothing_measures_is_not_called_healed():
     assert story.run(3) == [("healed", "node-b", "eth1")]
 
 
-@pytest.mark.parametrize(("heals", "told"), [(1, "healed"), (-1, "network")])
-def test_a_detour_is_told_while_the_monitor_seeks_a_new_proof_of_the_nic(heals, told):
+@pytest.mark.parametrize("obstacle", ["", "no faster NIC", "its host has left", "its mark is gone"])
+def test_healing_is_told_while_the_monitor_seeks_a_new_proof_of_the_nic(obstacle):
     story = Story()
     story.slow(0.25)
     story.run(2)
+    story.slow(0.1)  # too briefly to be told
+    story.found.slow[0]["avoidable"] = obstacle != "no faster NIC"
+    story.run(1)
     story.found = replace(story.found, slow=[])
     assert story.run(10) == []
-    story.found, story.heals = replace(story.found, is_unjudged=heals < 0), heals
-    assert story.run(10) == [(told, "node-b", "eth1")]
+    if obstacle == "its host has left":
+        del story.hosts["b"]
+        story.regroup("survivors")
+        story.run(10)
+    elif obstacle == "its mark is gone":
+        story.found = replace(story.found, published={8: 0.5})
+    story.heals = 1
+    assert story.run(10).count(("healed", "node-b", "eth1")) == (0 if obstacle else 1)
+    assert not any("10%" in each.text for each in story.lines if isinstance(each, Event))
 
 
 def test_a_slow_nic_is_told_once_although_the_leader_changes():

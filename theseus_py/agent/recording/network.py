@@ -51,8 +51,8 @@ class _Told:
     speed: float = 0.0  # when healthy
     is_healed: bool = False
     is_avoided: bool = False
+    is_avoidable: bool = False
     id: int = 0
-    named: SlowNic | None = None  # as the monitor last named it
     log_id: int = 0
     gone_at: float = math.inf
 
@@ -116,7 +116,6 @@ class NetworkEvents:
         if not found.is_watching:
             return []
         events, present = [], set()
-        outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
         for described in found.slow:
             nic = msgspec.convert(described, SlowNic)
             if nic.host not in names:
@@ -125,14 +124,14 @@ class NetworkEvents:
             present.add(key)
             speed = speeds.get(key[0], {}).get(nic.nic) or found.rate or described.get("usual", 0.0)
             is_avoided = nic.avoidable and described["id"] in found.published
+            outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
             events += self._of_slow_nic(now, key, nic, speed, outcome if is_avoided else "")
             if told := self._told.get(key):
                 told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
-                told.speed, told.named = speed, nic
+                told.speed, told.is_avoidable = speed, nic.avoidable
+        if found.healing in heals:
+            events += self._of_unnamed(now, found, present, speeds)
         for key, told in self._told.items():
-            if key not in present and told.id in found.published and told.named and told.named.avoidable:
-                # Plans go on avoiding it while the monitor seeks a new proof, which can take minutes.
-                events += self._of_slow_nic(now, key, told.named, told.speed, outcome)
             if key in present or told.id in found.published or key[0] not in speeds:
                 told.gone_at = math.inf
                 continue
@@ -169,6 +168,18 @@ class NetworkEvents:
         if outcome == "healed" and not told.is_healed:
             return [Event(now, "healed", f"healed: the job's traffic now avoids {subject}, which {state}", *facts)]
         return []
+
+    def _of_unnamed(
+        self, now: float, found: Findings, named: Collection[tuple[str, str]], hosts: Collection[str]
+    ) -> list[Event]:
+        """Plans go on avoiding a NIC while the monitor seeks a new proof of its fault, which can take minutes."""
+        events = []
+        for (host, nic), told in self._told.items():
+            is_avoided = host in hosts and told.id in found.published and told.is_avoidable
+            if is_avoided and (host, nic) not in named and not told.is_healed:
+                text = f"healed: the job's traffic now avoids NIC {nic} of host {host}"
+                events.append(Event(now, "healed", text, host, nic, told.health))
+        return events
 
     def _of_paths(self, now: float, found: Findings, heals: Collection[int]) -> list[Event]:
         """Plans also avoid suspects, of which none is known to be at fault."""
