@@ -147,7 +147,8 @@ class Evidence:
             if verdict.epoch == self.guidance.epoch and len(verdict.nics) == len(verdict.flows) == spans:
                 self._verdicts[host] = self._windows, verdict
         valid = [verdict for at, verdict in self._verdicts.values() if at > self._windows - _VALID_WINDOWS]
-        self.is_idle = bool(valid) and not any(verdict.nics[0] for verdict in valid)
+        # An agent seldom repeats an idle verdict, so each host's last one counts, however old it is.
+        self.is_idle = not any(verdict.nics[0] for _, verdict in self._verdicts.values())
         answered = min((verdict.serial for verdict in valid), default=0)
         whole = np.zeros(self._ids.shape, dtype=np.bool_)
         for nic, serial in self._watched.items():

@@ -538,6 +538,15 @@ def test_without_a_probe_a_short_stall_does_not_set_a_slow_nics_health(health) -
     assert 0.15 < change.health[1][1] <= 0.3
 
 
+@pytest.mark.parametrize("was_idle", [True, False])
+def test_silent_agents_are_taken_for_idle_only_if_they_last_were(was_idle) -> None:
+    bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, probing=True))
+    bench.run(0.2, {} if was_idle else collectives({}))
+    for window in range(1, 20):
+        bench.monitor.hear(bench.now + window * WINDOW, {})
+    assert bench.monitor._seen.is_idle == was_idle
+
+
 def test_a_marked_nic_that_is_saturated_is_not_probed() -> None:
     bench = Bench(Monitor(HOSTS, RAILS, CAPACITY, health={(1, 1): 0.5}, probing=True))
     flows = {Flow(1, 2, 1): Observation(CAPACITY / 2, 1.0), Flow(0, 2, 0): Observation(CAPACITY, 0.3)}

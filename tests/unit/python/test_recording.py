@@ -163,6 +163,8 @@ def test_healing_is_told_while_the_monitor_seeks_a_new_proof_of_the_nic(obstacle
         story.run(10)
     elif obstacle == "its mark is gone":
         story.found = replace(story.found, published={8: 0.5})
+    story.found = replace(story.found, is_unjudged=True)
+    assert story.run(10).count(("network", "node-b", "eth1")) == (0 if obstacle else 1)
     story.heals = 1
     assert story.run(10).count(("healed", "node-b", "eth1")) == (0 if obstacle else 1)
     assert not any("10%" in each.text for each in story.lines if isinstance(each, Event))

@@ -116,6 +116,7 @@ class NetworkEvents:
         if not found.is_watching:
             return []
         events, present = [], set()
+        outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
         for described in found.slow:
             nic = msgspec.convert(described, SlowNic)
             if nic.host not in names:
@@ -124,13 +125,11 @@ class NetworkEvents:
             present.add(key)
             speed = speeds.get(key[0], {}).get(nic.nic) or found.rate or described.get("usual", 0.0)
             is_avoided = nic.avoidable and described["id"] in found.published
-            outcome = "healed" if found.healing in heals else "avoided" if found.is_unjudged else ""
             events += self._of_slow_nic(now, key, nic, speed, outcome if is_avoided else "")
             if told := self._told.get(key):
                 told.id, told.log_id, told.gone_at = described["id"], found.log_id, math.inf
                 told.speed, told.is_avoidable = speed, nic.avoidable
-        if found.healing in heals:
-            events += self._of_unnamed(now, found, present, speeds)
+        events += self._of_unnamed(now, found, present, speeds, outcome)
         for key, told in self._told.items():
             if key in present or told.id in found.published or key[0] not in speeds:
                 told.gone_at = math.inf
@@ -156,29 +155,17 @@ class NetworkEvents:
         if told is None or told.is_outdated(now, nic.health):
             alone = "" if nic.avoidable else "; the host has no faster NIC to take its load"
             return [Event(now, "slow", f"{subject} {state}{alone}", *facts)]
-        if outcome == "avoided" and not (told.is_avoided or told.is_healed):
-            return [
-                Event(
-                    now,
-                    "network",
-                    f"the job's traffic is steered away from {subject}; the gain is not measured",
-                    *facts,
-                )
-            ]
-        if outcome == "healed" and not told.is_healed:
-            return [Event(now, "healed", f"healed: the job's traffic now avoids {subject}, which {state}", *facts)]
-        return []
+        return _of_outcome(now, told, outcome, facts, f", which {state}")
 
     def _of_unnamed(
-        self, now: float, found: Findings, named: Collection[tuple[str, str]], hosts: Collection[str]
+        self, now: float, found: Findings, named: Collection[tuple[str, str]], hosts: Collection[str], outcome: str
     ) -> list[Event]:
         """Plans go on avoiding a NIC while the monitor seeks a new proof of its fault, which can take minutes."""
         events = []
         for (host, nic), told in self._told.items():
             is_avoided = host in hosts and told.id in found.published and told.is_avoidable
-            if is_avoided and (host, nic) not in named and not told.is_healed:
-                text = f"healed: the job's traffic now avoids NIC {nic} of host {host}"
-                events.append(Event(now, "healed", text, host, nic, told.health))
+            if is_avoided and (host, nic) not in named:
+                events += _of_outcome(now, told, outcome, (host, nic, told.health, None))
         return events
 
     def _of_paths(self, now: float, found: Findings, heals: Collection[int]) -> list[Event]:
@@ -208,6 +195,19 @@ class NetworkEvents:
                 events.append(Event(now, "network", text, host, health=cause.health))
             self._causes[key] = now
         return events
+
+
+def _of_outcome(
+    now: float, told: _Told, outcome: str, facts: tuple[str, str, float, float | None], clause: str = ""
+) -> list[Event]:
+    """Tells once that traffic avoids a NIC. `facts`: its host, name, health and speed."""
+    subject = f"NIC {facts[1]} of host {facts[0]}"
+    if outcome == "avoided" and not (told.is_avoided or told.is_healed):
+        text = f"the job's traffic is steered away from {subject}; the gain is not measured"
+        return [Event(now, "network", text, *facts)]
+    if outcome == "healed" and not told.is_healed:
+        return [Event(now, "healed", f"healed: the job's traffic now avoids {subject}{clause}", *facts)]
+    return []
 
 
 def with_names(described: Any, names: Mapping[str, str]) -> Any:
