@@ -61,7 +61,9 @@ ncclResult_t ncclSetEncryption(const ncclEncryptionConfig_t* config) noexcept {
   }
   if (config->mode == NCCL_ENCRYPTION_MODE_NONE) return ncclSuccess;
   if (config->mode == NCCL_ENCRYPTION_MODE_PSK) {
-    return invalid_usage(kFunction, "encrypted sockets are not offered: run the ranks inside an encrypted network");
+    return invalid_usage(kFunction,
+                         "Theseus does not encrypt its sockets: run the ranks inside an encrypted network, or keep the "
+                         "job's data on NCCL's own sockets with `theseus run --watch`");
   }
   return invalid_argument(kFunction, "config.mode is " + std::to_string(config->mode) + ", must be 0 or 1");
 }

@@ -1,5 +1,8 @@
 #include "runtime/call_checker.h"
 
+#include <mutex>
+
+#include "base/notice.h"
 #include "schedule/places.h"
 
 namespace theseus {
@@ -13,6 +16,14 @@ Status CallChecker::check_buffer(const char* name, const void* pointer, void* st
 Status CallChecker::check_stream(void* stream, bool on_gpu) const {
   if (blocking_ || stream != cuda::per_thread_stream()) return {};
   if (!on_gpu && (engines_.follows_buffers() || engines_.streams() == nullptr)) return {};
+  // The real NCCL launches from a thread of its own too, and accepts the call.
+  if (engines_.nccl() != nullptr && engines_.streams() == nullptr) {
+    static std::once_flag warned;
+    std::call_once(warned, warn_user,
+                   "as with NCCL, a non-blocking communicator does not order a call with the per-thread default "
+                   "stream: name a stream, or synchronize the device before and after the call");
+    return {};
+  }
   return Status::usage(
       "a non-blocking communicator does not take the per-thread default stream: name a stream, or make the "
       "communicator blocking");

@@ -1,5 +1,8 @@
 #include "runtime/routing.h"
 
+#include <mutex>
+
+#include "base/notice.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "engines/set/describe_self.h"
 #include "runtime/impl.h"
@@ -45,6 +48,15 @@ Result<Destination> to_host(Communicator::Impl& impl) {
   return Destination{};
 }
 
+// NCCL takes pinned memory like a GPU's. Here it is host memory, as released programs expect, and a rank cannot know
+// what kind the others pass.
+void warn_of_pinned_memory() {
+  static std::once_flag warned;
+  std::call_once(warned, warn_user,
+                 "a call on pinned memory runs on the host, and waits until all its ranks pass host memory; if some "
+                 "pass GPU memory, copy the data to the GPU, or start the job with `theseus run --watch`");
+}
+
 Result<Destination> route_by_buffers(Communicator::Impl& impl, const UsedBuffers& buffers) {
   const cuda::ProgramsGpus& gpus = cuda::ProgramsGpus::get();
   const cuda::PointerInfo first = gpus.locate(buffers.send != nullptr ? buffers.send : buffers.recv);
@@ -61,6 +73,8 @@ Result<Destination> route_by_buffers(Communicator::Impl& impl, const UsedBuffers
   }
   // Copies from the GPU may still be filling pinned memory, and a call on the host runs at once.
   if (impl.engines.takes_gpu_memory() && either(cuda::PointerKind::Pinned)) {
+    const bool is_valid_on_nccl = impl.config.forwards && !either(cuda::PointerKind::Unregistered);
+    if (is_valid_on_nccl && impl.team.ranks > 1) warn_of_pinned_memory();
     THESEUS_TRY((*cuda::driver())->synchronize(impl.engines.device(), static_cast<cuda::Stream>(buffers.stream)));
   }
   return to_host(impl);

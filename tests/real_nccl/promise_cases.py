@@ -5,6 +5,7 @@ import time
 
 import numpy as np
 
+from benchmarks.rigs.binding import UniqueId, size
 from benchmarks.rigs.rank import all_reduce
 
 
@@ -35,3 +36,32 @@ def steps_and_then_a_split(rank):
     rank.check(rank.nccl.ncclCommSplit(comm, 0, 0, ctypes.byref(child := ctypes.c_void_p()), None))
     for each in (child, comm):
         rank.check(rank.nccl.ncclCommDestroy(each))
+
+
+def with_a_late_rank(rank, seconds):
+    unique_id = UniqueId.from_buffer_copy(rank.meet(bytes(rank.nccl.unique_id()) if rank.number == 0 else b""))
+    time.sleep(seconds * rank.number)
+    comm, data = ctypes.c_void_p(), rank.on_gpu(np.ones(1, np.float32))
+    rank.check(rank.nccl.ncclCommInitRank(ctypes.byref(comm), rank.ranks, unique_id, rank.number))
+    rank.check(all_reduce(rank, comm, data))
+    rank.synchronize()
+    return data.tolist()
+
+
+def on_the_per_thread_stream(rank):
+    comm, data = rank.join(blocking=0), rank.on_gpu(np.ones(1, np.float32))
+    rank.stream = ctypes.c_void_p(2)  # cudaStreamPerThread
+    for _ in range(2):
+        rank.check(all_reduce(rank, comm, data), comm)
+        rank.synchronize()
+    return data.tolist()
+
+
+def on_pinned_memory(rank):
+    """Reads the result without a wait, as a program for host memory does."""
+    comm, memory = rank.join(), rank.made_by("cuMemHostAlloc", size(4), 0)
+    data = np.frombuffer(ctypes.c_float.from_address(memory.value), np.float32)
+    data[:] = 1
+    for _ in range(2):
+        rank.check(all_reduce(rank, comm, data))
+    return data.tolist()

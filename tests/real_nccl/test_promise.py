@@ -7,7 +7,7 @@ import pytest
 from benchmarks.rigs import disturb
 from benchmarks.rigs.cluster import STOCK, Cluster
 from benchmarks.rigs.training import THESEUS_RUN
-from real_nccl.jobs import PATH
+from real_nccl.jobs import PATH, run
 from real_nccl.test_site_plugins import cluster as cluster
 
 
@@ -38,3 +38,27 @@ def test_calls_go_on_while_the_control_connections_are_cut(cluster, kind):
     (cluster.folder / "stop").touch()
     cluster.results()
     assert (count("adaptation is paused"), count("adaptation resumes")) == (1, 1)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+def test_a_rank_may_be_later_than_the_limit_for_host_programs(newest, monkeypatch):
+    monkeypatch.delenv("THESEUS_INIT_TIMEOUT", raising=False)
+    assert run(newest, "nccl", "promise_cases.with_a_late_rank", limit=500, seconds=310) == [[2], [2]]
+
+
+def warnings_of(cluster, case, launcher):
+    cluster.start(f"real_nccl.promise_cases.{case}", launcher, PATH)
+    assert cluster.results() == [[4], [4]]
+    return [line for _, line in cluster.lines if "theseus: warning" in line]
+
+
+def test_a_non_blocking_communicator_takes_the_per_thread_stream(cluster):
+    assert warnings_of(cluster, "on_the_per_thread_stream", STOCK) == []
+    warnings = warnings_of(cluster, "on_the_per_thread_stream", THESEUS_RUN)
+    assert sum("per-thread default stream" in line for line in warnings) == 2
+
+
+def test_each_rank_is_told_once_that_pinned_memory_is_host_memory(cluster):
+    warnings = warnings_of(cluster, "on_pinned_memory", THESEUS_RUN)
+    assert sum("pinned memory" in line and "--watch" in line for line in warnings) == 2
