@@ -2,7 +2,9 @@
 
 from collections import Counter
 
-from theseus_py.agent.monitors.probe_budget import BURST_SECONDS, LASTING_SHARE, ProbeBudget
+import pytest
+
+from theseus_py.agent.monitors.probe_budget import BURST_SECONDS, LASTING_SHARE, SEARCH_SECONDS, ProbeBudget
 from theseus_py.agent.peers.probe import PROBE_SECONDS
 from theseus_py.healing.blame import flow_between
 
@@ -12,15 +14,15 @@ COST = PROBE_SECONDS / 2  # beside as much other traffic
 LEAST = 0.25
 
 
-def probe(budget, seconds, wanted, marked, others=(RATE, RATE)):
+def probe(budget, seconds, wanted, marked, others=(RATE, RATE), speed=0.0, rate=RATE):
     """Counts the probes that begin. Without `others`, they have references and no results."""
     begun = Counter()
     for now in seconds:
         for flow in budget.allow(now, wanted, marked, LEAST):
             begun[flow] += 1
-            budget.begin(now, flow, has_reference=others is None)
+            budget.begin(now, flow, has_reference=others is None, speed=speed)
             if others is not None:
-                budget.finish(now, flow, RATE, others)
+                budget.finish(now, flow, rate, others)
     return begun
 
 
@@ -29,6 +31,18 @@ def test_probes_without_a_result_are_charged_too():
     probe(budget, [0], [ONE], {})
     begun = probe(budget, range(1, 1000), [ONE], {}, None)
     assert BURST_SECONDS < COST * begun[ONE] <= BURST_SECONDS + PROBE_SECONDS + 1000 * LASTING_SHARE
+
+
+@pytest.mark.parametrize("last_rate", [1e9, 1.0])
+@pytest.mark.parametrize(("others", "cost"), [(None, 2 * COST), ((2 * RATE, 0), COST)], ids=["crowded", "timed out"])
+def test_they_keep_to_their_share_although_the_last_result_cost_nothing(last_rate, others, cost):
+    budget = ProbeBudget()
+    probe(budget, [0], [ONE], {}, rate=last_rate)
+    first = range(1, int(SEARCH_SECONDS))
+    assert probe(budget, first, [ONE], {}, others, speed=RATE, rate=0)[ONE] == len(first)
+    probe(budget, range(first.stop, 100), [ONE], {}, others, speed=RATE, rate=0)
+    begun = probe(budget, range(100, 1100), [ONE], {}, others, speed=RATE, rate=0)
+    assert 0 < cost * begun[ONE] <= PROBE_SECONDS + 1000 * LASTING_SHARE
 
 
 def test_a_marked_nic_and_a_suspect_take_turns():

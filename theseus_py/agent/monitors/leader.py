@@ -206,7 +206,8 @@ class Leader:
 
     def probe_begun(self, flow: AnyFlow, request: Request) -> None:
         self._probing[request.flow], self._awaited[request.flow] = flow, self._now
-        self._budget.begin(self._now, flow, request.reference is not None)
+        assert self.monitor is not None
+        self._budget.begin(self._now, flow, request.reference is not None, self.monitor.current)
 
     def _probe_result(self, host: str, row: ProbeRow, monitor: Monitor) -> dict[AnyFlow, Probe]:
         """Returns a new result as a fraction of its reference probe, or of the NIC's capacity."""

@@ -55,6 +55,7 @@ class ProbeBudget:
         self._busy_at: dict[Nic, float] = {}  # the health that a NIC had when its last probe met the job's traffic
         self._was_marked = False  # an end of the last probe that the budget had to afford
         self._last_cost = PROBE_SECONDS / 10  # a low guess, since the first probes may meet a dead NIC
+        self._current_cost = 0.0  # of one connection, at the speed that the NICs have now
 
     def allow(self, now: float, wanted: Sequence[AnyFlow], marked: Mapping[Nic, float], least: float) -> list[AnyFlow]:
         """Returns the probes that may begin. Plans leave out the `marked` NICs whose health is below `least`.
@@ -79,9 +80,12 @@ class ProbeBudget:
         # Marked NICs and suspects take turns, so that neither a recovery nor a second fault goes unseen.
         return free + sorted(others, key=lambda flow: self._is_marked(flow) == self._was_marked)[:1]
 
-    def begin(self, now: float, flow: AnyFlow, has_reference: bool) -> None:
+    def begin(self, now: float, flow: AnyFlow, has_reference: bool, speed: float) -> None:
+        """`speed`: the bytes per second that the faster NICs reach now; 0 if unknown."""
         if flow in self._running:
             self._give_up(now, flow)
+        # Beside the job's traffic, a probe gets about half of a NIC.
+        self._current_cost = min(PROBE_BYTES / speed, PROBE_SECONDS) / 2 if speed > 0 else 0.0
         self._running[flow] = now, has_reference
         if not self._is_free(flow):
             self._was_marked = self._is_marked(flow)
@@ -96,7 +100,8 @@ class ProbeBudget:
             self._last_cost = min(PROBE_BYTES, rate * PROBE_SECONDS) / (rate + max(others))
         # A probe can time out behind the job's packets, and has then loaded the NICs as much as the last one.
         if any(is_busy) and not self._is_free(flow):
-            self._charge(now, self._last_cost * (2 if has_reference else 1))
+            connections = 2 if has_reference else 1
+            self._charge(now, connections * self._last_cost, 0.0 if rate > 0 else connections * self._current_cost)
 
     def refund(self, now: float, nic: Nic, way: int | None = None) -> None:
         """A NIC's health has risen, or a probe was fast in one direction. Those that confirm it must not wait."""
@@ -121,7 +126,7 @@ class ProbeBudget:
     def _give_up(self, now: float, flow: AnyFlow) -> None:
         """A probe with a reference has no result if the job's traffic has crowded it, but it has delayed the job."""
         if self._running.pop(flow)[1] and not self._is_free(flow):
-            self._charge(now, self._last_cost)
+            self._charge(now, self._last_cost, 2 * self._current_cost)
 
     def _is_free(self, flow: AnyFlow) -> bool:
         return not self._unused.isdisjoint(ends_of(flow))
@@ -129,8 +134,12 @@ class ProbeBudget:
     def _is_marked(self, flow: AnyFlow) -> bool:
         return any(nic in self._marked for nic in ends_of(flow))
 
-    def _charge(self, now: float, seconds: float) -> None:
-        """The delays of simultaneous probes overlap."""
-        seconds, self._charged_at = min(seconds, now - self._charged_at), now
-        self._savings.take(now, seconds)
-        self._allowance.take(now, seconds)
+    def _charge(self, now: float, seconds: float, estimate: float) -> None:
+        """The delays of simultaneous probes overlap.
+
+        The last result may be an outlier, or older than the fault, so a probe without one has an `estimate` too. That
+        limits only a long search: it is too high while one slow NIC holds back the others.
+        """
+        passed, self._charged_at = now - self._charged_at, now
+        self._savings.take(now, min(seconds, passed))
+        self._allowance.take(now, min(max(seconds, estimate), passed))
