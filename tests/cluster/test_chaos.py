@@ -6,6 +6,7 @@ THESEUS_TEST_SEEDS=FIRST-LAST runs other seeds than the first 60. A seed fixes t
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -21,6 +22,11 @@ from theseus_py.testbed import Testbed
 class Bed(Testbed):
     def address(self, host: int, nic: int) -> str:
         return self.shape.address(host, nic)
+
+    def silence(self, host: int) -> None:
+        """A NIC at 0 still passes 1 KB a second. A job can crawl on over that for minutes, and rightly does not fail."""
+        chain = 'chain input { type filter hook input priority 0; iifname "eth*" drop; }'
+        assert self.start(host, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0
 
     def reset(self, host: int, which: str) -> None:
         with open(os.devnull, "w") as quiet:
@@ -48,6 +54,8 @@ def _can_reset_connections() -> None:
 @pytest.mark.parametrize("seed", seeds(os.environ.get("THESEUS_TEST_SEEDS", "1-60")))
 def test_a_job_lives_while_a_path_does(seed: int, tmp_path: Path) -> None:
     plan = draw_plan(seed)
+    if plan.cut_host is not None and shutil.which("nft") is None:
+        pytest.skip("nft is missing: run make test-services")
     with Bed(hosts=plan.hosts, nics=plan.nics, rate=100e6) as bed:
         Chaos(bed, plan, tmp_path, elements=plan.nics << 17).run()
 

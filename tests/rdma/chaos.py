@@ -38,6 +38,9 @@ class Network:
         if after not in (0, before):
             self.bed.cap(host, nic, after)
 
+    def silence(self, host: int) -> None:
+        """A link at 0 passes nothing already."""
+
     def reset(self, host: int, which: str) -> None:
         """Hits all hosts, because they share a network namespace."""
         subprocess.run(["ss", "-K", "-t", which], stdout=subprocess.DEVNULL, check=True)

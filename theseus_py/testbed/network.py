@@ -32,7 +32,7 @@ _FIRST_BAND = 0x10
 _BURST_SECONDS = 0.002
 _QUEUE_BYTES = 1_000_000
 _QUEUE_SECONDS = 0.01
-# The bytes per second of a NIC capped at 0. tbf does not accept 0, and this is one packet per minute.
+# The bytes per second of a NIC capped at 0. tbf does not accept 0, and this is one packet of 64 KB per minute.
 _MIN_RATE = 1000
 _IPV4 = 0x0800
 _FIRST_TABLE = 100  # routing tables, one for each NIC of a host
