@@ -1,8 +1,12 @@
 """A settled step with healing over one with THESEUS_HEALING=off, on drawn networks (emulated).
 
 Both jobs run at the same time, each on a testbed of its own. A step is a pause and a collective on host memory. Its
-time is the mean over a window, so it includes the probes and the rematches that go on. Failover makes the steps on
-some networks vary much, so the window grows until the ratio's standard error is small beside the target.
+time is the mean over a window, so it includes the probes and the rematches that go on.
+
+A job keeps the congestion windows and the failover state that it has reached after the fault. Two jobs without healing
+can thus differ by more than the target for as long as they run, and a longer window does not help. So a network whose
+first pair of jobs comes near the target gets further pairs, and its ratio is that of the means of all of them. One
+lucky pair can hide a harm on a noisy network; the median over all networks would show one that is common.
 """
 
 from __future__ import annotations
@@ -10,15 +14,16 @@ from __future__ import annotations
 import bisect
 import contextlib
 import itertools
-import math
 import random
 import secrets
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from statistics import median, stdev
+from statistics import fmean, median
+from typing import NamedTuple
 
 from benchmarks.harness import Result, describe, finish, in_words, parser
 from theseus_py.testbed import Shape, Testbed, TestbedError
@@ -27,9 +32,10 @@ RATE = 50e6
 BURST_BYTES = 16 << 10
 MTU = 9000  # with smaller frames, emulating the NICs saturates the cores
 HEALTHY_STEPS = 60  # in which the agents start, and learn the NICs' speed
-START_SECONDS, SETTLE_SECONDS, BLOCK_SECONDS = 120, 20, 5
-LEAST_BLOCKS, MOST_BLOCKS = 5, 20  # of a window
-SMALL_ERROR = 0.015
+START_SECONDS, SETTLE_SECONDS, WINDOW_SECONDS = 120, 20, 25
+TARGET, NEAR_TARGET = 1.05, 1.02
+PAIRS_NEAR_TARGET = 4
+_OFF = {"THESEUS_HEALING": "off"}
 KINDS = ("evenly slow", "one NIC", "one host", "evenly slow", "one rail", "all different")
 
 
@@ -84,18 +90,18 @@ class _Job:
         return (ends[-1] - ends[0]) / (len(ends) - 1)
 
 
-def is_precise(ratios: list[float]) -> bool:
-    """Whether a window with these blocks is long enough. One in which healing has always gained needs no more."""
-    if not LEAST_BLOCKS <= len(ratios) < MOST_BLOCKS:
-        return len(ratios) >= MOST_BLOCKS
-    return max(ratios) < 1 or stdev(ratios) / math.sqrt(len(ratios)) <= SMALL_ERROR
+class Pair(NamedTuple):
+    """The settled steps of two jobs in seconds, and whether the one with healing has called itself healed."""
+
+    healing: float
+    without: float
+    is_healed: bool
 
 
-def measure(seed: int) -> tuple[float, bool]:
-    """Returns the ratio for one network, and whether the job called itself healed. Raises TestbedError."""
-    network = drawn(seed)
+def run_pair(network: Network, settings: dict[str, str]) -> Pair:
+    """`settings` are those of the job with healing. Raises TestbedError."""
     with contextlib.ExitStack() as stack:
-        jobs = _Job(stack, network, {}), _Job(stack, network, {"THESEUS_HEALING": "off"})
+        jobs = _Job(stack, network, settings), _Job(stack, network, _OFF)
 
         def run(seconds: float, steps: float = float("inf")) -> None:
             end = time.monotonic() + seconds
@@ -108,19 +114,28 @@ def measure(seed: int) -> tuple[float, bool]:
             job.bed.cap(*place, speed)
         run(SETTLE_SECONDS)
         settled = time.monotonic()
-        blocks: list[float] = []
-        while not is_precise(blocks):
-            began = time.monotonic()
-            run(BLOCK_SECONDS)
-            blocks.append(jobs[0].step_since(began) / jobs[1].step_since(began))
+        run(WINDOW_SECONDS)
         healing, without = (job.step_since(settled) for job in jobs)
-    is_healed = any("healed:" in line for line in jobs[0].said)
-    told = f" in {len(blocks) * BLOCK_SECONDS} s{', called healed' if is_healed else ''}"
+    return Pair(healing, without, any("healed:" in line for line in jobs[0].said))
+
+
+def measure(seed: int, settings: dict[str, str]) -> list[Pair]:
+    """Returns the pairs of one network. Raises TestbedError."""
+    network = drawn(seed)
+    pairs = [run_pair(network, settings)]
+    if ratio_of(pairs) > NEAR_TARGET:
+        pairs += [run_pair(network, settings) for _ in range(PAIRS_NEAR_TARGET - 1)]
     where = (
         f"{network.kind} at {min(network.speeds.values())}, {network.hosts} x {network.nics} NICs, {network.collective}"
     )
-    print(f"seed {seed}, {where}: {healing:.3f} s over {without:.3f} s is {healing / without:.3f}{told}", flush=True)
-    return healing / without, is_healed
+    steps = (f"{each.healing:.3f} s over {each.without:.3f} s{', called healed' * each.is_healed}" for each in pairs)
+    print(f"seed {seed}, {where}: {ratio_of(pairs):.3f} ({'; '.join(steps)})", flush=True)
+    return pairs
+
+
+def ratio_of(pairs: list[Pair]) -> float:
+    """Returns the mean step with healing over the mean step without."""
+    return fmean(each.healing for each in pairs) / fmean(each.without for each in pairs)
 
 
 def main() -> int:
@@ -130,27 +145,26 @@ def main() -> int:
     made.add_argument(
         "--at-once", type=int, default=1, choices=range(1, 17), metavar="N", help="networks; each needs up to two cores"
     )
+    made.add_argument("--control", action="store_true", help="run both jobs without healing, to show the noise")
     given = made.parse_args()
     machine = describe()
     print(f"{in_words(machine)}; emulated NICs of {RATE / 1e6:.0f} Mbit/s", flush=True)
     try:
         with ProcessPoolExecutor(given.at_once) as pool:
-            measured = list(pool.map(measure, given.seeds or ([1] if given.quick else range(30))))
+            seeds = given.seeds or ([1] if given.quick else range(30))
+            measured = list(pool.map(partial(measure, settings=_OFF if given.control else {}), seeds))
     except TestbedError as error:
         print(error, file=sys.stderr)
         return 2
-    unit, ratios = "x without healing", [ratio for ratio, _ in measured]
+    unit, ratios = "x without healing", list(map(ratio_of, measured))
+    healed = [ratio_of([each]) for pairs in measured for each in pairs if each.is_healed]
+    least_healed = None if given.control else 1
     results = [
-        Result("a settled step, at worst", max(ratios), 1.05, unit),
+        Result("a settled step, at worst", max(ratios), TARGET, unit),
         Result("a settled step, median", median(ratios), None, unit),
-        Result(
-            "called healed, and faster",
-            sum(told and ratio < 1 for ratio, told in measured),
-            1,
-            "networks",
-            at_least=True,
-        ),
-        Result("called healed, but not faster", sum(told and ratio >= 1 for ratio, told in measured), 0, "networks"),
+        Result("the worst single pair of jobs", max(ratio_of([each]) for its in measured for each in its), None, unit),
+        Result("called healed, and faster", sum(ratio < 1 for ratio in healed), least_healed, "jobs", at_least=True),
+        Result("called healed, but not faster", sum(ratio >= 1 for ratio in healed), 0, "jobs"),
     ]
     return finish(given, machine, results)
 
