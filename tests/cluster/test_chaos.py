@@ -24,7 +24,7 @@ class Bed(Testbed):
         return self.shape.address(host, nic)
 
     def silence(self, host: int) -> None:
-        """A NIC at 0 still passes 1 KB a second. A job can crawl on over that for minutes, and rightly does not fail."""
+        """A NIC at 0 still passes 1 KB a second. A job can go on over that for minutes, and rightly does not fail."""
         chain = 'chain input { type filter hook input priority 0; iifname "eth*" drop; }'
         assert self.start(host, ["nft", f"table inet silence {{ {chain}; }}"]).wait(WAIT_LIMIT) == 0
 
