@@ -98,6 +98,7 @@ Judge::Verdict Judge::add(const Side& holder, const Side& challenger) {
     by_longest_.variances.push_back(
         squared((side->longest[0] - side->longest[1]) / std::max(best_of(side->shortest), transfer)));
   }
+  if (std::ranges::max(challenger.shortest) < std::ranges::max(holder.shortest)) ++worse_blocks_won_;
   // A late rank may find all its data in its sockets, so one short block alone shows no large gain.
   const Side& leader = held < offered ? holder : challenger;
   const bool is_steady = logarithm(std::max(held, offered) / std::ranges::max(leader.shortest)) > kLargeGain / 2;
@@ -106,17 +107,21 @@ Judge::Verdict Judge::add(const Side& holder, const Side& challenger) {
 
 bool Judge::is_contradicted() const { return by_longest_.odds_of(by_shortest_.median()) <= kOddsToGiveUp; }
 
+bool Judge::gains_only_at_best() const {
+  return by_shortest_.median() > 0 && 2 * worse_blocks_won_ <= by_shortest_.values.size();
+}
+
 Judge::Verdict Judge::verdict() const {
   const double gain = by_shortest_.median();
   const bool is_credible = !is_contradicted();
+  const bool shortest_decide = sees_transfer_ && is_credible && !gains_only_at_best();
   const bool both_agree = by_longest_.is_clearly_large() && gain * by_longest_.median() > 0;
   const bool may_be_luck = !sees_transfer_ && pairs_ == 1 && gain > 0 && gain < 2 * kLargeGain;
-  if ((both_agree && !may_be_luck) || (std::abs(gain) > kLargeGain && is_credible && sees_transfer_))
+  if ((both_agree && !may_be_luck) || (std::abs(gain) > kLargeGain && shortest_decide))
     return gain > 0 ? Verdict::Won : Verdict::Lost;
   if (pairs_ == 1) return Verdict::Open;
   const bool is_last = pairs_ >= kMostPairs;
-  if (sees_transfer_ && is_credible && gain > kLeastUsefulGain &&
-      by_shortest_.odds() >= (is_last ? kOddsToWinAtTheEnd : kOddsToWin))
+  if (shortest_decide && gain > kLeastUsefulGain && by_shortest_.odds() >= (is_last ? kOddsToWinAtTheEnd : kOddsToWin))
     return Verdict::Won;
   const double fair_odds = by_longest_.odds();
   if (pairs_ >= kLeastPairsWithWaits && fair_odds >= kOddsToWin && by_longest_.median() > kLeastUsefulGain)
@@ -129,6 +134,7 @@ Judge::Verdict Judge::verdict() const {
 double Judge::ratio() const {
   if (by_shortest_.values.empty()) return 0;
   const bool is_clear = is_contradicted() || by_longest_.is_clearly_large() || by_longest_.odds() >= kOddsToWin;
+  if (!is_clear && sees_transfer_ && pairs_ >= kLeastPairsWithWaits && gains_only_at_best()) return 1;
   return exponential(-(is_clear ? by_longest_ : by_shortest_).median());
 }
 

@@ -4,6 +4,9 @@
 // Each pair gives two gains. That of the shortest times is free of the wait for late ranks, but flatters a variant that
 // lets one rank finish early. That of the longest times is fair, but as noisy as the ranks are late. So the first
 // counts unless the second contradicts it, and the second decides wherever it is clear enough.
+//
+// Long waits hide that contradiction. But where ranks take turns to be late, the shortest time is that of another rank
+// from block to block. A gain that only the shortest times show must therefore hold in the worse block of most pairs.
 #pragma once
 
 #include <array>
@@ -49,11 +52,14 @@ class Judge {
   };
   Verdict verdict() const;
   bool is_contradicted() const;
+  // The shortest times show a gain, but not in the worse block of most pairs.
+  bool gains_only_at_best() const;
 
   bool sees_transfer_;
   Gains by_shortest_;
   Gains by_longest_;
   size_t pairs_ = 0;
+  size_t worse_blocks_won_ = 0;  // pairs in which the challenger's worse block has beaten the holder's
 };
 
 }  // namespace theseus

@@ -158,6 +158,41 @@ TEST(Judge, IsNotMisledByARankThatFinishesEarly) {
   }
 }
 
+// One pair in nine has that rank late in both blocks. Such pairs become the majority in one run of eight, and after the
+// first pair, which only a large gain can win, in one of 26. The bounds add three standard errors.
+TEST(Judge, LateRanksSeldomHideThatOneRankFinishesEarly) {
+  for (const std::pair<double, double>& early_and_bound : {std::pair(0.2, 0.175), std::pair(0.8, 0.066)}) {
+    const Times times = [&](const Variant& variant, size_t rank) {
+      return variant.name == "default" ? 1 : rank == 1 ? early_and_bound.first : 2;
+    };
+    EXPECT_LT(share_of_runs([&](unsigned seed) {
+                Job job({});
+                job.enter(published("other"));
+                job.settle(with_late_ranks(times, seed));
+                return job.running() == "other";
+              }),
+              early_and_bound.second);
+  }
+}
+
+TEST(Judge, AColdBlockDelaysALargeGainByTwoPairs) {
+  const Judge::Side slow{{3, 3}, {3, 3}}, cold{{4, 1}, {4, 1}}, fast{{1, 1}, {1, 1}};
+  Judge judge;
+  for (const Judge::Side& challenger : {cold, fast}) {
+    EXPECT_EQ(judge.add(slow, challenger), Judge::Verdict::Open);
+    EXPECT_LT(judge.ratio(), 0.5);
+  }
+  EXPECT_EQ(judge.add(slow, fast), Judge::Verdict::Won);
+}
+
+TEST(Judge, AGainOfTheBetterBlocksAloneSoonStopsLeading) {
+  Judge judge;
+  for (int pair = 0; pair < 5; ++pair) {
+    EXPECT_EQ(judge.add({{1, 1}, {11, 21}}, {{0.2, 2}, {12, 22}}), Judge::Verdict::Open);
+  }
+  EXPECT_GE(judge.ratio(), 1);
+}
+
 TEST(Judge, AHealedPlanThatBeatsThePastByFarCostsNoCallOfTheDefault) {
   Job job({});
   job.switch_first(published("heal.1"), 1);
