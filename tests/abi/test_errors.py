@@ -6,6 +6,7 @@ What the real library answers to the same calls was recorded once, on a machine 
 from __future__ import annotations
 
 import ctypes
+import struct
 import threading
 
 import numpy as np
@@ -14,6 +15,7 @@ from abi.binding import (
     IN_PROGRESS,
     INVALID_ARGUMENT,
     INVALID_USAGE,
+    MAGIC,
     SUCCESS,
     VERSION,
     Config,
@@ -53,6 +55,13 @@ def test_version(nccl: Nccl) -> None:
     assert version.value == VERSION
     nccl.refused(nccl.ncclGetVersion(None), INVALID_ARGUMENT, "version")
     nccl.refused(nccl.ncclGetUniqueId(None), INVALID_ARGUMENT, "uniqueId")
+
+
+def test_a_key_for_encryption_is_refused_with_the_way_out(nccl: Nccl) -> None:
+    """Accepting it would let the program believe that Theseus's own connections are encrypted."""
+    key, mode_psk = ctypes.create_string_buffer(b"k" * 32), 1
+    config = struct.pack("QIIiP", 32, MAGIC, VERSION, mode_psk, ctypes.addressof(key))
+    nccl.refused(nccl.ncclSetEncryption(config), INVALID_USAGE, "does not encrypt", "theseus run --watch")
 
 
 def test_null_communicators(nccl: Nccl) -> None:
