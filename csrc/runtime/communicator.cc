@@ -17,7 +17,8 @@ Status run_checked(Communicator::Impl& impl, const Checked& call) {
   if constexpr (std::is_same_v<Checked, BarrierCall>) {
     return impl.engines.barrier();
   } else {
-    return impl.engines.run(&call);
+    impl.memory_kinds.add(call);
+    return impl.memory_kinds.ended(impl.engines.run(&call));
   }
 }
 
@@ -34,8 +35,10 @@ Status check_and_run(Communicator::Impl& impl, const Call& call) {
     DataPath* const host = impl.engines.host_path();
     if (host != nullptr && !call.on_gpu && !impl.engines.forwards(call.collective)) [[likely]] {
       THESEUS_TRY(host->begin_call());
-      if (Request* const request = host->repeat(call); request != nullptr) [[likely]]
+      if (Request* const request = host->repeat(call); request != nullptr) [[likely]] {
+        impl.memory_kinds.add(call);
         return host->run_collective(*request);
+      }
     }
   }
   return check_and_run_anew(impl, call);

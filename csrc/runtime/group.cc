@@ -51,8 +51,11 @@ Status run_calls(const std::vector<GroupedCall>& calls, const std::vector<Commun
   for (const GroupedCall& call : calls) {
     if (!std::ranges::binary_search(communicators, call.impl)) continue;
     members.push_back({&call.impl->engines, call.checked(), call.coflow, call.empty});
+    std::visit([&call](const auto& each) { call.impl->memory_kinds.add(each); }, call.call);
   }
-  return run_together(std::move(members));
+  Status outcome = run_together(std::move(members));
+  for (Communicator::Impl* impl : communicators) outcome = impl->memory_kinds.ended(std::move(outcome));
+  return outcome;
 }
 
 // Kernels must be launched in one order on all ranks, so the communicators on GPUs run their calls together.

@@ -11,6 +11,7 @@
 #include "runtime/call_queue.h"
 #include "runtime/child_ids.h"
 #include "runtime/communicator.h"
+#include "runtime/memory_kind_check.h"
 
 namespace theseus {
 
@@ -48,6 +49,7 @@ struct Communicator::Impl {
   const std::shared_ptr<std::atomic<int>> joining_children = std::make_shared<std::atomic<int>>(0);
   EngineSet engines{teams, {state, control, departed, priority, next_request}, config};
   CallChecker checker{engines, ops, config};
+  MemoryKindCheck memory_kinds;
   CallQueue queue{state, control};
 };
 

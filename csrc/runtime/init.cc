@@ -96,6 +96,7 @@ class Bootstrap {
     if (team_.ranks > 1) {
       THESEUS_TRY(exchange_peers(unique_id));
       THESEUS_TRY(impl_.control.connect(deadline_, impl_.next_request));
+      if (impl_.engines.follows_buffers()) impl_.memory_kinds.start(*impl_.control.plane(), team_.rank, team_.ranks);
     } else {
       team_.id = random_id();
     }

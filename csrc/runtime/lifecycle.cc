@@ -64,6 +64,7 @@ void announce_process_exit(int status, void* /*argument*/) {
     impl.engines.drain(Deadline::after(settings::heartbeat_timeout()));
     const Status delivered = (status & 0xff) == 0 ? deliver_last_messages(impl) : Status();
     if (!delivered.ok()) THESEUS_WARN(delivered.message());
+    if (impl.engines.takes_gpu_memory()) impl.memory_kinds.flush();
     impl.control.announce_exit(status & 0xff);
   }
 }
@@ -102,6 +103,7 @@ Status leave(Communicator::Impl& impl, const char* how) {
   const std::lock_guard lock(impl.queue.running());
   Status outcome = impl.engines.finish();
   if (outcome.ok()) outcome = deliver_last_messages(impl);
+  if (impl.engines.takes_gpu_memory()) impl.memory_kinds.flush();
   impl.state.enter(Phase::Finalized);
   impl.control.announce_departure(Departure::Kind::Orderly, how);
   impl.engines.close_network();

@@ -2,6 +2,7 @@
 
 #include <mutex>
 
+#include "base/env.h"
 #include "base/notice.h"
 #include "drivers/cuda/real/program_gpus.h"
 #include "engines/set/describe_self.h"
@@ -48,13 +49,19 @@ Result<Destination> to_host(Communicator::Impl& impl) {
   return Destination{};
 }
 
-// NCCL takes pinned memory like a GPU's. Here it is host memory, as released programs expect, and a rank cannot know
-// what kind the others pass.
-void warn_of_pinned_memory() {
-  static std::once_flag warned;
-  std::call_once(warned, warn_user,
-                 "a call on pinned memory runs on the host, and waits until all its ranks pass host memory; if some "
-                 "pass GPU memory, copy the data to the GPU, or start the job with `theseus run --watch`");
+// NCCL queues a call on pinned memory like any other, while programs for Theseus may read its result at once. No call
+// can do both, so a setting decides. The Python API has handled a pinned array as host memory already.
+bool takes_pinned_as_gpu_memory(const Communicator::Impl& impl) {
+  if (!impl.config.forwards) return false;
+  const std::string kind = settings::pinned_memory();
+  if (kind == "auto" && impl.team.ranks > 1 && impl.engines.takes_gpu_memory()) {
+    static std::once_flag warned;
+    std::call_once(
+        warned, warn_user,
+        "a call on pinned memory blocks, and matches only other ranks' calls on host memory: set "
+        "THESEUS_PINNED_MEMORY=gpu to run it as NCCL does, or THESEUS_PINNED_MEMORY=host to drop this warning");
+  }
+  return kind == "gpu";
 }
 
 Result<Destination> route_by_buffers(Communicator::Impl& impl, const UsedBuffers& buffers) {
@@ -71,10 +78,11 @@ Result<Destination> route_by_buffers(Communicator::Impl& impl, const UsedBuffers
     return Status::argument(std::string(is_gpu_memory(first) ? "recvbuff" : "sendbuff") +
                             " is pageable host memory, but the call's other buffer is on a GPU");
   }
+  if (!either(cuda::PointerKind::Unregistered) && takes_pinned_as_gpu_memory(impl)) {
+    return to_gpu(impl, impl.engines.device() >= 0 ? impl.engines.device() : gpus.current_device());
+  }
   // Copies from the GPU may still be filling pinned memory, and a call on the host runs at once.
   if (impl.engines.takes_gpu_memory() && either(cuda::PointerKind::Pinned)) {
-    const bool is_valid_on_nccl = impl.config.forwards && !either(cuda::PointerKind::Unregistered);
-    if (is_valid_on_nccl && impl.team.ranks > 1) warn_of_pinned_memory();
     THESEUS_TRY((*cuda::driver())->synchronize(impl.engines.device(), static_cast<cuda::Stream>(buffers.stream)));
   }
   return to_host(impl);

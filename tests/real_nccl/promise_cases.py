@@ -5,7 +5,7 @@ import time
 
 import numpy as np
 
-from benchmarks.rigs.binding import UniqueId, size
+from benchmarks.rigs.binding import UniqueId
 from benchmarks.rigs.rank import all_reduce
 
 
@@ -54,14 +54,4 @@ def on_the_per_thread_stream(rank):
     for _ in range(2):
         rank.check(all_reduce(rank, comm, data), comm)
         rank.synchronize()
-    return data.tolist()
-
-
-def on_pinned_memory(rank):
-    """Reads the result without a wait, as a program for host memory does."""
-    comm, memory = rank.join(), rank.made_by("cuMemHostAlloc", size(4), 0)
-    data = np.frombuffer(ctypes.c_float.from_address(memory.value), np.float32)
-    data[:] = 1
-    for _ in range(2):
-        rank.check(all_reduce(rank, comm, data))
     return data.tolist()

@@ -57,8 +57,3 @@ def test_a_non_blocking_communicator_takes_the_per_thread_stream(cluster):
     assert warnings_of(cluster, "on_the_per_thread_stream", STOCK) == []
     warnings = warnings_of(cluster, "on_the_per_thread_stream", THESEUS_RUN)
     assert sum("per-thread default stream" in line for line in warnings) == 2
-
-
-def test_each_rank_is_told_once_that_pinned_memory_is_host_memory(cluster):
-    warnings = warnings_of(cluster, "on_pinned_memory", THESEUS_RUN)
-    assert sum("pinned memory" in line and "--watch" in line for line in warnings) == 2

@@ -47,6 +47,7 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   void on_frame(const Frame& frame);
   // False: the frame is malformed.
   bool dispatch(const Frame& frame);
+  bool deliver_message(WireReader& reader);
   void on_end(FrameSession::End how, const std::string& why);
   void on_hub_lost(const Departure& departure);
   void give_up_on_hub(const std::string& what);
@@ -90,6 +91,7 @@ struct ControlPlane::Leaf : std::enable_shared_from_this<ControlPlane::Leaf> {
   std::shared_ptr<FrameSession> session;
   std::string hub_name;  // empty until the hub's welcome
   std::function<void(const std::string&)> on_calls;
+  std::function<void(int, const std::string&)> on_message;
   std::optional<Departure> hub_exit;  // what rank 0 announced for the end of its process
   EventLoop::TimerId timer = 0;
 };
@@ -197,9 +199,21 @@ bool ControlPlane::Leaf::dispatch(const Frame& frame) {
       on_calls(frame.payload);
       return true;
     }
+    case kControlMessage: return deliver_message(reader);
     default: return false;
   }
   return reader.at_end();
+}
+
+bool ControlPlane::Leaf::deliver_message(WireReader& reader) {
+  const auto source = reader.number<int32_t>();
+  const std::string message = reader.text();
+  if (!reader.at_end() || source < 0 || source >= ranks) return false;
+  std::unique_lock lock(mutex);
+  if (left || !on_message) return true;
+  lock.unlock();
+  on_message(source, message);
+  return true;
 }
 
 // The end of the hub is the end of rank 0's process, which may have left the communicator before.
@@ -483,6 +497,18 @@ Status ControlPlane::show_calls(const std::string& calls, double timeout_s) {
 void ControlPlane::on_calls(std::function<void(const std::string&)> callback) {
   if (is_forked_child()) return;
   leaf_->loop.post([leaf = leaf_, callback = std::move(callback)] { leaf->on_calls = callback; });
+}
+
+void ControlPlane::send_message(int rank, const std::string& message) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, payload = WireWriter().number<int32_t>(rank).text(message).take()] {
+    leaf->send(kControlMessage, payload);
+  });
+}
+
+void ControlPlane::on_message(std::function<void(int, const std::string&)> callback) {
+  if (is_forked_child()) return;
+  leaf_->loop.post([leaf = leaf_, callback = std::move(callback)] { leaf->on_message = callback; });
 }
 
 Progress ControlPlane::slowest() const {

@@ -93,6 +93,10 @@ class ControlPlane {
   Status show_calls(const std::string& calls, double timeout_s);
   // Under the rules of on_failure().
   void on_calls(std::function<void(const std::string&)> callback);
+  // A short message for the on_message() callback of one rank. It is dropped if that rank or the hub is gone.
+  void send_message(int rank, const std::string& message);
+  // Under the rules of on_failure().
+  void on_message(std::function<void(int source, const std::string&)> callback);
   // The rank that is furthest behind, as of the hub's last heartbeat; rank -1 before the first.
   Progress slowest() const;
 

@@ -150,6 +150,7 @@ bool ControlHub::dispatch(int rank, const Frame& frame) {
       // Where two ranks differ, one of them differs from any third: the first rank's calls are enough.
       if (!std::exchange(showed_calls_, true)) broadcast(kControlCalls, frame.payload, rank);
       return true;
+    case kControlMessage: return forward_message(rank, reader);
     case kControlGoodbye: {
       const Departure departure = Departure::read(reader);
       if (reader.at_end()) depart(rank, departure);
@@ -278,6 +279,16 @@ void ControlHub::failed(int source, const Status& failure, bool revocation) {
   THESEUS_WARN(failure.message());
   first_failure_ = encode_failure(failure, revocation);
   broadcast(kControlFail, first_failure_, source);
+}
+
+bool ControlHub::forward_message(int source, WireReader& reader) {
+  const auto destination = static_cast<size_t>(reader.number<int32_t>());
+  const std::string message = reader.text();
+  if (!reader.at_end() || destination >= members_.size()) return false;
+  if (const Member& member = members_[destination]; member.state == State::Present) {
+    member.session->send(kControlMessage, WireWriter().number<int32_t>(source).text(message).take());
+  }
+  return true;
 }
 
 void ControlHub::broadcast(uint32_t type, const std::string& payload, int except) {

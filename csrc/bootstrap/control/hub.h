@@ -29,6 +29,7 @@ enum ControlPlaneFrame : uint32_t {
   kControlCalls,          // leaf, and hub to all others: a rank's calls, see ControlPlane::show_calls
   kControlExiting,        // leaf, and hub for rank 0: {departure} that holds once the session ends
   kControlWithdraw,       // leaf: {sequence} of a gather that is to fail unless it is complete
+  kControlMessage,        // leaf: {destination, text}; hub: {source, text}
 };
 
 std::string encode_failure(const Status& failure, bool revocation = false);
@@ -69,6 +70,7 @@ class ControlHub : public std::enable_shared_from_this<ControlHub> {
 
   // False: the frame is malformed.
   bool dispatch(int rank, const Frame& frame);
+  bool forward_message(int source, WireReader& reader);
   void compare_waiting(int rank);
   void introduce(int rank, const std::string& label);
   void contribute(int rank, uint64_t sequence, std::string blob);

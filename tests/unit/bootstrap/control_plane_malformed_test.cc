@@ -18,11 +18,13 @@ constexpr unsigned kSeeds = 120;
 std::vector<Frame> good_frames(bool from_hub) {
   const std::string departure = Departure{Departure::Kind::Orderly, "rank 0 left"}.encode();
   const std::string failure = encode_failure(Status::usage("rank 0 or rank 1 failed"));
+  const std::string message = WireWriter().number(0).text("a message").take();
   if (!from_hub) {
     return {{kControlHeartbeat, WireWriter().number(uint64_t{1}).number(2u).text("a call").take()},
             {kControlGather, WireWriter().number(uint64_t{1}).text("blob").take()},
             {kControlFail, failure},
             {kControlGoodbye, departure},
+            {kControlMessage, message},
             {kControlExiting, departure}};
   }
   return {{kControlHeartbeat, WireWriter().number(0).number(uint64_t{1}).number(2u).take()},
@@ -30,6 +32,7 @@ std::vector<Frame> good_frames(bool from_hub) {
           {kControlGatherFailed, WireWriter().number(uint64_t{1}).number(6).text("why").take()},
           {kControlFail, failure},
           {kControlGoodbye, WireWriter().number(0).take() + departure},
+          {kControlMessage, message},
           {kControlExiting, departure}};
 }
 
