@@ -33,21 +33,25 @@ class Run:
 
     step_ends: list[float] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
-    schedules: set[str] = field(default_factory=set)  # that AllReduce used near the end
+    plans: dict[str, str] = field(default_factory=dict)  # healing_plans() near the end
 
     def seconds(self, first: int, last: int) -> list[float]:
         """How long steps `first` to `last` took, counted from 1."""
         return [self.step_ends[step - 1] - self.step_ends[step - 2] for step in range(first, last + 1)]
 
 
-def schedules_in_use(bed: Testbed, user: str | None) -> set[str]:
-    """Ask the agent of host 0."""
+def healing_plans(bed: Testbed, user: str | None) -> dict[str, str]:
+    """Ask the agent of host 0 for AllReduce's healing plans, and for the standing of each with the judge.
+
+    The schedule of the last call would not tell: while a plan is "racing", it takes turns with the default.
+    """
     with tempfile.TemporaryFile() as answer:
         if bed.start(0, [*THESEUS, "status", "--json"], stdout=answer.fileno(), user=user).wait(60) != 0:
-            return set()
+            return {}
         answer.seek(0)
-        rows = [row for each in json.load(answer).get("communicators", []) for row in each["schedules"]]
-    return {row["schedule"] for row in rows if row["collective"] == "AllReduce"}
+        studies = [study for each in json.load(answer).get("communicators", []) for study in each["tuning"]]
+    entrants = [each for study in studies if study["collective"] == "AllReduce" for each in study["entrants"]]
+    return {each["variant"]: each["standing"] for each in entrants if each["variant"].startswith("heal.")}
 
 
 def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespace, cap_after: int | None) -> Run:
@@ -66,8 +70,9 @@ def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespac
         if step == cap_after:
             bed.cap(SLOW_HOST, SLOW_NIC, FRACTION)
             print(f"  NIC {SLOW_NIC} of host {SLOW_HOST} now runs at {FRACTION:.0%} of its speed")
-        if cap_after is not None and step == options.steps - 2:
-            run.schedules = schedules_in_use(bed, options.user)
+        # After a change of the NIC's health, the judge has no plan until the next call.
+        if cap_after is not None and step >= options.steps - 2 and not run.plans:
+            run.plans = healing_plans(bed, options.user)
 
     print(f"{name}:", flush=True)
     if options.user is not None:
@@ -88,13 +93,14 @@ def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
     before, capped = statistics.median(ours.seconds(WARM_UP + 1, cap_after)), ours.seconds(cap_after + 1, steps)
     slowdown = statistics.median(capped) / before
     apart = max(abs(own - theirs) / theirs for own, theirs in zip(ours.losses, control.losses, strict=True))
-    healed = sorted(name for name in ours.schedules if name.startswith("heal."))
+    in_use = ", ".join(name for name, standing in ours.plans.items() if standing in ("chosen", "racing"))
+    verdict = "healed" if "chosen" in ours.plans.values() else "still being judged"
     print(f"\nloss: {ours.losses[0]:.4f} to {ours.losses[-1]:.4f}; differs from gloo's by at most {apart:.1e} of it")
     print(f"step on gloo, healthy: {statistics.median(control.seconds(WARM_UP + 1, steps)):.2f} s (emulated network)")
     print(f"step on Theseus, healthy: {before:.2f} s")
     print(f"step on Theseus, capped: {slowdown:.2f} times that; the slowest {max(capped) / before:.2f} times")
-    print(f"healed: AllReduce runs on {', '.join(healed)}" if healed else f"not healed: {sorted(ours.schedules)}")
-    return bool(healed) and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
+    print(f"{verdict}: AllReduce runs on {in_use}" if in_use else f"not healed: {ours.plans or 'there is no plan'}")
+    return bool(in_use) and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
 
 
 def is_user(name: str) -> bool:
