@@ -33,25 +33,25 @@ class Run:
 
     step_ends: list[float] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
-    plans: dict[str, str] = field(default_factory=dict)  # healing_plans() near the end
+    plans: set[tuple[str, str]] = field(default_factory=set)  # healing_plans() near the end
 
     def seconds(self, first: int, last: int) -> list[float]:
         """How long steps `first` to `last` took, counted from 1."""
         return [self.step_ends[step - 1] - self.step_ends[step - 2] for step in range(first, last + 1)]
 
 
-def healing_plans(bed: Testbed, user: str | None) -> dict[str, str]:
-    """Ask the agent of host 0 for AllReduce's healing plans, and for the standing of each with the judge.
+def healing_plans(bed: Testbed, user: str | None) -> set[tuple[str, str]]:
+    """Ask the agent of host 0 for the healing plans that AllReduce has run, each with its standing in the tuner.
 
     The schedule of the last call would not tell: while a plan is "racing", it takes turns with the default.
     """
     with tempfile.TemporaryFile() as answer:
         if bed.start(0, [*THESEUS, "status", "--json"], stdout=answer.fileno(), user=user).wait(60) != 0:
-            return {}
+            return set()
         answer.seek(0)
         studies = [study for each in json.load(answer).get("communicators", []) for study in each["tuning"]]
-    entrants = [each for study in studies if study["collective"] == "AllReduce" for each in study["entrants"]]
-    return {each["variant"]: each["standing"] for each in entrants if each["variant"].startswith("heal.")}
+    tried = [each for its in studies if its["collective"] == "AllReduce" and its["trials"] for each in its["entrants"]]
+    return {(each["variant"], each["standing"]) for each in tried if each["variant"].startswith("heal.")}
 
 
 def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespace, cap_after: int | None) -> Run:
@@ -88,19 +88,23 @@ def train(bed: Testbed, name: str, prefix: list[str], options: argparse.Namespac
 
 
 def report(control: Run, ours: Run, cap_after: int, check_time: bool) -> bool:
-    """Print the figures; return whether the job healed, with gloo's losses, and (`check_time`) was fast enough."""
+    """Print the figures; return whether a healing plan runs, with gloo's losses and (`check_time`) fast enough."""
     steps = len(ours.losses)
     before, capped = statistics.median(ours.seconds(WARM_UP + 1, cap_after)), ours.seconds(cap_after + 1, steps)
     slowdown = statistics.median(capped) / before
     apart = max(abs(own - theirs) / theirs for own, theirs in zip(ours.losses, control.losses, strict=True))
-    in_use = ", ".join(name for name, standing in ours.plans.items() if standing in ("chosen", "racing"))
-    verdict = "healed" if "chosen" in ours.plans.values() else "still being judged"
+    chosen, racing = (sorted(name for name, its in ours.plans if its == each) for each in ("chosen", "racing"))
     print(f"\nloss: {ours.losses[0]:.4f} to {ours.losses[-1]:.4f}; differs from gloo's by at most {apart:.1e} of it")
     print(f"step on gloo, healthy: {statistics.median(control.seconds(WARM_UP + 1, steps)):.2f} s (emulated network)")
     print(f"step on Theseus, healthy: {before:.2f} s")
     print(f"step on Theseus, capped: {slowdown:.2f} times that; the slowest {max(capped) / before:.2f} times")
-    print(f"{verdict}: AllReduce runs on {in_use}" if in_use else f"not healed: {ours.plans or 'there is no plan'}")
-    return bool(in_use) and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
+    if chosen:
+        print(f"healed: AllReduce runs on {', '.join(chosen)}")
+    elif racing:
+        print(f"not judged yet: AllReduce runs on {', '.join(racing)} and on the default in turns")
+    else:
+        print(f"not healed: {sorted(ours.plans) or 'no plan has run'}")
+    return bool(chosen or racing) and apart <= LOSS_TOLERANCE and (slowdown <= SLOWDOWN_TARGET or not check_time)
 
 
 def is_user(name: str) -> bool:

@@ -97,9 +97,8 @@ def calls_that_only_seem_mismatched(rank, seconds):
         options = with_values(CollConfig.default(), {"launchCompletionEvent": rank.made_by("cuEventCreate", 2)})
         arguments = pointer(on_host), pointer(on_host), size(1), FLOAT32, SUM, refused, rank.stream, options
         assert rank.nccl.ncclAllReduceConfig(*arguments) == INVALID_ARGUMENT
+    shorten_the_limit(rank)
+    time.sleep(seconds if rank.number == 0 else 0)  # rank 1 is then a GPU call ahead, and rank 0 the refused one
     rank.check(all_reduce(rank, refused, on_gpu))
     rank.synchronize()
-    rank.meet()
-    shorten_the_limit(rank)
-    time.sleep(seconds)
     return rank.outcome(SUCCESS, *comms), on_gpu.tolist(), on_host.tolist()

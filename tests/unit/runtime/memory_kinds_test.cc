@@ -68,6 +68,16 @@ TEST(MemoryKinds, AHostMessageMayWaitWhileGpuMessagesPassIt) {
   EXPECT_FALSE(finds_mismatch(ranks));
 }
 
+TEST(MemoryKinds, AMismatchBeginsAnewWhileARankCatchesUp) {
+  std::vector<MemoryKinds> ranks = ranks_of(2);
+  ranks[0].add_collective(/*on_gpu=*/false);
+  ranks[0].add_collective(/*on_gpu=*/false);
+  ranks[1].add_collective(/*on_gpu=*/true);
+  EXPECT_TRUE(finds_mismatch(ranks));
+  ranks[1].add_collective(/*on_gpu=*/false);
+  EXPECT_EQ(ranks[1].compare().comparisons, 1);
+}
+
 TEST(MemoryKinds, AReportCanBeWithdrawn) {
   std::vector<MemoryKinds> ranks = ranks_of(2);
   ranks[0].add_collective(/*on_gpu=*/false);
