@@ -3,7 +3,8 @@
 #include <algorithm>
 
 #include "base/env.h"
-#include "net_plugin/shares.h"
+#include "base/log.h"
+#include "net_plugin/host_records.h"
 #include "transport/rail_map.h"
 
 namespace theseus::nccl_net {
@@ -14,6 +15,11 @@ Attachment nic_at(const Control& control, size_t rank, int rail) {
   const Peer& peer = control.both()[rank];
   const std::vector<Attachment>& nics = uses_verbs(control.both()) ? peer.rdma.ports : peer.attachments;
   return std::cmp_less(rail, nics.size()) ? nics[static_cast<size_t>(rail)] : Attachment();
+}
+
+NicId id_at(const Control& control, size_t rank, int rail) {
+  const std::vector<NicId>& nics = control.both()[rank].nics;
+  return std::cmp_less(rail, nics.size()) ? nics[static_cast<size_t>(rail)] : 0;
 }
 
 }  // namespace
@@ -37,13 +43,26 @@ std::vector<RailPair> paths_of(const Control& control) {
   return paths;
 }
 
-uint32_t fastest_link(const Control& control, const std::vector<RailPair>& paths) {
+size_t own_paths(const Control& /*control*/) { return 1; }
+
+Detours detours_of(const Control& control, const std::vector<RailPair>& paths, const Detours::Timing& timing) {
+  std::vector<PathRecords> records;
   uint32_t fastest = 0;
   for (const RailPair path : paths) {
     fastest = std::max(
         fastest, std::min(nic_at(control, kSender, path.own).megabits, nic_at(control, kReceiver, path.peer).megabits));
+    records.push_back(records_of(id_at(control, kSender, path.own), id_at(control, kReceiver, path.peer)));
   }
-  return fastest;
+  return {records, own_paths(control), fastest, timing};
+}
+
+void log_detour(const std::string& path, const Detours& detours) {
+  if (detours.active()) {
+    THESEUS_INFO(kLogNet, "%s is slow or has failed, so it keeps %.0f %% of its messages' bytes", path.c_str(),
+                 100 * detours.share(0));
+  } else {
+    THESEUS_INFO(kLogNet, "%s carries its connection alone again", path.c_str());
+  }
 }
 
 }  // namespace theseus::nccl_net

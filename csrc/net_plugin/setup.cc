@@ -12,7 +12,7 @@ namespace theseus::nccl_net {
 namespace {
 
 // The last character is the version of the handle, the control frames and the data paths.
-constexpr std::string_view kHandleMagic = "THESNET3";
+constexpr std::string_view kHandleMagic = "THESNET4";
 
 constexpr size_t kHandleAddresses = 4;  // the control connection learns the others
 static_assert(kHandleMagic.size() + sizeof(Id128) + 1 + kHandleAddresses * Address::kWireBytes <= kHandleBytes);

@@ -240,8 +240,8 @@ BUGS = (
     Bug(
         "avoided paths wait for each other's spare connections",
         "csrc/transport/multirail/failover.cc",
-        "return path.spare->in_flight_bytes() > 0 && path.health",
-        "return path.health",
+        "return path.spare->in_flight_bytes() > 0 && path.meter",
+        "return path.meter",
         "unit/transport/simulation_test.cc",
         "AvoidedPathsDoNotWaitForEachOthersSpares",
     ),

@@ -32,7 +32,7 @@ _PANEL_HOSTS = 3
 _CANDIDATES = 6
 _MOST_PARTNERS = 16  # more slow flows of one NIC tell nothing new, and cost the leader of a large job much time
 _FAR_FASTER = 4.0  # than a speed that is too low for MARGIN
-_AVOIDED_SPEED = 0.2  # failover avoids a path below this (csrc/transport/rail/path_health.cc)
+_AVOIDED_SPEED = 0.2  # failover avoids a path below this (csrc/transport/multirail/failover.cc)
 _AT_ITS_LIMIT = 0.25  # of a probe's reach; an agent that shares its core still sends this much
 
 

@@ -20,7 +20,7 @@ enum : int { kReliableConnection = 2 };
 enum : int { kInit = 1, kReadyToReceive = 2, kReadyToSend = 3 };
 enum : int { kLocalWrite = 1, kRemoteWrite = 2, kRemoteRead = 4, kRelaxedOrdering = 1 << 20 };
 enum : int { kWrite = 0, kWriteWithImmediate = 1, kRead = 4 };
-enum : unsigned { kSignalled = 2 };
+enum : unsigned { kSignalled = 2, kInline = 8 };
 enum : int {
   kState = 1 << 0,
   kAccess = 1 << 3,
@@ -53,7 +53,11 @@ struct Device {
 };
 
 struct DeviceAttributes {
-  alignas(8) uint8_t before[227];
+  uint8_t before_guid[72];
+  uint64_t system_guid;  // equal for the devices of one card
+  uint8_t before_pairs[28];
+  int max_pairs;
+  uint8_t before_ports[115];
   uint8_t ports;
   uint8_t after[4];
 };
@@ -197,6 +201,13 @@ struct Completion {
   uint32_t bytes;  // of a receive: the length of the write
   uint32_t immediate;
   uint8_t unused[20];
+};
+
+// Options of a vendor, such as selective repeat, on which the ends of a queue pair agree.
+struct Ece {
+  uint32_t vendor;
+  uint32_t options;
+  uint32_t mask;
 };
 
 struct Event {

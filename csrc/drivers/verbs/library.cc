@@ -28,6 +28,8 @@ Result<Library> load_library() {
   found.dealloc_pd = reinterpret_cast<decltype(found.dealloc_pd)>(dlsym(handle, "ibv_dealloc_pd"));
   found.reg_mr_iova2 = reinterpret_cast<decltype(found.reg_mr_iova2)>(dlsym(handle, "ibv_reg_mr_iova2"));
   found.reg_dmabuf_mr = reinterpret_cast<decltype(found.reg_dmabuf_mr)>(dlsym(handle, "ibv_reg_dmabuf_mr"));
+  found.query_ece = reinterpret_cast<decltype(found.query_ece)>(dlsym(handle, "ibv_query_ece"));
+  found.set_ece = reinterpret_cast<decltype(found.set_ece)>(dlsym(handle, "ibv_set_ece"));
   // Kernels before 5.12 would give registered pages to a child. ibv_fork_init() prevents that by leaving them out of
   // the child, which then crashes on them, so it is a last resort. It fails if memory has been registered already.
   if (!kernel_copies_registered_pages(handle)) (void)found.fork_init();

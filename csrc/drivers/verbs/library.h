@@ -40,6 +40,9 @@ struct Library {
   int (*dealloc_pd)(abi::Domain*) = nullptr;
   // The only one that takes optional access flags. Null before rdma-core 28.
   abi::Memory* (*reg_mr_iova2)(abi::Domain*, void*, size_t, uint64_t, unsigned) = nullptr;
+  // Null before rdma-core 31.
+  int (*query_ece)(abi::Pair*, abi::Ece*) = nullptr;
+  int (*set_ece)(abi::Pair*, abi::Ece*) = nullptr;
   // Null before rdma-core 34.
   abi::Memory* (*reg_dmabuf_mr)(abi::Domain*, uint64_t, size_t, uint64_t, int, int) = nullptr;
 };

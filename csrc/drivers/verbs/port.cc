@@ -258,6 +258,13 @@ void Port::take_events() {
   refresh();
 }
 
+void Port::mark_removed() {
+  const std::lock_guard lock(mutex_);
+  up_.store(false, std::memory_order_release);
+  address_ = Status::remote("the device of RDMA port " + name_ +
+                            " was removed (see dmesg): only a new process can use it again");
+}
+
 std::vector<uint64_t> Port::take_completed() const {
   std::vector<uint64_t> keys;
   abi::Queue* queue = nullptr;

@@ -35,6 +35,7 @@ class Port {
   // Fails while the port is down, is neither InfiniBand nor RoCE, or has no usable GID, naming it and the way out.
   Result<PortAddress> address() const;
   bool up() const { return up_.load(std::memory_order_acquire); }
+  Status status() const { return up() ? Status() : address().status(); }
   // Of its link; 0: unknown.
   uint32_t megabits() const;
   // Whether this network interface is the port's own: the Ethernet one of RoCE, or IPoIB.
@@ -51,6 +52,8 @@ class Port {
   int event_fd() const { return context_->event_fd; }
   // Takes the device's asynchronous events, after which address() is up to date.
   void take_events();
+  // Its device is gone, as after a reload of the driver. The port stays down.
+  void mark_removed();
   int completion_fd() const { return channel_->fd; }
   // The keys of the completion queues that were armed and have a completion.
   std::vector<uint64_t> take_completed() const;

@@ -41,6 +41,20 @@ abi::Memory* register_range(const Domain& domain, void* data, size_t bytes, int 
                                  static_cast<unsigned>(flags));
 }
 
+// It points into `write`.
+[[gnu::always_inline]] inline abi::SendRequest request_for(const Write& write) {
+  abi::SendRequest request{};
+  request.id = write.id;
+  request.segments = const_cast<abi::Segment*>(&write.from);
+  request.segment_count = write.from.length == 0 ? 0 : 1;  // a segment's length of 0 would mean 2 GiB
+  request.opcode = write.notifies ? abi::kWriteWithImmediate : abi::kWrite;
+  request.flags = (write.signalled ? abi::kSignalled : 0U) | (write.is_inline ? abi::kInline : 0U);
+  request.immediate = htonl(write.immediate);
+  request.remote_address = write.to;
+  request.remote_key = write.remote_key;
+  return request;
+}
+
 }  // namespace
 
 Result<Domain> Domain::make(const Port& port) {
@@ -98,12 +112,13 @@ QueuePair::QueuePair(const Domain& domain, std::shared_ptr<CompletionQueue> queu
       receive_id_(receive_id) {}
 
 Result<std::shared_ptr<QueuePair>> QueuePair::make(const Domain& domain, std::shared_ptr<CompletionQueue> queue,
-                                                   uint32_t sends, uint32_t receives, uint64_t receive_id) {
+                                                   uint32_t sends, uint32_t receives, uint64_t receive_id,
+                                                   uint32_t inline_bytes) {
   const Port& port = domain.port();
   const Result<PortAddress> address = port.address();
   if (!address.ok()) return address.status();
   abi::PairDescription description{
-      nullptr, queue->get(), queue->get(), nullptr, {sends, receives, 1, 1, 0}, abi::kReliableConnection, 0};
+      nullptr, queue->get(), queue->get(), nullptr, {sends, receives, 1, 1, inline_bytes}, abi::kReliableConnection, 0};
   abi::Pair* const made = library()->create_qp(domain.get(), &description);
   if (made == nullptr) return creation_failure(port, "create a queue pair", errno);
   auto pair = std::make_shared<QueuePair>(domain, std::move(queue), made, *address, receive_id);
@@ -115,7 +130,22 @@ Result<std::shared_ptr<QueuePair>> QueuePair::make(const Domain& domain, std::sh
   THESEUS_TRY(pair->modify(attributes, abi::kPkeyIndex | abi::kPort | abi::kAccess,
                            "initialise a queue pair (see NCCL_IB_PKEY)"));
   THESEUS_TRY(pair->post_receives(receives));
+  if (settings::ib_ece()) pair->query_ece();
   return pair;
+}
+
+void QueuePair::query_ece() {
+  address_.has_ece = library()->query_ece != nullptr && library()->set_ece != nullptr &&
+                     library()->query_ece(pair_, &address_.ece) == 0;
+}
+
+Status QueuePair::set_ece(const PairAddress& peer) {
+  abi::Ece offered = peer.ece;
+  const int error = address_.has_ece && peer.has_ece ? library()->set_ece(pair_, &offered) : EOPNOTSUPP;
+  address_.has_ece = error == 0;
+  if (error == 0 || error == EOPNOTSUPP) return {};
+  return Status::from_errno("RDMA port " + port_.name() + " refuses its peer's ECE options (see NCCL_IB_ECE_ENABLE)",
+                            error);
 }
 
 Status QueuePair::modify(abi::PairAttributes attributes, int mask, const std::string& what) {
@@ -146,6 +176,7 @@ Status QueuePair::connect(const PairAddress& peer, FabricClass fabric_class) {
   }
   const bool to_itself = peer.number == address_.number && peer.port.gid == own.gid && peer.port.lid == own.lid;
   attributes.access = abi::kRemoteRead | abi::kRemoteWrite;
+  if (!to_itself) THESEUS_TRY(set_ece(peer));
   THESEUS_TRY(modify(attributes,
                      abi::kAddress | abi::kMtu | abi::kPeerNumber | abi::kReceivePsn | abi::kPeerReads |
                          abi::kRnrTimer | (to_itself ? abi::kAccess : 0),
@@ -158,33 +189,30 @@ Status QueuePair::connect(const PairAddress& peer, FabricClass fabric_class) {
   attributes.rnr_retries = kEndlessRetries;
   attributes.send_psn = address_.psn;
   attributes.reads = 1;
-  return modify(attributes, abi::kTimeout | abi::kRetries | abi::kRnrRetries | abi::kSendPsn | abi::kReads, what);
+  THESEUS_TRY(modify(attributes, abi::kTimeout | abi::kRetries | abi::kRnrRetries | abi::kSendPsn | abi::kReads, what));
+  if (address_.has_ece) query_ece();
+  return {};
 }
 
 Status QueuePair::write(const Write& write) {
-  abi::SendRequest request{};
-  request.id = write.id;
-  request.opcode = write.notifies ? abi::kWriteWithImmediate : abi::kWrite;
-  request.flags = write.signalled ? abi::kSignalled : 0U;
-  request.immediate = htonl(write.immediate);
-  request.remote_address = write.to;
-  request.remote_key = write.remote_key;
-  return post(request, write.from);
+  abi::SendRequest request = request_for(write);
+  return post(request);
+}
+
+Status QueuePair::write(const Write& first, const Write& second) {
+  abi::SendRequest requests[] = {request_for(first), request_for(second)};
+  requests[0].next = &requests[1];
+  return post(requests[0]);
 }
 
 Status QueuePair::read(uint64_t id, const abi::Segment& into, uint64_t from, uint32_t remote_key) {
-  abi::SendRequest request{};
-  request.id = id;
+  const Write reversed{.id = id, .from = into, .to = from, .remote_key = remote_key};
+  abi::SendRequest request = request_for(reversed);
   request.opcode = abi::kRead;
-  request.flags = abi::kSignalled;
-  request.remote_address = from;
-  request.remote_key = remote_key;
-  return post(request, into);
+  return post(request);
 }
 
-Status QueuePair::post(abi::SendRequest& request, abi::Segment segment) {
-  request.segments = &segment;
-  request.segment_count = segment.length == 0 ? 0 : 1;  // a segment's length of 0 would mean 2 GiB
+Status QueuePair::post(abi::SendRequest& request) {
   abi::SendRequest* refused = nullptr;
   const int error = pair_->context->post_send(pair_, &request, &refused);
   return error == 0 ? Status() : Status::from_errno("cannot post a work request", error);

@@ -81,6 +81,8 @@ struct PairAddress {
   PortAddress port;
   uint32_t number = 0;
   uint32_t psn = 0;  // of its first packet
+  bool has_ece = false;
+  abi::Ece ece = {};  // what this end offers; once it is connected, what both have
 };
 
 struct Write {
@@ -89,15 +91,17 @@ struct Write {
   abi::Segment from = {};  // of length 0: only the immediate value travels
   uint64_t to = 0;
   uint32_t remote_key = 0;
-  bool notifies = true;   // false: it has no immediate value, and no completion at the other end
-  bool signalled = true;  // false: it completes here only if it fails, and holds its place until a later one does
+  bool notifies = true;    // false: it has no immediate value, and no completion at the other end
+  bool signalled = true;   // false: it completes here only if it fails, and holds its place until a later one does
+  bool is_inline = false;  // the request holds the data, so that the NIC need not fetch it
 };
 
 class QueuePair {
  public:
   // Posts its receives, whose completions have `receive_id`.
   static Result<std::shared_ptr<QueuePair>> make(const Domain& domain, std::shared_ptr<CompletionQueue> queue,
-                                                 uint32_t sends, uint32_t receives, uint64_t receive_id);
+                                                 uint32_t sends, uint32_t receives, uint64_t receive_id,
+                                                 uint32_t inline_bytes = 0);
   QueuePair(const Domain& domain, std::shared_ptr<CompletionQueue> queue, abi::Pair* pair, const PortAddress& address,
             uint64_t receive_id);
   // The NIC accesses no memory for the pair afterwards.
@@ -109,20 +113,24 @@ class QueuePair {
   // May block for a second while the kernel resolves the peer's address.
   Status connect(const PairAddress& peer, FabricClass fabric_class);
   Status write(const Write& write);
+  // Posts both with one call of the NIC.
+  Status write(const Write& first, const Write& second);
   // Reads `into.length` bytes at `from`. Only a pair that is connected to itself allows it.
   Status read(uint64_t id, const abi::Segment& into, uint64_t from, uint32_t remote_key);
   // Replaces receives that have completed.
   Status post_receives(uint32_t count);
 
  private:
-  Status post(abi::SendRequest& request, abi::Segment segment);
+  Status post(abi::SendRequest& request);
+  void query_ece();
+  Status set_ece(const PairAddress& peer);
   Status modify(abi::PairAttributes attributes, int mask, const std::string& what);
 
   const Domain domain_;
   const Port& port_;
   const std::shared_ptr<CompletionQueue> queue_;
   abi::Pair* const pair_;
-  const PairAddress address_;
+  PairAddress address_;
   const uint64_t receive_id_;
   std::optional<ListedPath> listed_;
 };

@@ -1,6 +1,11 @@
 #include "net_plugin/rdma/end.h"
 
+#include <algorithm>
+#include <cmath>
+
 #include "base/clock.h"
+#include "base/env.h"
+#include "base/notice.h"
 #include "net_plugin/paths.h"
 #include "ranks/open_rails.h"
 
@@ -8,8 +13,16 @@ namespace theseus::nccl_net {
 namespace {
 
 constexpr double kTurnSeconds = 0.05;
+constexpr uint64_t kStagingRetryNs = 1'000'000'000;
 
 }  // namespace
+
+// No shorter than a NIC would try by itself.
+double seconds_to_give_up() {
+  if (settings::ib_timeout() == 0) return INFINITY;
+  const double one_try = std::ldexp(4.096e-6, static_cast<int>(settings::ib_timeout()));
+  return std::max(settings::heartbeat_timeout(), one_try * static_cast<double>(settings::ib_retry_count() + 1));
+}
 
 Status RdmaEnd::open() {
   const Result<verbs::Service*> service = verbs::Service::get();
@@ -17,10 +30,12 @@ Status RdmaEnd::open() {
   service_ = *service;
   const int rank = control_->rank();
   rails_ = paths_of(*control_);
+  std::vector<const verbs::Port*> ports;
   for (const RailPair rail : rails_) {
     const auto own = static_cast<size_t>(rank == kSender ? rail.own : rail.peer);
-    ports_.push_back(verbs::port_named(control_->both()[static_cast<size_t>(rank)].rdma.ports[own].name));
+    ports.push_back(verbs::port_named(control_->both()[static_cast<size_t>(rank)].rdma.ports[own].name));
   }
+  ports_ = EndPorts::of(std::move(ports), own_paths(*control_));
   describe_rails_in_use(rank, control_->both());
   const auto with_end = [weak = weak_from_this()](const auto& call) {
     const std::shared_ptr<RdmaEnd> self = weak.lock();
@@ -30,7 +45,12 @@ Status RdmaEnd::open() {
   };
   const std::lock_guard lock(mutex_);
   EventLoop& loop = service_->loop();
-  timer_ = loop.add_timer(kTurnSeconds, [with_end] { with_end([](RdmaEnd& self) { self.on_turn(now_ns()); }); });
+  timer_ = loop.add_timer(kTurnSeconds, [with_end] {
+    with_end([](RdmaEnd& self) {
+      self.on_turn(now_ns());
+      self.warn_of_staging();
+    });
+  });
   control_->listen([&loop, with_end, rank](const std::optional<Frame>& frame) {
     loop.post([with_end, rank, frame] {
       with_end([&](RdmaEnd& self) {
@@ -47,6 +67,7 @@ Status RdmaEnd::open() {
 void RdmaEnd::close() {
   const std::lock_guard lock(mutex_);
   fail(Status::usage("it was closed"));
+  staging_ = nullptr;
 }
 
 // The other end then fails too, instead of waiting.
@@ -61,6 +82,8 @@ void RdmaEnd::fail(const Status& why) {
 Result<void*> RdmaEnd::register_memory(const Memory& memory) {
   Result<std::unique_ptr<Region>> region = registry_->add(memory, ports_);
   if (!region.ok()) return region.status();
+  const std::lock_guard lock(mutex_);
+  if ((*region)->staged != 0 && !claim_.has_value()) claim_.emplace();
   return region->release();
 }
 
@@ -68,6 +91,7 @@ void RdmaEnd::deregister_memory(void* region) {
   const std::unique_ptr<Region> own(static_cast<Region*>(region));
   const std::lock_guard lock(mutex_);
   if (own != nullptr && status_.ok()) on_deregister(*own);
+  if (!status_.ok()) staging_ = nullptr;  // a copy may still use it
 }
 
 Result<const Region*> RdmaEnd::region_of(const Buffer& buffer, std::unique_ptr<Region>& own) {
@@ -77,21 +101,56 @@ Result<const Region*> RdmaEnd::region_of(const Buffer& buffer, std::unique_ptr<R
   return own.get();
 }
 
-Result<LaneQueues> RdmaEnd::make_queues(size_t path) {
-  using verbs::Registration;
+Result<LaneQueues> RdmaEnd::make_queues(size_t path, std::shared_ptr<PieceLog> log) {
+  using Access = verbs::Registration::Access;
   const bool sends = control_->rank() == kSender;
-  const uint32_t receives = sends ? 1 : kLaneReceives;
-  const Result<verbs::Domain> domain = registry_->domain(*ports_[path]);
+  const verbs::Port& port = *ports_.by_path[path];
+  THESEUS_TRY(port.status());
+  const Result<verbs::Domain> domain = registry_->domain(port);
   if (!domain.ok()) return domain.status();
-  Result<std::unique_ptr<Registration>> table =
-      Registration::make(*domain, table_.get(), sizeof(OfferTable),
-                         sends ? Registration::Access::OrderedWrite : Registration::Access::Read);
-  if (!table.ok()) return table.status();
-  const auto completions = verbs::CompletionQueue::make(*ports_[path], static_cast<int>(kLaneWrites + receives), 0);
+  const auto add = [&](std::unique_ptr<verbs::Registration>& into, void* data, size_t bytes, Access access) -> Status {
+    auto made = verbs::Registration::make(*domain, data, bytes, access);
+    if (made.ok()) into = std::move(*made);
+    return made.status();
+  };
+  LaneQueues queues;
+  queues.log = std::move(log);
+  const Access of_data = sends ? Access::Read : Access::RemoteWrite;
+  THESEUS_TRY(add(queues.table, table_.get(), sizeof(Table), sends ? Access::OrderedWrite : Access::Read));
+  THESEUS_TRY(add(queues.registered_log, queues.log.get(), sizeof(PieceLog), of_data));
+  const std::span<uint8_t> padding = padding_memory(/*receives=*/!sends);
+  if (!has_path(ports_.own, path)) THESEUS_TRY(add(queues.padding, padding.data(), padding.size(), of_data));
+  // A sender's write may take two work requests.
+  const uint32_t requests = sends ? 2 * kLaneWrites : kLaneWrites, receives = sends ? 1 : kLaneReceives;
+  const auto completions = verbs::CompletionQueue::make(port, static_cast<int>(requests + receives), 0);
   if (!completions.ok()) return completions.status();
-  const auto pair = verbs::QueuePair::make(*domain, *completions, kLaneWrites, receives, sends ? 0 : kReceiveId);
+  const uint32_t inline_bytes = !sends && settings::ib_inline() ? sizeof(Offer) : 0;
+  const auto pair =
+      verbs::QueuePair::make(*domain, *completions, requests, receives, sends ? 0 : kReceiveId, inline_bytes);
   if (!pair.ok()) return pair.status();
-  return LaneQueues{std::move(*table), *completions, *pair};
+  queues.completions = *completions;
+  queues.pair = *pair;
+  return queues;
+}
+
+void RdmaEnd::want_staging() {
+  if (staging_ != nullptr || now_ns() < make_staging_at_ns_) return;
+  make_staging_at_ns_ = UINT64_MAX;
+  run_blocking([this] {
+    const bool to_gpu = control_->rank() == kReceiver;
+    return
+        [this, made = std::make_shared<Result<std::unique_ptr<Staging>>>(Staging::make(*registry_, ports_, to_gpu))] {
+          make_staging_at_ns_ = now_ns() + kStagingRetryNs;
+          staging_failure_ = made->status();
+          if (made->ok()) staging_ = std::move(**made);
+        };
+  });
+}
+
+void RdmaEnd::warn_of_staging() const {
+  static std::once_flag warned;
+  if (const Status why = staging_failure(); !why.ok())
+    std::call_once(warned, warn_user, "GPU traffic cannot avoid a slow or dead NIC: " + why.message());
 }
 
 void RdmaEnd::run_blocking(std::function<std::function<void()>()> work) {

@@ -5,18 +5,23 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <vector>
 
 #include "net_plugin/end.h"
 #include "net_plugin/rdma/memory.h"
 #include "net_plugin/rdma/protocol.h"
+#include "net_plugin/rdma/staging.h"
 #include "transport/verbs/service.h"
 
 namespace theseus::nccl_net {
 
 // The NIC's part of a lane. Its completions and its key to the table end with it.
 struct LaneQueues {
+  std::shared_ptr<PieceLog> log;
   std::unique_ptr<verbs::Registration> table;
+  std::unique_ptr<verbs::Registration> registered_log;
+  std::unique_ptr<verbs::Registration> padding;  // null on an own path
   std::shared_ptr<verbs::CompletionQueue> completions;
   std::shared_ptr<verbs::QueuePair> pair;
 };
@@ -32,8 +37,6 @@ class RdmaEnd : public End, public std::enable_shared_from_this<RdmaEnd> {
   void deregister_memory(void* region) final;
 
  protected:
-  static constexpr uint64_t kReceiveId = UINT64_MAX;
-
   // These are called with the mutex held, until the end has failed.
   virtual void on_open() {}
   virtual bool on_signal(Signal signal, WireReader& in) = 0;  // false: it is malformed
@@ -43,7 +46,7 @@ class RdmaEnd : public End, public std::enable_shared_from_this<RdmaEnd> {
   virtual void stop_lanes() = 0;
 
   // Without the mutex, since it blocks.
-  Result<LaneQueues> make_queues(size_t path);
+  Result<LaneQueues> make_queues(size_t path, std::shared_ptr<PieceLog> log);
   // Runs `work` on a thread that may block, and then the function that it returns, with the mutex.
   void run_blocking(std::function<std::function<void()>()> work);
 
@@ -52,17 +55,26 @@ class RdmaEnd : public End, public std::enable_shared_from_this<RdmaEnd> {
   void fail(const Status& why);
   // A buffer without one is registered for as long as `own` holds it.
   Result<const Region*> region_of(const Buffer& buffer, std::unique_ptr<Region>& own);
+  // Begins to make `staging_`, unless it exists or has just failed.
+  void want_staging();
+  bool staging_works() const { return staging_ != nullptr && staging_->ready(); }
+  Status staging_failure() const { return staging_ != nullptr ? staging_->failure() : staging_failure_; }
+  void warn_of_staging() const;
 
   std::mutex mutex_;
   Status status_;
   const std::shared_ptr<Registry> registry_;
-  std::vector<RailPair> rails_;            // by path
-  std::vector<const verbs::Port*> ports_;  // of this end, by path
-  const std::unique_ptr<OfferTable> table_ = std::make_unique<OfferTable>();
+  std::vector<RailPair> rails_;  // by path
+  EndPorts ports_;
+  const std::unique_ptr<Table> table_ = std::make_unique<Table>();
+  std::unique_ptr<Staging> staging_;
 
  private:
   verbs::Service* service_ = nullptr;
   EventLoop::TimerId timer_ = 0;
+  std::optional<PinnedBuffer::Claim> claim_;
+  uint64_t make_staging_at_ns_ = 0;  // the earliest next attempt
+  Status staging_failure_;           // of the last one
 };
 
 }  // namespace theseus::nccl_net

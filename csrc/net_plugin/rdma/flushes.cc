@@ -18,7 +18,7 @@ constexpr uint64_t kUnansweredFlushNs = 100'000'000;
 Flushes::Ticket Flushes::begin(const void* data, const Region& region, Registry& registry,
                                std::span<const verbs::Port* const> ports) {
   for (size_t index = 0; index < ports.size(); ++index) {
-    if (((written_ & region.paths) >> index & 1) == 0) continue;
+    if (((written_ & region.direct) >> index & 1) == 0) continue;
     Path& path = paths_[index];
     if (path.reader == nullptr) {
       // The region is registered there, so the domain exists.
@@ -31,7 +31,7 @@ Flushes::Ticket Flushes::begin(const void* data, const Region& region, Registry&
     ++begun_[index];
     path.waits_since_ns = 0;
   }
-  written_ &= ~region.paths;
+  written_ &= ~region.direct;
   return begun_;
 }
 

@@ -3,6 +3,7 @@
 
 #include <array>
 #include <memory>
+#include <span>
 
 #include "net_plugin/rdma/memory.h"
 #include "transport/verbs/flush.h"
@@ -13,7 +14,7 @@ class Flushes {
  public:
   using Ticket = std::array<uint64_t, kMaxPaths>;  // the reads to wait for
 
-  void note_write(size_t path) { written_ |= PathSet{1} << path; }
+  void note_writes(PathSet paths) { written_ |= paths; }
   // `ports`: by path.
   Ticket begin(const void* data, const Region& region, Registry& registry, std::span<const verbs::Port* const> ports);
   bool is_done(const Ticket& ticket);

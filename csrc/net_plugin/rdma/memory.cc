@@ -2,11 +2,45 @@
 
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
+#include <cstdlib>
+#include <filesystem>
 
+#include "base/env.h"
 #include "base/notice.h"
 
 namespace theseus::nccl_net {
+
+// A plugin is not told where the GPU is. But NICs below the same PCIe switches are equally far from it.
+EndPorts EndPorts::of(std::vector<const verbs::Port*> by_path, size_t own_count) {
+  using verbs::PciDistance;
+  EndPorts ports{std::move(by_path), first_paths(own_count), first_paths(own_count)};
+  const Result<PciDistance> level = verbs::parse_pci_distance(settings::gdr_level());
+  const PciDistance limit = level.ok() && is_set("NCCL_NET_GDR_LEVEL") ? *level : PciDistance::Sys;
+  const std::string own = std::filesystem::path(ports.by_path[0]->pci_folder()).filename();
+  PciDistance nearest = limit;
+  for (size_t path = ports.by_path.size(); path-- > own_count;) {
+    const verbs::Port* const port = ports.by_path[path];
+    const PciDistance distance = own.empty() ? PciDistance::Sys : port->distance_to(own);
+    if (port == ports.by_path[0] || distance <= std::min(limit, PciDistance::Pxb)) {
+      ports.near |= only_path(path);
+    } else if (distance <= nearest) {
+      nearest = distance;
+      ports.stand_in = only_path(path);
+    }
+  }
+  return ports;
+}
+
+bool may_use_ll128_over_c2c() {
+#ifdef __aarch64__
+  const char* const given = std::getenv("NCCL_LL128_C2C");
+  return given == nullptr || std::string_view(given) != "0";
+#else
+  return false;
+#endif
+}
 
 Result<verbs::Domain> Registry::domain(const verbs::Port& port) {
   const std::lock_guard lock(mutex_);
@@ -27,11 +61,12 @@ Result<std::shared_ptr<verbs::Registration>> Registry::registration(const Memory
   if (!own.ok()) return own.status();
   const auto access = receives_ ? Registration::Access::RemoteWrite : Registration::Access::Read;
   // A dma-buf begins at a page.
-  const size_t lead = reinterpret_cast<uintptr_t>(memory.data) % static_cast<size_t>(getpagesize());
+  const size_t lead = memory.on_gpu ? reinterpret_cast<uintptr_t>(memory.data) % static_cast<size_t>(getpagesize()) : 0;
   Result<std::unique_ptr<Registration>> made =
-      memory.on_gpu ? Registration::make_on_device(*own, static_cast<char*>(memory.data) - lead, lead + memory.bytes,
-                                                   {memory.dmabuf, memory.dmabuf_offset}, access)
-                    : Registration::make(*own, memory.data, memory.bytes, access);
+      needs_near_nic(memory)
+          ? Registration::make_on_device(*own, static_cast<char*>(memory.data) - lead, lead + memory.bytes,
+                                         {memory.dmabuf, memory.dmabuf_offset}, access)
+          : Registration::make(*own, memory.data, memory.bytes, access);
   if (!made.ok()) return made.status();
   std::shared_ptr<Registration> shared = std::move(*made);
   lock.lock();
@@ -43,22 +78,29 @@ Result<std::shared_ptr<verbs::Registration>> Registry::registration(const Memory
   return shared;
 }
 
-Result<std::unique_ptr<Region>> Registry::add(const Memory& memory, std::span<const verbs::Port* const> ports) {
+Result<std::unique_ptr<Region>> Registry::add(const Memory& memory, const EndPorts& ports) {
   auto region = std::make_unique<Region>();
   region->on_gpu = memory.on_gpu;
-  for (size_t path = 0; path < ports.size() && memory.bytes > 0; ++path) {
-    const Result<std::shared_ptr<verbs::Registration>> made = registration(memory, *ports[path]);
+  const PathSet all = first_paths(ports.by_path.size());
+  const PathSet allowed = needs_near_nic(memory) ? ports.near : all;
+  Status failure;
+  for (size_t path = 0; path < ports.by_path.size() && memory.bytes > 0; ++path) {
+    if (!has_path(allowed | ports.stand_in, path)) continue;
+    const Result<std::shared_ptr<verbs::Registration>> made = registration(memory, *ports.by_path[path]);
     if (made.ok()) {
       region->keys[path] = receives_ ? (*made)->remote_key() : (*made)->local_key();
-      region->paths |= PathSet{1} << path;
+      region->registered |= only_path(path);
       region->registrations.push_back(*made);
       continue;
     }
-    if (path == 0) return made.status();
+    failure = made.status();
+    if (has_path(ports.own, path) && ports.by_path[path]->up()) return failure;
     static std::atomic<bool> warned{false};
-    if (!warned.exchange(true)) warn_user("a NIC cannot stand in for another: " + made.status().message());
+    if (!warned.exchange(true)) warn_user("a NIC cannot stand in for another: " + failure.message());
   }
-  if (memory.bytes == 0) region->paths = (PathSet{1} << ports.size()) - 1;
+  if (region->registered == 0) THESEUS_TRY(failure);
+  region->direct = memory.bytes == 0 ? all : region->registered & allowed;
+  region->staged = all & ~allowed;
   return region;
 }
 

@@ -8,20 +8,35 @@
 #include <map>
 #include <memory>
 #include <mutex>
-#include <span>
 #include <tuple>
 #include <vector>
 
 #include "drivers/verbs/queues.h"
+#include "net_plugin/detours.h"
 #include "net_plugin/end.h"
-#include "net_plugin/shares.h"
 
 namespace theseus::nccl_net {
+
+// The NICs of one end of a connection.
+struct EndPorts {
+  // The first `own_count` are those that NCCL has chosen.
+  static EndPorts of(std::vector<const verbs::Port*> by_path, size_t own_count);
+
+  std::vector<const verbs::Port*> by_path;
+  PathSet own = 1;
+  PathSet near = 1;      // no further from the GPU than those
+  PathSet stand_in = 0;  // the nearest of the others, unless the user keeps it from the GPU (staging.h)
+};
+
+// Whether a GPU may poll host memory under LL128. Only NVIDIA's Arm processors have the link for that.
+bool may_use_ll128_over_c2c();
 
 // A buffer as one connection sees it.
 struct Region {
   std::array<uint32_t, kMaxPaths> keys = {};  // the sender's local ones, or the receiver's remote ones
-  PathSet paths = 0;                          // that have one
+  PathSet registered = 0;                     // the paths that have one
+  PathSet direct = 0;                         // those whose lanes may access it
+  PathSet staged = 0;                         // those whose lanes go through pinned memory
   bool on_gpu = false;
   std::vector<std::shared_ptr<verbs::Registration>> registrations;
 };
@@ -32,10 +47,11 @@ class Registry {
   explicit Registry(bool receives) : receives_(receives) {}
 
   Result<verbs::Domain> domain(const verbs::Port& port);
-  // On the ports of all paths, since any may have to take over. Only the first must succeed.
-  Result<std::unique_ptr<Region>> add(const Memory& memory, std::span<const verbs::Port* const> ports);
+  // With each port that may come to access it. Only the own ones must succeed, while they are up.
+  Result<std::unique_ptr<Region>> add(const Memory& memory, const EndPorts& ports);
 
  private:
+  bool needs_near_nic(const Memory& memory) const { return memory.on_gpu || (receives_ && may_use_ll128_over_c2c()); }
   Result<std::shared_ptr<verbs::Registration>> registration(const Memory& memory, const verbs::Port& port);
 
   const bool receives_;

@@ -1,7 +1,7 @@
 #include "net_plugin/rdma/receiver.h"
 
 #include <algorithm>
-#include <bit>
+#include <cstring>
 
 namespace theseus::nccl_net {
 namespace {
@@ -28,13 +28,14 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
       region = *made;
     }
     slot.region = region;
-    Offer& offer = (*table_)[(first + index) % kSlots];
+    Offer& offer = table_->offers[(first + index) % kSlots];
     offer = {first + index,
              buffer.tag,
              reinterpret_cast<uintptr_t>(buffer.data),
              static_cast<uint32_t>(std::min(buffer.bytes, kMaxMessageBytes)),
              static_cast<uint16_t>(count),
-             static_cast<uint16_t>(region->paths),
+             static_cast<uint8_t>(region->direct),
+             static_cast<uint8_t>(region->staged),
              region->keys,
              0};
     offer.checksum = offer.expected_checksum();
@@ -44,7 +45,7 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
     slot.end = this;
     slot.taken = true;
     slot.complete = false;
-    slot.pieces = 0;
+    slot.arrived = 0;
     slot.bytes = 0;
   }
   next_ += count;
@@ -55,31 +56,39 @@ Result<Request*> RdmaReceiver::post(std::span<const Buffer> buffers) {
 }
 
 void RdmaReceiver::send_offers(uint32_t first, uint32_t count) {
-  Lane* const lane = offer_lane_;
-  if (lane == nullptr || lane->offers - lane->offers_done == kLaneWrites) [[unlikely]] {
-    for (uint32_t slot = first; slot < first + count; ++slot) signal_offer(slot);
-    return;
+  const uint32_t lane = write_table(&table_->offers[first], count * uint32_t{sizeof(Offer)});
+  for (uint32_t slot = first; slot < first + count; ++slot) {
+    slots_[slot].offered_on = lane;
+    if (lane == 0) [[unlikely]]
+      signal_offer(slot);
   }
-  for (uint32_t slot = first; slot < first + count; ++slot) slots_[slot].offered_on = lane->id;
+}
+
+// Copies a part of this end's table to the sender's. Returns the lane, or 0 if there is none with room.
+uint32_t RdmaReceiver::write_table(const void* entry, uint32_t bytes) {
+  Lane* const lane = offer_lane_;
+  if (lane == nullptr || lane->offers - lane->offers_done == kLaneWrites) return 0;
   ++lane->offers;
+  const auto from = reinterpret_cast<uintptr_t>(entry);
   const Status posted =
       lane->queues->pair->write({.id = lane->offers,
-                                 .from = {reinterpret_cast<uintptr_t>(&(*table_)[first]),
-                                          count * uint32_t{sizeof(Offer)}, lane->queues->table->local_key()},
-                                 .to = lane->table + first * sizeof(Offer),
-                                 .remote_key = lane->table_key,
+                                 .from = {from, bytes, lane->queues->table->local_key()},
+                                 .to = lane->table.address + (from - reinterpret_cast<uintptr_t>(table_.get())),
+                                 .remote_key = lane->table.key,
                                  .notifies = false,
-                                 .signalled = lane->offers % kOffersPerCompletion == 0});
+                                 .signalled = lane->offers % kOffersPerCompletion == 0,
+                                 .is_inline = inlines_ && bytes <= sizeof(Offer)});
   if (!posted.ok()) stop(*lane, posted);
+  return lane->id;
 }
 
 void RdmaReceiver::signal_offer(uint32_t slot) {
   slots_[slot].offered_on = 0;
-  signal(Signal::Offer, std::string(reinterpret_cast<const char*>(&(*table_)[slot]), sizeof(Offer)));
+  signal(Signal::Offer, std::string(reinterpret_cast<const char*>(&table_->offers[slot]), sizeof(Offer)));
 }
 
 bool RdmaReceiver::is_complete(uint32_t first) const {
-  for (uint32_t index = 0; index < (*table_)[first].group; ++index) {
+  for (uint32_t index = 0; index < table_->offers[first].group; ++index) {
     if (!slots_[(first + index) % kSlots].complete) return false;
   }
   return true;
@@ -97,9 +106,11 @@ Result<bool> RdmaReceiver::test(Request& request, int* sizes) {
   const auto first = static_cast<uint32_t>(&static_cast<Slot&>(request) - slots_.data());
   if (!is_complete(first)) {
     poll();
-    if (!is_complete(first)) return status_.ok() ? Result<bool>(false) : status_;
+    // A sender may close as soon as its pieces are in the staging memory.
+    const bool may_complete = status_.ok() || (staging_ != nullptr && staging_->copying() != 0);
+    if (!is_complete(first)) return may_complete ? Result<bool>(false) : status_;
   }
-  for (uint32_t index = 0; index < (*table_)[first].group; ++index) {
+  for (uint32_t index = 0; index < table_->offers[first].group; ++index) {
     Slot& slot = slots_[(first + index) % kSlots];
     if (sizes != nullptr) sizes[index] = static_cast<int>(slot.bytes);
     slot.taken = false;
@@ -113,29 +124,38 @@ Result<Request*> RdmaReceiver::flush(std::span<const Buffer> buffers) {
   const auto on_gpu = std::ranges::find_if(buffers, [](const Buffer& buffer) {
     return buffer.bytes > 0 && buffer.region != nullptr && static_cast<const Region*>(buffer.region)->on_gpu;
   });
-  if (on_gpu == buffers.end()) return nullptr;
+  if (on_gpu == buffers.end() || flushes_are_off_) return nullptr;
   const std::lock_guard lock(mutex_);
   if (flushed_.empty()) flushed_.emplace_back(Posted{{this}, true});
   flushing_.splice(flushing_.end(), flushed_, flushed_.begin());
   flushing_.back().ticket =
-      flushes_.begin(on_gpu->data, *static_cast<const Region*>(on_gpu->region), *registry_, ports_);
+      flushes_.begin(on_gpu->data, *static_cast<const Region*>(on_gpu->region), *registry_, ports_.by_path);
   return &flushing_.back();
 }
 
-bool RdmaReceiver::take_piece(PieceId id, uint32_t bytes, size_t path) {
-  if (id.is_probe()) return true;
-  Slot& slot = slots_[id.slot()];
-  const Offer& offer = (*table_)[id.slot()];
-  const uint32_t bit = 1U << id.index();
-  if (!slot.taken || slot.complete || (offer.number & PieceId::kNumberMask) != id.number() ||
-      (slot.pieces & bit) != 0 || bytes > offer.capacity - slot.bytes) {
+Piece RdmaReceiver::piece_of(Immediate immediate, const Lane& lane) const {
+  if (immediate.is_whole()) return Piece::of(table_->offers[immediate.slot()].number, immediate.bytes());
+  return immediate.value == Immediate::kNoData ? Piece() : lane.queues->log->at_write(lane.arrived);
+}
+
+bool RdmaReceiver::take_piece(const Piece& piece, size_t path) {
+  if (piece.is_data == 0) return true;
+  Slot& slot = slots_[piece.slot()];
+  const Offer& offer = table_->offers[piece.slot()];
+  if (!slot.taken || slot.complete || offer.number != piece.number || piece.message_bytes > offer.capacity)
     return false;
-  }
-  slot.pieces |= bit;
-  slot.bytes += bytes;
-  slot.complete = slot.pieces == (1U << id.pieces()) - 1;
-  flushes_.note_write(path);
+  if (uint64_t{std::max(piece.offset, slot.arrived)} + piece.bytes > piece.message_bytes) return false;
+  slot.arrived += piece.bytes;
+  if (piece.to_staging != 0) return copy_to_gpu(piece);
+  flushes_.note_writes(only_path(path));
+  count_placed(piece);
   return true;
+}
+
+void RdmaReceiver::count_placed(const Piece& piece) {
+  Slot& slot = slots_[piece.slot()];
+  slot.bytes += piece.bytes;
+  slot.complete = slot.bytes == piece.message_bytes;
 }
 
 void RdmaReceiver::poll() {
@@ -144,6 +164,8 @@ void RdmaReceiver::poll() {
     if (const Status polled = poll(lane); !polled.ok()) stop(lane, polled);
   }
   if (malformed_) fail(malformed());
+  if (staging_ != nullptr) poll_staging();
+  if (owes_staging_ && status_.ok()) answer_stage();
 }
 
 Status RdmaReceiver::poll(Lane& lane) {
@@ -157,7 +179,7 @@ Status RdmaReceiver::poll(Lane& lane) {
         lane.offers_done = completion.id;
         continue;
       }
-      malformed_ |= !take_piece({verbs::immediate_of(completion)}, completion.bytes, lane.path);
+      malformed_ |= !take_piece(piece_of({verbs::immediate_of(completion)}, lane), lane.path);
       offer_lane_ = &lane;
       if (++lane.arrived % kRepostedAtOnce == 0) THESEUS_TRY(lane.queues->pair->post_receives(kRepostedAtOnce));
     }
@@ -183,7 +205,7 @@ void RdmaReceiver::stop_lanes() {
 void RdmaReceiver::on_turn(uint64_t /*now*/) {
   poll();
   for (Lane& lane : lanes_) {
-    const verbs::Port& port = *ports_[lane.path];
+    const verbs::Port& port = *ports_.by_path[lane.path];
     if (lane.queues != nullptr && !port.up()) stop(lane, port.address().status());
   }
 }
@@ -195,28 +217,38 @@ void RdmaReceiver::on_deregister(const Region& region) {
 }
 
 bool RdmaReceiver::on_signal(Signal signal, WireReader& in) {
-  return signal == Signal::Open ? take_open(in) : signal == Signal::Stop && take_stop(in);
+  switch (signal) {
+    case Signal::Open: return take_open(in);
+    case Signal::Stop: return take_stop(in);
+    case Signal::Stage: return owes_staging_ = in.at_end();
+    case Signal::Unstage: return take_unstage(in);
+    default: return false;
+  }
 }
 
 bool RdmaReceiver::take_open(WireReader& in) {
   const auto id = in.number<uint32_t>();
   const size_t path = in.number<uint8_t>();
-  const FabricClass fabric_class{in.number<uint8_t>(), in.number<uint8_t>()};
-  const auto table = in.number<uint64_t>();
-  const auto table_key = in.number<uint32_t>();
+  FabricClass fabric_class{in.number<uint8_t>(), in.number<uint8_t>()};
+  if (settings::ib_fifo_tc() >= 0) fabric_class.traffic_class = static_cast<uint8_t>(settings::ib_fifo_tc());
+  const RemoteMemory table = RemoteMemory::read(in);
   const verbs::PairAddress peer = verbs::decode_pair_address(in);
-  if (!in.at_end() || id == 0 || path >= ports_.size() || lanes_.size() == kMaxOpenLanes) return false;
+  if (!in.at_end() || id == 0 || path >= ports_.by_path.size() || lanes_.size() == kMaxOpenLanes) return false;
   if (std::ranges::count(lanes_, id, &Lane::id) > 0) return false;
-  lanes_.push_back({id, path, table, table_key});
+  lanes_.push_back({id, path, table});
   run_blocking([this, id, path, fabric_class, peer] {
-    const auto queues = std::make_shared<Result<LaneQueues>>(make_queues(path));
+    const auto queues = std::make_shared<Result<LaneQueues>>(make_queues(path, std::make_shared<PieceLog>()));
     const Status connected = queues->ok() ? (*queues)->pair->connect(peer, fabric_class) : queues->status();
     return [this, id, queues, connected] {
       const auto lane = std::ranges::find(lanes_, id, &Lane::id);
       if (lane == lanes_.end()) return;
       if (!connected.ok()) return stop(*lane, connected);
       WireWriter out;
-      verbs::encode(out.number(id), (*queues)->pair->address());
+      const LaneQueues& made = **queues;
+      out.number(id).number(reinterpret_cast<uint64_t>(made.log.get())).number(made.registered_log->remote_key());
+      out.number(reinterpret_cast<uint64_t>(padding_memory(/*receives=*/true).data()));
+      out.number(made.padding == nullptr ? 0U : made.padding->remote_key());
+      verbs::encode(out, made.pair->address());
       lane->queues = std::make_unique<LaneQueues>(std::move(**queues));
       signal(Signal::Opened, out.take());
     };
@@ -228,20 +260,23 @@ bool RdmaReceiver::take_open(WireReader& in) {
 bool RdmaReceiver::take_stop(WireReader& in) {
   const auto lane = std::ranges::find(lanes_, in.number<uint32_t>(), &Lane::id);
   const auto acknowledged = in.number<uint64_t>();
-  const uint64_t listed = in.left() / (2 * sizeof(uint32_t));
+  const uint64_t listed = in.left() / sizeof(Piece);
   if (!in.ok() || lane == lanes_.end() || listed > acknowledged) return false;
   if (lane->queues != nullptr) (void)poll(*lane);
   if (acknowledged - listed > lane->arrived) return false;
   for (uint64_t write = acknowledged - listed; write < acknowledged; ++write) {
-    const PieceId id{in.number<uint32_t>()};
-    const auto bytes = in.number<uint32_t>();
+    Piece piece;
+    std::memcpy(static_cast<void*>(&piece), in.raw(sizeof piece).data(), sizeof piece);
     if (write < lane->arrived) continue;
-    malformed_ |= !take_piece(id, bytes, lane->path);
+    malformed_ |= !take_piece(piece, lane->path);
     ++lane->arrived;
   }
   if (!lane->stopped) stop(*lane, {});
   for (uint32_t slot = 0; slot < kSlots; ++slot) {
     if (slots_[slot].taken && slots_[slot].offered_on == lane->id) signal_offer(slot);
+  }
+  for (uint32_t slot = 0; slot < kStagingSlots; ++slot) {
+    if (staged_[slot].released_on == lane->id) signal_release(slot);
   }
   lanes_.erase(lane);
   return in.at_end() && !malformed_;

@@ -1,10 +1,11 @@
-// The receiving end of a connection over RDMA (protocol.h).
+// The receiving end of a connection over RDMA (protocol.h). receiver_staging.cc has what concerns pinned memory.
 #pragma once
 
 #include <array>
 #include <list>
 #include <memory>
 
+#include "base/env.h"
 #include "net_plugin/rdma/end.h"
 #include "net_plugin/rdma/flushes.h"
 
@@ -26,8 +27,8 @@ class RdmaReceiver final : public RdmaEnd {
   struct Slot : Posted {
     bool taken = false;
     bool complete = false;
-    uint16_t pieces = 0;  // a bit for each that has arrived
-    uint32_t bytes = 0;
+    uint32_t arrived = 0;     // bytes
+    uint32_t bytes = 0;       // of those, in the buffer
     uint32_t offered_on = 0;  // the lane; 0: the control session
     const Region* region = nullptr;
     std::unique_ptr<Region> own_region;
@@ -38,13 +39,16 @@ class RdmaReceiver final : public RdmaEnd {
   struct Lane {
     uint32_t id = 0;
     size_t path = 0;
-    uint64_t table = 0;  // the sender's
-    uint32_t table_key = 0;
+    RemoteMemory table;
     std::unique_ptr<LaneQueues> queues = nullptr;  // null before it is connected, and after it is stopped
     bool stopped = false;
     uint64_t arrived = 0;  // writes
     uint64_t offers = 0;   // writes posted
     uint64_t offers_done = 0;
+  };
+  struct Staged {
+    Piece piece;
+    uint32_t released_on = 0;  // the lane; 0: the control session
   };
 
   bool on_signal(Signal signal, WireReader& in) override;
@@ -53,7 +57,10 @@ class RdmaReceiver final : public RdmaEnd {
   void stop_lanes() override;
   bool take_open(WireReader& in);
   bool take_stop(WireReader& in);
-  bool take_piece(PieceId id, uint32_t bytes, size_t path);
+  Piece piece_of(Immediate immediate, const Lane& lane) const;
+  bool take_piece(const Piece& piece, size_t path);
+  void count_placed(const Piece& piece);
+  uint32_t write_table(const void* entry, uint32_t bytes);
   bool is_complete(uint32_t first) const;
   void send_offers(uint32_t first, uint32_t count);
   void signal_offer(uint32_t slot);
@@ -61,11 +68,22 @@ class RdmaReceiver final : public RdmaEnd {
   Status poll(Lane& lane);
   void stop(Lane& lane, const Status& why);
 
+  void answer_stage();
+  bool take_unstage(const WireReader& in);
+  bool copy_to_gpu(const Piece& piece);
+  void poll_staging();
+  void signal_release(uint32_t slot);
+
   std::array<Slot, kSlots> slots_;
   uint32_t next_ = 0;  // message
   std::list<Lane> lanes_;
   Lane* offer_lane_ = nullptr;  // the last that something came over
   bool malformed_ = false;
+  const bool inlines_ = settings::ib_inline();
+  const bool flushes_are_off_ = settings::gdr_flush_disable();
+  std::array<Staged, kStagingSlots> staged_;
+  bool owes_staging_ = false;         // the sender has asked for it
+  bool has_refused_staging_ = false;  // since then
   Flushes flushes_;
   std::list<Flush> flushing_, flushed_;  // the latter are for reuse
 };

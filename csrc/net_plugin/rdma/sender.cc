@@ -4,23 +4,28 @@
 #include <cstring>
 
 #include "base/clock.h"
-#include "base/log.h"
 
 namespace theseus::nccl_net {
+namespace {
+
+// A longer message is divided block by block, so that all paths carry it at once, by their latest shares.
+constexpr uint32_t kLongestDivided = 1 << 20;
+
+}  // namespace
 
 bool RdmaSender::is_offered(uint32_t number) const {
-  const Offer& offer = (*table_)[number % kSlots];
+  const Offer& offer = table_->offers[number % kSlots];
   return __atomic_load_n(&offer.number, __ATOMIC_ACQUIRE) == number && offer.checksum == offer.expected_checksum();
 }
 
 // The number of the message that a send with this tag would be. Receives are served in order.
 std::optional<uint32_t> RdmaSender::find_offer(int tag) {
   if (!is_offered(next_)) return std::nullopt;
-  const uint32_t group = std::min<uint32_t>((*table_)[next_ % kSlots].group, kMaxGrouped);
+  const uint32_t group = std::min<uint32_t>(table_->offers[next_ % kSlots].group, kMaxGrouped);
   for (uint32_t index = 0; index < group; ++index) {
     if ((matched_ >> index & 1) != 0) continue;
     if (index > 0 && !is_offered(next_ + index)) break;
-    if ((*table_)[(next_ + index) % kSlots].tag == tag) return next_ + index;
+    if (table_->offers[(next_ + index) % kSlots].tag == tag) return next_ + index;
   }
   return std::nullopt;
 }
@@ -28,13 +33,16 @@ std::optional<uint32_t> RdmaSender::find_offer(int tag) {
 Result<Request*> RdmaSender::post(std::span<const Buffer> buffers) {
   const Buffer& buffer = buffers.front();
   const std::lock_guard lock(mutex_);
+  // Padding and staged pieces outlast their requests.
+  if (wanted_ != ports_.own && unfinished_ == 0 && status_.ok()) [[unlikely]]
+    poll();
   if (!status_.ok()) return status_;
   const std::optional<uint32_t> number = find_offer(buffer.tag);
   awaits_offer_ = !number.has_value();
   lacks_offer_ |= awaits_offer_;
   if (!number.has_value() || sends_[*number % kSlots].taken) return nullptr;
   Send& send = sends_[*number % kSlots];
-  const Offer& offer = (*table_)[*number % kSlots];
+  const Offer& offer = table_->offers[*number % kSlots];
   if (buffer.bytes > offer.capacity) [[unlikely]] {
     fail(does_not_fit(buffer.bytes, offer.capacity));
     return status_;
@@ -47,80 +55,129 @@ Result<Request*> RdmaSender::post(std::span<const Buffer> buffers) {
   }
   send.end = this;
   send.taken = true;
-  send.data = static_cast<const uint8_t*>(buffer.data);
+  send.address = reinterpret_cast<uintptr_t>(buffer.data);
   send.bytes = static_cast<uint32_t>(buffer.bytes);
-  send.paths = send.region->paths & offer.paths;
+  send.missing = std::max(send.bytes, 1U);
+  ++unfinished_;
   matched_ |= 1U << (*number - next_);
-  if (const uint32_t group = (*table_)[next_ % kSlots].group; matched_ + 1 == 1U << std::min(group, kMaxGrouped)) {
+  if (const uint32_t group = table_->offers[next_ % kSlots].group; matched_ + 1 == 1U << std::min(group, kMaxGrouped)) {
     next_ += group;
     matched_ = 0;
   }
   if (priority_.update()) [[unlikely]]
     follow_priority();
-  if (shares_->wanted() != kOwnPath && send.bytes >= kSmallestDivided && (usable_ & send.paths) != 0) {
-    send_divided(*number, send);
-    return &send;
-  }
-  send.missing = 1;
-  ++unfinished_;
-  const Piece whole{PieceId::of(*number, 0, 1), 0, send.bytes};
-  if (shares_->wanted() == kOwnPath && waiting_.empty() && send_on(0, whole)) return &send;
-  waiting_.push_back(whole);
+  const Piece whole = Piece::of(*number, send.bytes);
+  const bool is_plain = wanted_ == only_path(0) && !splits_ && has_path(send.region->direct & offer.direct, 0);
+  if (is_plain && waiting_.empty() && send_on(0, whole)) return &send;
+  waiting_.push_back({whole});
   send_waiting();
   return &send;
 }
 
-void RdmaSender::send_divided(uint32_t number, Send& send) {
-  const Shares::Parts parts = shares_->divide(send.bytes, usable_ & send.paths);
-  const auto pieces = static_cast<uint32_t>(kMaxPaths - static_cast<size_t>(std::ranges::count(parts, 0U)));
-  send.missing = pieces;
-  unfinished_ += pieces;
-  for (uint32_t path = 0, index = 0, offset = 0; index < pieces; offset += parts[path++]) {
-    if (parts[path] == 0) continue;
-    const Piece piece{PieceId::of(number, index++, pieces), offset, parts[path]};
-    if (!send_on(path, piece)) waiting_.push_back(piece);
+void RdmaSender::send_waiting() {
+  while (!waiting_.empty()) {
+    const PathSet paths = paths_for(waiting_.front().piece);
+    if (paths == 0) return;
+    if (!has_path(paths, waiting_.front().path)) divide_first(paths);
+    Part next = waiting_.front();
+    next.piece.bytes = std::min(next.piece.bytes, next.longest_write);
+    if (!(is_direct(next) ? send_on(next.path, next.piece) : stage(next))) return;
+    Piece& rest = waiting_.front().piece;
+    rest = rest.part(next.piece.bytes, rest.bytes - next.piece.bytes);
+    if (rest.bytes == 0) waiting_.pop_front();
   }
 }
 
-void RdmaSender::send_waiting() {
-  for (; !waiting_.empty(); waiting_.pop_front()) {
-    const Piece& piece = waiting_.front();
-    const PathSet paths = usable_ & sends_[piece.id.slot()].paths;
-    if (paths == 0 || !send_on(shares_->pick(piece.bytes, paths), piece)) return;
+// Gives paths to the first bytes that wait.
+void RdmaSender::divide_first(PathSet paths) {
+  const Piece piece = waiting_.front().piece;
+  waiting_.pop_front();
+  if (piece.bytes == 0) return waiting_.push_front({piece, detours_->pick(0, paths)});
+  uint32_t end = detours_->active() ? std::min(piece.bytes, kLongestDivided) : piece.bytes;
+  if (end < piece.bytes) waiting_.push_front({piece.part(end, piece.bytes - end)});
+  const Detours::Parts parts = detours_->divide(end, paths);
+  for (size_t path = kMaxPaths; path-- > 0; end -= parts[path]) {
+    if (parts[path] == 0) continue;
+    const size_t row = kLineBytes * (splits_ ? paths_[path]->carriers.size() : 1);
+    const auto longest_write = static_cast<uint32_t>((parts[path] + row - 1) / row * kLineBytes);
+    waiting_.push_front({piece.part(end - parts[path], parts[path]), path, longest_write});
   }
+}
+
+RdmaSender::Lane* RdmaSender::lane_with_room(size_t index) {
+  Path& path = *paths_[index];
+  if (path.carriers.empty()) return nullptr;
+  if (++path.next_carrier >= path.carriers.size()) path.next_carrier = 0;
+  Lane* const lane = path.carriers[path.next_carrier];
+  return lane->life.posted - lane->life.acknowledged < kLaneWrites ? lane : nullptr;
 }
 
 // False if the path has no lane with room.
 bool RdmaSender::send_on(size_t index, const Piece& piece) {
-  Path& path = *paths_[index];
-  if (path.carriers.empty()) return false;
-  if (++path.next_carrier >= path.carriers.size()) path.next_carrier = 0;
-  Lane& lane = *path.carriers[path.next_carrier];
-  const Send& send = sends_[piece.id.slot()];
-  const Offer& offer = (*table_)[piece.id.slot()];
-  const verbs::abi::Segment from{reinterpret_cast<uintptr_t>(send.data) + piece.offset, piece.bytes,
-                                 send.region->keys[index]};
-  if (!write(lane, piece, {lane.posted + 1, piece.id.value, from, offer.address + piece.offset, offer.keys[index]}))
+  Lane* const lane = lane_with_room(index);
+  if (lane == nullptr) return false;
+  const Send& send = sends_[piece.slot()];
+  const Offer& offer = table_->offers[piece.slot()];
+  const uint64_t number = lane->life.posted;
+  const Piece& logged = lane->log->at_write(number) = piece;
+  verbs::Write data{number + 1,
+                    Immediate::of_whole(piece),
+                    {send.address + piece.offset, piece.bytes, send.region->keys[index]},
+                    offer.address + piece.offset,
+                    offer.keys[index]};
+  if (piece.from_staging != 0)
+    data.from = {staging_->address(piece.staging_slot), piece.bytes, staging_->registration(index).local_key()};
+  if (piece.to_staging != 0) {
+    data.to = remote_.address + uint64_t{piece.staging_slot} * remote_.slot_bytes;
+    data.remote_key = remote_.keys[index];
+  }
+  const bool is_whole =
+      piece.bytes == piece.message_bytes && piece.bytes <= Immediate::kLongestWhole && piece.to_staging == 0;
+  verbs::QueuePair& pair = *lane->queues->pair;
+  const auto write_twice = [&] {
+    data.notifies = data.signalled = false;
+    if (is_whole) return pair.write(data, {data.id, data.immediate});
+    return pair.write(data,
+                      {data.id,
+                       Immediate::kDescribed,
+                       {reinterpret_cast<uintptr_t>(&logged), sizeof(Piece), lane->queues->registered_log->local_key()},
+                       lane->remote_log.address + number % PieceLog::kEntries * sizeof(Piece),
+                       lane->remote_log.key});
+  };
+  if (!note_posted(*lane, piece.bytes,
+                   is_whole && piece.bytes <= longest_single_write_ ? pair.write(data) : write_twice()))
     return false;
-  lane.carried = true;
+  lane->life.carried = true;
+  Path& path = *paths_[index];
   path.bytes_in_flight += piece.bytes;
   path.meter.handed_over(piece.bytes, 1);
-  if (path.posted++ == path.settled) {
-    path.looked_at_ns = now_ns();
-    path.posted_at_look = path.posted;
-    path.nic_bytes_at_look = path.nic_bytes.load(std::memory_order_relaxed);
-    ++shares_->usage(index).starts;
-  }
   return true;
 }
 
-bool RdmaSender::write(Lane& lane, const Piece& piece, const verbs::Write& write) {
-  if (lane.posted - lane.acknowledged == kLaneWrites) return false;
-  if (const Status posted = lane.queues->pair->write(write); !posted.ok()) {
+void RdmaSender::send_padding() {
+  const std::span<uint8_t> zeros = padding_memory(/*receives=*/false);
+  while (const std::optional<size_t> path = detours_->needs_padding()) {
+    Lane* const lane = lane_with_room(*path);
+    if (lane == nullptr) return;
+    const auto bytes = static_cast<uint32_t>(std::min<uint64_t>(zeros.size(), detours_->in_flight(0)));
+    lane->log->at_write(lane->life.posted) = {.bytes = bytes};
+    const verbs::abi::Segment from{reinterpret_cast<uintptr_t>(zeros.data()), bytes,
+                                   lane->queues->padding->local_key()};
+    const auto [address, key] = lane->remote_padding;
+    (void)note_posted(*lane, bytes,
+                      lane->queues->pair->write({lane->life.posted + 1, Immediate::kNoData, from, address, key}));
+  }
+}
+
+bool RdmaSender::note_posted(Lane& lane, uint32_t bytes, const Status& posted) {
+  if (!posted.ok()) [[unlikely]] {
     fail_lane(lane, posted);
     return false;
   }
-  lane.write(lane.posted++) = piece;
+  ++lane.life.posted;
+  const size_t path = lane.life.path;
+  detours_->posted(path, bytes);
+  if (detours_->in_flight(path) == bytes) detours_->skip(path, now_ns());
   return true;
 }
 
@@ -138,19 +195,24 @@ Result<bool> RdmaSender::test(Request& request, int* sizes) {
 // The clock is read first, so what is still in flight afterwards was so at that time.
 void RdmaSender::poll() {
   const uint64_t now = now_ns();
+  const bool is_watched = unfinished_ > 0;  // else NCCL has not been calling
   PathSet busy = 0;
   for (Lane& lane : lanes_) {
-    if (lane.posted == lane.acknowledged || lane.queues == nullptr) continue;
-    if (const Path& path = *paths_[lane.path]; path.posted != path.settled) busy |= PathSet{1} << lane.path;
+    if (!lane.life.busy() || lane.queues == nullptr) continue;
+    if (detours_->in_flight(lane.life.path) > 0) busy |= only_path(lane.life.path);
     if (const Status polled = poll(lane); !polled.ok()) {
       fail_lane(lane, polled);
-    } else if (lane.state == Lane::State::Probing && lane.acknowledged == lane.posted) {
-      begin_to_use(lane);
+    } else if (lane.life.state == State::Probing && !lane.life.busy()) {
+      pairs_->drained(lane.life);
+      update_lanes();
     }
   }
-  for (; busy != 0; busy &= busy - 1) measure(static_cast<size_t>(std::countr_zero(busy)), now);
-  if (shares_->review_due(now)) review_shares(now);
+  for_paths(busy, [&](size_t path) { measure(path, now, is_watched); });
+  if (staging_ != nullptr || unreleased_slots_ != 0) poll_staging(now);
+  detours_->review(now, unfinished_ > 0 || unreleased_slots_ != 0);
+  if (detours_->wanted() != wanted_ || detours_->active() != detoured_) update_lanes();
   if (!waiting_.empty()) send_waiting();
+  if (wanted_ != ports_.own) send_padding();
 }
 
 Status RdmaSender::poll(Lane& lane) {
@@ -168,44 +230,26 @@ Status RdmaSender::poll(Lane& lane) {
 
 // The lane's first `writes` have arrived.
 void RdmaSender::acknowledge(Lane& lane, uint64_t writes) {
-  Path& path = *paths_[lane.path];
-  for (; lane.acknowledged < writes; ++lane.acknowledged) {
-    const Piece& piece = lane.write(lane.acknowledged);
-    if (piece.id.is_probe()) continue;
-    Send& send = sends_[piece.id.slot()];
-    --send.missing;
-    --unfinished_;
-    ++finished_;
-    ++path.settled;
-    path.bytes_in_flight -= piece.bytes;
-    path.nic_bytes.fetch_add(piece.bytes, std::memory_order_relaxed);
-    if (send.bytes >= kSmallestDivided) ++shares_->usage(lane.path).parts;
+  verbs::QueuePairSet::Pair& life = lane.life;
+  for (; life.acknowledged < writes; ++life.acknowledged) {
+    const Piece& piece = lane.log->at_write(life.acknowledged);
+    detours_->delivered(life.path, piece.bytes);
+    if (piece.is_data == 0) continue;
+    if (piece.is_staged()) unacknowledged_slots_ &= ~only_slot(piece.staging_slot);
+    uint32_t& missing = sends_[piece.slot()].missing;
+    missing -= std::max(piece.bytes, 1U);
+    if (missing == 0) --unfinished_;
+    ++arrived_;
+    paths_[life.path]->bytes_in_flight -= piece.bytes;
   }
 }
 
-void RdmaSender::measure(size_t index, uint64_t now) {
+void RdmaSender::measure(size_t index, uint64_t now, bool is_watched) {
+  is_watched ? detours_->look(index, now) : detours_->skip(index, now);
   Path& path = *paths_[index];
-  Usage& usage = shares_->usage(index);
-  const uint64_t before = std::exchange(path.looked_at_ns, now);
-  const uint64_t nic_bytes = path.nic_bytes.load(std::memory_order_relaxed);
-  usage.bytes += nic_bytes - std::exchange(path.nic_bytes_at_look, nic_bytes);
-  usage.busy_ns += now - before;
-  if (path.settled < std::exchange(path.posted_at_look, path.posted)) {
-    usage.sure_ns += now - before;
-    if (path.bytes_in_flight >= kSmallestDivided) path.meter.begin_backlog(before);
-  }
   if (path.meter.handed() - path.meter.acknowledged() != path.bytes_in_flight)
     path.meter.sample(now, path.bytes_in_flight, 0, false);
-}
-
-void RdmaSender::review_shares(uint64_t now) {
-  const PathSet wanted = shares_->wanted();
-  const bool spilled = shares_->spilling();
-  shares_->review(now, usable_);
-  if (shares_->wanted() != wanted) open_lanes();
-  if (shares_->spilling() == spilled) return;
-  THESEUS_INFO(kLogNet, "%s %s", describe(0).c_str(),
-               spilled ? "carries its connection alone again" : "is slow, so other NICs share its messages");
+  if (path.bytes_in_flight >= kSmallestDivided && !path.meter.backlogged()) path.meter.begin_backlog(now);
 }
 
 // One that is repeated may come after its message was sent.
@@ -213,7 +257,7 @@ bool RdmaSender::take_offer(WireReader& in) {
   Offer offer;
   if (in.left() != sizeof offer) return false;
   std::memcpy(&offer, in.raw(sizeof offer).data(), sizeof offer);
-  if (offer.number - next_ < kSlots) (*table_)[offer.number % kSlots] = offer;
+  if (offer.number - next_ < kSlots) table_->offers[offer.number % kSlots] = offer;
   return true;
 }
 

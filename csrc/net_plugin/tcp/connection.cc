@@ -1,7 +1,6 @@
 #include "net_plugin/tcp/connection.h"
 
 #include <algorithm>
-#include <cstdlib>
 
 #include "net_plugin/paths.h"
 #include "ranks/open_rails.h"
@@ -14,17 +13,6 @@ constexpr size_t kMaxRequests = size_t{32} * kMaxGrouped;  // as many as NCCL ha
 constexpr unsigned kChannels = 1 << 16;
 constexpr int kPortSlots = 4;
 
-// A process without RDMA turns LL128 over C2C off (device.cc), and all ranks must choose one protocol. Only NVIDIA's
-// Arm processors have that link.
-bool may_use_ll128_over_c2c() {
-#ifdef __aarch64__
-  const char* const given = std::getenv("NCCL_LL128_C2C");
-  return given == nullptr || std::string_view(given) != "0";
-#else
-  return false;
-#endif
-}
-
 }  // namespace
 
 void TcpEnd::close() {
@@ -34,6 +22,7 @@ void TcpEnd::close() {
 
 Status TcpEnd::open() {
   const std::vector<Peer>& peers = control_->both();
+  // A process without RDMA turns LL128 over C2C off (device.cc), and all ranks must choose one protocol.
   if (has_rdma() && may_use_ll128_over_c2c()) {
     return Status::usage(control_->other().host_name + " has no RDMA: " + control_->other().rdma.why_not +
                          "; mend that, or set NCCL_LL128_C2C=0 on all ranks");

@@ -20,6 +20,8 @@ namespace theseus::nccl_net {
 
 // Before the bytes of each piece. An empty message has one empty piece.
 struct PieceHeader {
+  static constexpr uint64_t kPadding = UINT64_MAX;  // as `message`: the piece is discarded
+
   uint64_t message = 0;
   uint32_t message_bytes = 0;
   uint32_t offset = 0;

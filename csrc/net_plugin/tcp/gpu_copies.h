@@ -15,7 +15,7 @@ class GpuCopies {
   static Result<std::unique_ptr<GpuCopies>> open(const verbs::Port& port);
   explicit GpuCopies(const verbs::Port& port) : port_(&port) {}
 
-  Result<std::unique_ptr<Region>> add(const Memory& memory) { return registry_.add(memory, {&port_, 1}); }
+  Result<std::unique_ptr<Region>> add(const Memory& memory) { return registry_.add(memory, {{port_}}); }
   // Both wait for the copy. `region` holds the GPU's side of it.
   Status from_gpu(uint8_t* to, const uint8_t* from, size_t bytes, const Region& region) {
     return copier_->copy({to, from, bytes, /*to_gpu=*/false}, region.keys[0]);

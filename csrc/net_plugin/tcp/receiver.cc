@@ -4,7 +4,7 @@
 #include <atomic>
 #include <cstring>
 
-#include "net_plugin/shares.h"
+#include "net_plugin/detours.h"
 
 namespace theseus::nccl_net {
 namespace {
@@ -61,6 +61,10 @@ Result<bool> TcpReceiver::drain(Channel& channel, RecvPort& port) {
     PieceHeader header;
     if (piece->bytes < sizeof header) return malformed();
     std::memcpy(&header, piece->data, sizeof header);
+    if (header.message == PieceHeader::kPadding) {
+      port.release();
+      continue;
+    }
     if (header.message >= channel.posted) return true;
     THESEUS_TRY(
         place(channel, header, static_cast<const uint8_t*>(piece->data) + sizeof header, piece->bytes - sizeof header));

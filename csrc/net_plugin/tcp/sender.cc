@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <cstring>
 
-#include "base/log.h"
 #include "net_plugin/paths.h"
 
 namespace theseus::nccl_net {
@@ -11,10 +10,12 @@ namespace {
 
 constexpr double kCloseSeconds = 2;
 constexpr long kCloseSleepNs = 1'000'000;
-// Longer than a delayed acknowledgement takes.
-constexpr uint64_t kTcpWindowNs = 50'000'000;
-// A backlog is sampled, so a path that shows none may still have been busy for this part of the time.
-constexpr uint64_t kUnseenBacklog = 16;
+constexpr uint64_t kMeasureNs = 500'000;
+// The acknowledgement of the last bytes may be delayed, above all by a receiver that is late. So nobody waits for that
+// of so few, and a longer wait than this for the last ones is not held against the path.
+constexpr uint64_t kUntimedBytes = 4 << 10;
+constexpr uint64_t kPromptNs = 5'000'000;
+constexpr uint64_t kLongestTimedWaitNs = 30'000'000;
 
 }  // namespace
 
@@ -37,8 +38,8 @@ bool TcpSender::has_unsettled_port() const {
 
 void TcpSender::add(int channel, Transfer& transfer) {
   if (!channels_.contains(channel)) {
-    channels_.emplace(channel, Channel{Shares(paths_.size(), fastest_link(*control_, paths_), kTcpWindowNs),
-                                       std::vector<Path>(paths_.size())});
+    channels_.emplace(channel,
+                      Channel{detours_of(*control_, paths_, Detours::kTcpTiming), std::vector<Path>(paths_.size())});
   }
   Channel& own = channels_.at(channel);
   transfer.message = own.posted++;
@@ -48,12 +49,11 @@ void TcpSender::add(int channel, Transfer& transfer) {
 Status TcpSender::open_ports(int number, Channel& channel) {
   for (size_t index = 0; index < channel.paths.size(); ++index) {
     Path& path = channel.paths[index];
-    if (path.port != nullptr || (channel.shares.wanted() >> index & 1) == 0) continue;
+    if (path.port != nullptr || !has_path(channel.detours.wanted(), index)) continue;
     const Result<SendPort*> port = network_->send_port(kReceiver, rails_[index], number);
     if (!port.ok()) return port.status();
     path.port = static_cast<RailSendPort*>(*port);
-    path.acknowledged = path.port->flow().acknowledged.load(std::memory_order_relaxed);
-    path.backlogged_ns = path.port->flow().backlogged_ns.load(std::memory_order_relaxed);
+    path.port->set_load(0);  // slow paths get their shares here, so failover need only find those that hardly move
   }
   return {};
 }
@@ -63,32 +63,69 @@ PathSet TcpSender::Channel::usable() const {
   PathSet found = 0;
   for (size_t index = 0; index < paths.size(); ++index) {
     RailSendPort* const port = paths[index].port;
-    if (port != nullptr && port->sender().open() && !port->window().paused()) found |= PathSet{1} << index;
+    if (port != nullptr && port->sender().open() && !port->window().paused()) found |= only_path(index);
   }
   return found;
 }
 
-// Flows count all connections of the process to that host, and leave out the time in which a receiver had no room.
-void TcpSender::Channel::review_shares(uint64_t now) {
-  const uint64_t elapsed_ns = std::min(now - std::exchange(reviewed_at_ns, now), kTcpWindowNs);
-  for (size_t index = 0; index < paths.size(); ++index) {
-    Path& path = paths[index];
-    if (path.port == nullptr) continue;
-    const uint64_t acknowledged = path.port->flow().acknowledged.load(std::memory_order_relaxed);
-    const uint64_t backlogged_ns = path.port->flow().backlogged_ns.load(std::memory_order_relaxed);
-    const uint64_t sure_ns = backlogged_ns - std::exchange(path.backlogged_ns, backlogged_ns);
-    const uint64_t bytes = acknowledged - std::exchange(path.acknowledged, acknowledged);
-    Usage& usage = shares.usage(index);
-    usage.bytes += bytes;
-    usage.sure_ns += sure_ns;
-    usage.busy_ns += std::max(sure_ns, elapsed_ns / kUnseenBacklog);
-    usage.parts = static_cast<uint32_t>(std::min<uint64_t>(usage.bytes / kPieceBytes, UINT32_MAX));
+// Returns whether the path should be measured again soon.
+bool TcpSender::Channel::measure(size_t index, uint64_t now) {
+  Path& path = paths[index];
+  const FlowMeter& meter = path.port->meter();
+  if (meter.handed() == path.acknowledged && detours.in_flight(index) == 0) return false;
+  path.port->sample(now);
+  PathSample sample;
+  path.port->add_to(sample);
+  const uint64_t before = detours.in_flight(index), left = meter.handed() - meter.acknowledged();
+  const uint64_t fresh = meter.acknowledged() - std::exchange(path.acknowledged, meter.acknowledged());
+  const bool by_receiver = std::exchange(path.stalled_ns, sample.stalled_ns) != sample.stalled_ns;
+  fresh + left >= before ? detours.posted(index, fresh + left - before) : detours.lost(index, before - fresh - left);
+  detours.delivered(index, fresh);
+  if (fresh > 0 || by_receiver || before <= kUntimedBytes) {
+    const bool may_have_idled = fresh + kUntimedBytes > before && now > path.looked_at_ns + kPromptNs;
+    may_have_idled || by_receiver || fresh == 0 ? detours.skip(index, now) : detours.look(index, now);
+    path.looked_at_ns = now;
   }
-  const bool spilled = shares.spilling();
-  shares.review(now, usable());
-  if (shares.spilling() == spilled) return;
-  THESEUS_INFO(kLogNet, "the path to %s %s", paths[0].port->route().describe().c_str(),
-               spilled ? "carries its connection alone again" : "is slow, so other NICs share its messages");
+  return left > kUntimedBytes && !by_receiver && now < path.looked_at_ns + kLongestTimedWaitNs;
+}
+
+void TcpSender::Channel::review(uint64_t now) {
+  const bool was_active = detours.active();
+  PathSet troubled = 0;
+  is_measuring = false;
+  for (size_t index = 0; index < paths.size(); ++index) {
+    const RailSendPort* const port = paths[index].port;
+    if (port == nullptr) continue;
+    const bool is_avoided = port->window().paused() || port->lost();
+    if (is_avoided) troubled |= only_path(index);
+    is_measuring |= measure(index, now) && !is_avoided && detours.share(index) > 0;
+  }
+  detours.set_troubled(troubled, now);
+  detours.review(now, is_measuring);
+  if (detours.active() != was_active) log_detour("the path to " + paths[0].port->route().describe(), detours);
+  send_padding();
+  measure_at_ns = now + kMeasureNs;
+}
+
+void TcpSender::Channel::send_padding() {
+  const std::optional<size_t> index = detours.needs_padding();
+  if (!index.has_value() || !has_path(usable(), *index) || !paths[*index].parts.empty()) return;
+  RailSendPort& port = *paths[*index].port;
+  const size_t bytes = sizeof(PieceHeader) + std::min<uint64_t>(kPieceBytes, detours.in_flight(0));
+  void* const slot = is_measuring && !port.pending() ? port.acquire(bytes) : nullptr;
+  if (slot == nullptr) return;
+  const PieceHeader header{PieceHeader::kPadding};
+  std::memcpy(std::memset(slot, 0, bytes), &header, sizeof header);
+  port.commit(bytes);
+  if (detours.in_flight(*index) == 0) begin_to_measure(*index, now_ns());
+}
+
+void TcpSender::Channel::begin_to_measure(size_t index, uint64_t now) {
+  Path& path = paths[index];
+  const uint64_t undelivered = path.port->meter().handed() - path.acknowledged;
+  detours.posted(index, undelivered - std::min(undelivered, detours.in_flight(index)));
+  detours.skip(index, now);
+  path.looked_at_ns = now;
 }
 
 Status TcpSender::advance() {
@@ -99,19 +136,28 @@ Status TcpSender::advance() {
   THESEUS_TRY(status);
   if (control_->other_has_left() && !all_done()) return receiver_has_left();
   for (auto& [number, channel] : channels_) THESEUS_TRY(channel.send());
-  needs_calls_ = network_->holds_up_call();
+  needs_calls_ = network_->holds_up_call() ||
+                 std::ranges::any_of(channels_, [](const auto& each) { return each.second.is_measuring; });
   // This leaves failover to the watch thread until the next call.
   return needs_calls_ ? Status() : network_->lend();
 }
 
 Status TcpSender::Channel::send() {
-  if (paths[0].port->window().paused() || paths[0].port->lost()) shares.spill();
-  if (const uint64_t now = now_ns(); shares.review_due(now)) review_shares(now);
+  const uint64_t now = now_ns();
+  const bool has_choice = paths.size() > 1;
+  // A request that stays open only for the measurement must not wait for the next regular one.
+  const bool holds_request = is_measuring && undivided.empty() &&
+                             std::ranges::all_of(paths, [](const Path& each) { return each.parts.empty(); });
+  if (has_choice && (holds_request || now >= measure_at_ns)) review(now);
   for (; !undivided.empty(); undivided.pop_front()) divide(*undivided.front());
-  for (Path& path : paths) {
+  for (size_t index = 0; index < paths.size(); ++index) {
+    Path& path = paths[index];
+    if (path.parts.empty()) continue;
     Result<bool> sent = send_piece(path);
     for (; sent.ok() && *sent; sent = send_piece(path)) settle(path);
     THESEUS_TRY(sent.status());
+    if (has_choice && detours.in_flight(index) <= kUntimedBytes) begin_to_measure(index, now);
+    is_measuring |= detours.in_flight(index) > kUntimedBytes;
   }
   return {};
 }
@@ -119,9 +165,9 @@ Status TcpSender::Channel::send() {
 // The own port takes what no other can, since failover finds a way for it.
 void TcpSender::Channel::divide(Transfer& transfer) {
   const auto bytes = static_cast<uint32_t>(transfer.bytes);
-  const PathSet carriers = std::max(usable(), kOwnPath);
-  if (bytes == 0) return paths[shares.pick(0, carriers)].parts.push_back({&transfer, 0, 0});
-  const Shares::Parts parts = shares.divide(bytes, carriers);
+  const PathSet carriers = detours.active() && usable() != 0 ? usable() : detours.own();
+  if (bytes == 0) return paths[detours.pick(0, carriers)].parts.push_back({&transfer, 0, 0});
+  const Detours::Parts parts = detours.divide(bytes, carriers);
   for (size_t index = 0, offset = 0; offset < bytes; offset += parts[index++]) {
     if (parts[index] > 0) paths[index].parts.push_back({&transfer, offset, parts[index]});
   }

@@ -1,5 +1,5 @@
-// The sending end over TCP. Shares divides each message, by the flow counters of the paths. What is stuck in a slow or
-// dead rail, MultiRail resends over the others.
+// The sending end over TCP. Detours divides each message, by what the peer's kernel acknowledges. What is stuck in a
+// slow or dead rail, MultiRail resends over the others.
 #pragma once
 
 #include <deque>
@@ -8,7 +8,7 @@
 #include <optional>
 #include <vector>
 
-#include "net_plugin/shares.h"
+#include "net_plugin/detours.h"
 #include "net_plugin/tcp/connection.h"
 #include "ranks/priority/running_call.h"
 
@@ -34,19 +34,24 @@ class TcpSender final : public TcpEnd {
     RailSendPort* port = nullptr;  // null until it is wanted
     std::deque<Part> parts;
     std::optional<Part> waiting;  // the piece that the port has yet to hand over to the backend
-    // Of its flow, at the last review.
+    // At the last look that counted.
     uint64_t acknowledged = 0;
-    uint64_t backlogged_ns = 0;
+    uint64_t stalled_ns = 0;
+    uint64_t looked_at_ns = 0;
   };
   struct Channel {
-    Shares shares;
+    Detours detours;
     std::vector<Path> paths;
     std::deque<Transfer*> undivided = {};
     uint64_t posted = 0;
-    uint64_t reviewed_at_ns = 0;
+    uint64_t measure_at_ns = 0;
+    bool is_measuring = false;  // something is on its way, whose delivery should be timed
 
     PathSet usable() const;
-    void review_shares(uint64_t now);
+    void review(uint64_t now);
+    bool measure(size_t index, uint64_t now);
+    void begin_to_measure(size_t index, uint64_t now);
+    void send_padding();
     void divide(Transfer& transfer);
     Status send();
   };

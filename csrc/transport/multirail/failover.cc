@@ -12,7 +12,7 @@ namespace {
 // Paths are assessed at most this often, and more rarely when there are many ports.
 constexpr uint64_t kAssessNs = 2'000'000;
 constexpr uint64_t kAssessPerPortNs = 80'000;
-constexpr uint64_t kMaxAssessNs = 15'000'000;  // PathHealth takes twice as long a gap for a pause of the process
+constexpr uint64_t kMaxAssessNs = 15'000'000;  // PathMeter takes twice as long a gap for a pause of the process
 // A path stands still when nothing is acknowledged for longer than a delayed acknowledgement takes (40 ms) plus the
 // wait in the NICs' queues. That is measured in rounds, in which the best path to the peer moves a few pieces.
 constexpr uint64_t kStandstillNs = 50'000'000;
@@ -23,6 +23,8 @@ constexpr double kRoundPieces = 4;
 constexpr double kStandstillRounds = 1.5;
 constexpr uint64_t kUnknownRoundNsPerPeer = 20'000'000;
 constexpr uint64_t kMaxRoundNs = 2'000'000'000;
+// Of the best other path's rate. Healed plans leave out a NIC below about this, and load the others by their rates.
+constexpr double kAvoidedSpeed = 0.2;
 // A lightly loaded path may be slow. These bound how much later it is found dead.
 constexpr double kLeastLoad = 0.125;
 constexpr double kMaxLightRoundNs = 250e6;
@@ -78,7 +80,7 @@ void RailFailover::add(RailSendPort* port, const PeerRails& rails) {
       if (rail == own.rail || rail == peer.paths[next].rail) open_spare(own.peer, peer, each);
     }
   }
-  if (peer.paths[pair].health.state() == State::Bad) set_avoided(*port, true);
+  if (peer.paths[pair].state == State::Bad) set_avoided(*port, true);
 }
 
 void RailFailover::open_spare(int rank, Peer& peer, size_t pair) {
@@ -145,7 +147,7 @@ void RailFailover::progress(uint64_t now) {
 uint64_t RailFailover::round_ns(const Peer& peer) const {
   double steady = 0;
   for (const Path& path : peer.paths) {
-    if (!path.backup) steady = std::max(steady, path.health.steady_rate());
+    if (!path.backup) steady = std::max(steady, path.meter.steady_rate());
   }
   if (steady <= 0) return std::min(kUnknownRoundNsPerPeer * peers_.size(), kMaxRoundNs);
   return static_cast<uint64_t>(std::min(kRoundPieces * kPieceBytes * 1e9 / steady, static_cast<double>(kMaxRoundNs)));
@@ -164,9 +166,9 @@ double RailFailover::best_other_rate(const Peer& peer, const Path& path, uint64_
   double best_in_use = 0;
   for (const Path& other : peer.paths) {
     if (&other == &path || other.backup || path.backup) continue;
-    const double rate = std::min(other.health.rate(), other.health.steady_rate());
+    const double rate = std::min(other.meter.rate(), other.meter.steady_rate());
     best = std::max(best, rate);
-    if (now <= other.health.heard_at_ns() + kMaxRateAgeNs) best_in_use = std::max(best_in_use, rate);
+    if (now <= other.meter.heard_at_ns() + kMaxRateAgeNs) best_in_use = std::max(best_in_use, rate);
   }
   return best_in_use > 0 ? best_in_use : best;
 }
@@ -175,8 +177,8 @@ double RailFailover::best_other_rate(const Peer& peer, const Path& path, uint64_
 double RailFailover::worst_good_rate(const Peer& peer, const Path& path, uint64_t now) {
   double worst = 0;
   for (const Path& other : peer.paths) {
-    const double rate = other.health.rate();
-    if (&other == &path || rate <= 0 || other.health.state() != State::Good) continue;
+    const double rate = other.meter.rate();
+    if (&other == &path || rate <= 0 || other.state != State::Good) continue;
     worst = worst > 0 ? std::min(worst, rate) : rate;
   }
   return worst > 0 ? worst : best_other_rate(peer, path, now);
@@ -196,7 +198,7 @@ bool RailFailover::has_other_rail(const Route& route) const {
 bool RailFailover::heard_elsewhere(const Peer& peer, const Path& path, uint64_t now) {
   const auto timeout_ns = static_cast<uint64_t>(settings::heartbeat_timeout() * 1e9);
   return std::ranges::any_of(peer.paths, [&](const Path& other) {
-    return &other != &path && other.health.heard_at_ns() != 0 && now < other.health.heard_at_ns() + timeout_ns;
+    return &other != &path && other.meter.heard_at_ns() != 0 && now < other.meter.heard_at_ns() + timeout_ns;
   });
 }
 
@@ -219,22 +221,22 @@ void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
   if (load == 0 && path.spare != nullptr && path.spare->in_flight_bytes() > 0) load = 1;
   if (load > 0) path.load = load;
   if (path.spare != nullptr) path.spare->add_to(sample);
-  path.health.measure(now, sample, window_ns);
+  path.meter.measure(now, sample, window_ns);
 }
 
 void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
   if (path.ports.empty() && path.spare == nullptr) return;
-  if (path.health.rate() > 0 && path.health.state() != State::Bad) {
-    for (RailSendPort* port : path.ports) port->fit_buffer(path.health.rate(), path.health.steady_rate());
+  if (path.meter.rate() > 0 && path.state != State::Bad) {
+    for (RailSendPort* port : path.ports) port->fit_buffer(path.meter.rate(), path.meter.steady_rate());
   }
   if (!has_other(peer, path)) {
-    if (path.health.state() != State::Good) restore(path);
+    if (path.state != State::Good) restore(path);
     return;
   }
   const double best = path.load * best_other_rate(peer, path, now);
   const uint64_t limit = standstill_limit_ns(peer, path);
-  const bool stands_still = path.health.standstill_ns(now) > limit;
-  if (path.health.state() == State::Bad) {
+  const bool stands_still = path.meter.standstill_ns(now) > limit;
+  if (path.state == State::Bad) {
     // While all paths were avoided, this one may have been given messages of the others.
     if (stands_still && path.spare != nullptr) path.spare->give_back();
     return try_to_restore(path, path.load * worst_good_rate(peer, path, now), path.lone ? limit : 0, now);
@@ -242,19 +244,23 @@ void RailFailover::decide(Peer& peer, Path& path, uint64_t now) {
   if (std::ranges::any_of(path.ports, &RailSendPort::lost)) return avoid(path, now, "lost a connection");
   if (stands_still) {
     // If the peer does not read, the other paths stand still too. One message tells the two cases apart.
-    const uint64_t since = path.health.moved_at_ns() + limit / 2;
+    const uint64_t since = path.meter.moved_at_ns() + limit / 2;
     for (const Path& other : peer.paths) {
-      if (&other != &path && other.health.heard_at_ns() > since) return avoid(path, now, "stands still");
+      if (&other != &path && other.meter.heard_at_ns() > since) return avoid(path, now, "stands still");
     }
     if (now < path.probe.next_at_ns) return;
     path.probe.next_at_ns = now + limit;
     return probe(peer, path, now);
   }
-  const State state = path.health.compare(best);
-  if (state == State::Bad) return avoid(path, now, "is far slower than another");
-  if (state == path.health.state()) return;
+  const std::optional<RateBounds> window = path.meter.take_window(best);
+  if (!window.has_value()) return;
+  path.judge.add(*window, best);
+  const double speed = path.judge.highest_speed();
+  if (speed < kAvoidedSpeed) return avoid(path, now, "is far slower than another");
+  const State state = speed < PathJudge::kClearlySlow ? State::Slow : State::Good;
+  if (state == path.state) return;
   log_change(path, state == State::Slow ? "is slower than another: idle rails take its backlog" : "has caught up");
-  path.health.set_state(state);
+  path.state = state;
 }
 
 // Resends the path's oldest message, each time over another rail. If only the path's spare connection has something in
@@ -274,12 +280,12 @@ void RailFailover::probe(Peer& peer, Path& path, uint64_t now) {
 void RailFailover::log_change(const Path& path, const std::string& change) {
   if (path.ports.empty()) return;
   THESEUS_INFO(kLogNet, "failover: the path to %s %s (%.1f MB/s lately)",
-               path.ports.front()->route().describe().c_str(), change.c_str(), path.health.rate() / 1e6);
+               path.ports.front()->route().describe().c_str(), change.c_str(), path.meter.rate() / 1e6);
 }
 
 void RailFailover::avoid(Path& path, uint64_t now, const char* reason) {
   log_change(path, std::string(reason) + ", and is avoided");
-  path.health.set_state(State::Bad);
+  path.restart_as(State::Bad);
   path.needed_at_ns = now;
   Trial& trial = path.trial;
   const bool relapse = trial.passed_at_ns != 0 && now < trial.passed_at_ns + kRelapseNs;
@@ -291,10 +297,10 @@ void RailFailover::avoid(Path& path, uint64_t now, const char* reason) {
 }
 
 void RailFailover::restore(Path& path) {
-  if (path.health.state() == State::Bad) {
+  if (path.state == State::Bad) {
     for (RailSendPort* port : path.ports) set_avoided(*port, false);
   }
-  path.health.set_state(State::Good);
+  path.restart_as(State::Good);
   path.trial.phase = Trial::Phase::None;
 }
 
@@ -356,7 +362,7 @@ bool RailFailover::busy(const Peer& peer) const {
     for (const RailSendPort* port : path.ports) {
       if (!port->unsettled()) continue;
       if (context_.paced()) return true;  // receipts come in
-      if (path.health.state() != State::Good || port->lost()) return true;
+      if (path.state != State::Good || port->lost()) return true;
       if (port->next_to_resend(Resend::Skipped).has_value()) return true;
     }
   }
@@ -367,7 +373,7 @@ bool RailFailover::busy(const Peer& peer) const {
 bool RailFailover::resend(Peer& peer, uint64_t now) {
   bool resent = false;
   for (Path& path : peer.paths) {
-    const State state = path.health.state();
+    const State state = path.state;
     const Resend which = state == State::Bad ? Resend::All : state == State::Slow ? Resend::Waiting : Resend::Skipped;
     const size_t count = path.ports.size();
     for (size_t i = 0; i < count; ++i) {
@@ -400,20 +406,20 @@ bool RailFailover::resend_one(Peer& peer, const Path& path, RailSendPort& port, 
 // since, the path's own spare connection may be the only way left.
 bool RailFailover::take_back_one(const Peer& peer, const Path& path, RailSendPort& port, uint64_t now) {
   if (has_healthy_other(peer, path) || !path.can_resend() || !path.spare->ready()) return false;
-  if (path.health.state() == State::Bad && is_silent(path, now)) return false;
+  if (path.state == State::Bad && is_silent(path, now)) return false;
   const std::optional<uint64_t> sequence = port.next_to_resend(Resend::Skipped);
   return sequence.has_value() && path.spare->resend(port, *sequence);
 }
 
 bool RailFailover::has_healthy_other(const Peer& peer, const Path& path) {
   return std::ranges::any_of(peer.paths, [&path](const Path& other) {
-    return &other != &path && other.can_resend() && other.health.state() != State::Bad;
+    return &other != &path && other.can_resend() && other.state != State::Bad;
   });
 }
 
 // Silence counts only with bytes in flight. Else paths that wait for each other's spares would never be heard again.
 bool RailFailover::is_silent(const Path& path, uint64_t now) {
-  return path.spare->in_flight_bytes() > 0 && path.health.heard_at_ns() + kStandstillNs < now;
+  return path.spare->in_flight_bytes() > 0 && path.meter.heard_at_ns() + kStandstillNs < now;
 }
 
 // Prefers an idle rail, else goes round robin. An avoided path serves only if all others are avoided too.
@@ -425,8 +431,8 @@ SpareSender* RailFailover::choose_spare(Peer& peer, const Path& path, bool only_
     const size_t pair = (peer.next_path + i) % count;
     const Path& other = peer.paths[pair];
     if (&other == &path || !other.can_resend() || !other.spare->ready()) continue;
-    if (only_idle && now > other.health.rated_at_ns() + kMaxRateAgeNs) continue;
-    if (other.health.state() == State::Bad && (any_healthy || is_silent(other, now))) continue;
+    if (only_idle && now > other.meter.rated_at_ns() + kMaxRateAgeNs) continue;
+    if (other.state == State::Bad && (any_healthy || is_silent(other, now))) continue;
     if (idle(other.rail)) {
       chosen = pair;
       break;
@@ -451,7 +457,7 @@ void RailFailover::drive_spares(Peer& peer, uint64_t now) {
     if (carrier.spare == nullptr) continue;
     const auto on_receipt = [&](const Receipt& receipt) {
       if (receipt.rail >= peer.paths.size()) return;
-      carrier.health.hear(now);
+      carrier.meter.hear(now);
       for (RailSendPort* port : peer.paths[receipt.rail].ports) {
         if (port->route().channel == static_cast<int>(receipt.channel)) port->on_receipt(receipt);
       }

@@ -1,7 +1,7 @@
 // Rail failover, the sending side: what a slow or dead rail holds is resent over another one. Plans do not notice.
 //
 // A path is all that leads to one peer over one rail: the ports of plans, and a spare connection. Paths to the same
-// peer are compared by what the peer's host acknowledges while data waits (PathHealth).
+// peer are compared by what the peer's host acknowledges while data waits (PathMeter, PathJudge).
 //
 // - A path that stands still for more than a few round trips while another moves, or that is far slower, is avoided:
 //   its ports send nothing new, and all that has not arrived goes out again over the other paths' spare connections.
@@ -27,7 +27,7 @@
 #include "transport/attachment.h"
 #include "transport/multirail/send_port.h"
 #include "transport/multirail/spare.h"
-#include "transport/rail/path_health.h"
+#include "transport/rail/path_meter.h"
 
 namespace theseus {
 
@@ -59,7 +59,7 @@ class RailFailover {
   void shut_down();
 
  private:
-  using State = PathHealth::State;
+  enum class State { Good, Slow, Bad };
   using Resend = SendWindow::Resend;
 
   // One message over an avoided path, to see whether it has recovered.
@@ -82,7 +82,9 @@ class RailFailover {
     std::vector<RailSendPort*> ports;
     size_t next_port = 0;
     std::unique_ptr<SpareSender> spare;
-    PathHealth health;
+    PathMeter meter;
+    PathJudge judge;
+    State state = State::Good;
     Probe probe;
     Trial trial;
     uint64_t needed_at_ns = 0;  // while it is avoided: when something was last to be sent over it
@@ -92,6 +94,12 @@ class RailFailover {
     bool backup = false;
     bool lone = false;  // no other path is comparable to it
 
+    // What was measured before says nothing about the path in this state.
+    void restart_as(State next) {
+      state = next;
+      meter.restart_window();
+      judge.assume(1);
+    }
     bool can_resend() const { return spare != nullptr && spare->sender().open(); }
   };
   struct Peer {

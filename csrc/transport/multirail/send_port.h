@@ -11,7 +11,7 @@
 #include "transport/multirail/sender.h"
 #include "transport/port.h"
 #include "transport/rail/egress.h"
-#include "transport/rail/path_health.h"
+#include "transport/rail/path_meter.h"
 
 namespace theseus {
 

@@ -215,7 +215,7 @@ std::unique_ptr<SendConnection> VerbsBackend::connect(const Route& route, size_t
         {.communicator = communicator_, .purpose = Purpose::Verbs, .source = rank_, .destination = route.peer});
   }
   auto stream = std::make_shared<verbs::StreamSender>(service_, domain_of(route.rail), std::move(*ring), wakeup_,
-                                                      channel, route, working_);
+                                                      channel, route, working_, request.lanes);
   stream->start(request);
   senders_.push_back(stream);
   return std::make_unique<VerbsSendConnection>(std::move(stream));

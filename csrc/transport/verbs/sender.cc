@@ -6,20 +6,13 @@
 
 #include "base/clock.h"
 #include "base/env.h"
-#include "base/log.h"
 #include "base/notice.h"
 
 namespace theseus::verbs {
 namespace {
 
-// A NIC gives up only after half a minute with NCCL's settings, and Soft-RoCE never.
-constexpr uint64_t kLaneStandstillNs = 2'500'000'000;
-// Set-up says nothing about the path: it queues behind all other connections for the firmware of both NICs.
-constexpr uint64_t kLaneSetUpNs = 30'000'000'000;
-// A sender without credit checks its lane this often, since the credit may have been lost with it.
-constexpr uint64_t kCreditCheckNs = 500'000'000;
-constexpr uint64_t kMinLaneBackoffNs = 100'000'000;
-constexpr uint64_t kMaxLaneBackoffNs = 2'000'000'000;
+// Turns also follow single completions, too closely for a rate.
+constexpr uint64_t kRateIntervalNs = 25'000'000;
 // Only a whole write is acknowledged, so several must fit into a slow rail's window, or the link idles between them.
 constexpr size_t kWritesInAWindow = 4;
 constexpr size_t kMaxQueuedReceipts = 4096;
@@ -59,18 +52,20 @@ Status WorkingRails::status() const { return failed_.load(std::memory_order_acqu
 
 StreamSender::StreamSender(Service& service, const Domain& domain, std::unique_ptr<Ring> ring,
                            std::shared_ptr<Wakeup> wakeup, std::shared_ptr<SideChannel> side_channel, Route route,
-                           std::shared_ptr<WorkingRails> working)
+                           std::shared_ptr<WorkingRails> working, uint32_t most_lanes)
     : Endpoint(service, domain, std::move(ring), std::move(wakeup), std::move(side_channel)),
       route_(std::move(route)),
       working_(std::move(working)),
       most_undelivered_(ring_->size()),
       most_unsent_(ring_->size()),
-      longest_write_(std::min(kShortWriteBytes, ring_->size() / kWritesInAWindow)) {}
+      longest_write_(std::min(kShortWriteBytes, ring_->size() / kWritesInAWindow)),
+      pairs_({.max_pairs = most_lanes, .stop_together = true, .has_fallback = true}, now_ns()) {
+  most_lanes_ = most_lanes;
+}
 
 void StreamSender::start(const StreamRequest& request) {
   const std::lock_guard lock(mutex_);
   heard_at_ns_ = now_ns();
-  most_lanes_ = request.lanes;
   number_ = side_channel_->open(request, begin_service());
 }
 
@@ -80,9 +75,9 @@ Result<bool> StreamSender::establish() {
   THESEUS_TRY(end_);
   if (established_ || !side_channel_->answered()) return established_;
   established_ = true;
-  moved_at_ns_ = heard_at_ns_ = now_ns();
+  heard_at_ns_ = now_ns();
   working_->set(route_, true);
-  open_lane();
+  want_lanes();
   return true;
 }
 
@@ -101,13 +96,13 @@ void StreamSender::close() {
 bool StreamSender::delivering() {
   const std::lock_guard lock(mutex_);
   advance();
-  if (!end_.ok() || receiver_has_all() || (lane_ == 0 && side_channel_->overdue())) return false;
+  if (!end_.ok() || receiver_has_all() || (lane_ == nullptr && side_channel_->overdue())) return false;
   if (linger_ends_ns_ == 0) linger_ends_ns_ = now_ns() + linger_ns();
   return now_ns() < linger_ends_ns_;
 }
 
 bool StreamSender::receiver_has_all() const {
-  return acknowledged_ == sendable_end() || (lane_ != 0 && placements_.waits_at(acknowledged_));
+  return acknowledged_ == sendable_end() || (lane_ != nullptr && placements_.waits_at(acknowledged_));
 }
 
 bool StreamSender::finish() {
@@ -118,11 +113,8 @@ bool StreamSender::finish() {
 // ---- The data path ----
 
 // A lane carries one class, so what is under way must arrive before another lane takes over.
-size_t StreamSender::room() const {
-  const bool switches =
-      lane_ != 0 && lanes_.at(lane_).fabric_class != class_ && std::ranges::any_of(lanes_, [this](const auto& each) {
-        return each.second.connected && each.second.fabric_class == class_;
-      });
+size_t StreamSender::room() {
+  const bool switches = lane_ != nullptr && lane_->life->fabric_class != class_ && ready_lane(class_) != nullptr;
   const size_t most = std::min({most_undelivered_, 2 * most_unsent_, ring_->size()});
   const auto undelivered = static_cast<size_t>(written_ - acknowledged_);
   return switches || undelivered >= most ? 0 : most - undelivered;
@@ -173,24 +165,22 @@ Result<Moved> StreamSender::send(std::span<const OutgoingMessage> messages, size
 void StreamSender::advance() {
   if (!copy_failure_.ok()) on_close(copy_failure_);
   if (!end_.ok() || !established_) return;
-  if (parked_ && !closing_ && sent_ == written_) return;
-  parked_ = false;
-  if (lane_ != 0) post_writes();
+  if (pairs_.parked() && !closing_ && sent_ == written_) return;
+  if (lane_ != nullptr) post_writes();
   // Without this, what waits would be sent only at the service's next turn if the user stays away.
-  if (sent_ != written_ || !failure_.ok()) arm();
+  if (sent_ != written_ || lane_ == nullptr) arm();
   poll([this](const abi::Completion& completion) { take_completion(completion); });
-  if (closing_ || (!failure_.ok() && !working_->has_other(route_))) send_over_side_channel();
+  if (closing_ || (!failure().ok() && !working_->has_other(route_))) send_over_side_channel();
   if (closing_ && acknowledged_ == written_) return on_close({});
-  if (closing_ || !failure_.ok() || !copy_failure_.ok()) return;
+  if (closing_ || !failure().ok() || !copy_failure_.ok()) return;
   choose_lane();
-  if (lane_ != 0) post_writes();
+  if (lane_ != nullptr) post_writes();
 }
 
 void StreamSender::take_completion(const abi::Completion& completion) {
   const auto lane = lanes_.find(lane_of(completion.id));
   if (lane == lanes_.end()) return;
-  if (completion.status != 0) return fail_lanes(failure_of(completion));
-  ++events_;
+  if (completion.status != 0) return fail_lanes(lane->second, failure_of(completion));
   if (is_receive(completion.id)) {
     if (const uint32_t value = immediate_of(completion); is_flagged(value)) {
       placements_.add_offer(ring_->offers()[value / 2 % kOfferTableEntries]);
@@ -198,12 +188,19 @@ void StreamSender::take_completion(const abi::Completion& completion) {
       consumed_ = std::min(advanced(consumed_, value), written_);
       acknowledge(consumed_);
     }
-    if (const Status posted = lane->second.pair->post_receives(1); !posted.ok()) fail_lanes(posted);
+    if (const Status posted = lane->second.pair->post_receives(1); !posted.ok()) fail_lanes(lane->second, posted);
     return;
   }
-  --writes_in_flight_;
   acknowledge(advanced(acknowledged_, static_cast<uint32_t>(completion.id)));
-  if (!failure_.ok()) recover();
+  QueuePairSet::Pair& life = *lane->second.life;
+  if (++life.acknowledged < life.posted || life.state != QueuePairSet::State::Probing) return;
+  pairs_.drained(life);
+  if (lane_ == nullptr) {
+    // A write tells the receiver that all before it has arrived, so the lane repeats what the side channel still has.
+    lane_ = &lane->second;
+    sent_ = acknowledged_;
+  }
+  run_actions();
 }
 
 void StreamSender::acknowledge(uint64_t position) {
@@ -213,18 +210,11 @@ void StreamSender::acknowledge(uint64_t position) {
   placements_.forget(consumed_);
 }
 
-void StreamSender::choose_lane() {
-  if (lane_ != 0 && lanes_.at(lane_).fabric_class == class_) return;
-  const auto wanted = std::ranges::find(lanes_, class_, [](const auto& each) { return each.second.fabric_class; });
-  if (wanted == lanes_.end() && lanes_.size() < most_lanes_) return open_lane();
-  if (wanted != lanes_.end() && wanted->second.connected && writes_in_flight_ == 0) lane_ = wanted->first;
-}
-
 void StreamSender::post_writes() {
   const uint64_t end = sendable_end();
   if (sent_ >= end) return;
   auto borrowed = borrowed_.begin();
-  while (lane_ != 0 && sent_ < end && writes_in_flight_ < kWritesInFlight) {
+  while (lane_ != nullptr && sent_ < end && lane_->life->posted - lane_->life->acknowledged < kWritesInFlight) {
     while (borrowed != borrowed_.end() && borrowed->range.end <= sent_) ++borrowed;
     const bool is_borrowed = borrowed != borrowed_.end() && borrowed->range.begin <= sent_;
     const uint64_t source_end = borrowed == borrowed_.end() ? end
@@ -250,17 +240,15 @@ void StreamSender::post(const abi::Segment& from, const Placements::Target& targ
   const bool placed = target.address != 0;
   const uint64_t to = placed ? target.address : remote_ring_ + ring_->offset_of(sent_);
   sent_ += from.length;
-  ++writes_in_flight_;
-  const Status posted = lanes_.at(lane_).pair->write(
-      {request_id(lane_, false, sent_), immediate(sent_, placed), from, to, placed ? target.key : remote_key_});
-  if (!posted.ok()) fail_lanes(posted);
+  write(*lane_, {request_id(lane_->life->id, false, sent_), immediate(sent_, placed), from, to,
+                 placed ? target.key : remote_key_});
 }
 
 void StreamSender::send_over_side_channel() {
   static std::atomic<bool> warned{false};
   if (!closing_ && sent_ < sendable_end() && !warned.exchange(true)) {
     warn_user("no RDMA path leads to " + route_.describe() +
-              ", so TCP carries the data until one does: " + failure_.message());
+              ", so TCP carries the data until one does: " + failure().message());
   }
   copy_borrowed(sent_);
   while (sent_ < sendable_end() && copy_failure_.ok()) {
@@ -298,110 +286,16 @@ void StreamSender::copy_borrowed(uint64_t from) {
   }
 }
 
-// ---- Lanes ----
-
-void StreamSender::open_lane() {
-  const uint32_t lane = ++last_lane_;
-  const Result<std::shared_ptr<QueuePair>> pair = make_pair(lane, kWritesInFlight, kSenderReceives);
-  if (!pair.ok()) return fail_lanes(pair.status());
-  lanes_[lane] = {*pair, class_, now_ns()};
-  WireWriter out;
-  out.number(lane).number(class_.traffic_class).number(class_.service_level);
-  out.number(reinterpret_cast<uint64_t>(ring_->offers())).number(ring_->table_registration().remote_key());
-  encode(out, (*pair)->address());
-  signal(Signal::Open, out.take());
-}
-
-bool StreamSender::take_opened(WireReader& in) {
-  const auto id = in.number<uint32_t>();
-  remote_ring_ = in.number<uint64_t>();
-  remote_key_ = in.number<uint32_t>();
-  const PairAddress peer = decode_pair_address(in);
-  const auto lane = lanes_.find(id);
-  if (!in.at_end() || lane == lanes_.end()) return in.at_end();
-  connect_pair(lane->second.pair, peer, lane->second.fabric_class, [this, id](const Status& connected) {
-    if (!lanes_.contains(id)) return;
-    if (!connected.ok()) return fail_lanes(connected);
-    lanes_[id].connected = true;
-    ++events_;
-    if (failure_.ok()) {
-      if (lane_ == 0) {
-        lane_ = id;
-        post({}, {});  // the receiver's offers wait for a sign that this end is connected
-      }
-    } else {
-      // After a failure, a lane must first show that it works.
-      ++writes_in_flight_;
-      const Status posted = lanes_[id].pair->write({request_id(id, false, acknowledged_), immediate(acknowledged_)});
-      if (!posted.ok()) return fail_lanes(posted);
-    }
-    advance();
-  });
-  return true;
-}
-
-void StreamSender::drop_lanes() {
-  lanes_.clear();
-  // The side channel loses nothing, so only what a lane has carried is repeated.
-  if (lane_ != 0) sent_ = acknowledged_;
-  lane_ = 0;
-  writes_in_flight_ = 0;
-  WireWriter out;
-  out.number(acknowledged_);
-  for (const Range& range : placements_.reset(acknowledged_)) out.number(range.begin).number(range.end);
-  signal(Signal::Reset, out.take());
-}
-
-// Without the side channel, no new lane could be opened.
-std::optional<uint64_t> StreamSender::idle_position() const {
-  const bool all_connected = std::ranges::all_of(lanes_, [](const auto& each) { return each.second.connected; });
-  const bool is_idle = lane_ != 0 && all_connected && writes_in_flight_ == 0 && acknowledged_ == written_;
-  return is_idle && !side_channel_->overdue() ? std::optional(written_) : std::nullopt;
-}
-
-// The rail still counts as working, as it does before its first lane is there.
-void StreamSender::park() {
-  drop_lanes();
-  signal(Signal::Park, {});
-  enter_parked(/*discard=*/true);
-  parked_ = true;
-}
-
-// Nothing says that the path has failed, so there is no backoff.
-void StreamSender::replace_lanes() {
-  if (!failure_.ok()) return fail_lanes(failure_);
-  drop_lanes();
-  open_lane();
-}
-
-void StreamSender::fail_lanes(const Status& why) {
-  if (failure_.ok())
-    THESEUS_INFO(kLogNet, "RDMA to %s has failed: %s", route_.describe().c_str(), why.message().c_str());
-  backoff_ns_ = failure_.ok() ? kMinLaneBackoffNs : std::min(2 * backoff_ns_, kMaxLaneBackoffNs);
-  retry_at_ns_ = now_ns() + backoff_ns_;
-  failure_ = why.ok() ? Status::remote("the port was down") : why;
-  working_->set(route_, false);
-  parked_ = false;
-  drop_lanes();
-}
-
-// A write tells the receiver that all before it has arrived, so the lane repeats what the side channel still has.
-void StreamSender::recover() {
-  THESEUS_INFO(kLogNet, "RDMA to %s works again", route_.describe().c_str());
-  failure_ = {};
-  working_->set(route_, true);
-  lane_ = lanes_.begin()->first;
-  sent_ = acknowledged_;
-}
+// ---- Turns and signals ----
 
 // A dead lane is mended here, and so is a dead side channel. The connection ends only if bytes wait, and neither of the
 // two nor another rail has led to the peer for the time limit.
 Status StreamSender::check_reachable(uint64_t now) const {
-  if (established_ && (lane_ != 0 || acknowledged_ == written_)) return {};
+  if (established_ && (lane_ != nullptr || acknowledged_ == written_)) return {};
   if (!side_channel_->overdue() || (!closing_ && working_->has_other(route_))) return {};
   Status silent = side_channel_->check(static_cast<double>(now - heard_at_ns_) / 1e9);
-  if (silent.ok() || failure_.ok()) return silent;
-  return {silent.code(), silent.message() + "; over RDMA, " + failure_.message()};
+  if (silent.ok() || failure().ok()) return silent;
+  return {silent.code(), silent.message() + "; over RDMA port " + port_.name() + ", " + failure().message()};
 }
 
 void StreamSender::on_turn(uint64_t now) {
@@ -417,39 +311,12 @@ void StreamSender::on_turn(uint64_t now) {
   if (!end_.ok()) return;
   if (acknowledged_ != before) wakeup_->raise();
   if (acknowledged_ != rated_bytes_ || receiver_has_all()) {
-    // Turns also follow single completions, too closely for a rate.
-    if (now >= heard_at_ns_ + kMinLaneBackoffNs / 4) {
+    if (now >= heard_at_ns_ + kRateIntervalNs) {
       rate_ = static_cast<double>(acknowledged_ - std::exchange(rated_bytes_, acknowledged_)) * 1e9 /
               static_cast<double>(now - std::exchange(heard_at_ns_, now));
     }
   }
-  time_lanes(now);
-}
-
-void StreamSender::time_lanes(uint64_t now) {
-  // While the side channel is silent, set-up has no more time than a standstill, so that the rail counts as dead.
-  const uint64_t set_up_ns = side_channel_->overdue() && lane_ == 0 ? kLaneStandstillNs : kLaneSetUpNs;
-  const auto is_overdue = [=](const auto& each) {
-    return !each.second.connected && now > each.second.opened_at_ns + set_up_ns;
-  };
-  const bool awaits_credit = lane_ != 0 && sent_ != written_;
-  if (std::exchange(events_seen_, events_) != events_ || !(writes_in_flight_ > 0 || awaits_credit)) {
-    moved_at_ns_ = now;
-  }
-  if (closing_) return;
-  if (lanes_.empty() && !parked_) {
-    if (now >= retry_at_ns_ && port_.up()) open_lane();
-  } else if (!port_.up()) {
-    fail_lanes(port_.address().status());
-  } else if (now > moved_at_ns_ + kLaneStandstillNs) {
-    fail_lanes(Status::remote("nothing comes through from RDMA port " + port_.name() +
-                              ": check that it reaches the peer's port of the same rail (ib_write_bw)"));
-  } else if (std::ranges::any_of(lanes_, is_overdue)) {
-    fail_lanes(Status::remote("a queue pair of RDMA port " + port_.name() +
-                              " was not set up in time: check the peer and the control network (NCCL_SOCKET_IFNAME)"));
-  } else if (awaits_credit && writes_in_flight_ == 0 && now > moved_at_ns_ + kCreditCheckNs) {
-    post({}, {});
-  }
+  if (!closing_) tick(now);
 }
 
 bool StreamSender::take_progress(WireReader& in) {
@@ -469,7 +336,7 @@ bool StreamSender::on_signal(Signal signal, WireReader& in) {
     const auto lane = in.number<uint32_t>();
     const std::string why = in.text();
     understood = in.at_end();
-    if (understood && lanes_.contains(lane)) fail_lanes(Status::remote("at the peer, " + why));
+    if (understood && lanes_.contains(lane)) fail_lanes(lanes_.at(lane), Status::remote("at the peer, " + why));
   }
   if (signal == Signal::Withdrawn) {
     const auto lane = in.number<uint32_t>();
@@ -498,7 +365,7 @@ void StreamSender::on_close(const Status& why) {
   end_ = Status::remote((established_ ? "lost the connection while sending to " : "cannot reach ") + route_.describe() +
                         ": " + (why.ok() ? "it was closed" : why.message()));
   lanes_.clear();
-  lane_ = 0;
+  lane_ = nullptr;
   borrowed_.clear();
   working_->set(route_, false);
   close_side_channel();

@@ -1,4 +1,5 @@
-// The sending end of a connection over RDMA (stream.h).
+// The sending end of a connection over RDMA (stream.h). sender.cc moves the bytes, and sender_lanes.cc drives the
+// queue pairs.
 #pragma once
 
 #include <atomic>
@@ -11,6 +12,7 @@
 #include "transport/backend.h"
 #include "transport/verbs/classes.h"
 #include "transport/verbs/placement.h"
+#include "transport/verbs/queue_pair_set.h"
 #include "transport/verbs/service.h"
 
 namespace theseus::verbs {
@@ -36,7 +38,8 @@ class WorkingRails {
 class StreamSender final : public Endpoint {
  public:
   StreamSender(Service& service, const Domain& domain, std::unique_ptr<Ring> ring, std::shared_ptr<Wakeup> wakeup,
-               std::shared_ptr<SideChannel> side_channel, Route route, std::shared_ptr<WorkingRails> working);
+               std::shared_ptr<SideChannel> side_channel, Route route, std::shared_ptr<WorkingRails> working,
+               uint32_t most_lanes);
 
   void start(const StreamRequest& request);
   Result<bool> establish();
@@ -64,10 +67,8 @@ class StreamSender final : public Endpoint {
 
  private:
   struct Lane {
+    QueuePairSet::Pair* life = nullptr;
     std::shared_ptr<QueuePair> pair;
-    FabricClass fabric_class;
-    uint64_t opened_at_ns = 0;
-    bool connected = false;
   };
   // Bytes of the stream that are still in the caller's memory. Their part of the ring is unused.
   struct Borrowed {
@@ -84,7 +85,7 @@ class StreamSender final : public Endpoint {
   bool take_opened(WireReader& in);
   bool take_progress(WireReader& in);
 
-  size_t room() const;
+  size_t room();
   size_t append(const Payload& payload, size_t bytes, bool copy, size_t& offset, size_t limit);
   uint64_t sendable_end() const { return closing_ ? written_ : std::min(written_, consumed_ + ring_->size()); }
   // Whether all that the receiver has room for has arrived.
@@ -93,18 +94,24 @@ class StreamSender final : public Endpoint {
   void advance();
   void take_completion(const abi::Completion& completion);
   void acknowledge(uint64_t position);
-  void choose_lane();
-  void open_lane();
   void post_writes();
   void post(const abi::Segment& from, const Placements::Target& target);
   void send_over_side_channel();
   void put(uint64_t position, const Payload& from, size_t bytes);
   void copy_borrowed(uint64_t from);
+
+  const Status& failure() const { return pairs_.failure(0); }
+  void run_actions();
+  void want_lanes();
+  void open_lane(QueuePairSet::Pair& life);
+  Lane* ready_lane(FabricClass fabric_class);
+  void choose_lane();
+  void write(Lane& lane, const Write& write);
   void drop_lanes();
   void replace_lanes();
-  void fail_lanes(const Status& why);
-  void recover();
-  void time_lanes(uint64_t now);
+  void fail_lanes(Lane& lane, const Status& why);
+  void report_path();
+  void tick(uint64_t now);
   Status check_reachable(uint64_t now) const;
 
   const Route route_;
@@ -113,7 +120,6 @@ class StreamSender final : public Endpoint {
   Status copy_failure_;  // of a GPU; the ring then lacks bytes, so none may be sent
   bool established_ = false;
   bool closing_ = false;
-  bool parked_ = false;
   uint64_t linger_ends_ns_ = 0;
   std::deque<Receipt> receipts_;
 
@@ -129,21 +135,13 @@ class StreamSender final : public Endpoint {
   size_t most_unsent_;
   size_t longest_write_;
 
+  QueuePairSet pairs_;
   std::map<uint32_t, Lane> lanes_;
-  uint32_t last_lane_ = 0;
-  uint32_t lane_ = 0;  // that carries the data; 0: none
+  Lane* lane_ = nullptr;  // that carries the data
   FabricClass class_ = class_of({});
-  uint32_t writes_in_flight_ = 0;
   uint64_t remote_ring_ = 0;
   uint32_t remote_key_ = 0;
 
-  Status failure_;  // of the last lane, until a write over a new one has completed
-  uint64_t retry_at_ns_ = 0;
-  uint64_t backoff_ns_ = 0;
-  // These let the service's turns time a standstill, so that the data path reads no clock.
-  uint64_t events_ = 0;
-  uint64_t events_seen_ = 0;
-  uint64_t moved_at_ns_ = 0;
   uint64_t heard_at_ns_ = 0;  // when the acknowledged position last moved, or all was acknowledged
   uint64_t rated_bytes_ = 0;
   double rate_ = 0;

@@ -189,9 +189,17 @@ Service::Service(EventLoop& loop, EventLoop& watch_loop) : loop_(loop), watch_lo
     park_idle();
   });
   for (Port* const port : ports().usable) {
-    loop_.watch(port->completion_fd(), EPOLLIN, [this, port](uint32_t) { take_completions(*port); });
-    loop_.watch(port->event_fd(), EPOLLIN, [this, port](uint32_t) {
+    // The descriptors of a device that was removed report an error for good.
+    loop_.watch(port->completion_fd(), EPOLLIN, [this, port](uint32_t events) {
+      if ((events & (EPOLLERR | EPOLLHUP)) != 0) loop_.unwatch(port->completion_fd());
+      take_completions(*port);
+    });
+    loop_.watch(port->event_fd(), EPOLLIN, [this, port](uint32_t events) {
       port->take_events();
+      if ((events & (EPOLLERR | EPOLLHUP)) != 0) {
+        loop_.unwatch(port->event_fd());
+        port->mark_removed();
+      }
       give_turns();
     });
   }

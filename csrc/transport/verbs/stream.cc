@@ -20,6 +20,7 @@ void encode(WireWriter& out, const PairAddress& address) {
   for (const uint8_t byte : address.port.gid) out.number(byte);
   out.number(address.port.lid).number(address.port.mtu).number(address.port.ethernet).number(address.port.needs_route);
   out.number(address.number).number(address.psn);
+  out.number(address.has_ece).number(address.ece.vendor).number(address.ece.options).number(address.ece.mask);
 }
 
 PairAddress decode_pair_address(WireReader& in) {
@@ -31,6 +32,8 @@ PairAddress decode_pair_address(WireReader& in) {
   address.port.needs_route = in.flag();
   address.number = in.number<uint32_t>();
   address.psn = in.number<uint32_t>();
+  address.has_ece = in.flag();
+  address.ece = {in.number<uint32_t>(), in.number<uint32_t>(), in.number<uint32_t>()};
   return address;
 }
 

@@ -1,7 +1,10 @@
-// The health of a path: all connections to one peer over one rail. A pure state machine, given the time and samples.
+// Measures the rate and the standstills of a path: all connections to one peer over one rail. Pure.
 #pragma once
 
 #include <cstdint>
+#include <optional>
+
+#include "transport/rail/path_judge.h"
 
 namespace theseus {
 
@@ -14,18 +17,16 @@ struct PathSample {
   bool backlogged = false;    // data waits for the backend
 };
 
-class PathHealth {
+class PathMeter {
  public:
-  enum class State { Good, Slow, Bad };
-
   // `min_window_ns`: the least backlogged time over which a rate is taken.
   void measure(uint64_t now, const PathSample& sample, uint64_t min_window_ns = 0);
   // Bytes per second over the last seconds of backlog; 0: unknown.
   double steady_rate() const;
-  // The state that follows from the best rate of the other paths to the peer (bytes per second; 0: unknown).
-  State compare(double best_other);
-  State state() const { return state_; }
-  void set_state(State state);
+  // The latest window, once. `reference`: the rate that it will be compared with, in bytes per second.
+  std::optional<RateBounds> take_window(double reference);
+  // Forgets the windows that were not taken, and the current one.
+  void restart_window();
   // For how long nothing has been acknowledged although bytes are in flight.
   uint64_t standstill_ns(uint64_t now) const { return now - moved_at_ns_; }
   uint64_t moved_at_ns() const { return moved_at_ns_; }
@@ -37,7 +38,6 @@ class PathHealth {
   uint64_t rated_at_ns() const { return rated_at_ns_; }
 
  private:
-  State state_ = State::Good;
   bool started_ = false;
   bool backlogged_ = false;
   uint64_t measured_at_ns_ = 0;
@@ -54,10 +54,9 @@ class PathHealth {
   uint64_t unmoved_ns_ = 0;  // of backlog since the last acknowledgement
   uint64_t window_ns_ = 0;
   uint64_t window_bytes_ = 0;
-  bool fresh_ = false;  // a window has closed since the last comparison
+  bool fresh_ = false;  // a window has closed and was not taken
   double rate_ = 0;
   uint64_t rated_at_ns_ = 0;
-  State votes_[2] = {State::Good, State::Good};  // of the two windows before
 };
 
 }  // namespace theseus

@@ -1,4 +1,4 @@
-#include "transport/rail/path_health.h"
+#include "transport/rail/path_meter.h"
 
 #include <algorithm>
 #include <utility>
@@ -18,14 +18,10 @@ constexpr uint64_t kReceiverStallNs = 15'000'000;  // a stall by the receiver ex
 // scheduler's rather than the NIC's. On slow networks, a time slice of the scheduler is the shorter bound.
 constexpr double kFewMessagesBytes = 512 << 10;
 constexpr double kTimeSliceSeconds = 0.005;
-// Fractions of the best other path's rate. Connections to several peers share a NIC no more evenly than this; healed
-// plans leave out a NIC below about 0.2 and load the others by their rates.
-constexpr double kBad = 0.2;
-constexpr double kSlow = 0.4;
 
 }  // namespace
 
-void PathHealth::measure(uint64_t now, const PathSample& sample, uint64_t min_window_ns) {
+void PathMeter::measure(uint64_t now, const PathSample& sample, uint64_t min_window_ns) {
   const auto [acknowledged, arrived, in_flight, stalled_ns, backlogged] = sample;
   const uint64_t moved = acknowledged - acknowledged_;
   const uint64_t span = started_ ? now - measured_at_ns_ : 0;
@@ -67,28 +63,20 @@ void PathHealth::measure(uint64_t now, const PathSample& sample, uint64_t min_wi
   fresh_ = true;
 }
 
-double PathHealth::steady_rate() const {
+double PathMeter::steady_rate() const {
   return steady_ns_ < kWindowNs || steady_bytes_ < kSteadyBytes
              ? 0
              : static_cast<double>(steady_bytes_) * 1e9 / static_cast<double>(steady_ns_);
 }
 
-// The best of three consecutive windows counts, so that a pause of this process changes nothing.
-PathHealth::State PathHealth::compare(double best_other) {
-  if (!fresh_ || best_other <= 0) return state_;
-  fresh_ = false;
-  const double part = rate_ / best_other;
-  State vote = part < kBad ? State::Bad : part < kSlow ? State::Slow : State::Good;
-  const double least_seconds = std::min(kFewMessagesBytes / best_other, kTimeSliceSeconds);
-  if (static_cast<double>(in_flight_) < least_seconds * rate_) vote = State::Good;
-  const State best = std::min({vote, votes_[0], votes_[1]});
-  votes_[0] = std::exchange(votes_[1], vote);
-  return best;
+std::optional<RateBounds> PathMeter::take_window(double reference) {
+  if (reference <= 0 || !std::exchange(fresh_, false)) return std::nullopt;
+  const double least_seconds = std::min(kFewMessagesBytes / reference, kTimeSliceSeconds);
+  const bool queues = static_cast<double>(in_flight_) >= least_seconds * rate_;
+  return RateBounds{rate_, queues ? rate_ : RateBounds::kUnbounded};
 }
 
-void PathHealth::set_state(State state) {
-  state_ = state;
-  votes_[0] = votes_[1] = State::Good;
+void PathMeter::restart_window() {
   window_ns_ = window_bytes_ = 0;
   fresh_ = false;
 }

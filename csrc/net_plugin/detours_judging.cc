@@ -1,0 +1,213 @@
+// The part of Detours that decides when a detour begins and ends.
+#include <algorithm>
+#include <bit>
+#include <utility>
+
+#include "net_plugin/detours.h"
+
+namespace theseus::nccl_net {
+namespace {
+
+// The healthy NICs finish a call long before a slow one does, so their records must last.
+constexpr uint64_t kRecentNs = 10'000'000'000;
+// A path that had failed may be slow, so its load grows from this.
+constexpr double kSpeedAfterFailure = 0.25;
+
+constexpr int kProbeWindows = 3;
+constexpr uint64_t kLongestProbeNs = 3'000'000'000;
+constexpr uint64_t kProbePauseNs = 250'000'000;
+constexpr uint64_t kRoutineProbePauseNs = 10'000'000'000;
+constexpr size_t kMostDoublings = 6;
+
+// A detour is withdrawn if it stays below this fraction of the rate without it, for some spans of several windows.
+constexpr double kSlowerDetour = 0.9;
+constexpr uint64_t kSpanWindows = 4;
+constexpr int kSlowerSpans = 2;
+constexpr int kWithdrawnWindows = 64;
+// Where round trips limit the rate, a path with a small share cannot show that it has recovered. So every detour ends
+// after this many windows. Finding a slow path again takes about a hundredth of that.
+constexpr int kDetourWindows = 1000;
+
+double per_second(uint64_t bytes, uint64_t ns) {
+  return 1e9 * static_cast<double>(bytes) / static_cast<double>(ns + 1);
+}
+
+}  // namespace
+
+bool Detours::is_recent(const std::atomic<uint64_t>& at_ns, uint64_t now) {
+  const uint64_t then = at_ns.load(std::memory_order_relaxed);
+  return then != 0 && now < then + kRecentNs;
+}
+
+PathSet Detours::slow_own() const {
+  PathSet slow = 0;
+  for_paths(own_, [&](size_t path) { slow |= paths_[path].judge.slow() ? only_path(path) : 0; });
+  return slow;
+}
+
+PathSet Detours::suspect(uint64_t now) const {
+  PathSet found = 0;
+  for_paths(wanted_, [&](size_t path) {
+    if (is_recent(paths_[path].shared.path->failed_at_ns, now)) found |= only_path(path);
+  });
+  return found;
+}
+
+void Detours::set_troubled(PathSet paths, uint64_t now) {
+  if (paths == troubled_) return;
+  for_paths(paths ^ troubled_, [&](size_t index) {
+    Path& path = paths_[index];
+    path.shared.path->failed_at_ns = has_path(paths, index) ? now : 0;
+    path.window = {};
+    if (!has_path(own_, index)) return;
+    path.judge.assume(std::min(path.judge.speed(), kSpeedAfterFailure));
+    episode_ = {};
+  });
+  troubled_ = paths;
+  end_probe(now);
+  set_shares(now);
+}
+
+void Detours::judge(uint64_t now) {
+  review_at_ns_ = now + timing_.window_ns / 4;
+  if (paths_.size() == 1) return;
+  const PathSet was_slow = slow_own();
+  for_paths(wanted_, [&](size_t path) { adopt_verdict(path, now); });
+  close_windows(now);
+  if (episode_.windows >= episode_.retry_at_window + kDetourWindows) {
+    for (Path& path : paths_) path.judge.assume(1);
+  }
+  if (was_slow == 0 || slow_own() == 0) episode_ = {.direct_rate = direct_rate()};
+  if (slow_own() != 0 || probe_.windows >= kProbeWindows || now > probe_.began_at_ns + kLongestProbeNs) end_probe(now);
+  set_shares(now);
+}
+
+// Own paths get equal parts, so the slowest sets the pace.
+double Detours::direct_rate() const {
+  double slowest = RateBounds::kUnbounded;
+  for_paths(own_, [&](size_t path) { slowest = std::min(slowest, paths_[path].shared.path->rate.load()); });
+  return slowest * std::popcount(own_);
+}
+
+void Detours::adopt_verdict(size_t index, uint64_t now) {
+  Path& path = paths_[index];
+  const PathRecord& record = *path.shared.path;
+  const uint64_t verdicts = record.verdicts;
+  if (std::exchange(path.verdicts_seen, verdicts) == verdicts) return;
+  const double speed = record.slow_speed;
+  const bool is_slow = speed > 0 && is_recent(record.rated_at_ns, now);
+  if (is_slow != path.judge.slow()) path.judge.assume(is_slow ? speed : 1);
+}
+
+// A path with a small share is seldom busy, so the busiest one ends the windows of all.
+void Detours::close_windows(uint64_t now) {
+  const auto has_bytes = [this](const Path& path) { return path.window.bytes >= timing_.window_bytes; };
+  const auto is_full = [&](const Path& path) { return has_bytes(path) && path.window.busy_ns >= timing_.window_ns; };
+  if (std::ranges::none_of(paths_, is_full)) return;
+  for (size_t index = paths_.size(); index-- > 0;) {
+    if (has_bytes(paths_[index])) close_window(index, now);
+  }
+  for_paths(own_, [&](size_t path) { paths_[path].shared.nic->busy_at_ns = now; });
+  slow_own() == 0 ? consider_probe(now) : judge_detour();
+  largest_message_ = 0;
+}
+
+void Detours::close_window(size_t index, uint64_t now) {
+  Path& path = paths_[index];
+  const Window window = std::exchange(path.window, {});
+  const bool has_queued =
+      window.byte_ns > static_cast<double>(window.bytes) * static_cast<double>(timing_.round_trip_ns);
+  // Short messages between the long ones would make a slow path seem to have recovered.
+  if (!has_queued && active_ && has_only_short_messages()) return;
+  // Other connections' deliveries are counted in lumps, which a short time would turn into any rate.
+  const bool is_long = window.busy_ns >= timing_.window_ns / 2;
+  const RateBounds rate{
+      per_second(is_long ? window.nic_bytes : std::min(window.nic_bytes, window.bytes), window.busy_ns),
+      has_queued && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
+  const bool was_slow = path.judge.slow();
+  if (const double reference = reference_for(index, now); reference > 0 || !was_slow) path.reference = reference;
+  path.judge.add(rate, path.reference);
+  if (was_slow && path.reference == 0) path.judge.assume(1);
+  if (probe_.path == index) ++probe_.windows;
+
+  // The record changes only where a measurement contradicts it, so a lightly loaded path keeps its rate.
+  PathRecord& record = *path.shared.path;
+  const RateBounds bounds = path.judge.rate();
+  record.rate = std::min(std::clamp(record.rate.load(), bounds.least, bounds.most), link_rate_);
+  record.rated_at_ns = now;
+  if (!has_path(own_, index)) return;
+  const bool is_low = record.rate < PathJudge::kSlow * path.reference;
+  if (path.judge.slow() != is_low) return;
+  if ((record.slow_speed.exchange(is_low ? path.judge.speed() : 0) > 0) != is_low)
+    path.verdicts_seen = ++record.verdicts;
+}
+
+// The median of the other NICs, so that neither a faster one nor a second slow one decides.
+double Detours::reference_for(size_t index, uint64_t now) const {
+  std::array<double, kMaxPaths> rates = {};
+  size_t count = 0;
+  for (const Path& other : paths_) {
+    const PathRecord& record = *other.shared.path;
+    if (other.shared.nic == paths_[index].shared.nic || !is_recent(record.rated_at_ns, now)) continue;
+    if (const double rate = record.rate; rate > 0) rates[count++] = rate;
+  }
+  std::ranges::sort(rates, std::greater());
+  return count == 0 ? 0 : rates[(count - 1) / 2];
+}
+
+void Detours::consider_probe(uint64_t now) {
+  const RateBounds rate = paths_[0].judge.rate();
+  probe_.usual_rate = std::max(probe_.usual_rate, rate.least);
+  const auto own_count = static_cast<size_t>(std::popcount(own_));
+  if (active_ || probe_.path.has_value() || now < probe_.next_at_ns || own_count == paths_.size()) return;
+  const double expected = now >= probe_.routine_at_ns ? link_rate_ : probe_.usual_rate;
+  if (paths_[0].reference > 0 || rate.most >= PathJudge::kSlow * expected) return;
+  // That path may be slow or dead too, so each probe takes the next.
+  probe_.path = own_count + probe_.count++ % (paths_.size() - own_count);
+  probe_.began_at_ns = now;
+  probe_.windows = 0;
+}
+
+void Detours::end_probe(uint64_t now) {
+  if (!std::exchange(probe_.path, std::nullopt).has_value()) return;
+  const size_t doublings = std::min(probe_.count - 1, kMostDoublings);
+  probe_.next_at_ns = now + (kProbePauseNs << doublings);
+  if (probe_.windows < kProbeWindows) return;
+  probe_.routine_at_ns = now + (kRoutineProbePauseNs << doublings);
+  probe_.usual_rate = 0;
+}
+
+void Detours::time_detour(uint64_t now, bool busy) {
+  uint64_t bytes = paths_[0].shared.nic->detoured;
+  for_paths(own_, [&](size_t path) { bytes += paths_[path].shared.nic->delivered; });
+  if (episode_.timed_at_ns != 0) {
+    episode_.bytes += bytes - episode_.bytes_at_time;
+    if (busy) episode_.busy_ns += now - episode_.timed_at_ns;
+  }
+  episode_.timed_at_ns = busy ? now : 0;
+  episode_.bytes_at_time = bytes;
+}
+
+void Detours::judge_detour() {
+  Episode& episode = episode_;
+  ++episode.windows;
+  if (!active_) {
+    episode.direct_rate = direct_rate();
+    episode.timed_at_ns = 0;
+    // The path has become slower than the detour was. The first windows still show the detour's effect on it.
+    const bool has_settled = episode.windows > episode.withdrawn_at_window + static_cast<int>(kSpanWindows);
+    if (has_settled && episode.direct_rate < episode.detour_rate) episode.retry_at_window = episode.windows;
+    return;
+  }
+  episode.largest_message = std::max(episode.largest_message, largest_message_);
+  if (has_only_short_messages()) episode.bytes = episode.busy_ns = 0;
+  if (episode.busy_ns < kSpanWindows * timing_.window_ns) return;
+  episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
+  episode.slower_spans = episode.detour_rate < kSlowerDetour * episode.direct_rate ? episode.slower_spans + 1 : 0;
+  if (episode.slower_spans < kSlowerSpans) return;
+  episode.slower_spans = 0;
+  episode.withdrawn_at_window = episode.windows;
+  episode.retry_at_window = episode.windows + (kWithdrawnWindows << std::min(episode.withdrawals++, kMostDoublings));
+}
+
+}  // namespace theseus::nccl_net

@@ -1,0 +1,200 @@
+#include "net_plugin/rdma/staging.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/clock.h"
+#include "base/log.h"
+#include "transport/verbs/classes.h"
+
+namespace theseus::nccl_net {
+namespace {
+
+constexpr uint64_t kStagingTickNs = 40'000'000;
+constexpr uint32_t kLoopbackRequests = 8 * kStagingSlots;
+// A probe's number. The line that follows the slots takes what flushes read.
+constexpr uint32_t kAfterSlots = kStagingSlots;
+// The id of a read is its slot.
+constexpr uint64_t kLoopbackWriteId = UINT64_MAX - 1;
+
+void invert_flags(uint8_t* data, size_t bytes) {
+  for (size_t end = kLineBytes; end <= bytes; end += kLineBytes) {
+    for (size_t at = end - sizeof(uint64_t); at < end; ++at) data[at] ^= 0xff;
+  }
+}
+
+}  // namespace
+
+Staging::Staging(std::unique_ptr<PinnedBuffer> memory, const EndPorts& ports, bool to_gpu)
+    : memory_(std::move(memory)),
+      slot_bytes_(static_cast<uint32_t>((memory_->size() / kLineBytes - 1) / kStagingSlots * kLineBytes)),
+      ports_(ports),
+      to_gpu_(to_gpu),
+      pairs_({.paths = ports.by_path.size()}, now_ns()) {}
+
+Result<std::unique_ptr<Staging>> Staging::make(Registry& registry, const EndPorts& ports, bool to_gpu) {
+  Result<std::unique_ptr<PinnedBuffer>> memory = PinnedBuffer::make();
+  if (!memory.ok()) return memory.status();
+  auto staging = std::make_unique<Staging>(std::move(*memory), ports, to_gpu);
+  Status first_failure;
+  for (const verbs::Port* const port : ports.by_path) {
+    const Result<verbs::Domain> domain = registry.domain(*port);
+    auto made = domain.ok() ? verbs::Registration::make(*domain, staging->memory_->data(), staging->memory_->size(),
+                                                        verbs::Registration::Access::RemoteWrite)
+                            : domain.status();
+    // A dead card registers nothing.
+    if (made.ok()) staging->paths_ |= only_path(staging->registrations_.size());
+    if (first_failure.ok()) first_failure = made.status();
+    staging->registrations_.push_back(made.ok() ? std::move(*made) : nullptr);
+  }
+  if (staging->paths_ == 0) return first_failure;
+  THESEUS_TRY(staging->tick(now_ns()));
+  return staging;
+}
+
+// The stand-in serves only while all near NICs have failed.
+PathSet Staging::wanted() const {
+  return ports_.near | ((ports_.near & ~pairs_.troubled()) == 0 ? ports_.stand_in : 0);
+}
+
+Status Staging::why_not() const {
+  std::string why = "no NIC can copy between the GPU and host memory, as a safe detour needs";
+  for_paths(ports_.near | ports_.stand_in, [&](size_t path) {
+    const Status& failure = pairs_.failure(path);
+    why +=
+        "; " + ports_.by_path[path]->name() + ": " + (failure.ok() ? "it does not reach the GPU" : failure.message());
+  });
+  if (ports_.stand_in == 0) why += "; NCCL_NET_GDR_LEVEL keeps the other NICs from the GPU";
+  return Status::remote(why + "; repair the NIC, or leave it out with NCCL_IB_HCA");
+}
+
+void Staging::run_actions() {
+  using Kind = verbs::QueuePairSet::Action::Kind;
+  while (const auto action = pairs_.next_action()) {
+    Pair* const life = pairs_.find(action->pair);
+    Status status;
+    if (action->kind == Kind::Open) {
+      status = open(*life);
+    } else if (action->kind == Kind::Probe) {
+      ++life->posted;
+      status = loopbacks_.at(life->id).pair->write({kLoopbackWriteId, kAfterSlots});
+    } else if (action->kind == Kind::Destroy) {
+      if (const auto destroyed = loopbacks_.extract(action->pair)) waiting_ |= destroyed.mapped().slots;
+      pairs_.forget(action->pair);
+    } else if (action->kind == Kind::PathFailed) {
+      THESEUS_INFO(kLogNet, "RDMA port %s cannot copy GPU memory: %s", ports_.by_path[action->path]->name().c_str(),
+                   pairs_.failure(action->path).message().c_str());
+    }
+    if (!status.ok()) pairs_.fail(*life, status);
+  }
+}
+
+Status Staging::open(Pair& life) {
+  if (!has_path(paths_, life.path)) return Status::system("it cannot register memory");
+  const verbs::Domain& domain = registration(life.path).domain();
+  const auto completions = verbs::CompletionQueue::make(domain.port(), 2 * kLoopbackRequests, 0);
+  if (!completions.ok()) return completions.status();
+  const auto pair = verbs::QueuePair::make(domain, *completions, kLoopbackRequests, kLoopbackRequests, kReceiveId);
+  if (!pair.ok()) return pair.status();
+  THESEUS_TRY((*pair)->connect((*pair)->address(), life.fabric_class));
+  loopbacks_[life.id] = {&life, *completions, *pair};
+  pairs_.connected(life);
+  return {};
+}
+
+void Staging::copy(uint32_t slot, uint64_t gpu_address, uint32_t bytes, const Region& region) {
+  copies_[slot] = {gpu_address, bytes, &region};
+  copying_ |= only_slot(slot);
+  waiting_ |= only_slot(slot);
+  start_waiting();
+}
+
+void Staging::start_waiting() {
+  const PathSet allowed = wanted();
+  for (auto& each : loopbacks_) {
+    Loopback& loopback = each.second;
+    Pair& life = *loopback.life;
+    for_slots(waiting_, [&](uint32_t slot) {
+      if (life.state != verbs::QueuePairSet::State::Ready) return;
+      if (!has_path(allowed & copies_[slot].region->registered, life.path)) return;
+      waiting_ &= ~only_slot(slot);
+      loopback.slots |= only_slot(slot);
+      const Status posted = post(loopback, slot, /*inverted=*/to_gpu_ && !has_path(ports_.near, life.path));
+      if (!posted.ok()) pairs_.fail(life, posted);
+    });
+  }
+  run_actions();
+}
+
+Status Staging::post(Loopback& loopback, uint32_t slot, bool inverted) {
+  Copy& copy = copies_[slot];
+  if (std::exchange(copy.inverted, inverted) != inverted) invert_flags(data(slot), copy.bytes);
+  const size_t path = loopback.life->path;
+  const uint32_t gpu_key = copy.region->keys[path];
+  const verbs::Registration& host = registration(path);
+  ++loopback.life->posted;
+  loopback.life->carried = true;
+  verbs::QueuePair& pair = *loopback.pair;
+  if (!to_gpu_)
+    return pair.write(
+        {kLoopbackWriteId, slot, {copy.gpu_address, copy.bytes, gpu_key}, address(slot), host.remote_key()});
+  const bool is_near = has_path(ports_.near, path);
+  THESEUS_TRY(pair.write({kLoopbackWriteId,
+                          slot,
+                          {address(slot), copy.bytes, host.local_key()},
+                          copy.gpu_address,
+                          gpu_key,
+                          /*notifies=*/is_near}));
+  return is_near ? Status() : pair.read(slot, {address(kAfterSlots), 1, host.local_key()}, copy.gpu_address, gpu_key);
+}
+
+// A write counts by the completion of its receive, since that of its sender may come before the data is in memory.
+Status Staging::take_completions(Loopback& loopback, Finished& finished) {
+  verbs::abi::Completion room[2 * kStagingSlots];
+  for (const verbs::abi::Completion& completion : loopback.completions->poll(room)) {
+    if (completion.status != 0) return verbs::failure_of(completion);
+    if (completion.id == kLoopbackWriteId) continue;
+    const bool is_read = completion.id != kReceiveId;
+    const auto slot = is_read ? static_cast<uint32_t>(completion.id) : verbs::immediate_of(completion);
+    ++loopback.life->acknowledged;
+    if (!is_read) THESEUS_TRY(loopback.pair->post_receives(1));
+    if (slot == kAfterSlots) {
+      pairs_.drained(*loopback.life);
+    } else if (copies_[slot].inverted) {
+      THESEUS_TRY(post(loopback, slot, /*inverted=*/false));
+    } else {
+      loopback.slots &= ~only_slot(slot);
+      finished.slots |= only_slot(slot);
+      if (!is_read) finished.unflushed |= only_path(loopback.life->path);
+    }
+  }
+  return {};
+}
+
+Result<Staging::Finished> Staging::poll(uint64_t now) {
+  Finished finished;
+  for (auto& [id, loopback] : loopbacks_) {
+    if (!loopback.life->busy()) continue;
+    if (const Status taken = take_completions(loopback, finished); !taken.ok()) pairs_.fail(*loopback.life, taken);
+  }
+  run_actions();
+  copying_ &= ~finished.slots;
+  if (finished.slots != 0 || copying_ == 0) stuck_ns_ = 0;
+  if (now >= tick_at_ns_) THESEUS_TRY(tick(now));
+  if (waiting_ != 0) start_waiting();
+  return finished;
+}
+
+Status Staging::tick(uint64_t now) {
+  tick_at_ns_ = now + kStagingTickNs;
+  for_paths(ports_.near | ports_.stand_in,
+            [this](size_t path) { pairs_.set_port(path, ports_.by_path[path]->status()); });
+  pairs_.tick(now, {});
+  pairs_.want(wanted(), verbs::class_of({}));
+  run_actions();
+  // Ticks are counted, so that a pause of the process is not.
+  stuck_ns_ += kStagingTickNs;
+  return static_cast<double>(stuck_ns_) > 1e9 * seconds_to_give_up() ? why_not() : Status();
+}
+
+}  // namespace theseus::nccl_net
