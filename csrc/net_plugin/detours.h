@@ -34,8 +34,9 @@ struct NicRecord {
 struct PathRecord {
   std::atomic<double> rate{0};  // bytes per second
   std::atomic<uint64_t> rated_at_ns{0};
-  std::atomic<double> slow_speed{0};  // 0: it is healthy
-  std::atomic<uint64_t> verdicts{0};  // how often it has become slow or healthy
+  std::atomic<double> slow_speed{0};     // 0: it is healthy
+  std::atomic<uint64_t> verdicts{0};     // how often it has become slow or healthy
+  std::atomic<uint64_t> withdrawals{0};  // of detours around it, which slow all its connections
   std::atomic<uint64_t> failed_at_ns{0};
 };
 struct PathRecords {
@@ -100,7 +101,8 @@ class Detours {
     uint64_t bytes = 0;    // of this connection
     uint64_t sure_ns = 0;  // for which the path has certainly had something in flight
     uint64_t busy_ns = 0;  // for which it may have
-    double byte_ns = 0;    // the sum of the times that its bytes were in flight
+    uint32_t deliveries = 0;
+    double byte_ns = 0;  // the sum of the times that its bytes were in flight
   };
   struct Path {
     PathRecords shared;
@@ -121,7 +123,8 @@ class Detours {
   struct Probe {
     std::optional<size_t> path;
     int windows = 0;
-    size_t count = 0;  // so far
+    int doubtful_windows = 0;  // of the first own path, in a row
+    size_t count = 0;          // so far
     uint64_t began_at_ns = 0;
     uint64_t next_at_ns = 0;
     uint64_t routine_at_ns = 0;  // for an own path that is as fast as ever, but slower than its link
@@ -135,6 +138,7 @@ class Detours {
     int windows = 0;
     int slower_spans = 0;  // in a row
     size_t withdrawals = 0;
+    uint64_t withdrawals_seen = 0;  // in the first path's record
     int withdrawn_at_window = 0;
     int retry_at_window = 0;
     // Of the current span.
@@ -161,6 +165,7 @@ class Detours {
   void judge_detour();
   PathSet slow_own() const;
   double direct_rate() const;
+  bool has_expired() const;
   bool has_only_short_messages() const { return largest_message_ < episode_.largest_message / 2; }
   bool withdrawn() const { return episode_.windows < episode_.retry_at_window; }
   static bool is_recent(const std::atomic<uint64_t>& at_ns, uint64_t now);

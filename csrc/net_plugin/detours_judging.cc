@@ -10,10 +10,13 @@ namespace {
 
 // The healthy NICs finish a call long before a slow one does, so their records must last.
 constexpr uint64_t kRecentNs = 10'000'000'000;
+// Connections take turns on a NIC, so the time of a single write says little.
+constexpr uint32_t kWindowDeliveries = 8;
 // A path that had failed may be slow, so its load grows from this.
 constexpr double kSpeedAfterFailure = 0.25;
 
-constexpr int kProbeWindows = 3;
+constexpr int kDoubtfulWindows = 2;
+constexpr int kProbeWindows = 2;
 constexpr uint64_t kLongestProbeNs = 3'000'000'000;
 constexpr uint64_t kProbePauseNs = 250'000'000;
 constexpr uint64_t kRoutineProbePauseNs = 10'000'000'000;
@@ -23,10 +26,11 @@ constexpr size_t kMostDoublings = 6;
 constexpr double kSlowerDetour = 0.9;
 constexpr uint64_t kSpanWindows = 4;
 constexpr int kSlowerSpans = 2;
+constexpr int kSettlingWindows = 8;
 constexpr int kWithdrawnWindows = 64;
 // Where round trips limit the rate, a path with a small share cannot show that it has recovered. So every detour ends
-// after this many windows. Finding a slow path again takes about a hundredth of that.
-constexpr int kDetourWindows = 1000;
+// after this many windows over its speed. Finding a slow path again takes at most about a hundredth of that time.
+constexpr double kDetourWindows = 500;
 
 double per_second(uint64_t bytes, uint64_t ns) {
   return 1e9 * static_cast<double>(bytes) / static_cast<double>(ns + 1);
@@ -61,7 +65,7 @@ void Detours::set_troubled(PathSet paths, uint64_t now) {
     path.window = {};
     if (!has_path(own_, index)) return;
     path.judge.assume(std::min(path.judge.speed(), kSpeedAfterFailure));
-    episode_ = {};
+    episode_ = {.withdrawals_seen = paths_[0].shared.path->withdrawals};
   });
   troubled_ = paths;
   end_probe(now);
@@ -74,12 +78,19 @@ void Detours::judge(uint64_t now) {
   const PathSet was_slow = slow_own();
   for_paths(wanted_, [&](size_t path) { adopt_verdict(path, now); });
   close_windows(now);
-  if (episode_.windows >= episode_.retry_at_window + kDetourWindows) {
+  if (has_expired()) {
     for (Path& path : paths_) path.judge.assume(1);
   }
-  if (was_slow == 0 || slow_own() == 0) episode_ = {.direct_rate = direct_rate()};
+  if (was_slow == 0 || slow_own() == 0)
+    episode_ = {.direct_rate = direct_rate(), .withdrawals_seen = paths_[0].shared.path->withdrawals};
   if (slow_own() != 0 || probe_.windows >= kProbeWindows || now > probe_.began_at_ns + kLongestProbeNs) end_probe(now);
   set_shares(now);
+}
+
+bool Detours::has_expired() const {
+  double speed = 1;
+  for_paths(own_, [&](size_t path) { speed = std::min(speed, paths_[path].judge.speed()); });
+  return (troubled_ & own_) == 0 && speed * (episode_.windows - episode_.retry_at_window) >= kDetourWindows;
 }
 
 // Own paths get equal parts, so the slowest sets the pace.
@@ -101,8 +112,14 @@ void Detours::adopt_verdict(size_t index, uint64_t now) {
 
 // A path with a small share is seldom busy, so the busiest one ends the windows of all.
 void Detours::close_windows(uint64_t now) {
-  const auto has_bytes = [this](const Path& path) { return path.window.bytes >= timing_.window_bytes; };
-  const auto is_full = [&](const Path& path) { return has_bytes(path) && path.window.busy_ns >= timing_.window_ns; };
+  const auto has_bytes = [this](const Path& path) {
+    return path.window.bytes >= timing_.window_bytes && path.window.deliveries >= kWindowDeliveries;
+  };
+  // Where copies are what is slow, no path is busy for long.
+  const bool span_is_over = active_ && episode_.busy_ns >= kSpanWindows * timing_.window_ns;
+  const auto is_full = [&](const Path& path) {
+    return has_bytes(path) && (span_is_over || path.window.busy_ns >= timing_.window_ns);
+  };
   if (std::ranges::none_of(paths_, is_full)) return;
   for (size_t index = paths_.size(); index-- > 0;) {
     if (has_bytes(paths_[index])) close_window(index, now);
@@ -125,7 +142,10 @@ void Detours::close_window(size_t index, uint64_t now) {
       per_second(is_long ? window.nic_bytes : std::min(window.nic_bytes, window.bytes), window.busy_ns),
       has_queued && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
   const bool was_slow = path.judge.slow();
-  if (const double reference = reference_for(index, now); reference > 0 || !was_slow) path.reference = reference;
+  // The windows of a very slow path outlast what the others have had to send.
+  const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
+  if (const double reference = reference_for(index, compared_at); reference > 0 || !was_slow)
+    path.reference = reference;
   path.judge.add(rate, path.reference);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
@@ -161,11 +181,14 @@ void Detours::consider_probe(uint64_t now) {
   const auto own_count = static_cast<size_t>(std::popcount(own_));
   if (active_ || probe_.path.has_value() || now < probe_.next_at_ns || own_count == paths_.size()) return;
   const double expected = now >= probe_.routine_at_ns ? link_rate_ : probe_.usual_rate;
-  if (paths_[0].reference > 0 || rate.most >= PathJudge::kSlow * expected) return;
+  const bool is_doubtful = paths_[0].reference == 0 && rate.most < PathJudge::kSlow * expected;
+  // The other NICs may have begun a moment later.
+  probe_.doubtful_windows = is_doubtful ? probe_.doubtful_windows + 1 : 0;
+  if (probe_.doubtful_windows < kDoubtfulWindows) return;
   // That path may be slow or dead too, so each probe takes the next.
   probe_.path = own_count + probe_.count++ % (paths_.size() - own_count);
   probe_.began_at_ns = now;
-  probe_.windows = 0;
+  probe_.windows = probe_.doubtful_windows = 0;
 }
 
 void Detours::end_probe(uint64_t now) {
@@ -191,20 +214,26 @@ void Detours::time_detour(uint64_t now, bool busy) {
 void Detours::judge_detour() {
   Episode& episode = episode_;
   ++episode.windows;
+  std::atomic<uint64_t>& withdrawals = paths_[0].shared.path->withdrawals;
+  const uint64_t seen = std::exchange(episode.withdrawals_seen, withdrawals);
   if (!active_) {
-    episode.direct_rate = direct_rate();
     episode.timed_at_ns = 0;
-    // The path has become slower than the detour was. The first windows still show the detour's effect on it.
-    const bool has_settled = episode.windows > episode.withdrawn_at_window + static_cast<int>(kSpanWindows);
-    if (has_settled && episode.direct_rate < episode.detour_rate) episode.retry_at_window = episode.windows;
+    // Earlier windows still show the detour's effect, and later ones may show that of another connection's retry.
+    if (episode.windows != episode.withdrawn_at_window + kSettlingWindows) return;
+    episode.direct_rate = direct_rate();
+    // It was the path that had become slower.
+    if (episode.direct_rate < episode.detour_rate) episode.retry_at_window = episode.windows;
     return;
   }
   episode.largest_message = std::max(episode.largest_message, largest_message_);
   if (has_only_short_messages()) episode.bytes = episode.busy_ns = 0;
-  if (episode.busy_ns < kSpanWindows * timing_.window_ns) return;
-  episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
-  episode.slower_spans = episode.detour_rate < kSlowerDetour * episode.direct_rate ? episode.slower_spans + 1 : 0;
-  if (episode.slower_spans < kSlowerSpans) return;
+  if (episode.busy_ns >= kSpanWindows * timing_.window_ns) {
+    episode.detour_rate = per_second(std::exchange(episode.bytes, 0), std::exchange(episode.busy_ns, 0));
+    episode.slower_spans = episode.detour_rate < kSlowerDetour * episode.direct_rate ? episode.slower_spans + 1 : 0;
+  }
+  if (episode.slower_spans >= kSlowerSpans) episode.withdrawals_seen = ++withdrawals;
+  // Round trips may be all that limits another connection, so its verdict needs a sign here too.
+  if (episode.withdrawals_seen == seen || episode.slower_spans == 0) return;
   episode.slower_spans = 0;
   episode.withdrawn_at_window = episode.windows;
   episode.retry_at_window = episode.windows + (kWithdrawnWindows << std::min(episode.withdrawals++, kMostDoublings));

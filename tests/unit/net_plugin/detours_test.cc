@@ -1,152 +1,264 @@
-#include "net_plugin/shares.h"
+#include "net_plugin/detours.h"
 
 #include <gtest/gtest.h>
 
 #include <algorithm>
 #include <deque>
-#include <numeric>
 #include <random>
 #include <vector>
 
 namespace theseus::nccl_net {
 namespace {
 
-constexpr size_t kNics = 4;
-constexpr PathSet kAllPaths = 15;
 constexpr uint32_t kMessageBytes = 512 << 10;
-constexpr uint64_t kSecond = 1'000'000'000;
 
-// A collective in simulated time: a connection on each NIC, in processes of their own, with 8 messages in flight.
-// None gets ahead of the slowest by more than those.
-class Collective {
+// One host of a training job in simulated time. In each step its connections send a burst, and then it computes.
+class Host {
  public:
-  // `gigabits`: of healthy NICs. `told`: what their links claim.
-  Collective(double gigabits, double told) : healthy_(gigabits / 8) {
-    rates.fill(healthy_);
-    for (size_t nic = 0; nic < kNics; ++nic)
-      senders_.push_back({Shares(kNics, static_cast<uint32_t>(1000 * told), 2'000'000)});
+  struct Shape {
+    size_t nics = 4;
+    size_t busy = nics;  // the first so many have two connections each
+    double gigabits = 400;
+    double stated = gigabits;  // by the links
+    size_t fused = 1;
+  };
+  explicit Host(const Shape& shape) : shape_(shape) {
+    health.fill(1);
+    for (size_t index = 0; index < 2 * shape.busy; ++index) {
+      const size_t own = index / 2 / shape.fused * shape.fused;
+      senders_.push_back({own, connect(own)});
+    }
+  }
+
+  Detours connect(size_t own) {
+    std::vector<PathRecords> records;
+    for (size_t path = 0; path < shape_.nics; ++path) {
+      const size_t nic = (own + path) % shape_.nics;
+      records.push_back({&nics_[nic], &paths_[nic]});
+    }
+    return {records, shape_.fused, static_cast<uint32_t>(1000 * shape_.stated), Detours::kRdmaTiming};
   }
 
   struct Outcome {
-    double speed;    // over that of healthy NICs
-    double spilled;  // the part of all bytes that left their own NIC
+    double time = 0;      // over that of healthy NICs
+    double detoured = 0;  // this and the next: over the job's bytes
+    double padding = 0;
   };
-  // For so many times the time of a message.
-  Outcome run(uint64_t messages) {
-    const double message_ns = kMessageBytes / healthy_;
-    const uint64_t began = now_, done = slowest();
-    spilled_ = sent_ = 0;
-    while (static_cast<double>(now_ - began) < static_cast<double>(messages) * message_ns) {
-      const bool pauses = chance_() % 1000 < pauses_per_mille;
-      now_ += static_cast<uint64_t>(message_ns * (pauses ? 400 : 0.2));
-      for (size_t nic = 0; nic < kNics; ++nic) look(senders_[nic]), post(nic);
+  // A burst of long messages takes 5 ms at 400 Gbit/s.
+  Outcome run(int steps, uint32_t message_bytes = kMessageBytes, uint64_t window = 4) {
+    constexpr uint64_t kBurst = 240;
+    const double rate = shape_.gigabits / 8, message_ns = kMessageBytes / rate;
+    outcome_ = {};
+    for (int step = 0; step < steps; ++step, now += 45'000'000) {
+      const uint64_t began = now;
+      total_ += kBurst;
+      while (std::ranges::any_of(senders_, [&](const Sender& each) { return each.done < total_; })) {
+        now += static_cast<uint64_t>(message_ns * (chance_() % 1000 < pauses_per_mille ? 400 : 0.2));
+        for (Sender& sender : senders_) {
+          poll(sender);
+          while (sender.posted < std::min(total_, sender.done + window)) post(sender, message_bytes);
+        }
+      }
+      outcome_.time += static_cast<double>(now - began);
     }
-    return {static_cast<double>(slowest() - done) / static_cast<double>(messages), spilled_ / sent_};
-  }
-  uint64_t messages_in(uint64_t ns) const {
-    return static_cast<uint64_t>(static_cast<double>(ns) * healthy_ / kMessageBytes);
+    const double bytes = 2.0 * steps * kBurst * message_bytes, all = bytes * static_cast<double>(shape_.busy);
+    return {outcome_.time * rate / bytes, outcome_.detoured / all, outcome_.padding / all};
   }
 
-  std::array<double, kNics> rates;  // bytes per nanosecond
-  uint32_t pauses_per_mille = 0;    // of the threads' looks
+  std::array<double, kMaxPaths> health = {};
+  double copy_cost = 0;           // how often a detoured byte also passes its own NIC
+  uint32_t pauses_per_mille = 0;  // of the threads' polls
+  uint64_t now = 1'000'000'000;
 
  private:
   struct Write {
-    uint64_t message, posted_ns, done_ns;
+    uint64_t message, done_ns;
     uint32_t bytes;
+    size_t path;
   };
   struct Sender {
-    Shares shares;
-    std::array<std::deque<Write>, kNics> writes = {};
-    uint64_t posted = 0, done = 0, looked_ns = 0;
+    size_t own;
+    Detours detours;
+    std::array<std::deque<Write>, kMaxPaths> writes = {};
+    std::deque<Write> copies = {};
+    uint64_t posted = 0, done = 0;
   };
 
-  uint64_t slowest() const { return std::ranges::min_element(senders_, {}, &Sender::done)->done; }
-
-  void look(Sender& sender) const {
+  void poll(Sender& sender) {
+    const bool was_busy = sender.done < sender.posted;
     sender.done = sender.posted;
-    for (size_t path = 0; path < kNics; ++path) {
+    for (size_t path = 0; path < shape_.nics; ++path) {
       std::deque<Write>& writes = sender.writes[path];
       if (writes.empty()) continue;
-      Usage& usage = sender.shares.usage(path);
-      usage.busy_ns += now_ - sender.looked_ns;
-      for (; !writes.empty() && writes.front().done_ns <= now_; writes.pop_front()) {
-        usage.bytes += writes.front().bytes;
-        ++usage.parts;
-      }
-      if (writes.empty()) continue;
-      usage.sure_ns += now_ - sender.looked_ns;
-      sender.done = std::min(sender.done, writes.front().message);
+      for (; !writes.empty() && writes.front().done_ns <= now; writes.pop_front())
+        sender.detours.delivered(path, writes.front().bytes);
+      was_busy ? sender.detours.look(path, now) : sender.detours.skip(path, now);
+      for (const Write& write : writes) sender.done = std::min(sender.done, write.message);
     }
-    sender.looked_ns = now_;
-    if (sender.shares.review_due(now_)) sender.shares.review(now_, kAllPaths);
+    for (const Write& copy : sender.copies) sender.done = std::min(sender.done, copy.message);
+    for (; !sender.copies.empty() && sender.copies[0].done_ns <= now; sender.copies.pop_front())
+      write(sender, sender.copies[0].path, sender.copies[0].message, sender.copies[0].bytes);
+    sender.detours.review(now, sender.done < sender.posted);
+    for (; const auto path = sender.detours.needs_padding(); outcome_.padding += kMessageBytes)
+      write(sender, *path, UINT64_MAX, kMessageBytes);
   }
 
-  void post(size_t own) {
-    constexpr uint64_t kRoundTripNs = 10'000;
-    Sender& sender = senders_[own];
-    for (const uint64_t end = slowest() + 8; sender.posted < end; ++sender.posted) {
-      const Shares::Parts parts = sender.shares.divide(kMessageBytes, kAllPaths);
-      sent_ += kMessageBytes;
-      spilled_ += kMessageBytes - parts[0];
-      for (size_t path = 0; path < kNics; ++path) {
-        if (parts[path] == 0) continue;
-        const size_t nic = (own + path) % kNics;
-        free_ns_[nic] = std::max(free_ns_[nic], now_) + static_cast<uint64_t>(parts[path] / rates[nic]);
-        if (sender.writes[path].empty()) ++sender.shares.usage(path).starts;
-        sender.writes[path].push_back({sender.posted, now_, free_ns_[nic] + kRoundTripNs, parts[path]});
+  void post(Sender& sender, uint32_t bytes) {
+    const Detours::Parts parts = sender.detours.divide(bytes, sender.detours.wanted());
+    for (size_t path = 0; path < shape_.nics; ++path) {
+      if (parts[path] == 0) continue;
+      if (path > 0 && copy_cost > 0) {
+        sender.copies.push_back({sender.posted, occupy(sender.own, copy_cost * parts[path]), parts[path], path});
+      } else {
+        write(sender, path, sender.posted, parts[path]);
       }
+      if (path >= shape_.fused) outcome_.detoured += parts[path];
     }
+    ++sender.posted;
   }
 
-  const double healthy_;
+  uint64_t occupy(size_t nic, double bytes) {
+    return free_ns_[nic] =
+               std::max(free_ns_[nic], now) + static_cast<uint64_t>(8 * bytes / shape_.gigabits / health[nic]);
+  }
+
+  void write(Sender& sender, size_t path, uint64_t message, uint32_t bytes) {
+    constexpr uint64_t kRoundTripNs = 8'000;
+    const uint64_t sent_ns = occupy((sender.own + path) % shape_.nics, bytes);
+    sender.detours.posted(path, bytes);
+    if (sender.writes[path].empty()) sender.detours.skip(path, now);
+    sender.writes[path].push_back({message, sent_ns + kRoundTripNs, bytes, path});
+  }
+
+  const Shape shape_;
+  std::array<NicRecord, kMaxPaths> nics_;
+  std::array<PathRecord, kMaxPaths> paths_;
   std::vector<Sender> senders_;
-  std::array<uint64_t, kNics> free_ns_ = {};
-  uint64_t now_ = kSecond;
-  double sent_ = 0, spilled_ = 0;
+  std::array<uint64_t, kMaxPaths> free_ns_ = {};
+  uint64_t total_ = 0;
+  Outcome outcome_;
   std::minstd_rand chance_{1};  // NOLINT(cert-msc32-c,cert-msc51-cpp): the same run each time
 };
 
-TEST(Shares, HealthyTrafficStaysOnItsNic) {
+TEST(Detours, HealthyTrafficStaysOnItsNic) {
   for (const uint32_t pauses : {0, 5}) {
-    Collective collective(400, 400);
-    collective.pauses_per_mille = pauses;
-    EXPECT_EQ(collective.run(collective.messages_in(kSecond / 2)).spilled, 0) << pauses;
+    for (const size_t busy : {1, 4}) {
+      Host host({.busy = busy});
+      host.pauses_per_mille = pauses;
+      for (const uint32_t bytes : {kMessageBytes, 32U << 10, kMessageBytes}) {
+        const Host::Outcome outcome = host.run(30, bytes);
+        EXPECT_EQ(outcome.detoured + outcome.padding, 0) << pauses << " pauses, " << busy << " busy, " << bytes;
+      }
+    }
   }
 }
 
-TEST(Shares, LinksThatClaimTooMuchCostOnlyRareTrials) {
-  Collective collective(10, 400);
-  const Collective::Outcome outcome = collective.run(collective.messages_in(20 * kSecond));
-  EXPECT_GT(outcome.spilled, 0);
-  EXPECT_LT(outcome.spilled, 0.002);
-  EXPECT_GT(outcome.speed, 0.99);
-}
-
-// Without spilling the speed would be the NIC's health, and the best is (3 + health) / 4.
-TEST(Shares, ASlowNicLosesItsShareAndGetsItBack) {
-  for (const auto& [gigabits, health] : {std::pair(400.0, 0.01), {400.0, 0.1}, {10.0, 0.01}, {10.0, 0.1}, {0.1, 0.1}}) {
-    SCOPED_TRACE(::testing::Message() << gigabits << " Gbit/s, health " << health);
-    Collective collective(gigabits, gigabits);
-    const uint64_t phase = std::max<uint64_t>(collective.messages_in(kSecond / 2), 20'000);
-    collective.run(1000);
-    collective.rates[2] *= health;
-    collective.run(phase / 4);
-    EXPECT_GT(collective.run(phase).speed, health < 0.1 ? 0.5 : 0.7);
-    collective.rates[2] /= health;
-    collective.run(phase);
-    EXPECT_EQ(collective.run(1000).spilled, 0);
+TEST(Detours, LinksThatClaimTooMuchCostOnlyRarePadding) {
+  for (const size_t busy : {1, 4}) {
+    Host host({.busy = busy, .gigabits = 10, .stated = 400});
+    const Host::Outcome outcome = host.run(100);
+    EXPECT_EQ(outcome.detoured, 0);
+    EXPECT_EQ(outcome.padding > 0, busy == 1);
+    EXPECT_LT(outcome.padding, 0.002);
+    EXPECT_LT(outcome.time, 1.01);
   }
 }
 
-TEST(Shares, PartsAreWholeLinesAndAddUp) {
-  Shares shares(kMaxPaths, 0, 1);
-  shares.spill();
+TEST(Detours, AnEvenlySlowNetworkGetsNone) {
+  Host host({});
+  host.run(5);
+  host.health.fill(0.1);
+  EXPECT_EQ(host.run(5).detoured, 0);
+}
+
+TEST(Detours, ASlowNicKeepsItsShareAndGetsTheRestBack) {
+  for (const double gigabits : {400.0, 10.0, 0.1}) {
+    for (const size_t nics : {2, 4, 8}) {
+      for (const double health : {0.5, 0.1, 0.01}) {
+        SCOPED_TRACE(::testing::Message() << nics << " x " << gigabits << " Gbit/s, health " << health);
+        Host host({.nics = nics, .gigabits = gigabits});
+        host.run(2);
+        host.health[1] = health;
+        host.run(2);
+        const auto count = static_cast<double>(nics);
+        EXPECT_LT(host.run(20).time, 1.1 * count / (count - 1 + health));
+        host.health[1] = 1;
+        host.run(5);
+        EXPECT_EQ(host.run(2).detoured, 0);
+      }
+    }
+  }
+}
+
+TEST(Detours, IdleNicsHelpOneThatWasSlowFromTheStart) {
+  for (const double health : {0.5, 0.1}) {
+    Host host({.busy = 1});
+    host.health[0] = health;
+    host.run(2);
+    EXPECT_LT(host.run(50).time, 0.5) << health;
+    host.health[0] = 1;
+    host.run(20);
+    EXPECT_EQ(host.run(2).detoured, 0) << health;
+  }
+}
+
+TEST(Detours, TwoSlowNicsDoNotLoadEachOther) {
+  Host host({});
+  host.health = {1, 0.1, 0.5, 1};
+  host.run(3);
+  EXPECT_LT(host.run(20).time, 1.1 * 4 / 2.6);
+}
+
+TEST(Detours, FusedPortsShareByTheirSpeeds) {
+  Host host({.fused = 2});
+  const Host::Outcome healthy = host.run(5);
+  EXPECT_EQ(healthy.detoured, 0);
+  EXPECT_LT(healthy.time, 1.01);
+  host.health[1] = 0.1;
+  host.run(2);
+  EXPECT_LT(host.run(20).time, 1.1 * 4 / 3.1);
+}
+
+// They queue nowhere, so they say nothing about a NIC's speed.
+TEST(Detours, ShortMessagesBetweenBurstsChangeNoVerdict) {
+  Host host({});
+  host.health[1] = 0.1;
+  host.run(3);
+  for (int step = 0; step < 5; ++step) {
+    host.run(10, 32 << 10, 1);
+    EXPECT_LT(host.run(1).time, 1.1 * 4 / 3.1);
+  }
+}
+
+// As where the NIC's PCIe link is what is slow.
+TEST(Detours, OneThatIsSlowerIsWithdrawn) {
+  Host host({});
+  host.health[1] = 0.25;
+  host.copy_cost = 2;
+  host.run(3);
+  EXPECT_LT(host.run(50).time, 1.05 / 0.25);
+}
+
+TEST(Detours, ANewConnectionKnowsWhatTheHostKnows) {
+  Host host({});
+  host.health[1] = 0.1;
+  host.run(2);
+  for (const size_t nic : {0, 1}) {
+    Detours added = host.connect(nic);
+    added.review(host.now, false);
+    EXPECT_NEAR(added.share(0), nic == 0 ? 1 : 0.4 / 3.1, 0.02);
+  }
+}
+
+TEST(Detours, PartsAreWholeLinesAndAddUp) {
+  Host host({.nics = kMaxPaths});
+  Detours detours = host.connect(0);
+  detours.set_troubled(only_path(0), host.now);
   std::minstd_rand chance(1);  // NOLINT(cert-msc32-c,cert-msc51-cpp)
   for (int round = 0; round < 10'000; ++round) {
     const auto bytes = static_cast<uint32_t>(chance() >> chance() % 24);
     const auto usable = static_cast<PathSet>(1 + chance() % 255);
-    const Shares::Parts parts = shares.divide(bytes, usable);
+    const Detours::Parts parts = detours.divide(bytes, usable);
     uint64_t offset = 0;
     for (size_t path = 0; path < kMaxPaths; offset += parts[path++]) {
       if (parts[path] == 0) continue;

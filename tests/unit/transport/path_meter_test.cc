@@ -1,17 +1,25 @@
-#include "transport/rail/path_health.h"
+#include "transport/rail/path_meter.h"
 
 #include <gtest/gtest.h>
 
-namespace theseus::path_health_test {
+namespace theseus::path_meter_test {
 namespace {
 
-using State = PathHealth::State;
+// A path as failover sees it.
+struct JudgedPath : PathMeter {
+  double compare(double reference) {
+    if (const auto window = take_window(reference)) judge.add(*window, reference);
+    return std::min(judge.highest_speed(), 1.0);
+  }
+
+  PathJudge judge;
+};
 
 constexpr uint64_t kRate = 25'000'000;
 constexpr uint64_t kMillisecond = 1'000'000;
 
 // Feeds `milliseconds` of a path that moves `rate` bytes per second with data always waiting.
-void feed(PathHealth& path, uint64_t& now, uint64_t& acknowledged, double rate, int milliseconds) {
+void feed(JudgedPath& path, uint64_t& now, uint64_t& acknowledged, double rate, int milliseconds) {
   for (int i = 0; i < milliseconds; ++i) {
     now += kMillisecond;
     acknowledged += static_cast<uint64_t>(rate / 1000);
@@ -19,67 +27,63 @@ void feed(PathHealth& path, uint64_t& now, uint64_t& acknowledged, double rate, 
   }
 }
 
-TEST(PathHealth, ComparesWithTheBestOther) {
-  struct Case {
-    double part;
-    State state;
-  };
+TEST(PathMeter, ComparesWithTheBestOther) {
   for (const double best : {5e6, 25e6, 3e9, 50e9}) {  // 40 Mbit/s to 400 Gbit/s
-    for (const Case& one : {Case{1.0, State::Good}, {0.5, State::Good}, {0.3, State::Slow}, {0.1, State::Bad}}) {
-      PathHealth path;
+    for (const double part : {1.0, 0.5, 0.3, 0.1}) {
+      JudgedPath path;
       uint64_t now = 1, acknowledged = 0;
-      State state = State::Good;
+      double speed = 1;
       for (int window = 0; window < 4; ++window) {
-        feed(path, now, acknowledged, one.part * best, 21);
-        state = path.compare(best);
+        feed(path, now, acknowledged, part * best, 21);
+        speed = path.compare(best);
       }
-      EXPECT_EQ(state, one.state) << one.part << " of " << best;
+      EXPECT_NEAR(speed, part, 0.01) << part << " of " << best;
     }
   }
 }
 
 // Such a path waits for its sender.
-TEST(PathHealth, APathThatHoldsNextToNothingIsGoodAtAnyRate) {
+TEST(PathMeter, APathThatHoldsNextToNothingIsGoodAtAnyRate) {
   for (const double best : {25e6, 50e9}) {
-    PathHealth path;
+    JudgedPath path;
     for (uint64_t millisecond = 1; millisecond <= 100; ++millisecond) {
       const uint64_t acknowledged = millisecond * static_cast<uint64_t>(0.1 * best / 1000);
       path.measure(millisecond * kMillisecond, {acknowledged, acknowledged, 4096, 0, true});
-      EXPECT_EQ(path.compare(best), State::Good) << best;
+      EXPECT_EQ(path.compare(best), 1) << best;
     }
   }
 }
 
 // One bad window, say because this process was not scheduled, changes nothing.
-TEST(PathHealth, IgnoresASingleBadWindow) {
-  PathHealth path;
+TEST(PathMeter, IgnoresASingleBadWindow) {
+  JudgedPath path;
   uint64_t now = 1, acknowledged = 0;
   for (int window = 0; window < 6; ++window) {
     feed(path, now, acknowledged, window == 3 ? 0 : kRate, 21);
-    EXPECT_EQ(path.compare(kRate), State::Good) << window;
+    EXPECT_EQ(path.compare(kRate), 1) << window;
   }
 }
 
 // A connection that shares its NIC with many gets one piece every 100 ms. Short windows see it stand still.
-TEST(PathHealth, TakesTheRateOfRarePiecesOverALongerWindow) {
+TEST(PathMeter, TakesTheRateOfRarePiecesOverALongerWindow) {
   constexpr double kPiece = 64 << 10;
-  for (const auto& [window, expected] : {std::pair{0, State::Bad}, {400, State::Good}}) {
-    PathHealth path;
-    State worst = State::Good;
+  for (const auto& [window, expected] : {std::pair{0, 0.0}, {400, 1.0}}) {
+    JudgedPath path;
+    double worst = 1;
     for (uint64_t millisecond = 1; millisecond <= 3000; ++millisecond) {
       const auto acknowledged = millisecond / 100 * static_cast<uint64_t>(kPiece);
       path.measure(millisecond * kMillisecond, {acknowledged, acknowledged, 1 << 20, 0, true}, window * kMillisecond);
-      worst = std::max(worst, path.compare(10 * kPiece));
+      worst = std::min(worst, path.compare(10 * kPiece));
     }
-    EXPECT_EQ(worst, expected);
+    EXPECT_NEAR(worst, expected, 0.01);
     EXPECT_NEAR(path.steady_rate(), 10 * kPiece, kPiece);
   }
 }
 
 // A path that has nothing to do never stands still, however long, nor one that has only just got something; one whose
 // bytes are not acknowledged does.
-TEST(PathHealth, StandsStillOnlyWithBytesInFlight) {
-  PathHealth path;
+TEST(PathMeter, StandsStillOnlyWithBytesInFlight) {
+  JudgedPath path;
   uint64_t now = 1000 * kMillisecond;
   path.measure(now, {100, 100, 0, 0, false});
   now += 10'000 * kMillisecond;
@@ -94,8 +98,8 @@ TEST(PathHealth, StandsStillOnlyWithBytesInFlight) {
 }
 
 // A process that did not run for a while has sent nothing meanwhile, which is no fault of the path's.
-TEST(PathHealth, IgnoresPausesOfThisProcess) {
-  PathHealth path;
+TEST(PathMeter, IgnoresPausesOfThisProcess) {
+  JudgedPath path;
   uint64_t now = 1, acknowledged = 0;
   feed(path, now, acknowledged, kRate, 15);
   now += 5000 * kMillisecond;
@@ -106,8 +110,8 @@ TEST(PathHealth, IgnoresPausesOfThisProcess) {
 }
 
 // Time in which the receiver has no room says nothing about the network.
-TEST(PathHealth, IgnoresStallsByTheReceiver) {
-  PathHealth path;
+TEST(PathMeter, IgnoresStallsByTheReceiver) {
+  JudgedPath path;
   uint64_t now = 1, acknowledged = 0;
   feed(path, now, acknowledged, kRate, 15);
   path.measure(now += 500 * kMillisecond, {acknowledged, acknowledged, 1 << 20, 500 * kMillisecond, true});
@@ -119,4 +123,4 @@ TEST(PathHealth, IgnoresStallsByTheReceiver) {
 }
 
 }  // namespace
-}  // namespace theseus::path_health_test
+}  // namespace theseus::path_meter_test
