@@ -65,6 +65,8 @@ class Detours {
   PathSet wanted() const { return wanted_; }
   // Whether data avoids an own path, wholly or in part.
   bool active() const { return active_; }
+  // Whether an own path is slow, but the detour has measured slower still.
+  bool withdrawn() const { return episode_.windows < episode_.retry_at_window; }
   // The fraction of the data that a path should carry.
   double share(size_t path) const { return paths_[path].share; }
   // The bytes of a message for each path, in their order. `usable` is not empty.
@@ -167,7 +169,6 @@ class Detours {
   double direct_rate() const;
   bool has_expired() const;
   bool has_only_short_messages() const { return largest_message_ < episode_.largest_message / 2; }
-  bool withdrawn() const { return episode_.windows < episode_.retry_at_window; }
   static bool is_recent(const std::atomic<uint64_t>& at_ns, uint64_t now);
 
   std::vector<Path> paths_;

@@ -12,6 +12,8 @@ namespace {
 constexpr uint64_t kRecentNs = 10'000'000'000;
 // Connections take turns on a NIC, so the time of a single write says little.
 constexpr uint32_t kWindowDeliveries = 8;
+// Foreign traffic lowers the other NICs' rates for moments, in which a slow one has not recovered.
+constexpr double kReferenceDecay = 0.99;
 // A path that had failed may be slow, so its load grows from this.
 constexpr double kSpeedAfterFailure = 0.25;
 
@@ -144,8 +146,9 @@ void Detours::close_window(size_t index, uint64_t now) {
   const bool was_slow = path.judge.slow();
   // The windows of a very slow path outlast what the others have had to send.
   const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
-  if (const double reference = reference_for(index, compared_at); reference > 0 || !was_slow)
-    path.reference = reference;
+  const double reference = reference_for(index, compared_at);
+  if (!was_slow) path.reference = reference;
+  if (was_slow && reference > 0) path.reference = std::max(reference, kReferenceDecay * path.reference);
   path.judge.add(rate, path.reference);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
