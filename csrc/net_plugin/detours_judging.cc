@@ -1,6 +1,7 @@
 // The part of Detours that decides when a detour begins and ends.
 #include <algorithm>
 #include <bit>
+#include <cmath>
 #include <utility>
 
 #include "net_plugin/detours.h"
@@ -13,7 +14,9 @@ constexpr uint64_t kRecentNs = 10'000'000'000;
 // Connections take turns on a NIC, so the time of a single write says little.
 constexpr uint32_t kWindowDeliveries = 8;
 // Foreign traffic lowers the other NICs' rates for moments, in which a slow one has not recovered.
-constexpr double kReferenceDecay = 0.99;
+constexpr double kReferenceGain = 0.05;
+// A thread that reports its deliveries late inflates the rates that others measure.
+constexpr double kRateGain = 0.25;
 // A path that had failed may be slow, so its load grows from this.
 constexpr double kSpeedAfterFailure = 0.25;
 
@@ -147,8 +150,8 @@ void Detours::close_window(size_t index, uint64_t now) {
   // The windows of a very slow path outlast what the others have had to send.
   const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
   const double reference = reference_for(index, compared_at);
-  if (!was_slow) path.reference = reference;
-  if (was_slow && reference > 0) path.reference = std::max(reference, kReferenceDecay * path.reference);
+  if (!was_slow || path.reference == 0) path.reference = reference;
+  if (was_slow && reference > 0) path.reference += kReferenceGain * (reference - path.reference);
   path.judge.add(rate, path.reference);
   if (was_slow && path.reference == 0) path.judge.assume(1);
   if (probe_.path == index) ++probe_.windows;
@@ -156,7 +159,9 @@ void Detours::close_window(size_t index, uint64_t now) {
   // The record changes only where a measurement contradicts it, so a lightly loaded path keeps its rate.
   PathRecord& record = *path.shared.path;
   const RateBounds bounds = path.judge.rate();
-  record.rate = std::min(std::clamp(record.rate.load(), bounds.least, bounds.most), link_rate_);
+  const double measured = std::min(std::clamp(record.rate.load(), bounds.least, bounds.most), link_rate_);
+  const bool is_steady = !was_slow && record.rate > 0 && is_recent(record.rated_at_ns, now);
+  record.rate = is_steady ? std::min(measured, std::lerp(record.rate.load(), measured, kRateGain)) : measured;
   record.rated_at_ns = now;
   if (!has_path(own_, index)) return;
   const bool is_low = record.rate < PathJudge::kSlow * path.reference;

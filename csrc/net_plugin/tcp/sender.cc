@@ -11,11 +11,14 @@ namespace {
 constexpr double kCloseSeconds = 2;
 constexpr long kCloseSleepNs = 1'000'000;
 constexpr uint64_t kMeasureNs = 500'000;
-// The acknowledgement of the last bytes may be delayed, above all by a receiver that is late. So nobody waits for that
-// of so few, and a longer wait than this for the last ones is not held against the path.
-constexpr uint64_t kUntimedBytes = 4 << 10;
+// A receiver delays the acknowledgement of a short piece, so nobody waits for that.
+constexpr uint64_t kUntimedBytes = 8 << 10;
+// Its kernel also delays that of the last bytes while it does not read. A wait between these two times may be that.
 constexpr uint64_t kPromptNs = 5'000'000;
-constexpr uint64_t kLongestTimedWaitNs = 30'000'000;
+constexpr uint64_t kDelayedAcknowledgementNs = 45'000'000;
+constexpr uint64_t kLongestTimedWaitNs = 500'000'000;
+// After so long without a measurement, nobody knows when the bytes have arrived.
+constexpr uint64_t kUnwatchedNs = 25'000'000;
 
 }  // namespace
 
@@ -68,25 +71,40 @@ PathSet TcpSender::Channel::usable() const {
   return found;
 }
 
-// Returns whether the path should be measured again soon.
-bool TcpSender::Channel::measure(size_t index, uint64_t now) {
+// The time between two acknowledgements is reported at the second, when it is known whether it counts.
+void TcpSender::Channel::measure(size_t index, uint64_t now) {
   Path& path = paths[index];
   const FlowMeter& meter = path.port->meter();
-  if (meter.handed() == path.acknowledged && detours.in_flight(index) == 0) return false;
+  if (meter.handed() == path.acknowledged && detours.in_flight(index) == 0) return;
   path.port->sample(now);
   PathSample sample;
   path.port->add_to(sample);
   const uint64_t before = detours.in_flight(index), left = meter.handed() - meter.acknowledged();
   const uint64_t fresh = meter.acknowledged() - std::exchange(path.acknowledged, meter.acknowledged());
+  const uint64_t previous_ns = std::exchange(path.measured_at_ns, now);
   const bool by_receiver = std::exchange(path.stalled_ns, sample.stalled_ns) != sample.stalled_ns;
+  const bool has_drained = fresh >= before;
+  const bool counts = !by_receiver && !(has_drained && now > previous_ns + kUnwatchedNs);
+  // A late receiver must not begin a detour. During one, it is safer to underrate the slow path than to overload it.
+  const bool is_doubtful =
+      has_drained && now > path.moved_at_ns + kPromptNs && !(detours.active() && has_path(detours.own(), index));
+  const uint64_t from_ns = path.moved_at_ns + (is_doubtful ? kDelayedAcknowledgementNs : 0);
+  const bool is_timed = fresh > 0 && counts && from_ns <= previous_ns;
+  if (is_timed && is_doubtful) detours.skip(index, from_ns);
+  if (is_timed) detours.look(index, previous_ns);
   fresh + left >= before ? detours.posted(index, fresh + left - before) : detours.lost(index, before - fresh - left);
-  detours.delivered(index, fresh);
-  if (fresh > 0 || by_receiver || before <= kUntimedBytes) {
-    const bool may_have_idled = fresh + kUntimedBytes > before && now > path.looked_at_ns + kPromptNs;
-    may_have_idled || by_receiver || fresh == 0 ? detours.skip(index, now) : detours.look(index, now);
-    path.looked_at_ns = now;
-  }
-  return left > kUntimedBytes && !by_receiver && now < path.looked_at_ns + kLongestTimedWaitNs;
+  counts ? detours.delivered(index, fresh) : detours.lost(index, fresh);
+  if (fresh == 0 && counts) return;
+  is_timed ? detours.look(index, now) : detours.skip(index, now);
+  path.moved_at_ns = now;
+  if (by_receiver) path.last_piece_bytes = 0;
+}
+
+// NCCL calls only while a request is open, so the last one is kept open for this.
+bool TcpSender::Channel::is_worth_timing(size_t index, uint64_t now) const {
+  const Path& path = paths[index];
+  return std::min<uint64_t>(detours.in_flight(index), path.last_piece_bytes) > kUntimedBytes &&
+         detours.share(index) > 0 && now < path.moved_at_ns + kLongestTimedWaitNs;
 }
 
 void TcpSender::Channel::review(uint64_t now) {
@@ -98,7 +116,8 @@ void TcpSender::Channel::review(uint64_t now) {
     if (port == nullptr) continue;
     const bool is_avoided = port->window().paused() || port->lost();
     if (is_avoided) troubled |= only_path(index);
-    is_measuring |= measure(index, now) && !is_avoided && detours.share(index) > 0;
+    measure(index, now);
+    is_measuring |= !is_avoided && is_worth_timing(index, now);
   }
   detours.set_troubled(troubled, now);
   detours.review(now, is_measuring);
@@ -125,7 +144,7 @@ void TcpSender::Channel::begin_to_measure(size_t index, uint64_t now) {
   const uint64_t undelivered = path.port->meter().handed() - path.acknowledged;
   detours.posted(index, undelivered - std::min(undelivered, detours.in_flight(index)));
   detours.skip(index, now);
-  path.looked_at_ns = now;
+  path.measured_at_ns = path.moved_at_ns = now;
 }
 
 Status TcpSender::advance() {
@@ -156,8 +175,8 @@ Status TcpSender::Channel::send() {
     Result<bool> sent = send_piece(path);
     for (; sent.ok() && *sent; sent = send_piece(path)) settle(path);
     THESEUS_TRY(sent.status());
-    if (has_choice && detours.in_flight(index) <= kUntimedBytes) begin_to_measure(index, now);
-    is_measuring |= detours.in_flight(index) > kUntimedBytes;
+    if (has_choice && detours.in_flight(index) == 0) begin_to_measure(index, now);
+    is_measuring |= has_choice && path.last_piece_bytes > kUntimedBytes;
   }
   return {};
 }
@@ -188,6 +207,7 @@ Result<bool> TcpSender::send_piece(Path& path) {
   }
   path.port->commit(sizeof header + bytes);
   path.waiting = {transfer, offset, bytes};
+  path.last_piece_bytes = bytes;
   offset += bytes;
   left -= bytes;
   if (left == 0) path.parts.pop_front();

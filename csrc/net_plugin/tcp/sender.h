@@ -34,10 +34,12 @@ class TcpSender final : public TcpEnd {
     RailSendPort* port = nullptr;  // null until it is wanted
     std::deque<Part> parts;
     std::optional<Part> waiting;  // the piece that the port has yet to hand over to the backend
-    // At the last look that counted.
+    size_t last_piece_bytes = 0;
+    // At the last measurement.
     uint64_t acknowledged = 0;
     uint64_t stalled_ns = 0;
-    uint64_t looked_at_ns = 0;
+    uint64_t measured_at_ns = 0;
+    uint64_t moved_at_ns = 0;
   };
   struct Channel {
     Detours detours;
@@ -49,7 +51,8 @@ class TcpSender final : public TcpEnd {
 
     PathSet usable() const;
     void review(uint64_t now);
-    bool measure(size_t index, uint64_t now);
+    void measure(size_t index, uint64_t now);
+    bool is_worth_timing(size_t index, uint64_t now) const;
     void begin_to_measure(size_t index, uint64_t now);
     void send_padding();
     void divide(Transfer& transfer);

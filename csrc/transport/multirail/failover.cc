@@ -215,6 +215,8 @@ void RailFailover::measure(Path& path, uint64_t now, uint64_t window_ns) {
     if (port->unsettled()) {
       port->sample(now);
       load = std::max<double>({load, port->load(), kLeastLoad});
+    } else if (port->in_flight()) {
+      port->sample(now);  // a receipt has settled its messages, but their bytes would seem to stand still
     }
     port->add_to(sample);
   }

@@ -1,6 +1,7 @@
 #include "transport/rail/path_judge.h"
 
 #include <algorithm>
+#include <cmath>
 #include <span>
 
 namespace theseus {
@@ -27,7 +28,9 @@ void PathJudge::add(const RateBounds& window, double reference) {
   if (reference <= 0) return;
   push_latest(fractions_, window.most / reference);
   if (slow()) {
-    push_latest(estimates_, std::max(window.least / reference, std::min(fractions_[0], kSpeedGrowth * speed_)));
+    const double least = window.least / reference;
+    const double likely = std::isinf(window.most) ? window.most : std::sqrt(least * fractions_[0]);
+    push_latest(estimates_, std::max(least, std::min(likely, kSpeedGrowth * speed_)));
   } else {
     const auto good_windows = std::ranges::count_if(fractions_, [](double each) { return each >= kSlow; });
     if (highest_speed() >= kClearlySlow && good_windows > 1) return;
