@@ -84,6 +84,12 @@ PathSet Detours::carriers(PathSet usable) const { return !active_ && (usable & o
 double Detours::weight(size_t path) const { return std::max(paths_[path].share, kLeastWeight); }
 
 Detours::Parts Detours::divide(uint32_t bytes, PathSet usable) {
+  // The time of short messages is mostly round trips, which would lower the rate that the long ones show.
+  if (active_ && largest_message_ > 0 && has_only_short_messages() && bytes >= episode_.largest_message / 2) {
+    for (Path& path : paths_) {
+      if (!has_queued(path.window)) path.window = {};
+    }
+  }
   largest_message_ = std::max(largest_message_, bytes);
   Parts parts = {};
   const PathSet paths = carriers(usable);

@@ -167,6 +167,9 @@ class Detours {
   void judge_detour();
   PathSet slow_own() const;
   double direct_rate() const;
+  bool has_queued(const Window& window) const {
+    return window.byte_ns > static_cast<double>(window.bytes) * static_cast<double>(timing_.round_trip_ns);
+  }
   bool has_expired() const;
   bool has_only_short_messages() const { return largest_message_ < episode_.largest_message / 2; }
   static bool is_recent(const std::atomic<uint64_t>& at_ns, uint64_t now);

@@ -137,15 +137,13 @@ void Detours::close_windows(uint64_t now) {
 void Detours::close_window(size_t index, uint64_t now) {
   Path& path = paths_[index];
   const Window window = std::exchange(path.window, {});
-  const bool has_queued =
-      window.byte_ns > static_cast<double>(window.bytes) * static_cast<double>(timing_.round_trip_ns);
   // Short messages between the long ones would make a slow path seem to have recovered.
-  if (!has_queued && active_ && has_only_short_messages()) return;
+  if (!has_queued(window) && active_ && has_only_short_messages()) return;
   // Other connections' deliveries are counted in lumps, which a short time would turn into any rate.
   const bool is_long = window.busy_ns >= timing_.window_ns / 2;
   const RateBounds rate{
       per_second(is_long ? window.nic_bytes : std::min(window.nic_bytes, window.bytes), window.busy_ns),
-      has_queued && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
+      has_queued(window) && is_long ? per_second(window.nic_bytes, window.sure_ns) : RateBounds::kUnbounded};
   const bool was_slow = path.judge.slow();
   // The windows of a very slow path outlast what the others have had to send.
   const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
