@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from benchmarks.rigs.cluster import OVER_PLUGIN
 from benchmarks.rigs.steps import Program
+from benchmarks.rigs.training import THESEUS_RUN
 from benchmarks.scoreboard.judge import Fault
 
 NIC_RATE = 100e6  # bits per second
 WARM_UP = 3  # steps in which connections are made, and DDP rebuilds its buckets
 RECOVERY = 4  # healthy steps between two faults of one job
+# What stands before torchrun.
+STACKS = {"nccl": [], "theseus": THESEUS_RUN, "plugin": OVER_PLUGIN}
 
 
 @dataclass(frozen=True)

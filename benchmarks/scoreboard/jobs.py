@@ -66,17 +66,17 @@ class Store:
         return sum(self.load(row, what, float, "seconds") or 0 for row in rows for what in measurements) / 60
 
 
-def measurements_of(columns: Sequence[str], with_baselines: bool) -> list[str]:
+def measurements_of(stack: str, columns: Sequence[str], with_baselines: bool) -> list[str]:
     """Returns the names in the store of what a row's cells need."""
     baselines = ["reference", *(f"nccl.{column}" for column in dict.fromkeys(["healthy", *columns]))]
-    return [*(f"theseus.{column}" for column in columns), *(baselines if with_baselines else [])]
+    return [*(f"{stack}.{column}" for column in columns), *(baselines if with_baselines else [])]
 
 
 def measure_missing(store: Store, given: argparse.Namespace) -> None:
     """Measures what the chosen cells need and the store lacks, once it has dropped what is not to be kept."""
-    wanted = {"nccl": ["healthy", *given.columns], "theseus": given.columns}
+    wanted = {"nccl": ["healthy", *given.columns], given.stack: given.columns}
     for row in given.rows:
-        for what in [] if given.keep == "all" else measurements_of(given.columns, given.keep == "none"):
+        for what in [] if given.keep == "all" else measurements_of(given.stack, given.columns, given.keep == "none"):
             store.file(row, what).unlink(missing_ok=True)
     unknown = [ROWS[row].program for row in given.rows if not store.load(row, "reference", list[Step])]
     for row, steps in references(*unknown).items():
@@ -88,16 +88,16 @@ def measure_missing(store: Store, given: argparse.Namespace) -> None:
             healthy = store.load(row, "nccl.healthy", Phase)
             nic = used_nic(healthy.wire) if healthy else None
             try:
-                for column, phase in measure(ROWS[row], missing, stack == "theseus", given.patience, log, nic):
+                for column, phase in measure(ROWS[row], missing, stack, given.patience, log, nic):
                     store.save(row, f"{stack}.{column}", phase)
             except (JobError, TestbedError, subprocess.CalledProcessError) as error:
                 print(f"{log.stem} {error}: see {log}", file=sys.stderr)
 
 
-def cell_of(store: Store, row: str, column: str) -> Cell | None:
+def cell_of(store: Store, stack: str, row: str, column: str) -> Cell | None:
     """Returns None if a measurement is missing."""
     ours, nccl, healthy = (
-        store.load(row, what, Phase) for what in (f"theseus.{column}", f"nccl.{column}", "nccl.healthy")
+        store.load(row, what, Phase) for what in (f"{stack}.{column}", f"nccl.{column}", "nccl.healthy")
     )
     if not (ours and nccl and healthy and (reference := store.load(row, "reference", list[Step]))):
         return None
@@ -150,7 +150,11 @@ def results_of(cells: dict[str, Cell | None], shares: dict[str, float]) -> Itera
 
 def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) -> int:
     """Prints the chosen cells, and returns the exit status."""
-    cells = {f"{row}, {COLUMNS[each].title}": cell_of(store, row, each) for row in given.rows for each in given.columns}
+    cells = {
+        f"{row}, {COLUMNS[each].title}": cell_of(store, given.stack, row, each)
+        for row in given.rows
+        for each in given.columns
+    }
     healthy = {row: store.load(row, "nccl.healthy", Phase) for row in given.rows}
     shares = {row: 100 * communication_share(phase) for row, phase in healthy.items() if phase}
     lines = [[name, *words_of(cell)] for name, cell in cells.items()]
@@ -164,7 +168,7 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
             print(f"{name}: on NCCL alone, {cell.nccl_wrong_values[0]}")
     print("communication in a healthy step:", ", ".join(f"{row} {share:.0f} %" for row, share in shares.items()))
     details = {name: asdict(cell) for name, cell in cells.items() if cell}
-    minutes = store.minutes(given.rows, measurements_of(given.columns, given.keep != "baselines"))
+    minutes = store.minutes(given.rows, measurements_of(given.stack, given.columns, given.keep != "baselines"))
     allowed = {1: CELL_MINUTES, len(ROWS) * len(COLUMNS): BOARD_MINUTES}.get(len(cells))
     results = [*results_of(cells, shares), Result("time to measure", minutes, allowed, "minutes")]
     status = finish(given, machine, results, cells=details, communication=shares, scoreboard=[HEADERS, *lines])
@@ -176,6 +180,14 @@ def main() -> int:
     made = parser(__doc__)
     made.add_argument("--rows", nargs="+", choices=ROWS, help="all if not given; with --quick, ddp")
     made.add_argument("--columns", nargs="+", choices=COLUMNS, help="all if not given; with --quick, healthy")
+    made.add_argument(
+        "--net-plugin",
+        dest="stack",
+        action="store_const",
+        const="plugin",
+        default="theseus",
+        help="run under theseus run --net-plugin",
+    )
     made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
     made.add_argument(
         "--keep",

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.rigs.training import THESEUS_RUN, Training, script_of
-from benchmarks.scoreboard.board import COLUMNS, NIC_RATE, RECOVERY, WARM_UP, Row
+from benchmarks.rigs.training import Training, script_of
+from benchmarks.scoreboard.board import COLUMNS, NIC_RATE, RECOVERY, STACKS, WARM_UP, Row
 from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase
 
 HOST = 1  # that has the faults
@@ -164,7 +164,7 @@ class _Trial:
 
 
 def measure(
-    row: Row, columns: Sequence[str], theseus: bool, patience: float, log: Path, nic: int | None
+    row: Row, columns: Sequence[str], stack: str, patience: float, log: Path, nic: int | None
 ) -> Iterator[tuple[str, Phase]]:
     """Yields a phase for each column. Raises JobError.
 
@@ -175,8 +175,8 @@ def measure(
     while left:
         with Training(row.program.gpus, NIC_RATE) as job:
             try:
-                job.on_gpus(script_of(row.program), THESEUS_RUN if theseus else [], row.flops)
-                for column, phase in _phases(_Trial(job, row, patience, nic), left, theseus):
+                job.on_gpus(script_of(row.program), STACKS[stack], row.flops)
+                for column, phase in _phases(_Trial(job, row, patience, nic), left, stack != "nccl"):
                     times = " ".join(f"{seconds:.2f}" for seconds in phase.times)
                     print(f"{log.stem}, {column}: {times} {phase.failure}", file=sys.stderr)
                     if column in left:

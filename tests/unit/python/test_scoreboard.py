@@ -117,14 +117,15 @@ def test_a_run_measures_only_what_it_does_not_keep(keep, count, tmp_path, monkey
 
     monkeypatch.setattr(jobs, "measure", measure)
     monkeypatch.setattr(jobs, "references", lambda *programs: {each.name: REFERENCE for each in programs})
-    given = Namespace(rows=["ddp"], columns=["half", "tenth"], keep=keep, patience=1)
+    given = Namespace(rows=["ddp"], columns=["half", "tenth"], stack="theseus", keep=keep, patience=1)
     jobs.measure_missing(store, given)
     store.file("ddp", "theseus.half").write_text("{")
-    assert jobs.cell_of(store, "ddp", "half") is None
+    assert jobs.cell_of(store, "theseus", "ddp", "half") is None
     measured.clear()
     jobs.measure_missing(store, given)
     assert len(measured) == count
-    assert jobs.cell_of(store, "ddp", "half").wrong_values == ["the loss of step 1 is nan instead of 1"]
+    assert jobs.cell_of(store, "theseus", "ddp", "half").wrong_values == ["the loss of step 1 is nan instead of 1"]
+    assert jobs.cell_of(store, "plugin", "ddp", "half") is None
 
 
 def test_the_time_to_measure_adds_up_over_runs(tmp_path, monkeypatch):
@@ -134,7 +135,10 @@ def test_the_time_to_measure_adds_up_over_runs(tmp_path, monkeypatch):
     store.save("ddp", "reference", REFERENCE)
     store.save("ddp", "nccl.healthy", HEALTHY)
     jobs.Store(tmp_path).save("ddp", "theseus.healthy", HEALTHY)
-    assert [store.minutes(["ddp"], jobs.measurements_of(["healthy"], each)) for each in (True, False)] == [7, 4]
+    assert [store.minutes(["ddp"], jobs.measurements_of("theseus", ["healthy"], each)) for each in (True, False)] == [
+        7,
+        4,
+    ]
 
 
 @pytest.mark.parametrize(
