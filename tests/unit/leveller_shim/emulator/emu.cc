@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <climits>
 #include <cstring>
 #include <utility>
 
@@ -43,6 +44,8 @@ ibv_qp* EmulatedVerbs::create_qp(ibv_cq* send_cq, ibv_cq* recv_cq, uint32_t send
   return handle;
 }
 
+void EmulatedVerbs::limit_inline(ibv_qp* qp, uint32_t bytes) { pair(qp).inline_bytes = bytes; }
+
 void EmulatedVerbs::destroy_qp(ibv_qp* qp) { pairs_.erase(qp->qp_num); }
 
 int EmulatedVerbs::destroy_cq(ibv_cq* cq) {
@@ -78,7 +81,8 @@ int EmulatedVerbs::post_recv(ibv_qp* qp, ibv_recv_wr* request, ibv_recv_wr** bad
 int EmulatedVerbs::post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr** bad) {
   Pair& self = pair(qp);
   for (; request != nullptr; request = request->next) {
-    const bool full = self.occupied >= self.sends;
+    const bool is_inline = (request->send_flags & IBV_SEND_INLINE) != 0;
+    const bool full = self.occupied >= self.sends || (is_inline && bytes_of(*request) > self.inline_bytes);
     const bool known = request->opcode <= IBV_WR_RDMA_READ;  // no atomics and no windows
     if (full || !known || (self.state != IBV_QPS_RTS && self.state != IBV_QPS_ERR)) {
       *bad = request;
@@ -86,7 +90,7 @@ int EmulatedVerbs::post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr** bad
     }
     ++self.occupied;
     ++self.unsignalled;
-    const auto readable = [&](const ibv_sge& piece) { return !valid_key_ || valid_key_(*qp, piece, 0); };
+    const auto readable = [&](const ibv_sge& piece) { return is_inline || !valid_key_ || valid_key_(*qp, piece, 0); };
     if (self.state == IBV_QPS_RTS && !std::all_of(request->sg_list, request->sg_list + request->num_sge, readable)) {
       self.outstanding.emplace_front().id = request->wr_id;
       fail(self, IBV_WC_LOC_PROT_ERR);
@@ -95,17 +99,16 @@ int EmulatedVerbs::post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr** bad
     Message message = Message::of(*request);
     message.signalled = self.all_signalled || (request->send_flags & IBV_SEND_SIGNALED) != 0;
     if (message.signalled) message.slots = std::exchange(self.unsignalled, 0);
-    const uint32_t packets = std::max<uint32_t>(1, (message.length + self.mtu() - 1) / self.mtu());
+    const uint32_t packets = std::max<uint32_t>(1, (message.length + packet_bytes(self) - 1) / packet_bytes(self));
     message.first = self.next_psn;
     message.packets = packets;
     self.next_psn = (self.next_psn + packets) & kPsnMask;
-    const uint32_t first = message.first;
     self.outstanding.push_back(std::move(message));
     if (self.state == IBV_QPS_ERR) {
       flush(self);
     } else {
       if (self.outstanding.size() == 1) self.waited = 0;
-      send_from(self, first);
+      send_from(self, self.unsent);
     }
   }
   return 0;
@@ -154,6 +157,7 @@ bool EmulatedVerbs::deliver(ibv_qp* qp) {
   if (self.state != IBV_QPS_RTR && self.state != IBV_QPS_RTS) return true;
   if (packet.answer != kRequest) {
     if (self.state == IBV_QPS_RTS) answer_arrived(self, packet);
+    if (self.state == IBV_QPS_RTS && self.unsent != self.next_psn) send_from(self, self.unsent);
   } else {
     request_arrived(self, packet);
   }
@@ -184,12 +188,46 @@ bool EmulatedVerbs::quiet() const {
   return std::ranges::all_of(pairs_, [](const auto& each) { return each.second->wire.empty(); });
 }
 
+std::vector<ibv_qp*> EmulatedVerbs::addressed() const {
+  std::vector<ibv_qp*> found;
+  for (const auto& [number, pair] : pairs_) {
+    if (!pair->wire.empty()) found.push_back(&pair->qp);
+  }
+  return found;
+}
+
+std::optional<uint32_t> EmulatedVerbs::next_read(ibv_qp* qp) const {
+  const std::deque<Packet>& wire = pair(qp).wire;
+  if (wire.empty() || wire.front().opcode != IBV_WR_RDMA_READ) return std::nullopt;
+  return wire.front().key;
+}
+
+uint32_t EmulatedVerbs::packet_bytes(const Pair& self) const {
+  return network_.has_value() ? network_->packet_bytes : 128U << self.attributes.path_mtu;
+}
+
+size_t EmulatedVerbs::window_of(const Pair& self) const {
+  if (!network_.has_value() || pairs_.contains(self.attributes.dest_qp_num)) return SIZE_MAX;
+  const auto competes = [&self](const auto& each) {
+    const Pair& other = *each.second;
+    return &other != &self && other.qp.context == self.qp.context && !other.outstanding.empty();
+  };
+  return network_->window_bytes / static_cast<size_t>(1 + std::ranges::count_if(pairs_, competes));
+}
+
+int EmulatedVerbs::timeout_ticks(const Pair& self) const {
+  if (!network_.has_value()) return kTimeoutTicks;
+  if (self.attributes.timeout == 0) return INT_MAX;
+  // The first tick may come at once.
+  return 2 + static_cast<int>((int64_t{4096} << self.attributes.timeout) / 1'000'000 / network_->tick_ms);
+}
+
 void EmulatedVerbs::kill(ibv_qp* qp) { pair(qp).dead = true; }
 uint8_t EmulatedVerbs::sent_class(ibv_qp* qp) const { return pair(qp).sent_class; }
 
 void EmulatedVerbs::tick() {
   for (auto& [number, pair] : pairs_) {
-    if (pair->state != IBV_QPS_RTS || pair->outstanding.empty() || ++pair->waited < kTimeoutTicks) continue;
+    if (pair->state != IBV_QPS_RTS || pair->outstanding.empty() || ++pair->waited < timeout_ticks(*pair)) continue;
     pair->waited = 0;
     if (pair->tries++ >= pair->attributes.retry_cnt) {
       fail(*pair, IBV_WC_RETRY_EXC_ERR);

@@ -10,6 +10,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -29,6 +30,9 @@ class EmulatedVerbs final : public Verbs {
   ibv_srq* create_srq();
   ibv_qp* create_qp(ibv_cq* send_cq, ibv_cq* recv_cq, uint32_t sends, uint32_t receives, bool all_signalled,
                     ibv_srq* srq = nullptr);
+  void set_next_number(uint32_t number) { next_number_ = number; }
+  // Without it, a request may have any amount of inline data.
+  void limit_inline(ibv_qp* qp, uint32_t bytes);
   int post_srq_recv(ibv_srq* srq, ibv_recv_wr* request);
   void destroy_qp(ibv_qp* qp);
   // EBUSY while a queue pair uses it.
@@ -38,6 +42,16 @@ class EmulatedVerbs final : public Verbs {
   // `valid`: whether the pair may access these bytes with this key; `access` is 0 for reading its own.
   using KeyCheck = std::function<bool(const ibv_qp& qp, const ibv_sge& memory, int access)>;
   void check_keys(KeyCheck valid) { valid_key_ = std::move(valid); }
+  // `takes` sees the data of each WRITE that arrives, and returns true if it will store them itself.
+  using Diversion = std::function<bool(const ibv_qp& qp, uint32_t key, char* to, const std::vector<char>& data)>;
+  void divert_writes(Diversion takes) { takes_write_ = std::move(takes); }
+  // For wires with queues of a limited length. A try then lasts as long as the pair's own timeout says.
+  struct Network {
+    uint32_t packet_bytes = 0;  // in place of the MTU
+    uint32_t window_bytes = 0;  // in flight, shared by the busy pairs of a context; each may have one packet
+    int tick_ms = 0;
+  };
+  void use_network(const Network& network) { network_ = network; }
 
   int post_send(ibv_qp* qp, ibv_send_wr* request, ibv_send_wr** bad) override;
   int post_recv(ibv_qp* qp, ibv_recv_wr* request, ibv_recv_wr** bad) override;
@@ -53,6 +67,10 @@ class EmulatedVerbs final : public Verbs {
   int unanswered_resolutions = 0;
   // Whether no packet is under way.
   bool quiet() const;
+  // The pairs to which one is.
+  std::vector<ibv_qp*> addressed() const;
+  // The key that the oldest packet under way to `qp` reads with, if it is a READ.
+  std::optional<uint32_t> next_read(ibv_qp* qp) const;
 
   // Delivers the oldest packet under way to `qp`; false: none is.
   bool deliver(ibv_qp* qp);
@@ -81,6 +99,9 @@ class EmulatedVerbs final : public Verbs {
   struct Queue;
 
   Pair& pair(ibv_qp* qp) const;
+  uint32_t packet_bytes(const Pair& pair) const;
+  size_t window_of(const Pair& pair) const;
+  int timeout_ticks(const Pair& pair) const;
   void transmit(uint32_t to, const Packet& packet);
   void send_from(Pair& pair, uint32_t psn);
   void request_arrived(Pair& pair, Packet& packet);
@@ -99,6 +120,8 @@ class EmulatedVerbs final : public Verbs {
   uint32_t next_number_;
   std::function<void(uint32_t to, std::vector<char> packet)> away_;
   KeyCheck valid_key_;
+  Diversion takes_write_;
+  std::optional<Network> network_;
   uint32_t completing_slots_ = 0;  // of the send queue, given back when the next completion is polled
   bool overflowed_ = false;
 };

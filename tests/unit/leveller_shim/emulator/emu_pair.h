@@ -83,12 +83,13 @@ struct EmulatedVerbs::Pair {
   ibv_qp& qp = extended.qp_base;
   ibv_qp_attr attributes{};
   ibv_qp_state state = IBV_QPS_RESET;
-  uint32_t sends = 0, receives = 0, occupied = 0, unsignalled = 0;
+  uint32_t sends = 0, receives = 0, occupied = 0, unsignalled = 0, inline_bytes = UINT32_MAX;
   bool all_signalled = false, dead = false;
   uint8_t sent_class = 0;
   // The requester.
   std::deque<Message> outstanding;
   uint32_t next_psn = 0, acknowledged = 0;
+  uint32_t unsent = 0;  // the first packet that waits for the window, or next_psn
   int waited = 0, tries = 0, not_ready = 0;
   // The responder.
   std::deque<Receive> posted;
@@ -97,9 +98,13 @@ struct EmulatedVerbs::Pair {
   bool inside = false;        // a message whose last packet has not come
   std::vector<char> partial;  // of a SEND
   std::deque<Packet> wire;    // under way to here
-
-  uint32_t mtu() const { return 128u << attributes.path_mtu; }
 };
+
+inline uint32_t bytes_of(const ibv_send_wr& request) {
+  uint32_t bytes = 0;
+  for (int piece = 0; piece < request.num_sge; ++piece) bytes += request.sg_list[piece].length;
+  return bytes;
+}
 
 // Spreads `data` over the pieces; false: it does not fit.
 inline bool scatter(const std::vector<char>& data, const std::vector<ibv_sge>& pieces) {

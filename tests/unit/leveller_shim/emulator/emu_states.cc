@@ -45,7 +45,7 @@ int EmulatedVerbs::modify_qp(ibv_qp* qp, ibv_qp_attr* attributes, int mask) {
   if ((mask & IBV_QP_AV) != 0 && resolve(attributes->ah_attr) != 0) return ETIMEDOUT;
   copy_attributes(self.attributes, *attributes, mask);
   if ((mask & IBV_QP_RQ_PSN) != 0) self.expected_psn = attributes->rq_psn & kPsnMask;
-  if ((mask & IBV_QP_SQ_PSN) != 0) self.next_psn = self.acknowledged = attributes->sq_psn & kPsnMask;
+  if ((mask & IBV_QP_SQ_PSN) != 0) self.next_psn = self.unsent = self.acknowledged = attributes->sq_psn & kPsnMask;
   self.state = qp->state = to;
   if (to == IBV_QPS_ERR) flush(self);
   if (to != IBV_QPS_RESET) return 0;
@@ -55,7 +55,7 @@ int EmulatedVerbs::modify_qp(ibv_qp* qp, ibv_qp_attr* attributes, int mask) {
   self.posted.clear();
   self.partial.clear();
   self.inside = self.complained = false;
-  self.occupied = self.unsignalled = self.next_psn = self.acknowledged = self.expected_psn = 0;
+  self.occupied = self.unsignalled = self.next_psn = self.unsent = self.acknowledged = self.expected_psn = 0;
   self.waited = self.tries = self.not_ready = 0;
   return 0;
 }

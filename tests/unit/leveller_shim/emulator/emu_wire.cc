@@ -40,10 +40,13 @@ ibv_wc_opcode completed_as(ibv_wr_opcode opcode) {
 
 }  // namespace
 
-// Sends every packet from `psn` on of what is outstanding.
+// Sends every packet from `psn` on of what is outstanding, as far as the window allows.
 void EmulatedVerbs::send_from(Pair& self, uint32_t psn) {
   self.sent_class = self.attributes.ah_attr.grh.traffic_class;
   const uint32_t peer = self.attributes.dest_qp_num;
+  const size_t mtu = packet_bytes(self), window = window_of(self);
+  size_t in_flight = 0;
+  self.unsent = self.next_psn;
   for (const Message& message : self.outstanding) {
     Packet packet{
         {.source = self.qp.qp_num, .opcode = message.opcode, .length = message.length, .immediate = message.immediate}};
@@ -59,8 +62,14 @@ void EmulatedVerbs::send_from(Pair& self, uint32_t psn) {
     }
     for (uint32_t i = 0; i < message.packets; ++i) {
       packet.psn = (message.first + i) & kPsnMask;
+      const size_t from = i * mtu, to = std::min<size_t>(message.length, from + mtu);
+      const bool has_room = in_flight < window;
+      if (psn_distance(packet.psn, self.acknowledged) >= 0) in_flight += to - from;
       if (psn_distance(packet.psn, psn) < 0) continue;
-      const size_t from = size_t{i} * self.mtu(), to = std::min<size_t>(message.length, from + self.mtu());
+      if (!has_room) {
+        self.unsent = packet.psn;
+        return;
+      }
       packet.first = i == 0;
       packet.last = i + 1 == message.packets;
       packet.address = message.address + from;
@@ -117,7 +126,8 @@ void EmulatedVerbs::execute(Pair& self, Packet& packet) {
   if (is_send(packet.opcode)) {
     self.partial.insert(self.partial.end(), packet.data.begin(), packet.data.end());
   } else if (!packet.data.empty()) {
-    write_in_order(reinterpret_cast<char*>(packet.address), packet.data);
+    auto* const to = reinterpret_cast<char*>(packet.address);
+    if (!takes_write_ || !takes_write_(self.qp, packet.key, to, packet.data)) write_in_order(to, packet.data);
   }
   answer(self, packet, kAck, packet.psn);
   if (!packet.last || !takes_receive(packet.opcode)) return;
@@ -156,7 +166,8 @@ void EmulatedVerbs::answer_arrived(Pair& self, const Packet& packet) {
         return fail(self, IBV_WC_RNR_RETRY_EXC_ERR);
       }
       self.tries = 0;
-      self.waited = kTimeoutTicks / 2;  // tried again by the timer, sooner than a loss
+      // It is tried again by the timer, sooner than a loss.
+      self.waited = network_.has_value() ? timeout_ticks(self) - 1 : kTimeoutTicks / 2;
       return;
     case kReadResponse:
       for (Message& message : self.outstanding) {

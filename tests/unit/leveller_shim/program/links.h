@@ -9,12 +9,13 @@ enum class LinkState {
   Down,
   Deaf,  // packets to it vanish, and its own arrive
   Held,  // packets to it wait until it is up again
-  Slow,  // it takes a packet each millisecond
+  Slow,  // it takes a packet each millisecond, and those of loopback pairs at once
+  Cut,   // as Silent, but the card lives: loopback pairs, which are connected to themselves, still work
 };
 
-// What a device has sent.
+// What a device has sent. A write of data has an immediate value other than 0, or is chained to a write with one.
 struct EmulatedTraffic {
-  uint64_t writes = 0;  // with a payload and an immediate value
+  uint64_t writes = 0;  // of data, to another pair
   uint64_t bytes = 0;   // of those
   uint64_t from = 0;    // this and the next two: of the last one
   uint64_t to = 0;
@@ -22,9 +23,18 @@ struct EmulatedTraffic {
   uint64_t reads = 0;
 };
 
+// The bytes that it has moved in other ways.
+struct EmulatedSideTraffic {
+  uint64_t padding = 0;     // with the immediate value 0
+  uint64_t copied = 0;      // over loopback pairs
+  uint64_t to_far_gpu = 0;  // this and the next: by any pair, under VERBS_GPU_SWITCHES
+  uint64_t from_far_gpu = 0;
+};
+
 extern "C" {
 void emulated_verbs_set_link(const char* name, LinkState state);
 void emulated_verbs_traffic(const char* name, EmulatedTraffic* traffic);
+void emulated_verbs_side_traffic(const char* name, EmulatedSideTraffic* traffic);
 // The access flags with which the device has this byte registered, and in which domain; -1: it has not.
 int emulated_verbs_access(const char* name, const void* address, void** domain);
 // The ibv_context of a new device, "unlisted", that no list has and that carries nothing.
