@@ -18,12 +18,12 @@ from functools import partial
 
 from process.resets import reset_connections
 
+from benchmarks.rigs.verbs import CUT, DEAF, DOWN, HELD, SILENT, SLOW, UP, Traffic, traffic_of
 from benchmarks.verbs import net_harness as net
 from benchmarks.verbs.net_harness import End, Plugin, PluginError, transfer, until
 
 LIBRARY = sys.argv[1]
 VERBS = c.CDLL(os.environ["VERBS_LIBRARY"], c.RTLD_GLOBAL) if "VERBS_LIBRARY" in os.environ else None
-UP, SILENT, DOWN, DEAF, HELD, SLOW = range(6)
 REMOTE_WRITE, REMOTE_READ, RELAXED_ORDERING = 2, 4, 1 << 20
 PIECE = 64 << 10
 
@@ -52,17 +52,10 @@ def connection(
     ends[1].close("closeRecv")
 
 
-class Traffic(c.Structure):
-    """What an emulated NIC has sent."""
-
-    _fields_ = [(name, c.c_uint64) for name in ("writes", "bytes", "source", "destination", "pair", "reads")]
-
-
 def traffic(device: int) -> Traffic:
     """So far."""
     assert VERBS is not None
-    VERBS.emulated_verbs_traffic(b"rxe0_%d" % device, c.byref(sent := Traffic()))
-    return sent
+    return traffic_of(VERBS, 0, device)
 
 
 def set_link(device: int, state: int) -> None:
@@ -152,26 +145,32 @@ def tags(plugin: Plugin) -> None:
 
 
 def gpu_memory(plugin: Plugin) -> None:
-    """A dma-buf is written directly, and flushed by each NIC that has written, even one that has died since."""
+    """A dma-buf is written directly, and flushed by each NIC that has written, even one that has died since.
+
+    On a detour its own NIC copies into it. While that card is dead, one other writes and flushes it twice.
+    """
     descriptor = os.memfd_create("gpu")
     os.ftruncate(descriptor, 4096)
     memory = (c.c_char * 4096).from_buffer(mmap.mmap(descriptor, 4096))
     with connection(plugin, devices=(2, 2)) as (sender, receiver):
         region, address = plugin.register_dmabuf(receiver.end, memory, descriptor), c.addressof(memory)
 
-        def reads_to_flush(link: int) -> list[int]:
-            before = [traffic(device).reads for device in range(4)]
+        def reads_and_copies(link: int) -> list[tuple[int, int]]:
+            """By NIC, for one message. `link` is set between its arrival and its flush."""
+            before = [traffic(device) for device in range(4)]
             receive, to_send, number = plugin.irecv(receiver.end, address, 4096, region), iter([300]), sender.done
             until(lambda: sender.send(to_send))
             assert until(partial(plugin.test, receive)) == 300
             assert memory[:300] == net.content(number, 300)
             set_link(2, link)
             until(partial(plugin.test, plugin.iflush(receiver.end, address, 300, region)))
-            return [traffic(device).reads - before[device] for device in range(4)]
+            return [(traffic(at).reads - old.reads, traffic(at).copied - old.copied) for at, old in enumerate(before)]
 
-        assert reads_to_flush(UP) == reads_to_flush(SILENT) == [0, 0, 1, 0]
-        after = reads_to_flush(SILENT)
-        assert (sum(after), after[2]) == (1, 0)
+        idle = (0, 0)
+        assert reads_and_copies(UP) == reads_and_copies(SILENT) == [idle, idle, (1, 0), idle]
+        after = reads_and_copies(SILENT)
+        assert (after.pop(2), sorted(after)) == (idle, [idle, idle, (2, 600)])
+        until(lambda: reads_and_copies(CUT) == [idle, idle, (1, 300), idle] or None)
         set_link(2, UP)
         plugin.call("deregMr", receiver.end, region)
 
@@ -212,10 +211,11 @@ def late_writes(plugin: Plugin) -> None:
 
 
 def slow_rail(plugin: Plugin) -> None:
-    """A slow NIC loses its share to all the others, and gets it back."""
+    """A slow NIC loses its share to all the others, and gets it back. They are idle, so padding measures them."""
     with connection(plugin) as (sender, receiver):
         set_link(0, SLOW)
         until(lambda: ((found := shares(sender, receiver))[0] < 0.15 and min(found[1:]) > 0.2) or None)
+        assert traffic(0).padding == 0 < sum(traffic(device).padding for device in range(4))
         set_link(0, UP)
         until(lambda: shares(sender, receiver) == [1, 0, 0, 0] or None)
 
