@@ -145,6 +145,10 @@ class Testbed(DaemonClient):
         """
         self.ask({"do": "cap", "host": host, "nic": nic, "fraction": fraction, "direction": direction})
 
+    def set_link(self, host: int, nic: int, up: bool) -> None:
+        """Unplugs a NIC's cable, or plugs it in. Unlike with a cap of 0, the host sees that. Raises ValueError."""
+        self.ask({"do": "link", "host": host, "nic": nic, "up": up})
+
     def bytes(self) -> list[list[Traffic]]:
         """Returns for each host and NIC the bytes sent and received so far."""
         answer = self.ask({"do": "traffic"})["traffic"]

@@ -161,6 +161,8 @@ class TestbedDaemon:
             self._signal(client, message)
         elif what == "cap":
             network.cap(message["host"], message["nic"], message["fraction"], message["direction"])
+        elif what == "link":
+            network.set_link(message["host"], message["nic"], message["up"])
         elif what == "traffic":
             return {"traffic": [[[nic.sent, nic.received] for nic in host] for host in network.traffic()]}
         elif what == "job":

@@ -96,6 +96,11 @@ class Network:
             self._wake_queue(self._leaves[self.shape.leaf(host)].namespace, _port_name(host, nic))
             caps[1] = fraction
 
+    def set_link(self, host: int, nic: int, up: bool) -> None:
+        """Turns a NIC's switch port on or off, so the host keeps its addresses and routes. Raises ValueError."""
+        self.shape.check(host, nic)
+        self._port(host).link("set", index=self._ends[host, nic][1], state="up" if up else "down")
+
     def _wake_queue(self, namespace: int, interface: str) -> None:
         """Tbf's timer stays set for the old rate, up to a minute ahead. Only a new packet makes it look again."""
         # A full queue refuses the frame but wakes all the same. Without packet sockets, a flow's next packet wakes it.
