@@ -19,7 +19,7 @@ from benchmarks.rigs.machine import ROOT, RealNccl, topology
 from theseus_py.testbed import Testbed
 from theseus_py.testbed.client import HostProcess
 from theseus_py.testbed.job import Job
-from theseus_py.testbed.shape import parse_rate
+from theseus_py.testbed.shape import ETHERNET_MTU, Shape, parse_rate
 
 THESEUS = [sys.executable, "-c", "from theseus_py.cli import main; main()"]
 # The hosts share a kernel and its name, by which NCCL tells hosts apart.
@@ -33,6 +33,7 @@ OVER_PLUGIN = [*THESEUS, "run", "--net-plugin", "--"]
 SLOW, WINDOW_SECONDS, SEGMENT_BITS, FEWEST_SEGMENTS = 50e6, 0.01, 1500 * 8, 6
 # A NIC passes its burst at once, whatever its rate. The testbed's usual one is much of a call here, and hides a fault.
 BURST_BYTES = 16 << 10
+JUMBO_MTU = 9000
 
 T = TypeVar("T")
 
@@ -49,14 +50,19 @@ def _with_descendants(pids: list[int]) -> list[int]:
 class Cluster:
     """A testbed, `bed`, that runs one job at a time. NCCL makes one ring for each NIC, over its socket transport."""
 
-    def __init__(self, release: RealNccl, hosts: int, ranks_per_host: int, rate: str | float | None) -> None:
+    def __init__(
+        self, release: RealNccl, hosts: int, ranks_per_host: int, rate: str | float | None, verbs: bool = False
+    ) -> None:
+        """`verbs`: with the priorities and jumbo frames that the emulated libibverbs needs."""
         self.release, self.ranks_per_host, self.ranks = release, ranks_per_host, hosts * ranks_per_host
         self.lines: list[tuple[int, str]] = []
         self._follower: HostProcess | None = None
         with contextlib.ExitStack() as stack:
             self._root = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
             rate = parse_rate(rate) if isinstance(rate, str) else rate
-            self.bed = stack.enter_context(Testbed(hosts, ranks_per_host, rate, burst=BURST_BYTES))
+            mtu = JUMBO_MTU if verbs else ETHERNET_MTU
+            shape = Shape(hosts, ranks_per_host, rate, priorities=verbs, burst=BURST_BYTES, mtu=mtu)
+            self.bed = stack.enter_context(Testbed.of(shape))
             if rate and rate <= SLOW:
                 self._fit_tcp(rate)
             self.job = Job(self.bed, [], [], None)

@@ -140,13 +140,21 @@ def _send_noise(seconds: float) -> None:
         _hold(seconds)
 
 
+def _state_folders() -> list[Path]:
+    """As the ranks see them. Each must be a small file system of its own."""
+    found = []
+    for process in (Path("/proc", str(pid)) for pid in _ranks()):
+        # A rank that has just ended has no files, or no variables.
+        with contextlib.suppress(OSError, KeyError):
+            variables = dict(each.partition("=")[::2] for each in (process / "environ").read_text().split("\0"))
+            folder = process / "root" / variables["THESEUS_STATE_DIR"].lstrip("/")
+            assert shutil.disk_usage(folder).total <= 64 << 20, f"{folder} is no small file system"
+            found.append(folder)
+    return found
+
+
 def _state_folder() -> Path:
-    """As a rank sees it. It must be a small file system of its own."""
-    process = Path("/proc", str(_found(_ranks)[0]))
-    variables = dict(each.partition("=")[::2] for each in (process / "environ").read_text().split("\0"))
-    folder = process / "root" / variables["THESEUS_STATE_DIR"].lstrip("/")
-    assert shutil.disk_usage(folder).total <= 64 << 20, f"{folder} is no small file system"
-    return folder
+    return _found(_state_folders)[0]
 
 
 def _fill_disk(seconds: float) -> None:
@@ -165,7 +173,7 @@ def _empty_disk(_seconds: float) -> None:
 
 def _truncate_files(_seconds: float) -> None:
     folder = _state_folder()
-    for file in _found(lambda: [each for each in folder.rglob("*") if each.is_file()]):
+    for file in _found(lambda: [Path(place, name) for place, _, names in os.walk(folder) for name in names]):
         with contextlib.suppress(OSError):
             os.truncate(file, 0)
     _hold(0)

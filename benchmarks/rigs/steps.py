@@ -59,5 +59,5 @@ def differences(steps: Sequence[Step], reference: Sequence[Step], tolerance: flo
             continue
         for what, own, theirs in (("loss", step.loss, right.loss), ("gradient norm", step.norm, right.norm)):
             if not (math.isfinite(own) and math.isclose(own, theirs, rel_tol=tolerance)):
-                found.append(f"the {what} of step {step.number} is {own:.7g} instead of {theirs:.7g}")
+                found.append(f"the {what} of step {step.number} is {own:.9g} instead of {theirs:.9g}")
     return found

@@ -1,4 +1,4 @@
-"""Unchanged CUDA training: `[theseus run --] torchrun` on two virtual hosts with emulated GPUs and NVIDIA's NCCL."""
+"""Unchanged CUDA training: `[theseus run --] torchrun` on virtual hosts with emulated GPUs and NVIDIA's NCCL."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from benchmarks.rigs import cuda_torch, real_nccl
 from benchmarks.rigs.cluster import THESEUS, Cluster
 from benchmarks.rigs.machine import ROOT, topology
 from benchmarks.rigs.steps import Program, Step, steps_in
+from benchmarks.rigs.verbs import LIBRARY, on_testbed
 from theseus_py.report.reader import newest_record, read
 from theseus_py.report.summary import Summary
 from theseus_py.testbed import JobFailed, missing
@@ -21,10 +22,12 @@ GPU_MEMORY = 4 << 30
 THESEUS_RUN = [*THESEUS, "run", "--"]
 
 
-def lacking() -> str | None:
+def lacking(verbs: bool = False) -> str | None:
     """Returns why such jobs cannot run here, or None."""
     if not cuda_torch.PYTHON.exists():
         return "PyTorch's CUDA build is not installed: run make real-nccl"
+    if verbs and not LIBRARY.exists():
+        return "the emulated libibverbs is not built: install libibverbs-dev, and run make tests-build"
     return real_nccl.lacking() or next(iter(missing()), None)
 
 
@@ -43,9 +46,10 @@ def _inherited() -> dict[str, str]:
 class Training(Cluster):
     """The hosts of one job, with a NIC for each GPU. The job runs in `folder`."""
 
-    def __init__(self, gpus: int = 2, rate: str | float | None = None, hosts: int = HOSTS) -> None:
-        super().__init__(real_nccl.release(), hosts, gpus, rate)
-        self.folder = self._root
+    def __init__(self, gpus: int = 2, rate: str | float | None = None, hosts: int = HOSTS, verbs: bool = False) -> None:
+        """`verbs`: the NICs have emulated RDMA, with GPUDirect."""
+        super().__init__(real_nccl.release(), hosts, gpus, rate, verbs)
+        self.folder, self._verbs = self._root, verbs
         # Only the programs: the checkout itself would also give the ranks Theseus's Python package.
         (self.folder / "benchmarks").symlink_to(ROOT / "benchmarks")
 
@@ -72,6 +76,9 @@ class Training(Cluster):
         state.mkdir(0o700)
         machine = self.release.at_defaults(state)
         (state / "topology.xml").write_text(topology(nics, len(nics), sockets=2))
+        if self._verbs:
+            machine |= on_testbed(state, host, nics)
+            machine["LD_LIBRARY_PATH"] += f":{LIBRARY.parent}"
         return {
             **_inherited(),
             **cuda_torch.with_operators(machine, flops),
@@ -125,11 +132,11 @@ class Training(Cluster):
         return None
 
 
-def references(*programs: Program) -> dict[str, list[Step]]:
+def references(*programs: Program, hosts: int = HOSTS, gpus: int = 2) -> dict[str, list[Step]]:
     """Returns by name the steps on gloo. Megatron-Core needs CUDA, so its reference is one GPU that sends nothing."""
     found = {}
     if on_cpus := [each for each in programs if each.name != "megatron"]:
-        with Training() as job:
+        with Training(gpus, hosts=hosts) as job:
             job.on_gloo(script_of(*on_cpus))
             job.finish()
             found = {each.name: job.steps(each) for each in on_cpus}

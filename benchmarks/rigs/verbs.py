@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.rigs.machine import LIBRARIES, topology
@@ -43,8 +44,14 @@ def hgx_host(folder: Path, host: int, gpus: int) -> dict[str, str]:
     (folder / "topology.xml").write_text(topology(names, gpus, _SOCKETS))
     return {
         "FAKE_GPUDIRECT": "1",
+        "NCCL_IBVERBS_LIB": str(LIBRARY),
         "NCCL_IB_DISABLE": "0",
         "NCCL_TOPO_FILE": str(folder / "topology.xml"),
         "VERBS_GPU_SWITCHES": "1",
         "VERBS_SYSFS": str(sysfs),
     }
+
+
+def on_testbed(folder: Path, host: int, interfaces: Sequence[str]) -> dict[str, str]:
+    """The same for a virtual host, whose interfaces carry the packets."""
+    return hgx_host(folder, host, len(interfaces)) | {"VERBS_INTERFACES": ",".join(interfaces), "THESEUS_NET": "verbs"}

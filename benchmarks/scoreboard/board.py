@@ -1,4 +1,4 @@
-"""The scoreboard's rows and columns."""
+"""The scoreboard's rows and columns, and the clusters that it runs on."""
 
 from __future__ import annotations
 
@@ -6,14 +6,30 @@ from dataclasses import dataclass
 
 from benchmarks.rigs.cluster import OVER_PLUGIN
 from benchmarks.rigs.steps import Program
-from benchmarks.rigs.training import THESEUS_RUN
+from benchmarks.rigs.training import THESEUS_RUN, Training
 from benchmarks.scoreboard.judge import Fault
 
 NIC_RATE = 100e6  # bits per second
 WARM_UP = 3  # steps in which connections are made, and DDP rebuilds its buckets
 RECOVERY = 4  # healthy steps between two faults of one job
+LONGEST_RECOVERY = 10  # the same, while the load has not gone back to the NIC
 # What stands before torchrun.
 STACKS = {"nccl": [], "theseus": THESEUS_RUN, "plugin": OVER_PLUGIN}
+NETWORKS = ("tcp", "verbs")
+LAYOUTS = {"2x2": (2, 2), "2x4": (2, 4), "4x2": (4, 2)}  # hosts, and the GPUs of each
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The cluster: one of LAYOUTS, and one of NETWORKS."""
+
+    layout: str = "2x2"
+    network: str = "tcp"
+
+    def hosts_for(self, program: Program, rate: float | None) -> Training:
+        """They get more GPUs if the program needs them."""
+        hosts, gpus = LAYOUTS[self.layout]
+        return Training(max(gpus, 2 * program.gpus // hosts), rate, hosts, verbs=self.network == "verbs")
 
 
 @dataclass(frozen=True)
@@ -33,8 +49,11 @@ COLUMNS = {
     "half": Column("a NIC at a half", Fault(nic=0.5), 20),
     "tenth": Column("a NIC at a tenth", Fault(nic=0.1), 25),
     "dead": Column("a dead NIC", Fault(nic=0), 10),
+    "down": Column("a link down", Fault(nic=0, link_down=True), 10),
 }
-MOST_STEPS = WARM_UP + sum(column.steps + RECOVERY for column in COLUMNS.values())
+MOST_STEPS = WARM_UP + sum(
+    column.steps + (LONGEST_RECOVERY if column.fault.nic < 1 else RECOVERY) for column in COLUMNS.values()
+)
 
 
 @dataclass(frozen=True)

@@ -23,30 +23,32 @@ from benchmarks.harness import Result, describe, finish, in_words, parser, table
 from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import Step
 from benchmarks.rigs.training import lacking, references
-from benchmarks.scoreboard.board import COLUMNS, NIC_RATE, ROWS
+from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, LONGEST_RECOVERY, NETWORKS, NIC_RATE, ROWS, Setup
 from benchmarks.scoreboard.judge import Cell, Phase, communication_share, judge
-from benchmarks.scoreboard.measure import JobError, measure, used_nic
+from benchmarks.scoreboard.measure import JobError, bits_of_nccl, measure, used_nic
 from theseus_py.testbed import TestbedError
 
 NEAR_THE_BOUND = 1.1
 LEAST_SHARE, MOST_SHARE = 10, 30  # percent of a healthy step that communication takes
 BOARD_MINUTES, CELL_MINUTES = 40, 2
 NEAR_NCCL = 1.01  # for a healthy step
-HEADERS = ["", "values", "step, s", "NCCL, s", "x NCCL", "x bound", "healed after", "MiB added", "limit", "the report"]
+HEADERS = ["", "values", "step, s", "NCCL, s", "x NCCL", "x bound", "healed after", "back after", "NCCL's bits"]
+HEADERS += ["MiB added", "limit", "the report"]
 
 T = TypeVar("T")
 
 
 class Store:
-    """Measurements and the time that they took, a file for each. Those with other sizes or faults are not found."""
+    """Measurements and the time that they took, a file for each. Those of other sizes, faults or setups are not found."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, setup: Setup) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
+        self.folder, self.setup = folder, setup
         self._saved = time.monotonic()
 
     def file(self, row: str, what: str) -> Path:
-        digest = hashlib.sha256(repr((ROWS[row], COLUMNS, NIC_RATE)).encode()).hexdigest()[:8]
+        cluster = self.setup.layout if what == "reference" else self.setup
+        digest = hashlib.sha256(repr((ROWS[row], COLUMNS, NIC_RATE, cluster)).encode()).hexdigest()[:8]
         return self.folder / f"{row}.{what}.{digest}.json"
 
     def save(self, row: str, what: str, value: object) -> None:
@@ -68,7 +70,7 @@ class Store:
 
 def measurements_of(stack: str, columns: Sequence[str], with_baselines: bool) -> list[str]:
     """Returns the names in the store of what a row's cells need."""
-    baselines = ["reference", *(f"nccl.{column}" for column in dict.fromkeys(["healthy", *columns]))]
+    baselines = ["reference", "bits", *(f"nccl.{column}" for column in dict.fromkeys(["healthy", *columns]))]
     return [*(f"{stack}.{column}" for column in columns), *(baselines if with_baselines else [])]
 
 
@@ -79,19 +81,25 @@ def measure_missing(store: Store, given: argparse.Namespace) -> None:
         for what in [] if given.keep == "all" else measurements_of(given.stack, given.columns, given.keep == "none"):
             store.file(row, what).unlink(missing_ok=True)
     unknown = [ROWS[row].program for row in given.rows if not store.load(row, "reference", list[Step])]
-    for row, steps in references(*unknown).items():
+    hosts, gpus = LAYOUTS[store.setup.layout]
+    for row, steps in references(*unknown, hosts=hosts, gpus=gpus).items():
         store.save(row, "reference", steps)
     for row in given.rows:
         for stack, columns in wanted.items():
             missing = [column for column in columns if not store.load(row, f"{stack}.{column}", Phase)]
-            log = store.folder / f"{row}.{stack}.log"
+            log = store.folder / f"{row}.{stack}.{store.setup.layout}.{store.setup.network}.log"
             healthy = store.load(row, "nccl.healthy", Phase)
             nic = used_nic(healthy.wire) if healthy else None
             try:
-                for column, phase in measure(ROWS[row], missing, stack, given.patience, log, nic):
+                for column, phase in measure(ROWS[row], missing, stack, store.setup, given.patience, log, nic):
                     store.save(row, f"{stack}.{column}", phase)
             except (JobError, TestbedError, subprocess.CalledProcessError) as error:
                 print(f"{log.stem} {error}: see {log}", file=sys.stderr)
+        faulty = (store.load(row, f"{given.stack}.{each}", Phase) for each in given.columns if each != "healthy")
+        needed = max((len(phase.steps + phase.later) for phase in faulty if phase), default=0)
+        if needed > len(store.load(row, "bits", list[Step]) or []):
+            # With the steps of a longer recovery, so that the next run can keep them.
+            store.save(row, "bits", bits_of_nccl(ROWS[row], store.setup, needed + LONGEST_RECOVERY))
 
 
 def cell_of(store: Store, stack: str, row: str, column: str) -> Cell | None:
@@ -101,7 +109,8 @@ def cell_of(store: Store, stack: str, row: str, column: str) -> Cell | None:
     )
     if not (ours and nccl and healthy and (reference := store.load(row, "reference", list[Step]))):
         return None
-    return judge(COLUMNS[column].fault, ours, nccl, healthy, reference, ROWS[row].program.tolerance)
+    bits = store.load(row, "bits", list[Step]) or []
+    return judge(COLUMNS[column].fault, ours, nccl, healthy, reference, ROWS[row].program.tolerance, bits)
 
 
 def words_of(cell: Cell | None) -> list[str]:
@@ -117,10 +126,22 @@ def words_of(cell: Cell | None) -> list[str]:
             for other in (cell.nccl_seconds, cell.bound)
         ),
         "-" if not cell.needs_healing else "not healed" if cell.slow_steps is None else f"{cell.slow_steps} steps",
+        "-" if not cell.has_moved else "not back" if cell.steps_away is None else f"{cell.steps_away} steps",
+        "OTHER" if cell.other_bits else "same" if cell.has_steps else "-",
         f"{cell.added_memory / 2**20:.0f}",
         "CPU" if cell.cpu_limited else "",
         "; ".join(cell.untruths) or "is true",
     ]
+
+
+def remarks_on(cell: Cell) -> list[str]:
+    """Returns the first finding of each kind."""
+    kinds = {
+        "": cell.wrong_values,
+        "unlike on NCCL alone, ": cell.unlike_nccl or cell.other_bits,
+        "on NCCL alone, ": cell.nccl_wrong_values,
+    }
+    return [opening + found[0] for opening, found in kinds.items() if found]
 
 
 def results_of(cells: dict[str, Cell | None], shares: dict[str, float]) -> Iterator[Result]:
@@ -130,8 +151,10 @@ def results_of(cells: dict[str, Cell | None], shares: dict[str, float]) -> Itera
         "not measured": len(cells) - len(judged),
         "wrong losses or gradient norms": sum(bool(cell.wrong_values) for cell in judged),
         "healthy, but with other bits, launches or memory than NCCL": sum(bool(cell.unlike_nccl) for cell in judged),
+        "other bits than a healthy job on NCCL": sum(bool(cell.other_bits) for cell in judged),
         "the job hangs or crashes": sum(bool(cell.failure) for cell in judged),
         "not healed": sum(cell.needs_healing and cell.slow_steps is None for cell in judged),
+        "the load does not go back": sum(cell.has_moved and cell.steps_away is None for cell in judged),
         f"over {NEAR_THE_BOUND} x the bound": sum(
             not c.seconds or c.seconds > NEAR_THE_BOUND * c.bound for c in judged
         ),
@@ -160,12 +183,8 @@ def show(store: Store, given: argparse.Namespace, machine: dict[str, object]) ->
     lines = [[name, *words_of(cell)] for name, cell in cells.items()]
     print(table(HEADERS, lines))
     for name, cell in cells.items():
-        if cell and cell.wrong_values:
-            print(f"{name}: {cell.wrong_values[0]}")
-        if cell and cell.unlike_nccl:
-            print(f"{name}: unlike on NCCL alone, {cell.unlike_nccl[0]}")
-        if cell and cell.nccl_wrong_values:
-            print(f"{name}: on NCCL alone, {cell.nccl_wrong_values[0]}")
+        for remark in remarks_on(cell) if cell else ():
+            print(f"{name}: {remark}")
     print("communication in a healthy step:", ", ".join(f"{row} {share:.0f} %" for row, share in shares.items()))
     details = {name: asdict(cell) for name, cell in cells.items() if cell}
     minutes = store.minutes(given.rows, measurements_of(given.stack, given.columns, given.keep != "baselines"))
@@ -188,6 +207,8 @@ def main() -> int:
         default="theseus",
         help="run under theseus run --net-plugin",
     )
+    made.add_argument("--network", choices=NETWORKS, default=Setup.network, help="verbs is emulated, with GPUDirect")
+    made.add_argument("--layout", choices=LAYOUTS, default=Setup.layout, help="hosts x the GPUs and NICs of each")
     made.add_argument("--folder", type=Path, default=ROOT / "build" / "scoreboard", help="for measurements and logs")
     made.add_argument(
         "--keep",
@@ -201,13 +222,15 @@ def main() -> int:
         made.error("--patience takes more than 0 and up to 3600 seconds")
     given.rows = list(dict.fromkeys(given.rows or (["ddp"] if given.quick else ROWS)))
     given.columns = given.columns or (["healthy"] if given.quick else list(COLUMNS))
-    if (why := lacking()) is not None:
+    if (why := lacking(given.network == "verbs")) is not None:
         print(why, file=sys.stderr)
         return 2
     machine = describe()
-    print(f"{in_words(machine)}; emulated GPUs, and emulated NICs of {NIC_RATE / 1e6:g} Mbit/s")
+    print(
+        f"{in_words(machine)}; {given.layout} emulated GPUs, and {given.network} on emulated NICs of {NIC_RATE / 1e6:g} Mbit/s"
+    )
     try:
-        measure_missing(store := Store(given.folder), given)
+        measure_missing(store := Store(given.folder, Setup(given.layout, given.network)), given)
     except (AssertionError, OSError, TestbedError, subprocess.CalledProcessError) as error:
         print(f"{error}\nwhat was measured is kept: continue with --keep all", file=sys.stderr)
         return 2

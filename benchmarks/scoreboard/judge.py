@@ -19,15 +19,17 @@ MOST_SATURATED = 0.25  # of a phase's time; beyond it, the emulator's CPU is the
 BUSIEST_THREAD = 0.5  # of a core; the same beyond this
 MOST_STOLEN = 0.05  # of the cores' time; the same beyond this
 RELIEVED = 0.9  # of its healthy share of the bytes, below which a NIC's load has moved
+BACK_STEPS = 2  # in a row
 MOST_ADDED_MEMORY = 8 << 20  # to a healthy job
 
 
 @dataclass(frozen=True)
 class Fault:
-    """The fraction left of one NIC's speed, and the factor on one GPU's time."""
+    """The fraction left of one NIC's speed, the factor on one GPU's time, and whether the NIC has lost its link."""
 
     nic: float = 1.0
     gpu: float = 1.0
+    link_down: bool = False
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,8 @@ class Phase:
     failure: why it did not finish the phase
     nic, rank: where a fault strikes
     wire: for each NIC of that host, the seconds that sending a step's bytes takes at full speed
-    nic_share: the part of those bytes that `nic` has sent
+    nic_share: the part of that host's bytes, in both directions, that `nic` has carried
+    later_shares: the same for each step once the fault was gone
     saturated: the share of the time in which no core was idle
     busiest_thread: the largest share of the time that one thread has run
     stolen: the share of the cores' time that the hypervisor has given to other machines
@@ -80,6 +83,7 @@ class Phase:
     rank: int = 0
     wire: list[float] = field(default_factory=list)
     nic_share: float = 0.0
+    later_shares: list[float] = field(default_factory=list)
     saturated: float = 0.0
     busiest_thread: float = 0.0
     stolen: float = 0.0
@@ -105,7 +109,11 @@ class Phase:
 
 @dataclass(frozen=True)
 class Cell:
-    """Times are None for a job that did not go on. `slow_steps` came before healing; None: it did not heal."""
+    """Times are None for a job that did not go on. `slow_steps` came before healing; None: it did not heal.
+
+    other_bits: the values that are not exactly those of a healthy job on NCCL alone
+    has_moved: the load has left the NIC; it was back after `steps_away` healthy steps, or never if that is None
+    """
 
     wrong_values: list[str]
     nccl_wrong_values: list[str]
@@ -119,7 +127,10 @@ class Cell:
     added_memory: int
     untruths: list[str]
     cpu_limited: bool
-    unlike_nccl: list[str] = field(default_factory=list)
+    unlike_nccl: list[str]
+    other_bits: list[str]
+    has_moved: bool
+    steps_away: int | None
 
 
 def communication_share(healthy: Phase) -> float:
@@ -145,6 +156,12 @@ def steps_until_healed(ours: Phase, nccl_seconds: float, bound: float) -> int | 
         return None
     starts = range(len(times) - HEALED_STEPS + 1)
     return next((at for at in starts if max(times[at : at + HEALED_STEPS]) < limit), None)
+
+
+def steps_until_back(shares: Sequence[float], healthy_share: float) -> int | None:
+    """Returns the steps before those, to the end, in which the NIC has its share again; None if they are too few."""
+    away = max((step for step, share in enumerate(shares, 1) if share < RELIEVED * healthy_share), default=0)
+    return away if len(shares) - away >= BACK_STEPS else None
 
 
 def untruths(fault: Fault, ours: Phase, healed: bool | None) -> list[str]:
@@ -182,13 +199,22 @@ def unlike_nccl(ours: Phase, nccl: Phase) -> list[str]:
     return found
 
 
-def judge(fault: Fault, ours: Phase, nccl: Phase, healthy: Phase, reference: Sequence[Step], tolerance: float) -> Cell:
-    """`nccl` is NCCL alone under the same fault, and `healthy` NCCL alone without one."""
+def judge(
+    fault: Fault,
+    ours: Phase,
+    nccl: Phase,
+    healthy: Phase,
+    reference: Sequence[Step],
+    tolerance: float,
+    bits: Sequence[Step],
+) -> Cell:
+    """`nccl` is NCCL alone under the same fault, and `healthy` NCCL alone without one, which goes on with `bits`."""
     bound = bound_of(fault, healthy, nccl)
     needs_healing = fault.nic < 1 and nccl.seconds > NOTICEABLE * bound
     # Where the fault costs little, noise or another protocol can make up for it.
     is_relieved = ours.nic_share < RELIEVED * healthy.nic_share
     slow_steps = steps_until_healed(ours, nccl.seconds, bound) if needs_healing and is_relieved else None
+    compared = (ours.steps[: len(nccl.steps)], nccl.steps) if fault == Fault() else (ours.steps + ours.later, bits)
     return Cell(
         wrong_values=differences(ours.steps + ours.later, reference, tolerance),
         nccl_wrong_values=differences(nccl.steps + nccl.later, reference, tolerance),
@@ -203,4 +229,7 @@ def judge(fault: Fault, ours: Phase, nccl: Phase, healthy: Phase, reference: Seq
         untruths=untruths(fault, ours, slow_steps is not None if needs_healing else None),
         cpu_limited=any(each.is_cpu_limited for each in (ours, nccl, healthy)),
         unlike_nccl=unlike_nccl(ours, nccl) if fault == Fault() else [],
+        other_bits=differences(*compared, tolerance=0),
+        has_moved=fault.nic < 1 and is_relieved and not ours.failure,
+        steps_away=steps_until_back(ours.later_shares, healthy.nic_share),
     )

@@ -11,12 +11,15 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from benchmarks.rigs.steps import Step
 from benchmarks.rigs.training import Training, script_of
-from benchmarks.scoreboard.board import COLUMNS, NIC_RATE, RECOVERY, STACKS, WARM_UP, Row
-from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase
+from benchmarks.scoreboard.board import COLUMNS, LONGEST_RECOVERY, NIC_RATE, RECOVERY, STACKS, WARM_UP, Row, Setup
+from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase, steps_until_back
+from theseus_py.testbed.shape import Traffic
 
 HOST = 1  # that has the faults
 START_SECONDS = 300.0
+_LONGEST_STEP = 30.0  # seconds
 _TICK = 0.1  # seconds
 _RECORD_LAG = 5.0  # seconds that a record may be behind the job
 _IDLE_CORES = 0.15  # with fewer, the machine is saturated
@@ -81,6 +84,7 @@ class _Trial:
         self._job, self._program, self._patience = job, row.program, patience
         self._nic, self._load = nic, _Load()
         self.earlier: list[str] = []
+        self._healthy_share = 0.0
 
     def advance(self, steps: int, patience: float) -> str:
         """Waits for so many more steps, and `patience` seconds for each. Returns why they did not come, or nothing."""
@@ -98,8 +102,14 @@ class _Trial:
 
     def _inflict(self, fault: Fault) -> None:
         if self._nic is not None:
-            self._job.bed.cap(HOST, self._nic, fault.nic)
+            self._job.bed.set_link(HOST, self._nic, up=not fault.link_down)
+            self._job.bed.cap(HOST, self._nic, 1 if fault.link_down else fault.nic)
         self._job.slow_gpu(HOST, 0, fault.gpu)
+
+    def _share_since(self, old: Sequence[Traffic]) -> float:
+        both = zip(old, self._job.bed.bytes()[HOST], strict=True)
+        carried = [now.sent + now.received - then.sent - then.received for then, now in both]
+        return carried[self._nic or 0] / (sum(carried) or 1)
 
     def phase(self, column: str, count: int) -> Phase:
         job, fault = self._job, COLUMNS[column].fault
@@ -118,7 +128,7 @@ class _Trial:
             nic=f"{job.bed.shape.interfaces()[self._nic]} of host{HOST}",
             rank=HOST * job.ranks_per_host,
             wire=wire,
-            nic_share=wire[self._nic] / (sum(wire) or 1),
+            nic_share=self._share_since(old),
             saturated=self._load.share(),
             busiest_thread=self._load.busiest_thread(),
             stolen=self._load.stolen(),
@@ -130,16 +140,27 @@ class _Trial:
         if fault != Fault():
             self._inflict(Fault())
             self.earlier.append(column)
+        else:
+            self._healthy_share = made.nic_share
         return made
 
-    def recovered(self, phase: Phase, steps: int) -> Phase:
-        """Returns `phase` with so many steps that follow it."""
-        failure = self.advance(steps, self._patience)
+    def recovered(self, phase: Phase, least: int, most: int) -> Phase:
+        """Returns `phase` with the steps that follow it, until the NIC has its load again."""
+        failure, shares = "", list[float]()
+        while not failure and len(shares) < (least if self._is_back(shares) else most):
+            old = self._job.bed.bytes()[HOST]
+            failure = self.advance(1, self._patience)
+            shares.append(self._share_since(old))
         later = self._job.steps(self._program)[len(phase.steps) :]
-        return replace(phase, later=later, failure=failure and f"{failure} after the fault")
+        return replace(phase, later=later, later_shares=shares, failure=failure and f"{failure} after the fault")
 
-    def avoids_a_nic(self) -> bool:
-        """Whether the job still takes a NIC for slow."""
+    def _is_back(self, shares: Sequence[float]) -> bool:
+        return steps_until_back(shares, self._healthy_share) is not None
+
+    def avoids_a_nic(self, phase: Phase) -> bool:
+        """Whether the job still takes a NIC for slow, by its traffic or by its report."""
+        if len(phase.later_shares) == LONGEST_RECOVERY and not self._is_back(phase.later_shares):
+            return True
         report = self._job.report()
         return report is not None and any(map(report.is_slow, report.faults))
 
@@ -163,8 +184,17 @@ class _Trial:
         )
 
 
+def bits_of_nccl(row: Row, setup: Setup, steps: int) -> list[Step]:
+    """Returns the steps of a healthy job on NCCL alone. Speeds change no value, so it runs as fast as it can."""
+    program = replace(row.program, steps=steps)
+    with setup.hosts_for(program, None) as job:
+        job.on_gpus(script_of(program), STACKS["nccl"])
+        job.finish(START_SECONDS + steps * _LONGEST_STEP)
+        return job.steps(program)
+
+
 def measure(
-    row: Row, columns: Sequence[str], stack: str, patience: float, log: Path, nic: int | None
+    row: Row, columns: Sequence[str], stack: str, setup: Setup, patience: float, log: Path, nic: int | None
 ) -> Iterator[tuple[str, Phase]]:
     """Yields a phase for each column. Raises JobError.
 
@@ -173,7 +203,7 @@ def measure(
     """
     left = [column for column in COLUMNS if column in columns]
     while left:
-        with Training(row.program.gpus, NIC_RATE) as job:
+        with setup.hosts_for(row.program, NIC_RATE) as job:
             try:
                 job.on_gpus(script_of(row.program), STACKS[stack], row.flops)
                 for column, phase in _phases(_Trial(job, row, patience, nic), left, stack != "nccl"):
@@ -199,7 +229,8 @@ def _phases(trial: _Trial, columns: Sequence[str], theseus: bool) -> Iterator[tu
             raise JobError(f"{phase.failure} without a fault")
         goes_on = not phase.failure and column != "healthy"
         if goes_on:
-            phase = trial.recovered(phase, RECOVERY if theseus else 1)
+            most = LONGEST_RECOVERY if COLUMNS[column].fault.nic < 1 else RECOVERY
+            phase = trial.recovered(phase, *((RECOVERY, most) if theseus else (1, 1)))
         yield column, phase
-        if phase.failure or (goes_on and trial.avoids_a_nic()):
+        if phase.failure or (goes_on and trial.avoids_a_nic(phase)):
             return

@@ -1,14 +1,17 @@
 """How the scoreboard judges a cell, and that it keeps its measurements."""
 
 import math
+import subprocess
 from argparse import Namespace
 from dataclasses import replace
 from itertools import accumulate
 
 import pytest
 
+from benchmarks.rigs import disturb
 from benchmarks.rigs.steps import Step, differences, steps_in
 from benchmarks.scoreboard import jobs
+from benchmarks.scoreboard.board import Setup
 from benchmarks.scoreboard.judge import Blame, Claims, Fault, Phase, bound_of, communication_share, judge
 from benchmarks.scoreboard.measure import _phases
 
@@ -27,7 +30,7 @@ HEALTHY, SLOW, HUNG = phase([1] * 3, nic_share=0.5), phase([2.8] * 3), phase([],
 
 
 def cell(ours, nccl=SLOW, fault=TENTH):
-    return judge(fault, ours, nccl, HEALTHY, REFERENCE, 1e-4)
+    return judge(fault, ours, nccl, HEALTHY, REFERENCE, 1e-4, REFERENCE)
 
 
 def test_steps_are_told_apart_by_program():
@@ -68,6 +71,35 @@ def test_the_steps_after_a_fault_must_be_right_too():
     ]
 
 
+def test_one_bit_counts_under_a_fault_and_after_it():
+    same, close = phase(HEALS), Step(9, 1 + 2**-23, 0.5, 30)
+    cells = map(cell, [same, replace(same, steps=[*same.steps[:-1], close]), replace(same, later=[close])])
+    words = [dict(zip(jobs.HEADERS[1:], jobs.words_of(each), strict=True)) for each in cells]
+    assert [(each["values"], each["NCCL's bits"]) for each in words] == [("right", "same"), *[("right", "OTHER")] * 2]
+
+
+@pytest.mark.parametrize(
+    ("share", "later", "word"),
+    [
+        (0.1, [0.1, 0.3, 0.48, 0.5], "2 steps"),
+        (0.1, [0.1, 0.1, 0.1, 0.5], "not back"),
+        (0.1, [0.5, 0.5, 0.1, 0.1], "not back"),
+        (0.5, [0.5] * 4, "-"),
+    ],
+)
+def test_the_load_must_go_back_and_stay(share, later, word):
+    judged = cell(phase(HEALS, nic_share=share, later_shares=later))
+    assert jobs.words_of(judged)[jobs.HEADERS.index("back after") - 1] == word
+
+
+def test_a_rank_that_has_ended_is_no_target_of_a_disturbance(monkeypatch):
+    with subprocess.Popen(["true"]) as ended:
+        monkeypatch.setattr(disturb, "_ranks", lambda: [ended.pid])
+    monkeypatch.setattr(disturb, "_SEARCH_SECONDS", 0)
+    with pytest.raises(SystemExit, match=str(disturb.NO_TARGET)):
+        disturb._state_folder()
+
+
 def test_a_dead_nic():
     assert cell(phase([15] * 5), HUNG, Fault(nic=0)).slow_steps is None
     assert jobs.words_of(cell(HUNG, HUNG, Fault(nic=0)))[:6] == ["-", "hangs", "stops", "-", "-", "not healed"]
@@ -100,23 +132,24 @@ def test_wrong_values_after_a_jobs_only_fault_count():
     trial = Namespace(
         advance=lambda *_: "",
         phase=lambda *_: SLOW,
-        recovered=lambda made, _: replace(made, later=[Step(len(made.steps) + 1, 2.0, 0.5)]),
-        avoids_a_nic=lambda: False,
+        recovered=lambda made, *_: replace(made, later=[Step(len(made.steps) + 1, 2.0, 0.5)]),
+        avoids_a_nic=lambda _: False,
     )
     wrong = {column: bool(cell(made).wrong_values) for column, made in _phases(trial, ["tenth"], theseus=True)}
     assert wrong == {"healthy": False, "tenth": True}
 
 
-@pytest.mark.parametrize(("keep", "count"), [("all", 1), ("baselines", 2), ("none", 5)])
+@pytest.mark.parametrize(("keep", "count"), [("all", 1), ("baselines", 2), ("none", 6)])
 def test_a_run_measures_only_what_it_does_not_keep(keep, count, tmp_path, monkeypatch):
-    store, measured = jobs.Store(tmp_path), []
+    store, measured = jobs.Store(tmp_path, Setup()), []
 
     def measure(row, columns, *_):
         measured.extend(columns)
         return [(column, replace(SLOW, steps=[Step(1, math.nan, 0.5), *SLOW.steps[1:]])) for column in columns]
 
     monkeypatch.setattr(jobs, "measure", measure)
-    monkeypatch.setattr(jobs, "references", lambda *programs: {each.name: REFERENCE for each in programs})
+    monkeypatch.setattr(jobs, "references", lambda *programs, **_: {each.name: REFERENCE for each in programs})
+    monkeypatch.setattr(jobs, "bits_of_nccl", lambda row, setup, steps: measured.append("bits") or REFERENCE[:steps])
     given = Namespace(rows=["ddp"], columns=["half", "tenth"], stack="theseus", keep=keep, patience=1)
     jobs.measure_missing(store, given)
     store.file("ddp", "theseus.half").write_text("{")
@@ -126,15 +159,17 @@ def test_a_run_measures_only_what_it_does_not_keep(keep, count, tmp_path, monkey
     assert len(measured) == count
     assert jobs.cell_of(store, "theseus", "ddp", "half").wrong_values == ["the loss of step 1 is nan instead of 1"]
     assert jobs.cell_of(store, "plugin", "ddp", "half") is None
+    for other in (Setup(layout="4x2"), Setup(network="verbs")):
+        assert jobs.cell_of(jobs.Store(tmp_path, other), "theseus", "ddp", "half") is None
 
 
 def test_the_time_to_measure_adds_up_over_runs(tmp_path, monkeypatch):
     clock = iter([0, 60, 180, 1000, 1240])
     monkeypatch.setattr(jobs, "time", Namespace(monotonic=lambda: next(clock)))
-    store = jobs.Store(tmp_path)
+    store = jobs.Store(tmp_path, Setup())
     store.save("ddp", "reference", REFERENCE)
     store.save("ddp", "nccl.healthy", HEALTHY)
-    jobs.Store(tmp_path).save("ddp", "theseus.healthy", HEALTHY)
+    jobs.Store(tmp_path, Setup()).save("ddp", "theseus.healthy", HEALTHY)
     assert [store.minutes(["ddp"], jobs.measurements_of("theseus", ["healthy"], each)) for each in (True, False)] == [
         7,
         4,
