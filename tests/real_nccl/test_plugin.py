@@ -2,14 +2,19 @@
 
 import re
 import uuid
+from collections import Counter
 
 import pytest
 from abi.binding import library_folder
 
-from benchmarks.rigs.machine import LIBRARIES
-from real_nccl.jobs import ALONE, run
+from benchmarks.rigs.cluster import STOCK, Cluster
+from benchmarks.rigs.verbs import CUT, DOWN, SILENT, SLOW
+from benchmarks.rigs.verbs import LIBRARY as VERBS
+from benchmarks.verbs.net_harness import REMOTE_ERROR
+from real_nccl.jobs import ALONE, PATH, run
+from theseus_py.testbed import missing
 
-VERBS = LIBRARIES.parent / "verbs" / "libibverbs.so.1"
+WRITE, INLINE = 0, 8  # an opcode and a flag of verbs
 
 
 def settings_of(network, folder):
@@ -55,3 +60,138 @@ def test_a_host_with_gpudirect_reaches_one_without_rdma(newest, protocol, tmp_pa
     sums = run(newest, ALONE, "over_plugin.sums_with_rdma_on_one_host", hosts=2, settings=settings, verbs=str(VERBS))
     assert sums == [6, 6]
     assert "/GDRDMA" in log_in(tmp_path)
+
+
+def on_hgx_hosts(release, function, folder, more, **arguments):
+    settings = settings_of("verbs", folder) | {"NCCL_CUMEM_ENABLE": "1", "NCCL_PROTO": "LL128"} | more
+    settings = {name: value for name, value in settings.items() if value is not None}
+    results = run(release, ALONE, f"over_plugin.{function}", hosts=2, settings=settings, **arguments)
+    assert set(re.findall(r"via NET/\w+/\d(/GDRDMA|)", log_in(folder))) == {"/GDRDMA"}
+    return results
+
+
+@pytest.mark.parametrize(
+    ("protocol", "far", "corrupts"),
+    [
+        ("LL128", True, True),
+        pytest.param("LL128", False, False, marks=pytest.mark.exhaustive),
+        pytest.param("Simple", True, False, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_the_emulator_corrupts_ll128_over_a_far_nic(newest, protocol, far, corrupts, tmp_path):
+    """The control of the next test: NCCL's own transport, forced onto a path where it would not choose LL128."""
+    settings = {"NCCL_NET": "IB", "NCCL_NET_PLUGIN": "none", "NCCL_PROTO": protocol}
+    settings |= {"NCCL_NET_GDR_LEVEL": "SYS", "NCCL_NET_FORCE_FLUSH": "1"}
+    for host in on_hgx_hosts(newest, "sums_over_one_nic", tmp_path, settings, far=far):
+        assert (host["wrong"] > 0, host["torn"] > 0) == (corrupts, far)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "link", "other_gpu"),
+    [
+        pytest.param("LL128", SLOW, 0, id="LL128-slow", marks=pytest.mark.realtime),
+        pytest.param("LL128", SILENT, 0, id="LL128-dead-card"),
+        pytest.param("LL128", CUT, 0, id="LL128-cut-cable", marks=pytest.mark.exhaustive),
+        pytest.param("LL128", DOWN, 0, id="LL128-down", marks=pytest.mark.exhaustive),
+        pytest.param(
+            "LL128", SLOW, 1, id="LL128-slow-across-rails", marks=[pytest.mark.realtime, pytest.mark.exhaustive]
+        ),
+        pytest.param("LL128", SILENT, 1, id="LL128-dead-across-rails", marks=pytest.mark.exhaustive),
+        pytest.param("Simple", SILENT, 0, id="Simple-dead-card", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_detour_keeps_the_sums_right(newest, protocol, link, other_gpu, tmp_path):
+    """A far NIC touches a GPU's memory only where the near one cannot copy."""
+    sick, healthy = on_hgx_hosts(
+        newest, "sums_on_a_detour", tmp_path, {"NCCL_PROTO": protocol}, link=link, other_gpu=other_gpu
+    )
+    assert sick["wrong"] == healthy["wrong"] == healthy["torn"] == healthy["far_reads"] == 0
+    if link in (SLOW, CUT):
+        assert sick["torn"] == sick["far_reads"] == 0
+    else:
+        assert sick["torn"] > 0
+
+
+def test_a_dead_card_without_a_safe_detour_ends_the_job(newest, tmp_path):
+    settings = {"NCCL_NET_GDR_LEVEL": "PXB", "THESEUS_HEARTBEAT_TIMEOUT": "4", "NCCL_IB_TIMEOUT": "10"}
+    assert on_hgx_hosts(newest, "sum_with_a_dead_card", tmp_path, settings) == [[REMOTE_ERROR, 0]] * 2
+    assert re.search("WARN.*no NIC can copy.*rxe0_0.*NCCL_NET_GDR_LEVEL.*NCCL_IB_HCA", log_in(tmp_path))
+
+
+def traffic_in(trace):
+    """What a transport's pairs do for the job. Probes, padding and the format of offers are its own matter.
+
+    So are the pairs' access flags: the plugin allows less.
+    """
+    pairs = {each["pair"]: each["attributes"] for each in trace if "attributes" in each}
+    writes, senders, offers = Counter(), set(), set()
+
+    def attributes(pair):
+        return tuple(item for item in pairs[pair].items() if item[0] not in ("access", "inline"))
+
+    for pair, chain in ((each["pair"], each["requests"]) for each in trace if "requests" in each):
+        if chain[0]["gpu"] >= 0:
+            senders.add(pair)
+            writes[pairs[pair]["nic"], tuple((each["opcode"], each["bytes"], each["flags"]) for each in chain)] += 1
+        elif chain[-1]["opcode"] == WRITE:
+            offers.add((attributes(pair), chain[0]["flags"] & INLINE))
+    return {"writes": writes, "senders": sorted(map(attributes, senders)), "offers": offers}
+
+
+INFINIBAND = {"VERBS_INFINIBAND": "1"}
+TUNED = {"NCCL_IB_SL": "3", "NCCL_IB_TC": "106", "NCCL_IB_TIMEOUT": "18", "NCCL_IB_RETRY_CNT": "6"}
+# The settings, and whether they divide a long write into two.
+FABRICS = {
+    "roce": ({}, False),
+    "infiniband": (INFINIBAND, True),
+    "ll128": (INFINIBAND | TUNED | {"NCCL_PROTO": "LL128"}, True),
+    "static-routing": (INFINIBAND | {"NCCL_IB_ADAPTIVE_ROUTING": "0", "NCCL_IB_ECE_ENABLE": "0"}, False),
+    "tuned-roce": (TUNED | {"NCCL_IB_ADAPTIVE_ROUTING": "1", "NCCL_IB_AR_THRESHOLD": "1000"}, True),
+    "offers": ({"NCCL_IB_USE_INLINE": "1", "NCCL_IB_FIFO_TC": "192"}, False),
+    "three-pairs": ({"NCCL_IB_QPS_PER_CONNECTION": "3"}, False),
+    "split": ({"NCCL_IB_QPS_PER_CONNECTION": "3", "NCCL_IB_SPLIT_DATA_ON_QPS": "1"}, False),
+    "split-infiniband": (INFINIBAND | {"NCCL_IB_QPS_PER_CONNECTION": "2", "NCCL_IB_SPLIT_DATA_ON_QPS": "1"}, True),
+}
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("fabric", FABRICS)
+def test_a_healthy_job_sends_as_over_nccls_own_transport(newest, fabric, tmp_path):
+    settings, is_adaptive = FABRICS[fabric]
+    hosts = on_hgx_hosts(newest, "traced_sums", tmp_path, {"NCCL_NET": None, "NCCL_PROTO": "Simple"} | settings)
+    assert set(re.findall(r"via NET/(\w+)/", log_in(tmp_path))) == {"IB", "Theseus"}
+    for host in hosts:
+        assert host["Theseus"][0] == host["IB"][0]
+        ours, nccls = traffic_in(host["Theseus"][1]), traffic_in(host["IB"][1])
+        assert any(chain[0][0] == WRITE for _, chain in nccls["writes"]) == is_adaptive
+        for part, expected in nccls.items():
+            assert expected and ours[part] == expected, part
+
+
+@pytest.mark.realtime
+def test_verbs_on_the_testbed_leave_a_faulty_nic_and_return(newest, tmp_path):
+    """Two hosts with two ranks each. The switch counts the bytes."""
+    if lacking := missing():
+        pytest.skip(lacking[0])
+    settings = PATH | settings_of("verbs", tmp_path) | {"NCCL_PROTO": "LL128", "THESEUS_AGENT": "off"}
+    with Cluster(newest, 2, 2, "20mbit", verbs=True) as job:
+
+        def share():
+            """Of the second NIC, in the next two calls."""
+            before, calls = job.bed.bytes()[1], job.lines.count((0, "summed"))
+            job.until(lambda: job.lines.count((0, "summed")) >= calls + 2, limit=60)
+            both = zip(before, job.bed.bytes()[1], strict=True)
+            carried = [now.sent + now.received - then.sent - then.received for then, now in both]
+            print(carried)
+            return carried[1] / sum(carried)
+
+        job.start("real_nccl.over_plugin.sums_on_the_testbed", STOCK, settings, own_nics=False)
+        assert 0.45 < share() < 0.55
+        for change, faulty, healthy in ((job.bed.cap, 0.1, 1), (job.bed.set_link, False, True)):
+            change(1, 1, faulty)
+            assert any(share() < 0.2 for _ in range(10))
+            change(1, 1, healthy)
+            assert any(share() > 0.45 for _ in range(30))
+        (job.folder / "stop").touch()
+        # Only the GPU whose NIC was down has needed a far one.
+        assert [torn > 0 for torn in job.results()] == [False, False, False, True]
