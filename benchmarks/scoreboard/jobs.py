@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class Store:
-    """Measurements and the time that they took, a file for each. Those of other sizes, faults or setups are not found."""
+    """Measurements and the time that they took, a file for each. Those of another board or setup are not found."""
 
     def __init__(self, folder: Path, setup: Setup) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -226,9 +226,8 @@ def main() -> int:
         print(why, file=sys.stderr)
         return 2
     machine = describe()
-    print(
-        f"{in_words(machine)}; {given.layout} emulated GPUs, and {given.network} on emulated NICs of {NIC_RATE / 1e6:g} Mbit/s"
-    )
+    nics = f"emulated NICs of {NIC_RATE / 1e6:g} Mbit/s"
+    print(f"{in_words(machine)}; {given.layout} emulated GPUs, and {given.network} on {nics}")
     try:
         measure_missing(store := Store(given.folder, Setup(given.layout, given.network)), given)
     except (AssertionError, OSError, TestbedError, subprocess.CalledProcessError) as error:

@@ -8,6 +8,7 @@ import pytest
 from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import Program, Step, differences
 from benchmarks.rigs.training import THESEUS_RUN, Training, references, script_of
+from benchmarks.scoreboard.board import ROWS, STACKS, Setup
 from benchmarks.scoreboard.disturbed import disturbed_job, on_nccl
 
 pytestmark = pytest.mark.timeout(1200)
@@ -77,6 +78,16 @@ def test_programs(names):
         job.on_gpus(script_of(*programs))
         job.finish()
     assert_as_the_references(job, programs)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("setup", [Setup("2x4", "verbs"), Setup("4x2", "tcp")], ids=lambda setup: setup.layout)
+def test_the_scoreboards_programs_run_on_eight_gpus(setup):
+    programs = [Program(name, steps=2) for name in ROWS]
+    with setup.hosts_for(programs[0], None) as job:
+        job.on_gpus(script_of(*programs), STACKS["plugin"])
+        job.finish()
+    assert [len(job.steps(each)) for each in programs] == [2] * len(ROWS), job.said()
 
 
 @pytest.mark.exhaustive
