@@ -107,7 +107,7 @@ class Training(Cluster):
         try:
             self.job.wait(limit)
         except (JobFailed, TimeoutError) as error:
-            raise AssertionError(f"{error}:\n{self.said()}") from None
+            raise AssertionError(f"{error}:\n{self.said(60 * self.ranks)}") from None  # torchrun says much for each
 
     def slow_gpu(self, host: int, gpu: int, factor: float) -> None:
         """Makes a GPU's computation take so many times as long."""

@@ -14,7 +14,8 @@ from benchmarks.verbs.net_harness import REMOTE_ERROR
 from real_nccl.jobs import ALONE, PATH, run
 from theseus_py.testbed import missing
 
-WRITE, INLINE = 0, 8  # an opcode and a flag of verbs
+WRITE, WRITE_WITH_IMMEDIATE = 0, 1
+SIGNALLED, INLINE = 2, 8
 
 
 def settings_of(network, folder):
@@ -138,6 +139,16 @@ def traffic_in(trace):
     return {"writes": writes, "senders": sorted(map(attributes, senders)), "offers": offers}
 
 
+def with_descriptions(writes):
+    """The one difference: the plugin follows each part of a split message with 24 bytes that say where it belongs."""
+    changed = Counter()
+    for (nic, chain), count in writes.items():
+        size = chain[0][1]
+        described = (WRITE, size, 0), (WRITE_WITH_IMMEDIATE, 24, SIGNALLED)
+        changed[nic, described if size > 128 else chain] += count  # these sums have no part as short as a line
+    return changed
+
+
 INFINIBAND = {"VERBS_INFINIBAND": "1"}
 TUNED = {"NCCL_IB_SL": "3", "NCCL_IB_TC": "106", "NCCL_IB_TIMEOUT": "18", "NCCL_IB_RETRY_CNT": "6"}
 # The settings, and whether they divide a long write into two.
@@ -164,6 +175,8 @@ def test_a_healthy_job_sends_as_over_nccls_own_transport(newest, fabric, tmp_pat
         assert host["Theseus"][0] == host["IB"][0]
         ours, nccls = traffic_in(host["Theseus"][1]), traffic_in(host["IB"][1])
         assert any(chain[0][0] == WRITE for _, chain in nccls["writes"]) == is_adaptive
+        if "NCCL_IB_SPLIT_DATA_ON_QPS" in settings:
+            nccls["writes"] = with_descriptions(nccls["writes"])
         for part, expected in nccls.items():
             assert expected and ours[part] == expected, part
 

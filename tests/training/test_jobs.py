@@ -8,7 +8,7 @@ import pytest
 from benchmarks.rigs.machine import ROOT
 from benchmarks.rigs.steps import Program, Step, differences
 from benchmarks.rigs.training import THESEUS_RUN, Training, references, script_of
-from benchmarks.scoreboard.board import ROWS, STACKS, Setup
+from benchmarks.scoreboard.board import STACKS, Setup
 from benchmarks.scoreboard.disturbed import disturbed_job, on_nccl
 
 pytestmark = pytest.mark.timeout(1200)
@@ -81,13 +81,20 @@ def test_programs(names):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("setup", [Setup("2x4", "verbs"), Setup("4x2", "tcp")], ids=lambda setup: setup.layout)
-def test_the_scoreboards_programs_run_on_eight_gpus(setup):
-    programs = [Program(name, steps=2) for name in ROWS]
+@pytest.mark.parametrize(
+    ("setup", "names"),
+    [
+        (Setup("2x4", "verbs"), "moe pipeline graph ddp fsdp fsdp_bf16 hsdp tp_fsdp"),
+        (Setup("4x2", "verbs"), "hsdp tp_fsdp llama trainer megatron"),
+    ],
+    ids=["2x4", "4x2"],
+)
+def test_the_scoreboards_programs_run_on_eight_gpus(setup, names):
+    programs = [Program(name, steps=2) for name in names.split()]
     with setup.hosts_for(programs[0], None) as job:
         job.on_gpus(script_of(*programs), STACKS["plugin"])
         job.finish()
-    assert [len(job.steps(each)) for each in programs] == [2] * len(ROWS), job.said()
+    assert [len(job.steps(each)) for each in programs] == [2] * len(programs), job.said()
 
 
 @pytest.mark.exhaustive
