@@ -81,7 +81,8 @@ def properties(plugin: Plugin) -> None:
         expected |= {"ndevs": 1, "devs": device, "maxP2pBytes": 1 << 30, "maxCollBytes": 1 << 30}
         expected |= {"maxMultiRequestSize": 1, "railId": -1, "planeId": -1, "ptrSupport": net.HOST, "maxRecvs": 8}
         if VERBS:
-            expected |= {"ptrSupport": net.HOST | net.DMABUF, "port": 1}
+            expected |= {"ptrSupport": net.HOST | net.DMABUF, "port": 1, "maxComms": 1 << 17}
+            expected["guid"] = int.from_bytes(bytes.fromhex(f"027700fffe0000{device:02x}"), sys.byteorder)
         for member, _ in found._fields_:
             value = getattr(found, member)
             assert (sum(value) if member == "devs" else value) == expected.get(member, 0), member
@@ -147,7 +148,8 @@ def tags(plugin: Plugin) -> None:
 def gpu_memory(plugin: Plugin) -> None:
     """A dma-buf is written directly, and flushed by each NIC that has written, even one that has died since.
 
-    On a detour its own NIC copies into it. While that card is dead, one other writes and flushes it twice.
+    On a detour its own NIC copies into it. While that card is dead, one other writes and flushes it: twice if
+    all its lines end alike, as those of LL128 and a single line do.
     """
     descriptor = os.memfd_create("gpu")
     os.ftruncate(descriptor, 4096)
@@ -155,21 +157,22 @@ def gpu_memory(plugin: Plugin) -> None:
     with connection(plugin, devices=(2, 2)) as (sender, receiver):
         region, address = plugin.register_dmabuf(receiver.end, memory, descriptor), c.addressof(memory)
 
-        def reads_and_copies(link: int) -> list[tuple[int, int]]:
+        def reads_and_copies(link: int, size: int = 300) -> list[tuple[int, int]]:
             """By NIC, for one message. `link` is set between its arrival and its flush."""
             before = [traffic(device) for device in range(4)]
-            receive, to_send, number = plugin.irecv(receiver.end, address, 4096, region), iter([300]), sender.done
+            receive, to_send, number = plugin.irecv(receiver.end, address, 4096, region), iter([size]), sender.done
             until(lambda: sender.send(to_send))
-            assert until(partial(plugin.test, receive)) == 300
-            assert memory[:300] == net.content(number, 300)
+            assert until(partial(plugin.test, receive)) == size
+            assert memory[:size] == net.content(number, size)
             set_link(2, link)
-            until(partial(plugin.test, plugin.iflush(receiver.end, address, 300, region)))
+            until(partial(plugin.test, plugin.iflush(receiver.end, address, size, region)))
             return [(traffic(at).reads - old.reads, traffic(at).copied - old.copied) for at, old in enumerate(before)]
 
         idle = (0, 0)
         assert reads_and_copies(UP) == reads_and_copies(SILENT) == [idle, idle, (1, 0), idle]
-        after = reads_and_copies(SILENT)
-        assert (after.pop(2), sorted(after)) == (idle, [idle, idle, (2, 600)])
+        for size, passes in ((300, 1), (128, 2)):
+            after = reads_and_copies(SILENT, size)
+            assert (after.pop(2), sorted(after)) == (idle, [idle, idle, (passes, passes * size)])
         until(lambda: reads_and_copies(CUT) == [idle, idle, (1, 300), idle] or None)
         set_link(2, UP)
         plugin.call("deregMr", receiver.end, region)
