@@ -25,7 +25,7 @@ from benchmarks.rigs.steps import Step
 from benchmarks.rigs.training import lacking, references
 from benchmarks.scoreboard.board import COLUMNS, LAYOUTS, LONGEST_RECOVERY, NETWORKS, NIC_RATE, ROWS, Setup
 from benchmarks.scoreboard.judge import Cell, Phase, communication_share, judge
-from benchmarks.scoreboard.measure import JobError, bits_of_nccl, measure, used_nic
+from benchmarks.scoreboard.measure import JobError, bits_of_nccl, measure
 from theseus_py.testbed import TestbedError
 
 NEAR_THE_BOUND = 1.1
@@ -89,17 +89,19 @@ def measure_missing(store: Store, given: argparse.Namespace) -> None:
             missing = [column for column in columns if not store.load(row, f"{stack}.{column}", Phase)]
             log = store.folder / f"{row}.{stack}.{store.setup.layout}.{store.setup.network}.log"
             healthy = store.load(row, "nccl.healthy", Phase)
-            nic = used_nic(healthy.wire) if healthy else None
             try:
-                for column, phase in measure(ROWS[row], missing, stack, store.setup, given.patience, log, nic):
+                for column, phase in measure(ROWS[row], missing, stack, store.setup, given.patience, log, healthy):
                     store.save(row, f"{stack}.{column}", phase)
             except (JobError, TestbedError, subprocess.CalledProcessError) as error:
                 print(f"{log.stem} {error}: see {log}", file=sys.stderr)
         faulty = (store.load(row, f"{given.stack}.{each}", Phase) for each in given.columns if each != "healthy")
         needed = max((len(phase.steps + phase.later) for phase in faulty if phase), default=0)
         if needed > len(store.load(row, "bits", list[Step]) or []):
-            # With the steps of a longer recovery, so that the next run can keep them.
-            store.save(row, "bits", bits_of_nccl(ROWS[row], store.setup, needed + LONGEST_RECOVERY))
+            try:
+                # With the steps of a longer recovery, so that the next run can keep them.
+                store.save(row, "bits", bits_of_nccl(ROWS[row], store.setup, needed + LONGEST_RECOVERY))
+            except (AssertionError, TestbedError) as error:
+                print(f"{row} has failed on NCCL alone: {error}", file=sys.stderr)
 
 
 def cell_of(store: Store, stack: str, row: str, column: str) -> Cell | None:
@@ -110,6 +112,8 @@ def cell_of(store: Store, stack: str, row: str, column: str) -> Cell | None:
     if not (ours and nccl and healthy and (reference := store.load(row, "reference", list[Step]))):
         return None
     bits = store.load(row, "bits", list[Step]) or []
+    if column != "healthy" and len(bits) < len(ours.steps + ours.later):
+        return None
     return judge(COLUMNS[column].fault, ours, nccl, healthy, reference, ROWS[row].program.tolerance, bits)
 
 

@@ -80,11 +80,11 @@ def used_nic(wire: Sequence[float]) -> int:
 
 
 class _Trial:
-    def __init__(self, job: Training, row: Row, patience: float, nic: int | None) -> None:
+    def __init__(self, job: Training, row: Row, patience: float, healthy: Phase | None) -> None:
         self._job, self._program, self._patience = job, row.program, patience
-        self._nic, self._load = nic, _Load()
+        self._nic, self._load = used_nic(healthy.wire) if healthy else None, _Load()
         self.earlier: list[str] = []
-        self._healthy_share = 0.0
+        self._healthy_share = healthy.nic_share if healthy else 0.0
 
     def advance(self, steps: int, patience: float) -> str:
         """Waits for so many more steps, and `patience` seconds for each. Returns why they did not come, or nothing."""
@@ -140,8 +140,6 @@ class _Trial:
         if fault != Fault():
             self._inflict(Fault())
             self.earlier.append(column)
-        else:
-            self._healthy_share = made.nic_share
         return made
 
     def recovered(self, phase: Phase, least: int, most: int) -> Phase:
@@ -194,19 +192,19 @@ def bits_of_nccl(row: Row, setup: Setup, steps: int) -> list[Step]:
 
 
 def measure(
-    row: Row, columns: Sequence[str], stack: str, setup: Setup, patience: float, log: Path, nic: int | None
+    row: Row, columns: Sequence[str], stack: str, setup: Setup, patience: float, log: Path, healthy: Phase | None
 ) -> Iterator[tuple[str, Phase]]:
     """Yields a phase for each column. Raises JobError.
 
     They share a job until it fails or still avoids the NIC, which would hide the next fault from it.
-    `nic` gets the faults; if None, it is chosen by the job's healthy traffic.
+    `healthy` is of NCCL alone, and chooses the NIC for the faults; if None, the job's own healthy traffic does.
     """
     left = [column for column in COLUMNS if column in columns]
     while left:
         with setup.hosts_for(row.program, NIC_RATE) as job:
             try:
                 job.on_gpus(script_of(row.program), STACKS[stack], row.flops)
-                for column, phase in _phases(_Trial(job, row, patience, nic), left, stack != "nccl"):
+                for column, phase in _phases(_Trial(job, row, patience, healthy), left, stack != "nccl"):
                     times = " ".join(f"{seconds:.2f}" for seconds in phase.times)
                     print(f"{log.stem}, {column}: {times} {phase.failure}", file=sys.stderr)
                     if column in left:

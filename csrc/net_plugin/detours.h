@@ -34,9 +34,10 @@ struct NicRecord {
 struct PathRecord {
   std::atomic<double> rate{0};  // bytes per second
   std::atomic<uint64_t> rated_at_ns{0};
-  std::atomic<double> slow_speed{0};     // 0: it is healthy
-  std::atomic<uint64_t> verdicts{0};     // how often it has become slow or healthy
-  std::atomic<uint64_t> withdrawals{0};  // of detours around it, which slow all its connections
+  std::atomic<uint64_t> loaded_at_ns{0};  // fully; without that, the rate is only a lower bound
+  std::atomic<double> slow_speed{0};      // 0: it is healthy
+  std::atomic<uint64_t> verdicts{0};      // how often it has become slow or healthy
+  std::atomic<uint64_t> withdrawals{0};   // of detours around it, which slow all its connections
   std::atomic<uint64_t> failed_at_ns{0};
 };
 struct PathRecords {
@@ -160,7 +161,8 @@ class Detours {
   void adopt_verdict(size_t index, uint64_t now);
   void close_windows(uint64_t now);
   void close_window(size_t index, uint64_t now);
-  double reference_for(size_t index, uint64_t now) const;
+  double reference_for(size_t index, uint64_t now, bool only_loaded) const;
+  void retry_unused_spares(uint64_t now);
   void consider_probe(uint64_t now);
   void end_probe(uint64_t now);
   void time_detour(uint64_t now, bool busy);

@@ -36,6 +36,7 @@ constexpr int kWithdrawnWindows = 64;
 // Where round trips limit the rate, a path with a small share cannot show that it has recovered. So every detour ends
 // after this many windows over its speed. Finding a slow path again takes at most about a hundredth of that time.
 constexpr double kDetourWindows = 500;
+constexpr int kSpareRetryWindows = 256;
 
 double per_second(uint64_t bytes, uint64_t ns) {
   return 1e9 * static_cast<double>(bytes) / static_cast<double>(ns + 1);
@@ -131,7 +132,17 @@ void Detours::close_windows(uint64_t now) {
   }
   for_paths(own_, [&](size_t path) { paths_[path].shared.nic->busy_at_ns = now; });
   slow_own() == 0 ? consider_probe(now) : judge_detour();
+  if (active_ && episode_.windows % kSpareRetryWindows == 0) retry_unused_spares(now);
   largest_message_ = 0;
+}
+
+// One that carries nothing cannot show that it has recovered, unless it has connections of its own.
+void Detours::retry_unused_spares(uint64_t now) {
+  for_paths(wanted_ & ~own_, [&](size_t index) {
+    Path& path = paths_[index];
+    const bool is_known_slow = path.shared.path->slow_speed > 0 && is_recent(path.shared.path->rated_at_ns, now);
+    if (path.share == 0 && !is_known_slow) path.judge.assume(1);
+  });
 }
 
 void Detours::close_window(size_t index, uint64_t now) {
@@ -147,7 +158,8 @@ void Detours::close_window(size_t index, uint64_t now) {
   const bool was_slow = path.judge.slow();
   // The windows of a very slow path outlast what the others have had to send.
   const uint64_t compared_at = now - std::min(now, kSpanWindows * window.busy_ns);
-  const double reference = reference_for(index, compared_at);
+  const double reference = std::max(reference_for(index, compared_at, /*only_loaded=*/true),
+                                    reference_for(index, compared_at, /*only_loaded=*/false));
   if (!was_slow || path.reference == 0) path.reference = reference;
   if (was_slow && reference > 0) path.reference += kReferenceGain * (reference - path.reference);
   path.judge.add(rate, path.reference);
@@ -158,9 +170,10 @@ void Detours::close_window(size_t index, uint64_t now) {
   PathRecord& record = *path.shared.path;
   const RateBounds bounds = path.judge.rate();
   const double measured = std::min(std::clamp(record.rate.load(), bounds.least, bounds.most), link_rate_);
-  const bool is_steady = !was_slow && record.rate > 0 && is_recent(record.rated_at_ns, now);
+  const bool is_steady = !was_slow && record.rate > 0 && probe_.path != index && is_recent(record.rated_at_ns, now);
   record.rate = is_steady ? std::min(measured, std::lerp(record.rate.load(), measured, kRateGain)) : measured;
   record.rated_at_ns = now;
+  if (has_queued(window) || probe_.path == index) record.loaded_at_ns = now;
   if (!has_path(own_, index)) return;
   const bool is_low = record.rate < PathJudge::kSlow * path.reference;
   if (path.judge.slow() != is_low) return;
@@ -169,12 +182,14 @@ void Detours::close_window(size_t index, uint64_t now) {
 }
 
 // The median of the other NICs, so that neither a faster one nor a second slow one decides.
-double Detours::reference_for(size_t index, uint64_t now) const {
+double Detours::reference_for(size_t index, uint64_t now, bool only_loaded) const {
   std::array<double, kMaxPaths> rates = {};
   size_t count = 0;
   for (const Path& other : paths_) {
     const PathRecord& record = *other.shared.path;
-    if (other.shared.nic == paths_[index].shared.nic || !is_recent(record.rated_at_ns, now)) continue;
+    if (other.shared.nic == paths_[index].shared.nic ||
+        !is_recent(only_loaded ? record.loaded_at_ns : record.rated_at_ns, now))
+      continue;
     if (const double rate = record.rate; rate > 0) rates[count++] = rate;
   }
   std::ranges::sort(rates, std::greater());
@@ -187,7 +202,7 @@ void Detours::consider_probe(uint64_t now) {
   const auto own_count = static_cast<size_t>(std::popcount(own_));
   if (active_ || probe_.path.has_value() || now < probe_.next_at_ns || own_count == paths_.size()) return;
   const double expected = now >= probe_.routine_at_ns ? link_rate_ : probe_.usual_rate;
-  const bool is_doubtful = paths_[0].reference == 0 && rate.most < PathJudge::kSlow * expected;
+  const bool is_doubtful = rate.most < PathJudge::kSlow * expected && reference_for(0, now, /*only_loaded=*/true) == 0;
   // The other NICs may have begun a moment later.
   probe_.doubtful_windows = is_doubtful ? probe_.doubtful_windows + 1 : 0;
   if (probe_.doubtful_windows < kDoubtfulWindows) return;

@@ -94,7 +94,10 @@ def test_the_scoreboards_programs_run_on_eight_gpus(setup, names):
     with setup.hosts_for(programs[0], None) as job:
         job.on_gpus(script_of(*programs), STACKS["plugin"])
         job.finish()
-    assert [len(job.steps(each)) for each in programs] == [2] * len(programs), job.said()
+    expected = references(*programs, hosts=job.bed.shape.hosts, gpus=job.ranks_per_host)
+    for program in programs:
+        assert len(job.steps(program)) == program.steps, job.said()
+        assert not differences(job.steps(program), expected[program.name], program.tolerance)
 
 
 @pytest.mark.exhaustive

@@ -155,8 +155,7 @@ Status TcpSender::advance() {
   THESEUS_TRY(status);
   if (control_->other_has_left() && !all_done()) return receiver_has_left();
   for (auto& [number, channel] : channels_) THESEUS_TRY(channel.send());
-  needs_calls_ = network_->holds_up_call() ||
-                 std::ranges::any_of(channels_, [](const auto& each) { return each.second.is_measuring; });
+  needs_calls_ = std::ranges::any_of(channels_, [](const auto& each) { return each.second.is_measuring; });
   // This leaves failover to the watch thread until the next call.
   return needs_calls_ ? Status() : network_->lend();
 }
@@ -214,8 +213,8 @@ Result<bool> TcpSender::send_piece(Path& path) {
   return true;
 }
 
-// A send is done when the backend has all its pieces. Waiting for their acknowledgement would add a delayed one to the
-// time of every small message.
+// A send is done when the backend has all its pieces, though is_worth_timing() may keep the last one open. Always
+// waiting for the acknowledgement would add a delayed one to the time of every small message.
 void TcpSender::settle(Path& path) {
   if (!path.waiting.has_value() || path.port->window().never_handed_over()) return;
   Transfer& transfer = *path.waiting->transfer;

@@ -56,7 +56,9 @@ class Host {
         now += static_cast<uint64_t>(message_ns * (chance_() % 1000 < pauses_per_mille ? 400 : 0.2));
         for (Sender& sender : senders_) {
           poll(sender);
-          while (sender.posted < std::min(total_, sender.done + window)) post(sender, message_bytes);
+          const bool is_light = has_path(light, sender.own);
+          while (sender.posted < std::min(total_, sender.done + (is_light ? 1 : window)))
+            post(sender, is_light ? 4096 : message_bytes);
         }
       }
       outcome_.time += static_cast<double>(now - began);
@@ -66,6 +68,7 @@ class Host {
   }
 
   std::array<double, kMaxPaths> health = {};
+  PathSet light = 0;              // NICs whose connections send only short messages
   double copy_cost = 0;           // how often a detoured byte also passes its own NIC
   uint32_t pauses_per_mille = 0;  // of the threads' polls
   uint64_t now = 1'000'000'000;
@@ -202,6 +205,15 @@ TEST(Detours, IdleNicsHelpOneThatWasSlowFromTheStart) {
   }
 }
 
+TEST(Detours, LightTrafficOnOtherNicsHidesNoSlowOne) {
+  Host host({});
+  host.light = 0b1110;
+  host.run(3);
+  host.health[0] = 0.1;
+  host.run(2);
+  EXPECT_LT(host.run(20).time, 1.1 * 4 / 3.1);
+}
+
 TEST(Detours, TwoSlowNicsDoNotLoadEachOther) {
   Host host({});
   host.health = {1, 0.1, 0.5, 1};
@@ -235,7 +247,7 @@ TEST(Detours, OneThatIsSlowerIsWithdrawn) {
   Host host({});
   host.health[1] = 0.25;
   host.copy_cost = 2;
-  host.run(3);
+  EXPECT_GT(host.run(3).detoured, 0);
   EXPECT_LT(host.run(50).time, 1.05 / 0.25);
 }
 
