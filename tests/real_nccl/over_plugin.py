@@ -125,14 +125,19 @@ def traced_sums(rank):
     return found
 
 
-def sums_on_the_testbed(rank):
+def sums_until_stopped(rank):
     """Until the job's folder has the file "stop"."""
-    os.environ.update(on_testbed(rank.folder / f"rank{rank.number}", int(os.environ["GROUP_RANK"]), ["eth0", "eth1"]))
-    emulator, comm = ctypes.CDLL(str(LIBRARY), ctypes.RTLD_GLOBAL), rank.join()
+    comm = rank.join()
     for call in itertools.count():
         assert wrong_elements(rank, comm, call) == 0
         print("summed", flush=True)
         if rank.meet(b"stop" * (rank.folder / "stop").exists()):
             break
     rank.check(rank.nccl.ncclCommDestroy(comm))
+
+
+def sums_on_the_testbed(rank):
+    os.environ.update(on_testbed(rank.folder / f"rank{rank.number}", int(os.environ["GROUP_RANK"]), ["eth0", "eth1"]))
+    emulator = ctypes.CDLL(str(LIBRARY), ctypes.RTLD_GLOBAL)
+    sums_until_stopped(rank)
     return sum(traffic_of(emulator, rank.number // 2, nic).to_far_gpu for nic in range(2))

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from abi.binding import library_folder
 
-from benchmarks.rigs.cluster import STOCK, Cluster
+from benchmarks.rigs.cluster import OVER_PLUGIN, STOCK, Cluster
 from benchmarks.rigs.verbs import CUT, DOWN, SILENT, SLOW
 from benchmarks.rigs.verbs import LIBRARY as VERBS
 from benchmarks.verbs.net_harness import REMOTE_ERROR
@@ -181,6 +181,28 @@ def test_a_healthy_job_sends_as_over_nccls_own_transport(newest, fabric, tmp_pat
             assert expected and ours[part] == expected, part
 
 
+def share(job, calls=2):
+    """Of the second NIC, in the next calls."""
+    before, made = job.bed.bytes()[1], job.lines.count((0, "summed"))
+    job.until(lambda: job.lines.count((0, "summed")) >= made + calls, limit=60)
+    both = zip(before, job.bed.bytes()[1], strict=True)
+    carried = [now.sent + now.received - then.sent - then.received for then, now in both]
+    return carried[1] / sum(carried)
+
+
+@pytest.mark.realtime
+def test_tcp_on_the_testbed_loads_busy_nics_by_their_speeds(newest):
+    if lacking := missing():
+        pytest.skip(lacking[0])
+    with Cluster(newest, 2, 2, "16mbit") as job:
+        job.start("real_nccl.over_plugin.sums_until_stopped", OVER_PLUGIN, PATH, own_nics=False)
+        for speed in (1, 0.5, 1, 0, 1):
+            job.bed.cap(1, 1, speed)
+            assert any(abs(share(job, calls=4) - speed / (1 + speed)) < 0.05 for _ in range(15)), speed
+        (job.folder / "stop").touch()
+        job.results()
+
+
 @pytest.mark.realtime
 def test_verbs_on_the_testbed_leave_a_faulty_nic_and_return(newest, tmp_path):
     """Two hosts with two ranks each. The switch counts the bytes."""
@@ -188,22 +210,13 @@ def test_verbs_on_the_testbed_leave_a_faulty_nic_and_return(newest, tmp_path):
         pytest.skip(lacking[0])
     settings = PATH | settings_of("verbs", tmp_path) | {"NCCL_PROTO": "LL128", "THESEUS_AGENT": "off"}
     with Cluster(newest, 2, 2, "20mbit", verbs=True) as job:
-
-        def share():
-            """Of the second NIC, in the next two calls."""
-            before, calls = job.bed.bytes()[1], job.lines.count((0, "summed"))
-            job.until(lambda: job.lines.count((0, "summed")) >= calls + 2, limit=60)
-            both = zip(before, job.bed.bytes()[1], strict=True)
-            carried = [now.sent + now.received - then.sent - then.received for then, now in both]
-            return carried[1] / sum(carried)
-
         job.start("real_nccl.over_plugin.sums_on_the_testbed", STOCK, settings, own_nics=False)
-        assert any(0.45 < share() < 0.55 for _ in range(10))
+        assert any(0.45 < share(job) < 0.55 for _ in range(10))
         for change, faulty, healthy in ((job.bed.cap, 0.1, 1), (job.bed.set_link, False, True)):
             change(1, 1, faulty)
-            assert any(share() < 0.2 for _ in range(10))
+            assert any(share(job) < 0.2 for _ in range(10))
             change(1, 1, healthy)
-            assert any(share() > 0.45 for _ in range(30))
+            assert any(share(job) > 0.45 for _ in range(30))
         (job.folder / "stop").touch()
         # Only the GPU whose NIC was down has needed a far one.
         assert [torn > 0 for torn in job.results()] == [False, False, False, True]
