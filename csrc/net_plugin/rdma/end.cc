@@ -90,8 +90,10 @@ Result<void*> RdmaEnd::register_memory(const Memory& memory) {
 void RdmaEnd::deregister_memory(void* region) {
   const std::unique_ptr<Region> own(static_cast<Region*>(region));
   const std::lock_guard lock(mutex_);
-  if (own != nullptr && status_.ok()) on_deregister(*own);
-  if (!status_.ok()) staging_ = nullptr;  // a copy may still use it
+  if (own == nullptr) return;
+  if (status_.ok()) on_deregister(*own);
+  // Copies outlast a failure, so that what a sender has left behind arrives.
+  if (staging_ != nullptr && staging_->is_copying(*own)) staging_ = nullptr;
 }
 
 Result<const Region*> RdmaEnd::region_of(const Buffer& buffer, std::unique_ptr<Region>& own) {

@@ -259,9 +259,12 @@ void RdmaSender::check_progress(uint64_t step_ns) {
   const bool moved = std::exchange(arrived_at_turn_, arrived_) != arrived_;
   const bool is_cut_off = (usable_ & ~pairs_->troubled()) == 0;
   const bool awaits_release = unreleased_slots_ != 0 && unacknowledged_slots_ == 0;
-  const bool waits = unfinished_ > 0 ? !awaits_release || is_cut_off : awaits_offer_ && usable_ == 0;
+  const bool can_send = unfinished_ > 0 && !awaits_release;
+  const bool waits = can_send || (is_cut_off && (unfinished_ > 0 || awaits_offer_));
   stuck_ns_ = moved || !waits ? 0 : stuck_ns_ + step_ns;
   if (stuck_ns_ == 0 || static_cast<double>(stuck_ns_) <= 1e9 * seconds_to_give_up()) return;
+  // Probes also stand still when a paused receiver has run out of receives. Only then does the NIC never give up.
+  if (!can_send && usable_ != 0) return;
   std::string why = "nothing has arrived for " + std::to_string(stuck_ns_ / 1'000'000'000) +
                     " s (THESEUS_HEARTBEAT_TIMEOUT, NCCL_IB_TIMEOUT)";
   if (const Status here = staging_failure(); !here.ok()) why += "; " + here.message();

@@ -1,6 +1,7 @@
 #include "net_plugin/rdma/staging.h"
 
 #include <algorithm>
+#include <cstring>
 #include <utility>
 
 #include "base/clock.h"
@@ -16,6 +17,15 @@ constexpr uint32_t kLoopbackRequests = 8 * kStagingSlots;
 constexpr uint32_t kAfterSlots = kStagingSlots;
 // The id of a read is its slot.
 constexpr uint64_t kLoopbackWriteId = UINT64_MAX - 1;
+
+// NCCL does not tell the protocol. But all lines of a message of LL128 end with the same flag, which counts from 1.
+bool may_be_ll128(const uint8_t* data, size_t bytes) {
+  if (bytes < kLineBytes) return false;
+  uint64_t first = 0, last = 0;
+  std::memcpy(&first, data + kLineBytes - sizeof first, sizeof first);
+  std::memcpy(&last, data + bytes / kLineBytes * kLineBytes - sizeof last, sizeof last);
+  return first == last && first != 0;
+}
 
 void invert_flags(uint8_t* data, size_t bytes) {
   for (size_t end = kLineBytes; end <= bytes; end += kLineBytes) {
@@ -103,10 +113,16 @@ Status Staging::open(Pair& life) {
 }
 
 void Staging::copy(uint32_t slot, uint64_t gpu_address, uint32_t bytes, const Region& region) {
-  copies_[slot] = {gpu_address, bytes, &region};
+  copies_[slot] = {gpu_address, bytes, &region, to_gpu_ && may_be_ll128(data(slot), bytes)};
   copying_ |= only_slot(slot);
   waiting_ |= only_slot(slot);
   start_waiting();
+}
+
+bool Staging::is_copying(const Region& region) const {
+  bool found = false;
+  for_slots(copying_, [&](uint32_t slot) { found |= copies_[slot].region == &region; });
+  return found;
 }
 
 void Staging::start_waiting() {
@@ -119,7 +135,8 @@ void Staging::start_waiting() {
       if (!has_path(allowed & copies_[slot].region->registered, life.path)) return;
       waiting_ &= ~only_slot(slot);
       loopback.slots |= only_slot(slot);
-      const Status posted = post(loopback, slot, /*inverted=*/to_gpu_ && !has_path(ports_.near, life.path));
+      const bool inverted = copies_[slot].has_flags && !has_path(ports_.near, life.path);
+      const Status posted = post(loopback, slot, inverted);
       if (!posted.ok()) pairs_.fail(life, posted);
     });
   }

@@ -5,8 +5,9 @@
 // and a near NIC copies between them and the GPU, over a queue pair that is connected to itself. CUDA cannot make the
 // copy, since it might queue behind the kernel that waits for it.
 //
-// If no near NIC can copy, one far NIC stands in. It writes to the GPU twice, and flushes after each write: first with
-// the flags inverted, and then as they are. The second write changes only flags, so its order does not matter.
+// If no near NIC can copy, one far NIC stands in. It flushes after each write to the GPU. What may be LL128, it writes
+// twice: first with the flags inverted, and then as they are. The second write changes only flags, so its order does
+// not matter.
 #pragma once
 
 #include <array>
@@ -41,6 +42,7 @@ class Staging {
   // Begins a copy between the slot and `gpu_address`, which lies in `region`.
   void copy(uint32_t slot, uint64_t gpu_address, uint32_t bytes, const Region& region);
   SlotSet copying() const { return copying_; }
+  bool is_copying(const Region& region) const;
 
   struct Finished {
     SlotSet slots = 0;
@@ -61,6 +63,7 @@ class Staging {
     uint64_t gpu_address = 0;
     uint32_t bytes = 0;
     const Region* region = nullptr;
+    bool has_flags = false;
     bool inverted = false;  // the flags in its slot
   };
 
