@@ -1,4 +1,4 @@
-"""Bugs that the project once had, each as one edit of today's source, with tests of the default CI that find it."""
+"""Past and planted bugs, each as one edit of today's source, with tests of the default CI that find it."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -148,10 +148,10 @@ BUGS = (
     ),
     Bug(
         "the plugin weighs a slow NIC against a lowered rate",
-        "csrc/net_plugin/shares.cc",
-        "usage.lowest_rate() / std::max(rate, good_rate_)",
-        "usage.lowest_rate() / rate",
-        "unit/net_plugin/shares_test.cc",
+        "csrc/net_plugin/detours_judging.cc",
+        "std::clamp(record.rate.load(), bounds.least, bounds.most)",
+        "bounds.least",
+        "unit/net_plugin/detours_test.cc",
     ),
     Bug(
         "an AllReduce is not healed where only detours pay",
@@ -268,5 +268,85 @@ BUGS = (
         "if (false && was_lent)",
         "unit/transport/preemption_test.cc",
         "IsStillWatchedAfterAChangeOfUrgency",
+    ),
+    Bug(
+        "a sender that waits for its peer does not probe its queue pairs",
+        "csrc/transport/verbs/queue_pair_set.cc",
+        "conditions.awaits_peer",
+        "false",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "a failed RDMA path never counts as recovered",
+        "csrc/transport/verbs/queue_pair_set.cc",
+        "set_failure(pair.path, {});",
+        "",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "the side channel skips what a failed queue pair has lost",
+        "csrc/transport/verbs/sender_lanes.cc",
+        "if (lane_ != nullptr) sent_ = acknowledged_;",
+        "",
+        "unit/rdma_paths/transport_test.cc",
+        "MessagesArriveOnceAndInOrderOrFailClearly",
+    ),
+    Bug(
+        "a placed payload whose completion was lost is read from the ring",
+        "csrc/transport/verbs/receiver.cc",
+        "range.end > arrived_",
+        "false",
+        "unit/rdma_paths/transport_test.cc",
+        "MessagesArriveOnceAndInOrderOrFailClearly",
+    ),
+    Bug(
+        "the plugin repeats a write of which only the acknowledgement was lost",
+        "csrc/net_plugin/rdma/lanes.cc",
+        "acknowledge(*lane, arrived);",
+        "",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "the plugin forgets a write whose completion was lost",
+        "csrc/net_plugin/rdma/receiver.cc",
+        "malformed_ |= !take_piece(piece, lane->path);",
+        "",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "the release of a staging slot is lost with its queue pair",
+        "csrc/net_plugin/rdma/receiver.cc",
+        "staged_[slot].released_on == lane->id",
+        "false",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "a far NIC writes the flags of LL128 together with their data",
+        "csrc/net_plugin/rdma/staging.cc",
+        "copies_[slot].has_flags",
+        "false",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "staged writes to a GPU are not flushed",
+        "csrc/net_plugin/rdma/receiver_staging.cc",
+        "flushes_.note_writes(copied->unflushed);",
+        "",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
+    ),
+    Bug(
+        "a staging slot is reused before the receiver has copied it",
+        "csrc/net_plugin/rdma/sender_staging.cc",
+        "std::countr_one(unacknowledged_slots_ | unreleased_slots_)",
+        "std::countr_one(unacknowledged_slots_)",
+        "unit/rdma_paths/plugin_test.cc",
+        "MessagesArriveExactlyAndSafelyOrFailClearly",
     ),
 )

@@ -22,6 +22,7 @@ TEST(VerbsAbi, StructsThatWeAllocateAreLargeEnough) {
   EXPECT_EQ(sizeof(PairDescription), sizeof(ibv_qp_init_attr));
   EXPECT_EQ(sizeof(DeviceAttributes), sizeof(ibv_device_attr));
   EXPECT_EQ(sizeof(Event), sizeof(ibv_async_event));
+  EXPECT_EQ(sizeof(Ece), sizeof(ibv_ece));
   EXPECT_GE(sizeof(PortAttributes), sizeof(ibv_port_attr));
 }
 
@@ -29,6 +30,8 @@ TEST(VerbsAbi, DevicesAndPorts) {
   EXPECT_FIELD(Device, transport_type, ibv_device, transport_type);
   EXPECT_FIELD(Device, name, ibv_device, name);
   EXPECT_FIELD(Device, path, ibv_device, ibdev_path);
+  EXPECT_FIELD(DeviceAttributes, system_guid, ibv_device_attr, sys_image_guid);
+  EXPECT_FIELD(DeviceAttributes, max_pairs, ibv_device_attr, max_qp);
   EXPECT_FIELD(DeviceAttributes, ports, ibv_device_attr, phys_port_cnt);
   EXPECT_FIELD(PortAttributes, active_mtu, ibv_port_attr, active_mtu);
   EXPECT_FIELD(PortAttributes, gids, ibv_port_attr, gid_tbl_len);
@@ -63,6 +66,11 @@ TEST(VerbsAbi, QueuePairs) {
   EXPECT_FIELD(Path, service_level, ibv_ah_attr, sl);
   EXPECT_FIELD(Path, is_global, ibv_ah_attr, is_global);
   EXPECT_FIELD(GlobalRoute, traffic_class, ibv_global_route, traffic_class);
+  EXPECT_FIELD(Capacity, inline_bytes, ibv_qp_cap, max_inline_data);
+  EXPECT_FIELD(Ece, vendor, ibv_ece, vendor_id);
+  EXPECT_FIELD(Ece, options, ibv_ece, options);
+  EXPECT_FIELD(Ece, mask, ibv_ece, comp_mask);
+  EXPECT_FIELD(SendRequest, flags, ibv_send_wr, send_flags);
   EXPECT_FIELD(SendRequest, immediate, ibv_send_wr, imm_data);
   EXPECT_EQ(offsetof(SendRequest, remote_key), offsetof(ibv_send_wr, wr.rdma.rkey));
   EXPECT_FIELD(Completion, immediate, ibv_wc, imm_data);
@@ -84,6 +92,9 @@ TEST(VerbsAbi, Numbers) {
                                        {kRead, IBV_WR_RDMA_READ},
                                        {kRelaxedOrdering, IBV_ACCESS_RELAXED_ORDERING},
                                        {kWriteWithImmediate, IBV_WR_RDMA_WRITE_WITH_IMM},
+                                       {kWrite, IBV_WR_RDMA_WRITE},
+                                       {kSignalled, IBV_SEND_SIGNALED},
+                                       {kInline, IBV_SEND_INLINE},
                                        {kState, IBV_QP_STATE},
                                        {kAccess, IBV_QP_ACCESS_FLAGS},
                                        {kPkeyIndex, IBV_QP_PKEY_INDEX},

@@ -52,7 +52,11 @@ void Kernel::after(double seconds, std::function<void()> event) {
 }
 
 bool Kernel::run(double seconds, const std::function<bool()>& done) {
-  until_ = now_ + nanoseconds(seconds);
+  return run_until(now_ + nanoseconds(seconds), done);
+}
+
+bool Kernel::run_until(uint64_t time, const std::function<bool()>& done) {
+  until_ = time;
   done_ = &done;
   try {
     watch_thread();
@@ -60,6 +64,28 @@ bool Kernel::run(double seconds, const std::function<bool()>& done) {
     done_ = nullptr;
   }
   return done();
+}
+
+void Kernel::sleep_until(uint64_t time, const std::function<bool()>& done) {
+  if (time < std::min(timeout_, next_event())) advance(time);
+  if (is_woken || now_ < time) run_until(time, done);
+}
+
+void Kernel::spin_until(uint64_t time) {
+  bool was_woken = false;
+  for (; now_ < time; advance(time)) was_woken |= std::exchange(is_woken, false);
+  is_woken |= was_woken;
+}
+
+// Stops early when the event loop is woken.
+void Kernel::advance(uint64_t limit) {
+  while (hardware != nullptr && !is_woken) {
+    const uint64_t due = hardware->due();
+    if (due > limit) break;
+    now_ = std::max(now_, due);
+    hardware->run_next();
+  }
+  if (!is_woken) now_ = std::max(now_, limit);
 }
 
 void Kernel::block(double seconds, const std::function<bool()>& done) {
@@ -72,9 +98,9 @@ void Kernel::block(double seconds, const std::function<bool()>& done) {
   call();
 }
 
-void Kernel::start_anew() {
+void Kernel::start_anew(double longest_timeout) {
   mute.clear();
-  run(70);  // silence counts only while the loop runs
+  run(longest_timeout);  // silence counts only while the loop runs
   for (int round = 0; round < 2; ++round) {
     now_ += nanoseconds(1000);
     run(1);
@@ -169,7 +195,7 @@ ssize_t Kernel::recv(int fd, char* data, size_t bytes) {
 
 void Kernel::close(int fd) {
   const std::shared_ptr<Tcp> end = sockets_.extract(fd).mapped();
-  watches.erase(fd);
+  watches_.erase(fd);
   end->closed = true;
   if (end->state != Tcp::State::Connected) return;
   if (!end->resets_on_close && end->unread.empty()) return schedule(end, latency);
@@ -228,8 +254,12 @@ void Kernel::transmit(const std::shared_ptr<Tcp>& end) {
   }
 }
 
-uint32_t Kernel::events_of(int fd, uint32_t wanted) {
-  const Tcp& end = at(fd);
+void Kernel::watch(int fd, const epoll_event* event) {
+  watches_.erase(fd);
+  if (event != nullptr && owns(fd)) watches_[fd] = {*event, &sockets_.at(fd)};
+}
+
+uint32_t Kernel::events_of(const Tcp& end, uint32_t wanted) {
   if (end.state == Tcp::State::Ended) return wanted | EPOLLHUP;
   uint32_t events = 0;
   if (!end.unread.empty() || end.got_end || !end.to_accept.empty()) events |= EPOLLIN;
@@ -239,20 +269,20 @@ uint32_t Kernel::events_of(int fd, uint32_t wanted) {
 
 int Kernel::ready(epoll_event* events, int most) {
   int count = 0;
-  for (const auto& [fd, watch] : watches) {
-    const uint32_t found = events_of(fd, watch.events);
-    if (found != 0 && count < most) events[count++] = {found, watch.data};
+  for (const auto& [fd, watch] : watches_) {
+    const uint32_t found = events_of(**watch.socket, watch.event.events);
+    if (found != 0 && count < most) events[count++] = {found, watch.event.data};
   }
   return count;
 }
 
 int Kernel::epoll_wait(epoll_event* events, int most, int milliseconds) {
-  const uint64_t timeout = milliseconds < 0 ? UINT64_MAX : now_ + static_cast<uint64_t>(milliseconds) * 1'000'000;
+  timeout_ = milliseconds < 0 ? UINT64_MAX : now_ + static_cast<uint64_t>(milliseconds) * 1'000'000;
   for (;;) {
     const int count = ready(events, most);
-    if (std::exchange(is_woken, false) || count > 0 || now_ >= timeout) return count;
+    if (std::exchange(is_woken, false) || count > 0 || now_ >= timeout_) return count;
     if (now_ >= until_ || (*done_)()) throw Yield();
-    now_ = std::max(now_, std::min({timeout, until_, events_.empty() ? UINT64_MAX : events_.begin()->first}));
+    advance(std::min({timeout_, until_, next_event()}));
     while (!events_.empty() && events_.begin()->first <= now_) events_.extract(events_.begin()).mapped()();
   }
 }

@@ -52,6 +52,15 @@ struct Tcp {
   int losses = 0;  // in a row; each doubles the pause
 };
 
+// Hardware with events of its own, most of which do not concern the event loop.
+class Hardware {
+ public:
+  virtual ~Hardware() = default;
+  // The time of its next event; UINT64_MAX: it has none.
+  virtual uint64_t due() const = 0;
+  virtual void run_next() = 0;
+};
+
 class Kernel {
  public:
   static constexpr int kFirstDescriptor = 1 << 14;  // above the real ones
@@ -62,14 +71,20 @@ class Kernel {
   void after(double seconds, std::function<void()> event);
   // Runs the event loop until `seconds` have passed, or `done` holds. Returns `done`.
   bool run(double seconds, const std::function<bool()>& done = [] { return false; });
+  // The same up to a time. It is much cheaper while only the hardware has events, and does not ask `done` then.
+  void sleep_until(uint64_t time, const std::function<bool()>& done);
+  // For a caller that may hold a lock: only the hardware runs.
+  void spin_until(uint64_t time);
   // Mends all faults, lets every timer expire, and brings the timers that never end into one phase.
-  void start_anew();
+  void start_anew(double longest_timeout = 70);
   std::vector<std::shared_ptr<Tcp>> connections(int rank) const;
   static void reset(Tcp& end);
   // The process ends. Its kernel ends its connections, and refuses new ones.
   void kill(int host);
+  bool is_watched(int fd) const { return watches_.contains(fd); }
   size_t open_sockets() const { return sockets_.size(); }
 
+  Hardware* hardware = nullptr;
   std::set<Ip> mute;  // packets from these are lost
   double latency = 1e-4;
   size_t flight_bytes = 1 << 16;  // that a connection moves in that time
@@ -88,18 +103,26 @@ class Kernel {
   ssize_t send(int fd, const char* data, size_t bytes);
   ssize_t recv(int fd, char* data, size_t bytes);
   void close(int fd);
-  uint32_t events_of(int fd, uint32_t wanted);
+  static uint32_t events_of(const Tcp& end, uint32_t wanted);
+  // Null: it is no longer watched.
+  void watch(int fd, const epoll_event* event);
   int epoll_wait(epoll_event* events, int most, int milliseconds);
   void block(double seconds, const std::function<bool()>& done);
 
-  std::map<int, epoll_event> watches;
   std::function<void()> watch_thread;
   int wake_descriptor = -1;
   bool is_woken = false;
 
  private:
   struct Yield : std::exception {};  // unwinds the event loop, which keeps nothing on its stack between turns
+  struct Watch {
+    epoll_event event;
+    const std::shared_ptr<Tcp>* socket;  // in `sockets_`
+  };
 
+  bool run_until(uint64_t time, const std::function<bool()>& done);
+  void advance(uint64_t limit);
+  uint64_t next_event() const { return events_.empty() ? UINT64_MAX : events_.begin()->first; }
   bool passes(const Tcp& from, Ip ip) const;
   void schedule(const std::shared_ptr<Tcp>& end, double seconds);
   void handshake(const std::shared_ptr<Tcp>& end);
@@ -109,10 +132,12 @@ class Kernel {
   uint64_t now_ = 1'000'000'000;
   uint64_t began_ = 0;
   uint64_t until_ = 0;
+  uint64_t timeout_ = 0;  // of the event loop's last wait
   const std::function<bool()>* done_ = nullptr;
   std::multimap<uint64_t, std::function<void()>> events_;
   std::map<int, std::shared_ptr<Tcp>> sockets_;
   std::map<Ip, std::shared_ptr<Tcp>> listeners_;
+  std::map<int, Watch> watches_;
   std::set<int> dead_;
 };
 

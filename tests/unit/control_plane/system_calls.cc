@@ -60,7 +60,12 @@ int __wrap_pthread_cond_clockwait(pthread_cond_t*, pthread_mutex_t* mutex, clock
   return pthread_mutex_lock(mutex);
 }
 
-int __wrap_eventfd(unsigned value, int flags) { return kernel().wake_descriptor = __real_eventfd(value, flags); }
+// The first one is the event loop's.
+int __wrap_eventfd(unsigned value, int flags) {
+  const int fd = __real_eventfd(value, flags);
+  if (kernel().wake_descriptor < 0) kernel().wake_descriptor = fd;
+  return fd;
+}
 
 ssize_t __wrap_write(int fd, const void* data, size_t bytes) {
   if (fd != kernel().wake_descriptor) return __real_write(fd, data, bytes);
@@ -69,8 +74,7 @@ ssize_t __wrap_write(int fd, const void* data, size_t bytes) {
 }
 
 int __wrap_epoll_ctl(int, int operation, int fd, const epoll_event* event) {
-  kernel().watches.erase(fd);
-  if (operation != EPOLL_CTL_DEL && Kernel::owns(fd)) kernel().watches[fd] = *event;
+  kernel().watch(fd, operation == EPOLL_CTL_DEL ? nullptr : event);
   return 0;
 }
 
@@ -82,7 +86,7 @@ int __wrap_epoll_wait(int, epoll_event* events, int most, int milliseconds) {
 int __wrap_poll(pollfd* entries, nfds_t count, int milliseconds) {
   const auto ready = [&] {
     return static_cast<int>(std::ranges::count_if(std::span(entries, count), [](pollfd& entry) {
-      entry.revents = static_cast<short>(kernel().events_of(entry.fd, static_cast<uint16_t>(entry.events)));
+      entry.revents = static_cast<short>(Kernel::events_of(kernel().at(entry.fd), static_cast<uint16_t>(entry.events)));
       return entry.revents != 0;
     }));
   };
