@@ -78,8 +78,6 @@ void RdmaSender::run(const verbs::QueuePairSet::Action& action) {
   switch (action.kind) {
     case Kind::Open: return open_lane(*pairs_->find(action.pair));
     case Kind::Probe:
-      // The writes of a full lane are as good as a probe.
-      if (lane->life.posted - lane->life.acknowledged == kLaneWrites) return;
       lane->log->at_write(lane->life.posted) = {};
       (void)note_posted(*lane, 0, lane->queues->pair->write({lane->life.posted + 1}));
       return;
@@ -90,11 +88,6 @@ void RdmaSender::run(const verbs::QueuePairSet::Action& action) {
       THESEUS_INFO(kLogNet, "%s %s%s", describe(action.path).c_str(),
                    why.ok() ? "works again" : "has failed: ", why.message().c_str());
       set_suspect(action.path, !why.ok());
-      // Where NCCL has joined NICs of two rails, other paths share one of them, and must prove themselves anew.
-      for_paths(why.ok() ? 0 : usable_, [&](size_t other) {
-        const RailPair failed = rails_[action.path];
-        if (rails_[other].own == failed.own || rails_[other].peer == failed.peer) pairs_->recheck(other);
-      });
   }
 }
 

@@ -179,8 +179,10 @@ Status RdmaReceiver::poll(Lane& lane) {
         lane.offers_done = completion.id;
         continue;
       }
-      malformed_ |= !take_piece(piece_of({verbs::immediate_of(completion)}, lane), lane.path);
-      offer_lane_ = &lane;
+      const Piece piece = piece_of({verbs::immediate_of(completion)}, lane);
+      malformed_ |= !take_piece(piece, lane.path);
+      // Padding and probes must not make a healthy connection depend on another NIC.
+      if (piece.is_data != 0 || offer_lane_ == nullptr || has_path(ports_.own, lane.path)) offer_lane_ = &lane;
       if (++lane.arrived % kRepostedAtOnce == 0) THESEUS_TRY(lane.queues->pair->post_receives(kRepostedAtOnce));
     }
   }

@@ -77,7 +77,7 @@ class RdmaReceiver final : public RdmaEnd {
   std::array<Slot, kSlots> slots_;
   uint32_t next_ = 0;  // message
   std::list<Lane> lanes_;
-  Lane* offer_lane_ = nullptr;  // the last that something came over
+  Lane* offer_lane_ = nullptr;  // as a rule, the last that data came over
   bool malformed_ = false;
   const bool inlines_ = settings::ib_inline();
   const bool flushes_are_off_ = settings::gdr_flush_disable();

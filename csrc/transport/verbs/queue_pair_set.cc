@@ -76,12 +76,6 @@ void QueuePairSet::drained(Pair& pair) {
   set_failure(pair.path, {});
 }
 
-void QueuePairSet::recheck(size_t path) {
-  for (Pair& pair : pairs_) {
-    if (pair.path == path && pair.state == State::Ready) enter(pair, State::Probing);
-  }
-}
-
 void QueuePairSet::fail(Pair& pair, const Status& why) {
   if (pair.state == State::Stopped) return;
   stop(pair);

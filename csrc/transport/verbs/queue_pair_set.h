@@ -3,7 +3,7 @@
 // out the actions. Pure.
 //
 //   Opening --connected()--> Probing --drained()--> Ready
-//      |                        |    <--recheck()--   |
+//      |                        |                     |
 //      +------------------------+---------------------+--fail(), stop(), tick()--> Stopped --forget()-->
 //
 // A parked set has no queue pairs, and opens none until want() is called again.
@@ -82,8 +82,6 @@ class QueuePairSet {
   void connected(Pair& pair);
   // All its writes are acknowledged.
   void drained(Pair& pair);
-  // Its ready pairs carry no data until another probe has passed.
-  void recheck(size_t path);
   void fail(Pair& pair, const Status& why);
   // Without blaming the path, so a new pair follows without backoff.
   void stop(Pair& pair);

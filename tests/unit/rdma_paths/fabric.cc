@@ -72,7 +72,10 @@ void Fabric::start_anew() {
   queues.clear();
   keys.clear();
   domains.resize(nics.size());  // those of the ports stay
-  for (Nic& each : nics) each.wire = each.loopback = {};
+  for (Nic& each : nics) {
+    each.wire = each.loopback = {};
+    each.sent_bytes = 0;
+  }
   began_ = kernel.now();
   digest = order_ = 0;
 }

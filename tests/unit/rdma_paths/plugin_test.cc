@@ -264,6 +264,20 @@ TEST(PausedReceiver, IsWaitedForWhenProbesHaveUsedUpItsReceives) {
   host.world.finish(host.job);
 }
 
+// A link that is below its nominal speed makes the sender measure an idle NIC.
+TEST(Padding, LeavesDataAndOffersOnTheirOwnNic) {
+  World world(0);
+  world.set({});
+  PluginJob job(world);
+  job.connect({});
+  for (const int rail : {0, 1}) world.inflict(world.fabric.nic(0, rail), Fault::Half);
+  job.queue(0.01, 512 << 10);
+  world.finish(job);
+  EXPECT_GT(world.fabric.nic(0, 1).sent_bytes, 0U);
+  EXPECT_EQ(world.fabric.nic(1, 1).sent_bytes, 0U);
+  EXPECT_EQ(job.memory.detoured_bytes, 0U);
+}
+
 TEST(SlowLoopback, GetsTheDetourWithdrawn) {
   BusyHost host(2, /*on_gpu=*/true);
   host.world.fabric.nic(1, 0).loopback_speed = 0.05;
