@@ -115,10 +115,10 @@ class PluginRun {
       world_.finish(job_);
       if (job_.memory.detoured_bytes > 0) continue;
       if (pinned_room() != pinned_room_) world_.pause(15);
-      require(pinned_room() == pinned_room_, "memory stays pinned after the detour");
-      return;
+      // Else a detour may still be on, which had yet to carry data.
+      if (pinned_room() == pinned_room_) return;
     }
-    report("traffic does not return to its own NIC");
+    report(job_.memory.detoured_bytes > 0 ? "traffic does not return to its own NIC" : "memory stays pinned");
   }
 
   void expect_an_error() {
