@@ -108,7 +108,8 @@ class PluginRun {
 
   void expect_traffic_to_return() {
     world_.mend();
-    for (int burst = 0; burst < 20 && !has_problem(); ++burst) {
+    // The judge gets 20 of its windows, also where a detour over idle NICs makes the bursts that much shorter.
+    for (int burst = 0; burst < 10 * world_.nics && !has_problem(); ++burst) {
       world_.pause(0.5);
       job_.memory.detoured_bytes = 0;
       job_.queue(2e-3, 2 << 20);
