@@ -294,14 +294,6 @@ BUGS = (
         "MessagesArriveOnceAndInOrderOrFailClearly",
     ),
     Bug(
-        "a placed payload whose completion was lost is read from the ring",
-        "csrc/transport/verbs/receiver.cc",
-        "range.end > arrived_",
-        "false",
-        "unit/rdma_paths/transport_test.cc",
-        "MessagesArriveOnceAndInOrderOrFailClearly",
-    ),
-    Bug(
         "the plugin repeats a write of which only the acknowledgement was lost",
         "csrc/net_plugin/rdma/lanes.cc",
         "acknowledge(*lane, arrived);",

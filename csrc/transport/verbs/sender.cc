@@ -310,7 +310,9 @@ void StreamSender::on_turn(uint64_t now) {
   advance();
   if (!end_.ok()) return;
   if (acknowledged_ != before) wakeup_->raise();
-  if (acknowledged_ != rated_bytes_ || receiver_has_all()) {
+  // Without a lane, the credit that bytes wait for may never come.
+  const bool is_excused = acknowledged_ == written_ || (lane_ != nullptr && receiver_has_all());
+  if (acknowledged_ != rated_bytes_ || is_excused) {
     if (now >= heard_at_ns_ + kRateIntervalNs) {
       rate_ = static_cast<double>(acknowledged_ - std::exchange(rated_bytes_, acknowledged_)) * 1e9 /
               static_cast<double>(now - std::exchange(heard_at_ns_, now));

@@ -268,6 +268,7 @@ TEST(PausedReceiver, IsWaitedForWhenProbesHaveUsedUpItsReceives) {
 // A link that is below its nominal speed makes the sender measure an idle NIC.
 TEST(Padding, LeavesDataAndOffersOnTheirOwnNic) {
   World world(0);
+  world.poll_ns = 40'000;  // so that padding and data arrive between the same two turns
   world.set({});
   PluginJob job(world);
   job.connect({});

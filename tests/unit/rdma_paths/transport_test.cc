@@ -81,7 +81,7 @@ class LongStream final : public Dma {
   RecvPort* recv_ = nullptr;
 };
 
-// Either a long stream from host 0 that fills its link for milliseconds, or short ones of which every byte is compared.
+// Either a long stream from host 0 with a burst of 100 MB, or short ones of which every byte is compared.
 class TransportRun final : public Job {
  public:
   explicit TransportRun(uint64_t seed) : world_(seed), is_long_(world_.one_in(3)), has_classes_(world_.one_in(2)) {
@@ -269,6 +269,9 @@ class TransportRun final : public Job {
 TEST(TransportSimulation, MessagesArriveOnceAndInOrderOrFailClearly) {
   for_seeds([](uint64_t seed) { TransportRun(seed).run(); });
 }
+
+// In this run, all networks fail while a sender waits for credit.
+TEST(TransportSimulation, ASenderWithoutCreditGivesUpToo) { TransportRun(1855).run(); }
 
 TEST(TransportSimulation, ASeedReplays) {
   std::vector<uint64_t> digests;
