@@ -90,7 +90,8 @@ Detours::Parts Detours::divide(uint32_t bytes, PathSet usable) {
       if (!has_queued(path.window)) path.window = {};
     }
   }
-  largest_message_ = std::max(largest_message_, bytes);
+  // Earlier messages do not compare, since a sender may cut long ones into blocks during a detour.
+  if (active_) largest_message_ = std::max(largest_message_, bytes);
   Parts parts = {};
   const PathSet paths = carriers(usable);
   if (bytes < kSmallestDivided || std::has_single_bit(paths)) {
